@@ -43,7 +43,7 @@ impl fmt::Display for Finding {
 pub(crate) fn check(root: &Path) -> anyhow::Result<()> {
     let mut findings = Vec::new();
     let mut files = 0;
-    for directory in ["crates", "benches", "xtask", "fuzz"] {
+    for directory in ["crates", "testing", "benches", "xtask", "fuzz"] {
         for file in rust_files(&root.join(directory))? {
             let text =
                 fs::read_to_string(&file).with_context(|| format!("read {}", file.display()))?;
