@@ -28,7 +28,7 @@ const DEVELOPMENT_ONLY: [&str; 7] = [
 /// their callers tell one failure from another.
 const PURE: [&str; 8] = [
     "nbd-proto",
-    "nbd-topology",
+    "nbd-model",
     "nbd-log",
     "nbd-store",
     "nbd-consensus",
@@ -212,8 +212,8 @@ mod tests {
         let found = broken(
             3,
             &[
-                ("nbd-topology", &[("xxhash-rust", None), ("nbd-testkit", Some("dev"))]),
-                ("nbd-consensus", &[("nbd-topology", None), ("raft", None)]),
+                ("nbd-model", &[("xxhash-rust", None), ("nbd-testkit", Some("dev"))]),
+                ("nbd-consensus", &[("nbd-model", None), ("raft", None)]),
                 ("nbd-testkit", &[("anyhow", None), ("tokio", Some("dev"))]),
                 ("xxhash-rust", &[]),
                 ("raft", &[("slog", None), ("protobuf", None), ("anyhow", Some("build"))]),

@@ -1,7 +1,7 @@
 //! Between this crate's types and raft-rs's, and between raft-rs's messages and opaque bytes.
 
 use bytes::Bytes;
-use nbd_topology::{LogIndex, ReplicaId, Term};
+use nbd_model::{LogIndex, ReplicaId, Term};
 use protobuf::Message as _;
 use raft::StateRole;
 use raft::eraftpb::{self, EntryType, MessageType};

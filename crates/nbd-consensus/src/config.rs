@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use nbd_topology::{LogIndex, Membership, ReplicaId, ShardId, Term};
+use nbd_model::{LogIndex, Membership, ReplicaId, ShardId, Term};
 
 use crate::effect::HardState;
 use crate::error::GroupError;

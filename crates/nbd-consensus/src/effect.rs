@@ -1,7 +1,7 @@
 //! What a [`Group`](crate::Group) wants done, and how it stands.
 
 use bytes::Bytes;
-use nbd_topology::{LogIndex, Membership, MembershipChange, ReplicaId, Term};
+use nbd_model::{LogIndex, Membership, MembershipChange, ReplicaId, Term};
 
 use crate::error::MessageError;
 use crate::input::{Entry, ReadyNumber, Ticket, Timestamp};

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use nbd_topology::{LogIndex, ReplicaId, Term};
+use nbd_model::{LogIndex, ReplicaId, Term};
 
 use crate::limits::{LEARNERS_MAX, TICK_MAX, VOTERS_MAX};
 

@@ -4,7 +4,7 @@
 //! local event, and adds to numbers it was sent. Everything a broken peer could trip it with is
 //! refused here. What cannot be checked is a peer that lies plausibly, say about what it persisted.
 
-use nbd_topology::ReplicaId;
+use nbd_model::ReplicaId;
 use protobuf::ProtobufEnum as _;
 use raft::eraftpb::{EntryType, Message, MessageType};
 

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use std::time::Duration;
 
-use nbd_topology::{LogIndex, Membership, MembershipChange, ReplicaId, Term};
+use nbd_model::{LogIndex, Membership, MembershipChange, ReplicaId, Term};
 
 /// A moment, in nanoseconds of a clock that never goes back and counts suspended time
 /// (`CLOCK_BOOTTIME`). Only differences matter, and only between moments of one process.

@@ -9,7 +9,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use nbd_topology::ReplicaId;
+use nbd_model::ReplicaId;
 
 use crate::config::GroupConfig;
 use crate::fault::Fault;
@@ -114,7 +114,7 @@ impl Lease {
 
 #[cfg(test)]
 mod tests {
-    use nbd_topology::ShardId;
+    use nbd_model::ShardId;
 
     use super::*;
 

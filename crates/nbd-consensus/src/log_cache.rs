@@ -13,7 +13,7 @@
 use std::cell::RefCell;
 use std::collections::VecDeque;
 
-use nbd_topology::{LogIndex, Membership, ReplicaId};
+use nbd_model::{LogIndex, Membership, ReplicaId};
 use protobuf::Message as _;
 use raft::eraftpb::{Entry, HardState, Snapshot};
 use raft::{GetEntriesContext, RaftState, Storage, StorageError};

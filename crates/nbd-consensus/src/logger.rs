@@ -2,7 +2,7 @@
 
 use std::fmt::{self, Write as _};
 
-use nbd_topology::ShardId;
+use nbd_model::ShardId;
 use slog::{Drain, KV as _, Key, Level, Logger, Never, OwnedKVList, Record, Serializer, o};
 
 /// A logger for raft-rs whose lines carry the shard.

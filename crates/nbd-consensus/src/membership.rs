@@ -2,14 +2,14 @@
 
 use std::collections::VecDeque;
 
-use nbd_topology::{Membership, MembershipChange, ReplicaId};
+use nbd_model::{Membership, MembershipChange, ReplicaId};
 use protobuf::Message as _;
 use raft::eraftpb::{ConfChange, ConfChangeType, ConfState};
 
 /// The change that the data of an [`EntryKind::ConfChange`](crate::EntryKind) entry stands for.
 /// `None` if it cannot be decoded or names nobody: such an entry changes nothing, here as on every
 /// replica. Whether the change has an effect is for
-/// [`Membership::after`](nbd_topology::Membership::after) to say.
+/// [`Membership::after`](nbd_model::Membership::after) to say.
 #[must_use]
 pub fn decode_change(data: &[u8]) -> Option<MembershipChange> {
     let change = ConfChange::parse_from_bytes(data).ok()?;

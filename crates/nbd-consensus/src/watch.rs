@@ -127,7 +127,7 @@ impl Watch {
 
 #[cfg(test)]
 mod tests {
-    use nbd_topology::{ReplicaId, ShardId};
+    use nbd_model::{ReplicaId, ShardId};
 
     use super::*;
 

@@ -7,7 +7,7 @@ use nbd_consensus::{
     Append, Committed, Effects, Entry, Group, GroupConfig, HardState, Input, Proposal, Recovered,
     RejectReason, Ticket, Timestamp,
 };
-use nbd_topology::{LogIndex, Membership, ReplicaId, ShardId, Term};
+use nbd_model::{LogIndex, Membership, ReplicaId, ShardId, Term};
 use proptest::prelude::*;
 
 #[derive(Debug, Clone)]

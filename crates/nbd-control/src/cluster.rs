@@ -13,9 +13,9 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use nbd_model::ShardId;
 use nbd_rpc::{Channels, v1};
 use nbd_service::ClusterConfig;
-use nbd_topology::ShardId;
 use parking_lot::Mutex;
 
 pub(crate) use self::error::{CallError, Conflict};

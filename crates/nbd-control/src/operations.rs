@@ -6,8 +6,8 @@ use std::str::FromStr;
 
 use nbd_api::operation::ProgressUnit;
 use nbd_api::{Operation, OperationKind, OperationState, Progress};
+use nbd_model::ShardId;
 use nbd_rpc::v1;
-use nbd_topology::ShardId;
 
 use crate::cluster::CallError;
 use crate::overview::{Overview, leader, member, members, node_of};

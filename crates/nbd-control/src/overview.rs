@@ -11,11 +11,11 @@ use nbd_api::{
     ClusterHealth, HealthStatus, Member, MemberRole, Node, NodeShard, NodeState, Resync, Shard,
     ShardHealth,
 };
+use nbd_model::ShardId;
 use nbd_rpc::v1;
 use nbd_rpc::v1::status_reply::Role;
 use nbd_service::panics::contained;
 use nbd_service::trace::carried;
-use nbd_topology::ShardId;
 use tokio::task::JoinSet;
 
 use crate::cluster::{CallError, Cluster};

@@ -9,7 +9,7 @@ use std::future::Future;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use nbd_topology::ShardId;
+use nbd_model::ShardId;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 

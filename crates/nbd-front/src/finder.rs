@@ -21,10 +21,10 @@ mod routes;
 use std::collections::HashMap;
 use std::time::Duration;
 
+use nbd_model::{ClusterName, ShardId, Term};
 use nbd_rpc::identity::{node_name, replica_id};
 use nbd_rpc::{InvalidAddress, Refusal, is_refusal, reason, v1};
 use nbd_service::ClusterConfig;
-use nbd_topology::{ClusterName, ShardId, Term};
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
@@ -475,7 +475,7 @@ mod tests {
     #[test]
     fn what_a_node_says_is_checked() {
         let view = view_from(wire()).unwrap();
-        assert_eq!(view.replica.map(nbd_topology::ReplicaId::get), Some(2));
+        assert_eq!(view.replica.map(nbd_model::ReplicaId::get), Some(2));
         assert_eq!((view.term, view.serving, view.members.len()), (Term(7), true, 2));
         let fresh = v1::ShardView { replica: 0, leader: None, serving: false, ..wire() };
         assert_eq!(view_from(fresh).unwrap().replica, None);

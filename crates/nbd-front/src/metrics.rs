@@ -23,8 +23,8 @@ use std::time::Duration;
 
 use metrics::{Counter, Gauge, Histogram, Unit, counter, gauge, histogram};
 use metrics::{describe_counter, describe_gauge, describe_histogram};
+use nbd_model::ShardId;
 use nbd_proto::CommandKind;
-use nbd_topology::ShardId;
 
 fn describe() {
     for (name, help) in [

@@ -1,6 +1,6 @@
 //! Where a shard's leader is, and why it may not answer.
 
-use nbd_topology::{NodeName, ReplicaId, Term};
+use nbd_model::{NodeName, ReplicaId, Term};
 
 /// Where a shard's leader is, as far as this process knows.
 ///

@@ -84,7 +84,7 @@ fn why(status: &ShardStatus) -> String {
 #[cfg(test)]
 mod tests {
     use nbd_front::{LeaderAt, Route};
-    use nbd_topology::{ReplicaId, ShardId, Term};
+    use nbd_model::{ReplicaId, ShardId, Term};
 
     use super::*;
 

@@ -11,7 +11,7 @@
 use metrics::{Counter, Gauge, counter, describe_counter, describe_gauge, gauge};
 use nbd_front::ShardStatus;
 use nbd_front::finder::Observer;
-use nbd_topology::ShardId;
+use nbd_model::ShardId;
 
 /// Says what each metric means.
 pub(crate) fn describe() {

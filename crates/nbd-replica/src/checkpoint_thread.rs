@@ -18,6 +18,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use nbd_log::log::SegmentPool;
+use nbd_model::{LogIndex, NodeName, ShardId};
 use nbd_service::workers::{Bell, Worker, pause};
 use nbd_shard::resync::Absent;
 use nbd_shard::{Checkpointed, InstallPlan};
@@ -25,7 +26,6 @@ use nbd_store::{
     CheckpointError, CheckpointReport, Checkpointer, ChunkImage, ChunkKey, DamagedChunk, FormError,
     Formation, PartlyDamaged, ReceiveError, RecoveredShard, SpaceGauge,
 };
-use nbd_topology::{LogIndex, NodeName, ShardId};
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot, watch};
 use tracing::{debug, info, warn};

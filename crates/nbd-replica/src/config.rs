@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use clap::{CommandFactory as _, Parser};
 use nbd_front::{InvalidDefaultSize, VolumesConfig};
+use nbd_model::{NodeName, ShardId};
 use nbd_service::trace::{self, InvalidTrace};
 use nbd_service::{ByteSize, ClusterConfig, HumanDuration, LogFormat, NodeAddresses};
-use nbd_topology::{NodeName, ShardId};
 
 /// Command line of `nbd-replica`. Each flag can also be given by the environment variable named.
 #[derive(Debug, Clone, Parser)]

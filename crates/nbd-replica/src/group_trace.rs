@@ -24,11 +24,11 @@ use std::time::{Duration, Instant, SystemTime};
 
 use bytes::Bytes;
 use nbd_consensus::{Brief, EntryKind, PeerStatus, Role};
+use nbd_model::{LogIndex, NodeName, ReplicaId, Term};
 use nbd_rpc::v1::TraceNote;
 use nbd_service::trace::{Context, Kind, Span, Tracer, ago, halves, time_of};
 use nbd_shard::LogWrite;
 use nbd_store::{SessionId, decode_all};
-use nbd_topology::{LogIndex, NodeName, ReplicaId, Term};
 
 use crate::clock;
 use crate::hosted::Underway;

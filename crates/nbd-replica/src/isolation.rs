@@ -23,8 +23,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use nbd_consensus::Role;
+use nbd_model::{ReplicaId, ShardId};
 use nbd_rpc::{v1, within};
-use nbd_topology::{ReplicaId, ShardId};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, MissedTickBehavior};

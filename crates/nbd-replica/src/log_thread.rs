@@ -10,11 +10,11 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use nbd_log::log::{LogWriter, SegmentPool};
+use nbd_model::{LogIndex, NodeName, ShardId};
 use nbd_service::trace::Span;
 use nbd_service::workers::{Worker, pause};
 use nbd_shard::log_write::{AppendTo, Queued, take_copies, take_urgent, write_first};
 use nbd_shard::{LogTail, LogWrite, Persisted};
-use nbd_topology::{LogIndex, NodeName, ShardId};
 use tokio::sync::mpsc::error::TrySendError;
 use tokio::sync::mpsc::{self, Receiver, Sender};
 use tokio_util::sync::CancellationToken;

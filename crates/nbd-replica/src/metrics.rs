@@ -42,8 +42,8 @@ use metrics::{Counter, Gauge, Histogram, Unit, counter, gauge, histogram};
 use metrics::{describe_counter, describe_gauge, describe_histogram};
 use nbd_consensus::{Role, Timestamp};
 use nbd_log::log::SegmentPool;
+use nbd_model::{LogIndex, ShardId};
 use nbd_store::{CheckpointReport, SpaceGauge};
-use nbd_topology::{LogIndex, ShardId};
 
 use crate::group_task::GroupStatus;
 

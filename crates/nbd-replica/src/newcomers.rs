@@ -4,8 +4,8 @@
 //! lead, or need this replica's vote to do so. So each of them gets answers from its first message
 //! on, if this node knows the address of its node.
 
+use nbd_model::ReplicaId;
 use nbd_store::ReplicaInfo;
-use nbd_topology::ReplicaId;
 
 /// Newcomers of one group that are answered at the same time.
 const NEWCOMERS_MAX: usize = 16;

@@ -10,10 +10,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use nbd_front::Route;
+use nbd_model::LogIndex;
 use nbd_rpc::{v1, within};
 use nbd_service::{Readiness, ReadyLatch, Shutdown};
 use nbd_store::Formation;
-use nbd_topology::LogIndex;
 
 use crate::formation::{AdminPeers, Oneself};
 use crate::group_task::GroupHandle;

@@ -10,12 +10,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use metrics::{Counter, counter};
+use nbd_model::{LogIndex, ShardId};
 use nbd_service::workers::spawn_blocking;
 use nbd_store::limits::BLOCKS_PER_CHUNK;
 use nbd_store::{
     ChunkImage, ChunkIndex, ChunkKey, DamagedBlock, ReplicaInfo, ShardReader, VolumeId,
 };
-use nbd_topology::{LogIndex, ShardId};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;

@@ -12,7 +12,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use nbd_topology::{NodeName, Term};
+use nbd_model::{NodeName, Term};
 use parking_lot::Mutex;
 
 /// Time that a node has to end before the next one may. By then the leader knows that the node is

@@ -12,11 +12,11 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use metrics::{Counter, counter};
+use nbd_model::{LogIndex, ReplicaId, ShardId};
 use nbd_rpc::v1;
 use nbd_service::workers::run_blocking;
 use nbd_shard::resync::{digest_range_from, unequal_ranges};
 use nbd_store::{ChunkImage, ChunkIndex, ChunkKey, ReadError, ReceiveError, ShardReader, VolumeId};
-use nbd_topology::{LogIndex, ReplicaId, ShardId};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tonic::Code;
@@ -444,7 +444,7 @@ async fn copy(source: &ChunkSource, upto: LogIndex, volume: VolumeId, chunk: Chu
 #[cfg(test)]
 mod tests {
     use bytes::Bytes;
-    use nbd_topology::LogIndex;
+    use nbd_model::LogIndex;
 
     use super::*;
 

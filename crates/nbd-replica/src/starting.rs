@@ -76,7 +76,7 @@ mod tests {
     async fn a_node_lives_and_is_not_ready_until_its_store_is_open() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
-        let report = Report::opening(&"n1".parse().unwrap(), &[nbd_topology::ShardId(3)]);
+        let report = Report::opening(&"n1".parse().unwrap(), &[nbd_model::ShardId(3)]);
         let metrics = PrometheusBuilder::new().build_recorder().handle();
         let starting = Starting::serve(&listener, report, metrics).unwrap();
         assert!(get(address, "/livez").await.starts_with("HTTP/1.0 200"));

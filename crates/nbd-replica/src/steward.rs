@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use nbd_consensus::Status;
 use nbd_front::Route;
-use nbd_topology::{NodeName, ReplicaId};
+use nbd_model::{NodeName, ReplicaId};
 use tokio::sync::Notify;
 use tokio::time::{Instant, MissedTickBehavior};
 use tokio_util::sync::CancellationToken;

@@ -2,7 +2,7 @@
 
 use std::error::Error;
 
-use nbd_topology::{ClusterName, InvalidName, NodeName, ReplicaId, ShardId};
+use nbd_model::{ClusterName, InvalidName, NodeName, ReplicaId, ShardId};
 use tonic::{Code, Status};
 
 use crate::not_begun::not_begun;

@@ -1,7 +1,7 @@
 //! The checks with which two nodes make sure that they belong together.
 
 use bytes::Bytes;
-use nbd_topology::{ClusterName, NodeName, ReplicaId, ShardId};
+use nbd_model::{ClusterName, NodeName, ReplicaId, ShardId};
 
 use crate::error::Refusal;
 

@@ -54,7 +54,7 @@ fn reason_of_earlier_release(text: &str) -> Option<NotBegun> {
 
 #[cfg(test)]
 mod tests {
-    use nbd_topology::ShardId;
+    use nbd_model::ShardId;
 
     use super::*;
     use crate::{Refusal, conflict_of};

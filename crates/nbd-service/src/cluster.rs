@@ -39,7 +39,7 @@ use std::collections::HashMap;
 use std::num::NonZeroU32;
 use std::path::Path;
 
-use nbd_topology::{ClusterName, NodeName, ReplicaId, ShardId, ShardMap};
+use nbd_model::{ClusterName, NodeName, ReplicaId, ShardId, ShardMap};
 
 pub use self::address::{HostPort, InvalidAddress};
 pub use self::error::{ConfigError, Origin, Problem};

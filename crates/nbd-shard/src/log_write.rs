@@ -10,8 +10,8 @@ use std::collections::BTreeSet;
 use nbd_consensus::{Append, Entry, HardState, ReadyNumber};
 use nbd_log::checksum::crc32c;
 use nbd_log::log::{AppendError, EntryRecord, LogPosition, LogWriter, Record, SegmentPool};
+use nbd_model::ShardId;
 use nbd_store::EntryPlace;
-use nbd_topology::ShardId;
 
 use crate::event::Persisted;
 use crate::recovered::{log_hard_state, log_kind};

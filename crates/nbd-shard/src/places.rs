@@ -3,8 +3,8 @@
 use std::collections::VecDeque;
 
 use nbd_log::log::LogPosition;
+use nbd_model::LogIndex;
 use nbd_store::EntryPlace;
-use nbd_topology::LogIndex;
 
 use crate::limits::KEPT_ENTRIES_MAX;
 
@@ -130,7 +130,7 @@ impl Places {
 #[cfg(test)]
 mod tests {
     use nbd_log::log::EntryKind;
-    use nbd_topology::Term;
+    use nbd_model::Term;
 
     use super::*;
 

@@ -2,8 +2,8 @@
 
 use nbd_consensus::{Entry, EntryKind as RaftKind, HardState, Recovered};
 use nbd_log::log::EntryKind;
+use nbd_model::ReplicaId;
 use nbd_store::{RaftRecovered, TailEntry};
-use nbd_topology::ReplicaId;
 
 /// Raft's name for a kind of entry in the log.
 #[must_use]

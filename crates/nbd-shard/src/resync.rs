@@ -23,8 +23,8 @@ mod passes;
 
 use std::time::Duration;
 
+use nbd_model::LogIndex;
 use nbd_store::{ChunkKey, ChunkRun, ChunkStamp, ShardSnapshot};
-use nbd_topology::LogIndex;
 
 pub use self::compare::{Unfinished, digest_range_from, unequal_ranges, unfinished};
 use self::passes::Passes;

@@ -42,7 +42,7 @@ use std::ops::Range;
 
 use bytes::{BufMut, Bytes, BytesMut};
 use nbd_log::checksum::crc32c;
-use nbd_topology::ReplicaId;
+use nbd_model::ReplicaId;
 
 pub use self::catalogue::{
     CreateVolumeBody, NewVolume, UpdateVolumeBody, VolumeUpdate, encode_cordon_node,

@@ -20,7 +20,7 @@ use std::sync::Arc;
 
 use nbd_log::checksum::Crc32c;
 use nbd_log::io::{Disk, OpenMode};
-use nbd_topology::{ReplicaId, ShardId};
+use nbd_model::{ReplicaId, ShardId};
 
 const FILE_BYTES: usize = 16;
 

@@ -22,8 +22,8 @@ use std::io;
 use nbd_log::checksum::crc32c;
 use nbd_log::io::{Disk, OpenMode};
 use nbd_log::log::LogIdentity;
-use nbd_topology::ids::NAME_BYTES_MAX;
-use nbd_topology::{ClusterName, NodeName};
+use nbd_model::ids::NAME_BYTES_MAX;
+use nbd_model::{ClusterName, NodeName};
 use rand::{Rng, RngExt};
 
 /// Name of the file.

@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use nbd_topology::ShardId;
+use nbd_model::ShardId;
 
 /// A volume, for the life of its cluster: the shard in the upper 32 bits, a number that rises by
 /// one with each volume of the shard in the lower. Never 0, never reused.

@@ -18,7 +18,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use nbd_topology::{Membership, MembershipChange, NodeName, ReplicaId};
+use nbd_model::{Membership, MembershipChange, NodeName, ReplicaId};
 
 use crate::limits::{ADDRESS_BYTES_MAX, CORDONED_MAX, REPLICAS_KNOWN_MAX};
 use crate::outcome::Rejection;

@@ -19,7 +19,7 @@ use nbd_log::log::{
     HardState, Log, LogOpenError, LogOptions, LogPosition, LogReadError, LogReader, LogWriter,
     ScannedRecord, SegmentPool,
 };
-use nbd_topology::{ClusterName, LogIndex, MembershipChange, NodeName, ShardId};
+use nbd_model::{ClusterName, LogIndex, MembershipChange, NodeName, ShardId};
 use parking_lot::RwLock;
 use rand::SeedableRng;
 use rand::rngs::StdRng;

@@ -16,7 +16,7 @@
 use bytes::{Bytes, BytesMut};
 use nbd_log::checksum::crc32c;
 use nbd_log::log::{EntryKind, HardState, LogPosition, LogReadError, LogReader, ScannedEntry};
-use nbd_topology::{LogIndex, Membership, MembershipChange, ShardId, Term};
+use nbd_model::{LogIndex, Membership, MembershipChange, ShardId, Term};
 
 use crate::checkpoint::newer_vote;
 use crate::chunk::record::ShardRecord;

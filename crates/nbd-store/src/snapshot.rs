@@ -17,7 +17,7 @@
 
 use bytes::Bytes;
 use nbd_log::checksum::crc32c;
-use nbd_topology::{LogIndex, ShardId, Term};
+use nbd_model::{LogIndex, ShardId, Term};
 
 use crate::chunk::database::Contents;
 use crate::chunk::record::{ShardRecord, decode_volume, encode_volume};

@@ -19,7 +19,7 @@
 
 use bytes::Bytes;
 use nbd_log::checksum::crc32c;
-use nbd_topology::{LogIndex, Membership, Term};
+use nbd_model::{LogIndex, Membership, Term};
 
 use crate::checkpoint::CheckpointError;
 use crate::chunk::meta::ChunkKey;

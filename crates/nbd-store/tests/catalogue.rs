@@ -14,13 +14,13 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use common::{BLOCK, CHUNK, Failure, MIB, Model, Node, OWNER, SHARD};
 use nbd_log::io::{CrashStyle, MemoryDisk};
+use nbd_model::{LogIndex, ReplicaId};
 use nbd_store::{
     CheckpointError, Epoch, Labels, ListPosition, ListQuery, NewVolume, Outcome, ReadError,
     Rejection, SessionId, VolumeId, VolumeInfo, VolumeOrder, VolumeUpdate, encode_cordon_node,
     encode_delete_volume, encode_new_volume, encode_open_session, encode_resize_volume,
     encode_set_replacement, encode_update_volume, encode_write, encode_write_zeroes,
 };
-use nbd_topology::{LogIndex, ReplicaId};
 use proptest::prelude::*;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};

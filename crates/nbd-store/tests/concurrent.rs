@@ -15,8 +15,8 @@ use std::time::{Duration, Instant};
 
 use common::{BLOCK, MIB, Node, Op, SESSION, options, pattern};
 use nbd_log::io::FileDisk;
+use nbd_model::LogIndex;
 use nbd_store::{Applied, Epoch, Outcome, ReadError, StoreOptions, encode_trim, encode_write};
-use nbd_topology::LogIndex;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
@@ -177,7 +177,7 @@ fn readers_see_old_or_new_but_never_a_mixture() {
 fn append(
     log: &mut nbd_log::log::LogWriter,
     index: LogIndex,
-    term: nbd_topology::Term,
+    term: nbd_model::Term,
     data: &bytes::Bytes,
 ) -> nbd_log::log::LogPosition {
     use nbd_log::log::{AppendError, EntryKind, EntryRecord, Record};

@@ -16,13 +16,13 @@ use common::{
 use nbd_log::checksum::crc32c;
 use nbd_log::io::{CrashStyle, MemoryDisk};
 use nbd_log::log::{EntryKind, EntryRecord, Record};
+use nbd_model::{LogIndex, Membership, MembershipChange, ReplicaId, Term};
 use nbd_store::{
     Applied, CheckpointError, ChunkIndex, ChunkKey, ChunkRun, DamagedChunk, Epoch, FormError,
     Formation, Outcome, Owner, PartlyDamaged, ReadError, Rejection, ReplicaAddresses, ReplicaInfo,
     ReplicaRegistration, SessionId, StoreOptions, VolumeId, encode_close_session,
     encode_end_sessions, encode_open_session, encode_register_replica, encode_write,
 };
-use nbd_topology::{LogIndex, Membership, MembershipChange, ReplicaId, Term};
 use proptest::prelude::*;
 use rand::SeedableRng;
 use rand::rngs::StdRng;

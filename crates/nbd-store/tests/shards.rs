@@ -15,11 +15,11 @@ use bytes::Bytes;
 use common::{CHUNK, OWNER, Op, SESSION, options};
 use nbd_log::io::MemoryDisk;
 use nbd_log::log::{EntryKind, EntryRecord, HardState, LogWriter, Record};
+use nbd_model::{LogIndex, ShardId, Term};
 use nbd_store::{
     Applied, Epoch, NodeStore, OpenError, Outcome, RecoveredShard, StoreOptions, VolumeId,
     encode_create_volume, encode_open_session, stored_shards,
 };
-use nbd_topology::{LogIndex, ShardId, Term};
 
 const SHARDS: [ShardId; 2] = [ShardId(3), ShardId(9)];
 

@@ -9,9 +9,9 @@ use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
 use nbd_api::{CreateVolume, Volume};
+use nbd_model::DEFAULT_VOLUME_NAME;
 use nbd_proto::ExportName;
 use nbd_service::HostPort;
-use nbd_topology::DEFAULT_VOLUME_NAME;
 
 use crate::api::{Client, Connection, Lookup, Settings, Url};
 use crate::failure::{CONFLICT, Failure, NOT_FOUND};

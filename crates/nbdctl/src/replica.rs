@@ -38,7 +38,7 @@ pub(crate) struct Args {
         global = true,
         value_name = "NAME"
     )]
-    cluster: nbd_topology::ClusterName,
+    cluster: nbd_model::ClusterName,
 
     /// The number of the shard.
     #[arg(long, default_value_t = 0, global = true, value_name = "N")]

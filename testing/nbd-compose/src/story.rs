@@ -5,8 +5,8 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::{Instant, SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context as _, anyhow, bail};
+use nbd_model::shard_of;
 use nbd_testkit::{SpanCollector, seed, tools};
-use nbd_topology::shard_of;
 
 use crate::TestArgs;
 use crate::clients::{self, IMAGE_BYTES, PATTERN_BYTES};

@@ -3,8 +3,8 @@
 use std::fmt;
 
 use nbd_consensus::HardState;
+use nbd_model::{LogIndex, ReplicaId, ShardId, Term};
 use nbd_store::VolumeId;
-use nbd_topology::{LogIndex, ReplicaId, ShardId, Term};
 
 use crate::history::{OperationId, Value};
 use crate::linear::Violation;

@@ -8,10 +8,10 @@ use std::ops::Range;
 
 use bytes::Bytes;
 use nbd_consensus::{EntryKind, HardState, Role};
+use nbd_model::{LogIndex, ReplicaId, ShardId, Term};
 use nbd_shard::{LogWrite, ShardReplica};
 use nbd_store::command::CreateVolumeBody;
 use nbd_store::{CommandHeader, CommandKind, Epoch, Owner, RaftRecovered, SessionId, VolumeId};
-use nbd_topology::{LogIndex, ReplicaId, ShardId, Term};
 
 use crate::content;
 use crate::failure::Breach;

@@ -29,10 +29,10 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use nbd_consensus::{Role, Timestamp};
+use nbd_model::{ReplicaId, ShardId};
 use nbd_session::{Query, QueryId};
 use nbd_shard::{Actions, Answer, Event, FetchPlan, InstallPlan, LogTail};
 use nbd_store::{EntryPlace, Epoch, Outcome, Owner, Rejection, SessionId, SpaceGrant, VolumeId};
-use nbd_topology::{ReplicaId, ShardId};
 use rand::rngs::StdRng;
 
 use self::clients::{Client, Workload};
@@ -559,8 +559,8 @@ const fn code(rejection: Rejection) -> u8 {
 mod tests {
     use nbd_consensus::SnapshotOffer;
     use nbd_log::io::MemoryDisk;
+    use nbd_model::{LogIndex, Membership, Term};
     use nbd_store::Formation;
-    use nbd_topology::{LogIndex, Membership, Term};
 
     use super::*;
 

@@ -1,6 +1,6 @@
 //! How a group stands, for those who look after every step.
 
-use nbd_topology::LogIndex;
+use nbd_model::LogIndex;
 
 use super::Group;
 use crate::effect::{Brief, Leadership, Role};

@@ -1,6 +1,6 @@
 //! Time: heartbeats and leases of a leader, and when a follower stands for election.
 
-use nbd_topology::{LogIndex, ReplicaId};
+use nbd_model::{LogIndex, ReplicaId};
 use raft::StateRole;
 use raft::eraftpb::{Message, MessageType};
 

@@ -7,8 +7,8 @@
 //! one before it to be committed: a leader proposes none before the last is applied. A restart must
 //! not forget that; see [`known_committed`].
 
+use nbd_model::{LogIndex, Membership, MembershipChange, ReplicaId};
 use nbd_planted::{Fault, is_planted};
-use nbd_topology::{LogIndex, Membership, MembershipChange, ReplicaId};
 use raft::eraftpb::{self, EntryType, MessageType};
 
 use super::Group;

@@ -1,8 +1,8 @@
 //! What peers say.
 
 use bytes::Bytes;
+use nbd_model::ReplicaId;
 use nbd_planted::{Fault, is_planted};
-use nbd_topology::ReplicaId;
 use raft::CAMPAIGN_TRANSFER;
 use raft::eraftpb::{Message, MessageType};
 

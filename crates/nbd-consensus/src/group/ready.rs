@@ -1,6 +1,6 @@
 //! From raft-rs's decisions to effects.
 
-use nbd_topology::LogIndex;
+use nbd_model::LogIndex;
 use raft::eraftpb::{self, EntryType, MessageType};
 
 use super::Group;

@@ -5,7 +5,7 @@
 //! means. raft-rs never sees a snapshot arrive: once the contents are installed, it is set up anew
 //! behind them, as after a restart.
 
-use nbd_topology::{LogIndex, Membership, ReplicaId, Term};
+use nbd_model::{LogIndex, Membership, ReplicaId, Term};
 use raft::eraftpb::{Message, MessageType};
 use raft::{ProgressState, SnapshotStatus, StateRole, Storage as _};
 

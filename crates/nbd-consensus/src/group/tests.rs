@@ -9,7 +9,7 @@ use crate::limits::{ENTRY_OVERHEAD_BYTES, READS_WAITING_MAX};
 use std::time::Duration;
 
 use bytes::Bytes;
-use nbd_topology::{Membership, ShardId};
+use nbd_model::{Membership, ShardId};
 use protobuf::Message as _;
 use raft::eraftpb::{self, ConfChange};
 

@@ -1,4 +1,4 @@
-use nbd_topology::Term;
+use nbd_model::Term;
 
 use super::*;
 use crate::effect::HardState as OurHardState;

@@ -13,7 +13,7 @@ use nbd_consensus::{
     Leadership, MessageError, OutMessage, Proposal, ReadMode, Recovered, RejectReason, Role,
     Ticket, Timestamp, decode_change,
 };
-use nbd_topology::{LogIndex, Membership, MembershipChange, ReplicaId, ShardId, Term};
+use nbd_model::{LogIndex, Membership, MembershipChange, ReplicaId, ShardId, Term};
 use protobuf::Message as _;
 use raft::eraftpb::{Message, MessageType};
 

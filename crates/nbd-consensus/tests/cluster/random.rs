@@ -1,7 +1,7 @@
 //! Long random runs.
 
 use nbd_consensus::{GroupConfig, Input, ReadMode};
-use nbd_topology::{MembershipChange, ReplicaId};
+use nbd_model::{MembershipChange, ReplicaId};
 
 use crate::harness::Cluster;
 

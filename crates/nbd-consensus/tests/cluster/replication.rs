@@ -1,7 +1,7 @@
 //! Elections, replication, loss and return of leaders.
 
 use nbd_consensus::{Input, Role};
-use nbd_topology::{LogIndex, ReplicaId};
+use nbd_model::{LogIndex, ReplicaId};
 
 use crate::harness::{Cluster, Outcome};
 

@@ -3,8 +3,8 @@
 use std::future::Future;
 use std::time::Duration;
 
+use nbd_model::ShardId;
 use nbd_rpc::{never_sent, reason, why_not_begun};
-use nbd_topology::ShardId;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tonic::transport::Channel;

@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
+use nbd_model::ShardId;
 use nbd_rpc::v1::admin_client::AdminClient;
 use nbd_rpc::v1::control_client::ControlClient;
 use nbd_rpc::{MESSAGE_BYTES_MAX, reason, v1, within};
 use nbd_service::trace::{Span, TRACEPARENT, client_span};
-use nbd_topology::ShardId;
 use tonic::Request;
 use tonic::metadata::AsciiMetadataValue;
 use tonic::transport::Channel;

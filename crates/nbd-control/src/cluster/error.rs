@@ -1,7 +1,7 @@
 //! Why a call came to nothing.
 
+use nbd_model::ShardId;
 use nbd_rpc::{v1, why_not_begun};
-use nbd_topology::ShardId;
 use prost::Message as _;
 use tonic::{Code, Status};
 

@@ -9,7 +9,7 @@ use axum::extract::{FromRequest, FromRequestParts, Path, Query, Request};
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, header};
 use nbd_api::ProblemType;
-use nbd_topology::ShardId;
+use nbd_model::ShardId;
 use serde::de::DeserializeOwned;
 use serde_json::{Map, Value};
 

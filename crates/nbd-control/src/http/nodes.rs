@@ -7,8 +7,8 @@ use axum::extract::State;
 use axum::http::StatusCode;
 use axum::response::Response;
 use nbd_api::{Node, Operation, PREFIX, Page};
+use nbd_model::ShardId;
 use nbd_rpc::v1;
-use nbd_topology::ShardId;
 
 use super::input::{Params, Segments};
 use super::problem::Failure;

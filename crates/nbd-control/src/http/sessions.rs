@@ -7,8 +7,8 @@ use axum::extract::State;
 use axum::http::StatusCode;
 use nbd_api::time::from_millis;
 use nbd_api::{Attachment, IoCounts, LostSession, Page, Session, Timestamp};
+use nbd_model::ShardId;
 use nbd_rpc::v1;
-use nbd_topology::ShardId;
 use serde::{Deserialize, Serialize};
 
 use super::input::{Params, Segments};

@@ -11,10 +11,10 @@ use nbd_api::{
     Activity, AddMember, Operation, PREFIX, Page, ReplaceMember, Shard, TransferLeadership,
     VolumeActivity,
 };
+use nbd_model::{NodeName, ShardId};
 use nbd_rpc::v1;
 use nbd_service::HostPort;
 use nbd_service::cluster::GRPC_PORT;
-use nbd_topology::{NodeName, ShardId};
 
 use super::input::{self, Body, Fields, OptionalBody, Params, Segments};
 use super::problem::Failure;

@@ -13,10 +13,10 @@ use nbd_api::{
     CreateVolume, IDEMPOTENCY_KEY, ListedVolume, PREFIX, Page, ResizeVolume, TraceVolume, Traced,
     UpdateVolume, Volume, VolumeDetails,
 };
+use nbd_model::ShardId;
 use nbd_rpc::v1;
 use nbd_store::labels::is_label_name;
 use nbd_store::limits::{DESCRIPTION_BYTES_MAX, VOLUME_NAME_BYTES_MAX};
-use nbd_topology::ShardId;
 use serde::{Deserialize, Serialize};
 
 use super::input::{Body, Fields, Params, Segments};

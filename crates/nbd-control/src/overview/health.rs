@@ -1,8 +1,8 @@
 //! What makes a shard less than well.
 
 use nbd_api::{Member, MemberRole};
+use nbd_model::ShardId;
 use nbd_service::ByteSize;
-use nbd_topology::ShardId;
 
 use super::Overview;
 use crate::limits::{LAG_MAX, WRITABLE_MIN};

@@ -20,7 +20,7 @@ mod tests;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use nbd_topology::{NodeName, ReplicaId, Term};
+use nbd_model::{NodeName, ReplicaId, Term};
 
 use crate::route::{LeaderAt, Route};
 

@@ -7,13 +7,13 @@ use std::sync::Arc;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use bytes::BytesMut;
+use nbd_model::{DEFAULT_VOLUME_NAME, shard_of};
 use nbd_proto::{
     ExportInfo, ExportName, ExportRefusal, HandshakeEvent, Negotiated, Purpose, ReplyStyle,
     ServerHandshake,
 };
 use nbd_splice::Unsent;
 use nbd_store::{Labels, NewVolume, Outcome, VolumeInfo, command};
-use nbd_topology::{DEFAULT_VOLUME_NAME, shard_of};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::task::JoinSet;

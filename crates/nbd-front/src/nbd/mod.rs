@@ -22,10 +22,10 @@ mod trace;
 use std::collections::HashMap;
 use std::num::NonZeroU32;
 
+use nbd_model::ShardId;
 use nbd_service::Shutdown;
 use nbd_service::trace::Tracer;
 use nbd_splice::Pipes;
-use nbd_topology::ShardId;
 use tokio::sync::watch;
 
 use self::splice::Splicing;

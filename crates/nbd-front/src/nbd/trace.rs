@@ -8,10 +8,10 @@
 
 use std::time::Instant;
 
+use nbd_model::ShardId;
 use nbd_proto::{Command, CommandKind};
 use nbd_service::trace::{Context, Kind, Span, Tracer, time_of};
 use nbd_store::VolumeId;
-use nbd_topology::ShardId;
 
 /// A number as an attribute.
 fn number(value: u64) -> i64 {

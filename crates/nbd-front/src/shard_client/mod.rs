@@ -33,10 +33,10 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
+use nbd_model::{ClusterName, ShardId};
 use nbd_relay::Caller;
 use nbd_service::Shutdown;
 use nbd_store::{Outcome, Owner, VolumeId, VolumeInfo, command};
-use nbd_topology::{ClusterName, ShardId};
 use tokio::sync::watch;
 use tokio::time::Instant;
 use tracing::info;

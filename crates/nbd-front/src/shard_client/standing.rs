@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use nbd_topology::ReplicaId;
+use nbd_model::ReplicaId;
 use tokio::time::Instant;
 
 use crate::route::LeaderAt;

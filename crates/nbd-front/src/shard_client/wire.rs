@@ -2,9 +2,9 @@
 //! and the calls that need no session.
 
 use bytes::Bytes;
+use nbd_model::ShardId;
 use nbd_rpc::{reason, v1};
 use nbd_store::{Outcome, Rejection, VolumeId, VolumeInfo};
-use nbd_topology::ShardId;
 use tracing::debug;
 
 use super::Access;

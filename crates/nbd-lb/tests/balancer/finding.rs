@@ -3,8 +3,8 @@
 use std::time::{Duration, Instant};
 
 use nbd_front::Route;
+use nbd_model::ShardId;
 use nbd_testkit::Cluster;
-use nbd_topology::ShardId;
 
 use crate::support::{Balancer, SHARD, cluster, stale_but, start, toml};
 

@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 use std::num::NonZeroU32;
 
+use nbd_model::shard_of;
 use nbd_testkit::{Cluster, NbdClient, list_exports};
-use nbd_topology::shard_of;
 
 use crate::support::{Balancer, start, toml};
 

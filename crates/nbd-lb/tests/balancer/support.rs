@@ -9,10 +9,10 @@ use clap::Parser as _;
 use metrics_exporter_prometheus::PrometheusBuilder;
 use nbd_front::Route;
 use nbd_lb::{Args, Config, LoadBalancer};
+use nbd_model::ShardId;
 use nbd_service::ClusterConfig;
 use nbd_testkit::http::{self, Response};
 use nbd_testkit::{Cluster, ClusterBuilder, NbdClient, NodeProcess, Target};
-use nbd_topology::ShardId;
 use tokio::runtime::Runtime;
 
 /// Time for anything that is awaited; nothing takes nearly as long.

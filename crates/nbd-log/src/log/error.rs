@@ -3,7 +3,7 @@
 use std::fmt;
 use std::io;
 
-use nbd_topology::{LogIndex, ShardId};
+use nbd_model::{LogIndex, ShardId};
 
 use super::record::{LogIdentity, LogPosition};
 use crate::limits::{SEGMENT_BYTES_MAX, SEGMENT_BYTES_MIN, SEGMENTS_MIN};

@@ -52,7 +52,7 @@
 //! nothing, whatever is in them. A file is overwritten only once a durable batch or header says so
 //! of it; where none does yet, a closing batch without records goes into the last block first.
 
-use nbd_topology::{LogIndex, ShardId, Term};
+use nbd_model::{LogIndex, ShardId, Term};
 
 use super::record::{EntryKind, HardState, Record, ScannedEntry, ScannedRecord};
 use crate::checksum::crc32c;

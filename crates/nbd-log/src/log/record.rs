@@ -3,7 +3,7 @@
 use std::fmt;
 
 use bytes::Bytes;
-use nbd_topology::{LogIndex, ShardId, Term};
+use nbd_model::{LogIndex, ShardId, Term};
 
 /// A byte's place in the log: segment sequence number times segment size, plus the offset in the
 /// segment. Rises for ever; 0 is never the place of anything, since sequence numbers start at 1.

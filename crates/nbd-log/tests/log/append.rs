@@ -6,7 +6,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use nbd_log::io::{Disk, MemoryDisk};
 use nbd_log::log::{AppendError, LogOptions, LogPosition, LogReadError, OptionsError};
-use nbd_topology::{LogIndex, ShardId};
+use nbd_model::{LogIndex, ShardId};
 
 use crate::support::{
     BLOCK, Kept, OPTIONS, Opened, SEGMENT, entry, free, hard_state, open, open_with, payload,

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use nbd_log::io::{CrashStyle, MemoryDisk};
 use nbd_log::log::{AppendError, LogOpenError, LogOptions};
-use nbd_topology::{LogIndex, ShardId};
+use nbd_model::{LogIndex, ShardId};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use nbd_log::io::MemoryDisk;
 use nbd_log::log::EntryKind;
 use nbd_log::log::format::{BatchHeader, ParsedSegmentHeader, SegmentHeader};
-use nbd_topology::{LogIndex, ShardId, Term};
+use nbd_model::{LogIndex, ShardId, Term};
 
 use crate::support::{BLOCK, IDENTITY, Kept, SEGMENT, hard_state, open, read_file};
 

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use nbd_log::io::MemoryDisk;
 use nbd_log::log::{AppendError, LogOptions, LogPin, LogPosition};
-use nbd_topology::{LogIndex, ShardId};
+use nbd_model::{LogIndex, ShardId};
 use proptest::prelude::*;
 
 use crate::support::{Kept, OPTIONS, Opened, SEGMENT, entry, free, hard_state, open_with, payload};

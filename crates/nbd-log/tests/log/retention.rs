@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use nbd_log::io::{CrashStyle, Disk, MemoryDisk};
 use nbd_log::log::{AppendError, LogOptions, LogPosition};
-use nbd_topology::{LogIndex, ShardId};
+use nbd_model::{LogIndex, ShardId};
 
 use crate::support::{OPTIONS, Opened, SEGMENT, entry, free, open, open_with, payload};
 

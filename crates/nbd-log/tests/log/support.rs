@@ -10,7 +10,7 @@ use nbd_log::log::{
     AppendError, EntryKind, EntryRecord, HardState, Log, LogIdentity, LogOpenError, LogOptions,
     LogPosition, Record, ScannedRecord, SegmentPool,
 };
-use nbd_topology::{LogIndex, ShardId, Term};
+use nbd_model::{LogIndex, ShardId, Term};
 use rand::TryRng;
 
 pub(crate) const BLOCK: u64 = 4096;

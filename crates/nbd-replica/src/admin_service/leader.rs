@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use nbd_consensus::{RejectReason, Role, Status};
 use nbd_front::{LeaderAt, Route, RunError};
+use nbd_model::{LogIndex, MembershipChange, NodeName, ReplicaId};
 use nbd_rpc::not_begun;
 use nbd_rpc::v1::{self, NotBegun};
 use nbd_shard::Answer;
@@ -12,7 +13,6 @@ use nbd_store::{
     Formation, Outcome, Rejection, ReplicaInfo, ReplicaRegistration, encode_register_replica,
     encode_set_replacement,
 };
-use nbd_topology::{LogIndex, MembershipChange, NodeName, ReplicaId};
 use tonic::Status as Refused;
 use tracing::info;
 

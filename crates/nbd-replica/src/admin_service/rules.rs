@@ -5,8 +5,8 @@
 use std::collections::BTreeSet;
 
 use nbd_consensus::{PeerStatus, RejectReason, Status};
+use nbd_model::{NodeName, ReplicaId};
 use nbd_store::{ReplicaInfo, ReplicaRegistration};
-use nbd_topology::{NodeName, ReplicaId};
 
 /// Committed entries that a replica may lack and still be asked to take over from a leader that has
 /// no other reason to leave: nothing is committed until it has them.
@@ -290,8 +290,8 @@ impl Denied {
 #[cfg(test)]
 pub(crate) mod tests {
     use nbd_consensus::Role;
+    use nbd_model::{LogIndex, Membership, Term};
     use nbd_store::ReplicaAddresses;
-    use nbd_topology::{LogIndex, Membership, Term};
 
     use super::*;
 

@@ -5,11 +5,11 @@ use std::time::Duration;
 
 use nbd_consensus::{GroupConfig, limits};
 use nbd_log::log::LogReader;
+use nbd_model::{LogIndex, ShardId};
 use nbd_service::Shutdown;
 use nbd_service::trace::Tracer;
 use nbd_shard::ShardReplica;
 use nbd_store::{CheckpointError, FormError, Formation, RecoveredShard};
-use nbd_topology::{LogIndex, ShardId};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;

@@ -13,8 +13,8 @@ use std::time::{Duration, Instant};
 
 use nbd_consensus::{Role, Status};
 use nbd_front::finder::send_changed;
+use nbd_model::{LogIndex, ReplicaId, ShardId};
 use nbd_shard::resync::is_shorter;
-use nbd_topology::{LogIndex, ReplicaId, ShardId};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tracing::info;

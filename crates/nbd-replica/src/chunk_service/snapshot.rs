@@ -6,6 +6,8 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use nbd_log::checksum::crc32c;
+use nbd_model::ids::NAME_BYTES_MAX;
+use nbd_model::{LogIndex, Membership, ReplicaId, Term};
 use nbd_rpc::error::Refusal;
 use nbd_rpc::identity::replica_id;
 use nbd_rpc::v1;
@@ -16,8 +18,6 @@ use nbd_store::limits::{
     LABEL_VALUE_BYTES_MAX, LABELS_MAX, REPLICAS_KNOWN_MAX, SESSION_WINDOW, SESSIONS_MAX,
     VOLUME_NAME_BYTES_MAX, VOLUMES_MAX,
 };
-use nbd_topology::ids::NAME_BYTES_MAX;
-use nbd_topology::{LogIndex, Membership, ReplicaId, Term};
 use tokio::sync::OwnedSemaphorePermit;
 use tonic::Status;
 

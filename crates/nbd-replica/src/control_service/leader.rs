@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 use nbd_front::RunError;
+use nbd_model::NodeName;
 use nbd_rpc::{conflict, v1};
 use nbd_service::workers::run_blocking;
 use nbd_store::command::{self, NewVolume, VolumeUpdate};
@@ -9,7 +10,6 @@ use nbd_store::{
     AdmissionKind, CommandError, Epoch, ListQuery, Outcome, ReadError, Rejection, SessionId,
     SessionInfo, ShardReader, VolumeId, VolumeInfo,
 };
-use nbd_topology::NodeName;
 use tonic::Status;
 use tracing::info;
 use xxhash_rust::xxh3::xxh3_128;
@@ -417,7 +417,7 @@ impl Leader<'_> {
         let allocated = self.allocated(ShardReader::allocated_total).await?;
         let reader = self.reader();
         let cordoned = reader.cordoned().iter().map(ToString::to_string).collect();
-        let replacement = |(old, new): (nbd_topology::ReplicaId, nbd_topology::ReplicaId)| {
+        let replacement = |(old, new): (nbd_model::ReplicaId, nbd_model::ReplicaId)| {
             v1::Replacement { old: old.get(), new: new.get() }
         };
         Ok(v1::GetShardReply {

@@ -15,6 +15,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use nbd_model::ShardId;
 use nbd_rpc::identity::{check_cluster, node_name};
 use nbd_rpc::v1::NotBegun;
 use nbd_rpc::v1::control_client::ControlClient;
@@ -22,7 +23,6 @@ use nbd_rpc::v1::control_server::{Control, ControlServer};
 use nbd_rpc::{Channels, MESSAGE_BYTES_MAX, Refusal, not_begun, v1, within};
 use nbd_service::trace::{Incoming, Span, TRACEPARENT, Tracer};
 use nbd_service::workers::spawn_blocking;
-use nbd_topology::ShardId;
 use tonic::metadata::{AsciiMetadataValue, MetadataMap};
 use tonic::transport::Channel;
 use tonic::{Request, Response, Status};

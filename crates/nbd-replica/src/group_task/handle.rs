@@ -6,10 +6,10 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use bytes::Bytes;
 use nbd_consensus::{Role, Status, Timestamp};
 use nbd_front::{GroupStopped, Route, RunError};
+use nbd_model::{LogIndex, MembershipChange, NodeName, ReplicaId, ShardId, Term};
 use nbd_rpc::v1::{SpaceReport, TraceNote};
 use nbd_shard::{Answer, Checkpointed};
 use nbd_store::{Formation, Outcome, ShardReader, ShardSnapshot};
-use nbd_topology::{LogIndex, MembershipChange, NodeName, ReplicaId, ShardId, Term};
 use tokio::sync::{Notify, mpsc, oneshot, watch};
 
 use crate::chunk_service::copies::Copies;

@@ -3,9 +3,9 @@
 use std::io;
 
 use nbd_log::io::is_out_of_space;
+use nbd_model::{ReplicaId, ShardId};
 use nbd_service::workers::spawn_blocking;
 use nbd_store::GivenUp;
-use nbd_topology::{ReplicaId, ShardId};
 use tracing::warn;
 
 use crate::failure::Failure;

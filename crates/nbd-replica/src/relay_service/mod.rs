@@ -27,9 +27,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use nbd_front::{ByteBudget, RelayStream};
+use nbd_model::{ClusterName, ShardId};
 use nbd_relay::{FromLeader, PREAMBLE};
 use nbd_service::Shutdown;
-use nbd_topology::{ClusterName, ShardId};
 use tokio::io::AsyncReadExt as _;
 use tokio::net::TcpStream;
 use tokio::sync::Semaphore;

@@ -207,7 +207,7 @@ async fn without_a_leader_requests_wait_and_leadership_may_come_home() {
     client.idle(Duration::from_millis(300)).await;
     // This node's own group leads now.
     let mut route = leader.hosted.group.route().borrow().clone();
-    route.term = nbd_topology::Term(3);
+    route.term = nbd_model::Term(3);
     follower.route.send_replace(route);
     assert_eq!(client.done(1).await, [1]);
     assert!(follower.hosted.attached.contains(client.session.id()));

@@ -41,7 +41,7 @@ fn is_lost(chunk: &ChunkDigest, without: &DigestsAt, with: &DigestsAt) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use nbd_topology::LogIndex;
+    use nbd_model::LogIndex;
 
     use super::*;
 

@@ -7,6 +7,7 @@ use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use nbd_model::{LogIndex, ShardId};
 use nbd_service::workers::{joined, run_blocking};
 use nbd_shard::InstallPlan;
 use nbd_shard::resync::{Got, Resync, Want, digest_range_from, unequal_ranges, unfinished};
@@ -14,7 +15,6 @@ use nbd_store::{
     CheckpointError, ChunkImage, ChunkKey, ChunkStamp, ReadError, ReceiveError, ShardReader,
     ShardSnapshot,
 };
-use nbd_topology::{LogIndex, ShardId};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;

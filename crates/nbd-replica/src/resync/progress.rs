@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use metrics::{Counter, Gauge, counter, gauge};
-use nbd_topology::ShardId;
+use nbd_model::ShardId;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tracing::info;

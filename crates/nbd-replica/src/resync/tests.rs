@@ -9,6 +9,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use nbd_log::io::MemoryDisk;
 use nbd_log::log::{EntryKind, EntryRecord, HardState, LogPosition, LogWriter, Record};
+use nbd_model::{LogIndex, Membership, ReplicaId, ShardId, Term};
 use nbd_rpc::v1;
 use nbd_rpc::v1::chunks_server::ChunksServer;
 use nbd_rpc::v1::snapshot_reply::Part;
@@ -19,7 +20,6 @@ use nbd_store::{
     StoreOptions, VolumeId, encode_create_volume, encode_open_session, encode_trim, encode_write,
     encode_write_zeroes,
 };
-use nbd_topology::{LogIndex, Membership, ReplicaId, ShardId, Term};
 use tokio::sync::mpsc;
 use tokio_stream::StreamExt;
 use tokio_util::sync::CancellationToken;

@@ -16,9 +16,9 @@ mod tests;
 use std::time::Duration;
 
 use nbd_front::Route;
+use nbd_model::Membership;
 use nbd_rpc::v1;
 use nbd_store::ReplicaInfo;
-use nbd_topology::Membership;
 use tokio::sync::mpsc;
 use tokio::time::MissedTickBehavior;
 use tokio_util::sync::CancellationToken;

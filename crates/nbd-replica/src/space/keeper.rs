@@ -5,10 +5,10 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use nbd_consensus::{OutMessage, Role, Status};
+use nbd_model::{LogIndex, ReplicaId, ShardId};
 use nbd_rpc::v1::SpaceReport;
 use nbd_service::workers::spawn_blocking;
 use nbd_store::{ReadError, ShardReader, SpaceStanding};
-use nbd_topology::{LogIndex, ReplicaId, ShardId};
 use tracing::{info, warn};
 
 use super::ledger::{Allowance, FullLogs, Ledger, Member};

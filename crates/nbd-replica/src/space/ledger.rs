@@ -17,8 +17,8 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
+use nbd_model::{LogIndex, ReplicaId};
 use nbd_rpc::v1::SpaceReport;
-use nbd_topology::{LogIndex, ReplicaId};
 
 /// Samples kept: at one every 100 ms, a follower may be 25 s behind.
 const SAMPLES_MAX: usize = 256;

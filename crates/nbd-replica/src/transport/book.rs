@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
-use nbd_topology::{NodeName, ReplicaId, ShardId};
+use nbd_model::{NodeName, ReplicaId, ShardId};
 
 use super::peer::Peer;
 use super::{Member, PeerAddress};

@@ -9,7 +9,7 @@
 //! | `raft_ignored_messages_total` | `reason` | messages taken in and thrown away: `shard` not hosted here, `receiver` or `sender` not of the group as known here |
 
 use metrics::{Counter, Gauge, counter, gauge};
-use nbd_topology::NodeName;
+use nbd_model::NodeName;
 
 use super::Lane;
 

@@ -43,10 +43,10 @@ use std::task::Waker;
 
 use bytes::Bytes;
 use nbd_consensus::OutMessage;
+use nbd_model::{ClusterName, NodeName, ReplicaId, ShardId};
 use nbd_rpc::MESSAGE_BYTES_MAX;
 use nbd_rpc::v1::raft_transport_server::RaftTransportServer;
 use nbd_rpc::v1::{DeliverLane, NodeAddresses, SpaceReport, TraceNote};
-use nbd_topology::{ClusterName, NodeName, ReplicaId, ShardId};
 use parking_lot::{Mutex, RwLock};
 use tokio::runtime::Handle;
 use tokio_util::sync::CancellationToken;

@@ -4,8 +4,8 @@ use std::collections::{HashSet, VecDeque};
 use std::task::{Context, Poll, Waker};
 
 use bytes::Bytes;
+use nbd_model::{ReplicaId, ShardId};
 use nbd_rpc::v1::{SpaceReport, TraceNote};
-use nbd_topology::{ReplicaId, ShardId};
 use parking_lot::Mutex;
 
 use super::limits::{

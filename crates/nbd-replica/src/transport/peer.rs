@@ -6,12 +6,12 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use nbd_log::checksum::crc32c;
+use nbd_model::NodeName;
 use nbd_rpc::identity::{PROTOCOL_VERSION, directory_to_bytes};
 use nbd_rpc::v1::deliver_frame::Frame;
 use nbd_rpc::v1::raft_transport_client::RaftTransportClient;
 use nbd_rpc::v1::{DeliverAck, DeliverBatch, DeliverFrame, DeliverHello, RaftMessage, TraceNotes};
 use nbd_rpc::{MESSAGE_BYTES_MAX, is_refusal, reason};
-use nbd_topology::NodeName;
 use parking_lot::Mutex;
 use prost::Message as _;
 use tokio::sync::Notify;

@@ -7,6 +7,7 @@ use std::task::{Context, Poll};
 
 use bytes::Bytes;
 use nbd_log::checksum::crc32c;
+use nbd_model::{NodeName, ShardId};
 use nbd_rpc::identity::{
     check_cluster, check_node, check_protocol, directory_from_bytes, node_name, replica_id,
 };
@@ -16,7 +17,6 @@ use nbd_rpc::v1::{
     DeliverAck, DeliverFrame, DeliverHello, NodeAddresses, RaftMessage, TraceNote, TraceNotes,
 };
 use nbd_rpc::{Refusal, reason};
-use nbd_topology::{NodeName, ShardId};
 use prost::Message as _;
 use tokio::sync::oneshot;
 use tokio_stream::Stream;

@@ -34,7 +34,7 @@ const HOST_BYTES_MAX: usize = 253;
 impl HostPort {
     /// An address of a node of this name, at `port`. Node names are host names by their alphabet.
     #[must_use]
-    pub fn of_node(node: &nbd_topology::NodeName, port: u16) -> Self {
+    pub fn of_node(node: &nbd_model::NodeName, port: u16) -> Self {
         Self { host: node.as_str().to_owned(), port }
     }
 

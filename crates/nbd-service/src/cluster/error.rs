@@ -3,7 +3,7 @@
 use std::fmt;
 use std::path::PathBuf;
 
-use nbd_topology::{InvalidName, ShardId, ShardMapError};
+use nbd_model::{InvalidName, ShardId, ShardMapError};
 
 use super::address::InvalidAddress;
 use super::{VOLUME_BYTES_MAX, VOLUME_BYTES_MIN};

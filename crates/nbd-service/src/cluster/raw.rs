@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::ffi::OsString;
 use std::str::FromStr;
 
-use nbd_topology::{NodeName, ShardId};
+use nbd_model::{NodeName, ShardId};
 use serde::{Deserialize, Serialize};
 
 use super::address::HostPort;
@@ -118,7 +118,7 @@ fn parse_shards(
 
 fn parse_name<N>(origin: &Origin, field: &str, text: &str) -> Result<N, ConfigError>
 where
-    N: FromStr<Err = nbd_topology::InvalidName>,
+    N: FromStr<Err = nbd_model::InvalidName>,
 {
     text.parse()
         .map_err(|error| origin.field(field, format_args!("{text:?}"), Problem::Name(error)))

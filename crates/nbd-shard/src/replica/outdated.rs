@@ -12,7 +12,7 @@
 //! replica then goes on under its id. Once the new leader has committed an entry, a majority
 //! without this replica has all committed data and votes in no earlier term.
 
-use nbd_topology::{LogIndex, ReplicaId};
+use nbd_model::{LogIndex, ReplicaId};
 
 use super::ShardReplica;
 use crate::event::Actions;

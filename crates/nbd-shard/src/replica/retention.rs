@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 
 use nbd_consensus::{Input, PeerStatus, Status, Timestamp};
-use nbd_topology::{LogIndex, ReplicaId};
+use nbd_model::{LogIndex, ReplicaId};
 
 use super::ShardReplica;
 use crate::event::Actions;

@@ -29,8 +29,8 @@
 
 use bytes::Bytes;
 use nbd_consensus::{Input, PeerStatus, Proposal, Timestamp};
+use nbd_model::LogIndex;
 use nbd_planted::{Fault, is_planted};
-use nbd_topology::LogIndex;
 
 use super::ShardReplica;
 use crate::event::Actions;

@@ -6,8 +6,8 @@
 //! it: see `retention`.
 
 use nbd_consensus::Timestamp;
+use nbd_model::LogIndex;
 use nbd_planted::{Fault, is_planted};
-use nbd_topology::LogIndex;
 
 use super::ShardReplica;
 use crate::event::Actions;

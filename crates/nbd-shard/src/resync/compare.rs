@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 
+use nbd_model::LogIndex;
 use nbd_store::limits::DIGEST_CHUNKS;
 use nbd_store::{ChunkDigest, ChunkIndex, ChunkKey, RangeDigest, VolumeId};
-use nbd_topology::LogIndex;
 
 /// The chunks of the range of digests that begins with this one.
 #[must_use]

@@ -1,6 +1,6 @@
 use bytes::Bytes;
+use nbd_model::{Membership, Term};
 use nbd_store::{ChunkIndex, VolumeId};
-use nbd_topology::{Membership, Term};
 
 use super::passes::IN_VAIN_MAX;
 use super::*;

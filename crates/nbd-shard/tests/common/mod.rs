@@ -11,6 +11,7 @@ use nbd_consensus::{Entry, GroupConfig, OutMessage, Role, SnapshotOffer, Timesta
 use nbd_log::checksum::crc32c;
 use nbd_log::io::{CrashStyle, MemoryDisk};
 use nbd_log::log::{LogReader, LogWriter, SegmentPool};
+use nbd_model::{LogIndex, Membership, ReplicaId, ShardId};
 use nbd_shard::{
     Actions, Answer, Checkpointed, Event, FetchPlan, InstallPlan, LogTail, LogWrite, Persisted,
     ShardReplica, raft_kind,
@@ -19,7 +20,6 @@ use nbd_store::{
     Checkpointer, EntryPlace, Formation, NodeStore, RaftRecovered, RecoveredShard,
     ReplicaAddresses, ReplicaInfo, ShardReader, ShardSnapshot, StoreOptions,
 };
-use nbd_topology::{LogIndex, Membership, ReplicaId, ShardId};
 
 pub(crate) const SHARD: ShardId = ShardId(0);
 const TICK_NANOS: u64 = 25_000_000;

@@ -2,9 +2,9 @@
 
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on fails")]
 
+use nbd_model::{LogIndex, ReplicaId};
 use nbd_shard::limits::APPENDS_OUTSTANDING_MAX;
 use nbd_shard::{Answer, Event};
-use nbd_topology::{LogIndex, ReplicaId};
 
 use crate::common::{Cluster, Tag};
 use crate::{counted, counter, install, lagging, volume, write_blocks};

@@ -1,8 +1,8 @@
 //! A replica restarts with an old copy of its data directory.
 
 use nbd_consensus::Role;
+use nbd_model::{MembershipChange, ReplicaId};
 use nbd_shard::{Answer, Event};
-use nbd_topology::{MembershipChange, ReplicaId};
 
 use crate::common::Cluster;
 use crate::{counted, counter};

@@ -7,7 +7,7 @@ use std::io;
 use nbd_log::checksum::crc32c;
 use nbd_log::io::{AlignedBuf, DiskFile, is_out_of_space, is_unreadable};
 use nbd_log::log::LogReader;
-use nbd_topology::ShardId;
+use nbd_model::ShardId;
 
 use super::{CheckpointError, data_error};
 use crate::chunk::Base;

@@ -45,7 +45,7 @@ use std::sync::Arc;
 
 use nbd_log::io::{Disk, is_out_of_space};
 use nbd_log::log::{HardState, HardStates, LogReadError, LogReader, SegmentPool};
-use nbd_topology::{LogIndex, ShardId};
+use nbd_model::{LogIndex, ShardId};
 use redb::WriteTransaction;
 
 use self::batch::Batch;

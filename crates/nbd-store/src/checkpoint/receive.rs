@@ -16,7 +16,7 @@ use std::sync::Arc;
 
 use nbd_log::io::AlignedBuf;
 use nbd_log::log::{HardState, LogPosition};
-use nbd_topology::{LogIndex, ShardId};
+use nbd_model::{LogIndex, ShardId};
 use redb::WriteTransaction;
 
 use super::batch::write_frugally;

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use nbd_log::log::HardState;
-use nbd_topology::{LogIndex, ReplicaId, ShardId, Term};
+use nbd_model::{LogIndex, ReplicaId, ShardId, Term};
 
 use super::Checkpointer;
 use crate::chunk::database::Contents;

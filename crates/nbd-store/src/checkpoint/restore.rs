@@ -2,7 +2,7 @@
 
 use std::cell::Cell;
 
-use nbd_topology::{LogIndex, ShardId};
+use nbd_model::{LogIndex, ShardId};
 
 use super::Checkpointer;
 use super::receive::check_image;

@@ -2,7 +2,7 @@
 
 use std::ops::Range;
 
-use nbd_topology::LogIndex;
+use nbd_model::LogIndex;
 
 use crate::ids::{ChunkIndex, VolumeId};
 use crate::overlay::{OverlayChunk, ZeroKind};

@@ -24,7 +24,7 @@ use std::ops::{Bound, Range, RangeInclusive};
 use std::sync::Arc;
 
 use nbd_log::io::{Disk, DiskFile, OpenMode};
-use nbd_topology::{LogIndex, ShardId};
+use nbd_model::{LogIndex, ShardId};
 use redb::{
     Builder, ReadOnlyTable, ReadTransaction, ReadableDatabase, ReadableTable, Table,
     TableDefinition, WriteTransaction,

@@ -14,7 +14,7 @@
 //! is allocated and reads as zero. Neither: a hole. A chunk of holes has no entry and no slot.
 
 use nbd_log::checksum::Crc32c;
-use nbd_topology::LogIndex;
+use nbd_model::LogIndex;
 
 use crate::ids::{ChunkIndex, VolumeId};
 use crate::limits::{BLOCK_BYTES, BLOCKS_PER_CHUNK, CHUNK_BYTES, SLOTS_MAX};

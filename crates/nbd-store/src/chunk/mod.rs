@@ -20,7 +20,7 @@ use std::io;
 use std::sync::Arc;
 
 use nbd_log::io::DiskFile;
-use nbd_topology::ShardId;
+use nbd_model::ShardId;
 use parking_lot::RwLock;
 use quick_cache::sync::Cache;
 

@@ -31,7 +31,7 @@
 
 use nbd_log::checksum::Crc32c;
 use nbd_log::log::{HardState, LogPosition};
-use nbd_topology::{LogIndex, ReplicaId, Term};
+use nbd_model::{LogIndex, ReplicaId, Term};
 
 use crate::ids::VolumeId;
 use crate::labels::{put_labels, take_labels};

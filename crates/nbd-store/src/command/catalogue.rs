@@ -12,7 +12,7 @@
 //! Labels are as in [`crate::labels`].
 
 use bytes::Bytes;
-use nbd_topology::{NodeName, ReplicaId};
+use nbd_model::{NodeName, ReplicaId};
 use xxhash_rust::xxh3::Xxh3;
 
 use super::{

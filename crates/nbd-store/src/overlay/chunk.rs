@@ -1,7 +1,7 @@
 //! One chunk's newest content, block by block, as places in the log.
 
 use nbd_log::log::LogPosition;
-use nbd_topology::LogIndex;
+use nbd_model::LogIndex;
 
 use crate::limits::{BLOCK_BYTES, BLOCKS_PER_CHUNK};
 

@@ -12,7 +12,7 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 
 use nbd_log::log::LogPosition;
-use nbd_topology::LogIndex;
+use nbd_model::LogIndex;
 
 pub(crate) use self::chunk::{
     BlockBase, Fragment, FragmentSource, LogBlock, OverlayChunk, ZeroKind, mask_of,

@@ -38,7 +38,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use nbd_log::log::{LogPosition, LogReader};
-use nbd_topology::{LogIndex, Membership, MembershipChange, ShardId, Term};
+use nbd_model::{LogIndex, Membership, MembershipChange, ShardId, Term};
 use parking_lot::RwLock;
 
 use self::state::ShardState;

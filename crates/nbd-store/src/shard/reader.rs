@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::Arc;
 
-use nbd_topology::{LogIndex, Membership, NodeName, ReplicaId, ShardId};
+use nbd_model::{LogIndex, Membership, NodeName, ReplicaId, ShardId};
 
 use super::Shard;
 use super::plan::{ReadError, ReadPlan, Source};

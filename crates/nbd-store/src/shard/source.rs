@@ -16,7 +16,7 @@ use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
 use nbd_log::checksum::crc32c;
-use nbd_topology::LogIndex;
+use nbd_model::LogIndex;
 use xxhash_rust::xxh3::{Xxh3, xxh3_64};
 
 use super::plan::{BlockKind, ReadError, ReadPlan, Source};

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use nbd_log::log::LogPosition;
-use nbd_topology::{LogIndex, ReplicaId, ShardId, Term};
+use nbd_model::{LogIndex, ReplicaId, ShardId, Term};
 
 use super::Applied;
 use super::catalogue::{VolumeChanges, Volumes};

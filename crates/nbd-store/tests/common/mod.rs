@@ -12,6 +12,7 @@ use nbd_log::log::{
     AppendError, EntryKind, EntryRecord, HardState, LogPosition, LogReader, LogWriter, Record,
     SegmentPool,
 };
+use nbd_model::{LogIndex, MembershipChange, ReplicaId, ShardId, Term};
 use nbd_store::limits::{BLOCK_BYTES, MUTATION_BYTES_MAX};
 use nbd_store::{
     Applied, BlockStatus, CheckpointError, Checkpointer, Epoch, NodeStore, OpenError, Outcome,
@@ -19,7 +20,6 @@ use nbd_store::{
     SpaceGauge, StoreOptions, VolumeId, encode_create_volume, encode_open_session, encode_trim,
     encode_write, encode_write_zeroes,
 };
-use nbd_topology::{LogIndex, MembershipChange, ReplicaId, ShardId, Term};
 use rand::RngExt;
 use rand::rngs::StdRng;
 

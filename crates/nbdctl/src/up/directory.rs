@@ -6,9 +6,9 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, bail};
 use nbd_log::io::{FileDisk, create_dir_durably};
+use nbd_model::NodeName;
 use nbd_service::{ClusterConfig, Failure};
 use nbd_store::{Identity, stored_shards};
-use nbd_topology::NodeName;
 
 use super::shape;
 

@@ -192,11 +192,11 @@ fn can_go_on(crew: &Crew, plan: &Plan, place: usize, welcomed: bool) -> bool {
     if place == BALANCER || place == CONTROL || plan.is_new {
         return false;
     }
-    let lives = |node: &&nbd_topology::NodeName| {
+    let lives = |node: &&nbd_model::NodeName| {
         plan.place_of(node).is_some_and(|place| crew.state(place) != State::Ended)
     };
     let has_majority =
-        |nodes: &[nbd_topology::NodeName]| nodes.iter().filter(lives).count() * 2 > nodes.len();
+        |nodes: &[nbd_model::NodeName]| nodes.iter().filter(lives).count() * 2 > nodes.len();
     plan.cluster.shard_map().shards().all(|(_, nodes)| has_majority(nodes))
 }
 

@@ -3,9 +3,9 @@
 use std::path::{Path, PathBuf};
 
 use clap::Parser as _;
+use nbd_model::NodeName;
 use nbd_replica::Tuning;
 use nbd_service::{ClusterConfig, Failure, HostPort, LogFormat};
-use nbd_topology::NodeName;
 
 use super::Args;
 use super::crew::{BALANCER, CONTROL, FIRST_REPLICA};
@@ -86,7 +86,7 @@ pub(super) fn make(args: Args) -> Result<(Plan, Directory), Failure> {
 
 /// What an earlier version made: a cluster of one node, whose ports were not written down.
 fn one_node(
-    name: &nbd_topology::ClusterName,
+    name: &nbd_model::ClusterName,
     ports: Option<u16>,
     is_free: &dyn Fn(u16) -> bool,
 ) -> anyhow::Result<ClusterConfig> {

@@ -9,8 +9,8 @@
 use std::collections::BTreeSet;
 
 use anyhow::{Context as _, bail};
+use nbd_model::{ClusterName, NodeName, ShardId};
 use nbd_service::{ByteSize, ClusterConfig, HostPort, NodeAddresses, NodeConfig, VolumePolicy};
-use nbd_topology::{ClusterName, NodeName, ShardId};
 
 /// Name of a cluster that the user does not name.
 const NAME_DEFAULT: &str = "cinderblock";
@@ -25,7 +25,7 @@ const REPLICAS_DEFAULT: u16 = 3;
 pub(super) const SHARDS_MAX: i64 = 9;
 
 /// Most replicas of a shard, as anywhere.
-pub(super) const REPLICAS_MAX: i64 = nbd_topology::shard_map::REPLICAS_MAX as i64;
+pub(super) const REPLICAS_MAX: i64 = nbd_model::shard_map::REPLICAS_MAX as i64;
 
 /// Where a search for free ports begins, how it goes on, and where it ends.
 const PORTS_FIRST: u16 = 11_000;

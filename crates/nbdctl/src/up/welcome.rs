@@ -121,7 +121,7 @@ fn added(plan: &Plan) -> String {
     if plan.added.is_empty() {
         return String::new();
     }
-    let names: Vec<&str> = plan.added.iter().map(nbd_topology::NodeName::as_str).collect();
+    let names: Vec<&str> = plan.added.iter().map(nbd_model::NodeName::as_str).collect();
     format!("New: {}. Each counts once it holds what the others do.\n", names.join(", "))
 }
 

@@ -18,7 +18,7 @@ use crate::random::Draw;
 const SECTORS_MIN: u64 = 8;
 
 impl Volume {
-    pub(super) const fn new(shard: nbd_topology::ShardId, name: String) -> Self {
+    pub(super) const fn new(shard: nbd_model::ShardId, name: String) -> Self {
         let (busy, resized, deleted) = (false, false, false);
         Self { shard, name, id: None, busy, resized, deleted, successor: None }
     }

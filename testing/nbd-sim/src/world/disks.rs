@@ -1,7 +1,7 @@
 //! Faults of disks that earlier versions did not bear.
 
+use nbd_model::ShardId;
 use nbd_shard::FetchPlan;
-use nbd_topology::ShardId;
 use rand::RngExt;
 
 use super::ending::Phase;

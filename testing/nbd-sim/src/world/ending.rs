@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 use bytes::BytesMut;
+use nbd_model::{LogIndex, ShardId};
 use nbd_store::{RangeDigest, ReadError, ShardReader, VolumeId};
-use nbd_topology::{LogIndex, ShardId};
 
 use super::{Planned, World};
 use crate::content;

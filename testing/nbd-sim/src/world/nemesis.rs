@@ -2,8 +2,8 @@
 
 use nbd_consensus::Timestamp;
 use nbd_log::io::{Disk, MemoryDisk, OpenMode};
+use nbd_model::ShardId;
 use nbd_shard::Event;
-use nbd_topology::ShardId;
 use rand::RngExt;
 use rand::rngs::StdRng;
 

@@ -8,12 +8,12 @@ use bytes::Bytes;
 use nbd_consensus::{GroupConfig, Timestamp, decode_change};
 use nbd_log::io::{DiskLock, MemoryDisk};
 use nbd_log::log::{LogPosition, LogReader, LogWriter, SegmentPool};
+use nbd_model::{ClusterName, Membership, NodeName, ReplicaId, ShardId};
 use nbd_shard::{Event, LogWrite, ShardReplica};
 use nbd_store::{
     Checkpointer, FormError, Formation, NodeStore, RecoveredShard, ReplicaAddresses, ReplicaInfo,
     ShardReader, SpaceGauge, StoreOptions,
 };
-use nbd_topology::{ClusterName, Membership, NodeName, ReplicaId, ShardId};
 use rand::RngExt;
 
 use super::resync::Resync;

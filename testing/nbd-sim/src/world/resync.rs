@@ -5,6 +5,7 @@
 //! meanwhile: it hears leaders, applies, and runs checkpoints.
 
 use nbd_consensus::SnapshotOffer;
+use nbd_model::{LogIndex, Membership, MembershipChange, ReplicaId, ShardId};
 use nbd_shard::resync::{self, Got, Want, digest_range_from, unequal_ranges, unfinished};
 use nbd_shard::{Answer, Event, InstallPlan};
 use nbd_store::{
@@ -12,7 +13,6 @@ use nbd_store::{
     RangeDigest, ReadError, ReceiveError, ReplicaAddresses, ReplicaInfo, ReplicaRegistration,
     ShardReader, ShardSnapshot, VolumeId, encode_register_replica,
 };
-use nbd_topology::{LogIndex, Membership, MembershipChange, ReplicaId, ShardId};
 
 use super::node::initial_id;
 use super::{Planned, Reply, World};

@@ -4,13 +4,13 @@ use std::ops::Range;
 
 use bytes::{Bytes, BytesMut};
 use nbd_consensus::Role;
+use nbd_model::{ReplicaId, ShardId};
 use nbd_session::{Query, QueryId};
 use nbd_shard::{Answer, Event};
 use nbd_store::{
     Admission, AdmissionKind, CommandKind, Epoch, Outcome, Owner, ReadError, Rejection, SessionId,
     SpaceGrant, VolumeId, encode_open_session,
 };
-use nbd_topology::{ReplicaId, ShardId};
 
 use super::{Letter, MutationKey, Planned, ReadJob, Refusal, Reply, World, code};
 use crate::failure::Breach;

@@ -2,7 +2,7 @@
 
 use std::num::NonZeroU32;
 
-use nbd_topology::{ShardId, shard_of};
+use nbd_model::{ShardId, shard_of};
 
 use super::SHARDS;
 use crate::load::{Finished, Load, LoadOptions};

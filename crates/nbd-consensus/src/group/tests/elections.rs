@@ -6,7 +6,7 @@ use super::*;
 use crate::config::ReadMode;
 use crate::lease_note;
 use crate::membership::encode_change;
-use nbd_topology::MembershipChange;
+use nbd_model::MembershipChange;
 
 /// The first of three, with nothing in its log but its term.
 fn replica(change: impl Fn(&mut GroupConfig)) -> Group {

@@ -5,7 +5,7 @@
 //! configured counts only where the node was met at the gRPC address that stands beside it: NBD
 //! knows of no cluster, and somebody else may have moved in at an address that is stale.
 
-use nbd_topology::NodeName;
+use nbd_model::NodeName;
 
 use super::{Contact, Routes, View};
 use crate::route::NbdAt;

@@ -15,11 +15,11 @@
 //! `up` goes to the replica and `down` to the client, before anything else does.
 
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
+use nbd_model::NodeName;
 use nbd_proto::ExportName;
 use nbd_proto::limits::EXPORT_NAME_BYTES_MAX;
 use nbd_splice::{UNSENT_BYTES_MAX, Unsent};
 use nbd_store::VolumeId;
-use nbd_topology::NodeName;
 
 use super::parcel::MalformedParcel;
 use crate::limits::INPUT_READ_BYTES;

@@ -1,5 +1,5 @@
 use nbd_consensus::{PeerStatus, Timestamp};
-use nbd_topology::{Membership, Term};
+use nbd_model::{Membership, Term};
 
 use super::*;
 

@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use metrics_exporter_prometheus::PrometheusBuilder;
 use nbd_front::{LeaderAt, Route};
+use nbd_model::{ReplicaId, Term};
 use nbd_rpc::v1::session_client::SessionClient as RpcClient;
 use nbd_service::{ByteSize, ClusterConfig, HostPort};
-use nbd_topology::{ReplicaId, Term};
 use tempfile::TempDir;
 use tokio::net::TcpListener;
 use tokio::sync::watch as channel;

@@ -2,7 +2,7 @@
 
 use std::num::NonZeroU32;
 
-use nbd_topology::{DEFAULT_VOLUME_NAME, ShardId, shard_of};
+use nbd_model::{DEFAULT_VOLUME_NAME, ShardId, shard_of};
 
 /// Shard counts of the vectors, in the order of the file's columns.
 const COUNTS: [u32; 6] = [1, 2, 3, 64, 65_536, u32::MAX];
