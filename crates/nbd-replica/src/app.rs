@@ -25,8 +25,10 @@
 //! - `shards`: from a recovered shard to a running group. `services`: the gRPC server, and the
 //!   tasks that look after data and members.
 
+pub(crate) mod readiness;
 mod services;
 mod shards;
+pub(crate) mod starting;
 
 use std::collections::HashMap;
 use std::io;
@@ -54,26 +56,25 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use self::services::{ForCallers, OwnDirectory, Services};
 use self::shards::ShardStarter;
-use crate::admin_service::avoided;
-use crate::checkpoint_thread::{CheckpointHandle, CheckpointThread, DAMAGED_MAX};
+use crate::app::starting::Starting;
 use crate::config::{Config, RAFT_TICK};
-use crate::failure::Failure;
-use crate::group_task::{self, GroupHandle, GroupKeeper};
-use crate::hosted::{
+use crate::disk::checkpoint_thread::{CheckpointHandle, CheckpointThread, DAMAGED_MAX};
+use crate::disk::failure::Failure;
+use crate::disk::log_thread;
+use crate::disk::space::{NodeSpace, disk_id};
+use crate::group::handle::{self, GroupHandle, GroupKeeper};
+use crate::group::peers::Addresses;
+use crate::http::{Health, Report, ShardProbe};
+use crate::members::admin_service::avoided;
+use crate::metrics::ReplyMetrics;
+use crate::sessions::hosted::{
     Absences, Attachments, CorruptReads, HostedShard, Hosting, Room, end_attachments,
     expire_sessions,
 };
-use crate::http::{Health, Report, ShardProbe};
-use crate::leader_search;
-use crate::log_thread;
-use crate::metrics::ReplyMetrics;
-use crate::node_port::NodePort;
-use crate::peers::Addresses;
-use crate::readiness;
-use crate::relay_service::RelayService;
-use crate::session_service;
-use crate::space::{NodeSpace, disk_id};
-use crate::starting::Starting;
+use crate::sessions::leader_search;
+use crate::sessions::node_port::NodePort;
+use crate::sessions::relay_service::RelayService;
+use crate::sessions::session_service;
 
 /// A running node.
 #[derive(Debug)]
@@ -221,8 +222,7 @@ impl Replica {
         let addresses = Addresses::new(Arc::clone(&cluster));
         let pass_bytes_max = config.tuning.pass_bytes_max();
         for shard in shards {
-            let (handle, keeper, mailbox) =
-                group_task::mailbox(shard.reader.clone(), pass_bytes_max);
+            let (handle, keeper, mailbox) = handle::mailbox(shard.reader.clone(), pass_bytes_max);
             let handle = leader_search::start(handle, &cluster, &addresses, &config.node);
             handles.push(handle.clone());
             keepers.push(keeper);

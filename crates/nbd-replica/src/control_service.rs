@@ -28,10 +28,10 @@ use tonic::transport::Channel;
 use tonic::{Request, Response, Status};
 
 use self::leader::Leader;
-use crate::admin_service::{AdminService, find_leader};
-use crate::formation::Oneself;
-use crate::hosted::HostedShard;
-use crate::steward::Nudge;
+use crate::members::admin_service::{AdminService, find_leader};
+use crate::members::formation::Oneself;
+use crate::members::membership_controller::Nudge;
+use crate::sessions::hosted::HostedShard;
 
 /// Name of the metadata of a call that a replica has passed on: it is not passed on again.
 const PASSED_ON: &str = "cinderblock-passed-on";

@@ -5,7 +5,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use crate::chunk_service::DIGEST_RANGES_MAX;
+use crate::repair::chunk_service::DIGEST_RANGES_MAX;
 use axum::Json;
 use axum::Router;
 use axum::extract::State;
@@ -21,10 +21,10 @@ use tokio::sync::{Mutex, watch};
 use tokio::task::JoinSet;
 use xxhash_rust::xxh3::Xxh3;
 
-use crate::checkpoint_thread::CheckpointHandle;
-use crate::failure::Failure;
-use crate::group_task::GroupHandle;
-use crate::resync::ResyncProgress;
+use crate::disk::checkpoint_thread::CheckpointHandle;
+use crate::disk::failure::Failure;
+use crate::group::handle::GroupHandle;
+use crate::repair::resync::ResyncProgress;
 
 /// Age up to which a result is given to further callers, so that probes are not load.
 const SHARED_FOR: Duration = Duration::from_millis(100);

@@ -45,7 +45,7 @@ use nbd_log::log::SegmentPool;
 use nbd_model::{LogIndex, ShardId};
 use nbd_store::{CheckpointReport, SpaceGauge};
 
-use crate::group_task::GroupStatus;
+use crate::group::handle::GroupStatus;
 
 /// Most batches of entries under way to a leader's followers that are timed; more than its limit on
 /// bytes that are not committed lets there be, but for very small ones.

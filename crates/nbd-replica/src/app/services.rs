@@ -18,27 +18,29 @@ use tokio_util::task::TaskTracker;
 use tracing::{info, warn};
 
 use super::shards::ResyncProgresses;
-use crate::admin_service::{AdminParts, AdminService, AdminShard};
-use crate::checkpoint_thread::{CheckpointHandle, JobError};
-use crate::chunk_service::{ChunkService, ChunkServiceParts};
+use crate::app::readiness::CatchUp;
 use crate::config::Config;
 use crate::control_service::{self, ControlParts, ControlShard};
-use crate::failure::Failure;
-use crate::formation::{AdminPeers, FormationError, Former, Founders, Oneself, addresses_to_wire};
-use crate::group_task::GroupHandle;
-use crate::hosted::{BlockRepair, HostedShard};
-use crate::isolation::{IsolationWatch, WatchedShard};
-use crate::join::{GiveUpNotes, MemberWatch, RemovedShards};
-use crate::node_port::{Callers, NodePort};
-use crate::peers::{Addresses, GroupEvents};
-use crate::readiness::CatchUp;
-use crate::repair::{RepairParts, Repairer};
-use crate::restart_turns::RestartTurns;
-use crate::resync::{ChunkPeers, ResyncParts, ResyncProgress, Throttle};
-use crate::scrub::{Comparer, ScrubParts, ScrubState, Scrubber};
-use crate::session_service::SessionService;
-use crate::shard_gauges;
-use crate::steward::{Nudge, Steward};
+use crate::disk::checkpoint_thread::{CheckpointHandle, JobError};
+use crate::disk::failure::Failure;
+use crate::group::gauges;
+use crate::group::handle::GroupHandle;
+use crate::group::peers::{Addresses, GroupEvents};
+use crate::members::admin_service::{AdminParts, AdminService, AdminShard};
+use crate::members::formation::{
+    AdminPeers, FormationError, Former, Founders, Oneself, addresses_to_wire,
+};
+use crate::members::isolation::{IsolationWatch, WatchedShard};
+use crate::members::join::{GiveUpNotes, MemberWatch, RemovedShards};
+use crate::members::membership_controller::{Nudge, Steward};
+use crate::members::restart_turns::RestartTurns;
+use crate::repair::blocks::{RepairParts, Repairer};
+use crate::repair::chunk_service::{ChunkService, ChunkServiceParts};
+use crate::repair::resync::{ChunkPeers, ResyncParts, ResyncProgress, Throttle};
+use crate::repair::scrub::{Comparer, ScrubParts, ScrubState, Scrubber};
+use crate::sessions::hosted::{BlockRepair, HostedShard};
+use crate::sessions::node_port::{Callers, NodePort};
+use crate::sessions::session_service::SessionService;
 use crate::transport::{Transport, TransportHandle};
 
 /// Longest wait, when a node stops, for peers to close connections to its gRPC server. A peer that
@@ -368,7 +370,7 @@ impl Services {
         });
         self.spawn(scrubber.run());
         let (groups, data_dir) = (self.groups.clone(), config.data_dir.clone());
-        self.spawn(shard_gauges::watch(groups, data_dir, self.stop.clone()));
+        self.spawn(gauges::watch(groups, data_dir, self.stop.clone()));
     }
 
     /// Stops everything, once no group needs it any more.

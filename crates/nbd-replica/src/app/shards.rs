@@ -17,15 +17,16 @@ use tracing::{debug, error, info, warn};
 
 use super::StartError;
 use super::services::Services;
-use crate::checkpoint_thread::JobError;
 use crate::config::{Config, RAFT_TICK};
-use crate::failure::Failure;
-use crate::fetch::LogFetcher;
-use crate::formation::FormationError;
-use crate::group_task::{GroupHandle, GroupMailbox, GroupParts, GroupTask, Renewal};
-use crate::log_thread::LogHandle;
-use crate::resync::{self, ResyncDriver, ResyncHandle, ResyncProgress};
-use crate::space::NodeSpace;
+use crate::disk::checkpoint_thread::JobError;
+use crate::disk::failure::Failure;
+use crate::disk::log_thread::LogHandle;
+use crate::disk::space::NodeSpace;
+use crate::group::fetch::LogFetcher;
+use crate::group::handle::{GroupHandle, GroupMailbox};
+use crate::group::task::{GroupParts, GroupTask, Renewal};
+use crate::members::formation::FormationError;
+use crate::repair::resync::{self, ResyncDriver, ResyncHandle, ResyncProgress};
 
 /// Wait before a shard is tried again to be emptied, on a disk without space.
 const RESET_PAUSE: Duration = Duration::from_secs(1);

@@ -16,8 +16,8 @@ use xxhash_rust::xxh3::xxh3_128;
 
 use super::check::{self, Invalid};
 use super::wire;
-use crate::admin_service::{members, not_leader};
-use crate::hosted::{HostedShard, VolumesMoved};
+use crate::members::admin_service::{members, not_leader};
+use crate::sessions::hosted::{HostedShard, VolumesMoved};
 
 /// Bytes of volumes in one page, or of a report, at most; well below what a message may have.
 const PAGE_BYTES_MAX: usize = 1 << 20;

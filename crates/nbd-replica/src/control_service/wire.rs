@@ -7,7 +7,7 @@ use nbd_rpc::v1;
 use nbd_store::{ListPosition, SessionInfo, VolumeInfo, VolumeOrder};
 
 use super::check::Invalid;
-use crate::hosted::{Attachment, Moved};
+use crate::sessions::hosted::{Attachment, Moved};
 
 /// Bytes that a volume and its use take in a message beside the volume's texts, generously.
 const VOLUME_BYTES: usize = 80;

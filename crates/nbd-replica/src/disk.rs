@@ -1,0 +1,6 @@
+//! The threads that write the log and the checkpoints, and the accounting of disk space.
+
+pub(crate) mod checkpoint_thread;
+pub(crate) mod failure;
+pub(crate) mod log_thread;
+pub(crate) mod space;

@@ -1,0 +1,606 @@
+//! The checkpoint thread: owner of the store's home. It moves data from the log to its home, takes
+//! over what peers have sent, keeps a prefilled log segment at hand, refreshes the view of free
+//! space, and gives space that nobody needs back to the file system.
+//!
+//! It runs a checkpoint when enough log has gathered, when dirty data has waited for
+//! [`DIRTY_AGE_MAX`], when somebody needs one (the log is full, a write looks for room, shutdown).
+//! A checkpoint waits if it meets a block that is damaged and was partly overwritten since: see
+//! [`Waiting`]. It is then tried again, whether or not anybody needs it, until it succeeds.
+//!
+//! Jobs ([`CheckpointHandle::write_chunks`] and the like) are carried out in their order as soon as
+//! no checkpoint is under way, and never keep one from starting for longer than [`JOBS_PER_TURN`].
+//! Otherwise it sleeps.
+
+use std::collections::{HashSet, VecDeque};
+use std::fmt;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
+
+use nbd_log::log::SegmentPool;
+use nbd_model::{LogIndex, NodeName, ShardId};
+use nbd_service::workers::{Bell, Worker, pause};
+use nbd_shard::resync::Absent;
+use nbd_shard::{Checkpointed, InstallPlan};
+use nbd_store::{
+    CheckpointError, CheckpointReport, Checkpointer, ChunkImage, ChunkKey, DamagedChunk, FormError,
+    Formation, PartlyDamaged, ReceiveError, RecoveredShard, SpaceGauge,
+};
+use parking_lot::Mutex;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot, watch};
+use tracing::{debug, info, warn};
+
+use crate::disk::failure::Failure;
+use crate::disk::space::SpaceReturns;
+use crate::group::handle::GroupHandle;
+use crate::metrics::CheckpointMetrics;
+
+/// Longest time that data stays only in the log while nothing else asks for a checkpoint. Bounds
+/// the replay after a crash of a lightly used node.
+const DIRTY_AGE_MAX: Duration = Duration::from_secs(30);
+
+/// Time between looks at the log's fill and the disk's free space.
+const POLL: Duration = Duration::from_millis(200);
+
+/// Wait after a checkpoint that found no room, before the next try.
+const NO_SPACE_WAIT: Duration = Duration::from_secs(1);
+
+/// Longest time that checkpoints wait for chunks to be restored from other replicas. Restoring
+/// takes seconds if any replica has a good copy.
+const RESTORE_MAX: Duration = Duration::from_secs(30);
+
+/// Time after which a checkpoint is tried again although chunks were not restored.
+const RESTORE_POLL: Duration = Duration::from_secs(5);
+
+/// Jobs that may wait. One holds up to 8 MiB of a peer's data, so this many are 64 MiB; who has
+/// more waits with it.
+const JOBS_MAX: usize = 8;
+
+/// Jobs carried out before the thread looks again whether it is time for a checkpoint.
+const JOBS_PER_TURN: usize = 4;
+
+/// Damaged chunks found by checkpoints that may wait for their repair. Those past it are found
+/// again by the scrub.
+pub(crate) const DAMAGED_MAX: usize = 1024;
+
+/// Why a job was not done.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum JobError<E: fmt::Debug + fmt::Display> {
+    /// The thread has ended: the node stops, or has failed.
+    #[error("the store's thread has ended")]
+    Stopped,
+    /// The store turned it down.
+    #[error("{0}")]
+    Refused(E),
+}
+
+type Reply<T, E> = oneshot::Sender<Result<T, E>>;
+
+/// Something for the owner of the store to do.
+enum Work {
+    Form(ShardId, Box<Formation>, Reply<(), FormError>),
+    Reset(ShardId, Box<Formation>, Reply<Box<RecoveredShard>, FormError>),
+    WriteChunks(ShardId, LogIndex, Vec<ChunkImage>, Reply<(), ReceiveError>),
+    RemoveAbsent(ShardId, Absent, Reply<u64, ReceiveError>),
+    Discard(ShardId, LogIndex, Vec<ChunkKey>, Reply<(), ReceiveError>),
+    Install(ShardId, Box<InstallPlan>, Reply<(), ReceiveError>),
+    Restore(ShardId, LogIndex, Box<ChunkImage>, Reply<bool, ReceiveError>),
+}
+
+struct Job {
+    work: Work,
+    _permit: OwnedSemaphorePermit,
+}
+
+#[derive(Default)]
+struct Wish {
+    /// Number of the newest checkpoint that somebody waits for.
+    wanted: u64,
+    stop: bool,
+    /// At most [`JOBS_MAX`].
+    jobs: VecDeque<Job>,
+    /// Nothing will be done any more.
+    ended: bool,
+}
+
+struct Shared {
+    wish: Mutex<Wish>,
+    wake: Bell,
+    /// Number of wishes met by a finished attempt, successful or not.
+    done: watch::Sender<u64>,
+    /// A checkpoint waits until damaged chunks are restored: see [`Waiting`].
+    waits: AtomicBool,
+    /// The node stops.
+    hurries: AtomicBool,
+    /// Room for jobs.
+    room: Arc<Semaphore>,
+}
+
+/// Asks for checkpoints and gives jobs.
+#[derive(Clone)]
+pub(crate) struct CheckpointHandle {
+    shared: Arc<Shared>,
+}
+
+impl fmt::Debug for CheckpointHandle {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("CheckpointHandle").finish_non_exhaustive()
+    }
+}
+
+impl CheckpointHandle {
+    pub(crate) fn new() -> Self {
+        let shared = Shared {
+            wish: Mutex::default(),
+            wake: Bell::default(),
+            done: watch::Sender::new(0),
+            waits: AtomicBool::new(false),
+            hurries: AtomicBool::new(false),
+            room: Arc::new(Semaphore::new(JOBS_MAX)),
+        };
+        Self { shared: Arc::new(shared) }
+    }
+
+    /// Whether there is nothing to do.
+    fn is_idle(&self) -> bool {
+        let wish = self.shared.wish.lock();
+        wish.wanted == *self.shared.done.borrow() && !wish.stop && wish.jobs.is_empty()
+    }
+
+    /// Asks for a checkpoint soon, without waiting for it.
+    pub(crate) fn nudge(&self) {
+        let mut wish = self.shared.wish.lock();
+        if wish.wanted == *self.shared.done.borrow() {
+            wish.wanted += 1;
+            self.shared.wake.ring();
+        }
+    }
+
+    /// Waits for an attempt that began after this call. Returns as well when the thread has ended.
+    pub(crate) async fn attempt(&self) {
+        let mut done = self.shared.done.subscribe();
+        let target = {
+            let mut wish = self.shared.wish.lock();
+            wish.wanted += 1;
+            self.shared.wake.ring();
+            wish.wanted
+        };
+        let _ = done.wait_for(|done| *done >= target).await;
+    }
+
+    /// As [`Self::attempt`], but an attempt that ends because damaged chunks have to be restored
+    /// first does not count: it has freed nothing. Takes little more than [`RESTORE_MAX`] at most.
+    pub(crate) async fn complete(&self) {
+        self.attempt().await;
+        while self.shared.waits.load(Ordering::Acquire) {
+            tokio::time::sleep(POLL).await;
+            self.attempt().await;
+        }
+    }
+
+    /// The node stops: a checkpoint without room is given up, and is no failure.
+    pub(crate) fn hurry(&self) {
+        self.shared.hurries.store(true, Ordering::Release);
+    }
+
+    /// Ends the thread after one last checkpoint.
+    pub(crate) fn stop(&self) {
+        self.shared.wish.lock().stop = true;
+        self.shared.wake.ring();
+    }
+
+    /// Makes a shard that was never formed here one of a group, durably.
+    pub(crate) async fn form(
+        &self,
+        shard: ShardId,
+        formation: Formation,
+    ) -> Result<(), JobError<FormError>> {
+        self.run(|reply| Work::Form(shard, Box::new(formation), reply)).await
+    }
+
+    /// Empties a shard, durably, and makes it another replica of its group. Its old replica must
+    /// have ended.
+    pub(crate) async fn reset(
+        &self,
+        shard: ShardId,
+        formation: Formation,
+    ) -> Result<RecoveredShard, JobError<FormError>> {
+        self.run(|reply| Work::Reset(shard, Box::new(formation), reply)).await.map(|shard| *shard)
+    }
+
+    /// Takes over chunks of a peer, durably, of which its checkpoint covers entries up to `upto`.
+    pub(crate) async fn write_chunks(
+        &self,
+        shard: ShardId,
+        upto: LogIndex,
+        images: Vec<ChunkImage>,
+    ) -> Result<(), JobError<ReceiveError>> {
+        self.run(|reply| Work::WriteChunks(shard, upto, images, reply)).await
+    }
+
+    /// Removes chunks that a peer does not have. Returns how many.
+    pub(crate) async fn remove_absent(
+        &self,
+        shard: ShardId,
+        absent: Absent,
+    ) -> Result<u64, JobError<ReceiveError>> {
+        self.run(|reply| Work::RemoveAbsent(shard, absent, reply)).await
+    }
+
+    /// Removes chunks that a peer has listed and no longer has, durably. Its checkpoint covers
+    /// entries up to `upto`.
+    pub(crate) async fn discard_chunks(
+        &self,
+        shard: ShardId,
+        upto: LogIndex,
+        chunks: Vec<ChunkKey>,
+    ) -> Result<(), JobError<ReceiveError>> {
+        self.run(|reply| Work::Discard(shard, upto, chunks, reply)).await
+    }
+
+    /// Switches the shard to a snapshot, durably.
+    pub(crate) async fn install(
+        &self,
+        shard: ShardId,
+        plan: InstallPlan,
+    ) -> Result<(), JobError<ReceiveError>> {
+        self.run(|reply| Work::Install(shard, Box::new(plan), reply)).await
+    }
+
+    /// Puts a peer's copy of a chunk in the place of one that is damaged, wrong or missing here.
+    /// The peer's checkpoint covered entries up to `upto` before. Returns whether the copy fits.
+    pub(crate) async fn restore(
+        &self,
+        shard: ShardId,
+        upto: LogIndex,
+        image: ChunkImage,
+    ) -> Result<bool, JobError<ReceiveError>> {
+        self.run(|reply| Work::Restore(shard, upto, Box::new(image), reply)).await
+    }
+
+    async fn run<T, E: fmt::Debug + fmt::Display>(
+        &self,
+        work: impl FnOnce(Reply<T, E>) -> Work,
+    ) -> Result<T, JobError<E>> {
+        let room = Arc::clone(&self.shared.room);
+        let permit = room.acquire_owned().await.map_err(|_| JobError::Stopped)?;
+        let (reply, answer) = oneshot::channel();
+        {
+            let mut wish = self.shared.wish.lock();
+            if wish.ended {
+                return Err(JobError::Stopped);
+            }
+            wish.jobs.push_back(Job { work: work(reply), _permit: permit });
+            self.shared.wake.ring();
+        }
+        answer.await.map_err(|_| JobError::Stopped)?.map_err(JobError::Refused)
+    }
+}
+
+/// Lets go whoever waits for an attempt or a job when the thread ends, in whatever way.
+struct Finished(CheckpointHandle);
+
+impl Drop for Finished {
+    fn drop(&mut self) {
+        let shared = &self.0.shared;
+        shared.room.close();
+        let jobs = {
+            let mut wish = shared.wish.lock();
+            wish.ended = true;
+            std::mem::take(&mut wish.jobs)
+        };
+        drop(jobs);
+        shared.waits.store(false, Ordering::Release);
+        shared.done.send_replace(u64::MAX);
+    }
+}
+
+/// What the thread owns and uses.
+pub(crate) struct CheckpointThread {
+    pub(crate) checkpointer: Checkpointer,
+    pub(crate) segments: Arc<SegmentPool>,
+    pub(crate) space: Arc<SpaceGauge>,
+    pub(crate) groups: Vec<GroupHandle>,
+    pub(crate) handle: CheckpointHandle,
+    /// Where damaged chunks go that a checkpoint came upon.
+    pub(crate) damaged: mpsc::Sender<ChunkKey>,
+    pub(crate) failure: Failure,
+}
+
+/// What there is to do.
+struct Turn {
+    wanted: u64,
+    stop: bool,
+    jobs: Vec<Job>,
+}
+
+/// A checkpoint that waits until damaged chunks are restored from other replicas.
+///
+/// Blocks of these chunks were partly overwritten, and the rest of them is damaged. The new part is
+/// in the log, which the checkpoint would free: this replica would lose acknowledged data.
+struct Waiting {
+    since: Instant,
+    tried: Instant,
+    chunks: HashSet<ChunkKey>,
+}
+
+impl Waiting {
+    fn is_over(&self) -> bool {
+        self.chunks.is_empty() || self.tried.elapsed() >= RESTORE_POLL
+    }
+}
+
+/// How a checkpoint ended.
+enum Ended {
+    Finished,
+    /// The disk has no room.
+    NoRoom,
+    /// These chunks have to be restored first.
+    Damaged(Vec<DamagedChunk>),
+}
+
+impl CheckpointThread {
+    /// Starts the thread. It is named after the node, which log lines may show.
+    pub(crate) fn spawn(self, node: &NodeName) -> std::io::Result<Worker> {
+        let name = format!("{node}:checkpoint");
+        // Here: what this thread registers may count for its own service only.
+        let metrics = CheckpointMetrics::new();
+        Worker::spawn(name, self.run(metrics))
+    }
+
+    async fn run(mut self, metrics: CheckpointMetrics) {
+        let _finished = Finished(self.handle.clone());
+        metrics.gauges(&self.segments, &self.space);
+        let mut dirty_since = None;
+        let mut waiting: Option<Waiting> = None;
+        let mut returns = SpaceReturns::new(Instant::now());
+        loop {
+            let Turn { wanted, stop, jobs } = self.wait().await;
+            if self.failure.is_set() {
+                return;
+            }
+            prepare_segment(&self.segments);
+            for job in jobs {
+                if let (Some(restored), Some(waiting)) = (self.carry_out(job), &mut waiting) {
+                    waiting.chunks.remove(&restored);
+                }
+            }
+            if let Err(error) = self.space.refresh() {
+                warn!(%error, "cannot see how much room the disk has");
+            }
+            let asked = wanted > *self.handle.shared.done.borrow();
+            if self.checkpointer.dirty_log_bytes() == 0 {
+                dirty_since = None;
+            } else {
+                dirty_since.get_or_insert_with(Instant::now);
+            }
+            let aged = dirty_since.is_some_and(|since: Instant| since.elapsed() >= DIRTY_AGE_MAX);
+            // A checkpoint that waits is always due: until it succeeds, no log is freed.
+            let is_due =
+                asked || stop || aged || waiting.is_some() || self.checkpointer.should_run();
+            let may_run =
+                stop || waiting.as_ref().is_none_or(Waiting::is_over) || self.log_needs_room();
+            if is_due && may_run {
+                dirty_since = None;
+                let since = waiting.as_ref().map(|waiting| waiting.since);
+                let ended = self.checkpoint(&metrics, since);
+                // Only what an earlier life has left undone. It may be all the space that is
+                // missing, and while somebody waits for space this thread is never idle.
+                if !stop {
+                    self.return_space(0);
+                }
+                // First: whoever waits for the attempt looks at this next.
+                let waits = matches!(ended, Ended::Damaged(_));
+                self.handle.shared.waits.store(waits, Ordering::Release);
+                self.handle.shared.done.send_replace(wanted);
+                if matches!(ended, Ended::NoRoom) && !stop {
+                    pause(NO_SPACE_WAIT).await;
+                }
+                waiting = match ended {
+                    Ended::Damaged(chunks) => Some(self.wait_for(&chunks, since)),
+                    Ended::Finished | Ended::NoRoom => None,
+                };
+            } else if asked {
+                // Whoever asked asks again, or goes on without a checkpoint.
+                self.handle.shared.done.send_replace(wanted);
+            } else if !is_due {
+                let due = returns.due(Instant::now(), || self.checkpointer.unused_slots());
+                returns.returned(self.return_space(due));
+            }
+            metrics.gauges(&self.segments, &self.space);
+            if stop {
+                return;
+            }
+        }
+    }
+
+    /// Gives the disk space of at most `max` free slots back. Returns their number.
+    fn return_space(&mut self, max: u64) -> u64 {
+        match self.checkpointer.return_space(max) {
+            Ok(slots) => slots,
+            Err(error) => {
+                self.failed(&error, "giving disk space back");
+                0
+            }
+        }
+    }
+
+    /// Sleeps until there may be something to do.
+    async fn wait(&self) -> Turn {
+        if self.handle.is_idle() {
+            self.handle.shared.wake.wait(POLL).await;
+        }
+        let mut wish = self.handle.shared.wish.lock();
+        let count = wish.jobs.len().min(JOBS_PER_TURN);
+        let jobs = wish.jobs.drain(..count).collect();
+        Turn { wanted: wish.wanted, stop: wish.stop, jobs }
+    }
+
+    /// Returns the chunk that was restored, if the job was to do that.
+    fn carry_out(&mut self, job: Job) -> Option<ChunkKey> {
+        let store = &mut self.checkpointer;
+        match job.work {
+            Work::Form(shard, formation, reply) => {
+                let done = store.form(shard, &formation);
+                if let Err(FormError::Store(error)) = &done {
+                    self.failed(error, "forming a shard");
+                }
+                let _ = reply.send(done);
+            }
+            Work::Reset(shard, formation, reply) => {
+                let done = store.reset(shard, &formation);
+                if let Err(FormError::Store(error)) = &done {
+                    self.failed(error, "emptying a shard");
+                }
+                let _ = reply.send(done.map(Box::new));
+            }
+            Work::WriteChunks(shard, upto, images, reply) => {
+                let done = store.write_chunks(shard, upto, images);
+                self.received(done, reply, "taking over chunks");
+            }
+            Work::RemoveAbsent(shard, Absent { upto, after, next, present }, reply) => {
+                let done = store.remove_absent(shard, upto, after, next, &present);
+                self.received(done, reply, "removing chunks");
+            }
+            Work::Discard(shard, upto, chunks, reply) => {
+                let done = store.discard_chunks(shard, upto, &chunks);
+                self.received(done, reply, "removing chunks");
+            }
+            Work::Install(shard, plan, reply) => {
+                let done = store.install(shard, &plan.snapshot, plan.hard_state);
+                self.received(done, reply, "installing a snapshot");
+            }
+            Work::Restore(shard, upto, image, reply) => {
+                let done = store.restore_chunk(shard, upto, &image);
+                let is_restored = matches!(done, Ok(true));
+                self.received(done, reply, "restoring a chunk");
+                return is_restored.then_some((image.volume, image.chunk));
+            }
+        }
+        None
+    }
+
+    fn received<T>(
+        &self,
+        done: Result<T, ReceiveError>,
+        reply: Reply<T, ReceiveError>,
+        action: &'static str,
+    ) {
+        if let Err(ReceiveError::Store(error)) = &done {
+            self.failed(error, action);
+        }
+        let _ = reply.send(done);
+    }
+
+    fn failed(&self, error: &CheckpointError, action: &'static str) {
+        if error.is_fatal() {
+            self.failure.set(format!("{action} failed: {error}"));
+        }
+    }
+
+    /// Whether the log is so full that a checkpoint must not wait for damaged chunks any longer.
+    fn log_needs_room(&self) -> bool {
+        self.segments.live_bytes() > self.segments.ordinary_bytes_max() / 2
+    }
+
+    /// Runs one checkpoint. Checkpoints have waited for chunks `since` then, if at all.
+    fn checkpoint(&mut self, metrics: &CheckpointMetrics, since: Option<Instant>) -> Ended {
+        let started = Instant::now();
+        let segments = Arc::clone(&self.segments);
+        // Without a good copy anywhere the block is lost, and waiting would only fill the log.
+        let is_late =
+            since.is_some_and(|since| since.elapsed() >= RESTORE_MAX) || self.log_needs_room();
+        let partly = if is_late { PartlyDamaged::Accept } else { PartlyDamaged::Refuse };
+        // The log goes on filling meanwhile, and must not have to wait for a segment.
+        let mut pace = |_| prepare_segment(&segments);
+        match self.checkpointer.run_as(partly, &mut pace) {
+            Ok(report) => {
+                metrics.finished(started.elapsed(), &report);
+                debug!(?report, elapsed = ?started.elapsed(), "checkpoint");
+                self.announce(&report);
+                Ended::Finished
+            }
+            Err(CheckpointError::NoSpace) => {
+                info!("no room to move data out of the log: writes to new places are refused");
+                Ended::NoRoom
+            }
+            Err(CheckpointError::Damaged { chunks }) => Ended::Damaged(chunks),
+            // A node that stops does not wait for room. The log has everything.
+            Err(CheckpointError::Metadata(error))
+                if error.is_out_of_space()
+                    && self.handle.shared.hurries.load(Ordering::Acquire) =>
+            {
+                warn!("no room for a last checkpoint: the next start replays the log");
+                Ended::NoRoom
+            }
+            Err(error) => {
+                self.failure.set(format!("checkpoint failed: {error}"));
+                Ended::Finished
+            }
+        }
+    }
+
+    /// Has chunks restored that a checkpoint waits for.
+    fn wait_for(&self, chunks: &[DamagedChunk], since: Option<Instant>) -> Waiting {
+        info!(chunks = chunks.len(), "a checkpoint waits for damaged chunks to be restored");
+        self.report(chunks);
+        let now = Instant::now();
+        let chunks = chunks.iter().map(|damaged| (damaged.volume, damaged.chunk)).collect();
+        Waiting { since: since.unwrap_or(now), tried: now, chunks }
+    }
+
+    fn report(&self, damaged: &[DamagedChunk]) {
+        for found in damaged {
+            if self.damaged.try_send((found.volume, found.chunk)).is_err() {
+                debug!(?found, "left for the scrub to find");
+            }
+        }
+    }
+
+    /// Tells the groups what their log is no longer needed for, and the repair what it is.
+    fn announce(&self, report: &CheckpointReport) {
+        for group in &self.groups {
+            let shard = group.shard();
+            if !report.applied.contains_key(&shard) {
+                continue;
+            }
+            match group.reader().snapshot() {
+                Ok(at) => {
+                    let first_kept = self.segments.first_kept(shard);
+                    group.checkpointed(Checkpointed {
+                        applied: at.applied,
+                        term: at.applied_term,
+                        first_kept: first_kept.unwrap_or_else(|| at.applied.next()),
+                        holds_up_log: self.segments.is_held_up_by(shard),
+                    });
+                }
+                // The next checkpoint says it again.
+                Err(error) => warn!(%shard, %error, "cannot look up the checkpoint"),
+            }
+        }
+        self.report(&report.damaged);
+    }
+}
+
+/// Keeps one spare segment prefilled, so that the log thread rarely has to.
+fn prepare_segment(segments: &SegmentPool) {
+    match segments.prepare_spare() {
+        Ok(true) => debug!("prefilled a log segment"),
+        Ok(false) => {}
+        // Not fatal: the log thread meets the same error if it ever needs the segment.
+        Err(error) => warn!(%error, "cannot prepare a log segment"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn nobody_waits_for_repairs_once_the_thread_has_ended() {
+        let handle = CheckpointHandle::new();
+        handle.shared.waits.store(true, Ordering::Release);
+        drop(Finished(handle.clone()));
+        tokio::time::timeout(Duration::from_secs(10), handle.complete()).await.unwrap();
+    }
+}

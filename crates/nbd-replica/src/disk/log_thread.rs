@@ -1,0 +1,229 @@
+//! The log thread: the only writer of the node's log and, with the checkpointer, the only place
+//! that waits for the disk.
+//!
+//! It drains its queue, joins what it finds into one durable write for all groups (group commit),
+//! and tells each group what is now persisted. While the log fills faster than checkpoints empty
+//! it, the thread adds a pause that grows with the fill, so that writers slow down smoothly and
+//! never stop short.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use nbd_log::log::{LogWriter, SegmentPool};
+use nbd_model::{LogIndex, NodeName, ShardId};
+use nbd_service::trace::Span;
+use nbd_service::workers::{Worker, pause};
+use nbd_shard::log_write::{AppendTo, Queued, take_copies, take_urgent, write_first};
+use nbd_shard::{LogTail, LogWrite, Persisted};
+use tokio::sync::mpsc::error::TrySendError;
+use tokio::sync::mpsc::{self, Receiver, Sender};
+use tokio_util::sync::CancellationToken;
+use tracing::debug;
+
+use crate::disk::checkpoint_thread::CheckpointHandle;
+use crate::disk::failure::Failure;
+use crate::group::trace;
+use crate::limits::{LOG_BATCH_BYTES_MAX, LOG_QUEUE_MAX};
+use crate::metrics::LogMetrics;
+
+/// Longest pause between two log writes, however full the log. A writer always gets on.
+const PAUSE_MAX: Duration = Duration::from_millis(50);
+
+/// Share of the log's room for ordinary writes from which on the thread pauses. Below, checkpoints
+/// keep up.
+const PAUSE_FILL: f64 = 0.8;
+
+/// Time between looks at a log that has no room at all.
+const FULL_POLL: Duration = Duration::from_millis(5);
+
+/// Log writes of one group: what to persist and whom to tell.
+#[derive(Debug)]
+pub(crate) struct LogJob {
+    pub(crate) shard: ShardId,
+    pub(crate) write: LogWrite,
+    pub(crate) queued_at: Instant,
+    pub(crate) persisted: Sender<Persisted>,
+    /// The `append` of each traced entry in it: ends when it is durable.
+    pub(crate) traced: Vec<Span>,
+}
+
+impl Queued for LogJob {
+    fn shard(&self) -> ShardId {
+        self.shard
+    }
+
+    fn write(&self) -> &LogWrite {
+        &self.write
+    }
+}
+
+/// Sends work to the log thread. The thread ends when all handles are dropped.
+#[derive(Debug, Clone)]
+pub(crate) struct LogHandle {
+    jobs: Sender<LogJob>,
+    segments: Arc<SegmentPool>,
+    checkpoints: CheckpointHandle,
+}
+
+impl LogHandle {
+    /// Queues a log write. When the thread has failed, the write is dropped: the node is stopping.
+    ///
+    /// # Panics
+    /// If the queue is full: every group bounds what it has in flight.
+    pub(crate) fn submit(&self, job: LogJob) {
+        if let Err(TrySendError::Full(job)) = self.jobs.try_send(job) {
+            panic!("the group of shard {} broke its bound on log writes", job.shard);
+        }
+    }
+
+    /// Entries of `shard` above this index are worth keeping for its followers.
+    pub(crate) fn retain(&self, shard: ShardId, above: LogIndex) {
+        self.segments.retain(shard, above);
+    }
+
+    /// Asks for a checkpoint soon, without waiting for it.
+    pub(crate) fn request_checkpoint(&self) {
+        self.checkpoints.nudge();
+    }
+
+    /// What the log need not keep of `shard`.
+    pub(crate) fn tail_begins(&self, shard: ShardId, tail: LogTail) {
+        self.segments.tail_begins(shard, tail.applied, tail.from);
+    }
+}
+
+/// Starts the thread. It is named after the node, which log lines may show.
+pub(crate) fn spawn(
+    node: &NodeName,
+    writer: LogWriter,
+    segments: Arc<SegmentPool>,
+    checkpoints: CheckpointHandle,
+    failure: Failure,
+    abandon: CancellationToken,
+) -> std::io::Result<(LogHandle, Worker)> {
+    let (jobs, queue) = mpsc::channel(LOG_QUEUE_MAX);
+    let metrics = LogMetrics::new();
+    let handle =
+        LogHandle { jobs, segments: Arc::clone(&segments), checkpoints: checkpoints.clone() };
+    let worker = LogThread { writer, segments, checkpoints, failure, abandon, metrics };
+    let thread = Worker::spawn(format!("{node}:log"), worker.run(queue))?;
+    Ok((handle, thread))
+}
+
+struct LogThread {
+    writer: LogWriter,
+    segments: Arc<SegmentPool>,
+    checkpoints: CheckpointHandle,
+    failure: Failure,
+    /// Cancelled when the process will not wait any longer.
+    abandon: CancellationToken,
+    metrics: LogMetrics,
+}
+
+impl LogThread {
+    async fn run(mut self, mut queue: Receiver<LogJob>) {
+        _ = self.serve(&mut queue).await;
+    }
+
+    /// Writes what comes, until all handles are dropped or the node stops: then `None`.
+    async fn serve(&mut self, queue: &mut Receiver<LogJob>) -> Option<()> {
+        let mut batch = Vec::new();
+        loop {
+            batch.push(queue.recv().await?);
+            let mut bytes = batch[0].write.data_bytes();
+            while bytes < LOG_BATCH_BYTES_MAX {
+                let Ok(job) = queue.try_recv() else { break };
+                bytes += job.write.data_bytes();
+                batch.push(job);
+            }
+            let (started, count) = (Instant::now(), batch.len());
+            for job in &batch {
+                self.metrics.waited(started.saturating_duration_since(job.queued_at));
+            }
+            loop {
+                let wrote = self.write(&mut batch, LogWriter::append_ordinary).await?;
+                if batch.is_empty() {
+                    break;
+                }
+                if !wrote {
+                    self.wait_for_room(&mut batch, queue).await?;
+                }
+            }
+            self.metrics.write(started.elapsed(), bytes, count);
+            if let Some(rest) = self.rest_after(started.elapsed()) {
+                pause(rest).await;
+            }
+        }
+    }
+
+    /// A while in which a checkpoint may free a segment. What comes meanwhile waits behind `batch`,
+    /// unless it is urgent. `None` when the node stops.
+    async fn wait_for_room(
+        &mut self,
+        batch: &mut Vec<LogJob>,
+        queue: &mut Receiver<LogJob>,
+    ) -> Option<()> {
+        debug!("waiting for a segment");
+        self.checkpoints.nudge();
+        if self.failure.is_set() || self.abandon.is_cancelled() {
+            return None;
+        }
+        batch.extend(std::iter::from_fn(|| queue.try_recv().ok()).take(LOG_QUEUE_MAX));
+        let mut urgent = take_urgent(batch, &self.segments);
+        let wrote = self.write(&mut urgent, LogWriter::append).await?;
+        batch.splice(..0, urgent);
+        if !wrote {
+            for job in take_copies(batch) {
+                let _ = job.persisted.send(Persisted::given_up()).await;
+            }
+            pause(FULL_POLL).await;
+        }
+        Some(())
+    }
+
+    /// Writes as many of the first jobs as there is room for, and tells their groups. False if
+    /// there is none; `None` when the disk failed, after the node was told to stop.
+    async fn write(&mut self, jobs: &mut Vec<LogJob>, append: AppendTo) -> Option<bool> {
+        let started = jobs.iter().any(|job| !job.traced.is_empty()).then(Instant::now);
+        let written = match write_first(&mut self.writer, append, jobs) {
+            Ok(written) => written,
+            Err(error) => {
+                self.failure.set(format!("cannot write the log: {error}"));
+                return None;
+            }
+        };
+        let (now, wrote) = (Instant::now(), !written.is_empty());
+        let batch = started.map(|started| {
+            let bytes: usize = written.iter().map(|(job, _)| job.write.data_bytes()).sum();
+            (started, bytes, written.len())
+        });
+        for (job, persisted) in written {
+            self.metrics.append(now.saturating_duration_since(job.queued_at));
+            // A group that is gone needs no answer; a live one never waits for this thread.
+            let _ = job.persisted.send(persisted).await;
+            if let Some((started, bytes, jobs)) = batch
+                && !job.traced.is_empty()
+            {
+                trace::written(job.traced, (started, now), bytes, jobs);
+            }
+        }
+        Some(wrote)
+    }
+
+    /// Time to rest, which slows writers in proportion to how little room is left: none up to
+    /// [`PAUSE_FILL`], then by a growing multiple of the time that the write itself took.
+    fn rest_after(&self, write_time: Duration) -> Option<Duration> {
+        let fill = float(self.segments.live_bytes()) / float(self.segments.ordinary_bytes_max());
+        if fill <= PAUSE_FILL {
+            return None;
+        }
+        self.checkpoints.nudge();
+        let factor = (fill - PAUSE_FILL) / (1.0 - fill).max(0.01);
+        Some(write_time.mul_f64(factor).min(PAUSE_MAX))
+    }
+}
+
+#[expect(clippy::cast_precision_loss, reason = "a ratio of sizes needs no last digit")]
+const fn float(bytes: u64) -> f64 {
+    bytes as f64
+}

@@ -1,0 +1,322 @@
+//! The group task's part: reports to the other replicas, questions and answers, and the limit.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use nbd_consensus::{OutMessage, Role, Status};
+use nbd_model::{LogIndex, ReplicaId, ShardId};
+use nbd_rpc::v1::SpaceReport;
+use nbd_service::workers::spawn_blocking;
+use nbd_store::{ReadError, ShardReader, SpaceStanding};
+use tracing::{info, warn};
+
+use super::ledger::{Allowance, FullLogs, Ledger, Member};
+use super::{NodeSpace, ShardSpace};
+use crate::group::handle::GroupHandle;
+
+/// Ticks between two reports to a replica, and between two new limits: 250 ms.
+const REPORT_TICKS: u64 = 10;
+
+/// Ticks between two samples of what was granted: 100 ms.
+const SAMPLE_TICKS: u64 = 4;
+
+/// Ticks that the leader waits for answers: 5 s. A checkpoint rarely takes longer.
+const ANSWER_TICKS: u64 = 200;
+
+/// Free slots (64 MiB) from which on a closer look needs no checkpoint.
+const PLENTY_SLOTS: u64 = 1024;
+
+/// Free slots (1 MiB) below which the log says that a disk is full.
+const FULL_SLOTS: u64 = 16;
+
+/// Keeps account of a shard's disk space for one replica.
+pub(crate) struct SpaceKeeper {
+    shard: ShardId,
+    replica: ReplicaId,
+    node: NodeSpace,
+    space: Arc<ShardSpace>,
+    ledger: Ledger,
+    leads: bool,
+    ticks: u64,
+    sent: BTreeMap<ReplicaId, Sent>,
+    /// As leader: the question under way.
+    question: Option<Question>,
+    /// As leader: the number of the next question. Random at first, so that no replica takes it
+    /// for one of an earlier life of this process.
+    next_question: u64,
+    /// The newest question to this replica, by whom.
+    asked: Option<(ReplicaId, u64)>,
+    /// The answer to it, to be sent.
+    answer: Option<SpaceReport>,
+    /// The log has said that a disk is full.
+    told_full: bool,
+}
+
+/// What a replica was told last.
+struct Sent {
+    tick: u64,
+    trims_only: bool,
+    question: u64,
+}
+
+struct Question {
+    number: u64,
+    /// The newest wish that it meets.
+    wish: u64,
+    since: u64,
+    /// Who has answered.
+    answered: Vec<ReplicaId>,
+}
+
+/// What a closer look has found.
+#[derive(Debug)]
+pub(crate) struct Looked {
+    from: ReplicaId,
+    report: SpaceReport,
+    /// Slots granted before.
+    granted: u64,
+}
+
+impl SpaceKeeper {
+    pub(crate) fn new(
+        shard: ShardId,
+        replica: ReplicaId,
+        node: NodeSpace,
+        space: Arc<ShardSpace>,
+    ) -> Self {
+        space.allow(Allowance::ALL);
+        Self {
+            shard,
+            replica,
+            node,
+            space,
+            ledger: Ledger::default(),
+            leads: false,
+            ticks: 0,
+            sent: BTreeMap::new(),
+            question: None,
+            next_question: rand::random::<u64>() | 1,
+            asked: None,
+            answer: None,
+            told_full: false,
+        }
+    }
+
+    /// The reports to go with these messages.
+    pub(crate) fn reports(
+        &mut self,
+        messages: &[OutMessage],
+        applied: LogIndex,
+    ) -> Vec<(ReplicaId, SpaceReport)> {
+        let mut reports = Vec::new();
+        for message in messages {
+            reports.extend(self.report_to(message.to, applied).map(|report| (message.to, report)));
+        }
+        reports
+    }
+
+    fn report_to(&mut self, to: ReplicaId, applied: LogIndex) -> Option<SpaceReport> {
+        let trims_only = self.node.gauge.keeps_log_for_trims();
+        let question = self.question.as_ref().map_or(0, |question| question.number);
+        let answers = self.answer.is_some() && self.asked.is_some_and(|(who, _)| who == to);
+        let is_due = self.sent.get(&to).is_none_or(|sent| {
+            self.ticks - sent.tick >= REPORT_TICKS
+                || sent.trims_only != trims_only
+                || sent.question != question
+        });
+        if !is_due && !answers {
+            return None;
+        }
+        self.sent.insert(to, Sent { tick: self.ticks, trims_only, question });
+        let answer = if answers { self.answer.take() } else { None };
+        let report = answer.unwrap_or_else(|| self.node.report(applied, 0));
+        Some(SpaceReport { question, ..report })
+    }
+
+    /// Another replica has sent a report.
+    pub(crate) fn heard(&mut self, from: ReplicaId, report: SpaceReport, group: &GroupHandle) {
+        let SpaceReport { question, answered, .. } = report;
+        self.ledger.heard(from, report);
+        if let Some(under_way) = self.question.as_mut().filter(|asked| asked.number == answered) {
+            under_way.answered.push(from);
+        }
+        if question != 0 && self.asked != Some((from, question)) {
+            self.asked = Some((from, question));
+            self.answer = None;
+            self.look(from, question, group);
+        }
+    }
+
+    /// A closer look is done.
+    pub(crate) fn looked(&mut self, looked: Looked) {
+        let Looked { from, report, granted } = looked;
+        if from != self.replica {
+            if self.asked == Some((from, report.answered)) {
+                self.answer = Some(report);
+            }
+            return;
+        }
+        if let Some(question) = self.question.as_mut().filter(|q| q.number == report.answered) {
+            question.answered.push(from);
+            self.ledger.own(from, report, granted);
+        }
+    }
+
+    /// Time has passed. `status` is asked for only when it is needed.
+    pub(crate) fn tick(&mut self, status: impl FnOnce() -> Status, group: &GroupHandle) {
+        self.ticks += 1;
+        let wished = self.space.wished.load(Ordering::Relaxed);
+        let is_wished = wished > *self.space.met.borrow();
+        if !self.leads {
+            if is_wished {
+                self.space.met.send_replace(wished);
+            }
+            return;
+        }
+        if self.question.is_none() && is_wished {
+            let number = self.next_question;
+            self.next_question = number.wrapping_add(2);
+            let (since, answered) = (self.ticks, Vec::new());
+            self.question = Some(Question { number, wish: wished, since, answered });
+            self.look(self.replica, number, group);
+        }
+        if self.ticks.is_multiple_of(SAMPLE_TICKS) {
+            // The tally first: what had ended by then was applied by now.
+            let ended = self.space.tally.ended();
+            self.ledger.sample(group.reader().applied(), ended);
+        }
+        if self.question.is_some() || self.ticks.is_multiple_of(REPORT_TICKS) {
+            self.weigh(&status());
+        }
+    }
+
+    /// The replica has begun to lead, or has ceased to.
+    pub(crate) fn role(&mut self, role: Role, status: impl FnOnce() -> Status) {
+        let leads = role == Role::Leader;
+        if leads == self.leads {
+            return;
+        }
+        self.leads = leads;
+        self.question = None;
+        if leads {
+            let status = status();
+            self.ledger.lead(status.last, self.space.tally.ended());
+            self.weigh(&status);
+        } else {
+            // Whoever waits finds out that another replica leads.
+            self.space.allow(Allowance::ALL);
+            *self.space.full_logs.lock() = FullLogs::default();
+            self.space.met.send_replace(self.space.wished.load(Ordering::Relaxed));
+        }
+    }
+
+    /// Sets the limit anew.
+    fn weigh(&mut self, status: &Status) {
+        let others = status.peers.iter().map(|peer| Member {
+            replica: peer.replica,
+            voter: !peer.learner,
+            active: peer.active,
+            matched: peer.matched,
+        });
+        let oneself =
+            Member { replica: self.replica, voter: true, active: true, matched: status.last };
+        let members: Vec<Member> = others.chain([oneself]).collect();
+        let granted = self.space.tally.granted();
+        if self.question.is_none() || self.ticks.is_multiple_of(REPORT_TICKS) {
+            self.ledger.own(self.replica, self.node.report(status.applied, 0), granted);
+        }
+        self.ledger.keep(&members);
+        self.sent.retain(|replica, _| members.iter().any(|member| member.replica == *replica));
+        let allowance = self.ledger.allowance(&members);
+        self.space.allow(allowance);
+        *self.space.full_logs.lock() = self.ledger.full_logs(&members);
+        let Some(question) = &self.question else { return };
+        let is_awaited = |member: &Member| {
+            member.voter
+                && member.active
+                && self.ledger.knows(member.replica)
+                && !question.answered.contains(&member.replica)
+        };
+        if members.iter().any(is_awaited) && self.ticks - question.since < ANSWER_TICKS {
+            return;
+        }
+        self.space.met.send_replace(question.wish);
+        self.question = None;
+        self.tell(allowance, granted);
+    }
+
+    /// Says in the log when a disk has become full, and when it has space again.
+    fn tell(&mut self, allowance: Allowance, granted: u64) {
+        let is_full = allowance.limit.saturating_sub(granted) < FULL_SLOTS || allowance.trims_only;
+        if is_full == self.told_full {
+            return;
+        }
+        self.told_full = is_full;
+        let (shard, replica) = (self.shard, allowance.least.unwrap_or(self.replica));
+        if is_full {
+            warn!(
+                %shard, %replica,
+                "the disk of this replica is full: new data gets ENOSPC until the disk has space \
+                 again, or clients trim"
+            );
+        } else {
+            info!(%shard, "all replicas have disk space again");
+        }
+    }
+
+    /// Looks closely at this node's space, after a checkpoint if it is short.
+    fn look(&self, from: ReplicaId, question: u64, group: &GroupHandle) {
+        let (node, space, group) = (self.node.clone(), Arc::clone(&self.space), group.clone());
+        tokio::spawn(async move {
+            let mut looked = node.look(&space, group.reader()).await;
+            if !looked.as_ref().is_some_and(|(report, _)| has_plenty(report)) {
+                node.checkpoints.attempt().await;
+                looked = node.look(&space, group.reader()).await;
+            }
+            let Some((report, granted)) = looked else { return };
+            let report = SpaceReport { answered: question, ..report };
+            group.space_looked(Looked { from, report, granted });
+        });
+    }
+}
+
+fn has_plenty(report: &SpaceReport) -> bool {
+    let free = report.file_slots.saturating_add(report.disk_slots);
+    let free = free.saturating_sub(report.claimed_slots) / u64::from(report.shards.max(1));
+    // Only a checkpoint can tell that checkpoints find room again.
+    !report.trims_only && free >= PLENTY_SLOTS
+}
+
+impl NodeSpace {
+    /// How much space there is, `applied` having been applied before. `at_home` of the chunks that
+    /// changed need no slot.
+    fn report(&self, applied: LogIndex, at_home: u64) -> SpaceReport {
+        let SpaceStanding { file, disk, claimed, trims_only } = self.gauge.standing(at_home);
+        SpaceReport {
+            applied: applied.0,
+            disk: self.disk,
+            file_slots: file,
+            disk_slots: disk,
+            claimed_slots: claimed,
+            shards: self.shards,
+            trims_only,
+            question: 0,
+            answered: 0,
+        }
+    }
+
+    /// The same after a look at each chunk that changed, with the slots granted before. `None` if
+    /// the disk or the database fails: others report that.
+    async fn look(&self, space: &ShardSpace, reader: &ShardReader) -> Option<(SpaceReport, u64)> {
+        let (granted, applied) = (space.tally.granted(), reader.applied());
+        let (node, reader) = (self.clone(), reader.clone());
+        let look = move || {
+            let at_home = reader.pending_at_home()?;
+            node.gauge.refresh().map_err(ReadError::Io)?;
+            Ok::<_, ReadError>(node.report(applied, at_home))
+        };
+        let report = spawn_blocking(look).await.ok()?.ok()?;
+        Some((report, granted))
+    }
+}

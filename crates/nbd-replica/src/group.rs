@@ -1,0 +1,11 @@
+//! The task that owns one replica of a shard, and the handle that other tasks use.
+
+pub(crate) mod clock;
+pub(crate) mod fetch;
+pub(crate) mod gauges;
+pub(crate) mod handle;
+pub(crate) mod newcomers;
+pub(crate) mod peers;
+pub(crate) mod reply;
+pub(crate) mod task;
+pub(crate) mod trace;

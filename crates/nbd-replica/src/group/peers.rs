@@ -1,0 +1,224 @@
+//! What the transport and the groups tell each other, and where the members of a group are.
+
+use std::collections::{BTreeMap, HashMap};
+use std::sync::Arc;
+
+use bytes::Bytes;
+use nbd_model::{NodeName, ReplicaId, ShardId};
+use nbd_rpc::v1::{NodeAddresses, SpaceReport, TraceNote};
+use nbd_service::{ClusterConfig, HostPort};
+use nbd_store::{ReplicaAddresses, ReplicaInfo};
+use parking_lot::RwLock;
+use tracing::info;
+
+use crate::group::handle::GroupHandle;
+use crate::transport::{PeerAddress, PeerEvents};
+
+/// Where nodes are reached from here. Precedence, highest first:
+///
+/// 1. what the node itself announced, if it has moved and was reached only there
+/// 2. this node's own configuration, which may know a better way than the node itself
+/// 3. what was registered when the shard was formed or the replica joined
+///
+/// Clones share what was announced.
+#[derive(Debug, Clone)]
+pub(crate) struct Addresses {
+    cluster: Arc<ClusterConfig>,
+    /// By node; only of nodes with a known identity. Locked for a moment.
+    announced: Arc<RwLock<HashMap<NodeName, Announced>>>,
+}
+
+/// Where a node says that it is reached.
+#[derive(Debug, Clone)]
+struct Announced {
+    addresses: ReplicaAddresses,
+    /// It has said otherwise before. A node that has never moved can be behind a proxy or a
+    /// firewall that the configuration leads around: its own word then counts for nothing.
+    has_moved: bool,
+    /// It was reached there, and not where the configuration says.
+    in_use: bool,
+}
+
+impl Addresses {
+    pub(crate) fn new(cluster: Arc<ClusterConfig>) -> Self {
+        Self { cluster, announced: Arc::default() }
+    }
+
+    /// Where a node's gRPC is, as host:port, if the configuration names the node.
+    pub(crate) fn configured(&self, node: &NodeName) -> Option<String> {
+        Some(self.cluster.node(node)?.addresses.grpc.to_string())
+    }
+
+    /// All addresses of a node, if it has moved or the configuration names it.
+    pub(crate) fn of(&self, node: &NodeName) -> Option<ReplicaAddresses> {
+        if let Some(announced) = self.announced.read().get(node).filter(|it| it.in_use) {
+            return Some(announced.addresses.clone());
+        }
+        let addresses = &self.cluster.node(node)?.addresses;
+        Some(ReplicaAddresses {
+            nbd: addresses.nbd.to_string(),
+            grpc: addresses.grpc.to_string(),
+            http: addresses.http.to_string(),
+        })
+    }
+
+    /// Members with their addresses as they are reached from here.
+    pub(crate) fn resolve(&self, mut members: Vec<ReplicaInfo>) -> Vec<ReplicaInfo> {
+        for member in &mut members {
+            if let Some(addresses) = self.of(&member.node) {
+                member.addresses = addresses;
+            }
+        }
+        members
+    }
+
+    /// Notes where a node says that it is reached. `registered` is what it said when it joined.
+    /// Answers whether it has moved.
+    fn announce(
+        &self,
+        node: &NodeName,
+        registered: &ReplicaAddresses,
+        addresses: ReplicaAddresses,
+    ) -> bool {
+        let mut announced = self.announced.write();
+        let before = announced.get(node);
+        let same = before.is_some_and(|before| before.addresses == addresses);
+        let has_moved = addresses.grpc != registered.grpc
+            || before.is_some_and(|before| before.has_moved || !same);
+        let in_use = same && before.is_some_and(|before| before.in_use);
+        announced.insert(node.clone(), Announced { addresses, has_moved, in_use });
+        has_moved
+    }
+
+    /// A node was reached only where it says. Answers whether that is news.
+    fn use_announced(&self, node: &NodeName) -> bool {
+        let mut announced = self.announced.write();
+        let Some(announced) = announced.get_mut(node).filter(|it| !it.in_use) else { return false };
+        announced.in_use = true;
+        let grpc = &announced.addresses.grpc;
+        info!(%node, %grpc, "a node has moved: using the address it gives");
+        true
+    }
+}
+
+/// The addresses that a peer announces, if each is one.
+fn checked(addresses: &NodeAddresses) -> Option<ReplicaAddresses> {
+    let NodeAddresses { nbd, grpc, http } = addresses.clone();
+    let addresses = ReplicaAddresses { nbd, grpc, http };
+    let ReplicaAddresses { nbd, grpc, http } = &addresses;
+    let valid = [nbd, grpc, http].into_iter().all(|text| text.parse::<HostPort>().is_ok());
+    (addresses.is_bounded() && valid).then_some(addresses)
+}
+
+/// Members as the transport takes them.
+pub(crate) fn peer_addresses(members: &[ReplicaInfo]) -> BTreeMap<ReplicaId, PeerAddress> {
+    let address = |info: &ReplicaInfo| PeerAddress {
+        node: info.node.clone(),
+        grpc: info.addresses.grpc.clone(),
+        directory: Some(info.directory),
+    };
+    members.iter().map(|info| (info.id, address(info))).collect()
+}
+
+/// Passes what the transport tells on to the groups.
+#[derive(Debug)]
+pub(crate) struct GroupEvents {
+    pub(crate) groups: HashMap<ShardId, GroupHandle>,
+    pub(crate) addresses: Addresses,
+}
+
+impl PeerEvents for GroupEvents {
+    fn message(&self, shard: ShardId, _to: ReplicaId, _from: ReplicaId, bytes: Bytes) {
+        if let Some(group) = self.groups.get(&shard) {
+            group.message(bytes);
+        }
+    }
+
+    fn traces(&self, shard: ShardId, traces: Vec<TraceNote>) {
+        if let Some(group) = self.groups.get(&shard) {
+            group.traces(traces);
+        }
+    }
+
+    fn space(&self, shard: ShardId, from: ReplicaId, report: SpaceReport) {
+        if let Some(group) = self.groups.get(&shard) {
+            group.space_reported(from, report);
+        }
+    }
+
+    fn newcomer(&self, shard: ShardId, peer: ReplicaId, node: &NodeName, directory: u128) {
+        if let Some(group) = self.groups.get(&shard) {
+            group.newcomer(peer, node, directory);
+        }
+    }
+
+    fn connection_lost(&self, node: &NodeName) {
+        for group in self.groups.values() {
+            group.connection_lost(node);
+        }
+    }
+
+    fn announced(&self, node: &NodeName, directory: u128, addresses: &NodeAddresses) -> bool {
+        let known = self.groups.values().find_map(|group| {
+            let replicas = group.reader().replicas();
+            replicas.into_iter().find(|info| info.node == *node && info.directory == directory)
+        });
+        let (Some(known), Some(addresses)) = (known, checked(addresses)) else { return false };
+        self.addresses.announce(node, &known.addresses, addresses)
+    }
+
+    fn moved(&self, node: &NodeName) {
+        if self.addresses.use_announced(node) {
+            self.groups.values().for_each(GroupHandle::peer_moved);
+        }
+    }
+
+    fn unreachable(&self, shard: ShardId, peer: ReplicaId) {
+        if let Some(group) = self.groups.get(&shard) {
+            group.unreachable(peer);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn at(host: &str) -> ReplicaAddresses {
+        let [nbd, grpc, http] = [1, 2, 3].map(|port| format!("{host}:{port}"));
+        ReplicaAddresses { nbd, grpc, http }
+    }
+
+    #[test]
+    fn a_node_that_has_moved_is_believed_and_one_behind_a_proxy_is_not() {
+        let text = "name = 'demo'\n[[nodes]]\nname = 'n1'\nnbd = 'proxy:1'\ngrpc = 'proxy:2'\n\
+                    http = 'proxy:3'\n[[shards]]\nreplicas = ['n1']";
+        let cluster = ClusterConfig::from_toml(text, "cluster.toml".as_ref()).unwrap();
+        let (addresses, node) = (Addresses::new(Arc::new(cluster)), "n1".parse().unwrap());
+        let announce = |host| addresses.announce(&node, &at("old"), at(host));
+        assert!(!announce("old"));
+        assert!(announce("new"));
+        // The configured address is right until it fails.
+        assert_eq!(addresses.of(&node), Some(at("proxy")));
+        assert!(addresses.use_announced(&node) && !addresses.use_announced(&node));
+        assert_eq!(addresses.clone().of(&node), Some(at("new")));
+        // The next connection says the same.
+        assert!(announce("new"));
+        assert_eq!(addresses.of(&node), Some(at("new")));
+        // It moves back.
+        assert!(announce("old"));
+        assert_eq!(addresses.of(&node), Some(at("proxy")));
+    }
+
+    #[test]
+    fn announced_addresses_are_checked() {
+        let wire = |grpc: &str| {
+            let [nbd, http] = ["n1:1", "n1:3"].map(ToOwned::to_owned);
+            NodeAddresses { nbd, grpc: grpc.to_owned(), http }
+        };
+        assert_eq!(checked(&wire("n1:2")), Some(at("n1")));
+        for bad in ["", "nowhere", "a b:1", &format!("{}:1", "x".repeat(5000))] {
+            assert_eq!(checked(&wire(bad)), None);
+        }
+    }
+}

@@ -1,0 +1,504 @@
+//! The task that owns one replica of a shard: it feeds it events, and carries out what it asks for.
+//!
+//! ```text
+//!  sessions, health ──Request──▶ ┌──────────────┐ ──LogJob──▶ log thread
+//!  peers, checkpoints ─Control─▶ │  group task  │ ◀──Persisted──     │
+//!  clock ─────────────Tick─────▶ │ ShardReplica │ ──OutMessage─▶ transport
+//!                                │              │ ──Answer─────▶ whoever asked
+//!                                └──────────────┘ ──Route──────▶ sessions, health (watch)
+//! ```
+//!
+//! Exit: when the last [`GroupKeeper`] is dropped, the node fails, or the process stops waiting.
+//! Whoever waits for an answer then sees the channel closed. Or when the replica, which was removed
+//! from its group, is to give way to a new one: the new one's task goes on with the mailbox.
+//!
+//! Requests are taken in only while the replica accepts them; what gathers meanwhile goes into the
+//! next entry together. Control events are always taken in.
+//!
+//! - [`handle`]: what the rest of the node has of a group.
+//! - This file: the task.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant, SystemTime};
+
+use nbd_consensus::{SnapshotOffer, Timestamp};
+use nbd_front::finder::send_changed;
+use nbd_front::{LeaderAt, Route};
+use nbd_model::{NodeName, ReplicaId, ShardId, Term};
+use nbd_service::trace::{Span, Tracer};
+use nbd_shard::{Actions, Event, LogWrite, Persisted, ShardReplica};
+use nbd_store::{Formation, ReplicaInfo, ShardReader};
+use tokio::sync::mpsc;
+use tokio::time::MissedTickBehavior;
+use tokio_util::sync::CancellationToken;
+use tracing::{debug, info, warn};
+
+use super::handle::{Control, Request};
+use super::handle::{GroupHandle, GroupMailbox, GroupStatus};
+pub(crate) use nbd_shard::Answer;
+
+use crate::disk::failure::Failure;
+use crate::disk::log_thread::{LogHandle, LogJob};
+use crate::disk::space::{NodeSpace, SpaceKeeper};
+use crate::group::clock;
+use crate::group::fetch::LogFetcher;
+use crate::group::newcomers::Newcomers;
+use crate::group::peers::{Addresses, peer_addresses};
+use crate::group::reply::Reply;
+use crate::group::trace::{Follower, GroupTrace};
+use crate::metrics::{GroupMetrics, Replicating};
+use crate::repair::resync::ResyncHandle;
+use crate::sessions::hosted::DiskReadWatch;
+use crate::transport::{Beside, TransportHandle};
+
+/// Requests taken from the mailbox in one turn.
+const TURN_REQUESTS_MAX: usize = 256;
+
+/// Control events taken in one turn.
+const TURN_CONTROL_MAX: usize = 64;
+
+/// Ticks by which one may be late before that is told: half of an election timeout.
+const LATE_TICKS: u32 = 6;
+
+/// Acknowledgements of log writes that may wait for the task; the log thread waits when there are
+/// more.
+const PERSISTED_MAX: usize = 64;
+
+/// What a group task starts from.
+pub(crate) struct GroupParts {
+    pub(crate) replica_id: ReplicaId,
+    pub(crate) replica: ShardReplica<Reply>,
+    pub(crate) reader: ShardReader,
+    pub(crate) log: LogHandle,
+    pub(crate) fetcher: LogFetcher,
+    pub(crate) addresses: Addresses,
+    pub(crate) transport: TransportHandle,
+    pub(crate) resync: ResyncHandle,
+    pub(crate) failure: Failure,
+    /// Time of one Raft tick.
+    pub(crate) tick: Duration,
+    /// Whether this group has no other voter, and so may elect itself at once.
+    pub(crate) sole_voter: bool,
+    /// Cancelled when the process will not wait any longer for what is under way.
+    pub(crate) abandon: CancellationToken,
+    pub(crate) tracer: Tracer,
+    pub(crate) space: NodeSpace,
+}
+
+/// A replica that has ended, for a new one to take its place.
+pub(crate) struct Renewal {
+    /// What the new replica starts from.
+    pub(crate) formation: Formation,
+    /// For its task.
+    pub(crate) mailbox: GroupMailbox,
+}
+
+/// Owner of the replica.
+pub(crate) struct GroupTask {
+    parts: GroupParts,
+    shard: ShardId,
+    handle: GroupHandle,
+    mailbox: GroupMailbox,
+    persisted_tx: mpsc::Sender<Persisted>,
+    persisted: mpsc::Receiver<Persisted>,
+    /// Members of the group and where they are, from the shard's replicated state.
+    members: Vec<ReplicaInfo>,
+    /// Of those, the ones that this replica's state does not know yet.
+    newcomers: Newcomers,
+    actions: Actions<Reply>,
+    /// The replica that is to take the place of this one.
+    renewal: Option<Formation>,
+    /// What the route was last made from.
+    routed: Option<(Term, Option<ReplicaId>, bool)>,
+    metrics: GroupMetrics,
+    replicating: Replicating,
+    trace: GroupTrace,
+    space: SpaceKeeper,
+    disk_reads: DiskReadWatch,
+}
+
+impl GroupTask {
+    pub(crate) fn new(parts: GroupParts, handle: GroupHandle, mailbox: GroupMailbox) -> Self {
+        let (persisted_tx, persisted) = mpsc::channel(PERSISTED_MAX);
+        let shard = parts.replica.shard();
+        let (node, space) = (parts.space.clone(), Arc::clone(&mailbox.space));
+        let mut task = Self {
+            shard,
+            handle,
+            mailbox,
+            persisted_tx,
+            persisted,
+            members: Vec::new(),
+            newcomers: Newcomers::default(),
+            actions: Actions::default(),
+            renewal: None,
+            routed: None,
+            metrics: GroupMetrics::new(shard),
+            replicating: Replicating::default(),
+            trace: GroupTrace::new(parts.tracer.clone()),
+            space: SpaceKeeper::new(shard, parts.replica_id, node, space),
+            disk_reads: DiskReadWatch::default(),
+            parts,
+        };
+        task.learn_members();
+        task
+    }
+
+    /// Runs until the last keeper is dropped or the node fails: then `None`. Or until another
+    /// replica is to take the place of this one.
+    pub(crate) async fn run(mut self) -> Option<Renewal> {
+        let mut clock = tokio::time::interval(self.parts.tick);
+        // A pause of the process must not turn into a burst of ticks.
+        clock.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let failure = self.parts.failure.clone();
+        let failed = failure.wait();
+        tokio::pin!(failed);
+        let mut turn = Vec::with_capacity(TURN_REQUESTS_MAX);
+        let mut told = Vec::with_capacity(TURN_CONTROL_MAX);
+        if self.parts.sole_voter {
+            self.step(Event::Campaign);
+        }
+        let renews = loop {
+            // Whoever switches the store to a snapshot must find the replica that asked for that.
+            if self.renewal.is_some() && !self.parts.replica.is_installing() {
+                break true;
+            }
+            let accepting = self.parts.replica.accepts_proposals();
+            tokio::select! {
+                biased;
+                _ = &mut failed => break false,
+                () = self.parts.abandon.cancelled() => break false,
+                // Before what may come without end: heartbeats must not wait for it.
+                due = clock.tick() => {
+                    self.note_lateness(due.elapsed());
+                    if self.disk_reads.stand_still(self.handle.disk_reads()) {
+                        self.step(Event::ReadsStandStill);
+                    }
+                    self.step(Event::Tick);
+                    self.space.tick(|| self.parts.replica.status(), &self.handle);
+                    self.handle.copies().review(Instant::now(), || self.parts.replica.status());
+                    if self.trace.is_active() {
+                        self.trace.expire();
+                    }
+                }
+                Some(persisted) = self.persisted.recv() => self.step(Event::Persisted(persisted)),
+                count = self.mailbox.control.recv_many(&mut told, TURN_CONTROL_MAX) => {
+                    if count == 0 {
+                        break false;
+                    }
+                    for control in told.drain(..) {
+                        self.on_control(control);
+                    }
+                }
+                count = self.mailbox.requests.recv_many(&mut turn, TURN_REQUESTS_MAX),
+                    if accepting => {
+                    if count == 0 {
+                        break false;
+                    }
+                    self.on_requests(&mut turn);
+                }
+            }
+        };
+        self.mailbox.lease.0.store(0, Ordering::Release);
+        self.handle.copies().end();
+        if renews { self.end_replica().await } else { None }
+    }
+
+    /// Ends this replica, and waits until nothing of it is on its way to the log.
+    async fn end_replica(self) -> Option<Renewal> {
+        let Self { parts, mailbox, persisted_tx, mut persisted, renewal, .. } = self;
+        let now = (clock::now(), Instant::now());
+        for reply in parts.replica.close() {
+            reply.send(Answer::Lost, now);
+        }
+        parts.resync.dropped();
+        // Each log write under way holds a sender.
+        drop(persisted_tx);
+        let written = async { while persisted.recv().await.is_some() {} };
+        tokio::select! {
+            _ = parts.failure.wait() => return None,
+            () = parts.abandon.cancelled() => return None,
+            () = written => {}
+        }
+        Some(Renewal { formation: renewal?, mailbox })
+    }
+
+    /// Tells of a tick that came so late that peers may take this replica for dead: whoever looks
+    /// for the cause of an election finds it here.
+    fn note_lateness(&self, late: Duration) {
+        if late > self.parts.tick * LATE_TICKS {
+            warn!(
+                shard = %self.shard, late_ms = late.as_millis(),
+                "stood still: the processors are overrun, or the process was stopped"
+            );
+        }
+    }
+
+    fn on_control(&mut self, control: Control) {
+        match control {
+            Control::Message(bytes) => self.step(Event::Message(bytes)),
+            Control::Traces(notes) => self.trace.noted(notes),
+            Control::Space { from, report } => self.space.heard(from, *report, &self.handle),
+            Control::SpaceLooked(looked) => self.space.looked(*looked),
+            Control::ConnectionLost(node) => self.on_connection_lost(&node),
+            Control::Newcomer { peer, node, directory } => self.on_newcomer(peer, node, directory),
+            Control::Unreachable(peer) => self.step(Event::PeerUnreachable(peer)),
+            Control::PeerMoved => self.learn_members(),
+            Control::Checkpointed(checkpoint) => self.step(Event::Checkpointed(checkpoint)),
+            Control::ReadBack(entries) => self.step(Event::ReadBack(entries)),
+            Control::Fetched { first, entries } => self.step(Event::Fetched { first, entries }),
+            Control::Transfer(to) => self.step(Event::TransferLeader(to)),
+            Control::ResyncReady(snapshot) => self.step(Event::ResyncReady(*snapshot)),
+            Control::Installed => self.step(Event::Installed),
+            Control::InstallRefused => self.step(Event::InstallRefused),
+            Control::Copying { peer, upto } => self.step(Event::Copying { peer, upto }),
+            Control::Renew(formation) => {
+                if formation.replica > self.parts.replica_id {
+                    self.renewal = Some(*formation);
+                }
+            }
+            Control::Status(reply) => {
+                let _ = reply.send(self.parts.replica.status());
+            }
+        }
+    }
+
+    fn on_connection_lost(&mut self, node: &NodeName) {
+        let leader = self.parts.replica.brief().leader;
+        let replicas: Vec<_> =
+            self.members.iter().filter(|member| member.node == *node).map(|m| m.id).collect();
+        for replica in replicas {
+            self.step(Event::PeerUnreachable(replica));
+            if leader == Some(replica) {
+                self.step(Event::LeaderLost);
+            }
+        }
+    }
+
+    /// Makes a replica known that may be a member by now, so that it gets answers: they are how
+    /// this one learns of it. Only at an address of this node's own configuration.
+    fn on_newcomer(&mut self, peer: ReplicaId, node: NodeName, directory: u128) {
+        if !self.newcomers.is_news(peer, self.next_replica()) {
+            return;
+        }
+        let Some(addresses) = self.parts.addresses.of(&node) else {
+            warn!(shard = %self.shard, %peer, %node, "a message of a node that is not configured");
+            return;
+        };
+        info!(shard = %self.shard, %peer, %node, "a replica that joined meanwhile");
+        self.newcomers.add(ReplicaInfo { id: peer, node, directory, addresses });
+        self.learn_members();
+    }
+
+    /// The id that the next replica gets, as far as this one has applied the log.
+    fn next_replica(&self) -> u64 {
+        self.parts.reader.formation().map_or(0, |formed| formed.next_replica)
+    }
+
+    fn on_requests(&mut self, turn: &mut Vec<Request>) {
+        let mut commands = Vec::with_capacity(turn.len());
+        let now = clock::now();
+        for request in turn.drain(..) {
+            match request {
+                Request::Propose { command, reply } => {
+                    if let Some(arrived) = reply.arrived() {
+                        let waited = now.0.saturating_sub(arrived.0);
+                        self.metrics.waited(Duration::from_nanos(waited));
+                    }
+                    if let Some((span, underway)) = reply.trace() {
+                        self.trace.arrived(&command, span, underway);
+                    }
+                    commands.push((command, reply));
+                }
+                Request::Barrier(reply) => self.step(Event::Barrier(reply)),
+                Request::Change(change, reply) => {
+                    self.step(Event::ChangeMembership(change, reply));
+                }
+            }
+        }
+        if !commands.is_empty() {
+            self.step(Event::Propose(commands));
+        }
+    }
+
+    /// Steps the replica and carries out what it asks for.
+    fn step(&mut self, event: Event<Reply>) {
+        let now = clock::now();
+        let traced = self.trace.is_active().then(SystemTime::now);
+        self.parts.replica.step(now, event, &mut self.actions);
+        let traced = traced.map(|began| (began, SystemTime::now()));
+        let actions = std::mem::take(&mut self.actions);
+        // Before any message leaves: one may ask another replica to lead, and this one must not
+        // answer reads alone from then on.
+        let lease = self.parts.replica.read_lease().map_or(0, |until| until.0);
+        self.mailbox.lease.0.store(lease, Ordering::Release);
+        if !actions.commit_times.is_empty() {
+            // One more look at the clock for all that was applied together.
+            let took = clock::now().0.saturating_sub(now.0);
+            self.metrics.applied(Duration::from_nanos(took));
+        }
+        if actions.membership_changed {
+            self.learn_members();
+        }
+        self.time_replication(now, &actions.log_writes);
+        let mut appends = match traced {
+            Some(_) => self.trace_writes(&actions.log_writes),
+            None => Vec::new(),
+        }
+        .into_iter();
+        let mut space = self.space.reports(&actions.send, self.parts.replica.brief().applied);
+        let beside = Beside { traces: self.trace.notes(), space: &mut space };
+        let from = self.parts.replica_id;
+        self.parts.transport.send_with(self.shard, from, actions.send, beside);
+        for write in actions.log_writes {
+            self.parts.log.submit(LogJob {
+                shard: self.shard,
+                write,
+                queued_at: Instant::now(),
+                persisted: self.persisted_tx.clone(),
+                traced: appends.next().unwrap_or_default(),
+            });
+        }
+        if let Some(times) = traced {
+            let replica = &self.parts.replica;
+            self.trace.stepped(replica.brief(), || replica.status().peers, times);
+        }
+        if !actions.answers.is_empty() {
+            let given = Instant::now();
+            for (reply, answer) in actions.answers {
+                reply.send(answer, (now, given));
+            }
+        }
+        for elapsed in actions.commit_times {
+            self.metrics.commit(elapsed);
+        }
+        for plan in actions.fetch {
+            self.parts.fetcher.fetch(plan, self.handle.clone());
+        }
+        if let Some(places) = actions.read_back {
+            self.parts.fetcher.read_back(places, self.handle.clone());
+        }
+        if let Some(tail) = actions.log_tail {
+            self.parts.log.tail_begins(self.shard, tail);
+        }
+        if let Some(above) = actions.keep_above {
+            self.parts.log.retain(self.shard, above);
+        }
+        if actions.checkpoint_wanted {
+            self.parts.log.request_checkpoint();
+        }
+        if let Some(offer) = actions.snapshot_offered {
+            self.begin_resync(offer);
+        }
+        if let Some(plan) = actions.install {
+            self.parts.resync.install(plan);
+        }
+        if actions.resync_dropped {
+            self.parts.resync.dropped();
+        }
+        if actions.sessions_ended {
+            self.handle.ended.notify_one();
+        }
+        self.publish();
+    }
+
+    /// Times how long what goes to the log here takes to reach enough followers, while this replica
+    /// leads.
+    fn time_replication(&mut self, now: Timestamp, writes: &[LogWrite]) {
+        let Some(replicated) = self.parts.replica.replicated() else {
+            self.replicating.clear();
+            return;
+        };
+        // Copies of old entries go to no follower.
+        let sent = writes.iter().rev().filter(|write| write.ready.is_some());
+        if let Some(newest) = sent.filter_map(|write| write.entries.last()).next() {
+            self.replicating.sent(newest.index, now);
+        }
+        for elapsed in self.replicating.took(replicated, now) {
+            self.metrics.replicated(elapsed);
+        }
+    }
+
+    /// The `append` of each traced entry, write by write.
+    #[cold]
+    fn trace_writes(&mut self, writes: &[LogWrite]) -> Vec<Vec<Span>> {
+        let Self { trace, members, parts, .. } = self;
+        let followers = || {
+            let peers = parts.replica.status().peers;
+            let is_active = |id| peers.iter().any(|peer| peer.replica == id && peer.active);
+            let others = members.iter().filter(|member| member.id != parts.replica_id);
+            let follower = |member: &ReplicaInfo| Follower {
+                id: member.id,
+                node: member.node.clone(),
+                active: is_active(member.id),
+            };
+            others.map(follower).collect()
+        };
+        writes.iter().map(|write| trace.logged(write, followers)).collect()
+    }
+
+    fn begin_resync(&self, offer: SnapshotOffer) {
+        let Some(source) = self.members.iter().find(|member| member.id == offer.from) else {
+            warn!(shard = %self.shard, from = %offer.from, "a snapshot from an unknown replica");
+            return;
+        };
+        self.parts.resync.offered(offer, source.clone());
+    }
+
+    /// Looks up who belongs to the group now, and lets the transport know.
+    fn learn_members(&mut self) {
+        self.members = self.parts.addresses.resolve(self.parts.reader.replicas());
+        self.newcomers.forget_below(self.next_replica());
+        self.members.extend(self.newcomers.iter().cloned());
+        self.routed = None;
+        let peers = peer_addresses(&self.members);
+        self.parts.transport.set_peers(self.shard, self.parts.replica_id, peers);
+        debug!(shard = %self.shard, members = self.members.len(), "members");
+    }
+
+    /// Makes the replica's state known.
+    fn publish(&mut self) {
+        let brief = self.parts.replica.brief();
+        self.space.role(brief.role, || self.parts.replica.status());
+        let now = GroupStatus {
+            role: brief.role,
+            term: brief.term,
+            committed: brief.committed,
+            applied: brief.applied,
+            voter: brief.voter,
+            outdated: self.parts.replica.is_outdated().then_some(self.parts.replica_id),
+        };
+        let changed = self.mailbox.status.send_if_modified(|status| {
+            let changed = *status != now;
+            if status.role != now.role {
+                info!(shard = %self.shard, role = ?now.role, term = %now.term, "role");
+            }
+            *status = now.clone();
+            changed
+        });
+        if changed {
+            self.metrics.status(&now);
+        }
+        // A paused replica would not hear of a new leader. Without one here, front ends ask other
+        // nodes.
+        let leader = brief.leader.filter(|_| !self.parts.replica.is_paused());
+        let routed = (brief.term, leader, brief.serving);
+        if self.routed != Some(routed) {
+            self.routed = Some(routed);
+            let leader = leader.and_then(|id| self.leader_at(id));
+            let route = Route { term: brief.term, serving: brief.serving, leader };
+            send_changed(&self.mailbox.route, route);
+        }
+    }
+
+    fn leader_at(&self, id: ReplicaId) -> Option<LeaderAt> {
+        let member = self.members.iter().find(|member| member.id == id)?;
+        Some(LeaderAt {
+            replica: id,
+            node: member.node.clone(),
+            grpc: member.addresses.grpc.clone(),
+            local: id == self.parts.replica_id,
+        })
+    }
+}

@@ -1,0 +1,8 @@
+//! Membership of a shard: formation, joining, replacement and removal of replicas.
+
+pub(crate) mod admin_service;
+pub(crate) mod formation;
+pub(crate) mod isolation;
+pub(crate) mod join;
+pub(crate) mod membership_controller;
+pub(crate) mod restart_turns;

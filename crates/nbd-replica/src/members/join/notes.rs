@@ -1,0 +1,73 @@
+//! What the disk remembers of a replica that has given up its id.
+
+use std::io;
+
+use nbd_log::io::is_out_of_space;
+use nbd_model::{ReplicaId, ShardId};
+use nbd_service::workers::spawn_blocking;
+use nbd_store::GivenUp;
+use tracing::warn;
+
+use crate::disk::failure::Failure;
+
+/// The note of one shard, see [`GivenUp`].
+#[derive(Debug)]
+pub(crate) struct GiveUpNotes {
+    shard: ShardId,
+    disk: GivenUp,
+    failure: Failure,
+    noted: Option<ReplicaId>,
+}
+
+impl GiveUpNotes {
+    pub(crate) const fn new(shard: ShardId, disk: GivenUp, failure: Failure) -> Self {
+        Self { shard, disk, failure, noted: None }
+    }
+
+    /// Reads what an earlier process has noted.
+    pub(super) async fn load(&mut self) {
+        let shard = self.shard;
+        self.noted = self.run(move |disk| disk.replica(shard)).await.flatten();
+    }
+
+    /// Whether this replica has given up its id.
+    pub(super) fn has(&self, replica: ReplicaId) -> bool {
+        self.noted == Some(replica)
+    }
+
+    /// The replica gives up its id now.
+    pub(super) async fn note(&mut self, replica: ReplicaId) {
+        let shard = self.shard;
+        if !self.has(replica) && self.run(move |disk| disk.note(shard, replica)).await.is_some() {
+            self.noted = Some(replica);
+        }
+    }
+
+    /// The node has a replica that belongs to its group.
+    pub(super) async fn forget(&mut self) {
+        let shard = self.shard;
+        if self.noted.take().is_some() {
+            self.run(move |disk| disk.forget(shard)).await;
+        }
+    }
+
+    /// `None` if the disk has failed, which ends the node, or is full. Without the note, only a
+    /// restart at the wrong moment has a replica wait for an operator.
+    async fn run<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&GivenUp) -> io::Result<T> + Send + 'static,
+    ) -> Option<T> {
+        let (shard, disk) = (self.shard, self.disk.clone());
+        match spawn_blocking(move || work(&disk)).await.ok()? {
+            Ok(done) => Some(done),
+            Err(error) if is_out_of_space(&error) => {
+                warn!(%shard, "the disk is too full to note that a replica joins under a new id");
+                None
+            }
+            Err(error) => {
+                self.failure.set(format!("cannot note that a replica gives up its id: {error}"));
+                None
+            }
+        }
+    }
+}

@@ -1,0 +1,386 @@
+//! Making damaged data good from the copies of other replicas.
+//!
+//! A read that meets damaged blocks gets their content from other members of the shard. The chunks
+//! of these blocks are then restored in the background. So are damaged chunks that checkpoints, the
+//! scrub and peers come upon.
+
+use std::collections::{BTreeMap, HashMap, HashSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use metrics::{Counter, counter};
+use nbd_model::{LogIndex, ShardId};
+use nbd_service::workers::spawn_blocking;
+use nbd_store::limits::BLOCKS_PER_CHUNK;
+use nbd_store::{
+    ChunkImage, ChunkIndex, ChunkKey, DamagedBlock, ReplicaInfo, ShardReader, VolumeId,
+};
+use tokio::sync::mpsc;
+use tokio::time::{Instant, sleep, timeout};
+use tokio_util::sync::CancellationToken;
+use tonic::{Code, Status};
+use tracing::{debug, error, info, warn};
+
+use crate::disk::checkpoint_thread::CheckpointHandle;
+use crate::repair::resync::ChunkPeers;
+use crate::repair::resync::source::{ChunkSource, SourceError};
+use crate::sessions::hosted::{BlockRepair, Fetched, NoCopy};
+
+/// Attempts to restore a chunk while another replica may still deliver a good copy.
+const ATTEMPTS_MAX: u32 = 6;
+
+/// Wait after the first failed attempt, doubled after each further one: 3.1 s in all. The scrub
+/// finds what is not restored by then.
+const PAUSE_MIN: Duration = Duration::from_millis(100);
+
+/// Time for one replica to deliver blocks that a read waits for. After that the next one is asked:
+/// one that hangs must not hold up the read.
+const BLOCKS_DEADLINE: Duration = Duration::from_secs(2);
+
+/// Time for one replica to take a checkpoint, if that is necessary, and to deliver chunks. A
+/// checkpoint that takes longer goes on, and the next attempt finds it finished.
+const CHUNKS_DEADLINE: Duration = Duration::from_secs(10);
+
+/// Longest wait until entries are applied here that another replica has applied already.
+const APPLY_MAX: Duration = Duration::from_secs(1);
+
+/// Time between two looks whether entries were applied.
+const APPLY_POLL: Duration = Duration::from_millis(5);
+
+/// | name | meaning |
+/// | --- | --- |
+/// | `integrity_repaired_blocks_total` | damaged blocks made good from a peer, read or at home |
+/// | `integrity_unrepairable_total` | damaged blocks or chunks of which no peer has a good copy |
+#[derive(Clone)]
+struct RepairMetrics {
+    repaired: Counter,
+    unrepairable: Counter,
+}
+
+impl std::fmt::Debug for RepairMetrics {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("RepairMetrics").finish_non_exhaustive()
+    }
+}
+
+/// What a repairer is made of.
+#[derive(Debug, Clone)]
+pub(crate) struct RepairParts {
+    /// Of each shard hosted here.
+    pub(crate) readers: HashMap<ShardId, ShardReader>,
+    pub(crate) peers: Arc<ChunkPeers>,
+    pub(crate) checkpoints: CheckpointHandle,
+    /// Leads to [`Repairer::run`].
+    pub(crate) damaged: mpsc::Sender<ChunkKey>,
+}
+
+/// Repairs blocks and chunks.
+#[derive(Debug, Clone)]
+pub(crate) struct Repairer {
+    parts: Arc<RepairParts>,
+    metrics: RepairMetrics,
+}
+
+/// Good copies of blocks, by number.
+type Found = BTreeMap<u64, Bytes>;
+
+const fn chunk_of(block: u64) -> ChunkIndex {
+    ChunkIndex(block / BLOCKS_PER_CHUNK as u64)
+}
+
+/// Whether a replica has no good copy itself. After any other error it may deliver one later: it is
+/// busy, was not reached, or has not applied the newest entries.
+fn is_damaged_too(error: &SourceError) -> bool {
+    matches!(error, SourceError::Call(status) if status.code() == Code::DataLoss)
+}
+
+/// Waits until this entry is applied here. Returns whether that came soon.
+async fn is_applied(reader: &ShardReader, index: LogIndex) -> bool {
+    let started = Instant::now();
+    while reader.applied() < index {
+        if started.elapsed() >= APPLY_MAX {
+            return false;
+        }
+        sleep(APPLY_POLL).await;
+    }
+    true
+}
+
+impl Repairer {
+    pub(crate) fn new(parts: RepairParts) -> Self {
+        let metrics = RepairMetrics {
+            repaired: counter!("integrity_repaired_blocks_total"),
+            unrepairable: counter!("integrity_unrepairable_total"),
+        };
+        Self { parts: Arc::new(parts), metrics }
+    }
+
+    /// The content of blocks that are damaged here, in their order, from other replicas.
+    pub(crate) async fn fetch(
+        &self,
+        volume: VolumeId,
+        damaged: &[DamagedBlock],
+    ) -> Result<Vec<Bytes>, NoCopy> {
+        let shard = volume.shard();
+        let Some(reader) = self.parts.readers.get(&shard) else { return Err(NoCopy::Lost) };
+        // A good copy has all changes up to this entry.
+        let applied = reader.applied();
+        let (sources, mut found) = (self.sources(shard), Found::new());
+        for (peer, source) in &sources {
+            let fetching = fetch_by_checksum(source, volume, damaged, &mut found);
+            if let Err(error) = within(BLOCKS_DEADLINE, fetching).await {
+                let error = nbd_rpc::reason(&error);
+                debug!(%shard, from = %peer.node, %error, "no blocks from this peer");
+            }
+        }
+        let mut may_come = false;
+        for (peer, source) in &sources {
+            let missing = missing(damaged, &found);
+            if missing.is_empty() {
+                break;
+            }
+            let fetching = fetch_as_of(reader, source, volume, applied, &missing, &mut found);
+            match within(CHUNKS_DEADLINE, fetching).await {
+                Ok(()) => may_come = true,
+                Err(error) => {
+                    may_come |= !is_damaged_too(&error);
+                    let error = nbd_rpc::reason(&error);
+                    debug!(%shard, from = %peer.node, %error, "no chunks from this peer");
+                }
+            }
+        }
+        let missing = missing(damaged, &found);
+        self.schedule(volume, damaged);
+        if missing.is_empty() {
+            let blocks = damaged.len();
+            warn!(%shard, %volume, blocks, "read damaged blocks from other replicas");
+            self.metrics.repaired.increment(damaged.len() as u64);
+            return Ok(found.into_values().collect());
+        }
+        if may_come {
+            return Err(NoCopy::Later);
+        }
+        error!(%shard, %volume, blocks = ?missing, "no replica has a good copy of damaged blocks");
+        self.metrics.unrepairable.increment(missing.len() as u64);
+        Err(NoCopy::Lost)
+    }
+
+    /// Has the chunks of these blocks restored in the background.
+    fn schedule(&self, volume: VolumeId, damaged: &[DamagedBlock]) {
+        let mut chunks: Vec<_> = damaged.iter().map(|found| chunk_of(found.block)).collect();
+        chunks.dedup();
+        for chunk in chunks {
+            // When too many wait, the scrub finds the chunk.
+            let _ = self.parts.damaged.try_send((volume, chunk));
+        }
+    }
+
+    /// Repairs what comes, until the node stops.
+    pub(crate) async fn run(self, mut damaged: mpsc::Receiver<ChunkKey>, stop: CancellationToken) {
+        loop {
+            let mut batch = Vec::new();
+            tokio::select! {
+                () = stop.cancelled() => return,
+                count = damaged.recv_many(&mut batch, crate::disk::checkpoint_thread::DAMAGED_MAX) => {
+                    if count == 0 {
+                        return;
+                    }
+                }
+            }
+            // Every read of a damaged block reports it.
+            let mut seen = HashSet::new();
+            for chunk in batch {
+                if seen.insert(chunk) {
+                    tokio::select! {
+                        () = stop.cancelled() => return,
+                        _ = self.repair(chunk) => {}
+                    }
+                }
+            }
+        }
+    }
+
+    /// Restores a damaged chunk from another replica. Returns whether no block of it is damaged any
+    /// more.
+    pub(crate) async fn repair(&self, chunk: ChunkKey) -> bool {
+        let shard = chunk.0.shard();
+        let Some(reader) = self.parts.readers.get(&shard) else { return false };
+        let (volume, at) = chunk;
+        if self.is_undamaged(reader, chunk).await {
+            return true;
+        }
+        for attempt in 0..ATTEMPTS_MAX {
+            if attempt > 0 {
+                sleep(PAUSE_MIN * 2_u32.pow(attempt - 1)).await;
+            }
+            // Most often the data file is damaged, of which the last checkpoint tells. Otherwise
+            // the log is, and the copy has to hold all that was applied.
+            let covered = if attempt == 0 { checkpointed(reader).await } else { None };
+            let upto = covered.unwrap_or_else(|| reader.applied());
+            let mut may_come = false;
+            for (peer, source) in self.sources(shard) {
+                let from = &peer.node;
+                let restoring = self.restore_from(reader, &source, chunk, upto);
+                match within(CHUNKS_DEADLINE, restoring).await {
+                    Ok(true) => {
+                        info!(%shard, %volume, chunk = %at, %from, "restored a damaged chunk");
+                        may_come = true;
+                        if attempt > 0 {
+                            // Reads go to the damaged log until a checkpoint covers the entry.
+                            self.parts.checkpoints.nudge();
+                        }
+                        break;
+                    }
+                    Ok(false) => may_come = true,
+                    Err(error) => {
+                        may_come |= !is_damaged_too(&error);
+                        let error = nbd_rpc::reason(&error);
+                        debug!(%shard, %from, %error, "no chunk from this peer");
+                    }
+                }
+            }
+            // Restored, or overwritten by a client meanwhile.
+            if self.is_undamaged(reader, chunk).await {
+                return true;
+            }
+            if !may_come {
+                break;
+            }
+        }
+        error!(%shard, %volume, chunk = %at, "no replica delivers a good copy of a damaged chunk");
+        self.metrics.unrepairable.increment(1);
+        false
+    }
+
+    /// Restores a chunk from a replica whose checkpoint covers the entry `upto`. `false` if the
+    /// replica's copy does not fit what is here.
+    async fn restore_from(
+        &self,
+        reader: &ShardReader,
+        source: &ChunkSource,
+        chunk: ChunkKey,
+        upto: LogIndex,
+    ) -> Result<bool, SourceError> {
+        source.cover(upto).await?;
+        let Some(image) = source.fetch_one(chunk).await? else { return Ok(false) };
+        Ok(is_applied(reader, image.last_index).await && self.restore(upto, image).await)
+    }
+
+    /// Puts another replica's copy of a chunk in the place of this one's. That replica's checkpoint
+    /// covered the entry `upto` before.
+    pub(crate) async fn restore(&self, upto: LogIndex, image: ChunkImage) -> bool {
+        let (shard, blocks) = (image.volume.shard(), u64::from(image.present.count_ones()));
+        match self.parts.checkpoints.restore(shard, upto, image).await {
+            Ok(restored) => {
+                if restored {
+                    self.metrics.repaired.increment(blocks);
+                }
+                restored
+            }
+            Err(error) => {
+                warn!(%shard, error = nbd_rpc::reason(&error), "cannot restore a chunk");
+                false
+            }
+        }
+    }
+
+    async fn is_undamaged(&self, reader: &ShardReader, (volume, chunk): ChunkKey) -> bool {
+        let reader = reader.clone();
+        let look = spawn_blocking(move || reader.is_undamaged(volume, chunk)).await;
+        matches!(look, Ok(Ok(true)))
+    }
+
+    /// The other members of the shard, voters first.
+    pub(crate) fn sources(&self, shard: ShardId) -> Vec<(ReplicaInfo, ChunkSource)> {
+        let reader = self.parts.readers.get(&shard);
+        let Some(me) = reader.and_then(ShardReader::formation) else { return Vec::new() };
+        let mut members: Vec<_> = me
+            .replicas
+            .into_iter()
+            .filter(|info| info.id != me.replica && me.membership.contains(info.id))
+            .collect();
+        members.sort_by_key(|info| !me.membership.is_voter(info.id));
+        let source = |info: ReplicaInfo| -> Result<_, SourceError> {
+            let grpc = &info.addresses.grpc;
+            let source = self.parts.peers.source(shard, me.replica, info.id, grpc)?;
+            Ok((info, source))
+        };
+        members.into_iter().filter_map(|info| source(info).ok()).collect()
+    }
+}
+
+/// Gives up what a replica takes too long for.
+async fn within<T>(
+    time: Duration,
+    work: impl Future<Output = Result<T, SourceError>>,
+) -> Result<T, SourceError> {
+    let late = |_| SourceError::Call(Status::deadline_exceeded("no answer in time"));
+    timeout(time, work).await.map_err(late)?
+}
+
+/// The entry that the last checkpoint here covers.
+async fn checkpointed(reader: &ShardReader) -> Option<LogIndex> {
+    let reader = reader.clone();
+    spawn_blocking(move || reader.checkpointed()).await.ok()?.ok()
+}
+
+/// Blocks without a good copy yet.
+fn missing(damaged: &[DamagedBlock], found: &Found) -> Vec<u64> {
+    damaged.iter().map(|damaged| damaged.block).filter(|block| !found.contains_key(block)).collect()
+}
+
+/// Gets the blocks whose checksums are known, all at once.
+async fn fetch_by_checksum(
+    source: &ChunkSource,
+    volume: VolumeId,
+    damaged: &[DamagedBlock],
+    found: &mut Found,
+) -> Result<(), SourceError> {
+    let missing = damaged.iter().filter(|damaged| !found.contains_key(&damaged.block));
+    let wanted: Vec<_> =
+        missing.filter_map(|damaged| Some((volume, damaged.block, damaged.crc?))).collect();
+    if !wanted.is_empty() {
+        let blocks = source.blocks(&wanted).await?;
+        let blocks = wanted.iter().zip(blocks);
+        found.extend(blocks.filter_map(|((_, block, _), bytes)| Some((*block, bytes?))));
+    }
+    Ok(())
+}
+
+/// Gets blocks out of whole chunks, as of the entry `applied` or a later one: a partly written
+/// block has no checksum to ask for.
+async fn fetch_as_of(
+    reader: &ShardReader,
+    source: &ChunkSource,
+    volume: VolumeId,
+    applied: LogIndex,
+    missing: &[u64],
+    found: &mut Found,
+) -> Result<(), SourceError> {
+    source.cover(applied).await?;
+    let mut chunks: Vec<_> = missing.iter().map(|block| (volume, chunk_of(*block))).collect();
+    chunks.dedup();
+    let mut fetching = source.fetch(&chunks).await?;
+    while let Some(images) = fetching.next().await? {
+        for image in images {
+            // Otherwise a later read here could return older content than this one.
+            if image.volume != volume || !is_applied(reader, image.last_index).await {
+                continue;
+            }
+            for &block in missing.iter().filter(|block| chunk_of(**block) == image.chunk) {
+                let at = usize::try_from(block % BLOCKS_PER_CHUNK as u64).unwrap_or_default();
+                // Copied, or one block would keep a whole message in memory.
+                found.insert(block, Bytes::copy_from_slice(&image.block(at)));
+            }
+        }
+    }
+    Ok(())
+}
+
+impl BlockRepair for Repairer {
+    fn fetch(&self, volume: VolumeId, damaged: Vec<DamagedBlock>) -> Fetched {
+        let repairer = self.clone();
+        Box::pin(async move { repairer.fetch(volume, &damaged).await })
+    }
+}

@@ -1,0 +1,403 @@
+//! What peers read of this node's data: the source side of resync, scrub and repair.
+//!
+//! Every call that looks something up does so on the blocking pool, and there are bounds on how
+//! many there are at a time. It has a TCP connection of its own for each peer that asks, so that
+//! chunks never delay heartbeats.
+
+pub(crate) mod convert;
+pub(crate) mod copies;
+pub(crate) mod snapshot;
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use nbd_model::{ClusterName, LogIndex, ReplicaId, ShardId};
+use nbd_rpc::error::Refusal;
+use nbd_rpc::identity::{check_cluster, check_replica, replica_id};
+use nbd_rpc::v1;
+use nbd_rpc::v1::chunks_server::Chunks;
+use nbd_service::workers::{run_blocking, spawn_blocking};
+use nbd_store::{ChunkIndex, ChunkKey, ReadError, ShardReader, VolumeId};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::{Request, Response, Status};
+
+use self::convert::{
+    digest_range, digest_to_wire, image_to_wire, key_from_wire, key_to_wire, range_to_wire,
+    run_to_wire, stamp_to_wire,
+};
+use self::copies::Pass;
+use self::snapshot::SnapshotMessages;
+use crate::disk::checkpoint_thread::CheckpointHandle;
+use crate::group::handle::GroupHandle;
+
+/// Calls served at a time, over all peers and shards. A peer has one or two under way a shard.
+const CALLS_MAX: usize = 16;
+
+/// Chunks that one message of a fetch answers for: 1 MiB if they are full. Peers count the
+/// messages, also those without a chunk, to tell a removed chunk from an answer that broke off: the
+/// number must never change.
+pub(crate) const MESSAGE_CHUNKS_MAX: usize = 16;
+
+/// Messages of a fetch that are ready before the peer takes them.
+const MESSAGES_AHEAD: usize = 2;
+
+/// Chunks that one fetch may ask for.
+pub(crate) const FETCH_CHUNKS_MAX: usize = 4096;
+
+/// Chunks listed in one page of a manifest at most: 256 MiB of data if they are full.
+pub(crate) const MANIFEST_CHUNKS_MAX: usize = 4096;
+
+/// Ranges in one page of digests at most.
+pub(crate) const DIGEST_RANGES_MAX: usize = 4096;
+
+/// Blocks that one call may ask for: 1 MiB.
+pub(crate) const BLOCKS_MAX: usize = 256;
+
+/// Time that measuring what changed may take: then the peer gives the call up.
+const MEASURE_MAX: Duration = Duration::from_secs(120);
+
+/// What the service is made of.
+#[derive(Debug, Clone)]
+pub(crate) struct ChunkServiceParts {
+    pub(crate) cluster: ClusterName,
+    /// Of each shard hosted here.
+    pub(crate) readers: HashMap<ShardId, ShardReader>,
+    /// The groups of those shards.
+    pub(crate) groups: HashMap<ShardId, GroupHandle>,
+    pub(crate) checkpoints: CheckpointHandle,
+    /// Where chunks go that a peer asked for and that are damaged here.
+    pub(crate) damaged: mpsc::Sender<ChunkKey>,
+}
+
+/// Serves [`Chunks`].
+#[derive(Debug, Clone)]
+pub(crate) struct ChunkService {
+    parts: Arc<ChunkServiceParts>,
+    calls: Arc<Semaphore>,
+}
+
+/// A call that was let in.
+struct Call {
+    reader: ShardReader,
+    group: Option<GroupHandle>,
+    from: ReplicaId,
+    permit: OwnedSemaphorePermit,
+}
+
+impl ChunkService {
+    pub(crate) fn new(parts: ChunkServiceParts) -> Self {
+        Self { parts: Arc::new(parts), calls: Arc::new(Semaphore::new(CALLS_MAX)) }
+    }
+
+    /// Checks who asks whom, and that there is room for the call.
+    fn admit(&self, to: Option<v1::ChunksAddress>) -> Result<Call, Status> {
+        let to = to.ok_or(Refusal::Malformed("no address"))?;
+        check_cluster(&to.cluster, &self.parts.cluster)?;
+        let shard = ShardId(to.shard);
+        let reader = self.parts.readers.get(&shard).ok_or(Refusal::Shard(shard))?.clone();
+        let from = replica_id(to.from)?;
+        let Some(formation) = reader.formation() else {
+            return Err(Status::unavailable(format!("shard {shard} is not formed here yet")));
+        };
+        if to.to != 0 {
+            check_replica(shard, to.to, formation.replica)?;
+        }
+        if !formation.replicas.iter().any(|known| known.id == from) {
+            let text = format!("shard {shard} knows no replica {from}");
+            return Err(Status::failed_precondition(text));
+        }
+        let permit = Arc::clone(&self.calls).try_acquire_owned().map_err(|_| Refusal::TooMany {
+            what: "calls for chunks under way",
+            limit: CALLS_MAX,
+        })?;
+        let group = self.parts.groups.get(&shard).cloned();
+        if let Some(group) = &group {
+            group.copies().heard(Instant::now(), from);
+        }
+        Ok(Call { reader, group, from, permit })
+    }
+
+    /// The snapshot of a checkpoint that covers `at_least`, and knows the replica that asks. If it
+    /// is to be `fresh`, it covers all that is applied by now, as far as there is room for that.
+    async fn recent_snapshot(
+        &self,
+        call: &Call,
+        at_least: LogIndex,
+        fresh: bool,
+    ) -> Result<nbd_store::ShardSnapshot, Status> {
+        let mut wanted = if fresh { call.reader.applied().max(at_least) } else { at_least };
+        for attempt in 0..2 {
+            let reader = call.reader.clone();
+            let snapshot = look(move || reader.snapshot()).await?;
+            if snapshot.applied >= wanted && snapshot.membership.contains(call.from) {
+                return Ok(snapshot);
+            }
+            if attempt == 0 {
+                self.parts.checkpoints.attempt().await;
+                wanted = at_least;
+            }
+        }
+        let from = call.from;
+        let text = format!("no checkpoint yet that covers entry {at_least} and replica {from}");
+        Err(Status::unavailable(text))
+    }
+}
+
+/// Looks something up in the store.
+async fn look<T: Send + 'static>(
+    look: impl FnOnce() -> Result<T, ReadError> + Send + 'static,
+) -> Result<T, Status> {
+    run_blocking(look).await.map_err(|error| read_error(&error))
+}
+
+fn read_error(error: &ReadError) -> Status {
+    match error {
+        ReadError::Corrupt { .. } => Status::data_loss(error.to_string()),
+        ReadError::UnknownVolume => Status::not_found(error.to_string()),
+        _ => Status::internal(nbd_rpc::reason(error)),
+    }
+}
+
+/// Chunks changed since an entry, and bytes in them.
+fn measure(reader: &ShardReader, since: LogIndex) -> Result<(u64, u64), ReadError> {
+    let (mut chunks, mut bytes, mut after) = (0, 0, None);
+    loop {
+        let page = reader.manifest(since, after, MANIFEST_CHUNKS_MAX)?;
+        chunks += page.chunks.len() as u64;
+        bytes += page.chunks.iter().map(|chunk| chunk.bytes).sum::<u64>();
+        match page.next {
+            Some(next) => after = Some(next),
+            None => return Ok((chunks, bytes)),
+        }
+    }
+}
+
+/// At most `max`, and at least one: a page of nothing would never come to an end.
+fn page_size(asked: u32, max: usize) -> usize {
+    usize::try_from(asked).unwrap_or(max).clamp(1, max)
+}
+
+#[tonic::async_trait]
+impl Chunks for ChunkService {
+    type SnapshotStream = tokio_stream::Iter<SnapshotMessages>;
+    type FetchStream = ReceiverStream<Result<v1::FetchReply, Status>>;
+
+    async fn snapshot(
+        &self,
+        request: Request<v1::SnapshotRequest>,
+    ) -> Result<Response<Self::SnapshotStream>, Status> {
+        let v1::SnapshotRequest { to, at_least, since, fresh } = request.into_inner();
+        let call = self.admit(to)?;
+        let snapshot = self.recent_snapshot(&call, LogIndex(at_least), fresh).await?;
+        let Call { reader, group, from, permit } = call;
+        // One that only asks what the snapshot covers copies nothing.
+        let copied_to = group.filter(|_| since != u64::MAX);
+        if let Some(group) = &copied_to {
+            // Before the copy begins: the log behind the snapshot must last until its end.
+            let told = group.copying(from, snapshot.applied).await;
+            told.map_err(|_| Status::unavailable("the node is stopping"))?;
+            // The replica waits while this node measures, and does not count as silent.
+            group.copies().heard(Instant::now() + MEASURE_MAX, from);
+        }
+        let messages = look(move || {
+            // Measuring walks over all chunks. Whoever only asks what the snapshot covers, or has
+            // all of that, need not wait for it.
+            let since = LogIndex(since);
+            let delta = if since < snapshot.applied { measure(&reader, since)? } else { (0, 0) };
+            if let Some(group) = copied_to {
+                let pass = Pass { since, upto: snapshot.applied, bytes: delta.1 };
+                group.copies().begin_pass(Instant::now(), from, pass);
+            }
+            Ok(SnapshotMessages::new(snapshot, delta, Some(permit)))
+        })
+        .await?;
+        Ok(Response::new(tokio_stream::iter(messages)))
+    }
+
+    async fn manifest(
+        &self,
+        request: Request<v1::ManifestRequest>,
+    ) -> Result<Response<v1::ManifestReply>, Status> {
+        let v1::ManifestRequest { to, since, after, chunks_max } = request.into_inner();
+        let Call { reader, permit, .. } = self.admit(to)?;
+        let max = page_size(chunks_max, MANIFEST_CHUNKS_MAX);
+        let page = look(move || {
+            let _permit = permit;
+            reader.manifest(LogIndex(since), after.map(key_from_wire), max)
+        })
+        .await?;
+        Ok(Response::new(v1::ManifestReply {
+            chunks: page.chunks.iter().map(stamp_to_wire).collect(),
+            present: page.present.iter().map(run_to_wire).collect(),
+            next: page.next.map(key_to_wire),
+        }))
+    }
+
+    async fn fetch(
+        &self,
+        request: Request<v1::FetchRequest>,
+    ) -> Result<Response<Self::FetchStream>, Status> {
+        let v1::FetchRequest { to, chunks } = request.into_inner();
+        let call = self.admit(to)?;
+        if chunks.len() > FETCH_CHUNKS_MAX {
+            return Err(Refusal::Malformed("too many chunks at a time").into());
+        }
+        let (messages, stream) = mpsc::channel(MESSAGES_AHEAD);
+        let damaged = self.parts.damaged.clone();
+        let keys = chunks.into_iter().map(key_from_wire).collect();
+        tokio::spawn(send_chunks(call, keys, messages, damaged));
+        Ok(Response::new(ReceiverStream::new(stream)))
+    }
+
+    async fn digests(
+        &self,
+        request: Request<v1::DigestsRequest>,
+    ) -> Result<Response<v1::DigestsReply>, Status> {
+        let v1::DigestsRequest { to, after, ranges_max } = request.into_inner();
+        let Call { reader, permit, .. } = self.admit(to)?;
+        let max = page_size(ranges_max, DIGEST_RANGES_MAX);
+        let ranges = look(move || {
+            let _permit = permit;
+            reader.digests(after.map(key_from_wire), max)
+        })
+        .await?;
+        let next = ranges.last().map(|range| key_to_wire((range.volume, range.first)));
+        let ranges = ranges.iter().map(range_to_wire).collect();
+        Ok(Response::new(v1::DigestsReply { ranges, next }))
+    }
+
+    async fn chunk_digests(
+        &self,
+        request: Request<v1::ChunkDigestsRequest>,
+    ) -> Result<Response<v1::ChunkDigestsReply>, Status> {
+        let v1::ChunkDigestsRequest { to, volume, start, end } = request.into_inner();
+        let Call { reader, permit, .. } = self.admit(to)?;
+        let range = digest_range(start, end)?;
+        let found = look(move || {
+            let _permit = permit;
+            DigestsAt::read(&reader, VolumeId(volume), range)
+        })
+        .await?;
+        Ok(Response::new(v1::ChunkDigestsReply {
+            chunks: found.chunks.iter().map(digest_to_wire).collect(),
+            applied_before: found.before.0,
+            applied_after: found.after.0,
+        }))
+    }
+
+    async fn blocks(
+        &self,
+        request: Request<v1::BlocksRequest>,
+    ) -> Result<Response<v1::BlocksReply>, Status> {
+        let v1::BlocksRequest { to, blocks } = request.into_inner();
+        let Call { reader, permit, .. } = self.admit(to)?;
+        if blocks.len() > BLOCKS_MAX {
+            return Err(Refusal::Malformed("too many blocks at a time").into());
+        }
+        let blocks = look(move || {
+            let _permit = permit;
+            let found = blocks.into_iter().map(|wanted| {
+                let data = reader.read_block(VolumeId(wanted.volume), wanted.block, wanted.crc)?;
+                Ok(v1::BlockFound { data: data.unwrap_or_default() })
+            });
+            found.collect::<Result<Vec<_>, ReadError>>()
+        })
+        .await?;
+        Ok(Response::new(v1::BlocksReply { blocks }))
+    }
+}
+
+/// Digests of chunks, and which checkpoints they may be of.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct DigestsAt {
+    /// Every change up to this entry is in them, ...
+    pub(crate) before: LogIndex,
+    /// ... and none behind this one.
+    pub(crate) after: LogIndex,
+    pub(crate) chunks: Vec<nbd_store::ChunkDigest>,
+}
+
+impl DigestsAt {
+    /// Looks them up. **Blocks.**
+    pub(crate) fn read(
+        reader: &ShardReader,
+        volume: VolumeId,
+        range: std::ops::Range<ChunkIndex>,
+    ) -> Result<Self, ReadError> {
+        let before = reader.checkpointed()?;
+        let chunks = reader.chunk_digests(volume, range)?;
+        let after = reader.checkpointed()?;
+        Ok(Self { before, after, chunks })
+    }
+}
+
+/// Reads chunks and sends them, until the peer goes or the disk fails.
+///
+/// Damaged chunks are left out and reported, so that the peer finds them repaired next time. The
+/// stream then ends with an error, after all other chunks.
+async fn send_chunks(
+    call: Call,
+    keys: Vec<ChunkKey>,
+    messages: mpsc::Sender<Result<v1::FetchReply, Status>>,
+    damaged: mpsc::Sender<ChunkKey>,
+) {
+    let mut failed = None;
+    for keys in keys.chunks(MESSAGE_CHUNKS_MAX) {
+        let (reader, keys, damaged) = (call.reader.clone(), keys.to_vec(), damaged.clone());
+        let read = spawn_blocking(move || read_chunks(&reader, &keys, &damaged)).await;
+        let Ok(ChunksRead { chunks, error, is_over }) = read else {
+            failed = Some(Status::internal("reading chunks panicked"));
+            break;
+        };
+        failed = error.or(failed);
+        let bytes = chunks.iter().map(|chunk| chunk.data.len() as u64).sum();
+        if messages.send(Ok(v1::FetchReply { chunks })).await.is_err() {
+            return;
+        }
+        if let Some(group) = &call.group {
+            group.copies().sent(Instant::now(), call.from, bytes);
+        }
+        if is_over {
+            break;
+        }
+    }
+    if let Some(status) = failed {
+        let _ = messages.send(Err(status)).await;
+    }
+}
+
+/// The chunks of one message.
+struct ChunksRead {
+    chunks: Vec<v1::ChunkImage>,
+    /// Of the last chunk that could not be read.
+    error: Option<Status>,
+    /// The disk has failed, so that further reads are in vain.
+    is_over: bool,
+}
+
+/// **Blocks.**
+fn read_chunks(
+    reader: &ShardReader,
+    keys: &[ChunkKey],
+    damaged: &mpsc::Sender<ChunkKey>,
+) -> ChunksRead {
+    let mut read =
+        ChunksRead { chunks: Vec::with_capacity(keys.len()), error: None, is_over: false };
+    for &(volume, chunk) in keys {
+        match reader.read_chunk(volume, chunk) {
+            Ok(image) => read.chunks.extend(image.map(image_to_wire)),
+            Err(error) => {
+                read.is_over = !matches!(error, ReadError::Corrupt { .. });
+                read.error = Some(read_error(&error));
+                if read.is_over {
+                    break;
+                }
+                // When too many wait, the scrub finds the chunk.
+                let _ = damaged.try_send((volume, chunk));
+            }
+        }
+    }
+    read
+}

@@ -1,0 +1,151 @@
+//! Damaged data of one node, made good from the copies of another one.
+
+use nbd_store::{ChunkIndex, DamagedBlock, ReplicaRegistration, encode_register_replica};
+
+use super::*;
+use crate::repair::blocks::{RepairParts, Repairer};
+use crate::sessions::hosted::NoCopy;
+
+const BLOCK: u64 = 4096;
+
+/// A node whose data is damaged, and another one that has the same history.
+struct Pair {
+    node: Node,
+    peer: Node,
+    volume: VolumeId,
+    repairer: Repairer,
+    _stop: CancellationToken,
+}
+
+impl Pair {
+    /// Two nodes with these chunks in their data files.
+    async fn new(chunks: u64) -> Self {
+        let (mut peer, mut node) = (Node::new(1), Node::new(2));
+        let (address, stop) = peer.serve().await;
+        // The registration tells where the peer is.
+        let addresses = info(1, &address.to_string()).addresses;
+        let node_name = "n1".parse().unwrap();
+        let registration = ReplicaRegistration { node: node_name, directory: 1, addresses };
+        for node in [&mut peer, &mut node] {
+            let volume = node.create_volume();
+            node.apply(&encode_register_replica(&registration, id(4)).unwrap());
+            node.write(volume, 0..chunks, 0);
+            node.checkpoints.attempt().await;
+        }
+        let repairer = Repairer::new(RepairParts {
+            readers: HashMap::from([(SHARD, node.reader.clone())]),
+            peers: peers(),
+            checkpoints: node.checkpoints.clone(),
+            damaged: node.damaged.0.clone(),
+        });
+        let volume = node.reader.volumes()[0].id;
+        Self { node, peer, volume, repairer, _stop: stop }
+    }
+
+    /// Both nodes apply a write of a few bytes.
+    fn write_part(&mut self, offset: u64, payload: &[u8]) {
+        for node in [&mut self.node, &mut self.peer] {
+            node.seq += 1;
+            let (seq, volume) = (node.seq, self.volume);
+            node.apply(&encode_write(SESSION, Epoch::FIRST, seq, volume, offset, payload));
+        }
+    }
+
+    /// The blocks of a range that are damaged, and the bytes of the others.
+    fn read(&self, offset: u64, len: u64) -> (Vec<DamagedBlock>, Vec<u8>) {
+        let mut plan = self.node.reader.resolve(self.volume, offset, len).unwrap();
+        let mut bytes = vec![0; plan.len()];
+        (plan.read_undamaged(&mut bytes).unwrap(), bytes)
+    }
+
+    /// Flips a bit in every block of all slots.
+    fn damage_all(&self, chunks: u64) {
+        // The data file has more slots than chunks, and grows in steps.
+        for block in 0..chunks * 16 {
+            self.node.disk.flip_bit("data", block * BLOCK + 5);
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn damage_at_home_is_made_good_from_a_peer() {
+    let mut pair = Pair::new(4).await;
+    pair.damage_all(16);
+    let page = pair.node.reader.scrub(None, 100).unwrap();
+    assert_eq!(page.damaged.len(), 4);
+    let (damaged, _) = pair.read(2 * CHUNK, BLOCK);
+    let found = pair.repairer.fetch(pair.volume, &damaged).await.unwrap();
+    assert_eq!(found, [vec![3; 4096]]);
+
+    let mut reported = pair.node.damaged.1.take().unwrap();
+    let scheduled = tokio::time::timeout(Duration::from_secs(10), reported.recv()).await;
+    assert_eq!(scheduled.unwrap().unwrap(), (pair.volume, ChunkIndex(2)));
+    for damaged in page.damaged {
+        assert!(pair.repairer.repair((damaged.volume, damaged.chunk)).await);
+    }
+    assert!(pair.node.reader.scrub(None, 100).unwrap().damaged.is_empty());
+    assert!(pair.node.content(pair.volume) == pair.peer.content(pair.volume));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn all_damaged_blocks_of_a_read_are_fetched_together() {
+    let pair = Pair::new(16).await;
+    pair.damage_all(16);
+    let (damaged, _) = pair.read(0, MIB);
+    assert_eq!(damaged.len(), 256);
+    let found = pair.repairer.fetch(pair.volume, &damaged).await.unwrap();
+    assert!(found.concat() == pair.peer.content(pair.volume)[..found.len() * 4096]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_damaged_part_of_a_block_is_read_from_a_peer() {
+    let mut pair = Pair::new(2).await;
+    pair.damage_all(16);
+    pair.write_part(BLOCK + 100, b"newer");
+    // Nobody knows the checksum of the block as it is now.
+    let (damaged, _) = pair.read(BLOCK, BLOCK);
+    assert_eq!(
+        damaged.iter().map(|found| (found.block, found.crc)).collect::<Vec<_>>(),
+        [(1, None)]
+    );
+    let found = pair.repairer.fetch(pair.volume, &damaged).await.unwrap();
+    let mut expected = vec![1; 4096];
+    expected[100..105].copy_from_slice(b"newer");
+    assert_eq!(found, [expected]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_peer_that_lags_behind_may_deliver_a_block_later() {
+    let mut pair = Pair::new(2).await;
+    pair.damage_all(16);
+    let (seq, volume) = (pair.node.seq + 1, pair.volume);
+    let write = encode_write(SESSION, Epoch::FIRST, seq, volume, 100, b"newer");
+    pair.node.apply(&write);
+    let (damaged, _) = pair.read(0, BLOCK);
+    assert_eq!(pair.repairer.fetch(volume, &damaged).await, Err(NoCopy::Later));
+    pair.peer.apply(&write);
+    let found = pair.repairer.fetch(volume, &damaged).await.unwrap();
+    assert_eq!(&found[0][100..105], b"newer");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_checkpoint_waits_until_a_partly_overwritten_block_is_restored() {
+    let mut pair = Pair::new(2).await;
+    pair.damage_all(16);
+    pair.write_part(BLOCK + 100, b"newer");
+    let covered = |node: &Node| node.reader.checkpointed().unwrap();
+    let before = covered(&pair.node);
+    pair.node.checkpoints.attempt().await;
+    assert_eq!(covered(&pair.node), before, "the log has the only copy of the new part");
+    assert!(!pair.node.failure.is_set());
+
+    let reported = pair.node.damaged.1.take().unwrap();
+    let stop = CancellationToken::new();
+    tokio::spawn(pair.repairer.clone().run(reported, stop.clone()));
+    let restored = pair.node.checkpoints.complete();
+    tokio::time::timeout(Duration::from_secs(20), restored).await.unwrap();
+    assert_eq!(covered(&pair.node), pair.node.reader.applied());
+    stop.cancel();
+    let (damaged, bytes) = pair.read(BLOCK, BLOCK);
+    assert_eq!((damaged.len(), &bytes[100..105]), (0, &b"newer"[..]));
+}

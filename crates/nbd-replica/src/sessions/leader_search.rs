@@ -1,0 +1,133 @@
+//! The way from this node's clients to a shard's leader.
+//!
+//! A replica learns of its leader through Raft. One that was removed, is not formed yet, or does
+//! not receive what its group sends learns of none, and its node's clients would wait for ever. So
+//! the node then asks the other nodes of the shard, as a load balancer does.
+//!
+//! ```text
+//!  group task ──Route─────▶ ┌────────┐
+//!                           │ search │ ──Route──▶ sessions, readiness, calls that are passed on
+//!  other nodes ═ShardView═▶ └────────┘
+//! ```
+//!
+//! What other nodes are told of a shard (`session_service::watch`) is what the replica itself
+//! knows: otherwise two nodes could tell each other of a leader that is gone.
+//!
+//! The task ends when the shard's group has ended for good.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use nbd_front::finder::{ConfiguredNode, send_changed};
+use nbd_front::{Links, Route, ShardFinder};
+use nbd_model::NodeName;
+use nbd_service::ClusterConfig;
+use nbd_store::ReplicaAddresses;
+use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
+use tracing::info;
+
+use crate::group::handle::GroupHandle;
+use crate::group::peers::Addresses;
+
+/// Time without a leader after which the other nodes are asked. An election is over before.
+const LEADERLESS_MAX: Duration = Duration::from_secs(1);
+
+/// Looks for one shard's leader.
+#[derive(Debug)]
+struct LeaderSearch {
+    group: GroupHandle,
+    cluster: Arc<ClusterConfig>,
+    addresses: Addresses,
+    node: NodeName,
+}
+
+/// The group's replica has ended for good: no route will follow.
+struct Ended;
+
+/// Has the clients of `group` led to the shard's leader also while the group's own replica knows
+/// none. The handle returned has [`GroupHandle::client_route`] say so.
+pub(crate) fn start(
+    group: GroupHandle,
+    cluster: &Arc<ClusterConfig>,
+    addresses: &Addresses,
+    node: &NodeName,
+) -> GroupHandle {
+    let (sender, client_route) = watch::channel(group.route().borrow().clone());
+    let search = LeaderSearch {
+        group: group.clone(),
+        cluster: Arc::clone(cluster),
+        addresses: addresses.clone(),
+        node: node.clone(),
+    };
+    tokio::spawn(search.run(sender));
+    group.with_client_route(client_route)
+}
+
+impl LeaderSearch {
+    async fn run(self, client_route: watch::Sender<Route>) {
+        let mut own = self.group.route();
+        while self.follow(&mut own, &client_route).await.is_ok() {}
+    }
+
+    /// Publishes what the replica knows until it knows no leader, and then what others know, until
+    /// it knows one again.
+    async fn follow(
+        &self,
+        own: &mut watch::Receiver<Route>,
+        client_route: &watch::Sender<Route>,
+    ) -> Result<(), Ended> {
+        let now = own.borrow_and_update().clone();
+        let is_led = now.leader.is_some();
+        send_changed(client_route, now);
+        if is_led {
+            return own.changed().await.map_err(|_| Ended);
+        }
+        let led = |route: &Route| route.leader.is_some();
+        if let Ok(known) = tokio::time::timeout(LEADERLESS_MAX, own.wait_for(led)).await {
+            return known.map(|_| ()).map_err(|_| Ended);
+        }
+        let nodes = self.other_nodes();
+        if nodes.is_empty() {
+            return own.wait_for(led).await.map(|_| ()).map_err(|_| Ended);
+        }
+        let shard = self.group.shard();
+        info!(%shard, nodes = nodes.len(), "no leader is known here: asking the other nodes");
+        let stop = CancellationToken::new();
+        let _stopped = stop.clone().drop_guard();
+        let (cluster, links) = (self.cluster.name(), Links::default());
+        let finder = ShardFinder::start(cluster, shard, nodes, links, Box::new(|_, _| ()), &stop);
+        let mut found = finder.route();
+        loop {
+            let leader = found.borrow_and_update().clone();
+            // This node knows best whether it leads.
+            if leader.leader.as_ref().is_some_and(|leader| leader.node != self.node) {
+                send_changed(client_route, leader);
+            }
+            tokio::select! {
+                known = own.wait_for(led) => return known.map(|_| ()).map_err(|_| Ended),
+                _ = found.changed() => {}
+            }
+        }
+    }
+
+    /// The nodes that may know the leader: those that the shard is configured with, and those that
+    /// the replica knows as members.
+    fn other_nodes(&self) -> Vec<ConfiguredNode> {
+        let configured = self.cluster.replicas(self.group.shard()).iter();
+        let mut nodes: Vec<_> = configured
+            .filter_map(|name| {
+                let ReplicaAddresses { grpc, nbd, .. } = self.addresses.of(name)?;
+                Some(ConfiguredNode { node: name.clone(), grpc, nbd })
+            })
+            .collect();
+        for member in self.addresses.resolve(self.group.reader().replicas()) {
+            if nodes.iter().all(|node| node.node != member.node) {
+                let (grpc, nbd) = (member.addresses.grpc, member.addresses.nbd);
+                nodes.push(ConfiguredNode { node: member.node, grpc, nbd });
+            }
+        }
+        nodes.retain(|node| node.node != self.node);
+        nodes
+    }
+}
