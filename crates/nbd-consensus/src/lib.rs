@@ -49,6 +49,8 @@
 //! - `guard`: what is refused from peers. `codec`: raft-rs's types to and from ours and bytes.
 //! - [`error`], [`limits`].
 
+#![warn(missing_docs)]
+
 pub mod config;
 pub mod effect;
 pub mod error;

@@ -43,9 +43,9 @@ mod volumes;
 
 pub use budget::{ByteBudget, BytePermit};
 pub use finder::{Finder, ShardFinder, ShardStatus};
-pub use local::{Attaching, Boxed, Granted, LocalAttachment, LocalReplica, Share};
+pub use local::{Attaching, Boxed, LocalAttachment, LocalReplica, ReservedMutation, Share};
 pub use nbd::{
-    Adopted, Adopter, Connections, Front, Handover, Listener, MalformedParcel, NotAdopted, Offer,
+    Adopted, Adopter, Connections, Front, Handover, Listener, MalformedSnapshot, NotAdopted, Offer,
     OfferKind, Output, PARCEL_BYTES_MAX, SPLICED_BYTES_MAX,
 };
 pub use relay_stream::{Received, RelayStream};

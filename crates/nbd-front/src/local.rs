@@ -13,7 +13,7 @@ use bytes::Bytes;
 use nbd_relay::Caller;
 use nbd_service::trace::{Context, Span};
 use nbd_session::{Query, QueryId};
-use nbd_store::{Epoch, Outcome, SessionId, SpaceGrant, VolumeId, VolumeInfo};
+use nbd_store::{Epoch, Outcome, SessionId, SpaceReservation, VolumeId, VolumeInfo};
 use tokio::sync::mpsc;
 
 use crate::budget::BytePermit;
@@ -28,7 +28,7 @@ pub type Share = Option<Arc<BytePermit>>;
 
 /// A mutation that there is room for on the leader's disk, to be proposed.
 #[derive(Debug)]
-pub struct Granted {
+pub struct ReservedMutation {
     /// Its number in its session.
     pub seq: u64,
     /// The mutation as it will be logged.
@@ -36,7 +36,7 @@ pub struct Granted {
     /// Its share of the byte budget.
     pub share: Share,
     /// The room, kept for it until this is dropped.
-    pub grant: SpaceGrant,
+    pub grant: SpaceReservation,
     /// When it came, by the replica's own clock, which this crate does not read.
     pub arrived_ns: u64,
     /// The leader's part of its trace, if it is traced.
@@ -84,7 +84,7 @@ pub trait LocalReplica: fmt::Debug + Send + Sync {
 /// then is carried out.
 pub trait LocalAttachment: fmt::Debug + Send + Sync {
     /// Proposes a mutation of the session once the disk has room for it: at once if that is plain,
-    /// else [`Answered::Granted`] comes first. Waits in turn while the group's mailbox is full. If
+    /// else [`Answered::Reserved`] comes first. Waits in turn while the group's mailbox is full. If
     /// it is traced, `trace` is the span above.
     fn mutate(
         &self,
@@ -94,7 +94,7 @@ pub trait LocalAttachment: fmt::Debug + Send + Sync {
     ) -> Boxed<'_, Result<(), GroupStopped>>;
 
     /// Proposes a mutation that room was found for.
-    fn propose(&self, granted: Granted) -> Boxed<'_, Result<(), GroupStopped>>;
+    fn propose(&self, granted: ReservedMutation) -> Boxed<'_, Result<(), GroupStopped>>;
 
     /// Answers a query, elsewhere than on the caller's task. If it is traced, `trace` is the span
     /// above.

@@ -38,7 +38,7 @@ use crate::volumes::VolumesConfig;
 
 pub use connections::Connections;
 pub use handover::{
-    Adopted, Adopter, Handover, MalformedParcel, NotAdopted, Offer, OfferKind, PARCEL_BYTES_MAX,
+    Adopted, Adopter, Handover, MalformedSnapshot, NotAdopted, Offer, OfferKind, PARCEL_BYTES_MAX,
     SPLICED_BYTES_MAX,
 };
 pub use listener::Listener;

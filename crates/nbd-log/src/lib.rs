@@ -18,6 +18,8 @@
 //! - [`checksum`]: CRC32C, as used by everything that reaches a disk.
 //! - [`limits`]: every bound of this crate, by name.
 
+#![warn(missing_docs)]
+
 pub mod checksum;
 pub mod io;
 pub mod limits;

@@ -11,6 +11,8 @@
 //! - [`placement`][]: [`shard_of`].
 //! - [`shard_map`]: [`ShardMap`], the nodes of each shard.
 
+#![warn(missing_docs)]
+
 pub mod ids;
 pub mod membership;
 pub mod placement;

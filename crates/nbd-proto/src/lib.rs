@@ -29,6 +29,8 @@
 //!   flight, for clients that want whole answers.
 //! - [`NbdError`]: what a reply may say; the other errors end sessions.
 
+#![warn(missing_docs)]
+
 mod decoder;
 mod error;
 mod exchange;

@@ -63,6 +63,8 @@
 //! - [`frame`]: [`Frame`], [`Decoder`], and how frames are put together.
 //! - [`message`]: what frames mean, in both directions.
 
+#![warn(missing_docs)]
+
 pub mod frame;
 pub mod message;
 

@@ -22,6 +22,8 @@
 //! - [`command`]: [`with_epoch`], a command as it is sent by a later attachment.
 //! - [`fault`]: bugs to be planted on purpose.
 
+#![warn(missing_docs)]
+
 pub mod command;
 pub mod fault;
 pub mod session;

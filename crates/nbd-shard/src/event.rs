@@ -6,7 +6,7 @@ use bytes::Bytes;
 use nbd_consensus::{Entry, OutMessage, ReadyNumber, SnapshotOffer};
 use nbd_log::log::{HardState, LogPosition};
 use nbd_model::{LogIndex, MembershipChange, ReplicaId, Term};
-use nbd_store::{EntryPlace, Outcome, ShardSnapshot};
+use nbd_store::{EntryLocation, Outcome, ShardSnapshot};
 
 use crate::log_write::LogWrite;
 
@@ -82,7 +82,7 @@ pub struct Persisted {
     /// Its number, if it carried out an append.
     pub ready: Option<ReadyNumber>,
     /// Where each of its entries lies, in index order.
-    pub places: Vec<EntryPlace>,
+    pub places: Vec<EntryLocation>,
 }
 
 impl Persisted {
@@ -116,7 +116,7 @@ pub struct FetchPlan {
     /// The first entry wanted.
     pub first: LogIndex,
     /// Where the entries lie; empty if they are not kept any more.
-    pub places: Vec<EntryPlace>,
+    pub places: Vec<EntryLocation>,
 }
 
 /// Which part of the node's log a group no longer needs, beside what checkpoints cover.
@@ -149,7 +149,7 @@ pub struct Actions<R> {
     /// Entries to be read.
     pub fetch: Vec<FetchPlan>,
     /// Entries to be read so that copies of them can be written to the log's end.
-    pub read_back: Option<Vec<EntryPlace>>,
+    pub read_back: Option<Vec<EntryLocation>>,
     /// What the log need not keep for entries that are not applied yet.
     pub log_tail: Option<LogTail>,
     /// The leader's log no longer reaches back to this replica's end: a resync is needed.

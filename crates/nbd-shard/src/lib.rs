@@ -22,6 +22,8 @@
 //!   node's log. `packer`: small commands share an entry.
 //! - [`limits`]: every bound, by name.
 
+#![warn(missing_docs)]
+
 pub mod event;
 pub mod limits;
 pub mod log_write;

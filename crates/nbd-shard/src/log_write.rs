@@ -11,7 +11,7 @@ use nbd_consensus::{Append, Entry, HardState, ReadyNumber};
 use nbd_log::checksum::crc32c;
 use nbd_log::log::{AppendError, EntryRecord, LogPosition, LogWriter, Record, SegmentPool};
 use nbd_model::ShardId;
-use nbd_store::EntryPlace;
+use nbd_store::EntryLocation;
 
 use crate::event::Persisted;
 use crate::recovered::{log_hard_state, log_kind};
@@ -72,7 +72,7 @@ impl LogWrite {
         if self.hard_state.is_some() {
             positions.next();
         }
-        let place = |entry: &Entry| EntryPlace {
+        let place = |entry: &Entry| EntryLocation {
             index: entry.index,
             term: entry.term,
             kind: log_kind(entry.kind),

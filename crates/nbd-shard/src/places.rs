@@ -4,33 +4,33 @@ use std::collections::VecDeque;
 
 use nbd_log::log::LogPosition;
 use nbd_model::LogIndex;
-use nbd_store::EntryPlace;
+use nbd_store::EntryLocation;
 
 use crate::limits::KEPT_ENTRIES_MAX;
 
 /// Where its data ends.
-const fn end(place: &EntryPlace) -> LogPosition {
+const fn end(place: &EntryLocation) -> LogPosition {
     place.position.plus(place.len as u64)
 }
 
 /// The kept entries of one group that are on stable storage here, by index without gaps.
 #[derive(Debug)]
 pub(crate) struct Places {
-    entries: VecDeque<EntryPlace>,
+    entries: VecDeque<EntryLocation>,
     /// End of the newest data written for this group, as far as that is known.
     written: LogPosition,
 }
 
 impl Places {
     /// The places that recovery found.
-    pub(crate) fn new(entries: Vec<EntryPlace>) -> Self {
+    pub(crate) fn new(entries: Vec<EntryLocation>) -> Self {
         let written = entries.iter().map(end).max().unwrap_or(LogPosition(0));
         Self { entries: entries.into(), written }
     }
 
     /// Notes newly persisted entries. A newer record of an index replaces the older one and all
     /// behind it.
-    pub(crate) fn persisted(&mut self, places: Vec<EntryPlace>) {
+    pub(crate) fn persisted(&mut self, places: Vec<EntryLocation>) {
         for place in places {
             while self.entries.back().is_some_and(|last| last.index >= place.index) {
                 self.entries.pop_back();
@@ -44,7 +44,7 @@ impl Places {
 
     /// Notes that copies of entries were written to the log's end. Those that were superseded
     /// meanwhile do not count.
-    pub(crate) fn copied(&mut self, copies: Vec<EntryPlace>) {
+    pub(crate) fn copied(&mut self, copies: Vec<EntryLocation>) {
         for copy in copies {
             self.written = self.written.max(end(&copy));
             if let Some(place) = self.get_mut(copy.index)
@@ -56,7 +56,7 @@ impl Places {
     }
 
     /// The entries above `index`.
-    pub(crate) fn above(&self, index: LogIndex) -> impl Iterator<Item = EntryPlace> {
+    pub(crate) fn above(&self, index: LogIndex) -> impl Iterator<Item = EntryLocation> {
         let first = self.entries.partition_point(|place| place.index <= index);
         self.entries.range(first..).copied()
     }
@@ -67,14 +67,14 @@ impl Places {
         self.above(index).map(|place| place.position).min().unwrap_or(self.written)
     }
 
-    fn get_mut(&mut self, index: LogIndex) -> Option<&mut EntryPlace> {
+    fn get_mut(&mut self, index: LogIndex) -> Option<&mut EntryLocation> {
         let first = self.entries.front()?.index;
         let nth = usize::try_from(index.0.checked_sub(first.0)?).ok()?;
         self.entries.get_mut(nth)
     }
 
     /// Where the entry at `index` lies.
-    pub(crate) fn get(&self, index: LogIndex) -> Option<EntryPlace> {
+    pub(crate) fn get(&self, index: LogIndex) -> Option<EntryLocation> {
         let first = self.entries.front()?.index;
         let nth = usize::try_from(index.0.checked_sub(first.0)?).ok()?;
         self.entries.get(nth).copied()
@@ -82,7 +82,12 @@ impl Places {
 
     /// Places of the entries `first..=last`, cut at `bytes_max` of data but not before the first
     /// entry. Empty if one of them is not kept.
-    pub(crate) fn range(&self, first: LogIndex, last: LogIndex, bytes_max: u64) -> Vec<EntryPlace> {
+    pub(crate) fn range(
+        &self,
+        first: LogIndex,
+        last: LogIndex,
+        bytes_max: u64,
+    ) -> Vec<EntryLocation> {
         let mut bytes = 0;
         let mut places = Vec::new();
         let mut index = first;
@@ -109,7 +114,7 @@ impl Places {
     ) -> LogIndex {
         let from = LogPosition(self.written.0.saturating_sub(bytes));
         let lacked = lacked.unwrap_or(LogIndex(u64::MAX));
-        let is_old = |place: &EntryPlace| place.position < from && place.index <= lacked;
+        let is_old = |place: &EntryLocation| place.position < from && place.index <= lacked;
         let old = self.entries.partition_point(is_old);
         let old = old.max(self.entries.len().saturating_sub(KEPT_ENTRIES_MAX));
         let first = self.entries.get(old).or_else(|| self.entries.back());
@@ -134,8 +139,8 @@ mod tests {
 
     use super::*;
 
-    fn place(index: u64, term: u64, position: u64) -> EntryPlace {
-        EntryPlace {
+    fn place(index: u64, term: u64, position: u64) -> EntryLocation {
+        EntryLocation {
             index: LogIndex(index),
             term: Term(term),
             kind: EntryKind::Command,

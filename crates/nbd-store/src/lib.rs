@@ -27,6 +27,8 @@
 //!  last
 //! durable checkpoint refers to is overwritten, except by blocks whose new content is in the log.
 
+#![warn(missing_docs)]
+
 pub mod checkpoint;
 mod chunk;
 pub mod command;
@@ -69,13 +71,15 @@ pub use ids::{ChunkIndex, Epoch, Owner, SessionId, VolumeId};
 pub use members::{Formation, ReplicaAddresses, ReplicaInfo, ReplicaRegistration};
 pub use node::{NodeStore, OpenError, RecoveredShard, StoreOptions, stored_shards};
 pub use outcome::{Labels, Outcome, Rejection, SessionInfo, VolumeInfo};
-pub use recovery::{EntryPlace, MissingEntries, RaftRecovered, TailEntry};
+pub use recovery::{EntryLocation, MissingEntries, RaftRecovered, TailEntry};
 pub use shard::list::{ListPosition, ListQuery, VolumeOrder};
 pub use shard::plan::{DamagedBlock, Place, ReadError, ReadPlan, Segment};
 pub use shard::reader::ShardReader;
 pub use shard::status::{BlockStatus, Extent};
 pub use shard::{Applied, ShardWriter};
-pub use space::{Admission, AdmissionKind, GrantTally, SpaceGauge, SpaceGrant, SpaceStanding};
+pub use space::{
+    ReservationKind, ReservationResult, ReservationTally, SpaceGauge, SpaceReservation, SpaceStatus,
+};
 pub use transfer::{
     ChunkDigest, ChunkImage, ChunkRun, ChunkStamp, DamagedChunk, FormError, ManifestPage,
     RangeDigest, ReceiveError, ScrubPage, ShardSnapshot,

@@ -40,7 +40,7 @@ pub struct TailEntry {
 
 /// Where an entry lies, so that it can be sent to followers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct EntryPlace {
+pub struct EntryLocation {
     /// Its place in the group's log.
     pub index: LogIndex,
     /// The term of the leader that made it.
@@ -71,7 +71,7 @@ pub struct RaftRecovered {
     pub terms: Vec<Term>,
     /// Every entry behind `compacted`, up to the last one. Those up to the checkpoint's index stay
     /// only as long as [`nbd_log::log::SegmentPool`] keeps them.
-    pub kept: Vec<EntryPlace>,
+    pub kept: Vec<EntryLocation>,
     /// Entries behind `applied`.
     pub tail: Vec<TailEntry>,
 }
@@ -96,7 +96,7 @@ pub(crate) struct ShardScan {
     shard: ShardId,
     checkpoint: ShardRecord,
     /// Entries without a gap.
-    entries: Vec<EntryPlace>,
+    entries: Vec<EntryLocation>,
     hard_state: Option<HardState>,
     /// The gap before `entries`, if there were others that they do not follow.
     gap: Option<MissingEntries>,
@@ -107,7 +107,7 @@ pub(crate) struct ShardScan {
 /// What Raft's log begins behind, and the entries from there on.
 struct Kept {
     compacted: (LogIndex, Term),
-    entries: Vec<EntryPlace>,
+    entries: Vec<EntryLocation>,
 }
 
 impl ShardScan {
@@ -134,7 +134,7 @@ impl ShardScan {
             return;
         }
         let (index, term, kind, len) = (entry.index, entry.term, entry.kind, entry.data.len());
-        let place = EntryPlace { index, term, kind, position, len, crc: crc32c(entry.data) };
+        let place = EntryLocation { index, term, kind, position, len, crc: crc32c(entry.data) };
         match self.entries.first().and_then(|first| index.0.checked_sub(first.index.0)) {
             Some(nth) if nth <= self.entries.len() as u64 => {
                 if let Some(known) = self.entries.get_mut(to_usize(nth))
@@ -236,7 +236,7 @@ impl ShardScan {
         let Kept { compacted, entries: kept } = self.kept();
         let mut tail = Vec::new();
         for entry in kept.iter().filter(|entry| entry.index > self.checkpoint.applied) {
-            let EntryPlace { index, term, kind, position, len, crc } = *entry;
+            let EntryLocation { index, term, kind, position, len, crc } = *entry;
             let mut data = BytesMut::zeroed(len);
             log.read_checked(position, &mut data, crc)?;
             let data = data.freeze();

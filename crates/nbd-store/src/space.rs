@@ -27,7 +27,7 @@ use crate::limits::{
 
 /// What a mutation does, as far as room is concerned.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum AdmissionKind {
+pub enum ReservationKind {
     /// A write.
     Write,
     /// A trim: needs no room.
@@ -41,9 +41,9 @@ pub enum AdmissionKind {
 
 /// Whether a mutation may be proposed.
 #[derive(Debug)]
-pub enum Admission {
+pub enum ReservationResult {
     /// Yes. Hold the grant until the mutation was applied, or was given up.
-    Granted(SpaceGrant),
+    Reserved(SpaceReservation),
     /// Perhaps: a checkpoint has to tell what the changes under way really need. Run one and ask
     /// again.
     NeedCheckpoint,
@@ -56,23 +56,23 @@ pub enum Admission {
 
 /// Room held for a mutation until it is dropped.
 #[derive(Debug)]
-pub struct SpaceGrant {
+pub struct SpaceReservation {
     gauge: Arc<SpaceGauge>,
     slots: u64,
-    tally: Option<Arc<GrantTally>>,
+    tally: Option<Arc<ReservationTally>>,
 }
 
 /// Counts the slots of a shard's grants. Both numbers only grow, but for a grant that is refused
 /// as soon as it was counted.
 #[derive(Debug, Default)]
-pub struct GrantTally {
+pub struct ReservationTally {
     granted: AtomicU64,
     ended: AtomicU64,
 }
 
 /// How much room a node has, in slots.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct SpaceStanding {
+pub struct SpaceStatus {
     /// Free slots of the data file.
     pub file: u64,
     /// Slots that the disk can still give. Other nodes on the disk see the same ones.
@@ -113,7 +113,7 @@ impl fmt::Debug for SpaceGauge {
     }
 }
 
-impl Drop for SpaceGrant {
+impl Drop for SpaceReservation {
     fn drop(&mut self) {
         self.gauge.granted.fetch_sub(self.slots, Ordering::Relaxed);
         if let Some(tally) = &self.tally {
@@ -122,7 +122,7 @@ impl Drop for SpaceGrant {
     }
 }
 
-impl SpaceGrant {
+impl SpaceReservation {
     /// Slots that it holds: those that the mutation needs, or more.
     #[must_use]
     pub const fn slots(&self) -> u64 {
@@ -139,7 +139,7 @@ impl SpaceGrant {
 
     /// Counts its slots in a tally that must not pass `limit`. Returns whether there was room for
     /// them: if not, nothing was counted.
-    pub fn count_in(&mut self, tally: &Arc<GrantTally>, limit: u64) -> bool {
+    pub fn count_in(&mut self, tally: &Arc<ReservationTally>, limit: u64) -> bool {
         // Added first, as in `SpaceGauge::grant`: two that compete never take the same room.
         let before = tally.granted.fetch_add(self.slots, Ordering::Relaxed);
         let fits = before.saturating_add(self.slots) <= limit;
@@ -152,7 +152,7 @@ impl SpaceGrant {
     }
 }
 
-impl GrantTally {
+impl ReservationTally {
     /// Slots of all grants so far.
     #[must_use]
     pub fn granted(&self) -> u64 {
@@ -166,7 +166,7 @@ impl GrantTally {
     }
 }
 
-impl AdmissionKind {
+impl ReservationKind {
     /// Whether such a mutation can free slots, and so is let through to the last.
     #[must_use]
     pub const fn makes_room(self) -> bool {
@@ -252,8 +252,8 @@ impl SpaceGauge {
         self: &Arc<Self>,
         offset: u64,
         len: u64,
-        kind: AdmissionKind,
-    ) -> Option<SpaceGrant> {
+        kind: ReservationKind,
+    ) -> Option<SpaceReservation> {
         if self.log_is_for_trims_only(kind) {
             return None;
         }
@@ -263,7 +263,7 @@ impl SpaceGauge {
 
     /// While checkpoints find no room, the log fills. Its second half is kept for what may make
     /// room: it would be too late for a trim once the log is full.
-    pub(crate) fn log_is_for_trims_only(&self, kind: AdmissionKind) -> bool {
+    pub(crate) fn log_is_for_trims_only(&self, kind: ReservationKind) -> bool {
         !kind.makes_room() && self.keeps_log_for_trims()
     }
 
@@ -278,8 +278,8 @@ impl SpaceGauge {
     /// How much room there is, for other nodes to know. `at_home` of the chunks that changed need
     /// no slot: see [`crate::ShardReader::pending_at_home`].
     #[must_use]
-    pub fn standing(&self, at_home: u64) -> SpaceStanding {
-        SpaceStanding {
+    pub fn standing(&self, at_home: u64) -> SpaceStatus {
+        SpaceStatus {
             file: self.free_slots.load(Ordering::Relaxed),
             disk: self.disk_slots.load(Ordering::Relaxed),
             claimed: self.claimed().saturating_sub(at_home) + SPARE_SLOTS,
@@ -298,25 +298,25 @@ impl SpaceGauge {
         self: &Arc<Self>,
         homeless: u64,
         at_home: u64,
-    ) -> io::Result<Admission> {
+    ) -> io::Result<ReservationResult> {
         self.refresh()?;
         if let Some(grant) = self.grant(homeless, at_home) {
-            return Ok(Admission::Granted(grant));
+            return Ok(ReservationResult::Reserved(grant));
         }
         // With nothing under way a grant was refused for want of room alone.
         let fits_alone = self.claimed() > 0 && homeless <= self.room();
         Ok(if fits_alone || self.cleared.load(Ordering::Relaxed) {
-            Admission::NeedCheckpoint
+            ReservationResult::NeedCheckpoint
         } else {
-            Admission::NoSpace
+            ReservationResult::NoSpace
         })
     }
 
-    fn grant(self: &Arc<Self>, slots: u64, at_home: u64) -> Option<SpaceGrant> {
+    fn grant(self: &Arc<Self>, slots: u64, at_home: u64) -> Option<SpaceReservation> {
         // Added first and looked at second: of two that compete for the last room at most one can
         // miss the other.
         self.granted.fetch_add(slots, Ordering::Relaxed);
-        let grant = SpaceGrant { gauge: Arc::clone(self), slots, tally: None };
+        let grant = SpaceReservation { gauge: Arc::clone(self), slots, tally: None };
         (slots == 0 || self.claimed().saturating_sub(at_home) <= self.room()).then_some(grant)
     }
 

@@ -10,7 +10,9 @@ mod common;
 
 use common::{CHUNK, MIB, Model, Node, Op};
 use nbd_log::io::{CrashStyle, Disk as _, MemoryDisk};
-use nbd_store::{Admission, AdmissionKind, CheckpointError, VolumeId, encode_delete_volume};
+use nbd_store::{
+    CheckpointError, ReservationKind, ReservationResult, VolumeId, encode_delete_volume,
+};
 
 const CHUNKS: usize = 500;
 const SIZE: usize = CHUNKS * CHUNK;
@@ -117,18 +119,18 @@ fn returned_space_has_to_be_there_before_new_data_is_admitted() {
     all.trim(0..300);
     let mutation = |node: &Node, chunks: usize| {
         let len = (chunks * CHUNK) as u64;
-        node.reader.admit(all.volume, 0, len, AdmissionKind::Write).unwrap()
+        node.reader.admit(all.volume, 0, len, ReservationKind::Write).unwrap()
     };
     give_back(&mut all.node);
-    assert!(matches!(mutation(&all.node, 250), Admission::Granted(_)));
+    assert!(matches!(mutation(&all.node, 250), ReservationResult::Reserved(_)));
     // Another program takes the space.
     let used = CAPACITY - all.disk.space_available().unwrap();
     all.disk.set_capacity(used + 16 * MIB);
     all.node.space.refresh().unwrap();
-    assert!(matches!(mutation(&all.node, 250), Admission::NoSpace));
+    assert!(matches!(mutation(&all.node, 250), ReservationResult::NoSpace));
     all.disk.set_capacity(CAPACITY);
     let granted = mutation(&all.node, 250);
-    assert!(matches!(granted, Admission::Granted(_)));
+    assert!(matches!(granted, ReservationResult::Reserved(_)));
     drop(granted);
     all.fill(0..250, 5);
     all.check();
@@ -195,8 +197,8 @@ fn holes_come_only_after_the_slots_are_known_to_have_no_space() {
         let used = CAPACITY - disk.space_available().unwrap();
         disk.set_capacity(used + 8 * MIB);
         let mut node = Node::open(&disk).unwrap();
-        let admission = node.reader.admit(all.volume, 0, SIZE as u64, AdmissionKind::Write);
-        if let Admission::Granted(_) = admission.unwrap() {
+        let admission = node.reader.admit(all.volume, 0, SIZE as u64, ReservationKind::Write);
+        if let ReservationResult::Reserved(_) = admission.unwrap() {
             granted += 1;
             for (seq, chunk) in (all.seq + 1..).zip(0..CHUNKS) {
                 let offset = (chunk * CHUNK) as u64;

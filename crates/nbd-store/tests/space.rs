@@ -14,12 +14,12 @@ use common::{BLOCK, CHUNK, MIB, Model, Node, Op, SESSION};
 use nbd_log::io::{Disk as _, MemoryDisk};
 use nbd_store::limits::SPARE_SLOTS;
 use nbd_store::{
-    Admission, AdmissionKind, CheckpointError, Epoch, GrantTally, Outcome, SpaceGrant, VolumeId,
-    encode_write,
+    CheckpointError, Epoch, Outcome, ReservationKind, ReservationResult, ReservationTally,
+    SpaceReservation, VolumeId, encode_write,
 };
 
 const SIZE: usize = 400 * CHUNK;
-const WRITE: AdmissionKind = AdmissionKind::Write;
+const WRITE: ReservationKind = ReservationKind::Write;
 
 fn write(chunk: usize, fill: u64) -> Op {
     Op::Write { offset: (chunk * CHUNK) as u64, len: CHUNK as u64, fill }
@@ -30,13 +30,13 @@ fn admit(
     node: &mut Node,
     volume: VolumeId,
     (offset, len): (u64, u64),
-    kind: AdmissionKind,
-) -> Option<SpaceGrant> {
+    kind: ReservationKind,
+) -> Option<SpaceReservation> {
     for _ in 0..3 {
         match node.reader.admit(volume, offset, len, kind).unwrap() {
-            Admission::Granted(grant) => return Some(grant),
-            Admission::Later | Admission::NoSpace => return None,
-            Admission::NeedCheckpoint => node.checkpoint().unwrap(),
+            ReservationResult::Reserved(grant) => return Some(grant),
+            ReservationResult::Later | ReservationResult::NoSpace => return None,
+            ReservationResult::NeedCheckpoint => node.checkpoint().unwrap(),
         }
     }
     panic!("a checkpoint settles the question");
@@ -113,13 +113,13 @@ fn a_full_disk_refuses_new_chunks_and_nothing_else() {
         let some = (((chunks + 10) * CHUNK) as u64, 8 * CHUNK as u64);
         assert!(admit(&mut all.node, volume, some, WRITE).is_none());
     }
-    let no_hole = AdmissionKind::WriteZeroes { no_hole: true };
+    let no_hole = ReservationKind::WriteZeroes { no_hole: true };
     let some = (((chunks + 10) * CHUNK) as u64, 8 * CHUNK as u64);
     assert!(admit(&mut all.node, volume, some, no_hole).is_none(), "zeroes need room, too");
     let whole = (0, SIZE as u64);
-    let hole = AdmissionKind::WriteZeroes { no_hole: false };
+    let hole = ReservationKind::WriteZeroes { no_hole: false };
     assert!(admit(&mut all.node, volume, whole, hole).is_some());
-    assert!(admit(&mut all.node, volume, whole, AdmissionKind::Trim).is_some());
+    assert!(admit(&mut all.node, volume, whole, ReservationKind::Trim).is_some());
     drop(all.node);
     all.node = Node::open(&all.disk).unwrap();
     all.check();
@@ -147,7 +147,7 @@ fn grants_are_counted_until_they_are_dropped() {
     let all = filled();
     let fast = |len| all.node.space.admit_fast(0, len, WRITE);
     assert!(fast(64 * MIB).is_none());
-    assert!(all.node.space.admit_fast(0, u64::MAX, AdmissionKind::Trim).is_some());
+    assert!(all.node.space.admit_fast(0, u64::MAX, ReservationKind::Trim).is_some());
     all.disk.set_capacity(200 * MIB);
     all.node.space.refresh().unwrap();
     let first = fast(64 * MIB).unwrap();
@@ -164,7 +164,7 @@ fn grants_are_counted_until_they_are_dropped() {
 fn a_tally_counts_grants_up_to_its_limit() {
     let node = Node::open(&MemoryDisk::new(4)).unwrap();
     let grant = |chunks| node.space.admit_fast(0, chunks * CHUNK as u64, WRITE).unwrap();
-    let tally = Arc::new(GrantTally::default());
+    let tally = Arc::new(ReservationTally::default());
     let (mut first, mut second) = (grant(3), grant(3));
     assert!(first.count_in(&tally, 5));
     assert!(!second.count_in(&tally, 5), "only two are left");
@@ -269,23 +269,23 @@ fn a_checkpoint_without_room_leaves_log_for_trims() {
         let starved = all.node.checkpoint().is_err();
         let op = Op::Write { offset: (overwrites % 50 * CHUNK) as u64, len: 65_536, fill: 9 };
         match ask(&all.node, op) {
-            Admission::Granted(_grant) => all.change(op),
+            ReservationResult::Reserved(_grant) => all.change(op),
             admission => break (starved, admission),
         }
         overwrites += 1;
         assert!(overwrites < 1000, "the log is smaller than that");
     };
     assert!(refused, "refused although the checkpoint found room");
-    assert!(matches!(admission, Admission::Later), "{admission:?}");
+    assert!(matches!(admission, ReservationResult::Later), "{admission:?}");
     let in_log_only = ask(&all.node, write(chunks, 4));
-    assert!(matches!(in_log_only, Admission::Later), "{in_log_only:?}");
+    assert!(matches!(in_log_only, ReservationResult::Later), "{in_log_only:?}");
     let new = ask(&all.node, write(chunks + 1, 4));
-    assert!(matches!(new, Admission::NoSpace), "{new:?}");
+    assert!(matches!(new, ReservationResult::NoSpace), "{new:?}");
     assert_eq!(all.node.space.available_bytes(), 0, "operators see that the disk is full");
     // The log still takes what makes room, and then all goes on.
     let trim = Op::Trim { offset: (60 * CHUNK) as u64, len: 30 * CHUNK as u64 };
     assert!(
-        all.node.space.admit_fast(trim.range().0, trim.range().1, AdmissionKind::Trim).is_some()
+        all.node.space.admit_fast(trim.range().0, trim.range().1, ReservationKind::Trim).is_some()
     );
     all.change(trim);
     all.disk.set_capacity(30 * MIB);
@@ -307,7 +307,7 @@ fn what_is_only_in_the_log_takes_no_more_space_when_it_is_overwritten() {
     let needed = |node: &Node, chunks: usize, kind| {
         node.reader.slots_needed(volume, 0, (chunks * CHUNK) as u64, kind).unwrap()
     };
-    let zeroes = AdmissionKind::WriteZeroes { no_hole: true };
+    let zeroes = ReservationKind::WriteZeroes { no_hole: true };
     change(node, 1, Op::Write { offset: 0, len: 4096, fill: 1 });
     change(node, 2, Op::Write { offset: 5 * CHUNK as u64, len: 4096, fill: 1 });
     change(node, 3, Op::Zero { offset: 7 * CHUNK as u64, len: CHUNK as u64, no_hole: true });

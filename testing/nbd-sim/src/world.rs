@@ -32,7 +32,9 @@ use nbd_consensus::{Role, Timestamp};
 use nbd_model::{ReplicaId, ShardId};
 use nbd_session::{Query, QueryId};
 use nbd_shard::{Actions, Answer, Event, FetchPlan, InstallPlan, LogTail};
-use nbd_store::{EntryPlace, Epoch, Outcome, Owner, Rejection, SessionId, SpaceGrant, VolumeId};
+use nbd_store::{
+    EntryLocation, Epoch, Outcome, Owner, Rejection, SessionId, SpaceReservation, VolumeId,
+};
 use rand::rngs::StdRng;
 
 use self::clients::{Client, Workload};
@@ -88,7 +90,7 @@ enum Reply {
     /// The opening of an attachment.
     Open(ConnectionId),
     /// A mutation over an attachment; the room that it was granted is held until then.
-    Mutation { of: MutationKey, _grant: Option<SpaceGrant> },
+    Mutation { of: MutationKey, _grant: Option<SpaceReservation> },
     /// A read waiting for its barrier.
     Barrier(ReadJob),
     /// A command that belongs to no attachment.
@@ -135,7 +137,7 @@ enum Planned {
     Raft { node: usize, shard: ShardId, to: ReplicaId, bytes: Bytes },
     ConnectionLost { node: usize, life: u32, peer: Host },
     Fetched { node: usize, life: u32, shard: ShardId, plan: FetchPlan },
-    ReadBack { node: usize, life: u32, shard: ShardId, places: Vec<EntryPlace> },
+    ReadBack { node: usize, life: u32, shard: ShardId, places: Vec<EntryLocation> },
     Read { node: usize, life: u32, job: ReadJob },
     ReadDone { node: usize, life: u32, job: ReadJob, bytes: Option<Bytes> },
     Resync { node: usize, life: u32, shard: ShardId, nth: u64, progress: Box<resync::Progress> },

@@ -49,7 +49,7 @@ use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
 
 pub use adopt::{Adopted, Adopter, NotAdopted};
-pub use parcel::{MalformedParcel, PARCEL_BYTES_MAX};
+pub use parcel::{MalformedSnapshot, PARCEL_BYTES_MAX};
 pub(super) use parcel::{Parcel, UNREAD_BYTES_MAX};
 pub use spliced::SPLICED_BYTES_MAX;
 

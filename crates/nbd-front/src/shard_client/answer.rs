@@ -11,7 +11,7 @@ use nbd_service::trace::Span;
 use nbd_session::QueryId;
 use nbd_store::{Extent, Outcome};
 
-use crate::local::Granted;
+use crate::local::ReservedMutation;
 
 /// Bytes of a read with the runs in them that are known to be zero.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -55,7 +55,7 @@ pub enum Answered {
         given: Option<Instant>,
     },
     /// There is room for a mutation: it may be proposed. Only of a replica in this process.
-    Granted(Granted),
+    Reserved(ReservedMutation),
     /// A mutation was not proposed.
     Refused {
         /// Its number in the session.
@@ -96,7 +96,7 @@ impl Answered {
             | Self::Refused { .. }
             | Self::Query { .. }
             | Self::Piece { .. } => true,
-            Self::Granted(_) | Self::Sample(_) | Self::Ended | Self::Lost => false,
+            Self::Reserved(_) | Self::Sample(_) | Self::Ended | Self::Lost => false,
         }
     }
 }

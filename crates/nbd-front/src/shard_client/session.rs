@@ -598,7 +598,7 @@ impl SessionClient {
                 self.session.ended(epoch);
                 return Err(SessionEnd::Ended(Rejection::UnknownSession));
             }
-            Answered::Granted(granted) => {
+            Answered::Reserved(granted) => {
                 if let State::Local { local, .. } = &self.state {
                     local.propose(granted).await?;
                 }

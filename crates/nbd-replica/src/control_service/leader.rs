@@ -7,7 +7,7 @@ use nbd_rpc::{conflict, v1};
 use nbd_service::workers::run_blocking;
 use nbd_store::command::{self, NewVolume, VolumeUpdate};
 use nbd_store::{
-    AdmissionKind, CommandError, Epoch, ListQuery, Outcome, ReadError, Rejection, SessionId,
+    CommandError, Epoch, ListQuery, Outcome, ReadError, Rejection, ReservationKind, SessionId,
     SessionInfo, ShardReader, VolumeId, VolumeInfo,
 };
 use tonic::Status;
@@ -246,7 +246,7 @@ impl Leader<'_> {
         // An end within a block takes room like a write of zeroes there.
         let _grant = match self.reader().volume(volume) {
             Some(before) if size < before.size && force => {
-                let kind = AdmissionKind::WriteZeroes { no_hole: false };
+                let kind = ReservationKind::WriteZeroes { no_hole: false };
                 let (room, space) = (&self.shard.hosting.room, self.shard.group.space());
                 let range = (size, before.size - size);
                 let grant = room.look_for(space, self.reader(), volume, range, kind).await;

@@ -26,7 +26,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-use nbd_store::{AdmissionKind, GrantTally, SpaceGauge, SpaceGrant};
+use nbd_store::{ReservationKind, ReservationTally, SpaceGauge, SpaceReservation};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use xxhash_rust::xxh3::xxh3_64;
@@ -65,7 +65,7 @@ pub(crate) fn disk_id(data_dir: &Path) -> u64 {
 /// mutations while this replica leads.
 #[derive(Debug)]
 pub(crate) struct ShardSpace {
-    tally: Arc<GrantTally>,
+    tally: Arc<ReservationTally>,
     /// Slots that the tally may reach.
     limit: AtomicU64,
     trims_only: AtomicBool,
@@ -88,7 +88,7 @@ impl Default for ShardSpace {
 
 impl ShardSpace {
     /// Whether the replicas have space for what was granted here. Counts the grant if so.
-    pub(crate) fn admit(&self, grant: &mut SpaceGrant, kind: AdmissionKind) -> bool {
+    pub(crate) fn admit(&self, grant: &mut SpaceReservation, kind: ReservationKind) -> bool {
         if self.trims_only.load(Ordering::Relaxed) && !kind.makes_room() {
             return false;
         }

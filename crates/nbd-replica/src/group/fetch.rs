@@ -8,7 +8,7 @@ use nbd_log::checksum::crc32c;
 use nbd_log::log::{LogReadError, LogReader};
 use nbd_service::workers::spawn_blocking;
 use nbd_shard::{FetchPlan, raft_kind};
-use nbd_store::EntryPlace;
+use nbd_store::EntryLocation;
 use tracing::{debug, error};
 
 use crate::group::handle::GroupHandle;
@@ -32,11 +32,11 @@ impl LogFetcher {
     }
 
     /// As [`Self::fetch`], for entries to be written once more.
-    pub(crate) fn read_back(&self, places: Vec<EntryPlace>, group: GroupHandle) {
+    pub(crate) fn read_back(&self, places: Vec<EntryLocation>, group: GroupHandle) {
         self.begin(places, move |entries| async move { group.read_back(entries).await });
     }
 
-    fn begin<T, F>(&self, places: Vec<EntryPlace>, tell: T)
+    fn begin<T, F>(&self, places: Vec<EntryLocation>, tell: T)
     where
         T: FnOnce(Vec<Entry>) -> F + Send + 'static,
         F: Future<Output = Result<(), GroupStopped>> + Send,
@@ -51,7 +51,7 @@ impl LogFetcher {
 }
 
 /// The entries at these places, up to the first one that cannot be read.
-fn read(log: &LogReader, places: &[EntryPlace]) -> Vec<Entry> {
+fn read(log: &LogReader, places: &[EntryLocation]) -> Vec<Entry> {
     // Neither freed nor overwritten while it is read.
     let _pin = log.pin();
     let mut entries = Vec::with_capacity(places.len());

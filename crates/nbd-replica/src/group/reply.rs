@@ -5,7 +5,7 @@ use std::time::Instant;
 use nbd_consensus::Timestamp;
 use nbd_front::{Answered, Share};
 use nbd_service::trace::Span;
-use nbd_store::{Outcome, SpaceGrant};
+use nbd_store::{Outcome, SpaceReservation};
 use tokio::sync::{mpsc, oneshot};
 
 use crate::group::task::Answer;
@@ -16,7 +16,7 @@ use crate::sessions::hosted::Underway;
 #[derive(Debug)]
 pub(crate) struct Hold {
     pub(crate) _share: Share,
-    pub(crate) _grant: SpaceGrant,
+    pub(crate) _grant: SpaceReservation,
     pub(crate) underway: Underway,
     /// Bytes that it writes.
     pub(crate) bytes: u64,

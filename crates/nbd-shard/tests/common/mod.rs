@@ -17,7 +17,7 @@ use nbd_shard::{
     ShardReplica, raft_kind,
 };
 use nbd_store::{
-    Checkpointer, EntryPlace, Formation, NodeStore, RaftRecovered, RecoveredShard,
+    Checkpointer, EntryLocation, Formation, NodeStore, RaftRecovered, RecoveredShard,
     ReplicaAddresses, ReplicaInfo, ShardReader, ShardSnapshot, StoreOptions,
 };
 
@@ -43,7 +43,7 @@ pub(crate) struct Node {
     pub(crate) damaged_reads: usize,
     checkpoint_wanted: bool,
     fetches: VecDeque<FetchPlan>,
-    read_backs: VecDeque<Vec<EntryPlace>>,
+    read_backs: VecDeque<Vec<EntryLocation>>,
     pub(crate) answers: BTreeMap<Tag, Answer>,
     pub(crate) offered: Option<SnapshotOffer>,
     pub(crate) install: Option<InstallPlan>,
@@ -148,14 +148,14 @@ impl Node {
     }
 
     /// The entries before the first damaged one.
-    fn read_sound(&mut self, places: &[EntryPlace]) -> Vec<Entry> {
+    fn read_sound(&mut self, places: &[EntryLocation]) -> Vec<Entry> {
         let damaged = places.iter().position(|place| Some(place.index) == self.damaged);
         self.damaged_reads += usize::from(damaged.is_some());
         self.read(&places[..damaged.unwrap_or(places.len())])
     }
 
-    fn read(&self, places: &[EntryPlace]) -> Vec<Entry> {
-        let entry = |place: &EntryPlace| {
+    fn read(&self, places: &[EntryLocation]) -> Vec<Entry> {
+        let entry = |place: &EntryLocation| {
             let mut data = BytesMut::zeroed(place.len);
             self.log_reader.read(place.position, &mut data).ok()?;
             assert_eq!(crc32c(&data), place.crc);

@@ -19,7 +19,7 @@ use crate::limits::{
 use crate::members::{Formation, ReplicaInfo};
 use crate::outcome::{SessionInfo, VolumeInfo};
 use crate::overlay::{BlockBase, Layer, VolumeOverlay, ZeroKind};
-use crate::space::{Admission, AdmissionKind};
+use crate::space::{ReservationKind, ReservationResult};
 
 /// Chunks whose homes are looked up one by one, through the cache. Of more, and there is no bound
 /// for zeroes, only those that exist are walked through.
@@ -426,14 +426,18 @@ impl ShardReader {
         volume: VolumeId,
         offset: u64,
         len: u64,
-        kind: AdmissionKind,
-    ) -> Result<Admission, ReadError> {
+        kind: ReservationKind,
+    ) -> Result<ReservationResult, ReadError> {
         if let Some(grant) = self.shard.space.admit_fast(offset, len, kind) {
-            return Ok(Admission::Granted(grant));
+            return Ok(ReservationResult::Reserved(grant));
         }
         let homeless = self.slots_needed(volume, offset, len, kind)?;
         if self.shard.space.log_is_for_trims_only(kind) {
-            return Ok(if homeless == 0 { Admission::Later } else { Admission::NoSpace });
+            return Ok(if homeless == 0 {
+                ReservationResult::Later
+            } else {
+                ReservationResult::NoSpace
+            });
         }
         let at_home = self.pending_at_home()?;
         self.shard.space.admit_precisely(homeless, at_home).map_err(ReadError::Io)
@@ -449,7 +453,7 @@ impl ShardReader {
         volume: VolumeId,
         offset: u64,
         len: u64,
-        kind: AdmissionKind,
+        kind: ReservationKind,
     ) -> Result<u64, ReadError> {
         check_range(&self.shard.state.read(), volume, offset, len)?;
         let mut needed = 0;

@@ -7,7 +7,7 @@ use nbd_log::log::{LogWriter, Record};
 use nbd_model::ShardId;
 use nbd_shard::log_write::{AppendTo, take_copies, take_urgent, write_first};
 use nbd_shard::{Checkpointed, Event, FetchPlan, LogWrite, Persisted, raft_kind};
-use nbd_store::{CheckpointError, CheckpointReport, EntryPlace};
+use nbd_store::{CheckpointError, CheckpointReport, EntryLocation};
 use rand::RngExt;
 
 use super::{Planned, World};
@@ -228,7 +228,7 @@ impl World {
         n: usize,
         life: u32,
         shard: ShardId,
-        places: &[EntryPlace],
+        places: &[EntryLocation],
     ) {
         if self.nodes[n].life != life {
             return;
@@ -239,7 +239,7 @@ impl World {
     }
 
     /// The entries at these places, up to the first one that cannot be read.
-    fn read_entries(&self, n: usize, places: &[EntryPlace]) -> Vec<Entry> {
+    fn read_entries(&self, n: usize, places: &[EntryLocation]) -> Vec<Entry> {
         let Some(running) = &self.nodes[n].running else { return Vec::new() };
         let mut entries = Vec::with_capacity(places.len());
         for place in places {

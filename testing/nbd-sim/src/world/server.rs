@@ -8,8 +8,8 @@ use nbd_model::{ReplicaId, ShardId};
 use nbd_session::{Query, QueryId};
 use nbd_shard::{Answer, Event};
 use nbd_store::{
-    Admission, AdmissionKind, CommandKind, Epoch, Outcome, Owner, ReadError, Rejection, SessionId,
-    SpaceGrant, VolumeId, encode_open_session,
+    CommandKind, Epoch, Outcome, Owner, ReadError, Rejection, ReservationKind, ReservationResult,
+    SessionId, SpaceReservation, VolumeId, encode_open_session,
 };
 
 use super::{Letter, MutationKey, Planned, ReadJob, Refusal, Reply, World, code};
@@ -142,22 +142,22 @@ impl World {
     }
 
     /// Looks for room for a mutation.
-    fn admit(&mut self, n: usize, shard: ShardId, command: &Bytes) -> Option<SpaceGrant> {
+    fn admit(&mut self, n: usize, shard: ShardId, command: &Bytes) -> Option<SpaceReservation> {
         let Some(Ok(decoded)) = nbd_store::decode_all(command).next() else {
             unreachable!("front ends send commands")
         };
         let header = decoded.header;
         let kind = match header.kind {
-            CommandKind::Write => AdmissionKind::Write,
-            CommandKind::WriteZeroes => AdmissionKind::WriteZeroes { no_hole: header.no_hole },
-            _ => AdmissionKind::Trim,
+            CommandKind::Write => ReservationKind::Write,
+            CommandKind::WriteZeroes => ReservationKind::WriteZeroes { no_hole: header.no_hole },
+            _ => ReservationKind::Trim,
         };
         for is_last in [false, true] {
             let running = self.nodes[n].running.as_ref()?;
             let reader = running.groups.get(&shard)?.reader.clone();
             match reader.admit(header.volume, header.offset, header.length, kind) {
-                Ok(Admission::Granted(grant)) => return Some(grant),
-                Ok(Admission::NeedCheckpoint) if !is_last => self.checkpoint(n),
+                Ok(ReservationResult::Reserved(grant)) => return Some(grant),
+                Ok(ReservationResult::NeedCheckpoint) if !is_last => self.checkpoint(n),
                 Ok(_) | Err(_) => return None,
             }
         }

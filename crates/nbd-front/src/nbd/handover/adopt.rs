@@ -19,7 +19,7 @@ use super::super::listener::spawn_connection;
 use super::super::session::Attached;
 use super::super::splice::Backend;
 use super::OfferKind;
-use super::parcel::{MalformedParcel, Parcel};
+use super::parcel::{MalformedSnapshot, Parcel};
 use super::spliced::SplicedParcel;
 use crate::shard_client::{ClientAt, SessionClient};
 
@@ -52,7 +52,7 @@ enum How {
 pub enum NotAdopted {
     /// It is not known what it is.
     #[error(transparent)]
-    Malformed(#[from] MalformedParcel),
+    Malformed(#[from] MalformedSnapshot),
     /// There are more or fewer sockets than it takes.
     #[error("{0} sockets came with it")]
     Sockets(usize),

@@ -39,9 +39,9 @@ pub(crate) struct Parcel {
 /// Bytes that are no parcel.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("a session's state is malformed: {0}")]
-pub struct MalformedParcel(pub(super) &'static str);
+pub struct MalformedSnapshot(pub(super) &'static str);
 
-impl From<TryGetError> for MalformedParcel {
+impl From<TryGetError> for MalformedSnapshot {
     fn from(_: TryGetError) -> Self {
         Self("it is cut short")
     }
@@ -71,7 +71,7 @@ impl Parcel {
         out.freeze()
     }
 
-    pub(crate) fn decode(mut from: &[u8]) -> Result<Self, MalformedParcel> {
+    pub(crate) fn decode(mut from: &[u8]) -> Result<Self, MalformedSnapshot> {
         let id = SessionId(from.try_get_u128_le()?);
         let epoch = Epoch(from.try_get_u32_le()?);
         let next_seq = from.try_get_u64_le()?;
@@ -82,14 +82,14 @@ impl Parcel {
             0 => ReplyStyle::Simple,
             1 => ReplyStyle::Structured,
             2 => ReplyStyle::Extended,
-            _ => return Err(MalformedParcel("an unknown style of replies")),
+            _ => return Err(MalformedSnapshot("an unknown style of replies")),
         };
         let has_context = flag(from.try_get_u8()?)?;
         let context = from.try_get_u32_le()?;
         let allocation_context = has_context.then_some(context);
         let name_len = usize::from(from.try_get_u16_le()?);
-        let (name, input) = from.split_at_checked(name_len).ok_or(MalformedParcel("no name"))?;
-        let name = ExportName::from_bytes(name).map_err(|_| MalformedParcel("a bad name"))?;
+        let (name, input) = from.split_at_checked(name_len).ok_or(MalformedSnapshot("no name"))?;
+        let name = ExportName::from_bytes(name).map_err(|_| MalformedSnapshot("a bad name"))?;
         let is_possible = id != SessionId::NONE
             && epoch >= Epoch::FIRST
             && next_seq >= 1
@@ -97,7 +97,7 @@ impl Parcel {
             && (replies != ReplyStyle::Simple || !has_context)
             && input.len() <= UNREAD_BYTES_MAX;
         if !is_possible {
-            return Err(MalformedParcel("its numbers are impossible"));
+            return Err(MalformedSnapshot("its numbers are impossible"));
         }
         let export = ExportInfo { name, description: String::new(), size, read_only };
         let negotiated = Negotiated { export, replies, allocation_context };
@@ -106,11 +106,11 @@ impl Parcel {
     }
 }
 
-const fn flag(byte: u8) -> Result<bool, MalformedParcel> {
+const fn flag(byte: u8) -> Result<bool, MalformedSnapshot> {
     match byte {
         0 => Ok(false),
         1 => Ok(true),
-        _ => Err(MalformedParcel("a flag that is neither set nor clear")),
+        _ => Err(MalformedSnapshot("a flag that is neither set nor clear")),
     }
 }
 

@@ -21,7 +21,7 @@ use nbd_proto::limits::EXPORT_NAME_BYTES_MAX;
 use nbd_splice::{UNSENT_BYTES_MAX, Unsent};
 use nbd_store::VolumeId;
 
-use super::parcel::MalformedParcel;
+use super::parcel::MalformedSnapshot;
 use crate::limits::INPUT_READ_BYTES;
 use crate::route::NbdAt;
 
@@ -77,7 +77,7 @@ impl SplicedParcel {
         Some(out.freeze())
     }
 
-    pub(super) fn decode(mut from: &[u8]) -> Result<Self, MalformedParcel> {
+    pub(super) fn decode(mut from: &[u8]) -> Result<Self, MalformedSnapshot> {
         let since_ms = from.try_get_u64_le()?;
         let volume = VolumeId(from.try_get_u64_le()?);
         let mut lens = [0; 3];
@@ -86,21 +86,21 @@ impl SplicedParcel {
         }
         let up_len = from.try_get_u32_le()? as usize;
         let mut next = |len: usize| {
-            let (next, rest) = from.split_at_checked(len).ok_or(MalformedParcel("cut short"))?;
+            let (next, rest) = from.split_at_checked(len).ok_or(MalformedSnapshot("cut short"))?;
             from = rest;
-            Ok::<_, MalformedParcel>(next)
+            Ok::<_, MalformedSnapshot>(next)
         };
         let [export, node, address] = lens;
         let export = ExportName::from_bytes(next(export)?);
-        let export = export.map_err(|_| MalformedParcel("a bad name"))?;
-        let text = |bytes| str::from_utf8(bytes).map_err(|_| MalformedParcel("a bad address"));
+        let export = export.map_err(|_| MalformedSnapshot("a bad name"))?;
+        let text = |bytes| str::from_utf8(bytes).map_err(|_| MalformedSnapshot("a bad address"));
         let node: NodeName =
-            text(next(node)?)?.parse().map_err(|_| MalformedParcel("a bad node"))?;
+            text(next(node)?)?.parse().map_err(|_| MalformedSnapshot("a bad node"))?;
         let nbd = text(next(address)?)?.to_owned();
         let up = BytesMut::from(next(up_len)?);
         let down = BytesMut::from(from);
         if up.len().max(down.len()) > WAY_BYTES_MAX {
-            return Err(MalformedParcel("too many bytes are under way"));
+            return Err(MalformedSnapshot("too many bytes are under way"));
         }
         let unsent = Unsent { up, down, since_ms };
         Ok(Self { volume, export, at: NbdAt { node, nbd }, unsent })

@@ -20,7 +20,7 @@ use tokio::task::JoinHandle;
 
 use super::super::attach::{Origin, session_meter};
 use super::*;
-use crate::local::{Attaching, Boxed, Granted, LocalAttachment, LocalReplica, Share};
+use crate::local::{Attaching, Boxed, LocalAttachment, LocalReplica, ReservedMutation, Share};
 use crate::route::{LeaderAt, Route, RunError};
 use crate::shard_client::{Access, Answered, ClientAt, Links, ShardClient};
 use crate::volumes::VolumesConfig;
@@ -109,7 +109,7 @@ impl LocalAttachment for Leader {
         Box::pin(async { Ok(()) })
     }
 
-    fn propose(&self, _: Granted) -> Boxed<'_, Result<(), GroupStopped>> {
+    fn propose(&self, _: ReservedMutation) -> Boxed<'_, Result<(), GroupStopped>> {
         Box::pin(async { Ok(()) })
     }
 

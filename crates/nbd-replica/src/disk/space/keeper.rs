@@ -8,7 +8,7 @@ use nbd_consensus::{OutMessage, Role, Status};
 use nbd_model::{LogIndex, ReplicaId, ShardId};
 use nbd_rpc::v1::SpaceReport;
 use nbd_service::workers::spawn_blocking;
-use nbd_store::{ReadError, ShardReader, SpaceStanding};
+use nbd_store::{ReadError, ShardReader, SpaceStatus};
 use tracing::{info, warn};
 
 use super::ledger::{Allowance, FullLogs, Ledger, Member};
@@ -292,7 +292,7 @@ impl NodeSpace {
     /// How much space there is, `applied` having been applied before. `at_home` of the chunks that
     /// changed need no slot.
     fn report(&self, applied: LogIndex, at_home: u64) -> SpaceReport {
-        let SpaceStanding { file, disk, claimed, trims_only } = self.gauge.standing(at_home);
+        let SpaceStatus { file, disk, claimed, trims_only } = self.gauge.standing(at_home);
         SpaceReport {
             applied: applied.0,
             disk: self.disk,

@@ -1,6 +1,6 @@
 //! How many slots a leader may grant: a decision without clock and I/O.
 //!
-//! Grants are counted from the start of the process ([`nbd_store::GrantTally`]), and so is the
+//! Grants are counted from the start of the process ([`nbd_store::ReservationTally`]), and so is the
 //! limit that a replica sets:
 //!
 //! ```text

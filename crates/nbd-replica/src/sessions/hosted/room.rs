@@ -7,8 +7,8 @@ use std::time::Duration;
 use nbd_relay::Failed;
 use nbd_service::workers::run_blocking;
 use nbd_store::{
-    Admission, AdmissionKind, CommandHeader, CommandKind, ReadError, ShardReader, SpaceGauge,
-    SpaceGrant, VolumeId,
+    CommandHeader, CommandKind, ReadError, ReservationKind, ReservationResult, ShardReader,
+    SpaceGauge, SpaceReservation, VolumeId,
 };
 use tracing::error;
 
@@ -27,11 +27,11 @@ pub(crate) struct Room {
     pub(crate) checkpoints: CheckpointHandle,
 }
 
-const fn admission_kind(header: &CommandHeader) -> AdmissionKind {
+const fn admission_kind(header: &CommandHeader) -> ReservationKind {
     match header.kind {
-        CommandKind::Trim => AdmissionKind::Trim,
-        CommandKind::WriteZeroes => AdmissionKind::WriteZeroes { no_hole: header.no_hole },
-        _ => AdmissionKind::Write,
+        CommandKind::Trim => ReservationKind::Trim,
+        CommandKind::WriteZeroes => ReservationKind::WriteZeroes { no_hole: header.no_hole },
+        _ => ReservationKind::Write,
     }
 }
 
@@ -53,7 +53,7 @@ impl Room {
         &self,
         shard: &ShardSpace,
         header: &CommandHeader,
-    ) -> Option<SpaceGrant> {
+    ) -> Option<SpaceReservation> {
         let kind = admission_kind(header);
         let mut grant = self.space.admit_fast(header.offset, header.length, kind)?;
         shard.admit(&mut grant, kind).then_some(grant)
@@ -72,7 +72,7 @@ impl Room {
         shard: &ShardSpace,
         reader: &ShardReader,
         header: &CommandHeader,
-    ) -> Result<SpaceGrant, Failed> {
+    ) -> Result<SpaceReservation, Failed> {
         let (volume, offset, len) = (header.volume, header.offset, header.length);
         self.look_for(shard, reader, volume, (offset, len), admission_kind(header)).await
     }
@@ -84,8 +84,8 @@ impl Room {
         reader: &ShardReader,
         volume: VolumeId,
         (offset, len): (u64, u64),
-        kind: AdmissionKind,
-    ) -> Result<SpaceGrant, Failed> {
+        kind: ReservationKind,
+    ) -> Result<SpaceReservation, Failed> {
         let mut looks = 0;
         loop {
             let mut grant = self.look_here(reader, volume, (offset, len), kind).await?;
@@ -119,20 +119,20 @@ impl Room {
         reader: &ShardReader,
         volume: VolumeId,
         (offset, len): (u64, u64),
-        kind: AdmissionKind,
-    ) -> Result<SpaceGrant, Failed> {
+        kind: ReservationKind,
+    ) -> Result<SpaceReservation, Failed> {
         let mut attempts = 0;
         loop {
             let reader = reader.clone();
             let look = move || reader.admit(volume, offset, len, kind);
             match run_blocking(look).await.map_err(|error| failed(&error))? {
-                Admission::Granted(grant) => return Ok(grant),
-                Admission::Later => tokio::time::sleep(HELD_UP_POLL).await,
-                Admission::NoSpace if attempts > 0 => return Err(Failed::NoSpace),
-                Admission::NeedCheckpoint if attempts == SPACE_ATTEMPTS_MAX => {
+                ReservationResult::Reserved(grant) => return Ok(grant),
+                ReservationResult::Later => tokio::time::sleep(HELD_UP_POLL).await,
+                ReservationResult::NoSpace if attempts > 0 => return Err(Failed::NoSpace),
+                ReservationResult::NeedCheckpoint if attempts == SPACE_ATTEMPTS_MAX => {
                     return Err(Failed::NoSpace);
                 }
-                Admission::NoSpace | Admission::NeedCheckpoint => attempts += 1,
+                ReservationResult::NoSpace | ReservationResult::NeedCheckpoint => attempts += 1,
             }
             // While a checkpoint waits for repairs, nothing is freed: a disk that looks full may
             // have room.

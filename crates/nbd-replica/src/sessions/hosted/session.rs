@@ -6,7 +6,7 @@ use std::time::Instant;
 use bytes::Bytes;
 use nbd_consensus::Timestamp;
 use nbd_front::{
-    Answered, Attaching, Boxed, Granted, GroupStopped, LocalAttachment, ReadBuffer, Share,
+    Answered, Attaching, Boxed, GroupStopped, LocalAttachment, ReadBuffer, ReservedMutation, Share,
 };
 use nbd_relay::Failed;
 use nbd_service::trace::{Context, Kind, Span};
@@ -73,7 +73,7 @@ impl HostedSession {
     }
 
     /// Proposes a mutation once all disks have room for it. While clients have to write slower,
-    /// the mutation also waits for its turn. After a wait, [`Answered::Granted`] comes first.
+    /// the mutation also waits for its turn. After a wait, [`Answered::Reserved`] comes first.
     /// `trace` is this leader's part of its trace.
     pub(crate) async fn mutate(
         &self,
@@ -88,7 +88,8 @@ impl HostedSession {
         let waits = bytes > 0 && self.shard.group.copies().limits_writes();
         let grant = if waits { None } else { room.admit_fast(space, header) };
         if let Some(grant) = grant {
-            let granted = Granted { seq: header.seq, command, share, grant, arrived_ns, trace };
+            let granted =
+                ReservedMutation { seq: header.seq, command, share, grant, arrived_ns, trace };
             return self.propose_of(bytes, granted).await;
         }
         let (room, space) = (room.clone(), Arc::clone(space));
@@ -109,8 +110,9 @@ impl HostedSession {
             };
             let answered = match grant {
                 Ok(grant) => {
-                    let granted = Granted { seq, command, share, grant, arrived_ns, trace };
-                    Answered::Granted(granted)
+                    let granted =
+                        ReservedMutation { seq, command, share, grant, arrived_ns, trace };
+                    Answered::Reserved(granted)
                 }
                 Err(failed) => {
                     if let Some(span) = &mut trace {
@@ -126,13 +128,13 @@ impl HostedSession {
     }
 
     /// Proposes a mutation that room was found for.
-    pub(crate) async fn propose(&self, granted: Granted) -> Result<(), GroupStopped> {
+    pub(crate) async fn propose(&self, granted: ReservedMutation) -> Result<(), GroupStopped> {
         let bytes = written_bytes(&header_of(&granted.command));
         self.propose_of(bytes, granted).await
     }
 
-    async fn propose_of(&self, bytes: u64, granted: Granted) -> Result<(), GroupStopped> {
-        let Granted { seq, command, share, grant, arrived_ns, trace } = granted;
+    async fn propose_of(&self, bytes: u64, granted: ReservedMutation) -> Result<(), GroupStopped> {
+        let ReservedMutation { seq, command, share, grant, arrived_ns, trace } = granted;
         let underway = Underway::begin(self.attachment(), Timestamp(arrived_ns));
         let hold = Hold { _share: share, _grant: grant, underway, bytes, trace };
         let reply = Reply::Session { answers: self.answers.clone(), seq, hold };
@@ -152,7 +154,7 @@ impl LocalAttachment for HostedSession {
         Box::pin(async move { self.mutate(&header, command, share, trace).await })
     }
 
-    fn propose(&self, granted: Granted) -> Boxed<'_, Result<(), GroupStopped>> {
+    fn propose(&self, granted: ReservedMutation) -> Boxed<'_, Result<(), GroupStopped>> {
         Box::pin(self.propose(granted))
     }
 

@@ -426,7 +426,7 @@ impl<'a> Attached<'a> {
                 FromLeader::Applied { seq, verdict }
             }
             Answered::Refused { seq, failed } => FromLeader::Refused { seq, failed },
-            Answered::Granted(granted) => return Ok(self.local.propose(granted).await?),
+            Answered::Reserved(granted) => return Ok(self.local.propose(granted).await?),
             Answered::Lost => return Err(lost()),
             Answered::Ended => return Err(End::Ended),
             Answered::Sample(wanted) => {
