@@ -23,6 +23,7 @@ where
     open_files::raise_limit();
     // Before any other thread starts.
     io_flusher::enable();
+    nbd_heap::trim_when_idle()?;
     let metrics = telemetry::metrics_recorder()?;
     block_on(serve(metrics))
 }

@@ -9,6 +9,7 @@ mod carrying;
 mod command;
 mod draining;
 mod finding;
+mod freed_memory;
 mod health;
 mod idle;
 mod leaving;
