@@ -219,6 +219,12 @@ impl Config {
     pub fn check_traces(&self) -> Result<(), InvalidConfig> {
         Ok(self.trace.check()?)
     }
+
+    /// Replaces the trace settings that were read from the environment.
+    #[must_use]
+    pub fn with_traces(self, trace: trace::Settings) -> Self {
+        Self { trace, ..self }
+    }
 }
 
 /// What would be used, for people: the cluster as a `cluster.toml`, then this process's own

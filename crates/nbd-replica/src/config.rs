@@ -305,6 +305,12 @@ impl Config {
         Ok(self.trace.check()?)
     }
 
+    /// Replaces the trace settings that were read from the environment.
+    #[must_use]
+    pub fn with_traces(self, trace: trace::Settings) -> Self {
+        Self { trace, ..self }
+    }
+
     /// The same, of a node that ends itself after so long without part in a shard that does without
     /// it (0: never).
     ///

@@ -6,7 +6,8 @@
 
 use std::future::Future;
 use std::io;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::OnceLock;
+use std::task::{Context, Poll, ready};
 use std::thread;
 use std::time::Duration;
 
@@ -17,15 +18,30 @@ use tokio::task::JoinHandle;
 
 use crate::panics::inherited;
 
-static ON_ONE_THREAD: AtomicBool = AtomicBool::new(false);
+/// Returns `Pending` while the disk of the current simulated machine is busy.
+pub type PollDisk = fn(&Context<'_>) -> Poll<()>;
 
-/// From now on, no work gets a thread of its own in this process. For simulations.
-pub fn on_one_thread() {
-    ON_ONE_THREAD.store(true, Ordering::Relaxed);
+static SIMULATED_DISK: OnceLock<PollDisk> = OnceLock::new();
+
+/// Runs all blocking work of this process as tasks from now on, for simulations. Such a task
+/// advances only while `poll_disk` is ready, which simulates slow and hung disks.
+pub fn on_one_thread(poll_disk: PollDisk) {
+    SIMULATED_DISK.get_or_init(|| poll_disk);
 }
 
 fn is_on_one_thread() -> bool {
-    ON_ONE_THREAD.load(Ordering::Relaxed)
+    SIMULATED_DISK.get().is_some()
+}
+
+async fn on_simulated_disk<T>(work: impl Future<Output = T>) -> T {
+    let mut work = std::pin::pin!(work);
+    std::future::poll_fn(|context| {
+        if let Some(poll_disk) = SIMULATED_DISK.get() {
+            ready!(poll_disk(context));
+        }
+        work.as_mut().poll(context)
+    })
+    .await
 }
 
 /// Runs `work`, which may block, on the runtime's pool of threads.
@@ -33,7 +49,7 @@ pub fn spawn_blocking<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> JoinHandle<T> {
     if is_on_one_thread() {
-        tokio::spawn(async move { work() })
+        tokio::spawn(on_simulated_disk(async move { work() }))
     } else {
         tokio::task::spawn_blocking(work)
     }
@@ -78,7 +94,7 @@ impl Worker {
         work: impl Future<Output = ()> + Send + 'static,
     ) -> io::Result<Self> {
         if is_on_one_thread() {
-            return Ok(Self(Running::Task(tokio::spawn(work))));
+            return Ok(Self(Running::Task(tokio::spawn(on_simulated_disk(work)))));
         }
         let runtime = Handle::current();
         let run = inherited(move || runtime.block_on(work));
