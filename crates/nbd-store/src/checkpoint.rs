@@ -45,7 +45,8 @@ use std::sync::Arc;
 
 use nbd_log::io::{Disk, is_out_of_space};
 use nbd_log::log::{HardState, HardStates, LogReadError, LogReader, SegmentPool};
-use nbd_model::{LogIndex, ShardId};
+use nbd_model::limits::BLOCK_BYTES;
+use nbd_model::{ChunkIndex, LogIndex, ShardId};
 use redb::WriteTransaction;
 
 use self::batch::Batch;
@@ -59,9 +60,8 @@ use crate::chunk::record::ShardRecord;
 use crate::chunk::slots::SlotMap;
 use crate::dirty::DirtyLog;
 use crate::fault::Faults;
-use crate::ids::ChunkIndex;
 use crate::limits::{
-    BLOCK_BYTES, CHANGES_PER_TRANSACTION_MAX, META_BYTES_PER_CHANGE, META_HEADROOM_LEAST_BYTES,
+    CHANGES_PER_TRANSACTION_MAX, META_BYTES_PER_CHANGE, META_HEADROOM_LEAST_BYTES,
 };
 use crate::members::Members;
 use crate::shard::Shard;
@@ -649,7 +649,7 @@ pub(crate) const fn newer_vote(older: HardState, newest: HardState) -> HardState
     if older.term.0 > newest.term.0 || (same_term && newest.vote == 0) { older } else { newest }
 }
 
-fn is_cleared(freeze: &Freeze, (volume, chunk): &(crate::VolumeId, ChunkIndex)) -> bool {
+fn is_cleared(freeze: &Freeze, (volume, chunk): &(nbd_model::VolumeId, ChunkIndex)) -> bool {
     let mut overlays = freeze.shards.iter().filter_map(|(_, f)| f.overlay.volume(*volume));
     overlays.any(|changes| changes.cleared_at(*chunk).is_some())
 }

@@ -20,13 +20,12 @@ use std::io;
 use std::sync::Arc;
 
 use nbd_log::io::DiskFile;
-use nbd_model::ShardId;
+use nbd_model::{ChunkIndex, ShardId, VolumeId};
 use parking_lot::RwLock;
 use quick_cache::sync::Cache;
 
 use self::database::{CountChanges, Database, MetadataError};
 use self::meta::{ChunkKey, ChunkMeta};
-use crate::ids::{ChunkIndex, VolumeId};
 
 /// Memory of one cached chunk, overhead of the cache included, in bytes.
 const CACHED_CHUNK_BYTES: usize = 192;

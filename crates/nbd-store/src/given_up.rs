@@ -18,8 +18,8 @@
 use std::io;
 use std::sync::Arc;
 
-use nbd_log::checksum::Crc32c;
 use nbd_log::io::{Disk, OpenMode};
+use nbd_model::checksum::Crc32c;
 use nbd_model::{ReplicaId, ShardId};
 
 const FILE_BYTES: usize = 16;

@@ -19,9 +19,9 @@
 
 use std::io;
 
-use nbd_log::checksum::crc32c;
 use nbd_log::io::{Disk, OpenMode};
 use nbd_log::log::LogIdentity;
+use nbd_model::checksum::crc32c;
 use nbd_model::ids::NAME_BYTES_MAX;
 use nbd_model::{ClusterName, NodeName};
 use rand::{Rng, RngExt};

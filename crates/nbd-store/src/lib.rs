@@ -13,13 +13,11 @@
 //! ```
 //!
 //! - [`node`]: [`NodeStore::open`], recovery included; [`identity`]: whose directory it is.
-//! - [`command`]: what an entry's data says; [`outcome`]: what came of it.
 //! - `overlay`: what changed since the last checkpoint.
 //! - `shard`: the state machine, [`ShardWriter`], [`ShardReader`], [`ReadPlan`].
 //! - `chunk`: chunks at home: the metadata database, slots.
 //! - [`checkpoint`]: bringing changes home, and the rules that make it safe.
-//! - [`labels`]: what volumes are told apart by.
-//! - [`members`]: the replicas of a shard; [`transfer`]: what they send each other.
+//! - `members`: the replicas of a shard; [`transfer`]: what they send each other.
 //! - [`space`]: whether there is room for a mutation.
 //! - [`limits`]: every bound, by name.
 //!
@@ -31,19 +29,15 @@
 
 pub mod checkpoint;
 mod chunk;
-pub mod command;
 mod dirty;
 mod fault;
 mod given_up;
 #[cfg(test)]
 mod golden;
 pub mod identity;
-pub mod ids;
-pub mod labels;
 pub mod limits;
-pub mod members;
+mod members;
 pub mod node;
-pub mod outcome;
 mod overlay;
 pub mod recovery;
 mod shard;
@@ -56,26 +50,14 @@ pub use checkpoint::{
 };
 pub use chunk::database::MetadataError;
 pub use chunk::meta::ChunkKey;
-pub use command::{
-    CommandError, CommandHeader, CommandKind, DecodedCommand, NewVolume, VolumeUpdate,
-    WriteBuilder, decode_all, encode_add_counter, encode_close_session, encode_cordon_node,
-    encode_create_volume, encode_delete_volume, encode_end_sessions, encode_new_volume,
-    encode_open_session, encode_register_replica, encode_resize_volume, encode_set_replacement,
-    encode_trim, encode_update_volume, encode_write, encode_write_zeroes, is_sound,
-    write_command_prefix_len,
-};
 pub use fault::StoreFault;
 pub use given_up::GivenUp;
 pub use identity::{Identity, IdentityError};
-pub use ids::{ChunkIndex, Epoch, Owner, SessionId, VolumeId};
-pub use members::{Formation, ReplicaAddresses, ReplicaInfo, ReplicaRegistration};
 pub use node::{NodeStore, OpenError, RecoveredShard, StoreOptions, stored_shards};
-pub use outcome::{Labels, Outcome, Rejection, SessionInfo, VolumeInfo};
 pub use recovery::{EntryLocation, MissingEntries, RaftRecovered, TailEntry};
 pub use shard::list::{ListPosition, ListQuery, VolumeOrder};
 pub use shard::plan::{DamagedBlock, Place, ReadError, ReadPlan, Segment};
 pub use shard::reader::ShardReader;
-pub use shard::status::{BlockStatus, Extent};
 pub use shard::{Applied, ShardWriter};
 pub use space::{
     ReservationKind, ReservationResult, ReservationTally, SpaceGauge, SpaceReservation, SpaceStatus,
@@ -83,4 +65,16 @@ pub use space::{
 pub use transfer::{
     ChunkDigest, ChunkImage, ChunkRun, ChunkStamp, DamagedChunk, FormError, ManifestPage,
     RangeDigest, ReceiveError, ScrubPage, ShardSnapshot,
+};
+
+// Temporary re-exports, until all crates import these items from `nbd-model`.
+pub use nbd_model::{
+    BlockStatus, ChunkIndex, CommandError, CommandHeader, CommandKind, DecodedCommand, Epoch,
+    Extent, Formation, Labels, NewVolume, Outcome, Owner, Rejection, ReplicaAddresses, ReplicaInfo,
+    ReplicaRegistration, SessionId, SessionInfo, VolumeId, VolumeInfo, VolumeUpdate, WriteBuilder,
+    command, decode_all, encode_add_counter, encode_close_session, encode_cordon_node,
+    encode_create_volume, encode_delete_volume, encode_end_sessions, encode_new_volume,
+    encode_open_session, encode_register_replica, encode_resize_volume, encode_set_replacement,
+    encode_trim, encode_update_volume, encode_write, encode_write_zeroes, ids, is_sound, labels,
+    outcome, write_command_prefix_len,
 };

@@ -18,59 +18,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use nbd_model::{Membership, MembershipChange, NodeName, ReplicaId};
-
-use crate::limits::{ADDRESS_BYTES_MAX, CORDONED_MAX, REPLICAS_KNOWN_MAX};
-use crate::outcome::Rejection;
-
-/// Where a replica's node is reached, as `host:port` each; empty where it is not.
-#[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct ReplicaAddresses {
-    /// NBD clients and load balancers.
-    pub nbd: String,
-    /// Other nodes.
-    pub grpc: String,
-    /// Health and metrics.
-    pub http: String,
-}
-
-/// A replica that asks to be known: everything of [`ReplicaInfo`] but the id, which applying the
-/// command gives.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct ReplicaRegistration {
-    /// Its node.
-    pub node: NodeName,
-    /// Its data directory, see [`crate::Identity::directory`].
-    pub directory: u128,
-    /// Where it is reached.
-    pub addresses: ReplicaAddresses,
-}
-
-/// A replica that is or was about to be a member of a shard's group.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct ReplicaInfo {
-    /// Its id in this shard.
-    pub id: ReplicaId,
-    /// Its node.
-    pub node: NodeName,
-    /// Its data directory: a node whose disk was wiped is another replica.
-    pub directory: u128,
-    /// Where it is reached.
-    pub addresses: ReplicaAddresses,
-}
-
-/// What a replica must know before its group may start.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Formation {
-    /// This replica's own id. It need not be a member (yet).
-    pub replica: ReplicaId,
-    /// The group's members.
-    pub membership: Membership,
-    /// All replicas known.
-    pub replicas: Vec<ReplicaInfo>,
-    /// Id that the next replica to register gets; above all others.
-    pub next_replica: u64,
-}
+use nbd_model::input::Input;
+use nbd_model::limits::{CORDONED_MAX, REPLICAS_KNOWN_MAX};
+use nbd_model::members::{decode_node, put_texts, take_texts};
+use nbd_model::{
+    Formation, Membership, MembershipChange, NodeName, Rejection, ReplicaId, ReplicaInfo,
+    ReplicaRegistration,
+};
 
 /// Everything of a shard's state that is about replicas.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -95,20 +49,6 @@ impl Default for Members {
             cordoned: BTreeSet::new(),
             replacements: BTreeMap::new(),
         }
-    }
-}
-
-impl ReplicaInfo {
-    fn is_bounded(&self) -> bool {
-        self.addresses.is_bounded()
-    }
-}
-
-impl ReplicaAddresses {
-    /// Whether each address is short enough to be stored.
-    #[must_use]
-    pub fn is_bounded(&self) -> bool {
-        [&self.nbd, &self.grpc, &self.http].iter().all(|text| text.len() <= ADDRESS_BYTES_MAX)
     }
 }
 
@@ -145,7 +85,7 @@ impl Members {
             && self.replacements.len() <= REPLICAS_KNOWN_MAX
             && self.replicas.len() <= REPLICAS_KNOWN_MAX
             && self.membership.all().count() <= REPLICAS_KNOWN_MAX
-            && self.replicas.values().all(ReplicaInfo::is_bounded)
+            && self.replicas.values().all(|info| info.addresses.is_bounded())
             && ids.max().is_none_or(|highest| highest.get() < self.next_replica)
     }
 
@@ -309,80 +249,6 @@ fn take_plans(
         replacements.insert(ReplicaId::new(rest.u64()?)?, ReplicaId::new(rest.u64()?)?);
     }
     Some((cordoned, replacements))
-}
-
-/// The name of a node, or `None` if it is not one.
-pub(crate) fn decode_node(name: &[u8]) -> Option<NodeName> {
-    std::str::from_utf8(name).ok()?.parse().ok()
-}
-
-/// The body of a command that registers a replica: the directory, then as in the record.
-pub(crate) fn encode_registration(new: &ReplicaRegistration) -> Vec<u8> {
-    let mut out = new.directory.to_le_bytes().to_vec();
-    put_texts(&mut out, &new.node, &new.addresses);
-    out
-}
-
-/// The registration in a command's body, or `None` if it is not one.
-pub(crate) fn decode_registration(body: &[u8]) -> Option<ReplicaRegistration> {
-    let mut rest = Input(body);
-    let directory = rest.u128()?;
-    let (node, addresses) = take_texts(&mut rest)?;
-    rest.0.is_empty().then_some(ReplicaRegistration { node, directory, addresses })
-}
-
-fn put_texts(out: &mut Vec<u8>, node: &NodeName, addresses: &ReplicaAddresses) {
-    let texts = [node.as_str(), &addresses.nbd, &addresses.grpc, &addresses.http];
-    for text in texts {
-        out.extend(u16::try_from(text.len()).expect("addresses are bounded").to_le_bytes());
-    }
-    for text in texts {
-        out.extend(text.as_bytes());
-    }
-}
-
-fn take_texts(rest: &mut Input<'_>) -> Option<(NodeName, ReplicaAddresses)> {
-    let lengths = [rest.u16()?, rest.u16()?, rest.u16()?, rest.u16()?];
-    let mut text = |len: u16| std::str::from_utf8(rest.take(usize::from(len))?).ok();
-    let [node, nbd, grpc, http] =
-        [text(lengths[0])?, text(lengths[1])?, text(lengths[2])?, text(lengths[3])?];
-    let addresses = ReplicaAddresses { nbd: nbd.into(), grpc: grpc.into(), http: http.into() };
-    addresses.is_bounded().then_some((node.parse().ok()?, addresses))
-}
-
-/// Bytes that are taken off the front one by one.
-pub(crate) struct Input<'a>(pub(crate) &'a [u8]);
-
-impl<'a> Input<'a> {
-    pub(crate) fn take(&mut self, len: usize) -> Option<&'a [u8]> {
-        let (taken, rest) = self.0.split_at_checked(len)?;
-        self.0 = rest;
-        Some(taken)
-    }
-
-    fn array<const N: usize>(&mut self) -> Option<[u8; N]> {
-        self.take(N)?.try_into().ok()
-    }
-
-    pub(crate) fn u8(&mut self) -> Option<u8> {
-        self.array().map(u8::from_le_bytes)
-    }
-
-    pub(crate) fn u16(&mut self) -> Option<u16> {
-        self.array().map(u16::from_le_bytes)
-    }
-
-    pub(crate) fn u32(&mut self) -> Option<u32> {
-        self.array().map(u32::from_le_bytes)
-    }
-
-    pub(crate) fn u64(&mut self) -> Option<u64> {
-        self.array().map(u64::from_le_bytes)
-    }
-
-    pub(crate) fn u128(&mut self) -> Option<u128> {
-        self.array().map(u128::from_le_bytes)
-    }
 }
 
 #[cfg(test)]

@@ -19,7 +19,8 @@ use nbd_log::log::{
     HardState, Log, LogOpenError, LogOptions, LogPosition, LogReadError, LogReader, LogWriter,
     ScannedRecord, SegmentPool,
 };
-use nbd_model::{ClusterName, LogIndex, MembershipChange, NodeName, ShardId};
+use nbd_model::limits::CHUNK_BYTES;
+use nbd_model::{ClusterName, Formation, LogIndex, MembershipChange, NodeName, ShardId};
 use parking_lot::RwLock;
 use rand::SeedableRng;
 use rand::rngs::StdRng;
@@ -33,8 +34,6 @@ use crate::dirty::DirtyLog;
 use crate::fault::{Faults, StoreFault};
 use crate::given_up::GivenUp;
 use crate::identity::{Identity, IdentityError, LOCK_FILE};
-use crate::limits::CHUNK_BYTES;
-use crate::members::Formation;
 use crate::overlay::Overlay;
 use crate::recovery::{MissingEntries, RaftRecovered, ReplayError, ShardScan};
 use crate::shard::pins::{Pin, PinGate};

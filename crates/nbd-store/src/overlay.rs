@@ -17,8 +17,10 @@ use nbd_model::LogIndex;
 pub(crate) use self::chunk::{
     BlockBase, Fragment, FragmentSource, LogBlock, OverlayChunk, ZeroKind, mask_of,
 };
-use crate::ids::{ChunkIndex, VolumeId};
-use crate::limits::{BLOCK_BYTES, BLOCKS_PER_CHUNK, CHUNK_BYTES, CHUNKS_PER_VOLUME_MAX, to_usize};
+use nbd_model::limits::{
+    BLOCK_BYTES, BLOCKS_PER_CHUNK, CHUNK_BYTES, CHUNKS_PER_VOLUME_MAX, to_usize,
+};
+use nbd_model::{ChunkIndex, VolumeId};
 
 /// A run of whole chunks that became zero.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

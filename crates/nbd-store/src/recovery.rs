@@ -14,13 +14,13 @@
 //! do not lie behind the shard's log floor are void from the start: a snapshot took their place.
 
 use bytes::{Bytes, BytesMut};
-use nbd_log::checksum::crc32c;
 use nbd_log::log::{EntryKind, HardState, LogPosition, LogReadError, LogReader, ScannedEntry};
+use nbd_model::checksum::crc32c;
+use nbd_model::limits::to_usize;
 use nbd_model::{LogIndex, Membership, MembershipChange, ShardId, Term};
 
 use crate::checkpoint::newer_vote;
 use crate::chunk::record::ShardRecord;
-use crate::limits::to_usize;
 use crate::shard::{Applied, ShardWriter};
 
 /// Entry that Raft has not been told to be committed, or not yet.

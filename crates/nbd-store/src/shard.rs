@@ -38,13 +38,12 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use nbd_log::log::{LogPosition, LogReader};
-use nbd_model::{LogIndex, Membership, MembershipChange, ShardId, Term};
+use nbd_model::{LogIndex, Membership, MembershipChange, Outcome, ShardId, Term};
 use parking_lot::RwLock;
 
 use self::state::ShardState;
 use crate::chunk::Base;
 use crate::dirty::DirtyLog;
-use crate::outcome::Outcome;
 use crate::space::SpaceGauge;
 
 /// What the writer, the readers and the checkpointer of a shard share.

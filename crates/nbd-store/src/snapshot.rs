@@ -16,15 +16,14 @@
 //! ```
 
 use bytes::Bytes;
-use nbd_log::checksum::crc32c;
-use nbd_model::{LogIndex, ShardId, Term};
+use nbd_model::checksum::crc32c;
+use nbd_model::input::Input;
+use nbd_model::limits::{SESSIONS_MAX, VOLUMES_MAX};
+use nbd_model::{LogIndex, SessionId, ShardId, Term, VolumeId, VolumeInfo};
 
 use crate::chunk::database::Contents;
 use crate::chunk::record::{ShardRecord, decode_volume, encode_volume};
-use crate::ids::{SessionId, VolumeId};
-use crate::limits::{SESSIONS_MAX, VOLUMES_MAX};
-use crate::members::{Input, Members};
-use crate::outcome::VolumeInfo;
+use crate::members::Members;
 use crate::shard::session::Session;
 use crate::shard::state::{Metadata, is_volume_size};
 use crate::transfer::ShardSnapshot;

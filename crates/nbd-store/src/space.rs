@@ -20,10 +20,9 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use nbd_log::io::Disk;
 use nbd_log::log::SegmentPool;
+use nbd_model::limits::{BLOCK_BYTES, CHUNK_BYTES};
 
-use crate::limits::{
-    BLOCK_BYTES, CHUNK_BYTES, META_BYTES_PER_CHUNK, META_HEADROOM_BYTES, SPARE_SLOTS,
-};
+use crate::limits::{META_BYTES_PER_CHUNK, META_HEADROOM_BYTES, SPARE_SLOTS};
 
 /// What a mutation does, as far as room is concerned.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -18,13 +18,12 @@
 //! applied everything committed.
 
 use bytes::Bytes;
-use nbd_log::checksum::crc32c;
-use nbd_model::{LogIndex, Membership, Term};
+use nbd_model::checksum::crc32c;
+use nbd_model::limits::{BLOCK_BYTES, BLOCKS_PER_CHUNK, CHUNKS_PER_VOLUME_MAX, to_usize};
+use nbd_model::{ChunkIndex, LogIndex, Membership, Term, VolumeId};
 
 use crate::checkpoint::CheckpointError;
 use crate::chunk::meta::ChunkKey;
-use crate::ids::{ChunkIndex, VolumeId};
-use crate::limits::{BLOCK_BYTES, BLOCKS_PER_CHUNK, CHUNKS_PER_VOLUME_MAX, to_usize};
 
 /// A shard's state at one index, its chunks left out.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -4,15 +4,16 @@
 use std::collections::BTreeSet;
 use std::io;
 
-use nbd_log::checksum::crc32c;
 use nbd_log::io::{AlignedBuf, DiskFile, is_out_of_space, is_unreadable};
 use nbd_log::log::LogReader;
 use nbd_model::ShardId;
+use nbd_model::checksum::crc32c;
+use nbd_model::limits::{BLOCK_BYTES, BLOCKS_PER_CHUNK, CHUNK_BYTES, to_usize};
 
 use super::{CheckpointError, data_error};
 use crate::chunk::Base;
 use crate::chunk::meta::{ChunkKey, ChunkMeta, HomeBlock};
-use crate::limits::{BLOCK_BYTES, BLOCKS_PER_CHUNK, CHECKPOINT_BATCH_BYTES, CHUNK_BYTES, to_usize};
+use crate::limits::CHECKPOINT_BATCH_BYTES;
 use crate::overlay::{Fragment, FragmentSource, LogBlock};
 use crate::transfer::DamagedChunk;
 

@@ -1,13 +1,14 @@
 //! Where each piece of a checkpoint goes.
 
 use nbd_log::io::is_out_of_space;
+use nbd_model::limits::{BLOCKS_PER_CHUNK, CHUNK_BYTES};
 
 use super::batch::Origin;
 use super::work::Work;
 use super::{CheckpointError, CheckpointReport, Checkpointer, Round, data_error};
 use crate::chunk::database::{self, ChunkTable};
 use crate::chunk::meta::{ChunkKey, ChunkMeta, HomeBlock, Slot};
-use crate::limits::{BLOCKS_PER_CHUNK, CHUNK_BYTES, GROWTH_SLOTS, META_HEADROOM_BYTES};
+use crate::limits::{GROWTH_SLOTS, META_HEADROOM_BYTES};
 use crate::overlay::{BlockBase, OverlayChunk, ZeroKind};
 use crate::space::log_growth;
 

@@ -16,7 +16,8 @@ use std::sync::Arc;
 
 use nbd_log::io::AlignedBuf;
 use nbd_log::log::{HardState, LogPosition};
-use nbd_model::{LogIndex, ShardId};
+use nbd_model::limits::{BLOCK_BYTES, BLOCKS_PER_CHUNK, CHUNK_BYTES, to_usize};
+use nbd_model::{Formation, LogIndex, ShardId};
 use redb::WriteTransaction;
 
 use super::batch::write_frugally;
@@ -24,11 +25,8 @@ use super::{CheckpointError, Checkpointer, Round, data_error, newer_vote};
 use crate::chunk::database::{self, ChunkTable, MetadataError};
 use crate::chunk::meta::{ChunkKey, ChunkMeta};
 use crate::chunk::record::ShardRecord;
-use crate::limits::{
-    BLOCK_BYTES, BLOCKS_PER_CHUNK, CHANGES_PER_TRANSACTION_MAX, CHECKPOINT_BATCH_BYTES,
-    CHUNK_BYTES, to_usize,
-};
-use crate::members::{Formation, Members};
+use crate::limits::{CHANGES_PER_TRANSACTION_MAX, CHECKPOINT_BATCH_BYTES};
+use crate::members::Members;
 use crate::shard::Shard;
 use crate::shard::state::Metadata;
 use crate::snapshot;

@@ -3,12 +3,12 @@
 use std::sync::Arc;
 
 use nbd_log::log::HardState;
-use nbd_model::{LogIndex, ReplicaId, ShardId, Term};
+use nbd_model::{Formation, LogIndex, ReplicaId, ShardId, Term};
 
 use super::Checkpointer;
 use crate::chunk::database::Contents;
 use crate::chunk::record::ShardRecord;
-use crate::members::{Formation, Members};
+use crate::members::Members;
 use crate::node::RecoveredShard;
 use crate::recovery::RaftRecovered;
 use crate::shard::reader::ShardReader;

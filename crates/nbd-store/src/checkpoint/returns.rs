@@ -13,11 +13,11 @@
 
 use std::ops::Range;
 
+use nbd_model::limits::{CHUNK_BYTES, to_usize};
+
 use super::{CheckpointError, Checkpointer, data_error};
 use crate::chunk::database::MetadataError;
-use crate::limits::{
-    CHUNK_BYTES, PUNCHED_SLOTS_MAX, RETURNED_RUNS_MAX, RETURNED_SLOTS_MAX, to_usize,
-};
+use crate::limits::{PUNCHED_SLOTS_MAX, RETURNED_RUNS_MAX, RETURNED_SLOTS_MAX};
 
 impl Checkpointer {
     /// The fewest slots that were free at any time since the last call: their space can be given

@@ -2,9 +2,8 @@
 
 use std::ops::Range;
 
-use nbd_model::LogIndex;
+use nbd_model::{ChunkIndex, LogIndex, VolumeId};
 
-use crate::ids::{ChunkIndex, VolumeId};
 use crate::overlay::{OverlayChunk, ZeroKind};
 use crate::shard::state::Frozen;
 

@@ -24,7 +24,7 @@ use std::ops::{Bound, Range, RangeInclusive};
 use std::sync::Arc;
 
 use nbd_log::io::{Disk, DiskFile, OpenMode};
-use nbd_model::{LogIndex, ShardId};
+use nbd_model::{ChunkIndex, LogIndex, SessionId, ShardId, VolumeId, VolumeInfo};
 use redb::{
     Builder, ReadOnlyTable, ReadTransaction, ReadableDatabase, ReadableTable, Table,
     TableDefinition, WriteTransaction,
@@ -34,10 +34,8 @@ use super::backend::Backend;
 use super::meta::{CHUNK_META_BYTES, ChunkKey, ChunkMeta};
 use super::record::{SEAL_BYTES, ShardRecord, decode_volume, encode_volume, seal, unseal};
 use super::slots::{REGION_BYTES, SlotMap};
-use crate::ids::{ChunkIndex, SessionId, VolumeId};
 use crate::limits::META_DB_CACHE_BYTES;
 use crate::members::Members;
-use crate::outcome::VolumeInfo;
 use crate::shard::catalogue::{VolumeChanges, Volumes};
 use crate::shard::session::Session;
 use crate::shard::sessions::{SessionChanges, Sessions};

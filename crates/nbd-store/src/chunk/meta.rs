@@ -13,11 +13,11 @@
 //! Bit `b` of `present`: block `b` lies in the slot and has the checksum `b`. Bit `b` of `zero`: it
 //! is allocated and reads as zero. Neither: a hole. A chunk of holes has no entry and no slot.
 
-use nbd_log::checksum::Crc32c;
-use nbd_model::LogIndex;
+use nbd_model::checksum::Crc32c;
+use nbd_model::limits::{BLOCK_BYTES, BLOCKS_PER_CHUNK, CHUNK_BYTES};
+use nbd_model::{ChunkIndex, LogIndex, VolumeId};
 
-use crate::ids::{ChunkIndex, VolumeId};
-use crate::limits::{BLOCK_BYTES, BLOCKS_PER_CHUNK, CHUNK_BYTES, SLOTS_MAX};
+use crate::limits::SLOTS_MAX;
 
 /// Bytes of a chunk's value.
 pub(crate) const CHUNK_META_BYTES: usize = 88;

@@ -29,15 +29,13 @@
 //! +-------------+-------------------+   position, entries not behind it are void
 //! ```
 
-use nbd_log::checksum::Crc32c;
 use nbd_log::log::{HardState, LogPosition};
-use nbd_model::{LogIndex, ReplicaId, Term};
-
-use crate::ids::VolumeId;
-use crate::labels::{put_labels, take_labels};
-use crate::limits::{DESCRIPTION_BYTES_MAX, VOLUME_NAME_BYTES_MAX};
-use crate::members::Input;
-use crate::outcome::{VolumeInfo, shared_labels};
+use nbd_model::checksum::Crc32c;
+use nbd_model::input::Input;
+use nbd_model::labels::{put_labels, take_labels};
+use nbd_model::limits::{DESCRIPTION_BYTES_MAX, VOLUME_NAME_BYTES_MAX};
+use nbd_model::outcome::shared_labels;
+use nbd_model::{LogIndex, ReplicaId, Term, VolumeId, VolumeInfo};
 
 /// Bytes of a sealed value's checksum.
 pub(crate) const SEAL_BYTES: usize = 4;

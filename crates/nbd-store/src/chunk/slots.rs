@@ -14,9 +14,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
+use nbd_model::limits::to_usize;
+
 use super::meta::Slot;
 use super::unbacked::Unbacked;
-use crate::limits::to_usize;
 
 /// Slots of one stored bitmap.
 pub(super) const REGION_SLOTS: u64 = 32_768;

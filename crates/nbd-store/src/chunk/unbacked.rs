@@ -11,8 +11,9 @@
 use std::collections::BTreeSet;
 use std::ops::Range;
 
+use nbd_model::limits::to_usize;
+
 use super::slots::{REGION_BYTES, REGION_SLOTS, REGION_WORDS, region_of};
-use crate::limits::to_usize;
 
 /// The free slots without space. A part of the allocator.
 #[derive(Debug, Default)]

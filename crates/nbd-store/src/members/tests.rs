@@ -1,3 +1,5 @@
+use nbd_model::ReplicaAddresses;
+
 use super::*;
 use crate::golden;
 

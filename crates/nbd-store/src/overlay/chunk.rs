@@ -2,8 +2,7 @@
 
 use nbd_log::log::LogPosition;
 use nbd_model::LogIndex;
-
-use crate::limits::{BLOCK_BYTES, BLOCKS_PER_CHUNK};
+use nbd_model::limits::{BLOCK_BYTES, BLOCKS_PER_CHUNK};
 
 /// A whole block whose content lies in the log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -7,8 +7,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::ops::Bound;
 use std::sync::Arc;
 
-use crate::ids::VolumeId;
-use crate::outcome::VolumeInfo;
+use nbd_model::{VolumeId, VolumeInfo};
 
 /// Volumes that changed: as they are, or `None` for one that is gone.
 pub(crate) type VolumeChanges = BTreeMap<VolumeId, Option<VolumeInfo>>;

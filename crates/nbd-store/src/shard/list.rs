@@ -5,10 +5,10 @@ use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::sync::Arc;
 
+use nbd_model::{Labels, VolumeId, VolumeInfo};
+
 use super::reader::ShardReader;
-use crate::ids::VolumeId;
 use crate::limits::LOOKED_AT_PER_LOCK;
-use crate::outcome::{Labels, VolumeInfo};
 
 /// What volumes are sorted by. Those that are alike are in the order of their names.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]

@@ -5,14 +5,14 @@ use std::io;
 use std::ops::Range;
 use std::sync::Arc;
 
-use nbd_log::checksum::crc32c;
 use nbd_log::log::{LogPosition, LogReadError};
+use nbd_model::checksum::crc32c;
+use nbd_model::limits::{BLOCK_BYTES, BLOCKS_PER_CHUNK, to_usize};
+use nbd_model::{ChunkIndex, VolumeId};
 
 use super::Shard;
 use super::pins::Pin;
 use crate::chunk::database::MetadataError;
-use crate::ids::{ChunkIndex, VolumeId};
-use crate::limits::{BLOCK_BYTES, BLOCKS_PER_CHUNK, to_usize};
 use crate::overlay::{Fragment, FragmentSource, LogBlock};
 
 const BLOCK: usize = to_usize(BLOCK_BYTES);
@@ -57,8 +57,8 @@ pub enum ReadError {
     /// The range is empty or does not end within the volume.
     #[error("range past the end of the volume")]
     PastEnd,
-    /// The range is longer than [`crate::limits::READ_BYTES_MAX`].
-    #[error("a read of more than {} bytes", crate::limits::READ_BYTES_MAX)]
+    /// The range is longer than [`nbd_model::limits::READ_BYTES_MAX`].
+    #[error("a read of more than {} bytes", nbd_model::limits::READ_BYTES_MAX)]
     TooLong,
     /// The only copy here is damaged: it does not have its checksum, or the disk cannot read it.
     #[error("block {block} of volume {volume} is damaged at {place}")]

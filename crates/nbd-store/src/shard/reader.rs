@@ -4,20 +4,19 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::Arc;
 
-use nbd_model::{LogIndex, Membership, NodeName, ReplicaId, ShardId};
+use nbd_model::limits::{BLOCK_BYTES, BLOCKS_PER_CHUNK, CHUNK_BYTES, READ_BYTES_MAX, to_usize};
+use nbd_model::{
+    ChunkIndex, Extent, Formation, LogIndex, Membership, NodeName, ReplicaId, ReplicaInfo,
+    SessionId, SessionInfo, ShardId, VolumeId, VolumeInfo,
+};
 
 use super::Shard;
 use super::plan::{ReadError, ReadPlan, Source};
 use super::state::ShardState;
-use super::status::{self, Extent};
+use super::status;
 use crate::chunk::database::{MetadataError, Reader};
 use crate::chunk::meta::{ChunkMeta, HomeBlock};
-use crate::ids::{ChunkIndex, SessionId, VolumeId};
-use crate::limits::{
-    BLOCK_BYTES, BLOCKS_PER_CHUNK, CHUNK_BYTES, LOOKED_AT_PER_LOCK, READ_BYTES_MAX, to_usize,
-};
-use crate::members::{Formation, ReplicaInfo};
-use crate::outcome::{SessionInfo, VolumeInfo};
+use crate::limits::LOOKED_AT_PER_LOCK;
 use crate::overlay::{BlockBase, Layer, VolumeOverlay, ZeroKind};
 use crate::space::{ReservationKind, ReservationResult};
 

@@ -13,9 +13,8 @@
 //! Bit `seq % 256` of `applied` (byte `n / 8`, bit `n % 8`) stands for `seq` in `[low, low + 256)`.
 //! A rejected mutation counts as applied and is listed as `seq u64 | code u8 | 7 x 0`.
 
-use crate::ids::{Epoch, Owner, SessionId, VolumeId};
-use crate::limits::{SESSION_WINDOW, to_usize};
-use crate::outcome::{Outcome, Rejection, SessionInfo};
+use nbd_model::limits::{SESSION_WINDOW, to_usize};
+use nbd_model::{Epoch, Outcome, Owner, Rejection, SessionId, SessionInfo, VolumeId};
 
 const WORDS: usize = to_usize(SESSION_WINDOW / 64);
 const APPLIED_AT: usize = 40;

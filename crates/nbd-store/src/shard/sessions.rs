@@ -2,8 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use nbd_model::{SessionId, VolumeId};
+
 use super::session::Session;
-use crate::ids::{SessionId, VolumeId};
 
 /// Sessions that changed: as they are, or `None` for one that has ended.
 pub(crate) type SessionChanges = BTreeMap<SessionId, Option<Session>>;
@@ -122,8 +123,9 @@ impl Sessions {
 
 #[cfg(test)]
 mod tests {
+    use nbd_model::{Epoch, Owner};
+
     use super::*;
-    use crate::ids::{Epoch, Owner};
 
     fn session(volume: u64) -> Session {
         Session::new(Epoch(1), VolumeId(volume), Owner::default())

@@ -15,19 +15,18 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
-use nbd_log::checksum::crc32c;
-use nbd_model::LogIndex;
+use nbd_model::checksum::crc32c;
+use nbd_model::limits::{
+    BLOCK_BYTES, BLOCKS_PER_CHUNK, CHUNK_BYTES, CHUNKS_PER_VOLUME_MAX, to_usize,
+};
+use nbd_model::{ChunkIndex, LogIndex, VolumeId};
 use xxhash_rust::xxh3::{Xxh3, xxh3_64};
 
 use super::plan::{BlockKind, ReadError, ReadPlan, Source};
 use super::reader::{Overlays, ShardReader};
 use crate::chunk::database::MetadataError;
 use crate::chunk::meta::{ChunkKey, ChunkMeta};
-use crate::ids::{ChunkIndex, VolumeId};
-use crate::limits::{
-    BLOCK_BYTES, BLOCKS_PER_CHUNK, CHUNK_BYTES, CHUNKS_PER_VOLUME_MAX, DIGEST_CHUNKS,
-    PAGE_CHUNKS_MAX, to_usize,
-};
+use crate::limits::{DIGEST_CHUNKS, PAGE_CHUNKS_MAX};
 use crate::overlay::{Layer, OverlayChunk};
 use crate::snapshot;
 use crate::transfer::{

@@ -4,7 +4,18 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use nbd_log::log::LogPosition;
-use nbd_model::{LogIndex, ReplicaId, ShardId, Term};
+use nbd_model::command::{
+    CommandHeader, CommandKind, CreateVolumeBody, DecodedCommand, UpdateVolumeBody, decode_all,
+};
+use nbd_model::limits::{
+    LABELS_MAX, SESSIONS_MAX, VOLUME_BYTES_MAX, VOLUME_BYTES_MIN, VOLUME_SIZE_MULTIPLE, VOLUMES_MAX,
+};
+use nbd_model::members::{decode_node, decode_registration};
+use nbd_model::outcome::shared_labels;
+use nbd_model::{
+    Epoch, Labels, LogIndex, Outcome, Owner, Rejection, ReplicaId, SessionId, ShardId, Term,
+    VolumeId, VolumeInfo,
+};
 
 use super::Applied;
 use super::catalogue::{VolumeChanges, Volumes};
@@ -13,16 +24,8 @@ use super::session::{Seen, Session};
 use super::sessions::{SessionChanges, Sessions};
 use crate::chunk::database::{Contents, MetadataError};
 use crate::chunk::record::ShardRecord;
-use crate::command::{
-    CommandHeader, CommandKind, CreateVolumeBody, DecodedCommand, UpdateVolumeBody, decode_all,
-};
 use crate::fault::Faults;
-use crate::ids::{Epoch, Owner, SessionId, VolumeId};
-use crate::limits::{
-    LABELS_MAX, SESSIONS_MAX, VOLUME_BYTES_MAX, VOLUME_BYTES_MIN, VOLUME_SIZE_MULTIPLE, VOLUMES_MAX,
-};
-use crate::members::{Members, decode_node, decode_registration};
-use crate::outcome::{Labels, Outcome, Rejection, VolumeInfo, shared_labels};
+use crate::members::Members;
 use crate::overlay::{Overlay, ZeroKind};
 
 /// Everything that applying changes, except what lies in volumes.

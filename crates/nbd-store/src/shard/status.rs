@@ -2,31 +2,15 @@
 
 use std::ops::Range;
 
+use nbd_model::limits::{BLOCK_BYTES, BLOCKS_PER_CHUNK, CHUNK_BYTES};
+use nbd_model::{BlockStatus, ChunkIndex, Extent, VolumeId};
+
 use super::Shard;
 use super::plan::ReadError;
 use super::reader::Overlays;
 use crate::chunk::meta::{ChunkMeta, HomeBlock};
-use crate::ids::{ChunkIndex, VolumeId};
-use crate::limits::{BLOCK_BYTES, BLOCKS_PER_CHUNK, CHUNK_BYTES, STATUS_CHUNKS_MAX};
+use crate::limits::STATUS_CHUNKS_MAX;
 use crate::overlay::{BlockBase, VolumeOverlay, ZeroKind};
-
-/// What a range is, in the terms of NBD's `base:allocation`.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct BlockStatus {
-    /// Nothing is allocated.
-    pub hole: bool,
-    /// It reads as zero.
-    pub zero: bool,
-}
-
-impl BlockStatus {
-    /// Never written, or trimmed.
-    pub const HOLE: Self = Self { hole: true, zero: true };
-    /// Allocated zeroes.
-    pub const ZERO: Self = Self { hole: false, zero: true };
-    /// Bytes.
-    pub const DATA: Self = Self { hole: false, zero: false };
-}
 
 impl From<ZeroKind> for BlockStatus {
     fn from(kind: ZeroKind) -> Self {
@@ -35,15 +19,6 @@ impl From<ZeroKind> for BlockStatus {
             ZeroKind::Zero => Self::ZERO,
         }
     }
-}
-
-/// A run of one status.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Extent {
-    /// Bytes in the run.
-    pub len: u64,
-    /// What they are.
-    pub status: BlockStatus,
 }
 
 /// What the overlays say of the chunks from some place on.

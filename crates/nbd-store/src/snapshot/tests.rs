@@ -1,5 +1,6 @@
+use nbd_model::{Epoch, Owner};
+
 use super::*;
-use crate::ids::{Epoch, Owner};
 
 const SHARD: ShardId = ShardId(3);
 

@@ -12,18 +12,17 @@
 //! Labels are as in [`crate::labels`].
 
 use bytes::Bytes;
-use nbd_model::{NodeName, ReplicaId};
 use xxhash_rust::xxh3::Xxh3;
 
 use super::{
     CommandError, CommandHeader, CommandKind, encode_header_only, encode_with_body, metadata_header,
 };
-use crate::ids::VolumeId;
+use crate::ids::{NodeName, ReplicaId, VolumeId};
+use crate::input::Input;
 use crate::labels::{
     check_labels, is_label_name, put_label_names, put_labels, take_label_names, take_labels,
 };
 use crate::limits::{DESCRIPTION_BYTES_MAX, LABELS_MAX, VOLUME_NAME_BYTES_MAX};
-use crate::members::Input;
 use crate::outcome::Labels;
 
 /// Flag in the body of an `UpdateVolume`: the description is set.
@@ -251,7 +250,7 @@ pub fn encode_update_volume(
 /// one already: so that a call which was held up on its way does not undo later ones.
 ///
 /// A smaller size that is no multiple of 4096 may need room for one more chunk: hold a grant of
-/// [`crate::ShardReader::admit`] for a write-zeroes of what is cut off.
+/// `ShardReader::admit` for a write-zeroes of what is cut off.
 #[must_use]
 pub fn encode_resize_volume(
     volume: VolumeId,

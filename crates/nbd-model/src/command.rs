@@ -41,15 +41,14 @@ mod catalogue;
 use std::ops::Range;
 
 use bytes::{BufMut, Bytes, BytesMut};
-use nbd_log::checksum::crc32c;
-use nbd_model::ReplicaId;
 
 pub use self::catalogue::{
     CreateVolumeBody, NewVolume, UpdateVolumeBody, VolumeUpdate, encode_cordon_node,
     encode_create_volume, encode_delete_volume, encode_new_volume, encode_resize_volume,
     encode_set_replacement, encode_update_volume,
 };
-use crate::ids::{Epoch, Owner, SessionId, VolumeId};
+use crate::checksum::crc32c;
+use crate::ids::{Epoch, Owner, ReplicaId, SessionId, VolumeId};
 use crate::limits::{BLOCK_BYTES, FRAGMENTS_MAX, MUTATION_BYTES_MAX, to_usize};
 use crate::members::{ReplicaRegistration, encode_registration};
 
@@ -341,7 +340,7 @@ fn check_lengths(header: &CommandHeader, fragments: u64, body: u64) -> Result<()
 /// is never copied.
 ///
 /// ```
-/// use nbd_store::{Epoch, SessionId, VolumeId, WriteBuilder};
+/// use nbd_model::{Epoch, SessionId, VolumeId, WriteBuilder};
 ///
 /// let mut write = WriteBuilder::new(SessionId(7), Epoch(1), 1, VolumeId(1), 8192, 4096);
 /// write.payload_mut().fill(0xab);

@@ -8,8 +8,8 @@
 //! ```
 
 use crate::command::CommandError;
+use crate::input::Input;
 use crate::limits::{LABEL_NAME_BYTES_MAX, LABEL_VALUE_BYTES_MAX, LABELS_MAX};
-use crate::members::Input;
 use crate::outcome::Labels;
 
 /// Whether a label may have this name.
@@ -36,7 +36,7 @@ fn length(text: &str) -> u8 {
 }
 
 /// Appends labels that were checked.
-pub(crate) fn put_labels(out: &mut Vec<u8>, labels: &Labels) {
+pub fn put_labels(out: &mut Vec<u8>, labels: &Labels) {
     out.extend(u16::try_from(labels.len()).expect("labels are bounded").to_le_bytes());
     for (name, value) in labels {
         out.extend([length(name), length(value)]);
@@ -46,7 +46,7 @@ pub(crate) fn put_labels(out: &mut Vec<u8>, labels: &Labels) {
 }
 
 /// Takes labels off the front, or nothing if they are not as [`put_labels`] writes them.
-pub(crate) fn take_labels(rest: &mut Input<'_>) -> Option<Labels> {
+pub fn take_labels(rest: &mut Input<'_>) -> Option<Labels> {
     let count = usize::from(rest.u16()?);
     let mut labels = Labels::new();
     for _ in 0..count {

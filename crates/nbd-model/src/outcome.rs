@@ -53,13 +53,13 @@ impl VolumeInfo {
 }
 
 /// No labels, shared by all volumes that have none.
-pub(crate) fn no_labels() -> Arc<Labels> {
+fn no_labels() -> Arc<Labels> {
     static NONE: LazyLock<Arc<Labels>> = LazyLock::new(Arc::default);
     Arc::clone(&NONE)
 }
 
 /// Labels as a volume holds them.
-pub(crate) fn shared_labels(labels: Labels) -> Arc<Labels> {
+pub fn shared_labels(labels: Labels) -> Arc<Labels> {
     if labels.is_empty() { no_labels() } else { Arc::new(labels) }
 }
 
