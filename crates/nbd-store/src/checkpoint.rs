@@ -31,12 +31,12 @@
 //! segments are freed behind a durable transaction only. A failed transaction is final, and so is a
 //! failed sync unless the disk was merely full.
 
+mod allocate;
 mod batch;
-mod place;
 mod receive;
+mod reclaim;
 mod reset;
 mod restore;
-mod returns;
 mod work;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -49,8 +49,8 @@ use nbd_model::limits::BLOCK_BYTES;
 use nbd_model::{ChunkIndex, LogIndex, ShardId};
 use redb::WriteTransaction;
 
+use self::allocate::Placing;
 use self::batch::Batch;
-use self::place::Placing;
 use self::receive::Receiving;
 use self::work::{Work, WorkList};
 use crate::chunk::Base;

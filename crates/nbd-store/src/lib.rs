@@ -41,8 +41,8 @@ pub mod node;
 mod overlay;
 pub mod recovery;
 mod shard;
-mod snapshot;
 pub mod space;
+mod tables;
 pub mod transfer;
 
 pub use checkpoint::{

@@ -28,8 +28,8 @@ use crate::chunk::record::ShardRecord;
 use crate::limits::{CHANGES_PER_TRANSACTION_MAX, CHECKPOINT_BATCH_BYTES};
 use crate::members::Members;
 use crate::shard::Shard;
+use crate::shard::snapshot;
 use crate::shard::state::Metadata;
-use crate::snapshot;
 use crate::transfer::{ChunkImage, ChunkRun, FormError, ReceiveError, ShardSnapshot};
 
 const BLOCK: usize = to_usize(BLOCK_BYTES);

@@ -6,7 +6,7 @@
 //! | `shards` | shard u32 | see [`super::record`] |
 //! | `members` | shard u32 | see [`crate::members`] |
 //! | `volumes` | volume u64 | see [`super::record`] |
-//! | `sessions` | (shard u32, session u128) | see [`crate::shard::session`] |
+//! | `sessions` | (shard u32, session u128) | see [`crate::tables::session`] |
 //! | `chunks` | (volume u64, chunk u64) | see [`super::meta`] |
 //! | `counts` | volume u64 | chunks it has in `chunks`, u64, sealed; no row for none |
 //! | `slots` | region u32 | see [`super::slots`] |
@@ -36,9 +36,9 @@ use super::record::{SEAL_BYTES, ShardRecord, decode_volume, encode_volume, seal,
 use super::slots::{REGION_BYTES, SlotMap};
 use crate::limits::META_DB_CACHE_BYTES;
 use crate::members::Members;
-use crate::shard::catalogue::{VolumeChanges, Volumes};
-use crate::shard::session::Session;
-use crate::shard::sessions::{SessionChanges, Sessions};
+use crate::tables::session::Session;
+use crate::tables::sessions::{SessionChanges, Sessions};
+use crate::tables::volumes::{VolumeChanges, Volumes};
 
 /// Name of the database's file.
 const DATABASE_FILE: &str = "meta.redb";

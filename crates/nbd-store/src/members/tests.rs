@@ -1,4 +1,5 @@
 use nbd_model::ReplicaAddresses;
+use nbd_model::limits::ADDRESS_BYTES_MAX;
 
 use super::*;
 use crate::golden;

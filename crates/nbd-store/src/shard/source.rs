@@ -24,11 +24,11 @@ use xxhash_rust::xxh3::{Xxh3, xxh3_64};
 
 use super::plan::{BlockKind, ReadError, ReadPlan, Source};
 use super::reader::{Overlays, ShardReader};
+use super::snapshot;
 use crate::chunk::database::MetadataError;
 use crate::chunk::meta::{ChunkKey, ChunkMeta};
 use crate::limits::{DIGEST_CHUNKS, PAGE_CHUNKS_MAX};
 use crate::overlay::{Layer, OverlayChunk};
-use crate::snapshot;
 use crate::transfer::{
     ChunkDigest, ChunkImage, ChunkRun, ChunkStamp, DamagedChunk, ManifestPage, RangeDigest,
     ScrubPage, ShardSnapshot,

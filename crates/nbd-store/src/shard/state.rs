@@ -18,15 +18,15 @@ use nbd_model::{
 };
 
 use super::Applied;
-use super::catalogue::{VolumeChanges, Volumes};
 use super::pins::Pin;
-use super::session::{Seen, Session};
-use super::sessions::{SessionChanges, Sessions};
 use crate::chunk::database::{Contents, MetadataError};
 use crate::chunk::record::ShardRecord;
 use crate::fault::Faults;
 use crate::members::Members;
 use crate::overlay::{Overlay, ZeroKind};
+use crate::tables::session::{Seen, Session};
+use crate::tables::sessions::{SessionChanges, Sessions};
+use crate::tables::volumes::{VolumeChanges, Volumes};
 
 /// Everything that applying changes, except what lies in volumes.
 #[derive(Debug)]

@@ -21,11 +21,11 @@ use nbd_model::input::Input;
 use nbd_model::limits::{SESSIONS_MAX, VOLUMES_MAX};
 use nbd_model::{LogIndex, SessionId, ShardId, Term, VolumeId, VolumeInfo};
 
+use super::state::{Metadata, is_volume_size};
 use crate::chunk::database::Contents;
 use crate::chunk::record::{ShardRecord, decode_volume, encode_volume};
 use crate::members::Members;
-use crate::shard::session::Session;
-use crate::shard::state::{Metadata, is_volume_size};
+use crate::tables::session::Session;
 use crate::transfer::ShardSnapshot;
 
 const VERSION: u32 = 2;

@@ -1,0 +1,10 @@
+//! The in-memory tables of a shard. The state machine changes them, and checkpoints store the
+//! changed rows in the metadata database.
+//!
+//! - [`volumes`]: the volumes of the shard.
+//! - [`sessions`]: the open sessions.
+//! - [`session`]: one session, with the result window that makes each mutation apply exactly once.
+
+pub(crate) mod session;
+pub(crate) mod sessions;
+pub(crate) mod volumes;
