@@ -33,6 +33,7 @@
 
 mod allocate;
 mod batch;
+mod error;
 mod receive;
 mod reclaim;
 mod reset;
@@ -40,17 +41,18 @@ mod restore;
 mod work;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::io;
 use std::sync::Arc;
 
-use nbd_log::io::{Disk, is_out_of_space};
-use nbd_log::log::{HardState, HardStates, LogReadError, LogReader, SegmentPool};
+use nbd_log::io::Disk;
+use nbd_log::log::{HardStates, LogReader, SegmentPool};
 use nbd_model::limits::BLOCK_BYTES;
-use nbd_model::{ChunkIndex, LogIndex, ShardId};
+use nbd_model::{LogIndex, ShardId};
 use redb::WriteTransaction;
 
 use self::allocate::Placing;
 use self::batch::Batch;
+use self::error::data_error;
+pub use self::error::{CheckpointError, FormError, ReceiveError};
 use self::receive::Receiving;
 use self::work::{Work, WorkList};
 use crate::chunk::Base;
@@ -64,6 +66,7 @@ use crate::limits::{
     CHANGES_PER_TRANSACTION_MAX, META_BYTES_PER_CHANGE, META_HEADROOM_LEAST_BYTES,
 };
 use crate::members::Members;
+use crate::recovery::newer_vote;
 use crate::shard::Shard;
 use crate::shard::pins::{Pin, PinGate, RetiredPin};
 use crate::shard::state::Frozen;
@@ -88,46 +91,6 @@ pub struct CheckpointReport {
     pub damaged: Vec<DamagedChunk>,
     /// Log segments freed.
     pub segments_freed: usize,
-}
-
-/// Why a checkpoint did not come about.
-#[derive(Debug, thiserror::Error)]
-pub enum CheckpointError {
-    /// No room for a new slot or, where an overwrite needs new space, for a block. Nothing is lost,
-    /// everything stays readable, and the next run starts over, including what changed until then.
-    #[error("the disk has no room for a checkpoint")]
-    NoSpace,
-    /// A block was overwritten in part, and the rest of the block is damaged. The new part would
-    /// become unreadable too if the log were freed. Everything stays as it was, and the next run
-    /// starts over.
-    #[error("{} chunks have a damaged block that was partly overwritten", chunks.len())]
-    Damaged {
-        /// The chunks of such blocks: [`Checkpointer::restore_chunk`] makes them good.
-        chunks: Vec<DamagedChunk>,
-    },
-    /// The data file could not be read, written or synced. The node must stop.
-    #[error("the data file failed")]
-    Data {
-        /// What the disk said.
-        source: io::Error,
-    },
-    /// The log could not be read. The node must stop.
-    #[error(transparent)]
-    Log(#[from] LogReadError),
-    /// The metadata database failed or is damaged. The node must stop.
-    #[error(transparent)]
-    Metadata(#[from] MetadataError),
-    /// An earlier run ended in an error after which nothing is certain.
-    #[error("the checkpointer has failed before")]
-    Failed,
-}
-
-impl CheckpointError {
-    /// Whether the node must stop: a disk that failed once is not trusted again.
-    #[must_use]
-    pub const fn is_fatal(&self) -> bool {
-        !matches!(self, Self::NoSpace | Self::Damaged { .. })
-    }
 }
 
 /// What a checkpoint does with a damaged block that was overwritten in part.
@@ -643,23 +606,7 @@ impl Checkpointer {
     }
 }
 
-/// Of two hard states the one whose vote counts, `newest` having been written later.
-pub(crate) const fn newer_vote(older: HardState, newest: HardState) -> HardState {
-    let same_term = older.term.0 == newest.term.0;
-    if older.term.0 > newest.term.0 || (same_term && newest.vote == 0) { older } else { newest }
-}
-
-fn is_cleared(freeze: &Freeze, (volume, chunk): &(nbd_model::VolumeId, ChunkIndex)) -> bool {
+fn is_cleared(freeze: &Freeze, (volume, chunk): &ChunkKey) -> bool {
     let mut overlays = freeze.shards.iter().filter_map(|(_, f)| f.overlay.volume(*volume));
     overlays.any(|changes| changes.cleared_at(*chunk).is_some())
-}
-
-/// What a failure of the data file means. Whatever a full disk refused is written anew by the next
-/// run: nothing refers to it yet, and the log still has it.
-fn data_error(source: io::Error) -> CheckpointError {
-    if is_out_of_space(&source) {
-        CheckpointError::NoSpace
-    } else {
-        CheckpointError::Data { source }
-    }
 }

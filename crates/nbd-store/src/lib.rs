@@ -46,15 +46,16 @@ mod tables;
 pub mod transfer;
 
 pub use checkpoint::{
-    CheckpointError, CheckpointGauge, CheckpointReport, Checkpointer, PartlyDamaged,
+    CheckpointError, CheckpointGauge, CheckpointReport, Checkpointer, FormError, PartlyDamaged,
+    ReceiveError,
 };
 pub use chunk::database::MetadataError;
 pub use chunk::meta::ChunkKey;
 pub use fault::StoreFault;
 pub use given_up::GivenUp;
 pub use identity::{Identity, IdentityError};
-pub use node::{NodeStore, OpenError, RecoveredShard, StoreOptions, stored_shards};
-pub use recovery::{EntryLocation, MissingEntries, RaftRecovered, TailEntry};
+pub use node::{NodeStore, OpenError, StoreOptions, stored_shards};
+pub use recovery::{EntryLocation, MissingEntries, RaftRecovered, RecoveredShard, TailEntry};
 pub use shard::list::{ListPosition, ListQuery, VolumeOrder};
 pub use shard::plan::{DamagedBlock, Place, ReadError, ReadPlan, Segment};
 pub use shard::reader::ShardReader;
@@ -63,8 +64,8 @@ pub use space::{
     ReservationKind, ReservationResult, ReservationTally, SpaceGauge, SpaceReservation, SpaceStatus,
 };
 pub use transfer::{
-    ChunkDigest, ChunkImage, ChunkRun, ChunkStamp, DamagedChunk, FormError, ManifestPage,
-    RangeDigest, ReceiveError, ScrubPage, ShardSnapshot,
+    ChunkDigest, ChunkImage, ChunkRun, ChunkStamp, DamagedChunk, ManifestPage, RangeDigest,
+    ScrubPage, ShardSnapshot,
 };
 
 // Temporary re-exports, until all crates import these items from `nbd-model`.

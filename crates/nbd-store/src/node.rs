@@ -20,7 +20,7 @@ use nbd_log::log::{
     ScannedRecord, SegmentPool,
 };
 use nbd_model::limits::CHUNK_BYTES;
-use nbd_model::{ClusterName, Formation, LogIndex, MembershipChange, NodeName, ShardId};
+use nbd_model::{ClusterName, LogIndex, MembershipChange, NodeName, ShardId};
 use parking_lot::RwLock;
 use rand::SeedableRng;
 use rand::rngs::StdRng;
@@ -35,7 +35,7 @@ use crate::fault::{Faults, StoreFault};
 use crate::given_up::GivenUp;
 use crate::identity::{Identity, IdentityError, LOCK_FILE};
 use crate::overlay::Overlay;
-use crate::recovery::{MissingEntries, RaftRecovered, ReplayError, ShardScan};
+use crate::recovery::{MissingEntries, RecoveredShard, ReplayError, ShardScan};
 use crate::shard::pins::{Pin, PinGate};
 use crate::shard::reader::ShardReader;
 use crate::shard::state::{Metadata, ShardState};
@@ -75,22 +75,6 @@ pub struct StoreOptions {
     /// Seed of everything random: the directory's id and the nonces of log segments. Draw it from
     /// the system.
     pub rng_seed: [u8; 32],
-}
-
-/// A shard as found.
-#[derive(Debug)]
-pub struct RecoveredShard {
-    /// Which one.
-    pub shard: ShardId,
-    /// Its members as of the last entry applied, and which of them this replica is. `None`: the
-    /// shard was never formed here, see [`Checkpointer::form`].
-    pub formation: Option<Formation>,
-    /// Applies its entries.
-    pub writer: ShardWriter,
-    /// Reads its volumes.
-    pub reader: ShardReader,
-    /// What Raft goes on with.
-    pub raft: RaftRecovered,
 }
 
 /// An open data directory, in parts that go to different threads.

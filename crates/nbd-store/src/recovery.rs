@@ -17,11 +17,27 @@ use bytes::{Bytes, BytesMut};
 use nbd_log::log::{EntryKind, HardState, LogPosition, LogReadError, LogReader, ScannedEntry};
 use nbd_model::checksum::crc32c;
 use nbd_model::limits::to_usize;
-use nbd_model::{LogIndex, Membership, MembershipChange, ShardId, Term};
+use nbd_model::{Formation, LogIndex, Membership, MembershipChange, ShardId, Term};
 
-use crate::checkpoint::newer_vote;
 use crate::chunk::record::ShardRecord;
+use crate::shard::reader::ShardReader;
 use crate::shard::{Applied, ShardWriter};
+
+/// A shard after recovery, ready to start its Raft group.
+#[derive(Debug)]
+pub struct RecoveredShard {
+    /// The id of the shard.
+    pub shard: ShardId,
+    /// The members as of the last applied entry, and this replica's id. `None` if the shard was
+    /// never formed on this node; see [`crate::Checkpointer::form`].
+    pub formation: Option<Formation>,
+    /// Applies the shard's entries.
+    pub writer: ShardWriter,
+    /// Reads the shard's volumes.
+    pub reader: ShardReader,
+    /// The state from which Raft resumes.
+    pub raft: RaftRecovered,
+}
 
 /// Entry that Raft has not been told to be committed, or not yet.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -263,13 +279,19 @@ impl ShardScan {
 /// Reads what a membership entry says; `None` if it changes nothing.
 pub(crate) type DecodeChange = fn(&[u8]) -> Option<MembershipChange>;
 
-/// Why a shard cannot go on.
+/// Why a shard's log could not be replayed.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ReplayError {
     #[error(transparent)]
     Missing(#[from] MissingEntries),
     #[error(transparent)]
     Log(#[from] LogReadError),
+}
+
+/// Returns the hard state whose term and vote are in force. `newest` was written after `older`.
+pub(crate) const fn newer_vote(older: HardState, newest: HardState) -> HardState {
+    let same_term = older.term.0 == newest.term.0;
+    if older.term.0 > newest.term.0 || (same_term && newest.vote == 0) { older } else { newest }
 }
 
 #[cfg(test)]

@@ -22,7 +22,6 @@ use nbd_model::checksum::crc32c;
 use nbd_model::limits::{BLOCK_BYTES, BLOCKS_PER_CHUNK, CHUNKS_PER_VOLUME_MAX, to_usize};
 use nbd_model::{ChunkIndex, LogIndex, Membership, Term, VolumeId};
 
-use crate::checkpoint::CheckpointError;
 use crate::chunk::meta::ChunkKey;
 
 /// A shard's state at one index, its chunks left out.
@@ -139,57 +138,6 @@ pub struct ScrubPage {
     pub bytes: u64,
     /// What was found damaged.
     pub damaged: Vec<DamagedChunk>,
-}
-
-/// Why something of another replica was not taken over. Nothing of it was stored.
-#[derive(Debug, thiserror::Error)]
-pub enum ReceiveError {
-    /// No such shard on this node.
-    #[error("this node has no such shard")]
-    UnknownShard,
-    /// The chunk contradicts itself, does not have its checksums, or is not of the shard.
-    #[error("chunk {chunk} of volume {volume} is not as it should be")]
-    BadChunk {
-        /// The volume.
-        volume: VolumeId,
-        /// The chunk.
-        chunk: ChunkIndex,
-    },
-    /// The snapshot is damaged, is another shard's, or is in another format.
-    #[error("the snapshot is damaged or is not of this shard")]
-    BadSnapshot,
-    /// The snapshot, or the chunks that belong to it, are older than what is here.
-    #[error("the snapshot covers entry {snapshot}, but entry {applied} was applied already")]
-    Stale {
-        /// What the snapshot covers.
-        snapshot: LogIndex,
-        /// What was applied here.
-        applied: LogIndex,
-    },
-    /// Many chunks came home here while they were being transferred. The manifest has to be walked
-    /// once more; what is here already need not be fetched again.
-    #[error("chunks changed here since the source was asked for them")]
-    Overtaken,
-    /// The store has no room, or failed.
-    #[error(transparent)]
-    Store(#[from] CheckpointError),
-}
-
-/// Why a shard was not formed.
-#[derive(Debug, thiserror::Error)]
-pub enum FormError {
-    /// No such shard on this node.
-    #[error("this node has no such shard")]
-    UnknownShard,
-    /// The formation contradicts itself or is too large.
-    #[error("the formation contradicts itself or names too many replicas")]
-    Invalid,
-    /// The shard was formed differently before.
-    #[error("the shard was formed before, and differently")]
-    AlreadyFormed,
-    /// The store failed.
-    #[error(transparent)]
-    Store(#[from] CheckpointError),
 }
 
 impl ChunkImage {

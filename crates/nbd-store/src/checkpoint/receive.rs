@@ -21,16 +21,17 @@ use nbd_model::{Formation, LogIndex, ShardId};
 use redb::WriteTransaction;
 
 use super::batch::write_frugally;
-use super::{CheckpointError, Checkpointer, Round, data_error, newer_vote};
+use super::{CheckpointError, Checkpointer, FormError, ReceiveError, Round, data_error};
 use crate::chunk::database::{self, ChunkTable, MetadataError};
 use crate::chunk::meta::{ChunkKey, ChunkMeta};
 use crate::chunk::record::ShardRecord;
 use crate::limits::{CHANGES_PER_TRANSACTION_MAX, CHECKPOINT_BATCH_BYTES};
 use crate::members::Members;
+use crate::recovery::newer_vote;
 use crate::shard::Shard;
 use crate::shard::snapshot;
 use crate::shard::state::Metadata;
-use crate::transfer::{ChunkImage, ChunkRun, FormError, ReceiveError, ShardSnapshot};
+use crate::transfer::{ChunkImage, ChunkRun, ShardSnapshot};
 
 const BLOCK: usize = to_usize(BLOCK_BYTES);
 

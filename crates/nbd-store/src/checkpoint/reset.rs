@@ -5,16 +5,14 @@ use std::sync::Arc;
 use nbd_log::log::HardState;
 use nbd_model::{Formation, LogIndex, ReplicaId, ShardId, Term};
 
-use super::Checkpointer;
+use super::{Checkpointer, FormError};
 use crate::chunk::database::Contents;
 use crate::chunk::record::ShardRecord;
 use crate::members::Members;
-use crate::node::RecoveredShard;
-use crate::recovery::RaftRecovered;
+use crate::recovery::{RaftRecovered, RecoveredShard};
 use crate::shard::reader::ShardReader;
 use crate::shard::state::Metadata;
 use crate::shard::{Shard, ShardWriter};
-use crate::transfer::FormError;
 
 impl Checkpointer {
     /// Empties a shard that was formed here before, and makes it another replica of the group,

@@ -4,9 +4,9 @@ use std::cell::Cell;
 
 use nbd_model::{LogIndex, ShardId};
 
-use super::Checkpointer;
 use super::receive::check_image;
-use crate::transfer::{ChunkImage, ReceiveError};
+use super::{Checkpointer, ReceiveError};
+use crate::transfer::ChunkImage;
 
 impl Checkpointer {
     /// Puts another replica's copy of a chunk in the place of a copy that is damaged, wrong or
