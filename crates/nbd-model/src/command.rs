@@ -37,6 +37,7 @@
 //! | 15 NewVolume | 0 | 0 | length = size | see `catalogue` |
 
 mod catalogue;
+mod typed;
 
 use std::ops::Range;
 
@@ -47,6 +48,7 @@ pub use self::catalogue::{
     encode_create_volume, encode_delete_volume, encode_new_volume, encode_resize_volume,
     encode_set_replacement, encode_update_volume,
 };
+pub use self::typed::{Command, Mutation, MutationKind, VolumeResize};
 use crate::checksum::crc32c;
 use crate::ids::{Epoch, Owner, ReplicaId, SessionId, VolumeId};
 use crate::limits::{BLOCK_BYTES, FRAGMENTS_MAX, MUTATION_BYTES_MAX, to_usize};

@@ -26,15 +26,16 @@ pub mod members;
 pub mod membership;
 pub mod outcome;
 pub mod placement;
+pub mod range;
 pub mod shard_map;
 
 pub use command::{
-    CommandError, CommandHeader, CommandKind, DecodedCommand, NewVolume, VolumeUpdate,
-    WriteBuilder, decode_all, encode_add_counter, encode_close_session, encode_cordon_node,
-    encode_create_volume, encode_delete_volume, encode_end_sessions, encode_new_volume,
-    encode_open_session, encode_register_replica, encode_resize_volume, encode_set_replacement,
-    encode_trim, encode_update_volume, encode_write, encode_write_zeroes, is_sound,
-    write_command_prefix_len,
+    Command, CommandError, CommandHeader, CommandKind, DecodedCommand, Mutation, MutationKind,
+    NewVolume, VolumeResize, VolumeUpdate, WriteBuilder, decode_all, encode_add_counter,
+    encode_close_session, encode_cordon_node, encode_create_volume, encode_delete_volume,
+    encode_end_sessions, encode_new_volume, encode_open_session, encode_register_replica,
+    encode_resize_volume, encode_set_replacement, encode_trim, encode_update_volume, encode_write,
+    encode_write_zeroes, is_sound, write_command_prefix_len,
 };
 pub use extent::{BlockStatus, Extent};
 pub use ids::{
@@ -45,4 +46,5 @@ pub use members::{Formation, ReplicaAddresses, ReplicaInfo, ReplicaRegistration}
 pub use membership::{Membership, MembershipChange};
 pub use outcome::{Labels, Outcome, Rejection, SessionInfo, VolumeInfo};
 pub use placement::{DEFAULT_VOLUME_NAME, shard_of};
+pub use range::ByteRange;
 pub use shard_map::{ShardMap, ShardMapError};

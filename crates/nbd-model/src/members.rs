@@ -75,7 +75,7 @@ pub(crate) fn encode_registration(new: &ReplicaRegistration) -> Vec<u8> {
 }
 
 /// The registration in a command's body, or `None` if it is not one.
-pub fn decode_registration(body: &[u8]) -> Option<ReplicaRegistration> {
+pub(crate) fn decode_registration(body: &[u8]) -> Option<ReplicaRegistration> {
     let mut rest = Input(body);
     let directory = rest.u128()?;
     let (node, addresses) = take_texts(&mut rest)?;

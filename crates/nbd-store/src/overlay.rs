@@ -12,15 +12,14 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 
 use nbd_log::log::LogPosition;
-use nbd_model::LogIndex;
+use nbd_model::limits::{
+    BLOCK_BYTES, BLOCKS_PER_CHUNK, CHUNK_BYTES, CHUNKS_PER_VOLUME_MAX, to_usize,
+};
+use nbd_model::{ByteRange, ChunkIndex, LogIndex, VolumeId};
 
 pub(crate) use self::chunk::{
     BlockBase, Fragment, FragmentSource, LogBlock, OverlayChunk, ZeroKind, mask_of,
 };
-use nbd_model::limits::{
-    BLOCK_BYTES, BLOCKS_PER_CHUNK, CHUNK_BYTES, CHUNKS_PER_VOLUME_MAX, to_usize,
-};
-use nbd_model::{ChunkIndex, VolumeId};
 
 /// A run of whole chunks that became zero.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -189,15 +188,8 @@ impl VolumeOverlay {
 
     /// A write of `len` bytes at `offset` whose payload begins at `payload` in the log; `checksums`
     /// holds one little-endian CRC32C for each block-sized piece.
-    fn write(
-        &mut self,
-        index: LogIndex,
-        offset: u64,
-        len: u64,
-        payload: LogPosition,
-        checksums: &[u8],
-    ) {
-        let end = offset + len;
+    fn write(&mut self, index: LogIndex, range: ByteRange, payload: LogPosition, checksums: &[u8]) {
+        let (offset, end) = (range.start(), range.end());
         let (first_block, end_block) = (offset / BLOCK_BYTES, end.div_ceil(BLOCK_BYTES));
         assert!(checksums.len() as u64 == 4 * (end_block - first_block), "one checksum a piece");
         let mut checksums = checksums.as_chunks::<4>().0.iter();
@@ -243,7 +235,8 @@ impl VolumeOverlay {
     }
 
     /// Zeroes for a part of one block.
-    fn zero_part(&mut self, index: LogIndex, start: u64, end: u64) {
+    fn zero_part(&mut self, index: LogIndex, range: ByteRange) {
+        let (start, end) = (range.start(), range.end());
         let block = start / BLOCK_BYTES;
         let block_start = block * BLOCK_BYTES;
         let part = fragment(start - block_start, end - block_start, FragmentSource::Zero);
@@ -359,12 +352,11 @@ impl Overlay {
         &mut self,
         volume: VolumeId,
         index: LogIndex,
-        range: (u64, u64),
+        range: ByteRange,
         payload: LogPosition,
         checksums: &[u8],
     ) {
-        let (offset, len) = range;
-        self.change(volume, |v| v.write(index, offset, len, payload, checksums));
+        self.change(volume, |v| v.write(index, range, payload, checksums));
     }
 
     /// Applies a trim: the whole blocks of `[start, end)` become holes, its edges stay. A partial
@@ -373,9 +365,10 @@ impl Overlay {
         &mut self,
         volume: VolumeId,
         index: LogIndex,
-        (start, end): (u64, u64),
+        range: ByteRange,
         volume_size: u64,
     ) {
+        let (start, end) = (range.start(), range.end());
         let (first, last) = (start.div_ceil(BLOCK_BYTES), whole_end(end, volume_size));
         if first < last {
             self.has_cleared = true;
@@ -388,25 +381,26 @@ impl Overlay {
         &mut self,
         volume: VolumeId,
         index: LogIndex,
-        (start, end): (u64, u64),
+        range: ByteRange,
         volume_size: u64,
         kind: ZeroKind,
     ) {
+        let (start, end) = (range.start(), range.end());
         let (first, last) = (start.div_ceil(BLOCK_BYTES), whole_end(end, volume_size));
         self.has_cleared |= kind == ZeroKind::Hole;
         self.change(volume, |v| {
             if first > last {
-                v.zero_part(index, start, end);
+                v.zero_part(index, range);
                 return;
             }
             if start < first * BLOCK_BYTES {
-                v.zero_part(index, start, first * BLOCK_BYTES);
+                v.zero_part(index, ByteRange::between(start, first * BLOCK_BYTES));
             }
             if first < last {
                 v.clear(index, first, last, kind);
             }
             if last * BLOCK_BYTES < end {
-                v.zero_part(index, last * BLOCK_BYTES, end);
+                v.zero_part(index, ByteRange::between(last * BLOCK_BYTES, end));
             }
         });
     }

@@ -1,8 +1,8 @@
 use super::*;
-use crate::Labels;
 use crate::golden;
 use crate::limits::VOLUME_NAME_BYTES_MAX;
 use crate::members::{ReplicaAddresses, decode_registration};
+use crate::{ByteRange, Labels};
 
 const GOLDEN: &str = include_str!("../../tests/golden/commands.txt");
 const SESSION: SessionId = SessionId(0x0102_0304_0506_0708_090a_0b0c_0d0e_0f10);
@@ -253,4 +253,76 @@ fn a_flipped_bit_in_a_payload_is_not_sound() {
         assert!(!is_sound(&bad), "byte {at}");
     }
     assert!(!is_sound(&entry[..entry.len() - 1]));
+}
+
+fn parse_all(entry: &[u8]) -> Vec<Option<Command<'_>>> {
+    decode_all(entry).map(|command| command.unwrap().parse(entry)).collect()
+}
+
+#[test]
+fn header_fields_are_parsed_by_kind() {
+    let encoded = all();
+    let (session, epoch, volume, owner) = (SESSION, EPOCH, VOLUME, OWNER);
+    let mutation = |seq, start, end, kind| {
+        let range = ByteRange::between(start, end);
+        Command::Mutation(Mutation { session, epoch, seq, volume, range, kind })
+    };
+    let body = |nth: usize| &encoded[nth].1[COMMAND_HEADER_BYTES..];
+    let create = |nth| Command::CreateVolume {
+        size: 1 << 30,
+        body: CreateVolumeBody::decode(body(nth)).unwrap(),
+    };
+    let now_ms = 0x0a0b;
+    let resize = VolumeResize { volume, expected_size: None, size: 1 << 20, force: true, now_ms };
+    let expected = [
+        mutation(
+            9,
+            4094,
+            4100,
+            MutationKind::Write { payload_offset: 72, checksums: &body(0)[..8] },
+        ),
+        mutation(10, 65536, 65536 + (1 << 40), MutationKind::Trim),
+        mutation(11, 512, 1536, MutationKind::WriteZeroes { no_hole: false }),
+        mutation(12, 512, 1536, MutationKind::WriteZeroes { no_hole: true }),
+        Command::OpenSession { session, epoch, volume, owner },
+        Command::CloseSession { session, epoch },
+        create(6),
+        Command::AddCounter { addend: -1 },
+        Command::EndSessions { owner },
+        Command::RegisterReplica { id: replica(4), registration: registration() },
+        create(10),
+        Command::UpdateVolume { volume, now_ms, body: UpdateVolumeBody::decode(body(11)).unwrap() },
+        Command::ResizeVolume(resize),
+        Command::DeleteVolume { volume, force: false },
+        Command::DeleteVolume { volume, force: true },
+        Command::CordonNode { node: "nbd-1-2".parse().unwrap(), cordoned: true },
+        Command::SetReplacement { old: replica(3), new: Some(replica(4)) },
+        Command::SetReplacement { old: replica(3), new: None },
+    ];
+    assert_eq!(encoded.len(), expected.len());
+    for ((name, bytes), expected) in encoded.iter().zip(expected) {
+        assert_eq!(parse_all(bytes), [Some(expected)], "{name}");
+    }
+    let conditional = encode_resize_volume(volume, Some(8192), 1 << 20, true, now_ms);
+    let expected = Command::ResizeVolume(VolumeResize { expected_size: Some(8192), ..resize });
+    assert_eq!(parse_all(&conditional), [Some(expected)]);
+}
+
+#[test]
+fn an_invalid_body_or_replica_id_does_not_affect_later_commands() {
+    let without_body = |kind| encode_header_only(&metadata_header(kind, 1));
+    let replica_zero = metadata_header(CommandKind::RegisterReplica, 0);
+    for invalid in [
+        without_body(CommandKind::CreateVolume),
+        without_body(CommandKind::NewVolume),
+        without_body(CommandKind::UpdateVolume),
+        without_body(CommandKind::CordonNode),
+        without_body(CommandKind::RegisterReplica),
+        encode_with_body(&replica_zero, &encode_registration(&registration())),
+        encode_header_only(&metadata_header(CommandKind::SetReplacement, 0)),
+    ] {
+        let entry = [invalid, encode_add_counter(1)].concat();
+        assert!(is_sound(&entry));
+        assert_eq!(parse_all(&entry), [None, Some(Command::AddCounter { addend: 1 })]);
+    }
 }

@@ -10,7 +10,7 @@ fn kinds(overlay: &Overlay) -> Vec<(u64, u64, ZeroKind)> {
 }
 
 fn zero(overlay: &mut Overlay, chunks: Range<u64>, kind: ZeroKind) {
-    let range = (chunks.start * CHUNK_BYTES, chunks.end * CHUNK_BYTES);
+    let range = ByteRange::between(chunks.start * CHUNK_BYTES, chunks.end * CHUNK_BYTES);
     overlay.write_zeroes(VOLUME, LogIndex(1), range, SIZE, kind);
 }
 
@@ -18,7 +18,13 @@ fn write(overlay: &mut Overlay, index: u64, offset: u64, len: u64) {
     let pieces = (offset + len).div_ceil(BLOCK_BYTES) - offset / BLOCK_BYTES;
     let checksums = vec![0; 4 * to_usize(pieces)];
     let position = LogPosition(index * 1_000_000);
-    overlay.write(VOLUME, LogIndex(index), (offset, len), position, &checksums);
+    overlay.write(
+        VOLUME,
+        LogIndex(index),
+        ByteRange::with_len(offset, len).unwrap(),
+        position,
+        &checksums,
+    );
 }
 
 #[test]
@@ -94,7 +100,13 @@ fn a_write_is_cut_at_blocks() {
     let offset = CHUNK_BYTES - 100;
     let checksums: Vec<u8> = [1_u32, 2, 3].iter().flat_map(|crc| crc.to_le_bytes()).collect();
     let position = LogPosition(5000);
-    overlay.write(VOLUME, LogIndex(9), (offset, 100 + 4096 + 50), position, &checksums);
+    overlay.write(
+        VOLUME,
+        LogIndex(9),
+        ByteRange::with_len(offset, 100 + 4096 + 50).unwrap(),
+        position,
+        &checksums,
+    );
     let volume = overlay.volume(VOLUME).unwrap();
     let (first, second) = (&volume.chunks[&ChunkIndex(0)], &volume.chunks[&ChunkIndex(1)]);
     let source = |position, crc| FragmentSource::Log { position: LogPosition(position), crc };
@@ -110,7 +122,7 @@ fn a_write_is_cut_at_blocks() {
 #[test]
 fn the_end_of_the_volume_rounds_up() {
     let (size, mut overlay) = (3 * BLOCK_BYTES + 512, Overlay::default());
-    overlay.trim(VOLUME, LogIndex(1), (100, size), size);
+    overlay.trim(VOLUME, LogIndex(1), ByteRange::between(100, size), size);
     let chunk = &overlay.volume(VOLUME).unwrap().chunks[&ChunkIndex(0)];
     assert_eq!(chunk.base(0), BlockBase::Below);
     for block in 1..4 {
@@ -118,7 +130,7 @@ fn the_end_of_the_volume_rounds_up() {
     }
     assert_eq!(chunk.base(4), BlockBase::Below);
     let mut overlay = Overlay::default();
-    overlay.trim(VOLUME, LogIndex(1), (100, 4095), size);
+    overlay.trim(VOLUME, LogIndex(1), ByteRange::between(100, 4095), size);
     assert!(overlay.volume(VOLUME).is_none(), "no whole block");
 }
 
@@ -140,7 +152,7 @@ fn absorbing_is_applying_later() {
             let unit = [1, BLOCK_BYTES, CHUNK_BYTES][to_usize(align)];
             let (start, len) = (start / unit * unit, len.div_ceil(unit) * unit);
             for target in &mut targets {
-                let (at, range) = (LogIndex(index), (start, start + len));
+                let (at, range) = (LogIndex(index), ByteRange::between(start, start + len));
                 match kind {
                     0 => target.trim(VOLUME, at, range, SIZE),
                     1 => target.write_zeroes(VOLUME, at, range, SIZE, ZeroKind::Zero),

@@ -4,17 +4,14 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use nbd_log::log::LogPosition;
-use nbd_model::command::{
-    CommandHeader, CommandKind, CreateVolumeBody, DecodedCommand, UpdateVolumeBody, decode_all,
-};
+use nbd_model::command::{CreateVolumeBody, UpdateVolumeBody};
 use nbd_model::limits::{
     LABELS_MAX, SESSIONS_MAX, VOLUME_BYTES_MAX, VOLUME_BYTES_MIN, VOLUME_SIZE_MULTIPLE, VOLUMES_MAX,
 };
-use nbd_model::members::{decode_node, decode_registration};
 use nbd_model::outcome::shared_labels;
 use nbd_model::{
-    Epoch, Labels, LogIndex, Outcome, Owner, Rejection, ReplicaId, SessionId, ShardId, Term,
-    VolumeId, VolumeInfo,
+    ByteRange, Command, Epoch, Labels, LogIndex, Mutation, MutationKind, Outcome, Owner, Rejection,
+    ReplicaId, SessionId, ShardId, Term, VolumeId, VolumeInfo, VolumeResize, decode_all,
 };
 
 use super::Applied;
@@ -108,9 +105,11 @@ impl ShardState {
         let mut outcomes = Vec::new();
         match entry {
             Applied::Command(data) => {
-                outcomes.extend(decode_all(data).map(|command| match command {
-                    Ok(command) => self.execute(index, &command, data, position),
-                    Err(_) => Outcome::Rejected(Rejection::BadCommand),
+                outcomes.extend(decode_all(data).map(|decoded| {
+                    match decoded.ok().and_then(|decoded| decoded.parse(data)) {
+                        Some(command) => self.execute(index, command, position),
+                        None => Outcome::Rejected(Rejection::BadCommand),
+                    }
                 }));
             }
             Applied::Membership(change) => Arc::make_mut(&mut self.metadata.members).change(change),
@@ -121,79 +120,54 @@ impl ShardState {
         outcomes
     }
 
-    fn execute(
-        &mut self,
-        index: LogIndex,
-        command: &DecodedCommand,
-        data: &[u8],
-        position: LogPosition,
-    ) -> Outcome {
-        let header = &command.header;
-        match header.kind {
-            CommandKind::Write | CommandKind::Trim | CommandKind::WriteZeroes => {
-                self.mutate_once(index, command, data, position)
+    fn execute(&mut self, index: LogIndex, command: Command<'_>, position: LogPosition) -> Outcome {
+        let metadata = &mut self.metadata;
+        match command {
+            Command::Mutation(mutation) => self.mutate_once(index, &mutation, position),
+            Command::OpenSession { session, epoch, volume, owner } => {
+                metadata.open_session(session, epoch, volume, owner)
             }
-            CommandKind::OpenSession => self.metadata.open_session(header),
-            CommandKind::CloseSession => self.metadata.close_session(header),
-            CommandKind::CreateVolume | CommandKind::NewVolume => {
-                let body = CreateVolumeBody::decode(&data[command.payload.clone()]);
-                body.map_or(Outcome::Rejected(Rejection::BadCommand), |body| {
-                    self.metadata.create_volume(self.shard, header.length, body)
-                })
+            Command::CloseSession { session, epoch } => metadata.close_session(session, epoch),
+            Command::EndSessions { owner } => metadata.end_sessions(owner),
+            Command::CreateVolume { size, body } => metadata.create_volume(self.shard, size, body),
+            Command::UpdateVolume { volume, now_ms, body } => {
+                metadata.update_volume(volume, now_ms, body)
             }
-            CommandKind::AddCounter => {
-                let addend = header.length.cast_signed();
-                self.metadata.counter = self.metadata.counter.wrapping_add(addend);
-                Outcome::Counter(self.metadata.counter)
+            Command::ResizeVolume(resize) => self.resize_volume(index, resize),
+            Command::DeleteVolume { volume, force } => self.delete_volume(index, volume, force),
+            Command::AddCounter { addend } => {
+                metadata.counter = metadata.counter.wrapping_add(addend);
+                Outcome::Counter(metadata.counter)
             }
-            CommandKind::EndSessions => self.metadata.end_sessions(owner_of(header)),
-            CommandKind::UpdateVolume => {
-                let body = UpdateVolumeBody::decode(&data[command.payload.clone()]);
-                body.map_or(Outcome::Rejected(Rejection::BadCommand), |body| {
-                    self.metadata.update_volume(header, body)
-                })
+            Command::RegisterReplica { id, registration } => Arc::make_mut(&mut metadata.members)
+                .register(id, registration)
+                .map_or_else(Outcome::Rejected, Outcome::ReplicaRegistered),
+            Command::CordonNode { node, cordoned } => {
+                done_or_rejected(Arc::make_mut(&mut metadata.members).cordon(node, cordoned))
             }
-            CommandKind::ResizeVolume => self.resize_volume(index, header),
-            CommandKind::DeleteVolume => self.delete_volume(index, header),
-            CommandKind::CordonNode => {
-                let node = decode_node(&data[command.payload.clone()]);
-                done_or_rejected(node.ok_or(Rejection::BadCommand).and_then(|node| {
-                    Arc::make_mut(&mut self.metadata.members).cordon(node, header.length != 0)
-                }))
-            }
-            CommandKind::SetReplacement => {
-                let old = ReplicaId::new(header.offset).ok_or(Rejection::BadCommand);
-                done_or_rejected(old.and_then(|old| {
-                    let members = Arc::make_mut(&mut self.metadata.members);
-                    members.replace(old, ReplicaId::new(header.length))
-                }))
-            }
-            CommandKind::RegisterReplica => {
-                let id = ReplicaId::new(header.length);
-                self.metadata.register_replica(id, &data[command.payload.clone()])
+            Command::SetReplacement { old, new } => {
+                done_or_rejected(Arc::make_mut(&mut metadata.members).replace(old, new))
             }
         }
     }
 
-    /// Applies a mutation unless its session has applied it before.
+    /// Applies a mutation exactly once. A repeated mutation gets the outcome of the first attempt.
     fn mutate_once(
         &mut self,
         index: LogIndex,
-        command: &DecodedCommand,
-        data: &[u8],
+        mutation: &Mutation<'_>,
         position: LogPosition,
     ) -> Outcome {
-        let header = &command.header;
-        let Some(session) = self.metadata.sessions.get_mut(header.session) else {
+        let Some(session) = self.metadata.sessions.get_mut(mutation.session) else {
             return Outcome::Rejected(Rejection::UnknownSession);
         };
-        if header.epoch < session.epoch && !self.faults.takes_old_epochs() {
+        if mutation.epoch < session.epoch && !self.faults.takes_old_epochs() {
             return Outcome::Rejected(Rejection::StaleEpoch);
         }
-        if header.epoch > session.epoch {
+        if mutation.epoch > session.epoch {
             return Outcome::Rejected(Rejection::BadCommand);
         }
-        let seen = session.look(header.seq);
+        let seen = session.look(mutation.seq);
         let is_new = seen == Seen::New;
         match seen {
             Seen::Before(Outcome::Done) if self.faults.applies_again() => {}
@@ -201,46 +175,46 @@ impl ShardState {
             Seen::Behind => return Outcome::Rejected(Rejection::BadCommand),
             Seen::New => {}
         }
-        let volume = self.metadata.volumes.get(header.volume);
-        let verdict = match volume {
-            _ if session.volume != header.volume => Err(Rejection::BadCommand),
+        let volume = self.metadata.volumes.get(mutation.volume);
+        let volume_size = match volume {
+            _ if session.volume != mutation.volume => Err(Rejection::BadCommand),
             None => Err(Rejection::UnknownVolume),
-            Some(volume) if header.offset + header.length > volume.size => Err(Rejection::PastEnd),
+            Some(volume) if mutation.range.end() > volume.size => Err(Rejection::PastEnd),
             Some(volume) => Ok(volume.size),
         };
         if is_new {
-            session.record(header.seq, verdict.err());
+            session.record(mutation.seq, volume_size.err());
         }
-        match verdict {
+        match volume_size {
             Ok(size) => {
-                mutate(&mut self.active, index, command, data, position, size);
+                mutate(&mut self.active, index, mutation, position, size);
                 Outcome::Done
             }
             Err(rejection) => Outcome::Rejected(rejection),
         }
     }
 
-    fn resize_volume(&mut self, index: LogIndex, header: &CommandHeader) -> Outcome {
-        let (id, size) = (header.volume, header.length);
+    fn resize_volume(&mut self, index: LogIndex, resize: VolumeResize) -> Outcome {
+        let VolumeResize { volume: id, expected_size, size, force, now_ms } = resize;
         let Some(old) = self.metadata.volumes.get(id).map(|volume| volume.size) else {
             return Outcome::Rejected(Rejection::UnknownVolume);
         };
         if !is_volume_size(size) {
             return Outcome::Rejected(Rejection::BadCommand);
         }
-        if header.seq != 0 && header.seq != old && size != old {
+        if expected_size.is_some_and(|expected| expected != old) && size != old {
             return Outcome::Rejected(Rejection::Changed);
         }
-        if size < old && !header.force {
+        if size < old && !force {
             return Outcome::Rejected(Rejection::Shrinks);
         }
         if size < old && !self.faults.keeps_what_is_cut_off() {
             // So that it reads as zero should the volume grow again.
-            self.active.write_zeroes(id, index, (size, old), old, ZeroKind::Hole);
+            self.active.write_zeroes(id, index, ByteRange::between(size, old), old, ZeroKind::Hole);
         }
         let change = |volume: &mut VolumeInfo| {
             if size != old {
-                (volume.size, volume.modified_ms) = (size, header.offset);
+                (volume.size, volume.modified_ms) = (size, now_ms);
             }
         };
         self.metadata
@@ -251,13 +225,12 @@ impl ShardState {
 
     /// What the volume holds is given back by the next checkpoint: to the overlay it is one run of
     /// holes, whatever its size.
-    fn delete_volume(&mut self, index: LogIndex, header: &CommandHeader) -> Outcome {
-        let id = header.volume;
+    fn delete_volume(&mut self, index: LogIndex, id: VolumeId, force: bool) -> Outcome {
         if self.metadata.volumes.get(id).is_none() {
             return Outcome::Rejected(Rejection::UnknownVolume);
         }
         let is_attached = self.metadata.sessions.of_volume(id, SessionId::NONE).next().is_some();
-        if is_attached && !header.force {
+        if is_attached && !force {
             return Outcome::Rejected(Rejection::Attached);
         }
         let ended = self.metadata.sessions.remove_of(id);
@@ -280,34 +253,24 @@ pub(crate) fn is_volume_size(size: u64) -> bool {
         && size.is_multiple_of(VOLUME_SIZE_MULTIPLE)
 }
 
-/// The owner that a command names.
-const fn owner_of(header: &CommandHeader) -> Owner {
-    Owner { node: header.offset, incarnation: header.length }
-}
-
-/// Applies a mutation that is known to be good.
+/// Records a validated mutation in the overlay. The entry's data starts at `position` in the log.
 fn mutate(
     overlay: &mut Overlay,
     index: LogIndex,
-    command: &DecodedCommand,
-    data: &[u8],
+    mutation: &Mutation<'_>,
     position: LogPosition,
-    size: u64,
+    volume_size: u64,
 ) {
-    let header = &command.header;
-    let (volume, range) = (header.volume, (header.offset, header.offset + header.length));
-    match header.kind {
-        CommandKind::Write => {
-            let payload = position.plus(command.payload.start as u64);
-            let checksums = &data[command.checksums.clone()];
-            overlay.write(volume, index, (header.offset, header.length), payload, checksums);
+    let Mutation { volume, range, kind, .. } = *mutation;
+    match kind {
+        MutationKind::Write { payload_offset, checksums } => {
+            overlay.write(volume, index, range, position.plus(payload_offset as u64), checksums);
         }
-        CommandKind::Trim => overlay.trim(volume, index, range, size),
-        CommandKind::WriteZeroes => {
-            let kind = if header.no_hole { ZeroKind::Zero } else { ZeroKind::Hole };
-            overlay.write_zeroes(volume, index, range, size, kind);
+        MutationKind::Trim => overlay.trim(volume, index, range, volume_size),
+        MutationKind::WriteZeroes { no_hole } => {
+            let kind = if no_hole { ZeroKind::Zero } else { ZeroKind::Hole };
+            overlay.write_zeroes(volume, index, range, volume_size, kind);
         }
-        kind => unreachable!("{kind:?} does not change a volume's content"),
     }
 }
 
@@ -363,46 +326,49 @@ impl Metadata {
         Ok(all)
     }
 
-    fn open_session(&mut self, header: &CommandHeader) -> Outcome {
-        let owner = owner_of(header);
-        if header.session == SessionId::NONE || header.epoch < Epoch::FIRST {
+    fn open_session(
+        &mut self,
+        id: SessionId,
+        epoch: Epoch,
+        volume: VolumeId,
+        owner: Owner,
+    ) -> Outcome {
+        if id == SessionId::NONE || epoch < Epoch::FIRST {
             return Outcome::Rejected(Rejection::BadCommand);
         }
-        if let Some(session) = self.sessions.get_mut(header.session) {
+        if let Some(session) = self.sessions.get_mut(id) {
             // The same epoch asked for twice is a command sent again, but not from someone else.
-            let is_taken = header.epoch == session.epoch && owner != session.owner;
-            if header.epoch < session.epoch || is_taken {
+            let is_taken = epoch == session.epoch && owner != session.owner;
+            if epoch < session.epoch || is_taken {
                 return Outcome::Rejected(Rejection::StaleEpoch);
             }
-            if header.volume != session.volume {
+            if volume != session.volume {
                 return Outcome::Rejected(Rejection::BadCommand);
             }
-            (session.epoch, session.owner) = (header.epoch, owner);
+            (session.epoch, session.owner) = (epoch, owner);
             return Outcome::SessionOpened;
         }
-        if header.epoch > Epoch::FIRST {
+        if epoch > Epoch::FIRST {
             // It was ended. Opened anew, it would apply what it had applied before.
             return Outcome::Rejected(Rejection::UnknownSession);
         }
-        if self.volumes.get(header.volume).is_none() {
+        if self.volumes.get(volume).is_none() {
             return Outcome::Rejected(Rejection::UnknownVolume);
         }
         if self.sessions.len() >= SESSIONS_MAX {
             return Outcome::Rejected(Rejection::LimitReached);
         }
-        let session = Session::new(header.epoch, header.volume, owner);
-        self.sessions.insert(header.session, session);
+        let session = Session::new(epoch, volume, owner);
+        self.sessions.insert(id, session);
         Outcome::SessionOpened
     }
 
-    fn close_session(&mut self, header: &CommandHeader) -> Outcome {
-        match self.sessions.get(header.session) {
+    fn close_session(&mut self, id: SessionId, epoch: Epoch) -> Outcome {
+        match self.sessions.get(id) {
             None => Outcome::Rejected(Rejection::UnknownSession),
-            Some(session) if header.epoch < session.epoch => {
-                Outcome::Rejected(Rejection::StaleEpoch)
-            }
+            Some(session) if epoch < session.epoch => Outcome::Rejected(Rejection::StaleEpoch),
             Some(_) => {
-                self.sessions.remove(header.session);
+                self.sessions.remove(id);
                 Outcome::SessionClosed
             }
         }
@@ -413,16 +379,6 @@ impl Metadata {
         let is_older = |of: Owner| of.node == owner.node && of.incarnation < owner.incarnation;
         let ended = self.sessions.remove_if(|session| is_older(session.owner));
         Outcome::SessionsEnded(u32::try_from(ended).expect("sessions are bounded"))
-    }
-
-    fn register_replica(&mut self, id: Option<ReplicaId>, body: &[u8]) -> Outcome {
-        let (Some(id), Some(new)) = (id, decode_registration(body)) else {
-            return Outcome::Rejected(Rejection::BadCommand);
-        };
-        match Arc::make_mut(&mut self.members).register(id, new) {
-            Ok(info) => Outcome::ReplicaRegistered(info),
-            Err(reason) => Outcome::Rejected(reason),
-        }
     }
 
     fn create_volume(&mut self, shard: ShardId, size: u64, body: CreateVolumeBody<'_>) -> Outcome {
@@ -461,9 +417,9 @@ impl Metadata {
         Outcome::VolumeCreated(info)
     }
 
-    fn update_volume(&mut self, header: &CommandHeader, body: UpdateVolumeBody<'_>) -> Outcome {
+    fn update_volume(&mut self, id: VolumeId, now_ms: u64, body: UpdateVolumeBody<'_>) -> Outcome {
         let UpdateVolumeBody { description, set_labels, remove_labels } = body;
-        let Some(old) = self.volumes.get(header.volume) else {
+        let Some(old) = self.volumes.get(id) else {
             return Outcome::Rejected(Rejection::UnknownVolume);
         };
         let mut labels = Labels::clone(&old.labels);
@@ -477,10 +433,10 @@ impl Metadata {
                 volume.description = description.into();
             }
             volume.labels = shared_labels(labels);
-            volume.modified_ms = header.offset;
+            volume.modified_ms = now_ms;
         };
         self.volumes
-            .change(header.volume, change)
+            .change(id, change)
             .map_or(Outcome::Rejected(Rejection::UnknownVolume), Outcome::VolumeChanged)
     }
 }

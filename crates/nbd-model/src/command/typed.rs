@@ -1,0 +1,202 @@
+//! Commands with named fields, as the state machine applies them.
+
+use super::{CommandHeader, CommandKind, CreateVolumeBody, DecodedCommand, UpdateVolumeBody};
+use crate::ids::{Epoch, NodeName, Owner, ReplicaId, SessionId, VolumeId};
+use crate::members::{ReplicaRegistration, decode_node, decode_registration};
+use crate::range::ByteRange;
+
+/// One operation on a shard. [`DecodedCommand::parse`] creates it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Command<'a> {
+    /// Changes the content of a volume.
+    Mutation(Mutation<'a>),
+    /// Opens a session, or resumes it with a higher epoch.
+    OpenSession {
+        /// The session to open or resume.
+        session: SessionId,
+        /// [`Epoch::FIRST`] opens the session. A higher epoch resumes it.
+        epoch: Epoch,
+        /// The volume that the session uses.
+        volume: VolumeId,
+        /// The process that holds the session from now on.
+        owner: Owner,
+    },
+    /// Closes a session.
+    CloseSession {
+        /// The session to close.
+        session: SessionId,
+        /// The sender's epoch. An older epoch cannot close a resumed session.
+        epoch: Epoch,
+    },
+    /// Closes the sessions that earlier processes of a node left open.
+    EndSessions {
+        /// The current process of the node.
+        owner: Owner,
+    },
+    /// Creates a volume, or returns the existing volume of that name. Stands for both
+    /// [`CommandKind::CreateVolume`] and [`CommandKind::NewVolume`].
+    CreateVolume {
+        /// The size in bytes.
+        size: u64,
+        /// The name and the other properties.
+        body: CreateVolumeBody<'a>,
+    },
+    /// Changes the description and labels of a volume.
+    UpdateVolume {
+        /// The volume to change.
+        volume: VolumeId,
+        /// The modification time, in milliseconds since the Unix epoch.
+        now_ms: u64,
+        /// The changes.
+        body: UpdateVolumeBody<'a>,
+    },
+    /// Changes the size of a volume.
+    ResizeVolume(VolumeResize),
+    /// Deletes a volume.
+    DeleteVolume {
+        /// The volume to delete.
+        volume: VolumeId,
+        /// Whether to close the volume's sessions instead of rejecting the command.
+        force: bool,
+    },
+    /// Adds to the shard's counter.
+    AddCounter {
+        /// The number to add. The counter wraps on overflow.
+        addend: i64,
+    },
+    /// Registers a replica, so that it can become a member.
+    RegisterReplica {
+        /// The id to assign, unless the replica's data directory already has one.
+        id: ReplicaId,
+        /// The node, data directory and addresses of the replica.
+        registration: ReplicaRegistration,
+    },
+    /// Cordons or uncordons a node.
+    CordonNode {
+        /// The name of the node.
+        node: NodeName,
+        /// `false` removes the cordon.
+        cordoned: bool,
+    },
+    /// Records or cancels the planned replacement of a member.
+    SetReplacement {
+        /// The member to replace.
+        old: ReplicaId,
+        /// The replacement. `None` cancels the plan.
+        new: Option<ReplicaId>,
+    },
+}
+
+/// A write, trim or write-zeroes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Mutation<'a> {
+    /// The session that sent the mutation.
+    pub session: SessionId,
+    /// The epoch in which the mutation was sent.
+    pub epoch: Epoch,
+    /// The sequence number within the session. Each number takes effect once.
+    pub seq: u64,
+    /// The volume to change.
+    pub volume: VolumeId,
+    /// The bytes to change.
+    pub range: ByteRange,
+    /// The operation on `range`.
+    pub kind: MutationKind<'a>,
+}
+
+/// The operation of a [`Mutation`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum MutationKind<'a> {
+    /// Replaces the range with the payload.
+    Write {
+        /// The offset of the payload within the entry's data.
+        payload_offset: usize,
+        /// One little-endian CRC32C for each block that the range touches.
+        checksums: &'a [u8],
+    },
+    /// Turns the whole blocks of the range into holes.
+    Trim,
+    /// Makes the range read as zero.
+    WriteZeroes {
+        /// Whether the range must stay allocated.
+        no_hole: bool,
+    },
+}
+
+/// The fields of [`Command::ResizeVolume`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct VolumeResize {
+    /// The volume to resize.
+    pub volume: VolumeId,
+    /// If set, the volume must have this size, or have the new size already.
+    pub expected_size: Option<u64>,
+    /// The new size in bytes.
+    pub size: u64,
+    /// Whether the volume may shrink.
+    pub force: bool,
+    /// The modification time, in milliseconds since the Unix epoch.
+    pub now_ms: u64,
+}
+
+impl DecodedCommand {
+    /// Interprets the header fields and the body. Does not allocate for a mutation.
+    ///
+    /// Returns `None` if the body or a replica id is invalid. Unlike an error of
+    /// [`super::decode_all`], this does not affect later commands of the entry.
+    ///
+    /// # Panics
+    /// May panic if `data` is not the entry in which [`super::decode_all`] found this command.
+    #[must_use]
+    #[inline]
+    pub fn parse<'a>(&self, data: &'a [u8]) -> Option<Command<'a>> {
+        let CommandHeader { kind, no_hole, force, session, epoch, seq, volume, offset, length } =
+            self.header;
+        let body = &data[self.payload.clone()];
+        let owner = || Owner { node: offset, incarnation: length };
+        let mutation = |kind| {
+            let range = ByteRange::with_len(offset, length)?;
+            Some(Command::Mutation(Mutation { session, epoch, seq, volume, range, kind }))
+        };
+        Some(match kind {
+            CommandKind::Write => mutation(MutationKind::Write {
+                payload_offset: self.payload.start,
+                checksums: &data[self.checksums.clone()],
+            })?,
+            CommandKind::Trim => mutation(MutationKind::Trim)?,
+            CommandKind::WriteZeroes => mutation(MutationKind::WriteZeroes { no_hole })?,
+            CommandKind::OpenSession => {
+                Command::OpenSession { session, epoch, volume, owner: owner() }
+            }
+            CommandKind::CloseSession => Command::CloseSession { session, epoch },
+            CommandKind::EndSessions => Command::EndSessions { owner: owner() },
+            CommandKind::CreateVolume | CommandKind::NewVolume => {
+                Command::CreateVolume { size: length, body: CreateVolumeBody::decode(body).ok()? }
+            }
+            CommandKind::UpdateVolume => Command::UpdateVolume {
+                volume,
+                now_ms: offset,
+                body: UpdateVolumeBody::decode(body).ok()?,
+            },
+            CommandKind::ResizeVolume => Command::ResizeVolume(VolumeResize {
+                volume,
+                expected_size: (seq != 0).then_some(seq),
+                size: length,
+                force,
+                now_ms: offset,
+            }),
+            CommandKind::DeleteVolume => Command::DeleteVolume { volume, force },
+            CommandKind::AddCounter => Command::AddCounter { addend: length.cast_signed() },
+            CommandKind::RegisterReplica => Command::RegisterReplica {
+                id: ReplicaId::new(length)?,
+                registration: decode_registration(body)?,
+            },
+            CommandKind::CordonNode => {
+                Command::CordonNode { node: decode_node(body)?, cordoned: length != 0 }
+            }
+            CommandKind::SetReplacement => Command::SetReplacement {
+                old: ReplicaId::new(offset)?,
+                new: ReplicaId::new(length),
+            },
+        })
+    }
+}
