@@ -1,4 +1,4 @@
-//! CRC32C (Castagnoli, iSCSI), the checksum of everything that reaches a disk.
+//! CRC32C (Castagnoli, iSCSI), the checksum of stored and transmitted data.
 
 use std::fmt;
 
@@ -14,7 +14,7 @@ pub fn crc32c(data: &[u8]) -> u32 {
 pub struct Crc32c(Digest);
 
 impl Crc32c {
-    /// Starts over no bytes.
+    /// Starts an empty checksum.
     #[must_use]
     pub fn new() -> Self {
         Self(Digest::new(CrcAlgorithm::Crc32Iscsi))
@@ -25,7 +25,7 @@ impl Crc32c {
         self.0.update(data);
     }
 
-    /// The checksum of all pieces so far, as if they had been one.
+    /// The checksum of the concatenation of all pieces so far.
     #[must_use]
     pub fn finish(&self) -> u32 {
         narrow(self.0.finalize())
@@ -62,7 +62,7 @@ mod tests {
     }
 
     #[test]
-    fn pieces_add_up() {
+    fn incremental_checksum_equals_one_shot_checksum() {
         let data: Vec<u8> = (0..=255).cycle().take(10_000).collect();
         for cut in [0, 1, 63, 64, 4096, 9_999, 10_000] {
             let mut crc = Crc32c::new();

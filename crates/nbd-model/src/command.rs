@@ -1,4 +1,7 @@
-//! Commands: what a log entry asks of a shard.
+//! Commands: the operations in a log entry, and their encoding.
+//!
+//! [`decode_all`] splits an entry into commands and checks their headers. [`DecodedCommand::parse`]
+//! then returns a [`Command`] with named fields.
 //!
 //! An entry's data is empty (a new leader's no-op) or one or more commands back to back. All
 //! integers are little-endian.
@@ -14,9 +17,9 @@
 //!  64: fragment count x u32 CRC32C (Write), then the payload (Write) or the body
 //! ```
 //!
-//! `length` at 0 counts the whole command. A fragment is one piece of `[offset, offset + length)`
-//! cut at multiples of 4096: each has a checksum of its own, so that a whole block's checksum goes
-//! from the client's write to the chunk map unchanged.
+//! The `length` at byte 0 is the size of the whole command. A write is split into fragments at
+//! multiples of 4096, and each fragment has a checksum. A whole block therefore keeps the same
+//! checksum from the client's write to the chunk metadata.
 //!
 //! | kind | session, epoch, seq | volume | offset, length | rest |
 //! | --- | --- | --- | --- | --- |
@@ -25,14 +28,14 @@
 //! | 3 WriteZeroes (flag 1: NO_HOLE) | yes | yes | range | |
 //! | 4 OpenSession | session, epoch | yes | owner: node, incarnation | |
 //! | 5 CloseSession | session, epoch | 0 | 0 | |
-//! | 6 CreateVolume (of versions before labels) | 0 | 0 | length = size | see `catalogue` |
+//! | 6 CreateVolume (older releases) | 0 | 0 | length = size | see `catalogue` |
 //! | 7 AddCounter | 0 | 0 | length = i64 to add | |
 //! | 8 EndSessions | 0 | 0 | owner: node, incarnation | |
-//! | 9 RegisterReplica | 0 | 0 | length = id | u128 directory, then texts as in [`crate::members`] |
+//! | 9 RegisterReplica | 0 | 0 | length = id | u128 directory, node name, addresses |
 //! | 10 UpdateVolume | 0 | yes | offset = now in ms | see `catalogue` |
-//! | 11 ResizeVolume (flag 2: FORCE) | seq = size it must have, or 0 | yes | offset = now in ms, length = size | |
+//! | 11 ResizeVolume (flag 2: FORCE) | seq = expected size, or 0 | yes | offset = now in ms, length = size | |
 //! | 12 DeleteVolume (flag 2: FORCE) | 0 | yes | 0 | |
-//! | 13 CordonNode | 0 | 0 | length = 1, or 0: no more | name of the node |
+//! | 13 CordonNode | 0 | 0 | length = 1, or 0 to uncordon | name of the node |
 //! | 14 SetReplacement | 0 | 0 | old replica, new replica or 0 | |
 //! | 15 NewVolume | 0 | 0 | length = size | see `catalogue` |
 
@@ -59,7 +62,8 @@ pub const COMMAND_HEADER_BYTES: usize = 64;
 
 /// Flag of [`CommandKind::WriteZeroes`]: the range stays allocated.
 const FLAG_NO_HOLE: u8 = 1;
-/// Flag of [`CommandKind::ResizeVolume`] and [`CommandKind::DeleteVolume`]: whatever is lost.
+/// Flag of [`CommandKind::ResizeVolume`] and [`CommandKind::DeleteVolume`]: allows shrinking, or
+/// deleting a volume that has sessions.
 const FLAG_FORCE: u8 = 2;
 
 /// What a command does. The numbers are stored in logs and never change.
@@ -68,7 +72,7 @@ const FLAG_FORCE: u8 = 2;
 pub enum CommandKind {
     /// Replaces the bytes of a range.
     Write = 1,
-    /// Gives back the whole blocks of a range, which then read as zero; its edges stay as they are.
+    /// Turns the whole blocks of a range into holes. Partly covered blocks stay unchanged.
     Trim = 2,
     /// Makes a range read as zero.
     WriteZeroes = 3,
@@ -76,13 +80,13 @@ pub enum CommandKind {
     OpenSession = 4,
     /// Ends a session.
     CloseSession = 5,
-    /// Creates a volume, or finds the one of that name; as versions before labels wrote it.
+    /// The older form of [`Self::NewVolume`], from releases without labels.
     CreateVolume = 6,
     /// Adds to the shard's counter.
     AddCounter = 7,
-    /// Ends the sessions that earlier lives of a node have left.
+    /// Closes the sessions that earlier processes of a node left open.
     EndSessions = 8,
-    /// Makes a replica known, so that it can become a member.
+    /// Registers a replica, so that it can become a member.
     RegisterReplica = 9,
     /// Changes a volume's description and labels.
     UpdateVolume = 10,
@@ -90,13 +94,15 @@ pub enum CommandKind {
     ResizeVolume = 11,
     /// Deletes a volume.
     DeleteVolume = 12,
-    /// Keeps a node from leading and from taking on replicas, or lets it.
+    /// Cordons or uncordons a node.
     CordonNode = 13,
-    /// Notes that a replica is to take another one's place.
+    /// Records or cancels the planned replacement of a member.
     SetReplacement = 14,
-    /// Creates a volume, or finds the one of that name: with labels, a key and a time. Not a longer
-    /// body of [`Self::CreateVolume`]: a replica of a version that does not know it must refuse the
-    /// entry rather than judge it otherwise than the others.
+    /// Creates a volume with labels, an idempotency key and a timestamp, or returns the existing
+    /// one.
+    ///
+    /// This is a separate kind, not a longer body of [`Self::CreateVolume`]. An older replica must
+    /// reject the entry instead of applying it differently from the others.
     NewVolume = 15,
 }
 
@@ -122,7 +128,7 @@ impl CommandKind {
         })
     }
 
-    /// Flags that it may have.
+    /// The flags that are valid for this kind.
     const fn flags(self) -> u8 {
         match self {
             Self::WriteZeroes => FLAG_NO_HOLE,
@@ -131,7 +137,7 @@ impl CommandKind {
         }
     }
 
-    /// Whether there is anything behind the header.
+    /// Whether a body follows the header. The payload of a write does not count as a body.
     const fn has_body(self) -> bool {
         matches!(
             self,
@@ -144,55 +150,51 @@ impl CommandKind {
     }
 }
 
-/// The fixed part of a command. Which fields mean something depends on `kind`; see the module.
+/// The header of a command, as stored. The field names describe a mutation. Other kinds reuse
+/// `seq`, `offset` and `length`, so read those commands through [`DecodedCommand::parse`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct CommandHeader {
-    /// What to do.
+    /// The operation, which determines the meaning of the other fields.
     pub kind: CommandKind,
     /// `WriteZeroes` must leave the range allocated.
     pub no_hole: bool,
     /// `ResizeVolume` may shrink the volume, `DeleteVolume` may end its sessions.
     pub force: bool,
-    /// Who asks.
+    /// The session that sent the command.
     pub session: SessionId,
-    /// Generation of the session.
+    /// The epoch in which the command was sent.
     pub epoch: Epoch,
-    /// Number of the mutation in its session; the size that the volume must have, or 0, for
-    /// `ResizeVolume`.
+    /// For a mutation, the sequence number within its session.
     pub seq: u64,
-    /// The volume meant.
+    /// The target volume.
     pub volume: VolumeId,
-    /// First byte of the range; the owner's node for `OpenSession` and `EndSessions`; when it was
-    /// asked for, for `UpdateVolume` and `ResizeVolume`; the replica that goes, for
-    /// `SetReplacement`.
+    /// For a mutation, the first byte of the range.
     pub offset: u64,
-    /// Bytes in the range; the size for `CreateVolume`, `NewVolume` and `ResizeVolume`; the addend
-    /// for `AddCounter`; the id for `RegisterReplica`; the owner's incarnation for `OpenSession`
-    /// and `EndSessions`; 1 or 0 for `CordonNode`; the replica that comes, for `SetReplacement`.
+    /// For a mutation, the length of the range in bytes.
     pub length: u64,
 }
 
-/// A command found in an entry: its header, and where in the entry the rest lies.
+/// The header of a command, and the location of its other parts within the entry.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DecodedCommand {
-    /// The fixed part.
+    /// The header, with validated flags and lengths.
     pub header: CommandHeader,
-    /// Where in the entry's data the fragment checksums lie, four bytes each.
+    /// The range of the entry's data that holds the fragment checksums, four bytes each.
     pub checksums: Range<usize>,
-    /// Where in the entry's data the payload or body lies.
+    /// The range of the entry's data that holds the payload or body.
     pub payload: Range<usize>,
 }
 
-/// Why bytes are not a command.
+/// Why a command cannot be encoded or decoded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum CommandError {
-    /// Fewer bytes than the command says, or than its header needs.
+    /// The data is shorter than the header or the declared length.
     #[error("truncated command")]
     Truncated,
     /// A kind that this version does not know.
     #[error("unknown command kind {0}")]
     UnknownKind(u8),
-    /// A flag or reserved field that must be 0 is not.
+    /// An invalid flag or a reserved field is set.
     #[error("reserved bits are set")]
     ReservedBits,
     /// The range is empty, too long, or wraps.
@@ -204,23 +206,23 @@ pub enum CommandError {
     /// A name or description that is empty, too long or not UTF-8.
     #[error("bad volume name or description")]
     BadName,
-    /// Labels that a volume cannot have, see [`crate::labels`].
+    /// The labels break the rules in [`crate::labels`].
     #[error("bad labels")]
     BadLabels,
 }
 
-/// Number of block-sized pieces of `[offset, offset + len)`.
+/// The number of blocks that `[offset, offset + len)` touches.
 const fn fragment_count(offset: u64, len: u64) -> u64 {
     (offset % BLOCK_BYTES + len).div_ceil(BLOCK_BYTES)
 }
 
-/// Bytes that stand before the payload of a write of `len` bytes at `offset`.
+/// The size of the header and checksums of a write of `len` bytes at `offset`.
 #[must_use]
 pub const fn write_command_prefix_len(offset: u64, len: u64) -> usize {
     COMMAND_HEADER_BYTES + 4 * to_usize(fragment_count(offset, len))
 }
 
-/// The commands of one entry, in order. After an error there is nothing more.
+/// Iterates over the commands of one entry. Stops after the first error.
 pub fn decode_all(data: &[u8]) -> CommandIter<'_> {
     CommandIter { data, at: 0 }
 }
@@ -248,14 +250,14 @@ impl Iterator for CommandIter<'_> {
     }
 }
 
-/// Whether an entry's data is well-formed, and every payload in it has the checksums that it came
-/// with from its session. Reads all of it, at memory speed.
+/// Whether all command headers of an entry are valid and all payloads match their checksums. Reads
+/// every payload byte.
 #[must_use]
 pub fn is_sound(data: &[u8]) -> bool {
-    decode_all(data).all(|command| command.is_ok_and(|command| has_its_checksums(data, &command)))
+    decode_all(data).all(|command| command.is_ok_and(|command| checksums_match(data, &command)))
 }
 
-fn has_its_checksums(data: &[u8], command: &DecodedCommand) -> bool {
+fn checksums_match(data: &[u8], command: &DecodedCommand) -> bool {
     if command.header.kind != CommandKind::Write {
         return true;
     }
@@ -315,7 +317,7 @@ fn decode_one(data: &[u8], start: usize) -> Result<DecodedCommand, CommandError>
     })
 }
 
-/// Refuses a header whose range, fragment count and body do not belong together.
+/// Checks that the range, the fragment count and the body length are consistent.
 fn check_lengths(header: &CommandHeader, fragments: u64, body: u64) -> Result<(), CommandError> {
     let ranged =
         matches!(header.kind, CommandKind::Write | CommandKind::Trim | CommandKind::WriteZeroes);
@@ -338,8 +340,8 @@ fn check_lengths(header: &CommandHeader, fragments: u64, body: u64) -> Result<()
     Ok(())
 }
 
-/// Builds a write command around the buffer that its payload is received into, so that the payload
-/// is never copied.
+/// Builds a write command in place. The caller receives the payload directly into the command's
+/// buffer, which avoids a copy.
 ///
 /// ```
 /// use nbd_model::{Epoch, SessionId, VolumeId, WriteBuilder};
@@ -357,7 +359,7 @@ pub struct WriteBuilder {
 }
 
 impl WriteBuilder {
-    /// A write of `len` bytes at `offset`, its payload still zero.
+    /// Starts a write of `len` bytes at `offset`, with a zeroed payload.
     ///
     /// # Panics
     /// If `len` is 0 or more than [`MUTATION_BYTES_MAX`], or the range wraps: callers split longer
@@ -391,12 +393,12 @@ impl WriteBuilder {
         }
     }
 
-    /// Where the payload goes.
+    /// The buffer for the payload.
     pub fn payload_mut(&mut self) -> &mut [u8] {
         &mut self.buffer[self.prefix..]
     }
 
-    /// Computes the checksums, fills in the prefix and gives the command away.
+    /// Writes the header and the checksums, and returns the encoded command.
     #[must_use]
     pub fn finish(mut self) -> Bytes {
         let fragments = fragment_count(self.header.offset, self.header.length);
@@ -432,14 +434,12 @@ fn put_header(mut out: &mut [u8], header: &CommandHeader, fragments: u64, total:
     out.put_u64_le(header.length);
 }
 
-/// A command that is a header and nothing else.
 fn encode_header_only(header: &CommandHeader) -> Bytes {
     let mut out = BytesMut::zeroed(COMMAND_HEADER_BYTES);
     put_header(&mut out, header, 0, COMMAND_HEADER_BYTES);
     out.freeze()
 }
 
-/// A command that is a header and a body.
 fn encode_with_body(header: &CommandHeader, body: &[u8]) -> Bytes {
     let mut out = BytesMut::zeroed(COMMAND_HEADER_BYTES);
     put_header(&mut out, header, 0, COMMAND_HEADER_BYTES + body.len());
@@ -447,7 +447,7 @@ fn encode_with_body(header: &CommandHeader, body: &[u8]) -> Bytes {
     out.freeze()
 }
 
-/// A write whose payload already lies in memory (copied; see [`WriteBuilder`] to avoid that).
+/// Encodes a write by copying `payload`. [`WriteBuilder`] avoids the copy.
 ///
 /// # Panics
 /// As [`WriteBuilder::new`].
@@ -465,7 +465,7 @@ pub fn encode_write(
     builder.finish()
 }
 
-/// Gives back the whole blocks of `[offset, offset + length)`.
+/// Turns the whole blocks of `[offset, offset + length)` into holes.
 #[must_use]
 pub fn encode_trim(
     session: SessionId,
@@ -543,7 +543,7 @@ pub fn encode_add_counter(addend: i64) -> Bytes {
     encode_header_only(&metadata_header(CommandKind::AddCounter, addend.cast_unsigned()))
 }
 
-/// Ends all sessions of `owner.node` that an earlier incarnation than `owner.incarnation` holds.
+/// Closes all sessions of `owner.node` whose incarnation is below `owner.incarnation`.
 #[must_use]
 pub fn encode_end_sessions(owner: Owner) -> Bytes {
     let mut header = metadata_header(CommandKind::EndSessions, owner.incarnation);
@@ -551,11 +551,11 @@ pub fn encode_end_sessions(owner: Owner) -> Bytes {
     encode_header_only(&header)
 }
 
-/// Makes a replica known under this id, or under the one that its directory has. The id is to be
-/// the next one, as in [`crate::Formation::next_replica`]; it is refused if it was given meanwhile.
+/// Registers a replica under `id`, unless its directory already has an id. Take `id` from
+/// [`crate::Formation::next_replica`]. The command is rejected if the id was assigned meanwhile.
 ///
-/// The command carries the id so that applying it gives no other one: a replica that joined late
-/// applies old registrations to a state that knows of later ones.
+/// The id is part of the command, so that all replicas assign the same one. A replica that joined
+/// late applies old registrations to a state that already contains later ones.
 ///
 /// # Errors
 /// [`CommandError::BadName`] when an address is too long.

@@ -1,11 +1,11 @@
 //! The result of a block-status query.
 
-/// What a range is, in the terms of NBD's `base:allocation`.
+/// The allocation state of a range, as in NBD's `base:allocation`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct BlockStatus {
-    /// Nothing is allocated.
+    /// The range is unallocated.
     pub hole: bool,
-    /// It reads as zero.
+    /// The range reads as zero.
     pub zero: bool,
 }
 
@@ -14,15 +14,15 @@ impl BlockStatus {
     pub const HOLE: Self = Self { hole: true, zero: true };
     /// Allocated zeroes.
     pub const ZERO: Self = Self { hole: false, zero: true };
-    /// Bytes.
+    /// Stored data.
     pub const DATA: Self = Self { hole: false, zero: false };
 }
 
-/// A run of one status.
+/// A run of bytes with the same status.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Extent {
     /// Bytes in the run.
     pub len: u64,
-    /// What they are.
+    /// The status of all bytes in the run.
     pub status: BlockStatus,
 }

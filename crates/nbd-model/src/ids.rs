@@ -1,20 +1,19 @@
-//! Identities and counters, each a type of its own so that one cannot be passed for another.
+//! Ids and counters. Each has its own type, so that they cannot be mixed up.
 
 use std::fmt;
 use std::num::NonZeroU64;
 use std::str::FromStr;
 
-/// One hash slot of the cluster, served by one Raft group. Ranges from 0 to the shard count less
-/// one.
+/// One hash slot of the cluster, served by one Raft group. Shards are numbered from 0.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ShardId(pub u32);
 
-/// One member of a Raft group. Never 0 (Raft's "nobody") and never reused, least of all after a
-/// wiped disk.
+/// One member of a Raft group. Never 0, which Raft uses for "none". An id is never reused, in
+/// particular not after a disk wipe.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ReplicaId(pub NonZeroU64);
 
-/// Place of an entry in a group's log. The first entry has index 1; 0 is "before the first".
+/// The index of an entry in a group's log. The first entry has index 1; 0 is "before the first".
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct LogIndex(pub u64);
 
@@ -22,31 +21,31 @@ pub struct LogIndex(pub u64);
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Term(pub u64);
 
-/// A volume, for the life of its cluster: the shard in the upper 32 bits, a number that rises by
-/// one with each volume of the shard in the lower. Never 0, never reused.
+/// The permanent id of a volume. The upper 32 bits are the shard, and the lower 32 bits count the
+/// shard's volumes. Never 0, and never reused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct VolumeId(pub u64);
 
-/// One logical client of a volume. 128 random bits drawn by whoever opens the session; 0 is
-/// "no session".
+/// One logical client of a volume. The process that opens the session chooses 128 random bits. 0
+/// means "no session".
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct SessionId(pub u128);
 
-/// Generation of a session: rises with each resume, so that what an earlier connection left in
-/// flight can be told and refused.
+/// The number of an attachment within its session. Each resume increases the epoch, so that
+/// in-flight requests of earlier attachments can be rejected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Epoch(pub u32);
 
-/// Place of a chunk in its volume: byte offset / 64 KiB.
+/// The index of a chunk in its volume: byte offset / 64 KiB.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ChunkIndex(pub u64);
 
-/// Who holds a session open: one life of one node's process.
+/// The process that holds a session open.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Owner {
     /// The node: XXH3-64 of its name.
     pub node: u64,
-    /// Tells this life of the node's process from earlier ones: higher than theirs.
+    /// Increases with each restart of the node.
     pub incarnation: u64,
 }
 
@@ -92,7 +91,7 @@ macro_rules! display_number {
         }
     )*};
 }
-display_number!(ShardId, ReplicaId, LogIndex, Term);
+display_number!(ShardId, ReplicaId, LogIndex, Term, VolumeId, Epoch, ChunkIndex);
 
 /// Longest cluster or node name, in bytes.
 pub const NAME_BYTES_MAX: usize = 64;
@@ -184,27 +183,9 @@ impl ChunkIndex {
     }
 }
 
-impl fmt::Display for VolumeId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.fmt(f)
-    }
-}
-
 impl fmt::Display for SessionId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{:032x}", self.0)
-    }
-}
-
-impl fmt::Display for Epoch {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.fmt(f)
-    }
-}
-
-impl fmt::Display for ChunkIndex {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.fmt(f)
     }
 }
 
@@ -221,7 +202,7 @@ mod tests {
     }
 
     #[test]
-    fn nobody_is_not_a_replica() {
+    fn zero_is_not_a_replica_id() {
         assert_eq!(ReplicaId::new(0), None);
         assert_eq!(ReplicaId::new(7).unwrap().get(), 7);
     }

@@ -1,7 +1,7 @@
-//! Labels of volumes: what may be one, and how they are stored.
+//! The validation and encoding of volume labels.
 //!
-//! A name has 1 to 63 bytes of `[A-Za-z0-9._/-]`, a value up to 255 bytes of UTF-8, a volume up to
-//! 64 labels. In commands and records, in the order of their names, each once:
+//! A name has 1 to 63 bytes of `[A-Za-z0-9._/-]`, and a value has up to 255 bytes of UTF-8. A
+//! volume has up to 64 labels. Commands and records store them sorted by name, without duplicates:
 //!
 //! ```text
 //! | count u16 | each: name bytes u8 | value bytes u8 | name | value |
@@ -19,7 +19,7 @@ pub fn is_label_name(name: &str) -> bool {
     (1..=LABEL_NAME_BYTES_MAX).contains(&name.len()) && name.bytes().all(is_allowed)
 }
 
-/// Refuses labels that a volume cannot have.
+/// Validates the names, the values and the number of labels.
 ///
 /// # Errors
 /// [`CommandError::BadLabels`].
@@ -35,7 +35,7 @@ fn length(text: &str) -> u8 {
     u8::try_from(text.len()).expect("labels are bounded")
 }
 
-/// Appends labels that were checked.
+/// Appends encoded labels. They must have passed [`check_labels`].
 pub fn put_labels(out: &mut Vec<u8>, labels: &Labels) {
     out.extend(u16::try_from(labels.len()).expect("labels are bounded").to_le_bytes());
     for (name, value) in labels {
@@ -45,7 +45,7 @@ pub fn put_labels(out: &mut Vec<u8>, labels: &Labels) {
     }
 }
 
-/// Takes labels off the front, or nothing if they are not as [`put_labels`] writes them.
+/// Decodes the output of [`put_labels`]. Returns `None` if the bytes are invalid.
 pub fn take_labels(rest: &mut Input<'_>) -> Option<Labels> {
     let count = usize::from(rest.u16()?);
     let mut labels = Labels::new();
@@ -63,7 +63,7 @@ pub fn take_labels(rest: &mut Input<'_>) -> Option<Labels> {
     check_labels(&labels).is_ok().then_some(labels)
 }
 
-/// Appends names of labels that were checked.
+/// Appends label names, which must be valid.
 pub(crate) fn put_label_names(out: &mut Vec<u8>, names: &[String]) {
     out.extend(u16::try_from(names.len()).expect("labels are bounded").to_le_bytes());
     for name in names {
@@ -72,7 +72,7 @@ pub(crate) fn put_label_names(out: &mut Vec<u8>, names: &[String]) {
     }
 }
 
-/// Takes names of labels off the front.
+/// Decodes the output of [`put_label_names`]. Returns `None` if the bytes are invalid.
 pub(crate) fn take_label_names(rest: &mut Input<'_>) -> Option<Vec<String>> {
     let count = usize::from(rest.u16()?);
     let names: Option<Vec<String>> = (0..count)
@@ -109,7 +109,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_written_is_read_and_nothing_else() {
+    fn labels_round_trip_and_malformed_ones_are_rejected() {
         let some = labels(&[("env", "prod"), ("tier", ""), ("a/b", "é")]);
         let mut bytes = Vec::new();
         put_labels(&mut bytes, &some);
@@ -117,7 +117,7 @@ mod tests {
         for len in 0..bytes.len() {
             assert_eq!(take_labels(&mut Input(&bytes[..len])), None);
         }
-        // Twice the same name, and names out of order.
+        // A duplicate name, and names out of order.
         for names in [*b"aa", *b"ba"] {
             let [first, second] = names;
             let bytes = [2, 0, 1, 0, first, 1, 0, second];

@@ -1,15 +1,15 @@
-//! Names and numbers that every part of a cluster must agree on: ids, the shard map, and the
-//! placement of an export name on a shard.
+//! The types and formats on which all processes of a cluster must agree.
 //!
-//! Nothing here does I/O or keeps state. Placement is fixed for the life of a cluster: the same
-//! name gives the same shard in every process, version and machine, and the golden vectors under
-//! `tests/golden/` hold it there.
+//! This crate does no I/O and keeps no state. The golden files under `tests/golden/` fix the
+//! encoding of commands and the placement of volumes, across versions and machines.
 //!
-//! - [`ids`]: [`ShardId`], [`ReplicaId`], [`NodeName`], [`ClusterName`], and Raft's [`LogIndex`]
-//!   and [`Term`], shared by the crates that store them and the one that decides on them.
-//! - [`membership`]: [`Membership`], voters and learners of a group, and [`MembershipChange`].
-//! - [`placement`][]: [`shard_of`].
-//! - [`shard_map`]: [`ShardMap`], the nodes of each shard.
+//! - [`ids`]: the ids of shards, replicas, volumes and sessions, and Raft's counters.
+//! - [`command`]: the operations in a log entry; [`outcome`]: their results.
+//! - [`labels`], [`range`], [`extent`]: labels, byte ranges and block status of volumes.
+//! - [`membership`]: the voters and learners of a group; [`members`]: their addresses.
+//! - [`placement`][]: maps a volume name to its shard; [`shard_map`]: the nodes of each shard.
+//! - [`limits`]: the sizes and limits of the format.
+//! - [`checksum`], [`input`]: helpers for encoding and decoding.
 
 #![warn(missing_docs)]
 

@@ -5,52 +5,51 @@ use crate::input::Input;
 use crate::limits::ADDRESS_BYTES_MAX;
 use crate::membership::Membership;
 
-/// Where a replica's node is reached, as `host:port` each; empty where it is not.
+/// The addresses of a replica's node, each as `host:port`, or empty if there is none.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct ReplicaAddresses {
-    /// NBD clients and load balancers.
+    /// For NBD clients and load balancers.
     pub nbd: String,
-    /// Other nodes.
+    /// For other nodes.
     pub grpc: String,
-    /// Health and metrics.
+    /// For health checks and metrics.
     pub http: String,
 }
 
-/// A replica that asks to be known: everything of [`ReplicaInfo`] but the id, which applying the
-/// command gives.
+/// A request to register a replica: a [`ReplicaInfo`] without the id.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ReplicaRegistration {
-    /// Its node.
+    /// The node that hosts the replica.
     pub node: NodeName,
-    /// Its data directory, see `Identity::directory` in `nbd-store`.
+    /// The random id of the node's data directory.
     pub directory: u128,
-    /// Where it is reached.
+    /// The addresses of the node.
     pub addresses: ReplicaAddresses,
 }
 
-/// A replica that is or was about to be a member of a shard's group.
+/// A registered replica. It may not be a member of the group yet.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ReplicaInfo {
-    /// Its id in this shard.
+    /// The replica's id within its shard.
     pub id: ReplicaId,
-    /// Its node.
+    /// The node that hosts the replica.
     pub node: NodeName,
-    /// Its data directory: a node whose disk was wiped is another replica.
+    /// The random id of the data directory. After a disk wipe, the node hosts a new replica.
     pub directory: u128,
-    /// Where it is reached.
+    /// The addresses of the node.
     pub addresses: ReplicaAddresses,
 }
 
-/// What a replica must know before its group may start.
+/// The initial state that a replica needs to start its Raft group.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Formation {
     /// This replica's own id. It need not be a member (yet).
     pub replica: ReplicaId,
     /// The group's members.
     pub membership: Membership,
-    /// All replicas known.
+    /// All registered replicas.
     pub replicas: Vec<ReplicaInfo>,
-    /// Id that the next replica to register gets; above all others.
+    /// The id for the next registration. Higher than all assigned ids.
     pub next_replica: u64,
 }
 
@@ -62,23 +61,23 @@ impl ReplicaAddresses {
     }
 }
 
-/// The name of a node, or `None` if it is not one.
+/// Parses a node name. Returns `None` if it is invalid.
 pub fn decode_node(name: &[u8]) -> Option<NodeName> {
     std::str::from_utf8(name).ok()?.parse().ok()
 }
 
-/// The body of a command that registers a replica: the directory, then as in the record.
+/// Encodes the body of `RegisterReplica`: the directory id, then the node name and addresses.
 pub(crate) fn encode_registration(new: &ReplicaRegistration) -> Vec<u8> {
     let mut out = new.directory.to_le_bytes().to_vec();
-    put_texts(&mut out, &new.node, &new.addresses);
+    put_node_and_addresses(&mut out, &new.node, &new.addresses);
     out
 }
 
-/// The registration in a command's body, or `None` if it is not one.
+/// Decodes the body of `RegisterReplica`. Returns `None` if it is malformed.
 pub(crate) fn decode_registration(body: &[u8]) -> Option<ReplicaRegistration> {
     let mut rest = Input(body);
     let directory = rest.u128()?;
-    let (node, addresses) = take_texts(&mut rest)?;
+    let (node, addresses) = take_node_and_addresses(&mut rest)?;
     rest.0.is_empty().then_some(ReplicaRegistration { node, directory, addresses })
 }
 
@@ -86,7 +85,7 @@ pub(crate) fn decode_registration(body: &[u8]) -> Option<ReplicaRegistration> {
 ///
 /// # Panics
 /// May panic unless [`ReplicaAddresses::is_bounded`] holds.
-pub fn put_texts(out: &mut Vec<u8>, node: &NodeName, addresses: &ReplicaAddresses) {
+pub fn put_node_and_addresses(out: &mut Vec<u8>, node: &NodeName, addresses: &ReplicaAddresses) {
     let texts = [node.as_str(), &addresses.nbd, &addresses.grpc, &addresses.http];
     for text in texts {
         out.extend(u16::try_from(text.len()).expect("addresses are bounded").to_le_bytes());
@@ -96,8 +95,8 @@ pub fn put_texts(out: &mut Vec<u8>, node: &NodeName, addresses: &ReplicaAddresse
     }
 }
 
-/// Decodes the output of [`put_texts`]. Returns `None` if the bytes are invalid.
-pub fn take_texts(rest: &mut Input<'_>) -> Option<(NodeName, ReplicaAddresses)> {
+/// Decodes the output of [`put_node_and_addresses`]. Returns `None` if the bytes are invalid.
+pub fn take_node_and_addresses(rest: &mut Input<'_>) -> Option<(NodeName, ReplicaAddresses)> {
     let lengths = [rest.u16()?, rest.u16()?, rest.u16()?, rest.u16()?];
     let mut text = |len: u16| std::str::from_utf8(rest.take(usize::from(len))?).ok();
     let [node, nbd, grpc, http] =

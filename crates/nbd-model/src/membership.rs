@@ -1,38 +1,37 @@
-//! Who belongs to a group, and how that changes.
+//! The members of a Raft group, and membership changes.
 
 use std::collections::BTreeSet;
 use std::fmt;
 
 use crate::ids::ReplicaId;
 
-/// The members of a group: voters, a majority of which decides, and learners, which take the log
-/// but have no say. Nobody is both. The default has no member at all, which no group in operation
-/// has.
+/// The voters and learners of a group. Learners receive the log but do not vote. No replica is
+/// both. The default is empty, which a running group never is.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Membership {
     voters: BTreeSet<ReplicaId>,
     learners: BTreeSet<ReplicaId>,
 }
 
-/// One step from a [`Membership`] to the next. A single step keeps any majority of the old voters
-/// and any majority of the new ones in touch: they share a replica.
+/// A change of one member. With single changes, every majority of the old voters overlaps every
+/// majority of the new voters.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum MembershipChange {
     /// A new voter, or a learner that becomes one.
     AddVoter(ReplicaId),
     /// A new learner.
     AddLearner(ReplicaId),
-    /// A voter or learner that leaves for good: its id is never used again.
+    /// Removes a voter or learner permanently. Its id is never used again.
     Remove(ReplicaId),
 }
 
 impl Membership {
-    /// These voters and no learners.
+    /// Creates a membership without learners.
     pub fn of_voters(voters: impl IntoIterator<Item = ReplicaId>) -> Self {
         Self { voters: voters.into_iter().collect(), learners: BTreeSet::new() }
     }
 
-    /// These voters and learners, or `None` if one is in both.
+    /// Creates a membership, or returns `None` if a replica is both a voter and a learner.
     pub fn new(
         voters: impl IntoIterator<Item = ReplicaId>,
         learners: impl IntoIterator<Item = ReplicaId>,
@@ -42,24 +41,24 @@ impl Membership {
         membership.voters.is_disjoint(&membership.learners).then_some(membership)
     }
 
-    /// The voters.
+    /// The members that vote.
     #[must_use]
     pub const fn voters(&self) -> &BTreeSet<ReplicaId> {
         &self.voters
     }
 
-    /// The learners.
+    /// The members that receive the log without voting.
     #[must_use]
     pub const fn learners(&self) -> &BTreeSet<ReplicaId> {
         &self.learners
     }
 
-    /// Voters and learners, each once, by id.
+    /// All voters and learners, ordered by id.
     pub fn all(&self) -> impl Iterator<Item = ReplicaId> {
         self.voters.union(&self.learners).copied()
     }
 
-    /// Whether the group has a single member: nobody else has a copy of its data.
+    /// Whether the group has a single member, so that no other copy of its data exists.
     #[must_use]
     pub fn is_alone(&self) -> bool {
         self.all().count() <= 1
@@ -77,14 +76,14 @@ impl Membership {
         self.voters.contains(&replica)
     }
 
-    /// How many voters it takes to decide: more than half of them.
+    /// The quorum size: more than half of the voters.
     #[must_use]
     pub fn majority(&self) -> usize {
         self.voters.len() / 2 + 1
     }
 
-    /// The membership behind the change, or `None` if it has no effect: it is so already, a voter
-    /// would become a learner, or no voter would be left. The same answer on every replica.
+    /// The membership after `change`, which is the same on every replica. Returns `None` if the
+    /// change is redundant, would demote a voter, or would leave no voter.
     #[must_use]
     pub fn after(&self, change: MembershipChange) -> Option<Self> {
         let mut after = self.clone();
@@ -107,7 +106,7 @@ impl Membership {
 }
 
 impl MembershipChange {
-    /// The replica that comes, rises or leaves.
+    /// The replica that is added, promoted or removed.
     #[must_use]
     pub const fn replica(self) -> ReplicaId {
         match self {
@@ -144,7 +143,7 @@ mod tests {
     }
 
     #[test]
-    fn nobody_is_voter_and_learner() {
+    fn voters_and_learners_are_disjoint() {
         assert_eq!(Membership::new(ids(&[1, 2]), ids(&[2, 3])), None);
         let some = members(&[3, 1], &[2, 9]);
         assert_eq!(some.all().collect::<Vec<_>>(), ids(&[1, 2, 3, 9]).collect::<Vec<_>>());
@@ -154,7 +153,7 @@ mod tests {
     }
 
     #[test]
-    fn a_newcomer_learns_votes_and_leaves() {
+    fn replicas_are_added_promoted_and_removed() {
         let three = Membership::of_voters(ids(&[1, 2, 3]));
         let learning = three.after(AddLearner(id(4))).unwrap();
         assert_eq!(learning, members(&[1, 2, 3], &[4]));
@@ -178,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn a_learner_is_company() {
+    fn a_voter_with_a_learner_is_not_alone() {
         assert!(members(&[1], &[]).is_alone());
         assert!(!members(&[1], &[2]).is_alone());
         assert!(!members(&[1, 2], &[]).is_alone());

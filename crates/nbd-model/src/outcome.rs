@@ -1,4 +1,4 @@
-//! What applying a command came to.
+//! The results of applying commands.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, LazyLock};
@@ -9,33 +9,32 @@ use crate::members::ReplicaInfo;
 /// Labels of a volume: names and values, see [`crate::labels`].
 pub type Labels = BTreeMap<String, String>;
 
-/// A volume as the log has it. Cloning copies three pointers.
+/// The replicated metadata of a volume. Clones share the strings and labels.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct VolumeInfo {
-    /// Its identity.
+    /// The id, which is never reused.
     pub id: VolumeId,
-    /// Its name, unique in the cluster: the NBD export name.
+    /// The NBD export name, unique in the cluster.
     pub name: Arc<str>,
-    /// Its size in bytes, a multiple of 512.
+    /// The size in bytes, a multiple of 512.
     pub size: u64,
     /// Free text.
     pub description: Arc<str>,
-    /// What its users tell it from others by.
+    /// User-defined labels, by which listings can be filtered.
     pub labels: Arc<Labels>,
-    /// When it was created, in milliseconds since 1970 by the clock of who asked for it; 0 if that
-    /// was not said.
+    /// The creation time by the requester's clock, in milliseconds since the Unix epoch; 0 if
+    /// unknown.
     pub created_ms: u64,
-    /// When its size, description or labels changed last.
+    /// The time of the last change to the size, description or labels.
     pub modified_ms: u64,
-    /// XXH3-128 of the key that its creator gave the call, so that the call can be told from
-    /// another; 0: there was none.
+    /// XXH3-128 of the idempotency key of the create request, or 0 without a key.
     pub key: u128,
-    /// What was asked for by the call with that key; see [`crate::NewVolume::fingerprint`].
+    /// The [`crate::NewVolume::fingerprint`] of the create request, or 0 without a key.
     pub fingerprint: u64,
 }
 
 impl VolumeInfo {
-    /// A volume without labels of which nobody knows when it was created.
+    /// A volume without labels, timestamps or key.
     #[must_use]
     pub fn new(id: VolumeId, name: &str, size: u64, description: &str) -> Self {
         Self {
@@ -52,13 +51,13 @@ impl VolumeInfo {
     }
 }
 
-/// No labels, shared by all volumes that have none.
+/// The empty map that all volumes without labels share.
 fn no_labels() -> Arc<Labels> {
     static NONE: LazyLock<Arc<Labels>> = LazyLock::new(Arc::default);
     Arc::clone(&NONE)
 }
 
-/// Labels as a volume holds them.
+/// Wraps labels for a [`VolumeInfo`]. All empty maps share one allocation.
 pub fn shared_labels(labels: Labels) -> Arc<Labels> {
     if labels.is_empty() { no_labels() } else { Arc::new(labels) }
 }
@@ -66,42 +65,42 @@ pub fn shared_labels(labels: Labels) -> Arc<Labels> {
 /// An open session.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SessionInfo {
-    /// Its identity.
+    /// The id that the front end chose.
     pub id: SessionId,
-    /// The newest generation seen.
+    /// The highest epoch so far.
     pub epoch: Epoch,
-    /// The volume it is attached to.
+    /// The volume that the session uses.
     pub volume: VolumeId,
-    /// Who opened it, or resumed it last.
+    /// The process that last opened or resumed the session.
     pub owner: Owner,
 }
 
-/// The verdict on one command: the same on every replica, for it comes from the log alone.
+/// The result of one command. It depends only on the log, so all replicas get the same result.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Outcome {
-    /// The mutation took effect (now, or when the same sequence number was first applied); or a
-    /// node was cordoned, or is not any more, or a replacement was noted or forgotten.
+    /// A mutation, cordon or replacement command took effect. A repeated mutation took effect when
+    /// its sequence number was first applied.
     Done,
-    /// The volume exists from now on.
+    /// The volume was created.
     VolumeCreated(VolumeInfo),
-    /// The volume was created by an earlier command with the same key, and is like this now.
+    /// An earlier command with the same key created the volume. Contains its current state.
     VolumeRepeated(VolumeInfo),
-    /// A volume of that name was there already; nothing of it changes.
+    /// A volume of that name already exists, and stays unchanged.
     VolumeExists(VolumeInfo),
-    /// The volume is like this from now on.
+    /// The volume was updated or resized. Contains its new state.
     VolumeChanged(VolumeInfo),
-    /// The volume is gone.
+    /// The volume was deleted.
     VolumeDeleted {
-        /// So many sessions of it were ended.
+        /// The number of sessions that the deletion closed.
         sessions_ended: u32,
     },
-    /// The session is open with the epoch asked for.
+    /// The session is open with the requested epoch.
     SessionOpened,
-    /// The session is gone.
+    /// The session was closed.
     SessionClosed,
-    /// So many sessions of an earlier life of a node were ended.
+    /// The number of closed sessions that belonged to earlier processes of a node.
     SessionsEnded(u32),
-    /// The replica is known, by this id.
+    /// The replica is registered under the returned id.
     ReplicaRegistered(ReplicaInfo),
     /// The counter's new value.
     Counter(i64),
@@ -125,25 +124,28 @@ pub enum Rejection {
     /// The range does not end within the volume.
     #[error("range past the end of the volume")]
     PastEnd = 4,
-    /// As many volumes, labels, sessions, replicas or cordoned nodes as there may be.
+    /// The limit on volumes, labels, sessions, replicas or cordoned nodes is reached.
     #[error("too many volumes, labels, sessions, replicas or cordoned nodes")]
     LimitReached = 5,
-    /// Not a command of this version, a size or name out of bounds, a mutation of another volume
-    /// than the session's, a sequence number behind the session's window, a replica id that was
-    /// given before, or a replacement of or by a replica that is not known.
+    /// The command is invalid. The causes include:
+    /// - an unknown or malformed command, or a size or name out of bounds,
+    /// - a mutation of a volume other than the session's,
+    /// - a sequence number older than the session's window,
+    /// - a replica id that was assigned before,
+    /// - a replacement that names an unknown replica.
     #[error("malformed command")]
     BadCommand = 6,
-    /// The key was used before, to create another volume, or this one with other properties.
-    #[error("the key was used for something else")]
+    /// The idempotency key was already used with another name or other properties.
+    #[error("the idempotency key was used for a different request")]
     KeyReused = 7,
     /// The volume has sessions.
     #[error("the volume is attached")]
     Attached = 8,
-    /// The volume is larger than the size asked for, and what lies behind it was not given up.
+    /// The resize would shrink the volume, and `force` is not set.
     #[error("the volume would shrink")]
     Shrinks = 9,
-    /// The volume has another size than the command says.
-    #[error("the volume has another size by now")]
+    /// The volume does not have the size that the resize expects.
+    #[error("the volume does not have the expected size")]
     Changed = 10,
 }
 

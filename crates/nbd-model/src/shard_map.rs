@@ -1,41 +1,41 @@
-//! Which nodes a cluster starts with.
+//! The initial assignment of shards to nodes.
 
 use std::num::NonZeroU32;
 
 use crate::ids::{NodeName, ShardId};
 use crate::placement::shard_of;
 
-/// Shards in a cluster. The count is fixed when the cluster is created, so the bound leaves far
-/// more than the 64 advised for growth, while a list of all shards stays small.
+/// Maximum number of shards. The count is fixed at creation, so the limit is far above the 64 that
+/// are recommended for growth. A list of all shards still stays small.
 pub const SHARDS_MAX: usize = 65_536;
 
-/// Replicas of one shard. A majority of 7 survives three losses; each further replica costs every
-/// write another copy.
+/// Maximum number of replicas in a shard. A group of 7 survives three failures. Each further
+/// replica would add another copy to every write.
 pub const REPLICAS_MAX: usize = 7;
 
-/// A shard map that cannot be.
+/// Why a shard map is invalid.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ShardMapError {
-    /// Not 1 to [`SHARDS_MAX`] shards.
+    /// The number of shards is not between 1 and [`SHARDS_MAX`].
     #[error("a cluster has 1 to {SHARDS_MAX} shards, not {shards}")]
     Shards {
-        /// Shards given.
+        /// The configured number of shards.
         shards: usize,
     },
-    /// A shard without 1 to [`REPLICAS_MAX`] replicas.
+    /// A shard's number of replicas is not between 1 and [`REPLICAS_MAX`].
     #[error("shard {shard} has {replicas} replicas: use 1 to {REPLICAS_MAX}")]
     Replicas {
-        /// The shard.
+        /// The invalid shard.
         shard: ShardId,
-        /// Replicas given.
+        /// The configured number of replicas.
         replicas: usize,
     },
     /// A node is named twice in one shard.
     #[error("shard {shard} names node {node} twice")]
     Repeated {
-        /// The shard.
+        /// The invalid shard.
         shard: ShardId,
-        /// The node.
+        /// The duplicate node.
         node: NodeName,
     },
 }
@@ -64,8 +64,8 @@ impl ShardMap {
             if nodes.is_empty() || nodes.len() > REPLICAS_MAX {
                 return Err(ShardMapError::Replicas { shard, replicas: nodes.len() });
             }
-            for (place, node) in nodes.iter().enumerate() {
-                if nodes[..place].contains(node) {
+            for (index, node) in nodes.iter().enumerate() {
+                if nodes[..index].contains(node) {
                     return Err(ShardMapError::Repeated { shard, node: node.clone() });
                 }
             }
@@ -90,7 +90,7 @@ impl ShardMap {
         self.shards.get(usize::try_from(shard.0).ok()?).map(Vec::as_slice)
     }
 
-    /// The shards that a node holds a replica of, by id; none if the map does not name it.
+    /// The shards that `node` hosts, ordered by id. Empty for an unknown node.
     pub fn shards_of(&self, node: &NodeName) -> impl Iterator<Item = ShardId> {
         self.shards().filter(|(_, nodes)| nodes.contains(node)).map(|(shard, _)| shard)
     }
@@ -126,7 +126,7 @@ mod tests {
     }
 
     #[test]
-    fn refuses_maps_that_cannot_be() {
+    fn invalid_maps_are_rejected() {
         let shards = |shards| Err(ShardMapError::Shards { shards });
         assert_eq!(ShardMap::new(vec![]), shards(0));
         assert_eq!(ShardMap::new(vec![nodes(&["a"]); SHARDS_MAX + 1]), shards(SHARDS_MAX + 1));

@@ -1,4 +1,4 @@
-//! The placement of export names, held by vectors that another implementation computed.
+//! Checks the placement of export names against vectors from another implementation.
 
 use std::num::NonZeroU32;
 
@@ -7,7 +7,7 @@ use nbd_model::{DEFAULT_VOLUME_NAME, ShardId, shard_of};
 /// Shard counts of the vectors, in the order of the file's columns.
 const COUNTS: [u32; 6] = [1, 2, 3, 64, 65_536, u32::MAX];
 
-// Goal: no build, version or machine places a name elsewhere than the cluster's other processes.
+// Goal: every build, version and machine places a name on the same shard.
 // Method: compare with vectors from the reference implementation of XXH3.
 #[test]
 fn placement_matches_the_golden_vectors() {

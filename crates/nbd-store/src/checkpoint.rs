@@ -1,35 +1,36 @@
-//! Bringing what changed home, so that the log can be freed.
+//! Checkpoints flush changed blocks to the data file, so that log segments can be freed.
 //!
 //! ```text
-//!   1 freeze     active overlay becomes frozen; sessions, volumes, applied index A with it
-//!   2 wait       for read plans from before: they may read slots that 4 overwrites
+//!   1 freeze     the active overlay, with sessions, volumes and the applied index A
+//!   2 wait       for older read plans, which may read slots that step 4 overwrites
 //!   3 intent     one transaction: "everything up to A is committed"
-//!   4 write      blocks home: in place, or to fresh slots; then sync the data file
-//!   5 commit     one transaction: homes, slots, volumes, sessions, A
-//!   6 publish    the caches forget the old homes, the frozen overlay goes
-//!   7 wait       for read plans from before; then free what only they could still reach:
-//!                slots that were left, log segments up to A
+//!   4 write      the blocks in place or to fresh slots; then sync the data file
+//!   5 commit     one transaction: chunk metadata, slots, volumes, sessions, A
+//!   6 publish    update the metadata cache, drop the frozen overlay
+//!   7 wait       for older read plans; then free what only they could still read:
+//!                retired slots, and log segments up to A
 //! ```
 //!
-//! A block goes home in place only if all of it lies in the log: should the machine stop in the
-//! middle, recovery finds it there. A chunk with a partly overwritten block goes to a fresh slot,
-//! its other blocks copied. Step 3 is what makes recovery replay at least up to A: otherwise it
-//! might stop short of an entry whose block was overwritten already.
+//! A block is overwritten in place only if its whole new content is in the log, where recovery
+//! finds it after a crash. A chunk with a partly overwritten block is copied to a fresh slot. Step
+//! 3 forces recovery to replay at least up to A. Otherwise replay could stop before an entry whose
+//! block is already in the data file.
 //!
-//! A volume that was deleted is a run of holes like any other, as long as a volume can be: what it
-//! held is given back here, however much that is, in transactions of a bounded size.
+//! A deleted volume is an ordinary range of holes, as long as the largest volume. The checkpoint
+//! frees its slots in transactions of bounded size.
 //!
-//! When slots run out, or one transaction has changed enough, 4 to 7 are done for what has been
-//! placed, with the old applied index, which makes the slots left so far free, and then go on with
-//! the rest. Replaying the log over such a half-way state gives the same result as over the old
-//! one: it rewrites every block that changed.
+//! If slots run out or a transaction reaches its size limit, steps 4 to 7 run for the work so far,
+//! with the old applied index. This frees the retired slots for the remaining work. Such an
+//! intermediate state is safe, because replaying the log rewrites every changed block.
 //!
-//! **Rules.** What the last durable transaction refers to is overwritten only by a block whose
-//!  whole
-//! new content is in the log behind that transaction's applied index. A slot that a transaction
-//! leaves is not taken before that transaction is durable and read plans from before are gone. Log
-//! segments are freed behind a durable transaction only. A failed transaction is final, and so is a
-//! failed sync unless the disk was merely full.
+//! # Invariants
+//!
+//! - Data of the last durable transaction is overwritten only by blocks whose whole new content is
+//!   in the log, after that transaction's applied index.
+//! - A retired slot is reused only after its transaction is durable and all older read plans are
+//!   dropped.
+//! - Log segments are freed only after a durable transaction covers them.
+//! - A failed transaction is fatal. A failed sync is fatal too, unless the disk was only full.
 
 mod allocate;
 mod batch;
@@ -49,12 +50,12 @@ use nbd_model::limits::BLOCK_BYTES;
 use nbd_model::{LogIndex, ShardId};
 use redb::WriteTransaction;
 
-use self::allocate::Placing;
+use self::allocate::PlacementResult;
 use self::batch::Batch;
 use self::error::data_error;
 pub use self::error::{CheckpointError, FormError, ReceiveError};
-use self::receive::Receiving;
-use self::work::{Work, WorkList};
+use self::receive::ResyncState;
+use self::work::{WorkItem, WorkList};
 use crate::chunk::Base;
 use crate::chunk::database::{self, ChunkTable, CountChanges, MetadataError};
 use crate::chunk::meta::{ChunkKey, ChunkMeta, Slot};
@@ -69,25 +70,24 @@ use crate::members::Members;
 use crate::recovery::newer_vote;
 use crate::shard::Shard;
 use crate::shard::pins::{Pin, PinGate, RetiredPin};
-use crate::shard::state::Frozen;
+use crate::shard::state::FrozenState;
 use crate::space::SpaceGauge;
 use crate::transfer::DamagedChunk;
 
-/// What a checkpoint did.
+/// The result of a successful checkpoint.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct CheckpointReport {
-    /// For each shard the entry up to which everything is home now: the log before it may be
-    /// compacted.
+    /// The last flushed entry of each shard. The log may be compacted up to this entry.
     pub applied: BTreeMap<ShardId, LogIndex>,
-    /// Chunks whose home changed, removed ones included.
+    /// Number of chunks that were changed or removed.
     pub chunks: u64,
     /// Blocks written.
     pub blocks: u64,
-    /// The same in bytes.
+    /// Bytes written.
     pub bytes: u64,
-    /// Blocks whose only copy was found damaged. They stay so, and unreadable.
+    /// Number of blocks whose only local copy is damaged. These blocks stay unreadable.
     pub corrupt_blocks: u64,
-    /// The chunks of those blocks: [`Checkpointer::restore_chunk`] makes them good.
+    /// The chunks with damaged blocks. [`Checkpointer::restore_chunk`] repairs them.
     pub damaged: Vec<DamagedChunk>,
     /// Log segments freed.
     pub segments_freed: usize,
@@ -96,15 +96,15 @@ pub struct CheckpointReport {
 /// What a checkpoint does with a damaged block that was overwritten in part.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum PartlyDamaged {
-    /// The checkpoint ends with [`CheckpointError::Damaged`]. The new part stays in the log, until
-    /// the chunk was restored from another replica. If the shard has a single member, nobody could
-    /// restore the chunk: then this does the same as [`PartlyDamaged::Accept`].
+    /// Fail with [`CheckpointError::Damaged`]. The new bytes stay in the log until the chunk is
+    /// restored from another replica. A shard with a single member cannot be repaired, so there
+    /// this acts like [`PartlyDamaged::Accept`].
     Refuse,
     /// The block becomes unreadable as a whole, and the log is freed.
     Accept,
 }
 
-/// How much a checkpoint would have to do. Cheap to clone; for threads that decide when to run one.
+/// Shows the checkpoint backlog to the threads that schedule checkpoints. Cheap to clone.
 #[derive(Debug, Clone)]
 pub struct CheckpointGauge {
     dirty: Arc<DirtyLog>,
@@ -119,15 +119,15 @@ impl CheckpointGauge {
         self.dirty.bytes()
     }
 
-    /// Whether it is time: enough log to cover, or so many changed chunks that their descriptions
-    /// weigh (a few hundred bytes each, in memory).
+    /// Whether a checkpoint is due, because of the size of the log or the number of changed chunks.
+    /// Each changed chunk takes a few hundred bytes of memory.
     #[must_use]
     pub fn should_run(&self) -> bool {
         self.dirty_log_bytes() >= self.log_bytes || self.space.pending() >= self.log_bytes / 512
     }
 }
 
-/// Takes a node's checkpoints, for all its shards at once. Owned by a thread of its own.
+/// Runs the checkpoints of a node, for all its shards at once. A dedicated thread owns it.
 #[derive(Debug)]
 pub struct Checkpointer {
     disk: Arc<dyn Disk>,
@@ -135,7 +135,7 @@ pub struct Checkpointer {
     shards: Vec<Arc<Shard>>,
     /// Each shard's record as of the last durable transaction.
     records: BTreeMap<ShardId, ShardRecord>,
-    /// Each shard's replicas, as of the same.
+    /// Each shard's replicas as of the last durable transaction.
     members: BTreeMap<ShardId, Arc<Members>>,
     slots: SlotMap,
     log: LogReader,
@@ -143,17 +143,17 @@ pub struct Checkpointer {
     gate: Arc<PinGate>,
     gauge: CheckpointGauge,
     batch: Batch,
-    /// What the transaction being built changes in the numbers of chunks.
+    /// The open transaction's changes to the chunk count of each volume.
     counts: CountChanges,
-    /// Shards that take over chunks of other replicas.
-    receiving: BTreeMap<ShardId, Receiving>,
-    /// The file system cannot take space back.
-    keeps_space: bool,
+    /// The shards that are receiving a resync.
+    receiving: BTreeMap<ShardId, ResyncState>,
+    /// The file system cannot punch holes.
+    cannot_punch: bool,
     faults: Faults,
     failed: bool,
 }
 
-/// What [`Checkpointer`] is made from.
+/// The arguments of [`Checkpointer::new`].
 pub(crate) struct CheckpointerParts {
     pub(crate) disk: Arc<dyn Disk>,
     pub(crate) base: Arc<Base>,
@@ -170,9 +170,9 @@ pub(crate) struct CheckpointerParts {
     pub(crate) faults: Faults,
 }
 
-/// Everything frozen for one run.
+/// The frozen state of each shard that takes part in a checkpoint.
 struct Freeze {
-    shards: Vec<(Arc<Shard>, Arc<Frozen>)>,
+    shards: Vec<(Arc<Shard>, Arc<FrozenState>)>,
 }
 
 impl Freeze {
@@ -184,22 +184,22 @@ impl Freeze {
     }
 }
 
-/// One transaction.
+/// The progress of one metadata transaction.
 #[derive(Default)]
-struct Round {
-    /// What it changes, for the caches.
+struct TransactionState {
+    /// The changed chunks, for updating the cache.
     changed: Vec<(ChunkKey, Option<ChunkMeta>)>,
-    /// Pieces of work taken up and chunks removed, and how many may be.
+    /// Work items started plus chunks removed. `changes_max` limits this count.
     changes: usize,
     changes_max: usize,
     /// The data file cannot grow any further.
     is_full: bool,
-    /// The shards in which a damaged block has a part that is good, and that the log alone has.
-    lose_parts: BTreeSet<ShardId>,
+    /// Shards with a damaged block whose partial overwrite exists only in the log.
+    partly_damaged_shards: BTreeSet<ShardId>,
 }
 
-impl Round {
-    const fn has_room(&self) -> bool {
+impl TransactionState {
+    const fn has_capacity(&self) -> bool {
         self.changes < self.changes_max
     }
 }
@@ -239,13 +239,13 @@ impl Checkpointer {
             batch,
             counts,
             receiving,
-            keeps_space: false,
+            cannot_punch: false,
             faults,
             failed,
         }
     }
 
-    /// Tells other threads how much there is to do.
+    /// Returns a gauge from which other threads can read the backlog.
     #[must_use]
     pub fn gauge(&self) -> CheckpointGauge {
         self.gauge.clone()
@@ -257,23 +257,23 @@ impl Checkpointer {
         self.gauge.dirty_log_bytes()
     }
 
-    /// Whether it is time for a run; see [`CheckpointGauge::should_run`].
+    /// Whether a checkpoint is due; see [`CheckpointGauge::should_run`].
     #[must_use]
     pub fn should_run(&self) -> bool {
         self.gauge.should_run()
     }
 
-    /// Brings home everything applied so far. Blocks for as long as that takes, and while a read
-    /// plan from before is held; applying and reading go on meanwhile.
+    /// Flushes all applied entries. Blocks during the I/O, and until older read plans are dropped.
+    /// Other threads can apply entries and read meanwhile.
     ///
     /// # Errors
-    /// [`CheckpointError::NoSpace`], after which everything goes on as before, or a fatal one.
+    /// [`CheckpointError::NoSpace`] leaves the store usable. Other errors are fatal.
     pub fn run(&mut self) -> Result<CheckpointReport, CheckpointError> {
         self.run_paced(&mut |_| ())
     }
 
-    /// As [`Checkpointer::run`]; `pace` is called between batches with the bytes just written, and
-    /// may sleep.
+    /// Like [`Checkpointer::run`], but calls `pace` after each batch with the number of bytes
+    /// written. `pace` may sleep.
     ///
     /// # Errors
     /// As [`Checkpointer::run`].
@@ -284,11 +284,10 @@ impl Checkpointer {
         self.run_as(PartlyDamaged::Accept, pace)
     }
 
-    /// As [`Checkpointer::run_paced`], with a choice of what happens to partly damaged blocks.
+    /// Like [`Checkpointer::run_paced`], with a policy for partly overwritten damaged blocks.
     ///
     /// # Errors
-    /// As [`Checkpointer::run`], and [`CheckpointError::Damaged`], after which everything goes on
-    /// as before.
+    /// The errors of [`Checkpointer::run`], and [`CheckpointError::Damaged`], which is not fatal.
     pub fn run_as(
         &mut self,
         partly_damaged: PartlyDamaged,
@@ -296,15 +295,18 @@ impl Checkpointer {
     ) -> Result<CheckpointReport, CheckpointError> {
         let covered = self.gauge.dirty.covered();
         let result = self.attempt(|this| this.try_run(partly_damaged, pace));
-        self.gauge.space.set_starved(matches!(result, Err(CheckpointError::NoSpace)));
+        self.gauge
+            .space
+            .set_checkpoint_lacks_space(matches!(result, Err(CheckpointError::NoSpace)));
         if result.is_err() {
-            // Still to be covered.
+            // The next checkpoint must still cover this part of the log.
             self.gauge.dirty.start(covered);
         }
         result
     }
 
-    /// Does something that may fail half-way, after which nothing else is done if that was fatal.
+    /// Runs `action`, and rolls back the in-memory allocation state if it fails. After a fatal
+    /// error, all later calls fail.
     fn attempt<T, E>(
         &mut self,
         action: impl FnOnce(&mut Self) -> Result<T, E>,
@@ -321,7 +323,7 @@ impl Checkpointer {
             self.slots.aborted();
             self.counts.clear();
             self.batch.clear();
-            // The file may have grown. The disk's answer is of no interest on this way out.
+            // The data file may have grown. A second error must not hide the first.
             _ = self.gauge.space.measure(self.slots.free());
         }
         result
@@ -334,25 +336,25 @@ impl Checkpointer {
     ) -> Result<CheckpointReport, CheckpointError> {
         let (freeze, retired) = self.freeze();
         let mut report = CheckpointReport::default();
-        // Without changes there may still be hard states that keep log from being freed, or entries
-        // that are not retained any longer.
+        // Even without changes, a checkpoint may free segments. They may hold only hard states, or
+        // entries that are no longer retained.
         if !freeze.shards.is_empty() || self.segments.could_free(&self.covered()) {
             self.gate.wait(retired);
             self.changes_max()?;
-            self.declare_committed(&freeze)?;
-            let stored = self.write_home(&freeze, partly_damaged, pace, &mut report)?;
+            self.store_commit_index(&freeze)?;
+            let stored = self.flush(&freeze, partly_damaged, pace, &mut report)?;
             report.segments_freed = self.segments.free_through(&self.covered(), &stored);
         }
         report.applied = self.covered();
         Ok(report)
     }
 
-    /// For each shard the entry up to which everything is home.
+    /// The last flushed entry of each shard.
     fn covered(&self) -> BTreeMap<ShardId, LogIndex> {
         self.records.iter().map(|(id, record)| (*id, record.applied)).collect()
     }
 
-    /// Step 1. What an earlier run could not write home is joined with what came after it.
+    /// Step 1. Merges newer changes into the frozen state that a failed checkpoint left behind.
     fn freeze(&self) -> (Freeze, Vec<RetiredPin>) {
         let space = &self.gauge.space;
         let mut shards = Vec::new();
@@ -369,16 +371,16 @@ impl Checkpointer {
             let overlay = match state.frozen.take() {
                 None => active,
                 Some(left_over) => {
-                    let left_over = Arc::into_inner(left_over).expect("only a run holds it");
-                    metadata.follow(left_over.metadata);
+                    let left_over = Arc::into_inner(left_over).expect("no checkpoint is running");
+                    metadata.merge_older(left_over.metadata);
                     let mut overlay = left_over.overlay;
                     let before = overlay.pending_chunks() + active.pending_chunks();
-                    overlay.absorb(&active);
+                    overlay.merge(&active);
                     space.pending_changed(before, overlay.pending_chunks());
                     overlay
                 }
             };
-            let frozen = Arc::new(Frozen { overlay, metadata });
+            let frozen = Arc::new(FrozenState { overlay, metadata });
             state.frozen = Some(Arc::clone(&frozen));
             shards.push((Arc::clone(shard), frozen));
         }
@@ -389,7 +391,7 @@ impl Checkpointer {
         self.shards.iter().map(|shard| Pin::replace(&mut shard.state.write().pin)).collect()
     }
 
-    /// Chunks that the next transaction may change without danger of meeting a full disk.
+    /// The number of chunks that the next transaction can change without filling the disk.
     fn changes_max(&self) -> Result<usize, CheckpointError> {
         let available = self.disk.space_available().map_err(data_error)?;
         if available < META_HEADROOM_LEAST_BYTES {
@@ -399,8 +401,8 @@ impl Checkpointer {
         Ok(max.min(CHANGES_PER_TRANSACTION_MAX))
     }
 
-    /// Step 3.
-    fn declare_committed(&mut self, freeze: &Freeze) -> Result<(), CheckpointError> {
+    /// Step 3: stores the commit index, so that recovery replays all frozen entries.
+    fn store_commit_index(&mut self, freeze: &Freeze) -> Result<(), CheckpointError> {
         let txn = self.base.database().write()?;
         for (shard, frozen) in &freeze.shards {
             let record = self.record_mut(shard.id);
@@ -415,34 +417,37 @@ impl Checkpointer {
         self.records.get_mut(&shard).expect("every shard has a record")
     }
 
-    /// Steps 4 to 7, in as many transactions as the slots make necessary. Returns the hard states
-    /// that are stored.
-    fn write_home(
+    /// Steps 4 to 7, in as many transactions as necessary. Returns the stored hard states.
+    fn flush(
         &mut self,
         freeze: &Freeze,
         partly_damaged: PartlyDamaged,
         pace: &mut dyn FnMut(u64),
         report: &mut CheckpointReport,
     ) -> Result<HardStates, CheckpointError> {
-        let frozen: Vec<&Frozen> = freeze.shards.iter().map(|(_, frozen)| &**frozen).collect();
+        let frozen: Vec<&FrozenState> = freeze.shards.iter().map(|(_, frozen)| &**frozen).collect();
         let mut work = WorkList::new(work::all(&frozen));
-        // What found no slot, and whether any was left since the list was begun.
-        let (mut deferred, mut any_left) = (Vec::new(), false);
+        // Work that found no slot is retried, but only if this pass retired a slot.
+        let (mut deferred, mut any_retired) = (Vec::new(), false);
         loop {
             let txn = self.base.database().write()?;
-            let mut round = Round { changes_max: self.changes_max()?, ..Round::default() };
-            self.place_all(&txn, &mut work, &mut deferred, &mut round, pace, report)?;
-            // If nobody can restore the chunk, keeping the log would only fill it.
-            let restorable = round.lose_parts.iter().any(|id| freeze.has_other_members(*id));
+            let mut progress = TransactionState {
+                changes_max: self.changes_max()?,
+                ..TransactionState::default()
+            };
+            self.place_all(&txn, &mut work, &mut deferred, &mut progress, pace, report)?;
+            // If no other replica can restore the chunk, keeping the log would only fill it.
+            let restorable =
+                progress.partly_damaged_shards.iter().any(|id| freeze.has_other_members(*id));
             if restorable && partly_damaged == PartlyDamaged::Refuse {
                 return Err(CheckpointError::Damaged {
                     chunks: std::mem::take(&mut report.damaged),
                 });
             }
-            any_left |= self.slots.leaves_any();
+            any_retired |= self.slots.has_retired();
             let list_ends = work.is_empty();
             let is_last = list_ends && deferred.is_empty();
-            if list_ends && !is_last && !any_left {
+            if list_ends && !is_last && !any_retired {
                 return Err(CheckpointError::NoSpace);
             }
             if self.faults.frees_log_early() {
@@ -450,20 +455,20 @@ impl Checkpointer {
                 self.segments.free_through(&applied.collect(), &self.segments.hard_states());
             }
             self.sync_data()?;
-            self.put_books(&txn)?;
+            self.write_allocation_tables(&txn)?;
             let metadata = if is_last { Some(self.put_metadata(&txn, freeze)?) } else { None };
             txn.commit().map_err(MetadataError::from)?;
             if let Some((records, stored)) = metadata {
                 self.records = records;
                 let members = freeze.shards.iter().map(|(s, f)| (s.id, &f.metadata.members));
                 self.members.extend(members.map(|(id, members)| (id, Arc::clone(members))));
-                self.publish(freeze, round, true)?;
+                self.publish(freeze, progress, true)?;
                 return Ok(stored);
             }
-            self.publish(freeze, round, false)?;
+            self.publish(freeze, progress, false)?;
             if list_ends {
                 work = WorkList::new(std::mem::take(&mut deferred).into_iter());
-                any_left = false;
+                any_retired = false;
             }
         }
     }
@@ -473,28 +478,28 @@ impl Checkpointer {
         &mut self,
         txn: &WriteTransaction,
         work: &mut WorkList<'a>,
-        deferred: &mut Vec<Work<'a>>,
-        round: &mut Round,
+        deferred: &mut Vec<WorkItem<'a>>,
+        progress: &mut TransactionState,
         pace: &mut dyn FnMut(u64),
         report: &mut CheckpointReport,
     ) -> Result<(), CheckpointError> {
-        while !work.is_empty() && round.has_room() {
+        while !work.is_empty() && progress.has_capacity() {
             let mut table = database::chunk_table(txn)?;
-            while self.batch.has_room()
-                && round.has_room()
+            while self.batch.has_capacity()
+                && progress.has_capacity()
                 && let Some(item) = work.next()
             {
-                round.changes += 1;
-                match self.place(&mut table, &item, round, report)? {
-                    Placing::Placed => {}
-                    Placing::Partly(rest) => work.put_back(rest),
-                    Placing::OutOfSlots => deferred.push(item),
+                progress.changes += 1;
+                match self.place(&mut table, &item, progress, report)? {
+                    PlacementResult::Placed => {}
+                    PlacementResult::Partly(rest) => work.put_back(rest),
+                    PlacementResult::OutOfSlots => deferred.push(item),
                 }
             }
             let written = self.batch.write(&self.base, &self.log)?;
             for (key, meta) in written.chunks {
                 database::put_chunk(&mut table, key, Some(&meta))?;
-                round.changed.push((key, Some(meta)));
+                progress.changed.push((key, Some(meta)));
                 report.chunks += 1;
             }
             let bytes = written.blocks * BLOCK_BYTES;
@@ -502,14 +507,14 @@ impl Checkpointer {
             report.bytes += bytes;
             report.corrupt_blocks += written.corrupt_blocks;
             report.damaged.extend(written.damaged);
-            round.lose_parts.extend(written.lose_parts);
+            progress.partly_damaged_shards.extend(written.partly_damaged_shards);
             self.close(table);
             pace(bytes);
         }
         Ok(())
     }
 
-    /// Closes the table of chunks, and takes over what it counted.
+    /// Closes the chunk table and collects its changes to the chunk counts.
     fn close(&mut self, table: ChunkTable<'_>) {
         for (volume, change) in table.close() {
             *self.counts.entry(volume).or_default() += change;
@@ -523,8 +528,8 @@ impl Checkpointer {
         Ok(())
     }
 
-    /// Stores which slots are in use, and how many chunks volumes have.
-    fn put_books(&mut self, txn: &WriteTransaction) -> Result<(), CheckpointError> {
+    /// Stores the slot bitmaps and the chunk count of each volume.
+    fn write_allocation_tables(&mut self, txn: &WriteTransaction) -> Result<(), CheckpointError> {
         if self.slots.needs_sync() {
             self.sync_data()?;
         }
@@ -532,15 +537,16 @@ impl Checkpointer {
         Ok(database::put_counts(txn, self.base.counts_after(&self.counts))?)
     }
 
-    /// The books are durable. Returns the slots that were left.
-    fn books_are_durable(&mut self) -> Vec<Slot> {
-        self.base.count(&std::mem::take(&mut self.counts));
+    /// Updates the in-memory allocation state after a commit. Returns the retired slots.
+    fn allocation_committed(&mut self) -> Vec<Slot> {
+        self.base.apply_counts(&std::mem::take(&mut self.counts));
         self.slots.committed()
     }
 
-    /// Step 5, what is not chunks: for every shard, since a segment to be freed may hold hard
-    /// states of shards that applied nothing. Returns the shards' records to be, and the hard
-    /// states in them.
+    /// Step 5 for everything except chunks. Returns the new shard records and their hard states.
+    ///
+    /// Writes the record of every shard, because a segment to be freed may hold hard states of
+    /// shards that applied nothing.
     fn put_metadata(
         &self,
         txn: &WriteTransaction,
@@ -576,16 +582,16 @@ impl Checkpointer {
     fn publish(
         &mut self,
         freeze: &Freeze,
-        round: Round,
+        progress: TransactionState,
         is_last: bool,
     ) -> Result<(), CheckpointError> {
-        let left = self.books_are_durable();
+        let retired = self.allocation_committed();
         let cleared = |key: &ChunkKey| is_cleared(freeze, key);
         let any_cleared = freeze.shards.iter().any(|(_, frozen)| frozen.overlay.has_ranges());
         let dropped: Option<&dyn Fn(&ChunkKey) -> bool> =
             if any_cleared { Some(&cleared) } else { None };
-        self.base.forget(round.changed, dropped);
-        // Before the frozen chunks stop counting as pending: what they took must be gone by then.
+        self.base.update_cache(progress.changed, dropped);
+        // Account for the consumed space before the frozen chunks stop counting as pending.
         self.gauge.space.measure(self.slots.free()).map_err(data_error)?;
         if is_last {
             for (shard, frozen) in &freeze.shards {
@@ -594,14 +600,14 @@ impl Checkpointer {
                 drop(done);
             }
         }
-        self.free_slots(left);
+        self.free_slots(retired);
         Ok(())
     }
 
-    /// Step 7, as far as it is about slots: those that a durable transaction left.
-    fn free_slots(&mut self, left: Vec<Slot>) {
+    /// Step 7 for slots: waits for older read plans, then frees the retired slots.
+    fn free_slots(&mut self, retired: Vec<Slot>) {
         self.gate.wait(self.replace_pins());
-        self.slots.release(left);
+        self.slots.release(retired);
         self.gauge.space.set_free_slots(self.slots.free());
     }
 }

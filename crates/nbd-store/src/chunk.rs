@@ -1,11 +1,11 @@
-//! The base: chunks at home in slots of the data file, as of the last checkpoint.
+//! The base layer: the chunks in the data file, as of the last checkpoint.
 //!
-//! - [`meta`]: what is known of one chunk; [`record`]: the other records of the database.
+//! - [`meta`]: the metadata of one chunk; [`record`]: the other records of the database.
 //! - [`slots`]: which slots are in use; [`unbacked`]: which have no disk space.
 //! - [`database`]: the metadata database, redb on our own disk trait.
 //!
-//! [`Base`] joins them for readers. Its cache may only ever hold what the newest durable
-//! transaction says: see [`Base::forget`].
+//! [`Base`] combines these parts for readers. Its cache must follow the newest durable transaction;
+//! see [`Base::update_cache`].
 
 mod backend;
 pub(crate) mod database;
@@ -27,19 +27,19 @@ use quick_cache::sync::Cache;
 use self::database::{CountChanges, Database, MetadataError};
 use self::meta::{ChunkKey, ChunkMeta};
 
-/// Memory of one cached chunk, overhead of the cache included, in bytes.
+/// Bytes of memory for one cache entry, including the overhead of the cache.
 const CACHED_CHUNK_BYTES: usize = 192;
 
-/// Chunks of a node at home. Shared by all readers and the checkpointer.
+/// The flushed chunks of a node. Shared by all readers and the checkpointer.
 pub(crate) struct Base {
     database: Database,
     data: Arc<dyn DiskFile>,
-    /// `None` as a value: the chunk has no home.
+    /// A value of `None` means that the chunk is unallocated.
     cache: Cache<ChunkKey, Option<ChunkMeta>>,
-    /// Counts durable transactions. Held for reading while something is put in the cache, so that
-    /// what was read before a transaction is never put there after it.
+    /// Counts durable transactions. Readers hold this lock while they insert into the cache, so
+    /// that metadata read before a commit is never cached after it.
     generation: RwLock<u64>,
-    /// Chunks of each volume that have a home, as of the newest durable transaction.
+    /// The number of allocated chunks in each volume, as of the newest durable transaction.
     counts: RwLock<BTreeMap<VolumeId, u64>>,
 }
 
@@ -50,7 +50,7 @@ impl fmt::Debug for Base {
 }
 
 impl Base {
-    /// The base in these files, with a cache of `cache_bytes`.
+    /// Opens the base layer with a metadata cache of `cache_bytes`.
     ///
     /// # Errors
     /// The database cannot be read.
@@ -64,30 +64,30 @@ impl Base {
         Ok(Self { database, data, cache, generation: RwLock::new(0), counts })
     }
 
-    /// Chunks of `volume` that have a home.
+    /// The number of allocated chunks in `volume`.
     pub(crate) fn chunk_count(&self, volume: VolumeId) -> u64 {
         self.counts.read().get(&volume).copied().unwrap_or(0)
     }
 
-    /// Chunks of all volumes of `shard` that have a home.
+    /// The number of allocated chunks in all volumes of `shard`.
     pub(crate) fn chunks_of(&self, shard: ShardId) -> u64 {
         let volumes = VolumeId::new(shard, 0)..=VolumeId::new(shard, u32::MAX);
         self.counts.read().range(volumes).map(|(_, count)| count).sum()
     }
 
-    /// What the counts are once `changes` have come about.
+    /// The chunk counts that result from `changes`.
     pub(crate) fn counts_after<'a>(
         &'a self,
         changes: &'a CountChanges,
     ) -> impl Iterator<Item = (VolumeId, u64)> + 'a {
         changes.iter().map(|(volume, change)| {
             let after = self.chunk_count(*volume).checked_add_signed(*change);
-            (*volume, after.expect("every chunk that goes was counted"))
+            (*volume, after.expect("every removed chunk was counted"))
         })
     }
 
-    /// A transaction has become durable that changed the counts like this.
-    pub(crate) fn count(&self, changes: &CountChanges) {
+    /// Applies the count changes of a durable transaction.
+    pub(crate) fn apply_counts(&self, changes: &CountChanges) {
         let after: Vec<_> = self.counts_after(changes).collect();
         let mut counts = self.counts.write();
         for (volume, count) in after {
@@ -99,30 +99,28 @@ impl Base {
         }
     }
 
-    /// The metadata database.
     pub(crate) const fn database(&self) -> &Database {
         &self.database
     }
 
-    /// The data file.
     pub(crate) fn data(&self) -> &dyn DiskFile {
         &*self.data
     }
 
-    /// A chunk's home, if it is known without I/O.
+    /// Looks up a chunk in the cache. `None` is a miss, and `Some(None)` an unallocated chunk.
     pub(crate) fn cached(&self, volume: VolumeId, chunk: ChunkIndex) -> Option<Option<ChunkMeta>> {
         self.cache.get(&(volume, chunk))
     }
 
-    /// The homes of `chunks`; may block. They are newer than, or as old as, whatever the caller's
-    /// pin was taken under.
+    /// Loads the metadata of `chunks`; may block. The result is at least as new as the caller's
+    /// pin.
     pub(crate) fn load(
         &self,
         volume: VolumeId,
         chunks: impl IntoIterator<Item = ChunkIndex>,
     ) -> Result<Vec<(ChunkIndex, Option<ChunkMeta>)>, MetadataError> {
-        // Read before the transaction is opened: if a checkpoint becomes durable in between, what
-        // is read is new and merely not cached.
+        // Read the generation first. If a checkpoint commits before the transaction opens, the
+        // result is still current and merely not cached.
         let generation = *self.generation.read();
         let reader = self.database.read()?;
         let mut found = Vec::new();
@@ -142,13 +140,12 @@ impl Base {
         Ok(found)
     }
 
-    /// A transaction has become durable that gave `changed` these homes and dropped those for which
-    /// `dropped` holds (asked only if there is such a test). From the return on, the cache holds
-    /// nothing older.
+    /// Updates the cache after a commit: evicts the keys that `dropped` selects, and inserts
+    /// `changed`. On return, the cache has no stale entries.
     ///
-    /// Until then it may: harmless, for the overlay that the transaction wrote down still hides the
-    /// difference, and the old places stay as they are until all pins from before are gone.
-    pub(crate) fn forget(
+    /// Stale entries are harmless until then. The frozen overlay still hides the difference, and
+    /// retired slots keep their data until all older pins are dropped.
+    pub(crate) fn update_cache(
         &self,
         changed: impl IntoIterator<Item = (ChunkKey, Option<ChunkMeta>)>,
         dropped: Option<&dyn Fn(&ChunkKey) -> bool>,
@@ -162,16 +159,16 @@ impl Base {
         }
     }
 
-    /// Reads the block-aligned range at `place` of the data file; may block.
-    pub(crate) fn read_data(&self, buf: &mut [u8], place: u64) -> io::Result<()> {
-        self.data.read_exact_at(buf, place)
+    /// Reads the block-aligned range at `offset` of the data file; may block.
+    pub(crate) fn read_data(&self, buf: &mut [u8], offset: u64) -> io::Result<()> {
+        self.data.read_exact_at(buf, offset)
     }
 
-    /// The same from the disk itself. For bytes without their checksum: the wrong copy may be the
-    /// one in memory.
-    pub(crate) fn read_data_anew(&self, buf: &mut [u8], place: u64) -> io::Result<()> {
-        self.data.forget_cached(place, buf.len() as u64);
-        self.read_data(buf, place)
+    /// Reads the data file without the page cache. Used after a checksum mismatch, because only the
+    /// cached copy may be corrupt.
+    pub(crate) fn read_data_uncached(&self, buf: &mut [u8], offset: u64) -> io::Result<()> {
+        self.data.forget_cached(offset, buf.len() as u64);
+        self.read_data(buf, offset)
     }
 }
 
@@ -190,7 +187,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_read_before_a_transaction_is_not_cached_after_it() {
+    fn metadata_read_before_a_commit_is_not_cached_after_it() {
         let disk = MemoryDisk::new(1);
         let database = Database::open(&disk, std::iter::once(ShardId(0))).unwrap();
         let data = disk.open("data", OpenMode::CreateNew).unwrap();
@@ -199,18 +196,18 @@ mod tests {
         old.set_zero(0);
         new.set_zero(1);
         commit(&base, Some(&old));
-        // The transaction becomes durable after the reader has begun, before it looks.
+        // The commit happens after the read transaction opens and before the lookup.
         let overtaken = std::iter::once_with(|| {
             commit(&base, Some(&new));
-            base.forget([], Some(&|_: &ChunkKey| true));
+            base.update_cache([], Some(&|_: &ChunkKey| true));
             KEY.1
         });
         let found = base.load(KEY.0, overtaken).unwrap();
-        assert_eq!(found, [(KEY.1, Some(old))], "still good for whoever holds a pin");
+        assert_eq!(found, [(KEY.1, Some(old))], "the old metadata is valid under a pin");
         assert_eq!(base.cached(KEY.0, KEY.1), None);
         assert_eq!(base.load(KEY.0, [KEY.1]).unwrap(), [(KEY.1, Some(new))]);
         assert_eq!(base.cached(KEY.0, KEY.1), Some(Some(new)));
-        base.forget([(KEY, None)], None);
-        assert_eq!(base.cached(KEY.0, KEY.1), Some(None), "no home is worth knowing, too");
+        base.update_cache([(KEY, None)], None);
+        assert_eq!(base.cached(KEY.0, KEY.1), Some(None), "unallocated chunks are cached too");
     }
 }

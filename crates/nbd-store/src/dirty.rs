@@ -1,11 +1,11 @@
-//! How much log there is that no checkpoint covers.
+//! Tracks the amount of log that no checkpoint covers.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use nbd_log::log::LogPosition;
 
-/// Bytes of log between the last freeze and the newest entry applied. A leaf shared by the shard
-/// writers, which advance it, and the checkpointer; `frozen <= newest`.
+/// The log range from the last freeze to the newest applied entry. The shard writers advance its
+/// end, and the checkpointer sets its start. Invariant: `frozen <= newest`.
 #[derive(Debug, Default)]
 pub(crate) struct DirtyLog {
     newest: AtomicU64,
@@ -13,23 +13,23 @@ pub(crate) struct DirtyLog {
 }
 
 impl DirtyLog {
-    /// Everything before `position` has been applied.
+    /// Records that the log is applied up to `position`.
     pub(crate) fn advance(&self, position: LogPosition) {
         self.newest.fetch_max(position.0, Ordering::Relaxed);
     }
 
-    /// What comes from `position` on is not covered by a checkpoint; nothing before counts.
+    /// Sets the position from which no checkpoint covers the log.
     pub(crate) fn start(&self, position: LogPosition) {
         self.frozen.store(position.0, Ordering::Relaxed);
         self.advance(position);
     }
 
-    /// Where what no checkpoint covers begins.
+    /// The position up to which checkpoints cover the log.
     pub(crate) fn covered(&self) -> LogPosition {
         LogPosition(self.frozen.load(Ordering::Relaxed))
     }
 
-    /// End of what was applied.
+    /// The end of the newest applied entry.
     pub(crate) fn newest(&self) -> LogPosition {
         LogPosition(self.newest.load(Ordering::Relaxed))
     }

@@ -1,31 +1,34 @@
-//! Bugs to be planted on purpose, to show that the tests would find them.
+//! Planted faults: deliberate bugs that the simulation must find.
+//!
+//! Safety rules call the methods of [`Faults`], such as `takes_old_epochs`. These methods always
+//! return `false` in a release, which is built without the cargo feature `planted-faults`.
 
-/// A rule of the store that is broken on purpose. Without the cargo feature `planted-faults` there
-/// are none, so that no release can hold one.
+/// A deliberate bug in the store. Without the cargo feature `planted-faults` this enum has no
+/// variants, so a release cannot contain such a bug.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum StoreFault {
-    /// Applying takes mutations of an older epoch.
+    /// The state machine accepts mutations of an older epoch.
     #[cfg(feature = "planted-faults")]
     EpochAtAdmissionOnly,
-    /// Applying takes a sequence number again that was applied before.
+    /// The state machine applies a repeated sequence number again.
     #[cfg(feature = "planted-faults")]
     NoResultWindow,
-    /// A slot that a transaction leaves is given out before that transaction is durable.
+    /// A retired slot is reused before its transaction is durable.
     #[cfg(feature = "planted-faults")]
     SlotReusedEarly,
-    /// Log segments are freed before what they hold is durable at home.
+    /// Log segments are freed before their data is durable in the data file.
     #[cfg(feature = "planted-faults")]
     LogFreedBeforeSync,
-    /// A block of which a part was overwritten goes home in place.
+    /// A partly overwritten block is flushed in place.
     #[cfg(feature = "planted-faults")]
     PartialBlockInPlace,
-    /// What a source said before the log went on is taken all the same.
+    /// Resync data is accepted although the local checkpoint is newer than the source's.
     #[cfg(feature = "planted-faults")]
     OvertakenTransferTaken,
-    /// What a volume held stays at home when it is deleted.
+    /// The chunks of a deleted volume stay in the data file.
     #[cfg(feature = "planted-faults")]
     DeletedChunksKept,
-    /// What is cut off when a volume shrinks is there again when it grows.
+    /// Bytes that shrinking removed reappear when the volume grows.
     #[cfg(feature = "planted-faults")]
     ShrunkBytesKept,
 }
@@ -52,7 +55,7 @@ faults!(
     reuses_slots_early: SlotReusedEarly,
     frees_log_early: LogFreedBeforeSync,
     splits_in_place: PartialBlockInPlace,
-    takes_overtaken: OvertakenTransferTaken,
+    accepts_stale_resync: OvertakenTransferTaken,
     keeps_deleted_chunks: DeletedChunksKept,
-    keeps_what_is_cut_off: ShrunkBytesKept
+    keeps_shrunk_bytes: ShrunkBytesKept
 );

@@ -1,10 +1,10 @@
-//! Replicas of this node that have given up their ids.
+//! Marker files for replicas that have abandoned their ids.
 //!
-//! A replica that lacks entries it has acknowledged has its group remove it, and joins under a new
-//! id. If the process ends in between, only this note tells the next process that the replica was
-//! not removed by an operator, and is to join again.
+//! A replica that has lost acknowledged entries asks its group to remove it, and rejoins under a
+//! new id. The process may stop between these steps. Only the marker then shows that the replica
+//! must rejoin, and was not removed by an operator.
 //!
-//! A file `given-up-N` for each such replica of shard N:
+//! The marker for shard N is the file `given-up-N`:
 //!
 //! ```text
 //! 0             8                           12      16
@@ -13,7 +13,7 @@
 //! +-------------+---------------------------+-------+
 //! ```
 //!
-//! A damaged file counts as none.
+//! A damaged file is ignored.
 
 use std::io;
 use std::sync::Arc;
@@ -24,7 +24,7 @@ use nbd_model::{ReplicaId, ShardId};
 
 const FILE_BYTES: usize = 16;
 
-/// The notes of a data directory. All methods may block. Clones are the same.
+/// The rejoin markers of a data directory. All methods may block. Clones use the same files.
 #[derive(Debug, Clone)]
 pub struct GivenUp {
     disk: Arc<dyn Disk>,
@@ -50,10 +50,10 @@ impl GivenUp {
         Self { disk }
     }
 
-    /// Notes that the replica gives up its id. Durable on return.
+    /// Records that the replica abandons its id. Durable on return.
     ///
     /// # Errors
-    /// Whatever the disk says.
+    /// An I/O error.
     pub fn note(&self, shard: ShardId, replica: ReplicaId) -> io::Result<()> {
         let file = self.disk.open(&file_name(shard), OpenMode::CreateOrOpen)?;
         file.write_at(&encode(shard, replica), 0)?;
@@ -61,10 +61,10 @@ impl GivenUp {
         self.disk.sync_dir("")
     }
 
-    /// The last replica of the shard that has given up its id, if it is still noted.
+    /// The abandoned replica id of the shard, if a marker exists.
     ///
     /// # Errors
-    /// Whatever the disk says.
+    /// An I/O error.
     pub fn replica(&self, shard: ShardId) -> io::Result<Option<ReplicaId>> {
         let name = file_name(shard);
         if !self.disk.exists(&name)? {
@@ -80,10 +80,10 @@ impl GivenUp {
         Ok(id.filter(|id| encode(shard, *id) == bytes))
     }
 
-    /// Removes the note: the replica is a member after all, or another one has taken its place.
+    /// Removes the marker, because the replica remains a member or has been replaced.
     ///
     /// # Errors
-    /// Whatever the disk says.
+    /// An I/O error.
     pub fn forget(&self, shard: ShardId) -> io::Result<()> {
         self.disk.remove(&file_name(shard))?;
         self.disk.sync_dir("")
@@ -104,21 +104,21 @@ mod tests {
     }
 
     #[test]
-    fn a_note_survives_a_crash_until_it_is_forgotten() {
+    fn a_marker_survives_a_crash_until_it_is_removed() {
         let disk = MemoryDisk::new(1);
         let found = |disk: &MemoryDisk, shard| {
             let after = disk.after_crash_as(CrashStyle::Clean, 0);
             GivenUp::new(Arc::new(after)).replica(ShardId(shard)).unwrap().map(ReplicaId::get)
         };
-        let notes = GivenUp::new(Arc::new(disk.clone()));
+        let markers = GivenUp::new(Arc::new(disk.clone()));
         assert_eq!(found(&disk, 3), None);
         for id in [7, 9] {
-            notes.note(ShardId(3), ReplicaId::new(id).unwrap()).unwrap();
+            markers.note(ShardId(3), ReplicaId::new(id).unwrap()).unwrap();
             assert_eq!((found(&disk, 3), found(&disk, 4)), (Some(id), None));
         }
         disk.flip_bit("given-up-3", 0);
-        assert_eq!(found(&disk, 3), None, "it is damaged");
-        notes.forget(ShardId(3)).unwrap();
+        assert_eq!(found(&disk, 3), None, "a damaged marker is ignored");
+        markers.forget(ShardId(3)).unwrap();
         assert!(!disk.after_crash_as(CrashStyle::Clean, 0).exists("given-up-3").unwrap());
     }
 }

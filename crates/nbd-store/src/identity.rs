@@ -1,7 +1,7 @@
-//! Whose data directory this is.
+//! Binds a data directory to one cluster and node.
 //!
-//! The file `identity`, 176 bytes, little-endian, is written once, when an empty directory is taken
-//! into use, and appears under its name only when it is complete.
+//! The file `identity` has 176 bytes, little-endian. It is written once, when an empty directory is
+//! first opened. It gets its final name only when it is complete.
 //!
 //! ```text
 //! 0           8            12          13       14       16              32               40
@@ -26,43 +26,41 @@ use nbd_model::ids::NAME_BYTES_MAX;
 use nbd_model::{ClusterName, NodeName};
 use rand::{Rng, RngExt};
 
-/// Name of the file.
 pub(crate) const IDENTITY_FILE: &str = "identity";
-/// Its name while it is being written.
+/// The temporary name of the identity file while it is being written.
 const UNFINISHED_FILE: &str = "identity.new";
-/// Name of the lock file.
 pub(crate) const LOCK_FILE: &str = "lock";
-/// What a directory without identity may hold: what is there before the identity is, and what a
-/// file system puts into its root.
+/// The files allowed in a directory without an identity. The store or the file system creates them
+/// before the identity exists.
 const HARMLESS_FILES: [&str; 3] = [LOCK_FILE, UNFINISHED_FILE, "lost+found"];
 
 const MAGIC: [u8; 8] = *b"CNDRBLCK";
 const VERSION: u32 = 1;
 const IDENTITY_BYTES: usize = 176;
 
-/// Whose data directory this is, and what is fixed for its life.
+/// The owner and the permanent settings of a data directory.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Identity {
-    /// The cluster.
+    /// The cluster that owns the directory.
     pub cluster: ClusterName,
-    /// The node.
+    /// The node that owns the directory.
     pub node: NodeName,
-    /// Tells this directory from an earlier one of the same node.
+    /// A random id that distinguishes this directory from earlier ones of the same node.
     pub directory: u128,
     /// Size of a log segment.
     pub segment_bytes: u64,
 }
 
-/// Why a data directory is not this node's.
+/// Why this node cannot use a data directory.
 #[derive(Debug, thiserror::Error)]
 pub enum IdentityError {
-    /// There are files, but none of ours.
+    /// The directory has files, but no identity.
     #[error("the data directory is not empty and has no identity file: it holds {found:?}")]
     NotEmpty {
         /// The first file found.
         found: String,
     },
-    /// The identity file is not one.
+    /// The identity file is malformed or fails its checksum.
     #[error("the identity file is damaged")]
     Damaged,
     /// Written by another version of this program.
@@ -71,7 +69,7 @@ pub enum IdentityError {
         /// The version in the file.
         found: u32,
     },
-    /// Another cluster's.
+    /// The directory belongs to another cluster.
     #[error("the data directory belongs to cluster {found}, not {expected}")]
     Cluster {
         /// The cluster of this process.
@@ -79,7 +77,7 @@ pub enum IdentityError {
         /// The cluster in the file.
         found: ClusterName,
     },
-    /// Another node's.
+    /// The directory belongs to another node.
     #[error("the data directory belongs to node {found}, not {expected}")]
     Node {
         /// The node of this process.
@@ -87,10 +85,10 @@ pub enum IdentityError {
         /// The node in the file.
         found: NodeName,
     },
-    /// Made with another segment size, which is fixed for a directory's life.
+    /// The directory was created with another segment size, which cannot be changed.
     #[error("the data directory has log segments of {found} bytes, not {expected}")]
     SegmentBytes {
-        /// The size asked for.
+        /// The configured size.
         expected: u64,
         /// The size in the file.
         found: u64,
@@ -101,14 +99,14 @@ pub enum IdentityError {
 }
 
 impl Identity {
-    /// What the log's segments carry.
+    /// The value that ties log segments to this directory.
     #[must_use]
     pub fn fingerprint(&self) -> LogIdentity {
         let (high, low) = (self.directory >> 64, self.directory & u128::from(u64::MAX));
         LogIdentity(u64::try_from(high ^ low).expect("both halves have 64 bits"))
     }
 
-    /// Refuses a directory that holds something else, without changing anything in it.
+    /// Rejects a directory that has unrelated files and no identity. Changes nothing.
     pub(crate) fn refuse_foreign(disk: &dyn Disk) -> Result<(), IdentityError> {
         if disk.exists(IDENTITY_FILE)? {
             return Ok(());
@@ -120,11 +118,11 @@ impl Identity {
         }
     }
 
-    /// The identity of a data directory, `None` of an empty one. Changes nothing.
+    /// Reads the identity without changing the directory. Returns `None` if the directory is empty.
     ///
     /// # Errors
-    /// The directory holds something else, its identity is damaged or of another version, or the
-    /// disk fails.
+    /// The directory holds unrelated files, the identity is damaged or has another version, or I/O
+    /// fails.
     pub fn peek(disk: &dyn Disk) -> Result<Option<Self>, IdentityError> {
         if disk.exists(IDENTITY_FILE)? {
             return Self::read(disk).map(Some);
@@ -141,14 +139,14 @@ impl Identity {
         }
         file.read_exact_at(&mut bytes, 0)?;
         if let Err(IdentityError::Damaged) = Self::decode(&bytes) {
-            // The copy in memory may be the wrong one.
+            // Only the cached copy may be corrupt, so read again from the disk.
             file.forget_cached(0, IDENTITY_BYTES as u64);
             file.read_exact_at(&mut bytes, 0)?;
         }
         Self::decode(&bytes)
     }
 
-    /// Reads the identity of the data directory, or gives an empty directory one.
+    /// Reads and checks the identity, or creates one in an empty directory.
     pub(crate) fn open(
         disk: &dyn Disk,
         cluster: &ClusterName,

@@ -1,10 +1,12 @@
-//! Volumes on one node: what committed log entries make of them, and how they get home.
+//! The storage engine of a node: applies committed log entries to volumes, and flushes the changes
+//! to the data file.
 //!
-//! Passive like the log below it: no threads, no clocks. It knows nothing of networks or of Raft's
-//! rules; an entry is committed because the caller says so, by applying it.
+//! Like the log below it, the store is passive: it has no threads or clocks. It knows nothing of
+//! networks or of Raft's rules. The caller must apply only committed entries. [`nbd_model`] defines
+//! the commands and their outcomes.
 //!
 //! ```text
-//!   committed entry ──▶ ShardWriter::apply ──▶ overlay: block -> place in the log
+//!   committed entry ──▶ ShardWriter::apply ──▶ overlay: block -> position in the log
 //!                                                 │        ▲
 //!                            Checkpointer::run ◀──┘        │ newest layer first
 //!                                 │                   ShardReader::resolve ──▶ ReadPlan ──▶ bytes
@@ -12,18 +14,21 @@
 //!                    data file, metadata database  ◀───────┘
 //! ```
 //!
-//! - [`node`]: [`NodeStore::open`], recovery included; [`identity`]: whose directory it is.
-//! - `overlay`: what changed since the last checkpoint.
-//! - `shard`: the state machine, [`ShardWriter`], [`ShardReader`], [`ReadPlan`].
-//! - `chunk`: chunks at home: the metadata database, slots.
-//! - [`checkpoint`]: bringing changes home, and the rules that make it safe.
-//! - `members`: the replicas of a shard; [`transfer`]: what they send each other.
-//! - [`space`]: whether there is room for a mutation.
-//! - [`limits`]: every bound, by name.
+//! - [`node`]: [`NodeStore::open`], which checks the [`identity`] and runs [`recovery`].
+//! - `overlay`: the blocks that changed since the last checkpoint.
+//! - `shard`: the state machine, with [`ShardWriter`], [`ShardReader`] and [`ReadPlan`].
+//! - `tables`, `members`: the volumes, sessions and replicas of a shard.
+//! - `chunk`: the data file, its slots, and the metadata database.
+//! - [`checkpoint`]: flushing, and the rules that make it safe.
+//! - [`transfer`]: the data that replicas exchange for resync, scrub and repair.
+//! - [`space`]: space reservation for mutations.
+//! - [`limits`]: sizes and limits, with their reasons.
 //!
-//! **Invariants.** A read never returns bytes that do not have their checksum. Nothing that the
-//!  last
-//! durable checkpoint refers to is overwritten, except by blocks whose new content is in the log.
+//! # Invariants
+//!
+//! - A read never returns bytes that fail their checksum.
+//! - Data of the last durable checkpoint is overwritten only by blocks whose new content is in the
+//!   log.
 
 #![warn(missing_docs)]
 

@@ -1,66 +1,67 @@
-//! Every size and bound of the store, with the relations between them checked at compile time.
+//! Sizes and limits of the storage engine. [`nbd_model::limits`] has the limits of the format.
 
 // Temporary re-exports, until all crates import these items from `nbd-model`.
 pub use nbd_model::limits::*;
 
-/// Volumes, or sessions, that a listing looks at before it lets go of the lock for a moment.
-pub(crate) const LOOKED_AT_PER_LOCK: usize = 512;
+/// Volumes that a listing scans before it briefly releases the lock.
+pub(crate) const SCANNED_PER_LOCK: usize = 512;
 
-/// Chunks that one digest of replicas' content stands for: 64 MiB.
+/// Chunks that one range digest covers (64 MiB).
 pub const DIGEST_CHUNKS: u64 = 1024;
 
-/// Chunks that one page of a manifest, of digests, or of a scrub walks over at most.
+/// Maximum number of chunks scanned for one page of a manifest, of digests, or of a scrub.
 pub const PAGE_CHUNKS_MAX: usize = 16_384;
 
 /// Payload that the checkpointer holds in memory and writes at a time, in bytes.
 pub const CHECKPOINT_BATCH_BYTES: u64 = 8 * 1024 * 1024;
 
-/// The data file grows by this many slots (64 MiB) while there is room: few extents, few calls.
+/// Slots by which the data file grows (64 MiB) if space allows. Large steps need few extents and
+/// few system calls.
 pub const GROWTH_SLOTS: u64 = 1024;
 
-/// Slots whose disk space is given back in one step (256 MiB). Until the end of the step nobody can
-/// use that space, and a checkpoint has to wait.
+/// Maximum number of slots whose space is returned in one step (256 MiB). During the step, the
+/// space is unusable and checkpoints wait.
 pub const RETURNED_SLOTS_MAX: u64 = 4096;
 
-/// Places in the data file from which space is given back in one step. Each takes the file system
-/// up to 100 microseconds, so a step takes some 25 ms at most.
+/// Maximum number of slot runs whose space is returned in one step. Each run takes up to 100
+/// microseconds, so a step takes at most about 25 ms.
 pub const RETURNED_RUNS_MAX: usize = 256;
 
-/// Slots whose space one system call gives back (16 MiB). Meanwhile the file system lets nobody
-/// read uncached data of the file.
+/// Maximum number of slots that one system call punches (16 MiB). The file system blocks uncached
+/// reads of the data file during the call.
 pub const PUNCHED_SLOTS_MAX: u64 = 256;
 
-/// Slots kept back from admission (4 MiB), so that a checkpoint can always rewrite chunks that were
-/// overwritten in part: such a chunk needs a fresh slot before its old one is free.
+/// Slots that reservations cannot use (4 MiB), so that a checkpoint can always rewrite partly
+/// overwritten chunks. Such a chunk needs a fresh slot before its old one is freed.
 pub const SPARE_SLOTS: u64 = 64;
 
-/// Disk space kept for the metadata database, in bytes: neither admission nor the data file's
-/// growth takes it. The database must never meet a full disk, for it refuses all service after a
-/// failed write; and it writes each page that it changes to a new place first.
+/// Bytes of disk space kept free for the metadata database. Neither reservations nor the data file
+/// use them. The database copies each page that it changes, and rejects all operations after a
+/// failed write.
 pub const META_HEADROOM_BYTES: u64 = 4 * 1024 * 1024;
 
 /// Disk space below which no checkpoint begins, in bytes.
 pub const META_HEADROOM_LEAST_BYTES: u64 = META_HEADROOM_BYTES / 4;
 
-/// Disk space that one changed chunk may take in the database while a transaction and its
-/// predecessor are both kept, in bytes: twice a leaf page, and its share of everything else.
+/// Bytes that one changed chunk may need in the database while two transactions are kept: two leaf
+/// pages, plus a share of the other pages.
 pub const META_BYTES_PER_CHANGE: u64 = 16 * 1024;
 
-/// Disk space that one chunk takes in the database for good, in bytes: its entry, twice because
-/// pages are half empty at worst, rounded up.
+/// Bytes that one chunk permanently needs in the database. This is twice its row, rounded up,
+/// because pages may be half empty.
 pub const META_BYTES_PER_CHUNK: u64 = 512;
 
-/// Chunks that one metadata transaction changes at most, however much room there is: it bounds the
-/// memory for what changed.
+/// Maximum number of chunks that one metadata transaction changes. Limits the memory for the list
+/// of changes.
 pub const CHANGES_PER_TRANSACTION_MAX: usize = 65_536;
 
 /// Cache of the metadata database, in bytes.
 pub const META_DB_CACHE_BYTES: usize = 16 * 1024 * 1024;
 
-/// Chunks that one `block_status` call looks at before it answers for the part it has seen.
+/// Chunks that one `block_status` call scans before it returns a partial result.
 pub const STATUS_CHUNKS_MAX: u64 = 65_536;
 
-/// Slots in the data file at most: 2^36 of them are 4 PiB. A slot number past this is damage.
+/// Maximum number of slots in the data file (4 PiB). A higher slot number indicates corruption.
 pub const SLOTS_MAX: u64 = 1 << 36;
 
 const _: () = assert!(CHECKPOINT_BATCH_BYTES >= 2 * CHUNK_BYTES);

@@ -1,7 +1,7 @@
-//! The replicas of a shard: who they are, where they are reached, and who of them is a member.
+//! The replicated state about a shard's replicas: membership, addresses, cordons and replacements.
 //!
-//! Record in the metadata database, little-endian, sealed as in `chunk::record`; snapshots
-//! carry the same body:
+//! The database record is little-endian, and sealed as in `chunk::record`. Snapshots contain the
+//! same body:
 //!
 //! ```text
 //! 0                 8            12             16              20
@@ -20,27 +20,27 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use nbd_model::input::Input;
 use nbd_model::limits::{CORDONED_MAX, REPLICAS_KNOWN_MAX};
-use nbd_model::members::{decode_node, put_texts, take_texts};
+use nbd_model::members::{decode_node, put_node_and_addresses, take_node_and_addresses};
 use nbd_model::{
     Formation, Membership, MembershipChange, NodeName, Rejection, ReplicaId, ReplicaInfo,
     ReplicaRegistration,
 };
 
-/// Everything of a shard's state that is about replicas.
+/// The part of a shard's state that describes its replicas.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Members {
     pub(crate) membership: Membership,
     pub(crate) replicas: BTreeMap<ReplicaId, ReplicaInfo>,
-    /// Never goes back.
+    /// The next replica id to assign. Never decreases.
     pub(crate) next_replica: u64,
-    /// Nodes that are to lead nothing and to take on no replica.
+    /// Nodes that should neither lead nor get new replicas.
     pub(crate) cordoned: BTreeSet<NodeName>,
-    /// By which replica a member is to be replaced.
+    /// Maps a member to its planned replacement.
     pub(crate) replacements: BTreeMap<ReplicaId, ReplicaId>,
 }
 
 impl Default for Members {
-    /// Those of a shard that was not formed.
+    /// The state of a shard that is not formed yet.
     fn default() -> Self {
         Self {
             membership: Membership::default(),
@@ -53,22 +53,22 @@ impl Default for Members {
 }
 
 impl Members {
-    /// The members in a formation, or `None` if it contradicts itself or is too large.
-    pub(crate) fn of_formation(formation: &Formation) -> Option<Self> {
+    /// Returns `None` if the formation is inconsistent or too large.
+    pub(crate) fn from_formation(formation: &Formation) -> Option<Self> {
         let replicas: BTreeMap<_, _> =
             formation.replicas.iter().map(|info| (info.id, info.clone())).collect();
-        let whole = replicas.len() == formation.replicas.len();
+        let ids_are_unique = replicas.len() == formation.replicas.len();
         let members = Self {
             membership: formation.membership.clone(),
             replicas,
             next_replica: formation.next_replica,
             ..Self::default()
         };
-        let own_is_known = formation.replica.get() < formation.next_replica;
-        (whole && own_is_known && members.is_valid()).then_some(members)
+        let own_id_is_assigned = formation.replica.get() < formation.next_replica;
+        (ids_are_unique && own_id_is_assigned && members.is_valid()).then_some(members)
     }
 
-    /// The formation that says this of `replica`.
+    /// This state as a formation for `replica`.
     pub(crate) fn formation(&self, replica: ReplicaId) -> Formation {
         Formation {
             replica,
@@ -89,7 +89,7 @@ impl Members {
             && ids.max().is_none_or(|highest| highest.get() < self.next_replica)
     }
 
-    /// Applies a change of the membership. A replica that leaves is forgotten.
+    /// Applies a membership change. Removing a member also deletes its registration.
     pub(crate) fn change(&mut self, change: MembershipChange) {
         if let Some(next) = self.membership.after(change) {
             self.membership = next;
@@ -104,7 +104,7 @@ impl Members {
         self.replacements.retain(|old, new| *old != replica && *new != replica);
     }
 
-    /// Cordons a node, or lets it be.
+    /// Cordons or uncordons a node.
     pub(crate) fn cordon(&mut self, node: NodeName, cordoned: bool) -> Result<(), Rejection> {
         if !cordoned {
             self.cordoned.remove(&node);
@@ -117,7 +117,7 @@ impl Members {
         Ok(())
     }
 
-    /// Notes that `new` is to take the place of the member `old`, or that nobody is.
+    /// Records that `new` will replace the member `old`. `None` cancels the replacement.
     pub(crate) fn replace(
         &mut self,
         old: ReplicaId,
@@ -134,8 +134,8 @@ impl Members {
         Ok(())
     }
 
-    /// Makes a replica known by `id`, or finds the id that its directory has; the addresses are
-    /// those given in any case. An id below the next one was given before: nothing changes then.
+    /// Registers a replica under `id`. A directory that is already registered keeps its id and gets
+    /// the new node name and addresses. Otherwise, an id that was assigned before is rejected.
     pub(crate) fn register(
         &mut self,
         id: ReplicaId,
@@ -152,12 +152,12 @@ impl Members {
         }
         let next_replica = id.get().checked_add(1).ok_or(Rejection::BadCommand)?;
         if self.replicas.len() >= REPLICAS_KNOWN_MAX {
-            // One that registered and never became a member, as after a disk that kept being wiped.
-            let is_stranger = |id: &ReplicaId| {
+            // Evict a replica that never became a member. Repeated disk wipes leave such entries.
+            let is_evictable = |id: &ReplicaId| {
                 !self.membership.contains(*id) && !self.replacements.values().any(|new| new == id)
             };
-            let stranger = self.replicas.keys().copied().find(is_stranger);
-            self.forget(stranger.ok_or(Rejection::LimitReached)?);
+            let evicted = self.replicas.keys().copied().find(is_evictable);
+            self.forget(evicted.ok_or(Rejection::LimitReached)?);
         }
         let info = ReplicaInfo { id, node, directory, addresses };
         self.replicas.insert(id, info.clone());
@@ -165,7 +165,7 @@ impl Members {
         Ok(info)
     }
 
-    /// The stored form.
+    /// Encodes the record without its seal.
     pub(crate) fn encode(&self) -> Vec<u8> {
         let count =
             |count: usize| u32::try_from(count).expect("replicas are bounded").to_le_bytes();
@@ -181,7 +181,7 @@ impl Members {
         for ReplicaInfo { id, node, directory, addresses } in self.replicas.values() {
             out.extend(id.get().to_le_bytes());
             out.extend(directory.to_le_bytes());
-            put_texts(&mut out, node, addresses);
+            put_node_and_addresses(&mut out, node, addresses);
         }
         if self.cordoned.is_empty() && self.replacements.is_empty() {
             return out;
@@ -200,7 +200,7 @@ impl Members {
         out
     }
 
-    /// The members in a stored body, or `None` if it is not one. Safe for bytes of a peer.
+    /// Returns `None` if `body` is malformed. Safe for untrusted input.
     pub(crate) fn decode(body: &[u8]) -> Option<Self> {
         let mut rest = Input(body);
         let next_replica = rest.u64()?;
@@ -220,19 +220,22 @@ impl Members {
         let mut infos = BTreeMap::new();
         for _ in 0..replicas {
             let (id, directory) = (ReplicaId::new(rest.u64()?)?, rest.u128()?);
-            let (node, addresses) = take_texts(&mut rest)?;
+            let (node, addresses) = take_node_and_addresses(&mut rest)?;
             infos.insert(id, ReplicaInfo { id, node, directory, addresses });
         }
-        let (cordoned, replacements) =
-            if rest.0.is_empty() { Default::default() } else { take_plans(&mut rest)? };
+        let (cordoned, replacements) = if rest.0.is_empty() {
+            Default::default()
+        } else {
+            take_cordons_and_replacements(&mut rest)?
+        };
         let members = Self { membership, replicas: infos, next_replica, cordoned, replacements };
-        // Whatever was repeated or out of order is not what would have been written.
+        // Encoding the result again detects duplicates and a wrong order.
         (rest.0.is_empty() && members.is_valid() && members.encode() == body).then_some(members)
     }
 }
 
 /// The cordoned nodes and the replacements in a stored body.
-fn take_plans(
+fn take_cordons_and_replacements(
     rest: &mut Input<'_>,
 ) -> Option<(BTreeSet<NodeName>, BTreeMap<ReplicaId, ReplicaId>)> {
     let counts = [rest.u32()? as usize, rest.u32()? as usize];

@@ -1,11 +1,11 @@
-//! Opening a node's data directory.
+//! Opens the data directory of a node.
 //!
 //! ```text
 //!   lock        held while the node runs
 //!   identity    whose directory this is (see `identity`)
 //!   log/        the node log (see nbd-log)
 //!   meta.redb   homes of chunks, volumes, sessions (see `chunk::database`)
-//!   data        chunks at home, in slots of 64 KiB
+//!   data        chunks at checkpoint, in slots of 64 KiB
 //!   given-up-N  a replica of shard N that joins under a new id (see `given_up`)
 //! ```
 
@@ -42,10 +42,9 @@ use crate::shard::state::{Metadata, ShardState};
 use crate::shard::{Shard, ShardWriter};
 use crate::space::SpaceGauge;
 
-/// Name of the data file.
 const DATA_FILE: &str = "data";
 
-/// What a node's store is made with.
+/// The settings of a node's store.
 #[derive(Debug, Clone)]
 pub struct StoreOptions {
     /// The cluster. Fixed for the life of a data directory.
@@ -56,72 +55,71 @@ pub struct StoreOptions {
     pub shards: Vec<ShardId>,
     /// Size of a log segment. Fixed for the life of a data directory.
     pub segment_bytes: u64,
-    /// Most bytes that log segments may take.
+    /// Maximum total size of the log segments, in bytes.
     pub log_bytes_max: u64,
     /// Memory for recent log entries, in bytes.
     pub log_cache_bytes: usize,
-    /// Bytes of log after which it is time for a checkpoint. Well below `log_bytes_max`, so that
-    /// the log does not fill while one runs.
+    /// Bytes of log after which a checkpoint is due. Keep this well below `log_bytes_max`, so that
+    /// the log does not fill during a checkpoint.
     pub checkpoint_log_bytes: u64,
-    /// Memory for the homes of chunks, in bytes: about 200 for each chunk of 64 KiB.
+    /// Size of the chunk metadata cache, in bytes. Each 64 KiB chunk needs about 200.
     pub meta_cache_bytes: usize,
-    /// Bytes of disk that new chunks never take. At least 4 MiB is kept whatever is given.
+    /// Bytes of disk space that new chunks never use. Values below 4 MiB count as 4 MiB.
     pub space_reserve_bytes: u64,
-    /// Reads what the data of a membership entry says, for entries that are replayed; `None` if it
-    /// changes nothing.
+    /// Decodes a membership entry during replay. Returns `None` if the entry changes nothing.
     pub decode_change: fn(&[u8]) -> Option<MembershipChange>,
-    /// A rule to be broken on purpose. There are none without the feature `planted-faults`.
+    /// A planted fault. Always `None` without the feature `planted-faults`.
     pub fault: Option<StoreFault>,
-    /// Seed of everything random: the directory's id and the nonces of log segments. Draw it from
-    /// the system.
+    /// The seed for the directory id and the nonces of log segments. Take it from the operating
+    /// system.
     pub rng_seed: [u8; 32],
 }
 
-/// An open data directory, in parts that go to different threads.
+/// An open data directory. The caller moves the fields to different threads.
 #[derive(Debug)]
 pub struct NodeStore {
     /// Appends to the log.
     pub log: LogWriter,
     /// Reads the log.
     pub log_reader: LogReader,
-    /// The log's segments: someone has to prepare spares.
+    /// The log's segments. The caller must prepare spare segments.
     pub segments: Arc<SegmentPool>,
-    /// Brings what changed home, and frees log.
+    /// Flushes changes to the data file and frees log segments.
     pub checkpointer: Checkpointer,
-    /// The shards, in the order asked for.
+    /// The shards, in the order of [`StoreOptions::shards`].
     pub shards: Vec<RecoveredShard>,
-    /// Tells whether there is room.
+    /// Tracks free and reserved disk space.
     pub space: Arc<SpaceGauge>,
-    /// Whose directory it is.
+    /// The owner of the directory.
     pub identity: Identity,
-    /// Replicas that have given up their ids.
+    /// Markers for replicas that must rejoin under a new id.
     pub given_up: GivenUp,
-    /// Keeps other processes out. Hold it as long as anything else of this.
+    /// Keeps other processes out. Hold the lock while any other field is in use.
     pub lock: Box<dyn DiskLock>,
 }
 
 /// Why a data directory could not be opened.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
-    /// Another process has it open.
+    /// Another process has the directory open.
     #[error("the data directory {path:?} is in use by another process")]
     Locked {
         /// The lock file.
         path: PathBuf,
     },
-    /// It is not this node's.
+    /// The identity is invalid or does not match this node.
     #[error(transparent)]
     Identity(#[from] IdentityError),
-    /// It holds other shards than this node is to host.
-    #[error("the data directory holds shards {found:?}, but this node is to host {expected:?}")]
+    /// The shards in the directory differ from the configured ones.
+    #[error("the data directory holds shards {found:?}, but this node must host {expected:?}")]
     Shards {
-        /// The shards asked for.
+        /// The configured shards.
         expected: Vec<ShardId>,
-        /// The shards found.
+        /// The shards in the directory.
         found: Vec<ShardId>,
     },
-    /// The shards asked for are none, or one of them is named twice.
-    #[error("the list of shards is empty or names one twice")]
+    /// The list of shards is empty or has a duplicate.
+    #[error("the list of shards is empty or has a duplicate")]
     ShardList,
     /// The metadata database failed or is damaged.
     #[error(transparent)]
@@ -129,13 +127,13 @@ pub enum OpenError {
     /// The log failed or is damaged.
     #[error(transparent)]
     Log(#[from] LogOpenError),
-    /// The log could not be read again.
+    /// The log could not be read during replay.
     #[error(transparent)]
     LogRead(#[from] LogReadError),
     /// The log has a record of a shard that this node does not host.
     #[error("the log has records of shard {shard}, which this node does not host")]
     ForeignShard {
-        /// The shard.
+        /// The unexpected shard.
         shard: ShardId,
     },
     /// Entries are missing.
@@ -144,9 +142,9 @@ pub enum OpenError {
     /// The disk failed.
     #[error("cannot {action}")]
     Io {
-        /// What was being done.
+        /// The operation that failed.
         action: &'static str,
-        /// What the disk said.
+        /// The underlying I/O error.
         source: io::Error,
     },
 }
@@ -165,35 +163,35 @@ fn io_error(action: &'static str) -> impl FnOnce(io::Error) -> OpenError {
 }
 
 impl NodeStore {
-    /// Opens a data directory, or makes one in an empty directory; replays what no checkpoint
-    /// covers. Takes as long as reading the log.
+    /// Opens a data directory, or initialises an empty one. Reads the whole log, and replays the
+    /// committed entries after the last checkpoint.
     ///
     /// # Errors
-    /// [`OpenError`]. None of them is worth a retry, except [`OpenError::Locked`].
+    /// See [`OpenError`]. Only [`OpenError::Locked`] is worth a retry.
     pub fn open(disk: Arc<dyn Disk>, options: StoreOptions) -> Result<Self, OpenError> {
         let wanted: BTreeSet<ShardId> = options.shards.iter().copied().collect();
         if wanted.is_empty() || wanted.len() != options.shards.len() {
             return Err(OpenError::ShardList);
         }
-        // Before the lock, whose file would be left in a directory that is not ours.
+        // Check before locking, so that no lock file is left in an unrelated directory.
         Identity::refuse_foreign(&*disk)?;
         let lock = take_lock(&*disk)?;
         let mut rng = StdRng::from_seed(options.rng_seed);
         let StoreOptions { cluster, node, segment_bytes, .. } = &options;
         let identity = Identity::open(&*disk, cluster, node, *segment_bytes, &mut rng)?;
-        let mut home = Home::open(&disk, &wanted, options.meta_cache_bytes)?;
-        let (log, mut scans, end) = open_log(&disk, &options, &identity, rng, &home.records)?;
-        home.settle(&scans, &log.segments)?;
+        let mut checkpoint = LastCheckpoint::open(&disk, &wanted, options.meta_cache_bytes)?;
+        let (log, mut scans, end) = open_log(&disk, &options, &identity, rng, &checkpoint.records)?;
+        checkpoint.reconcile_with_log(&scans, &log.segments)?;
 
         let Log { writer: log, reader: log_reader, segments } = log;
         let space =
             SpaceGauge::new(Arc::clone(&disk), Arc::clone(&segments), options.space_reserve_bytes)
-                .map_err(io_error("ask for free space"))?;
+                .map_err(io_error("query the free disk space"))?;
         let (space, dirty) = (Arc::new(space), Arc::new(DirtyLog::default()));
         let replayed = scans.values().filter_map(ShardScan::first_position).min();
         dirty.start(replayed.unwrap_or(end));
 
-        let Home { base, records, mut metadata, slots } = home;
+        let LastCheckpoint { base, records, mut metadata, slots } = checkpoint;
         let members = metadata.iter().map(|(id, of)| (*id, Arc::clone(&of.members))).collect();
         let gate = Arc::new(PinGate::default());
         let (mut shards, mut shared) = (Vec::new(), Vec::new());
@@ -271,15 +269,15 @@ fn take_lock(disk: &dyn Disk) -> Result<Box<dyn DiskLock>, OpenError> {
     })
 }
 
-/// Everything of the last checkpoint.
-struct Home {
+/// The state that the last checkpoint stored.
+struct LastCheckpoint {
     base: Arc<Base>,
     records: BTreeMap<ShardId, ShardRecord>,
     metadata: BTreeMap<ShardId, Metadata>,
     slots: SlotMap,
 }
 
-impl Home {
+impl LastCheckpoint {
     fn open(
         disk: &Arc<dyn Disk>,
         wanted: &BTreeSet<ShardId>,
@@ -304,15 +302,15 @@ impl Home {
         let base = Arc::new(Base::new(database, data, cache_bytes)?);
         base.database().started();
         let records = contents.shards.iter().copied().collect();
-        Ok(Self { base, records, metadata: Metadata::sort(contents)?, slots })
+        Ok(Self { base, records, metadata: Metadata::by_shard(contents)?, slots })
     }
 }
 
-impl Home {
-    /// Takes over the votes found in the log, and lets the log know what it need not hold any more:
-    /// were it full of that, nothing could be appended, and no checkpoint would have a reason to
-    /// run. Nothing is freed yet, for followers may want it.
-    fn settle(
+impl LastCheckpoint {
+    /// Stores the votes found in the log, and marks the checkpointed part of the log as freeable.
+    /// Otherwise a log full of old entries would block appends, and nothing would trigger a
+    /// checkpoint. Frees no segment yet, because followers may need the entries.
+    fn reconcile_with_log(
         &mut self,
         scans: &BTreeMap<ShardId, ShardScan>,
         segments: &SegmentPool,
@@ -320,7 +318,7 @@ impl Home {
         let txn = self.base.database().write()?;
         let mut any_changed = false;
         for (&shard, record) in &mut self.records {
-            // Not the commit: it may only say what this directory is known to have applied.
+            // Keep the stored commit index. It may cover only entries that were applied here.
             let HardState { term, vote, .. } = scans[&shard].hard_state()?;
             let known = record.hard_state;
             record.hard_state = HardState { term, vote, ..known };
@@ -340,7 +338,7 @@ impl Home {
     }
 }
 
-/// Opens and scans the log. Also returns where it ends, roughly.
+/// Opens and scans the log. Also returns the approximate end position.
 fn open_log(
     disk: &Arc<dyn Disk>,
     options: &StoreOptions,
@@ -351,8 +349,8 @@ fn open_log(
     let mut scans: BTreeMap<_, _> =
         records.iter().map(|(id, record)| (*id, ShardScan::new(*id, *record))).collect();
     let mut foreign = None;
-    // For each shard the entries that lie behind its log floor, in the floor's own segment.
-    let mut behind: BTreeMap<ShardId, (LogIndex, LogIndex)> = BTreeMap::new();
+    // For each shard, the index range of the entries after its log floor, in the same segment.
+    let mut after_floor: BTreeMap<ShardId, (LogIndex, LogIndex)> = BTreeMap::new();
     let segment_of = |position: LogPosition| position.0 / options.segment_bytes;
     // The first segment has the sequence number 1.
     let mut end = LogPosition(options.segment_bytes);
@@ -365,17 +363,17 @@ fn open_log(
         match (scan, record) {
             (None, _) => foreign = Some(shard),
             (Some(scan), ScannedRecord::HardState(_, hard_state)) => {
-                scan.see_hard_state(hard_state);
+                scan.record_hard_state(hard_state);
             }
             (Some(scan), ScannedRecord::Entry(entry)) => {
                 let floor = records[&shard].log_floor;
                 if position > floor && segment_of(position) == segment_of(floor) {
                     let (lowest, highest) =
-                        behind.entry(shard).or_insert((entry.index, entry.index));
+                        after_floor.entry(shard).or_insert((entry.index, entry.index));
                     *lowest = entry.index.min(*lowest);
                     *highest = entry.index.max(*highest);
                 }
-                scan.see_entry(&entry, position);
+                scan.record_entry(&entry, position);
             }
         }
     };
@@ -390,7 +388,7 @@ fn open_log(
         Some(shard) => Err(OpenError::ForeignShard { shard }),
         None => {
             for (shard, record) in records {
-                log.segments.void(*shard, record.log_floor, behind.get(shard).copied());
+                log.segments.void(*shard, record.log_floor, after_floor.get(shard).copied());
                 let first = scans.get(shard).and_then(ShardScan::tail_begins);
                 log.segments.tail_begins(*shard, record.applied, first.unwrap_or(end));
             }

@@ -1,10 +1,9 @@
-//! What changed since the last checkpoint: for each volume, which blocks lie where in the log, and
-//! which ranges became zero. Pure memory; nothing here does I/O.
+//! The in-memory map of changes since the last checkpoint: the log positions of written blocks, and
+//! the cleared ranges. This module does no I/O.
 //!
-//! Readers look through up to two overlays, then the base (see [`crate::shard`]). Within one
-//! overlay a chunk is described by its [`OverlayChunk`] if it has one, else by the range of cleared
-//! chunks that contains it, else not at all. A chunk written after its range was cleared starts out
-//! as cleared, so that it never needs the range again.
+//! Readers check up to two overlays, then the base (see [`crate::shard`]). Within one overlay, an
+//! [`OverlayChunk`] takes precedence over a cleared range that contains it. A chunk that is written
+//! inside a cleared range starts out as cleared, so readers never need both.
 
 mod chunk;
 
@@ -28,32 +27,33 @@ pub(crate) struct ClearedRange {
     pub(crate) end: ChunkIndex,
     /// Hole or allocated zeroes.
     pub(crate) kind: ZeroKind,
-    /// For holes, the newest entry that cleared any chunk of the range. It can be newer than the
-    /// change of a chunk that was written after it was cleared: see [`VolumeOverlay::pieces`].
-    /// For allocated zeroes, the entry that cleared the whole range: this index is stored with each
-    /// chunk, and must not depend on what was cleared beside it.
+    /// For holes, the newest entry that cleared any chunk of the range. It can be newer than a
+    /// write into the range; see [`VolumeOverlay::pieces`].
+    ///
+    /// For allocated zeroes, the entry that cleared the whole range. This index is stored with each
+    /// chunk, so it must not depend on adjacent ranges.
     pub(crate) last_index: LogIndex,
 }
 
 impl ClearedRange {
-    /// Whether the two, side by side, can be told of as one.
-    fn joins(&self, other: &Self) -> bool {
+    /// Whether two adjacent ranges can be merged.
+    fn can_merge(&self, other: &Self) -> bool {
         let is_hole = self.kind == ZeroKind::Hole;
         self.kind == other.kind && (is_hole || self.last_index == other.last_index)
     }
 }
 
-/// What one overlay knows of one chunk.
+/// The state of one chunk in one overlay.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Layer<'a> {
-    /// Block by block.
+    /// Individual blocks changed.
     Chunk(&'a OverlayChunk),
-    /// Zero as a whole.
+    /// The whole chunk reads as zero.
     Cleared(ZeroKind),
 }
 
 impl<'a> Layer<'a> {
-    /// What `block` is in this layer, under its fragments.
+    /// The content of `block` in this layer, without its fragments.
     pub(crate) fn base(self, block: usize) -> BlockBase {
         match self {
             Self::Chunk(chunk) => chunk.base(block),
@@ -74,8 +74,8 @@ impl<'a> Layer<'a> {
 #[derive(Debug, Clone, Default)]
 pub(crate) struct VolumeOverlay {
     chunks: BTreeMap<ChunkIndex, OverlayChunk>,
-    /// Disjoint, in order; neighbours that can be are joined. Those that cannot are allocated
-    /// chunks, each of which has room on the disk.
+    /// Disjoint ranges, merged where possible. Only allocated zeroes prevent a merge, so disk space
+    /// limits the number of unmerged neighbours.
     cleared: BTreeMap<ChunkIndex, ClearedRange>,
     /// Chunks in ranges of [`ZeroKind::Zero`].
     zero_chunks: u64,
@@ -87,12 +87,12 @@ pub(crate) struct Overlay {
     volumes: BTreeMap<VolumeId, VolumeOverlay>,
     pending_chunks: u64,
     has_cleared: bool,
-    /// What was there of volumes that were deleted since. Kept until the overlay goes, for whoever
-    /// applies entries has no time to take it apart.
+    /// The changes of deleted volumes. They are dropped with the overlay, because freeing them at
+    /// once would stall the thread that applies entries.
     discarded: Vec<VolumeOverlay>,
 }
 
-/// Blocks of `[offset, offset + len)` chunk by chunk: (chunk, first block, end block).
+/// Splits a range of blocks by chunk. Yields (chunk, first block, end block).
 fn chunk_runs(
     first_block: u64,
     end_block: u64,
@@ -108,7 +108,7 @@ fn chunk_runs(
 }
 
 impl VolumeOverlay {
-    /// What is known of `chunk`.
+    /// The state of `chunk`, or `None` if it did not change.
     pub(crate) fn layer(&self, chunk: ChunkIndex) -> Option<Layer<'_>> {
         if let Some(found) = self.chunks.get(&chunk) {
             return Some(Layer::Chunk(found));
@@ -116,7 +116,7 @@ impl VolumeOverlay {
         self.cleared_at(chunk).map(|range| Layer::Cleared(range.kind))
     }
 
-    /// Whether `chunk` is described block by block.
+    /// Whether `chunk` has an [`OverlayChunk`].
     pub(crate) fn has_chunk(&self, chunk: ChunkIndex) -> bool {
         self.chunks.contains_key(&chunk)
     }
@@ -137,7 +137,7 @@ impl VolumeOverlay {
         self.cleared.range(chunk..).next().map(|(at, _)| *at)
     }
 
-    /// All chunks described block by block, in order.
+    /// All chunks that have an [`OverlayChunk`], in order.
     pub(crate) fn chunks(&self) -> impl Iterator<Item = (ChunkIndex, &OverlayChunk)> {
         self.chunks.iter().map(|(at, chunk)| (*at, chunk))
     }
@@ -147,9 +147,8 @@ impl VolumeOverlay {
         self.cleared.iter().map(|(start, range)| (*start, *range))
     }
 
-    /// Cuts a cleared range into runs of chunks, each with the newest entry that changed it. A
-    /// chunk that was written since is a run of its own, for the range's index says nothing about
-    /// it.
+    /// Splits a cleared range into runs, each with the newest entry that changed it. A chunk that
+    /// was written afterwards is a separate run, because the range's index does not apply to it.
     pub(crate) fn pieces(
         &self,
         start: ChunkIndex,
@@ -186,12 +185,12 @@ impl VolumeOverlay {
         found
     }
 
-    /// A write of `len` bytes at `offset` whose payload begins at `payload` in the log; `checksums`
-    /// holds one little-endian CRC32C for each block-sized piece.
+    /// Records a write whose payload starts at `payload` in the log. `checksums` has one
+    /// little-endian CRC32C for each block that the range touches.
     fn write(&mut self, index: LogIndex, range: ByteRange, payload: LogPosition, checksums: &[u8]) {
         let (offset, end) = (range.start(), range.end());
         let (first_block, end_block) = (offset / BLOCK_BYTES, end.div_ceil(BLOCK_BYTES));
-        assert!(checksums.len() as u64 == 4 * (end_block - first_block), "one checksum a piece");
+        assert!(checksums.len() as u64 == 4 * (end_block - first_block), "one checksum per block");
         let mut checksums = checksums.as_chunks::<4>().0.iter();
         for (chunk, from, to) in chunk_runs(first_block, end_block) {
             let start = chunk.0 * CHUNK_BYTES;
@@ -213,8 +212,8 @@ impl VolumeOverlay {
         }
     }
 
-    /// Blocks `first..end` read as zero. Whole chunks inside become a range: the cost does not
-    /// depend on its length, only on the chunks that were written there since the last checkpoint.
+    /// Clears the blocks `first..end`. Whole chunks become one range. The cost depends only on how
+    /// many of them were written since the last checkpoint, not on the length.
     fn clear(&mut self, index: LogIndex, first: u64, end: u64, kind: ZeroKind) {
         let per_chunk = BLOCKS_PER_CHUNK as u64;
         let whole = ChunkIndex(first.div_ceil(per_chunk))..ChunkIndex(end / per_chunk);
@@ -234,7 +233,7 @@ impl VolumeOverlay {
         }
     }
 
-    /// Zeroes for a part of one block.
+    /// Zeroes a range within one block.
     fn zero_part(&mut self, index: LogIndex, range: ByteRange) {
         let (start, end) = (range.start(), range.end());
         let block = start / BLOCK_BYTES;
@@ -247,7 +246,7 @@ impl VolumeOverlay {
 
     fn insert_cleared(&mut self, start: ChunkIndex, new: ClearedRange) {
         let (mut start, mut new) = (start, new);
-        // What sticks out of the new range to the left and to the right stays as it was.
+        // Keep the parts of old ranges that extend beyond the new range.
         if let Some((&left, &old)) = self.cleared.range(..start).next_back()
             && old.end > start
         {
@@ -265,14 +264,14 @@ impl VolumeOverlay {
         }
         if let Some((&left, &old)) = self.cleared.range(..start).next_back()
             && old.end == start
-            && old.joins(&new)
+            && old.can_merge(&new)
         {
             self.remove_cleared(left);
             start = left;
             new.last_index = new.last_index.max(old.last_index);
         }
         if let Some(&old) = self.cleared.get(&new.end)
-            && old.joins(&new)
+            && old.can_merge(&new)
         {
             self.remove_cleared(new.end);
             new.end = old.end;
@@ -298,19 +297,19 @@ impl VolumeOverlay {
         }
     }
 
-    fn absorb(&mut self, newer: &Self) {
+    fn merge(&mut self, newer: &Self) {
         for (start, range) in newer.cleared() {
             self.chunks.extract_if(start..range.end, |_, _| true).for_each(drop);
             self.insert_cleared(start, range);
         }
         for (at, chunk) in newer.chunks() {
-            self.chunk_mut(at, chunk.last_index()).absorb(chunk);
+            self.chunk_mut(at, chunk.last_index()).merge(chunk);
         }
     }
 }
 
 fn fragment(start: u64, end: u64, source: FragmentSource) -> Fragment {
-    let within = |at: u64| u16::try_from(at).expect("a place within a block");
+    let within = |at: u64| u16::try_from(at).expect("an offset within a block");
     Fragment { start: within(start), end: within(end), source }
 }
 
@@ -325,7 +324,7 @@ impl Overlay {
         self.volumes.iter().map(|(id, volume)| (*id, volume))
     }
 
-    /// The chunks with changes, volume by volume; those in cleared ranges are not among them.
+    /// The chunks of each volume that have an [`OverlayChunk`]. Cleared ranges are not included.
     pub(crate) fn changed_chunks(
         &self,
     ) -> impl Iterator<Item = (VolumeId, impl Iterator<Item = ChunkIndex>)> {
@@ -359,8 +358,8 @@ impl Overlay {
         self.change(volume, |v| v.write(index, range, payload, checksums));
     }
 
-    /// Applies a trim: the whole blocks of `[start, end)` become holes, its edges stay. A partial
-    /// last block of the volume counts as whole when the trim reaches its end.
+    /// Applies a trim: whole blocks become holes, and partly covered blocks stay unchanged. A short
+    /// last block of the volume counts as whole if the trim reaches its end.
     pub(crate) fn trim(
         &mut self,
         volume: VolumeId,
@@ -405,8 +404,8 @@ impl Overlay {
         });
     }
 
-    /// The entry at `index` deletes `volume`: all of it is holes. Takes the same time whatever the
-    /// overlay has of it.
+    /// Turns all of a deleted volume into holes. The time does not depend on the number of changed
+    /// chunks.
     pub(crate) fn delete(&mut self, volume: VolumeId, index: LogIndex) {
         self.has_cleared = true;
         if let Some(old) = self.volumes.remove(&volume) {
@@ -417,11 +416,11 @@ impl Overlay {
         self.change(volume, |v| v.clear(index, 0, blocks, ZeroKind::Hole));
     }
 
-    /// Lays `newer` over this overlay.
-    pub(crate) fn absorb(&mut self, newer: &Self) {
+    /// Merges `newer` into this overlay.
+    pub(crate) fn merge(&mut self, newer: &Self) {
         self.has_cleared |= newer.has_cleared;
         for (id, volume) in newer.volumes() {
-            self.change(id, |v| v.absorb(volume));
+            self.change(id, |v| v.merge(volume));
         }
     }
 
@@ -433,8 +432,8 @@ impl Overlay {
     }
 }
 
-/// End, in blocks, of the whole blocks before byte `end`. The end of the volume rounds up: nothing
-/// behind it can be read.
+/// The exclusive index of the last whole block before byte `end`. Rounds up at the end of the
+/// volume, because later bytes cannot be read.
 const fn whole_end(end: u64, volume_size: u64) -> u64 {
     if end == volume_size { end.div_ceil(BLOCK_BYTES) } else { end / BLOCK_BYTES }
 }

@@ -1,17 +1,19 @@
-//! What a scan of the log says of each shard.
+//! Recovers each shard from a scan of the log.
 //!
 //! ```text
 //!   entries:  kept for followers | replayed now | tail
 //!             ───────────────────┼──────────────┼──────────▶ index
-//!             home already, up   │ up to commit │ may yet be superseded
+//!             flushed, up        │ up to commit │ may yet be superseded
 //!             to the checkpoint's applied index
 //! ```
 //!
-//! The newest record of an index counts, and makes what was above it void: records are seen in the
-//! order of writing, so an entry at an index cuts off everything from that index on. Not so a copy,
-//! which has the term of the one before it: it is the same entry at another place. What comes
-//! before copies in the log may have been let go, so that gaps count only at the end. Entries that
-//! do not lie behind the shard's log floor are void from the start: a snapshot took their place.
+//! The scan sees records in the order of writing.
+//!
+//! - An entry supersedes all earlier entries with the same or a higher index.
+//! - An entry with the same index and term as an earlier one is a relocated copy, and supersedes
+//!   nothing.
+//! - Segments before such copies may have been freed, so gaps are checked only after the scan.
+//! - Entries at or before the shard's log floor are ignored, because a snapshot replaced them.
 
 use bytes::{Bytes, BytesMut};
 use nbd_log::log::{EntryKind, HardState, LogPosition, LogReadError, LogReader, ScannedEntry};
@@ -39,14 +41,14 @@ pub struct RecoveredShard {
     pub raft: RaftRecovered,
 }
 
-/// Entry that Raft has not been told to be committed, or not yet.
+/// A log entry that is not known to be committed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TailEntry {
-    /// Its place in the group's log.
+    /// The index in the group's log.
     pub index: LogIndex,
-    /// The term of the leader that made it.
+    /// The term of the leader that created the entry.
     pub term: Term,
-    /// What `data` means to Raft.
+    /// The Raft entry type.
     pub kind: EntryKind,
     /// The payload.
     pub data: Bytes,
@@ -54,24 +56,24 @@ pub struct TailEntry {
     pub position: LogPosition,
 }
 
-/// Where an entry lies, so that it can be sent to followers.
+/// The location of an entry in the log, for sending the entry to followers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct EntryLocation {
-    /// Its place in the group's log.
+    /// The index in the group's log.
     pub index: LogIndex,
-    /// The term of the leader that made it.
+    /// The term of the leader that created the entry.
     pub term: Term,
-    /// What its data means to Raft.
+    /// The Raft entry type.
     pub kind: EntryKind,
-    /// Where its data begins in the log.
+    /// The start of the entry's data in the log.
     pub position: LogPosition,
-    /// Bytes of its data.
+    /// The length of the data, in bytes.
     pub len: usize,
-    /// CRC32C of all its data: what is read back for a follower is what was logged.
+    /// CRC32C of the data, which is verified when the entry is read back.
     pub crc: u32,
 }
 
-/// What Raft needs to go on where it was.
+/// The state from which Raft resumes after a restart.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RaftRecovered {
     /// Newest term and vote on disk; `commit >= applied`.
@@ -80,29 +82,26 @@ pub struct RaftRecovered {
     pub membership: Membership,
     /// Last entry that the state machine has applied.
     pub applied: LogIndex,
-    /// Last entry, and its term, that is not in the log any more as far as Raft is concerned. May
-    /// lie below what the checkpoint covers.
+    /// The index and term of the last compacted entry. May be below the checkpoint's index.
     pub compacted: (LogIndex, Term),
-    /// Term of every entry behind `compacted`, up to the last one.
+    /// The term of each entry after `compacted`.
     pub terms: Vec<Term>,
-    /// Every entry behind `compacted`, up to the last one. Those up to the checkpoint's index stay
-    /// only as long as [`nbd_log::log::SegmentPool`] keeps them.
+    /// All entries after `compacted`. Checkpointed entries stay readable only while
+    /// [`nbd_log::log::SegmentPool`] retains them.
     pub kept: Vec<EntryLocation>,
-    /// Entries behind `applied`.
+    /// The entries after `applied`.
     pub tail: Vec<TailEntry>,
 }
 
-/// The log has entries, but not all that must be there.
+/// The log lacks entries that recovery needs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error(
-    "the log of shard {shard} has no entry {expected}, though there is evidence of entry {found}"
-)]
+#[error("the log of shard {shard} has no entry {expected}, although it had reached entry {found}")]
 pub struct MissingEntries {
-    /// The shard.
+    /// The affected shard.
     pub shard: ShardId,
-    /// The entry that had to come.
+    /// The first missing entry.
     pub expected: LogIndex,
-    /// A later entry that is there, or that is known to have been committed.
+    /// A later entry that is in the log, or is known to be committed.
     pub found: LogIndex,
 }
 
@@ -111,58 +110,58 @@ pub struct MissingEntries {
 pub(crate) struct ShardScan {
     shard: ShardId,
     checkpoint: ShardRecord,
-    /// Entries without a gap.
+    /// Entries with consecutive indexes.
     entries: Vec<EntryLocation>,
     hard_state: Option<HardState>,
-    /// The gap before `entries`, if there were others that they do not follow.
+    /// The most recent gap, just before `entries`.
     gap: Option<MissingEntries>,
     /// Some entries may be copies of earlier ones.
     has_copies: bool,
 }
 
-/// What Raft's log begins behind, and the entries from there on.
-struct Kept {
+/// The last compacted entry, and the entries after it.
+struct RetainedLog {
     compacted: (LogIndex, Term),
     entries: Vec<EntryLocation>,
 }
 
 impl ShardScan {
-    /// A scan that has seen nothing, on top of a checkpoint.
+    /// Starts a scan on top of a checkpoint.
     pub(crate) const fn new(shard: ShardId, checkpoint: ShardRecord) -> Self {
         let (hard_state, gap, has_copies) = (None, None, false);
         Self { shard, checkpoint, entries: Vec::new(), hard_state, gap, has_copies }
     }
 
-    /// The last entry that is known of.
+    /// The highest index in the checkpoint or the log.
     fn last(&self) -> LogIndex {
         let applied = self.checkpoint.applied;
         self.entries.last().map_or(applied, |entry| entry.index.max(applied))
     }
 
-    /// A hard state: the last one counts.
-    pub(crate) const fn see_hard_state(&mut self, hard_state: HardState) {
+    /// Records a hard state. The last one wins.
+    pub(crate) const fn record_hard_state(&mut self, hard_state: HardState) {
         self.hard_state = Some(hard_state);
     }
 
-    /// An entry: it voids what was at its index and above.
-    pub(crate) fn see_entry(&mut self, entry: &ScannedEntry<'_>, position: LogPosition) {
+    /// Records an entry. Unless it is a copy, it supersedes all entries from its index on.
+    pub(crate) fn record_entry(&mut self, entry: &ScannedEntry<'_>, position: LogPosition) {
         if position <= self.checkpoint.log_floor {
             return;
         }
         let (index, term, kind, len) = (entry.index, entry.term, entry.kind, entry.data.len());
-        let place = EntryLocation { index, term, kind, position, len, crc: crc32c(entry.data) };
+        let location = EntryLocation { index, term, kind, position, len, crc: crc32c(entry.data) };
         match self.entries.first().and_then(|first| index.0.checked_sub(first.index.0)) {
             Some(nth) if nth <= self.entries.len() as u64 => {
                 if let Some(known) = self.entries.get_mut(to_usize(nth))
                     && known.term == term
                 {
-                    *known = place;
+                    *known = location;
                     self.has_copies = true;
                     return;
                 }
                 self.entries.truncate(to_usize(nth));
             }
-            // Everything so far is void, or of no use unless it is home already.
+            // The earlier entries are superseded, or are cut off by a gap.
             _ => {
                 let (shard, expected) = (self.shard, self.last().next());
                 self.gap = Some(MissingEntries { shard, expected, found: index });
@@ -170,7 +169,7 @@ impl ShardScan {
                 self.entries.clear();
             }
         }
-        self.entries.push(place);
+        self.entries.push(location);
     }
 
     /// The gap between the checkpoint and the entries, if there is one.
@@ -186,23 +185,22 @@ impl ShardScan {
         replayed.map(|entry| entry.position).min()
     }
 
-    /// From where on the log must be kept for the entries to be replayed: a later scan that begins
-    /// there finds them all. `None`: from nowhere, there are none.
+    /// The position from which the log must be kept, so that a later scan finds all entries after
+    /// the checkpoint. `None` if there are no such entries.
     pub(crate) fn tail_begins(&self) -> Option<LogPosition> {
         let applied = self.checkpoint.applied;
         let first = self.entries.iter().find(|entry| entry.index > applied)?.position;
-        // A crash may have cut copies short. They then lie behind entries that come after them: a
-        // scan that began with those entries would take the copies for entries that supersede them.
-        // Nothing here tells whether that is so. If the log is held up again, a complete set of
-        // copies lets go of all that lies before.
+        // A crash may have interrupted a relocation. The copies then follow entries with higher
+        // indexes. A scan that starts at those entries would wrongly let the copies supersede them.
+        // This case cannot be detected here, so keep the whole log. If the log fills again, a
+        // complete relocation frees the older segments.
         Some(if self.has_copies { LogPosition(0) } else { first })
     }
 
-    /// The hard state to go on with, once all records were seen.
+    /// The hard state from which Raft resumes. Call this after the scan.
     ///
     /// # Errors
-    /// [`MissingEntries`] when the entries have a gap, or end before what the checkpoint knows to
-    /// be committed.
+    /// [`MissingEntries`] if the entries have a gap, or end before the checkpoint's commit index.
     pub(crate) fn hard_state(&self) -> Result<HardState, MissingEntries> {
         if let Some(missing) = self.missing() {
             return Err(missing);
@@ -214,34 +212,34 @@ impl ShardScan {
         }
         let newest = self.hard_state.unwrap_or(known);
         let mut hard_state = newer_vote(known, newest);
-        // A hard state may come before the entries it speaks of, and a crash in between.
+        // A hard state may precede the entries that it commits, and a crash may lose those entries.
         hard_state.commit = known.commit.max(newest.commit.min(last)).max(self.checkpoint.applied);
         Ok(hard_state)
     }
 
-    /// What Raft's log is to be.
-    fn kept(&mut self) -> Kept {
+    /// Selects the entries that form Raft's log.
+    fn kept(&mut self) -> RetainedLog {
         let ShardRecord { applied, applied_term, .. } = self.checkpoint;
         let mut entries = std::mem::take(&mut self.entries);
         if entries.last().is_some_and(|last| last.index < applied) {
-            // They do not reach what the checkpoint covers.
+            // A gap separates these entries from the checkpoint.
             entries.clear();
         }
         let compacted = match entries.first() {
             None => (applied, applied_term),
             Some(first) if first.index == applied.next() => (applied, applied_term),
             Some(first) if first.index == LogIndex::ZERO.next() => (LogIndex::ZERO, Term::ZERO),
-            // Nothing tells the term of the entry before the first: the first takes its part.
+            // The previous entry's term is unknown, so treat the first entry as compacted.
             Some(first) => {
                 let compacted = (first.index, first.term);
                 entries.remove(0);
                 compacted
             }
         };
-        Kept { compacted, entries }
+        RetainedLog { compacted, entries }
     }
 
-    /// Replays what is committed, and hands the rest to Raft.
+    /// Applies the committed entries, and returns the rest for Raft.
     pub(crate) fn replay(
         mut self,
         writer: &mut ShardWriter,
@@ -249,7 +247,7 @@ impl ShardScan {
         decode_change: DecodeChange,
     ) -> Result<RaftRecovered, ReplayError> {
         let hard_state = self.hard_state()?;
-        let Kept { compacted, entries: kept } = self.kept();
+        let RetainedLog { compacted, entries: kept } = self.kept();
         let mut tail = Vec::new();
         for entry in kept.iter().filter(|entry| entry.index > self.checkpoint.applied) {
             let EntryLocation { index, term, kind, position, len, crc } = *entry;
@@ -267,7 +265,7 @@ impl ShardScan {
                     decode_change(&data).map_or(Applied::Empty, Applied::Membership)
                 }
             };
-            // The outcomes were answered, or will be asked for again.
+            // Clients already have these outcomes, or will repeat their requests.
             let _outcomes = writer.apply(index, term, applied, position);
         }
         let (applied, membership) = (hard_state.commit, writer.membership());
@@ -276,7 +274,7 @@ impl ShardScan {
     }
 }
 
-/// Reads what a membership entry says; `None` if it changes nothing.
+/// Decodes a membership entry. Returns `None` if the entry changes nothing.
 pub(crate) type DecodeChange = fn(&[u8]) -> Option<MembershipChange>;
 
 /// Why a shard's log could not be replayed.

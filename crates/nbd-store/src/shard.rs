@@ -1,22 +1,23 @@
-//! One shard's state machine: what its log entries have made of its volumes.
+//! The state machine of one shard.
 //!
 //! ```text
 //!               ShardWriter::apply (one thread)
 //!                     │
 //!   ┌───────── state (one lock) ─────────┐
-//!   │ active overlay   since the freeze  │ ◀── resolve: newest layer that knows the block
-//!   │ frozen overlay   being written home│
+//!   │ active overlay   since the freeze  │ ◀── resolve: newest layer that has the block
+//!   │ frozen overlay   being flushed     │
 //!   │ sessions, volumes, counter, pin    │
 //!   └────────────────────────────────────┘
-//!     base: chunks at home (shared by all shards of the node, see `chunk`)
+//!     base: chunks in the data file (shared by all shards of the node, see `chunk`)
 //! ```
 //!
-//! - [`state`]: applying commands; the verdict comes from the log alone.
+//! - [`state`]: applies commands. Each outcome depends only on the log.
 //! - [`reader`]: lookups and [`reader::ShardReader::resolve`].
 //! - [`plan`]: [`plan::ReadPlan`], which fetches and verifies without the lock.
 //! - [`list`]: volumes, page by page.
 //! - [`status`]: which ranges are holes or zeroes.
-//! - [`pins`]: when nobody reads a place any more.
+//! - [`source`], [`snapshot`]: data for the resync, scrub and repair of replicas.
+//! - [`pins`]: keeps slots and log segments unchanged while reads use them.
 //!
 //! **Invariant.** The lock is never held across I/O, and only the writer and the checkpointer take
 //! it for writing.
@@ -42,7 +43,7 @@ use crate::chunk::Base;
 use crate::dirty::DirtyLog;
 use crate::space::SpaceGauge;
 
-/// What the writer, the readers and the checkpointer of a shard share.
+/// The state that a shard's writer, its readers and the checkpointer share.
 #[derive(Debug)]
 pub(crate) struct Shard {
     pub(crate) id: ShardId,
@@ -53,10 +54,10 @@ pub(crate) struct Shard {
     pub(crate) dirty: Arc<DirtyLog>,
 }
 
-/// What a committed entry asks for.
+/// The content of a committed entry.
 #[derive(Debug, Clone, Copy)]
 pub enum Applied<'a> {
-    /// These commands.
+    /// One or more encoded commands.
     Command(&'a Bytes),
     /// A change of the group's membership.
     Membership(MembershipChange),
@@ -65,7 +66,7 @@ pub enum Applied<'a> {
 }
 
 impl Applied<'_> {
-    /// Bytes of log that are known to belong to the entry.
+    /// The length of the commands in bytes, or 0 for other entries.
     const fn data_len(self) -> u64 {
         match self {
             Self::Command(data) => data.len() as u64,
@@ -88,7 +89,7 @@ impl ShardWriter {
     /// Applies the entry at `index`, whose data begins at `data_position` in the log, and returns
     /// one outcome for each of its commands. No I/O, about a microsecond for a 4 KiB write.
     ///
-    /// When the data is malformed, the outcome for the bad command is the last.
+    /// A malformed header ends the entry: its rejection is the last outcome.
     ///
     /// # Panics
     /// If `index` does not follow the last one applied: consensus hands out entries in order.
@@ -104,7 +105,7 @@ impl ShardWriter {
         let outcomes = state.apply(index, term, entry, data_position);
         let pending = state.active.pending_chunks();
         let has_cleared = state.active.has_cleared();
-        // Before the lock is let go: a freeze must not come between the change and its count.
+        // Update the gauge under the lock, so that a freeze never sees an uncounted change.
         self.shard.space.pending_changed(pending_before, pending);
         if has_cleared {
             self.shard.space.set_cleared(true);

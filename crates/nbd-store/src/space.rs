@@ -1,16 +1,16 @@
-//! Room: whether a mutation can be taken without the disk running full later.
+//! Space reservation: accepts a mutation only if a checkpoint will have the disk space for it.
 //!
-//! What is in the log has been promised, so room for it must be certain before it is proposed. The
-//! gauge compares, in slots:
+//! A log entry cannot be taken back, so its space must be reserved before it is proposed. The gauge
+//! compares two numbers of slots:
 //!
 //! ```text
-//!   room    = free slots + what the disk can still give - reserve - SPARE_SLOTS
-//!   claimed = chunks in the overlays (each may need a slot) + grants not yet applied
+//!   usable  = free slots + free disk space - reserve - SPARE_SLOTS
+//!   claimed = chunks in the overlays (each may need a slot) + reservations not yet applied
 //! ```
 //!
-//! `claimed` is an upper bound: most chunks that change have a slot already. While it fits, the
-//! answer is a few atomic operations. Only when it does not are chunks looked up one by one, those
-//! of the mutation and those pending.
+//! `claimed` is an upper bound, because most changed chunks already have a slot. While `claimed`
+//! fits, a reservation takes a few atomic operations. Otherwise the mutation's chunks and the
+//! pending chunks are looked up one by one.
 
 use std::fmt;
 use std::io;
@@ -24,16 +24,16 @@ use nbd_model::limits::{BLOCK_BYTES, CHUNK_BYTES};
 
 use crate::limits::{META_BYTES_PER_CHUNK, META_HEADROOM_BYTES, SPARE_SLOTS};
 
-/// What a mutation does, as far as room is concerned.
+/// The kind of a mutation, which determines the space that it needs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ReservationKind {
-    /// A write.
+    /// A write may need a slot for each chunk that it touches.
     Write,
-    /// A trim: needs no room.
+    /// A trim needs no space.
     Trim,
-    /// A write-zeroes.
+    /// A write-zeroes needs space only for partial blocks, unless `no_hole` is set.
     WriteZeroes {
-        /// The range stays allocated, and so needs room.
+        /// The whole range stays allocated, and therefore needs space.
         no_hole: bool,
     },
 }
@@ -41,19 +41,19 @@ pub enum ReservationKind {
 /// Whether a mutation may be proposed.
 #[derive(Debug)]
 pub enum ReservationResult {
-    /// Yes. Hold the grant until the mutation was applied, or was given up.
+    /// The space is reserved. Hold the reservation until the mutation is applied or abandoned.
     Reserved(SpaceReservation),
-    /// Perhaps: a checkpoint has to tell what the changes under way really need. Run one and ask
-    /// again.
+    /// The result depends on the space that pending changes really need. Run a checkpoint and
+    /// retry.
     NeedCheckpoint,
-    /// Yes, but not yet. The mutation needs no new space, but no checkpoint finds room on a full
-    /// disk, and the rest of the log is kept for what makes room. Ask again later.
+    /// Retry later. The mutation needs no new space, but checkpoints fail on a full disk, and the
+    /// rest of the log is kept for trims.
     Later,
-    /// No: the disk is full.
+    /// The disk is full.
     NoSpace,
 }
 
-/// Room held for a mutation until it is dropped.
+/// Disk space that is set aside for a mutation. Dropping the value releases the space.
 #[derive(Debug)]
 pub struct SpaceReservation {
     gauge: Arc<SpaceGauge>,
@@ -61,52 +61,52 @@ pub struct SpaceReservation {
     tally: Option<Arc<ReservationTally>>,
 }
 
-/// Counts the slots of a shard's grants. Both numbers only grow, but for a grant that is refused
-/// as soon as it was counted.
+/// Counts the slots in a shard's reservations. Both counters only grow, except that a rejected
+/// reservation is briefly counted.
 #[derive(Debug, Default)]
 pub struct ReservationTally {
-    granted: AtomicU64,
-    ended: AtomicU64,
+    reserved: AtomicU64,
+    released: AtomicU64,
 }
 
-/// How much room a node has, in slots.
+/// The disk space of a node, in slots.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SpaceStatus {
     /// Free slots of the data file.
     pub file: u64,
-    /// Slots that the disk can still give. Other nodes on the disk see the same ones.
+    /// Slots that fit in the free disk space. Other nodes on the same disk count this space too.
     pub disk: u64,
-    /// Slots that are spoken for, those included that are always kept back.
+    /// Slots that are pending, reserved, or kept as spares.
     pub claimed: u64,
-    /// No checkpoint finds room, and the rest of the log is kept for what makes room.
+    /// Checkpoints lack space, and the rest of the log is kept for mutations that free space.
     pub trims_only: bool,
 }
 
-/// A node's room. Shared by whoever admits mutations, the shard writers and the checkpointer;
-/// atomics only, since each number is an estimate on the safe side by itself.
+/// Tracks the free and claimed space of a node. Sessions, shard writers and the checkpointer share
+/// the gauge. It needs no lock, because each counter is a conservative estimate by itself.
 pub struct SpaceGauge {
     disk: Arc<dyn Disk>,
     segments: Arc<SegmentPool>,
-    /// Never given out.
+    /// Disk space that reservations never use.
     reserve_bytes: u64,
-    /// Slots that the disk could still give, the reserve left, when last asked.
+    /// Slots that fitted in the free disk space at the last refresh, excluding the reserve.
     disk_slots: AtomicU64,
     /// Slots that are free for the next checkpoint, or will be during it.
     free_slots: AtomicU64,
     /// Chunks in overlays, active and frozen.
     pending: AtomicU64,
-    /// Slots in grants.
-    granted: AtomicU64,
-    /// A range was cleared since the last checkpoint, so that one may free slots.
+    /// Slots in live reservations.
+    reserved: AtomicU64,
+    /// A range was cleared since the last checkpoint, so the next one may free slots.
     cleared: AtomicBool,
-    /// The last checkpoint found no room: what is in the log cannot be brought home for now.
-    starved: AtomicBool,
+    /// The last checkpoint ran out of space, so the log cannot be flushed for now.
+    checkpoint_lacks_space: AtomicBool,
 }
 
 impl fmt::Debug for SpaceGauge {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("SpaceGauge")
-            .field("room_slots", &self.room())
+            .field("usable_slots", &self.usable())
             .field("claimed_slots", &self.claimed())
             .finish_non_exhaustive()
     }
@@ -114,65 +114,66 @@ impl fmt::Debug for SpaceGauge {
 
 impl Drop for SpaceReservation {
     fn drop(&mut self) {
-        self.gauge.granted.fetch_sub(self.slots, Ordering::Relaxed);
+        self.gauge.reserved.fetch_sub(self.slots, Ordering::Relaxed);
         if let Some(tally) = &self.tally {
-            tally.ended.fetch_add(self.slots, Ordering::Relaxed);
+            tally.released.fetch_add(self.slots, Ordering::Relaxed);
         }
     }
 }
 
 impl SpaceReservation {
-    /// Slots that it holds: those that the mutation needs, or more.
+    /// The number of reserved slots. May be more than the mutation needs.
     #[must_use]
     pub const fn slots(&self) -> u64 {
         self.slots
     }
 
-    /// Gives up all but `slots` of them. For a grant that is in no tally yet.
+    /// Releases all but `slots` slots. Has no effect once the reservation is in a tally.
     pub fn shrink_to(&mut self, slots: u64) {
         if slots < self.slots && self.tally.is_none() {
-            self.gauge.granted.fetch_sub(self.slots - slots, Ordering::Relaxed);
+            self.gauge.reserved.fetch_sub(self.slots - slots, Ordering::Relaxed);
             self.slots = slots;
         }
     }
 
-    /// Counts its slots in a tally that must not pass `limit`. Returns whether there was room for
-    /// them: if not, nothing was counted.
+    /// Adds the slots to `tally`. Returns `false` and counts nothing if the tally would exceed
+    /// `limit`.
     pub fn count_in(&mut self, tally: &Arc<ReservationTally>, limit: u64) -> bool {
-        // Added first, as in `SpaceGauge::grant`: two that compete never take the same room.
-        let before = tally.granted.fetch_add(self.slots, Ordering::Relaxed);
+        // Add before checking, so that concurrent reservations never take the same space.
+        let before = tally.reserved.fetch_add(self.slots, Ordering::Relaxed);
         let fits = before.saturating_add(self.slots) <= limit;
         if fits {
             self.tally = Some(Arc::clone(tally));
         } else {
-            tally.granted.fetch_sub(self.slots, Ordering::Relaxed);
+            tally.reserved.fetch_sub(self.slots, Ordering::Relaxed);
         }
         fits
     }
 }
 
 impl ReservationTally {
-    /// Slots of all grants so far.
+    /// The total number of slots ever reserved.
     #[must_use]
     pub fn granted(&self) -> u64 {
-        self.granted.load(Ordering::Relaxed)
+        self.reserved.load(Ordering::Relaxed)
     }
 
-    /// Of those, the slots of grants that have ended: their mutations were applied or given up.
+    /// The total number of slots released, because their mutations were applied or abandoned.
     #[must_use]
     pub fn ended(&self) -> u64 {
-        self.ended.load(Ordering::Relaxed)
+        self.released.load(Ordering::Relaxed)
     }
 }
 
 impl ReservationKind {
-    /// Whether such a mutation can free slots, and so is let through to the last.
+    /// Whether the mutation can free slots. Such mutations may use the rest of the log on a full
+    /// disk.
     #[must_use]
     pub const fn makes_room(self) -> bool {
         matches!(self, Self::Trim | Self::WriteZeroes { no_hole: false })
     }
 
-    /// The chunks that the mutation may need room for, as at most two ranges.
+    /// The chunks that may need a slot, as at most two ranges.
     pub(crate) fn chunks(self, offset: u64, len: u64) -> impl Iterator<Item = Range<u64>> {
         let end = offset.saturating_add(len);
         let whole = offset / CHUNK_BYTES..end.div_ceil(CHUNK_BYTES);
@@ -181,7 +182,7 @@ impl ReservationKind {
             Self::Trim => (none.clone(), none),
             Self::Write | Self::WriteZeroes { no_hole: true } => (whole, none),
             Self::WriteZeroes { no_hole: false } => {
-                // Only the edges, as far as they are parts of blocks, are written.
+                // Only partial blocks at the edges are written.
                 let edge = |at: u64| {
                     let chunk = at / CHUNK_BYTES;
                     if at.is_multiple_of(BLOCK_BYTES) { 0..0 } else { chunk..chunk + 1 }
@@ -194,14 +195,14 @@ impl ReservationKind {
     }
 }
 
-/// Bytes that the log's files may still grow by.
+/// The number of bytes by which the log's files may still grow.
 pub(crate) fn log_growth(segments: &SegmentPool) -> u64 {
     segments.bytes_max().saturating_sub(segments.file_bytes())
 }
 
 impl SpaceGauge {
-    /// The gauge of the node on `disk`, of which `reserve_bytes` are never given out (nor, whatever
-    /// that is, what the metadata database needs to go on).
+    /// Creates a gauge that keeps `reserve_bytes` of `disk` free, and at least the headroom of the
+    /// metadata database.
     pub(crate) fn new(
         disk: Arc<dyn Disk>,
         segments: Arc<SegmentPool>,
@@ -214,38 +215,39 @@ impl SpaceGauge {
             disk_slots: AtomicU64::new(0),
             free_slots: AtomicU64::new(0),
             pending: AtomicU64::new(0),
-            granted: AtomicU64::new(0),
+            reserved: AtomicU64::new(0),
             cleared: AtomicBool::new(false),
-            starved: AtomicBool::new(false),
+            checkpoint_lacks_space: AtomicBool::new(false),
         };
         gauge.refresh()?;
         Ok(gauge)
     }
 
-    /// Asks the disk how much it has left. Others may fill it too, so do this every second or so.
+    /// Measures the free disk space. Call this about once a second, because other programs may fill
+    /// the disk.
     ///
     /// # Errors
-    /// Whatever the disk says.
+    /// An I/O error.
     pub fn refresh(&self) -> io::Result<()> {
-        // What the log may still grow by is spoken for: it must never be what runs out.
+        // Set aside space for the log's growth, so that the log never runs out first.
         let kept = self.reserve_bytes + log_growth(&self.segments);
         let bytes = self.disk.space_available()?.saturating_sub(kept);
         self.disk_slots.store(bytes / (CHUNK_BYTES + META_BYTES_PER_CHUNK), Ordering::Relaxed);
         Ok(())
     }
 
-    /// Bytes that new chunks may still take, as of the last look. None if the last checkpoint found
-    /// no room, whatever the data file has.
+    /// The bytes available for new chunks, as of the last refresh. Returns 0 if the last checkpoint
+    /// ran out of space, even if slots are free.
     #[must_use]
     pub fn available_bytes(&self) -> u64 {
-        if self.starved.load(Ordering::Relaxed) {
+        if self.checkpoint_lacks_space.load(Ordering::Relaxed) {
             return 0;
         }
-        self.room().saturating_sub(self.claimed()) * CHUNK_BYTES
+        self.usable().saturating_sub(self.claimed()) * CHUNK_BYTES
     }
 
-    /// A grant, if there is clearly room. Never blocks. `None` means that
-    /// [`crate::ShardReader::admit`] has to look, on a thread that may block.
+    /// Reserves space without blocking if there is clearly enough. After `None`, call
+    /// [`crate::ShardReader::admit`] on a thread that may block.
     #[must_use]
     pub fn admit_fast(
         self: &Arc<Self>,
@@ -257,53 +259,52 @@ impl SpaceGauge {
             return None;
         }
         let needed = kind.chunks(offset, len).map(|range| range.end - range.start).sum();
-        self.grant(needed, 0)
+        self.reserve_slots(needed, 0)
     }
 
-    /// While checkpoints find no room, the log fills. Its second half is kept for what may make
-    /// room: it would be too late for a trim once the log is full.
+    /// Whether `kind` is barred from the log. The log fills while checkpoints lack space. Its
+    /// second half is kept for trims, because a full log could not accept them.
     pub(crate) fn log_is_for_trims_only(&self, kind: ReservationKind) -> bool {
         !kind.makes_room() && self.keeps_log_for_trims()
     }
 
-    /// Whether no checkpoint finds room, and only the part of the log is left that is kept for what
-    /// makes room.
+    /// Whether checkpoints lack space and only the half of the log that is kept for trims remains.
     #[must_use]
     pub fn keeps_log_for_trims(&self) -> bool {
-        self.starved.load(Ordering::Relaxed)
+        self.checkpoint_lacks_space.load(Ordering::Relaxed)
             && self.segments.live_bytes() > self.segments.bytes_max() / 2
     }
 
-    /// How much room there is, for other nodes to know. `at_home` of the chunks that changed need
-    /// no slot: see [`crate::ShardReader::pending_at_home`].
+    /// The space report for other nodes. `allocated` is the number of pending chunks that already
+    /// have a slot; see [`crate::ShardReader::pending_at_home`].
     #[must_use]
-    pub fn standing(&self, at_home: u64) -> SpaceStatus {
+    pub fn standing(&self, allocated: u64) -> SpaceStatus {
         SpaceStatus {
             file: self.free_slots.load(Ordering::Relaxed),
             disk: self.disk_slots.load(Ordering::Relaxed),
-            claimed: self.claimed().saturating_sub(at_home) + SPARE_SLOTS,
+            claimed: self.claimed().saturating_sub(allocated) + SPARE_SLOTS,
             trims_only: self.keeps_log_for_trims(),
         }
     }
 
-    /// Whether the last checkpoint found no room.
-    pub(crate) fn set_starved(&self, starved: bool) {
-        self.starved.store(starved, Ordering::Relaxed);
+    /// Records whether the last checkpoint ran out of space.
+    pub(crate) fn set_checkpoint_lacks_space(&self, checkpoint_lacks_space: bool) {
+        self.checkpoint_lacks_space.store(checkpoint_lacks_space, Ordering::Relaxed);
     }
 
-    /// The answer for a mutation of which `homeless` chunks have no slot, when `at_home` of the
-    /// pending ones have one and need no other. Asks the disk afresh.
-    pub(crate) fn admit_precisely(
+    /// Measures the disk again and reserves `unallocated` slots. `allocated` is the number of
+    /// pending chunks that already have a slot.
+    pub(crate) fn reserve_exact(
         self: &Arc<Self>,
-        homeless: u64,
-        at_home: u64,
+        unallocated: u64,
+        allocated: u64,
     ) -> io::Result<ReservationResult> {
         self.refresh()?;
-        if let Some(grant) = self.grant(homeless, at_home) {
-            return Ok(ReservationResult::Reserved(grant));
+        if let Some(reservation) = self.reserve_slots(unallocated, allocated) {
+            return Ok(ReservationResult::Reserved(reservation));
         }
-        // With nothing under way a grant was refused for want of room alone.
-        let fits_alone = self.claimed() > 0 && homeless <= self.room();
+        // A checkpoint helps only if it settles other claims or frees cleared slots.
+        let fits_alone = self.claimed() > 0 && unallocated <= self.usable();
         Ok(if fits_alone || self.cleared.load(Ordering::Relaxed) {
             ReservationResult::NeedCheckpoint
         } else {
@@ -311,20 +312,20 @@ impl SpaceGauge {
         })
     }
 
-    fn grant(self: &Arc<Self>, slots: u64, at_home: u64) -> Option<SpaceReservation> {
-        // Added first and looked at second: of two that compete for the last room at most one can
-        // miss the other.
-        self.granted.fetch_add(slots, Ordering::Relaxed);
-        let grant = SpaceReservation { gauge: Arc::clone(self), slots, tally: None };
-        (slots == 0 || self.claimed().saturating_sub(at_home) <= self.room()).then_some(grant)
+    fn reserve_slots(self: &Arc<Self>, slots: u64, allocated: u64) -> Option<SpaceReservation> {
+        // Add before checking. Of two concurrent reservations, at least one then sees the other.
+        self.reserved.fetch_add(slots, Ordering::Relaxed);
+        let reservation = SpaceReservation { gauge: Arc::clone(self), slots, tally: None };
+        (slots == 0 || self.claimed().saturating_sub(allocated) <= self.usable())
+            .then_some(reservation)
     }
 
-    /// Slots that changes may need which are in the log or on their way there.
+    /// The slots that applied and in-flight mutations may need.
     pub(crate) fn claimed(&self) -> u64 {
-        self.pending.load(Ordering::Relaxed) + self.granted.load(Ordering::Relaxed)
+        self.pending.load(Ordering::Relaxed) + self.reserved.load(Ordering::Relaxed)
     }
 
-    fn room(&self) -> u64 {
+    fn usable(&self) -> u64 {
         let slots =
             self.free_slots.load(Ordering::Relaxed) + self.disk_slots.load(Ordering::Relaxed);
         slots.saturating_sub(SPARE_SLOTS)
@@ -339,7 +340,7 @@ impl SpaceGauge {
         }
     }
 
-    /// Whether something was cleared that no checkpoint has begun to write home.
+    /// Records whether a range was cleared since the last freeze.
     pub(crate) fn set_cleared(&self, cleared: bool) {
         if self.cleared.load(Ordering::Relaxed) != cleared {
             self.cleared.store(cleared, Ordering::Relaxed);
@@ -351,9 +352,10 @@ impl SpaceGauge {
         self.pending.load(Ordering::Relaxed)
     }
 
-    /// The data file may have grown, and has this many free slots now.
+    /// Updates the free disk space and the free slots after the data file's size may have changed.
     pub(crate) fn measure(&self, free: u64) -> io::Result<()> {
-        // In this order: in between the same room is missing on both sides, never counted on both.
+        // In this order, space that moved into the data file is briefly uncounted, but never
+        // counted twice.
         self.refresh()?;
         self.set_free_slots(free);
         Ok(())

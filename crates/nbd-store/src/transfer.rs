@@ -1,21 +1,21 @@
-//! What replicas of a shard tell each other about their state: snapshots, chunks, digests.
+//! The snapshots, chunks and digests that the replicas of a shard exchange.
 //!
-//! A replica that the log no longer reaches is brought up to date in three steps:
+//! A resync updates a replica that is too far behind to catch up from the log:
 //!
 //! ```text
 //!   source                                           receiver
 //!   ShardReader::snapshot   ── at index A ─────────▶ kept until the end
 //!   ShardReader::manifest   ── what changed ───────▶ fetches, remove_absent
-//!   ShardReader::read_chunk ── as it is by now ────▶ Checkpointer::write_chunks
+//!   ShardReader::read_chunk ── current content ────▶ Checkpointer::write_chunks
 //!                                                    Checkpointer::install(snapshot)
-//!   the log behind A        ───────────────────────▶ ShardWriter::apply
+//!   the log after A         ───────────────────────▶ ShardWriter::apply
 //! ```
 //!
-//! Chunks may be *newer* than A, and than each other. That is made good by the log behind A, which
-//! the receiver applies over them: each entry sets whole pieces of a chunk regardless of what was
-//! there, so that after the newest entry that any fetched chunk holds, all is as at the source.
-//! Until then nobody is shown the receiver's volumes: a leader serves reads only once it has
-//! applied everything committed.
+//! Fetched chunks may be newer than A, and may have different versions. Applying the log after A
+//! makes them consistent, because each entry overwrites its range regardless of the old content.
+//! The receiver matches the source once it has applied the newest entry in any fetched chunk.
+//! Clients cannot see the earlier states, because a leader serves reads only after it has applied
+//! all committed entries.
 
 use bytes::Bytes;
 use nbd_model::checksum::crc32c;
@@ -24,37 +24,37 @@ use nbd_model::{ChunkIndex, LogIndex, Membership, Term, VolumeId};
 
 use crate::chunk::meta::ChunkKey;
 
-/// A shard's state at one index, its chunks left out.
+/// A shard's state at one index, without its chunks.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ShardSnapshot {
-    /// Last entry that it covers.
+    /// The last entry that the snapshot covers.
     pub applied: LogIndex,
-    /// The term of that entry.
+    /// The term of the entry at `applied`.
     pub applied_term: Term,
-    /// The group's members as of that entry.
+    /// The group's members as of `applied`.
     pub membership: Membership,
-    /// Everything, the above included, in the form that [`crate::Checkpointer::install`] takes and
-    /// checks.
+    /// The encoded state, including the other fields. [`crate::Checkpointer::install`] validates
+    /// it.
     pub body: Bytes,
 }
 
-/// Which version of a chunk there is.
+/// The version of one chunk in a manifest.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ChunkStamp {
-    /// The volume.
+    /// The volume that contains the chunk.
     pub volume: VolumeId,
-    /// The chunk.
+    /// The index of the chunk in its volume.
     pub chunk: ChunkIndex,
-    /// Newest entry that changed it.
+    /// The newest entry that changed the chunk.
     pub last_index: LogIndex,
-    /// Bytes that fetching it takes, its description left out.
+    /// The size of the chunk's data in bytes, without metadata.
     pub bytes: u64,
 }
 
-/// Chunks in a row.
+/// A range of consecutive chunks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ChunkRun {
-    /// The volume.
+    /// The volume that contains the run.
     pub volume: VolumeId,
     /// The first chunk.
     pub start: ChunkIndex,
@@ -62,31 +62,31 @@ pub struct ChunkRun {
     pub end: ChunkIndex,
 }
 
-/// A part of a shard's list of chunks: those behind the key asked for, up to `next`.
+/// One page of a shard's chunk list. Covers the keys after the requested key, up to `next`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ManifestPage {
     /// Last entry that the list covers.
     pub applied: LogIndex,
-    /// The chunks that changed since the index asked for.
+    /// The chunks that changed after the requested index.
     pub chunks: Vec<ChunkStamp>,
-    /// All chunks that there are.
+    /// All allocated chunks in the page's key range.
     pub present: Vec<ChunkRun>,
-    /// Last key covered, from where to go on; `None`: all keys are covered.
+    /// The last key of this page, after which the next page starts. `None` on the last page.
     pub next: Option<ChunkKey>,
 }
 
 /// A chunk to be sent to another replica.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ChunkImage {
-    /// The volume.
+    /// The volume that contains the chunk.
     pub volume: VolumeId,
-    /// The chunk.
+    /// The index of the chunk in its volume.
     pub chunk: ChunkIndex,
-    /// Newest entry that changed it.
+    /// The newest entry that changed the chunk.
     pub last_index: LogIndex,
-    /// Blocks that have bytes, one bit each.
+    /// Bitmap of the blocks in `data`.
     pub present: u16,
-    /// Blocks that are allocated zeroes. The others are holes.
+    /// Bitmap of the blocks that are allocated zeroes. Blocks in neither bitmap are holes.
     pub zero: u16,
     /// CRC32C of the present blocks; 0 for others.
     pub crcs: [u32; BLOCKS_PER_CHUNK],
@@ -94,49 +94,49 @@ pub struct ChunkImage {
     pub data: Bytes,
 }
 
-/// What a range of [`crate::limits::DIGEST_CHUNKS`] chunks holds, in one number.
+/// A hash of a range of [`crate::limits::DIGEST_CHUNKS`] chunks, for comparing replicas.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RangeDigest {
-    /// The volume.
+    /// The volume that contains the range.
     pub volume: VolumeId,
     /// The range's first chunk.
     pub first: ChunkIndex,
-    /// Of which chunks there are, their versions, and what they hold.
+    /// Covers the index, version and content of each allocated chunk.
     pub digest: u64,
-    /// Newest entry that changed any of them.
+    /// The newest entry that changed a chunk in the range.
     pub newest: LogIndex,
 }
 
-/// What a chunk holds, in one number.
+/// A hash of one chunk's content.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ChunkDigest {
-    /// The chunk.
+    /// The index of the chunk in its volume.
     pub chunk: ChunkIndex,
-    /// Newest entry that changed it: replicas with the same one have the same digest.
+    /// The newest entry that changed the chunk. Replicas with the same index have the same digest.
     pub last_index: LogIndex,
-    /// Of what each block is and its checksum.
+    /// Covers the state and checksum of each block.
     pub digest: u64,
 }
 
-/// A chunk with a block that does not have its checksum.
+/// A chunk with a block that fails its checksum.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct DamagedChunk {
-    /// The volume.
+    /// The volume that contains the chunk.
     pub volume: VolumeId,
-    /// The chunk.
+    /// The index of the chunk in its volume.
     pub chunk: ChunkIndex,
-    /// Newest entry that changed it: a good copy of another replica has the same.
+    /// The newest entry that changed the chunk. A good copy on another replica has the same index.
     pub last_index: LogIndex,
 }
 
-/// What a scrub has looked at.
+/// The result of one step of a scrub.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct ScrubPage {
-    /// Last key looked at, from where to go on; `None`: this was the last.
+    /// The last key checked, after which the scrub continues. `None` on the last page.
     pub next: Option<ChunkKey>,
     /// Bytes read and verified.
     pub bytes: u64,
-    /// What was found damaged.
+    /// The damaged chunks in this page.
     pub damaged: Vec<DamagedChunk>,
 }
 
@@ -153,7 +153,7 @@ impl ChunkImage {
         self.data.slice(before * ZEROES.len()..(before + 1) * ZEROES.len())
     }
 
-    /// Whether the image is whole: its parts fit each other, and every block has its checksum.
+    /// Whether the fields are consistent and every block matches its checksum.
     #[must_use]
     pub fn is_sound(&self) -> bool {
         let block = to_usize(BLOCK_BYTES);

@@ -1,6 +1,6 @@
-//! Commands about volumes as a whole, and about who serves them.
+//! Commands that manage volumes, cordons and replacements.
 //!
-//! Bodies, behind the header:
+//! These bodies follow the header:
 //!
 //! ```text
 //! CreateVolume: | name bytes u16 | description bytes u16 | name | description |
@@ -31,51 +31,51 @@ const SETS_DESCRIPTION: u8 = 1;
 /// A volume to be created.
 #[derive(Debug, Clone, Copy)]
 pub struct NewVolume<'a> {
-    /// Its name: 1 to 4096 bytes.
+    /// The volume's name: 1 to 4096 bytes.
     pub name: &'a str,
-    /// Bytes it has. Judged when the command is applied.
+    /// The size in bytes. It is validated when the command is applied.
     pub size: u64,
     /// Free text: up to 4096 bytes.
     pub description: &'a str,
-    /// Its labels.
+    /// The initial labels.
     pub labels: &'a Labels,
-    /// XXH3-128 of what tells this call from another one, if it may be made again; not 0.
+    /// XXH3-128 of the request's idempotency key, if it has one. Must not be 0.
     pub key: Option<u128>,
-    /// Milliseconds since 1970; 0 if they are not known.
+    /// The creation time, in milliseconds since the Unix epoch; 0 if unknown.
     pub now_ms: u64,
 }
 
-/// What is to change of a volume, apart from its size.
+/// Changes to the description and labels of a volume.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct VolumeUpdate<'a> {
     /// The new description, if it changes: up to 4096 bytes.
     pub description: Option<&'a str>,
-    /// Labels to be set, whether there or not.
+    /// Labels to add or overwrite.
     pub set_labels: Option<&'a Labels>,
-    /// Names of labels to be removed, whether there or not. Removed before others are set.
+    /// Names of labels to remove before `set_labels` is applied. Unknown names are ignored.
     pub remove_labels: &'a [String],
-    /// Milliseconds since 1970.
+    /// The modification time, in milliseconds since the Unix epoch.
     pub now_ms: u64,
 }
 
-/// What the body of a `CreateVolume` or `NewVolume` command says.
+/// The decoded body of a `CreateVolume` or `NewVolume` command.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CreateVolumeBody<'a> {
     /// The volume's name: 1 to 4096 bytes.
     pub name: &'a str,
     /// Free text: up to 4096 bytes.
     pub description: &'a str,
-    /// Its labels.
+    /// The initial labels.
     pub labels: Labels,
-    /// Milliseconds since 1970; 0 if they are not known.
+    /// The creation time, in milliseconds since the Unix epoch; 0 if unknown.
     pub now_ms: u64,
-    /// The call's key; 0: there is none.
+    /// The hash of the idempotency key, or 0 without a key.
     pub key: u128,
-    /// What was asked for with that key; 0 if there is none.
+    /// The request's [`NewVolume::fingerprint`], or 0 without a key.
     pub fingerprint: u64,
 }
 
-/// What the body of an `UpdateVolume` command says.
+/// The decoded body of an `UpdateVolume` command.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct UpdateVolumeBody<'a> {
     /// The new description, if it changes.
@@ -87,8 +87,8 @@ pub struct UpdateVolumeBody<'a> {
 }
 
 impl NewVolume<'_> {
-    /// What is asked for, in one number; never 0. Calls with the same key and another fingerprint
-    /// are not the same call made again.
+    /// A non-zero hash of the requested properties. A request is a retry only if both its key and
+    /// its fingerprint match.
     #[must_use]
     pub fn fingerprint(&self) -> u64 {
         let mut labels = Vec::new();
@@ -116,7 +116,7 @@ impl<'a> CreateVolumeBody<'a> {
     /// Reads the body of a `CreateVolume` or `NewVolume` command.
     ///
     /// # Errors
-    /// What is wrong with it.
+    /// The body has a wrong length, or contains an invalid field.
     pub fn decode(body: &'a [u8]) -> Result<Self, CommandError> {
         let mut rest = Input(body);
         let mut length = || rest.u16().map(usize::from).ok_or(CommandError::Truncated);
@@ -147,7 +147,7 @@ impl<'a> UpdateVolumeBody<'a> {
     /// Reads the body of an `UpdateVolume` command.
     ///
     /// # Errors
-    /// What is wrong with it.
+    /// The body has a wrong length, or contains an invalid field.
     pub fn decode(body: &'a [u8]) -> Result<Self, CommandError> {
         let mut rest = Input(body);
         let flags = rest.u8().ok_or(CommandError::Truncated)?;
@@ -173,7 +173,7 @@ fn length_of(text: &str, bytes_max: usize) -> Result<[u8; 2], CommandError> {
     length.map(u16::to_le_bytes).ok_or(CommandError::BadName)
 }
 
-/// Name and description, with which the body of a `CreateVolume` begins.
+/// Encodes the name and description, which start the body of `CreateVolume` and `NewVolume`.
 fn create_body(name: &str, description: &str) -> Result<Vec<u8>, CommandError> {
     if name.is_empty() {
         return Err(CommandError::BadName);
@@ -186,11 +186,11 @@ fn create_body(name: &str, description: &str) -> Result<Vec<u8>, CommandError> {
     Ok(body)
 }
 
-/// Creates the volume `name` of `size` bytes, without saying when.
+/// Creates the volume `name` of `size` bytes, without labels or a timestamp.
 ///
 /// # Errors
-/// [`CommandError::BadName`] when the name is empty or either text is too long. The size is judged
-/// when the command is applied.
+/// [`CommandError::BadName`] if the name is empty, or the name or description is too long. The size
+/// is validated when the command is applied.
 pub fn encode_create_volume(
     name: &str,
     size: u64,
@@ -200,11 +200,11 @@ pub fn encode_create_volume(
     Ok(encode_with_body(&metadata_header(CommandKind::CreateVolume, size), &body))
 }
 
-/// Creates a volume. Applied again with the same key it finds the same volume.
+/// Creates a volume. A retry with the same key returns the same volume.
 ///
 /// # Errors
-/// [`CommandError::BadName`] or [`CommandError::BadLabels`]. The size is judged when the command is
-/// applied.
+/// [`CommandError::BadName`] or [`CommandError::BadLabels`]. The size is validated when the command
+/// is applied.
 pub fn encode_new_volume(new: &NewVolume<'_>) -> Result<Bytes, CommandError> {
     check_labels(new.labels)?;
     let mut body = create_body(new.name, new.description)?;
@@ -245,12 +245,14 @@ pub fn encode_update_volume(
     Ok(encode_with_body(&header, &body))
 }
 
-/// Gives `volume` another size, which is judged when the command is applied. What lies behind a
-/// smaller one is lost: only with `force`. With `from`, only if it has that size, or has the new
-/// one already: so that a call which was held up on its way does not undo later ones.
+/// Resizes `volume`. The size is validated when the command is applied. Shrinking discards data and
+/// requires `force`.
 ///
-/// A smaller size that is no multiple of 4096 may need room for one more chunk: hold a grant of
-/// `ShardReader::admit` for a write-zeroes of what is cut off.
+/// If `from` is set, the volume must have that size, or the new size already. This keeps a delayed
+/// request from undoing later ones.
+///
+/// Shrinking to a size that is not a multiple of 4096 may need one more slot. Hold a space
+/// reservation for a write-zeroes of the removed range.
 #[must_use]
 pub fn encode_resize_volume(
     volume: VolumeId,
@@ -264,21 +266,21 @@ pub fn encode_resize_volume(
     encode_header_only(&CommandHeader { volume, seq, force, offset: now_ms, ..header })
 }
 
-/// Deletes `volume`; with `force` also if it has sessions, which end.
+/// Deletes `volume`. A volume with sessions requires `force`, which closes them.
 #[must_use]
 pub fn encode_delete_volume(volume: VolumeId, force: bool) -> Bytes {
     let header = metadata_header(CommandKind::DeleteVolume, 0);
     encode_header_only(&CommandHeader { volume, force, ..header })
 }
 
-/// Cordons a node, or lets it be as others again.
+/// Cordons or uncordons a node.
 #[must_use]
 pub fn encode_cordon_node(node: &NodeName, cordoned: bool) -> Bytes {
     let header = metadata_header(CommandKind::CordonNode, u64::from(cordoned));
     encode_with_body(&header, node.as_str().as_bytes())
 }
 
-/// Notes that `new` is to take the place of `old`, or that nobody is.
+/// Records that `new` will replace `old`. `None` cancels the replacement.
 #[must_use]
 pub fn encode_set_replacement(old: ReplicaId, new: Option<ReplicaId>) -> Bytes {
     let header = metadata_header(CommandKind::SetReplacement, new.map_or(0, ReplicaId::get));

@@ -76,7 +76,7 @@ fn golden_bytes() {
 }
 
 #[test]
-fn what_is_encoded_is_decoded() {
+fn commands_round_trip() {
     let commands = all();
     let entry: Vec<u8> = commands.iter().flat_map(|(_, command)| command.to_vec()).collect();
     let decoded: Vec<_> = decode_all(&entry).map(Result::unwrap).collect();
@@ -124,7 +124,7 @@ fn what_is_encoded_is_decoded() {
 }
 
 #[test]
-fn bodies_about_volumes_are_whole_or_refused() {
+fn malformed_volume_bodies_are_rejected() {
     let labels = labels();
     let create = encode_new_volume(&new_volume(&labels)).unwrap();
     let body = &create[COMMAND_HEADER_BYTES..];
@@ -150,11 +150,11 @@ fn bodies_about_volumes_are_whole_or_refused() {
 }
 
 #[test]
-fn fingerprints_tell_what_was_asked_for() {
+fn fingerprints_depend_only_on_the_requested_properties() {
     let (some, none) = (labels(), Labels::new());
     let new = new_volume(&some);
     let same = NewVolume { key: None, now_ms: 9, ..new };
-    assert_eq!(same.fingerprint(), new.fingerprint(), "whoever asks, and whenever");
+    assert_eq!(same.fingerprint(), new.fingerprint(), "the key and the time are ignored");
     let others = [
         NewVolume { name: "vol", ..new },
         NewVolume { size: 4096, ..new },
@@ -175,7 +175,7 @@ fn truncations_are_errors() {
 }
 
 #[test]
-fn nonsense_is_refused() {
+fn invalid_fields_are_rejected() {
     let write = encode_write(SESSION, EPOCH, 9, VOLUME, 4094, b"abcdef");
     let trim = encode_trim(SESSION, EPOCH, 10, VOLUME, 0, 4096);
     let change = |command: &Bytes, at: usize, byte: u8| {
@@ -207,7 +207,7 @@ fn nonsense_is_refused() {
 }
 
 #[test]
-fn checksums_are_those_of_the_pieces() {
+fn each_fragment_has_its_own_checksum() {
     let payload: Vec<u8> = (0..=255).cycle().take(20_000).collect();
     for (offset, len) in [(0, 4096), (1, 4096), (4095, 2), (100, 10), (8000, 20_000)] {
         let payload = &payload[..len];
@@ -216,8 +216,8 @@ fn checksums_are_those_of_the_pieces() {
         assert_eq!(decoded.payload.start, write_command_prefix_len(offset, len as u64));
         let mut at = 0;
         for checksum in command[decoded.checksums].chunks(4) {
-            let place = to_usize(offset) + at;
-            let end = (at + 4096 - place % 4096).min(len);
+            let position = to_usize(offset) + at;
+            let end = (at + 4096 - position % 4096).min(len);
             assert_eq!(*checksum, crc32c(&payload[at..end]).to_le_bytes());
             at = end;
         }
@@ -241,7 +241,7 @@ fn registrations_are_bounded() {
 }
 
 #[test]
-fn a_flipped_bit_in_a_payload_is_not_sound() {
+fn a_flipped_bit_in_a_payload_is_detected() {
     let write = encode_write(SessionId(1), Epoch(1), 1, VolumeId(1), 4000, &[7; 9000]);
     let trim = encode_trim(SessionId(1), Epoch(1), 2, VolumeId(1), 0, 8192);
     let entry = [&write[..], &trim[..]].concat();

@@ -1,75 +1,82 @@
-//! Where each piece of a checkpoint goes.
+//! Assigns slots to the chunks of a checkpoint.
 
 use nbd_log::io::is_out_of_space;
 use nbd_model::limits::{BLOCKS_PER_CHUNK, CHUNK_BYTES};
 
-use super::batch::Origin;
-use super::work::Work;
-use super::{CheckpointError, CheckpointReport, Checkpointer, Round, data_error};
+use super::batch::BlockOrigin;
+use super::work::WorkItem;
+use super::{CheckpointError, CheckpointReport, Checkpointer, TransactionState, data_error};
 use crate::chunk::database::{self, ChunkTable};
-use crate::chunk::meta::{ChunkKey, ChunkMeta, HomeBlock, Slot};
+use crate::chunk::meta::{ChunkKey, ChunkMeta, Slot, StoredBlock};
 use crate::limits::{GROWTH_SLOTS, META_HEADROOM_BYTES};
 use crate::overlay::{BlockBase, OverlayChunk, ZeroKind};
 use crate::space::log_growth;
 
-/// Whether a piece of work found its place.
-pub(super) enum Placing<'a> {
+/// The result of [`Checkpointer::place`] for one work item.
+pub(super) enum PlacementResult<'a> {
     Placed,
-    /// The transaction has no room for this rest of it.
-    Partly(Work<'a>),
-    /// It needs a slot, and there is none.
+    /// The transaction is full. This remainder goes into the next one.
+    Partly(WorkItem<'a>),
+    /// The item needs a slot, and none is free.
     OutOfSlots,
 }
 
 impl Checkpointer {
-    /// Gives one piece of work its place: its home in the table, or in the batch if there are
-    /// blocks to write.
+    /// Updates the chunk table for one work item, or adds the chunk to the batch if blocks must be
+    /// written.
     ///
-    /// A home that was changed by the same entry, or a newer one, holds the piece already and is
-    /// left alone: entries are replayed over a checkpoint that was cut short, and over chunks that
-    /// were fetched from a replica that is ahead.
+    /// Skips a stored chunk that already contains the item's entry or a newer one. This happens
+    /// when entries are replayed over an interrupted checkpoint, or over chunks from a replica that
+    /// is ahead.
     pub(super) fn place<'a>(
         &mut self,
         table: &mut ChunkTable<'_>,
-        work: &Work<'a>,
-        round: &mut Round,
+        work: &WorkItem<'a>,
+        progress: &mut TransactionState,
         report: &mut CheckpointReport,
-    ) -> Result<Placing<'a>, CheckpointError> {
+    ) -> Result<PlacementResult<'a>, CheckpointError> {
         match work {
-            Work::Remove { volume, chunks, index } => {
-                let max = round.changes_max.saturating_sub(round.changes).max(1);
+            WorkItem::Remove { volume, chunks, index } => {
+                let max = progress.changes_max.saturating_sub(progress.changes).max(1);
                 let mut removed = 0;
-                let next = database::remove_chunks(table, *volume, chunks, *index, max, |home| {
-                    self.slots.leave(home.slot);
-                    removed += 1;
-                })?;
-                round.changes += removed;
+                let next =
+                    database::remove_chunks(table, *volume, chunks, *index, max, |stored| {
+                        self.slots.retire(stored.slot);
+                        removed += 1;
+                    })?;
+                progress.changes += removed;
                 report.chunks += removed as u64;
                 let rest = next.filter(|next| *next < chunks.end).map(|next| next..chunks.end);
-                Ok(rest.map_or(Placing::Placed, |chunks| {
-                    Placing::Partly(Work::Remove { volume: *volume, chunks, index: *index })
+                Ok(rest.map_or(PlacementResult::Placed, |chunks| {
+                    PlacementResult::Partly(WorkItem::Remove {
+                        volume: *volume,
+                        chunks,
+                        index: *index,
+                    })
                 }))
             }
-            Work::Zero { volume, chunk, index } => {
+            WorkItem::Zero { volume, chunk, index } => {
                 let key = (*volume, *chunk);
                 let slot = match database::get_chunk(table, key)? {
-                    Some(home) if home.last_index >= *index => return Ok(Placing::Placed),
-                    Some(home) => home.slot,
-                    None => match self.take_slot(round)? {
+                    Some(stored) if stored.last_index >= *index => {
+                        return Ok(PlacementResult::Placed);
+                    }
+                    Some(stored) => stored.slot,
+                    None => match self.take_slot(progress)? {
                         Some(slot) => slot,
-                        None => return Ok(Placing::OutOfSlots),
+                        None => return Ok(PlacementResult::OutOfSlots),
                     },
                 };
-                self.note_created(key);
+                self.track_created(key);
                 let mut meta = ChunkMeta::new(slot);
                 meta.last_index = *index;
                 meta.zero = u16::MAX;
                 database::put_chunk(table, key, Some(&meta))?;
                 report.chunks += 1;
-                Ok(Placing::Placed)
+                Ok(PlacementResult::Placed)
             }
-            Work::Change { volume, chunk, change } => {
-                self.place_change(table, (*volume, *chunk), change, round, report)
+            WorkItem::Change { volume, chunk, change } => {
+                self.place_change(table, (*volume, *chunk), change, progress, report)
             }
         }
     }
@@ -79,60 +86,65 @@ impl Checkpointer {
         table: &mut ChunkTable<'_>,
         key: ChunkKey,
         change: &OverlayChunk,
-        round: &mut Round,
+        progress: &mut TransactionState,
         report: &mut CheckpointReport,
-    ) -> Result<Placing<'a>, CheckpointError> {
+    ) -> Result<PlacementResult<'a>, CheckpointError> {
         let old = database::get_chunk(table, key)?;
         if old.is_some_and(|old| old.last_index >= change.last_index()) {
-            return Ok(Placing::Placed);
+            return Ok(PlacementResult::Placed);
         }
         let mut meta = old.unwrap_or_else(|| ChunkMeta::new(Slot(0)));
         apply_change(&mut meta, change);
         if meta.is_hole() {
             if let Some(old) = old {
-                self.slots.leave(old.slot);
+                self.slots.retire(old.slot);
                 database::put_chunk(table, key, None)?;
-                round.changed.push((key, None));
+                progress.changed.push((key, None));
                 report.chunks += 1;
             }
-            return Ok(Placing::Placed);
+            return Ok(PlacementResult::Placed);
         }
-        // In place only what is whole in the log.
+        // Overwriting in place is safe only for blocks whose whole content is in the log.
         let moves = old.is_none() || (change.is_split() && !self.faults.splits_in_place());
         if moves {
-            let Some(slot) = self.take_slot(round)? else { return Ok(Placing::OutOfSlots) };
+            let Some(slot) = self.take_slot(progress)? else {
+                return Ok(PlacementResult::OutOfSlots);
+            };
             meta.slot = slot;
             if let Some(old) = old {
-                self.slots.leave(old.slot);
+                self.slots.retire(old.slot);
             }
         }
         if old.is_none() {
-            self.note_created(key);
+            self.track_created(key);
         }
         self.batch.add_chunk(key, meta);
-        let old_block = |block| old.map_or(HomeBlock::Hole, |old| old.block(block));
+        let old_block = |block| old.map_or(StoredBlock::Hole, |old| old.block(block));
         for block in (0..BLOCKS_PER_CHUNK).filter(|block| meta.present & (1 << block) != 0) {
             let fragments = change.fragments(block);
             let origin = match change.base(block) {
-                BlockBase::Log(source) => Origin::Log(source),
-                BlockBase::Cleared(_) => Origin::Zeroes,
+                BlockBase::Log(source) => BlockOrigin::Log(source),
+                BlockBase::Cleared(_) => BlockOrigin::Zeroes,
                 BlockBase::Below if moves || !fragments.is_empty() => old_block(block).into(),
                 BlockBase::Below => continue,
             };
             self.batch.add_block(block, origin, fragments);
         }
-        Ok(Placing::Placed)
+        Ok(PlacementResult::Placed)
     }
 
-    /// A slot that nothing refers to. If none is free, disk space is allocated: for slots whose
-    /// space was given back, or for new ones at the end of the data file.
-    pub(super) fn take_slot(&mut self, round: &mut Round) -> Result<Option<Slot>, CheckpointError> {
+    /// Takes a free slot. If none is free, allocates disk space for unbacked slots, or grows the
+    /// data file. Returns `None` if the disk is full.
+    pub(super) fn take_slot(
+        &mut self,
+        progress: &mut TransactionState,
+    ) -> Result<Option<Slot>, CheckpointError> {
         if let Some(slot) = self.slots.take() {
             return Ok(Some(slot));
         }
-        // First a large step, then whatever is left.
+        // Prefer a large allocation, and fall back to smaller ones.
         for step in [GROWTH_SLOTS, 16, 1] {
-            if round.is_full {
+            if progress.is_full {
                 break;
             }
             let slots = self.slots.without_space(step);
@@ -151,12 +163,13 @@ impl Checkpointer {
                 Err(error) => return Err(data_error(error)),
             }
         }
-        round.is_full = true;
+        progress.is_full = true;
         Ok(None)
     }
 }
 
-/// Lays a chunk's changes over its home. A split block counts as present; its checksum follows.
+/// Applies a chunk's changes to its metadata. A block with fragments counts as present, and the
+/// batch computes its checksum later.
 fn apply_change(meta: &mut ChunkMeta, change: &OverlayChunk) {
     meta.last_index = meta.last_index.max(change.last_index());
     for block in 0..BLOCKS_PER_CHUNK {

@@ -1,5 +1,4 @@
-//! Blocks on their way home: fetched in the order in which they lie in the log, written in the
-//! order of their slots.
+//! Flushes blocks in batches. Blocks are read in log order and written in slot order.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -12,134 +11,135 @@ use nbd_model::limits::{BLOCK_BYTES, BLOCKS_PER_CHUNK, CHUNK_BYTES, to_usize};
 
 use super::{CheckpointError, data_error};
 use crate::chunk::Base;
-use crate::chunk::meta::{ChunkKey, ChunkMeta, HomeBlock};
+use crate::chunk::meta::{ChunkKey, ChunkMeta, StoredBlock};
 use crate::limits::CHECKPOINT_BATCH_BYTES;
 use crate::overlay::{Fragment, FragmentSource, LogBlock};
 use crate::transfer::DamagedChunk;
 
 const BLOCK: usize = to_usize(BLOCK_BYTES);
 
-/// Where a block comes from.
+/// The source of a block's content, before fragments are applied.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Origin {
-    /// The log.
+pub(super) enum BlockOrigin {
     Log(LogBlock),
     /// The chunk's old slot.
-    Data { place: u64, crc: u32 },
-    /// Nowhere: zeroes.
+    Data {
+        offset: u64,
+        crc: u32,
+    },
     Zeroes,
 }
 
-impl From<HomeBlock> for Origin {
-    fn from(block: HomeBlock) -> Self {
+impl From<StoredBlock> for BlockOrigin {
+    fn from(block: StoredBlock) -> Self {
         match block {
-            HomeBlock::Hole | HomeBlock::Zero => Self::Zeroes,
-            HomeBlock::Data { place, crc } => Self::Data { place, crc },
+            StoredBlock::Hole | StoredBlock::Zero => Self::Zeroes,
+            StoredBlock::Data { offset, crc } => Self::Data { offset, crc },
         }
     }
 }
 
 /// One block to be written.
 #[derive(Debug)]
-struct Job {
-    /// Which of the batch's chunks it belongs to.
+struct BlockWrite {
+    /// Index into the batch's chunks.
     chunk: usize,
-    /// Which block of it.
+    /// Index of the block within its chunk.
     block: usize,
-    /// Where it goes.
+    /// Byte offset in the data file.
     target: u64,
-    origin: Origin,
-    /// What lies on top, oldest first.
+    origin: BlockOrigin,
+    /// Partial overwrites, oldest first.
     fragments: Vec<Fragment>,
 }
 
-/// Chunks being brought home together.
+/// Chunks that are flushed together.
 #[derive(Debug, Default)]
 pub(super) struct Batch {
     chunks: Vec<(ChunkKey, ChunkMeta)>,
-    jobs: Vec<Job>,
-    /// Contents of the jobs, in their order. Kept between batches for its memory.
+    jobs: Vec<BlockWrite>,
+    /// One block for each job, in job order. The allocation is reused between batches.
     buffer: AlignedBuf,
 }
 
-/// What a batch came to.
+/// The result of [`Batch::write`].
 #[derive(Debug, Default)]
-pub(super) struct Written {
+pub(super) struct BatchResult {
     pub(super) chunks: Vec<(ChunkKey, ChunkMeta)>,
     pub(super) blocks: u64,
     pub(super) corrupt_blocks: u64,
-    /// The chunks of those blocks, each once.
+    /// The chunks with corrupt blocks, without duplicates.
     pub(super) damaged: Vec<DamagedChunk>,
-    /// The shards with such a block that has a part that is good, and that the log alone has.
-    pub(super) lose_parts: BTreeSet<ShardId>,
+    /// Shards with a damaged block whose partial overwrite exists only in the log.
+    pub(super) partly_damaged_shards: BTreeSet<ShardId>,
 }
 
 impl Batch {
     /// Whether another chunk fits.
-    pub(super) const fn has_room(&self) -> bool {
+    pub(super) const fn has_capacity(&self) -> bool {
         self.jobs.len() as u64 * BLOCK_BYTES + CHUNK_BYTES <= CHECKPOINT_BATCH_BYTES
     }
 
-    /// Forgets what was added and not written.
+    /// Discards all unwritten chunks.
     pub(super) fn clear(&mut self) {
         self.chunks.clear();
         self.jobs.clear();
     }
 
-    /// Adds a chunk with its new home; the blocks follow.
+    /// Adds a chunk with its new metadata. Call [`Self::add_block`] next for its blocks.
     pub(super) fn add_chunk(&mut self, key: ChunkKey, meta: ChunkMeta) {
         self.chunks.push((key, meta));
     }
 
-    /// Adds a block of the chunk added last, which its new home names as present.
-    pub(super) fn add_block(&mut self, block: usize, origin: Origin, fragments: &[Fragment]) {
+    /// Adds a block of the most recently added chunk. The metadata must mark the block as present.
+    pub(super) fn add_block(&mut self, block: usize, origin: BlockOrigin, fragments: &[Fragment]) {
         let chunk = self.chunks.len() - 1;
-        let target = self.chunks[chunk].1.slot.place(block);
-        self.jobs.push(Job { chunk, block, target, origin, fragments: fragments.to_vec() });
+        let target = self.chunks[chunk].1.slot.block_offset(block);
+        self.jobs.push(BlockWrite { chunk, block, target, origin, fragments: fragments.to_vec() });
     }
 
-    /// Fetches and writes all blocks, not durably yet, and empties the batch. The homes returned
-    /// have the checksums of what was put together.
+    /// Reads and writes all blocks without syncing, and empties the batch. The returned metadata
+    /// includes the checksums of blocks that were assembled from fragments.
     ///
-    /// A block whose only copy is damaged is written as it is, with a checksum that it does not
-    /// have: it stays unreadable, and the rest of the volume stays available.
+    /// A block whose only copy is damaged is written with a checksum that does not match. The block
+    /// stays unreadable, and the rest of the volume stays available.
     pub(super) fn write(
         &mut self,
         base: &Base,
         log: &LogReader,
-    ) -> Result<Written, CheckpointError> {
+    ) -> Result<BatchResult, CheckpointError> {
         self.jobs.sort_unstable_by_key(|job| job.target);
         self.buffer.resize(self.jobs.len() * BLOCK);
         self.fetch(base, log)?;
-        let mut written = Written { blocks: self.jobs.len() as u64, ..Written::default() };
+        let mut written = BatchResult { blocks: self.jobs.len() as u64, ..BatchResult::default() };
         for (at, job) in self.jobs.iter().enumerate() {
             let block = &mut self.buffer[at * BLOCK..(at + 1) * BLOCK];
             let (key, meta) = &mut self.chunks[job.chunk];
-            let whole = match job.origin {
-                Origin::Zeroes => {
+            let is_intact = match job.origin {
+                BlockOrigin::Zeroes => {
                     block.fill(0);
                     true
                 }
-                Origin::Log(source) => {
-                    let read_anew = |out: &mut [u8]| Ok(log.read_anew(source.position, out)?);
-                    ensure(block, source.crc, read_anew)?
+                BlockOrigin::Log(source) => {
+                    let reread = |out: &mut [u8]| Ok(log.read_anew(source.position, out)?);
+                    verify_or_reread(block, source.crc, reread)?
                 }
-                Origin::Data { place, crc } => {
-                    let read_anew =
-                        |out: &mut [u8]| base.read_data_anew(out, place).map_err(data_error);
-                    ensure(block, crc, read_anew)?
+                BlockOrigin::Data { offset, crc } => {
+                    let reread =
+                        |out: &mut [u8]| base.read_data_uncached(out, offset).map_err(data_error);
+                    verify_or_reread(block, crc, reread)?
                 }
             };
-            let whole = lay_over(block, &job.fragments, log)? && whole;
+            let is_intact = apply_fragments(block, &job.fragments, log)? && is_intact;
             if !job.fragments.is_empty() {
                 let crc = crc32c(block);
-                meta.crcs[job.block] = if whole { crc } else { !crc };
+                meta.crcs[job.block] = if is_intact { crc } else { !crc };
             }
-            if !whole {
+            if !is_intact {
                 written.corrupt_blocks += 1;
                 let (volume, chunk) = *key;
                 if !job.fragments.is_empty() {
-                    written.lose_parts.insert(volume.shard());
+                    written.partly_damaged_shards.insert(volume.shard());
                 }
                 let damaged = DamagedChunk { volume, chunk, last_index: meta.last_index };
                 if !written.damaged.contains(&damaged) {
@@ -155,12 +155,12 @@ impl Batch {
         Ok(written)
     }
 
-    /// Reads what the jobs start from, in long runs where it lies together.
+    /// Reads the origin of each job. Adjacent blocks share one read.
     fn fetch(&mut self, base: &Base, log: &LogReader) -> Result<(), CheckpointError> {
         let source = |at: usize| match self.jobs[at].origin {
-            Origin::Log(block) => Some((0, block.position.0)),
-            Origin::Data { place, .. } => Some((1, place)),
-            Origin::Zeroes => None,
+            BlockOrigin::Log(block) => Some((0, block.position.0)),
+            BlockOrigin::Data { offset, .. } => Some((1, offset)),
+            BlockOrigin::Zeroes => None,
         };
         let mut order: Vec<_> =
             (0..self.jobs.len()).filter_map(|at| Some((source(at)?, at))).collect();
@@ -171,11 +171,13 @@ impl Batch {
         for run in order.chunk_by(follows) {
             let out = &mut self.buffer[run[0].1 * BLOCK..(run[0].1 + run.len()) * BLOCK];
             let read = match self.jobs[run[0].1].origin {
-                Origin::Log(block) => log.read(block.position, out).map_err(CheckpointError::from),
-                Origin::Data { place, .. } => base.read_data(out, place).map_err(data_error),
-                Origin::Zeroes => Ok(()),
+                BlockOrigin::Log(block) => {
+                    log.read(block.position, out).map_err(CheckpointError::from)
+                }
+                BlockOrigin::Data { offset, .. } => base.read_data(out, offset).map_err(data_error),
+                BlockOrigin::Zeroes => Ok(()),
             };
-            // If one block cannot be read, the others are read again by themselves: see `ensure`.
+            // One unreadable block fails the run. `verify_or_reread` retries each block alone.
             was_read(read, out)?;
         }
         Ok(())
@@ -189,19 +191,19 @@ impl Batch {
             writes.push((run[0].target, bytes));
             first += run.len();
         }
-        write_frugally(base.data(), &writes).map_err(data_error)
+        write_with_fallback(base.data(), &writes).map_err(data_error)
     }
 }
 
-/// Writes each buffer at its offset. Where an overwrite needs new space before the old copy is
-/// given back, a disk may be too full for all at once: then block by block.
-pub(super) fn write_frugally(file: &dyn DiskFile, writes: &[(u64, &[u8])]) -> io::Result<()> {
+/// Writes each buffer at its offset. Falls back to single blocks if the disk is full, because a
+/// copy-on-write file system may lack the space to overwrite all blocks at once.
+pub(super) fn write_with_fallback(file: &dyn DiskFile, writes: &[(u64, &[u8])]) -> io::Result<()> {
     match file.write_many_at(writes) {
         Err(error) if is_out_of_space(&error) => {}
         written => return written,
     }
     for (offset, bytes) in writes {
-        // File systems give old copies back at a sync.
+        // Copy-on-write file systems free the old copies at a sync.
         file.sync()?;
         for (at, block) in (*offset..).step_by(BLOCK).zip(bytes.chunks(BLOCK)) {
             file.write_many_at(&[(at, block)])?;
@@ -210,22 +212,22 @@ pub(super) fn write_frugally(file: &dyn DiskFile, writes: &[(u64, &[u8])]) -> io
     Ok(())
 }
 
-/// Whether `bytes` have their checksum, if need be after reading them from the disk itself: what
-/// was damaged on its way into memory is right there, what is damaged at its place is not.
-fn ensure(
+/// Whether `bytes` match `crc`. After a mismatch, reads them again without the cache, because only
+/// the copy in memory may be corrupt.
+fn verify_or_reread(
     bytes: &mut [u8],
     crc: u32,
-    read_anew: impl FnOnce(&mut [u8]) -> Result<(), CheckpointError>,
+    reread: impl FnOnce(&mut [u8]) -> Result<(), CheckpointError>,
 ) -> Result<bool, CheckpointError> {
     if crc32c(bytes) == crc {
         return Ok(true);
     }
-    let read = read_anew(bytes);
+    let read = reread(bytes);
     Ok(was_read(read, bytes)? && crc32c(bytes) == crc)
 }
 
-/// Whether `bytes` were read. Sectors that the disk cannot read are damaged, which does not make
-/// the disk a failed one. They become zeroes: the buffer may still hold bytes of other volumes.
+/// Whether the read succeeded. Unreadable sectors count as damage, not as a disk failure. `bytes`
+/// is then zeroed, because the buffer may still hold data of other volumes.
 fn was_read(read: Result<(), CheckpointError>, bytes: &mut [u8]) -> Result<bool, CheckpointError> {
     let is_damage = match &read {
         Ok(()) => return Ok(true),
@@ -240,13 +242,13 @@ fn was_read(read: Result<(), CheckpointError>, bytes: &mut [u8]) -> Result<bool,
     Ok(false)
 }
 
-/// Lays fragments over a block. `false` if one of them is damaged.
-fn lay_over(
+/// Applies fragments to a block. Returns `false` if a fragment is damaged.
+fn apply_fragments(
     block: &mut [u8],
     fragments: &[Fragment],
     log: &LogReader,
 ) -> Result<bool, CheckpointError> {
-    let mut whole = true;
+    let mut is_intact = true;
     for fragment in fragments {
         let out = &mut block[usize::from(fragment.start)..usize::from(fragment.end)];
         match fragment.source {
@@ -254,10 +256,10 @@ fn lay_over(
             FragmentSource::Log { position, crc } => {
                 let read = log.read(position, out).map_err(CheckpointError::from);
                 was_read(read, out)?;
-                let read_anew = |out: &mut [u8]| Ok(log.read_anew(position, out)?);
-                whole &= ensure(out, crc, read_anew)?;
+                let reread = |out: &mut [u8]| Ok(log.read_anew(position, out)?);
+                is_intact &= verify_or_reread(out, crc, reread)?;
             }
         }
     }
-    Ok(whole)
+    Ok(is_intact)
 }

@@ -9,25 +9,24 @@ use nbd_model::{ChunkIndex, LogIndex, VolumeId};
 use crate::chunk::database::MetadataError;
 use crate::transfer::DamagedChunk;
 
-/// Why a checkpoint did not come about.
+/// Why a checkpoint failed.
 #[derive(Debug, thiserror::Error)]
 pub enum CheckpointError {
-    /// No room for a new slot or, where an overwrite needs new space, for a block. Nothing is lost,
-    /// everything stays readable, and the next run starts over, including what changed until then.
-    #[error("the disk has no room for a checkpoint")]
+    /// The disk has no space for a new slot, or for an overwrite on a copy-on-write file system.
+    /// All data stays readable. The next checkpoint starts over and includes newer changes.
+    #[error("not enough disk space for a checkpoint")]
     NoSpace,
-    /// A block was overwritten in part, and the rest of the block is damaged. The new part would
-    /// become unreadable too if the log were freed. Everything stays as it was, and the next run
-    /// starts over.
+    /// A block was partly overwritten, and the rest of the block is damaged. Freeing the log would
+    /// make the new bytes unreadable too. No data is lost, and the next checkpoint starts over.
     #[error("{} chunks have a damaged block that was partly overwritten", chunks.len())]
     Damaged {
-        /// The chunks of such blocks: [`Checkpointer::restore_chunk`] makes them good.
+        /// The affected chunks. [`crate::Checkpointer::restore_chunk`] repairs them.
         chunks: Vec<DamagedChunk>,
     },
     /// The data file could not be read, written or synced. The node must stop.
-    #[error("the data file failed")]
+    #[error("I/O on the data file failed")]
     Data {
-        /// What the disk said.
+        /// The underlying I/O error.
         source: io::Error,
     },
     /// The log could not be read. The node must stop.
@@ -36,8 +35,8 @@ pub enum CheckpointError {
     /// The metadata database failed or is damaged. The node must stop.
     #[error(transparent)]
     Metadata(#[from] MetadataError),
-    /// An earlier run ended in an error after which nothing is certain.
-    #[error("the checkpointer has failed before")]
+    /// An earlier operation had a fatal error, so the state on disk is unknown.
+    #[error("checkpoints are disabled after a fatal error")]
     Failed,
 }
 
@@ -49,36 +48,36 @@ impl CheckpointError {
     }
 }
 
-/// Why something of another replica was not taken over. Nothing of it was stored.
+/// Why data from another replica was not stored.
 #[derive(Debug, thiserror::Error)]
 pub enum ReceiveError {
     /// No such shard on this node.
     #[error("this node has no such shard")]
     UnknownShard,
-    /// The chunk contradicts itself, does not have its checksums, or is not of the shard.
-    #[error("chunk {chunk} of volume {volume} is not as it should be")]
+    /// The chunk is inconsistent, fails its checksums, or belongs to another shard.
+    #[error("chunk {chunk} of volume {volume} is damaged or belongs to another shard")]
     BadChunk {
-        /// The volume.
+        /// The volume of the invalid chunk.
         volume: VolumeId,
-        /// The chunk.
+        /// The index of the invalid chunk.
         chunk: ChunkIndex,
     },
-    /// The snapshot is damaged, is another shard's, or is in another format.
-    #[error("the snapshot is damaged or is not of this shard")]
+    /// The snapshot is damaged, belongs to another shard, or has an unknown format.
+    #[error("the snapshot is damaged or belongs to another shard")]
     BadSnapshot,
-    /// The snapshot, or the chunks that belong to it, are older than what is here.
-    #[error("the snapshot covers entry {snapshot}, but entry {applied} was applied already")]
+    /// The snapshot or its chunks are older than the local state.
+    #[error("the snapshot covers entry {snapshot}, but entry {applied} is already applied")]
     Stale {
-        /// What the snapshot covers.
+        /// The last entry that the snapshot covers.
         snapshot: LogIndex,
-        /// What was applied here.
+        /// The last entry that this replica has applied.
         applied: LogIndex,
     },
-    /// Many chunks came home here while they were being transferred. The manifest has to be walked
-    /// once more; what is here already need not be fetched again.
-    #[error("chunks changed here since the source was asked for them")]
+    /// Local checkpoints created too many chunks during the resync. The caller must read the
+    /// manifest again, but need not fetch stored chunks again.
+    #[error("too many local chunks changed during the resync")]
     Overtaken,
-    /// The store has no room, or failed.
+    /// The disk is full, or the store failed.
     #[error(transparent)]
     Store(#[from] CheckpointError),
 }
@@ -89,19 +88,19 @@ pub enum FormError {
     /// No such shard on this node.
     #[error("this node has no such shard")]
     UnknownShard,
-    /// The formation contradicts itself or is too large.
-    #[error("the formation contradicts itself or names too many replicas")]
+    /// The formation is inconsistent or too large.
+    #[error("the formation is inconsistent or names too many replicas")]
     Invalid,
-    /// The shard was formed differently before.
-    #[error("the shard was formed before, and differently")]
+    /// The shard is already formed with another replica id or other members.
+    #[error("the shard is already formed with a different configuration")]
     AlreadyFormed,
     /// The store failed.
     #[error(transparent)]
     Store(#[from] CheckpointError),
 }
 
-/// What a failure of the data file means. Whatever a full disk refused is written anew by the next
-/// run: nothing refers to it yet, and the log still has it.
+/// Classifies an I/O error of the data file. A full disk is not fatal: no metadata refers to the
+/// failed write yet, and the next checkpoint repeats it from the log.
 pub(super) fn data_error(source: io::Error) -> CheckpointError {
     if is_out_of_space(&source) {
         CheckpointError::NoSpace

@@ -1,15 +1,15 @@
-//! Taking over what other replicas have: whole transfers, and single chunks as repairs.
+//! Stores chunks from other replicas, for a resync or a repair.
 //!
-//! While a transfer is under way the shard's old state stays in force: its metadata, its log, its
-//! overlays. Chunks that were fetched are as new as the source's base or newer, and so hold all
-//! that any entry of the old log did to them. Those entries may still be applied, now or again
-//! after a crash, and checkpoints may run: `Checkpointer::place` leaves a home alone that is newer
-//! than a change. Should the log go on after all, past what the source had when it was asked, then
-//! nothing of the transfer is taken any more once a checkpoint has brought that home. What
-//! `Checkpointer::place` must not leave is a chunk that the source does not have, and that an
-//! entry of the old log brings back after it was removed: such chunks are noted, and go when the
-//! snapshot is installed. After a crash nothing is noted, but then the manifest is walked again
-//! from its start.
+//! During a resync, the shard keeps its old metadata, log and overlays. Old entries may still be
+//! applied, or be replayed after a crash, and checkpoints may run. Three rules make this safe:
+//!
+//! - A fetched chunk is at least as new as the source's checkpoint, so it contains all changes of
+//!   the old log. `Checkpointer::place` skips changes that a stored chunk already contains.
+//! - The local log may advance beyond the source's checkpoint. Once a local checkpoint has flushed
+//!   such entries, the rest of the resync is rejected.
+//! - An old entry may recreate a chunk that the resync removed. Such chunks are tracked, and
+//!   removed when the snapshot is installed. A crash loses this list, but the resync then reads the
+//!   manifest from the start again.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -20,8 +20,8 @@ use nbd_model::limits::{BLOCK_BYTES, BLOCKS_PER_CHUNK, CHUNK_BYTES, to_usize};
 use nbd_model::{Formation, LogIndex, ShardId};
 use redb::WriteTransaction;
 
-use super::batch::write_frugally;
-use super::{CheckpointError, Checkpointer, FormError, ReceiveError, Round, data_error};
+use super::batch::write_with_fallback;
+use super::{CheckpointError, Checkpointer, FormError, ReceiveError, TransactionState, data_error};
 use crate::chunk::database::{self, ChunkTable, MetadataError};
 use crate::chunk::meta::{ChunkKey, ChunkMeta};
 use crate::chunk::record::ShardRecord;
@@ -35,20 +35,20 @@ use crate::transfer::{ChunkImage, ChunkRun, ShardSnapshot};
 
 const BLOCK: usize = to_usize(BLOCK_BYTES);
 
-/// Chunks noted during one walk over a manifest, at most. What comes home here meanwhile comes from
-/// the old log, of which 1 GiB holds half as many writes.
+/// Maximum number of created chunks that are tracked during one pass over a manifest. These chunks
+/// come from the old log, and 1 GiB of log holds half as many writes.
 const CREATED_MAX: usize = 262_144;
 
-/// A transfer under way, or one that was given up.
+/// The state of a running or abandoned resync.
 #[derive(Debug, Default)]
-pub(super) struct Receiving {
-    /// Chunks that checkpoints gave a home which had none, since the source was asked for them.
+pub(super) struct ResyncState {
+    /// Chunks that were created locally after the source's manifest was read.
     created: BTreeSet<ChunkKey>,
-    /// There were too many of those to note them all.
+    /// More than [`CREATED_MAX`] chunks were created, so `created` is incomplete.
     overtaken: bool,
 }
 
-impl Receiving {
+impl ResyncState {
     fn note(&mut self, key: ChunkKey) {
         if self.created.len() < CREATED_MAX {
             self.created.insert(key);
@@ -57,11 +57,11 @@ impl Receiving {
         }
     }
 
-    /// The source was asked for the chunks with keys in `(after, next]`, and those that it has not
-    /// are gone.
+    /// Records that the keys in `(after, next]` were compared with the manifest, and that the
+    /// chunks that the source lacks were removed.
     fn checked(&mut self, after: Option<ChunkKey>, next: Option<ChunkKey>) {
         if after.is_none() {
-            // A walk begins: whatever is here by now, its pages will tell.
+            // A new pass begins, which will check every chunk that exists now.
             *self = Self::default();
             return;
         }
@@ -71,33 +71,33 @@ impl Receiving {
     }
 }
 
-/// Chunks on their way to fresh slots.
+/// Buffers received chunks until they are written to fresh slots.
 #[derive(Default)]
-struct Images {
+struct ImageBuffer {
     buffer: AlignedBuf,
-    /// Where each block of the buffer goes.
+    /// The offset in the data file for each block of the buffer.
     targets: Vec<u64>,
 }
 
-impl Images {
+impl ImageBuffer {
     fn add(&mut self, image: &ChunkImage, meta: &ChunkMeta) {
         self.buffer.extend_from_slice(&image.data);
         let present = (0..BLOCKS_PER_CHUNK).filter(|&at| meta.present & (1 << at) != 0);
-        self.targets.extend(present.map(|at| meta.slot.place(at)));
+        self.targets.extend(present.map(|at| meta.slot.block_offset(at)));
     }
 
     const fn is_full(&self) -> bool {
         self.targets.len() as u64 * BLOCK_BYTES + CHUNK_BYTES > CHECKPOINT_BATCH_BYTES
     }
 
-    /// Writes all, not durably yet.
+    /// Writes all buffered blocks without syncing.
     fn write(&mut self, to: &Checkpointer) -> Result<(), CheckpointError> {
         let (mut writes, mut first) = (Vec::new(), 0);
         for run in self.targets.chunk_by(|a, b| a + BLOCK_BYTES == *b) {
             writes.push((run[0], &self.buffer[first * BLOCK..(first + run.len()) * BLOCK]));
             first += run.len();
         }
-        write_frugally(to.base.data(), &writes).map_err(data_error)?;
+        write_with_fallback(to.base.data(), &writes).map_err(data_error)?;
         self.buffer.clear();
         self.targets.clear();
         Ok(())
@@ -105,14 +105,14 @@ impl Images {
 }
 
 impl Checkpointer {
-    /// Makes a shard that was never formed here one of a group. Durable on return. Doing the same
-    /// again does nothing.
+    /// Stores the replica id and the initial members of a new shard. Idempotent, and durable on
+    /// return.
     ///
     /// # Errors
     /// [`FormError::AlreadyFormed`] if the shard was formed differently, or anything was applied.
     pub fn form(&mut self, shard: ShardId, formation: &Formation) -> Result<(), FormError> {
         let target = self.find(shard).ok_or(FormError::UnknownShard)?;
-        let members = Arc::new(Members::of_formation(formation).ok_or(FormError::Invalid)?);
+        let members = Arc::new(Members::from_formation(formation).ok_or(FormError::Invalid)?);
         {
             let state = target.state.read();
             if state.replica == Some(formation.replica) && state.metadata.members == members {
@@ -137,28 +137,28 @@ impl Checkpointer {
         Ok(())
     }
 
-    /// Takes over chunks of another replica, of volumes known here or not. Durable on return, all
-    /// or none; those of which a newer version is at home are left out.
+    /// Stores chunks from another replica, even if their volumes are unknown here. Atomic, and
+    /// durable on return. Skips a chunk if a newer version is already stored.
     ///
-    /// `upto` is an entry that the source's own checkpoint covered when it was asked for them: the
-    /// index of its snapshot. What the log has brought home here by then is in the images too; see
+    /// `upto` is the index of the source's snapshot. The source's checkpoint covered this entry
+    /// when the chunks were requested, so the images contain all changes up to it. See
     /// [`crate::transfer`].
     ///
     /// # Errors
     /// [`ReceiveError::BadChunk`]; [`ReceiveError::Stale`] if the checkpoint here is beyond `upto`;
-    /// or the store has no room or failed.
+    /// or [`ReceiveError::Store`].
     pub fn write_chunks(
         &mut self,
         shard: ShardId,
         upto: LogIndex,
         images: Vec<ChunkImage>,
     ) -> Result<(), ReceiveError> {
-        self.refuse_overtaken(shard, upto)?;
+        self.reject_stale_source(shard, upto)?;
         images.iter().try_for_each(|image| check_image(shard, image))?;
         self.receiving.entry(shard).or_default();
         self.attempt(|this| {
-            this.put_images(&images, |home, image| {
-                let is_newer = home.is_some_and(|home| home.last_index > image.last_index);
+            this.put_images(&images, |stored, image| {
+                let is_newer = stored.is_some_and(|stored| stored.last_index > image.last_index);
                 (!is_newer).then_some(image.last_index)
             })
         })?;
@@ -170,13 +170,13 @@ impl Checkpointer {
         Ok(())
     }
 
-    /// Removes the chunks of the shard with keys in `(after, next]` (`None`: from the first, to the
-    /// last) that are not among `present`, as in a [`crate::ManifestPage`]. Returns their number.
+    /// Removes the shard's chunks in `(after, next]` that `present` does not list, and returns
+    /// their number. The arguments describe a [`crate::ManifestPage`]; `None` means unbounded.
     /// `upto` is an entry that the page covers, as for [`Self::write_chunks`].
     ///
     /// # Errors
-    /// [`ReceiveError::Stale`] if the checkpoint here is beyond `upto`, or the store has no room or
-    /// failed.
+    /// [`ReceiveError::Stale`] if the local checkpoint is beyond `upto`, or
+    /// [`ReceiveError::Store`].
     pub fn remove_absent(
         &mut self,
         shard: ShardId,
@@ -185,7 +185,7 @@ impl Checkpointer {
         next: Option<ChunkKey>,
         present: &[ChunkRun],
     ) -> Result<u64, ReceiveError> {
-        self.refuse_overtaken(shard, upto)?;
+        self.reject_stale_source(shard, upto)?;
         self.receiving.entry(shard).or_default();
         let mut present = present.to_vec();
         present.sort_unstable_by_key(|run| (run.volume, run.start));
@@ -209,23 +209,23 @@ impl Checkpointer {
         Ok(all_removed)
     }
 
-    /// Removes chunks that the source of a transfer had listed and no longer has. Durable on
+    /// Removes chunks that the source of a resync had listed and no longer has. Durable on
     /// return. `upto` is an entry that the source covers, as for [`Self::write_chunks`].
     ///
     /// # Errors
     /// [`ReceiveError::BadChunk`] for a chunk of another shard; [`ReceiveError::Stale`] if the
-    /// checkpoint here is beyond `upto`; or the store has no room or failed.
+    /// checkpoint here is beyond `upto`; or [`ReceiveError::Store`].
     pub fn discard_chunks(
         &mut self,
         shard: ShardId,
         upto: LogIndex,
         chunks: &[ChunkKey],
     ) -> Result<(), ReceiveError> {
-        self.refuse_overtaken(shard, upto)?;
+        self.reject_stale_source(shard, upto)?;
         if let Some(&(volume, chunk)) = chunks.iter().find(|(volume, _)| volume.shard() != shard) {
             return Err(ReceiveError::BadChunk { volume, chunk });
         }
-        // The old log may create one of them again: such a chunk is noted, and goes in the end.
+        // The old log may recreate these chunks. Track that, so that `install` removes them again.
         self.receiving.entry(shard).or_default();
         let mut left = chunks;
         while !left.is_empty() {
@@ -239,8 +239,8 @@ impl Checkpointer {
         Ok(())
     }
 
-    /// Removes as many chunks as one transaction may. Returns their number, and whether that was
-    /// the bound.
+    /// Removes as many absent chunks as fit in one transaction. Returns their number, and whether
+    /// the limit was reached.
     pub(super) fn remove_some(
         &mut self,
         shard: ShardId,
@@ -256,8 +256,8 @@ impl Checkpointer {
         let txn = self.base.database().write()?;
         let mut changed = Vec::new();
         let mut table = database::chunk_table(&txn)?;
-        database::remove_absent(&mut table, shard, keys, is_next, |key, home| {
-            self.slots.leave(home.slot);
+        database::remove_absent(&mut table, shard, keys, is_next, |key, stored| {
+            self.slots.retire(stored.slot);
             changed.push((key, None));
         })?;
         self.close(table);
@@ -266,16 +266,15 @@ impl Checkpointer {
         Ok((removed as u64, removed == max))
     }
 
-    /// Puts a snapshot in the place of the shard's state, once all chunks that its source had, and
-    /// none that it had not, are here. Atomic, durable on return; readers see the new state at
-    /// once.
+    /// Replaces the shard's state with a snapshot. The stored chunks must already match the
+    /// source's manifest. Atomic, and durable on return. Readers see the new state at once.
     ///
-    /// `hard_state` is Raft's own, of which term and vote count. All entries of the shard that are
-    /// in the log are void from then on; none may be on its way there.
+    /// The term and vote are taken from Raft's `hard_state`. All log entries of the shard become
+    /// obsolete. No append for the shard may be in flight.
     ///
     /// # Errors
     /// [`ReceiveError::BadSnapshot`], [`ReceiveError::Stale`] or [`ReceiveError::Overtaken`], or
-    /// the store has no room or failed.
+    /// [`ReceiveError::Store`].
     pub fn install(
         &mut self,
         shard: ShardId,
@@ -290,11 +289,11 @@ impl Checkpointer {
         }
         let stray = self.receiving.get(&shard).map(|receiving| receiving.created.clone());
         if self.receiving.get(&shard).is_some_and(|receiving| receiving.overtaken) {
-            self.receiving.insert(shard, Receiving::default());
+            self.receiving.insert(shard, ResyncState::default());
             return Err(ReceiveError::Overtaken);
         }
         let log_floor = self.segments.next_position();
-        // As many as one transaction may take are left for the last step.
+        // The final transaction removes the stray chunks. First remove those that would not fit.
         let mut stray: Vec<ChunkKey> = stray.unwrap_or_default().into_iter().collect();
         while stray.len() > CHANGES_PER_TRANSACTION_MAX {
             let some = stray.split_off(stray.len() - CHANGES_PER_TRANSACTION_MAX);
@@ -309,11 +308,11 @@ impl Checkpointer {
         Ok(())
     }
 
-    /// Puts a good copy in the place of a damaged one. `false`: the chunk has changed since, or is
-    /// not of the version given.
+    /// Replaces a damaged chunk with a good copy. Returns `false` if the stored chunk is missing,
+    /// or differs from the copy in both version and content.
     ///
     /// # Errors
-    /// [`ReceiveError::BadChunk`], or the store has no room or failed.
+    /// [`ReceiveError::BadChunk`], or [`ReceiveError::Store`].
     pub fn replace_chunk(
         &mut self,
         shard: ShardId,
@@ -321,27 +320,26 @@ impl Checkpointer {
     ) -> Result<bool, ReceiveError> {
         self.find(shard).ok_or(ReceiveError::UnknownShard)?;
         check_image(shard, image)?;
-        let is_same = |home: &ChunkMeta, image: &ChunkImage| {
-            let content = (home.present, home.zero, home.crcs);
-            home.last_index == image.last_index
+        let is_same = |stored: &ChunkMeta, image: &ChunkImage| {
+            let content = (stored.present, stored.zero, stored.crcs);
+            stored.last_index == image.last_index
                 || content == (image.present, image.zero, image.crcs)
         };
         let images = std::slice::from_ref(image);
         let replaced = self.attempt(|this| {
-            // It stays the version that it was, whatever the copy says.
-            this.put_images(images, |home, image| {
-                home.filter(|home| is_same(home, image)).map(|home| home.last_index)
+            // Keep the local version, even if the copy has another one.
+            this.put_images(images, |stored, image| {
+                stored.filter(|stored| is_same(stored, image)).map(|stored| stored.last_index)
             })
         })?;
         Ok(replaced > 0)
     }
 
-    /// Refuses what a source that covers entries up to `upto` says, if a checkpoint has brought
-    /// later ones home here meanwhile. A chunk that they made would be removed, one that they
-    /// removed would come back, and nothing would apply them once more.
-    fn refuse_overtaken(&self, shard: ShardId, upto: LogIndex) -> Result<(), ReceiveError> {
+    /// Rejects data from a source at index `upto` if the local checkpoint is newer. Such data could
+    /// remove a new chunk or restore a removed one, and no replay would correct this.
+    fn reject_stale_source(&self, shard: ShardId, upto: LogIndex) -> Result<(), ReceiveError> {
         let applied = self.records.get(&shard).ok_or(ReceiveError::UnknownShard)?.applied;
-        if applied > upto && !self.faults.takes_overtaken() {
+        if applied > upto && !self.faults.accepts_stale_resync() {
             return Err(ReceiveError::Stale { snapshot: upto, applied });
         }
         Ok(())
@@ -351,15 +349,15 @@ impl Checkpointer {
         self.shards.iter().find(|found| found.id == shard).map(Arc::clone)
     }
 
-    /// Notes that a chunk got a home that had none.
-    pub(super) fn note_created(&mut self, key: ChunkKey) {
+    /// Tracks a newly allocated chunk if its shard is receiving a resync.
+    pub(super) fn track_created(&mut self, key: ChunkKey) {
         if let Some(receiving) = self.receiving.get_mut(&key.0.shard()) {
             receiving.note(key);
         }
     }
 
-    /// Gives the images homes in fresh slots, of the version that `version` says or not at all, in
-    /// one transaction. Returns how many got one.
+    /// Writes the images to fresh slots in one transaction, and returns how many were stored.
+    /// `version` returns the version to record for an image, or `None` to skip the image.
     pub(super) fn put_images(
         &mut self,
         images: &[ChunkImage],
@@ -370,43 +368,43 @@ impl Checkpointer {
         }
         let txn = self.base.database().write()?;
         let mut table = database::chunk_table(&txn)?;
-        let (mut round, mut pieces) = (Round::default(), Images::default());
+        let (mut progress, mut buffer) = (TransactionState::default(), ImageBuffer::default());
         for image in images {
             let key = (image.volume, image.chunk);
             let old = database::get_chunk(&table, key)?;
             let Some(last_index) = version(old.as_ref(), image) else { continue };
-            let slot = self.take_slot(&mut round)?.ok_or(CheckpointError::NoSpace)?;
+            let slot = self.take_slot(&mut progress)?.ok_or(CheckpointError::NoSpace)?;
             let ChunkImage { present, zero, crcs, .. } = *image;
             let meta = ChunkMeta { slot, last_index, present, zero, crcs };
             if let Some(old) = old {
-                self.slots.leave(old.slot);
+                self.slots.retire(old.slot);
             }
-            put_home(&mut table, key, meta, &mut round)?;
-            pieces.add(image, &meta);
-            if pieces.is_full() {
-                pieces.write(self)?;
+            put_chunk_row(&mut table, key, meta, &mut progress)?;
+            buffer.add(image, &meta);
+            if buffer.is_full() {
+                buffer.write(self)?;
             }
         }
         self.close(table);
-        pieces.write(self)?;
+        buffer.write(self)?;
         self.sync_data()?;
-        let put = round.changed.len() as u64;
-        self.commit_chunks(txn, round.changed)?;
+        let put = progress.changed.len() as u64;
+        self.commit_chunks(txn, progress.changed)?;
         Ok(put)
     }
 
-    /// Makes homes that changed durable, and lets go of the slots that were left.
+    /// Commits changed chunk metadata and frees the retired slots.
     fn commit_chunks(
         &mut self,
         txn: WriteTransaction,
         changed: Vec<(ChunkKey, Option<ChunkMeta>)>,
     ) -> Result<(), CheckpointError> {
-        self.put_books(&txn)?;
+        self.write_allocation_tables(&txn)?;
         txn.commit().map_err(MetadataError::from)?;
-        let left = self.books_are_durable();
-        self.base.forget(changed, None);
+        let retired = self.allocation_committed();
+        self.base.update_cache(changed, None);
         self.gauge.space.measure(self.slots.free()).map_err(data_error)?;
-        self.free_slots(left);
+        self.free_slots(retired);
         Ok(())
     }
 
@@ -435,12 +433,12 @@ impl Checkpointer {
     /// Removes chunks, durably.
     fn remove_chunks(&mut self, keys: &[ChunkKey]) -> Result<(), CheckpointError> {
         let txn = self.base.database().write()?;
-        let changed = self.remove_homes(&txn, keys)?;
+        let changed = self.remove_chunk_rows(&txn, keys)?;
         self.commit_chunks(txn, changed)
     }
 
-    /// Removes the homes that these chunks have. Returns what that changed.
-    fn remove_homes(
+    /// Deletes these chunks from the table and retires their slots. Returns the cache updates.
+    fn remove_chunk_rows(
         &mut self,
         txn: &WriteTransaction,
         keys: &[ChunkKey],
@@ -448,8 +446,8 @@ impl Checkpointer {
         let mut changed = Vec::new();
         let mut table = database::chunk_table(txn)?;
         for &key in keys {
-            if let Some(home) = database::get_chunk(&table, key)? {
-                self.slots.leave(home.slot);
+            if let Some(stored) = database::get_chunk(&table, key)? {
+                self.slots.retire(stored.slot);
                 database::put_chunk(&mut table, key, None)?;
                 changed.push((key, None));
             }
@@ -468,45 +466,45 @@ impl Checkpointer {
         let shard = target.id;
         self.changes_max()?;
         let txn = self.base.database().write()?;
-        let changed = self.remove_homes(&txn, stray)?;
+        let changed = self.remove_chunk_rows(&txn, stray)?;
         database::put_shard(&txn, shard, &record)?;
         database::put_members(&txn, shard, &metadata.members)?;
         database::replace_volumes(&txn, shard, &metadata.volumes)?;
         database::replace_sessions(&txn, shard, &metadata.sessions)?;
-        self.put_books(&txn)?;
+        self.write_allocation_tables(&txn)?;
         txn.commit().map_err(MetadataError::from)?;
-        let left = self.books_are_durable();
+        let retired = self.allocation_committed();
         self.records.insert(shard, record);
         self.members.insert(shard, Arc::clone(&metadata.members));
         let mut state = target.state.write();
         let frozen = state.frozen.take();
         let active = std::mem::take(&mut state.active);
         state.metadata = metadata;
-        // Before the overlays go: under them the cache may have been behind.
-        self.base.forget(changed, None);
+        // Update the cache before unlocking, because the overlays may have hidden stale entries.
+        self.base.update_cache(changed, None);
         drop(state);
         let frozen = frozen.as_ref().map_or(0, |frozen| frozen.overlay.pending_chunks());
         self.gauge.space.pending_changed(active.pending_chunks() + frozen, 0);
         self.gauge.space.measure(self.slots.free()).map_err(data_error)?;
-        self.free_slots(left);
+        self.free_slots(retired);
         Ok(())
     }
 }
 
-fn put_home(
+fn put_chunk_row(
     table: &mut ChunkTable<'_>,
     key: ChunkKey,
     meta: ChunkMeta,
-    round: &mut Round,
+    progress: &mut TransactionState,
 ) -> Result<(), MetadataError> {
     database::put_chunk(table, key, Some(&meta))?;
-    round.changed.push((key, Some(meta)));
+    progress.changed.push((key, Some(meta)));
     Ok(())
 }
 
-/// Refuses what is damaged or is not of the shard. Nothing a peer sends is trusted to be right.
+/// Rejects an image that is damaged or belongs to another shard. Data from peers is untrusted.
 pub(super) fn check_image(shard: ShardId, image: &ChunkImage) -> Result<(), ReceiveError> {
     let ChunkImage { volume, chunk, .. } = *image;
-    let is_ours = volume.shard() == shard && image.is_sound();
-    is_ours.then_some(()).ok_or(ReceiveError::BadChunk { volume, chunk })
+    let is_valid = volume.shard() == shard && image.is_sound();
+    is_valid.then_some(()).ok_or(ReceiveError::BadChunk { volume, chunk })
 }

@@ -1,15 +1,15 @@
-//! Giving the disk space of free slots back to the file system.
+//! Returns the disk space of free slots to the file system.
 //!
 //! ```text
-//!   1 choose    free slots, the last ones that would be taken; they can no longer be taken
+//!   1 choose    the highest free slots, and withdraw them from allocation
 //!   2 commit    one transaction: "these slots have no space"
 //!   3 punch     holes into the data file
-//!   4 measure   what the disk can give now
+//!   4 measure   the free space of the disk
 //! ```
 //!
-//! Between 1 and 4 the space counts neither as the data file's nor as the disk's, so that no
-//! mutation is admitted because of space that is gone. After a crash between 2 and 3 the slots
-//! still have space: each start punches all holes once more.
+//! Between steps 1 and 4, the space counts as free neither in the data file nor on the disk. No
+//! reservation can therefore rely on space that is gone. After a crash between steps 2 and 3, the
+//! slots still occupy space, so each start punches all holes again.
 
 use std::ops::Range;
 
@@ -20,37 +20,37 @@ use crate::chunk::database::MetadataError;
 use crate::limits::{PUNCHED_SLOTS_MAX, RETURNED_RUNS_MAX, RETURNED_SLOTS_MAX};
 
 impl Checkpointer {
-    /// The fewest slots that were free at any time since the last call: their space can be given
-    /// back. 0 if the file system cannot take space back.
+    /// The minimum number of free slots since the last call. The space of that many slots can be
+    /// returned. Returns 0 if the file system cannot punch holes.
     pub fn unused_slots(&mut self) -> u64 {
-        if self.keeps_space { 0 } else { self.slots.unused() }
+        if self.cannot_punch { 0 } else { self.slots.unused() }
     }
 
-    /// Gives the disk space of free slots back: of at most `max`, of no more than one step may
-    /// take, and of none that changes in the log may need. Returns their number. Also does a part
-    /// of what an earlier life of the node may have left undone.
+    /// Returns the disk space of up to `max` free slots to the file system, and reports their
+    /// number. One call handles at most [`RETURNED_SLOTS_MAX`] slots, and keeps those that pending
+    /// changes may need. It also punches some holes that an earlier process may have missed.
     ///
     /// # Errors
-    /// [`CheckpointError::NoSpace`] if the disk is too full for the metadata, after which
-    /// everything goes on as before, or a fatal one.
+    /// [`CheckpointError::NoSpace`] if the disk is too full for the metadata; the store stays
+    /// usable. Other errors are fatal.
     pub fn return_space(&mut self, max: u64) -> Result<u64, CheckpointError> {
-        if self.keeps_space || (max == 0 && !self.slots.is_unsure()) {
+        if self.cannot_punch || (max == 0 && !self.slots.has_unpunched()) {
             return Ok(0);
         }
         self.attempt(|this| {
             for _ in 0..RETURNED_RUNS_MAX {
-                let Some(slots) = this.slots.next_unsure(RETURNED_SLOTS_MAX) else { break };
-                // Where holes are refused, all of these slots still have their space.
-                if !this.punch(slots)? && !this.keeps_space {
+                let Some(slots) = this.slots.next_unpunched(RETURNED_SLOTS_MAX) else { break };
+                // Without hole support, continue: all these slots still have space and become free.
+                if !this.punch(slots)? && !this.cannot_punch {
                     break;
                 }
             }
             let before = this.slots.free();
-            // Read only now, because mutations were admitted while holes were punched.
+            // Read the claims only now, because space may have been reserved during the punching.
             let unclaimed = before.saturating_sub(this.gauge.space.claimed());
             let max = max.min(unclaimed).min(RETURNED_SLOTS_MAX);
-            if max > 0 && !this.keeps_space {
-                for slots in this.give_up(max)? {
+            if max > 0 && !this.cannot_punch {
+                for slots in this.mark_unbacked(max)? {
                     this.punch(slots)?;
                 }
             }
@@ -60,24 +60,24 @@ impl Checkpointer {
         })
     }
 
-    /// Steps 1 and 2.
-    fn give_up(&mut self, max: u64) -> Result<Vec<Range<u64>>, CheckpointError> {
+    /// Steps 1 and 2: durably marks up to `max` free slots as unbacked.
+    fn mark_unbacked(&mut self, max: u64) -> Result<Vec<Range<u64>>, CheckpointError> {
         self.changes_max()?;
         if self.slots.needs_sync() {
-            // Before the choice: if a full disk refuses this, the slots stay free.
+            // Sync first, so that the slots stay free if the sync fails on a full disk.
             self.sync_data()?;
         }
-        let chosen = self.slots.give_up(max, RETURNED_RUNS_MAX);
+        let chosen = self.slots.mark_unbacked(max, RETURNED_RUNS_MAX);
         self.gauge.space.set_free_slots(self.slots.free());
         let txn = self.base.database().write()?;
-        self.put_books(&txn)?;
+        self.write_allocation_tables(&txn)?;
         txn.commit().map_err(MetadataError::from)?;
-        let left = self.books_are_durable();
-        assert!(left.is_empty(), "no other transaction is being built");
+        let retired = self.allocation_committed();
+        assert!(retired.is_empty(), "no other transaction is being built");
         Ok(chosen)
     }
 
-    /// Step 3 for slots that lie together. `false`: the file system did not take all of the space.
+    /// Step 3 for contiguous slots. Returns `false` if some of the space was not freed.
     fn punch(&mut self, slots: Range<u64>) -> Result<bool, CheckpointError> {
         for start in slots.clone().step_by(to_usize(PUNCHED_SLOTS_MAX)) {
             let end = slots.end.min(start + PUNCHED_SLOTS_MAX);
@@ -85,16 +85,16 @@ impl Checkpointer {
             match self.base.data().punch_hole(offset, len).map_err(data_error) {
                 Ok(true) => {}
                 Ok(false) => {
-                    if !std::mem::replace(&mut self.keeps_space, true) {
+                    if !std::mem::replace(&mut self.cannot_punch, true) {
                         tracing::info!(
-                            "the file system cannot take space back from the data file: the space \
+                            "hole punching is not supported by the file system: the space \
                              of deleted data is kept for new data"
                         );
                     }
                     self.slots.allocated(&(start..slots.end));
                     return Ok(false);
                 }
-                // Some file systems need space to take space back.
+                // Some file systems need free space to punch a hole.
                 Err(CheckpointError::NoSpace) => {
                     self.slots.retry(&(start..slots.end));
                     return Ok(false);

@@ -1,4 +1,4 @@
-//! Emptying one shard of a directory whose other shards go on.
+//! Empties one shard while the other shards of the node keep running.
 
 use std::sync::Arc;
 
@@ -6,7 +6,7 @@ use nbd_log::log::HardState;
 use nbd_model::{Formation, LogIndex, ReplicaId, ShardId, Term};
 
 use super::{Checkpointer, FormError};
-use crate::chunk::database::Contents;
+use crate::chunk::database::DatabaseContents;
 use crate::chunk::record::ShardRecord;
 use crate::members::Members;
 use crate::recovery::{RaftRecovered, RecoveredShard};
@@ -15,27 +15,26 @@ use crate::shard::state::Metadata;
 use crate::shard::{Shard, ShardWriter};
 
 impl Checkpointer {
-    /// Empties a shard that was formed here before, and makes it another replica of the group,
-    /// under a higher id: nothing that the old replica has voted for, stored or acknowledged counts
-    /// for the new one. Durable on return. Doing the same again does nothing, until something was
-    /// applied.
+    /// Empties a formed shard and turns it into a new replica with a higher id. The old replica's
+    /// votes, entries and acknowledgements do not count for the new one. Durable on return, and
+    /// idempotent until an entry is applied.
     ///
-    /// The old replica's [`ShardWriter`] must be gone, and nothing of the shard may be on its way
-    /// to the log. Readers see the empty shard at once.
+    /// The old [`ShardWriter`] must be dropped, and no append for the shard may be in flight.
+    /// Readers see the empty shard at once.
     ///
-    /// A crash may leave chunks of the old replica. They are versions that the group has committed,
-    /// as after a transfer that was given up: see `receive.rs`.
+    /// A crash may leave chunks of the old replica behind. They hold committed data, like the
+    /// chunks of an abandoned resync; see `receive.rs`.
     ///
     /// # Errors
-    /// [`FormError::AlreadyFormed`] if the replica's id is not higher than the old one's, or it has
-    /// applied something; or the store has no room or failed.
+    /// [`FormError::AlreadyFormed`] if the id is lower than the current one, or is the current one
+    /// and entries were applied. [`FormError::Store`] if the disk is full or fails.
     pub fn reset(
         &mut self,
         shard: ShardId,
         formation: &Formation,
     ) -> Result<RecoveredShard, FormError> {
         let target = self.find(shard).ok_or(FormError::UnknownShard)?;
-        let members = Members::of_formation(formation).ok_or(FormError::Invalid)?;
+        let members = Members::from_formation(formation).ok_or(FormError::Invalid)?;
         let (old, applied) = {
             let state = target.state.read();
             (state.replica, state.metadata.applied)
@@ -44,7 +43,7 @@ impl Checkpointer {
             if old > Some(formation.replica) {
                 return Err(FormError::AlreadyFormed);
             }
-            self.begin_anew(&target, formation.replica, members)?;
+            self.install_empty_state(&target, formation.replica, members)?;
         } else if applied != LogIndex::ZERO {
             return Err(FormError::AlreadyFormed);
         }
@@ -67,8 +66,8 @@ impl Checkpointer {
         })
     }
 
-    /// Puts an empty state in the place of the shard's, of a replica that has applied nothing.
-    fn begin_anew(
+    /// Replaces the shard's state with that of a replica that has applied nothing.
+    fn install_empty_state(
         &mut self,
         target: &Shard,
         replica: ReplicaId,
@@ -76,14 +75,15 @@ impl Checkpointer {
     ) -> Result<(), FormError> {
         let shard = target.id;
         let empty = ShardRecord { replica: Some(replica), ..ShardRecord::empty() };
-        let contents = Contents {
+        let contents = DatabaseContents {
             shards: vec![(shard, empty)],
             members: vec![(shard, members)],
-            ..Contents::default()
+            ..DatabaseContents::default()
         };
         let log_floor = self.segments.next_position();
         self.attempt(|this| {
-            let metadata = Metadata::sort(contents)?.remove(&shard).expect("it was put there");
+            let metadata =
+                Metadata::by_shard(contents)?.remove(&shard).expect("the shard was added above");
             let record = this.record_of(shard, &metadata, HardState::default(), log_floor);
             let record = ShardRecord { replica: Some(replica), ..record };
             this.try_install(target, record, metadata, &[])

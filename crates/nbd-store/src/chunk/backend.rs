@@ -1,12 +1,12 @@
-//! redb's storage on our disk trait.
+//! A redb storage backend on top of [`DiskFile`].
 //!
-//! redb looks at the checksums of its pages only in a repair. A bit that is flipped on its way into
-//! memory can thus hide rows, or make pages look free that are in use. What a start reads holds for
-//! the life of the process and is partly written back, so a start reads everything twice.
+//! redb verifies page checksums only during a repair. A bit that flips during a read can therefore
+//! hide rows, or make used pages look free. Data read at startup stays in use and is partly written
+//! back, so startup reads everything twice.
 //!
-//! redb refuses all service after a failed write. Whoever writes keeps room for the database, but
-//! another program can take it, and some file systems need new space for overwrites. So a write
-//! that meets a full disk waits for room.
+//! redb rejects all operations after a failed write, so a write waits if the disk is full. The
+//! store keeps space free for the database, but another program can take that space. Some file
+//! systems also need new space for overwrites.
 
 use std::io;
 use std::sync::Arc;
@@ -17,57 +17,59 @@ use std::time::Duration;
 use nbd_log::io::{DiskFile, is_out_of_space};
 use redb::StorageBackend;
 
-/// Reads of a range until two in a row agree, at most.
+/// Maximum number of reads of a range to get two consecutive equal results.
 const READS_MAX: usize = 8;
 
-/// Wait before a write is tried again that a full disk has refused.
-const ROOM_POLL: Duration = Duration::from_millis(100);
+/// Delay before a write is retried on a full disk.
+const FULL_DISK_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// The file of the metadata database. Clones are handles to the same file.
 #[derive(Debug, Clone)]
 pub(super) struct Backend {
     file: Arc<dyn DiskFile>,
     /// Whether every range is read twice.
-    compares: Arc<AtomicBool>,
+    reads_twice: Arc<AtomicBool>,
     /// Whether a write fails at once when the disk is full.
-    hurries: Arc<AtomicBool>,
+    fails_when_full: Arc<AtomicBool>,
 }
 
 impl Backend {
-    /// The file, each range of which is read twice until [`Backend::started`] is called.
+    /// Wraps `file`. Each range is read twice until [`Backend::started`] is called.
     pub(super) fn new(file: Arc<dyn DiskFile>) -> Self {
-        Self { file, compares: Arc::new(AtomicBool::new(true)), hurries: Arc::default() }
+        Self { file, reads_twice: Arc::new(AtomicBool::new(true)), fails_when_full: Arc::default() }
     }
 
-    /// From now on no write waits for room: the node stops.
-    pub(super) fn hurry(&self) {
-        self.hurries.store(true, Ordering::Relaxed);
+    /// Makes writes fail on a full disk instead of waiting, so that the node can stop.
+    pub(super) fn stop_waiting_for_space(&self) {
+        self.fails_when_full.store(true, Ordering::Relaxed);
     }
 
-    /// Carries out a write, as soon as there is room for it.
-    fn once_there_is_room(&self, write: impl Fn() -> io::Result<()>) -> io::Result<()> {
-        let mut is_told = false;
+    /// Runs `write`, and retries while the disk is full.
+    fn retry_while_full(&self, write: impl Fn() -> io::Result<()>) -> io::Result<()> {
+        let mut is_logged = false;
         loop {
             match write() {
-                Err(error) if is_out_of_space(&error) && !self.hurries.load(Ordering::Relaxed) => {
-                    if !is_told {
+                Err(error)
+                    if is_out_of_space(&error) && !self.fails_when_full.load(Ordering::Relaxed) =>
+                {
+                    if !is_logged {
                         tracing::warn!(
                             %error,
-                            "the disk is too full for the metadata database, which waits: free \
-                             some space on it",
+                            "metadata database is waiting for disk space: free \
+                             some space on the disk",
                         );
-                        is_told = true;
+                        is_logged = true;
                     }
-                    thread::sleep(ROOM_POLL);
+                    thread::sleep(FULL_DISK_RETRY_DELAY);
                 }
                 written => return written,
             }
         }
     }
 
-    /// The start is over: from now on ranges are read once.
+    /// Ends the double reads of startup.
     pub(super) fn started(&self) {
-        self.compares.store(false, Ordering::Relaxed);
+        self.reads_twice.store(false, Ordering::Relaxed);
     }
 }
 
@@ -78,34 +80,34 @@ impl StorageBackend for Backend {
 
     fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
         self.file.read_exact_at(out, offset)?;
-        if !self.compares.load(Ordering::Relaxed) {
+        if !self.reads_twice.load(Ordering::Relaxed) {
             return Ok(());
         }
         let mut again = vec![0; out.len()];
         for _ in 1..READS_MAX {
-            // The second read must not come from the copy in memory that the first one made.
+            // The second read must not come from the page cache that the first read filled.
             self.file.forget_cached(offset, out.len() as u64);
             self.file.read_exact_at(&mut again, offset)?;
             if again == out {
                 return Ok(());
             }
-            tracing::warn!(offset, "two reads of the metadata database differ: reading again");
+            tracing::warn!(offset, "metadata database reads differ, retrying");
             out.copy_from_slice(&again);
         }
-        Err(io::Error::other("each read of the metadata database gives other bytes"))
+        Err(io::Error::other("repeated reads of the metadata database return different bytes"))
     }
 
     fn set_len(&self, len: u64) -> io::Result<()> {
-        self.once_there_is_room(|| self.file.set_len(len))
+        self.retry_while_full(|| self.file.set_len(len))
     }
 
     fn sync_data(&self) -> io::Result<()> {
-        // Never repeated: what was written before may be lost.
+        // A failed sync is never retried, because earlier writes may be lost.
         self.file.sync()
     }
 
     fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
-        self.once_there_is_room(|| self.file.write_at(data, offset))
+        self.retry_while_full(|| self.file.write_at(data, offset))
     }
 }
 
@@ -116,13 +118,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_write_waits_for_room_unless_the_node_stops() {
+    fn a_write_waits_for_space_unless_the_node_stops() {
         let disk = MemoryDisk::new(1);
         let backend = Backend::new(disk.open("f", OpenMode::CreateNew).unwrap());
         disk.set_capacity(0);
         thread::scope(|scope| {
             let write = scope.spawn(|| backend.write(0, &[7; 100]));
-            thread::sleep(2 * ROOM_POLL);
+            thread::sleep(2 * FULL_DISK_RETRY_DELAY);
             assert!(!write.is_finished());
             disk.set_capacity(1 << 20);
             write.join().unwrap().unwrap();
@@ -131,7 +133,7 @@ mod tests {
         backend.read(0, &mut found).unwrap();
         assert_eq!(found, [7; 100]);
         disk.set_capacity(0);
-        backend.hurry();
+        backend.stop_waiting_for_space();
         assert!(is_out_of_space(&backend.write(1 << 20, &[7; 100]).unwrap_err()));
     }
 }

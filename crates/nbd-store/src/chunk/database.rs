@@ -8,15 +8,15 @@
 //! | `volumes` | volume u64 | see [`super::record`] |
 //! | `sessions` | (shard u32, session u128) | see [`crate::tables::session`] |
 //! | `chunks` | (volume u64, chunk u64) | see [`super::meta`] |
-//! | `counts` | volume u64 | chunks it has in `chunks`, u64, sealed; no row for none |
+//! | `counts` | volume u64 | number of rows in `chunks`, u64, sealed; no row if 0 |
 //! | `slots` | region u32 | see [`super::slots`] |
-//! | `unbacked` | region u32 | see [`super::unbacked`]; missing until space was given back |
+//! | `unbacked` | region u32 | see [`super::unbacked`]; created when space is first returned |
 //!
-//! Version 2 had no `counts`, and neither labels nor times of volumes; it is brought up to date
-//! when it is opened.
+//! Version 2 has no `counts`, and its volumes have no labels or timestamps. It is upgraded when it
+//! is opened.
 //!
-//! Commits are in two phases with the allocator's state in them ("quick repair"): a commit costs
-//! one more sync, and opening after a crash need not walk the whole file.
+//! Commits have two phases and include redb's allocator state ("quick repair"). This costs one more
+//! sync per commit, but avoids a scan of the whole file after a crash.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -40,13 +40,12 @@ use crate::tables::session::Session;
 use crate::tables::sessions::{SessionChanges, Sessions};
 use crate::tables::volumes::{VolumeChanges, Volumes};
 
-/// Name of the database's file.
 const DATABASE_FILE: &str = "meta.redb";
-/// Its name while it is being made.
+/// The temporary name of the database while it is being created.
 const UNFINISHED_FILE: &str = "meta.new";
 
 const FORMAT_VERSION: u64 = 3;
-/// The version before, which is read too.
+/// The previous version, which is upgraded on open.
 const FORMAT_WITHOUT_COUNTS: u64 = 2;
 
 const FORMAT: TableDefinition<&str, u64> = TableDefinition::new("format");
@@ -59,17 +58,17 @@ const COUNTS: TableDefinition<u64, &[u8]> = TableDefinition::new("counts");
 const SLOTS: TableDefinition<u32, &[u8]> = TableDefinition::new("slots");
 const UNBACKED: TableDefinition<u32, &[u8]> = TableDefinition::new("unbacked");
 
-/// How many more chunks of each volume have a home than before, or how many fewer.
+/// The change in the number of allocated chunks, for each volume.
 pub(crate) type CountChanges = BTreeMap<VolumeId, i64>;
 
-/// The table of chunks, open for writing. It counts what comes and goes.
+/// The chunk table, open for writing. Counts the inserted and removed rows.
 pub(crate) struct ChunkTable<'txn> {
     rows: Table<'txn, (u64, u64), &'static [u8; CHUNK_META_BYTES]>,
     counts: CountChanges,
 }
 
 impl ChunkTable<'_> {
-    /// Closes the table; how the numbers of chunks have changed.
+    /// Closes the table and returns the changes to the chunk counts.
     pub(crate) fn close(self) -> CountChanges {
         self.counts
     }
@@ -85,10 +84,10 @@ pub enum MetadataError {
     /// redb failed.
     #[error("the metadata database failed")]
     Database(#[source] Box<redb::Error>),
-    /// A value does not pass its checks.
+    /// A value fails its checksum or is invalid.
     #[error("a value in table {table} of the metadata database is damaged")]
     Damaged {
-        /// The table.
+        /// The name of the table.
         table: &'static str,
     },
     /// Written by another version of this program.
@@ -134,24 +133,19 @@ impl From<io::Error> for MetadataError {
     }
 }
 
-/// The open database.
 pub(crate) struct Database(redb::Database, Backend);
 
 /// A read transaction.
-pub(crate) struct Reader {
+pub(crate) struct ChunkReader {
     chunks: ReadOnlyTable<(u64, u64), &'static [u8; CHUNK_META_BYTES]>,
 }
 
-/// All of the database but chunks, as read when a node opens.
+/// The contents of the database, except chunks and allocation tables.
 #[derive(Debug, Default)]
-pub(crate) struct Contents {
-    /// Record of each shard.
+pub(crate) struct DatabaseContents {
     pub(crate) shards: Vec<(ShardId, ShardRecord)>,
-    /// The replicas of each shard.
     pub(crate) members: Vec<(ShardId, Members)>,
-    /// All volumes.
     pub(crate) volumes: Vec<VolumeInfo>,
-    /// All sessions.
     pub(crate) sessions: Vec<(ShardId, SessionId, Session)>,
 }
 
@@ -172,14 +166,14 @@ fn session_key(shard: ShardId, session: SessionId) -> Vec<u8> {
 }
 
 impl Database {
-    /// Opens the database, or creates one that knows these shards and nothing else.
+    /// Opens the database, or creates an empty one for these shards.
     pub(crate) fn open(
         disk: &dyn Disk,
         shards: impl Iterator<Item = ShardId>,
     ) -> Result<Self, MetadataError> {
         if !disk.exists(DATABASE_FILE)? {
-            // Under its name only once it is complete: a crash while redb lays out its file would
-            // otherwise leave something that cannot be opened.
+            // Create the file under a temporary name. A crash during redb's initialisation would
+            // otherwise leave a database that cannot be opened.
             if disk.exists(UNFINISHED_FILE)? {
                 disk.remove(UNFINISHED_FILE)?;
             }
@@ -201,8 +195,7 @@ impl Database {
         Ok(this)
     }
 
-    /// Brings a database of the version before up to date. Takes as long as walking over all
-    /// chunks.
+    /// Upgrades a version 2 database. Scans all chunks.
     fn add_counts(&self) -> Result<(), MetadataError> {
         let txn = self.write()?;
         let mut counts: BTreeMap<VolumeId, u64> = BTreeMap::new();
@@ -216,7 +209,7 @@ impl Database {
         Ok(())
     }
 
-    /// The shards of a database. Changes nothing in it. `None` if there is no database.
+    /// Lists the shards without changing the database. Returns `None` if there is no database.
     pub(crate) fn shards(disk: &dyn Disk) -> Result<Option<BTreeSet<ShardId>>, MetadataError> {
         if !disk.exists(DATABASE_FILE)? {
             return Ok(None);
@@ -234,12 +227,12 @@ impl Database {
         Ok(Self(builder.create_with_backend(backend.clone())?, backend))
     }
 
-    /// From now on no write waits until a full disk has room.
-    pub(crate) fn hurry(&self) {
-        self.1.hurry();
+    /// Makes writes fail on a full disk instead of waiting.
+    pub(crate) fn stop_waiting_for_space(&self) {
+        self.1.stop_waiting_for_space();
     }
 
-    /// Everything that a start depends on has been read.
+    /// Ends the double reads of startup; see [`super::backend`].
     pub(crate) fn started(&self) {
         self.1.started();
     }
@@ -261,25 +254,28 @@ impl Database {
     }
 
     /// A view of the newest durable transaction.
-    pub(crate) fn read(&self) -> Result<Reader, MetadataError> {
+    pub(crate) fn read(&self) -> Result<ChunkReader, MetadataError> {
         let txn: ReadTransaction = self.0.begin_read()?;
-        Ok(Reader { chunks: txn.open_table(CHUNKS)? })
+        Ok(ChunkReader { chunks: txn.open_table(CHUNKS)? })
     }
 
-    /// Begins a transaction. Nothing of it lasts unless it is committed.
+    /// Begins a write transaction.
     pub(crate) fn write(&self) -> Result<WriteTransaction, MetadataError> {
         let mut txn = self.0.begin_write()?;
         txn.set_quick_repair(true);
         Ok(txn)
     }
 
-    /// Everything but chunks and slots, of one shard or of all, as of one moment.
-    pub(crate) fn contents(&self, only: Option<ShardId>) -> Result<Contents, MetadataError> {
+    /// Reads the [`DatabaseContents`] of one shard or of all shards, in one transaction.
+    pub(crate) fn contents(
+        &self,
+        only: Option<ShardId>,
+    ) -> Result<DatabaseContents, MetadataError> {
         let txn = self.0.begin_read()?;
         let (first, last) = only.map_or((0, u32::MAX), |shard| (shard.0, shard.0));
         let volumes =
             shard_volumes(ShardId(first)).start().0..=shard_volumes(ShardId(last)).end().0;
-        let mut contents = Contents::default();
+        let mut contents = DatabaseContents::default();
         for row in txn.open_table(SHARDS)?.range(first..=last)? {
             let (key, value) = row?;
             let shard = ShardId(key.value());
@@ -313,7 +309,7 @@ impl Database {
         Ok(contents)
     }
 
-    /// How many chunks each volume has at home; those that have none are left out.
+    /// The number of allocated chunks in each volume. Omits empty volumes.
     pub(crate) fn counts(&self) -> Result<BTreeMap<VolumeId, u64>, MetadataError> {
         let txn = self.0.begin_read()?;
         let mut counts = BTreeMap::new();
@@ -329,14 +325,17 @@ impl Database {
         Ok(counts)
     }
 
-    /// The last entry that a shard's chunks hold, and a view of them, as of one moment.
-    pub(crate) fn read_shard(&self, shard: ShardId) -> Result<(LogIndex, Reader), MetadataError> {
+    /// The shard's checkpointed index and a view of its chunks, from the same transaction.
+    pub(crate) fn read_shard(
+        &self,
+        shard: ShardId,
+    ) -> Result<(LogIndex, ChunkReader), MetadataError> {
         let txn: ReadTransaction = self.0.begin_read()?;
         let record = match txn.open_table(SHARDS)?.get(shard.0)? {
             Some(value) => decode_shard(shard, value.value())?,
             None => return Err(MetadataError::Damaged { table: "shards" }),
         };
-        Ok((record.applied, Reader { chunks: txn.open_table(CHUNKS)? }))
+        Ok((record.applied, ChunkReader { chunks: txn.open_table(CHUNKS)? }))
     }
 
     /// The allocator for a data file of `slots` slots.
@@ -380,14 +379,14 @@ const fn chunk_bounds(volume: VolumeId, chunks: &Range<ChunkIndex>) -> Range<(u6
     (volume.0, chunks.start.0)..(volume.0, chunks.end.0)
 }
 
-impl Reader {
-    /// The home of a chunk, if it has one.
+impl ChunkReader {
+    /// The metadata of a chunk, or `None` if the chunk is unallocated.
     pub(crate) fn chunk(&self, key: ChunkKey) -> Result<Option<ChunkMeta>, MetadataError> {
         let Some(value) = self.chunks.get((key.0.0, key.1.0))? else { return Ok(None) };
         decode_chunk(key, value.value()).map(Some)
     }
 
-    /// The chunks of `range` that have a home, in order.
+    /// The allocated chunks within `chunks`, in order.
     pub(crate) fn range(
         &self,
         volume: VolumeId,
@@ -402,7 +401,7 @@ impl Reader {
         }))
     }
 
-    /// The chunks of a shard behind `after` that have a home, in order.
+    /// The shard's allocated chunks with keys greater than `after`, in order.
     pub(crate) fn shard_chunks(
         &self,
         shard: ShardId,
@@ -424,7 +423,7 @@ impl Reader {
 /// A range of rows in the table of chunks.
 type RowBounds = (Bound<(u64, u64)>, Bound<(u64, u64)>);
 
-/// The keys of a shard's chunks behind `after`, up to and with `through`; `None`: all.
+/// The shard's chunk keys in `(after, through]`. `None` means unbounded.
 fn shard_keys(shard: ShardId, after: Option<ChunkKey>, through: Option<ChunkKey>) -> RowBounds {
     let (volumes, key) = (shard_volumes(shard), |(volume, chunk): ChunkKey| (volume.0, chunk.0));
     let first = (volumes.start().0, 0);
@@ -436,7 +435,7 @@ fn shard_keys(shard: ShardId, after: Option<ChunkKey>, through: Option<ChunkKey>
     (start, Bound::Included(through.map_or(last, key).min(last)))
 }
 
-/// Whether there can be keys between these bounds: a table refuses a range that runs backwards.
+/// Whether the bounds can contain a key. redb rejects a reversed range.
 fn is_forward(bounds: &RowBounds) -> bool {
     match *bounds {
         (Bound::Excluded(after), Bound::Included(last)) => after < last,
@@ -445,12 +444,11 @@ fn is_forward(bounds: &RowBounds) -> bool {
     }
 }
 
-/// Opens the table of chunks.
 pub(crate) fn chunk_table(txn: &WriteTransaction) -> Result<ChunkTable<'_>, MetadataError> {
     Ok(ChunkTable { rows: txn.open_table(CHUNKS)?, counts: CountChanges::new() })
 }
 
-/// The home of a chunk as the transaction has it.
+/// The metadata of a chunk, including the changes of the open transaction.
 pub(crate) fn get_chunk(
     table: &ChunkTable<'_>,
     key: ChunkKey,
@@ -459,23 +457,23 @@ pub(crate) fn get_chunk(
     decode_chunk(key, value.value()).map(Some)
 }
 
-/// Gives a chunk a home, or none.
+/// Stores the metadata of a chunk, or removes the chunk if `meta` is `None`.
 pub(crate) fn put_chunk(
     table: &mut ChunkTable<'_>,
     key: ChunkKey,
     meta: Option<&ChunkMeta>,
 ) -> Result<(), MetadataError> {
     let row = (key.0.0, key.1.0);
-    let had_one = match meta {
+    let existed = match meta {
         Some(meta) => table.rows.insert(row, &meta.encode(key))?.is_some(),
         None => table.rows.remove(row)?.is_some(),
     };
-    table.count(key.0, i64::from(meta.is_some()) - i64::from(had_one));
+    table.count(key.0, i64::from(meta.is_some()) - i64::from(existed));
     Ok(())
 }
 
-/// Removes the homes of chunks of `chunks` that changed last before the entry `index`, at most
-/// `max` of them; `removed` is told each. Returns where to go on, if there may be more.
+/// Removes up to `max` chunks of the range that are older than entry `index`, and calls `removed`
+/// for each. Returns the chunk at which to continue if more may remain.
 pub(crate) fn remove_chunks(
     table: &mut ChunkTable<'_>,
     volume: VolumeId,
@@ -484,7 +482,7 @@ pub(crate) fn remove_chunks(
     max: usize,
     mut removed: impl FnMut(ChunkMeta),
 ) -> Result<Option<ChunkIndex>, MetadataError> {
-    // A damaged value is taken out, too, to be noticed below.
+    // Select damaged values too, so that the loop below reports them.
     let is_older = |(_, chunk): (u64, u64), value: &[u8; CHUNK_META_BYTES]| {
         let meta = ChunkMeta::decode((volume, ChunkIndex(chunk)), value);
         meta.is_none_or(|meta| meta.last_index < index)
@@ -500,8 +498,8 @@ pub(crate) fn remove_chunks(
     Ok(last.filter(|_| count == max).map(ChunkIndex::next))
 }
 
-/// Removes the homes of a shard's chunks with keys in `(after, through]` for which `is_absent`
-/// holds; `removed` is told each.
+/// Removes the shard's chunks in `(after, through]` that `is_absent` selects, and calls `removed`
+/// for each.
 pub(crate) fn remove_absent(
     table: &mut ChunkTable<'_>,
     shard: ShardId,
@@ -524,7 +522,6 @@ pub(crate) fn remove_absent(
     Ok(())
 }
 
-/// Stores a shard's record.
 pub(crate) fn put_shard(
     txn: &WriteTransaction,
     shard: ShardId,
@@ -535,7 +532,6 @@ pub(crate) fn put_shard(
     Ok(())
 }
 
-/// Stores a shard's replicas.
 pub(crate) fn put_members(
     txn: &WriteTransaction,
     shard: ShardId,
@@ -566,7 +562,7 @@ fn put_session(
     Ok(())
 }
 
-/// Stores volumes that changed, and forgets those that are gone.
+/// Stores changed volumes and removes deleted ones.
 pub(crate) fn put_volumes(
     txn: &WriteTransaction,
     changes: &VolumeChanges,
@@ -581,7 +577,7 @@ pub(crate) fn put_volumes(
     Ok(())
 }
 
-/// Puts these in the place of all volumes of `shard`.
+/// Replaces all volumes of `shard`.
 pub(crate) fn replace_volumes(
     txn: &WriteTransaction,
     shard: ShardId,
@@ -593,7 +589,7 @@ pub(crate) fn replace_volumes(
     volumes.iter().try_for_each(|info| put_volume(&mut table, info))
 }
 
-/// Stores sessions of `shard` that changed, and forgets those that have ended.
+/// Stores changed sessions of `shard` and removes closed ones.
 pub(crate) fn put_sessions(
     txn: &WriteTransaction,
     shard: ShardId,
@@ -609,7 +605,7 @@ pub(crate) fn put_sessions(
     Ok(())
 }
 
-/// Puts these in the place of all sessions of `shard`.
+/// Replaces all sessions of `shard`.
 pub(crate) fn replace_sessions(
     txn: &WriteTransaction,
     shard: ShardId,
@@ -624,7 +620,7 @@ fn encode_count(volume: VolumeId, count: u64) -> Vec<u8> {
     seal(&volume.0.to_le_bytes(), count.to_le_bytes().to_vec())
 }
 
-/// Stores how many chunks volumes have at home.
+/// Stores the number of allocated chunks in each volume.
 pub(crate) fn put_counts(
     txn: &WriteTransaction,
     counts: impl IntoIterator<Item = (VolumeId, u64)>,
@@ -640,7 +636,7 @@ pub(crate) fn put_counts(
     Ok(())
 }
 
-/// Stores bitmaps of slots: which are in use, and which have no space.
+/// Stores the changed bitmaps of used slots and of unbacked slots.
 pub(crate) fn put_regions(txn: &WriteTransaction, slots: &SlotMap) -> Result<(), MetadataError> {
     put_bitmaps(txn, SLOTS, slots.dirty_regions())?;
     put_bitmaps(txn, UNBACKED, slots.dirty_unbacked())
@@ -672,7 +668,7 @@ mod tests {
 
     const SHARD: ShardId = ShardId(2);
 
-    fn home(slot: u64) -> ChunkMeta {
+    fn chunk_in_slot(slot: u64) -> ChunkMeta {
         let mut meta = ChunkMeta::new(Slot(slot));
         meta.set_zero(0);
         meta
@@ -690,17 +686,17 @@ mod tests {
     }
 
     #[test]
-    fn what_comes_and_goes_is_counted() {
+    fn inserted_and_removed_chunks_are_counted() {
         let disk = MemoryDisk::new(1);
         let database = open(&disk).unwrap();
         let txn = database.write().unwrap();
         let mut table = chunk_table(&txn).unwrap();
         let (a, b) = (VolumeId::new(SHARD, 1), VolumeId::new(SHARD, 2));
         for chunk in 0..10 {
-            put_chunk(&mut table, (a, ChunkIndex(chunk)), Some(&home(chunk))).unwrap();
+            put_chunk(&mut table, (a, ChunkIndex(chunk)), Some(&chunk_in_slot(chunk))).unwrap();
         }
-        put_chunk(&mut table, (a, ChunkIndex(0)), Some(&home(50))).unwrap();
-        put_chunk(&mut table, (b, ChunkIndex(7)), Some(&home(51))).unwrap();
+        put_chunk(&mut table, (a, ChunkIndex(0)), Some(&chunk_in_slot(50))).unwrap();
+        put_chunk(&mut table, (b, ChunkIndex(7)), Some(&chunk_in_slot(51))).unwrap();
         put_chunk(&mut table, (b, ChunkIndex(7)), None).unwrap();
         put_chunk(&mut table, (b, ChunkIndex(7)), None).unwrap();
         let all = ChunkIndex(0)..ChunkIndex(100);
@@ -712,15 +708,15 @@ mod tests {
         let rest = ChunkIndex(4)..ChunkIndex(100);
         assert_eq!(some(&mut table, &rest, 100, &mut removed), None);
         assert_eq!(removed, 10);
-        put_chunk(&mut table, (a, ChunkIndex(3)), Some(&home(1))).unwrap();
-        put_chunk(&mut table, (b, ChunkIndex(3)), Some(&home(2))).unwrap();
+        put_chunk(&mut table, (a, ChunkIndex(3)), Some(&chunk_in_slot(1))).unwrap();
+        put_chunk(&mut table, (b, ChunkIndex(3)), Some(&chunk_in_slot(2))).unwrap();
         let only_a = |(volume, _): ChunkKey| volume == a;
         remove_absent(&mut table, SHARD, (None, None), only_a, |_, _| ()).unwrap();
         assert_eq!(table.close(), [(a, 0), (b, 1)].into());
     }
 
     #[test]
-    fn a_database_of_the_version_before_is_brought_up_to_date() {
+    fn a_version_2_database_is_upgraded() {
         let disk = MemoryDisk::new(1);
         let volume = VolumeId::new(SHARD, 1);
         {
@@ -728,7 +724,8 @@ mod tests {
             let txn = database.write().unwrap();
             let mut table = chunk_table(&txn).unwrap();
             for chunk in [3, 5, 9] {
-                put_chunk(&mut table, (volume, ChunkIndex(chunk)), Some(&home(chunk))).unwrap();
+                put_chunk(&mut table, (volume, ChunkIndex(chunk)), Some(&chunk_in_slot(chunk)))
+                    .unwrap();
             }
             table.close();
             txn.delete_table(COUNTS).unwrap();

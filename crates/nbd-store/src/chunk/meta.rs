@@ -1,7 +1,8 @@
-//! What the base knows of one chunk.
+//! The metadata of one chunk in the data file.
 //!
-//! Value in the table `chunks` (key: volume u64, chunk u64), 88 bytes, little-endian; `crc` is the
-//! seal of [`super::record`] at a place of its own, so that the block checksums stay aligned:
+//! A value in the table `chunks` (key: volume u64, chunk u64) has 88 bytes, little-endian. `crc` is
+//! the seal described in [`super::record`]. It is in the middle of the value, so that the block
+//! checksums stay aligned.
 //!
 //! ```text
 //! 0          8                16            18         20        24                       88
@@ -10,8 +11,9 @@
 //! +----------+----------------+-------------+----------+---------+------------------------+
 //! ```
 //!
-//! Bit `b` of `present`: block `b` lies in the slot and has the checksum `b`. Bit `b` of `zero`: it
-//! is allocated and reads as zero. Neither: a hole. A chunk of holes has no entry and no slot.
+//! If bit `b` of `present` is set, the slot holds block `b`, and checksum `b` covers it. If bit `b`
+//! of `zero` is set, the block is allocated and reads as zero. Otherwise the block is a hole. A
+//! chunk that has only holes has no row and no slot.
 
 use nbd_model::checksum::Crc32c;
 use nbd_model::limits::{BLOCK_BYTES, BLOCKS_PER_CHUNK, CHUNK_BYTES};
@@ -19,52 +21,51 @@ use nbd_model::{ChunkIndex, LogIndex, VolumeId};
 
 use crate::limits::SLOTS_MAX;
 
-/// Bytes of a chunk's value.
+/// The size of an encoded [`ChunkMeta`].
 pub(crate) const CHUNK_META_BYTES: usize = 88;
 
-/// Place of a chunk in the data file: byte offset / 64 KiB.
+/// The location of a chunk in the data file: byte offset / 64 KiB.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct Slot(pub(crate) u64);
 
 impl Slot {
     /// Byte offset of `block` of this slot in the data file.
-    pub(crate) const fn place(self, block: usize) -> u64 {
+    pub(crate) const fn block_offset(self, block: usize) -> u64 {
         self.0 * CHUNK_BYTES + block as u64 * BLOCK_BYTES
     }
 }
 
-/// Home of a chunk: its slot, and what lies there.
+/// The slot of an allocated chunk, and the state of each of its blocks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct ChunkMeta {
-    /// Where its blocks lie.
     pub(crate) slot: Slot,
-    /// Newest entry that changed it.
+    /// The newest entry that changed the chunk.
     pub(crate) last_index: LogIndex,
-    /// Blocks that lie in the slot.
+    /// Bitmap of the blocks that the slot holds.
     pub(crate) present: u16,
-    /// Blocks that are allocated zeroes.
+    /// Bitmap of the blocks that are allocated zeroes.
     pub(crate) zero: u16,
     /// CRC32C of the present blocks; 0 for others.
     pub(crate) crcs: [u32; BLOCKS_PER_CHUNK],
 }
 
-/// What the base says of one block.
+/// The state of one block as of the last checkpoint.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum HomeBlock {
+pub(crate) enum StoredBlock {
     /// Never written, or trimmed.
     Hole,
     /// Allocated, reads as zero.
     Zero,
-    /// At this byte offset of the data file, with this CRC32C.
+    /// Stored in the data file.
     Data {
         /// Byte offset in the data file.
-        place: u64,
+        offset: u64,
         /// CRC32C of the 4096 bytes there.
         crc: u32,
     },
 }
 
-/// Key of a chunk: chunks are ordered by volume, then by place.
+/// The key of a chunk. Chunks are ordered by volume, then by index.
 pub type ChunkKey = (VolumeId, ChunkIndex);
 
 impl ChunkMeta {
@@ -73,32 +74,31 @@ impl ChunkMeta {
         Self { slot, last_index: LogIndex::ZERO, present: 0, zero: 0, crcs: [0; BLOCKS_PER_CHUNK] }
     }
 
-    /// Where `block` lies.
-    pub(crate) const fn block(&self, block: usize) -> HomeBlock {
+    pub(crate) const fn block(&self, block: usize) -> StoredBlock {
         let bit = 1_u16 << block;
         if self.present & bit != 0 {
-            HomeBlock::Data { place: self.slot.place(block), crc: self.crcs[block] }
+            StoredBlock::Data { offset: self.slot.block_offset(block), crc: self.crcs[block] }
         } else if self.zero & bit != 0 {
-            HomeBlock::Zero
+            StoredBlock::Zero
         } else {
-            HomeBlock::Hole
+            StoredBlock::Hole
         }
     }
 
-    /// `block` lies in the slot with this checksum.
+    /// Marks `block` as stored in the slot, with this checksum.
     pub(crate) const fn set_data(&mut self, block: usize, crc: u32) {
         self.clear(block);
         self.present |= 1 << block;
         self.crcs[block] = crc;
     }
 
-    /// `block` is allocated zeroes.
+    /// Marks `block` as allocated zeroes.
     pub(crate) const fn set_zero(&mut self, block: usize) {
         self.clear(block);
         self.zero |= 1 << block;
     }
 
-    /// `block` is a hole.
+    /// Marks `block` as a hole.
     pub(crate) const fn clear(&mut self, block: usize) {
         let keep = !(1_u16 << block);
         self.present &= keep;
@@ -111,7 +111,6 @@ impl ChunkMeta {
         self.present | self.zero == 0
     }
 
-    /// The stored form.
     pub(crate) fn encode(&self, key: ChunkKey) -> [u8; CHUNK_META_BYTES] {
         let mut out = [0; CHUNK_META_BYTES];
         out[..8].copy_from_slice(&self.slot.0.to_le_bytes());
@@ -126,7 +125,7 @@ impl ChunkMeta {
         out
     }
 
-    /// The chunk in a stored value, or `None` if the value is damaged.
+    /// Returns `None` if the value is damaged.
     pub(crate) fn decode(key: ChunkKey, value: &[u8; CHUNK_META_BYTES]) -> Option<Self> {
         if value[20..24] != seal_of(key, value) {
             return None;
@@ -174,7 +173,7 @@ mod tests {
     }
 
     #[test]
-    fn any_flipped_bit_is_noticed() {
+    fn any_flipped_bit_is_detected() {
         let mut meta = ChunkMeta::new(Slot(12));
         meta.last_index = LogIndex(99);
         meta.set_data(3, 0xdead_beef);
@@ -194,10 +193,10 @@ mod tests {
         let mut meta = ChunkMeta::new(Slot(2));
         meta.set_zero(15);
         meta.set_data(15, 7);
-        let place = 2 * CHUNK_BYTES + 15 * BLOCK_BYTES;
-        assert_eq!(meta.block(15), HomeBlock::Data { place, crc: 7 });
+        let offset = 2 * CHUNK_BYTES + 15 * BLOCK_BYTES;
+        assert_eq!(meta.block(15), StoredBlock::Data { offset, crc: 7 });
         meta.clear(15);
-        assert_eq!(meta.block(15), HomeBlock::Hole);
+        assert_eq!(meta.block(15), StoredBlock::Hole);
         assert!(meta.is_hole());
     }
 }

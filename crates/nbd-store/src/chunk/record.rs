@@ -1,8 +1,7 @@
-//! Records of the metadata database: how each is sealed, and the small ones' formats.
+//! The seal (checksum) of database values, and the formats of volume and shard records.
 //!
-//! redb checks its pages' checksums only when it repairs, so every value carries a CRC32C of its
-//! own in its last four bytes, over key and body: a flipped bit is noticed where it is read, and a
-//! value is never taken for another key's.
+//! redb verifies page checksums only during a repair. Each value therefore ends with a CRC32C of
+//! its key and body. A read then detects a flipped bit, or a value that belongs to another key.
 //!
 //! ```text
 //! sealed value:  | body | CRC32C of (key, body) u32 |
@@ -49,7 +48,7 @@ fn seal_of(key: &[u8], body: &[u8]) -> [u8; SEAL_BYTES] {
     crc.finish().to_le_bytes()
 }
 
-/// Closes `body` with the checksum of it and `key`.
+/// Appends the checksum of `key` and `body`.
 pub(crate) fn seal(key: &[u8], mut body: Vec<u8>) -> Vec<u8> {
     let seal = seal_of(key, &body);
     body.extend(seal);
@@ -62,10 +61,10 @@ pub(crate) fn unseal<'a>(key: &[u8], value: &'a [u8]) -> Option<&'a [u8]> {
     (seal_of(key, body) == *seal).then_some(body)
 }
 
-/// What the last checkpoint knew of a shard.
+/// The state of a shard at the last checkpoint.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct ShardRecord {
-    /// Every entry up to here is in the checkpoint.
+    /// The last entry that the checkpoint covers.
     pub(crate) applied: LogIndex,
     /// Term of the entry at `applied`.
     pub(crate) applied_term: Term,
@@ -77,12 +76,12 @@ pub(crate) struct ShardRecord {
     pub(crate) volumes_created: u32,
     /// This replica's id; `None` before the shard is formed.
     pub(crate) replica: Option<ReplicaId>,
-    /// Entries of the shard that lie before this in the log are void: a snapshot took their place.
+    /// The shard's entries up to this log position are obsolete, because a snapshot replaced them.
     pub(crate) log_floor: LogPosition,
 }
 
 impl ShardRecord {
-    /// A shard that nothing was ever applied to.
+    /// The record of a shard that has applied no entry.
     pub(crate) const fn empty() -> Self {
         Self {
             applied: LogIndex::ZERO,
@@ -95,7 +94,7 @@ impl ShardRecord {
         }
     }
 
-    /// The record's body.
+    /// Encodes the record without its seal.
     pub(crate) fn encode(&self) -> Vec<u8> {
         let mut out = Vec::with_capacity(SHARD_BYTES + SEAL_BYTES);
         let hard_state = &self.hard_state;
@@ -115,7 +114,7 @@ impl ShardRecord {
         out
     }
 
-    /// The record in `body`, or `None` if it is not one.
+    /// Returns `None` if `body` is malformed.
     pub(crate) fn decode(body: &[u8]) -> Option<Self> {
         let body: &[u8; SHARD_BYTES] = body.try_into().ok()?;
         let [applied, applied_term, term, vote, commit, counter, volumes, replica, floor] =
@@ -132,7 +131,7 @@ impl ShardRecord {
     }
 }
 
-/// The body of a volume's record.
+/// Encodes a volume record without its seal.
 pub(crate) fn encode_volume(info: &VolumeInfo) -> Vec<u8> {
     let len = |text: &str| u16::try_from(text.len()).expect("names are bounded when created");
     let mut out = Vec::with_capacity(12 + info.name.len() + info.description.len() + SEAL_BYTES);
@@ -152,7 +151,7 @@ pub(crate) fn encode_volume(info: &VolumeInfo) -> Vec<u8> {
     out
 }
 
-/// The volume in a record's body, or `None` if it is not one.
+/// Returns `None` if `body` is malformed.
 pub(crate) fn decode_volume(id: VolumeId, body: &[u8]) -> Option<VolumeInfo> {
     let mut rest = Input(body);
     let size = rest.u64()?;
@@ -215,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn damage_is_noticed() {
+    fn damage_is_detected() {
         let sealed = seal(b"key", b"body".to_vec());
         assert_eq!(unseal(b"key", &sealed), Some(&b"body"[..]));
         assert_eq!(unseal(b"kex", &sealed), None);
@@ -228,7 +227,7 @@ mod tests {
     }
 
     #[test]
-    fn volumes_that_do_not_add_up_are_refused() {
+    fn volume_records_of_the_wrong_length_are_rejected() {
         let info = VolumeInfo::new(VolumeId(1), "n", 4096, "d");
         let body = encode_volume(&info);
         for len in 0..body.len() {

@@ -1,15 +1,18 @@
-//! Which slots of the data file are in use.
+//! The slot allocator of the data file.
 //!
 //! Stored in the table `slots`, 32,768 slots (2 GiB of data) to a region: the value is a bitmap of
 //! 4096 bytes, sealed as in [`super::record`]. Slot `n` is bit `n % 8` of byte `n % 32768 / 8` of
 //! region `n / 32768`; set means in use. A region without a value is all free.
 //!
-//! In memory a slot is in one of five states: free, in use, *taken* (chosen by the transaction
-//! being built: free again if that is given up), *leaving* (in use by the last durable transaction,
-//! not by the one being built) and *unbacked*. A leaving slot is free only once that transaction is
-//! durable and no reader holds it: until then a crash, or a reader, still needs what lies there.
-//! An unbacked slot is used by nothing and has no disk space, so it cannot be taken before space
-//! was allocated for it: see [`super::unbacked`].
+//! In memory, a slot has one of five states:
+//!
+//! - *Free*: can be taken.
+//! - *In use*: holds a chunk.
+//! - *Taken*: allocated by the open transaction. An abort frees the slot again.
+//! - *Retired*: used by the last durable transaction, but not by the open one. Recovery or a reader
+//!   may still need the data. The slot becomes free after the commit, once older readers finish.
+//! - *Unbacked*: unused and without disk space. Space must be allocated before the slot can be
+//!   taken; see [`super::unbacked`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -23,29 +26,29 @@ use super::unbacked::Unbacked;
 pub(super) const REGION_SLOTS: u64 = 32_768;
 /// Bytes of one stored bitmap.
 pub(crate) const REGION_BYTES: usize = to_usize(REGION_SLOTS / 8);
-/// The same in words.
+/// 64-bit words of one stored bitmap.
 pub(super) const REGION_WORDS: usize = REGION_BYTES / 8;
 
-/// The allocator. One owner: the checkpointer.
+/// The slot allocator. The checkpointer is its only owner.
 #[derive(Debug, Default)]
 pub(crate) struct SlotMap {
-    /// One bit a slot, set when it is not free.
+    /// One bit per slot, set if the slot is not free.
     words: Vec<u64>,
-    /// Slots that the data file has room for.
+    /// The length of the data file, in slots.
     len: u64,
-    /// Free slots. They have disk space.
+    /// The number of free slots, excluding unbacked ones.
     free: u64,
-    /// The fewest free slots since [`Self::unused`] was asked.
-    least_free: u64,
+    /// The minimum of `free` since the last call of [`Self::unused`].
+    min_free: u64,
     /// No free slot below this one.
     hint: u64,
     taken: Vec<Slot>,
-    leaving: Vec<Slot>,
+    retired: Vec<Slot>,
     dirty: BTreeSet<u32>,
     unbacked: Unbacked,
     /// Space was allocated for unbacked slots, and the data file was not synced since.
     allocated: bool,
-    /// A planted fault: what is left is free at once.
+    /// Planted fault: retired slots become free at once.
     reuses_early: bool,
 }
 
@@ -54,23 +57,23 @@ impl SlotMap {
     pub(crate) fn new(len: u64) -> Self {
         let mut map = Self::default();
         map.grow(len);
-        map.least_free = len;
+        map.min_free = len;
         map
     }
 
-    /// Plants a fault, or not: slots that are left are free at once.
+    /// Sets the planted fault that frees retired slots at once.
     pub(crate) const fn reuse_early(&mut self, reuses_early: bool) {
         self.reuses_early = reuses_early;
     }
 
-    /// Takes over a stored bitmap. `false` if it says that a slot past the file's end is in use.
+    /// Loads a stored bitmap. Returns `false` if it marks a slot past the end of the file as used.
     pub(crate) fn load(&mut self, region: u32, bitmap: &[u8; REGION_BYTES]) -> bool {
         let first = u64::from(region) * REGION_SLOTS;
         for (word_at, bytes) in bitmap.as_chunks().0.iter().enumerate() {
             let word = u64::from_le_bytes(*bytes);
             let start = first + word_at as u64 * 64;
-            let room = self.len.saturating_sub(start);
-            let beyond = if room >= 64 { 0 } else { u64::MAX << room };
+            let slots_in_file = self.len.saturating_sub(start);
+            let beyond = if slots_in_file >= 64 { 0 } else { u64::MAX << slots_in_file };
             if word & beyond != 0 {
                 return false;
             }
@@ -79,23 +82,23 @@ impl SlotMap {
                 self.free -= u64::from(word.count_ones());
             }
         }
-        self.least_free = self.free;
+        self.min_free = self.free;
         true
     }
 
-    /// Takes over a stored bitmap of unbacked slots, after all those of used ones.
+    /// Loads a stored bitmap of unbacked slots. Load all bitmaps of used slots first.
     pub(crate) fn load_unbacked(&mut self, region: u32, bitmap: &[u8; REGION_BYTES]) {
         let first = region as usize * REGION_WORDS;
         for (at, bytes) in (first..).zip(bitmap.as_chunks().0) {
             let Some(known) = self.words.get_mut(at) else { break };
-            let room = self.len - at as u64 * 64;
-            let inside = if room >= 64 { u64::MAX } else { !(u64::MAX << room) };
+            let slots_in_file = self.len - at as u64 * 64;
+            let inside = if slots_in_file >= 64 { u64::MAX } else { !(u64::MAX << slots_in_file) };
             let word = u64::from_le_bytes(*bytes) & inside & !*known;
             *known |= word;
             self.free -= u64::from(word.count_ones());
             self.unbacked.load(at, word);
         }
-        self.least_free = self.free;
+        self.min_free = self.free;
     }
 
     /// The data file has grown to `len` slots.
@@ -106,13 +109,13 @@ impl SlotMap {
         self.len = len;
     }
 
-    /// Slots that lie together and have no space yet, at most `max`: unbacked ones, or those that
-    /// the data file would grow by.
+    /// Up to `max` contiguous slots for which to allocate disk space. Prefers unbacked slots to
+    /// growing the data file.
     pub(crate) fn without_space(&mut self, max: u64) -> Range<u64> {
         self.unbacked.lowest(max).unwrap_or(self.len..self.len + max)
     }
 
-    /// Space was allocated for these slots, which were without.
+    /// Marks slots as free after disk space was allocated for them.
     pub(crate) fn allocated(&mut self, slots: &Range<u64>) {
         if slots.start == self.len {
             self.grow(slots.end);
@@ -123,8 +126,8 @@ impl SlotMap {
         }
     }
 
-    /// Whether the data file has to be synced before bitmaps are stored. They may say that slots
-    /// have space, which must then be durable.
+    /// Whether the data file must be synced before the bitmaps are stored. An allocation must be
+    /// durable before a bitmap records it.
     pub(crate) const fn needs_sync(&self) -> bool {
         self.allocated
     }
@@ -134,15 +137,14 @@ impl SlotMap {
         self.allocated = false;
     }
 
-    /// The fewest slots that were free at any time since the last call.
+    /// The minimum number of free slots since the last call.
     pub(crate) fn unused(&mut self) -> u64 {
-        std::mem::replace(&mut self.least_free, self.free)
+        std::mem::replace(&mut self.min_free, self.free)
     }
 
-    /// Makes at most `max` free slots unbacked, the highest ones, which are the last to be taken.
-    /// They lie in at most `runs_max` places. Their space is the caller's to give back, once the
-    /// bitmaps are durable.
-    pub(crate) fn give_up(&mut self, max: u64, runs_max: usize) -> Vec<Range<u64>> {
+    /// Marks up to `max` free slots as unbacked, in at most `runs_max` runs. Chooses the highest
+    /// slots, which would be taken last. The caller punches the holes once the bitmaps are durable.
+    pub(crate) fn mark_unbacked(&mut self, max: u64, runs_max: usize) -> Vec<Range<u64>> {
         let (mut runs, mut left): (Vec<Range<u64>>, _) = (Vec::new(), max.min(self.free));
         'all: for at in (0..self.words.len()).rev() {
             if self.words[at] == u64::MAX {
@@ -169,27 +171,26 @@ impl SlotMap {
             self.free -= run.end - run.start;
             self.unbacked.add(run);
         }
-        self.least_free = self.least_free.min(self.free);
+        self.min_free = self.min_free.min(self.free);
         runs
     }
 
-    /// Whether [`Self::next_unsure`] may find any.
-    pub(crate) const fn is_unsure(&self) -> bool {
-        self.unbacked.is_unsure()
+    /// Whether [`Self::next_unpunched`] may return slots.
+    pub(crate) const fn has_unpunched(&self) -> bool {
+        self.unbacked.has_unpunched()
     }
 
-    /// The next unbacked slots, at most `max`, that may still have the space that was to be given
-    /// back.
-    pub(crate) fn next_unsure(&mut self, max: u64) -> Option<Range<u64>> {
-        self.unbacked.next_unsure(max)
+    /// The next run of up to `max` unbacked slots that may still occupy disk space.
+    pub(crate) fn next_unpunched(&mut self, max: u64) -> Option<Range<u64>> {
+        self.unbacked.next_unpunched(max)
     }
 
-    /// The space of these unbacked slots was not given back: they may still have it.
+    /// Schedules another attempt to punch holes for these unbacked slots.
     pub(crate) fn retry(&mut self, slots: &Range<u64>) {
         self.unbacked.retry(slots);
     }
 
-    /// Slots that [`Self::take`] can give.
+    /// The number of slots available to [`Self::take`].
     pub(crate) const fn free(&self) -> u64 {
         self.free
     }
@@ -203,7 +204,7 @@ impl SlotMap {
         slot.0 < self.len && self.words[to_usize(slot.0 / 64)] & (1 << (slot.0 % 64)) != 0
     }
 
-    /// The lowest free slot, for the transaction being built.
+    /// Allocates the lowest free slot for the open transaction.
     pub(crate) fn take(&mut self) -> Option<Slot> {
         if self.free == 0 {
             return None;
@@ -216,30 +217,30 @@ impl SlotMap {
         assert!(slot.0 < self.len, "the count of free slots is right");
         self.words[at] |= 1 << (slot.0 % 64);
         self.free -= 1;
-        self.least_free = self.least_free.min(self.free);
+        self.min_free = self.min_free.min(self.free);
         self.hint = slot.0;
         self.taken.push(slot);
         self.mark_dirty(slot);
         Some(slot)
     }
 
-    /// The transaction being built no longer uses `slot`.
-    pub(crate) fn leave(&mut self, slot: Slot) {
-        assert!(self.is_used(slot), "slot {} is left but not in use", slot.0);
+    /// Records that the open transaction no longer uses `slot`.
+    pub(crate) fn retire(&mut self, slot: Slot) {
+        assert!(self.is_used(slot), "slot {} is retired but not in use", slot.0);
         self.mark_dirty(slot);
         if self.reuses_early {
             self.release(vec![slot]);
         } else {
-            self.leaving.push(slot);
+            self.retired.push(slot);
         }
     }
 
-    /// Whether the transaction being built leaves any slot.
-    pub(crate) const fn leaves_any(&self) -> bool {
-        !self.leaving.is_empty()
+    /// Whether the open transaction has retired a slot.
+    pub(crate) const fn has_retired(&self) -> bool {
+        !self.retired.is_empty()
     }
 
-    /// The bitmaps that changed, as they are once the transaction is durable.
+    /// The changed bitmaps of used slots, as the open transaction must store them.
     pub(crate) fn dirty_regions(&self) -> Vec<(u32, [u8; REGION_BYTES])> {
         let bitmap = |region: u32| {
             let start = region as usize * REGION_WORDS;
@@ -252,10 +253,10 @@ impl SlotMap {
         };
         let mut bitmaps: BTreeMap<_, _> =
             self.dirty.iter().map(|&region| (region, bitmap(region))).collect();
-        for slot in &self.leaving {
+        for slot in &self.retired {
             let region = region_of(slot.0);
             let at = slot.0 % REGION_SLOTS;
-            let out = bitmaps.get_mut(&region).expect("leaving a slot marks its region");
+            let out = bitmaps.get_mut(&region).expect("retiring a slot marks its region");
             out[to_usize(at / 8)] &= !(1 << (at % 8));
         }
         bitmaps.into_iter().collect()
@@ -266,25 +267,25 @@ impl SlotMap {
         self.unbacked.dirty_regions()
     }
 
-    /// The transaction is durable. The slots it left are the caller's until no reader holds them;
-    /// then they go to [`Self::release`].
+    /// Completes a durable transaction and returns its retired slots. The caller passes them to
+    /// [`Self::release`] once no reader uses them.
     #[must_use]
     pub(crate) fn committed(&mut self) -> Vec<Slot> {
         self.taken.clear();
         self.dirty.clear();
         self.unbacked.committed();
-        std::mem::take(&mut self.leaving)
+        std::mem::take(&mut self.retired)
     }
 
-    /// The transaction is given up.
+    /// Rolls back the open transaction.
     pub(crate) fn aborted(&mut self) {
-        self.leaving.clear();
+        self.retired.clear();
         self.dirty.clear();
         let taken = std::mem::take(&mut self.taken);
         self.release(taken);
     }
 
-    /// These slots are free from now on.
+    /// Marks the slots as free.
     pub(crate) fn release(&mut self, slots: Vec<Slot>) {
         for slot in slots {
             assert!(self.is_set(slot), "slot {} is freed twice", slot.0);
@@ -299,7 +300,7 @@ impl SlotMap {
     }
 }
 
-/// The stored bitmap that a slot is in.
+/// The number of the stored bitmap that contains `slot`.
 pub(super) fn region_of(slot: u64) -> u32 {
     u32::try_from(slot / REGION_SLOTS).expect("bounded by SLOTS_MAX")
 }
@@ -313,26 +314,26 @@ mod tests {
     }
 
     #[test]
-    fn a_left_slot_is_not_taken_before_its_release() {
+    fn a_retired_slot_is_not_taken_before_its_release() {
         let mut map = SlotMap::new(2);
         let (a, b) = (map.take().unwrap(), map.take().unwrap());
         assert_eq!((a, b, map.take()), (Slot(0), Slot(1), None));
         assert!(map.committed().is_empty());
-        map.leave(a);
+        map.retire(a);
         assert_eq!(map.take(), None, "the last durable transaction still refers to it");
         assert_eq!(map.dirty_regions()[0].1[0], 0b10);
         let left = map.committed();
-        assert_eq!(map.take(), None, "a reader may still be looking at it");
+        assert_eq!(map.take(), None, "a reader may still be using it");
         map.release(left);
         assert_eq!(map.take(), Some(a));
     }
 
     #[test]
-    fn giving_up_restores_both_kinds() {
+    fn abort_restores_taken_and_retired_slots() {
         let mut map = SlotMap::new(3);
         let a = map.take().unwrap();
         assert!(map.committed().is_empty());
-        map.leave(a);
+        map.retire(a);
         let b = map.take().unwrap();
         map.aborted();
         assert!(map.is_used(a) && !map.is_used(b));
@@ -347,7 +348,7 @@ mod tests {
             map.take().unwrap();
         }
         let in_use = [0, 1, 9, REGION_SLOTS - 1];
-        (0..REGION_SLOTS).filter(|slot| !in_use.contains(slot)).for_each(|at| map.leave(Slot(at)));
+        (0..REGION_SLOTS).filter(|slot| !in_use.contains(slot)).for_each(|at| map.retire(Slot(at)));
         let (region, bitmap) = map.dirty_regions()[0];
         let stored = super::super::record::seal(&region.to_le_bytes(), bitmap.to_vec());
         let golden = include_str!("../../tests/golden/records.txt");
@@ -380,7 +381,7 @@ mod tests {
         let taken: Vec<_> = (0..4).map(|_| map.take().unwrap()).collect();
         assert!(map.committed().is_empty());
         assert_eq!(map.unused(), 6);
-        assert_eq!(map.give_up(4, 9), only(6..10));
+        assert_eq!(map.mark_unbacked(4, 9), only(6..10));
         assert_eq!((map.free(), map.unused()), (2, 2));
         assert!((map.take(), map.take()) == (Some(Slot(4)), Some(Slot(5))));
         assert_eq!(map.take(), None);
@@ -394,11 +395,11 @@ mod tests {
         assert_eq!(map.without_space(3), 10..13);
         map.allocated(&(10..13));
         assert_eq!((map.free(), map.len), (6, 13));
-        // Free slots lie in two places, and only one place may be chosen.
-        map.leave(taken[1]);
+        // The free slots form two runs, and only one run may be chosen.
+        map.retire(taken[1]);
         let left = map.committed();
         map.release(left);
-        assert_eq!(map.give_up(100, 1), only(7..13));
+        assert_eq!(map.mark_unbacked(100, 1), only(7..13));
         assert_eq!(map.free(), 1);
     }
 
@@ -406,7 +407,7 @@ mod tests {
     fn unbacked_slots_are_stored_apart_from_used_ones() {
         let mut map = SlotMap::new(REGION_SLOTS + 10);
         let used = map.take().unwrap();
-        assert_eq!(map.give_up(20, 9), only(REGION_SLOTS - 10..REGION_SLOTS + 10));
+        assert_eq!(map.mark_unbacked(20, 9), only(REGION_SLOTS - 10..REGION_SLOTS + 10));
         let (slots, unbacked) = (map.dirty_regions(), map.dirty_unbacked());
         assert_eq!((slots.len(), unbacked.len()), (1, 2));
         assert_eq!(slots[0].1.iter().map(|byte| byte.count_ones()).sum::<u32>(), 1);
@@ -419,8 +420,8 @@ mod tests {
         let mut loaded = load(REGION_SLOTS + 10);
         assert!(loaded.is_used(used));
         assert_eq!(loaded.free(), map.free());
-        assert_eq!(loaded.next_unsure(100), Some(REGION_SLOTS - 10..REGION_SLOTS + 10));
-        // A program that does not know the table has used some of them meanwhile.
+        assert_eq!(loaded.next_unpunched(100), Some(REGION_SLOTS - 10..REGION_SLOTS + 10));
+        // An older release, which ignores the table `unbacked`, has used some of these slots.
         let mut known = SlotMap::new(REGION_SLOTS + 10);
         assert!(known.load(0, &[u8::MAX; REGION_BYTES]));
         unbacked.iter().for_each(|(region, bitmap)| known.load_unbacked(*region, bitmap));

@@ -1,12 +1,11 @@
-//! Which free slots of the data file have no disk space: it was given back to the file system.
+//! Tracks unbacked slots: unused slots whose disk space was returned to the file system.
 //!
-//! Stored in the table `unbacked`, in the same form as the table `slots`: set means without space.
-//! A slot that is in use has space, whatever its bit says. A region without a value has space for
-//! all of its slots.
+//! The table `unbacked` has the same format as the table `slots`. A set bit means that the slot has
+//! no space, unless the slot is in use. A region without a row has no unbacked slots.
 //!
-//! The bit is durable before the space is given back, and the space is there again before the bit
-//! goes. After a crash a slot may thus have space although its bit is set, never the reverse. So
-//! each start gives the space of all these slots back once more.
+//! The bit is durable before the hole is punched, and space is allocated before the bit is cleared.
+//! After a crash, a marked slot may therefore have space, but an unmarked slot never lacks it. Each
+//! start punches the holes of all marked slots again.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -15,16 +14,16 @@ use nbd_model::limits::to_usize;
 
 use super::slots::{REGION_BYTES, REGION_SLOTS, REGION_WORDS, region_of};
 
-/// The free slots without space. A part of the allocator.
+/// The set of unbacked slots, as part of the slot allocator.
 #[derive(Debug, Default)]
 pub(super) struct Unbacked {
-    /// One bit a slot. May be shorter than the data file.
+    /// One bit per slot. May be shorter than the data file.
     words: Vec<u64>,
-    /// No such slot below this one.
+    /// No slot below this one is unbacked.
     hint: u64,
     dirty: BTreeSet<u32>,
-    /// From this slot on, space may be left that was to be given back. `None`: none is.
-    unsure: Option<u64>,
+    /// Unbacked slots from this one on may still occupy space. `None` if all holes are punched.
+    unpunched_from: Option<u64>,
 }
 
 impl Unbacked {
@@ -33,16 +32,16 @@ impl Unbacked {
         word.is_some_and(|word| word & (1 << (slot % 64)) != 0)
     }
 
-    /// Takes over a word of a stored bitmap.
+    /// Loads one word of a stored bitmap.
     pub(super) fn load(&mut self, at: usize, word: u64) {
         if word != 0 {
             self.words.resize(self.words.len().max(at + 1), 0);
             self.words[at] = word;
-            self.unsure = Some(0);
+            self.unpunched_from = Some(0);
         }
     }
 
-    /// The space of these slots is about to be given back.
+    /// Marks slots as unbacked before their holes are punched.
     pub(super) fn add(&mut self, slots: &Range<u64>) {
         let words = to_usize(slots.end.div_ceil(64));
         self.words.resize(self.words.len().max(words), 0);
@@ -53,7 +52,7 @@ impl Unbacked {
         self.hint = self.hint.min(slots.start);
     }
 
-    /// These slots have space again.
+    /// Records that the slots have disk space again.
     pub(super) fn remove(&mut self, slots: &Range<u64>) {
         for slot in slots.clone() {
             self.words[to_usize(slot / 64)] &= !(1 << (slot % 64));
@@ -61,14 +60,14 @@ impl Unbacked {
         }
     }
 
-    /// The lowest slots without space that lie together, at most `max`.
+    /// The lowest run of unbacked slots, at most `max` long.
     pub(super) fn lowest(&mut self, max: u64) -> Option<Range<u64>> {
         let found = self.run(self.hint, max);
         self.hint = found.as_ref().map_or(self.words.len() as u64 * 64, |found| found.start);
         found
     }
 
-    /// The first slots from `from` on that lie together, at most `max`.
+    /// The first run of unbacked slots at or after `from`, at most `max` long.
     fn run(&self, from: u64, max: u64) -> Option<Range<u64>> {
         let first = to_usize(from / 64);
         let masked = |at: usize, word: u64| {
@@ -82,21 +81,24 @@ impl Unbacked {
         Some(start..end.unwrap_or_else(|| start.saturating_add(max)))
     }
 
-    /// Whether some slots may have space that was to be given back.
-    pub(super) const fn is_unsure(&self) -> bool {
-        self.unsure.is_some()
+    /// Whether some unbacked slots may still occupy disk space.
+    pub(super) const fn has_unpunched(&self) -> bool {
+        self.unpunched_from.is_some()
     }
 
-    /// The next slots, at most `max`, that may have space which was to be given back.
-    pub(super) fn next_unsure(&mut self, max: u64) -> Option<Range<u64>> {
-        let found = self.run(self.unsure?, max);
-        self.unsure = found.as_ref().map(|found| found.end);
+    /// The next run of up to `max` unbacked slots that may still occupy disk space.
+    pub(super) fn next_unpunched(&mut self, max: u64) -> Option<Range<u64>> {
+        let found = self.run(self.unpunched_from?, max);
+        self.unpunched_from = found.as_ref().map(|found| found.end);
         found
     }
 
-    /// The space of these slots was not given back, and has to be tried again.
+    /// Schedules another attempt to punch holes for these slots.
     pub(super) fn retry(&mut self, slots: &Range<u64>) {
-        self.unsure = Some(self.unsure.map_or(slots.start, |unsure| unsure.min(slots.start)));
+        self.unpunched_from = Some(
+            self.unpunched_from
+                .map_or(slots.start, |unpunched_from| unpunched_from.min(slots.start)),
+        );
     }
 
     /// The bits of one word of the allocator.
@@ -147,17 +149,17 @@ mod tests {
     }
 
     #[test]
-    fn what_was_not_given_back_is_tried_again() {
+    fn failed_punches_are_retried() {
         let mut unbacked = Unbacked::default();
         unbacked.add(&(10..20));
-        assert_eq!(unbacked.next_unsure(100), None, "that is up to whoever added them");
+        assert_eq!(unbacked.next_unpunched(100), None, "the caller of `add` punches the holes");
         unbacked.retry(&(15..20));
-        assert_eq!(unbacked.next_unsure(3), Some(15..18));
-        assert_eq!(unbacked.next_unsure(3), Some(18..20));
-        assert_eq!(unbacked.next_unsure(3), None);
+        assert_eq!(unbacked.next_unpunched(3), Some(15..18));
+        assert_eq!(unbacked.next_unpunched(3), Some(18..20));
+        assert_eq!(unbacked.next_unpunched(3), None);
         unbacked.load(7, 0b110);
-        assert_eq!(unbacked.next_unsure(100), Some(10..20));
-        assert_eq!(unbacked.next_unsure(100), Some(7 * 64 + 1..7 * 64 + 3));
-        assert_eq!(unbacked.next_unsure(100), None);
+        assert_eq!(unbacked.next_unpunched(100), Some(10..20));
+        assert_eq!(unbacked.next_unpunched(100), Some(7 * 64 + 1..7 * 64 + 3));
+        assert_eq!(unbacked.next_unpunched(100), None);
     }
 }

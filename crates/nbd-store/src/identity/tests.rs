@@ -18,7 +18,7 @@ fn golden_bytes() {
 }
 
 #[test]
-fn damage_is_noticed() {
+fn damage_is_detected() {
     let good = sample().encode();
     for at in 0..172 {
         let mut bad = good;

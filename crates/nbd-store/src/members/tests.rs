@@ -48,7 +48,7 @@ fn golden_bytes() {
     assert_eq!(sealed, golden::bytes(golden, "members_with_plans"));
     let body = members.encode();
     assert_eq!(Members::decode(&body), Some(members));
-    // Without its last part it is a record of the version before.
+    // Without its last section, the body is a valid record of the previous version.
     let before = body.len() - (8 + 2 + 7 + 16);
     for len in 0..body.len() {
         assert_eq!(Members::decode(&body[..len]).is_some(), len == before, "{len}");
@@ -85,7 +85,7 @@ fn replacements_end_with_either_replica() {
         members.change(MembershipChange::Remove(leaves));
         assert_eq!(members.replacements, [(id(2), id(3))].into());
     }
-    // Who is to replace somebody is not forgotten for want of room.
+    // A planned replacement is not evicted when the table is full.
     members.replace(id(1), Some(new)).unwrap();
     for n in 0..2 * REPLICAS_KNOWN_MAX as u128 {
         register(&mut members, registration("wiped", 0x1000 + n)).unwrap();
@@ -95,7 +95,7 @@ fn replacements_end_with_either_replica() {
 }
 
 #[test]
-fn what_is_encoded_is_decoded_and_nothing_else() {
+fn records_round_trip_and_malformed_ones_are_rejected() {
     let mut members = three();
     members.change(MembershipChange::AddLearner(id(4)));
     assert_eq!(Members::decode(&members.encode()), None, "a member whose id was never given");
@@ -109,7 +109,7 @@ fn what_is_encoded_is_decoded_and_nothing_else() {
     for at in [8, 12, 16] {
         let mut large = body.clone();
         large[at..at + 4].fill(0xff);
-        assert_eq!(Members::decode(&large), None, "no count is taken on trust");
+        assert_eq!(Members::decode(&large), None, "counts are validated");
     }
     let empty = Members::default();
     assert_eq!(Members::decode(&empty.encode()), Some(empty));
@@ -120,13 +120,13 @@ fn a_directory_has_one_id_and_ids_are_never_given_twice() {
     let mut members = three();
     let again = register(&mut members, registration("b2", 0xb0)).unwrap();
     assert_eq!((again.id, again.node.as_str()), (id(2), "b2"));
-    assert_eq!(again.addresses.nbd, "b2:10809", "where it is now");
+    assert_eq!(again.addresses.nbd, "b2:10809", "the address is updated");
     // The node's disk was wiped.
     assert_eq!(register(&mut members, registration("b2", 0xb1)).unwrap().id, id(4));
     members.change(MembershipChange::Remove(id(2)));
     assert!(!members.replicas.contains_key(&id(2)));
     assert_eq!(register(&mut members, registration("b2", 0xb0)).unwrap().id, id(5));
-    // Without effect, it removes nothing.
+    // Removing a non-member has no effect, so its registration stays.
     members.change(MembershipChange::Remove(id(4)));
     assert!(members.replicas.contains_key(&id(4)));
 }
@@ -148,7 +148,7 @@ fn old_registrations_change_nothing_in_a_later_state() {
     };
     let mut members = three();
     history(&mut members);
-    // The third directory's replica starts from what its leader knows, and is sent the whole log.
+    // The third directory's replica starts with the leader's state, then replays the whole log.
     let mut joined = members.clone();
     history(&mut joined);
     assert_eq!(joined, members);
@@ -166,11 +166,11 @@ fn replicas_that_never_became_members_do_not_pile_up() {
 }
 
 #[test]
-fn formations_that_contradict_themselves_are_refused() {
+fn inconsistent_formations_are_rejected() {
     let members = three();
     let formation = members.formation(id(2));
-    assert_eq!(Members::of_formation(&formation), Some(members));
-    let refused = |formation: Formation| assert_eq!(Members::of_formation(&formation), None);
+    assert_eq!(Members::from_formation(&formation), Some(members));
+    let refused = |formation: Formation| assert_eq!(Members::from_formation(&formation), None);
     refused(Formation { replica: id(4), ..formation.clone() });
     refused(Formation { next_replica: 3, ..formation.clone() });
     let mut twice = formation.clone();

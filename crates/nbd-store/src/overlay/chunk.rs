@@ -1,19 +1,19 @@
-//! One chunk's newest content, block by block, as places in the log.
+//! The changed blocks of one chunk, as positions in the log.
 
 use nbd_log::log::LogPosition;
 use nbd_model::LogIndex;
 use nbd_model::limits::{BLOCK_BYTES, BLOCKS_PER_CHUNK};
 
-/// A whole block whose content lies in the log.
+/// A block whose whole content is in the log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct LogBlock {
-    /// Where its 4096 bytes begin.
+    /// The start of the block's 4096 bytes.
     pub(crate) position: LogPosition,
-    /// Their CRC32C.
+    /// CRC32C of the block.
     pub(crate) crc: u32,
 }
 
-/// How a run of zeroes came about.
+/// Whether a range of zeroes is allocated.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ZeroKind {
     /// Not allocated: never written, or trimmed.
@@ -27,11 +27,11 @@ pub(crate) enum ZeroKind {
 pub(crate) enum FragmentSource {
     /// Zeroes, from the edge of a write-zeroes.
     Zero,
-    /// The log: position of the fragment's first byte, CRC32C of the whole fragment.
+    /// Bytes in the log.
     Log {
         /// Where the fragment begins.
         position: LogPosition,
-        /// CRC32C of all its bytes.
+        /// CRC32C of the whole fragment.
         crc: u32,
     },
 }
@@ -43,31 +43,30 @@ pub(crate) struct Fragment {
     pub(crate) start: u16,
     /// End within the block, exclusive, at most 4096.
     pub(crate) end: u16,
-    /// The bytes.
     pub(crate) source: FragmentSource,
 }
 
-/// What a block is, fragments aside.
+/// The content of a block, without its fragments.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum BlockBase {
-    /// Whatever the layer below says.
+    /// Unchanged: the next older layer has the content.
     Below,
-    /// Zeroes.
     Cleared(ZeroKind),
-    /// In the log.
     Log(LogBlock),
 }
 
-/// Fragments of a block are swept for invisible ones when there are this many, then at each
-/// doubling: the list stays within twice its visible part.
+/// Hidden fragments of a block are removed when the list reaches this length, and at each doubling.
+/// The list thus stays within twice the number of visible fragments.
 const SWEEP_FRAGMENTS: usize = 32;
 
 /// The blocks of a chunk that changed since the layer below.
 ///
-/// Bit `b` of a mask speaks of block `b`; a block is in at most one of `hole`, `zero` and `data`,
-/// and in none when its content is what lies below. `split` marks blocks that have fragments on top
-/// of that. The vectors hold one element per set bit, in block order: a chunk with one block costs
-/// 64 bytes and an allocation of 16.
+/// Bit `b` of each mask stands for block `b`. A block is in at most one of `hole`, `zero` and
+/// `data`. If it is in none, the layer below has its content. `split` marks blocks that also have
+/// fragments.
+///
+/// The vectors hold one element per set bit, in block order. A chunk with one block costs 64 bytes,
+/// plus a 16-byte allocation.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct OverlayChunk {
     last_index: LogIndex,
@@ -97,7 +96,7 @@ pub(crate) fn mask_of(from: usize, to: usize) -> u16 {
 }
 
 impl OverlayChunk {
-    /// A chunk whose blocks are all what `below` says (`None`: the next layer).
+    /// Creates a chunk that is cleared as `below`, or unchanged if `below` is `None`.
     pub(crate) const fn new(below: Option<ZeroKind>) -> Self {
         let (hole, zero) = match below {
             None => (0, 0),
@@ -120,12 +119,12 @@ impl OverlayChunk {
         self.last_index
     }
 
-    /// Notes that the entry at `index` changes the chunk.
+    /// Records that the entry at `index` changes the chunk.
     pub(crate) fn touch(&mut self, index: LogIndex) {
         self.last_index = self.last_index.max(index);
     }
 
-    /// What `block` is under its fragments.
+    /// The content of `block`, without its fragments.
     pub(crate) fn base(&self, block: usize) -> BlockBase {
         let bit = bit(block);
         if self.data & bit != 0 {
@@ -154,7 +153,7 @@ impl OverlayChunk {
         self.hole == u16::MAX && self.split == 0
     }
 
-    /// Whether some block has content here, whatever lies below: the chunk needs a slot.
+    /// Whether this layer allocates a block, so that the chunk needs a slot.
     pub(crate) const fn has_content(&self) -> bool {
         self.zero | self.data | self.split != 0
     }
@@ -165,7 +164,7 @@ impl OverlayChunk {
         self.hole | self.zero | self.data == u16::MAX
     }
 
-    /// `block` is now whole in the log.
+    /// Records that the whole content of `block` is in the log.
     pub(crate) fn set_log(&mut self, block: usize, content: LogBlock) {
         self.drop_fragments(bit(block));
         let (bit, at) = (bit(block), rank(self.data, block));
@@ -174,8 +173,8 @@ impl OverlayChunk {
             return;
         }
         if self.blocks.len() == self.blocks.capacity() {
-            // Doubling from one, not from the allocator's four: most chunks of a random workload
-            // have one block.
+            // Start at capacity one, not at `Vec`'s four: with random writes, most chunks have one
+            // block.
             self.blocks.reserve_exact(self.blocks.len().max(1));
         }
         self.blocks.insert(at, content);
@@ -201,8 +200,7 @@ impl OverlayChunk {
         }
     }
 
-    /// `fragment` lies on top of `block` from now on. It must not cover the whole block from the
-    /// log: such a one is a [`LogBlock`].
+    /// Adds a partial overwrite of `block`. Use [`Self::set_log`] for a write of the whole block.
     pub(crate) fn add_fragment(&mut self, block: usize, fragment: Fragment) {
         assert!(fragment.start < fragment.end && u64::from(fragment.end) <= BLOCK_BYTES);
         let (bit, at) = (bit(block), rank(self.split, block));
@@ -228,8 +226,8 @@ impl OverlayChunk {
         self.split &= !mask;
     }
 
-    /// Lays `newer` over this chunk.
-    pub(crate) fn absorb(&mut self, newer: &Self) {
+    /// Merges `newer` into this chunk.
+    pub(crate) fn merge(&mut self, newer: &Self) {
         for block in 0..BLOCKS_PER_CHUNK {
             match newer.base(block) {
                 BlockBase::Below => {}
@@ -244,7 +242,7 @@ impl OverlayChunk {
     }
 }
 
-/// Removes fragments of which newer ones leave no byte to be seen.
+/// Removes fragments that newer fragments hide completely.
 fn drop_invisible(list: &mut Vec<Fragment>) {
     let mut hidden = [false; 4096];
     let mut keep = vec![false; list.len()];
@@ -296,7 +294,7 @@ mod tests {
     }
 
     #[test]
-    fn covered_fragments_go() {
+    fn covered_fragments_are_removed() {
         let mut chunk = OverlayChunk::new(Some(ZeroKind::Zero));
         chunk.add_fragment(2, part(10, 20));
         chunk.add_fragment(2, part(15, 30));

@@ -77,7 +77,7 @@ fn random_ranges_match_a_map() {
 }
 
 #[test]
-fn a_chunk_written_after_its_range_was_cleared_knows_all_of_itself() {
+fn a_chunk_written_after_its_range_was_cleared_starts_as_cleared() {
     let mut overlay = Overlay::default();
     zero(&mut overlay, 0..4, ZeroKind::Zero);
     write(&mut overlay, 2, CHUNK_BYTES + 100, 5000);
@@ -89,7 +89,7 @@ fn a_chunk_written_after_its_range_was_cleared_knows_all_of_itself() {
     }
     let two = volume.layer(ChunkIndex(2)).unwrap();
     assert_eq!(two.base(3), BlockBase::Cleared(ZeroKind::Zero));
-    // Cleared again, it needs no description of its own.
+    // Clearing the chunk again removes its `OverlayChunk`.
     zero(&mut overlay, 1..2, ZeroKind::Hole);
     assert!(!overlay.volume(VOLUME).unwrap().has_chunk(ChunkIndex(1)));
 }
@@ -135,7 +135,7 @@ fn the_end_of_the_volume_rounds_up() {
 }
 
 #[test]
-fn absorbing_is_applying_later() {
+fn merging_overlays_equals_applying_in_order() {
     let mut state = 3_u64;
     let mut next = |bound: u64| {
         state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
@@ -160,7 +160,7 @@ fn absorbing_is_applying_later() {
                 }
             }
         }
-        older.absorb(&newer);
+        older.merge(&newer);
         let (Some(found), Some(expected)) = (older.volume(VOLUME), both.volume(VOLUME)) else {
             continue;
         };

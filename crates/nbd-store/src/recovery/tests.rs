@@ -13,7 +13,7 @@ fn scan(applied: u64, commit: u64, entries: &[(u64, u64)]) -> ShardScan {
     for (at, (index, term)) in (1..).zip(entries) {
         let (index, term, kind) = (LogIndex(*index), Term(*term), EntryKind::Command);
         let entry = ScannedEntry { shard: SHARD, index, term, kind, data: &[] };
-        scan.see_entry(&entry, LogPosition(at));
+        scan.record_entry(&entry, LogPosition(at));
     }
     scan
 }
@@ -23,16 +23,16 @@ fn positions(scan: &ShardScan) -> Vec<u64> {
 }
 
 fn with(mut scan: ShardScan, term: u64, vote: u64, commit: u64) -> HardState {
-    scan.see_hard_state(HardState { term: Term(term), vote, commit: LogIndex(commit) });
+    scan.record_hard_state(HardState { term: Term(term), vote, commit: LogIndex(commit) });
     scan.hard_state().unwrap()
 }
 
 #[test]
-fn the_newest_record_of_an_index_counts() {
+fn the_newest_record_of_an_index_wins() {
     let seen = scan(10, 10, &[(9, 3), (10, 3), (11, 3), (12, 3), (13, 3), (12, 4), (13, 5)]);
     assert_eq!(positions(&seen), [1, 2, 3, 6, 7]);
     assert_eq!(seen.first_position(), Some(LogPosition(3)), "the first to be replayed");
-    // A conflict below the checkpoint voids what came before it.
+    // A conflict below the checkpoint supersedes the earlier records.
     let seen = scan(10, 10, &[(11, 3), (12, 3), (10, 4), (11, 4)]);
     assert_eq!(positions(&seen), [3, 4]);
     let seen = scan(10, 10, &[]);
@@ -41,40 +41,40 @@ fn the_newest_record_of_an_index_counts() {
 
 #[test]
 fn copies_supersede_nothing() {
-    // Copies of 11 and 12, half of what was to be copied when power failed.
+    // Power failed during a relocation, after 11 and 12 were copied.
     let seen = scan(10, 10, &[(11, 3), (12, 3), (13, 4), (11, 3), (12, 3)]);
     assert_eq!(positions(&seen), [4, 5, 3]);
     assert_eq!(seen.tail_begins(), Some(LogPosition(0)), "13 must not be found before 11");
-    // What came before copies has been let go, in part.
+    // Some segments before the copies have been freed.
     let seen = scan(10, 10, &[(13, 4), (14, 4), (11, 3), (12, 3), (13, 4), (14, 4), (15, 4)]);
     assert_eq!(positions(&seen), [3, 4, 5, 6, 7]);
     assert_eq!(seen.missing(), None);
-    assert_eq!(seen.tail_begins(), Some(LogPosition(0)), "they may have been cut short");
+    assert_eq!(seen.tail_begins(), Some(LogPosition(0)), "the copies may be incomplete");
     assert_eq!(scan(10, 10, &[(10, 3), (11, 3), (11, 4)]).tail_begins(), Some(LogPosition(3)));
     assert_eq!(scan(10, 10, &[(9, 3), (10, 3)]).tail_begins(), None);
 }
 
 fn kept(mut scan: ShardScan) -> (u64, u64, Vec<u64>) {
-    let Kept { compacted: (index, term), entries } = scan.kept();
+    let RetainedLog { compacted: (index, term), entries } = scan.kept();
     (index.0, term.0, entries.iter().map(|entry| entry.index.0).collect())
 }
 
 #[test]
 fn entries_below_the_checkpoint_are_kept_as_far_as_they_reach_it() {
-    // The term before the first is not known, so that the first takes the part of what is before.
+    // The previous entry's term is unknown, so the first entry counts as compacted.
     assert_eq!(kept(scan(10, 10, &[(8, 2), (9, 3), (10, 3), (11, 4)])), (8, 2, vec![9, 10, 11]));
     assert_eq!(kept(scan(10, 10, &[(8, 2), (9, 3), (10, 3)])), (8, 2, vec![9, 10]));
     assert_eq!(kept(scan(10, 10, &[(11, 4)])), (10, 3, vec![11]), "the checkpoint's own term");
     assert_eq!(kept(scan(2, 2, &[(1, 1), (2, 1), (3, 1)])), (0, 0, vec![1, 2, 3]));
     assert_eq!(kept(scan(10, 10, &[])), (10, 3, vec![]));
-    // Gaps make what came before useless, but are no loss: it is home.
+    // Entries before a gap are dropped. No data is lost, because they are flushed.
     assert_eq!(kept(scan(10, 10, &[(4, 2), (5, 2), (8, 2), (9, 3), (10, 3)])), (8, 2, vec![9, 10]));
     assert_eq!(kept(scan(10, 10, &[(4, 2), (5, 2), (11, 3)])), (10, 3, vec![11]));
     assert_eq!(kept(scan(10, 10, &[(4, 2), (5, 2)])), (10, 3, vec![]));
 }
 
 #[test]
-fn entries_that_do_not_lie_behind_the_floor_are_void() {
+fn entries_up_to_the_log_floor_are_ignored() {
     let record = ShardRecord { log_floor: LogPosition(5), ..checkpoint(10, 10) };
     let mut scan = ShardScan::new(SHARD, record);
     let entry = |index| {
@@ -82,7 +82,7 @@ fn entries_that_do_not_lie_behind_the_floor_are_void() {
         ScannedEntry { shard: SHARD, index, term, kind, data: &[] }
     };
     for (position, index) in [(3, 9), (4, 12), (5, 13), (6, 11), (7, 12)] {
-        scan.see_entry(&entry(index), LogPosition(position));
+        scan.record_entry(&entry(index), LogPosition(position));
     }
     assert_eq!(scan.missing(), None);
     assert_eq!(positions(&scan), [6, 7]);
@@ -101,7 +101,7 @@ fn gaps_are_refused() {
 }
 
 #[test]
-fn the_newer_vote_counts_and_commits_only_grow() {
+fn the_newer_vote_wins_and_commits_only_grow() {
     let entries = [(11, 4), (12, 4), (13, 4)];
     let state = |term, vote, commit| HardState { term: Term(term), vote, commit: LogIndex(commit) };
     assert_eq!(with(scan(10, 11, &entries), 5, 3, 12), state(5, 3, 12));
@@ -112,5 +112,5 @@ fn the_newer_vote_counts_and_commits_only_grow() {
         state(4, 2, 12),
         "older than the checkpoint"
     );
-    assert_eq!(with(scan(10, 10, &entries), 5, 3, 99), state(5, 3, 13), "not past what is here");
+    assert_eq!(with(scan(10, 10, &entries), 5, 3, 99), state(5, 3, 13), "capped at the log end");
 }

@@ -1,4 +1,4 @@
-//! Listing volumes page by page, without holding up whoever applies entries.
+//! Lists volumes page by page, without stalling the thread that applies entries.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -8,50 +8,50 @@ use std::sync::Arc;
 use nbd_model::{Labels, VolumeId, VolumeInfo};
 
 use super::reader::ShardReader;
-use crate::limits::LOOKED_AT_PER_LOCK;
+use crate::limits::SCANNED_PER_LOCK;
 
-/// What volumes are sorted by. Those that are alike are in the order of their names.
+/// The sort key of a listing. Ties are ordered by name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum VolumeOrder {
-    /// The bytes of their names.
+    /// By the bytes of the name.
     #[default]
     Name,
-    /// Their size.
+    /// By size.
     Size,
-    /// When they were created.
+    /// By creation time.
     Created,
-    /// When they were changed last.
+    /// By modification time.
     Modified,
 }
 
-/// A place in the order of volumes. There need not be a volume at it any more.
+/// A cursor in a listing. Stays valid if its volume is deleted.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ListPosition {
     /// Name of the volume.
     pub name: String,
-    /// What it is sorted by; of no meaning with [`VolumeOrder::Name`].
+    /// The volume's sort key. Ignored for [`VolumeOrder::Name`].
     pub value: u64,
 }
 
-/// Which volumes are wanted.
+/// The filters, order and page of a listing.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct ListQuery {
-    /// Names begin with this.
+    /// Selects the names that start with this prefix.
     pub prefix: String,
-    /// Volumes have all of these labels, with these values.
+    /// Selects the volumes that have all these labels with these values.
     pub labels: Labels,
-    /// What they are sorted by.
+    /// The sort key.
     pub order: VolumeOrder,
-    /// The other way round, that of names among those that are alike included.
+    /// Reverses the order, including the order of ties.
     pub descending: bool,
-    /// Only what comes after this.
+    /// The page starts after this position.
     pub after: Option<ListPosition>,
-    /// As many at most.
+    /// Maximum number of volumes in the page.
     pub limit: usize,
 }
 
 impl VolumeOrder {
-    /// What a volume is sorted by, before its name.
+    /// The primary sort key of `volume`. The name is the secondary key.
     #[must_use]
     pub const fn value(self, volume: &VolumeInfo) -> u64 {
         match self {
@@ -64,17 +64,17 @@ impl VolumeOrder {
 }
 
 impl ListQuery {
-    fn wants(&self, volume: &VolumeInfo) -> bool {
+    fn matches(&self, volume: &VolumeInfo) -> bool {
         volume.name.starts_with(&self.prefix)
             && self.labels.iter().all(|(name, value)| volume.labels.get(name) == Some(value))
     }
 }
 
-/// The least text above all that begin with `prefix`; `None` if there is no bound.
+/// The smallest string greater than all strings that start with `prefix`, if one exists.
 fn end_of_prefix(prefix: &str) -> Option<String> {
     let mut end = prefix.to_owned();
     while let Some(last) = end.pop() {
-        // The next character; none lies between U+D7FF and U+E000.
+        // Skip the surrogates between U+D7FF and U+E000, which are not characters.
         let next = match last {
             '\u{d7ff}' => Some('\u{e000}'),
             last => char::from_u32(u32::from(last) + 1),
@@ -88,11 +88,11 @@ fn end_of_prefix(prefix: &str) -> Option<String> {
 }
 
 impl ShardReader {
-    /// A page of volumes, and whether there is more behind it. What changes while the page is put
-    /// together may be in it or not.
+    /// Returns a page of volumes, and whether more follow. Concurrent changes may or may not
+    /// appear.
     ///
-    /// Takes about a microsecond a volume of the page by name, and as long for each volume of the
-    /// shard in another order; applying entries goes on meanwhile.
+    /// Takes about a microsecond per scanned volume. Name order scans until the page is full, and
+    /// other orders scan the whole shard. Entries can be applied meanwhile.
     #[must_use]
     pub fn list(&self, query: &ListQuery) -> (Vec<VolumeInfo>, bool) {
         if query.limit == 0 {
@@ -115,7 +115,7 @@ impl ShardReader {
     fn list_by_name(&self, query: &ListQuery) -> (Vec<VolumeInfo>, bool) {
         let end = end_of_prefix(&query.prefix);
         let after = query.after.as_ref().map(|after| after.name.clone());
-        // Names already dealt with lie before (after) this.
+        // The scan resumes after this name, in the direction of the query.
         let mut seen: Option<Arc<str>> = after.map(Into::into);
         let mut found = Vec::new();
         loop {
@@ -136,18 +136,18 @@ impl ShardReader {
             if is_empty(first, last) {
                 return (found, false);
             }
-            let mut looked_at = 0;
+            let mut scanned = 0;
             let mut newest = None;
             {
                 let state = self.shard.state.read();
                 let mut names = state.metadata.volumes.named((first, last));
                 let mut next = || if query.descending { names.next_back() } else { names.next() };
-                while looked_at < LOOKED_AT_PER_LOCK
+                while scanned < SCANNED_PER_LOCK
                     && let Some(volume) = next()
                 {
-                    looked_at += 1;
+                    scanned += 1;
                     newest = Some(Arc::clone(&volume.name));
-                    if !query.wants(volume) {
+                    if !query.matches(volume) {
                         continue;
                     }
                     if found.len() == query.limit {
@@ -156,14 +156,14 @@ impl ShardReader {
                     found.push(volume.clone());
                 }
             }
-            if looked_at < LOOKED_AT_PER_LOCK {
+            if scanned < SCANNED_PER_LOCK {
                 return (found, false);
             }
             seen = newest;
         }
     }
 
-    /// Looks at all volumes and keeps the first `limit` behind `after`, by `key`.
+    /// Scans all volumes, and keeps the first `limit` whose `key` is greater than `after`.
     fn list_by_value<K: Ord>(
         &self,
         query: &ListQuery,
@@ -174,21 +174,21 @@ impl ShardReader {
         let mut more = false;
         let mut seen = VolumeId(0);
         loop {
-            let mut looked_at = 0;
+            let mut scanned = 0;
             {
                 let state = self.shard.state.read();
                 let volumes = state.metadata.volumes.created_after(seen);
-                for volume in volumes.take(LOOKED_AT_PER_LOCK) {
-                    looked_at += 1;
+                for volume in volumes.take(SCANNED_PER_LOCK) {
+                    scanned += 1;
                     seen = volume.id;
-                    if !query.wants(volume) {
+                    if !query.matches(volume) {
                         continue;
                     }
                     let key = key((query.order.value(volume), Arc::clone(&volume.name)));
-                    let is_behind = after.as_ref().is_none_or(|after| key > *after);
+                    let is_after_cursor = after.as_ref().is_none_or(|after| key > *after);
                     let is_full = first.len() == query.limit;
                     let is_last = first.last_key_value().is_some_and(|(last, _)| key > *last);
-                    if !is_behind {
+                    if !is_after_cursor {
                         continue;
                     }
                     more |= is_full;
@@ -200,14 +200,14 @@ impl ShardReader {
                     }
                 }
             }
-            if looked_at < LOOKED_AT_PER_LOCK {
+            if scanned < SCANNED_PER_LOCK {
                 return (first.into_values().collect(), more);
             }
         }
     }
 }
 
-/// Whether no text lies between these bounds. A map refuses a range that runs backwards.
+/// Whether the range is empty or reversed. `BTreeMap::range` panics on a reversed range.
 fn is_empty(first: Bound<&str>, last: Bound<&str>) -> bool {
     match (first, last) {
         (Bound::Included(first), Bound::Excluded(last)) => first >= last,

@@ -1,21 +1,21 @@
-//! Pins: how the checkpointer knows that nobody reads a place any more.
+//! Pins keep the checkpointer from overwriting data that a read still uses.
 //!
-//! Every read plan holds the pin that was current when it looked at the maps. The checkpointer
-//! replaces the current pin and waits until nobody holds the old one: from then on every reader has
-//! seen the maps as they are now, and places that only the older maps named may be overwritten.
+//! Each read plan holds the pin that was current when the plan was resolved. The checkpointer
+//! replaces the current pin, and waits until the old one is dropped. All remaining readers then use
+//! the current block maps, so locations that only older maps refer to may be overwritten.
 
 use std::sync::{Arc, Weak};
 
 use parking_lot::{Condvar, Mutex};
 
-/// Wakes the checkpointer when a pin was let go.
+/// Wakes the checkpointer when a pin is dropped.
 #[derive(Debug, Default)]
 pub(crate) struct PinGate {
     lock: Mutex<()>,
     released: Condvar,
 }
 
-/// Held by readers for as long as they use places that a map named.
+/// A reader holds a pin while it uses locations from the block maps.
 #[derive(Debug)]
 pub(crate) struct Pin {
     gate: Arc<PinGate>,
@@ -26,12 +26,11 @@ pub(crate) struct Pin {
 pub(crate) struct RetiredPin(Weak<Pin>);
 
 impl Pin {
-    /// The pin of a new epoch.
     pub(crate) fn new(gate: &Arc<PinGate>) -> Arc<Self> {
         Arc::new(Self { gate: Arc::clone(gate) })
     }
 
-    /// Puts a new pin in the place of `current`.
+    /// Replaces `current` with a new pin.
     pub(crate) fn replace(current: &mut Arc<Self>) -> RetiredPin {
         let new = Self::new(&current.gate);
         RetiredPin(Arc::downgrade(&std::mem::replace(current, new)))
@@ -40,14 +39,14 @@ impl Pin {
 
 impl Drop for Pin {
     fn drop(&mut self) {
-        // Taking the lock orders this wake-up after the waiter's look at the count.
+        // The lock prevents a lost wake-up between the waiter's check and its wait.
         drop(self.gate.lock.lock());
         self.gate.released.notify_all();
     }
 }
 
 impl PinGate {
-    /// Blocks until nobody holds any of `pins`.
+    /// Blocks until all holders have dropped `pins`.
     pub(crate) fn wait(&self, pins: impl IntoIterator<Item = RetiredPin>) {
         let mut guard = self.lock.lock();
         for pin in pins {

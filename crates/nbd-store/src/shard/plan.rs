@@ -1,4 +1,4 @@
-//! A read in progress: where each block lies, and fetching it.
+//! Read plans: the location of each block of a read, and the code that fetches and verifies it.
 
 use std::fmt;
 use std::io;
@@ -17,7 +17,7 @@ use crate::overlay::{Fragment, FragmentSource, LogBlock};
 
 const BLOCK: usize = to_usize(BLOCK_BYTES);
 
-/// Where a damaged copy was found.
+/// The location of a stored block or fragment.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Place {
     /// In the log, at this position.
@@ -35,20 +35,20 @@ impl fmt::Display for Place {
     }
 }
 
-/// A block of which this replica has no good copy: the copy does not have its checksum, or the disk
-/// cannot read it.
+/// A block whose local copy fails its checksum or is unreadable.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct DamagedBlock {
     /// The block: byte offset / 4096.
     pub block: u64,
-    /// Where the bad copy lies.
+    /// The location of the damaged copy.
     pub place: Place,
     /// The checksum of the whole block, by which another replica can find a good copy. `None` if
-    /// only a part of the block was written since the last checkpoint: nobody has computed it then.
+    /// the block was partly overwritten since the last checkpoint, because no such checksum exists
+    /// yet.
     pub crc: Option<u32>,
 }
 
-/// Why a read gives nothing.
+/// Why a read failed.
 #[derive(Debug, thiserror::Error)]
 pub enum ReadError {
     /// No such volume.
@@ -58,21 +58,21 @@ pub enum ReadError {
     #[error("range past the end of the volume")]
     PastEnd,
     /// The range is longer than [`nbd_model::limits::READ_BYTES_MAX`].
-    #[error("a read of more than {} bytes", nbd_model::limits::READ_BYTES_MAX)]
+    #[error("the read is longer than {} bytes", nbd_model::limits::READ_BYTES_MAX)]
     TooLong,
-    /// The only copy here is damaged: it does not have its checksum, or the disk cannot read it.
+    /// The only local copy of a block fails its checksum or is unreadable.
     #[error("block {block} of volume {volume} is damaged at {place}")]
     Corrupt {
-        /// The volume.
+        /// The volume of the damaged block.
         volume: VolumeId,
         /// The block: byte offset / 4096.
         block: u64,
-        /// Where the bad copy lies.
+        /// The location of the damaged copy.
         place: Place,
         /// See [`DamagedBlock::crc`].
         crc: Option<u32>,
     },
-    /// The data file could not be read, for another reason than a damaged block.
+    /// The data file could not be read, for a reason other than a damaged block.
     #[error("cannot read the data file")]
     Io(#[source] io::Error),
     /// The log could not be read.
@@ -83,44 +83,44 @@ pub enum ReadError {
     Metadata(#[from] MetadataError),
 }
 
-/// Where one block's content lies.
+/// The source of one block's content.
 #[derive(Debug)]
-pub(super) enum Source {
+pub(super) enum BlockSource {
     /// Not allocated.
     Hole,
     /// Allocated zeroes.
     Zero,
-    /// Whole in the log.
+    /// The whole block is in the log.
     Log(LogBlock),
-    /// At home.
+    /// In the data file.
     Slot {
         /// Byte offset in the data file.
-        place: u64,
+        offset: u64,
         /// CRC32C of the block.
         crc: u32,
     },
-    /// At home, wherever that is: the chunk's home was not in memory.
+    /// In the base layer, but the chunk's metadata was not cached.
     Unresolved,
-    /// Parts of it were overwritten.
+    /// The block was partly overwritten.
     Split(Box<SplitSource>),
 }
 
 /// A block with newer fragments.
 #[derive(Debug)]
 pub(super) struct SplitSource {
-    /// What lies under them; never split itself.
-    under: Source,
+    /// The content below the fragments. Never [`BlockSource::Split`].
+    under: BlockSource,
     /// Oldest first.
     fragments: Vec<Fragment>,
 }
 
-impl Source {
+impl BlockSource {
     /// `under` with `fragments` on top, oldest first.
     pub(super) fn split(under: Self, fragments: impl Iterator<Item = Fragment>) -> Self {
         Self::Split(Box::new(SplitSource { under, fragments: fragments.collect() }))
     }
 
-    /// The part that a chunk's home decides.
+    /// The part of this source that still needs the chunk's metadata.
     fn unresolved_mut(&mut self) -> Option<&mut Self> {
         match self {
             Self::Unresolved => Some(self),
@@ -129,10 +129,13 @@ impl Source {
         }
     }
 
-    /// Puts what `home` gives in the place of what a chunk's home decides.
-    pub(super) fn settle<E>(&mut self, home: impl FnOnce() -> Result<Self, E>) -> Result<(), E> {
+    /// Replaces the unresolved part, if any, with the result of `stored`.
+    pub(super) fn resolve_base<E>(
+        &mut self,
+        stored: impl FnOnce() -> Result<Self, E>,
+    ) -> Result<(), E> {
         if let Some(unresolved) = self.unresolved_mut() {
-            *unresolved = home()?;
+            *unresolved = stored()?;
         }
         Ok(())
     }
@@ -157,7 +160,7 @@ impl Source {
     const fn stored(&self) -> Option<(Place, u32)> {
         match self {
             Self::Log(LogBlock { position, crc }) => Some((Place::Log(*position), *crc)),
-            Self::Slot { place, crc } => Some((Place::Data(*place), *crc)),
+            Self::Slot { offset, crc } => Some((Place::Data(*offset), *crc)),
             Self::Hole | Self::Zero | Self::Unresolved | Self::Split(_) => None,
         }
     }
@@ -166,17 +169,17 @@ impl Source {
         matches!(self, Self::Hole | Self::Zero)
     }
 
-    /// Whether `next`, the source of the next block, follows this one in one read.
+    /// Whether one read can fetch both this block and the next one.
     fn is_followed_by(&self, next: &Self) -> bool {
         match (self, next) {
             (Self::Log(a), Self::Log(b)) => a.position.plus(BLOCK_BYTES) == b.position,
-            (Self::Slot { place: a, .. }, Self::Slot { place: b, .. }) => a + BLOCK_BYTES == *b,
+            (Self::Slot { offset: a, .. }, Self::Slot { offset: b, .. }) => a + BLOCK_BYTES == *b,
             (a, b) => a.is_zero() && b.is_zero(),
         }
     }
 }
 
-/// What a block is.
+/// The allocation state of a block.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum BlockKind {
     Hole,
@@ -184,51 +187,51 @@ pub(super) enum BlockKind {
     Data,
 }
 
-/// What a part of a read is made of.
+/// The kind of a run within a read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Segment {
-    /// Zeroes that nothing is stored for; a structured reply can say so.
+    /// Zeroes without stored data. A structured reply can send them as a hole.
     Zero,
-    /// Bytes.
+    /// Stored data.
     Data,
 }
 
 /// A resolved read. It owns all it needs and may be moved to another thread.
 ///
-/// Call [`ReadPlan::try_read_cached`] first; if that says `false`, hand plan and buffer to a thread
-/// that may block and call [`ReadPlan::read_blocking`]. After an error the buffer holds nothing of
-/// use. Every block is verified against its checksum, whole, even if only a part was asked for.
+/// Call [`ReadPlan::try_read_cached`] first. If it returns `false`, call
+/// [`ReadPlan::read_blocking`] on a thread that may block. After an error, the buffer's content is
+/// unspecified. Each block is verified in full, even if only a part was requested.
 #[derive(Debug)]
 pub struct ReadPlan {
     shard: Arc<Shard>,
-    /// Keeps every place below as it was when the plan was made.
+    /// Keeps the locations in `sources` from being overwritten.
     _pin: Arc<Pin>,
     volume: VolumeId,
     offset: u64,
     len: usize,
-    /// One a block, from the block of `offset` on.
-    sources: Vec<Source>,
+    /// One source per block, starting with the block that contains `offset`.
+    sources: Vec<BlockSource>,
 }
 
 /// Whether a fetch may wait for the disk.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Patience {
-    /// It takes what is in memory.
+enum FetchMode {
+    /// Use only data that is in memory.
     Cached,
-    /// It waits for what is not in memory.
+    /// Wait for the disk on a cache miss.
     Blocking,
-    /// It waits for the disk even if there is a copy in memory: that one is wrong.
-    Anew,
+    /// Always read from the disk, because the cached copy is corrupt.
+    Uncached,
 }
 
-/// What came of fetching stored bytes.
+/// The result of fetching stored bytes.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Fetched {
-    /// The bytes are there.
+enum FetchResult {
+    /// The buffer is filled.
     Bytes,
-    /// Only [`Patience::Blocking`] gets them.
-    Later,
-    /// The disk cannot read them, or they do not have their checksum.
+    /// The fetch needs [`FetchMode::Blocking`].
+    WouldBlock,
+    /// The bytes are unreadable or fail their checksum.
     Damaged,
 }
 
@@ -239,7 +242,7 @@ impl ReadPlan {
         volume: VolumeId,
         offset: u64,
         len: u64,
-        sources: Vec<Source>,
+        sources: Vec<BlockSource>,
     ) -> Self {
         Self { shard, _pin: pin, volume, offset, len: to_usize(len), sources }
     }
@@ -251,7 +254,7 @@ impl ReadPlan {
         self.len
     }
 
-    /// Fills `buf` if that needs no waiting: `Ok(false)`, with `buf` in any state, if it would.
+    /// Fills `buf` from memory. Returns `false` if the read would block; `buf` is then unspecified.
     ///
     /// # Errors
     /// A failure of the disk.
@@ -262,9 +265,9 @@ impl ReadPlan {
         if self.sources.iter_mut().any(|source| source.unresolved_mut().is_some()) {
             return Ok(false);
         }
-        // Damage is looked at once more where the read may take its time.
+        // The blocking read checks damaged blocks again.
         let mut damaged = Vec::new();
-        Ok(self.read(buf, Patience::Cached, &mut damaged)? && damaged.is_empty())
+        Ok(self.read(buf, FetchMode::Cached, &mut damaged)? && damaged.is_empty())
     }
 
     /// Fills `buf`, waiting for the disk as needed.
@@ -282,7 +285,7 @@ impl ReadPlan {
     }
 
     /// Fills `buf` except for damaged blocks, waiting for the disk as needed. Returns the damaged
-    /// blocks in their order; what `buf` holds in their place is of no use.
+    /// blocks in order. Their bytes in `buf` are unspecified.
     ///
     /// # Errors
     /// A failure of the disk or the metadata database.
@@ -290,15 +293,15 @@ impl ReadPlan {
     /// # Panics
     /// If `buf` is not as long as the plan.
     pub fn read_undamaged(&mut self, buf: &mut [u8]) -> Result<Vec<DamagedBlock>, ReadError> {
-        self.look_up()?;
+        self.load_metadata()?;
         let mut damaged = Vec::new();
-        let done = self.read(buf, Patience::Blocking, &mut damaged)?;
-        assert!(done, "a read that may block is never put off");
+        let done = self.read(buf, FetchMode::Blocking, &mut damaged)?;
+        assert!(done, "a blocking read always completes");
         Ok(damaged)
     }
 
-    /// The plan's range in runs of zeroes and of bytes, as ranges of the buffer. Exact once a read
-    /// has succeeded; before, what is not yet known counts as bytes.
+    /// Splits the buffer into runs of zeroes and runs of data. Exact after a successful read.
+    /// Before that, unresolved blocks count as data.
     pub fn segments(&self) -> impl Iterator<Item = (Range<usize>, Segment)> {
         let mut at = 0;
         std::iter::from_fn(move || {
@@ -310,23 +313,23 @@ impl ReadPlan {
         })
     }
 
-    /// What each block is, as far as it is known.
+    /// The allocation state of each block. Unresolved blocks count as data.
     pub(super) fn kinds(&self) -> impl Iterator<Item = BlockKind> {
-        self.sources.iter().map(Source::kind)
+        self.sources.iter().map(BlockSource::kind)
     }
 
     fn first_block(&self) -> u64 {
         self.offset / BLOCK_BYTES
     }
 
-    /// Where in the buffer the plan's `at`-th block goes, as far as it was asked for.
+    /// The buffer range for the requested part of the plan's `at`-th block.
     fn span(&self, at: usize) -> Range<usize> {
         let skipped = to_usize(self.offset % BLOCK_BYTES);
         (at * BLOCK).saturating_sub(skipped)..((at + 1) * BLOCK - skipped).min(self.len)
     }
 
-    /// Finds the homes that were not in memory.
-    fn look_up(&mut self) -> Result<(), ReadError> {
+    /// Loads the chunk metadata that was not cached.
+    fn load_metadata(&mut self) -> Result<(), ReadError> {
         let first = self.first_block();
         let per_chunk = BLOCKS_PER_CHUNK as u64;
         let mut unresolved = Vec::new();
@@ -341,29 +344,29 @@ impl ReadPlan {
         let mut chunks: Vec<_> =
             unresolved.iter().map(|(block, _)| ChunkIndex(block / per_chunk)).collect();
         chunks.dedup();
-        let homes = self.shard.base.load(self.volume, chunks)?;
-        let mut homes = homes.into_iter().peekable();
+        let metas = self.shard.base.load(self.volume, chunks)?;
+        let mut metas = metas.into_iter().peekable();
         for (block, source) in unresolved {
-            while homes.next_if(|(chunk, _)| chunk.0 < block / per_chunk).is_some() {}
-            let (_, meta) = homes.peek().expect("one home for each chunk asked for");
-            *source = Source::home(*meta, to_usize(block % per_chunk));
+            while metas.next_if(|(chunk, _)| chunk.0 < block / per_chunk).is_some() {}
+            let (_, meta) = metas.peek().expect("one result for each requested chunk");
+            *source = BlockSource::in_base(*meta, to_usize(block % per_chunk));
         }
         Ok(())
     }
 
-    /// Fills `buf` and notes damaged blocks. `false` if the read would have to wait.
+    /// Fills `buf` and collects damaged blocks. Returns `false` if the read would block.
     fn read(
         &self,
         buf: &mut [u8],
-        patience: Patience,
+        mode: FetchMode,
         damaged: &mut Vec<DamagedBlock>,
     ) -> Result<bool, ReadError> {
         assert_eq!(buf.len(), self.len, "the buffer is as long as the plan");
         let mut at = 0;
         while at < self.sources.len() {
             let span = self.span(at);
-            if span.len() < BLOCK || matches!(self.sources[at], Source::Split(_)) {
-                if !self.read_one(at, &mut buf[span], patience, damaged)? {
+            if span.len() < BLOCK || matches!(self.sources[at], BlockSource::Split(_)) {
+                if !self.read_one(at, &mut buf[span], mode, damaged)? {
                     return Ok(false);
                 }
                 at += 1;
@@ -377,7 +380,7 @@ impl ReadPlan {
                 end += 1;
             }
             let out = &mut buf[span.start..span.start + (end - at) * BLOCK];
-            if !self.read_run(at..end, out, patience, damaged)? {
+            if !self.read_run(at..end, out, mode, damaged)? {
                 return Ok(false);
             }
             at = end;
@@ -385,31 +388,31 @@ impl ReadPlan {
         Ok(true)
     }
 
-    /// Reads a block of which only a part is wanted, or that has to be put together.
+    /// Reads a block that is only partly requested, or that has fragments.
     fn read_one(
         &self,
         at: usize,
         out: &mut [u8],
-        patience: Patience,
+        mode: FetchMode,
         damaged: &mut Vec<DamagedBlock>,
     ) -> Result<bool, ReadError> {
         let mut block = [0; BLOCK];
         let done = match &self.sources[at] {
-            Source::Split(split) => self.read_split(at, split, &mut block, patience, damaged)?,
-            _ => self.read_run(at..at + 1, &mut block, patience, damaged)?,
+            BlockSource::Split(split) => self.read_split(at, split, &mut block, mode, damaged)?,
+            _ => self.read_run(at..at + 1, &mut block, mode, damaged)?,
         };
         let skipped = if at == 0 { to_usize(self.offset % BLOCK_BYTES) } else { 0 };
         out.copy_from_slice(&block[skipped..skipped + out.len()]);
         Ok(done)
     }
 
-    /// Puts a block together.
+    /// Assembles a block from its base and its fragments.
     fn read_split(
         &self,
         at: usize,
         split: &SplitSource,
         block: &mut [u8; BLOCK],
-        patience: Patience,
+        mode: FetchMode,
         damaged: &mut Vec<DamagedBlock>,
     ) -> Result<bool, ReadError> {
         let under = (0..BLOCK, split.under.stored());
@@ -426,11 +429,11 @@ impl ReadPlan {
                 out.fill(0);
                 continue;
             };
-            match self.fetch_verified(place, crc, out, patience)? {
-                Fetched::Bytes => {}
-                Fetched::Later => return Ok(false),
-                Fetched::Damaged => {
-                    // The checksum is one of a part: it finds no copy of the whole block.
+            match self.fetch_verified(place, crc, out, mode)? {
+                FetchResult::Bytes => {}
+                FetchResult::WouldBlock => return Ok(false),
+                FetchResult::Damaged => {
+                    // This checksum cannot identify a copy of the assembled block.
                     let block = self.first_block() + at as u64;
                     damaged.push(DamagedBlock { block, place, crc: None });
                     break;
@@ -440,12 +443,12 @@ impl ReadPlan {
         Ok(true)
     }
 
-    /// Reads whole blocks that lie one after the other.
+    /// Reads contiguous whole blocks.
     fn read_run(
         &self,
         run: Range<usize>,
         out: &mut [u8],
-        patience: Patience,
+        mode: FetchMode,
         damaged: &mut Vec<DamagedBlock>,
     ) -> Result<bool, ReadError> {
         let Some((first, _)) = self.sources[run.start].stored() else {
@@ -454,9 +457,9 @@ impl ReadPlan {
         };
         let mut are_read = false;
         if run.len() > 1 {
-            match self.fetch(first, out, patience)? {
-                Fetched::Later => return Ok(false),
-                fetched => are_read = fetched == Fetched::Bytes,
+            match self.fetch(first, out, mode)? {
+                FetchResult::WouldBlock => return Ok(false),
+                fetched => are_read = fetched == FetchResult::Bytes,
             }
         }
         for (at, bytes) in run.zip(out.chunks_exact_mut(BLOCK)) {
@@ -464,11 +467,11 @@ impl ReadPlan {
             if are_read && crc32c(bytes) == crc {
                 continue;
             }
-            // By itself: one block that the disk cannot read fails the read of the whole run.
-            match self.fetch_verified(place, crc, bytes, patience)? {
-                Fetched::Bytes => {}
-                Fetched::Later => return Ok(false),
-                Fetched::Damaged => {
+            // Read this block alone, because one unreadable block fails the whole run.
+            match self.fetch_verified(place, crc, bytes, mode)? {
+                FetchResult::Bytes => {}
+                FetchResult::WouldBlock => return Ok(false),
+                FetchResult::Damaged => {
                     let block = self.first_block() + at as u64;
                     damaged.push(DamagedBlock { block, place, crc: Some(crc) });
                 }
@@ -477,66 +480,66 @@ impl ReadPlan {
         Ok(true)
     }
 
-    /// Fills `out` from `place` on; all of it together has this checksum.
+    /// Fills `out` from `place`, and verifies it against `crc`.
     fn fetch_verified(
         &self,
         place: Place,
         crc: u32,
         out: &mut [u8],
-        patience: Patience,
-    ) -> Result<Fetched, ReadError> {
-        let fetched = self.fetch(place, out, patience)?;
-        if fetched != Fetched::Bytes || crc32c(out) == crc {
+        mode: FetchMode,
+    ) -> Result<FetchResult, ReadError> {
+        let fetched = self.fetch(place, out, mode)?;
+        if fetched != FetchResult::Bytes || crc32c(out) == crc {
             return Ok(fetched);
         }
-        if patience == Patience::Cached {
-            return Ok(Fetched::Later);
+        if mode == FetchMode::Cached {
+            return Ok(FetchResult::WouldBlock);
         }
-        // Bytes that were damaged on their way into memory are right on the disk.
-        let fetched = self.fetch(place, out, Patience::Anew)?;
-        let is_good = fetched == Fetched::Bytes && crc32c(out) == crc;
-        Ok(if is_good { Fetched::Bytes } else { Fetched::Damaged })
+        // Only the cached copy may be corrupt, so read again from the disk.
+        let fetched = self.fetch(place, out, FetchMode::Uncached)?;
+        let is_good = fetched == FetchResult::Bytes && crc32c(out) == crc;
+        Ok(if is_good { FetchResult::Bytes } else { FetchResult::Damaged })
     }
 
-    /// Fills `out` from `place` on, unverified.
+    /// Fills `out` from `place` without verifying it.
     fn fetch(
         &self,
         place: Place,
         out: &mut [u8],
-        patience: Patience,
-    ) -> Result<Fetched, ReadError> {
+        mode: FetchMode,
+    ) -> Result<FetchResult, ReadError> {
         let (log, base) = (&self.shard.log, &self.shard.base);
-        let read = match (place, patience) {
-            (Place::Log(position), Patience::Cached) => {
+        let read = match (place, mode) {
+            (Place::Log(position), FetchMode::Cached) => {
                 log.try_read(position, out).map_err(ReadError::Log)
             }
-            (Place::Log(position), Patience::Blocking) => {
+            (Place::Log(position), FetchMode::Blocking) => {
                 log.read(position, out).map(|()| true).map_err(ReadError::Log)
             }
-            (Place::Log(position), Patience::Anew) => {
+            (Place::Log(position), FetchMode::Uncached) => {
                 log.read_anew(position, out).map(|()| true).map_err(ReadError::Log)
             }
-            (Place::Data(offset), Patience::Cached) => {
+            (Place::Data(offset), FetchMode::Cached) => {
                 base.data().try_read_cached_at(out, offset).map_err(ReadError::Io)
             }
-            (Place::Data(offset), Patience::Blocking) => {
+            (Place::Data(offset), FetchMode::Blocking) => {
                 base.read_data(out, offset).map(|()| true).map_err(ReadError::Io)
             }
-            (Place::Data(offset), Patience::Anew) => {
-                base.read_data_anew(out, offset).map(|()| true).map_err(ReadError::Io)
+            (Place::Data(offset), FetchMode::Uncached) => {
+                base.read_data_uncached(out, offset).map(|()| true).map_err(ReadError::Io)
             }
         };
         match read {
-            Ok(true) => Ok(Fetched::Bytes),
-            Ok(false) => Ok(Fetched::Later),
-            Err(error) if error.is_unreadable() => Ok(Fetched::Damaged),
+            Ok(true) => Ok(FetchResult::Bytes),
+            Ok(false) => Ok(FetchResult::WouldBlock),
+            Err(error) if error.is_unreadable() => Ok(FetchResult::Damaged),
             Err(error) => Err(error),
         }
     }
 }
 
 impl ReadError {
-    /// Whether the disk cannot read the sectors asked for: the block there is damaged.
+    /// Whether the sectors are unreadable, which counts as a damaged block.
     fn is_unreadable(&self) -> bool {
         match self {
             Self::Io(error) => nbd_log::io::is_unreadable(error),

@@ -1,4 +1,4 @@
-//! Looking things up in a shard.
+//! Queries on a shard: metadata, read plans, and the space that a mutation needs.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -11,33 +11,33 @@ use nbd_model::{
 };
 
 use super::Shard;
-use super::plan::{ReadError, ReadPlan, Source};
+use super::plan::{BlockSource, ReadError, ReadPlan};
 use super::state::ShardState;
 use super::status;
-use crate::chunk::database::{MetadataError, Reader};
-use crate::chunk::meta::{ChunkMeta, HomeBlock};
-use crate::limits::LOOKED_AT_PER_LOCK;
+use crate::chunk::database::{ChunkReader, MetadataError};
+use crate::chunk::meta::{ChunkMeta, StoredBlock};
+use crate::limits::SCANNED_PER_LOCK;
 use crate::overlay::{BlockBase, Layer, VolumeOverlay, ZeroKind};
 use crate::space::{ReservationKind, ReservationResult};
 
-/// Chunks whose homes are looked up one by one, through the cache. Of more, and there is no bound
-/// for zeroes, only those that exist are walked through.
-const LOOKED_UP_SINGLY_MAX: u64 = 64;
+/// The longest range whose chunks are looked up one by one through the cache. Longer ranges use a
+/// table scan, because a write-zeroes can have any length.
+const POINT_LOOKUPS_MAX: u64 = 64;
 
-/// Reads a shard as it is now. Clones are cheap and may be used from any thread.
+/// Reads the current state of a shard. Clones are cheap and may be used from any thread.
 #[derive(Debug, Clone)]
 pub struct ShardReader {
     pub(super) shard: Arc<Shard>,
 }
 
-/// What the overlays know of one volume.
+/// The changes of one volume in both overlays.
 #[derive(Clone, Copy)]
 pub(super) struct Overlays<'a> {
     pub(super) active: Option<&'a VolumeOverlay>,
     pub(super) frozen: Option<&'a VolumeOverlay>,
 }
 
-/// What the overlays know of one chunk, newest first.
+/// The changes of one chunk in both overlays, newest first.
 #[derive(Clone, Copy)]
 pub(super) struct Layers<'a> {
     active: Option<Layer<'a>>,
@@ -59,7 +59,7 @@ impl<'a> Overlays<'a> {
 }
 
 impl Layers<'_> {
-    /// What `block` is under all fragments, and whether it has any.
+    /// The content of `block` without its fragments, and whether it has fragments.
     pub(super) fn base(self, block: usize) -> (BlockBase, bool) {
         let mut split = false;
         for layer in [self.active, self.frozen].into_iter().flatten() {
@@ -72,7 +72,7 @@ impl Layers<'_> {
         (BlockBase::Below, split)
     }
 
-    /// Whether the chunk has content that is not at home yet, and for which it needs a slot.
+    /// Whether the chunk has unflushed content that needs a slot.
     fn has_content(self) -> bool {
         for layer in [self.active, self.frozen].into_iter().flatten() {
             match layer {
@@ -85,28 +85,30 @@ impl Layers<'_> {
         false
     }
 
-    /// Whether neither overlay knows the chunk.
+    /// Whether neither overlay changes the chunk.
     pub(super) const fn is_empty(self) -> bool {
         self.active.is_none() && self.frozen.is_none()
     }
 
-    /// Whether the frozen overlay decides alone, as far as the base does not.
+    /// Whether only the frozen overlay changes the chunk.
     pub(super) const fn is_frozen_only(self) -> bool {
         self.active.is_none() && self.frozen.is_some()
     }
 
-    /// Where the content of `block` lies. `home` is asked for the chunk's home if that matters.
+    /// The source of `block`. Calls `stored` for the cached chunk metadata only if it is needed.
     pub(super) fn source(
         self,
         block: usize,
-        home: &mut impl FnMut() -> Option<Option<ChunkMeta>>,
-    ) -> Source {
+        stored: &mut impl FnMut() -> Option<Option<ChunkMeta>>,
+    ) -> BlockSource {
         let (base, split) = self.base(block);
         let under = match base {
-            BlockBase::Below => home().map_or(Source::Unresolved, |meta| Source::home(meta, block)),
-            BlockBase::Cleared(ZeroKind::Hole) => Source::Hole,
-            BlockBase::Cleared(ZeroKind::Zero) => Source::Zero,
-            BlockBase::Log(block) => Source::Log(block),
+            BlockBase::Below => {
+                stored().map_or(BlockSource::Unresolved, |meta| BlockSource::in_base(meta, block))
+            }
+            BlockBase::Cleared(ZeroKind::Hole) => BlockSource::Hole,
+            BlockBase::Cleared(ZeroKind::Zero) => BlockSource::Zero,
+            BlockBase::Log(block) => BlockSource::Log(block),
         };
         if !split {
             return under;
@@ -117,17 +119,17 @@ impl Layers<'_> {
             Some(_) => None,
         };
         let fragments = [older, self.active].into_iter().flatten();
-        Source::split(under, fragments.flat_map(|layer| layer.fragments(block)).copied())
+        BlockSource::split(under, fragments.flat_map(|layer| layer.fragments(block)).copied())
     }
 }
 
-impl Source {
-    /// What `block` is according to its chunk's home.
-    pub(super) fn home(meta: Option<ChunkMeta>, block: usize) -> Self {
-        match meta.map_or(HomeBlock::Hole, |meta| meta.block(block)) {
-            HomeBlock::Hole => Self::Hole,
-            HomeBlock::Zero => Self::Zero,
-            HomeBlock::Data { place, crc } => Self::Slot { place, crc },
+impl BlockSource {
+    /// The source of `block` in the base layer.
+    pub(super) fn in_base(meta: Option<ChunkMeta>, block: usize) -> Self {
+        match meta.map_or(StoredBlock::Hole, |meta| meta.block(block)) {
+            StoredBlock::Hole => Self::Hole,
+            StoredBlock::Zero => Self::Zero,
+            StoredBlock::Data { offset, crc } => Self::Slot { offset, crc },
         }
     }
 }
@@ -137,15 +139,15 @@ impl ShardReader {
         Self { shard }
     }
 
-    /// The shard that this reads.
+    /// The id of the shard.
     #[must_use]
     pub fn shard(&self) -> ShardId {
         self.shard.id
     }
 
-    /// The node stops: from now on its store does not wait until a full disk has room.
+    /// Makes metadata writes fail on a full disk instead of waiting, so that the node can stop.
     pub fn hurry(&self) {
-        self.shard.base.database().hurry();
+        self.shard.base.database().stop_waiting_for_space();
     }
 
     /// The last entry applied.
@@ -166,13 +168,13 @@ impl ShardReader {
         self.shard.state.read().metadata.members.membership.clone()
     }
 
-    /// The replicas that are known, by id.
+    /// The registered replicas, ordered by id.
     #[must_use]
     pub fn replicas(&self) -> Vec<ReplicaInfo> {
         self.shard.state.read().metadata.members.replicas.values().cloned().collect()
     }
 
-    /// What this replica knows of its group, once it was formed.
+    /// This replica's id and its view of the group. `None` until the shard is formed.
     #[must_use]
     pub fn formation(&self) -> Option<Formation> {
         let state = self.shard.state.read();
@@ -191,12 +193,12 @@ impl ShardReader {
         self.shard.state.read().metadata.volumes.by_name(name).cloned()
     }
 
-    /// All volumes, oldest first. One that is created or deleted meanwhile may be among them.
+    /// All volumes, oldest first. Concurrent creations and deletions may or may not appear.
     #[must_use]
     pub fn volumes(&self) -> Vec<VolumeInfo> {
-        let (mut found, mut more) = self.volumes_after(VolumeId(0), LOOKED_AT_PER_LOCK);
+        let (mut found, mut more) = self.volumes_after(VolumeId(0), SCANNED_PER_LOCK);
         while more && let Some(last) = found.last().map(|volume| volume.id) {
-            let (page, is_more) = self.volumes_after(last, LOOKED_AT_PER_LOCK);
+            let (page, is_more) = self.volumes_after(last, SCANNED_PER_LOCK);
             found.extend(page);
             more = is_more;
         }
@@ -214,41 +216,40 @@ impl ShardReader {
         (found, more)
     }
 
-    /// How many volumes there are.
+    /// The number of volumes.
     #[must_use]
     pub fn volume_count(&self) -> usize {
         self.shard.state.read().metadata.volumes.len()
     }
 
-    /// Bytes that all volumes have together, whatever of them is allocated.
+    /// The total size of all volumes in bytes, including unallocated ranges.
     #[must_use]
     pub fn provisioned_bytes(&self) -> u64 {
         self.shard.state.read().metadata.volumes.provisioned_bytes()
     }
 
-    /// Bytes of the data file that `volume` takes up, a multiple of 64 KiB: what it had at the last
-    /// checkpoint, and what was written since where it had nothing. What was cleared since, or
-    /// belonged to a volume that was deleted since, still counts. **Blocks**: each chunk that was
-    /// written since is looked up.
+    /// The bytes that `volume` occupies in the data file, a multiple of 64 KiB. Includes new chunks
+    /// that are not flushed yet. Trims and deletions count only after the next checkpoint.
+    /// **Blocks** to look up each changed chunk.
     ///
     /// # Errors
     /// A failure of the database.
     pub fn allocated_bytes(&self, volume: VolumeId) -> Result<u64, ReadError> {
-        let new = self.without_home(Some(volume))?;
+        let new = self.unallocated_in_overlays(Some(volume))?;
         Ok((self.shard.base.chunk_count(volume) + new) * CHUNK_BYTES)
     }
 
-    /// The same of all volumes of the shard.
+    /// The sum of [`Self::allocated_bytes`] over all volumes of the shard.
     ///
     /// # Errors
     /// A failure of the database.
     pub fn allocated_total(&self) -> Result<u64, ReadError> {
-        let new = self.without_home(None)?;
+        let new = self.unallocated_in_overlays(None)?;
         Ok((self.shard.base.chunks_of(self.shard.id) + new) * CHUNK_BYTES)
     }
 
-    /// Chunks that the overlays have something of, and that have no home; of one volume or of all.
-    fn without_home(&self, only: Option<VolumeId>) -> Result<u64, ReadError> {
+    /// Counts the chunks that have content in the overlays but no slot, in one volume or in all.
+    fn unallocated_in_overlays(&self, only: Option<VolumeId>) -> Result<u64, ReadError> {
         let mut found: Vec<(VolumeId, ChunkIndex)> = Vec::new();
         let mut zeroed: Vec<(VolumeId, Range<u64>)> = Vec::new();
         {
@@ -265,25 +266,25 @@ impl ShardReader {
                 }
             }
         }
-        // Sorted without the lock, which holds up applying.
+        // Sort outside the lock, because the lock stalls the thread that applies entries.
         let mut changed: BTreeMap<VolumeId, BTreeSet<ChunkIndex>> = BTreeMap::new();
         for (id, at) in found {
             changed.entry(id).or_default().insert(at);
         }
-        let mut homeless = 0;
+        let mut unallocated = 0;
         for (volume, mut chunks) in changed {
             for (_, range) in zeroed.iter().filter(|(of, _)| *of == volume) {
                 chunks
                     .extract_if(ChunkIndex(range.start)..ChunkIndex(range.end), |_| true)
                     .for_each(drop);
             }
-            let homes = self.shard.base.load(volume, chunks)?;
-            homeless += homes.iter().filter(|(_, home)| home.is_none()).count() as u64;
+            let metas = self.shard.base.load(volume, chunks)?;
+            unallocated += metas.iter().filter(|(_, stored)| stored.is_none()).count() as u64;
         }
         for (volume, range) in zeroed {
-            homeless += self.homeless(volume, range)?;
+            unallocated += self.unallocated_chunks(volume, range)?;
         }
-        Ok(homeless)
+        Ok(unallocated)
     }
 
     /// All open sessions.
@@ -293,7 +294,7 @@ impl ShardReader {
         state.metadata.sessions.iter().map(|(id, session)| session.info(id)).collect()
     }
 
-    /// Those of `sessions` that are not open, or not any more.
+    /// The subset of `sessions` that is not open.
     #[must_use]
     pub fn not_open(&self, sessions: impl IntoIterator<Item = SessionId>) -> BTreeSet<SessionId> {
         let state = self.shard.state.read();
@@ -307,21 +308,21 @@ impl ShardReader {
         self.shard.state.read().metadata.sessions.get(id).map(|session| session.info(id))
     }
 
-    /// How many sessions are open.
+    /// The number of open sessions.
     #[must_use]
     pub fn session_count(&self) -> usize {
         self.shard.state.read().metadata.sessions.len()
     }
 
-    /// How many sessions `volume` has.
+    /// The number of open sessions on `volume`.
     #[must_use]
     pub fn sessions_of(&self, volume: VolumeId) -> usize {
         let state = self.shard.state.read();
         state.metadata.sessions.of_volume(volume, SessionId::NONE).count()
     }
 
-    /// At most `limit` sessions with higher ids than `after` ([`SessionId::NONE`]: from the first),
-    /// by id, of `volume` or of all, and whether there may be more.
+    /// Returns up to `limit` sessions with ids above `after`, in order, and whether more may
+    /// follow. `volume` is an optional filter. Pass [`SessionId::NONE`] for the first page.
     #[must_use]
     pub fn sessions_after(
         &self,
@@ -356,15 +357,15 @@ impl ShardReader {
         self.shard.state.read().metadata.members.cordoned.contains(node)
     }
 
-    /// By which replica a member is to be replaced.
+    /// Maps each member that is being replaced to its replacement.
     #[must_use]
     pub fn replacements(&self) -> BTreeMap<ReplicaId, ReplicaId> {
         self.shard.state.read().metadata.members.replacements.clone()
     }
 
-    /// Finds out where `[offset, offset + len)` lies as of now. No I/O, about a microsecond for a
-    /// block; the plan then fetches the bytes. Hold plans shortly: a checkpoint waits for those
-    /// from before it.
+    /// Locates the current content of `[offset, offset + len)`, which the returned plan then
+    /// fetches. Does no I/O, and takes about a microsecond per block. Drop the plan soon, because
+    /// checkpoints wait for older plans.
     ///
     /// # Errors
     /// [`ReadError::UnknownVolume`], [`ReadError::PastEnd`] (also for an empty range) and
@@ -384,11 +385,11 @@ impl ShardReader {
             let chunk = ChunkIndex(block / per_chunk);
             let layers = overlays.chunk(chunk);
             let mut looked_up = None;
-            let mut home =
+            let mut stored =
                 || *looked_up.get_or_insert_with(|| self.shard.base.cached(volume, chunk));
             let chunk_end = end.min((chunk.0 + 1) * per_chunk);
             for block in block..chunk_end {
-                sources.push(layers.source(to_usize(block % per_chunk), &mut home));
+                sources.push(layers.source(to_usize(block % per_chunk), &mut stored));
             }
             block = chunk_end;
         }
@@ -397,9 +398,9 @@ impl ShardReader {
         Ok(ReadPlan::new(Arc::clone(&self.shard), pin, volume, offset, len, sources))
     }
 
-    /// Which parts of the range are holes or zeroes, exact to 4 KiB, neighbours merged. **Blocks**
-    /// on the metadata database. At most `extents_max` extents; they may cover less than `len`, but
-    /// cover something.
+    /// Reports the holes and zeroes of the range in 4 KiB units, with equal neighbours merged.
+    /// Returns at least one extent and at most `extents_max`, which may cover less than `len`.
+    /// **Blocks** on the metadata database.
     ///
     /// # Errors
     /// As [`ShardReader::resolve`] (of any length), or a failure of the database.
@@ -414,9 +415,9 @@ impl ShardReader {
         status::block_status(&self.shard, volume, offset, len, extents_max)
     }
 
-    /// Whether there is room for a mutation. Answers at once when there is plenty; otherwise
-    /// **blocks** to look which chunks have a slot already. Keep the grant until the mutation was
-    /// applied or given up.
+    /// Reserves disk space for a mutation. Returns at once if space is plentiful. Otherwise
+    /// **blocks** to check which chunks already have a slot. Hold the reservation until the
+    /// mutation is applied or abandoned.
     ///
     /// # Errors
     /// As [`ShardReader::resolve`], or a failure of the disk or the database.
@@ -427,23 +428,23 @@ impl ShardReader {
         len: u64,
         kind: ReservationKind,
     ) -> Result<ReservationResult, ReadError> {
-        if let Some(grant) = self.shard.space.admit_fast(offset, len, kind) {
-            return Ok(ReservationResult::Reserved(grant));
+        if let Some(reservation) = self.shard.space.admit_fast(offset, len, kind) {
+            return Ok(ReservationResult::Reserved(reservation));
         }
-        let homeless = self.slots_needed(volume, offset, len, kind)?;
+        let unallocated = self.slots_needed(volume, offset, len, kind)?;
         if self.shard.space.log_is_for_trims_only(kind) {
-            return Ok(if homeless == 0 {
+            return Ok(if unallocated == 0 {
                 ReservationResult::Later
             } else {
                 ReservationResult::NoSpace
             });
         }
-        let at_home = self.pending_at_home()?;
-        self.shard.space.admit_precisely(homeless, at_home).map_err(ReadError::Io)
+        let allocated = self.pending_at_home()?;
+        self.shard.space.reserve_exact(unallocated, allocated).map_err(ReadError::Io)
     }
 
-    /// Slots that a mutation needs: one for each chunk that takes no space yet. **Blocks** on the
-    /// metadata database. Chunks that are only in the log take space, too: it is kept for them.
+    /// The number of new slots that a mutation needs. Excludes chunks with content in the overlays,
+    /// whose space is already claimed. **Blocks** on the metadata database.
     ///
     /// # Errors
     /// As [`ShardReader::admit`].
@@ -458,18 +459,18 @@ impl ShardReader {
         let mut needed = 0;
         for range in kind.chunks(offset, len) {
             let chunks = ChunkIndex(range.start)..ChunkIndex(range.end);
-            if range.end - range.start <= LOOKED_UP_SINGLY_MAX {
-                let homes = self.shard.base.load(volume, range.map(ChunkIndex))?;
+            if range.end - range.start <= POINT_LOOKUPS_MAX {
+                let metas = self.shard.base.load(volume, range.map(ChunkIndex))?;
                 let state = self.shard.state.read();
                 let overlays = Overlays::of(&state, volume);
-                let is_new = |(at, home): &&(_, Option<ChunkMeta>)| {
-                    home.is_none() && !overlays.chunk(*at).has_content()
+                let is_new = |(at, stored): &&(_, Option<ChunkMeta>)| {
+                    stored.is_none() && !overlays.chunk(*at).has_content()
                 };
-                needed += homes.iter().filter(is_new).count() as u64;
+                needed += metas.iter().filter(is_new).count() as u64;
                 continue;
             }
             let reader = self.shard.base.database().read()?;
-            needed += range.end - range.start - count_homes(&reader, volume, &chunks)?;
+            needed += range.end - range.start - count_allocated(&reader, volume, &chunks)?;
             for at in self.written(volume, &chunks) {
                 needed -= u64::from(reader.chunk((volume, at))?.is_none());
             }
@@ -486,8 +487,8 @@ impl ShardReader {
         changed.filter(|at| chunks.contains(at) && overlays.chunk(*at).has_content()).collect()
     }
 
-    /// Chunks that the overlays of this shard count as pending although they have a slot:
-    /// overwritten ones, most often. **Blocks** on the metadata database.
+    /// Counts this shard's pending chunks that already have a slot, typically after overwrites.
+    /// **Blocks** on the metadata database.
     ///
     /// # Errors
     /// A failure of the database.
@@ -500,30 +501,30 @@ impl ShardReader {
                 changed.extend(overlay.changed_chunks().map(|(id, chunks)| (id, chunks.collect())));
             }
         }
-        let mut at_home = 0;
+        let mut allocated = 0;
         for (volume, chunks) in changed {
-            let homes = self.shard.base.load(volume, chunks)?;
-            at_home += homes.iter().filter(|(_, home)| home.is_some()).count() as u64;
+            let metas = self.shard.base.load(volume, chunks)?;
+            allocated += metas.iter().filter(|(_, stored)| stored.is_some()).count() as u64;
         }
-        Ok(at_home)
+        Ok(allocated)
     }
 
-    /// Chunks of the range that have no slot.
-    fn homeless(&self, volume: VolumeId, range: Range<u64>) -> Result<u64, ReadError> {
+    /// Counts the chunks of the range that have no slot.
+    fn unallocated_chunks(&self, volume: VolumeId, range: Range<u64>) -> Result<u64, ReadError> {
         let len = range.end - range.start;
-        if len <= LOOKED_UP_SINGLY_MAX {
-            let homes = self.shard.base.load(volume, range.map(ChunkIndex))?;
-            return Ok(homes.iter().filter(|(_, home)| home.is_none()).count() as u64);
+        if len <= POINT_LOOKUPS_MAX {
+            let metas = self.shard.base.load(volume, range.map(ChunkIndex))?;
+            return Ok(metas.iter().filter(|(_, stored)| stored.is_none()).count() as u64);
         }
         let chunks = ChunkIndex(range.start)..ChunkIndex(range.end);
         let reader = self.shard.base.database().read()?;
-        Ok(len - count_homes(&reader, volume, &chunks)?)
+        Ok(len - count_allocated(&reader, volume, &chunks)?)
     }
 }
 
-/// Chunks of the range that have a slot.
-fn count_homes(
-    reader: &Reader,
+/// Counts the chunks of the range that have a slot.
+fn count_allocated(
+    reader: &ChunkReader,
     volume: VolumeId,
     chunks: &Range<ChunkIndex>,
 ) -> Result<u64, MetadataError> {
@@ -535,7 +536,7 @@ fn count_homes(
     Ok(count)
 }
 
-/// Refuses a range that is empty or not inside the volume.
+/// Rejects a range that is empty or extends beyond the volume.
 fn check_range(
     state: &ShardState,
     volume: VolumeId,

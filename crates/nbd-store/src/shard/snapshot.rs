@@ -1,7 +1,7 @@
-//! The body of a [`ShardSnapshot`]: a shard's state, chunks left out, in bytes.
+//! The encoding of a [`ShardSnapshot`]: the state of a shard without its chunks.
 //!
-//! Little-endian; what stands in it of members, volumes and sessions is as in the metadata
-//! database, without the seals:
+//! Integers are little-endian. Members, volumes and sessions have the same format as in the
+//! metadata database, without the seals:
 //!
 //! ```text
 //! 0            4          8            16           24           32                   36
@@ -22,19 +22,18 @@ use nbd_model::limits::{SESSIONS_MAX, VOLUMES_MAX};
 use nbd_model::{LogIndex, SessionId, ShardId, Term, VolumeId, VolumeInfo};
 
 use super::state::{Metadata, is_volume_size};
-use crate::chunk::database::Contents;
+use crate::chunk::database::DatabaseContents;
 use crate::chunk::record::{ShardRecord, decode_volume, encode_volume};
 use crate::members::Members;
 use crate::tables::session::Session;
 use crate::transfer::ShardSnapshot;
 
 const VERSION: u32 = 2;
-/// The version before, whose volumes have neither labels nor times: these records are read as they
-/// are.
-const VERSION_BEFORE: u32 = 1;
+/// The previous version, whose volumes have no labels or timestamps. The same decoder reads it.
+const PREVIOUS_VERSION: u32 = 1;
 
-/// The snapshot of what the database holds of one shard. `None` if that is not one shard's.
-pub(crate) fn encode(contents: &Contents) -> Option<ShardSnapshot> {
+/// Encodes a snapshot. Returns `None` unless `contents` has exactly one shard.
+pub(crate) fn encode(contents: &DatabaseContents) -> Option<ShardSnapshot> {
     let [(shard, record)] = contents.shards[..] else { return None };
     let [(_, members)] = &contents.members[..] else { return None };
     let count = |count: usize| u32::try_from(count).expect("bounded when applied").to_le_bytes();
@@ -72,14 +71,14 @@ pub(crate) fn encode(contents: &Contents) -> Option<ShardSnapshot> {
     })
 }
 
-/// The state in a snapshot, or `None` if it is not one of `shard`. The bytes are a peer's.
+/// Decodes an untrusted snapshot. Returns `None` if it is invalid or belongs to another shard.
 pub(crate) fn decode(shard: ShardId, snapshot: &ShardSnapshot) -> Option<Metadata> {
     let (body, crc) = snapshot.body.split_last_chunk::<4>()?;
     if crc32c(body) != u32::from_le_bytes(*crc) {
         return None;
     }
     let mut rest = Input(body);
-    let is_known = [VERSION, VERSION_BEFORE].contains(&rest.u32()?);
+    let is_known = [VERSION, PREVIOUS_VERSION].contains(&rest.u32()?);
     if !is_known || rest.u32()? != shard.0 {
         return None;
     }
@@ -96,32 +95,32 @@ pub(crate) fn decode(shard: ShardId, snapshot: &ShardSnapshot) -> Option<Metadat
         return None;
     }
     let members = Members::decode(rest.take(member_bytes)?)?;
-    let mut contents = Contents {
+    let mut contents = DatabaseContents {
         shards: vec![(shard, record)],
         members: vec![(shard, members)],
-        ..Contents::default()
+        ..DatabaseContents::default()
     };
     for _ in 0..volumes {
         let id = VolumeId(rest.u64()?);
         let len = rest.u32()? as usize;
         let info = decode_volume(id, rest.take(len)?)?;
-        contents.volumes.push(is_possible(shard, &record, &info).then_some(info)?);
+        contents.volumes.push(is_valid_volume(shard, &record, &info).then_some(info)?);
     }
     for _ in 0..sessions {
         let id = SessionId(rest.u128()?);
         let len = rest.u32()? as usize;
         contents.sessions.push((shard, id, Session::decode(rest.take(len)?)?));
     }
-    let metadata = Metadata::sort(contents).ok()?.remove(&shard)?;
-    let is_as_said = metadata.applied == snapshot.applied
+    let metadata = Metadata::by_shard(contents).ok()?.remove(&shard)?;
+    let is_consistent = metadata.applied == snapshot.applied
         && metadata.applied_term == snapshot.applied_term
         && metadata.members.membership == snapshot.membership
         && metadata.sessions.len() == sessions;
-    (rest.0.is_empty() && is_as_said).then_some(metadata)
+    (rest.0.is_empty() && is_consistent).then_some(metadata)
 }
 
 /// Whether the shard could have created such a volume.
-fn is_possible(shard: ShardId, record: &ShardRecord, info: &VolumeInfo) -> bool {
+fn is_valid_volume(shard: ShardId, record: &ShardRecord, info: &VolumeInfo) -> bool {
     let numbers = VolumeId::new(shard, 1)..=VolumeId::new(shard, record.volumes_created);
     numbers.contains(&info.id) && is_volume_size(info.size) && !info.name.is_empty()
 }

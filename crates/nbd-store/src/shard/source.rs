@@ -1,15 +1,14 @@
-//! The shard as other replicas see it: what is at home, for transfers, comparisons and repairs.
+//! Reads the checkpointed state of a shard for resync, scrub and repair.
 //!
-//! Everything here **blocks**, takes no lock across I/O, and keeps no state between calls.
+//! All methods **block**. They hold no lock during I/O, and keep no state between calls.
 //!
-//! What is at home may be overwritten in place by the checkpoint under way. A chunk is therefore
-//! looked at through the frozen overlay, which has all that this checkpoint changes: what comes out
-//! is the chunk as of the last checkpoint, or as of the one under way. A later checkpoint waits for
-//! the pin that is taken with the look at the overlay.
+//! A running checkpoint may overwrite stored blocks in place. Chunks are therefore read through the
+//! frozen overlay, which has all changes of that checkpoint. The result is the chunk as of the last
+//! or the running checkpoint. Later checkpoints wait for the reader's pin.
 //!
-//! A checkpoint that power failed in leaves blocks at home that are half overwritten. What it wrote
-//! is in the log, and after the replay in the active overlay: a chunk that is damaged at home is
-//! looked at through that one too.
+//! A power failure during a checkpoint can leave torn blocks in the data file. After replay, the
+//! active overlay has their content. A damaged chunk is therefore read again through the active
+//! overlay.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -22,7 +21,7 @@ use nbd_model::limits::{
 use nbd_model::{ChunkIndex, LogIndex, VolumeId};
 use xxhash_rust::xxh3::{Xxh3, xxh3_64};
 
-use super::plan::{BlockKind, ReadError, ReadPlan, Source};
+use super::plan::{BlockKind, BlockSource, ReadError, ReadPlan};
 use super::reader::{Overlays, ShardReader};
 use super::snapshot;
 use crate::chunk::database::MetadataError;
@@ -36,26 +35,26 @@ use crate::transfer::{
 
 const BLOCK: usize = to_usize(BLOCK_BYTES);
 
-/// A chunk about to be read.
+/// A read plan for one whole chunk.
 struct ChunkView {
     plan: ReadPlan,
-    /// Newest entry that changed it.
+    /// The newest entry that changed the chunk.
     last_index: LogIndex,
-    /// Whether an overlay has a part in it.
+    /// Whether an overlay has changes that the stored chunk lacks.
     is_changing: bool,
 }
 
-/// How new a view of a chunk is.
+/// The version of a chunk to read.
 #[derive(Clone, Copy)]
 enum AsOf {
-    /// The last checkpoint, or the one under way.
+    /// The last checkpoint, or the running one.
     Checkpoint,
     /// The last entry applied.
     Now,
 }
 
 impl ShardReader {
-    /// The shard's state as of the last durable checkpoint, chunks left out.
+    /// The shard's state as of the last durable checkpoint, without chunks.
     ///
     /// # Errors
     /// A failure of the database.
@@ -65,8 +64,8 @@ impl ShardReader {
         snapshot::encode(&contents).ok_or(ReadError::Metadata(missing))
     }
 
-    /// The last entry that the last durable checkpoint covers. [`ShardReader::snapshot`] tells it,
-    /// too, but reads all of the shard's metadata for that.
+    /// The last entry that a durable checkpoint covers. Cheaper than [`ShardReader::snapshot`],
+    /// which reads all metadata of the shard.
     ///
     /// # Errors
     /// A failure of the database.
@@ -75,12 +74,12 @@ impl ShardReader {
         Ok(applied)
     }
 
-    /// The chunks at home behind the key `after` (`None`: from the first), and the versions of
-    /// those that entries behind `since` changed: at most `max` of them, but at least one.
+    /// Lists the stored chunks after the key `after`, or from the start if it is `None`. The page
+    /// also has the versions of up to `max` chunks that changed after entry `since`. A `max` of 0
+    /// counts as 1.
     ///
-    /// A receiver gives as `since` what its own last checkpoint covers
-    /// ([`crate::CheckpointReport::applied`]), not what it has applied: what lies in its overlays
-    /// goes when the snapshot is installed.
+    /// The receiver must pass its checkpointed index ([`crate::CheckpointReport::applied`]) as
+    /// `since`, not its applied index. Installing the snapshot discards its overlays.
     ///
     /// # Errors
     /// A failure of the database.
@@ -113,8 +112,8 @@ impl ShardReader {
         Ok(page)
     }
 
-    /// A chunk with its bytes, verified; `None` if nothing of it is allocated. It may be newer than
-    /// the manifest said.
+    /// Reads and verifies a chunk, or returns `None` if it is unallocated. The chunk may be newer
+    /// than its version in the manifest.
     ///
     /// # Errors
     /// A damaged block, or a failure of the disk or the database.
@@ -146,7 +145,7 @@ impl ShardReader {
         Ok((present | zero != 0).then_some(image))
     }
 
-    /// Whether no block of a chunk is damaged, as the chunk is now.
+    /// Whether all current blocks of the chunk are intact.
     ///
     /// # Errors
     /// A failure of the disk or the database.
@@ -156,7 +155,7 @@ impl ShardReader {
         Ok(view.plan.read_undamaged(&mut bytes)?.is_empty())
     }
 
-    /// Whether this very version of a chunk is at home here, so that it need not be fetched.
+    /// Whether exactly this version of the chunk is stored, so that a resync can skip it.
     ///
     /// # Errors
     /// A failure of the database.
@@ -166,12 +165,12 @@ impl ShardReader {
         chunk: ChunkIndex,
         last_index: LogIndex,
     ) -> Result<bool, ReadError> {
-        let home = self.home((volume, chunk))?;
-        Ok(home.is_some_and(|meta| meta.last_index == last_index))
+        let stored = self.chunk_meta((volume, chunk))?;
+        Ok(stored.is_some_and(|meta| meta.last_index == last_index))
     }
 
-    /// Digests of the ranges that hold chunks, of those behind the range that `after` is in, at
-    /// most `max`. None: there are no more.
+    /// Returns up to `max` digests of non-empty ranges, starting after the range that contains
+    /// `after`. An empty result marks the end.
     ///
     /// # Errors
     /// A failure of the database.
@@ -189,9 +188,9 @@ impl ShardReader {
         for (seen, row) in reader.shard_chunks(self.shard.id, after)?.enumerate() {
             let ((volume, chunk), meta) = row?;
             let first = range_of(chunk);
-            let goes_on =
+            let is_same_range =
                 found.last().is_some_and(|last| last.volume == volume && last.first == first);
-            if !goes_on {
+            if !is_same_range {
                 if found.len() >= max || seen >= PAGE_CHUNKS_MAX {
                     break;
                 }
@@ -209,7 +208,7 @@ impl ShardReader {
         Ok(found)
     }
 
-    /// Digests of the chunks at home in a range, of the first [`DIGEST_CHUNKS`] at most.
+    /// The digests of the stored chunks in a range. The range is cut to [`DIGEST_CHUNKS`] chunks.
     ///
     /// # Errors
     /// A failure of the database.
@@ -232,11 +231,11 @@ impl ShardReader {
         Ok(found)
     }
 
-    /// A block's 4096 bytes, if they have this checksum: as they are by now, or at home. For a
-    /// replica whose own copy is damaged.
+    /// Reads a block for a replica whose own copy is damaged. Returns the current or the
+    /// checkpointed version, whichever matches `crc`.
     ///
     /// # Errors
-    /// A failure of the disk or the database. A damaged copy is none: it is not the one asked for.
+    /// A failure of the disk or the database. A damaged local copy gives `None`, not an error.
     pub fn read_block(
         &self,
         volume: VolumeId,
@@ -244,7 +243,7 @@ impl ShardReader {
         crc: u32,
     ) -> Result<Option<Bytes>, ReadError> {
         let (chunk, at) = (ChunkIndex(block / PER_CHUNK), to_usize(block % PER_CHUNK));
-        if !self.is_ours(volume, chunk) {
+        if !self.is_valid_key(volume, chunk) {
             return Ok(None);
         }
         let (newest, pin) = {
@@ -252,10 +251,11 @@ impl ShardReader {
             let layers = Overlays::of(&state, volume).chunk(chunk);
             (layers.source(at, &mut || None), Arc::clone(&state.pin))
         };
-        let home = Source::home(self.home((volume, chunk))?, at);
-        for mut source in [newest, home] {
-            let of_home = || Ok::<_, ReadError>(Source::home(self.home((volume, chunk))?, at));
-            source.settle(of_home)?;
+        let stored = BlockSource::in_base(self.chunk_meta((volume, chunk))?, at);
+        for mut source in [newest, stored] {
+            let from_base =
+                || Ok::<_, ReadError>(BlockSource::in_base(self.chunk_meta((volume, chunk))?, at));
+            source.resolve_base(from_base)?;
             if !source.may_have(crc) {
                 continue;
             }
@@ -272,7 +272,7 @@ impl ShardReader {
         Ok(None)
     }
 
-    /// Verifies chunks at home behind the key `after`, at most `max` of them, but at least one.
+    /// Verifies up to `max` stored chunks after the key `after`. A `max` of 0 counts as 1.
     ///
     /// # Errors
     /// A failure of the disk or the database.
@@ -288,7 +288,7 @@ impl ShardReader {
         let mut bytes = vec![0; to_usize(CHUNK_BYTES)];
         for (volume, chunk) in keys {
             let key = (volume, chunk);
-            // One that changes is written and verified by the checkpoint.
+            // Skip a chunk that the running checkpoint writes and verifies.
             let Some(view) = self.view(key, AsOf::Checkpoint)?.filter(|view| !view.is_changing)
             else {
                 continue;
@@ -307,17 +307,17 @@ impl ShardReader {
         Ok(page)
     }
 
-    fn is_ours(&self, volume: VolumeId, chunk: ChunkIndex) -> bool {
+    fn is_valid_key(&self, volume: VolumeId, chunk: ChunkIndex) -> bool {
         volume.shard() == self.shard.id && chunk.0 < CHUNKS_PER_VOLUME_MAX
     }
 
-    fn home(&self, (volume, chunk): ChunkKey) -> Result<Option<ChunkMeta>, MetadataError> {
-        let homes = self.shard.base.load(volume, [chunk])?;
-        Ok(homes.into_iter().find_map(|(_, meta)| meta))
+    fn chunk_meta(&self, (volume, chunk): ChunkKey) -> Result<Option<ChunkMeta>, MetadataError> {
+        let metas = self.shard.base.load(volume, [chunk])?;
+        Ok(metas.into_iter().find_map(|(_, meta)| meta))
     }
 
-    /// Reads a chunk as the last checkpoint has it, of which `view` is the view; or, if that is
-    /// damaged and was changed since, as of now. Returns the view that was read.
+    /// Reads the checkpointed `view` of a chunk. If it is damaged and the chunk has changed since,
+    /// reads the current version instead. Returns the view that was read.
     fn read_view(
         &self,
         key: ChunkKey,
@@ -337,12 +337,12 @@ impl ShardReader {
         Ok(Some(view))
     }
 
-    /// A chunk as the last checkpoint has it, or the one under way; or as of now.
+    /// Plans the read of a chunk. Returns `None` if no layer has the chunk.
     fn view(&self, (volume, chunk): ChunkKey, as_of: AsOf) -> Result<Option<ChunkView>, ReadError> {
-        if !self.is_ours(volume, chunk) {
+        if !self.is_valid_key(volume, chunk) {
             return Ok(None);
         }
-        // In this order: the home is at least as new as what the pin protects.
+        // Take the pin first, so that the metadata is at least as new as the state that is pinned.
         let (pin, sources, changed) = {
             let state = self.shard.state.read();
             let overlays = Overlays::of(&state, volume);
@@ -361,28 +361,30 @@ impl ShardReader {
             let changed = changed.max();
             (Arc::clone(&state.pin), sources, changed)
         };
-        let home = self.home((volume, chunk))?;
-        let Some(at_home) = home.map(|meta| meta.last_index).max(changed) else { return Ok(None) };
-        // A home that holds the change already is as good without it: see `Checkpointer::place`.
-        let is_changing = changed > home.map(|meta| meta.last_index);
+        let stored = self.chunk_meta((volume, chunk))?;
+        let Some(last_index) = stored.map(|meta| meta.last_index).max(changed) else {
+            return Ok(None);
+        };
+        // Ignore changes that the stored chunk already contains; see `Checkpointer::place`.
+        let is_changing = changed > stored.map(|meta| meta.last_index);
         let mut sources = sources;
         for (at, source) in sources.iter_mut().enumerate() {
-            let of_home = || Ok::<_, ReadError>(Source::home(home, at));
+            let from_base = || Ok::<_, ReadError>(BlockSource::in_base(stored, at));
             if is_changing {
-                source.settle(of_home)?;
+                source.resolve_base(from_base)?;
             } else {
-                *source = of_home()?;
+                *source = from_base()?;
             }
         }
         let (shard, offset) = (Arc::clone(&self.shard), chunk.0 * CHUNK_BYTES);
         let plan = ReadPlan::new(shard, pin, volume, offset, CHUNK_BYTES, sources);
-        Ok(Some(ChunkView { plan, last_index: at_home, is_changing }))
+        Ok(Some(ChunkView { plan, last_index, is_changing }))
     }
 }
 
 const PER_CHUNK: u64 = BLOCKS_PER_CHUNK as u64;
 
-/// What a chunk holds, wherever it lies.
+/// Hashes the block states and checksums. Omits the slot, which differs between replicas.
 fn digest_of(meta: &ChunkMeta) -> u64 {
     let mut bytes = [0; 4 + 4 * BLOCKS_PER_CHUNK];
     bytes[..2].copy_from_slice(&meta.present.to_le_bytes());

@@ -1,4 +1,4 @@
-//! What the lock of a shard guards, and how a command changes it.
+//! The replicated state of a shard, and the effect of each command on it.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,35 +16,33 @@ use nbd_model::{
 
 use super::Applied;
 use super::pins::Pin;
-use crate::chunk::database::{Contents, MetadataError};
+use crate::chunk::database::{DatabaseContents, MetadataError};
 use crate::chunk::record::ShardRecord;
 use crate::fault::Faults;
 use crate::members::Members;
 use crate::overlay::{Overlay, ZeroKind};
-use crate::tables::session::{Seen, Session};
+use crate::tables::session::{SeqStatus, Session};
 use crate::tables::sessions::{SessionChanges, Sessions};
 use crate::tables::volumes::{VolumeChanges, Volumes};
 
-/// Everything that applying changes, except what lies in volumes.
+/// The replicated state, except the contents of volumes.
 #[derive(Debug)]
 pub(crate) struct Metadata {
     /// The last entry applied.
     pub(crate) applied: LogIndex,
-    /// Its term.
+    /// The term of the last applied entry.
     pub(crate) applied_term: Term,
     /// The replicated counter.
     pub(crate) counter: i64,
     /// Number of volumes ever created.
     pub(crate) volumes_created: u32,
-    /// The volumes.
     pub(crate) volumes: Volumes,
-    /// Open sessions.
     pub(crate) sessions: Sessions,
     /// The shard's replicas. Shared with the frozen copy until the next change.
     pub(crate) members: Arc<Members>,
 }
 
-/// The metadata as it was at a freeze, of volumes and sessions only what changed since the last
+/// The metadata at a freeze. Has only the volumes and sessions that changed since the last
 /// checkpoint.
 #[derive(Debug)]
 pub(crate) struct FrozenMetadata {
@@ -57,32 +55,32 @@ pub(crate) struct FrozenMetadata {
     pub(crate) members: Arc<Members>,
 }
 
-/// The state as it was at a freeze: what the checkpointer writes home.
+/// The state at a freeze, which the checkpointer flushes.
 #[derive(Debug)]
-pub(crate) struct Frozen {
+pub(crate) struct FrozenState {
     pub(crate) overlay: Overlay,
     pub(crate) metadata: FrozenMetadata,
 }
 
-/// What the lock of a shard guards.
+/// The state behind the lock of a shard.
 #[derive(Debug)]
 pub(crate) struct ShardState {
     pub(crate) shard: ShardId,
     /// This replica's id, once the shard was formed.
     pub(crate) replica: Option<ReplicaId>,
     pub(crate) metadata: Metadata,
-    /// Newest layer.
+    /// The changes since the last freeze.
     pub(crate) active: Overlay,
-    /// Next layer, from a freeze until its checkpoint is durable.
-    pub(crate) frozen: Option<Arc<Frozen>>,
-    /// Handed out to readers.
+    /// The older changes, from a freeze until its checkpoint is durable.
+    pub(crate) frozen: Option<Arc<FrozenState>>,
+    /// The pin that new read plans take.
     pub(crate) pin: Arc<Pin>,
     pub(crate) faults: Faults,
 }
 
 impl FrozenMetadata {
-    /// Adds what an earlier freeze has that was not written home.
-    pub(crate) fn follow(&mut self, older: Self) {
+    /// Merges the changes of an older freeze whose checkpoint failed. Newer changes win.
+    pub(crate) fn merge_older(&mut self, older: Self) {
         for (id, volume) in older.volumes {
             self.volumes.entry(id).or_insert(volume);
         }
@@ -167,13 +165,13 @@ impl ShardState {
         if mutation.epoch > session.epoch {
             return Outcome::Rejected(Rejection::BadCommand);
         }
-        let seen = session.look(mutation.seq);
-        let is_new = seen == Seen::New;
+        let seen = session.status(mutation.seq);
+        let is_new = seen == SeqStatus::New;
         match seen {
-            Seen::Before(Outcome::Done) if self.faults.applies_again() => {}
-            Seen::Before(outcome) => return outcome,
-            Seen::Behind => return Outcome::Rejected(Rejection::BadCommand),
-            Seen::New => {}
+            SeqStatus::Applied(Outcome::Done) if self.faults.applies_again() => {}
+            SeqStatus::Applied(outcome) => return outcome,
+            SeqStatus::TooOld => return Outcome::Rejected(Rejection::BadCommand),
+            SeqStatus::New => {}
         }
         let volume = self.metadata.volumes.get(mutation.volume);
         let volume_size = match volume {
@@ -208,8 +206,8 @@ impl ShardState {
         if size < old && !force {
             return Outcome::Rejected(Rejection::Shrinks);
         }
-        if size < old && !self.faults.keeps_what_is_cut_off() {
-            // So that it reads as zero should the volume grow again.
+        if size < old && !self.faults.keeps_shrunk_bytes() {
+            // The removed range must read as zero if the volume grows again.
             self.active.write_zeroes(id, index, ByteRange::between(size, old), old, ZeroKind::Hole);
         }
         let change = |volume: &mut VolumeInfo| {
@@ -223,8 +221,8 @@ impl ShardState {
             .map_or(Outcome::Rejected(Rejection::UnknownVolume), Outcome::VolumeChanged)
     }
 
-    /// What the volume holds is given back by the next checkpoint: to the overlay it is one run of
-    /// holes, whatever its size.
+    /// Deletes a volume. The overlay records one range of holes, whatever the size. The next
+    /// checkpoint frees the slots.
     fn delete_volume(&mut self, index: LogIndex, id: VolumeId, force: bool) -> Outcome {
         if self.metadata.volumes.get(id).is_none() {
             return Outcome::Rejected(Rejection::UnknownVolume);
@@ -275,8 +273,8 @@ fn mutate(
 }
 
 impl Metadata {
-    /// What a checkpoint's record says, volumes and sessions still to be added.
-    pub(crate) fn of_record(record: &ShardRecord) -> Self {
+    /// The metadata in a shard record, without volumes, sessions and members.
+    pub(crate) fn from_record(record: &ShardRecord) -> Self {
         Self {
             applied: record.applied,
             applied_term: record.applied_term,
@@ -288,7 +286,7 @@ impl Metadata {
         }
     }
 
-    /// What a checkpoint is to write home.
+    /// Takes the changes that the next checkpoint must store.
     pub(crate) fn freeze(&mut self) -> FrozenMetadata {
         FrozenMetadata {
             applied: self.applied,
@@ -301,11 +299,13 @@ impl Metadata {
         }
     }
 
-    /// Sorts the database's contents by shard.
-    pub(crate) fn sort(contents: Contents) -> Result<BTreeMap<ShardId, Self>, MetadataError> {
-        let Contents { shards, members, volumes, sessions } = contents;
+    /// Groups the database's contents by shard.
+    pub(crate) fn by_shard(
+        contents: DatabaseContents,
+    ) -> Result<BTreeMap<ShardId, Self>, MetadataError> {
+        let DatabaseContents { shards, members, volumes, sessions } = contents;
         let mut all: BTreeMap<ShardId, Self> =
-            shards.iter().map(|(id, record)| (*id, Self::of_record(record))).collect();
+            shards.iter().map(|(id, record)| (*id, Self::from_record(record))).collect();
         let stray = |table| move || MetadataError::Damaged { table };
         for (shard, members) in members {
             let metadata = all.get_mut(&shard).ok_or_else(stray("members"))?;
@@ -337,7 +337,7 @@ impl Metadata {
             return Outcome::Rejected(Rejection::BadCommand);
         }
         if let Some(session) = self.sessions.get_mut(id) {
-            // The same epoch asked for twice is a command sent again, but not from someone else.
+            // The same epoch is a retry, but only if it comes from the same owner.
             let is_taken = epoch == session.epoch && owner != session.owner;
             if epoch < session.epoch || is_taken {
                 return Outcome::Rejected(Rejection::StaleEpoch);
@@ -349,7 +349,8 @@ impl Metadata {
             return Outcome::SessionOpened;
         }
         if epoch > Epoch::FIRST {
-            // It was ended. Opened anew, it would apply what it had applied before.
+            // The session was closed. Its result window is gone, so reopening it could apply
+            // mutations twice.
             return Outcome::Rejected(Rejection::UnknownSession);
         }
         if self.volumes.get(volume).is_none() {
@@ -375,7 +376,7 @@ impl Metadata {
     }
 
     fn end_sessions(&mut self, owner: Owner) -> Outcome {
-        // Not those of later ones: the command may have been on its way for long.
+        // Keep the sessions of later incarnations, because this command may have been delayed.
         let is_older = |of: Owner| of.node == owner.node && of.incarnation < owner.incarnation;
         let ended = self.sessions.remove_if(|session| is_older(session.owner));
         Outcome::SessionsEnded(u32::try_from(ended).expect("sessions are bounded"))

@@ -1,4 +1,4 @@
-//! Which parts of a volume are holes or zeroes.
+//! Block status: finds the holes and zeroes of a volume.
 
 use std::ops::Range;
 
@@ -8,7 +8,7 @@ use nbd_model::{BlockStatus, ChunkIndex, Extent, VolumeId};
 use super::Shard;
 use super::plan::ReadError;
 use super::reader::Overlays;
-use crate::chunk::meta::{ChunkMeta, HomeBlock};
+use crate::chunk::meta::{ChunkMeta, StoredBlock};
 use crate::limits::STATUS_CHUNKS_MAX;
 use crate::overlay::{BlockBase, VolumeOverlay, ZeroKind};
 
@@ -21,13 +21,13 @@ impl From<ZeroKind> for BlockStatus {
     }
 }
 
-/// What the overlays say of the chunks from some place on.
-enum Step {
+/// The state of the next run of chunks in the overlays.
+enum OverlayRun {
     /// A run of chunks of one status.
     Cleared { end: ChunkIndex, status: BlockStatus },
-    /// A run of chunks that the overlays do not know.
+    /// A run of chunks that the overlays do not change.
     Base { end: ChunkIndex },
-    /// One chunk, block by block; `None` where its home decides.
+    /// The status of each block in one chunk. `None` defers to the base layer.
     Chunk([Option<BlockStatus>; BLOCKS_PER_CHUNK]),
 }
 
@@ -42,7 +42,7 @@ struct Extents {
 }
 
 impl Extents {
-    /// The bytes up to `end` have this status. `false` once nothing more is wanted.
+    /// Adds the bytes up to `end` with this status. Returns `false` when the result is complete.
     fn push(&mut self, end: u64, status: BlockStatus) -> bool {
         let end = end.min(self.end);
         if end > self.at {
@@ -68,8 +68,8 @@ impl Extents {
 
 /// See [`super::reader::ShardReader::block_status`].
 ///
-/// The overlays are looked at first, piece by piece, and the base after that: a checkpoint in
-/// between can only have brought home what the overlays showed.
+/// Each run is looked up in the overlays first, then in the base. A checkpoint between these
+/// lookups can only flush changes that the overlays already showed.
 pub(super) fn block_status(
     shard: &Shard,
     volume: VolumeId,
@@ -85,25 +85,27 @@ pub(super) fn block_status(
     };
     let mut chunk = ChunkIndex(offset / CHUNK_BYTES);
     let end = ChunkIndex((offset + len).div_ceil(CHUNK_BYTES));
-    // Runs count as one: only what is looked at singly takes time.
+    // A run costs one unit of the budget, because its length does not affect the time.
     let mut budget = STATUS_CHUNKS_MAX;
     while chunk < end && budget > 0 {
-        let step = {
+        let run = {
             let state = shard.state.read();
-            next_step(Overlays::of(&state, volume), chunk, end)
+            next_run(Overlays::of(&state, volume), chunk, end)
         };
         budget -= 1;
-        let (next, more) = match step {
-            Step::Cleared { end, status } => (end, out.push(end.0 * CHUNK_BYTES, status)),
-            Step::Base { end } => push_base(shard, volume, chunk..end, &mut out, &mut budget)?,
-            Step::Chunk(known) => {
-                let home = if known.contains(&None) {
+        let (next, more) = match run {
+            OverlayRun::Cleared { end, status } => (end, out.push(end.0 * CHUNK_BYTES, status)),
+            OverlayRun::Base { end } => {
+                push_base(shard, volume, chunk..end, &mut out, &mut budget)?
+            }
+            OverlayRun::Chunk(known) => {
+                let stored = if known.contains(&None) {
                     shard.base.load(volume, [chunk])?.pop().and_then(|(_, meta)| meta)
                 } else {
                     None
                 };
                 let status = |block: usize| {
-                    known[block].unwrap_or_else(|| home_status(home.as_ref(), block))
+                    known[block].unwrap_or_else(|| base_status(stored.as_ref(), block))
                 };
                 (chunk.next(), out.push_chunk(chunk, status))
             }
@@ -116,7 +118,7 @@ pub(super) fn block_status(
     Ok(out.found)
 }
 
-/// Adds what the base says of `chunks`; where to go on, and whether more is wanted.
+/// Adds the status of `chunks` in the base layer. Returns the next chunk, and whether to continue.
 fn push_base(
     shard: &Shard,
     volume: VolumeId,
@@ -128,7 +130,7 @@ fn push_base(
     for row in reader.range(volume, &chunks)? {
         let (chunk, meta) = row?;
         let more = out.push(chunk.0 * CHUNK_BYTES, BlockStatus::HOLE)
-            && out.push_chunk(chunk, |block| home_status(Some(&meta), block));
+            && out.push_chunk(chunk, |block| base_status(Some(&meta), block));
         *budget = budget.saturating_sub(1);
         if !more || *budget == 0 {
             return Ok((chunk.next(), more));
@@ -137,39 +139,39 @@ fn push_base(
     Ok((chunks.end, out.push(chunks.end.0 * CHUNK_BYTES, BlockStatus::HOLE)))
 }
 
-const fn home_status(home: Option<&ChunkMeta>, block: usize) -> BlockStatus {
-    let Some(meta) = home else { return BlockStatus::HOLE };
+const fn base_status(stored: Option<&ChunkMeta>, block: usize) -> BlockStatus {
+    let Some(meta) = stored else { return BlockStatus::HOLE };
     match meta.block(block) {
-        HomeBlock::Hole => BlockStatus::HOLE,
-        HomeBlock::Zero => BlockStatus::ZERO,
-        HomeBlock::Data { .. } => BlockStatus::DATA,
+        StoredBlock::Hole => BlockStatus::HOLE,
+        StoredBlock::Zero => BlockStatus::ZERO,
+        StoredBlock::Data { .. } => BlockStatus::DATA,
     }
 }
 
-/// What the overlays say from `chunk` on, as far as one answer reaches, at most to `end`.
-fn next_step(overlays: Overlays<'_>, chunk: ChunkIndex, end: ChunkIndex) -> Step {
+/// The run that starts at `chunk` and ends no later than `end`.
+fn next_run(overlays: Overlays<'_>, chunk: ChunkIndex, end: ChunkIndex) -> OverlayRun {
     let layers = overlays.chunk(chunk);
-    let active_end = reach(overlays.active, chunk, end);
+    let active_end = run_end(overlays.active, chunk, end);
     if let Some(kind) = cleared_run(overlays.active, chunk) {
-        return Step::Cleared { end: active_end, status: kind.into() };
+        return OverlayRun::Cleared { end: active_end, status: kind.into() };
     }
-    let frozen_end = reach(overlays.frozen, chunk, active_end);
+    let frozen_end = run_end(overlays.frozen, chunk, active_end);
     if layers.is_empty() {
-        return Step::Base { end: frozen_end };
+        return OverlayRun::Base { end: frozen_end };
     }
     if layers.is_frozen_only()
         && let Some(kind) = cleared_run(overlays.frozen, chunk)
     {
-        return Step::Cleared { end: frozen_end, status: kind.into() };
+        return OverlayRun::Cleared { end: frozen_end, status: kind.into() };
     }
-    Step::Chunk(std::array::from_fn(|block| match layers.base(block) {
+    OverlayRun::Chunk(std::array::from_fn(|block| match layers.base(block) {
         (_, true) | (BlockBase::Log(_), false) => Some(BlockStatus::DATA),
         (BlockBase::Cleared(kind), false) => Some(kind.into()),
         (BlockBase::Below, false) => None,
     }))
 }
 
-/// The kind of the cleared range that decides on `chunk` in this layer.
+/// The kind of the cleared range that contains `chunk`, unless the chunk was written afterwards.
 fn cleared_run(volume: Option<&VolumeOverlay>, chunk: ChunkIndex) -> Option<ZeroKind> {
     let volume = volume?;
     if volume.next_chunk(chunk) == Some(chunk) {
@@ -178,8 +180,8 @@ fn cleared_run(volume: Option<&VolumeOverlay>, chunk: ChunkIndex) -> Option<Zero
     volume.cleared_at(chunk).map(|range| range.kind)
 }
 
-/// How far from `chunk` on this layer says the same, if it does not describe `chunk` by blocks.
-fn reach(volume: Option<&VolumeOverlay>, chunk: ChunkIndex, end: ChunkIndex) -> ChunkIndex {
+/// The end of the cleared or unchanged run that starts at `chunk` in this layer.
+fn run_end(volume: Option<&VolumeOverlay>, chunk: ChunkIndex, end: ChunkIndex) -> ChunkIndex {
     let Some(volume) = volume else { return end };
     let next_chunk = volume.next_chunk(chunk).unwrap_or(end);
     let next_range = match volume.cleared_at(chunk) {

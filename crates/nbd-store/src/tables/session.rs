@@ -1,4 +1,4 @@
-//! What a shard remembers of a session: enough to apply each of its mutations once.
+//! The state of one session. Its result window ensures that each mutation is applied exactly once.
 //!
 //! Record in the metadata database, little-endian, sealed as in [`crate::chunk::record`]:
 //!
@@ -24,28 +24,27 @@ const REJECTED_BYTES: usize = 16;
 /// One open session.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Session {
-    /// Newest generation seen.
+    /// The highest epoch so far.
     pub(crate) epoch: Epoch,
-    /// The volume it is attached to.
     pub(crate) volume: VolumeId,
-    /// Who opened it, or resumed it last.
+    /// The process that last opened or resumed the session.
     pub(crate) owner: Owner,
     /// First sequence number of the window.
     low: u64,
     applied: [u64; WORDS],
-    /// Those of the window that were refused.
+    /// The rejected sequence numbers within the window.
     rejected: Vec<(u64, Rejection)>,
 }
 
-/// What the window says of a sequence number.
+/// The state of a sequence number in the result window.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum Seen {
+pub(crate) enum SeqStatus {
     /// Not applied before.
     New,
     /// Applied before, with this outcome.
-    Before(Outcome),
-    /// So old that the window does not tell.
-    Behind,
+    Applied(Outcome),
+    /// Older than the window, so the outcome is unknown.
+    TooOld,
 }
 
 impl Session {
@@ -54,39 +53,38 @@ impl Session {
         Self { epoch, volume, owner, low: 0, applied: [0; WORDS], rejected: Vec::new() }
     }
 
-    /// What others are told of it.
     pub(crate) const fn info(&self, id: SessionId) -> SessionInfo {
         SessionInfo { id, epoch: self.epoch, volume: self.volume, owner: self.owner }
     }
 
-    const fn place(seq: u64) -> (usize, u64) {
+    const fn bit_of(seq: u64) -> (usize, u64) {
         let at = seq % SESSION_WINDOW;
         (to_usize(at / 64), 1 << (at % 64))
     }
 
     /// Whether `seq` was applied.
-    pub(crate) fn look(&self, seq: u64) -> Seen {
+    pub(crate) fn status(&self, seq: u64) -> SeqStatus {
         if seq < self.low {
-            return Seen::Behind;
+            return SeqStatus::TooOld;
         }
-        let (word, bit) = Self::place(seq);
+        let (word, bit) = Self::bit_of(seq);
         if seq - self.low >= SESSION_WINDOW || self.applied[word] & bit == 0 {
-            return Seen::New;
+            return SeqStatus::New;
         }
         let rejection = self.rejected.iter().find(|(rejected, _)| *rejected == seq);
-        Seen::Before(match rejection {
+        SeqStatus::Applied(match rejection {
             Some((_, rejection)) => Outcome::Rejected(*rejection),
             None => Outcome::Done,
         })
     }
 
-    /// Notes that `seq`, which was new, has been dealt with.
+    /// Records the outcome of a new sequence number.
     pub(crate) fn record(&mut self, seq: u64, rejection: Option<Rejection>) {
-        debug_assert_eq!(self.look(seq), Seen::New);
+        debug_assert_eq!(self.status(seq), SeqStatus::New);
         if seq - self.low >= SESSION_WINDOW {
             self.slide(seq - (SESSION_WINDOW - 1));
         }
-        let (word, bit) = Self::place(seq);
+        let (word, bit) = Self::bit_of(seq);
         self.applied[word] |= bit;
         if let Some(rejection) = rejection {
             self.rejected.push((seq, rejection));
@@ -98,7 +96,7 @@ impl Session {
             self.applied = [0; WORDS];
         } else {
             for seq in self.low..low {
-                let (word, bit) = Self::place(seq);
+                let (word, bit) = Self::bit_of(seq);
                 self.applied[word] &= !bit;
             }
         }
@@ -106,7 +104,7 @@ impl Session {
         self.rejected.retain(|(seq, _)| *seq >= low);
     }
 
-    /// The record's body.
+    /// Encodes the record without its seal.
     pub(crate) fn encode(&self) -> Vec<u8> {
         let rejected = u32::try_from(self.rejected.len()).expect("at most the window's length");
         let mut out = Vec::with_capacity(FIXED_BYTES + REJECTED_BYTES * self.rejected.len() + 4);
@@ -126,7 +124,7 @@ impl Session {
         out
     }
 
-    /// The session in a record's body, or `None` if it is not one.
+    /// Returns `None` if `body` is malformed.
     pub(crate) fn decode(body: &[u8]) -> Option<Self> {
         let (fixed, rejected) = body.split_at_checked(FIXED_BYTES)?;
         let u32_at = |at: usize| u32::from_le_bytes(fixed[at..at + 4].try_into().expect("4 bytes"));
@@ -156,17 +154,21 @@ mod tests {
     const OWNER: Owner = Owner { node: 0x1122_3344_5566_7788, incarnation: 5 };
 
     #[test]
-    fn a_number_counts_once() {
+    fn a_sequence_number_is_applied_once() {
         let mut session = Session::new(Epoch(1), VolumeId(1), OWNER);
         for seq in [5, 1, 300, 299] {
-            assert_eq!(session.look(seq), Seen::New);
+            assert_eq!(session.status(seq), SeqStatus::New);
             session.record(seq, None);
-            assert_eq!(session.look(seq), Seen::Before(Outcome::Done));
+            assert_eq!(session.status(seq), SeqStatus::Applied(Outcome::Done));
         }
         assert_eq!(session.low, 45);
-        assert_eq!(session.look(5), Seen::Behind);
-        assert_eq!(session.look(45), Seen::New);
-        assert_eq!(session.look(301), Seen::New, "bit 45 of the ring must have been cleared");
+        assert_eq!(session.status(5), SeqStatus::TooOld);
+        assert_eq!(session.status(45), SeqStatus::New);
+        assert_eq!(
+            session.status(301),
+            SeqStatus::New,
+            "bit 45 of the ring must have been cleared"
+        );
     }
 
     #[test]
@@ -177,16 +179,16 @@ mod tests {
         for base in 0..2000_u64 {
             state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
             let seq = base + (state >> 33) % 200;
-            match session.look(seq) {
-                Seen::New => {
+            match session.status(seq) {
+                SeqStatus::New => {
                     assert!(done.insert(seq));
                     session.record(seq, None);
                 }
-                Seen::Before(outcome) => {
+                SeqStatus::Applied(outcome) => {
                     assert_eq!(outcome, Outcome::Done);
                     assert!(done.contains(&seq));
                 }
-                Seen::Behind => assert!(seq + SESSION_WINDOW <= *done.last().unwrap()),
+                SeqStatus::TooOld => assert!(seq + SESSION_WINDOW <= *done.last().unwrap()),
             }
         }
     }
@@ -208,7 +210,7 @@ mod tests {
         let mut session = Session::new(Epoch(3), VolumeId(9), OWNER);
         session.record(1, None);
         session.record(2, Some(Rejection::PastEnd));
-        assert_eq!(session.look(2), Seen::Before(Outcome::Rejected(Rejection::PastEnd)));
+        assert_eq!(session.status(2), SeqStatus::Applied(Outcome::Rejected(Rejection::PastEnd)));
         let record = session.encode();
         assert_eq!(Session::decode(&record), Some(session));
         for len in 0..record.len() {

@@ -6,32 +6,31 @@ use nbd_model::{SessionId, VolumeId};
 
 use super::session::Session;
 
-/// Sessions that changed: as they are, or `None` for one that has ended.
+/// The new state of each changed session, or `None` if the session was closed.
 pub(crate) type SessionChanges = BTreeMap<SessionId, Option<Session>>;
 
 #[derive(Debug)]
-struct Open {
+struct SessionRow {
     session: Session,
-    /// Whether `changed` lists it.
+    /// Whether the session is in `Sessions::changed`.
     is_changed: bool,
 }
 
-/// The sessions. Both indexes hold the same ones.
+/// The session table. Both indexes contain the same sessions.
 #[derive(Debug, Default)]
 pub(crate) struct Sessions {
-    by_id: BTreeMap<SessionId, Open>,
+    by_id: BTreeMap<SessionId, SessionRow>,
     by_volume: BTreeSet<(VolumeId, SessionId)>,
-    /// What no checkpoint was given yet.
+    /// The sessions that changed since the last freeze.
     changed: Vec<SessionId>,
 }
 
 impl Sessions {
-    /// The session with this id.
     pub(crate) fn get(&self, id: SessionId) -> Option<&Session> {
         self.by_id.get(&id).map(|open| &open.session)
     }
 
-    /// The same, to be changed. A session stays with its volume.
+    /// Returns the session and marks it as changed. The caller must not change its volume.
     pub(crate) fn get_mut(&mut self, id: SessionId) -> Option<&mut Session> {
         let open = self.by_id.get_mut(&id)?;
         if !open.is_changed {
@@ -41,7 +40,6 @@ impl Sessions {
         Some(&mut open.session)
     }
 
-    /// How many there are.
     pub(crate) fn len(&self) -> usize {
         self.by_id.len()
     }
@@ -51,13 +49,13 @@ impl Sessions {
         self.by_id.iter().map(|(id, open)| (*id, &open.session))
     }
 
-    /// Those with higher ids than `after`, by id.
+    /// The sessions with ids above `after`, in order.
     pub(crate) fn after(&self, after: SessionId) -> impl Iterator<Item = (SessionId, &Session)> {
         let ids = self.by_id.range((std::ops::Bound::Excluded(after), std::ops::Bound::Unbounded));
         ids.map(|(id, open)| (*id, &open.session))
     }
 
-    /// Ids of the sessions of `volume`, those above `after`.
+    /// The session ids of `volume` that are above `after`, in order.
     pub(crate) fn of_volume(
         &self,
         volume: VolumeId,
@@ -68,23 +66,23 @@ impl Sessions {
         all.map(|(_, id)| *id)
     }
 
-    /// Adds a session that the last checkpoint has. `false` if there is one with this id.
+    /// Adds a checkpointed session. Returns `false` if the id is a duplicate.
     #[must_use]
     pub(crate) fn load(&mut self, id: SessionId, session: Session) -> bool {
         self.by_volume.insert((session.volume, id));
-        self.by_id.insert(id, Open { session, is_changed: false }).is_none()
+        self.by_id.insert(id, SessionRow { session, is_changed: false }).is_none()
     }
 
     /// Opens a session whose id is new.
     pub(crate) fn insert(&mut self, id: SessionId, session: Session) {
         assert!(self.load(id, session), "a session is opened once");
-        // Noted as changed by that.
+        // `get_mut` marks the session as changed.
         self.get_mut(id);
     }
 
-    /// Ends a session.
+    /// Closes a session. Returns whether it was open.
     pub(crate) fn remove(&mut self, id: SessionId) -> bool {
-        let Some(Open { session, is_changed }) = self.by_id.remove(&id) else { return false };
+        let Some(SessionRow { session, is_changed }) = self.by_id.remove(&id) else { return false };
         self.by_volume.remove(&(session.volume, id));
         if !is_changed {
             self.changed.push(id);
@@ -92,7 +90,7 @@ impl Sessions {
         true
     }
 
-    /// Ends those for which `ends` holds. Returns their number.
+    /// Closes the sessions that `ends` selects, and returns their number.
     pub(crate) fn remove_if(&mut self, ends: impl Fn(&Session) -> bool) -> usize {
         let ended: Vec<SessionId> =
             self.iter().filter(|(_, session)| ends(session)).map(|(id, _)| id).collect();
@@ -100,14 +98,14 @@ impl Sessions {
         ended.len()
     }
 
-    /// Ends those of `volume`. Returns their number.
+    /// Closes all sessions of `volume`, and returns their number.
     pub(crate) fn remove_of(&mut self, volume: VolumeId) -> usize {
         let ended: Vec<SessionId> = self.of_volume(volume, SessionId::NONE).collect();
         ended.iter().for_each(|id| _ = self.remove(*id));
         ended.len()
     }
 
-    /// What changed since this was asked last.
+    /// Returns the changes since the last call.
     pub(crate) fn take_changes(&mut self) -> SessionChanges {
         let mut changes = SessionChanges::new();
         for id in std::mem::take(&mut self.changed) {
@@ -132,7 +130,7 @@ mod tests {
     }
 
     #[test]
-    fn a_change_is_told_once() {
+    fn a_change_is_reported_once() {
         let mut sessions = Sessions::default();
         let id = SessionId;
         assert!(sessions.load(id(1), session(1)) && sessions.load(id(2), session(2)));
@@ -141,13 +139,13 @@ mod tests {
         sessions.get_mut(id(1)).unwrap().epoch = Epoch(3);
         sessions.insert(id(3), session(2));
         assert!(sessions.remove(id(2)) && !sessions.remove(id(2)));
-        // Gone and opened again.
+        // Reopen the closed session.
         sessions.insert(id(2), session(1));
-        let told = sessions.take_changes();
+        let changes = sessions.take_changes();
         let epochs: Vec<_> =
-            told.iter().map(|(id, of)| (id.0, of.as_ref().unwrap().epoch.0)).collect();
+            changes.iter().map(|(id, of)| (id.0, of.as_ref().unwrap().epoch.0)).collect();
         assert_eq!(epochs, [(1, 3), (2, 1), (3, 1)]);
-        assert_eq!(told[&id(2)].as_ref().unwrap().volume, VolumeId(1));
+        assert_eq!(changes[&id(2)].as_ref().unwrap().volume, VolumeId(1));
         assert!(sessions.take_changes().is_empty());
         assert_eq!(sessions.remove_of(VolumeId(1)), 2);
         assert_eq!(sessions.take_changes(), [(id(1), None), (id(2), None)].into());

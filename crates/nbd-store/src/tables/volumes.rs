@@ -1,7 +1,6 @@
-//! The volumes of a shard, by id, by name and by the key of the call that created them.
+//! The volumes of a shard, indexed by id, name and idempotency key.
 //!
-//! There is one copy of it, changed in place: a checkpoint takes only what changed since the one
-//! before.
+//! The table is changed in place and never copied. A checkpoint takes only the changed rows.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::ops::Bound;
@@ -9,29 +8,27 @@ use std::sync::Arc;
 
 use nbd_model::{VolumeId, VolumeInfo};
 
-/// Volumes that changed: as they are, or `None` for one that is gone.
+/// The new state of each changed volume, or `None` if the volume was deleted.
 pub(crate) type VolumeChanges = BTreeMap<VolumeId, Option<VolumeInfo>>;
 
-/// The volumes. All indexes hold the same ones.
+/// The volume table. `by_id` and `by_name` contain the same volumes.
 #[derive(Debug, Default)]
 pub(crate) struct Volumes {
     by_id: BTreeMap<VolumeId, VolumeInfo>,
     by_name: BTreeMap<Arc<str>, VolumeId>,
-    /// Of those that were created with a key.
+    /// Only the volumes that were created with an idempotency key.
     by_key: HashMap<u128, VolumeId>,
-    /// Bytes of all of them.
+    /// The total size of all volumes.
     provisioned_bytes: u64,
-    /// What no checkpoint was given yet.
+    /// The volumes that changed since the last freeze.
     changed: BTreeSet<VolumeId>,
 }
 
 impl Volumes {
-    /// The volume with this id.
     pub(crate) fn get(&self, id: VolumeId) -> Option<&VolumeInfo> {
         self.by_id.get(&id)
     }
 
-    /// The volume with this name.
     pub(crate) fn by_name(&self, name: &str) -> Option<&VolumeInfo> {
         self.get(*self.by_name.get(name)?)
     }
@@ -41,12 +38,11 @@ impl Volumes {
         self.by_key.contains_key(&key)
     }
 
-    /// How many there are.
     pub(crate) fn len(&self) -> usize {
         self.by_id.len()
     }
 
-    /// Bytes of all of them together.
+    /// The total size of all volumes.
     pub(crate) const fn provisioned_bytes(&self) -> u64 {
         self.provisioned_bytes
     }
@@ -56,12 +52,12 @@ impl Volumes {
         self.by_id.values()
     }
 
-    /// Those created after `after`, oldest first.
+    /// The volumes created after `after`, oldest first.
     pub(crate) fn created_after(&self, after: VolumeId) -> impl Iterator<Item = &VolumeInfo> {
         self.by_id.range(after.next()..).map(|(_, info)| info)
     }
 
-    /// Those whose names lie in a range, in the order of their names.
+    /// The volumes with names in the range, ordered by name.
     pub(crate) fn named(
         &self,
         names: (Bound<&str>, Bound<&str>),
@@ -69,7 +65,7 @@ impl Volumes {
         self.by_name.range::<str, _>(names).filter_map(|(_, id)| self.get(*id))
     }
 
-    /// Adds a volume that the last checkpoint has. `false` if one like it is there already.
+    /// Adds a checkpointed volume. Returns `false` if its id, name or key is a duplicate.
     #[must_use]
     pub(crate) fn load(&mut self, info: VolumeInfo) -> bool {
         let is_known = self.by_id.contains_key(&info.id)
@@ -93,7 +89,7 @@ impl Volumes {
         assert!(self.load(info), "names, keys and ids of volumes are unique");
     }
 
-    /// Changes a volume, but not its id, name or key, and returns it as it is then.
+    /// Changes a volume and returns its new state. `change` must keep the id, name and key.
     pub(crate) fn change(
         &mut self,
         id: VolumeId,
@@ -107,7 +103,6 @@ impl Volumes {
         Some(info.clone())
     }
 
-    /// Takes a volume out.
     pub(crate) fn remove(&mut self, id: VolumeId) -> Option<VolumeInfo> {
         let info = self.by_id.remove(&id)?;
         self.by_name.remove(&info.name);
@@ -117,7 +112,7 @@ impl Volumes {
         Some(info)
     }
 
-    /// What changed since this was asked last.
+    /// Returns the changes since the last call.
     pub(crate) fn take_changes(&mut self) -> VolumeChanges {
         let changed = std::mem::take(&mut self.changed);
         changed.into_iter().map(|id| (id, self.get(id).cloned())).collect()
@@ -133,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn indexes_and_sums_follow() {
+    fn indexes_and_total_size_stay_consistent() {
         let mut volumes = Volumes::default();
         volumes.insert(volume(1, "a", 7));
         volumes.insert(volume(2, "b", 0));
@@ -150,15 +145,15 @@ mod tests {
     }
 
     #[test]
-    fn a_change_is_told_once() {
+    fn a_change_is_reported_once() {
         let mut volumes = Volumes::default();
         assert!(volumes.load(volume(1, "a", 0)));
         assert!(volumes.take_changes().is_empty());
         volumes.insert(volume(2, "b", 0));
         volumes.remove(VolumeId(1));
-        let told = volumes.take_changes();
-        assert_eq!(told[&VolumeId(1)], None);
-        assert_eq!(told[&VolumeId(2)], Some(volume(2, "b", 0)));
+        let changes = volumes.take_changes();
+        assert_eq!(changes[&VolumeId(1)], None);
+        assert_eq!(changes[&VolumeId(2)], Some(volume(2, "b", 0)));
         assert!(volumes.take_changes().is_empty());
     }
 }

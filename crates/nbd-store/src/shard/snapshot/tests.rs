@@ -4,7 +4,7 @@ use super::*;
 
 const SHARD: ShardId = ShardId(3);
 
-fn contents() -> Contents {
+fn contents() -> DatabaseContents {
     let volume = VolumeId::new(SHARD, 2);
     let info = VolumeInfo::new(volume, "vol-é", 8192, "text");
     let record = ShardRecord {
@@ -15,7 +15,7 @@ fn contents() -> Contents {
         ..ShardRecord::empty()
     };
     let session = Session::new(Epoch(4), volume, Owner { node: 1, incarnation: 2 });
-    Contents {
+    DatabaseContents {
         shards: vec![(SHARD, record)],
         members: vec![(SHARD, Members::default())],
         volumes: vec![info],
@@ -32,7 +32,7 @@ fn resealed(body: &[u8], change: impl FnOnce(&mut Vec<u8>)) -> Bytes {
 }
 
 #[test]
-fn what_is_encoded_is_decoded() {
+fn snapshots_round_trip() {
     let contents = contents();
     let snapshot = encode(&contents).unwrap();
     assert_eq!((snapshot.applied, snapshot.applied_term), (LogIndex(77), Term(5)));
@@ -44,7 +44,7 @@ fn what_is_encoded_is_decoded() {
 }
 
 #[test]
-fn a_snapshot_of_the_version_before_is_read() {
+fn a_version_1_snapshot_is_decoded() {
     let contents = contents();
     let snapshot = encode(&contents).unwrap();
     let of_version = |version: u8| {
@@ -56,7 +56,7 @@ fn a_snapshot_of_the_version_before_is_read() {
 }
 
 #[test]
-fn no_bytes_of_a_peer_are_taken_on_trust() {
+fn invalid_snapshots_are_rejected() {
     let snapshot = encode(&contents()).unwrap();
     for at in 0..snapshot.body.len() {
         let mut bad = snapshot.body.to_vec();
@@ -67,7 +67,7 @@ fn no_bytes_of_a_peer_are_taken_on_trust() {
         let is_cut = body.len() < snapshot.body.len();
         let found = decode(SHARD, &ShardSnapshot { body, ..snapshot.clone() });
         assert_eq!(found.is_none(), is_cut, "cut at {at}");
-        // Whatever they say under a right checksum, they bring nothing down.
+        // Arbitrary bytes with a valid checksum must not cause a panic.
         let body = resealed(&snapshot.body, |body| {
             if let Some(byte) = body.get_mut(at) {
                 *byte = 0xff;
@@ -76,9 +76,11 @@ fn no_bytes_of_a_peer_are_taken_on_trust() {
         _ = decode(SHARD, &ShardSnapshot { body, ..snapshot.clone() });
     }
     let older = ShardSnapshot { applied: LogIndex(76), ..snapshot.clone() };
-    assert!(decode(SHARD, &older).is_none(), "not what it says of itself");
-    let twice =
-        Contents { volumes: [contents().volumes, contents().volumes].concat(), ..contents() };
+    assert!(decode(SHARD, &older).is_none(), "the index differs from the body");
+    let twice = DatabaseContents {
+        volumes: [contents().volumes, contents().volumes].concat(),
+        ..contents()
+    };
     assert!(decode(SHARD, &encode(&twice).unwrap()).is_none());
     let mut foreign = contents();
     foreign.volumes[0].id = VolumeId::new(SHARD, 3);
