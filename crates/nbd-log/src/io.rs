@@ -1,14 +1,14 @@
 //! Access to one node's data directory, behind a trait.
 //!
-//! Everything that reaches a disk goes through [`Disk`] and [`DiskFile`], so that the same code
-//! runs on files ([`FileDisk`]) and on a disk that forgets what was not synced ([`MemoryDisk`]).
+//! All disk I/O goes through [`Disk`] and [`DiskFile`]. The same code therefore runs on real files
+//! ([`FileDisk`]) and on a simulated disk that can lose unsynced writes ([`MemoryDisk`]).
 //!
-//! Names are relative to the directory, made of `a-z 0-9 . / -`, and chosen by our own code; a name
-//! outside that alphabet is a bug and panics. `""` is the directory itself.
+//! Names are relative to the data directory and consist of `a-z 0-9 . / -`. Names never come from
+//! users, so any other character is a bug and panics. `""` is the directory itself.
 //!
-//! Durability: a file's contents last once [`DiskFile::sync`] has returned, or
-//! [`DiskFile::write_durable_at`] for the bytes it wrote; its *name* lasts only once
-//! [`Disk::sync_dir`] of its directory has.
+//! A file's contents are durable once [`DiskFile::sync`] returns. [`DiskFile::write_durable_at`]
+//! covers only the bytes that it writes. A file's *name* is durable only after [`Disk::sync_dir`]
+//! of its directory.
 
 mod aligned;
 mod disk;

@@ -1,22 +1,22 @@
 //! Disk access and the node log: durable, group-committed, self-checking.
 //!
-//! The only crate with file I/O. It is passive: it starts no thread of its own that outlives a call
-//! and reads no clock; its random numbers come from the caller. It knows neither Raft's rules nor
-//! what an entry's bytes mean: to the log they are `(shard, index, term, kind, bytes)`.
+//! All file I/O of the store passes through this crate. The crate is passive: no thread outlives a
+//! call, it reads no clock, and the caller supplies random numbers. The log knows nothing about
+//! Raft's rules or entry contents. It stores `(shard, index, term, kind, bytes)`.
 //!
 //! ```text
-//!   records ──▶ LogWriter ── one aligned write per batch ──▶ Disk ──▶ files, or a crash twin
+//!   records ──▶ LogWriter ── one aligned write per batch ──▶ Disk ──▶ files, or MemoryDisk
 //!                  │  takes spares, reports indexes             ▲
 //!                  ▼                                            │ read, pin
-//!              SegmentPool ◀── prepare_spare, free_through   LogReader ◀── anyone
+//!              SegmentPool ◀── prepare_spare, free_through   LogReader ◀── any thread
 //! ```
 //!
 //! - [`io`]: the [`io::Disk`] trait, the real [`io::FileDisk`], and [`io::MemoryDisk`], which loses
 //!   unsynced writes on demand.
-//! - [`log`]: [`log::Log::open`] scans what a crash left and hands out the writer, the reader and
-//!   the pool of segment files. The format is drawn in [`log::format`].
-//! - [`checksum`]: CRC32C, as used by everything that reaches a disk.
-//! - [`limits`]: every bound of this crate, by name.
+//! - [`log`]: [`log::Log::open`] recovers the log and returns the writer, the reader and the pool
+//!   of segment files. [`log::format`] describes the on-disk format.
+//! - [`checksum`]: CRC32C, which protects all stored data.
+//! - [`limits`]: the limits of this crate and their reasons.
 
 #![warn(missing_docs)]
 

@@ -1,5 +1,5 @@
-//! The node log: one for all groups of a node, and the only place where an acknowledged write is
-//! promised to be.
+//! The write-ahead log that all Raft groups of a node share. Until a checkpoint, the log holds the
+//! node's only durable copy of an acknowledged write.
 //!
 //! ```text
 //! log/000000.seg   sealed   ┐
@@ -10,19 +10,21 @@
 //! log/000005.new   being prefilled; renamed once it is complete and synced
 //! ```
 //!
-//! - [`record`]: what goes in and comes out, and where it lies ([`LogPosition`]).
-//! - [`options`]: its sizes.
-//! - [`mod@format`]: the bytes, drawn.
-//! - [`writer`]: [`LogWriter::append`], the path of every write.
-//! - [`pool`]: [`SegmentPool`], the life of segment files.
-//! - [`reader`]: [`LogReader`], entry data by position, from memory or file.
-//! - [`recovery`]: [`Log::open`], which tells a torn tail from a damaged middle.
-//! - [`error`]: what each of them can fail with.
+//! - [`record`]: records and their positions ([`LogPosition`]).
+//! - [`options`]: configurable sizes.
+//! - [`mod@format`]: the on-disk format.
+//! - [`writer`]: [`LogWriter::append`], the write path.
+//! - [`pool`]: [`SegmentPool`], which creates, frees and recycles segment files.
+//! - [`reader`]: [`LogReader`], which reads entry data from the cache or from files.
+//! - [`recovery`]: [`Log::open`], which distinguishes a torn tail from damage inside the log.
+//! - [`error`]: error types.
 //!
-//! **Invariants.** At most one batch is in flight, so everything before it is durable. Live
-//!  segments
-//! are consecutive. A position is never used twice for data that was acknowledged. A segment file
-//! is overwritten only once a durable batch or header says that it was freed.
+//! # Invariants
+//!
+//! - At most one batch is in flight, so all earlier batches are durable.
+//! - Live segments have consecutive sequence numbers.
+//! - The position of acknowledged data is never reused.
+//! - A segment file is overwritten only after a durable batch or header records it as freed.
 
 mod cache;
 pub mod error;
@@ -34,7 +36,7 @@ pub mod record;
 pub mod recovery;
 pub mod writer;
 
-pub use error::{AppendError, Finding, LogOpenError, LogReadError, OptionsError};
+pub use error::{AppendError, LogOpenError, LogReadError, OptionsError, RecoveryFinding};
 pub use options::LogOptions;
 pub use pool::{HardStates, LogPin, SegmentPool};
 pub use reader::LogReader;

@@ -3,14 +3,14 @@ use std::ops::{Deref, DerefMut};
 
 use crate::limits::BLOCK_BYTES;
 
-/// A growable byte buffer whose address is a multiple of [`BLOCK_BYTES`], as direct I/O needs it.
+/// A growable byte buffer whose address is aligned to [`BLOCK_BYTES`], as direct I/O requires.
 ///
-/// Keeps its memory when cleared: large allocations are mapped afresh by the allocator each time,
-/// which costs more than the copy into them.
+/// Clearing keeps the allocation. The allocator maps new pages for each large allocation, which
+/// costs more than filling them.
 #[derive(Default)]
 pub struct AlignedBuf {
-    /// Longer than what is in use by up to a block, so that an aligned start can be found inside.
-    /// Its length never changes without `start` being found anew.
+    /// Over-allocated by up to one block, to contain an aligned start. Each reallocation recomputes
+    /// `start`.
     memory: Vec<u8>,
     /// Offset in `memory` of the first aligned byte.
     start: usize,
@@ -19,13 +19,13 @@ pub struct AlignedBuf {
 }
 
 impl AlignedBuf {
-    /// An empty buffer without memory.
+    /// Creates an empty buffer without allocating.
     #[must_use]
     pub const fn new() -> Self {
         Self { memory: Vec::new(), start: 0, len: 0 }
     }
 
-    /// An empty buffer with room for `bytes`.
+    /// Creates an empty buffer with a capacity of at least `bytes`.
     #[must_use]
     pub fn with_capacity(bytes: usize) -> Self {
         let mut buf = Self::new();
@@ -41,31 +41,31 @@ impl AlignedBuf {
         buf
     }
 
-    /// Bytes that fit without new memory.
+    /// The number of bytes that fit without reallocating.
     #[must_use]
     pub fn capacity(&self) -> usize {
         self.memory.len() - self.start
     }
 
-    /// Makes room for `bytes` in all, at least doubling what there is.
+    /// Ensures a total capacity of `bytes`. A reallocation at least doubles the capacity.
     pub fn reserve(&mut self, bytes: usize) {
         if bytes <= self.capacity() {
             return;
         }
-        let room = bytes.max(2 * self.capacity()).next_multiple_of(BLOCK_BYTES);
-        let mut memory = vec![0; room + BLOCK_BYTES - 1];
+        let new_capacity = bytes.max(2 * self.capacity()).next_multiple_of(BLOCK_BYTES);
+        let mut memory = vec![0; new_capacity + BLOCK_BYTES - 1];
         let start = (memory.as_ptr() as usize).wrapping_neg() % BLOCK_BYTES;
         memory[start..start + self.len].copy_from_slice(self);
         self.memory = memory;
         self.start = start;
     }
 
-    /// Empties the buffer; its memory stays.
+    /// Empties the buffer and keeps its allocation.
     pub const fn clear(&mut self) {
         self.len = 0;
     }
 
-    /// Cuts the buffer to `len`, or extends it with zeroes.
+    /// Truncates the buffer to `len`, or extends it with zeroes.
     pub fn resize(&mut self, len: usize) {
         self.reserve(len);
         if len > self.len {
@@ -126,7 +126,7 @@ mod tests {
     }
 
     #[test]
-    fn old_bytes_do_not_return() {
+    fn padding_does_not_expose_old_bytes() {
         let mut buf = AlignedBuf::zeroed(2 * BLOCK_BYTES);
         buf.fill(7);
         buf.clear();

@@ -5,14 +5,14 @@ use std::sync::Arc;
 
 use crate::limits::BLOCK_BYTES;
 
-/// How [`Disk::open`] treats a file that is or is not there.
+/// Whether [`Disk::open`] expects an existing file or creates one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum OpenMode {
-    /// Must exist, else `NotFound`.
+    /// Fails with `NotFound` if the file does not exist.
     Existing,
-    /// Opened as it is, or created empty.
+    /// Opens an existing file without truncating it, or creates an empty file.
     CreateOrOpen,
-    /// Must not exist, else `AlreadyExists`.
+    /// Fails with `AlreadyExists` if the file exists.
     CreateNew,
 }
 
@@ -21,29 +21,29 @@ pub trait Disk: Send + Sync + Debug + 'static {
     /// Opens a file for reading and writing.
     fn open(&self, name: &str, mode: OpenMode) -> io::Result<Arc<dyn DiskFile>>;
 
-    /// True if a file or directory of this name is there.
+    /// Whether a file or directory with this name exists.
     fn exists(&self, name: &str) -> io::Result<bool>;
 
-    /// Names directly inside `dir`, without the directory's own, sorted.
+    /// Lists the direct children of `dir`, sorted and without the directory prefix.
     fn list(&self, dir: &str) -> io::Result<Vec<String>>;
 
-    /// Creates a directory; one that is there already is no error. Lasts once its parent is synced.
+    /// Creates a directory unless it exists. The directory is durable once its parent is synced.
     fn create_dir(&self, dir: &str) -> io::Result<()>;
 
-    /// Renames a file inside its directory, replacing what bore the new name.
+    /// Renames a file within its directory, replacing any file named `to`.
     fn rename(&self, from: &str, to: &str) -> io::Result<()>;
 
-    /// Removes a file's name. Open handles go on working.
+    /// Unlinks a file. Open handles remain valid.
     fn remove(&self, name: &str) -> io::Result<()>;
 
-    /// Makes the names inside `dir` last.
+    /// Makes the directory entries of `dir` durable.
     fn sync_dir(&self, dir: &str) -> io::Result<()>;
 
     /// Bytes that an unprivileged writer can still use.
     fn space_available(&self) -> io::Result<u64>;
 
-    /// Takes the exclusive lock of this name without waiting; held until the guard is dropped or
-    /// the process ends. `WouldBlock` if somebody else holds it.
+    /// Takes an exclusive lock on the file without waiting, or fails with `WouldBlock`. The lock is
+    /// held until the guard is dropped or the process exits.
     fn lock(&self, name: &str) -> io::Result<Box<dyn DiskLock>>;
 
     /// The full path, for messages only.
@@ -51,76 +51,78 @@ pub trait Disk: Send + Sync + Debug + 'static {
 }
 
 /// An open file. All offsets and lengths are in bytes; all methods may be called from any thread.
-#[expect(clippy::len_without_is_empty, reason = "that a file is empty is no state worth a method")]
+#[expect(clippy::len_without_is_empty, reason = "no caller checks for an empty file")]
 pub trait DiskFile: Send + Sync + Debug {
     /// The file's length.
     fn len(&self) -> io::Result<u64>;
 
-    /// Fills `buf` from `offset`; may block. `UnexpectedEof` if the file ends before.
+    /// Fills `buf` from `offset`; may block. Fails with `UnexpectedEof` if the file is too short.
     fn read_exact_at(&self, buf: &mut [u8], offset: u64) -> io::Result<()>;
 
-    /// Fills `buf` from `offset` if that needs no waiting: `Ok(true)` only if all of it came.
-    /// `Ok(false)`, with `buf` in any state, if it would block or the system cannot tell.
+    /// Fills `buf` from `offset` without blocking. Returns `Ok(true)` only for a complete read.
+    /// Returns `Ok(false)` if the read would block or non-blocking reads are unsupported; the
+    /// contents of `buf` are then unspecified.
     fn try_read_cached_at(&self, buf: &mut [u8], offset: u64) -> io::Result<bool>;
 
-    /// Makes the system forget what it caches of the range, so that the next read asks the disk.
-    /// For bytes without their checksum: the wrong copy may be the one in memory. What is not
-    /// durable yet stays cached. If the system refuses, the next read may give the same bytes
-    /// again.
+    /// Evicts the range from the page cache, so that the next read goes to the disk.
+    ///
+    /// Use this after a checksum mismatch, because only the cached copy may be damaged. Dirty pages
+    /// stay cached. Eviction is best effort: the next read may return the same bytes.
     fn forget_cached(&self, offset: u64, len: u64);
 
-    /// Writes `buf`, which is on stable storage when this returns. The buffer's address, its length
-    /// and `offset` are multiples of [`BLOCK_BYTES`] (see [`super::AlignedBuf`]); panics if not.
+    /// Writes `buf` to stable storage. Panics unless the buffer's address, its length and `offset`
+    /// are multiples of [`BLOCK_BYTES`] (see [`super::AlignedBuf`]).
     ///
-    /// After an error it is not known which blocks were written. Never retry: the system may have
-    /// dropped the data and forgotten the error. A full disk ([`is_out_of_space`]) is the
-    /// exception: the blocks may be written anew, all of them.
+    /// After an error, any subset of the blocks may have been written. Never retry: the kernel may
+    /// have dropped the data and cleared the error. A full disk ([`is_out_of_space`]) is the
+    /// exception: the caller may repeat the whole write.
     fn write_durable_at(&self, buf: &[u8], offset: u64) -> io::Result<()>;
 
-    /// Writes each buffer at its offset, several at a time and in no particular order; the ranges
-    /// do not overlap. Not durable before [`DiskFile::sync`]. Alignment as for
-    /// [`DiskFile::write_durable_at`].
+    /// Writes each buffer at its offset, concurrently and in any order. The ranges must not
+    /// overlap, and must be aligned as for [`DiskFile::write_durable_at`]. Not durable before
+    /// [`DiskFile::sync`].
     fn write_many_at(&self, writes: &[(u64, &[u8])]) -> io::Result<()>;
 
     /// Writes through the page cache, at any alignment. Not durable before [`DiskFile::sync`].
     fn write_at(&self, buf: &[u8], offset: u64) -> io::Result<()>;
 
-    /// Cuts the file to `len`, or extends it with a hole.
+    /// Truncates the file to `len`, or extends it with a hole.
     fn set_len(&self, len: u64) -> io::Result<()>;
 
-    /// Reserves space for the range and extends the file to cover it, so that a full disk
-    /// (`StorageFull`) is seen here and not at a later write.
+    /// Allocates disk space for the range and extends the file to cover it. A full disk then fails
+    /// this call (`StorageFull`) instead of a later write.
     fn allocate(&self, offset: u64, len: u64) -> io::Result<()>;
 
-    /// Gives the space of the range back to the file system. The file keeps its length, and the
-    /// range reads as zeroes. `Ok(false)`: the file system cannot do that, and nothing has changed.
+    /// Returns the range's space to the file system. The file keeps its length, and the range reads
+    /// as zeroes. Returns `Ok(false)` and changes nothing if the file system cannot punch holes.
     fn punch_hole(&self, offset: u64, len: u64) -> io::Result<bool>;
 
-    /// Makes all that was written to this file, by any handle, last. A failure is final for the
-    /// file: its unsynced contents are unknown from then on. After a full disk
-    /// ([`is_out_of_space`]) they may be written anew, all of them.
+    /// Makes all writes to this file durable, including those through other handles.
+    ///
+    /// Never retry a failed sync: the unsynced contents are unknown afterwards. If the disk was
+    /// full ([`is_out_of_space`]), the caller may repeat all unsynced writes.
     fn sync(&self) -> io::Result<()>;
 }
 
-/// A held lock; dropping it lets go.
+/// A guard that releases its lock when dropped.
 pub trait DiskLock: Send + Sync + Debug {}
 
-/// Whether a read failed because the disk cannot read these sectors (EIO). The rest of the file is
-/// still of use, and writing the sectors anew makes them readable. A failed write or sync is never
-/// judged by this: nobody knows what the disk holds afterwards.
+/// Whether a read failed because of bad sectors (EIO). The rest of the file is still usable, and
+/// rewriting the sectors makes them readable. Never apply this to a failed write or sync, which
+/// leaves the disk contents unknown.
 #[must_use]
 pub fn is_unreadable(error: &io::Error) -> bool {
     rustix::io::Errno::from_io_error(error) == Some(rustix::io::Errno::IO)
 }
 
-/// Whether an operation failed because the disk is full. Any write may fail like this, not only one
-/// that extends a file: file systems that copy on write need new space for an overwrite, too.
+/// Whether an operation failed because the disk is full. Even an overwrite can fail this way,
+/// because copy-on-write file systems need new space for it.
 #[must_use]
 pub fn is_out_of_space(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
 }
 
-/// Panics unless a write is fit for direct I/O: our own buffers are always aligned.
+/// Panics unless a write is aligned for direct I/O. An unaligned buffer is a bug in the caller.
 pub(super) fn assert_aligned(buf: &[u8], offset: u64) {
     assert!(
         (buf.as_ptr() as usize).is_multiple_of(BLOCK_BYTES)
@@ -131,11 +133,11 @@ pub(super) fn assert_aligned(buf: &[u8], offset: u64) {
     );
 }
 
-/// Panics unless `name` is of the alphabet that our own code uses, and inside the directory.
+/// Panics unless `name` has only the allowed characters and stays inside the data directory.
 pub(super) fn assert_name(name: &str) {
     let allowed = |b: u8| b.is_ascii_lowercase() || b.is_ascii_digit() || b"./-".contains(&b);
     assert!(
         name.bytes().all(allowed) && !name.starts_with('/') && !name.split('/').any(|p| p == ".."),
-        "{name:?} is no name inside a data directory",
+        "{name:?} is not a valid name inside a data directory",
     );
 }

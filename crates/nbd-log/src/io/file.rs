@@ -13,18 +13,18 @@ use rustix::io::{Errno, ReadWriteFlags, retry_on_intr};
 use super::disk::{Disk, DiskFile, DiskLock, OpenMode, assert_aligned, assert_name};
 use super::file_system::FileSystem;
 use crate::limits::{
-    CACHED_RUN_BYTES_MAX, GATHER_BUFFERS_MAX, GATHER_BYTES_MAX, PARALLEL_WRITES_MIN,
+    FOLIO_BYTES_MAX, GATHER_BUFFERS_MAX, GATHER_BYTES_MAX, PARALLEL_WRITES_MIN,
     WRITES_IN_FLIGHT_MAX,
 };
 
 /// A data directory on a real file system.
 ///
-/// Durable and batched writes go around the page cache (`O_DIRECT`, with `RWF_DSYNC` where they
-/// must last), which takes half the CPU of writing through it and leaves nothing for write-back to
-/// stall on. Where the file system refuses that, writes go through the cache and `fdatasync`; the
-/// first refusal is logged and holds for the whole directory.
+/// Durable and batched writes bypass the page cache with `O_DIRECT`; durable writes add
+/// `RWF_DSYNC`. Direct writes take half the CPU of buffered writes and cannot stall on write-back.
+/// If the file system rejects direct I/O, the whole directory falls back to buffered writes and
+/// `fdatasync`. The fallback is logged once.
 ///
-/// `RWF_DSYNC` counts on ext4 and XFS only. Elsewhere `fdatasync` follows each durable write.
+/// `RWF_DSYNC` is trusted only on ext4 and XFS. Elsewhere `fdatasync` follows each durable write.
 #[derive(Debug)]
 pub struct FileDisk {
     dir: PathBuf,
@@ -32,28 +32,27 @@ pub struct FileDisk {
 }
 
 impl FileDisk {
-    /// Opens a data directory, creating it, durably, if it is not there.
+    /// Opens a data directory, and durably creates it if it is missing.
     pub fn open(dir: &Path) -> io::Result<Self> {
         create_dir_durably(dir)?;
         Ok(Self { dir: dir.to_owned(), direct: Arc::new(AtomicBool::new(true)) })
     }
 
-    /// Logs the type of the file system: how fast and how safe writes are depends on it.
+    /// Logs the file system type, which affects the speed and safety of writes.
     pub fn log_file_system(&self) -> io::Result<()> {
         let (path, file_system) = (self.dir.display(), FileSystem::of(&File::open(&self.dir)?)?);
-        if file_system.keeps_dsync() {
+        if file_system.honors_dsync() {
             tracing::info!(%path, %file_system, "opened the data directory");
         } else {
             tracing::info!(
                 %path, %file_system,
-                "opened the data directory: writes are slower here than on ext4 and xfs, because \
-                 fdatasync follows each of them",
+                "opened the data directory: each write needs fdatasync; ext4 and xfs are faster",
             );
         }
         Ok(())
     }
 
-    /// The same, but never around the page cache.
+    /// Like [`FileDisk::open`], but all writes go through the page cache.
     pub fn open_buffered(dir: &Path) -> io::Result<Self> {
         let disk = Self::open(dir)?;
         disk.direct.store(false, Ordering::Relaxed);
@@ -77,12 +76,12 @@ impl Disk for FileDisk {
             OpenMode::CreateNew => _ = options.create_new(true),
         }
         let cached = options.open(&path)?;
-        // Asked of each file: another file system may be mounted below the directory.
-        let keeps_dsync = FileSystem::of(&cached)?.keeps_dsync();
+        // Check each file, because another file system may be mounted below the directory.
+        let honors_dsync = FileSystem::of(&cached)?.honors_dsync();
         Ok(Arc::new(OpenFile {
             path,
             cached,
-            keeps_dsync,
+            honors_dsync,
             direct: OnceLock::new(),
             direct_allowed: Arc::clone(&self.direct),
         }))
@@ -140,15 +139,15 @@ impl Disk for FileDisk {
     }
 }
 
-/// Creates a directory and those above it. Power failures leave them where they are.
+/// Creates a directory and its missing ancestors so that they survive a power failure.
 pub fn create_dir_durably(dir: &Path) -> io::Result<()> {
     let missing: Vec<_> = dir.ancestors().take_while(|dir| !dir.exists()).collect();
     fs::create_dir_all(dir)?;
     let created = missing.iter().filter(|dir| !dir.as_os_str().is_empty());
     created.clone().try_for_each(|created| sync_parent(created))?;
     if created.count() == 0 && fs::read_dir(dir)?.next().is_none() {
-        // Somebody has just made it, perhaps an earlier start that was cut short. The directory
-        // above may be closed to us: then it is up to whoever made this one.
+        // An empty directory is probably new, perhaps from an interrupted start. Ignore errors: if
+        // the parent is not readable, the directory's creator is responsible for the sync.
         _ = sync_parent(dir);
     }
     Ok(())
@@ -159,7 +158,7 @@ fn sync_parent(dir: &Path) -> io::Result<()> {
     File::open(parent.unwrap_or_else(|| Path::new(".")))?.sync_all()
 }
 
-/// An exclusive `flock`, let go when the file is closed.
+/// An exclusive `flock`, released when the file is closed.
 #[derive(Debug)]
 struct FileLock {
     _file: File,
@@ -167,21 +166,21 @@ struct FileLock {
 
 impl DiskLock for FileLock {}
 
-/// One file under two descriptors: through the page cache, and around it.
+/// A file with two descriptors: one for buffered I/O and one for direct I/O.
 #[derive(Debug)]
 struct OpenFile {
     path: PathBuf,
     cached: File,
     /// Whether a write with `RWF_DSYNC` is durable here.
-    keeps_dsync: bool,
-    /// Opened at the first write that wants it.
+    honors_dsync: bool,
+    /// Opened lazily by the first direct write.
     direct: OnceLock<File>,
     /// Shared by the files of a directory: false once its file system has refused direct I/O.
     direct_allowed: Arc<AtomicBool>,
 }
 
 impl OpenFile {
-    /// The descriptor for direct I/O, or `None` where that is refused.
+    /// Returns the descriptor for direct I/O, or `None` if direct I/O is unsupported.
     fn direct(&self) -> io::Result<Option<&File>> {
         if !self.direct_allowed.load(Ordering::Relaxed) {
             return Ok(None);
@@ -193,33 +192,32 @@ impl OpenFile {
         options.write(true).custom_flags(OFlags::DIRECT.bits().cast_signed());
         match options.open(&self.path) {
             Ok(file) => Ok(Some(self.direct.get_or_init(|| file))),
-            Err(e) if is_refusal(&e) => {
-                self.note_refusal(&e);
+            Err(e) if is_unsupported(&e) => {
+                self.disable_direct_io(&e);
                 Ok(None)
             }
             Err(e) => Err(e),
         }
     }
 
-    fn note_refusal(&self, error: &io::Error) {
+    fn disable_direct_io(&self, error: &io::Error) {
         if self.direct_allowed.swap(false, Ordering::Relaxed) {
             tracing::info!(
                 path = %self.path.display(), %error,
-                "direct I/O is refused here: writing through the page cache and fdatasync",
+                "direct I/O unsupported: falling back to buffered writes and fdatasync",
             );
         }
     }
 
-    /// Writes buffers that follow one another in the file, around the page cache if possible.
-    /// Returns whether they are durable: only if `durable` asks for that, and not everywhere. Else
-    /// durability still needs a sync.
+    /// Writes buffers that are adjacent in the file, with direct I/O if possible. Returns true if
+    /// `durable` is set and the file system honors `RWF_DSYNC`. Otherwise durability needs a sync.
     fn write_run(&self, buffers: &[&[u8]], offset: u64, durable: bool) -> io::Result<bool> {
         if let Some(file) = self.direct()? {
-            let durable = durable && self.keeps_dsync;
+            let durable = durable && self.honors_dsync;
             let flags = if durable { ReadWriteFlags::DSYNC } else { ReadWriteFlags::empty() };
             match write_vectored_all(file, buffers, offset, flags) {
                 Ok(()) => return Ok(durable),
-                Err(e) if is_refusal(&e) => self.note_refusal(&e),
+                Err(e) if is_unsupported(&e) => self.disable_direct_io(&e),
                 Err(e) => return Err(e),
             }
         }
@@ -242,7 +240,8 @@ impl DiskFile for OpenFile {
         let mut slices = [IoSliceMut::new(buf)];
         match rustix::io::preadv2(&self.cached, &mut slices, offset, ReadWriteFlags::NOWAIT) {
             Ok(read) => Ok(read == wanted),
-            // EINTR and the like too: the blocking read that follows sorts it out.
+            // The caller falls back to a blocking read, which also handles EINTR and similar
+            // errors.
             Err(Errno::AGAIN | Errno::OPNOTSUPP | Errno::NOSYS | Errno::INVAL | Errno::INTR) => {
                 Ok(false)
             }
@@ -251,11 +250,11 @@ impl DiskFile for OpenFile {
     }
 
     fn forget_cached(&self, offset: u64, len: u64) {
-        let start = offset / CACHED_RUN_BYTES_MAX * CACHED_RUN_BYTES_MAX;
-        let end = offset.saturating_add(len).div_ceil(CACHED_RUN_BYTES_MAX) * CACHED_RUN_BYTES_MAX;
+        let start = offset / FOLIO_BYTES_MAX * FOLIO_BYTES_MAX;
+        let end = offset.saturating_add(len).div_ceil(FOLIO_BYTES_MAX) * FOLIO_BYTES_MAX;
         let len = NonZeroU64::new(end.saturating_sub(start));
         if let Err(error) = rustix::fs::fadvise(&self.cached, start, len, Advice::DontNeed) {
-            tracing::debug!(path = %self.path.display(), %error, "the page cache was not dropped");
+            tracing::debug!(path = %self.path.display(), %error, "page cache eviction failed");
         }
     }
 
@@ -272,7 +271,8 @@ impl DiskFile for OpenFile {
             assert_aligned(buf, *offset);
         }
         let runs = gather(writes);
-        let write = |run: &Run<'_>| self.write_run(&run.buffers, run.offset, false).map(|_| ());
+        let write =
+            |run: &WriteRun<'_>| self.write_run(&run.buffers, run.offset, false).map(|_| ());
         if runs.len() < PARALLEL_WRITES_MIN {
             return runs.iter().try_for_each(write);
         }
@@ -295,7 +295,7 @@ impl DiskFile for OpenFile {
     }
 
     fn allocate(&self, offset: u64, len: u64) -> io::Result<()> {
-        self.allocate_by(offset, len, || {
+        self.allocate_with(offset, len, || {
             rustix::fs::fallocate(&self.cached, FallocateFlags::empty(), offset, len)
         })
     }
@@ -315,17 +315,17 @@ impl DiskFile for OpenFile {
 }
 
 impl OpenFile {
-    /// As [`DiskFile::allocate`], by a call of `fallocate`. A signal may interrupt that, which says
-    /// nothing of the disk.
-    fn allocate_by(
+    /// Implements [`DiskFile::allocate`] with the given `fallocate`. Retries after a signal,
+    /// because an interrupted call is not a disk failure.
+    fn allocate_with(
         &self,
         offset: u64,
         len: u64,
         fallocate: impl FnMut() -> rustix::io::Result<()>,
     ) -> io::Result<()> {
         match retry_on_intr(fallocate) {
-            // A file system without fallocate reserves nothing: a full disk is then seen at the
-            // write, which is worse but no reason to refuse the disk.
+            // Without fallocate, a full disk is detected only by the later write. The file system
+            // is still usable.
             Err(Errno::OPNOTSUPP | Errno::NOSYS) => match offset.checked_add(len) {
                 Some(end) if end > self.len()? => self.set_len(end),
                 Some(_) => Ok(()),
@@ -336,8 +336,8 @@ impl OpenFile {
     }
 }
 
-/// Does `work` on this thread and on others. If the system refuses threads, the work takes longer,
-/// and this thread does all of it at worst.
+/// Runs `work` on this thread and on helper threads. If no thread can be spawned, this thread does
+/// all the work.
 fn with_helpers(
     thread: impl Fn() -> thread::Builder,
     work: impl Fn() -> io::Result<()> + Copy + Send,
@@ -354,21 +354,21 @@ fn with_helpers(
     })
 }
 
-/// True for the errors by which a file system says that it has no direct I/O, or no `RWF_DSYNC`.
-fn is_refusal(error: &io::Error) -> bool {
+/// Whether the error means that the file system does not support direct I/O or `RWF_DSYNC`.
+fn is_unsupported(error: &io::Error) -> bool {
     matches!(Errno::from_io_error(error), Some(Errno::INVAL | Errno::OPNOTSUPP | Errno::NOSYS))
 }
 
-/// Buffers that follow one another in the file.
-struct Run<'a> {
+/// Buffers that are adjacent in the file.
+struct WriteRun<'a> {
     offset: u64,
     bytes: usize,
     buffers: Vec<&'a [u8]>,
 }
 
 /// Joins neighbouring writes, in the order given, into runs of bounded size.
-fn gather<'a>(writes: &[(u64, &'a [u8])]) -> Vec<Run<'a>> {
-    let mut runs: Vec<Run<'a>> = Vec::new();
+fn gather<'a>(writes: &[(u64, &'a [u8])]) -> Vec<WriteRun<'a>> {
+    let mut runs: Vec<WriteRun<'a>> = Vec::new();
     for &(offset, buf) in writes {
         match runs.last_mut() {
             Some(run)
@@ -379,13 +379,13 @@ fn gather<'a>(writes: &[(u64, &'a [u8])]) -> Vec<Run<'a>> {
                 run.bytes += buf.len();
                 run.buffers.push(buf);
             }
-            _ => runs.push(Run { offset, bytes: buf.len(), buffers: vec![buf] }),
+            _ => runs.push(WriteRun { offset, bytes: buf.len(), buffers: vec![buf] }),
         }
     }
     runs
 }
 
-/// Writes all of `buffers`, one after the other from `offset`, however the system cuts the calls.
+/// Writes all `buffers` consecutively from `offset`, continuing after short writes.
 fn write_vectored_all(
     file: &File,
     buffers: &[&[u8]],
@@ -416,28 +416,28 @@ mod tests {
     use crate::io::AlignedBuf;
     use crate::limits::BLOCK_BYTES;
 
-    fn open(dir: &Path, keeps_dsync: bool) -> OpenFile {
+    fn open(dir: &Path, honors_dsync: bool) -> OpenFile {
         let path = dir.join("file");
         let mut options = File::options();
         options.read(true).write(true).create(true).truncate(false);
         OpenFile {
             cached: options.open(&path).unwrap(),
             path,
-            keeps_dsync,
+            honors_dsync,
             direct: OnceLock::new(),
             direct_allowed: Arc::new(AtomicBool::new(true)),
         }
     }
 
     #[test]
-    fn a_write_counts_as_durable_only_where_the_flag_is_kept() {
+    fn a_write_is_durable_only_where_dsync_is_honored() {
         let dir = tempfile::tempdir().unwrap();
         let block = AlignedBuf::zeroed(BLOCK_BYTES);
         let untrusted = open(dir.path(), false);
         assert!(!untrusted.write_run(&[&block], 0, true).unwrap(), "a sync has to follow");
         let trusted = open(dir.path(), true);
-        assert!(!trusted.write_run(&[&block], 0, false).unwrap(), "nobody asked for it");
-        // Without direct I/O the write goes through the cache, wherever that is.
+        assert!(!trusted.write_run(&[&block], 0, false).unwrap(), "durability was not requested");
+        // Without direct I/O, the write is buffered on every file system.
         let durable = trusted.write_run(&[&block], 0, true).unwrap();
         assert_eq!(durable, trusted.direct_allowed.load(Ordering::Relaxed));
     }
@@ -460,13 +460,13 @@ mod tests {
     }
 
     #[test]
-    fn a_signal_during_fallocate_is_no_failure() {
+    fn fallocate_is_retried_after_a_signal() {
         let dir = tempfile::tempdir().unwrap();
         let file = open(dir.path(), true);
         let mut answers = [Err(Errno::INTR), Err(Errno::INTR), Ok(())].into_iter();
-        file.allocate_by(0, 4096, || answers.next().unwrap()).unwrap();
+        file.allocate_with(0, 4096, || answers.next().unwrap()).unwrap();
         assert_eq!(answers.len(), 0);
-        let failed = file.allocate_by(0, 4096, || Err(Errno::IO)).unwrap_err();
+        let failed = file.allocate_with(0, 4096, || Err(Errno::IO)).unwrap_err();
         assert_eq!(Errno::from_io_error(&failed), Some(Errno::IO));
     }
 }

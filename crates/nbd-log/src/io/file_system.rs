@@ -1,4 +1,4 @@
-//! The types of file systems, and which of them keep the promise of `RWF_DSYNC`.
+//! File system types, and which of them honor `RWF_DSYNC`.
 
 use std::fmt;
 use std::fs::File;
@@ -9,7 +9,7 @@ use rustix::io::retry_on_intr;
 const EXT4: i64 = 0xEF53;
 const XFS: i64 = 0x5846_5342;
 
-/// Numbers by which `statfs` names file systems that data directories are often on.
+/// The `statfs` magic numbers of common file systems.
 const NAMES: [(i64, &str); 14] = [
     (EXT4, "ext4"),
     (XFS, "xfs"),
@@ -32,15 +32,15 @@ const NAMES: [(i64, &str); 14] = [
 pub(super) struct FileSystem(i64);
 
 impl FileSystem {
-    /// That of an open file or directory.
+    /// Returns the file system of an open file or directory.
     pub(super) fn of(file: &File) -> io::Result<Self> {
         let stat = retry_on_intr(|| rustix::fs::fstatfs(file))?;
         Ok(Self(stat.f_type))
     }
 
-    /// Whether a write with `RWF_DSYNC` is on stable storage when it returns. Others may ignore the
-    /// flag without an error: virtiofs does.
-    pub(super) const fn keeps_dsync(self) -> bool {
+    /// Whether a write with `RWF_DSYNC` is known to be durable when it returns. Some file systems,
+    /// such as virtiofs, silently ignore the flag.
+    pub(super) const fn honors_dsync(self) -> bool {
         matches!(self.0, EXT4 | XFS)
     }
 }
@@ -59,20 +59,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_ext4_and_xfs_keep_the_promise() {
+    fn only_ext4_and_xfs_are_trusted_with_dsync() {
         let trusted: Vec<_> = NAMES
             .iter()
-            .filter(|(number, _)| FileSystem(*number).keeps_dsync())
+            .filter(|(number, _)| FileSystem(*number).honors_dsync())
             .map(|(_, name)| *name)
             .collect();
         assert_eq!(trusted, ["ext4", "xfs"]);
-        assert!(!FileSystem(0x1234).keeps_dsync());
+        assert!(!FileSystem(0x1234).honors_dsync());
         assert_eq!(FileSystem(0x1234).to_string(), "0x1234");
         assert_eq!(FileSystem(0x6573_5546).to_string(), "fuse");
     }
 
     #[test]
-    fn proc_is_told_from_others() {
+    fn procfs_is_identified() {
         let proc = FileSystem::of(&File::open("/proc").unwrap()).unwrap();
         assert_eq!(proc, FileSystem(0x9FA0));
     }

@@ -1,13 +1,13 @@
-//! A disk in memory that forgets what was not synced.
+//! An in-memory disk that can lose unsynced writes.
 //!
-//! It keeps two images of every file and of the directory: `live`, what a running process sees, and
-//! `durable`, what is promised to survive. [`MemoryDisk::after_crash`] gives a disk as it might be
-//! found after power was lost: the durable image plus any part of what was still under way. All of
-//! it is decided by seeds, so that a failing run can be repeated.
+//! The disk keeps two images of every file and of the directory tree. A running process sees the
+//! `live` image, and the `durable` image survives a crash. [`MemoryDisk::after_crash`] returns a
+//! possible state after power loss: the durable image plus any subset of the unsynced writes. Seeds
+//! determine every choice, so failing runs are reproducible.
 //!
-//! Faults of writes are placed by *sync points*: the calls of `sync`, `sync_dir` and
-//! `write_durable_at` of one disk, counted from 1 in the order in which they happen. Faults of
-//! reads are placed by the number of the read, or by file and offset.
+//! Write faults are scheduled by *sync point*. The sync points of a disk are its calls of `sync`,
+//! `sync_dir` and `write_durable_at`, numbered from 1. Read faults are scheduled by read number, or
+//! by file and offset.
 
 mod faults;
 mod image;
@@ -28,21 +28,21 @@ use rand::{RngExt, SeedableRng};
 use super::disk::{Disk, DiskFile, DiskLock, OpenMode, assert_aligned, assert_name};
 use faults::ReadFaults;
 use image::FileImage;
-use names::{Entry, Names};
+use names::{DirEntry, DirTree};
 
 pub use style::CrashStyle;
 
-/// A data directory in memory, with faults on demand. Clones are handles to the same disk.
+/// An in-memory data directory with fault injection. Clones are handles to the same disk.
 #[derive(Debug, Clone)]
 pub struct MemoryDisk {
-    shared: Arc<Mutex<State>>,
+    shared: Arc<Mutex<DiskState>>,
 }
 
-struct State {
+struct DiskState {
     /// Mixed into the seed of each crash.
     seed: u64,
     files: BTreeMap<u64, FileImage>,
-    names: Names,
+    names: DirTree,
     sync_points: u64,
     crash_at: Option<u64>,
     fail_sync_at: Option<u64>,
@@ -62,12 +62,12 @@ struct State {
 #[error("the memory disk has crashed, as planned")]
 struct Crashed;
 
-/// What becomes of the durability operation at hand.
-enum Fate {
+/// How the operation at a sync point ends.
+enum SyncOutcome {
     Done,
-    /// Power fails during it.
+    /// Power fails during the operation.
     Crash,
-    /// It reports an I/O error, once.
+    /// The operation fails with an I/O error; later operations succeed.
     Error,
 }
 
@@ -75,18 +75,18 @@ impl MemoryDisk {
     /// An empty disk of unlimited size without faults.
     #[must_use]
     pub fn new(seed: u64) -> Self {
-        let (files, names) = (BTreeMap::new(), Names::default());
+        let (files, names) = (BTreeMap::new(), DirTree::default());
         Self::from_parts(seed, files, names, (None, false), ReadFaults::default())
     }
 
     fn from_parts(
         seed: u64,
         files: BTreeMap<u64, FileImage>,
-        names: Names,
+        names: DirTree,
         (capacity, copies_on_write): (Option<u64>, bool),
         read_faults: ReadFaults,
     ) -> Self {
-        let state = State {
+        let state = DiskState {
             seed,
             files,
             names,
@@ -105,14 +105,14 @@ impl MemoryDisk {
         Self { shared: Arc::new(Mutex::new(state)) }
     }
 
-    /// Durability operations so far, failed ones included.
+    /// The number of sync points so far, including failed ones.
     #[must_use]
     pub fn sync_points(&self) -> u64 {
         self.shared.lock().sync_points
     }
 
-    /// Plans a loss of power during the `n`-th durability operation: it and every operation after
-    /// it fail, with an error for which [`MemoryDisk::is_crash`] is true.
+    /// Schedules a power loss at sync point `n`. From then on, every operation fails with an error
+    /// that [`MemoryDisk::is_crash`] recognizes.
     pub fn crash_at(&self, n: u64) {
         self.shared.lock().crash_at = Some(n);
     }
@@ -134,75 +134,76 @@ impl MemoryDisk {
         error.get_ref().is_some_and(|e| e.is::<Crashed>())
     }
 
-    /// Plans an I/O error of the `n`-th durability operation, once. As on a real system, what it
-    /// should have made durable stays visible but is never written, not even by a later sync.
+    /// Schedules one I/O error at sync point `n`. As on Linux, the affected data stays readable but
+    /// never becomes durable, even after a later sync.
     pub fn fail_sync_at(&self, n: u64) {
         self.shared.lock().fail_sync_at = Some(n);
     }
 
-    /// Limits the disk: writes and reservations past `bytes` of files give `StorageFull`.
+    /// Limits the total size of all files. Writes and allocations beyond it fail with
+    /// `StorageFull`.
     pub fn set_capacity(&self, bytes: u64) {
         self.shared.lock().capacity = Some(bytes);
     }
 
-    /// Has every write take new space before the old copy is given back, as on btrfs: on a disk of
-    /// limited size overwrites may fail, too.
+    /// Makes every write need new space before the old space is freed, as on btrfs. With a limited
+    /// capacity, overwrites can then fail too.
     pub fn copy_on_write(&self) {
         self.shared.lock().copies_on_write = true;
     }
 
-    /// Has the disk refuse to punch holes, as some network file systems do.
+    /// Disables hole punching, as on some network file systems.
     pub fn refuse_holes(&self) {
         self.shared.lock().punches_holes = false;
     }
 
-    /// Whether `try_read_cached_at` succeeds (the default) or always says that it would block.
+    /// Sets whether `try_read_cached_at` succeeds (the default) or always reports a cache miss.
     pub fn set_cached_reads(&self, cached: bool) {
         self.shared.lock().cached_reads = cached;
     }
 
-    /// Has `told` called before each operation that may have to wait for a real disk. A simulation
-    /// learns by this who would hold up a thread that must not wait.
-    pub fn on_wait(&self, told: fn()) {
-        self.shared.lock().on_wait = Some(told);
+    /// Calls `hook` before each operation that could block on a real disk. Simulations use the hook
+    /// to detect disk I/O on threads that must not block.
+    pub fn on_wait(&self, hook: fn()) {
+        self.shared.lock().on_wait = Some(hook);
     }
 
-    /// Flips the lowest bit of the byte at `offset`, in both images. Panics if it is not there.
+    /// Flips the lowest bit of the byte at `offset` in both images. Panics if the byte is missing.
     pub fn flip_bit(&self, name: &str, offset: u64) {
         let mut state = self.shared.lock();
         let id = state.names.file(name).expect("the file exists");
         state.file(id).flip_bit(offset);
     }
 
-    /// As [`MemoryDisk::flip_bit`], but on the way: only the next read of that byte sees it.
+    /// Like [`MemoryDisk::flip_bit`], but transient: only the next read of the byte sees the flip.
     pub fn flip_bit_once(&self, name: &str, offset: u64) {
         let mut state = self.shared.lock();
         let id = state.names.file(name).expect("the file exists");
         state.read_faults.flip_once(id, offset);
     }
 
-    /// Reads of files so far, failed ones included. Attempts that would have blocked do not count.
+    /// The number of reads so far, including failed ones but not those that would have blocked.
     #[must_use]
     pub fn reads(&self) -> u64 {
         self.shared.lock().read_faults.reads()
     }
 
-    /// Plans a flipped bit in the buffer of the `n`-th read; the file stays as it is. The page
-    /// cache keeps the flipped bit until it is written over or [`DiskFile::forget_cached`] is
-    /// called. `bit` counts from the start of the buffer, and again from there past its end.
+    /// Schedules a bit flip in the buffer of the `n`-th read, without changing the file. The page
+    /// cache keeps the flip until an overwrite or [`DiskFile::forget_cached`]. `bit` is an index
+    /// into the buffer, modulo its length in bits.
     pub fn flip_bit_in_read(&self, n: u64, bit: u64) {
         self.shared.lock().read_faults.flip_in_read(n, bit);
     }
 
-    /// From now on, reads that touch this range fail with EIO, as those of a bad sector do. Writing
-    /// a part of the range makes that part readable again. A loss of power changes nothing.
+    /// Simulates bad sectors: reads that overlap the range fail with EIO, even after a crash.
+    /// Writing part of the range makes that part readable again.
     pub fn refuse_reads(&self, name: &str, range: Range<u64>) {
         let mut state = self.shared.lock();
         let id = state.names.file(name).expect("the file exists");
         state.read_faults.refuse(id, range);
     }
 
-    /// The disk as found after a loss of power, in a style drawn from the seed.
+    /// Returns a copy of the disk after a power loss. The seed selects the [`CrashStyle`].
     #[must_use]
     pub fn after_crash(&self, seed: u64) -> Self {
         let style = match seed % 4 {
@@ -214,7 +215,7 @@ impl MemoryDisk {
         self.after_crash_as(style, seed)
     }
 
-    /// The disk as found after a loss of power. This one stays as it is.
+    /// Returns a copy of the disk after a power loss of the given style.
     #[must_use]
     pub fn after_crash_as(&self, style: CrashStyle, seed: u64) -> Self {
         let state = self.shared.lock();
@@ -227,8 +228,8 @@ impl MemoryDisk {
             .map(|(id, file)| (*id, file.after_crash(style, &mut rng)))
             .collect();
         let read_faults = state.read_faults.after_crash();
-        let room = (state.capacity, state.copies_on_write);
-        let found = Self::from_parts(rng.random(), files, names, room, read_faults);
+        let space_settings = (state.capacity, state.copies_on_write);
+        let found = Self::from_parts(rng.random(), files, names, space_settings, read_faults);
         {
             let mut found = found.shared.lock();
             (found.punches_holes, found.on_wait) = (state.punches_holes, state.on_wait);
@@ -236,17 +237,20 @@ impl MemoryDisk {
         found
     }
 
-    /// Runs one operation that may have to wait for the disk, unless power has failed.
-    fn run<T>(&self, operation: impl FnOnce(&mut State) -> io::Result<T>) -> io::Result<T> {
-        let told = self.shared.lock().on_wait;
-        if let Some(told) = told {
-            told();
+    /// Runs an operation that could block on a real disk. Fails after a crash.
+    fn run<T>(&self, operation: impl FnOnce(&mut DiskState) -> io::Result<T>) -> io::Result<T> {
+        let hook = self.shared.lock().on_wait;
+        if let Some(hook) = hook {
+            hook();
         }
-        self.run_at_once(operation)
+        self.run_nonblocking(operation)
     }
 
-    /// Runs one operation that the system answers from memory, unless power has failed.
-    fn run_at_once<T>(&self, operation: impl FnOnce(&mut State) -> io::Result<T>) -> io::Result<T> {
+    /// Runs an operation that a real kernel answers from memory. Fails after a crash.
+    fn run_nonblocking<T>(
+        &self,
+        operation: impl FnOnce(&mut DiskState) -> io::Result<T>,
+    ) -> io::Result<T> {
         let mut state = self.shared.lock();
         if state.crashed {
             return Err(io::Error::other(Crashed));
@@ -255,25 +259,25 @@ impl MemoryDisk {
     }
 }
 
-impl State {
-    /// Counts a durability operation and says how it ends. The caller carries that out.
-    fn sync_point(&mut self) -> Fate {
+impl DiskState {
+    /// Counts a sync point and returns the outcome that the caller must simulate.
+    fn sync_point(&mut self) -> SyncOutcome {
         self.sync_points += 1;
         if self.crash_at.is_some_and(|n| self.sync_points >= n) {
             self.crashed = true;
-            return Fate::Crash;
+            return SyncOutcome::Crash;
         }
         if self.fail_sync_at == Some(self.sync_points) {
-            return Fate::Error;
+            return SyncOutcome::Error;
         }
-        Fate::Done
+        SyncOutcome::Done
     }
 
     fn file(&mut self, id: u64) -> &mut FileImage {
         self.files.get_mut(&id).expect("an open file keeps its image")
     }
 
-    /// Reads, with the faults that were planned.
+    /// Reads from the live image and injects the scheduled faults.
     fn read(&mut self, id: u64, buf: &mut [u8], offset: u64) -> io::Result<()> {
         self.read_faults.start_read(id, offset, buf.len())?;
         self.file(id).read(buf, offset)?;
@@ -285,22 +289,22 @@ impl State {
         self.names.files().map(|id| self.files[&id].allocated_bytes()).sum()
     }
 
-    /// Refuses to allocate the range of this file if the disk is too small for it.
+    /// Fails if the disk lacks the space to allocate the range.
     fn check_space(&mut self, id: u64, offset: u64, len: u64) -> io::Result<()> {
         let Some(capacity) = self.capacity else { return Ok(()) };
         let wanted = self.file(id).unallocated_bytes(offset, len);
-        self.check_room(capacity, wanted)
+        self.check_capacity(capacity, wanted)
     }
 
-    /// Refuses to write the range if the disk has no room for that.
+    /// Fails if the disk lacks the space to write the range.
     fn check_write(&mut self, id: u64, offset: u64, len: u64) -> io::Result<()> {
         match self.capacity {
-            Some(capacity) if self.copies_on_write => self.check_room(capacity, len),
+            Some(capacity) if self.copies_on_write => self.check_capacity(capacity, len),
             _ => self.check_space(id, offset, len),
         }
     }
 
-    fn check_room(&self, capacity: u64, wanted: u64) -> io::Result<()> {
+    fn check_capacity(&self, capacity: u64, wanted: u64) -> io::Result<()> {
         if wanted > 0 && self.used() + wanted > capacity {
             return Err(io::ErrorKind::StorageFull.into());
         }
@@ -308,7 +312,7 @@ impl State {
     }
 }
 
-impl Fate {
+impl SyncOutcome {
     fn into_result(self) -> io::Result<()> {
         match self {
             Self::Done => Ok(()),
@@ -323,13 +327,13 @@ impl Disk for MemoryDisk {
         assert_name(name);
         self.run(|state| {
             let id = match (state.names.get(name), mode) {
-                (Some(Entry::Dir), _) => return Err(io::ErrorKind::IsADirectory.into()),
+                (Some(DirEntry::Dir), _) => return Err(io::ErrorKind::IsADirectory.into()),
                 (Some(_), OpenMode::CreateNew) => return Err(io::ErrorKind::AlreadyExists.into()),
                 (None, OpenMode::Existing) => return Err(io::ErrorKind::NotFound.into()),
-                (Some(Entry::File(id)), _) => id,
+                (Some(DirEntry::File(id)), _) => id,
                 (None, _) => {
                     let id = state.files.last_key_value().map_or(0, |(id, _)| id + 1);
-                    state.names.insert(name, Entry::File(id))?;
+                    state.names.insert(name, DirEntry::File(id))?;
                     state.files.insert(id, FileImage::default());
                     id
                 }
@@ -350,9 +354,9 @@ impl Disk for MemoryDisk {
     fn create_dir(&self, dir: &str) -> io::Result<()> {
         assert_name(dir);
         self.run(|state| match state.names.get(dir) {
-            Some(Entry::Dir) => Ok(()),
-            Some(Entry::File(_)) => Err(io::ErrorKind::AlreadyExists.into()),
-            None => state.names.insert(dir, Entry::Dir),
+            Some(DirEntry::Dir) => Ok(()),
+            Some(DirEntry::File(_)) => Err(io::ErrorKind::AlreadyExists.into()),
+            None => state.names.insert(dir, DirEntry::Dir),
         })
     }
 
@@ -367,16 +371,18 @@ impl Disk for MemoryDisk {
 
     fn sync_dir(&self, dir: &str) -> io::Result<()> {
         self.run(|state| {
-            let fate = state.sync_point();
-            if let Fate::Done = fate {
+            let outcome = state.sync_point();
+            if let SyncOutcome::Done = outcome {
                 state.names.sync(dir);
             }
-            fate.into_result()
+            outcome.into_result()
         })
     }
 
     fn space_available(&self) -> io::Result<u64> {
-        self.run_at_once(|state| Ok(state.capacity.unwrap_or(1 << 50).saturating_sub(state.used())))
+        self.run_nonblocking(|state| {
+            Ok(state.capacity.unwrap_or(1 << 50).saturating_sub(state.used()))
+        })
     }
 
     fn lock(&self, name: &str) -> io::Result<Box<dyn DiskLock>> {
@@ -415,8 +421,8 @@ struct MemoryFile {
 }
 
 impl MemoryFile {
-    /// Writes to the live image, after checking that there is room.
-    fn write(&self, state: &mut State, buf: &[u8], offset: u64) -> io::Result<()> {
+    /// Writes to the live image if the disk has enough space.
+    fn write(&self, state: &mut DiskState, buf: &[u8], offset: u64) -> io::Result<()> {
         state.check_write(self.id, offset, buf.len() as u64)?;
         state.file(self.id).write(buf, offset);
         state.read_faults.written(self.id, offset, buf.len());
@@ -426,7 +432,7 @@ impl MemoryFile {
 
 impl DiskFile for MemoryFile {
     fn len(&self) -> io::Result<u64> {
-        self.disk.run_at_once(|state| Ok(state.file(self.id).len()))
+        self.disk.run_nonblocking(|state| Ok(state.file(self.id).len()))
     }
 
     fn read_exact_at(&self, buf: &mut [u8], offset: u64) -> io::Result<()> {
@@ -434,10 +440,10 @@ impl DiskFile for MemoryFile {
     }
 
     fn try_read_cached_at(&self, buf: &mut [u8], offset: u64) -> io::Result<bool> {
-        self.disk.run_at_once(|state| {
+        self.disk.run_nonblocking(|state| {
             let file = &state.files[&self.id];
             let whole = file.len().checked_sub(offset).is_some_and(|n| n >= buf.len() as u64);
-            // A sector that cannot be read never came into the page cache.
+            // An unreadable sector cannot be in the page cache.
             let readable = state.read_faults.is_readable(self.id, offset, buf.len());
             if !state.cached_reads || !whole || !readable {
                 return Ok(false);
@@ -453,14 +459,14 @@ impl DiskFile for MemoryFile {
     fn write_durable_at(&self, buf: &[u8], offset: u64) -> io::Result<()> {
         assert_aligned(buf, offset);
         self.disk.run(|state| {
-            let fate = state.sync_point();
+            let outcome = state.sync_point();
             self.write(state, buf, offset)?;
-            match fate {
-                Fate::Done => state.file(self.id).make_durable(buf.len(), offset),
-                Fate::Error => state.file(self.id).forget_unsynced(buf.len(), offset),
-                Fate::Crash => {}
+            match outcome {
+                SyncOutcome::Done => state.file(self.id).make_durable(buf.len(), offset),
+                SyncOutcome::Error => state.file(self.id).forget_unsynced(buf.len(), offset),
+                SyncOutcome::Crash => {}
             }
-            fate.into_result()
+            outcome.into_result()
         })
     }
 
@@ -504,13 +510,13 @@ impl DiskFile for MemoryFile {
 
     fn sync(&self) -> io::Result<()> {
         self.disk.run(|state| {
-            let fate = state.sync_point();
-            match fate {
-                Fate::Done => state.file(self.id).sync(),
-                Fate::Error => state.file(self.id).forget_all_unsynced(),
-                Fate::Crash => {}
+            let outcome = state.sync_point();
+            match outcome {
+                SyncOutcome::Done => state.file(self.id).sync(),
+                SyncOutcome::Error => state.file(self.id).forget_all_unsynced(),
+                SyncOutcome::Crash => {}
             }
-            fate.into_result()
+            outcome.into_result()
         })
     }
 }
@@ -521,9 +527,9 @@ impl fmt::Debug for MemoryFile {
     }
 }
 
-impl fmt::Debug for State {
+impl fmt::Debug for DiskState {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("State")
+        f.debug_struct("DiskState")
             .field("files", &self.files.len())
             .field("sync_points", &self.sync_points)
             .field("crashed", &self.crashed)

@@ -1,4 +1,4 @@
-//! What the log's operations can fail with.
+//! Errors of the log.
 
 use std::fmt;
 use std::io;
@@ -8,7 +8,7 @@ use nbd_model::{LogIndex, ShardId};
 use super::record::{LogIdentity, LogPosition};
 use crate::limits::{SEGMENT_BYTES_MAX, SEGMENT_BYTES_MIN, SEGMENTS_MIN};
 
-/// Sizes that cannot work.
+/// Invalid log sizes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum OptionsError {
     /// The segment size is out of range or not made of whole blocks.
@@ -17,85 +17,85 @@ pub enum OptionsError {
          {SEGMENT_BYTES_MAX}"
     )]
     SegmentBytes {
-        /// The size asked for.
+        /// The configured segment size.
         given: u64,
     },
-    /// The log's bound leaves too few segments.
-    #[error("log size {given} has no room for {SEGMENTS_MIN} segments: at least {least} is needed")]
+    /// The maximum log size allows too few segments.
+    #[error("log size {given} is too small for {SEGMENTS_MIN} segments: use at least {least}")]
     LogBytesMax {
-        /// The bound asked for.
+        /// The configured maximum log size.
         given: u64,
-        /// The least that works with this segment size.
+        /// The smallest valid log size for this segment size.
         least: u64,
     },
 }
 
-/// An append that did not happen. Unless it says otherwise, nothing was written, and the writer
-/// works on.
+/// Why an append failed. Unless a variant states otherwise, nothing was written and the writer
+/// remains usable.
 #[derive(Debug, thiserror::Error)]
 pub enum AppendError {
-    /// The log is at its bound and no segment is free. Retry once a checkpoint has freed some.
+    /// The log is at its maximum size. Retry after a checkpoint has freed a segment.
     #[error("the log is full: all segments hold entries that no checkpoint covers yet")]
     Full,
-    /// The disk has no room for a new segment or, where an overwrite needs new space, for the
-    /// records. Some of them may be on disk. Retry, with the same records of each shard first, once
-    /// there is room or a checkpoint has freed a segment.
-    #[error("the disk has no room for more log")]
+    /// The disk has no space for a new segment or, with copy-on-write, for the records. Some
+    /// records may be on disk. Retry when space or a segment is free. For each shard, the retry
+    /// must begin with the same records.
+    #[error("the disk has no space left for the log")]
     NoSpace,
-    /// An entry is larger than any batch may be. Our own code keeps entries below that bound, so
-    /// this one came from a peer with other limits.
+    /// An entry does not fit in a batch. This node never creates such entries, so the entry came
+    /// from a peer with different limits.
     #[error("entry {index} of shard {shard} has {bytes} bytes of data, more than {max}")]
     TooLarge {
-        /// Its group.
+        /// The entry's shard.
         shard: ShardId,
-        /// Its index.
+        /// The entry's index.
         index: LogIndex,
-        /// Size of its data.
+        /// The size of the entry's data.
         bytes: usize,
-        /// The largest possible.
+        /// The maximum size of entry data.
         max: usize,
     },
-    /// A write failed; some of the records may be on disk and may be found by the next recovery.
-    /// The writer is of no further use.
+    /// A write failed, and the writer is now unusable. Some records may be on disk, where the next
+    /// recovery may find them.
     #[error("cannot write log file {file}")]
     Write {
         /// Name of the segment file.
         file: String,
-        /// What the disk said.
+        /// The underlying I/O error.
         source: io::Error,
     },
-    /// An earlier call ended in [`AppendError::Write`]. A disk that failed a write is never trusted
-    /// with another.
-    #[error("the log has failed before and takes no more records")]
+    /// An earlier call failed with [`AppendError::Write`]. The log never writes again after a
+    /// failed write.
+    #[error("the log accepts no more records after a failed write")]
     Failed,
 }
 
-/// A read that did not happen.
+/// Why a read from the log failed.
 #[derive(Debug, thiserror::Error)]
 pub enum LogReadError {
-    /// The segment was freed, or was never written. Impossible for a position that was live when a
-    /// pin was taken that is still held.
+    /// The segment was freed or never written. This cannot happen while the caller holds a pin that
+    /// was taken when the position was live.
     #[error("log position {position} is not in the log any more")]
     Freed {
-        /// The position asked for.
+        /// The requested position.
         position: LogPosition,
     },
-    /// The range passes the end of its segment; no entry does.
-    #[error("{len} bytes at log position {position} pass the end of a segment")]
+    /// The range crosses the end of its segment, so it is not part of an entry.
+    #[error("{len} bytes at log position {position} cross the end of a segment")]
     OutOfRange {
-        /// The position asked for.
+        /// The requested position.
         position: LogPosition,
-        /// Bytes asked for.
+        /// The requested length in bytes.
         len: usize,
     },
-    /// The bytes do not have their checksum, though they were read twice.
-    #[error("log file {file} is damaged in the {len} bytes from byte {offset} on")]
+    /// The checksum did not match, even after a second read from the disk.
+    #[error("log file {file} is damaged: checksum mismatch in {len} bytes at offset {offset}")]
     Damaged {
         /// Name of the segment file.
         file: String,
-        /// Where in the file the bytes begin.
+        /// The file offset of the damaged range.
         offset: u64,
-        /// How many there are.
+        /// The length of the damaged range.
         len: usize,
     },
     /// The disk failed.
@@ -103,7 +103,7 @@ pub enum LogReadError {
     Io {
         /// Name of the segment file.
         file: String,
-        /// What the disk said.
+        /// The underlying I/O error.
         source: io::Error,
     },
 }
@@ -119,36 +119,36 @@ impl LogReadError {
 /// Why a log could not be opened.
 #[derive(Debug, thiserror::Error)]
 pub enum LogOpenError {
-    /// The sizes asked for cannot work.
+    /// The configured sizes are invalid.
     #[error(transparent)]
     Options(#[from] OptionsError),
     /// The disk failed.
     #[error("cannot {action} {file}")]
     Io {
-        /// What was being done, as a verb.
+        /// The failed operation, as a verb.
         action: &'static str,
         /// The file or directory.
         file: String,
-        /// What the disk said.
+        /// The underlying I/O error.
         source: io::Error,
     },
-    /// Something that was acknowledged is unreadable. Cutting the log here would lose it, so this
-    /// data directory must not be served; the replica is to be rebuilt from its peers.
+    /// Acknowledged data is unreadable, and truncating the log would lose it. The node must not
+    /// serve from this data directory. Rebuild the replica from its peers.
     #[error("log file {file} is damaged at byte {offset}: expected {expected}, found {found}")]
     Damaged {
         /// The file, relative to the data directory.
         file: String,
-        /// Where in the file.
+        /// The file offset of the damage.
         offset: u64,
-        /// What had to be there.
-        expected: Finding,
-        /// What is there.
-        found: Finding,
+        /// What recovery expected at the offset.
+        expected: RecoveryFinding,
+        /// What recovery found instead.
+        found: RecoveryFinding,
     },
     /// A segment belongs to another node, cluster or data directory.
-    #[error("log file {file} belongs to {found}, this is {expected}")]
+    #[error("log file {file} belongs to data directory {found}, not to this one ({expected})")]
     Foreign {
-        /// The file.
+        /// Name of the segment file.
         file: String,
         /// The identity of this data directory.
         expected: LogIdentity,
@@ -158,7 +158,7 @@ pub enum LogOpenError {
     /// A segment was written with another format version.
     #[error("log file {file} has format version {found}, this program reads {expected}")]
     Version {
-        /// The file.
+        /// Name of the segment file.
         file: String,
         /// The version that this program reads and writes.
         expected: u32,
@@ -168,37 +168,37 @@ pub enum LogOpenError {
     /// A segment was written with another segment size.
     #[error("log file {file} was written with segments of {found} bytes, not {expected}")]
     SegmentBytes {
-        /// The file.
+        /// Name of the segment file.
         file: String,
-        /// The size asked for.
+        /// The configured segment size.
         expected: u64,
         /// The size in the file.
         found: u64,
     },
 }
 
-/// Something that recovery looked for, or came upon.
+/// What recovery expected or found at a damaged location.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Finding {
+pub enum RecoveryFinding {
     /// The header of the segment with this sequence number.
     Segment(u64),
-    /// No file with such a header.
+    /// No file has the segment's header.
     NoSegment,
-    /// A header that does not pass its checks.
+    /// An invalid segment header.
     BadSegmentHeader,
-    /// The batch with this number, whole.
+    /// The complete batch with this number.
     Batch(u64),
-    /// No batch that passes its checks, though later ones were written after it was durable.
+    /// An invalid batch that, according to later headers, was once durable.
     BadBatch,
-    /// Records as the batch header counts them.
+    /// A batch with this many records.
     Records(u32),
-    /// Records that cannot be read though the batch's checksum is right.
+    /// A malformed record in a batch with a valid checksum.
     BadRecord,
     /// A file of this many bytes.
     FileBytes(u64),
 }
 
-impl fmt::Display for Finding {
+impl fmt::Display for RecoveryFinding {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Segment(seq) => write!(f, "segment {seq}"),
@@ -207,8 +207,8 @@ impl fmt::Display for Finding {
             Self::Batch(number) => write!(f, "batch {number}"),
             Self::BadBatch => f.write_str("no valid batch"),
             Self::Records(count) => write!(f, "{count} records"),
-            Self::BadRecord => f.write_str("a record that cannot be read"),
-            Self::FileBytes(bytes) => write!(f, "{bytes} bytes of file"),
+            Self::BadRecord => f.write_str("a malformed record"),
+            Self::FileBytes(bytes) => write!(f, "a file of {bytes} bytes"),
         }
     }
 }

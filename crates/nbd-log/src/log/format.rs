@@ -1,7 +1,7 @@
-//! The bytes of the log. All integers are little-endian; all checksums are CRC32C.
+//! The on-disk format of the log. All integers are little-endian; all checksums are CRC32C.
 //!
-//! A **segment** is a file of a fixed size, prefilled with zeroes. Its first block is the header,
-//! its last one is kept free for a closing batch; batches lie between, each at a multiple of 4096.
+//! A **segment** is a fixed-size file, prefilled with zeroes. The first block is the header, and
+//! the last block is reserved for a closing batch. Each batch starts at a multiple of 4096.
 //!
 //! ```text
 //! 0        4096                                          size - 4096      size
@@ -42,15 +42,18 @@
 //! 24  u64  entry: bytes of data; hard state: commit index
 //! ```
 //!
-//! **What makes a batch valid**: both magics and checksums, and that nonce, segment, number and
-//!  block
-//! are exactly those expected at its place. So bytes of an earlier use of the file are never taken
-//! for new, and no payload can pass for a batch: it would have to hold a nonce that its writer
-//! cannot know, or a batch number that was not yet given when it was written.
+//! # Valid batches
 //!
-//! **Oldest live segment** is what lets a file be reused: files of lower sequence numbers hold
-//! nothing, whatever is in them. A file is overwritten only once a durable batch or header says so
-//! of it; where none does yet, a closing batch without records goes into the last block first.
+//! A batch is valid if magics and checksums match, and if nonce, segment, number and block are
+//! those expected at its offset. Stale bytes in a recycled file are therefore never valid. A
+//! payload cannot imitate a batch either. It would need a nonce that clients cannot know, or a
+//! batch number that was not yet assigned.
+//!
+//! # Reusing files
+//!
+//! Recovery ignores files with a sequence number below the oldest live segment. The writer
+//! overwrites a file only after a durable batch or header has excluded it in this way. If none has,
+//! the writer first appends an empty closing batch, for which the last block is reserved.
 
 use nbd_model::{LogIndex, ShardId, Term};
 
@@ -59,13 +62,13 @@ use crate::checksum::crc32c;
 use crate::io::AlignedBuf;
 use crate::limits::{BATCH_BYTES_MAX, BLOCK_BYTES};
 
-/// Version of the format above. 1 is the first.
+/// The version of the on-disk format, starting at 1.
 pub const FORMAT_VERSION: u32 = 1;
 
-/// Bytes that a batch spends before its records.
+/// The size of an encoded batch header.
 pub const BATCH_HEADER_BYTES: usize = CHECKED_BYTES + 4;
 
-/// Bytes that a record spends before its data.
+/// The size of an encoded record header.
 pub const RECORD_HEADER_BYTES: usize = 32;
 
 const SEGMENT_MAGIC: u64 = u64::from_le_bytes(*b"CBLOGSEG");
@@ -73,19 +76,19 @@ const BATCH_MAGIC: u64 = u64::from_le_bytes(*b"CBLOGBAT");
 const TYPE_HARD_STATE: u8 = 1;
 const TYPE_ENTRY: u8 = 2;
 
-/// Bytes under the checksum of either header.
+/// The number of bytes that the checksum of a segment or batch header covers.
 const CHECKED_BYTES: usize = 64;
 
-/// The header of a segment, see the module's drawing.
+/// The header of a segment. The module documentation shows the layout.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SegmentHeader {
-    /// Sequence number of this use of the file.
+    /// The segment's sequence number. A recycled file gets a new one.
     pub seq: u64,
-    /// Random number of this use of the file.
+    /// A random number that distinguishes this use of the file from earlier uses.
     pub nonce: u64,
-    /// Number of its first batch.
+    /// The number of the segment's first batch.
     pub first_batch: u64,
-    /// Oldest live segment when it was begun. `oldest_live <= seq`.
+    /// The oldest live segment when this header was written. `oldest_live <= seq`.
     pub oldest_live: u64,
     /// Identity of the data directory.
     pub identity: u64,
@@ -93,19 +96,19 @@ pub struct SegmentHeader {
     pub segment_bytes: u64,
 }
 
-/// What the first block of a segment file turned out to be.
+/// The result of parsing the first block of a segment file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ParsedSegmentHeader {
     /// A header in this format.
     Valid(SegmentHeader),
-    /// A header with a right checksum in another format version.
+    /// A header with a valid checksum but another format version.
     OtherVersion(u32),
     /// Anything else: blank, torn or damaged.
     Invalid,
 }
 
 impl SegmentHeader {
-    /// The header's block.
+    /// Encodes the header, padded to one block.
     #[must_use]
     pub fn encode(&self) -> AlignedBuf {
         let mut block = AlignedBuf::with_capacity(BLOCK_BYTES);
@@ -129,10 +132,10 @@ impl SegmentHeader {
         block
     }
 
-    /// Reads a header from at least its first 68 bytes.
+    /// Parses a header from the first 68 bytes.
     #[must_use]
     pub fn parse(bytes: &[u8]) -> ParsedSegmentHeader {
-        if !is_checked(bytes, SEGMENT_MAGIC) {
+        if !is_valid_header(bytes, SEGMENT_MAGIC) {
             return ParsedSegmentHeader::Invalid;
         }
         let version = u32_at(bytes, 8);
@@ -151,31 +154,31 @@ impl SegmentHeader {
     }
 }
 
-/// The header of a batch, see the module's drawing.
+/// The header of a batch. The module documentation shows the layout.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct BatchHeader {
-    /// Nonce of its segment.
+    /// The nonce of the containing segment.
     pub nonce: u64,
-    /// Sequence number of its segment.
+    /// The sequence number of the containing segment.
     pub segment_seq: u64,
-    /// Its number. `number > synced_through`.
+    /// The batch number. `number > synced_through`.
     pub number: u64,
     /// Number of the last batch known durable when this one was issued.
     pub synced_through: u64,
-    /// Oldest live segment when it was issued. `oldest_live <= segment_seq`.
+    /// The oldest live segment when the batch was issued. `oldest_live <= segment_seq`.
     pub oldest_live: u64,
-    /// Block in the segment at which it starts, at least 1.
+    /// The block of the segment at which the batch starts, at least 1.
     pub block: u32,
     /// Number of records.
     pub records: u32,
-    /// Bytes of all records.
+    /// Total size of the records.
     pub body_bytes: u32,
     /// Checksum of all records.
     pub body_crc: u32,
 }
 
 impl BatchHeader {
-    /// The header's bytes.
+    /// Encodes the header and its checksum.
     #[must_use]
     pub fn encode(&self) -> [u8; BATCH_HEADER_BYTES] {
         let mut bytes = [0; BATCH_HEADER_BYTES];
@@ -199,11 +202,11 @@ impl BatchHeader {
         bytes
     }
 
-    /// Reads a header from at least its first 68 bytes. `None` if magic or checksum are wrong, or
-    /// if it claims more than a batch may have.
+    /// Parses a header from the first 68 bytes. Returns `None` if the magic or checksum is wrong,
+    /// or if the batch would exceed the size limit.
     #[must_use]
     pub fn parse(bytes: &[u8]) -> Option<Self> {
-        if !is_checked(bytes, BATCH_MAGIC) {
+        if !is_valid_header(bytes, BATCH_MAGIC) {
             return None;
         }
         let header = Self {
@@ -233,7 +236,7 @@ impl BatchHeader {
     }
 }
 
-/// Bytes that a batch with records of `body_bytes` takes on disk.
+/// The on-disk size of a batch whose records total `body_bytes`.
 #[must_use]
 pub const fn batch_bytes(body_bytes: usize) -> usize {
     body_bytes.saturating_add(BATCH_HEADER_BYTES + BLOCK_BYTES - 1) / BLOCK_BYTES * BLOCK_BYTES
@@ -249,7 +252,7 @@ impl Record<'_> {
         }
     }
 
-    /// Appends the record, and returns the offset in `buf` of an entry's data, or else of the
+    /// Appends the record to `buf`. Returns the offset of an entry's data, or of a hard state's
     /// record.
     pub(super) fn encode(&self, buf: &mut AlignedBuf) -> usize {
         let start = buf.len();
@@ -279,8 +282,9 @@ impl Record<'_> {
     }
 }
 
-/// Takes one record off the front of a batch's records. Returns it, the offset in `body` of an
-/// entry's data or else of the record, and the record's whole length; `None` if it cannot be read.
+/// Parses the first record in `body`, or returns `None` if it is malformed.
+///
+/// Returns the record, the offset of an entry's data (0 for a hard state), and the encoded length.
 #[must_use]
 pub fn parse_record(body: &[u8]) -> Option<(ScannedRecord<'_>, usize, usize)> {
     let header = body.get(..RECORD_HEADER_BYTES)?;
@@ -303,8 +307,8 @@ pub fn parse_record(body: &[u8]) -> Option<(ScannedRecord<'_>, usize, usize)> {
     }
 }
 
-/// True if the bytes begin with this magic and their header checksum is right.
-fn is_checked(bytes: &[u8], magic: u64) -> bool {
+/// Whether the bytes start with `magic` and have a valid header checksum.
+fn is_valid_header(bytes: &[u8], magic: u64) -> bool {
     bytes.len() >= CHECKED_BYTES + 4
         && u64_at(bytes, 0) == magic
         && u32_at(bytes, CHECKED_BYTES) == crc32c(&bytes[..CHECKED_BYTES])

@@ -12,10 +12,10 @@ pub struct LogOptions {
     /// Size of a segment file. Fixed for the life of a data directory. Default 64 MiB; a multiple
     /// of 4096, from [`SEGMENT_BYTES_MIN`] to [`SEGMENT_BYTES_MAX`].
     pub segment_bytes: u64,
-    /// Most bytes that segment files may take, spares included. At least [`SEGMENTS_MIN`] segments.
-    /// A lower value than before removes files as soon as nothing needs them.
+    /// Maximum total size of the segment files, including spares. At least [`SEGMENTS_MIN`]
+    /// segments. If the value is lowered, surplus files are removed once they are unused.
     pub log_bytes_max: u64,
-    /// Most bytes of entry data kept in memory for readers. Default 64 MiB; 0 keeps nothing.
+    /// Maximum size of the entry cache for readers. Default 64 MiB; 0 disables the cache.
     pub cache_bytes_max: usize,
 }
 
@@ -26,7 +26,7 @@ impl Default for LogOptions {
 }
 
 impl LogOptions {
-    /// Refuses sizes that cannot work.
+    /// Checks that the sizes are within their limits.
     pub fn validate(&self) -> Result<(), OptionsError> {
         let Self { segment_bytes, log_bytes_max, .. } = *self;
         if !(SEGMENT_BYTES_MIN..=SEGMENT_BYTES_MAX).contains(&segment_bytes)
@@ -41,12 +41,12 @@ impl LogOptions {
         Ok(())
     }
 
-    /// Most data that one entry may carry: [`ENTRY_BYTES_MAX`], or less if a segment is so small
-    /// that such an entry would not fit between its header and its closing block.
+    /// Maximum data in one entry. This is [`ENTRY_BYTES_MAX`], unless less fits between a segment's
+    /// header and its closing block.
     #[must_use]
     pub fn entry_bytes_max(&self) -> usize {
         let overhead = 2 * BLOCK_BYTES + BATCH_HEADER_BYTES + RECORD_HEADER_BYTES;
-        let room = self.segment_bytes.saturating_sub(overhead as u64);
-        usize::try_from(room).unwrap_or(usize::MAX).min(ENTRY_BYTES_MAX)
+        let capacity = self.segment_bytes.saturating_sub(overhead as u64);
+        usize::try_from(capacity).unwrap_or(usize::MAX).min(ENTRY_BYTES_MAX)
     }
 }

@@ -1,4 +1,4 @@
-//! The life of segment files: spare, active, sealed, freed, spare again.
+//! The lifecycle of segment files: spare, active, sealed, freed, and spare again.
 //!
 //! ```text
 //!             prepare_spare           LogWriter rotates        LogWriter rotates away
@@ -7,16 +7,23 @@
 //!                              └──────── waiting, until older pins are gone ◀───────┘
 //! ```
 //!
-//! **Retention.** What is covered, that is on stable storage elsewhere, is freed unless somebody
-//! asked to retain it, so that followers can be sent it. It gives way, oldest first, as soon as the
-//! writer finds no other room: a log full of what is merely nice to have never stops a write.
+//! # Retention
 //!
-//! **Pins.** The pool holds one token (an `Arc`) for the present epoch, and a pin is a clone of it.
-//! Freeing segments ends the epoch: they wait together with its token. They become spares once
-//! nobody else holds the token *and* everything freed before them has become spare. A pin taken
-//! before they were freed is of their epoch or an older one: the first condition covers the former,
-//! the second the latter. A token whose epoch has ended can only be cloned from a pin, so a count
-//! that has fallen to one stays there.
+//! A record is *covered* once a checkpoint has stored its effect durably. Covered segments are
+//! freed unless a shard retains them for its followers. When the writer runs out of space, it
+//! evicts retained segments, oldest first. Retention therefore never blocks a write.
+//!
+//! # Pins
+//!
+//! Pins use epoch-based reclamation. The pool holds a token (an `Arc`) for the current epoch, and a
+//! pin is a clone of the token. Freeing segments ends the epoch, and the freed segments wait with
+//! its token. They become spares when two conditions hold:
+//!
+//! 1. No pin holds the token. This protects pins of the same epoch.
+//! 2. All segments that were freed earlier have become spares. This protects older pins.
+//!
+//! The token of an ended epoch can only be cloned from a pin. Once its reference count has dropped
+//! to one, the count cannot rise again.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
@@ -35,16 +42,17 @@ use crate::limits::SCAN_BYTES;
 /// Directory of the segment files.
 pub(super) const LOG_DIR: &str = "log";
 
-/// The segment files of a log. Shared by the writer, the readers and whoever takes checkpoints; a
-/// lock around a leaf, held across no I/O.
+/// The segment files of a log, shared by the writer, the readers and the checkpoint thread. The
+/// state has a leaf lock that is never held during I/O.
 pub struct SegmentPool {
     disk: Arc<dyn Disk>,
     options: LogOptions,
-    state: Mutex<State>,
-    /// Held while a file is made, so that writer and background thread do not each make one.
+    state: Mutex<PoolState>,
+    /// Held while creating a file, so that the writer and a background thread do not both create
+    /// one.
     creating: Mutex<()>,
-    /// Last durable hard state of each shard since the log was opened. Noted before the batch after
-    /// it is written.
+    /// Each shard's last durable hard state since the log was opened. The writer updates this map
+    /// before it writes the next batch.
     hard_states: Mutex<BTreeMap<ShardId, HardState>>,
 }
 
@@ -59,45 +67,45 @@ pub(super) struct Segment {
     pub(super) seq: u64,
     pub(super) name: Arc<str>,
     pub(super) file: Arc<dyn DiskFile>,
-    /// Lowest and highest index of each shard that has entries here. The highest may be that of a
-    /// later segment: see [`keep_together`].
-    pub(super) indexes: Indexes,
+    /// The lowest and highest index of each shard in this segment. [`keep_together`] may raise the
+    /// highest index to that of a later segment.
+    pub(super) indexes: IndexRanges,
 }
 
 /// Lowest and highest index by shard.
-pub(super) type Indexes = BTreeMap<ShardId, (LogIndex, LogIndex)>;
+pub(super) type IndexRanges = BTreeMap<ShardId, (LogIndex, LogIndex)>;
 
-/// Hard states as of some moment, see [`SegmentPool::hard_states`].
+/// A snapshot of the hard states; see [`SegmentPool::hard_states`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct HardStates {
-    /// The last one of each shard that was written since the log was opened.
+    /// Each shard's last hard state written since the log was opened.
     pub states: BTreeMap<ShardId, HardState>,
-    /// The segment that was active then: it and all after it may hold newer ones.
+    /// The active segment at the time. This segment and later ones may hold newer hard states.
     active: u64,
 }
 
-/// A file that may be written over.
-pub(super) struct Spare {
+/// A segment file that is available for reuse.
+pub(super) struct SpareSegment {
     pub(super) name: Arc<str>,
     pub(super) file: Arc<dyn DiskFile>,
-    /// Sequence number of its last use, `None` if it was never used. Written over or removed only
-    /// once a durable batch or header names a higher one as the oldest that is live.
+    /// The sequence number of the file's last use, if any. The file is overwritten or removed only
+    /// after a durable batch or header records a newer oldest live segment.
     pub(super) last_seq: Option<u64>,
 }
 
 /// The segment files that recovery found.
-pub(super) struct FoundSegments {
+pub(super) struct RecoveredSegments {
     /// In order; the last one is active.
     pub(super) live: VecDeque<Segment>,
-    /// End of the last batch in the active segment. 0 without one.
+    /// End of the last batch in the active segment, or 0 if no segment is active.
     pub(super) active_end: u64,
-    pub(super) spares: Vec<Spare>,
-    /// Number that no file has yet.
+    pub(super) spares: Vec<SpareSegment>,
+    /// The next unused file number.
     pub(super) next_file: u64,
 }
 
-/// Where a position lies.
-pub(super) struct Place {
+/// The file and offset of a log position.
+pub(super) struct FileLocation {
     pub(super) name: Arc<str>,
     pub(super) file: Arc<dyn DiskFile>,
     pub(super) offset: u64,
@@ -109,42 +117,41 @@ pub(super) enum TakeError {
     Io { file: String, source: io::Error },
 }
 
-struct State {
+struct PoolState {
     /// For each shard, the index above which entries are retained though they are covered.
     retained: BTreeMap<ShardId, LogIndex>,
-    /// For each shard, the last entry that is on stable storage elsewhere.
+    /// For each shard, the last entry that a checkpoint covers.
     covered: BTreeMap<ShardId, LogIndex>,
-    /// No segment before this one holds a hard state that is not on stable storage elsewhere.
+    /// A checkpoint covers all hard states in segments below this sequence number.
     covered_before: u64,
     /// Consecutive sequence numbers; the last one is active, the others are sealed.
     live: VecDeque<Segment>,
-    /// End of the last batch in the active segment. 0 without one.
+    /// End of the last batch in the active segment, or 0 if no segment is active.
     active_end: u64,
-    /// Oldest live segment as the last durable batch or header names it.
+    /// The oldest live segment according to the last durable batch or header.
     recorded_oldest: u64,
-    /// Freed, oldest first, each group with the token of the epoch that its freeing ended.
-    waiting: VecDeque<Waiting>,
-    spares: Vec<Spare>,
-    /// Token of the present epoch.
+    /// Freed segments that may still be pinned, grouped by epoch, oldest first.
+    waiting: VecDeque<FreedSegments>,
+    spares: Vec<SpareSegment>,
+    /// The token of the current epoch.
     epoch: Arc<()>,
-    /// Files that exist or are being made: live, waiting and spare ones, those being made or
-    /// removed, and those that the writer has just taken. More than the log's size allows only if
-    /// that was larger before: see `remove_surplus`.
+    /// The number of files, including those being created, being removed or held by the writer.
+    /// Exceeds the limit only after the log size was lowered; see `remove_surplus`.
     files: u64,
-    /// Number that no file has yet.
+    /// The next unused file number.
     next_file: u64,
 }
 
-struct Waiting {
+struct FreedSegments {
     epoch: Arc<()>,
     segments: Vec<Segment>,
 }
 
 impl SegmentPool {
-    pub(super) fn new(disk: Arc<dyn Disk>, options: LogOptions, found: FoundSegments) -> Self {
-        let FoundSegments { live, active_end, spares, next_file } = found;
+    pub(super) fn new(disk: Arc<dyn Disk>, options: LogOptions, found: RecoveredSegments) -> Self {
+        let RecoveredSegments { live, active_end, spares, next_file } = found;
         let files = (live.len() + spares.len()) as u64;
-        let state = State {
+        let state = PoolState {
             retained: BTreeMap::new(),
             covered: BTreeMap::new(),
             covered_before: 0,
@@ -161,12 +168,11 @@ impl SegmentPool {
         Self { disk, options, state: Mutex::new(state), creating, hard_states }
     }
 
-    /// Makes sure that the writer finds a spare segment, unless the log is at its bound: prefills
-    /// one if there is none. Removes files that are too many since the log's bound was lowered.
-    /// Takes as long as writing a segment; meant for a background thread, often. Returns true if it
-    /// made one.
+    /// Prefills a spare segment if there is none and the log is below its maximum size. Returns
+    /// true if it created a spare. Also removes surplus files after the maximum size was lowered.
     ///
-    /// An error leaves the log as it was; `StorageFull` is worth a retry, others are not.
+    /// Call this regularly from a background thread, because it may write a whole segment. An error
+    /// leaves the log unchanged. Only `StorageFull` is worth a retry.
     pub fn prepare_spare(&self) -> io::Result<bool> {
         let _creating = self.creating.lock();
         self.remove_surplus()?;
@@ -181,9 +187,10 @@ impl SegmentPool {
         Ok(true)
     }
 
-    /// Notes what need not be in the log any more, and frees nothing yet: every entry at or below
-    /// the index given for its shard, and these hard states with all before them, are on stable
-    /// storage elsewhere. The next recovery may not find them here.
+    /// Marks records as covered by a checkpoint, without freeing segments yet.
+    ///
+    /// This applies to each shard's entries up to its index in `covered`, and to all hard states up
+    /// to `hard_states`. The next recovery may no longer find these records in the log.
     pub fn cover(&self, covered: &BTreeMap<ShardId, LogIndex>, hard_states: &HardStates) {
         let mut state = self.state.lock();
         for (&shard, &index) in covered {
@@ -193,8 +200,8 @@ impl SegmentPool {
         state.covered_before = state.covered_before.max(hard_states.active);
     }
 
-    /// As [`SegmentPool::cover`], and frees the oldest sealed segments as long as all in them is
-    /// covered and none of it is retained. Returns how many that were.
+    /// Calls [`SegmentPool::cover`], then frees the oldest sealed segments that are fully covered
+    /// and not retained. Returns the number of freed segments.
     pub fn free_through(
         &self,
         covered: &BTreeMap<ShardId, LogIndex>,
@@ -208,8 +215,8 @@ impl SegmentPool {
         freed
     }
 
-    /// Whether [`SegmentPool::free_through`] of these indexes would free anything, were all hard
-    /// states on stable storage elsewhere.
+    /// Whether [`SegmentPool::free_through`] would free a segment with these indexes, assuming that
+    /// all hard states are covered.
     #[must_use]
     pub fn could_free(&self, covered: &BTreeMap<ShardId, LogIndex>) -> bool {
         let state = self.state.lock();
@@ -224,15 +231,15 @@ impl SegmentPool {
             })
     }
 
-    /// Asks to keep the shard's entries above this index, though they may be covered; `LogIndex` of
-    /// `u64::MAX` asks for nothing, as is so at first. They go all the same when the writer finds
-    /// no other room; see [`SegmentPool::first_kept`].
+    /// Retains the shard's entries above this index even if they are covered. The default,
+    /// `u64::MAX`, retains nothing. The writer evicts retained entries when it runs out of space;
+    /// see [`SegmentPool::first_kept`].
     pub fn retain(&self, shard: ShardId, above: LogIndex) {
         self.state.lock().retained.insert(shard, above);
     }
 
-    /// The lowest index from which on the shard's entries are in live segments without a gap:
-    /// entries below it may be gone. `None` if it has none there.
+    /// The first index of the shard's newest contiguous run of entries in live segments. Earlier
+    /// entries may have been freed. Returns `None` if the shard has no live entries.
     #[must_use]
     pub fn first_kept(&self, shard: ShardId) -> Option<LogIndex> {
         let state = self.state.lock();
@@ -247,14 +254,20 @@ impl SegmentPool {
         Some(first)
     }
 
-    /// The shard's entries before this position are void: they are kept for nobody, whatever their
-    /// index. `behind` is the lowest and highest index of its entries behind the position in the
-    /// same segment; nothing of the shard may be on its way to the log.
-    pub fn void(&self, shard: ShardId, before: LogPosition, behind: Option<(LogIndex, LogIndex)>) {
+    /// Discards the shard's entries before a position, regardless of their index.
+    ///
+    /// `remaining` is the index range of the shard's entries after the position in the same
+    /// segment. The shard must have no append in flight.
+    pub fn void(
+        &self,
+        shard: ShardId,
+        before: LogPosition,
+        remaining: Option<(LogIndex, LogIndex)>,
+    ) {
         let cut = before.0 / self.options.segment_bytes;
         let mut state = self.state.lock();
         for segment in state.live.iter_mut().filter(|segment| segment.seq <= cut) {
-            let left = behind.filter(|_| segment.seq == cut);
+            let left = remaining.filter(|_| segment.seq == cut);
             match left {
                 Some(indexes) => segment.indexes.insert(shard, indexes),
                 None => segment.indexes.remove(&shard),
@@ -262,12 +275,11 @@ impl SegmentPool {
         }
     }
 
-    /// All entries of the shard that are in the log are void, and the next ones begin at the first
-    /// index again. Nothing of the shard may be on its way to the log.
+    /// Discards all entries of the shard, whose log then restarts at the first index. The shard
+    /// must have no append in flight.
     pub fn forget(&self, shard: ShardId) {
         let mut state = self.state.lock();
-        // Else new entries would count as covered up to the old index, and could be freed too
-        // early.
+        // Otherwise new entries up to the old index would count as covered and be freed too early.
         state.covered.remove(&shard);
         state.retained.remove(&shard);
         for segment in &mut state.live {
@@ -275,8 +287,8 @@ impl SegmentPool {
         }
     }
 
-    /// Whether the log is half full and its oldest segment stays because of entries of this shard
-    /// that nothing covers: copies of them at the end of the log would let it go.
+    /// Whether the log is at least half full and this shard's uncovered entries prevent freeing the
+    /// oldest segment. Copying these entries to the end of the log would release the segment.
     #[must_use]
     pub fn is_held_up_by(&self, shard: ShardId) -> bool {
         let state = self.state.lock();
@@ -289,8 +301,8 @@ impl SegmentPool {
                 .is_some_and(|(_, highest)| *highest > covered)
     }
 
-    /// The shard's entries above `applied` that count lie at `from` or behind: others above it, in
-    /// segments before, were superseded or copied, and keep nothing.
+    /// Records that the shard's current entries above `applied` are at or after `from`. In earlier
+    /// segments, entries above `applied` were superseded or copied and no longer prevent freeing.
     pub fn tail_begins(&self, shard: ShardId, applied: LogIndex, from: LogPosition) {
         let first = from.0 / self.options.segment_bytes;
         let mut state = self.state.lock();
@@ -303,8 +315,10 @@ impl SegmentPool {
         }
     }
 
-    /// Where the next batch will lie, or before. The data of every entry in the log begins at this
-    /// position or before it (at it only if there is none), and that of every later one behind it.
+    /// A lower bound for the position of the next batch.
+    ///
+    /// The data of existing entries starts before this position, or at it if the data is empty. The
+    /// data of future entries starts after it.
     #[must_use]
     pub fn next_position(&self) -> LogPosition {
         let state = self.state.lock();
@@ -312,16 +326,16 @@ impl SegmentPool {
         LogPosition(active * self.options.segment_bytes + state.active_end)
     }
 
-    /// Turns freed segments into spares as far as pins allow. Freeing and preparing do the same;
-    /// this is for when nothing else happens. Returns the number of spares.
+    /// Turns freed segments that are no longer pinned into spares, and returns the number of
+    /// spares. Freeing and preparing segments also do this, so only an idle log needs the call.
     pub fn release(&self) -> usize {
         let mut state = self.state.lock();
         state.release();
         state.spares.len()
     }
 
-    /// Bytes of log that no checkpoint covers: whole sealed segments and what is written of the
-    /// active one.
+    /// Bytes of log that no checkpoint covers: whole sealed segments, plus the written part of the
+    /// active segment.
     #[must_use]
     pub fn live_bytes(&self) -> u64 {
         let state = self.state.lock();
@@ -329,23 +343,23 @@ impl SegmentPool {
         sealed as u64 * self.options.segment_bytes + state.active_end
     }
 
-    /// Bytes of log that are only kept because somebody asked to retain them: room that the writer
-    /// has when it needs it.
+    /// Bytes of log that are covered and only retained. The writer can reclaim this space.
     #[must_use]
     pub fn retained_bytes(&self) -> u64 {
         self.state.lock().covered_segments() as u64 * self.options.segment_bytes
     }
 
-    /// Last hard state of each shard that was written, durably, since the log was opened: what a
-    /// checkpoint has to hold before it frees segments.
+    /// Each shard's last durable hard state since the log was opened. A checkpoint must store these
+    /// hard states before it frees segments.
     #[must_use]
     pub fn hard_states(&self) -> HardStates {
-        // The segment first: a hard state that is not noted yet lies in it or behind.
+        // Read the active segment first: any hard state missing from the map is in this segment or
+        // a later one.
         let active = self.state.lock().live.back().map_or(0, |segment| segment.seq);
         HardStates { states: self.hard_states.lock().clone(), active }
     }
 
-    pub(super) fn note_hard_state(&self, shard: ShardId, hard_state: HardState) {
+    pub(super) fn record_hard_state(&self, shard: ShardId, hard_state: HardState) {
         self.hard_states.lock().insert(shard, hard_state);
     }
 
@@ -355,20 +369,20 @@ impl SegmentPool {
         self.state.lock().files * self.options.segment_bytes
     }
 
-    /// Most bytes that segment files may take.
+    /// The maximum total size of the segment files.
     #[must_use]
     pub const fn bytes_max(&self) -> u64 {
         self.options.log_bytes_max
     }
 
-    /// Segments that ordinary writes leave alone, see [`super::LogWriter::append_ordinary`]: a
-    /// quarter of the log.
+    /// The number of segments that [`super::LogWriter::append_ordinary`] may not use: a quarter of
+    /// the log.
     #[must_use]
     pub fn reserve(&self) -> u64 {
         (self.files_max() / 4).max(1)
     }
 
-    /// Most bytes of log that ordinary writes fill.
+    /// The maximum log size without the reserve.
     #[must_use]
     pub fn ordinary_bytes_max(&self) -> u64 {
         self.options.log_bytes_max - self.reserve() * self.options.segment_bytes
@@ -389,7 +403,11 @@ impl SegmentPool {
     }
 
     /// Finds the file that holds `len` bytes from `position`.
-    pub(super) fn locate(&self, position: LogPosition, len: usize) -> Result<Place, LogReadError> {
+    pub(super) fn locate(
+        &self,
+        position: LogPosition,
+        len: usize,
+    ) -> Result<FileLocation, LogReadError> {
         let size = self.options.segment_bytes;
         let (seq, offset) = (position.0 / size, position.0 % size);
         if offset + len as u64 > size {
@@ -397,7 +415,11 @@ impl SegmentPool {
         }
         let state = self.state.lock();
         let segment = state.segment(seq).ok_or(LogReadError::Freed { position })?;
-        Ok(Place { name: Arc::clone(&segment.name), file: Arc::clone(&segment.file), offset })
+        Ok(FileLocation {
+            name: Arc::clone(&segment.name),
+            file: Arc::clone(&segment.file),
+            offset,
+        })
     }
 
     /// Sequence number of the oldest live segment, `None` in a log that was never written.
@@ -405,17 +427,17 @@ impl SegmentPool {
         self.state.lock().live.front().map(|segment| segment.seq)
     }
 
-    /// Takes `count` spares so that `leaving` segments can still be taken, making files where there
-    /// are too few and the bound allows it. All or none. The longest unused come first.
+    /// Takes `count` spares or none, least recently used first, while keeping `reserved` segments
+    /// available. Creates missing files if the size limit allows.
     pub(super) fn take_spares(
         &self,
         count: usize,
-        leaving: u64,
-    ) -> Result<VecDeque<Spare>, TakeError> {
+        reserved: u64,
+    ) -> Result<VecDeque<SpareSegment>, TakeError> {
         {
             let mut state = self.state.lock();
-            let room = usize::try_from(self.files_max() - leaving).unwrap_or(usize::MAX);
-            if !state.shrink_live(room.saturating_sub(count)) {
+            let live_max = usize::try_from(self.files_max() - reserved).unwrap_or(usize::MAX);
+            if !state.shrink_live(live_max.saturating_sub(count)) {
                 return Err(TakeError::Full);
             }
             if let Some(spares) = state.take(count) {
@@ -431,26 +453,26 @@ impl SegmentPool {
                 }
                 let missing = count - state.spares.len();
                 if state.files + missing as u64 > self.files_max() {
-                    if state.give_way(missing) {
+                    if state.evict(missing) {
                         continue;
                     }
                     return Err(TakeError::Full);
                 }
             }
             if let Err((file, source)) = self.create_spare()
-                && (!is_out_of_space(&source) || !self.state.lock().give_way(1))
+                && (!is_out_of_space(&source) || !self.state.lock().evict(1))
             {
                 return Err(TakeError::Io { file, source });
             }
         }
     }
 
-    /// Whether a durable batch or header says that nothing in the spare counts any more.
-    pub(super) fn is_recorded_free(&self, spare: &Spare) -> bool {
+    /// Whether a durable batch or header records the spare as freed.
+    pub(super) fn is_recorded_free(&self, spare: &SpareSegment) -> bool {
         self.state.lock().is_recorded_free(spare)
     }
 
-    /// Makes a segment the active one. Its header is durable, and names the oldest live segment.
+    /// Makes a segment active. Its header, which records `oldest_live`, must already be durable.
     pub(super) fn activate(&self, segment: Segment, end: u64, oldest_live: u64) {
         let mut state = self.state.lock();
         let follows = state.live.back().is_none_or(|last| last.seq + 1 == segment.seq);
@@ -460,14 +482,13 @@ impl SegmentPool {
         state.recorded_oldest = oldest_live;
     }
 
-    /// Entries with these indexes are about to be written.
-    pub(super) fn note_append(&self, indexes: &Indexes) {
+    /// Prepares for an append of entries with these indexes; see [`keep_together`].
+    pub(super) fn prepare_append(&self, indexes: &IndexRanges) {
         keep_together(&mut self.state.lock().live, indexes);
     }
 
-    /// Notes what a durable batch brought into the active segment, and which segment it names as
-    /// the oldest live one.
-    pub(super) fn note_batch(&self, indexes: &Indexes, end: u64, oldest_live: u64) {
+    /// Records a durable batch in the active segment: its indexes, its end and its `oldest_live`.
+    pub(super) fn record_batch(&self, indexes: &IndexRanges, end: u64, oldest_live: u64) {
         let mut state = self.state.lock();
         state.active_end = end;
         state.recorded_oldest = oldest_live;
@@ -482,13 +503,14 @@ impl SegmentPool {
         self.options.log_bytes_max / self.options.segment_bytes
     }
 
-    /// Removes files above the bound, which was higher when they were made. What is merely retained
-    /// gives way. What is not covered yet, or may still be read, is removed by a later call.
+    /// Removes surplus files after the size limit was lowered, evicting retained segments if
+    /// needed. Uncovered or pinned segments are left for a later call.
     fn remove_surplus(&self) -> io::Result<()> {
         loop {
             let surplus = self.state.lock().take_surplus(self.files_max());
             let Some(spare) = surplus else { return Ok(()) };
-            // Not synced: a file that is back after a crash is a spare, and is removed again.
+            // No sync is needed: a file that reappears after a crash is a spare, and is removed
+            // again.
             let removed = self.disk.remove(&spare.name);
             let mut state = self.state.lock();
             if let Err(error) = removed {
@@ -499,7 +521,7 @@ impl SegmentPool {
         }
     }
 
-    /// Makes a spare. The caller holds `creating` and has checked the bound.
+    /// Creates a spare. The caller holds `creating` and has checked the size limit.
     fn create_spare(&self) -> Result<(), (String, io::Error)> {
         let number = {
             let mut state = self.state.lock();
@@ -511,12 +533,12 @@ impl SegmentPool {
         let name = format!("{LOG_DIR}/{number:06}.seg");
         match self.create_file(&unfinished, &name) {
             Ok(file) => {
-                let spare = Spare { name: name.into(), file, last_seq: None };
+                let spare = SpareSegment { name: name.into(), file, last_seq: None };
                 self.state.lock().spares.push(spare);
                 Ok(())
             }
             Err(error) => {
-                // What cannot be removed now is removed when the log is opened next.
+                // If the removal fails, the next recovery removes the file.
                 _ = self.disk.remove(&unfinished);
                 self.state.lock().files -= 1;
                 Err((name, error))
@@ -524,9 +546,9 @@ impl SegmentPool {
         }
     }
 
-    /// Writes a whole segment of zeroes: the first real write to a block that is only reserved
-    /// would pay for a change of metadata, twice the time of a plain overwrite. The name that
-    /// counts comes last, so that a file of that name is always complete.
+    /// Creates a segment file filled with zeroes. Allocating is not enough: the first write to each
+    /// block would also update metadata, which doubles its latency. The rename comes last, so a
+    /// file with the final name is always complete.
     fn create_file(&self, unfinished: &str, name: &str) -> io::Result<Arc<dyn DiskFile>> {
         let file = self.disk.open(unfinished, OpenMode::CreateNew)?;
         let size = self.options.segment_bytes;
@@ -545,13 +567,13 @@ impl SegmentPool {
     }
 }
 
-impl State {
+impl PoolState {
     fn is_retained(&self, shard: ShardId, index: LogIndex) -> bool {
         self.retained.get(&shard).is_some_and(|above| index > *above)
     }
 
-    /// Whether everything in the segment is on stable storage elsewhere. Never so of the active
-    /// one, which was active, or was not there, when hard states were asked for.
+    /// Whether a checkpoint covers all records of the segment. This is never true of the active
+    /// segment, because `covered_before` never exceeds its sequence number.
     fn is_covered(&self, segment: &Segment) -> bool {
         let mut indexes = segment.indexes.iter();
         segment.seq < self.covered_before
@@ -566,7 +588,7 @@ impl State {
             && !indexes.any(|(shard, (_, highest))| self.is_retained(*shard, *highest))
     }
 
-    /// Oldest segments that are covered.
+    /// The number of consecutive covered segments at the start of the log.
     fn covered_segments(&self) -> usize {
         self.live.iter().take_while(|segment| self.is_covered(segment)).count()
     }
@@ -576,12 +598,12 @@ impl State {
         if count > 0 {
             let segments = self.live.drain(..count).collect();
             let epoch = std::mem::take(&mut self.epoch);
-            self.waiting.push_back(Waiting { epoch, segments });
+            self.waiting.push_back(FreedSegments { epoch, segments });
         }
     }
 
-    /// Frees segments that are covered, retained or not, until at most `max` are live. False if
-    /// there are more all the same.
+    /// Frees covered segments, even retained ones, until at most `max` are live. Returns false if
+    /// more remain.
     fn shrink_live(&mut self, max: usize) -> bool {
         let excess = self.live.len().saturating_sub(max);
         if excess > 0 {
@@ -590,20 +612,20 @@ impl State {
         self.live.len() <= max
     }
 
-    /// Frees up to `count` segments that are covered, retained or not. True if that made a spare.
-    fn give_way(&mut self, count: usize) -> bool {
+    /// Frees up to `count` covered segments, even retained ones. Returns true if a spare resulted.
+    fn evict(&mut self, count: usize) -> bool {
         let (before, free) = (self.spares.len(), self.covered_segments().min(count));
         self.free(free);
         self.release();
         self.spares.len() > before
     }
 
-    fn is_recorded_free(&self, spare: &Spare) -> bool {
+    fn is_recorded_free(&self, spare: &SpareSegment) -> bool {
         spare.last_seq.is_none_or(|seq| seq < self.recorded_oldest)
     }
 
     /// Takes out a spare to be removed if there are more than `max` files.
-    fn take_surplus(&mut self, max: u64) -> Option<Spare> {
+    fn take_surplus(&mut self, max: u64) -> Option<SpareSegment> {
         if self.files <= max {
             return None;
         }
@@ -616,12 +638,12 @@ impl State {
     /// Turns waiting segments into spares as long as no pin can reach them.
     fn release(&mut self) {
         while let Some(oldest) = self.waiting.front_mut() {
-            // `get_mut` and not `strong_count`: it also orders the last pin's reads before us.
+            // Unlike `strong_count`, `get_mut` also orders the last pin's reads before the reuse.
             if Arc::get_mut(&mut oldest.epoch).is_none() {
                 return;
             }
             let segments = self.waiting.pop_front().map_or_else(Vec::new, |w| w.segments);
-            self.spares.extend(segments.into_iter().map(|segment| Spare {
+            self.spares.extend(segments.into_iter().map(|segment| SpareSegment {
                 name: segment.name,
                 file: segment.file,
                 last_seq: Some(segment.seq),
@@ -629,7 +651,7 @@ impl State {
         }
     }
 
-    fn take(&mut self, count: usize) -> Option<VecDeque<Spare>> {
+    fn take(&mut self, count: usize) -> Option<VecDeque<SpareSegment>> {
         self.release();
         if self.spares.len() < count {
             return None;
@@ -647,14 +669,14 @@ impl State {
     }
 }
 
-/// Entries from the lowest index in `again` on are written again: segments that hold older records
-/// of them are freed only together.
+/// Ensures that all segments with older records of the `rewritten` entries, or of later entries,
+/// are freed together.
 ///
-/// Copies of entries are written in several batches, and power may fail between two of them. The
-/// entries that have no copy yet still count. But a scan that finds these entries first, and copies
-/// of earlier ones behind them, takes the copies for entries that supersede them.
-pub(super) fn keep_together(live: &mut VecDeque<Segment>, again: &Indexes) {
-    for (shard, (lowest, _)) in again {
+/// Relocating entries takes several batches, and power may fail between them. Entries without a
+/// copy are then still valid. If the originals of the copied entries were freed, recovery would
+/// mistake the copies for new entries that supersede the uncopied ones.
+pub(super) fn keep_together(live: &mut VecDeque<Segment>, rewritten: &IndexRanges) {
+    for (shard, (lowest, _)) in rewritten {
         let highest_of =
             |segment: &Segment| segment.indexes.get(shard).map(|(_, highest)| *highest);
         if live.iter().rev().find_map(highest_of).is_none_or(|newest| newest < *lowest) {
@@ -669,7 +691,7 @@ pub(super) fn keep_together(live: &mut VecDeque<Segment>, again: &Indexes) {
 }
 
 /// Widens a shard's range of indexes to include `index`.
-pub(super) fn include(indexes: &mut Indexes, shard: ShardId, index: LogIndex) {
+pub(super) fn include(indexes: &mut IndexRanges, shard: ShardId, index: LogIndex) {
     let (lowest, highest) = indexes.entry(shard).or_insert((index, index));
     *lowest = index.min(*lowest);
     *highest = index.max(*highest);

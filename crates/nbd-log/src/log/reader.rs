@@ -1,4 +1,4 @@
-//! Entry data by position.
+//! Reads entry data by position.
 
 use std::sync::Arc;
 
@@ -6,12 +6,11 @@ use bytes::Bytes;
 
 use super::cache::EntryCache;
 use super::error::LogReadError;
-use super::pool::{LogPin, Place, SegmentPool};
+use super::pool::{FileLocation, LogPin, SegmentPool};
 use super::record::LogPosition;
 use crate::checksum::crc32c;
 
-/// Reads what was appended, from memory or from the segment files. Clones are cheap and may be used
-/// from any thread.
+/// Reads entry data from the cache or the segment files. Clones are cheap and work on any thread.
 #[derive(Debug, Clone)]
 pub struct LogReader {
     pool: Arc<SegmentPool>,
@@ -23,42 +22,41 @@ impl LogReader {
         Self { pool, cache }
     }
 
-    /// Keeps every segment that is live now readable until the pin and its clones are dropped.
+    /// Keeps all currently live segments readable until the pin and its clones are dropped.
     #[must_use]
     pub fn pin(&self) -> LogPin {
         self.pool.pin()
     }
 
-    /// The bytes as a slice of the entry's own buffer, if that is still in memory.
+    /// Returns the bytes without copying, if their entry is still cached.
     #[must_use]
     pub fn cached(&self, position: LogPosition, len: usize) -> Option<Bytes> {
         self.cache.get(position, len)
     }
 
-    /// Fills `buf` from `position`; may block on the disk. The bytes are as the disk gave them:
-    /// only the caller knows their checksum.
+    /// Fills `buf` from `position`; may block on the disk. The caller must verify the checksum.
     pub fn read(&self, position: LogPosition, buf: &mut [u8]) -> Result<(), LogReadError> {
         if self.copy_cached(position, buf) {
             return Ok(());
         }
-        let place = self.pool.locate(position, buf.len())?;
-        place.file.read_exact_at(buf, place.offset).map_err(|e| io_error(&place, e))?;
+        let location = self.pool.locate(position, buf.len())?;
+        location.file.read_exact_at(buf, location.offset).map_err(|e| io_error(&location, e))?;
         self.recheck(position, buf.len())
     }
 
-    /// As [`LogReader::read`], but from the disk itself. For bytes without their checksum: the
-    /// wrong copy may be the one in memory.
+    /// Like [`LogReader::read`], but bypasses all caches. Use this after a checksum mismatch,
+    /// because only the cached copy may be damaged.
     pub fn read_anew(&self, position: LogPosition, buf: &mut [u8]) -> Result<(), LogReadError> {
-        let place = self.pool.locate(position, buf.len())?;
-        place.file.forget_cached(place.offset, buf.len() as u64);
-        place.file.read_exact_at(buf, place.offset).map_err(|e| io_error(&place, e))?;
+        let location = self.pool.locate(position, buf.len())?;
+        location.file.forget_cached(location.offset, buf.len() as u64);
+        location.file.read_exact_at(buf, location.offset).map_err(|e| io_error(&location, e))?;
         self.recheck(position, buf.len())
     }
 
-    /// As [`LogReader::read`], for bytes whose checksum is known. Bytes without it are read anew.
+    /// Like [`LogReader::read`], but verifies `crc`. After a mismatch, reads once more from disk.
     ///
     /// # Errors
-    /// As [`LogReader::read`], and [`LogReadError::Damaged`].
+    /// The errors of [`LogReader::read`], and [`LogReadError::Damaged`].
     pub fn read_checked(
         &self,
         position: LogPosition,
@@ -73,20 +71,22 @@ impl LogReader {
         if crc32c(buf) == crc {
             return Ok(());
         }
-        let place = self.pool.locate(position, buf.len())?;
-        let (file, offset, len) = (place.name.to_string(), place.offset, buf.len());
+        let location = self.pool.locate(position, buf.len())?;
+        let (file, offset, len) = (location.name.to_string(), location.offset, buf.len());
         Err(LogReadError::Damaged { file, offset, len })
     }
 
-    /// Fills `buf` from `position` if that needs no waiting. `Ok(false)`, with `buf` in any state,
-    /// if it would block.
+    /// Fills `buf` from `position` without blocking. Returns `Ok(false)` if the read would block;
+    /// the contents of `buf` are then unspecified.
     pub fn try_read(&self, position: LogPosition, buf: &mut [u8]) -> Result<bool, LogReadError> {
         if self.copy_cached(position, buf) {
             return Ok(true);
         }
-        let place = self.pool.locate(position, buf.len())?;
-        let done =
-            place.file.try_read_cached_at(buf, place.offset).map_err(|e| io_error(&place, e))?;
+        let location = self.pool.locate(position, buf.len())?;
+        let done = location
+            .file
+            .try_read_cached_at(buf, location.offset)
+            .map_err(|e| io_error(&location, e))?;
         self.recheck(position, buf.len())?;
         Ok(done)
     }
@@ -101,13 +101,13 @@ impl LogReader {
         }
     }
 
-    /// Without a pin the file may have been taken into use again while it was read. A sequence
-    /// number leaves the pool for good before that happens, so that looking again tells.
+    /// Detects that an unpinned file was recycled during a read. The pool drops a sequence number
+    /// permanently before it reuses the file, so a second lookup fails.
     fn recheck(&self, position: LogPosition, len: usize) -> Result<(), LogReadError> {
         self.pool.locate(position, len).map(|_| ())
     }
 }
 
-fn io_error(place: &Place, source: std::io::Error) -> LogReadError {
-    LogReadError::Io { file: place.name.to_string(), source }
+fn io_error(location: &FileLocation, source: std::io::Error) -> LogReadError {
+    LogReadError::Io { file: location.name.to_string(), source }
 }

@@ -1,17 +1,17 @@
-//! What the log is given and gives back.
+//! The records of the log and their positions.
 
 use std::fmt;
 
 use bytes::Bytes;
 use nbd_model::{LogIndex, ShardId, Term};
 
-/// A byte's place in the log: segment sequence number times segment size, plus the offset in the
-/// segment. Rises for ever; 0 is never the place of anything, since sequence numbers start at 1.
+/// The position of a byte in the log: segment sequence number times segment size, plus the offset
+/// in the segment. Positions only increase. 0 is never valid, because sequence numbers start at 1.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct LogPosition(pub u64);
 
 impl LogPosition {
-    /// The place `bytes` further on.
+    /// Returns this position advanced by `bytes`.
     #[must_use]
     pub const fn plus(self, bytes: u64) -> Self {
         Self(self.0 + bytes)
@@ -24,31 +24,31 @@ impl fmt::Display for LogPosition {
     }
 }
 
-/// What Raft must not forget about a group besides its entries.
+/// The persistent Raft state of a replica, apart from its entries.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct HardState {
     /// Latest term the replica has seen.
     pub term: Term,
-    /// Replica that it voted for in `term`, 0 for none.
+    /// The candidate that the replica voted for in `term`, or 0 for none.
     pub vote: u64,
-    /// Highest index known to be committed. May lag behind the truth.
+    /// Highest index known to be committed. May lag behind the group's commit index.
     pub commit: LogIndex,
 }
 
-/// What an entry's data means to Raft. The numbers are those on disk, and Raft's own.
+/// The Raft entry type. The discriminants are stored on disk and match those of raft-rs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 #[repr(u8)]
 pub enum EntryKind {
     /// Commands for the state machine, or nothing (a new leader's first entry).
     Command = 0,
-    /// A membership change of the first form.
+    /// A membership change in the `ConfChange` encoding.
     ConfChange = 1,
-    /// A membership change of the second form.
+    /// A membership change in the `ConfChangeV2` encoding.
     ConfChangeV2 = 2,
 }
 
 impl EntryKind {
-    /// The kind with this number on disk.
+    /// Decodes the stored discriminant.
     #[must_use]
     pub const fn from_u8(kind: u8) -> Option<Self> {
         match kind {
@@ -60,10 +60,10 @@ impl EntryKind {
     }
 }
 
-/// Something to append.
+/// A record to append.
 #[derive(Debug, Clone, Copy)]
 pub enum Record<'a> {
-    /// The group's hard state from here on. The last one written counts.
+    /// A group's hard state, which supersedes its earlier hard states.
     HardState(ShardId, HardState),
     /// An entry. It supersedes earlier ones of its group at its index and above.
     Entry(EntryRecord<'a>),
@@ -72,19 +72,19 @@ pub enum Record<'a> {
 /// An entry to append.
 #[derive(Debug, Clone, Copy)]
 pub struct EntryRecord<'a> {
-    /// The group that it belongs to.
+    /// The shard whose group owns the entry.
     pub shard: ShardId,
-    /// Its place in the group's log.
+    /// The index in the group's Raft log.
     pub index: LogIndex,
-    /// The term of the leader that made it.
+    /// The term of the leader that created the entry.
     pub term: Term,
-    /// What `data` means to Raft.
+    /// The Raft entry type.
     pub kind: EntryKind,
     /// The payload, at most `LogOptions::entry_bytes_max`. The reader's cache keeps a reference.
     pub data: &'a Bytes,
 }
 
-/// Something that recovery found, in the order in which it was written.
+/// A record that recovery found. Recovery reports records in write order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ScannedRecord<'a> {
     /// A group's hard state.
@@ -93,24 +93,24 @@ pub enum ScannedRecord<'a> {
     Entry(ScannedEntry<'a>),
 }
 
-/// An entry that recovery found. Its data lasts as long as the call; the position given with it
-/// fetches it again.
+/// An entry that recovery found. The data is borrowed only for the visitor call; use the entry's
+/// position to read it later.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ScannedEntry<'a> {
-    /// The group that it belongs to.
+    /// The shard whose group owns the entry.
     pub shard: ShardId,
-    /// Its place in the group's log.
+    /// The index in the group's Raft log.
     pub index: LogIndex,
-    /// The term of the leader that made it.
+    /// The term of the leader that created the entry.
     pub term: Term,
-    /// What `data` means to Raft.
+    /// The Raft entry type.
     pub kind: EntryKind,
     /// The payload.
     pub data: &'a [u8],
 }
 
-/// Fingerprint of the cluster, node and data directory that a log belongs to. Every segment carries
-/// it, so that a file copied in from elsewhere is not taken for part of the log.
+/// Fingerprint of a log's cluster, node and data directory. Every segment stores the fingerprint,
+/// so that recovery rejects files copied from another log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct LogIdentity(pub u64);
 

@@ -1,19 +1,20 @@
-//! Opening a log: finding its end, and telling a torn tail from a damaged middle.
+//! Opens a log: finds its end, and distinguishes a torn tail from damage inside the log.
 //!
-//! 1. Every segment file is synced, then its header read. The highest sequence number is the newest
-//!    segment; it and its batches name the oldest live one. All between must be there.
-//! 2. Live segments are read in order, batch by batch, each with the number expected next.
-//! 3. In a sealed segment the first batch that fails its checks is its end: the next segment's
-//!    header says with which number to go on, and a different one is damage.
-//! 4. In the newest segment the first batch that fails its checks is the log's end, *unless* a
-//!    header behind it says that it was written when the failed one was already durable. That is
-//!    damage. Every failed check is repeated first, with bytes fresh from the disk.
-//! 5. What was written last is written once more. A process may have died, or failed, with it in
-//!    the page cache only; a sync cannot be trusted to say so twice. If a full disk refuses that,
-//!    the bytes are read back from the disk instead.
+//! 1. Sync every segment file and read its header. The newest segment has the highest sequence
+//!    number. Its header and batches record the oldest live segment. All segments between the two
+//!    must exist.
+//! 2. Read the live segments in order. Batch numbers must be consecutive.
+//! 3. A sealed segment ends at its first invalid batch. The next segment's header must continue
+//!    with that batch number; otherwise the log is damaged.
+//! 4. The log ends at the first invalid batch of the newest segment. If a later header shows that
+//!    this batch was already durable, the log is damaged. Every failed check is first repeated on
+//!    bytes reread from the disk.
+//! 5. Repeat the last write. The previous process may have left it only in the page cache, and the
+//!    kernel may report a failed sync only once. If the disk is too full for the write, verify the
+//!    bytes by reading them from the disk.
 //!
-//! Since one batch is in flight at a time, nothing that recovery cuts off was acknowledged. (A bit
-//! that rots in the very last batch looks like a torn write and is cut: nothing can tell.)
+//! Only one batch is in flight at a time, so recovery never truncates acknowledged data. The
+//! exception is bit rot in the very last batch, which is indistinguishable from a torn write.
 
 mod scan;
 
@@ -25,71 +26,72 @@ use std::sync::Arc;
 use rand::Rng;
 
 use super::cache::EntryCache;
-use super::error::{Finding, LogOpenError};
+use super::error::{LogOpenError, RecoveryFinding};
 use super::format::{FORMAT_VERSION, ParsedSegmentHeader, SegmentHeader, parse_record};
 use super::options::LogOptions;
 use super::pool::{
-    FoundSegments, Indexes, LOG_DIR, Segment, SegmentPool, Spare, include, keep_together,
+    IndexRanges, LOG_DIR, RecoveredSegments, Segment, SegmentPool, SpareSegment, include,
+    keep_together,
 };
 use super::reader::LogReader;
 use super::record::{LogIdentity, LogPosition, ScannedRecord};
-use super::writer::{Active, LogWriter, Tail};
+use super::writer::{ActiveSegment, LogWriter, RecoveredTail};
 use crate::io::{AlignedBuf, Disk, DiskFile, OpenMode, is_out_of_space};
 use crate::limits::BLOCK_BYTES;
 use scan::{Batch, SegmentScan};
 
 const BLOCK: u64 = BLOCK_BYTES as u64;
 
-/// Highest log position taken for real, far from overflow whatever a file says: a century of
-/// writing at a gigabyte a second.
+/// The highest plausible log position: a century of writing at 1 GB/s. The limit prevents overflow
+/// on values from a damaged file.
 const POSITION_MAX: u64 = 1 << 62;
 
-/// Highest batch number taken for real.
+/// The highest plausible batch number.
 const BATCH_NUMBER_MAX: u64 = 1 << 62;
 
 /// An open log.
 #[derive(Debug)]
 pub struct Log {
-    /// Appends. For the log thread.
+    /// The only writer, for the log thread.
     pub writer: LogWriter,
-    /// Reads, from any thread.
+    /// A reader that any thread may use.
     pub reader: LogReader,
     /// The segment files, for background work and checkpoints.
     pub segments: Arc<SegmentPool>,
 }
 
-/// A segment file as found.
-struct Found {
+/// A segment file that is not yet classified as live or spare.
+struct SegmentFile {
     name: Arc<str>,
     file: Arc<dyn DiskFile>,
     /// `None` if there is no valid header.
     header: Option<SegmentHeader>,
-    /// Segment that the first batch claims to be of, if its header passes its own checksum.
-    first_batch_of: Option<u64>,
+    /// The segment number in the first batch header, if that header has a valid checksum.
+    first_batch_segment: Option<u64>,
 }
 
-/// Where the log ends, as it is found bit by bit.
-struct End {
+/// The end of the part of the log that was scanned so far.
+struct ScanEnd {
     /// Number of the next batch. All before it were found, from the oldest live segment on.
     next_batch: u64,
-    /// Start of the last valid thing in the newest segment: a batch, or the header.
+    /// The offset of the last valid batch in the newest segment, or 0 if there is only the header.
     last_start: u64,
     /// End of the last valid batch in the newest segment.
     end: u64,
     records: u64,
 }
 
-/// What a caller of [`Log::open`] is shown.
+/// The callback that receives each record during [`Log::open`].
 type Visitor<'a> = &'a mut dyn FnMut(ScannedRecord<'_>, LogPosition);
 
 impl Log {
-    /// Opens the log in directory `log` of the disk, creating it if there is none, and shows every
-    /// record in it to `visitor`, in the order of writing, with the position that
-    /// [`LogWriter::append`] gave for it. All of it is on stable storage when this returns. `rng`
-    /// draws the nonces of segments.
+    /// Opens or creates the log in the disk's `log` directory. `rng` generates segment nonces.
     ///
-    /// Superseded entries and entries of long ago may be among the records: it is the visitor who
-    /// knows what its checkpoint covers.
+    /// Calls `visitor` for every record in write order, with the position that
+    /// [`LogWriter::append`] returned. All visited records are durable when this function returns.
+    ///
+    /// The records may include superseded entries and entries that a checkpoint covers. The visitor
+    /// must filter them.
     pub fn open(
         disk: Arc<dyn Disk>,
         identity: LogIdentity,
@@ -99,13 +101,14 @@ impl Log {
     ) -> Result<Self, LogOpenError> {
         options.validate()?;
         let (found, next_file) = find_segments(&*disk, identity, &options)?;
-        let (live, spares) = sort_out(found)?;
+        let (live, spares) = classify_segments(found)?;
         let (tail, live) = replay(live, visitor)?;
         disk.sync_dir(LOG_DIR).map_err(|e| io_error("sync", LOG_DIR, e))?;
 
         let active_end = tail.active.as_ref().map_or(0, |active| active.end);
-        // The headers on disk name the oldest live segment: see `sort_out`.
-        let found = FoundSegments { live, active_end, spares, next_file };
+        // `classify_segments` took the oldest live segment from durable headers, as the pool
+        // assumes.
+        let found = RecoveredSegments { live, active_end, spares, next_file };
         let pool = SegmentPool::new(disk, options, found);
         let segments = Arc::new(pool);
         let cache = Arc::new(EntryCache::new(options.cache_bytes_max));
@@ -115,13 +118,13 @@ impl Log {
     }
 }
 
-/// Opens and syncs every segment file and reads its header. Returns them with the lowest file
-/// number above all of them.
+/// Opens and syncs every segment file and reads its header. Also returns the next unused file
+/// number.
 fn find_segments(
     disk: &dyn Disk,
     identity: LogIdentity,
     options: &LogOptions,
-) -> Result<(Vec<Found>, u64), LogOpenError> {
+) -> Result<(Vec<SegmentFile>, u64), LogOpenError> {
     disk.create_dir(LOG_DIR).map_err(|e| io_error("create", LOG_DIR, e))?;
     disk.sync_dir("").map_err(|e| io_error("sync the directory of", LOG_DIR, e))?;
     let (mut found, mut next_file) = (Vec::new(), 0);
@@ -132,7 +135,7 @@ fn find_segments(
                 next_file = next_file.max(number + 1);
                 found.push(open_segment(disk, name, identity, options)?);
             }
-            // Left by a crash while it was being prefilled.
+            // A crash interrupted the prefilling of this file.
             Some((_, "new")) => disk.remove(&name).map_err(|e| io_error("remove", &name, e))?,
             _ => tracing::warn!(file = %disk.path(LOG_DIR).join(entry).display(), "not a log file"),
         }
@@ -140,7 +143,7 @@ fn find_segments(
     Ok((found, next_file))
 }
 
-/// Splits `000123.seg` into number and extension. `None` for names that the pool never gives.
+/// Splits `000123.seg` into number and extension. Returns `None` for other name patterns.
 fn file_number(entry: &str) -> Option<(u64, &str)> {
     let (number, extension) = entry.split_once('.')?;
     let plausible = (6..=12).contains(&number.len()) && number.bytes().all(|b| b.is_ascii_digit());
@@ -155,14 +158,14 @@ fn open_segment(
     name: String,
     identity: LogIdentity,
     options: &LogOptions,
-) -> Result<Found, LogOpenError> {
+) -> Result<SegmentFile, LogOpenError> {
     let file = disk.open(&name, OpenMode::Existing).map_err(|e| io_error("open", &name, e))?;
     file.sync().map_err(|e| io_error("sync", &name, e))?;
     let len = file.len().map_err(|e| io_error("examine", &name, e))?;
     let mut start = read_start(&*file, &name, len)?;
     if SegmentHeader::parse(&start) == ParsedSegmentHeader::Invalid {
-        // Most files without a header were never used. But if a bit was flipped on its way into
-        // memory, the file is a part of the log.
+        // A file without a header is usually unused. Read again, because a transient bit flip could
+        // hide a live segment.
         file.forget_cached(0, 2 * BLOCK);
         start = read_start(&*file, &name, len)?;
     }
@@ -177,12 +180,12 @@ fn open_segment(
         check_header(&header, &name, identity, options)?;
     }
     if len != options.segment_bytes {
-        let expected = Finding::FileBytes(options.segment_bytes);
+        let expected = RecoveryFinding::FileBytes(options.segment_bytes);
         let offset = len.min(options.segment_bytes);
-        return Err(damaged(&name, offset, expected, Finding::FileBytes(len)));
+        return Err(damaged(&name, offset, expected, RecoveryFinding::FileBytes(len)));
     }
-    let first_batch_of = scan::claimed_segment(&start[BLOCK_BYTES..]);
-    Ok(Found { name: name.into(), file, header, first_batch_of })
+    let first_batch_segment = scan::claimed_segment(&start[BLOCK_BYTES..]);
+    Ok(SegmentFile { name: name.into(), file, header, first_batch_segment })
 }
 
 /// The first two blocks of a segment file of `len` bytes; zeroes if it has fewer.
@@ -216,50 +219,54 @@ fn check_header(
         && (1..=header.seq).contains(&header.oldest_live)
         && (1..=BATCH_NUMBER_MAX).contains(&header.first_batch);
     if !plausible {
-        let expected = Finding::Segment(header.seq);
-        return Err(damaged(name, 0, expected, Finding::BadSegmentHeader));
+        let expected = RecoveryFinding::Segment(header.seq);
+        return Err(damaged(name, 0, expected, RecoveryFinding::BadSegmentHeader));
     }
     Ok(())
 }
 
 /// A live segment before its batches are read.
-struct Live {
+struct LiveSegment {
     name: Arc<str>,
     file: Arc<dyn DiskFile>,
     header: SegmentHeader,
 }
 
-impl Live {
+impl LiveSegment {
     fn scan(&self) -> SegmentScan<'_> {
         SegmentScan::new(&*self.file, &self.name, self.header)
     }
 }
 
-/// Tells live segments, which must be complete, from spares.
-fn sort_out(found: Vec<Found>) -> Result<(Vec<Live>, Vec<Spare>), LogOpenError> {
+/// Separates live segments from spares, and checks that no live segment is missing.
+fn classify_segments(
+    found: Vec<SegmentFile>,
+) -> Result<(Vec<LiveSegment>, Vec<SpareSegment>), LogOpenError> {
     let newest = found.iter().filter_map(|found| found.header.map(|header| header.seq)).max();
     let mut numbered = BTreeMap::new();
-    let (mut spares, mut headless) = (Vec::new(), BTreeMap::new());
-    for Found { name, file, header, first_batch_of } in found {
-        match (header, first_batch_of) {
+    let (mut spares, mut headerless) = (Vec::new(), BTreeMap::new());
+    for SegmentFile { name, file, header, first_batch_segment } in found {
+        match (header, first_batch_segment) {
             (Some(header), _) => {
-                let live = Live { name: Arc::clone(&name), file, header };
+                let live = LiveSegment { name: Arc::clone(&name), file, header };
                 if numbered.insert(header.seq, live).is_some() {
-                    let found = Finding::Segment(header.seq);
-                    return Err(damaged(&name, 0, Finding::NoSegment, found));
+                    let found = RecoveryFinding::Segment(header.seq);
+                    return Err(damaged(&name, 0, RecoveryFinding::NoSegment, found));
                 }
             }
-            (None, of) => {
-                // A header is durable before the first batch: a batch of a segment that has no
-                // header anywhere means that the header was lost afterwards.
-                if let Some(seq) = of.filter(|&seq| newest.is_none_or(|newest| seq > newest)) {
-                    let expected = Finding::Segment(seq);
-                    return Err(damaged(&name, 0, expected, Finding::BadSegmentHeader));
+            (None, batch_segment) => {
+                // A segment header is durable before the first batch is written. A batch without
+                // its segment header therefore means that the header was damaged later.
+                if let Some(seq) =
+                    batch_segment.filter(|&seq| newest.is_none_or(|newest| seq > newest))
+                {
+                    let expected = RecoveryFinding::Segment(seq);
+                    return Err(damaged(&name, 0, expected, RecoveryFinding::BadSegmentHeader));
                 }
-                if let Some(seq) = of {
-                    headless.insert(seq, Arc::clone(&name));
+                if let Some(seq) = batch_segment {
+                    headerless.insert(seq, Arc::clone(&name));
                 }
-                spares.push(Spare { name, file, last_seq: None });
+                spares.push(SpareSegment { name, file, last_seq: None });
             }
         }
     }
@@ -268,14 +275,14 @@ fn sort_out(found: Vec<Found>) -> Result<(Vec<Live>, Vec<Spare>), LogOpenError> 
     let live = numbered.split_off(&oldest);
     for (expected, seq) in (oldest..).zip(live.keys()) {
         if *seq != expected {
-            let (name, found) = match headless.get(&expected) {
-                Some(name) => (&**name, Finding::BadSegmentHeader),
-                None => (LOG_DIR, Finding::NoSegment),
+            let (name, found) = match headerless.get(&expected) {
+                Some(name) => (&**name, RecoveryFinding::BadSegmentHeader),
+                None => (LOG_DIR, RecoveryFinding::NoSegment),
             };
-            return Err(damaged(name, 0, Finding::Segment(expected), found));
+            return Err(damaged(name, 0, RecoveryFinding::Segment(expected), found));
         }
     }
-    spares.extend(numbered.into_values().map(|freed| Spare {
+    spares.extend(numbered.into_values().map(|freed| SpareSegment {
         name: freed.name,
         file: freed.file,
         last_seq: Some(freed.header.seq),
@@ -283,87 +290,97 @@ fn sort_out(found: Vec<Found>) -> Result<(Vec<Live>, Vec<Spare>), LogOpenError> 
     Ok((live.into_values().collect(), spares))
 }
 
-/// Reads the live segments in order and makes sure that what was found stays.
+/// Reads the live segments in order, and ensures that all recovered records are durable.
 fn replay(
-    live: Vec<Live>,
+    live: Vec<LiveSegment>,
     visitor: Visitor<'_>,
-) -> Result<(Tail, VecDeque<Segment>), LogOpenError> {
+) -> Result<(RecoveredTail, VecDeque<Segment>), LogOpenError> {
     let (Some(oldest), Some(newest)) = (live.first(), live.last()) else {
-        let tail = Tail { active: None, next_batch: 1 };
+        let tail = RecoveredTail { active: None, next_batch: 1 };
         return Ok((tail, VecDeque::new()));
     };
     let next_batch = oldest.header.first_batch;
-    let mut end = End { next_batch, last_start: 0, end: 0, records: 0 };
+    let mut end = ScanEnd { next_batch, last_start: 0, end: 0, records: 0 };
     let mut segments = VecDeque::with_capacity(live.len());
-    let mut before: Option<&Live> = None;
+    let mut before: Option<&LiveSegment> = None;
     for segment in &live {
         check_continuity(before, segment, &end)?;
         let indexes = read_batches(segment, &mut end, visitor)?;
         let (name, file) = (Arc::clone(&segment.name), Arc::clone(&segment.file));
-        let again = indexes.clone();
+        let rewritten = indexes.clone();
         segments.push_back(Segment { seq: segment.header.seq, name, file, indexes });
-        keep_together(&mut segments, &again);
+        keep_together(&mut segments, &rewritten);
         before = Some(segment);
     }
     if newest.scan().holds_batch_after(end.end, end.next_batch)? {
-        let expected = Finding::Batch(end.next_batch);
-        return Err(damaged(&newest.name, end.end, expected, Finding::BadBatch));
+        let expected = RecoveryFinding::Batch(end.next_batch);
+        return Err(damaged(&newest.name, end.end, expected, RecoveryFinding::BadBatch));
     }
-    write_again(newest, &end)?;
+    rewrite_tail(newest, &end)?;
     tracing::info!(
         segments = live.len(),
         records = end.records,
         next_batch = end.next_batch,
         file = %newest.name,
         offset = end.end,
-        "log read",
+        "log recovered",
     );
-    let active = Active {
+    let active = ActiveSegment {
         seq: newest.header.seq,
         nonce: newest.header.nonce,
         name: Arc::clone(&newest.name),
         file: Arc::clone(&newest.file),
         end: end.end,
     };
-    let tail = Tail { active: Some(active), next_batch: end.next_batch };
+    let tail = RecoveredTail { active: Some(active), next_batch: end.next_batch };
     Ok((tail, segments))
 }
 
-/// Checks that a segment goes on where the one before it ended.
-fn check_continuity(before: Option<&Live>, next: &Live, end: &End) -> Result<(), LogOpenError> {
+/// Checks that a segment's first batch number follows the previous segment's last one.
+fn check_continuity(
+    before: Option<&LiveSegment>,
+    next: &LiveSegment,
+    end: &ScanEnd,
+) -> Result<(), LogOpenError> {
     let (expected, found) = (end.next_batch, next.header.first_batch);
     match before {
         // The header was written when all batches before it were durable.
-        Some(before) if found > expected => {
-            Err(damaged(&before.name, end.end, Finding::Batch(expected), Finding::BadBatch))
-        }
-        _ if found < expected => {
-            Err(damaged(&next.name, 0, Finding::Batch(expected), Finding::Batch(found)))
-        }
+        Some(before) if found > expected => Err(damaged(
+            &before.name,
+            end.end,
+            RecoveryFinding::Batch(expected),
+            RecoveryFinding::BadBatch,
+        )),
+        _ if found < expected => Err(damaged(
+            &next.name,
+            0,
+            RecoveryFinding::Batch(expected),
+            RecoveryFinding::Batch(found),
+        )),
         _ => Ok(()),
     }
 }
 
-/// Shows a segment's records to the visitor and moves the end behind its last valid batch. Returns
-/// the indexes of each shard in it.
+/// Passes a segment's records to the visitor, and advances `end` past the last valid batch. Returns
+/// each shard's index range in the segment.
 fn read_batches(
-    segment: &Live,
-    end: &mut End,
+    segment: &LiveSegment,
+    end: &mut ScanEnd,
     visitor: Visitor<'_>,
-) -> Result<Indexes, LogOpenError> {
-    let mut indexes = Indexes::new();
+) -> Result<IndexRanges, LogOpenError> {
+    let mut indexes = IndexRanges::new();
     let mut scan = segment.scan();
     (end.last_start, end.end) = (0, BLOCK);
     while let Some(Batch { header, body_at, body }) = scan.batch(end.end, end.next_batch)? {
         let body_start = segment.header.seq * segment.header.segment_bytes + body_at;
         let bad = |at: usize, found| {
-            let expected = Finding::Records(header.records);
+            let expected = RecoveryFinding::Records(header.records);
             damaged(&segment.name, body_at + at as u64, expected, found)
         };
         let (mut at, mut records) = (0, 0);
         while at < body.len() {
             let (record, data_at, bytes) =
-                parse_record(&body[at..]).ok_or_else(|| bad(at, Finding::BadRecord))?;
+                parse_record(&body[at..]).ok_or_else(|| bad(at, RecoveryFinding::BadRecord))?;
             if let ScannedRecord::Entry(entry) = record {
                 include(&mut indexes, entry.shard, entry.index);
             }
@@ -372,7 +389,7 @@ fn read_batches(
             records += 1;
         }
         if records != header.records {
-            return Err(bad(0, Finding::Records(records)));
+            return Err(bad(0, RecoveryFinding::Records(records)));
         }
         end.last_start = end.end;
         end.end += header.len() as u64;
@@ -382,17 +399,17 @@ fn read_batches(
     Ok(indexes)
 }
 
-/// Writes the newest segment's last batch, or its header if it has none, over itself. Everything
-/// before that was durable when it was issued; so now is all of it.
-fn write_again(newest: &Live, end: &End) -> Result<(), LogOpenError> {
+/// Rewrites the newest segment's last batch in place, or its header if it has no batch. All earlier
+/// writes were already durable, so the whole log is durable afterwards.
+fn rewrite_tail(newest: &LiveSegment, end: &ScanEnd) -> Result<(), LogOpenError> {
     let name = &*newest.name;
     let bytes = if end.last_start == 0 {
         newest.header.encode()
     } else {
         let (mut scan, number) = (newest.scan(), end.next_batch - 1);
         let Some(last) = scan.batch(end.last_start, number)? else {
-            let expected = Finding::Batch(number);
-            return Err(damaged(name, end.last_start, expected, Finding::BadBatch));
+            let expected = RecoveryFinding::Batch(number);
+            return Err(damaged(name, end.last_start, expected, RecoveryFinding::BadBatch));
         };
         let mut bytes = AlignedBuf::with_capacity(last.header.len());
         bytes.extend_from_slice(&last.header.encode());
@@ -401,13 +418,13 @@ fn write_again(newest: &Live, end: &End) -> Result<(), LogOpenError> {
         bytes
     };
     match newest.file.write_durable_at(&bytes, end.last_start) {
-        Err(error) if is_out_of_space(&error) => find_on_disk(newest, &bytes, end.last_start),
+        Err(error) if is_out_of_space(&error) => verify_on_disk(newest, &bytes, end.last_start),
         written => written.map_err(|e| io_error("write", name, e)),
     }
 }
 
-/// Makes sure that `bytes` are on stable storage where they were found, without writing them.
-fn find_on_disk(segment: &Live, bytes: &[u8], offset: u64) -> Result<(), LogOpenError> {
+/// Verifies without writing that `bytes` are on stable storage at `offset`.
+fn verify_on_disk(segment: &LiveSegment, bytes: &[u8], offset: u64) -> Result<(), LogOpenError> {
     let (name, file) = (&*segment.name, &segment.file);
     tracing::warn!(file = name, "the disk is full, even for overwrites: free some space on it");
     file.sync().map_err(|e| io_error("sync", name, e))?;
@@ -424,12 +441,17 @@ fn io_error(action: &'static str, file: &str, source: io::Error) -> LogOpenError
     LogOpenError::Io { action, file: file.to_owned(), source }
 }
 
-fn damaged(file: &str, offset: u64, expected: Finding, found: Finding) -> LogOpenError {
+fn damaged(
+    file: &str,
+    offset: u64,
+    expected: RecoveryFinding,
+    found: RecoveryFinding,
+) -> LogOpenError {
     LogOpenError::Damaged { file: file.to_owned(), offset, expected, found }
 }
 
-impl fmt::Debug for Live {
+impl fmt::Debug for LiveSegment {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("Live").field(&self.name).field(&self.header).finish()
+        f.debug_tuple("LiveSegment").field(&self.name).field(&self.header).finish()
     }
 }

@@ -1,4 +1,4 @@
-//! The path of every write.
+//! Appends records to the log in batches.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -11,7 +11,7 @@ use rand::Rng;
 use super::cache::EntryCache;
 use super::error::AppendError;
 use super::format::{BATCH_HEADER_BYTES, BatchHeader, SegmentHeader, batch_bytes};
-use super::pool::{Indexes, Segment, SegmentPool, Spare, TakeError, include};
+use super::pool::{IndexRanges, Segment, SegmentPool, SpareSegment, TakeError, include};
 use super::record::{LogIdentity, LogPosition, Record};
 use crate::checksum::crc32c;
 use crate::io::{AlignedBuf, DiskFile, is_out_of_space};
@@ -19,29 +19,29 @@ use crate::limits::{BATCH_BYTES_MAX, BLOCK_BYTES};
 
 const BLOCK: u64 = BLOCK_BYTES as u64;
 
-/// Appends records, durably. One per log, owned by the thread that writes it.
+/// Appends records durably. Each log has one writer, which the log thread owns.
 pub struct LogWriter {
     pool: Arc<SegmentPool>,
     cache: Arc<EntryCache>,
     rng: Box<dyn Rng + Send>,
     identity: LogIdentity,
-    /// The segment being written, `None` before the first batch of all.
-    active: Option<Active>,
-    /// Segments that were taken and are not in use yet: some are left when the disk is full.
-    spares: VecDeque<Spare>,
-    /// A full disk refused the header of the first spare, which may be on disk all the same.
-    /// Nothing goes into the active segment any more: recovery would miss it.
+    /// The segment being written, or `None` if the log was never written.
+    active: Option<ActiveSegment>,
+    /// Spares taken from the pool. Some remain here after an append fails on a full disk.
+    spares: VecDeque<SpareSegment>,
+    /// Writing the first spare's header failed on a full disk, but the header may be stored anyway.
+    /// The active segment must get no more batches, because recovery would miss them.
     rotating: bool,
     /// Number of the next batch. All batches below it are durable.
     next_batch: u64,
-    /// The batch being put together. Kept between calls for its memory.
+    /// The buffer for encoding a batch, reused across calls.
     staging: AlignedBuf,
-    /// Set by the first failed write, for good.
+    /// Set permanently by the first failed write.
     failed: bool,
 }
 
 /// The segment being written.
-pub(super) struct Active {
+pub(super) struct ActiveSegment {
     pub(super) seq: u64,
     pub(super) nonce: u64,
     pub(super) name: Arc<str>,
@@ -50,13 +50,13 @@ pub(super) struct Active {
     pub(super) end: u64,
 }
 
-/// Where recovery found the log to end.
-pub(super) struct Tail {
-    pub(super) active: Option<Active>,
+/// The end of the log after recovery.
+pub(super) struct RecoveredTail {
+    pub(super) active: Option<ActiveSegment>,
     pub(super) next_batch: u64,
 }
 
-/// A batch to be written: which records, and whether a new segment comes first.
+/// The records of one batch, and whether the batch starts a new segment.
 struct PlannedBatch {
     rotate: bool,
     records: Range<usize>,
@@ -68,9 +68,9 @@ impl LogWriter {
         cache: Arc<EntryCache>,
         rng: Box<dyn Rng + Send>,
         identity: LogIdentity,
-        tail: Tail,
+        tail: RecoveredTail,
     ) -> Self {
-        let Tail { active, next_batch } = tail;
+        let RecoveredTail { active, next_batch } = tail;
         Self {
             pool,
             cache,
@@ -85,39 +85,39 @@ impl LogWriter {
         }
     }
 
-    /// Appends the records in order and returns once they are on stable storage: for each an
-    /// entry's data position, or the record's own for a hard state.
+    /// Appends the records in order, and returns their positions once they are durable. An entry's
+    /// position is that of its data; a hard state's position is that of its record.
     ///
-    /// One call is one device write unless the records pass [`BATCH_BYTES_MAX`] or the end of the
-    /// segment; then a crash may keep the first of them and lose the rest. After
-    /// [`AppendError::Write`] the writer refuses everything. After [`AppendError::NoSpace`] the
-    /// first records may be on disk: the next ones of their shards must be the same ones again.
+    /// A call is one device write, unless the records exceed [`BATCH_BYTES_MAX`] or the rest of the
+    /// segment. In that case a crash may keep only a prefix of the records.
+    ///
+    /// After [`AppendError::Write`], every append fails. After [`AppendError::NoSpace`], a prefix
+    /// may be on disk, so each shard's next append must begin with the same records.
     pub fn append(&mut self, records: &[Record<'_>]) -> Result<Vec<LogPosition>, AppendError> {
-        self.append_leaving(records, 0)
+        self.append_with_reserve(records, 0)
     }
 
-    /// As [`LogWriter::append`], but the log is full already when only its reserve is left: a
-    /// shard whose entries hold up the whole log ([`SegmentPool::is_held_up_by`]) must still be
-    /// able to write what lets it go.
+    /// Like [`LogWriter::append`], but does not use the log's reserve. A shard that blocks the log
+    /// ([`SegmentPool::is_held_up_by`]) needs the reserve to relocate its entries.
     pub fn append_ordinary(
         &mut self,
         records: &[Record<'_>],
     ) -> Result<Vec<LogPosition>, AppendError> {
-        self.append_leaving(records, self.pool.reserve())
+        self.append_with_reserve(records, self.pool.reserve())
     }
 
-    fn append_leaving(
+    fn append_with_reserve(
         &mut self,
         records: &[Record<'_>],
-        leaving: u64,
+        reserved: u64,
     ) -> Result<Vec<LogPosition>, AppendError> {
         if self.failed {
             return Err(AppendError::Failed);
         }
         let plan = self.plan(records)?;
         let rotations = plan.iter().filter(|batch| batch.rotate).count();
-        self.take_spares(rotations, leaving)?;
-        self.pool.note_append(&indexes_of(records));
+        self.take_spares(rotations, reserved)?;
+        self.pool.prepare_append(&indexes_of(records));
         let mut positions = Vec::with_capacity(records.len());
         for batch in plan {
             if batch.rotate {
@@ -128,29 +128,30 @@ impl LogWriter {
         Ok(positions)
     }
 
-    /// Cuts the records into batches, each within [`BATCH_BYTES_MAX`] and within its segment,
-    /// filling the active segment first. Touches nothing, so that it can still be refused.
+    /// Splits the records into batches that fit [`BATCH_BYTES_MAX`] and their segments, filling the
+    /// active segment first. Has no side effects, so the append can still be rejected.
     fn plan(&self, records: &[Record<'_>]) -> Result<Vec<PlannedBatch>, AppendError> {
         let size = self.pool.segment_bytes();
         // The last block is kept for a closing batch.
-        let room_from = |end: u64| {
-            let room = usize::try_from((size - BLOCK).saturating_sub(end)).unwrap_or(usize::MAX);
-            room.min(BATCH_BYTES_MAX)
+        let capacity_from = |end: u64| {
+            let capacity =
+                usize::try_from((size - BLOCK).saturating_sub(end)).unwrap_or(usize::MAX);
+            capacity.min(BATCH_BYTES_MAX)
         };
         let mut plan = Vec::new();
-        // Without an active segment there is no room, and the first batch takes one.
+        // Treat a missing active segment as full, so that the first batch rotates.
         let active = self.active.as_ref().filter(|_| !self.rotating);
         let mut end = active.map_or(size, |active| active.end);
         let (mut rotate, mut first, mut body) = (false, 0, 0);
         for (n, record) in records.iter().enumerate() {
             self.check_size(record)?;
             let bytes = record.encoded_bytes();
-            if n > first && batch_bytes(body + bytes) > room_from(end) {
+            if n > first && batch_bytes(body + bytes) > capacity_from(end) {
                 plan.push(PlannedBatch { rotate, records: first..n });
                 end += batch_bytes(body) as u64;
                 (rotate, first, body) = (false, n, 0);
             }
-            if n == first && batch_bytes(bytes) > room_from(end) {
+            if n == first && batch_bytes(bytes) > capacity_from(end) {
                 (rotate, end) = (true, BLOCK);
             }
             body += bytes;
@@ -171,13 +172,13 @@ impl LogWriter {
         Ok(())
     }
 
-    /// Makes sure that there are spares for so many rotations.
-    fn take_spares(&mut self, count: usize, leaving: u64) -> Result<(), AppendError> {
+    /// Ensures that the writer holds spares for `count` rotations.
+    fn take_spares(&mut self, count: usize, reserved: u64) -> Result<(), AppendError> {
         let missing = count.saturating_sub(self.spares.len());
         if missing == 0 {
             return Ok(());
         }
-        let taken = self.pool.take_spares(missing, leaving).map_err(|error| match error {
+        let taken = self.pool.take_spares(missing, reserved).map_err(|error| match error {
             TakeError::Full => AppendError::Full,
             TakeError::Io { file, source } => self.fail(&file, source),
         })?;
@@ -185,16 +186,16 @@ impl LogWriter {
         Ok(())
     }
 
-    /// Takes a new segment into use: its header is durable before the first batch goes in.
+    /// Starts a new segment. Its header is durable before the first batch is written.
     fn rotate(&mut self) -> Result<(), AppendError> {
         let is_recorded_free = |this: &Self| {
             this.spares.front().is_some_and(|spare| this.pool.is_recorded_free(spare))
         };
         if !is_recorded_free(self) {
-            // Nothing on disk says yet that this file was freed. Were it overwritten first, a crash
-            // in the middle would look like the loss of a live segment.
+            // Record on disk that this file was freed. Otherwise a crash during the overwrite would
+            // look like the loss of a live segment.
             self.write_batch(&[], &mut Vec::new())?;
-            assert!(is_recorded_free(self), "it was freed");
+            assert!(is_recorded_free(self), "the closing batch records the spare as freed");
         }
         let spare = self.spares.pop_front().expect("one spare was taken for each rotation");
         let seq = self.active.as_ref().map_or(1, |active| active.seq + 1);
@@ -208,21 +209,21 @@ impl LogWriter {
         };
         if let Err(source) = spare.file.write_durable_at(&header.encode(), 0) {
             let error = self.fail(&spare.name, source);
-            // The same file again: two files must never have a header of the same segment.
+            // Retry with the same file, because two files must never have the same sequence number.
             self.spares.push_front(spare);
             self.rotating = true;
             return Err(error);
         }
         self.rotating = false;
-        let Spare { name, file, .. } = spare;
-        let (indexes, nonce) = (Indexes::new(), header.nonce);
+        let SpareSegment { name, file, .. } = spare;
+        let (indexes, nonce) = (IndexRanges::new(), header.nonce);
         let segment = Segment { seq, name: Arc::clone(&name), file: Arc::clone(&file), indexes };
         self.pool.activate(segment, BLOCK, header.oldest_live);
-        self.active = Some(Active { seq, nonce, name, file, end: BLOCK });
+        self.active = Some(ActiveSegment { seq, nonce, name, file, end: BLOCK });
         Ok(())
     }
 
-    /// Writes one batch and lets the pool and the readers know.
+    /// Writes one batch, then updates the pool's hard states and the entry cache.
     fn write_records(
         &mut self,
         records: &[Record<'_>],
@@ -232,7 +233,7 @@ impl LogWriter {
         self.write_batch(records, positions)?;
         for record in records {
             if let Record::HardState(shard, hard_state) = record {
-                self.pool.note_hard_state(*shard, *hard_state);
+                self.pool.record_hard_state(*shard, *hard_state);
             }
         }
         let placed = records.iter().zip(&positions[known..]);
@@ -243,7 +244,7 @@ impl LogWriter {
         Ok(())
     }
 
-    /// Writes one batch at the end of the active segment; it fits.
+    /// Writes one batch at the end of the active segment. The batch must fit.
     fn write_batch(
         &mut self,
         records: &[Record<'_>],
@@ -279,12 +280,12 @@ impl LogWriter {
         }
         active.end = end;
         self.next_batch += 1;
-        self.pool.note_batch(&indexes_of(records), end, header.oldest_live);
+        self.pool.record_batch(&indexes_of(records), end, header.oldest_live);
         Ok(())
     }
 
-    /// What a failed write means: the end of the writer, unless the disk is merely full. Then the
-    /// next append writes the same place anew, and nothing after it was ever written.
+    /// Converts a write error, and poisons the writer unless the disk is only full. A full disk is
+    /// recoverable: the next append rewrites the same offset, and nothing was written after it.
     fn fail(&mut self, name: &str, source: io::Error) -> AppendError {
         if is_out_of_space(&source) {
             return AppendError::NoSpace;
@@ -306,8 +307,8 @@ impl fmt::Debug for LogWriter {
 }
 
 /// Lowest and highest index of each shard that has entries among the records.
-fn indexes_of(records: &[Record<'_>]) -> Indexes {
-    let mut indexes = Indexes::new();
+fn indexes_of(records: &[Record<'_>]) -> IndexRanges {
+    let mut indexes = IndexRanges::new();
     for record in records {
         if let Record::Entry(entry) = record {
             include(&mut indexes, entry.shard, entry.index);

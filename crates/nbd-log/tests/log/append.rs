@@ -9,16 +9,16 @@ use nbd_log::log::{AppendError, LogOptions, LogPosition, LogReadError, OptionsEr
 use nbd_model::{LogIndex, ShardId};
 
 use crate::support::{
-    BLOCK, Kept, OPTIONS, Opened, SEGMENT, entry, free, hard_state, open, open_with, payload,
-    read_file,
+    BLOCK, OPTIONS, OpenedLog, OwnedRecord, SEGMENT, entry, free, hard_state, open, open_with,
+    payload, read_file,
 };
 
 fn covered(index: u64) -> BTreeMap<ShardId, LogIndex> {
     BTreeMap::from([(ShardId(0), LogIndex(index))])
 }
 
-/// Appends entries `from..` of half a segment each until `count` more segments have been begun.
-fn fill_segments(log: &mut Opened, from: u64, count: u64) -> (u64, Vec<LogPosition>) {
+/// Fills `count` segments with half-segment entries, starting at index `from`.
+fn fill_segments(log: &mut OpenedLog, from: u64, count: u64) -> (u64, Vec<LogPosition>) {
     let mut positions = Vec::new();
     for index in from..from + 2 * count {
         let half = usize::try_from(SEGMENT / 2 - 3 * BLOCK).unwrap();
@@ -27,7 +27,7 @@ fn fill_segments(log: &mut Opened, from: u64, count: u64) -> (u64, Vec<LogPositi
     (from + 2 * count, positions)
 }
 
-fn check_data(log: &Opened, record: &Kept, position: LogPosition) {
+fn check_data(log: &OpenedLog, record: &OwnedRecord, position: LogPosition) {
     let Some(data) = record.data() else { return };
     let mut buf = vec![0; data.len()];
     log.log.reader.read(position, &mut buf).unwrap();
@@ -73,7 +73,7 @@ fn the_largest_entry_fits_and_a_larger_one_is_refused() {
     }
 }
 
-// Goal: one append of more than a batch and more than a segment is split, and reads back whole.
+// Goal: an append larger than a batch and a segment is split, and reads back intact.
 #[test]
 fn a_large_append_is_split_into_batches() {
     let disk = MemoryDisk::new(1);
@@ -82,8 +82,7 @@ fn a_large_append_is_split_into_batches() {
     let entries: Vec<_> = (1..=30).map(|i| entry(0, i, payload(i, 1_000_000))).collect();
     let before = disk.sync_points();
     let positions = log.append(&entries).unwrap();
-    // Two segments of three calls each to make, a header for each, and 8 + 8 + 3 + 8 + 3 MB of
-    // batches.
+    // Two syncs to create each of two segments, two headers, and batches of 8 + 8 + 3 + 8 + 3 MB.
     assert_eq!(disk.sync_points() - before, 2 * 2 + 2 + 5);
     let found = open_with(Arc::new(disk), options, 2).unwrap().found;
     assert_eq!(found, entries.into_iter().zip(positions).collect::<Vec<_>>());
@@ -101,7 +100,7 @@ fn small_batches_take_one_device_write() {
     assert_eq!(log.log.segments.live_bytes(), (2 + 67) * BLOCK);
 }
 
-// Goal: a full log refuses without writing, and goes on once a checkpoint has freed segments.
+// Goal: a full log rejects appends without writing, and resumes once segments are freed.
 #[test]
 fn full_then_freed_then_recycled() {
     let disk = MemoryDisk::new(1);
@@ -116,7 +115,7 @@ fn full_then_freed_then_recycled() {
     }
     assert!(!segments.prepare_spare().unwrap());
     assert_eq!(disk.sync_points(), points);
-    // The third segment is covered in half.
+    // Only half of the third segment is covered.
     assert_eq!(free(&segments, &covered(5)), 2);
     assert_eq!(free(&segments, &covered(5)), 0);
     let (next, _) = fill_segments(&mut log, next, 2);
@@ -126,7 +125,7 @@ fn full_then_freed_then_recycled() {
     let found = open(&disk, 2).records();
     assert_eq!(found.len(), 12);
     assert!(found[0] == entry(0, 5, found[0].data().unwrap().clone()));
-    // Everything may go but the active segment.
+    // All segments except the active one can be freed.
     assert_eq!(free(&segments, &covered(u64::MAX)), 5);
     assert!(segments.live_bytes() <= SEGMENT);
 }
@@ -191,7 +190,7 @@ fn a_pin_keeps_freed_segments_readable() {
     let second = reader.pin();
     assert_eq!(free(&segments, &covered(4)), 1);
     let third = reader.pin();
-    // A later group waits for the pins of earlier ones.
+    // Segments that were freed later also wait for older pins.
     drop(second);
     assert_eq!(segments.release(), 0);
     (0..8).try_for_each(read).unwrap();
@@ -203,7 +202,7 @@ fn a_pin_keeps_freed_segments_readable() {
     assert!(matches!(read(0), Err(LogReadError::Freed { position }) if position == positions[0]));
     assert!(matches!(read(3), Err(LogReadError::Freed { .. })));
     (4..8).try_for_each(read).unwrap();
-    // The pin that is left is of the present epoch: it holds what is live now.
+    // The remaining pin belongs to the current epoch, so it holds the currently live segments.
     assert_eq!(free(&segments, &covered(6)), 1);
     assert_eq!(segments.release(), 2);
     read(4).unwrap();
@@ -214,7 +213,7 @@ fn a_pin_keeps_freed_segments_readable() {
 }
 
 #[test]
-fn the_cache_serves_slices_of_the_entry_and_forgets_the_oldest() {
+fn the_cache_serves_slices_and_evicts_the_oldest_entry() {
     let disk = MemoryDisk::new(1);
     let options = LogOptions { cache_bytes_max: 10_000, ..OPTIONS };
     let mut log = open_with(Arc::new(disk.clone()), options, 1).unwrap();
@@ -228,7 +227,7 @@ fn the_cache_serves_slices_of_the_entry_and_forgets_the_oldest() {
     assert_eq!(slice, data[2][1000..1500]);
     assert_eq!(reader.cached(positions[2].plus(3999), 2), None);
     assert_eq!(reader.cached(positions[2].plus(4000), 1), None);
-    // Misses come from the file, if that needs no waiting.
+    // Cache misses are read from the file if the read does not block.
     let mut buf = [0; 100];
     assert!(reader.try_read(positions[0].plus(10), &mut buf).unwrap());
     assert_eq!(buf, data[0][10..110]);
@@ -240,9 +239,8 @@ fn the_cache_serves_slices_of_the_entry_and_forgets_the_oldest() {
     assert!(matches!(reader.read(LogPosition(5), &mut buf), Err(LogReadError::Freed { .. })));
 }
 
-// Goal: a failed write is final, and what recovery then shows is there for good.
-// Method: the write reports an error though its data stays visible in the page cache; reopen, then
-// lose power.
+// Goal: a failed write poisons the writer, and the records that recovery then finds are durable.
+// Method: fail a write whose data stays in the page cache, reopen the log, then lose power.
 #[test]
 fn a_write_error_poisons_the_writer() {
     let disk = MemoryDisk::new(1);
@@ -278,7 +276,7 @@ fn a_full_disk_refuses_a_new_segment_and_nothing_else() {
 }
 
 #[test]
-fn a_disk_that_is_full_for_overwrites_is_not_broken() {
+fn a_full_copy_on_write_disk_does_not_poison_the_writer() {
     let disk = MemoryDisk::new(1);
     disk.copy_on_write();
     let mut log = open(&disk, 1);
@@ -288,7 +286,7 @@ fn a_disk_that_is_full_for_overwrites_is_not_broken() {
     for _ in 0..2 {
         assert!(matches!(log.append(&records[2..]), Err(AppendError::NoSpace)));
     }
-    // Also a start needs no room.
+    // Recovery needs no disk space.
     let mut log = open(&disk, 2);
     assert_eq!(log.records(), records[..2]);
     assert!(matches!(log.append(&records[2..]), Err(AppendError::NoSpace)));
@@ -299,7 +297,7 @@ fn a_disk_that_is_full_for_overwrites_is_not_broken() {
 }
 
 #[test]
-fn a_segment_whose_header_was_refused_is_the_next_one_all_the_same() {
+fn a_failed_rotation_is_retried_with_the_same_file() {
     let disk = MemoryDisk::new(1);
     disk.copy_on_write();
     let mut log = open(&disk, 1);
@@ -312,7 +310,7 @@ fn a_segment_whose_header_was_refused_is_the_next_one_all_the_same() {
         assert!(matches!(log.append(&large), Err(AppendError::NoSpace)));
     }
     disk.set_capacity(1 << 30);
-    // It would have found room in the old segment.
+    // This record would have fit in the old segment.
     let small = [hard_state(0, 7, 1, 1)];
     log.append(&small).unwrap();
     log.append(&large).unwrap();
@@ -334,14 +332,14 @@ fn a_prepared_spare_is_used() {
     assert_eq!(read_file(&disk, "log/000000.seg", 0, 8), b"CBLOGSEG");
     assert!(log.log.segments.prepare_spare().unwrap());
     assert_eq!(disk.list("log").unwrap(), ["000000.seg", "000001.seg"]);
-    // A spare that was never used stays one.
+    // An unused spare is still a spare after recovery.
     let mut log = open(&disk, 2);
     assert!(!log.log.segments.prepare_spare().unwrap());
     fill_segments(&mut log, 1, 1);
 }
 
 #[test]
-fn the_newest_hard_states_are_kept_at_hand() {
+fn the_pool_tracks_the_newest_hard_states() {
     let disk = MemoryDisk::new(1);
     let mut log = open(&disk, 1);
     let segments = Arc::clone(&log.log.segments);
@@ -350,7 +348,10 @@ fn the_newest_hard_states_are_kept_at_hand() {
     let states = segments.hard_states();
     let newest = [(0, hard_state(0, 2, 3, 9)), (1, hard_state(1, 7, 0, 3))];
     for (shard, expected) in newest {
-        assert_eq!(Kept::HardState(ShardId(shard), states.states[&ShardId(shard)]), expected);
+        assert_eq!(
+            OwnedRecord::HardState(ShardId(shard), states.states[&ShardId(shard)]),
+            expected
+        );
     }
     disk.fail_sync_at(disk.sync_points() + 1);
     log.append(&[hard_state(0, 3, 3, 10)]).unwrap_err();

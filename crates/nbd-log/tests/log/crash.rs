@@ -1,4 +1,4 @@
-//! Power lost at every durability operation.
+//! Power loss at every sync point.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -9,33 +9,35 @@ use nbd_model::{LogIndex, ShardId};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
-use crate::support::{Kept, OPTIONS, Opened, SEGMENT, entry, free, hard_state, open_with, payload};
+use crate::support::{
+    OPTIONS, OpenedLog, OwnedRecord, SEGMENT, entry, free, hard_state, open_with, payload,
+};
 
-/// Three segments: every rotation but the first ones recycles, often a file freed just before.
+/// With three segments, almost every rotation recycles a file, often one that was just freed.
 const SMALL: LogOptions = LogOptions { log_bytes_max: 3 * SEGMENT, ..OPTIONS };
 
 const STYLES: [CrashStyle; 4] =
     [CrashStyle::Clean, CrashStyle::Kept, CrashStyle::Blocks, CrashStyle::Sectors];
 
-/// What the log must, and may, hold.
+/// Tracks which records the log must contain and which it may contain.
 #[derive(Debug, Clone, Default)]
 struct Ledger {
     /// Every record issued and not known to be lost, in order. No two are equal.
-    issued: Vec<Kept>,
-    /// The first so many of them were acknowledged, or were shown by a recovery.
+    issued: Vec<OwnedRecord>,
+    /// The length of the prefix of `issued` that was acknowledged or recovered.
     acknowledged: usize,
-    /// The first so many of them need not be there any more: they were freed, or could be.
+    /// The length of the prefix of `issued` that may have been freed.
     freeable: usize,
-    /// Numbers given to records, those of lost ones included.
+    /// The last number assigned to a record, including lost records.
     numbers: u64,
 }
 
-/// A crash, as planned; anything else panics where it happens.
+/// The scheduled crash occurred. Any other error panics immediately.
 struct Crashed;
 
 impl Ledger {
-    /// Checks what a recovery showed, and takes it as the truth from here on.
-    fn check(&mut self, found: &[Kept]) {
+    /// Checks the recovered records, and treats them as acknowledged from now on.
+    fn check(&mut self, found: &[OwnedRecord]) {
         let Some(oldest) = found.first() else {
             assert_eq!(self.acknowledged, 0, "the log is empty");
             self.issued.clear();
@@ -51,7 +53,7 @@ impl Ledger {
         self.acknowledged = end;
     }
 
-    fn next_records(&mut self, rng: &mut StdRng) -> Vec<Kept> {
+    fn next_records(&mut self, rng: &mut StdRng) -> Vec<OwnedRecord> {
         let count = rng.random_range(1..5);
         let records = (0..count).map(|_| {
             self.numbers += 1;
@@ -68,16 +70,15 @@ impl Ledger {
     }
 
     /// Frees everything up to some acknowledged record.
-    fn free(&mut self, log: &Opened, rng: &mut StdRng) {
+    fn free(&mut self, log: &OpenedLog, rng: &mut StdRng) {
         let keep = rng.random_range(0..8);
         let mut through = 0;
         for record in &self.issued[..self.acknowledged.saturating_sub(keep)] {
-            if let Kept::Entry { index, .. } = record {
+            if let OwnedRecord::Entry { index, .. } = record {
                 through = index.0;
             }
         }
-        let uncovered =
-            |record: &Kept| matches!(record, Kept::Entry { index, .. } if index.0 > through);
+        let uncovered = |record: &OwnedRecord| matches!(record, OwnedRecord::Entry { index, .. } if index.0 > through);
         let freeable = self.issued.iter().position(uncovered).unwrap_or(self.issued.len());
         self.freeable = self.freeable.max(freeable);
         let covered = [0, 1].map(|shard| (ShardId(shard), LogIndex(through)));
@@ -85,7 +86,7 @@ impl Ledger {
     }
 }
 
-/// Opens the log, checks it, and works on it for a while.
+/// Opens and checks the log, then runs random operations on it.
 fn run(disk: &MemoryDisk, ledger: &mut Ledger, seed: u64, steps: u32) -> Result<(), Crashed> {
     let mut rng = StdRng::seed_from_u64(seed);
     let mut log = match open_with(Arc::new(disk.clone()), SMALL, seed + 1) {
@@ -113,7 +114,7 @@ fn run(disk: &MemoryDisk, ledger: &mut Ledger, seed: u64, steps: u32) -> Result<
     Ok(())
 }
 
-fn append(log: &mut Opened, ledger: &mut Ledger, rng: &mut StdRng) -> Result<(), Crashed> {
+fn append(log: &mut OpenedLog, ledger: &mut Ledger, rng: &mut StdRng) -> Result<(), Crashed> {
     let before = ledger.issued.len();
     let records = ledger.next_records(rng);
     match log.append(&records) {
@@ -133,10 +134,10 @@ fn append(log: &mut Opened, ledger: &mut Ledger, rng: &mut StdRng) -> Result<(),
     Ok(())
 }
 
-// Goal: whatever was acknowledged is there after a crash at any point, in order, and nothing that
-// was never written; also after a second crash, during the recovery from the first or soon after.
-// Method: run a workload once to count its sync points; then for each of them crash there, and from
-// there in every style go on to a second crash at a random sync point.
+// Goal: after a crash at any point, the log has all acknowledged records in order, and no invented
+// ones. This also holds after a second crash during or soon after recovery.
+// Method: run a workload once to count its sync points. Crash at each sync point in every style,
+// then crash again at a random sync point.
 #[test]
 fn acknowledged_records_survive_a_crash_at_every_sync_point() {
     let (mut crashes, mut rotations) = (0, 0);
@@ -170,11 +171,11 @@ fn second_crash(disk: &MemoryDisk, mut ledger: Ledger, case: u64) {
     assert!(run(&disk, &mut ledger, case + 5, 3).is_ok());
 }
 
-// Goal: a segment header that is torn when a file is recycled loses nothing, even inside a sector.
-// Method: the file was freed just before, so that no batch could have said so; crash while its new
-// header is written, then spoil the header.
+// Goal: a torn header in a recycled file loses no data, even if the tear is inside a sector.
+// Method: free a file just before its reuse, so that no batch records it as freed. Crash during the
+// header write, then corrupt the header.
 #[test]
-fn a_torn_header_of_a_recycled_segment_is_no_loss() {
+fn a_torn_header_of_a_recycled_segment_loses_no_data() {
     let disk = MemoryDisk::new(1);
     let mut log = open_with(Arc::new(disk.clone()), SMALL, 1).unwrap();
     let entries: Vec<_> = (1..=7).map(|i| entry(0, i, payload(i, 400_000))).collect();

@@ -6,17 +6,17 @@ use bytes::{Bytes, BytesMut};
 use nbd_log::checksum::crc32c;
 use nbd_log::io::{CrashStyle, Disk, MemoryDisk, OpenMode};
 use nbd_log::log::format::BatchHeader;
-use nbd_log::log::{Finding, LogIdentity, LogOpenError, LogOptions, LogPosition};
+use nbd_log::log::{LogIdentity, LogOpenError, LogOptions, LogPosition, RecoveryFinding};
 
 use crate::support::{
-    BLOCK, CountingRng, IDENTITY, Kept, OPTIONS, SEGMENT, entry, open, open_with, payload,
+    BLOCK, CountingRng, IDENTITY, OPTIONS, OwnedRecord, SEGMENT, entry, open, open_with, payload,
     read_file,
 };
 
 const NONCE: u64 = (1 << 32) + 1;
 
-/// A log of two full segments and a begun one, a batch to an entry.
-fn three_segments() -> (MemoryDisk, Vec<Kept>, Vec<LogPosition>) {
+/// A log with two full segments and a partial one. Each batch has one entry.
+fn three_segments() -> (MemoryDisk, Vec<OwnedRecord>, Vec<LogPosition>) {
     let disk = MemoryDisk::new(1);
     let mut log = open(&disk, 1);
     let entries: Vec<_> = (1..=23).map(|i| entry(0, i, payload(i, 100_000))).collect();
@@ -39,7 +39,7 @@ fn batch_of(position: LogPosition) -> (String, u64) {
     (file, offset - 100)
 }
 
-fn expect_damage(disk: &MemoryDisk) -> (String, u64, Finding, Finding) {
+fn expect_damage(disk: &MemoryDisk) -> (String, u64, RecoveryFinding, RecoveryFinding) {
     match open_with(Arc::new(disk.clone()), OPTIONS, 2) {
         Err(LogOpenError::Damaged { file, offset, expected, found }) => {
             (file, offset, expected, found)
@@ -49,8 +49,7 @@ fn expect_damage(disk: &MemoryDisk) -> (String, u64, Finding, Finding) {
     }
 }
 
-// Goal: a batch that others were written after is damage wherever it is hit, named by file and
-// byte.
+// Goal: a bit flip anywhere in a batch other than the last is reported with file and offset.
 #[test]
 fn a_flipped_bit_in_the_middle_is_damage() {
     let (disk, _, positions) = three_segments();
@@ -59,7 +58,8 @@ fn a_flipped_bit_in_the_middle_is_damage() {
         for at in [0, 8, 30, 64, 68, 100, 5000, 100_099] {
             disk.flip_bit(&file, start + at);
             let number = nth as u64 + 1;
-            let expected = (file.clone(), start, Finding::Batch(number), Finding::BadBatch);
+            let expected =
+                (file.clone(), start, RecoveryFinding::Batch(number), RecoveryFinding::BadBatch);
             assert_eq!(expect_damage(&disk), expected, "batch {number} byte {at}");
             disk.flip_bit(&file, start + at);
         }
@@ -85,9 +85,9 @@ fn bits_outside_of_batches_do_not_matter() {
     assert_eq!(open(&disk, 2).records(), entries);
 }
 
-// Goal: the last batch may be torn, so that damage to it is cut; what is appended then is found.
+// Goal: a damaged last batch is truncated like a torn write, and later appends are recovered.
 #[test]
-fn a_flipped_bit_in_the_last_batch_is_cut() {
+fn a_damaged_last_batch_is_truncated() {
     for at in [0, 8, 64, 100, 60_000, 100_099] {
         let (disk, mut entries, positions) = three_segments();
         let (file, start) = batch_of(positions[22]);
@@ -95,7 +95,7 @@ fn a_flipped_bit_in_the_last_batch_is_cut() {
         let mut log = open(&disk, 2);
         entries.pop();
         assert_eq!(log.records(), entries);
-        // Shorter than what was cut: its rest stays behind the new end.
+        // The new batch is shorter, so stale bytes of the truncated batch follow it.
         entries.push(entry(0, 23, payload(77, 5_000)));
         assert_eq!(log.append(&entries[22..]).unwrap(), positions[22..]);
         assert_eq!(open(&disk, 3).records(), entries);
@@ -109,7 +109,8 @@ fn a_lost_segment_header_is_damage() {
         let file = format!("log/{n:06}.seg");
         for at in [0, 10, 24, 60, 64] {
             disk.flip_bit(&file, at);
-            let expected = (file.clone(), 0, Finding::Segment(seq), Finding::BadSegmentHeader);
+            let expected =
+                (file.clone(), 0, RecoveryFinding::Segment(seq), RecoveryFinding::BadSegmentHeader);
             assert_eq!(expect_damage(&disk), expected);
             disk.flip_bit(&file, at);
         }
@@ -121,29 +122,31 @@ fn a_segment_that_is_missing_or_short_is_damage() {
     for (n, seq) in [(0, 1), (1, 2)] {
         let (disk, ..) = three_segments();
         let file = format!("log/{n:06}.seg");
-        let expected = (file.clone(), SEGMENT - 5, Finding::FileBytes(SEGMENT));
+        let expected = (file.clone(), SEGMENT - 5, RecoveryFinding::FileBytes(SEGMENT));
         disk.open(&file, OpenMode::Existing).unwrap().set_len(SEGMENT - 5).unwrap();
         let (name, offset, wanted, found) = expect_damage(&disk);
         assert_eq!((name, offset, wanted), expected);
-        assert_eq!(found, Finding::FileBytes(SEGMENT - 5));
+        assert_eq!(found, RecoveryFinding::FileBytes(SEGMENT - 5));
         disk.open(&file, OpenMode::Existing).unwrap().set_len(100).unwrap();
-        assert_eq!(expect_damage(&disk).3, Finding::FileBytes(100));
+        assert_eq!(expect_damage(&disk).3, RecoveryFinding::FileBytes(100));
         disk.remove(&file).unwrap();
-        let expected = ("log".to_owned(), 0, Finding::Segment(seq), Finding::NoSegment);
+        let expected =
+            ("log".to_owned(), 0, RecoveryFinding::Segment(seq), RecoveryFinding::NoSegment);
         assert_eq!(expect_damage(&disk), expected);
     }
 }
 
 #[test]
-fn a_segment_that_is_there_twice_is_damage() {
+fn a_duplicate_segment_is_damage() {
     let (disk, ..) = three_segments();
     let bytes = read_file(&disk, "log/000001.seg", 0, usize::try_from(SEGMENT).unwrap());
     disk.open("log/000009.seg", OpenMode::CreateNew).unwrap().write_at(&bytes, 0).unwrap();
-    let expected = ("log/000009.seg".to_owned(), 0, Finding::NoSegment, Finding::Segment(2));
+    let expected =
+        ("log/000009.seg".to_owned(), 0, RecoveryFinding::NoSegment, RecoveryFinding::Segment(2));
     assert_eq!(expect_damage(&disk), expected);
 }
 
-/// Changes bytes of a header and makes its checksum right again.
+/// Changes bytes of a header and recomputes its checksum.
 fn patch(disk: &MemoryDisk, file: &str, start: u64, at: u64, bytes: &[u8]) {
     let handle = disk.open(file, OpenMode::Existing).unwrap();
     handle.write_at(bytes, start + at).unwrap();
@@ -168,14 +171,13 @@ fn files_of_other_logs_are_refused() {
     assert!(matches!(error, LogOpenError::Version { expected: 1, found: 2, .. }));
 }
 
-// Goal: no byte of a file can make recovery panic or take nonsense for records, not even under a
-// right checksum.
+// Goal: recovery neither panics on invalid fields nor accepts them, even with a valid checksum.
 #[test]
-fn nonsense_under_a_right_checksum_is_damage() {
+fn invalid_fields_with_a_valid_checksum_are_damage() {
     for (at, value) in [(16, 0), (16, u64::MAX), (32, 0), (32, u64::MAX), (40, 0), (40, 9)] {
         let (disk, ..) = three_segments();
         patch(&disk, "log/000002.seg", 0, at, &u64::to_le_bytes(value));
-        assert_eq!(expect_damage(&disk).3, Finding::BadSegmentHeader, "{value} at {at}");
+        assert_eq!(expect_damage(&disk).3, RecoveryFinding::BadSegmentHeader, "{value} at {at}");
     }
     for (at, value) in [(32, 5), (32, 400), (16, 7)] {
         let (disk, ..) = three_segments();
@@ -190,20 +192,20 @@ fn nonsense_under_a_right_checksum_is_damage() {
         let (name, offset, ..) = expect_damage(&disk);
         assert_eq!((name, offset / BLOCK), (file.clone(), start / BLOCK));
     }
-    // Records that do not parse: an unknown type, an unknown kind, more data than there is.
+    // Malformed records: an unknown type, an unknown kind, a length beyond the batch.
     for (at, byte) in [(0, 9), (1, 3), (30, 1), (31, 0xff)] {
         let (disk, ..) = three_segments();
         disk.open(&file, OpenMode::Existing).unwrap().write_at(&[byte], start + 68 + at).unwrap();
         let body = read_file(&disk, &file, start + 68, 100_032);
         patch(&disk, &file, start, 60, &crc32c(&body).to_le_bytes());
         let (name, offset, _, found) = expect_damage(&disk);
-        assert_eq!((name, offset, found), (file.clone(), start + 68, Finding::BadRecord));
+        assert_eq!((name, offset, found), (file.clone(), start + 68, RecoveryFinding::BadRecord));
     }
 }
 
-// Goal: what a client writes is never taken for a batch.
-// Method: a payload full of block-aligned batch headers, exact but for the nonce, in a last batch
-// that is then torn. With the right nonce, which only the writer knows, they would count.
+// Goal: client data is never mistaken for a batch.
+// Method: tear a last batch whose payload has block-aligned batch headers, valid except for the
+// nonce. With the correct nonce, which only the writer knows, recovery would accept the headers.
 #[test]
 fn a_payload_cannot_pass_for_a_batch() {
     for (nonce, forged) in [(NONCE + 1, false), (NONCE, true)] {
@@ -211,7 +213,7 @@ fn a_payload_cannot_pass_for_a_batch() {
         let mut log = open(&disk, 1);
         let first = entry(0, 1, payload(1, 10));
         log.append(std::slice::from_ref(&first)).unwrap();
-        // The second batch starts at block 2; its data at byte 100 of that.
+        // The second batch starts at block 2, and its data starts 100 bytes into that block.
         let mut data = BytesMut::zeroed(4096 - 100);
         for block in 3..10 {
             let header = BatchHeader {
@@ -240,7 +242,7 @@ fn a_payload_cannot_pass_for_a_batch() {
 }
 
 #[test]
-fn leftovers_of_a_crash_are_cleared_and_strangers_left_alone() {
+fn unfinished_files_are_removed_and_unknown_files_are_kept() {
     let (disk, entries, _) = three_segments();
     for name in ["log/000007.new", "log/readme.txt", "log/1.seg"] {
         disk.open(name, OpenMode::CreateNew).unwrap();
@@ -250,8 +252,7 @@ fn leftovers_of_a_crash_are_cleared_and_strangers_left_alone() {
     assert_eq!(names, ["000000.seg", "000001.seg", "000002.seg", "1.seg", "readme.txt"]);
 }
 
-// Goal: one bit that is flipped on its way from the disk, in whatever read, loses nothing, neither
-// now nor for who opens the log later.
+// Goal: a transient bit flip in any read loses no record, in this recovery or a later one.
 #[test]
 fn a_bit_flipped_in_any_read_is_read_again() {
     let original = MemoryDisk::new(1);
@@ -266,7 +267,7 @@ fn a_bit_flipped_in_any_read_is_read_again() {
         open(&disk, 2);
         disk.reads()
     };
-    // Bits of the headers at the start of a buffer, and some behind.
+    // Flip bits in the header at the start of the buffer, and some later bits.
     let bits = (0..68 * 8).step_by(67).chain((1..40).map(|n| n * 200_003));
     for (n, bit) in (1..=reads).flat_map(|n| bits.clone().map(move |bit| (n, bit))) {
         let disk = copy();

@@ -1,4 +1,4 @@
-//! Real files.
+//! `FileDisk` on a real file system.
 
 use std::io::ErrorKind;
 use std::os::unix::fs::MetadataExt as _;
@@ -8,7 +8,7 @@ use nbd_log::io::{AlignedBuf, Disk, FileDisk, OpenMode};
 
 use crate::support::{BLOCK, OPTIONS, entry, hard_state, open_with, payload};
 
-/// A disk for each way of writing.
+/// One disk with direct writes and one with buffered writes.
 fn disks() -> Vec<(tempfile::TempDir, FileDisk)> {
     [FileDisk::open, FileDisk::open_buffered]
         .into_iter()
@@ -67,7 +67,7 @@ fn every_way_of_writing_reads_back() {
         let mut found = vec![1; expected.len()];
         file.read_exact_at(&mut found, 0).unwrap();
         assert!(found == expected);
-        // Just read, so that it is in memory; unless the file system cannot tell.
+        // The data is now cached, but the file system may not support non-blocking reads.
         found.fill(1);
         if file.try_read_cached_at(&mut found, 0).unwrap() {
             assert!(found == expected);
@@ -81,7 +81,7 @@ fn every_way_of_writing_reads_back() {
 }
 
 #[test]
-fn forgetting_what_is_cached_loses_nothing() {
+fn cache_eviction_loses_no_data() {
     for (_dir, disk) in disks() {
         let file = disk.open("f", OpenMode::CreateNew).unwrap();
         file.write_at(&aligned(1, 600), 0).unwrap();
@@ -105,7 +105,7 @@ fn forgetting_what_is_cached_loses_nothing() {
 fn many_writes_at_once_all_arrive() {
     for (_dir, disk) in disks() {
         let file = disk.open("f", OpenMode::CreateNew).unwrap();
-        // Runs of adjacent writes, longer than one call takes, and single ones.
+        // A run of adjacent writes that exceeds one system call, followed by isolated writes.
         let offsets: Vec<u64> = (0..300).chain((310..600).step_by(7)).map(|n| n * BLOCK).collect();
         let buffers: Vec<_> = offsets.iter().map(|&offset| aligned(offset + 1, 1)).collect();
         let writes: Vec<_> = offsets.iter().zip(&buffers).map(|(o, b)| (*o, &**b)).collect();
@@ -130,7 +130,7 @@ fn an_unaligned_durable_write_is_a_bug() {
 }
 
 #[test]
-#[should_panic(expected = "no name inside a data directory")]
+#[should_panic(expected = "not a valid name inside a data directory")]
 fn a_name_outside_of_the_directory_is_a_bug() {
     let (_dir, disk) = disks().remove(0);
     _ = disk.open("../f", OpenMode::CreateOrOpen);

@@ -6,7 +6,7 @@ use nbd_log::log::EntryKind;
 use nbd_log::log::format::{BatchHeader, ParsedSegmentHeader, SegmentHeader};
 use nbd_model::{LogIndex, ShardId, Term};
 
-use crate::support::{BLOCK, IDENTITY, Kept, SEGMENT, hard_state, open, read_file};
+use crate::support::{BLOCK, IDENTITY, OwnedRecord, SEGMENT, hard_state, open, read_file};
 
 fn hex(bytes: &[u8]) -> String {
     let used = bytes.len() - bytes.iter().rev().take_while(|&&b| b == 0).count();
@@ -15,13 +15,13 @@ fn hex(bytes: &[u8]) -> String {
 }
 
 // Goal: the format does not change by accident.
-// Method: the first two blocks of a log with one batch, without trailing zeroes, against files that
-// were checked with an independent program.
+// Method: compare the first two blocks of a one-batch log, without trailing zeroes, with golden
+// files. An independent program verified these files.
 #[test]
 fn segment_header_and_batch() {
     let disk = MemoryDisk::new(0);
     let mut log = open(&disk, 7);
-    let entry = Kept::Entry {
+    let entry = OwnedRecord::Entry {
         shard: ShardId(3),
         index: LogIndex(0x0a0b),
         term: Term(5),

@@ -1,4 +1,4 @@
-//! The log through its public interface, on the disk that forgets.
+//! Tests of the log's public interface, mostly on a `MemoryDisk`.
 #![expect(clippy::unwrap_used, reason = "clippy excuses test functions, not their helpers")]
 
 mod append;

@@ -1,4 +1,4 @@
-//! Random use against a model.
+//! Random operations, checked against a model.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -8,13 +8,15 @@ use nbd_log::log::{AppendError, LogOptions, LogPin, LogPosition};
 use nbd_model::{LogIndex, ShardId};
 use proptest::prelude::*;
 
-use crate::support::{Kept, OPTIONS, Opened, SEGMENT, entry, free, hard_state, open_with, payload};
+use crate::support::{
+    OPTIONS, OpenedLog, OwnedRecord, SEGMENT, entry, free, hard_state, open_with, payload,
+};
 
 #[derive(Debug, Clone)]
 enum Step {
     /// Sizes of entries; `None` is a hard state.
     Append(Vec<Option<usize>>),
-    /// Free all but the newest so many entries.
+    /// Frees all records except this many of the newest.
     Free(usize),
     PrepareSpare,
     Reopen,
@@ -39,12 +41,12 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
 struct Model {
     disk: MemoryDisk,
     options: LogOptions,
-    log: Opened,
+    log: OpenedLog,
     /// Everything appended, with its position.
-    written: Vec<(Kept, LogPosition)>,
-    /// The last entry that may have been freed, ever.
+    written: Vec<(OwnedRecord, LogPosition)>,
+    /// The highest index that was ever covered.
     covered: LogIndex,
-    /// Records below this may be gone from the log.
+    /// Records before this index of `written` may have been freed.
     freeable: usize,
     /// Pins, each with the first record that was live when it was taken.
     pins: Vec<(LogPin, usize)>,
@@ -80,11 +82,10 @@ impl Model {
     fn free(&mut self, keep: usize) {
         let end = self.written.len().saturating_sub(keep);
         let entries = self.written[..end].iter().filter(|(record, _)| record.data().is_some());
-        let Some((Kept::Entry { index, .. }, _)) = entries.last() else { return };
+        let Some((OwnedRecord::Entry { index, .. }, _)) = entries.last() else { return };
         self.covered = self.covered.max(*index);
         let index = self.covered;
-        let uncovered =
-            |(record, _): &(Kept, _)| matches!(record, Kept::Entry { index: i, .. } if *i > index);
+        let uncovered = |(record, _): &(OwnedRecord, _)| matches!(record, OwnedRecord::Entry { index: i, .. } if *i > index);
         let first = self.written.iter().position(uncovered).unwrap_or(self.written.len());
         self.freeable = self.freeable.max(first);
         let covered: BTreeMap<ShardId, LogIndex> = [(ShardId(0), index)].into();
@@ -101,7 +102,7 @@ impl Model {
         assert!(self.log.found == self.written[start..]);
     }
 
-    /// What is neither freed nor unpinned reads back; positions rise.
+    /// Checks that positions increase, and that live or pinned records are readable.
     fn check(&self) {
         assert!(self.written.windows(2).all(|pair| pair[0].1 < pair[1].1));
         let pinned = self.pins.iter().map(|(_, first)| *first).min();
@@ -124,7 +125,7 @@ proptest! {
     })]
 
     #[test]
-    fn the_log_is_what_was_appended(steps in steps()) {
+    fn the_log_matches_the_model(steps in steps()) {
         let disk = MemoryDisk::new(0);
         let (log_bytes_max, cache_bytes_max) = (4 * SEGMENT, 200_000);
         let options = LogOptions { log_bytes_max, cache_bytes_max, ..OPTIONS };

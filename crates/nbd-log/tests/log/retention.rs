@@ -1,4 +1,4 @@
-//! Keeping covered entries for followers, and giving them up.
+//! Retention and eviction of covered entries.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -7,7 +7,7 @@ use nbd_log::io::{CrashStyle, Disk, MemoryDisk};
 use nbd_log::log::{AppendError, LogOptions, LogPosition};
 use nbd_model::{LogIndex, ShardId};
 
-use crate::support::{OPTIONS, Opened, SEGMENT, entry, free, open, open_with, payload};
+use crate::support::{OPTIONS, OpenedLog, SEGMENT, entry, free, open, open_with, payload};
 
 const SHARD: ShardId = ShardId(0);
 
@@ -15,14 +15,14 @@ fn covered(index: u64) -> BTreeMap<ShardId, LogIndex> {
     BTreeMap::from([(SHARD, LogIndex(index))])
 }
 
-/// Appends entries, two to a segment.
-fn append(log: &mut Opened, indexes: std::ops::RangeInclusive<u64>) {
+/// Appends two entries per segment.
+fn append(log: &mut OpenedLog, indexes: std::ops::RangeInclusive<u64>) {
     for index in indexes {
         try_append(log, 0, index).unwrap();
     }
 }
 
-fn try_append(log: &mut Opened, shard: u32, index: u64) -> Result<LogPosition, AppendError> {
+fn try_append(log: &mut OpenedLog, shard: u32, index: u64) -> Result<LogPosition, AppendError> {
     let half = usize::try_from(SEGMENT / 2).unwrap() - 3 * 4096;
     let positions = log.append(&[entry(shard, index, payload(index, half))])?;
     Ok(positions[0])
@@ -40,7 +40,7 @@ fn retained_entries_stay_though_they_are_covered() {
     segments.retain(SHARD, LogIndex(2));
     assert_eq!(free(&segments, &covered(6)), 1);
     assert_eq!(segments.first_kept(SHARD), Some(LogIndex(3)));
-    // Two segments are in nobody's way: they are no reason to slow writers down.
+    // The two retained segments can be evicted, so they must not cause back-pressure.
     assert_eq!(segments.retained_bytes(), 2 * SEGMENT);
     assert_eq!(segments.live_bytes(), before - 3 * SEGMENT);
     assert!(!segments.could_free(&covered(6)));
@@ -52,7 +52,7 @@ fn retained_entries_stay_though_they_are_covered() {
 }
 
 #[test]
-fn what_is_retained_gives_way_to_new_entries_and_what_is_not_covered_does_not() {
+fn appends_evict_retained_but_not_uncovered_entries() {
     let disk = MemoryDisk::new(1);
     let mut log = open(&disk, 1);
     let segments = Arc::clone(&log.log.segments);
@@ -66,11 +66,11 @@ fn what_is_retained_gives_way_to_new_entries_and_what_is_not_covered_does_not() 
     assert_eq!(segments.first_kept(SHARD), Some(LogIndex(7)));
     assert!(matches!(try_append(&mut log, 0, 19), Err(AppendError::Full)));
     let found = open(&disk, 2).records();
-    assert_eq!(found.len(), 12, "all that no checkpoint covers");
+    assert_eq!(found.len(), 12, "all uncovered entries remain");
 }
 
 #[test]
-fn what_is_retained_gives_way_on_a_full_disk() {
+fn a_full_disk_evicts_retained_entries() {
     let disk = MemoryDisk::new(1);
     disk.set_capacity(3 * SEGMENT + SEGMENT / 2);
     let mut log = open(&disk, 1);
@@ -83,7 +83,7 @@ fn what_is_retained_gives_way_on_a_full_disk() {
 }
 
 #[test]
-fn a_pin_keeps_segments_that_give_way_readable() {
+fn a_pin_keeps_evicted_segments_readable() {
     let disk = MemoryDisk::new(1);
     let mut log = open(&disk, 1);
     let segments = Arc::clone(&log.log.segments);
@@ -106,17 +106,17 @@ fn entries_that_were_written_again_count_once() {
     assert_eq!(segments.first_kept(SHARD), Some(LogIndex(1)));
     assert_eq!(free(&segments, &covered(2)), 1);
     assert_eq!(segments.first_kept(SHARD), Some(LogIndex(3)));
-    // The next batch says on disk what was freed.
+    // The next batch records the freed segments on disk.
     append(&mut log, 8..=8);
-    assert_eq!(open(&disk, 2).log.segments.first_kept(SHARD), Some(LogIndex(3)), "found again");
+    assert_eq!(open(&disk, 2).log.segments.first_kept(SHARD), Some(LogIndex(3)), "recovered");
 }
 
 #[test]
-fn void_entries_keep_no_segment_and_count_for_nothing() {
+fn discarded_entries_hold_no_segment() {
     let disk = MemoryDisk::new(1);
     let mut log = open(&disk, 1);
     let segments = Arc::clone(&log.log.segments);
-    // The fifth shares a segment with what comes behind the snapshot.
+    // Entry 5 shares a segment with the entries after the snapshot.
     append(&mut log, 1..=5);
     let floor = segments.next_position();
     segments.void(SHARD, floor, None);
@@ -125,17 +125,17 @@ fn void_entries_keep_no_segment_and_count_for_nothing() {
     assert!(first > floor);
     append(&mut log, 5..=6);
     assert_eq!(segments.first_kept(SHARD), Some(LogIndex(4)));
-    assert_eq!(free(&segments, &covered(3)), 2, "the void entries 4 and 5 keep nothing");
+    assert_eq!(free(&segments, &covered(3)), 2, "discarded entries 4 and 5 hold no segment");
 
-    // Opened again, it has to be told.
+    // Discarding is not persistent, so the caller repeats it after recovery.
     let log = open(&disk, 2);
-    let behind = Some((LogIndex(4), LogIndex(4)));
-    log.log.segments.void(SHARD, floor, behind);
+    let remaining = Some((LogIndex(4), LogIndex(4)));
+    log.log.segments.void(SHARD, floor, remaining);
     assert_eq!(log.log.segments.first_kept(SHARD), Some(LogIndex(4)));
 }
 
-// Goal: a shard without a majority, whose entries nothing covers, does not fill the log for all
-// others: room is left for it, and copies of its entries let go of all that lay behind them.
+// Goal: the uncovered entries of a shard without a majority do not block the log. The shard can
+// copy them into the reserve, and the older segments can then be freed.
 #[test]
 fn entries_that_hold_up_the_log_can_be_copied_to_its_end() {
     const STUCK: ShardId = ShardId(1);
@@ -144,8 +144,8 @@ fn entries_that_hold_up_the_log_can_be_copied_to_its_end() {
     let segments = Arc::clone(&log.log.segments);
     try_append(&mut log, STUCK.0, 1).unwrap();
     try_append(&mut log, STUCK.0, 2).unwrap();
-    // Six segments, of which ordinary writes leave one.
-    let ordinary = |log: &mut Opened, index| {
+    // Ordinary writes may use five of the six segments.
+    let ordinary = |log: &mut OpenedLog, index| {
         let entry = entry(0, index, payload(index, 200_000));
         log.log.writer.append_ordinary(&[entry.record()]).map(|_| ())
     };
@@ -155,7 +155,7 @@ fn entries_that_hold_up_the_log_can_be_copied_to_its_end() {
     assert!(matches!(ordinary(&mut log, full), Err(AppendError::Full)));
     assert!(segments.is_held_up_by(STUCK) && !segments.is_held_up_by(SHARD));
 
-    // One of its two entries has been applied.
+    // One of the stuck shard's two entries has been applied.
     let copy = try_append(&mut log, STUCK.0, 2).unwrap();
     segments.tail_begins(STUCK, LogIndex(1), copy);
     assert!(!segments.is_held_up_by(SHARD));
@@ -175,12 +175,12 @@ fn a_segment_with_newer_hard_states_stays() {
     append(&mut log, 1..=3);
     let stored = segments.hard_states();
     append(&mut log, 4..=6);
-    // The second segment was active when the hard states were looked at.
+    // The second segment was active when the hard states were captured.
     assert_eq!(segments.free_through(&covered(6), &stored), 1);
     assert_eq!(free(&segments, &covered(6)), 1);
 }
 
-// Goal: a lower bound takes effect on what is there already, and no file goes that is still needed.
+// Goal: lowering the size limit removes existing files, but only those that are no longer needed.
 #[test]
 fn files_above_a_lowered_bound_are_removed() {
     let disk = MemoryDisk::new(1);
@@ -199,18 +199,18 @@ fn files_above_a_lowered_bound_are_removed() {
     assert!(!segments.prepare_spare().unwrap());
     assert_eq!(files(&disk), 6, "nothing covers the entries");
 
-    // Kept for followers, but only as far as the bound allows.
+    // Retention applies only within the size limit.
     segments.retain(SHARD, LogIndex::ZERO);
     free(&segments, &covered(12));
     let pin = log.log.reader.pin();
     segments.prepare_spare().unwrap();
     assert_eq!(segments.first_kept(SHARD), Some(LogIndex(7)));
-    assert_eq!(files(&disk), 6, "nothing on disk says yet that segments were freed");
+    assert_eq!(files(&disk), 6, "the segments are not yet recorded as freed");
     assert!(after_crash().is_some());
     let small = entry(0, 13, payload(13, 10));
     log.append(std::slice::from_ref(&small)).unwrap();
     segments.prepare_spare().unwrap();
-    assert_eq!(files(&disk), 6, "a reader may still look at them");
+    assert_eq!(files(&disk), 6, "the segments are still pinned");
     drop(pin);
     segments.prepare_spare().unwrap();
     assert_eq!((files(&disk), segments.file_bytes()), (3, 3 * SEGMENT));

@@ -1,4 +1,4 @@
-//! Opening logs, and records that can be kept and compared.
+//! Helpers to open logs and to build and compare records.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -19,7 +19,7 @@ pub(crate) const IDENTITY: LogIdentity = LogIdentity(0x1122_3344_5566_7788);
 pub(crate) const OPTIONS: LogOptions =
     LogOptions { segment_bytes: SEGMENT, log_bytes_max: 6 * SEGMENT, cache_bytes_max: 1 << 20 };
 
-/// Counts up from a seed, so that nonces are known and differ.
+/// Counts up from a seed, so that nonces are predictable and distinct.
 pub(crate) struct CountingRng(pub(crate) u64);
 
 impl TryRng for CountingRng {
@@ -41,12 +41,12 @@ impl TryRng for CountingRng {
 
 /// A record that owns its data.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Kept {
+pub(crate) enum OwnedRecord {
     HardState(ShardId, HardState),
     Entry { shard: ShardId, index: LogIndex, term: Term, kind: EntryKind, data: Bytes },
 }
 
-impl Kept {
+impl OwnedRecord {
     pub(crate) fn record(&self) -> Record<'_> {
         match self {
             Self::HardState(shard, state) => Record::HardState(*shard, *state),
@@ -68,7 +68,7 @@ impl Kept {
     }
 }
 
-impl From<ScannedRecord<'_>> for Kept {
+impl From<ScannedRecord<'_>> for OwnedRecord {
     fn from(record: ScannedRecord<'_>) -> Self {
         match record {
             ScannedRecord::HardState(shard, state) => Self::HardState(shard, state),
@@ -83,7 +83,7 @@ impl From<ScannedRecord<'_>> for Kept {
     }
 }
 
-/// Bytes that differ from those of any other number, at any distance.
+/// Pseudo-random bytes that differ from the payload of any other number, even when shifted.
 pub(crate) fn payload(number: u64, len: usize) -> Bytes {
     let mut state = number.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1;
     let words = std::iter::from_fn(|| {
@@ -95,29 +95,32 @@ pub(crate) fn payload(number: u64, len: usize) -> Bytes {
     words.take(len.div_ceil(8)).flatten().take(len).collect()
 }
 
-pub(crate) fn entry(shard: u32, index: u64, data: Bytes) -> Kept {
+pub(crate) fn entry(shard: u32, index: u64, data: Bytes) -> OwnedRecord {
     let (shard, index) = (ShardId(shard), LogIndex(index));
-    Kept::Entry { shard, index, term: Term(1), kind: EntryKind::Command, data }
+    OwnedRecord::Entry { shard, index, term: Term(1), kind: EntryKind::Command, data }
 }
 
-pub(crate) fn hard_state(shard: u32, term: u64, vote: u64, commit: u64) -> Kept {
+pub(crate) fn hard_state(shard: u32, term: u64, vote: u64, commit: u64) -> OwnedRecord {
     let state = HardState { term: Term(term), vote, commit: LogIndex(commit) };
-    Kept::HardState(ShardId(shard), state)
+    OwnedRecord::HardState(ShardId(shard), state)
 }
 
 /// An open log and what recovery found.
-pub(crate) struct Opened {
+pub(crate) struct OpenedLog {
     pub(crate) log: Log,
-    pub(crate) found: Vec<(Kept, LogPosition)>,
+    pub(crate) found: Vec<(OwnedRecord, LogPosition)>,
 }
 
-impl Opened {
-    pub(crate) fn append(&mut self, records: &[Kept]) -> Result<Vec<LogPosition>, AppendError> {
-        let records: Vec<_> = records.iter().map(Kept::record).collect();
+impl OpenedLog {
+    pub(crate) fn append(
+        &mut self,
+        records: &[OwnedRecord],
+    ) -> Result<Vec<LogPosition>, AppendError> {
+        let records: Vec<_> = records.iter().map(OwnedRecord::record).collect();
         self.log.writer.append(&records)
     }
 
-    pub(crate) fn records(&self) -> Vec<Kept> {
+    pub(crate) fn records(&self) -> Vec<OwnedRecord> {
         self.found.iter().map(|(record, _)| record.clone()).collect()
     }
 }
@@ -126,19 +129,19 @@ pub(crate) fn open_with(
     disk: Arc<dyn Disk>,
     options: LogOptions,
     seed: u64,
-) -> Result<Opened, LogOpenError> {
+) -> Result<OpenedLog, LogOpenError> {
     let mut found = Vec::new();
     let mut visitor = |record: ScannedRecord<'_>, position| found.push((record.into(), position));
     let rng = Box::new(CountingRng(seed << 32));
     let log = Log::open(disk, IDENTITY, options, rng, &mut visitor)?;
-    Ok(Opened { log, found })
+    Ok(OpenedLog { log, found })
 }
 
-pub(crate) fn open(disk: &MemoryDisk, seed: u64) -> Opened {
+pub(crate) fn open(disk: &MemoryDisk, seed: u64) -> OpenedLog {
     open_with(Arc::new(disk.clone()), OPTIONS, seed).unwrap()
 }
 
-/// Frees what is covered, as if the hard states written so far were stored elsewhere.
+/// Frees covered segments as if a checkpoint had stored all hard states so far.
 pub(crate) fn free(segments: &SegmentPool, covered: &BTreeMap<ShardId, LogIndex>) -> usize {
     segments.free_through(covered, &segments.hard_states())
 }

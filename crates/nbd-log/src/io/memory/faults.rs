@@ -1,17 +1,17 @@
-//! Faults that tests plan for reads.
+//! Fault injection for reads.
 
 use std::io;
 use std::ops::Range;
 
-/// What reads of one disk get wrong. Files are named by their numbers.
+/// The read faults of one disk. Files are identified by id.
 #[derive(Default)]
 pub(super) struct ReadFaults {
     /// Reads so far, failed ones included.
     reads: u64,
-    /// Reads that get a flipped bit: the number of the read, and that of the bit in its buffer.
+    /// Scheduled bit flips: the read number and the bit index in its buffer.
     flips_by_read: Vec<(u64, u64)>,
-    /// Bytes that the next read gets with a flipped bit: file and offset.
-    flips_by_place: Vec<(u64, u64)>,
+    /// Bytes whose next read returns a flipped bit: file and offset.
+    flips_by_offset: Vec<(u64, u64)>,
     /// Bits that are flipped in the page cache: file, offset, and the bit as a mask.
     cached_flips: Vec<(u64, u64, u8)>,
     /// Ranges that cannot be read until they are written again.
@@ -19,7 +19,7 @@ pub(super) struct ReadFaults {
 }
 
 impl ReadFaults {
-    /// A disk that was found after a crash still has its bad sectors.
+    /// Only bad sectors persist across a crash.
     pub(super) fn after_crash(&self) -> Self {
         Self { unreadable: self.unreadable.clone(), ..Self::default() }
     }
@@ -33,7 +33,7 @@ impl ReadFaults {
     }
 
     pub(super) fn flip_once(&mut self, file: u64, offset: u64) {
-        self.flips_by_place.push((file, offset));
+        self.flips_by_offset.push((file, offset));
     }
 
     pub(super) fn refuse(&mut self, file: u64, range: Range<u64>) {
@@ -43,7 +43,7 @@ impl ReadFaults {
     pub(super) fn is_readable(&self, file: u64, offset: u64, len: usize) -> bool {
         let end = offset + len as u64;
         let touches = |bad: &Range<u64>| bad.start < end && offset < bad.end;
-        !self.unreadable.iter().any(|(of, bad)| *of == file && touches(bad))
+        !self.unreadable.iter().any(|(id, bad)| *id == file && touches(bad))
     }
 
     /// Counts a read of a range, and fails if the disk cannot read all of it.
@@ -52,7 +52,7 @@ impl ReadFaults {
         if self.is_readable(file, offset, len) { Ok(()) } else { Err(rustix::io::Errno::IO.into()) }
     }
 
-    /// Flips the planned bits in what a read has found.
+    /// Applies the scheduled bit flips to the result of a read.
     pub(super) fn finish_read(&mut self, file: u64, offset: u64, buf: &mut [u8]) {
         let bits = buf.len() as u64 * 8;
         let read = self.reads;
@@ -60,33 +60,32 @@ impl ReadFaults {
             let bit = bit % bits;
             self.cached_flips.push((file, offset + bit / 8, 1 << (bit % 8)));
         }
-        let mut flip = |of: u64, at: u64, mask: u8| {
-            let place = at.checked_sub(offset).filter(|_| of == file);
-            let byte = place.and_then(|place| buf.get_mut(usize::try_from(place).ok()?));
+        let mut flip = |id: u64, at: u64, mask: u8| {
+            let index = at.checked_sub(offset).filter(|_| id == file);
+            let byte = index.and_then(|index| buf.get_mut(usize::try_from(index).ok()?));
             byte.map(|byte| *byte ^= mask).is_some()
         };
-        self.cached_flips.iter().for_each(|&(of, at, mask)| _ = flip(of, at, mask));
-        self.flips_by_place.retain(|&(of, at)| !flip(of, at, 1));
+        self.cached_flips.iter().for_each(|&(id, at, mask)| _ = flip(id, at, mask));
+        self.flips_by_offset.retain(|&(id, at)| !flip(id, at, 1));
     }
 
-    /// The next read of the range comes from the disk.
+    /// Discards the flips that the page cache holds for the range.
     pub(super) fn forget_cached(&mut self, file: u64, offset: u64, len: u64) {
         let range = offset..offset.saturating_add(len);
-        self.cached_flips.retain(|(of, at, _)| *of != file || !range.contains(at));
+        self.cached_flips.retain(|(id, at, _)| *id != file || !range.contains(at));
     }
 
-    /// New bytes are in the cache as they were given, and a sector that is written can be read
-    /// again.
+    /// Records a write, which clears cached flips and repairs bad sectors in its range.
     pub(super) fn written(&mut self, file: u64, offset: u64, len: usize) {
         self.forget_cached(file, offset, len as u64);
         let end = offset + len as u64;
-        let heal = |(of, bad): (u64, Range<u64>)| {
-            let parts = if of == file {
+        let heal = |(id, bad): (u64, Range<u64>)| {
+            let parts = if id == file {
                 [bad.start..bad.end.min(offset), bad.start.max(end)..bad.end]
             } else {
                 [bad, 0..0]
             };
-            parts.into_iter().filter(|part| !part.is_empty()).map(move |part| (of, part))
+            parts.into_iter().filter(|part| !part.is_empty()).map(move |part| (id, part))
         };
         self.unreadable = std::mem::take(&mut self.unreadable).into_iter().flat_map(heal).collect();
     }

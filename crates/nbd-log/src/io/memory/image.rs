@@ -1,4 +1,4 @@
-//! Contents of one file, twice: as seen and as promised.
+//! The live and durable contents of one file.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -10,11 +10,11 @@ use rand::rngs::StdRng;
 use super::style::CrashStyle;
 use crate::limits::BLOCK_BYTES;
 
-/// What a disk writes whole at the very least.
+/// The smallest unit that a disk writes atomically.
 const SECTOR_BYTES: usize = 512;
 
-/// Versions of a block kept between two syncs. Older ones are forgotten: a crash then cannot bring
-/// them back, which only matters to a test that rewrites one block this often without a sync.
+/// Maximum unsynced versions per block. A crash cannot restore older versions, which matters only
+/// if a test rewrites one block this often without a sync.
 const VERSIONS_MAX: usize = 16;
 
 type Block = [u8; BLOCK_BYTES];
@@ -92,7 +92,7 @@ impl FileImage {
         (taken.count() * BLOCK_BYTES) as u64
     }
 
-    /// Space that writing the whole range would take anew.
+    /// The additional disk space that writing the range would need.
     pub(super) fn unallocated_bytes(&self, offset: u64, len: u64) -> u64 {
         let holes = pages_of(offset, len).filter(|&p| matches!(self.live.page(p), Page::Hole));
         (holes.count() * BLOCK_BYTES) as u64
@@ -127,7 +127,7 @@ impl FileImage {
         self.live.len = self.live.len.max(offset + len);
     }
 
-    /// Takes the space of all whole blocks of the range away, and zeroes the rest of it.
+    /// Deallocates the whole blocks in the range, and zeroes the partial blocks.
     pub(super) fn punch_hole(&mut self, offset: u64, len: u64) {
         let end = offset.saturating_add(len).min(self.live.len);
         let Some(len) = end.checked_sub(offset) else { return };
@@ -164,7 +164,7 @@ impl FileImage {
         versions.push(page);
     }
 
-    /// Makes these whole blocks last.
+    /// Copies the blocks of the range to the durable image.
     pub(super) fn make_durable(&mut self, len: usize, offset: u64) {
         for page in pages_of(offset, len as u64) {
             self.unsynced.remove(&page);
@@ -228,13 +228,13 @@ impl FileImage {
 }
 
 /// The part of a range that lies in one block.
-struct Piece {
+struct PageSlice {
     page: usize,
     in_page: std::ops::Range<usize>,
     in_buffer: std::ops::Range<usize>,
 }
 
-fn pieces(offset: u64, len: usize) -> impl Iterator<Item = Piece> {
+fn pieces(offset: u64, len: usize) -> impl Iterator<Item = PageSlice> {
     let mut done = 0;
     std::iter::from_fn(move || {
         let at = offset + done as u64;
@@ -242,7 +242,11 @@ fn pieces(offset: u64, len: usize) -> impl Iterator<Item = Piece> {
         let take = (BLOCK_BYTES - start).min(len - done);
         let in_buffer = done..done + take;
         done += take;
-        (take > 0).then(|| Piece { page: index_of(at), in_page: start..start + take, in_buffer })
+        (take > 0).then(|| PageSlice {
+            page: index_of(at),
+            in_page: start..start + take,
+            in_buffer,
+        })
     })
 }
 

@@ -1,4 +1,4 @@
-//! The directory tree, twice: as seen and as promised.
+//! The live and durable images of the directory tree.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -8,36 +8,36 @@ use rand::rngs::StdRng;
 
 use super::style::CrashStyle;
 
-/// What a name stands for.
+/// A directory entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Entry {
+pub(super) enum DirEntry {
     File(u64),
     Dir,
 }
 
 /// Both images of the tree, by full name.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Names {
-    live: BTreeMap<String, Entry>,
-    durable: BTreeMap<String, Entry>,
+pub(super) struct DirTree {
+    live: BTreeMap<String, DirEntry>,
+    durable: BTreeMap<String, DirEntry>,
     /// Changes since their directory was last synced, in order.
-    unsynced: Vec<Change>,
+    unsynced: Vec<DirChange>,
 }
 
-/// One atomic change: `removed` goes, `added` comes. Both are in the same directory.
+/// An atomic creation, removal or rename within one directory.
 #[derive(Debug, Clone)]
-struct Change {
+struct DirChange {
     removed: Option<String>,
-    added: Option<(String, Entry)>,
+    added: Option<(String, DirEntry)>,
 }
 
-impl Change {
+impl DirChange {
     fn parent(&self) -> &str {
         let added = self.added.as_ref().map(|(name, _)| name);
         parent(self.removed.as_ref().or(added).expect("a change names something"))
     }
 
-    fn apply(&self, names: &mut BTreeMap<String, Entry>) {
+    fn apply(&self, names: &mut BTreeMap<String, DirEntry>) {
         if let Some(name) = &self.removed {
             names.remove(name);
         }
@@ -51,22 +51,22 @@ fn parent(name: &str) -> &str {
     name.rsplit_once('/').map_or("", |(dir, _)| dir)
 }
 
-impl Names {
-    pub(super) fn get(&self, name: &str) -> Option<Entry> {
+impl DirTree {
+    pub(super) fn get(&self, name: &str) -> Option<DirEntry> {
         self.live.get(name).copied()
     }
 
     pub(super) fn file(&self, name: &str) -> Option<u64> {
         match self.get(name)? {
-            Entry::File(id) => Some(id),
-            Entry::Dir => None,
+            DirEntry::File(id) => Some(id),
+            DirEntry::Dir => None,
         }
     }
 
     pub(super) fn files(&self) -> impl Iterator<Item = u64> {
         self.live.values().filter_map(|entry| match entry {
-            Entry::File(id) => Some(*id),
-            Entry::Dir => None,
+            DirEntry::File(id) => Some(*id),
+            DirEntry::Dir => None,
         })
     }
 
@@ -81,22 +81,25 @@ impl Names {
         Ok(inside.map(|name| name[skip..].to_owned()).collect())
     }
 
-    pub(super) fn insert(&mut self, name: &str, entry: Entry) -> io::Result<()> {
+    pub(super) fn insert(&mut self, name: &str, entry: DirEntry) -> io::Result<()> {
         self.check_dir(parent(name))?;
-        self.change(Change { removed: None, added: Some((name.to_owned(), entry)) });
+        self.change(DirChange { removed: None, added: Some((name.to_owned(), entry)) });
         Ok(())
     }
 
     pub(super) fn rename(&mut self, from: &str, to: &str) -> io::Result<()> {
         assert_eq!(parent(from), parent(to), "a rename stays in its directory");
         let entry = self.get(from).ok_or(io::ErrorKind::NotFound)?;
-        self.change(Change { removed: Some(from.to_owned()), added: Some((to.to_owned(), entry)) });
+        self.change(DirChange {
+            removed: Some(from.to_owned()),
+            added: Some((to.to_owned(), entry)),
+        });
         Ok(())
     }
 
     pub(super) fn remove(&mut self, name: &str) -> io::Result<()> {
         self.file(name).ok_or(io::ErrorKind::NotFound)?;
-        self.change(Change { removed: Some(name.to_owned()), added: None });
+        self.change(DirChange { removed: Some(name.to_owned()), added: None });
         Ok(())
     }
 
@@ -126,12 +129,12 @@ impl Names {
         let dirs = found.clone();
         found.retain(|name, _| {
             let dir = parent(name);
-            dir.is_empty() || dirs.get(dir) == Some(&Entry::Dir)
+            dir.is_empty() || dirs.get(dir) == Some(&DirEntry::Dir)
         });
         Self { live: found.clone(), durable: found, unsynced: Vec::new() }
     }
 
-    fn change(&mut self, change: Change) {
+    fn change(&mut self, change: DirChange) {
         change.apply(&mut self.live);
         self.unsynced.push(change);
     }
@@ -139,8 +142,8 @@ impl Names {
     fn check_dir(&self, dir: &str) -> io::Result<()> {
         match self.get(dir) {
             _ if dir.is_empty() => Ok(()),
-            Some(Entry::Dir) => Ok(()),
-            Some(Entry::File(_)) => Err(io::ErrorKind::NotADirectory.into()),
+            Some(DirEntry::Dir) => Ok(()),
+            Some(DirEntry::File(_)) => Err(io::ErrorKind::NotADirectory.into()),
             None => Err(io::ErrorKind::NotFound.into()),
         }
     }

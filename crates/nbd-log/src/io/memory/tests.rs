@@ -47,7 +47,7 @@ fn synced_contents_survive_and_others_may_not() {
     }
 }
 
-// Goal: an unsynced block may be found as after any of its writes, and sectors independently.
+// Goal: after a crash, each unsynced block or sector independently has any of its versions.
 #[test]
 fn crashes_tear_and_reorder() {
     let (disk, file) = disk_with_file(2);
@@ -64,7 +64,7 @@ fn crashes_tear_and_reorder() {
         assert!(found.chunks(512).all(|b| b.iter().all(|x| *x == b[0])));
         torn |= found[0] != found[512];
         let again = read(&disk.after_crash_as(CrashStyle::Sectors, seed), "f");
-        assert!(found == again, "a seed decides everything");
+        assert!(found == again, "the same seed gives the same result");
     }
     assert_eq!(pairs.len(), 9);
     assert!(torn);
@@ -80,7 +80,7 @@ fn a_durable_write_covers_its_own_bytes_only() {
 }
 
 #[test]
-fn names_last_once_their_directory_is_synced() {
+fn names_are_durable_once_their_directory_is_synced() {
     let disk = MemoryDisk::new(1);
     disk.create_dir("d").unwrap();
     disk.sync_dir("").unwrap();
@@ -104,7 +104,7 @@ fn names_last_once_their_directory_is_synced() {
 }
 
 #[test]
-fn a_planned_crash_fails_everything_from_there() {
+fn all_operations_fail_after_a_scheduled_crash() {
     let (disk, file) = disk_with_file(1);
     let n = disk.sync_points();
     assert_eq!(n, 2);
@@ -119,9 +119,9 @@ fn a_planned_crash_fails_everything_from_there() {
     assert_eq!(found, BTreeSet::from([1, 9]));
 }
 
-// Goal: the lesson of fsync on Linux: after a failed sync the data is visible and lost.
+// Goal: as with fsync on Linux, a failed sync leaves the data readable but never durable.
 #[test]
-fn a_failed_sync_is_not_made_good_by_the_next() {
+fn a_later_sync_does_not_repair_a_failed_sync() {
     let (disk, file) = disk_with_file(1);
     disk.fail_sync_at(disk.sync_points() + 1);
     file.write_at(&[5], 0).unwrap();
@@ -133,7 +133,7 @@ fn a_failed_sync_is_not_made_good_by_the_next() {
 }
 
 #[test]
-fn capacity_is_enforced_and_given_back() {
+fn capacity_is_enforced_and_space_is_reclaimed() {
     let disk = MemoryDisk::new(1);
     disk.set_capacity(3 * BLOCK);
     let file = disk.open("f", OpenMode::CreateNew).unwrap();
@@ -153,7 +153,7 @@ fn capacity_is_enforced_and_given_back() {
 }
 
 #[test]
-fn cut_bytes_do_not_return() {
+fn truncated_bytes_do_not_reappear() {
     let (disk, file) = disk_with_file(2);
     file.set_len(BLOCK + 10).unwrap();
     file.set_len(2 * BLOCK).unwrap();
@@ -205,7 +205,7 @@ fn a_bad_sector_is_unreadable_until_it_is_written() {
     };
     file.read_exact_at(&mut buf, BLOCK - 10).unwrap();
     assert!(refused(&disk, BLOCK - 9) && refused(&disk, 3 * BLOCK - 1));
-    assert!(!file.try_read_cached_at(&mut buf, BLOCK).unwrap(), "the cache does not have it");
+    assert!(!file.try_read_cached_at(&mut buf, BLOCK).unwrap(), "bad sectors are not cached");
     assert!(refused(&disk.after_crash(1), BLOCK));
     file.write_durable_at(&block(7), BLOCK).unwrap();
     file.read_exact_at(&mut buf, 2 * BLOCK - 10).unwrap();
@@ -244,18 +244,18 @@ fn a_punched_range_reads_as_zeroes_and_takes_no_space() {
 }
 
 #[test]
-fn what_may_wait_for_a_disk_is_told() {
+fn blocking_operations_call_the_hook() {
     use std::sync::atomic::{AtomicU32, Ordering};
-    static TOLD: AtomicU32 = AtomicU32::new(0);
+    static HOOK_CALLS: AtomicU32 = AtomicU32::new(0);
     let (disk, file) = disk_with_file(1);
-    disk.on_wait(|| _ = TOLD.fetch_add(1, Ordering::Relaxed));
-    let told = |act: &dyn Fn()| {
-        let before = TOLD.load(Ordering::Relaxed);
+    disk.on_wait(|| _ = HOOK_CALLS.fetch_add(1, Ordering::Relaxed));
+    let hook_calls = |act: &dyn Fn()| {
+        let before = HOOK_CALLS.load(Ordering::Relaxed);
         act();
-        TOLD.load(Ordering::Relaxed) - before
+        HOOK_CALLS.load(Ordering::Relaxed) - before
     };
-    assert_eq!(told(&|| file.sync().unwrap()), 1);
-    assert_eq!(told(&|| file.read_exact_at(&mut [0; 8], 0).unwrap()), 1);
-    assert_eq!(told(&|| assert!(file.try_read_cached_at(&mut [0; 8], 0).unwrap())), 0);
-    assert_eq!(told(&|| _ = read(&disk.after_crash(1), "f")), 2, "opened and read");
+    assert_eq!(hook_calls(&|| file.sync().unwrap()), 1);
+    assert_eq!(hook_calls(&|| file.read_exact_at(&mut [0; 8], 0).unwrap()), 1);
+    assert_eq!(hook_calls(&|| assert!(file.try_read_cached_at(&mut [0; 8], 0).unwrap())), 0);
+    assert_eq!(hook_calls(&|| _ = read(&disk.after_crash(1), "f")), 2, "opened and read");
 }

@@ -1,8 +1,8 @@
-//! Reading one segment file.
+//! Scans one segment file.
 //!
-//! The log ends where no batch passes its checks, and what lies behind is written over. So a failed
-//! check is repeated with bytes fresh from the disk: one bit flipped on its way into memory must
-//! not cost a batch that was acknowledged.
+//! The log ends at the first invalid batch, and new appends overwrite the rest. Each failed check
+//! is therefore repeated on bytes reread from the disk. Otherwise a transient bit flip could lose
+//! an acknowledged batch.
 
 use std::io;
 
@@ -16,7 +16,7 @@ use crate::log::format::{BATCH_HEADER_BYTES, BatchHeader, SegmentHeader};
 
 const BLOCK: u64 = BLOCK_BYTES as u64;
 
-/// Reads a segment from front to back through a window.
+/// Reads a segment sequentially through a sliding buffer.
 pub(super) struct SegmentScan<'a> {
     file: &'a dyn DiskFile,
     name: &'a str,
@@ -31,11 +31,11 @@ pub(super) struct Batch<'a> {
     pub(super) header: BatchHeader,
     /// Offset of `body` in the file.
     pub(super) body_at: u64,
-    /// Its records.
+    /// The encoded records.
     pub(super) body: &'a [u8],
 }
 
-/// Segment that a batch header claims to be of, whatever else is true of it.
+/// Returns the segment number in a batch header, without validating the rest of the batch.
 pub(super) fn claimed_segment(block: &[u8]) -> Option<u64> {
     BatchHeader::parse(block).map(|header| header.segment_seq)
 }
@@ -45,13 +45,13 @@ impl<'a> SegmentScan<'a> {
         Self { file, name, header, window: Vec::new(), window_start: 0 }
     }
 
-    /// The batch at `offset`, if it is whole, of this use of the file and has this number.
+    /// Returns the batch at `offset` if it is intact, belongs to this segment and has this number.
     pub(super) fn batch(
         &mut self,
         offset: u64,
         number: u64,
     ) -> Result<Option<Batch<'_>>, LogOpenError> {
-        let found = self.look_twice(offset, |this| this.check_batch(offset, number))?;
+        let found = self.check_with_reread(offset, |this| this.check_batch(offset, number))?;
         let Some(header) = found else { return Ok(None) };
         let body_at = offset + BATCH_HEADER_BYTES as u64;
         // The check has left the whole batch in the window.
@@ -75,27 +75,27 @@ impl<'a> SegmentScan<'a> {
         Ok((crc32c(body) == header.body_crc).then_some(header))
     }
 
-    /// Looks for something at `offset`. If it is not there, looks again at what the disk says.
-    fn look_twice<T>(
+    /// Runs `check`. If it finds nothing, drops the cached bytes at `offset` and runs it again.
+    fn check_with_reread<T>(
         &mut self,
         offset: u64,
-        look: impl Fn(&mut Self) -> Result<Option<T>, LogOpenError>,
+        check: impl Fn(&mut Self) -> Result<Option<T>, LogOpenError>,
     ) -> Result<Option<T>, LogOpenError> {
-        let found = look(self)?;
+        let found = check(self)?;
         if found.is_some() || is_planted(Fault::MisreadLogCut) {
             return Ok(found);
         }
         self.window.clear();
         self.file.forget_cached(offset, BATCH_BYTES_MAX as u64);
-        look(self)
+        check(self)
     }
 
-    /// Oldest live segment by this one's header and batches. Looks at headers only: what a header
-    /// says of this was so when it was written, even if the rest of its batch was lost.
+    /// The oldest live segment according to this segment's header and batch headers. A batch
+    /// header's value is correct even if the rest of the batch was lost.
     pub(super) fn oldest_live(&mut self) -> Result<u64, LogOpenError> {
         let (mut oldest, mut offset) = (self.header.oldest_live, BLOCK);
         let mut number = self.header.first_batch;
-        while let Some(header) = self.look_twice(offset, |this| {
+        while let Some(header) = self.check_with_reread(offset, |this| {
             Ok(this.header_at(offset)?.filter(|header| header.number == number))
         })? {
             oldest = oldest.max(header.oldest_live.min(self.header.seq));
@@ -105,7 +105,7 @@ impl<'a> SegmentScan<'a> {
         Ok(oldest)
     }
 
-    /// True if a batch header from `offset` on was written when batch `number` was durable already.
+    /// Whether a batch header at or after `offset` shows that batch `number` was durable.
     pub(super) fn holds_batch_after(
         &mut self,
         offset: u64,
@@ -134,7 +134,7 @@ impl<'a> SegmentScan<'a> {
         }))
     }
 
-    /// A range of the file, which lies inside it.
+    /// Reads a range, which must be within the file.
     fn bytes(&mut self, offset: u64, len: usize) -> Result<&[u8], LogOpenError> {
         let end = offset + len as u64;
         let window_end = self.window_start + self.window.len() as u64;
