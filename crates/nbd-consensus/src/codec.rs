@@ -1,4 +1,4 @@
-//! Between this crate's types and raft-rs's, and between raft-rs's messages and opaque bytes.
+//! Converts between this crate's types and those of raft-rs, and encodes Raft messages.
 
 use bytes::Bytes;
 use nbd_model::{LogIndex, ReplicaId, Term};
@@ -11,7 +11,7 @@ use crate::error::MessageError;
 use crate::input::{Entry, EntryKind};
 use crate::limits::MESSAGE_BYTES_MAX;
 
-/// An entry as raft-rs has it. The data is shared.
+/// Converts an entry for raft-rs without copying its data.
 pub(crate) fn to_raft_entry(entry: &Entry) -> eraftpb::Entry {
     let entry_type = match entry.kind {
         EntryKind::Command => EntryType::EntryNormal,
@@ -27,7 +27,7 @@ pub(crate) fn to_raft_entry(entry: &Entry) -> eraftpb::Entry {
     }
 }
 
-/// An entry from raft-rs. The data is shared.
+/// Converts an entry from raft-rs without copying its data.
 pub(crate) fn from_raft_entry(entry: &eraftpb::Entry) -> Entry {
     Entry {
         index: LogIndex(entry.index),
@@ -41,7 +41,6 @@ pub(crate) fn from_raft_entry(entry: &eraftpb::Entry) -> Entry {
     }
 }
 
-/// A role from raft-rs.
 pub(crate) const fn role(state: StateRole) -> Role {
     match state {
         StateRole::Follower => Role::Follower,
@@ -51,16 +50,16 @@ pub(crate) const fn role(state: StateRole) -> Role {
     }
 }
 
-/// Parses a peer's message; data in it refers to `bytes`.
+/// Parses a peer's message. Entry data in the result shares the buffer of `bytes`.
 pub(crate) fn decode(bytes: &Bytes) -> Result<eraftpb::Message, MessageError> {
     eraftpb::Message::parse_from_carllerche_bytes(bytes).map_err(|_| MessageError::Malformed)
 }
 
 /// Encodes a message of raft-rs and appends it to `out`.
 ///
-/// raft-rs's `batch_append` merges what it would have sent as many messages into one, up to the
-/// whole in-flight window. Such a message is cut again into pieces of [`MESSAGE_BYTES_MAX`], each a
-/// proper append of its own, so that nothing waits long behind one message.
+/// With `batch_append`, raft-rs merges appends into one message of up to the whole in-flight
+/// window. This function splits such a message into valid appends of about [`MESSAGE_BYTES_MAX`],
+/// to limit head-of-line blocking.
 pub(crate) fn encode(mut message: eraftpb::Message, out: &mut Vec<OutMessage>) {
     let entries = message.take_entries().into_vec();
     if message.msg_type != MessageType::MsgAppend || entries.is_empty() {
@@ -82,7 +81,7 @@ pub(crate) fn encode(mut message: eraftpb::Message, out: &mut Vec<OutMessage>) {
     push_piece(&mut message, &mut piece, out);
 }
 
-/// Sends `piece` in `message`, and makes `message` continue behind it.
+/// Encodes `message` with the entries in `piece`, then advances its index and term past them.
 fn push_piece(
     message: &mut eraftpb::Message,
     piece: &mut Vec<eraftpb::Entry>,
@@ -104,8 +103,8 @@ fn push(message: &eraftpb::Message, out: &mut Vec<OutMessage>) {
     };
     let mut bytes = Vec::with_capacity(message.compute_size() as usize);
     let written = message.write_to_vec(&mut bytes);
-    assert!(written.is_ok(), "a message of proto3 has no field that could be missing");
-    // Also without entries: one that overtook those with entries would be taken for a gap.
+    assert!(written.is_ok(), "proto3 has no required fields");
+    // Empty appends are bulk too. If one overtook earlier entries, the follower would see a gap.
     let bulk = message.msg_type == MessageType::MsgAppend;
     out.push(OutMessage { to, bulk, bytes: bytes.into() });
 }

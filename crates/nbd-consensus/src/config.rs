@@ -1,4 +1,4 @@
-//! What a [`Group`](crate::Group) starts from.
+//! The settings and the recovered state from which a [`Group`](crate::Group) starts.
 
 use std::time::Duration;
 
@@ -15,13 +15,13 @@ use crate::limits::{
 /// How a leader knows that it still leads when it answers a read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum ReadMode {
-    /// It holds a lease: until when nobody can have been elected in its place, for its followers
-    /// grant no vote for an election timeout after they heard from it. Relies on clocks that run
-    /// within 10 % of each other for the length of a lease.
+    /// The leader holds a lease, during which no other leader can be elected. Followers grant no
+    /// vote for an election timeout after a message from the leader. Requires clock rates within 10
+    /// % of each other for the length of a lease.
     #[default]
     Lease,
-    /// It asks a majority each time, and relies on no clock. Its followers may vote as soon as the
-    /// connection to it breaks.
+    /// The leader asks a majority for each read, and relies on no clock. Followers may vote as soon
+    /// as their connection to the leader breaks.
     Quorum,
 }
 
@@ -30,46 +30,47 @@ pub enum ReadMode {
 pub struct GroupConfig {
     /// The shard the group serves. For log lines only: messages do not carry it.
     pub shard: ShardId,
-    /// This replica. If it is not in the membership, it takes the log but has no part in
-    /// elections.
+    /// This replica's id. A replica outside the membership accepts entries but never campaigns.
     pub replica: ReplicaId,
-    /// Time from one [`Input::Tick`](crate::Input::Tick) to the next, above 0 and at most a minute.
-    /// The same on all replicas. Default: 25 ms.
+    /// The interval of [`Input::Tick`](crate::Input::Tick), above 0 and at most a minute. Must be
+    /// equal on all replicas. Default: 25 ms.
     pub tick: Duration,
-    /// Ticks without a leader until a follower stands for election; a leader steps down that hears
-    /// from no majority for [`STEP_DOWN_ELECTIONS`](crate::limits::STEP_DOWN_ELECTIONS) times as
-    /// long, and up to once longer. Well above the slowest flush. Leases and votes are measured by
-    /// it: the same on all replicas. Default: 12 (300 ms at 25 ms a tick).
+    /// The election timeout: ticks without a leader until a follower campaigns. Default: 12 (300 ms
+    /// at 25 ms per tick).
+    ///
+    /// Must be well above the slowest flush. Must be equal on all replicas, because leases depend
+    /// on it. A leader without a majority steps down after
+    /// [`STEP_DOWN_ELECTIONS`](crate::limits::STEP_DOWN_ELECTIONS) timeouts, or at most one more.
     pub election_ticks: u32,
     /// Ticks from one heartbeat to the next. Default: 2.
     pub heartbeat_ticks: u32,
-    /// How this replica answers reads when it leads. Replicas may differ, for example while the
-    /// setting is changed one by one. Default: [`ReadMode::Lease`].
+    /// How this replica answers reads as the leader. Replicas may differ, for example during a
+    /// rolling change of the setting. Default: [`ReadMode::Lease`].
     pub read_mode: ReadMode,
-    /// Whether this replica may have voted or acknowledged anything in an earlier life. It then
-    /// gives no vote, and does not stand for election, for an election timeout from its start: it
-    /// cannot know how lately it heard from a leader that holds a lease. Default: true.
+    /// Whether this replica may have voted or acknowledged anything before this start. If so, it
+    /// neither votes nor campaigns for an election timeout, because a leader's lease may still
+    /// depend on it. Default: true.
     pub restarted: bool,
-    /// Whether each wait is drawn from `election_ticks..2 * election_ticks`, by raft-rs's
-    /// thread-local generator, which keeps candidates from colliding. Simulations switch it off
-    /// and give each replica an `election_ticks_extra` of its own. Default: true.
+    /// Whether raft-rs draws each election timeout from `election_ticks..2 * election_ticks`, to
+    /// avoid split votes. The generator is thread-local, so simulations disable jitter and give
+    /// each replica a different `election_ticks_extra`. Default: true.
     pub election_ticks_jitter: bool,
-    /// Without jitter: ticks that this replica waits beyond `election_ticks` before it stands, at
-    /// most 2^30. Default: 0.
+    /// Ticks added to this replica's election timeout if jitter is off; at most 2^30. Default: 0.
     pub election_ticks_extra: u32,
-    /// Largest data of an entry, proposed here or sent by a peer. Default: 2 MiB.
+    /// Maximum data size of an entry, whether proposed here or sent by a peer. Default: 2 MiB.
     pub entry_bytes_max: usize,
-    /// Whether the data of a command is whole, by the checksums inside it. A message with an entry
-    /// that is not is refused, before any of it has an effect. Default: always.
+    /// Verifies the checksums inside a command entry. A message with a damaged entry is rejected
+    /// before any part of it takes effect. Default: accepts everything.
     pub is_sound: fn(&[u8]) -> bool,
-    /// Bytes a leader logs ahead of what is committed; past it proposals are refused as
-    /// [`Full`](crate::RejectReason::Full), though one always passes. Default: 64 MiB. Higher lets
-    /// a stalled majority pile up more memory; lower stalls large sequential writes.
+    /// Maximum uncommitted bytes in a leader's log. Further proposals are rejected as
+    /// [`Full`](crate::RejectReason::Full), but one proposal is always allowed. Default: 64 MiB. A
+    /// higher limit uses more memory while the majority stalls; a lower one slows large sequential
+    /// writes.
     pub uncommitted_bytes_max: usize,
-    /// Bytes of applied entries kept in memory for followers that lag. Entries not yet applied are
-    /// kept regardless, and no others while the group has a single member. Default: 16 MiB.
+    /// Bytes of applied entries cached for lagging followers. Unapplied entries always stay in
+    /// memory. A group with a single member caches no applied entries. Default: 16 MiB.
     pub cache_bytes_max: usize,
-    /// A mistake to be made. Default: none.
+    /// The planted fault to enable, for tests only. Default: none.
     #[cfg(feature = "planted-faults")]
     pub fault: Option<crate::fault::Fault>,
 }
@@ -119,9 +120,9 @@ impl GroupConfig {
         Ok(())
     }
 
-    /// These settings as raft-rs takes them. Everything whose default there is off or unlimited is
-    /// set: a leader that lost its majority must step down, a replica that was away must not depose
-    /// a working leader, and nothing may grow without bound.
+    /// Builds the raft-rs configuration, overriding defaults that are off or unlimited. A leader
+    /// without a majority must step down (`check_quorum`). A returning replica must not depose a
+    /// working leader (`pre_vote`). All memory use must be bounded.
     pub(crate) fn to_raft(&self, applied: LogIndex) -> raft::Config {
         let election = self.election_ticks as usize;
         let (shortest, longest) = if self.election_ticks_jitter {
@@ -151,24 +152,24 @@ impl GroupConfig {
     }
 }
 
-/// What the log and the last checkpoint hold of a group. The default is a group that never ran.
+/// A group's state from the log and the last checkpoint. The default describes a new group.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Recovered {
     /// The last hard state on stable storage.
     pub hard_state: HardState,
     /// The members as of `applied`: 1 to [`VOTERS_MAX`] voters, at most [`LEARNERS_MAX`] learners.
-    /// This replica may be missing: it has yet to be added, or was removed. (The default, nobody,
-    /// is the one thing in it that must be replaced.)
+    /// This replica is missing if it was removed or not yet added. The empty default is invalid, so
+    /// callers must always set this field.
     pub membership: Membership,
     /// Highest index in the state machine, as of a durable checkpoint.
     /// `compacted <= applied <= hard_state.commit <= last`.
     pub applied: LogIndex,
-    /// The log starts behind this entry; its term is still needed to match followers.
+    /// Index and term of the entry before the start of the log. Log matching needs the term.
     pub compacted: (LogIndex, Term),
-    /// Term of each entry from behind `compacted` to the last.
+    /// The term of each entry after `compacted`.
     pub terms: Vec<Term>,
-    /// Every entry above `applied`, by index. Those up to `hard_state.commit` will be handed out to
-    /// be applied; the fate of the others is open.
+    /// All entries above `applied`, in index order. Entries up to `hard_state.commit` will be
+    /// applied. Later entries may still be committed or replaced.
     pub tail: Vec<Entry>,
 }
 
@@ -203,8 +204,8 @@ impl Recovered {
         let mut index = applied;
         for entry in &self.tail {
             index = index.next();
-            let place = usize::try_from(index.0 - compacted.0 - 1).ok();
-            let term = place.and_then(|place| self.terms.get(place));
+            let position = usize::try_from(index.0 - compacted.0 - 1).ok();
+            let term = position.and_then(|position| self.terms.get(position));
             if entry.index != index || term != Some(&entry.term) {
                 return Err(GroupError::Tail { applied, index });
             }

@@ -1,4 +1,4 @@
-//! What a [`Group`](crate::Group) wants done, and how it stands.
+//! The effects that a [`Group`](crate::Group) asks its caller to perform, and the group's status.
 
 use bytes::Bytes;
 use nbd_model::{LogIndex, Membership, MembershipChange, ReplicaId, Term};
@@ -9,35 +9,33 @@ use crate::input::{Entry, ReadyNumber, Ticket, Timestamp};
 /// The part of Raft's state that must survive a restart.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct HardState {
-    /// Highest term seen. Never goes back.
+    /// Highest term seen. Never decreases.
     pub term: Term,
-    /// Whom this replica voted for in `term`, if anyone.
+    /// The candidate that this replica voted for in `term`, if any.
     pub vote: Option<ReplicaId>,
-    /// Highest index known to be committed when this was written; a lower bound of the truth.
-    /// `applied <= commit <= last` of what is on stable storage at the time.
+    /// A lower bound of the group's commit index. On stable storage, `applied <= commit <= last`
+    /// always holds.
     pub commit: LogIndex,
 }
 
-/// Updates for the log. Carried out in the order of their numbers, as they came out of
-/// [`Effects::appends`]; several may be written in one go.
+/// An update of the log. The caller writes appends in the order of [`Effects::appends`], and may
+/// batch them.
 ///
-/// **Order within one append**: `hard_state` is written before `entries`, or in the same atomic
-/// unit. `hard_state.commit` therefore never claims an entry of its own append.
+/// The caller must write `hard_state` before `entries`, or both atomically. `hard_state.commit`
+/// therefore never covers an entry of the same append.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Append {
     /// To be reported in [`Input::Persisted`](crate::Input::Persisted).
     pub ready: ReadyNumber,
-    /// Entries without gaps. If the first is at or below the log's last index, everything from
-    /// there on is replaced.
+    /// Consecutive entries. They replace all existing entries from the first one's index on.
     pub entries: Vec<Entry>,
     /// The hard state, if it changed since the last append.
     pub hard_state: Option<HardState>,
-    /// Whether this append itself needs a flush. False only for an append that holds nothing but
-    /// messages: it is durable as soon as its predecessors are.
+    /// Whether this append needs its own flush. False only for an append that has only messages,
+    /// which counts as durable once all earlier appends are.
     pub must_sync: bool,
-    /// To be sent once `Persisted` was stepped for this append, and not before: votes and append
-    /// responses promise that it is on stable storage. Answers to heartbeats promise that only for
-    /// the term.
+    /// Messages to send only after stepping `Persisted` for this append. Votes and append responses
+    /// promise that the append is durable. Heartbeat responses promise this only for the term.
     pub send_after_persist: Vec<OutMessage>,
 }
 
@@ -50,46 +48,47 @@ impl Append {
     }
 }
 
-/// A message for a peer. May be lost, delayed, repeated and overtaken.
+/// A message for a peer. The network may lose, delay, duplicate or reorder it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct OutMessage {
     /// The receiver.
     pub to: ReplicaId,
-    /// Whether it is of the stream of entries, which is in order and may be long. The others
-    /// (heartbeats, votes, answers) are small, and should not queue behind it.
+    /// Whether the message belongs to the ordered stream of appends, which may have a long queue.
+    /// Heartbeats, votes and responses are small and should bypass this queue.
     pub bulk: bool,
-    /// The message, opaque: for [`Input::Message`](crate::Input::Message) of the receiver.
+    /// The encoded message, for the receiver's [`Input::Message`](crate::Input::Message).
     pub bytes: Bytes,
 }
 
 /// A committed entry, to be applied.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Committed {
-    /// The entry.
+    /// The entry, which is already durable on this replica.
     pub entry: Entry,
-    /// The proposal it came from, if that was made here and since the last restart.
+    /// The entry's ticket, if this replica proposed the entry since its last restart.
     pub ticket: Option<Ticket>,
-    /// The membership change that the entry is, if it is one that has an effect.
+    /// The entry's membership change, if the change has an effect.
     pub change: Option<MembershipChange>,
-    /// The members from this entry on, if it changed them. In force here as of this step.
+    /// The new membership, if the entry changed it. The group uses it from this step on.
     pub membership: Option<Membership>,
 }
 
-/// A leader offers its state machine instead of its log, which no longer reaches back far enough
-/// for this replica. Nothing has happened yet: fetch the contents by other means, install them, and
-/// step [`Input::SnapshotInstalled`](crate::Input::SnapshotInstalled). The offer is repeated for as
-/// long as this replica has not caught up.
+/// A leader's offer of a snapshot, because it has compacted entries that this replica needs.
+///
+/// The offer itself changes nothing. The caller fetches and installs the contents, then steps
+/// [`Input::SnapshotInstalled`](crate::Input::SnapshotInstalled). The leader repeats the offer
+/// until this replica has caught up.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SnapshotOffer {
-    /// The leader.
+    /// The leader that made the offer.
     pub from: ReplicaId,
-    /// The last entry the leader's checkpoint covers. The contents may come from a later one.
+    /// The last entry in the leader's checkpoint. The contents may come from a later checkpoint.
     pub index: LogIndex,
-    /// Its term.
+    /// The term of the entry at `index`.
     pub term: Term,
 }
 
-/// Why a proposal or a read did not come through.
+/// Why a proposal or a read failed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum RejectReason {
     /// Not the leader. Nothing was logged; ask `leader` if known, else wait for an election.
@@ -100,54 +99,53 @@ pub enum RejectReason {
     },
     /// Too many bytes uncommitted, or too many reads waiting. Nothing was logged; hold the request
     /// and try again after the next commit.
-    #[error("too much is waiting to be committed")]
+    #[error("too many proposals or reads are pending")]
     Full,
-    /// The last membership change is not yet applied here, or too few voters know that it is
-    /// committed, or this new leader has not yet applied an entry of its own. Nothing was logged;
-    /// try again.
-    #[error("an earlier membership change is under way")]
+    /// The previous membership change is not yet applied or settled, or this leader has not yet
+    /// applied an entry of its term. Nothing was logged; try again.
+    #[error("an earlier membership change is in progress")]
     MembershipBusy,
     /// The membership change would change nothing, or leave no voter. Nothing was logged.
     #[error("the membership change has no effect")]
     NoEffect,
-    /// There are as many voters, or learners, as there may be. Nothing was logged.
-    #[error("the group has as many members as it may have")]
+    /// The change would exceed the maximum number of voters or learners. Nothing was logged.
+    #[error("the group has the maximum number of members")]
     TooManyMembers,
-    /// Of the voters that would be left, too few for a majority are active and have nearly all of
-    /// the log: the group would stop. Nothing was logged; try again when they have caught up.
-    #[error("too few of the voters that would be left are active and up to date")]
+    /// The group would stall, because no majority of the remaining voters is active and nearly up
+    /// to date. Nothing was logged; try again when they have caught up.
+    #[error("too few of the remaining voters are active and up to date")]
     QuorumAtRisk,
     /// The new voter is not a learner whose log has nearly caught up. Nothing was logged; add it as
     /// a learner, and try again later.
     #[error("the new voter has to catch up as a learner first")]
     NotCaughtUp,
-    /// Leadership is being handed over. Nothing was logged; try again.
+    /// A leadership transfer is in progress. Nothing was logged; try again.
     #[error("leadership is being transferred")]
     Transferring,
     /// The data is longer than [`GroupConfig::entry_bytes_max`](crate::GroupConfig). Nothing was
     /// logged; trying again does not help.
-    #[error("the proposal is larger than an entry may be")]
+    #[error("the proposal exceeds the maximum entry size")]
     TooLarge,
-    /// It was logged, and then another leader's entry was committed in its place or before it: it
-    /// did not happen and never will.
+    /// The proposal was logged, but a later leader committed an entry at or before its index. The
+    /// proposal will never take effect.
     #[error("another leader's entry was committed instead")]
     Superseded,
-    /// It was logged, and then this replica's log gave way to a snapshot that reaches past it:
-    /// whether it happened is not known here.
-    #[error("a snapshot took the place of the log that would have told")]
+    /// The proposal was logged, but a snapshot then replaced that part of the log. This replica
+    /// cannot know whether the proposal took effect.
+    #[error("the outcome is unknown because a snapshot replaced the log")]
     Unknown,
 }
 
-/// What part this replica plays.
+/// A replica's Raft role.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Role {
     /// Takes entries from a leader, or waits for one.
     Follower,
-    /// Asks whether an election could be won, without disturbing anyone.
+    /// Requests pre-votes, which test whether it could win without raising the term.
     PreCandidate,
-    /// Stands for election.
+    /// Requests votes in a new term.
     Candidate,
-    /// Orders the log.
+    /// Accepts proposals and replicates the log.
     Leader,
 }
 
@@ -165,29 +163,27 @@ pub struct Leadership {
 /// Entries that a follower needs and that are no longer in memory, to be read from the log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Fetch {
-    /// The first entry wanted.
+    /// The first requested entry.
     pub first: LogIndex,
-    /// The last entry wanted, `first <= last`.
+    /// The last requested entry; `first <= last`.
     pub last: LogIndex,
-    /// Stop before the data exceeds this many bytes, but not before the first entry.
+    /// Maximum total data size. The first entry is always included.
     pub bytes_max: u64,
 }
 
-/// Everything one step wants done. The lists are in order; between them there is none, other than
-/// that nothing in an [`Append::send_after_persist`] may go out early.
+/// The effects of one step. Each list is ordered, but the caller may process the lists in any
+/// order. Only [`Append::send_after_persist`] must wait for its append.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Effects {
-    /// For the log. Seldom more than one: one step may make raft-rs produce several readys, and
-    /// each becomes an append of its own, for merging them would tie the first one's messages to
-    /// the last one's flush.
+    /// Log updates, usually at most one. Each `Ready` of raft-rs gets its own append, because
+    /// merging would delay the first one's messages until the last one's flush.
     pub appends: Vec<Append>,
-    /// For the peers, at once.
+    /// Messages to send immediately.
     pub send_now: Vec<OutMessage>,
-    /// For the state machine: each committed entry exactly once per life of the group, by index
-    /// without gaps but for what an installed snapshot covers, and only when it is also durable
-    /// here.
+    /// Committed entries that are also durable on this replica. A `Group` emits each entry exactly
+    /// once, in index order. Only an installed snapshot causes a gap.
     pub apply: Vec<Committed>,
-    /// Proposals and reads that did not come through.
+    /// Proposals and reads that failed.
     pub rejected: Vec<(Ticket, RejectReason)>,
     /// Reads that may be served as soon as everything up to the index is applied.
     pub reads_ready: Vec<(Ticket, LogIndex)>,
@@ -195,9 +191,9 @@ pub struct Effects {
     pub role_changed: Option<Leadership>,
     /// Entries to be read for followers that lag.
     pub fetch: Vec<Fetch>,
-    /// Set if the leader cannot feed this replica from its log.
+    /// Set if the leader's log no longer has the entries that this replica needs.
     pub snapshot_offered: Option<SnapshotOffer>,
-    /// Set if the step was a peer's message that made no sense. It had no effect.
+    /// Set if the input was an invalid peer message, which had no effect.
     pub refused: Option<MessageError>,
 }
 
@@ -212,19 +208,19 @@ impl Effects {
 /// A follower, voter or learner, as its leader sees it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PeerStatus {
-    /// The follower.
+    /// The follower's id.
     pub replica: ReplicaId,
-    /// Its log is known to agree with the leader's up to here.
+    /// The highest index at which the follower's log is known to match the leader's.
     pub matched: LogIndex,
-    /// Whether it was heard from within the last election timeout, and its disk keeps up.
+    /// Whether the follower responded within the last election timeout, and its disk keeps up.
     pub active: bool,
-    /// Whether it is a learner.
+    /// Whether the follower is a learner.
     pub learner: bool,
-    /// Whether it was offered a snapshot and has not caught up with it.
+    /// Whether the follower was offered a snapshot and has not caught up yet.
     pub snapshot: bool,
 }
 
-/// How a group stands, in short. See [`Status`] for what the fields mean.
+/// The part of [`Status`] that is cheap enough to read after every step.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Brief {
     /// This replica's role.
@@ -239,11 +235,11 @@ pub struct Brief {
     pub applied: LogIndex,
     /// Whether this replica leads and has applied an entry of its own term.
     pub serving: bool,
-    /// Whether this replica votes: not while it learns, nor before it is a member or after.
+    /// Whether this replica is a voter, as opposed to a learner or a non-member.
     pub voter: bool,
 }
 
-/// How a group stands. `applied <= min(committed, persisted)`, `committed <= last`,
+/// The full status of a group. `applied <= min(committed, persisted)`, `committed <= last`,
 /// `persisted <= last`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Status {
@@ -253,14 +249,14 @@ pub struct Status {
     pub term: Term,
     /// The leader, if known.
     pub leader: Option<ReplicaId>,
-    /// Whether this replica leads and has applied an entry of its own term: only then does its
-    /// state machine hold everything that was ever acknowledged.
+    /// Whether this replica leads and has applied an entry of its own term. Only then is its state
+    /// machine known to contain every acknowledged write.
     pub serving: bool,
-    /// Everything up to here is forgotten (but for this index's term).
+    /// The highest compacted index. Only this entry's term is still known.
     pub compacted: LogIndex,
     /// Highest index the caller has applied.
     pub applied: LogIndex,
-    /// Highest index handed out to be applied.
+    /// Highest index emitted in [`Effects::apply`].
     pub handed_out: LogIndex,
     /// Highest index known to be committed.
     pub committed: LogIndex,
@@ -270,19 +266,19 @@ pub struct Status {
     pub last: LogIndex,
     /// Appends not yet reported as persisted.
     pub appends_outstanding: usize,
-    /// Proposals made here whose outcome is open.
+    /// Local proposals whose outcome is not yet known.
     pub proposals_open: usize,
     /// Reads waiting for a barrier.
     pub reads_waiting: usize,
     /// Bytes of proposals logged by this leader and not yet committed.
     pub uncommitted_bytes: usize,
-    /// The members in force: as of `handed_out`.
+    /// The current membership, as of the last entry in [`Effects::apply`].
     pub membership: Membership,
-    /// As [`Group::is_membership_settled`](crate::Group::is_membership_settled).
+    /// See [`Group::is_membership_settled`](crate::Group::is_membership_settled).
     pub membership_settled: bool,
-    /// To whom this leader is handing over.
+    /// The target of a leadership transfer in progress.
     pub transferring: Option<ReplicaId>,
-    /// As [`Group::read_lease`](crate::Group::read_lease).
+    /// When the lease expires; see [`Group::read_lease`](crate::Group::read_lease).
     pub lease_until: Option<Timestamp>,
     /// The followers, by id; empty unless leader.
     pub peers: Vec<PeerStatus>,

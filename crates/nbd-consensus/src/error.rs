@@ -6,24 +6,24 @@ use nbd_model::{LogIndex, ReplicaId, Term};
 
 use crate::limits::{LEARNERS_MAX, TICK_MAX, VOTERS_MAX};
 
-/// A group that cannot be started.
+/// Why a group cannot start.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum GroupError {
-    /// The membership is not of 1 to [`VOTERS_MAX`] voters and at most [`LEARNERS_MAX`] learners.
+    /// The group needs 1 to [`VOTERS_MAX`] voters and at most [`LEARNERS_MAX`] learners.
     #[error(
         "a group has 1 to {VOTERS_MAX} voters and at most {LEARNERS_MAX} learners, \
          not {voters} and {learners}"
     )]
     Members {
-        /// Voters given.
+        /// The recovered number of voters.
         voters: usize,
-        /// Learners given.
+        /// The recovered number of learners.
         learners: usize,
     },
     /// `0 < tick <= TICK_MAX` does not hold.
-    #[error("a tick of {tick:?} is not above 0 and at most {TICK_MAX:?}")]
+    #[error("invalid tick of {tick:?}: it must be above 0 and at most {TICK_MAX:?}")]
     Tick {
-        /// The tick given.
+        /// The configured tick interval.
         tick: Duration,
     },
     /// `0 < heartbeat_ticks < election_ticks` does not hold, or ticks are above 2^30.
@@ -32,70 +32,70 @@ pub enum GroupError {
          0 < heartbeat < election <= 2^30 must hold"
     )]
     Ticks {
-        /// Heartbeat interval given.
+        /// The configured heartbeat interval, in ticks.
         heartbeat: u32,
-        /// Election timeout given.
+        /// The configured election timeout, in ticks.
         election: u32,
     },
     /// `0 < entry_bytes_max <= uncommitted_bytes_max` does not hold, or the latter is less than one
     /// message ([`MESSAGE_BYTES_MAX`](crate::limits::MESSAGE_BYTES_MAX)).
     #[error("entries of {entry} bytes do not fit into {uncommitted} uncommitted bytes")]
     Sizes {
-        /// Largest entry given.
+        /// The configured `entry_bytes_max`.
         entry: usize,
-        /// Uncommitted bytes given.
+        /// The configured `uncommitted_bytes_max`.
         uncommitted: usize,
     },
-    /// `compacted <= applied <= commit <= last` does not hold in what was recovered.
+    /// The recovered state violates `compacted <= applied <= commit <= last`.
     #[error(
         "recovered log is inconsistent: \
          compacted {compacted}, applied {applied}, commit {commit}, last {last}"
     )]
     Indexes {
-        /// Index compacted to.
+        /// The highest compacted index.
         compacted: LogIndex,
-        /// Index applied.
+        /// The highest applied index.
         applied: LogIndex,
-        /// Index committed, from the hard state.
+        /// The commit index of the hard state.
         commit: LogIndex,
         /// Last index, from the number of terms.
         last: LogIndex,
     },
     /// A recovered entry's term is less than its predecessor's, or more than the hard state's.
     #[error(
-        "recovered entry {index} of term {term} does not fit \
-         between its neighbours and term {current}"
+        "recovered entry {index} has term {term}, which is below the previous entry's \
+         or above the current term {current}"
     )]
     Terms {
-        /// The entry.
+        /// The entry's index.
         index: LogIndex,
-        /// Its term.
+        /// The entry's term.
         term: Term,
         /// The hard state's term.
         current: Term,
     },
     /// The recovered tail is not exactly the entries above the applied index.
-    #[error("recovered entries above {applied} are not without gaps at {index}")]
+    #[error("recovered entries above {applied} have a gap or a wrong term at {index}")]
     Tail {
-        /// Index applied.
+        /// The highest applied index.
         applied: LogIndex,
-        /// The first index that is missing, out of place or of another term than recorded.
+        /// The first index that is missing, out of order or has an unexpected term.
         index: LogIndex,
     },
 }
 
-/// A peer's message that was refused. The peer is broken, of another cluster, or has lost its disk;
-/// it is told nothing. Raft goes on as if the message had been lost.
+/// Why a peer's message was rejected: a replica is faulty, belongs to another cluster, or has lost
+/// data. The peer gets no response, so Raft treats the message as lost.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum MessageError {
-    /// Not a message of this protocol.
+    /// The bytes are not a Raft message.
     #[error("message cannot be decoded")]
     Malformed,
-    /// Of a kind that peers do not send each other here: an event local to the sender, or a request
-    /// that should have been refused there.
-    #[error("message of kind {kind} is not one that peers send")]
+    /// Peers never send this message type. It is a local event of raft-rs, or a request that the
+    /// sender should have rejected instead of forwarding.
+    #[error("unexpected message type {kind}")]
     Kind {
-        /// The kind's number in the protocol.
+        /// The protobuf number of the message type.
         kind: i32,
     },
     /// Meant for another replica.
@@ -104,65 +104,65 @@ pub enum MessageError {
         /// The id in the message.
         to: u64,
     },
-    /// Not from a member of this group, or from this replica itself. One that is no member as far
-    /// as this replica knows may still be a new leader or candidate: such messages are taken. After
-    /// a member was removed, answers of its that were on their way end here.
-    #[error("message is from replica {from}, which is no peer in this group")]
+    /// The sender is not a member, or is this replica. Late responses from a removed member cause
+    /// this error. Messages from an unknown leader or candidate are accepted, because the sender
+    /// may be a new member.
+    #[error("message is from replica {from}, which is not a peer in this group")]
     Sender {
         /// The id in the message.
         from: u64,
     },
-    /// A term or index out of the range in which they can grow.
-    #[error("message holds a term or index of {value}, beyond all bounds")]
+    /// A term or index is too large to increment safely, or the message's term is 0.
+    #[error("term or index {value} is out of range")]
     Range {
         /// The number in the message.
         value: u64,
     },
-    /// Entries that are not in order, or of a later term than the message.
+    /// Entries are out of order, or have a later term than the message.
     #[error("entries are out of order at index {index}")]
     Entries {
-        /// Index of the first entry that does not fit.
+        /// Index of the first invalid entry.
         index: u64,
     },
     /// An entry larger than [`GroupConfig::entry_bytes_max`](crate::GroupConfig).
-    #[error("entry {index} has {bytes} bytes")]
+    #[error("entry {index} is too large: {bytes} bytes")]
     EntryTooLarge {
-        /// The entry.
+        /// The entry's index.
         index: u64,
-        /// Its length.
+        /// The size of the entry's data.
         bytes: usize,
     },
-    /// An entry whose data does not have the checksums inside it
-    /// ([`GroupConfig::is_sound`](crate::GroupConfig)): it was damaged at the sender.
-    #[error("the data of entry {index} does not have its checksums")]
+    /// An entry failed the checksum test of [`GroupConfig`](crate::GroupConfig), so it was damaged
+    /// at the sender.
+    #[error("checksum mismatch in entry {index}")]
     Damaged {
-        /// The entry.
+        /// The entry's index.
         index: u64,
     },
     /// This replica has acknowledged a committed entry that it no longer has. Its data directory
     /// was replaced by an old copy under its old id, or its disk has lost writes.
     #[error("this replica has acknowledged entry {commit}, but its log ends at {last}")]
     CommitBeyondLog {
-        /// The last committed entry that this replica has acknowledged, says the leader.
+        /// The last committed entry that this replica acknowledged, according to the leader.
         commit: u64,
-        /// The log's end.
+        /// The last index of this replica's log.
         last: u64,
-        /// The leader, if it says that the group has two voters.
+        /// The leader, if it reports that the group has two voters.
         only_other_voter: Option<ReplicaId>,
     },
-    /// A snapshot without an index, term or voters, of a later term than the message, or with data:
-    /// contents are not sent as Raft snapshots.
-    #[error("snapshot at index {index} makes no sense")]
+    /// A snapshot lacks its index, term or voters, has a later term than the message, or carries
+    /// data. Raft snapshots never carry data here.
+    #[error("snapshot at index {index} is invalid")]
     Snapshot {
         /// The snapshot's index.
         index: u64,
     },
-    /// A follower acknowledges or names an index that this leader does not have.
-    #[error("follower names index {index}, but the log ends at {last}")]
+    /// A follower's response refers to an index that this leader does not have.
+    #[error("follower reports index {index}, but the log ends at {last}")]
     IndexBeyondLog {
         /// The index in the message.
         index: u64,
-        /// The log's end.
+        /// The last index of the leader's log.
         last: u64,
     },
 }

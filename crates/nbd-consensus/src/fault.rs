@@ -1,33 +1,36 @@
-//! Mistakes that can be switched on one by one, to see whether the tests notice.
+//! Planted faults: deliberate bugs that tests enable to verify that their checks detect them.
+//!
+//! Planted faults are always off in a normal build. Without the feature `planted-faults`,
+//! `GroupConfig::has_fault` always returns `false`.
 
 use crate::config::GroupConfig;
 
-/// A mistake, for `GroupConfig::fault`. Without the feature `planted-faults` none can be made.
+/// A planted fault for `GroupConfig::fault`. Requires the feature `planted-faults`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[cfg_attr(not(feature = "planted-faults"), allow(unreachable_pub))]
 pub enum Fault {
-    /// Votes, its own among them, leave before they are on stable storage.
+    /// Votes and vote requests are sent before the vote is durable.
     VoteBeforePersist,
-    /// Votes are given right after a restart.
+    /// The replica votes immediately after a restart.
     NoWaitAfterRestart,
-    /// A broken connection to the leader is taken for a proof of its death.
+    /// A broken connection to the leader is treated as proof that the leader died.
     VoteInsideLease,
     /// A lease is counted from the arrival of the answers, and lasts a whole election timeout.
     LeaseOverlong,
-    /// Acknowledgements of entries leave before the entries are on stable storage.
+    /// Entries are acknowledged before they are durable.
     AppendAckBeforePersist,
 }
 
 impl GroupConfig {
-    /// Whether this mistake is to be made.
+    /// Whether this planted fault is enabled.
     #[cfg(feature = "planted-faults")]
-    pub(crate) fn makes(&self, fault: Fault) -> bool {
+    pub(crate) fn has_fault(&self, fault: Fault) -> bool {
         self.fault == Some(fault)
     }
 
-    /// Whether this mistake is to be made: never.
+    /// Always `false`: a normal build has no planted faults.
     #[cfg(not(feature = "planted-faults"))]
-    pub(crate) const fn makes(&self, _fault: Fault) -> bool {
+    pub(crate) const fn has_fault(&self, _fault: Fault) -> bool {
         false
     }
 }

@@ -1,8 +1,8 @@
-//! Checks on peer messages, before raft-rs sees them.
+//! Validates peer messages before raft-rs sees them.
 //!
-//! raft-rs trusts its peers: it panics on a commit index beyond its log, takes a term of 0 for a
-//! local event, and adds to numbers it was sent. Everything a broken peer could trip it with is
-//! refused here. What cannot be checked is a peer that lies plausibly, say about what it persisted.
+//! raft-rs trusts its peers. It panics on a commit index beyond its log, treats term 0 as a local
+//! event, and increments received numbers unchecked. This module rejects such messages. It cannot
+//! detect plausible lies, such as a false acknowledgement.
 
 use nbd_model::ReplicaId;
 use protobuf::ProtobufEnum as _;
@@ -13,29 +13,26 @@ use crate::lease_note;
 use crate::limits::COUNTER_MAX;
 use crate::membership::from_conf_state;
 
-/// What a message is checked against.
+/// The local state against which a message is validated.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Guard {
-    /// This replica.
+pub(crate) struct MessageGuard {
     pub(crate) replica: u64,
-    /// The current term.
     pub(crate) term: u64,
     /// Whether this replica leads in `term`.
     pub(crate) leader: bool,
     /// Highest index in the log.
     pub(crate) last: u64,
-    /// Largest data of an entry.
     pub(crate) entry_bytes_max: usize,
-    /// Whether the data of a command entry is whole.
+    /// Verifies the checksums inside a command entry.
     pub(crate) is_sound: fn(&[u8]) -> bool,
 }
 
-impl Guard {
-    /// Refuses what raft-rs must not see. `is_member` tells whether an id belongs to the group as
-    /// far as this replica knows. That may be less than the truth, for a membership change reaches
-    /// some later than others: of a sender unknown here, what a new leader or candidate would say
-    /// is taken. Raft keeps that safe. One of an earlier term is answered as well: it learns of the
-    /// later term only from the answer, and without this replica it might have no majority.
+impl MessageGuard {
+    /// Rejects messages that raft-rs must not see. `is_member` checks the local membership.
+    ///
+    /// The local membership may be stale, so messages from an unknown leader or candidate are
+    /// accepted, which is safe in Raft. This includes senders with an earlier term. They learn the
+    /// later term only from the response, and may need this replica for a majority.
     pub(crate) fn check(
         &self,
         message: &Message,
@@ -45,7 +42,7 @@ impl Guard {
             return Err(MessageError::Recipient { to: message.to });
         }
         let from = message.from;
-        let newcomer = leads_or_stands(message.msg_type);
+        let newcomer = is_from_leader_or_candidate(message.msg_type);
         if from == self.replica || from == 0 || !(newcomer || is_member(from)) {
             return Err(MessageError::Sender { from });
         }
@@ -60,7 +57,7 @@ impl Guard {
         if let Some(&value) = counters.iter().find(|value| **value > COUNTER_MAX) {
             return Err(MessageError::Range { value });
         }
-        // Each kind that peers send carries its sender's term; 0 would pass for a local event.
+        // Every peer message carries its sender's term. raft-rs would treat 0 as a local event.
         if message.term == 0 {
             return Err(MessageError::Range { value: 0 });
         }
@@ -130,7 +127,7 @@ impl Guard {
 }
 
 /// Whether messages of this kind come from leaders or candidates.
-const fn leads_or_stands(kind: MessageType) -> bool {
+const fn is_from_leader_or_candidate(kind: MessageType) -> bool {
     matches!(
         kind,
         MessageType::MsgAppend
@@ -141,7 +138,7 @@ const fn leads_or_stands(kind: MessageType) -> bool {
     )
 }
 
-/// A snapshot is a place in the log and the members there, and nothing else.
+/// A snapshot must have an index, a term and voters, but no data.
 fn check_snapshot(message: &Message) -> Result<(), MessageError> {
     let snapshot = message.get_snapshot();
     let metadata = snapshot.get_metadata();

@@ -1,20 +1,20 @@
-//! What a [`Group`](crate::Group) is told.
+//! The events that a [`Group`](crate::Group) processes.
 
 use bytes::Bytes;
 use std::time::Duration;
 
 use nbd_model::{LogIndex, Membership, MembershipChange, ReplicaId, Term};
 
-/// A moment, in nanoseconds of a clock that never goes back and counts suspended time
-/// (`CLOCK_BOOTTIME`). Only differences matter, and only between moments of one process.
+/// Nanoseconds of a monotonic clock that includes suspended time (`CLOCK_BOOTTIME`). Timestamps are
+/// comparable only within one process.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Timestamp(pub u64);
 
 impl Timestamp {
-    /// Later than any moment.
+    /// A time that is never reached.
     pub const MAX: Self = Self(u64::MAX);
 
-    /// The moment this much later, at most [`Self::MAX`].
+    /// Adds a duration, saturating at [`Self::MAX`].
     #[must_use]
     pub fn after(self, duration: Duration) -> Self {
         let nanoseconds = u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX);
@@ -22,12 +22,13 @@ impl Timestamp {
     }
 }
 
-/// Names one proposal or read of the caller. Chosen by the caller, unique among those unanswered.
+/// Identifies a proposal or read. The caller chooses tickets that are unique among pending
+/// requests.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Ticket(pub u64);
 
-/// Number of a batch of updates that must become durable, from [`Append`](crate::Append). Grows
-/// within the life of one [`Group`](crate::Group); starts over with the next.
+/// The sequence number of an [`Append`](crate::Append). Numbers increase, and restart with each new
+/// [`Group`](crate::Group).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ReadyNumber(pub u64);
 
@@ -45,11 +46,11 @@ pub enum EntryKind {
 /// One entry of the group's log.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Entry {
-    /// Its place. Without gaps from one entry to the next.
+    /// The index in the log. Indexes are consecutive.
     pub index: LogIndex,
-    /// The term of the leader that made it.
+    /// The term of the leader that created the entry.
     pub term: Term,
-    /// What `data` is.
+    /// How to interpret `data`.
     pub kind: EntryKind,
     /// Opaque to this crate if `kind` is [`EntryKind::Command`]; shared, not copied.
     pub data: Bytes,
@@ -58,7 +59,7 @@ pub struct Entry {
 /// Data that the leader is asked to put into the log.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Proposal {
-    /// Comes back with the committed entry, or with the reason why there is none.
+    /// Returned with the committed entry or with the rejection.
     pub ticket: Ticket,
     /// The entry's data, at most [`GroupConfig::entry_bytes_max`](crate::GroupConfig) bytes.
     pub data: Bytes,
@@ -68,79 +69,84 @@ pub struct Proposal {
 /// outstanding meanwhile.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Input {
-    /// One unit of time has passed: at least [`GroupConfig::tick`](crate::GroupConfig::tick) since
-    /// the tick before, by this replica's clock. After a pause, one tick and not the backlog, and
-    /// the next a whole unit later: leases hold only if no follower's ticks run fast.
+    /// At least [`GroupConfig::tick`](crate::GroupConfig::tick) has passed since the previous tick,
+    /// by this replica's clock. After a pause, step one tick and then wait a full interval. Never
+    /// replay missed ticks: leases are safe only if no follower ticks too fast.
     Tick,
-    /// A message from a peer, byte for byte what its [`OutMessage`](crate::OutMessage) held. Every
-    /// payload in it has arrived and its checksum is right.
+    /// The exact bytes of a peer's [`OutMessage`](crate::OutMessage). The caller has received the
+    /// whole message and verified its checksum.
     Message(Bytes),
-    /// Put these into the log, in this order.
+    /// Appends these proposals to the log, in order.
     Propose(Vec<Proposal>),
-    /// The append of this number, and every earlier one, is on stable storage. Numbers may be
-    /// skipped, never repeated or taken back.
+    /// This append and all earlier ones are durable. Numbers must increase, but may skip appends.
     Persisted(ReadyNumber),
-    /// Every entry up to this index that was handed out in [`Effects::apply`](crate::Effects) is
-    /// applied. Never beyond what was handed out, never less than last time.
+    /// All entries up to this index are applied. The index must not decrease, or exceed the last
+    /// entry of [`Effects::apply`](crate::Effects).
     Applied(LogIndex),
-    /// A durable checkpoint of the state machine covers everything up to this entry, and nothing
-    /// behind it. As leader this replica may offer it to followers that its log cannot feed. At
-    /// most the applied index; less than last time is ignored.
+    /// A durable checkpoint covers exactly the entries up to `index`. A leader may offer the
+    /// checkpoint as a snapshot. `index` must not exceed the applied index; older checkpoints are
+    /// ignored.
     Checkpointed {
         /// The last entry covered.
         index: LogIndex,
-        /// Its term.
+        /// The term of the entry at `index`.
         term: Term,
     },
-    /// The log up to this index, and no further, may be forgotten: a durable checkpoint covers it.
-    /// At most the applied index; less than last time is ignored. It may lag behind the checkpoint,
-    /// for entries that followers still want.
+    /// Compacts the log up to this index, which a durable checkpoint must cover. The index must not
+    /// exceed the applied index; a lower index than before is ignored. Compaction may lag behind
+    /// the checkpoint to retain entries for followers.
     Compacted(LogIndex),
-    /// The stream to this peer broke. Not for a single dropped message: it costs the peer its
-    /// pipeline until it answers again.
+    /// The stream to this peer broke. Do not report a single dropped message, because the leader
+    /// stops pipelining until the peer responds again.
     PeerUnreachable(ReplicaId),
-    /// The connection to the leader broke. A hint that it may be dead, never a proof: this replica
-    /// stands for election without the random part of the wait: as soon as the leader's lease has
-    /// run out, or at once if the leader holds none.
+    /// The connection to the leader broke, so the leader may have died. This replica skips the
+    /// random election delay. It campaigns once the leader's lease has expired, or immediately if
+    /// the leader holds no lease.
     LeaderLost,
-    /// Find the index that makes a read that starts now linearizable.
+    /// Requests a read index for linearizable reads that start now.
     Read(Vec<Ticket>),
-    /// Stand for election now. A group of one voter leads at once, without an election timeout.
+    /// Starts an election now. A single voter becomes leader within the same step.
     Campaign,
-    /// Hand leadership to this replica. Ignored unless leader. The lease is given up for the rest
-    /// of the term, even if the transfer fails: the request to take over may still arrive.
+    /// Transfers leadership to the given replica; ignored on a follower. The leader gives up its
+    /// lease for the rest of the term even if the transfer fails, because the request may still
+    /// arrive.
     TransferLeader(ReplicaId),
-    /// Change the members. Refused unless it has an effect, no earlier change is under way and no
-    /// majority is at risk; a newcomer has to catch up as a learner before it votes. It is in force
-    /// when it comes back in [`Effects::apply`](crate::Effects).
+    /// Proposes a membership change, which takes effect when it appears in
+    /// [`Effects::apply`](crate::Effects).
+    ///
+    /// The change is rejected if it has no effect, overlaps another change or endangers the
+    /// majority. A new member must catch up as a learner before it becomes a voter.
     ChangeMembership {
-        /// Comes back as that of a [`Proposal`].
+        /// Returned with the committed entry or with the rejection.
         ticket: Ticket,
-        /// The change.
+        /// The member to add, promote or remove.
         change: MembershipChange,
     },
-    /// Whether entries that arrive, and news of what is committed, are to be treated as lost: for
-    /// the time it takes to put a snapshot in place of the log, so that no entry is acknowledged
-    /// that is then void. Ended by `SnapshotInstalled`. This replica does not stand for election
-    /// meanwhile. Ignored as leader.
-    HoldLog(bool),
-    /// A snapshot is installed: the caller's state machine is durably as of this entry, and its log
-    /// on disk is void up to and beyond it. [`Group::wants_snapshot`](crate::Group::wants_snapshot)
-    /// must still say yes, everything handed out must be applied, and no entry be on its way to the
-    /// disk: hold the log (`HoldLog`), let it settle, ask once more, install, step this.
+    /// Freezes or unfreezes the log for a snapshot installation; ignored on a leader.
+    ///
+    /// While the log is frozen, the replica drops incoming entries and commit indexes, and does not
+    /// campaign. It therefore acknowledges no entry that the installation would discard.
+    /// `SnapshotInstalled` also unfreezes the log.
+    FreezeLog(bool),
+    /// The caller has durably installed a snapshot and discarded its entire log. Required order:
+    ///
+    /// 1. Freeze the log with [`Input::FreezeLog`].
+    /// 2. Wait until all entries are durable and all emitted entries are applied.
+    /// 3. Check [`Group::wants_snapshot`](crate::Group::wants_snapshot) again.
+    /// 4. Install the snapshot, then step this input.
     SnapshotInstalled {
         /// The last entry the state machine covers.
         index: LogIndex,
-        /// Its term.
+        /// The term of the entry at `index`.
         term: Term,
-        /// The members as of this entry. This replica may be missing: it was yet to be added.
+        /// The members as of `index`. This replica is missing if it was added later.
         membership: Membership,
     },
-    /// This follower cannot get the snapshot it was offered: offer one again with the next answer
-    /// to a heartbeat. Ignored unless leader.
+    /// This follower cannot fetch the offered snapshot. The leader repeats the offer after the next
+    /// heartbeat response. Ignored on a follower.
     SnapshotFailed(ReplicaId),
-    /// The answer to a [`Fetch`](crate::Fetch): entries from `first` on without a gap, at least one
-    /// and no more than were asked for, or none if the log could not be read.
+    /// The result of a [`Fetch`](crate::Fetch): a prefix of the requested entries. The prefix is
+    /// empty only if the log could not be read.
     Fetched {
         /// The `first` of the request.
         first: LogIndex,

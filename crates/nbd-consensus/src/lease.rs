@@ -1,10 +1,11 @@
-//! A leader's right to answer reads alone, for a while.
+//! The leader lease, during which a leader answers reads without asking other replicas.
 //!
-//! A follower that answers a heartbeat and respects leases grants no vote for an election timeout.
-//! Once enough followers have done so to make a majority with the leader, every later leader would
-//! need the vote of one of them, so that there is none before this time has passed. A follower
-//! counts ticks, the first of which may come at once; so the lease is that much shorter, and
-//! shorter by a tenth again for clocks that do not run alike.
+//! A follower that respects leases grants no vote for an election timeout after a heartbeat. Once
+//! such followers form a majority with the leader, any new leader would need one of their votes. No
+//! other leader can therefore be elected within this timeout.
+//!
+//! The lease is one tick shorter than the timeout, because a follower's first tick may come
+//! immediately. Another 10 % is subtracted for clock drift.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -20,93 +21,91 @@ use crate::reads::RoundId;
 #[derive(Debug)]
 pub(crate) struct Lease {
     length: Duration,
-    /// When the last heartbeat was sent that each of these voters has answered, respecting leases.
-    answered: BTreeMap<ReplicaId, Timestamp>,
-    /// When the last heartbeat was sent that enough of them have answered.
+    /// For each voter that respects leases, the send time of its last acknowledged heartbeat.
+    acknowledged: BTreeMap<ReplicaId, Timestamp>,
+    /// The start of the lease: the send time of the last heartbeat that a majority acknowledged.
     from: Option<Timestamp>,
-    /// Whether a round was sent since there was no lease to be had.
-    asked: bool,
+    /// Whether a round was sent since the last reset or invalidation.
+    round_sent: bool,
     /// Rounds up to this number do not count: they were sent to another set of voters.
-    void_through: u64,
-    /// Not to be had again in this term.
+    invalid_through: u64,
+    /// Set by a leadership transfer. The leader then has no lease for the rest of the term.
     given_up: bool,
 }
 
 impl Lease {
-    /// No lease yet.
     pub(crate) fn new(config: &GroupConfig) -> Self {
-        let length = if config.makes(Fault::LeaseOverlong) {
+        let length = if config.has_fault(Fault::LeaseOverlong) {
             config.tick.saturating_mul(config.election_ticks)
         } else {
             config.tick.saturating_mul(config.election_ticks - 1) / 10 * 9
         };
         Self {
             length,
-            answered: BTreeMap::new(),
+            acknowledged: BTreeMap::new(),
             from: None,
-            asked: false,
-            void_through: 0,
+            round_sent: false,
+            invalid_through: 0,
             given_up: false,
         }
     }
 
-    /// A voter that respects leases answered this round. With `needed` such voters the leader has a
-    /// majority.
-    pub(crate) fn answered(&mut self, voter: ReplicaId, round: RoundId, needed: usize) {
-        if round.number <= self.void_through || self.given_up {
+    /// Records a response from a voter that respects leases. The leader needs `needed` such voters
+    /// for a majority.
+    pub(crate) fn record_ack(&mut self, voter: ReplicaId, round: RoundId, needed: usize) {
+        if round.number <= self.invalid_through || self.given_up {
             return;
         }
-        let last = self.answered.entry(voter).or_default();
+        let last = self.acknowledged.entry(voter).or_default();
         *last = round.sent.max(*last);
-        let mut times: Vec<_> = self.answered.values().copied().collect();
+        let mut times: Vec<_> = self.acknowledged.values().copied().collect();
         times.sort_unstable_by(|a, b| b.cmp(a));
-        let from = needed.checked_sub(1).and_then(|place| times.get(place));
+        let from = needed.checked_sub(1).and_then(|position| times.get(position));
         self.from = self.from.max(from.copied());
     }
 
-    /// A round is sent.
-    pub(crate) const fn asked(&mut self) {
-        self.asked = true;
+    /// Records that a round was sent.
+    pub(crate) const fn record_round(&mut self) {
+        self.round_sent = true;
     }
 
-    /// Whether a round should be sent now for the sake of a lease. Only the first is urgent: if its
-    /// answers give no lease, those to the next heartbeats may.
+    /// Whether to send a round immediately to acquire the lease. Only the first round is urgent;
+    /// regular heartbeats serve as retries.
     pub(crate) const fn is_urgent(&self) -> bool {
-        !self.asked && !self.given_up
+        !self.round_sent && !self.given_up
     }
 
-    /// The voters changed. What a majority of the old ones granted may not bind a majority two
-    /// changes on: rounds up to `number` no longer count.
-    pub(crate) fn void(&mut self, number: u64) {
-        self.reset_answers();
-        self.void_through = number;
+    /// Invalidates rounds up to `number` after the voters changed. A majority of the old voters
+    /// need not overlap a majority two changes later.
+    pub(crate) fn invalidate(&mut self, number: u64) {
+        self.reset_acks();
+        self.invalid_through = number;
     }
 
-    /// A transfer of leadership begins. The request to take over makes its receiver stand, and
-    /// voters grant, inside the lease, and it may arrive at any time.
+    /// Gives up the lease for a leadership transfer. The transfer request may arrive at any later
+    /// time, and triggers an election that ignores leases.
     pub(crate) const fn give_up(&mut self) {
         self.from = None;
         self.given_up = true;
     }
 
-    /// Another term, or no leader any longer.
+    /// Resets the lease after a change of term or the loss of leadership.
     pub(crate) fn reset(&mut self) {
-        self.reset_answers();
+        self.reset_acks();
         self.given_up = false;
     }
 
-    fn reset_answers(&mut self) {
-        self.answered.clear();
+    fn reset_acks(&mut self) {
+        self.acknowledged.clear();
         self.from = None;
-        self.asked = false;
+        self.round_sent = false;
     }
 
-    /// Whether it was given up in this term.
     pub(crate) const fn is_given_up(&self) -> bool {
         self.given_up
     }
 
-    /// When it runs out.
+    /// The expiry time, if a lease was acquired.
     pub(crate) fn until(&self) -> Option<Timestamp> {
         self.from.map(|from| from.after(self.length))
     }
@@ -133,52 +132,52 @@ mod tests {
     }
 
     #[test]
-    fn it_is_shorter_than_what_followers_wait() {
+    fn the_lease_is_shorter_than_the_election_timeout() {
         let mut lease = lease();
         assert_eq!(lease.until(), None);
-        lease.answered(id(2), round(1, 1000), 1);
+        lease.record_ack(id(2), round(1, 1000), 1);
         // 0.9 of eleven ticks of 25 ms.
         let until = Some(Timestamp(1000 * MS + 247_500_000));
         assert_eq!(lease.until(), until);
-        lease.answered(id(3), round(2, 900), 1);
-        assert_eq!(lease.until(), until, "never back");
+        lease.record_ack(id(3), round(2, 900), 1);
+        assert_eq!(lease.until(), until, "the lease never shrinks");
     }
 
     #[test]
-    fn it_counts_from_the_last_heartbeat_that_enough_voters_answered() {
+    fn the_lease_starts_at_the_last_heartbeat_that_a_majority_acknowledged() {
         let mut lease = lease();
         let from = |lease: &Lease| lease.from.map(|from| from.0 / MS);
-        lease.answered(id(2), round(5, 500), 2);
+        lease.record_ack(id(2), round(5, 500), 2);
         assert_eq!(from(&lease), None);
-        lease.answered(id(3), round(3, 300), 2);
+        lease.record_ack(id(3), round(3, 300), 2);
         assert_eq!(from(&lease), Some(300));
-        lease.answered(id(4), round(4, 400), 2);
+        lease.record_ack(id(4), round(4, 400), 2);
         assert_eq!(from(&lease), Some(400));
-        lease.answered(id(2), round(6, 600), 2);
+        lease.record_ack(id(2), round(6, 600), 2);
         assert_eq!(from(&lease), Some(400), "one voter alone adds nothing");
     }
 
     #[test]
     fn rounds_of_other_voters_do_not_count() {
         let mut lease = lease();
-        lease.answered(id(2), round(3, 1), 1);
-        lease.void(5);
+        lease.record_ack(id(2), round(3, 1), 1);
+        lease.invalidate(5);
         assert_eq!(lease.until(), None);
-        lease.answered(id(2), round(5, 1), 1);
+        lease.record_ack(id(2), round(5, 1), 1);
         assert_eq!(lease.until(), None);
-        lease.answered(id(2), round(6, 1), 1);
+        lease.record_ack(id(2), round(6, 1), 1);
         assert!(lease.until().is_some());
     }
 
     #[test]
-    fn given_up_it_is_gone_for_the_term() {
+    fn giving_up_the_lease_lasts_for_the_term() {
         let mut lease = lease();
-        lease.answered(id(2), round(1, 1), 1);
+        lease.record_ack(id(2), round(1, 1), 1);
         lease.give_up();
-        lease.answered(id(2), round(2, 1), 1);
+        lease.record_ack(id(2), round(2, 1), 1);
         assert_eq!((lease.until(), lease.is_given_up()), (None, true));
         lease.reset();
-        lease.answered(id(2), round(3, 1), 1);
+        lease.record_ack(id(2), round(3, 1), 1);
         assert!(lease.until().is_some());
     }
 
@@ -186,9 +185,9 @@ mod tests {
     fn only_the_first_round_is_urgent() {
         let mut lease = lease();
         assert!(lease.is_urgent());
-        lease.asked();
+        lease.record_round();
         assert!(!lease.is_urgent());
-        lease.void(1);
+        lease.invalidate(1);
         assert!(lease.is_urgent());
         lease.give_up();
         assert!(!lease.is_urgent());

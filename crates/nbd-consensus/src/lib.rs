@@ -1,9 +1,9 @@
 //! The shard's consensus group as a pure step function.
 //!
-//! Nothing here reads a clock, a socket or a file, nor a random source other than raft-rs's
-//! election jitter, which [`GroupConfig::election_ticks_jitter`] switches off. The caller steps
-//! [`Input`]s and carries out [`Effects`]. It is the only crate that sees `raft`: its log is
-//! (index, term, bytes) to everyone else.
+//! The caller steps [`Input`]s and performs the resulting [`Effects`]. This crate uses no clock,
+//! socket or file. Its only randomness is the election jitter of raft-rs, which
+//! [`GroupConfig::election_ticks_jitter`] disables. No other crate uses `raft` directly; they see
+//! log entries as (index, term, bytes).
 //!
 //! ```text
 //!                              ┌─────────┐ ──▶ send_now                     transport
@@ -13,41 +13,53 @@
 //!                              └─────────┘ ──▶ rejected, reads_ready       waiting requests
 //! ```
 //!
-//! **Durability rule**: what an append response or a vote promises is on stable storage before it
-//! leaves. So [`Append::send_after_persist`] waits for its append, and entries are handed out to be
-//! applied only when they are durable here as well as on a majority.
+//! # Durability
 //!
-//! **Cost rule**: a batch of proposals costs one append. That the commit index moved is not worth a
-//! write of its own: it rides with the next append, and whoever needs it sooner, the checkpoint,
-//! takes [`Group::hard_state`] along. Only a change of the members has it written at once.
+//! A vote or an append response is sent only after the state that it promises is durable
+//! ([`Append::send_after_persist`]). An entry is applied only when it is durable both on a majority
+//! and on this replica.
 //!
-//! **Voting rule**: a replica gives no vote, not even to itself, for an election timeout after it
-//! heard from a leader, unless the leader asked for it by handing over, nor for one after a
-//! restart. That is what a leader's lease rests on ([`Group::read_lease`]), and it holds whatever
-//! connections say: a broken one ([`Input::LeaderLost`]) only takes the random part out of the
-//! wait. A leader without leases ([`ReadMode::Quorum`]) says so, and the wait after it is shorter.
+//! # Write cost
 //!
-//! **Membership** changes one replica at a time and is in force when its entry is handed out to be
-//! applied. A newcomer is a learner first. A change is finished, and the next one possible, when a
-//! majority of the voters knows that it is committed ([`Group::is_membership_settled`]).
+//! A batch of proposals costs one append. A new commit index is stored with the next append, or
+//! with a checkpoint through [`Group::hard_state`]. Only the commit of a membership change is
+//! written immediately.
 //!
-//! **Snapshots** are offers: a leader whose log no longer reaches back far enough says up to which
-//! entry it has a checkpoint ([`Effects::snapshot_offered`]), and the contents travel by other
-//! means.
+//! # Voting
 //!
-//! The feature `planted-faults` lets tests break some of these rules one by one.
+//! A replica grants no vote, even to itself, for an election timeout after a restart. The same
+//! holds after each message from a leader, except in a leadership transfer. Leases depend on this
+//! rule ([`Group::read_lease`]).
 //!
-//! Start at [`Group::step`]; the invariants are in its `check_invariants`.
+//! A broken connection ([`Input::LeaderLost`]) only removes the random delay before an election.
+//! Followers wait less if the leader has reported that it holds no lease ([`ReadMode::Quorum`]).
 //!
-//! - [`config`]: [`GroupConfig`] and [`Recovered`], what a group starts from.
-//! - [`input`], [`effect`]: the vocabulary of a step.
-//! - [`group`]: the owner of the state. It drives raft-rs's asynchronous ready cycle.
-//! - `log_cache`: the log as raft-rs reads it. `readies`: appends under way. `proposals`: tickets
-//!   until their index is committed. `reads`: rounds of heartbeats. `lease`, `watch`: what ticks
-//!   and rounds allow. `lease_note`: what replicas tell each other about leases. `membership`:
-//!   changes in the log.
-//! - `guard`: what is refused from peers. `codec`: raft-rs's types to and from ours and bytes.
-//! - [`error`], [`limits`].
+//! # Membership
+//!
+//! Each change affects one replica, and takes effect when its entry is emitted to be applied. A new
+//! member starts as a learner. The next change must wait until a majority of voters knows that the
+//! previous one is committed ([`Group::is_membership_settled`]).
+//!
+//! # Snapshots
+//!
+//! If a follower needs compacted entries, the leader offers its last checkpoint
+//! ([`Effects::snapshot_offered`]). The caller transfers the contents separately.
+//!
+//! # Code map
+//!
+//! Start at [`Group::step`]. `Group::check_invariants` lists the invariants.
+//!
+//! - [`config`]: [`GroupConfig`] and [`Recovered`], the initial state.
+//! - [`input`], [`effect`]: the input and output of a step.
+//! - [`group`]: owns the state and drives the asynchronous ready cycle of raft-rs.
+//! - `log_cache`: the log storage for raft-rs.
+//! - `pending_appends`, `proposals`, `reads`: operations in flight.
+//! - `lease`, `election_timer`: the leader's and the follower's side of leases.
+//! - `message_flags`: extra information on Raft messages, mostly about leases.
+//! - `membership`: the encoding and history of membership changes.
+//! - `guard`, `codec`: validation and encoding of peer messages.
+//! - `fault`: planted faults, with which tests break the rules above.
+//! - [`error`], [`limits`]: error types and limits.
 
 #![warn(missing_docs)]
 

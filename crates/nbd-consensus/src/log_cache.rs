@@ -7,8 +7,8 @@
 //!                         <- bounded bytes -> <- not evictable ->
 //! ```
 //!
-//! Entries are here from the moment raft-rs hands them out, durable or not: raft-rs reads them back
-//! through this type at once, and would stall or panic on a storage that knew only durable ones.
+//! Entries enter the cache as soon as raft-rs emits them, before they are durable. raft-rs reads
+//! them back immediately, and would stall or panic if they were missing.
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
@@ -24,8 +24,7 @@ use crate::effect::Fetch;
 use crate::limits::{ENTRY_OVERHEAD_BYTES, FETCHES_MAX};
 use crate::membership::to_conf_state;
 
-/// Entries from `first` on, up to the next run or the last entry, are of `term`. A million entries
-/// of one leader are one run.
+/// Run-length encoding of terms: all entries from `first` up to the next run have `term`.
 #[derive(Debug)]
 struct TermRun {
     first: u64,
@@ -34,12 +33,12 @@ struct TermRun {
 
 /// Requests for entries that are no longer in memory.
 #[derive(Debug, Default)]
-struct Fetches {
-    /// Asked for by raft-rs and not yet answered, with the first index asked for.
+struct PendingFetches {
+    /// Pending requests of raft-rs, each with its first index.
     waiting: Vec<(u64, GetEntriesContext)>,
-    /// Not yet handed out to the caller.
+    /// Fetches that were not yet passed to the caller.
     wanted: Vec<Fetch>,
-    /// The answer raft-rs is being shown right now; empty at all other times.
+    /// The fetched entries, only during the callback into raft-rs.
     arrived: Vec<Entry>,
 }
 
@@ -47,26 +46,26 @@ struct Fetches {
 #[derive(Debug)]
 pub(crate) struct LogCache {
     initial: RaftState,
-    /// Index and term of the entry that the log starts behind.
+    /// Index and term of the entry before the start of the log.
     compacted: (u64, u64),
     /// Covers `compacted.0 + 1..=last`; terms grow strictly from one run to the next.
     runs: VecDeque<TermRun>,
     /// Highest index, `>= compacted.0`.
     last: u64,
-    /// Without gaps, ending at `last`; holds at least everything above `applied`.
+    /// Consecutive entries up to `last`, including all entries above `applied`.
     window: VecDeque<Entry>,
     window_bytes: usize,
-    /// Bound on `window_bytes`, though entries above `applied` stay in any case.
+    /// The limit for `window_bytes`. Entries above `applied` are never evicted.
     window_bytes_max: usize,
     applied: u64,
-    /// What a follower may be offered that the log cannot feed.
+    /// The snapshot to offer to followers that need compacted entries.
     offer: Option<Snapshot>,
-    /// Behind a cell because raft-rs asks through a shared reference.
-    fetches: RefCell<Fetches>,
+    /// In a `RefCell` because raft-rs requests entries through a shared reference.
+    fetches: RefCell<PendingFetches>,
 }
 
 impl LogCache {
-    /// The log as recovered and validated.
+    /// Builds the cache from a validated recovered state.
     pub(crate) fn new(recovered: &Recovered, bytes_max: usize) -> Self {
         let hard = recovered.hard_state;
         let hard_state = HardState {
@@ -98,12 +97,12 @@ impl LogCache {
         cache
     }
 
-    /// Changes how many bytes of applied entries stay in memory, from the next one on.
+    /// Changes the size limit. Eviction happens when the next entry is applied.
     pub(crate) const fn set_bytes_max(&mut self, bytes_max: usize) {
         self.window_bytes_max = bytes_max;
     }
 
-    /// Index up to which the log is forgotten.
+    /// The highest compacted index.
     pub(crate) const fn compacted(&self) -> u64 {
         self.compacted.0
     }
@@ -113,7 +112,7 @@ impl LogCache {
         self.last
     }
 
-    /// Index the eviction of data goes by.
+    /// The highest applied index. Only entries up to this index can be evicted.
     pub(crate) const fn applied(&self) -> u64 {
         self.applied
     }
@@ -147,7 +146,7 @@ impl LogCache {
         }
     }
 
-    /// Forgets everything up to `index` but that entry's own term. Less than last time is ignored.
+    /// Drops all entries up to `index`, keeping only the last one's term. Ignores an older index.
     pub(crate) fn compact(&mut self, index: u64) {
         assert!(index <= self.applied, "compaction to {index} beyond applied {}", self.applied);
         let Some(term) = self.term_of(index).filter(|_| index > self.compacted.0) else { return };
@@ -165,8 +164,7 @@ impl LogCache {
         }
     }
 
-    /// The state machine is checkpointed as of the entry (`index`, `term`), with `membership` in
-    /// force.
+    /// Records a checkpoint at (`index`, `term`) with this membership as the snapshot to offer.
     pub(crate) fn offer(&mut self, index: u64, term: u64, membership: &Membership) {
         let mut snapshot = Snapshot::default();
         let metadata = snapshot.mut_metadata();
@@ -185,10 +183,16 @@ impl LogCache {
         std::mem::take(&mut self.fetches.get_mut().wanted)
     }
 
-    /// Takes the answer to a request, and returns what raft-rs is to be called back with. It must
-    /// be called back before [`Self::forget_arrived`]. An answer that is empty or does not fit the
-    /// log is dropped: raft-rs asks again at the follower's next heartbeat response.
-    pub(crate) fn arrived(&mut self, first: u64, entries: Vec<Entry>) -> Vec<GetEntriesContext> {
+    /// Stores the result of a fetch, and returns the contexts for calling raft-rs back. The
+    /// callbacks must happen before [`Self::clear_fetched`].
+    ///
+    /// Drops a result that is empty or does not match the log. raft-rs then repeats the request at
+    /// the follower's next heartbeat response.
+    pub(crate) fn complete_fetch(
+        &mut self,
+        first: u64,
+        entries: Vec<Entry>,
+    ) -> Vec<GetEntriesContext> {
         let fits = |(at, entry): (u64, &Entry)| {
             entry.index == at && at > self.compacted.0 && self.term_of(at) == Some(entry.term)
         };
@@ -205,8 +209,8 @@ impl LogCache {
         answered.into_iter().map(|(_, context)| context).collect()
     }
 
-    /// Drops the answer that raft-rs has been shown.
-    pub(crate) fn forget_arrived(&mut self) {
+    /// Drops the fetched entries after raft-rs has read them.
+    pub(crate) fn clear_fetched(&mut self) {
         self.fetches.get_mut().arrived = Vec::new();
     }
 
@@ -215,7 +219,7 @@ impl LogCache {
         if self.runs.back().is_none_or(|run| run.term < term) {
             self.runs.push_back(TermRun { first: self.last, term });
         }
-        assert_eq!(self.runs.back().map(|run| run.term), Some(term), "terms went back");
+        assert_eq!(self.runs.back().map(|run| run.term), Some(term), "terms decreased");
     }
 
     fn push_data(&mut self, entry: Entry) {
@@ -255,13 +259,13 @@ impl LogCache {
     }
 }
 
-/// Bytes an entry is counted with.
+/// The size that an entry contributes to the cache limit.
 fn footprint(entry: &Entry) -> usize {
     entry.data.len() + ENTRY_OVERHEAD_BYTES
 }
 
 /// The longest prefix of at most `bytes_max`, but at least one entry. Entries share their data.
-fn limited<'a>(entries: impl Iterator<Item = &'a Entry>, bytes_max: u64) -> Vec<Entry> {
+fn take_up_to_bytes<'a>(entries: impl Iterator<Item = &'a Entry>, bytes_max: u64) -> Vec<Entry> {
     let mut bytes = 0;
     let mut taken = Vec::new();
     for entry in entries {
@@ -295,15 +299,18 @@ impl Storage for LogCache {
         let window_first = self.window_first();
         if low >= window_first {
             let skip = usize::try_from(low - window_first).unwrap_or(usize::MAX);
-            return Ok(limited(self.window.iter().skip(skip).take_while(within), bytes_max));
+            return Ok(take_up_to_bytes(
+                self.window.iter().skip(skip).take_while(within),
+                bytes_max,
+            ));
         }
         let mut fetches = self.fetches.borrow_mut();
         let arrived = fetches.arrived.iter().skip_while(|entry| entry.index < low);
-        let arrived = limited(arrived.take_while(within), bytes_max);
+        let arrived = take_up_to_bytes(arrived.take_while(within), bytes_max);
         if arrived.first().is_some_and(|entry| entry.index == low) {
             return Ok(arrived);
         }
-        assert!(context.can_async(), "entry {low} is not applied and yet not in memory");
+        assert!(context.can_async(), "unapplied entry {low} is not in memory");
         if fetches.waiting.len() < FETCHES_MAX {
             if fetches.waiting.iter().all(|(first, _)| *first != low) {
                 let last = LogIndex(high.min(window_first) - 1);
@@ -333,8 +340,8 @@ impl Storage for LogCache {
         Ok(self.last)
     }
 
-    /// The last checkpoint's place in the log, without any data: volumes are not sent as Raft
-    /// snapshots. It has to be one that the log goes on from.
+    /// Returns the metadata of the last checkpoint; Raft snapshots carry no volume data. The
+    /// snapshot is usable only if the log still has all later entries.
     fn snapshot(&self, request_index: u64, _to: u64) -> raft::Result<Snapshot> {
         let fits =
             |offer: &&Snapshot| offer.get_metadata().index >= request_index.max(self.compacted.0);

@@ -1,4 +1,4 @@
-//! raft-rs logs through slog; this hands its lines to `tracing`.
+//! Forwards the slog output of raft-rs to `tracing`.
 
 use std::fmt::{self, Write as _};
 
@@ -10,8 +10,8 @@ pub(crate) fn logger(shard: ShardId) -> Logger {
     Logger::root(TracingDrain, o!("shard" => shard.0))
 }
 
-/// Forwards records one level down: raft-rs reports each election in a dozen lines at INFO, while
-/// the owner of the group logs what came of it.
+/// Lowers INFO and DEBUG records by one level. raft-rs logs a dozen INFO lines per election, and
+/// the group's owner already logs the result.
 struct TracingDrain;
 
 impl Drain for TracingDrain {

@@ -1,4 +1,4 @@
-//! Membership changes as they are in the log, and the members at earlier indexes.
+//! The log encoding of membership changes, and the membership history.
 
 use std::collections::VecDeque;
 
@@ -6,10 +6,11 @@ use nbd_model::{Membership, MembershipChange, ReplicaId};
 use protobuf::Message as _;
 use raft::eraftpb::{ConfChange, ConfChangeType, ConfState};
 
-/// The change that the data of an [`EntryKind::ConfChange`](crate::EntryKind) entry stands for.
-/// `None` if it cannot be decoded or names nobody: such an entry changes nothing, here as on every
-/// replica. Whether the change has an effect is for
-/// [`Membership::after`](nbd_model::Membership::after) to say.
+/// Decodes the data of an [`EntryKind::ConfChange`](crate::EntryKind) entry.
+///
+/// Returns `None` if the data is malformed or has no replica id; every replica ignores such an
+/// entry. [`Membership::after`](nbd_model::Membership::after) decides whether a valid change has an
+/// effect.
 #[must_use]
 pub fn decode_change(data: &[u8]) -> Option<MembershipChange> {
     let change = ConfChange::parse_from_bytes(data).ok()?;
@@ -21,7 +22,6 @@ pub fn decode_change(data: &[u8]) -> Option<MembershipChange> {
     })
 }
 
-/// The change as raft-rs has it.
 pub(crate) fn to_raft_change(change: MembershipChange) -> ConfChange {
     let change_type = match change {
         MembershipChange::AddVoter(_) => ConfChangeType::AddNode,
@@ -31,16 +31,15 @@ pub(crate) fn to_raft_change(change: MembershipChange) -> ConfChange {
     ConfChange { change_type, node_id: change.replica().get(), ..ConfChange::default() }
 }
 
-/// The data of the change's entry.
+/// Encodes a change as the data of a log entry.
 pub(crate) fn encode_change(change: MembershipChange) -> Vec<u8> {
     let bytes = to_raft_change(change).write_to_bytes();
     let Ok(bytes) = bytes else {
-        unreachable!("a message of proto3 has no field that could be missing");
+        unreachable!("proto3 has no required fields");
     };
     bytes
 }
 
-/// The members as raft-rs has them.
 pub(crate) fn to_conf_state(membership: &Membership) -> ConfState {
     let ids = |ids: &mut dyn Iterator<Item = &ReplicaId>| ids.map(|id| id.get()).collect();
     ConfState {
@@ -50,7 +49,7 @@ pub(crate) fn to_conf_state(membership: &Membership) -> ConfState {
     }
 }
 
-/// The members that raft-rs has, or `None` if it holds what no [`Membership`] can be.
+/// Returns `None` if [`Membership`] cannot represent the state, such as a joint configuration.
 pub(crate) fn from_conf_state(state: &ConfState) -> Option<Membership> {
     if !state.voters_outgoing.is_empty() || !state.learners_next.is_empty() {
         return None;
@@ -59,49 +58,46 @@ pub(crate) fn from_conf_state(state: &ConfState) -> Option<Membership> {
     Membership::new(ids(&state.voters)?, ids(&state.learners)?)
 }
 
-/// The members in force, and at every index since the last checkpoint: a snapshot names those as of
-/// its own index.
+/// All memberships since the last checkpoint. A snapshot needs the membership as of its own index.
 #[derive(Debug)]
-pub(crate) struct Members {
-    /// From which index on each was in force. Never empty; indexes grow.
+pub(crate) struct MembershipHistory {
+    /// Each membership with the index at which it took effect, in index order. Never empty.
     history: VecDeque<(u64, Membership)>,
 }
 
-impl Members {
-    /// `membership` is in force from `index` on.
+impl MembershipHistory {
+    /// Starts the history with the membership as of `index`.
     pub(crate) fn new(index: u64, membership: Membership) -> Self {
         Self { history: VecDeque::from([(index, membership)]) }
     }
 
-    /// The members in force.
     pub(crate) fn current(&self) -> &Membership {
         let Some((_, membership)) = self.history.back() else {
-            unreachable!("the history ends with the present");
+            unreachable!("the history is never empty");
         };
         membership
     }
 
-    /// The entry at `index` puts `membership` into force.
+    /// Records that `membership` takes effect at `index`.
     pub(crate) fn change(&mut self, index: u64, membership: Membership) {
         let last = self.history.back().map_or(0, |(last, _)| *last);
         assert!(last < index, "membership of {index} after that of {last}");
         self.history.push_back((index, membership));
     }
 
-    /// From which index on the members in force are so. After a restart or a snapshot this can be
-    /// later than their last change.
+    /// The index since which the current membership applies. After a restart or a snapshot, this
+    /// can be later than the last change.
     pub(crate) fn since(&self) -> u64 {
         self.history.back().map_or(0, |(since, _)| *since)
     }
 
-    /// The members as of `index`, which is not below the one of the last call; earlier ones are
-    /// forgotten.
+    /// Returns the membership as of `index` and drops earlier ones. `index` must not decrease.
     pub(crate) fn forget_before(&mut self, index: u64) -> &Membership {
         while self.history.get(1).is_some_and(|(from, _)| *from <= index) {
             self.history.pop_front();
         }
         let Some((from, membership)) = self.history.front() else {
-            unreachable!("the history ends with the present");
+            unreachable!("the history is never empty");
         };
         assert!(*from <= index, "the members as of {index} are forgotten");
         membership
@@ -117,7 +113,7 @@ mod tests {
     }
 
     #[test]
-    fn changes_survive_the_log() {
+    fn changes_round_trip() {
         for change in [
             MembershipChange::AddVoter(id(1)),
             MembershipChange::AddLearner(id(u64::MAX)),
@@ -125,7 +121,7 @@ mod tests {
         ] {
             assert_eq!(decode_change(&encode_change(change)), Some(change));
         }
-        assert_eq!(decode_change(&[]), None, "nobody");
+        assert_eq!(decode_change(&[]), None, "no replica id");
         assert_eq!(decode_change(&[0xff; 9]), None);
     }
 
@@ -138,7 +134,7 @@ mod tests {
     }
 
     #[test]
-    fn members_survive_raft_rs() {
+    fn memberships_round_trip_through_raft_rs() {
         let members = Membership::new([id(1), id(3)], [id(7)]).unwrap();
         let state = to_conf_state(&members);
         assert_eq!(from_conf_state(&state), Some(members));
@@ -152,7 +148,7 @@ mod tests {
     #[test]
     fn members_are_known_as_of_a_checkpoint() {
         let of = |ids: &[u64]| Membership::of_voters(ids.iter().map(|n| id(*n)));
-        let mut members = Members::new(4, of(&[1]));
+        let mut members = MembershipHistory::new(4, of(&[1]));
         members.change(6, of(&[1, 2]));
         members.change(9, of(&[1, 2, 3]));
         assert_eq!(members.current(), &of(&[1, 2, 3]));

@@ -1,4 +1,4 @@
-//! Proposals whose outcome is open.
+//! Tracks proposals until their outcome is known.
 
 use std::collections::VecDeque;
 
@@ -6,102 +6,102 @@ use crate::effect::RejectReason;
 use crate::input::Ticket;
 
 #[derive(Debug, Clone, Copy)]
-struct Open {
+struct PendingProposal {
     index: u64,
     term: u64,
     ticket: Ticket,
 }
 
-/// Tickets by the place their entry was given, in order of (index, term).
+/// Pending tickets, ordered by the (index, term) of their entries.
 ///
-/// A ticket is decided by what is *committed*: its own entry, another at its index, or anything of
-/// a later term. (Every later leader has that entry of the later term, and terms do not go back
-/// along a log, so nothing of the earlier term can follow it.) Neither losing leadership nor seeing
-/// the entry cut from the local log decides anything: another replica may still hold the entry, win
-/// an election and commit it. That is also why one index can be open for several terms.
+/// Only a *committed* entry decides a ticket: the ticket's own entry, another entry at its index,
+/// or any entry of a later term. In the last case, every future leader has the committed entry.
+/// Terms never decrease along a log, so the older proposal cannot follow that entry.
+///
+/// Losing leadership or truncating the local log decides nothing. Another replica may still have
+/// the entry, win an election and commit it. One index can therefore have tickets of several terms.
 #[derive(Debug, Default)]
-pub(crate) struct Proposals {
-    open: VecDeque<Open>,
-    /// Term of the last committed entry seen here; no open ticket is of an earlier one.
+pub(crate) struct PendingProposals {
+    pending: VecDeque<PendingProposal>,
+    /// The term of the last committed entry. No pending ticket has an earlier term.
     term: u64,
 }
 
-impl Proposals {
+impl PendingProposals {
     /// Notes that `ticket` was logged at `index` in `term`.
     pub(crate) fn logged(&mut self, index: u64, term: u64, ticket: Ticket) {
-        let place = self.open.partition_point(|open| (open.index, open.term) < (index, term));
-        self.open.insert(place, Open { index, term, ticket });
+        let position =
+            self.pending.partition_point(|pending| (pending.index, pending.term) < (index, term));
+        self.pending.insert(position, PendingProposal { index, term, ticket });
     }
 
-    /// The entry (`index`, `term`) is committed: returns its ticket, and gives every ticket that
-    /// this rules out to `superseded`.
+    /// Returns the ticket of the committed entry (`index`, `term`). Calls `superseded` for each
+    /// ticket that can no longer commit.
     pub(crate) fn committed(
         &mut self,
         index: u64,
         term: u64,
         mut superseded: impl FnMut(Ticket),
     ) -> Option<Ticket> {
-        assert!(self.term <= term, "committed terms went back");
+        assert!(self.term <= term, "committed terms decreased");
         if self.term < term {
             self.term = term;
-            self.open.retain(|open| {
-                if open.term < term {
-                    superseded(open.ticket);
+            self.pending.retain(|pending| {
+                if pending.term < term {
+                    superseded(pending.ticket);
                 }
-                open.term >= term
+                pending.term >= term
             });
         }
         let mut own = None;
-        while let Some(open) = self.open.pop_front_if(|open| open.index <= index) {
-            assert_eq!(open.index, index, "an index was passed over");
-            if open.term == term {
+        while let Some(pending) = self.pending.pop_front_if(|pending| pending.index <= index) {
+            assert_eq!(pending.index, index, "an index was skipped");
+            if pending.term == term {
                 assert!(own.is_none(), "one entry has two tickets");
-                own = Some(open.ticket);
+                own = Some(pending.ticket);
             } else {
-                superseded(open.ticket);
+                superseded(pending.ticket);
             }
         }
         own
     }
 
-    /// A snapshot that ends with the entry (`index`, `term`) is in place of the log: what it covers
-    /// is committed, but not what it was. Gives every ticket that it covers or rules out to
-    /// `ended`.
+    /// Resolves tickets after a snapshot up to (`index`, `term`) replaced the log. Calls `reject`
+    /// with `Unknown` for covered tickets, and with `Superseded` for those that can no longer
+    /// commit.
     pub(crate) fn covered(
         &mut self,
         index: u64,
         term: u64,
-        mut ended: impl FnMut(Ticket, RejectReason),
+        mut reject: impl FnMut(Ticket, RejectReason),
     ) {
-        assert!(self.term <= term, "committed terms went back");
+        assert!(self.term <= term, "committed terms decreased");
         self.term = term;
-        self.open.retain(|open| {
-            if open.index <= index {
-                ended(open.ticket, RejectReason::Unknown);
-            } else if open.term < term {
-                ended(open.ticket, RejectReason::Superseded);
+        self.pending.retain(|pending| {
+            if pending.index <= index {
+                reject(pending.ticket, RejectReason::Unknown);
+            } else if pending.term < term {
+                reject(pending.ticket, RejectReason::Superseded);
             }
-            open.index > index && open.term >= term
+            pending.index > index && pending.term >= term
         });
     }
 
-    /// Lowest index with an open ticket.
+    /// Lowest index with a pending ticket.
     pub(crate) fn lowest(&self) -> Option<u64> {
-        self.open.front().map(|open| open.index)
+        self.pending.front().map(|pending| pending.index)
     }
 
-    /// Highest index with an open ticket, and the term it was logged in.
+    /// Index and term of the highest pending ticket.
     pub(crate) fn highest(&self) -> Option<(u64, u64)> {
-        self.open.back().map(|open| (open.index, open.term))
+        self.pending.back().map(|pending| (pending.index, pending.term))
     }
 
-    /// Number of open tickets.
     pub(crate) fn len(&self) -> usize {
-        self.open.len()
+        self.pending.len()
     }
 
-    /// Every open ticket.
     pub(crate) fn into_tickets(self) -> impl Iterator<Item = Ticket> {
-        self.open.into_iter().map(|open| open.ticket)
+        self.pending.into_iter().map(|pending| pending.ticket)
     }
 }

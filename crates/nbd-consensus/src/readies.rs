@@ -1,32 +1,32 @@
-//! Which appends are on their way to stable storage.
+//! Tracks appends that are not yet durable.
 
 use std::collections::VecDeque;
 
 use crate::input::ReadyNumber;
 
-/// Numbers of raft-rs's readys that became an append and are not yet persisted. A ready without
-/// anything to write or hold back rides behind its predecessors without an append.
+/// The ready numbers of appends that are not yet durable. A `Ready` with no writes and no deferred
+/// messages gets no append, and completes together with its predecessors.
 #[derive(Debug, Default)]
-pub(crate) struct Readies {
+pub(crate) struct PendingAppends {
     /// In ascending order.
     outstanding: VecDeque<u64>,
     /// Number of the last ready, `>=` everything outstanding.
     issued: u64,
-    /// Ready numbers of raft-rs count from here: it was set up anew behind a snapshot.
+    /// Offset for the ready numbers of raft-rs, which restart after a snapshot installation.
     base: u64,
     /// The last outstanding append with a new term or vote.
     vote: Option<u64>,
 }
 
-impl Readies {
-    /// Notes the next ready of raft-rs, by its number there.
+impl PendingAppends {
+    /// Records the next `Ready`, given its number in raft-rs.
     pub(crate) fn issue(&mut self, number: u64) {
         let number = self.base + number;
         assert!(number > self.issued, "ready {number} after {}", self.issued);
         self.issued = number;
     }
 
-    /// The last ready became an append; `vote` tells whether it holds a new term or vote.
+    /// Records an append for the last `Ready`. `vote` is true if it stores a new term or vote.
     pub(crate) fn append(&mut self, vote: bool) -> ReadyNumber {
         self.outstanding.push_back(self.issued);
         if vote {
@@ -35,24 +35,24 @@ impl Readies {
         ReadyNumber(self.issued)
     }
 
-    /// raft-rs starts over, with nothing to be persisted.
+    /// Continues the numbering for a new raft-rs node, which has nothing to persist.
     pub(crate) const fn start_over(&mut self) {
         self.base = self.issued;
     }
 
-    /// Notes that appends up to `number` are durable, and returns raft-rs's number of the ready up
-    /// to which it may take that for granted: it includes those that only rode behind. 0 if that
-    /// was before raft-rs started over.
+    /// Marks appends up to `number` as durable. Returns the raft-rs number of the last completed
+    /// `Ready`, including those without an append. Returns 0 if that `Ready` belongs to a previous
+    /// raft-rs node.
     ///
     /// # Panics
     ///
     /// If no append of that number is outstanding.
     pub(crate) fn persisted(&mut self, number: ReadyNumber) -> u64 {
-        let place = self.outstanding.binary_search(&number.0);
-        let Ok(place) = place else {
+        let position = self.outstanding.binary_search(&number.0);
+        let Ok(position) = position else {
             panic!("ready {} is not outstanding: it was repeated or never issued", number.0);
         };
-        self.outstanding.drain(..=place);
+        self.outstanding.drain(..=position);
         self.vote = self.vote.filter(|vote| *vote > number.0);
         let through = self.outstanding.front().map_or(self.issued, |next| next - 1);
         through.saturating_sub(self.base)
@@ -73,7 +73,6 @@ impl Readies {
         self.vote.is_some()
     }
 
-    /// Whether the numbers are in order.
     pub(crate) fn is_ordered(&self) -> bool {
         self.outstanding.back().is_none_or(|back| *back <= self.issued)
             && self.outstanding.front() <= self.outstanding.back()

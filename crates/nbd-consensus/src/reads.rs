@@ -1,12 +1,11 @@
-//! Linearizable reads: one round of heartbeats answers for every read that was waiting when it
-//! started (Raft thesis, 6.4). Rounds also go out with no read waiting, as the group's heartbeat:
-//! each renews the leader's lease.
+//! Linearizable reads by ReadIndex (Raft thesis, 6.4). One heartbeat round confirms all reads that
+//! were waiting when the round started. Regular heartbeats are rounds too, and renew the lease.
 
 use std::collections::VecDeque;
 
 use crate::input::{Ticket, Timestamp};
 
-/// Names a round. Heartbeats carry it as their context, and answers return it.
+/// Identifies a round. Heartbeats carry the id as their context, and responses echo it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct RoundId {
     /// Rises with each round.
@@ -20,7 +19,7 @@ impl RoundId {
         [self.number, self.sent.0].map(u64::to_be_bytes).concat()
     }
 
-    /// The round that an answer with this context is for, if it is for one.
+    /// Parses the context of a heartbeat response. Plain heartbeats have no round.
     pub(crate) fn from_context(context: &[u8]) -> Option<Self> {
         let (number, sent) = context.split_first_chunk()?;
         let sent = Timestamp(u64::from_be_bytes(sent.try_into().ok()?));
@@ -28,32 +27,32 @@ impl RoundId {
     }
 }
 
-/// A round on its way.
+/// A heartbeat round in flight.
 #[derive(Debug)]
 struct Round {
     id: RoundId,
-    /// The reads that were waiting when it was sent.
+    /// The reads that were waiting when the round was sent.
     tickets: Vec<Ticket>,
 }
 
-/// Reads waiting for the index they may be served at. All belong to one term of this leader.
+/// Reads that wait for their read index. All belong to the leader's current term.
 #[derive(Debug, Default)]
-pub(crate) struct Reads {
-    /// Not yet in a round. One that is under way cannot take them: it may have been answered
-    /// before they arrived.
+pub(crate) struct PendingReads {
+    /// Reads for the next round. They cannot join a round in flight, because followers may have
+    /// responded before the reads arrived.
     waiting: Vec<Ticket>,
-    /// In the order they were sent. A leader that nobody answers resigns within two election
-    /// timeouts, which bounds their number.
+    /// Rounds in flight, in send order. The queue is bounded because a leader without responses
+    /// steps down within three election timeouts.
     rounds: VecDeque<Round>,
     /// Number of the last round started; never used twice, so that a late answer is recognised.
     number: u64,
 }
 
-impl Reads {
+impl PendingReads {
     /// Number of reads without an answer.
     pub(crate) fn len(&self) -> usize {
-        let under_way = self.rounds.iter().map(|round| round.tickets.len());
-        self.waiting.len() + under_way.sum::<usize>()
+        let in_flight = self.rounds.iter().map(|round| round.tickets.len());
+        self.waiting.len() + in_flight.sum::<usize>()
     }
 
     /// Whether reads wait for a round to start.
@@ -61,7 +60,7 @@ impl Reads {
         !self.waiting.is_empty()
     }
 
-    /// Whether no round is under way.
+    /// Whether no round is in flight.
     pub(crate) fn is_idle(&self) -> bool {
         self.rounds.is_empty()
     }
@@ -71,13 +70,11 @@ impl Reads {
         self.number
     }
 
-    /// Adds a read.
     pub(crate) fn add(&mut self, ticket: Ticket) {
         self.waiting.push(ticket);
     }
 
-    /// Starts a round with every read that is waiting; returns the context that raft-rs carries
-    /// through it.
+    /// Starts a round for all waiting reads, and returns its context for raft-rs.
     pub(crate) fn start(&mut self, now: Timestamp) -> Vec<u8> {
         self.number += 1;
         let tickets = std::mem::take(&mut self.waiting);
@@ -86,16 +83,16 @@ impl Reads {
         id.to_context()
     }
 
-    /// Ends the round with this context and returns its reads; `None` if it is not under way.
-    /// raft-rs reports rounds in the order they were sent, those that were overtaken included.
+    /// Completes the round with this context and returns its reads, or `None` if it is not in
+    /// flight. raft-rs reports rounds in send order, including those that a later round confirmed.
     pub(crate) fn finish(&mut self, context: &[u8]) -> Option<Vec<Ticket>> {
         let front = self.rounds.pop_front_if(|round| round.id.to_context() == context);
         front.map(|round| round.tickets)
     }
 
-    /// Gives every read back: leadership is lost, and with it raft-rs's memory of the rounds.
+    /// Returns all reads after a loss of leadership, when raft-rs has dropped their rounds.
     pub(crate) fn abandon(&mut self) -> impl Iterator<Item = Ticket> {
-        let under_way = std::mem::take(&mut self.rounds).into_iter();
-        under_way.flat_map(|round| round.tickets).chain(std::mem::take(&mut self.waiting))
+        let in_flight = std::mem::take(&mut self.rounds).into_iter();
+        in_flight.flat_map(|round| round.tickets).chain(std::mem::take(&mut self.waiting))
     }
 }

@@ -1,113 +1,114 @@
-//! What this replica's ticks say about its leader: when votes may be given, and when to stand.
+//! Decides, by counting ticks, when a follower may vote and when it campaigns early.
 
 use crate::config::GroupConfig;
 use crate::fault::Fault;
 
-/// Ticks between one attempt after a hint and the next of the replica first in rank, and between
-/// the first attempts of two replicas: room for the one to win before the other asks.
-const HINT_TICKS: u32 = 2;
+/// Ticks between the early campaigns of consecutive ranks, so that one replica can win before the
+/// next one starts. Also the retry interval of rank 0.
+const CAMPAIGN_STAGGER_TICKS: u32 = 2;
 
-/// Counts ticks since the start and since a leader was heard from.
+/// Counts ticks since the start and since the last message from a leader.
 ///
-/// raft-rs has counters of its own, but forgets them with its role. This one forgets nothing while
-/// the replica lives, and what it forbids is not even shown to raft-rs.
+/// raft-rs resets its own counters on each role change, but these counters persist. The group drops
+/// messages that this timer forbids before raft-rs sees them.
 #[derive(Debug)]
-pub(crate) struct Watch {
+pub(crate) struct ElectionTimer {
     election_ticks: u32,
     /// Ticks from the start until votes may be given.
-    hold_ticks: u32,
+    restart_wait_ticks: u32,
     /// Ticks since the start.
     uptime: u32,
-    /// Ticks since a leader was last heard from; the maximum if none was.
+    /// Ticks since the last message from a leader, or `u32::MAX` if there was none.
     silence: u32,
-    /// The leader last heard from.
+    /// The last leader that sent a message.
     leader: Option<u64>,
-    /// Whether it may hold a lease, and so rely on not being voted out for an election timeout.
+    /// Whether the last leader may hold a lease, which forbids votes for an election timeout.
     leases: bool,
-    /// If the leader is thought to be dead.
-    hint: Option<Hint>,
+    /// Set while the leader is suspected to be dead.
+    early_campaign: Option<EarlyCampaign>,
 }
 
-/// When to stand because a leader is thought to be dead.
+/// The campaign schedule after the connection to the leader broke.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct Hint {
+struct EarlyCampaign {
     /// Ticks until the next attempt.
     wait: u32,
-    /// Ticks between one attempt and the next: more for a higher rank. With the same for all, two
-    /// replicas that a third with a longer log votes for neither of could stand at the same ticks
-    /// for ever, each with its own vote, and with each term keep the third from standing. So the
-    /// lower rank has attempts of its own in between; if its log is too short, its pre-vote fails,
-    /// and the higher rank has its vote.
+    /// Ticks between attempts, which increase with the rank to prevent a livelock.
+    ///
+    /// With equal periods, two replicas could split the vote forever if a third with a longer log
+    /// rejects both. Each new term would also keep the third from campaigning. With different
+    /// periods, the lower rank sometimes campaigns alone. If its log is too short, its pre-vote
+    /// fails and it can still vote for the higher rank.
     period: u32,
 }
 
-impl Watch {
-    /// At the start.
+impl ElectionTimer {
     pub(crate) fn new(config: &GroupConfig) -> Self {
-        let holds = config.restarted && !config.makes(Fault::NoWaitAfterRestart);
+        let must_wait = config.restarted && !config.has_fault(Fault::NoWaitAfterRestart);
         Self {
             election_ticks: config.election_ticks,
             // The first tick may come at once.
-            hold_ticks: if holds { config.election_ticks + 1 } else { 0 },
+            restart_wait_ticks: if must_wait { config.election_ticks + 1 } else { 0 },
             uptime: 0,
             silence: u32::MAX,
             leader: None,
             leases: false,
-            hint: None,
+            early_campaign: None,
         }
     }
 
-    /// A tick has passed.
     pub(crate) const fn tick(&mut self) {
         self.uptime = self.uptime.saturating_add(1);
         self.silence = self.silence.saturating_add(1);
-        if let Some(hint) = &mut self.hint {
-            hint.wait = hint.wait.saturating_sub(1);
+        if let Some(early_campaign) = &mut self.early_campaign {
+            early_campaign.wait = early_campaign.wait.saturating_sub(1);
         }
     }
 
-    /// A leader of the current term was heard from. `leases` tells whether it may hold a lease.
-    pub(crate) const fn heard(&mut self, leader: u64, leases: bool) {
+    /// Records a message from the current leader. `leases` is true if the leader may hold a lease.
+    pub(crate) const fn record_contact(&mut self, leader: u64, leases: bool) {
         self.silence = 0;
         self.leader = Some(leader);
         self.leases = leases;
-        self.hint = None;
+        self.early_campaign = None;
     }
 
-    /// The leader last heard from.
+    /// The last leader that sent a message.
     pub(crate) const fn leader(&self) -> Option<u64> {
         self.leader
     }
 
-    /// Whether the leader last heard from may hold leases.
+    /// Whether the last leader may hold a lease.
     pub(crate) const fn leader_has_leases(&self) -> bool {
         self.leases
     }
 
-    /// Forgets that a leader was heard from.
-    pub(crate) const fn forget(&mut self) {
+    /// Clears the last contact, so that the leader's lease no longer prevents votes.
+    pub(crate) const fn clear_contact(&mut self) {
         self.silence = u32::MAX;
     }
 
-    /// The leader may be dead. Of the other voters this is the one in place `rank`: it stands as
-    /// soon as the leader's lease must have run out and those before it have had their turn.
-    pub(crate) fn hint(&mut self, rank: u32) {
+    /// Schedules an early campaign because the leader may be dead. `rank` is this replica's
+    /// position among the other voters. The campaign starts after the lease has expired and lower
+    /// ranks have tried.
+    pub(crate) fn suspect_leader(&mut self, rank: u32) {
         let lease = if self.leases { self.election_ticks.saturating_sub(self.silence) } else { 0 };
-        let turn = HINT_TICKS.saturating_mul(rank);
-        let (wait, period) = (lease.saturating_add(turn), HINT_TICKS.saturating_add(turn));
-        self.hint = Some(Hint { wait, period });
+        let stagger = CAMPAIGN_STAGGER_TICKS.saturating_mul(rank);
+        let (wait, period) =
+            (lease.saturating_add(stagger), CAMPAIGN_STAGGER_TICKS.saturating_add(stagger));
+        self.early_campaign = Some(EarlyCampaign { wait, period });
     }
 
-    /// Drops the hint: another replica stands.
-    pub(crate) const fn drop_hint(&mut self) {
-        self.hint = None;
+    /// Cancels the early campaign after a vote for another candidate.
+    pub(crate) const fn cancel_early_campaign(&mut self) {
+        self.early_campaign = None;
     }
 
-    /// Whether to stand now because of a hint. If so, the next attempt is due in its turn.
+    /// Whether an early campaign is due now. If so, schedules the next attempt.
     pub(crate) const fn take_attempt(&mut self) -> bool {
-        match &mut self.hint {
-            Some(hint) if hint.wait == 0 => {
-                hint.wait = hint.period;
+        match &mut self.early_campaign {
+            Some(early_campaign) if early_campaign.wait == 0 => {
+                early_campaign.wait = early_campaign.period;
                 true
             }
             _ => false,
@@ -115,11 +116,11 @@ impl Watch {
     }
 
     /// Whether it is too soon after a restart to give a vote.
-    pub(crate) const fn holds_votes(&self) -> bool {
-        self.uptime < self.hold_ticks
+    pub(crate) const fn in_restart_wait(&self) -> bool {
+        self.uptime < self.restart_wait_ticks
     }
 
-    /// Whether the leader last heard from may hold a lease that counts on this replica.
+    /// Whether the last leader may still hold a lease that depends on this replica.
     pub(crate) const fn in_lease(&self) -> bool {
         self.leases && self.silence < self.election_ticks
     }
@@ -131,86 +132,86 @@ mod tests {
 
     use super::*;
 
-    fn watch(change: impl Fn(&mut GroupConfig)) -> Watch {
+    fn timer(change: impl Fn(&mut GroupConfig)) -> ElectionTimer {
         let mut config = GroupConfig::new(ShardId(0), ReplicaId::new(1).unwrap());
         config.restarted = false;
         change(&mut config);
-        Watch::new(&config)
+        ElectionTimer::new(&config)
     }
 
-    fn ticks(watch: &mut Watch, count: u32) {
-        (0..count).for_each(|_| watch.tick());
+    fn ticks(timer: &mut ElectionTimer, count: u32) {
+        (0..count).for_each(|_| timer.tick());
     }
 
     #[test]
     fn votes_wait_for_an_election_timeout_and_a_tick_after_a_restart() {
-        assert!(!watch(|_| ()).holds_votes());
-        let mut watch = watch(|config| config.restarted = true);
-        ticks(&mut watch, 12);
-        assert!(watch.holds_votes());
-        ticks(&mut watch, 1);
-        assert!(!watch.holds_votes());
+        assert!(!timer(|_| ()).in_restart_wait());
+        let mut timer = timer(|config| config.restarted = true);
+        ticks(&mut timer, 12);
+        assert!(timer.in_restart_wait());
+        ticks(&mut timer, 1);
+        assert!(!timer.in_restart_wait());
     }
 
     #[test]
-    fn a_lease_lasts_an_election_timeout_from_the_last_word() {
-        let mut watch = watch(|_| ());
-        assert!(!watch.in_lease(), "nobody was heard from");
+    fn a_lease_lasts_an_election_timeout_from_the_last_contact() {
+        let mut timer = timer(|_| ());
+        assert!(!timer.in_lease(), "no leader has sent a message");
         for _ in 0..2 {
-            watch.heard(2, true);
-            ticks(&mut watch, 11);
-            assert!(watch.in_lease());
+            timer.record_contact(2, true);
+            ticks(&mut timer, 11);
+            assert!(timer.in_lease());
         }
-        ticks(&mut watch, 1);
-        assert!(!watch.in_lease());
+        ticks(&mut timer, 1);
+        assert!(!timer.in_lease());
     }
 
     #[test]
-    fn without_leases_nothing_has_to_run_out() {
-        let mut watch = watch(|_| ());
-        watch.heard(2, false);
-        assert!(!watch.in_lease());
-        watch.hint(0);
-        assert!(watch.take_attempt() && !watch.take_attempt());
-        ticks(&mut watch, 2);
-        assert!(watch.take_attempt());
+    fn without_leases_the_campaign_starts_at_once() {
+        let mut timer = timer(|_| ());
+        timer.record_contact(2, false);
+        assert!(!timer.in_lease());
+        timer.suspect_leader(0);
+        assert!(timer.take_attempt() && !timer.take_attempt());
+        ticks(&mut timer, 2);
+        assert!(timer.take_attempt());
     }
 
     #[test]
-    fn attempts_come_in_order_of_rank_once_the_lease_is_out() {
+    fn campaigns_start_in_rank_order_after_the_lease_expires() {
         for (rank, first, period) in [(0, 12, 2), (1, 14, 4), (2, 16, 6)] {
-            let mut watch = watch(|_| ());
-            watch.heard(2, true);
-            ticks(&mut watch, 5);
-            watch.hint(rank);
+            let mut timer = timer(|_| ());
+            timer.record_contact(2, true);
+            ticks(&mut timer, 5);
+            timer.suspect_leader(rank);
             let attempts: Vec<_> = (6..24)
                 .filter(|_| {
-                    watch.tick();
-                    watch.take_attempt()
+                    timer.tick();
+                    timer.take_attempt()
                 })
                 .collect();
             let expected: Vec<_> = (first..24).step_by(period).collect();
             assert_eq!(attempts, expected);
         }
-        // A hint that comes late is acted upon at once, in the same order.
-        let mut watch = watch(|_| ());
-        watch.heard(2, true);
-        ticks(&mut watch, 50);
-        watch.hint(1);
-        ticks(&mut watch, 1);
-        assert!(!watch.take_attempt());
-        ticks(&mut watch, 1);
-        assert!(watch.take_attempt());
+        // After the lease has expired, only the rank delays the campaign.
+        let mut timer = timer(|_| ());
+        timer.record_contact(2, true);
+        ticks(&mut timer, 50);
+        timer.suspect_leader(1);
+        ticks(&mut timer, 1);
+        assert!(!timer.take_attempt());
+        ticks(&mut timer, 1);
+        assert!(timer.take_attempt());
     }
 
     #[test]
-    fn a_word_from_a_leader_cancels_the_hint() {
-        let mut watch = watch(|_| ());
-        watch.heard(2, true);
-        watch.hint(0);
-        watch.heard(3, true);
-        ticks(&mut watch, 100);
-        assert!(!watch.take_attempt());
-        assert_eq!(watch.leader(), Some(3));
+    fn leader_contact_cancels_the_early_campaign() {
+        let mut timer = timer(|_| ());
+        timer.record_contact(2, true);
+        timer.suspect_leader(0);
+        timer.record_contact(3, true);
+        ticks(&mut timer, 100);
+        assert!(!timer.take_attempt());
+        assert_eq!(timer.leader(), Some(3));
     }
 }

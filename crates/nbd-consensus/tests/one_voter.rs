@@ -20,9 +20,9 @@ enum Event {
     Apply(usize),
     Read,
     Tick,
-    /// Forget this many of the applied entries.
+    /// Compact all applied entries except this many.
     Compact(u64),
-    /// Lose what is not durable, and start again from what is.
+    /// Crash, and restart from the durable state.
     Restart,
 }
 
@@ -45,7 +45,7 @@ struct Driver {
     log: Vec<Entry>,
     durable: HardState,
     to_apply: VecDeque<Committed>,
-    /// Taken in this life and not handed out again, in order.
+    /// Proposals accepted since the last restart and not yet committed, in order.
     accepted: VecDeque<(Ticket, Bytes)>,
     reads: Vec<(Ticket, LogIndex)>,
     applied: LogIndex,
@@ -89,8 +89,8 @@ impl Driver {
         self.appends.extend(effects.appends.drain(..));
         for committed in effects.apply.drain(..) {
             let index = committed.entry.index;
-            let place = usize::try_from(index.0 - 1).expect("small");
-            assert_eq!(self.log.get(place), Some(&committed.entry), "applied but not durable");
+            let position = usize::try_from(index.0 - 1).expect("small");
+            assert_eq!(self.log.get(position), Some(&committed.entry), "applied but not durable");
             let last = self.to_apply.back().map_or(self.applied, |last| last.entry.index);
             assert_eq!(index, last.next());
             if let Some(ticket) = committed.ticket {
@@ -100,8 +100,8 @@ impl Driver {
             self.to_apply.push_back(committed);
         }
         for (ticket, index) in effects.reads_ready.drain(..) {
-            let place = self.reads.iter().position(|(read, _)| *read == ticket);
-            let (_, floor) = self.reads.swap_remove(place.expect("answered once"));
+            let position = self.reads.iter().position(|(read, _)| *read == ticket);
+            let (_, floor) = self.reads.swap_remove(position.expect("answered once"));
             assert!(index >= floor, "read at {index} misses entries up to {floor}");
         }
         effects
@@ -114,12 +114,12 @@ impl Driver {
             let data = Bytes::from(vec![self.tickets.to_le_bytes()[0]; *size]);
             batch.push(Proposal { ticket: Ticket(self.tickets), data });
         }
-        // Taken off again if refused; nothing is handed out within the step.
+        // Rejected proposals are removed below. No proposal commits within this step.
         self.accepted.extend(batch.iter().map(|p| (p.ticket, p.data.clone())));
         let effects = self.step(Input::Propose(batch));
         for (ticket, reason) in effects.rejected {
-            let place = self.accepted.iter().position(|(taken, _)| *taken == ticket);
-            let (_, data) = self.accepted.remove(place.expect("refused once")).expect("found");
+            let position = self.accepted.iter().position(|(taken, _)| *taken == ticket);
+            let (_, data) = self.accepted.remove(position.expect("refused once")).expect("found");
             assert_eq!(reason == RejectReason::TooLarge, data.len() > 140_000);
             assert!(matches!(reason, RejectReason::TooLarge | RejectReason::Full));
         }
@@ -193,8 +193,8 @@ impl Driver {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(300))]
 
-    // Goal: every accepted proposal is handed out once, in order, only when durable, whatever
-    // happens between; a restart loses nothing that was durable.
+    // Goal: in any interleaving, each accepted proposal is applied once, in order, and only when
+    // durable. A restart loses no durable entry.
     #[test]
     fn every_accepted_proposal_is_applied_once_and_in_order(
         events in prop::collection::vec(event(), 1..120),

@@ -1,4 +1,4 @@
-//! What a [`ShardReplica`](crate::ShardReplica) is told, and what it wants done.
+//! The input events and output actions of a [`ShardReplica`](crate::ShardReplica).
 
 use std::time::Duration;
 
@@ -10,162 +10,164 @@ use nbd_store::{EntryLocation, Outcome, ShardSnapshot};
 
 use crate::log_write::LogWrite;
 
-/// One event.
+/// An input of a replica. `R` identifies the caller that gets the reply.
 #[derive(Debug)]
 pub enum Event<R> {
-    /// One unit of time has passed. After a pause, one tick and not the backlog.
+    /// One tick interval has passed. After a pause, step one tick and skip the missed ones.
     Tick,
-    /// Since the last tick, reads of clients waited for this replica's disk, and none ended.
+    /// Client reads are waiting for this replica's disk, and none completed since the last tick.
     ReadsStandStill,
-    /// A message from a peer, whole. The group refuses it if a payload in it is damaged.
+    /// A complete message from a peer. The group rejects the message if a payload is damaged.
     Message(Bytes),
-    /// Put these commands into the log, in this order, and answer each.
+    /// Proposes these commands in order. Each command gets a reply.
     Propose(Vec<(Bytes, R)>),
-    /// Answer when a read that starts then sees everything acknowledged before now.
+    /// Requests a read barrier. Reads after the reply see all writes acknowledged before this
+    /// event.
     Barrier(R),
-    /// Change who belongs to the group, and answer when that is in force here.
+    /// Proposes a membership change. The reply comes when the change is settled or has failed.
     ChangeMembership(MembershipChange, R),
     /// A log write, and all earlier ones, are on stable storage.
     Persisted(Persisted),
-    /// The entries of a [`FetchPlan`], up to the first one that cannot be read. None: the first
-    /// entry of the plan cannot be read, now or later.
+    /// The entries of a [`FetchPlan`], up to the first unreadable one. An empty list means that the
+    /// plan's first entry is permanently unreadable.
     Fetched {
         /// The `first` of the plan.
         first: LogIndex,
-        /// The entries, with the places' index, term and kind.
+        /// The entries, with index, term and kind from the plan.
         entries: Vec<Entry>,
     },
     /// The entries of [`Actions::read_back`], or none if the log could not be read.
     ReadBack(Vec<Entry>),
     /// A checkpoint is durable.
     Checkpointed(Checkpointed),
-    /// The connection to the leader broke: a hint, never a proof, of its death.
+    /// The connection to the leader broke. The leader may still be alive.
     LeaderLost,
     /// The stream to this peer broke.
     PeerUnreachable(ReplicaId),
-    /// Hand leadership to this replica.
+    /// Transfers leadership to the given replica.
     TransferLeader(ReplicaId),
-    /// Stand for election now: for a group of one voter.
+    /// Starts an election now, for a group with a single voter.
     Campaign,
-    /// Everything that this snapshot needs is in the store; what is left is to install it.
+    /// The store has all chunks of this snapshot, which can now be installed.
     ResyncReady(ShardSnapshot),
-    /// The store was switched to the snapshot of an [`InstallPlan`], durably.
+    /// The store has durably installed the snapshot of an [`InstallPlan`].
     Installed,
-    /// The store cannot take the snapshot of an [`InstallPlan`], and is as it was.
+    /// The store rejected the snapshot of an [`InstallPlan`] and is unchanged.
     InstallRefused,
-    /// A peer copies what the last entry of a snapshot covers: it needs all entries behind that.
+    /// A peer is copying a snapshot, and will need all later entries from the log.
     Copying {
-        /// The peer.
+        /// The peer that is resyncing.
         peer: ReplicaId,
-        /// That last entry.
+        /// The last entry that the snapshot covers.
         upto: LogIndex,
     },
 }
 
-/// A durable checkpoint, as far as it matters to one group.
+/// One group's view of a durable checkpoint.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Checkpointed {
-    /// The last entry that it covers.
+    /// The last entry that the checkpoint covers.
     pub applied: LogIndex,
-    /// That entry's term.
+    /// The term of the entry at `applied`.
     pub term: Term,
-    /// Lowest entry of this group that the node's log still has; without any, the next one.
+    /// The group's first entry in the node's log, or the next index if the log has none.
     pub first_kept: LogIndex,
-    /// Whether the log, half full, cannot let go of its oldest part because of entries of this
-    /// group: [`nbd_log::log::SegmentPool::is_held_up_by`].
+    /// Whether this group's entries keep a half-full log from freeing its oldest segment; see
+    /// [`nbd_log::log::SegmentPool::is_held_up_by`].
     pub holds_up_log: bool,
 }
 
 /// A [`LogWrite`] of the group is on stable storage, together with all earlier ones.
 #[derive(Debug)]
 pub struct Persisted {
-    /// Its number, if it carried out an append.
+    /// The number of the Raft append, or `None` for relocated copies.
     pub ready: Option<ReadyNumber>,
-    /// Where each of its entries lies, in index order.
+    /// The location of each written entry, in index order.
     pub places: Vec<EntryLocation>,
 }
 
 impl Persisted {
-    /// Of copies that were not written: there was no room.
+    /// The result for relocated copies that were dropped because the log had no space.
     #[must_use]
     pub const fn given_up() -> Self {
         Self { ready: None, places: Vec::new() }
     }
 }
 
-/// What came of a command, a barrier or a change of membership.
+/// The reply to a command, a read barrier or a membership change.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Answer {
     /// The command was applied.
     Outcome(Outcome),
-    /// A read that starts now sees everything acknowledged before the barrier was asked for.
+    /// A read that starts now sees all writes acknowledged before the barrier was requested.
     Ready,
-    /// The change is in force, and a majority of the voters knows that.
+    /// The membership change is in effect, and a majority of voters knows that it is committed.
     Changed,
-    /// The change was refused: ask again later, or never, as the reason says.
+    /// The membership change was rejected. The reason shows whether a retry can succeed.
     Refused(nbd_consensus::RejectReason),
-    /// Nothing was logged, since this replica does not lead. The leader, if known.
+    /// Nothing was logged, because this replica does not lead. Contains the leader, if known.
     NotLeader(Option<ReplicaId>),
-    /// It may or may not have happened, or may yet happen: leadership was lost meanwhile.
+    /// The replica lost leadership, so the outcome is unknown. The request may still take effect.
     Lost,
 }
 
 /// Entries to be read from the log for a follower that lags.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct FetchPlan {
-    /// The first entry wanted.
+    /// The first requested entry.
     pub first: LogIndex,
-    /// Where the entries lie; empty if they are not kept any more.
+    /// The locations of the entries; empty if the log no longer has them.
     pub places: Vec<EntryLocation>,
 }
 
-/// Which part of the node's log a group no longer needs, beside what checkpoints cover.
+/// Where a group's unapplied entries start in the node's log. Earlier copies are no longer needed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct LogTail {
     /// The last entry applied.
     pub applied: LogIndex,
-    /// Every later entry that counts lies here or behind.
+    /// All current entries above `applied` are at or after this position.
     pub from: LogPosition,
 }
 
-/// The store is to be switched to a snapshot: [`nbd_store::Checkpointer::install`].
+/// A request to install a snapshot with [`nbd_store::Checkpointer::install`].
 #[derive(Debug)]
 pub struct InstallPlan {
-    /// What it is switched to.
+    /// The snapshot to install.
     pub snapshot: ShardSnapshot,
     /// Newest term and vote of this replica.
     pub hard_state: HardState,
 }
 
-/// What a step wants done. The lists are in order; between them there is none.
+/// The actions that the caller must perform. Each list is ordered, but the lists are independent.
 #[derive(Debug)]
 pub struct Actions<R> {
-    /// For the log, in order. The messages that wait for them are kept back by the replica itself.
+    /// Log writes, in order. The replica itself defers messages that depend on them.
     pub log_writes: Vec<LogWrite>,
-    /// For the peers, at once.
+    /// Messages to send immediately.
     pub send: Vec<OutMessage>,
-    /// For whoever asked.
+    /// Replies, each with its recipient.
     pub answers: Vec<(R, Answer)>,
-    /// Entries to be read.
+    /// Entries to read for lagging followers.
     pub fetch: Vec<FetchPlan>,
-    /// Entries to be read so that copies of them can be written to the log's end.
+    /// Entries to read for relocation to the end of the log.
     pub read_back: Option<Vec<EntryLocation>>,
-    /// What the log need not keep for entries that are not applied yet.
+    /// Set after a relocation, so that the log can free old copies of unapplied entries.
     pub log_tail: Option<LogTail>,
-    /// The leader's log no longer reaches back to this replica's end: a resync is needed.
+    /// The leader has compacted entries that this replica needs, so a resync is required.
     pub snapshot_offered: Option<SnapshotOffer>,
-    /// A resync has come to its last step. No step but [`Event::Installed`], or
-    /// [`Event::InstallRefused`], matters until then.
+    /// The last step of a resync. The replica accepts no entries until [`Event::Installed`] or
+    /// [`Event::InstallRefused`].
     pub install: Option<InstallPlan>,
-    /// The last [`Event::ResyncReady`] is not needed: the log covers it.
+    /// The last [`Event::ResyncReady`] was dropped, for example because the log covers its
+    /// snapshot.
     pub resync_dropped: bool,
-    /// Members came, went or were promoted.
+    /// Members were added, removed or promoted.
     pub membership_changed: bool,
-    /// Sessions were ended by what was applied: closed, or gone with their owner or their volume.
+    /// Applied entries closed sessions, or removed them with their owner or volume.
     pub sessions_ended: bool,
-    /// For each entry proposed here and applied now: the time from packing to committed.
+    /// The time from packing to commit, for each locally proposed entry that was applied.
     pub commit_times: Vec<Duration>,
-    /// Entries above this index are worth keeping in the node's log.
+    /// The node's log should retain entries above this index.
     pub keep_above: Option<LogIndex>,
     /// A checkpoint is needed soon, even if nothing has changed since the last one.
     pub checkpoint_wanted: bool,

@@ -1,8 +1,8 @@
 //! One replica of a shard as a pure step function: consensus, state machine, proposals and reads.
 //!
-//! It joins [`nbd_consensus::Group`] and [`nbd_store::ShardWriter`], and knows of their clocks,
-//! sockets, threads and disks only what it is told. The replica service steps it from a task, the
-//! simulation from its scheduler; both run the same code.
+//! This crate connects [`nbd_consensus::Group`] and [`nbd_store::ShardWriter`]. The caller owns all
+//! clocks, sockets, threads and disks. The replica service steps the replica from a task, and the
+//! simulation steps the same code from its scheduler.
 //!
 //! ```text
 //!  Propose, Barrier ──────▶ ┌──────────────┐ ──▶ log_writes   log thread ──▶ Persisted stepped
@@ -12,15 +12,22 @@
 //!  ResyncReady, Installed ▶ └──────────────┘ ──▶ install      checkpoint thread ──▶ Installed
 //! ```
 //!
-//! **Invariants.** What is committed is applied within the same step, in order. A message that
-//! promises durability is handed out only after the [`Persisted`] of its append was stepped. Each
-//! thing asked for is answered once, unless the replica is dropped.
+//! # Invariants
 //!
-//! - [`replica`]: the owner of the state. [`event`]: the vocabulary. [`log_write`]: what goes to
-//!   the node's log. [`resync`]: the steps of fetching what a leader's log no longer holds.
-//! - `recovered`: from what the store found to a running group. `places`: where entries lie in the
-//!   node's log. `packer`: small commands share an entry.
-//! - [`limits`]: every bound, by name.
+//! - Committed entries are applied in order, in the step in which the group emits them.
+//! - A message that promises durability is sent only after its append is [`Persisted`].
+//! - Each request gets exactly one reply, unless the replica is dropped.
+//!
+//! # Code map
+//!
+//! - [`replica`]: owns the state.
+//! - [`event`]: the input and output of a step.
+//! - [`log_write`]: writes to the node's log.
+//! - [`resync`]: copies chunks when the leader's log no longer has the needed entries.
+//! - `recovered`: converts the store's recovered state for Raft.
+//! - `locations`: maps entry indexes to log positions.
+//! - `packer`: packs small commands into one entry.
+//! - [`limits`]: the limits of this crate and their reasons.
 
 #![warn(missing_docs)]
 

@@ -1,9 +1,8 @@
-//! What a replica wants written to the node's log, and in which order that is done where there is
-//! hardly any room.
+//! A replica's log writes, and their order when the log is nearly full.
 //!
-//! Writes of one group stay in their order, whatever happens. Those of different groups need not: a
-//! group that holds up the log ([`SegmentPool::is_held_up_by`]) goes first, into room that is left
-//! for it, with all that it waits for.
+//! Writes of one group always keep their order. Writes of different groups may be reordered. All
+//! writes of a group that blocks the log ([`SegmentPool::is_held_up_by`]) go first, and may use the
+//! log's reserve.
 
 use std::collections::BTreeSet;
 
@@ -16,44 +15,42 @@ use nbd_store::EntryLocation;
 use crate::event::Persisted;
 use crate::recovered::{log_hard_state, log_kind};
 
-/// A write for the node's log. Those of one group are carried out in the order they came in;
-/// several may be written in one go, also of several groups.
+/// A write to the node's log. A group's writes are performed in order, and may be batched with
+/// those of other groups.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LogWrite {
-    /// The number of the append that it carries out; `None`: copies of entries that are in the log
-    /// already, for the end of it.
+    /// The number of the Raft append, or `None` for copies that relocate entries to the log's end.
     pub ready: Option<ReadyNumber>,
-    /// Written before the entries, if it changed.
+    /// The hard state, if it changed. It is written before the entries.
     pub hard_state: Option<HardState>,
-    /// Entries without gaps.
+    /// Consecutive entries.
     pub entries: Vec<Entry>,
 }
 
 impl LogWrite {
-    /// What an append wants written.
-    pub(crate) fn of_append(append: Append) -> Self {
+    pub(crate) fn from_append(append: Append) -> Self {
         let Append { ready, entries, hard_state, .. } = append;
         Self { ready: Some(ready), hard_state, entries }
     }
 
-    /// Copies of entries.
-    pub(crate) const fn of_copies(entries: Vec<Entry>) -> Self {
+    /// A write that relocates existing entries to the end of the log.
+    pub(crate) const fn from_copies(entries: Vec<Entry>) -> Self {
         Self { ready: None, hard_state: None, entries }
     }
 
-    /// Whether there is nothing to write: it only waits until its predecessors are durable.
+    /// Whether the write has no records and only waits until earlier writes are durable.
     #[must_use]
     pub const fn is_empty(&self) -> bool {
         self.entries.is_empty() && self.hard_state.is_none()
     }
 
-    /// Bytes of its entries' data.
+    /// The total data size of the entries.
     #[must_use]
     pub fn data_bytes(&self) -> usize {
         self.entries.iter().map(|entry| entry.data.len()).sum()
     }
 
-    /// The log's records of it, in order.
+    /// The log records to append, in order.
     pub fn records(&self, shard: ShardId) -> impl Iterator<Item = Record<'_>> {
         let state = self.hard_state.map(|state| Record::HardState(shard, log_hard_state(state)));
         let entries = self.entries.iter().map(move |entry| {
@@ -63,7 +60,7 @@ impl LogWrite {
         state.into_iter().chain(entries)
     }
 
-    /// What to tell the replica once it is durable. Takes from `positions` those of
+    /// Builds the event that reports this write as durable. Consumes one position for each of
     /// [`Self::records`].
     ///
     /// # Panics
@@ -72,7 +69,7 @@ impl LogWrite {
         if self.hard_state.is_some() {
             positions.next();
         }
-        let place = |entry: &Entry| EntryLocation {
+        let location = |entry: &Entry| EntryLocation {
             index: entry.index,
             term: entry.term,
             kind: log_kind(entry.kind),
@@ -80,16 +77,16 @@ impl LogWrite {
             len: entry.data.len(),
             crc: crc32c(&entry.data),
         };
-        Persisted { ready: self.ready, places: self.entries.iter().map(place).collect() }
+        Persisted { ready: self.ready, places: self.entries.iter().map(location).collect() }
     }
 }
 
-/// A write on its way to the log, with whatever goes with it.
+/// A queued log write, together with any context of the caller.
 pub trait Queued {
-    /// Whose it is.
+    /// The shard that issued the write.
     fn shard(&self) -> ShardId;
 
-    /// What is to be written.
+    /// The write to perform.
     fn write(&self) -> &LogWrite;
 }
 
@@ -103,16 +100,14 @@ impl Queued for (ShardId, LogWrite) {
     }
 }
 
-/// How a log is appended to: [`LogWriter::append_ordinary`] or, for what is urgent,
-/// [`LogWriter::append`].
+/// The append method: [`LogWriter::append_ordinary`], or [`LogWriter::append`] for urgent writes.
 pub type AppendTo = fn(&mut LogWriter, &[Record<'_>]) -> Result<Vec<LogPosition>, AppendError>;
 
-/// Makes the first of `jobs` durable: all of them or, where there is no room for that, half as many
-/// until there is. Takes them out, and returns them with what to tell their groups; none if not
-/// even the first one fits.
+/// Durably writes a prefix of `jobs`. Tries all jobs, and halves the count until they fit. Removes
+/// and returns the written jobs with their results; returns none if even the first does not fit.
 ///
 /// # Errors
-/// Any but a lack of room. Nobody may be told anything then.
+/// Any append error except lack of space. The caller must then report no write as durable.
 pub fn write_first<T: Queued>(
     log: &mut LogWriter,
     append: AppendTo,
@@ -122,7 +117,7 @@ pub fn write_first<T: Queued>(
     loop {
         let records: Vec<_> =
             jobs[..count].iter().flat_map(|job| job.write().records(job.shard())).collect();
-        // Without any there are only messages that waited for earlier writes, and those are done.
+        // Jobs without records only waited for earlier writes, which are complete.
         let appended = if records.is_empty() { Ok(Vec::new()) } else { append(log, &records) };
         match appended {
             Ok(positions) => {
@@ -140,17 +135,17 @@ pub fn write_first<T: Queued>(
     }
 }
 
-/// Takes out everything of the groups that hold up the log.
+/// Removes and returns all jobs of the groups that block the log.
 pub fn take_urgent<T: Queued>(jobs: &mut Vec<T>, segments: &SegmentPool) -> Vec<T> {
-    // Asked once for each group: the answer may change meanwhile, and a part of a group's writes
-    // must not overtake another.
+    // Check each group only once. The result can change concurrently, which would reorder the
+    // group's writes.
     let mut shards: BTreeSet<ShardId> = jobs.iter().map(T::shard).collect();
     shards.retain(|shard| segments.is_held_up_by(*shard));
     jobs.extract_if(.., |job| shards.contains(&job.shard())).collect()
 }
 
-/// Takes out copies: they are to make room, and where there is none for them they are in the way.
-/// Their groups are told [`Persisted::given_up`].
+/// Removes and returns the relocation jobs, which would block other writes if they do not fit. The
+/// caller reports [`Persisted::given_up`] to their groups.
 pub fn take_copies<T: Queued>(jobs: &mut Vec<T>) -> Vec<T> {
     jobs.extract_if(.., |job| job.write().ready.is_none()).collect()
 }

@@ -1,23 +1,23 @@
-//! Joining small commands into entries.
+//! Packs small commands into log entries.
 
 use bytes::{Bytes, BytesMut};
 use nbd_consensus::Timestamp;
 
 use crate::limits::ENTRY_PACK_BYTES_MAX;
 
-/// One log entry's worth of commands and who waits for each.
+/// The commands of one log entry, and the recipient of each command's reply.
 #[derive(Debug)]
-pub(crate) struct Packed<R> {
+pub(crate) struct PackedEntry<R> {
     pub(crate) data: Bytes,
     pub(crate) replies: Vec<R>,
     pub(crate) since: Timestamp,
 }
 
-/// Joins commands into entries, in order.
+/// Packs commands into entries, preserving their order.
 #[derive(Debug)]
 pub(crate) struct Packer<R> {
     since: Timestamp,
-    done: Vec<Packed<R>>,
+    done: Vec<PackedEntry<R>>,
     commands: Vec<Bytes>,
     replies: Vec<R>,
     bytes: usize,
@@ -52,10 +52,10 @@ impl<R> Packer<R> {
         };
         self.bytes = 0;
         let replies = std::mem::take(&mut self.replies);
-        self.done.push(Packed { data, replies, since: self.since });
+        self.done.push(PackedEntry { data, replies, since: self.since });
     }
 
-    pub(crate) fn finish(mut self) -> Vec<Packed<R>> {
+    pub(crate) fn finish(mut self) -> Vec<PackedEntry<R>> {
         self.seal();
         self.done
     }

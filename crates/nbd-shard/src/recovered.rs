@@ -1,11 +1,11 @@
-//! From what the store found on disk to what Raft goes on with.
+//! Converts between the stored Raft state and the types of `nbd_consensus`.
 
 use nbd_consensus::{Entry, EntryKind as RaftKind, HardState, Recovered};
 use nbd_log::log::EntryKind;
 use nbd_model::ReplicaId;
 use nbd_store::{RaftRecovered, TailEntry};
 
-/// Raft's name for a kind of entry in the log.
+/// Converts a stored entry kind to its consensus equivalent.
 #[must_use]
 pub const fn raft_kind(kind: EntryKind) -> RaftKind {
     match kind {
@@ -15,7 +15,7 @@ pub const fn raft_kind(kind: EntryKind) -> RaftKind {
     }
 }
 
-/// The log's name for a kind of entry.
+/// Converts a consensus entry kind to its stored equivalent.
 #[must_use]
 pub const fn log_kind(kind: RaftKind) -> EntryKind {
     match kind {
@@ -25,13 +25,13 @@ pub const fn log_kind(kind: RaftKind) -> EntryKind {
     }
 }
 
-/// The log's words for a hard state.
+/// Converts a consensus hard state to its stored equivalent.
 pub(crate) fn log_hard_state(state: HardState) -> nbd_log::log::HardState {
     let HardState { term, vote, commit } = state;
     nbd_log::log::HardState { term, vote: vote.map_or(0, ReplicaId::get), commit }
 }
 
-/// What the store recovered, for the consensus step; `raft.kept` stays behind.
+/// Moves the recovered Raft state out of `raft`, except for the entry locations.
 pub(crate) fn recovered(raft: &mut RaftRecovered) -> Recovered {
     let entry = |entry: TailEntry| Entry {
         index: entry.index,

@@ -1,22 +1,24 @@
-//! The steps of a resync, without I/O: what to do next, given what came of the last step.
+//! The state machine of a resync, without I/O. Each step's result determines the next step.
 //!
 //! ```text
 //!  Checkpoint ─▶ Snapshot ─▶ Page ─▶ Fetch ─▶ Remove ─┬─▶ Page ...      until the last page
 //!                  ▲  ▲                               ▼
-//!                  │  └─ much left over: again ─ Compare ...             against A's digests
+//!                  │  └─ much left over: again ─ Compare ...             with source digests
 //!                  │                                  ├─▶ Fetch ─▶ Compare   what differs
 //!                  └── differs after all rounds ──────┤
 //!                                                     ▼
 //!                                      Ready ─▶ (the group) ─▶ Install ─▶ done
 //! ```
 //!
-//! A chunk that was asked for and did not arrive no longer exists at the source. `Discard` removes
-//! the receiver's copy before the next step: an older version must not survive the installation.
+//! A requested chunk that does not arrive no longer exists at the source. `Discard` removes the
+//! receiver's copy before the next step, because an older version must not survive the
+//! installation.
 //!
-//! `compare`: what digests say. `passes`: whether another pass is worth it.
+//! A resync keeps no state outside the store. After an interruption, the next resync reads the
+//! manifest again and skips the chunks that the store already has.
 //!
-//! Nothing is kept of an interrupted resync but what is in the store: whoever starts over is told
-//! by the manifest what there should be, skips what is there, and goes on with the rest.
+//! - `compare`: compares the digests of source and receiver.
+//! - `passes`: decides whether to copy the latest changes in another pass.
 
 mod compare;
 mod passes;
@@ -26,171 +28,171 @@ use std::time::Duration;
 use nbd_model::LogIndex;
 use nbd_store::{ChunkKey, ChunkRun, ChunkStamp, ShardSnapshot};
 
-pub use self::compare::{Unfinished, digest_range_from, unequal_ranges, unfinished};
-use self::passes::Passes;
+pub use self::compare::{ChunkDifferences, digest_range_from, unequal_ranges, unfinished};
+use self::passes::PassTracker;
 pub use self::passes::is_shorter;
 
-/// Times that chunks found to differ are fetched again before everything starts over.
+/// Maximum rounds of refetching mismatched chunks before the resync restarts.
 const ROUNDS_MAX: u32 = 3;
 
-/// Chunks found to differ that are kept for the next round; with more, everything starts over.
+/// Maximum mismatched chunks to refetch in one round. With more, the resync restarts.
 const DIFFERING_MAX: usize = 65_536;
 
-/// Chunks asked for at a time: 64 MiB if they are full.
+/// Maximum chunks per request: 64 MiB if they are full.
 const FETCH_CHUNKS_MAX: usize = 1024;
 
-/// Failures in a row after which the snapshot is asked for anew: the source may have moved on.
+/// Consecutive failures after which the resync restarts, because the snapshot may be outdated.
 const FAILURES_MAX: u32 = 4;
 
-/// The first wait after a failure; doubled by each further one.
+/// The initial backoff after a failure. Each further failure doubles it.
 const PAUSE_MIN: Duration = Duration::from_millis(100);
 
-/// The longest wait after a failure.
+/// The maximum backoff after a failure.
 const PAUSE_MAX: Duration = Duration::from_secs(5);
 
-/// The next step.
+/// The next step that the caller must perform.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Want {
-    /// Bring home what was applied here, and say up to where.
+    /// Run a local checkpoint and report its applied index.
     Checkpoint,
-    /// Ask the source for its snapshot; chunks that changed since this entry are wanted.
+    /// Request the source's snapshot.
     Snapshot {
-        /// What is home here.
+        /// The local data file is current up to this index, so only later changes are needed.
         since: LogIndex,
     },
     /// Ask for a page of the manifest.
     Page {
-        /// Chunks that changed behind this entry are listed one by one.
+        /// The page lists each chunk that changed after this index.
         since: LogIndex,
-        /// The page begins behind this chunk; `None`: with the first.
+        /// The page starts after this chunk, or at the beginning if `None`.
         after: Option<ChunkKey>,
     },
-    /// Fetch these chunks, of a source that covers entries up to `upto`, and store them, but for
-    /// those that are here in this version.
+    /// Fetch and store these chunks, skipping those that are already stored in the same version.
     Fetch {
-        /// Which, and in which version.
+        /// The chunks and their versions.
         chunks: Vec<ChunkStamp>,
-        /// What the source covers.
+        /// The last entry that the source's snapshot covers.
         upto: LogIndex,
     },
-    /// Fetch these chunks and store them whatever is here.
+    /// Fetch and store these chunks, regardless of the local versions.
     Refetch {
-        /// Which.
+        /// The chunks whose digests did not match.
         chunks: Vec<ChunkKey>,
-        /// What the source covers.
+        /// The last entry that the source's snapshot covers.
         upto: LogIndex,
     },
-    /// Remove what the source does not have.
+    /// Remove local chunks that the source does not have.
     Remove(Absent),
     /// Remove these chunks: the source had them in its manifest, and no longer has them.
     Discard {
-        /// Which.
+        /// The chunks that were requested but did not arrive.
         chunks: Vec<ChunkKey>,
-        /// What the source covers.
+        /// The last entry that the source's snapshot covers.
         upto: LogIndex,
     },
-    /// Compare a page of digests, of what entries up to `upto` made.
+    /// Compare a page of digests, ignoring chunks that changed after `upto`.
     Compare {
-        /// The page begins behind the range that this chunk begins; `None`: with the first.
+        /// The page starts after the digest range with this first chunk, or at the beginning if
+        /// `None`.
         after: Option<ChunkKey>,
-        /// What the source covers.
+        /// The last entry that the source's snapshot covers.
         upto: LogIndex,
     },
-    /// Tell the group that everything is here.
+    /// Notify the group that the snapshot is ready to install.
     Ready(Box<ShardSnapshot>),
-    /// Do nothing for a while.
+    /// Wait for this duration.
     Pause(Duration),
 }
 
-/// What came of a step.
+/// The result of a resync step.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Got {
-    /// Everything up to this entry is home.
+    /// The local checkpoint is complete.
     Checkpoint {
-        /// That entry.
+        /// The last entry that the checkpoint covers.
         applied: LogIndex,
     },
     /// The source's snapshot.
     Snapshot {
-        /// As of its checkpoint.
+        /// The shard's state as of the source's last checkpoint.
         snapshot: Box<ShardSnapshot>,
-        /// Bytes in the chunks that changed since the entry named.
+        /// The total size of the chunks that changed after the requested index.
         bytes: u64,
     },
     /// A page of the manifest.
     Page {
         /// Chunks that changed.
         chunks: Vec<ChunkStamp>,
-        /// All chunks that there are within the page.
+        /// All chunks that the source has in the page's key range.
         present: Vec<ChunkRun>,
-        /// The last chunk of the page; `None`: there are no more.
+        /// The last chunk of the page, or `None` on the last page.
         next: Option<ChunkKey>,
     },
     /// The chunks that the source sent are in the store.
     Stored {
-        /// Chunks that were asked for, and that the source does not have any more.
+        /// Requested chunks that the source no longer has.
         gone: Vec<ChunkKey>,
     },
-    /// What was to be removed is gone.
+    /// The chunks were removed.
     Removed,
     /// A page was compared.
     Compared {
-        /// Chunks that are not as at the source.
+        /// Chunks that differ from the source.
         differing: Vec<ChunkKey>,
-        /// There are chunks here that the source does not have.
+        /// Whether the receiver has chunks that the source does not have.
         stale: bool,
-        /// Where the next page begins; `None`: all were compared.
+        /// The cursor for the next page, or `None` after the last page.
         next: Option<ChunkKey>,
     },
-    /// The group has been told.
+    /// The group was notified that the snapshot is ready.
     Told,
-    /// The time has passed.
+    /// The pause has ended.
     Paused,
-    /// The step failed, and may succeed another time.
+    /// The step failed, but a retry may succeed.
     Failed,
 }
 
-/// Which chunks a peer has of those with keys in `(after, next]`; `None`: from the first, to the
-/// last.
+/// The chunks that the source has in the key range `(after, next]`. The receiver removes the
+/// others.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Absent {
-    /// An entry that the peer's list covers.
+    /// The last entry that the source's snapshot covers.
     pub upto: LogIndex,
-    /// Where the list begins.
+    /// The exclusive start of the range, or `None` if unbounded.
     pub after: Option<ChunkKey>,
-    /// Where it ends.
+    /// The inclusive end of the range, or `None` if unbounded.
     pub next: Option<ChunkKey>,
-    /// The chunks that the peer has.
+    /// The chunks that the source has.
     pub present: Vec<ChunkRun>,
 }
 
-/// Where a resync stands.
+/// The state of one resync.
 #[derive(Debug)]
 pub struct Resync {
-    state: State,
+    state: Phase,
     /// Chunks to be removed before the next step: the source no longer has them.
     gone: Vec<ChunkKey>,
-    passes: Passes,
+    passes: PassTracker,
     round: u32,
     failures: u32,
 }
 
 #[derive(Debug)]
-enum State {
+enum Phase {
     Start,
-    Asking { since: LogIndex },
-    Walking(Walk),
+    AwaitingSnapshot { since: LogIndex },
+    Copying(CopyPass),
     Comparing(Comparison),
-    Told,
+    Notified,
 }
 
 /// A pass over the manifest.
 #[derive(Debug)]
-struct Walk {
+struct CopyPass {
     snapshot: Box<ShardSnapshot>,
     since: LogIndex,
     after: Option<ChunkKey>,
-    /// The page in hand: chunks not fetched yet, and what is to be removed behind them.
+    /// The current page: the chunks still to fetch, and the range to prune afterwards.
     page: Option<(Vec<ChunkStamp>, Absent)>,
 }
 
@@ -201,9 +203,9 @@ struct Comparison {
     after: Option<ChunkKey>,
     differing: Vec<ChunkKey>,
     stale: bool,
-    /// What differed, while it is being fetched again.
+    /// Mismatched chunks that still need to be refetched.
     refetch: Vec<ChunkKey>,
-    /// All is as it should be.
+    /// Whether all digests matched.
     verified: bool,
 }
 
@@ -215,137 +217,142 @@ impl Comparison {
 }
 
 impl Resync {
-    /// A resync to be begun. After a pass over more than `pass_bytes_max`, there is another one:
-    /// clients may have written so much meanwhile that the source's log cannot hold it.
+    /// Creates a resync. A pass that copies more than `pass_bytes_max` is followed by another pass,
+    /// because clients may meanwhile have written more than the source's log retains.
     #[must_use]
     pub const fn new(pass_bytes_max: u64) -> Self {
         Self {
-            state: State::Start,
+            state: Phase::Start,
             gone: Vec::new(),
-            passes: Passes::new(pass_bytes_max),
+            passes: PassTracker::new(pass_bytes_max),
             round: 0,
             failures: 0,
         }
     }
 
-    /// Whether the group has been told and decides what follows.
+    /// Whether the group was notified. The group then decides whether to install the snapshot.
     #[must_use]
     pub const fn is_told(&self) -> bool {
-        matches!(self.state, State::Told)
+        matches!(self.state, Phase::Notified)
     }
 
-    /// Starts over: another peer is the source from now on, or the snapshot was refused. What is in
-    /// the store stays of use.
+    /// Restarts after the source changed or the snapshot was rejected. Stored chunks are reused.
     pub fn start_over(&mut self) {
         *self = Self::new(self.passes.bytes_max());
     }
 
-    /// The step to begin with.
+    /// Returns the first step.
     #[must_use]
     pub fn begin(&self) -> Want {
-        self.want()
+        self.next_step()
     }
 
-    /// Takes what came of the last step, at the time `now` since anything; gives the next one.
-    pub fn step(&mut self, now: Duration, got: Got) -> Want {
-        match got {
+    /// Takes the result of the last step and returns the next step. `now` may have any fixed
+    /// origin.
+    pub fn step(&mut self, now: Duration, result: Got) -> Want {
+        match result {
             Got::Failed => return self.failed(),
-            Got::Paused => return self.want(),
+            Got::Paused => return self.next_step(),
             Got::Removed if !self.gone.is_empty() => {
                 (self.failures, self.gone) = (0, Vec::new());
-                return self.want();
+                return self.next_step();
             }
             _ => self.failures = 0,
         }
-        let state = std::mem::replace(&mut self.state, State::Start);
-        self.state = match (state, got) {
-            (State::Start, Got::Checkpoint { applied }) => State::Asking { since: applied },
-            (State::Asking { since }, Got::Snapshot { snapshot, bytes }) => {
-                self.passes.begin(now, bytes);
-                State::Walking(Walk { snapshot, since, after: None, page: None })
+        let state = std::mem::replace(&mut self.state, Phase::Start);
+        self.state = match (state, result) {
+            (Phase::Start, Got::Checkpoint { applied }) => {
+                Phase::AwaitingSnapshot { since: applied }
             }
-            (State::Walking(walk), got) => self.walk(now, walk, got),
-            (State::Comparing(comparison), got) => self.compare(comparison, got),
-            (_, Got::Told) => State::Told,
-            // An answer to a question that was given up.
+            (Phase::AwaitingSnapshot { since }, Got::Snapshot { snapshot, bytes }) => {
+                self.passes.begin(now, bytes);
+                Phase::Copying(CopyPass { snapshot, since, after: None, page: None })
+            }
+            (Phase::Copying(copy_pass), result) => self.copy_pass(now, copy_pass, result),
+            (Phase::Comparing(comparison), result) => self.compare(comparison, result),
+            (_, Got::Told) => Phase::Notified,
+            // Ignore the result of an abandoned step.
             (state, _) => state,
         };
-        self.want()
+        self.next_step()
     }
 
-    fn walk(&mut self, now: Duration, mut walk: Walk, got: Got) -> State {
-        match got {
+    fn copy_pass(&mut self, now: Duration, mut copy_pass: CopyPass, result: Got) -> Phase {
+        match result {
             Got::Page { chunks, present, next } => {
-                let upto = walk.snapshot.applied;
-                let absent = Absent { upto, after: walk.after, next, present };
-                walk.page = Some((chunks, absent));
-                State::Walking(walk)
+                let upto = copy_pass.snapshot.applied;
+                let absent = Absent { upto, after: copy_pass.after, next, present };
+                copy_pass.page = Some((chunks, absent));
+                Phase::Copying(copy_pass)
             }
             Got::Stored { gone } => {
                 self.gone = gone;
-                if let Some((chunks, _)) = &mut walk.page {
+                if let Some((chunks, _)) = &mut copy_pass.page {
                     chunks.drain(..chunks.len().min(FETCH_CHUNKS_MAX));
                 }
-                State::Walking(walk)
+                Phase::Copying(copy_pass)
             }
             Got::Removed => {
-                let next = walk.page.take().and_then(|(_, absent)| absent.next);
-                walk.after = next;
+                let next = copy_pass.page.take().and_then(|(_, absent)| absent.next);
+                copy_pass.after = next;
                 if next.is_some() {
-                    return State::Walking(walk);
+                    return Phase::Copying(copy_pass);
                 }
                 if self.passes.need_another(now) {
-                    return State::Asking { since: walk.snapshot.applied };
+                    return Phase::AwaitingSnapshot { since: copy_pass.snapshot.applied };
                 }
-                State::Comparing(Comparison::new(walk.snapshot))
+                Phase::Comparing(Comparison::new(copy_pass.snapshot))
             }
-            _ => State::Walking(walk),
+            _ => Phase::Copying(copy_pass),
         }
     }
 
-    fn compare(&mut self, mut at: Comparison, got: Got) -> State {
-        match got {
+    fn compare(&mut self, mut comparison: Comparison, result: Got) -> Phase {
+        match result {
             Got::Compared { differing, stale, next } => {
-                at.differing.extend(differing);
-                at.stale |= stale;
-                at.after = next;
-                if next.is_some() && at.differing.len() <= DIFFERING_MAX {
-                    return State::Comparing(at);
+                comparison.differing.extend(differing);
+                comparison.stale |= stale;
+                comparison.after = next;
+                if next.is_some() && comparison.differing.len() <= DIFFERING_MAX {
+                    return Phase::Comparing(comparison);
                 }
-                self.judge(at)
+                self.finish_comparison(comparison)
             }
             Got::Stored { gone } => {
                 self.gone = gone;
-                at.refetch.drain(..at.refetch.len().min(FETCH_CHUNKS_MAX));
-                State::Comparing(at)
+                comparison.refetch.drain(..comparison.refetch.len().min(FETCH_CHUNKS_MAX));
+                Phase::Comparing(comparison)
             }
-            Got::Told => State::Told,
-            _ => State::Comparing(at),
+            Got::Told => Phase::Notified,
+            _ => Phase::Comparing(comparison),
         }
     }
 
-    /// All digests were compared.
-    fn judge(&mut self, at: Comparison) -> State {
-        if at.differing.is_empty() && !at.stale {
-            return State::Comparing(Comparison { verified: true, ..at });
+    /// Chooses the next phase after the digest comparison has ended.
+    fn finish_comparison(&mut self, comparison: Comparison) -> Phase {
+        if comparison.differing.is_empty() && !comparison.stale {
+            return Phase::Comparing(Comparison { verified: true, ..comparison });
         }
         self.round += 1;
-        if self.round > ROUNDS_MAX || at.differing.len() > DIFFERING_MAX {
-            // As if nothing were here.
-            (self.round, self.passes) = (0, Passes::new(self.passes.bytes_max()));
-            return State::Asking { since: LogIndex::ZERO };
+        if self.round > ROUNDS_MAX || comparison.differing.len() > DIFFERING_MAX {
+            // Request the full manifest, as for an empty replica.
+            (self.round, self.passes) = (0, PassTracker::new(self.passes.bytes_max()));
+            return Phase::AwaitingSnapshot { since: LogIndex::ZERO };
         }
-        if at.stale {
-            // Another pass removes them, and fetches what else differs in the end.
-            return State::Asking { since: at.snapshot.applied };
+        if comparison.stale {
+            // Another pass removes the extra chunks. The next comparison finds any other mismatch.
+            return Phase::AwaitingSnapshot { since: comparison.snapshot.applied };
         }
-        State::Comparing(Comparison { refetch: at.differing, ..Comparison::new(at.snapshot) })
+        Phase::Comparing(Comparison {
+            refetch: comparison.differing,
+            ..Comparison::new(comparison.snapshot)
+        })
     }
 
     fn failed(&mut self) -> Want {
         self.failures += 1;
         if self.failures.is_multiple_of(FAILURES_MAX) {
-            // The checkpoint too: what was fetched may have been applied meanwhile.
+            // Repeat the checkpoint too, because the replica may have applied entries meanwhile.
             let failures = self.failures;
             *self = Self { failures, ..Self::new(self.passes.bytes_max()) };
         }
@@ -353,37 +360,42 @@ impl Resync {
         Want::Pause((PAUSE_MIN * 2_u32.pow(doublings)).min(PAUSE_MAX))
     }
 
-    /// What the source covers.
+    /// The last entry that the source's snapshot covers, once the snapshot is known.
     fn upto(&self) -> Option<LogIndex> {
         match &self.state {
-            State::Walking(Walk { snapshot, .. })
-            | State::Comparing(Comparison { snapshot, .. }) => Some(snapshot.applied),
-            State::Start | State::Asking { .. } | State::Told => None,
+            Phase::Copying(CopyPass { snapshot, .. })
+            | Phase::Comparing(Comparison { snapshot, .. }) => Some(snapshot.applied),
+            Phase::Start | Phase::AwaitingSnapshot { .. } | Phase::Notified => None,
         }
     }
 
-    fn want(&self) -> Want {
+    fn next_step(&self) -> Want {
         if let (false, Some(upto)) = (self.gone.is_empty(), self.upto()) {
             return Want::Discard { chunks: self.gone.clone(), upto };
         }
         match &self.state {
-            State::Start => Want::Checkpoint,
-            State::Asking { since } => Want::Snapshot { since: *since },
-            State::Walking(walk) => match &walk.page {
-                None => Want::Page { since: walk.since, after: walk.after },
+            Phase::Start => Want::Checkpoint,
+            Phase::AwaitingSnapshot { since } => Want::Snapshot { since: *since },
+            Phase::Copying(copy_pass) => match &copy_pass.page {
+                None => Want::Page { since: copy_pass.since, after: copy_pass.after },
                 Some((chunks, absent)) if chunks.is_empty() => Want::Remove(absent.clone()),
                 Some((chunks, _)) => {
                     let chunks = chunks[..chunks.len().min(FETCH_CHUNKS_MAX)].to_vec();
-                    Want::Fetch { chunks, upto: walk.snapshot.applied }
+                    Want::Fetch { chunks, upto: copy_pass.snapshot.applied }
                 }
             },
-            State::Comparing(at) if at.verified => Want::Ready(at.snapshot.clone()),
-            State::Comparing(at) if !at.refetch.is_empty() => {
-                let chunks = at.refetch[..at.refetch.len().min(FETCH_CHUNKS_MAX)].to_vec();
-                Want::Refetch { chunks, upto: at.snapshot.applied }
+            Phase::Comparing(comparison) if comparison.verified => {
+                Want::Ready(comparison.snapshot.clone())
             }
-            State::Comparing(at) => Want::Compare { after: at.after, upto: at.snapshot.applied },
-            State::Told => Want::Pause(PAUSE_MAX),
+            Phase::Comparing(comparison) if !comparison.refetch.is_empty() => {
+                let chunks =
+                    comparison.refetch[..comparison.refetch.len().min(FETCH_CHUNKS_MAX)].to_vec();
+                Want::Refetch { chunks, upto: comparison.snapshot.applied }
+            }
+            Phase::Comparing(comparison) => {
+                Want::Compare { after: comparison.after, upto: comparison.snapshot.applied }
+            }
+            Phase::Notified => Want::Pause(PAUSE_MAX),
         }
     }
 }

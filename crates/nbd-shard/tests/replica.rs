@@ -1,5 +1,5 @@
-//! What a replica answers, keeps and forgets, with its log, its store and its peers real and only
-//! time, network and disk played.
+//! Replies, retention and resync of a replica. The log, store and peers are real; time, network and
+//! disk are simulated.
 
 mod common;
 #[path = "replica/disk.rs"]
@@ -26,7 +26,7 @@ fn counted(value: i64) -> Answer {
 
 #[test]
 fn the_leader_answers_in_order_and_followers_name_the_leader() {
-    let mut cluster = Cluster::led(3, 1 << 20);
+    let mut cluster = Cluster::with_leader(3, 1 << 20);
     cluster.propose(0, (1..=5).map(|n| (counter(1), n)).collect());
     cluster.settle();
     for n in 1..=5 {
@@ -43,23 +43,23 @@ fn the_leader_answers_in_order_and_followers_name_the_leader() {
 
 #[test]
 fn nothing_is_answered_before_a_majority_has_it_on_disk() {
-    let mut cluster = Cluster::led(3, 1 << 20);
+    let mut cluster = Cluster::with_leader(3, 1 << 20);
     cluster.cut.extend([1, 2]);
     cluster.propose(0, vec![(counter(1), 1)]);
     cluster.settle();
-    assert!(cluster.nodes[0].answers.is_empty(), "one disk is no majority");
+    assert!(cluster.nodes[0].answers.is_empty(), "one disk is not a majority");
     cluster.cut.remove(&1);
     cluster.run(4);
     assert_eq!(cluster.nodes[0].answers[&1], counted(1));
 }
 
-// Goal: whoever waits at a leader that is deposed hears of it, once, and is not told more than is
-// known: what was logged may yet be committed, what was not logged cannot be.
+// Goal: a deposed leader replies exactly once to each pending request. Logged requests have an
+// unknown outcome, and unlogged requests are rejected.
 #[test]
 fn a_deposed_leader_gives_everybody_an_answer() {
-    let mut cluster = Cluster::led(3, 1 << 20);
+    let mut cluster = Cluster::with_leader(3, 1 << 20);
     cluster.cut.insert(0);
-    // Two are logged, each in a log write of its own; the third has to wait for those.
+    // Two commands are logged in separate writes. The third must wait for these writes.
     cluster.propose(0, vec![(counter(1), 1)]);
     cluster.propose(0, vec![(counter(1), 2)]);
     cluster.propose(0, vec![(counter(1), 3)]);
@@ -79,17 +79,17 @@ fn a_deposed_leader_gives_everybody_an_answer() {
     cluster.cut.clear();
     cluster.run(40);
     for node in &cluster.nodes {
-        assert_eq!(node.reader.counter(), 10, "what was lost is nowhere");
+        assert_eq!(node.reader.counter(), 10, "no replica applied the lost commands");
     }
 }
 
-// Goal: whoever hears that a change of the members is done can take any one replica away.
+// Goal: once a membership change is reported as complete, any one replica may be shut down.
 #[test]
-fn a_change_of_the_members_is_answered_when_a_majority_of_the_new_voters_knows_of_it() {
+fn a_membership_change_is_answered_once_it_is_settled() {
     for returns in [true, false] {
-        let mut cluster = Cluster::led(3, 1 << 20);
+        let mut cluster = Cluster::with_leader(3, 1 << 20);
         cluster.run(4);
-        // The first and the third commit the change. The first and the second are left.
+        // Replicas 1 and 3 commit the change, after which replicas 1 and 2 remain.
         cluster.cut.insert(1);
         let change = MembershipChange::Remove(ReplicaId::new(3).unwrap());
         cluster.step(0, Event::ChangeMembership(change, 1));
@@ -108,7 +108,7 @@ fn a_change_of_the_members_is_answered_when_a_majority_of_the_new_voters_knows_o
 
 #[test]
 fn a_barrier_waits_for_a_majority() {
-    let mut cluster = Cluster::led(3, 1 << 20);
+    let mut cluster = Cluster::with_leader(3, 1 << 20);
     cluster.step(0, Event::Barrier(1));
     cluster.step(1, Event::Barrier(2));
     assert!(!cluster.nodes[0].answers.contains_key(&1));
@@ -118,8 +118,8 @@ fn a_barrier_waits_for_a_majority() {
 }
 
 #[test]
-fn only_the_leader_holds_a_lease_and_only_while_it_is_heard() {
-    let mut cluster = Cluster::led(3, 1 << 20);
+fn only_a_leader_with_a_majority_renews_its_lease() {
+    let mut cluster = Cluster::with_leader(3, 1 << 20);
     cluster.run(4);
     assert!(cluster.nodes[0].replica.read_lease().is_some());
     assert!(cluster.nodes[1].replica.read_lease().is_none());
@@ -127,7 +127,7 @@ fn only_the_leader_holds_a_lease_and_only_while_it_is_heard() {
     cluster.cut.insert(0);
     cluster.run(4);
     let still = cluster.nodes[0].replica.read_lease();
-    assert!(still.is_none() || still == until, "nobody prolonged it");
+    assert!(still.is_none() || still == until, "the lease was not renewed");
 }
 
 fn write(seq: u64, volume: VolumeId, byte: u8) -> Bytes {
@@ -160,7 +160,7 @@ fn write_blocks(cluster: &mut Cluster, id: VolumeId, byte: u8, seqs: RangeInclus
     }
 }
 
-/// A follower that was away for so long that the leader offers a snapshot.
+/// Isolates a follower until it needs a snapshot, then waits for the leader's offer.
 fn lagging(cluster: &mut Cluster) -> VolumeId {
     let id = volume(cluster);
     cluster.run(4);
@@ -172,7 +172,7 @@ fn lagging(cluster: &mut Cluster) -> VolumeId {
     cluster.run(50);
     cluster.cut.clear();
     cluster.run(60);
-    assert!(cluster.nodes[2].offered.is_some(), "the log does not reach back");
+    assert!(cluster.nodes[2].offered.is_some(), "the needed entries are compacted");
     id
 }
 
@@ -180,16 +180,15 @@ fn lagging(cluster: &mut Cluster) -> VolumeId {
 fn install(cluster: &mut Cluster, snapshot: ShardSnapshot) {
     cluster.step(2, Event::ResyncReady(snapshot));
     let node = &mut cluster.nodes[2];
-    let plan = node.install.take().expect("nothing is on its way to the log");
+    let plan = node.install.take().expect("no entries are in flight");
     let installed = node.checkpointer.install(common::SHARD, &plan.snapshot, plan.hard_state);
     installed.expect("a snapshot that fits");
 }
 
-// Goal: a follower that was away is fed from the leader's log, also past a checkpoint of the
-// leader, as long as the log is kept.
+// Goal: a returning follower catches up from retained entries, even if a checkpoint covers them.
 #[test]
-fn a_follower_is_fed_from_the_log_that_is_kept() {
-    let mut cluster = Cluster::led(3, 8 << 20);
+fn a_follower_catches_up_from_retained_entries() {
+    let mut cluster = Cluster::with_leader(3, 8 << 20);
     let id = volume(&mut cluster);
     cluster.cut.insert(2);
     write_blocks(&mut cluster, id, 1, 1..=100);
@@ -198,13 +197,13 @@ fn a_follower_is_fed_from_the_log_that_is_kept() {
     assert_eq!(cluster.fetches, 0);
     cluster.cut.clear();
     cluster.run(60);
-    assert!(cluster.fetches > 0, "memory does not reach that far");
+    assert!(cluster.fetches > 0, "the entries are no longer cached");
     assert_eq!(cluster.nodes[2].replica.applied(), cluster.nodes[0].replica.applied());
 }
 
 #[test]
-fn log_that_is_too_old_is_let_go() {
-    let mut cluster = Cluster::led(3, 64 << 10);
+fn entries_beyond_the_retention_limit_are_compacted() {
+    let mut cluster = Cluster::with_leader(3, 64 << 10);
     let id = volume(&mut cluster);
     write_blocks(&mut cluster, id, 1, 1..=100);
     let before = cluster.nodes[0].replica.status().compacted;
@@ -215,11 +214,11 @@ fn log_that_is_too_old_is_let_go() {
     assert!(status.compacted < status.applied, "the newest entries are kept");
 }
 
-// Goal: a follower that the log can no longer feed takes over the leader's chunks and goes on
-// behind them, while writes go on.
+// Goal: a follower that needs compacted entries copies the leader's chunks, then resumes from the
+// log, while writes continue.
 #[test]
 fn a_follower_beyond_the_log_switches_to_a_snapshot() {
-    let mut cluster = Cluster::led(3, 4 << 10);
+    let mut cluster = Cluster::with_leader(3, 4 << 10);
     let id = lagging(&mut cluster);
     let snapshot = cluster.copy_chunks(0, 2);
     write_blocks(&mut cluster, id, 2, 101..=110);
@@ -234,12 +233,12 @@ fn a_follower_beyond_the_log_switches_to_a_snapshot() {
     assert_eq!(digests(0), digests(2));
 }
 
-// Goal: a copy is of use however much the leader writes before the copy is installed. Here, that is
-// more than the leader keeps of its log for anybody.
+// Goal: a resync succeeds even if the leader writes more than its normal retention before the
+// snapshot is installed.
 #[test]
 fn a_follower_catches_up_under_steady_writes() {
     for (retention, writes) in [(64 << 10, 20), (0, 2)] {
-        let mut cluster = Cluster::led(3, retention);
+        let mut cluster = Cluster::with_leader(3, retention);
         let id = lagging(&mut cluster);
         let snapshot = cluster.copy_chunks(0, 2);
         write_blocks(&mut cluster, id, 3, 101..=100 + writes);
@@ -249,18 +248,18 @@ fn a_follower_catches_up_under_steady_writes() {
         cluster.step(2, Event::Installed);
         cluster.run(60);
         assert_eq!(cluster.nodes[2].replica.applied(), cluster.nodes[0].replica.applied());
-        // Nobody lacks anything any more.
+        // All followers have caught up, so the leader can compact.
         cluster.checkpoint(0);
         let status = cluster.nodes[0].replica.status();
         assert!(status.compacted > LogIndex(100), "{}", status.compacted);
     }
 }
 
-// Goal: a few large entries may be all that a leader keeps. A voter that needs a copy does not keep
-// up, however few entries it lacks.
+// Goal: a voter that needs a resync does not count as caught up, even if it lacks few entries. The
+// leader may retain only a few large entries.
 #[test]
 fn a_voter_that_needs_a_snapshot_does_not_count_when_another_is_removed() {
-    let mut cluster = Cluster::led(3, 0);
+    let mut cluster = Cluster::with_leader(3, 0);
     lagging(&mut cluster);
     let change = MembershipChange::Remove(ReplicaId::new(2).unwrap());
     cluster.step(0, Event::ChangeMembership(change, 2000));
@@ -279,16 +278,15 @@ fn fill_log(cluster: &mut Cluster, at: usize, segments: usize) {
     (0..segments << 8).for_each(|_| _ = node.write(&write));
 }
 
-// Goal: a shard that has nothing to write is no reason never to catch a replica up: what the log
-// let go of for other shards, a snapshot makes good.
+// Goal: a follower of an idle shard gets a snapshot after other shards' writes evicted its entries.
 #[test]
 fn a_follower_of_an_idle_shard_is_caught_up_once_the_log_has_moved_on() {
-    let mut cluster = Cluster::led(3, 1 << 20);
+    let mut cluster = Cluster::with_leader(3, 1 << 20);
     let id = volume(&mut cluster);
     cluster.run(4);
     cluster.cut.insert(2);
     write_blocks(&mut cluster, id, 1, 1..=30);
-    // Of sixteen segments there may be, twice as many as that in turn.
+    // Cycle through the log's 16 segments about twice.
     for _ in 0..3 {
         cluster.checkpoint(0);
         fill_log(&mut cluster, 0, 10);
@@ -302,7 +300,7 @@ fn a_follower_of_an_idle_shard_is_caught_up_once_the_log_has_moved_on() {
 
 #[test]
 fn entries_that_cannot_be_committed_do_not_hold_up_the_log() {
-    let mut cluster = Cluster::led(3, 0);
+    let mut cluster = Cluster::with_leader(3, 0);
     let id = volume(&mut cluster);
     cluster.run(4);
     cluster.cut.extend([1, 2]);
@@ -311,7 +309,7 @@ fn entries_that_cannot_be_committed_do_not_hold_up_the_log() {
     let tail = cluster.nodes[0].replica.status().last;
     assert!(cluster.nodes[0].replica.applied() < tail);
 
-    // Other shards of the node go on: nine of the sixteen segments there may be.
+    // Other shards of the node fill 9 of the 16 segments.
     fill_log(&mut cluster, 0, 9);
     cluster.checkpoint(0);
     cluster.settle();
@@ -320,7 +318,7 @@ fn entries_that_cannot_be_committed_do_not_hold_up_the_log() {
     let live = cluster.nodes[0].segments.live_bytes();
     assert!(live < 2 << 20, "{live} bytes");
 
-    // The entry itself is where it has to be, whatever comes of it.
+    // The relocated entry survives a crash.
     let raft = cluster.after_crash(0);
     assert_eq!(raft.tail.last().map(|entry| entry.index), Some(tail));
     fill_log(&mut cluster, 0, 12);

@@ -1,4 +1,4 @@
-//! How a group stands, for those who look after every step.
+//! Status queries that are cheap enough to run after every step.
 
 use nbd_model::LogIndex;
 
@@ -12,7 +12,7 @@ impl Group {
         self.leadership
     }
 
-    /// The part of [`Group::status`] that costs nothing.
+    /// The cheap part of [`Group::status`].
     #[must_use]
     pub fn brief(&self) -> Brief {
         let raft = &self.raw.raft;
@@ -28,8 +28,9 @@ impl Group {
         }
     }
 
-    /// The highest index that enough other voters have to make a majority with this leader. `None`
-    /// if it does not lead, or needs nobody. Costs next to nothing, unlike [`Group::status`].
+    /// The highest index that enough other voters have stored to form a majority with this leader.
+    /// `None` unless this replica leads and needs other voters. Much cheaper than
+    /// [`Group::status`].
     #[must_use]
     pub fn replicated(&self) -> Option<LogIndex> {
         if self.leadership.role != Role::Leader {

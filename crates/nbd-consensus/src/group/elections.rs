@@ -1,4 +1,4 @@
-//! Time: heartbeats and leases of a leader, and when a follower stands for election.
+//! Tick handling: a leader's heartbeats and lease, and a follower's campaigns.
 
 use nbd_model::{LogIndex, ReplicaId};
 use raft::StateRole;
@@ -18,37 +18,40 @@ impl Group {
         self.ticks += 1;
         self.watch.tick();
         if self.is_leader() {
-            self.count_heard();
+            self.mark_recent_peers_active();
             self.raw.tick();
-            // raft-rs's own heartbeats would double ours, which carry a round each.
+            // Drop the heartbeats of raft-rs. `tick_heartbeat` sends heartbeats with a round id
+            // instead.
             self.raw.raft.msgs.retain(|message| message.msg_type != MessageType::MsgHeartbeat);
             if self.is_leader() {
-                self.beat();
-                self.offer_all_again();
+                self.tick_heartbeat();
+                self.tick_snapshot_offers();
             }
             return;
         }
         let raft = &self.raw.raft;
         let due = raft.election_elapsed + 1 >= raft.randomized_election_timeout();
-        // Where it would not stand, raft-rs may count on: its count also decides about votes.
-        if !due || !raft.promotable() || self.may_stand() {
+        // Withhold only a tick that would start a forbidden campaign. raft-rs needs the other ticks
+        // to decide when it may vote.
+        if !due || !raft.promotable() || self.may_campaign() {
             self.raw.tick();
         }
-        self.follow_hint();
+        self.campaign_early_if_due();
     }
 
-    /// Before raft-rs looks whether a majority was heard from since it last looked, has it count
-    /// those as well that were within [`STEP_DOWN_ELECTIONS`], or could not yet be.
-    fn count_heard(&mut self) {
+    /// Extends the quorum check of raft-rs to [`STEP_DOWN_ELECTIONS`] election timeouts. Just
+    /// before the check, marks peers as active if their last message, or this leader's election, is
+    /// that recent.
+    fn mark_recent_peers_active(&mut self) {
         let raft = &mut self.raw.raft;
         if raft.election_elapsed + 1 < raft.election_timeout() {
             return;
         }
         let since = STEP_DOWN_ELECTIONS * u64::from(self.config.election_ticks);
         for peer in self.members.current().all() {
-            let heard = self.heard.get(&peer).copied().unwrap_or(self.led_since);
+            let last_contact = self.last_contact.get(&peer).copied().unwrap_or(self.leader_since);
             if let Some(progress) = raft.mut_prs().get_mut(peer.get())
-                && self.ticks - heard <= since
+                && self.ticks - last_contact <= since
             {
                 progress.recent_active = true;
             }
@@ -56,23 +59,24 @@ impl Group {
     }
 
     pub(super) fn campaign(&mut self) {
-        if !self.is_leader() && self.may_stand() {
+        if !self.is_leader() && self.may_campaign() {
             let hup = self.raw.campaign();
-            assert!(hup.is_ok(), "standing for election does not fail");
+            assert!(hup.is_ok(), "campaigning does not fail");
         }
     }
 
-    /// Whether an election may begin. To stand is to vote for oneself, so that whatever forbids a
-    /// vote forbids this as well, but for the only voter, which nobody else can have been elected
-    /// without. It wins in the same step, which raft-rs allows only with a log that is durable to
-    /// its end.
-    fn may_stand(&self) -> bool {
-        let free = if self.is_only_voter() {
+    /// Whether this replica may start an election.
+    ///
+    /// A candidate votes for itself, so every rule that forbids voting also forbids campaigning. A
+    /// single voter is exempt, because no other leader can exist. It wins within the same step,
+    /// which raft-rs allows only if the whole log is durable.
+    fn may_campaign(&self) -> bool {
+        let allowed = if self.is_only_voter() {
             self.is_log_persisted()
         } else {
-            !self.watch.holds_votes() && !self.watch.in_lease()
+            !self.watch.in_restart_wait() && !self.watch.in_lease()
         };
-        free && self.raw.raft.promotable() && !self.log_held
+        allowed && self.raw.raft.promotable() && !self.log_frozen
     }
 
     pub(super) fn leader_lost(&mut self) {
@@ -84,23 +88,23 @@ impl Group {
         let Some(lost) = known.or_else(|| self.watch.leader().and_then(ReplicaId::new)) else {
             return;
         };
-        let careless = self.config.makes(Fault::VoteInsideLease);
-        if !self.watch.leader_has_leases() || careless {
+        let ignores_lease = self.config.has_fault(Fault::VoteInsideLease);
+        if !self.watch.leader_has_leases() || ignores_lease {
             if known.is_some() {
                 // Without a leader raft-rs grants votes again.
                 raft.become_follower(raft.term, raft::INVALID_ID);
             }
-            self.watch.forget();
+            self.watch.clear_contact();
         }
         let others = self.members.current().voters().iter().filter(|voter| **voter != lost);
         let before = others.take_while(|voter| **voter < self.config.replica);
-        self.watch.hint(u32::try_from(before.count()).unwrap_or(u32::MAX));
-        self.follow_hint();
+        self.watch.suspect_leader(u32::try_from(before.count()).unwrap_or(u32::MAX));
+        self.campaign_early_if_due();
     }
 
-    /// Stands for election if a hint says that it is time. Peers that still hear from the leader
-    /// refuse, and nothing comes of it.
-    fn follow_hint(&mut self) {
+    /// Campaigns if an early attempt is due after `LeaderLost`. The attempt is harmless if the
+    /// leader is alive, because peers that still receive heartbeats grant no vote.
+    fn campaign_early_if_due(&mut self) {
         let idle = matches!(self.raw.raft.state, StateRole::Follower | StateRole::PreCandidate);
         if idle && self.watch.take_attempt() {
             self.campaign();
@@ -131,16 +135,16 @@ impl Group {
         }
     }
 
-    /// Sends the heartbeat if it is time. It is a round for reads whether or not any wait, so that
-    /// its answers renew the lease; an earlier round that got lost ends with it.
-    fn beat(&mut self) {
-        self.beat_elapsed += 1;
-        if self.beat_elapsed < self.config.heartbeat_ticks {
+    /// Sends a heartbeat if one is due. Each heartbeat starts a read round even if no read waits,
+    /// so that the responses renew the lease. The responses also complete earlier, lost rounds.
+    fn tick_heartbeat(&mut self) {
+        self.heartbeat_elapsed += 1;
+        if self.heartbeat_elapsed < self.config.heartbeat_ticks {
             return;
         }
-        self.beat_elapsed = 0;
-        // raft-rs would drop a round asked for before this leader committed in its own term
-        // without a word, and answer the only voter's without telling its learners.
+        self.heartbeat_elapsed = 0;
+        // raft-rs silently drops a round before the leader's first commit in its term. For a single
+        // voter, it completes the round without contacting learners. Send plain heartbeats then.
         if self.raw.raft.commit_to_current_term() && !self.raw.raft.prs().is_singleton() {
             self.send_round();
         } else {
@@ -150,12 +154,12 @@ impl Group {
 
     fn send_round(&mut self) {
         let context = self.reads.start(self.now);
-        self.lease.asked();
+        self.lease.record_round();
         self.raw.read_index(context);
     }
 
-    /// Starts a round if none is under way and something waits for one: reads, or a leader that has
-    /// not yet asked for a lease. Whether it did.
+    /// Starts a round for waiting reads or for the first lease, unless a round is in flight.
+    /// Returns whether a round was started.
     pub(super) fn start_round(&mut self) -> bool {
         if !self.is_leader()
             || !self.reads.is_idle()
@@ -172,47 +176,48 @@ impl Group {
         self.config.read_mode == ReadMode::Lease && self.lease.is_urgent() && !self.is_only_voter()
     }
 
-    /// A majority answered the round with this context, when everything up to `index` was
-    /// committed.
-    pub(super) fn round_answered(&mut self, context: &[u8], index: u64, effects: &mut Effects) {
+    /// Releases the reads of a round that a majority has confirmed. `index` is their read index.
+    pub(super) fn complete_round(&mut self, context: &[u8], index: u64, effects: &mut Effects) {
         let tickets = self.reads.finish(context).into_iter().flatten();
         effects.reads_ready.extend(tickets.map(|ticket| (ticket, LogIndex(index))));
     }
 
-    /// Renews the lease if this is a voter's answer to a heartbeat of this term, and the voter
+    /// Renews the lease if the message is a heartbeat response of this term from a voter that
     /// respects leases.
-    pub(super) fn renew_lease(&mut self, answer: &Message) {
+    pub(super) fn renew_lease(&mut self, response: &Message) {
         // No lease is used in this mode.
         if self.config.read_mode == ReadMode::Quorum {
             return;
         }
-        let current = self.is_leader() && answer.term == self.raw.raft.term;
-        if answer.msg_type != MessageType::MsgHeartbeatResponse
+        let current = self.is_leader() && response.term == self.raw.raft.term;
+        if response.msg_type != MessageType::MsgHeartbeatResponse
             || !current
-            || !lease_note::respects_leases(answer)
+            || !lease_note::respects_leases(response)
         {
             return;
         }
         let members = self.members.current();
-        let voter = ReplicaId::new(answer.from).filter(|voter| members.is_voter(*voter));
-        let (Some(voter), Some(mut round)) = (voter, RoundId::from_context(&answer.context)) else {
+        let voter = ReplicaId::new(response.from).filter(|voter| members.is_voter(*voter));
+        let (Some(voter), Some(mut round)) = (voter, RoundId::from_context(&response.context))
+        else {
             return;
         };
-        if round.sent > self.now || self.config.makes(Fault::LeaseOverlong) {
+        if round.sent > self.now || self.config.has_fault(Fault::LeaseOverlong) {
             round.sent = self.now;
         }
-        self.lease.answered(voter, round, members.majority() - 1);
+        self.lease.record_ack(voter, round, members.majority() - 1);
     }
 
-    /// Whether this leader heard from the peer within the last election timeout, and the peer's
-    /// disk keeps up.
+    /// Whether the peer responded within the last election timeout, and its disk keeps up.
     pub(super) fn is_active(&self, peer: ReplicaId) -> bool {
-        let heard = self.active.get(&peer);
-        heard.is_some_and(|heard| self.ticks - heard <= u64::from(self.config.election_ticks))
+        let last_contact = self.active.get(&peer);
+        last_contact.is_some_and(|last_contact| {
+            self.ticks - last_contact <= u64::from(self.config.election_ticks)
+        })
     }
 
-    /// Offers snapshots again that were not taken up.
-    fn offer_all_again(&mut self) {
+    /// Periodically repeats snapshot offers to followers that have not caught up.
+    fn tick_snapshot_offers(&mut self) {
         self.offer_elapsed += 1;
         if self.offer_elapsed < SNAPSHOT_OFFER_TICKS {
             return;
@@ -220,7 +225,7 @@ impl Group {
         self.offer_elapsed = 0;
         let members: Vec<_> = self.members.current().all().collect();
         for member in members {
-            self.offer_again(member);
+            self.retry_snapshot_offer(member);
         }
     }
 }

@@ -1,11 +1,14 @@
-//! Changes of the membership: which ones a leader proposes, and how they come into force.
+//! Membership changes: which ones a leader proposes, and when they take effect.
 //!
-//! raft-rs puts a change into force when it is applied, not when it is logged. Majorities of two
-//! memberships that are one change apart share a replica; what keeps anyone from deciding by a
-//! membership two changes old is that nobody stands for election before it has put into force
-//! every change that it knows to be committed, and that whoever has a change in its log knows the
-//! one before it to be committed: a leader proposes none before the last is applied. A restart must
-//! not forget that; see [`known_committed`].
+//! In raft-rs a change takes effect when it is applied, not when it is logged. Majorities overlap
+//! only if their memberships differ by at most one change. Two rules keep a replica from using a
+//! membership that is two changes old:
+//!
+//! 1. A replica campaigns only after applying every change that it knows to be committed.
+//! 2. A leader proposes a change only after applying the previous one. A change in the log
+//!    therefore proves that the previous change is committed.
+//!
+//! [`known_committed`] restores this knowledge after a restart.
 
 use nbd_model::{LogIndex, Membership, MembershipChange, ReplicaId};
 use nbd_planted::{Fault, is_planted};
@@ -17,18 +20,19 @@ use crate::input::{Entry, EntryKind, Ticket};
 use crate::limits::{LEARNERS_MAX, VOTER_LAG_MAX, VOTERS_MAX};
 use crate::membership::{decode_change, encode_change, from_conf_state, to_raft_change};
 
-/// Index up to which the entries of a log's end are committed, whatever the hard state says: the
-/// last membership change but one. It was applied where the last was proposed.
+/// The index of the second-to-last membership change in `tail`. This entry is committed regardless
+/// of the hard state, because a leader applied it before proposing the last change.
 pub(super) fn known_committed(tail: &[Entry]) -> LogIndex {
     let mut changes = tail.iter().rev().filter(|entry| entry.kind != EntryKind::Command);
     changes.nth(1).map_or(LogIndex::ZERO, |entry| entry.index)
 }
 
 impl Group {
-    /// Whether this replica leads, and a majority of the voters knows that the members in force are
-    /// committed. Until then a change of the members is not finished: if the leader were lost for
-    /// good, each of the other voters might still count by the old members, and none of them could
-    /// win an election.
+    /// Whether this replica leads, and a majority of voters knows that the current membership is
+    /// committed.
+    ///
+    /// A membership change is complete only then. If the leader were lost earlier, the other voters
+    /// might still use the old membership and be unable to elect a leader.
     #[must_use]
     pub fn is_membership_settled(&self) -> bool {
         let (members, since) = (self.members.current(), self.members.since());
@@ -47,7 +51,7 @@ impl Group {
         change: MembershipChange,
         effects: &mut Effects,
     ) {
-        if let Some(reason) = self.change_refused(change) {
+        if let Some(reason) = self.change_rejection(change) {
             effects.rejected.push((ticket, reason));
             return;
         }
@@ -65,8 +69,8 @@ impl Group {
         self.proposals.logged(index, term, ticket);
     }
 
-    fn change_refused(&self, change: MembershipChange) -> Option<RejectReason> {
-        if let Some(reason) = self.proposals_refused() {
+    fn change_rejection(&self, change: MembershipChange) -> Option<RejectReason> {
+        if let Some(reason) = self.proposal_rejection() {
             return Some(reason);
         }
         // A new leader does not know whether a change that it found in its log is committed.
@@ -81,7 +85,7 @@ impl Group {
             return Some(RejectReason::TooManyMembers);
         }
         match change {
-            MembershipChange::AddVoter(replica) if !self.keeps_up(replica) => {
+            MembershipChange::AddVoter(replica) if !self.is_caught_up(replica) => {
                 Some(RejectReason::NotCaughtUp)
             }
             MembershipChange::Remove(replica)
@@ -94,9 +98,9 @@ impl Group {
         }
     }
 
-    /// Whether this is an active member whose log ends close to the leader's, and that the leader's
-    /// log still has what it lacks. A few large entries may be all that the leader keeps.
-    fn keeps_up(&self, replica: ReplicaId) -> bool {
+    /// Whether the member is active, is nearly up to date, and can catch up from the leader's log.
+    /// A small lag is not enough, because the leader may retain only a few large entries.
+    fn is_caught_up(&self, replica: ReplicaId) -> bool {
         let (last, compacted) = (self.raw.raft.raft_log.last_index(), self.raw.store().compacted());
         let progress = self.raw.raft.prs().get(replica.get());
         self.is_active(replica)
@@ -105,16 +109,15 @@ impl Group {
             })
     }
 
-    /// Whether these voters can commit what is proposed next without waiting for one that still
-    /// has to catch up.
+    /// Whether these voters can commit the next proposal without waiting for a lagging voter.
     fn has_working_majority(&self, members: &Membership) -> bool {
         let own = self.config.replica;
-        let works = |voter: &&ReplicaId| **voter == own || self.keeps_up(**voter);
+        let works = |voter: &&ReplicaId| **voter == own || self.is_caught_up(**voter);
         members.voters().iter().filter(works).count() >= members.majority()
     }
 
-    /// Puts a committed membership change into force. One that cannot be decoded or done has no
-    /// effect, the same on every replica.
+    /// Applies a committed membership change. Every replica ignores a malformed or impossible
+    /// change in the same way.
     pub(super) fn change_membership(
         &mut self,
         entry: &eraftpb::Entry,
@@ -123,7 +126,7 @@ impl Group {
         let change = match entry.entry_type {
             EntryType::EntryNormal => return None,
             EntryType::EntryConfChange => decode_change(&entry.data),
-            // Nobody proposes one.
+            // This crate never proposes a `ConfChangeV2`.
             EntryType::EntryConfChangeV2 => None,
         };
         let effective = change.and_then(|change| {
@@ -131,7 +134,7 @@ impl Group {
             Some((change, after))
         });
         let Some((change, after)) = effective else {
-            // A new replica starts with the present members, and then sees earlier changes.
+            // A new replica starts with the current members, and then replays earlier changes.
             tracing::debug!(%shard, index, ?change, "membership change has no effect");
             return None;
         };
@@ -139,15 +142,15 @@ impl Group {
         let members = state.ok().as_ref().and_then(from_conf_state);
         assert_eq!(members.as_ref(), Some(&after), "raft-rs has other members after {change}");
         if after.voters() != self.members.current().voters() {
-            self.lease.void(self.reads.last());
+            self.lease.invalidate(self.reads.last());
         }
         self.members.change(index, after.clone());
         self.raw.mut_store().set_bytes_max(self.config.cache_bytes(&after));
         if let MembershipChange::Remove(replica) = change {
-            self.heard.remove(&replica);
+            self.last_contact.remove(&replica);
             self.active.remove(&replica);
         }
-        // raft-rs would let it lead on, without a vote of its own.
+        // raft-rs would let a removed leader keep leading.
         if self.is_leader() && !after.is_voter(self.config.replica) {
             let term = self.raw.raft.term;
             self.raw.raft.become_follower(term, raft::INVALID_ID);

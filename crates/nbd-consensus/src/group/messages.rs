@@ -1,4 +1,4 @@
-//! What peers say.
+//! Handles messages from peers.
 
 use bytes::Bytes;
 use nbd_model::ReplicaId;
@@ -11,18 +11,18 @@ use crate::codec;
 use crate::config::ReadMode;
 use crate::effect::Effects;
 use crate::error::MessageError;
-use crate::guard::Guard;
+use crate::guard::MessageGuard;
 use crate::lease_note;
 
 impl Group {
-    pub(super) fn take_message(
+    pub(super) fn handle_message(
         &mut self,
         bytes: &Bytes,
         effects: &mut Effects,
     ) -> Result<(), MessageError> {
         let mut message = codec::decode(bytes)?;
         let raft = &self.raw.raft;
-        let guard = Guard {
+        let guard = MessageGuard {
             replica: self.config.replica.get(),
             term: raft.term,
             leader: self.is_leader(),
@@ -31,19 +31,19 @@ impl Group {
             is_sound: self.config.is_sound,
         };
         guard.check(&message, |id| raft.prs().get(id).is_some())?;
-        if let Some(why) = self.must_ignore(&message) {
+        if let Some(why) = self.drop_reason(&message) {
             let (shard, from, kind) = (self.config.shard, message.from, message.msg_type);
-            tracing::debug!(%shard, from, ?kind, why, "message counts as lost");
+            tracing::debug!(%shard, from, ?kind, why, "peer message dropped");
             return Ok(());
         }
-        self.note_sender(&message);
+        self.record_contact(&message);
         self.renew_lease(&message);
-        if self.log_held {
-            keep_off_log(&mut message);
+        if self.log_frozen {
+            strip_log_updates(&mut message);
         }
         let (kind, from, term) = (message.msg_type, message.from, message.term);
         if kind == MessageType::MsgSnapshot {
-            let append = self.stand_in(&message);
+            let append = self.append_for_offer(&message);
             self.step_raft(append);
             effects.snapshot_offered = self.wanted_offer(&message);
             return Ok(());
@@ -53,7 +53,7 @@ impl Group {
         match kind {
             MessageType::MsgAppendResponse if self.is_leader() => self.resume_from_log(from),
             MessageType::MsgRequestVote if (raft.term, raft.vote) == (term, from) => {
-                self.watch.drop_hint();
+                self.watch.cancel_early_campaign();
             }
             _ => {}
         }
@@ -66,25 +66,25 @@ impl Group {
         }
     }
 
-    /// Why the message must not reach raft-rs, if so. A vote that follows from a transfer may fall
-    /// into a lease: the leader gave its own up before it asked for one.
-    fn must_ignore(&self, message: &Message) -> Option<&'static str> {
+    /// Returns the reason if the message must not reach raft-rs. A vote for a leadership transfer
+    /// is allowed during a lease, because the leader gave up its lease first.
+    fn drop_reason(&self, message: &Message) -> Option<&'static str> {
         match message.msg_type {
             MessageType::MsgRequestVote | MessageType::MsgRequestPreVote => {
-                if self.watch.holds_votes() {
+                if self.watch.in_restart_wait() {
                     Some("too soon after the restart to vote")
                 } else if self.watch.in_lease() && message.context != CAMPAIGN_TRANSFER {
-                    Some("a leader that was heard from may hold a lease")
+                    Some("the last leader may still hold a lease")
                 } else {
                     None
                 }
             }
-            MessageType::MsgTimeoutNow if self.watch.holds_votes() => {
-                Some("too soon after the restart to stand")
+            MessageType::MsgTimeoutNow if self.watch.in_restart_wait() => {
+                Some("too soon after the restart to campaign")
             }
-            MessageType::MsgTimeoutNow if self.log_held => Some("a snapshot is being installed"),
-            // A vote won while entries are not durable would make raft-rs panic. It cannot come
-            // about if the request for it waited for them; if it did not, the vote counts as lost.
+            MessageType::MsgTimeoutNow if self.log_frozen => Some("a snapshot is being installed"),
+            // raft-rs panics if it wins an election while entries are not durable. This cannot
+            // happen if the vote request waited for the entries. Otherwise treat the vote as lost.
             MessageType::MsgRequestVoteResponse if !self.is_log_persisted() => {
                 Some("vote arrived before the log was durable")
             }
@@ -92,8 +92,8 @@ impl Group {
         }
     }
 
-    /// Notes that the sender lives.
-    fn note_sender(&mut self, message: &Message) {
+    /// Records contact with the sender, for leases and quorum checks.
+    fn record_contact(&mut self, message: &Message) {
         let term = self.raw.raft.term;
         let leads = matches!(
             message.msg_type,
@@ -102,20 +102,21 @@ impl Group {
         if leads && message.term >= term {
             let ignores =
                 is_planted(Fault::ForeignLeaseIgnored) && self.config.read_mode == ReadMode::Quorum;
-            self.watch.heard(message.from, lease_note::may_hold_lease(message) && !ignores);
+            self.watch
+                .record_contact(message.from, lease_note::may_hold_lease(message) && !ignores);
         }
         if self.is_leader() && message.term == term {
             let member =
                 ReplicaId::new(message.from).filter(|id| self.members.current().contains(*id));
-            self.heard.extend(member.map(|member| (member, self.ticks)));
+            self.last_contact.extend(member.map(|member| (member, self.ticks)));
             let works = member.filter(|_| !lease_note::is_ahead_of_disk(message));
             self.active.extend(works.map(|member| (member, self.ticks)));
         }
     }
 }
 
-/// Makes a message one that neither adds to the log nor commits anything.
-fn keep_off_log(message: &mut Message) {
+/// Removes the entries and the commit index, so that the message cannot change the log.
+fn strip_log_updates(message: &mut Message) {
     if message.msg_type == MessageType::MsgAppend {
         message.set_msg_type(MessageType::MsgHeartbeat);
         message.entries.clear();

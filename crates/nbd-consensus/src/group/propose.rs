@@ -1,4 +1,4 @@
-//! What clients want in the log.
+//! Appends client proposals to the leader's log.
 
 use raft::eraftpb::{self, MessageType};
 
@@ -8,7 +8,7 @@ use crate::input::Proposal;
 
 impl Group {
     pub(super) fn propose(&mut self, proposals: Vec<Proposal>, effects: &mut Effects) {
-        if let Some(reason) = self.proposals_refused() {
+        if let Some(reason) = self.proposal_rejection() {
             effects.rejected.extend(proposals.iter().map(|proposal| (proposal.ticket, reason)));
             return;
         }
@@ -21,8 +21,8 @@ impl Group {
                 effects.rejected.push((ticket, RejectReason::TooLarge));
                 continue;
             }
-            // raft-rs's own rule, applied to each one so that a batch is cut rather than refused.
-            // Behind the first refusal all are, or they would overtake it.
+            // Apply the size limit of raft-rs per proposal, so that a prefix of the batch can
+            // succeed. After the first rejection, reject the rest too, to preserve the order.
             let fits = uncommitted == 0
                 || data.is_empty()
                 || uncommitted + data.len() <= self.config.uncommitted_bytes_max;
@@ -44,8 +44,8 @@ impl Group {
         message.set_msg_type(MessageType::MsgPropose);
         message.from = raft.id;
         message.set_entries(entries.into());
-        // Through `step` and not `RawNode::propose`, which would copy each entry's data and send
-        // to each follower once per entry.
+        // Use `step`, because `RawNode::propose` would copy each entry's data and send one message
+        // per entry to each follower.
         if raft.step(message).is_err() {
             effects.rejected.extend(tickets.into_iter().map(|ticket| (ticket, RejectReason::Full)));
             return;
@@ -55,8 +55,8 @@ impl Group {
         }
     }
 
-    /// Why no proposal at all is taken now. raft-rs would forward it to the leader, or drop it.
-    pub(super) fn proposals_refused(&self) -> Option<RejectReason> {
+    /// Why all proposals are currently rejected, if so. raft-rs would forward or drop them instead.
+    pub(super) fn proposal_rejection(&self) -> Option<RejectReason> {
         let raft = &self.raw.raft;
         let leader = self.current_leadership().leader;
         if !self.is_leader() {

@@ -1,4 +1,4 @@
-//! From raft-rs's decisions to effects.
+//! Converts each `Ready` of raft-rs into effects.
 
 use nbd_model::LogIndex;
 use raft::eraftpb::{self, EntryType, MessageType};
@@ -10,68 +10,70 @@ use crate::fault::Fault;
 use crate::lease_note;
 
 impl Group {
-    /// Turns one ready of raft-rs into effects. In between, raft-rs must not be touched otherwise.
-    pub(super) fn take_ready(&mut self, effects: &mut Effects) {
+    /// Converts one `Ready` into effects. raft-rs must not be stepped until the `Ready` is
+    /// advanced.
+    pub(super) fn handle_ready(&mut self, effects: &mut Effects) {
         let mut ready = self.raw.ready();
-        assert!(ready.snapshot().is_empty(), "raft-rs is shown no snapshot");
+        assert!(ready.snapshot().is_empty(), "raft-rs never receives a snapshot");
         self.readies.issue(ready.number());
         for state in ready.take_read_states() {
-            self.round_answered(&state.request_ctx, state.index, effects);
+            self.complete_round(&state.request_ctx, state.index, effects);
         }
         let entries = ready.take_entries();
-        let free = ready.take_messages();
-        let held = ready.take_persisted_messages();
+        let immediate = ready.take_messages();
+        let deferred = ready.take_persisted_messages();
         let committed = ready.take_committed_entries();
         let members_change = committed.iter().any(|e| e.entry_type != EntryType::EntryNormal);
         // From here on raft-rs reads the entries through the cache.
         self.raw.mut_store().append(&entries);
         self.raw.advance_append_async(ready);
-        self.emit_append(&entries, free, held, members_change, effects);
-        self.hand_out(&committed, effects);
+        self.emit_append(&entries, immediate, deferred, members_change, effects);
+        self.emit_committed(&committed, effects);
     }
 
     /// Emits the append of the current ready, if it needs one, and its messages.
     fn emit_append(
         &mut self,
         entries: &[eraftpb::Entry],
-        free: Vec<eraftpb::Message>,
-        held: Vec<eraftpb::Message>,
+        immediate: Vec<eraftpb::Message>,
+        deferred: Vec<eraftpb::Message>,
         members_change: bool,
         effects: &mut Effects,
     ) {
         let mut hard_state = self.current_hard_state();
         let sent = self.hard_state_sent;
         let vote = (hard_state.term, hard_state.vote) != (sent.term, sent.vote);
-        // A restart must not forget that a change of the members is committed: whoever is left may
-        // need this replica to know.
-        let news = members_change && hard_state.commit > sent.commit;
-        let writes = vote || news || !entries.is_empty();
-        // A leader's messages are free to overtake its own disk, but not its own vote: as the only
-        // voter it has won with nothing on disk, and after a crash would lead this term again.
-        let free_waits = vote || self.readies.vote_outstanding();
+        // Persist the commit of a membership change immediately. After a restart, the remaining
+        // voters may depend on this replica knowing about it.
+        let commits_change = members_change && hard_state.commit > sent.commit;
+        let writes = vote || commits_change || !entries.is_empty();
+        // A leader may send messages before its entries are durable, but not before its vote is. A
+        // single voter wins without any write, and could lead the same term again after a crash.
+        let waits_for_vote = vote || self.readies.vote_outstanding();
         let mut send_after_persist = Vec::new();
         let two_voters = self.members.current().voters().len() == 2;
-        for mut message in free {
-            lease_note::write(&mut message, self.config.read_mode);
+        for mut message in immediate {
+            lease_note::set_lease_flags(&mut message, self.config.read_mode);
             if two_voters {
-                lease_note::write_two_voters(&mut message);
+                lease_note::set_two_voters(&mut message);
             }
-            let out = if free_waits { &mut send_after_persist } else { &mut effects.send_now };
+            let out = if waits_for_vote { &mut send_after_persist } else { &mut effects.send_now };
             codec::encode(message, out);
         }
-        // The term that an answer names must be on the disk.
-        let overtakes = !writes && self.readies.len() > 0 && !self.readies.vote_outstanding();
-        for mut message in held {
-            lease_note::write(&mut message, self.config.read_mode);
-            // The leader counts on a follower to know, even after a crash, what it says is
-            // committed: see `is_membership_settled`. No hard state claims entries that are not on
-            // the disk yet, so the answer must not either.
-            let tells_commit = [MessageType::MsgAppendResponse, MessageType::MsgHeartbeatResponse];
-            if tells_commit.contains(&message.msg_type) {
+        // A response may bypass pending appends only if its term is durable.
+        let may_bypass = !writes && self.readies.len() > 0 && !self.readies.vote_outstanding();
+        for mut message in deferred {
+            lease_note::set_lease_flags(&mut message, self.config.read_mode);
+            // The leader relies on a reported commit index to survive a crash; see
+            // `is_membership_settled`. The hard state covers only durable entries, so limit the
+            // response to these entries too.
+            let reports_commit =
+                [MessageType::MsgAppendResponse, MessageType::MsgHeartbeatResponse];
+            if reports_commit.contains(&message.msg_type) {
                 message.commit = message.commit.min(self.raw.raft.raft_log.persisted);
             }
-            let early =
-                self.leaves_early(message.msg_type) || (overtakes && overtake_disk(&mut message));
+            let early = self.fault_sends_early(message.msg_type)
+                || (may_bypass && bypass_disk(&mut message));
             let out = if early { &mut effects.send_now } else { &mut send_after_persist };
             codec::encode(message, out);
         }
@@ -85,13 +87,12 @@ impl Group {
         }
         let mut append_hard_state = None;
         if writes {
-            // Never claim an entry of the same append: if a crash kept the hard state and not the
-            // entries, the commit index would point past the log, or at entries about to be
-            // replaced.
+            // The commit index must not cover entries of the same append. If a crash kept only the
+            // hard state, the index would point past the log or at stale entries.
             if let Some(first) = entries.first() {
                 hard_state.commit = hard_state.commit.min(LogIndex(first.index - 1));
             }
-            assert!(hard_state.commit >= sent.commit, "commit index went back");
+            assert!(hard_state.commit >= sent.commit, "commit index decreased");
             append_hard_state = Some(hard_state).filter(|state| *state != sent);
             self.hard_state_sent = hard_state;
         }
@@ -104,7 +105,7 @@ impl Group {
         });
     }
 
-    fn hand_out(&mut self, committed: &[eraftpb::Entry], effects: &mut Effects) {
+    fn emit_committed(&mut self, committed: &[eraftpb::Entry], effects: &mut Effects) {
         for entry in committed {
             assert_eq!(entry.index, self.handed_out + 1, "committed entries are not consecutive");
             self.handed_out = entry.index;
@@ -118,28 +119,26 @@ impl Group {
         }
     }
 
-    /// Whether a message that promises something about the disk is sent without waiting for it: by
-    /// mistake only.
-    fn leaves_early(&self, kind: MessageType) -> bool {
+    /// Whether a planted fault sends this message before the state that it promises is durable.
+    fn fault_sends_early(&self, kind: MessageType) -> bool {
         match kind {
             MessageType::MsgRequestVote | MessageType::MsgRequestVoteResponse => {
-                self.config.makes(Fault::VoteBeforePersist)
+                self.config.has_fault(Fault::VoteBeforePersist)
             }
-            MessageType::MsgAppendResponse => self.config.makes(Fault::AppendAckBeforePersist),
+            MessageType::MsgAppendResponse => self.config.has_fault(Fault::AppendAckBeforePersist),
             _ => false,
         }
     }
 }
 
-/// Whether a message may leave before entries that are on their way to the disk: an answer to a
-/// heartbeat. The leader needs it for reads, and to know that it still has a majority. Neither may
-/// depend on how long the disks of followers take.
-fn overtake_disk(message: &mut eraftpb::Message) -> bool {
+/// Prepares a heartbeat response to bypass pending appends. Returns false for other messages. The
+/// leader's reads and quorum checks need these responses, and must not depend on follower disks.
+fn bypass_disk(message: &mut eraftpb::Message) -> bool {
     if message.msg_type != MessageType::MsgHeartbeatResponse {
         return false;
     }
-    // A commit index promises that the disk has it.
+    // A reported commit index must be durable, so report none.
     message.commit = 0;
-    lease_note::write_ahead_of_disk(message);
+    lease_note::set_ahead_of_disk(message);
     true
 }

@@ -1,9 +1,8 @@
-//! When a follower needs entries that its leader no longer has.
+//! Snapshots for followers that need entries that the leader has compacted.
 //!
-//! Raft snapshots carry no contents here, only a place in the log. A leader sends one to say what
-//! it has to offer; the follower passes that on to its caller, which fetches the contents by other
-//! means. raft-rs never sees a snapshot arrive: once the contents are installed, it is set up anew
-//! behind them, as after a restart.
+//! A Raft snapshot message carries only metadata and serves as an offer. The follower reports the
+//! offer to its caller, which fetches the contents separately. raft-rs never receives a snapshot.
+//! After the installation, the group creates a new raft-rs node, as after a restart.
 
 use nbd_model::{LogIndex, Membership, ReplicaId, Term};
 use raft::eraftpb::{Message, MessageType};
@@ -12,13 +11,14 @@ use raft::{ProgressState, SnapshotStatus, StateRole, Storage as _};
 use super::{Group, raw_node};
 use crate::config::Recovered;
 use crate::effect::{Effects, HardState, SnapshotOffer};
-use crate::membership::Members;
+use crate::membership::MembershipHistory;
 
 impl Group {
-    /// Whether this replica would gain by a snapshot that covers everything up to this entry. If
-    /// not, it must not be installed: the log covers it already, or this replica leads, or has not
-    /// yet heard of the entry's term (the contents are of a later checkpoint than was offered, and
-    /// the next offer will be taken).
+    /// Whether a snapshot up to this entry may be installed.
+    ///
+    /// Returns false if the log already covers the entry, or if this replica leads. Also returns
+    /// false if the entry's term is newer than this replica's. The contents then come from a later
+    /// checkpoint than was offered, and the replica waits for the next offer.
     #[must_use]
     pub fn wants_snapshot(&self, index: LogIndex, term: Term) -> bool {
         let known = term.0 <= self.raw.raft.term;
@@ -30,7 +30,7 @@ impl Group {
         index <= log.committed || log.match_term(index, term)
     }
 
-    /// Offers the state machine as of what is applied, which is also the last checkpoint.
+    /// Offers the applied state as a snapshot. The last checkpoint must be at the applied index.
     pub(super) fn offer_applied(&mut self) {
         let index = self.raw.store().applied();
         let term = self.raw.store().term(index);
@@ -41,23 +41,22 @@ impl Group {
 
     pub(super) fn checkpointed(&mut self, index: LogIndex, term: Term) {
         let store = self.raw.mut_store();
-        assert!(index.0 <= store.applied(), "checkpoint {index} is beyond what is applied");
+        assert!(index.0 <= store.applied(), "checkpoint {index} is beyond the applied index");
         if store.offered().is_none_or(|offered| offered < index.0) {
             store.offer(index.0, term.0, self.members.forget_before(index.0));
         }
     }
 
-    /// As leader, takes a snapshot that was offered to `peer` for lost.
-    pub(super) fn offer_again(&mut self, peer: ReplicaId) {
+    /// As leader, treats a pending snapshot offer to `peer` as lost, so that raft-rs repeats it.
+    pub(super) fn retry_snapshot_offer(&mut self, peer: ReplicaId) {
         let progress = self.raw.raft.prs().get(peer.get());
         if progress.is_some_and(|progress| progress.state == ProgressState::Snapshot) {
             self.raw.report_snapshot(peer.get(), SnapshotStatus::Failure);
         }
     }
 
-    /// As leader, goes on with the log for a peer that turns out to have all that was compacted:
-    /// it installed an earlier snapshot than the one it was offered last, or was fed by another
-    /// leader.
+    /// As leader, resumes log replication for a peer that has all compacted entries after all. The
+    /// peer may have installed an earlier snapshot, or received the entries from another leader.
     pub(super) fn resume_from_log(&mut self, peer: u64) {
         let compacted = self.raw.store().compacted();
         let progress = self.raw.raft.prs().get(peer);
@@ -68,22 +67,22 @@ impl Group {
         }
     }
 
-    /// The append that stands in for a leader's offer: it counts as a word from the leader, and is
-    /// answered with how far this log agrees with the leader's for certain.
-    pub(super) fn stand_in(&self, offer: &Message) -> Message {
+    /// Builds the empty append that raft-rs receives instead of a snapshot offer. The append counts
+    /// as leader contact, and its response reports how far the two logs are known to match.
+    pub(super) fn append_for_offer(&self, offer: &Message) -> Message {
         let metadata = offer.get_snapshot().get_metadata();
         let mut append =
             Message { to: offer.to, from: offer.from, term: offer.term, ..Message::default() };
         append.set_msg_type(MessageType::MsgAppend);
         let has = self.raw.raft.raft_log.match_term(metadata.index, metadata.term);
-        if has && !self.log_held {
+        if has && !self.log_frozen {
             (append.index, append.log_term) = (metadata.index, metadata.term);
             append.commit = metadata.index;
         }
         append
     }
 
-    /// What the leader of the current term offered, if this replica wants it.
+    /// Returns the offer if it comes from the current leader and this replica needs it.
     pub(super) fn wanted_offer(&self, offer: &Message) -> Option<SnapshotOffer> {
         let metadata = offer.get_snapshot().get_metadata();
         let (index, term) = (LogIndex(metadata.index), Term(metadata.term));
@@ -94,14 +93,14 @@ impl Group {
         Some(SnapshotOffer { from, index, term })
     }
 
-    pub(super) fn hold_log(&mut self, held: bool) {
+    pub(super) fn freeze_log(&mut self, held: bool) {
         if self.is_leader() {
             return;
         }
-        self.log_held = held;
+        self.log_frozen = held;
         let raft = &mut self.raw.raft;
         if held && raft.state != StateRole::Follower {
-            // An election that is under way could be won.
+            // Abort the campaign, because a replica with a frozen log must not become leader.
             raft.become_follower(raft.term, raft::INVALID_ID);
         }
     }
@@ -116,7 +115,7 @@ impl Group {
         let raft = &self.raw.raft;
         assert!(self.wants_snapshot(index, term), "the log covers the snapshot at {index}");
         assert_eq!(raft.raft_log.applied, self.handed_out, "not everything is applied");
-        assert!(self.is_log_persisted(), "entries are on their way to the disk");
+        assert!(self.is_log_persisted(), "entries are not yet durable");
         let (leader, elapsed) = (raft.leader_id, raft.election_elapsed);
         let recovered = Recovered {
             hard_state: HardState { commit: index, ..self.current_hard_state() },
@@ -127,12 +126,12 @@ impl Group {
             tail: Vec::new(),
         };
         let valid = recovered.validate();
-        assert_eq!(valid, Ok(()), "a snapshot that no leader of this term can have");
+        assert_eq!(valid, Ok(()), "the snapshot is invalid for this term");
         self.raw = raw_node(&self.config, &recovered);
         self.readies.start_over();
-        self.members = Members::new(index.0, recovered.membership);
+        self.members = MembershipHistory::new(index.0, recovered.membership);
         self.handed_out = index.0;
-        self.log_held = false;
+        self.log_frozen = false;
         self.offer_applied();
         let raft = &mut self.raw.raft;
         raft.become_follower(raft.term, leader);

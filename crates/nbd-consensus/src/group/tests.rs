@@ -1,5 +1,5 @@
-//! Exact effects, rule by rule. All groups here have one voter unless a test says otherwise;
-//! several replicas together are in `tests/three_replicas.rs`.
+//! Checks the exact effects of each rule. Groups have one voter unless a test states otherwise.
+//! Tests with several replicas are in `tests/cluster/`.
 
 use super::*;
 use crate::effect::{Append, Committed, OutMessage, Role};
@@ -95,7 +95,8 @@ fn recovered(applied: u64, commit: u64, last: u64) -> Recovered {
 fn a_new_group_of_one_leads_at_once_and_commits_when_durable() {
     let mut group = Group::new(config(), fresh()).unwrap();
     assert_eq!(group.status().role, Role::Follower);
-    // Vote and first entry go into one append: nothing they allow can happen before it is durable.
+    // The vote and the first entry share one append, because nothing takes effect before it is
+    // durable.
     let leading = Leadership { role: Role::Leader, term: Term(1), leader: Some(ONE) };
     assert_eq!(
         group.step(NOW, Input::Campaign),
@@ -120,7 +121,7 @@ fn a_new_group_of_one_leads_at_once_and_commits_when_durable() {
 #[test]
 fn a_batch_of_proposals_costs_one_append() {
     let mut group = leader(config());
-    // The commit index of the batch before rides along.
+    // The append also stores the previous batch's commit index.
     let hard = Some(hard_state(1, Some(ONE), 1));
     let entries = vec![entry(2, 1, "a"), entry(3, 1, "b")];
     assert_eq!(
@@ -156,7 +157,7 @@ fn appends_overlap_and_nothing_is_applied_before_it_is_durable() {
     assert!(group.step(NOW, Input::Tick).is_empty());
 
     assert_eq!(group.step(NOW, persisted(3)).apply, [committed(2, 1, "a", Some(1))]);
-    // A number stands for all before it.
+    // Persisting an append implies all earlier appends.
     let effects = group.step(NOW, propose(&[(4, "d")]));
     let hard = Some(hard_state(1, Some(ONE), 2));
     assert_eq!(effects.appends, [append(7, vec![entry(5, 1, "d")], hard)]);
@@ -190,8 +191,8 @@ fn applied_never_passes_what_was_handed_out() {
 }
 
 #[test]
-fn a_restart_hands_out_what_was_committed_and_decides_on_the_rest() {
-    // 1..=2 applied, 3 committed, 4 and 5 open.
+fn a_restart_applies_committed_entries_and_then_commits_the_rest() {
+    // 1..=2 applied, 3 committed, 4 and 5 uncommitted.
     let mut group = Group::new(config(), recovered(2, 3, 5)).unwrap();
     let status = group.status();
     assert_eq!(
@@ -248,7 +249,7 @@ fn a_follower_of_one_still_leads_after_an_election_timeout() {
 }
 
 #[test]
-fn compaction_forgets_and_goes_on() {
+fn the_log_continues_after_compaction() {
     let mut group = leader(config());
     for ready in 0..10 {
         let effects = group.step(NOW, propose(&[(ready, "x")]));
@@ -303,14 +304,14 @@ fn proposals_past_the_uncommitted_bound_are_refused_in_order() {
     let fits = group.step(NOW, Input::Propose(vec![proposal(7, 56 << 10)]));
     assert_eq!((fits.rejected, fits.appends.len()), (vec![], 1));
 
-    // Room comes with the commit, in the same step.
+    // The commit frees capacity within the same step.
     group.step(NOW, Input::Persisted(fits.appends[0].ready));
     assert_eq!(group.status().uncommitted_bytes, 0);
     assert_eq!(group.step(NOW, Input::Propose(vec![proposal(8, 200 << 10)])).rejected, []);
 }
 
 #[test]
-fn applying_comes_in_bounded_readys_without_loss() {
+fn a_burst_larger_than_one_ready_is_fully_applied() {
     let mut config = config();
     config.uncommitted_bytes_max = 64 << 20;
     let mut group = leader(config);
@@ -342,7 +343,7 @@ fn reads_wait_for_the_first_commit_and_then_cost_nothing() {
         group.step(NOW, Input::Read(vec![Ticket(4)])),
         Effects { reads_ready, ..Effects::default() }
     );
-    // What is only proposed is not waited for, what is committed is.
+    // A read waits for committed entries, but not for uncommitted proposals.
     let append = group.step(NOW, propose(&[(5, "a")])).appends.remove(0);
     let reads_ready = vec![(Ticket(6), LogIndex(1))];
     assert_eq!(group.step(NOW, Input::Read(vec![Ticket(6)])).reads_ready, reads_ready);
@@ -370,7 +371,7 @@ fn a_follower_takes_no_proposals() {
 }
 
 #[test]
-fn closing_gives_open_tickets_back() {
+fn closing_returns_pending_tickets() {
     let mut group = Group::new(config(), fresh()).unwrap();
     group.step(NOW, Input::Campaign);
     group.step(NOW, propose(&[(1, "a"), (2, "b")]));
@@ -398,7 +399,7 @@ fn settings_are_validated() {
 }
 
 #[test]
-fn what_was_recovered_is_validated() {
+fn recovered_state_is_validated() {
     let error = |change: &dyn Fn(&mut Recovered)| {
         let mut from = recovered(2, 3, 5);
         change(&mut from);
@@ -441,7 +442,7 @@ fn a_voter_alone_in_three_cannot_lead() {
     let effects = group.step(NOW, Input::Campaign);
     let asks = Leadership { role: Role::PreCandidate, term: Term(0), leader: None };
     assert_eq!(effects.role_changed, Some(asks));
-    // Asking whether one could win promises nothing, so it waits for nothing.
+    // A pre-vote request promises nothing, so it does not wait for the disk.
     assert_eq!(effects.appends, []);
     assert_eq!(effects.send_now.iter().map(|m| (m.to, m.bulk)).collect::<Vec<_>>().len(), 2);
     for _ in 0..100 {
@@ -465,7 +466,7 @@ fn a_million_entries_of_one_term_stay_small() {
     let mut group = Group::new(config(), from).unwrap();
     assert_eq!(group.raw.store().window_first(), last + 1);
     assert_eq!(group.step(NOW, Input::Campaign).appends[0].entries, [entry(last + 1, 10, "")]);
-    // What is counted covers what raft-rs keeps of an entry besides its data.
+    // The accounted overhead covers the size of a raft-rs entry.
     assert!(size_of::<eraftpb::Entry>() <= ENTRY_OVERHEAD_BYTES);
 }
 
@@ -476,11 +477,11 @@ fn with_membership_change(data: Vec<u8>) -> Group {
     Group::new(config(), from).unwrap()
 }
 
-// Goal: a lone voter's vote is durable before anyone hears of its term; after a crash it would
-// otherwise lead the same term again, with other entries.
-// Method: a learner joins, so that there is someone to hear it.
+// Goal: a single voter sends no message of a term before its vote is durable. Otherwise it could
+// lead the same term again after a crash, with different entries.
+// Method: add a learner, so that there is a recipient.
 #[test]
-fn nobody_hears_of_a_term_before_the_vote_in_it_is_durable() {
+fn no_message_of_a_term_is_sent_before_the_vote_is_durable() {
     let mut change = ConfChange { node_id: 2, ..ConfChange::default() };
     change.set_change_type(eraftpb::ConfChangeType::AddLearnerNode);
     let mut group = with_membership_change(change.write_to_bytes().unwrap());
@@ -491,7 +492,7 @@ fn nobody_hears_of_a_term_before_the_vote_in_it_is_durable() {
     assert_eq!((campaign.send_now.len(), campaign.appends.len()), (0, 1));
     assert_eq!(campaign.appends[0].send_after_persist.len(), 1);
     assert_eq!(campaign.appends[0].send_after_persist[0].to, TWO);
-    // Nor by what comes next.
+    // The next heartbeat also waits for the vote.
     group.step(NOW, Input::Tick);
     let beat = group.step(NOW, Input::Tick);
     assert_eq!((beat.send_now.len(), beat.appends[0].send_after_persist.len()), (0, 1));
@@ -504,7 +505,7 @@ fn nobody_hears_of_a_term_before_the_vote_in_it_is_durable() {
 }
 
 #[test]
-fn a_membership_change_that_makes_no_sense_is_passed_over() {
+fn an_invalid_membership_change_is_skipped() {
     let mut remove = ConfChange { node_id: 1, ..ConfChange::default() };
     remove.set_change_type(eraftpb::ConfChangeType::RemoveNode);
     for data in [vec![0xff; 9], remove.write_to_bytes().unwrap()] {

@@ -10,14 +10,14 @@ fn entry(index: u64, term: u64) -> Entry {
     Entry { index, term, data: vec![0; DATA_BYTES].into(), ..Entry::default() }
 }
 
-/// Empty, with room for `entries` applied ones.
+/// An empty cache with capacity for `entries` applied entries.
 fn cache(entries: usize) -> LogCache {
     LogCache::new(&Recovered::default(), entries * ENTRY_BYTES)
 }
 
 /// Entries 1..=10 of the terms 1 1 1 2 2 2 2 5 5 5.
-fn ten(room: usize) -> LogCache {
-    let mut cache = cache(room);
+fn ten(capacity: usize) -> LogCache {
+    let mut cache = cache(capacity);
     let terms = [1, 1, 1, 2, 2, 2, 2, 5, 5, 5];
     let entries: Vec<_> = (1..).zip(terms).map(|(index, term)| entry(index, term)).collect();
     cache.append(&entries);
@@ -41,7 +41,7 @@ fn terms_are_kept_as_runs() {
     assert_eq!(cache.term(0), Ok(0));
     assert_eq!(cache.term(11), Err(StorageError::Unavailable.into()));
     cache.applied_to(10);
-    // Every cut leaves the same terms behind it, and the term of the cut.
+    // Compaction preserves the terms of later entries and of the last compacted entry.
     for cut in 1..=10 {
         cache.compact(cut);
         let index = usize::try_from(cut).unwrap();
@@ -114,25 +114,25 @@ fn evicted_entries_are_fetched() {
     assert_eq!(read(&cache, 3, 11, 500), later);
     assert_eq!(read(&cache, 3, 11, 500), later);
     let fetch = Fetch { first: LogIndex(3), last: LogIndex(6), bytes_max: 500 };
-    assert_eq!(cache.take_fetches(), [fetch], "asked for once, up to what is in memory");
+    assert_eq!(cache.take_fetches(), [fetch], "one fetch, up to the first cached entry");
     assert_eq!(cache.take_fetches(), []);
 
-    assert_eq!(cache.arrived(3, vec![entry(3, 1), entry(4, 2)]).len(), 2);
+    assert_eq!(cache.complete_fetch(3, vec![entry(3, 1), entry(4, 2)]).len(), 2);
     assert_eq!(read(&cache, 3, 11, 500).unwrap(), [3, 4]);
     assert_eq!(read(&cache, 4, 11, 500).unwrap(), [4]);
-    cache.forget_arrived();
+    cache.clear_fetched();
     assert_eq!(read(&cache, 4, 11, 500), later);
     assert_eq!(cache.take_fetches().len(), 1);
 
-    // Answers that do not fit the log are as good as none.
+    // Results that do not match the log are dropped.
     for bad in [vec![], vec![entry(4, 1)], vec![entry(5, 2)], vec![entry(4, 2), entry(6, 2)]] {
-        assert!(cache.arrived(4, bad).is_empty());
+        assert!(cache.complete_fetch(4, bad).is_empty());
         assert_eq!(read(&cache, 4, 11, 500), later);
         assert_eq!(cache.take_fetches().len(), 1);
     }
-    // Nor is one that comes after compaction.
+    // A result that arrives after compaction is dropped too.
     cache.compact(5);
-    assert!(cache.arrived(4, vec![entry(4, 2)]).is_empty());
+    assert!(cache.complete_fetch(4, vec![entry(4, 2)]).is_empty());
     assert_eq!(read(&cache, 4, 11, 500), Err(StorageError::Compacted.into()));
 }
 
@@ -149,7 +149,7 @@ fn open_fetches_are_bounded() {
 }
 
 #[test]
-fn a_snapshot_is_a_checkpoint_that_the_log_goes_on_from() {
+fn a_snapshot_needs_all_later_entries_in_the_log() {
     let mut cache = ten(100);
     let unavailable = Err(StorageError::SnapshotTemporarilyUnavailable.into());
     assert_eq!(cache.snapshot(0, 9), unavailable);
@@ -164,7 +164,7 @@ fn a_snapshot_is_a_checkpoint_that_the_log_goes_on_from() {
     cache.compact(7);
     assert!(cache.snapshot(0, 9).is_ok());
     cache.compact(8);
-    assert_eq!(cache.snapshot(0, 9), unavailable, "what follows it is gone");
+    assert_eq!(cache.snapshot(0, 9), unavailable, "later entries were compacted");
 }
 
 #[test]

@@ -1,19 +1,23 @@
-//! Whether the checks would notice: each mistake that can be planted is caught by a
-//! random run, or by a scenario made for it.
+//! Verifies that a random run or a dedicated scenario detects each planted fault.
 
 use std::panic::catch_unwind;
 
 use nbd_consensus::{Fault, GroupConfig, ReadMode};
 
 use crate::leases;
-use crate::random::{Kind, random_run};
+use crate::random::{RunConfig, random_run};
 
-/// Seeds to try until the mistake shows.
+/// The number of seeds within which a fault must be detected.
 const SEEDS_MAX: u64 = 20;
 
 fn is_caught(fault: Fault) -> bool {
     let caught = |seed: &u64| {
-        let kind = Kind { replicas: 3, moving: false, read_mode: ReadMode::Lease, upgraded: false };
+        let kind = RunConfig {
+            replicas: 3,
+            changes_members: false,
+            read_mode: ReadMode::Lease,
+            upgraded: false,
+        };
         catch_unwind(|| random_run(kind, *seed, move |config| config.fault = Some(fault))).is_err()
     };
     let seed = (0..SEEDS_MAX).find(caught);

@@ -1,9 +1,8 @@
-//! Replicas of one group in memory, driven step by step from one seed: a network that loses,
-//! repeats and reorders, disks that take their time and lose what is not durable, state machines
-//! that apply late, and clocks that do not run alike.
+//! A deterministic in-memory cluster of one group, driven by a seed.
 //!
-//! The cluster checks every effect against what Raft promises, with nothing but the public API and
-//! the disks it keeps itself.
+//! The network loses, duplicates and reorders messages. Disks are slow and lose unsynced writes,
+//! state machines apply late, and clocks drift. The harness checks every effect against Raft's
+//! guarantees, using only the public API and its simulated disks.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 
@@ -17,7 +16,7 @@ use nbd_model::{LogIndex, Membership, MembershipChange, ReplicaId, ShardId, Term
 use protobuf::Message as _;
 use raft::eraftpb::{Message, MessageType};
 
-/// SplitMix64: small, good enough, and the same everywhere.
+/// SplitMix64, a small generator with the same output on every platform.
 pub(crate) struct Random(pub(crate) u64);
 
 impl Random {
@@ -36,11 +35,11 @@ impl Random {
 
 /// How a proposal ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Outcome {
+pub(crate) enum ProposalOutcome {
     Applied,
     Superseded,
     Refused,
-    /// The replica it was made at restarted, or took a snapshot.
+    /// The proposing replica restarted or installed a snapshot.
     Unknown,
 }
 
@@ -78,18 +77,18 @@ pub(crate) struct Node {
     applied_term: Term,
     /// As of `applied`.
     members: Membership,
-    /// Proposals made here in this life, without an outcome.
+    /// Pending proposals since this replica's last restart.
     open: BTreeSet<Ticket>,
     leadership: Option<Leadership>,
-    /// Nanoseconds of this replica's clock for a thousand of the true one.
+    /// The clock rate, in local nanoseconds per 1,000 true nanoseconds.
     rate: u64,
-    /// What this replica's clock shows while its virtual machine is paused.
+    /// The frozen clock value while the replica's virtual machine is paused.
     paused_at: Option<u64>,
-    /// When this replica's clock shows the next tick.
+    /// The local time of the next tick.
     next_tick: u64,
-    /// Who offered a snapshot that was not yet fetched.
+    /// The sender of a snapshot offer that was not yet fetched.
     offer: Option<ReplicaId>,
-    held: bool,
+    log_frozen: bool,
 }
 
 pub(crate) struct Cluster {
@@ -98,31 +97,31 @@ pub(crate) struct Cluster {
     network: Vec<(usize, ReplicaId, Bytes)>,
     /// True time, in nanoseconds.
     pub(crate) time: u64,
-    /// Whether replicas forget their log as soon as they have a checkpoint, so that others need it.
-    pub(crate) forgetful: bool,
+    /// Whether replicas compact their log at each checkpoint, even if peers still need the entries.
+    pub(crate) compacts_eagerly: bool,
     change: Box<dyn Fn(&mut GroupConfig)>,
-    /// Replicas of the version that neither wrote nor read notes about leases.
-    pub(crate) former: BTreeSet<usize>,
-    /// Links that lose everything, by place of sender and receiver.
+    /// Replicas that emulate the legacy version, which has no message flags.
+    pub(crate) legacy: BTreeSet<usize>,
+    /// Links that drop all messages, as node indexes of sender and receiver.
     pub(crate) cut: BTreeSet<(usize, usize)>,
-    /// Every entry that any replica was told is committed.
+    /// Every entry that any replica has reported as committed.
     pub(crate) committed: BTreeMap<u64, (Term, Bytes)>,
-    pub(crate) outcomes: HashMap<Ticket, Outcome>,
-    /// For each read under way, the highest index anyone knew to be committed when it began.
+    pub(crate) outcomes: HashMap<Ticket, ProposalOutcome>,
+    /// For each pending read, the highest commit index of any replica when the read began.
     reads: HashMap<Ticket, u64>,
     /// Membership changes proposed.
     changes: BTreeSet<Ticket>,
     refusals: HashMap<Ticket, RejectReason>,
     /// How many replicas the group began with.
-    founders: usize,
+    initial_replicas: usize,
     pub(crate) reads_served: usize,
     pub(crate) fetches: usize,
     pub(crate) elections: usize,
     /// Snapshots installed.
     pub(crate) installed: usize,
-    /// Membership changes in force.
+    /// Membership changes applied.
     pub(crate) changed: usize,
-    /// Moments at which a leader held a lease.
+    /// The number of checks that found a valid lease.
     pub(crate) leases: usize,
     /// Messages sent so far.
     pub(crate) sent: usize,
@@ -135,23 +134,23 @@ pub(crate) fn data_of(ticket: Ticket) -> Bytes {
 }
 
 impl Cluster {
-    /// `size` replicas that wait differently long before they stand for election.
+    /// Creates `size` replicas with different election timeouts.
     pub(crate) fn new(size: usize, seed: u64, change: impl Fn(&mut GroupConfig) + 'static) -> Self {
         let mut cluster = Self {
             nodes: Vec::new(),
             random: Random(seed),
             network: Vec::new(),
             time: 1_000_000_000,
-            forgetful: false,
+            compacts_eagerly: false,
             change: Box::new(change),
-            former: BTreeSet::new(),
+            legacy: BTreeSet::new(),
             cut: BTreeSet::new(),
             committed: BTreeMap::new(),
             outcomes: HashMap::new(),
             reads: HashMap::new(),
             changes: BTreeSet::new(),
             refusals: HashMap::new(),
-            founders: size,
+            initial_replicas: size,
             reads_served: 0,
             fetches: 0,
             elections: 0,
@@ -168,15 +167,15 @@ impl Cluster {
         cluster
     }
 
-    /// A replica that never ran, which takes these for the members.
+    /// Adds a new replica with this initial membership.
     fn add_node(&mut self, members: Membership) -> ReplicaId {
-        let place = u32::try_from(self.nodes.len()).expect("few");
-        let id = ReplicaId::new(u64::from(place) + 1).expect("above 0");
+        let position = u32::try_from(self.nodes.len()).expect("fits in u32");
+        let id = ReplicaId::new(u64::from(position) + 1).expect("above 0");
         let mut config = GroupConfig::new(ShardId(0), id);
         config.restarted = false;
         config.election_ticks = 10;
         config.election_ticks_jitter = false;
-        config.election_ticks_extra = 4 * place;
+        config.election_ticks_extra = 4 * position;
         (self.change)(&mut config);
         let recovered = Recovered { membership: members.clone(), ..Recovered::default() };
         let checkpoint = Checkpoint {
@@ -206,19 +205,19 @@ impl Cluster {
             paused_at: None,
             next_tick: 0,
             offer: None,
-            held: false,
+            log_frozen: false,
         });
         id
     }
 
-    /// Another replica, which nobody knows yet.
+    /// Adds a replica that is not yet a member.
     pub(crate) fn newcomer(&mut self) -> ReplicaId {
-        let founders = (1..=self.founders as u64).filter_map(ReplicaId::new);
-        let members = Membership::of_voters(founders);
+        let initial_replicas = (1..=self.initial_replicas as u64).filter_map(ReplicaId::new);
+        let members = Membership::of_voters(initial_replicas);
         self.add_node(members)
     }
 
-    /// Lets each clock run up to 4 % fast or slow, and start its ticks when it likes.
+    /// Gives each clock a drift of up to 4 % and a random tick phase.
     pub(crate) fn skew(&mut self) {
         for at in 0..self.nodes.len() {
             self.skew_node(at);
@@ -231,7 +230,7 @@ impl Cluster {
         self.nodes[at].next_tick = self.clock(at) + phase;
     }
 
-    /// What a replica's clock shows.
+    /// A replica's local time.
     pub(crate) fn clock(&self, at: usize) -> u64 {
         let node = &self.nodes[at];
         node.paused_at.unwrap_or(self.time / 1000 * node.rate)
@@ -248,9 +247,9 @@ impl Cluster {
         self.nodes[at].paused_at = None;
     }
 
-    /// Lets true time pass, and each replica tick whose clock says so: never two ticks less than
-    /// one apart.
-    pub(crate) fn pass(&mut self, nanoseconds: u64) {
+    /// Advances true time, and ticks each replica that is due. Ticks are at least one interval
+    /// apart.
+    pub(crate) fn advance(&mut self, nanoseconds: u64) {
         self.time += nanoseconds;
         for at in 0..self.nodes.len() {
             let clock = self.clock(at);
@@ -262,8 +261,8 @@ impl Cluster {
         self.check_leases();
     }
 
-    /// At most one leader holds a lease, and while it does nobody leads a later term, nor is
-    /// anything committed in one. Leases do not promise this for clocks that stand still.
+    /// Checks that no later term has a leader or a commit while a lease is valid. Paused clocks are
+    /// exempt, because leases give no guarantee for them.
     fn check_leases(&mut self) {
         for at in 0..self.nodes.len() {
             if self.nodes[at].paused_at.is_some() {
@@ -281,7 +280,7 @@ impl Cluster {
             assert_eq!(later.next(), None, "replica {} holds a lease of {term}", at + 1);
             let last = self.committed.last_key_value();
             let last_term = last.map_or(Term::ZERO, |(_, (term, _))| *term);
-            assert!(last_term <= term, "replica {} reads what is stale", at + 1);
+            assert!(last_term <= term, "replica {} would serve stale reads", at + 1);
         }
     }
 
@@ -293,14 +292,14 @@ impl Cluster {
         self.nodes[at].id
     }
 
-    /// Whether a replica has never had a part in the group.
+    /// Whether a replica has never participated in the group.
     pub(crate) fn is_fresh(&self, at: usize) -> bool {
         let node = &self.nodes[at];
-        at >= self.founders && node.disk.last() == 0 && node.applied == LogIndex::ZERO
+        at >= self.initial_replicas && node.disk.last() == 0 && node.applied == LogIndex::ZERO
     }
 
-    pub(crate) fn place(&self, id: ReplicaId) -> usize {
-        self.nodes.iter().position(|node| node.id == id).expect("was made")
+    pub(crate) fn position(&self, id: ReplicaId) -> usize {
+        self.nodes.iter().position(|node| node.id == id).expect("the replica exists")
     }
 
     /// The leader of the highest term.
@@ -312,7 +311,7 @@ impl Cluster {
     pub(crate) fn step(&mut self, at: usize, input: Input) {
         let now = Timestamp(self.clock(at));
         let effects = self.nodes[at].group.step(now, input);
-        self.absorb(at, effects);
+        self.handle_effects(at, effects);
         self.check_leases();
     }
 
@@ -326,7 +325,7 @@ impl Cluster {
         ticket
     }
 
-    /// As `change`, and says why it was refused, if it was.
+    /// Like `change`, but returns the reason for a rejection.
     pub(crate) fn change_refused(
         &mut self,
         at: usize,
@@ -353,7 +352,7 @@ impl Cluster {
         self.step(at, Input::Read(vec![ticket]));
     }
 
-    /// Makes the oldest append of a replica durable, and then sends what waited for it.
+    /// Makes a replica's oldest append durable, then sends its deferred messages.
     pub(crate) fn persist(&mut self, at: usize) -> bool {
         let node = &mut self.nodes[at];
         let Some(append) = node.appends.pop_front() else { return false };
@@ -391,8 +390,8 @@ impl Cluster {
         true
     }
 
-    /// Checkpoints a replica's state machine, and forgets the log that is in all checkpoints, or if
-    /// forgetful all that is in its own.
+    /// Checkpoints a replica and compacts its log up to the oldest checkpoint of any replica. With
+    /// `compacts_eagerly`, compacts up to the replica's own checkpoint.
     pub(crate) fn checkpoint(&mut self, at: usize) {
         let node = &mut self.nodes[at];
         let hard_state = node.group.hard_state();
@@ -402,7 +401,7 @@ impl Cluster {
         node.disk.checkpoint = Checkpoint { index, term, members, hard_state };
         self.step(at, Input::Checkpointed { index, term });
         let everywhere = self.nodes.iter().map(|node| node.disk.checkpoint.index.0).min();
-        let index = if self.forgetful { index.0 } else { everywhere.unwrap_or(0) };
+        let index = if self.compacts_eagerly { index.0 } else { everywhere.unwrap_or(0) };
         let node = &mut self.nodes[at];
         if let Some(term) = node.disk.entries.get(&index).map(|entry| entry.term) {
             node.disk.compacted = (LogIndex(index), term);
@@ -411,7 +410,7 @@ impl Cluster {
         }
     }
 
-    /// Loses power: what is not durable is gone, and the state machine is as of its checkpoint.
+    /// Simulates a power loss: drops pending appends and restarts from the last checkpoint.
     pub(crate) fn crash(&mut self, at: usize) {
         let node = &mut self.nodes[at];
         node.appends.clear();
@@ -434,13 +433,13 @@ impl Cluster {
             tail: node.disk.entries.range(applied.0 + 1..).map(|(_, e)| e.clone()).collect(),
         };
         (node.applied, node.applied_term, node.members) = (applied, applied_term, members);
-        (node.leadership, node.offer, node.held) = (None, None, false);
+        (node.leadership, node.offer, node.log_frozen) = (None, None, false);
         node.config.restarted = true;
         let group = Group::new(node.config.clone(), recovered).expect("a crash is survivable");
         for ticket in std::mem::replace(&mut node.group, group).close() {
             if self.reads.remove(&ticket).is_none() {
                 assert!(node.open.remove(&ticket));
-                self.outcomes.insert(ticket, Outcome::Unknown);
+                self.outcomes.insert(ticket, ProposalOutcome::Unknown);
             }
         }
         assert!(node.open.is_empty(), "tickets forgotten: {:?}", node.open);
@@ -448,24 +447,24 @@ impl Cluster {
         self.nodes[at].next_tick = self.clock(at) + phase;
     }
 
-    /// Restarts a replica with another read mode, and of the former version or not.
-    pub(crate) fn restart_as(&mut self, at: usize, mode: ReadMode, former: bool) {
+    /// Restarts a replica with this read mode, as the legacy or the current version.
+    pub(crate) fn restart_as(&mut self, at: usize, mode: ReadMode, legacy: bool) {
         self.nodes[at].config.read_mode = mode;
-        if former {
-            self.former.insert(at);
+        if legacy {
+            self.legacy.insert(at);
         } else {
-            self.former.remove(&at);
+            self.legacy.remove(&at);
         }
         self.crash(at);
     }
 
-    /// Takes the next step towards the snapshot that a replica was offered: first holds its log,
-    /// and once that has settled installs the offerer's last checkpoint, if it is still wanted.
+    /// Advances a replica's resync by one step. The first step freezes the log. Once the log is
+    /// idle, the second step installs the sender's last checkpoint, if it is still needed.
     pub(crate) fn resync(&mut self, at: usize) -> bool {
         let Some(from) = self.nodes[at].offer else { return false };
-        if !self.nodes[at].held {
-            self.nodes[at].held = true;
-            self.step(at, Input::HoldLog(true));
+        if !self.nodes[at].log_frozen {
+            self.nodes[at].log_frozen = true;
+            self.step(at, Input::FreezeLog(true));
             return true;
         }
         let node = &self.nodes[at];
@@ -473,12 +472,12 @@ impl Cluster {
         if status.persisted != status.last || !node.to_apply.is_empty() {
             return false;
         }
-        let offered = self.nodes[self.place(from)].disk.checkpoint.clone();
+        let offered = self.nodes[self.position(from)].disk.checkpoint.clone();
         let node = &mut self.nodes[at];
-        (node.offer, node.held) = (None, false);
+        (node.offer, node.log_frozen) = (None, false);
         let Checkpoint { index, term, members, .. } = offered;
         if !node.group.wants_snapshot(index, term) {
-            self.step(at, Input::HoldLog(false));
+            self.step(at, Input::FreezeLog(false));
             return true;
         }
         let hard_state = HardState { commit: index, ..node.group.hard_state() };
@@ -491,13 +490,13 @@ impl Cluster {
         true
     }
 
-    /// Delivers a message at random; with `chaos` it may be lost or delivered again later.
+    /// Delivers the oldest message. With `chaos`, picks a random one and may lose or duplicate it.
     pub(crate) fn deliver(&mut self, chaos: bool) -> bool {
         if self.network.is_empty() {
             return false;
         }
-        let place = if chaos { self.random.below(self.network.len()) } else { 0 };
-        let (from, to, bytes) = self.network.remove(place);
+        let position = if chaos { self.random.below(self.network.len()) } else { 0 };
+        let (from, to, bytes) = self.network.remove(position);
         if chaos && self.random.below(20) == 0 {
             self.network.push((from, to, bytes.clone()));
         }
@@ -511,16 +510,15 @@ impl Cluster {
 
     fn receive(&mut self, from: usize, at: usize, bytes: Bytes) {
         if !self.cut.contains(&(from, at)) {
-            let bytes = self.translate(from, at, bytes);
+            let bytes = self.emulate_legacy(from, at, bytes);
             self.step(at, Input::Message(bytes));
         }
     }
 
-    /// Makes a replica of the former version behave as it did, by what is written on its messages:
-    /// it writes no notes; its leader trusts every answer; as a follower it respects leases
-    /// if its own read mode has them.
-    fn translate(&self, from: usize, at: usize, bytes: Bytes) -> Bytes {
-        let (sender, receiver) = (self.former.contains(&from), self.former.contains(&at));
+    /// Emulates the legacy version by rewriting message flags. A legacy replica sets no flags, and
+    /// trusts every response as leader. As follower, it respects leases only in the mode `lease`.
+    fn emulate_legacy(&self, from: usize, at: usize, bytes: Bytes) -> Bytes {
+        let (sender, receiver) = (self.legacy.contains(&from), self.legacy.contains(&at));
         if !sender && !receiver {
             return bytes;
         }
@@ -537,10 +535,10 @@ impl Cluster {
             }
             _ => message.deprecated_priority,
         };
-        message.write_to_bytes().expect("it was read").into()
+        message.write_to_bytes().expect("a parsed message encodes").into()
     }
 
-    /// Messages on their way to a replica.
+    /// The number of messages in flight to a replica.
     pub(crate) fn pending_for(&self, at: usize) -> usize {
         let id = self.nodes[at].id;
         self.network.iter().filter(|(_, to, _)| *to == id).count()
@@ -549,20 +547,20 @@ impl Cluster {
     /// Delivers the oldest message to this replica, and lets it answer.
     pub(crate) fn deliver_to(&mut self, at: usize) -> bool {
         let id = self.nodes[at].id;
-        let Some(place) = self.network.iter().position(|(_, to, _)| *to == id) else {
+        let Some(position) = self.network.iter().position(|(_, to, _)| *to == id) else {
             return false;
         };
-        let (from, _, bytes) = self.network.remove(place);
+        let (from, _, bytes) = self.network.remove(position);
         self.receive(from, at, bytes);
         while self.persist(at) {}
         true
     }
 
-    /// Settles everything until this replica is offered a snapshot, and leaves the offer alone.
-    pub(crate) fn settle_messages(&mut self, offered: usize) {
+    /// Runs until this replica is offered a snapshot, without installing the snapshot.
+    pub(crate) fn run_until_offer(&mut self, offered: usize) {
         while self.nodes[offered].offer.is_none() {
             if !self.deliver(false) {
-                self.pass(TICK / 100 * 105);
+                self.advance(TICK / 100 * 105);
             }
             for at in 0..self.nodes.len() {
                 while self.persist(at) || self.apply(at) {}
@@ -575,7 +573,7 @@ impl Cluster {
         self.nodes[at].offer = None;
     }
 
-    /// Does everything there is to do without time passing.
+    /// Runs all pending work without advancing time.
     pub(crate) fn settle(&mut self) {
         loop {
             let mut busy = self.deliver(false);
@@ -593,7 +591,7 @@ impl Cluster {
     pub(crate) fn run(&mut self, ticks: usize) {
         for _ in 0..ticks {
             // A little more than a tick, for the slowest clock.
-            self.pass(TICK / 100 * 105);
+            self.advance(TICK / 100 * 105);
             self.settle();
         }
     }
@@ -610,7 +608,7 @@ impl Cluster {
         self.cut.clear();
         self.run(100);
         let leader = self.leader().expect("a healed cluster has a leader");
-        // An entry behind the last open proposal decides them all.
+        // Committing one more entry resolves all pending proposals.
         self.propose(leader, 1);
         self.run(60);
         let last = self.committed.len() as u64;
@@ -628,15 +626,17 @@ impl Cluster {
             let data = data_of(*ticket);
             let times = self.committed.values().filter(|(_, value)| *value == data).count();
             match outcome {
-                Outcome::Applied => assert_eq!(times, 1, "{ticket:?}"),
-                Outcome::Superseded | Outcome::Refused => assert_eq!(times, 0, "{ticket:?}"),
-                Outcome::Unknown => assert!(times <= 1, "{ticket:?}"),
+                ProposalOutcome::Applied => assert_eq!(times, 1, "{ticket:?}"),
+                ProposalOutcome::Superseded | ProposalOutcome::Refused => {
+                    assert_eq!(times, 0, "{ticket:?}")
+                }
+                ProposalOutcome::Unknown => assert!(times <= 1, "{ticket:?}"),
             }
         }
     }
 
-    fn absorb(&mut self, at: usize, effects: Effects) {
-        // Of a removed member, what is still on its way.
+    fn handle_effects(&mut self, at: usize, effects: Effects) {
+        // Late messages from a removed member may be rejected.
         let stale = matches!(effects.refused, Some(MessageError::Sender { .. }));
         let stale = stale && !self.changes.is_empty();
         assert!(stale || effects.refused.is_none(), "{:?}", effects.refused);
@@ -654,18 +654,18 @@ impl Cluster {
             if let Some(ticket) = committed.ticket {
                 let change = self.changes.contains(&ticket);
                 assert!(change || committed.entry.data == data_of(ticket));
-                self.end(at, ticket, Outcome::Applied);
+                self.end(at, ticket, ProposalOutcome::Applied);
             }
             self.nodes[at].to_apply.push_back(committed);
         }
         for (ticket, reason) in effects.rejected {
             match reason {
                 _ if self.reads.remove(&ticket).is_some() => {}
-                RejectReason::Superseded => self.end(at, ticket, Outcome::Superseded),
-                RejectReason::Unknown => self.end(at, ticket, Outcome::Unknown),
+                RejectReason::Superseded => self.end(at, ticket, ProposalOutcome::Superseded),
+                RejectReason::Unknown => self.end(at, ticket, ProposalOutcome::Unknown),
                 _ => {
                     self.refusals.insert(ticket, reason);
-                    self.end(at, ticket, Outcome::Refused);
+                    self.end(at, ticket, ProposalOutcome::Refused);
                 }
             }
         }
@@ -682,7 +682,7 @@ impl Cluster {
         }
     }
 
-    fn end(&mut self, at: usize, ticket: Ticket, outcome: Outcome) {
+    fn end(&mut self, at: usize, ticket: Ticket, outcome: ProposalOutcome) {
         assert!(self.nodes[at].open.remove(&ticket), "{ticket:?} ended twice");
         self.outcomes.insert(ticket, outcome);
     }
@@ -706,7 +706,7 @@ impl Cluster {
         }
     }
 
-    /// Whatever a message promises about its sender's disk is true.
+    /// Checks that the state that a message promises is durable at its sender.
     fn check_promise(&self, at: usize, bytes: &Bytes) {
         let message = Message::parse_from_carllerche_bytes(bytes).expect("our own message");
         let disk = &self.nodes[at].disk;

@@ -1,5 +1,5 @@
-//! Leases, restarts, hints and transfers: who may answer reads alone, and how fast the next leader
-//! comes. The harness checks at every step that no two hold a lease.
+//! Lease safety and failover time under restarts, broken connections and transfers. The harness
+//! checks at every step that at most one replica holds a lease.
 
 use nbd_consensus::{GroupConfig, Input, ReadMode, Role, Timestamp};
 
@@ -18,7 +18,7 @@ fn has_lease(cluster: &Cluster, at: usize) -> bool {
     cluster.group(at).read_lease().is_some_and(|until| now < until)
 }
 
-/// Ticks until a leader other than the first comes to serve.
+/// Ticks until a new leader serves.
 fn ticks_to_failover(cluster: &mut Cluster) -> usize {
     for ticks in 1..100 {
         cluster.run(1);
@@ -40,7 +40,7 @@ fn heartbeats_renew_the_lease_and_cost_one_message_each_way() {
         assert!(has_lease(&cluster, 0));
     }
     assert_eq!(cluster.sent - before, 50 * 4, "two followers, there and back");
-    // Without answers it runs out, before anyone else can lead.
+    // Without responses, the lease expires before another replica can lead.
     cluster.isolate(0);
     cluster.run(8);
     assert!(!has_lease(&cluster, 0));
@@ -61,8 +61,8 @@ fn in_quorum_mode_there_is_no_lease() {
     assert_eq!(alone.group(0).read_lease(), None);
 }
 
-// Goal: a lease is no protection if the clock stands still while the virtual machine is paused, as
-// in a live migration. The mode `quorum` is, so the manual recommends it for such machines.
+// Goal: a lease is unsafe if the clock stops while a virtual machine is paused, as in a live
+// migration. The mode `quorum` stays safe, so the manual recommends it for such machines.
 #[test]
 fn a_leader_resumes_with_its_old_lease_if_its_clock_stood_still() {
     for mode in [ReadMode::Lease, ReadMode::Quorum] {
@@ -86,23 +86,22 @@ fn a_leader_resumes_with_its_old_lease_if_its_clock_stood_still() {
 }
 
 #[test]
-fn the_only_voter_needs_nobody() {
+fn a_single_voter_has_a_permanent_lease() {
     let mut cluster = Cluster::new(1, 1, |_| ());
     cluster.step(0, Input::Campaign);
     assert_eq!(cluster.group(0).read_lease(), None, "nothing is committed yet");
     cluster.settle();
     assert_eq!(cluster.group(0).read_lease(), Some(Timestamp::MAX));
-    // And leads again at once.
+    // After a restart, the voter leads again immediately.
     cluster.crash(0);
     cluster.step(0, Input::Campaign);
     assert_eq!(cluster.group(0).status().role, Role::Leader);
 }
 
-// Goal: a replica that acknowledged the leader and restarted does not help to depose it while the
-// leader may still hold a lease that counts on it.
+// Goal: a restarted replica does not vote while the leader's lease may still depend on it.
 pub(crate) fn restart_inside_a_lease(change: impl Fn(&mut GroupConfig) + 'static) {
     let mut cluster = three(change);
-    // The third replica hears nothing and asks, time and again; the second still hears the leader.
+    // The third replica loses the leader and campaigns repeatedly. The second stays connected.
     cluster.cut.extend([(0, 2), (2, 0)]);
     cluster.step(2, Input::LeaderLost);
     cluster.run(20);
@@ -127,16 +126,16 @@ pub(crate) fn answers_that_come_late(change: impl Fn(&mut GroupConfig) + 'static
     let mut cluster = three(change);
     cluster.run(1);
     while cluster.pending_for(0) == 0 {
-        cluster.pass(TICK);
+        cluster.advance(TICK);
         while cluster.deliver_to(1) || cluster.deliver_to(2) {}
     }
-    // The answers are on their way; nothing else gets through.
+    // Only the responses that are already in flight get through.
     for other in [1, 2] {
         cluster.cut.insert((0, other));
         cluster.step(other, Input::LeaderLost);
     }
     for _ in 0..6 {
-        cluster.pass(TICK);
+        cluster.advance(TICK);
     }
     while cluster.deliver_to(0) {}
     cluster.cut.extend([(1, 0), (2, 0)]);
@@ -151,7 +150,7 @@ fn late_answers_lengthen_no_lease() {
     answers_that_come_late(|_| ());
 }
 
-// Goal: a broken connection to the leader saves the random part of the wait, and no more.
+// Goal: a broken connection to the leader removes only the random election delay.
 #[test]
 fn a_hint_makes_failover_quick() {
     let slow = |config: &mut GroupConfig| config.election_ticks_extra += 8;
@@ -178,19 +177,19 @@ pub(crate) fn connections_break(change: impl Fn(&mut GroupConfig) + 'static) {
     cluster.step(1, Input::LeaderLost);
     cluster.step(2, Input::LeaderLost);
     cluster.run(6);
-    assert_eq!(cluster.leader(), Some(0), "its lease may last");
+    assert_eq!(cluster.leader(), Some(0), "the lease may still be valid");
     cluster.run(10);
     assert_ne!(cluster.leader(), Some(0));
     cluster.check_end();
 }
 
 #[test]
-fn a_broken_connection_is_no_proof() {
+fn a_broken_connection_does_not_end_the_lease() {
     connections_break(|_| ());
 }
 
 #[test]
-fn a_follower_that_still_hears_the_leader_grants_nothing() {
+fn a_follower_in_contact_with_the_leader_grants_no_vote() {
     let mut cluster = three(|_| ());
     cluster.cut.extend([(0, 1), (1, 0)]);
     cluster.step(1, Input::LeaderLost);
@@ -211,7 +210,7 @@ fn in_quorum_mode_the_next_leader_comes_at_once() {
     cluster.check_end();
 }
 
-// Goal: once a transfer was begun its request may still arrive, even when it was given up.
+// Goal: a failed transfer does not restore the lease, because its request may still arrive.
 #[test]
 fn a_transfer_gives_the_lease_up_for_the_term() {
     let mut cluster = three(|_| ());
@@ -224,12 +223,12 @@ fn a_transfer_gives_the_lease_up_for_the_term() {
     assert_eq!(cluster.group(0).read_lease(), None);
     cluster.run(30);
     let status = cluster.group(0).status();
-    assert_eq!((status.role, status.transferring), (Role::Leader, None), "it came to nothing");
+    assert_eq!((status.role, status.transferring), (Role::Leader, None), "the transfer failed");
     assert_eq!((status.lease_until, cluster.group(0).read_lease()), (None, None));
     cluster.read(0);
     cluster.settle();
     assert_eq!(cluster.reads_served, 1, "reads ask a majority");
-    // One that cannot begin costs nothing.
+    // A transfer that cannot start keeps the lease.
     let mut cluster = three(|_| ());
     let own = cluster.id(0);
     cluster.step(0, Input::TransferLeader(own));
@@ -245,7 +244,7 @@ fn ticks_after_isolation(cluster: &mut Cluster) -> usize {
     ticks_to_failover(cluster)
 }
 
-// Goal: the read mode can be changed replica by replica. What counts is the leader's.
+// Goal: the read mode can be changed one replica at a time. The leader's mode applies.
 #[test]
 fn followers_respect_the_lease_of_a_leader_with_another_read_mode() {
     for (leader, others) in
@@ -264,27 +263,27 @@ fn followers_respect_the_lease_of_a_leader_with_another_read_mode() {
     }
 }
 
-// Goal: nodes are upgraded one by one, from a version whose replicas said nothing about leases.
+// Goal: a rolling upgrade from a version without lease flags is safe.
 #[test]
-fn followers_of_the_former_version_give_no_lease() {
+fn legacy_followers_grant_no_lease() {
     let mut cluster = three(|config| {
         let new = config.replica.get() == 1;
         config.read_mode = if new { ReadMode::Lease } else { ReadMode::Quorum };
     });
-    cluster.former.extend([1, 2]);
+    cluster.legacy.extend([1, 2]);
     cluster.run(20);
     assert!(!has_lease(&cluster, 0));
     let before = cluster.sent;
     cluster.run(20);
-    assert_eq!(cluster.sent - before, 10 * 4, "it does not ask all the time");
+    assert_eq!(cluster.sent - before, 10 * 4, "only regular heartbeats are sent");
     cluster.read(0);
     cluster.settle();
     assert_eq!(cluster.reads_served, 1, "reads ask a majority");
     // One follower that respects leases makes a majority with the leader.
-    cluster.former.remove(&2);
+    cluster.legacy.remove(&2);
     cluster.run(4);
     assert!(has_lease(&cluster, 0));
-    cluster.former.insert(2);
+    cluster.legacy.insert(2);
     cluster.run(20);
     assert!(!has_lease(&cluster, 0));
     assert!(ticks_after_isolation(&mut cluster) <= 3);
@@ -292,12 +291,12 @@ fn followers_of_the_former_version_give_no_lease() {
 }
 
 #[test]
-fn the_lease_of_a_leader_of_the_former_version_is_respected() {
+fn the_lease_of_a_legacy_leader_is_respected() {
     let mut cluster = three(|config| {
         let old = config.replica.get() == 1;
         config.read_mode = if old { ReadMode::Lease } else { ReadMode::Quorum };
     });
-    cluster.former.insert(0);
+    cluster.legacy.insert(0);
     cluster.run(20);
     assert!(has_lease(&cluster, 0));
     assert!(ticks_after_isolation(&mut cluster) > 6);

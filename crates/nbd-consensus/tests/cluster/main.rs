@@ -1,4 +1,4 @@
-//! Several replicas together, with every promise checked at every step.
+//! Tests with several replicas, which check Raft's guarantees at every step.
 
 #[cfg(feature = "planted-faults")]
 mod faults;

@@ -5,24 +5,23 @@ use nbd_model::{MembershipChange, ReplicaId};
 
 use crate::harness::Cluster;
 
-/// Replicas ever made in one run.
+/// Maximum replicas created in one run.
 const REPLICAS_MAX: usize = 20;
 
-/// What a run is like.
+/// The parameters of a run.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Kind {
+pub(crate) struct RunConfig {
     pub(crate) replicas: usize,
-    /// Whether members come and go, and logs are forgotten before everyone has them.
-    pub(crate) moving: bool,
+    /// Whether membership changes, and logs are compacted before all replicas have the entries.
+    pub(crate) changes_members: bool,
     pub(crate) read_mode: ReadMode,
-    /// Whether restarts change the read mode and the version: from the former one, whose replicas
-    /// all are in `read_mode`, and back.
+    /// Whether restarts change the read mode and the version. Legacy replicas use `read_mode`.
     pub(crate) upgraded: bool,
 }
 
-/// What came of a run.
+/// Event counts of a run.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(crate) struct Sum {
+pub(crate) struct RunStats {
     committed: usize,
     elections: usize,
     reads: usize,
@@ -31,8 +30,8 @@ pub(crate) struct Sum {
     leases: usize,
 }
 
-/// Any change, sensible or not. A new learner may be one that was to be added before, and never
-/// heard of it; one that was removed does not come back.
+/// Proposes a random change, which may be invalid. A replica that never received an entry may be
+/// added again. A removed replica never returns.
 fn change_members(cluster: &mut Cluster, at: usize) {
     let members = cluster.group(at).status().membership;
     let any = cluster.random.below(cluster.nodes.len());
@@ -56,11 +55,11 @@ fn change_members(cluster: &mut Cluster, at: usize) {
     cluster.change(at, change);
 }
 
-/// One random event.
-fn stir(cluster: &mut Cluster, kind: Kind) {
+/// Runs one random event.
+fn random_event(cluster: &mut Cluster, kind: RunConfig) {
     let at = cluster.random.below(cluster.nodes.len());
     match cluster.random.below(1000) {
-        // As many as there are replicas to send any, so that no backlog grows.
+        // Deliver one message per replica, so that no backlog grows.
         0..280 => (0..cluster.nodes.len()).for_each(|_| _ = cluster.deliver(true)),
         280..500 => {
             let count = cluster.random.below(20);
@@ -72,7 +71,7 @@ fn stir(cluster: &mut Cluster, kind: Kind) {
         }
         600..750 => {
             let nanoseconds = 1_000_000 * (1 + cluster.random.below(16)) as u64;
-            cluster.pass(nanoseconds);
+            cluster.advance(nanoseconds);
         }
         750..850 => {
             let at = cluster.leader().unwrap_or(at);
@@ -84,19 +83,19 @@ fn stir(cluster: &mut Cluster, kind: Kind) {
             cluster.read(at);
         }
         900..930 => _ = cluster.resync(at),
-        930..950 if kind.moving => {
+        930..950 if kind.changes_members => {
             let at = cluster.leader().unwrap_or(at);
             change_members(cluster, at);
         }
         950..978 => cluster.checkpoint(at),
         978..979 if kind.upgraded => {
-            let (former, other) = (cluster.random.below(2) == 0, cluster.random.below(2) == 0);
-            let mode = match (former, other) {
+            let (legacy, other) = (cluster.random.below(2) == 0, cluster.random.below(2) == 0);
+            let mode = match (legacy, other) {
                 (true, _) => kind.read_mode,
                 (false, true) => ReadMode::Quorum,
                 (false, false) => ReadMode::Lease,
             };
-            cluster.restart_as(at, mode, former);
+            cluster.restart_as(at, mode, legacy);
         }
         978..979 => cluster.crash(at),
         979..981 if kind.upgraded => {
@@ -130,32 +129,31 @@ fn stir(cluster: &mut Cluster, kind: Kind) {
     }
 }
 
-// Goal: under loss, repetition, reordering, partitions, crashes, slow disks, late appliers and
-// clocks that run apart, with members that come and go and logs that are forgotten, no two replicas
-// disagree on a committed entry, nothing promised is undone, reads are linearizable, at most one
-// leader holds a lease, and each proposal ends once and as reported.
-// Method: random events from a seed, every effect checked; then heal and compare.
+// Goal: replicas agree on committed entries, durable promises hold, and reads are linearizable. At
+// most one leader holds a lease, and each proposal has exactly one, correct outcome.
+// Method: inject seeded network faults, crashes, slow disks, late applies, clock drift, membership
+// changes and compaction. Check every effect, then heal the cluster and compare the replicas.
 pub(crate) fn random_run(
-    kind: Kind,
+    kind: RunConfig,
     seed: u64,
     change: impl Fn(&mut GroupConfig) + 'static,
-) -> Sum {
+) -> RunStats {
     println!("{kind:?}, seed {seed}");
     let mut cluster = Cluster::new(kind.replicas, seed, move |config| {
         config.cache_bytes_max = 4000;
         config.read_mode = kind.read_mode;
         change(config);
     });
-    cluster.forgetful = kind.moving;
+    cluster.compacts_eagerly = kind.changes_members;
     if kind.upgraded {
-        cluster.former.extend(0..kind.replicas);
+        cluster.legacy.extend(0..kind.replicas);
     }
     cluster.skew();
     for _ in 0..10_000 {
-        stir(&mut cluster, kind);
+        random_event(&mut cluster, kind);
     }
     cluster.check_end();
-    Sum {
+    RunStats {
         committed: cluster.committed.len(),
         elections: cluster.elections,
         reads: cluster.reads_served,
@@ -165,19 +163,19 @@ pub(crate) fn random_run(
     }
 }
 
-fn kind(replicas: usize, moving: bool, read_mode: ReadMode) -> Kind {
-    Kind { replicas, moving, read_mode, upgraded: false }
+fn kind(replicas: usize, changes_members: bool, read_mode: ReadMode) -> RunConfig {
+    RunConfig { replicas, changes_members, read_mode, upgraded: false }
 }
 
-fn sum(runs: &[Sum], of: fn(&Sum) -> usize) -> usize {
+fn sum(runs: &[RunStats], of: fn(&RunStats) -> usize) -> usize {
     runs.iter().map(of).sum()
 }
 
 #[test]
-fn three_that_stay() {
+fn three_fixed_members() {
     let three = kind(3, false, ReadMode::Lease);
     let runs: Vec<_> = (0..40).map(|seed| random_run(three, seed, |_| ())).collect();
-    // The runs are worth something only if much happens in them.
+    // Check that the runs exercised enough behavior.
     assert!(sum(&runs, |run| run.committed) > 1000, "{runs:?}");
     assert!(sum(&runs, |run| run.elections) > 40, "{runs:?}");
     assert!(sum(&runs, |run| run.reads) > 100, "{runs:?}");
@@ -186,7 +184,7 @@ fn three_that_stay() {
 }
 
 #[test]
-fn members_that_come_and_go() {
+fn changing_members() {
     let mut runs = Vec::new();
     for (seed, replicas) in (200..260).zip((1..=4).cycle()) {
         let mode = if seed % 3 == 0 { ReadMode::Quorum } else { ReadMode::Lease };
@@ -203,7 +201,7 @@ fn versions_and_read_modes_that_change() {
     let mut runs = Vec::new();
     for (seed, replicas) in (300..340).zip([3, 3, 5].into_iter().cycle()) {
         let mode = if seed % 2 == 0 { ReadMode::Quorum } else { ReadMode::Lease };
-        let kind = Kind { upgraded: true, ..kind(replicas, seed % 4 < 2, mode) };
+        let kind = RunConfig { upgraded: true, ..kind(replicas, seed % 4 < 2, mode) };
         runs.push(random_run(kind, seed, |_| ()));
     }
     assert!(sum(&runs, |run| run.leases) > 1000, "{runs:?}");
@@ -211,7 +209,7 @@ fn versions_and_read_modes_that_change() {
 }
 
 #[test]
-fn one_and_five_that_stay() {
+fn one_and_five_fixed_members() {
     for seed in 100..115 {
         random_run(kind(5, false, ReadMode::Quorum), seed, |_| ());
         random_run(kind(1, false, ReadMode::Lease), seed, |_| ());

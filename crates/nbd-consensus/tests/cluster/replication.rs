@@ -3,7 +3,7 @@
 use nbd_consensus::{Input, Role};
 use nbd_model::{LogIndex, ReplicaId};
 
-use crate::harness::{Cluster, Outcome};
+use crate::harness::{Cluster, ProposalOutcome};
 
 fn three(seed: u64) -> Cluster {
     let mut cluster = Cluster::new(3, seed, |_| ());
@@ -17,7 +17,7 @@ fn a_leader_is_elected_and_replicates() {
     let mut cluster = three(1);
     let tickets = cluster.propose(0, 5);
     cluster.settle();
-    assert!(tickets.iter().all(|ticket| cluster.outcomes[ticket] == Outcome::Applied));
+    assert!(tickets.iter().all(|ticket| cluster.outcomes[ticket] == ProposalOutcome::Applied));
     // Followers learn of the commit with the next heartbeat.
     cluster.run(3);
     for at in 0..3 {
@@ -60,20 +60,20 @@ fn a_majority_is_enough_and_a_minority_is_not() {
     cluster.isolate(2);
     let ticket = cluster.propose(0, 1)[0];
     cluster.settle();
-    assert_eq!(cluster.outcomes[&ticket], Outcome::Applied);
+    assert_eq!(cluster.outcomes[&ticket], ProposalOutcome::Applied);
     cluster.isolate(1);
     let ticket = cluster.propose(0, 1)[0];
     cluster.settle();
     assert!(!cluster.outcomes.contains_key(&ticket));
-    // Without a majority the leader resigns, and its proposal's fate stays open.
+    // Without a majority the leader steps down, and its proposal stays pending.
     cluster.run(30);
     assert_eq!(cluster.leader(), None);
     assert!(!cluster.outcomes.contains_key(&ticket));
     cluster.check_end();
-    assert_eq!(cluster.outcomes[&ticket], Outcome::Applied);
+    assert_eq!(cluster.outcomes[&ticket], ProposalOutcome::Applied);
 }
 
-// Goal: a proposal that lost its place is reported as such, once, and is applied nowhere.
+// Goal: a superseded proposal is reported exactly once and is never applied.
 #[test]
 fn proposals_of_a_deposed_leader_are_superseded() {
     let mut cluster = three(3);
@@ -84,11 +84,11 @@ fn proposals_of_a_deposed_leader_are_superseded() {
     assert_ne!(new, 0);
     let kept = cluster.propose(new, 5);
     cluster.settle();
-    assert!(kept.iter().all(|ticket| cluster.outcomes[ticket] == Outcome::Applied));
+    assert!(kept.iter().all(|ticket| cluster.outcomes[ticket] == ProposalOutcome::Applied));
     assert!(lost.iter().all(|ticket| !cluster.outcomes.contains_key(ticket)));
     cluster.cut.clear();
     cluster.run(40);
-    assert!(lost.iter().all(|ticket| cluster.outcomes[ticket] == Outcome::Superseded));
+    assert!(lost.iter().all(|ticket| cluster.outcomes[ticket] == ProposalOutcome::Superseded));
     cluster.check_end();
 }
 
@@ -101,7 +101,7 @@ fn a_deposed_leader_that_resigned_refuses() {
     assert_ne!(cluster.group(0).status().role, Role::Leader);
     assert_eq!(cluster.reads_served, 0, "no majority, no read");
     let ticket = cluster.propose(0, 1)[0];
-    assert_eq!(cluster.outcomes[&ticket], Outcome::Refused);
+    assert_eq!(cluster.outcomes[&ticket], ProposalOutcome::Refused);
     cluster.check_end();
 }
 
@@ -112,12 +112,12 @@ fn leadership_is_handed_over() {
     cluster.run(3);
     cluster.step(0, Input::TransferLeader(ReplicaId::new(3).unwrap()));
     let during = cluster.propose(0, 1)[0];
-    assert_eq!(cluster.outcomes[&during], Outcome::Refused);
+    assert_eq!(cluster.outcomes[&during], ProposalOutcome::Refused);
     cluster.settle();
     assert_eq!(cluster.leader(), Some(2));
     let after = cluster.propose(2, 1)[0];
     cluster.settle();
-    assert_eq!(cluster.outcomes[&after], Outcome::Applied);
+    assert_eq!(cluster.outcomes[&after], ProposalOutcome::Applied);
     cluster.check_end();
 }
 
@@ -135,7 +135,7 @@ fn one_round_answers_all_waiting_reads() {
     cluster.check_end();
 }
 
-// Goal: a follower that was away for longer than memory lasts catches up from the leader's log.
+// Goal: a follower that needs evicted entries catches up from the leader's log on disk.
 #[test]
 fn a_follower_far_behind_is_fed_from_the_log() {
     let mut cluster = Cluster::new(3, 7, |config| config.cache_bytes_max = 1000);

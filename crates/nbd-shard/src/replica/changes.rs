@@ -1,11 +1,11 @@
-//! When a change of the members is answered.
+//! Replies to membership changes.
 
 use crate::event::{Actions, Answer};
 use crate::replica::ShardReplica;
 
 impl<R> ShardReplica<R> {
-    /// Answers changes of the members once a majority of the voters knows that they are committed.
-    /// Whoever gets the answer may take a replica away for good, the leader included.
+    /// Replies to membership changes once a majority of voters knows that they are committed. The
+    /// caller may then permanently shut down any one replica, including the leader.
     pub(super) fn answer_changes(&mut self, actions: &mut Actions<R>) {
         if self.settling.is_empty() {
             return;

@@ -1,16 +1,16 @@
-//! A replica whose data directory is older than what the replica has acknowledged.
+//! Handles a replica whose data directory lacks entries that the replica has acknowledged.
 //!
-//! A leader's heartbeat names the last committed entry that this replica has acknowledged to the
-//! leader. The replica had stored the entry before, and committed entries never leave a log. If the
-//! log ends before this entry, the directory is an old copy, or the disk has lost what it reported
-//! as stored. No delayed, repeated or reordered message can have the same effect.
+//! A heartbeat carries the last committed entry that this replica has acknowledged. The replica had
+//! stored this entry, and committed entries are never truncated. If the log ends earlier, the
+//! directory is an old copy or the disk has lost durable writes. Delayed, duplicated or reordered
+//! messages cannot cause this.
 //!
-//! Such a replica may have forgotten votes as well. So it neither votes nor acknowledges any more,
-//! and joins its group again under a new id.
+//! Such a replica may also have lost votes. It stops voting and acknowledging, and rejoins its
+//! group under a new id.
 //!
-//! If another leader was elected while the replica was away, no heartbeat shows the loss. The
-//! replica then goes on under its id. Once the new leader has committed an entry, a majority
-//! without this replica has all committed data and votes in no earlier term.
+//! If a new leader was elected while the replica was offline, no heartbeat reveals the loss, and
+//! the replica keeps its id. Once the new leader has committed an entry, a majority without this
+//! replica has all committed data. That majority never votes in an earlier term.
 
 use nbd_model::{LogIndex, ReplicaId};
 
@@ -18,28 +18,28 @@ use super::ShardReplica;
 use crate::event::Actions;
 use crate::limits::{SILENCES_MAX, SILENT_TICKS};
 
-/// The other one of two voters, which has all entries that this replica has lost.
+/// The other voter in a group of two, which has all entries that this replica has lost.
 ///
-/// An old copy may remember more voters than there are. One that was removed since, and does not
-/// know, would vote with this replica, and they would elect a leader that lacks committed entries.
-/// So this replica talks to the other voter only, until it has those entries again.
+/// An old data directory may list a voter that was removed since and is unaware of its removal.
+/// Together, the two could elect a leader that lacks committed entries. This replica therefore
+/// sends messages only to the trusted voter until it has recovered the entries.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Reliance {
-    on: ReplicaId,
+pub(super) struct TrustedVoter {
+    replica: ReplicaId,
     /// The last entry known to be lost.
     until: LogIndex,
 }
 
-/// What the replica knows about the age of its data directory.
+/// Whether the replica's data directory is known to lack acknowledged entries.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Memory {
+pub(super) enum DataState {
     /// Nothing is known to be missing.
-    Whole,
-    /// One of two voters lacks entries. It is silent for so many ticks, until its leader has
-    /// stepped down. Whoever leads next sends the entries again. A leader that stood still may need
-    /// longer, so there are several silences, each twice as long.
+    Intact,
+    /// This replica is one of two voters and lacks entries. It stays silent for `ticks`, so that
+    /// the leader steps down and the next leader resends the entries. A stalled leader may take
+    /// longer, so the silence repeats with doubled length.
     SilentFor { ticks: u32, silences: u32 },
-    /// Entries are missing, and the replica is silent for good.
+    /// Entries are missing, and the replica stays silent permanently.
     Outdated,
 }
 
@@ -48,24 +48,24 @@ impl<R> ShardReplica<R> {
     /// id.
     #[must_use]
     pub const fn is_outdated(&self) -> bool {
-        matches!(self.memory, Memory::Outdated)
+        matches!(self.data_state, DataState::Outdated)
     }
 
     /// Whether the replica takes no part in its group because it may have forgotten votes.
     pub(super) const fn is_silent(&self) -> bool {
-        matches!(self.memory, Memory::Outdated | Memory::SilentFor { ticks: 1.., .. })
+        matches!(self.data_state, DataState::Outdated | DataState::SilentFor { ticks: 1.., .. })
     }
 
     /// Counts a tick in which the replica was silent.
-    pub(super) const fn stay_silent(&mut self) {
-        if let Memory::SilentFor { ticks, .. } = &mut self.memory {
+    pub(super) const fn tick_silence(&mut self) {
+        if let DataState::SilentFor { ticks, .. } = &mut self.data_state {
             *ticks = ticks.saturating_sub(1);
         }
     }
 
-    /// Draws conclusions from a heartbeat that names an entry beyond the end of the log.
-    /// `only_other_voter` is the leader, if it says so. Leaders of earlier versions do not.
-    pub(super) fn note_missing(
+    /// Handles a heartbeat whose commit index is beyond the end of the log. `only_other_voter` is
+    /// the leader if it reports a group of two voters; earlier versions never report this.
+    pub(super) fn handle_lost_entries(
         &mut self,
         acknowledged: LogIndex,
         log_ends: u64,
@@ -73,22 +73,23 @@ impl<R> ShardReplica<R> {
     ) {
         let is_voter = self.group.brief().voter;
         let remembers_two = self.group.status().membership.voters().len() == 2;
-        // Every majority of two voters includes the other one, which has forgotten nothing. So this
-        // replica may keep its id. It must, because the group cannot remove it without its vote.
-        // A leader that is still there after all silences has more voters than this replica knows.
-        let silences = match self.memory {
-            Memory::Whole => 0,
-            Memory::SilentFor { silences, .. } => silences,
-            Memory::Outdated => SILENCES_MAX,
+        // With two voters, every majority includes the intact one, so this replica may keep its id.
+        // It also has to, because the group cannot remove it without its vote. A leader that
+        // survives all silences has more voters than this replica knows.
+        let silences = match self.data_state {
+            DataState::Intact => 0,
+            DataState::SilentFor { silences, .. } => silences,
+            DataState::Outdated => SILENCES_MAX,
         };
         let is_one_of_two = is_voter && (remembers_two || only_other_voter.is_some());
-        self.reliance = only_other_voter.map(|on| Reliance { on, until: acknowledged });
-        self.memory = if is_one_of_two && silences < SILENCES_MAX {
-            Memory::SilentFor { ticks: SILENT_TICKS << silences, silences: silences + 1 }
+        self.trusted_voter =
+            only_other_voter.map(|replica| TrustedVoter { replica, until: acknowledged });
+        self.data_state = if is_one_of_two && silences < SILENCES_MAX {
+            DataState::SilentFor { ticks: SILENT_TICKS << silences, silences: silences + 1 }
         } else {
-            Memory::Outdated
+            DataState::Outdated
         };
-        // Votes and acknowledgements that wait for the disk.
+        // Drop votes and acknowledgements that are waiting for the disk.
         self.outstanding.iter_mut().for_each(|(_, messages)| messages.clear());
         tracing::warn!(
             shard = %self.shard, %acknowledged, log_ends,
@@ -97,13 +98,13 @@ impl<R> ShardReplica<R> {
         );
     }
 
-    /// Keeps back messages that only the other voter may get.
-    pub(super) fn rely_on_other_voter(&mut self, actions: &mut Actions<R>) {
-        let Some(Reliance { on, until }) = self.reliance else { return };
+    /// Drops messages to all peers except the trusted voter, until the lost entries are recovered.
+    pub(super) fn restrict_to_trusted_voter(&mut self, actions: &mut Actions<R>) {
+        let Some(TrustedVoter { replica, until }) = self.trusted_voter else { return };
         if self.writer.applied() >= until {
-            self.reliance = None;
+            self.trusted_voter = None;
         } else {
-            actions.send.retain(|message| message.to == on);
+            actions.send.retain(|message| message.to == replica);
         }
     }
 }

@@ -1,8 +1,8 @@
 //! How much of the log a replica keeps for followers that lag.
 //!
-//! Nothing is kept for a group of one member. A leader keeps what each of its followers lacks, also
-//! the one that copies a snapshot: once that is installed, the log behind it must be there. All of
-//! this lasts until a write needs the space in the node's log.
+//! A group with one member retains nothing. A leader retains the entries that its followers lack. A
+//! resyncing follower needs all entries after its snapshot. The node's log evicts retained entries
+//! when a write needs the space.
 
 use std::collections::BTreeMap;
 
@@ -13,36 +13,36 @@ use super::ShardReplica;
 use crate::event::Actions;
 use crate::limits::COPY_SILENT_MAX;
 
-/// The followers that copy a snapshot.
+/// The followers that are copying a snapshot.
 #[derive(Debug, Default)]
-pub(super) struct Copying(BTreeMap<ReplicaId, CopyingFollower>);
+pub(super) struct ResyncingFollowers(BTreeMap<ReplicaId, ResyncingFollower>);
 
 #[derive(Debug)]
-struct CopyingFollower {
+struct ResyncingFollower {
     /// The last entry that the snapshot covers.
     upto: LogIndex,
-    heard: Timestamp,
+    last_contact: Timestamp,
 }
 
-impl Copying {
-    /// A follower copies a snapshot that covers entries up to `upto`.
+impl ResyncingFollowers {
+    /// Records that a follower has started to copy a snapshot of the entries up to `upto`.
     pub(super) fn begin(&mut self, now: Timestamp, peer: ReplicaId, upto: LogIndex) {
-        self.0.insert(peer, CopyingFollower { upto, heard: now });
+        self.0.insert(peer, ResyncingFollower { upto, last_contact: now });
     }
 
     /// The index above which an active follower lacks entries, or will lack them once its snapshot
     /// is installed.
-    fn lack_above(&mut self, now: Timestamp, leader: &Status) -> Option<LogIndex> {
+    fn needed_above(&mut self, now: Timestamp, leader: &Status) -> Option<LogIndex> {
         self.0.retain(|id, copy| {
             let Some(peer) = leader.peers.iter().find(|peer| peer.replica == *id) else {
                 return false;
             };
             if peer.active {
-                copy.heard = now;
+                copy.last_contact = now;
             }
-            peer.matched < copy.upto && now < copy.heard.after(COPY_SILENT_MAX)
+            peer.matched < copy.upto && now < copy.last_contact.after(COPY_SILENT_MAX)
         });
-        // The log cannot help the others.
+        // Retaining entries does not help followers that are inactive or need a snapshot.
         let fed_by_log = |peer: &&PeerStatus| peer.active && peer.matched >= leader.compacted;
         let fed_by_log = leader.peers.iter().filter(fed_by_log).map(|peer| peer.matched);
         fed_by_log.chain(self.0.values().map(|copy| copy.upto)).min()
@@ -50,15 +50,14 @@ impl Copying {
 }
 
 impl<R> ShardReplica<R> {
-    /// Forgets entries that a checkpoint covers and that are not worth keeping: they are too old,
-    /// or one of them cannot be read.
-    pub(super) fn review_retention(&mut self, now: Timestamp, actions: &mut Actions<R>) {
+    /// Compacts checkpointed entries that are too old to retain, or up to an unreadable entry.
+    pub(super) fn update_retention(&mut self, now: Timestamp, actions: &mut Actions<R>) {
         let status = self.group.status();
         let bytes = if status.membership.is_alone() { 0 } else { self.retention_bytes };
-        let lacked = self.copying.lack_above(now, &status);
-        let mut above = self.places.keep_above(self.checkpointed, bytes, lacked);
+        let needed_above = self.resyncing.needed_above(now, &status);
+        let mut above = self.locations.keep_above(self.checkpointed, bytes, needed_above);
         if let Some(first) = self.first_kept {
-            // The node's log needed the room.
+            // The node's log may have evicted entries to free space.
             above = above.max(LogIndex(first.0.saturating_sub(1)).min(self.checkpointed));
         }
         if self.unreadable <= self.checkpointed {
@@ -68,7 +67,7 @@ impl<R> ShardReplica<R> {
         if above <= status.compacted {
             return;
         }
-        self.places.forget_through(above);
+        self.locations.forget_through(above);
         actions.keep_above = Some(above);
         self.step_group(now, Input::Compacted(above), actions);
     }

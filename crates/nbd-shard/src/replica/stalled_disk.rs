@@ -1,31 +1,39 @@
-//! When a leader hands leadership over because of its own disk.
+//! Transfers leadership away from a leader whose disk is hung or slow.
 //!
-//! A replica applies an entry only after its own disk has stored it. A leader whose disk hangs
-//! therefore answers no write, even while the other replicas store every entry. Such a leader still
-//! sends heartbeats, so nobody else stands for election.
+//! A replica applies an entry only after its own disk has stored it. A leader with a hung disk
+//! therefore answers no write, even if the other replicas store every entry. It still sends
+//! heartbeats, so no election starts.
 //!
-//! The leader times its own log writes, and compares its disk with the others: an entry that is
-//! committed before this disk has it was stored by a majority without this disk. The first two
-//! rules follow. None applies to a cluster in which all disks are slow.
+//! The leader times its log writes and compares its disk with the others. If an entry commits
+//! before it is durable locally, a majority has stored it without this disk. There are three rules.
+//! None applies if all disks are slow.
 //!
-//! - **The disk hangs.** One write waits for [`STALL_TICKS`]. Meanwhile the leader proposes an
-//!   empty entry, and a majority stores it promptly. Without that entry, a hanging disk under all
-//!   replicas would look the same: the others may have stored the waiting write just before the
-//!   disk hung. A checkpoint can keep a busy disk from storing log writes for seconds, on one
-//!   replica after the other. So after each hand-over by this rule, the replica waits twice as long
-//!   the next time. An hour without one ends that.
-//! - **The disk is much slower.** Of the writes in [`WINDOW_TICKS`], three quarters were slow by
-//!   the rule in [`Write::is_slow`]. Only leaders answer reads, so leading itself can make a disk
-//!   slow, and the next leader's disk after it. Leadership must not go round for that reason: after
-//!   a hand-over by this rule, a replica follows the rule again only after [`REST_TICKS_MIN`], and
-//!   after twice as long each time.
-//! - **Reads hang.** Clients' reads wait for this disk, and none has ended for [`STALL_TICKS`]. The
-//!   leader's writes may work, or there may be none. Only leaders answer reads, so nobody knows
-//!   whether the reads of another replica would hang as well. So the leader proposes an empty entry
-//!   as in the first rule, and waits longer each time.
+//! # The disk hangs
 //!
-//! Time is counted in ticks. A process that was stopped, or that gets no processor, has few ticks,
-//! and does not mistake its own pause for that of its disk.
+//! A write has waited for [`STALL_TICKS`], and meanwhile a majority has promptly stored an empty
+//! *probe* entry. The probe rules out that all disks hung just after the others stored the write.
+//!
+//! Checkpoints can stall a busy disk for seconds, on one replica after another. Each transfer
+//! therefore doubles the replica's stall timeout. An hour without a transfer resets the timeout.
+//!
+//! # The disk is much slower
+//!
+//! Three quarters of the writes in [`WINDOW_TICKS`] were slow according to [`TimedWrite::is_slow`].
+//!
+//! Only leaders serve reads, so leading can itself make a disk slow. To keep leadership from
+//! rotating, each transfer disables this rule for a cooldown. The cooldown starts at
+//! [`COOLDOWN_TICKS_MIN`] and doubles each time.
+//!
+//! # Reads hang
+//!
+//! Client reads are waiting, and none has completed for [`STALL_TICKS`]. Writes may still work.
+//! Followers serve no reads, so it is unknown whether their reads would hang too. The leader
+//! therefore uses the probe and the growing timeout of the first rule.
+//!
+//! # Time
+//!
+//! All times are counted in ticks. A stopped or starved process gets few ticks, so it does not
+//! mistake its own pause for a disk stall.
 
 use bytes::Bytes;
 use nbd_consensus::{Input, PeerStatus, Proposal, Timestamp};
@@ -35,22 +43,22 @@ use nbd_planted::{Fault, is_planted};
 use super::ShardReplica;
 use crate::event::Actions;
 use crate::limits::{
-    ASK_TICKS, CALM_TICKS, PROMPT_TICKS, REST_TICKS_MAX, REST_TICKS_MIN, SLOW_FACTOR, SLOW_TICKS,
-    STALL_TICKS, STALL_TICKS_MAX, WINDOW_TICKS, WINDOW_WRITES_MIN,
+    COOLDOWN_TICKS_MAX, COOLDOWN_TICKS_MIN, PROBE_LEAD_TICKS, PROBE_TIMEOUT_TICKS, SLOW_FACTOR,
+    SLOW_TICKS, STALL_RESET_TICKS, STALL_TICKS, STALL_TICKS_MAX, WINDOW_TICKS, WINDOW_WRITES_MIN,
 };
 
 /// What a leader should do because of its disk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Advice {
+enum DiskAction {
     /// Propose an empty entry, to see whether the other disks store it.
-    AskOthers,
-    /// Hand leadership over.
-    HandOver(Reason),
+    ProbePeers,
+    /// Transfer leadership to another voter.
+    TransferLeadership(DiskProblem),
 }
 
 /// What is wrong with the leader's disk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Reason {
+enum DiskProblem {
     Hangs,
     Slow,
     ReadsHang,
@@ -58,62 +66,62 @@ enum Reason {
 
 /// The empty entry that shows whether the other disks work.
 #[derive(Debug)]
-struct Question {
-    /// Ticks of the wait at which the entry was proposed.
+struct Probe {
+    /// The stall timer's tick count when the entry was proposed.
     since: u32,
-    /// The entry, once it is in the log. A leader that hands over refuses proposals.
+    /// The entry's index, once it is logged. A leader rejects proposals during a transfer.
     entry: Option<LogIndex>,
-    /// Whether a majority stored the entry within [`PROMPT_TICKS`].
-    answered: bool,
+    /// Whether a majority stored the entry within [`PROBE_TIMEOUT_TICKS`].
+    succeeded: bool,
 }
 
-/// Something that waits for this disk.
+/// Times a write or reads that are waiting for this disk.
 #[derive(Debug)]
-struct Wait {
+struct StallTimer {
     ticks: u32,
-    question: Option<Question>,
-    /// Ticks after which leadership is handed over.
-    patience: u32,
-    /// Whether leadership was to be handed over because of this.
-    gave_up: bool,
+    probe: Option<Probe>,
+    /// Ticks after which leadership is transferred.
+    stall_timeout: u32,
+    /// Whether this stall has triggered a transfer attempt.
+    triggered_transfer: bool,
 }
 
-impl Wait {
-    const fn new(patience: u32) -> Self {
-        Self { ticks: 0, question: None, patience, gave_up: false }
+impl StallTimer {
+    const fn new(stall_timeout: u32) -> Self {
+        Self { ticks: 0, probe: None, stall_timeout, triggered_transfer: false }
     }
 
-    /// Notes an entry that is handed to the log.
+    /// Records a new log write. The first write after the start of a probe contains the probe.
     fn logged(&mut self, last: LogIndex) {
-        if let Some(question) = &mut self.question {
-            question.entry.get_or_insert(last);
+        if let Some(probe) = &mut self.probe {
+            probe.entry.get_or_insert(last);
         }
     }
 
-    /// What to do after a tick if only this disk is to blame.
-    fn judge(&mut self, committed: LogIndex, reason: Reason) -> Option<Advice> {
-        if self.ticks < self.patience - ASK_TICKS {
+    /// Starts a probe shortly before the timeout, and requests a transfer if the other disks work.
+    fn evaluate(&mut self, committed: LogIndex, reason: DiskProblem) -> Option<DiskAction> {
+        if self.ticks < self.stall_timeout - PROBE_LEAD_TICKS {
             return None;
         }
-        let Some(question) = &mut self.question else {
-            self.question = Some(Question { since: self.ticks, entry: None, answered: false });
-            return Some(Advice::AskOthers);
+        let Some(probe) = &mut self.probe else {
+            self.probe = Some(Probe { since: self.ticks, entry: None, succeeded: false });
+            return Some(DiskAction::ProbePeers);
         };
-        let elapsed = self.ticks - question.since;
-        if question.answered {
-            if elapsed < ASK_TICKS {
+        let elapsed = self.ticks - probe.since;
+        if probe.succeeded {
+            if elapsed < PROBE_LEAD_TICKS {
                 return None;
             }
-            // If nobody takes over, the next attempt begins with the next question.
-            self.question = None;
-            self.gave_up = true;
-            return Some(Advice::HandOver(reason));
+            // If the transfer fails, the next attempt starts with a new probe.
+            self.probe = None;
+            self.triggered_transfer = true;
+            return Some(DiskAction::TransferLeadership(reason));
         }
-        match question.entry {
+        match probe.entry {
             Some(entry) if committed < entry => {}
-            Some(_) if elapsed <= PROMPT_TICKS => question.answered = true,
-            // Answered late, or refused: the next tick asks again.
-            _ => self.question = None,
+            Some(_) if elapsed <= PROBE_TIMEOUT_TICKS => probe.succeeded = true,
+            // The probe was late or rejected, so the next tick starts a new one.
+            _ => self.probe = None,
         }
         None
     }
@@ -121,36 +129,36 @@ impl Wait {
 
 /// A log write that is being timed.
 #[derive(Debug)]
-struct Write {
-    /// Its last entry.
+struct TimedWrite {
+    /// The last entry of the write.
     last: LogIndex,
-    /// From when the write was handed to the log.
-    wait: Wait,
+    /// Started when the write was submitted to the log.
+    timer: StallTimer,
     /// Ticks until a majority had stored the write without this disk.
-    others: Option<u32>,
+    majority_ticks: Option<u32>,
 }
 
-impl Write {
-    fn tick(&mut self, committed: LogIndex) -> Option<Advice> {
-        self.wait.ticks = self.wait.ticks.saturating_add(1);
-        if self.others.is_none() && committed >= self.last {
-            self.others = Some(self.wait.ticks);
+impl TimedWrite {
+    fn tick(&mut self, committed: LogIndex) -> Option<DiskAction> {
+        self.timer.ticks = self.timer.ticks.saturating_add(1);
+        if self.majority_ticks.is_none() && committed >= self.last {
+            self.majority_ticks = Some(self.timer.ticks);
         }
-        self.others?;
-        self.wait.judge(committed, Reason::Hangs)
+        self.majority_ticks?;
+        self.timer.evaluate(committed, DiskProblem::Hangs)
     }
 
     /// Whether this disk took long, and much longer than the others.
     fn is_slow(&self) -> bool {
-        let ticks = self.wait.ticks;
-        let much_slower = |others: u32| ticks >= SLOW_FACTOR.saturating_mul(others);
-        ticks >= SLOW_TICKS && self.others.is_some_and(much_slower)
+        let ticks = self.timer.ticks;
+        let much_slower = |majority_ticks: u32| ticks >= SLOW_FACTOR.saturating_mul(majority_ticks);
+        ticks >= SLOW_TICKS && self.majority_ticks.is_some_and(much_slower)
     }
 }
 
-/// Timed writes since the last verdict.
+/// Statistics of the writes since the last evaluation.
 #[derive(Debug, Default)]
-struct Window {
+struct WriteStats {
     ticks: u32,
     writes: u32,
     slow: u32,
@@ -158,171 +166,181 @@ struct Window {
 
 /// Compares the disk of a leader with those of the others.
 #[derive(Debug)]
-pub(super) struct DiskWatch {
-    /// One write at a time. The next one is timed once this one is stored.
-    write: Option<Write>,
-    /// From when the last read ended, if any waits.
-    reads: Option<Wait>,
-    /// Whether reads waited since the last tick, and none ended.
-    reads_stand_still: bool,
-    window: Window,
-    /// Ticks for which the next write may wait, and ticks since that time was last doubled.
-    patience: u32,
-    calm: u32,
-    /// Ticks for which a slow disk is no reason to hand over, and the next such time.
-    rest: u32,
-    next_rest: u32,
-    /// Attempts to hand over, so that each one asks another replica.
+pub(super) struct DiskMonitor {
+    /// Only one write is timed at a time.
+    write: Option<TimedWrite>,
+    /// The time since a read last completed, while reads are waiting.
+    reads: Option<StallTimer>,
+    /// Whether reads are waiting and none has completed since the last tick.
+    reads_stalled: bool,
+    window: WriteStats,
+    /// The stall timeout for the next timer, in ticks.
+    stall_timeout: u32,
+    ticks_since_stall: u32,
+    /// Remaining ticks during which a slow disk triggers no transfer.
+    cooldown: u32,
+    next_cooldown: u32,
+    /// The number of transfer attempts, used to rotate through the targets.
     attempts: usize,
 }
 
-impl DiskWatch {
+impl DiskMonitor {
     pub(super) fn new() -> Self {
         Self {
             write: None,
             reads: None,
-            reads_stand_still: false,
-            window: Window::default(),
-            patience: STALL_TICKS,
-            calm: 0,
-            rest: 0,
-            next_rest: REST_TICKS_MIN,
+            reads_stalled: false,
+            window: WriteStats::default(),
+            stall_timeout: STALL_TICKS,
+            ticks_since_stall: 0,
+            cooldown: 0,
+            next_cooldown: COOLDOWN_TICKS_MIN,
             attempts: 0,
         }
     }
 
-    /// A leader handed entries up to `last` to its log.
-    pub(super) fn began(&mut self, last: LogIndex) {
+    /// Records that the leader submitted entries up to `last` to its log.
+    pub(super) fn write_started(&mut self, last: LogIndex) {
         if let Some(reads) = &mut self.reads {
             reads.logged(last);
         }
         if let Some(write) = &mut self.write {
-            write.wait.logged(last);
+            write.timer.logged(last);
         } else {
-            let wait = self.begin_wait();
-            self.write = Some(Write { last, wait, others: None });
+            let timer = self.start_timer();
+            self.write = Some(TimedWrite { last, timer, majority_ticks: None });
         }
     }
 
-    /// Clients' reads wait for the disk, and none has ended since the last tick.
-    pub(super) const fn reads_stand_still(&mut self) {
-        self.reads_stand_still = true;
+    /// Records that client reads are waiting and none has completed since the last tick.
+    pub(super) const fn reads_stalled(&mut self) {
+        self.reads_stalled = true;
     }
 
-    const fn begin_wait(&mut self) -> Wait {
-        if self.calm >= CALM_TICKS {
-            self.patience = STALL_TICKS;
+    const fn start_timer(&mut self) -> StallTimer {
+        if self.ticks_since_stall >= STALL_RESET_TICKS {
+            self.stall_timeout = STALL_TICKS;
         }
-        Wait::new(self.patience)
+        StallTimer::new(self.stall_timeout)
     }
 
-    /// The disk stored entries up to `last`.
-    pub(super) fn stored(&mut self, last: LogIndex) {
+    /// Records that the disk stored entries up to `last`.
+    pub(super) fn write_completed(&mut self, last: LogIndex) {
         if let Some(write) = self.write.take_if(|write| write.last <= last) {
             self.window.writes += 1;
             self.window.slow += u32::from(write.is_slow());
-            self.ended(&write.wait);
+            self.finish_timer(&write.timer);
         }
     }
 
-    /// Something no longer waits, or is timed no longer.
-    fn ended(&mut self, wait: &Wait) {
-        if wait.gave_up {
-            self.patience = (self.patience * 2).min(STALL_TICKS_MAX);
-            self.calm = 0;
+    /// Doubles the stall timeout if the finished timer triggered a transfer attempt.
+    fn finish_timer(&mut self, timer: &StallTimer) {
+        if timer.triggered_transfer {
+            self.stall_timeout = (self.stall_timeout * 2).min(STALL_TICKS_MAX);
+            self.ticks_since_stall = 0;
         }
     }
 
-    const fn count(&mut self) {
-        self.rest = self.rest.saturating_sub(1);
-        self.calm = self.calm.saturating_add(1);
+    const fn advance_counters(&mut self) {
+        self.cooldown = self.cooldown.saturating_sub(1);
+        self.ticks_since_stall = self.ticks_since_stall.saturating_add(1);
     }
 
     /// A tick passed while this replica does not lead.
     fn tick_idle(&mut self) {
-        self.count();
-        self.reads_stand_still = false;
-        let (write, reads) = (self.write.take().map(|write| write.wait), self.reads.take());
-        // Both may wait for the same disk.
-        if let Some(wait) = write.into_iter().chain(reads).max_by_key(|wait| wait.gave_up) {
-            self.ended(&wait);
+        self.advance_counters();
+        self.reads_stalled = false;
+        let (write, reads) = (self.write.take().map(|write| write.timer), self.reads.take());
+        // Both timers may stem from the same stall, so double the timeout only once.
+        if let Some(timer) =
+            write.into_iter().chain(reads).max_by_key(|timer| timer.triggered_transfer)
+        {
+            self.finish_timer(&timer);
         }
-        self.window = Window::default();
+        self.window = WriteStats::default();
     }
 
     /// A tick passed while this replica leads.
-    fn tick(&mut self, committed: LogIndex) -> Option<Advice> {
-        self.count();
+    fn tick(&mut self, committed: LogIndex) -> Option<DiskAction> {
+        self.advance_counters();
         self.window.ticks = self.window.ticks.saturating_add(1);
-        if let Some(advice) = self.write.as_mut().and_then(|write| write.tick(committed)) {
-            return Some(advice);
+        if let Some(action) = self.write.as_mut().and_then(|write| write.tick(committed)) {
+            return Some(action);
         }
-        if let Some(advice) = self.tick_reads(committed) {
-            return Some(advice);
+        if let Some(action) = self.tick_reads(committed) {
+            return Some(action);
         }
         if self.window.ticks < WINDOW_TICKS || self.window.writes < WINDOW_WRITES_MIN {
             return None;
         }
-        let Window { writes, slow, .. } = std::mem::take(&mut self.window);
-        if u64::from(slow) * 4 < u64::from(writes) * 3 || self.rest > 0 {
+        let WriteStats { writes, slow, .. } = std::mem::take(&mut self.window);
+        if u64::from(slow) * 4 < u64::from(writes) * 3 || self.cooldown > 0 {
             return None;
         }
-        self.rest = self.next_rest;
-        self.next_rest = (self.next_rest * 2).min(REST_TICKS_MAX);
-        Some(Advice::HandOver(Reason::Slow))
+        self.cooldown = self.next_cooldown;
+        self.next_cooldown = (self.next_cooldown * 2).min(COOLDOWN_TICKS_MAX);
+        Some(DiskAction::TransferLeadership(DiskProblem::Slow))
     }
 
-    fn tick_reads(&mut self, committed: LogIndex) -> Option<Advice> {
-        if !std::mem::take(&mut self.reads_stand_still) {
-            if let Some(wait) = self.reads.take() {
-                self.ended(&wait);
+    fn tick_reads(&mut self, committed: LogIndex) -> Option<DiskAction> {
+        if !std::mem::take(&mut self.reads_stalled) {
+            if let Some(timer) = self.reads.take() {
+                self.finish_timer(&timer);
             }
             return None;
         }
-        let mut wait = self.reads.take().unwrap_or_else(|| self.begin_wait());
-        wait.ticks = wait.ticks.saturating_add(1);
-        self.reads.insert(wait).judge(committed, Reason::ReadsHang)
+        let mut timer = self.reads.take().unwrap_or_else(|| self.start_timer());
+        timer.ticks = timer.ticks.saturating_add(1);
+        self.reads.insert(timer).evaluate(committed, DiskProblem::ReadsHang)
     }
 }
 
 impl<R> ShardReplica<R> {
-    /// Notes a tick, and hands leadership over if clients wait for this disk only.
-    pub(super) fn watch_disk(&mut self, now: Timestamp, actions: &mut Actions<R>) {
+    /// Handles a tick, and transfers leadership if only this replica's disk delays clients.
+    pub(super) fn monitor_disk(&mut self, now: Timestamp, actions: &mut Actions<R>) {
         if !self.leads() || is_planted(Fault::HungLeaderStays) {
             self.disk.tick_idle();
             return;
         }
         match self.disk.tick(self.group.brief().committed) {
             None => {}
-            // There is nobody to ask.
-            Some(Advice::AskOthers) if self.group.status().membership.is_alone() => {}
-            Some(Advice::AskOthers) => {
+            // A single member has no other disks to probe.
+            Some(DiskAction::ProbePeers) if self.group.status().membership.is_alone() => {}
+            Some(DiskAction::ProbePeers) => {
                 let proposal = Proposal { ticket: self.ticket(), data: Bytes::new() };
                 self.step_group(now, Input::Propose(vec![proposal]), actions);
             }
-            Some(Advice::HandOver(reason)) => self.hand_over(now, reason, actions),
+            Some(DiskAction::TransferLeadership(reason)) => {
+                self.transfer_leadership(now, reason, actions)
+            }
         }
     }
 
-    /// Asks a voter to lead that has every committed entry, another one at each attempt.
-    fn hand_over(&mut self, now: Timestamp, reason: Reason, actions: &mut Actions<R>) {
+    /// Transfers leadership to a voter with all committed entries. Attempts rotate through them.
+    fn transfer_leadership(
+        &mut self,
+        now: Timestamp,
+        reason: DiskProblem,
+        actions: &mut Actions<R>,
+    ) {
         let status = self.group.status();
-        let able =
+        let eligible =
             |peer: &&PeerStatus| peer.active && !peer.learner && peer.matched >= status.committed;
-        let able: Vec<_> = status.peers.iter().filter(able).map(|peer| peer.replica).collect();
-        let Some(turn) = self.disk.attempts.checked_rem(able.len()) else { return };
+        let eligible: Vec<_> =
+            status.peers.iter().filter(eligible).map(|peer| peer.replica).collect();
+        let Some(target) = self.disk.attempts.checked_rem(eligible.len()) else { return };
         self.disk.attempts += 1;
-        let (shard, to) = (self.shard, able[turn]);
+        let (shard, to) = (self.shard, eligible[target]);
         match reason {
-            Reason::Hangs => tracing::warn!(
-                %shard, %to, "leadership is handed over: the leader's disk hangs, the others work"
+            DiskProblem::Hangs => tracing::warn!(
+                %shard, %to, "transferring leadership: the leader's disk hangs, the others work"
             ),
-            Reason::Slow => tracing::warn!(
+            DiskProblem::Slow => tracing::warn!(
                 %shard, %to,
-                "leadership is handed over: the leader's disk is much slower than the others"
+                "transferring leadership: the leader's disk is much slower than the others"
             ),
-            Reason::ReadsHang => tracing::warn!(
-                %shard, %to, "leadership is handed over: reads from the leader's disk hang"
+            DiskProblem::ReadsHang => tracing::warn!(
+                %shard, %to, "transferring leadership: reads from the leader's disk hang"
             ),
         }
         self.step_group(now, Input::TransferLeader(to), actions);

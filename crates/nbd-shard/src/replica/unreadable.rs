@@ -1,9 +1,8 @@
-//! What a leader does about entries that its log no longer delivers, such as damaged ones.
+//! Handles entries that the leader cannot read from its log, such as damaged ones.
 //!
-//! A follower that needs such an entry also needs every entry after it, so the log is of no use to
-//! that follower. Raft offers a snapshot to followers that need entries from before the beginning
-//! of the log. The log therefore begins behind the unreadable entry, as soon as a checkpoint covers
-//! it: see `retention`.
+//! A follower cannot skip an entry, so a follower that needs an unreadable entry needs a snapshot.
+//! Raft offers snapshots only for compacted entries. The leader therefore compacts past the
+//! unreadable entry as soon as a checkpoint covers it; see `retention`.
 
 use nbd_consensus::Timestamp;
 use nbd_model::LogIndex;
@@ -14,13 +13,13 @@ use crate::event::Actions;
 
 impl<R> ShardReplica<R> {
     /// Notes that the entry at `index` could not be read.
-    pub(super) fn note_unreadable(
+    pub(super) fn handle_unreadable(
         &mut self,
         now: Timestamp,
         index: LogIndex,
         actions: &mut Actions<R>,
     ) {
-        // An entry that is gone cannot be read either, and that is no damage.
+        // A compacted or already reported entry is not new damage.
         let is_gone = index <= self.unreadable.max(self.group.status().compacted);
         if is_gone || is_planted(Fault::DamagedEntryNeeded) {
             return;
@@ -28,10 +27,10 @@ impl<R> ShardReplica<R> {
         self.unreadable = index;
         tracing::warn!(
             shard = %self.shard, %index,
-            "an entry cannot be read from the log: followers that need it are offered a snapshot"
+            "log entry unreadable: followers that need it will resync"
         );
-        // Also after a restart, when the last checkpoint is not known here.
+        // This also requests a checkpoint after a restart, when `checkpointed` is still zero.
         actions.checkpoint_wanted |= index > self.checkpointed;
-        self.review_retention(now, actions);
+        self.update_retention(now, actions);
     }
 }

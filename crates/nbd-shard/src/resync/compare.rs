@@ -1,4 +1,4 @@
-//! What the digests of a resync's source and its receiver say of each other.
+//! Compares the digests of a resync's source and receiver.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -7,17 +7,17 @@ use nbd_model::LogIndex;
 use nbd_store::limits::DIGEST_CHUNKS;
 use nbd_store::{ChunkDigest, ChunkIndex, ChunkKey, RangeDigest, VolumeId};
 
-/// The chunks of the range of digests that begins with this one.
+/// The chunk indexes of the digest range that starts at `first`.
 #[must_use]
 pub const fn digest_range_from(first: ChunkIndex) -> Range<ChunkIndex> {
     first..ChunkIndex(first.0 + DIGEST_CHUNKS)
 }
 
-/// Ranges that two pages do not agree on, and where the next pages begin. `None`: all were
-/// compared.
+/// Returns the ranges on which two pages differ, and the cursor for the next pages. The cursor is
+/// `None` when all ranges were compared.
 ///
-/// Both pages begin at the same place. Each may end anywhere; an empty one says that there are no
-/// more ranges.
+/// Both pages must start at the same key, but may end anywhere. An empty page means that its side
+/// has no more ranges.
 #[must_use]
 pub fn unequal_ranges(
     theirs: &[RangeDigest],
@@ -43,36 +43,36 @@ pub fn unequal_ranges(
     (unequal, end)
 }
 
-/// What is wrong with chunks that were fetched for a snapshot at `upto`.
+/// The differences between the receiver's chunks and the source's.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub struct Unfinished {
-    /// Not as at the source.
+pub struct ChunkDifferences {
+    /// Chunks that are missing or differ from the source.
     pub differing: Vec<ChunkKey>,
-    /// There are chunks that the source does not have.
+    /// Whether the receiver has chunks that the source does not have.
     pub stale: bool,
 }
 
-/// Compares what was fetched with its source. Only what entries up to `upto` made is compared: the
-/// log that follows overwrites the rest on both sides.
+/// Compares the fetched chunks with the source. Ignores chunks that changed after `upto`, because
+/// the later log entries overwrite those changes on both sides.
 #[must_use]
 pub fn unfinished(
     volume: VolumeId,
     theirs: &[ChunkDigest],
     mine: &[ChunkDigest],
     upto: LogIndex,
-) -> Unfinished {
+) -> ChunkDifferences {
     let by_chunk = |digests: &[ChunkDigest]| -> BTreeMap<ChunkIndex, ChunkDigest> {
         digests.iter().map(|digest| (digest.chunk, *digest)).collect()
     };
     let (theirs, mine) = (by_chunk(theirs), by_chunk(mine));
-    let is_as_it_should = |their: &ChunkDigest| {
+    let is_consistent = |their: &ChunkDigest| {
         their.last_index > upto
             || mine.get(&their.chunk).is_some_and(|my| my.last_index > upto || my == their)
     };
-    let differing = theirs.values().filter(|their| !is_as_it_should(their));
+    let differing = theirs.values().filter(|their| !is_consistent(their));
     let differing = differing.map(|their| (volume, their.chunk)).collect();
     let stale = mine.values().any(|my| my.last_index <= upto && !theirs.contains_key(&my.chunk));
-    Unfinished { differing, stale }
+    ChunkDifferences { differing, stale }
 }
 
 #[cfg(test)]
@@ -105,14 +105,18 @@ mod tests {
     }
 
     #[test]
-    fn a_copy_is_finished_when_all_up_to_the_snapshot_is_alike() {
+    fn only_chunks_up_to_the_snapshot_must_match() {
         let upto = LogIndex(10);
         let theirs = [digest(0, 3, 1), digest(1, 10, 2), digest(2, 11, 3)];
         let same = unfinished(VOLUME, &theirs, &theirs[..2], upto);
-        assert_eq!(same, Unfinished::default(), "what came after the snapshot does not matter");
-        // Fetched from another source that was ahead: the log makes both alike.
+        assert_eq!(
+            same,
+            ChunkDifferences::default(),
+            "what came after the snapshot does not matter"
+        );
+        // This chunk came from a source that was further ahead. Replaying the log reconciles it.
         let ahead = [digest(0, 3, 1), digest(1, 15, 9)];
-        assert_eq!(unfinished(VOLUME, &theirs, &ahead, upto), Unfinished::default());
+        assert_eq!(unfinished(VOLUME, &theirs, &ahead, upto), ChunkDifferences::default());
         let missing = unfinished(VOLUME, &theirs, &[digest(1, 10, 2)], upto);
         assert_eq!(missing.differing, [key(0)]);
         for wrong in [digest(1, 9, 2), digest(1, 10, 7)] {

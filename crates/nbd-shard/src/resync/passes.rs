@@ -1,64 +1,64 @@
-//! Whether a copy needs another pass.
+//! Decides whether a resync needs another pass.
 //!
-//! Clients write on while a replica copies, so each pass leaves something over: what they changed
-//! meanwhile. The next pass copies that. In the end, the log behind the last snapshot takes over,
-//! and the source's log must still have all of it.
+//! Clients keep writing during a pass, and the next pass copies their changes. After the last pass,
+//! the replica catches up from the log. The source must still have all entries after the last
+//! snapshot.
 
 use std::time::Duration;
 
-/// A pass that took longer is followed by another one, if it was shorter than those before.
+/// A pass that takes longer is followed by another one, if it copied less than all earlier passes.
 const PASS_SHORT: Duration = Duration::from_secs(5);
 
-/// Large passes in a row that may cover no less than one before. Clients then write more than the
-/// replica can copy, although the source slows them down: only the log can still help.
-pub(super) const IN_VAIN_MAX: u32 = 8;
+/// Maximum consecutive large passes that do not shrink. At this point clients write faster than the
+/// replica copies, despite throttling. The replica can then only try to catch up from the log.
+pub(super) const STAGNANT_PASSES_MAX: u32 = 8;
 
-/// Whether a pass over so many bytes is shorter than one before. A little less may be chance.
+/// Whether a pass of `bytes` is clearly smaller than an earlier one. A small difference is noise.
 #[must_use]
 pub const fn is_shorter(bytes: u64, before: u64) -> bool {
     bytes < before / 4 * 3
 }
 
-/// The passes of one copy.
+/// Tracks whether the passes of one resync converge.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Passes {
+pub(super) struct PassTracker {
     /// A pass over more bytes is followed by another one.
     bytes_max: u64,
-    /// When the pass under way began.
+    /// When the current pass began.
     began: Duration,
-    /// What it covers.
+    /// The size of the current pass.
     bytes: u64,
-    /// What the shortest one so far covers.
+    /// The size of the smallest pass so far.
     shortest: u64,
-    /// Passes since then.
-    in_vain: u32,
+    /// The number of passes since the smallest one.
+    stagnant_passes: u32,
 }
 
-impl Passes {
+impl PassTracker {
     pub(super) const fn new(bytes_max: u64) -> Self {
-        Self { bytes_max, began: Duration::ZERO, bytes: 0, shortest: u64::MAX, in_vain: 0 }
+        Self { bytes_max, began: Duration::ZERO, bytes: 0, shortest: u64::MAX, stagnant_passes: 0 }
     }
 
     pub(super) const fn bytes_max(&self) -> u64 {
         self.bytes_max
     }
 
-    /// A pass over so many bytes begins.
+    /// Records the start of a pass that copies `bytes`.
     pub(super) const fn begin(&mut self, now: Duration, bytes: u64) {
         (self.began, self.bytes) = (now, bytes);
         if is_shorter(bytes, self.shortest) {
-            (self.shortest, self.in_vain) = (bytes, 0);
+            (self.shortest, self.stagnant_passes) = (bytes, 0);
         } else {
-            self.in_vain += 1;
+            self.stagnant_passes += 1;
         }
     }
 
-    /// Whether another pass is to follow the one that ends now.
+    /// Whether the pass that ends now needs a successor.
     pub(super) fn need_another(&self, now: Duration) -> bool {
         if self.bytes > self.bytes_max {
-            return self.in_vain < IN_VAIN_MAX;
+            return self.stagnant_passes < STAGNANT_PASSES_MAX;
         }
-        // Little was left over. Of a large shard, only to look at the chunks takes long.
-        now.saturating_sub(self.began) > PASS_SHORT && self.in_vain == 0
+        // Even a small pass can be slow, because scanning the chunks of a large shard takes time.
+        now.saturating_sub(self.began) > PASS_SHORT && self.stagnant_passes == 0
     }
 }

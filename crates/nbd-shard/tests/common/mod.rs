@@ -1,7 +1,6 @@
-//! Three replicas on disks in memory, driven step by step: the log and the network do what the test
-//! says, and nothing happens in between.
+//! A cluster of replicas on in-memory disks. The test drives every log write and message delivery.
 
-#![allow(clippy::unwrap_used, reason = "a test that cannot go on fails")]
+#![allow(clippy::unwrap_used, reason = "test helpers may panic")]
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -25,7 +24,7 @@ pub(crate) const SHARD: ShardId = ShardId(0);
 const TICK_NANOS: u64 = 25_000_000;
 const MIB: u64 = 1 << 20;
 
-/// Names what was asked of a replica.
+/// Identifies a request to a replica.
 pub(crate) type Tag = u32;
 
 pub(crate) struct Node {
@@ -36,7 +35,7 @@ pub(crate) struct Node {
     pub(crate) segments: Arc<SegmentPool>,
     log: LogWriter,
     log_reader: LogReader,
-    /// With the tick from which on the disk may have stored each.
+    /// Pending writes, each with the earliest tick at which it can become durable.
     pub(crate) log_writes: VecDeque<(u64, LogWrite)>,
     /// An entry that cannot be read from the log, and how often that was tried.
     pub(crate) damaged: Option<LogIndex>,
@@ -52,7 +51,7 @@ pub(crate) struct Node {
 pub(crate) struct Cluster {
     pub(crate) nodes: Vec<Node>,
     network: VecDeque<(usize, OutMessage)>,
-    /// Replicas that nothing reaches and whose messages are lost.
+    /// Isolated replicas, which neither send nor receive messages.
     pub(crate) cut: BTreeSet<usize>,
     now: u64,
     /// Log reads for followers that lagged.
@@ -63,7 +62,7 @@ pub(crate) struct Cluster {
     pub(crate) disk_ticks: BTreeMap<usize, u64>,
     /// Messages that each replica got, in order.
     pub(crate) delivered: BTreeMap<usize, Vec<Bytes>>,
-    /// Messages that each replica has sent, also lost ones.
+    /// The number of messages that each replica sent, including lost ones.
     pub(crate) sent: BTreeMap<usize, usize>,
 }
 
@@ -104,7 +103,7 @@ fn options(at: usize) -> StoreOptions {
 }
 
 impl Node {
-    /// A replica on this disk, which is formed if it never was.
+    /// Opens a replica on this disk, and forms the shard if necessary.
     fn open(disk: MemoryDisk, at: usize, replicas: usize, retention_bytes: u64) -> Self {
         let store = NodeStore::open(Arc::new(disk.clone()), options(at)).unwrap();
         let NodeStore { log, log_reader, segments, mut checkpointer, mut shards, .. } = store;
@@ -148,18 +147,18 @@ impl Node {
     }
 
     /// The entries before the first damaged one.
-    fn read_sound(&mut self, places: &[EntryLocation]) -> Vec<Entry> {
-        let damaged = places.iter().position(|place| Some(place.index) == self.damaged);
+    fn read_intact(&mut self, places: &[EntryLocation]) -> Vec<Entry> {
+        let damaged = places.iter().position(|location| Some(location.index) == self.damaged);
         self.damaged_reads += usize::from(damaged.is_some());
         self.read(&places[..damaged.unwrap_or(places.len())])
     }
 
     fn read(&self, places: &[EntryLocation]) -> Vec<Entry> {
-        let entry = |place: &EntryLocation| {
-            let mut data = BytesMut::zeroed(place.len);
-            self.log_reader.read(place.position, &mut data).ok()?;
-            assert_eq!(crc32c(&data), place.crc);
-            let (index, term, kind) = (place.index, place.term, raft_kind(place.kind));
+        let entry = |location: &EntryLocation| {
+            let mut data = BytesMut::zeroed(location.len);
+            self.log_reader.read(location.position, &mut data).ok()?;
+            assert_eq!(crc32c(&data), location.crc);
+            let (index, term, kind) = (location.index, location.term, raft_kind(location.kind));
             Some(Entry { index, term, kind, data: data.freeze() })
         };
         places.iter().map(entry).collect::<Option<_>>().unwrap_or_default()
@@ -167,7 +166,7 @@ impl Node {
 }
 
 impl Cluster {
-    /// What a replica would go on with, had it lost power now.
+    /// The Raft state that a replica would recover after a power loss now.
     pub(crate) fn after_crash(&self, at: usize) -> RaftRecovered {
         let store = NodeStore::open(Arc::new(self.copy_of(at)), options(at)).unwrap();
         store.shards.into_iter().next().unwrap().raft
@@ -200,7 +199,7 @@ impl Cluster {
     }
 
     /// A cluster whose first replica leads.
-    pub(crate) fn led(replicas: usize, retention_bytes: u64) -> Self {
+    pub(crate) fn with_leader(replicas: usize, retention_bytes: u64) -> Self {
         let mut cluster = Self::new(replicas, retention_bytes);
         cluster.run(15);
         assert_eq!(cluster.leader(), Some(0));
@@ -260,7 +259,7 @@ impl Cluster {
         true
     }
 
-    /// Does everything there is to do without time passing.
+    /// Runs all pending work without advancing time.
     pub(crate) fn settle(&mut self) {
         loop {
             let mut busy = false;
@@ -275,7 +274,7 @@ impl Cluster {
             for at in 0..self.nodes.len() {
                 busy |= self.persist(at);
                 if let Some(plan) = self.nodes[at].fetches.pop_front() {
-                    let entries = self.nodes[at].read_sound(&plan.places);
+                    let entries = self.nodes[at].read_intact(&plan.places);
                     self.fetches += usize::from(!entries.is_empty());
                     self.step(at, Event::Fetched { first: plan.first, entries });
                     busy = true;
@@ -323,7 +322,7 @@ impl Cluster {
         Checkpointed { applied, term, first_kept, holds_up_log }
     }
 
-    /// Copies what `from` has at home and `to` lacks, and returns the snapshot that goes with it.
+    /// Copies the checkpointed chunks of `from` that `to` lacks, and returns the matching snapshot.
     pub(crate) fn copy_chunks(&mut self, from: usize, to: usize) -> ShardSnapshot {
         let since = self.nodes[to].replica.applied();
         self.nodes[to].checkpointer.run().unwrap();

@@ -1,6 +1,6 @@
 //! Disks that hang, are slow, are busy with other shards, or return damaged entries.
 
-#![allow(clippy::unwrap_used, reason = "a test that cannot go on fails")]
+#![allow(clippy::unwrap_used, reason = "test helpers may panic")]
 
 use nbd_model::{LogIndex, ReplicaId};
 use nbd_shard::limits::APPENDS_OUTSTANDING_MAX;
@@ -14,12 +14,12 @@ const SECOND: usize = 40;
 
 /// A cluster in which replica 2 was away, and was offered a snapshot when it returned.
 fn with_snapshot_offered() -> Cluster {
-    let mut cluster = Cluster::led(3, 4 << 10);
+    let mut cluster = Cluster::with_leader(3, 4 << 10);
     lagging(&mut cluster);
     cluster
 }
 
-/// Copies what replica 2 lacks, and switches its store to that. The replica is not notified yet.
+/// Copies and installs a snapshot in the store of replica 2. The replica is not notified yet.
 fn copy_and_install(cluster: &mut Cluster) {
     let snapshot = cluster.copy_chunks(0, 2);
     install(cluster, snapshot);
@@ -63,7 +63,7 @@ fn a_snapshot_that_the_store_refuses_changes_nothing() {
     let applied = cluster.nodes[2].replica.applied();
     let snapshot = cluster.copy_chunks(0, 2);
     cluster.step(2, Event::ResyncReady(snapshot));
-    assert!(cluster.nodes[2].install.take().is_some(), "nothing is on its way to the log");
+    assert!(cluster.nodes[2].install.take().is_some(), "no entries are in flight");
     assert!(cluster.nodes[2].replica.is_installing());
     cluster.step(2, Event::InstallRefused);
     assert!(!cluster.nodes[2].replica.is_installing());
@@ -81,7 +81,7 @@ fn an_installation_begins_though_the_log_is_never_idle() {
     let mut cluster = with_snapshot_offered();
     let snapshot = cluster.copy_chunks(0, 2);
     cluster.disk_ticks.insert(2, 5);
-    // A vote is on its way to the log.
+    // The transfer leaves a vote in flight to the log.
     cluster.step(0, Event::TransferLeader(ReplicaId::new(2).unwrap()));
     cluster.settle();
     assert_eq!(cluster.leader(), Some(1));
@@ -93,7 +93,7 @@ fn an_installation_begins_though_the_log_is_never_idle() {
 
 #[test]
 fn a_leader_whose_disk_hangs_does_not_stop_the_shard() {
-    let mut cluster = Cluster::led(3, 1 << 20);
+    let mut cluster = Cluster::with_leader(3, 1 << 20);
     cluster.run(4);
     cluster.hung.insert(0);
     // The third command waits, because two log writes are in flight.
@@ -123,8 +123,8 @@ fn a_leader_whose_disk_hangs_does_not_stop_the_shard() {
 
 // Goal: clients that only read are served as well.
 #[test]
-fn a_leader_whose_reads_hang_hands_over() {
-    let mut cluster = Cluster::led(3, 1 << 20);
+fn a_leader_whose_reads_hang_transfers_leadership() {
+    let mut cluster = Cluster::with_leader(3, 1 << 20);
     cluster.run(4);
     for _ in 0..3 * SECOND {
         // Only leaders read for clients.
@@ -144,7 +144,7 @@ fn a_leader_whose_reads_hang_hands_over() {
 // Goal: reads do not depend on the disks of followers.
 #[test]
 fn a_leader_serves_reads_while_the_disks_of_all_followers_hang() {
-    let mut cluster = Cluster::led(3, 1 << 20);
+    let mut cluster = Cluster::with_leader(3, 1 << 20);
     cluster.run(4);
     let term = cluster.nodes[0].replica.brief().term;
     cluster.hung.extend([1, 2]);
@@ -156,7 +156,7 @@ fn a_leader_serves_reads_while_the_disks_of_all_followers_hang() {
     cluster.step(0, Event::Barrier(2));
     cluster.run(4);
     assert_eq!(cluster.nodes[0].answers.get(&2), Some(&Answer::Ready));
-    // But nobody counts on these followers when members are removed.
+    // These followers count as inactive for membership changes.
     assert!(status.peers.iter().all(|peer| !peer.active), "{:?}", status.peers);
     cluster.hung.clear();
     cluster.run(SECOND);
@@ -183,8 +183,8 @@ fn terms_under_load(cluster: &mut Cluster, mut tag: Tag, seconds: usize) -> u64 
 }
 
 #[test]
-fn a_leader_whose_disk_became_much_slower_hands_over_once() {
-    let mut cluster = Cluster::led(3, 1 << 20);
+fn a_much_slower_disk_causes_one_leadership_transfer() {
+    let mut cluster = Cluster::with_leader(3, 1 << 20);
     assert_eq!(terms_under_load(&mut cluster, 0, 5), 0);
     cluster.disk_ticks.insert(0, 30);
     assert_eq!(terms_under_load(&mut cluster, 10_000, 60), 1);
@@ -193,7 +193,7 @@ fn a_leader_whose_disk_became_much_slower_hands_over_once() {
 
 #[test]
 fn slow_disks_everywhere_cause_no_election() {
-    let mut cluster = Cluster::led(3, 1 << 20);
+    let mut cluster = Cluster::with_leader(3, 1 << 20);
     cluster.disk_ticks.extend([(0, 12), (1, 8), (2, 8)]);
     assert_eq!(terms_under_load(&mut cluster, 0, 60), 0);
     // One follower is fast, but a majority without the leader needs both.
@@ -203,7 +203,7 @@ fn slow_disks_everywhere_cause_no_election() {
 
 #[test]
 fn a_damaged_entry_in_the_leaders_log_does_not_keep_a_follower_behind() {
-    let mut cluster = Cluster::led(3, 8 << 20);
+    let mut cluster = Cluster::with_leader(3, 8 << 20);
     let id = volume(&mut cluster);
     cluster.run(4);
     cluster.cut.insert(2);
@@ -212,21 +212,21 @@ fn a_damaged_entry_in_the_leaders_log_does_not_keep_a_follower_behind() {
     cluster.nodes[0].damaged = Some(damaged);
     cluster.cut.clear();
     cluster.run(2 * SECOND);
-    assert!(cluster.nodes[2].offered.is_some(), "the follower cannot go on");
-    // Once behind sound entries, and once as the first one.
+    assert!(cluster.nodes[2].offered.is_some(), "the follower needs a snapshot");
+    // One read fails after intact entries, and one fails at its first entry.
     assert_eq!(cluster.nodes[0].damaged_reads, 2, "each one logs an error");
     assert!(cluster.nodes[0].replica.status().compacted >= damaged);
 }
 
 #[test]
 fn log_writes_that_wait_for_a_disk_are_bounded() {
-    for hears_leader in [true, false] {
-        let mut cluster = Cluster::led(3, 1 << 20);
+    for is_connected in [true, false] {
+        let mut cluster = Cluster::with_leader(3, 1 << 20);
         cluster.run(4);
         cluster.hung.insert(2);
         cluster.propose(0, vec![(counter(1), 1)]);
         cluster.settle();
-        if !hears_leader {
+        if !is_connected {
             cluster.cut.insert(2);
         }
         for _ in 0..100 {
@@ -235,7 +235,7 @@ fn log_writes_that_wait_for_a_disk_are_bounded() {
         }
         let waiting = cluster.nodes[2].log_writes.len();
         assert!(waiting <= APPENDS_OUTSTANDING_MAX, "{waiting} log writes wait");
-        assert!(!hears_leader || cluster.nodes[2].replica.is_paused(), "{waiting} log writes wait");
+        assert!(!is_connected || cluster.nodes[2].replica.is_paused(), "{waiting} log writes wait");
         // As soon as the disk answers, the replica takes part again.
         cluster.hung.clear();
         cluster.cut.clear();

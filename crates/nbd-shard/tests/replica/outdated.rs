@@ -7,9 +7,9 @@ use nbd_shard::{Answer, Event};
 use crate::common::Cluster;
 use crate::{counted, counter};
 
-/// Has a follower restart with a copy that lacks one acknowledged entry.
+/// Restarts a follower from a copy that lacks one acknowledged entry.
 fn with_outdated_follower(replicas: usize) -> Cluster {
-    let mut cluster = Cluster::led(replicas, 1 << 20);
+    let mut cluster = Cluster::with_leader(replicas, 1 << 20);
     let copy = cluster.copy_of(1);
     cluster.propose(0, vec![(counter(1), 1)]);
     cluster.run(4);
@@ -19,7 +19,7 @@ fn with_outdated_follower(replicas: usize) -> Cluster {
     cluster
 }
 
-// Goal: the replica has forgotten what it promised, so nobody may count on it any more.
+// Goal: a replica that has lost acknowledged state no longer counts toward any majority.
 #[test]
 fn an_outdated_replica_takes_no_part_in_its_group() {
     let mut cluster = with_outdated_follower(3);
@@ -29,7 +29,7 @@ fn an_outdated_replica_takes_no_part_in_its_group() {
     cluster.run(20);
     let active = |at: usize| cluster.nodes[0].replica.status().peers[at].active;
     assert!(!active(0) && active(1), "{peers:?}");
-    // It has no vote to give, whoever asks.
+    // The replica grants no vote to any candidate.
     cluster.cut.insert(0);
     cluster.step(2, Event::LeaderLost);
     cluster.run(100);
@@ -41,7 +41,7 @@ fn an_outdated_replica_takes_no_part_in_its_group() {
 
 #[test]
 fn a_replica_that_restarts_with_all_it_acknowledged_is_not_outdated() {
-    let mut cluster = Cluster::led(3, 1 << 20);
+    let mut cluster = Cluster::with_leader(3, 1 << 20);
     for round in 1..=5 {
         cluster.propose(0, vec![(counter(1), round)]);
         cluster.run(1);
@@ -58,7 +58,7 @@ fn a_replica_that_restarts_with_all_it_acknowledged_is_not_outdated() {
     }
 }
 
-// Goal: two voters can remove neither of them without the other's vote, so the group must go on.
+// Goal: a group of two recovers in place, because removing a voter would need both votes.
 #[test]
 fn one_of_two_voters_gets_back_what_it_has_lost() {
     let mut cluster = with_outdated_follower(2);
@@ -73,13 +73,13 @@ fn one_of_two_voters_gets_back_what_it_has_lost() {
     assert_eq!(cluster.nodes[1].reader.counter(), 3);
 }
 
-// Goal: the group goes on without a restart, and without a leader that lacks committed entries.
+// Goal: the group recovers without a restart, and elects no leader that lacks committed entries.
 #[test]
 fn one_of_two_voters_may_remember_a_third_one() {
     for third_is_there in [false, true] {
-        let mut cluster = Cluster::led(3, 1 << 20);
+        let mut cluster = Cluster::with_leader(3, 1 << 20);
         let copy = cluster.copy_of(1);
-        // It does not hear that it is removed.
+        // The third replica never learns of its removal.
         cluster.cut.insert(2);
         let removal = MembershipChange::Remove(ReplicaId::new(3).unwrap());
         cluster.step(0, Event::ChangeMembership(removal, 1));
@@ -112,7 +112,7 @@ fn a_vote_that_waits_for_the_disk_is_dropped_when_entries_are_missing() {
     assert_eq!(cluster.leader(), Some(0));
     cluster.cut.insert(1);
     cluster.restore(1, copy);
-    // As long as a replica gives no votes after a restart.
+    // Wait until the restarted replica may vote again.
     cluster.run(15);
     cluster.hung.insert(1);
     // The requests of the first election arrive once more.
@@ -132,5 +132,5 @@ fn a_vote_that_waits_for_the_disk_is_dropped_when_entries_are_missing() {
     cluster.hung.clear();
     cluster.run(4);
     assert!(cluster.nodes[1].log_writes.is_empty());
-    assert_eq!(cluster.sent[&1], sent, "it sends the vote");
+    assert_eq!(cluster.sent[&1], sent, "the vote must not be sent");
 }

@@ -1,4 +1,4 @@
-//! When a replica of three votes, stands, and changes its members.
+//! Voting, campaigning and membership changes in a group of three.
 
 use raft::eraftpb::{ConfChangeType, Message, MessageType};
 
@@ -8,7 +8,7 @@ use crate::lease_note;
 use crate::membership::encode_change;
 use nbd_model::MembershipChange;
 
-/// The first of three, with nothing in its log but its term.
+/// Replica 1 of three, in term 1 with an empty log.
 fn replica(change: impl Fn(&mut GroupConfig)) -> Group {
     let mut config = GroupConfig { restarted: false, ..config() };
     change(&mut config);
@@ -25,7 +25,7 @@ fn deliver(group: &mut Group, message: &Message) -> Effects {
     group.step(NOW, Input::Message(message.write_to_bytes().unwrap().into()))
 }
 
-/// What the replica says when asked for votes in these ways, in the next term.
+/// Requests a pre-vote and a vote for the next term, and counts the responses.
 fn votes(group: &mut Group) -> usize {
     let ask = |group: &mut Group, kind| {
         let term = group.status().term.0;
@@ -41,17 +41,17 @@ fn ticks(group: &mut Group, count: usize) {
 }
 
 #[test]
-fn no_vote_inside_a_lease_whatever_connections_say() {
+fn no_vote_during_a_lease_even_after_a_broken_connection() {
     let mut group = replica(|_| ());
     for kind in [MessageType::MsgHeartbeat, MessageType::MsgAppend] {
         deliver(&mut group, &message(kind, 2, 1));
         ticks(&mut group, 11);
         group.step(NOW, Input::LeaderLost);
-        assert!(group.step(NOW, Input::Campaign).is_empty(), "its own vote least of all");
+        assert!(group.step(NOW, Input::Campaign).is_empty(), "no vote for itself either");
         assert_eq!(votes(&mut group), 0);
     }
     ticks(&mut group, 1);
-    assert_eq!(group.status().role, Role::PreCandidate, "the hint had it wait no longer");
+    assert_eq!(group.status().role, Role::PreCandidate, "the hint removes the random delay");
     assert_eq!(votes(&mut group), 2);
 }
 
@@ -63,7 +63,7 @@ fn a_vote_that_the_leader_asked_for_is_granted_at_once() {
     ask.context = raft::CAMPAIGN_TRANSFER.into();
     let effects = deliver(&mut group, &ask);
     assert_eq!(effects.appends[0].hard_state, Some(hard_state(2, Some(THREE), 0)));
-    // Or asked this replica to take over.
+    // A transfer to this replica also starts immediately.
     let mut group = replica(|_| ());
     deliver(&mut group, &message(MessageType::MsgHeartbeat, 2, 1));
     let effects = deliver(&mut group, &message(MessageType::MsgTimeoutNow, 2, 1));
@@ -71,7 +71,7 @@ fn a_vote_that_the_leader_asked_for_is_granted_at_once() {
 }
 
 #[test]
-fn after_a_restart_nothing_makes_it_vote_for_an_election_timeout() {
+fn no_vote_for_an_election_timeout_after_a_restart() {
     let mut group = replica(|config| config.restarted = true);
     for _ in 0..13 {
         assert_eq!(votes(&mut group), 0);
@@ -88,56 +88,56 @@ fn after_a_restart_nothing_makes_it_vote_for_an_election_timeout() {
 #[test]
 fn in_quorum_mode_a_hint_is_enough() {
     let mut group = replica(|_| ());
-    // The leader says that it holds no lease: what counts is its mode.
+    // The leader's read mode decides, and the leader reports that it holds no lease.
     let mut beat = message(MessageType::MsgHeartbeat, 2, 1);
-    lease_note::write(&mut beat, ReadMode::Quorum);
+    lease_note::set_lease_flags(&mut beat, ReadMode::Quorum);
     deliver(&mut group, &beat);
-    assert_eq!(votes(&mut group), 0, "the leader is heard from");
+    assert_eq!(votes(&mut group), 0, "the leader is still in contact");
     let effects = group.step(NOW, Input::LeaderLost);
     let asks = Leadership { role: Role::PreCandidate, term: Term(1), leader: None };
     assert_eq!((effects.role_changed, effects.send_now.len()), (Some(asks), 2));
     assert_eq!(votes(&mut group), 2);
 }
 
-/// The first of three, which leads in term 2.
+/// Replica 1 of three, as the leader of term 2.
 fn leader_of_three() -> Group {
     let mut group = replica(|_| ());
     group.step(NOW, Input::Campaign);
-    let stands = deliver(&mut group, &message(MessageType::MsgRequestPreVoteResponse, 2, 2));
-    group.step(NOW, Input::Persisted(stands.appends[0].ready));
+    let campaign = deliver(&mut group, &message(MessageType::MsgRequestPreVoteResponse, 2, 2));
+    group.step(NOW, Input::Persisted(campaign.appends[0].ready));
     deliver(&mut group, &message(MessageType::MsgRequestVoteResponse, 2, 2));
     assert_eq!(group.status().role, Role::Leader);
     group
 }
 
 #[test]
-fn a_leader_outlasts_a_moment_of_silence_and_no_more() {
+fn a_leader_tolerates_only_a_short_loss_of_its_majority() {
     let mut group = leader_of_three();
     ticks(&mut group, 23);
-    assert_eq!(group.status().role, Role::Leader, "a new one as well");
-    let hear = |group: &mut Group| {
+    assert_eq!(group.status().role, Role::Leader, "a new leader also tolerates silence");
+    let respond = |group: &mut Group| {
         deliver(group, &message(MessageType::MsgHeartbeatResponse, 2, 2));
     };
-    hear(&mut group);
+    respond(&mut group);
     // Each silence is twice as long as the time after which raft-rs would step down.
     for _ in 0..5 {
         ticks(&mut group, 23);
         assert_eq!(group.status().role, Role::Leader);
-        hear(&mut group);
+        respond(&mut group);
     }
     ticks(&mut group, 24);
     assert_eq!(group.status().role, Role::Leader);
     ticks(&mut group, 12);
-    assert_eq!(group.status().role, Role::Follower, "nobody follows it");
+    assert_eq!(group.status().role, Role::Follower, "no follower responds");
 }
 
 #[test]
-fn without_a_leader_there_is_none_to_lose() {
+fn leader_lost_is_ignored_without_a_leader() {
     let mut group = replica(|config| config.read_mode = ReadMode::Quorum);
     assert!(group.step(NOW, Input::LeaderLost).is_empty());
 }
 
-/// A log whose entries above the first are these changes, of which none is known to be committed.
+/// A log with one committed entry, followed by these changes, which are not known to be committed.
 fn with_changes(changes: &[MembershipChange]) -> Recovered {
     let change = |(index, change): (u64, &MembershipChange)| Entry {
         kind: EntryKind::ConfChange,
@@ -153,8 +153,8 @@ fn with_changes(changes: &[MembershipChange]) -> Recovered {
     }
 }
 
-// Goal: a restart forgets no membership change that another change in the log proves committed. By
-// an older membership it could be elected beside the leader.
+// Goal: after a restart, a membership change in the log still proves that the previous one is
+// committed. With an older membership, the replica could become a second leader.
 #[test]
 fn a_change_in_the_log_proves_the_one_before_it() {
     let (four, five) = (ReplicaId::new(4).unwrap(), ReplicaId::new(5).unwrap());
@@ -188,7 +188,7 @@ fn a_leader_of_one_adds_a_learner() {
     let ticket = Some(Ticket(1));
     let expected = Committed { entry, ticket, change: Some(change), membership };
     assert_eq!(effects.apply, [expected]);
-    // In force, but the next has to wait until the caller has applied it.
+    // The change is in effect, but the next change must wait until the caller has applied it.
     assert_eq!(group.status().peers.len(), 1);
     assert_eq!(group.step(NOW, propose(2)).rejected, busy);
     group.step(NOW, applied(2));
@@ -201,8 +201,8 @@ fn a_new_leader_changes_no_members_before_it_serves() {
     let from = Recovered { membership: three(), ..recovered(5, 5, 5) };
     let mut group = Group::new(GroupConfig { restarted: false, ..config() }, from).unwrap();
     group.step(NOW, Input::Campaign);
-    let stands = deliver(&mut group, &message(MessageType::MsgRequestPreVoteResponse, 2, 2));
-    group.step(NOW, Input::Persisted(stands.appends[0].ready));
+    let campaign = deliver(&mut group, &message(MessageType::MsgRequestPreVoteResponse, 2, 2));
+    group.step(NOW, Input::Persisted(campaign.appends[0].ready));
     let leads = deliver(&mut group, &message(MessageType::MsgRequestVoteResponse, 2, 2));
     assert_eq!(leads.role_changed.unwrap().role, Role::Leader);
     let four = ReplicaId::new(4).unwrap();
@@ -211,7 +211,7 @@ fn a_new_leader_changes_no_members_before_it_serves() {
     assert_eq!(effects.rejected, [(Ticket(1), RejectReason::MembershipBusy)]);
 }
 
-// Goal: what one set of voters granted does not bind the next but one.
+// Goal: a lease from one set of voters ends, because it does not bind the voters two changes later.
 #[test]
 fn a_lease_ends_when_the_voters_change() {
     let mut group = leader(config());
@@ -236,7 +236,7 @@ fn a_lease_ends_when_the_voters_change() {
     let mut answer = Message { context, ..message(MessageType::MsgHeartbeatResponse, 2, 1) };
     deliver(&mut group, &answer);
     assert_eq!(group.read_lease(), None, "a follower that may not respect leases");
-    lease_note::write(&mut answer, ReadMode::Quorum);
+    lease_note::set_lease_flags(&mut answer, ReadMode::Quorum);
     deliver(&mut group, &answer);
     assert_eq!(group.read_lease(), Some(NOW.after(Duration::from_micros(247_500))));
 }

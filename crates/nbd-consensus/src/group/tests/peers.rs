@@ -1,4 +1,4 @@
-//! One replica of three, and what peers may and may not make it do.
+//! How one replica of three handles valid and invalid peer messages.
 
 use raft::eraftpb::{Entry as RaftEntry, Message, MessageType};
 
@@ -50,7 +50,7 @@ fn a_vote_waits_for_the_disk() {
     assert!(group.step(NOW, Input::Persisted(append.ready)).is_empty());
 }
 
-// Goal: an acknowledgement never overtakes the entries it is for, nor an earlier append's.
+// Goal: an acknowledgement waits for its own entries and for all earlier appends.
 #[test]
 fn append_responses_wait_for_the_disk_and_for_their_predecessors() {
     let mut group = of_three();
@@ -102,18 +102,18 @@ fn a_heartbeat_is_answered_while_entries_wait_for_the_disk() {
 
 // Goal: a crash between hard state and entries of one append leaves a log that restarts.
 #[test]
-fn a_hard_state_claims_nothing_of_its_own_append() {
+fn a_stored_commit_index_excludes_its_own_append() {
     let mut group = of_three();
     let effects = deliver(&mut group, &append_of(2, 5, 1, &[(6, 2), (7, 2)], 7));
     assert_eq!(group.status().committed, LogIndex(7));
     assert_eq!(effects.appends[0].hard_state, Some(hard_state(2, None, 5)));
-    // Nor does the answer: the leader counts on what it says.
+    // The response has the same limit, because the leader relies on its commit index.
     let answers = decoded(&effects.appends[0].send_after_persist);
     assert_eq!((answers.len(), answers[0].index, answers[0].commit), (1, 7, 5));
     let beat = Message { commit: 7, ..message(MessageType::MsgHeartbeat, 2) };
     let waiting = deliver(&mut group, &beat);
     assert_eq!(decoded(&waiting.appends[0].send_after_persist)[0].commit, 5);
-    // A checkpoint meanwhile claims only what is durable.
+    // A checkpoint's commit index also covers only durable entries.
     assert_eq!(group.hard_state(), hard_state(2, None, 5));
     assert_eq!(effects.apply.len(), 3);
     assert_eq!(group.step(NOW, Input::Persisted(effects.appends[0].ready)).apply.len(), 2);
@@ -134,15 +134,15 @@ fn a_conflicting_tail_is_replaced() {
 #[test]
 fn a_vote_that_arrives_before_the_disk_counts_as_lost() {
     let mut group = of_three();
-    // Entries on their way to disk, then a transfer makes it a candidate.
+    // A transfer makes the replica a candidate while entries are not yet durable.
     let first = deliver(&mut group, &append_of(2, 5, 1, &[(6, 2)], 3));
-    let stands = deliver(&mut group, &message(MessageType::MsgTimeoutNow, 2));
-    assert_eq!(stands.role_changed.unwrap().role, Role::Candidate);
-    assert_eq!((stands.send_now.len(), stands.appends[0].send_after_persist.len()), (0, 2));
+    let campaign = deliver(&mut group, &message(MessageType::MsgTimeoutNow, 2));
+    assert_eq!(campaign.role_changed.unwrap().role, Role::Candidate);
+    assert_eq!((campaign.send_now.len(), campaign.appends[0].send_after_persist.len()), (0, 2));
     let grant = message(MessageType::MsgRequestVoteResponse, 3);
     assert!(deliver(&mut group, &grant).is_empty());
     group.step(NOW, Input::Persisted(first.appends[0].ready));
-    group.step(NOW, Input::Persisted(stands.appends[0].ready));
+    group.step(NOW, Input::Persisted(campaign.appends[0].ready));
     let wins = deliver(&mut group, &grant);
     assert_eq!(wins.role_changed.unwrap().role, Role::Leader);
     assert_eq!(wins.appends[0].entries, [entry(7, 3, "")]);
@@ -150,7 +150,7 @@ fn a_vote_that_arrives_before_the_disk_counts_as_lost() {
     assert_eq!(wins.send_now.len(), 2);
 }
 
-// Goal: not even the sound entries before the damaged one are stored.
+// Goal: the intact entries before the damaged one are not stored either.
 #[test]
 fn an_append_with_a_damaged_payload_has_no_effect() {
     let from = Recovered { membership: three(), ..recovered(2, 3, 5) };
@@ -195,7 +195,7 @@ fn broken_peers_are_refused() {
     };
     let mut beat = Message { commit: 6, ..beat };
     check(&beat, beyond(None));
-    lease_note::write_two_voters(&mut beat);
+    lease_note::set_two_voters(&mut beat);
     check(&beat, beyond(Some(TWO)));
     for kind in [
         MessageType::MsgHup,
@@ -222,9 +222,9 @@ fn broken_peers_are_refused() {
     assert_eq!(group.status().term, before.term);
 }
 
-// Goal: a replica that was away, and has a later term than the others, does not shut itself out.
+// Goal: a returning replica with a higher term than its peers can rejoin the group.
 #[test]
-fn leaders_and_candidates_of_earlier_terms_hear_of_the_later_one() {
+fn stale_leaders_and_candidates_learn_the_current_term() {
     let from = Recovered { membership: three(), ..recovered(2, 3, 5) };
     let hard_state = hard_state(9, None, 3);
     let from = Recovered { hard_state, ..from };
@@ -236,7 +236,7 @@ fn leaders_and_candidates_of_earlier_terms_hear_of_the_later_one() {
         metadata.mut_conf_state().voters = vec![2, 3, 4];
         Message { snapshot: Some(snapshot).into(), ..message(MessageType::MsgSnapshot, 8) }
     };
-    // The fourth joined while this replica was away.
+    // Replica 4 joined while this replica was offline.
     for from in [2, 4] {
         for asks in [
             message(MessageType::MsgHeartbeat, 8),
@@ -273,8 +273,8 @@ fn every_truncation_of_a_message_is_survived() {
 fn a_leader_refuses_acknowledgements_of_what_it_does_not_have() {
     let mut group = of_three();
     group.step(NOW, Input::Campaign);
-    let stands = deliver(&mut group, &message(MessageType::MsgRequestPreVoteResponse, 2));
-    group.step(NOW, Input::Persisted(stands.appends[0].ready));
+    let campaign = deliver(&mut group, &message(MessageType::MsgRequestPreVoteResponse, 2));
+    group.step(NOW, Input::Persisted(campaign.appends[0].ready));
     deliver(&mut group, &message(MessageType::MsgRequestVoteResponse, 2));
     assert_eq!(group.status().role, Role::Leader);
     let answer = message(MessageType::MsgAppendResponse, 2);
@@ -285,17 +285,17 @@ fn a_leader_refuses_acknowledgements_of_what_it_does_not_have() {
     let snapshot = Message { request_snapshot: 1, ..answer.clone() };
     let kind = MessageType::MsgSnapshot as i32;
     assert_eq!(deliver(&mut group, &snapshot).refused, Some(MessageError::Kind { kind }));
-    // Its own disk is not needed for a majority of the other two.
+    // The two followers form a majority without the leader's disk.
     deliver(&mut group, &Message { index: 6, ..answer.clone() });
     assert_eq!(group.status().committed, LogIndex(3));
     deliver(&mut group, &Message { index: 6, from: 3, ..answer });
     let status = group.status();
     assert_eq!((status.committed, status.persisted), (LogIndex(6), LogIndex(5)));
-    assert_eq!(status.handed_out, LogIndex(5), "and yet it applies only what it has");
+    assert_eq!(status.handed_out, LogIndex(5), "only locally durable entries are applied");
 }
 
 #[test]
-fn merged_appends_are_cut_to_size_again() {
+fn merged_appends_are_split() {
     let entries: Vec<_> = (6..106).map(|index| (index, 2)).collect();
     let mut merged = append_of(2, 5, 1, &entries, 7);
     for entry in merged.mut_entries() {
@@ -318,10 +318,9 @@ fn merged_appends_are_cut_to_size_again() {
     assert!(pieces.len() > 30);
 }
 
-// Goal: an old leader steps down because of this answer. Without it, the leader could go on for
-// long.
+// Goal: the response makes a stale leader step down. Otherwise it could keep leading for long.
 #[test]
-fn a_leader_of_an_earlier_term_is_told_of_the_later_one_whatever_it_says_is_committed() {
+fn a_stale_leader_learns_the_current_term_regardless_of_its_commit_index() {
     let mut group = of_three();
     let append = &deliver(&mut group, &append_of(3, 5, 1, &[], 3)).appends[0];
     group.step(NOW, Input::Persisted(append.ready));

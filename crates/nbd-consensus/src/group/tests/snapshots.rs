@@ -1,4 +1,4 @@
-//! A follower of three whose log the leader cannot feed.
+//! A follower that needs entries that its leader has compacted.
 
 use raft::eraftpb::{Message, MessageType};
 
@@ -6,7 +6,7 @@ use super::*;
 use crate::effect::SnapshotOffer;
 use crate::membership::to_conf_state;
 
-/// Entries 1 and 2 are applied, 3 is committed, 4 and 5 are open, all of term 1.
+/// Entries 1 to 3 are applied, and 4 and 5 are uncommitted. All have term 1.
 fn follower() -> Group {
     let from = Recovered { membership: three(), ..recovered(2, 3, 5) };
     let mut group = Group::new(GroupConfig { restarted: false, ..config() }, from).unwrap();
@@ -51,7 +51,7 @@ fn installed(index: u64, term: u64) -> Input {
 const RESPONSE: MessageType = MessageType::MsgAppendResponse;
 
 #[test]
-fn an_offer_is_handed_on_and_counts_as_a_word_from_the_leader() {
+fn an_offer_is_reported_and_counts_as_leader_contact() {
     let mut group = follower();
     let effects = deliver(&mut group, &offer(4, 9, 3));
     let offered = SnapshotOffer { from: TWO, index: LogIndex(9), term: Term(3) };
@@ -62,17 +62,17 @@ fn an_offer_is_handed_on_and_counts_as_a_word_from_the_leader() {
     assert_eq!(answers(&effects.appends[0].send_after_persist), [(RESPONSE, 3, 3)]);
     assert_eq!((group.status().last, group.status().committed), (LogIndex(5), LogIndex(3)));
     assert!(group.wants_snapshot(LogIndex(9), Term(3)));
-    assert!(!group.wants_snapshot(LogIndex(9), Term(5)), "of a term not heard of");
-    assert!(deliver(&mut group, &offer(3, 9, 3)).snapshot_offered.is_none(), "of the past");
+    assert!(!group.wants_snapshot(LogIndex(9), Term(5)), "unknown term");
+    assert!(deliver(&mut group, &offer(3, 9, 3)).snapshot_offered.is_none(), "stale offer");
 }
 
 #[test]
-fn what_the_log_covers_is_not_wanted() {
+fn an_offer_that_the_log_covers_is_ignored() {
     let mut group = follower();
     for (index, committed) in [(2, 3), (3, 3), (4, 4)] {
         let effects = deliver(&mut group, &offer(1, index, 1));
         assert_eq!(effects.snapshot_offered, None);
-        // That the entry is committed is news, and saves the leader the snapshot.
+        // The offer shows that the entry is committed, so no snapshot is needed.
         assert_eq!(answers(&effects.send_now), [(RESPONSE, committed, committed)]);
         assert!(!group.wants_snapshot(LogIndex(index), Term(1)));
     }
@@ -80,14 +80,14 @@ fn what_the_log_covers_is_not_wanted() {
 }
 
 #[test]
-fn a_snapshot_that_makes_no_sense_is_refused() {
+fn an_invalid_snapshot_is_rejected() {
     let mut group = follower();
     let mut data = offer(4, 9, 3);
     data.mut_snapshot().data = "contents".into();
-    let mut nobody = offer(4, 9, 3);
-    nobody.mut_snapshot().mut_metadata().mut_conf_state().voters.clear();
+    let mut no_voters = offer(4, 9, 3);
+    no_voters.mut_snapshot().mut_metadata().mut_conf_state().voters.clear();
     for (message, index) in
-        [(offer(4, 0, 3), 0), (offer(4, 9, 0), 9), (offer(4, 9, 5), 9), (data, 9), (nobody, 9)]
+        [(offer(4, 0, 3), 0), (offer(4, 9, 0), 9), (offer(4, 9, 5), 9), (data, 9), (no_voters, 9)]
     {
         let refused = Some(MessageError::Snapshot { index });
         assert_eq!(deliver(&mut group, &message), Effects { refused, ..Effects::default() });
@@ -97,9 +97,9 @@ fn a_snapshot_that_makes_no_sense_is_refused() {
 }
 
 #[test]
-fn a_held_log_takes_nothing_and_commits_nothing() {
+fn a_frozen_log_neither_appends_nor_commits() {
     let mut group = follower();
-    group.step(NOW, Input::HoldLog(true));
+    group.step(NOW, Input::FreezeLog(true));
     let append = append_of(1, 5, 1, (6, 1), 5);
     let effects = deliver(&mut group, &append);
     assert_eq!((effects.appends, effects.apply), (vec![], vec![]));
@@ -115,17 +115,17 @@ fn a_held_log_takes_nothing_and_commits_nothing() {
         })
         .is_empty()
     );
-    group.step(NOW, Input::HoldLog(false));
+    group.step(NOW, Input::FreezeLog(false));
     assert_eq!(deliver(&mut group, &append).appends.len(), 1);
     assert_eq!(group.status().committed, LogIndex(5));
 }
 
 #[test]
-fn an_installed_snapshot_takes_the_place_of_the_log() {
+fn an_installed_snapshot_replaces_the_log() {
     let mut group = follower();
     let effects = deliver(&mut group, &offer(4, 9, 3));
-    group.step(NOW, Input::HoldLog(true));
-    // The new term is still on its way to the disk, and what follows waits for it.
+    group.step(NOW, Input::FreezeLog(true));
+    // The new term is not yet durable, so later responses wait for it.
     let effects = (effects, group.step(NOW, installed(9, 3)));
     let ready = effects.0.appends[0].ready;
     let answer = &effects.1.appends[0];
@@ -141,12 +141,12 @@ fn an_installed_snapshot_takes_the_place_of_the_log() {
     assert!(group.step(NOW, Input::Persisted(ready)).is_empty());
     assert!(group.step(NOW, Input::Persisted(answer.ready)).is_empty());
 
-    // The log goes on from there.
+    // The log continues after the snapshot.
     let effects = deliver(&mut group, &append_of(4, 9, 3, (10, 4), 10));
     let append = &effects.appends[0];
     assert_eq!(append.entries, [entry(10, 4, "")]);
     assert_eq!(append.hard_state, Some(hard_state(4, None, 9)));
-    assert!(append.ready > answer.ready, "numbers grow on");
+    assert!(append.ready > answer.ready, "ready numbers keep increasing");
     assert_eq!(
         answers(&append.send_after_persist),
         [(RESPONSE, 10, 9)],
@@ -163,37 +163,37 @@ fn a_snapshot_that_the_log_covers_is_not_installed() {
 }
 
 #[test]
-#[should_panic(expected = "entries are on their way to the disk")]
-fn no_snapshot_is_installed_beside_an_append() {
+#[should_panic(expected = "entries are not yet durable")]
+fn no_snapshot_is_installed_during_an_append() {
     let mut group = follower();
     deliver(&mut group, &append_of(1, 5, 1, (6, 1), 3));
     group.step(NOW, installed(9, 1));
 }
 
 #[test]
-#[should_panic(expected = "checkpoint 4 is beyond what is applied")]
-fn a_checkpoint_holds_what_is_applied() {
+#[should_panic(expected = "checkpoint 4 is beyond the applied index")]
+fn a_checkpoint_cannot_exceed_the_applied_index() {
     let checkpoint = Input::Checkpointed { index: LogIndex(4), term: Term(1) };
     follower().step(NOW, checkpoint);
 }
 
-// Goal: a proposal of a deposed leader that a snapshot passed over is neither confirmed nor denied.
+// Goal: a deposed leader reports an unknown outcome for proposals that a snapshot covers.
 #[test]
-fn tickets_that_a_snapshot_covers_stay_open_questions() {
+fn proposals_that_a_snapshot_covers_have_an_unknown_outcome() {
     let from = Recovered { membership: three(), ..recovered(3, 3, 5) };
     let mut group = Group::new(GroupConfig { restarted: false, ..config() }, from).unwrap();
     let answer =
         |kind, term| Message { msg_type: kind, from: 2, to: 1, term, ..Message::default() };
     group.step(NOW, Input::Campaign);
-    let stands = deliver(&mut group, &answer(MessageType::MsgRequestPreVoteResponse, 2));
-    group.step(NOW, Input::Persisted(stands.appends[0].ready));
+    let campaign = deliver(&mut group, &answer(MessageType::MsgRequestPreVoteResponse, 2));
+    group.step(NOW, Input::Persisted(campaign.appends[0].ready));
     let leads = deliver(&mut group, &answer(MessageType::MsgRequestVoteResponse, 2));
     let logged = group.step(NOW, propose(&[(1, "a"), (2, "b"), (3, "c")]));
     assert_eq!(logged.appends[0].entries[0].index, LogIndex(7));
     group.step(NOW, Input::Persisted(leads.appends[0].ready));
     group.step(NOW, Input::Persisted(logged.appends[0].ready));
 
-    // Entries 6 to 9 are another's: deposed, it is offered what covers two of its three proposals.
+    // The leader is deposed, and is offered a snapshot that covers two of its three proposals.
     let offered = deliver(&mut group, &offer(4, 8, 3));
     assert!(offered.snapshot_offered.is_some());
     group.step(NOW, Input::Persisted(offered.appends[0].ready));

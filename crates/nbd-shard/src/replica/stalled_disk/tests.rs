@@ -1,13 +1,13 @@
 use super::*;
 
-/// A leader whose writes take `own` ticks here and `others` ticks on a majority without this disk.
+/// A leader whose writes take `own` ticks here and `majority_ticks` ticks on a majority without this disk.
 /// The next write begins when one is stored.
 struct Leader {
-    disk: DiskWatch,
+    disk: DiskMonitor,
     now: u64,
     last: u64,
     /// Entries that are not committed yet, with the tick at which the others have them.
-    elsewhere: Vec<(u64, u64)>,
+    uncommitted: Vec<(u64, u64)>,
     committed: u64,
     stored_at: u64,
     reads_hang: bool,
@@ -16,35 +16,38 @@ struct Leader {
 impl Leader {
     fn new() -> Self {
         let (now, last, committed, stored_at) = (0, 0, 0, 0);
-        let (disk, elsewhere, reads_hang) = (DiskWatch::new(), Vec::new(), false);
-        Self { disk, now, last, elsewhere, committed, stored_at, reads_hang }
+        let (disk, uncommitted, reads_hang) = (DiskMonitor::new(), Vec::new(), false);
+        Self { disk, now, last, uncommitted, committed, stored_at, reads_hang }
     }
 
-    fn log(&mut self, others: u64) {
+    fn log(&mut self, majority_ticks: u64) {
         self.last += 1;
-        self.elsewhere.push((self.last, self.now.saturating_add(others)));
-        self.disk.began(LogIndex(self.last));
+        self.uncommitted.push((self.last, self.now.saturating_add(majority_ticks)));
+        self.disk.write_started(LogIndex(self.last));
     }
 
-    /// Returns the first hand-over within `ticks`, and when it comes.
-    fn run(&mut self, ticks: u64, own: u64, others: u64) -> Option<(Reason, u64)> {
+    /// Returns the reason and the delay of the first transfer within `ticks`.
+    fn run(&mut self, ticks: u64, own: u64, majority_ticks: u64) -> Option<(DiskProblem, u64)> {
         let began = self.now;
         while self.now < began + ticks {
             if self.stored_at <= self.now {
-                self.disk.stored(LogIndex(self.last));
-                self.log(others);
+                self.disk.write_completed(LogIndex(self.last));
+                self.log(majority_ticks);
                 self.stored_at = self.now.saturating_add(own);
             }
             self.now += 1;
-            let stored: Vec<_> = self.elsewhere.extract_if(.., |(_, at)| *at <= self.now).collect();
+            let stored: Vec<_> =
+                self.uncommitted.extract_if(.., |(_, at)| *at <= self.now).collect();
             self.committed = stored.iter().map(|(index, _)| *index).fold(self.committed, u64::max);
             if self.reads_hang {
-                self.disk.reads_stand_still();
+                self.disk.reads_stalled();
             }
             match self.disk.tick(LogIndex(self.committed)) {
                 None => {}
-                Some(Advice::AskOthers) => self.log(others),
-                Some(Advice::HandOver(reason)) => return Some((reason, self.now - began)),
+                Some(DiskAction::ProbePeers) => self.log(majority_ticks),
+                Some(DiskAction::TransferLeadership(reason)) => {
+                    return Some((reason, self.now - began));
+                }
             }
         }
         None
@@ -60,24 +63,24 @@ fn a_disk_that_hangs_alone_is_noticed_after_two_seconds() {
     assert_eq!(leader.run(MINUTE, 0, 0), None);
     leader.stored_at = NEVER;
     let first = leader.run(MINUTE, NEVER, 0);
-    assert!(matches!(first, Some((Reason::Hangs, 75..=80))), "{first:?}");
+    assert!(matches!(first, Some((DiskProblem::Hangs, 75..=80))), "{first:?}");
     let again = leader.run(MINUTE, NEVER, 0);
-    assert!(matches!(again, Some((Reason::Hangs, 30..60))), "asks another replica: {again:?}");
+    assert!(matches!(again, Some((DiskProblem::Hangs, 30..60))), "asks another replica: {again:?}");
 }
 
 #[test]
 fn disks_that_hang_in_turn_move_leadership_less_and_less_often() {
     let mut leader = Leader::new();
     for expected in [80, 160, 320, 640, 1280, 2560, 2560] {
-        let advice = leader.run(2 * MINUTE, NEVER, 0);
-        let Some((Reason::Hangs, ticks)) = advice else { panic!("{advice:?}") };
+        let action = leader.run(2 * MINUTE, NEVER, 0);
+        let Some((DiskProblem::Hangs, ticks)) = action else { panic!("{action:?}") };
         assert!((expected - 5..=expected).contains(&ticks), "{ticks} instead of {expected}");
         // Another replica leads for a while, and the disk works again.
         leader.disk.tick_idle();
         leader.stored_at = 0;
     }
     (0..60 * MINUTE).for_each(|_| leader.disk.tick_idle());
-    assert!(matches!(leader.run(MINUTE, NEVER, 0), Some((Reason::Hangs, 75..=80))));
+    assert!(matches!(leader.run(MINUTE, NEVER, 0), Some((DiskProblem::Hangs, 75..=80))));
 }
 
 #[test]
@@ -85,13 +88,13 @@ fn reads_that_hang_move_leadership_less_and_less_often() {
     let mut leader = Leader::new();
     for expected in [80, 160, 320, 640] {
         leader.reads_hang = true;
-        let advice = leader.run(MINUTE, 0, 0);
-        let Some((Reason::ReadsHang, ticks)) = advice else { panic!("{advice:?}") };
+        let action = leader.run(MINUTE, 0, 0);
+        let Some((DiskProblem::ReadsHang, ticks)) = action else { panic!("{action:?}") };
         assert!((expected - 5..=expected).contains(&ticks), "{ticks} instead of {expected}");
         leader.reads_hang = false;
         leader.disk.tick_idle();
     }
-    // One that ends shows that the disk works.
+    // A completed read shows that the disk works.
     for _ in 0..100 {
         leader.reads_hang = true;
         assert_eq!(leader.run(70, 0, 0), None);
@@ -101,7 +104,7 @@ fn reads_that_hang_move_leadership_less_and_less_often() {
 }
 
 #[test]
-fn disks_that_hang_together_cause_no_hand_over() {
+fn disks_that_hang_together_cause_no_transfer() {
     let mut leader = Leader::new();
     assert_eq!(leader.run(MINUTE, NEVER, NEVER), None);
     leader.reads_hang = true;
@@ -115,23 +118,23 @@ fn disks_that_hang_together_cause_no_hand_over() {
 
 #[test]
 fn a_disk_that_stays_much_slower_is_noticed() {
-    for (own, others, noticed) in [
+    for (own, majority_ticks, noticed) in [
         (30, 0, true),
         (30, 2, true),
-        // Half a second is what a busy disk may take.
+        // A busy disk may take up to half a second.
         (15, 0, false),
         // The others are busy, too.
         (30, 10, false),
         (60, 20, false),
     ] {
         let mut leader = Leader::new();
-        let advice = leader.run(2 * MINUTE, own, others);
-        assert_eq!(advice.is_some(), noticed, "{own} and {others} ticks: {advice:?}");
+        let action = leader.run(2 * MINUTE, own, majority_ticks);
+        assert_eq!(action.is_some(), noticed, "{own} and {majority_ticks} ticks: {action:?}");
     }
 }
 
 #[test]
-fn a_few_slow_writes_are_no_reason() {
+fn a_few_slow_writes_cause_no_transfer() {
     let mut leader = Leader::new();
     for _ in 0..50 {
         assert_eq!(leader.run(60, 30, 0), None);
@@ -140,7 +143,7 @@ fn a_few_slow_writes_are_no_reason() {
 }
 
 #[test]
-fn leading_that_slows_each_disk_does_not_move_leadership_round() {
+fn leadership_does_not_rotate_if_leading_slows_each_disk() {
     let mut leader = Leader::new();
     let mut times = Vec::new();
     while leader.now < 24 * 60 * MINUTE {
@@ -149,6 +152,6 @@ fn leading_that_slows_each_disk_does_not_move_leadership_round() {
             leader.disk.tick_idle();
         }
     }
-    assert!(times.len() <= 8, "minutes of hand-overs in a day: {times:?}");
+    assert!(times.len() <= 8, "minutes of transfers in a day: {times:?}");
     assert!(times[1] - times[0] >= 10);
 }
