@@ -9,9 +9,9 @@ use protobuf::ProtobufEnum as _;
 use raft::eraftpb::{EntryType, Message, MessageType};
 
 use crate::error::MessageError;
-use crate::lease_note;
 use crate::limits::COUNTER_MAX;
 use crate::membership::from_conf_state;
+use crate::message_flags;
 
 /// The local state against which a message is validated.
 #[derive(Debug, Clone, Copy)]
@@ -107,7 +107,7 @@ impl MessageGuard {
             return Err(MessageError::CommitBeyondLog {
                 commit: message.commit,
                 last: self.last,
-                only_other_voter: other.filter(|_| lease_note::leads_two_voters(message)),
+                only_other_voter: other.filter(|_| message_flags::leads_two_voters(message)),
             });
         }
         Ok(())

@@ -71,17 +71,17 @@ pub mod input;
 pub mod limits;
 
 mod codec;
+mod election_timer;
 mod fault;
 mod guard;
 mod lease;
-mod lease_note;
 mod log_cache;
 mod logger;
 mod membership;
+mod message_flags;
+mod pending_appends;
 mod proposals;
-mod readies;
 mod reads;
-mod watch;
 
 pub use config::{GroupConfig, ReadMode, Recovered};
 pub use effect::{

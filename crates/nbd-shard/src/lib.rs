@@ -37,8 +37,8 @@ pub mod log_write;
 pub mod replica;
 pub mod resync;
 
+mod locations;
 mod packer;
-mod places;
 mod recovered;
 
 pub use event::{Actions, Answer, Checkpointed, Event, FetchPlan, InstallPlan, LogTail, Persisted};

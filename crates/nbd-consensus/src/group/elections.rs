@@ -9,14 +9,14 @@ use crate::config::ReadMode;
 use crate::effect::{Effects, RejectReason};
 use crate::fault::Fault;
 use crate::input::Ticket;
-use crate::lease_note;
 use crate::limits::{READS_WAITING_MAX, SNAPSHOT_OFFER_TICKS, STEP_DOWN_ELECTIONS};
+use crate::message_flags;
 use crate::reads::RoundId;
 
 impl Group {
     pub(super) fn tick(&mut self) {
         self.ticks += 1;
-        self.watch.tick();
+        self.election_timer.tick();
         if self.is_leader() {
             self.mark_recent_peers_active();
             self.raw.tick();
@@ -74,7 +74,7 @@ impl Group {
         let allowed = if self.is_only_voter() {
             self.is_log_persisted()
         } else {
-            !self.watch.in_restart_wait() && !self.watch.in_lease()
+            !self.election_timer.in_restart_wait() && !self.election_timer.in_lease()
         };
         allowed && self.raw.raft.promotable() && !self.log_frozen
     }
@@ -85,20 +85,21 @@ impl Group {
             return;
         }
         let known = ReplicaId::new(raft.leader_id);
-        let Some(lost) = known.or_else(|| self.watch.leader().and_then(ReplicaId::new)) else {
+        let Some(lost) = known.or_else(|| self.election_timer.leader().and_then(ReplicaId::new))
+        else {
             return;
         };
         let ignores_lease = self.config.has_fault(Fault::VoteInsideLease);
-        if !self.watch.leader_has_leases() || ignores_lease {
+        if !self.election_timer.leader_has_leases() || ignores_lease {
             if known.is_some() {
                 // Without a leader raft-rs grants votes again.
                 raft.become_follower(raft.term, raft::INVALID_ID);
             }
-            self.watch.clear_contact();
+            self.election_timer.clear_contact();
         }
         let others = self.members.current().voters().iter().filter(|voter| **voter != lost);
         let before = others.take_while(|voter| **voter < self.config.replica);
-        self.watch.suspect_leader(u32::try_from(before.count()).unwrap_or(u32::MAX));
+        self.election_timer.suspect_leader(u32::try_from(before.count()).unwrap_or(u32::MAX));
         self.campaign_early_if_due();
     }
 
@@ -106,7 +107,7 @@ impl Group {
     /// leader is alive, because peers that still receive heartbeats grant no vote.
     fn campaign_early_if_due(&mut self) {
         let idle = matches!(self.raw.raft.state, StateRole::Follower | StateRole::PreCandidate);
-        if idle && self.watch.take_attempt() {
+        if idle && self.election_timer.take_attempt() {
             self.campaign();
         }
     }
@@ -192,7 +193,7 @@ impl Group {
         let current = self.is_leader() && response.term == self.raw.raft.term;
         if response.msg_type != MessageType::MsgHeartbeatResponse
             || !current
-            || !lease_note::respects_leases(response)
+            || !message_flags::respects_leases(response)
         {
             return;
         }

@@ -12,7 +12,7 @@ use crate::config::ReadMode;
 use crate::effect::Effects;
 use crate::error::MessageError;
 use crate::guard::MessageGuard;
-use crate::lease_note;
+use crate::message_flags;
 
 impl Group {
     pub(super) fn handle_message(
@@ -53,7 +53,7 @@ impl Group {
         match kind {
             MessageType::MsgAppendResponse if self.is_leader() => self.resume_from_log(from),
             MessageType::MsgRequestVote if (raft.term, raft.vote) == (term, from) => {
-                self.watch.cancel_early_campaign();
+                self.election_timer.cancel_early_campaign();
             }
             _ => {}
         }
@@ -71,15 +71,15 @@ impl Group {
     fn drop_reason(&self, message: &Message) -> Option<&'static str> {
         match message.msg_type {
             MessageType::MsgRequestVote | MessageType::MsgRequestPreVote => {
-                if self.watch.in_restart_wait() {
+                if self.election_timer.in_restart_wait() {
                     Some("too soon after the restart to vote")
-                } else if self.watch.in_lease() && message.context != CAMPAIGN_TRANSFER {
+                } else if self.election_timer.in_lease() && message.context != CAMPAIGN_TRANSFER {
                     Some("the last leader may still hold a lease")
                 } else {
                     None
                 }
             }
-            MessageType::MsgTimeoutNow if self.watch.in_restart_wait() => {
+            MessageType::MsgTimeoutNow if self.election_timer.in_restart_wait() => {
                 Some("too soon after the restart to campaign")
             }
             MessageType::MsgTimeoutNow if self.log_frozen => Some("a snapshot is being installed"),
@@ -102,14 +102,14 @@ impl Group {
         if leads && message.term >= term {
             let ignores =
                 is_planted(Fault::ForeignLeaseIgnored) && self.config.read_mode == ReadMode::Quorum;
-            self.watch
-                .record_contact(message.from, lease_note::may_hold_lease(message) && !ignores);
+            self.election_timer
+                .record_contact(message.from, message_flags::may_hold_lease(message) && !ignores);
         }
         if self.is_leader() && message.term == term {
             let member =
                 ReplicaId::new(message.from).filter(|id| self.members.current().contains(*id));
             self.last_contact.extend(member.map(|member| (member, self.ticks)));
-            let works = member.filter(|_| !lease_note::is_ahead_of_disk(message));
+            let works = member.filter(|_| !message_flags::is_ahead_of_disk(message));
             self.active.extend(works.map(|member| (member, self.ticks)));
         }
     }

@@ -7,7 +7,7 @@ use super::Group;
 use crate::codec;
 use crate::effect::{Append, Committed, Effects, RejectReason};
 use crate::fault::Fault;
-use crate::lease_note;
+use crate::message_flags;
 
 impl Group {
     /// Converts one `Ready` into effects. raft-rs must not be stepped until the `Ready` is
@@ -15,7 +15,7 @@ impl Group {
     pub(super) fn handle_ready(&mut self, effects: &mut Effects) {
         let mut ready = self.raw.ready();
         assert!(ready.snapshot().is_empty(), "raft-rs never receives a snapshot");
-        self.readies.issue(ready.number());
+        self.pending_appends.issue(ready.number());
         for state in ready.take_read_states() {
             self.complete_round(&state.request_ctx, state.index, effects);
         }
@@ -49,21 +49,22 @@ impl Group {
         let writes = vote || commits_change || !entries.is_empty();
         // A leader may send messages before its entries are durable, but not before its vote is. A
         // single voter wins without any write, and could lead the same term again after a crash.
-        let waits_for_vote = vote || self.readies.vote_outstanding();
+        let waits_for_vote = vote || self.pending_appends.vote_outstanding();
         let mut send_after_persist = Vec::new();
         let two_voters = self.members.current().voters().len() == 2;
         for mut message in immediate {
-            lease_note::set_lease_flags(&mut message, self.config.read_mode);
+            message_flags::set_lease_flags(&mut message, self.config.read_mode);
             if two_voters {
-                lease_note::set_two_voters(&mut message);
+                message_flags::set_two_voters(&mut message);
             }
             let out = if waits_for_vote { &mut send_after_persist } else { &mut effects.send_now };
             codec::encode(message, out);
         }
         // A response may bypass pending appends only if its term is durable.
-        let may_bypass = !writes && self.readies.len() > 0 && !self.readies.vote_outstanding();
+        let may_bypass =
+            !writes && self.pending_appends.len() > 0 && !self.pending_appends.vote_outstanding();
         for mut message in deferred {
-            lease_note::set_lease_flags(&mut message, self.config.read_mode);
+            message_flags::set_lease_flags(&mut message, self.config.read_mode);
             // The leader relies on a reported commit index to survive a crash; see
             // `is_membership_settled`. The hard state covers only durable entries, so limit the
             // response to these entries too.
@@ -77,9 +78,9 @@ impl Group {
             let out = if early { &mut effects.send_now } else { &mut send_after_persist };
             codec::encode(message, out);
         }
-        if !writes && self.readies.len() == 0 {
+        if !writes && self.pending_appends.len() == 0 {
             effects.send_now.append(&mut send_after_persist);
-            self.raw.on_persist_ready(self.readies.issued());
+            self.raw.on_persist_ready(self.pending_appends.issued());
             return;
         }
         if !writes && send_after_persist.is_empty() {
@@ -97,7 +98,7 @@ impl Group {
             self.hard_state_sent = hard_state;
         }
         effects.appends.push(Append {
-            ready: self.readies.append(vote),
+            ready: self.pending_appends.append(vote),
             entries: entries.iter().map(codec::from_raft_entry).collect(),
             hard_state: append_hard_state,
             must_sync: writes,
@@ -139,6 +140,6 @@ fn bypass_disk(message: &mut eraftpb::Message) -> bool {
     }
     // A reported commit index must be durable, so report none.
     message.commit = 0;
-    lease_note::set_ahead_of_disk(message);
+    message_flags::set_ahead_of_disk(message);
     true
 }

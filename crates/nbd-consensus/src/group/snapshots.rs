@@ -128,7 +128,7 @@ impl Group {
         let valid = recovered.validate();
         assert_eq!(valid, Ok(()), "the snapshot is invalid for this term");
         self.raw = raw_node(&self.config, &recovered);
-        self.readies.start_over();
+        self.pending_appends.start_over();
         self.members = MembershipHistory::new(index.0, recovered.membership);
         self.handed_out = index.0;
         self.log_frozen = false;

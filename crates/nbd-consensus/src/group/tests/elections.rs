@@ -4,8 +4,8 @@ use raft::eraftpb::{ConfChangeType, Message, MessageType};
 
 use super::*;
 use crate::config::ReadMode;
-use crate::lease_note;
 use crate::membership::encode_change;
+use crate::message_flags;
 use nbd_model::MembershipChange;
 
 /// Replica 1 of three, in term 1 with an empty log.
@@ -90,7 +90,7 @@ fn in_quorum_mode_a_hint_is_enough() {
     let mut group = replica(|_| ());
     // The leader's read mode decides, and the leader reports that it holds no lease.
     let mut beat = message(MessageType::MsgHeartbeat, 2, 1);
-    lease_note::set_lease_flags(&mut beat, ReadMode::Quorum);
+    message_flags::set_lease_flags(&mut beat, ReadMode::Quorum);
     deliver(&mut group, &beat);
     assert_eq!(votes(&mut group), 0, "the leader is still in contact");
     let effects = group.step(NOW, Input::LeaderLost);
@@ -236,7 +236,7 @@ fn a_lease_ends_when_the_voters_change() {
     let mut answer = Message { context, ..message(MessageType::MsgHeartbeatResponse, 2, 1) };
     deliver(&mut group, &answer);
     assert_eq!(group.read_lease(), None, "a follower that may not respect leases");
-    lease_note::set_lease_flags(&mut answer, ReadMode::Quorum);
+    message_flags::set_lease_flags(&mut answer, ReadMode::Quorum);
     deliver(&mut group, &answer);
     assert_eq!(group.read_lease(), Some(NOW.after(Duration::from_micros(247_500))));
 }

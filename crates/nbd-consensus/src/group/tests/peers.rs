@@ -3,7 +3,7 @@
 use raft::eraftpb::{Entry as RaftEntry, Message, MessageType};
 
 use super::*;
-use crate::lease_note;
+use crate::message_flags;
 
 fn of_three() -> Group {
     let from = Recovered { membership: three(), ..recovered(2, 3, 5) };
@@ -93,7 +93,7 @@ fn a_heartbeat_is_answered_while_entries_wait_for_the_disk() {
         let answer = decoded(&effects.send_now).remove(0);
         assert_eq!(answer.msg_type, MessageType::MsgHeartbeatResponse);
         assert_eq!((answer.term, &answer.context[..]), (2, &b"round"[..]));
-        (answer.commit, lease_note::is_ahead_of_disk(&answer))
+        (answer.commit, message_flags::is_ahead_of_disk(&answer))
     };
     assert_eq!(answer(&deliver(&mut group, &beat)), (0, true));
     group.step(NOW, Input::Persisted(append.appends[0].ready));
@@ -195,7 +195,7 @@ fn broken_peers_are_refused() {
     };
     let mut beat = Message { commit: 6, ..beat };
     check(&beat, beyond(None));
-    lease_note::set_two_voters(&mut beat);
+    message_flags::set_two_voters(&mut beat);
     check(&beat, beyond(Some(TWO)));
     for kind in [
         MessageType::MsgHup,
