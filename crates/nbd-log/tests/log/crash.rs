@@ -78,7 +78,10 @@ impl Ledger {
                 through = index.0;
             }
         }
-        let uncovered = |record: &OwnedRecord| matches!(record, OwnedRecord::Entry { index, .. } if index.0 > through);
+        let uncovered = |record: &OwnedRecord| match record {
+            OwnedRecord::Entry { index, .. } => index.0 > through,
+            OwnedRecord::HardState(..) => false,
+        };
         let freeable = self.issued.iter().position(uncovered).unwrap_or(self.issued.len());
         self.freeable = self.freeable.max(freeable);
         let covered = [0, 1].map(|shard| (ShardId(shard), LogIndex(through)));

@@ -85,7 +85,10 @@ impl Model {
         let Some((OwnedRecord::Entry { index, .. }, _)) = entries.last() else { return };
         self.covered = self.covered.max(*index);
         let index = self.covered;
-        let uncovered = |(record, _): &(OwnedRecord, _)| matches!(record, OwnedRecord::Entry { index: i, .. } if *i > index);
+        let uncovered = |(record, _): &(OwnedRecord, _)| match record {
+            OwnedRecord::Entry { index: i, .. } => *i > index,
+            OwnedRecord::HardState(..) => false,
+        };
         let first = self.written.iter().position(uncovered).unwrap_or(self.written.len());
         self.freeable = self.freeable.max(first);
         let covered: BTreeMap<ShardId, LogIndex> = [(ShardId(0), index)].into();

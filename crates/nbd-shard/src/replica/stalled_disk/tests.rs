@@ -1,7 +1,7 @@
 use super::*;
 
-/// A leader whose writes take `own` ticks here and `majority_ticks` ticks on a majority without this disk.
-/// The next write begins when one is stored.
+/// A leader whose writes take `own` ticks locally, and `majority_ticks` on a majority without its
+/// disk. The next write begins when the previous one is stored.
 struct Leader {
     disk: DiskMonitor,
     now: u64,
