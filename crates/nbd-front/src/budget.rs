@@ -1,96 +1,96 @@
-//! The budget of request bytes.
+//! The memory budget for requests.
 //!
-//! A permit is taken before a payload or read buffer is allocated and released with the reply.
-//! Small and large requests draw on budgets of their own, so that slow clients in the middle of
-//! large payloads cannot take the room that small requests live on.
+//! A request acquires a permit before its payload or read buffer is allocated, and releases the
+//! permit with the reply. Small and large requests have separate budgets, so that slow clients with
+//! large payloads cannot starve small requests.
 //!
-//! The shards of a process share its budget ([`ByteBudget::shared`]). Requests keep their permits
-//! until they are answered, and those of a shard without a majority wait for that as long as it
-//! lasts. So half of the budget is divided into guaranteed parts, one for each shard. The other
-//! half goes to whoever asks first, but not to requests of a shard that has no leader:
+//! The shards of a process share the budget ([`ByteBudget::shared`]). Requests keep their permits
+//! until they are answered, which can take indefinitely in a shard without a majority. Half of the
+//! budget is therefore divided into one guaranteed quota per shard. The other half is first come,
+//! first served, but only for shards that have a leader:
 //!
 //! ```text
 //! | shard 0 | shard 1 | shard 2 |  common to all of them   |
 //! ```
 //!
-//! Nobody waits for the common half: a request that finds it used up waits for the guaranteed part
-//! of its shard, where every answer makes room. A request that is larger than this part tries the
-//! common half first: in the guaranteed part it would leave no room for others of its shard.
+//! No request waits for the common half. If that half is exhausted, a request waits for its shard's
+//! quota, where every reply frees memory. A request larger than the quota tries the common half
+//! first, because it would otherwise block the other requests of its shard.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, TryAcquireError};
 
-/// Requests up to this many bytes draw on the budget for small ones.
+/// Requests up to this size use the budget for small requests.
 const SMALL_REQUEST_BYTES_MAX: u64 = 128 << 10;
 
-/// A share of the budget; gives its bytes back when dropped.
+/// A share of the budget, released on drop.
 #[derive(Debug)]
 pub struct BytePermit {
     permit: OwnedSemaphorePermit,
-    /// Requests that wait for bytes which this permit may give back to them.
+    /// Number of requests that wait for this permit's quota. `None` for the common half.
     waiting: Option<Arc<AtomicUsize>>,
 }
 
 impl BytePermit {
-    /// Whether requests wait for what this is a share of: a connection that holds it and gets
-    /// nowhere is then in the way of others.
+    /// Whether other requests wait for this permit's quota. A stalled connection that holds such a
+    /// permit blocks them.
     #[must_use]
     pub fn is_wanted(&self) -> bool {
         self.waiting.as_ref().is_some_and(|waiting| waiting.load(Ordering::Relaxed) > 0)
     }
 
-    /// A share of `bytes` for itself, taken out of this one; what is left of this if that is less.
+    /// Splits off a permit for `bytes`, or for all remaining bytes if there are fewer.
     #[must_use]
     pub fn split(&mut self, bytes: u64) -> Self {
         let left = self.permit.num_permits();
         let count = usize::try_from(bytes).unwrap_or(usize::MAX).min(left);
-        let permit = self.permit.split(count).expect("no more than is left");
+        let permit = self.permit.split(count).expect("count is capped at the remaining permits");
         Self { permit, waiting: self.waiting.clone() }
     }
 }
 
-/// Bytes of requests that the connections of a process may hold, as far as those of one shard are
-/// concerned. Clones are the same budget.
+/// Limits the request bytes that the connections of one shard hold in this process. Clones share
+/// the budget.
 #[derive(Debug, Clone)]
 pub struct ByteBudget {
     small: Pool,
     large: Pool,
 }
 
-/// A part of the budget that requests of one size draw on.
+/// The budget for one size class of requests.
 #[derive(Debug, Clone)]
 struct Pool {
-    /// For nobody else.
-    own: Part,
-    /// What other budgets draw on, too, if there are others.
-    common: Option<Part>,
+    /// Guaranteed to this shard.
+    own: Quota,
+    /// Shared with the other shards, if there are any.
+    common: Option<Quota>,
     /// Requests that wait for `own`.
     waiting: Arc<AtomicUsize>,
 }
 
-/// Bytes that are given out together.
+/// A fixed number of bytes, guarded by one semaphore.
 #[derive(Debug, Clone)]
-struct Part {
+struct Quota {
     semaphore: Arc<Semaphore>,
     bytes_max: u32,
 }
 
-impl Part {
+impl Quota {
     fn new(bytes_max: u32) -> Self {
         let bytes_max = bytes_max.max(1);
         Self { semaphore: Arc::new(Semaphore::new(bytes_max as usize)), bytes_max }
     }
 
-    /// A request that is larger than the part takes all of it, and so never waits for ever. The
-    /// process then holds more than its budget: by one request for each part at most.
-    fn share(&self, bytes: u64) -> u32 {
+    /// The permits that a request of `bytes` needs. An oversized request takes the whole quota
+    /// instead of waiting forever. The process can thus exceed its budget by one request per quota.
+    fn permits_for(&self, bytes: u64) -> u32 {
         u32::try_from(bytes).unwrap_or(u32::MAX).min(self.bytes_max)
     }
 
     fn try_acquire(&self, bytes: u64) -> Option<OwnedSemaphorePermit> {
-        match Arc::clone(&self.semaphore).try_acquire_many_owned(self.share(bytes)) {
+        match Arc::clone(&self.semaphore).try_acquire_many_owned(self.permits_for(bytes)) {
             Ok(permit) => Some(permit),
             Err(TryAcquireError::NoPermits) => None,
             Err(TryAcquireError::Closed) => unreachable!("the budget is never closed"),
@@ -100,12 +100,12 @@ impl Part {
 
 impl Pool {
     fn new(bytes_max: u32) -> Self {
-        Self { own: Part::new(bytes_max), common: None, waiting: Arc::default() }
+        Self { own: Quota::new(bytes_max), common: None, waiting: Arc::default() }
     }
 
-    /// Pools of `bytes_max` together.
+    /// Divides `bytes_max` among `count` pools.
     fn shared(bytes_max: u32, count: u32) -> impl Iterator<Item = Self> {
-        let common = (count > 1).then(|| Part::new(bytes_max / 2));
+        let common = (count > 1).then(|| Quota::new(bytes_max / 2));
         let own = if count > 1 { bytes_max / 2 / count } else { bytes_max };
         (0..count).map(move |_| Self { common: common.clone(), ..Self::new(own) })
     }
@@ -115,10 +115,10 @@ impl Pool {
     }
 }
 
-/// Counts a waiting request for as long as it exists.
-struct Waiting<'a>(&'a AtomicUsize);
+/// Counts a request as waiting until dropped.
+struct WaiterGuard<'a>(&'a AtomicUsize);
 
-impl Drop for Waiting<'_> {
+impl Drop for WaiterGuard<'_> {
     fn drop(&mut self) {
         self.0.fetch_sub(1, Ordering::Relaxed);
     }
@@ -133,7 +133,7 @@ impl ByteBudget {
         Self { small: Pool::new(small), large: Pool::new(large) }
     }
 
-    /// The budgets of `count` shards, which share `bytes_max`.
+    /// Divides `bytes_max` among the budgets of `count` shards.
     pub fn shared(bytes_max: u64, count: usize) -> impl Iterator<Item = Self> {
         let count = u32::try_from(count).unwrap_or(u32::MAX);
         let (small, large) = split(bytes_max);
@@ -145,12 +145,12 @@ impl ByteBudget {
         if bytes <= SMALL_REQUEST_BYTES_MAX { &self.small } else { &self.large }
     }
 
-    /// A permit for `bytes`, or `None` when the budget has no room now.
+    /// Acquires `bytes` without waiting. Returns `None` if too little is free.
     #[must_use]
     pub fn try_acquire(&self, bytes: u64) -> Option<BytePermit> {
         let pool = self.pool(bytes);
         if bytes > u64::from(pool.own.bytes_max) {
-            // It would take all of the guaranteed part, and still count for less than it is.
+            // The request would take the whole guaranteed quota, and still be undercounted.
             self.try_acquire_common(bytes).or_else(|| self.try_acquire_own(bytes))
         } else {
             self.try_acquire_own(bytes).or_else(|| self.try_acquire_common(bytes))
@@ -162,18 +162,18 @@ impl ByteBudget {
         Some(BytePermit { permit, waiting: None })
     }
 
-    /// A permit out of the guaranteed part alone: for a request that can only wait.
+    /// Acquires from the guaranteed quota only, for a request whose shard has no leader.
     pub(crate) fn try_acquire_own(&self, bytes: u64) -> Option<BytePermit> {
         let pool = self.pool(bytes);
         pool.own.try_acquire(bytes).map(|permit| pool.permit(permit))
     }
 
-    /// A permit for `bytes`, waiting in turn for room.
+    /// Acquires `bytes` from the guaranteed quota. Waiters are served in FIFO order.
     pub async fn acquire(&self, bytes: u64) -> BytePermit {
         let pool = self.pool(bytes);
         pool.waiting.fetch_add(1, Ordering::Relaxed);
-        let _waiting = Waiting(&pool.waiting);
-        let share = pool.own.share(bytes);
+        let _waiting = WaiterGuard(&pool.waiting);
+        let share = pool.own.permits_for(bytes);
         match Arc::clone(&pool.own.semaphore).acquire_many_owned(share).await {
             Ok(permit) => pool.permit(permit),
             Err(_) => unreachable!("the budget is never closed"),
@@ -181,7 +181,7 @@ impl ByteBudget {
     }
 }
 
-/// Bytes for small and for large requests.
+/// Divides `bytes_max` between small and large requests.
 fn split(bytes_max: u64) -> (u32, u32) {
     let bytes_max = u32::try_from(bytes_max).unwrap_or(u32::MAX);
     let small = bytes_max / 4;
@@ -193,7 +193,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn small_requests_have_room_when_large_ones_took_theirs() {
+    async fn large_requests_do_not_starve_small_ones() {
         let budget = ByteBudget::new(64 << 20);
         let mut large = Vec::new();
         while let Some(permit) = budget.try_acquire(16 << 20) {
@@ -206,7 +206,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_share_is_wanted_only_while_somebody_waits_for_its_kind() {
+    async fn a_permit_is_contended_only_while_its_size_class_has_waiters() {
         let budget = ByteBudget::new(64 << 20);
         let (all, small) = (budget.acquire(48 << 20).await, budget.acquire(4096).await);
         let waiter = tokio::spawn({
@@ -223,7 +223,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_share_goes_back_part_by_part() {
+    async fn split_permits_are_released_separately() {
         let budget = ByteBudget::new(64 << 20);
         let mut all = budget.acquire(48 << 20).await;
         let part = all.split(16 << 20);
@@ -233,7 +233,7 @@ mod tests {
         assert!(budget.try_acquire(16 << 20).is_some());
         let rest = all.split(u64::MAX);
         drop(all);
-        assert!(budget.try_acquire(17 << 20).is_none(), "nothing was left in it");
+        assert!(budget.try_acquire(17 << 20).is_none(), "the dropped permit was empty");
         drop(rest);
         assert!(budget.try_acquire(48 << 20).is_some());
     }
@@ -267,7 +267,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn requests_that_can_only_wait_leave_the_common_part_to_others() {
+    async fn leaderless_shards_do_not_use_the_common_half() {
         let mut budgets = ByteBudget::shared(64 << 20, 2);
         let (stuck, healthy) = (budgets.next().unwrap(), budgets.next().unwrap());
         let held: Vec<_> = std::iter::from_fn(|| stuck.try_acquire_own(4096)).collect();
@@ -277,18 +277,18 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_request_larger_than_the_guaranteed_part_spares_it_if_it_can() {
+    async fn an_oversized_request_prefers_the_common_half() {
         // For large requests: 24 MiB in common, and 12 MiB for each shard.
         let budget = ByteBudget::shared(64 << 20, 2).next().unwrap();
         let _common = budget.try_acquire(16 << 20).unwrap();
-        let own = budget.try_acquire_own(12 << 20).expect("nobody has taken any of it");
+        let own = budget.try_acquire_own(12 << 20).expect("the guaranteed quota is unused");
         assert!(budget.try_acquire(16 << 20).is_none());
         drop(own);
-        assert!(budget.try_acquire(16 << 20).is_some(), "the common half has no room");
+        assert!(budget.try_acquire(16 << 20).is_some(), "the common half is exhausted");
     }
 
     #[tokio::test]
-    async fn a_single_shard_has_all() {
+    async fn a_single_shard_gets_the_whole_budget() {
         let budget = ByteBudget::shared(64 << 20, 1).next().unwrap();
         assert!(budget.try_acquire(48 << 20).is_some());
     }

@@ -1,20 +1,19 @@
-//! Finds the leaders of shards, and follows them, for processes and replicas that do not hear of a
-//! leader through Raft: load balancers, and nodes whose replica was removed or does not hear of a
-//! leader.
+//! Discovers and tracks shard leaders for processes that do not learn of them through Raft. These
+//! are load balancers, and nodes whose replica was removed or has no contact with a leader.
 //!
 //! ```text
-//!  node ══ShardView══▶ follower (one an address) ─┐
-//!  node ══ShardView══▶ follower ──────────────────┼─Heard─▶ shard task ──Route───▶ watch
-//!  node ══ShardView══▶ follower ──────────────────┘          (Routes)  ──servers─▶ watch
+//!  node ══ShardView══▶ watcher (one per address) ─┐
+//!  node ══ShardView══▶ watcher ───────────────────┼─event─▶ shard task ──Route───▶ watch
+//!  node ══ShardView══▶ watcher ───────────────────┘          (Routes)  ──servers─▶ watch
 //!                                                                      ──status──▶ watch
 //!
-//!  task         ends when                                then
-//!  shard task   it is told to stop                       its followers end
-//!  follower     its shard task ends, or forgets it       its stream is closed
+//!  task         ends when                                  then
+//!  shard task   `stop` is cancelled                        its watchers end
+//!  watcher      the shard task ends or drops the address   its stream is closed
 //! ```
 //!
-//! A follower opens a stream, passes on what comes, and opens it again when it is lost. What all of
-//! it means is decided in `routes`.
+//! A watcher opens a stream, forwards each view, and reopens the stream when it is lost. `routes`
+//! derives the route from the views.
 
 mod routes;
 
@@ -31,70 +30,66 @@ use tokio_util::task::AbortOnDropHandle;
 use tonic::Status;
 use tracing::{debug, info, warn};
 
-use crate::route::{NbdAt, Route};
+use crate::route::{NbdAddress, Route};
 use crate::shard_client::Links;
 
-pub use routes::{ConfiguredNode, Place, Routes, View};
+pub use routes::{ConfiguredNode, MemberAddress, Routes, View};
 
-/// First wait before a stream that was lost, or did not come about, is opened again; doubled each
-/// time up to [`BACKOFF_MAX`], and shortened by up to a half at random.
+/// Initial delay before a failed stream is reopened. The delay doubles up to [`BACKOFF_MAX`], and
+/// jitter shortens it by up to half.
 pub const BACKOFF_MIN: Duration = Duration::from_millis(20);
 
-/// Longest wait between attempts: how late a node that comes back is noticed.
+/// Maximum delay between attempts. Bounds how late a restarted node is noticed.
 pub const BACKOFF_MAX: Duration = Duration::from_secs(1);
 
-/// Time for a node to accept a stream and to say what it knows. A node that lives does so within
-/// milliseconds; one that took the connection and is frozen is given up by HTTP/2 pings before.
+/// Timeout for a node to accept a stream and send its first view. A healthy node needs
+/// milliseconds. HTTP/2 pings detect a frozen node sooner than this.
 const FIRST_VIEW_MAX: Duration = Duration::from_secs(3);
 
-/// What followers have heard and their shard's task has not taken in. Followers wait when there is
-/// more.
-const HEARD_MAX: usize = 64;
+/// Capacity of the channel from the watchers to their shard task. Watchers wait when it is full.
+const EVENTS_MAX: usize = 64;
 
-/// Called with each new status of a shard, and whether its route leads to another leader than
-/// before: for metrics.
+/// Callback for metrics. Receives each new status of a shard, and whether the route changed.
 pub type Observer = Box<dyn FnMut(&ShardStatus, bool) + Send>;
 
-/// The routes to all shards of a cluster, as they change.
+/// Tracks the routes to all shards of a cluster.
 #[derive(Debug, Clone)]
 pub struct Finder {
-    /// By number.
+    /// Indexed by shard number.
     shards: Vec<ShardFinder>,
 }
 
-/// The route to one shard, as it changes.
+/// Tracks the route to one shard.
 #[derive(Debug, Clone)]
 pub struct ShardFinder {
     route: watch::Receiver<Route>,
-    servers: watch::Receiver<Vec<NbdAt>>,
+    servers: watch::Receiver<Vec<NbdAddress>>,
     status: watch::Receiver<ShardStatus>,
 }
 
-/// How the search for one shard's leader stands.
+/// The state of leader discovery for one shard.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ShardStatus {
-    /// The shard.
     pub shard: ShardId,
-    /// What is published. A leader that it names may be one that was lost a while ago.
+    /// The published route. Its leader may have been unreachable for a while.
     pub route: Route,
-    /// The leader itself says that it can be asked, over a stream that lasts.
+    /// The leader itself reports over an open stream that it serves requests.
     pub reached: bool,
-    /// Addresses at which nodes of the shard are looked for.
+    /// Number of node addresses that are watched.
     pub contacts: usize,
-    /// Of them, those that a stream is open from.
+    /// Number of contacts with an open stream.
     pub streams: usize,
 }
 
 impl Finder {
-    /// Starts to look for the leaders of `cluster`, until `stop` is cancelled: not before the last
-    /// session has ended, for a session is closed by its leader. `observer` makes the [`Observer`]
-    /// of each shard.
+    /// Starts leader discovery for `cluster`. Cancel `stop` only after the last session has ended,
+    /// because closing a session needs a leader. `observer` creates each shard's [`Observer`].
     pub fn start(
         cluster: &ClusterConfig,
         observer: impl Fn(ShardId) -> Observer,
         stop: &CancellationToken,
     ) -> Self {
-        // Not those of sessions: news of a leader must not wait behind data.
+        // Use separate connections, so that leader changes never queue behind session traffic.
         let links = Links::default();
         let shards = cluster.shard_map().shards();
         let shards = shards.map(|(shard, nodes)| {
@@ -110,26 +105,25 @@ impl Finder {
         Self { shards: shards.collect() }
     }
 
-    /// The way to the shard's leader, now and as it changes. `None` if there is no such shard.
+    /// Watches the route to the shard's leader. `None` for an unknown shard.
     #[must_use]
     pub fn route(&self, shard: ShardId) -> Option<watch::Receiver<Route>> {
         Some(self.shard(shard)?.route.clone())
     }
 
-    /// Where the shard's volumes are served over NBD, best first, now and as that changes. `None`
-    /// if there is no such shard.
+    /// Watches the shard's NBD servers, listed best first. `None` for an unknown shard.
     #[must_use]
-    pub fn servers(&self, shard: ShardId) -> Option<watch::Receiver<Vec<NbdAt>>> {
+    pub fn servers(&self, shard: ShardId) -> Option<watch::Receiver<Vec<NbdAddress>>> {
         Some(self.shard(shard)?.servers.clone())
     }
 
-    /// How the search for the shard's leader stands, now and as it changes.
+    /// Watches the shard's discovery status. `None` for an unknown shard.
     #[must_use]
     pub fn status(&self, shard: ShardId) -> Option<watch::Receiver<ShardStatus>> {
         Some(self.shard(shard)?.status.clone())
     }
 
-    /// How the search stands for every shard, by number.
+    /// Watches the discovery status of every shard, in shard order.
     pub fn statuses(&self) -> impl Iterator<Item = watch::Receiver<ShardStatus>> {
         self.shards.iter().map(|shard| shard.status.clone())
     }
@@ -140,8 +134,7 @@ impl Finder {
 }
 
 impl ShardFinder {
-    /// Starts to look for the leader of one shard, by way of `nodes` at first, until `stop` is
-    /// cancelled.
+    /// Starts leader discovery for one shard, seeded with `nodes`. Runs until `stop` is cancelled.
     #[must_use]
     pub fn start(
         cluster: &ClusterName,
@@ -156,35 +149,33 @@ impl ShardFinder {
         finder
     }
 
-    /// The way to the leader, now and as it changes.
+    /// Watches the route to the leader.
     #[must_use]
     pub fn route(&self) -> watch::Receiver<Route> {
         self.route.clone()
     }
 }
 
-/// What a follower tells its shard's task.
-enum Heard {
-    /// A node says so.
-    Said(View),
-    /// The stream was lost, or none came about.
+/// A watcher's report to its shard task.
+enum WatchEvent {
+    View(View),
+    /// The stream broke or could not be opened.
     Lost,
 }
 
-/// Owner of what is known of one shard.
+/// Owns the discovery state of one shard.
 struct ShardTask {
     cluster: ClusterName,
     shard: ShardId,
-    /// The shard's nodes as they are configured.
     configured: Vec<ConfiguredNode>,
     routes: Routes,
     links: Links,
-    /// By address; the same addresses as the contacts of `routes`.
-    followers: HashMap<String, AbortOnDropHandle<()>>,
-    heard_tx: mpsc::Sender<(String, Heard)>,
-    heard: mpsc::Receiver<(String, Heard)>,
+    /// One watcher for each contact in `routes`, keyed by address.
+    watchers: HashMap<String, AbortOnDropHandle<()>>,
+    events_tx: mpsc::Sender<(String, WatchEvent)>,
+    events: mpsc::Receiver<(String, WatchEvent)>,
     route: watch::Sender<Route>,
-    servers: watch::Sender<Vec<NbdAt>>,
+    servers: watch::Sender<Vec<NbdAddress>>,
     status: watch::Sender<ShardStatus>,
     observer: Observer,
 }
@@ -197,7 +188,7 @@ impl ShardTask {
         links: Links,
         observer: Observer,
     ) -> (Self, ShardFinder) {
-        let (heard_tx, heard) = mpsc::channel(HEARD_MAX);
+        let (events_tx, events) = mpsc::channel(EVENTS_MAX);
         let routes = Routes::new(configured.iter().map(|node| node.grpc.clone()));
         let route = watch::Sender::new(routes.route().clone());
         let status = watch::Sender::new(status(shard, &routes));
@@ -213,9 +204,9 @@ impl ShardTask {
             configured,
             routes,
             links,
-            followers: HashMap::new(),
-            heard_tx,
-            heard,
+            watchers: HashMap::new(),
+            events_tx,
+            events,
             route,
             servers,
             status,
@@ -225,24 +216,24 @@ impl ShardTask {
     }
 
     async fn run(mut self, stop: CancellationToken) {
-        self.settle();
+        self.publish();
         loop {
-            let heard = tokio::select! {
+            let event = tokio::select! {
                 () = stop.cancelled() => return,
-                heard = self.heard.recv() => heard,
+                event = self.events.recv() => event,
             };
-            // Never: this task holds a sender itself.
-            let Some((address, heard)) = heard else { return };
-            match heard {
-                Heard::Said(view) => self.routes.said(&address, view),
-                Heard::Lost => self.routes.lost(&address),
+            // The channel never closes, because this task holds a sender.
+            let Some((address, event)) = event else { return };
+            match event {
+                WatchEvent::View(view) => self.routes.record_view(&address, view),
+                WatchEvent::Lost => self.routes.lost(&address),
             }
-            self.settle();
+            self.publish();
         }
     }
 
-    /// Makes known what is known, and follows whom there is to follow.
-    fn settle(&mut self) {
+    /// Publishes the current state, and starts or stops watchers to match the contacts.
+    fn publish(&mut self) {
         let now = self.routes.route();
         let moved = self.route.send_if_modified(|route| {
             let changed = route != now;
@@ -250,44 +241,44 @@ impl ShardTask {
             changed
         });
         if moved {
-            self.log_move();
+            self.log_route();
         }
         send_changed(&self.servers, self.routes.servers(&self.configured));
         let status = status(self.shard, &self.routes);
         (self.observer)(&status, moved);
         send_changed(&self.status, status);
-        self.followers.retain(|address, _| self.routes.is_contact(address));
+        self.watchers.retain(|address, _| self.routes.is_contact(address));
         for address in self.routes.contacts() {
-            if !self.followers.contains_key(address) {
-                let follower = self.follower(address);
-                self.followers.insert(address.to_owned(), follower);
+            if !self.watchers.contains_key(address) {
+                let watcher = self.watcher(address);
+                self.watchers.insert(address.to_owned(), watcher);
             }
         }
     }
 
-    fn log_move(&self) {
+    fn log_route(&self) {
         let Route { term, leader, .. } = self.routes.route();
         match leader {
             Some(leader) => info!(shard = %self.shard, %term, leader = %leader.node,
-                                  at = leader.grpc, "route"),
+                                  at = leader.grpc, "route changed"),
             None => info!(shard = %self.shard, %term, "no leader is known"),
         }
     }
 
-    fn follower(&self, address: &str) -> AbortOnDropHandle<()> {
-        debug!(shard = %self.shard, address, "a node to follow");
-        let follower = Follower {
+    fn watcher(&self, address: &str) -> AbortOnDropHandle<()> {
+        debug!(shard = %self.shard, address, "watching node");
+        let watcher = Watcher {
             cluster: self.cluster.clone(),
             shard: self.shard,
             address: address.to_owned(),
             links: self.links.clone(),
-            heard: self.heard_tx.clone(),
+            events: self.events_tx.clone(),
         };
-        AbortOnDropHandle::new(tokio::spawn(follower.run()))
+        AbortOnDropHandle::new(tokio::spawn(watcher.run()))
     }
 }
 
-/// Makes something known if it is news. Receivers are not woken for what they know already.
+/// Publishes a value, but wakes the receivers only if the value changed.
 pub fn send_changed<T: PartialEq>(sender: &watch::Sender<T>, now: T) {
     sender.send_if_modified(|before| {
         let changed = *before != now;
@@ -307,31 +298,31 @@ fn status(shard: ShardId, routes: &Routes) -> ShardStatus {
 }
 
 /// Keeps a stream open from one address.
-struct Follower {
+struct Watcher {
     cluster: ClusterName,
     shard: ShardId,
     address: String,
     links: Links,
-    heard: mpsc::Sender<(String, Heard)>,
+    events: mpsc::Sender<(String, WatchEvent)>,
 }
 
-/// Why there is no stream.
+/// Why a stream ended or could not be opened.
 #[derive(Debug, thiserror::Error)]
-enum Ended {
+enum WatchError {
     #[error(transparent)]
     Address(#[from] InvalidAddress),
     #[error("{}", reason(.0))]
     Status(#[from] Status),
     #[error(transparent)]
     Malformed(#[from] Refusal),
-    #[error("it says nothing for {FIRST_VIEW_MAX:?}")]
+    #[error("no view received within {FIRST_VIEW_MAX:?}")]
     Silent,
-    #[error("the node has ended it")]
+    #[error("the node closed the stream")]
     Closed,
 }
 
-impl Ended {
-    /// Whether the node is alive and turns this process away: somebody must look.
+impl WatchError {
+    /// Whether the error needs an operator, for example because the node rejects this process.
     fn is_refusal(&self) -> bool {
         match self {
             Self::Status(status) => is_refusal(status),
@@ -341,28 +332,28 @@ impl Ended {
     }
 }
 
-impl Follower {
+impl Watcher {
     async fn run(self) {
         let mut backoff = Backoff::new();
-        // What was logged last, so that the same is not logged at each attempt.
+        // Remember the last logged reason, to avoid repeating it on every attempt.
         let mut logged = String::new();
         loop {
             let mut views = 0_u64;
-            let Err(ended) = self.follow(&mut views).await;
-            if self.heard.send((self.address.clone(), Heard::Lost)).await.is_err() {
+            let Err(error) = self.follow(&mut views).await;
+            if self.events.send((self.address.clone(), WatchEvent::Lost)).await.is_err() {
                 return;
             }
             if views > 0 {
                 backoff = Backoff::new();
                 logged.clear();
             }
-            let why = ended.to_string();
+            let why = error.to_string();
             if why != logged {
                 let (shard, address) = (self.shard, &self.address);
-                if ended.is_refusal() {
-                    warn!(%shard, address, why, "a node refuses to be followed");
+                if error.is_refusal() {
+                    warn!(%shard, address, why, "node refused the leader watch");
                 } else {
-                    info!(%shard, address, why, "a node cannot be followed now");
+                    info!(%shard, address, why, "leader watch failed");
                 }
                 logged = why;
             }
@@ -370,8 +361,8 @@ impl Follower {
         }
     }
 
-    /// Opens a stream and passes on what comes, to its end.
-    async fn follow(&self, views: &mut u64) -> Result<std::convert::Infallible, Ended> {
+    /// Opens a stream and forwards its views until the stream ends.
+    async fn follow(&self, views: &mut u64) -> Result<std::convert::Infallible, WatchError> {
         let mut client = self.links.client(&self.address)?;
         let target = v1::ShardTarget { cluster: self.cluster.to_string(), shard: self.shard.0 };
         let request = v1::WatchRequest { target: Some(target) };
@@ -381,39 +372,39 @@ impl Follower {
             Ok::<_, Status>((stream, first))
         };
         let opened = tokio::time::timeout(FIRST_VIEW_MAX, open).await;
-        let (mut stream, mut next) = opened.map_err(|_| Ended::Silent)??;
+        let (mut stream, mut next) = opened.map_err(|_| WatchError::Silent)??;
         while let Some(view) = next {
             *views += 1;
-            let heard = Heard::Said(view_from(view)?);
-            if self.heard.send((self.address.clone(), heard)).await.is_err() {
-                // The shard's task has ended, and takes this one along.
-                return Err(Ended::Closed);
+            let event = WatchEvent::View(view_from(view)?);
+            if self.events.send((self.address.clone(), event)).await.is_err() {
+                // The shard task has ended and is about to abort this watcher.
+                return Err(WatchError::Closed);
             }
             next = stream.message().await?;
         }
-        Err(Ended::Closed)
+        Err(WatchError::Closed)
     }
 }
 
-/// What a node says, checked.
+/// Validates and converts a view received from a node.
 fn view_from(view: v1::ShardView) -> Result<View, Refusal> {
     let replica = match view.replica {
         0 => None,
         id => Some(replica_id(id)?),
     };
-    let leader = view.leader.map(place_from).transpose()?;
+    let leader = view.leader.map(address_from).transpose()?;
     let itself = leader.as_ref().is_some_and(|leader| Some(leader.replica) == replica);
     if view.serving && !itself {
-        return Err(Refusal::Malformed("a node serves and does not lead"));
+        return Err(Refusal::Malformed("a node is serving but is not the leader"));
     }
     let member = |member: v1::ShardMember| {
-        place_from(member.at.ok_or(Refusal::Malformed("a member without an address"))?)
+        address_from(member.at.ok_or(Refusal::Malformed("a member without an address"))?)
     };
     let members = view.members.into_iter().map(member).collect::<Result<_, _>>()?;
     Ok(View { replica, term: Term(view.term), leader, serving: view.serving, members })
 }
 
-fn place_from(at: v1::ReplicaAddress) -> Result<Place, Refusal> {
+fn address_from(at: v1::ReplicaAddress) -> Result<MemberAddress, Refusal> {
     let (replica, node) = (replica_id(at.replica)?, node_name(&at.node)?);
     let nbd = Some(at.nbd).filter(|nbd| !nbd.is_empty());
     for address in [Some(&at.grpc), nbd.as_ref()].into_iter().flatten() {
@@ -421,7 +412,7 @@ fn place_from(at: v1::ReplicaAddress) -> Result<Place, Refusal> {
             return Err(Refusal::Malformed("an address that is not host:port"));
         }
     }
-    Ok(Place { replica, node, grpc: at.grpc, nbd })
+    Ok(MemberAddress { replica, node, grpc: at.grpc, nbd })
 }
 
 /// The wait between attempts.
@@ -473,7 +464,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_node_says_is_checked() {
+    fn views_are_validated() {
         let view = view_from(wire()).unwrap();
         assert_eq!(view.replica.map(nbd_model::ReplicaId::get), Some(2));
         assert_eq!((view.term, view.serving, view.members.len()), (Term(7), true, 2));

@@ -1,33 +1,32 @@
-//! The NBD front end: from a client's connection to commands at the leader of its volume's shard,
-//! and back.
+//! The NBD front end: turns a client's requests into commands at the shard's leader, and returns
+//! the replies.
 //!
-//! Every process that serves NBD uses it: the replica service, whose shards may be led in the same
-//! process, and the load balancer, which has no replicas. It does not know how consensus is reached
-//! nor how volumes are stored; of a replica in this process it sees no more than [`LocalReplica`].
+//! Nodes and load balancers both serve NBD with this crate. The crate knows nothing about consensus
+//! or storage. It sees a replica in the same process only through [`LocalReplica`].
 //!
 //! ```text
 //!                ┌──────────────────────── nbd-front ────────────────────────┐
-//!  NBD client ───┼─▶ listener ─▶ attach ─▶ session ─▶ SessionClient ─┬───────┼─▶ LocalReplica
-//!                │                            ▲             ▲        └─ Remote ═▶ leader (relay)
+//!  NBD client ───┼─▶ listener ─▶ attach ─▶ connection ─▶ SessionClient ─┬────┼─▶ LocalReplica
+//!                │                            ▲             ▲           └ relay ═▶ remote leader
 //!                │                        ByteBudget        │                │
 //!                └──────────────────────────────────────────┼────────────────┘
-//!  whoever knows the leaders ─────────────── Route (watch) ─┘
+//!  group task or Finder ──────────────────── Route (watch) ─┘
 //! ```
 //!
-//! To serve NBD: make one [`Access`], a [`ShardClient`] for each shard, a [`Front`] of them, and
-//! run a [`Listener`]. Who leads each shard comes from outside, over a watch channel of [`Route`]s:
-//! in a replica from the shard's group, in a load balancer from a [`Finder`]. A process
-//! without replicas may also [move bytes](Front::splicing) between clients and replicas' own NBD
-//! servers.
+//! To serve NBD, create one [`Access`] and a [`ShardClient`] per shard, build a [`Front`], and run
+//! a [`Listener`]. The caller supplies each shard's leader over a watch channel of [`Route`]s. A
+//! node gets routes from the shard's group, a load balancer from a [`Finder`]. A load balancer may
+//! instead [splice](Front::splicing) clients to the NBD servers of replicas.
 //!
-//! - `relay_stream`: the socket under a relay, for the side that asks and the one that answers.
 //! - `nbd`: connections, handshake, requests and replies.
-//! - `shard_client`: reaching a shard's leader. `route`: where it is. `local`: what a replica in
-//!   this process has to do.
-//! - [`finder`]: asks the nodes of shards who leads.
-//! - `sessions`: who is attached, as a list.
-//! - `budget`, [`limits`]: what is bounded, and by how much. `metrics`: what is counted.
-//! - `volumes`: what attaching to a new name does.
+//! - `shard_client`: sends requests to a shard's leader. `route`: the leader's location.
+//! - `local`: the interface to a replica in this process.
+//! - `attachment`: the events and data that attachments deliver.
+//! - `relay_stream`: the socket of a relay, for both ends. `output`: a socket's send queue.
+//! - [`finder`]: leader discovery.
+//! - `sessions`: the list of attached clients.
+//! - `volumes`: automatic creation of volumes.
+//! - `budget`, [`limits`], `metrics`, `time`: memory budget, limits, metrics, backoff and clock.
 
 mod budget;
 pub mod finder;
@@ -45,11 +44,11 @@ pub use budget::{ByteBudget, BytePermit};
 pub use finder::{Finder, ShardFinder, ShardStatus};
 pub use local::{Attaching, Boxed, LocalAttachment, LocalReplica, ReservedMutation, Share};
 pub use nbd::{
-    Adopted, Adopter, Connections, Front, Handover, Listener, MalformedSnapshot, NotAdopted, Offer,
-    OfferKind, Output, PARCEL_BYTES_MAX, SPLICED_BYTES_MAX,
+    Adopter, Connections, Front, Handover, Listener, MalformedSnapshot, Offer, OfferError,
+    OfferKind, Output, PARCEL_BYTES_MAX, PreparedConnection, SPLICED_BYTES_MAX,
 };
 pub use relay_stream::{Received, RelayStream};
-pub use route::{GroupStopped, LeaderAt, NbdAt, Route, RunError};
+pub use route::{GroupStopped, LeaderAt, NbdAddress, Route, RunError};
 pub use sessions::Sessions;
 pub use shard_client::{
     Access, Answered, ClientAt, Event, Links, QueryData, ReadBuffer, ReadData, SessionClient,

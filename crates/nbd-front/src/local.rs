@@ -1,7 +1,7 @@
-//! What the front end asks of a replica in its own process.
+//! The front end's interface to a replica in the same process.
 //!
-//! The leader's hot path goes through here: a mutation is one call that ends when the shard's group
-//! has it in its mailbox, and what is in memory or in the page cache is read on the caller's task.
+//! This is the leader's hot path. A mutation is one call, which returns once the mutation is in the
+//! group's mailbox. Cached data is read on the caller's task.
 
 use std::fmt;
 use std::future::Future;
@@ -20,59 +20,57 @@ use crate::budget::BytePermit;
 use crate::route::{GroupStopped, RunError};
 use crate::shard_client::{Answered, ReadBuffer};
 
-/// A future of a trait object.
+/// A boxed future, for methods of trait objects.
 pub type Boxed<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 
-/// A mutation's share of the byte budget: goes with it until it is applied.
+/// A mutation's share of the byte budget, held until the mutation is applied.
 pub type Share = Option<Arc<BytePermit>>;
 
-/// A mutation that there is room for on the leader's disk, to be proposed.
+/// A mutation that has its space reservation and is ready to be proposed.
+///
+/// After a wait, the replica returns the mutation to the session instead of proposing it. This is a
+/// safety rule: the client may have left in the meantime and written newer data elsewhere.
 #[derive(Debug)]
 pub struct ReservedMutation {
-    /// Its number in its session.
+    /// Sequence number within the session.
     pub seq: u64,
     /// The mutation as it will be logged.
     pub command: Bytes,
-    /// Its share of the byte budget.
     pub share: Share,
-    /// The room, kept for it until this is dropped.
     pub grant: SpaceReservation,
-    /// When it came, by the replica's own clock, which this crate does not read.
+    /// Arrival time on the replica's clock, which this crate does not read.
     pub arrived_ns: u64,
-    /// The leader's part of its trace, if it is traced.
+    /// The leader's span, if the mutation is traced.
     pub trace: Option<Span>,
 }
 
-/// A session that the log has opened or resumed, as it is attached.
+/// Identifies the session that is being attached.
 #[derive(Debug, Clone)]
 pub struct Attaching {
-    /// The session.
     pub session: SessionId,
-    /// The epoch that it was opened with.
+    /// The epoch with which the log opens or resumes the session.
     pub epoch: Epoch,
-    /// The volume it is for.
     pub volume: VolumeId,
-    /// Whom it is for, as operators are told.
+    /// Describes the client for operators.
     pub caller: Caller,
 }
 
 /// A shard's replica in this process. A load balancer has none.
 ///
-/// It is asked only while the [`Route`](crate::Route) says that it leads and serves, and says so
-/// itself should that have changed.
+/// The front end calls the replica only while the [`Route`](crate::Route) shows it as the serving
+/// leader. The replica returns an error if it has lost leadership since.
 pub trait LocalReplica: fmt::Debug + Send + Sync {
     /// Proposes a command and waits for its outcome.
     fn run(&self, command: Bytes) -> Boxed<'_, Result<Outcome, RunError>>;
 
-    /// The volume of this name, as of now.
+    /// Looks up the current state of a volume by name.
     fn describe<'a>(&'a self, name: &'a str) -> Boxed<'a, Result<Option<VolumeInfo>, RunError>>;
 
-    /// All volumes of the shard as of now, oldest first.
+    /// Lists the shard's current volumes, oldest first.
     fn volumes(&self) -> Boxed<'_, Result<Vec<VolumeInfo>, RunError>>;
 
-    /// Attaches a session, which the log has opened. What comes of its requests goes to `answers`,
-    /// which has room for all that the session may have under way, and for
-    /// [`Answered::Ended`]: sending never waits.
+    /// Attaches a session that the log has opened. Results go to `answers`. The channel has
+    /// capacity for all in-flight requests and for [`Answered::Ended`], so sending never waits.
     fn attach(
         &self,
         session: Attaching,
@@ -80,12 +78,12 @@ pub trait LocalReplica: fmt::Debug + Send + Sync {
     ) -> Box<dyn LocalAttachment>;
 }
 
-/// A session attached to the replica in this process, until it is dropped. What was proposed by
-/// then is carried out.
+/// An attachment to the replica in this process. Dropping it does not cancel mutations that were
+/// already proposed.
 pub trait LocalAttachment: fmt::Debug + Send + Sync {
-    /// Proposes a mutation of the session once the disk has room for it: at once if that is plain,
-    /// else [`Answered::Reserved`] comes first. Waits in turn while the group's mailbox is full. If
-    /// it is traced, `trace` is the span above.
+    /// Reserves disk space for a mutation and proposes it. If the reservation must wait, sends
+    /// [`Answered::Reserved`] later instead of proposing. Waits while the group's mailbox is full.
+    /// `trace` is the parent span.
     fn mutate(
         &self,
         command: Bytes,
@@ -93,18 +91,16 @@ pub trait LocalAttachment: fmt::Debug + Send + Sync {
         trace: Option<Context>,
     ) -> Boxed<'_, Result<(), GroupStopped>>;
 
-    /// Proposes a mutation that room was found for.
-    fn propose(&self, granted: ReservedMutation) -> Boxed<'_, Result<(), GroupStopped>>;
+    /// Proposes a mutation that came back in [`Answered::Reserved`].
+    fn propose(&self, reserved: ReservedMutation) -> Boxed<'_, Result<(), GroupStopped>>;
 
-    /// Answers a query, elsewhere than on the caller's task. If it is traced, `trace` is the span
-    /// above.
+    /// Starts a query in the background. `trace` is the parent span.
     fn query(&self, id: QueryId, query: Query, trace: Option<Context>);
 
-    /// Reads a range into `data` at once: if this replica may answer alone, and can without waiting
-    /// for the disk. Otherwise `false`, with anything in `data`: ask by [`Self::query`].
+    /// Reads into `data` if this needs neither other replicas nor the disk. After `false`, `data`
+    /// is unspecified and the caller falls back to [`Self::query`].
     fn try_read(&self, offset: u64, len: u64, holes: bool, data: &mut ReadBuffer) -> bool;
 
-    /// The session has got a mutation's verdict that was given at this time
-    /// ([`Answered::Mutation`]).
-    fn got(&self, given: Instant);
+    /// Records that the session has received an [`Answered::Mutation`] sent at `sent_at`.
+    fn got(&self, sent_at: Instant);
 }

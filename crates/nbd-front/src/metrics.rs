@@ -1,23 +1,22 @@
-//! The metrics of the front end, in Prometheus's terms, always on. Durations are histograms in
-//! seconds.
+//! The front end's Prometheus metrics, which are always on. Durations are histograms in seconds.
 //!
 //! | name | labels | meaning |
 //! | --- | --- | --- |
-//! | `nbd_connections` | | connections now, in handshake or attached |
+//! | `nbd_connections` | | open connections, in handshake or attached |
 //! | `nbd_connections_refused_total` | | connections closed because there were too many |
 //! | `nbd_requests_seconds` | `op` | from a request's last byte to its reply being queued |
 //! | `nbd_request_bytes_total` | `op` | bytes covered by requests that succeeded |
 //! | `nbd_requests_refused_total` | | requests that broke a rule of the protocol or of the export |
 //! | `nbd_requests_failed_total` | | valid requests that were answered with an error |
 //! | `nbd_sessions` | `shard` | sessions attached to a volume of the shard now |
-//! | `nbd_received_bytes_total` | `shard` | bytes that came from their clients, behind the handshake |
-//! | `nbd_sent_bytes_total` | `shard` | bytes that went to their clients, behind the handshake |
+//! | `nbd_received_bytes_total` | `shard` | bytes received from their clients, after the handshake |
+//! | `nbd_sent_bytes_total` | `shard` | bytes sent to their clients, after the handshake |
 //! | `nbd_requests_pending` | `shard` | requests received and not answered yet |
-//! | `nbd_failovers_total` | `shard` | times that a session was resumed at another leader than before |
-//! | `nbd_stall_seconds` | `shard` | how long a client waited because its session's leader was lost or moved: from the loss, or its first request behind it, to the first answer of the next attachment |
+//! | `nbd_failovers_total` | `shard` | times that a session was resumed at a different leader |
+//! | `nbd_stall_seconds` | `shard` | how long a client waited because its session's leader was lost or moved: from the loss, or its first request after it, to the first answer of the next attachment |
 //!
-//! Of requests whose bytes are only moved (the load balancer's mode `splice`), no more is counted
-//! than bytes: `nbd_requests_*`, failovers and stalls are then those of the replica attached to.
+//! In `splice` mode, a load balancer counts bytes but not requests. The replica that serves the
+//! client then reports `nbd_requests_*`, failovers and stalls.
 
 use std::time::Duration;
 
@@ -36,16 +35,16 @@ fn describe() {
     for (name, help) in [
         ("nbd_connections_refused_total", "Connections closed because there were too many."),
         ("nbd_request_bytes_total", "Bytes covered by requests that succeeded."),
-        ("nbd_requests_refused_total", "Requests that broke a rule of protocol or export."),
+        ("nbd_requests_refused_total", "Requests invalid for the protocol or the export."),
         ("nbd_requests_failed_total", "Valid requests that were answered with an error."),
-        ("nbd_received_bytes_total", "Bytes that came from clients, behind the handshake."),
-        ("nbd_sent_bytes_total", "Bytes that went to clients, behind the handshake."),
+        ("nbd_received_bytes_total", "Bytes received from clients, after the handshake."),
+        ("nbd_sent_bytes_total", "Bytes sent to clients, after the handshake."),
         ("nbd_failovers_total", "Times that a session was resumed at another leader."),
     ] {
         describe_counter!(name, help);
     }
     for (name, help) in [
-        ("nbd_connections", "Connections now, in handshake or attached."),
+        ("nbd_connections", "Open connections, in handshake or attached."),
         ("nbd_sessions", "Sessions attached to a volume of the shard now."),
         ("nbd_requests_pending", "Requests received and not answered yet."),
     ] {
@@ -53,19 +52,19 @@ fn describe() {
     }
 }
 
-/// Of the connections and their requests.
+/// Metrics of all connections and their requests.
 pub(crate) struct NbdMetrics {
     pub(crate) connections: Gauge,
     pub(crate) connections_refused: Counter,
     pub(crate) refused: Counter,
     pub(crate) failed: Counter,
-    /// By [`CommandKind`] in the order of [`OPS`].
+    /// Latency and bytes per [`CommandKind`], in the order of [`OPS`].
     requests: [(Histogram, Counter); OPS.len()],
 }
 
 const OPS: [&str; 7] = ["read", "write", "flush", "trim", "cache", "write_zeroes", "block_status"];
 
-const fn op_place(kind: CommandKind) -> Option<usize> {
+const fn op_index(kind: CommandKind) -> Option<usize> {
     match kind {
         CommandKind::Read => Some(0),
         CommandKind::Write => Some(1),
@@ -85,7 +84,7 @@ impl std::fmt::Debug for NbdMetrics {
 }
 
 impl NbdMetrics {
-    /// Registers them with the process's recorder, and says what they and those of the shards mean.
+    /// Registers these metrics, and the descriptions of all front-end metrics.
     pub(crate) fn new() -> Self {
         describe();
         Self {
@@ -102,15 +101,15 @@ impl NbdMetrics {
 
     /// Counts a request that succeeded.
     pub(crate) fn request(&self, kind: CommandKind, len: u64, elapsed: Duration) {
-        if let Some(place) = op_place(kind) {
-            let (seconds, bytes) = &self.requests[place];
+        if let Some(index) = op_index(kind) {
+            let (seconds, bytes) = &self.requests[index];
             seconds.record(elapsed);
             bytes.increment(len);
         }
     }
 }
 
-/// Of one shard's sessions.
+/// Metrics of one shard's sessions.
 pub(crate) struct ShardMetrics {
     pub(crate) sessions: Gauge,
     pub(crate) received_bytes: Counter,
@@ -127,7 +126,7 @@ impl std::fmt::Debug for ShardMetrics {
 }
 
 impl ShardMetrics {
-    /// Registers them with the process's recorder.
+    /// Registers the metrics with the process's recorder.
     pub(crate) fn new(shard: ShardId) -> Self {
         let shard = shard.to_string();
         Self {
@@ -141,8 +140,8 @@ impl ShardMetrics {
     }
 }
 
-/// A count as gauges take it.
-#[expect(clippy::cast_precision_loss, reason = "gauges are floats; 2^53 is far away")]
+/// Converts a count to a gauge value.
+#[expect(clippy::cast_precision_loss, reason = "gauges are floats; counts stay below 2^53")]
 pub(crate) const fn float(count: u64) -> f64 {
     count as f64
 }

@@ -1,13 +1,14 @@
 //! The NBD server: from an accepted connection to proposals and replies.
 //!
 //! - [`listener`]: accepts, bounds the number of connections, sets socket options.
-//! - [`attach`]: carries the handshake, finds or creates the volume, opens the session.
-//! - [`session`]: the transmission phase, one task a connection.
-//! - [`splice`]: instead of it, bytes moved between the client and a replica's NBD server.
-//! - [`in_flight`]: the requests a session has under way.
-//! - [`trace`]: what is told of a request that is traced.
-//! - [`output`]: replies on their way to the client.
-//! - [`handover`]: sessions that go on in another process. [`connections`]: how many there are.
+//! - [`attach`]: runs the handshake and opens the session.
+//! - [`exports`]: lists, finds and creates volumes.
+//! - [`connection`]: the transmission phase, one task per connection.
+//! - [`splice`]: the alternative, which forwards bytes to a replica's NBD server.
+//! - [`in_flight`]: a connection's in-flight requests.
+//! - [`trace`]: the spans of traced requests.
+//! - [`handover`]: transfers connections to or from another process.
+//! - [`connection_limit`]: counts and limits connections.
 
 mod attach;
 mod connections;
@@ -31,43 +32,43 @@ use tokio::sync::watch;
 use self::splice::Splicing;
 use crate::budget::ByteBudget;
 use crate::metrics::NbdMetrics;
-use crate::route::NbdAt;
+use crate::route::NbdAddress;
 use crate::sessions::Sessions;
 use crate::shard_client::ShardClient;
 use crate::volumes::VolumesConfig;
 
 pub use connections::Connections;
 pub use handover::{
-    Adopted, Adopter, Handover, MalformedSnapshot, NotAdopted, Offer, OfferKind, PARCEL_BYTES_MAX,
-    SPLICED_BYTES_MAX,
+    Adopter, Handover, MalformedSnapshot, Offer, OfferError, OfferKind, PARCEL_BYTES_MAX,
+    PreparedConnection, SPLICED_BYTES_MAX,
 };
 pub use listener::Listener;
 pub use output::Output;
 
-/// What all connections of a process share.
+/// State shared by all connections of a process.
 #[derive(Debug)]
 pub struct Front {
     pub(crate) shard_count: NonZeroU32,
-    /// The shards whose volumes can be attached to here, whoever leads them.
+    /// The shards that this process serves, wherever their leaders are.
     pub(crate) shards: HashMap<ShardId, ShardClient>,
     pub(crate) volumes: VolumesConfig,
-    /// What requests of each shard may hold in memory.
+    /// The memory budget for each shard's requests.
     pub(crate) budgets: HashMap<ShardId, ByteBudget>,
     pub(crate) shutdown: Shutdown,
     pub(crate) handover: Handover,
     pub(crate) metrics: NbdMetrics,
     pub(crate) sessions: Sessions,
     pub(crate) tracer: Tracer,
-    /// Through which bytes are moved, also those of clients that another process has attached.
+    /// Pipes for spliced connections, including those taken over from another process.
     pub(crate) pipes: Pipes,
-    /// Set if clients' bytes are moved to a replica, instead of being understood here.
+    /// Set in `splice` mode, which forwards bytes to a replica without decoding requests.
     pub(crate) splicing: Option<Splicing>,
 }
 
 impl Front {
-    /// Serves the volumes of `shards`, out of `shard_count` that the cluster has: names of others
-    /// are unknown here. All requests together hold at most `request_bytes_max` in memory, of which
-    /// each shard has a guaranteed part. `shutdown` ends every connection.
+    /// Serves `shards`, out of the cluster's `shard_count`. Volumes of other shards appear as
+    /// unknown. `request_bytes_max` limits the memory of all requests, and each shard has a
+    /// guaranteed part. `shutdown` ends every connection.
     #[must_use]
     pub fn new(
         shard_count: NonZeroU32,
@@ -94,27 +95,27 @@ impl Front {
         }
     }
 
-    /// Instead of carrying requests, attaches each client to a replica and moves bytes between the
-    /// two within the kernel. `servers` says where each shard's volumes are served, best first, now
-    /// and as that changes. A client whose replica is lost is disconnected.
+    /// Enables `splice` mode: attaches each client to a replica and forwards its bytes within the
+    /// kernel. `servers` tracks each shard's NBD servers, best first. A client is disconnected when
+    /// its replica is lost.
     #[must_use]
-    pub fn splicing(self, servers: HashMap<ShardId, watch::Receiver<Vec<NbdAt>>>) -> Self {
+    pub fn splicing(self, servers: HashMap<ShardId, watch::Receiver<Vec<NbdAddress>>>) -> Self {
         Self { splicing: Some(Splicing::new(servers)), ..self }
     }
 
-    /// Traces some of the requests.
+    /// Traces the requests that `tracer` samples.
     #[must_use]
     pub fn traced(self, tracer: Tracer) -> Self {
         Self { tracer, ..self }
     }
 
-    /// Who is attached here.
+    /// The list of attached clients.
     #[must_use]
     pub fn sessions(&self) -> Sessions {
         self.sessions.clone()
     }
 
-    /// Hands its sessions over to another process, should one ask for them.
+    /// The handle for handing connections off to another process.
     #[must_use]
     pub fn handover(&self) -> Handover {
         self.handover.clone()

@@ -1,4 +1,4 @@
-//! The socket under a relay, for both of its sides.
+//! The socket of a relay, used by both the front end and the leader.
 
 use std::io;
 use std::time::Duration;
@@ -12,23 +12,21 @@ use tokio::net::TcpStream;
 use crate::limits::INPUT_READ_BYTES;
 use crate::nbd::Output;
 
-/// Silence after which the kernel asks the other side for a sign of life, and between such
-/// questions. It gives the connection up after [`UNACKNOWLEDGED_MAX`] without an answer. For idle
-/// relays: others have [`nbd_relay::ALIVE_INTERVAL`].
+/// Idle time before and between TCP keepalive probes. The kernel drops the connection after
+/// [`UNACKNOWLEDGED_MAX`] without a response. Busy relays use [`nbd_relay::ALIVE_INTERVAL`].
 const KEEPALIVE: Duration = Duration::from_secs(3);
 
-/// Time that what was sent may go without an acknowledgement, or find no room at the other side,
-/// before the connection is given up. A leader that waits for its disk or for memory may not read
-/// for many seconds, and a new relay would only bring it the same requests again. With this limit,
-/// the kernel ignores how many questions were not answered.
+/// `TCP_USER_TIMEOUT`: how long data may stay unacknowledged, or blocked by a zero window. A leader
+/// that waits for disk or memory may not read for many seconds, and a new relay would only resend
+/// the same requests. With this option, the kernel ignores the keepalive retry count.
 const UNACKNOWLEDGED_MAX: Duration = Duration::from_secs(60);
 
-/// Frames in, frames out. Nothing waits in here but [`RelayStream::ready`].
+/// Sends and receives frames. Only [`RelayStream::ready`] waits.
 ///
-/// Dropping it resets the connection, and so does the death of the process: the kernel then drops
-/// what it has not delivered yet. Otherwise it would go on delivering for `UNACKNOWLEDGED_MAX`,
-/// and an old write could arrive after its client has written newer data through another process.
-/// Only [`RelayStream::finish`] lets the last frames arrive.
+/// Dropping the stream, or the death of the process, resets the connection and discards undelivered
+/// bytes. Otherwise the kernel would keep sending for `UNACKNOWLEDGED_MAX`. A stale write could
+/// then overwrite newer data that its client wrote through another process. Call
+/// [`RelayStream::finish`] to let the last frames arrive.
 #[derive(Debug)]
 pub struct RelayStream {
     stream: TcpStream,
@@ -39,10 +37,10 @@ pub struct RelayStream {
     output: Output,
 }
 
-/// What a look at the socket has brought.
+/// The result of a non-blocking read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Received {
-    /// Bytes: there may be frames.
+    /// Bytes arrived, so frames may be available.
     Some,
     /// Nothing yet.
     Nothing,
@@ -51,7 +49,7 @@ pub enum Received {
 }
 
 impl RelayStream {
-    /// Of a connection at its first frame, behind the preamble.
+    /// Wraps a connection whose preamble was already sent or consumed.
     ///
     /// # Errors
     /// The socket is broken.
@@ -71,10 +69,10 @@ impl RelayStream {
         })
     }
 
-    /// The next frame of those that have arrived.
+    /// Decodes the next buffered frame, if it is complete.
     ///
     /// # Errors
-    /// The other side sends what are no frames.
+    /// The peer sent an invalid frame.
     pub fn next_frame(&mut self) -> Result<Option<Frame>, FrameError> {
         let frame = self.decoder.decode(&mut self.input)?;
         if let Some(frame) = &frame {
@@ -83,7 +81,7 @@ impl RelayStream {
         Ok(frame)
     }
 
-    /// Where frames are put that are to be sent.
+    /// The queue for outgoing frames.
     pub const fn output(&mut self) -> &mut Output {
         &mut self.output
     }
@@ -94,7 +92,7 @@ impl RelayStream {
         self.output.len()
     }
 
-    /// Sends as much as the socket takes now.
+    /// Sends as much as possible without blocking.
     ///
     /// # Errors
     /// The connection is broken.
@@ -102,26 +100,25 @@ impl RelayStream {
         self.output.try_send(&self.stream)
     }
 
-    /// Takes what the socket has now: at most [`INPUT_READ_BYTES`], or of a long frame the rest and
-    /// the header behind it.
+    /// Reads without blocking: at limit [`INPUT_READ_BYTES`], or the rest of a long frame plus the
+    /// next header.
     ///
     /// # Errors
     /// The connection is broken.
     pub fn receive(&mut self) -> io::Result<Received> {
-        let wanted = self.decoder.wanted();
+        let wanted = self.decoder.bytes_needed();
         let missing = wanted.saturating_sub(self.input.len());
-        // What is read of a long frame before its length is known has to be copied, to where there
-        // is room for all of it. So long frames are read up to the header behind them, and after
-        // one another is expected.
-        let most = if wanted > INPUT_READ_BYTES {
+        // Bytes of a long frame that are read before its length is known must be copied when the
+        // buffer grows. So expect another long frame after a long frame, and stop at its header.
+        let limit = if wanted > INPUT_READ_BYTES {
             missing + HEADER_BYTES
-        } else if self.after_long && !self.decoder.is_midway() && missing > 0 {
+        } else if self.after_long && !self.decoder.is_mid_frame() && missing > 0 {
             missing
         } else {
             INPUT_READ_BYTES
         };
-        self.input.reserve(most);
-        match self.stream.try_read_buf(&mut (&mut self.input).limit(most)) {
+        self.input.reserve(limit);
+        match self.stream.try_read_buf(&mut (&mut self.input).limit(limit)) {
             Ok(0) => Ok(Received::End),
             Ok(_) => Ok(Received::Some),
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => Ok(Received::Nothing),
@@ -129,14 +126,13 @@ impl RelayStream {
         }
     }
 
-    /// Waits until there is something to receive, if `read`, or room for what waits to be sent. May
-    /// be dropped at any time.
+    /// Waits until the socket is readable (if `read`) or can take queued output. Cancel safe.
     ///
     /// # Errors
-    /// The connection is broken. Without `read`, also: the other side has closed the connection, so
-    /// that nobody waits for the answer to what was received.
+    /// The connection is broken. Without `read`, a close by the peer is also an error, because the
+    /// buffered requests are then abandoned.
     pub async fn ready(&self, read: bool) -> io::Result<Ready> {
-        // Of the priority, only the end of what the other side sends is ever reported here.
+        // `PRIORITY` only serves to report the peer's EOF.
         let mut interest = if read { Interest::READABLE } else { Interest::PRIORITY };
         if !self.output.is_empty() {
             interest |= Interest::WRITABLE;
@@ -148,8 +144,7 @@ impl RelayStream {
         Ok(ready)
     }
 
-    /// Tells the other side that no more will come. What was sent still arrives, also if this is
-    /// dropped now.
+    /// Closes the sending side. Data already sent still arrives, even if the stream is dropped.
     ///
     /// # Errors
     /// The connection is broken.
@@ -210,7 +205,7 @@ mod tests {
 
     // Bug: the kernel delivered old writes up to a minute after their client had left.
     #[tokio::test]
-    async fn what_an_abandoned_relay_has_not_delivered_never_arrives() {
+    async fn dropping_a_relay_discards_undelivered_bytes() {
         let (mut far, mut relay) = pair().await;
         while relay.unsent() == 0 {
             relay.output().push(vec![0; 1 << 20].into());
@@ -234,8 +229,7 @@ mod tests {
         assert_eq!(found, [1; 1000]);
     }
 
-    // Bug: a leader kept what an abandoned relay had brought while it waited for memory, and
-    // proposed it later.
+    // Bug: a leader that waited for memory later proposed the requests of an abandoned relay.
     #[tokio::test]
     async fn the_end_of_the_other_side_is_noticed_although_nothing_is_read() {
         let (mut far, relay) = pair().await;
@@ -243,13 +237,13 @@ mod tests {
         tokio::time::timeout(Duration::from_millis(50), relay.ready(false)).await.unwrap_err();
         drop(far);
         let ready = tokio::time::timeout(Duration::from_secs(1), relay.ready(false)).await;
-        ready.expect("news of the end").unwrap_err();
+        ready.expect("the close is reported").unwrap_err();
     }
 
-    // Goal: of the second and later of several long frames no byte is copied within this process,
-    // whether they come at once or one by one.
-    // Method: bytes that are received while there is no room for all of the frame are copied, once
-    // its header is known: so nothing but the header is received till then.
+    // Goal: in a series of long frames, only the first is copied, whether they arrive together or
+    // not.
+    // Method: body bytes read before the header is decoded would be copied, so assert there are
+    // none.
     #[tokio::test]
     async fn the_beginning_of_a_long_frame_is_not_copied() {
         for at_once in [1, 8] {
@@ -257,7 +251,7 @@ mod tests {
             let sending = tokio::spawn(async move {
                 for _ in 0..8 / at_once {
                     far.write_all(&frame(1 << 20, 7).repeat(at_once)).await.unwrap();
-                    // Until it is taken.
+                    // Wait until the frames are consumed.
                     assert_eq!(far.read_u8().await.unwrap(), 1);
                 }
             });
@@ -266,7 +260,7 @@ mod tests {
                     if let Some(frame) = relay.next_frame().unwrap() {
                         break frame;
                     }
-                    let begun = relay.decoder.is_midway();
+                    let begun = relay.decoder.is_mid_frame();
                     relay.ready(true).await.unwrap();
                     assert_ne!(relay.receive().unwrap(), Received::End);
                     let have = relay.input.len();

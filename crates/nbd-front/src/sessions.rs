@@ -1,9 +1,8 @@
-//! Who is attached: the sessions of this process, as people and the control API see them.
+//! The list of this process's sessions, for operators and the control API.
 //!
-//! Each session keeps its own record by a [`Meter`]. The counters in it are written by nobody else
-//! and cost an atomic each; where the session is attached stands behind a lock of the record, which
-//! is taken when that changes. The registry's own lock is taken when a session comes or goes, and
-//! for a page of the list: never for a request.
+//! Each connection updates its own record through a [`Meter`]. The counters are atomics with one
+//! writer. A per-record lock guards the back end's address. The list's lock is taken only to add or
+//! remove a session and to read a page, never for a request.
 
 mod http;
 
@@ -20,48 +19,46 @@ use parking_lot::Mutex;
 use crate::metrics::{ShardMetrics, float};
 use crate::route::LeaderAt;
 
-/// The sessions attached through this process. Clones are the same.
+/// The sessions attached through this process. Clones share the list.
 #[derive(Debug, Clone, Default)]
 pub struct Sessions {
-    /// By the number of their connection: in the order in which clients came.
+    /// Keyed by connection number, and thus in order of arrival.
     records: Arc<Mutex<BTreeMap<u64, Arc<Record>>>>,
 }
 
 /// How a client's requests get to a replica.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Carried {
-    /// Each request is kept until it is answered, and asked again of the next leader.
+pub(crate) enum ForwardingMode {
+    /// Each request is kept until it is answered, and resent after a leader change.
     Replay,
-    /// As bytes, which are moved within the kernel.
+    /// The kernel forwards the raw bytes.
     Splice,
 }
 
-/// What of a session never changes.
+/// The immutable properties of a session.
 #[derive(Debug, Clone)]
-pub(crate) struct About {
-    /// Number of its connection in this process, as the log has it.
+pub(crate) struct SessionDetails {
+    /// The connection's number in this process, as shown in log lines.
     pub(crate) connection: u64,
-    /// Where the client is.
     pub(crate) client: SocketAddr,
-    /// The export, by the volume's own name.
+    /// The volume's name, even if the client asked for the empty name.
     pub(crate) export: String,
     pub(crate) shard: ShardId,
     pub(crate) volume: VolumeId,
-    /// Its id in the shard's log. `None`: it is the replica's own, and not known here.
+    /// The id in the shard's log. `None` in `splice` mode, where only the replica knows the id.
     pub(crate) session: Option<SessionId>,
-    pub(crate) carried: Carried,
+    pub(crate) mode: ForwardingMode,
 }
 
 /// Where a session's requests go.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct BackendAt {
-    /// The node.
+pub(crate) struct BackendAddress {
     pub(crate) node: NodeName,
-    /// Host and port there: of its gRPC, or of its NBD server if bytes are moved.
+    /// `host:port` of the node's gRPC server, or of its NBD server in `splice` mode.
     pub(crate) address: String,
 }
 
-impl From<&LeaderAt> for BackendAt {
+impl From<&LeaderAt> for BackendAddress {
     fn from(leader: &LeaderAt) -> Self {
         Self { node: leader.node.clone(), address: leader.grpc.clone() }
     }
@@ -69,46 +66,45 @@ impl From<&LeaderAt> for BackendAt {
 
 #[derive(Debug)]
 struct Record {
-    about: About,
+    details: SessionDetails,
     since: Instant,
     received_bytes: AtomicU64,
     sent_bytes: AtomicU64,
     requests_pending: AtomicUsize,
-    backend: Mutex<Backend>,
+    backend: Mutex<CurrentBackend>,
 }
 
-/// Where a session is attached, and since when that is so. `None`: it waits for a leader.
+/// Where a session is attached, and since when. `at` is `None` while it waits for a leader.
 #[derive(Debug)]
-struct Backend {
-    at: Option<BackendAt>,
+struct CurrentBackend {
+    at: Option<BackendAddress>,
     since: Instant,
 }
 
 impl Sessions {
-    /// Takes a session into the list, for as long as its meter lives.
+    /// Lists a session until the returned meter is dropped.
     pub(crate) fn add(
         &self,
-        about: About,
-        at: Option<BackendAt>,
+        details: SessionDetails,
+        at: Option<BackendAddress>,
         metrics: Arc<ShardMetrics>,
     ) -> Meter {
         let since = Instant::now();
         let record = Arc::new(Record {
-            about,
+            details,
             since,
             received_bytes: AtomicU64::new(0),
             sent_bytes: AtomicU64::new(0),
             requests_pending: AtomicUsize::new(0),
-            backend: Mutex::new(Backend { at, since }),
+            backend: Mutex::new(CurrentBackend { at, since }),
         });
-        self.records.lock().insert(record.about.connection, Arc::clone(&record));
+        self.records.lock().insert(record.details.connection, Arc::clone(&record));
         metrics.sessions.increment(1.0);
         let sessions = self.clone();
         Meter { record, sessions, metrics, received: 0, sent: 0, pending: 0 }
     }
 
-    /// The first `max` sessions whose connections are numbered above `after`, and how many sessions
-    /// there are in all.
+    /// Returns the first `max` sessions with connection numbers above `after`, and the total count.
     fn page(&self, after: u64, max: usize) -> (Vec<Arc<Record>>, usize) {
         let records = self.records.lock();
         let above = (std::ops::Bound::Excluded(after), std::ops::Bound::Unbounded);
@@ -117,22 +113,21 @@ impl Sessions {
     }
 }
 
-/// A session's hold on its record. Dropping it takes the session off the list.
+/// Updates a session's record. Dropping the meter removes the session from the list.
 #[derive(Debug)]
 pub(crate) struct Meter {
     record: Arc<Record>,
     sessions: Sessions,
     metrics: Arc<ShardMetrics>,
-    /// What was told so far by [`Self::tell`].
+    /// The totals last passed to [`Self::update`].
     received: u64,
     sent: u64,
     pending: usize,
 }
 
 impl Meter {
-    /// Notes bytes of the connection, behind its handshake, and the requests under way, all as they
-    /// stand now.
-    pub(crate) fn tell(&mut self, received: u64, sent: u64, pending: usize) {
+    /// Sets the byte totals since the handshake and the number of in-flight requests.
+    pub(crate) fn update(&mut self, received: u64, sent: u64, pending: usize) {
         if received != self.received {
             self.received(received - self.received);
             self.received = received;
@@ -149,30 +144,30 @@ impl Meter {
         }
     }
 
-    /// So many more bytes came from the client.
+    /// Adds bytes received from the client.
     pub(crate) fn received(&self, bytes: u64) {
         self.record.received_bytes.fetch_add(bytes, Ordering::Relaxed);
         self.metrics.received_bytes.increment(bytes);
     }
 
-    /// So many more bytes went to the client.
+    /// Adds bytes sent to the client.
     pub(crate) fn sent(&self, bytes: u64) {
         self.record.sent_bytes.fetch_add(bytes, Ordering::Relaxed);
         self.metrics.sent_bytes.increment(bytes);
     }
 
-    /// The session is attached there from now on. `None`: it waits for a leader.
-    pub(crate) fn attached(&self, at: Option<BackendAt>) {
+    /// Records the session's back end, or `None` while it waits for a leader.
+    pub(crate) fn attached(&self, at: Option<BackendAddress>) {
         let mut backend = self.record.backend.lock();
         if backend.at != at {
-            *backend = Backend { at, since: Instant::now() };
+            *backend = CurrentBackend { at, since: Instant::now() };
         }
     }
 }
 
 impl Drop for Meter {
     fn drop(&mut self) {
-        self.sessions.records.lock().remove(&self.record.about.connection);
+        self.sessions.records.lock().remove(&self.record.details.connection);
         self.metrics.sessions.decrement(1.0);
         self.metrics.requests_pending.decrement(float(self.pending as u64));
     }
@@ -182,21 +177,21 @@ impl Drop for Meter {
 mod tests {
     use super::*;
 
-    pub(super) fn about(connection: u64) -> About {
-        About {
+    pub(super) fn details(connection: u64) -> SessionDetails {
+        SessionDetails {
             connection,
             client: "10.0.0.9:4711".parse().unwrap(),
             export: "vol1".to_owned(),
             shard: ShardId(2),
             volume: VolumeId(3),
             session: Some(SessionId(0xabc)),
-            carried: Carried::Replay,
+            mode: ForwardingMode::Replay,
         }
     }
 
     pub(super) fn add(sessions: &Sessions, connection: u64) -> Meter {
         let metrics = Arc::new(ShardMetrics::new(ShardId(2)));
-        sessions.add(about(connection), None, metrics)
+        sessions.add(details(connection), None, metrics)
     }
 
     #[test]
@@ -207,7 +202,7 @@ mod tests {
         let page = |after, max| {
             let (records, total) = sessions.page(after, max);
             assert_eq!(total, 6);
-            records.iter().map(|record| record.about.connection).collect::<Vec<_>>()
+            records.iter().map(|record| record.details.connection).collect::<Vec<_>>()
         };
         assert_eq!(page(0, 3), [1, 2, 4]);
         assert_eq!(page(4, 3), [5, 6, 7]);
@@ -217,11 +212,11 @@ mod tests {
     }
 
     #[test]
-    fn a_meter_tells_what_stands_now() {
+    fn a_record_shows_the_latest_update() {
         let sessions = Sessions::default();
         let mut meter = add(&sessions, 1);
-        meter.tell(100, 20, 3);
-        meter.tell(150, 20, 1);
+        meter.update(100, 20, 3);
+        meter.update(150, 20, 1);
         let (records, _) = sessions.page(0, 1);
         let record = &records[0];
         assert_eq!(record.received_bytes.load(Ordering::Relaxed), 150);

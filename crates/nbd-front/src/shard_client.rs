@@ -1,31 +1,27 @@
-//! Reaching a shard, wherever its leader is.
+//! Sends requests to a shard, wherever its leader is.
 //!
 //! ```text
-//!  NBD session ─▶ SessionClient ─┬─ leader here ──▶ LocalAttachment ──▶ its group, its store
-//!                  (what is      │
-//!                   pending)     └─ leader there ─▶ Remote ══ relay ══▶ relay service of its node
+//!  connection ──▶ SessionClient ─┬─ leader here ──▶ LocalAttachment ──▶ its group, its store
+//!                  (pending       │
+//!                   requests)     └─ leader there ─▶ RemoteAttachment ══ relay ══▶ relay service of its node
 //! ```
 //!
-//! - [`session`]: [`SessionClient`], one session over one attachment at a time, kept through moves
-//!   of the leader.
-//! - [`remote`]: attachments to leaders elsewhere, by relays ([`nbd_relay`]). [`links`]: gRPC
-//!   connections to their nodes, for all else. What an attachment to a leader here does is up to
-//!   the replica ([`LocalReplica`]).
-//! - [`answer`]: what attachments of both kinds answer. [`standing`]: what a session's client feels
-//!   when the leader changes.
-//! - [`wire`]: between the types here and those of the protocol.
-//! - This file: [`ShardClient`], for commands and look-ups that need no session.
+//! - [`ShardClient`]: commands and lookups that need no session.
+//! - [`session`]: [`SessionClient`], which keeps a session attached across leader changes.
+//! - [`remote`]: attachments over relays ([`nbd_relay`]). A [`LocalReplica`] provides local ones.
+//! - [`status`]: a session's current leader, failovers and stalls.
+//! - [`wire`]: the gRPC calls. [`links`]: their connections.
 //!
-//! A process's own budget of request bytes is held by its clients' requests until they are
-//! answered, whoever leads. What a leader holds for requests of other processes is counted apart,
-//! over there: with one budget for both, two nodes that forward to each other could wait for one
-//! another.
+//! A request holds its front end's byte budget until it is answered. A leader charges relayed
+//! requests to a separate budget. With a single budget, two nodes that forward to each other could
+//! deadlock.
 
 mod answer;
 mod links;
 mod remote;
 mod session;
-mod standing;
+#[path = "shard_client/standing.rs"]
+mod status;
 mod wire;
 
 use std::future::Future;
@@ -50,43 +46,40 @@ pub use answer::{Answered, QueryData, ReadBuffer, ReadData};
 pub use links::Links;
 pub use session::{Event, SessionClient, SessionEnd, Signal};
 
-/// Time that one attempt to reach a leader has. A leader that lives answers within milliseconds;
-/// one that has no majority steps down well before this.
+/// Timeout for one attempt to reach a leader. A healthy leader answers within milliseconds, and a
+/// leader without a majority steps down well before the timeout.
 const ATTEMPT_MAX: Duration = Duration::from_secs(5);
 
-/// Wait after a failed attempt while nothing new is known of the leader: doubled each time, up to
-/// [`BACKOFF_MAX`].
+/// Initial delay after a failed attempt, unless the route changes. Doubles up to [`BACKOFF_MAX`].
 const BACKOFF_MIN: Duration = Duration::from_millis(20);
 
-/// Longest wait between attempts: what a failover may be late by when news of it comes late.
+/// Maximum delay between attempts. Bounds the extra failover time when a route update is late.
 const BACKOFF_MAX: Duration = Duration::from_millis(200);
 
-/// Time that a process which stops still tries to close a session in the log. A session that stays
-/// open costs memory until its owner starts again or it expires.
+/// How long a stopping process keeps trying to close a session. An open session costs memory until
+/// it expires or its owner restarts.
 const CLOSE_STOPPING_MAX: Duration = Duration::from_millis(500);
 
-/// What all that reaches shards from this process shares.
+/// State shared by all shard clients of a process.
 #[derive(Debug)]
 pub struct Access {
-    /// The cluster that is meant, as every call to another node says.
+    /// Sent with every call, so that nodes of other clusters reject the call.
     pub cluster: ClusterName,
-    /// This life of this process, as sessions name their owner.
+    /// This incarnation of the process, recorded as the owner of its sessions.
     pub owner: Owner,
-    /// Name of this process, as operators are told who serves a client: a node's, or a load
-    /// balancer's.
+    /// The name of this node or load balancer. Shows operators which process serves a client.
     pub name: Arc<str>,
     /// Connections to the nodes.
     pub links: Links,
-    /// The process's shutdown.
     pub shutdown: Shutdown,
 }
 
-/// The client of a session, as operators are told. Nothing is decided by it.
+/// Describes a session's client for operators. Informational only.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ClientAt {
-    /// Where it is, as this process sees it: host:port.
+    /// The client's `host:port`, as seen by this process.
     pub address: String,
-    /// When it was connected: milliseconds since 1970.
+    /// When the client connected, in milliseconds since 1970.
     pub since_ms: u64,
 }
 
@@ -100,7 +93,7 @@ impl ClientAt {
     }
 }
 
-/// Reaches one shard. Clones are cheap.
+/// The client of one shard. Cheap to clone.
 #[derive(Debug, Clone)]
 pub struct ShardClient {
     shard: ShardId,
@@ -128,9 +121,8 @@ impl Backoff {
 }
 
 impl ShardClient {
-    /// Reaches `shard` through its leader, which is where `route` says, now and as that changes.
-    /// `replica` is the one in this process, if there is one: it is asked while the route says that
-    /// the leader is local.
+    /// Creates a client that follows `route` to the leader of `shard`. While the leader is local,
+    /// the client calls `replica` directly.
     #[must_use]
     pub fn new(
         shard: ShardId,
@@ -141,18 +133,16 @@ impl ShardClient {
         Self { shard, route, replica, access, metrics: Arc::new(ShardMetrics::new(shard)) }
     }
 
-    /// Which shard it reaches.
     pub(crate) const fn id(&self) -> ShardId {
         self.shard
     }
 
-    /// What is counted of its sessions.
     pub(crate) const fn metrics(&self) -> &Arc<ShardMetrics> {
         &self.metrics
     }
 
-    /// Runs a command through the leader, and again until it has an outcome: only for commands that
-    /// may take effect twice without harm. Waits for a leader as long as there is none.
+    /// Runs a command at the leader and retries until there is an outcome. Use only for commands
+    /// that are safe to apply twice. Waits indefinitely for a leader.
     ///
     /// # Errors
     /// The process is stopping.
@@ -166,7 +156,7 @@ impl ShardClient {
         .await
     }
 
-    /// The volume of this name, as of now. Waits for a leader as long as there is none.
+    /// Looks up the current state of a volume by name. Waits indefinitely for a leader.
     ///
     /// # Errors
     /// The process is stopping.
@@ -180,7 +170,7 @@ impl ShardClient {
         .await
     }
 
-    /// All volumes of the shard, oldest first. Waits for a leader as long as there is none.
+    /// Lists the shard's volumes, oldest first. Waits indefinitely for a leader.
     ///
     /// # Errors
     /// The process is stopping.
@@ -191,7 +181,7 @@ impl ShardClient {
             let (page, last) = self
                 .at_leader(|leader| async move {
                     if let Some(replica) = self.replica_at(&leader) {
-                        // The rest at once.
+                        // A local leader needs no paging.
                         let mut all = replica.volumes().await?;
                         all.retain(|volume| volume.id > after);
                         return Ok((all, true));
@@ -208,7 +198,7 @@ impl ShardClient {
         }
     }
 
-    /// Whom a session is for, as its leader is told.
+    /// The description of `client` that is sent to the leader.
     fn caller(&self, client: &ClientAt) -> Caller {
         let ClientAt { address, since_ms } = client;
         let (client, via) = (address.clone(), self.access.name.to_string());
@@ -220,11 +210,11 @@ impl ShardClient {
         self.replica.as_deref().filter(|_| leader.local)
     }
 
-    /// Asks the leader, whoever that is by now, until it has answered.
-    async fn at_leader<T, F, Asking>(&self, ask: F) -> Result<T, GroupStopped>
+    /// Retries `call` at the current leader until it succeeds.
+    async fn at_leader<T, F, Fut>(&self, call: F) -> Result<T, GroupStopped>
     where
-        F: Fn(LeaderAt) -> Asking,
-        Asking: Future<Output = Result<T, Elsewhere>>,
+        F: Fn(LeaderAt) -> Fut,
+        Fut: Future<Output = Result<T, Elsewhere>>,
     {
         let mut route = self.route.clone();
         let mut backoff = Backoff::new();
@@ -233,14 +223,14 @@ impl ShardClient {
             let until = match leader {
                 None => None,
                 Some(leader) => tokio::select! {
-                    asked = tokio::time::timeout(ATTEMPT_MAX, ask(leader.clone())) => match asked {
+                    result = tokio::time::timeout(ATTEMPT_MAX, call(leader.clone())) => match result {
                         Ok(Ok(answer)) => return Ok(answer),
                         Ok(Err(Elsewhere::Stopped)) => return Err(GroupStopped),
                         Ok(Err(Elsewhere::NotLeader | Elsewhere::Lost)) | Err(_) => {
                             Some(backoff.next())
                         }
                     },
-                    moved = moved_from(&mut route, &leader) => {
+                    moved = leader_changed(&mut route, &leader) => {
                         moved?;
                         continue;
                     }
@@ -254,15 +244,15 @@ impl ShardClient {
     }
 }
 
-/// Waits until another leader than `asked` is known.
-async fn moved_from(
+/// Waits until the route names a leader other than `current`.
+async fn leader_changed(
     route: &mut watch::Receiver<Route>,
-    asked: &LeaderAt,
+    current: &LeaderAt,
 ) -> Result<(), GroupStopped> {
-    route.wait_for(|now| now.leads_away_from(asked)).await.map(|_| ()).map_err(|_| GroupStopped)
+    route.wait_for(|now| now.has_other_leader(current)).await.map(|_| ()).map_err(|_| GroupStopped)
 }
 
-/// Sleeps until `until`; for ever if there is no such time.
+/// Sleeps until `until`, or forever if it is `None`.
 async fn sleep_until(until: Option<Instant>) {
     match until {
         Some(until) => tokio::time::sleep_until(until).await,
@@ -270,9 +260,8 @@ async fn sleep_until(until: Option<Instant>) {
     }
 }
 
-/// Ends the sessions that earlier lives of this process's owner have left in a shard: what their
-/// clients had in flight is over. To be spawned once at start, for each shard; it waits for a
-/// leader.
+/// Ends the sessions of this process's earlier incarnations, which fences their in-flight requests.
+/// Waits for a leader, so spawn it once per shard at startup.
 pub async fn end_earlier_sessions(shard: ShardClient) {
     let command = command::encode_end_sessions(shard.access.owner);
     let stop = shard.access.shutdown.started();
@@ -282,7 +271,7 @@ pub async fn end_earlier_sessions(shard: ShardClient) {
                 info!(shard = %shard.shard, ?outcome, "ended earlier sessions");
             }
         }
-        // The next life of the owner does it.
+        // The next incarnation will end them.
         () = stop => info!(shard = %shard.shard, "stopping before earlier sessions were ended"),
     }
 }

@@ -1,27 +1,27 @@
-//! What attaching to a name that nobody created does.
+//! Automatic creation of volumes.
 
 use nbd_service::{ByteSize, VolumePolicy};
 use nbd_store::limits::{VOLUME_BYTES_MAX, VOLUME_BYTES_MIN, VOLUME_SIZE_MULTIPLE};
 
-/// What happens when a client attaches to a name nobody created.
+/// The policy for clients that attach to a volume that does not exist.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct VolumesConfig {
     /// Whether the first attach creates the volume.
     pub(crate) auto_create: bool,
-    /// Size, in bytes, of a volume created that way.
+    /// Size in bytes of an automatically created volume.
     pub(crate) default_size: u64,
 }
 
-/// A volume size that the store cannot make.
+/// A default size that is not a valid volume size.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("default_size is {0}: allowed is 4KiB to 64TiB, in steps of 512 bytes")]
 pub struct InvalidDefaultSize(pub ByteSize);
 
 impl VolumesConfig {
-    /// As the cluster's configuration says.
+    /// Validates the policy from the cluster's configuration.
     ///
     /// # Errors
-    /// A size that no volume can have.
+    /// The default size is out of range or misaligned.
     pub const fn new(policy: VolumePolicy) -> Result<Self, InvalidDefaultSize> {
         let default_size = policy.default_size.bytes();
         let valid = default_size >= VOLUME_BYTES_MIN

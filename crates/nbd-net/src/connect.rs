@@ -1,16 +1,16 @@
-//! Connects to a host name: several addresses, and a resolver that may not answer.
+//! Connects to host names despite dead addresses and an unresponsive resolver.
 //!
-//! - A name can have addresses that drop every packet: an IPv6 address behind a firewall, say. The
-//!   next address is therefore tried [`ATTEMPT_DELAY`] after the one before, or at once when that
-//!   one fails. The first success wins. RFC 8305 calls this Happy Eyeballs.
-//! - The resolver can be on the machine that has just failed. The addresses of the last successful
-//!   look-up are therefore kept, and used when the resolver is slow or fails. Callers who do not
-//!   check whom they have reached do without that: see [`Connector::without_memory`].
-//! - A container that starts again can get the address that another one had. A connection to a
-//!   remembered address may therefore lead to the wrong server. [`Connector::connect_to_owner`]
-//!   ends such a connection as soon as the resolver answers.
-//! - A look-up can block a thread for half a minute. There is one at a time for each name, however
-//!   many connections wait for it, and it goes on when they give up.
+//! - An address can drop every packet, for example IPv6 behind a firewall. The next address is
+//!   therefore tried after [`ATTEMPT_DELAY`], or immediately after a failure. The first success
+//!   wins (Happy Eyeballs, RFC 8305).
+//! - The resolver can be on the machine that has just failed. The last successful lookup is
+//!   therefore cached, and used when the resolver is slow or fails. Callers that do not verify
+//!   their peer must opt out with [`Connector::without_memory`].
+//! - A restarted container can get another container's address, so a cached address may lead to the
+//!   wrong server. [`Connector::connect_to_owner`] ends such a connection once the resolver
+//!   answers.
+//! - A lookup can block a thread for half a minute. All connections to a name therefore share one
+//!   lookup, which continues even if they give up.
 
 mod owned;
 
@@ -33,68 +33,65 @@ pub use self::owned::OwnedConnection;
 /// Time between the attempts at two addresses of one name. RFC 8305 recommends 250 ms.
 pub const ATTEMPT_DELAY: Duration = Duration::from_millis(250);
 
-/// Time for a look-up before remembered addresses are tried. A resolver that works answers within a
-/// few milliseconds. A failover takes half a second, so that a longer wait would be felt.
-pub const LOOK_UP_GRACE: Duration = Duration::from_millis(50);
+/// How long to wait for a lookup before trying cached addresses. A healthy resolver answers within
+/// milliseconds. A longer wait would noticeably extend a failover, which takes half a second.
+pub const LOOKUP_GRACE: Duration = Duration::from_millis(50);
 
-/// Age up to which an answer of the resolver is used without asking again.
+/// How long a lookup's result is used without asking the resolver again.
 pub const FRESH_MAX: Duration = Duration::from_secs(1);
 
-/// Addresses that are used of one name.
+/// Maximum addresses used per name.
 pub const ADDRESSES_MAX: usize = 8;
 
-/// Names that are remembered. Many more than a cluster has nodes; beyond it, all are looked up
-/// anew.
+/// Maximum cached names, far more than a cluster has nodes. The cache is cleared on overflow.
 pub const NAMES_MAX: usize = 1024;
 
-/// What a look-up found.
-type Found = Result<Vec<SocketAddr>, Arc<io::Error>>;
+type LookupResult = Result<Vec<SocketAddr>, Arc<io::Error>>;
 
-type LookingUp = Pin<Box<dyn Future<Output = io::Result<Vec<SocketAddr>>> + Send>>;
+type LookupFuture = Pin<Box<dyn Future<Output = io::Result<Vec<SocketAddr>>> + Send>>;
 
-/// Connects to names. Clones share what they remember, and so do all that [`Connector::default`]
-/// returns: they belong to the process.
+/// Connects to host names. Clones share the address cache. [`Connector::default`] uses one cache
+/// for the whole process.
 #[derive(Clone)]
 pub struct Connector {
     shared: Arc<Shared>,
-    /// Whether remembered addresses are used while the resolver does not answer.
-    remembers: bool,
+    /// Whether stale cached addresses are used while the resolver does not answer.
+    allows_stale: bool,
 }
 
 struct Shared {
-    resolve: Box<dyn Fn(String) -> LookingUp + Send + Sync>,
-    /// Locked for a moment, never while something is awaited.
-    names: Mutex<HashMap<String, Name>>,
+    resolve: Box<dyn Fn(String) -> LookupFuture + Send + Sync>,
+    /// Never locked across an await.
+    names: Mutex<HashMap<String, CacheEntry>>,
 }
 
-/// What is remembered of a name.
 #[derive(Default)]
-struct Name {
-    /// What the last successful look-up found, in the order in which to try.
+struct CacheEntry {
+    /// The result of the last successful lookup, in the order in which to try.
     addresses: Vec<SocketAddr>,
-    /// When that was.
-    answered: Option<Instant>,
-    /// The address that was last connected to; tried first as long as the name leads there.
-    worked: Option<SocketAddr>,
-    look_up: Option<LookUp>,
+    /// When the last lookup succeeded.
+    resolved_at: Option<Instant>,
+    /// The last address that worked. Tried first as long as the name resolves to it.
+    last_good: Option<SocketAddr>,
+    lookup: Option<Lookup>,
 }
 
-/// What an attempt at an address brought.
-struct Reached<T> {
+/// The result of a successful attempt.
+struct AttemptSuccess<T> {
     result: T,
-    /// The address, if the resolver has not named it since the attempts began.
+    /// The address, if it came from the cache and the resolver has not confirmed it.
     unconfirmed: Option<SocketAddr>,
 }
 
-/// A look-up that has begun.
+/// A handle to a lookup that has started.
 #[derive(Clone)]
-struct LookUp {
+struct Lookup {
     began: Instant,
-    /// Its answer. Closed once the look-up has ended.
-    answer: watch::Receiver<Option<Found>>,
+    /// The channel closes when the lookup ends.
+    answer: watch::Receiver<Option<LookupResult>>,
 }
 
-/// Gives the connector of a simulated machine: see [`Connector::simulate`].
+/// Returns the connector of the current simulated machine ([`Connector::simulate`]).
 static SIMULATED: OnceLock<fn() -> Connector> = OnceLock::new();
 
 impl Default for Connector {
@@ -116,68 +113,64 @@ impl std::fmt::Debug for Connector {
 }
 
 impl Connector {
-    /// A connector that remembers nothing yet and asks `resolve` for the addresses of a
-    /// `host:port`.
+    /// Creates a connector with an empty cache. `resolve` looks up the addresses of a `host:port`.
     pub fn new<R, F>(resolve: R) -> Self
     where
         R: Fn(String) -> F + Send + Sync + 'static,
         F: Future<Output = io::Result<Vec<SocketAddr>>> + Send + 'static,
     {
-        let resolve = Box::new(move |name| Box::pin(resolve(name)) as LookingUp);
+        let resolve = Box::new(move |name| Box::pin(resolve(name)) as LookupFuture);
         let shared = Arc::new(Shared { resolve, names: Mutex::default() });
-        Self { shared, remembers: true }
+        Self { shared, allows_stale: true }
     }
 
-    /// From now on, [`Connector::default`] gives what `of_machine` does. For simulations, in which
-    /// one process plays the programs of several machines.
+    /// Makes [`Connector::default`] call `of_machine`, so that one process can simulate several
+    /// machines.
     pub fn simulate(of_machine: fn() -> Self) {
-        // The first simulation of a process is the only one.
+        // Only the first call in a process takes effect.
         let _ = SIMULATED.set(of_machine);
     }
 
-    /// A connector that uses only what the resolver answers now, or has answered within
-    /// [`FRESH_MAX`]. A remembered address may belong to somebody else by now. So this is for
-    /// callers who do not check whom they have reached. Look-ups are shared with
-    /// [`Connector::default`].
+    /// Returns a connector that never uses addresses older than [`FRESH_MAX`]. Use it if the
+    /// protocol does not verify the peer, because a stale address may belong to another server.
+    /// Shares lookups with [`Connector::default`].
     #[must_use]
     pub fn without_memory() -> Self {
-        Self { remembers: false, ..Self::default() }
+        Self { allows_stale: false, ..Self::default() }
     }
 
     /// Connects to `name`, a `host:port`. Has no deadline of its own.
     ///
     /// # Errors
-    /// That of the last address that failed, or the resolver's.
+    /// The error of the last failed address, or of the resolver.
     pub async fn connect(&self, name: &str) -> io::Result<TcpStream> {
         self.reach(name, TcpStream::connect::<SocketAddr>).await
     }
 
-    /// Like [`connect`](Self::connect), for connections that last. If the resolver did not confirm
-    /// the address in time, the connection breaks once the name turns out to lead elsewhere. Small
-    /// writes are sent at once.
+    /// Like [`connect`](Self::connect), for long-lived connections. A connection to an unconfirmed
+    /// address breaks once the name resolves elsewhere. Sets `TCP_NODELAY`.
     ///
     /// # Errors
-    /// That of the last address that failed, or the resolver's.
+    /// The error of the last failed address, or of the resolver.
     pub async fn connect_to_owner(&self, name: &str) -> io::Result<OwnedConnection> {
-        let asked = self.ask(name, Duration::ZERO);
-        let reached = self.race(name, asked, TcpStream::connect::<SocketAddr>).await?;
+        let candidates = self.candidates(name, Duration::ZERO);
+        let reached = self.race(name, candidates, TcpStream::connect::<SocketAddr>).await?;
         reached.result.set_nodelay(true)?;
         let moved = reached.unconfirmed.map(|address| {
             let (connector, name) = (self.clone(), name.to_owned());
-            Box::pin(async move { connector.leads_elsewhere(&name, address).await }) as _
+            Box::pin(async move { connector.has_moved(&name, address).await }) as _
         });
         Ok(OwnedConnection::new(reached.result, moved))
     }
 
-    /// Runs `attempt` with the addresses of `name`, a `host:port`, until one succeeds. For callers
-    /// who know only after a first answer whether they have reached a server that works. Has no
-    /// deadline of its own.
+    /// Runs `attempt` on the addresses of `name`, a `host:port`, until one succeeds. Useful when
+    /// only a first reply shows that a server works. Has no deadline of its own.
     ///
     /// # Errors
-    /// That of the last attempt that failed, or the resolver's.
+    /// The error of the last failed attempt, or of the resolver.
     ///
     /// # Panics
-    /// If an attempt does.
+    /// If an attempt panics.
     pub async fn reach<T, E, A>(
         &self,
         name: &str,
@@ -188,30 +181,29 @@ impl Connector {
         E: From<io::Error> + Send + 'static,
         A: Future<Output = Result<T, E>> + Send + 'static,
     {
-        let asked = self.ask(name, FRESH_MAX);
-        Ok(self.race(name, asked, attempt).await?.result)
+        let candidates = self.candidates(name, FRESH_MAX);
+        Ok(self.race(name, candidates, attempt).await?.result)
     }
 
-    /// Runs `attempt` with the addresses that [`ask`](Self::ask) returned, and with those that its
-    /// look-up finds.
+    /// Races `attempt` over the cached addresses and over those that the lookup returns.
     async fn race<T, E, A>(
         &self,
         name: &str,
-        (addresses, mut look_up): (Vec<SocketAddr>, Option<LookUp>),
+        (addresses, mut lookup): (Vec<SocketAddr>, Option<Lookup>),
         attempt: impl Fn(SocketAddr) -> A,
-    ) -> Result<Reached<T>, E>
+    ) -> Result<AttemptSuccess<T>, E>
     where
         T: Send + 'static,
         E: From<io::Error> + Send + 'static,
         A: Future<Output = Result<T, E>> + Send + 'static,
     {
-        let mut confirmed = look_up.is_none().then(|| addresses.clone());
+        let mut confirmed = lookup.is_none().then(|| addresses.clone());
         let mut waiting = VecDeque::from(addresses);
         let mut tried = Vec::new();
         let mut attempts = JoinSet::new();
         let mut failure = None;
-        let mut due = match &look_up {
-            Some(look_up) => look_up.began + LOOK_UP_GRACE,
+        let mut due = match &lookup {
+            Some(lookup) => lookup.began + LOOKUP_GRACE,
             None => Instant::now(),
         };
         loop {
@@ -226,10 +218,10 @@ impl Connector {
             tokio::select! {
                 Some(ended) = attempts.join_next() => match ended {
                     Ok((address, Ok(result))) => {
-                        self.worked(name, address);
+                        self.record_success(name, address);
                         let is_confirmed = confirmed.is_some_and(|found| found.contains(&address));
                         let unconfirmed = (!is_confirmed).then_some(address);
-                        return Ok(Reached { result, unconfirmed });
+                        return Ok(AttemptSuccess { result, unconfirmed });
                     }
                     Ok((_, Err(error))) => {
                         failure = Some(error);
@@ -241,12 +233,12 @@ impl Connector {
                         Err(_) => return Err(io::Error::from(io::ErrorKind::Interrupted).into()),
                     },
                 },
-                found = answer(look_up.as_mut()), if look_up.is_some() => {
-                    look_up = None;
+                found = answer(lookup.as_mut()), if lookup.is_some() => {
+                    lookup = None;
                     match found {
                         Ok(found) => {
                             confirmed = Some(found.clone());
-                            // Otherwise the name has moved, and what is being tried is out of date.
+                            // If all addresses tried so far are outdated, try the new ones now.
                             if !tried.iter().any(|address| found.contains(address)) {
                                 due = Instant::now();
                             }
@@ -267,9 +259,9 @@ impl Connector {
         }
     }
 
-    /// The addresses of a name that may be tried now, and the look-up that will tell more, unless
-    /// the resolver has answered within `fresh_max`.
-    fn ask(&self, name: &str, fresh_max: Duration) -> (Vec<SocketAddr>, Option<LookUp>) {
+    /// Returns the usable cached addresses. Also starts or joins a lookup, unless the cache entry
+    /// is younger than `fresh_max`.
+    fn candidates(&self, name: &str, fresh_max: Duration) -> (Vec<SocketAddr>, Option<Lookup>) {
         if let Ok(address) = name.parse() {
             return (vec![address], None);
         }
@@ -278,45 +270,46 @@ impl Connector {
             names.clear();
         }
         let known = names.entry(name.to_owned()).or_default();
-        if known.answered.is_some_and(|at| at.elapsed() < fresh_max) {
+        if known.resolved_at.is_some_and(|at| at.elapsed() < fresh_max) {
             return (known.addresses.clone(), None);
         }
-        let remembered = if self.remembers { known.addresses.clone() } else { Vec::new() };
-        let under_way = known.look_up.clone().filter(|it| it.answer.has_changed().is_ok());
-        let look_up = under_way.unwrap_or_else(|| {
+        let cached = if self.allows_stale { known.addresses.clone() } else { Vec::new() };
+        let in_progress = known.lookup.clone().filter(|it| it.answer.has_changed().is_ok());
+        let lookup = in_progress.unwrap_or_else(|| {
             let (sender, answer) = watch::channel(None);
-            tokio::spawn(self.clone().look_up(name.to_owned(), sender));
-            LookUp { began: Instant::now(), answer }
+            tokio::spawn(self.clone().lookup(name.to_owned(), sender));
+            Lookup { began: Instant::now(), answer }
         });
-        known.look_up = Some(look_up.clone());
-        (remembered, Some(look_up))
+        known.lookup = Some(lookup.clone());
+        (cached, Some(lookup))
     }
 
-    async fn look_up(self, name: String, answer: watch::Sender<Option<Found>>) {
+    async fn lookup(self, name: String, answer: watch::Sender<Option<LookupResult>>) {
         let mut found = (self.shared.resolve)(name.clone()).await.and_then(|found| {
-            let found = in_turn(found);
+            let found = interleave_families(found);
             if found.is_empty() { Err(no_address()) } else { Ok(found) }
         });
         let mut names = self.shared.names.lock();
         if let Ok(found) = &mut found
             && let Some(known) = names.get_mut(&name)
         {
-            put_first(found, known.worked);
+            put_first(found, known.last_good);
             known.addresses.clone_from(found);
-            known.answered = Some(Instant::now());
+            known.resolved_at = Some(Instant::now());
         }
-        // Before the lock is let go: whoever sees this look-up as ended sees what it found.
+        // Publish under the lock, so that a caller that sees the lookup as finished sees its
+        // result.
         answer.send_replace(Some(found.map_err(Arc::new)));
         drop(answer);
     }
 
-    /// Waits for the resolver, and returns whether `name` has other addresses than this one.
-    async fn leads_elsewhere(&self, name: &str, address: SocketAddr) -> bool {
+    /// Waits for a successful lookup. Returns `true` if `name` no longer resolves to `address`.
+    async fn has_moved(&self, name: &str, address: SocketAddr) -> bool {
         loop {
             sleep(FRESH_MAX).await;
-            let (known, mut look_up) = self.ask(name, FRESH_MAX);
-            let found = match &mut look_up {
-                Some(_) => answer(look_up.as_mut()).await,
+            let (known, mut lookup) = self.candidates(name, FRESH_MAX);
+            let found = match &mut lookup {
+                Some(_) => answer(lookup.as_mut()).await,
                 None => Ok(known),
             };
             if let Ok(found) = found {
@@ -325,21 +318,21 @@ impl Connector {
         }
     }
 
-    fn worked(&self, name: &str, address: SocketAddr) {
+    fn record_success(&self, name: &str, address: SocketAddr) {
         if let Some(known) = self.shared.names.lock().get_mut(name) {
-            known.worked = Some(address);
+            known.last_good = Some(address);
             put_first(&mut known.addresses, Some(address));
         }
     }
 }
 
-/// The answer of a look-up. May be dropped at any time.
-async fn answer(look_up: Option<&mut LookUp>) -> io::Result<Vec<SocketAddr>> {
-    let Some(look_up) = look_up else { return Err(no_address()) };
-    match look_up.answer.wait_for(Option::is_some).await.as_deref() {
+/// Waits for a lookup's result. Cancel safe.
+async fn answer(lookup: Option<&mut Lookup>) -> io::Result<Vec<SocketAddr>> {
+    let Some(lookup) = lookup else { return Err(no_address()) };
+    match lookup.answer.wait_for(Option::is_some).await.as_deref() {
         Ok(Some(Ok(found))) => Ok(found.clone()),
         Ok(Some(Err(error))) => Err(io::Error::new(error.kind(), Arc::clone(error))),
-        // The runtime that it ran on has ended.
+        // The lookup's runtime has shut down.
         Ok(None) | Err(_) => Err(io::ErrorKind::Interrupted.into()),
     }
 }
@@ -349,15 +342,15 @@ fn no_address() -> io::Error {
 }
 
 fn put_first(addresses: &mut [SocketAddr], first: Option<SocketAddr>) {
-    let place = addresses.iter().position(|address| Some(*address) == first);
-    if let Some(place) = place {
-        addresses[..=place].rotate_right(1);
+    let index = addresses.iter().position(|address| Some(*address) == first);
+    if let Some(index) = index {
+        addresses[..=index].rotate_right(1);
     }
 }
 
-/// The addresses in the resolver's order, but IPv6 and IPv4 in turn: if one of the two does not
-/// work, the second attempt succeeds. At most [`ADDRESSES_MAX`].
-fn in_turn(found: Vec<SocketAddr>) -> Vec<SocketAddr> {
+/// Interleaves IPv6 and IPv4 addresses in the resolver's order, so that a broken family costs only
+/// one attempt. Returns at most [`ADDRESSES_MAX`].
+fn interleave_families(found: Vec<SocketAddr>) -> Vec<SocketAddr> {
     let preferred = found.first().map(SocketAddr::is_ipv6);
     let (one, other): (Vec<_>, Vec<_>) =
         found.into_iter().partition(|address| Some(address.is_ipv6()) == preferred);

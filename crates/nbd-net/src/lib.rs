@@ -1,7 +1,7 @@
-//! TCP as every process uses it.
+//! TCP helpers shared by all processes.
 //!
-//! - [`connect`]: [`Connector`] connects to a host name. It tries several addresses, and remembers
-//!   them while the resolver does not answer.
+//! - [`connect`]: [`Connector`] connects to a host name. It tries several addresses, and falls back
+//!   to cached ones when the resolver does not answer.
 //! - [`mod@listen`]: [`listen()`] opens a listening socket, and waits until the machine has the
 //!   address.
 //!

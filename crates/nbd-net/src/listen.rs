@@ -9,23 +9,23 @@ use tokio::net::{TcpListener, TcpSocket, lookup_host};
 use tokio::time::{Instant, sleep};
 use tracing::{info, warn};
 
-/// Connections that the kernel keeps until they are accepted. After a failover, thousands of
-/// clients connect in the same moment. The kernel drops what does not fit, and the client tries
-/// again only after a second. 4,096 is also the kernel's own default limit (`somaxconn`).
+/// Length of the accept queue. After a failover, thousands of clients connect at once. The kernel
+/// drops the excess, and those clients retry only after a second. 4,096 is also the kernel's
+/// default limit (`somaxconn`).
 pub const BACKLOG: u32 = 4096;
 
 /// Wait between two attempts to listen.
 const RETRY: Duration = Duration::from_millis(250);
 
-/// Wait before the log says again what is waited for.
-const REMIND: Duration = Duration::from_secs(60);
+/// Interval between warnings while the address is unavailable.
+const WARN_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Listens on `address`, a `host:port`, for `what`. Waits while the name cannot be looked up or the
-/// machine does not have the address: after a power failure, resolvers and interfaces can take
-/// minutes. `[::]` is every interface, with IPv6 and IPv4.
+/// Listens on `address`, a `host:port`; `what` names the service in log lines. Waits until the name
+/// resolves and the machine has the address, which can take minutes after a power failure. `[::]`
+/// means every interface, with IPv6 and IPv4.
 ///
 /// # Errors
-/// The port is taken, the process may not listen there, or `address` is no `host:port`.
+/// The port is in use, permission is denied, or `address` is not a `host:port`.
 pub async fn listen(what: &str, address: &str) -> io::Result<TcpListener> {
     let mut logged: Option<Instant> = None;
     loop {
@@ -34,16 +34,16 @@ pub async fn listen(what: &str, address: &str) -> io::Result<TcpListener> {
                 Err(error) if error.kind() == io::ErrorKind::AddrNotAvailable => error,
                 bound => {
                     if logged.is_some() && bound.is_ok() {
-                        info!(address, what, "the address to listen on is there");
+                        info!(address, what, "listen address became available");
                     }
                     return bound;
                 }
             },
-            // No wait turns this into an address.
+            // Retrying cannot fix a malformed address.
             Err(error) if error.kind() == io::ErrorKind::InvalidInput => return Err(error),
             Err(error) => error,
         };
-        if logged.is_none_or(|at| at.elapsed() >= REMIND) {
+        if logged.is_none_or(|at| at.elapsed() >= WARN_INTERVAL) {
             warn!(address, what, %reason, "waiting for the address to listen on");
             logged = Some(Instant::now());
         }
@@ -51,8 +51,8 @@ pub async fn listen(what: &str, address: &str) -> io::Result<TcpListener> {
     }
 }
 
-/// Binds the first address that works. If none does, an error that no wait mends is worth more than
-/// one address that the machine does not have.
+/// Binds the first address that works. If all fail, prefers a permanent error to
+/// `AddrNotAvailable`.
 fn bind_first(addresses: impl Iterator<Item = SocketAddr>) -> io::Result<TcpListener> {
     let mut failure = io::Error::from(io::ErrorKind::AddrNotAvailable);
     for address in addresses {
@@ -78,14 +78,14 @@ fn bind(address: SocketAddr) -> io::Result<TcpListener> {
     if everywhere {
         SockRef::from(&socket).set_only_v6(false)?;
     }
-    // Connections of an earlier process that are still closing do not keep the port.
+    // Closing connections of an earlier process must not block the port.
     socket.set_reuseaddr(true)?;
     socket.bind(address)?;
     socket.listen(BACKLOG)
 }
 
-/// The address of a peer as people write it. A socket that listens with IPv6 and IPv4 shows an IPv4
-/// peer as `::ffff:10.0.0.1`.
+/// Converts an IPv4-mapped address to plain IPv4. A dual-stack socket reports IPv4 peers as
+/// `::ffff:10.0.0.1`.
 #[must_use]
 pub fn canonical(mut peer: SocketAddr) -> SocketAddr {
     peer.set_ip(peer.ip().to_canonical());
@@ -105,14 +105,14 @@ mod tests {
         let began = Instant::now();
         let mut clients = Vec::new();
         for _ in 0..300 {
-            // Nobody accepts.
+            // The connections stay in the accept queue.
             clients.push(TcpStream::connect(address).await.unwrap());
         }
         assert!(began.elapsed() < Duration::from_secs(1), "{:?}", began.elapsed());
     }
 
     #[tokio::test]
-    async fn every_interface_is_both_families() {
+    async fn the_wildcard_address_is_dual_stack() {
         let listener = listen("a test", "[::]:0").await.unwrap();
         let port = listener.local_addr().unwrap().port();
         let _client = TcpStream::connect(("127.0.0.1", port)).await.unwrap();
@@ -121,7 +121,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_cannot_be_an_address_is_not_waited_for() {
+    async fn a_malformed_address_fails_immediately() {
         let listening =
             tokio::time::timeout(Duration::from_secs(10), listen("a test", "127.0.0.1"));
         let error = listening.await.expect("an answer at once").unwrap_err();
@@ -129,7 +129,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn of_several_errors_the_one_that_says_more_is_kept() {
+    async fn a_permanent_bind_error_is_preferred() {
         let listener = listen("a test", "127.0.0.1:0").await.unwrap();
         let (taken, elsewhere) = (listener.local_addr().unwrap(), "203.0.113.7:1".parse().unwrap());
         for addresses in [[taken, elsewhere], [elsewhere, taken]] {

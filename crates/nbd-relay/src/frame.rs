@@ -1,10 +1,10 @@
-//! Frames: what relays carry.
+//! The framing of the relay protocol.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use nbd_log::checksum::crc32c;
 
-/// The first bytes of a relay, with the version of the protocol in the last of them. The first one
-/// differs from that of HTTP/2's connection preface.
+/// The first bytes of a relay. The last byte is the protocol version. The first byte distinguishes
+/// a relay from HTTP/2.
 pub const PREAMBLE: [u8; 8] = *b"CBrelay\x03";
 
 /// Bytes of a frame before its body.
@@ -13,7 +13,7 @@ pub const HEADER_BYTES: usize = 24;
 /// Longest body. A mutation of 1 MiB with its checksums fits, and so does a piece of a read.
 pub const BODY_BYTES_MAX: usize = (1 << 20) + (64 << 10);
 
-/// What a frame is. The numbers are on the wire and never change.
+/// The type of a frame. The numbers are part of the wire format and never change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
 pub enum Kind {
@@ -27,25 +27,25 @@ pub enum Kind {
     Status = 4,
     /// The next request is traced.
     Trace = 5,
-    /// Whether the session is attached.
-    Verdict = 16,
-    /// The log's verdict on a mutation.
+    /// The reply to `Hello`.
+    AttachReply = 16,
+    /// The log has applied or rejected a mutation.
     Applied = 17,
-    /// A mutation never got as far as the log.
+    /// A mutation was not proposed.
     Refused = 18,
     /// A piece of a read.
     Bytes = 19,
-    /// What came of a status.
+    /// The result of a block status.
     Extents = 20,
     /// A query has failed.
     Failed = 21,
-    /// Nothing more will come.
+    /// The leader closes the relay.
     End = 22,
-    /// The leader is alive, and works on what was asked.
+    /// A heartbeat while requests are outstanding.
     Alive = 23,
     /// The session was ended in the log.
     Ended = 24,
-    /// The next requests are to be traced.
+    /// Asks the front end to trace its next requests.
     Sample = 25,
 }
 
@@ -57,7 +57,7 @@ impl Kind {
             3 => Self::Read,
             4 => Self::Status,
             5 => Self::Trace,
-            16 => Self::Verdict,
+            16 => Self::AttachReply,
             17 => Self::Applied,
             18 => Self::Refused,
             19 => Self::Bytes,
@@ -72,44 +72,43 @@ impl Kind {
     }
 }
 
-/// Bytes that are no frame. The relay is of no use any more: where the next frame begins is not
-/// known.
+/// An invalid frame header. The relay must be closed, because the next frame boundary is unknown.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum FrameError {
     /// The header does not match its checksum.
     #[error("a frame's header is damaged")]
     Header,
     /// A kind that this version does not know.
-    #[error("a frame of the unknown kind {0}")]
+    #[error("unknown frame kind {0}")]
     UnknownKind(u8),
-    /// Reserved bits that must be 0 are not.
+    /// The reserved bits are not zero.
     #[error("a frame with reserved bits set")]
     ReservedBits,
     /// A body longer than [`BODY_BYTES_MAX`].
-    #[error("a frame of {0} bytes: allowed are {BODY_BYTES_MAX}")]
+    #[error("a frame of {0} bytes exceeds the limit of {BODY_BYTES_MAX}")]
     TooLong(u32),
 }
 
-/// One frame as it came. What its checksum says of the body is for whoever knows how much of it
-/// that covers: see [`Frame::is_whole`].
+/// A received frame whose body is not verified yet. The checksum's coverage depends on the message,
+/// so the caller must check it with [`Frame::is_intact`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Frame {
-    /// What it is.
+    /// The type of the frame.
     pub kind: Kind,
-    /// What that means in particular.
+    /// Flags or a result code, depending on `kind`.
     pub code: u8,
-    /// Which request it is about.
+    /// Usually the sequence number or query id of the request.
     pub id: u64,
-    /// The rest.
+    /// The bytes after the header.
     pub body: Bytes,
     crc: u32,
 }
 
 impl Frame {
-    /// Whether the first `covered` bytes of the body are as they were sent. All bytes are covered
-    /// but the payload of a mutation.
+    /// Whether the first `covered` bytes of the body match the checksum. The checksum covers the
+    /// whole body except a mutation's payload.
     #[must_use]
-    pub fn is_whole(&self, covered: usize) -> bool {
+    pub fn is_intact(&self, covered: usize) -> bool {
         self.body.get(..covered).is_some_and(|body| crc32c(body) == self.crc)
     }
 }
@@ -123,19 +122,19 @@ struct Header {
     crc: u32,
 }
 
-/// Cuts what is received into frames.
+/// Splits a byte stream into frames.
 #[derive(Debug, Default)]
 pub struct Decoder {
-    /// Of the frame whose body is being waited for.
+    /// The header of a frame whose body is incomplete.
     header: Option<Header>,
 }
 
 impl Decoder {
-    /// The next frame in `input`, whose body then is a part of that buffer; `None` if it is not all
-    /// there.
+    /// Splits the next frame off `input` without copying. Returns `None` if the frame is
+    /// incomplete.
     ///
     /// # Errors
-    /// [`FrameError`]. After that there are no frames any more.
+    /// The header is invalid. The rest of the stream cannot be decoded.
     pub fn decode(&mut self, input: &mut BytesMut) -> Result<Option<Frame>, FrameError> {
         let header = match self.header {
             Some(header) => header,
@@ -157,16 +156,15 @@ impl Decoder {
         Ok(Some(Frame { kind, code, id, body: input.split_to(body_len).freeze(), crc }))
     }
 
-    /// Bytes that `input` must hold for the present frame to be complete, of which it may have some
-    /// already; at most [`BODY_BYTES_MAX`].
+    /// The total input length needed for the next header or body. At most [`BODY_BYTES_MAX`].
     #[must_use]
-    pub fn wanted(&self) -> usize {
+    pub fn bytes_needed(&self) -> usize {
         self.header.map_or(HEADER_BYTES, |header| header.body_len)
     }
 
-    /// Whether a frame has begun.
+    /// Whether a header is decoded and its body is incomplete.
     #[must_use]
-    pub const fn is_midway(&self) -> bool {
+    pub const fn is_mid_frame(&self) -> bool {
         self.header.is_some()
     }
 }
@@ -188,7 +186,7 @@ fn decode_header(bytes: &[u8; HEADER_BYTES]) -> Result<Header, FrameError> {
     Ok(Header { kind, code: bytes[1], id, body_len, crc: u32_at(16) })
 }
 
-/// Puts a header into `out`: the `body_len` bytes behind it have the checksum `crc`.
+/// Appends the header for a body with `body_len` bytes and checksum `crc`.
 pub(crate) fn put_header(
     out: &mut BytesMut,
     kind: Kind,
@@ -211,7 +209,7 @@ pub(crate) fn put_header(
     out.put_slice(&header);
 }
 
-/// Puts a frame with this body into `out`.
+/// Appends a complete frame to `out`.
 pub(crate) fn put(out: &mut BytesMut, kind: Kind, code: u8, id: u64, body: &[u8]) {
     put_header(out, kind, code, id, body.len(), crc32c(body));
     out.put_slice(body);
@@ -224,7 +222,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_frame_comes_out_as_it_went_in_however_it_is_cut() {
+    fn frames_round_trip_at_every_split_point() {
         let mut wire = BytesMut::new();
         put(&mut wire, Kind::Read, 1, 7, b"sixteen bytes ..");
         put(&mut wire, Kind::Applied, 0, u64::MAX, b"");
@@ -241,9 +239,9 @@ mod tests {
             let [first, second] = &frames[..] else { panic!("{frames:?}") };
             assert_eq!((first.kind, first.code, first.id), (Kind::Read, 1, 7));
             assert_eq!(first.body, &b"sixteen bytes .."[..]);
-            assert!(first.is_whole(16) && !first.is_whole(15) && !first.is_whole(17));
+            assert!(first.is_intact(16) && !first.is_intact(15) && !first.is_intact(17));
             assert_eq!((second.kind, second.id), (Kind::Applied, u64::MAX));
-            assert!(input.is_empty() && !decoder.is_midway());
+            assert!(input.is_empty() && !decoder.is_mid_frame());
         }
     }
 
@@ -253,7 +251,7 @@ mod tests {
         put_header(&mut wire, Kind::Mutation, 0, 1, BODY_BYTES_MAX, 0);
         let mut decoder = Decoder::default();
         assert_eq!(decoder.decode(&mut wire), Ok(None));
-        assert_eq!(decoder.wanted(), BODY_BYTES_MAX);
+        assert_eq!(decoder.bytes_needed(), BODY_BYTES_MAX);
         let mut header = [0; HEADER_BYTES];
         header[0] = Kind::Mutation as u8;
         header[4..8].copy_from_slice(&u32::MAX.to_le_bytes());
@@ -278,7 +276,7 @@ mod tests {
             wire[at] ^= 1_u8 << bit;
             let decoded = Decoder::default().decode(&mut wire);
             let found = match &decoded {
-                Ok(Some(frame)) => !frame.is_whole(frame.body.len()),
+                Ok(Some(frame)) => !frame.is_intact(frame.body.len()),
                 Ok(None) => false,
                 Err(_) => true,
             };
@@ -286,7 +284,7 @@ mod tests {
         }
 
         #[test]
-        fn no_bytes_make_it_panic(bytes in proptest::collection::vec(any::<u8>(), 0..99)) {
+        fn arbitrary_input_does_not_panic(bytes in proptest::collection::vec(any::<u8>(), 0..99)) {
             let mut input = BytesMut::from(&bytes[..]);
             let _ = Decoder::default().decode(&mut input);
         }

@@ -1,20 +1,18 @@
-//! Relays: the data path of one session, from the front end that its client is attached to, to the
-//! leader of its volume's shard.
+//! The relay protocol: the data path of one session, from a front end to the shard's leader.
 //!
-//! A relay is a TCP connection to the port at which a node serves gRPC; its first byte tells the
-//! two apart (`P` of HTTP/2's preface, `C` of [`PREAMBLE`]). Reads and writes go over relays, and
-//! not over gRPC, because a block of 4 KiB costs more in HTTP/2 frames, messages and hand-offs
-//! between tasks than in reading it (docs/ARCHITECTURE.md has the measurement). All else between
-//! processes is gRPC.
+//! A relay is a TCP connection to a node's gRPC port. The first byte distinguishes the protocols:
+//! `P` for HTTP/2's preface, `C` for [`PREAMBLE`]. Reads and writes avoid gRPC, because its framing
+//! and task switches cost more than reading a 4 KiB block (see docs/ARCHITECTURE.md). All other
+//! traffic between processes uses gRPC.
 //!
 //! ```text
 //!  caller ──▶ preamble, Hello, then mutations and queries, in any order
-//!  leader ──▶ Verdict;  if attached, an answer to each, in any order;  End, and closes
+//!  leader ──▶ AttachReply;  if attached, an answer to each, in any order;  End, and closes
 //! ```
 //!
-//! While requests are unanswered the leader says that it is [`Alive`](Kind::Alive) every
-//! [`ALIVE_INTERVAL`], whatever they wait for: a caller that hears nothing for several of them
-//! takes it that the way to the leader is cut, or its process frozen.
+//! While requests are outstanding, the leader sends [`Alive`](Kind::Alive) every
+//! [`ALIVE_INTERVAL`]. After several silent intervals, the caller assumes that the leader is
+//! partitioned or frozen.
 //!
 //! Every message is one [`Frame`]. All integers are little-endian.
 //!
@@ -29,39 +27,39 @@
 //! | --- | --- | --- | --- |
 //! | 1 Hello | | | shard u32, epoch u32, session u128, volume u64, owner: node u64, incarnation u64, client connected since (ms) u64, lengths of three texts u16 each: name of the cluster, name of the calling process, address of the client |
 //! | 2 Mutation | | seq | the command, as it is logged |
-//! | 3 Read | 1: holes may be told | query | offset u64, length u64 |
-//! | 4 Status | | query | offset u64, length u64, extents wanted at most u32 |
-//! | 5 Trace | | seq or query | id of the trace u128, id of the span above u64 |
-//! | 16 Verdict | see [`Verdict`] | | |
+//! | 3 Read | 1: holes allowed | query | offset u64, length u64 |
+//! | 4 Status | | query | offset u64, length u64, maximum extents u32 |
+//! | 5 Trace | | seq or query | id of the trace u128, id of the parent span u64 |
+//! | 16 `AttachReply` | see [`Verdict`] | | |
 //! | 17 Applied | 0, or the [rejection](nbd_store::Rejection) | seq | |
 //! | 18 Refused | [`Failed`] | seq | |
 //! | 19 Bytes | 1: in runs | query | bytes; in runs: count u32, that many u32 (top bit: zeroes, not sent), bytes |
-//! | 20 Extents | | query | of each: length u64, status u32 (1: hole, 2: zero) |
+//! | 20 Extents | | query | per extent: length u64, status u32 (1: hole, 2: zero) |
 //! | 21 Failed | [`Failed`] | query | |
-//! | 22 End | | | why, as text |
+//! | 22 End | | | reason, as text |
 //! | 23 Alive | | | |
 //! | 24 Ended | | | |
 //! | 25 Sample | | requests | |
 //!
-//! CRC32C throughout. A mutation's body CRC covers the command up to its payload, whose checksums
-//! are in it: they were made when the client's write came in, and go with it to the disk.
+//! All checksums are CRC32C. A mutation's body CRC excludes the payload, but covers the payload's
+//! block checksums. The front end computes these, and they stay with the data down to the disk.
 //!
-//! **Ended** says that the log does not have the session any more: an operator has ended it, or it
-//! went with its volume. Unlike an end, after which the caller goes on at the next leader, that is
-//! final. It comes unasked, and an end follows it.
+//! `Ended` reports that an operator ended the session or that its volume was deleted. The leader
+//! sends it unsolicited, followed by `End`. `Ended` is final, whereas after `End` alone the caller
+//! resumes at the next leader.
 //!
-//! **Trace** comes right before a mutation or query that is traced, and says below which span the
-//! leader's spans belong; no id is 0. **Sample** asks the caller to trace its next requests, which
-//! an operator wants to see. Neither is answered, and nothing but traces depends on either.
+//! `Trace` directly precedes a traced request and names the parent of the leader's spans. Trace and
+//! span ids are never 0. `Sample` passes on an operator's request to trace the caller's next
+//! requests. Neither has a reply, and only traces depend on them.
 //!
-//! Versions: 1 had neither *Ended* nor anything of the client in *Hello*, 2 neither *Trace* nor
-//! *Sample*. A node takes relays of its own version only.
+//! Version 2 added `Ended` and the client details in `Hello`. Version 3 added `Trace` and `Sample`.
+//! A node accepts only its own version.
 //!
-//! Nothing here waits or allocates on a peer's word: a header is checked before its body is waited
-//! for, and no body is longer than [`BODY_BYTES_MAX`].
+//! The decoder does not trust lengths from the peer. It validates each header before waiting for
+//! the body, which is limited to [`BODY_BYTES_MAX`].
 //!
-//! - [`frame`]: [`Frame`], [`Decoder`], and how frames are put together.
-//! - [`message`]: what frames mean, in both directions.
+//! - [`frame`]: [`Frame`], [`Decoder`] and frame encoding.
+//! - [`message`]: the messages of both directions.
 
 #![warn(missing_docs)]
 

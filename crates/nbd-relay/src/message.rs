@@ -1,4 +1,4 @@
-//! What the frames of a relay mean.
+//! The messages of the relay protocol, and their encoding as frames.
 
 use std::ops::Range;
 use std::time::Duration;
@@ -14,31 +14,30 @@ use nbd_store::{
 
 use crate::frame::{BODY_BYTES_MAX, Frame, Kind, put, put_header};
 
-/// Bytes in one piece of a read, at most. The pieces of a read come in order, and each ends with
-/// the read or with a sector of 512 bytes: a sector is read at one moment.
+/// Maximum size of one piece of a read. Pieces arrive in order. All but the last end on a 512-byte
+/// boundary, so that each sector is read atomically.
 pub const PIECE_BYTES_MAX: usize = 1 << 20;
 
-/// Longest reason that an [`FromLeader::End`] gives, in bytes.
+/// Maximum length of the reason in [`FromLeader::End`].
 pub const REASON_BYTES_MAX: usize = 1024;
 
 /// How often a leader shows that it is alive while requests are unanswered.
 pub const ALIVE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Longest text in a [`Hello`], in bytes; what is allowed as a cluster's name is for the node to
-/// say.
+/// Maximum length of each string in a [`Hello`]. The node validates the cluster name further.
 pub const HELLO_TEXT_BYTES_MAX: usize = 255;
 
 /// Bytes of a [`Hello`] before its texts.
 const HELLO_FIXED_BYTES: usize = 62;
 
-/// Bodies up to this length are copied behind other frames rather than sent as buffers of their
-/// own: copying 16 KiB costs less than another slice in a vectored write.
+/// Bodies up to this length are copied into the output buffer. Copying 16 KiB costs less than
+/// another slice in a vectored write.
 const COPIED_BYTES_MAX: usize = 16 << 10;
 
-/// Of a run in a piece: it is zeroes, which are not sent.
+/// Flag in a run's length: the run consists of zeroes, which are not sent.
 const RUN_IS_ZERO: u32 = 1 << 31;
 
-/// Bytes of an extent.
+/// Encoded size of an extent.
 const EXTENT_BYTES: usize = 12;
 
 const HOLES: u8 = 1;
@@ -46,7 +45,7 @@ const IN_RUNS: u8 = 1;
 const EXTENT_HOLE: u32 = 1;
 const EXTENT_ZERO: u32 = 2;
 
-/// Verdicts by code; rejections lie above the last.
+/// Codes of an attach reply. A rejection is encoded as `REJECTED` plus its number.
 const ATTACHED: u8 = 0;
 const NOT_LEADER: u8 = 1;
 const LOST: u8 = 2;
@@ -55,157 +54,152 @@ const REJECTED: u8 = 16;
 /// Opens a session with epoch 1, or resumes it with a higher one.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Hello {
-    /// Name of the cluster that is meant.
+    /// Name of the target cluster.
     pub cluster: String,
-    /// The shard that is meant.
+    /// Number of the target shard.
     pub shard: u32,
-    /// The session.
+    /// The session to open or resume.
     pub session: SessionId,
-    /// Its epoch from now on: at least 1.
+    /// The new attachment's epoch, at least 1.
     pub epoch: Epoch,
     /// The volume that the session is for.
     pub volume: VolumeId,
     /// The process that holds the session.
     pub owner: Owner,
-    /// Whom the session is for.
+    /// Describes the client for operators.
     pub caller: Caller,
 }
 
-/// The client of a session and the process that serves it, as operators are told. Nothing is
-/// decided by it.
+/// Describes a session's client and its front end for operators. Informational only.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Caller {
-    /// Where the client is, as the process that it is connected to sees it: host:port. At most
-    /// [`HELLO_TEXT_BYTES_MAX`] bytes, without control characters.
+    /// The client's `host:port`, as seen by the front end. At most [`HELLO_TEXT_BYTES_MAX`] bytes,
+    /// without control characters.
     pub client: String,
-    /// Name of that process, a node or a load balancer; bounded in the same way.
+    /// Name of the node or load balancer that serves the client. Has the same limits as `client`.
     pub via: String,
-    /// When the client was connected: milliseconds since 1970, by the clock of that process.
+    /// When the client connected, in milliseconds since 1970 on the front end's clock.
     pub since_ms: u64,
 }
 
-/// Whether a session is attached. Nothing but an end follows if it is not.
+/// The leader's reply to a [`Hello`]. After a failure, only `End` follows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Verdict {
-    /// The log has opened or resumed it with the epoch asked for.
+    /// The log has opened or resumed the session with the requested epoch.
     Attached,
     /// This replica does not lead.
     NotLeader,
-    /// Leadership was lost meanwhile: the session may or may not have the epoch asked for.
+    /// Leadership was lost. The session may or may not have the requested epoch.
     Lost,
-    /// The log says no.
+    /// The log refused to open the session.
     Rejected(Rejection),
 }
 
-/// Why a request was not carried out, when it is not the log that says no.
+/// Why a request failed outside the log. A mutation that fails this way was not proposed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
 pub enum Failed {
-    /// No room on the disk. A mutation was not put into the log.
+    /// A replica's disk is full.
     NoSpace = 1,
-    /// The disk failed, or what it holds is damaged and no good copy is at hand. A mutation was not
-    /// put into the log.
+    /// The disk failed, or the data is damaged and no good copy is available.
     Io = 2,
-    /// The range does not end within the volume: that was made smaller since its client attached.
-    /// A mutation was not put into the log.
+    /// The range exceeds the volume, which has shrunk since the client attached.
     PastEnd = 3,
-    /// The volume was deleted. A mutation was not put into the log.
+    /// The volume was deleted.
     Gone = 4,
 }
 
-/// A message of a front end.
+/// A message from a front end to a leader.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum FromCaller {
-    /// The first one.
+    /// The first message of a relay.
     Hello(Hello),
     /// A write, trim or write-zeroes. At most [`SESSION_WINDOW`](nbd_store::limits::SESSION_WINDOW)
     /// may be unanswered.
     Mutation {
-        /// What the command says of itself.
+        /// The decoded header of `command`.
         header: CommandHeader,
-        /// The command: its session, epoch and volume are those of the hello.
+        /// The encoded command. Its session, epoch and volume must match the hello.
         command: Bytes,
     },
     /// A read or a block status.
     Query {
-        /// Not in use by another one that is not answered.
+        /// Unique among the outstanding queries.
         id: QueryId,
-        /// What is asked.
+        /// The operation and its range.
         query: Query,
     },
     /// The request that comes next is traced.
     Trace {
-        /// Its number: a mutation's in its session, or a query's.
+        /// The sequence number or query id of the request.
         id: u64,
         /// The trace; never 0.
         trace_id: u128,
-        /// The span below which the leader's belong; never 0.
+        /// The parent of the leader's spans; never 0.
         span_id: u64,
     },
 }
 
-/// A message of a leader.
+/// A message from a leader to a front end.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum FromLeader {
-    /// The first one.
+    /// The first message, which answers the hello.
     Verdict(Verdict),
-    /// The log's verdict on a mutation: it took effect, now or when it was first sent, or was
-    /// rejected.
+    /// The log has applied a mutation, now or on an earlier attempt, or has rejected it.
     Applied {
-        /// Its number in the session.
+        /// The mutation's sequence number.
         seq: u64,
-        /// The verdict.
+        /// `Ok` if the mutation took effect.
         verdict: Result<(), Rejection>,
     },
-    /// A mutation never got as far as the log.
+    /// A mutation was not proposed.
     Refused {
-        /// Its number in the session.
+        /// The mutation's sequence number.
         seq: u64,
-        /// Why.
+        /// The reason for the refusal.
         failed: Failed,
     },
-    /// A piece of the bytes of a read: 1 to [`PIECE_BYTES_MAX`] of them, behind those that came
-    /// before.
+    /// The next piece of a read, with 1 to [`PIECE_BYTES_MAX`] bytes.
     Bytes {
-        /// The read.
+        /// The read that the piece belongs to.
         id: QueryId,
-        /// The bytes, zeroes among them.
+        /// All bytes, including the zeroes.
         bytes: Bytes,
-        /// Runs of them in order, without gaps; `true` for one that is known to be zero.
+        /// Covers `bytes` in order, without gaps.
         runs: Vec<(Range<usize>, bool)>,
     },
-    /// What came of a block status: at least one extent.
+    /// The result of a block status: at least one extent.
     Extents {
-        /// The query.
+        /// The query that is answered.
         id: QueryId,
-        /// From the offset asked for on, without gaps; they may cover less than was asked for.
+        /// Contiguous from the requested offset. May cover less than the requested length.
         extents: Vec<Extent>,
     },
     /// A query has failed, and this is its last message.
     Failed {
-        /// The query.
+        /// The query that failed.
         id: QueryId,
-        /// Why.
+        /// The reason for the failure.
         failed: Failed,
     },
-    /// See [`ALIVE_INTERVAL`].
+    /// A heartbeat, sent every [`ALIVE_INTERVAL`] while requests are outstanding.
     Alive,
-    /// The session was ended in the log, by an operator or with its volume: nothing more will come,
-    /// and it cannot be resumed. What is not answered may have happened, and will not any more.
+    /// An operator ended the session, or its volume was deleted. The session cannot be resumed.
+    /// Unanswered mutations may have taken effect, but cannot do so later.
     Ended,
     /// An operator wants to see the next requests of this session traced.
     Sample {
-        /// How many.
+        /// The number of requests to trace.
         requests: u32,
     },
-    /// Nothing more will come. What is not answered may or may not happen, or may have.
+    /// The leader closes the relay. Unanswered mutations have an unknown outcome.
     End {
-        /// For the log.
+        /// An explanation for log lines.
         reason: String,
     },
 }
 
-/// A frame that makes no sense, or whose content was damaged.
+/// A frame that is damaged or is not a valid message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum MalformedMessage {
     /// The body does not match its checksum.
@@ -214,7 +208,7 @@ pub enum MalformedMessage {
     /// A payload does not match the checksums that came with it.
     #[error("damaged: the payload of a write does not match its checksums")]
     Payload,
-    /// A rule is broken.
+    /// The message violates the protocol.
     #[error("malformed message: {0}")]
     Broken(&'static str),
 }
@@ -226,11 +220,11 @@ const fn broken<T>(what: &'static str) -> Decoded<T> {
 }
 
 impl Failed {
-    /// It in words.
+    /// Describes the failure for logs and traces.
     #[must_use]
     pub const fn reason(self) -> &'static str {
         match self {
-            Self::NoSpace => "no room on a replica's disk",
+            Self::NoSpace => "no space on a replica's disk",
             Self::Io => "the disk failed",
             Self::PastEnd => "past the end of the volume",
             Self::Gone => "the volume was deleted",
@@ -273,15 +267,15 @@ fn rejection(code: u8) -> Decoded<Rejection> {
 }
 
 impl FromCaller {
-    /// What a frame of a front end says, whole and undamaged.
+    /// Verifies and decodes a frame from a front end.
     ///
     /// # Errors
-    /// It says nothing that a front end may say, or was damaged.
+    /// The frame is damaged, or is not a valid message from a front end.
     pub fn decode(frame: Frame) -> Decoded<Self> {
         if frame.kind == Kind::Mutation {
             return mutation(frame);
         }
-        if !frame.is_whole(frame.body.len()) {
+        if !frame.is_intact(frame.body.len()) {
             return Err(MalformedMessage::Damaged);
         }
         let id = QueryId(frame.id);
@@ -291,7 +285,7 @@ impl FromCaller {
             (Kind::Read, 16) => {
                 let (offset, len) = (body.get_u64_le(), body.get_u64_le());
                 if len == 0 || len > READ_BYTES_MAX || offset.checked_add(len).is_none() {
-                    return broken("a read of an impossible range");
+                    return broken("invalid read range");
                 }
                 Query::Read { offset, len, holes: frame.code & HOLES != 0 }
             }
@@ -299,7 +293,7 @@ impl FromCaller {
                 let (offset, len) = (body.get_u64_le(), body.get_u64_le());
                 let extents_max = body.get_u32_le();
                 if len == 0 || offset.checked_add(len).is_none() || extents_max == 0 {
-                    return broken("a block status of nothing");
+                    return broken("invalid block status range or extent limit");
                 }
                 Query::BlockStatus { offset, len, extents_max }
             }
@@ -310,12 +304,13 @@ impl FromCaller {
                 }
                 return Ok(Self::Trace { id: frame.id, trace_id, span_id });
             }
-            _ => return broken("not a message of a front end, or of another length"),
+            _ => return broken("unexpected frame kind or length from a front end"),
         };
         Ok(Self::Query { id, query })
     }
 
-    /// Puts it into `out`. What is returned is to be sent right behind, as it is.
+    /// Encodes the message into `out`. Returns a long body separately, to be sent right after
+    /// `out`.
     #[must_use]
     pub fn put(self, out: &mut BytesMut) -> Option<Bytes> {
         match self {
@@ -353,8 +348,8 @@ impl FromCaller {
     }
 }
 
-/// Copies a short body; a long one is left to be sent behind.
-fn behind(out: &mut BytesMut, body: Bytes) -> Option<Bytes> {
+/// Copies a short body into `out`. Returns a long body for the caller to send without copying.
+fn copy_if_short(out: &mut BytesMut, body: Bytes) -> Option<Bytes> {
     if body.len() <= COPIED_BYTES_MAX {
         out.put_slice(&body);
         return None;
@@ -362,34 +357,34 @@ fn behind(out: &mut BytesMut, body: Bytes) -> Option<Bytes> {
     Some(body)
 }
 
-/// Puts a command of this process's own into `out`, as [`FromCaller::put`] does.
+/// Encodes a locally built command as a mutation, like [`FromCaller::put`].
 ///
 /// # Panics
-/// It is no command.
+/// If `command` cannot be decoded.
 #[must_use]
 pub fn put_mutation(out: &mut BytesMut, command: Bytes) -> Option<Bytes> {
     let Some(Ok(decoded)) = decode_all(&command).next() else {
-        panic!("a command made by this process is none")
+        panic!("a locally built command cannot be decoded")
     };
     let crc = crc32c(&command[..decoded.payload.start]);
     put_header(out, Kind::Mutation, 0, decoded.header.seq, command.len(), crc);
-    behind(out, command)
+    copy_if_short(out, command)
 }
 
 fn mutation(frame: Frame) -> Decoded<FromCaller> {
     let Frame { id, ref body, .. } = frame;
     let mut commands = decode_all(body);
     let Some(Ok(decoded)) = commands.next() else {
-        return broken("a mutation that is no command");
+        return broken("a mutation does not hold a valid command");
     };
-    if !frame.is_whole(decoded.payload.start) {
+    if !frame.is_intact(decoded.payload.start) {
         return Err(MalformedMessage::Damaged);
     }
     let header = decoded.header;
     let mutates =
         matches!(header.kind, CommandKind::Write | CommandKind::Trim | CommandKind::WriteZeroes);
     if !mutates || commands.next().is_some() || header.seq != id {
-        return broken("a mutation is one write, trim or write-zeroes");
+        return broken("a mutation must be one write, trim or write-zeroes");
     }
     if !is_sound(body) {
         return Err(MalformedMessage::Payload);
@@ -398,7 +393,7 @@ fn mutation(frame: Frame) -> Decoded<FromCaller> {
 }
 
 impl Caller {
-    /// The caller with texts that can be sent: cut to their bound, without control characters.
+    /// Removes control characters and truncates the strings, so that they are valid in a hello.
     #[must_use]
     pub fn bounded(self) -> Self {
         let bounded = |mut text: String| {
@@ -432,7 +427,7 @@ impl Hello {
     }
 }
 
-/// The hello in a body of at least [`HELLO_FIXED_BYTES`].
+/// Decodes a hello. `body` must have at least [`HELLO_FIXED_BYTES`].
 fn hello(mut body: Bytes) -> Decoded<FromCaller> {
     let (shard, epoch) = (body.get_u32_le(), Epoch(body.get_u32_le()));
     let session = SessionId(body.get_u128_le());
@@ -441,30 +436,30 @@ fn hello(mut body: Bytes) -> Decoded<FromCaller> {
     let since_ms = body.get_u64_le();
     let lengths = [0; 3].map(|_: u8| usize::from(body.get_u16_le()));
     if lengths.iter().any(|len| *len > HELLO_TEXT_BYTES_MAX) {
-        return broken("a text of a hello is at most 255 bytes");
+        return broken("a string in a hello must be at most 255 bytes");
     }
     if lengths.iter().sum::<usize>() != body.len() {
-        return broken("a hello is as long as its texts");
+        return broken("the length of a hello does not match its strings");
     }
     let mut text = |len| match String::from_utf8(body.split_to(len).to_vec()) {
         Ok(text) if !text.contains(char::is_control) => Ok(text),
-        _ => broken("a text of a hello is UTF-8 without control characters"),
+        _ => broken("a string in a hello must be UTF-8 without control characters"),
     };
     let [cluster, via, client] = [text(lengths[0])?, text(lengths[1])?, text(lengths[2])?];
     if epoch == Epoch(0) {
-        return broken("a session's epoch is at least 1");
+        return broken("a session's epoch must be at least 1");
     }
     let caller = Caller { client, via, since_ms };
     Ok(FromCaller::Hello(Hello { cluster, shard, session, epoch, volume, owner, caller }))
 }
 
 impl FromLeader {
-    /// What a frame of a leader says, whole and undamaged.
+    /// Verifies and decodes a frame from a leader.
     ///
     /// # Errors
-    /// It says nothing that a leader may say, or was damaged.
+    /// The frame is damaged, or is not a valid message from a leader.
     pub fn decode(frame: Frame) -> Decoded<Self> {
-        if !frame.is_whole(frame.body.len()) {
+        if !frame.is_intact(frame.body.len()) {
             return Err(MalformedMessage::Damaged);
         }
         let id = QueryId(frame.id);
@@ -474,9 +469,9 @@ impl FromLeader {
             (Kind::Ended, 0) => Self::Ended,
             (Kind::Sample, 0) => match u32::try_from(seq) {
                 Ok(requests) => Self::Sample { requests },
-                Err(_) => return broken("more requests to be traced than there can be"),
+                Err(_) => return broken("the sample count is out of range"),
             },
-            (Kind::Verdict, 0) => Self::Verdict(Verdict::from_code(code)?),
+            (Kind::AttachReply, 0) => Self::Verdict(Verdict::from_code(code)?),
             (Kind::Applied, 0) => {
                 let verdict = if code == 0 { Ok(()) } else { Err(rejection(code)?) };
                 Self::Applied { seq, verdict }
@@ -487,25 +482,26 @@ impl FromLeader {
                 let whole = 0..body.len();
                 Self::Bytes { id, bytes: body, runs: vec![(whole, false)] }
             }
-            (Kind::Bytes, _) if code == IN_RUNS => in_runs(id, body)?,
+            (Kind::Bytes, _) if code == IN_RUNS => decode_runs(id, body)?,
             (Kind::Extents, len) if len > 0 && len.is_multiple_of(EXTENT_BYTES) => {
                 Self::Extents { id, extents: extents(body) }
             }
             (Kind::End, 0..=REASON_BYTES_MAX) => {
                 Self::End { reason: String::from_utf8_lossy(&body).into_owned() }
             }
-            _ => return broken("not a message of a leader, or of another length"),
+            _ => return broken("unexpected frame kind or length from a leader"),
         })
     }
 
-    /// Puts it into `out`. What is returned is to be sent right behind, as it is.
+    /// Encodes the message into `out`. Returns a long body separately, to be sent right after
+    /// `out`.
     #[must_use]
     pub fn put(self, out: &mut BytesMut) -> Option<Bytes> {
         match self {
             Self::Alive => put(out, Kind::Alive, 0, 0, &[]),
             Self::Ended => put(out, Kind::Ended, 0, 0, &[]),
             Self::Sample { requests } => put(out, Kind::Sample, 0, u64::from(requests), &[]),
-            Self::Verdict(verdict) => put(out, Kind::Verdict, verdict.code(), 0, &[]),
+            Self::Verdict(verdict) => put(out, Kind::AttachReply, verdict.code(), 0, &[]),
             Self::Applied { seq, verdict } => {
                 let code = verdict.map_or_else(|rejection| rejection as u8, |()| 0);
                 put(out, Kind::Applied, code, seq, &[]);
@@ -518,7 +514,7 @@ impl FromLeader {
                     return None;
                 }
                 put_header(out, Kind::Bytes, 0, id.0, bytes.len(), crc32c(&bytes));
-                return behind(out, bytes);
+                return copy_if_short(out, bytes);
             }
             Self::Extents { id, extents } => {
                 let fit = BODY_BYTES_MAX / EXTENT_BYTES;
@@ -539,8 +535,7 @@ impl FromLeader {
     }
 }
 
-/// Puts a piece of a read into `out`, zeroes left out: as [`FromLeader::Bytes`] for bytes that are
-/// somebody else's.
+/// Encodes a [`FromLeader::Bytes`] from borrowed data, omitting runs of zeroes.
 pub fn put_bytes(out: &mut BytesMut, id: QueryId, bytes: &[u8], runs: &[(Range<usize>, bool)]) {
     if is_one_run(runs) {
         return put(out, Kind::Bytes, 0, id.0, bytes);
@@ -563,13 +558,15 @@ fn is_one_run(runs: &[(Range<usize>, bool)]) -> bool {
     matches!(runs, [(_, false)])
 }
 
-/// Puts the zeroes back that were left out of a piece.
-fn in_runs(id: QueryId, mut body: Bytes) -> Decoded<FromLeader> {
-    const LIES: &str = "a piece of a read is not as long as it says";
+/// Decodes a piece that was sent as runs, and restores the omitted zeroes.
+fn decode_runs(id: QueryId, mut body: Bytes) -> Decoded<FromLeader> {
+    const BAD_LENGTH: &str = "the length of a piece does not match its runs";
     let count = body.try_get_u32_le().ok().and_then(|count| usize::try_from(count).ok());
-    let Some(table_len) = count.and_then(|count| count.checked_mul(4)) else { return broken(LIES) };
+    let Some(table_len) = count.and_then(|count| count.checked_mul(4)) else {
+        return broken(BAD_LENGTH);
+    };
     if table_len > body.len() {
-        return broken(LIES);
+        return broken(BAD_LENGTH);
     }
     let table = body.split_to(table_len);
     let runs = || {
@@ -579,7 +576,7 @@ fn in_runs(id: QueryId, mut body: Bytes) -> Decoded<FromLeader> {
     };
     let total: u64 = runs().map(|(len, _)| len as u64).sum();
     if total == 0 || total > PIECE_BYTES_MAX as u64 || runs().any(|(len, _)| len == 0) {
-        return broken("a piece of a read, and each run in it, has 1 byte to 1 MiB");
+        return broken("a piece of a read, and each run in it, must have 1 byte to 1 MiB");
     }
     let mut bytes = Vec::with_capacity(usize::try_from(total).unwrap_or(PIECE_BYTES_MAX));
     let mut found = Vec::with_capacity(table_len / 4);
@@ -590,12 +587,12 @@ fn in_runs(id: QueryId, mut body: Bytes) -> Decoded<FromLeader> {
         } else if len <= body.len() {
             bytes.extend_from_slice(&body.split_to(len));
         } else {
-            return broken(LIES);
+            return broken(BAD_LENGTH);
         }
         found.push((start..start + len, zero));
     }
     if !body.is_empty() {
-        return broken(LIES);
+        return broken(BAD_LENGTH);
     }
     Ok(FromLeader::Bytes { id, bytes: bytes.into(), runs: found })
 }
@@ -623,11 +620,11 @@ mod tests {
         Decoder::default().decode(&mut BytesMut::from(wire)).unwrap().unwrap()
     }
 
-    /// What is sent for a message, as one.
+    /// Returns all encoded bytes of a message.
     fn wire(put: impl FnOnce(&mut BytesMut) -> Option<Bytes>) -> Vec<u8> {
         let mut out = BytesMut::new();
-        let behind = put(&mut out);
-        [&out[..], behind.as_deref().unwrap_or_default()].concat()
+        let tail = put(&mut out);
+        [&out[..], tail.as_deref().unwrap_or_default()].concat()
     }
 
     fn owner() -> Owner {
@@ -635,7 +632,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_front_end_says_is_understood() {
+    fn front_end_messages_round_trip() {
         let hello = Hello {
             cluster: "demo".to_owned(),
             shard: 3,
@@ -651,14 +648,14 @@ mod tests {
         };
         let read = Query::Read { offset: 7, len: 64 << 20, holes: true };
         let status = Query::BlockStatus { offset: 1, len: 1 << 40, extents_max: 4 };
-        for said in [
+        for message in [
             FromCaller::Hello(hello),
             FromCaller::Query { id: QueryId(8), query: read },
             FromCaller::Query { id: QueryId(u64::MAX), query: status },
             FromCaller::Trace { id: 7, trace_id: u128::MAX - 1, span_id: 1 << 63 },
         ] {
-            let wire = wire(|out| said.clone().put(out));
-            assert_eq!(FromCaller::decode(frame(&wire)), Ok(said));
+            let wire = wire(|out| message.clone().put(out));
+            assert_eq!(FromCaller::decode(frame(&wire)), Ok(message));
         }
         let (id, epoch, volume) = (SessionId(9), Epoch(1), VolumeId(1));
         for len in [1, 5000, 1 << 20] {
@@ -674,7 +671,7 @@ mod tests {
         }
     }
 
-    // The texts of a hello reach operators' screens: nothing but bounded text may come through.
+    // Operators see the strings of a hello, so only short, printable text may pass.
     #[test]
     fn a_hello_with_texts_out_of_bounds_is_refused() {
         let hello = |cluster: &str, via: &str, client: &str| {
@@ -697,7 +694,7 @@ mod tests {
             let bounded = Hello { caller: hello.caller.bounded(), ..hello };
             assert_eq!(decoded(bounded).is_ok(), cluster.is_empty());
         }
-        // Cut short, or longer than its texts.
+        // The body is truncated or has trailing bytes.
         let whole = hello("demo", "n1", "c").body();
         for body in [&whole[..whole.len() - 1], &[&whole[..], b"x"].concat(), &whole[..60]] {
             let wire = wire(|out| {
@@ -738,7 +735,7 @@ mod tests {
     }
 
     #[test]
-    fn impossible_questions_are_refused() {
+    fn invalid_requests_are_refused() {
         let read = |offset: u64, len: u64| [offset.to_le_bytes(), len.to_le_bytes()].concat();
         for bad in [read(0, 0), read(0, READ_BYTES_MAX + 1), read(u64::MAX, 1), vec![1; 15]] {
             let wire = wire(|out| {
@@ -752,14 +749,14 @@ mod tests {
             assert!(FromCaller::decode(frame(&wire)).is_err(), "{trace_id} {span_id}");
         }
         let answer = wire(|out| FromLeader::Verdict(Verdict::Attached).put(out));
-        assert!(FromCaller::decode(frame(&answer)).is_err(), "a leader's word");
+        assert!(FromCaller::decode(frame(&answer)).is_err(), "only leaders send this message");
     }
 
     #[test]
-    fn what_a_leader_says_is_understood() {
+    fn leader_messages_round_trip() {
         let status = BlockStatus { hole: true, zero: true };
         let bytes = |len: usize| Bytes::from(vec![7; len]);
-        for said in [
+        for message in [
             FromLeader::Verdict(Verdict::Attached),
             FromLeader::Verdict(Verdict::NotLeader),
             FromLeader::Verdict(Verdict::Lost),
@@ -780,8 +777,8 @@ mod tests {
             FromLeader::Ended,
             FromLeader::Sample { requests: u32::MAX },
         ] {
-            let wire = wire(|out| said.clone().put(out));
-            assert!(FromLeader::decode(frame(&wire)) == Ok(said));
+            let wire = wire(|out| message.clone().put(out));
+            assert!(FromLeader::decode(frame(&wire)) == Ok(message));
         }
         let long = FromLeader::End { reason: "\u{e4}".repeat(REASON_BYTES_MAX) };
         let wire = wire(|out| long.put(out));
@@ -789,14 +786,14 @@ mod tests {
     }
 
     #[test]
-    fn a_piece_leaves_its_zeroes_at_home_and_gets_them_back() {
+    fn zero_runs_are_omitted_and_restored() {
         let mut bytes = vec![7; 3000];
         bytes[1000..2000].fill(0);
         let runs = vec![(0..1000, false), (1000..2000, true), (2000..3000, false)];
-        let said = FromLeader::Bytes { id: QueryId(5), bytes: bytes.into(), runs };
-        let sent = wire(|out| said.clone().put(out));
+        let message = FromLeader::Bytes { id: QueryId(5), bytes: bytes.into(), runs };
+        let sent = wire(|out| message.clone().put(out));
         assert!(sent.len() < 2100, "{} bytes", sent.len());
-        assert!(FromLeader::decode(frame(&sent)) == Ok(said));
+        assert!(FromLeader::decode(frame(&sent)) == Ok(message));
         let zeroes = vec![(0..1 << 20, true)];
         let hole =
             FromLeader::Bytes { id: QueryId(1), bytes: vec![0; 1 << 20].into(), runs: zeroes };

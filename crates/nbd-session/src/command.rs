@@ -1,4 +1,4 @@
-//! A command as a later attachment sends it.
+//! Patches an encoded command so that a later attachment can resend it.
 
 use std::ops::Range;
 
@@ -9,8 +9,8 @@ use nbd_store::command::COMMAND_HEADER_BYTES;
 /// Where the epoch lies in a command's header: four bytes, little-endian.
 const EPOCH_AT: Range<usize> = 24..28;
 
-/// `command` with another epoch, everything else as it is. Copies its bytes only if the epoch
-/// differs and somebody else still holds them.
+/// Replaces the epoch of `command`. Copies the bytes only if the epoch differs and the buffer is
+/// shared.
 ///
 /// # Panics
 /// If `command` is shorter than a command's header.
@@ -19,20 +19,20 @@ pub fn with_epoch(command: Bytes, epoch: Epoch) -> Bytes {
     patched(command, EPOCH_AT, &epoch.0.to_le_bytes())
 }
 
-/// `command` as one of another session, under another number: for faults only.
+/// Replaces the session and sequence number of `command`. Only planted faults use this.
 #[cfg(feature = "planted-faults")]
 pub(crate) fn with_identity(command: Bytes, session: nbd_store::SessionId, seq: u64) -> Bytes {
     let command = patched(command, 8..24, &session.0.to_le_bytes());
     patched(command, 32..40, &seq.to_le_bytes())
 }
 
-fn patched(command: Bytes, place: Range<usize>, with: &[u8]) -> Bytes {
-    assert!(command.len() >= COMMAND_HEADER_BYTES, "{} bytes are no command", command.len());
-    if command[place.clone()] == *with {
+fn patched(command: Bytes, range: Range<usize>, with: &[u8]) -> Bytes {
+    assert!(command.len() >= COMMAND_HEADER_BYTES, "{} bytes is too short", command.len());
+    if command[range.clone()] == *with {
         return command;
     }
     let mut patched = command.try_into_mut().unwrap_or_else(|shared| BytesMut::from(&shared[..]));
-    patched[place].copy_from_slice(with);
+    patched[range].copy_from_slice(with);
     patched.freeze()
 }
 
@@ -57,17 +57,17 @@ mod tests {
             header.epoch = before.header.epoch;
             assert_eq!(header, before.header);
             assert_eq!(patched[after.checksums.start..], command[before.checksums.start..]);
-            assert_eq!(kept, command, "bytes that others hold stay as they are");
+            assert_eq!(kept, command, "a shared buffer is not modified");
         }
     }
 
     #[test]
     fn bytes_are_copied_only_if_they_must() {
         let command = encode_trim(SessionId(1), Epoch(1), 1, VolumeId(1), 0, 4096);
-        let place = command.as_ptr();
+        let address = command.as_ptr();
         let same = with_epoch(command, Epoch(1));
-        assert_eq!(same.as_ptr(), place);
+        assert_eq!(same.as_ptr(), address);
         let patched = with_epoch(same, Epoch(2));
-        assert_eq!(patched.as_ptr(), place);
+        assert_eq!(patched.as_ptr(), address);
     }
 }

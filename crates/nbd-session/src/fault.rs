@@ -1,34 +1,34 @@
-//! Bugs to be planted on purpose, to show that the tests would find them.
+//! Planted faults: deliberate bugs that the tests must find.
+//!
+//! Faults exist only with the cargo feature `planted-faults`. In a release, every predicate of
+//! `Faults` always returns `false`, so the safety rules that consult them always apply.
 
 use bytes::Bytes;
 use nbd_store::SessionId;
 
-/// A rule of the session that is broken on purpose. Without the cargo feature `planted-faults`
-/// there are none, so that no release can hold one.
+/// A deliberately broken session rule. Has no variants without the feature `planted-faults`.
 ///
-/// Two that one would expect are not here. Mutations that are pending together are concurrent: by
-/// NBD's rules they may take effect in any order, and to send them again in another one harms
-/// nobody. And a resume that keeps the epoch fences nothing off, but each sequence number still
-/// takes effect once, whichever copy comes first. It is a fault all the same: a late copy of the
-/// opening brings a session back that was closed meanwhile, and with it what its client had left in
-/// flight. That takes so much to come about that `ReplayWithoutResume` stands for it.
+/// Two obvious candidates are missing:
+///
+/// - Resending pending mutations in another order is harmless. They are concurrent, so NBD allows
+///   any order.
+/// - Resuming with the same epoch fences nothing, but each sequence number still takes effect once.
+///   It is still a bug: a delayed open could revive a closed session and its in-flight requests.
+///   That case is too hard to trigger, so `ReplayWithoutResume` stands in for it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Fault {
-    /// Answers of attachments that were given up are handed on.
+    /// Forwards replies from abandoned attachments.
     #[cfg(feature = "planted-faults")]
     ForwardStaleReply,
-    /// Nothing is resumed: each attachment is a session of its own, over which everything pending
-    /// is sent as if for the first time. What earlier ones have sent is neither fenced off nor
-    /// known by its number.
+    /// Opens a new session for each attachment and resends all pending requests as new. Earlier
+    /// copies are neither fenced nor detected as duplicates.
     #[cfg(feature = "planted-faults")]
     ReplayWithoutResume,
-    /// What is pending is sent again in the opposite order, and numbered in that order: a mutation
-    /// that was never applied may get the number of one that was, and is answered without effect,
-    /// while the other is applied once more.
+    /// Resends and renumbers pending mutations in reverse order. An unapplied mutation may get an
+    /// applied one's number and be skipped, while the applied one runs twice.
     #[cfg(feature = "planted-faults")]
     ReplayReordered,
-    /// A read of which a part is here is asked from its beginning again, and what comes is taken
-    /// for the rest.
+    /// Restarts a partial read from its beginning, but treats the reply as the remainder.
     #[cfg(feature = "planted-faults")]
     PartialReadRestarted,
 }
@@ -51,13 +51,13 @@ macro_rules! faults {
 }
 faults!(
     forwards_stale_replies: ForwardStaleReply,
-    begins_anew: ReplayWithoutResume,
+    skips_resume: ReplayWithoutResume,
     reorders_replay: ReplayReordered,
     restarts_reads: PartialReadRestarted
 );
 
 impl Faults {
-    /// A command as it is sent: as it is, unless a fault has changed its session or its number.
+    /// Patches `command` if a fault has changed its session or sequence number.
     #[cfg(feature = "planted-faults")]
     pub(crate) fn stamped(self, command: Bytes, session: SessionId, seq: u64) -> Bytes {
         match self.0 {
@@ -68,7 +68,7 @@ impl Faults {
         }
     }
 
-    /// A command as it is sent: as it is.
+    /// Returns `command` unchanged, because this build has no faults.
     #[cfg(not(feature = "planted-faults"))]
     pub(crate) fn stamped(self, command: Bytes, _session: SessionId, _seq: u64) -> Bytes {
         command

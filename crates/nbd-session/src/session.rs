@@ -10,49 +10,48 @@ use nbd_store::{Epoch, Outcome, Rejection, SessionId};
 use crate::command::with_epoch;
 use crate::fault::{Fault, Faults};
 
-/// The unit of consistency: the bytes of a sector come from one moment.
+/// The unit of consistency: a sector is read atomically.
 const SECTOR_BYTES: u64 = VOLUME_SIZE_MULTIPLE;
 
-/// Where a session stands.
+/// The state of a session's attachment, as the client sees it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Attachment {
-    /// Nobody is being asked. What is pending waits for the next attempt.
+    /// There is no attachment. Pending requests wait for the next attempt.
     Detached,
-    /// An attempt with this epoch is under way.
+    /// An attempt with this epoch is in progress.
     Attaching(Epoch),
     /// A leader has opened or resumed the session with this epoch.
     Attached(Epoch),
-    /// The log does not know the session: it was ended, and what is pending may or may not have
-    /// taken effect. (Before the first attachment nothing was sent; start over with another id.)
+    /// The log does not know the session. Pending mutations have an unknown outcome. If the session
+    /// was never attached, nothing was sent, and the owner can start over with a new id.
     Gone,
 }
 
-/// Something that is asked of the shard and changes nothing.
+/// A request that changes nothing.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Query {
     /// The bytes of a range.
     Read {
-        /// First byte.
+        /// Byte offset in the volume.
         offset: u64,
-        /// Bytes wanted.
+        /// Length in bytes.
         len: u64,
-        /// Whether runs of zeroes may be told instead of sent.
+        /// Whether runs of zeroes may be sent as ranges, without data.
         holes: bool,
     },
     /// Which parts of a range are allocated.
     BlockStatus {
-        /// First byte.
+        /// Byte offset in the volume.
         offset: u64,
-        /// Bytes asked about.
+        /// Length in bytes.
         len: u64,
-        /// Extents wanted at most.
+        /// Maximum number of extents in the reply.
         extents_max: u32,
     },
 }
 
 impl Query {
-    /// What is left to be asked when the first `done` bytes of a read are here. Of a block status
-    /// nothing ever is: it is answered in one piece.
+    /// The remainder of a read after `done` bytes. A block status is never partly answered.
     const fn rest(self, done: u64) -> Self {
         match self {
             Self::Read { offset, len, holes } => {
@@ -67,74 +66,73 @@ impl Query {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct QueryId(pub u64);
 
-/// What came of a mutation's answer.
+/// The effect of a mutation's reply on the session.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Verdict<T> {
-    /// Of an attachment that was given up, or a repetition: to be forgotten.
+    /// The reply is a duplicate or comes from an abandoned attachment.
     Ignored,
-    /// The mutation is done with.
+    /// The mutation is complete. Holds its token and outcome.
     Answered(T, Outcome),
-    /// The answer says that the attachment is dead: the session is detached, and the mutation stays
+    /// The attachment's epoch is stale. The session is now detached, and the mutation stays
     /// pending.
     Detached,
-    /// The answer says that the session was ended: [`Attachment::Gone`].
+    /// The log has ended the session, which is now [`Attachment::Gone`].
     Gone,
 }
 
-/// What came of a piece of a read. A place is told in bytes from the read's first.
+/// The effect of a piece of a read on the session.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Piece<'a, T> {
-    /// Of an attachment that was given up, or of a read that is not pending: to be forgotten.
+    /// The piece comes from an abandoned attachment, or its read is not pending.
     Ignored,
-    /// It cannot be a piece of what was asked for: the session is detached, and the read stays
-    /// pending.
+    /// The piece does not fit the query. The session is now detached, and the query stays pending.
     Detached,
-    /// More is to come.
+    /// More pieces follow.
     Part {
-        /// The piece's place.
+        /// Offset of the piece within the read.
         at: u64,
-        /// Of the read, which stays pending.
+        /// The token of the read, which stays pending.
         token: &'a T,
     },
-    /// It was the last: the read is done with.
+    /// The piece completes the read.
     Last {
-        /// The piece's place.
+        /// Offset of the piece within the read.
         at: u64,
-        /// Of the read.
+        /// The token of the completed read.
         token: T,
     },
 }
 
-/// What a new attachment has to send, in this order, before anything else.
+/// The requests that a new attachment must send before any others.
 #[derive(Debug)]
 pub struct Resend {
     /// Sequence numbers and commands, with the attachment's epoch, lowest first.
     pub mutations: Vec<(u64, Bytes)>,
-    /// Queries, oldest first, of reads what is not here yet. Between them and the mutations there
-    /// is no order.
+    /// Queries, oldest first, with partial reads reduced to their remainder. Their order relative
+    /// to the mutations does not matter.
     pub queries: Vec<(QueryId, Query)>,
-    /// How many of the queries go on where an earlier attachment has left them.
+    /// The number of queries that continue a partial read.
     pub continued: usize,
 }
 
 #[derive(Debug)]
-struct Mutation<T> {
-    /// As it was sent last; the epoch may be an older one.
+struct PendingMutation<T> {
+    /// The command as last sent, possibly with an older epoch.
     command: Bytes,
     token: T,
 }
 
 #[derive(Debug)]
-struct Asked<T> {
-    /// As the owner asked it.
+struct PendingQuery<T> {
+    /// The query as originally submitted.
     query: Query,
-    /// Bytes of a read that are here, from its first on. Less than its length.
+    /// Bytes of a read received so far. Always less than its length.
     done: u64,
     token: T,
 }
 
-impl<T> Asked<T> {
-    /// Bytes of a read that are not here yet; 0 of a block status, which has none.
+impl<T> PendingQuery<T> {
+    /// The missing bytes of a read, or 0 for a block status.
     const fn rest(&self) -> u64 {
         match self.query {
             Query::Read { len, .. } => len - self.done,
@@ -142,8 +140,8 @@ impl<T> Asked<T> {
         }
     }
 
-    /// Whether the next `len` bytes may come as one piece.
-    const fn takes(&self, len: u64) -> bool {
+    /// Whether `len` is a valid length for the next piece.
+    const fn accepts_piece(&self, len: u64) -> bool {
         let rest = self.rest();
         let Query::Read { offset, .. } = self.query else { return false };
         let is_within = 0 < len && len <= rest;
@@ -154,31 +152,33 @@ impl<T> Asked<T> {
 /// One session: its pending requests and its attachment. `T` is whatever the owner needs to answer
 /// a request.
 ///
-/// **Invariants.** Epochs only rise. Every sequence number is reserved once; of those pending, the
-/// highest is less than [`SESSION_WINDOW`] above the lowest, so that the log always knows a
-/// mutation that it has applied from a new one. Every token given in comes out once, or is left
-/// when the session is [`Attachment::Gone`].
+/// # Invariants
 ///
-/// **Reads in pieces.** The attachment sends the bytes of a read in order, in pieces; one that is
-/// lost in the middle leaves the read partly answered, and the next is asked for the rest only. So
-/// every byte comes once, from one attachment, in its place: the present attachment was asked for
-/// what follows the bytes that were here when it was made, and pieces of others are ignored. That
-/// keeps each sector linearizable, whatever happened between two pieces. The attachment's leader
-/// answers a piece with what the sectors hold at some moment between its being asked, which is
-/// after the read was submitted, and the piece's arrival, which is before the read is answered. A
-/// sector is read at one such moment, for pieces end with one ([`Self::read_piece`] takes no
-/// others). Sectors of one read may be of different moments, as they may within one attachment:
-/// sectors, not requests, are the unit of consistency.
+/// - Epochs only increase, and each sequence number is reserved once.
+/// - Pending sequence numbers differ by less than [`SESSION_WINDOW`], so that the log can always
+///   detect duplicates.
+/// - Each token is returned exactly once, unless the session is [`Attachment::Gone`].
+///
+/// # Reads in pieces
+///
+/// An attachment sends the pieces of a read in order. If it is lost midway, the next attachment
+/// requests only the remainder, and late pieces are ignored. Each byte thus arrives exactly once,
+/// at the right offset.
+///
+/// Each sector stays linearizable. A leader reads each piece at some moment between the read's
+/// submission and its completion. No sector spans two pieces, because [`Self::read_piece`] enforces
+/// alignment. Different sectors may reflect different moments, as they may within one attachment:
+/// the unit of consistency is the sector, not the request.
 #[derive(Debug)]
 pub struct ClientSession<T> {
     id: SessionId,
     attachment: Attachment,
-    /// Of the newest attempt; 0 before the first.
+    /// The epoch of the latest attempt, or 0 before the first.
     epoch: Epoch,
     next_seq: u64,
-    mutations: BTreeMap<u64, Mutation<T>>,
+    mutations: BTreeMap<u64, PendingMutation<T>>,
     next_query: u64,
-    queries: BTreeMap<QueryId, Asked<T>>,
+    queries: BTreeMap<QueryId, PendingQuery<T>>,
     faults: Faults,
 }
 
@@ -198,9 +198,9 @@ impl<T> ClientSession<T> {
         }
     }
 
-    /// A session that was attached elsewhere, up to `epoch`, and goes on here: whoever had it had
-    /// nothing pending, has reserved all numbers below `next_seq`, and will not use it again. The
-    /// next attempt has a higher epoch, so that whatever of it is still on its way is fenced off.
+    /// Continues a session from another owner, whose latest epoch was `epoch`. That owner must have
+    /// nothing pending, must have used only numbers below `next_seq`, and must not use the session
+    /// again. The next attempt has a higher epoch, which fences the old owner's delayed messages.
     #[must_use]
     pub const fn resumed(id: SessionId, epoch: Epoch, next_seq: u64) -> Self {
         let mut session = Self::new(id);
@@ -209,27 +209,26 @@ impl<T> ClientSession<T> {
         session
     }
 
-    /// The same with a bug in it.
+    /// Enables a planted fault, for tests only.
     #[must_use]
     pub const fn with_fault(mut self, fault: Option<Fault>) -> Self {
         self.faults = Faults(fault);
         self
     }
 
-    /// Its identity.
+    /// The session's id in the log.
     #[must_use]
     pub const fn id(&self) -> SessionId {
         self.id
     }
 
-    /// Where it stands.
+    /// The current state of the attachment.
     #[must_use]
     pub const fn attachment(&self) -> Attachment {
         self.attachment
     }
 
-    /// The newest epoch asked for: what a command made now should carry. 0 before the first
-    /// attempt.
+    /// The latest requested epoch, which new commands should carry. 0 before the first attempt.
     #[must_use]
     pub const fn epoch(&self) -> Epoch {
         self.epoch
@@ -241,15 +240,14 @@ impl<T> ClientSession<T> {
         self.mutations.is_empty() && self.queries.is_empty()
     }
 
-    /// Begins an attempt to attach, and gives up whatever attachment or attempt there was: its
-    /// answers are ignored from now on. The caller asks the leader to open the session with the
-    /// epoch returned.
+    /// Starts an attempt to attach. Replies from earlier attachments and attempts are ignored from
+    /// now on. The caller asks the leader to open the session with the returned epoch.
     ///
     /// # Panics
     /// If the session is gone, or was resumed 2^32 times.
     pub fn begin_attach(&mut self) -> Epoch {
-        assert!(self.attachment != Attachment::Gone, "a session that is gone stays so");
-        if self.faults.begins_anew() && self.epoch != Epoch(0) {
+        assert!(self.attachment != Attachment::Gone, "an ended session cannot attach");
+        if self.faults.skips_resume() && self.epoch != Epoch(0) {
             (self.id, self.epoch) = (SessionId(self.id.0.wrapping_add(1)), Epoch(0));
         }
         self.epoch = Epoch(self.epoch.0.checked_add(1).expect("epochs last for decades"));
@@ -257,8 +255,8 @@ impl<T> ClientSession<T> {
         self.epoch
     }
 
-    /// The log has opened the session with `epoch`. Gives everything pending, to be sent now;
-    /// `None` if that attempt was given up.
+    /// Records that the log has opened the session with `epoch`. Returns the requests to send now,
+    /// or `None` if that attempt was abandoned.
     pub fn attached(&mut self, epoch: Epoch) -> Option<Resend> {
         if self.attachment != Attachment::Attaching(epoch) {
             return None;
@@ -276,34 +274,34 @@ impl<T> ClientSession<T> {
             (*seq, mutation.command.clone())
         });
         let mutations = mutations.collect();
-        let queries = self.queries.iter().map(|(id, asked)| {
-            let done = if faults.restarts_reads() { 0 } else { asked.done };
-            (*id, asked.query.rest(done))
+        let queries = self.queries.iter().map(|(id, pending)| {
+            let done = if faults.restarts_reads() { 0 } else { pending.done };
+            (*id, pending.query.rest(done))
         });
         let queries = queries.collect();
-        let continued = self.queries.values().filter(|asked| asked.done > 0).count();
+        let continued = self.queries.values().filter(|pending| pending.done > 0).count();
         Some(Resend { mutations, queries, continued })
     }
 
-    /// The attempt with `epoch` came to nothing: no leader, no connection, no answer in time, or a
-    /// verdict of the log. Says whether the session is gone by that.
-    pub fn attach_failed(&mut self, epoch: Epoch, verdict: Option<Rejection>) -> bool {
+    /// Records that the attempt with `epoch` failed: it reached no leader, timed out, or got a
+    /// `rejection` from the log. Returns whether the session is gone.
+    pub fn attach_failed(&mut self, epoch: Epoch, rejection: Option<Rejection>) -> bool {
         if self.attachment == Attachment::Attaching(epoch) {
-            let gone = verdict == Some(Rejection::UnknownSession);
+            let gone = rejection == Some(Rejection::UnknownSession);
             self.attachment = if gone { Attachment::Gone } else { Attachment::Detached };
         }
         self.attachment == Attachment::Gone
     }
 
-    /// The attachment with `epoch` is dead: its leader is not any more, or the connection broke.
+    /// Records that the attachment with `epoch` has lost its leader or its connection.
     pub fn detached(&mut self, epoch: Epoch) {
         if self.attachment == Attachment::Attached(epoch) {
             self.attachment = Attachment::Detached;
         }
     }
 
-    /// The attachment with `epoch` says that the log has ended the session. Says whether the
-    /// session is gone by that.
+    /// Handles a report from the attachment with `epoch` that the log has ended the session.
+    /// Returns whether the session is gone.
     pub fn ended(&mut self, epoch: Epoch) -> bool {
         if self.attachment == Attachment::Attached(epoch) {
             self.attachment = Attachment::Gone;
@@ -311,8 +309,8 @@ impl<T> ClientSession<T> {
         self.attachment == Attachment::Gone
     }
 
-    /// Whether `count` more mutations may be reserved beside the pending ones, of which the lowest
-    /// reserved one is `oldest`.
+    /// Whether `count` more mutations fit the result window. `oldest` is the lowest sequence number
+    /// that is reserved and unanswered.
     #[must_use]
     pub const fn has_room(&self, oldest: Option<u64>, count: u64) -> bool {
         let oldest = match oldest {
@@ -328,16 +326,16 @@ impl<T> ClientSession<T> {
         self.next_seq
     }
 
-    /// Reserves `count` sequence numbers and gives the first. Numbers that are never submitted
-    /// leave a gap, which harms nobody. The caller holds to [`has_room`](Self::has_room).
+    /// Reserves `count` sequence numbers and returns the first. Unused numbers leave a harmless
+    /// gap. The caller must respect [`Self::has_room`].
     pub const fn reserve(&mut self, count: u64) -> u64 {
         let first = self.next_seq;
         self.next_seq += count;
         first
     }
 
-    /// Takes a mutation in. Gives the command if it is to be sent now, over the attachment there
-    /// is; else it is sent once there is one.
+    /// Adds a pending mutation. Returns the command to send now if the session is attached.
+    /// Otherwise the next attachment sends it.
     ///
     /// # Panics
     /// If `seq` was not reserved, was submitted before, or is out of the window.
@@ -356,7 +354,7 @@ impl<T> ClientSession<T> {
             }
             _ => (command, None),
         };
-        let before = self.mutations.insert(seq, Mutation { command, token });
+        let before = self.mutations.insert(seq, PendingMutation { command, token });
         assert!(before.is_none(), "sequence number {seq} was submitted twice");
         now
     }
@@ -370,16 +368,16 @@ impl<T> ClientSession<T> {
     /// The token of a pending query.
     #[must_use]
     pub fn query_token(&self, id: QueryId) -> Option<&T> {
-        self.queries.get(&id).map(|asked| &asked.token)
+        self.queries.get(&id).map(|pending| &pending.token)
     }
 
-    /// A query that is pending, as it was asked.
+    /// A pending query, as originally submitted.
     #[must_use]
     pub fn pending_query(&self, id: QueryId) -> Option<Query> {
-        self.queries.get(&id).map(|asked| asked.query)
+        self.queries.get(&id).map(|pending| pending.query)
     }
 
-    /// The attachment with `epoch` has answered a mutation.
+    /// Handles a mutation's outcome from the attachment with `epoch`.
     pub fn mutation_answered(&mut self, epoch: Epoch, seq: u64, outcome: Outcome) -> Verdict<T> {
         if !self.is_current(epoch) {
             return Verdict::Ignored;
@@ -402,9 +400,9 @@ impl<T> ClientSession<T> {
         }
     }
 
-    /// The attachment with `epoch` has refused a mutation and not put it into the log. It is not
-    /// sent again; give its token the error. (An earlier attachment may have applied it: as with
-    /// every write that fails, its effect is open.)
+    /// Handles a mutation that the attachment with `epoch` refused to propose. Returns its token,
+    /// and never resends it. An earlier attachment may have applied the mutation, so its effect is
+    /// unknown, as for any failed write.
     pub fn mutation_refused(&mut self, epoch: Epoch, seq: u64) -> Option<T> {
         if !self.is_current(epoch) {
             return None;
@@ -412,47 +410,47 @@ impl<T> ClientSession<T> {
         self.mutations.remove(&seq).map(|mutation| mutation.token)
     }
 
-    /// Takes a query in. The flag says whether to send it now.
+    /// Adds a pending query. Returns its id and whether to send it now.
     pub fn query(&mut self, query: Query, token: T) -> (QueryId, bool) {
         let id = QueryId(self.next_query);
         self.next_query += 1;
-        self.queries.insert(id, Asked { query, done: 0, token });
+        self.queries.insert(id, PendingQuery { query, done: 0, token });
         (id, matches!(self.attachment, Attachment::Attached(_)))
     }
 
-    /// The attachment with `epoch` has sent the next `len` bytes of a read: the first of what it
-    /// was asked for, or those behind the ones it has sent before. A piece has at least a byte,
-    /// stays within the read and ends with it or with a sector; whoever sends another is given up.
+    /// Handles the next `len` bytes of a read from the attachment with `epoch`. A piece must be
+    /// non-empty, stay within the read, and end at a sector boundary or at the read's end. An
+    /// invalid piece detaches the session.
     pub fn read_piece(&mut self, epoch: Epoch, id: QueryId, len: u64) -> Piece<'_, T> {
         if !self.is_current(epoch) {
             return Piece::Ignored;
         }
-        let Entry::Occupied(mut asked) = self.queries.entry(id) else { return Piece::Ignored };
-        if !asked.get().takes(len) {
+        let Entry::Occupied(mut pending) = self.queries.entry(id) else { return Piece::Ignored };
+        if !pending.get().accepts_piece(len) {
             self.attachment = Attachment::Detached;
             return Piece::Detached;
         }
-        let at = asked.get().done;
-        asked.get_mut().done += len;
-        if asked.get().rest() == 0 {
-            return Piece::Last { at, token: asked.remove().token };
+        let at = pending.get().done;
+        pending.get_mut().done += len;
+        if pending.get().rest() == 0 {
+            return Piece::Last { at, token: pending.remove().token };
         }
-        Piece::Part { at, token: &asked.into_mut().token }
+        Piece::Part { at, token: &pending.into_mut().token }
     }
 
-    /// The attachment with `epoch` has answered a block status, or a query badly: it is done with.
-    /// Gives its token, and how many bytes of a read had come by then. `None`: to be forgotten.
+    /// Completes a block status or a failed query. Returns its token and the bytes read so far, or
+    /// `None` if the reply must be ignored.
     pub fn query_answered(&mut self, epoch: Epoch, id: QueryId) -> Option<(T, u64)> {
         if !self.is_current(epoch) {
             return None;
         }
-        self.queries.remove(&id).map(|asked| (asked.token, asked.done))
+        self.queries.remove(&id).map(|pending| (pending.token, pending.done))
     }
 
-    /// Gives up everything pending, mutations first, oldest first: the owner is leaving.
+    /// Drops all pending requests and returns their tokens: mutations before queries, oldest first.
     pub fn abandon(&mut self) -> Vec<T> {
         let mutations = std::mem::take(&mut self.mutations).into_values().map(|m| m.token);
-        let queries = std::mem::take(&mut self.queries).into_values().map(|asked| asked.token);
+        let queries = std::mem::take(&mut self.queries).into_values().map(|pending| pending.token);
         mutations.chain(queries).collect()
     }
 

@@ -1,25 +1,25 @@
-//! Bytes moved between two TCP connections within the kernel.
+//! Forwards bytes between two TCP connections within the kernel.
 //!
 //! ```text
 //!  client ══ socket ▶ pipe ▶ socket ══▶ server      the kernel moves pages from one to the
 //!         ◀══ socket ◀ pipe ◀ socket ══             other; no byte passes through this process
 //! ```
 //!
-//! It knows nothing of what the bytes mean. A side that takes nothing holds up the other, by way of
-//! pipe and sockets: nothing grows. When a side has ended its direction, so does the other towards
-//! the far end, and what is still to come the other way comes.
+//! The crate does not interpret the bytes. A side that stops reading applies back-pressure to the
+//! other, so no buffer grows. A half-close is forwarded, and the opposite direction continues.
 //!
-//! **A client that has left takes its bytes with it.** It may repeat its requests over another
-//! connection, and write newer data after them, which the old bytes would replace. So the
-//! connection to the server is reset when the client's is, or when this process dies: the kernel
-//! then drops what it has not delivered. A client that ends only its sending side still gets its
-//! answers, if the server takes its last bytes within [`UNDELIVERED_MAX`].
+//! The bytes of a client that has left are discarded. The client may have repeated its requests
+//! elsewhere and written newer data, which the old bytes would overwrite. The server connection is
+//! therefore reset when the client's is reset, or when this process dies. A client that only
+//! half-closes still gets its replies, if the server accepts its last bytes within
+//! [`UNDELIVERED_MAX`].
 //!
-//! - [`carry`]: both directions, to the end. [`carry_until`]: or until it is interrupted, and goes
-//!   on elsewhere. `pump`: one direction. `pipe`: what it moves bytes
-//!   through. [`set_options`]: how sockets that carry clients are set.
-//! - [`PeerWatch`]: whether the machine at the other end still answers.
-//! - [`pauses()`]: whether this process stood still.
+//! - [`carry`]: forwards both directions until they end.
+//! - [`carry_until`]: can also be interrupted, for a takeover.
+//! - `pump`: forwards one direction. `pipe`: the pool of kernel pipes.
+//! - [`set_options`]: socket options for client traffic.
+//! - [`PeerWatch`]: detects that the peer's machine is dead.
+//! - [`pauses()`]: detects that this process was paused.
 
 mod pauses;
 mod peer_watch;
@@ -45,51 +45,47 @@ use self::peer_watch::set_keepalive;
 pub use self::peer_watch::{PeerWatch, SILENCE_MAX};
 use self::pipe::PIPE_BYTES;
 pub use self::pipe::Pipes;
-use self::pump::{Way, pump};
+use self::pump::{Direction, pump};
 
-/// Longest wait, at the end of a connection, for the client to take its last bytes and close.
+/// How long a closing connection waits for the client to read its last bytes and close.
 pub const LINGER: Duration = Duration::from_secs(1);
 
-/// Once a client has ended its sending side: longest time without progress in which the server
-/// takes its last bytes. Then the connection is reset, because the client may have left. 1 s is
-/// long enough for a few lost packets.
+/// After a client half-closes, how long the server may go without accepting its remaining bytes.
+/// The connection is then reset, because the client may have left. 1 s allows for a few lost
+/// packets.
 pub const UNDELIVERED_MAX: Duration = Duration::from_secs(1);
 
-/// What goes to the server (`up`) and to the client (`down`), told of each time that bytes have
-/// arrived there.
+/// Callbacks that count forwarded bytes.
 #[derive(Debug)]
 pub struct Moved<Up, Down> {
-    /// Told of bytes that have gone to the server.
+    /// Called with the size of each write to the server.
     pub up: Up,
-    /// Told of bytes that have gone to the client.
+    /// Called with the size of each write to the client.
     pub down: Down,
 }
 
-/// What is left to do when a relay is interrupted. With this it can go on: here, or in another
-/// process of this machine that has both sockets.
+/// The state of interrupted forwarding. Any process on this machine that has both sockets can
+/// resume from it.
 #[derive(Debug, Default)]
 pub struct Unsent {
-    /// Bytes of the client that have not gone to the server.
+    /// Bytes from the client that are not yet sent to the server.
     pub up: BytesMut,
-    /// Bytes of the server that have not gone to the client.
+    /// Bytes from the server that are not yet sent to the client.
     pub down: BytesMut,
-    /// Since when nobody has moved bytes, in milliseconds of `CLOCK_BOOTTIME`. 0: it is about to
-    /// begin.
+    /// When forwarding stopped, in milliseconds of `CLOCK_BOOTTIME`. 0 for a new connection.
     pub since_ms: u64,
 }
 
-/// The most bytes that an interrupted relay leaves [`Unsent`] in one direction, if it did not begin
-/// with more.
+/// Maximum [`Unsent`] bytes per direction after an interruption, unless forwarding began with more.
 pub const UNSENT_BYTES_MAX: usize = PIPE_BYTES;
 
-/// Moves bytes both ways until both have ended. `input` is what has come from the client already;
-/// `stop` ends the connection in good order: what was received by then goes to the server, and what
-/// that has to say comes back.
+/// Forwards both directions until they end. `input` holds bytes already read from the client.
+/// `stop` shuts down gracefully: bytes received so far reach the server, and its replies return.
 ///
 /// After an error, the connection to the server is reset when it is dropped.
 ///
 /// # Errors
-/// Of either connection; no pipe to be had; the machine at either end does not answer.
+/// A connection fails, no pipe can be created, or either peer stops responding.
 pub async fn carry<Up: Fn(u64), Down: Fn(u64)>(
     client: &TcpStream,
     server: &TcpStream,
@@ -103,13 +99,13 @@ pub async fn carry<Up: Fn(u64), Down: Fn(u64)>(
     carry_until(client, server, unsent, pipes, stop, moved, never).await.map(|_| ())
 }
 
-/// The same, until `interrupt`. What is then left to do is given, and neither socket is touched any
-/// more. `None`: both directions have ended. Whoever drops the sockets ends the connection, unless
-/// somebody else has copies of them.
+/// Like [`carry`], but stops using the sockets on `interrupt` and returns the state to resume from.
+/// Returns `None` if both directions ended. Dropping the sockets ends the connection, unless copies
+/// of them exist.
 ///
 /// # Errors
-/// Of either connection; no pipe to be had; the machine at either end does not answer; the client
-/// left while nobody moved its bytes.
+/// A connection fails, no pipe can be created, either peer stops responding, or the client left
+/// while forwarding was interrupted.
 pub async fn carry_until<Up: Fn(u64), Down: Fn(u64)>(
     client: &TcpStream,
     server: &TcpStream,
@@ -123,7 +119,7 @@ pub async fn carry_until<Up: Fn(u64), Down: Fn(u64)>(
     if has_left_old_bytes(client, &unsent)? {
         return Err(io::ErrorKind::ConnectionReset.into());
     }
-    let (mut upward, mut downward) = (Way::new(unsent.up), Way::new(unsent.down));
+    let (mut upward, mut downward) = (Direction::new(unsent.up), Direction::new(unsent.down));
     let never = CancellationToken::new();
     let is_over = {
         let up = pump(client, server, &mut upward, pipes, stop, &moved.up);
@@ -131,12 +127,12 @@ pub async fn carry_until<Up: Fn(u64), Down: Fn(u64)>(
         let both = async {
             tokio::pin!(up, down);
             tokio::select! {
-                // The client has nothing more to ask. What it asked is answered yet.
+                // The client has sent its last request. Keep forwarding the replies.
                 ended = &mut up => {
                     ended?;
                     down.await
                 }
-                // Nothing more will be answered: the client has a moment to take it in and leave.
+                // The server has finished. Give the client a moment to read the rest and close.
                 ended = &mut down => {
                     ended?;
                     tokio::time::timeout(LINGER, up).await.unwrap_or(Ok(()))
@@ -144,15 +140,15 @@ pub async fn carry_until<Up: Fn(u64), Down: Fn(u64)>(
             }
         };
         let (mut client_watch, mut server_watch) = (PeerWatch::new(client), PeerWatch::new(server));
-        // So that this process notices a pause from now on.
+        // Start pause detection, if it is not running yet.
         let _ = pauses();
         tokio::select! {
-            // The end of a client comes before its last bytes: they may be old.
+            // Check whether the client has left before forwarding its possibly stale bytes.
             biased;
             left = client_left(client, server) => return Err(left?),
             () = client_watch.until_gone(client) => return Err(gone("client")),
             () = server_watch.until_gone(server) => return Err(gone("server")),
-            // Before the bytes, of which there may always be more.
+            // Poll this first, so that a busy connection cannot starve the interrupt.
             () = interrupt => false,
             ended = both => {
                 ended?;
@@ -173,30 +169,30 @@ fn gone(which: &str) -> io::Error {
     io::Error::new(io::ErrorKind::TimedOut, text)
 }
 
-/// Whether the client has ended, behind bytes that nobody has moved for [`PAUSE_MIN`]: it may have
-/// gone on over another connection since.
+/// Whether the client has closed and left bytes that were not forwarded for [`PAUSE_MIN`]. The
+/// client may have continued over another connection since.
 fn has_left_old_bytes(client: &TcpStream, unsent: &Unsent) -> io::Result<bool> {
     if unsent.since_ms == 0 || !is_pause(unsent.since_ms, now_ms()) {
         return Ok(false);
     }
     let end = PollFlags::RDHUP | PollFlags::HUP | PollFlags::ERR;
-    let mut asked = [PollFd::new(client, end)];
-    poll(&mut asked, Some(&Timespec::default()))?;
-    if !asked[0].revents().intersects(end) {
+    let mut fds = [PollFd::new(client, end)];
+    poll(&mut fds, Some(&Timespec::default()))?;
+    if !fds[0].revents().intersects(end) {
         return Ok(false);
     }
-    // A client that has said all, and whose every byte has gone, still gets its answers.
+    // A half-closed client whose bytes were all forwarded still gets its replies.
     let next = SockRef::from(client).peek(&mut [MaybeUninit::uninit()]);
     Ok(!unsent.up.is_empty() || !matches!(next, Ok(0)))
 }
 
 /// Waits until the client has closed the connection, whether or not its bytes are read.
 ///
-/// The kernel reports the end of the client's sending side first, and a reset once it was sent
-/// something after it has closed the connection. Right after a pause of this process, the end alone
-/// is taken for both: nobody else could tell that the bytes before it are old.
+/// The kernel reports EOF first, and a reset only after data is sent to the closed socket. Right
+/// after a pause of this process, EOF alone counts as a close. The server could not know that the
+/// remaining bytes are stale.
 async fn client_left(client: &TcpStream, server: &TcpStream) -> io::Result<io::Error> {
-    // Of the priority, only the end of what the client sends is ever reported here.
+    // `PRIORITY` only serves to report the client's EOF.
     let ready = client.ready(Interest::PRIORITY | Interest::ERROR).await?;
     if !ready.is_error() && !has_just_paused() {
         SockRef::from(server).set_tcp_user_timeout(Some(UNDELIVERED_MAX))?;
@@ -205,15 +201,15 @@ async fn client_left(client: &TcpStream, server: &TcpStream) -> io::Result<io::E
     Ok(io::ErrorKind::ConnectionReset.into())
 }
 
-/// Sends bytes that are in this process already; `sent` is told of what has gone.
+/// Sends buffered bytes, and calls `sent` with the size of each write.
 ///
 /// # Errors
-/// Of the connection.
+/// The connection fails.
 pub async fn send(to: &TcpStream, mut bytes: BytesMut, sent: impl Fn(u64)) -> io::Result<()> {
     send_all(to, &mut bytes, &sent).await
 }
 
-/// The same. May be dropped at any time: `bytes` are those that have not gone.
+/// Like [`send`], but cancel safe: `bytes` keeps the unsent remainder.
 async fn send_all(to: &TcpStream, bytes: &mut BytesMut, sent: impl Fn(u64)) -> io::Result<()> {
     while !bytes.is_empty() {
         to.writable().await?;
@@ -229,7 +225,7 @@ async fn send_all(to: &TcpStream, bytes: &mut BytesMut, sent: impl Fn(u64)) -> i
     Ok(())
 }
 
-/// What is sent leaves at once, and the kernel asks an idle machine for signs of life.
+/// Enables `TCP_NODELAY` and TCP keepalive.
 ///
 /// # Errors
 /// When the system refuses an option.
@@ -256,9 +252,9 @@ mod tests {
         (connected.unwrap(), accepted.unwrap().0)
     }
 
-    // Goal: who has said all is still answered, and what was read before comes first.
+    // Goal: a half-closed client still gets its replies, and buffered input is sent first.
     #[tokio::test]
-    async fn an_end_in_one_direction_leaves_the_other() {
+    async fn a_half_close_leaves_the_other_direction_open() {
         let ((mut client, near), (far, mut server)) = (pair().await, pair().await);
         let (pipes, stop) = (Pipes::default(), CancellationToken::new());
         let (up, down) = (Cell::new(0), Cell::new(0));
@@ -266,21 +262,21 @@ mod tests {
             up: |bytes| up.set(up.get() + bytes),
             down: |bytes| down.set(down.get() + bytes),
         };
-        let carried = carry(&near, &far, BytesMut::from("first "), &pipes, &stop, moved);
+        let forwarded = carry(&near, &far, BytesMut::from("first "), &pipes, &stop, moved);
         let talk = async {
             client.write_all(b"second").await.unwrap();
             client.shutdown().await.unwrap();
-            let mut asked = Vec::new();
-            server.read_to_end(&mut asked).await.unwrap();
-            assert_eq!(asked, b"first second");
+            let mut requests = Vec::new();
+            server.read_to_end(&mut requests).await.unwrap();
+            assert_eq!(requests, b"first second");
             server.write_all(b"an answer").await.unwrap();
             drop(server);
             let mut answer = Vec::new();
             client.read_to_end(&mut answer).await.unwrap();
             assert_eq!(answer, b"an answer");
         };
-        let (carried, ()) = tokio::join!(carried, talk);
-        carried.unwrap();
+        let (forwarded, ()) = tokio::join!(forwarded, talk);
+        forwarded.unwrap();
         assert_eq!((up.get(), down.get()), (12, 9));
     }
 
@@ -299,7 +295,7 @@ mod tests {
     async fn bytes_of_a_client_that_left_are_dropped() {
         for is_full in [false, true] {
             let ((mut client, near), (far, mut server)) = (pair().await, pair().await);
-            let carrying = tokio::spawn(async move {
+            let forwarding = tokio::spawn(async move {
                 let (pipes, stop) = (Pipes::default(), CancellationToken::new());
                 let moved = Moved { up: |_| {}, down: |_| {} };
                 carry(&near, &far, BytesMut::new(), &pipes, &stop, moved).await
@@ -310,13 +306,13 @@ mod tests {
                 client.write_all(b"a request").await.unwrap();
             }
             drop(client);
-            // As a server does that has to know whether its client is still there.
+            // Probe the client, as a real server does.
             server.write_all(b"a").await.unwrap();
-            let ended = tokio::time::timeout(Duration::from_secs(1), carrying).await;
-            let error = ended.expect("news of the client's end").unwrap().unwrap_err();
+            let ended = tokio::time::timeout(Duration::from_secs(1), forwarding).await;
+            let error = ended.expect("the close is detected").unwrap().unwrap_err();
             assert_eq!(error.kind(), io::ErrorKind::ConnectionReset);
             let read = server.read_to_end(&mut Vec::new()).await;
-            // What had arrived before the end remains.
+            // Bytes that arrived before the close stay readable.
             assert_eq!(read.is_err(), is_full, "{read:?}");
         }
     }
@@ -329,8 +325,8 @@ mod tests {
         drop(client);
         let (pipes, stop) = (Pipes::default(), CancellationToken::new());
         let moved = Moved { up: |_| {}, down: |_| {} };
-        let carried = carry(&near, &far, BytesMut::new(), &pipes, &stop, moved);
-        let ended = tokio::time::timeout(10 * UNDELIVERED_MAX, carried).await;
+        let forwarded = carry(&near, &far, BytesMut::new(), &pipes, &stop, moved);
+        let ended = tokio::time::timeout(10 * UNDELIVERED_MAX, forwarded).await;
         ended.expect("the server is not waited for").unwrap_err();
         drop(far);
         let mut found = Vec::new();
@@ -338,27 +334,27 @@ mod tests {
         assert!(!found.ends_with(b"late"));
     }
 
-    /// Carries until interrupted, which happens once nothing moves any more.
+    /// Forwards until progress stops, then interrupts.
     async fn interrupted(near: &TcpStream, far: &TcpStream, unsent: Unsent) -> Unsent {
         let (pipes, stop) = (Pipes::default(), CancellationToken::new());
-        // Looks without a move between them, not time: all others have had their turn each time.
-        let still = Cell::new(0);
-        let moved = Moved { up: |_| still.set(0), down: |_| still.set(0) };
+        // Count idle polls instead of time, so that all other tasks have run in between.
+        let idle_polls = Cell::new(0);
+        let moved = Moved { up: |_| idle_polls.set(0), down: |_| idle_polls.set(0) };
         let interrupt = async {
-            while still.get() < 20 {
+            while idle_polls.get() < 20 {
                 tokio::time::sleep(Duration::from_millis(5)).await;
-                still.set(still.get() + 1);
+                idle_polls.set(idle_polls.get() + 1);
             }
         };
         let left = carry_until(near, far, unsent, &pipes, &stop, moved, interrupt).await;
-        left.unwrap().expect("it goes on")
+        left.unwrap().expect("forwarding was interrupted")
     }
 
-    // Goal: no byte is lost, doubled or out of order when somebody else goes on.
-    // Method: neither end reads, so that pipes and sockets are full both ways. Three times, copies
-    // of the sockets go on.
+    // Goal: resuming loses, repeats and reorders no byte.
+    // Method: neither end reads, so pipes and sockets fill in both directions. Forwarding then
+    // resumes three times on copies of the sockets.
     #[tokio::test]
-    async fn an_interrupted_relay_goes_on_with_copies_of_the_sockets() {
+    async fn forwarding_resumes_on_copies_of_the_sockets() {
         fn copy(socket: TcpStream) -> TcpStream {
             let socket = socket.into_std().unwrap();
             TcpStream::from_std(socket.try_clone().unwrap()).unwrap()
@@ -387,34 +383,34 @@ mod tests {
             assert!(unsent.up.len() <= UNSENT_BYTES_MAX && unsent.down.len() <= UNSENT_BYTES_MAX);
             (near, far) = (copy(near), copy(far));
         }
-        let carrying = tokio::spawn(async move {
+        let forwarding = tokio::spawn(async move {
             let (pipes, stop) = (Pipes::default(), CancellationToken::new());
             let moved = Moved { up: |_| {}, down: |_| {} };
             let never = std::future::pending();
             carry_until(&near, &far, unsent, &pipes, &stop, moved, never).await
         });
-        let (mut asked, mut answered) = (vec![0; bytes.len()], vec![0; bytes.len()]);
+        let (mut requests, mut answered) = (vec![0; bytes.len()], vec![0; bytes.len()]);
         let (up, down) = tokio::join!(
-            server_reads.read_exact(&mut asked),
+            server_reads.read_exact(&mut requests),
             client_reads.read_exact(&mut answered)
         );
         assert_eq!((up.unwrap(), down.unwrap()), (bytes.len(), bytes.len()));
-        assert!(asked == bytes && answered == bytes);
+        assert!(requests == bytes && answered == bytes);
         drop((asking.await.unwrap(), answering.await.unwrap()));
-        assert!(carrying.await.unwrap().unwrap().is_none());
+        assert!(forwarding.await.unwrap().unwrap().is_none());
     }
 
     #[tokio::test]
-    async fn bytes_of_a_client_that_left_while_nobody_moved_them_are_dropped() {
-        for (is_old, says_something) in [(true, true), (true, false), (false, true)] {
+    async fn bytes_of_a_client_that_left_during_an_interruption_are_dropped() {
+        for (is_old, sends_request) in [(true, true), (true, false), (false, true)] {
             let ((mut client, near), (far, mut server)) = (pair().await, pair().await);
             let mut unsent = interrupted(&near, &far, Unsent::default()).await;
-            if says_something {
+            if sends_request {
                 client.write_all(b"a request").await.unwrap();
             }
             client.shutdown().await.unwrap();
             near.ready(Interest::PRIORITY).await.unwrap();
-            // Far from the limit, however long this test stands still.
+            // Stay clear of the threshold, even if this test is delayed.
             if is_old {
                 unsent.since_ms -= 1000;
             } else {
@@ -422,38 +418,38 @@ mod tests {
             }
             let (pipes, stop) = (Pipes::default(), CancellationToken::new());
             let moved = Moved { up: |_| {}, down: |_| {} };
-            let carrying = async {
+            let forwarding = async {
                 let never = std::future::pending();
-                let carried = carry_until(&near, &far, unsent, &pipes, &stop, moved, never).await;
+                let forwarded = carry_until(&near, &far, unsent, &pipes, &stop, moved, never).await;
                 drop((near, far));
-                carried
+                forwarded
             };
             let reading = async {
-                let mut asked = Vec::new();
-                let read = server.read_to_end(&mut asked).await;
+                let mut requests = Vec::new();
+                let read = server.read_to_end(&mut requests).await;
                 drop(server);
-                read.map(|_| asked)
+                read.map(|_| requests)
             };
-            let (carried, asked) = tokio::join!(carrying, reading);
-            if is_old && says_something {
-                assert_eq!(carried.unwrap_err().kind(), io::ErrorKind::ConnectionReset);
-                asked.unwrap_err();
+            let (forwarded, requests) = tokio::join!(forwarding, reading);
+            if is_old && sends_request {
+                assert_eq!(forwarded.unwrap_err().kind(), io::ErrorKind::ConnectionReset);
+                requests.unwrap_err();
             } else {
-                assert!(carried.unwrap().is_none());
-                assert_eq!(asked.unwrap().is_empty(), !says_something);
+                assert!(forwarded.unwrap().is_none());
+                assert_eq!(requests.unwrap().is_empty(), !sends_request);
             }
         }
     }
 
     #[tokio::test]
-    async fn a_server_that_has_ended_is_not_waited_for_by_a_client_that_stays() {
+    async fn forwarding_ends_when_only_the_server_closes() {
         let ((mut client, near), (far, server)) = (pair().await, pair().await);
         let (pipes, stop) = (Pipes::default(), CancellationToken::new());
         drop(server);
         let moved = Moved { up: |_| {}, down: |_| {} };
-        let carried = carry(&near, &far, BytesMut::new(), &pipes, &stop, moved);
-        let ended = tokio::time::timeout(10 * LINGER, carried).await;
-        assert!(ended.is_ok(), "it goes on");
+        let forwarded = carry(&near, &far, BytesMut::new(), &pipes, &stop, moved);
+        let ended = tokio::time::timeout(10 * LINGER, forwarded).await;
+        assert!(ended.is_ok(), "forwarding did not end");
         assert_eq!(client.read(&mut [0; 8]).await.unwrap(), 0);
     }
 }

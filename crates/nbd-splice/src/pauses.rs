@@ -1,7 +1,7 @@
-//! Notices that this process stood still: it was stopped, or its machine was suspended or overrun.
+//! Detects pauses of this process, caused by a stop signal or a suspended or overloaded machine.
 //!
-//! Clients do not wait for a process that stands still. They may have gone on through another one
-//! by the time it runs again, and what it then finds in their sockets is old.
+//! Clients do not wait for a paused process, and may continue through another one. The requests
+//! left in their sockets are then stale.
 
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::sync::{LazyLock, OnceLock};
@@ -10,34 +10,34 @@ use std::time::Duration;
 
 use nix::time::{ClockId, clock_gettime};
 
-/// Shortest time that counts as a pause. 1 s: hardly a client gives up sooner.
+/// The shortest gap that counts as a pause. Few clients give up in less than 1 s.
 pub const PAUSE_MIN: Duration = Duration::from_secs(1);
 
-/// Time between two looks at the clock.
+/// Interval at which the background thread reads the clock.
 const INTERVAL: Duration = Duration::from_millis(200);
 
 /// Counts the pauses of this process, which are the same for all services in it.
 static PAUSES: LazyLock<Pauses> = LazyLock::new(|| {
-    // Without the thread, each call would find the same long pause: so none is ever found.
+    // Without the thread, every call would see one endless pause, so disable detection.
     let started = thread::Builder::new().name("pauses".to_owned()).spawn(watch);
     Pauses::new(if started.is_ok() { now_ms() } else { u64::MAX })
 });
 
-/// Gives the pauses of a simulated machine: see [`Pauses::simulate`].
+/// Returns the detector of the current simulated machine ([`Pauses::simulate`]).
 static SIMULATED: OnceLock<fn() -> &'static Pauses> = OnceLock::new();
 
 fn of_process() -> &'static Pauses {
     SIMULATED.get().map_or_else(|| &*PAUSES, |of_machine| of_machine())
 }
 
-/// How often this process stood still for [`PAUSE_MIN`] or longer since the first call. A pause
-/// counts as soon as it is over.
+/// The number of pauses of at least [`PAUSE_MIN`] since the first call. A pause counts as soon as
+/// it is over.
 #[must_use]
 pub fn pauses() -> u32 {
     of_process().count(now_ms())
 }
 
-/// Whether the process stood still until less than [`PAUSE_MIN`] ago.
+/// Whether a pause ended less than [`PAUSE_MIN`] ago.
 #[must_use]
 pub fn has_just_paused() -> bool {
     of_process().is_recent(now_ms())
@@ -50,10 +50,10 @@ fn watch() {
     }
 }
 
-/// Milliseconds by a clock that goes on while the machine is suspended. Asks the C library, whose
-/// clock a simulation replaces.
+/// Milliseconds on a clock that keeps running during suspend. Uses the C library, whose clock a
+/// simulation replaces.
 pub(crate) fn now_ms() -> u64 {
-    // Linux has this clock. Without one, there are no pauses.
+    // Linux always has this clock. Without it, no pause is detected.
     let Ok(now) = clock_gettime(ClockId::CLOCK_BOOTTIME) else { return 0 };
     let ms = now.tv_sec().saturating_mul(1000).saturating_add(now.tv_nsec() / 1_000_000);
     u64::try_from(ms).unwrap_or(0)
@@ -63,54 +63,53 @@ pub(crate) fn is_pause(from_ms: u64, to_ms: u64) -> bool {
     u128::from(to_ms.saturating_sub(from_ms)) >= PAUSE_MIN.as_millis()
 }
 
-/// The pauses of one process.
+/// The pause detector of one process.
 #[derive(Debug)]
 pub struct Pauses {
-    /// When the watching thread looked last.
-    looked_ms: AtomicU64,
-    /// Pauses that it has found, ...
-    found: AtomicU32,
-    /// ... and when the last of them was over. 0: there was none.
+    /// Time of the background thread's last tick.
+    last_tick_ms: AtomicU64,
+    /// The number of pauses that the thread has recorded.
+    recorded: AtomicU32,
+    /// When the last recorded pause ended, or 0.
     ended_ms: AtomicU64,
 }
 
 impl Pauses {
-    /// None so far.
     #[must_use]
     pub const fn new(now_ms: u64) -> Self {
-        let (looked_ms, ended_ms) = (AtomicU64::new(now_ms), AtomicU64::new(0));
-        Self { looked_ms, found: AtomicU32::new(0), ended_ms }
+        let (last_tick_ms, ended_ms) = (AtomicU64::new(now_ms), AtomicU64::new(0));
+        Self { last_tick_ms, recorded: AtomicU32::new(0), ended_ms }
     }
 
-    /// From now on, those that `of_machine` gives are the pauses of this process. For simulations,
-    /// in which one process plays the programs of several machines.
+    /// Replaces the process's detector by `of_machine`, so that one process can simulate several
+    /// machines.
     pub fn simulate(of_machine: fn() -> &'static Self) {
-        // The first simulation of a process is the only one.
+        // Only the first call in a process takes effect.
         let _ = SIMULATED.set(of_machine);
     }
 
-    /// Notes a pause if it has been long since the last look.
+    /// Records a tick, and a pause if the previous tick is at least [`PAUSE_MIN`] old.
     pub fn look(&self, now_ms: u64) {
-        if is_pause(self.looked_ms.load(Ordering::Acquire), now_ms) {
+        if is_pause(self.last_tick_ms.load(Ordering::Acquire), now_ms) {
             self.ended_ms.store(now_ms, Ordering::Release);
-            self.found.fetch_add(1, Ordering::AcqRel);
+            self.recorded.fetch_add(1, Ordering::AcqRel);
         }
-        self.looked_ms.store(now_ms, Ordering::Release);
+        self.last_tick_ms.store(now_ms, Ordering::Release);
     }
 
-    /// Others may run before the watching thread does.
-    fn has_unfound(&self, now_ms: u64) -> bool {
-        is_pause(self.looked_ms.load(Ordering::Acquire), now_ms)
+    /// Whether a pause has ended that the background thread has not recorded yet.
+    fn has_unrecorded(&self, now_ms: u64) -> bool {
+        is_pause(self.last_tick_ms.load(Ordering::Acquire), now_ms)
     }
 
     fn count(&self, now_ms: u64) -> u32 {
-        let found = self.found.load(Ordering::Acquire);
-        found.wrapping_add(u32::from(self.has_unfound(now_ms)))
+        let recorded = self.recorded.load(Ordering::Acquire);
+        recorded.wrapping_add(u32::from(self.has_unrecorded(now_ms)))
     }
 
     fn is_recent(&self, now_ms: u64) -> bool {
         let ended_ms = self.ended_ms.load(Ordering::Acquire);
-        self.has_unfound(now_ms) || ended_ms > 0 && !is_pause(ended_ms, now_ms)
+        self.has_unrecorded(now_ms) || ended_ms > 0 && !is_pause(ended_ms, now_ms)
     }
 }
 

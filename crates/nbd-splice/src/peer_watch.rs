@@ -1,13 +1,11 @@
-//! Notices that the machine at the other end of a connection does not answer any more.
+//! Detects that the peer's machine has stopped responding.
 //!
-//! A client may repeat a write over another connection, and write newer data after that. What is
-//! still on its way over the first connection then must not arrive: it would replace the newer
-//! data. The Linux kernel repeats requests after 30 s. So a connection has to end before that, once
-//! nothing comes from the other machine.
+//! A client may repeat a write over another connection and then write newer data. A delayed copy on
+//! the first connection would overwrite that data. The Linux kernel repeats requests after 30 s, so
+//! a silent connection must end sooner.
 //!
-//! A machine whose programs stand still answers all the same. Its connections stay, however long
-//! that takes, also while it has no room for more bytes. This is why `TCP_USER_TIMEOUT` is no
-//! choice: it ends such connections, too.
+//! The machine of a paused program still responds. Its connections must stay open indefinitely,
+//! even with a full receive buffer. `TCP_USER_TIMEOUT` is unsuitable, because it also ends those.
 
 use std::future::pending;
 use std::io;
@@ -20,36 +18,35 @@ use tokio::time::{Instant, Sleep, sleep};
 
 use crate::socket_diag::{PeerState, peer_state};
 
-/// Silence after which the other machine counts as gone. 10 s less than the time after which a
-/// client repeats its requests, and enough for four signs of life.
+/// Silence after which the peer counts as dead. 10 s below the client's retry timeout, and long
+/// enough for four keepalive probes.
 pub const SILENCE_MAX: Duration = Duration::from_secs(20);
 
-/// Silence after which the kernel asks an idle machine for a sign of life.
+/// Idle time before the first keepalive probe.
 const KEEPALIVE_IDLE: Duration = Duration::from_secs(10);
 
-/// Time between such questions.
+/// Interval between keepalive probes.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(3);
 
-/// Unanswered questions after which the kernel ends an idle connection itself: 22 s of silence.
+/// Unanswered probes after which the kernel ends an idle connection itself: 22 s of silence.
 const KEEPALIVE_RETRIES: u32 = 4;
 
-/// Shortest time between two looks at a connection.
-const LOOK_MIN: Duration = Duration::from_secs(1);
+/// Minimum interval between two checks of a connection.
+const CHECK_INTERVAL_MIN: Duration = Duration::from_secs(1);
 
-/// A machine is gone only if at least this many questions, or repeated packets, were not answered.
-/// The time alone does not tell: the clock also goes on while this machine stands still, and the
-/// kernel asks ever more rarely while the other one refuses bytes that were sent already.
+/// Unanswered probes or retransmissions needed to declare a peer dead. Time alone is not enough:
+/// this machine may have been paused, and retransmissions back off while the peer refuses data.
 const UNANSWERED_MIN: u8 = 2;
 
-/// A machine without room for more bytes is asked ever more rarely. It is gone only if this many
-/// questions were not answered.
+/// Unanswered zero-window probes needed to declare a peer dead. These probes back off
+/// exponentially.
 const FULL_UNANSWERED_MIN: u8 = 3;
 
-/// Limit of `TCP_USER_TIMEOUT` where the kernel says nothing of connections. The time can pass
-/// twice: before the last reply is sent, and after it.
-const UNKNOWN_MAX: Duration = Duration::from_secs(12);
+/// `TCP_USER_TIMEOUT` for systems without socket diagnostics. The time can elapse twice: before and
+/// after the last reply is sent.
+const FALLBACK_USER_TIMEOUT: Duration = Duration::from_secs(12);
 
-/// Has the kernel ask the other machine of an idle connection for signs of life.
+/// Enables TCP keepalive.
 pub(crate) fn set_keepalive(stream: &TcpStream) -> io::Result<()> {
     let keepalive = TcpKeepalive::new()
         .with_time(KEEPALIVE_IDLE)
@@ -57,15 +54,15 @@ pub(crate) fn set_keepalive(stream: &TcpStream) -> io::Result<()> {
         .with_retries(KEEPALIVE_RETRIES);
     let socket = SockRef::from(stream);
     socket.set_tcp_keepalive(&keepalive)?;
-    // With this limit, the kernel ignores the number of retries. Another process may have set it
-    // before it handed the socket over.
+    // A user timeout would override the retry count. Another process may have set one before it
+    // handed off the socket.
     socket.set_tcp_user_timeout(None)
 }
 
 /// Watches the machine at the other end of one connection.
 #[derive(Debug)]
 pub struct PeerWatch {
-    /// Until the next look. `None`: the kernel watches alone.
+    /// Timer for the next check. `None` if only the kernel's timeouts apply.
     next: Option<Pin<Box<Sleep>>>,
 }
 
@@ -75,29 +72,28 @@ impl PeerWatch {
     pub fn new(stream: &TcpStream) -> Self {
         let known = set_keepalive(stream).and_then(|()| peer_state(stream));
         if known.is_err() {
-            // With this limit, the kernel ignores the number of retries: it ends an idle connection
-            // at the first question behind the limit if the last one was not answered. So several
-            // have to come before.
+            // With a user timeout, the kernel ignores the retry count. One unanswered probe then
+            // suffices to end an idle connection at the timeout, so fit in several probes before.
             let keepalive = TcpKeepalive::new().with_time(KEEPALIVE_INTERVAL);
             let socket = SockRef::from(stream);
-            // A socket that takes no option is broken, and reports that itself.
+            // A socket that rejects options is broken, and its next I/O reports the error.
             let _ = socket.set_tcp_keepalive(&keepalive.with_interval(KEEPALIVE_INTERVAL));
-            let _ = socket.set_tcp_user_timeout(Some(UNKNOWN_MAX));
+            let _ = socket.set_tcp_user_timeout(Some(FALLBACK_USER_TIMEOUT));
         }
-        Self { next: known.ok().map(|state| Box::pin(sleep(pause_after(&state)))) }
+        Self { next: known.ok().map(|state| Box::pin(sleep(next_check_in(&state)))) }
     }
 
-    /// Waits until that machine has been silent for [`SILENCE_MAX`]. `stream` is the same as
-    /// before. May be dropped and called again.
+    /// Waits until the peer has been silent for [`SILENCE_MAX`]. `stream` must be the one passed to
+    /// [`Self::new`]. Cancel safe.
     pub async fn until_gone(&mut self, stream: &TcpStream) {
         while let Some(next) = &mut self.next {
             next.as_mut().await;
             match peer_state(stream) {
                 Ok(state) if is_gone(&state) => return,
-                Ok(state) => next.as_mut().reset(Instant::now() + pause_after(&state)),
-                // The connection has ended, which its socket reports. Or the process has no free
-                // descriptor or memory just now: then the watch must go on.
-                Err(_) => next.as_mut().reset(Instant::now() + LOOK_MIN),
+                Ok(state) => next.as_mut().reset(Instant::now() + next_check_in(&state)),
+                // Keep watching: the process may be briefly out of descriptors or memory. If the
+                // connection has ended instead, its socket reports that.
+                Err(_) => next.as_mut().reset(Instant::now() + CHECK_INTERVAL_MIN),
             }
         }
         pending().await
@@ -109,9 +105,9 @@ fn is_gone(state: &PeerState) -> bool {
     state.silent_for >= SILENCE_MAX && state.unanswered >= unanswered_min
 }
 
-/// Time before which the machine cannot count as gone.
-fn pause_after(state: &PeerState) -> Duration {
-    SILENCE_MAX.saturating_sub(state.silent_for).max(LOOK_MIN)
+/// The delay until the peer could first count as dead.
+fn next_check_in(state: &PeerState) -> Duration {
+    SILENCE_MAX.saturating_sub(state.silent_for).max(CHECK_INTERVAL_MIN)
 }
 
 #[cfg(test)]
@@ -143,10 +139,10 @@ mod tests {
         let ((late, near_late), (paused, near_paused)) = (pair().await, pair().await);
         cut_off(&cut);
         cut_off(&late);
-        // Its program does not read.
+        // This peer responds, but its program does not read.
         fill(&near_paused).await;
         let reply = async {
-            // A reply to an earlier request does not begin the time anew.
+            // Sending a reply must not restart the timeout.
             sleep(SILENCE_MAX - Duration::from_secs(5)).await;
             near_late.try_write(b"a reply").unwrap();
         };
@@ -166,7 +162,7 @@ mod tests {
     }
 
     #[test]
-    fn a_machine_without_room_is_gone_after_several_questions() {
+    fn a_zero_window_peer_is_gone_after_several_probes() {
         let state = |seconds, is_full, unanswered| PeerState {
             silent_for: Duration::from_secs(seconds),
             is_full,
@@ -174,10 +170,10 @@ mod tests {
         };
         assert!(!is_gone(&state(19, false, 9)));
         assert!(is_gone(&state(20, false, 2)));
-        assert!(!is_gone(&state(100, false, 1)), "this machine stood still, and has just asked");
-        assert!(!is_gone(&state(100, true, 1)), "it is asked rarely");
+        assert!(!is_gone(&state(100, false, 1)), "this machine was paused and has just probed");
+        assert!(!is_gone(&state(100, true, 1)), "zero-window probes are rare");
         assert!(is_gone(&state(100, true, 3)));
-        assert_eq!(pause_after(&state(7, false, 0)), Duration::from_secs(13));
-        assert_eq!(pause_after(&state(100, true, 1)), LOOK_MIN);
+        assert_eq!(next_check_in(&state(7, false, 0)), Duration::from_secs(13));
+        assert_eq!(next_check_in(&state(100, true, 1)), CHECK_INTERVAL_MIN);
     }
 }

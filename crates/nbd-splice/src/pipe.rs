@@ -1,8 +1,7 @@
 //! Pipes, by which the kernel moves bytes from one socket to another.
 //!
-//! A direction holds one only while it has bytes to move: idle clients cost no pipe, and what the
-//! kernel grants a user in pipes (16,384 pages in all, unless the process is privileged) is for
-//! those that are busy.
+//! A direction holds a pipe only while it has bytes to forward. Idle clients thus do not use up the
+//! per-user limit on pipe memory (16,384 pages for unprivileged processes).
 
 use std::io;
 use std::os::fd::OwnedFd;
@@ -13,34 +12,34 @@ use parking_lot::Mutex;
 use rustix::pipe::{PipeFlags, SpliceFlags, fcntl_setpipe_size, pipe_with, splice};
 use tokio::net::TcpStream;
 
-/// Bytes that a pipe may hold, and so the most that is under way in one direction beside what the
-/// two sockets hold. Where the kernel does not grant it, a pipe has the size that it comes with.
+/// Requested pipe capacity, which bounds the bytes buffered per direction outside the sockets. If
+/// the kernel refuses, the pipe keeps its default size.
 pub(super) const PIPE_BYTES: usize = 256 << 10;
 
-/// Empty pipes kept for the next who needs one. Each costs two descriptors and a few KiB; making
-/// one takes about 10 us.
+/// Maximum empty pipes kept for reuse. Each costs two descriptors and a few KiB. Creating one takes
+/// about 10 us.
 const IDLE_MAX: usize = 64;
 
 const FLAGS: SpliceFlags = SpliceFlags::MOVE.union(SpliceFlags::NONBLOCK);
 
-/// Empty pipes, shared by all connections. Clones are the same.
+/// A pool of empty pipes for all connections. Clones share the pool.
 #[derive(Debug, Clone, Default)]
 pub struct Pipes {
     idle: Arc<Mutex<Vec<Pipe>>>,
 }
 
-/// A pipe. It is filled only when it is empty: then a source that would block has no bytes, and
-/// cannot be mistaken for one that has and finds no room.
+/// A pipe that is filled only when empty. `WouldBlock` then always means that the source has no
+/// data, never that the pipe is full.
 #[derive(Debug)]
 pub(super) struct Pipe {
     read: OwnedFd,
     write: OwnedFd,
-    /// Bytes in it.
+    /// Bytes currently in the pipe.
     held: usize,
 }
 
 impl Pipes {
-    /// An empty pipe.
+    /// Takes an empty pipe from the pool, or creates one.
     pub(super) fn take(&self) -> io::Result<Pipe> {
         match self.idle.lock().pop() {
             Some(pipe) => Ok(pipe),
@@ -53,8 +52,9 @@ impl Pipes {
         self.idle.lock().len()
     }
 
-    /// Gives a pipe back. One that is not empty is closed: its bytes are somebody's.
-    pub(super) fn give(&self, pipe: Pipe) {
+    /// Returns a pipe to the pool. Closes a non-empty pipe, so that its bytes reach no other
+    /// client.
+    pub(super) fn release(&self, pipe: Pipe) {
         let mut idle = self.idle.lock();
         if pipe.is_empty() && idle.len() < IDLE_MAX {
             idle.push(pipe);
@@ -74,7 +74,7 @@ impl Pipe {
         self.held == 0
     }
 
-    /// Moves what `from` has received into the pipe, as much as fits. 0: it has ended.
+    /// Splices as many bytes as fit from `from` into the pipe. Returns 0 at EOF.
     ///
     /// # Errors
     /// `WouldBlock`: nothing was received.
@@ -87,15 +87,15 @@ impl Pipe {
         Ok(self.held)
     }
 
-    /// Moves what the pipe holds to `to`, as much as that takes.
+    /// Splices as many bytes from the pipe as `to` accepts.
     ///
     /// # Errors
-    /// `WouldBlock`: it takes nothing now.
+    /// `WouldBlock`: the send buffer is full.
     ///
     /// # Panics
     /// If the pipe is empty.
     pub(super) fn drain(&mut self, to: &TcpStream) -> io::Result<usize> {
-        assert!(!self.is_empty(), "there is something to move");
+        assert!(!self.is_empty(), "cannot drain an empty pipe");
         let moved = splice(&self.read, None, to, None, self.held, FLAGS)?;
         if moved == 0 {
             return Err(io::ErrorKind::WriteZero.into());
@@ -104,7 +104,7 @@ impl Pipe {
         Ok(moved)
     }
 
-    /// Reads what the pipe holds, behind what is in `into`.
+    /// Empties the pipe and appends its bytes to `into`.
     pub(super) fn read_out(&mut self, into: &mut BytesMut) -> io::Result<()> {
         let before = into.len();
         into.resize(before + self.held, 0);

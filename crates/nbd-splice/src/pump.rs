@@ -13,50 +13,49 @@ use tokio_util::sync::CancellationToken;
 use crate::pipe::{Pipe, Pipes};
 use crate::{LINGER, send_all};
 
-/// Bytes that have left one socket and not reached the other. They are kept outside of [`pump`], so
-/// that it can be dropped at any time and none is lost.
+/// Bytes read from one socket and not yet written to the other. Keeping them outside of [`pump`]
+/// makes that function cancel safe.
 #[derive(Debug, Default)]
-pub(super) struct Way {
-    /// They go first.
+pub(super) struct Direction {
+    /// Sent before the contents of the pipe.
     unsent: BytesMut,
     pipe: Option<Pipe>,
 }
 
-impl Way {
+impl Direction {
     pub(super) const fn new(unsent: BytesMut) -> Self {
         Self { unsent, pipe: None }
     }
 
-    /// The bytes that are under way.
+    /// Returns all buffered bytes and releases the pipe.
     pub(super) fn into_unsent(self, pipes: &Pipes) -> io::Result<BytesMut> {
         let Self { mut unsent, pipe } = self;
         if let Some(mut pipe) = pipe {
             pipe.read_out(&mut unsent)?;
-            pipes.give(pipe);
+            pipes.release(pipe);
         }
         Ok(unsent)
     }
 }
 
-/// Moves bytes from one socket to the other until the first has ended, or `stop` is cancelled and
-/// what was received by then is moved; then ends the other in that direction. `moved` is told of
-/// bytes that have arrived there. A socket that takes nothing holds up the other, by way of the
-/// pipe. May be dropped at any time: `way` has the bytes that are under way.
+/// Forwards bytes until EOF, or until `stop` is cancelled and the received bytes are forwarded.
+/// Then half-closes `to`. Calls `moved` with the size of each write. A blocked `to` applies
+/// back-pressure to `from`. Cancel safe: `direction` keeps the buffered bytes.
 ///
 /// # Errors
-/// Of either socket; no pipe to be had.
+/// A socket fails, or no pipe can be created.
 pub(super) async fn pump(
     from: &TcpStream,
     to: &TcpStream,
-    way: &mut Way,
+    direction: &mut Direction,
     pipes: &Pipes,
     stop: &CancellationToken,
     moved: impl Fn(u64),
 ) -> io::Result<()> {
-    send_all(to, &mut way.unsent, &moved).await?;
+    send_all(to, &mut direction.unsent, &moved).await?;
     let mut stopping = None;
     loop {
-        let pipe = match &mut way.pipe {
+        let pipe = match &mut direction.pipe {
             Some(pipe) => pipe,
             none => none.insert(pipes.take()?),
         };
@@ -67,7 +66,7 @@ pub(super) async fn pump(
                     let count = to.async_io(Interest::WRITABLE, || pipe.drain(to)).await?;
                     moved(count as u64);
                 }
-                // Between two bursts is best, for there a request ends: but not for ever.
+                // Prefer to stop between bursts, where a request ends, but limit the wait.
                 if stop.is_cancelled()
                     && stopping.get_or_insert_with(Instant::now).elapsed() >= LINGER
                 {
@@ -75,8 +74,8 @@ pub(super) async fn pump(
                 }
             }
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
-                if let Some(pipe) = way.pipe.take() {
-                    pipes.give(pipe);
+                if let Some(pipe) = direction.pipe.take() {
+                    pipes.release(pipe);
                 }
                 tokio::select! {
                     ready = from.readable() => ready?,
@@ -86,11 +85,11 @@ pub(super) async fn pump(
             Err(error) => return Err(error),
         }
     }
-    if let Some(pipe) = way.pipe.take() {
-        pipes.give(pipe);
+    if let Some(pipe) = direction.pipe.take() {
+        pipes.release(pipe);
     }
     match SockRef::from(to).shutdown(Shutdown::Write) {
-        // The other side is gone altogether: whoever reads from it finds out.
+        // The peer is gone, which the opposite direction will report.
         Err(error) if error.kind() == io::ErrorKind::NotConnected => Ok(()),
         ended => ended,
     }
@@ -110,10 +109,10 @@ mod tests {
         (0..count).map(|at| (at.wrapping_mul(2_654_435_761) >> 24) as u8).collect()
     }
 
-    // Goal: every byte arrives, in order, also when the reader is slow and the pipe is full, and
-    // then the end does.
+    // Goal: all bytes arrive in order, followed by EOF, even if a slow reader lets the pipe fill
+    // up.
     #[tokio::test]
-    async fn bytes_arrive_and_the_end_behind_them() {
+    async fn all_bytes_arrive_before_eof() {
         let ((mut client, from), (to, mut server)) = (pair().await, pair().await);
         let (pipes, stop) = (Pipes::default(), CancellationToken::new());
         let sent = bytes(20 << 20);
@@ -132,8 +131,8 @@ mod tests {
             }
             found
         };
-        let mut way = Way::default();
-        let pumping = pump(&from, &to, &mut way, &pipes, &stop, count);
+        let mut direction = Direction::default();
+        let pumping = pump(&from, &to, &mut direction, &pipes, &stop, count);
         let (pumped, (), found) = tokio::join!(pumping, write, read);
         pumped.unwrap();
         assert!(found == sent, "{} bytes", found.len());
@@ -141,13 +140,13 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_stop_moves_what_was_received_and_ends_the_other() {
+    async fn stop_forwards_received_bytes_and_half_closes() {
         let ((mut client, from), (to, mut server)) = (pair().await, pair().await);
         let (pipes, stop) = (Pipes::default(), CancellationToken::new());
         client.write_all(b"a request").await.unwrap();
         from.readable().await.unwrap();
         stop.cancel();
-        pump(&from, &to, &mut Way::default(), &pipes, &stop, |_| {}).await.unwrap();
+        pump(&from, &to, &mut Direction::default(), &pipes, &stop, |_| {}).await.unwrap();
         let mut found = Vec::new();
         server.read_to_end(&mut found).await.unwrap();
         assert_eq!(found, b"a request");
@@ -157,8 +156,8 @@ mod tests {
     async fn a_direction_without_bytes_holds_no_pipe() {
         let ((mut client, from), (to, mut server)) = (pair().await, pair().await);
         let (pipes, stop) = (Pipes::default(), CancellationToken::new());
-        let mut way = Way::default();
-        let pumping = pump(&from, &to, &mut way, &pipes, &stop, |_| {});
+        let mut direction = Direction::default();
+        let pumping = pump(&from, &to, &mut direction, &pipes, &stop, |_| {});
         let talk = async {
             for _ in 0..100 {
                 client.write_all(b"ping").await.unwrap();
@@ -168,7 +167,7 @@ mod tests {
             while pipes.idle_count() == 0 {
                 tokio::task::yield_now().await;
             }
-            assert_eq!(pipes.idle_count(), 1, "one served them all");
+            assert_eq!(pipes.idle_count(), 1, "one pipe was reused");
             drop(client);
         };
         let (pumped, ()) = tokio::join!(pumping, talk);
@@ -181,7 +180,8 @@ mod tests {
         SockRef::from(&client).set_linger(Some(Duration::ZERO)).unwrap();
         drop(client);
         let (pipes, stop) = (Pipes::default(), CancellationToken::new());
-        let error = pump(&from, &to, &mut Way::default(), &pipes, &stop, |_| {}).await.unwrap_err();
+        let error =
+            pump(&from, &to, &mut Direction::default(), &pipes, &stop, |_| {}).await.unwrap_err();
         assert_eq!(error.kind(), io::ErrorKind::ConnectionReset);
     }
 }

@@ -1,4 +1,4 @@
-//! What the kernel knows of a TCP connection, asked for by netlink (`NETLINK_SOCK_DIAG`).
+//! Queries the kernel's state of a TCP connection over netlink (`NETLINK_SOCK_DIAG`).
 //!
 //! The socket option `TCP_INFO` has nearly the same figures, but neither `rustix` nor `socket2`
 //! reads it. The layouts are those of `linux/netlink.h`, `linux/inet_diag.h` and `linux/tcp.h`.
@@ -13,7 +13,7 @@ use rustix::net::{
 };
 use tokio::net::TcpStream;
 
-/// `SOCK_DIAG_BY_FAMILY`: the type of the question, and of its answer.
+/// `SOCK_DIAG_BY_FAMILY`: the message type of request and reply.
 const BY_FAMILY: u16 = 20;
 
 /// `NLM_F_REQUEST`.
@@ -26,56 +26,56 @@ const INFO: u16 = 2;
 
 /// Bytes of a `nlmsghdr`, an `inet_diag_req_v2` and an `inet_diag_msg`.
 const HEADER_BYTES: usize = 16;
-const QUESTION_BYTES: usize = 56;
+const REQUEST_BYTES: usize = 56;
 const ANSWER_BYTES: usize = 72;
 
-/// More than any answer has: about 500 bytes today.
+/// Size of the receive buffer. A reply has about 500 bytes.
 const MESSAGE_BYTES_MAX: usize = 4096;
 
-/// Value of `idiag_timer` while the other side has no room and is asked for some.
+/// Value of `idiag_timer` while the kernel sends zero-window probes.
 const ZERO_WINDOW_TIMER: u8 = 4;
 
-/// How the other side of a connection has answered.
+/// How responsive the peer of a connection is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct PeerState {
-    /// Time since its last packet.
+    /// Time since the peer's last packet.
     pub(crate) silent_for: Duration,
-    /// It has no room for more bytes, and is asked for some from time to time.
+    /// The peer's receive window is zero.
     pub(crate) is_full: bool,
-    /// How often it was asked for a sign of life, or for room, since its last answer.
+    /// Probes or retransmissions since the peer's last response.
     pub(crate) unanswered: u8,
 }
 
 /// Asks the kernel about the connection of `stream`.
 ///
 /// # Errors
-/// The kernel does not answer such questions, or the process may not ask.
+/// Socket diagnostics are unsupported or not permitted.
 pub(crate) fn peer_state(stream: &TcpStream) -> io::Result<PeerState> {
-    let question = question(stream.local_addr()?, stream.peer_addr()?);
+    let request = encode_request(stream.local_addr()?, stream.peer_addr()?);
     let (kind, flags) = (SocketType::DGRAM, SocketFlags::CLOEXEC);
     let netlink = socket_with(AddressFamily::NETLINK, kind, flags, Some(SOCK_DIAG))?;
-    sendto(&netlink, &question, SendFlags::empty(), &SocketAddrNetlink::new(0, 0))?;
+    sendto(&netlink, &request, SendFlags::empty(), &SocketAddrNetlink::new(0, 0))?;
     let mut message = [0; MESSAGE_BYTES_MAX];
-    // The answer is there as soon as the question is sent.
+    // The kernel replies synchronously.
     let (len, _) = recv(&netlink, &mut message, RecvFlags::DONTWAIT)?;
     parse(&message[..len]).ok_or_else(|| io::Error::other("the kernel does not know the socket"))
 }
 
-fn question(local: SocketAddr, peer: SocketAddr) -> Vec<u8> {
+fn encode_request(local: SocketAddr, peer: SocketAddr) -> Vec<u8> {
     let (family, scope) = match local {
         SocketAddr::V4(_) => (AddressFamily::INET, 0),
         SocketAddr::V6(local) => (AddressFamily::INET6, local.scope_id()),
     };
     let family = u8::try_from(family.as_raw()).unwrap_or_default();
-    let len = u32::try_from(HEADER_BYTES + QUESTION_BYTES).unwrap_or_default();
-    let mut message = Vec::with_capacity(HEADER_BYTES + QUESTION_BYTES);
+    let len = u32::try_from(HEADER_BYTES + REQUEST_BYTES).unwrap_or_default();
+    let mut message = Vec::with_capacity(HEADER_BYTES + REQUEST_BYTES);
     message.extend(len.to_ne_bytes());
     message.extend(BY_FAMILY.to_ne_bytes());
     message.extend(REQUEST.to_ne_bytes());
-    // Sequence number and sender: there is only one question.
+    // Sequence number and sender can be 0, because this is the socket's only request.
     message.extend([0; 8]);
     message.extend([family, IPPROTO_TCP, 1 << (INFO - 1), 0]);
-    // In any state.
+    // Match sockets in any state.
     message.extend([0xff; 4]);
     message.extend(local.port().to_be_bytes());
     message.extend(peer.port().to_be_bytes());
@@ -93,7 +93,7 @@ fn question(local: SocketAddr, peer: SocketAddr) -> Vec<u8> {
     message
 }
 
-/// `None`: an error, or another answer than the one that was asked for.
+/// Returns `None` for an error message or an unexpected reply.
 fn parse(message: &[u8]) -> Option<PeerState> {
     if read_u16(message, 4)? != BY_FAMILY {
         return None;
@@ -135,7 +135,7 @@ mod tests {
 
     #[tokio::test]
     async fn the_kernel_knows_connections_of_both_families() {
-        // The last is what a socket for both families shows of an IPv4 client.
+        // The last address is how a dual-stack socket shows an IPv4 client.
         for address in ["127.0.0.1:0", "[::1]:0", "[::ffff:127.0.0.1]:0"] {
             let Ok(listener) = TcpListener::bind(address).await else { continue };
             let connect = TcpStream::connect(listener.local_addr().unwrap());

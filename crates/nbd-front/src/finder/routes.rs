@@ -1,18 +1,17 @@
-//! Which route to a shard's leader follows from what each node last said. Pure: no clock, no I/O.
+//! Derives the route to a shard's leader from each node's latest view. Pure: no clock, no I/O.
 //!
-//! A **contact** is an address at which a node of the shard is, or may be. Contacts are configured,
-//! or learnt from what nodes say, and each is *open* while a stream from it lasts.
+//! A *contact* is an address that may belong to a node of the shard. Contacts are configured or
+//! learned from views. A contact is *open* while its stream is connected.
 //!
-//! Whom to believe, in order:
+//! Precedence, highest first:
 //!
-//! 1. The highest term in which a leader is named. A node that knows a higher term and no leader of
-//!    it (a candidate) says nothing of use, and does not count against one that leads.
-//! 2. Within a term, the leader's own word. Its stream tells the moment from which it can be asked,
-//!    and the moment from which it cannot; so what others say of a leader counts only while its own
-//!    stream is not open.
-//! 3. What was found before, as long as nobody says better: a leader whose stream is lost may be
-//!    back in a moment, and to wait for it costs no more than to wait for its successor. It is
-//!    forgotten only when another is named, or when its own stream says that it does not lead.
+//! 1. The highest term with a known leader. A candidate, which has a higher term but no leader,
+//!    does not override a leader.
+//! 2. Within a term, the leader's own view, which shows exactly when it starts and stops serving.
+//!    Reports from other nodes count only while the leader's stream is closed.
+//! 3. The previous route. A leader whose stream is lost may return soon, and waiting for it costs
+//!    no more than waiting for a successor. The route changes only when a view names another
+//!    leader, or the leader reports that it no longer leads.
 
 mod servers;
 #[cfg(test)]
@@ -26,43 +25,39 @@ use crate::route::{LeaderAt, Route};
 
 pub use servers::ConfiguredNode;
 
-/// Contacts of one shard. A shard has at most 7 replicas by configuration, and a few more while
-/// they are replaced; each may be known by its configured address and by another from each of the
-/// others. Past it, addresses that are told are not learnt.
+/// Maximum contacts per shard; further reported addresses are ignored. A shard has at most 7
+/// configured replicas, plus a few during replacements. Each has its configured address, and every
+/// peer may report a different one.
 pub(super) const CONTACTS_MAX: usize = 64;
 
-/// A replica and where its node's gRPC is, as a node says.
+/// A replica and the addresses of its node, as reported in a view.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Place {
-    /// The replica.
+pub struct MemberAddress {
     pub replica: ReplicaId,
-    /// Its node.
     pub node: NodeName,
-    /// Host and port, seen from whoever says so.
+    /// `host:port`, as seen from the reporting node.
     pub grpc: String,
-    /// Where the node's NBD server is, in the same way, if that was said.
+    /// `host:port` of the NBD server, as seen from the reporting node.
     pub nbd: Option<String>,
 }
 
-/// What a node says of the shard. `serving` implies that `leader` is the node's own `replica`.
+/// One node's view of the shard. `serving` implies that `leader` is the node's own `replica`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct View {
     /// The node's own replica, once it has one.
     pub replica: Option<ReplicaId>,
-    /// The node's term.
     pub term: Term,
-    /// Who leads in it, if the node knows.
-    pub leader: Option<Place>,
-    /// The node itself leads, and can be asked.
+    /// The leader of `term`, if the node knows one.
+    pub leader: Option<MemberAddress>,
+    /// The node itself leads and serves requests.
     pub serving: bool,
-    /// Members of the group.
-    pub members: Vec<Place>,
+    pub members: Vec<MemberAddress>,
 }
 
-/// What is known of one shard.
+/// The contacts of one shard, and the route derived from their views.
 #[derive(Debug, Clone)]
 pub struct Routes {
-    /// By address. Never empties: configured ones stay.
+    /// Keyed by address. Configured contacts are never removed.
     contacts: BTreeMap<String, Contact>,
     route: Route,
 }
@@ -70,39 +65,38 @@ pub struct Routes {
 #[derive(Debug, Clone, Default)]
 struct Contact {
     configured: bool,
-    /// A stream from there lasts, and has said what `view` holds.
+    /// The stream is connected and has delivered `view`.
     open: bool,
-    /// What was last said there, also by a stream that is lost.
+    /// The latest view, kept after the stream is lost.
     view: Option<View>,
 }
 
-/// Somebody says that somebody leads.
-struct Claim {
+/// A node's report that a replica leads.
+struct LeaderClaim {
     term: Term,
-    /// Its own word.
+    /// The report comes from the leader itself.
     own: bool,
     leader: LeaderAt,
 }
 
 impl Routes {
-    /// Nothing is known yet but these addresses.
+    /// Starts with the configured addresses and no leader.
     pub fn new(configured: impl IntoIterator<Item = String>) -> Self {
         let contact = || Contact { configured: true, ..Contact::default() };
         let contacts = configured.into_iter().map(|address| (address, contact())).collect();
         Self { contacts, route: Route::default() }
     }
 
-    /// The route as of now.
     #[must_use]
     pub const fn route(&self) -> &Route {
         &self.route
     }
 
-    /// Whether the leader itself says, over a stream that lasts, that it can be asked.
+    /// Whether the leader itself reports over an open stream that it serves requests.
     #[must_use]
     pub fn is_confirmed(&self) -> bool {
         let leader = self.route.leader.as_ref();
-        leader.is_some_and(|leader| self.own_word(leader.replica) == Some(true))
+        leader.is_some_and(|leader| self.reports_serving(leader.replica) == Some(true))
     }
 
     /// The addresses to keep streams open from.
@@ -110,49 +104,48 @@ impl Routes {
         self.contacts.keys().map(String::as_str)
     }
 
-    /// Whether this address is one of them.
     #[must_use]
     pub fn is_contact(&self, address: &str) -> bool {
         self.contacts.contains_key(address)
     }
 
-    /// Whether a stream from this address lasts.
+    /// Whether the stream from `address` is connected.
     #[must_use]
     pub fn is_open(&self, address: &str) -> bool {
         self.contacts.get(address).is_some_and(|contact| contact.open)
     }
 
-    /// How many streams last.
+    /// The number of connected streams.
     #[must_use]
     pub fn open_count(&self) -> usize {
         self.open().count()
     }
 
-    /// A stream from this address says so. Ignored if it is no contact (any more).
-    pub fn said(&mut self, address: &str, view: View) {
+    /// Records a view received from `address`. Ignores addresses that are not contacts.
+    pub fn record_view(&mut self, address: &str, view: View) {
         let Some(contact) = self.contacts.get_mut(address) else { return };
-        let told: Vec<_> =
-            view.members.iter().chain(&view.leader).map(|place| place.grpc.clone()).collect();
+        let reported: Vec<_> =
+            view.members.iter().chain(&view.leader).map(|member| member.grpc.clone()).collect();
         (contact.open, contact.view) = (true, Some(view));
-        for address in told {
+        for address in reported {
             if self.contacts.len() < CONTACTS_MAX {
                 self.contacts.entry(address).or_default();
             }
         }
-        self.settle();
+        self.update();
     }
 
-    /// The stream from this address has ended, or none comes about.
+    /// Records that the stream from `address` broke or could not be opened.
     pub fn lost(&mut self, address: &str) {
         if let Some(contact) = self.contacts.get_mut(address) {
             contact.open = false;
-            self.settle();
+            self.update();
         }
     }
 
-    fn settle(&mut self) {
+    fn update(&mut self) {
         self.route = self.decide();
-        self.forget();
+        self.prune_contacts();
         debug_assert!(self.contacts.len() <= CONTACTS_MAX.max(self.configured_count()));
     }
 
@@ -160,7 +153,7 @@ impl Routes {
         self.contacts.values().filter(|contact| contact.configured).count()
     }
 
-    /// What nodes say over streams that last.
+    /// The address and view of each open contact.
     fn open(&self) -> impl Iterator<Item = (&str, &View)> {
         self.contacts.iter().filter_map(|(address, contact)| {
             let view = contact.view.as_ref().filter(|_| contact.open)?;
@@ -168,8 +161,8 @@ impl Routes {
         })
     }
 
-    /// Whether a replica says itself that it serves. `None` if no stream from it lasts.
-    fn own_word(&self, replica: ReplicaId) -> Option<bool> {
+    /// Whether `replica` itself reports that it serves. `None` if it has no open stream.
+    fn reports_serving(&self, replica: ReplicaId) -> Option<bool> {
         let own = self.open().filter(|(_, view)| view.replica == Some(replica));
         own.map(|(_, view)| view.serving).reduce(|one, other| one || other)
     }
@@ -177,39 +170,44 @@ impl Routes {
     fn decide(&self) -> Route {
         let now = &self.route;
         let known = self.open().map(|(_, view)| view.term).max();
-        let stands =
-            now.leader.as_ref().is_some_and(|leader| self.own_word(leader.replica) != Some(false));
-        // Of equals the one that is routed to already, lest two addresses of it take turns.
-        let rank =
-            |claim: &Claim| (claim.term, claim.own, Some(&claim.leader) == now.leader.as_ref());
+        let is_still_valid = now
+            .leader
+            .as_ref()
+            .is_some_and(|leader| self.reports_serving(leader.replica) != Some(false));
+        // On a tie, keep the current route, so that it does not flap between two addresses.
+        let rank = |claim: &LeaderClaim| {
+            (claim.term, claim.own, Some(&claim.leader) == now.leader.as_ref())
+        };
         let best = self.claims().max_by(|one, other| rank(one).cmp(&rank(other)));
-        // The term of what was found before is nobody's any more: the cluster was made anew.
-        let bygone = known < Some(now.term);
+        // If no node has reached the current route's term, the cluster was recreated.
+        let is_recreated = known < Some(now.term);
         match best {
-            Some(Claim { term, own, leader }) if term >= now.term || !stands || (own && bygone) => {
+            Some(LeaderClaim { term, own, leader })
+                if term >= now.term || !is_still_valid || (own && is_recreated) =>
+            {
                 Route { term, leader: Some(leader), serving: false }
             }
-            _ if stands => now.clone(),
+            _ if is_still_valid => now.clone(),
             _ => Route { term: known.unwrap_or(now.term), leader: None, serving: false },
         }
     }
 
-    fn claims(&self) -> impl Iterator<Item = Claim> {
+    fn claims(&self) -> impl Iterator<Item = LeaderClaim> {
         self.open().filter_map(|(address, view)| {
-            let Place { replica, node, grpc, .. } = view.leader.clone()?;
+            let MemberAddress { replica, node, grpc, .. } = view.leader.clone()?;
             let grpc = if view.serving {
                 address.to_owned()
-            } else if self.own_word(replica).is_none() {
+            } else if self.reports_serving(replica).is_none() {
                 self.address_of(replica).map_or(grpc, str::to_owned)
             } else {
                 return None;
             };
             let leader = LeaderAt { replica, node, grpc, local: false };
-            Some(Claim { term: view.term, own: view.serving, leader })
+            Some(LeaderClaim { term: view.term, own: view.serving, leader })
         })
     }
 
-    /// Where a replica's own stream came from last: an address that is known to work from here.
+    /// An address from which `replica` has sent a view, and which is thus reachable from here.
     fn address_of(&self, replica: ReplicaId) -> Option<&str> {
         let own = |contact: &Contact| contact.view.as_ref().and_then(|view| view.replica);
         let mut contacts = self.contacts.iter();
@@ -217,17 +215,17 @@ impl Routes {
         Some(address)
     }
 
-    /// Drops addresses that were learnt and that nobody tells of any more. While nobody tells of
-    /// anybody, all are kept: they are the way back in.
-    fn forget(&mut self) {
-        let told: BTreeSet<String> = self
+    /// Drops learned addresses that no open view mentions. If the views mention none, keeps all
+    /// addresses, because they may be the only way to reconnect.
+    fn prune_contacts(&mut self) {
+        let reported: BTreeSet<String> = self
             .open()
             .flat_map(|(_, view)| view.members.iter().chain(&view.leader))
-            .map(|place| place.grpc.clone())
+            .map(|member| member.grpc.clone())
             .collect();
-        if !told.is_empty() {
+        if !reported.is_empty() {
             self.contacts.retain(|address, contact| {
-                contact.configured || contact.open || told.contains(address)
+                contact.configured || contact.open || reported.contains(address)
             });
         }
     }

@@ -1,5 +1,4 @@
-//! From connection to attached session: carries the handshake, finds or creates the volume, and
-//! opens the session in the shard's log.
+//! Runs the handshake of a new connection and opens its session in the shard's log.
 
 use std::io;
 use std::net::SocketAddr;
@@ -25,31 +24,31 @@ use super::session::{self, Attached};
 use super::splice::{self, Backend};
 use crate::limits::{HANDSHAKE_DEADLINE, HANDSHAKE_MAX, INPUT_READ_BYTES, LIST_MAX, RESOLVE_MAX};
 use crate::route::GroupStopped;
-use crate::sessions::{About, BackendAt, Carried, Meter};
+use crate::sessions::{BackendAddress, ForwardingMode, Meter, SessionDetails};
 use crate::shard_client::{ClientAt, SessionClient, SessionEnd, ShardClient};
 
-/// Longest name that an attach may create a volume under. The protocol advises clients to stay
-/// within it; existing volumes are served under any name they have.
+/// Maximum name length for automatically created volumes, as the protocol recommends to clients.
+/// Existing volumes with longer names are still served.
 const CREATED_NAME_BYTES_MAX: usize = 256;
 
-/// Where a connection comes from.
+/// Identifies a client's connection.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Origin {
-    /// Its number in this process.
+pub(super) struct ConnectionOrigin {
+    /// Unique within this process.
     pub(super) number: u64,
     /// The client's address.
     pub(super) peer: SocketAddr,
 }
 
 /// Serves one connection from its first byte to its last.
-pub(super) async fn serve(mut stream: TcpStream, origin: Origin, front: &Arc<Front>) {
+pub(super) async fn serve(mut stream: TcpStream, origin: ConnectionOrigin, front: &Arc<Front>) {
     let mut input = BytesMut::with_capacity(INPUT_READ_BYTES);
     let client = ClientAt::now(&origin.peer);
-    let mut opened = Opened { origin, client, session: None, backend: None };
+    let mut opened = HandshakeState { origin, client, session: None, backend: None };
     let negotiated = match negotiate(&mut stream, &mut input, front, &mut opened).await {
         Ok(negotiated) => negotiated,
         // Port checks reset their connections.
-        Err(AttachError::Io(error)) => {
+        Err(NegotiationError::Io(error)) => {
             debug!(%error, "connection lost during the handshake");
             None
         }
@@ -81,20 +80,20 @@ pub(super) async fn serve(mut stream: TcpStream, origin: Origin, front: &Arc<Fro
     client.close();
 }
 
-/// What a handshake has opened so far.
+/// The resources that a handshake has opened so far.
 #[derive(Debug)]
-struct Opened {
-    origin: Origin,
+struct HandshakeState {
+    origin: ConnectionOrigin,
     client: ClientAt,
-    /// A session of this process, as soon as there may be one: it has to be closed whatever happens
-    /// later.
+    /// Set as soon as the session may exist in the log, because it must then be closed on all
+    /// paths.
     session: Option<SessionClient>,
-    /// Or an attachment to a replica's NBD server.
+    /// In `splice` mode, the connection to a replica's NBD server.
     backend: Option<Backend>,
 }
 
-impl Opened {
-    /// Puts the session on the list. `None`: there is none.
+impl HandshakeState {
+    /// Registers the client in the session list. `None` if nothing was opened.
     fn meter(&self, negotiated: &Negotiated, front: &Front) -> Option<Meter> {
         let export = negotiated.export.name.as_str();
         if let Some(backend) = &self.backend {
@@ -104,28 +103,28 @@ impl Opened {
     }
 }
 
-/// Puts a session of this process on the list.
+/// Registers a session of this process in the session list.
 pub(super) fn session_meter(
     client: &SessionClient,
-    origin: Origin,
+    origin: ConnectionOrigin,
     export: &str,
     front: &Front,
 ) -> Meter {
     let shard = client.shard();
-    let about = About {
+    let details = SessionDetails {
         connection: origin.number,
         client: origin.peer,
         export: export.to_owned(),
         shard: shard.id(),
         volume: client.volume(),
         session: Some(client.id()),
-        carried: Carried::Replay,
+        mode: ForwardingMode::Replay,
     };
-    let at = client.standing().leader().map(BackendAt::from);
-    front.sessions.add(about, at, Arc::clone(shard.metrics()))
+    let at = client.status().leader().map(BackendAddress::from);
+    front.sessions.add(details, at, Arc::clone(shard.metrics()))
 }
 
-/// Serves a connection whose handshake was carried elsewhere.
+/// Serves a connection whose handshake another process completed.
 pub(super) async fn resume(attached: Attached) {
     let span = info_span!("session", export = %attached.negotiated.export.name);
     if let Some(ended) = session::run(attached).instrument(span).await {
@@ -135,22 +134,22 @@ pub(super) async fn resume(attached: Attached) {
 
 /// Why a handshake ended without a session.
 #[derive(Debug, thiserror::Error)]
-enum AttachError {
+enum NegotiationError {
     #[error("{0}")]
     Protocol(#[from] nbd_proto::HandshakeError),
     #[error("{0}")]
     Io(#[from] io::Error),
     #[error("the client did not send its options in time")]
-    Late(#[from] tokio::time::error::Elapsed),
+    Timeout(#[from] tokio::time::error::Elapsed),
 }
 
-/// Carries the handshake to its end. `None` if the client ended it.
+/// Runs the handshake. Returns `None` if the client aborts or the process shuts down.
 async fn negotiate(
     stream: &mut TcpStream,
     input: &mut BytesMut,
     front: &Front,
-    opened: &mut Opened,
-) -> Result<Option<(Negotiated, Meter)>, AttachError> {
+    opened: &mut HandshakeState,
+) -> Result<Option<(Negotiated, Meter)>, NegotiationError> {
     let mut handshake = ServerHandshake::new();
     let end = Instant::now() + HANDSHAKE_MAX;
     let mut deadline = Instant::now() + HANDSHAKE_DEADLINE;
@@ -192,7 +191,7 @@ async fn negotiate(
                     let reason = ExportRefusal::Platform("exports of a shard are missing");
                     handshake.answer_incomplete_list(exports.into_iter(), reason);
                 }
-                // Sent before the next one is made, so that answers never pile up.
+                // Send each list before building the next, so that replies never pile up.
                 send(stream, deadline, &mut handshake).await?;
             }
             Some(HandshakeEvent::Resolve { name, purpose }) => {
@@ -205,9 +204,9 @@ async fn negotiate(
                     () = front.shutdown.started() => Err(ExportRefusal::Shutdown),
                 };
                 let negotiated = handshake.answer_export(answer);
-                // Before the client knows: whoever is attached is on the list.
+                // Register before replying, so that every attached client is in the list.
                 let meter = negotiated.as_ref().map(|it| opened.meter(it, front));
-                // The wait for the shard was not the client's.
+                // Time spent waiting for the shard does not count against the client.
                 deadline = end.min(Instant::now() + HANDSHAKE_DEADLINE);
                 send(stream, deadline, &mut handshake).await?;
                 if let Some(negotiated) = negotiated {
@@ -218,12 +217,12 @@ async fn negotiate(
     }
 }
 
-/// Sends what the handshake has to say.
+/// Sends the handshake's pending output.
 async fn send(
     stream: &mut TcpStream,
     deadline: Instant,
     handshake: &mut ServerHandshake,
-) -> Result<(), AttachError> {
+) -> Result<(), NegotiationError> {
     let output = handshake.take_output();
     if !output.is_empty() {
         timeout_at(deadline, stream.write_all(&output)).await??;
@@ -231,13 +230,13 @@ async fn send(
     Ok(())
 }
 
-/// Describes the export, or attaches the client to it if there is an `agreement`: the style of
-/// replies, and the id of `base:allocation` if that is selected.
+/// Attaches the client if there is an `agreement`, otherwise only describes the export. `agreement`
+/// holds the reply style and the id of `base:allocation`, if selected.
 async fn resolve(
     front: &Front,
     name: &ExportName,
     agreement: Option<(ReplyStyle, Option<u32>)>,
-    opened: &mut Opened,
+    opened: &mut HandshakeState,
 ) -> Result<ExportInfo, ExportRefusal> {
     let Some(agreement) = agreement else { return describe(front, name).await };
     let Some(splicing) = &front.splicing else { return attach(front, name, opened).await };
@@ -255,17 +254,17 @@ fn shard_client<'a>(front: &'a Front, name: &str) -> Option<&'a ShardClient> {
     front.shards.get(&shard_of(name.as_bytes(), front.shard_count))
 }
 
-/// The exports of all shards that answer in time, and whether these are all.
+/// Lists the exports of all shards that answer in time. The flag is true if the list is complete.
 async fn list(front: &Front) -> (Vec<(ExportName, String)>, bool) {
-    let mut asked = JoinSet::new();
+    let mut requests = JoinSet::new();
     for (&id, shard) in &front.shards {
         let shard = shard.clone();
-        asked.spawn(async move { (id, timeout(LIST_MAX, shard.volumes()).await) });
+        requests.spawn(async move { (id, timeout(LIST_MAX, shard.volumes()).await) });
     }
     let (mut exports, mut is_complete) = (Vec::new(), true);
-    while let Some(Ok((shard, answer))) = asked.join_next().await {
+    while let Some(Ok((shard, answer))) = requests.join_next().await {
         let Ok(Ok(volumes)) = answer else {
-            warn!(%shard, "does not answer: its exports are not listed");
+            warn!(%shard, "shard did not list its exports");
             is_complete = false;
             continue;
         };
@@ -285,7 +284,7 @@ pub(super) fn export_info(volume: &VolumeInfo) -> Result<ExportInfo, ExportRefus
     Ok(ExportInfo { name, description, size: volume.size, read_only: false })
 }
 
-/// What an attach would find, without creating anything.
+/// Describes the export that an attach would get, without creating the volume.
 async fn describe(front: &Front, name: &ExportName) -> Result<ExportInfo, ExportRefusal> {
     let name = volume_name(name);
     let shard = shard_client(front, name).ok_or(ExportRefusal::Unknown)?;
@@ -301,16 +300,16 @@ async fn describe(front: &Front, name: &ExportName) -> Result<ExportInfo, Export
     Ok(ExportInfo { name, description: String::new(), size, read_only: false })
 }
 
-/// Finds or creates the volume and opens a session on it. `opened` is set before the log is asked:
-/// should this wait be cut short, the session is closed whether or not it came to be.
+/// Finds or creates the volume and opens a session. Stores the session in `opened` first, so that
+/// the caller closes it even if this future is cancelled.
 async fn attach(
     front: &Front,
     name: &ExportName,
-    opened: &mut Opened,
+    opened: &mut HandshakeState,
 ) -> Result<ExportInfo, ExportRefusal> {
     let (shard, volume) = find_or_create(front, name).await?;
     let info = export_info(&volume)?;
-    // One that another attempt of this connection has left open.
+    // Close a session left over from an earlier attempt on this connection.
     if let Some(before) = opened.session.take() {
         before.close();
     }
@@ -327,7 +326,7 @@ async fn attach(
     }
 }
 
-/// The volume of this name, created if nobody has, and the way to its shard.
+/// Returns the volume and its shard's client. Creates a missing volume if the policy allows.
 pub(super) async fn find_or_create<'a>(
     front: &'a Front,
     name: &ExportName,

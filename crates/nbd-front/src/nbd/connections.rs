@@ -1,72 +1,75 @@
-//! The connections that a process serves, counted.
+//! Counts and limits the connections of a process.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 
-/// Places for connections, however they come. Clones are the same places.
+/// The limit on connections, whether accepted or taken over. Clones share the limit.
 #[derive(Debug, Clone)]
 pub struct Connections {
-    places: Arc<Semaphore>,
+    permits: Arc<Semaphore>,
     max: u32,
-    /// Told whenever one of them becomes free.
-    left: Arc<Notify>,
-    /// Number of the newest one, for the log.
+    /// Notified whenever a permit is released.
+    released: Arc<Notify>,
+    /// The number of the newest connection.
     newest: Arc<AtomicU64>,
 }
 
-/// The place of one connection, until it is dropped.
+/// Counts one connection against the limit until dropped.
 #[derive(Debug)]
-pub(super) struct Place {
-    /// Tells the connection from others in the log.
+pub(super) struct ConnectionPermit {
+    /// Identifies the connection in log lines.
     pub(super) number: u64,
     permit: Option<OwnedSemaphorePermit>,
-    left: Arc<Notify>,
+    released: Arc<Notify>,
 }
 
-impl Drop for Place {
+impl Drop for ConnectionPermit {
     fn drop(&mut self) {
         drop(self.permit.take());
-        self.left.notify_waiters();
+        self.released.notify_waiters();
     }
 }
 
 impl Connections {
-    /// Places for `max` connections at a time.
+    /// Allows `max` concurrent connections.
     #[must_use]
     pub fn new(max: u32) -> Self {
-        let places = Arc::new(Semaphore::new(max as usize));
-        Self { places, max, left: Arc::default(), newest: Arc::default() }
+        let permits = Arc::new(Semaphore::new(max as usize));
+        Self { permits, max, released: Arc::default(), newest: Arc::default() }
     }
 
-    /// How many there may be.
     pub(super) const fn max(&self) -> u32 {
         self.max
     }
 
-    /// A place, if there is one.
-    pub(super) fn enter(&self) -> Option<Place> {
-        let permit = Arc::clone(&self.places).try_acquire_owned().ok()?;
+    /// Admits a connection. Returns `None` at the limit.
+    pub(super) fn try_acquire(&self) -> Option<ConnectionPermit> {
+        let permit = Arc::clone(&self.permits).try_acquire_owned().ok()?;
         let number = self.newest.fetch_add(1, Ordering::Relaxed) + 1;
-        Some(Place { number, permit: Some(permit), left: Arc::clone(&self.left) })
+        Some(ConnectionPermit {
+            number,
+            permit: Some(permit),
+            released: Arc::clone(&self.released),
+        })
     }
 
-    /// Connections there are now.
+    /// The number of open connections.
     #[must_use]
     pub fn count(&self) -> usize {
-        (self.max as usize).saturating_sub(self.places.available_permits())
+        (self.max as usize).saturating_sub(self.permits.available_permits())
     }
 
-    /// Waits until there is none. Others may come meanwhile: those that another process hands over.
+    /// Waits until no connection is open. Takeovers may still add connections in the meantime.
     pub async fn none_left(&self) {
         loop {
-            // Before the look: who leaves between the two is noticed.
-            let left = self.left.notified();
+            // Subscribe before checking, so that no release is missed.
+            let released = self.released.notified();
             if self.count() == 0 {
                 return;
             }
-            left.await;
+            released.await;
         }
     }
 }
@@ -78,18 +81,18 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn places_are_bounded_and_the_last_to_leave_is_noticed() {
+    async fn connections_are_limited_and_the_last_close_is_noticed() {
         let connections = Connections::new(2);
-        let (one, other) = (connections.enter().unwrap(), connections.enter().unwrap());
-        assert!(connections.enter().is_none());
+        let (one, other) = (connections.try_acquire().unwrap(), connections.try_acquire().unwrap());
+        assert!(connections.try_acquire().is_none());
         assert_ne!(one.number, other.number);
         assert_eq!(connections.count(), 2);
         drop(one);
         let none_left = connections.none_left();
         tokio::pin!(none_left);
         tokio::time::timeout(Duration::from_millis(10), &mut none_left).await.unwrap_err();
-        // Also of a process that is emptied: it may be handed others on their way through.
-        let handed_over = connections.enter().expect("a place, while this waits");
+        // A draining process may still take over connections that it will pass on.
+        let handed_over = connections.try_acquire().expect("a permit is available while draining");
         drop(other);
         tokio::time::timeout(Duration::from_millis(10), &mut none_left).await.unwrap_err();
         drop(handed_over);

@@ -1,42 +1,42 @@
-//! Clients that go on in another process: from here, or to here.
+//! Transfers connections between two processes during a takeover.
 //!
-//! A session is handed over between two requests. Its task stops reading, lets everything under way
-//! be answered and the answers be sent, and then offers the client's socket, together with what
-//! the other process must know ([`Parcel`](parcel)). Since nothing of the session is pending,
-//! nothing can be lost, doubled or answered twice: the other process resumes the session in the
-//! log with a higher epoch, and numbers its mutations from where this one stopped.
+//! A connection is handed off between two requests. Its task stops reading and sends the replies to
+//! all in-flight requests. The task then offers the client's socket with a [snapshot] of the
+//! session. No request is pending, so none can be lost, repeated or answered twice. The new process
+//! resumes the session with a higher epoch and continues its sequence numbers.
 //!
 //! ```text
-//!            turn                 all answered and sent          taken
-//!  Staying ─────▶ Due (reads no  ───────────────────────▶ Offer ──────▶ gone; the socket is closed
-//!     ▲           more requests)                            │            here without a goodbye
+//!           permit                 all answered and sent          taken
+//!  Idle ────────▶ Due (reads no  ───────────────────────▶ Offer ──────▶ gone; the socket is closed
+//!     ▲           more requests)                            │            here without a shutdown
 //!     │                 │ not within QUIESCE_MAX            │ kept
-//!     └── Resting ◀─────┘ ◀─────────────────────────────────┘
+//!     └── Backoff ◀─────┘ ◀─────────────────────────────────┘
 //! ```
 //!
-//! A session whose shard has no majority cannot come to that point: it goes on here, and is tried
-//! again until this process ends it. So does one whose client leaves its replies unread. (One that
-//! is not attached and has requests pending does not even wait for the end of its turn: sessions of
-//! other shards need it.)
+//! A connection cannot quiesce if its shard has no majority, or if its client leaves replies
+//! unread. Such a connection stays and retries until this process ends it. A connection with
+//! pending requests and no leader releases its permit early, for connections of other shards.
 //!
-//! A client whose bytes are moved ([`splice`](super::splice)) needs no such point. The bytes that
-//! are in this process at that moment go along with both sockets ([`SplicedParcel`](spliced)); all
-//! others are in the kernel, and stay there.
+//! A [spliced](super::splice) connection need not quiesce. Both sockets are sent with the bytes
+//! that this process has buffered. All other bytes stay in the kernel.
 //!
-//! **Safety.** At any time one process owns the client. It changes with the answer to the offer:
-//! this process neither reads nor writes the socket from the offer on; the other does neither
-//! before it has said that it takes it. Whoever carries offers (not this module) answers "kept"
-//! only if it is certain that the other has not taken it and never will; as long as that is open,
-//! the session waits. An offer that is dropped unanswered ends the session here without a word to
-//! the client, which may be the other's by then.
+//! # Ownership
 //!
-//! - [`departure`]: the session's side. [`adopt`]: the other process.
-//! - [`parcel`]: what is told of a session. [`spliced`]: of a client whose bytes are moved.
-//! - This file: [`Handover`], which begins it.
+//! One process owns a client at any time, and ownership passes with the reply to the offer. The old
+//! process does not use the socket after making the offer. The new process does not use it before
+//! accepting. The caller that transports offers may reply "kept" only if the new process certainly
+//! has not taken the client and never will. Until then, the connection waits. If an offer is
+//! dropped, the connection ends here silently, because the new process may own the client.
+//!
+//! - [`Handover`]: starts and stops the hand-off of all connections.
+//! - [`hand_off`]: the old process's side. [`takeover`]: the new process's side.
+//! - [`snapshot`], [`spliced`]: the state sent for a session and for a spliced connection.
 
 mod adopt;
-pub(super) mod departure;
-mod parcel;
+#[path = "handover/departure.rs"]
+pub(super) mod hand_off;
+#[path = "handover/parcel.rs"]
+mod snapshot;
 pub(super) mod spliced;
 
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
@@ -48,110 +48,107 @@ use parking_lot::Mutex;
 use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
 
-pub use adopt::{Adopted, Adopter, NotAdopted};
-pub use parcel::{MalformedSnapshot, PARCEL_BYTES_MAX};
-pub(super) use parcel::{Parcel, UNREAD_BYTES_MAX};
+pub use adopt::{Adopter, OfferError, PreparedConnection};
+pub use snapshot::{MalformedSnapshot, PARCEL_BYTES_MAX};
+pub(super) use snapshot::{SessionSnapshot, UNREAD_BYTES_MAX};
 pub use spliced::SPLICED_BYTES_MAX;
 
-/// Sessions that stop reading at the same time in order to be handed over. One costs its client a
-/// pause of some milliseconds, most of it for the resume in the log; were all to stop at once, the
-/// last of thousands would wait for all others.
-const DEPARTURES_AT_ONCE: usize = 32;
+/// Maximum number of connections that quiesce at the same time. A hand-off pauses a client for a
+/// few milliseconds, mostly to resume the session. Without a limit, the last of thousands of
+/// clients would pause until all others are done.
+const CONCURRENT_HAND_OFFS_MAX: usize = 32;
 
-/// Hands the sessions of a process over. Clones are the same handover.
+/// Controls the hand-off of all connections of a process. Clones share the state.
 #[derive(Debug, Clone)]
 pub struct Handover {
     round: Arc<Mutex<Round>>,
-    turns: Arc<Semaphore>,
+    permits: Arc<Semaphore>,
     stop: CancellationToken,
 }
 
-/// From one successor to the next.
+/// The state of the hand-off to one successor.
 #[derive(Debug)]
 struct Round {
-    /// Cancelled when the next successor comes, and with the process's shutdown: one thing to watch
-    /// for sessions.
-    stir: CancellationToken,
-    /// Whom sessions are offered to, if there is somebody.
+    /// Cancelled when a successor appears or the process shuts down, so that connections watch only
+    /// one token.
+    wakeup: CancellationToken,
+    /// The channel to the successor, if there is one.
     offers: Option<mpsc::Sender<Offer>>,
 }
 
-/// How the client of an offer is served, and so what the other process is told of it.
+/// How an offered client is served, which determines the snapshot format.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum OfferKind {
-    /// Its requests are carried. There is one socket: the client's.
+    /// The front end decodes the requests. The offer holds the client's socket.
     Session,
-    /// Its bytes are moved. There are two sockets: the client's and the replica's.
+    /// The front end forwards bytes. The offer holds the client's and the replica's socket.
     Spliced,
 }
 
-/// A client that asks to be taken over.
+/// A connection that is ready to be taken over.
 #[derive(Debug)]
 pub struct Offer {
     kind: OfferKind,
-    parcel: Bytes,
+    snapshot: Bytes,
     sockets: Vec<OwnedFd>,
-    answer: oneshot::Sender<Answer>,
+    answer: oneshot::Sender<OfferReply>,
 }
 
-/// What became of an offer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Answer {
-    /// The session is the other process's.
+enum OfferReply {
+    /// The other process now owns the connection.
     Taken,
-    /// The session stays here.
+    /// The connection stays in this process.
     Kept,
 }
 
 impl Handover {
-    /// Not begun.
     pub(super) fn new(shutdown: &Shutdown) -> Self {
         let stop = shutdown.token();
-        let round = Round { stir: stop.child_token(), offers: None };
-        let turns = Arc::new(Semaphore::new(DEPARTURES_AT_ONCE));
-        Self { round: Arc::new(Mutex::new(round)), turns, stop }
+        let round = Round { wakeup: stop.child_token(), offers: None };
+        let permits = Arc::new(Semaphore::new(CONCURRENT_HAND_OFFS_MAX));
+        Self { round: Arc::new(Mutex::new(round)), permits, stop }
     }
 
-    /// Begins: from now on each session, also of clients that have yet to attach, offers itself as
-    /// soon as it can, until [`end`](Self::end). Every offer is to be answered.
+    /// Starts the hand-off. Until [`end`](Self::end), every current and future connection offers
+    /// itself as soon as it can. The caller must answer every offer.
     #[must_use]
     pub fn begin(&self) -> mpsc::Receiver<Offer> {
         let (sender, offers) = mpsc::channel(1);
         let mut round = self.round.lock();
         round.offers = Some(sender);
-        round.stir.cancel();
+        round.wakeup.cancel();
         offers
     }
 
-    /// There is nobody to hand sessions over to: they stay, and are served as ever. It may begin
-    /// again.
+    /// Stops the hand-off, so that the remaining connections stay. A hand-off may begin again
+    /// later.
     pub fn end(&self) {
-        *self.round.lock() = Round { stir: self.stop.child_token(), offers: None };
+        *self.round.lock() = Round { wakeup: self.stop.child_token(), offers: None };
     }
 
-    /// Cancelled when there is something to do for a session. Each session has a token of its own:
-    /// clones of one share a lock, which every session would take each time that it is polled.
-    fn stir(&self) -> CancellationToken {
-        self.round.lock().stir.child_token()
+    /// Returns a token that is cancelled on hand-off or shutdown. Each connection gets a child
+    /// token, because clones share a lock that every poll would take.
+    fn wakeup(&self) -> CancellationToken {
+        self.round.lock().wakeup.child_token()
     }
 
-    /// Whom to offer a session to.
+    /// The channel to the successor, if there is one.
     fn offers(&self) -> Option<mpsc::Sender<Offer>> {
         self.round.lock().offers.clone()
     }
 }
 
 impl Offer {
-    /// How the client is served.
     #[must_use]
     pub const fn kind(&self) -> OfferKind {
         self.kind
     }
 
-    /// What the other process has to be told.
+    /// The encoded state for the other process.
     #[must_use]
     pub fn parcel(&self) -> &[u8] {
-        &self.parcel
+        &self.snapshot
     }
 
     /// The sockets, the client's first.
@@ -160,13 +157,13 @@ impl Offer {
         self.sockets.iter().map(OwnedFd::as_fd).collect()
     }
 
-    /// The other process has taken it.
+    /// Reports that the other process has taken the connection.
     pub fn taken(self) {
-        let _ = self.answer.send(Answer::Taken);
+        let _ = self.answer.send(OfferReply::Taken);
     }
 
-    /// The other process has not taken it and never will.
+    /// Reports that the other process has not taken the connection and never will.
     pub fn kept(self) {
-        let _ = self.answer.send(Answer::Kept);
+        let _ = self.answer.send(OfferReply::Kept);
     }
 }

@@ -1,4 +1,4 @@
-//! The requests a session has under way, by token.
+//! A connection's in-flight requests, indexed by token.
 
 use std::collections::BTreeSet;
 use std::time::Instant;
@@ -11,29 +11,28 @@ use crate::limits::{MUTATIONS_IN_FLIGHT_MAX, REQUESTS_IN_FLIGHT_MAX};
 
 /// One request that was accepted and not yet answered.
 #[derive(Debug)]
-pub(crate) struct Pending {
+pub(crate) struct PendingRequest {
     pub(crate) to: ReplyTo,
     pub(crate) kind: CommandKind,
     /// Bytes the request covers.
     pub(crate) len: u64,
     /// Mutations (or other pieces of work) still to finish. The reply goes out at 0.
     pub(crate) parts: usize,
-    /// Sequence number of its first mutation.
+    /// Sequence number of the request's first mutation.
     pub(crate) first_seq: Option<u64>,
-    /// First error of its parts.
+    /// The first error of any part.
     pub(crate) error: Option<NbdError>,
-    /// Its share of the byte budget, held until it is answered.
+    /// The request's share of the byte budget, held until the reply.
     pub(crate) permit: Option<BytePermit>,
-    /// Bytes of its reply that are being made elsewhere. Of a read that is answered in pieces:
-    /// those that are not queued yet.
+    /// Expected reply bytes that are not queued for sending yet.
     pub(crate) reply_bytes: usize,
     pub(crate) since: Instant,
-    /// Its root, if it is traced: ends when it is answered.
+    /// The root span of a traced request, which ends with the reply.
     pub(crate) trace: Option<Span>,
 }
 
-impl Pending {
-    /// A request of one part, begun now.
+impl PendingRequest {
+    /// A single-part request that starts now.
     pub(crate) fn new(to: ReplyTo, kind: CommandKind, len: u64) -> Self {
         Self {
             to,
@@ -50,15 +49,14 @@ impl Pending {
     }
 }
 
-/// A session's table of requests under way; bounded by [`REQUESTS_IN_FLIGHT_MAX`] and
+/// A connection's in-flight requests, bounded by [`REQUESTS_IN_FLIGHT_MAX`] and
 /// [`MUTATIONS_IN_FLIGHT_MAX`].
 #[derive(Debug, Default)]
 pub(crate) struct InFlight {
-    slots: Vec<Option<Pending>>,
+    slots: Vec<Option<PendingRequest>>,
     free: Vec<usize>,
-    /// First sequence numbers of the mutations under way. The distance from the smallest to the
-    /// next one to be given stays within the session's result window, so that the state machine
-    /// always knows a new mutation from a repeated one.
+    /// The first sequence number of each mutating request. New numbers must stay within one result
+    /// window of the smallest, so that the state machine can always detect duplicates.
     seqs: BTreeSet<u64>,
 }
 
@@ -71,13 +69,13 @@ impl InFlight {
         self.slots.len() - self.free.len()
     }
 
-    /// The roots of those that are traced.
+    /// The root spans of the traced requests.
     pub(crate) fn traces(&mut self) -> impl Iterator<Item = &mut Span> {
         self.slots.iter_mut().flatten().filter_map(|pending| pending.trace.as_mut())
     }
 
-    /// Whether a request of `mutations` mutations, the first numbered `next_seq`, may be taken in.
-    pub(crate) fn has_room(&self, next_seq: u64, mutations: usize) -> bool {
+    /// Whether a request with `mutations` mutations, numbered from `next_seq`, fits the limits.
+    pub(crate) fn has_capacity(&self, next_seq: u64, mutations: usize) -> bool {
         if self.len() >= REQUESTS_IN_FLIGHT_MAX {
             return false;
         }
@@ -86,7 +84,7 @@ impl InFlight {
         span <= MUTATIONS_IN_FLIGHT_MAX as u64
     }
 
-    pub(crate) fn insert(&mut self, pending: Pending) -> usize {
+    pub(crate) fn insert(&mut self, pending: PendingRequest) -> usize {
         if let Some(seq) = pending.first_seq {
             self.seqs.insert(seq);
         }
@@ -98,31 +96,35 @@ impl InFlight {
         self.slots.len() - 1
     }
 
-    /// Counts so many bytes of a request's reply as queued. Gives the address for them and their
-    /// part of the request's share of the byte budget.
+    /// Records that `bytes` of a reply are queued. Returns the reply address and the part of the
+    /// request's permit that covers these bytes.
     pub(crate) fn reply_queued(
         &mut self,
         token: usize,
         bytes: usize,
     ) -> (ReplyTo, Option<BytePermit>) {
         let Some(pending) = &mut self.slots[token] else {
-            panic!("request {token} is not under way");
+            panic!("request {token} is not in flight");
         };
         pending.reply_bytes -= bytes;
         let share = pending.permit.as_mut().map(|permit| permit.split(bytes as u64));
         (pending.to, share)
     }
 
-    /// The error of a mutation past the end of the volume. Only requests that write can lack room.
+    /// The error for a mutation past the end of the volume. Only writes can get `ENOSPC`.
     pub(crate) fn past_end_error(&self, token: usize) -> NbdError {
         match &self.slots[token] {
-            Some(Pending { kind: CommandKind::Trim, .. }) => NbdError::Inval,
+            Some(PendingRequest { kind: CommandKind::Trim, .. }) => NbdError::Inval,
             _ => NbdError::NoSpc,
         }
     }
 
-    /// Counts one part as finished. Gives the request back when that was its last.
-    pub(crate) fn finish_part(&mut self, token: usize, error: Option<NbdError>) -> Option<Pending> {
+    /// Finishes one part. Removes and returns the request after its last part.
+    pub(crate) fn finish_part(
+        &mut self,
+        token: usize,
+        error: Option<NbdError>,
+    ) -> Option<PendingRequest> {
         let Some(pending) = &mut self.slots[token] else {
             panic!("request {token} was finished twice");
         };
@@ -144,9 +146,9 @@ impl InFlight {
 mod tests {
     use super::*;
 
-    fn pending(parts: usize, first_seq: Option<u64>) -> Pending {
+    fn pending(parts: usize, first_seq: Option<u64>) -> PendingRequest {
         let to = ReplyTo { cookie: 0, offset: 0 };
-        Pending { parts, first_seq, ..Pending::new(to, CommandKind::Write, 0) }
+        PendingRequest { parts, first_seq, ..PendingRequest::new(to, CommandKind::Write, 0) }
     }
 
     #[test]
@@ -160,31 +162,30 @@ mod tests {
         assert!(table.is_empty());
     }
 
-    /// A mutation that waits (for room on the disk, say) must not fall out of the window in which
-    /// the state machine can tell it from a repeated one: it would be answered without taking
-    /// effect.
+    /// A mutation that waits, for example for disk space, must stay within the result window.
+    /// Otherwise it would count as a duplicate and be answered without taking effect.
     #[test]
     fn a_waiting_mutation_holds_back_those_a_window_later() {
         let mut table = InFlight::default();
         let oldest = table.insert(pending(1, Some(1)));
         let window = MUTATIONS_IN_FLIGHT_MAX as u64;
         for seq in 2..=window {
-            assert!(table.has_room(seq, 1));
+            assert!(table.has_capacity(seq, 1));
             let token = table.insert(pending(1, Some(seq)));
             table.finish_part(token, None).unwrap();
         }
-        assert!(!table.has_room(window + 1, 1));
+        assert!(!table.has_capacity(window + 1, 1));
         table.finish_part(oldest, None).unwrap();
-        assert!(table.has_room(window + 1, 1));
+        assert!(table.has_capacity(window + 1, 1));
     }
 
     #[test]
     fn requests_are_bounded() {
         let mut table = InFlight::default();
         for _ in 0..REQUESTS_IN_FLIGHT_MAX {
-            assert!(table.has_room(1, 0));
+            assert!(table.has_capacity(1, 0));
             table.insert(pending(1, None));
         }
-        assert!(!table.has_room(1, 0));
+        assert!(!table.has_capacity(1, 0));
     }
 }

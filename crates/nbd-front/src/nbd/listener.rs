@@ -11,10 +11,10 @@ use tokio::net::{TcpListener, TcpStream};
 use tracing::{Instrument, Span, debug, info, info_span, warn};
 
 use super::Front;
-use super::attach::{self, Origin};
-use super::connections::{Connections, Place};
+use super::attach::{self, ConnectionOrigin};
+use super::connections::{ConnectionPermit, Connections};
 
-/// Wait before accepting again after the system refused (out of file descriptors, say).
+/// Delay after a failed accept, for example when file descriptors run out.
 const ACCEPT_RETRY: Duration = Duration::from_millis(100);
 
 /// Accepts connections until the process shuts down.
@@ -26,14 +26,14 @@ pub struct Listener {
 }
 
 impl Listener {
-    /// Serves at most `connections_max` connections at a time, which come over `socket`.
+    /// Accepts at most `connections_max` concurrent connections on `socket`.
     #[must_use]
     pub fn new(socket: TcpListener, front: Arc<Front>, connections_max: usize) -> Self {
         let connections_max = u32::try_from(connections_max).unwrap_or(u32::MAX);
         Self::beside(Connections::new(connections_max), socket, front)
     }
 
-    /// Serves connections over `socket` beside these, and within their bound.
+    /// Accepts connections on `socket` and counts them against an existing limit.
     #[must_use]
     pub const fn beside(connections: Connections, socket: TcpListener, front: Arc<Front>) -> Self {
         Self { socket, front, connections }
@@ -45,7 +45,7 @@ impl Listener {
         self.run_until(shutdown).await;
     }
 
-    /// Runs until `stop`; the connections accepted by then go on.
+    /// Accepts until `stop` completes. Accepted connections keep running.
     pub async fn run_until(self, stop: impl Future<Output = ()>) {
         tokio::pin!(stop);
         loop {
@@ -64,8 +64,8 @@ impl Listener {
     }
 
     fn spawn(&self, stream: TcpStream, peer: SocketAddr) {
-        let Some(place) = self.connections.enter() else {
-            // Closing before the greeting is how NBD says no at this point.
+        let Some(permit) = self.connections.try_acquire() else {
+            // NBD has no error message at this stage, so close before the greeting.
             info!(%peer, limit = self.connections.max(), "too many connections: closed a new one");
             self.front.metrics.connections_refused.increment(1);
             return;
@@ -75,17 +75,17 @@ impl Listener {
             return;
         }
         let front = Arc::clone(&self.front);
-        let origin = Origin { number: place.number, peer };
+        let origin = ConnectionOrigin { number: permit.number, peer };
         let span = info_span!("connection", id = origin.number, %peer);
         let serve = async move { attach::serve(stream, origin, &front).await };
-        spawn_connection(&self.front, place, span, serve);
+        spawn_connection(&self.front, permit, span, serve);
     }
 }
 
 /// Runs a connection to its end, as a task that the shutdown waits for.
 pub(super) fn spawn_connection(
     front: &Arc<Front>,
-    place: Place,
+    permit: ConnectionPermit,
     span: Span,
     connection: impl Future<Output = ()> + Send + 'static,
 ) {
@@ -94,7 +94,7 @@ pub(super) fn spawn_connection(
         counted.metrics.connections.increment(1.0);
         connection.await;
         counted.metrics.connections.decrement(1.0);
-        drop(place);
+        drop(permit);
     };
     front.shutdown.spawn(task.instrument(span));
 }

@@ -1,4 +1,4 @@
-//! Bytes on their way to one client, or over a relay.
+//! The send queue of a client connection or a relay.
 
 use std::collections::VecDeque;
 use std::io::{self, IoSlice};
@@ -14,7 +14,7 @@ const SLICES_MAX: usize = 64;
 /// Spare capacity kept in the buffer for small replies.
 const BUFFER_BYTES: usize = 64 << 10;
 
-/// Bytes to send, in order: small replies gather in one buffer, large read data is queued as it is.
+/// An ordered send queue. Small replies are batched in one buffer; large data is not copied.
 #[derive(Debug, Default)]
 pub struct Output {
     queue: VecDeque<Bytes>,
@@ -22,14 +22,14 @@ pub struct Output {
     buffer: BytesMut,
     /// Bytes sent so far, over the life of the connection.
     sent: u64,
-    /// Shares of the byte budget, each with the value of `sent` at which it is given back.
+    /// Budget permits, each with the value of `sent` at which it is released.
     permits: VecDeque<(u64, BytePermit)>,
-    /// Bytes of the next reply that have left ahead of it.
+    /// Leading bytes of the next reply that were sent early as probes.
     ahead: usize,
 }
 
 impl Output {
-    /// Where replies are encoded.
+    /// The buffer into which replies are encoded.
     pub fn buffer(&mut self) -> &mut BytesMut {
         if self.buffer.capacity() - self.buffer.len() < 512 {
             self.buffer.reserve(BUFFER_BYTES);
@@ -37,19 +37,19 @@ impl Output {
         &mut self.buffer
     }
 
-    /// Queues bytes behind all that was encoded so far, without copying them.
+    /// Appends `bytes` to the queue without copying.
     pub fn push(&mut self, bytes: Bytes) {
         self.seal();
         self.queued_bytes += bytes.len();
         self.queue.push_back(bytes);
     }
 
-    /// Keeps a share of the byte budget until all that is queued by now is sent.
+    /// Holds `permit` until everything queued so far is sent.
     pub fn hold(&mut self, permit: BytePermit) {
         self.permits.push_back((self.sent + self.len() as u64, permit));
     }
 
-    /// Whether others wait for what is held here.
+    /// Whether other requests wait for memory that this queue holds.
     pub fn is_wanted(&self) -> bool {
         self.permits.iter().any(|(_, permit)| permit.is_wanted())
     }
@@ -65,19 +65,18 @@ impl Output {
         self.queued_bytes + self.buffer.len()
     }
 
-    /// Whether all has been sent.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
 
-    /// Sends the next byte of `start`, with which the next reply will begin, ahead of that reply.
-    /// `false`: all of them have left, or the socket takes nothing now.
+    /// Sends one byte of the next reply early, as a probe. The reply must begin with `start`.
+    /// Returns `false` if all four bytes are used up or the socket would block.
     ///
     /// # Panics
-    /// If something waits to be sent.
+    /// If the queue is not empty.
     pub(crate) fn send_ahead(&mut self, start: [u8; 4], stream: &TcpStream) -> io::Result<bool> {
-        assert!(self.is_empty(), "what waits comes first");
+        assert!(self.is_empty(), "a probe must not overtake queued output");
         let Some(next) = start.get(self.ahead..=self.ahead) else { return Ok(false) };
         match stream.try_write(next) {
             Ok(sent) => self.ahead += sent,
@@ -87,7 +86,7 @@ impl Output {
         Ok(true)
     }
 
-    /// Bytes of the next reply that have left ahead of it.
+    /// Leading bytes of the next reply that were sent early as probes.
     pub(crate) const fn ahead(&self) -> usize {
         self.ahead
     }
@@ -99,7 +98,7 @@ impl Output {
         }
     }
 
-    /// Sends as much as the socket takes now.
+    /// Sends as much as possible without blocking.
     pub fn try_send(&mut self, stream: &TcpStream) -> io::Result<()> {
         self.seal();
         if !self.queue.is_empty() {

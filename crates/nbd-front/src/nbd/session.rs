@@ -1,12 +1,11 @@
 //! The transmission phase of one connection: requests in, proposals and reads out, replies back as
 //! they complete.
 //!
-//! One task does it all, so that a request costs no hand-off between tasks beyond the one to the
-//! group, if its leader is here. What is pending is kept by the [`SessionClient`], which goes after
-//! the leader when that moves:
+//! One task owns the whole connection. With a local leader, the only task switch of a request is to
+//! the group task. The [`SessionClient`] keeps pending requests and follows leader changes:
 //!
 //! ```text
-//!            ┌──────────────────── session task ───────────────────┐
+//!            ┌────────────────── connection task ──────────────────┐
 //!  socket ──▶│ input ─▶ decode ─▶ payload ─▶ SessionClient ────────│──▶ group task, or leader
 //!            │            │                                        │       │
 //!            │            └─▶ read (page cache) ─▶ output ─────────│──▶ socket
@@ -16,13 +15,17 @@
 //!                              └──────────────────────────┘
 //! ```
 //!
-//! A session that another process takes over ([`super::handover`]) leaves between two requests.
+//! A [hand-off](super::handover) to another process happens between two requests.
 //!
-//! The task stops reading its socket while it has [`REQUESTS_IN_FLIGHT_MAX`] requests under way,
-//! while the byte budget of its shard is used up, or while its client leaves replies unread;
-//! nothing else waits for that. It ends when the client leaves ([`presence`]), breaks the protocol
-//! or is in the way of others, when the client's machine does not answer ([`PeerWatch`]), or when
-//! the process shuts down; then requests that have begun are answered first.
+//! The task stops reading at [`REQUESTS_IN_FLIGHT_MAX`] in-flight requests, when its shard's byte
+//! budget is exhausted, or when the client leaves replies unread. All its other work continues.
+//!
+//! The connection ends when:
+//!
+//! - the client leaves ([`presence`]) or violates the protocol,
+//! - the client blocks others ([`slow_client`]),
+//! - the client's machine stops responding ([`PeerWatch`]), or
+//! - the process shuts down, in which case started requests are answered first.
 //!
 //! [`REQUESTS_IN_FLIGHT_MAX`]: crate::limits::REQUESTS_IN_FLIGHT_MAX
 
@@ -60,34 +63,34 @@ use tracing::{debug, error, info};
 
 use self::errors::{failure_error, message, outcome_error};
 use self::presence::Presence;
-use self::size::PresentSize;
+use self::size::SizeLookup;
 use self::write::{DIRECT_READ_BYTES_MIN, PayloadStage};
 use super::Front;
-use super::handover::departure::{Departed, Departure};
-use super::handover::{Parcel, UNREAD_BYTES_MAX};
-use super::in_flight::{InFlight, Pending};
+use super::handover::hand_off::{HandOff, HandOffResult};
+use super::handover::{SessionSnapshot, UNREAD_BYTES_MAX};
+use super::in_flight::{InFlight, PendingRequest};
 use super::output::Output;
 use super::trace;
 use crate::budget::{ByteBudget, BytePermit};
 use crate::limits::{
-    INPUT_READ_BYTES, LINGER, OUTPUT_BYTES_MAX, OUTPUT_PROGRESS_BYTES, SHORT_RATE_MIN, STALL_POLL,
-    TRACED_MAX, is_slow,
+    INPUT_READ_BYTES, LINGER, OUTPUT_BYTES_MAX, OUTPUT_PROGRESS_BYTES, SLOW_CLIENT_RATE_MIN,
+    STALL_POLL, TRACED_MAX, is_slow,
 };
 use crate::route::GroupStopped;
-use crate::sessions::{BackendAt, Meter};
-use crate::shard_client::{Event, ReadBuffer, SessionClient, SessionEnd as ClientEnd, Signal};
+use crate::sessions::{BackendAddress, Meter};
+use crate::shard_client::{Event, ReadBuffer, SessionClient, SessionEnd, Signal};
 
 /// Bytes that one extent of a block status takes, in memory and in the widest reply.
 const STATUS_EXTENT_BYTES: u64 = 40;
 
-/// Requests decoded before completions and output get their turn again.
-const TURN_REQUESTS_MAX: usize = 64;
+/// Maximum requests decoded in a row before completions and output are handled again.
+const BATCH_REQUESTS_MAX: usize = 64;
 
 /// A connection whose handshake is done.
 #[derive(Debug)]
 pub(super) struct Attached {
     pub(super) stream: TcpStream,
-    /// Bytes already received behind the handshake.
+    /// Bytes already received after the handshake.
     pub(super) input: BytesMut,
     pub(super) negotiated: Negotiated,
     pub(super) client: SessionClient,
@@ -95,82 +98,84 @@ pub(super) struct Attached {
     pub(super) front: Arc<Front>,
 }
 
-/// Serves the session until it ends, and gives it back to be closed; unless another process has
-/// taken it over.
+/// Serves the connection until it ends. Returns the session for the caller to close, or `None`
+/// after a hand-off.
 pub(super) async fn run(attached: Attached) -> Option<SessionClient> {
     let size = attached.negotiated.export.size;
     info!(size, volume = attached.client.volume().0, "attached");
-    let mut session = Session::new(attached);
-    match session.run().await {
-        Ok(End::Closed) => info!("detached"),
-        Ok(End::HandedOver) => {
+    let mut connection = Connection::new(attached);
+    match connection.run().await {
+        Ok(ConnectionEnd::Closed) => info!("detached"),
+        Ok(ConnectionEnd::HandedOver) => {
             info!("handed over to another process");
             return None;
         }
-        // Of what the client has in flight the outcome is unknown: somebody should know why.
-        Err(SessionEnd::Client(end @ ClientEnd::Ended(_))) if !session.in_flight.is_empty() => {
-            error!(reason = %end, in_flight = session.in_flight.len(), "connection ended");
+        // The client's in-flight requests have an unknown outcome, so log the reason as an error.
+        Err(ConnectionError::Client(end @ SessionEnd::Ended(_)))
+            if !connection.in_flight.is_empty() =>
+        {
+            error!(reason = %end, in_flight = connection.in_flight.len(), "connection ended");
         }
         Err(end) => info!(reason = %end, "connection ended"),
     }
     // The client must see the end even if a frozen process has a copy of the socket.
-    let _ = SockRef::from(&session.stream).shutdown(Shutdown::Both);
-    Some(session.client)
+    let _ = SockRef::from(&connection.stream).shutdown(Shutdown::Both);
+    Some(connection.client)
 }
 
-/// How a connection ended in good order.
+/// How a connection ended without an error.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum End {
+enum ConnectionEnd {
     /// The client left, or the process stops.
     Closed,
-    /// The client is another process's.
+    /// Another process now owns the client.
     HandedOver,
 }
 
-/// Why a connection ended otherwise than by the client's leave.
+/// Why a connection ended abnormally.
 #[derive(Debug, thiserror::Error)]
-enum SessionEnd {
+enum ConnectionError {
     #[error("{0}")]
     Protocol(#[from] TransmissionError),
     #[error("{0}")]
     Io(#[from] io::Error),
     #[error("the client left in the middle of a request")]
-    CutOff,
-    #[error("the client left without its answers")]
+    Truncated,
+    #[error("the client left before receiving its replies")]
     Left,
     #[error("the client's machine has not answered for {SILENCE_MAX:?}")]
     MachineGone,
     #[error(
-        "the client is slower than {SHORT_RATE_MIN} bytes a second while others wait for memory"
+        "the client is slower than {SLOW_CLIENT_RATE_MIN} bytes a second while others wait for memory"
     )]
-    InTheWay,
+    TooSlow,
     #[error("{0}")]
-    Client(#[from] ClientEnd),
+    Client(#[from] SessionEnd),
 }
 
-impl From<GroupStopped> for SessionEnd {
+impl From<GroupStopped> for ConnectionError {
     fn from(stopped: GroupStopped) -> Self {
         Self::Client(stopped.into())
     }
 }
 
-/// What the next input bytes are for.
+/// The state of the connection's input side.
 enum Stage {
-    /// A request header.
+    /// Expecting a request header.
     Header,
     /// The next request ends after the last known end of the volume, which may have grown.
-    Size(PresentSize),
+    Size(SizeLookup),
     /// A request that waits for its share of the byte budget.
     Budget { request: Request, permit: Pin<Box<dyn Future<Output = BytePermit> + Send>> },
-    /// A request that waits for others to finish.
-    Room { request: Request },
-    /// The payload of a write.
+    /// A request that waits because too many others are in flight.
+    Capacity { request: Request },
+    /// Receiving the payload of a write.
     Payload(PayloadStage),
     /// Nothing more is read: the client has left or the process shuts down.
     Closing,
 }
 
-struct Session {
+struct Connection {
     stream: TcpStream,
     peer_watch: PeerWatch,
     input: BytesMut,
@@ -180,24 +185,24 @@ struct Session {
     negotiated: Negotiated,
     client: SessionClient,
     meter: Meter,
-    /// What requests of the volume's shard may hold in memory.
+    /// The memory budget of the volume's shard.
     budget: ByteBudget,
-    /// Bytes received so far, behind the handshake.
+    /// Bytes received since the handshake.
     received: u64,
-    /// As of when the meter knows whom the session is attached to.
-    standing_told: u64,
+    /// The attachment's change count when the meter was last updated.
+    metered_changes: u64,
     front: Arc<Front>,
-    departure: Departure,
+    hand_off: HandOff,
     stage: Stage,
     in_flight: InFlight,
     output: Output,
     presence: Presence,
-    /// Bytes of replies that are being made on the blocking pool.
+    /// Expected reply bytes of in-flight queries.
     reading_bytes: usize,
     /// While replies wait for the client: since when it has not taken [`OUTPUT_PROGRESS_BYTES`] of
     /// them, and how much it had taken by then.
     output_since: Option<(Instant, u64)>,
-    /// Where small reads are put together.
+    /// Reusable buffer for small reads.
     scratch: ReadBuffer,
     sampler: Sampler,
     /// The root of the request that was decoded and is not begun yet, if it is traced.
@@ -206,10 +211,10 @@ struct Session {
     standing_traced: u64,
 }
 
-impl Session {
+impl Connection {
     fn new(attached: Attached) -> Self {
         let Attached { stream, input, negotiated, client, meter, front } = attached;
-        let budget = front.budgets.get(&client.shard().id()).expect("a shard that is served here");
+        let budget = front.budgets.get(&client.shard().id()).expect("every shard has a budget");
         let budget = budget.clone();
         Self {
             peer_watch: PeerWatch::new(&stream),
@@ -220,14 +225,14 @@ impl Session {
             encoder: ReplyEncoder::new(&negotiated),
             context: negotiated.allocation_context,
             presence: Presence::new(negotiated.replies),
-            standing_told: client.standing().changes(),
-            standing_traced: client.standing().changes(),
+            metered_changes: client.status().changes(),
+            standing_traced: client.status().changes(),
             sampler: front.tracer.sampler(),
             tracing: None,
             negotiated,
             client,
             meter,
-            departure: Departure::new(&front),
+            hand_off: HandOff::new(&front),
             budget,
             front,
             stage: Stage::Header,
@@ -239,59 +244,62 @@ impl Session {
         }
     }
 
-    async fn run(&mut self) -> Result<End, SessionEnd> {
+    async fn run(&mut self) -> Result<ConnectionEnd, ConnectionError> {
         let shutdown = self.front.shutdown.token();
         let served = self.serve(&shutdown).await;
-        self.tell_meter();
+        self.update_meter();
         if let Err(end) = &served {
             self.in_flight.traces().for_each(|span| span.error(end.to_string()));
         }
         let end = served?;
-        if end == End::Closed {
-            // A client that is gone already has nothing to wait for.
+        if end == ConnectionEnd::Closed {
+            // Lingering fails if the client is already gone, which is harmless.
             let _ = self.linger().await;
         }
         Ok(end)
     }
 
-    async fn serve(&mut self, shutdown: &CancellationToken) -> Result<End, SessionEnd> {
+    async fn serve(
+        &mut self,
+        shutdown: &CancellationToken,
+    ) -> Result<ConnectionEnd, ConnectionError> {
         loop {
             while let Some(signal) = self.client.try_next() {
-                self.take_signal(signal).await?;
-                // A large read goes out while it still comes in.
+                self.handle_signal(signal).await?;
+                // Start sending a large read while its later pieces still arrive.
                 if self.output.len() >= OUTPUT_BYTES_MAX {
                     self.output.try_send(&self.stream)?;
                 }
             }
-            if self.has_unclear_end() {
-                self.make_sure().await?;
+            if self.has_ambiguous_eof() {
+                self.confirm_presence().await?;
             }
-            let mut more = self.take_input().await?;
-            let held_back = !self.output_has_room();
+            let mut more = self.process_input().await?;
+            let held_back = !self.output_has_capacity();
             self.output.try_send(&self.stream)?;
-            // Requests that were held back may be here already: no event would tell.
-            more |= held_back && self.output_has_room();
+            // Held-back requests may already be buffered, and no socket event would announce them.
+            more |= held_back && self.output_has_capacity();
             self.note_output();
             self.check_stall()?;
-            self.tell_meter();
+            self.update_meter();
             if matches!(self.stage, Stage::Closing)
                 && self.in_flight.is_empty()
                 && self.output.is_empty()
             {
-                return Ok(End::Closed);
+                return Ok(ConnectionEnd::Closed);
             }
-            if self.may_depart() {
-                if self.depart().await == Departed::Gone {
-                    return Ok(End::HandedOver);
+            if self.can_hand_off() {
+                if self.offer().await == HandOffResult::Gone {
+                    return Ok(ConnectionEnd::HandedOver);
                 }
-                // What was held back may be here already.
+                // Held-back requests may already be buffered.
                 more = true;
             } else if self.is_stuck() {
-                self.departure.pass();
+                self.hand_off.postpone();
                 more = true;
             }
             if more {
-                // Others on this worker get their turn between two bursts of one client.
+                // Let other tasks on this worker run between two bursts of one client.
                 tokio::task::yield_now().await;
                 continue;
             }
@@ -299,16 +307,16 @@ impl Session {
         }
     }
 
-    /// Waits until there is something to do, and reads what the socket has.
-    async fn wait(&mut self, shutdown: &CancellationToken) -> Result<(), SessionEnd> {
+    /// Waits for the next event and handles it.
+    async fn wait(&mut self, shutdown: &CancellationToken) -> Result<(), ConnectionError> {
         let closing = matches!(self.stage, Stage::Closing);
         let (reads, interest) = (self.reads(), self.interest());
-        let polls = self.may_stall() || self.may_miss_end();
+        let polls = self.may_stall() || self.may_miss_eof();
         self.note_reads();
-        let watched = self.departure.watches_shutdown();
-        let mut found = None;
+        let watched = self.hand_off.watches_shutdown();
+        let mut unblocked = None;
         tokio::select! {
-            signal = self.client.wait() => self.take_signal(signal).await?,
+            signal = self.client.wait() => self.handle_signal(signal).await?,
             ready = self.stream.ready(interest) => {
                 let ready = ready?;
                 self.note_ready(ready)?;
@@ -316,15 +324,15 @@ impl Session {
                     self.receive()?;
                 }
             }
-            turn = turn(&mut self.stage) => found = Some(turn?),
+            ready = stage_ready(&mut self.stage) => unblocked = Some(ready?),
             () = shutdown.cancelled(), if !closing && !watched => self.close(),
-            () = self.departure.news(), if !closing => {}
-            () = tokio::time::sleep(STALL_POLL), if polls => self.look_for_client()?,
-            () = self.peer_watch.until_gone(&self.stream) => return Err(SessionEnd::MachineGone),
+            () = self.hand_off.advance(), if !closing => {}
+            () = tokio::time::sleep(STALL_POLL), if polls => self.probe_client()?,
+            () = self.peer_watch.until_gone(&self.stream) => return Err(ConnectionError::MachineGone),
         }
-        match found {
-            Some(Turn::Size(size)) => self.take_size(size).await?,
-            Some(Turn::Memory(permit)) => {
+        match unblocked {
+            Some(StageReady::Size(size)) => self.resume_with_size(size).await?,
+            Some(StageReady::Memory(permit)) => {
                 let stage = std::mem::replace(&mut self.stage, Stage::Header);
                 if let Stage::Budget { request, .. } = stage {
                     self.begin(request, Some(permit)).await?;
@@ -332,7 +340,7 @@ impl Session {
             }
             None => {}
         }
-        if self.client.standing().changes() != self.standing_traced {
+        if self.client.status().changes() != self.standing_traced {
             self.trace_standing();
         }
         Ok(())
@@ -340,9 +348,9 @@ impl Session {
 
     /// Requests that are traced tell that the session was attached anew, or waits for a leader.
     fn trace_standing(&mut self) {
-        let standing = self.client.standing();
-        self.standing_traced = standing.changes();
-        let node = standing.leader().map(|leader| leader.node.to_string());
+        let status = self.client.status();
+        self.standing_traced = status.changes();
+        let node = status.leader().map(|leader| leader.node.to_string());
         let epoch = i64::from(self.client.epoch().0);
         for span in self.in_flight.traces() {
             match &node {
@@ -358,26 +366,24 @@ impl Session {
         }
     }
 
-    /// Stops reading. A payload that is not complete never takes effect. A request that waits for
-    /// its turn gets no answer: clients that reconnect then repeat the request, and an error would
-    /// reach the file system.
+    /// Stops reading. An incomplete payload never takes effect. A request that has not started gets
+    /// no reply: a reconnecting client repeats it, whereas an error would reach the file system.
     fn close(&mut self) {
         self.stage = Stage::Closing;
-        self.departure.settle();
+        self.hand_off.cancel();
         if let Some(mut span) = self.tracing.take() {
             span.error("the server is shutting down");
         }
     }
 
-    /// Whether the next request is another process's to read.
+    /// Whether the next request is left unread for the process that takes over.
     fn is_held_back(&self) -> bool {
-        self.departure.is_due() && self.decoder.is_between_requests()
+        self.hand_off.is_due() && self.decoder.is_between_requests()
     }
 
-    /// Whether another process may take the session over now: nothing of it is under way. Not while
-    /// a request waits for the volume's size: the other process would not know that the client was
-    /// not read from, and that the request may be old.
-    fn may_depart(&self) -> bool {
+    /// Whether the connection is quiescent and can be handed off. A request that waits for the
+    /// volume's size prevents this: the new process would not know that the request may be stale.
+    fn can_hand_off(&self) -> bool {
         self.is_held_back()
             && matches!(self.stage, Stage::Header)
             && self.in_flight.is_empty()
@@ -385,16 +391,16 @@ impl Session {
             && self.input.len() <= UNREAD_BYTES_MAX
     }
 
-    /// Whether waiting for everything to be answered would take up a turn for nothing.
+    /// Whether quiescing would waste a hand-off permit, because requests wait for a leader.
     fn is_stuck(&self) -> bool {
         let waits = !self.client.is_idle() || matches!(self.stage, Stage::Size(_));
-        self.departure.is_due() && !self.client.is_attached() && waits
+        self.hand_off.is_due() && !self.client.is_attached() && waits
     }
 
-    async fn depart(&mut self) -> Departed {
-        debug_assert!(self.client.is_idle(), "what is under way is in both tables");
-        debug_assert_eq!(self.output.ahead(), 0, "all that was owed has been sent");
-        let parcel = Parcel {
+    async fn offer(&mut self) -> HandOffResult {
+        debug_assert!(self.client.is_idle(), "the session has no pending requests");
+        debug_assert_eq!(self.output.ahead(), 0, "no reply is partly sent");
+        let snapshot = SessionSnapshot {
             id: self.client.id(),
             epoch: self.client.epoch(),
             next_seq: self.client.next_seq(),
@@ -402,7 +408,7 @@ impl Session {
             negotiated: self.negotiated.clone(),
             input: self.input.clone().freeze(),
         };
-        self.departure.offer(&self.stream, &parcel).await
+        self.hand_off.offer(&self.stream, &snapshot).await
     }
 
     /// Lets the last replies arrive: closing a socket that has unread input would discard them.
@@ -419,16 +425,18 @@ impl Session {
         tokio::time::timeout(LINGER, discard).await.unwrap_or(Ok(()))
     }
 
-    fn output_has_room(&self) -> bool {
+    fn output_has_capacity(&self) -> bool {
         self.output.len() + self.reading_bytes < OUTPUT_BYTES_MAX
     }
 
-    /// Whether the client is read from now.
+    /// Whether the connection currently accepts input.
     fn reads(&self) -> bool {
         match &self.stage {
-            Stage::Header => self.output_has_room() && !self.is_held_back(),
+            Stage::Header => self.output_has_capacity() && !self.is_held_back(),
             Stage::Payload(_) => true,
-            Stage::Size(_) | Stage::Budget { .. } | Stage::Room { .. } | Stage::Closing => false,
+            Stage::Size(_) | Stage::Budget { .. } | Stage::Capacity { .. } | Stage::Closing => {
+                false
+            }
         }
     }
 
@@ -442,13 +450,13 @@ impl Session {
         };
     }
 
-    /// Tells the list of sessions and the metrics how things stand.
-    fn tell_meter(&mut self) {
-        self.meter.tell(self.received, self.output.sent(), self.in_flight.len());
-        let standing = self.client.standing();
-        if standing.changes() != self.standing_told {
-            self.standing_told = standing.changes();
-            self.meter.attached(standing.leader().map(BackendAt::from));
+    /// Updates the session list and the metrics.
+    fn update_meter(&mut self) {
+        self.meter.update(self.received, self.output.sent(), self.in_flight.len());
+        let status = self.client.status();
+        if status.changes() != self.metered_changes {
+            self.metered_changes = status.changes();
+            self.meter.attached(status.leader().map(BackendAddress::from));
         }
     }
 
@@ -459,17 +467,17 @@ impl Session {
 
     /// Ends the connection if its client is slow while others wait for the memory that it holds. A
     /// client that is in nobody's way may pause for as long as its machine answers.
-    fn check_stall(&self) -> Result<(), SessionEnd> {
+    fn check_stall(&self) -> Result<(), ConnectionError> {
         if let Some((since, sent)) = self.output_since {
             let moved = self.output.sent() - sent;
             if self.output.is_wanted() && is_slow(moved, since.elapsed()) {
-                return Err(SessionEnd::InTheWay);
+                return Err(ConnectionError::TooSlow);
             }
         }
         if let Stage::Payload(payload) = &self.stage {
             let received = payload.len - self.decoder.payload_remaining();
             if payload.permit.is_wanted() && is_slow(received, payload.since.elapsed()) {
-                return Err(SessionEnd::InTheWay);
+                return Err(ConnectionError::TooSlow);
             }
         }
         Ok(())
@@ -477,12 +485,12 @@ impl Session {
 
     /// Reads from the socket: into the payload's own buffer when a large one is arriving, else into
     /// `input`.
-    fn receive(&mut self) -> Result<(), SessionEnd> {
+    fn receive(&mut self) -> Result<(), ConnectionError> {
         let received = match &mut self.stage {
             Stage::Payload(payload)
-                if self.input.is_empty() && payload.room_len() >= DIRECT_READ_BYTES_MIN =>
+                if self.input.is_empty() && payload.unfilled_len() >= DIRECT_READ_BYTES_MIN =>
             {
-                let received = self.stream.try_read(payload.room());
+                let received = self.stream.try_read(payload.unfilled());
                 if let Ok(count @ 1..) = received {
                     self.decoder.payload_received(count);
                     payload.filled += count;
@@ -496,10 +504,10 @@ impl Session {
         };
         match received {
             Ok(0) if matches!(self.stage, Stage::Payload(_)) || !self.input.is_empty() => {
-                Err(SessionEnd::CutOff)
+                Err(ConnectionError::Truncated)
             }
             Ok(0) => {
-                debug!("the client sends no more");
+                debug!("client closed its sending side");
                 self.presence.ended();
                 self.close();
                 Ok(())
@@ -513,10 +521,9 @@ impl Session {
         }
     }
 
-    /// Decodes and starts requests from what was received. `true` if there may be more to do at
-    /// once.
-    async fn take_input(&mut self) -> Result<bool, SessionEnd> {
-        for _ in 0..TURN_REQUESTS_MAX {
+    /// Decodes and starts buffered requests. Returns `true` if more may be ready.
+    async fn process_input(&mut self) -> Result<bool, ConnectionError> {
+        for _ in 0..BATCH_REQUESTS_MAX {
             match &mut self.stage {
                 Stage::Closing | Stage::Size(_) | Stage::Budget { .. } => return Ok(false),
                 Stage::Payload(_) => {
@@ -524,8 +531,9 @@ impl Session {
                         return Ok(false);
                     }
                 }
-                Stage::Room { .. } => {
-                    let Stage::Room { request } = std::mem::replace(&mut self.stage, Stage::Header)
+                Stage::Capacity { .. } => {
+                    let Stage::Capacity { request } =
+                        std::mem::replace(&mut self.stage, Stage::Header)
                     else {
                         unreachable!("matched above")
                     };
@@ -534,7 +542,7 @@ impl Session {
                     }
                 }
                 Stage::Header => {
-                    if !self.output_has_room() || self.is_held_back() || !self.decode().await? {
+                    if !self.output_has_capacity() || self.is_held_back() || !self.decode().await? {
                         return Ok(false);
                     }
                 }
@@ -543,17 +551,17 @@ impl Session {
         Ok(true)
     }
 
-    /// Decodes one request. `false` when it has to wait, or more input is needed.
-    async fn decode(&mut self) -> Result<bool, SessionEnd> {
+    /// Decodes one request. Returns `false` if the request must wait or more input is needed.
+    async fn decode(&mut self) -> Result<bool, ConnectionError> {
         if self.decoder.is_past_end(&self.input) {
-            self.stage = Stage::Size(self.find_size());
+            self.stage = Stage::Size(self.look_up_size());
             return Ok(false);
         }
-        self.decode_checked().await
+        self.decode_with_known_size().await
     }
 
-    /// The same, without a look-up: the size that the decoder knows decides.
-    async fn decode_checked(&mut self) -> Result<bool, SessionEnd> {
+    /// Decodes one request against the known volume size, without asking the leader.
+    async fn decode_with_known_size(&mut self) -> Result<bool, ConnectionError> {
         match self.decoder.decode(&mut self.input)? {
             Decoded::NeedMore => return Ok(false),
             Decoded::Disconnect => self.close(),
@@ -571,17 +579,17 @@ impl Session {
     }
 
     fn refuse(&mut self, refused: &Refused) {
-        debug!(command = ?refused.command, error = ?refused.error, refused.message, "refused");
+        debug!(command = ?refused.command, error = ?refused.error, refused.message, "request refused");
         self.front.metrics.refused.increment(1);
         let to = refused.reply_to();
         self.encoder.error(self.output.buffer(), &to, refused.error, refused.message);
     }
 
-    /// Starts a request if there is room for it; else it waits. `false` when it waits.
-    async fn admit(&mut self, request: Request) -> Result<bool, SessionEnd> {
+    /// Starts a request if the limits allow. Returns `false` if the request must wait.
+    async fn admit(&mut self, request: Request) -> Result<bool, ConnectionError> {
         let (mutations, bytes) = cost(&request.command);
-        if !self.in_flight.has_room(self.client.next_seq(), mutations) {
-            self.stage = Stage::Room { request };
+        if !self.in_flight.has_capacity(self.client.next_seq(), mutations) {
+            self.stage = Stage::Capacity { request };
             return Ok(false);
         }
         let permit = match bytes {
@@ -600,8 +608,8 @@ impl Session {
         Ok(true)
     }
 
-    /// Memory for a request, if there is some now. What shards have in common is for those that
-    /// have a leader.
+    /// Acquires memory without waiting. Only sessions with a leader may use the budget's common
+    /// half.
     fn try_acquire(&self, bytes: u64) -> Option<BytePermit> {
         if self.client.is_attached() {
             self.budget.try_acquire(bytes)
@@ -610,12 +618,12 @@ impl Session {
         }
     }
 
-    /// Starts a request that has its room and bytes.
+    /// Starts an admitted request.
     async fn begin(
         &mut self,
         request: Request,
         permit: Option<BytePermit>,
-    ) -> Result<(), SessionEnd> {
+    ) -> Result<(), ConnectionError> {
         let to = request.reply_to();
         let since = Instant::now();
         let trace = self.tracing.take();
@@ -637,8 +645,8 @@ impl Session {
             (Command::BlockStatus { offset, len, req_one }, Some(permit)) => {
                 self.begin_status(to, (offset, len), req_one, permit, trace);
             }
-            // Every reply that was sent is durable already, there is no cache to warm, and a
-            // request of no bytes has nothing to do.
+            // Flush, cache and zero-length requests need no work: acknowledged writes are already
+            // durable, and there is no cache to warm.
             (command, _) => self.done(to, command.kind(), 0, since),
         }
         Ok(())
@@ -657,8 +665,8 @@ impl Session {
         self.encoder.error(self.output.buffer(), &to, error, message(error));
     }
 
-    async fn take_signal(&mut self, signal: Signal) -> Result<(), SessionEnd> {
-        self.make_sure_before(&signal).await?;
+    async fn handle_signal(&mut self, signal: Signal) -> Result<(), ConnectionError> {
+        self.confirm_presence_before(&signal).await?;
         if let Some(event) = self.client.take(signal).await? {
             self.complete(event);
         }
@@ -676,11 +684,11 @@ impl Session {
             }
             Event::Refused { token, failed } => self.finish(token, Some(failure_error(failed))),
             Event::Sample { requests } => self.sampler.want(requests.min(TRACED_MAX)),
-            Event::Piece { token, at, data } => self.relay(token, at, data),
+            Event::Piece { token, at, data } => self.send_piece(token, at, data),
             Event::Read { token, at, result } => {
                 if let Some((pending, data)) = self.finish_query(token, at, result) {
                     self.send_read(pending.to, at, data, true);
-                    self.sent(pending);
+                    self.query_replied(pending);
                 }
             }
             Event::Status { token, result } => {
@@ -691,26 +699,26 @@ impl Session {
                 let extents: Vec<_> = extents.into_iter().map(read::extent).collect();
                 let out = self.output.buffer();
                 self.encoder.block_status(out, &pending.to, context, &extents, true);
-                self.sent(pending);
+                self.query_replied(pending);
             }
         }
     }
 
-    /// Counts one mutation of a request as finished, and answers the request with its last.
+    /// Finishes one mutation of a request, and replies after the last one.
     fn finish(&mut self, token: usize, error: Option<NbdError>) {
         if let Some(pending) = self.in_flight.finish_part(token, error) {
             self.answer(pending);
         }
     }
 
-    /// Ends a query, and answers it if it has failed. The first `at` bytes of its reply are queued
-    /// already.
+    /// Finishes a query. Returns its data, or queues an error reply. The first `at` bytes of the
+    /// reply are already queued.
     fn finish_query<T>(
         &mut self,
         token: usize,
         at: u64,
         result: Result<T, Failed>,
-    ) -> Option<(Pending, T)> {
+    ) -> Option<(PendingRequest, T)> {
         let error = result.as_ref().err().map(|failed| failure_error(*failed));
         let pending = self.in_flight.finish_part(token, error)?;
         self.reading_bytes -= pending.reply_bytes;
@@ -720,23 +728,23 @@ impl Session {
                 let error = error.unwrap_or(NbdError::Io);
                 match at {
                     0 => self.fail(pending.to, error, pending.trace),
-                    _ => self.break_off(pending.to, at, error, pending.trace),
+                    _ => self.abort_read(pending.to, at, error, pending.trace),
                 }
             }
         }
         None
     }
 
-    /// The reply to a query is queued: its share of the budget goes back when it is sent.
-    fn sent(&mut self, mut pending: Pending) {
+    /// Records a query's queued reply, and holds its permit until the reply is sent.
+    fn query_replied(&mut self, mut pending: PendingRequest) {
         if let Some(permit) = pending.permit.take() {
             self.output.hold(permit);
         }
         self.front.metrics.request(pending.kind, pending.len, pending.since.elapsed());
     }
 
-    /// Answers a request whose mutations have all come to an end.
-    fn answer(&mut self, pending: Pending) {
+    /// Replies to a request whose mutations have all finished.
+    fn answer(&mut self, pending: PendingRequest) {
         match pending.error {
             None => self.done(pending.to, pending.kind, pending.len, pending.since),
             Some(error) => self.fail(pending.to, error, pending.trace),
@@ -744,7 +752,7 @@ impl Session {
     }
 }
 
-/// Mutations and budget bytes that a request takes.
+/// The number of mutations and budget bytes that a request needs.
 fn cost(command: &Command) -> (usize, u64) {
     match *command {
         Command::Write { offset, len } if len > 0 => {
@@ -759,21 +767,21 @@ fn cost(command: &Command) -> (usize, u64) {
     }
 }
 
-/// What a stage has waited for.
-enum Turn {
+/// The result that a blocked stage waited for.
+enum StageReady {
     Memory(BytePermit),
     Size(Option<u64>),
 }
 
-async fn turn(stage: &mut Stage) -> Result<Turn, GroupStopped> {
+async fn stage_ready(stage: &mut Stage) -> Result<StageReady, GroupStopped> {
     match stage {
-        Stage::Budget { permit, .. } => Ok(Turn::Memory(permit.await)),
-        Stage::Size(size) => size.await.map(Turn::Size),
+        Stage::Budget { permit, .. } => Ok(StageReady::Memory(permit.await)),
+        Stage::Size(size) => size.await.map(StageReady::Size),
         _ => std::future::pending().await,
     }
 }
 
-/// Bytes that the reply to a block status request may take.
+/// Upper bound on the reply size of a block status request.
 fn status_bytes(len: u64, req_one: bool) -> u64 {
     let extents = if req_one { 1 } else { len.div_ceil(BLOCK_BYTES) + 1 };
     extents.min(BLOCK_STATUS_EXTENTS_MAX as u64) * STATUS_EXTENT_BYTES

@@ -1,19 +1,19 @@
-//! Mode `splice`: behind the handshake, a client's bytes go to a replica and back as they are.
+//! `splice` mode: after the handshake, bytes pass unchanged between the client and a replica.
 //!
 //! ```text
-//!           handshake as the server          handshake as a client, for the same
+//!           handshake as the server          handshake as a client, same options
 //!  client ◀──────────────────────▶ attach ◀──────────────────────▶ NBD server of a replica
 //!
 //!  client ══ socket ▶ pipe ▶ socket ══▶ replica     the kernel moves pages from one to the
 //!         ◀══ socket ◀ pipe ◀ socket ══             other; no byte passes through this process
 //! ```
 //!
-//! The client is answered only once a replica has agreed to exactly what the client will be told.
-//! From then on its session is that replica's, which carries its requests to whoever leads. When
-//! the replica is lost the client is disconnected, and attaches anew by itself: nothing is kept
-//! here that could be sent again. Another process can go on with both connections (`handover`).
+//! The client's handshake completes only after a replica has agreed to identical parameters. That
+//! replica then owns the session and forwards requests to the leader. This process keeps nothing
+//! that it could resend. If the replica is lost, the client is disconnected and must reconnect.
+//! Another process can take over both sockets (`handover`).
 //!
-//! [`backend`]: a replica is found, and agrees. What moves the bytes is `nbd-splice`.
+//! [`backend`] selects the replica. `nbd-splice` forwards the bytes.
 
 mod backend;
 
@@ -30,41 +30,41 @@ use tokio::net::TcpStream;
 use tokio::sync::watch;
 use tracing::info;
 
-use self::backend::Wanted;
+use self::backend::ExportParameters;
 use super::Front;
-use super::attach::{self, Origin};
-use super::handover::departure::{Departed, Departure};
-use super::handover::spliced::SplicedParcel;
+use super::attach::{self, ConnectionOrigin};
+use super::handover::hand_off::{HandOff, HandOffResult};
+use super::handover::spliced::SplicedSnapshot;
 use crate::metrics::ShardMetrics;
-use crate::route::NbdAt;
-use crate::sessions::{About, BackendAt, Carried, Meter};
+use crate::route::NbdAddress;
+use crate::sessions::{BackendAddress, ForwardingMode, Meter, SessionDetails};
 use crate::shard_client::ShardClient;
 
-/// What spliced connections share.
+/// State shared by all spliced connections.
 #[derive(Debug)]
 pub(crate) struct Splicing {
-    /// Where each shard's volumes are served, best first.
-    servers: HashMap<ShardId, watch::Receiver<Vec<NbdAt>>>,
+    /// Each shard's NBD servers, best first.
+    servers: HashMap<ShardId, watch::Receiver<Vec<NbdAddress>>>,
 }
 
 /// A replica that has agreed to serve a client.
 #[derive(Debug)]
 pub(super) struct Backend {
     stream: TcpStream,
-    at: NbdAt,
+    at: NbdAddress,
     shard: ShardId,
     volume: VolumeId,
     metrics: Arc<ShardMetrics>,
 }
 
 impl Splicing {
-    pub(crate) fn new(servers: HashMap<ShardId, watch::Receiver<Vec<NbdAt>>>) -> Self {
+    pub(crate) fn new(servers: HashMap<ShardId, watch::Receiver<Vec<NbdAddress>>>) -> Self {
         Self { servers }
     }
 }
 
-/// Finds or creates the volume, and a replica that serves it as `agreement` says: the style of
-/// replies, and the id of `base:allocation` if that is selected.
+/// Finds or creates the volume, and connects to a replica that accepts `agreement`: the reply style
+/// and the id of `base:allocation`, if selected.
 pub(super) async fn attach(
     front: &Front,
     splicing: &Splicing,
@@ -76,7 +76,7 @@ pub(super) async fn attach(
     let shard = client.id();
     let servers = splicing.servers.get(&shard).ok_or(ExportRefusal::Unknown)?;
     let (replies, allocation_context) = agreement;
-    let wanted = Wanted { export: &info, replies, allocation_context };
+    let wanted = ExportParameters { export: &info, replies, allocation_context };
     let Some((stream, at)) = backend::find(servers.clone(), &wanted).await else {
         let text = "no replica of the volume's shard can be attached to";
         return Err(ExportRefusal::Platform(text));
@@ -86,24 +86,23 @@ pub(super) async fn attach(
 }
 
 impl Backend {
-    /// Puts the session on the list.
-    pub(super) fn meter(&self, origin: Origin, export: &str, front: &Front) -> Meter {
-        let about = About {
+    /// Registers the client in the session list.
+    pub(super) fn meter(&self, origin: ConnectionOrigin, export: &str, front: &Front) -> Meter {
+        let details = SessionDetails {
             connection: origin.number,
             client: origin.peer,
             export: export.to_owned(),
             shard: self.shard,
             volume: self.volume,
             session: None,
-            carried: Carried::Splice,
+            mode: ForwardingMode::Splice,
         };
-        let at = BackendAt { node: self.at.node.clone(), address: self.at.nbd.clone() };
-        front.sessions.add(about, Some(at), Arc::clone(&self.metrics))
+        let at = BackendAddress { node: self.at.node.clone(), address: self.at.nbd.clone() };
+        front.sessions.add(details, Some(at), Arc::clone(&self.metrics))
     }
 
-    /// Carries the connection to its end, or until another process does. `unsent` is what has come
-    /// and not gone on. A shutdown ends the connection in good order: what was received is
-    /// answered.
+    /// Forwards bytes until the connection ends or is handed off. `unsent` holds bytes received but
+    /// not yet forwarded. On shutdown, requests that were already received are still answered.
     pub(super) async fn serve(
         self,
         client: TcpStream,
@@ -114,37 +113,38 @@ impl Backend {
     ) {
         let (node, at) = (&self.at.node, &self.at.nbd);
         info!(%node, at, volume = self.volume.0, "attached");
-        let (mut departure, stop) = (Departure::new(front), front.shutdown.token());
+        let (mut hand_off, stop) = (HandOff::new(front), front.shutdown.token());
         loop {
             let moved =
                 Moved { up: |bytes| meter.received(bytes), down: |bytes| meter.sent(bytes) };
-            let due = departure.due();
+            let due = hand_off.due();
             let (server, pipes) = (&self.stream, &front.pipes);
             unsent = match carry_until(&client, server, unsent, pipes, &stop, moved, due).await {
                 Ok(None) => return info!("detached"),
                 Ok(Some(unsent)) => unsent,
                 Err(error) => {
-                    // A process that is frozen may still have copies of both sockets. What the
-                    // client sent must not take effect after it has left.
+                    // A frozen process may still hold copies of both sockets. Disconnect them, so
+                    // that no request takes effect after its client has left.
                     let _ = rustix::net::connect_unspec(server);
                     let _ = SockRef::from(&client).shutdown(Shutdown::Both);
                     return info!(reason = %error, "connection ended");
                 }
             };
-            let Some(parcel) = SplicedParcel::encode(self.volume, export, &self.at, &unsent) else {
-                departure.pass();
+            let Some(snapshot) = SplicedSnapshot::encode(self.volume, export, &self.at, &unsent)
+            else {
+                hand_off.postpone();
                 continue;
             };
-            if departure.offer_spliced(&client, server, parcel).await == Departed::Gone {
+            if hand_off.offer_spliced(&client, server, snapshot).await == HandOffResult::Gone {
                 return info!("handed over to another process");
             }
         }
     }
 
-    /// One that another process has found.
-    pub(super) fn adopted(
+    /// Wraps a replica connection that was taken over from another process.
+    pub(super) fn taken_over(
         stream: TcpStream,
-        at: NbdAt,
+        at: NbdAddress,
         volume: VolumeId,
         shard: &ShardClient,
     ) -> Self {

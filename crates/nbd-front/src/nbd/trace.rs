@@ -1,9 +1,9 @@
-//! What is told of a request that is traced: its root, and what the front end does for it.
+//! The spans that the front end creates for a traced request.
 //!
 //! ```text
-//!  NBD write                      this process, or, through a load balancer, that one
+//!  NBD write                      the front end: a node or a load balancer
 //!  ├─ decode                      header to last payload byte
-//!  └─ lead write                  the leader's part: see `group_trace` in nbd-replica
+//!  └─ lead write                  the leader's part: see `group::trace` in nbd-replica
 //! ```
 
 use std::time::Instant;
@@ -13,12 +13,12 @@ use nbd_proto::{Command, CommandKind};
 use nbd_service::trace::{Context, Kind, Span, Tracer, time_of};
 use nbd_store::VolumeId;
 
-/// A number as an attribute.
+/// Converts a number to an attribute value, saturating.
 fn number(value: u64) -> i64 {
     i64::try_from(value).unwrap_or(i64::MAX)
 }
 
-/// The root of a request that was decoded just now.
+/// Starts the root span of a request that was just decoded.
 #[cold]
 pub(super) fn root(
     tracer: &Tracer,
@@ -50,14 +50,15 @@ pub(super) fn root(
     Some(span)
 }
 
-/// All of a request is here, and it goes to the leader. What the leader's spans are to be below.
+/// Records the `decode` span of a fully received request. Returns the parent for the leader's
+/// spans.
 pub(super) fn decoded(root: Option<&Span>) -> Option<Context> {
     let root = root?;
     drop(root.child_since("decode", root.start()));
     Some(root.context())
 }
 
-/// A read was answered from memory at once, between `since` and now.
+/// Records the `cache` span of an inline read that started at `since`.
 pub(super) fn read_inline(root: Option<Span>, since: Instant) {
     if let Some(root) = root {
         drop(root.child_since("cache", time_of(since)));

@@ -1,7 +1,7 @@
-//! `/sessions`: the list, in pages.
+//! The paginated `/sessions` endpoint.
 //!
-//! `GET /sessions?after=NUMBER&limit=COUNT` answers the sessions whose connections are numbered
-//! above `after` (default 0), at most `limit` of them (default and most [`PAGE_MAX`]):
+//! `GET /sessions?after=NUMBER&limit=COUNT` returns the sessions with connection numbers above
+//! `after` (default 0). The default and maximum of `limit` is [`PAGE_MAX`].
 //!
 //! ```json
 //! {"total": 2000,
@@ -14,10 +14,10 @@
 //!  "next": 7}
 //! ```
 //!
-//! `next` is what to give as `after` for the next page, and null at the end. `backend` is null
-//! while the session waits for a leader; `backend_seconds` says for how long it has been as it is.
-//! Bytes are those of the connection behind its handshake. `session` and `requests_pending` are
-//! null where bytes are moved within the kernel: the session is the replica's own.
+//! Pass `next` as `after` to get the next page; `next` is null on the last page. `backend` is null
+//! while the session waits for a leader. `backend_seconds` is the time since `backend` last
+//! changed. Byte counts exclude the handshake. `session` and `requests_pending` are null in
+//! `splice` mode, where the replica owns the session.
 
 use std::sync::atomic::Ordering;
 use std::time::Instant;
@@ -28,9 +28,9 @@ use axum::routing::get;
 use axum::{Json, Router};
 use serde::Serialize;
 
-use super::{Carried, Record, Sessions};
+use super::{ForwardingMode, Record, Sessions};
 
-/// Sessions in one page, at most: about 400 KiB, and a millisecond to make.
+/// Maximum sessions per page. A full page has about 400 KiB and takes a millisecond to build.
 const PAGE_MAX: usize = 1000;
 
 impl Sessions {
@@ -71,7 +71,7 @@ struct BackendEntry {
     address: String,
 }
 
-/// Which page is asked for.
+/// The query parameters of a request.
 #[derive(Debug, PartialEq, Eq)]
 struct Page {
     after: u64,
@@ -89,17 +89,17 @@ async fn list(
 }
 
 fn report(sessions: &Sessions, page: &Page, now: Instant) -> Report {
-    // One more tells whether there is a next page.
+    // Fetch one extra record to find out whether there is a next page.
     let (mut records, total) = sessions.page(page.after, page.limit + 1);
     let more = records.len() > page.limit;
     records.truncate(page.limit);
-    let next = records.last().filter(|_| more).map(|record| record.about.connection);
+    let next = records.last().filter(|_| more).map(|record| record.details.connection);
     let sessions = records.iter().map(|record| Entry::of(record, now)).collect();
     Report { total, sessions, next }
 }
 
 impl Page {
-    /// `None`: an unknown name, or a value that is no number.
+    /// Returns `None` for an unknown parameter or a non-numeric value.
     fn parse(query: &str) -> Option<Self> {
         let mut page = Self { after: 0, limit: PAGE_MAX };
         for pair in query.split('&').filter(|pair| !pair.is_empty()) {
@@ -116,10 +116,10 @@ impl Page {
 
 impl Entry {
     fn of(record: &Record, now: Instant) -> Self {
-        let about = &record.about;
-        let (mode, replayed) = match about.carried {
-            Carried::Replay => ("replay", true),
-            Carried::Splice => ("splice", false),
+        let details = &record.details;
+        let (mode, replayed) = match details.mode {
+            ForwardingMode::Replay => ("replay", true),
+            ForwardingMode::Splice => ("splice", false),
         };
         let pending = record.requests_pending.load(Ordering::Relaxed);
         let (backend, backend_since) = {
@@ -132,12 +132,12 @@ impl Entry {
         };
         let seconds = |since| now.saturating_duration_since(since).as_secs_f64();
         Self {
-            connection: about.connection,
-            client: about.client.to_string(),
-            export: about.export.clone(),
-            shard: about.shard.0,
-            volume: about.volume.0,
-            session: about.session.map(|session| format!("{:032x}", session.0)),
+            connection: details.connection,
+            client: details.client.to_string(),
+            export: details.export.clone(),
+            shard: details.shard.0,
+            volume: details.volume.0,
+            session: details.session.map(|session| format!("{:032x}", session.0)),
             mode,
             age_seconds: seconds(record.since),
             backend,
@@ -155,7 +155,7 @@ mod tests {
 
     use serde_json::{Value, json};
 
-    use super::super::BackendAt;
+    use super::super::BackendAddress;
     use super::super::tests::add;
     use super::*;
 
@@ -168,9 +168,9 @@ mod tests {
     fn a_session_has_the_documented_form() {
         let sessions = Sessions::default();
         let mut meter = add(&sessions, 7);
-        meter.tell(4096, 160, 5);
-        let mut told = page(&sessions, "");
-        let entry = told["sessions"][0].as_object_mut().unwrap();
+        meter.update(4096, 160, 5);
+        let mut body = page(&sessions, "");
+        let entry = body["sessions"][0].as_object_mut().unwrap();
         for seconds in ["age_seconds", "backend_seconds"] {
             let seconds = entry.remove(seconds).unwrap().as_f64().unwrap();
             assert!((0.0..10.0).contains(&seconds), "{seconds}");
@@ -179,17 +179,20 @@ mod tests {
             "connection": 7, "client": "10.0.0.9:4711", "export": "vol1", "shard": 2, "volume": 3,
             "session": "00000000000000000000000000000abc", "mode": "replay", "backend": null,
             "received_bytes": 4096, "sent_bytes": 160, "requests_pending": 5}]});
-        assert_eq!(told, expected);
-        meter.attached(Some(BackendAt { node: "n1".parse().unwrap(), address: "h:1".to_owned() }));
-        let told = page(&sessions, "");
-        assert_eq!(told["sessions"][0]["backend"], json!({"node": "n1", "address": "h:1"}));
+        assert_eq!(body, expected);
+        meter.attached(Some(BackendAddress {
+            node: "n1".parse().unwrap(),
+            address: "h:1".to_owned(),
+        }));
+        let body = page(&sessions, "");
+        assert_eq!(body["sessions"][0]["backend"], json!({"node": "n1", "address": "h:1"}));
     }
 
     #[test]
     fn a_backend_is_timed_from_its_last_change() {
         let sessions = Sessions::default();
         let meter = add(&sessions, 1);
-        let at = || Some(BackendAt { node: "n1".parse().unwrap(), address: "h:1".to_owned() });
+        let at = || Some(BackendAddress { node: "n1".parse().unwrap(), address: "h:1".to_owned() });
         meter.attached(at());
         let since = sessions.page(0, 1).0[0].backend.lock().since;
         std::thread::sleep(Duration::from_millis(5));
@@ -219,7 +222,7 @@ mod tests {
     }
 
     #[test]
-    fn queries_that_mean_nothing_are_refused() {
+    fn invalid_queries_are_refused() {
         assert_eq!(Page::parse(""), Some(Page { after: 0, limit: PAGE_MAX }));
         assert_eq!(Page::parse("limit=5&after=3"), Some(Page { after: 3, limit: 5 }));
         assert_eq!(Page::parse("limit=99999"), Some(Page { after: 0, limit: PAGE_MAX }));

@@ -1,4 +1,4 @@
-//! What attachments answer, whether to a leader here or elsewhere.
+//! The events and data that local and remote attachments deliver to a session.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -13,25 +13,25 @@ use nbd_store::{Extent, Outcome};
 
 use crate::local::ReservedMutation;
 
-/// Bytes of a read with the runs in them that are known to be zero.
+/// The data of a read, with the ranges that are known to be zero.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct ReadData {
-    /// The bytes, zeroes among them.
+    /// All bytes, including the zeroes.
     pub bytes: Bytes,
-    /// Runs in order, without gaps, relative to the read's start; `true` for a run of zeroes.
+    /// Covers `bytes` in order, without gaps.
     pub runs: Vec<(Range<usize>, bool)>,
 }
 
-/// The same where small reads are put together, one after the other.
+/// A reusable buffer in which a read is assembled.
 #[derive(Debug, Default)]
 pub struct ReadBuffer {
-    /// The bytes, zeroes among them.
+    /// All bytes, including the zeroes.
     pub bytes: Vec<u8>,
-    /// Runs in order, without gaps, relative to the read's start; `true` for a run of zeroes.
+    /// Covers `bytes` in order, without gaps.
     pub runs: Vec<(Range<usize>, bool)>,
 }
 
-/// What a query was answered with.
+/// The result of a successful query.
 #[derive(Debug)]
 pub enum QueryData {
     /// A read's bytes.
@@ -40,56 +40,38 @@ pub enum QueryData {
     Extents(Vec<Extent>),
 }
 
-/// What an attachment has to say.
+/// An event that an attachment sends to its session.
 #[derive(Debug)]
 pub enum Answered {
-    /// The log has its verdict on a mutation.
+    /// The log has applied or rejected a mutation.
     Mutation {
-        /// Its number in the session.
         seq: u64,
-        /// The verdict.
         outcome: Outcome,
-        /// If it is traced, by a leader in this process: its way back, which ends with this.
+        /// A local leader's `reply` span, which ends when this event is dropped.
         trace: Option<Span>,
-        /// If by a leader in this process: when it was given.
+        /// When a local leader sent the event.
         given: Option<Instant>,
     },
-    /// There is room for a mutation: it may be proposed. Only of a replica in this process.
+    /// A local leader has reserved space for a mutation, which the session may now propose.
     Reserved(ReservedMutation),
     /// A mutation was not proposed.
-    Refused {
-        /// Its number in the session.
-        seq: u64,
-        /// Why.
-        failed: Failed,
-    },
-    /// What came of a query.
-    Query {
-        /// Which one.
-        id: QueryId,
-        /// What it asked for, or why it never gets it.
-        result: Result<QueryData, Failed>,
-    },
-    /// Some bytes of a read, behind those that came before.
-    Piece {
-        /// Which one.
-        id: QueryId,
-        /// The bytes.
-        piece: ReadData,
-    },
-    /// The next requests of the session are to be traced: so many, of which whoever hears it takes
-    /// all.
+    Refused { seq: u64, failed: Failed },
+    /// A query has finished.
+    Query { id: QueryId, result: Result<QueryData, Failed> },
+    /// The next piece of a read.
+    Piece { id: QueryId, piece: ReadData },
+    /// Asks to trace this many upcoming requests. The receiver resets the counter to zero.
     Sample(Arc<AtomicU32>),
-    /// Nothing more will come: the session was ended in the log, by an operator or with its volume.
-    /// It cannot be resumed. What was not answered may have happened, and will not any more.
+    /// Final event: an operator ended the session, or its volume was deleted. The session cannot be
+    /// resumed. Unanswered mutations may have taken effect, but cannot do so later.
     Ended,
-    /// Nothing more will come, and what was not answered may or may not happen: whoever was asked
-    /// does not lead any more, or cannot be reached.
+    /// Final event: the replica no longer leads or is unreachable. Unanswered mutations may or may
+    /// not take effect.
     Lost,
 }
 
 impl Answered {
-    /// Whether it shows that whoever is attached to does lead.
+    /// Whether the event shows that the attached replica really leads.
     pub(crate) const fn is_from_leader(&self) -> bool {
         match self {
             Self::Mutation { .. }

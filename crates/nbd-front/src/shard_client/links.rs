@@ -1,21 +1,21 @@
-//! Connections to nodes, one each, shared by all sessions of this process.
+//! One gRPC connection per node, shared by all sessions of this process.
 
 use nbd_rpc::v1::session_client::SessionClient as RpcClient;
 use nbd_rpc::{Channels, InvalidAddress, MESSAGE_BYTES_MAX};
 use tonic::transport::Channel;
 
-/// The connections, by address.
+/// A cache of gRPC connections, keyed by address.
 #[derive(Debug, Clone, Default)]
 pub struct Links {
     channels: Channels,
 }
 
 impl Links {
-    /// A client of the node at `address`, a `host:port`. It connects when it is first used, and
-    /// again whenever the connection is found broken.
+    /// Returns a client for the node at `address`. It connects lazily and reconnects after
+    /// failures.
     ///
     /// # Errors
-    /// An address that is none.
+    /// `address` is not a valid `host:port`.
     pub fn client(&self, address: &str) -> Result<RpcClient<Channel>, InvalidAddress> {
         Ok(RpcClient::new(self.channels.to(address)?)
             .max_decoding_message_size(MESSAGE_BYTES_MAX)

@@ -23,26 +23,26 @@ use crate::local::Attaching;
 use crate::relay_stream::{Received, RelayStream};
 use crate::route::LeaderAt;
 
-/// Times [`ALIVE_INTERVAL`] without a word of a leader that owes an answer, after which it is given
-/// up: the way to it is cut or its process is frozen. More than two, for a machine under load.
+/// Silent [`ALIVE_INTERVAL`]s tolerated while replies are outstanding. After that, the leader
+/// counts as partitioned or frozen. More than two, to allow for a machine under load.
 const SILENT_INTERVALS_MAX: u32 = 3;
 
 /// One session's relay. Dropping it ends the attachment.
 #[derive(Debug)]
-pub(super) struct Remote {
+pub(super) struct RemoteAttachment {
     relay: RelayStream,
     leader: LeaderAt,
-    /// Ticks every [`ALIVE_INTERVAL`]; looked at only while the leader owes an answer.
+    /// Ticks every [`ALIVE_INTERVAL`]. Polled only while replies are outstanding.
     clock: Interval,
-    /// Ticks since the last word of the leader.
+    /// Ticks since the last activity on the socket.
     silent: u32,
-    /// Of no use any more; it has been told, or is about to be.
+    /// The relay has failed and delivers no more replies.
     is_lost: bool,
 }
 
-/// Why a relay is of no use any more.
+/// Why a relay failed.
 #[derive(Debug, thiserror::Error)]
-enum Lost {
+enum RelayError {
     #[error("{0}")]
     Io(#[from] io::Error),
     #[error("{0}")]
@@ -53,8 +53,8 @@ enum Lost {
     Closed,
     #[error("the leader is silent")]
     Silent,
-    #[error("a verdict nobody asked for")]
-    Verdict,
+    #[error("the leader sent a second attach reply")]
+    UnexpectedAttachReply,
     #[error("{0}")]
     Ended(String),
 }
@@ -64,7 +64,7 @@ pub(super) async fn attach(
     shard: ShardClient,
     leader: LeaderAt,
     attaching: Attaching,
-) -> Result<Remote, AttachError> {
+) -> Result<RemoteAttachment, AttachError> {
     let Attaching { session, epoch, volume, caller } = attaching;
     let hello = Hello {
         cluster: shard.access.cluster.to_string(),
@@ -78,30 +78,30 @@ pub(super) async fn attach(
     let attached = async {
         let mut relay = connect(&Connector::default(), &leader.grpc).await?;
         send(&mut relay, FromCaller::Hello(hello));
-        Ok::<_, Lost>((next(&mut relay).await?, relay))
+        Ok::<_, RelayError>((next(&mut relay).await?, relay))
     };
-    let failed = |error: Lost| {
-        debug!(node = %leader.node, %error, "a leader cannot be asked");
+    let failed = |error: RelayError| {
+        debug!(node = %leader.node, %error, "attach to leader failed");
         AttachError::Elsewhere
     };
     match attached.await.map_err(failed)? {
         (FromLeader::Verdict(Verdict::Attached), relay) => {
             let mut clock = tokio::time::interval(ALIVE_INTERVAL);
             clock.set_missed_tick_behavior(MissedTickBehavior::Delay);
-            Ok(Remote { relay, leader, clock, silent: 0, is_lost: false })
+            Ok(RemoteAttachment { relay, leader, clock, silent: 0, is_lost: false })
         }
         (FromLeader::Verdict(Verdict::Rejected(rejection)), _) => {
             Err(AttachError::Rejected(rejection))
         }
-        (FromLeader::End { reason }, _) => Err(failed(Lost::Ended(reason))),
+        (FromLeader::End { reason }, _) => Err(failed(RelayError::Ended(reason))),
         _ => Err(AttachError::Elsewhere),
     }
 }
 
-async fn connect(connector: &Connector, address: &str) -> Result<RelayStream, Lost> {
+async fn connect(connector: &Connector, address: &str) -> Result<RelayStream, RelayError> {
     let connected = tokio::time::timeout(CONNECT_TIMEOUT, connector.connect(address)).await;
     let mut stream = connected.map_err(|_| io::Error::from(io::ErrorKind::TimedOut))??;
-    // Goes out at once: a new socket has room for it.
+    // This does not block, because a new socket's send buffer is empty.
     stream.write_all(&PREAMBLE).await?;
     Ok(RelayStream::new(stream)?)
 }
@@ -112,8 +112,8 @@ fn send(relay: &mut RelayStream, message: FromCaller) {
     }
 }
 
-/// The next message. May be dropped at any time.
-async fn next(relay: &mut RelayStream) -> Result<FromLeader, Lost> {
+/// Receives the next message. Cancel safe.
+async fn next(relay: &mut RelayStream) -> Result<FromLeader, RelayError> {
     loop {
         if let Some(frame) = relay.next_frame()? {
             return Ok(FromLeader::decode(frame)?);
@@ -124,21 +124,20 @@ async fn next(relay: &mut RelayStream) -> Result<FromLeader, Lost> {
     }
 }
 
-fn receive(relay: &mut RelayStream, ready: Ready) -> Result<(), Lost> {
+fn receive(relay: &mut RelayStream, ready: Ready) -> Result<(), RelayError> {
     let readable = ready.is_readable() || ready.is_read_closed();
     if readable && relay.receive()? == Received::End {
-        return Err(Lost::Closed);
+        return Err(RelayError::Closed);
     }
     Ok(())
 }
 
-impl Remote {
-    /// Whose it is.
+impl RemoteAttachment {
     pub(super) const fn leader(&self) -> &LeaderAt {
         &self.leader
     }
 
-    /// Sends a mutation, with the next [`Self::wait`].
+    /// Queues a mutation, which the next [`Self::wait`] sends.
     pub(super) fn mutate(&mut self, seq: u64, command: bytes::Bytes, trace: Option<Context>) {
         self.trace(seq, trace);
         if let Some(body) = put_mutation(self.relay.output().buffer(), command) {
@@ -146,13 +145,13 @@ impl Remote {
         }
     }
 
-    /// Sends a query, with the next [`Self::wait`].
+    /// Queues a query, which the next [`Self::wait`] sends.
     pub(super) fn query(&mut self, id: QueryId, query: Query, trace: Option<Context>) {
         self.trace(id.0, trace);
         send(&mut self.relay, FromCaller::Query { id, query });
     }
 
-    /// Says of the request that comes next that it is traced, if it is.
+    /// Queues the trace context of the next request, if there is one.
     fn trace(&mut self, id: u64, trace: Option<Context>) {
         if let Some(trace) = trace {
             let (trace_id, span_id) = (trace.trace_id(), trace.span_id());
@@ -160,63 +159,63 @@ impl Remote {
         }
     }
 
-    /// An answer that has arrived, if there is one.
+    /// Returns the next buffered event without waiting.
     pub(super) fn try_next(&mut self) -> Option<Answered> {
         while !self.is_lost {
             let message = match self.relay.next_frame() {
                 Ok(None) => return None,
-                Ok(Some(frame)) => FromLeader::decode(frame).map_err(Lost::from),
+                Ok(Some(frame)) => FromLeader::decode(frame).map_err(RelayError::from),
                 Err(error) => Err(error.into()),
             };
-            match message.and_then(answered) {
+            match message.and_then(event_from) {
                 Ok(None) => {}
-                Ok(Some(answered)) => return Some(answered),
+                Ok(Some(event)) => return Some(event),
                 Err(error) => return Some(self.lost(&error)),
             }
         }
         None
     }
 
-    /// Sends what there is to be sent and waits for the next answer; `owes` says whether the leader
-    /// owes any. May be dropped at any time.
-    pub(super) async fn wait(&mut self, owes: bool) -> Answered {
+    /// Sends queued requests and waits for the next event. With `expects_reply`, a silent leader
+    /// counts as lost. Cancel safe.
+    pub(super) async fn wait(&mut self, expects_reply: bool) -> Answered {
         loop {
             if self.is_lost {
                 return Answered::Lost;
             }
-            if let Some(answered) = self.try_next() {
-                return answered;
+            if let Some(event) = self.try_next() {
+                return event;
             }
-            if let Err(error) = self.turn(owes).await {
+            if let Err(error) = self.exchange(expects_reply).await {
                 return self.lost(&error);
             }
         }
     }
 
     /// Sends and receives once.
-    async fn turn(&mut self, owes: bool) -> Result<(), Lost> {
+    async fn exchange(&mut self, expects_reply: bool) -> Result<(), RelayError> {
         self.relay.try_send()?;
         tokio::select! {
             ready = self.relay.ready(true) => {
                 self.silent = 0;
                 receive(&mut self.relay, ready?)
             }
-            _ = self.clock.tick(), if owes => {
+            _ = self.clock.tick(), if expects_reply => {
                 self.silent += 1;
-                if self.silent > SILENT_INTERVALS_MAX { Err(Lost::Silent) } else { Ok(()) }
+                if self.silent > SILENT_INTERVALS_MAX { Err(RelayError::Silent) } else { Ok(()) }
             }
         }
     }
 
-    fn lost(&mut self, error: &Lost) -> Answered {
-        debug!(node = %self.leader.node, %error, "an attachment is lost");
+    fn lost(&mut self, error: &RelayError) -> Answered {
+        debug!(node = %self.leader.node, %error, "attachment lost");
         self.is_lost = true;
         Answered::Lost
     }
 }
 
-/// What a message answers, if anything.
-fn answered(message: FromLeader) -> Result<Option<Answered>, Lost> {
+/// Converts a message to an event. Heartbeats yield `None`.
+fn event_from(message: FromLeader) -> Result<Option<Answered>, RelayError> {
     Ok(Some(match message {
         FromLeader::Applied { seq, verdict } => {
             let outcome = verdict.map_or_else(Outcome::Rejected, |()| Outcome::Done);
@@ -233,8 +232,8 @@ fn answered(message: FromLeader) -> Result<Option<Answered>, Lost> {
         FromLeader::Sample { requests } => Answered::Sample(Arc::new(AtomicU32::new(requests))),
         FromLeader::Alive => return Ok(None),
         FromLeader::Ended => Answered::Ended,
-        FromLeader::End { reason } => return Err(Lost::Ended(reason)),
-        FromLeader::Verdict(_) => return Err(Lost::Verdict),
+        FromLeader::End { reason } => return Err(RelayError::Ended(reason)),
+        FromLeader::Verdict(_) => return Err(RelayError::UnexpectedAttachReply),
     }))
 }
 

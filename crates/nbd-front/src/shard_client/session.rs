@@ -1,9 +1,9 @@
-//! One session over one attachment at a time: to the replica in this process while it leads, else
-//! over a relay to the node of the one that does.
+//! Keeps a session attached to the current leader: directly if the leader is in this process,
+//! otherwise over a relay.
 //!
-//! No task of its own: its owner waits in [`SessionClient::wait`] beside whatever else it waits
-//! for, and hands what comes of it to [`SessionClient::take`]. So a mutation at the leader costs no
-//! hand-off but the one to the group.
+//! A session has no task of its own. Its owner selects on [`SessionClient::wait`] and passes the
+//! result to [`SessionClient::take`]. With a local leader, a mutation's only task switch is thus to
+//! the group task.
 
 use std::collections::HashMap;
 use std::future::Future;
@@ -20,8 +20,8 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 use tracing::{debug, info};
 
-use super::remote::{self, Remote};
-use super::standing::Standing;
+use super::remote::{self, RemoteAttachment};
+use super::status::AttachmentStatus;
 use super::{
     ATTEMPT_MAX, Answered, Backoff, CLOSE_STOPPING_MAX, ClientAt, QueryData, ReadBuffer, ReadData,
     ShardClient, sleep_until,
@@ -30,64 +30,41 @@ use crate::limits::{MUTATIONS_IN_FLIGHT_MAX, REQUESTS_IN_FLIGHT_MAX};
 use crate::local::{Attaching, LocalAttachment, LocalReplica, Share};
 use crate::route::{GroupStopped, LeaderAt, Route, RunError};
 
-/// Answers of a replica in this process that can be waiting: one for each request under way, that
-/// the session was ended, and that requests are to be traced.
+/// Channel capacity of a local attachment: one event per in-flight mutation or query, plus `Ended`
+/// and `Sample`.
 const LOCAL_ANSWERS_MAX: usize = MUTATIONS_IN_FLIGHT_MAX + REQUESTS_IN_FLIGHT_MAX + 2;
 
-/// Something that a session's owner asked for has come to an end. `token` is what it was asked
-/// with.
+/// An event for the session's owner. `token` is the value that was submitted with the request.
 #[derive(Debug)]
 pub enum Event {
-    /// The log has its verdict on a mutation.
-    Mutation {
-        /// What it was asked with.
-        token: usize,
-        /// The verdict.
-        outcome: Outcome,
-    },
-    /// A mutation was not carried out, as far as the present leader is concerned.
-    Refused {
-        /// What it was asked with.
-        token: usize,
-        /// Why.
-        failed: Failed,
-    },
-    /// Some bytes of a read that was asked for in pieces. More will come.
+    /// The log has applied or rejected a mutation.
+    Mutation { token: usize, outcome: Outcome },
+    /// The current leader did not propose a mutation. An earlier leader may have applied it.
+    Refused { token: usize, failed: Failed },
+    /// A non-final piece of a read from [`SessionClient::read_in_pieces`].
     Piece {
-        /// What it was asked with.
         token: usize,
-        /// Where they belong, in bytes from the read's first.
+        /// Offset of the piece within the read.
         at: u64,
-        /// The bytes.
         data: ReadData,
     },
     /// The bytes of a read: all of them, or the last piece.
     Read {
-        /// What it was asked with.
         token: usize,
-        /// Bytes that came in pieces before.
+        /// Bytes already delivered in earlier pieces.
         at: u64,
-        /// The bytes, or why there are no more.
         result: Result<ReadData, Failed>,
     },
     /// An operator wants the next requests to be traced.
-    Sample {
-        /// How many.
-        requests: u32,
-    },
+    Sample { requests: u32 },
     /// A block status.
-    Status {
-        /// What it was asked with.
-        token: usize,
-        /// The extents, or why there are none.
-        result: Result<Vec<Extent>, Failed>,
-    },
+    Status { token: usize, result: Result<Vec<Extent>, Failed> },
 }
 
-/// Why a session cannot go on. What it had under way may or may not have happened.
+/// Why a session cannot continue. Its in-flight requests have an unknown outcome.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum SessionEnd {
-    /// The log does not have it any more, or not for its volume.
+    /// The log has ended the session or refuses to open it.
     #[error("the session was ended in the log: {0}")]
     Ended(Rejection),
     /// This process is stopping or has failed.
@@ -95,54 +72,54 @@ pub enum SessionEnd {
     Stopped(#[from] GroupStopped),
 }
 
-/// Why an attempt to attach came to nothing.
+/// Why an attempt to attach failed.
 #[derive(Debug)]
 pub(super) enum AttachError {
-    /// The log says no.
+    /// The log refused to open the session.
     Rejected(Rejection),
-    /// Whoever was asked does not lead, or did not answer.
+    /// The replica does not lead or did not respond.
     Elsewhere,
     Stopped,
 }
 
-/// Something has happened; see [`SessionClient::take`].
+/// An opaque wake-up reason, to be passed to [`SessionClient::take`].
 #[derive(Debug)]
-pub struct Signal(Happened);
+pub struct Signal(SignalKind);
 
 #[derive(Debug)]
-enum Happened {
+enum SignalKind {
     Answered(Answered),
-    /// An attempt to attach has come to its end.
-    Attempt(Box<Result<Opened, AttachError>>),
-    /// There is news of the leader, or there never will be.
+    /// An attempt to attach has finished.
+    Attempt(Box<Result<NewAttachment, AttachError>>),
+    /// The route changed (`true`), or its sender was dropped (`false`).
     Route(bool),
     /// It is time for another attempt.
-    Woken,
+    RetryDue,
 }
 
-/// An attachment that was made.
+/// The result of a successful attempt to attach.
 #[derive(Debug)]
-enum Opened {
+enum NewAttachment {
     Local(Box<dyn LocalAttachment>, mpsc::Receiver<Answered>),
-    Remote(Box<Remote>),
+    Remote(Box<RemoteAttachment>),
 }
 
-/// Whom to tell, and how.
+/// The state kept with a pending request.
 #[derive(Debug)]
-struct Ticket {
+struct RequestContext {
     token: usize,
-    /// Of the byte budget: held by a mutation for as long as it is pending.
+    /// A mutation holds its share of the byte budget while it is pending.
     share: Share,
-    /// A read is told piece by piece.
+    /// Deliver the read piece by piece.
     in_pieces: bool,
-    /// The span that the leader's are to be below, if it is traced.
+    /// The parent of the leader's spans, if the request is traced.
     trace: Option<Context>,
 }
 
-type Attempt = Pin<Box<dyn Future<Output = Result<Opened, AttachError>> + Send>>;
+type Attempt = Pin<Box<dyn Future<Output = Result<NewAttachment, AttachError>> + Send>>;
 
 enum State {
-    /// For news of the leader, or for `until`.
+    /// Waiting for a route change or for `until`.
     Waiting {
         until: Option<Instant>,
     },
@@ -154,7 +131,7 @@ enum State {
         local: Box<dyn LocalAttachment>,
         answers: mpsc::Receiver<Answered>,
     },
-    Remote(Box<Remote>),
+    Remote(Box<RemoteAttachment>),
 }
 
 impl std::fmt::Debug for State {
@@ -168,24 +145,24 @@ impl std::fmt::Debug for State {
     }
 }
 
-/// A session of a volume.
+/// The client side of a session on one volume. Resends pending requests after a failover.
 #[derive(Debug)]
 pub struct SessionClient {
     shard: ShardClient,
     volume: VolumeId,
     client: ClientAt,
-    session: ClientSession<Ticket>,
+    session: ClientSession<RequestContext>,
     route: watch::Receiver<Route>,
     state: State,
     backoff: Backoff,
-    /// Of reads that are wanted whole, the part that is here. Kept from one attachment to the next.
-    gathered: HashMap<QueryId, ReadBuffer>,
-    /// An attachment was made once: what was sent over it may have taken effect.
+    /// Partial data of reads that must be delivered whole. Survives a change of attachment.
+    partial_reads: HashMap<QueryId, ReadBuffer>,
+    /// The session has been attached before, so requests may have taken effect.
     was_attached: bool,
-    /// Something was answered over the present attachment. One that is lost before that is worth no
-    /// more than a failed attempt: a node that stops takes attachments and drops them.
+    /// The current attachment has delivered a reply. Losing it earlier counts as a failed attempt,
+    /// because a stopping node accepts attachments and then drops them.
     has_answered: bool,
-    standing: Standing,
+    status: AttachmentStatus,
 }
 
 impl SessionClient {
@@ -201,15 +178,15 @@ impl SessionClient {
             route,
             state: State::Waiting { until: None },
             backoff: Backoff::new(),
-            gathered: HashMap::new(),
+            partial_reads: HashMap::new(),
             was_attached: false,
             has_answered: false,
-            standing: Standing::default(),
+            status: AttachmentStatus::default(),
         }
     }
 
-    /// A session that another process leaves to this one: see [`ClientSession::resumed`]. It
-    /// attaches once it is [waited](Self::wait) for; what is asked of it before is kept.
+    /// Continues a session taken over from another process ([`ClientSession::resumed`]). Attaching
+    /// starts with the first [`Self::wait`]. Earlier requests are queued.
     pub(crate) fn resumed(
         shard: ShardClient,
         volume: VolumeId,
@@ -224,11 +201,11 @@ impl SessionClient {
         }
     }
 
-    /// Opens the session; waits for a leader as long as it takes. May be dropped halfway: the
-    /// session then has to be [closed](Self::close).
+    /// Opens the session, waiting indefinitely for a leader. If this future is cancelled, the
+    /// caller must still [close](Self::close) the session.
     ///
     /// # Errors
-    /// It never will be open.
+    /// The log rejects the session, or the process is stopping.
     pub async fn open(&mut self) -> Result<(), SessionEnd> {
         self.attempt();
         while !self.was_attached {
@@ -238,19 +215,17 @@ impl SessionClient {
         Ok(())
     }
 
-    /// Its identity.
     #[must_use]
     pub const fn id(&self) -> SessionId {
         self.session.id()
     }
 
-    /// The epoch that commands made now should have; a later one is put in as needed.
+    /// The epoch for new commands. A later attachment patches in its own epoch.
     #[must_use]
     pub const fn epoch(&self) -> Epoch {
         self.session.epoch()
     }
 
-    /// The volume it is for.
     #[must_use]
     pub const fn volume(&self) -> VolumeId {
         self.volume
@@ -266,28 +241,25 @@ impl SessionClient {
         self.session.reserve(count)
     }
 
-    /// Whether nothing of it is under way.
+    /// Whether no request is pending.
     pub(crate) fn is_idle(&self) -> bool {
         self.session.is_idle()
     }
 
-    /// Whether it is attached now.
     pub(crate) const fn is_attached(&self) -> bool {
         matches!(self.session.attachment(), Attachment::Attached(_))
     }
 
-    /// Whom it is attached to, for those who watch.
-    pub(crate) const fn standing(&self) -> &Standing {
-        &self.standing
+    /// The current leader, for the session list and for traces.
+    pub(crate) const fn status(&self) -> &AttachmentStatus {
+        &self.status
     }
 
-    /// The shard that it goes to.
     pub(crate) const fn shard(&self) -> &ShardClient {
         &self.shard
     }
 
-    /// Reads past the session, if it is attached to a replica in this process: see
-    /// [`LocalAttachment::try_read`].
+    /// Reads directly from a local leader, bypassing the session ([`LocalAttachment::try_read`]).
     pub(crate) fn try_read(
         &self,
         offset: u64,
@@ -301,8 +273,8 @@ impl SessionClient {
         }
     }
 
-    /// Takes a mutation in, to be answered with `token`. If it is traced, `trace` is the span above
-    /// the leader's.
+    /// Submits a mutation, whose result will carry `token`. `trace` is the parent of the leader's
+    /// spans.
     ///
     /// # Errors
     /// The process is stopping.
@@ -314,18 +286,18 @@ impl SessionClient {
         share: Share,
         trace: Option<Context>,
     ) -> Result<(), GroupStopped> {
-        self.note_asked();
-        let ticket = Ticket { token, share: share.clone(), in_pieces: false, trace };
-        let Some(command) = self.session.submit(seq, command, ticket) else { return Ok(()) };
+        self.note_request();
+        let request = RequestContext { token, share: share.clone(), in_pieces: false, trace };
+        let Some(command) = self.session.submit(seq, command, request) else { return Ok(()) };
         self.send_mutation(seq, command, share, trace).await
     }
 
-    /// Takes a query in, to be answered with `token` at once and whole.
+    /// Submits a query whose whole result arrives in one event with `token`.
     pub fn query(&mut self, query: Query, token: usize, trace: Option<Context>) {
-        self.ask(query, Ticket { token, share: None, in_pieces: false, trace });
+        self.submit_query(query, RequestContext { token, share: None, in_pieces: false, trace });
     }
 
-    /// Takes a read in, to be answered with `token` in pieces, as they come.
+    /// Submits a read whose pieces are delivered with `token` as they arrive.
     pub fn read_in_pieces(
         &mut self,
         (offset, len): (u64, u64),
@@ -333,85 +305,84 @@ impl SessionClient {
         token: usize,
         trace: Option<Context>,
     ) {
-        let ticket = Ticket { token, share: None, in_pieces: true, trace };
-        self.ask(Query::Read { offset, len, holes }, ticket);
+        let request = RequestContext { token, share: None, in_pieces: true, trace };
+        self.submit_query(Query::Read { offset, len, holes }, request);
     }
 
-    fn ask(&mut self, query: Query, ticket: Ticket) {
-        self.note_asked();
-        let trace = ticket.trace;
-        let (id, now) = self.session.query(query, ticket);
+    fn submit_query(&mut self, query: Query, request: RequestContext) {
+        self.note_request();
+        let trace = request.trace;
+        let (id, now) = self.session.query(query, request);
         if now {
             self.send_query(id, query, trace);
         }
     }
 
-    fn note_asked(&mut self) {
-        if self.standing.leader().is_none() {
-            self.standing.asked_in_vain(Instant::now());
+    fn note_request(&mut self) {
+        if self.status.leader().is_none() {
+            self.status.request_queued(Instant::now());
         }
     }
 
-    /// If pending requests are sent again once `signal` is [taken](Self::take): how long they have
-    /// waited for that.
+    /// If [handling](Self::take) `signal` will resend pending requests, returns how long they
+    /// waited.
     pub(crate) fn resends_after(&self, signal: &Signal) -> Option<Duration> {
-        let Happened::Attempt(result) = &signal.0 else { return None };
+        let SignalKind::Attempt(result) = &signal.0 else { return None };
         let resends = result.is_ok() && !self.session.is_idle();
-        resends.then(|| self.standing.stalled_for(Instant::now()))
+        resends.then(|| self.status.stalled_for(Instant::now()))
     }
 
-    /// Something that has happened already, if anything has.
+    /// Returns a signal that is ready, without waiting.
     pub(crate) fn try_next(&mut self) -> Option<Signal> {
         let answered = match &mut self.state {
             State::Local { answers, .. } => answers.try_recv().ok(),
             State::Remote(remote) => remote.try_next(),
             State::Waiting { .. } | State::Attaching { .. } => None,
         };
-        answered.map(|answered| Signal(Happened::Answered(answered)))
+        answered.map(|answered| Signal(SignalKind::Answered(answered)))
     }
 
-    /// Waits until something happens. May be dropped at any time.
+    /// Waits for the next signal. Cancel safe.
     pub async fn wait(&mut self) -> Signal {
         let route = &mut self.route;
         Signal(match &mut self.state {
             State::Waiting { until } => tokio::select! {
-                changed = route.changed() => Happened::Route(changed.is_ok()),
-                () = sleep_until(*until) => Happened::Woken,
+                changed = route.changed() => SignalKind::Route(changed.is_ok()),
+                () = sleep_until(*until) => SignalKind::RetryDue,
             },
             State::Attaching { attempt, .. } => tokio::select! {
-                opened = attempt => Happened::Attempt(Box::new(opened)),
-                changed = route.changed() => Happened::Route(changed.is_ok()),
+                opened = attempt => SignalKind::Attempt(Box::new(opened)),
+                changed = route.changed() => SignalKind::Route(changed.is_ok()),
             },
             State::Local { answers, .. } => tokio::select! {
-                answered = answers.recv() => Happened::Answered(answered.unwrap_or(Answered::Lost)),
-                changed = route.changed() => Happened::Route(changed.is_ok()),
+                answered = answers.recv() => SignalKind::Answered(answered.unwrap_or(Answered::Lost)),
+                changed = route.changed() => SignalKind::Route(changed.is_ok()),
             },
             State::Remote(remote) => tokio::select! {
-                answered = remote.wait(!self.session.is_idle()) => Happened::Answered(answered),
-                changed = route.changed() => Happened::Route(changed.is_ok()),
+                answered = remote.wait(!self.session.is_idle()) => SignalKind::Answered(answered),
+                changed = route.changed() => SignalKind::Route(changed.is_ok()),
             },
         })
     }
 
-    /// Takes in what has happened. Not to be dropped halfway.
+    /// Handles a signal. Not cancel safe.
     ///
     /// # Errors
-    /// The session cannot go on.
+    /// The session cannot continue.
     pub async fn take(&mut self, signal: Signal) -> Result<Option<Event>, SessionEnd> {
         match signal.0 {
-            Happened::Answered(answered) => return self.answered(answered).await,
-            Happened::Attempt(result) => self.attempted(*result).await?,
-            Happened::Route(true) => self.rerouted(),
-            Happened::Route(false) => return Err(GroupStopped.into()),
-            Happened::Woken => self.attempt(),
+            SignalKind::Answered(answered) => return self.answered(answered).await,
+            SignalKind::Attempt(result) => self.attempted(*result).await?,
+            SignalKind::Route(true) => self.rerouted(),
+            SignalKind::Route(false) => return Err(GroupStopped.into()),
+            SignalKind::RetryDue => self.attempt(),
         }
         Ok(None)
     }
 
-    /// Ends the session in the log, if it can be there; does not wait for that. Attempts go on
-    /// until a leader has closed it: only a closed session refuses what is still on its way, and an
-    /// open one keeps its volume from being deleted. The log ends it after its last mutation,
-    /// because the leader takes commands in order.
+    /// Closes the session in the background, if it may exist in the log. Retries until a leader
+    /// succeeds: only a closed session rejects delayed requests, and an open one blocks deleting
+    /// its volume. The close follows the last mutation, because the leader takes commands in order.
     pub fn close(self) {
         let epoch = self.session.epoch();
         if epoch == Epoch(0) || self.session.attachment() == Attachment::Gone {
@@ -434,11 +405,11 @@ impl SessionClient {
         });
     }
 
-    /// Begins an attempt to attach to the leader there is, or waits for one.
+    /// Starts an attempt to attach to the current leader, or waits for a leader.
     fn attempt(&mut self) {
-        // Whatever attachment there was is given up, also if there is nobody to attach to.
+        // Abandon the previous attachment, even if there is no new leader.
         self.session.detached(self.session.epoch());
-        self.standing.detached(Instant::now(), !self.session.is_idle());
+        self.status.detached(Instant::now(), !self.session.is_idle());
         let leader = self.route.borrow_and_update().usable().cloned();
         let Some(leader) = leader else {
             self.state = State::Waiting { until: None };
@@ -453,10 +424,10 @@ impl SessionClient {
         let attempt = async move {
             let attach = async move {
                 if let Some(replica) = shard.replica_at(&to) {
-                    return open_here(&shard, replica, attaching).await;
+                    return attach_local(&shard, replica, attaching).await;
                 }
                 let attached = remote::attach(shard, to, attaching).await;
-                attached.map(|remote| Opened::Remote(Box::new(remote)))
+                attached.map(|remote| NewAttachment::Remote(Box::new(remote)))
             };
             let attached = tokio::time::timeout(ATTEMPT_MAX, attach).await;
             attached.unwrap_or(Err(AttachError::Elsewhere))
@@ -464,7 +435,10 @@ impl SessionClient {
         self.state = State::Attaching { leader, attempt: Box::pin(attempt) };
     }
 
-    async fn attempted(&mut self, result: Result<Opened, AttachError>) -> Result<(), SessionEnd> {
+    async fn attempted(
+        &mut self,
+        result: Result<NewAttachment, AttachError>,
+    ) -> Result<(), SessionEnd> {
         let epoch = self.session.epoch();
         let rejection = match result {
             Ok(opened) => return Ok(self.opened(epoch, opened).await?),
@@ -474,13 +448,13 @@ impl SessionClient {
         };
         self.session.attach_failed(epoch, rejection);
         match rejection {
-            // Our own later attempt, that we know nothing of, or one that was given up.
+            // Retry with a higher epoch. A stale epoch means another attempt reached the log first.
             None | Some(Rejection::StaleEpoch) => {
                 self.state = State::Waiting { until: Some(self.backoff.next()) };
                 Ok(())
             }
-            // The first attempt was lost on its way, and was the only one that could create it.
-            // Nothing was ever sent under this id.
+            // Only the first attempt can create the session, and that attempt was lost. No request
+            // was sent under this id, so start over with a new id.
             Some(Rejection::UnknownSession) if !self.was_attached => {
                 self.session = ClientSession::new(SessionId(rand::random()));
                 self.attempt();
@@ -490,35 +464,35 @@ impl SessionClient {
         }
     }
 
-    /// An attachment was made: sends all that is pending over it.
-    async fn opened(&mut self, epoch: Epoch, opened: Opened) -> Result<(), GroupStopped> {
+    /// Installs a new attachment and resends all pending requests.
+    async fn opened(&mut self, epoch: Epoch, opened: NewAttachment) -> Result<(), GroupStopped> {
         let Some(resend) = self.session.attached(epoch) else { return Ok(()) };
         let Resend { mutations, queries, continued } = resend;
         let before = std::mem::replace(&mut self.state, State::Waiting { until: None });
         let State::Attaching { leader, .. } = before else {
-            unreachable!("only an attempt under way can succeed")
+            unreachable!("only an attempt in progress can succeed")
         };
         if self.was_attached {
             let pending = mutations.len() + queries.len();
             info!(%epoch, node = %leader.node, pending, continued, "resumed");
         }
-        if self.standing.attached(&leader) {
+        if self.status.attached(&leader) {
             self.shard.metrics.failovers.increment(1);
         }
         self.was_attached = true;
         self.has_answered = false;
         self.state = match opened {
-            Opened::Local(local, answers) => State::Local { local, answers },
-            Opened::Remote(remote) => State::Remote(remote),
+            NewAttachment::Local(local, answers) => State::Local { local, answers },
+            NewAttachment::Remote(remote) => State::Remote(remote),
         };
         for (seq, command) in mutations {
-            let ticket = self.session.token(seq);
-            let trace = ticket.and_then(|ticket| ticket.trace);
-            let share = ticket.and_then(|ticket| ticket.share.clone());
+            let request = self.session.token(seq);
+            let trace = request.and_then(|request| request.trace);
+            let share = request.and_then(|request| request.share.clone());
             self.send_mutation(seq, command, share, trace).await?;
         }
         for (id, query) in queries {
-            let trace = self.session.query_token(id).and_then(|ticket| ticket.trace);
+            let trace = self.session.query_token(id).and_then(|request| request.trace);
             self.send_query(id, query, trace);
         }
         Ok(())
@@ -547,28 +521,28 @@ impl SessionClient {
         }
     }
 
-    /// There is news of the leader: goes after it.
+    /// Handles a route update, and reattaches if the leader changed.
     fn rerouted(&mut self) {
         let now = self.route.borrow_and_update().clone();
-        let asked = match &self.state {
+        let is_same_leader = match &self.state {
             State::Waiting { .. } => {
                 self.backoff = Backoff::new();
                 return self.attempt();
             }
-            State::Attaching { leader, .. } => !now.leads_away_from(leader),
-            State::Remote(remote) => !now.leads_away_from(remote.leader()),
+            State::Attaching { leader, .. } => !now.has_other_leader(leader),
+            State::Remote(remote) => !now.has_other_leader(remote.leader()),
             State::Local { .. } => now.leader.as_ref().is_none_or(|leader| leader.local),
         };
-        if !asked {
+        if !is_same_leader {
             self.backoff = Backoff::new();
             self.attempt();
         }
     }
 
-    /// The attachment is dead.
+    /// Handles the loss of the attachment.
     fn lost(&mut self) {
         self.session.detached(self.session.epoch());
-        self.standing.detached(Instant::now(), !self.session.is_idle());
+        self.status.detached(Instant::now(), !self.session.is_idle());
         if self.has_answered {
             self.backoff = Backoff::new();
             self.attempt();
@@ -598,9 +572,9 @@ impl SessionClient {
                 self.session.ended(epoch);
                 return Err(SessionEnd::Ended(Rejection::UnknownSession));
             }
-            Answered::Reserved(granted) => {
+            Answered::Reserved(reserved) => {
                 if let State::Local { local, .. } = &self.state {
-                    local.propose(granted).await?;
+                    local.propose(reserved).await?;
                 }
             }
             Answered::Refused { seq, failed } => return Ok(self.refused(epoch, seq, failed)),
@@ -614,8 +588,8 @@ impl SessionClient {
     }
 
     fn note_answered(&mut self) {
-        if self.standing.is_stalled()
-            && let Some(stall) = self.standing.answered(Instant::now())
+        if self.status.is_stalled()
+            && let Some(stall) = self.status.answered(Instant::now())
         {
             self.shard.metrics.stall.record(stall);
         }
@@ -629,7 +603,7 @@ impl SessionClient {
     ) -> Result<Option<Event>, SessionEnd> {
         match self.session.mutation_answered(epoch, seq, outcome) {
             Verdict::Ignored => Ok(None),
-            Verdict::Answered(Ticket { token, .. }, outcome) => {
+            Verdict::Answered(RequestContext { token, .. }, outcome) => {
                 Ok(Some(Event::Mutation { token, outcome }))
             }
             Verdict::Detached => {
@@ -641,20 +615,21 @@ impl SessionClient {
     }
 
     fn refused(&mut self, epoch: Epoch, seq: u64, failed: Failed) -> Option<Event> {
-        let Ticket { token, .. } = self.session.mutation_refused(epoch, seq)?;
+        let RequestContext { token, .. } = self.session.mutation_refused(epoch, seq)?;
         Some(Event::Refused { token, failed })
     }
 
-    /// A query is done with, otherwise than by the last piece of a read.
+    /// Finishes a block status or a failed read.
     fn query_answered(
         &mut self,
         epoch: Epoch,
         id: QueryId,
         result: Result<QueryData, Failed>,
     ) -> Option<Event> {
-        self.gathered.remove(&id);
+        self.partial_reads.remove(&id);
         let query = self.session.pending_query(id)?;
-        let (Ticket { token, in_pieces, .. }, done) = self.session.query_answered(epoch, id)?;
+        let (RequestContext { token, in_pieces, .. }, done) =
+            self.session.query_answered(epoch, id)?;
         let failed = |result: Result<_, _>| result.err().unwrap_or(Failed::Io);
         Some(match (query, result) {
             (Query::Read { .. }, result) => {
@@ -670,7 +645,7 @@ impl SessionClient {
         })
     }
 
-    /// Some bytes of a read are here, or all that were asked for.
+    /// Handles the next piece of a read, which may be the whole read.
     fn piece(&mut self, epoch: Epoch, id: QueryId, piece: ReadData) -> Option<Event> {
         let (len, holes) = match self.session.pending_query(id) {
             Some(Query::Read { len, holes, .. }) => (len, holes),
@@ -682,18 +657,18 @@ impl SessionClient {
                 self.lost();
                 None
             }
-            Piece::Part { at, token: &Ticket { token, in_pieces: true, .. } } => {
+            Piece::Part { at, token: &RequestContext { token, in_pieces: true, .. } } => {
                 Some(Event::Piece { token, at, data: piece })
             }
             Piece::Part { .. } => {
-                let data = self.gathered.entry(id).or_default();
+                let data = self.partial_reads.entry(id).or_default();
                 let len = usize::try_from(len).unwrap_or(usize::MAX);
                 data.bytes.reserve_exact(len - data.bytes.len());
                 append(data, &piece, holes);
                 None
             }
-            Piece::Last { at, token: Ticket { token, .. } } => {
-                let (at, data) = match self.gathered.remove(&id) {
+            Piece::Last { at, token: RequestContext { token, .. } } => {
+                let (at, data) = match self.partial_reads.remove(&id) {
                     Some(mut data) => {
                         append(&mut data, &piece, holes);
                         (0, ReadData { bytes: data.bytes.into(), runs: data.runs })
@@ -706,7 +681,7 @@ impl SessionClient {
     }
 }
 
-/// Adds the next part of a read. Without `holes` it stays one run of bytes.
+/// Appends a piece of a read. Without `holes`, all data is merged into one run.
 fn append(data: &mut ReadBuffer, piece: &ReadData, holes: bool) {
     let start = data.bytes.len();
     data.bytes.extend_from_slice(&piece.bytes);
@@ -722,17 +697,17 @@ fn append(data: &mut ReadBuffer, piece: &ReadData, holes: bool) {
 }
 
 /// Opens or resumes the session through the replica in this process.
-async fn open_here(
+async fn attach_local(
     shard: &ShardClient,
     replica: &dyn LocalReplica,
     attaching: Attaching,
-) -> Result<Opened, AttachError> {
+) -> Result<NewAttachment, AttachError> {
     let Attaching { session, epoch, volume, .. } = attaching;
     let command = nbd_store::encode_open_session(session, epoch, volume, shard.access.owner);
     match replica.run(command).await {
         Ok(Outcome::SessionOpened) => {
             let (sender, answers) = mpsc::channel(LOCAL_ANSWERS_MAX);
-            Ok(Opened::Local(replica.attach(attaching, sender), answers))
+            Ok(NewAttachment::Local(replica.attach(attaching, sender), answers))
         }
         Ok(Outcome::Rejected(rejection)) => Err(AttachError::Rejected(rejection)),
         Ok(other) => panic!("{other:?} is not an outcome of opening a session"),

@@ -1,8 +1,8 @@
-//! How a session stands with the leaders of its shard, and what its client feels of their changes.
+//! Tracks a session's leader, and the failovers and stalls that its client experiences.
 //!
-//! A **stall** begins when an attachment is lost or given up while something is pending, or, if
-//! nothing is, with the first request that comes before the session is attached again. It ends with
-//! the first answer over a new attachment. A client that asks nothing meanwhile feels none.
+//! A *stall* begins when an attachment ends with requests pending, or when a request arrives before
+//! the session is reattached. The stall ends with the first reply over a new attachment. An idle
+//! client sees no stall.
 
 use std::time::Duration;
 
@@ -11,32 +11,31 @@ use tokio::time::Instant;
 
 use crate::route::LeaderAt;
 
-/// See the module. The caller tells what happens, and is told what to count.
+/// A session's leader and current stall. The caller reports events and records the returned
+/// metrics.
 #[derive(Debug, Default)]
-pub(crate) struct Standing {
-    /// Who it is attached to.
+pub(crate) struct AttachmentStatus {
     leader: Option<LeaderAt>,
-    /// Who it was attached to last.
+    /// The most recent leader, kept after the attachment ends.
     last: Option<ReplicaId>,
-    /// Since when its client waits for a new attachment's first answer.
+    /// When the current stall began.
     stalled: Option<Instant>,
     /// How often `leader` has changed.
     changes: u64,
 }
 
-impl Standing {
-    /// Who it is attached to. `None`: it waits for a leader.
+impl AttachmentStatus {
+    /// The attached leader, or `None` while the session waits for one.
     pub(crate) const fn leader(&self) -> Option<&LeaderAt> {
         self.leader.as_ref()
     }
 
-    /// Rises when the leader changes.
+    /// A counter that increases on every attach and detach.
     pub(crate) const fn changes(&self) -> u64 {
         self.changes
     }
 
-    /// The attachment that there may be is lost or given up; `waiting` says whether anything is
-    /// pending.
+    /// Records the end of the attachment, if any. `waiting` is true if requests are pending.
     pub(super) fn detached(&mut self, now: Instant, waiting: bool) {
         if self.leader.take().is_some() {
             self.changes += 1;
@@ -46,14 +45,14 @@ impl Standing {
         }
     }
 
-    /// A request came that can only wait.
-    pub(super) fn asked_in_vain(&mut self, now: Instant) {
+    /// Records a request that arrived while the session has no attachment.
+    pub(super) fn request_queued(&mut self, now: Instant) {
         if self.last.is_some() {
             self.stalled.get_or_insert(now);
         }
     }
 
-    /// There is a new attachment. Whether it is a failover: to another leader than the last.
+    /// Records a new attachment. Returns `true` for a failover, that is, a different leader.
     pub(super) fn attached(&mut self, leader: &LeaderAt) -> bool {
         let before = self.last.replace(leader.replica);
         self.leader = Some(leader.clone());
@@ -61,13 +60,13 @@ impl Standing {
         before.is_some_and(|before| before != leader.replica)
     }
 
-    /// The leader has answered. How long a stall was that ends by that.
+    /// Records a reply. Returns the duration of the stall that the reply ends, if any.
     pub(super) fn answered(&mut self, now: Instant) -> Option<Duration> {
         let since = self.stalled.take()?;
         Some(now.saturating_duration_since(since))
     }
 
-    /// For how long the client has waited for a new attachment's first answer.
+    /// The duration of the current stall, or zero.
     pub(super) fn stalled_for(&self, now: Instant) -> Duration {
         self.stalled.map_or(Duration::ZERO, |since| now.saturating_duration_since(since))
     }
@@ -97,35 +96,35 @@ mod tests {
 
     #[test]
     fn a_stall_lasts_from_the_loss_to_the_first_answer() {
-        let (mut standing, start) = (Standing::default(), Instant::now());
-        assert!(!standing.attached(&leader(1)), "the first is no failover");
-        assert_eq!(standing.answered(start), None);
-        standing.detached(after(start, 10), true);
-        assert_eq!(standing.leader(), None);
-        // An attachment that comes to nothing does not start it anew.
-        assert!(standing.attached(&leader(2)));
-        standing.detached(after(start, 50), true);
-        standing.asked_in_vain(after(start, 60));
-        assert!(!standing.attached(&leader(2)), "the same leader again");
-        assert_eq!(standing.answered(after(start, 110)), Some(Duration::from_millis(100)));
-        assert_eq!(standing.answered(after(start, 120)), None);
-        assert_eq!(standing.leader(), Some(&leader(2)));
-        assert_eq!(standing.changes(), 5);
+        let (mut status, start) = (AttachmentStatus::default(), Instant::now());
+        assert!(!status.attached(&leader(1)), "the first attachment is not a failover");
+        assert_eq!(status.answered(start), None);
+        status.detached(after(start, 10), true);
+        assert_eq!(status.leader(), None);
+        // An attachment that is lost before any reply does not restart the stall.
+        assert!(status.attached(&leader(2)));
+        status.detached(after(start, 50), true);
+        status.request_queued(after(start, 60));
+        assert!(!status.attached(&leader(2)), "the same leader again");
+        assert_eq!(status.answered(after(start, 110)), Some(Duration::from_millis(100)));
+        assert_eq!(status.answered(after(start, 120)), None);
+        assert_eq!(status.leader(), Some(&leader(2)));
+        assert_eq!(status.changes(), 5);
     }
 
     #[test]
-    fn a_client_that_asks_nothing_feels_nothing() {
-        let (mut standing, start) = (Standing::default(), Instant::now());
-        standing.asked_in_vain(start);
-        assert!(!standing.is_stalled(), "it was never attached");
-        standing.attached(&leader(1));
-        standing.detached(start, false);
-        standing.attached(&leader(2));
-        assert!(!standing.is_stalled());
-        // One that asks before there is a leader waits from then on.
-        standing.detached(after(start, 1000), false);
-        standing.asked_in_vain(after(start, 1200));
-        standing.attached(&leader(1));
-        assert_eq!(standing.answered(after(start, 1300)), Some(Duration::from_millis(100)));
+    fn an_idle_client_sees_no_stall() {
+        let (mut status, start) = (AttachmentStatus::default(), Instant::now());
+        status.request_queued(start);
+        assert!(!status.is_stalled(), "it was never attached");
+        status.attached(&leader(1));
+        status.detached(start, false);
+        status.attached(&leader(2));
+        assert!(!status.is_stalled());
+        // A request without a leader starts a stall.
+        status.detached(after(start, 1000), false);
+        status.request_queued(after(start, 1200));
+        status.attached(&leader(1));
+        assert_eq!(status.answered(after(start, 1300)), Some(Duration::from_millis(100)));
     }
 }

@@ -1,5 +1,4 @@
-//! Between the types of this crate and those of the protocol between nodes, as who asks sees them;
-//! and the calls that need no session.
+//! The gRPC calls that need no session, and the conversion of their replies.
 
 use bytes::Bytes;
 use nbd_model::ShardId;
@@ -35,9 +34,9 @@ fn target(access: &Access, shard: ShardId) -> v1::ShardTarget {
     v1::ShardTarget { cluster: access.cluster.to_string(), shard: shard.0 }
 }
 
-/// A call that failed, as far as its caller must know.
+/// Logs a failed call, whose outcome is unknown.
 fn failed_call(leader: &LeaderAt, status: &tonic::Status) -> Elsewhere {
-    debug!(node = %leader.node, reason = %reason(status), "a leader cannot be asked");
+    debug!(node = %leader.node, reason = %reason(status), "call to leader failed");
     Elsewhere::Lost
 }
 
@@ -88,7 +87,7 @@ pub(super) async fn list(
     let request = v1::ListRequest { target: Some(target(access, shard)), after: after.0 };
     let reply = client.list(request).await.map_err(|status| failed_call(leader, &status))?;
     match reply.into_inner().result {
-        // A page that does not get on would be asked for without end.
+        // A page that does not advance the cursor would be requested forever.
         Some(Reply::Page(page)) if page.volumes.iter().all(|volume| volume.id > after.0) => {
             Ok(page.volumes.into_iter().map(volume_from).collect())
         }

@@ -1,4 +1,4 @@
-//! A connection that lasts only as long as its name is not known to lead elsewhere.
+//! A connection that breaks if its cached address turns out to be stale.
 
 use std::future::Future;
 use std::io;
@@ -8,19 +8,19 @@ use std::task::{Context, Poll};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 
-/// Tells, once the resolver has answered, whether the name leads elsewhere.
-type Moved = Pin<Box<dyn Future<Output = bool> + Send>>;
+/// Completes when the resolver answers. Yields `true` if the name resolves elsewhere.
+type StaleCheck = Pin<Box<dyn Future<Output = bool> + Send>>;
 
 /// A TCP connection to the server that a name belongs to. Reading fails when the address turns out
 /// to belong to another server.
 pub struct OwnedConnection {
     stream: TcpStream,
     /// `None` once the address is confirmed.
-    moved: Option<Moved>,
+    moved: Option<StaleCheck>,
 }
 
 impl OwnedConnection {
-    pub(super) const fn new(stream: TcpStream, moved: Option<Moved>) -> Self {
+    pub(super) const fn new(stream: TcpStream, moved: Option<StaleCheck>) -> Self {
         Self { stream, moved }
     }
 }

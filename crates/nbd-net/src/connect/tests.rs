@@ -21,11 +21,11 @@ fn other() -> SocketAddr {
     at("10.0.0.2:7400")
 }
 
-/// A connector whose resolver gives the answers in order, one for each look-up. It never answers
-/// `None`, nor after the last one.
+/// A connector whose resolver returns one of `answers` per lookup. The lookup hangs for `None` and
+/// after the last answer.
 fn resolver(answers: Vec<Option<Vec<SocketAddr>>>) -> (Connector, Arc<AtomicUsize>) {
-    let asked = Arc::new(AtomicUsize::new(0));
-    let count = Arc::clone(&asked);
+    let lookups = Arc::new(AtomicUsize::new(0));
+    let count = Arc::clone(&lookups);
     let connector = Connector::new(move |name| {
         assert_eq!(name, NAME);
         let answer = answers.get(count.fetch_add(1, Ordering::Relaxed)).cloned().flatten();
@@ -36,7 +36,7 @@ fn resolver(answers: Vec<Option<Vec<SocketAddr>>>) -> (Connector, Arc<AtomicUsiz
             }
         }
     });
-    (connector, asked)
+    (connector, lookups)
 }
 
 /// Reaches the addresses in `good`; all others drop packets.
@@ -62,17 +62,17 @@ async fn an_address_that_drops_packets_costs_one_delay_and_only_once() {
 
 #[tokio::test(start_paused = true)]
 async fn a_resolver_that_does_not_answer_costs_a_moment() {
-    let (connector, asked) = resolver(vec![Some(vec![one()])]);
+    let (connector, lookups) = resolver(vec![Some(vec![one()])]);
     assert_eq!(reach(&connector, &[one()]).await, (one(), Duration::ZERO));
     sleep(FRESH_MAX).await;
     let (reached, took) = reach(&connector, &[one()]).await;
     assert_eq!(reached, one());
-    assert!(took <= 2 * LOOK_UP_GRACE, "{took:?}");
-    // The look-up is still under way: others neither wait for it nor start another.
+    assert!(took <= 2 * LOOKUP_GRACE, "{took:?}");
+    // The lookup is still running. Later connections neither wait for it nor start another.
     for _ in 0..100 {
         assert_eq!(reach(&connector, &[one()]).await, (one(), Duration::ZERO));
     }
-    assert_eq!(asked.load(Ordering::Relaxed), 2);
+    assert_eq!(lookups.load(Ordering::Relaxed), 2);
 }
 
 #[tokio::test(start_paused = true)]
@@ -86,9 +86,9 @@ async fn a_name_that_has_moved_is_followed() {
 #[tokio::test(start_paused = true)]
 async fn a_late_answer_is_used_by_the_connection_that_waits() {
     let connector = Connector::new({
-        let asked = AtomicUsize::new(0);
+        let lookups = AtomicUsize::new(0);
         move |_| {
-            let first = asked.fetch_add(1, Ordering::Relaxed) == 0;
+            let first = lookups.fetch_add(1, Ordering::Relaxed) == 0;
             async move {
                 if first {
                     return Ok(vec![one()]);
@@ -117,10 +117,10 @@ async fn a_failure_moves_on_at_once_and_the_last_one_is_reported() {
 }
 
 #[tokio::test]
-async fn a_resolver_that_fails_leaves_what_is_remembered() {
-    let asked = AtomicUsize::new(0);
+async fn cached_addresses_survive_a_resolver_failure() {
+    let lookups = AtomicUsize::new(0);
     let connector = Connector::new(move |_| {
-        let first = asked.fetch_add(1, Ordering::Relaxed) == 0;
+        let first = lookups.fetch_add(1, Ordering::Relaxed) == 0;
         async move { if first { Ok(vec![one()]) } else { Err(io::Error::other("no resolver")) } }
     });
     reach(&connector, &[one()]).await;
@@ -128,10 +128,10 @@ async fn a_resolver_that_fails_leaves_what_is_remembered() {
     assert_eq!(reach(&connector, &[one()]).await.0, one());
     let error = connector.connect("unknown.test:1").await.unwrap_err();
     assert_eq!(error.to_string(), "no resolver");
-    // What is remembered is not for everybody.
-    let forgetful = Connector { remembers: false, ..connector };
+    // A connector can opt out of stale addresses.
+    let fresh_only = Connector { allows_stale: false, ..connector };
     let attempt = async |address: SocketAddr| Ok::<_, io::Error>(address);
-    let error = forgetful.reach(NAME, attempt).await.unwrap_err();
+    let error = fresh_only.reach(NAME, attempt).await.unwrap_err();
     assert_eq!(error.to_string(), "no resolver");
 }
 
@@ -140,13 +140,13 @@ fn both_families_are_tried_in_turn() {
     let six = |last| at(&format!("[2001:db8::{last}]:1"));
     let four = |last| at(&format!("10.0.0.{last}:1"));
     let found = vec![six(1), six(2), six(1), four(1), four(2)];
-    assert_eq!(in_turn(found), [six(1), four(1), six(2), four(2)]);
-    assert_eq!(in_turn((1..=20).map(four).collect()).len(), ADDRESSES_MAX);
-    assert_eq!(in_turn(Vec::new()), []);
+    assert_eq!(interleave_families(found), [six(1), four(1), six(2), four(2)]);
+    assert_eq!(interleave_families((1..=20).map(four).collect()).len(), ADDRESSES_MAX);
+    assert_eq!(interleave_families(Vec::new()), []);
 }
 
 #[tokio::test]
-async fn a_connection_to_an_address_that_another_server_has_by_now_is_ended() {
+async fn a_connection_to_a_reassigned_address_is_reset() {
     let server = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let here = server.local_addr().unwrap();
     for (later, ends) in [(at("127.0.0.9:9"), true), (here, false)] {
@@ -159,7 +159,7 @@ async fn a_connection_to_an_address_that_another_server_has_by_now_is_ended() {
         drop(connector.connect_to_owner(NAME).await.unwrap());
         *leads_to.lock() = None;
         let mut connection = connector.connect_to_owner(NAME).await.unwrap();
-        // Longer than between two look-ups: the resolver goes on being asked.
+        // Wait longer than the lookup interval, to show that lookups are retried.
         let mut read = Box::pin(connection.read_u8());
         timeout(FRESH_MAX * 2, &mut read).await.expect_err("nothing is known yet");
         *leads_to.lock() = Some(later);
@@ -168,7 +168,7 @@ async fn a_connection_to_an_address_that_another_server_has_by_now_is_ended() {
                 assert!(ends, "{read:?}");
                 assert_eq!(read.unwrap_err().kind(), io::ErrorKind::ConnectionReset);
             }
-            Err(_) => assert!(!ends, "the connection lasts"),
+            Err(_) => assert!(!ends, "the connection was not reset"),
         }
     }
 }

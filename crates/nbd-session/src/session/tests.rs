@@ -1,4 +1,5 @@
-//! The rules one by one, and a session against a shard that moves, loses, delays and repeats.
+//! Tests each rule, then runs a session against a model shard that loses, delays and repeats
+//! messages.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Range;
@@ -12,7 +13,7 @@ const ID: SessionId = SessionId(7);
 const STALE: Outcome = Outcome::Rejected(Rejection::StaleEpoch);
 const READ: Query = Query::Read { offset: 0, len: 4096, holes: true };
 
-/// Each trims a block of its own, by which it is known whatever its number becomes.
+/// Trims a distinct block, which identifies the mutation even if a fault renumbers it.
 fn trim(epoch: Epoch, seq: u64) -> Bytes {
     encode_trim(ID, epoch, seq, VolumeId(1), seq * 4096, 4096)
 }
@@ -32,7 +33,7 @@ fn submit(session: &mut ClientSession<char>, token: char) -> (u64, Option<Bytes>
 }
 
 #[test]
-fn what_comes_while_nobody_is_attached_is_sent_by_the_attachment_in_order() {
+fn requests_queued_while_detached_are_sent_in_order() {
     let mut session = ClientSession::new(ID);
     let first = session.reserve(2);
     for (seq, token) in [(first + 1, 'b'), (first, 'a')] {
@@ -49,7 +50,7 @@ fn what_comes_while_nobody_is_attached_is_sent_by_the_attachment_in_order() {
 }
 
 #[test]
-fn a_later_attachment_sends_what_is_not_answered_with_its_own_epoch() {
+fn unanswered_mutations_are_resent_with_the_new_epoch() {
     let mut session = ClientSession::new(ID);
     let (first, _) = attach(&mut session);
     let (a, sent) = submit(&mut session, 'a');
@@ -91,7 +92,7 @@ fn answers_count_only_from_the_present_attachment_and_once() {
 }
 
 #[test]
-fn a_read_goes_on_where_the_last_attachment_has_left_it() {
+fn a_partial_read_continues_on_the_next_attachment() {
     let read = |offset, len| Query::Read { offset, len, holes: true };
     let mut session = ClientSession::new(ID);
     let (first, _) = attach(&mut session);
@@ -109,15 +110,15 @@ fn a_read_goes_on_where_the_last_attachment_has_left_it() {
     assert_eq!(session.read_piece(first, id, 1024), Piece::Ignored);
     assert_eq!(session.read_piece(second, id, 1904), Piece::Last { at: 3096, token: 'r' });
     assert_eq!(session.read_piece(second, id, 512), Piece::Ignored);
-    // One that fails tells how far it got.
+    // A failed read reports how many bytes had arrived.
     assert_eq!(session.read_piece(second, other, 512), Piece::Part { at: 0, token: &'o' });
     assert_eq!(session.query_answered(second, other), Some(('o', 512)));
     assert!(session.is_idle());
 }
 
 #[test]
-fn a_piece_that_cannot_be_one_ends_its_attachment_and_nothing_else() {
-    // Nothing; more than is left; a sector that would be read at two moments.
+fn an_invalid_piece_detaches_and_keeps_the_query() {
+    // Pieces that are empty, too long, or end within a sector.
     for len in [0, 4097, u64::MAX, 100, 4095] {
         let mut session = ClientSession::new(ID);
         let (epoch, _) = attach(&mut session);
@@ -186,7 +187,7 @@ fn a_refused_mutation_is_not_sent_again() {
 }
 
 #[test]
-fn the_window_counts_from_the_oldest_mutation_under_way() {
+fn the_window_starts_at_the_oldest_pending_mutation() {
     let mut session = ClientSession::<char>::new(ID);
     assert!(session.has_room(None, SESSION_WINDOW));
     assert!(!session.has_room(None, SESSION_WINDOW + 1));
@@ -196,27 +197,27 @@ fn the_window_counts_from_the_oldest_mutation_under_way() {
     assert!(session.has_room(Some(oldest + 1), 2));
 }
 
-/// What a shard's log knows of a session.
+/// The log's record of a session.
 #[derive(Default)]
-struct Known {
+struct LoggedSession {
     epoch: Epoch,
-    /// What the window remembers.
+    /// The sequence numbers in the result window.
     window: BTreeSet<u64>,
 }
 
 /// A shard as a session sees it: its log, and one attachment at a time that answers.
 #[derive(Default)]
 struct Shard {
-    sessions: BTreeMap<SessionId, Known>,
-    /// Mutations in the order in which they took effect, by the numbers that they first had.
+    sessions: BTreeMap<SessionId, LoggedSession>,
+    /// The original sequence numbers of the applied mutations, in order.
     applied: Vec<u64>,
     /// Commands on their way, by the epoch of the attachment that carries them.
     incoming: BTreeMap<Epoch, VecDeque<(u64, Bytes)>>,
     /// Answers on their way, of any attachment.
     outgoing: Vec<(Epoch, u64, Outcome)>,
-    /// What is still to be read for the reads of each attachment.
+    /// The unread ranges of each attachment's reads.
     reading: BTreeMap<Epoch, VecDeque<(QueryId, Range<u64>)>>,
-    /// Pieces on their way, in the order of each attachment: whose they are, and which bytes.
+    /// Pieces in transit, in order per attachment.
     pieces: BTreeMap<Epoch, VecDeque<(QueryId, Range<u64>)>>,
 }
 
@@ -230,7 +231,7 @@ impl Shard {
         true
     }
 
-    /// Takes in the next command of some attachment, present or past.
+    /// Applies the next command of the attachment with `epoch`, which may be abandoned.
     fn apply(&mut self, epoch: Epoch) {
         let Some((seq, command)) = self.incoming.get_mut(&epoch).and_then(VecDeque::pop_front)
         else {
@@ -271,16 +272,16 @@ enum Step {
     /// The client asks for a mutation.
     Submit,
     /// The client asks for a read.
-    Ask { offset: u64, len: u64 },
-    /// An attempt to attach, that succeeds or is lost before or behind the log.
+    SubmitRead { offset: u64, len: u64 },
+    /// An attempt to attach. Its request or its reply may be lost.
     Attach { logged: bool, answered: bool },
     /// The attachment is noticed to be dead.
     Detach,
     /// Some attachment's next command reaches the log.
     Apply(u8),
-    /// Some attachment reads a piece of so many sectors.
+    /// Some attachment reads a piece with this many sectors.
     Read(u8, u64),
-    /// What is on its way to the shard is lost with its stream.
+    /// Some attachment's stream breaks and loses the requests in transit.
     Break(u8),
     /// Some answer arrives.
     Answer(u8),
@@ -288,15 +289,14 @@ enum Step {
     Repeat(u8),
     /// Some attachment's next piece arrives.
     Piece(u8),
-    /// Another client of the session carries it on, if nothing is pending. What the one before it
-    /// had on its way still is.
+    /// A new owner takes over an idle session. The old owner's messages stay in transit.
     HandOver,
 }
 
 fn step() -> impl Strategy<Value = Step> {
     prop_oneof![
         6 => Just(Step::Submit),
-        2 => (0..5000_u64, 1..8000_u64).prop_map(|(offset, len)| Step::Ask { offset, len }),
+        2 => (0..5000_u64, 1..8000_u64).prop_map(|(offset, len)| Step::SubmitRead { offset, len }),
         2 => any::<(bool, bool)>().prop_map(|(logged, answered)| Step::Attach { logged, answered }),
         1 => Just(Step::Attach { logged: true, answered: true }),
         1 => Just(Step::Detach),
@@ -310,12 +310,12 @@ fn step() -> impl Strategy<Value = Step> {
     ]
 }
 
-/// A read of the client, and which of its bytes are here. Its token is its place among all reads.
+/// The progress of a client's read. Its token is its index in `World::reads`.
 #[derive(Debug)]
 struct ClientRead {
-    asked: Range<u64>,
-    /// Up to here, from the first on.
-    here: u64,
+    range: Range<u64>,
+    /// End offset of the bytes received so far.
+    received_end: u64,
     answered: bool,
 }
 
@@ -323,16 +323,16 @@ struct ClientRead {
 struct World {
     session: ClientSession<u64>,
     shard: Shard,
-    /// Answered, in order.
+    /// The completed mutations, in order.
     answered: Vec<(u64, Outcome)>,
     submitted: u64,
     reads: Vec<ClientRead>,
-    /// What came that must not.
+    /// Describes a violated invariant.
     wrong: Option<String>,
 }
 
-/// One of those that have something to do.
-fn some<T>(queues: &BTreeMap<Epoch, VecDeque<T>>, pick: u8) -> Option<Epoch> {
+/// Picks an attachment whose queue is not empty.
+fn pick_busy<T>(queues: &BTreeMap<Epoch, VecDeque<T>>, pick: u8) -> Option<Epoch> {
     let with_work = queues.iter().filter(|(_, queue)| !queue.is_empty());
     let epochs: Vec<_> = with_work.map(|(epoch, _)| *epoch).collect();
     (!epochs.is_empty()).then(|| epochs[pick as usize % epochs.len()])
@@ -350,7 +350,7 @@ impl World {
     }
 
     fn send_query(&mut self, epoch: Epoch, id: QueryId, query: Query) {
-        let Query::Read { offset, len, .. } = query else { unreachable!("only reads are asked") };
+        let Query::Read { offset, len, .. } = query else { unreachable!("only reads are used") };
         self.shard.reading.entry(epoch).or_default().push_back((id, offset..offset + len));
     }
 
@@ -368,11 +368,11 @@ impl World {
                     self.send(self.session.epoch(), seq, command);
                 }
             }
-            Step::Ask { offset, len } => {
+            Step::SubmitRead { offset, len } => {
                 let query = Query::Read { offset, len, holes: false };
                 let (id, now) = self.session.query(query, self.reads.len() as u64);
-                let asked = offset..offset + len;
-                self.reads.push(ClientRead { asked, here: offset, answered: false });
+                let range = offset..offset + len;
+                self.reads.push(ClientRead { range, received_end: offset, answered: false });
                 if now {
                     self.send_query(self.session.epoch(), id, query);
                 }
@@ -380,17 +380,17 @@ impl World {
             Step::Attach { logged, answered } => self.attach(logged, answered),
             Step::Detach => self.session.detached(self.session.epoch()),
             Step::Apply(pick) => {
-                if let Some(epoch) = some(&self.shard.incoming, pick) {
+                if let Some(epoch) = pick_busy(&self.shard.incoming, pick) {
                     self.shard.apply(epoch);
                 }
             }
             Step::Read(pick, sectors) => {
-                if let Some(epoch) = some(&self.shard.reading, pick) {
+                if let Some(epoch) = pick_busy(&self.shard.reading, pick) {
                     self.shard.read(epoch, sectors);
                 }
             }
             Step::Break(pick) => {
-                if let Some(epoch) = some(&self.shard.incoming, pick) {
+                if let Some(epoch) = pick_busy(&self.shard.incoming, pick) {
                     self.shard.incoming.remove(&epoch);
                     self.shard.reading.remove(&epoch);
                     self.session.detached(epoch);
@@ -411,7 +411,7 @@ impl World {
 
     fn attach(&mut self, logged: bool, answered: bool) {
         let epoch = self.session.begin_attach();
-        // The first attempt must reach the log: else the owner takes another id.
+        // The first attempt must reach the log, or a real owner would switch to a new id.
         let logged = logged || epoch == Epoch(1);
         if !(logged && self.shard.open(self.session.id(), epoch) && answered) {
             self.session.attach_failed(epoch, None);
@@ -443,7 +443,7 @@ impl World {
     }
 
     fn take_piece(&mut self, pick: u8) {
-        let Some(epoch) = some(&self.shard.pieces, pick) else { return };
+        let Some(epoch) = pick_busy(&self.shard.pieces, pick) else { return };
         let next = self.shard.pieces.get_mut(&epoch).and_then(VecDeque::pop_front);
         let Some((id, bytes)) = next else { return };
         let (at, token, last) = match self.session.read_piece(epoch, id, bytes.end - bytes.start) {
@@ -456,31 +456,31 @@ impl World {
             Piece::Last { at, token } => (at, token, true),
         };
         let read = &mut self.reads[usize::try_from(token).unwrap()];
-        let place = read.asked.start + at;
-        if place != bytes.start || place != read.here || read.answered {
-            self.wrong = Some(format!("bytes {bytes:?} at {place} of {read:?}"));
+        let position = read.range.start + at;
+        if position != bytes.start || position != read.received_end || read.answered {
+            self.wrong = Some(format!("bytes {bytes:?} at {position} of {read:?}"));
         }
-        (read.here, read.answered) = (bytes.end, last);
+        (read.received_end, read.answered) = (bytes.end, last);
     }
 
-    /// Lets everything come to its end over a last, good attachment.
+    /// Completes all requests over a final, reliable attachment.
     fn settle(&mut self) {
         self.step(Step::Attach { logged: true, answered: true });
-        while some(&self.shard.incoming, 0).is_some() {
+        while pick_busy(&self.shard.incoming, 0).is_pick_busy() {
             self.step(Step::Apply(0));
         }
         while !self.shard.outgoing.is_empty() {
             self.answer(0, true);
         }
-        while some(&self.shard.reading, 0).is_some() {
+        while pick_busy(&self.shard.reading, 0).is_pick_busy() {
             self.step(Step::Read(0, 3));
         }
-        while some(&self.shard.pieces, 0).is_some() {
+        while pick_busy(&self.shard.pieces, 0).is_pick_busy() {
             self.step(Step::Piece(0));
         }
     }
 
-    /// What must hold once all is settled.
+    /// Checks the invariants after all requests have completed.
     fn check(&self) -> Result<(), String> {
         if let Some(wrong) = &self.wrong {
             return Err(wrong.clone());
@@ -497,15 +497,15 @@ impl World {
         if let Some(wrong) = self.answered.iter().find(|(_, outcome)| *outcome != Outcome::Done) {
             return Err(format!("a wrong answer: {wrong:?}"));
         }
-        match self.reads.iter().find(|read| !read.answered || read.here != read.asked.end) {
-            Some(read) => Err(format!("not all there: {read:?}")),
+        match self.reads.iter().find(|read| !read.answered || read.received_end != read.range.end) {
+            Some(read) => Err(format!("incomplete read: {read:?}")),
             None => Ok(()),
         }
     }
 }
 
 proptest! {
-    /// The bytes of reads likewise: each comes once, in its place.
+    /// Also checks that each byte of a read arrives once, at the right offset.
     #[test]
     fn each_mutation_is_applied_once_and_answered_once(
         steps in prop::collection::vec(step(), 1..400),
@@ -514,7 +514,7 @@ proptest! {
         let mut done = 0;
         for step in steps {
             world.step(step);
-            // What was acknowledged has taken effect by then.
+            // An acknowledged mutation must already have taken effect.
             for (seq, outcome) in &world.answered[done..] {
                 prop_assert_eq!(outcome, &Outcome::Done);
                 prop_assert!(world.shard.applied.contains(seq), "{} was answered early", seq);
@@ -526,12 +526,12 @@ proptest! {
     }
 }
 
-/// The check above would see it if one of the session's rules were broken.
+/// Shows that `World::check` detects a broken session rule.
 #[cfg(feature = "planted-faults")]
 #[test]
 fn every_planted_fault_is_found() {
     let good = Step::Attach { logged: true, answered: true };
-    let ask = Step::Ask { offset: 700, len: 4000 };
+    let ask = Step::SubmitRead { offset: 700, len: 4000 };
     let late = [good, Step::Submit, good, Step::Apply(0), Step::Answer(0)];
     let (one, other) = (Step::Read(0, 2), Step::Read(1, 1));
     let late_piece = [good, ask, one, good, other, Step::Piece(0), Step::Piece(0)];
@@ -553,21 +553,21 @@ fn every_planted_fault_is_found() {
     }
 }
 
-// Goal: a session that is carried on by another client of it neither repeats a number nor an epoch.
+// Goal: a new owner of a session reuses neither a sequence number nor an epoch.
 #[test]
-fn a_session_goes_on_elsewhere_where_it_was_left() {
+fn a_new_owner_continues_sequence_numbers_and_epochs() {
     let mut left = ClientSession::new(ID);
     let (first, _) = attach(&mut left);
     let (a, _) = submit(&mut left, 'a');
     assert!(!left.is_idle());
     left.mutation_answered(first, a, Outcome::Done);
     assert!(left.is_idle());
-    // An attempt under way when it is left counts: the log may yet see it.
+    // An unfinished attempt counts, because it may still reach the log.
     let newest = left.begin_attach();
     let mut session = ClientSession::resumed(left.id(), left.epoch(), left.next_seq());
     assert_eq!(session.attachment(), Attachment::Detached);
     let (b, sent) = submit(&mut session, 'b');
-    assert_eq!((b, sent), (a + 1, None), "what comes before the attachment waits for it");
+    assert_eq!((b, sent), (a + 1, None), "requests wait for the attachment");
     let (epoch, resend) = attach(&mut session);
     assert!(epoch > newest);
     assert_eq!(resend.mutations.len(), 1);

@@ -1,23 +1,22 @@
-//! Where a shard's volumes are served over NBD.
+//! Lists the NBD servers of a shard.
 //!
-//! Any member serves them; the leader does so without another hop. Addresses come, in order of
-//! trust, from the configuration, from the node itself, and from the other nodes. What is
-//! configured counts only where the node was met at the gRPC address that stands beside it: NBD
-//! knows of no cluster, and somebody else may have moved in at an address that is stale.
+//! Any member serves the shard's volumes, but the leader saves a hop. Addresses come, in order of
+//! trust, from the configuration, from the node itself, and from other nodes. A configured NBD
+//! address counts only if the node has answered at its configured gRPC address. NBD does not
+//! identify clusters, and a stale address may belong to another server.
 
 use nbd_model::NodeName;
 
 use super::{Contact, Routes, View};
-use crate::route::NbdAt;
+use crate::route::NbdAddress;
 
-/// A node as it is configured here.
+/// A node from this process's configuration.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ConfiguredNode {
-    /// Its name.
     pub node: NodeName,
-    /// Host and port of its gRPC.
+    /// `host:port` of the gRPC server.
     pub grpc: String,
-    /// Host and port of its NBD server.
+    /// `host:port` of the NBD server.
     pub nbd: String,
 }
 
@@ -25,12 +24,12 @@ impl Routes {
     /// The NBD servers to attach to, best first: the leader's, then those of the other members.
     /// There may be several addresses for one node.
     #[must_use]
-    pub fn servers(&self, configured: &[ConfiguredNode]) -> Vec<NbdAt> {
+    pub fn servers(&self, configured: &[ConfiguredNode]) -> Vec<NbdAddress> {
         let mut servers = Vec::new();
         for node in self.serving_nodes() {
             let known = self.configured_address(node, configured).into_iter();
-            for nbd in known.chain(self.told_addresses(node)) {
-                let at = NbdAt { node: node.clone(), nbd: nbd.to_owned() };
+            for nbd in known.chain(self.reported_addresses(node)) {
+                let at = NbdAddress { node: node.clone(), nbd: nbd.to_owned() };
                 if !servers.contains(&at) {
                     servers.push(at);
                 }
@@ -39,7 +38,7 @@ impl Routes {
         servers
     }
 
-    /// The leader's node, if one is known, and those of the members, as the best informed says.
+    /// The leader's node, if known, followed by the other members in the best view.
     fn serving_nodes(&self) -> Vec<&NodeName> {
         let mut nodes: Vec<_> = self.route.leader.iter().map(|leader| &leader.node).collect();
         if let Some(view) = self.best_view() {
@@ -52,11 +51,12 @@ impl Routes {
         nodes
     }
 
-    /// What was said in the highest term, over a stream that lasts if there is one.
+    /// The view with the highest term, preferring open streams.
     fn best_view(&self) -> Option<&View> {
-        let said =
+        let views =
             self.contacts.values().filter_map(|contact| Some((contact, contact.view.as_ref()?)));
-        said.max_by_key(|(contact, view)| (contact.open, view.term, view.serving))
+        views
+            .max_by_key(|(contact, view)| (contact.open, view.term, view.serving))
             .map(|(_, view)| view)
     }
 
@@ -70,8 +70,8 @@ impl Routes {
         (own_node(contact)? == node).then_some(configured.nbd.as_str())
     }
 
-    /// What the node says of itself, and what the best informed one says of it.
-    fn told_addresses<'a>(&'a self, node: &'a NodeName) -> impl Iterator<Item = &'a str> {
+    /// The NBD addresses of `node` in its own views and in the best view.
+    fn reported_addresses<'a>(&'a self, node: &'a NodeName) -> impl Iterator<Item = &'a str> {
         let itself = self.contacts.values().filter(|contact| own_node(contact) == Some(node));
         let itself = itself.filter_map(|contact| contact.view.as_ref());
         let views = itself.chain(self.best_view());
@@ -81,7 +81,7 @@ impl Routes {
     }
 }
 
-/// The node whose own replica speaks there, or did so last.
+/// The node that sent the contact's latest view.
 fn own_node(contact: &Contact) -> Option<&NodeName> {
     let view = contact.view.as_ref()?;
     let own = view.members.iter().find(|member| Some(member.replica) == view.replica)?;

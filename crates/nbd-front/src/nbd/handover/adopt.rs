@@ -1,4 +1,4 @@
-//! Taking in clients of another process.
+//! The new process's side of a takeover.
 
 use std::io;
 use std::net::SocketAddr;
@@ -13,152 +13,158 @@ use tokio::net::TcpStream;
 use tracing::{Instrument as _, info_span};
 
 use super::super::Front;
-use super::super::attach::{self, Origin, session_meter};
-use super::super::connections::{Connections, Place};
+use super::super::attach::{self, ConnectionOrigin, session_meter};
+use super::super::connections::{ConnectionPermit, Connections};
 use super::super::listener::spawn_connection;
 use super::super::session::Attached;
 use super::super::splice::Backend;
 use super::OfferKind;
-use super::parcel::{MalformedSnapshot, Parcel};
-use super::spliced::SplicedParcel;
+use super::snapshot::{MalformedSnapshot, SessionSnapshot};
+use super::spliced::SplicedSnapshot;
 use crate::shard_client::{ClientAt, SessionClient};
 
-/// Takes in clients that another process offers. Clones are the same.
+/// Takes over the connections that another process offers. Clones share the state.
 #[derive(Debug, Clone)]
 pub struct Adopter {
     front: Arc<Front>,
     connections: Connections,
 }
 
-/// A client that can be served here. It is not yet: nothing was read, written or logged.
+/// A validated offer. Neither the socket nor the shard's log is touched before [`Self::serve`].
 #[derive(Debug)]
-pub struct Adopted {
+pub struct PreparedConnection {
     stream: TcpStream,
     peer: SocketAddr,
-    how: How,
-    place: Place,
+    state: RestoredState,
+    permit: ConnectionPermit,
     front: Arc<Front>,
 }
 
-/// What is known of the client, by how it is served.
+/// The state restored from the snapshot.
 #[derive(Debug)]
-enum How {
+enum RestoredState {
     Session { input: BytesMut, negotiated: Negotiated, client: Box<SessionClient> },
     Spliced { export: ExportName, backend: Backend, unsent: Unsent },
 }
 
 /// Why a client cannot be served here.
 #[derive(Debug, thiserror::Error)]
-pub enum NotAdopted {
-    /// It is not known what it is.
+pub enum OfferError {
     #[error(transparent)]
     Malformed(#[from] MalformedSnapshot),
-    /// There are more or fewer sockets than it takes.
-    #[error("{0} sockets came with it")]
+    /// The offer has the wrong number of sockets.
+    #[error("wrong number of sockets in the offer: {0}")]
     Sockets(usize),
-    /// Its volume's shard is not served here.
-    #[error("its shard is not served here")]
+    #[error("the client's shard is not served here")]
     OtherShard,
-    /// There are as many connections as there may be.
-    #[error("there is no place for another connection")]
+    #[error("the connection limit is reached")]
     Full,
-    /// What came is no connected socket; its client may have left.
-    #[error("its socket cannot be used: {0}")]
+    /// The descriptor is not a connected socket. The client may have left.
+    #[error("the client's socket cannot be used: {0}")]
     Socket(#[from] io::Error),
 }
 
-fn usable(socket: OwnedFd) -> io::Result<TcpStream> {
+fn into_stream(socket: OwnedFd) -> io::Result<TcpStream> {
     let stream = std::net::TcpStream::from(socket);
     stream.set_nonblocking(true)?;
     TcpStream::from_std(stream)
 }
 
 impl Adopter {
-    /// Takes them in beside these connections, and within their bound.
+    /// Connections that are taken over count against the limit of `connections`.
     #[must_use]
     pub const fn new(front: Arc<Front>, connections: Connections) -> Self {
         Self { front, connections }
     }
 
-    /// Looks at a client that is offered, without touching it.
+    /// Validates an offer and prepares to serve it, without reading or writing its sockets.
     ///
     /// # Errors
-    /// It cannot be served here.
+    /// This process cannot serve the client.
     pub fn look(
         &self,
         kind: OfferKind,
-        parcel: &[u8],
+        snapshot: &[u8],
         sockets: Vec<OwnedFd>,
-    ) -> Result<Adopted, NotAdopted> {
+    ) -> Result<PreparedConnection, OfferError> {
         match kind {
-            OfferKind::Session => self.look_at_session(parcel, sockets),
-            OfferKind::Spliced => self.look_at_spliced(parcel, sockets),
+            OfferKind::Session => self.prepare_session(snapshot, sockets),
+            OfferKind::Spliced => self.prepare_spliced(snapshot, sockets),
         }
     }
 
-    fn look_at_session(&self, parcel: &[u8], sockets: Vec<OwnedFd>) -> Result<Adopted, NotAdopted> {
-        let Parcel { id, epoch, next_seq, volume, negotiated, input } = Parcel::decode(parcel)?;
+    fn prepare_session(
+        &self,
+        snapshot: &[u8],
+        sockets: Vec<OwnedFd>,
+    ) -> Result<PreparedConnection, OfferError> {
+        let SessionSnapshot { id, epoch, next_seq, volume, negotiated, input } =
+            SessionSnapshot::decode(snapshot)?;
         let [socket] = exactly(sockets)?;
-        let shard = self.front.shards.get(&volume.shard()).ok_or(NotAdopted::OtherShard)?;
-        let stream = usable(socket)?;
+        let shard = self.front.shards.get(&volume.shard()).ok_or(OfferError::OtherShard)?;
+        let stream = into_stream(socket)?;
         let peer = canonical(stream.peer_addr()?);
-        // The other process does not say when the client came to it.
+        // The snapshot does not record when the client connected.
         let at = ClientAt::now(&peer);
         let session = (id, epoch, next_seq);
         let client = Box::new(SessionClient::resumed(shard.clone(), volume, at, session));
         let input = BytesMut::from(&input[..]);
-        self.adopted(stream, peer, How::Session { input, negotiated, client })
+        self.admit(stream, peer, RestoredState::Session { input, negotiated, client })
     }
 
-    fn look_at_spliced(&self, parcel: &[u8], sockets: Vec<OwnedFd>) -> Result<Adopted, NotAdopted> {
-        let SplicedParcel { volume, export, at, unsent } = SplicedParcel::decode(parcel)?;
+    fn prepare_spliced(
+        &self,
+        snapshot: &[u8],
+        sockets: Vec<OwnedFd>,
+    ) -> Result<PreparedConnection, OfferError> {
+        let SplicedSnapshot { volume, export, at, unsent } = SplicedSnapshot::decode(snapshot)?;
         let [client, server] = exactly(sockets)?;
-        let shard = self.front.shards.get(&volume.shard()).ok_or(NotAdopted::OtherShard)?;
-        let (stream, server) = (usable(client)?, usable(server)?);
+        let shard = self.front.shards.get(&volume.shard()).ok_or(OfferError::OtherShard)?;
+        let (stream, server) = (into_stream(client)?, into_stream(server)?);
         let peer = canonical(stream.peer_addr()?);
-        let backend = Backend::adopted(server, at, volume, shard);
-        self.adopted(stream, peer, How::Spliced { export, backend, unsent })
+        let backend = Backend::taken_over(server, at, volume, shard);
+        self.admit(stream, peer, RestoredState::Spliced { export, backend, unsent })
     }
 
-    fn adopted(
+    fn admit(
         &self,
         stream: TcpStream,
         peer: SocketAddr,
-        how: How,
-    ) -> Result<Adopted, NotAdopted> {
-        let place = self.connections.enter().ok_or(NotAdopted::Full)?;
-        Ok(Adopted { stream, peer, how, place, front: Arc::clone(&self.front) })
+        state: RestoredState,
+    ) -> Result<PreparedConnection, OfferError> {
+        let permit = self.connections.try_acquire().ok_or(OfferError::Full)?;
+        Ok(PreparedConnection { stream, peer, state, permit, front: Arc::clone(&self.front) })
     }
 }
 
-fn exactly<const COUNT: usize>(sockets: Vec<OwnedFd>) -> Result<[OwnedFd; COUNT], NotAdopted> {
-    sockets.try_into().map_err(|sockets: Vec<_>| NotAdopted::Sockets(sockets.len()))
+fn exactly<const COUNT: usize>(sockets: Vec<OwnedFd>) -> Result<[OwnedFd; COUNT], OfferError> {
+    sockets.try_into().map_err(|sockets: Vec<_>| OfferError::Sockets(sockets.len()))
 }
 
-impl Adopted {
-    /// Serves it from now on: the other process must have been told that it is taken, and be unable
-    /// to take it back.
+impl PreparedConnection {
+    /// Starts serving the client. The old process must already have been notified, and must be
+    /// unable to take the client back.
     pub fn serve(self) {
-        // The options of the socket came with it.
-        let Self { stream, peer, how, place, front } = self;
-        let origin = Origin { number: place.number, peer };
+        // The socket keeps the options that the old process set.
+        let Self { stream, peer, state, permit, front } = self;
+        let origin = ConnectionOrigin { number: permit.number, peer };
         let span = info_span!("connection", id = origin.number, %peer, adopted = true);
         let shared = Arc::clone(&front);
-        match how {
-            How::Session { input, negotiated, client } => {
+        match state {
+            RestoredState::Session { input, negotiated, client } => {
                 let export = negotiated.export.name.as_str();
                 let meter = session_meter(&client, origin, export, &front);
                 let client = *client;
                 let attached = Attached { stream, input, negotiated, client, meter, front };
-                spawn_connection(&shared, place, span, attach::resume(attached));
+                spawn_connection(&shared, permit, span, attach::resume(attached));
             }
-            How::Spliced { export, backend, unsent } => {
+            RestoredState::Spliced { export, backend, unsent } => {
                 let meter = backend.meter(origin, export.as_str(), &front);
                 let session = info_span!("session", %export);
                 let serve = async move {
                     backend.serve(stream, unsent, &front, &meter, export.as_str()).await;
                 };
-                spawn_connection(&shared, place, span, serve.instrument(session));
+                spawn_connection(&shared, permit, span, serve.instrument(session));
             }
         }
     }

@@ -1,4 +1,4 @@
-//! A session on its way to another process, as its task sees it.
+//! The old process's side of a takeover, run by each connection's task.
 
 use std::future::Future;
 use std::os::fd::AsFd as _;
@@ -13,185 +13,183 @@ use tokio_util::sync::CancellationToken;
 use tracing::{debug, warn};
 
 use super::super::Front;
-use super::{Answer, Handover, Offer, OfferKind, Parcel};
+use super::{Handover, Offer, OfferKind, OfferReply, SessionSnapshot};
 
-/// Time in which everything under way must be answered and sent once a session has its turn.
-/// Longer than a failover takes; a shard that has no majority does not answer at all.
+/// Time for a connection to send all outstanding replies once it has a permit. Longer than a
+/// failover; a shard without a majority would never answer.
 const QUIESCE_MAX: Duration = Duration::from_secs(2);
 
-/// Time for which a session that could not be handed over serves its client before the next try.
-/// Short beside any drain deadline that is of use, longer than [`QUIESCE_MAX`], in which a client
-/// may have waited for nothing.
-const RESTING: Duration = Duration::from_secs(3);
+/// How long a connection serves its client after a failed hand-off before retrying. Short compared
+/// to any useful drain deadline, but longer than the pause of up to [`QUIESCE_MAX`].
+const RETRY_DELAY: Duration = Duration::from_secs(3);
 
-type Turn = Pin<Box<dyn Future<Output = Option<OwnedSemaphorePermit>> + Send>>;
+type PermitFuture = Pin<Box<dyn Future<Output = Option<OwnedSemaphorePermit>> + Send>>;
 
-/// Where one session stands.
-pub(in super::super) struct Departure {
+/// The hand-off state of one connection.
+pub(in super::super) struct HandOff {
     handover: Handover,
     state: State,
 }
 
 enum State {
-    /// Nobody takes sessions over, as far as this one knows.
-    Staying {
-        stir: CancellationToken,
+    /// No successor is known.
+    Idle {
+        wakeup: CancellationToken,
     },
-    Queued(Turn),
-    /// No further request is read until it is offered, or `until` has passed.
+    Queued(PermitFuture),
+    /// The connection reads no more requests until it is offered or `until` has passed.
     Due {
-        turn: OwnedSemaphorePermit,
+        permit: OwnedSemaphorePermit,
         until: Instant,
     },
-    Resting {
+    Backoff {
         until: Instant,
     },
-    /// It ends here.
-    Settled,
+    /// The connection will end in this process.
+    Cancelled,
 }
 
-/// What became of a session that was offered.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(in super::super) enum Departed {
-    /// It stays: go on as if nothing had been.
+pub(in super::super) enum HandOffResult {
+    /// This process continues to serve the client.
     Stayed,
-    /// The client is not ours any more: leave its socket and its session alone.
+    /// The other process may own the client. Do not touch the socket or the session.
     Gone,
 }
 
-impl Departure {
+impl HandOff {
     pub(in super::super) fn new(front: &Front) -> Self {
         let handover = front.handover.clone();
-        let state = State::Staying { stir: handover.stir() };
+        let state = State::Idle { wakeup: handover.wakeup() };
         Self { handover, state }
     }
 
-    /// Whether [`news`](Self::news) tells of a shutdown too, so that there is no need to watch for
-    /// it. (Most sessions never see either: for them the two cost as much as one.)
+    /// Whether [`advance`](Self::advance) also returns on shutdown. The caller then saves the cost
+    /// of polling a second token, which most connections never need.
     pub(in super::super) const fn watches_shutdown(&self) -> bool {
-        matches!(self.state, State::Staying { .. })
+        matches!(self.state, State::Idle { .. })
     }
 
-    /// Whether the session is to come to a point where it can be offered.
+    /// Whether the connection should quiesce so that it can be offered.
     pub(in super::super) const fn is_due(&self) -> bool {
         matches!(self.state, State::Due { .. })
     }
 
-    /// Waits until something has changed. May be dropped at any time.
-    pub(in super::super) async fn news(&mut self) {
+    /// Waits for the next state change. Cancel safe.
+    pub(in super::super) async fn advance(&mut self) {
         match &mut self.state {
-            State::Staying { stir } => {
-                stir.cancelled().await;
+            State::Idle { wakeup } => {
+                wakeup.cancelled().await;
                 self.queue();
             }
-            State::Queued(turn) => {
-                let turn = turn.await;
-                // What a stopping process has under way is answered here. And if the successor was
-                // lost meanwhile, the client would pause for nothing.
+            State::Queued(permit) => {
+                let permit = permit.await;
+                // A stopping process answers its in-flight requests itself. If the successor is
+                // gone, quiescing would pause the client needlessly.
                 if self.handover.stop.is_cancelled() || self.handover.offers().is_none() {
                     self.queue();
                     return;
                 }
-                self.state = turn.map_or(State::Settled, |turn| State::Due {
-                    turn,
+                self.state = permit.map_or(State::Cancelled, |permit| State::Due {
+                    permit,
                     until: Instant::now() + QUIESCE_MAX,
                 });
             }
             State::Due { until, .. } => {
                 tokio::time::sleep_until(*until).await;
-                debug!(within = ?QUIESCE_MAX, "not handed over yet: not everything is answered");
-                self.pass();
+                debug!(within = ?QUIESCE_MAX, "hand-off postponed: replies are outstanding");
+                self.postpone();
             }
-            State::Resting { until } => {
+            State::Backoff { until } => {
                 tokio::time::sleep_until(*until).await;
                 self.queue();
             }
-            State::Settled => std::future::pending().await,
+            State::Cancelled => std::future::pending().await,
         }
     }
 
-    /// Waits until the session is to be offered. May be dropped at any time.
+    /// Waits until the connection should be offered. Cancel safe.
     pub(in super::super) async fn due(&mut self) {
         while !self.is_due() {
-            self.news().await;
+            self.advance().await;
         }
     }
 
-    /// Joins those who wait for their turn, if there is somebody to hand sessions over to.
+    /// Queues for a permit if there is a successor.
     fn queue(&mut self) {
-        let turns = std::sync::Arc::clone(&self.handover.turns);
+        let permits = std::sync::Arc::clone(&self.handover.permits);
         self.state = if self.handover.stop.is_cancelled() {
-            State::Settled
+            State::Cancelled
         } else if self.handover.offers().is_some() {
-            State::Queued(Box::pin(async move { turns.acquire_owned().await.ok() }))
+            State::Queued(Box::pin(async move { permits.acquire_owned().await.ok() }))
         } else {
-            State::Staying { stir: self.handover.stir() }
+            State::Idle { wakeup: self.handover.wakeup() }
         };
     }
 
-    /// The session ends here. Others get its turn.
-    pub(in super::super) fn settle(&mut self) {
-        self.state = State::Settled;
+    /// Cancels the hand-off of a closing connection and releases its permit.
+    pub(in super::super) fn cancel(&mut self) {
+        self.state = State::Cancelled;
     }
 
-    /// Gives its turn to others: it cannot be handed over now.
-    pub(in super::super) fn pass(&mut self) {
-        self.state = State::Resting { until: Instant::now() + RESTING };
+    /// Releases the permit and retries later.
+    pub(in super::super) fn postpone(&mut self) {
+        self.state = State::Backoff { until: Instant::now() + RETRY_DELAY };
     }
 
-    /// Offers the session, of which nothing is under way. Not to be dropped halfway.
+    /// Offers a connection that has no in-flight requests. Not cancel safe.
     pub(in super::super) async fn offer(
         &mut self,
         stream: &TcpStream,
-        parcel: &Parcel,
-    ) -> Departed {
-        self.offer_as(OfferKind::Session, parcel.encode(), &[stream]).await
+        snapshot: &SessionSnapshot,
+    ) -> HandOffResult {
+        self.offer_as(OfferKind::Session, snapshot.encode(), &[stream]).await
     }
 
-    /// Offers a client whose bytes are moved, and are not meanwhile. Not to be dropped halfway.
+    /// Offers a spliced connection whose forwarding is interrupted. Not cancel safe.
     pub(in super::super) async fn offer_spliced(
         &mut self,
         client: &TcpStream,
         server: &TcpStream,
-        parcel: Bytes,
-    ) -> Departed {
-        self.offer_as(OfferKind::Spliced, parcel, &[client, server]).await
+        snapshot: Bytes,
+    ) -> HandOffResult {
+        self.offer_as(OfferKind::Spliced, snapshot, &[client, server]).await
     }
 
     async fn offer_as(
         &mut self,
         kind: OfferKind,
-        parcel: Bytes,
+        snapshot: Bytes,
         streams: &[&TcpStream],
-    ) -> Departed {
-        let resting = State::Resting { until: Instant::now() + RESTING };
-        let State::Due { turn, .. } = std::mem::replace(&mut self.state, resting) else {
-            return Departed::Stayed;
+    ) -> HandOffResult {
+        let backoff = State::Backoff { until: Instant::now() + RETRY_DELAY };
+        let State::Due { permit, .. } = std::mem::replace(&mut self.state, backoff) else {
+            return HandOffResult::Stayed;
         };
-        let Some(offers) = self.handover.offers() else { return Departed::Stayed };
+        let Some(offers) = self.handover.offers() else { return HandOffResult::Stayed };
         let copies = streams.iter().map(|stream| stream.as_fd().try_clone_to_owned());
         let sockets = match copies.collect::<Result<Vec<_>, _>>() {
             Ok(sockets) => sockets,
             Err(error) => {
-                debug!(%error, "cannot be handed over");
-                return Departed::Stayed;
+                debug!(%error, "hand-off postponed: cannot duplicate the socket");
+                return HandOffResult::Stayed;
             }
         };
         let (answer, answered) = oneshot::channel();
-        if offers.send(Offer { kind, parcel, sockets, answer }).await.is_err() {
-            return Departed::Stayed;
+        if offers.send(Offer { kind, snapshot, sockets, answer }).await.is_err() {
+            return HandOffResult::Stayed;
         }
         let answer = answered.await;
-        drop(turn);
+        drop(permit);
         match answer {
-            Ok(Answer::Taken) => Departed::Gone,
-            Ok(Answer::Kept) => {
-                self.pass();
-                Departed::Stayed
+            Ok(OfferReply::Taken) => HandOffResult::Gone,
+            Ok(OfferReply::Kept) => {
+                self.postpone();
+                HandOffResult::Stayed
             }
             Err(_) => {
-                warn!("whether the session was handed over is not known: it is left alone");
-                Departed::Gone
+                warn!("hand-off outcome unknown: releasing the connection");
+                HandOffResult::Gone
             }
         }
     }

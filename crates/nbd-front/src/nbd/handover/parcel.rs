@@ -1,4 +1,4 @@
-//! What a process is told of a session that it takes over.
+//! The session state that is sent to the new process in a takeover.
 //!
 //! ```text
 //! 0          16         20            28          36        44           45           46
@@ -17,37 +17,37 @@ use nbd_proto::limits::{EXPORT_BYTES_MAX, EXPORT_NAME_BYTES_MAX};
 use nbd_proto::{ExportInfo, ExportName, Negotiated, ReplyStyle};
 use nbd_store::{Epoch, SessionId, VolumeId};
 
-/// Bytes of input that may be unread: all that is asked of a socket at once, twice over. A session
-/// with more waits until it has decoded some.
+/// Maximum undecoded input in a snapshot, enough for several socket reads. A connection with more
+/// must decode some input before its hand-off.
 pub(crate) const UNREAD_BYTES_MAX: usize = 256 << 10;
 
 /// A session between two requests.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Parcel {
+pub(crate) struct SessionSnapshot {
     pub(crate) id: SessionId,
-    /// The newest one ever asked for.
+    /// The highest epoch requested so far.
     pub(crate) epoch: Epoch,
-    /// The lowest number that no mutation was ever given.
+    /// The first unused sequence number.
     pub(crate) next_seq: u64,
     pub(crate) volume: VolumeId,
-    /// What the client was promised. The description has served its purpose, and is not told.
+    /// The result of the handshake. The export's description is no longer needed and is not sent.
     pub(crate) negotiated: Negotiated,
-    /// Received and not looked at.
+    /// Bytes received but not decoded yet.
     pub(crate) input: Bytes,
 }
 
-/// Bytes that are no parcel.
+/// A snapshot that cannot be decoded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("a session's state is malformed: {0}")]
 pub struct MalformedSnapshot(pub(super) &'static str);
 
 impl From<TryGetError> for MalformedSnapshot {
     fn from(_: TryGetError) -> Self {
-        Self("it is cut short")
+        Self("truncated")
     }
 }
 
-impl Parcel {
+impl SessionSnapshot {
     pub(crate) fn encode(&self) -> Bytes {
         let Negotiated { export, replies, allocation_context } = &self.negotiated;
         let name = export.name.as_bytes();
@@ -82,14 +82,16 @@ impl Parcel {
             0 => ReplyStyle::Simple,
             1 => ReplyStyle::Structured,
             2 => ReplyStyle::Extended,
-            _ => return Err(MalformedSnapshot("an unknown style of replies")),
+            _ => return Err(MalformedSnapshot("unknown reply style")),
         };
         let has_context = flag(from.try_get_u8()?)?;
         let context = from.try_get_u32_le()?;
         let allocation_context = has_context.then_some(context);
         let name_len = usize::from(from.try_get_u16_le()?);
-        let (name, input) = from.split_at_checked(name_len).ok_or(MalformedSnapshot("no name"))?;
-        let name = ExportName::from_bytes(name).map_err(|_| MalformedSnapshot("a bad name"))?;
+        let (name, input) =
+            from.split_at_checked(name_len).ok_or(MalformedSnapshot("truncated export name"))?;
+        let name =
+            ExportName::from_bytes(name).map_err(|_| MalformedSnapshot("invalid export name"))?;
         let is_possible = id != SessionId::NONE
             && epoch >= Epoch::FIRST
             && next_seq >= 1
@@ -97,7 +99,7 @@ impl Parcel {
             && (replies != ReplyStyle::Simple || !has_context)
             && input.len() <= UNREAD_BYTES_MAX;
         if !is_possible {
-            return Err(MalformedSnapshot("its numbers are impossible"));
+            return Err(MalformedSnapshot("a field is out of range"));
         }
         let export = ExportInfo { name, description: String::new(), size, read_only };
         let negotiated = Negotiated { export, replies, allocation_context };
@@ -110,25 +112,25 @@ const fn flag(byte: u8) -> Result<bool, MalformedSnapshot> {
     match byte {
         0 => Ok(false),
         1 => Ok(true),
-        _ => Err(MalformedSnapshot("a flag that is neither set nor clear")),
+        _ => Err(MalformedSnapshot("a flag is neither 0 nor 1")),
     }
 }
 
-/// Bytes of the largest parcel there is.
+/// Maximum size of an encoded session snapshot.
 pub const PARCEL_BYTES_MAX: usize = 53 + EXPORT_NAME_BYTES_MAX + UNREAD_BYTES_MAX;
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn parcel() -> Parcel {
+    fn snapshot() -> SessionSnapshot {
         let export = ExportInfo {
             name: "v".parse().unwrap(),
             description: String::new(),
             size: 1 << 30,
             read_only: false,
         };
-        Parcel {
+        SessionSnapshot {
             id: SessionId(0x0f0e_0d0c_0b0a_0908_0706_0504_0302_0100),
             epoch: Epoch(3),
             next_seq: 9,
@@ -142,10 +144,10 @@ mod tests {
         }
     }
 
-    // Two versions may run side by side during a takeover: the bytes stay.
+    // The encoding must not change, because two versions may run side by side in a takeover.
     #[test]
     fn the_layout_is_the_documented_one() {
-        let bytes = parcel().encode();
+        let bytes = snapshot().encode();
         let id: Vec<u8> = (0..16).collect();
         assert_eq!(bytes[..16], id[..]);
         let numbers = [3, 0, 0, 0, 9, 0, 0, 0, 0, 0, 0, 0, 2, 0, 0, 0, 1, 0, 0, 0];
@@ -156,9 +158,9 @@ mod tests {
     }
 
     #[test]
-    fn what_is_told_arrives() {
-        let mut sent = parcel();
-        assert_eq!(Parcel::decode(&sent.encode()), Ok(sent.clone()));
+    fn snapshots_round_trip() {
+        let mut sent = snapshot();
+        assert_eq!(SessionSnapshot::decode(&sent.encode()), Ok(sent.clone()));
         sent.negotiated.replies = ReplyStyle::Simple;
         sent.negotiated.allocation_context = None;
         sent.negotiated.export.read_only = true;
@@ -166,19 +168,19 @@ mod tests {
         sent.input = vec![1; UNREAD_BYTES_MAX].into();
         let bytes = sent.encode();
         assert_eq!(bytes.len(), PARCEL_BYTES_MAX);
-        assert_eq!(Parcel::decode(&bytes), Ok(sent));
+        assert_eq!(SessionSnapshot::decode(&bytes), Ok(sent));
     }
 
     #[test]
-    fn what_cannot_be_is_refused() {
-        let bytes = parcel().encode();
-        for len in 0..bytes.len() - parcel().input.len() {
-            Parcel::decode(&bytes[..len]).unwrap_err();
+    fn invalid_snapshots_are_refused() {
+        let bytes = snapshot().encode();
+        for len in 0..bytes.len() - snapshot().input.len() {
+            SessionSnapshot::decode(&bytes[..len]).unwrap_err();
         }
-        let with = |place: usize, byte: u8| {
+        let with = |offset: usize, byte: u8| {
             let mut bytes = bytes.to_vec();
-            bytes[place] = byte;
-            Parcel::decode(&bytes)
+            bytes[offset] = byte;
+            SessionSnapshot::decode(&bytes)
         };
         with(44, 2).unwrap_err();
         with(45, 3).unwrap_err();
@@ -186,8 +188,8 @@ mod tests {
         with(43, 0xff).unwrap_err();
         with(16, 0).unwrap_err();
         with(53, 0).unwrap_err();
-        let mut long = parcel();
+        let mut long = snapshot();
         long.input = vec![0; UNREAD_BYTES_MAX + 1].into();
-        Parcel::decode(&long.encode()).unwrap_err();
+        SessionSnapshot::decode(&long.encode()).unwrap_err();
     }
 }

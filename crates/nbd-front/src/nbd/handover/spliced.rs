@@ -1,4 +1,4 @@
-//! What a process is told of a client whose bytes it is to move from now on.
+//! The state of a spliced connection that is sent to the new process in a takeover.
 //!
 //! ```text
 //! 0            8            16            18             20                22             26
@@ -11,8 +11,8 @@
 //! | export | node | address | up | down
 //! +--------+------+---------+----+------
 //! ```
-//! Little-endian. `since` is when bytes were moved last, in milliseconds of `CLOCK_BOOTTIME`.
-//! `up` goes to the replica and `down` to the client, before anything else does.
+//! Little-endian. `since` is when forwarding stopped, in milliseconds of `CLOCK_BOOTTIME`. The new
+//! process first sends `up` to the replica and `down` to the client.
 
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 use nbd_model::NodeName;
@@ -21,45 +21,44 @@ use nbd_proto::limits::EXPORT_NAME_BYTES_MAX;
 use nbd_splice::{UNSENT_BYTES_MAX, Unsent};
 use nbd_store::VolumeId;
 
-use super::parcel::MalformedSnapshot;
+use super::snapshot::MalformedSnapshot;
 use crate::limits::INPUT_READ_BYTES;
-use crate::route::NbdAt;
+use crate::route::NbdAddress;
 
-/// Bytes that may be under way in one direction: those of a pipe, or those that came right behind
-/// the handshake.
-const WAY_BYTES_MAX: usize = UNSENT_BYTES_MAX;
+/// Maximum buffered bytes per direction: a full pipe, or the input received with the handshake.
+const BUFFERED_BYTES_MAX: usize = UNSENT_BYTES_MAX;
 
-const _: () = assert!(WAY_BYTES_MAX >= 2 * INPUT_READ_BYTES, "what came behind a handshake fits");
+const _: () = assert!(BUFFERED_BYTES_MAX >= 2 * INPUT_READ_BYTES, "handshake input must fit");
 
-/// Bytes of a replica's name, and of its address, that are told of.
-const PLACE_BYTES_MAX: usize = 1 << 10;
+/// Maximum length of the node's name, and of its address.
+const ADDRESS_BYTES_MAX: usize = 1 << 10;
 
-/// Bytes of the largest parcel there is.
+/// Maximum size of the encoded snapshot of a spliced connection.
 pub const SPLICED_BYTES_MAX: usize =
-    26 + EXPORT_NAME_BYTES_MAX + 2 * PLACE_BYTES_MAX + 2 * WAY_BYTES_MAX;
+    26 + EXPORT_NAME_BYTES_MAX + 2 * ADDRESS_BYTES_MAX + 2 * BUFFERED_BYTES_MAX;
 
-/// A client whose bytes are moved, between two moves.
+/// A spliced connection whose forwarding is interrupted.
 #[derive(Debug)]
-pub(in super::super) struct SplicedParcel {
+pub(in super::super) struct SplicedSnapshot {
     pub(in super::super) volume: VolumeId,
     pub(in super::super) export: ExportName,
-    /// The replica that it is attached to.
-    pub(in super::super) at: NbdAt,
+    /// The replica that serves the client.
+    pub(in super::super) at: NbdAddress,
     pub(in super::super) unsent: Unsent,
 }
 
-impl SplicedParcel {
-    /// The bytes of a parcel. `None`: it would be too large.
+impl SplicedSnapshot {
+    /// Encodes a snapshot. Returns `None` if a field exceeds its limit.
     pub(in super::super) fn encode(
         volume: VolumeId,
         export: &str,
-        at: &NbdAt,
+        at: &NbdAddress,
         unsent: &Unsent,
     ) -> Option<Bytes> {
         let Unsent { up, down, since_ms } = unsent;
         let fits = export.len() <= EXPORT_NAME_BYTES_MAX
-            && at.node.as_str().len().max(at.nbd.len()) <= PLACE_BYTES_MAX
-            && up.len().max(down.len()) <= WAY_BYTES_MAX;
+            && at.node.as_str().len().max(at.nbd.len()) <= ADDRESS_BYTES_MAX
+            && up.len().max(down.len()) <= BUFFERED_BYTES_MAX;
         if !fits {
             return None;
         }
@@ -86,24 +85,24 @@ impl SplicedParcel {
         }
         let up_len = from.try_get_u32_le()? as usize;
         let mut next = |len: usize| {
-            let (next, rest) = from.split_at_checked(len).ok_or(MalformedSnapshot("cut short"))?;
+            let (next, rest) = from.split_at_checked(len).ok_or(MalformedSnapshot("truncated"))?;
             from = rest;
             Ok::<_, MalformedSnapshot>(next)
         };
         let [export, node, address] = lens;
         let export = ExportName::from_bytes(next(export)?);
-        let export = export.map_err(|_| MalformedSnapshot("a bad name"))?;
-        let text = |bytes| str::from_utf8(bytes).map_err(|_| MalformedSnapshot("a bad address"));
+        let export = export.map_err(|_| MalformedSnapshot("invalid name"))?;
+        let text = |bytes| str::from_utf8(bytes).map_err(|_| MalformedSnapshot("invalid address"));
         let node: NodeName =
-            text(next(node)?)?.parse().map_err(|_| MalformedSnapshot("a bad node"))?;
+            text(next(node)?)?.parse().map_err(|_| MalformedSnapshot("invalid node"))?;
         let nbd = text(next(address)?)?.to_owned();
         let up = BytesMut::from(next(up_len)?);
         let down = BytesMut::from(from);
-        if up.len().max(down.len()) > WAY_BYTES_MAX {
-            return Err(MalformedSnapshot("too many bytes are under way"));
+        if up.len().max(down.len()) > BUFFERED_BYTES_MAX {
+            return Err(MalformedSnapshot("too many buffered bytes"));
         }
         let unsent = Unsent { up, down, since_ms };
-        Ok(Self { volume, export, at: NbdAt { node, nbd }, unsent })
+        Ok(Self { volume, export, at: NbdAddress { node, nbd }, unsent })
     }
 }
 
@@ -112,11 +111,11 @@ mod tests {
     use super::*;
 
     fn encode(unsent: &Unsent) -> Option<Bytes> {
-        let at = NbdAt { node: "n1".parse().unwrap(), nbd: "h:1".to_owned() };
-        SplicedParcel::encode(VolumeId(1 << 32 | 2), "v", &at, unsent)
+        let at = NbdAddress { node: "n1".parse().unwrap(), nbd: "h:1".to_owned() };
+        SplicedSnapshot::encode(VolumeId(1 << 32 | 2), "v", &at, unsent)
     }
 
-    // Two versions may run side by side during a takeover: the bytes stay.
+    // The encoding must not change, because two versions may run side by side in a takeover.
     #[test]
     fn the_layout_is_the_documented_one() {
         let unsent = Unsent { up: "ask".into(), down: "answer".into(), since_ms: 7 };
@@ -124,26 +123,26 @@ mod tests {
         assert_eq!(bytes[..16], [7, 0, 0, 0, 0, 0, 0, 0, 2, 0, 0, 0, 1, 0, 0, 0]);
         assert_eq!(bytes[16..26], [1, 0, 2, 0, 3, 0, 3, 0, 0, 0]);
         assert_eq!(bytes[26..], *b"vn1h:1askanswer");
-        let told = SplicedParcel::decode(&bytes).unwrap();
-        assert_eq!((told.volume, told.export.as_str()), (VolumeId(1 << 32 | 2), "v"));
-        assert_eq!((told.at.node.as_str(), &*told.at.nbd), ("n1", "h:1"));
-        let Unsent { up, down, since_ms } = told.unsent;
+        let decoded = SplicedSnapshot::decode(&bytes).unwrap();
+        assert_eq!((decoded.volume, decoded.export.as_str()), (VolumeId(1 << 32 | 2), "v"));
+        assert_eq!((decoded.at.node.as_str(), &*decoded.at.nbd), ("n1", "h:1"));
+        let Unsent { up, down, since_ms } = decoded.unsent;
         assert_eq!((&up[..], &down[..], since_ms), (&b"ask"[..], &b"answer"[..], 7));
     }
 
     #[test]
-    fn what_cannot_be_is_refused() {
+    fn invalid_snapshots_are_refused() {
         let bytes = encode(&Unsent { up: "ask".into(), ..Unsent::default() }).unwrap();
         for len in 0..bytes.len() {
-            SplicedParcel::decode(&bytes[..len]).unwrap_err();
+            SplicedSnapshot::decode(&bytes[..len]).unwrap_err();
         }
-        let most = BytesMut::zeroed(WAY_BYTES_MAX);
+        let most = BytesMut::zeroed(BUFFERED_BYTES_MAX);
         let unsent = Unsent { up: most.clone(), down: most, since_ms: 0 };
         let bytes = encode(&unsent).unwrap();
         assert!(bytes.len() <= SPLICED_BYTES_MAX);
-        SplicedParcel::decode(&bytes).unwrap();
-        SplicedParcel::decode(&[&bytes[..], b"!"].concat()).unwrap_err();
-        let more = Unsent { up: BytesMut::zeroed(WAY_BYTES_MAX + 1), ..Unsent::default() };
+        SplicedSnapshot::decode(&bytes).unwrap();
+        SplicedSnapshot::decode(&[&bytes[..], b"!"].concat()).unwrap_err();
+        let more = Unsent { up: BytesMut::zeroed(BUFFERED_BYTES_MAX + 1), ..Unsent::default() };
         assert!(encode(&more).is_none());
     }
 }

@@ -1,10 +1,10 @@
-//! The errors that clients get for requests that were not carried out.
+//! Maps failures and rejections to NBD errors.
 
 use nbd_proto::NbdError;
 use nbd_relay::Failed;
 use nbd_store::{Outcome, Rejection};
 
-/// The NBD error of a query that was not carried out.
+/// The NBD error for a request that failed outside the log.
 pub(super) const fn failure_error(failed: Failed) -> NbdError {
     match failed {
         Failed::NoSpace => NbdError::NoSpc,
@@ -15,8 +15,8 @@ pub(super) const fn failure_error(failed: Failed) -> NbdError {
     }
 }
 
-/// The NBD error of a mutation's outcome; `None` if it took effect. `past_end`: what its request
-/// gets if the volume was made smaller.
+/// The NBD error for a mutation's outcome, or `None` on success. `past_end` is the error to use if
+/// the volume has shrunk.
 pub(super) fn outcome_error(outcome: &Outcome, past_end: NbdError) -> Option<NbdError> {
     match outcome {
         Outcome::Done => None,
@@ -32,7 +32,7 @@ pub(super) fn outcome_error(outcome: &Outcome, past_end: NbdError) -> Option<Nbd
 
 pub(super) fn message(error: NbdError) -> &'static str {
     match error {
-        NbdError::NoSpc => "no room left on the replica's disk, or past the end of the volume",
+        NbdError::NoSpc => "no space left on the replica's disk, or past the end of the volume",
         NbdError::Shutdown => "the volume is gone",
         NbdError::Io => "the replica could not carry out the request; its log says why",
         NbdError::Inval => "past the end of the volume, which was made smaller",

@@ -1,30 +1,30 @@
-//! Whether the client is still there while its requests wait.
+//! Detects that a client has left while its requests wait.
 //!
-//! A client that gives up may repeat its requests through another process, and write newer data
-//! after them. What this process sends for the client after that would replace the newer data. So a
-//! session ends as soon as its client has closed the connection, and drops what was not proposed.
+//! A client that gives up may repeat its requests through another process and then write newer
+//! data. A late mutation from this process would overwrite that data. A connection therefore ends
+//! as soon as its client has closed the socket, and drops all requests that were not proposed.
 //!
-//! The protocol also allows a client to end only its sending side, and to wait for its answers. The
-//! kernel reports both cases alike, and sometimes neither:
+//! The protocol also allows a client to half-close the socket and wait for its replies. The kernel
+//! reports both cases alike, and sometimes neither:
 //!
 //! | the client | reported |
 //! | --- | --- |
-//! | ended its sending side and reads on | the end (`READ_CLOSED`) |
-//! | closed the connection | the end |
-//! | did either, behind bytes that fill the receive buffer | nothing: the end has not arrived |
-//! | closed the connection, and was sent a byte after that | a reset (`ERROR`), in all cases |
+//! | half-closed the socket and still reads | EOF (`READ_CLOSED`) |
+//! | closed the socket | EOF |
+//! | did either, after filling the receive buffer | nothing: the FIN has not arrived |
+//! | closed the socket, and was then sent a byte | always a reset (`ERROR`) |
 //!
-//! So the session sends a byte to make sure. It has one as long as it owes a reply, because all
-//! replies of a connection begin with the same four bytes: each of them can leave ahead of its
-//! reply (`Output::send_ahead`). **The rule: a client that takes this byte gets all its answers.
-//! A client that answers with a reset has left.**
+//! The connection therefore sends one byte as a *probe*. All its replies begin with the same four
+//! bytes, so each of these can be sent early while a reply is owed (`Output::send_ahead`). A client
+//! that accepts the probe gets all its replies. A client that responds with a reset has left.
 //!
-//! The session makes sure when the end is reported, and before it proposes or repeats mutations
-//! that may be old: for [`ABSENCE_MIN`] there was no leader, or the client was not read from, or
-//! this process stood still; or the payload took [`OLD_PAYLOAD_MIN`] to arrive. While the client is
-//! not read from, the session also sends a byte every [`STALL_POLL`], as long as there are any. The
-//! last two are left for a moment when something is to be sent. Without a byte that is left, the
-//! client counts as present.
+//! The connection probes on EOF, and before it proposes or resends mutations that may be stale:
+//!
+//! - For [`ABSENCE_MIN`], there was no leader, the socket was not read, or this process was paused.
+//! - The payload took [`OLD_PAYLOAD_MIN`] to arrive.
+//!
+//! While reading is paused, the connection also probes every [`STALL_POLL`], but reserves the last
+//! two bytes for the cases above. Once all four bytes are used, the client counts as present.
 //!
 //! [`OLD_PAYLOAD_MIN`]: crate::limits::OLD_PAYLOAD_MIN
 //! [`STALL_POLL`]: crate::limits::STALL_POLL
@@ -37,29 +37,28 @@ use nbd_proto::constants::{EXTENDED_REPLY_MAGIC, SIMPLE_REPLY_MAGIC, STRUCTURED_
 use nbd_splice::{has_just_paused, pauses};
 use tokio::io::{Interest, Ready};
 
-use super::{Session, SessionEnd, Stage};
+use super::{Connection, ConnectionError, Stage};
 use crate::limits::{ABSENCE_MIN, RESET_MAX};
 use crate::shard_client::Signal;
 
-/// Bytes that are kept for when something is to be sent to a leader.
-const KEPT_BYTES: usize = 2;
+/// Probe bytes reserved for the check before requests go to a leader.
+const RESERVED_PROBE_BYTES: usize = 2;
 
-/// Time for the runtime to report what has happened to a socket. It is the shortest that a timer
-/// has.
+/// Time for the runtime to report socket events. 1 ms is the timer's resolution.
 const REPORT_MAX: Duration = Duration::from_millis(1);
 
-/// What a session knows of its client's presence.
+/// Tracks whether the client may have left.
 #[derive(Debug)]
 pub(super) struct Presence {
     /// The first bytes of every reply.
     magic: [u8; 4],
     /// The client has ended its sending side.
     has_ended: bool,
-    /// The client may have left: to be made sure of before anything is proposed.
+    /// The client may have left, and must be probed before the next proposal.
     is_doubtful: bool,
-    /// Since when the client is not read from.
+    /// When the connection stopped reading from the client.
     unread_since: Option<Instant>,
-    /// How often this process had stood still when the session last looked.
+    /// The process's pause count at the last check.
     pauses: u32,
 }
 
@@ -73,14 +72,14 @@ impl Presence {
         Self {
             magic: magic.to_be_bytes(),
             has_ended: false,
-            // The pause may have begun before this process had the client.
+            // The pause may have begun before this process got the connection.
             is_doubtful: has_just_paused(),
             unread_since: None,
             pauses: pauses(),
         }
     }
 
-    /// The client has ended its sending side.
+    /// Records that the client has closed its sending side.
     pub(super) const fn ended(&mut self) {
         if !self.has_ended {
             self.has_ended = true;
@@ -88,12 +87,12 @@ impl Presence {
         }
     }
 
-    /// What comes from the client may be old.
+    /// Records that the client's input may be stale.
     pub(super) const fn doubt(&mut self) {
         self.is_doubtful = true;
     }
 
-    /// Whether the client may have left. The next call says so only for a new reason.
+    /// Returns whether the client may have left, and clears the reasons for the doubt.
     fn take_doubt(&mut self) -> bool {
         let pauses = pauses();
         let has_paused = std::mem::replace(&mut self.pauses, pauses) != pauses;
@@ -105,12 +104,12 @@ impl Presence {
     }
 }
 
-impl Session {
-    /// What the session waits for at its socket.
+impl Connection {
+    /// The socket events to wait for.
     pub(super) fn interest(&self) -> Interest {
         let mut interest = Interest::ERROR;
         if !self.presence.has_ended {
-            // Of this, only the end of the client's sending side is ever reported here.
+            // `PRIORITY` only serves to report the client's EOF.
             interest |= Interest::PRIORITY;
         }
         if self.reads() {
@@ -122,7 +121,7 @@ impl Session {
         interest
     }
 
-    /// Notes whether the client is read from in the wait that begins now.
+    /// Tracks how long reading is paused. Called before each wait.
     pub(super) fn note_reads(&mut self) {
         if !self.reads() {
             self.presence.unread_since.get_or_insert_with(Instant::now);
@@ -133,10 +132,10 @@ impl Session {
         }
     }
 
-    /// Takes in what the socket reports.
-    pub(super) fn note_ready(&mut self, ready: Ready) -> Result<(), SessionEnd> {
+    /// Handles a reset or EOF reported by the socket.
+    pub(super) fn note_ready(&mut self, ready: Ready) -> Result<(), ConnectionError> {
         if ready.is_error() {
-            return Err(SessionEnd::Left);
+            return Err(ConnectionError::Left);
         }
         if ready.is_read_closed() {
             self.presence.ended();
@@ -147,24 +146,24 @@ impl Session {
     /// Whether the client is owed a reply, whatever it sends next.
     fn owes_reply(&self) -> bool {
         !self.in_flight.is_empty()
-            || matches!(self.stage, Stage::Budget { .. } | Stage::Room { .. })
+            || matches!(self.stage, Stage::Budget { .. } | Stage::Capacity { .. })
     }
 
     /// Whether the client has ended its sending side, and may have left.
-    pub(super) fn has_unclear_end(&self) -> bool {
+    pub(super) fn has_ambiguous_eof(&self) -> bool {
         self.presence.has_ended && self.presence.is_doubtful && self.owes_reply()
     }
 
-    /// Whether the client could leave without a report.
-    pub(super) fn may_miss_end(&self) -> bool {
+    /// Whether the client could leave without causing a socket event.
+    pub(super) fn may_miss_eof(&self) -> bool {
         !self.reads() && self.owes_reply()
     }
 
-    /// Sends a byte to a client whose end may hide. If the client has left, the socket reports a
-    /// reset soon.
-    pub(super) fn look_for_client(&mut self) -> Result<(), SessionEnd> {
-        let has_spare = self.output.ahead() + KEPT_BYTES < self.presence.magic.len();
-        if !self.may_miss_end() || !self.output.is_empty() || !has_spare {
+    /// Probes a client that may have left unnoticed, without waiting. If the client has left, the
+    /// socket soon reports a reset.
+    pub(super) fn probe_client(&mut self) -> Result<(), ConnectionError> {
+        let has_spare = self.output.ahead() + RESERVED_PROBE_BYTES < self.presence.magic.len();
+        if !self.may_miss_eof() || !self.output.is_empty() || !has_spare {
             return Ok(());
         }
         let unread = rustix::io::ioctl_fionread(&self.stream).map_err(io::Error::from)?;
@@ -174,9 +173,9 @@ impl Session {
         Ok(())
     }
 
-    /// Ends the session if its client has left, as far as there is any doubt. To be called while a
-    /// reply is owed, before anything is sent to a leader.
-    pub(super) async fn make_sure(&mut self) -> Result<(), SessionEnd> {
+    /// Probes the client if it may have left, and fails if it has. Call this while a reply is owed,
+    /// before sending anything to a leader.
+    pub(super) async fn confirm_presence(&mut self) -> Result<(), ConnectionError> {
         if !self.presence.take_doubt() {
             return Ok(());
         }
@@ -185,20 +184,23 @@ impl Session {
         }
         self.output.try_send(&self.stream)?;
         match tokio::time::timeout(RESET_MAX, self.stream.ready(Interest::ERROR)).await {
-            Ok(_) => Err(SessionEnd::Left),
+            Ok(_) => Err(ConnectionError::Left),
             Err(_) => Ok(()),
         }
     }
 
-    /// The same before a new attachment, which `signal` tells of, is sent what is pending.
-    pub(super) async fn make_sure_before(&mut self, signal: &Signal) -> Result<(), SessionEnd> {
+    /// Confirms the client's presence if `signal` causes pending requests to be resent.
+    pub(super) async fn confirm_presence_before(
+        &mut self,
+        signal: &Signal,
+    ) -> Result<(), ConnectionError> {
         let Some(waited) = self.client.resends_after(signal) else { return Ok(()) };
-        // What happened by now is reported once the runtime has asked the kernel.
+        // Let the runtime poll the kernel for pending socket events.
         let reported = self.stream.ready(Interest::ERROR | Interest::PRIORITY);
         if let Ok(ready) = tokio::time::timeout(REPORT_MAX, reported).await {
             self.note_ready(ready?)?;
         }
         self.presence.is_doubtful |= waited >= ABSENCE_MIN;
-        self.make_sure().await
+        self.confirm_presence().await
     }
 }

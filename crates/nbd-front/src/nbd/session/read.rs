@@ -1,5 +1,5 @@
-//! Reads and block status: from memory and the page cache at once if the leader is here, else by
-//! way of the session.
+//! Reads and block status. A local leader serves small cached reads inline. All other queries go
+//! through the session.
 
 use std::ops::Range;
 
@@ -8,17 +8,17 @@ use nbd_proto::{CommandKind, Extent, NbdError, ReplyTo};
 use nbd_service::trace::Span;
 use nbd_session::Query;
 
-use super::super::in_flight::Pending;
+use super::super::in_flight::PendingRequest;
 use super::super::trace;
-use super::{Session, message, status_bytes};
+use super::{Connection, message, status_bytes};
 use crate::budget::BytePermit;
 use crate::limits::INLINE_READ_BYTES_MAX;
 use crate::shard_client::ReadData;
 
-/// Data up to this length is copied behind other replies rather than queued as a buffer of its own.
+/// Data up to this length is copied into the reply buffer instead of being queued separately.
 const COPIED_REPLY_BYTES_MAX: usize = 64 << 10;
 
-impl Session {
+impl Connection {
     pub(super) fn begin_read(
         &mut self,
         to: ReplyTo,
@@ -27,7 +27,7 @@ impl Session {
         permit: BytePermit,
         trace: Option<Span>,
     ) {
-        let mut pending = Pending::new(to, CommandKind::Read, len);
+        let mut pending = PendingRequest::new(to, CommandKind::Read, len);
         let in_chunks = self.encoder.can_send_holes() && !dont_fragment;
         if len <= INLINE_READ_BYTES_MAX && self.read_inline(to, offset, len, in_chunks) {
             self.output.hold(permit);
@@ -47,7 +47,7 @@ impl Session {
         }
     }
 
-    /// Answers a read if a replica in this process may, and can without waiting for the disk.
+    /// Answers a read from a local leader's cache. Returns `false` if this would need a wait.
     fn read_inline(&mut self, to: ReplyTo, offset: u64, len: u64, holes: bool) -> bool {
         let mut data = std::mem::take(&mut self.scratch);
         let done = self.client.try_read(offset, len, holes, &mut data);
@@ -60,10 +60,9 @@ impl Session {
         done
     }
 
-    /// Passes some bytes of a read on, which belong `at` bytes behind its first. More will come.
-    /// Their share of the budget goes back when they are sent, so that what a slow client has not
-    /// taken stays paid for.
-    pub(super) fn relay(&mut self, token: usize, at: u64, data: ReadData) {
+    /// Queues a non-final piece that starts `at` bytes into the read. The piece holds its share of
+    /// the budget until it is sent, so that data unread by a slow client stays accounted for.
+    pub(super) fn send_piece(&mut self, token: usize, at: u64, data: ReadData) {
         let len = data.bytes.len();
         let (to, share) = self.in_flight.reply_queued(token, len);
         self.reading_bytes -= len;
@@ -73,8 +72,14 @@ impl Session {
         }
     }
 
-    /// Ends a read of which the first `at` bytes were passed on.
-    pub(super) fn break_off(&mut self, to: ReplyTo, at: u64, error: NbdError, trace: Option<Span>) {
+    /// Fails a read whose first `at` bytes are already queued.
+    pub(super) fn abort_read(
+        &mut self,
+        to: ReplyTo,
+        at: u64,
+        error: NbdError,
+        trace: Option<Span>,
+    ) {
         if let Some(mut span) = trace {
             span.error(message(error));
         }
@@ -83,8 +88,7 @@ impl Session {
         self.encoder.read_error_after_data(out, &to, to.offset + at, error, message(error));
     }
 
-    /// Sends bytes of a read that went by way of the session, which belong `at` bytes behind its
-    /// first; with `last` they are the read's last.
+    /// Queues data that starts `at` bytes into the read. `last` marks the end of the read.
     pub(super) fn send_read(&mut self, to: ReplyTo, at: u64, data: ReadData, last: bool) {
         let ReadData { bytes, runs } = data;
         self.send_runs(to, at, &runs, last, |output, run| {
@@ -96,8 +100,8 @@ impl Session {
         });
     }
 
-    /// Sends content chunks of a read, the read's last among them if `last`; `send_data` queues the
-    /// bytes of one run. Runs count from `at` bytes behind the read's first.
+    /// Queues one reply chunk per run; `send_data` queues a run's bytes. The runs start `at` bytes
+    /// into the read. `last` marks the end of the read.
     fn send_runs(
         &mut self,
         to: ReplyTo,
@@ -127,7 +131,7 @@ impl Session {
         permit: BytePermit,
         trace: Option<Span>,
     ) {
-        let mut pending = Pending::new(to, CommandKind::BlockStatus, len);
+        let mut pending = PendingRequest::new(to, CommandKind::BlockStatus, len);
         pending.permit = Some(permit);
         pending.reply_bytes = usize::try_from(status_bytes(len, req_one)).unwrap_or(usize::MAX);
         self.reading_bytes += pending.reply_bytes;

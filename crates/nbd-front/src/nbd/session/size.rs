@@ -1,19 +1,19 @@
 //! Volumes that have grown since their client attached.
 //!
-//! A session knows the size that the volume had when it attached. A request that ends after this
-//! size waits until the leader has told the present one. Other requests cost no look-up: should the
-//! volume have shrunk, the leader refuses what ends after its new end.
+//! A connection knows the volume's size from the handshake. A request beyond that size waits until
+//! the leader reports the current size. Other requests need no lookup: if the volume has shrunk,
+//! the leader refuses requests beyond the new end.
 
-use super::{Session, SessionEnd, Stage};
+use super::{Connection, ConnectionError, Stage};
 use crate::local::Boxed;
 use crate::route::GroupStopped;
 
-/// A look-up of the volume's size. `None`: there is no such volume any more.
-pub(super) type PresentSize = Boxed<'static, Result<Option<u64>, GroupStopped>>;
+/// A lookup of the volume's size. Yields `None` if the volume no longer exists.
+pub(super) type SizeLookup = Boxed<'static, Result<Option<u64>, GroupStopped>>;
 
-impl Session {
-    /// Asks the leader for the size of the volume; waits for a leader as long as there is none.
-    pub(super) fn find_size(&self) -> PresentSize {
+impl Connection {
+    /// Asks the leader for the volume's size. Waits indefinitely for a leader.
+    pub(super) fn look_up_size(&self) -> SizeLookup {
         let (shard, volume) = (self.client.shard().clone(), self.client.volume());
         let name = self.negotiated.export.name.clone();
         Box::pin(async move {
@@ -23,12 +23,15 @@ impl Session {
         })
     }
 
-    /// Goes on with the request that has waited for the size.
-    pub(super) async fn take_size(&mut self, size: Option<u64>) -> Result<(), SessionEnd> {
+    /// Continues the request that waited for the size.
+    pub(super) async fn resume_with_size(
+        &mut self,
+        size: Option<u64>,
+    ) -> Result<(), ConnectionError> {
         self.stage = Stage::Header;
         if let Some(size) = size {
             self.decoder.set_size(size);
         }
-        self.decode_checked().await.map(|_| ())
+        self.decode_with_known_size().await.map(|_| ())
     }
 }

@@ -1,4 +1,4 @@
-//! Sessions whose requests wait, and clients that leave or stay meanwhile.
+//! Tests of clients that leave or stay while their requests wait.
 
 use std::collections::HashMap;
 use std::num::NonZeroU32;
@@ -18,7 +18,7 @@ use tokio::net::TcpListener;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinHandle;
 
-use super::super::attach::{Origin, session_meter};
+use super::super::attach::{ConnectionOrigin, session_meter};
 use super::*;
 use crate::local::{Attaching, Boxed, LocalAttachment, LocalReplica, ReservedMutation, Share};
 use crate::route::{LeaderAt, Route, RunError};
@@ -31,24 +31,24 @@ const OTHER_SHARD: ShardId = ShardId(1);
 
 const VOLUME: VolumeId = VolumeId(1);
 
-/// Size of the volume, as clients are told.
+/// The volume size in the handshake.
 const SIZE: u64 = 1 << 30;
 
 const REQUESTS_MAX: usize = crate::limits::REQUESTS_IN_FLIGHT_MAX;
 
-/// Time in which a session notices that its client has left.
+/// Time within which a connection must notice that its client has left.
 const NOTICED_MAX: Duration = Duration::from_secs(1);
 
 /// A mutation's header, and where its answer goes.
 type Mutation = (CommandHeader, mpsc::Sender<Answered>);
 
-/// A replica that takes requests and answers a mutation only when it is told to.
+/// A fake leader that answers mutations only on demand.
 #[derive(Debug, Clone, Default)]
 struct Leader {
     mutations: Arc<Mutex<Vec<Mutation>>>,
     answers: Option<mpsc::Sender<Answered>>,
     attachments: Arc<AtomicUsize>,
-    /// Size of the volume, if it is another one than its client was told.
+    /// The size that lookups return. With 0, lookups find no volume.
     size: Arc<AtomicU64>,
 }
 
@@ -57,9 +57,9 @@ impl Leader {
         self.mutations.lock().len()
     }
 
-    /// Does not lead any more.
+    /// Simulates the loss of leadership.
     fn resign(&self) {
-        // One word is enough for a session; others may be gone.
+        // One event per session suffices, and some sessions may be gone.
         for (_, answers) in self.mutations.lock().drain(..) {
             let _ = answers.try_send(Answered::Lost);
         }
@@ -123,12 +123,12 @@ impl LocalAttachment for Leader {
 }
 
 /// A process that serves two shards, and a client of the first.
-struct Scene {
+struct Fixture {
     client: TcpStream,
     leader: Leader,
     route: watch::Sender<Route>,
     front: Arc<Front>,
-    session: JoinHandle<Option<SessionClient>>,
+    connection: JoinHandle<Option<SessionClient>>,
     other_leader: Leader,
     _other_route: watch::Sender<Route>,
 }
@@ -140,7 +140,7 @@ async fn connect() -> (TcpStream, TcpStream) {
     (client, listener.accept().await.unwrap().0)
 }
 
-/// A client of a shard, and its session.
+/// Connects a client to `shard`. Returns its socket and the connection's task.
 async fn attach(
     front: &Arc<Front>,
     shard: ShardId,
@@ -150,7 +150,7 @@ async fn attach(
     (client, serve(front, shard, replies, stream).await)
 }
 
-/// The session of the client behind `stream`.
+/// Opens a session and spawns the connection's task for `stream`.
 async fn serve(
     front: &Arc<Front>,
     shard: ShardId,
@@ -161,7 +161,7 @@ async fn serve(
     let shard = front.shards[&shard].clone();
     let mut session = SessionClient::new(shard, VOLUME, ClientAt::now(&peer));
     session.open().await.unwrap();
-    let meter = session_meter(&session, Origin { number: 1, peer }, "v", front);
+    let meter = session_meter(&session, ConnectionOrigin { number: 1, peer }, "v", front);
     let export = ExportInfo {
         name: "v".parse().unwrap(),
         description: String::new(),
@@ -174,7 +174,7 @@ async fn serve(
     tokio::spawn(run(attached))
 }
 
-async fn ask(client: &mut TcpStream, command: Command) {
+async fn send(client: &mut TcpStream, command: Command) {
     let mut out = BytesMut::new();
     encode_request(&mut out, ReplyStyle::Simple, 7, &command, false).unwrap();
     if let Command::Write { len, .. } = command {
@@ -193,7 +193,7 @@ fn route(term: u64) -> Route {
     Route { term: Term(term), leader: Some(leader), serving: true }
 }
 
-impl Scene {
+impl Fixture {
     async fn new(replies: ReplyStyle) -> Self {
         let (leader, other_leader) = (Leader::default(), Leader::default());
         let (route, other_route) = (watch::Sender::new(route(1)), watch::Sender::new(route(1)));
@@ -219,20 +219,20 @@ impl Scene {
             64 << 20,
             shutdown,
         ));
-        let (client, session) = attach(&front, SHARD, replies).await;
-        Self { client, leader, route, front, session, other_leader, _other_route: other_route }
+        let (client, connection) = attach(&front, SHARD, replies).await;
+        Self { client, leader, route, front, connection, other_leader, _other_route: other_route }
     }
 
-    async fn ask(&mut self, command: Command) {
-        ask(&mut self.client, command).await;
+    async fn send(&mut self, command: Command) {
+        send(&mut self.client, command).await;
     }
 
     async fn write(&mut self) {
-        self.ask(Command::Write { offset: 0, len: 4096 }).await;
+        self.send(Command::Write { offset: 0, len: 4096 }).await;
     }
 
-    /// Waits until the leader has so many mutations.
-    async fn has_proposed(&self, mutations: usize) {
+    /// Waits until the leader has received `mutations` mutations.
+    async fn wait_for_mutations(&self, mutations: usize) {
         while self.leader.mutations() < mutations {
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
@@ -244,7 +244,7 @@ impl Scene {
         self.settle().await;
     }
 
-    /// Lets everything that the session can do be done.
+    /// Gives the connection time to do all the work it can.
     async fn settle(&self) {
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
@@ -253,84 +253,84 @@ impl Scene {
         std::iter::from_fn(|| self.front.budgets[&SHARD].try_acquire(4096)).collect()
     }
 
-    /// The client closes its socket, and the session has to end soon.
+    /// Closes the client's socket and asserts that the connection ends soon.
     async fn leave(self) -> Leader {
-        let Self { client, leader, session, front: _front, route: _route, .. } = self;
+        let Self { client, leader, connection, front: _front, route: _route, .. } = self;
         drop(client);
-        let ended = tokio::time::timeout(NOTICED_MAX, session).await;
-        assert!(ended.is_ok(), "the session goes on without its client");
+        let ended = tokio::time::timeout(NOTICED_MAX, connection).await;
+        assert!(ended.is_ok(), "the connection outlived its client");
         leader
     }
 }
 
 #[tokio::test]
-async fn a_client_that_leaves_is_noticed_while_its_replies_have_no_room() {
-    let mut scene = Scene::new(ReplyStyle::Simple).await;
-    scene.write().await;
+async fn a_client_that_leaves_is_noticed_at_the_output_limit() {
+    let mut fixture = Fixture::new(ReplyStyle::Simple).await;
+    fixture.write().await;
     for _ in 0..16 {
-        scene.ask(Command::Read { offset: 0, len: 128 << 10, dont_fragment: false }).await;
+        fixture.send(Command::Read { offset: 0, len: 128 << 10, dont_fragment: false }).await;
     }
-    scene.has_proposed(1).await;
-    scene.settle().await;
-    scene.leave().await;
+    fixture.wait_for_mutations(1).await;
+    fixture.settle().await;
+    fixture.leave().await;
 }
 
 #[tokio::test]
 async fn a_client_that_leaves_is_noticed_while_it_waits_for_memory() {
-    let mut scene = Scene::new(ReplyStyle::Simple).await;
-    let memory = scene.hold_memory();
-    scene.write().await;
-    scene.settle().await;
-    let leader = scene.leave().await;
+    let mut fixture = Fixture::new(ReplyStyle::Simple).await;
+    let memory = fixture.hold_memory();
+    fixture.write().await;
+    fixture.settle().await;
+    let leader = fixture.leave().await;
     drop(memory);
     assert_eq!(leader.mutations(), 0);
 }
 
-// The kernel tells of a client's end only once all bytes before that have found room.
+// The kernel reports EOF only after all earlier bytes fit into the receive buffer.
 #[tokio::test]
 async fn a_client_that_leaves_is_noticed_behind_bytes_that_fill_the_socket() {
     for replies in [ReplyStyle::Simple, ReplyStyle::Structured] {
-        let mut scene = Scene::new(replies).await;
-        let memory = scene.hold_memory();
-        scene.write().await;
+        let mut fixture = Fixture::new(replies).await;
+        let memory = fixture.hold_memory();
+        fixture.write().await;
         let begun = Instant::now();
         while begun.elapsed() < Duration::from_millis(200) {
-            if scene.client.try_write(&[1; 64 << 10]).is_err() {
+            if fixture.client.try_write(&[1; 64 << 10]).is_err() {
                 tokio::time::sleep(Duration::from_millis(1)).await;
             }
         }
-        scene.leave().await;
+        fixture.leave().await;
         drop(memory);
     }
 }
 
 #[tokio::test]
 async fn a_client_that_leaves_is_noticed_while_there_is_no_leader() {
-    let mut scene = Scene::new(ReplyStyle::Simple).await;
-    scene.write().await;
-    scene.has_proposed(1).await;
-    scene.lose_leader().await;
+    let mut fixture = Fixture::new(ReplyStyle::Simple).await;
+    fixture.write().await;
+    fixture.wait_for_mutations(1).await;
+    fixture.lose_leader().await;
     for _ in 1..REQUESTS_MAX {
-        scene.write().await;
+        fixture.write().await;
     }
-    scene.settle().await;
-    let leader = scene.leave().await;
+    fixture.settle().await;
+    let leader = fixture.leave().await;
     assert_eq!(leader.mutations(), 0, "nothing more was proposed");
 }
 
 // Goal: the requests of a client that left while there was no leader never reach the next one, even
-// if nothing but the new leader wakes the session.
+// if nothing but the new leader wakes the connection.
 #[tokio::test]
 async fn requests_of_a_client_that_left_are_not_sent_again() {
-    let mut scene = Scene::new(ReplyStyle::Simple).await;
-    scene.write().await;
-    scene.has_proposed(1).await;
-    scene.lose_leader().await;
-    let Scene { client, leader, route: routes, session, .. } = scene;
-    // Both happen before the session runs again.
+    let mut fixture = Fixture::new(ReplyStyle::Simple).await;
+    fixture.write().await;
+    fixture.wait_for_mutations(1).await;
+    fixture.lose_leader().await;
+    let Fixture { client, leader, route: routes, connection, .. } = fixture;
+    // Both events happen before the connection's task runs again.
     drop(client);
     routes.send_replace(route(2));
-    assert!(tokio::time::timeout(NOTICED_MAX, session).await.is_ok());
+    assert!(tokio::time::timeout(NOTICED_MAX, connection).await.is_ok());
     assert_eq!(leader.mutations(), 0);
 }
 
@@ -338,30 +338,31 @@ async fn requests_of_a_client_that_left_are_not_sent_again() {
 #[tokio::test]
 async fn requests_that_wait_for_a_leader_hold_up_no_other_shard() {
     const LEN: u64 = 128 << 10;
-    let scene = Scene::new(ReplyStyle::Simple).await;
+    let fixture = Fixture::new(ReplyStyle::Simple).await;
     let mut waiting = Vec::new();
     for _ in 0..2 {
-        let (mut client, session) = attach(&scene.front, SHARD, ReplyStyle::Simple).await;
+        let (mut client, connection) = attach(&fixture.front, SHARD, ReplyStyle::Simple).await;
         waiting.push(tokio::spawn(async move {
             for _ in 0..REQUESTS_MAX {
-                ask(&mut client, Command::Write { offset: 0, len: LEN }).await;
+                send(&mut client, Command::Write { offset: 0, len: LEN }).await;
             }
             // Stays attached.
-            (client, session)
+            (client, connection)
         }));
     }
-    // All of them have what memory they get.
-    while scene.front.budgets[&SHARD].try_acquire(LEN).is_some() {
+    // Wait until the clients have exhausted their shard's budget.
+    while fixture.front.budgets[&SHARD].try_acquire(LEN).is_some() {
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
     for len in [4096, LEN, 32 << 20] {
-        let (mut client, _session) = attach(&scene.front, OTHER_SHARD, ReplyStyle::Simple).await;
+        let (mut client, _connection) =
+            attach(&fixture.front, OTHER_SHARD, ReplyStyle::Simple).await;
         let proposed = async {
-            ask(&mut client, Command::Write { offset: 0, len }).await;
-            while scene.other_leader.mutations() == 0 {
+            send(&mut client, Command::Write { offset: 0, len }).await;
+            while fixture.other_leader.mutations() == 0 {
                 tokio::time::sleep(Duration::from_millis(1)).await;
             }
-            scene.other_leader.answer_all();
+            fixture.other_leader.answer_all();
             client.read_exact(&mut [0; 16]).await.unwrap();
         };
         let proposed = tokio::time::timeout(Duration::from_secs(1), proposed).await;
@@ -369,19 +370,19 @@ async fn requests_that_wait_for_a_leader_hold_up_no_other_shard() {
     }
 }
 
-// Goal: a client sees that its session has ended with an error, also while a frozen process has a
+// Goal: a client sees that its connection has ended with an error, also while a frozen process has a
 // copy of its socket.
 #[tokio::test]
-async fn a_session_that_fails_ends_the_connection_for_all_copies_of_its_socket() {
-    let scene = Scene::new(ReplyStyle::Simple).await;
+async fn a_failed_connection_shuts_down_all_copies_of_its_socket() {
+    let fixture = Fixture::new(ReplyStyle::Simple).await;
     let (mut client, stream) = connect().await;
     let copy = SockRef::from(&stream).try_clone().unwrap();
-    let session = serve(&scene.front, SHARD, ReplyStyle::Simple, stream).await;
-    // As long as a request, and none.
+    let connection = serve(&fixture.front, SHARD, ReplyStyle::Simple, stream).await;
+    // Garbage with the length of a request.
     client.write_all(&[0; 28]).await.unwrap();
     let ended = tokio::time::timeout(NOTICED_MAX, client.read(&mut [0; 8])).await;
-    assert_eq!(ended.expect("the end").unwrap(), 0);
-    assert!(session.await.unwrap().is_some(), "it is to be closed");
+    assert_eq!(ended.expect("EOF").unwrap(), 0);
+    assert!(connection.await.unwrap().is_some(), "the session is returned for closing");
     drop(copy);
 }
 
@@ -392,19 +393,19 @@ async fn a_client_that_only_ends_its_sending_side_gets_its_answers() {
         (ReplyStyle::Simple, nbd_proto::constants::SIMPLE_REPLY_MAGIC),
         (ReplyStyle::Structured, nbd_proto::constants::STRUCTURED_REPLY_MAGIC),
     ] {
-        let mut scene = Scene::new(replies).await;
-        scene.write().await;
-        scene.write().await;
-        scene.has_proposed(2).await;
-        SockRef::from(&scene.client).shutdown(std::net::Shutdown::Write).unwrap();
+        let mut fixture = Fixture::new(replies).await;
+        fixture.write().await;
+        fixture.write().await;
+        fixture.wait_for_mutations(2).await;
+        SockRef::from(&fixture.client).shutdown(std::net::Shutdown::Write).unwrap();
         tokio::time::sleep(NOTICED_MAX * 2).await;
-        // They go to the next leader, too.
-        scene.lose_leader().await;
-        scene.route.send_replace(route(2));
-        scene.has_proposed(2).await;
-        scene.leader.answer_all();
+        // The requests are still resent to the next leader.
+        fixture.lose_leader().await;
+        fixture.route.send_replace(route(2));
+        fixture.wait_for_mutations(2).await;
+        fixture.leader.answer_all();
         let mut found = Vec::new();
-        scene.client.read_to_end(&mut found).await.unwrap();
+        fixture.client.read_to_end(&mut found).await.unwrap();
         let len = if replies == ReplyStyle::Simple { 16 } else { 20 };
         assert_eq!(found.len(), 2 * len, "two whole replies: {found:?}");
         for reply in found.chunks(len) {
@@ -419,19 +420,19 @@ async fn a_client_that_only_ends_its_sending_side_gets_its_answers() {
 #[tokio::test]
 async fn requests_that_wait_when_the_server_stops_get_no_answer() {
     for replies in [ReplyStyle::Simple, ReplyStyle::Structured] {
-        let mut scene = Scene::new(replies).await;
-        scene.write().await;
-        scene.has_proposed(1).await;
-        let memory = scene.hold_memory();
-        scene.ask(Command::Read { offset: 0, len: 4096, dont_fragment: false }).await;
-        scene.write().await;
-        scene.settle().await;
-        let shutdown = scene.front.shutdown.clone();
+        let mut fixture = Fixture::new(replies).await;
+        fixture.write().await;
+        fixture.wait_for_mutations(1).await;
+        let memory = fixture.hold_memory();
+        fixture.send(Command::Read { offset: 0, len: 4096, dont_fragment: false }).await;
+        fixture.write().await;
+        fixture.settle().await;
+        let shutdown = fixture.front.shutdown.clone();
         let stopping = tokio::spawn(async move { shutdown.drain(NOTICED_MAX).await });
-        scene.settle().await;
-        scene.leader.answer_all();
+        fixture.settle().await;
+        fixture.leader.answer_all();
         let mut found = Vec::new();
-        scene.client.read_to_end(&mut found).await.unwrap();
+        fixture.client.read_to_end(&mut found).await.unwrap();
         let len = if replies == ReplyStyle::Simple { 16 } else { 20 };
         assert_eq!(found.len(), len, "the write that had begun is answered: {found:?}");
         assert_eq!(found[4..8], if len == 16 { [0; 4] } else { [0, 1, 0, 0] }, "{found:?}");
@@ -443,55 +444,55 @@ async fn requests_that_wait_when_the_server_stops_get_no_answer() {
 // Bug: a client that stayed attached could not use the new part of a volume that had grown.
 #[tokio::test]
 async fn requests_are_checked_against_the_present_size() {
-    let mut scene = Scene::new(ReplyStyle::Simple).await;
+    let mut fixture = Fixture::new(ReplyStyle::Simple).await;
     let past_end = Command::Write { offset: SIZE, len: 4096 };
     let mut answer = [0; 16];
     for size in [0, SIZE] {
-        scene.leader.size.store(size, Ordering::Relaxed);
-        scene.ask(past_end).await;
-        scene.client.read_exact(&mut answer).await.unwrap();
-        assert_eq!(answer[4..8], 28_u32.to_be_bytes(), "no such place");
+        fixture.leader.size.store(size, Ordering::Relaxed);
+        fixture.send(past_end).await;
+        fixture.client.read_exact(&mut answer).await.unwrap();
+        assert_eq!(answer[4..8], 28_u32.to_be_bytes(), "ENOSPC past the end");
     }
-    scene.leader.size.store(SIZE + 4096, Ordering::Relaxed);
-    scene.ask(past_end).await;
-    scene.has_proposed(1).await;
+    fixture.leader.size.store(SIZE + 4096, Ordering::Relaxed);
+    fixture.send(past_end).await;
+    fixture.wait_for_mutations(1).await;
     // The size is known by now.
-    scene.leader.size.store(0, Ordering::Relaxed);
-    scene.ask(Command::Trim { offset: SIZE, len: 4096 }).await;
-    scene.has_proposed(2).await;
-    scene.ask(Command::Trim { offset: SIZE, len: 8192 }).await;
-    scene.client.read_exact(&mut answer).await.unwrap();
+    fixture.leader.size.store(0, Ordering::Relaxed);
+    fixture.send(Command::Trim { offset: SIZE, len: 4096 }).await;
+    fixture.wait_for_mutations(2).await;
+    fixture.send(Command::Trim { offset: SIZE, len: 8192 }).await;
+    fixture.client.read_exact(&mut answer).await.unwrap();
     assert_eq!(answer[4..8], 22_u32.to_be_bytes(), "a part is past the end");
 }
 
-// A look-up needs a leader. The session goes on with everything else.
+// A look-up needs a leader. The connection goes on with everything else.
 #[tokio::test]
 async fn a_request_past_the_known_end_waits_for_a_leader() {
-    let mut scene = Scene::new(ReplyStyle::Simple).await;
-    scene.lose_leader().await;
-    scene.leader.size.store(2 * SIZE, Ordering::Relaxed);
-    scene.ask(Command::Trim { offset: SIZE, len: 4096 }).await;
-    scene.write().await;
-    scene.settle().await;
-    scene.route.send_replace(route(2));
-    scene.has_proposed(2).await;
+    let mut fixture = Fixture::new(ReplyStyle::Simple).await;
+    fixture.lose_leader().await;
+    fixture.leader.size.store(2 * SIZE, Ordering::Relaxed);
+    fixture.send(Command::Trim { offset: SIZE, len: 4096 }).await;
+    fixture.write().await;
+    fixture.settle().await;
+    fixture.route.send_replace(route(2));
+    fixture.wait_for_mutations(2).await;
 }
 
 // Bug: a client repeated a write over another connection after 30 s without an answer. The first
 // copy arrived later, and replaced newer data.
 #[tokio::test]
 async fn requests_that_arrive_after_a_long_silence_have_no_effect() {
-    let mut scene = Scene::new(ReplyStyle::Simple).await;
+    let mut fixture = Fixture::new(ReplyStyle::Simple).await;
     // Nothing reaches the client, so its machine answers nothing: BPF_RET | BPF_K with 0 bytes.
-    SockRef::from(&scene.client).attach_filter(&[SockFilter::new(6, 0, 0, 0)]).unwrap();
+    SockRef::from(&fixture.client).attach_filter(&[SockFilter::new(6, 0, 0, 0)]).unwrap();
     tokio::time::sleep(Duration::from_secs(28)).await;
     let mut out = BytesMut::new();
     let write = Command::Write { offset: 0, len: 512 };
     encode_request(&mut out, ReplyStyle::Simple, 7, &write, false).unwrap();
     out.resize(out.len() + 512, 1);
     // The client does not know yet that its connection has ended.
-    scene.client.write_all(&out).await.unwrap();
-    scene.settle().await;
-    assert_eq!(scene.leader.mutations(), 0);
-    assert!(scene.session.is_finished());
+    fixture.client.write_all(&out).await.unwrap();
+    fixture.settle().await;
+    assert_eq!(fixture.leader.mutations(), 0);
+    assert!(fixture.connection.is_finished());
 }

@@ -10,17 +10,16 @@ use nbd_store::command::{self, WriteBuilder};
 use nbd_store::limits::MUTATION_BYTES_MAX;
 use nbd_store::{CommandKind as LogKind, Epoch, SessionId, VolumeId};
 
-use super::super::in_flight::Pending;
+use super::super::in_flight::PendingRequest;
 use super::super::trace;
-use super::{Session, SessionEnd, Stage};
+use super::{Connection, ConnectionError, Stage};
 use crate::budget::BytePermit;
 use crate::limits::OLD_PAYLOAD_MIN;
 
-/// Payload bytes from which on the rest is read from the socket straight into the mutation's
-/// buffer.
+/// With at least this many bytes missing, the payload is read directly into the mutation's buffer.
 pub(super) const DIRECT_READ_BYTES_MIN: usize = 16 << 10;
 
-/// A write whose payload is arriving. Nothing is proposed before its last byte is here.
+/// A write whose payload is arriving. Nothing is proposed before the last byte has arrived.
 pub(super) struct PayloadStage {
     to: ReplyTo,
     offset: u64,
@@ -28,25 +27,25 @@ pub(super) struct PayloadStage {
     first_seq: u64,
     pub(super) permit: BytePermit,
     pub(super) since: Instant,
-    /// Where the next mutation begins.
+    /// Volume offset of the next mutation.
     next: u64,
     /// One for each mutation, in order; all but the last are full.
     parts: Vec<WriteBuilder>,
     /// Payload of the last part, in bytes. `filled <= last_len`.
     last_len: usize,
-    /// Bytes of the last part that are here.
+    /// Bytes of the last part received so far.
     pub(super) filled: usize,
-    /// The request's root, if it is traced.
+    /// The root span, if the request is traced.
     trace: Option<Span>,
 }
 
-impl Session {
+impl Connection {
     /// Moves received bytes into the payload and submits it once complete. `false` when more input
     /// is needed.
-    pub(super) async fn take_payload(&mut self) -> Result<bool, SessionEnd> {
+    pub(super) async fn take_payload(&mut self) -> Result<bool, ConnectionError> {
         let Stage::Payload(payload) = &mut self.stage else { unreachable!("only in this stage") };
         loop {
-            if payload.room().is_empty() {
+            if payload.unfilled().is_empty() {
                 if self.decoder.payload_remaining() == 0 {
                     break;
                 }
@@ -54,7 +53,7 @@ impl Session {
                 payload.add_part(client.id(), client.epoch(), client.volume());
                 continue;
             }
-            let taken = self.decoder.take_payload(&mut self.input, payload.room());
+            let taken = self.decoder.take_payload(&mut self.input, payload.unfilled());
             if taken == 0 {
                 return Ok(false);
             }
@@ -63,19 +62,19 @@ impl Session {
         if payload.since.elapsed() >= OLD_PAYLOAD_MIN {
             self.presence.doubt();
         }
-        self.make_sure().await?;
+        self.confirm_presence().await?;
         let Stage::Payload(payload) = std::mem::replace(&mut self.stage, Stage::Header) else {
             unreachable!("only in this stage")
         };
         let PayloadStage { to, len, first_seq, permit, parts, trace, .. } = payload;
         let reserved = self.client.reserve(parts.len() as u64);
-        debug_assert_eq!(reserved, first_seq, "nothing else is begun while a payload arrives");
+        debug_assert_eq!(reserved, first_seq, "no request starts while a payload arrives");
         let context = trace::decoded(trace.as_ref());
-        let pending = Pending {
+        let pending = PendingRequest {
             parts: parts.len(),
             first_seq: Some(first_seq),
             trace,
-            ..Pending::new(to, CommandKind::Write, len)
+            ..PendingRequest::new(to, CommandKind::Write, len)
         };
         let token = self.in_flight.insert(pending);
         let share = Arc::new(permit);
@@ -94,8 +93,8 @@ impl Session {
         (offset, len): (u64, u64),
         no_hole: bool,
         trace: Option<Span>,
-    ) -> Result<(), SessionEnd> {
-        self.make_sure().await?;
+    ) -> Result<(), ConnectionError> {
+        self.confirm_presence().await?;
         let seq = self.client.reserve(1);
         let (id, epoch, volume) = (self.client.id(), self.client.epoch(), self.client.volume());
         let (kind, command): (_, Bytes) = match kind {
@@ -110,7 +109,8 @@ impl Session {
             }
         };
         let context = trace::decoded(trace.as_ref());
-        let pending = Pending { first_seq: Some(seq), trace, ..Pending::new(to, kind, len) };
+        let pending =
+            PendingRequest { first_seq: Some(seq), trace, ..PendingRequest::new(to, kind, len) };
         let token = self.in_flight.insert(pending);
         Ok(self.client.submit(seq, command, token, None, context).await?)
     }
@@ -141,16 +141,15 @@ impl PayloadStage {
         self.filled = 0;
     }
 
-    /// The part of the last mutation's payload that is still to come; empty if there is none.
-    pub(super) fn room(&mut self) -> &mut [u8] {
+    /// The unfilled rest of the last mutation's payload, which may be empty.
+    pub(super) fn unfilled(&mut self) -> &mut [u8] {
         match self.parts.last_mut() {
             Some(part) => &mut part.payload_mut()[self.filled..],
             None => &mut [],
         }
     }
 
-    /// Bytes of it.
-    pub(super) fn room_len(&self) -> usize {
+    pub(super) fn unfilled_len(&self) -> usize {
         self.last_len - self.filled
     }
 }

@@ -1,4 +1,4 @@
-//! Finds a replica that serves a volume as its client will be told that it does.
+//! Finds a replica that serves a volume with exactly the parameters negotiated with the client.
 
 use std::io;
 use std::time::Duration;
@@ -19,26 +19,26 @@ use tokio::time::timeout;
 use tracing::{debug, warn};
 
 use crate::limits::RESOLVE_MAX;
-use crate::route::NbdAt;
+use crate::route::NbdAddress;
 
-/// Time to find a replica for a client; then the client is told that there is none.
+/// Timeout for finding a replica, after which the client gets an error.
 const FIND_MAX: Duration = Duration::from_secs(7);
 
-/// Time for a replica to accept a connection. One whose machine is gone says nothing.
+/// Timeout for connecting to a replica. A dead machine does not respond at all.
 const CONNECT_MAX: Duration = Duration::from_secs(1);
 
-/// Time for a replica that has accepted to agree: it opens a session in the shard's log, which may
-/// have to wait for an election or two. One that is frozen accepts and says nothing.
+/// Timeout for the handshake, which a frozen replica never completes. Opening the session may have
+/// to wait for an election or two.
 const AGREE_MAX: Duration = Duration::from_secs(2);
 
-/// Wait before all of them are tried again, if nothing new is known of them by then.
+/// Delay before all servers are retried, unless the list changes first.
 const RETRY: Duration = Duration::from_millis(100);
 
-const _: () = assert!(FIND_MAX.as_secs() < RESOLVE_MAX.as_secs(), "the client is told");
+const _: () = assert!(FIND_MAX.as_secs() < RESOLVE_MAX.as_secs(), "the search must end first");
 
-/// What the client will be told, and the replica has to agree to.
+/// The parameters that the client will get, and that the replica must match.
 #[derive(Debug)]
-pub(super) struct Wanted<'a> {
+pub(super) struct ExportParameters<'a> {
     pub(super) export: &'a ExportInfo,
     pub(super) replies: ReplyStyle,
     /// Id of `base:allocation`, if the client has selected it.
@@ -47,31 +47,31 @@ pub(super) struct Wanted<'a> {
 
 /// Why a replica does not serve a client.
 #[derive(Debug, thiserror::Error)]
-enum Unfit {
-    #[error("it does not answer in time")]
-    Silent,
+enum BackendError {
+    #[error("the replica did not respond in time")]
+    Timeout,
     #[error(transparent)]
     Io(#[from] io::Error),
-    #[error("it closed the connection")]
+    #[error("the replica closed the connection")]
     Closed,
     #[error(transparent)]
     Protocol(#[from] ClientHandshakeError),
-    #[error("it refuses option {option} with error {error:#x}")]
+    #[error("the replica refused option {option} with error {error:#x}")]
     Refused { option: u32, error: u32 },
-    #[error("it answers what was not asked")]
-    Unasked,
-    /// A client would be told one thing and get another.
-    #[error("it serves the volume with {0} other than what this process tells its clients")]
+    #[error("the replica sent an unexpected reply")]
+    UnexpectedReply,
+    /// The replica's parameters differ from those that the client would get.
+    #[error("the replica and this process disagree on the export's {0}")]
     Differs(&'static str),
 }
 
-/// A connection to the first of `servers` that agrees, attached and not used yet. They are tried in
-/// order, and again as long as there is time. `None`: there was none in time.
+/// Attaches to the first of `servers` that agrees, and returns the unused connection. Retries the
+/// servers in order, and returns `None` after [`FIND_MAX`].
 pub(super) async fn find(
-    mut servers: watch::Receiver<Vec<NbdAt>>,
-    wanted: &Wanted<'_>,
-) -> Option<(TcpStream, NbdAt)> {
-    // Nothing here checks who answers, and an address of old may belong to another cluster's node.
+    mut servers: watch::Receiver<Vec<NbdAddress>>,
+    wanted: &ExportParameters<'_>,
+) -> Option<(TcpStream, NbdAddress)> {
+    // NBD does not identify the peer, and a stale address may belong to another cluster's node.
     let connector = Connector::without_memory();
     let search = async {
         loop {
@@ -79,11 +79,11 @@ pub(super) async fn find(
             for at in known {
                 match attach(&connector, &at, wanted).await {
                     Ok(stream) => return Some((stream, at)),
-                    Err(error @ Unfit::Differs(_)) => {
-                        warn!(node = %at.node, at = at.nbd, %error, "a replica is passed over");
+                    Err(error @ BackendError::Differs(_)) => {
+                        warn!(node = %at.node, at = at.nbd, %error, "replica skipped");
                     }
                     Err(error) => {
-                        debug!(node = %at.node, at = at.nbd, %error, "a replica is passed over");
+                        debug!(node = %at.node, at = at.nbd, %error, "replica skipped");
                     }
                 }
             }
@@ -98,22 +98,25 @@ pub(super) async fn find(
 
 async fn attach(
     connector: &Connector,
-    at: &NbdAt,
-    wanted: &Wanted<'_>,
-) -> Result<TcpStream, Unfit> {
+    at: &NbdAddress,
+    wanted: &ExportParameters<'_>,
+) -> Result<TcpStream, BackendError> {
     let connect = timeout(CONNECT_MAX, connector.connect(&at.nbd));
-    let mut stream = connect.await.map_err(|_| Unfit::Silent)??;
+    let mut stream = connect.await.map_err(|_| BackendError::Timeout)??;
     set_options(&stream)?;
-    let agreed = timeout(AGREE_MAX, agree(&mut stream, wanted));
-    let attached = agreed.await.map_err(|_| Unfit::Silent)??;
+    let agreed = timeout(AGREE_MAX, negotiate(&mut stream, wanted));
+    let attached = agreed.await.map_err(|_| BackendError::Timeout)??;
     match difference(&attached, wanted) {
         None => Ok(stream),
-        Some(what) => Err(Unfit::Differs(what)),
+        Some(what) => Err(BackendError::Differs(what)),
     }
 }
 
-/// Carries the handshake, as a client that wants exactly that.
-async fn agree(stream: &mut TcpStream, wanted: &Wanted<'_>) -> Result<Attached, Unfit> {
+/// Runs the client side of the handshake, requesting exactly `wanted`.
+async fn negotiate(
+    stream: &mut TcpStream,
+    wanted: &ExportParameters<'_>,
+) -> Result<Attached, BackendError> {
     let mut handshake = ClientHandshake::new(ClientWish {
         export: wanted.export.name.clone(),
         goal: ClientGoal::Go,
@@ -126,29 +129,29 @@ async fn agree(stream: &mut TcpStream, wanted: &Wanted<'_>) -> Result<Attached, 
         let event = handshake.receive(&mut input)?;
         stream.write_all(&handshake.take_output()).await?;
         match event {
-            // A server has nothing to say before it is asked.
+            // A server must send nothing more before the first request.
             Some(ClientEvent::Attached(attached)) if input.is_empty() => return Ok(attached),
             Some(ClientEvent::Refused { option, error, .. }) => {
-                return Err(Unfit::Refused { option, error });
+                return Err(BackendError::Refused { option, error });
             }
-            Some(_) => return Err(Unfit::Unasked),
+            Some(_) => return Err(BackendError::UnexpectedReply),
             None => {
                 if stream.read_buf(&mut input).await? == 0 {
-                    return Err(Unfit::Closed);
+                    return Err(BackendError::Closed);
                 }
             }
         }
     }
 }
 
-/// In what the replica differs from what the client will be told, if in anything.
-fn difference(attached: &Attached, wanted: &Wanted<'_>) -> Option<&'static str> {
+/// Names the first parameter in which the replica differs from `wanted`.
+fn difference(attached: &Attached, wanted: &ExportParameters<'_>) -> Option<&'static str> {
     let payload_max = u32::try_from(REQUEST_PAYLOAD_BYTES_MAX).unwrap_or(u32::MAX);
     let sizes =
         BlockSize { minimum: BLOCK_BYTES_MIN, preferred: BLOCK_BYTES_PREFERRED, payload_max };
     let export = &attached.export;
     if export.size != wanted.export.size {
-        Some("a size")
+        Some("size")
     } else if export.flags != wanted.export.transmission_flags(wanted.replies) {
         Some("transmission flags")
     } else if export.block_size != Some(sizes) {
@@ -156,7 +159,7 @@ fn difference(attached: &Attached, wanted: &Wanted<'_>) -> Option<&'static str> 
     } else if attached.replies != wanted.replies {
         Some("replies")
     } else if attached.allocation_context != wanted.allocation_context {
-        Some("an allocation context")
+        Some("allocation context")
     } else {
         None
     }
@@ -185,8 +188,8 @@ mod tests {
         (ReplyStyle::Extended, Some(ALLOCATION_CONTEXT_ID)),
     ];
 
-    /// A server of `export`, or of nothing; its connections stay open.
-    async fn server(export: Option<ExportInfo>) -> NbdAt {
+    /// Starts a server that offers `export`, if any, and keeps its connections open.
+    async fn server(export: Option<ExportInfo>) -> NbdAddress {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let nbd = listener.local_addr().unwrap().to_string();
         tokio::spawn(async move {
@@ -210,14 +213,14 @@ mod tests {
                 open.push(stream);
             }
         });
-        NbdAt { node: "n1".parse().unwrap(), nbd }
+        NbdAddress { node: "n1".parse().unwrap(), nbd }
     }
 
     #[tokio::test]
-    async fn a_server_agrees_to_what_clients_agree_on_here() {
+    async fn every_reply_style_can_be_negotiated() {
         let (export, at) = (export(), server(Some(export())).await);
         for (replies, allocation_context) in STYLES {
-            let wanted = Wanted { export: &export, replies, allocation_context };
+            let wanted = ExportParameters { export: &export, replies, allocation_context };
             attach(&Connector::default(), &at, &wanted).await.unwrap();
         }
     }
@@ -225,17 +228,17 @@ mod tests {
     #[tokio::test]
     async fn the_first_that_agrees_is_taken() {
         let nobody = TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap();
-        let refuses = NbdAt { node: "n0".parse().unwrap(), nbd: nobody.to_string() };
+        let refuses = NbdAddress { node: "n0".parse().unwrap(), nbd: nobody.to_string() };
         let smaller = server(Some(ExportInfo { size: 4096, ..export() })).await;
         let fits = server(Some(export())).await;
         let (export, replies) = (export(), ReplyStyle::Structured);
-        let wanted = Wanted { export: &export, replies, allocation_context: None };
+        let wanted = ExportParameters { export: &export, replies, allocation_context: None };
         let known = vec![refuses, smaller.clone(), server(None).await, fits.clone()];
         let (_sender, servers) = watch::channel(known);
         let (_, at) = find(servers, &wanted).await.unwrap();
         assert_eq!(at, fits);
         let error = attach(&Connector::default(), &smaller, &wanted).await.unwrap_err();
-        assert!(matches!(error, Unfit::Differs("a size")), "{error}");
+        assert!(matches!(error, BackendError::Differs("size")), "{error}");
     }
 
     #[tokio::test]
@@ -244,23 +247,26 @@ mod tests {
         let silent = SilentAddress::new();
         let found = vec![silent.address, at.nbd.parse().unwrap()];
         let connector = Connector::new(move |_| std::future::ready(Ok(found.clone())));
-        let wanted =
-            Wanted { export: &export, replies: ReplyStyle::Structured, allocation_context: None };
-        let at = NbdAt { nbd: "node.test:10809".to_owned(), ..at };
+        let wanted = ExportParameters {
+            export: &export,
+            replies: ReplyStyle::Structured,
+            allocation_context: None,
+        };
+        let at = NbdAddress { nbd: "node.test:10809".to_owned(), ..at };
         attach(&connector, &at, &wanted).await.unwrap();
     }
 
     #[tokio::test]
-    async fn one_that_is_told_of_later_is_taken() {
+    async fn a_server_discovered_later_is_used() {
         let (sender, servers) = watch::channel(Vec::new());
         let (export, at) = (export(), server(Some(export())).await);
-        let tell = async {
+        let publish = async {
             tokio::task::yield_now().await;
             sender.send_replace(vec![at.clone()]);
         };
         let replies = ReplyStyle::Simple;
-        let wanted = Wanted { export: &export, replies, allocation_context: None };
-        let (found, ()) = tokio::join!(find(servers, &wanted), tell);
+        let wanted = ExportParameters { export: &export, replies, allocation_context: None };
+        let (found, ()) = tokio::join!(find(servers, &wanted), publish);
         assert_eq!(found.unwrap().1, at);
     }
 
@@ -268,7 +274,7 @@ mod tests {
     fn any_difference_counts() {
         let export = export();
         for (replies, allocation_context) in STYLES {
-            let wanted = Wanted { export: &export, replies, allocation_context };
+            let wanted = ExportParameters { export: &export, replies, allocation_context };
             let block_size = BlockSize { minimum: 1, preferred: 4096, payload_max: 32 << 20 };
             let equal = Attached {
                 export: RemoteExport {
@@ -287,11 +293,11 @@ mod tests {
                 change(&mut attached);
                 difference(&attached, &wanted)
             };
-            assert_eq!(other(|it| it.export.size += 512), Some("a size"));
+            assert_eq!(other(|it| it.export.size += 512), Some("size"));
             let fewer = other(|it| it.export.flags = TransmissionFlags::HAS_FLAGS);
             assert_eq!(fewer, Some("transmission flags"));
             assert_eq!(other(|it| it.export.block_size = None), Some("block sizes"));
-            assert_eq!(other(|it| it.allocation_context = Some(99)), Some("an allocation context"));
+            assert_eq!(other(|it| it.allocation_context = Some(99)), Some("allocation context"));
         }
     }
 }
