@@ -28,30 +28,34 @@
 //! - `volumes`: automatic creation of volumes.
 //! - `budget`, [`limits`], `metrics`, `time`: memory budget, limits, metrics, backoff and clock.
 
+mod attachment;
 mod budget;
 pub mod finder;
 pub mod limits;
 mod local;
 mod metrics;
 mod nbd;
+mod output;
 mod relay_stream;
 mod route;
 mod sessions;
 mod shard_client;
 mod volumes;
 
+pub use attachment::{Answered, QueryData, ReadBuffer, ReadData};
 pub use budget::{ByteBudget, BytePermit};
 pub use finder::{Finder, ShardFinder, ShardStatus};
 pub use local::{Attaching, Boxed, LocalAttachment, LocalReplica, ReservedMutation, Share};
 pub use nbd::{
     Adopter, Connections, Front, Handover, Listener, MalformedSnapshot, Offer, OfferError,
-    OfferKind, Output, PARCEL_BYTES_MAX, PreparedConnection, SPLICED_BYTES_MAX,
+    OfferKind, PARCEL_BYTES_MAX, PreparedConnection, SPLICED_BYTES_MAX,
 };
+pub use output::Output;
 pub use relay_stream::{Received, RelayStream};
 pub use route::{GroupStopped, LeaderAt, NbdAddress, Route, RunError};
 pub use sessions::Sessions;
 pub use shard_client::{
-    Access, Answered, ClientAt, Event, Links, QueryData, ReadBuffer, ReadData, SessionClient,
-    SessionEnd, ShardClient, Signal, end_earlier_sessions,
+    Access, ClientAt, Event, Links, SessionClient, SessionEnd, ShardClient, Signal,
+    end_earlier_sessions,
 };
 pub use volumes::{InvalidDefaultSize, VolumesConfig};

@@ -16,9 +16,9 @@ use nbd_session::{Query, QueryId};
 use nbd_store::{Epoch, Outcome, SessionId, SpaceReservation, VolumeId, VolumeInfo};
 use tokio::sync::mpsc;
 
+use crate::attachment::{Answered, ReadBuffer};
 use crate::budget::BytePermit;
 use crate::route::{GroupStopped, RunError};
-use crate::shard_client::{Answered, ReadBuffer};
 
 /// A boxed future, for methods of trait objects.
 pub type Boxed<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;

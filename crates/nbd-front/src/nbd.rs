@@ -7,17 +7,17 @@
 //! - [`splice`]: the alternative, which forwards bytes to a replica's NBD server.
 //! - [`in_flight`]: a connection's in-flight requests.
 //! - [`trace`]: the spans of traced requests.
-//! - [`handover`]: transfers connections to or from another process.
+//! - [`handover`]: hands connections off to another process. [`takeover`]: receives them.
 //! - [`connection_limit`]: counts and limits connections.
 
 mod attach;
-mod connections;
+mod connection;
+mod connection_limit;
 mod handover;
 mod in_flight;
 mod listener;
-mod output;
-mod session;
 mod splice;
+mod takeover;
 mod trace;
 
 use std::collections::HashMap;
@@ -37,13 +37,12 @@ use crate::sessions::Sessions;
 use crate::shard_client::ShardClient;
 use crate::volumes::VolumesConfig;
 
-pub use connections::Connections;
+pub use connection_limit::Connections;
 pub use handover::{
-    Adopter, Handover, MalformedSnapshot, Offer, OfferError, OfferKind, PARCEL_BYTES_MAX,
-    PreparedConnection, SPLICED_BYTES_MAX,
+    Handover, MalformedSnapshot, Offer, OfferKind, PARCEL_BYTES_MAX, SPLICED_BYTES_MAX,
 };
 pub use listener::Listener;
-pub use output::Output;
+pub use takeover::{Adopter, OfferError, PreparedConnection};
 
 /// State shared by all connections of a process.
 #[derive(Debug)]

@@ -10,7 +10,7 @@ use tokio::io::{Interest, Ready};
 use tokio::net::TcpStream;
 
 use crate::limits::INPUT_READ_BYTES;
-use crate::nbd::Output;
+use crate::output::Output;
 
 /// Idle time before and between TCP keepalive probes. The kernel drops the connection after
 /// [`UNACKNOWLEDGED_MAX`] without a response. Busy relays use [`nbd_relay::ALIVE_INTERVAL`].

@@ -16,11 +16,9 @@
 //! requests to a separate budget. With a single budget, two nodes that forward to each other could
 //! deadlock.
 
-mod answer;
 mod links;
 mod remote;
 mod session;
-#[path = "shard_client/standing.rs"]
 mod status;
 mod wire;
 
@@ -42,7 +40,6 @@ use crate::local::LocalReplica;
 use crate::metrics::ShardMetrics;
 use crate::route::{GroupStopped, LeaderAt, Route};
 
-pub use answer::{Answered, QueryData, ReadBuffer, ReadData};
 pub use links::Links;
 pub use session::{Event, SessionClient, SessionEnd, Signal};
 

@@ -20,7 +20,7 @@ use tokio::time::{Instant, timeout, timeout_at};
 use tracing::{Instrument, debug, info, info_span, warn};
 
 use super::Front;
-use super::session::{self, Attached};
+use super::connection::{self, Attached};
 use super::splice::{self, Backend};
 use crate::limits::{HANDSHAKE_DEADLINE, HANDSHAKE_MAX, INPUT_READ_BYTES, LIST_MAX, RESOLVE_MAX};
 use crate::route::GroupStopped;
@@ -72,7 +72,7 @@ pub(super) async fn serve(mut stream: TcpStream, origin: ConnectionOrigin, front
         let front = Arc::clone(front);
         let attached = Attached { stream, input, negotiated, client, meter, front };
         let span = info_span!("session", %export);
-        match session::run(attached).instrument(span).await {
+        match connection::run(attached).instrument(span).await {
             Some(ended) => client = ended,
             None => return,
         }
@@ -127,7 +127,7 @@ pub(super) fn session_meter(
 /// Serves a connection whose handshake another process completed.
 pub(super) async fn resume(attached: Attached) {
     let span = info_span!("session", export = %attached.negotiated.export.name);
-    if let Some(ended) = session::run(attached).instrument(span).await {
+    if let Some(ended) = connection::run(attached).instrument(span).await {
         ended.close();
     }
 }

@@ -29,13 +29,10 @@
 //! dropped, the connection ends here silently, because the new process may own the client.
 //!
 //! - [`Handover`]: starts and stops the hand-off of all connections.
-//! - [`hand_off`]: the old process's side. [`takeover`]: the new process's side.
+//! - [`hand_off`]: the old process's side. [`super::takeover`]: the new process's side.
 //! - [`snapshot`], [`spliced`]: the state sent for a session and for a spliced connection.
 
-mod adopt;
-#[path = "handover/departure.rs"]
 pub(super) mod hand_off;
-#[path = "handover/parcel.rs"]
 mod snapshot;
 pub(super) mod spliced;
 
@@ -48,7 +45,6 @@ use parking_lot::Mutex;
 use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
 
-pub use adopt::{Adopter, OfferError, PreparedConnection};
 pub use snapshot::{MalformedSnapshot, PARCEL_BYTES_MAX};
 pub(super) use snapshot::{SessionSnapshot, UNREAD_BYTES_MAX};
 pub use spliced::SPLICED_BYTES_MAX;

@@ -12,7 +12,7 @@ use tracing::{Instrument, Span, debug, info, info_span, warn};
 
 use super::Front;
 use super::attach::{self, ConnectionOrigin};
-use super::connections::{ConnectionPermit, Connections};
+use super::connection_limit::{ConnectionPermit, Connections};
 
 /// Delay after a failed accept, for example when file descriptors run out.
 const ACCEPT_RETRY: Duration = Duration::from_millis(100);

@@ -17,8 +17,9 @@ use tokio::io::{AsyncWriteExt as _, Ready};
 use tokio::time::{Interval, MissedTickBehavior};
 use tracing::debug;
 
+use super::ShardClient;
 use super::session::AttachError;
-use super::{Answered, QueryData, ReadData, ShardClient};
+use crate::attachment::{Answered, QueryData, ReadData};
 use crate::local::Attaching;
 use crate::relay_stream::{Received, RelayStream};
 use crate::route::LeaderAt;

@@ -22,10 +22,8 @@ use tracing::{debug, info};
 
 use super::remote::{self, RemoteAttachment};
 use super::status::AttachmentStatus;
-use super::{
-    ATTEMPT_MAX, Answered, Backoff, CLOSE_STOPPING_MAX, ClientAt, QueryData, ReadBuffer, ReadData,
-    ShardClient, sleep_until,
-};
+use super::{ATTEMPT_MAX, Backoff, CLOSE_STOPPING_MAX, ClientAt, ShardClient, sleep_until};
+use crate::attachment::{Answered, QueryData, ReadBuffer, ReadData};
 use crate::limits::{MUTATIONS_IN_FLIGHT_MAX, REQUESTS_IN_FLIGHT_MAX};
 use crate::local::{Attaching, LocalAttachment, LocalReplica, Share};
 use crate::route::{GroupStopped, LeaderAt, Route, RunError};

@@ -76,7 +76,7 @@ impl SplicedSnapshot {
         Some(out.freeze())
     }
 
-    pub(super) fn decode(mut from: &[u8]) -> Result<Self, MalformedSnapshot> {
+    pub(in super::super) fn decode(mut from: &[u8]) -> Result<Self, MalformedSnapshot> {
         let since_ms = from.try_get_u64_le()?;
         let volume = VolumeId(from.try_get_u64_le()?);
         let mut lens = [0; 3];

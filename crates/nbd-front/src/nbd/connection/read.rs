@@ -11,9 +11,9 @@ use nbd_session::Query;
 use super::super::in_flight::PendingRequest;
 use super::super::trace;
 use super::{Connection, message, status_bytes};
+use crate::attachment::ReadData;
 use crate::budget::BytePermit;
 use crate::limits::INLINE_READ_BYTES_MAX;
-use crate::shard_client::ReadData;
 
 /// Data up to this length is copied into the reply buffer instead of being queued separately.
 const COPIED_REPLY_BYTES_MAX: usize = 64 << 10;

@@ -69,16 +69,17 @@ use super::Front;
 use super::handover::hand_off::{HandOff, HandOffResult};
 use super::handover::{SessionSnapshot, UNREAD_BYTES_MAX};
 use super::in_flight::{InFlight, PendingRequest};
-use super::output::Output;
 use super::trace;
+use crate::attachment::ReadBuffer;
 use crate::budget::{ByteBudget, BytePermit};
 use crate::limits::{
     INPUT_READ_BYTES, LINGER, OUTPUT_BYTES_MAX, OUTPUT_PROGRESS_BYTES, SLOW_CLIENT_RATE_MIN,
     STALL_POLL, TRACED_MAX, is_slow,
 };
+use crate::output::Output;
 use crate::route::GroupStopped;
 use crate::sessions::{BackendAddress, Meter};
-use crate::shard_client::{Event, ReadBuffer, SessionClient, SessionEnd, Signal};
+use crate::shard_client::{Event, SessionClient, SessionEnd, Signal};
 
 /// Bytes that one extent of a block status takes, in memory and in the widest reply.
 const STATUS_EXTENT_BYTES: u64 = 40;

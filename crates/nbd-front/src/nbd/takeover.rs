@@ -12,15 +12,14 @@ use nbd_splice::Unsent;
 use tokio::net::TcpStream;
 use tracing::{Instrument as _, info_span};
 
-use super::super::Front;
-use super::super::attach::{self, ConnectionOrigin, session_meter};
-use super::super::connections::{ConnectionPermit, Connections};
-use super::super::listener::spawn_connection;
-use super::super::session::Attached;
-use super::super::splice::Backend;
-use super::OfferKind;
-use super::snapshot::{MalformedSnapshot, SessionSnapshot};
-use super::spliced::SplicedSnapshot;
+use super::Front;
+use super::attach::{self, ConnectionOrigin, session_meter};
+use super::connection::Attached;
+use super::connection_limit::{ConnectionPermit, Connections};
+use super::handover::spliced::SplicedSnapshot;
+use super::handover::{MalformedSnapshot, OfferKind, SessionSnapshot};
+use super::listener::spawn_connection;
+use super::splice::Backend;
 use crate::shard_client::{ClientAt, SessionClient};
 
 /// Takes over the connections that another process offers. Clones share the state.

@@ -20,9 +20,10 @@ use tokio::task::JoinHandle;
 
 use super::super::attach::{ConnectionOrigin, session_meter};
 use super::*;
+use crate::attachment::Answered;
 use crate::local::{Attaching, Boxed, LocalAttachment, LocalReplica, ReservedMutation, Share};
 use crate::route::{LeaderAt, Route, RunError};
-use crate::shard_client::{Access, Answered, ClientAt, Links, ShardClient};
+use crate::shard_client::{Access, ClientAt, Links, ShardClient};
 use crate::volumes::VolumesConfig;
 
 const SHARD: ShardId = ShardId(0);
