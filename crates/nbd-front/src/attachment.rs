@@ -1,17 +1,52 @@
 //! The events and data that local and remote attachments deliver to a session.
 
-use std::ops::Range;
+use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU32;
 use std::time::Instant;
 
 use bytes::Bytes;
-use nbd_relay::Failed;
+use nbd_relay::{Failed, Run};
 use nbd_service::trace::Span;
 use nbd_session::QueryId;
-use nbd_store::{Extent, Outcome};
+use nbd_store::{Extent, Outcome, Rejection};
 
-use crate::local::ReservedMutation;
+use crate::budget::BytePermit;
+
+/// A mutation's share of the byte budget, held until the mutation is applied.
+pub type Share = Option<Arc<BytePermit>>;
+
+/// A space reservation on the leader's disk, released on drop. The type is opaque, so that the
+/// front end does not depend on the store.
+pub type SpaceGuard = Box<dyn fmt::Debug + Send + Sync>;
+
+/// A mutation that has its space reservation and is ready to be proposed.
+///
+/// After a wait, the replica returns the mutation to the session instead of proposing it. This is a
+/// safety rule: the client may have left in the meantime and written newer data elsewhere.
+#[derive(Debug)]
+pub struct ReservedMutation {
+    /// Sequence number within the session.
+    pub seq: u64,
+    /// The mutation as it will be logged.
+    pub command: Bytes,
+    pub share: Share,
+    pub grant: SpaceGuard,
+    /// Arrival time on the replica's clock, which this crate does not read.
+    pub arrived_ns: u64,
+    /// The leader's span, if the mutation is traced.
+    pub trace: Option<Span>,
+}
+
+/// Why an attempt to attach failed.
+#[derive(Debug)]
+pub(crate) enum AttachError {
+    /// The log refused to open the session.
+    Rejected(Rejection),
+    /// The replica does not lead or did not respond.
+    Unavailable,
+    Stopped,
+}
 
 /// The data of a read, with the ranges that are known to be zero.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -19,7 +54,7 @@ pub struct ReadData {
     /// All bytes, including the zeroes.
     pub bytes: Bytes,
     /// Covers `bytes` in order, without gaps.
-    pub runs: Vec<(Range<usize>, bool)>,
+    pub runs: Vec<Run>,
 }
 
 /// A reusable buffer in which a read is assembled.
@@ -28,7 +63,7 @@ pub struct ReadBuffer {
     /// All bytes, including the zeroes.
     pub bytes: Vec<u8>,
     /// Covers `bytes` in order, without gaps.
-    pub runs: Vec<(Range<usize>, bool)>,
+    pub runs: Vec<Run>,
 }
 
 /// The result of a successful query.

@@ -32,6 +32,7 @@ use tracing::{debug, info, warn};
 
 use crate::route::{NbdAddress, Route};
 use crate::shard_client::Links;
+use crate::time::Backoff;
 
 pub use routes::{ConfiguredNode, MemberAddress, Routes, View};
 
@@ -334,7 +335,7 @@ impl WatchError {
 
 impl Watcher {
     async fn run(self) {
-        let mut backoff = Backoff::new();
+        let mut backoff = Backoff::new(BACKOFF_MIN, BACKOFF_MAX);
         // Remember the last logged reason, to avoid repeating it on every attempt.
         let mut logged = String::new();
         loop {
@@ -344,7 +345,7 @@ impl Watcher {
                 return;
             }
             if views > 0 {
-                backoff = Backoff::new();
+                backoff.reset();
                 logged.clear();
             }
             let why = error.to_string();
@@ -357,7 +358,7 @@ impl Watcher {
                 }
                 logged = why;
             }
-            tokio::time::sleep(backoff.next(rand::random())).await;
+            tokio::time::sleep(backoff.next_jittered(rand::random())).await;
         }
     }
 
@@ -415,33 +416,16 @@ fn address_from(at: v1::ReplicaAddress) -> Result<MemberAddress, Refusal> {
     Ok(MemberAddress { replica, node, grpc: at.grpc, nbd })
 }
 
-/// The wait between attempts.
-#[derive(Debug)]
-struct Backoff(Duration);
-
-impl Backoff {
-    const fn new() -> Self {
-        Self(BACKOFF_MIN)
-    }
-
-    /// The next wait; `random` is from 0 to 1.
-    fn next(&mut self, random: f64) -> Duration {
-        let wait = self.0.mul_f64(1.0 - random / 2.0);
-        self.0 = (self.0 * 2).min(BACKOFF_MAX);
-        wait
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
     fn waits_double_up_to_a_bound_and_are_shortened_by_half_at_most() {
-        let mut backoff = Backoff::new();
-        let waits: Vec<_> = (0..8).map(|_| backoff.next(0.0).as_millis()).collect();
+        let mut backoff = Backoff::new(BACKOFF_MIN, BACKOFF_MAX);
+        let waits: Vec<_> = (0..8).map(|_| backoff.next_jittered(0.0).as_millis()).collect();
         assert_eq!(waits, [20, 40, 80, 160, 320, 640, 1000, 1000]);
-        assert_eq!(backoff.next(1.0).as_millis(), 500);
+        assert_eq!(backoff.next_jittered(1.0).as_millis(), 500);
     }
 
     fn wire() -> v1::ShardView {

@@ -40,12 +40,15 @@ mod relay_stream;
 mod route;
 mod sessions;
 mod shard_client;
+mod time;
 mod volumes;
 
-pub use attachment::{Answered, QueryData, ReadBuffer, ReadData};
+pub use attachment::{
+    Answered, QueryData, ReadBuffer, ReadData, ReservedMutation, Share, SpaceGuard,
+};
 pub use budget::{ByteBudget, BytePermit};
 pub use finder::{Finder, ShardFinder, ShardStatus};
-pub use local::{Attaching, Boxed, LocalAttachment, LocalReplica, ReservedMutation, Share};
+pub use local::{Attaching, Boxed, LocalAttachment, LocalReplica};
 pub use nbd::{
     Adopter, Connections, Front, Handover, Listener, MalformedSnapshot, Offer, OfferError,
     OfferKind, PARCEL_BYTES_MAX, PreparedConnection, SPLICED_BYTES_MAX,
@@ -58,4 +61,5 @@ pub use shard_client::{
     Access, ClientAt, Event, Links, SessionClient, SessionEnd, ShardClient, Signal,
     end_earlier_sessions,
 };
+pub use time::unix_time_ms;
 pub use volumes::{InvalidDefaultSize, VolumesConfig};

@@ -46,7 +46,8 @@ pub const RESOLVE_MAX: Duration = Duration::from_secs(8);
 pub const LIST_MAX: Duration = Duration::from_secs(3);
 
 /// A client that holds memory which other requests wait for is disconnected after staying below
-/// [`SLOW_CLIENT_RATE_MIN`] for this long. 5 s allows for retransmissions and keeps the wait tolerable.
+/// [`SLOW_CLIENT_RATE_MIN`] for this long. 5 s allows for retransmissions and keeps the wait
+/// tolerable.
 pub const SHORT_STALL_MAX: Duration = Duration::from_secs(5);
 
 /// Minimum rate of payloads and replies while the byte budget is contended, in bytes per second. A

@@ -6,43 +6,20 @@
 use std::fmt;
 use std::future::Future;
 use std::pin::Pin;
-use std::sync::Arc;
 use std::time::Instant;
 
 use bytes::Bytes;
 use nbd_relay::Caller;
-use nbd_service::trace::{Context, Span};
+use nbd_service::trace::Context;
 use nbd_session::{Query, QueryId};
-use nbd_store::{Epoch, Outcome, SessionId, SpaceReservation, VolumeId, VolumeInfo};
+use nbd_store::{Epoch, Outcome, SessionId, VolumeId, VolumeInfo};
 use tokio::sync::mpsc;
 
-use crate::attachment::{Answered, ReadBuffer};
-use crate::budget::BytePermit;
+use crate::attachment::{Answered, ReadBuffer, ReservedMutation, Share};
 use crate::route::{GroupStopped, RunError};
 
 /// A boxed future, for methods of trait objects.
 pub type Boxed<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
-
-/// A mutation's share of the byte budget, held until the mutation is applied.
-pub type Share = Option<Arc<BytePermit>>;
-
-/// A mutation that has its space reservation and is ready to be proposed.
-///
-/// After a wait, the replica returns the mutation to the session instead of proposing it. This is a
-/// safety rule: the client may have left in the meantime and written newer data elsewhere.
-#[derive(Debug)]
-pub struct ReservedMutation {
-    /// Sequence number within the session.
-    pub seq: u64,
-    /// The mutation as it will be logged.
-    pub command: Bytes,
-    pub share: Share,
-    pub grant: SpaceReservation,
-    /// Arrival time on the replica's clock, which this crate does not read.
-    pub arrived_ns: u64,
-    /// The leader's span, if the mutation is traced.
-    pub trace: Option<Span>,
-}
 
 /// Identifies the session that is being attached.
 #[derive(Debug, Clone)]

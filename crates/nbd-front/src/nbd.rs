@@ -13,6 +13,7 @@
 mod attach;
 mod connection;
 mod connection_limit;
+mod exports;
 mod handover;
 mod in_flight;
 mod listener;

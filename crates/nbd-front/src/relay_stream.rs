@@ -157,7 +157,7 @@ impl RelayStream {
 
 #[cfg(test)]
 mod tests {
-    use nbd_relay::{BODY_BYTES_MAX, put_bytes};
+    use nbd_relay::{BODY_BYTES_MAX, Run, put_bytes};
     use nbd_session::QueryId;
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
     use tokio::net::TcpListener;
@@ -173,7 +173,7 @@ mod tests {
 
     fn frame(len: usize, fill: u8) -> BytesMut {
         let mut out = BytesMut::new();
-        put_bytes(&mut out, QueryId(1), &vec![fill; len], &[(0..len, false)]);
+        put_bytes(&mut out, QueryId(1), &vec![fill; len], &[Run::data(0..len)]);
         assert!(out.len() > len);
         out
     }

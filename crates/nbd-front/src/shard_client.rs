@@ -3,7 +3,7 @@
 //! ```text
 //!  connection ──▶ SessionClient ─┬─ leader here ──▶ LocalAttachment ──▶ its group, its store
 //!                  (pending       │
-//!                   requests)     └─ leader there ─▶ RemoteAttachment ══ relay ══▶ relay service of its node
+//!                   requests)     └─ leader there ─▶ RemoteAttachment ══ relay ══▶ its node
 //! ```
 //!
 //! - [`ShardClient`]: commands and lookups that need no session.
@@ -24,7 +24,7 @@ mod wire;
 
 use std::future::Future;
 use std::sync::Arc;
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use bytes::Bytes;
 use nbd_model::{ClusterName, ShardId};
@@ -32,13 +32,13 @@ use nbd_relay::Caller;
 use nbd_service::Shutdown;
 use nbd_store::{Outcome, Owner, VolumeId, VolumeInfo, command};
 use tokio::sync::watch;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 use tracing::info;
 
-use self::wire::Elsewhere;
 use crate::local::LocalReplica;
 use crate::metrics::ShardMetrics;
-use crate::route::{GroupStopped, LeaderAt, Route};
+use crate::route::{GroupStopped, LeaderAt, Route, RunError};
+use crate::time::{Backoff, unix_time_ms};
 
 pub use links::Links;
 pub use session::{Event, SessionClient, SessionEnd, Signal};
@@ -84,9 +84,7 @@ impl ClientAt {
     /// A client that has connected just now.
     #[must_use]
     pub fn now(address: &impl ToString) -> Self {
-        let since = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH);
-        let since_ms = since.map_or(0, |since| u64::try_from(since.as_millis()).unwrap_or(0));
-        Self { address: address.to_string(), since_ms }
+        Self { address: address.to_string(), since_ms: unix_time_ms() }
     }
 }
 
@@ -99,22 +97,6 @@ pub struct ShardClient {
     replica: Option<Arc<dyn LocalReplica>>,
     access: Arc<Access>,
     metrics: Arc<ShardMetrics>,
-}
-
-/// The wait between attempts.
-#[derive(Debug)]
-struct Backoff(Duration);
-
-impl Backoff {
-    const fn new() -> Self {
-        Self(BACKOFF_MIN)
-    }
-
-    fn next(&mut self) -> Instant {
-        let wait = self.0;
-        self.0 = (wait * 2).min(BACKOFF_MAX);
-        Instant::now() + wait
-    }
 }
 
 impl ShardClient {
@@ -146,7 +128,7 @@ impl ShardClient {
     pub async fn run(&self, command: &Bytes) -> Result<Outcome, GroupStopped> {
         self.at_leader(|leader| async move {
             match self.replica_at(&leader) {
-                Some(replica) => Ok(replica.run(command.clone()).await?),
+                Some(replica) => replica.run(command.clone()).await,
                 None => wire::run(&self.access, self.shard, &leader, command.clone()).await,
             }
         })
@@ -160,7 +142,7 @@ impl ShardClient {
     pub async fn describe(&self, name: &str) -> Result<Option<VolumeInfo>, GroupStopped> {
         self.at_leader(|leader| async move {
             match self.replica_at(&leader) {
-                Some(replica) => Ok(replica.describe(name).await?),
+                Some(replica) => replica.describe(name).await,
                 None => wire::describe(&self.access, self.shard, &leader, name).await,
             }
         })
@@ -211,20 +193,20 @@ impl ShardClient {
     async fn at_leader<T, F, Fut>(&self, call: F) -> Result<T, GroupStopped>
     where
         F: Fn(LeaderAt) -> Fut,
-        Fut: Future<Output = Result<T, Elsewhere>>,
+        Fut: Future<Output = Result<T, RunError>>,
     {
         let mut route = self.route.clone();
-        let mut backoff = Backoff::new();
+        let mut backoff = Backoff::new(BACKOFF_MIN, BACKOFF_MAX);
         loop {
             let leader = route.borrow_and_update().usable().cloned();
             let until = match leader {
                 None => None,
                 Some(leader) => tokio::select! {
-                    result = tokio::time::timeout(ATTEMPT_MAX, call(leader.clone())) => match result {
+                    result = timeout(ATTEMPT_MAX, call(leader.clone())) => match result {
                         Ok(Ok(answer)) => return Ok(answer),
-                        Ok(Err(Elsewhere::Stopped)) => return Err(GroupStopped),
-                        Ok(Err(Elsewhere::NotLeader | Elsewhere::Lost)) | Err(_) => {
-                            Some(backoff.next())
+                        Ok(Err(RunError::Stopped(_))) => return Err(GroupStopped),
+                        Ok(Err(RunError::NotLeader | RunError::Lost)) | Err(_) => {
+                            Some(backoff.next_deadline())
                         }
                     },
                     moved = leader_changed(&mut route, &leader) => {

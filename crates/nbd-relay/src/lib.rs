@@ -69,5 +69,5 @@ pub mod message;
 pub use frame::{BODY_BYTES_MAX, Decoder, Frame, FrameError, HEADER_BYTES, Kind, PREAMBLE};
 pub use message::{
     ALIVE_INTERVAL, Caller, Failed, FromCaller, FromLeader, HELLO_TEXT_BYTES_MAX, Hello,
-    MalformedMessage, PIECE_BYTES_MAX, REASON_BYTES_MAX, Verdict, put_bytes, put_mutation,
+    MalformedMessage, PIECE_BYTES_MAX, REASON_BYTES_MAX, Run, Verdict, put_bytes, put_mutation,
 };

@@ -109,6 +109,29 @@ pub enum Failed {
     Gone = 4,
 }
 
+/// A contiguous part of a read: either data or known zeroes.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Run {
+    /// The run's position in the buffer that it describes.
+    pub range: Range<usize>,
+    /// The bytes are known to be zero and need not be sent.
+    pub is_zero: bool,
+}
+
+impl Run {
+    /// A run whose bytes must be sent.
+    #[must_use]
+    pub const fn data(range: Range<usize>) -> Self {
+        Self { range, is_zero: false }
+    }
+
+    /// A run that is known to be zero.
+    #[must_use]
+    pub const fn zeroes(range: Range<usize>) -> Self {
+        Self { range, is_zero: true }
+    }
+}
+
 /// A message from a front end to a leader.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum FromCaller {
@@ -166,7 +189,7 @@ pub enum FromLeader {
         /// All bytes, including the zeroes.
         bytes: Bytes,
         /// Covers `bytes` in order, without gaps.
-        runs: Vec<(Range<usize>, bool)>,
+        runs: Vec<Run>,
     },
     /// The result of a block status: at least one extent.
     Extents {
@@ -480,7 +503,7 @@ impl FromLeader {
             (Kind::Failed, 0) => Self::Failed { id, failed: Failed::from_code(code)? },
             (Kind::Bytes, 1..=PIECE_BYTES_MAX) if code == 0 => {
                 let whole = 0..body.len();
-                Self::Bytes { id, bytes: body, runs: vec![(whole, false)] }
+                Self::Bytes { id, bytes: body, runs: vec![Run::data(whole)] }
             }
             (Kind::Bytes, _) if code == IN_RUNS => decode_runs(id, body)?,
             (Kind::Extents, len) if len > 0 && len.is_multiple_of(EXTENT_BYTES) => {
@@ -536,26 +559,26 @@ impl FromLeader {
 }
 
 /// Encodes a [`FromLeader::Bytes`] from borrowed data, omitting runs of zeroes.
-pub fn put_bytes(out: &mut BytesMut, id: QueryId, bytes: &[u8], runs: &[(Range<usize>, bool)]) {
+pub fn put_bytes(out: &mut BytesMut, id: QueryId, bytes: &[u8], runs: &[Run]) {
     if is_one_run(runs) {
         return put(out, Kind::Bytes, 0, id.0, bytes);
     }
-    let sent = runs.iter().filter(|(_, zero)| !zero);
-    let sent_bytes: usize = sent.clone().map(|(run, _)| run.len()).sum();
+    let sent = runs.iter().filter(|run| !run.is_zero);
+    let sent_bytes: usize = sent.clone().map(|run| run.range.len()).sum();
     let mut body = Vec::with_capacity(4 + 4 * runs.len() + sent_bytes);
     body.put_u32_le(u32::try_from(runs.len()).unwrap_or(u32::MAX));
-    for (run, zero) in runs {
-        let len = u32::try_from(run.len()).unwrap_or(u32::MAX);
-        body.put_u32_le(len | if *zero { RUN_IS_ZERO } else { 0 });
+    for run in runs {
+        let len = u32::try_from(run.range.len()).unwrap_or(u32::MAX);
+        body.put_u32_le(len | if run.is_zero { RUN_IS_ZERO } else { 0 });
     }
-    for (run, _) in sent {
-        body.put_slice(&bytes[run.clone()]);
+    for run in sent {
+        body.put_slice(&bytes[run.range.clone()]);
     }
     put(out, Kind::Bytes, IN_RUNS, id.0, &body);
 }
 
-fn is_one_run(runs: &[(Range<usize>, bool)]) -> bool {
-    matches!(runs, [(_, false)])
+fn is_one_run(runs: &[Run]) -> bool {
+    matches!(runs, [Run { is_zero: false, .. }])
 }
 
 /// Decodes a piece that was sent as runs, and restores the omitted zeroes.
@@ -580,16 +603,16 @@ fn decode_runs(id: QueryId, mut body: Bytes) -> Decoded<FromLeader> {
     }
     let mut bytes = Vec::with_capacity(usize::try_from(total).unwrap_or(PIECE_BYTES_MAX));
     let mut found = Vec::with_capacity(table_len / 4);
-    for (len, zero) in runs() {
+    for (len, is_zero) in runs() {
         let start = bytes.len();
-        if zero {
+        if is_zero {
             bytes.resize(start + len, 0);
         } else if len <= body.len() {
             bytes.extend_from_slice(&body.split_to(len));
         } else {
             return broken(BAD_LENGTH);
         }
-        found.push((start..start + len, zero));
+        found.push(Run { range: start..start + len, is_zero });
     }
     if !body.is_empty() {
         return broken(BAD_LENGTH);
@@ -765,11 +788,11 @@ mod tests {
             FromLeader::Applied { seq: 2, verdict: Err(Rejection::PastEnd) },
             FromLeader::Refused { seq: 3, failed: Failed::NoSpace },
             FromLeader::Failed { id: QueryId(4), failed: Failed::Io },
-            FromLeader::Bytes { id: QueryId(5), bytes: bytes(1), runs: vec![(0..1, false)] },
+            FromLeader::Bytes { id: QueryId(5), bytes: bytes(1), runs: vec![Run::data(0..1)] },
             FromLeader::Bytes {
                 id: QueryId(6),
                 bytes: bytes(1 << 20),
-                runs: vec![(0..1 << 20, false)],
+                runs: vec![Run::data(0..1 << 20)],
             },
             FromLeader::Extents { id: QueryId(7), extents: vec![Extent { len: 9, status }] },
             FromLeader::End { reason: "why not".to_owned() },
@@ -789,12 +812,12 @@ mod tests {
     fn zero_runs_are_omitted_and_restored() {
         let mut bytes = vec![7; 3000];
         bytes[1000..2000].fill(0);
-        let runs = vec![(0..1000, false), (1000..2000, true), (2000..3000, false)];
+        let runs = vec![Run::data(0..1000), Run::zeroes(1000..2000), Run::data(2000..3000)];
         let message = FromLeader::Bytes { id: QueryId(5), bytes: bytes.into(), runs };
         let sent = wire(|out| message.clone().put(out));
         assert!(sent.len() < 2100, "{} bytes", sent.len());
         assert!(FromLeader::decode(frame(&sent)) == Ok(message));
-        let zeroes = vec![(0..1 << 20, true)];
+        let zeroes = vec![Run::zeroes(0..1 << 20)];
         let hole =
             FromLeader::Bytes { id: QueryId(1), bytes: vec![0; 1 << 20].into(), runs: zeroes };
         let sent = wire(|out| hole.clone().put(out));
@@ -816,7 +839,8 @@ mod tests {
             });
             if let Ok(FromLeader::Bytes { bytes, runs, .. }) = FromLeader::decode(frame(&wire)) {
                 prop_assert!(!bytes.is_empty() && bytes.len() <= PIECE_BYTES_MAX);
-                prop_assert_eq!(runs.iter().map(|(run, _)| run.len()).sum::<usize>(), bytes.len());
+                let covered: usize = runs.iter().map(|run| run.range.len()).sum();
+                prop_assert_eq!(covered, bytes.len());
             }
         }
     }

@@ -46,7 +46,7 @@ pub fn has_just_paused() -> bool {
 fn watch() {
     loop {
         thread::sleep(INTERVAL);
-        PAUSES.look(now_ms());
+        PAUSES.tick(now_ms());
     }
 }
 
@@ -89,7 +89,7 @@ impl Pauses {
     }
 
     /// Records a tick, and a pause if the previous tick is at least [`PAUSE_MIN`] old.
-    pub fn look(&self, now_ms: u64) {
+    pub fn tick(&self, now_ms: u64) {
         if is_pause(self.last_tick_ms.load(Ordering::Acquire), now_ms) {
             self.ended_ms.store(now_ms, Ordering::Release);
             self.recorded.fetch_add(1, Ordering::AcqRel);
@@ -120,13 +120,13 @@ mod tests {
     #[test]
     fn a_pause_counts_once_whoever_notices_it_first() {
         let pauses = Pauses::new(10_000);
-        pauses.look(10_200);
+        pauses.tick(10_200);
         assert_eq!((pauses.count(11_100), pauses.is_recent(11_100)), (0, false), "just late");
         assert_eq!((pauses.count(11_200), pauses.is_recent(11_200)), (1, true));
-        pauses.look(11_201);
+        pauses.tick(11_201);
         assert_eq!((pauses.count(11_202), pauses.is_recent(11_202)), (1, true));
-        (12..20).for_each(|tenths| pauses.look(10_000 + tenths * 100));
-        pauses.look(12_500);
+        (12..20).for_each(|tenths| pauses.tick(10_000 + tenths * 100));
+        pauses.tick(12_500);
         assert_eq!((pauses.count(12_600), pauses.is_recent(12_600)), (1, false));
     }
 }

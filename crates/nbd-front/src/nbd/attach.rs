@@ -1,44 +1,28 @@
 //! Runs the handshake of a new connection and opens its session in the shard's log.
 
 use std::io;
-use std::net::SocketAddr;
 use std::sync::Arc;
-use std::time::{SystemTime, UNIX_EPOCH};
 
 use bytes::BytesMut;
-use nbd_model::{DEFAULT_VOLUME_NAME, shard_of};
 use nbd_proto::{
     ExportInfo, ExportName, ExportRefusal, HandshakeEvent, Negotiated, Purpose, ReplyStyle,
     ServerHandshake,
 };
 use nbd_splice::Unsent;
-use nbd_store::{Labels, NewVolume, Outcome, VolumeInfo, command};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
-use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout, timeout_at};
 use tracing::{Instrument, debug, info, info_span, warn};
 
 use super::Front;
 use super::connection::{self, Attached};
+use super::connection_limit::ConnectionOrigin;
+use super::exports::{describe, export_info, find_or_create, list};
 use super::splice::{self, Backend};
-use crate::limits::{HANDSHAKE_DEADLINE, HANDSHAKE_MAX, INPUT_READ_BYTES, LIST_MAX, RESOLVE_MAX};
+use crate::limits::{HANDSHAKE_DEADLINE, HANDSHAKE_MAX, INPUT_READ_BYTES, RESOLVE_MAX};
 use crate::route::GroupStopped;
 use crate::sessions::{BackendAddress, ForwardingMode, Meter, SessionDetails};
-use crate::shard_client::{ClientAt, SessionClient, SessionEnd, ShardClient};
-
-/// Maximum name length for automatically created volumes, as the protocol recommends to clients.
-/// Existing volumes with longer names are still served.
-const CREATED_NAME_BYTES_MAX: usize = 256;
-
-/// Identifies a client's connection.
-#[derive(Debug, Clone, Copy)]
-pub(super) struct ConnectionOrigin {
-    /// Unique within this process.
-    pub(super) number: u64,
-    /// The client's address.
-    pub(super) peer: SocketAddr,
-}
+use crate::shard_client::{ClientAt, SessionClient, SessionEnd};
 
 /// Serves one connection from its first byte to its last.
 pub(super) async fn serve(mut stream: TcpStream, origin: ConnectionOrigin, front: &Arc<Front>) {
@@ -245,61 +229,6 @@ async fn resolve(
     Ok(info)
 }
 
-/// The volume name an export name stands for: the empty name is the default volume.
-fn volume_name(name: &ExportName) -> &str {
-    if name.as_str().is_empty() { DEFAULT_VOLUME_NAME } else { name.as_str() }
-}
-
-fn shard_client<'a>(front: &'a Front, name: &str) -> Option<&'a ShardClient> {
-    front.shards.get(&shard_of(name.as_bytes(), front.shard_count))
-}
-
-/// Lists the exports of all shards that answer in time. The flag is true if the list is complete.
-async fn list(front: &Front) -> (Vec<(ExportName, String)>, bool) {
-    let mut requests = JoinSet::new();
-    for (&id, shard) in &front.shards {
-        let shard = shard.clone();
-        requests.spawn(async move { (id, timeout(LIST_MAX, shard.volumes()).await) });
-    }
-    let (mut exports, mut is_complete) = (Vec::new(), true);
-    while let Some(Ok((shard, answer))) = requests.join_next().await {
-        let Ok(Ok(volumes)) = answer else {
-            warn!(%shard, "shard did not list its exports");
-            is_complete = false;
-            continue;
-        };
-        exports.extend(volumes.iter().filter_map(|volume| {
-            let name = ExportName::from_bytes(volume.name.as_bytes()).ok()?;
-            Some((name, volume.description.to_string()))
-        }));
-    }
-    exports.sort_by(|(a, _), (b, _)| a.as_str().cmp(b.as_str()));
-    (exports, is_complete)
-}
-
-pub(super) fn export_info(volume: &VolumeInfo) -> Result<ExportInfo, ExportRefusal> {
-    let name =
-        ExportName::from_bytes(volume.name.as_bytes()).map_err(|_| ExportRefusal::Unknown)?;
-    let description = volume.description.to_string();
-    Ok(ExportInfo { name, description, size: volume.size, read_only: false })
-}
-
-/// Describes the export that an attach would get, without creating the volume.
-async fn describe(front: &Front, name: &ExportName) -> Result<ExportInfo, ExportRefusal> {
-    let name = volume_name(name);
-    let shard = shard_client(front, name).ok_or(ExportRefusal::Unknown)?;
-    let found = shard.describe(name).await.map_err(|GroupStopped| ExportRefusal::Shutdown)?;
-    if let Some(volume) = found {
-        return export_info(&volume);
-    }
-    if !may_create(front, name) {
-        return Err(ExportRefusal::Unknown);
-    }
-    let name = ExportName::from_bytes(name.as_bytes()).map_err(|_| ExportRefusal::Unknown)?;
-    let size = front.volumes.default_size;
-    Ok(ExportInfo { name, description: String::new(), size, read_only: false })
-}
-
 /// Finds or creates the volume and opens a session. Stores the session in `opened` first, so that
 /// the caller closes it even if this future is cancelled.
 async fn attach(
@@ -321,54 +250,6 @@ async fn attach(
         Err(SessionEnd::Ended(rejection)) => {
             opened.session = None;
             warn!(%rejection, "cannot open a session");
-            Err(ExportRefusal::Policy)
-        }
-    }
-}
-
-/// Returns the volume and its shard's client. Creates a missing volume if the policy allows.
-pub(super) async fn find_or_create<'a>(
-    front: &'a Front,
-    name: &ExportName,
-) -> Result<(&'a ShardClient, VolumeInfo), ExportRefusal> {
-    let name = volume_name(name);
-    let shard = shard_client(front, name).ok_or(ExportRefusal::Unknown)?;
-    match shard.describe(name).await.map_err(|GroupStopped| ExportRefusal::Shutdown)? {
-        Some(volume) => Ok((shard, volume)),
-        None if may_create(front, name) => Ok((shard, create(front, shard, name).await?)),
-        None => Err(ExportRefusal::Unknown),
-    }
-}
-
-fn may_create(front: &Front, name: &str) -> bool {
-    front.volumes.auto_create
-        && name.len() <= CREATED_NAME_BYTES_MAX
-        && !name.chars().any(char::is_control)
-}
-
-/// Milliseconds since 1970, 0 by a clock that is set to before.
-fn now_ms() -> u64 {
-    let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
-}
-
-async fn create(
-    front: &Front,
-    shard: &ShardClient,
-    name: &str,
-) -> Result<VolumeInfo, ExportRefusal> {
-    let size = front.volumes.default_size;
-    let (labels, now_ms) = (Labels::new(), now_ms());
-    let new = NewVolume { name, size, description: "", labels: &labels, key: None, now_ms };
-    let command = command::encode_new_volume(&new).map_err(|_| ExportRefusal::Unknown)?;
-    match shard.run(&command).await.map_err(|GroupStopped| ExportRefusal::Shutdown)? {
-        Outcome::VolumeCreated(volume) => {
-            info!(volume = %volume.name, size = volume.size, "created a volume");
-            Ok(volume)
-        }
-        Outcome::VolumeExists(volume) | Outcome::VolumeRepeated(volume) => Ok(volume),
-        other => {
-            warn!(outcome = ?other, "cannot create a volume");
             Err(ExportRefusal::Policy)
         }
     }

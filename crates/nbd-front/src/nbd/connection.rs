@@ -33,6 +33,7 @@ mod errors;
 mod presence;
 mod read;
 mod size;
+mod slow_client;
 #[cfg(test)]
 mod tests;
 mod write;
@@ -51,7 +52,7 @@ use nbd_proto::{
     RequestDecoder, TransmissionError,
 };
 use nbd_relay::Failed;
-use nbd_service::trace::{Sampler, Span};
+use nbd_service::trace::Span;
 use nbd_splice::{PeerWatch, SILENCE_MAX};
 use nbd_store::CommandKind as LogKind;
 use nbd_store::limits::{BLOCK_BYTES, MUTATION_BYTES_MAX};
@@ -64,18 +65,16 @@ use tracing::{debug, error, info};
 use self::errors::{failure_error, message, outcome_error};
 use self::presence::Presence;
 use self::size::SizeLookup;
+use self::slow_client::ReplyProgress;
 use self::write::{DIRECT_READ_BYTES_MIN, PayloadStage};
 use super::Front;
 use super::handover::hand_off::{HandOff, HandOffResult};
 use super::handover::{SessionSnapshot, UNREAD_BYTES_MAX};
 use super::in_flight::{InFlight, PendingRequest};
-use super::trace;
+use super::trace::RequestTraces;
 use crate::attachment::ReadBuffer;
 use crate::budget::{ByteBudget, BytePermit};
-use crate::limits::{
-    INPUT_READ_BYTES, LINGER, OUTPUT_BYTES_MAX, OUTPUT_PROGRESS_BYTES, SLOW_CLIENT_RATE_MIN,
-    STALL_POLL, TRACED_MAX, is_slow,
-};
+use crate::limits::{INPUT_READ_BYTES, LINGER, OUTPUT_BYTES_MAX, SLOW_CLIENT_RATE_MIN, STALL_POLL};
 use crate::output::Output;
 use crate::route::GroupStopped;
 use crate::sessions::{BackendAddress, Meter};
@@ -147,7 +146,8 @@ enum ConnectionError {
     #[error("the client's machine has not answered for {SILENCE_MAX:?}")]
     MachineGone,
     #[error(
-        "the client is slower than {SLOW_CLIENT_RATE_MIN} bytes a second while others wait for memory"
+        "the client is slower than {SLOW_CLIENT_RATE_MIN} bytes a second while others wait for \
+         memory"
     )]
     TooSlow,
     #[error("{0}")]
@@ -200,16 +200,10 @@ struct Connection {
     presence: Presence,
     /// Expected reply bytes of in-flight queries.
     reading_bytes: usize,
-    /// While replies wait for the client: since when it has not taken [`OUTPUT_PROGRESS_BYTES`] of
-    /// them, and how much it had taken by then.
-    output_since: Option<(Instant, u64)>,
     /// Reusable buffer for small reads.
     scratch: ReadBuffer,
-    sampler: Sampler,
-    /// The root of the request that was decoded and is not begun yet, if it is traced.
-    tracing: Option<Span>,
-    /// As of when traced requests know whom the session is attached to.
-    standing_traced: u64,
+    traces: RequestTraces,
+    reply_progress: ReplyProgress,
 }
 
 impl Connection {
@@ -227,9 +221,8 @@ impl Connection {
             context: negotiated.allocation_context,
             presence: Presence::new(negotiated.replies),
             metered_changes: client.status().changes(),
-            standing_traced: client.status().changes(),
-            sampler: front.tracer.sampler(),
-            tracing: None,
+            traces: RequestTraces::new(&front.tracer, &client),
+            reply_progress: ReplyProgress::default(),
             negotiated,
             client,
             meter,
@@ -240,7 +233,6 @@ impl Connection {
             in_flight: InFlight::default(),
             output: Output::default(),
             reading_bytes: 0,
-            output_since: None,
             scratch: ReadBuffer::default(),
         }
     }
@@ -280,8 +272,8 @@ impl Connection {
             self.output.try_send(&self.stream)?;
             // Held-back requests may already be buffered, and no socket event would announce them.
             more |= held_back && self.output_has_capacity();
-            self.note_output();
-            self.check_stall()?;
+            self.reply_progress.update(&self.output);
+            self.check_slow_client()?;
             self.update_meter();
             if matches!(self.stage, Stage::Closing)
                 && self.in_flight.is_empty()
@@ -312,7 +304,7 @@ impl Connection {
     async fn wait(&mut self, shutdown: &CancellationToken) -> Result<(), ConnectionError> {
         let closing = matches!(self.stage, Stage::Closing);
         let (reads, interest) = (self.reads(), self.interest());
-        let polls = self.may_stall() || self.may_miss_eof();
+        let polls = self.may_be_slow() || self.may_miss_eof();
         self.note_reads();
         let watched = self.hand_off.watches_shutdown();
         let mut unblocked = None;
@@ -329,7 +321,9 @@ impl Connection {
             () = shutdown.cancelled(), if !closing && !watched => self.close(),
             () = self.hand_off.advance(), if !closing => {}
             () = tokio::time::sleep(STALL_POLL), if polls => self.probe_client()?,
-            () = self.peer_watch.until_gone(&self.stream) => return Err(ConnectionError::MachineGone),
+            () = self.peer_watch.until_gone(&self.stream) => {
+                return Err(ConnectionError::MachineGone);
+            }
         }
         match unblocked {
             Some(StageReady::Size(size)) => self.resume_with_size(size).await?,
@@ -341,30 +335,8 @@ impl Connection {
             }
             None => {}
         }
-        if self.client.status().changes() != self.standing_traced {
-            self.trace_standing();
-        }
+        self.traces.record_leader_change(&self.client, &mut self.in_flight);
         Ok(())
-    }
-
-    /// Requests that are traced tell that the session was attached anew, or waits for a leader.
-    fn trace_standing(&mut self) {
-        let status = self.client.status();
-        self.standing_traced = status.changes();
-        let node = status.leader().map(|leader| leader.node.to_string());
-        let epoch = i64::from(self.client.epoch().0);
-        for span in self.in_flight.traces() {
-            match &node {
-                Some(node) => span.event(
-                    "resumed",
-                    [
-                        ("cinderblock.node", node.clone().into()),
-                        ("cinderblock.epoch", epoch.into()),
-                    ],
-                ),
-                None => span.event("leader lost", [("cinderblock.epoch", epoch.into())]),
-            }
-        }
     }
 
     /// Stops reading. An incomplete payload never takes effect. A request that has not started gets
@@ -372,7 +344,7 @@ impl Connection {
     fn close(&mut self) {
         self.stage = Stage::Closing;
         self.hand_off.cancel();
-        if let Some(mut span) = self.tracing.take() {
+        if let Some(mut span) = self.traces.take_root() {
             span.error("the server is shutting down");
         }
     }
@@ -441,16 +413,6 @@ impl Connection {
         }
     }
 
-    /// Keeps account of how the client takes its replies.
-    fn note_output(&mut self) {
-        let sent = self.output.sent();
-        self.output_since = match self.output_since {
-            _ if self.output.is_empty() => None,
-            Some((since, before)) if sent - before < OUTPUT_PROGRESS_BYTES => Some((since, before)),
-            _ => Some((Instant::now(), sent)),
-        };
-    }
-
     /// Updates the session list and the metrics.
     fn update_meter(&mut self) {
         self.meter.update(self.received, self.output.sent(), self.in_flight.len());
@@ -459,29 +421,6 @@ impl Connection {
             self.metered_changes = status.changes();
             self.meter.attached(status.leader().map(BackendAddress::from));
         }
-    }
-
-    /// Whether the client may be in the way of others by being slow.
-    fn may_stall(&self) -> bool {
-        !self.output.is_empty() || matches!(self.stage, Stage::Payload(_))
-    }
-
-    /// Ends the connection if its client is slow while others wait for the memory that it holds. A
-    /// client that is in nobody's way may pause for as long as its machine answers.
-    fn check_stall(&self) -> Result<(), ConnectionError> {
-        if let Some((since, sent)) = self.output_since {
-            let moved = self.output.sent() - sent;
-            if self.output.is_wanted() && is_slow(moved, since.elapsed()) {
-                return Err(ConnectionError::TooSlow);
-            }
-        }
-        if let Stage::Payload(payload) = &self.stage {
-            let received = payload.len - self.decoder.payload_remaining();
-            if payload.permit.is_wanted() && is_slow(received, payload.since.elapsed()) {
-                return Err(ConnectionError::TooSlow);
-            }
-        }
-        Ok(())
     }
 
     /// Reads from the socket: into the payload's own buffer when a large one is arriving, else into
@@ -568,11 +507,7 @@ impl Connection {
             Decoded::Disconnect => self.close(),
             Decoded::Refused(refused) => self.refuse(&refused),
             Decoded::Request(request) => {
-                if self.sampler.take() {
-                    let (shard, volume) = (self.client.shard().id(), self.client.volume());
-                    let command = &request.command;
-                    self.tracing = trace::root(&self.front.tracer, command, shard, volume);
-                }
+                self.traces.sample(&self.front.tracer, &request.command, &self.client);
                 return self.admit(request).await;
             }
         }
@@ -580,7 +515,8 @@ impl Connection {
     }
 
     fn refuse(&mut self, refused: &Refused) {
-        debug!(command = ?refused.command, error = ?refused.error, refused.message, "request refused");
+        debug!(command = ?refused.command, error = ?refused.error, refused.message,
+               "request refused");
         self.front.metrics.refused.increment(1);
         let to = refused.reply_to();
         self.encoder.error(self.output.buffer(), &to, refused.error, refused.message);
@@ -627,7 +563,7 @@ impl Connection {
     ) -> Result<(), ConnectionError> {
         let to = request.reply_to();
         let since = Instant::now();
-        let trace = self.tracing.take();
+        let trace = self.traces.take_root();
         match (request.command, permit) {
             (Command::Write { offset, len }, Some(permit)) => {
                 let first_seq = self.client.next_seq();
@@ -684,7 +620,7 @@ impl Connection {
                 self.finish(token, Some(self.in_flight.past_end_error(token)));
             }
             Event::Refused { token, failed } => self.finish(token, Some(failure_error(failed))),
-            Event::Sample { requests } => self.sampler.want(requests.min(TRACED_MAX)),
+            Event::Sample { requests } => self.traces.trace_next(requests),
             Event::Piece { token, at, data } => self.send_piece(token, at, data),
             Event::Read { token, at, result } => {
                 if let Some((pending, data)) = self.finish_query(token, at, result) {

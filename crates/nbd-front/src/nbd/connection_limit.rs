@@ -1,5 +1,6 @@
-//! Counts and limits the connections of a process.
+//! Numbers, counts and limits the connections of a process.
 
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -23,6 +24,15 @@ pub(super) struct ConnectionPermit {
     pub(super) number: u64,
     permit: Option<OwnedSemaphorePermit>,
     released: Arc<Notify>,
+}
+
+/// Identifies a client's connection.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct ConnectionOrigin {
+    /// Unique within this process.
+    pub(super) number: u64,
+    /// The client's address.
+    pub(super) peer: SocketAddr,
 }
 
 impl Drop for ConnectionPermit {

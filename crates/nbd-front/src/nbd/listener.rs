@@ -11,8 +11,8 @@ use tokio::net::{TcpListener, TcpStream};
 use tracing::{Instrument, Span, debug, info, info_span, warn};
 
 use super::Front;
-use super::attach::{self, ConnectionOrigin};
-use super::connection_limit::{ConnectionPermit, Connections};
+use super::attach;
+use super::connection_limit::{ConnectionOrigin, ConnectionPermit, Connections};
 
 /// Delay after a failed accept, for example when file descriptors run out.
 const ACCEPT_RETRY: Duration = Duration::from_millis(100);

@@ -32,7 +32,8 @@ use tracing::info;
 
 use self::backend::ExportParameters;
 use super::Front;
-use super::attach::{self, ConnectionOrigin};
+use super::connection_limit::ConnectionOrigin;
+use super::exports;
 use super::handover::hand_off::{HandOff, HandOffResult};
 use super::handover::spliced::SplicedSnapshot;
 use crate::metrics::ShardMetrics;
@@ -71,8 +72,8 @@ pub(super) async fn attach(
     name: &ExportName,
     agreement: (ReplyStyle, Option<u32>),
 ) -> Result<(ExportInfo, Backend), ExportRefusal> {
-    let (client, volume) = attach::find_or_create(front, name).await?;
-    let info = attach::export_info(&volume)?;
+    let (client, volume) = exports::find_or_create(front, name).await?;
+    let info = exports::export_info(&volume)?;
     let shard = client.id();
     let servers = splicing.servers.get(&shard).ok_or(ExportRefusal::Unknown)?;
     let (replies, allocation_context) = agreement;

@@ -13,9 +13,9 @@ use tokio::net::TcpStream;
 use tracing::{Instrument as _, info_span};
 
 use super::Front;
-use super::attach::{self, ConnectionOrigin, session_meter};
+use super::attach::{self, session_meter};
 use super::connection::Attached;
-use super::connection_limit::{ConnectionPermit, Connections};
+use super::connection_limit::{ConnectionOrigin, ConnectionPermit, Connections};
 use super::handover::spliced::SplicedSnapshot;
 use super::handover::{MalformedSnapshot, OfferKind, SessionSnapshot};
 use super::listener::spawn_connection;

@@ -18,8 +18,7 @@ use tokio::time::{Interval, MissedTickBehavior};
 use tracing::debug;
 
 use super::ShardClient;
-use super::session::AttachError;
-use crate::attachment::{Answered, QueryData, ReadData};
+use crate::attachment::{Answered, AttachError, QueryData, ReadData};
 use crate::local::Attaching;
 use crate::relay_stream::{Received, RelayStream};
 use crate::route::LeaderAt;
@@ -83,7 +82,7 @@ pub(super) async fn attach(
     };
     let failed = |error: RelayError| {
         debug!(node = %leader.node, %error, "attach to leader failed");
-        AttachError::Elsewhere
+        AttachError::Unavailable
     };
     match attached.await.map_err(failed)? {
         (FromLeader::Verdict(Verdict::Attached), relay) => {
@@ -95,7 +94,7 @@ pub(super) async fn attach(
             Err(AttachError::Rejected(rejection))
         }
         (FromLeader::End { reason }, _) => Err(failed(RelayError::Ended(reason))),
-        _ => Err(AttachError::Elsewhere),
+        _ => Err(AttachError::Unavailable),
     }
 }
 

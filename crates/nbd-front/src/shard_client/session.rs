@@ -12,7 +12,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
-use nbd_relay::Failed;
+use nbd_relay::{Failed, Run};
 use nbd_service::trace::Context;
 use nbd_session::{Attachment, ClientSession, Piece, Query, QueryId, Resend, Verdict};
 use nbd_store::{Epoch, Extent, Outcome, Rejection, SessionId, VolumeId, encode_close_session};
@@ -22,11 +22,14 @@ use tracing::{debug, info};
 
 use super::remote::{self, RemoteAttachment};
 use super::status::AttachmentStatus;
-use super::{ATTEMPT_MAX, Backoff, CLOSE_STOPPING_MAX, ClientAt, ShardClient, sleep_until};
-use crate::attachment::{Answered, QueryData, ReadBuffer, ReadData};
+use super::{
+    ATTEMPT_MAX, BACKOFF_MAX, BACKOFF_MIN, CLOSE_STOPPING_MAX, ClientAt, ShardClient, sleep_until,
+};
+use crate::attachment::{Answered, AttachError, QueryData, ReadBuffer, ReadData, Share};
 use crate::limits::{MUTATIONS_IN_FLIGHT_MAX, REQUESTS_IN_FLIGHT_MAX};
-use crate::local::{Attaching, LocalAttachment, LocalReplica, Share};
+use crate::local::{Attaching, LocalAttachment, LocalReplica};
 use crate::route::{GroupStopped, LeaderAt, Route, RunError};
+use crate::time::Backoff;
 
 /// Channel capacity of a local attachment: one event per in-flight mutation or query, plus `Ended`
 /// and `Sample`.
@@ -70,23 +73,13 @@ pub enum SessionEnd {
     Stopped(#[from] GroupStopped),
 }
 
-/// Why an attempt to attach failed.
-#[derive(Debug)]
-pub(super) enum AttachError {
-    /// The log refused to open the session.
-    Rejected(Rejection),
-    /// The replica does not lead or did not respond.
-    Elsewhere,
-    Stopped,
-}
-
 /// An opaque wake-up reason, to be passed to [`SessionClient::take`].
 #[derive(Debug)]
 pub struct Signal(SignalKind);
 
 #[derive(Debug)]
 enum SignalKind {
-    Answered(Answered),
+    Event(Answered),
     /// An attempt to attach has finished.
     Attempt(Box<Result<NewAttachment, AttachError>>),
     /// The route changed (`true`), or its sender was dropped (`false`).
@@ -175,7 +168,7 @@ impl SessionClient {
             session: ClientSession::new(SessionId(rand::random())),
             route,
             state: State::Waiting { until: None },
-            backoff: Backoff::new(),
+            backoff: Backoff::new(BACKOFF_MIN, BACKOFF_MAX),
             partial_reads: HashMap::new(),
             was_attached: false,
             has_answered: false,
@@ -332,12 +325,12 @@ impl SessionClient {
 
     /// Returns a signal that is ready, without waiting.
     pub(crate) fn try_next(&mut self) -> Option<Signal> {
-        let answered = match &mut self.state {
+        let event = match &mut self.state {
             State::Local { answers, .. } => answers.try_recv().ok(),
             State::Remote(remote) => remote.try_next(),
             State::Waiting { .. } | State::Attaching { .. } => None,
         };
-        answered.map(|answered| Signal(SignalKind::Answered(answered)))
+        event.map(|event| Signal(SignalKind::Event(event)))
     }
 
     /// Waits for the next signal. Cancel safe.
@@ -353,11 +346,13 @@ impl SessionClient {
                 changed = route.changed() => SignalKind::Route(changed.is_ok()),
             },
             State::Local { answers, .. } => tokio::select! {
-                answered = answers.recv() => SignalKind::Answered(answered.unwrap_or(Answered::Lost)),
+                event = answers.recv() => {
+                    SignalKind::Event(event.unwrap_or(Answered::Lost))
+                }
                 changed = route.changed() => SignalKind::Route(changed.is_ok()),
             },
             State::Remote(remote) => tokio::select! {
-                answered = remote.wait(!self.session.is_idle()) => SignalKind::Answered(answered),
+                event = remote.wait(!self.session.is_idle()) => SignalKind::Event(event),
                 changed = route.changed() => SignalKind::Route(changed.is_ok()),
             },
         })
@@ -369,7 +364,7 @@ impl SessionClient {
     /// The session cannot continue.
     pub async fn take(&mut self, signal: Signal) -> Result<Option<Event>, SessionEnd> {
         match signal.0 {
-            SignalKind::Answered(answered) => return self.answered(answered).await,
+            SignalKind::Event(event) => return self.handle_event(event).await,
             SignalKind::Attempt(result) => self.attempted(*result).await?,
             SignalKind::Route(true) => self.rerouted(),
             SignalKind::Route(false) => return Err(GroupStopped.into()),
@@ -428,7 +423,7 @@ impl SessionClient {
                 attached.map(|remote| NewAttachment::Remote(Box::new(remote)))
             };
             let attached = tokio::time::timeout(ATTEMPT_MAX, attach).await;
-            attached.unwrap_or(Err(AttachError::Elsewhere))
+            attached.unwrap_or(Err(AttachError::Unavailable))
         };
         self.state = State::Attaching { leader, attempt: Box::pin(attempt) };
     }
@@ -441,14 +436,14 @@ impl SessionClient {
         let rejection = match result {
             Ok(opened) => return Ok(self.opened(epoch, opened).await?),
             Err(AttachError::Stopped) => return Err(GroupStopped.into()),
-            Err(AttachError::Elsewhere) => None,
+            Err(AttachError::Unavailable) => None,
             Err(AttachError::Rejected(rejection)) => Some(rejection),
         };
         self.session.attach_failed(epoch, rejection);
         match rejection {
             // Retry with a higher epoch. A stale epoch means another attempt reached the log first.
             None | Some(Rejection::StaleEpoch) => {
-                self.state = State::Waiting { until: Some(self.backoff.next()) };
+                self.state = State::Waiting { until: Some(self.backoff.next_deadline()) };
                 Ok(())
             }
             // Only the first attempt can create the session, and that attempt was lost. No request
@@ -524,7 +519,7 @@ impl SessionClient {
         let now = self.route.borrow_and_update().clone();
         let is_same_leader = match &self.state {
             State::Waiting { .. } => {
-                self.backoff = Backoff::new();
+                self.backoff.reset();
                 return self.attempt();
             }
             State::Attaching { leader, .. } => !now.has_other_leader(leader),
@@ -532,7 +527,7 @@ impl SessionClient {
             State::Local { .. } => now.leader.as_ref().is_none_or(|leader| leader.local),
         };
         if !is_same_leader {
-            self.backoff = Backoff::new();
+            self.backoff.reset();
             self.attempt();
         }
     }
@@ -542,20 +537,20 @@ impl SessionClient {
         self.session.detached(self.session.epoch());
         self.status.detached(Instant::now(), !self.session.is_idle());
         if self.has_answered {
-            self.backoff = Backoff::new();
+            self.backoff.reset();
             self.attempt();
         } else {
-            self.state = State::Waiting { until: Some(self.backoff.next()) };
+            self.state = State::Waiting { until: Some(self.backoff.next_deadline()) };
         }
     }
 
-    async fn answered(&mut self, answered: Answered) -> Result<Option<Event>, SessionEnd> {
+    async fn handle_event(&mut self, event: Answered) -> Result<Option<Event>, SessionEnd> {
         let Attachment::Attached(epoch) = self.session.attachment() else { return Ok(None) };
-        if answered.is_from_leader() {
+        if event.is_from_leader() {
             self.has_answered = true;
             self.note_answered();
         }
-        match answered {
+        match event {
             Answered::Mutation { seq, outcome, given, .. } => {
                 if let (State::Local { local, .. }, Some(given)) = (&self.state, given) {
                     local.got(given);
@@ -683,13 +678,14 @@ impl SessionClient {
 fn append(data: &mut ReadBuffer, piece: &ReadData, holes: bool) {
     let start = data.bytes.len();
     data.bytes.extend_from_slice(&piece.bytes);
-    for (run, zero) in &piece.runs {
+    for run in &piece.runs {
+        let range = start + run.range.start..start + run.range.end;
         match data.runs.last_mut() {
-            Some((last, was_zero)) if *was_zero == *zero || !holes => {
-                last.end = start + run.end;
-                *was_zero &= zero;
+            Some(last) if last.is_zero == run.is_zero || !holes => {
+                last.range.end = range.end;
+                last.is_zero &= run.is_zero;
             }
-            _ => data.runs.push((start + run.start..start + run.end, *zero)),
+            _ => data.runs.push(Run { range, is_zero: run.is_zero }),
         }
     }
 }
@@ -709,7 +705,7 @@ async fn attach_local(
         }
         Ok(Outcome::Rejected(rejection)) => Err(AttachError::Rejected(rejection)),
         Ok(other) => panic!("{other:?} is not an outcome of opening a session"),
-        Err(RunError::NotLeader | RunError::Lost) => Err(AttachError::Elsewhere),
+        Err(RunError::NotLeader | RunError::Lost) => Err(AttachError::Unavailable),
         Err(RunError::Stopped(_)) => Err(AttachError::Stopped),
     }
 }

@@ -9,35 +9,14 @@ use tracing::debug;
 use super::Access;
 use crate::route::{LeaderAt, RunError};
 
-/// The leader did not answer: it has to be looked for.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Elsewhere {
-    /// Nothing was logged.
-    NotLeader,
-    /// What was asked for may or may not have happened.
-    Lost,
-    /// This process is stopping.
-    Stopped,
-}
-
-impl From<RunError> for Elsewhere {
-    fn from(error: RunError) -> Self {
-        match error {
-            RunError::NotLeader => Self::NotLeader,
-            RunError::Lost => Self::Lost,
-            RunError::Stopped(_) => Self::Stopped,
-        }
-    }
-}
-
 fn target(access: &Access, shard: ShardId) -> v1::ShardTarget {
     v1::ShardTarget { cluster: access.cluster.to_string(), shard: shard.0 }
 }
 
 /// Logs a failed call, whose outcome is unknown.
-fn failed_call(leader: &LeaderAt, status: &tonic::Status) -> Elsewhere {
+fn failed_call(leader: &LeaderAt, status: &tonic::Status) -> RunError {
     debug!(node = %leader.node, reason = %reason(status), "call to leader failed");
-    Elsewhere::Lost
+    RunError::Lost
 }
 
 pub(super) async fn run(
@@ -45,15 +24,15 @@ pub(super) async fn run(
     shard: ShardId,
     leader: &LeaderAt,
     command: Bytes,
-) -> Result<Outcome, Elsewhere> {
+) -> Result<Outcome, RunError> {
     use v1::run_reply::Result as Reply;
-    let mut client = access.links.client(&leader.grpc).map_err(|_| Elsewhere::NotLeader)?;
+    let mut client = access.links.client(&leader.grpc).map_err(|_| RunError::NotLeader)?;
     let request = v1::RunRequest { target: Some(target(access, shard)), command };
     let reply = client.run(request).await.map_err(|status| failed_call(leader, &status))?;
     match reply.into_inner().result {
-        Some(Reply::Outcome(outcome)) => outcome_from(outcome).ok_or(Elsewhere::Lost),
-        Some(Reply::NotLeader(_)) => Err(Elsewhere::NotLeader),
-        Some(Reply::Lost(_)) | None => Err(Elsewhere::Lost),
+        Some(Reply::Outcome(outcome)) => outcome_from(outcome).ok_or(RunError::Lost),
+        Some(Reply::NotLeader(_)) => Err(RunError::NotLeader),
+        Some(Reply::Lost(_)) | None => Err(RunError::Lost),
     }
 }
 
@@ -62,17 +41,17 @@ pub(super) async fn describe(
     shard: ShardId,
     leader: &LeaderAt,
     name: &str,
-) -> Result<Option<VolumeInfo>, Elsewhere> {
+) -> Result<Option<VolumeInfo>, RunError> {
     use v1::describe_reply::Result as Reply;
-    let mut client = access.links.client(&leader.grpc).map_err(|_| Elsewhere::NotLeader)?;
+    let mut client = access.links.client(&leader.grpc).map_err(|_| RunError::NotLeader)?;
     let target = Some(target(access, shard));
     let request = v1::DescribeRequest { target, name: name.to_owned() };
     let reply = client.describe(request).await.map_err(|status| failed_call(leader, &status))?;
     match reply.into_inner().result {
         Some(Reply::Volume(volume)) => Ok(Some(volume_from(volume))),
         Some(Reply::Unknown(_)) => Ok(None),
-        Some(Reply::NotLeader(_)) => Err(Elsewhere::NotLeader),
-        None => Err(Elsewhere::Lost),
+        Some(Reply::NotLeader(_)) => Err(RunError::NotLeader),
+        None => Err(RunError::Lost),
     }
 }
 
@@ -81,9 +60,9 @@ pub(super) async fn list(
     shard: ShardId,
     leader: &LeaderAt,
     after: VolumeId,
-) -> Result<Vec<VolumeInfo>, Elsewhere> {
+) -> Result<Vec<VolumeInfo>, RunError> {
     use v1::list_reply::Result as Reply;
-    let mut client = access.links.client(&leader.grpc).map_err(|_| Elsewhere::NotLeader)?;
+    let mut client = access.links.client(&leader.grpc).map_err(|_| RunError::NotLeader)?;
     let request = v1::ListRequest { target: Some(target(access, shard)), after: after.0 };
     let reply = client.list(request).await.map_err(|status| failed_call(leader, &status))?;
     match reply.into_inner().result {
@@ -91,8 +70,8 @@ pub(super) async fn list(
         Some(Reply::Page(page)) if page.volumes.iter().all(|volume| volume.id > after.0) => {
             Ok(page.volumes.into_iter().map(volume_from).collect())
         }
-        Some(Reply::NotLeader(_)) => Err(Elsewhere::NotLeader),
-        Some(Reply::Page(_)) | None => Err(Elsewhere::Lost),
+        Some(Reply::NotLeader(_)) => Err(RunError::NotLeader),
+        Some(Reply::Page(_)) | None => Err(RunError::Lost),
     }
 }
 

@@ -466,16 +466,16 @@ impl World {
     /// Completes all requests over a final, reliable attachment.
     fn settle(&mut self) {
         self.step(Step::Attach { logged: true, answered: true });
-        while pick_busy(&self.shard.incoming, 0).is_pick_busy() {
+        while pick_busy(&self.shard.incoming, 0).is_some() {
             self.step(Step::Apply(0));
         }
         while !self.shard.outgoing.is_empty() {
             self.answer(0, true);
         }
-        while pick_busy(&self.shard.reading, 0).is_pick_busy() {
+        while pick_busy(&self.shard.reading, 0).is_some() {
             self.step(Step::Read(0, 3));
         }
-        while pick_busy(&self.shard.pieces, 0).is_pick_busy() {
+        while pick_busy(&self.shard.pieces, 0).is_some() {
             self.step(Step::Piece(0));
         }
     }

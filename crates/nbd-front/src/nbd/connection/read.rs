@@ -5,6 +5,7 @@ use std::ops::Range;
 
 use nbd_proto::limits::BLOCK_STATUS_EXTENTS_MAX;
 use nbd_proto::{CommandKind, Extent, NbdError, ReplyTo};
+use nbd_relay::Run;
 use nbd_service::trace::Span;
 use nbd_session::Query;
 
@@ -52,8 +53,8 @@ impl Connection {
         let mut data = std::mem::take(&mut self.scratch);
         let done = self.client.try_read(offset, len, holes, &mut data);
         if done {
-            self.send_runs(to, 0, &data.runs, true, |output, run| {
-                output.buffer().extend_from_slice(&data.bytes[run]);
+            self.send_runs(to, 0, &data.runs, true, |output, range| {
+                output.buffer().extend_from_slice(&data.bytes[range]);
             });
         }
         self.scratch = data;
@@ -91,11 +92,11 @@ impl Connection {
     /// Queues data that starts `at` bytes into the read. `last` marks the end of the read.
     pub(super) fn send_read(&mut self, to: ReplyTo, at: u64, data: ReadData, last: bool) {
         let ReadData { bytes, runs } = data;
-        self.send_runs(to, at, &runs, last, |output, run| {
-            if run.len() <= COPIED_REPLY_BYTES_MAX {
-                output.buffer().extend_from_slice(&bytes[run]);
+        self.send_runs(to, at, &runs, last, |output, range| {
+            if range.len() <= COPIED_REPLY_BYTES_MAX {
+                output.buffer().extend_from_slice(&bytes[range]);
             } else {
-                output.push(bytes.slice(run));
+                output.push(bytes.slice(range));
             }
         });
     }
@@ -106,19 +107,19 @@ impl Connection {
         &mut self,
         to: ReplyTo,
         at: u64,
-        runs: &[(Range<usize>, bool)],
+        runs: &[Run],
         last: bool,
         mut send_data: impl FnMut(&mut super::Output, Range<usize>),
     ) {
-        for (number, (run, zero)) in runs.iter().enumerate() {
-            let (at, len) = (to.offset + at + run.start as u64, run.len() as u64);
+        for (number, Run { range, is_zero }) in runs.iter().enumerate() {
+            let (at, len) = (to.offset + at + range.start as u64, range.len() as u64);
             let last = last && number == runs.len() - 1;
             let out = self.output.buffer();
-            if *zero {
+            if *is_zero {
                 self.encoder.read_hole(out, &to, at, len, last);
             } else {
                 self.encoder.read_prefix(out, &to, at, len, last);
-                send_data(&mut self.output, run.clone());
+                send_data(&mut self.output, range.clone());
             }
         }
     }

@@ -18,10 +18,11 @@ use tokio::net::TcpListener;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinHandle;
 
-use super::super::attach::{ConnectionOrigin, session_meter};
+use super::super::attach::session_meter;
+use super::super::connection_limit::ConnectionOrigin;
 use super::*;
-use crate::attachment::Answered;
-use crate::local::{Attaching, Boxed, LocalAttachment, LocalReplica, ReservedMutation, Share};
+use crate::attachment::{Answered, ReservedMutation, Share};
+use crate::local::{Attaching, Boxed, LocalAttachment, LocalReplica};
 use crate::route::{LeaderAt, Route, RunError};
 use crate::shard_client::{Access, ClientAt, Links, ShardClient};
 use crate::volumes::VolumesConfig;
@@ -371,8 +372,8 @@ async fn requests_that_wait_for_a_leader_hold_up_no_other_shard() {
     }
 }
 
-// Goal: a client sees that its connection has ended with an error, also while a frozen process has a
-// copy of its socket.
+// Goal: a client sees the end of a failed connection, even while a frozen process holds a copy of
+// its socket.
 #[tokio::test]
 async fn a_failed_connection_shuts_down_all_copies_of_its_socket() {
     let fixture = Fixture::new(ReplyStyle::Simple).await;
@@ -466,7 +467,7 @@ async fn requests_are_checked_against_the_present_size() {
     assert_eq!(answer[4..8], 22_u32.to_be_bytes(), "a part is past the end");
 }
 
-// A look-up needs a leader. The connection goes on with everything else.
+// A size lookup needs a leader, but must not keep the session from reattaching.
 #[tokio::test]
 async fn a_request_past_the_known_end_waits_for_a_leader() {
     let mut fixture = Fixture::new(ReplyStyle::Simple).await;

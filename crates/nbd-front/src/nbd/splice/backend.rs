@@ -227,8 +227,8 @@ mod tests {
 
     #[tokio::test]
     async fn the_first_that_agrees_is_taken() {
-        let nobody = TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap();
-        let refuses = NbdAddress { node: "n0".parse().unwrap(), nbd: nobody.to_string() };
+        let closed = TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap();
+        let refuses = NbdAddress { node: "n0".parse().unwrap(), nbd: closed.to_string() };
         let smaller = server(Some(ExportInfo { size: 4096, ..export() })).await;
         let fits = server(Some(export())).await;
         let (export, replies) = (export(), ReplyStyle::Structured);
