@@ -2,28 +2,31 @@
 //!
 //! ```text
 //!  task or thread     ends when                              then
-//!  (leadership is handed over, where this node leads)
+//!  (first, the node transfers the leadership of all shards that it leads)
 //!  listener           shutdown begins                        no new connection
-//!  connection tasks   shutdown begins and what they hold     their sessions are closed in the log
-//!                     is answered, or their client leaves
-//!  HTTP server        shutdown begins, answers are out
+//!  connection tasks   shutdown begins and all requests        their sessions are closed in the log
+//!                     are answered, or the client leaves
+//!  HTTP server        shutdown begins, replies are sent
 //!  group tasks        their keeper is dropped (after the     drop their handles on the log thread
 //!                     above), or failure
 //!  leader searches    the group tasks have ended
 //!  helpers            the network stops, after the groups    formation, resync, scrub, repair,
 //!                                                            membership, gRPC server, transport
-//!  log thread         the last group task has ended          all that was proposed is durable
-//!  checkpoint thread  told to stop, after the log thread     all is home; the lock is released
+//!  log thread         the last group task has ended          all proposals are durable
+//!  checkpoint thread  the log thread has ended               data is flushed; the lock is released
 //! ```
 //!
-//! When all nodes of a cluster stop at once, nobody hands leadership over, and no group ends before
-//! all connections have: [`Replica::drain`], then [`Replica::finish`].
+//! When all nodes of a cluster stop at once, no leadership is transferred, and all connections
+//! close before any group stops. Call [`Replica::drain`] on every node, then [`Replica::finish`].
 //!
-//! A failure of the disk ends the group tasks at once; [`Replica::failed`] then tells the process
-//! to stop.
+//! A disk failure stops the group tasks at once. [`Replica::failed`] then returns, so that the
+//! process can exit.
 //!
-//! - `shards`: from a recovered shard to a running group. `services`: the gRPC server, and the
-//!   tasks that look after data and members.
+//! - `startup`: the stages of a start.
+//! - `starting`: HTTP probes while the store opens.
+//! - `shards`: turns recovered shards into running groups.
+//! - `services`: the gRPC server and the background tasks.
+//! - `readiness`: decides when the node is ready.
 
 pub(crate) mod readiness;
 mod services;
@@ -84,7 +87,7 @@ pub struct Replica {
     grpc: SocketAddr,
     http: SocketAddr,
     failure: Failure,
-    /// Why the node is to end, once its peers have done without it for long.
+    /// The reason to exit, once the node has been isolated for too long.
     isolated: watch::Receiver<Option<String>>,
     readiness: Readiness,
     abandon: CancellationToken,
@@ -92,70 +95,62 @@ pub struct Replica {
     shutdown_deadline: Duration,
     handles: Vec<GroupHandle>,
     keepers: Vec<GroupKeeper>,
-    /// Group tasks, also of shards that are still being formed.
+    /// The group tasks, including those of shards that are still forming.
     groups: TaskTracker,
     services: Services,
-    /// For tests that play another node.
+    /// For tests that act as another node.
     #[cfg(test)]
     pub(crate) shards: HashMap<ShardId, HostedShard>,
     log_thread: Worker,
     checkpoints: CheckpointHandle,
     checkpoint_thread: Worker,
     tracer: Tracer,
-    /// Keeps other processes out of the data directory; let go last.
+    /// Keeps other processes out of the data directory. Released last.
     lock: Box<dyn DiskLock>,
 }
 
 /// Why a node did not start.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
-    /// An address is taken or not ours.
+    /// An address is in use, or does not belong to this machine.
     #[error("cannot listen on {address} for {what}")]
     Listen {
-        /// What would be served there.
+        /// The protocol of the listener.
         what: &'static str,
         /// The address as configured.
         address: HostPort,
-        /// What the system said.
         #[source]
         source: io::Error,
     },
-    /// The data directory cannot be made or entered.
+    /// The data directory cannot be created or accessed.
     #[error("cannot use the data directory {path}")]
     DataDir {
-        /// The directory.
         path: PathBuf,
-        /// What the system said.
         #[source]
         source: io::Error,
     },
-    /// The data directory is not usable by this node.
+    /// The store cannot be opened, or belongs to another node.
     #[error("cannot open the data directory {path}")]
     Open {
-        /// The directory.
         path: PathBuf,
-        /// What is wrong with it.
         #[source]
         source: OpenError,
     },
-    /// The recovered state of a shard makes no sense to Raft.
+    /// Raft rejects the recovered state of a shard.
     #[error("cannot start the group of shard {shard}")]
     Group {
-        /// The shard.
         shard: ShardId,
-        /// What is wrong with it.
         #[source]
         source: GroupError,
     },
-    /// The system refused a thread.
     #[error("cannot start a thread")]
     Thread(#[source] io::Error),
 }
 
 impl Replica {
-    /// Binds the sockets, recovers the data directory, and starts serving. Returns once everything
-    /// is started; `/readyz` tells when the shards can be written to. `/livez` answers from the
-    /// beginning, because opening a large store takes minutes.
+    /// Binds the sockets, recovers the data directory and starts all tasks. `/readyz` reports when
+    /// the shards accept writes. `/livez` answers from the start, because opening a large store
+    /// takes minutes.
     ///
     /// # Errors
     /// See [`StartError`]. Nothing is left running.
@@ -226,7 +221,7 @@ impl Replica {
             let handle = leader_search::start(handle, &cluster, &addresses, &config.node);
             handles.push(handle.clone());
             keepers.push(keeper);
-            // What recovery found stays until the group says otherwise.
+            // Keep the recovered entries until the group sets its own retention.
             segments.retain(shard.shard, shard.raft.compacted.0);
             recovered.push((shard, handle, mailbox));
         }
@@ -373,25 +368,21 @@ impl Replica {
         })
     }
 
-    /// This node's name.
     #[must_use]
     pub const fn node(&self) -> &NodeName {
         &self.node
     }
 
-    /// Where NBD is served.
     #[must_use]
     pub const fn nbd_address(&self) -> SocketAddr {
         self.nbd
     }
 
-    /// Where other nodes are served.
     #[must_use]
     pub const fn grpc_address(&self) -> SocketAddr {
         self.grpc
     }
 
-    /// Where HTTP is served.
     #[must_use]
     pub const fn http_address(&self) -> SocketAddr {
         self.http
@@ -403,39 +394,39 @@ impl Replica {
         self.readiness.is_ready()
     }
 
-    /// Waits until the node's disk has failed, and gives the reason.
+    /// Waits until the node fails, and returns the reason.
     pub async fn failed(&self) -> String {
         self.failure.wait().await
     }
 
-    /// Waits until the node is to end itself because its peers do without it, and gives the reason.
-    /// Never, unless that was configured.
+    /// Waits until the node should exit because it is isolated, and returns the reason. Never
+    /// returns unless `--isolation-exit` is set.
     pub async fn isolated(&self) -> String {
         let mut isolated = self.isolated.clone();
         match isolated.wait_for(Option::is_some).await {
             Ok(reason) => reason.clone().unwrap_or_default(),
-            // Whoever would say so has ended, or was never there.
+            // The isolation watch has stopped, or is disabled.
             Err(_) => std::future::pending().await,
         }
     }
 
-    /// Stops: finishes what is under way, within the configured deadline, and takes a last
-    /// checkpoint. What is not finished then is abandoned; nothing acknowledged is lost by it.
+    /// Finishes in-flight requests within the shutdown deadline, then takes a final checkpoint.
+    /// Requests that miss the deadline are abandoned. No acknowledged write is lost.
     ///
     /// # Errors
-    /// The reason, if the node's disk has failed by then.
+    /// Returns the reason if the node has failed.
     pub async fn stop(self) -> Result<(), String> {
         self.readiness.drain();
-        // First: what is under way here goes on through the next leader, and clients of other nodes
-        // do not wait for this one's.
+        // Transfer leadership first. Local requests then continue at the next leader, and clients
+        // of other nodes do not wait for this node to drain.
         hand_over(&self.handles).await;
         self.drain().await;
         self.finish().await
     }
 
-    /// The first half of stopping all nodes of a cluster at once, when nobody is left to hand
-    /// leadership to: takes nothing new and finishes what clients have under way, within the
-    /// configured deadline. The node goes on as a replica, so that the others can do the same.
+    /// Step one of stopping a whole cluster, where no node can take over leadership. Stops
+    /// accepting requests, and finishes in-flight requests within the shutdown deadline. The
+    /// replicas keep running, so that the other nodes can drain too.
     pub async fn drain(&self) {
         self.readiness.drain();
         if let Err(late) = self.shutdown.drain(self.shutdown_deadline).await {
@@ -443,11 +434,11 @@ impl Replica {
         }
     }
 
-    /// The second half, once every node is [drained](Self::drain): ends the groups and takes a last
-    /// checkpoint.
+    /// Step two of stopping a whole cluster: stops the groups and takes a final checkpoint. Call
+    /// this once every node is [drained](Self::drain).
     ///
     /// # Errors
-    /// The reason, if the node's disk has failed by then.
+    /// Returns the reason if the node has failed.
     pub async fn finish(self) -> Result<(), String> {
         drop(self.keepers);
         self.groups.close();
@@ -457,7 +448,7 @@ impl Replica {
             self.groups.wait().await;
         }
         self.services.stop().await;
-        // A full disk may never get room for what the log and the store still want to write.
+        // On a full disk, the remaining writes of the log and the store may never succeed.
         let abandon = self.abandon.clone();
         let late = tokio::spawn(async move {
             tokio::time::sleep(ABANDON_AFTER).await;
@@ -481,33 +472,32 @@ impl Replica {
         self.failure.reason().map_or(Ok(()), Err)
     }
 
-    /// Gives the node up after its disk has failed. Keeps the data directory locked until the
-    /// process ends: its threads may still be writing.
+    /// Abandons a failed node. The data directory stays locked until the process exits, because the
+    /// node's threads may still be writing.
     pub fn abandon(self) {
         std::mem::forget(self.lock);
     }
 }
 
-/// Time that the log has, once nothing new is proposed, to take what is under way.
+/// Time for the log to finish its pending writes during shutdown.
 const ABANDON_AFTER: Duration = Duration::from_secs(2);
 
-/// Times that another replica is asked to take over where this node leads.
+/// Leadership transfers to attempt for each shard during shutdown.
 const HAND_OVER_ATTEMPTS: usize = 3;
 
-/// Wait for a replica that was asked to take over: somewhat longer than the election timeout, after
-/// which the request is void. It also bounds how long a replica that has just started must not
-/// stand for election.
+/// Timeout of one leadership transfer. Slightly longer than the election timeout, after which Raft
+/// aborts the transfer. It also covers the time in which a restarted replica must not campaign.
 const HAND_OVER_MAX: Duration = RAFT_TICK.saturating_mul(14);
 
-/// Hands leadership of each group that this node leads to another voter, so that clients elsewhere
-/// need not wait for an election.
+/// Transfers the leadership of each group that this node leads, so that clients of other nodes need
+/// not wait for an election.
 async fn hand_over(groups: &[GroupHandle]) {
     let mut handing = tokio::task::JoinSet::new();
     for group in groups {
         let group = group.clone();
         handing.spawn(async move {
             if !hand_over_one(&group).await {
-                // As when all nodes stop at once.
+                // Normal when all nodes stop at once.
                 info!(shard = %group.shard(), "no replica took over leadership in time");
             }
         });
@@ -515,11 +505,11 @@ async fn hand_over(groups: &[GroupHandle]) {
     handing.join_all().await;
 }
 
-/// Asks the voters in turn, the most advanced first, and those on cordoned nodes last: one that has
-/// just started refuses. `false`: it still leads.
+/// Tries the voters in turn, because a restarted voter refuses at first. The most up-to-date voter
+/// comes first, and cordoned ones come last. Returns `false` if this replica still leads.
 async fn hand_over_one(group: &GroupHandle) -> bool {
     for attempt in 0..HAND_OVER_ATTEMPTS {
-        // Asked first: the group's task answers only once the shard is formed.
+        // Check the role first, because the group task answers only once the shard is formed.
         if group.status().role != Role::Leader {
             return true;
         }
@@ -592,8 +582,7 @@ async fn open_store(config: &Config, disk: Option<Arc<dyn Disk>>) -> Result<Node
     run_blocking(move || open_blocking(&path, disk, options)).await
 }
 
-/// Memory for chunk metadata that was read from disk: room for about 300,000 chunks, 18 GiB of
-/// data.
+/// Size of the chunk metadata cache. Holds about 300,000 chunks, which cover 18 GiB of data.
 const META_CACHE_BYTES: usize = 32 << 20;
 
 fn open_blocking(
@@ -624,9 +613,8 @@ fn serve_router(listener: TcpListener, router: axum::Router, shutdown: &Shutdown
     });
 }
 
-/// Tells this life of the process from earlier ones: higher than theirs, as long as the machine's
-/// clock is not set back by more than a life lasts. If it is, sessions of the life before stay
-/// open.
+/// Identifies this run of the process by its start time. If the clock is set back to before the
+/// previous start, the sessions of the previous run stay open.
 fn incarnation() -> u64 {
     let since = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);
     since.map_or(0, |since| u64::try_from(since.as_nanos()).unwrap_or(u64::MAX))

@@ -1,4 +1,4 @@
-//! Settings of one replica process: parsed, checked and frozen before any socket opens.
+//! Settings of a replica process. They are validated before any socket opens, and never change.
 
 use std::fmt;
 use std::path::PathBuf;
@@ -10,7 +10,7 @@ use nbd_model::{NodeName, ShardId};
 use nbd_service::trace::{self, InvalidTrace};
 use nbd_service::{ByteSize, ClusterConfig, HumanDuration, LogFormat, NodeAddresses};
 
-/// Command line of `nbd-replica`. Each flag can also be given by the environment variable named.
+/// Command line of `nbd-replica`. Environment variables can replace the flags.
 #[derive(Debug, Clone, Parser)]
 #[command(name = "nbd-replica", version, about = "Serves the replicas of one node over NBD")]
 pub struct Args {
@@ -18,7 +18,7 @@ pub struct Args {
     #[arg(long, env = "NBD_CLUSTER_FILE", value_name = "FILE")]
     pub cluster: Option<PathBuf>,
 
-    /// Which of the cluster's nodes this is.
+    /// Name of this node in the cluster.
     #[arg(long, env = "NBD_NODE", value_name = "NAME")]
     pub node: NodeName,
 
@@ -26,13 +26,12 @@ pub struct Args {
     #[arg(long, env = "NBD_DATA_DIR", value_name = "DIR")]
     pub data_dir: PathBuf,
 
-    /// Settings with good defaults.
     #[command(flatten)]
     pub tuning: Tuning,
 
-    /// Time after which the process ends itself, with exit code 75, if the leader of one of its
-    /// shards has not heard from it and no shard needs it: for supervisors that start it again. 0s:
-    /// never. Else at least 5s.
+    /// Exit with code 75 after being isolated for this long, so that a supervisor restarts the
+    /// node. Isolated means that a leader receives nothing from the node, and no shard needs the
+    /// node. At least 5s; 0s disables the exit.
     #[arg(long, env = "NBD_ISOLATION_EXIT", default_value = "0s", value_name = "TIME")]
     pub isolation_exit: HumanDuration,
 
@@ -40,21 +39,21 @@ pub struct Args {
     #[arg(long, env = "NBD_LOG_FORMAT", default_value = "text", value_name = "text|json")]
     pub log_format: LogFormat,
 
-    /// Check the configuration, print what would be used, and exit.
+    /// Check the configuration, print the effective settings, and exit.
     #[arg(long)]
     pub check_config: bool,
 }
 
-/// What one process may be tuned in; the same for `nbd-replica` and for each node of `nbdctl up`.
+/// Tuning flags, shared by `nbd-replica` and the nodes of `nbdctl up`.
 #[derive(Debug, Clone, Parser)]
 pub struct Tuning {
-    /// Connections served at the same time. Minimum 1.
+    /// Maximum number of concurrent NBD connections. At least 1.
     #[arg(long, env = "NBD_CONNECTIONS_MAX", default_value_t = 4096, value_name = "N",
           value_parser = clap::value_parser!(u32).range(1..))]
     pub connections_max: u32,
 
-    /// Bytes of requests that all connections together may hold. Past it, replicas read no further
-    /// request until others are answered. From 64MiB to 4GiB.
+    /// Memory for the in-flight requests of all connections. At the limit, the node reads no new
+    /// requests until others are answered. From 64MiB to 4GiB.
     #[arg(long, env = "NBD_REQUEST_BYTES_MAX", default_value = "96MiB", value_name = "SIZE")]
     pub request_bytes_max: ByteSize,
 
@@ -62,7 +61,7 @@ pub struct Tuning {
     #[arg(long, env = "NBD_LOG_SEGMENT_BYTES", default_value = "64MiB", value_name = "SIZE")]
     pub log_segment_bytes: ByteSize,
 
-    /// Bound of the whole log. Writers are slowed from 60 % on. At least 4 segments.
+    /// Maximum size of the log. Writers are slowed down above 60 % of it. At least 4 segments.
     #[arg(long, env = "NBD_LOG_BYTES_MAX", default_value = "1GiB", value_name = "SIZE")]
     pub log_bytes_max: ByteSize,
 
@@ -70,30 +69,26 @@ pub struct Tuning {
     #[arg(long, env = "NBD_LOG_CACHE_BYTES", default_value = "48MiB", value_name = "SIZE")]
     pub log_cache_bytes: ByteSize,
 
-    /// A checkpoint runs when this much log has gathered. At most half of the log's bound.
+    /// Run a checkpoint after this much new log data. At most half of the maximum log size.
     #[arg(long, env = "NBD_CHECKPOINT_LOG_BYTES", default_value = "256MiB", value_name = "SIZE")]
     pub checkpoint_log_bytes: ByteSize,
 
-    /// Room on the file system that is left alone: writes to new places are refused before it is
-    /// used.
+    /// Space to keep free on the file system. Writes that would allocate this space are refused.
     #[arg(long, env = "NBD_SPACE_RESERVE", default_value = "256MiB", value_name = "SIZE")]
     pub space_reserve: ByteSize,
 
-    /// Bytes of log kept for replicas that were away, beside what checkpoints need; who was away
-    /// for longer is sent the chunks that changed. Never more than a quarter of the log's bound; 0
-    /// keeps nothing.
+    /// Extra log to keep for replicas that fall behind. A replica that is further behind copies the
+    /// changed chunks instead. Capped at a quarter of the maximum log size; 0 keeps nothing.
     #[arg(long, env = "NBD_LOG_RETENTION_BYTES", default_value = "256MiB", value_name = "SIZE")]
     pub log_retention_bytes: ByteSize,
 
-    /// How the leader answers reads: `lease`, from its own store while it holds a lease, or
-    /// `quorum`, after a round to a majority each time, which needs no clocks. Use `quorum` in
-    /// virtual machines that are paused or migrated while they run. Nodes can be changed one by
-    /// one.
+    /// How the leader confirms reads. `lease` answers locally while the leader holds a lease.
+    /// `quorum` asks a majority for each read, and needs no clocks. Use `quorum` in virtual
+    /// machines that are paused or live-migrated. Nodes can be switched one at a time.
     #[arg(long, env = "NBD_READ_MODE", default_value = "lease", value_name = "lease|quorum")]
     pub read_mode: ReadModeArg,
 
-    /// Most bytes a second that a replica which was away for long, or is new, takes in to catch up.
-    /// At least 1MiB.
+    /// Maximum rate at which new or lagging replicas copy data to catch up. At least 1MiB.
     #[arg(
         long,
         env = "NBD_RESYNC_BYTES_PER_SECOND",
@@ -102,25 +97,24 @@ pub struct Tuning {
     )]
     pub resync_bytes_per_second: ByteSize,
 
-    /// Bytes a second that the background scrub reads to verify what is at rest; 0 turns it off.
+    /// Rate at which the background scrub verifies stored data; 0 disables the scrub.
     #[arg(long, env = "NBD_SCRUB_BYTES_PER_SECOND", default_value = "8MiB", value_name = "SIZE")]
     pub scrub_bytes_per_second: ByteSize,
 
-    /// Time from the end of one pass of the scrub to the start of the next.
+    /// Pause between two scrub passes.
     #[arg(long, env = "NBD_SCRUB_INTERVAL", default_value = "24h", value_name = "TIME")]
     pub scrub_interval: HumanDuration,
 
-    /// Time after which a session is closed that no front end has been attached to: its front end
-    /// is gone for good, or cut off for so long that its clients are disconnected when it returns.
-    /// At least 1s.
+    /// Close a session after this long without an attachment. If its front end returns later, the
+    /// client is disconnected. At least 1s.
     #[arg(long, env = "NBD_SESSION_EXPIRY", default_value = "1h", value_name = "TIME")]
     pub session_expiry: HumanDuration,
 
-    /// How long /health waits for the replicated counter to move.
+    /// How long /health waits for its counter update to commit.
     #[arg(long, env = "NBD_HEALTH_DEADLINE", default_value = "1s", value_name = "TIME")]
     pub health_deadline: HumanDuration,
 
-    /// How long a stopping process waits for requests under way.
+    /// How long shutdown waits for in-flight requests.
     #[arg(long, env = "NBD_SHUTDOWN_DEADLINE", default_value = "10s", value_name = "TIME")]
     pub shutdown_deadline: HumanDuration,
 }
@@ -132,13 +126,13 @@ impl Tuning {
         Self::parse_from(["defaults"])
     }
 
-    /// Bytes that the last pass of a resync may cover. The log then has room for what clients write
-    /// meanwhile.
+    /// Size limit of the final pass of a resync. The limit leaves the log enough space for client
+    /// writes during the pass.
     pub(crate) const fn pass_bytes_max(&self) -> u64 {
         self.log_bytes_max.bytes() / 16
     }
 
-    /// The flags that give another process these settings, without those that have their default.
+    /// Returns the flags that pass these settings to another process. Omits default values.
     #[must_use]
     pub fn flags(&self) -> Vec<String> {
         let command = Self::command();
@@ -151,7 +145,7 @@ impl Tuning {
         settings.map(|(name, value)| format!("--{name}={value}")).collect()
     }
 
-    /// Each flag by name, and its value as it would be given.
+    /// Returns the name and the command-line value of each flag.
     fn settings(&self) -> [(&'static str, String); 15] {
         [
             ("connections-max", self.connections_max.to_string()),
@@ -173,12 +167,12 @@ impl Tuning {
     }
 }
 
-/// How reads are answered, as a flag.
+/// Values of `--read-mode`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 pub enum ReadModeArg {
-    /// Under the leader's lease.
+    /// Answer locally while the leader holds a lease.
     Lease,
-    /// By a round to a majority for each read.
+    /// Ask a majority for each read.
     Quorum,
 }
 
@@ -200,7 +194,7 @@ impl fmt::Display for ReadModeArg {
     }
 }
 
-/// Checked settings of one node.
+/// Validated settings of one node.
 #[derive(Debug, Clone)]
 pub struct Config {
     pub(crate) cluster: ClusterConfig,
@@ -211,48 +205,38 @@ pub struct Config {
     pub(crate) volumes: VolumesConfig,
     pub(crate) tuning: Tuning,
     pub(crate) trace: trace::Settings,
-    /// Time after which a node without part in a shard ends itself; `None`: never.
+    /// How long the node may be isolated before it exits. `None` disables the exit.
     pub(crate) isolation_exit: Option<Duration>,
 }
 
 /// A setting that cannot be used.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum InvalidConfig {
-    /// The node is not in the cluster.
     #[error("node {node} is not in the cluster: it has {known}")]
     UnknownNode {
-        /// The name given.
         node: NodeName,
-        /// The names there are.
+        /// The names of all configured nodes.
         known: String,
     },
-    /// The node has no shard to serve.
     #[error("node {0} holds no shard")]
     NoShards(NodeName),
-    /// A setting of traces that makes no sense.
     #[error(transparent)]
     Trace(#[from] InvalidTrace),
-    /// A size out of its range.
     #[error("{name} is {value}: allowed is {allowed}")]
     OutOfRange {
-        /// The flag.
+        /// The name of the flag.
         name: &'static str,
-        /// What was given.
         value: ByteSize,
-        /// What may be given.
         allowed: &'static str,
     },
-    /// A time out of its range.
     #[error("{name} is {value}: allowed is {allowed}")]
     TimeOutOfRange {
-        /// The flag.
+        /// The name of the flag.
         name: &'static str,
-        /// What was given.
         value: HumanDuration,
-        /// What may be given.
         allowed: &'static str,
     },
-    /// A volume size that the store cannot make.
+    /// The store does not support the default volume size.
     #[error(transparent)]
     DefaultSize(#[from] InvalidDefaultSize),
 }
@@ -261,7 +245,7 @@ impl Config {
     /// Checks the settings against each other.
     ///
     /// # Errors
-    /// The first rule that is broken.
+    /// Returns the first invalid setting.
     pub fn new(
         cluster: ClusterConfig,
         node: NodeName,
@@ -296,11 +280,10 @@ impl Config {
         })
     }
 
-    /// Whether the variables for traces make sense, for `--check-config`. A service starts all the
-    /// same.
+    /// Validates the tracing variables for `--check-config`. Invalid values do not prevent a start.
     ///
     /// # Errors
-    /// The first one that does not.
+    /// Returns the first invalid variable.
     pub fn check_traces(&self) -> Result<(), InvalidConfig> {
         Ok(self.trace.check()?)
     }
@@ -311,11 +294,10 @@ impl Config {
         Self { trace, ..self }
     }
 
-    /// The same, of a node that ends itself after so long without part in a shard that does without
-    /// it (0: never).
+    /// Makes the node exit after being isolated for `after`. Zero disables the exit.
     ///
     /// # Errors
-    /// A time in which elections and restarts would be taken for that.
+    /// Fails if `after` is so short that an election or a restart would count as isolation.
     pub fn with_isolation_exit(mut self, after: HumanDuration) -> Result<Self, InvalidConfig> {
         if !after.get().is_zero() && after.get() < ISOLATION_EXIT_MIN {
             let (name, allowed) = ("--isolation-exit", "0s, or at least 5s");
@@ -326,8 +308,8 @@ impl Config {
     }
 }
 
-/// Least time after which a node may end itself: longer than an election, and than a leader takes
-/// to hear from one that has just started.
+/// Minimum of `--isolation-exit`. Longer than an election, and longer than a leader needs to notice
+/// a restarted node.
 const ISOLATION_EXIT_MIN: Duration = Duration::from_secs(5);
 
 fn check_sizes(tuning: &Tuning) -> Result<(), InvalidConfig> {
@@ -359,7 +341,7 @@ fn check_sizes(tuning: &Tuning) -> Result<(), InvalidConfig> {
     in_range("--resync-bytes-per-second", resync, MIB, u64::MAX, "at least 1MiB")
 }
 
-/// What would be used, for people: the cluster as a `cluster.toml`, then this node's own settings.
+/// Prints the effective settings: the cluster as a `cluster.toml`, then the settings of this node.
 impl fmt::Display for Config {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { cluster, node, listen, data_dir, shards, isolation_exit, .. } = self;
@@ -385,7 +367,7 @@ impl fmt::Display for Tuning {
     }
 }
 
-/// Time of one Raft tick. The election timeout is 12 of them, the heartbeat interval 2.
+/// Duration of one Raft tick. The election timeout is 12 ticks, and the heartbeat interval is 2.
 pub(crate) const RAFT_TICK: Duration = Duration::from_millis(25);
 
 #[cfg(test)]
@@ -455,7 +437,7 @@ mod tests {
         let flags = ["--log-bytes-max=512MiB", "--read-mode=quorum", "--scrub-interval=90m"];
         let tuning = Tuning::parse_from(["x"].iter().chain(&flags));
         assert_eq!(tuning.flags(), flags);
-        // None is forgotten.
+        // `settings` must list every flag.
         let command = Tuning::command();
         let known: Vec<_> = command.get_arguments().filter_map(|flag| flag.get_long()).collect();
         assert_eq!(known, defaults.settings().map(|(name, _)| name));

@@ -1,10 +1,10 @@
-//! [`Control`]: volumes, sessions and nodes, as the control API asks for them.
+//! The gRPC service [`Control`], through which the control API manages volumes, sessions and nodes.
 //!
-//! Calls about a shard are answered by its leader. A replica that does not lead passes them on,
-//! once: a call that was passed on carries [`PASSED_ON`].
+//! The leader of a shard answers calls about that shard. Other replicas forward a call at most
+//! once, and mark it with [`PASSED_ON`].
 //!
-//! - [`leader`]: what the calls do. [`check`]: what they may ask for. [`wire`]: what they tell.
-//! - This file: the calls, and where they are answered.
+//! This file routes the calls. [`leader`] executes them, [`check`] validates their arguments, and
+//! [`wire`] converts their results.
 
 mod check;
 mod leader;
@@ -33,31 +33,29 @@ use crate::members::formation::Oneself;
 use crate::members::membership_controller::Nudge;
 use crate::sessions::hosted::HostedShard;
 
-/// Name of the metadata of a call that a replica has passed on: it is not passed on again.
+/// Metadata key that marks a forwarded call, so that it is not forwarded again.
 const PASSED_ON: &str = "cinderblock-passed-on";
 
-/// Time for the leader to answer. One that has no majority steps down well before.
+/// Timeout for the leader's reply. A leader without a majority steps down much sooner.
 const ANSWER_DEADLINE: Duration = Duration::from_secs(5);
 
-/// One shard of the node.
 #[derive(Debug, Clone)]
 pub(crate) struct ControlShard {
     pub(crate) hosted: HostedShard,
-    /// Has the leader look after what was changed at once.
+    /// Wakes the membership controller after a change.
     pub(crate) steward: Nudge,
 }
 
-/// What the service is made of.
 #[derive(Debug)]
 pub(crate) struct ControlParts {
     pub(crate) oneself: Arc<Oneself>,
     pub(crate) shards: HashMap<ShardId, ControlShard>,
-    /// Knows how the node's replicas stand.
+    /// Provides the status of the node's replicas.
     pub(crate) admin: AdminService,
     pub(crate) data_dir: PathBuf,
-    /// When the process was started: milliseconds since 1970.
+    /// Start time of the process, in milliseconds since 1970.
     pub(crate) started_ms: u64,
-    /// Tells this life of the process from others.
+    /// Identifies this run of the process.
     pub(crate) incarnation: u64,
 }
 
@@ -75,7 +73,7 @@ enum Place<'a> {
     There(ControlClient<Channel>),
 }
 
-/// The service, to be added to the node's gRPC server.
+/// Creates the service for the node's gRPC server.
 pub(crate) fn service(parts: ControlParts) -> ControlServer<ControlService> {
     let (parts, channels) = (Arc::new(parts), Channels::default());
     let tracer = parts.shards.values().next().map(|shard| shard.hosted.hosting.tracer.clone());
@@ -90,7 +88,7 @@ fn too_late() -> Status {
 }
 
 impl ControlService {
-    /// Finds the leader of the shard that a call is meant for.
+    /// Finds the leader of the addressed shard.
     async fn place(
         &self,
         target: Option<&v1::ShardTarget>,
@@ -106,7 +104,7 @@ impl ControlService {
         }
         let (node, grpc) = (&leader.node, &leader.grpc);
         if metadata.contains_key(PASSED_ON) {
-            // Leadership is moving: who has passed it on knows better in a moment.
+            // Leadership is changing. The forwarding node will know the new leader shortly.
             let text = format!("shard {id} is led by {node}, at {grpc}: ask again");
             return Err(not_begun(NotBegun::NotLeader, text));
         }
@@ -118,7 +116,7 @@ impl ControlService {
         Ok(Place::There(client))
     }
 
-    /// The span of a call, if it is traced.
+    /// Starts the span of a call, if the call is traced.
     fn span(&self, metadata: &MetadataMap, method: &'static str) -> Option<Span> {
         if !self.tracer.is_on() {
             return None;
@@ -133,7 +131,7 @@ impl ControlService {
     }
 }
 
-/// A call as it is passed on.
+/// Builds the request that forwards a call to the leader.
 fn passed_on<T>(message: T, span: Option<&Span>) -> Request<T> {
     let mut request = within(ANSWER_DEADLINE, message);
     request.metadata_mut().insert(PASSED_ON, AsciiMetadataValue::from_static("1"));
@@ -145,12 +143,12 @@ fn passed_on<T>(message: T, span: Option<&Span>) -> Request<T> {
     request
 }
 
-/// An answer of the node that a call was passed on to. One that could not be reached may have
-/// carried it out: the caller is told to ask again, whatever became of the connection.
+/// Converts the reply to a forwarded call. All transport errors become `UNAVAILABLE`, which asks
+/// the caller to retry. The leader may have executed the call nevertheless.
 fn from_there<T>(answer: Result<Response<T>, Status>) -> Result<Response<T>, Status> {
     answer.map_err(|status| {
         if nbd_rpc::is_refusal(&status) || status.code() == tonic::Code::Internal {
-            // Anything else of the status is this connection's.
+            // The rest of the status applies only to the connection to the leader.
             let details = status.details().to_vec().into();
             return Status::with_details(status.code(), status.message(), details);
         }
@@ -161,7 +159,7 @@ fn from_there<T>(answer: Result<Response<T>, Status>) -> Result<Response<T>, Sta
     })
 }
 
-/// Answers a call at the leader: here, or by passing it on.
+/// Executes a call if this replica leads, and forwards it to the leader otherwise.
 macro_rules! at_leader {
     ($self:ident, $request:ident, $method:ident, |$leader:ident, $message:ident, $shard:ident|
      $here:expr) => {{

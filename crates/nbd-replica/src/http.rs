@@ -1,6 +1,8 @@
-//! `/health`: proves that each shard of this node can commit, by moving its replicated counter,
-//! here or through the leader elsewhere. `/debug/digest`: what this node's own replicas hold, in
-//! one number each, to be compared with the others'.
+//! The HTTP endpoints of a replica.
+//!
+//! - `/health` proves that each shard can commit, by changing its replicated counter through the
+//!   leader.
+//! - `/debug/digest` returns a hash of each local replica's data, for comparison with other nodes.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -26,7 +28,7 @@ use crate::disk::failure::Failure;
 use crate::group::handle::GroupHandle;
 use crate::repair::resync::ResyncProgress;
 
-/// Age up to which a result is given to further callers, so that probes are not load.
+/// How long a probe result is cached, so that frequent probes cause little load.
 const SHARED_FOR: Duration = Duration::from_millis(100);
 
 /// Answers `/health` and `/debug/digest`.
@@ -37,7 +39,7 @@ pub(crate) fn router(health: Arc<Health>) -> Router {
         .with_state(health)
 }
 
-/// The shards of a node and how their last probe went.
+/// The state of the HTTP handlers.
 #[derive(Debug)]
 pub(crate) struct Health {
     pub(crate) node: NodeName,
@@ -47,7 +49,7 @@ pub(crate) struct Health {
     pub(crate) checkpoints: CheckpointHandle,
 }
 
-/// Probes one shard. Whoever comes while a probe runs waits for it and shares its result.
+/// Probes one shard. Concurrent callers share the result of one probe.
 #[derive(Debug)]
 pub(crate) struct ShardProbe {
     client: ShardClient,
@@ -56,7 +58,7 @@ pub(crate) struct ShardProbe {
     last: Mutex<Option<(Instant, ShardHealth)>>,
 }
 
-/// The answer to `/health`.
+/// The response body of `/health`.
 #[derive(Debug, Clone, Serialize)]
 pub(crate) struct Report {
     status: &'static str,
@@ -66,7 +68,6 @@ pub(crate) struct Report {
     shards: Vec<ShardHealth>,
 }
 
-/// One shard's part of the answer.
 #[derive(Debug, Clone, Serialize)]
 struct ShardHealth {
     shard: u32,
@@ -77,20 +78,19 @@ struct ShardHealth {
     term: u64,
     /// The node that leads, as far as this one knows.
     leader: Option<String>,
-    /// The counter's value behind the probe's own change.
+    /// The counter's value after the probe changed it.
     #[serde(skip_serializing_if = "Option::is_none")]
     counter: Option<i64>,
     committed: u64,
     applied: u64,
     elapsed_ms: f64,
-    /// How far this replica has caught up, while it fetches data from a peer.
+    /// Present while the replica runs a resync.
     #[serde(skip_serializing_if = "Option::is_none")]
     resync: Option<Resync>,
     #[serde(skip_serializing_if = "Option::is_none")]
     error: Option<String>,
 }
 
-/// A resync under way.
 #[derive(Debug, Clone, Serialize)]
 struct Resync {
     bytes_done: u64,
@@ -100,7 +100,7 @@ struct Resync {
 }
 
 async fn health_handler(State(health): State<Arc<Health>>) -> (StatusCode, Json<Report>) {
-    // All at once: the answer takes one deadline, not one a shard.
+    // Probe concurrently, so that the response takes at most one deadline.
     let mut probes = JoinSet::new();
     for probe in &health.shards {
         let (probe, deadline) = (Arc::clone(probe), health.deadline);
@@ -119,7 +119,7 @@ async fn health_handler(State(health): State<Arc<Health>>) -> (StatusCode, Json<
 }
 
 impl Report {
-    /// The answer of a node that has not opened its store yet.
+    /// The response of a node that is still opening its store.
     pub(crate) fn opening(node: &NodeName, shards: &[ShardId]) -> Self {
         let reason = "the data directory is being opened";
         let shard = |shard: &ShardId| ShardHealth {
@@ -165,10 +165,10 @@ impl ShardProbe {
 
     async fn probe(&self, deadline: Duration, before: i64) -> ShardHealth {
         let started = Instant::now();
-        // Up and down in turn, so that the counter moves and yet stays small.
+        // Alternate the sign, so that the counter changes but stays small.
         let addend = if before > 0 { -1 } else { 1 };
         let command = command::encode_add_counter(addend);
-        // Moving it twice, should an answer be lost on the way, does no harm.
+        // A retry after a lost reply may change the counter twice, which is harmless.
         let (counter, error) = match tokio::time::timeout(deadline, self.client.run(&command)).await
         {
             Ok(Ok(Outcome::Counter(value))) => (Some(value), None),
@@ -198,7 +198,7 @@ impl ShardProbe {
         }
     }
 
-    /// What is known of why a probe did not come through.
+    /// Explains why a probe timed out.
     fn why_late(&self, deadline: Duration) -> String {
         let group = &self.group;
         let late = format!("the counter did not commit within {deadline:?}");
@@ -231,8 +231,7 @@ struct Digests {
     shards: Vec<ShardDigest>,
 }
 
-/// What one replica holds at home: equal on two replicas that have the same entry applied, if what
-/// they hold is equal.
+/// A hash of one replica's checkpointed data. Digests are comparable only if `applied` is equal.
 #[derive(Debug, Serialize)]
 struct ShardDigest {
     shard: u32,
@@ -240,7 +239,7 @@ struct ShardDigest {
     digest: String,
 }
 
-/// Takes a checkpoint first, so that what is compared is all that was applied.
+/// Takes a checkpoint first, so that the digests cover all applied entries.
 async fn digest_handler(
     State(health): State<Arc<Health>>,
 ) -> Result<Json<Digests>, (StatusCode, String)> {
@@ -256,12 +255,12 @@ async fn digest_handler(
     Ok(Json(Digests { node: health.node.to_string(), shards }))
 }
 
-/// One number for all chunks, as of the last checkpoint. **Blocks.**
+/// Hashes all chunks as of the last checkpoint. **Blocks.**
 fn digest(reader: &ShardReader) -> Result<ShardDigest, ReadError> {
     loop {
         let applied = reader.snapshot()?.applied;
         let digest = digest_of_chunks(reader)?;
-        // Else a checkpoint came in between, and some of it is newer.
+        // Retry if a checkpoint changed the chunks during the scan.
         if reader.snapshot()?.applied == applied {
             let (shard, digest) = (reader.shard().0, format!("{digest:016x}"));
             return Ok(ShardDigest { shard, applied: applied.0, digest });

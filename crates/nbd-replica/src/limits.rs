@@ -1,24 +1,24 @@
-//! The bounds of the replica service beside those of its front end ([`nbd_front::limits`]).
+//! Limits of the replica service. The front end has its own in [`nbd_front::limits`].
 
-/// Proposals waiting for a group to take them in. Behind it, connections wait with theirs.
+/// Capacity of a group's request queue. Connections wait while the queue is full.
 pub(crate) const GROUP_MAILBOX_MAX: usize = 1024;
 
-/// What the node tells a group (messages of peers, most of all) and it has not taken in. Past it
-/// messages are dropped, as if the network had lost them. 4096: a leader's whole window for one
-/// follower many times over, and no more than a few MiB of small ones; messages with entries are
-/// bounded by what the leader sends ahead.
+/// Capacity of a group's queue of control events, which are mostly Raft messages. A full queue
+/// drops messages like a lossy network. 4096 is many times the leader's window for one follower.
+/// Small messages take a few MiB in total, and the window limits messages with entries.
 pub(crate) const GROUP_CONTROL_MAX: usize = 4096;
 
-/// Jobs waiting for the log thread, over all groups of the node. Each group has at most
-/// [`nbd_shard::limits::APPENDS_OUTSTANDING_MAX`]; a node hosts at most a few dozen that are busy.
+/// Capacity of the log thread's queue. Each group has at most
+/// [`nbd_shard::limits::APPENDS_OUTSTANDING_MAX`] jobs, and a node has at most a few dozen busy
+/// groups.
 pub(crate) const LOG_QUEUE_MAX: usize = 65_536;
 
-/// Bytes of entries the log thread joins into one durable write.
+/// Entry bytes that the log thread combines into one durable write.
 pub(crate) const LOG_BATCH_BYTES_MAX: usize = 4 << 20;
 
-/// Times a write that found no room waits for a checkpoint to show whether there is some.
+/// How many checkpoints a write waits for if the local disk seems full.
 pub(crate) const SPACE_ATTEMPTS_MAX: usize = 3;
 
-/// Times a write that found no room on other replicas waits for them to look closely. Twice: what a
-/// trim gave back may be on its way between two counts during the first look.
+/// How many recounts a write waits for if other replicas seem full. Two, because the first recount
+/// may miss space that a trim is just freeing.
 pub(crate) const SPACE_LOOKS_MAX: usize = 2;

@@ -1,38 +1,41 @@
-//! The metrics of a replica beside those of its front end (`nbd-front`), in Prometheus's terms,
-//! always on. Durations are histograms in seconds.
+//! The Prometheus metrics of a replica, which are always on. The front end (`nbd-front`) has its
+//! own. Durations are histograms in seconds.
 //!
 //! | name | labels | meaning |
 //! | --- | --- | --- |
-//! | `store_corrupt_reads_total` | | reads that met a block that does not match its checksum |
-//! | `log_append_seconds` | | from a group handing over a log write to its being durable |
-//! | `log_write_seconds` | | one durable write of the log, all groups together |
+//! | `store_corrupt_reads_total` | | reads that found a block with a wrong checksum |
+//! | `log_append_seconds` | | from submitting a log write until it is durable |
+//! | `log_write_seconds` | | one durable write of the log, for all groups |
 //! | `log_write_bytes_total` | | entry data written to the log |
-//! | `log_write_jobs` | | log writes of groups that were joined in one durable write |
-//! | `log_live_bytes`, `log_max_bytes` | | size of the log's segments in use, and its limit |
-//! | `raft_commit_seconds` | `shard` | from an entry's packing to its being committed |
-//! | `raft_role` | `shard` | 1 when leader, else 0 |
-//! | `raft_term`, `raft_committed`, `raft_applied` | `shard` | as of the last change |
+//! | `log_write_jobs` | | log writes combined into one durable write |
+//! | `log_live_bytes`, `log_max_bytes` | | size of the log segments in use, and its limit |
+//! | `raft_commit_seconds` | `shard` | from packing an entry until it is committed |
+//! | `raft_role` | `shard` | 1 on the leader, otherwise 0 |
+//! | `raft_term`, `raft_committed`, `raft_applied` | `shard` | current term and indexes |
 //! | `checkpoint_seconds` | | duration of a checkpoint |
-//! | `checkpoint_bytes_total` | | bytes moved from the log to their home |
-//! | `store_available_bytes` | | room for data that has none yet, behind the reserve |
-//! | `store_disk_bytes` | | size of the file system that the data directory is on |
-//! | `shard_provisioned_bytes` | `shard` | sizes of all volumes together |
-//! | `shard_allocated_bytes` | `shard` | what their data takes |
-//! | `raft_member_alive` | `shard`, `member` | on leaders: 1 if the member was heard within an election timeout, else 0; else no number |
-//! | `raft_member_lag_entries` | `shard`, `member` | on leaders: committed entries that it is not known to have; else no number |
-//! | `request_stage_seconds` | `stage` | where a write's time goes, see below |
+//! | `checkpoint_bytes_total` | | bytes flushed from the log to the data file |
+//! | `store_available_bytes` | | space for new data, excluding the reserve |
+//! | `store_disk_bytes` | | size of the file system of the data directory |
+//! | `shard_provisioned_bytes` | `shard` | total size of all volumes |
+//! | `shard_allocated_bytes` | `shard` | space allocated to all volumes |
+//! | `raft_member_alive` | `shard`, `member` | 1 if it responded within an election timeout |
+//! | `raft_member_lag_entries` | `shard`, `member` | committed entries that it may lack |
+//! | `request_stage_seconds` | `stage` | write latency by stage, see below |
 //!
-//! Stages, at the leader but for the first two, which are of the node's log whoever leads:
+//! Only leaders set the `raft_member` gauges. Former leaders report NaN.
 //!
-//! | stage | from, to | one for each |
-//! | --- | --- | --- |
-//! | `append` | a group hands entries over, the log's writer begins with them | log write of a group |
-//! | `fsync` | the durable write | durable write, all groups together |
-//! | `queue` | a mutation is here, its group looks at it | mutation |
-//! | `replicate` | entries are sent, enough followers have them durably | entries sent together |
-//! | `commit` | a mutation is packed into an entry, a majority has that; the above but `queue` are within it | entry |
-//! | `apply` | an entry is committed, its mutations have taken effect | entries applied together |
-//! | `reply` | the verdict is given, its session has it | mutation |
+//! Every node records the first two stages, and only leaders record the others. `commit` includes
+//! `append`, `fsync` and `replicate`.
+//!
+//! | stage | from | until | one sample per |
+//! | --- | --- | --- | --- |
+//! | `append` | a group submits entries | the log thread starts to write | log write |
+//! | `fsync` | the durable write starts | the write ends | batch of log writes |
+//! | `queue` | a mutation arrives | the group task receives it | mutation |
+//! | `replicate` | entries are sent | enough followers have stored them | batch of entries |
+//! | `commit` | an entry is packed | a majority has stored it | entry |
+//! | `apply` | entries are committed | they are applied | batch of entries |
+//! | `reply` | the outcome is known | the session receives it | mutation |
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -47,8 +50,8 @@ use nbd_store::{CheckpointReport, SpaceGauge};
 
 use crate::group::handle::GroupStatus;
 
-/// Most batches of entries under way to a leader's followers that are timed; more than its limit on
-/// bytes that are not committed lets there be, but for very small ones.
+/// Maximum number of in-flight batches whose replication is timed. Only very small batches reach
+/// this number before the limit on uncommitted bytes.
 const REPLICATING_MAX: usize = 1024;
 
 /// A stage of `request_stage_seconds`.
@@ -56,7 +59,7 @@ fn stage(name: &'static str) -> Histogram {
     histogram!("request_stage_seconds", "stage" => name)
 }
 
-/// Says what each metric of a replica means, those of other modules included.
+/// Registers the help texts of all replica metrics, including those of other modules.
 pub(crate) fn describe() {
     for (name, help) in [
         ("log_append_seconds", "Time from a group's log write to its being durable."),
@@ -110,7 +113,6 @@ pub(crate) fn describe() {
     }
 }
 
-/// Of the log thread.
 pub(crate) struct LogMetrics {
     waited: Histogram,
     fsync: Histogram,
@@ -132,7 +134,7 @@ impl LogMetrics {
         }
     }
 
-    /// One durable write of `jobs` log writes with `bytes` of entry data.
+    /// Records one durable write, which combined `jobs` log writes with `bytes` of entry data.
     pub(crate) fn write(&self, elapsed: Duration, bytes: usize, jobs: usize) {
         self.write.record(elapsed);
         self.fsync.record(elapsed);
@@ -140,18 +142,18 @@ impl LogMetrics {
         self.jobs.record(u32::try_from(jobs).unwrap_or(u32::MAX));
     }
 
-    /// One group's log write had to wait for so long before its durable write began.
+    /// Records how long a log write waited in the queue.
     pub(crate) fn waited(&self, elapsed: Duration) {
         self.waited.record(elapsed);
     }
 
-    /// One group's log write, from handing over to durable.
+    /// Records the time from submitting a log write until it was durable.
     pub(crate) fn append(&self, elapsed: Duration) {
         self.append.record(elapsed);
     }
 }
 
-/// Of the ways of answers to sessions.
+/// Measures the delivery of outcomes to sessions.
 pub(crate) struct ReplyMetrics(Histogram);
 
 impl fmt::Debug for ReplyMetrics {
@@ -165,16 +167,16 @@ impl ReplyMetrics {
         Self(stage("reply"))
     }
 
-    /// A mutation's verdict was with its session so long after it was given.
+    /// Records how long the outcome of a mutation took to reach its session.
     pub(crate) fn got(&self, elapsed: Duration) {
         self.0.record(elapsed);
     }
 }
 
-/// What a leader has sent to its followers, until enough of them have it.
+/// Times batches of entries until enough followers have them.
 #[derive(Debug, Default)]
 pub(crate) struct Replicating {
-    /// The last index of what was sent together, and when; both rise.
+    /// The last index and the send time of each batch, both ascending.
     under_way: VecDeque<(LogIndex, Timestamp)>,
 }
 
@@ -183,14 +185,14 @@ impl Replicating {
         self.under_way.clear();
     }
 
-    /// Entries up to `last` were sent now.
+    /// Records that the entries up to `last` were sent.
     pub(crate) fn sent(&mut self, last: LogIndex, now: Timestamp) {
         if self.under_way.len() < REPLICATING_MAX {
             self.under_way.push_back((last, now));
         }
     }
 
-    /// How long what enough followers have by `now` was under way.
+    /// Removes the batches up to `replicated`, and yields the time that each took.
     pub(crate) fn took(
         &mut self,
         replicated: LogIndex,
@@ -202,7 +204,6 @@ impl Replicating {
     }
 }
 
-/// Of one group.
 pub(crate) struct GroupMetrics {
     queue: Histogram,
     replicate: Histogram,
@@ -236,28 +237,28 @@ impl GroupMetrics {
         }
     }
 
-    /// One mutation waited for so long before its group looked at it.
+    /// Records how long a mutation waited for the group task.
     pub(crate) fn waited(&self, elapsed: Duration) {
         self.queue.record(elapsed);
     }
 
-    /// What was sent together has reached enough followers.
+    /// Records how long a batch took to reach enough followers.
     pub(crate) fn replicated(&self, elapsed: Duration) {
         self.replicate.record(elapsed);
     }
 
-    /// One entry, from packing to being committed.
+    /// Records the time from packing an entry until it was committed.
     pub(crate) fn commit(&self, elapsed: Duration) {
         self.commit.record(elapsed);
         self.commit_stage.record(elapsed);
     }
 
-    /// What was committed together was applied.
+    /// Records the time to apply a batch of committed entries.
     pub(crate) fn applied(&self, elapsed: Duration) {
         self.apply.record(elapsed);
     }
 
-    /// The group's state as it is now.
+    /// Updates the Raft gauges.
     pub(crate) fn status(&self, status: &GroupStatus) {
         self.role.set(f64::from(u8::from(status.role == Role::Leader)));
         self.term.set(float(status.term.0));
@@ -266,7 +267,7 @@ impl GroupMetrics {
     }
 }
 
-/// Of checkpoints, log size and space.
+/// Metrics for checkpoints, log size and disk space.
 pub(crate) struct CheckpointMetrics {
     seconds: Histogram,
     bytes: Counter,
@@ -286,13 +287,13 @@ impl CheckpointMetrics {
         }
     }
 
-    /// One checkpoint that came to its end.
+    /// Records a successful checkpoint.
     pub(crate) fn finished(&self, elapsed: Duration, report: &CheckpointReport) {
         self.seconds.record(elapsed);
         self.bytes.increment(report.bytes);
     }
 
-    /// Sizes as they are now.
+    /// Updates the gauges for log size and free space.
     pub(crate) fn gauges(&self, segments: &SegmentPool, space: &SpaceGauge) {
         self.live.set(float(segments.live_bytes()));
         self.max.set(float(segments.bytes_max()));

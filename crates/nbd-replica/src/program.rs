@@ -1,5 +1,5 @@
-//! The program `nbd-replica`: serves the replicas of one node. Two binaries are it: that of
-//! this crate, and `nbdctl` when it is called by that name.
+//! The program `nbd-replica`, which serves the replicas of one node. This crate's binary runs it,
+//! and so does `nbdctl` when invoked under that name.
 
 use std::process::ExitCode;
 
@@ -10,7 +10,7 @@ use nbd_service::{ClusterConfig, Failure, program, shutdown};
 
 use crate::{Args, Config, Replica};
 
-/// Runs the program: parses its command line, serves until told to stop, and gives the exit code.
+/// Parses the command line, serves until shutdown, and returns the exit code.
 pub fn main() -> ExitCode {
     match parse_args::<Args>() {
         Ok(args) => report(run(args)),
@@ -31,7 +31,7 @@ fn run(args: Args) -> Result<(), Failure> {
     program::run(args.log_format, |metrics| serve(config, metrics))
 }
 
-/// Runs until told to stop, or until it cannot go on.
+/// Runs the node until a signal arrives, or the node fails or is isolated.
 async fn serve(config: Config, metrics: PrometheusHandle) -> Result<(), Failure> {
     let signal = shutdown::wait_for_signal();
     tokio::pin!(signal);
@@ -49,7 +49,7 @@ async fn serve(config: Config, metrics: PrometheusHandle) -> Result<(), Failure>
             replica.stop().await.map_err(|reason| anyhow::anyhow!(reason).into())
         }
         reason = replica.isolated() => {
-            // What it holds is home before the next process reads it.
+            // Stop gracefully, so that all data is flushed before the next process starts.
             replica.stop().await.map_err(|reason| anyhow::anyhow!(reason))?;
             Err(Failure::restart(anyhow::anyhow!(reason)))
         }

@@ -1,10 +1,10 @@
-//! When this node counts as ready: once each of its replicas votes and has every entry that was
+//! Decides when the node is ready: each replica must vote, and must have every entry that was
 //! committed when the replica started.
 //!
-//! Whoever stops one replica after the other waits for this. A replica that still copies its data
-//! does not count towards a majority, so stopping a second one would stop the shard.
+//! Rolling restarts wait for readiness. A replica that is still copying data does not count towards
+//! a majority, so stopping a second replica would stop the shard.
 //!
-//! What is ready stays ready, also without a majority: then nobody must take the node for dead.
+//! A ready node stays ready, even without a majority, so that supervisors do not consider it dead.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,16 +20,15 @@ use crate::group::peers::Addresses;
 use crate::members::formation::{AdminPeers, Oneself};
 use crate::members::join::{Listed, RemovedShards, listed};
 
-/// The first wait before a replica is looked at again; doubled each time.
+/// Initial delay between two checks of a replica. Doubles after each check.
 const LOOK_MIN: Duration = Duration::from_millis(10);
 
-/// The longest wait before a replica is looked at again.
 const LOOK_MAX: Duration = Duration::from_millis(500);
 
-/// Time for another node to say what is committed.
+/// Timeout for asking another node for the commit index.
 const ASK_DEADLINE: Duration = Duration::from_secs(2);
 
-/// Looks how far one replica of this node is.
+/// Tracks whether one local replica has caught up.
 #[derive(Debug)]
 pub(crate) struct CatchUp {
     pub(crate) group: GroupHandle,
@@ -39,7 +38,7 @@ pub(crate) struct CatchUp {
     pub(crate) removed: RemovedShards,
 }
 
-/// The readiness of a node with these replicas.
+/// Starts to watch the replicas, and returns the node's readiness.
 pub(crate) fn serve(replicas: Vec<CatchUp>, shutdown: &Shutdown) -> Readiness {
     let (readiness, [led, whole]) =
         Readiness::new(["every shard to be led", "every replica to have its data"]);
@@ -77,19 +76,19 @@ impl CatchUp {
         whole.release();
     }
 
-    /// Whether the replica votes and has all entries up to `wanted`: what was committed when that
-    /// was first heard.
+    /// Whether the replica votes and has applied all entries up to `wanted`. The first reply of the
+    /// leader sets `wanted` to the commit index.
     async fn is_whole(&self, wanted: &mut Option<LogIndex>) -> bool {
         let group = &self.group;
         if group.route().borrow().serving || self.removed.contains(group.shard()) {
-            // A leader has all entries, and a replica that was removed waits for none.
+            // A leader has all entries, and a removed replica needs none.
             return true;
         }
         if wanted.is_none() || !group.status().voter {
             let Some(reply) = self.members().await else { return false };
             let directory = self.oneself.directory;
             let is_gone = |me: Formation| listed(&reply, me.replica, directory) == Listed::No;
-            // One that is not formed is about to join.
+            // An unformed replica is not listed either, but is about to join.
             if group.reader().formation().is_some_and(is_gone) {
                 return true;
             }
@@ -98,7 +97,7 @@ impl CatchUp {
         group.status().voter && wanted.is_some_and(|wanted| group.reader().applied() >= wanted)
     }
 
-    /// The shard's members, from the leader or whoever leads to it.
+    /// Fetches the member list from the leader, directly or through another member.
     async fn members(&self) -> Option<v1::MembersReply> {
         let leader = self.group.client_route().borrow().leader.clone();
         let leader = leader.filter(|leader| !leader.local).map(|leader| leader.grpc);

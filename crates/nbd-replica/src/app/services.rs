@@ -1,4 +1,4 @@
-//! The gRPC server, and the tasks that look after data and members.
+//! The gRPC server, and the background tasks that maintain data and membership.
 
 use std::collections::HashMap;
 use std::fmt;
@@ -43,27 +43,27 @@ use crate::sessions::node_port::{Callers, NodePort};
 use crate::sessions::session_service::SessionService;
 use crate::transport::{Transport, TransportHandle};
 
-/// Longest wait, when a node stops, for peers to close connections to its gRPC server. A peer that
-/// the network keeps from hearing of it never does.
+/// Time for peers to close their gRPC connections during shutdown. A partitioned peer never closes
+/// its connection.
 const GOODBYE_MAX: Duration = Duration::from_millis(500);
 
-/// What callers of the gRPC server are served with, beside what [`Services`] has.
+/// The parts of the gRPC server that [`Services`] does not own.
 pub(super) struct ForCallers {
-    /// Their connections.
+    /// Incoming connections.
     pub(super) callers: Callers,
     pub(super) sessions: SessionServer<SessionService>,
     pub(super) hosted: HashMap<ShardId, HostedShard>,
-    /// This life of the process: nanoseconds since 1970 when it began.
+    /// Identifies this run of the process: its start time in nanoseconds since 1970.
     pub(super) incarnation: u64,
 }
 
-/// What members need to know of this node's data directory.
+/// The facts about this node's data directory that membership depends on.
 pub(super) struct OwnDirectory {
     pub(super) id: u128,
     pub(super) given_up: GivenUp,
 }
 
-/// What the shards of a node share beside log and store. Clones are the same.
+/// Services that all shards of a node use, apart from the log and the store. Clones share state.
 #[derive(Clone)]
 pub(super) struct Services {
     oneself: Arc<Oneself>,
@@ -80,10 +80,10 @@ pub(super) struct Services {
     removed: RemovedShards,
     given_up: GivenUp,
     throttle: Arc<Throttle>,
-    /// Bytes of a last pass of a resync.
+    /// Size limit of the final pass of a resync.
     pass_bytes_max: u64,
     damaged: mpsc::Sender<ChunkKey>,
-    /// Cancelled once the groups have ended: until then they need the network.
+    /// Cancelled only after the groups have stopped, because they need the network.
     stop: CancellationToken,
     tasks: TaskTracker,
 }
@@ -158,22 +158,20 @@ impl Services {
         }
     }
 
-    /// Where nodes are reached.
     pub(super) fn addresses(&self) -> Addresses {
         self.addresses.clone()
     }
 
-    /// The way to the other nodes' groups.
     pub(super) fn transport(&self) -> TransportHandle {
         self.transport.clone()
     }
 
-    /// Good copies of damaged blocks, from other replicas.
+    /// Fetches intact copies of damaged blocks from other replicas.
     pub(super) fn repair(&self) -> Arc<dyn BlockRepair> {
         Arc::new(self.repairer.clone())
     }
 
-    /// How far each replica is with its data.
+    /// Returns a readiness check for each replica.
     pub(super) fn catch_ups(&self) -> Vec<CatchUp> {
         let of_group = |group: &GroupHandle| CatchUp {
             group: group.clone(),
@@ -185,12 +183,12 @@ impl Services {
         self.groups.iter().map(of_group).collect()
     }
 
-    /// Runs a task until the network stops; it watches for that itself.
+    /// Spawns a background task. The task itself must exit when `stop` is cancelled.
     pub(super) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
         self.tasks.spawn(task);
     }
 
-    /// What the shard's group starts from, once that is known.
+    /// Waits until the shard is formed, and returns the initial state of its group.
     pub(super) async fn form(&self, reader: &ShardReader) -> Result<Formation, FormationError> {
         let former = Former {
             oneself: Arc::clone(&self.oneself),
@@ -202,7 +200,7 @@ impl Services {
         former.form(reader, founders.ok_or(FormationError::NotFounder(reader.shard()))?).await
     }
 
-    /// Empties a shard whose replica has ended, and makes it a new one.
+    /// Empties a shard and makes it a new replica. The old replica must have stopped.
     pub(super) async fn reset(
         &self,
         shard: ShardId,
@@ -223,7 +221,7 @@ impl Services {
         }
     }
 
-    /// Looks after this node's own membership in a group.
+    /// Starts the task that maintains this node's membership in a group.
     pub(super) fn watch_membership(
         &self,
         group: &GroupHandle,
@@ -246,8 +244,8 @@ impl Services {
         self.spawn(watch.run());
     }
 
-    /// Sees to it that the node ends when its peers do without it, if that is configured; tells
-    /// why.
+    /// Starts the isolation watch, if it is configured. The returned channel receives the reason to
+    /// exit.
     pub(super) fn watch_isolation(
         &self,
         config: &Config,
@@ -275,7 +273,7 @@ impl Services {
         isolated
     }
 
-    /// Serves the other nodes, and starts what goes on in the background.
+    /// Starts the gRPC server and the background tasks.
     pub(super) fn serve(
         &self,
         port: NodePort,
@@ -373,7 +371,7 @@ impl Services {
         self.spawn(gauges::watch(groups, data_dir, self.stop.clone()));
     }
 
-    /// Stops everything, once no group needs it any more.
+    /// Stops all services. The groups must have stopped before.
     pub(super) async fn stop(self) {
         self.stop.cancel();
         self.tasks.close();

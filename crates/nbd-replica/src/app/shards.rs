@@ -1,4 +1,4 @@
-//! From a recovered shard to a running group.
+//! Turns recovered shards into running groups.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -28,10 +28,10 @@ use crate::group::task::{GroupParts, GroupTask, Renewal};
 use crate::members::formation::FormationError;
 use crate::repair::resync::{self, ResyncDriver, ResyncHandle, ResyncProgress};
 
-/// Wait before a shard is tried again to be emptied, on a disk without space.
+/// Delay between attempts to empty a shard on a full disk.
 const RESET_PAUSE: Duration = Duration::from_secs(1);
 
-/// Progress of each shard's resync, if one is under way.
+/// The resync progress of each shard. `None` while no resync runs.
 pub(super) type ResyncProgresses = HashMap<ShardId, watch::Receiver<Option<ResyncProgress>>>;
 
 /// Starts the node's shards.
@@ -49,7 +49,7 @@ pub(super) struct ShardStarter {
 }
 
 impl ShardStarter {
-    /// Starts all shards: those that are formed at once, the others once they are.
+    /// Starts each shard as soon as it is formed.
     pub(super) fn start_all(
         self,
         shards: Vec<(RecoveredShard, GroupHandle, GroupMailbox)>,
@@ -67,8 +67,8 @@ impl ShardStarter {
         progresses
     }
 
-    /// Forms the shard if need be, then runs its group to its end: with one replica after the
-    /// other, if the group removes this node's and takes the node in again.
+    /// Forms the shard if necessary, then runs its group until the node stops. If the group removes
+    /// the replica and readmits the node, a new replica continues.
     async fn run(
         self,
         recovered: RecoveredShard,
@@ -80,7 +80,7 @@ impl ShardStarter {
         let was_formed = recovered.formation.is_some();
         let formed = tokio::select! {
             formed = self.services.form(&recovered.reader) => formed,
-            // Nothing was promised yet.
+            // An unformed replica has acknowledged nothing, so it can stop at once.
             () = self.shutdown.started() => return,
         };
         let formation = match formed {
@@ -109,7 +109,7 @@ impl ShardStarter {
         }
     }
 
-    /// Empties the shard, and makes it the replica that the group has taken in. `None` when the
+    /// Empties the shard for the new replica that the group has admitted. Returns `None` if the
     /// node stops.
     async fn renew(
         &self,
@@ -122,7 +122,7 @@ impl ShardStarter {
         let recovered = loop {
             let reset = tokio::select! {
                 reset = self.services.reset(shard, formation.clone()) => reset,
-                // The next start joins anew.
+                // The node joins again after its next start.
                 () = self.shutdown.started() => return None,
             };
             match reset {
@@ -158,8 +158,8 @@ impl ShardStarter {
         if !was_formed {
             raft.membership = formation.membership.clone();
         }
-        // Of the last checkpoint's members; later changes are in the log and may say otherwise, but
-        // then the group does not stand for election as a sole voter either.
+        // These are the voters of the last checkpoint. The log may hold later changes, but then the
+        // group does not campaign as a sole voter anyway.
         let voters = raft.membership.voters();
         let sole_voter = voters.len() == 1 && voters.contains(&replica_id);
         let mut settings = GroupConfig::new(shard, replica_id);
@@ -195,9 +195,9 @@ impl ShardStarter {
     }
 }
 
-/// How far a shard may be logged ahead of what is committed: all shards of the node together fill a
-/// quarter of the log at most. Entries that are not committed cannot be applied, so no checkpoint
-/// frees them, and a log full of them would have no room for what commits them.
+/// Limits the uncommitted entries of a shard, so that all shards together fill at most a quarter of
+/// the log. No checkpoint can free uncommitted entries. If they filled the log, the writes that
+/// commit them would not fit.
 fn uncommitted_bytes_max(log_bytes_max: u64, shards: usize) -> usize {
     let share = log_bytes_max / 4 / shards.max(1) as u64;
     let share = usize::try_from(share).unwrap_or(usize::MAX);
@@ -216,7 +216,7 @@ mod tests {
             (1024, 1, 64),
             (1024, 64, 4),
             (128, 4, 8),
-            // One entry must fit, whatever the log.
+            // One entry must always fit.
             (16, 64, 2),
         ] {
             let bytes = uncommitted_bytes_max(log << 20, shards);

@@ -1,5 +1,5 @@
-//! HTTP for as long as the node opens its data directory, which can take minutes. Supervisors then
-//! see that the process lives, and why it does not serve yet.
+//! Serves HTTP probes while the node opens its data directory, which can take minutes. Supervisors
+//! then see that the process is alive, and why it is not ready.
 
 use std::io;
 use std::os::fd::AsFd as _;
@@ -16,7 +16,7 @@ use tracing::warn;
 
 use crate::http::Report;
 
-/// Answers until it is dropped.
+/// A temporary HTTP server. Stops when dropped.
 #[derive(Debug)]
 pub(crate) struct Starting {
     _stop: DropGuard,
@@ -24,11 +24,11 @@ pub(crate) struct Starting {
 }
 
 impl Starting {
-    /// Answers on the socket of `listener`. Requests that nobody has taken when this is dropped are
-    /// for whoever uses `listener` next.
+    /// Serves on the socket of `listener`. After the drop, pending connections go to the next user
+    /// of `listener`.
     ///
     /// # Errors
-    /// The system refuses a second descriptor of the socket.
+    /// Fails if the socket's descriptor cannot be duplicated.
     pub(crate) fn serve(
         listener: &TcpListener,
         report: Report,

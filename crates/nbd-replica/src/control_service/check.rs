@@ -1,4 +1,4 @@
-//! What may be asked for. Every refusal names the field and what is allowed.
+//! Validates the arguments of control calls. Each error names the field and the allowed values.
 
 use std::collections::HashMap;
 
@@ -12,13 +12,13 @@ use nbd_store::limits::{
 use nbd_store::{Labels, SessionId, VolumeId};
 use tonic::Status;
 
-/// Longest key of a call that may be made again, in bytes.
+/// Maximum length of an idempotency key.
 const KEY_BYTES_MAX: usize = 255;
 
-/// Most volumes or sessions in a page.
+/// Maximum number of volumes or sessions in a page.
 const LIMIT_MAX: u32 = 1000;
 
-/// A value out of bounds.
+/// An invalid argument.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(super) enum Invalid {
     #[error("{field} has {found} bytes: allowed are {least} to {most}")]
@@ -62,23 +62,21 @@ fn length(field: &'static str, text: &str, least: usize, most: usize) -> Result<
     Err(Invalid::Length { field, found, least, most })
 }
 
-/// A volume's name.
+/// Validates a volume name.
 pub(super) fn name(name: &str) -> Result<(), Invalid> {
     length("name", name, 1, VOLUME_NAME_BYTES_MAX)?;
     ExportName::from_bytes(name.as_bytes()).map(|_| ()).map_err(|_| Invalid::NameWithNul)
 }
 
-/// What names are to begin with.
+/// Validates the name prefix of a list call.
 pub(super) fn prefix(prefix: &str) -> Result<(), Invalid> {
     length("prefix", prefix, 0, VOLUME_NAME_BYTES_MAX)
 }
 
-/// A volume's description.
 pub(super) fn description(text: &str) -> Result<(), Invalid> {
     length("description", text, 0, DESCRIPTION_BYTES_MAX)
 }
 
-/// A volume's size.
 pub(super) const fn size(size: u64) -> Result<(), Invalid> {
     let fits = size >= VOLUME_BYTES_MIN
         && size <= VOLUME_BYTES_MAX
@@ -86,7 +84,7 @@ pub(super) const fn size(size: u64) -> Result<(), Invalid> {
     if fits { Ok(()) } else { Err(Invalid::Size(size)) }
 }
 
-/// The key of a call that may be made again.
+/// Validates an idempotency key.
 pub(super) fn key(key: &str) -> Result<(), Invalid> {
     length("key", key, 0, KEY_BYTES_MAX)
 }
@@ -103,7 +101,7 @@ const fn count(field: &'static str, found: usize) -> Result<(), Invalid> {
     if found > LABELS_MAX { Err(Invalid::Count { field, found }) } else { Ok(()) }
 }
 
-/// Labels of a volume, or to be looked for.
+/// Validates the labels of a volume or of a filter.
 pub(super) fn labels(
     field: &'static str,
     labels: HashMap<String, String>,
@@ -116,13 +114,12 @@ pub(super) fn labels(
     Ok(labels.into_iter().collect())
 }
 
-/// Names of labels.
 pub(super) fn label_names(field: &'static str, names: &[String]) -> Result<(), Invalid> {
     count(field, names.len())?;
     names.iter().try_for_each(|name| label_name(field, name))
 }
 
-/// How many a page may have.
+/// Validates a page size.
 pub(super) fn limit(limit: u32) -> Result<usize, Invalid> {
     if !(1..=LIMIT_MAX).contains(&limit) {
         return Err(Invalid::Limit(limit));
@@ -130,7 +127,7 @@ pub(super) fn limit(limit: u32) -> Result<usize, Invalid> {
     usize::try_from(limit).map_err(|_| Invalid::Limit(limit))
 }
 
-/// How many requests are to be traced.
+/// Validates the number of requests to trace.
 pub(super) const fn requests(requests: u32) -> Result<(), Invalid> {
     if requests == 0 || requests > TRACED_MAX {
         return Err(Invalid::Requests(requests));
@@ -138,7 +135,6 @@ pub(super) const fn requests(requests: u32) -> Result<(), Invalid> {
     Ok(())
 }
 
-/// A volume's id.
 pub(super) const fn volume(id: u64) -> Result<VolumeId, Invalid> {
     match id {
         0 => Err(Invalid::NoVolume { field: "volume" }),
@@ -146,7 +142,7 @@ pub(super) const fn volume(id: u64) -> Result<VolumeId, Invalid> {
     }
 }
 
-/// A session's id: 16 bytes, big-endian.
+/// Parses a session id: 16 bytes, big-endian.
 pub(super) fn session(field: &'static str, bytes: &[u8]) -> Result<SessionId, Invalid> {
     let id: Result<[u8; 16], _> = bytes.try_into();
     id.map(|id| SessionId(u128::from_be_bytes(id)))

@@ -1,4 +1,4 @@
-//! Calls about volumes, sessions and nodes, at the shard's leader.
+//! Executes calls about volumes, sessions and nodes at the shard's leader.
 
 use bytes::Bytes;
 use nbd_front::RunError;
@@ -19,20 +19,21 @@ use super::wire;
 use crate::members::admin_service::{members, not_leader};
 use crate::sessions::hosted::{HostedShard, VolumesMoved};
 
-/// Bytes of volumes in one page, or of a report, at most; well below what a message may have.
+/// Size limit of a page of volumes. Session lists and activity reports may be twice as large. Both
+/// stay well below the gRPC message limit.
 const PAGE_BYTES_MAX: usize = 1 << 20;
 
-/// Volumes in a report of what they do.
+/// Maximum number of volumes in an activity report.
 const ACTIVE_MAX: usize = 10_000;
 
-/// Bytes that a volume's counts take in a report, beside its name.
+/// Size of one volume in an activity report, excluding its name.
 const ACTIVITY_BYTES: usize = 80;
 
-/// The leader's end of a shard.
+/// Executes control calls on a shard that this node leads.
 #[derive(Debug)]
 pub(super) struct Leader<'a> {
     pub(super) shard: &'a HostedShard,
-    /// Tells this life of the process from others.
+    /// Identifies this run of the process.
     pub(super) incarnation: u64,
 }
 
@@ -52,7 +53,7 @@ fn unexpected(outcome: &Outcome) -> Status {
     Status::internal(format!("the log answered {outcome:?}"))
 }
 
-/// What was checked before cannot be refused by the encoder.
+/// Converts an encoder error. Validated arguments should never cause one.
 fn not_encoded(error: CommandError) -> Status {
     Status::invalid_argument(error.to_string())
 }
@@ -75,12 +76,12 @@ impl Leader<'_> {
         self.shard.group.run(command).await.map_err(|error| not_run(&error))
     }
 
-    /// Looks something up, once it is known that this replica still leads.
+    /// Reads the shard's state, and confirms that this replica still leads.
     async fn look<T>(&self, look: impl Fn(&ShardReader) -> T) -> Result<T, Status> {
         self.shard.look(|| look(self.reader())).await.map_err(|error| not_run(&error))
     }
 
-    /// Looks up how much space is taken, which may wait for the disk.
+    /// Counts allocated bytes, which may wait for the disk.
     async fn allocated(
         &self,
         look: impl FnOnce(&ShardReader) -> Result<u64, ReadError> + Send + 'static,
@@ -97,7 +98,7 @@ impl Leader<'_> {
         run_blocking(move || look(&reader)).await
     }
 
-    /// What each of the volumes takes up, and how many sessions are attached to it.
+    /// Returns the allocated bytes and the number of attached sessions of each volume.
     async fn uses(&self, volumes: Vec<VolumeId>) -> Vec<v1::VolumeUse> {
         let attached = self.shard.attached.by_volume();
         self.look_at_disk(move |reader| {
@@ -243,7 +244,7 @@ impl Leader<'_> {
         let from = (from != 0).then_some(from);
         let volume = check::volume(volume)?;
         check::size(size)?;
-        // An end within a block takes room like a write of zeroes there.
+        // If the new end lies inside a block, shrinking needs space like a write-zeroes.
         let _grant = match self.reader().volume(volume) {
             Some(before) if size < before.size && force => {
                 let kind = ReservationKind::WriteZeroes { no_hole: false };
@@ -312,7 +313,7 @@ impl Leader<'_> {
             .map(|session| Some((session.id, self.shard.absences.lost(session.id)?.epoch)))
             .collect();
         for (session, epoch) in lost.unwrap_or_default() {
-            // The epoch that was seen without a client: should one resume the session, it stays.
+            // Close only the epoch that was lost, so that a resumed session survives.
             let outcome = self.run(command::encode_close_session(session, epoch)).await?;
             info!(volume = %volume.0, %session, ?outcome, "closed a lost session");
         }
@@ -329,7 +330,7 @@ impl Leader<'_> {
             after => check::session("after", after)?,
         };
         let limit = check::limit(request.limit)?;
-        // One more tells whether there is a next page.
+        // The extra session shows whether there is a next page.
         let (mut found, _) =
             self.look(|reader| reader.sessions_after(volume, after, limit + 1)).await?;
         let mut more = found.len() > limit;
@@ -356,7 +357,7 @@ impl Leader<'_> {
         wire::session(info, name, attachment, lost.map(|lost| lost.expires_in))
     }
 
-    /// Ends a session, whoever has resumed it by then.
+    /// Ends a session, whatever its current epoch.
     pub(super) async fn end(&self, request: &v1::EndSessionRequest) -> Result<(), Status> {
         let session = check::session("session", &request.session)?;
         let command = command::encode_close_session(session, Epoch(u32::MAX));
@@ -389,7 +390,7 @@ impl Leader<'_> {
     }
 
     pub(super) async fn activity(&self) -> Result<v1::ActivityReply, Status> {
-        // Counts are this process's own; but who asks wants those of the leader there is.
+        // The counters are local to this process, so confirm that this replica still leads.
         let moved = self
             .look(|reader| self.shard.attached.moved(|volume| reader.volume(volume).is_some()))
             .await?;
@@ -399,7 +400,7 @@ impl Leader<'_> {
         let mut bytes = 0;
         let mut told = Vec::new();
         for (id, (moved, sessions)) in volumes {
-            // One that was deleted has nothing to say.
+            // Skip deleted volumes.
             let Some(info) = self.reader().volume(id) else { continue };
             bytes += info.name.len() + ACTIVITY_BYTES;
             if told.len() >= ACTIVE_MAX || bytes > 2 * PAGE_BYTES_MAX {

@@ -1,4 +1,4 @@
-//! Between what is known here and what the control API is told.
+//! Converts between internal types and the messages of the control service.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,10 +9,10 @@ use nbd_store::{ListPosition, SessionInfo, VolumeInfo, VolumeOrder};
 use super::check::Invalid;
 use crate::sessions::hosted::{Attachment, Moved};
 
-/// Bytes that a volume and its use take in a message beside the volume's texts, generously.
+/// Upper bound for the encoded size of a volume and its usage, excluding strings.
 const VOLUME_BYTES: usize = 80;
 
-/// Bytes that a label takes beside its texts.
+/// Encoded size of a label, excluding its name and value.
 const LABEL_BYTES: usize = 8;
 
 pub(super) fn volume(info: &VolumeInfo) -> v1::Volume {
@@ -28,7 +28,7 @@ pub(super) fn volume(info: &VolumeInfo) -> v1::Volume {
     }
 }
 
-/// Bytes that a volume takes in a message, at most.
+/// Upper bound for the encoded size of a volume.
 pub(super) fn volume_bytes(info: &VolumeInfo) -> usize {
     let labels = info.labels.iter().map(|(name, value)| name.len() + value.len() + LABEL_BYTES);
     info.name.len() + info.description.len() + VOLUME_BYTES + labels.sum::<usize>()
@@ -48,7 +48,7 @@ pub(super) fn position(position: v1::VolumePosition) -> ListPosition {
     ListPosition { name: position.name, value: position.value }
 }
 
-/// Counts as they are told: times in microseconds.
+/// Converts I/O totals. The message uses microseconds.
 pub(super) const fn counts(moved: &Moved) -> v1::IoCounts {
     v1::IoCounts {
         reads: moved.reads,

@@ -1,15 +1,14 @@
-//! The checkpoint thread: owner of the store's home. It moves data from the log to its home, takes
-//! over what peers have sent, keeps a prefilled log segment at hand, refreshes the view of free
-//! space, and gives space that nobody needs back to the file system.
+//! The checkpoint thread, which owns the data file and the metadata database.
 //!
-//! It runs a checkpoint when enough log has gathered, when dirty data has waited for
-//! [`DIRTY_AGE_MAX`], when somebody needs one (the log is full, a write looks for room, shutdown).
-//! A checkpoint waits if it meets a block that is damaged and was partly overwritten since: see
-//! [`Waiting`]. It is then tried again, whether or not anybody needs it, until it succeeds.
+//! The thread flushes data from the log to the data file, and stores chunks from peers. It also
+//! prefills a spare log segment, measures free space, and returns unused space to the file system.
 //!
-//! Jobs ([`CheckpointHandle::write_chunks`] and the like) are carried out in their order as soon as
-//! no checkpoint is under way, and never keep one from starting for longer than [`JOBS_PER_TURN`].
-//! Otherwise it sleeps.
+//! A checkpoint runs when enough log has accumulated, or when dirty data reaches [`DIRTY_AGE_MAX`].
+//! A full log, a space reservation and shutdown also request one. A damaged block that was partly
+//! overwritten blocks the checkpoint (see [`Waiting`]). The thread then retries until it succeeds.
+//!
+//! Jobs such as [`CheckpointHandle::write_chunks`] run in order between checkpoints. At most
+//! [`JOBS_PER_TURN`] jobs run before a checkpoint that is due.
 
 use std::collections::{HashSet, VecDeque};
 use std::fmt;
@@ -35,48 +34,46 @@ use crate::disk::space::SpaceReturns;
 use crate::group::handle::GroupHandle;
 use crate::metrics::CheckpointMetrics;
 
-/// Longest time that data stays only in the log while nothing else asks for a checkpoint. Bounds
-/// the replay after a crash of a lightly used node.
+/// Age of unflushed data that triggers a checkpoint. Limits the replay after a lightly loaded node
+/// crashes.
 const DIRTY_AGE_MAX: Duration = Duration::from_secs(30);
 
-/// Time between looks at the log's fill and the disk's free space.
+/// Interval between checks of the log size and the free disk space.
 const POLL: Duration = Duration::from_millis(200);
 
-/// Wait after a checkpoint that found no room, before the next try.
+/// Delay before retrying a checkpoint that ran out of space.
 const NO_SPACE_WAIT: Duration = Duration::from_secs(1);
 
 /// Longest time that checkpoints wait for chunks to be restored from other replicas. Restoring
 /// takes seconds if any replica has a good copy.
 const RESTORE_MAX: Duration = Duration::from_secs(30);
 
-/// Time after which a checkpoint is tried again although chunks were not restored.
+/// Delay before retrying a checkpoint whose damaged chunks are still not restored.
 const RESTORE_POLL: Duration = Duration::from_secs(5);
 
-/// Jobs that may wait. One holds up to 8 MiB of a peer's data, so this many are 64 MiB; who has
-/// more waits with it.
+/// Capacity of the job queue. A job holds up to 8 MiB, so the queue holds up to 64 MiB. Callers
+/// wait while the queue is full.
 const JOBS_MAX: usize = 8;
 
-/// Jobs carried out before the thread looks again whether it is time for a checkpoint.
+/// Jobs to run before the thread checks whether a checkpoint is due.
 const JOBS_PER_TURN: usize = 4;
 
-/// Damaged chunks found by checkpoints that may wait for their repair. Those past it are found
-/// again by the scrub.
+/// Capacity of the repair queue. The scrub finds damaged chunks that do not fit.
 pub(crate) const DAMAGED_MAX: usize = 1024;
 
-/// Why a job was not done.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum JobError<E: fmt::Debug + fmt::Display> {
-    /// The thread has ended: the node stops, or has failed.
+    /// The thread has exited, because the node is stopping or has failed.
     #[error("the store's thread has ended")]
     Stopped,
-    /// The store turned it down.
+    /// The store rejected the job.
     #[error("{0}")]
     Refused(E),
 }
 
 type Reply<T, E> = oneshot::Sender<Result<T, E>>;
 
-/// Something for the owner of the store to do.
+/// An operation on the store that only the checkpoint thread may perform.
 enum Work {
     Form(ShardId, Box<Formation>, Reply<(), FormError>),
     Reset(ShardId, Box<Formation>, Reply<Box<RecoveredShard>, FormError>),
@@ -94,29 +91,29 @@ struct Job {
 
 #[derive(Default)]
 struct Wish {
-    /// Number of the newest checkpoint that somebody waits for.
+    /// Sequence number of the latest checkpoint request.
     wanted: u64,
     stop: bool,
     /// At most [`JOBS_MAX`].
     jobs: VecDeque<Job>,
-    /// Nothing will be done any more.
+    /// The thread has exited.
     ended: bool,
 }
 
 struct Shared {
     wish: Mutex<Wish>,
     wake: Bell,
-    /// Number of wishes met by a finished attempt, successful or not.
+    /// The latest request that a finished attempt covers, even if the attempt failed.
     done: watch::Sender<u64>,
     /// A checkpoint waits until damaged chunks are restored: see [`Waiting`].
     waits: AtomicBool,
-    /// The node stops.
+    /// The node is stopping.
     hurries: AtomicBool,
-    /// Room for jobs.
+    /// One permit for each free position in the job queue.
     room: Arc<Semaphore>,
 }
 
-/// Asks for checkpoints and gives jobs.
+/// Requests checkpoints and submits jobs.
 #[derive(Clone)]
 pub(crate) struct CheckpointHandle {
     shared: Arc<Shared>,
@@ -141,13 +138,12 @@ impl CheckpointHandle {
         Self { shared: Arc::new(shared) }
     }
 
-    /// Whether there is nothing to do.
     fn is_idle(&self) -> bool {
         let wish = self.shared.wish.lock();
         wish.wanted == *self.shared.done.borrow() && !wish.stop && wish.jobs.is_empty()
     }
 
-    /// Asks for a checkpoint soon, without waiting for it.
+    /// Requests a checkpoint without waiting for it.
     pub(crate) fn nudge(&self) {
         let mut wish = self.shared.wish.lock();
         if wish.wanted == *self.shared.done.borrow() {
@@ -156,7 +152,8 @@ impl CheckpointHandle {
         }
     }
 
-    /// Waits for an attempt that began after this call. Returns as well when the thread has ended.
+    /// Requests a checkpoint. Waits until an attempt that began after this call has finished, or
+    /// the thread has exited.
     pub(crate) async fn attempt(&self) {
         let mut done = self.shared.done.subscribe();
         let target = {
@@ -168,8 +165,8 @@ impl CheckpointHandle {
         let _ = done.wait_for(|done| *done >= target).await;
     }
 
-    /// As [`Self::attempt`], but an attempt that ends because damaged chunks have to be restored
-    /// first does not count: it has freed nothing. Takes little more than [`RESTORE_MAX`] at most.
+    /// Like [`Self::attempt`], but retries while damaged chunks block the checkpoint, because such
+    /// an attempt frees nothing. Takes at most slightly longer than [`RESTORE_MAX`].
     pub(crate) async fn complete(&self) {
         self.attempt().await;
         while self.shared.waits.load(Ordering::Acquire) {
@@ -178,18 +175,18 @@ impl CheckpointHandle {
         }
     }
 
-    /// The node stops: a checkpoint without room is given up, and is no failure.
+    /// Announces shutdown. From now on, a checkpoint that runs out of space does not fail the node.
     pub(crate) fn hurry(&self) {
         self.shared.hurries.store(true, Ordering::Release);
     }
 
-    /// Ends the thread after one last checkpoint.
+    /// Stops the thread after a final checkpoint.
     pub(crate) fn stop(&self) {
         self.shared.wish.lock().stop = true;
         self.shared.wake.ring();
     }
 
-    /// Makes a shard that was never formed here one of a group, durably.
+    /// Durably stores the formation of an unformed shard.
     pub(crate) async fn form(
         &self,
         shard: ShardId,
@@ -198,8 +195,7 @@ impl CheckpointHandle {
         self.run(|reply| Work::Form(shard, Box::new(formation), reply)).await
     }
 
-    /// Empties a shard, durably, and makes it another replica of its group. Its old replica must
-    /// have ended.
+    /// Durably empties a shard and makes it a new replica. The old replica must have stopped.
     pub(crate) async fn reset(
         &self,
         shard: ShardId,
@@ -208,7 +204,7 @@ impl CheckpointHandle {
         self.run(|reply| Work::Reset(shard, Box::new(formation), reply)).await.map(|shard| *shard)
     }
 
-    /// Takes over chunks of a peer, durably, of which its checkpoint covers entries up to `upto`.
+    /// Durably stores chunks from a peer whose checkpoint covers the entries up to `upto`.
     pub(crate) async fn write_chunks(
         &self,
         shard: ShardId,
@@ -227,8 +223,8 @@ impl CheckpointHandle {
         self.run(|reply| Work::RemoveAbsent(shard, absent, reply)).await
     }
 
-    /// Removes chunks that a peer has listed and no longer has, durably. Its checkpoint covers
-    /// entries up to `upto`.
+    /// Durably removes chunks that a peer listed but no longer has. The peer's checkpoint covers
+    /// the entries up to `upto`.
     pub(crate) async fn discard_chunks(
         &self,
         shard: ShardId,
@@ -247,8 +243,8 @@ impl CheckpointHandle {
         self.run(|reply| Work::Install(shard, Box::new(plan), reply)).await
     }
 
-    /// Puts a peer's copy of a chunk in the place of one that is damaged, wrong or missing here.
-    /// The peer's checkpoint covered entries up to `upto` before. Returns whether the copy fits.
+    /// Replaces a damaged, wrong or missing chunk with a peer's copy. The peer's checkpoint must
+    /// have covered `upto` before the copy was read. Returns whether the store accepted the copy.
     pub(crate) async fn restore(
         &self,
         shard: ShardId,
@@ -277,7 +273,7 @@ impl CheckpointHandle {
     }
 }
 
-/// Lets go whoever waits for an attempt or a job when the thread ends, in whatever way.
+/// Releases all waiting callers when the thread exits, even by a panic.
 struct Finished(CheckpointHandle);
 
 impl Drop for Finished {
@@ -295,19 +291,18 @@ impl Drop for Finished {
     }
 }
 
-/// What the thread owns and uses.
 pub(crate) struct CheckpointThread {
     pub(crate) checkpointer: Checkpointer,
     pub(crate) segments: Arc<SegmentPool>,
     pub(crate) space: Arc<SpaceGauge>,
     pub(crate) groups: Vec<GroupHandle>,
     pub(crate) handle: CheckpointHandle,
-    /// Where damaged chunks go that a checkpoint came upon.
+    /// The repair queue, for damaged chunks that a checkpoint finds.
     pub(crate) damaged: mpsc::Sender<ChunkKey>,
     pub(crate) failure: Failure,
 }
 
-/// What there is to do.
+/// The work for one iteration of the thread's loop.
 struct Turn {
     wanted: u64,
     stop: bool,
@@ -316,8 +311,8 @@ struct Turn {
 
 /// A checkpoint that waits until damaged chunks are restored from other replicas.
 ///
-/// Blocks of these chunks were partly overwritten, and the rest of them is damaged. The new part is
-/// in the log, which the checkpoint would free: this replica would lose acknowledged data.
+/// These chunks have damaged blocks that were partly overwritten. The new bytes exist only in the
+/// log, so freeing the log would lose acknowledged data on this replica.
 struct Waiting {
     since: Instant,
     tried: Instant,
@@ -330,20 +325,18 @@ impl Waiting {
     }
 }
 
-/// How a checkpoint ended.
 enum Ended {
     Finished,
-    /// The disk has no room.
     NoRoom,
     /// These chunks have to be restored first.
     Damaged(Vec<DamagedChunk>),
 }
 
 impl CheckpointThread {
-    /// Starts the thread. It is named after the node, which log lines may show.
+    /// Starts the thread. Its name includes the node name, for log lines.
     pub(crate) fn spawn(self, node: &NodeName) -> std::io::Result<Worker> {
         let name = format!("{node}:checkpoint");
-        // Here: what this thread registers may count for its own service only.
+        // Register on the caller's thread, which selects the service that owns the metrics.
         let metrics = CheckpointMetrics::new();
         Worker::spawn(name, self.run(metrics))
     }
@@ -375,7 +368,7 @@ impl CheckpointThread {
                 dirty_since.get_or_insert_with(Instant::now);
             }
             let aged = dirty_since.is_some_and(|since: Instant| since.elapsed() >= DIRTY_AGE_MAX);
-            // A checkpoint that waits is always due: until it succeeds, no log is freed.
+            // A blocked checkpoint is always due, because no log is freed until it succeeds.
             let is_due =
                 asked || stop || aged || waiting.is_some() || self.checkpointer.should_run();
             let may_run =
@@ -384,12 +377,12 @@ impl CheckpointThread {
                 dirty_since = None;
                 let since = waiting.as_ref().map(|waiting| waiting.since);
                 let ended = self.checkpoint(&metrics, since);
-                // Only what an earlier life has left undone. It may be all the space that is
-                // missing, and while somebody waits for space this thread is never idle.
+                // Finish returning the space that a previous run left pending. Writers may need
+                // exactly this space, and the thread is never idle while they wait.
                 if !stop {
                     self.return_space(0);
                 }
-                // First: whoever waits for the attempt looks at this next.
+                // Set the flag before waking the callers, because they read it next.
                 let waits = matches!(ended, Ended::Damaged(_));
                 self.handle.shared.waits.store(waits, Ordering::Release);
                 self.handle.shared.done.send_replace(wanted);
@@ -401,7 +394,7 @@ impl CheckpointThread {
                     Ended::Finished | Ended::NoRoom => None,
                 };
             } else if asked {
-                // Whoever asked asks again, or goes on without a checkpoint.
+                // The caller either asks again or continues without a checkpoint.
                 self.handle.shared.done.send_replace(wanted);
             } else if !is_due {
                 let due = returns.due(Instant::now(), || self.checkpointer.unused_slots());
@@ -414,7 +407,8 @@ impl CheckpointThread {
         }
     }
 
-    /// Gives the disk space of at most `max` free slots back. Returns their number.
+    /// Returns the space of at most `max` free slots to the file system. The result is their
+    /// number.
     fn return_space(&mut self, max: u64) -> u64 {
         match self.checkpointer.return_space(max) {
             Ok(slots) => slots,
@@ -436,7 +430,7 @@ impl CheckpointThread {
         Turn { wanted: wish.wanted, stop: wish.stop, jobs }
     }
 
-    /// Returns the chunk that was restored, if the job was to do that.
+    /// Runs a job. Returns the key of the chunk that the job restored, if any.
     fn carry_out(&mut self, job: Job) -> Option<ChunkKey> {
         let store = &mut self.checkpointer;
         match job.work {
@@ -503,15 +497,15 @@ impl CheckpointThread {
         self.segments.live_bytes() > self.segments.ordinary_bytes_max() / 2
     }
 
-    /// Runs one checkpoint. Checkpoints have waited for chunks `since` then, if at all.
+    /// Runs one checkpoint. `since` is when damaged chunks first blocked it, if they did.
     fn checkpoint(&mut self, metrics: &CheckpointMetrics, since: Option<Instant>) -> Ended {
         let started = Instant::now();
         let segments = Arc::clone(&self.segments);
-        // Without a good copy anywhere the block is lost, and waiting would only fill the log.
+        // If no replica has an intact copy, the block is lost. Waiting would only fill the log.
         let is_late =
             since.is_some_and(|since| since.elapsed() >= RESTORE_MAX) || self.log_needs_room();
         let partly = if is_late { PartlyDamaged::Accept } else { PartlyDamaged::Refuse };
-        // The log goes on filling meanwhile, and must not have to wait for a segment.
+        // The log keeps growing during the checkpoint, and must not wait for a segment.
         let mut pace = |_| prepare_segment(&segments);
         match self.checkpointer.run_as(partly, &mut pace) {
             Ok(report) => {
@@ -525,7 +519,7 @@ impl CheckpointThread {
                 Ended::NoRoom
             }
             Err(CheckpointError::Damaged { chunks }) => Ended::Damaged(chunks),
-            // A node that stops does not wait for room. The log has everything.
+            // A stopping node does not wait for space. All data is safe in the log.
             Err(CheckpointError::Metadata(error))
                 if error.is_out_of_space()
                     && self.handle.shared.hurries.load(Ordering::Acquire) =>
@@ -540,7 +534,7 @@ impl CheckpointThread {
         }
     }
 
-    /// Has chunks restored that a checkpoint waits for.
+    /// Requests the repair of the chunks that block a checkpoint.
     fn wait_for(&self, chunks: &[DamagedChunk], since: Option<Instant>) -> Waiting {
         info!(chunks = chunks.len(), "a checkpoint waits for damaged chunks to be restored");
         self.report(chunks);
@@ -557,7 +551,7 @@ impl CheckpointThread {
         }
     }
 
-    /// Tells the groups what their log is no longer needed for, and the repair what it is.
+    /// Notifies the groups of a finished checkpoint, and queues damaged chunks for repair.
     fn announce(&self, report: &CheckpointReport) {
         for group in &self.groups {
             let shard = group.shard();
@@ -574,7 +568,7 @@ impl CheckpointThread {
                         holds_up_log: self.segments.is_held_up_by(shard),
                     });
                 }
-                // The next checkpoint says it again.
+                // The next checkpoint notifies the group again.
                 Err(error) => warn!(%shard, %error, "cannot look up the checkpoint"),
             }
         }
@@ -587,7 +581,7 @@ fn prepare_segment(segments: &SegmentPool) {
     match segments.prepare_spare() {
         Ok(true) => debug!("prefilled a log segment"),
         Ok(false) => {}
-        // Not fatal: the log thread meets the same error if it ever needs the segment.
+        // Not fatal: the log thread gets the same error if it ever needs the segment.
         Err(error) => warn!(%error, "cannot prepare a log segment"),
     }
 }

@@ -1,10 +1,10 @@
-//! A node that cannot go on: its disk failed, or a part of it panicked.
+//! Fatal failures of a node: disk errors and panics.
 //!
-//! A failed write or sync is never retried. The first failure is kept, every part of the node can
-//! see it, and the process ends with it, so that nothing is served from a disk in doubt.
+//! A failed write or sync is never retried. The node records the first failure and exits with it,
+//! so that no data is served from an unreliable disk.
 //!
-//! Where the node is a process of its own, a panic ends that at once ([`nbd_service::panics`]).
-//! Where several services share a process, a panic of this one becomes its failure.
+//! If the node has its own process, a panic ends the process at once ([`nbd_service::panics`]). If
+//! several services share a process, a panic becomes the failure of its service.
 
 use std::sync::Arc;
 
@@ -12,7 +12,7 @@ use nbd_service::panics::PanicWatch;
 use tokio::sync::watch;
 use tracing::error;
 
-/// Set once, by the first part that fails; seen by all.
+/// The first fatal failure of a node. Clones share state.
 #[derive(Debug, Clone)]
 pub struct Failure {
     reason: Arc<watch::Sender<Option<String>>>,
@@ -25,7 +25,7 @@ impl Default for Failure {
 }
 
 impl Failure {
-    /// Records `reason` unless an earlier one is there.
+    /// Records `reason`, unless the node has already failed.
     pub(crate) fn set(&self, reason: String) {
         self.reason.send_if_modified(|current| {
             if current.is_some() {
@@ -37,8 +37,8 @@ impl Failure {
         });
     }
 
-    /// Has a panic of any thread or task of the service count as a failure, if the service shares
-    /// its process with others.
+    /// Treats a panic in any thread or task of this service as a failure. Applies only if several
+    /// services share the process.
     pub(crate) fn include_panics(&self) {
         if let Some(panics) = PanicWatch::current() {
             let failure = self.clone();
@@ -52,13 +52,12 @@ impl Failure {
         self.reason.borrow().is_some()
     }
 
-    /// The reason, once there is one.
     #[must_use]
     pub fn reason(&self) -> Option<String> {
         self.reason.borrow().clone()
     }
 
-    /// Waits until the node has failed and gives the reason.
+    /// Waits until the node fails, and returns the reason.
     pub async fn wait(&self) -> String {
         let mut reason = self.reason.subscribe();
         match reason.wait_for(Option::is_some).await {

@@ -1,10 +1,8 @@
-//! The log thread: the only writer of the node's log and, with the checkpointer, the only place
-//! that waits for the disk.
+//! The log thread, which is the only writer of the node's log.
 //!
-//! It drains its queue, joins what it finds into one durable write for all groups (group commit),
-//! and tells each group what is now persisted. While the log fills faster than checkpoints empty
-//! it, the thread adds a pause that grows with the fill, so that writers slow down smoothly and
-//! never stop short.
+//! The thread combines the queued writes of all groups into one durable write (group commit), then
+//! notifies each group. If the log fills faster than checkpoints free it, the thread pauses between
+//! writes. The pause grows with the log, so that writers slow down gradually instead of stalling.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -26,24 +24,24 @@ use crate::group::trace;
 use crate::limits::{LOG_BATCH_BYTES_MAX, LOG_QUEUE_MAX};
 use crate::metrics::LogMetrics;
 
-/// Longest pause between two log writes, however full the log. A writer always gets on.
+/// Maximum pause between two log writes, so that writers always make progress.
 const PAUSE_MAX: Duration = Duration::from_millis(50);
 
-/// Share of the log's room for ordinary writes from which on the thread pauses. Below, checkpoints
-/// keep up.
+/// Fill level above which the thread pauses, as a fraction of the log space for ordinary writes.
+/// Below this level, checkpoints keep up.
 const PAUSE_FILL: f64 = 0.8;
 
-/// Time between looks at a log that has no room at all.
+/// Interval between retries while the log is full.
 const FULL_POLL: Duration = Duration::from_millis(5);
 
-/// Log writes of one group: what to persist and whom to tell.
+/// One log write of a group, with the channel for its acknowledgement.
 #[derive(Debug)]
 pub(crate) struct LogJob {
     pub(crate) shard: ShardId,
     pub(crate) write: LogWrite,
     pub(crate) queued_at: Instant,
     pub(crate) persisted: Sender<Persisted>,
-    /// The `append` of each traced entry in it: ends when it is durable.
+    /// The `append` span of each traced entry. The spans end when the write is durable.
     pub(crate) traced: Vec<Span>,
 }
 
@@ -69,30 +67,29 @@ impl LogHandle {
     /// Queues a log write. When the thread has failed, the write is dropped: the node is stopping.
     ///
     /// # Panics
-    /// If the queue is full: every group bounds what it has in flight.
+    /// Panics if the queue is full, which is a bug: every group limits its in-flight writes.
     pub(crate) fn submit(&self, job: LogJob) {
         if let Err(TrySendError::Full(job)) = self.jobs.try_send(job) {
             panic!("the group of shard {} broke its bound on log writes", job.shard);
         }
     }
 
-    /// Entries of `shard` above this index are worth keeping for its followers.
+    /// Asks the log to keep the entries of `shard` above this index for followers.
     pub(crate) fn retain(&self, shard: ShardId, above: LogIndex) {
         self.segments.retain(shard, above);
     }
 
-    /// Asks for a checkpoint soon, without waiting for it.
     pub(crate) fn request_checkpoint(&self) {
         self.checkpoints.nudge();
     }
 
-    /// What the log need not keep of `shard`.
+    /// Records where the unapplied tail of `shard` begins, so that older log space can be freed.
     pub(crate) fn tail_begins(&self, shard: ShardId, tail: LogTail) {
         self.segments.tail_begins(shard, tail.applied, tail.from);
     }
 }
 
-/// Starts the thread. It is named after the node, which log lines may show.
+/// Starts the thread. Its name includes the node name, for log lines.
 pub(crate) fn spawn(
     node: &NodeName,
     writer: LogWriter,
@@ -115,7 +112,7 @@ struct LogThread {
     segments: Arc<SegmentPool>,
     checkpoints: CheckpointHandle,
     failure: Failure,
-    /// Cancelled when the process will not wait any longer.
+    /// Cancelled when shutdown stops waiting for pending writes.
     abandon: CancellationToken,
     metrics: LogMetrics,
 }
@@ -125,7 +122,7 @@ impl LogThread {
         _ = self.serve(&mut queue).await;
     }
 
-    /// Writes what comes, until all handles are dropped or the node stops: then `None`.
+    /// Writes queued jobs. Returns `None` when all handles are dropped or the node stops.
     async fn serve(&mut self, queue: &mut Receiver<LogJob>) -> Option<()> {
         let mut batch = Vec::new();
         loop {
@@ -156,8 +153,8 @@ impl LogThread {
         }
     }
 
-    /// A while in which a checkpoint may free a segment. What comes meanwhile waits behind `batch`,
-    /// unless it is urgent. `None` when the node stops.
+    /// Waits briefly for a checkpoint to free a segment. Urgent jobs are written meanwhile, and
+    /// other new jobs are appended to `batch`. Returns `None` if the node stops.
     async fn wait_for_room(
         &mut self,
         batch: &mut Vec<LogJob>,
@@ -181,8 +178,8 @@ impl LogThread {
         Some(())
     }
 
-    /// Writes as many of the first jobs as there is room for, and tells their groups. False if
-    /// there is none; `None` when the disk failed, after the node was told to stop.
+    /// Writes as many leading jobs as fit, and notifies their groups. Returns whether any job fit.
+    /// After a disk error, fails the node and returns `None`.
     async fn write(&mut self, jobs: &mut Vec<LogJob>, append: AppendTo) -> Option<bool> {
         let started = jobs.iter().any(|job| !job.traced.is_empty()).then(Instant::now);
         let written = match write_first(&mut self.writer, append, jobs) {
@@ -199,7 +196,8 @@ impl LogThread {
         });
         for (job, persisted) in written {
             self.metrics.append(now.saturating_duration_since(job.queued_at));
-            // A group that is gone needs no answer; a live one never waits for this thread.
+            // A stopped group needs no reply. A running group never waits for this thread, so this
+            // cannot deadlock.
             let _ = job.persisted.send(persisted).await;
             if let Some((started, bytes, jobs)) = batch
                 && !job.traced.is_empty()
@@ -210,8 +208,8 @@ impl LogThread {
         Some(wrote)
     }
 
-    /// Time to rest, which slows writers in proportion to how little room is left: none up to
-    /// [`PAUSE_FILL`], then by a growing multiple of the time that the write itself took.
+    /// Returns the pause that slows writers down. Above [`PAUSE_FILL`], the pause is a multiple of
+    /// `write_time` that grows as the log fills.
     fn rest_after(&self, write_time: Duration) -> Option<Duration> {
         let fill = float(self.segments.live_bytes()) / float(self.segments.ordinary_bytes_max());
         if fill <= PAUSE_FILL {

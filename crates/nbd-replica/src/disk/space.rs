@@ -1,19 +1,23 @@
-//! Disk space on all replicas of a shard, for new data.
+//! Tracks how much new data fits on all replicas of a shard.
 //!
 //! ```text
-//!  mutation ─▶ hosted::Room ── admit ─▶ ShardSpace ◀── limit ── SpaceKeeper (leader's group task)
-//!                     │ look_again ──▶      │                    ▲ reports, answers
+//!  mutation ─▶ SpaceReservations ─────▶ ShardSpace ◀── limit ── SpaceKeeper (leader's group task)
+//!                     │ recount ─────▶      │                    ▲ reports, answers
 //!                     ▼                     └─── question ──▶ SpaceKeeper of each replica
 //!              this node's disk
 //! ```
 //!
-//! - Every replica reports its space beside its Raft messages. The leader turns the reports into a
-//!   limit ([`ledger`]), and each grant is counted against it: one atomic addition for a write.
-//! - Reports are careful: each chunk that changed counts as one without a slot. When the limit is
-//!   reached, the leader therefore asks all replicas to look closely, and to write a checkpoint if
-//!   space is short. Only then does a client get ENOSPC.
-//! - This file: what the leader's sessions see. [`keeper`]: the group task's part.
-//! - [`returns`]: when space of deleted data goes back to the file system.
+//! Every replica sends space reports along with its Raft messages. The leader derives a limit from
+//! the reports, and counts each reservation against it with one atomic addition.
+//!
+//! Reports are pessimistic: they assume that every changed chunk needs a new slot. At the limit,
+//! the leader therefore requests a *recount*. Each replica counts exactly, and runs a checkpoint if
+//! space is short. Only then does a client get ENOSPC. The protocol calls this request a question.
+//!
+//! - [`shard`]: the limit, as the leader's attachments use it.
+//! - [`ledger`]: calculates the limit.
+//! - [`keeper`]: exchanges reports and runs recounts, as part of the group task.
+//! - [`returns`]: decides when the space of deleted data returns to the file system.
 
 mod keeper;
 mod ledger;
@@ -38,42 +42,41 @@ pub(crate) use self::keeper::{Looked, SpaceKeeper};
 pub(crate) use self::ledger::FullLogs;
 pub(crate) use self::returns::SpaceReturns;
 
-/// Longest wait for the replicas to look closely. The group task gives up earlier, so this is for
-/// a task that has ended.
+/// Timeout of a recount. The group task gives up sooner, so this applies only if it has stopped.
 const LOOK_MAX: Duration = Duration::from_secs(10);
 
-/// The space of this node, as its replicas report it.
+/// The disk space of this node, from which its replicas build their reports.
 #[derive(Debug, Clone)]
 pub(crate) struct NodeSpace {
     pub(crate) gauge: Arc<SpaceGauge>,
     pub(crate) checkpoints: CheckpointHandle,
     /// See [`disk_id`].
     pub(crate) disk: u64,
-    /// Shards that share the space.
+    /// Number of shards that share the space.
     pub(crate) shards: u32,
 }
 
-/// A number that replicas on the same file system have in common. 0 if it cannot be told.
+/// Identifies the file system of `data_dir`, to detect replicas that share one. 0 means unknown.
 pub(crate) fn disk_id(data_dir: &Path) -> u64 {
-    // Device numbers repeat from machine to machine.
+    // Device numbers are unique only within one machine.
     let machine = fs::read("/proc/sys/kernel/random/boot_id");
     let (Ok(machine), Ok(data)) = (machine, fs::metadata(data_dir)) else { return 0 };
     xxh3_64(&[&machine[..], &data.dev().to_le_bytes()].concat())
 }
 
-/// What the replicas of a shard have space for. Written by the group task, read by all who admit
-/// mutations while this replica leads.
+/// The reservation limit of a shard. The group task sets the limit, and the leader checks mutations
+/// against it.
 #[derive(Debug)]
 pub(crate) struct ShardSpace {
     tally: Arc<ReservationTally>,
-    /// Slots that the tally may reach.
+    /// Limit for `tally`, in slots.
     limit: AtomicU64,
     trims_only: AtomicBool,
     /// Known only to a leader.
     full_logs: Mutex<FullLogs>,
-    /// Number of the newest wish for a closer look.
+    /// Sequence number of the latest recount request.
     wished: AtomicU64,
-    /// Number of the newest wish that was met.
+    /// The latest request that a finished recount covers.
     met: watch::Sender<u64>,
 }
 
@@ -87,7 +90,8 @@ impl Default for ShardSpace {
 }
 
 impl ShardSpace {
-    /// Whether the replicas have space for what was granted here. Counts the grant if so.
+    /// Counts a local reservation against the limit. Returns `false` if the replicas lack the
+    /// space.
     pub(crate) fn admit(&self, grant: &mut SpaceReservation, kind: ReservationKind) -> bool {
         if self.trims_only.load(Ordering::Relaxed) && !kind.makes_room() {
             return false;
@@ -95,15 +99,16 @@ impl ShardSpace {
         grant.slots() == 0 || grant.count_in(&self.tally, self.limit.load(Ordering::Relaxed))
     }
 
-    /// Has all replicas look closely, and waits for the new limit.
+    /// Requests a recount from all replicas, and waits for the new limit.
     pub(crate) async fn look_again(&self) {
         let mut met = self.met.subscribe();
         let wish = self.wished.fetch_add(1, Ordering::Relaxed) + 1;
-        // Late or not, the limit is what is known by then.
+        // After a timeout, the current limit applies.
         let _ = tokio::time::timeout(LOOK_MAX, met.wait_for(|met| *met >= wish)).await;
     }
 
-    /// Which replicas should not lead, because their logs take only what frees space.
+    /// Returns the replicas that should not lead, because their logs accept only commands that free
+    /// space.
     pub(crate) fn full_logs(&self) -> FullLogs {
         self.full_logs.lock().clone()
     }

@@ -1,10 +1,10 @@
-//! The clock that leases are measured by.
+//! The clock for leader leases.
 
 use nbd_consensus::Timestamp;
 use nix::time::{ClockId, clock_gettime};
 
-/// The time since the machine started, suspended time included (CLOCK_BOOTTIME): a leader that
-/// slept through its lease must not wake up believing in it. Costs some 30 ns.
+/// Returns the time since boot, including suspended time (CLOCK_BOOTTIME). A lease must also expire
+/// while its leader is suspended. A call costs about 30 ns.
 ///
 /// A hypervisor can stop this clock while it pauses the machine. No clock of the machine shows such
 /// a pause reliably, so the manual recommends the read mode `quorum` there.

@@ -1,5 +1,5 @@
-//! Entries read back from the node's log: for followers that lag further than memory reaches, and
-//! to be written once more.
+//! Reads entries back from the node's log. Lagging followers need entries that are no longer in
+//! memory, and relocation copies entries to the end of the log.
 
 use bytes::BytesMut;
 use nbd_consensus::Entry;
@@ -13,7 +13,7 @@ use tracing::{debug, error};
 
 use crate::group::handle::GroupHandle;
 
-/// Reads plans on the blocking pool and hands the entries to the group that asked.
+/// Reads entries on the blocking pool, and delivers them to their group.
 #[derive(Debug, Clone)]
 pub(crate) struct LogFetcher {
     log: LogReader,
@@ -24,14 +24,14 @@ impl LogFetcher {
         Self { log }
     }
 
-    /// Begins to read. The group gets an answer in any case, without entries if the first one
-    /// cannot be read.
+    /// Starts to read entries for a follower. The group always gets a reply, which is empty if the
+    /// first entry is unreadable.
     pub(crate) fn fetch(&self, plan: FetchPlan, group: GroupHandle) {
         let FetchPlan { first, places } = plan;
         self.begin(places, move |entries| async move { group.fetched(first, entries).await });
     }
 
-    /// As [`Self::fetch`], for entries to be written once more.
+    /// Like [`Self::fetch`], but for entries to relocate.
     pub(crate) fn read_back(&self, places: Vec<EntryLocation>, group: GroupHandle) {
         self.begin(places, move |entries| async move { group.read_back(entries).await });
     }
@@ -50,9 +50,9 @@ impl LogFetcher {
     }
 }
 
-/// The entries at these places, up to the first one that cannot be read.
+/// Reads entries in order, and stops at the first unreadable one.
 fn read(log: &LogReader, places: &[EntryLocation]) -> Vec<Entry> {
-    // Neither freed nor overwritten while it is read.
+    // The pin keeps the segments from being freed or reused during the read.
     let _pin = log.pin();
     let mut entries = Vec::with_capacity(places.len());
     for place in places {

@@ -1,5 +1,4 @@
-//! What is looked at from time to time for the metrics: how a leader's followers stand, and what
-//! volumes and the disk hold.
+//! Periodically updates the gauges for follower state, volume usage and disk size.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -16,25 +15,24 @@ use tracing::debug;
 use crate::group::handle::GroupHandle;
 use crate::metrics::float;
 
-/// Time between looks at the followers: less than between two scrapes.
+/// Interval between updates of the follower gauges. Shorter than a scrape interval.
 const MEMBERS_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Looks at the followers for each at what is held, which takes looking through all that has no
-/// home yet.
+/// The usage gauges are updated only on every n-th tick, because that scans all unflushed chunks.
 const HELD_EVERY: u32 = 5;
 
-/// What no replica stands for any more: it does not lead, or the member has gone. A series stays
-/// for as long as the process does; as no number it counts nowhere.
+/// Value of a member gauge after this replica loses leadership or the member leaves. A series lasts
+/// as long as the process, so NaN marks it as unused.
 const NOTHING: f64 = f64::NAN;
 
-/// Of one shard.
+/// The follower gauges of one shard.
 #[derive(Default)]
 struct Members {
-    /// By the member's node: whether it is heard, and its lag.
+    /// The liveness and lag gauges, by node name.
     known: BTreeMap<String, (Gauge, Gauge)>,
 }
 
-/// Looks at all of them until the node stops.
+/// Updates the gauges until the node stops.
 pub(crate) async fn watch(groups: Vec<GroupHandle>, data_dir: PathBuf, stop: CancellationToken) {
     let looking = async {
         let disk = gauge!("store_disk_bytes");
@@ -60,7 +58,7 @@ pub(crate) async fn watch(groups: Vec<GroupHandle>, data_dir: PathBuf, stop: Can
 impl Members {
     async fn look(&mut self, group: &GroupHandle) {
         let leads = group.status().role == Role::Leader;
-        // A group that has ended has no members to look at.
+        // A stopped group has no followers.
         let status = if leads { group.details().await.ok() } else { None };
         let replicas = group.reader().replicas();
         let node_of = |peer: &PeerStatus| {
@@ -95,7 +93,7 @@ async fn look_at_held(groups: &[GroupHandle]) {
         let looked = spawn_blocking(move || ShardReader::allocated_total(&reader));
         match looked.await {
             Ok(Ok(bytes)) => gauge!("shard_allocated_bytes", "shard" => shard).set(float(bytes)),
-            // Whoever reads from the database for a client finds out, too.
+            // Client reads get the same database error, and report it.
             Ok(Err(error)) => debug!(shard, %error, "cannot tell what is allocated"),
             Err(error) => debug!(shard, %error, "cannot tell what is allocated"),
         }

@@ -1,4 +1,7 @@
-//! What the rest of the node has of a group: to propose, to read, and to tell its task.
+//! The handle through which other tasks propose to a group, read its shard and notify its task.
+//!
+//! Most modules depend on this one. To avoid import cycles, it imports only modules that do not use
+//! the handle.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -19,7 +22,7 @@ use crate::limits::{GROUP_CONTROL_MAX, GROUP_MAILBOX_MAX};
 use crate::repair::chunk_service::copies::Copies;
 use crate::sessions::hosted::DiskReads;
 
-/// What somebody asks of the shard.
+/// A request to the group. Waits in the mailbox while the replica accepts no proposals.
 #[derive(Debug)]
 pub(super) enum Request {
     Propose { command: Bytes, reply: Reply },
@@ -27,7 +30,7 @@ pub(super) enum Request {
     Change(MembershipChange, Reply),
 }
 
-/// What the node tells the replica.
+/// An event for the group task. Handled even while the replica accepts no proposals.
 #[derive(Debug)]
 pub(super) enum Control {
     Message(Bytes),
@@ -50,25 +53,23 @@ pub(super) enum Control {
     Status(oneshot::Sender<Status>),
 }
 
-/// What others may know of the replica at any time.
+/// The replica's state, as the group task publishes it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct GroupStatus {
-    /// Role of this replica.
     pub(crate) role: Role,
-    /// Current term.
     pub(crate) term: Term,
     /// Highest index known committed.
     pub(crate) committed: LogIndex,
     /// Highest index applied. `applied <= committed`.
     pub(crate) applied: LogIndex,
-    /// Whether this replica votes; if not, its copy does not count towards a majority.
+    /// Whether this replica votes. Only voters count towards a majority.
     pub(crate) voter: bool,
     /// The replica's id if it has lost acknowledged entries, and must join again under a new one.
     pub(crate) outdated: Option<ReplicaId>,
 }
 
-/// Until when reads may be answered from this node's store alone, in nanoseconds of [`clock`]; 0:
-/// not at all. Written by the group task, read by sessions.
+/// The end of the read lease, in nanoseconds of [`clock`], or 0 without a lease. The group task
+/// writes the value, and attachments read it.
 #[derive(Debug, Default)]
 pub(super) struct LeaseCell(pub(super) AtomicU64);
 
@@ -80,18 +81,18 @@ pub(crate) struct ReadPermit {
 }
 
 impl ReadPermit {
-    /// Whether the lease still runs. To be asked once the bytes were read, before they leave.
+    /// Whether the lease is still valid. Check this after reading the data and before sending it.
     pub(crate) fn holds(&self) -> bool {
         self.still().is_some()
     }
 
-    /// The time, if the lease still runs.
+    /// Returns the current time if the lease is still valid.
     pub(crate) fn still(&self) -> Option<Timestamp> {
         let now = clock::now();
         (now.0 < self.lease.0.load(Ordering::Acquire)).then_some(now)
     }
 
-    /// When it was given.
+    /// When the permit was issued.
     pub(crate) const fn since(&self) -> Timestamp {
         self.since
     }
@@ -110,7 +111,7 @@ pub(crate) struct GroupHandle {
     space: Arc<ShardSpace>,
     copies: Arc<Copies>,
     disk_reads: Arc<DiskReads>,
-    /// Told when sessions were ended by what was applied.
+    /// Notified when an applied entry ends sessions.
     pub(super) ended: Arc<Notify>,
     reader: ShardReader,
 }
@@ -136,7 +137,7 @@ impl GroupHandle {
         &self.copies
     }
 
-    /// Reads of clients that wait for this replica's disk.
+    /// Counts the client reads that wait for this replica's disk.
     pub(crate) const fn disk_reads(&self) -> &Arc<DiskReads> {
         &self.disk_reads
     }
@@ -145,40 +146,40 @@ impl GroupHandle {
         self.status.borrow().clone()
     }
 
-    /// What the shard's replicas have disk space for.
+    /// The shard's limit for space reservations.
     pub(crate) const fn space(&self) -> &Arc<ShardSpace> {
         &self.space
     }
 
-    /// Where the leader is as this replica knows it, now and as it changes.
+    /// Watches the route to the leader, as this replica knows it.
     pub(crate) fn route(&self) -> watch::Receiver<Route> {
         self.route.clone()
     }
 
-    /// Where the leader is for those who are to reach it from this node: as [`Self::route`], or,
-    /// while this replica knows no leader, as other nodes say. See [`crate::sessions::leader_search`].
+    /// Watches the route that this node's clients use. Equals [`Self::route`], but comes from other
+    /// nodes while this replica knows no leader. See [`crate::sessions::leader_search`].
     pub(crate) fn client_route(&self) -> watch::Receiver<Route> {
         self.client_route.clone()
     }
 
-    /// The same group with another [`Self::client_route`].
+    /// Replaces the source of [`Self::client_route`].
     pub(crate) fn with_client_route(self, client_route: watch::Receiver<Route>) -> Self {
         Self { client_route, ..self }
     }
 
-    /// Told when sessions were ended by what this replica has applied. For one who waits.
+    /// Notified when an applied entry ends sessions. Supports only one waiter.
     pub(crate) fn sessions_ended(&self) -> Arc<Notify> {
         Arc::clone(&self.ended)
     }
 
-    /// The same group, but with its leader where a test says.
+    /// Returns a handle whose route is controlled by a test.
     #[cfg(test)]
     pub(crate) fn with_route(&self, route: watch::Receiver<Route>) -> Self {
         Self { client_route: route.clone(), route, ..self.clone() }
     }
 
-    /// Hands a command to the group; waits in turn when the mailbox is full. A replica that does
-    /// not lead answers so at once.
+    /// Proposes a command, and waits if the mailbox is full. A replica that does not lead rejects
+    /// the command at once.
     pub(crate) async fn propose(&self, command: Bytes, reply: Reply) -> Result<(), GroupStopped> {
         self.ask(Request::Propose { command, reply }).await
     }
@@ -196,7 +197,7 @@ impl GroupHandle {
         }
     }
 
-    /// Permission to read from this replica's store without asking its peers, if it holds a lease.
+    /// Permits a local read without asking peers, if this replica holds a lease.
     pub(crate) fn read_permit(&self) -> Option<ReadPermit> {
         let since = clock::now();
         let holds = since.0 < self.lease.0.load(Ordering::Acquire);
@@ -213,9 +214,9 @@ impl GroupHandle {
         }
     }
 
-    /// Changes who belongs to the group. [`Answer::Changed`] comes once a majority of the voters
-    /// knows that the change is committed. From then on a replica may be taken away for good, even
-    /// the leader.
+    /// Changes the membership. [`Answer::Changed`] means that a majority of the voters knows that
+    /// the change is committed. After that, any one replica may be shut down permanently, even the
+    /// leader.
     pub(crate) async fn change_membership(
         &self,
         change: MembershipChange,
@@ -225,81 +226,80 @@ impl GroupHandle {
         answer.await.map_err(|_| GroupStopped)
     }
 
-    /// How the group stands in detail.
+    /// Asks the group task for the full Raft status.
     pub(crate) async fn details(&self) -> Result<Status, GroupStopped> {
         let (reply, answer) = oneshot::channel();
         self.tell(Control::Status(reply)).await?;
         answer.await.map_err(|_| GroupStopped)
     }
 
-    /// Hands leadership to another replica, if this one leads.
+    /// Starts a leadership transfer, if this replica leads.
     pub(crate) async fn transfer(&self, to: ReplicaId) -> Result<(), GroupStopped> {
         self.tell(Control::Transfer(to)).await
     }
 
-    /// A checkpoint is durable.
+    /// Reports that a checkpoint is durable.
     pub(crate) fn checkpointed(&self, checkpoint: Checkpointed) {
-        // Only memory and log are at stake, and the next checkpoint says it again.
+        // A lost event only holds memory and log space until the next checkpoint.
         self.try_tell(Control::Checkpointed(checkpoint));
     }
 
-    /// A Raft message of a peer, whole. Dropped when too many wait.
+    /// Delivers a complete Raft message from a peer. Drops the message if the queue is full.
     pub(crate) fn message(&self, bytes: Bytes) {
         self.try_tell(Control::Message(bytes));
     }
 
-    /// Entries to come are traced.
+    /// Delivers the trace contexts of upcoming entries.
     pub(crate) fn traces(&self, notes: Vec<TraceNote>) {
         self.try_tell(Control::Traces(notes));
     }
 
-    /// Another replica says how much disk space it has.
+    /// Delivers the space report of another replica.
     pub(crate) fn space_reported(&self, from: ReplicaId, report: SpaceReport) {
         self.try_tell(Control::Space { from, report: Box::new(report) });
     }
 
-    /// A closer look at this node's disk space is done.
+    /// Delivers the result of a local recount of disk space.
     pub(crate) fn space_looked(&self, looked: Looked) {
         self.try_tell(Control::SpaceLooked(Box::new(looked)));
     }
 
-    /// A replica that this one does not know as a member has sent a message: this one may have been
-    /// away while it joined.
+    /// Reports a message from an unknown replica, which may have joined while this one was offline.
     pub(crate) fn newcomer(&self, peer: ReplicaId, node: &NodeName, directory: u128) {
         self.try_tell(Control::Newcomer { peer, node: node.clone(), directory });
     }
 
-    /// The connection to this node broke.
+    /// Reports that the connection to `node` broke.
     pub(crate) fn connection_lost(&self, node: &NodeName) {
         self.try_tell(Control::ConnectionLost(node.clone()));
     }
 
-    /// A node is reached at another address than before.
+    /// Reports that the address of a node has changed.
     pub(crate) fn peer_moved(&self) {
         self.try_tell(Control::PeerMoved);
     }
 
-    /// Messages for this peer were dropped.
+    /// Reports that messages for `peer` were dropped.
     pub(crate) fn unreachable(&self, peer: ReplicaId) {
         self.try_tell(Control::Unreachable(peer));
     }
 
-    /// Everything that this snapshot needs is in the store.
+    /// Reports that the store has all chunks of `snapshot`.
     pub(crate) async fn resync_ready(&self, snapshot: ShardSnapshot) -> Result<(), GroupStopped> {
         self.tell(Control::ResyncReady(Box::new(snapshot))).await
     }
 
-    /// The store was switched to the snapshot asked for.
+    /// Reports that the store has installed the requested snapshot.
     pub(crate) async fn installed(&self) -> Result<(), GroupStopped> {
         self.tell(Control::Installed).await
     }
 
-    /// The store cannot take the snapshot asked for.
+    /// Reports that the store has rejected the requested snapshot.
     pub(crate) async fn install_refused(&self) -> Result<(), GroupStopped> {
         self.tell(Control::InstallRefused).await
     }
 
-    /// A peer copies what entries up to `upto` made, and needs the log behind them.
+    /// Reports that `peer` is copying the state as of `upto`, and will need all later entries.
     pub(crate) async fn copying(
         &self,
         peer: ReplicaId,
@@ -308,13 +308,13 @@ impl GroupHandle {
         self.tell(Control::Copying { peer, upto }).await
     }
 
-    /// The group has removed this replica, and has taken this node in again under the id that the
-    /// formation names.
+    /// Replaces the removed replica with a new one. `formation` has the id under which the group
+    /// has readmitted this node.
     pub(crate) async fn renew(&self, formation: Formation) -> Result<(), GroupStopped> {
         self.tell(Control::Renew(Box::new(formation))).await
     }
 
-    /// Entries read from the log.
+    /// Delivers entries that were read from the log for a follower.
     pub(crate) async fn fetched(
         &self,
         first: LogIndex,
@@ -323,7 +323,7 @@ impl GroupHandle {
         self.tell(Control::Fetched { first, entries }).await
     }
 
-    /// Entries read from the log to be written once more.
+    /// Delivers entries that were read from the log for relocation.
     pub(crate) async fn read_back(
         &self,
         entries: Vec<nbd_consensus::Entry>,
@@ -348,7 +348,8 @@ impl GroupHandle {
     }
 }
 
-/// The two ends of a group that is not started yet: the node is wired before its shards are formed.
+/// The group task's ends of the channels. They exist before the task, because the node is wired up
+/// before its shards are formed.
 pub(crate) struct GroupMailbox {
     pub(super) requests: mpsc::Receiver<Request>,
     pub(super) control: mpsc::Receiver<Control>,
@@ -359,13 +360,13 @@ pub(crate) struct GroupMailbox {
 }
 
 impl GroupMailbox {
-    /// Drops what the task before was told and has not taken in: that is about another replica.
+    /// Discards queued control events, because they concern the previous replica.
     pub(crate) fn forget_controls(&mut self) {
         while self.control.try_recv().is_ok() {}
     }
 }
 
-/// Makes a group's handle, what keeps it alive, and the mailbox of the task to come.
+/// Creates the handle, the keeper and the mailbox of a group whose task starts later.
 pub(crate) fn mailbox(
     reader: ShardReader,
     pass_bytes_max: u64,

@@ -1,25 +1,25 @@
-//! Replicas that joined a group while this one was away.
+//! Replicas that joined the group while this replica was offline.
 //!
-//! This replica learns of them when it applies the log. For that it may need them: one of them may
-//! lead, or need this replica's vote to do so. So each of them gets answers from its first message
-//! on, if this node knows the address of its node.
+//! This replica learns of new members from the log, but may need them to get the log. A new member
+//! may be the leader, or may need this replica's vote. So this replica answers a newcomer from its
+//! first message, if the newcomer's address is known.
 
 use nbd_model::ReplicaId;
 use nbd_store::ReplicaInfo;
 
-/// Newcomers of one group that are answered at the same time.
+/// Maximum number of newcomers that one group tracks.
 const NEWCOMERS_MAX: usize = 16;
 
-/// Replicas that the replicated state does not know here yet, by id.
+/// Replicas that the local replicated state does not list yet, sorted by id.
 #[derive(Debug, Default)]
 pub(crate) struct Newcomers(Vec<ReplicaInfo>);
 
 impl Newcomers {
-    /// Whether this replica may have joined meanwhile, is not on the list, and has a place there.
+    /// Whether `replica` may be a new member, is not listed yet, and fits in the list.
     ///
-    /// `next_replica` is the lowest id that the replicated state has not given out here. Ids are
-    /// never reused, so a replica that was removed has a lower id, and a newcomer has not. The ids
-    /// on the list do not tell: newcomers are heard from in any order.
+    /// `next_replica` is the lowest unassigned id in the local replicated state. Ids are never
+    /// reused, so removed replicas have lower ids. The listed ids cannot serve as this bound,
+    /// because newcomers appear in any order.
     pub(crate) fn is_news(&self, replica: ReplicaId, next_replica: u64) -> bool {
         let keeps = |oldest: &ReplicaInfo| self.0.len() < NEWCOMERS_MAX || oldest.id < replica;
         replica.get() >= next_replica
@@ -27,7 +27,7 @@ impl Newcomers {
             && self.0.first().is_none_or(keeps)
     }
 
-    /// Adds one. If there are too many, the oldest is the likeliest to be gone again.
+    /// Adds a newcomer. A full list drops the oldest one, which has most likely left again.
     pub(crate) fn add(&mut self, new: ReplicaInfo) {
         let place = self.0.partition_point(|known| known.id < new.id);
         self.0.insert(place, new);
@@ -36,12 +36,11 @@ impl Newcomers {
         }
     }
 
-    /// Forgets those that the replicated state has caught up with.
+    /// Drops the newcomers that the replicated state now covers.
     pub(crate) fn forget_below(&mut self, next_replica: u64) {
         self.0.retain(|new| new.id.get() >= next_replica);
     }
 
-    /// All of them.
     pub(crate) fn iter(&self) -> impl Iterator<Item = &ReplicaInfo> {
         self.0.iter()
     }
@@ -68,8 +67,7 @@ mod tests {
         newcomers.iter().map(|new| new.id.get()).collect()
     }
 
-    // Goal: replica 3 was away while 4 and 5 took the places of 1 and 2. It answers both, whichever
-    // it hears from first.
+    // Goal: replica 3 was offline while 4 and 5 replaced 1 and 2. It answers both, in any order.
     #[test]
     fn newcomers_are_known_in_any_order_and_removed_replicas_are_not() {
         let mut newcomers = Newcomers::default();

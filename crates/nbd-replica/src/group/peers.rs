@@ -1,4 +1,4 @@
-//! What the transport and the groups tell each other, and where the members of a group are.
+//! Resolves the addresses of group members, and routes transport events to the groups.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -14,28 +14,28 @@ use tracing::info;
 use crate::group::handle::GroupHandle;
 use crate::transport::{PeerAddress, PeerEvents};
 
-/// Where nodes are reached from here. Precedence, highest first:
+/// Resolves node addresses. Precedence, highest first:
 ///
-/// 1. what the node itself announced, if it has moved and was reached only there
-/// 2. this node's own configuration, which may know a better way than the node itself
-/// 3. what was registered when the shard was formed or the replica joined
+/// 1. the address that the node announced, if the node has moved and is reachable only there
+/// 2. this node's configuration, which may name a proxy that the other node does not know
+/// 3. the address registered when the shard was formed or the replica joined
 ///
-/// Clones share what was announced.
+/// Clones share the announced addresses.
 #[derive(Debug, Clone)]
 pub(crate) struct Addresses {
     cluster: Arc<ClusterConfig>,
-    /// By node; only of nodes with a known identity. Locked for a moment.
+    /// Holds only nodes with a known identity. The lock is held briefly.
     announced: Arc<RwLock<HashMap<NodeName, Announced>>>,
 }
 
-/// Where a node says that it is reached.
+/// The addresses that a node has announced.
 #[derive(Debug, Clone)]
 struct Announced {
     addresses: ReplicaAddresses,
-    /// It has said otherwise before. A node that has never moved can be behind a proxy or a
-    /// firewall that the configuration leads around: its own word then counts for nothing.
+    /// The node had other addresses before. Announcements of a node that never moved are ignored,
+    /// because the configuration may route around a proxy or a firewall.
     has_moved: bool,
-    /// It was reached there, and not where the configuration says.
+    /// The node was reachable at the announced address, but not at the configured one.
     in_use: bool,
 }
 
@@ -44,12 +44,12 @@ impl Addresses {
         Self { cluster, announced: Arc::default() }
     }
 
-    /// Where a node's gRPC is, as host:port, if the configuration names the node.
+    /// Returns the configured gRPC address of a node, as host:port.
     pub(crate) fn configured(&self, node: &NodeName) -> Option<String> {
         Some(self.cluster.node(node)?.addresses.grpc.to_string())
     }
 
-    /// All addresses of a node, if it has moved or the configuration names it.
+    /// Returns the addresses of a node that has moved or is in the configuration.
     pub(crate) fn of(&self, node: &NodeName) -> Option<ReplicaAddresses> {
         if let Some(announced) = self.announced.read().get(node).filter(|it| it.in_use) {
             return Some(announced.addresses.clone());
@@ -62,7 +62,7 @@ impl Addresses {
         })
     }
 
-    /// Members with their addresses as they are reached from here.
+    /// Replaces the registered addresses of `members` with the addresses to use from this node.
     pub(crate) fn resolve(&self, mut members: Vec<ReplicaInfo>) -> Vec<ReplicaInfo> {
         for member in &mut members {
             if let Some(addresses) = self.of(&member.node) {
@@ -72,8 +72,8 @@ impl Addresses {
         members
     }
 
-    /// Notes where a node says that it is reached. `registered` is what it said when it joined.
-    /// Answers whether it has moved.
+    /// Records the addresses that a node announces, and returns whether the node has moved.
+    /// `registered` holds its addresses from when it joined.
     fn announce(
         &self,
         node: &NodeName,
@@ -90,7 +90,7 @@ impl Addresses {
         has_moved
     }
 
-    /// A node was reached only where it says. Answers whether that is news.
+    /// Switches to the announced addresses of a node. Returns whether that is a change.
     fn use_announced(&self, node: &NodeName) -> bool {
         let mut announced = self.announced.write();
         let Some(announced) = announced.get_mut(node).filter(|it| !it.in_use) else { return false };
@@ -101,7 +101,7 @@ impl Addresses {
     }
 }
 
-/// The addresses that a peer announces, if each is one.
+/// Returns the announced addresses if all of them are valid.
 fn checked(addresses: &NodeAddresses) -> Option<ReplicaAddresses> {
     let NodeAddresses { nbd, grpc, http } = addresses.clone();
     let addresses = ReplicaAddresses { nbd, grpc, http };
@@ -110,7 +110,7 @@ fn checked(addresses: &NodeAddresses) -> Option<ReplicaAddresses> {
     (addresses.is_bounded() && valid).then_some(addresses)
 }
 
-/// Members as the transport takes them.
+/// Converts members to the transport's peer list.
 pub(crate) fn peer_addresses(members: &[ReplicaInfo]) -> BTreeMap<ReplicaId, PeerAddress> {
     let address = |info: &ReplicaInfo| PeerAddress {
         node: info.node.clone(),
@@ -120,7 +120,7 @@ pub(crate) fn peer_addresses(members: &[ReplicaInfo]) -> BTreeMap<ReplicaId, Pee
     members.iter().map(|info| (info.id, address(info))).collect()
 }
 
-/// Passes what the transport tells on to the groups.
+/// Forwards transport events to the groups.
 #[derive(Debug)]
 pub(crate) struct GroupEvents {
     pub(crate) groups: HashMap<ShardId, GroupHandle>,
@@ -198,14 +198,14 @@ mod tests {
         let announce = |host| addresses.announce(&node, &at("old"), at(host));
         assert!(!announce("old"));
         assert!(announce("new"));
-        // The configured address is right until it fails.
+        // The configured address is used until it fails.
         assert_eq!(addresses.of(&node), Some(at("proxy")));
         assert!(addresses.use_announced(&node) && !addresses.use_announced(&node));
         assert_eq!(addresses.clone().of(&node), Some(at("new")));
-        // The next connection says the same.
+        // The next connection announces the same address.
         assert!(announce("new"));
         assert_eq!(addresses.of(&node), Some(at("new")));
-        // It moves back.
+        // The node moves back.
         assert!(announce("old"));
         assert_eq!(addresses.of(&node), Some(at("proxy")));
     }

@@ -1,4 +1,4 @@
-//! Whom to tell what came of a command.
+//! Delivers the outcome of a command to its proposer.
 
 use std::time::Instant;
 
@@ -11,30 +11,30 @@ use tokio::sync::{mpsc, oneshot};
 use crate::group::task::Answer;
 use crate::sessions::hosted::Underway;
 
-/// What a mutation holds until it is applied or given up, even if whoever sent it is gone by then:
-/// its request's bytes of the budget, and room on the disk; and that it is counted as pending.
+/// The resources of a mutation: its share of the byte budget, its disk space and its in-flight
+/// count. They are held until the mutation is applied or abandoned, even if the client has left.
 #[derive(Debug)]
 pub(crate) struct Hold {
     pub(crate) _share: Share,
     pub(crate) _grant: SpaceReservation,
     pub(crate) underway: Underway,
-    /// Bytes that it writes.
+    /// Payload size of the mutation.
     pub(crate) bytes: u64,
-    /// The leader's part of its trace, if it is traced.
+    /// The leader's span, if the mutation is traced.
     pub(crate) trace: Option<Span>,
 }
 
-/// Whom to tell.
+/// The recipient of an outcome.
 #[derive(Debug)]
 pub(crate) enum Reply {
-    /// The attachment that a mutation came over, by its sequence number. The channel has room for
-    /// all that an attachment may have under way.
+    /// The attachment that sent mutation `seq`. The channel has capacity for all in-flight requests
+    /// of the attachment.
     Session { answers: mpsc::Sender<Answered>, seq: u64, hold: Hold },
     /// One waiting caller.
     Once(oneshot::Sender<Answer>),
 }
 
-/// The last part of a trace at the leader: the way back of an answer.
+/// Starts the leader's last span, which covers the delivery of the reply.
 #[cold]
 fn on_its_way(mut span: Span, outcome: &Outcome) -> Span {
     if let Outcome::Rejected(rejection) = outcome {
@@ -44,7 +44,7 @@ fn on_its_way(mut span: Span, outcome: &Outcome) -> Span {
 }
 
 impl Reply {
-    /// When a session's mutation came.
+    /// Returns the arrival time, if the command is a mutation.
     pub(crate) const fn arrived(&self) -> Option<Timestamp> {
         match self {
             Self::Session { hold, .. } => Some(hold.underway.arrived()),
@@ -52,7 +52,7 @@ impl Reply {
         }
     }
 
-    /// The leader's part of the trace, of a mutation that is traced.
+    /// Returns the leader's span and the request, if the command is a traced mutation.
     pub(crate) const fn trace(&self) -> Option<(&Span, &Underway)> {
         match self {
             Self::Session { hold: Hold { trace: Some(span), underway, .. }, .. } => {
@@ -62,7 +62,8 @@ impl Reply {
         }
     }
 
-    /// Gives the answer, which came at `now`, by the two clocks. Who is gone needs none.
+    /// Sends the answer, unless the recipient has gone. `now` and `given` are the time of the
+    /// answer on the lease clock and the monotonic clock.
     pub(crate) fn send(self, answer: Answer, (now, given): (Timestamp, Instant)) {
         match self {
             Self::Session { answers, seq, hold } => {
@@ -75,7 +76,7 @@ impl Reply {
                         let trace = trace.map(|span| on_its_way(span, &outcome));
                         Answered::Mutation { seq, outcome, trace, given: Some(given) }
                     }
-                    // Whoever proposed it has to ask the next leader.
+                    // The front end must resend the mutation to the next leader.
                     _ => {
                         if let Some(mut span) = trace {
                             span.error("leadership was lost");

@@ -1,22 +1,20 @@
-//! The task that owns one replica of a shard: it feeds it events, and carries out what it asks for.
+//! The task that owns one replica of a shard. It feeds events to the replica and executes the
+//! resulting actions.
 //!
 //! ```text
 //!  sessions, health ──Request──▶ ┌──────────────┐ ──LogJob──▶ log thread
 //!  peers, checkpoints ─Control─▶ │  group task  │ ◀──Persisted──     │
 //!  clock ─────────────Tick─────▶ │ ShardReplica │ ──OutMessage─▶ transport
-//!                                │              │ ──Answer─────▶ whoever asked
+//!                                │              │ ──Answer─────▶ caller
 //!                                └──────────────┘ ──Route──────▶ sessions, health (watch)
 //! ```
 //!
-//! Exit: when the last [`GroupKeeper`] is dropped, the node fails, or the process stops waiting.
-//! Whoever waits for an answer then sees the channel closed. Or when the replica, which was removed
-//! from its group, is to give way to a new one: the new one's task goes on with the mailbox.
+//! The task exits when the last [`GroupKeeper`](super::handle::GroupKeeper) is dropped, the node
+//! fails, or shutdown stops waiting. Waiting callers then see a closed channel. The task also exits
+//! when a new replica replaces a removed one. The new replica's task inherits the mailbox.
 //!
-//! Requests are taken in only while the replica accepts them; what gathers meanwhile goes into the
-//! next entry together. Control events are always taken in.
-//!
-//! - [`handle`]: what the rest of the node has of a group.
-//! - This file: the task.
+//! The task receives requests only while the replica accepts proposals. Requests that queue up
+//! meanwhile are batched into the next entry. Control events are always received.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -52,20 +50,18 @@ use crate::repair::resync::ResyncHandle;
 use crate::sessions::hosted::DiskReadWatch;
 use crate::transport::{Beside, TransportHandle};
 
-/// Requests taken from the mailbox in one turn.
+/// Maximum number of requests in one iteration of the loop.
 const TURN_REQUESTS_MAX: usize = 256;
 
-/// Control events taken in one turn.
+/// Maximum number of control events in one iteration of the loop.
 const TURN_CONTROL_MAX: usize = 64;
 
-/// Ticks by which one may be late before that is told: half of an election timeout.
+/// A delay of more than this many ticks is logged. Half of an election timeout.
 const LATE_TICKS: u32 = 6;
 
-/// Acknowledgements of log writes that may wait for the task; the log thread waits when there are
-/// more.
+/// Capacity of the queue of log acknowledgements. The log thread waits while the queue is full.
 const PERSISTED_MAX: usize = 64;
 
-/// What a group task starts from.
 pub(crate) struct GroupParts {
     pub(crate) replica_id: ReplicaId,
     pub(crate) replica: ShardReplica<Reply>,
@@ -80,17 +76,16 @@ pub(crate) struct GroupParts {
     pub(crate) tick: Duration,
     /// Whether this group has no other voter, and so may elect itself at once.
     pub(crate) sole_voter: bool,
-    /// Cancelled when the process will not wait any longer for what is under way.
+    /// Cancelled when shutdown stops waiting for in-flight requests.
     pub(crate) abandon: CancellationToken,
     pub(crate) tracer: Tracer,
     pub(crate) space: NodeSpace,
 }
 
-/// A replica that has ended, for a new one to take its place.
+/// The state that a stopped replica passes to its replacement.
 pub(crate) struct Renewal {
-    /// What the new replica starts from.
+    /// The initial state of the new replica.
     pub(crate) formation: Formation,
-    /// For its task.
     pub(crate) mailbox: GroupMailbox,
 }
 
@@ -102,14 +97,14 @@ pub(crate) struct GroupTask {
     mailbox: GroupMailbox,
     persisted_tx: mpsc::Sender<Persisted>,
     persisted: mpsc::Receiver<Persisted>,
-    /// Members of the group and where they are, from the shard's replicated state.
+    /// The members and their addresses, from the shard's replicated state.
     members: Vec<ReplicaInfo>,
-    /// Of those, the ones that this replica's state does not know yet.
+    /// Members that the local replicated state does not list yet.
     newcomers: Newcomers,
     actions: Actions<Reply>,
-    /// The replica that is to take the place of this one.
+    /// Set when a new replica must replace this one.
     renewal: Option<Formation>,
-    /// What the route was last made from.
+    /// Term, leader and serving flag of the last published route.
     routed: Option<(Term, Option<ReplicaId>, bool)>,
     metrics: GroupMetrics,
     replicating: Replicating,
@@ -145,8 +140,8 @@ impl GroupTask {
         task
     }
 
-    /// Runs until the last keeper is dropped or the node fails: then `None`. Or until another
-    /// replica is to take the place of this one.
+    /// Runs the replica. Returns a [`Renewal`] if a new replica must replace this one. Returns
+    /// `None` when the last keeper is dropped or the node fails.
     pub(crate) async fn run(mut self) -> Option<Renewal> {
         let mut clock = tokio::time::interval(self.parts.tick);
         // A pause of the process must not turn into a burst of ticks.
@@ -160,7 +155,7 @@ impl GroupTask {
             self.step(Event::Campaign);
         }
         let renews = loop {
-            // Whoever switches the store to a snapshot must find the replica that asked for that.
+            // A snapshot installation must report back to the replica that requested it.
             if self.renewal.is_some() && !self.parts.replica.is_installing() {
                 break true;
             }
@@ -169,7 +164,7 @@ impl GroupTask {
                 biased;
                 _ = &mut failed => break false,
                 () = self.parts.abandon.cancelled() => break false,
-                // Before what may come without end: heartbeats must not wait for it.
+                // Ticks come before the queues, so that a busy queue cannot delay heartbeats.
                 due = clock.tick() => {
                     self.note_lateness(due.elapsed());
                     if self.disk_reads.stand_still(self.handle.disk_reads()) {
@@ -205,7 +200,7 @@ impl GroupTask {
         if renews { self.end_replica().await } else { None }
     }
 
-    /// Ends this replica, and waits until nothing of it is on its way to the log.
+    /// Closes the replica, and waits for its pending log writes.
     async fn end_replica(self) -> Option<Renewal> {
         let Self { parts, mailbox, persisted_tx, mut persisted, renewal, .. } = self;
         let now = (clock::now(), Instant::now());
@@ -213,7 +208,7 @@ impl GroupTask {
             reply.send(Answer::Lost, now);
         }
         parts.resync.dropped();
-        // Each log write under way holds a sender.
+        // Each pending log write holds a sender.
         drop(persisted_tx);
         let written = async { while persisted.recv().await.is_some() {} };
         tokio::select! {
@@ -224,8 +219,8 @@ impl GroupTask {
         Some(Renewal { formation: renewal?, mailbox })
     }
 
-    /// Tells of a tick that came so late that peers may take this replica for dead: whoever looks
-    /// for the cause of an election finds it here.
+    /// Logs a tick so late that peers may consider this replica dead. The line helps operators find
+    /// the cause of an election.
     fn note_lateness(&self, late: Duration) {
         if late > self.parts.tick * LATE_TICKS {
             warn!(
@@ -276,8 +271,8 @@ impl GroupTask {
         }
     }
 
-    /// Makes a replica known that may be a member by now, so that it gets answers: they are how
-    /// this one learns of it. Only at an address of this node's own configuration.
+    /// Adds a possible new member to the peers, so that the replicas can exchange the log that
+    /// confirms it. Accepts only nodes whose address this node already knows.
     fn on_newcomer(&mut self, peer: ReplicaId, node: NodeName, directory: u128) {
         if !self.newcomers.is_news(peer, self.next_replica()) {
             return;
@@ -291,7 +286,7 @@ impl GroupTask {
         self.learn_members();
     }
 
-    /// The id that the next replica gets, as far as this one has applied the log.
+    /// The lowest unassigned replica id, according to the applied log.
     fn next_replica(&self) -> u64 {
         self.parts.reader.formation().map_or(0, |formed| formed.next_replica)
     }
@@ -322,19 +317,19 @@ impl GroupTask {
         }
     }
 
-    /// Steps the replica and carries out what it asks for.
+    /// Steps the replica and executes the resulting actions.
     fn step(&mut self, event: Event<Reply>) {
         let now = clock::now();
         let traced = self.trace.is_active().then(SystemTime::now);
         self.parts.replica.step(now, event, &mut self.actions);
         let traced = traced.map(|began| (began, SystemTime::now()));
         let actions = std::mem::take(&mut self.actions);
-        // Before any message leaves: one may ask another replica to lead, and this one must not
-        // answer reads alone from then on.
+        // Update the lease before sending messages. A message may transfer leadership, and lease
+        // reads must stop before that.
         let lease = self.parts.replica.read_lease().map_or(0, |until| until.0);
         self.mailbox.lease.0.store(lease, Ordering::Release);
         if !actions.commit_times.is_empty() {
-            // One more look at the clock for all that was applied together.
+            // One clock read covers all entries applied in this step.
             let took = clock::now().0.saturating_sub(now.0);
             self.metrics.applied(Duration::from_nanos(took));
         }
@@ -403,14 +398,13 @@ impl GroupTask {
         self.publish();
     }
 
-    /// Times how long what goes to the log here takes to reach enough followers, while this replica
-    /// leads.
+    /// On the leader, measures how long new entries take to reach enough followers.
     fn time_replication(&mut self, now: Timestamp, writes: &[LogWrite]) {
         let Some(replicated) = self.parts.replica.replicated() else {
             self.replicating.clear();
             return;
         };
-        // Copies of old entries go to no follower.
+        // Relocated entries are not sent to followers.
         let sent = writes.iter().rev().filter(|write| write.ready.is_some());
         if let Some(newest) = sent.filter_map(|write| write.entries.last()).next() {
             self.replicating.sent(newest.index, now);
@@ -420,7 +414,7 @@ impl GroupTask {
         }
     }
 
-    /// The `append` of each traced entry, write by write.
+    /// Returns the `append` spans of the traced entries in each write.
     #[cold]
     fn trace_writes(&mut self, writes: &[LogWrite]) -> Vec<Vec<Span>> {
         let Self { trace, members, parts, .. } = self;
@@ -446,7 +440,7 @@ impl GroupTask {
         self.parts.resync.offered(offer, source.clone());
     }
 
-    /// Looks up who belongs to the group now, and lets the transport know.
+    /// Reloads the member list and passes it to the transport.
     fn learn_members(&mut self) {
         self.members = self.parts.addresses.resolve(self.parts.reader.replicas());
         self.newcomers.forget_below(self.next_replica());
@@ -457,7 +451,7 @@ impl GroupTask {
         debug!(shard = %self.shard, members = self.members.len(), "members");
     }
 
-    /// Makes the replica's state known.
+    /// Publishes the replica's status and route.
     fn publish(&mut self) {
         let brief = self.parts.replica.brief();
         self.space.role(brief.role, || self.parts.replica.status());
@@ -480,8 +474,8 @@ impl GroupTask {
         if changed {
             self.metrics.status(&now);
         }
-        // A paused replica would not hear of a new leader. Without one here, front ends ask other
-        // nodes.
+        // A paused replica would miss a leader change. Publishing no leader makes front ends ask
+        // other nodes.
         let leader = brief.leader.filter(|_| !self.parts.replica.is_paused());
         let routed = (brief.term, leader, brief.serving);
         if self.routed != Some(routed) {

@@ -1,24 +1,23 @@
-//! The traced mutations that a group has under way, as its leader or as a follower.
+//! Tracks the traced in-flight mutations of a group, on the leader and on followers.
 //!
 //! ```text
-//!  lead write                    arrival at the leader to its answer; of `hosted` and `reply`
+//!  lead write                    from arrival at the leader to the reply (`hosted`, `reply`)
 //!  ├─ decode                     over a relay: until the whole command is here
 //!  ├─ queue                      until the group task takes it
 //!  ├─ propose                    until its entry goes to log and peers
 //!  ├─ append                     until the entry is durable here
-//!  │  └─ fsync                   the log thread's one durable write, with whatever else is in it
-//!  ├─ replicate NODE             until that node's replica has acknowledged it, of each other one
-//!  │  ├─ append, fsync           there
-//!  │  └─ apply                   there
+//!  │  └─ fsync                   the durable write of the whole batch
+//!  ├─ replicate NODE             for each follower: until it acknowledges the entry
+//!  │  ├─ append, fsync           on the follower
+//!  │  └─ apply                   on the follower
 //!  ├─ commit                     from proposed to committed, as far as the leader knows
 //!  ├─ apply
-//!  └─ reply                      until the answer is with the caller's session
+//!  └─ reply                      until the answer reaches the caller's session
 //! ```
 //!
-//! Raft does not know of it: a traced command is found again in the entry that it was packed into,
-//! and notes for followers travel beside the messages with entries ([`TraceNote`]), where they may
-//! be lost like these. The group task asks [`GroupTrace::is_active`] and does nothing else for
-//! requests that are not traced.
+//! Raft knows nothing about traces. This module finds a traced command by decoding new entries.
+//! Followers get a [`TraceNote`] along with the entries, and a note can be lost like any message.
+//! For untraced requests, the group task only calls [`GroupTrace::is_active`].
 
 use std::time::{Duration, Instant, SystemTime};
 
@@ -34,58 +33,57 @@ use crate::group::clock;
 use crate::sessions::hosted::Underway;
 use crate::transport::limits::TRACES_MAX;
 
-/// Traced mutations of a group that are followed at a time, at the leader and as many at a
-/// follower. Of others, only the leader's own part is traced.
+/// Maximum number of traced mutations that a replica tracks at a time. Further mutations get no
+/// spans for replication.
 const FOLLOWED_MAX: usize = TRACES_MAX;
 
-/// How long a mutation is followed: a replica that has not acknowledged it by then is away.
+/// How long a mutation is tracked. A replica that takes longer to acknowledge is probably offline.
 const FOLLOWED_FOR: Duration = Duration::from_secs(10);
 
-/// Where an entry is in the log.
 type Place = (Term, LogIndex);
 
-/// Another replica of the group, when something is sent to it.
+/// A replica to which the leader sends entries.
 #[derive(Debug)]
 pub(crate) struct Follower {
     pub(crate) id: ReplicaId,
     pub(crate) node: NodeName,
-    /// Whether it was heard from lately.
+    /// Whether the follower has responded recently.
     pub(crate) active: bool,
 }
 
-/// A mutation that this replica leads.
+/// A traced mutation on the leader.
 #[derive(Debug)]
 struct Leading {
-    /// What it is in its session.
+    /// Session and sequence number.
     key: (SessionId, u64),
-    /// Of the leader's part of the trace.
+    /// Context of the leader's span.
     context: Context,
     since: Instant,
-    /// Once it is in an entry.
+    /// Set once the mutation is packed into an entry.
     place: Option<Place>,
-    /// `propose`, then `commit`.
+    /// The current span: `propose`, then `commit`.
     step: Option<Span>,
     replicate: Vec<(ReplicaId, Span)>,
     is_applied: bool,
 }
 
-/// An entry that this replica gets from its leader.
+/// A traced entry on a follower.
 #[derive(Debug)]
 struct Following {
     place: Place,
-    /// Of the leader's `replicate`.
+    /// Context of the leader's `replicate` span.
     context: Context,
     since: Instant,
     is_logged: bool,
 }
 
-/// See the module.
+/// The traced in-flight mutations of one group.
 #[derive(Debug)]
 pub(crate) struct GroupTrace {
     tracer: Tracer,
     leading: Vec<Leading>,
     following: Vec<Following>,
-    /// For followers, with the next entries that they are sent.
+    /// Notes to send to followers with the next entries.
     notes: Vec<(ReplicaId, TraceNote)>,
 }
 
@@ -99,7 +97,7 @@ impl GroupTrace {
         !self.leading.is_empty() || !self.following.is_empty()
     }
 
-    /// A mutation that is traced is about to be proposed.
+    /// Starts to track a traced mutation, just before it is proposed.
     #[cold]
     pub(crate) fn arrived(&mut self, command: &Bytes, span: &Span, underway: &Underway) {
         let Some(Ok(decoded)) = decode_all(command).next() else { return };
@@ -119,7 +117,7 @@ impl GroupTrace {
         });
     }
 
-    /// The leader says which entries to come are traced.
+    /// Records which upcoming entries the leader traces.
     #[cold]
     pub(crate) fn noted(&mut self, notes: Vec<TraceNote>) {
         if !self.tracer.is_on() {
@@ -132,15 +130,15 @@ impl GroupTrace {
                 return;
             }
             let (place, since) = ((Term(note.term), LogIndex(note.index)), Instant::now());
-            // A note that was sent again.
+            // The leader may send a note twice.
             if !self.following.iter().any(|known| known.context == context) {
                 self.following.push(Following { place, context, since, is_logged: false });
             }
         }
     }
 
-    /// What goes to the log is known: gives the `append` of each traced entry in it. `followers`
-    /// are those whom its entries go to, if this replica leads.
+    /// Starts an `append` span for each traced entry in `write`. On the leader, `followers` lists
+    /// the recipients of the entries.
     #[cold]
     pub(crate) fn logged(
         &mut self,
@@ -148,7 +146,7 @@ impl GroupTrace {
         followers: impl Fn() -> Vec<Follower>,
     ) -> Vec<Span> {
         let mut appends = Vec::new();
-        // Of copies nobody waits for the end.
+        // No request waits for relocated entries.
         if write.ready.is_none() {
             return appends;
         }
@@ -167,7 +165,7 @@ impl GroupTrace {
         appends
     }
 
-    /// An entry of this leader's is in its log, and on its way to the others.
+    /// Starts the replication spans of the traced mutations in a new entry of this leader.
     fn proposed(
         &mut self,
         place: Place,
@@ -180,7 +178,7 @@ impl GroupTrace {
             let waits = |mutation: &&mut Leading| mutation.place.is_none() && mutation.key == key;
             let Some(mutation) = self.leading.iter_mut().find(waits) else { continue };
             mutation.place = Some(place);
-            // Ends what was before.
+            // Replacing `step` ends the `propose` span.
             let context = mutation.context;
             let child = |name| self.tracer.child_of(context, name, Kind::Internal);
             mutation.step = child("commit");
@@ -210,13 +208,13 @@ impl GroupTrace {
         }
     }
 
-    /// Notes that wait for messages with entries.
+    /// The notes to send with the next entries.
     pub(crate) const fn notes(&mut self) -> &mut Vec<(ReplicaId, TraceNote)> {
         &mut self.notes
     }
 
-    /// The group was stepped, between these times: sees what has become committed, applied and
-    /// acknowledged. `peers` says how far the followers are, if this replica leads.
+    /// Ends the spans of entries that were committed, applied or acknowledged in the step from
+    /// `began` to `ended`. On the leader, `peers` returns the progress of the followers.
     #[cold]
     pub(crate) fn stepped(
         &mut self,
@@ -263,7 +261,7 @@ impl GroupTrace {
         });
     }
 
-    /// Lets go of what has taken too long.
+    /// Stops tracking mutations that are older than [`FOLLOWED_FOR`].
     #[cold]
     pub(crate) fn expire(&mut self) {
         self.following.retain(|entry| entry.since.elapsed() < FOLLOWED_FOR);
@@ -288,8 +286,8 @@ fn at(span: Span, (term, index): Place) -> Span {
     span.with("cinderblock.log.term", number(term.0)).with("cinderblock.log.index", number(index.0))
 }
 
-/// One durable write of the log, between these times, had these entries in it, among the `bytes` of
-/// entries of `jobs` writes of groups.
+/// Ends the `append` spans of a durable batch, and adds an `fsync` span to each. The batch combined
+/// `jobs` log writes with `bytes` of entry data.
 #[cold]
 pub(crate) fn written(
     appends: Vec<Span>,

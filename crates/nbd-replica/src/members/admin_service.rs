@@ -1,7 +1,7 @@
-//! [`Admin`]: forming groups, and changing who belongs to them.
+//! The gRPC service [`Admin`], which forms groups and changes their membership.
 //!
-//! Calls for the leader are passed on by replicas that do not lead, once: a replica that gets a
-//! call passed on and does not lead either says where the leader is, if it knows.
+//! A replica that does not lead forwards a call to the leader, at most once. If the recipient does
+//! not lead either, its error names the leader.
 
 mod leader;
 mod rules;
@@ -42,33 +42,31 @@ pub(crate) use self::leader::{Leader, find_leader, not_leader};
 pub(crate) use self::rules::tests::status_at;
 pub(crate) use self::rules::{avoided, relief};
 
-/// Time for an answer of a node that a call is passed on to.
+/// Timeout of a forwarded call.
 const FORWARD_DEADLINE: Duration = Duration::from_secs(10);
 
-/// Time for a node to say who it is.
+/// Timeout for asking a node for its identity.
 const ASK_DEADLINE: Duration = Duration::from_secs(3);
 
-/// Time that a node has to find out that its replica was removed: somewhat more than a replica
-/// waits without a leader before it asks. Less than [`FORWARD_DEADLINE`], so that the reason is
-/// passed on.
+/// Time for a node to notice that its replica was removed. Slightly longer than a leaderless
+/// replica waits before it checks its membership. Shorter than [`FORWARD_DEADLINE`], so that the
+/// error reaches the caller.
 const REMOVAL_NOTICED_MAX: Duration = Duration::from_secs(8);
 
-/// Time between two questions whether it has.
+/// Interval between checks whether a node has noticed its removal.
 const REMOVAL_POLL: Duration = Duration::from_millis(200);
 
-/// One shard of the node.
 #[derive(Debug, Clone)]
 pub(crate) struct AdminShard {
     pub(crate) group: GroupHandle,
     pub(crate) founders: Founders,
     pub(crate) resync: watch::Receiver<Option<ResyncProgress>>,
-    /// Has the leader look after what was noted at once.
+    /// Wakes the membership controller after a change.
     pub(crate) steward: Nudge,
-    /// Which isolated node may end.
+    /// Decides which isolated node may exit.
     pub(crate) turns: RestartTurns,
 }
 
-/// What the service is made of.
 #[derive(Debug)]
 pub(crate) struct AdminParts {
     pub(crate) oneself: Arc<Oneself>,
@@ -87,7 +85,7 @@ pub(crate) struct AdminService {
 /// Where a call is answered.
 enum Place {
     Here(Leader),
-    /// At the leader's node; with the address to send along.
+    /// The leader's node, and the shard address for the forwarded call.
     There(AdminClient<Channel>, v1::ShardAddress),
 }
 
@@ -102,14 +100,14 @@ impl AdminService {
         Ok(self.parts.shards.get(&shard).ok_or(Refusal::Shard(shard))?)
     }
 
-    /// Has the leader look after what was noted at once.
+    /// Wakes the shard's membership controller.
     fn nudge(&self, leader: &Leader) {
         if let Some(shard) = self.parts.shards.get(&leader.group.shard()) {
             shard.steward.now();
         }
     }
 
-    /// Finds the leader of the shard that a call is meant for.
+    /// Finds the leader of the addressed shard.
     async fn place(&self, to: Option<v1::ShardAddress>) -> Result<Place, Status> {
         let to = to.ok_or(Refusal::Malformed("no address"))?;
         let group = self.shard(&to)?.group.clone();
@@ -128,7 +126,7 @@ impl AdminService {
         Ok(Place::There(client, v1::ShardAddress { forwarded: true, ..to }))
     }
 
-    /// Asks a node who it is.
+    /// Asks a node for its identity, and checks its name.
     async fn introduce(
         &self,
         shard: ShardId,
@@ -141,7 +139,7 @@ impl AdminService {
         let request = v1::FormationRequest {
             to: self.parts.oneself.address(shard),
             node: self.parts.oneself.node.to_string(),
-            // It need not be one of the founders' equals.
+            // An empty list skips the founder check, because a new node may have another list.
             nodes: Vec::new(),
         };
         let reply = client.formation(within(ASK_DEADLINE, request)).await.map_err(|status| {
@@ -159,8 +157,8 @@ impl AdminService {
         }
     }
 
-    /// Adds the replica of a node that runs. One that was removed from the group is emptied by its
-    /// node, which takes a while to find out that the replica was removed.
+    /// Adds a replica on a running node. If the node still holds a removed replica, waits until the
+    /// node notices the removal. The node then empties the shard.
     async fn add(&self, leader: &Leader, node: &str, grpc: &str) -> Result<ReplicaId, Status> {
         let started = Instant::now();
         loop {
@@ -184,7 +182,7 @@ impl AdminService {
         }
     }
 
-    /// How this node's replica of a shard stands. `None`: it is not hosted here.
+    /// Returns the status of the local replica, or `None` if this node does not host the shard.
     pub(crate) fn standing(&self, shard: ShardId) -> Option<v1::StatusReply> {
         self.parts.shards.get(&shard).map(|shard| self.standing_of(shard))
     }
@@ -221,7 +219,7 @@ impl AdminService {
     }
 }
 
-/// The members of a group, asked of its leader.
+/// Lists the members of a group that this node leads.
 pub(crate) async fn members(group: &GroupHandle) -> Result<v1::MembersReply, Status> {
     Leader::new(group).members().await
 }
@@ -230,7 +228,7 @@ fn optional_id(id: u64) -> Option<ReplicaId> {
     ReplicaId::new(id)
 }
 
-/// Answers a call at the leader: here, or by passing it on.
+/// Executes a call if this replica leads, and forwards it to the leader otherwise.
 macro_rules! at_leader {
     ($self:ident, $request:ident, $method:ident, |$leader:ident, $message:ident| $here:expr) => {{
         let mut $message = $request.into_inner();

@@ -1,19 +1,19 @@
-//! How a node finds out which replica of a shard it is, before the shard's group may start.
+//! Determines which replica of a shard this node is, before the shard's group starts.
 //!
-//! A directory that was formed once knows. A fresh one must not guess: had its node belonged to the
-//! group before, with a disk that is gone now, the group may count on votes and entries that this
-//! directory does not have. So it asks all nodes that the shard was configured with:
+//! A formed data directory stores its replica id. A fresh directory must not guess. The node may
+//! have lost an earlier disk, and the group may rely on the votes and entries on that disk. So the
+//! node asks all founders, which are the nodes configured for the shard:
 //!
 //! | answers | decision |
 //! | --- | --- |
-//! | one has formed, and lists this node's first id and directory | form, as that one did |
-//! | one has formed, and does not | this is another replica: [`join`](crate::members::join) under a new id |
+//! | a formed node lists this node's founder id and directory | adopt that node's formation |
+//! | a formed node does not list them | [`join`](crate::members::join) under a new id |
 //! | all are fresh, twice in a row, with the same directories | form a new group |
-//! | else | ask again |
+//! | anything else | ask again |
 //!
-//! Twice, because an answer may be old by the time the last one comes: in the second round every
-//! node was still fresh after each directory of the first round existed, so that none of them can
-//! have voted under a directory that was wiped since.
+//! Two rounds are necessary, because an answer may be stale when the last one arrives. The second
+//! round proves that every node was still fresh after all directories existed. So no node can have
+//! voted with a directory that was wiped since.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -34,33 +34,32 @@ use tracing::{info, warn};
 
 use crate::disk::checkpoint_thread::{CheckpointHandle, JobError};
 
-/// Time for an answer of a node that only has to look something up.
+/// Timeout of a formation call, which is only a look-up.
 const ASK_DEADLINE: Duration = Duration::from_secs(2);
 
-/// The first wait before asking again; doubled each time.
+/// Initial retry delay. Doubles after each attempt.
 const RETRY_MIN: Duration = Duration::from_millis(100);
 
-/// The longest wait before asking again.
 const RETRY_MAX: Duration = Duration::from_secs(2);
 
-/// Time between log lines of a node that waits.
+/// Interval between log lines while the node waits for other founders.
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
 
-/// This node, as it introduces itself.
+/// The identity that this node presents to other nodes.
 #[derive(Debug, Clone)]
 pub(crate) struct Oneself {
     pub(crate) cluster: ClusterName,
     pub(crate) node: NodeName,
     /// The random id of the data directory.
     pub(crate) directory: u128,
-    /// Where others reach it.
+    /// The addresses that the node advertises.
     pub(crate) addresses: ReplicaAddresses,
 }
 
-/// Nodes that a shard is configured with, in order.
+/// The nodes configured for a shard, in order.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Founders {
-    /// Each with its gRPC address. The n-th one's first id is n, from 1.
+    /// Name and gRPC address of each node. The founder id is the position, counted from 1.
     pub(crate) nodes: Vec<(NodeName, String)>,
 }
 
@@ -71,7 +70,7 @@ pub(crate) struct AdminPeers {
 }
 
 impl AdminPeers {
-    /// A client of the node at `grpc`, a host:port. Connects when the first call is made.
+    /// Returns a client for the node at `grpc` (host:port). The client connects on its first call.
     pub(crate) fn client(
         &self,
         grpc: &str,
@@ -83,13 +82,12 @@ impl AdminPeers {
 }
 
 impl Oneself {
-    /// Whom a call is meant for.
+    /// Returns the address of `shard` for admin calls.
     pub(crate) fn address(&self, shard: ShardId) -> Option<v1::ShardAddress> {
         let cluster = self.cluster.to_string();
         Some(v1::ShardAddress { cluster, shard: shard.0, forwarded: false })
     }
 
-    /// This node as a replica that asks to be known.
     pub(crate) fn registration(&self) -> ReplicaRegistration {
         ReplicaRegistration {
             node: self.node.clone(),
@@ -98,7 +96,7 @@ impl Oneself {
         }
     }
 
-    /// This node as a replica with this id, if it has one.
+    /// Describes this node as the replica `id`. An unformed replica has no id.
     pub(crate) fn to_wire(&self, id: Option<ReplicaId>) -> v1::ReplicaInfo {
         v1::ReplicaInfo {
             id: id.map_or(0, ReplicaId::get),
@@ -123,7 +121,7 @@ pub(crate) fn info_to_wire(info: &ReplicaInfo) -> v1::ReplicaInfo {
     }
 }
 
-/// A replica without its id.
+/// Parses the description of a replica, and ignores its id.
 pub(crate) fn registration_from_wire(
     info: v1::ReplicaInfo,
 ) -> Result<ReplicaRegistration, Refusal> {
@@ -152,7 +150,7 @@ pub(crate) fn record_to_wire(formation: &Formation) -> v1::FormationRecord {
     }
 }
 
-/// What a group is made of, with `replica` as one's own.
+/// Parses a formation. `replica` is the id of the replica that it belongs to.
 pub(crate) fn record_from_wire(
     record: v1::FormationRecord,
     replica: ReplicaId,
@@ -169,14 +167,13 @@ pub(crate) fn record_from_wire(
     })
 }
 
-/// What a node said of itself.
+/// The state that another founder has reported.
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum Heard {
     Fresh(ReplicaRegistration),
     Formed(Formation),
 }
 
-/// What follows from the answers.
 #[derive(Debug, PartialEq, Eq)]
 enum Decision {
     Form(Formation),
@@ -184,11 +181,11 @@ enum Decision {
     AskAgain,
 }
 
-/// Answers by first id.
+/// The answers of one round, by founder id.
 type Answers = BTreeMap<ReplicaId, Heard>;
 
-/// The table of the module's head. `others`: the first ids of all other founders; `last`: the
-/// answers of the round before.
+/// Implements the table in the module documentation. `others` has the ids of the other founders,
+/// and `last` has the answers of the previous round.
 fn decide(
     my_id: ReplicaId,
     me: &ReplicaRegistration,
@@ -232,13 +229,11 @@ fn with_id(id: ReplicaId, registration: ReplicaRegistration) -> ReplicaInfo {
 /// Why a shard was not formed.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum FormationError {
-    /// The node stops.
     #[error("the node stops")]
     Stopped,
-    /// The store does not take it.
+    /// The store did not save the formation.
     #[error(transparent)]
     Store(#[from] JobError<FormError>),
-    /// This node is not among those that the shard is configured with.
     #[error("shard {0} is not configured with this node")]
     NotFounder(ShardId),
 }
@@ -254,8 +249,8 @@ pub(crate) struct Former {
 }
 
 impl Former {
-    /// What the shard's group starts from: as the store knows it, or as is found out now and
-    /// stored. Takes as long as it takes until enough peers are there.
+    /// Returns the stored formation, or determines and stores a new one. Waits for the other
+    /// founders without a timeout.
     pub(crate) async fn form(
         &self,
         reader: &ShardReader,
@@ -303,7 +298,7 @@ impl Former {
                     let contacts: Vec<String> = others.into_iter().map(|(.., at)| at).collect();
                     return Ok(self.join(shard, &contacts).await);
                 }
-                // Complete: the second round need not wait.
+                // All founders answered, so the second round can start at once.
                 Decision::AskAgain if now.len() == ids.len() => last = now,
                 Decision::AskAgain => {
                     if logged.is_none_or(|at: Instant| at.elapsed() >= LOG_INTERVAL) {
@@ -321,8 +316,8 @@ impl Former {
         }
     }
 
-    /// Asks all at once; those that gave no answer of use are left out. Logs a node's refusal
-    /// unless it equals the node's last one in `refusals`.
+    /// Asks all other founders concurrently, and returns the usable answers. Logs a refusal only if
+    /// it differs from the node's previous one in `refusals`.
     async fn ask_all(
         &self,
         shard: ShardId,
@@ -360,7 +355,7 @@ impl Former {
                         refusals.insert(id, refusal);
                     }
                 }
-                // Not up yet, most likely.
+                // The node has probably not started yet.
                 Err(_) => {}
             }
         }
@@ -368,7 +363,7 @@ impl Former {
     }
 }
 
-/// What a node's answer says.
+/// Parses a founder's reply, and checks that it comes from `node`.
 fn heard(node: &NodeName, reply: v1::FormationReply) -> Result<Heard, Refusal> {
     let me = reply.me.ok_or(Refusal::Malformed("a node does not say who it is"))?;
     if me.node != node.as_str() {
@@ -383,7 +378,8 @@ fn heard(node: &NodeName, reply: v1::FormationReply) -> Result<Heard, Refusal> {
     }
 }
 
-/// A node's answer about itself. `removed`: the group has removed its replica.
+/// Builds this node's reply to a formation call. `removed` means that the group has removed the
+/// local replica.
 pub(crate) fn formation_reply(
     oneself: &Oneself,
     formation: Option<&Formation>,
@@ -396,7 +392,7 @@ pub(crate) fn formation_reply(
     }
 }
 
-/// Refuses a node that would form the shard with others than this one would.
+/// Fails if the caller's list of founders differs from the local one.
 pub(crate) fn check_founders(asked_for: &[String], mine: &Founders) -> Result<(), Status> {
     let same = asked_for.iter().map(String::as_str).eq(mine.nodes.iter().map(|(n, _)| n.as_str()));
     if same {

@@ -1,22 +1,20 @@
-//! A node that its peers do without ends itself, so that whoever supervises it starts it anew.
+//! Makes an isolated node exit, so that its supervisor restarts it.
 //!
-//! Such a node runs, and of a shard it takes no part: what it sends does not get out, say, or a
-//! connection is stuck. Nobody misses it until the next fault. A new process has new connections,
-//! and on most orchestrators a new place. The rule, looked at once a second:
+//! An isolated node runs but does not take part in a shard, for example because a connection is
+//! stuck. This goes unnoticed until the next fault. A new process has new connections, and most
+//! orchestrators also reschedule it. The node checks once a second, and exits if all of this holds:
 //!
-//! - For one shard at least, and without a break for the time that was configured, the shard's
-//!   leader said to whoever asked for us that it has not heard from this replica. (A leader says so
-//!   after a round to a majority, by way of any peer that this node can reach.)
-//! - For each shard of this node the leader was heard, this very moment, and other replicas than
-//!   this one are active in number enough to be a majority. So no shard loses its majority by this.
-//! - The leader of each of its shards lets it end. Each does so for one node at a time, and makes a
-//!   node that is isolated again after its restart wait twice as long (`restart_turns`).
-//! - This node leads no shard. None of its replicas is being formed, is learning or is catching up:
-//!   a new process would begin that anew. Its disk is sound, as far as is known.
+//! - For the whole configured time, the leader of one shard has reported this replica as inactive.
+//!   The node asks through any reachable peer, and the leader first confirms its majority.
+//! - The leaders of all local shards have just reported an active majority without this node.
+//! - All these leaders permit the exit. They permit one node at a time, and double the delay for a
+//!   node that is isolated again after its restart (`restart_turns`).
+//! - The node leads no shard, and its disk has not failed.
+//! - No local replica is forming, learning or resyncing, because a new process would start over.
 //!
-//! Whatever is not known counts against ending: a node that reaches no peer stays, and of a cluster
-//! that has fallen apart nobody ends. Nothing that was acknowledged depends on a process: what this
-//! node has is on its disk, and it stops in good order.
+//! Missing information prevents the exit. A node that reaches no peer stays up, and so do all nodes
+//! of a cluster without a majority. An exit loses no acknowledged data: the data is on disk, and
+//! the node stops gracefully.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -38,44 +36,43 @@ use crate::members::formation::{AdminPeers, Oneself};
 use crate::members::join::RemovedShards;
 use crate::repair::resync::ResyncProgress;
 
-/// Time between looks.
 const LOOK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Time for a peer to answer for the leader.
+/// Timeout of a call to the leader through a peer.
 const ASK_DEADLINE: Duration = Duration::from_secs(2);
 
-/// A look that comes later than this after the one before shows that this process itself, or its
-/// machine, stood still: what was seen before does not count any more.
+/// A longer gap between two checks means that this process or machine was paused. Earlier
+/// observations are then discarded.
 const LOOK_GAP_MAX: Duration = Duration::from_secs(10);
 
-/// Longest wait before the leaders are asked again whether this node may end.
+/// Maximum delay before asking the leaders again for permission to exit.
 const TURN_WAIT_MAX: Duration = Duration::from_secs(3600);
 
-/// How this node stands in one shard.
+/// This node's state in one shard.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Standing {
-    /// It is no member any more, and has nothing to do with the shard.
+    /// The replica was removed from the group.
     Gone,
-    /// It leads, is being formed, learns or catches up.
+    /// The replica is leading, forming, learning or resyncing.
     Busy,
-    /// Nobody could say.
+    /// No current leader has reported on the replica.
     Unknown,
     /// Without this node the shard has no majority.
     Needed,
-    /// The leader hears from it, and could do without it.
+    /// The replica is active, and the shard has a majority without it.
     Counted,
-    /// The leader does not hear from it, and has a majority of others.
+    /// The replica is inactive, and the shard has a majority without it.
     Isolated,
 }
 
-/// What the leader's list of members says of the replica `me`.
+/// Derives the state of the replica `me` from the leader's member list.
 fn standing(me: ReplicaId, reply: &v1::MembersReply) -> Standing {
     let id = |member: &v1::Member| member.replica.as_ref().map(|replica| replica.id);
     let own = reply.members.iter().find(|member| id(member) == Some(me.get()));
     let voters = || reply.members.iter().filter(|member| member.voter);
     let others = voters().filter(|member| member.active && id(member) != Some(me.get())).count();
     match own {
-        // Its own look at its membership deals with that.
+        // `MemberWatch` handles a replica that is not listed.
         None => Standing::Unknown,
         Some(_) if reply.leader == me.get() => Standing::Busy,
         Some(own) if !own.voter || own.resyncing => Standing::Busy,
@@ -85,7 +82,7 @@ fn standing(me: ReplicaId, reply: &v1::MembersReply) -> Standing {
     }
 }
 
-/// Remembers since when the node is isolated. Without clock and network.
+/// Tracks how long the node has been isolated. Uses no clock and no network.
 #[derive(Debug)]
 struct Rule {
     after: Duration,
@@ -98,8 +95,8 @@ impl Rule {
         Self { after, since: HashMap::new(), looked: None }
     }
 
-    /// Takes in how the node stands in each of its shards. `Some`: it is to end, for it was
-    /// isolated in that shard for that long.
+    /// Records the node's state in each shard. If the node should exit, returns the shard with the
+    /// longest isolation, and its duration.
     fn look(
         &mut self,
         now: Instant,
@@ -131,14 +128,13 @@ impl Rule {
     }
 }
 
-/// A shard of the node.
 #[derive(Debug)]
 pub(crate) struct WatchedShard {
     pub(crate) group: GroupHandle,
     pub(crate) resync: watch::Receiver<Option<ResyncProgress>>,
 }
 
-/// Looks whether the node is to end.
+/// The task that decides whether the node should exit.
 #[derive(Debug)]
 pub(crate) struct IsolationWatch {
     pub(crate) after: Duration,
@@ -148,16 +144,16 @@ pub(crate) struct IsolationWatch {
     pub(crate) addresses: Addresses,
     pub(crate) removed: RemovedShards,
     pub(crate) failure: Failure,
-    /// A random number that tells this life of the process from others.
+    /// A random number that identifies this run of the process.
     pub(crate) incarnation: u64,
     /// Cancelled when the node stops.
     pub(crate) stop: CancellationToken,
-    /// Told why the node is to end.
+    /// Receives the reason to exit.
     pub(crate) verdict: watch::Sender<Option<String>>,
 }
 
 impl IsolationWatch {
-    /// Runs until the node is to end, or stops.
+    /// Runs until the node should exit, or stops.
     pub(crate) async fn run(self) {
         let stop = self.stop.clone();
         stop.run_until_cancelled(Arc::new(self).watch()).await;
@@ -168,9 +164,9 @@ impl IsolationWatch {
         let mut looks = tokio::time::interval(LOOK_INTERVAL);
         looks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut was_isolated = false;
-        // When the leaders may be asked whether this node may end.
+        // The earliest time to ask the leaders for permission to exit.
         let mut ask_at = Instant::now();
-        // The wait that was logged last, so that the same is not logged at each attempt.
+        // The last logged delay, to avoid repeated log lines.
         let mut logged = None;
         loop {
             looks.tick().await;
@@ -212,10 +208,10 @@ impl IsolationWatch {
         }
     }
 
-    /// Asks the leader of each shard whether this node may end. The error says when to ask again.
+    /// Asks the leader of each shard for permission to exit. The error is the retry delay.
     async fn may_end(&self, standings: &[(ShardId, Standing)]) -> Result<(), Duration> {
         let mut shards: Vec<&WatchedShard> = self.shards.iter().collect();
-        // All nodes ask in the same order: of two that share shards, one gets them all.
+        // All nodes ask in the same order, so that one of two competing nodes gets all permissions.
         shards.sort_by_key(|shard| shard.group.shard());
         for shard in shards {
             let id = shard.group.shard();
@@ -233,7 +229,7 @@ impl IsolationWatch {
             node: self.oneself.node.to_string(),
             incarnation: self.incarnation,
         };
-        // The leader itself may not be reached from here: any of the others passes the question on.
+        // The leader may be unreachable from here, but any member forwards the call.
         for member in self.addresses.resolve(group.reader().replicas()) {
             if member.node == self.oneself.node {
                 continue;
@@ -247,11 +243,11 @@ impl IsolationWatch {
             }
             return Err(Duration::from_millis(wait_ms).clamp(LOOK_INTERVAL, TURN_WAIT_MAX));
         }
-        // What is not known counts against ending.
+        // Without an answer, the node stays up.
         Err(LOOK_INTERVAL)
     }
 
-    /// How the node stands in each of its shards, all at this moment.
+    /// Checks the node's state in all shards concurrently.
     async fn look(self: &Arc<Self>) -> Vec<(ShardId, Standing)> {
         let mut looking = JoinSet::new();
         for place in 0..self.shards.len() {
@@ -275,7 +271,7 @@ impl IsolationWatch {
             return Standing::Busy;
         }
         let replies = self.ask(group).await;
-        // The newest leader's word counts: one that was cut off may not know that it was.
+        // Trust the highest term, because a partitioned leader may not know that it was deposed.
         let newest = replies.into_iter().max_by_key(|reply| reply.term);
         match newest {
             Some(reply) if reply.term >= status.term.0 => standing(formation.replica, &reply),
@@ -283,7 +279,7 @@ impl IsolationWatch {
         }
     }
 
-    /// What the leader says, by way of each of the other members.
+    /// Requests the leader's member list through each of the other members.
     async fn ask(&self, group: &GroupHandle) -> Vec<v1::MembersReply> {
         let members = self.addresses.resolve(group.reader().replicas());
         let mut asking = JoinSet::new();
@@ -291,7 +287,7 @@ impl IsolationWatch {
             let Ok(mut client) = self.peers.client(&member.addresses.grpc) else { continue };
             let request = v1::MembersRequest { to: self.oneself.address(group.shard()) };
             asking.spawn(async move {
-                // The deadline is the caller's too: what is sent may not get out.
+                // Enforce the deadline locally too, because the request may never leave this node.
                 let asked = client.members(within(ASK_DEADLINE, request));
                 let asked = tokio::time::timeout(ASK_DEADLINE, asked).await;
                 asked.ok()?.ok().map(tonic::Response::into_inner)
@@ -339,7 +335,8 @@ mod tests {
         assert_eq!(said(1, vec![member(1, true), member(2, true), fetching]), Standing::Busy);
     }
 
-    /// Looks once a second at what `at` says of each second; tells the second in which it ends.
+    /// Feeds the rule the states from `at` once a second. Returns the second in which the node
+    /// exits.
     fn ends(seconds: u64, at: impl Fn(u64) -> Vec<(ShardId, Standing)>) -> Option<u64> {
         let (mut rule, began) = (Rule::new(AFTER), Instant::now());
         (0..seconds)
@@ -379,7 +376,7 @@ mod tests {
         for needed in [Standing::Busy, Standing::Needed, Standing::Unknown] {
             assert_eq!(ends(60, with(needed)), None, "{needed:?}");
         }
-        // It ends as soon as the other shard allows it.
+        // The node exits as soon as the other shard allows it.
         let later = |second| {
             let other = if second < 20 { Standing::Busy } else { Standing::Counted };
             vec![(A, Standing::Isolated), (B, other)]

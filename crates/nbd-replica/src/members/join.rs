@@ -1,5 +1,5 @@
-//! A replica that was not there from the start: how it gets its id, and then its vote; and how a
-//! replica finds out that it is no longer wanted.
+//! Joins an existing group: a new replica gets an id, catches up and becomes a voter. This module
+//! also detects that the local replica was removed.
 
 mod notes;
 
@@ -24,40 +24,38 @@ use crate::repair::scrub::Comparer;
 
 pub(crate) use self::notes::GiveUpNotes;
 
-/// Time for an answer to a call that commits entries: several elections.
+/// Timeout of a call that commits entries. Enough for several elections.
 const COMMIT_DEADLINE: Duration = Duration::from_secs(10);
 
-/// The first wait before trying again; doubled each time.
+/// Initial retry delay. Doubles after each attempt.
 const RETRY_MIN: Duration = Duration::from_millis(200);
 
-/// The longest wait before trying again.
 const RETRY_MAX: Duration = Duration::from_secs(3);
 
-/// Time between a member's looks at itself.
+/// Interval between checks of the local replica's membership.
 const WATCH_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Time without a leader, or as no member, after which a replica asks others whether it still
-/// belongs to the group. Elections are over long before.
+/// After this long without a leader or membership, a replica asks whether it still belongs to the
+/// group. Elections finish much sooner.
 const DOUBT_AFTER: Duration = Duration::from_secs(5);
 
 /// Time without a leader after which a replica that has lost acknowledged entries gives up its id.
 /// By then, the leader has noticed that the replica is silent.
 const GIVE_UP_AFTER: Duration = Duration::from_secs(1);
 
-/// Committed entries that a learner may lack and still ask for its vote: what a busy leader commits
-/// while the answer travels.
+/// Maximum lag of a learner that requests promotion, in committed entries. A busy leader commits
+/// this many while a reply is in transit.
 const LAG_MAX: u64 = 4096;
 
-/// Time between log lines about a failure that goes on.
+/// Interval between log lines about a persistent failure.
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Time for which a node that joins may be refused without a warning: its group may still take its
-/// earlier replica for alive, or elect a leader.
+/// How long joining may fail before a warning is logged. At first, the group may be electing a
+/// leader, or may consider the node's previous replica alive.
 const PATIENCE: Duration = Duration::from_secs(10);
 
 impl Former {
-    /// Gets an id of its own for this directory, from whichever contact leads to the leader. Tries
-    /// for ever.
+    /// Obtains a replica id for this data directory through any of the `contacts`. Retries forever.
     pub(crate) async fn join(&self, shard: ShardId, contacts: &[String]) -> Formation {
         let (began, mut wait, mut logged) = (Instant::now(), RETRY_MIN, None);
         loop {
@@ -84,9 +82,8 @@ impl Former {
     }
 }
 
-/// Has the group take this node in, by way of the node at `grpc`. The answer is the same for as
-/// long as the group has a replica of this directory, unless the node gives up its replica
-/// `outdated`.
+/// Joins the group through the node at `grpc`. Repeated calls return the same id while the group
+/// has a replica with this directory. Passing `outdated` gives up that id for a new one.
 async fn join_through(
     peers: &AdminPeers,
     oneself: &Oneself,
@@ -115,7 +112,7 @@ fn client_of(
     peers.client(grpc).map_err(|error| tonic::Status::invalid_argument(error.to_string()))
 }
 
-/// Shards whose groups removed this node's replica. Clones are the same.
+/// The shards whose groups have removed this node's replica. Clones share state.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct RemovedShards {
     shards: Arc<Mutex<BTreeSet<ShardId>>>,
@@ -126,7 +123,7 @@ impl RemovedShards {
         self.shards.lock().contains(&shard)
     }
 
-    /// `false`: that was known.
+    /// Returns `false` if the shard was already marked as removed.
     fn add(&self, shard: ShardId) -> bool {
         self.shards.lock().insert(shard)
     }
@@ -136,49 +133,48 @@ impl RemovedShards {
     }
 }
 
-/// Looks after this node's own membership in one group: asks for its vote as a learner. When it was
-/// removed, waits until the group has taken this node in again, and has the replica replaced by a
-/// new one. Does the same at once for a replica that has lost acknowledged entries. The task ends
-/// with the node.
+/// Maintains this node's membership in one group, until the node stops.
+///
+/// - A learner requests promotion once it has caught up.
+/// - A removed replica is replaced by a new one when the group readmits the node.
+/// - A replica that has lost acknowledged entries rejoins under a new id at once.
 #[derive(Debug)]
 pub(crate) struct MemberWatch {
     pub(crate) group: GroupHandle,
     pub(crate) oneself: Arc<Oneself>,
     pub(crate) peers: Arc<AdminPeers>,
-    /// Where the shard's configured nodes are, as host:port of their gRPC.
+    /// The gRPC addresses of the shard's other configured nodes, as host:port.
     pub(crate) contacts: Vec<String>,
     pub(crate) comparer: Comparer,
     pub(crate) resync: watch::Receiver<Option<ResyncProgress>>,
     pub(crate) removed: RemovedShards,
-    /// Whether the replica has given up its id, also before the process started.
+    /// Records across restarts whether the replica has given up its id.
     pub(crate) notes: GiveUpNotes,
     /// Cancelled when the node stops.
     pub(crate) stop: CancellationToken,
 }
 
-/// What a replica makes of its own state.
+/// The replica's own view of its membership.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Standing {
-    /// All is well, or an election is under way.
+    /// No action is needed. An election may be in progress.
     Settled,
-    /// It should ask whether it still belongs to the group.
+    /// The replica should ask whether it still belongs to the group.
     InDoubt,
-    /// It should see whether it can vote.
+    /// The replica is a learner and should seek promotion.
     Learning,
 }
 
-/// What a group makes of this node.
+/// How this node appears in the leader's member list.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Listed {
-    /// Its replica is a member.
     Member,
-    /// Its replica was removed, and another one of this directory was taken in.
+    /// The replica was removed, and the group has admitted its directory under a new id.
     Anew,
-    /// It has no replica in the group.
     No,
 }
 
-/// `unsettled_for`: the time since it last was a member with a leader.
+/// `unsettled_for` is the time since the replica was last a member with a known leader.
 fn standing(
     is_voter: bool,
     is_learner: bool,
@@ -195,7 +191,7 @@ fn standing(
     }
 }
 
-/// Whether a learner is near enough to its leader to vote.
+/// Whether a learner has caught up enough to vote.
 const fn is_near(applied: LogIndex, committed: LogIndex) -> bool {
     applied.0 + LAG_MAX >= committed.0
 }
@@ -227,7 +223,7 @@ impl MemberWatch {
             }
             let is_outdated = self.group.status().outdated == Some(id);
             if !is_outdated && (is_voter || is_learner) && has_leader {
-                // Whoever removes the replica from now on does not want it back.
+                // Any later removal is deliberate, so the replica must not rejoin by itself.
                 self.notes.forget().await;
             }
             if is_outdated && settled_at.elapsed() >= GIVE_UP_AFTER {
@@ -245,7 +241,7 @@ impl MemberWatch {
             match standing(is_voter, is_learner, has_leader, settled_at.elapsed()) {
                 Standing::Settled => {}
                 Standing::InDoubt => {
-                    // If nobody knows just now, it asks again after as long.
+                    // If no node answers, the replica asks again after `DOUBT_AFTER`.
                     if let Ok(reply) = self.members().await {
                         match listed(&reply, id, self.oneself.directory) {
                             Listed::Member => self.removed.remove(shard),
@@ -268,7 +264,7 @@ impl MemberWatch {
                     (settled_at, verified) = (Instant::now(), false);
                 }
                 Standing::Learning => {
-                    // Whatever is fetched anew is compared anew.
+                    // A new resync invalidates the earlier comparison.
                     verified &= self.resync.borrow_and_update().is_none();
                     if let Err(reason) = self.rise(id, &mut verified).await
                         && logged.is_none_or(|at| at.elapsed() >= LOG_INTERVAL)
@@ -281,7 +277,8 @@ impl MemberWatch {
         }
     }
 
-    /// Goes a step towards a vote. The error says what is in the way.
+    /// Requests promotion if the learner has caught up and its data matches the leader's. The error
+    /// describes the obstacle.
     async fn rise(&self, id: ReplicaId, verified: &mut bool) -> Result<(), String> {
         if self.resync.borrow().is_some() {
             return Err("data is being fetched".to_owned());
@@ -312,15 +309,15 @@ impl MemberWatch {
         Ok(())
     }
 
-    /// Has a new replica take the place of this one, which the group has removed, or is to remove
-    /// now because it is `outdated`. The error has each node's reason.
+    /// Replaces the local replica with a new one. The group has either removed the old replica, or
+    /// removes it now as `outdated`. The error lists the failure at each node.
     async fn rejoin(&self, outdated: Option<ReplicaId>) -> Result<(), Vec<String>> {
         let (shard, mut reasons) = (self.group.shard(), Vec::new());
         for grpc in self.others() {
             match join_through(&self.peers, &self.oneself, shard, outdated, &grpc).await {
                 Ok(formation) => {
                     self.removed.remove(shard);
-                    // Else the node is stopping.
+                    // Fails only if the node is stopping.
                     let _ = self.group.renew(formation).await;
                     return Ok(());
                 }
@@ -330,7 +327,7 @@ impl MemberWatch {
         Err(reasons)
     }
 
-    /// Where the leader and the other nodes of the shard are, as host:port of their gRPC.
+    /// Returns the gRPC addresses of the shard's other nodes, with the leader first.
     fn others(&self) -> Vec<String> {
         let leader = self.group.client_route().borrow().leader.clone();
         let leader = leader.filter(|leader| !leader.local).map(|leader| leader.grpc);
@@ -346,7 +343,7 @@ impl MemberWatch {
         others
     }
 
-    /// The committed members, from the leader or whoever leads to it.
+    /// Fetches the committed member list from the leader, directly or through another node.
     async fn members(&self) -> Result<v1::MembersReply, tonic::Status> {
         let mut failure = tonic::Status::unavailable("there is nobody to ask");
         for grpc in self.others() {
@@ -360,7 +357,7 @@ impl MemberWatch {
     }
 }
 
-/// Whether replica `id`, in this `directory`, is among the members.
+/// Finds the replica `id`, or else its `directory`, in the member list.
 pub(crate) fn listed(reply: &v1::MembersReply, id: ReplicaId, directory: u128) -> Listed {
     let directory = directory_to_bytes(directory);
     let mut replicas = reply.members.iter().filter_map(|member| member.replica.as_ref());

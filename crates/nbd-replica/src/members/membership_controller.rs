@@ -1,13 +1,12 @@
-//! What the leader of a shard sees to by itself: that it does not lead while another replica is
-//! better suited, and that replacements come to their end. Replacements and cordoned nodes are
-//! noted in the shard's log, so that whoever leads goes on with them.
+//! The leader's background duties: finishing replacements, and transferring leadership to a better
+//! replica. The shard's log records replacements and cordons, so that the next leader can continue.
 //!
-//! A leader hands leadership over if it is cordoned, is to be replaced, or has a full disk. All go
-//! the same way, and seldom: nothing is committed while another replica is asked to lead.
+//! A leader transfers leadership if it is cordoned, is being replaced or has a full disk. Attempts
+//! are rate-limited, because nothing commits during a transfer.
 //!
-//! **Full disks.** If no checkpoint finds space, a replica keeps the rest of its log for what frees
-//! space. As a leader, it would have all other writes wait. It hands over only while a majority has
-//! space, so full disks everywhere do not move leadership round.
+//! If checkpoints run out of space, a replica keeps the rest of its log for commands that free
+//! space. As the leader, it would block all other writes. It transfers leadership only while a
+//! majority has space, so that leadership does not circulate among full disks.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -27,58 +26,54 @@ use crate::group::handle::GroupHandle;
 use crate::members::admin_service::{Leader, relief};
 use crate::members::restart_turns::RestartTurns;
 
-/// Time between looks of a leader.
 const LOOK_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Time for another replica to take over: somewhat longer than an election timeout, after which the
-/// request is void.
+/// Timeout of a leadership transfer. Slightly longer than the election timeout, after which Raft
+/// aborts the transfer.
 const HAND_OVER_MAX: Duration = crate::config::RAFT_TICK.saturating_mul(14);
 
-/// Wait after a replica did not take over, doubled each time: while one is asked nothing is
-/// committed.
+/// Initial delay after a failed transfer. Doubles each time, because a transfer blocks commits.
 const AGAIN_MIN: Duration = Duration::from_secs(2);
 
-/// Longest such wait.
 const AGAIN_MAX: Duration = Duration::from_secs(60);
 
-/// Time for which a replacement may be held up without a warning: a new leader does not know yet
-/// which replicas are alive.
+/// How long a replacement may be blocked before a warning is logged. A new leader needs time to
+/// learn which replicas are alive.
 const PATIENCE: Duration = Duration::from_secs(10);
 
-/// Time between log lines about a replacement that does not get on.
+/// Interval between warnings about a blocked replacement.
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Why a leader hands leadership over.
+/// Why a leader transfers leadership.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Leaving {
-    /// Its node is cordoned: it goes on if all others are.
+    /// The leader's node is cordoned. The leader stays if all other nodes are cordoned too.
     Cordoned,
-    /// Another replica takes its place: any other will do.
+    /// The leader is being replaced. Even a cordoned voter may take over.
     Replaced,
-    /// Its log takes only what frees space, and a majority has space: writes would wait for it.
+    /// The leader's full log blocks writes, although a majority has space.
     DiskFull,
 }
 
-/// When another replica may be asked to take over.
+/// Limits the rate of leadership transfers.
 #[derive(Debug)]
 struct Backoff {
     due: Instant,
-    /// From the next attempt that comes to nothing to the one after it.
+    /// The delay after the next failed attempt.
     wait: Duration,
 }
 
-/// Has a shard's steward look at once. Clones are the same.
+/// Wakes the membership controller of a shard. Clones share state.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Nudge(Arc<Notify>);
 
 impl Nudge {
-    /// There is something to look after.
     pub(crate) fn now(&self) {
         self.0.notify_one();
     }
 }
 
-/// Looks after one shard while this node leads it.
+/// Maintains the membership and leadership of one shard while this node leads it.
 #[derive(Debug)]
 pub(crate) struct Steward {
     node: NodeName,
@@ -86,11 +81,10 @@ pub(crate) struct Steward {
     nudge: Nudge,
     turns: RestartTurns,
     stop: CancellationToken,
-    /// When another replica may be asked to take over.
     again: Backoff,
-    /// Since when a replacement has been held up.
+    /// When a replacement became blocked.
     held_up: Option<Instant>,
-    /// When it was last said that a replacement does not get on.
+    /// When the last warning about a blocked replacement was logged.
     said: Option<Instant>,
 }
 
@@ -135,8 +129,8 @@ impl Steward {
         }
     }
 
-    /// Removes replicas whose replacements vote, this one excepted: it leads. Gives those that are
-    /// still to be removed.
+    /// Removes the replicas whose replacements have become voters, except the leader itself.
+    /// Returns the replicas that remain to be removed.
     async fn finish_replacements(&mut self) -> BTreeSet<ReplicaId> {
         let reader = self.group.reader().clone();
         let me = reader.formation().map(|formed| formed.replica);
@@ -155,7 +149,7 @@ impl Steward {
                     info!(%shard, %old, %new, "replaced");
                     continue;
                 }
-                // A change of members is under way.
+                // Another membership change is in progress.
                 Err(status) if status.code() == Code::Unavailable => {}
                 Err(status) => {
                     if self.may_say() {
@@ -169,7 +163,7 @@ impl Steward {
         left
     }
 
-    /// Whether it is time to say that a replacement does not get on, or to say so once more.
+    /// Whether a warning about a blocked replacement is due.
     fn may_say(&mut self) -> bool {
         let lasts = self.held_up.get_or_insert_with(Instant::now).elapsed() >= PATIENCE;
         let due = lasts && self.said.is_none_or(|said| said.elapsed() >= LOG_INTERVAL);
@@ -179,7 +173,7 @@ impl Steward {
         due
     }
 
-    /// Why this replica should not lead, if it should not.
+    /// Returns the reason to transfer leadership, if any.
     fn leaving(&self, replaced: &BTreeSet<ReplicaId>, full: &FullLogs) -> Option<Leaving> {
         let reader = self.group.reader();
         let me = reader.formation()?.replica;
@@ -192,7 +186,7 @@ impl Steward {
         }
     }
 
-    /// Hands leadership over if this replica should not lead and another one can.
+    /// Transfers leadership if this replica should not lead and another one can.
     async fn step_aside(&mut self, replaced: &BTreeSet<ReplicaId>) {
         let full = self.group.space().full_logs();
         let Some(why) = self.leaving(replaced, &full) else {
@@ -206,7 +200,7 @@ impl Steward {
         let avoided = &Leader::new(&self.group).avoided() | &full.replicas;
         let (shard, mut route) = (self.group.shard(), self.group.route());
         let Some(to) = heir(&status, why, &avoided, replaced) else {
-            // One that is cordoned may have to go on for as long as it is.
+            // Warn only about replacements. A cordoned leader may have to stay indefinitely.
             let stuck = why == Leaving::Replaced && status.transferring.is_none();
             if stuck && self.may_say() {
                 warn!(%shard, "this replica is to be removed, but no other one can lead yet");
@@ -222,7 +216,7 @@ impl Steward {
             self.again = Backoff::new();
         } else {
             let wait = self.again.failed(Instant::now());
-            // One that has just started refuses at first.
+            // The first failure is no warning, because a restarted replica refuses at first.
             if wait > AGAIN_MIN {
                 warn!(%shard, %to, ?wait, "it did not take over: it is asked again later");
             } else {
@@ -237,7 +231,7 @@ impl Backoff {
         Self { due: Instant::now(), wait: AGAIN_MIN }
     }
 
-    /// Notes an attempt that came to nothing by `now`; gives the wait until the next one.
+    /// Records a failed attempt, and returns the delay until the next one.
     fn failed(&mut self, now: Instant) -> Duration {
         let wait = self.wait;
         (self.due, self.wait) = (now + wait, (wait * 2).min(AGAIN_MAX));
@@ -245,9 +239,8 @@ impl Backoff {
     }
 }
 
-/// Whom a leader that leaves asks to lead: one that has caught up, and is neither `avoided` nor
-/// about to be removed. Nobody while somebody has been asked already. `avoided` are those that are
-/// cordoned or have full disks.
+/// Chooses a voter that has caught up, and is neither `avoided` nor about to be removed. `avoided`
+/// has the replicas that are cordoned or have full disks. Returns `None` during a transfer.
 fn heir(
     status: &Status,
     why: Leaving,
@@ -260,7 +253,7 @@ fn heir(
     let best = relief(status, &(avoided | replaced));
     match why {
         Leaving::Cordoned | Leaving::DiskFull => best,
-        // A cordoned one can carry out the removal as well as any.
+        // A cordoned leader can finish the removal too.
         Leaving::Replaced => best.or_else(|| relief(status, replaced)),
     }
 }

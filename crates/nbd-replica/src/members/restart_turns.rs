@@ -1,12 +1,12 @@
-//! Which isolated node may end itself now, to be started anew: decided by the leader of each of its
-//! shards, for one node at a time.
+//! Lets the leader of a shard permit one isolated node at a time to restart. A permission is called
+//! a turn.
 //!
-//! Each isolated node by itself sees a majority of others. If two of them ended at the same time, a
-//! shard of both could lose its majority. A node that is still isolated after its restart waits
-//! twice as long as before: another restart is unlikely to help.
+//! Each isolated node sees a majority without itself, but two simultaneous exits could break that
+//! majority. If a node is still isolated after its restart, its delay doubles, because another
+//! restart is unlikely to help.
 //!
-//! The leader keeps this in memory. A new leader does not know whom the last one has let end, and
-//! lets nobody end at first.
+//! Turns are kept in memory. A new leader does not know the turns of the previous one, so it grants
+//! none at first.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,8 +15,8 @@ use std::time::{Duration, Instant};
 use nbd_model::{NodeName, Term};
 use parking_lot::Mutex;
 
-/// Time that a node has to end before the next one may. By then the leader knows that the node is
-/// gone, and lets nobody end without whom a majority is missing.
+/// Time for a node to exit before the next node gets a turn. By then the leader has noticed the
+/// exit, and refuses nodes that the majority needs.
 pub(crate) const TURN: Duration = Duration::from_secs(35);
 
 /// Time from a node's first turn to its second. Doubled after each turn.
@@ -25,19 +25,19 @@ const WAIT_MIN: Duration = TURN.saturating_mul(2);
 /// Longest time between two turns of a node.
 const WAIT_MAX: Duration = Duration::from_secs(3600);
 
-/// Time after which a turn is forgotten: the node was well in between.
+/// A turn is forgotten after this time, because the node has evidently recovered.
 const FORGOTTEN_AFTER: Duration = WAIT_MAX.saturating_mul(2);
 
-/// Nodes that are remembered: more than a shard has.
+/// Maximum number of nodes to track. More than any shard has.
 const NODES_MAX: usize = 64;
 
-/// The turns that one shard's leader gives. Clones are the same.
+/// The restart turns of one shard. Clones share state.
 #[derive(Debug, Clone)]
 pub(crate) struct RestartTurns(Arc<Mutex<Turns>>);
 
 #[derive(Debug)]
 struct Turns {
-    /// The term in which this node leads, or did last, and since when.
+    /// The latest term in which this node led.
     term: Term,
     led_since: Instant,
     nodes: BTreeMap<NodeName, Turn>,
@@ -46,10 +46,10 @@ struct Turns {
 /// The last turn of a node.
 #[derive(Debug)]
 struct Turn {
-    /// The life of the node's process that it was given to.
+    /// The run of the node's process that got the turn.
     incarnation: u64,
     at: Instant,
-    /// Time until a later life of the process may have another one.
+    /// Delay until a later run of the process may get another turn.
     wait: Duration,
 }
 
@@ -61,12 +61,12 @@ impl Default for RestartTurns {
 }
 
 impl RestartTurns {
-    /// This node leads in `term`.
+    /// Records that this node leads in `term`.
     pub(crate) fn leads(&self, term: Term) {
         self.0.lock().leads(Instant::now(), term);
     }
 
-    /// Gives a node its turn. The error says when it is worth asking again.
+    /// Grants `node` a turn. The error is the retry delay.
     pub(crate) fn ask(
         &self,
         term: Term,
@@ -91,7 +91,7 @@ impl Turns {
         let own = self.nodes.get(node);
         let same = own.filter(|turn| turn.incarnation == incarnation);
         if same.is_some_and(|turn| now < turn.at + TURN) {
-            // Another leader has made it wait meanwhile.
+            // The node still has its turn, and was delayed by the leader of another shard.
             return Ok(());
         }
         let others = self.nodes.iter().filter(|(other, _)| *other != node);
@@ -106,7 +106,7 @@ impl Turns {
         }
         let wait = match own {
             None => WAIT_MIN,
-            // It has not ended in its last turn.
+            // The node did not exit during its last turn.
             Some(turn) if same.is_some() => turn.wait,
             Some(turn) => (turn.wait * 2).min(WAIT_MAX),
         };
@@ -134,7 +134,7 @@ mod tests {
         let began = Instant::now();
         let mut turns = turns(began);
         let nodes = [node("a"), node("b")];
-        // Both ask once a second, for ever. One that may end does, and is back at once.
+        // Both nodes ask once a second. A node that gets a turn restarts at once.
         let (mut lives, mut ends) = ([0, 0], Vec::new());
         for second in 0..3000_u32 {
             for (at, node) in nodes.iter().enumerate() {
@@ -175,7 +175,7 @@ mod tests {
         assert_eq!(turns.ask(at(60), &a, 1), Ok(()), "another leader has refused meanwhile");
         assert_eq!(turns.ask(at(60), &node("b"), 1), Err(SECOND * 15));
         assert_eq!(turns.ask(at(60), &a, 2), Err(SECOND * 50), "it has ended, and it did not help");
-        // Well for hours, it begins anew.
+        // After hours without isolation, the delay is reset.
         assert_eq!(turns.ask(at(3 * 3600), &a, 2), Ok(()));
         assert_eq!(turns.ask(at(3 * 3600 + 70), &a, 3), Ok(()));
     }

@@ -1,8 +1,8 @@
-//! Making damaged data good from the copies of other replicas.
+//! Repairs damaged data with copies from other replicas.
 //!
-//! A read that meets damaged blocks gets their content from other members of the shard. The chunks
-//! of these blocks are then restored in the background. So are damaged chunks that checkpoints, the
-//! scrub and peers come upon.
+//! A read that finds damaged blocks fetches them from other members of the shard. A background task
+//! then restores the affected chunks. The task also restores damaged chunks that checkpoints and
+//! peers find. The scrub calls the repair directly.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
@@ -30,27 +30,26 @@ use crate::sessions::hosted::{BlockRepair, Fetched, NoCopy};
 /// Attempts to restore a chunk while another replica may still deliver a good copy.
 const ATTEMPTS_MAX: u32 = 6;
 
-/// Wait after the first failed attempt, doubled after each further one: 3.1 s in all. The scrub
-/// finds what is not restored by then.
+/// Initial retry delay. Doubles after each attempt, for 3.1 s in total. Chunks that are still
+/// damaged then are left to the scrub.
 const PAUSE_MIN: Duration = Duration::from_millis(100);
 
-/// Time for one replica to deliver blocks that a read waits for. After that the next one is asked:
-/// one that hangs must not hold up the read.
+/// Timeout for fetching blocks from one replica, so that a hung replica does not block the read.
 const BLOCKS_DEADLINE: Duration = Duration::from_secs(2);
 
-/// Time for one replica to take a checkpoint, if that is necessary, and to deliver chunks. A
-/// checkpoint that takes longer goes on, and the next attempt finds it finished.
+/// Timeout for fetching chunks from one replica, including a checkpoint there. A slower checkpoint
+/// keeps running, and benefits the next attempt.
 const CHUNKS_DEADLINE: Duration = Duration::from_secs(10);
 
-/// Longest wait until entries are applied here that another replica has applied already.
+/// How long to wait for this replica to apply the entries that a peer's copy includes.
 const APPLY_MAX: Duration = Duration::from_secs(1);
 
-/// Time between two looks whether entries were applied.
+/// Interval between checks of the applied index.
 const APPLY_POLL: Duration = Duration::from_millis(5);
 
 /// | name | meaning |
 /// | --- | --- |
-/// | `integrity_repaired_blocks_total` | damaged blocks made good from a peer, read or at home |
+/// | `integrity_repaired_blocks_total` | damaged blocks fetched from a peer, for reads or repairs |
 /// | `integrity_unrepairable_total` | damaged blocks or chunks of which no peer has a good copy |
 #[derive(Clone)]
 struct RepairMetrics {
@@ -64,14 +63,12 @@ impl std::fmt::Debug for RepairMetrics {
     }
 }
 
-/// What a repairer is made of.
 #[derive(Debug, Clone)]
 pub(crate) struct RepairParts {
-    /// Of each shard hosted here.
     pub(crate) readers: HashMap<ShardId, ShardReader>,
     pub(crate) peers: Arc<ChunkPeers>,
     pub(crate) checkpoints: CheckpointHandle,
-    /// Leads to [`Repairer::run`].
+    /// The queue that [`Repairer::run`] consumes.
     pub(crate) damaged: mpsc::Sender<ChunkKey>,
 }
 
@@ -82,20 +79,20 @@ pub(crate) struct Repairer {
     metrics: RepairMetrics,
 }
 
-/// Good copies of blocks, by number.
+/// Intact copies of blocks, by block number.
 type Found = BTreeMap<u64, Bytes>;
 
 const fn chunk_of(block: u64) -> ChunkIndex {
     ChunkIndex(block / BLOCKS_PER_CHUNK as u64)
 }
 
-/// Whether a replica has no good copy itself. After any other error it may deliver one later: it is
-/// busy, was not reached, or has not applied the newest entries.
+/// Whether the peer's copy is damaged too. Other errors may be temporary: the peer is busy,
+/// unreachable or behind.
 fn is_damaged_too(error: &SourceError) -> bool {
     matches!(error, SourceError::Call(status) if status.code() == Code::DataLoss)
 }
 
-/// Waits until this entry is applied here. Returns whether that came soon.
+/// Waits until this replica has applied `index`. Returns `false` on timeout.
 async fn is_applied(reader: &ShardReader, index: LogIndex) -> bool {
     let started = Instant::now();
     while reader.applied() < index {
@@ -116,7 +113,7 @@ impl Repairer {
         Self { parts: Arc::new(parts), metrics }
     }
 
-    /// The content of blocks that are damaged here, in their order, from other replicas.
+    /// Fetches the content of damaged blocks from other replicas, in block order.
     pub(crate) async fn fetch(
         &self,
         volume: VolumeId,
@@ -124,7 +121,7 @@ impl Repairer {
     ) -> Result<Vec<Bytes>, NoCopy> {
         let shard = volume.shard();
         let Some(reader) = self.parts.readers.get(&shard) else { return Err(NoCopy::Lost) };
-        // A good copy has all changes up to this entry.
+        // A usable copy must include all changes up to this entry.
         let applied = reader.applied();
         let (sources, mut found) = (self.sources(shard), Found::new());
         for (peer, source) in &sources {
@@ -166,17 +163,17 @@ impl Repairer {
         Err(NoCopy::Lost)
     }
 
-    /// Has the chunks of these blocks restored in the background.
+    /// Queues the chunks of these blocks for background repair.
     fn schedule(&self, volume: VolumeId, damaged: &[DamagedBlock]) {
         let mut chunks: Vec<_> = damaged.iter().map(|found| chunk_of(found.block)).collect();
         chunks.dedup();
         for chunk in chunks {
-            // When too many wait, the scrub finds the chunk.
+            // If the queue is full, the scrub finds the chunk later.
             let _ = self.parts.damaged.try_send((volume, chunk));
         }
     }
 
-    /// Repairs what comes, until the node stops.
+    /// Repairs queued chunks until the node stops.
     pub(crate) async fn run(self, mut damaged: mpsc::Receiver<ChunkKey>, stop: CancellationToken) {
         loop {
             let mut batch = Vec::new();
@@ -188,7 +185,7 @@ impl Repairer {
                     }
                 }
             }
-            // Every read of a damaged block reports it.
+            // Skip duplicates, because every read of a damaged block reports its chunk.
             let mut seen = HashSet::new();
             for chunk in batch {
                 if seen.insert(chunk) {
@@ -201,8 +198,8 @@ impl Repairer {
         }
     }
 
-    /// Restores a damaged chunk from another replica. Returns whether no block of it is damaged any
-    /// more.
+    /// Restores a damaged chunk from another replica. Returns whether the chunk is intact
+    /// afterwards.
     pub(crate) async fn repair(&self, chunk: ChunkKey) -> bool {
         let shard = chunk.0.shard();
         let Some(reader) = self.parts.readers.get(&shard) else { return false };
@@ -214,8 +211,9 @@ impl Repairer {
             if attempt > 0 {
                 sleep(PAUSE_MIN * 2_u32.pow(attempt - 1)).await;
             }
-            // Most often the data file is damaged, of which the last checkpoint tells. Otherwise
-            // the log is, and the copy has to hold all that was applied.
+            // The damage is usually in the data file, so a copy as of the last checkpoint is
+            // enough. Later attempts assume a damaged log, and need a copy with all applied
+            // entries.
             let covered = if attempt == 0 { checkpointed(reader).await } else { None };
             let upto = covered.unwrap_or_else(|| reader.applied());
             let mut may_come = false;
@@ -240,7 +238,7 @@ impl Repairer {
                     }
                 }
             }
-            // Restored, or overwritten by a client meanwhile.
+            // The chunk may have been restored, or overwritten by a client.
             if self.is_undamaged(reader, chunk).await {
                 return true;
             }
@@ -253,8 +251,8 @@ impl Repairer {
         false
     }
 
-    /// Restores a chunk from a replica whose checkpoint covers the entry `upto`. `false` if the
-    /// replica's copy does not fit what is here.
+    /// Restores a chunk from `source`, once its checkpoint covers the entry `upto`. Returns `false`
+    /// if the source has no usable copy.
     async fn restore_from(
         &self,
         reader: &ShardReader,
@@ -267,8 +265,8 @@ impl Repairer {
         Ok(is_applied(reader, image.last_index).await && self.restore(upto, image).await)
     }
 
-    /// Puts another replica's copy of a chunk in the place of this one's. That replica's checkpoint
-    /// covered the entry `upto` before.
+    /// Replaces the local chunk with a peer's copy. The peer's checkpoint must have covered `upto`
+    /// before the copy was read.
     pub(crate) async fn restore(&self, upto: LogIndex, image: ChunkImage) -> bool {
         let (shard, blocks) = (image.volume.shard(), u64::from(image.present.count_ones()));
         match self.parts.checkpoints.restore(shard, upto, image).await {
@@ -310,7 +308,7 @@ impl Repairer {
     }
 }
 
-/// Gives up what a replica takes too long for.
+/// Runs a call to a peer with a timeout.
 async fn within<T>(
     time: Duration,
     work: impl Future<Output = Result<T, SourceError>>,
@@ -319,18 +317,18 @@ async fn within<T>(
     timeout(time, work).await.map_err(late)?
 }
 
-/// The entry that the last checkpoint here covers.
+/// Returns the last entry that the local checkpoint covers.
 async fn checkpointed(reader: &ShardReader) -> Option<LogIndex> {
     let reader = reader.clone();
     spawn_blocking(move || reader.checkpointed()).await.ok()?.ok()
 }
 
-/// Blocks without a good copy yet.
+/// Returns the damaged blocks that have no intact copy yet.
 fn missing(damaged: &[DamagedBlock], found: &Found) -> Vec<u64> {
     damaged.iter().map(|damaged| damaged.block).filter(|block| !found.contains_key(block)).collect()
 }
 
-/// Gets the blocks whose checksums are known, all at once.
+/// Fetches all blocks with known checksums in one batch.
 async fn fetch_by_checksum(
     source: &ChunkSource,
     volume: VolumeId,
@@ -348,8 +346,8 @@ async fn fetch_by_checksum(
     Ok(())
 }
 
-/// Gets blocks out of whole chunks, as of the entry `applied` or a later one: a partly written
-/// block has no checksum to ask for.
+/// Extracts blocks from whole chunks, as of the entry `applied` or later. This handles partly
+/// written blocks, which have no known checksum.
 async fn fetch_as_of(
     reader: &ShardReader,
     source: &ChunkSource,
@@ -364,13 +362,13 @@ async fn fetch_as_of(
     let mut fetching = source.fetch(&chunks).await?;
     while let Some(images) = fetching.next().await? {
         for image in images {
-            // Otherwise a later read here could return older content than this one.
+            // The copy must not be ahead of this replica, or a later read could return older data.
             if image.volume != volume || !is_applied(reader, image.last_index).await {
                 continue;
             }
             for &block in missing.iter().filter(|block| chunk_of(**block) == image.chunk) {
                 let at = usize::try_from(block % BLOCKS_PER_CHUNK as u64).unwrap_or_default();
-                // Copied, or one block would keep a whole message in memory.
+                // Copy the block, so that it does not keep the whole message in memory.
                 found.insert(block, Bytes::copy_from_slice(&image.block(at)));
             }
         }

@@ -1,8 +1,7 @@
-//! What peers read of this node's data: the source side of resync, scrub and repair.
+//! The gRPC service through which peers read this node's data for resync, scrub and repair.
 //!
-//! Every call that looks something up does so on the blocking pool, and there are bounds on how
-//! many there are at a time. It has a TCP connection of its own for each peer that asks, so that
-//! chunks never delay heartbeats.
+//! Store reads run on the blocking pool, and concurrent calls are limited. Each peer uses a
+//! separate TCP connection for this service, so that chunks never delay heartbeats.
 
 pub(crate) mod convert;
 pub(crate) mod copies;
@@ -32,42 +31,39 @@ use self::snapshot::SnapshotMessages;
 use crate::disk::checkpoint_thread::CheckpointHandle;
 use crate::group::handle::GroupHandle;
 
-/// Calls served at a time, over all peers and shards. A peer has one or two under way a shard.
+/// Maximum number of concurrent calls over all peers and shards. A peer makes one or two per shard.
 const CALLS_MAX: usize = 16;
 
-/// Chunks that one message of a fetch answers for: 1 MiB if they are full. Peers count the
-/// messages, also those without a chunk, to tell a removed chunk from an answer that broke off: the
-/// number must never change.
+/// Requested chunks that one fetch message covers: up to 1 MiB. This number must never change.
+/// Peers count the messages, including empty ones, to distinguish removed chunks from a truncated
+/// stream.
 pub(crate) const MESSAGE_CHUNKS_MAX: usize = 16;
 
-/// Messages of a fetch that are ready before the peer takes them.
+/// Messages that a fetch reads ahead of the peer.
 const MESSAGES_AHEAD: usize = 2;
 
 /// Chunks that one fetch may ask for.
 pub(crate) const FETCH_CHUNKS_MAX: usize = 4096;
 
-/// Chunks listed in one page of a manifest at most: 256 MiB of data if they are full.
+/// Maximum number of chunks in a manifest page. They hold up to 256 MiB of data.
 pub(crate) const MANIFEST_CHUNKS_MAX: usize = 4096;
 
-/// Ranges in one page of digests at most.
+/// Maximum number of ranges in a page of digests.
 pub(crate) const DIGEST_RANGES_MAX: usize = 4096;
 
 /// Blocks that one call may ask for: 1 MiB.
 pub(crate) const BLOCKS_MAX: usize = 256;
 
-/// Time that measuring what changed may take: then the peer gives the call up.
+/// Maximum time for measuring the changed chunks. The peer's call times out after that.
 const MEASURE_MAX: Duration = Duration::from_secs(120);
 
-/// What the service is made of.
 #[derive(Debug, Clone)]
 pub(crate) struct ChunkServiceParts {
     pub(crate) cluster: ClusterName,
-    /// Of each shard hosted here.
     pub(crate) readers: HashMap<ShardId, ShardReader>,
-    /// The groups of those shards.
     pub(crate) groups: HashMap<ShardId, GroupHandle>,
     pub(crate) checkpoints: CheckpointHandle,
-    /// Where chunks go that a peer asked for and that are damaged here.
+    /// The repair queue, for requested chunks that turn out to be damaged.
     pub(crate) damaged: mpsc::Sender<ChunkKey>,
 }
 
@@ -78,7 +74,7 @@ pub(crate) struct ChunkService {
     calls: Arc<Semaphore>,
 }
 
-/// A call that was let in.
+/// A call that has passed the checks and holds a permit.
 struct Call {
     reader: ShardReader,
     group: Option<GroupHandle>,
@@ -91,7 +87,7 @@ impl ChunkService {
         Self { parts: Arc::new(parts), calls: Arc::new(Semaphore::new(CALLS_MAX)) }
     }
 
-    /// Checks who asks whom, and that there is room for the call.
+    /// Checks the caller, the addressed replica and the limit on concurrent calls.
     fn admit(&self, to: Option<v1::ChunksAddress>) -> Result<Call, Status> {
         let to = to.ok_or(Refusal::Malformed("no address"))?;
         check_cluster(&to.cluster, &self.parts.cluster)?;
@@ -119,8 +115,9 @@ impl ChunkService {
         Ok(Call { reader, group, from, permit })
     }
 
-    /// The snapshot of a checkpoint that covers `at_least`, and knows the replica that asks. If it
-    /// is to be `fresh`, it covers all that is applied by now, as far as there is room for that.
+    /// Returns the snapshot of a checkpoint that covers `at_least` and lists the caller as a
+    /// member. With `fresh`, the snapshot covers all applied entries, if disk space allows a
+    /// checkpoint.
     async fn recent_snapshot(
         &self,
         call: &Call,
@@ -145,7 +142,7 @@ impl ChunkService {
     }
 }
 
-/// Looks something up in the store.
+/// Reads from the store on the blocking pool.
 async fn look<T: Send + 'static>(
     look: impl FnOnce() -> Result<T, ReadError> + Send + 'static,
 ) -> Result<T, Status> {
@@ -160,7 +157,7 @@ fn read_error(error: &ReadError) -> Status {
     }
 }
 
-/// Chunks changed since an entry, and bytes in them.
+/// Returns the number and the total size of the chunks that changed after `since`.
 fn measure(reader: &ShardReader, since: LogIndex) -> Result<(u64, u64), ReadError> {
     let (mut chunks, mut bytes, mut after) = (0, 0, None);
     loop {
@@ -174,7 +171,7 @@ fn measure(reader: &ShardReader, since: LogIndex) -> Result<(u64, u64), ReadErro
     }
 }
 
-/// At most `max`, and at least one: a page of nothing would never come to an end.
+/// Limits a page size to `1..=max`. With empty pages, paging would never finish.
 fn page_size(asked: u32, max: usize) -> usize {
     usize::try_from(asked).unwrap_or(max).clamp(1, max)
 }
@@ -192,18 +189,17 @@ impl Chunks for ChunkService {
         let call = self.admit(to)?;
         let snapshot = self.recent_snapshot(&call, LogIndex(at_least), fresh).await?;
         let Call { reader, group, from, permit } = call;
-        // One that only asks what the snapshot covers copies nothing.
+        // With `since` at its maximum, the caller only waits for a checkpoint and copies nothing.
         let copied_to = group.filter(|_| since != u64::MAX);
         if let Some(group) = &copied_to {
-            // Before the copy begins: the log behind the snapshot must last until its end.
+            // The group must keep the entries after the snapshot until the copy finishes.
             let told = group.copying(from, snapshot.applied).await;
             told.map_err(|_| Status::unavailable("the node is stopping"))?;
             // The replica waits while this node measures, and does not count as silent.
             group.copies().heard(Instant::now() + MEASURE_MAX, from);
         }
         let messages = look(move || {
-            // Measuring walks over all chunks. Whoever only asks what the snapshot covers, or has
-            // all of that, need not wait for it.
+            // Measuring scans all chunks, so skip it if the caller needs none.
             let since = LogIndex(since);
             let delta = if since < snapshot.applied { measure(&reader, since)? } else { (0, 0) };
             if let Some(group) = copied_to {
@@ -309,18 +305,18 @@ impl Chunks for ChunkService {
     }
 }
 
-/// Digests of chunks, and which checkpoints they may be of.
+/// Chunk digests, with the range of checkpoints that they may come from.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct DigestsAt {
-    /// Every change up to this entry is in them, ...
+    /// The digests include every change up to this entry.
     pub(crate) before: LogIndex,
-    /// ... and none behind this one.
+    /// The digests include no change after this entry.
     pub(crate) after: LogIndex,
     pub(crate) chunks: Vec<nbd_store::ChunkDigest>,
 }
 
 impl DigestsAt {
-    /// Looks them up. **Blocks.**
+    /// Reads the digests from the store. **Blocks.**
     pub(crate) fn read(
         reader: &ShardReader,
         volume: VolumeId,
@@ -333,7 +329,7 @@ impl DigestsAt {
     }
 }
 
-/// Reads chunks and sends them, until the peer goes or the disk fails.
+/// Reads and sends chunks. Stops early if the peer disconnects or the disk fails.
 ///
 /// Damaged chunks are left out and reported, so that the peer finds them repaired next time. The
 /// stream then ends with an error, after all other chunks.
@@ -371,13 +367,13 @@ async fn send_chunks(
 /// The chunks of one message.
 struct ChunksRead {
     chunks: Vec<v1::ChunkImage>,
-    /// Of the last chunk that could not be read.
+    /// The error of the last unreadable chunk.
     error: Option<Status>,
-    /// The disk has failed, so that further reads are in vain.
+    /// The disk has failed, so further reads are pointless.
     is_over: bool,
 }
 
-/// **Blocks.**
+/// Reads the chunks of one message. **Blocks.**
 fn read_chunks(
     reader: &ShardReader,
     keys: &[ChunkKey],
@@ -394,7 +390,7 @@ fn read_chunks(
                 if read.is_over {
                     break;
                 }
-                // When too many wait, the scrub finds the chunk.
+                // If the queue is full, the scrub finds the chunk later.
                 let _ = damaged.try_send((volume, chunk));
             }
         }

@@ -1,9 +1,8 @@
-//! Catching up with a peer whose log no longer reaches back far enough.
+//! Catches up a replica that is too far behind for the leader's log.
 //!
-//! The group says when ([`ResyncHandle::offered`]); the driver then fetches the chunks that
-//! changed, a page of the manifest at a time, has the checkpoint thread store them, compares the
-//! result with the source's digests, and tells the group. Writes of clients go on meanwhile, at the
-//! source.
+//! The group starts a resync with [`ResyncHandle::offered`]. The driver fetches the changed chunks,
+//! one manifest page at a time, and the checkpoint thread stores them. The driver then compares
+//! digests with the source and notifies the group. Clients keep writing at the source meanwhile.
 //!
 //! ```text
 //!  group task ──offered, install, dropped──▶ driver ◀──chunks── ChunkService of the source
@@ -11,10 +10,12 @@
 //!      └──────resync_ready, installed──────────┴──────────────▶ checkpoint thread
 //! ```
 //!
-//! The steps themselves, without I/O, are those of [`nbd_shard::resync`].
+//! [`nbd_shard::resync`] decides the steps, without I/O.
 //!
-//! - [`source`]: the peer. [`compare`]: what digests say of two replicas that run.
-//! - `driver`: carries the steps out. [`progress`]: how far they are. [`throttle`]: their pace.
+//! - `driver`: executes the steps.
+//! - [`source`]: the client for a peer's chunk service.
+//! - [`compare`]: compares the digests of two running replicas.
+//! - [`progress`], [`throttle`]: progress reports and the rate limit.
 
 pub(crate) mod compare;
 mod driver;
@@ -37,22 +38,21 @@ pub(crate) use self::source::ChunkPeers;
 pub(crate) use self::throttle::Throttle;
 use crate::group::handle::GroupHandle;
 
-/// The group that a driver works for.
+/// The driver's interface to its group. Tests use a fake.
 pub(crate) trait ResyncGroup: Send + Sync + 'static {
-    /// Reads the group's shard.
     fn reader(&self) -> &ShardReader;
 
-    /// Says that everything this snapshot needs is in the store. The group then has it installed,
-    /// or drops it.
+    /// Reports that the store has all chunks of `snapshot`. The group then requests the
+    /// installation, or drops the snapshot.
     fn resync_ready(
         &self,
         snapshot: ShardSnapshot,
     ) -> impl Future<Output = Result<(), GroupStopped>> + Send;
 
-    /// Says that the store was switched to the snapshot.
+    /// Reports that the store has installed the snapshot.
     fn installed(&self) -> impl Future<Output = Result<(), GroupStopped>> + Send;
 
-    /// Says that the store cannot take the snapshot, and is as it was.
+    /// Reports that the store has rejected the snapshot and is unchanged.
     fn install_refused(&self) -> impl Future<Output = Result<(), GroupStopped>> + Send;
 }
 
@@ -74,17 +74,17 @@ impl ResyncGroup for GroupHandle {
     }
 }
 
-/// A source and what it offers.
+/// An offered snapshot, and the replica to copy it from.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Offer {
     pub(crate) snapshot: SnapshotOffer,
     pub(crate) source: ReplicaInfo,
 }
 
-/// What the group has said and the driver has not taken up.
+/// Messages from the group that the driver has not received yet.
 #[derive(Debug, Default)]
 struct Slot {
-    /// The newest offer: an older one is of no use any more.
+    /// The latest offer, which supersedes older ones.
     offer: Option<Offer>,
     install: Option<InstallPlan>,
     dropped: bool,
@@ -96,19 +96,19 @@ struct Shared {
     filled: Notify,
 }
 
-/// The group's end: none of the calls waits.
+/// Sends messages from the group to the driver. Never blocks.
 #[derive(Debug, Clone)]
 pub(crate) struct ResyncHandle {
     shared: Arc<Shared>,
 }
 
-/// The driver's end.
+/// Receives the group's messages in the driver.
 #[derive(Debug)]
 pub(crate) struct ResyncInbox {
     shared: Arc<Shared>,
 }
 
-/// Something the group said.
+/// A message from the group to the driver.
 #[derive(Debug)]
 pub(crate) enum Said {
     Offered(Offer),
@@ -116,24 +116,24 @@ pub(crate) enum Said {
     Dropped,
 }
 
-/// Makes the two ends.
+/// Creates the channel from a group to its driver.
 pub(crate) fn inbox() -> (ResyncHandle, ResyncInbox) {
     let shared = Arc::new(Shared::default());
     (ResyncHandle { shared: Arc::clone(&shared) }, ResyncInbox { shared })
 }
 
 impl ResyncHandle {
-    /// The leader's log does not reach this replica. Repeated for as long as that is so.
+    /// Requests a resync. The group repeats this while the replica is too far behind for the log.
     pub(crate) fn offered(&self, snapshot: SnapshotOffer, source: ReplicaInfo) {
         self.say(|slot| slot.offer = Some(Offer { snapshot, source }));
     }
 
-    /// The store is to be switched to the snapshot that was reported to be ready.
+    /// Requests the installation of the snapshot that the driver reported as ready.
     pub(crate) fn install(&self, plan: InstallPlan) {
         self.say(|slot| slot.install = Some(plan));
     }
 
-    /// The snapshot that was reported to be ready is not needed.
+    /// Discards the snapshot that the driver reported as ready.
     pub(crate) fn dropped(&self) {
         self.say(|slot| slot.dropped = true);
     }
@@ -145,7 +145,7 @@ impl ResyncHandle {
 }
 
 impl ResyncInbox {
-    /// What the group says next. Nothing is lost if the wait is given up.
+    /// Waits for the group's next message. Cancel safe.
     async fn next(&self) -> Said {
         loop {
             if let Some(said) = self.take() {

@@ -1,10 +1,9 @@
-//! Looking for damage before somebody needs the data.
+//! Finds damage before a client needs the data.
 //!
-//! A pass reads every chunk at home against its checksums, and then compares digests with another
-//! replica of each shard: a follower with its leader, a leader with one of its followers. Equal
-//! versions of a chunk must have equal content on all replicas. Damaged chunks are restored from
-//! other replicas. Where two undamaged copies differ, or a chunk is missing, a third replica
-//! decides.
+//! A pass verifies the checksums of every chunk in the data file. It then compares digests with
+//! another replica: a follower with its leader, and a leader with one follower. Equal versions of a
+//! chunk must have equal content. Damaged chunks are restored from other replicas. If two intact
+//! copies differ, or a chunk is missing, a third replica decides.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -30,29 +29,25 @@ use crate::repair::resync::compare::mismatches;
 use crate::repair::resync::source::{ChunkSource, SourceError};
 use crate::repair::resync::{ChunkPeers, ResyncProgress, Throttle};
 
-/// Chunks read in one turn: 4 MiB if they are full.
+/// Chunks to read in one batch: up to 4 MiB.
 const PAGE_CHUNKS: usize = 64;
 
-/// The first pass begins this long after the start, at random: so that the nodes of a cluster that
-/// was started at once do not all read at once.
+/// Random delay of the first pass in seconds, so that nodes started together do not scrub together.
 const FIRST_PASS: std::ops::Range<u64> = 30..120;
 
-/// Differing chunks that one comparison keeps; those past it are found by the next one.
+/// A comparison stops after this many differing chunks. The next comparison finds the rest.
 const DIFFERING_MAX: usize = 4096;
 
 /// Why two replicas could not be compared.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum CompareError {
-    /// The other one did not answer.
     #[error(transparent)]
     Source(#[from] SourceError),
-    /// This node's store could not be read.
     #[error("cannot read this node's own store")]
     Read(#[from] ReadError),
-    /// This node's store did not take a chunk.
+    /// The local store rejected a chunk.
     #[error(transparent)]
     Store(#[from] JobError<ReceiveError>),
-    /// This node has no replica of the shard.
     #[error("the shard is not formed")]
     NotFormed,
 }
@@ -75,8 +70,8 @@ impl Comparer {
         Ok(self.peers.source(reader.shard(), me, with, grpc)?)
     }
 
-    /// Chunks that differ from another replica's and must not. Compares everything that the last
-    /// checkpoints of both cover.
+    /// Returns the chunks that should equal the source's but differ. Compares everything that the
+    /// checkpoints of both replicas cover.
     async fn differing(
         &self,
         reader: &ShardReader,
@@ -102,9 +97,9 @@ impl Comparer {
         }
     }
 
-    /// Compares a learner's copy with its leader's, at checkpoints of both that cover what was
-    /// applied here, and takes over the leader's chunks where it is not the same. Returns how many
-    /// those were: at 0 the copy is good.
+    /// Compares a learner's data with the leader's, and replaces differing chunks with the
+    /// leader's. Both first checkpoint the entries that the learner has applied. Returns the number
+    /// of differing chunks.
     pub(crate) async fn make_equal(
         &self,
         reader: &ShardReader,
@@ -116,7 +111,7 @@ impl Comparer {
         covered_by_both(reader, &source).await?;
         let differing = self.differing(reader, &source).await?;
         for &key in &differing {
-            // Anew each time: checkpoints go on here, and older chunks are refused.
+            // Repeat for each chunk, because the store rejects copies older than its checkpoint.
             let upto = covered_by_both(reader, &source).await?;
             if let Some(image) = source.fetch_one(key).await? {
                 self.checkpoints.write_chunks(reader.shard(), upto, vec![image]).await?;
@@ -126,7 +121,7 @@ impl Comparer {
     }
 }
 
-/// Waits until the source's checkpoint covers what the one here does: entries up to this one.
+/// Waits until the source's checkpoint covers the local one. Returns the local checkpoint's index.
 async fn covered_by_both(
     reader: &ShardReader,
     source: &ChunkSource,
@@ -140,7 +135,7 @@ async fn covered_by_both(
 /// | name | meaning |
 /// | --- | --- |
 /// | `scrub_bytes_total` | bytes read and checked |
-/// | `scrub_passes_total` | passes over all chunks that came to their end |
+/// | `scrub_passes_total` | completed passes over all chunks |
 /// | `scrub_mismatches_total` | copies found damaged, or different from another replica's |
 #[derive(Clone)]
 struct ScrubMetrics {
@@ -155,7 +150,7 @@ impl std::fmt::Debug for ScrubMetrics {
     }
 }
 
-/// How the scrub stands, for whoever asks.
+/// The scrub's counters, for status calls.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct ScrubState {
     counts: Arc<Counts>,
@@ -181,18 +176,17 @@ impl ScrubState {
     }
 }
 
-/// What a scrubber is made of.
 #[derive(Debug)]
 pub(crate) struct ScrubParts {
     pub(crate) groups: Vec<GroupHandle>,
-    /// Of each shard, whether data is being fetched: such a shard is left out.
+    /// The scrub skips shards with a running resync.
     pub(crate) resync: HashMap<ShardId, watch::Receiver<Option<ResyncProgress>>>,
     pub(crate) comparer: Comparer,
     pub(crate) repairer: Repairer,
     pub(crate) state: ScrubState,
-    /// Bytes read a second at most; 0: there is no scrub.
+    /// Read rate limit. 0 disables the scrub.
     pub(crate) bytes_per_second: u64,
-    /// Time from the end of one pass to the begin of the next.
+    /// Pause between two passes.
     pub(crate) interval: Duration,
     /// Cancelled when the node stops.
     pub(crate) stop: CancellationToken,
@@ -206,16 +200,16 @@ pub(crate) struct Scrubber {
     metrics: ScrubMetrics,
 }
 
-/// What follows from the copies of a chunk.
+/// The result of comparing the copies of a chunk.
 #[derive(Debug, PartialEq, Eq)]
 enum Verdict {
-    /// They are alike, or of different versions by now.
+    /// No damage is proven: the copies are equal, have different versions or are unavailable.
     Fine,
-    /// This node's copy is wrong or missing: take this one.
+    /// The local copy is wrong or missing, and this image must replace it.
     Adopt(Box<ChunkImage>),
     /// The other replica's copy is wrong or missing.
     TheirsIsWrong,
-    /// There is no telling.
+    /// The copies differ, but none has a majority.
     Undecided,
 }
 
@@ -237,9 +231,8 @@ impl Copy {
     }
 }
 
-/// Decides by this node's copy, that of the replica compared with, and those of others. The
-/// checkpoints of all these replicas cover the same entries, so that none of them can miss a chunk
-/// that another one has rightly.
+/// Compares the local copy with `theirs`, and uses `others` to break a tie. All checkpoints cover
+/// the same entries, so lag cannot explain a missing chunk.
 fn judge(mine: &Copy, theirs: &Copy, others: &[Copy]) -> Verdict {
     let votes = |image: &ChunkImage| {
         others.iter().filter(|o| matches!(o, Copy::Whole(o) if **o == *image)).count()
@@ -265,7 +258,7 @@ fn judge(mine: &Copy, theirs: &Copy, others: &[Copy]) -> Verdict {
             Verdict::Fine
         }
         (Copy::Missing, Copy::Missing) => Verdict::Fine,
-        // Another pass finds what is wrong.
+        // Leave the chunk to the next pass.
         (Copy::Unknown, _) | (_, Copy::Unknown) => Verdict::Fine,
         _ => Verdict::Undecided,
     }
@@ -313,7 +306,6 @@ impl Scrubber {
         }
     }
 
-    /// One pass over one shard.
     async fn scrub_shard(&self, group: &GroupHandle) -> Result<(), CompareError> {
         let reader = group.reader();
         let mut after = None;
@@ -348,7 +340,7 @@ impl Scrubber {
         self.parts.state.counts.mismatches.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Compares the shard with another replica, and settles what differs.
+    /// Compares the shard with another replica, and resolves the differences.
     async fn compare(&self, group: &GroupHandle) -> Result<(), CompareError> {
         let shard = group.shard();
         let leader = group.route().borrow().leader.clone();
@@ -369,7 +361,7 @@ impl Scrubber {
         Ok(())
     }
 
-    /// Looks at all copies of a chunk, and repairs this node's if that is the wrong one.
+    /// Compares all copies of a chunk, and repairs the local copy if it is wrong.
     async fn settle(
         &self,
         reader: &ShardReader,
@@ -392,7 +384,7 @@ impl Scrubber {
         for other in others {
             third.push(copy(other, upto, volume, chunk).await);
         }
-        // Last, so that it is the newest of them.
+        // Read the local copy last, so that it is the newest.
         let mine = own_copy(reader, volume, chunk).await;
         match judge(&mine, &theirs, &third) {
             Verdict::Fine => {}
@@ -428,7 +420,7 @@ async fn own_copy(reader: &ShardReader, volume: VolumeId, chunk: ChunkIndex) -> 
     }
 }
 
-/// The copy of a replica whose checkpoint covers the entry `upto`.
+/// Fetches a peer's copy of a chunk, once the peer's checkpoint covers the entry `upto`.
 async fn copy(source: &ChunkSource, upto: LogIndex, volume: VolumeId, chunk: ChunkIndex) -> Copy {
     if source.cover(upto).await.is_err() {
         return Copy::Unknown;

@@ -1,12 +1,12 @@
-//! The replicas that this node hosts, as front ends use them: this node's own, and, by way of
-//! `session_service`, those of others.
+//! The interface through which front ends use this node's replicas. The local front end calls it
+//! directly. Others go through `relay_service` and `session_service`.
 //!
-//! - [`session`]: one attached session. [`attachments`]: all of them, whom they are for and what
-//!   they move.
-//! - [`read`]: reads under the leader's lease or behind a barrier. [`disk_reads`]: those that wait
-//!   for the disk. [`room`]: room on it.
-//! - [`expiry`]: the end of sessions whose front end never comes back.
-//! - This file: [`HostedShard`], for commands and look-ups that need no session.
+//! - [`HostedShard`]: commands and look-ups that need no session.
+//! - [`local_attachment`]: executes the requests of one attachment.
+//! - [`attachments`]: the registry of all attachments and their I/O totals.
+//! - [`read`]: reads under the leader's lease or after a barrier.
+//! - [`space`]: reserves disk space for mutations.
+//! - [`expiry`]: closes sessions whose front end never returns.
 
 mod attachments;
 mod disk_reads;
@@ -40,7 +40,7 @@ pub(crate) use read::{BlockRepair, Fetched, NoCopy};
 pub(crate) use room::Room;
 pub(crate) use session::{HostedSession, lead_query};
 
-/// What all shards of this node share for their front ends.
+/// The services that all hosted shards of a node share.
 #[derive(Debug)]
 pub(crate) struct Hosting {
     pub(crate) room: Room,
@@ -51,7 +51,7 @@ pub(crate) struct Hosting {
     pub(crate) replies: ReplyMetrics,
 }
 
-/// Counts reads that met a damaged block.
+/// Counts reads that found a damaged block.
 #[derive(Clone)]
 pub(crate) struct CorruptReads(Counter);
 
@@ -71,25 +71,25 @@ impl CorruptReads {
     }
 }
 
-/// This node's replica of one shard. Clones are cheap, and the same.
+/// This node's replica of one shard. Clones are cheap and share state.
 #[derive(Debug, Clone)]
 pub(crate) struct HostedShard {
     pub(crate) group: GroupHandle,
-    /// The sessions attached to it while it leads.
+    /// The current attachments, while this replica leads.
     pub(crate) attached: Attachments,
-    /// The sessions that nobody is attached to.
+    /// The open sessions without an attachment.
     pub(crate) absences: Absences,
     pub(crate) hosting: Arc<Hosting>,
 }
 
 impl HostedShard {
-    /// Reaches the shard wherever its leader is.
+    /// Creates a client that follows the shard's leader.
     pub(crate) fn client(&self, access: Arc<Access>) -> ShardClient {
         let (shard, route) = (self.group.shard(), self.group.client_route());
         ShardClient::new(shard, route, Some(Arc::new(self.clone())), access)
     }
 
-    /// Looks something up in this replica's memory, as its leader.
+    /// Reads in-memory state linearizably: under the lease, or else after a barrier.
     pub(crate) async fn look<T>(&self, look: impl Fn() -> T) -> Result<T, RunError> {
         if let Some(permit) = self.group.read_permit() {
             let found = look();
@@ -101,12 +101,12 @@ impl HostedShard {
         Ok(look())
     }
 
-    /// The volume of this name, as of now.
+    /// Looks up a volume by name. The result is never stale.
     pub(crate) async fn describe(&self, name: &str) -> Result<Option<VolumeInfo>, RunError> {
         self.look(|| self.group.reader().volume_by_name(name)).await
     }
 
-    /// All volumes of the shard as of now, oldest first.
+    /// Lists the shard's volumes, oldest first. The result is never stale.
     pub(crate) async fn volumes(&self) -> Result<Vec<VolumeInfo>, RunError> {
         self.look(|| self.group.reader().volumes()).await
     }

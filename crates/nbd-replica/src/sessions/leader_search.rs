@@ -1,19 +1,19 @@
-//! The way from this node's clients to a shard's leader.
+//! Finds a shard's leader for this node's clients when the local replica knows none.
 //!
-//! A replica learns of its leader through Raft. One that was removed, is not formed yet, or does
-//! not receive what its group sends learns of none, and its node's clients would wait for ever. So
-//! the node then asks the other nodes of the shard, as a load balancer does.
+//! A replica normally learns the leader through Raft. That fails if the replica is removed,
+//! unformed or cut off, and its clients would wait forever. The node then asks the shard's other
+//! nodes, as a load balancer does.
 //!
 //! ```text
 //!  group task ──Route─────▶ ┌────────┐
-//!                           │ search │ ──Route──▶ sessions, readiness, calls that are passed on
+//!                           │ search │ ──Route──▶ sessions, readiness, forwarded calls
 //!  other nodes ═ShardView═▶ └────────┘
 //! ```
 //!
-//! What other nodes are told of a shard (`session_service::watch`) is what the replica itself
-//! knows: otherwise two nodes could tell each other of a leader that is gone.
+//! Other nodes get only the replica's own knowledge (`session_service::watch`). Otherwise two nodes
+//! could keep reporting a dead leader to each other.
 //!
-//! The task ends when the shard's group has ended for good.
+//! The task exits when the shard's group stops permanently.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -30,10 +30,9 @@ use tracing::info;
 use crate::group::handle::GroupHandle;
 use crate::group::peers::Addresses;
 
-/// Time without a leader after which the other nodes are asked. An election is over before.
+/// Time without a leader before the other nodes are asked. Longer than an election.
 const LEADERLESS_MAX: Duration = Duration::from_secs(1);
 
-/// Looks for one shard's leader.
 #[derive(Debug)]
 struct LeaderSearch {
     group: GroupHandle,
@@ -42,11 +41,11 @@ struct LeaderSearch {
     node: NodeName,
 }
 
-/// The group's replica has ended for good: no route will follow.
+/// The group has stopped permanently, so the route will not change again.
 struct Ended;
 
-/// Has the clients of `group` led to the shard's leader also while the group's own replica knows
-/// none. The handle returned has [`GroupHandle::client_route`] say so.
+/// Starts the search task. Returns a handle whose [`GroupHandle::client_route`] includes the search
+/// results.
 pub(crate) fn start(
     group: GroupHandle,
     cluster: &Arc<ClusterConfig>,
@@ -70,8 +69,8 @@ impl LeaderSearch {
         while self.follow(&mut own, &client_route).await.is_ok() {}
     }
 
-    /// Publishes what the replica knows until it knows no leader, and then what others know, until
-    /// it knows one again.
+    /// Publishes the replica's own route. While that route has no leader, publishes the leader that
+    /// other nodes report.
     async fn follow(
         &self,
         own: &mut watch::Receiver<Route>,
@@ -100,7 +99,7 @@ impl LeaderSearch {
         let mut found = finder.route();
         loop {
             let leader = found.borrow_and_update().clone();
-            // This node knows best whether it leads.
+            // Only the local replica can confirm that this node leads.
             if leader.leader.as_ref().is_some_and(|leader| leader.node != self.node) {
                 send_changed(client_route, leader);
             }
@@ -111,8 +110,7 @@ impl LeaderSearch {
         }
     }
 
-    /// The nodes that may know the leader: those that the shard is configured with, and those that
-    /// the replica knows as members.
+    /// Returns the nodes that may know the leader: the configured nodes and the known members.
     fn other_nodes(&self) -> Vec<ConfiguredNode> {
         let configured = self.cluster.replicas(self.group.shard()).iter();
         let mut nodes: Vec<_> = configured

@@ -1,4 +1,4 @@
-//! The port of a node for other processes: gRPC and relays, told apart by their first byte.
+//! The node's port for other processes. The first byte of a connection selects gRPC or a relay.
 
 use std::io;
 use std::sync::Arc;
@@ -13,23 +13,23 @@ use tracing::{debug, warn};
 
 use crate::sessions::relay_service::RelayService;
 
-/// Connections that have not sent their first byte, or have not been taken by the gRPC server.
-/// Whoever means well sends it at once.
+/// Maximum number of connections that wait for their first byte or for the gRPC server.
+/// Well-behaved peers send the first byte at once.
 const UNDECIDED_MAX: usize = 4096;
 
-/// Time for that.
+/// Timeout for the first byte of a connection.
 const FIRST_BYTE_MAX: Duration = Duration::from_secs(10);
 
-/// Connections on their way to the gRPC server.
+/// Capacity of the queue of connections for the gRPC server.
 const CALLERS_MAX: usize = 16;
 
-/// Wait before accepting again after the system refused (out of file descriptors, say).
+/// Delay after a failed `accept`, for example when file descriptors run out.
 const ACCEPT_RETRY: Duration = Duration::from_millis(100);
 
 /// The connections for the gRPC server.
 pub(crate) type Callers = ReceiverStream<io::Result<TcpStream>>;
 
-/// Accepts connections and leads them where they want to go.
+/// Accepts connections, and dispatches them to the gRPC server or the relay service.
 #[derive(Debug)]
 pub(crate) struct NodePort {
     listener: TcpListener,
@@ -39,7 +39,8 @@ pub(crate) struct NodePort {
 }
 
 impl NodePort {
-    /// A port that is to be [run](Self::run), and what comes of it for the gRPC server.
+    /// Returns the port, which the caller must [run](Self::run), and the stream of gRPC
+    /// connections.
     pub(crate) fn new(listener: TcpListener, relays: RelayService) -> (Self, Callers) {
         let (callers, incoming) = mpsc::channel(CALLERS_MAX);
         let undecided = Arc::new(Semaphore::new(UNDECIDED_MAX));
@@ -85,7 +86,7 @@ impl NodePort {
     }
 }
 
-/// The first byte, which stays where it is; `None` if none will come.
+/// Peeks at the first byte. Returns `None` if the peer has closed the connection.
 async fn first_byte(stream: &TcpStream) -> io::Result<Option<u8>> {
     let mut first = [0];
     Ok((stream.peek(&mut first).await? > 0).then_some(first[0]))

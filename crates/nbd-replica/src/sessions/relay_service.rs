@@ -1,20 +1,18 @@
-//! The leader's side of relays ([`nbd_relay`]): sessions whose clients are attached to other
-//! processes.
+//! The leader's side of relays ([`nbd_relay`]), which carry attachments from other processes.
 //!
 //! ```text
-//!  relay ──▶ check ──▶ byte budget ──▶ HostedSession ──▶ group task
+//!  relay ──▶ check ─▶ byte budget ─▶ HostedAttachment ─▶ group task
 //!    ▲        │                                             │
 //!    │        ├─▶ read (page cache) ──▶ output ─────────────│──▶ relay
 //!    │        └─▶ query tasks ──▶ store, blocking           │
 //!    └─────────────── answers ◀──────┴──────────────────────┘
 //! ```
 //!
-//! Everything a caller says is checked before it counts: that it means this cluster and a shard
-//! that is here, that lengths are within their bounds, that commands are whole and every piece of a
-//! payload has its checksum.
+//! All input is validated before use: cluster, shard, lengths, command structure and payload
+//! checksums.
 //!
-//! - [`session`]: one relay, from its hello to its end. [`query`]: what is not answered at once.
-//! - This file: the service, what its relays share, and how a relay begins.
+//! This file accepts relays and holds their shared state. [`attachment`] serves one relay, and
+//! [`query`] runs the queries that cannot be answered inline.
 
 mod query;
 mod session;
@@ -37,22 +35,23 @@ use tracing::debug;
 
 use crate::sessions::hosted::HostedShard;
 
-/// Relays of other processes that may be open. Each costs a few KiB while it is idle.
+/// Maximum number of open relays. An idle relay costs a few KiB.
 const RELAYS_MAX: usize = 16_384;
 
-/// Bytes of mutations that all relays may hold here together, and as many again of answers to
-/// queries, so that callers which are slow to take theirs do not hold up writes. Apart from the
-/// budget of this node's own clients: theirs may be waiting for the other node's, and would wait
-/// for ever if it was waiting for them. 64 MiB keep two nodes' worth of writes in the log's pipe.
+/// Memory for the mutations of all relays. 64 MiB keeps the log busy with the writes of two nodes.
+///
+/// Query replies have a second budget of this size, so that slow readers do not block writes. Both
+/// are separate from the budget of local clients. Otherwise two nodes that relay to each other
+/// could deadlock.
 const BYTES_MAX: u64 = 64 << 20;
 
-/// Time that a caller has to say what it wants.
+/// Timeout for the caller's preamble, and for its hello.
 const HELLO_MAX: Duration = Duration::from_secs(10);
 
-/// Time for the last words of a relay to leave.
+/// Timeout for flushing the last messages of a relay.
 const GOODBYE_MAX: Duration = Duration::from_millis(500);
 
-/// Serves the shards of this node to sessions of other processes. Clones are the same.
+/// Serves this node's shards to front ends in other processes. Clones share state.
 #[derive(Debug, Clone)]
 pub(crate) struct RelayService {
     shared: Arc<Shared>,
@@ -62,16 +61,16 @@ pub(crate) struct RelayService {
 struct Shared {
     cluster: ClusterName,
     shards: HashMap<ShardId, HostedShard>,
-    /// One for each shard: mutations keep their share for as long as a full disk holds them up.
+    /// Each shard has its own budget, because mutations keep their share while a full disk blocks
+    /// them.
     mutation_budgets: HashMap<ShardId, ByteBudget>,
     query_budget: ByteBudget,
     relays: Arc<Semaphore>,
-    /// Relays are its tasks, and end when it begins.
+    /// Tracks the relay tasks, which exit when shutdown begins.
     shutdown: Shutdown,
 }
 
 impl RelayService {
-    /// Of a node that hosts `shards`.
     pub(crate) fn new(
         cluster: ClusterName,
         shards: HashMap<ShardId, HostedShard>,
@@ -89,8 +88,8 @@ impl RelayService {
         Self { shared: Arc::new(shared) }
     }
 
-    /// Serves a connection that has begun like a relay until the caller goes away, this replica
-    /// stops to lead, or the node stops. What was proposed by then is carried out.
+    /// Serves a relay until the caller disconnects, this replica loses leadership or the node
+    /// stops. Mutations that are already proposed are not cancelled.
     pub(crate) fn spawn(&self, stream: TcpStream) {
         self.shared.shutdown.spawn(self.clone().serve(stream));
     }
@@ -126,11 +125,11 @@ impl RelayService {
 /// Why a relay ends.
 #[derive(Debug)]
 enum End {
-    /// The caller has gone: there is nobody to tell.
+    /// The caller has disconnected.
     Gone,
-    /// The caller is told.
+    /// This node closes the relay, and sends the reason to the caller.
     Told(String),
-    /// The log has ended the session, and the caller is told so.
+    /// The log has ended the session. The caller is notified, so that it does not resume.
     Ended,
 }
 
@@ -146,7 +145,7 @@ impl From<io::Error> for End {
     }
 }
 
-/// Whether the connection begins as it should.
+/// Reads the preamble, and returns whether it is valid.
 async fn preamble(stream: &mut TcpStream) -> io::Result<bool> {
     let mut found = [0; PREAMBLE.len()];
     stream.read_exact(&mut found).await?;
@@ -159,7 +158,7 @@ fn send(relay: &mut RelayStream, message: FromLeader) {
     }
 }
 
-/// Sends all that waits.
+/// Sends all buffered output.
 async fn flush(relay: &mut RelayStream) -> io::Result<()> {
     loop {
         relay.try_send()?;

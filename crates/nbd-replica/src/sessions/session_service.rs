@@ -1,12 +1,9 @@
-//! The leader's side of what other nodes forward: the gRPC service `Session`.
+//! The gRPC service `Session`, for calls from other front ends that need no attachment. Requests of
+//! an attachment use `relay_service` instead.
 //!
-//! What belongs to an attached session comes over a relay instead: `relay_service`.
+//! The service checks the cluster and the shard of every call, and accepts only certain commands.
 //!
-//! Everything a peer says is checked before it counts: that it means this cluster and a shard that
-//! is here, and that a command is one that may come this way.
-//!
-//! - [`watch`]: who follows a shard. [`wire`]: between the types here and those of the protocol.
-//! - This file: the calls, and the checks that they share.
+//! [`watch`] streams the state of a shard, and [`wire`] converts types to gRPC messages.
 
 mod watch;
 mod wire;
@@ -28,13 +25,14 @@ use self::watch::{VIEWS_MAX, WATCHERS_MAX, Watcher};
 use crate::group::peers::Addresses;
 use crate::sessions::hosted::HostedShard;
 
-/// Bytes of volume descriptions in one page.
+/// Maximum size of a page of volumes.
 const PAGE_BYTES_MAX: usize = 1 << 20;
 
-/// Volumes in one page, however small: more than fit in if their texts have 1 KiB.
+/// Maximum number of volumes in a page. With 1 KiB of text per volume, the size limit applies
+/// first.
 const PAGE_VOLUMES_MAX: usize = 1024;
 
-/// Bytes that a description takes beside its texts, generously.
+/// Upper bound for the encoded size of a volume, excluding strings.
 const PAGE_ITEM_BYTES: usize = 64;
 
 /// Serves the shards of this node to the other nodes.
@@ -48,13 +46,13 @@ struct Shared {
     cluster: ClusterName,
     shards: HashMap<ShardId, HostedShard>,
     watchers: Arc<Semaphore>,
-    /// Where nodes are reached. `None`: where they were registered.
+    /// Resolves node addresses. With `None`, the registered addresses are used.
     addresses: Option<Addresses>,
 }
 
-/// The service, to be added to the node's gRPC server.
+/// Creates the service for the node's gRPC server.
 ///
-/// Watchers are told where nodes are as `addresses` say; without, where they were registered.
+/// Watchers get node addresses from `addresses`, or the registered addresses if it is `None`.
 pub(crate) fn service(
     cluster: ClusterName,
     shards: HashMap<ShardId, HostedShard>,
@@ -68,21 +66,21 @@ pub(crate) fn service(
 }
 
 impl Shared {
-    /// The shard that is meant.
+    /// Finds the addressed shard.
     fn shard(&self, target: Option<&v1::ShardTarget>) -> Result<&HostedShard, Refusal> {
         let target = target.ok_or(Refusal::Malformed("no shard is named"))?;
-        // First: of two clusters that differ in their shards, the cluster is what is wrong.
+        // Check the cluster first, because a wrong cluster also explains an unknown shard.
         check_cluster(&target.cluster, &self.cluster)?;
         let shard = ShardId(target.shard);
         self.shards.get(&shard).ok_or(Refusal::Shard(shard))
     }
 }
 
-/// Who leads instead, as far as is known here.
+/// Builds a redirect to the leader, if one is known.
 fn not_leader(shard: &HostedShard) -> v1::NotLeader {
     let route = shard.group.route();
     let route = route.borrow();
-    // Who does not serve yet, itself, cannot be asked either.
+    // Never redirect to this replica, which may lead but does not serve yet.
     let leader = route.leader.as_ref().filter(|leader| !leader.local);
     v1::NotLeader {
         term: route.term.0,
@@ -95,7 +93,7 @@ fn stopping() -> Status {
     Status::unavailable("this node is stopping")
 }
 
-/// A look-up that this replica could not do: somebody else leads, or nobody.
+/// Converts the error of a look-up to a redirect, or to a status if the node is stopping.
 fn not_looked_up(shard: &HostedShard, error: &RunError) -> Result<v1::NotLeader, Status> {
     match error {
         RunError::NotLeader | RunError::Lost => Ok(not_leader(shard)),
@@ -103,13 +101,13 @@ fn not_looked_up(shard: &HostedShard, error: &RunError) -> Result<v1::NotLeader,
     }
 }
 
-/// Refuses commands that belong to an attachment, or that are none.
+/// Rejects malformed commands, and commands that front ends may not run through this service.
 fn check_run(command: &[u8]) -> Result<(), Refusal> {
     let mut commands = decode_all(command);
     let Some(Ok(decoded)) = commands.next() else {
         return Err(Refusal::Malformed("a command that is none"));
     };
-    // Others go through services that know who may.
+    // All other commands go through services that check their preconditions.
     let may_run = matches!(
         decoded.header.kind,
         CommandKind::CreateVolume
@@ -124,7 +122,7 @@ fn check_run(command: &[u8]) -> Result<(), Refusal> {
     Ok(())
 }
 
-/// As many volumes as fit in one page.
+/// Builds a page from as many volumes as fit.
 fn page(volumes: &[VolumeInfo]) -> v1::VolumePage {
     let mut bytes = 0;
     let fitting = volumes.iter().take_while(|volume| {

@@ -1,4 +1,4 @@
-//! The group task's part: reports to the other replicas, questions and answers, and the limit.
+//! Exchanges space reports, runs recounts and updates the reservation limit, in the group task.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,22 +15,22 @@ use super::ledger::{Allowance, FullLogs, Ledger, Member};
 use super::{NodeSpace, ShardSpace};
 use crate::group::handle::GroupHandle;
 
-/// Ticks between two reports to a replica, and between two new limits: 250 ms.
+/// Ticks between two reports to a replica, and between two updates of the limit: 250 ms.
 const REPORT_TICKS: u64 = 10;
 
-/// Ticks between two samples of what was granted: 100 ms.
+/// Ticks between two samples of the reservation tally: 100 ms.
 const SAMPLE_TICKS: u64 = 4;
 
 /// Ticks that the leader waits for answers: 5 s. A checkpoint rarely takes longer.
 const ANSWER_TICKS: u64 = 200;
 
-/// Free slots (64 MiB) from which on a closer look needs no checkpoint.
+/// With this many free slots (64 MiB), a recount skips the checkpoint.
 const PLENTY_SLOTS: u64 = 1024;
 
-/// Free slots (1 MiB) below which the log says that a disk is full.
+/// With fewer free slots (1 MiB), the disk is logged as full.
 const FULL_SLOTS: u64 = 16;
 
-/// Keeps account of a shard's disk space for one replica.
+/// Tracks the disk space of a shard for one replica.
 pub(crate) struct SpaceKeeper {
     shard: ShardId,
     replica: ReplicaId,
@@ -40,20 +40,20 @@ pub(crate) struct SpaceKeeper {
     leads: bool,
     ticks: u64,
     sent: BTreeMap<ReplicaId, Sent>,
-    /// As leader: the question under way.
+    /// On the leader: the recount in progress.
     question: Option<Question>,
-    /// As leader: the number of the next question. Random at first, so that no replica takes it
-    /// for one of an earlier life of this process.
+    /// On the leader: the number of the next recount. Starts at random, so that replicas do not
+    /// confuse it with a recount from before a restart.
     next_question: u64,
-    /// The newest question to this replica, by whom.
+    /// Sender and number of the latest recount request that this replica received.
     asked: Option<(ReplicaId, u64)>,
-    /// The answer to it, to be sent.
+    /// The result of the requested recount, until it is sent.
     answer: Option<SpaceReport>,
-    /// The log has said that a disk is full.
+    /// Whether the warning about a full disk was logged.
     told_full: bool,
 }
 
-/// What a replica was told last.
+/// The last report sent to a replica.
 struct Sent {
     tick: u64,
     trims_only: bool,
@@ -62,19 +62,18 @@ struct Sent {
 
 struct Question {
     number: u64,
-    /// The newest wish that it meets.
+    /// The latest local request that this recount covers.
     wish: u64,
     since: u64,
-    /// Who has answered.
     answered: Vec<ReplicaId>,
 }
 
-/// What a closer look has found.
+/// The result of a local recount.
 #[derive(Debug)]
 pub(crate) struct Looked {
     from: ReplicaId,
     report: SpaceReport,
-    /// Slots granted before.
+    /// Total of the slots reserved before the recount.
     granted: u64,
 }
 
@@ -103,7 +102,7 @@ impl SpaceKeeper {
         }
     }
 
-    /// The reports to go with these messages.
+    /// Returns the reports to send along with `messages`.
     pub(crate) fn reports(
         &mut self,
         messages: &[OutMessage],
@@ -134,7 +133,7 @@ impl SpaceKeeper {
         Some(SpaceReport { question, ..report })
     }
 
-    /// Another replica has sent a report.
+    /// Handles a report from another replica.
     pub(crate) fn heard(&mut self, from: ReplicaId, report: SpaceReport, group: &GroupHandle) {
         let SpaceReport { question, answered, .. } = report;
         self.ledger.heard(from, report);
@@ -148,7 +147,7 @@ impl SpaceKeeper {
         }
     }
 
-    /// A closer look is done.
+    /// Handles the result of a local recount.
     pub(crate) fn looked(&mut self, looked: Looked) {
         let Looked { from, report, granted } = looked;
         if from != self.replica {
@@ -163,7 +162,7 @@ impl SpaceKeeper {
         }
     }
 
-    /// Time has passed. `status` is asked for only when it is needed.
+    /// Advances by one Raft tick. Calls `status` only if necessary.
     pub(crate) fn tick(&mut self, status: impl FnOnce() -> Status, group: &GroupHandle) {
         self.ticks += 1;
         let wished = self.space.wished.load(Ordering::Relaxed);
@@ -182,7 +181,7 @@ impl SpaceKeeper {
             self.look(self.replica, number, group);
         }
         if self.ticks.is_multiple_of(SAMPLE_TICKS) {
-            // The tally first: what had ended by then was applied by now.
+            // Read the tally first, so that the applied index covers all ended reservations.
             let ended = self.space.tally.ended();
             self.ledger.sample(group.reader().applied(), ended);
         }
@@ -191,7 +190,7 @@ impl SpaceKeeper {
         }
     }
 
-    /// The replica has begun to lead, or has ceased to.
+    /// Updates the state if the replica has gained or lost leadership.
     pub(crate) fn role(&mut self, role: Role, status: impl FnOnce() -> Status) {
         let leads = role == Role::Leader;
         if leads == self.leads {
@@ -204,14 +203,14 @@ impl SpaceKeeper {
             self.ledger.lead(status.last, self.space.tally.ended());
             self.weigh(&status);
         } else {
-            // Whoever waits finds out that another replica leads.
+            // Release waiting mutations. Their proposals will report the leader change.
             self.space.allow(Allowance::ALL);
             *self.space.full_logs.lock() = FullLogs::default();
             self.space.met.send_replace(self.space.wished.load(Ordering::Relaxed));
         }
     }
 
-    /// Sets the limit anew.
+    /// Recalculates the limit, and finishes the recount once all answers have arrived.
     fn weigh(&mut self, status: &Status) {
         let others = status.peers.iter().map(|peer| Member {
             replica: peer.replica,
@@ -246,7 +245,7 @@ impl SpaceKeeper {
         self.tell(allowance, granted);
     }
 
-    /// Says in the log when a disk has become full, and when it has space again.
+    /// Logs when a disk becomes full, and when it has space again.
     fn tell(&mut self, allowance: Allowance, granted: u64) {
         let is_full = allowance.limit.saturating_sub(granted) < FULL_SLOTS || allowance.trims_only;
         if is_full == self.told_full {
@@ -265,7 +264,7 @@ impl SpaceKeeper {
         }
     }
 
-    /// Looks closely at this node's space, after a checkpoint if it is short.
+    /// Starts a local recount. If space is short, runs a checkpoint and counts again.
     fn look(&self, from: ReplicaId, question: u64, group: &GroupHandle) {
         let (node, space, group) = (self.node.clone(), Arc::clone(&self.space), group.clone());
         tokio::spawn(async move {
@@ -284,13 +283,13 @@ impl SpaceKeeper {
 fn has_plenty(report: &SpaceReport) -> bool {
     let free = report.file_slots.saturating_add(report.disk_slots);
     let free = free.saturating_sub(report.claimed_slots) / u64::from(report.shards.max(1));
-    // Only a checkpoint can tell that checkpoints find room again.
+    // Only a successful checkpoint clears `trims_only`.
     !report.trims_only && free >= PLENTY_SLOTS
 }
 
 impl NodeSpace {
-    /// How much space there is, `applied` having been applied before. `at_home` of the chunks that
-    /// changed need no slot.
+    /// Builds a report that covers the entries up to `applied`. `at_home` is the number of changed
+    /// chunks that need no new slot.
     fn report(&self, applied: LogIndex, at_home: u64) -> SpaceReport {
         let SpaceStatus { file, disk, claimed, trims_only } = self.gauge.standing(at_home);
         SpaceReport {
@@ -306,8 +305,8 @@ impl NodeSpace {
         }
     }
 
-    /// The same after a look at each chunk that changed, with the slots granted before. `None` if
-    /// the disk or the database fails: others report that.
+    /// Builds an exact report by checking each changed chunk. Also returns the total of the slots
+    /// reserved before. Returns `None` on disk or database errors, which are reported elsewhere.
     async fn look(&self, space: &ShardSpace, reader: &ShardReader) -> Option<(SpaceReport, u64)> {
         let (granted, applied) = (space.tally.granted(), reader.applied());
         let (node, reader) = (self.clone(), reader.clone());

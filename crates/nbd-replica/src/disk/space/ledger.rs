@@ -1,39 +1,40 @@
-//! How many slots a leader may grant: a decision without clock and I/O.
+//! Calculates how many slots a leader may reserve. Uses no clock and no I/O.
 //!
-//! Grants are counted from the start of the process ([`nbd_store::ReservationTally`]), and so is the
-//! limit that a replica sets:
+//! Reservations are a running total since the process started ([`nbd_store::ReservationTally`]).
+//! The report of each replica sets a limit for this total:
 //!
 //! ```text
-//!   limit = slots granted to the entries that its report covers
+//!   limit = slots reserved for the entries that its report covers
 //!         + slots that were free in its report
 //! ```
 //!
-//! What was granted since the report is therefore subtracted without being looked up. Each shard
-//! has an equal part of its node's space, and so has each replica on one file system.
+//! Reservations made after the report thus count without a look-up. The shards of a node get equal
+//! shares of its space, and so do replicas on one file system.
 //!
-//! New data needs space on every voter that takes part. A voter that does not is left out while the
-//! others are a majority: one that nobody hears from, that is far behind, or whose log has filled
-//! up. Otherwise one broken replica would stop all new data.
+//! New data needs space on every voter. However, one broken replica must not block all new data. A
+//! voter that is silent, is far behind or has a full log is ignored while the others form a
+//! majority.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use nbd_model::{LogIndex, ReplicaId};
 use nbd_rpc::v1::SpaceReport;
 
-/// Samples kept: at one every 100 ms, a follower may be 25 s behind.
+/// Number of samples to keep. At one sample every 100 ms, they cover a follower that is 25 s
+/// behind.
 const SAMPLES_MAX: usize = 256;
 
-/// Reports after which the answer to a question no longer counts. About six seconds: longer than
-/// the leader waits for the last answer.
+/// A recount result expires after this many further reports. That takes about six seconds, which is
+/// longer than the leader waits for the last result.
 const ANSWER_REPORTS: u8 = 24;
 
-/// Slots that entries of the former leader may still take (1 GiB): nobody knows what it granted.
+/// Margin (1 GiB) for the entries of the previous leader, whose reservations are unknown.
 const FORMER_SLOTS: u64 = 16_384;
 
-/// What the leader knows of its shard's replicas.
+/// The leader's view of the disk space of all replicas.
 #[derive(Debug, Default)]
 pub(super) struct Ledger {
-    /// Entries that were applied, and slots of grants that had ended before.
+    /// Each sample is an applied index, with the slots of all reservations that had ended before.
     samples: VecDeque<(LogIndex, u64)>,
     heard: BTreeMap<ReplicaId, Heard>,
 }
@@ -41,16 +42,16 @@ pub(super) struct Ledger {
 #[derive(Debug)]
 struct Heard {
     newest: Based,
-    /// The answer to a question, and for how many reports it counts. A closer look finds more
-    /// space than a report, which counts each changed chunk as one without a slot.
+    /// The latest recount result, and the number of reports until it expires. A recount finds more
+    /// space than a regular report, which assumes that each changed chunk needs a slot.
     answer: Option<(Based, u8)>,
 }
 
 #[derive(Debug, Clone, Copy)]
 struct Based {
     report: SpaceReport,
-    /// Slots granted to the entries that the report covers. `None` if that is not known: it covers
-    /// fewer entries than the samples.
+    /// Slots reserved for the entries that the report covers. `None` if the report is older than
+    /// all samples.
     base: Option<u64>,
 }
 
@@ -59,48 +60,46 @@ struct Based {
 pub(super) struct Member {
     pub(super) replica: ReplicaId,
     pub(super) voter: bool,
-    /// Whether it was heard from within an election timeout.
+    /// Whether the leader received a message from the replica within an election timeout.
     pub(super) active: bool,
-    /// Its log agrees with the leader's up to here.
+    /// The replica's log matches the leader's up to this index.
     pub(super) matched: LogIndex,
 }
 
-/// What may be granted.
+/// How much the leader may reserve.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Allowance {
-    /// Slots that the tally of grants may reach.
+    /// Limit for the reservation tally, in slots.
     pub(super) limit: u64,
-    /// A majority takes only what frees space.
+    /// Only commands that free space can reach a majority.
     pub(super) trims_only: bool,
     /// The replica with the least space.
     pub(super) least: Option<ReplicaId>,
 }
 
-/// Voters whose logs take only what frees space, as far as their leader knows.
+/// The voters whose logs accept only commands that free space, as far as the leader knows.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct FullLogs {
     pub(crate) replicas: BTreeSet<ReplicaId>,
-    /// Whether a majority takes part and takes all writes.
+    /// Whether a majority is active and accepts all writes.
     pub(crate) majority_has_space: bool,
 }
 
-/// How a voter takes part. Those that come first are asked first.
+/// The state of a voter. The majority is chosen from the voters in this order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Part {
     Current,
     Behind,
-    /// Its log has filled up.
     Stuck,
 }
 
 impl Allowance {
-    /// Everything is allowed.
     pub(super) const ALL: Self = Self { limit: u64::MAX, trims_only: false, least: None };
 }
 
 impl Ledger {
-    /// This replica leads from now on. Entries up to `last` are of former leaders, and `ended` is
-    /// the tally's count.
+    /// Resets the ledger for a new leader. The entries up to `last` come from previous leaders.
+    /// `ended` is the current total of ended reservations.
     pub(super) fn lead(&mut self, last: LogIndex, ended: u64) {
         self.samples.clear();
         self.samples.push_back((last, ended));
@@ -110,12 +109,12 @@ impl Ledger {
         }
     }
 
-    /// Grants of `ended` slots had ended before the replica had applied `applied`.
+    /// Records that reservations of `ended` slots had ended before `applied` was read.
     pub(super) fn sample(&mut self, applied: LogIndex, ended: u64) {
         if let Some((newest, known)) = self.samples.back_mut()
             && *newest >= applied
         {
-            // Grants end a moment after their entries were applied.
+            // A reservation ends shortly after its entry is applied.
             if *newest == applied {
                 *known = ended;
             }
@@ -127,7 +126,7 @@ impl Ledger {
         self.samples.push_back((applied, ended));
     }
 
-    /// A replica has sent a report.
+    /// Records the report of another replica.
     pub(super) fn heard(&mut self, from: ReplicaId, report: SpaceReport) {
         let applied = LogIndex(report.applied);
         let covered = self.samples.iter().rev().find(|(index, _)| *index <= applied);
@@ -135,7 +134,7 @@ impl Ledger {
         self.take(from, Based { report, base });
     }
 
-    /// This replica's own report, of when `granted` slots had been granted.
+    /// Records this replica's own report. `granted` is the total of reserved slots at that time.
     pub(super) fn own(&mut self, replica: ReplicaId, report: SpaceReport, granted: u64) {
         self.take(replica, Based { report, base: Some(granted) });
     }
@@ -150,22 +149,22 @@ impl Ledger {
         self.heard.insert(from, Heard { newest, answer });
     }
 
-    /// Whether the replica has ever sent a report: one of an older version never does.
+    /// Whether the replica has sent any report. Older releases never send one.
     pub(super) fn knows(&self, replica: ReplicaId) -> bool {
         self.heard.contains_key(&replica)
     }
 
-    /// Forgets all but the members.
+    /// Drops the reports of replicas that are not in `members`.
     pub(super) fn keep(&mut self, members: &[Member]) {
         self.heard.retain(|replica, _| members.iter().any(|member| member.replica == *replica));
     }
 
-    /// What may be granted. `members` has this replica, too.
+    /// Calculates how much the leader may reserve. `members` includes this replica.
     pub(super) fn allowance(&self, members: &[Member]) -> Allowance {
         let voters = members.iter().filter(|member| member.voter);
         let majority = voters.clone().count() / 2 + 1;
         if majority == 1 {
-            // This replica's own look at its disk says all.
+            // For a sole voter, the local space check is enough.
             return Allowance::ALL;
         }
         let first = self.samples.front().map_or(LogIndex::ZERO, |(index, _)| *index);
@@ -186,8 +185,8 @@ impl Ledger {
             parts.push((part, limit, Some(id)));
         }
         parts.sort_unstable();
-        // All that take part as well as the last one whom a majority needs. Without a majority
-        // nothing is committed, and refusing would turn a wait into an error.
+        // Include every voter that is at least as healthy as the worst one that a majority needs.
+        // Without a majority nothing commits, and a refusal would turn a wait into an error.
         let last = parts.get(majority - 1).map_or(Part::Behind, |(part, ..)| *part);
         let least =
             parts.iter().filter(|(part, ..)| *part <= last).min_by_key(|(_, limit, _)| limit);
@@ -195,7 +194,7 @@ impl Ledger {
         Allowance { limit: *limit, trims_only: last == Part::Stuck, least: *least }
     }
 
-    /// Whose logs take only what frees space. `members` has this replica, too.
+    /// Finds the voters with full logs. `members` includes this replica.
     pub(super) fn full_logs(&self, members: &[Member]) -> FullLogs {
         let voters = members.iter().filter(|member| member.voter);
         let majority = voters.clone().count() / 2 + 1;
@@ -212,7 +211,8 @@ impl Ledger {
         FullLogs { replicas, majority_has_space: with_space >= majority }
     }
 
-    /// The limit that each replica sets, by its newest report, or by its answer if it gave one.
+    /// Calculates each replica's limit from its latest report. With `answers`, prefers its recount
+    /// result.
     fn limits(&self, answers: bool) -> BTreeMap<ReplicaId, u64> {
         let choose = |heard: &Heard| match &heard.answer {
             Some((answer, _)) if answers => *answer,
@@ -225,8 +225,7 @@ impl Ledger {
                 based.report;
             let same = |other: &&Based| disk != 0 && other.report.disk == disk;
             let others = || chosen.values().filter(same).map(|other| &other.report);
-            // What replicas on this file system need beyond their data files comes out of what the
-            // file system has left.
+            // Slots that do not fit in the data files come out of the shared file system.
             let beyond =
                 |report: &SpaceReport| report.claimed_slots.saturating_sub(report.file_slots);
             let (left, needed, sharing) = if disk == 0 {
@@ -259,7 +258,7 @@ mod tests {
         ReplicaId::new(id).unwrap()
     }
 
-    /// Three voters that are all there.
+    /// Three active voters.
     fn members() -> [Member; 3] {
         let matched = LogIndex(u64::MAX);
         [1, 2, 3].map(|n| Member { replica: id(n), voter: true, active: true, matched })
@@ -269,7 +268,7 @@ mod tests {
         SpaceReport { applied, disk_slots: free, shards: 1, ..SpaceReport::default() }
     }
 
-    /// Replica 1 leads from entry 10 on and has much space; the others have `free` slots.
+    /// Replica 1 leads from entry 10 and has plenty of space. The others have `free` slots.
     fn leader(free: [u64; 2]) -> Ledger {
         let mut ledger = Ledger::default();
         ledger.lead(LogIndex(10), 0);
@@ -295,12 +294,12 @@ mod tests {
         ledger.sample(LogIndex(20), 40);
         ledger.sample(LogIndex(30), 70);
         assert_eq!(ledger.allowance(&members()).limit, 100);
-        // The report covers the first 40 of them; the other 30 come out of its 60.
+        // The report covers the first 40 slots. The other 30 come out of its 60 free slots.
         ledger.heard(id(3), report(29, 60));
         assert_eq!(ledger.allowance(&members()).limit, 100);
         ledger.heard(id(3), report(30, 60));
         assert_eq!(ledger.allowance(&members()).limit, 130);
-        // More of the grants have ended, and nothing was applied since.
+        // More reservations have ended, but no further entry was applied.
         ledger.sample(LogIndex(30), 75);
         ledger.heard(id(3), report(30, 60));
         assert_eq!(ledger.allowance(&members()).limit, 135);
@@ -316,10 +315,10 @@ mod tests {
         assert_eq!(ledger.allowance(&members()).limit, 100);
         ledger.heard(id(3), on(8, 30));
         assert_eq!(ledger.allowance(&members()).limit, 155);
-        // What one of them has in its own file is not for the other.
+        // Free slots in one data file do not help the other replica.
         ledger.heard(id(2), SpaceReport { file_slots: 1010, ..on(7, 10) });
         assert_eq!(ledger.allowance(&members()).limit, 160);
-        // A number of 0 says nothing.
+        // Disk id 0 means unknown.
         for replica in [1, 2, 3] {
             ledger.heard(id(replica), on(0, 10));
         }
@@ -379,7 +378,7 @@ mod tests {
         away[2].active = false;
         assert_eq!(ledger.full_logs(&away), full(&[1], false), "one of them is away");
         assert_eq!(ledger.full_logs(&members()[..2]), full(&[1], false), "two need each other");
-        // What a replica said to an earlier leader may be out of date.
+        // Reports to a previous leader may be stale.
         ledger.lead(LogIndex(20), 0);
         ledger.own(id(1), stuck(), 0);
         assert_eq!(ledger.full_logs(&members()), full(&[1], false));

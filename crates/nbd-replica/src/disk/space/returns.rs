@@ -1,27 +1,27 @@
-//! When the disk space of free slots goes back to the file system: once nobody has needed them for
-//! a while. New data then goes to the slots that are kept, without waiting for space.
+//! Decides when the space of free slots returns to the file system. Only slots that stay unused for
+//! a while are returned. A reserve remains, so that new data does not wait for an allocation.
 
 use std::time::{Duration, Instant};
 
 use nbd_store::limits::CHUNK_BYTES;
 use tracing::info;
 
-/// Slots that stay free (64 MiB), so that new data rarely has to wait for space to be allocated. As
-/// many as the data file grows by at a time.
+/// Free slots to keep (64 MiB), so that new data rarely waits for an allocation. Equals one growth
+/// step of the data file.
 const KEPT_SLOTS: u64 = 1024;
 
-/// Fewest slots beyond those (16 MiB) that are worth a transaction.
+/// Minimum number of surplus slots (16 MiB) that justifies a transaction.
 const RETURNED_MIN: u64 = 256;
 
-/// Time for which slots must have been free. Longer than most checkpoints take: those that follow
-/// each other need the same slots again.
+/// How long slots must stay free. Longer than most checkpoints, because consecutive checkpoints
+/// reuse the same slots.
 const UNUSED_FOR: Duration = Duration::from_secs(20);
 
-/// Decides how many slots lose their space.
+/// Decides how many slots to return to the file system.
 #[derive(Debug)]
 pub(crate) struct SpaceReturns {
     looked: Instant,
-    /// Slots that nobody has needed, and that still have their space.
+    /// Unused slots that are still to be returned.
     due: u64,
 }
 
@@ -30,7 +30,8 @@ impl SpaceReturns {
         Self { looked: now, due: 0 }
     }
 
-    /// How many slots are due. `unused` tells the fewest that were free since it was last asked.
+    /// Calculates how many slots to return now. `unused` yields the minimum number of free slots
+    /// since its last call.
     pub(crate) fn due(&mut self, now: Instant, unused: impl FnOnce() -> u64) -> u64 {
         if now.duration_since(self.looked) >= UNUSED_FOR {
             self.looked = now;
@@ -43,7 +44,7 @@ impl SpaceReturns {
         self.due
     }
 
-    /// Notes how many of them have lost their space. If none has, the others are no longer due.
+    /// Records that `slots` were returned. Zero cancels the remainder.
     pub(crate) const fn returned(&mut self, slots: u64) {
         self.due = if slots == 0 { 0 } else { self.due.saturating_sub(slots) };
     }

@@ -1,4 +1,4 @@
-//! Calls about members, at the shard's leader.
+//! Executes membership calls at the shard's leader.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -24,33 +24,33 @@ use crate::group::handle::GroupHandle;
 use crate::members::formation::info_to_wire;
 use crate::members::restart_turns::RestartTurns;
 
-/// Time that a call waits for a leader to be known: an election or two.
+/// How long a call waits for a leader. Enough for one or two elections.
 const LEADER_WAIT: Duration = Duration::from_secs(3);
 
-/// Changes that one promotion makes: each dead predecessor, then the promotion.
+/// Maximum number of membership changes in one promotion, including removals of dead predecessors.
 const CHANGES_MAX: usize = 8;
 
-/// A call that waits for the group tries again this often ...
+/// Attempts of a call while the group is busy with another change.
 const BUSY_ATTEMPTS: usize = 20;
 
-/// ... and waits this long in between: a change is committed within milliseconds, if at all.
+/// Delay between attempts while the group is busy. A change commits within milliseconds, if at all.
 const BUSY_WAIT: Duration = Duration::from_millis(50);
 
-/// The leader's end of a shard.
+/// Executes membership calls on a shard that this node leads.
 #[derive(Debug, Clone)]
 pub(crate) struct Leader {
     pub(super) group: GroupHandle,
 }
 
-/// Wait before a node asks again whether a majority can do without it.
+/// Retry delay for an isolated node that the majority still needs.
 const NEEDED_WAIT: Duration = Duration::from_secs(5);
 
-/// What notes a replacement.
+/// The result of requesting a replacement.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Replaced {
-    /// The old replica is no member any more.
+    /// The old replica has already left the group.
     Already,
-    /// Whoever leads removes the old one once the new one votes.
+    /// The log records the replacement. The leader removes the old replica once the new one votes.
     Noted,
 }
 
@@ -74,8 +74,8 @@ impl Leader {
         formed.ok_or_else(|| Refused::unavailable("the shard is not formed here yet"))
     }
 
-    /// How the group stands, once the last change of its members is settled: whoever learns from
-    /// this that a replica votes may take another one away for good.
+    /// Returns the Raft status once the last membership change has settled. A caller that sees a
+    /// new voter may then safely shut down another replica.
     async fn status(&self) -> Result<Status, Refused> {
         for _ in 0..BUSY_ATTEMPTS {
             let status = self.group.details().await.map_err(|_| stopped())?;
@@ -87,7 +87,7 @@ impl Leader {
         Err(Refused::unavailable("too few replicas know the present members: ask again"))
     }
 
-    /// Carries a change out; again, for a moment, while another one is under way.
+    /// Applies a membership change. Retries briefly while another change is in progress.
     async fn change(&self, change: MembershipChange) -> Result<(), Refused> {
         let shard = self.group.shard();
         for _ in 0..BUSY_ATTEMPTS {
@@ -97,7 +97,7 @@ impl Leader {
                     info!(%shard, %change, "membership changed");
                     return Ok(());
                 }
-                // It is so already.
+                // The change is already in effect.
                 Answer::Refused(RejectReason::NoEffect) => return Ok(()),
                 Answer::Refused(RejectReason::MembershipBusy | RejectReason::Transferring) => {
                     tokio::time::sleep(BUSY_WAIT).await;
@@ -112,8 +112,8 @@ impl Leader {
         Err(Denied::Rejected(RejectReason::MembershipBusy).into_status())
     }
 
-    /// Makes a node a learner with an id of its own; finds the id if it is one. Learners that the
-    /// node's earlier disks have left behind go.
+    /// Adds a node as a learner with a new id, or returns its existing id. Removes dead learners
+    /// that earlier data directories of the node left behind.
     pub(super) async fn join(&self, new: ReplicaRegistration) -> Result<Formation, Refused> {
         let me = self.me()?.replica;
         let status = self.status().await?;
@@ -146,8 +146,8 @@ impl Leader {
         Ok(Formation { replica: info.id, ..self.me()? })
     }
 
-    /// Makes a node a learner with a new id, and removes its replica `outdated`: the replica's data
-    /// directory is older than what the replica has acknowledged, so its vote must not count.
+    /// Removes the replica `outdated`, and adds its node as a learner with a new id. The old
+    /// replica has lost acknowledged entries, so its vote must not count.
     pub(super) async fn rejoin(
         &self,
         outdated: ReplicaId,
@@ -156,7 +156,7 @@ impl Leader {
         let (me, status) = (self.me()?.replica, self.status().await?);
         let reader = self.group.reader();
         let is_it = |info: &ReplicaInfo| info.id == outdated && info.directory == new.directory;
-        // Otherwise, an earlier attempt has removed it.
+        // An earlier attempt may have removed the replica already.
         if status.membership.contains(outdated) && reader.replicas().iter().any(is_it) {
             let cordoned = reader.cordoned();
             may_rejoin(&status, me, outdated, &new.node, &cordoned).map_err(Denied::into_status)?;
@@ -172,8 +172,7 @@ impl Leader {
         self.join(new).await
     }
 
-    /// Removes dead learners of the node that has become `new`, which takes over what they were to
-    /// replace.
+    /// Removes dead learners on the node of `new`. `new` inherits their pending replacements.
     async fn remove_leftovers(&self, new: &ReplicaInfo) -> Result<(), Refused> {
         let (me, status) = (self.me()?.replica, self.status().await?);
         for dead in leftovers(&status, &self.group.reader().replicas(), me, new) {
@@ -187,7 +186,7 @@ impl Leader {
         Ok(())
     }
 
-    /// Gives a learner its vote.
+    /// Promotes a learner to a voter.
     pub(super) async fn promote(&self, replica: ReplicaId) -> Result<(), Refused> {
         let me = self.me()?.replica;
         for _ in 0..CHANGES_MAX {
@@ -203,18 +202,18 @@ impl Leader {
         Err(Refused::unavailable("the members keep changing: ask again"))
     }
 
-    /// Refuses to replace a replica that never was one.
+    /// Fails if the replica `old` never existed.
     pub(super) async fn may_replace(&self, old: ReplicaId) -> Result<(), Refused> {
         let Formation { replica: me, next_replica, .. } = self.me()?;
         let status = self.status().await?;
         match removal(&status, me, old, next_replica, &self.avoided()) {
-            // Another one is about to be there.
+            // The replacement will add another voter first.
             Ok(_) | Err(Denied::LastVoter(_) | Denied::NoSuccessor) => Ok(()),
             Err(denied) => Err(denied.into_status()),
         }
     }
 
-    /// Notes in the log that `new` takes the place of `old`.
+    /// Records in the log that `new` replaces `old`.
     pub(super) async fn replace(
         &self,
         old: ReplicaId,
@@ -234,7 +233,7 @@ impl Leader {
         }
     }
 
-    /// Removes a replica.
+    /// Removes a replica. To remove itself, the leader transfers leadership and asks for a retry.
     pub(crate) async fn remove(&self, replica: ReplicaId) -> Result<(), Refused> {
         let (Formation { replica: me, next_replica, .. }, status) =
             (self.me()?, self.status().await?);
@@ -251,7 +250,7 @@ impl Leader {
         }
     }
 
-    /// Hands leadership over.
+    /// Transfers leadership to `to`, or to the best voter. Returns the transfer target.
     pub(super) async fn transfer(&self, to: Option<ReplicaId>) -> Result<ReplicaId, Refused> {
         let (me, status) = (self.me()?.replica, self.status().await?);
         let avoided = self.avoided();
@@ -267,7 +266,7 @@ impl Leader {
         Ok(to)
     }
 
-    /// Whether an isolated node may end itself now. The error says when it is worth asking again.
+    /// Decides whether an isolated node may exit now. The inner error is the retry delay.
     pub(super) async fn may_restart(
         &self,
         turns: &RestartTurns,
@@ -284,8 +283,8 @@ impl Leader {
         Ok(turns.ask(status.term, node, incarnation))
     }
 
-    /// Who belongs to the group. Waits until this replica is known to lead still: a deposed leader
-    /// must not tell a new member that it is none.
+    /// Lists the members. Confirms leadership first, because the stale list of a deposed leader
+    /// would make a new member believe that it was removed.
     pub(super) async fn members(&self) -> Result<v1::MembersReply, Refused> {
         match self.group.barrier().await {
             Ok(()) => {}
@@ -297,8 +296,8 @@ impl Leader {
     }
 }
 
-/// Who leads a shard: waits for an election or two if nobody is known to, or if this replica does
-/// and cannot be asked yet.
+/// Returns the shard's leader. Waits up to [`LEADER_WAIT`] if no leader is known, or if this
+/// replica leads but does not serve yet.
 pub(crate) async fn find_leader(group: &GroupHandle) -> Result<LeaderAt, Refused> {
     let mut route = group.client_route();
     let known = |route: &Route| route.usable().is_some();

@@ -1,4 +1,4 @@
-//! What the leader makes of a call about members, by the group's state alone.
+//! The leader's rules for membership calls, as pure functions of the group's state.
 //!
 //! Replicas on cordoned nodes are *avoided*: they lead only if no other can.
 
@@ -8,14 +8,14 @@ use nbd_consensus::{PeerStatus, RejectReason, Status};
 use nbd_model::{NodeName, ReplicaId};
 use nbd_store::{ReplicaInfo, ReplicaRegistration};
 
-/// Committed entries that a replica may lack and still be asked to take over from a leader that has
-/// no other reason to leave: nothing is committed until it has them.
+/// Maximum lag of the target of an optional leadership transfer, in committed entries. Nothing
+/// commits until the target has caught up.
 const RELIEF_LAG_MAX: u64 = 256;
 
-/// Why a call is turned down. The texts are for operators.
+/// Why the leader refuses a call. The messages are for operators.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum Denied {
-    /// A node's old replica is alive: two directories must not be one node.
+    /// The node's old replica is still alive. A node must not run with two data directories.
     #[error(
         "replica {replica} of node {node}, in another data directory, is alive: stop that process \
          first, or wait until the group has not heard from it for an election timeout"
@@ -27,33 +27,27 @@ pub(crate) enum Denied {
          same data directory, stop that process"
     )]
     Doubled { replica: ReplicaId, node: String },
-    /// No such member.
     #[error("replica {0} is not a member of the group")]
     NotMember(ReplicaId),
-    /// An id that no replica ever had.
     #[error("there never was a replica {replica}: ids up to {newest} were given")]
     NeverWas { replica: ReplicaId, newest: u64 },
-    /// It cannot vote.
     #[error("replica {0} is a learner and cannot lead")]
     CannotLead(ReplicaId),
-    /// It would not answer.
     #[error("replica {0} has not been heard from lately and cannot take over")]
     Silent(ReplicaId),
-    /// There is nobody to hand leadership to.
+    /// No transfer target is available.
     #[error("there is no other voter that is alive")]
     NoSuccessor,
-    /// Its node is cordoned.
     #[error("node {node} is cordoned: it leads only if no other replica can, and takes no new one")]
     Cordoned { node: String },
-    /// Removing it would leave no voter.
     #[error("replica {0} is the only voter: add another one first")]
     LastVoter(ReplicaId),
-    /// The log did not take the change.
+    /// Raft rejected the change.
     #[error("{0}")]
     Rejected(RejectReason),
 }
 
-/// Whether the leader, or a peer that it has heard from lately.
+/// Whether `replica` is the leader, or has responded to the leader recently.
 fn is_alive(status: &Status, me: ReplicaId, replica: ReplicaId) -> bool {
     let is_active = |peer: &&PeerStatus| peer.replica == replica && peer.active;
     replica == me || status.peers.iter().any(|peer| is_active(&peer))
@@ -79,7 +73,7 @@ pub(crate) fn may_join(
     new: &ReplicaRegistration,
     cordoned: &BTreeSet<NodeName>,
 ) -> Result<(), Denied> {
-    // Who is known already asks for its id again.
+    // A known directory is only repeating its request, so the cordon does not apply.
     let is_known = replicas.iter().any(|info| info.directory == new.directory);
     if !is_known && cordoned.contains(&new.node) {
         return Err(Denied::Cordoned { node: new.node.to_string() });
@@ -91,8 +85,8 @@ pub(crate) fn may_join(
     }
 }
 
-/// Whether a node may give up its replica `outdated` for a new one. The replica itself is silent.
-/// If the leader hears from it, the request comes from a copy that was started beside the original.
+/// Whether a node may exchange its replica `outdated` for a new one. An outdated replica sends
+/// nothing. If the replica is active, the request comes from a copy that runs beside the original.
 pub(crate) fn may_rejoin(
     status: &Status,
     me: ReplicaId,
@@ -103,8 +97,8 @@ pub(crate) fn may_rejoin(
     if is_alive(status, me, outdated) {
         return Err(Denied::Doubled { replica: outdated, node: node.to_string() });
     }
-    // Its own vote would be needed. The change would stay in the log, and remove the replica once
-    // it is back: the data would have one copy.
+    // With two voters, the removal needs the outdated replica's own vote. The change would stay in
+    // the log and commit once that replica returns, which would leave only one copy of the data.
     let voters = status.membership.voters();
     if voters.len() == 2 && voters.contains(&outdated) {
         return Err(Denied::Rejected(RejectReason::QuorumAtRisk));
@@ -116,8 +110,8 @@ pub(crate) fn may_rejoin(
     Ok(())
 }
 
-/// Learners that earlier disks of the node have left behind, all of them dead. A group has room for
-/// a few learners only.
+/// Returns the dead learners from earlier data directories of the node. They must be removed,
+/// because a group allows only a few learners.
 pub(crate) fn leftovers(
     status: &Status,
     replicas: &[ReplicaInfo],
@@ -130,18 +124,17 @@ pub(crate) fn leftovers(
         .collect()
 }
 
-/// The next step on the way to a learner's vote.
+/// The next step in promoting a learner.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Promotion {
-    /// It votes.
+    /// The replica is already a voter.
     Done,
-    /// First this one leaves: the node's dead replica.
+    /// This dead replica on the same node must be removed first.
     Remove(ReplicaId),
-    /// Nothing is in the way.
     Promote,
 }
 
-/// How to go on with a learner that has caught up.
+/// Decides the next step for a learner that has caught up.
 pub(crate) fn promotion(
     status: &Status,
     replicas: &[ReplicaInfo],
@@ -164,7 +157,7 @@ pub(crate) fn promotion(
     }
 }
 
-/// Whether the group has a majority that is alive without the replicas of this node.
+/// Whether the live voters outside `node` form a majority.
 pub(crate) fn is_dispensable(
     status: &Status,
     replicas: &[ReplicaInfo],
@@ -177,18 +170,18 @@ pub(crate) fn is_dispensable(
     others.filter(|id| is_alive(status, me, **id)).count() >= status.membership.majority()
 }
 
-/// How to remove a replica.
+/// The next step in removing a replica.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Removal {
-    /// It was one once, and is no member any more.
+    /// The replica has already left the group.
     Done,
-    /// It leads: first this one takes over.
+    /// The replica leads, and must first transfer leadership to this voter.
     HandOver(ReplicaId),
-    /// Nothing is in the way but the group's own rules.
+    /// Propose the removal. Raft may still reject it.
     Remove,
 }
 
-/// How to go on with removing a replica.
+/// Decides the next step in removing `replica`.
 pub(crate) fn removal(
     status: &Status,
     me: ReplicaId,
@@ -211,26 +204,26 @@ pub(crate) fn removal(
     Ok(Removal::Remove)
 }
 
-/// Other voters that are alive.
+/// The other voters that are alive and need no snapshot.
 fn fit(status: &Status) -> impl Iterator<Item = &PeerStatus> {
     status.peers.iter().filter(|peer| peer.active && !peer.learner && !peer.snapshot)
 }
 
-/// The voter, other than the leader, that is alive and furthest; one that is avoided if there is no
-/// other.
+/// Chooses the live voter with the longest log, excluding the leader. An avoided voter is the last
+/// resort.
 pub(crate) fn successor(
     status: &Status,
     avoided: &BTreeSet<ReplicaId>,
 ) -> Result<ReplicaId, Denied> {
-    // Of several the one with the lowest id, so that the choice can be foretold.
+    // The lowest id breaks ties, so that the choice is deterministic.
     let best = fit(status).max_by_key(|peer| {
         (!avoided.contains(&peer.replica), peer.matched, std::cmp::Reverse(peer.replica))
     });
     best.map(|peer| peer.replica).ok_or(Denied::NoSuccessor)
 }
 
-/// The voter to which a leader that is to be avoided hands over: one that is not avoided, and has
-/// caught up.
+/// Chooses the target of an optional leadership transfer: a voter that has caught up and is not
+/// avoided.
 pub(crate) fn relief(status: &Status, avoided: &BTreeSet<ReplicaId>) -> Option<ReplicaId> {
     let best = successor(status, avoided).ok()?;
     let lag = |peer: &PeerStatus| status.committed.0.saturating_sub(peer.matched.0);
@@ -247,7 +240,7 @@ pub(crate) fn avoided(
     avoided.map(|info| info.id).collect()
 }
 
-/// Whether leadership may be handed to `to`.
+/// Whether leadership may be transferred to `to`.
 pub(crate) fn may_lead(
     status: &Status,
     replicas: &[ReplicaInfo],
@@ -269,7 +262,7 @@ pub(crate) fn may_lead(
 }
 
 impl Denied {
-    /// The gRPC status: whether it may be worth asking again at once, later, or never.
+    /// Converts to a gRPC status. The code shows whether to retry at once, later or never.
     pub(crate) fn into_status(self) -> tonic::Status {
         let text = self.to_string();
         match self {
@@ -316,7 +309,7 @@ pub(crate) mod tests {
         status_at(100, peers)
     }
 
-    /// Replica 1 leads, with so many entries committed; each peer is (id, matched, active,
+    /// The status of leader 1 with `committed` entries. Each peer is (id, matched, active,
     /// learner).
     pub(crate) fn status_at(committed: u64, peers: &[(u64, u64, bool, bool)]) -> Status {
         let of = |learner: bool| {
@@ -369,7 +362,7 @@ pub(crate) mod tests {
         assert_eq!(denied.into_status().code(), tonic::Code::FailedPrecondition);
         let silent = status(&[(2, 100, false, false), (3, 100, true, false)]);
         assert_eq!(may_join(&silent, &replicas, me, &new("b", 21), &NONE), Ok(()));
-        // The leader's own node, a repeated call, and a node that was never there.
+        // The leader's own node, a repeated call, and a new node.
         assert!(may_join(&silent, &replicas, me, &new("a", 11), &NONE).is_err());
         assert_eq!(may_join(&alive, &replicas, me, &new("b", 20), &NONE), Ok(()));
         assert_eq!(may_join(&alive, &replicas, me, &new("d", 40), &NONE), Ok(()));
@@ -481,7 +474,7 @@ pub(crate) mod tests {
         assert_eq!(successor(&status(&other_dead), &avoided), Ok(id(2)));
         let denied = may_lead(&status(&both), &three(), &avoided, id(2)).unwrap_err();
         assert!(denied.to_string().starts_with("node b is cordoned"), "{denied}");
-        // A cordoned leader goes as soon as somebody else can lead, and stays until then.
+        // A cordoned leader stays until another voter can lead.
         assert_eq!(relief(&status(&both), &avoided), Some(id(3)));
         assert_eq!(relief(&status(&other_dead), &avoided), None);
         let mut behind = status(&both);

@@ -4,7 +4,7 @@ fn id(id: u64) -> ReplicaId {
     ReplicaId::new(id).unwrap()
 }
 
-/// The node of this first id, with this directory.
+/// The founder `id` with the given data directory.
 fn node(id: u64, directory: u128) -> ReplicaRegistration {
     ReplicaRegistration {
         node: format!("n{id}").parse().unwrap(),
@@ -74,7 +74,7 @@ fn a_wiped_disk_joins_whatever_others_say() {
     assert_eq!(decide_first(&[], &[has_formed(2, &ALL), has_formed(3, &wiped)]), Decision::Join);
     // Removed, or never a member.
     assert_eq!(decide_first(&[], &[has_formed(3, &ALL[1..])]), Decision::Join);
-    // Joined before, under a later id, and has not stored it: joining again gives the same id.
+    // The node joined under a later id but did not store it. Joining again returns the same id.
     let joined = [(2, 200), (3, 300), (4, 100)];
     assert_eq!(decide_first(&[], &[has_formed(2, &joined)]), Decision::Join);
 }
@@ -99,7 +99,7 @@ fn an_answer_arrives_as_it_left() {
     assert_eq!(heard(&name, reply), Ok(Heard::Formed(formation)));
     let reply = formation_reply(&oneself, None, false);
     assert_eq!(heard(&name, reply.clone()), Ok(Heard::Fresh(node(2, 200))));
-    // An address that leads to another node.
+    // The address belongs to another node.
     assert!(heard(&"n3".parse().unwrap(), reply).is_err());
 }
 
@@ -237,7 +237,7 @@ mod loopback {
 
         let third = Node::start(&disks[2], 3, &founders, rest.next().unwrap());
         let (one, two) = tokio::join!(first.form(&founders), second.form(&founders));
-        // By now the others have formed: it does as they did.
+        // The third node adopts the formation of the other two.
         let three = third.form(&founders).await;
         for (n, formation) in (1..).zip([&one, &two, &three]) {
             assert_eq!(formation.replica, id(n));
@@ -245,7 +245,7 @@ mod loopback {
             assert_eq!((&formation.replicas, formation.next_replica), (&one.replicas, 4));
         }
         assert_eq!(third.reader.formation(), Some(three), "it is stored");
-        // Formed nodes know themselves, whatever others say.
+        // A formed node uses its stored formation without asking.
         assert_eq!(first.form(&founders).await, one);
     }
 }

@@ -1,4 +1,4 @@
-//! What the disk remembers of a replica that has given up its id.
+//! Records on disk that a replica has given up its id.
 
 use std::io;
 
@@ -10,7 +10,7 @@ use tracing::warn;
 
 use crate::disk::failure::Failure;
 
-/// The note of one shard, see [`GivenUp`].
+/// The record of one shard. See [`GivenUp`].
 #[derive(Debug)]
 pub(crate) struct GiveUpNotes {
     shard: ShardId,
@@ -24,7 +24,7 @@ impl GiveUpNotes {
         Self { shard, disk, failure, noted: None }
     }
 
-    /// Reads what an earlier process has noted.
+    /// Loads the record of a previous run.
     pub(super) async fn load(&mut self) {
         let shard = self.shard;
         self.noted = self.run(move |disk| disk.replica(shard)).await.flatten();
@@ -35,7 +35,7 @@ impl GiveUpNotes {
         self.noted == Some(replica)
     }
 
-    /// The replica gives up its id now.
+    /// Records that `replica` gives up its id.
     pub(super) async fn note(&mut self, replica: ReplicaId) {
         let shard = self.shard;
         if !self.has(replica) && self.run(move |disk| disk.note(shard, replica)).await.is_some() {
@@ -43,7 +43,7 @@ impl GiveUpNotes {
         }
     }
 
-    /// The node has a replica that belongs to its group.
+    /// Deletes the record, once the local replica is a member again.
     pub(super) async fn forget(&mut self) {
         let shard = self.shard;
         if self.noted.take().is_some() {
@@ -51,8 +51,8 @@ impl GiveUpNotes {
         }
     }
 
-    /// `None` if the disk has failed, which ends the node, or is full. Without the note, only a
-    /// restart at the wrong moment has a replica wait for an operator.
+    /// Runs a disk operation, and returns `None` on errors. Any error except a full disk fails the
+    /// node. A missing record only means that an ill-timed restart needs an operator.
     async fn run<T: Send + 'static>(
         &self,
         work: impl FnOnce(&GivenUp) -> io::Result<T> + Send + 'static,

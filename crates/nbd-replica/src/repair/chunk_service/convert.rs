@@ -1,5 +1,5 @@
-//! Chunks and digests as they travel. What comes from the wire is checked for shape here; the store
-//! checks content against checksums before it takes anything over.
+//! Converts chunks and digests to and from gRPC messages, and validates incoming messages. The
+//! store verifies the checksums again before it accepts data.
 
 use std::ops::Range;
 
@@ -63,7 +63,7 @@ pub(crate) fn image_to_wire(image: ChunkImage) -> v1::ChunkImage {
     }
 }
 
-/// The image, its bytes checked against their checksums.
+/// Parses a chunk image and verifies its checksums.
 pub(crate) fn image_from_wire(image: v1::ChunkImage) -> Result<ChunkImage, Refusal> {
     let bits =
         |bits: u32| u16::try_from(bits).map_err(|_| Refusal::Malformed("a chunk has 16 blocks"));
@@ -119,7 +119,7 @@ pub(crate) const fn digest_from_wire(digest: v1::ChunkDigest) -> ChunkDigest {
     ChunkDigest { chunk, last_index, digest: digest.digest }
 }
 
-/// The chunks that a request for digests is about.
+/// Validates the chunk range of a digest request.
 pub(crate) fn digest_range(start: u64, end: u64) -> Result<Range<ChunkIndex>, Refusal> {
     if start > end || end - start > DIGEST_CHUNKS {
         return Err(Refusal::Malformed("digests are asked for 1024 chunks at most"));
@@ -127,7 +127,7 @@ pub(crate) fn digest_range(start: u64, end: u64) -> Result<Range<ChunkIndex>, Re
     Ok(ChunkIndex(start)..ChunkIndex(end))
 }
 
-/// Whether these are the bytes of a block with this checksum.
+/// Whether `bytes` is one whole block with the checksum `crc`.
 pub(crate) fn is_block(bytes: &[u8], crc: u32) -> bool {
     bytes.len() as u64 == BLOCK_BYTES && crc32c(bytes) == crc
 }

@@ -1,6 +1,7 @@
-//! A snapshot as it travels: a head, then the body in pieces, as a body may be larger than any one
-//! message. The receiver knows from the head how much will come, believes no more than a shard can
-//! hold, and sets memory aside only for what has arrived.
+//! Streams a snapshot as a head followed by pieces of the body, which may exceed the message limit.
+//!
+//! The head announces the body size. The receiver rejects sizes that no shard can reach, and
+//! allocates memory only for bytes that have arrived.
 
 use std::collections::BTreeSet;
 
@@ -21,31 +22,31 @@ use nbd_store::limits::{
 use tokio::sync::OwnedSemaphorePermit;
 use tonic::Status;
 
-/// Bytes of the body in one message at most.
+/// Maximum body bytes in one message.
 pub(crate) const PIECE_BYTES_MAX: usize = 1 << 20;
 
-/// What a body holds besides members, volumes and sessions: versions, counts and a checksum.
+/// Fixed overhead of a body: versions, counts and a checksum.
 const FRAME_BYTES: usize = 52;
 
-/// A volume in a body at most: id and length, size and lengths, texts, times and key, labels.
+/// Maximum size of a volume record: id and length, size and lengths, texts, times and key, labels.
 pub(crate) const VOLUME_RECORD_BYTES_MAX: usize =
     12 + 12 + VOLUME_NAME_BYTES_MAX + DESCRIPTION_BYTES_MAX + 40 + LABELS_BYTES_MAX;
 
-/// A count, and each label with two lengths.
+/// Maximum size of a volume's labels: a count, then each label with two lengths.
 const LABELS_BYTES_MAX: usize = 2 + LABELS_MAX * (2 + LABEL_NAME_BYTES_MAX + LABEL_VALUE_BYTES_MAX);
 
-/// A session in a body at most: id and length, the record, and a window of nothing but rejections.
+/// Maximum size of a session record: id and length, fixed fields, and a window full of rejections.
 pub(crate) const SESSION_RECORD_BYTES_MAX: usize = 20 + 72 + 16 * WINDOW;
 
-/// Members, replicas known, cordoned nodes and replacements, all as many as there can be.
+/// Maximum size of the members, known replicas, cordoned nodes and replacements.
 const MEMBERS_BYTES_MAX: usize =
     28 + REPLICAS_KNOWN_MAX * (8 + REPLICA_BYTES_MAX + 16) + CORDONED_MAX * (2 + NAME_BYTES_MAX);
 
-/// A replica that is known: ids, lengths, its node's name, three addresses.
+/// Maximum size of a replica record: ids, lengths, node name and three addresses.
 const REPLICA_BYTES_MAX: usize = 8 + 16 + 8 + NAME_BYTES_MAX + 3 * ADDRESS_BYTES_MAX;
 
-/// Longest body that a receiver takes: that of a shard at all of its bounds, about 2 GiB. One of
-/// 50,000 volumes with a few labels each has some 15 MiB.
+/// Body size of a shard at all its limits, about 2 GiB. For comparison, 50,000 volumes with a few
+/// labels each take about 15 MiB.
 pub(crate) const BODY_BYTES_MAX: usize = FRAME_BYTES
     + MEMBERS_BYTES_MAX
     + VOLUMES_MAX * VOLUME_RECORD_BYTES_MAX
@@ -57,18 +58,18 @@ const WINDOW: usize = SESSION_WINDOW as usize;
 const _: () = assert!(PIECE_BYTES_MAX * 2 <= nbd_rpc::MESSAGE_BYTES_MAX);
 const _: () = assert!(BODY_BYTES_MAX < 1 << 32);
 
-/// The messages of one snapshot, made as they are sent.
+/// Produces the messages of one snapshot lazily.
 #[derive(Debug)]
 pub(crate) struct SnapshotMessages {
     head: Option<v1::SnapshotHead>,
-    /// What was not sent yet.
+    /// The unsent part of the body.
     body: Bytes,
     /// Held for as long as the body is in memory.
     _permit: Option<OwnedSemaphorePermit>,
 }
 
 impl SnapshotMessages {
-    /// The messages for `snapshot`, after which so many chunks and bytes in them have changed.
+    /// `delta_chunks` and `delta_bytes` announce how much changed data the receiver must copy.
     pub(crate) fn new(
         snapshot: ShardSnapshot,
         (delta_chunks, delta_bytes): (u64, u64),
@@ -103,17 +104,17 @@ impl Iterator for SnapshotMessages {
     }
 }
 
-/// A snapshot that is arriving.
+/// Reassembles a snapshot from its messages.
 #[derive(Debug)]
 pub(crate) struct ArrivingSnapshot {
     head: v1::SnapshotHead,
-    /// What was announced.
+    /// The size that the head announced.
     body_bytes: usize,
     body: Vec<u8>,
 }
 
 impl ArrivingSnapshot {
-    /// Begins with the first message.
+    /// Parses the first message, which must be the head.
     pub(crate) fn begin(first: v1::SnapshotReply) -> Result<Self, Refusal> {
         let Some(Part::Head(head)) = first.part else {
             return Err(Refusal::Malformed("a snapshot does not begin with its head"));
@@ -125,12 +126,12 @@ impl ArrivingSnapshot {
         Ok(Self { head, body_bytes, body: Vec::new() })
     }
 
-    /// Takes the next message.
+    /// Appends the next piece of the body.
     pub(crate) fn take(&mut self, message: v1::SnapshotReply) -> Result<(), Refusal> {
         let Some(Part::Piece(piece)) = message.part else {
             return Err(Refusal::Malformed("a snapshot has no piece where one is due"));
         };
-        // One of nothing would never bring the end nearer.
+        // Empty pieces could keep the stream open forever.
         if piece.is_empty() || piece.len() > PIECE_BYTES_MAX {
             return Err(Refusal::Malformed("a piece of a snapshot has 1 byte to 1 MiB"));
         }
@@ -141,7 +142,7 @@ impl ArrivingSnapshot {
         Ok(())
     }
 
-    /// The snapshot, and the bytes in chunks that changed, once the last message was taken.
+    /// Verifies the complete body. Returns the snapshot and the size of the changed chunks.
     pub(crate) fn finish(self) -> Result<(ShardSnapshot, u64), Refusal> {
         let Self { head, body_bytes, body } = self;
         if body.len() != body_bytes {

@@ -1,4 +1,4 @@
-//! What two replicas' digests say of each other, at any time.
+//! Compares the digests of two replicas whose checkpoints may cover different entries.
 
 use std::collections::BTreeMap;
 
@@ -6,8 +6,8 @@ use nbd_store::{ChunkDigest, ChunkIndex};
 
 use crate::repair::chunk_service::DigestsAt;
 
-/// Chunks that two replicas must have alike and do not. What one of them may have changed after the
-/// other's checkpoint is not compared.
+/// Returns the chunks that should be equal on both replicas but differ. Skips chunks that one
+/// replica may have changed after the other's checkpoint.
 pub(crate) fn mismatches(theirs: &DigestsAt, mine: &DigestsAt) -> Vec<ChunkIndex> {
     let by_chunk = |at: &DigestsAt| -> BTreeMap<ChunkIndex, ChunkDigest> {
         at.chunks.iter().map(|digest| (digest.chunk, *digest)).collect()
@@ -18,7 +18,7 @@ pub(crate) fn mismatches(theirs: &DigestsAt, mine: &DigestsAt) -> Vec<ChunkIndex
         .copied()
         .filter(|chunk| match (their_chunks.get(chunk), my_chunks.get(chunk)) {
             (Some(their), Some(my)) if their.last_index == my.last_index => their != my,
-            // The one with the older version has applied the newer change.
+            // The older version is wrong only if its replica has applied the newer change.
             (Some(their), Some(my)) if their.last_index > my.last_index => {
                 their.last_index <= mine.before
             }
@@ -33,8 +33,8 @@ pub(crate) fn mismatches(theirs: &DigestsAt, mine: &DigestsAt) -> Vec<ChunkIndex
     wrong
 }
 
-/// Whether a chunk is missing on one side that should be there: that side has applied what made it,
-/// and knows of no change, such as its removal, that the other side may not know.
+/// Whether the replica `without` should have the chunk. That is so if it has applied the chunk's
+/// last write and is not ahead of `with`. A replica that is ahead may have removed the chunk.
 fn is_lost(chunk: &ChunkDigest, without: &DigestsAt, with: &DigestsAt) -> bool {
     chunk.last_index <= without.before && without.after <= with.before
 }
@@ -72,12 +72,12 @@ mod tests {
     #[test]
     fn a_chunk_is_lost_only_if_it_cannot_have_been_removed() {
         let chunk = digest(4, 7, 1);
-        // The one without it knows nothing that the other does not know.
+        // The replica without the chunk is not ahead.
         assert_eq!(mismatches(&at(9, 9, &[chunk]), &at(8, 8, &[])), [ChunkIndex(4)]);
         assert_eq!(mismatches(&at(9, 9, &[]), &at(9, 9, &[chunk])), [ChunkIndex(4)]);
-        // It may have been removed by an entry that the other has not applied.
+        // The replica without the chunk is ahead, and may have removed it.
         assert!(mismatches(&at(9, 9, &[chunk]), &at(8, 10, &[])).is_empty());
-        // It was made by an entry that the one without it has not applied.
+        // The replica without the chunk has not applied the write yet.
         assert!(mismatches(&at(9, 9, &[chunk]), &at(6, 6, &[])).is_empty());
     }
 }

@@ -1,7 +1,6 @@
-//! Carries out the steps of [`nbd_shard::resync::Resync`].
+//! Executes the steps of [`nbd_shard::resync::Resync`].
 //!
-//! The driver's task runs for as long as the node; it ends when the node stops. One resync of a
-//! shard is under way at a time.
+//! Each shard has one driver task, which runs one resync at a time until the node stops.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -28,14 +27,13 @@ use crate::disk::checkpoint_thread::{CheckpointHandle, JobError};
 use crate::disk::failure::Failure;
 use crate::repair::chunk_service::{DIGEST_RANGES_MAX, DigestsAt};
 
-/// Bytes of chunks that are stored together. A job of this size takes the disk some 10 ms, for
-/// which a checkpoint may have to wait.
+/// Size of a batch of chunks to store. Such a job takes about 10 ms, and may delay a checkpoint for
+/// that long.
 const STORE_BYTES: usize = 4 << 20;
 
-/// Wait before an installation that found no room is tried again.
+/// Delay before retrying an installation that ran out of space.
 const INSTALL_PAUSE: Duration = Duration::from_secs(1);
 
-/// What a driver is made of.
 #[derive(Debug)]
 pub(crate) struct ResyncParts<G> {
     pub(crate) group: G,
@@ -43,14 +41,14 @@ pub(crate) struct ResyncParts<G> {
     pub(crate) peers: Arc<ChunkPeers>,
     /// Shared by all shards of the node.
     pub(crate) throttle: Arc<Throttle>,
-    /// See [`Resync::new`]: a small part of the log.
+    /// Size limit of the final pass, a small fraction of the log. See [`Resync::new`].
     pub(crate) pass_bytes_max: u64,
     pub(crate) failure: Failure,
     /// Cancelled when the node stops.
     pub(crate) stop: CancellationToken,
 }
 
-/// Catches one shard's replica up.
+/// Runs the resyncs of one replica.
 #[derive(Debug)]
 pub(crate) struct ResyncDriver<G> {
     parts: ResyncParts<G>,
@@ -73,19 +71,18 @@ pub(super) enum StepError {
     NotFormed,
 }
 
-/// How a resync came to its end.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Ended {
-    /// The replica is as far as the snapshot.
+    /// The replica has caught up to the snapshot.
     Installed,
-    /// The log reaches it after all.
+    /// The replica can catch up from the log after all.
     NotNeeded,
-    /// The store cannot take the snapshot: it takes another pass.
+    /// The store rejected the snapshot, so another pass is necessary.
     Refused,
     Stopped,
 }
 
-/// What happens next in a resync.
+/// The result of a step, or the event that interrupted the step.
 enum Turn {
     Got(Got),
     Failed(StepError),
@@ -101,7 +98,7 @@ impl<G: ResyncGroup> ResyncDriver<G> {
         Self { parts, shard, reader, inbox, meter: Meter::new(shard) }
     }
 
-    /// The progress of the resync under way, if one is.
+    /// Watches the progress. The value is `None` while no resync runs.
     pub(crate) fn progress(&self) -> watch::Receiver<Option<ResyncProgress>> {
         self.meter.shown()
     }
@@ -127,12 +124,12 @@ impl<G: ResyncGroup> ResyncDriver<G> {
                         Ended::NotNeeded => {
                             info!(shard = %self.shard, "resync given up: the log suffices");
                         }
-                        // Only `install` says so, and `resync` goes on then.
+                        // Never returned here, because `resync` starts another pass instead.
                         Ended::Refused => {}
                         Ended::Stopped => return,
                     }
                 }
-                // Nothing was reported to be ready, unless by a resync that was given up.
+                // Only an abandoned resync can have reported this snapshot as ready.
                 Said::Install(plan) => {
                     if let Ended::Stopped = self.install(plan).await {
                         return;
@@ -147,12 +144,11 @@ impl<G: ResyncGroup> ResyncDriver<G> {
         self.reader.applied() >= offer.snapshot.index
     }
 
-    /// Runs one resync to its end.
     pub(super) async fn resync(&self, mut offer: Offer) -> Ended {
         let began = Instant::now();
         let mut plan = Resync::new(self.parts.pass_bytes_max);
         let mut want = plan.begin();
-        // What was logged last, so that each attempt does not log the same.
+        // The last logged error, to avoid repeated log lines.
         let mut logged = String::new();
         let log_start = |offer: &Offer| {
             let (from, index) = (&offer.source.node, offer.snapshot.index);
@@ -175,7 +171,7 @@ impl<G: ResyncGroup> ResyncDriver<G> {
                     }
                     ended => return ended,
                 },
-                // What was under way is dropped; what it has stored is found again.
+                // The current step is cancelled. The next pass reuses the stored chunks.
                 Turn::SourceChanged(newer) => {
                     log_start(&newer);
                     offer = newer;
@@ -205,7 +201,7 @@ impl<G: ResyncGroup> ResyncDriver<G> {
         }
     }
 
-    /// Carries a step out, with an ear for the group.
+    /// Runs one step. Messages from the group and shutdown can interrupt the step.
     async fn attend(&self, offer: &Offer, want: Want, is_told: bool) -> Turn {
         let step = self.carry_out(offer, want, is_told);
         tokio::pin!(step);
@@ -226,8 +222,8 @@ impl<G: ResyncGroup> ResyncDriver<G> {
         }
     }
 
-    /// Switches the store over, and tells the group. The group does nothing else until then. A full
-    /// disk may never get room for it: the node can be stopped all the same.
+    /// Installs the snapshot and notifies the group, which is paused until then. On a full disk,
+    /// retries until there is space or the node stops.
     pub(super) async fn install(&self, plan: InstallPlan) -> Ended {
         let InstallPlan { snapshot, hard_state } = plan;
         loop {
@@ -278,7 +274,7 @@ impl<G: ResyncGroup> ResyncDriver<G> {
         is_told: bool,
     ) -> Result<Got, StepError> {
         if is_told {
-            // The group speaks next.
+            // The snapshot is ready, so wait for the group's decision.
             std::future::pending::<()>().await;
         }
         let source = self.source(offer)?;
@@ -307,7 +303,7 @@ impl<G: ResyncGroup> ResyncDriver<G> {
             }
             Want::Refetch { chunks, upto } => {
                 warn!(shard = %self.shard, chunks = chunks.len(), "fetching what differs again");
-                // The pass has counted them already.
+                // The pass has already counted these chunks.
                 self.meter.begin_step();
                 let gone = self.fetch(&source, upto, chunks).await?;
                 self.meter.finish_step(0);
@@ -346,7 +342,7 @@ impl<G: ResyncGroup> ResyncDriver<G> {
         Ok(run_blocking(move || reader.checkpointed()).await?)
     }
 
-    /// Those chunks that are not here in the version wanted.
+    /// Returns the chunks that the local store lacks in the listed version.
     async fn missing(&self, chunks: Vec<ChunkStamp>) -> Result<Vec<ChunkKey>, StepError> {
         let reader = self.reader.clone();
         let (missing, found) = run_blocking(move || {
@@ -366,8 +362,8 @@ impl<G: ResyncGroup> ResyncDriver<G> {
         Ok(missing)
     }
 
-    /// Fetches chunks and stores them: while one batch is stored, the next one arrives. Returns
-    /// those that the source does not have any more.
+    /// Fetches and stores chunks. The next batch arrives while the previous one is being stored.
+    /// Returns the chunks that the source no longer has.
     async fn fetch(
         &self,
         source: &ChunkSource,
@@ -383,7 +379,7 @@ impl<G: ResyncGroup> ResyncDriver<G> {
         let mut storing = None;
         while let Some(images) = fetching.next().await? {
             for image in images {
-                // What was not asked for is not taken, nor anything twice.
+                // Ignore unrequested and duplicate chunks.
                 if wanted.remove(&(image.volume, image.chunk)) {
                     batch_bytes += image.data.len();
                     batch.push(image);
@@ -434,7 +430,8 @@ impl<G: ResyncGroup> ResyncDriver<G> {
             stale |= found.stale;
         }
         if next.is_none() && self.at_home().await? != self.reader.applied() {
-            // Something was applied here meanwhile, and is yet to come over what was fetched.
+            // This replica has applied entries meanwhile. Flushing them may overwrite fetched
+            // chunks.
             self.parts.checkpoints.attempt().await;
             stale = true;
         }

@@ -1,4 +1,4 @@
-//! How far a resync is, for people and for `/health`.
+//! Reports resync progress in log lines, metrics and `/health`.
 
 use std::time::{Duration, Instant};
 
@@ -11,18 +11,17 @@ use tracing::info;
 /// Time between log lines.
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
 
-/// How far a resync is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct ResyncProgress {
-    /// Bytes of chunks dealt with: fetched, or found in place.
+    /// Bytes of chunks that were fetched or were already present.
     pub(crate) bytes_done: u64,
-    /// Bytes of chunks in all, as known so far. `bytes_done <= bytes_total`.
+    /// Bytes of all chunks known so far. `bytes_done <= bytes_total`.
     pub(crate) bytes_total: u64,
-    /// Estimated time until all is done; `None` before there is anything to go by.
+    /// Estimated remaining time. `None` until the pass has made progress.
     pub(crate) eta: Option<Duration>,
 }
 
-/// Counts one resync after the other.
+/// Measures the progress of a shard's current resync.
 #[derive(Debug)]
 pub(crate) struct Meter {
     shard: ShardId,
@@ -31,46 +30,46 @@ pub(crate) struct Meter {
     metrics: ResyncMetrics,
 }
 
-/// Counts each chunk once, however often it is looked at: a resync may take several passes over the
-/// source's chunks, and repeats steps that failed.
+/// The counters of one resync. Each chunk counts once, although a resync may make several passes
+/// and repeat failed steps.
 #[derive(Debug)]
 struct Count {
     began: Instant,
     logged: Instant,
-    /// Of all steps, repeated ones included.
+    /// Bytes received in all steps, including repeated ones.
     received: u64,
-    /// The most that a pass had to do.
+    /// Size of the largest pass.
     total: u64,
     pass: Pass,
 }
 
-/// A pass over the chunks that changed since the one before. All numbers are bytes.
+/// A pass over the chunks that changed since the previous pass. All numbers are bytes.
 #[derive(Debug)]
 struct Pass {
     began: Instant,
     total: u64,
-    /// Of steps that are finished.
+    /// Progress of the finished steps.
     done: u64,
-    /// Of the step under way.
+    /// Progress of the current step.
     step: u64,
 }
 
-/// What a resync came to.
+/// The totals of a finished resync.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Total {
-    /// Bytes of chunks dealt with.
+    /// Bytes of chunks that were fetched or were already present.
     pub(crate) bytes: u64,
-    /// Bytes that were fetched, chunks that were fetched twice counting twice.
+    /// Bytes fetched, including repeated fetches.
     pub(crate) received: u64,
     pub(crate) elapsed: Duration,
 }
 
 /// | name | labels | meaning |
 /// | --- | --- | --- |
-/// | `resync_received_bytes_total` | | data of chunks that came from peers to catch up |
-/// | `resync_chunks_total` | | the same in chunks |
-/// | `resync_done_bytes`, `resync_size_bytes` | `shard` | of the resync under way, else 0 |
-/// | `resync_eta_seconds` | `shard` | estimated time until it is done, else 0 |
+/// | `resync_received_bytes_total` | | chunk data received from peers |
+/// | `resync_chunks_total` | | chunks received from peers |
+/// | `resync_done_bytes`, `resync_size_bytes` | `shard` | progress of the running resync, or 0 |
+/// | `resync_eta_seconds` | `shard` | estimated remaining time, or 0 |
 struct ResyncMetrics {
     received: Counter,
     chunks: Counter,
@@ -117,19 +116,19 @@ impl Meter {
         Self { shard, count: Mutex::new(count), shown: watch::Sender::new(None), metrics }
     }
 
-    /// The progress of the resync under way, if one is.
+    /// Watches the progress. The value is `None` while no resync runs.
     pub(crate) fn shown(&self) -> watch::Receiver<Option<ResyncProgress>> {
         self.shown.subscribe()
     }
 
-    /// A resync begins.
+    /// Resets the counters for a new resync.
     pub(crate) fn begin(&self) {
         let now = Instant::now();
         *self.count.lock() = Count::new(now);
         self.show();
     }
 
-    /// Begins a pass over so many bytes. Chunks that it copies again count as not done.
+    /// Begins a pass over `bytes`. Chunks that the pass copies again count as not done.
     pub(crate) fn begin_pass(&self, bytes: u64) {
         {
             let mut count = self.count.lock();
@@ -145,7 +144,7 @@ impl Meter {
         self.count.lock().pass.step = 0;
     }
 
-    /// Ends the step, which has dealt with so many bytes of the pass.
+    /// Finishes a step that covered `bytes` of the pass.
     pub(crate) fn finish_step(&self, bytes: u64) {
         {
             let mut count = self.count.lock();
@@ -155,13 +154,13 @@ impl Meter {
         self.show();
     }
 
-    /// Chunks were found in place.
+    /// Counts chunks that were already present.
     pub(crate) fn found(&self, bytes: u64) {
         self.count.lock().pass.step += bytes;
         self.show();
     }
 
-    /// Chunks were fetched and stored.
+    /// Counts fetched chunks.
     pub(crate) fn stored(&self, chunks: usize, bytes: u64) {
         self.metrics.received.increment(bytes);
         self.metrics.chunks.increment(chunks as u64);
@@ -173,7 +172,7 @@ impl Meter {
         self.show();
     }
 
-    /// The resync has ended, in whatever way.
+    /// Clears the published progress, and returns the totals. Also used for abandoned resyncs.
     pub(crate) fn end(&self) -> Total {
         self.shown.send_replace(None);
         for gauge in [&self.metrics.done, &self.metrics.total, &self.metrics.eta] {
@@ -256,10 +255,10 @@ mod tests {
         meter.found(300);
         assert_eq!(now(), (300, 1000));
         meter.stored(1, 100);
-        // Of the chunks asked for, the source had lost one of 100 bytes.
+        // The source no longer has one requested chunk of 100 bytes.
         meter.finish_step(500);
         assert_eq!(now(), (500, 1000));
-        // Everything begins anew.
+        // The resync starts over.
         meter.begin_pass(1100);
         assert_eq!(now(), (0, 1100));
         meter.begin_step();
@@ -267,7 +266,7 @@ mod tests {
         meter.stored(3, 700);
         meter.finish_step(1100);
         assert_eq!(now(), (1100, 1100));
-        // Clients have written some of the chunks anew.
+        // Clients have overwritten some chunks.
         meter.begin_pass(200);
         assert_eq!(now(), (900, 1100));
         meter.stored(1, 200);

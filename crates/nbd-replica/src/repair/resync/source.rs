@@ -1,4 +1,4 @@
-//! A peer as a source of chunks.
+//! The client for a peer's chunk service.
 
 use std::ops::Range;
 use std::time::Duration;
@@ -24,32 +24,30 @@ use crate::repair::chunk_service::{
     BLOCKS_MAX, DIGEST_RANGES_MAX, DigestsAt, MANIFEST_CHUNKS_MAX, MESSAGE_CHUNKS_MAX,
 };
 
-/// Time for an answer to a call that looks up one page. A source on a busy disk takes some 100 ms.
+/// Timeout of a call for one page. A source with a busy disk takes about 100 ms.
 const CALL_DEADLINE: Duration = Duration::from_secs(15);
 
-/// Time until a snapshot begins: the source may take a checkpoint first, and measures what changed.
+/// Timeout until a snapshot begins. The source may first run a checkpoint and measure the changes.
 const SNAPSHOT_DEADLINE: Duration = Duration::from_secs(120);
 
-/// Silence after which a fetch, or a snapshot that has begun, is given up.
+/// Maximum gap between two messages of a fetch or a snapshot.
 pub(crate) const FETCH_STALL: Duration = Duration::from_secs(15);
 
-/// Connections for chunks, one to each peer, apart from those of the Raft transport.
+/// One connection to each peer for chunks, separate from the Raft transport.
 #[derive(Debug)]
 pub(crate) struct ChunkPeers {
     cluster: ClusterName,
     channels: Channels,
 }
 
-/// Why a peer gave no answer that is of use.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum SourceError {
     /// The call failed, or was refused.
     #[error("{}", nbd_rpc::reason(.0))]
     Call(#[from] Status),
-    /// The answer makes no sense, or arrived damaged.
+    /// The reply is malformed or damaged.
     #[error(transparent)]
     Answer(#[from] Refusal),
-    /// Its address is none.
     #[error(transparent)]
     Address(#[from] nbd_rpc::InvalidAddress),
 }
@@ -59,8 +57,8 @@ impl ChunkPeers {
         Self { cluster, channels: Channels::default() }
     }
 
-    /// The replica `to` of the shard, at this address, as asked by the replica `from`. Connects
-    /// when the first call is made.
+    /// Returns a client with which the replica `from` reads from the replica `to` at `grpc`. The
+    /// client connects on its first call.
     pub(crate) fn source(
         &self,
         shard: ShardId,
@@ -81,7 +79,7 @@ impl ChunkPeers {
     }
 }
 
-/// A replica on another node, for its chunks. Clones share the connection.
+/// Reads chunks from a replica on another node. Clones share the connection.
 #[derive(Debug, Clone)]
 pub(crate) struct ChunkSource {
     client: ChunksClient<Channel>,
@@ -93,8 +91,8 @@ impl ChunkSource {
         Some(self.to.clone())
     }
 
-    /// The state of a checkpoint that covers `at_least` and, if it is to be `fresh`, all that the
-    /// source has applied by now; and the bytes in chunks that changed after `since`.
+    /// Fetches a snapshot that covers `at_least`, and the size of the chunks changed after `since`.
+    /// With `fresh`, asks the source to include all entries that it has applied.
     pub(crate) async fn snapshot(
         &self,
         at_least: LogIndex,
@@ -104,24 +102,24 @@ impl ChunkSource {
         let (at_least, since) = (at_least.0, since.0);
         let request = v1::SnapshotRequest { to: self.address(), at_least, since, fresh };
         let request = within(SNAPSHOT_DEADLINE, request);
-        // The deadline is one for the call to begin: how long a body takes depends on its length.
+        // The deadline covers only the start of the stream, because a large body takes longer.
         let messages = self.client.clone().snapshot(request).await?.into_inner();
         receive_snapshot(messages, FETCH_STALL).await
     }
 
     /// Waits until the source's checkpoint covers the entry `applied`.
     pub(crate) async fn cover(&self, applied: LogIndex) -> Result<(), SourceError> {
-        // Nothing changed after the last entry there can be: the source need not measure anything.
+        // No chunk changed after the highest possible index, so the source skips measuring.
         let (at_least, since) = (applied.0, u64::MAX);
         let request = v1::SnapshotRequest { to: self.address(), at_least, since, fresh: false };
         let request = within(SNAPSHOT_DEADLINE, request);
-        // It begins once that is so; what follows is not of interest.
+        // The first message proves that the checkpoint exists. The body is not needed.
         let mut messages = self.client.clone().snapshot(request).await?.into_inner();
         let first = messages.message().await?;
         first.map(drop).ok_or_else(|| Refusal::Malformed("a snapshot without a head").into())
     }
 
-    /// A page of the manifest.
+    /// Fetches one page of the list of chunks that changed after `since`.
     pub(crate) async fn manifest(
         &self,
         since: LogIndex,
@@ -146,7 +144,7 @@ impl ChunkSource {
 
     /// Starts to fetch chunks.
     pub(crate) async fn fetch(&self, chunks: &[ChunkKey]) -> Result<Fetching, SourceError> {
-        // Each message answers for this many chunks, whether they exist or not.
+        // Each message covers a fixed number of requested chunks, even if they do not exist.
         let messages_left = chunks.len().div_ceil(MESSAGE_CHUNKS_MAX);
         let chunks = chunks.iter().copied().map(key_to_wire).collect();
         let request = v1::FetchRequest { to: self.address(), chunks };
@@ -156,7 +154,7 @@ impl ChunkSource {
         Ok(Fetching { stream, messages_left })
     }
 
-    /// Fetches one chunk; `None` if the source has none there.
+    /// Fetches one chunk. Returns `None` if the source does not have it.
     pub(crate) async fn fetch_one(&self, key: ChunkKey) -> Result<Option<ChunkImage>, SourceError> {
         let mut fetching = self.fetch(&[key]).await?;
         while let Some(images) = fetching.next().await? {
@@ -168,7 +166,7 @@ impl ChunkSource {
         Ok(None)
     }
 
-    /// Digests of the ranges behind the one that `after` is in. None: there are no more.
+    /// Fetches the digests of the ranges after the one that contains `after`. Empty at the end.
     pub(crate) async fn digests(
         &self,
         after: Option<ChunkKey>,
@@ -183,7 +181,6 @@ impl ChunkSource {
         Ok(reply.ranges.into_iter().map(range_from_wire).collect())
     }
 
-    /// Digests of chunks.
     pub(crate) async fn chunk_digests(
         &self,
         volume: VolumeId,
@@ -201,8 +198,8 @@ impl ChunkSource {
         })
     }
 
-    /// The content of blocks, each given by its place and its checksum; `None` where the source has
-    /// no such content.
+    /// Fetches blocks by volume, block number and checksum. An element is `None` if the source has
+    /// no matching block.
     pub(crate) async fn blocks(
         &self,
         wanted: &[(VolumeId, u64, u32)],
@@ -233,7 +230,7 @@ fn stalled() -> Status {
     Status::deadline_exceeded("the source sends nothing")
 }
 
-/// Takes a snapshot in, and the bytes in chunks that changed, unless `stall` passes in silence.
+/// Receives a snapshot and the size of the changed chunks. Fails if no message arrives for `stall`.
 pub(super) async fn receive_snapshot(
     mut messages: impl Stream<Item = Result<v1::SnapshotReply, Status>> + Unpin,
     stall: Duration,
@@ -250,17 +247,17 @@ pub(super) async fn receive_snapshot(
     Ok(arriving.finish()?)
 }
 
-/// Chunks under way.
+/// A stream of fetched chunks.
 #[derive(Debug)]
 pub(crate) struct Fetching<S = Streaming<v1::FetchReply>> {
     pub(super) stream: S,
-    /// Messages that must come before the end. A source that stops ends the stream early and
-    /// without an error: chunks that it did not look for must not be taken for removed ones.
+    /// Messages still expected. A stopping source ends the stream early without an error, and the
+    /// remaining chunks must not be mistaken for removed ones.
     pub(super) messages_left: usize,
 }
 
 impl<S: Stream<Item = Result<v1::FetchReply, Status>> + Unpin> Fetching<S> {
-    /// The next few chunks, 1 MiB at most, checked against their checksums; `None` at the end.
+    /// Receives and verifies up to 1 MiB of chunks. Returns `None` at the end.
     pub(crate) async fn next(&mut self) -> Result<Option<Vec<ChunkImage>>, SourceError> {
         let message = tokio::time::timeout(FETCH_STALL, self.stream.next());
         let Some(reply) = message.await.map_err(|_| stalled())?.transpose()? else {

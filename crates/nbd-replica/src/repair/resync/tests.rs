@@ -1,4 +1,4 @@
-//! Two nodes' stores on disks in memory, the source's behind its service on the loopback device.
+//! Resync between two stores on in-memory disks. The source serves its chunks over loopback.
 
 mod repair;
 
@@ -54,7 +54,7 @@ fn info(n: u64, grpc: &str) -> ReplicaInfo {
     ReplicaInfo { id: id(n), node, directory: u128::from(n), addresses }
 }
 
-/// A node without Raft: whatever it is told is committed.
+/// A node without Raft, which commits every command at once.
 struct Node {
     disk: MemoryDisk,
     log: LogWriter,
@@ -72,7 +72,7 @@ struct Node {
 }
 
 impl Node {
-    /// The node of this replica, in a group of the replicas 1, 2 and 3.
+    /// Creates the node of replica `n`, in a group of the replicas 1, 2 and 3.
     fn new(n: u64) -> Self {
         let disk = MemoryDisk::new(n);
         let options = StoreOptions {
@@ -143,7 +143,7 @@ impl Node {
         volume.id
     }
 
-    /// Fills chunks with a byte each that follows from `seed`.
+    /// Fills each chunk with a byte derived from `seed`.
     fn write(&mut self, volume: VolumeId, chunks: std::ops::Range<u64>, seed: u64) {
         for chunk in chunks {
             self.seq += 1;
@@ -191,7 +191,7 @@ impl Node {
         (address, stop)
     }
 
-    /// A driver that fetches at this rate; 0: as fast as it can.
+    /// Creates a driver with a rate limit. 0 means unlimited.
     fn driver(&self, bytes_per_second: u64) -> (Arc<ResyncDriver<FakeGroup>>, ResyncHandle) {
         let (handle, inbox) = inbox();
         let parts = ResyncParts {
@@ -224,7 +224,7 @@ fn peers() -> Arc<ChunkPeers> {
     Arc::new(ChunkPeers::new("test".parse().unwrap()))
 }
 
-/// A group that wants every snapshot.
+/// A group that installs every snapshot.
 struct FakeGroup {
     reader: ShardReader,
     resync: ResyncHandle,
@@ -250,7 +250,7 @@ impl ResyncGroup for FakeGroup {
     }
 }
 
-/// Runs a resync to its end; gives the bytes fetched.
+/// Runs a resync and returns the number of bytes fetched.
 async fn resync(driver: &ResyncDriver<FakeGroup>, offer: Offer) -> u64 {
     driver.meter.begin();
     let ended = tokio::time::timeout(Duration::from_secs(60), driver.resync(offer)).await;
@@ -268,8 +268,8 @@ async fn offered() -> (Node, Node, VolumeId, Offer) {
     (source, receiver, volume, offer)
 }
 
-// Goal: chunks are fetched as they are by now. As of the source's last checkpoint they would be
-// fetched once more after its next one.
+// Goal: the resync fetches the current chunks. Chunks from an older checkpoint would have to be
+// fetched again after the next one.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn what_the_source_has_not_brought_home_yet_is_fetched_once() {
     let (mut source, receiver, volume, offer) = offered().await;
@@ -326,7 +326,7 @@ async fn an_interrupted_resync_goes_on_from_another_source_with_what_is_there() 
     let _ = interrupted.await;
     let before = driver.meter.end().received;
     assert!(before < 400 * CHUNK, "it was interrupted in time");
-    // The first leader is gone: the node of another one serves the same.
+    // The first source stops, and another address serves the same data.
     stop_first.cancel();
     let mut moved = source.offer(1, source.serve().await.0).await;
     moved.source.id = id(1);
@@ -361,7 +361,7 @@ async fn a_new_offer_of_another_leader_takes_over_at_once() {
     let (mut source, receiver) = (Node::new(1), Node::new(2));
     let volume = source.create_volume();
     source.write(volume, 0..100, 0);
-    // Somebody listens there, and never answers.
+    // A listener that never answers.
     let silent = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let (address, _stop) = source.serve().await;
     let mut dead_end = source.offer(3, silent.local_addr().unwrap()).await;
@@ -399,7 +399,7 @@ async fn a_chunk_that_the_source_lost_after_it_was_listed_is_removed() {
     assert_eq!(left.iter().map(|digest| digest.chunk.0).collect::<Vec<_>>(), [0, 2]);
 }
 
-// Goal: chunks that the source did not get to are not taken for chunks that it lost.
+// Goal: chunks missing from a truncated stream are not mistaken for removed chunks.
 #[tokio::test]
 async fn an_answer_that_breaks_off_says_nothing_of_the_other_chunks() {
     let nothing = || Ok(v1::FetchReply { chunks: Vec::new() });
@@ -436,7 +436,7 @@ async fn a_node_with_a_full_disk_stops_in_the_last_step() {
     assert_eq!(ended.expect("it ignores that the node stops"), Ended::Stopped);
 }
 
-// Goal: a replica goes on if its own old log created more chunks during a copy than it can note.
+// Goal: a resync recovers if the replica's old log creates more chunks than the store can track.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_snapshot_that_the_store_refuses_takes_another_pass() {
     let (mut source, mut receiver) = (Node::new(1), Node::new(2));
@@ -466,7 +466,7 @@ async fn a_snapshot_that_the_store_refuses_takes_another_pass() {
     assert_eq!(receiver.reader.volumes(), source.reader.volumes());
 }
 
-/// A volume whose record is as large as one can be.
+/// Encodes a volume with the largest possible record.
 fn largest_volume(n: u64) -> Bytes {
     let label = |at: usize| (format!("{at:0>63}"), "v".repeat(255));
     let volume = nbd_store::NewVolume {
@@ -500,7 +500,7 @@ async fn a_catalogue_larger_than_a_message_arrives() {
     assert!(receiver.content(volume) == source.content(volume));
 }
 
-// Goal: the bound that a receiver keeps is no smaller than what a shard can come to.
+// Goal: the receiver's size limit allows the largest possible shard.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_bound_of_a_snapshot_is_that_of_a_shard() {
     let mut node = Node::new(1);
@@ -522,13 +522,13 @@ async fn the_bound_of_a_snapshot_is_that_of_a_shard() {
     assert_eq!(rejections + SESSION_EMPTY_BYTES, SESSION_RECORD_BYTES_MAX);
 }
 
-/// Silence that no test meets unless it means to.
+/// A stall timeout that no test reaches by accident.
 const STALL: Duration = Duration::from_secs(10);
 
-/// A session that has seen nothing, in a snapshot.
+/// Size of a session record with an empty result window.
 const SESSION_EMPTY_BYTES: usize = 92;
 
-/// The messages that a source sends for a body like this.
+/// Returns the messages that a source sends for `body`.
 fn snapshot_messages(body: Bytes) -> Vec<v1::SnapshotReply> {
     let snapshot = ShardSnapshot {
         applied: LogIndex(5),
@@ -581,7 +581,7 @@ async fn a_snapshot_that_is_not_as_announced_is_refused() {
 
     let huge = with_head(|head| head.body_bytes = BODY_BYTES_MAX as u64 + 1);
     assert!(refusal(huge).await.contains("larger than any shard's"));
-    // Nothing is set aside on the source's word, which is all there is here.
+    // The announced size alone must not allocate memory.
     let boast = with_head(|head| head.body_bytes = BODY_BYTES_MAX as u64);
     assert!(refusal(boast).await.contains("shorter than announced"));
     assert!(refusal(whole[..3].to_vec()).await.contains("shorter than announced"));

@@ -1,13 +1,13 @@
-//! A bound on bytes a second.
+//! A rate limit in bytes per second.
 
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
-/// Time for which unused rate is kept: a burst is at most this long at full rate.
+/// Unused rate accumulates for at most this long, which limits bursts.
 const BURST: Duration = Duration::from_millis(250);
 
-/// A token bucket in bytes, shared by all who are to stay within it together.
+/// A token bucket in bytes. All its users share one limit.
 #[derive(Debug)]
 pub(crate) struct Throttle {
     bucket: Mutex<Bucket>,
@@ -16,19 +16,19 @@ pub(crate) struct Throttle {
 #[derive(Debug)]
 struct Bucket {
     bytes_per_second: u64,
-    /// When everything taken so far is paid for.
+    /// When the rate will have covered all bytes taken so far.
     paid_until: Option<Instant>,
 }
 
 impl Throttle {
-    /// A bound of `bytes_per_second`; 0: none.
+    /// A rate of 0 means unlimited.
     pub(crate) const fn new(bytes_per_second: u64) -> Self {
         let bucket = Bucket { bytes_per_second, paid_until: None };
         Self { bucket: Mutex::new(bucket) }
     }
 
-    /// Takes `bytes`, after waiting for those taken before. A large piece is let through and paid
-    /// for by whoever comes next.
+    /// Takes `bytes`, after waiting until the rate covers earlier calls. A large amount thus delays
+    /// the next caller, not this one.
     pub(crate) async fn take(&self, bytes: u64) {
         let now = Instant::now();
         let from = self.bucket.lock().take(now, bytes);
@@ -39,7 +39,7 @@ impl Throttle {
 }
 
 impl Bucket {
-    /// When these bytes may go.
+    /// Returns the time at which `bytes` may be transferred.
     fn take(&mut self, now: Instant, bytes: u64) -> Instant {
         if self.bytes_per_second == 0 {
             return now;
@@ -48,7 +48,7 @@ impl Bucket {
         let from = self.paid_until.map_or(earliest, |paid| paid.max(earliest));
         let nanos = u128::from(bytes) * 1_000_000_000 / u128::from(self.bytes_per_second);
         let cost = Duration::from_nanos(u64::try_from(nanos).unwrap_or(u64::MAX));
-        // So far ahead that nobody waits that long for bytes that can be sent.
+        // No realistic transfer overflows the clock.
         self.paid_until = Some(from.checked_add(cost).unwrap_or(from));
         from.max(now)
     }

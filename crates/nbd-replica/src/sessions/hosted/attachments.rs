@@ -1,9 +1,7 @@
-//! The sessions that are attached to this node's replica of a shard, as to the leader: whom they
-//! are for, what they move, and the end of those that the log has ended.
+//! The registry of a leader's attachments. Also ends attachments whose sessions the log has closed.
 //!
-//! Each attachment counts in atomics of its own, which its session's task and the group task write.
-//! The registry's lock is taken when an attachment comes or goes and when somebody asks for all of
-//! them, never for a request. What an attachment has counted stays with its volume when it goes.
+//! Requests never take the registry's lock, because each attachment has its own atomic counters.
+//! When an attachment is dropped, its counters are added to the totals of its volume.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -20,24 +18,23 @@ use tracing::info;
 
 use super::HostedShard;
 
-/// Volumes whose counts are kept after their last attachment has gone. Of more, those that moved
-/// the fewest bytes are forgotten. Each takes about 100 bytes.
+/// Maximum number of volumes with totals from past attachments, at about 100 bytes each. Beyond
+/// that, the volumes with the least I/O are dropped.
 const VOLUMES_KEPT_MAX: usize = 16_384;
 
-/// Pause between two looks for attachments whose sessions the log has ended: many sessions that end
-/// together are found in one look.
+/// Pause between scans for closed sessions, so that one scan handles many sessions.
 const ENDS_PAUSE: Duration = Duration::from_millis(20);
 
-/// What was read and written.
+/// Cumulative I/O statistics.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(crate) struct Moved {
     /// Reads that were answered.
     pub(crate) reads: u64,
     pub(crate) read_bytes: u64,
-    /// Writes, trims and write-zeroes that took effect; the bytes are those of writes.
+    /// Applied writes, trims and write-zeroes. Only writes add to `write_bytes`.
     pub(crate) writes: u64,
     pub(crate) write_bytes: u64,
-    /// Nanoseconds from arrival to answer, all together.
+    /// Total time from arrival to reply, in nanoseconds.
     pub(crate) read_ns: u64,
     pub(crate) write_ns: u64,
 }
@@ -58,7 +55,7 @@ impl Moved {
     }
 }
 
-/// [`Moved`], while it moves.
+/// The atomic counters behind [`Moved`].
 #[derive(Debug, Default)]
 struct Counts {
     reads: AtomicU64,
@@ -95,63 +92,62 @@ impl Counts {
     }
 }
 
-/// One attachment of a session.
+/// A session at this leader.
 #[derive(Debug)]
 pub(crate) struct Attachment {
     pub(crate) session: SessionId,
     pub(crate) epoch: Epoch,
     pub(crate) volume: VolumeId,
-    /// Whom it is for.
+    /// The client and its front end.
     pub(crate) caller: Caller,
     /// Milliseconds since 1970.
     pub(crate) attached_ms: u64,
     counts: Counts,
-    /// Requests under way.
+    /// Number of in-flight requests.
     pending: AtomicU32,
-    /// Its owner was told that the session was ended.
+    /// Whether the front end was notified that the session has ended.
     is_ended: AtomicBool,
-    /// Requests that its owner was asked to trace, and has not heard of yet.
+    /// Number of requests to trace. The front end resets it when it receives the notification.
     wanted: Arc<AtomicU32>,
     answers: mpsc::Sender<Answered>,
 }
 
 impl Attachment {
-    /// What has moved so far.
     pub(crate) fn moved(&self) -> Moved {
         self.counts.now()
     }
 
-    /// Requests under way.
+    /// Returns the number of in-flight requests.
     pub(crate) fn pending(&self) -> u32 {
         self.pending.load(Ordering::Relaxed)
     }
 
-    /// Counts a read that was answered at once.
+    /// Counts a completed read.
     pub(super) fn read(&self, bytes: u64, arrived: Timestamp, now: Timestamp) {
         self.counts.read(bytes, now.0.saturating_sub(arrived.0));
     }
 
-    /// Asks its owner to trace the next requests.
+    /// Asks the front end to trace its next `requests` requests.
     fn sample(&self, requests: u32) {
         if self.wanted.fetch_max(requests, Ordering::Relaxed) == 0 {
-            // The channel has a place for this: it is asked again only once this was taken.
+            // The channel has capacity for one such message, and at most one is ever queued.
             let _ = self.answers.try_send(Answered::Sample(Arc::clone(&self.wanted)));
         }
     }
 
-    /// Tells its owner, once, that the session was ended.
-    /// `false` if it knows.
+    /// Notifies the front end that the session has ended. Returns `false` if it was notified
+    /// before.
     fn end(&self) -> bool {
         let is_news = !self.is_ended.swap(true, Ordering::Relaxed);
         if is_news {
-            // The channel has a place for this.
+            // The channel has capacity for this message.
             let _ = self.answers.try_send(Answered::Ended);
         }
         is_news
     }
 }
 
-/// A request under way: pending until it is dropped.
+/// Counts a request as in flight until dropped.
 #[derive(Debug)]
 pub(crate) struct Underway {
     attachment: Arc<Attachment>,
@@ -164,17 +160,16 @@ impl Underway {
         Self { attachment: Arc::clone(attachment), arrived }
     }
 
-    /// When it came.
     pub(crate) const fn arrived(&self) -> Timestamp {
         self.arrived
     }
 
-    /// It was a read, and is answered.
+    /// Counts the request as a completed read.
     pub(crate) fn read(&self, bytes: u64, now: Timestamp) {
         self.attachment.read(bytes, self.arrived, now);
     }
 
-    /// It was a mutation that carried so many bytes, and has taken effect.
+    /// Counts the request as an applied mutation with `bytes` of payload.
     pub(crate) fn written(&self, bytes: u64, now: Timestamp) {
         self.attachment.counts.written(bytes, now.0.saturating_sub(self.arrived.0));
     }
@@ -186,7 +181,7 @@ impl Drop for Underway {
     }
 }
 
-/// The attachments of a shard. Clones are the same.
+/// The attachments of a shard. Clones share state.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Attachments {
     known: Arc<Mutex<Known>>,
@@ -194,35 +189,35 @@ pub(crate) struct Attachments {
 
 #[derive(Debug, Default)]
 struct Known {
-    /// Those of each session: an old one may not have noticed yet that there is a new one.
+    /// A session can have several attachments, until the old ones notice the new one.
     live: HashMap<SessionId, Vec<Arc<Attachment>>>,
-    /// Those that have gone, but for requests that are still under way.
+    /// Dropped attachments that still have in-flight requests.
     leaving: Vec<Arc<Attachment>>,
-    /// What those that have gone have counted.
+    /// The totals of past attachments.
     gone: HashMap<VolumeId, Moved>,
     gone_total: Moved,
 }
 
-/// What the volumes of a shard have moved since the process started.
+/// The I/O of a shard's volumes since the process started.
 #[derive(Debug, Default)]
 pub(crate) struct VolumesMoved {
     pub(crate) total: Moved,
-    /// By volume, with how many sessions are attached.
+    /// The totals and the number of attachments of each volume.
     pub(crate) volumes: HashMap<VolumeId, (Moved, u32)>,
 }
 
 impl Known {
     /// The volume of each session.
     fn volumes(&self) -> impl Iterator<Item = VolumeId> {
-        // A session is of one volume, whichever of its attachments is the newest.
+        // All attachments of a session have the same volume.
         self.live.values().filter_map(|of_session| Some(of_session.first()?.volume))
     }
 
-    /// Takes over what those have counted of which nothing is under way any more.
+    /// Adds dropped attachments to the totals once they have no in-flight requests.
     fn settle(&mut self) {
         let Self { leaving, gone, gone_total, .. } = self;
         leaving.retain(|attachment| {
-            // Nobody else can begin to hold it again.
+            // Once this is the only reference, no new one can appear.
             if Arc::strong_count(attachment) > 1 {
                 return true;
             }
@@ -240,8 +235,7 @@ impl Known {
 }
 
 impl Attachments {
-    /// Takes an attachment in, for as long as what is returned lives. What it has to be told goes
-    /// to `answers`.
+    /// Registers an attachment until the returned guard is dropped. Notifications go to `answers`.
     pub(super) fn enter(&self, of: Attaching, answers: mpsc::Sender<Answered>) -> Presence {
         let Attaching { session, epoch, volume, caller } = of;
         let since = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH);
@@ -262,12 +256,12 @@ impl Attachments {
         Presence { attachments: self.clone(), attachment }
     }
 
-    /// Whether anything is attached for the session.
+    /// Whether the session has an attachment.
     pub(crate) fn contains(&self, session: SessionId) -> bool {
         self.known.lock().live.contains_key(&session)
     }
 
-    /// Sessions that something is attached for.
+    /// Returns the number of attached sessions.
     pub(super) fn count(&self) -> usize {
         self.known.lock().live.len()
     }
@@ -278,7 +272,8 @@ impl Attachments {
         known.live.get(&session)?.iter().max_by_key(|attachment| attachment.epoch).cloned()
     }
 
-    /// Asks the owners of a volume's sessions to trace their next requests. How many there are.
+    /// Asks the front ends of a volume to trace their next requests. Returns the number of
+    /// sessions.
     pub(crate) fn sample(&self, volume: VolumeId, requests: u32) -> usize {
         let known = self.known.lock();
         let of_volume = known.live.values().filter_map(|of_session| {
@@ -303,17 +298,16 @@ impl Attachments {
         u32::try_from(attached).unwrap_or(u32::MAX)
     }
 
-    /// All there are.
     fn all(&self) -> Vec<Arc<Attachment>> {
         self.known.lock().live.values().flatten().cloned().collect()
     }
 
-    /// What moved so far, of volumes that are `known` still.
+    /// Returns the I/O totals. Forgets the past attachments of volumes for which `known` is false.
     pub(crate) fn moved(&self, known: impl Fn(VolumeId) -> bool) -> VolumesMoved {
         let mut found = VolumesMoved::default();
         let mut now = self.known.lock();
         now.settle();
-        // Ids are never used again.
+        // Volume ids are never reused.
         now.gone.retain(|volume, _| known(*volume));
         found.total = now.gone_total;
         found.volumes.extend(now.gone.iter().map(|(volume, moved)| (*volume, (*moved, 0))));
@@ -329,7 +323,7 @@ impl Attachments {
     }
 }
 
-/// An attachment's place among the others. Dropping it ends the attachment.
+/// Keeps an attachment registered until dropped.
 #[derive(Debug)]
 pub(crate) struct Presence {
     attachments: Attachments,
@@ -337,8 +331,8 @@ pub(crate) struct Presence {
 }
 
 impl Presence {
-    /// Tells the session's owner that it was ended, if it was by now. To be asked behind
-    /// [`Attachments::enter`]: what ends behind that is found by [`end_attachments`].
+    /// Notifies the front end if the session is already closed. Call this after
+    /// [`Attachments::enter`]. [`end_attachments`] handles sessions that close later.
     pub(super) fn look(&self, is_open: bool) {
         if !is_open {
             self.attachment.end();
@@ -361,8 +355,8 @@ impl Drop for Presence {
     }
 }
 
-/// Ends the attachments of sessions that the log has ended, as soon as that is applied here. Runs
-/// until the node stops.
+/// Ends an attachment as soon as this replica applies the end of its session. Runs until the node
+/// stops.
 pub(crate) async fn end_attachments(shard: HostedShard) {
     let stopping = shard.hosting.shutdown.token();
     let ended = shard.group.sessions_ended();

@@ -1,7 +1,7 @@
-//! Reads of clients that wait for this replica's disk.
+//! Detects client reads that hang on this replica's disk.
 //!
-//! Each read counts itself. The group task looks at every tick whether any has ended. If none ends
-//! for long, the disk hangs, and the leader hands over: see `stalled_disk.rs` in `nbd-shard`.
+//! At every tick, the group task checks whether any pending read has finished. If none finishes for
+//! long, the leader transfers leadership. See `stalled_disk.rs` in `nbd-shard`.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -13,19 +13,19 @@ pub(crate) struct DiskReads {
     ended: AtomicU64,
 }
 
-/// A read under way. Dropped at its end.
+/// Counts a read as pending until dropped.
 #[derive(Debug)]
 pub(crate) struct DiskRead(Arc<DiskReads>);
 
-/// Notices that no read ends.
+/// Detects that pending reads make no progress.
 #[derive(Debug, Default)]
 pub(crate) struct DiskReadWatch {
-    /// Reads that had ended at the last look.
+    /// Number of finished reads at the last check.
     ended: u64,
 }
 
 impl DiskReads {
-    /// A read begins that may wait for the disk.
+    /// Registers a read that may wait for the disk.
     pub(crate) fn begin(self: &Arc<Self>) -> DiskRead {
         self.begun.fetch_add(1, Ordering::Relaxed);
         DiskRead(Arc::clone(self))
@@ -39,7 +39,7 @@ impl Drop for DiskRead {
 }
 
 impl DiskReadWatch {
-    /// Whether reads wait, and none has ended since the last look.
+    /// Whether reads are pending, and none has finished since the last check.
     pub(crate) fn stand_still(&mut self, reads: &DiskReads) -> bool {
         let ended = reads.ended.load(Ordering::Relaxed);
         let before = std::mem::replace(&mut self.ended, ended);

@@ -1,13 +1,12 @@
-//! Sessions whose front end never comes back.
+//! Closes sessions whose front end never returns.
 //!
-//! A session is part of the shard's replicated state until its front end closes it, or the next
-//! life of the front end's node ends it. A front end that is gone for good does neither. So the
-//! leader closes, through the log, each session that nobody has been attached to for long. Should
-//! its front end come back all the same, it finds the session closed and disconnects its client:
-//! what was in flight is never applied late or twice.
+//! A session stays in the replicated state until its front end closes it, or restarts and ends it.
+//! A front end that is gone for good does neither. So the leader closes sessions that have had no
+//! attachment for long. If the front end does return, it finds the session closed and disconnects
+//! the client. In-flight requests are never applied late or twice.
 //!
-//! Long before that, after about 10 s, the session counts as lost. A lost session does not keep its
-//! volume from being deleted.
+//! Much earlier, after about 10 s, a session counts as lost. A lost session does not prevent the
+//! deletion of its volume.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -21,18 +20,17 @@ use tracing::info;
 
 use super::HostedShard;
 
-/// Longest time between two looks at a shard's sessions.
+/// Maximum interval between scans of a shard's sessions.
 const LOOK_MAX: Duration = Duration::from_secs(1);
 
-/// Looks within the time after which a session expires.
+/// Minimum number of scans within the expiry time.
 const LOOKS: u32 = 8;
 
-/// Time without an attachment after which a session counts as lost. With the time between two looks
-/// it makes less than 10 s. A front end that lives resumes its sessions much sooner.
+/// Time without an attachment after which a session counts as lost. Together with the scan
+/// interval, this is under 10 s. A live front end resumes its sessions much sooner.
 const LOST_MIN: Duration = Duration::from_secs(8);
 
-/// The sessions of a shard that nobody is attached to, as its leader knows them. Clones are the
-/// same.
+/// The leader's record of open sessions without an attachment. Clones share state.
 #[derive(Debug, Clone)]
 pub(crate) struct Absences {
     /// Time without an attachment after which the leader closes a session.
@@ -40,23 +38,23 @@ pub(crate) struct Absences {
     absent: Arc<Mutex<Absent>>,
 }
 
-/// A session that nobody has been attached to for about 10 s.
+/// A session that has had no attachment for about 10 s.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Lost {
-    /// The epoch at which it was seen.
+    /// The session's epoch at the last scan.
     pub(crate) epoch: Epoch,
-    /// Time until it is closed, if nobody is attached to it until then.
+    /// Time until the leader closes the session, unless it is resumed.
     pub(crate) expires_in: Duration,
 }
 
-/// For how long sessions have been seen without an attachment, and at which epoch.
+/// The epoch of each detached session, and how long it has been detached.
 #[derive(Debug, Default)]
 struct Absent {
     sessions: HashMap<SessionId, (Epoch, Duration)>,
 }
 
 impl Absent {
-    /// Looks at all sessions that are open now. `passed` is the time since the last look.
+    /// Updates the times from the `open` sessions. `passed` is the time since the last scan.
     fn look(
         &mut self,
         passed: Duration,
@@ -74,7 +72,7 @@ impl Absent {
             .collect();
     }
 
-    /// Those that were absent for this long.
+    /// Returns the sessions that have been detached for at least `time`.
     fn since(&self, time: Duration) -> Vec<(SessionId, Epoch)> {
         let long = self.sessions.iter().filter(|(_, (_, absent))| *absent >= time);
         long.map(|(id, (epoch, _))| (*id, *epoch)).collect()
@@ -82,12 +80,11 @@ impl Absent {
 }
 
 impl Absences {
-    /// For a shard that closes sessions after `expiry` without an attachment.
     pub(crate) fn new(expiry: Duration) -> Self {
         Self { expiry, absent: Arc::default() }
     }
 
-    /// `None`: the session is not lost, as far as is known.
+    /// Returns `None` unless the session is known to be lost.
     pub(crate) fn lost(&self, session: SessionId) -> Option<Lost> {
         let absent = self.absent.lock();
         let &(epoch, time) = absent.sessions.get(&session)?;
@@ -96,8 +93,8 @@ impl Absences {
     }
 }
 
-/// Closes sessions that nobody was attached to for long while this node led the shard. Runs until
-/// the node stops.
+/// Closes sessions that stay detached for the expiry time while this node leads. Runs until the
+/// node stops.
 pub(crate) async fn expire_sessions(shard: HostedShard) {
     let stopping = shard.hosting.shutdown.token();
     let label = shard.group.shard().to_string();
@@ -118,7 +115,7 @@ pub(crate) async fn expire_sessions(shard: HostedShard) {
         let open = reader.session_count();
         #[expect(clippy::cast_precision_loss, reason = "gauges are floats; 2^53 is far away")]
         open_sessions.set(open as f64);
-        // While this process slept, nobody could attach.
+        // Do not count a pause of this process, because no front end could attach during it.
         let passed = (now - last).min(2 * pause);
         last = now;
         let due = {
@@ -127,7 +124,7 @@ pub(crate) async fn expire_sessions(shard: HostedShard) {
                 *absent = Absent::default();
                 continue;
             }
-            // Spares a list of all sessions while each of them is attached.
+            // Avoid listing the sessions while all of them are attached.
             if absent.sessions.is_empty() && open == shard.attached.count() {
                 continue;
             }
@@ -135,14 +132,14 @@ pub(crate) async fn expire_sessions(shard: HostedShard) {
             absent.since(*expiry)
         };
         for (session, epoch) in due {
-            // The epoch it was seen with: should it be resumed just now, it stays.
+            // Close only the observed epoch, so that a session resumed just now survives.
             match shard.group.run(encode_close_session(session, epoch)).await {
                 Ok(Outcome::SessionClosed) => {
                     expired.increment(1);
                     info!(shard = %shard.group.shard(), %session, "a session has expired");
                 }
                 Ok(outcome) => info!(%session, ?outcome, "a session has not expired after all"),
-                // Whoever leads now begins to look anew.
+                // The next leader restarts the timers.
                 Err(error) => {
                     info!(%session, %error, "an expired session is left to the next leader");
                     break;
@@ -173,7 +170,7 @@ mod tests {
         assert_eq!(absent.since(SECOND), [], "nothing is known of the time before");
         absent.look(79 * SECOND, &open, |id| id == SessionId(2));
         assert_eq!(absent.since(80 * SECOND), []);
-        // The second one was there meanwhile.
+        // Session 2 was attached in between.
         absent.look(SECOND, &open, |_| false);
         assert_eq!(absent.since(80 * SECOND), [(SessionId(1), Epoch(1))]);
         absent.look(79 * SECOND, &open[1..], |_| false);

@@ -1,5 +1,5 @@
-//! Reads and block status at the leader: under its lease or behind a barrier, and with damaged
-//! blocks replaced by good copies of other replicas.
+//! Answers reads and block status queries at the leader, under its lease or after a barrier.
+//! Damaged blocks are fetched from other replicas.
 
 use std::fmt;
 use std::future::Future;
@@ -22,40 +22,39 @@ use tracing::{error, warn};
 use super::HostedShard;
 use crate::group::handle::ReadPermit;
 
-/// Longest time that a read waits for good copies of damaged blocks: enough for a replica to start
-/// again, which may be the only one that has them.
+/// How long a read waits for intact copies of damaged blocks. Enough for a restart of the only
+/// replica that has them.
 const REPAIR_MAX: Duration = Duration::from_secs(30);
 
-/// Wait before other replicas are asked again.
+/// Delay before asking the other replicas again.
 const REPAIR_PAUSE: Duration = Duration::from_millis(100);
 
-/// Why there are no good copies of blocks.
+/// Why no intact copy of a block is available.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum NoCopy {
-    /// The copies of all other replicas are damaged, too.
     #[error("the copies of all other replicas are damaged, too")]
     Lost,
-    /// A replica may deliver the blocks later: it is busy, is not reached, or lags behind.
+    /// A retry may succeed.
     #[error("a replica that may have them is busy, is not reached, or lags behind")]
     Later,
 }
 
-/// Good copies of the blocks asked for, in their order.
+/// Resolves to intact copies of the requested blocks, in order.
 pub(crate) type Fetched = Pin<Box<dyn Future<Output = Result<Vec<Bytes>, NoCopy>> + Send>>;
 
-/// Finds good copies of damaged blocks, and sees to it that they are put in place.
+/// Fetches intact copies of damaged blocks, and schedules the local repair.
 pub(crate) trait BlockRepair: fmt::Debug + Send + Sync {
-    /// The 4096 bytes of each of these blocks of `volume`, from other replicas: as of the entry
-    /// that is applied here at the time of the call, or a later one that is applied here on return.
+    /// Fetches the 4096 bytes of each block from other replicas. The data includes all entries
+    /// applied locally before the call, and no entry that is still unapplied on return.
     fn fetch(&self, volume: VolumeId, damaged: Vec<DamagedBlock>) -> Fetched;
 }
 
 /// Why a query was not answered.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum QueryError {
-    /// It never will be.
+    /// The query has failed permanently.
     Failed(Failed),
-    /// This replica may not answer it: another leads.
+    /// This replica has lost leadership.
     Lost,
 }
 
@@ -65,15 +64,13 @@ impl From<RunError> for QueryError {
     }
 }
 
-/// What this replica itself knows of an answer.
+/// The result of running a query on the local store.
 enum Looked {
-    /// All of it.
     Whole(QueryData),
-    /// A read's bytes without those of damaged blocks.
     Damaged(Partial),
 }
 
-/// A read that met damaged blocks.
+/// The data of a read, without its damaged blocks.
 struct Partial {
     /// Offset of the first byte in the volume.
     offset: u64,
@@ -82,23 +79,23 @@ struct Partial {
     damaged: Vec<DamagedBlock>,
 }
 
-/// What a query is about, on whatever thread it is looked at.
+/// A query with everything needed to run it on any thread.
 #[derive(Debug, Clone)]
 pub(crate) struct Question {
     pub(crate) shard: HostedShard,
     pub(crate) volume: VolumeId,
     pub(crate) query: Query,
-    /// The leader's part of its trace, if it is traced.
+    /// Context of the leader's span, if the query is traced.
     pub(crate) trace: Option<Context>,
 }
 
 impl Question {
-    /// A part of its trace.
+    /// Starts a child span, if the query is traced.
     fn span(&self, name: &'static str) -> Option<Span> {
         self.shard.hosting.tracer.child_of(self.trace?, name, Kind::Internal)
     }
 
-    /// Answers under the lease, or behind a barrier if there is none.
+    /// Answers the query under the lease, or after a barrier if there is no lease.
     pub(crate) async fn answer(self) -> Result<QueryData, QueryError> {
         let mut damaged_since = None;
         loop {
@@ -112,7 +109,7 @@ impl Question {
                 Ok(Looked::Whole(data)) => Ok(Some(data)),
                 Ok(Looked::Damaged(partial)) => {
                     let since = *damaged_since.get_or_insert_with(|| {
-                        // Reads are counted, not their attempts.
+                        // Count each read once, however many attempts it takes.
                         self.shard.hosting.corrupt.increment();
                         Instant::now()
                     });
@@ -121,13 +118,13 @@ impl Question {
                 Err(error) => Err(self.failed(&error)),
             };
             if permit.is_some_and(|permit| !permit.holds()) {
-                // What was read, and what was found damaged, may be out of date.
+                // The lease has expired, so both the data and any error may be stale.
                 continue;
             }
             if let Some(data) = answer? {
                 return Ok(data);
             }
-            // What is damaged may have been overwritten or repaired by then.
+            // The damaged blocks may be overwritten or repaired during the pause.
             tokio::time::sleep(REPAIR_PAUSE).await;
         }
     }
@@ -137,8 +134,8 @@ impl Question {
         run_blocking(move || self.look()).await
     }
 
-    /// Answers on this thread, which may block, if all goes well under `permit`. `None`: see
-    /// [`Question::answer`].
+    /// The fast path: answers under `permit` on the calling thread, which may block. On `None`,
+    /// fall back to [`Question::answer`].
     pub(super) fn answer_blocking(&self, permit: &ReadPermit) -> Option<QueryData> {
         let span = self.span("disk");
         let looked = self.look();
@@ -149,7 +146,7 @@ impl Question {
         }
     }
 
-    /// Puts other replicas' copies in the place of damaged blocks. `None`: they may come later.
+    /// Fills in damaged blocks from other replicas. Returns `None` if the caller should retry.
     async fn complete(
         &self,
         partial: Partial,
@@ -175,7 +172,7 @@ impl Question {
 
     fn failed(&self, error: &ReadError) -> QueryError {
         QueryError::Failed(match error {
-            // Not the disk's fault: the volume was changed since the client attached.
+            // These are no disk errors: the volume was shrunk or deleted after the client attached.
             ReadError::PastEnd => Failed::PastEnd,
             ReadError::UnknownVolume => Failed::Gone,
             _ => {
@@ -200,8 +197,7 @@ impl Question {
     }
 }
 
-/// Puts a block of the volume into the bytes of a read that begins at `offset`, as far as the read
-/// covers the block.
+/// Copies the part of `block` that overlaps a read into `bytes`. The read begins at `offset`.
 fn put_block(bytes: &mut [u8], offset: u64, block: u64, content: &[u8]) {
     let start = block * BLOCK_BYTES;
     let place = |at: u64| usize::try_from(at).unwrap_or(usize::MAX);
@@ -212,9 +208,8 @@ fn put_block(bytes: &mut [u8], offset: u64, block: u64, content: &[u8]) {
     out[..len].copy_from_slice(&content[..len]);
 }
 
-/// Reads `(offset, length)` into `data` at once: if this replica may answer alone, and can without
-/// waiting for the disk. Gives the times between which it did. Otherwise `None`, with anything in
-/// `data`.
+/// Reads into `data` if this replica holds a lease and the bytes are in memory. Returns the start
+/// and end time of the read. On `None`, the content of `data` is unspecified.
 pub(crate) fn read_cached(
     shard: &HostedShard,
     volume: VolumeId,
@@ -223,7 +218,7 @@ pub(crate) fn read_cached(
     data: &mut ReadBuffer,
 ) -> Option<(Timestamp, Timestamp)> {
     let permit = shard.group.read_permit()?;
-    // What cannot be read is looked at again, by the book, on the blocking pool.
+    // Ignore errors here. The slow path on the blocking pool retries and reports them.
     let mut plan = shard.group.reader().resolve(volume, offset, len).ok()?;
     data.bytes.resize(plan.len(), 0);
     if !matches!(plan.try_read_cached(&mut data.bytes), Ok(true)) {
@@ -260,7 +255,7 @@ fn read_blocking(
     Ok(Looked::Damaged(Partial { offset, bytes, runs, damaged }))
 }
 
-/// The runs of a plan that was read; `true` for zeroes. One run of bytes if holes are not wanted.
+/// Splits a finished read into runs, where `true` marks zeroes. Without `holes`, there is one run.
 fn runs(plan: &ReadPlan, holes: bool) -> Vec<(Range<usize>, bool)> {
     if holes {
         plan.segments().map(|(run, segment)| (run, segment == Segment::Zero)).collect()

@@ -1,5 +1,5 @@
-//! Room for a mutation, on the leader's disk and on those of the other replicas, looked for before
-//! the mutation is proposed.
+//! Reserves disk space on the leader and the other replicas before a mutation is proposed. This is
+//! where a write is refused when a disk is full.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,11 +16,11 @@ use crate::disk::checkpoint_thread::CheckpointHandle;
 use crate::disk::space::ShardSpace;
 use crate::limits::{SPACE_ATTEMPTS_MAX, SPACE_LOOKS_MAX};
 
-/// Time between two looks at a mutation that needs no new space, but is held up by a full disk. The
-/// checkpoint that may let it through comes about once a second.
+/// Retry interval for a mutation that needs no new space but is blocked by a full disk. The
+/// checkpoint that may unblock it is retried about once a second.
 const HELD_UP_POLL: Duration = Duration::from_millis(200);
 
-/// Admits mutations on this node.
+/// Reserves disk space for mutations.
 #[derive(Debug, Clone)]
 pub(crate) struct Room {
     pub(crate) space: Arc<SpaceGauge>,
@@ -37,7 +37,7 @@ const fn admission_kind(header: &CommandHeader) -> ReservationKind {
 
 fn failed(error: &ReadError) -> Failed {
     match error {
-        // The log would say the same.
+        // Applying the mutation would give the same error.
         ReadError::PastEnd => Failed::PastEnd,
         ReadError::UnknownVolume => Failed::Gone,
         error => {
@@ -48,7 +48,7 @@ fn failed(error: &ReadError) -> Failed {
 }
 
 impl Room {
-    /// Room for a mutation, if it is plain that there is enough. Never blocks.
+    /// The fast path: reserves space if there is clearly enough. Never blocks.
     pub(super) fn admit_fast(
         &self,
         shard: &ShardSpace,
@@ -59,14 +59,14 @@ impl Room {
         shard.admit(&mut grant, kind).then_some(grant)
     }
 
-    /// Looks for room when it is not plain that there is enough: on the blocking pool, and behind a
-    /// checkpoint when it takes one to know.
+    /// The slow path: counts the required space on the blocking pool, after a checkpoint if
+    /// necessary.
     ///
-    /// The first look may come at a moment when what a trim gave back is on its way between two
-    /// counts, so a refusal stands only behind a checkpoint that began after the mutation came.
+    /// The first count may miss space that a trim is just freeing. So a mutation is refused only
+    /// after a checkpoint that began after the mutation arrived.
     ///
-    /// Mutations that need no new space are never refused for want of it. While disks are so full
-    /// that no checkpoint succeeds, such mutations wait for as long as that takes.
+    /// A mutation that needs no new space is never refused for lack of space. If checkpoints fail
+    /// on full disks, it waits without a timeout.
     pub(super) async fn look(
         &self,
         shard: &ShardSpace,
@@ -77,7 +77,7 @@ impl Room {
         self.look_for(shard, reader, volume, (offset, len), admission_kind(header)).await
     }
 
-    /// The same for a change of `len` bytes at `offset`, however it is brought about.
+    /// Like [`Self::reserve`], for any change of `len` bytes at `offset`.
     pub(crate) async fn look_for(
         &self,
         shard: &ShardSpace,
@@ -92,7 +92,7 @@ impl Room {
             if shard.admit(&mut grant, kind) {
                 return Ok(grant);
             }
-            // The grant may hold slots for chunks that have one already.
+            // The reservation may include slots for chunks that already have one.
             let reader = reader.clone();
             let needed = move || reader.slots_needed(volume, offset, len, kind);
             let slots = run_blocking(needed).await.map_err(|error| failed(&error))?;
@@ -100,7 +100,7 @@ impl Room {
             if shard.admit(&mut grant, kind) {
                 return Ok(grant);
             }
-            // Without a grant in hand, which would count as space that this node lacks.
+            // Release the reservation first, or the recount would treat it as used space.
             drop(grant);
             if slots == 0 {
                 tokio::time::sleep(HELD_UP_POLL).await;
@@ -113,7 +113,7 @@ impl Room {
         }
     }
 
-    /// Looks for room on this node's disk.
+    /// Reserves space on this node's disk.
     async fn look_here(
         &self,
         reader: &ShardReader,
@@ -134,8 +134,7 @@ impl Room {
                 }
                 ReservationResult::NoSpace | ReservationResult::NeedCheckpoint => attempts += 1,
             }
-            // While a checkpoint waits for repairs, nothing is freed: a disk that looks full may
-            // have room.
+            // A checkpoint that waits for repairs frees nothing, so the disk may only seem full.
             self.checkpoints.complete().await;
         }
     }

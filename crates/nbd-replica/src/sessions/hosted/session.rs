@@ -1,4 +1,4 @@
-//! A session attached to this node's replica of a shard: straight to the group and its store.
+//! Executes the requests of one attachment directly on the local group and store.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -22,19 +22,19 @@ use crate::group::clock;
 use crate::group::handle::ReadPermit;
 use crate::group::reply::{Hold, Reply};
 
-/// One session's way into a group of this node. Answers come over the channel it was made with,
-/// which has room for all that the session may have under way.
+/// An attachment to a replica in this process. Replies go to `answers`, which must have capacity
+/// for all in-flight requests of the session.
 #[derive(Debug)]
 pub(crate) struct HostedSession {
     pub(crate) shard: HostedShard,
     pub(crate) volume: VolumeId,
     pub(crate) answers: mpsc::Sender<Answered>,
-    /// Keeps the session from expiring, and counts what it moves.
+    /// Keeps the session from expiring, and counts its I/O.
     presence: Presence,
 }
 
 impl HostedSession {
-    /// Of a session that the log has opened.
+    /// Attaches a session that the log has opened.
     pub(crate) fn new(
         shard: HostedShard,
         attaching: Attaching,
@@ -50,17 +50,17 @@ impl HostedSession {
         &self.presence.attachment
     }
 
-    /// Counts a query as pending from now on.
+    /// Counts a query as in flight until the result is dropped.
     pub(crate) fn begin(&self) -> Underway {
         Underway::begin(self.attachment(), clock::now())
     }
 
-    /// The leader's part of a mutation's trace, below a span of whoever asks.
+    /// Starts the leader's trace span for a mutation, as a child of `above`.
     pub(crate) fn lead_mutation(&self, above: Context, kind: Kind) -> Option<Span> {
         self.lead(above, "lead write", kind)
     }
 
-    /// The same of a query.
+    /// Starts the leader's trace span for a query, as a child of `above`.
     pub(crate) fn lead_query(&self, above: Context, query: &Query, kind: Kind) -> Option<Span> {
         self.lead(above, lead_query(query), kind)
     }
@@ -72,9 +72,10 @@ impl HostedSession {
         Some(span.with("cinderblock.volume.id", volume))
     }
 
-    /// Proposes a mutation once all disks have room for it. While clients have to write slower,
-    /// the mutation also waits for its turn. After a wait, [`Answered::Reserved`] comes first.
-    /// `trace` is this leader's part of its trace.
+    /// Reserves disk space for a mutation and proposes it. `trace` is the leader's span.
+    ///
+    /// If space is short or writes are throttled, a task waits and then sends
+    /// [`Answered::Reserved`]. The caller must pass that mutation to [`Self::propose`].
     pub(crate) async fn mutate(
         &self,
         header: &CommandHeader,
@@ -104,7 +105,7 @@ impl HostedSession {
                 Some(grant) => Ok(grant),
                 None => tokio::select! {
                     grant = room.look(&space, group.reader(), &header) => grant,
-                    // A look may last as long as a disk is full. The next leader looks for itself.
+                    // This wait can last as long as a disk is full. The next leader reserves again.
                     () = answers.closed() => return,
                 },
             };
@@ -121,13 +122,13 @@ impl HostedSession {
                     Answered::Refused { seq, failed }
                 }
             };
-            // An attachment that was given up needs no answer.
+            // A dropped attachment needs no reply.
             let _ = answers.try_send(answered);
         });
         Ok(())
     }
 
-    /// Proposes a mutation that room was found for.
+    /// Proposes a mutation whose space is reserved.
     pub(crate) async fn propose(&self, granted: ReservedMutation) -> Result<(), GroupStopped> {
         let bytes = written_bytes(&header_of(&granted.command));
         self.propose_of(bytes, granted).await
@@ -191,7 +192,7 @@ impl LocalAttachment for HostedSession {
     }
 }
 
-/// What the leader's part of a query's trace is called.
+/// Returns the name of the leader's span for a query.
 pub(crate) const fn lead_query(query: &Query) -> &'static str {
     match query {
         Query::Read { .. } => "lead read",
@@ -207,7 +208,7 @@ const fn written_bytes(header: &CommandHeader) -> u64 {
     }
 }
 
-/// The header of a command of this process's own.
+/// Decodes the header of a command that this process has built or validated.
 fn header_of(command: &Bytes) -> CommandHeader {
     match decode_all(command).next() {
         Some(Ok(decoded)) => decoded.header,
@@ -215,16 +216,16 @@ fn header_of(command: &Bytes) -> CommandHeader {
     }
 }
 
-/// The answer that work elsewhere owes its session. It goes out when this is dropped, as a failure
-/// unless there was something better: a panic is answered, too.
+/// Sends the reply to a query when dropped. The default reply is an I/O error, so that the query is
+/// answered even after a panic.
 struct Answer {
     answers: mpsc::Sender<Answered>,
     answered: Option<Answered>,
     id: QueryId,
     underway: Option<Underway>,
-    /// Bytes of a read; `None` for what is not counted.
+    /// The length of a read. `None` for other queries, which are not counted.
     read_bytes: Option<u64>,
-    /// The leader's part of its trace.
+    /// The leader's span, if the query is traced.
     trace: Option<Span>,
 }
 
@@ -269,7 +270,8 @@ impl Drop for Answer {
             {
                 underway.read(bytes, clock::now());
             }
-            // A session that is gone needs no answer; a live one has room for all it waits for.
+            // Fails only if the attachment is gone, because the channel has capacity for all
+            // replies.
             let _ = self.answers.try_send(answered);
         }
     }

@@ -1,4 +1,4 @@
-//! Queries that are not answered at once: worked on by tasks of their own, piece by piece.
+//! Runs each query that cannot be answered inline in its own task, and replies in pieces.
 
 use std::sync::Arc;
 
@@ -15,10 +15,10 @@ use crate::group::clock;
 use crate::sessions::hosted::read::{QueryError, Question, read_cached};
 use crate::sessions::hosted::{HostedShard, Underway};
 
-/// Most bytes that one extent of a block status takes in memory and on the wire.
+/// Maximum size of one block status extent, in memory and on the wire.
 const EXTENT_BYTES: u64 = 40;
 
-/// A part of an answer, with the share of the byte budget that its bytes take.
+/// A piece of a reply, with its share of the byte budget.
 #[derive(Debug)]
 pub(super) struct Part {
     pub(super) message: FromLeader,
@@ -34,15 +34,14 @@ pub(super) struct QueryTask {
     pub(super) budget: ByteBudget,
     /// Closed when the relay has ended.
     pub(super) parts: mpsc::Sender<Part>,
-    /// Told when this replica may not answer.
+    /// Notified if this replica has lost leadership.
     pub(super) answers: mpsc::Sender<Answered>,
-    /// Turns of the relay's queries that are worked on.
+    /// Limits how many queries of the relay run concurrently.
     pub(super) turns: Arc<Semaphore>,
-    /// Counts it.
     pub(super) underway: Underway,
-    /// The leader's part of its trace, if it is traced.
+    /// The leader's span, if the query is traced.
     pub(super) trace: Option<Span>,
-    /// One of the places for the relay's queries.
+    /// Counts towards the relay's limit of unanswered queries.
     pub(super) _place: OwnedSemaphorePermit,
 }
 
@@ -57,9 +56,8 @@ impl QueryTask {
         }
     }
 
-    /// What is in memory is read on this thread, in pieces small enough to be sent while the
-    /// processor's cache still has them, and not to hold up others; what is not, on the blocking
-    /// pool.
+    /// Reads cached data on this thread, and other data on the blocking pool. Cached pieces are
+    /// small, so that they stay in the CPU cache until sent and do not delay other tasks.
     async fn answer(&self) -> Result<(), QueryError> {
         let Query::Read { offset, len, holes } = self.query else {
             return self.status().await;
@@ -67,7 +65,7 @@ impl QueryTask {
         let (mut at, end) = (offset, offset + len);
         let mut in_memory = true;
         while at < end {
-            // The read is counted before its last part leaves.
+            // Count the read before sending its last piece.
             let counted = |piece: u64| (at + piece == end).then_some(len);
             if in_memory {
                 let piece = piece_len(at, end, INLINE_READ_BYTES_MAX);
@@ -102,8 +100,8 @@ impl QueryTask {
         self.piece(self.query, u64::from(extents_max) * EXTENT_BYTES, None).await.map(drop)
     }
 
-    /// Answers one part of the query, which takes up to `bytes`; `counted` as for
-    /// [`Self::send`]. `false` if nothing more may be sent: it has failed, or the relay has ended.
+    /// Answers one piece of at most `bytes`. See [`Self::send`] for `counted`. Returns `false` if
+    /// the query has failed or the relay has ended.
     async fn piece(
         &self,
         query: Query,
@@ -113,7 +111,7 @@ impl QueryTask {
         let Some(share) = self.share(bytes).await else { return Ok(false) };
         let (shard, trace) = (self.shard.clone(), self.trace.as_ref().map(Span::context));
         let question = Question { shard, volume: self.volume, query, trace };
-        // A task, so that a panic is no more than a failure of this query.
+        // Use a separate task, so that a panic fails only this query.
         let answer = AbortOnDropHandle::new(tokio::spawn(question.answer())).await;
         let id = self.id;
         let message = match answer.unwrap_or(Err(QueryError::Failed(Failed::Io))) {
@@ -129,7 +127,7 @@ impl QueryTask {
         Ok(self.send(message, share, counted).await && !failed)
     }
 
-    /// A share of the byte budget; `None` if the relay has ended.
+    /// Acquires a share of the byte budget. Returns `None` if the relay has ended.
     async fn share(&self, bytes: u64) -> Option<BytePermit> {
         tokio::select! {
             share = self.budget.acquire(bytes) => Some(share),
@@ -137,8 +135,8 @@ impl QueryTask {
         }
     }
 
-    /// Sends a part; with the last one of a read, as many bytes are `counted` as the read has.
-    /// `false` if the relay has ended.
+    /// Sends a piece. For the last piece of a read, `counted` is the length of the whole read.
+    /// Returns `false` if the relay has ended.
     async fn send(&self, message: FromLeader, share: BytePermit, counted: Option<u64>) -> bool {
         if let Some(bytes) = counted {
             self.underway.read(bytes, clock::now());

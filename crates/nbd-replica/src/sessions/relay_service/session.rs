@@ -1,8 +1,8 @@
-//! One session of another process, attached to this node's group.
+//! Serves one attachment of a front end in another process.
 //!
-//! One task does it all, as with a client of this node's own: a mutation costs no hand-off but the
-//! one to the group, and a block that is in the page cache is read and sent at once. A caller that
-//! does not take its answers is not read from any more.
+//! One task handles the whole relay, as for a local client. A mutation costs only the hand-off to
+//! the group task, and cached blocks are sent inline. The task stops reading from a caller that
+//! does not read its replies.
 
 use std::future::Future;
 use std::pin::{Pin, pin};
@@ -34,24 +34,23 @@ use super::query::{Part, QueryTask};
 use super::{End, HELLO_MAX, Shared, send};
 use crate::sessions::hosted::{HostedSession, HostedShard, lead_query};
 
-/// Queries of one session that may be unanswered; more than any client may have under way.
+/// Maximum number of unanswered queries of a session. More than any client may have in flight.
 const QUERIES_MAX: usize = 256;
 
-/// Queries of one session that are worked on at a time, each a piece of at most 1 MiB.
+/// Maximum number of running queries of a session. Each works on a piece of at most 1 MiB.
 const QUERIES_AT_ONCE: usize = 8;
 
-/// Answers that can be waiting: to all that may be under way, that the session was ended, and that
-/// requests are to be traced.
+/// Capacity of the reply queue: all in-flight requests, the end of the session and a trace request.
 const ANSWERS_MAX: usize = MUTATIONS_IN_FLIGHT_MAX + QUERIES_MAX + 2;
 
-/// Parts of answers to queries that can be waiting, 1 MiB each at most.
+/// Capacity of the queue of reply pieces, which have at most 1 MiB each.
 const PARTS_MAX: usize = 8;
 
-/// Requests that are begun before answers and output get their turn again.
+/// Requests to start before the task handles replies and output again.
 const TURN_REQUESTS_MAX: usize = 64;
 
-/// Commands up to this length get a buffer of their own: what the relay is received into is much
-/// larger, and a command is kept for as long as its entry is.
+/// Commands up to this size are copied. Otherwise a small command would pin the large receive
+/// buffer for as long as its entry is kept.
 const OWN_BUFFER_BYTES_MAX: usize = 32 << 10;
 
 fn lost() -> End {
@@ -68,7 +67,7 @@ impl From<GroupStopped> for End {
     }
 }
 
-/// Serves one relay behind its preamble.
+/// Serves a relay whose preamble has been read.
 pub(super) async fn serve(shared: &Shared, relay: &mut RelayStream) -> Result<(), End> {
     let begin = async {
         let hello = tokio::time::timeout(HELLO_MAX, hello(relay)).await;
@@ -102,7 +101,7 @@ async fn hello(relay: &mut RelayStream) -> Result<Hello, End> {
     }
 }
 
-/// The next message of those that have arrived.
+/// Decodes the next buffered message, if there is one.
 fn next(relay: &mut RelayStream) -> Result<Option<FromCaller>, End> {
     let frame = relay.next_frame().map_err(End::told)?;
     frame.map(FromCaller::decode).transpose().map_err(End::told)
@@ -116,9 +115,9 @@ fn receive(relay: &mut RelayStream, ready: Ready) -> Result<(), End> {
     Ok(())
 }
 
-/// The shard that is meant.
+/// Finds the addressed shard.
 fn shard<'a>(shared: &'a Shared, hello: &Hello) -> Result<&'a HostedShard, Refusal> {
-    // First: of two clusters that differ in their shards, the cluster is what is wrong.
+    // Check the cluster first, because a wrong cluster also explains an unknown shard.
     check_cluster(&hello.cluster, &shared.cluster)?;
     let shard = ShardId(hello.shard);
     shared.shards.get(&shard).ok_or(Refusal::Shard(shard))
@@ -140,11 +139,10 @@ async fn open(shard: &HostedShard, hello: &Hello) -> Result<Verdict, End> {
     }
 }
 
-/// What the next message waits for.
+/// Whether the relay can process the next message.
 enum Stage {
-    /// Nothing.
     Ready,
-    /// A mutation before it that has no share of the byte budget yet.
+    /// A mutation waits for its share of the byte budget, and blocks later messages.
     Budget {
         header: CommandHeader,
         command: Bytes,
@@ -164,20 +162,20 @@ struct Attached<'a> {
     parts: mpsc::Receiver<Part>,
     parts_sender: mpsc::Sender<Part>,
     stage: Stage,
-    /// Mutations that are not answered.
+    /// Number of in-flight mutations.
     unanswered: usize,
-    /// Places for queries that are not answered.
+    /// Limits the unanswered queries.
     places: Arc<Semaphore>,
-    /// Turns of queries that are worked on.
+    /// Limits the running queries.
     turns: Arc<Semaphore>,
-    /// Where small reads are put together.
+    /// Reusable buffer for small reads.
     scratch: ReadBuffer,
-    /// Of the next request, by its number, if it is traced.
+    /// The id and the span of the next request, if it is traced.
     traced: Option<(u64, Span)>,
     /// Ticks every [`ALIVE_INTERVAL`].
     clock: Interval,
-    /// While answers wait for the caller: since when its pace is measured, and what it had taken
-    /// by then.
+    /// While output is pending: the start of the throughput measurement, and the bytes sent until
+    /// then.
     pace: Option<(Instant, u64)>,
 }
 
@@ -226,7 +224,7 @@ impl<'a> Attached<'a> {
             let more = self.take_input().await?;
             self.relay.try_send()?;
             if more {
-                // Others on this worker get their turn between two bursts of one caller.
+                // Let other tasks on this worker run between two bursts of one caller.
                 tokio::task::yield_now().await;
             }
             let has_room = self.has_room();
@@ -257,8 +255,8 @@ impl<'a> Attached<'a> {
         self.relay.unsent() < OUTPUT_BYTES_MAX
     }
 
-    /// Ends the relay if its caller is slow to take its answers while others wait for the memory
-    /// that they take: the rule for clients (`SHORT_STALL_MAX`), and callers are quicker.
+    /// Ends the relay if the caller reads slowly while other requests wait for its memory. This is
+    /// the rule for NBD clients (`SHORT_STALL_MAX`), which a healthy front end easily meets.
     fn check_pace(&mut self) -> Result<(), End> {
         let sent = self.relay.output().sent();
         match self.pace {
@@ -276,13 +274,13 @@ impl<'a> Attached<'a> {
     }
 
     fn show_life(&mut self) {
-        // What waits to be sent is a sign of life, too.
+        // Pending output already serves as a keep-alive.
         if self.relay.unsent() == 0 {
             send(self.relay, FromLeader::Alive);
         }
     }
 
-    /// Begins what has arrived. `true` if there may be more to begin at once.
+    /// Starts the buffered requests. Returns `true` if more may be ready.
     async fn take_input(&mut self) -> Result<bool, End> {
         for _ in 0..TURN_REQUESTS_MAX {
             if !self.has_room() || !matches!(self.stage, Stage::Ready) {
@@ -303,14 +301,14 @@ impl<'a> Attached<'a> {
         Ok(true)
     }
 
-    /// The trace of the request with this number, which has come now, if it is traced.
+    /// Takes the span of the request `id`, if the caller has announced a trace for it.
     fn trace(&mut self, id: u64) -> Option<Span> {
         let (of, span) = self.traced.take()?;
         drop(span.child_since("decode", span.start()));
         (of == id).then_some(span)
     }
 
-    /// Proposes a mutation, once the budget has room for it.
+    /// Proposes a mutation once it has its share of the byte budget.
     async fn mutate(&mut self, header: CommandHeader, command: Bytes) -> Result<(), End> {
         let mine = (header.session, header.epoch, header.volume)
             == (self.session, self.epoch, self.local.volume);
@@ -328,8 +326,8 @@ impl<'a> Attached<'a> {
             _ => command,
         };
         if command.len() <= COMMAND_HEADER_BYTES {
-            // Without payload, a mutation needs no budget. Overwrites that wait for room may hold
-            // all of it, and a trim may make that room.
+            // A mutation without payload bypasses the budget. Overwrites that wait for disk space
+            // may hold the whole budget, and a trim may free that space.
             return Ok(self.local.mutate(&header, command, None, trace).await?);
         }
         let bytes = command.len() as u64;
@@ -352,7 +350,7 @@ impl<'a> Attached<'a> {
         Ok(())
     }
 
-    /// Answers a query at once if it is a small read of what is in memory, else by a task.
+    /// Answers a small cached read inline. Starts a task for any other query.
     fn query(&mut self, id: QueryId, query: Query) -> Result<(), End> {
         let mut trace = self.trace(id.0);
         if let Some(span) = &mut trace {
@@ -403,13 +401,13 @@ impl<'a> Attached<'a> {
         done
     }
 
-    /// Sends a part of a query's answer; its share of the budget goes back when it is sent.
+    /// Queues a piece of a reply. Its share of the budget is released once the piece is sent.
     fn part(&mut self, part: Part) {
         send(self.relay, part.message);
         self.relay.output().hold(part.share);
     }
 
-    /// Tells the caller what came of something.
+    /// Forwards an outcome or a notification to the caller.
     async fn answer(&mut self, answered: Answered) -> Result<(), End> {
         let mut reply = None;
         let message = match answered {
@@ -434,7 +432,7 @@ impl<'a> Attached<'a> {
                 send(self.relay, FromLeader::Sample { requests });
                 return Ok(());
             }
-            // Queries answer for themselves.
+            // Query tasks send their replies through another channel.
             Answered::Query { .. } | Answered::Piece { .. } => return Ok(()),
         };
         self.unanswered -= 1;

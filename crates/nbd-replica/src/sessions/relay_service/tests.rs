@@ -1,4 +1,4 @@
-//! Sessions through a node that does not lead, over a real connection to one that does.
+//! Sessions that a follower relays to the leader over a real connection.
 
 mod support;
 
@@ -17,7 +17,7 @@ use self::support::{
     Client, DEADLINE, Follower, Leader, RawRelay, Wire, route_to, without_replica,
 };
 
-/// Bytes that differ from place to place.
+/// Returns bytes that vary with their position.
 fn pattern(seed: u64, len: usize) -> Vec<u8> {
     (0..len as u64)
         .map(|at| ((at ^ seed).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 56) as u8)
@@ -84,7 +84,7 @@ async fn what_is_in_flight_when_the_leader_is_lost_is_resumed_and_answered_once(
     client.session.query(Query::Read { offset: 64 << 20, len: 8192, holes: false }, 3, None);
     client.idle(Duration::from_millis(300)).await;
     assert!(leader.read(0, 4096).await == small, "applied, and the answer is on its way");
-    // An older write of the same place must not come back over a newer one.
+    // The resent write must not overwrite a newer write to the same block.
     let mut other = Client::open(&leader.shard, leader.volume).await;
     let newer = pattern(3, 4096);
     other.write(0, 0, &newer).await;
@@ -114,7 +114,8 @@ async fn what_is_in_flight_when_the_leader_is_lost_is_resumed_and_answered_once(
     leader.stop().await;
 }
 
-/// What was read before and after, with how much of it was from before.
+/// Reads while the leader changes. Returns the data, and the number of bytes from the second
+/// leader.
 async fn read_across_leaders(in_pieces: bool) -> (Vec<u8>, u64) {
     const LEN: usize = 8 << 20;
     let leader = Leader::start().await;
@@ -158,9 +159,9 @@ async fn read_across_leaders(in_pieces: bool) -> (Vec<u8>, u64) {
     (bytes, came_again)
 }
 
-// Goal: of a read that was partly answered when its leader was lost, the next one is asked for the
-// rest only, and the bytes fit together.
-// Method: the first leader is lost behind half of the bytes; then all of them change.
+// Goal: if the leader is lost during a read, the next leader sends only the rest, and the parts fit
+// together.
+// Method: cut off the first leader after about half of the bytes, and overwrite the whole range.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_read_goes_on_where_a_lost_leader_has_left_it() {
     let (old, new) = (pattern(1, 8 << 20), pattern(2, 8 << 20));
@@ -247,7 +248,7 @@ async fn volumes_and_commands_are_reached_through_the_leader() {
     let follower = Follower::of(&leader);
     let shard = follower.shard.clone();
     let add = nbd_store::encode_add_counter(5);
-    // Asked while there is no leader, answered when there is one.
+    // A call made without a leader is answered once there is one.
     let asked = tokio::spawn(async move { shard.describe("vol").await });
     tokio::time::sleep(Duration::from_millis(50)).await;
     follower.route.send_replace(route_to(&leader.address, 1));
@@ -293,7 +294,7 @@ async fn another_cluster_or_shard_is_refused_and_damage_is_found() {
 
     drop(client);
 
-    // A session, and a write that was damaged on its way.
+    // A write that was damaged in transit.
     let mut relay = RawRelay::open(&leader, 1).await;
     let bytes = pattern(1, 4096);
     let (session, epoch) = (SessionId(77), Epoch(1));
@@ -340,8 +341,8 @@ async fn a_leader_that_owes_an_answer_shows_that_it_is_alive() {
     leader.stop().await;
 }
 
-// Bug: a front end that was frozen or cut off with large reads under way kept the memory for them
-// for a minute, and those of all others waited.
+// Bug: a frozen or partitioned front end held the memory of its large reads for a minute, which
+// blocked all other reads.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn callers_that_take_nothing_make_way_for_others() {
     let leader = Leader::start().await;
@@ -363,7 +364,7 @@ async fn callers_that_take_nothing_make_way_for_others() {
     quick.send(&frame).await;
     assert_eq!(quick.answer().await, FromLeader::Applied { seq: 1, verdict: Ok(()) });
     assert!(began.elapsed() < SHORT_STALL_MAX, "{:?}", began.elapsed());
-    // A read waits until those in the way are gone.
+    // A read waits until the frozen relays are closed.
     quick.ask(1, 0, 1 << 20).await;
     assert_eq!(quick.read_answer(bytes.len()).await, bytes);
     assert!(began.elapsed() < SHORT_STALL_MAX * 4, "{:?}", began.elapsed());
@@ -371,7 +372,7 @@ async fn callers_that_take_nothing_make_way_for_others() {
     leader.stop().await;
 }
 
-/// Waits for the end of a session that asks nothing.
+/// Waits until an idle session ends.
 async fn end_of(client: &mut Client) -> SessionEnd {
     let end = async {
         loop {
@@ -384,8 +385,8 @@ async fn end_of(client: &mut Client) -> SessionEnd {
     tokio::time::timeout(DEADLINE, end).await.expect("an end in time")
 }
 
-// Goal: a session that is ended through the log loses its attachment at once, though its client
-// asks nothing, and is not resumed; others go on.
+// Goal: a session closed through the log loses its attachment at once, even if idle, and is not
+// resumed. Other sessions continue.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_session_that_the_log_has_ended_is_over_wherever_it_is_attached() {
     let leader = Leader::start().await;
@@ -407,14 +408,14 @@ async fn a_session_that_the_log_has_ended_is_over_wherever_it_is_attached() {
         client.session.close();
         other.session.close();
     }
-    // What a caller is told is no mere end, after which it would resume the session.
+    // The caller gets `Ended` first. After a plain `End`, it would resume the session.
     let mut relay = RawRelay::open(&leader, 1).await;
     let close = encode_close_session(SessionId(77), Epoch(u32::MAX));
     leader.hosted.group.run(close).await.unwrap();
     assert_eq!(relay.answer().await, FromLeader::Ended);
     assert!(matches!(relay.answer().await, FromLeader::End { .. }));
     assert!(relay.is_closed().await);
-    // One that was ended between its opening and its attachment is noticed all the same.
+    // A session that was closed between opening and attaching is detected too.
     let caller = nbd_relay::Caller::default();
     let (session, epoch, volume) = (SessionId(78), Epoch(1), leader.volume);
     let attaching = Attaching { session, epoch, volume, caller };
@@ -425,7 +426,7 @@ async fn a_session_that_the_log_has_ended_is_over_wherever_it_is_attached() {
     leader.stop().await;
 }
 
-// Goal: requests count once each where they are answered, however they come.
+// Goal: the leader counts each request once, whether it is local or relayed.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn what_a_session_moves_is_counted_at_the_leader() {
     let leader = Leader::start().await;

@@ -1,14 +1,13 @@
-//! What this node knows of a shard, told to whoever follows it.
+//! Streams this node's view of a shard to watchers in other processes.
 //!
 //! ```text
 //!  group task ──Route (watch)──▶ ┌───────────┐ ──ShardView──▶ stream
-//!  store ──────members (look)──▶ │ one task  │    (one waits at most)
+//!  store ──────members (poll)──▶ │ one task  │    (at most one is queued)
 //!                                └───────────┘
 //! ```
 //!
-//! A task for each watcher. It ends when the watcher leaves, when the group has ended, or when the
-//! node stops. A watcher that does not read costs one message: what it is told next is what holds
-//! by then.
+//! Each watcher has a task, which exits when the watcher leaves, the group stops or the node stops.
+//! A slow watcher costs one queued message, and then skips to the current state.
 
 #[cfg(test)]
 mod tests;
@@ -28,36 +27,35 @@ use super::stopping;
 use crate::group::handle::GroupHandle;
 use crate::group::peers::Addresses;
 
-/// Watchers that this node may have, over all its shards. Each costs a task of a few KiB. A load
-/// balancer has one for each shard of the node: 64 of them with 64 shards each.
+/// Maximum number of watchers over all shards. Each costs a task of a few KiB. Enough for 64 load
+/// balancers that watch 64 shards each.
 pub(super) const WATCHERS_MAX: usize = 4096;
 
-/// Views that wait for a slow watcher.
+/// Capacity of a watcher's queue.
 pub(super) const VIEWS_MAX: usize = 1;
 
-/// Time between looks at the members, who change without the route changing. They change when an
-/// operator or a new node wants it; that is told soon enough for somebody who needs them only once
-/// the replicas known so far are gone.
+/// Interval for polling the members, which can change without a route change. The delay is
+/// harmless: a watcher needs new members only once all known replicas are gone.
 const MEMBERS_POLL: Duration = Duration::from_millis(500);
 
 type Views = mpsc::Sender<Result<v1::ShardView, Status>>;
 
-/// What one watcher follows.
+/// The task that serves one watcher.
 pub(super) struct Watcher {
     pub(super) group: GroupHandle,
-    /// Where nodes are as this node's configuration says. `None`: where they were registered.
+    /// Resolves node addresses. With `None`, the registered addresses are used.
     pub(super) addresses: Option<Addresses>,
     /// Cancelled when the node stops.
     pub(super) stop: CancellationToken,
 }
 
 impl Watcher {
-    /// Tells of the shard until there is nobody left to tell, or nothing.
+    /// Sends views until the watcher leaves, or the group or the node stops.
     pub(super) async fn run(self, views: Views) {
         tokio::select! {
             () = views.closed() => {}
             () = self.follow(&views) => {
-                // One who does not read is told by the end of the stream.
+                // If the queue is full, the watcher sees only the end of the stream.
                 let _ = views.try_send(Err(stopping()));
             }
             () = self.stop.cancelled() => {
@@ -73,7 +71,7 @@ impl Watcher {
         look.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut told = None;
         loop {
-            // Room first: what is told is what holds once it can be told.
+            // Wait for queue capacity first, so that the view is current when it is sent.
             let Ok(room) = views.reserve().await else { return };
             let now = self.view(&route.borrow_and_update());
             if told.as_ref() != Some(&now) {
@@ -116,7 +114,7 @@ impl Watcher {
     }
 }
 
-/// The members among the replicas that are known.
+/// Lists the known replicas that are current members.
 fn members(membership: &Membership, replicas: &[ReplicaInfo]) -> Vec<v1::ShardMember> {
     let member = |replica: &ReplicaInfo| v1::ShardMember {
         at: Some(v1::ReplicaAddress {

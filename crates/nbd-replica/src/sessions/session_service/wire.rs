@@ -1,5 +1,4 @@
-//! Between the types of the front end and those of the protocol between nodes, as who is asked sees
-//! them.
+//! Converts volumes and outcomes to the replies of the session service.
 
 use nbd_rpc::v1;
 use nbd_store::{Outcome, Rejection, VolumeInfo};
@@ -28,7 +27,7 @@ const fn rejection_to(rejection: Rejection) -> v1::CommandRejection {
     }
 }
 
-/// The outcome of a command that [`v1::RunRequest`] may carry; `None` for any other.
+/// Converts the outcome of a command that [`v1::RunRequest`] allows. Returns `None` for others.
 pub(super) fn outcome_to(outcome: &Outcome) -> Option<v1::CommandOutcome> {
     use v1::command_outcome::Outcome as Wire;
     let outcome = match outcome {

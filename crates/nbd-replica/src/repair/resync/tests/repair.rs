@@ -1,4 +1,4 @@
-//! Damaged data of one node, made good from the copies of another one.
+//! Repair of one node's damaged data from another node.
 
 use nbd_store::{ChunkIndex, DamagedBlock, ReplicaRegistration, encode_register_replica};
 
@@ -22,7 +22,7 @@ impl Pair {
     async fn new(chunks: u64) -> Self {
         let (mut peer, mut node) = (Node::new(1), Node::new(2));
         let (address, stop) = peer.serve().await;
-        // The registration tells where the peer is.
+        // The registration provides the peer's address.
         let addresses = info(1, &address.to_string()).addresses;
         let node_name = "n1".parse().unwrap();
         let registration = ReplicaRegistration { node: node_name, directory: 1, addresses };
@@ -51,7 +51,7 @@ impl Pair {
         }
     }
 
-    /// The blocks of a range that are damaged, and the bytes of the others.
+    /// Reads a range. Returns the damaged blocks, and the bytes of the intact ones.
     fn read(&self, offset: u64, len: u64) -> (Vec<DamagedBlock>, Vec<u8>) {
         let mut plan = self.node.reader.resolve(self.volume, offset, len).unwrap();
         let mut bytes = vec![0; plan.len()];
@@ -102,7 +102,7 @@ async fn a_damaged_part_of_a_block_is_read_from_a_peer() {
     let mut pair = Pair::new(2).await;
     pair.damage_all(16);
     pair.write_part(BLOCK + 100, b"newer");
-    // Nobody knows the checksum of the block as it is now.
+    // The checksum of the partly overwritten block is unknown.
     let (damaged, _) = pair.read(BLOCK, BLOCK);
     assert_eq!(
         damaged.iter().map(|found| (found.block, found.crc)).collect::<Vec<_>>(),

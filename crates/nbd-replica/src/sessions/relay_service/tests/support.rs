@@ -1,4 +1,4 @@
-//! A node that leads, another that forwards to it, and a network between them that can be cut.
+//! A leader, a follower that relays to it, and a proxy that can cut their connection.
 
 use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -32,7 +32,7 @@ use crate::sessions::node_port::NodePort;
 use crate::sessions::relay_service::RelayService;
 use crate::sessions::session_service;
 
-/// Longer than anything here takes, also on a loaded machine.
+/// Long enough for any step, even on a loaded machine.
 pub(super) const DEADLINE: Duration = Duration::from_secs(60);
 
 const CLUSTER: &str = r#"
@@ -51,7 +51,6 @@ fn recorder() -> PrometheusHandle {
     RECORDER.get_or_init(|| metrics_recorder().unwrap()).clone()
 }
 
-/// What a node needs to reach the shards of the cluster.
 fn access() -> Arc<Access> {
     Arc::new(Access {
         cluster: "demo".parse().unwrap(),
@@ -62,10 +61,10 @@ fn access() -> Arc<Access> {
     })
 }
 
-/// A node with a shard of one replica, and its session service on an address of its own.
+/// A node with a single-replica shard, and a session service on a separate address.
 pub(super) struct Leader {
     pub(super) hosted: HostedShard,
-    /// The shard as the node's own clients reach it.
+    /// The shard client of the node's own front end.
     pub(super) shard: ShardClient,
     pub(super) volume: VolumeId,
     pub(super) address: String,
@@ -120,13 +119,13 @@ impl Leader {
         self.replica.stop().await.unwrap();
     }
 
-    /// Takes all memory that small requests of relays have, until what is returned is dropped.
+    /// Exhausts the relays' budget for small mutations until the permits are dropped.
     pub(super) fn hold_budget(&self) -> Vec<BytePermit> {
         let budget = &self.relays.shared.mutation_budgets[&self.hosted.group.shard()];
         std::iter::from_fn(|| budget.try_acquire(4096)).collect()
     }
 
-    /// Bytes of the volume as the leader has them.
+    /// Reads directly from the leader's store.
     pub(super) async fn read(&self, offset: u64, len: u64) -> Vec<u8> {
         let query = Query::Read { offset, len, holes: false };
         let (shard, volume) = (self.hosted.clone(), self.volume);
@@ -138,7 +137,7 @@ impl Leader {
     }
 }
 
-/// A node that hosts a follower: it learns of the leader by `route` alone.
+/// A follower that learns the leader only from `route`.
 pub(super) struct Follower {
     pub(super) hosted: HostedShard,
     pub(super) shard: ShardClient,
@@ -165,14 +164,13 @@ impl Follower {
     }
 }
 
-/// The shard as a process without replicas reaches it, which learns of the leader by the route.
+/// Creates the shard client of a process without replicas, and the sender of its route.
 pub(super) fn without_replica(leader: &Leader) -> (ShardClient, watch::Sender<Route>) {
     let route = watch::Sender::new(Route::default());
     let id = leader.hosted.group.shard();
     (ShardClient::new(id, route.subscribe(), None, access()), route)
 }
 
-/// Whom sessions are for.
 fn client() -> ClientAt {
     ClientAt { address: "10.0.0.9:4711".to_owned(), since_ms: 1_700_000_000_000 }
 }
@@ -189,7 +187,7 @@ impl Client {
         Self { session }
     }
 
-    /// Writes, in mutations of at most 1 MiB; each is answered with `token`. How many there are.
+    /// Writes in mutations of at most 1 MiB, each answered with `token`. Returns their number.
     pub(super) async fn write(&mut self, token: usize, offset: u64, bytes: &[u8]) -> usize {
         let parts = bytes.chunks(1 << 20);
         let count = parts.len();
@@ -223,13 +221,13 @@ impl Client {
         tokio::time::timeout(DEADLINE, event).await.expect("an answer in time")
     }
 
-    /// Lets the session get on with what is not an answer, for a while.
+    /// Drives the session for `time`, and expects no replies.
     pub(super) async fn idle(&mut self, time: Duration) {
         let events = self.events_within(time).await;
         assert!(events.is_empty(), "{events:?}");
     }
 
-    /// Everything that comes of the session within some time.
+    /// Collects the session's events for `time`.
     pub(super) async fn events_within(&mut self, time: Duration) -> Vec<Event> {
         let mut events = Vec::new();
         let gathering = async {
@@ -242,7 +240,7 @@ impl Client {
         events
     }
 
-    /// Waits for so many mutations, which must all succeed.
+    /// Waits for `mutations` successful mutations, and returns their tokens.
     pub(super) async fn done(&mut self, mutations: usize) -> Vec<usize> {
         let mut tokens = Vec::new();
         while tokens.len() < mutations {
@@ -271,7 +269,7 @@ impl Client {
     }
 }
 
-/// A relay without a session client at its end.
+/// A relay on which the test sends frames directly.
 pub(super) struct RawRelay {
     stream: TcpStream,
     decoder: Decoder,
@@ -279,19 +277,19 @@ pub(super) struct RawRelay {
 }
 
 impl RawRelay {
-    /// A connection behind its preamble.
+    /// Connects and sends the preamble.
     pub(super) async fn connect(leader: &Leader) -> Self {
         let mut stream = TcpStream::connect(&leader.address).await.unwrap();
         stream.write_all(&PREAMBLE).await.unwrap();
         Self { stream, decoder: Decoder::default(), input: BytesMut::new() }
     }
 
-    /// The session 77 of the leader's volume, attached.
+    /// Attaches session 77 to the leader's volume.
     pub(super) async fn open(leader: &Leader, epoch: u32) -> Self {
         Self::attach(leader, 77, epoch).await
     }
 
-    /// A session of the leader's volume, attached.
+    /// Attaches `session` to the leader's volume.
     pub(super) async fn attach(leader: &Leader, session: u128, epoch: u32) -> Self {
         let mut relay = Self::connect(leader).await;
         relay.hello("demo", 0, session, epoch, leader.volume).await;
@@ -321,7 +319,7 @@ impl RawRelay {
         self.send(&out).await;
     }
 
-    /// Asks for bytes.
+    /// Sends a read request.
     pub(super) async fn ask(&mut self, id: u64, offset: u64, len: u64) {
         let query = Query::Read { offset, len, holes: false };
         let mut out = BytesMut::new();
@@ -329,7 +327,7 @@ impl RawRelay {
         self.send(&out).await;
     }
 
-    /// The frame that a command is sent in.
+    /// Encodes a command as a mutation frame.
     pub(super) fn frame_of(&self, command: bytes::Bytes) -> Vec<u8> {
         let mut out = BytesMut::new();
         let behind = put_mutation(&mut out, command);
@@ -354,7 +352,7 @@ impl RawRelay {
         tokio::time::timeout(DEADLINE, next).await.expect("an answer in time")
     }
 
-    /// The next message that says more than that the leader is alive.
+    /// Returns the next message that is not a keep-alive.
     pub(super) async fn answer(&mut self) -> FromLeader {
         loop {
             match self.next().await {
@@ -364,7 +362,7 @@ impl RawRelay {
         }
     }
 
-    /// The bytes of the one read that is asked for, in however many pieces they come.
+    /// Collects the pieces of the only pending read.
     pub(super) async fn read_answer(&mut self, len: usize) -> Vec<u8> {
         let mut found = Vec::new();
         while found.len() < len {
@@ -386,18 +384,18 @@ impl RawRelay {
     }
 }
 
-/// A wire to `to` that can be held (nothing comes back any more) and cut.
+/// A TCP proxy that can withhold replies and cut connections.
 pub(super) struct Wire {
     pub(super) address: String,
     back: Arc<Back>,
     cut: CancellationToken,
 }
 
-/// What comes back over a wire.
+/// The state of the proxy's reply direction.
 struct Back {
-    /// Bytes that have come.
+    /// Bytes forwarded so far.
     passed: AtomicU64,
-    /// Nothing more comes once it is as many as this.
+    /// Forwarding pauses when `passed` reaches this value.
     allowed: watch::Sender<u64>,
 }
 
@@ -419,22 +417,22 @@ impl Wire {
         Self { address, back, cut }
     }
 
-    /// What the other side sends stays on its way from now on.
+    /// Withholds all further replies.
     pub(super) fn hold(&self) {
         self.hold_after(0);
     }
 
-    /// The same once so many bytes more have come, or a few more than that.
+    /// Withholds replies after about `bytes` more bytes.
     pub(super) fn hold_after(&self, bytes: u64) {
         self.back.allowed.send_replace(self.passed() + bytes);
     }
 
-    /// Bytes that have come back so far.
+    /// Returns the number of reply bytes forwarded so far.
     pub(super) fn passed(&self) -> u64 {
         self.back.passed.load(Ordering::Relaxed)
     }
 
-    /// The connections break, and nobody answers there any more.
+    /// Closes all connections and stops listening.
     pub(super) fn cut(&self) {
         self.cut.cancel();
     }

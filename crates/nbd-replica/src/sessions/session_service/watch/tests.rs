@@ -1,4 +1,4 @@
-//! Watchers of a node over real connections, while a test says who leads.
+//! Watches a node over real connections, while the test controls the route.
 
 use std::path::Path;
 use std::time::Duration;
@@ -19,7 +19,7 @@ use super::super::*;
 use crate::app::Replica;
 use crate::config::{Config, Tuning};
 
-/// Longer than anything here takes, also on a loaded machine.
+/// Long enough for any step, even on a loaded machine.
 const DEADLINE: Duration = Duration::from_secs(60);
 
 const CLUSTER: &str = r#"
@@ -41,8 +41,7 @@ fn cluster_name() -> ClusterName {
     "demo".parse().unwrap()
 }
 
-/// A node with a shard of one replica, and its session service once more, on an address of its own
-/// and with a route that the test sets.
+/// A node with a single-replica shard, and a second session service whose route the test sets.
 struct Scene {
     replica: Replica,
     route: channel::Sender<Route>,
@@ -65,7 +64,7 @@ impl Scene {
         config.listen.nbd = free.clone();
         config.listen.grpc = free.clone();
         config.listen.http = free;
-        // Not the process's own: that can be installed once only.
+        // Use a local recorder, because the global one can be installed only once.
         let metrics = PrometheusBuilder::new().build_recorder().handle();
         let replica = Replica::start(config, metrics).await.unwrap();
         let led = async {
@@ -157,11 +156,11 @@ async fn a_watcher_is_told_at_once_and_of_every_change() {
         ..unknown.clone()
     };
     assert_eq!(next(&mut views).await, here);
-    // One who comes later learns the same.
+    // A later watcher gets the same view.
     let mut late = scene.watch("demo", 0).await.unwrap();
     assert_eq!(next(&mut late).await, here);
 
-    // Nothing changes, nothing is said.
+    // Without a change, nothing is sent.
     let silence = tokio::time::timeout(Duration::from_millis(700), views.message()).await;
     assert!(silence.is_err(), "{silence:?}");
 
@@ -218,7 +217,7 @@ async fn watchers_are_bounded_and_leave_their_places() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_that_stops_ends_its_watchers_streams() {
     let scene = Scene::start().await;
-    // The node's own service, as it serves it.
+    // Use the node's real service.
     let own = nbd_rpc::channel(&scene.replica.grpc_address().to_string()).unwrap();
     let mut views = watch(RpcClient::new(own.connect_lazy()), "demo", 0).await.unwrap();
     let first = next(&mut views).await;
