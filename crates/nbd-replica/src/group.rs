@@ -1,6 +1,7 @@
 //! The task that owns one replica of a shard, and the handle that other tasks use.
 
 pub(crate) mod clock;
+pub(crate) mod disk_reads;
 pub(crate) mod fetch;
 pub(crate) mod gauges;
 pub(crate) mod handle;

@@ -40,6 +40,7 @@ use crate::disk::failure::Failure;
 use crate::disk::log_thread::{LogHandle, LogJob};
 use crate::disk::space::{NodeSpace, SpaceKeeper};
 use crate::group::clock;
+use crate::group::disk_reads::DiskReadWatch;
 use crate::group::fetch::LogFetcher;
 use crate::group::newcomers::Newcomers;
 use crate::group::peers::{Addresses, peer_addresses};
@@ -47,7 +48,6 @@ use crate::group::reply::Reply;
 use crate::group::trace::{Follower, GroupTrace};
 use crate::metrics::{GroupMetrics, Replicating};
 use crate::repair::resync::ResyncHandle;
-use crate::sessions::hosted::DiskReadWatch;
 use crate::transport::{Beside, TransportHandle};
 
 /// Maximum number of requests in one iteration of the loop.

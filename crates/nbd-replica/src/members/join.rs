@@ -1,7 +1,7 @@
 //! Joins an existing group: a new replica gets an id, catches up and becomes a voter. This module
 //! also detects that the local replica was removed.
 
-mod notes;
+mod given_up;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -22,7 +22,7 @@ use crate::members::formation::{AdminPeers, Former, Oneself, record_from_wire};
 use crate::repair::resync::ResyncProgress;
 use crate::repair::scrub::Comparer;
 
-pub(crate) use self::notes::GiveUpNotes;
+pub(crate) use self::given_up::GiveUpNotes;
 
 /// Timeout of a call that commits entries. Enough for several elections.
 const COMMIT_DEADLINE: Duration = Duration::from_secs(10);

@@ -9,11 +9,10 @@
 //! - [`expiry`]: closes sessions whose front end never returns.
 
 mod attachments;
-mod disk_reads;
 mod expiry;
+mod local_attachment;
 pub(crate) mod read;
-mod room;
-mod session;
+mod space;
 
 use std::fmt;
 use std::sync::Arc;
@@ -34,11 +33,10 @@ use crate::metrics::ReplyMetrics;
 pub(crate) use attachments::{
     Attachment, Attachments, Moved, Underway, VolumesMoved, end_attachments,
 };
-pub(crate) use disk_reads::{DiskReadWatch, DiskReads};
 pub(crate) use expiry::{Absences, expire_sessions};
+pub(crate) use local_attachment::{HostedSession, lead_query};
 pub(crate) use read::{BlockRepair, Fetched, NoCopy};
-pub(crate) use room::Room;
-pub(crate) use session::{HostedSession, lead_query};
+pub(crate) use space::Room;
 
 /// The services that all hosted shards of a node share.
 #[derive(Debug)]

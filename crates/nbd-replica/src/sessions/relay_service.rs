@@ -14,8 +14,8 @@
 //! This file accepts relays and holds their shared state. [`attachment`] serves one relay, and
 //! [`query`] runs the queries that cannot be answered inline.
 
+mod attachment;
 mod query;
-mod session;
 #[cfg(test)]
 mod tests;
 
@@ -108,7 +108,7 @@ impl RelayService {
             return;
         }
         let Ok(mut relay) = RelayStream::new(stream) else { return };
-        let reason = match session::serve(&self.shared, &mut relay).await {
+        let reason = match attachment::serve(&self.shared, &mut relay).await {
             Ok(()) | Err(End::Gone) => return,
             Err(End::Told(reason)) => reason,
             Err(End::Ended) => {
