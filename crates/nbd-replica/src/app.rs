@@ -4,7 +4,7 @@
 //!  task or thread     ends when                              then
 //!  (first, the node transfers the leadership of all shards that it leads)
 //!  listener           shutdown begins                        no new connection
-//!  connection tasks   shutdown begins and all requests        their sessions are closed in the log
+//!  connection tasks   shutdown begins and all requests       their sessions are closed in the log
 //!                     are answered, or the client leaves
 //!  HTTP server        shutdown begins, replies are sent
 //!  group tasks        their keeper is dropped (after the     drop their handles on the log thread
@@ -22,7 +22,7 @@
 //! A disk failure stops the group tasks at once. [`Replica::failed`] then returns, so that the
 //! process can exit.
 //!
-//! - `startup`: the stages of a start.
+//! - `stages`: starts a node, stage by stage.
 //! - `starting`: HTTP probes while the store opens.
 //! - `shards`: turns recovered shards into running groups.
 //! - `services`: the gRPC server and the background tasks.
@@ -31,53 +31,39 @@
 pub(crate) mod readiness;
 mod services;
 mod shards;
+mod stages;
 pub(crate) mod starting;
 
+#[cfg(test)]
 use std::collections::HashMap;
 use std::io;
 use std::net::SocketAddr;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
 use nbd_consensus::{GroupError, Role};
-use nbd_front::{Access, Front, Links, Listener, Route, end_earlier_sessions};
-use nbd_log::io::{Disk, DiskLock, FileDisk};
+use nbd_front::Route;
+use nbd_log::io::{Disk, DiskLock};
 use nbd_model::{NodeName, ShardId};
-use nbd_service::http::serve_http;
 use nbd_service::telemetry::PrometheusHandle;
-use nbd_service::trace::{HttpTraces, Service, Tracer};
-use nbd_service::workers::{Worker, run_blocking};
-use nbd_service::{HostPort, Readiness, Shutdown, health, trace};
-use nbd_store::{NodeStore, OpenError, Owner, StoreOptions};
-use tokio::net::TcpListener;
+use nbd_service::trace::Tracer;
+use nbd_service::workers::Worker;
+use nbd_service::{HostPort, Readiness, Shutdown};
+use nbd_store::OpenError;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tracing::{info, warn};
-use xxhash_rust::xxh3::xxh3_64;
 
-use self::services::{ForCallers, OwnDirectory, Services};
-use self::shards::ShardStarter;
-use crate::app::starting::Starting;
+use self::services::Services;
 use crate::config::{Config, RAFT_TICK};
-use crate::disk::checkpoint_thread::{CheckpointHandle, CheckpointThread, DAMAGED_MAX};
+use crate::disk::checkpoint_thread::CheckpointHandle;
 use crate::disk::failure::Failure;
-use crate::disk::log_thread;
-use crate::disk::space::{NodeSpace, disk_id};
-use crate::group::handle::{self, GroupHandle, GroupKeeper};
-use crate::group::peers::Addresses;
-use crate::http::{Health, Report, ShardProbe};
+use crate::group::handle::{GroupHandle, GroupKeeper};
 use crate::members::admin_service::avoided;
-use crate::metrics::ReplyMetrics;
-use crate::sessions::hosted::{
-    Absences, Attachments, CorruptReads, HostedShard, Hosting, Room, end_attachments,
-    expire_sessions,
-};
-use crate::sessions::leader_search;
-use crate::sessions::node_port::NodePort;
-use crate::sessions::relay_service::RelayService;
-use crate::sessions::session_service;
+#[cfg(test)]
+use crate::sessions::hosted::HostedShard;
 
 /// A running node.
 #[derive(Debug)]
@@ -167,205 +153,7 @@ impl Replica {
         config: Config,
         metrics: PrometheusHandle,
     ) -> Result<Self, StartError> {
-        crate::metrics::describe();
-        let listener = bind("NBD", &config.listen.nbd).await?;
-        let grpc = bind("gRPC", &config.listen.grpc).await?;
-        let http = bind("HTTP", &config.listen.http).await?;
-        let (nbd_address, grpc_address, http_address) = (
-            local("NBD", &listener, &config.listen.nbd)?,
-            local("gRPC", &grpc, &config.listen.grpc)?,
-            local("HTTP", &http, &config.listen.http)?,
-        );
-
-        let report = Report::opening(&config.node, &config.shards);
-        let starting = Starting::serve(&http, report, metrics.clone()).map_err(|source| {
-            StartError::Listen { what: "HTTP", address: config.listen.http.clone(), source }
-        })?;
-        let store = open_store(&config, disk).await?;
-        let (failure, shutdown) = (Failure::default(), Shutdown::new());
-        failure.include_panics();
-        let service = Service {
-            name: "nbd-replica",
-            instance: config.node.as_str(),
-            version: env!("CARGO_PKG_VERSION"),
-        };
-        let tracer = Tracer::start(&config.trace, service);
-        let (checkpoints, abandon) = (CheckpointHandle::new(), CancellationToken::new());
-        let NodeStore {
-            log,
-            log_reader,
-            segments,
-            checkpointer,
-            shards,
-            space,
-            identity,
-            given_up,
-            lock,
-        } = store;
-        let (log_handle, log_thread) = log_thread::spawn(
-            &config.node,
-            log,
-            Arc::clone(&segments),
-            checkpoints.clone(),
-            failure.clone(),
-            abandon.clone(),
-        )
-        .map_err(StartError::Thread)?;
-
-        let (mut handles, mut keepers, mut recovered) = (Vec::new(), Vec::new(), Vec::new());
-        let cluster = Arc::new(config.cluster.clone());
-        let addresses = Addresses::new(Arc::clone(&cluster));
-        let pass_bytes_max = config.tuning.pass_bytes_max();
-        for shard in shards {
-            let (handle, keeper, mailbox) = handle::mailbox(shard.reader.clone(), pass_bytes_max);
-            let handle = leader_search::start(handle, &cluster, &addresses, &config.node);
-            handles.push(handle.clone());
-            keepers.push(keeper);
-            // Keep the recovered entries until the group sets its own retention.
-            segments.retain(shard.shard, shard.raft.compacted.0);
-            recovered.push((shard, handle, mailbox));
-        }
-        let (damaged_tx, damaged) = tokio::sync::mpsc::channel(DAMAGED_MAX);
-        let checkpoint_thread = CheckpointThread {
-            checkpointer,
-            segments,
-            space: Arc::clone(&space),
-            groups: handles.clone(),
-            handle: checkpoints.clone(),
-            damaged: damaged_tx.clone(),
-            failure: failure.clone(),
-        }
-        .spawn(&config.node)
-        .map_err(StartError::Thread)?;
-
-        let services = Services::new(
-            &config,
-            addresses,
-            OwnDirectory { id: identity.directory, given_up },
-            &handles,
-            checkpoints.clone(),
-            failure.clone(),
-            damaged_tx,
-        );
-        let groups = TaskTracker::new();
-        let starter = ShardStarter {
-            config: config.clone(),
-            log: log_handle,
-            log_reader,
-            services: services.clone(),
-            failure: failure.clone(),
-            abandon: abandon.clone(),
-            shutdown: shutdown.clone(),
-            tracer: tracer.clone(),
-            space: NodeSpace {
-                gauge: Arc::clone(&space),
-                checkpoints: checkpoints.clone(),
-                disk: disk_id(&config.data_dir),
-                shards: u32::try_from(handles.len()).unwrap_or(u32::MAX),
-            },
-        };
-        let resync = starter.start_all(recovered, &groups);
-        let access = Arc::new(Access {
-            cluster: config.cluster.name().clone(),
-            owner: Owner {
-                node: xxh3_64(config.node.as_str().as_bytes()),
-                incarnation: incarnation(),
-            },
-            name: config.node.as_str().into(),
-            links: Links::default(),
-            shutdown: shutdown.clone(),
-        });
-        let hosting = Arc::new(Hosting {
-            room: Room { space, checkpoints: checkpoints.clone() },
-            repair: services.repair(),
-            shutdown: shutdown.clone(),
-            corrupt: CorruptReads::new(),
-            tracer: tracer.clone(),
-            replies: ReplyMetrics::new(),
-        });
-        let hosted = |group: &GroupHandle| {
-            let (group, hosting) = (group.clone(), Arc::clone(&hosting));
-            let attached = Attachments::default();
-            let absences = Absences::new(config.tuning.session_expiry.get());
-            (group.shard(), HostedShard { group, attached, absences, hosting })
-        };
-        let hosted: HashMap<_, _> = handles.iter().map(hosted).collect();
-        let client = |shard: &HostedShard| shard.client(Arc::clone(&access));
-        let clients: HashMap<_, _> =
-            hosted.iter().map(|(id, shard)| (*id, client(shard))).collect();
-        for (id, shard) in &hosted {
-            shutdown.spawn(end_earlier_sessions(clients[id].clone()));
-            shutdown.spawn(expire_sessions(shard.clone()));
-            shutdown.spawn(end_attachments(shard.clone()));
-        }
-        let sessions = session_service::service(
-            access.cluster.clone(),
-            hosted.clone(),
-            Some(services.addresses()),
-        );
-        let relays = RelayService::new(access.cluster.clone(), hosted.clone(), shutdown.clone());
-        let (port, callers) = NodePort::new(grpc, relays);
-        let incarnation = access.owner.incarnation;
-        let callers = ForCallers { callers, sessions, hosted: hosted.clone(), incarnation };
-        services.serve(port, callers, &config, &resync, damaged);
-        let isolated = services.watch_isolation(&config, &resync);
-
-        let readiness = readiness::serve(services.catch_ups(), &shutdown);
-        let probe = |group: &GroupHandle| {
-            let id = group.shard();
-            let (client, resync) = (clients[&id].clone(), resync[&id].clone());
-            Arc::new(ShardProbe::new(client, group.clone(), resync))
-        };
-        let health = Health {
-            node: config.node.clone(),
-            failure: failure.clone(),
-            deadline: config.tuning.health_deadline.get(),
-            shards: handles.iter().map(probe).collect(),
-            checkpoints: checkpoints.clone(),
-        };
-        let front = Front::new(
-            config.cluster.shard_count(),
-            clients,
-            config.volumes,
-            config.tuning.request_bytes_max.bytes(),
-            shutdown.clone(),
-        )
-        .traced(tracer.clone());
-        let traces = HttpTraces { tracer: tracer.clone(), by_chance: false };
-        let traced = axum::middleware::from_fn_with_state(traces, trace::traced);
-        let router = health::probes(readiness.clone(), metrics)
-            .merge(crate::http::router(Arc::new(health)))
-            .merge(front.sessions().router())
-            .layer(traced);
-        drop(starting);
-        serve_router(http, router, &shutdown);
-        let connections_max = config.tuning.connections_max as usize;
-        shutdown.spawn(Listener::new(listener, Arc::new(front), connections_max).run());
-        info!(node = %config.node, nbd = %nbd_address, grpc = %grpc_address, http = %http_address,
-              "started");
-        Ok(Self {
-            node: config.node,
-            nbd: nbd_address,
-            grpc: grpc_address,
-            http: http_address,
-            failure,
-            isolated,
-            readiness,
-            abandon,
-            shutdown,
-            shutdown_deadline: config.tuning.shutdown_deadline.get(),
-            handles,
-            keepers,
-            groups,
-            services,
-            #[cfg(test)]
-            shards: hosted,
-            log_thread,
-            checkpoints,
-            checkpoint_thread,
-            tracer,
-            lock,
-        })
+        stages::start(disk, config, metrics).await
     }
 
     #[must_use]
@@ -540,82 +328,4 @@ async fn hand_over_one(group: &GroupHandle) -> bool {
         }
     }
     false
-}
-
-async fn bind(what: &'static str, address: &HostPort) -> Result<TcpListener, StartError> {
-    nbd_net::listen(what, &address.to_string()).await.map_err(|source| StartError::Listen {
-        what,
-        address: address.clone(),
-        source,
-    })
-}
-
-fn local(
-    what: &'static str,
-    listener: &TcpListener,
-    address: &HostPort,
-) -> Result<SocketAddr, StartError> {
-    listener.local_addr().map_err(|source| StartError::Listen {
-        what,
-        address: address.clone(),
-        source,
-    })
-}
-
-async fn open_store(config: &Config, disk: Option<Arc<dyn Disk>>) -> Result<NodeStore, StartError> {
-    let options = StoreOptions {
-        cluster: config.cluster.name().clone(),
-        node: config.node.clone(),
-        shards: config.shards.clone(),
-        segment_bytes: config.tuning.log_segment_bytes.bytes(),
-        log_bytes_max: config.tuning.log_bytes_max.bytes(),
-        log_cache_bytes: usize::try_from(config.tuning.log_cache_bytes.bytes())
-            .unwrap_or(usize::MAX),
-        checkpoint_log_bytes: config.tuning.checkpoint_log_bytes.bytes(),
-        meta_cache_bytes: META_CACHE_BYTES,
-        space_reserve_bytes: config.tuning.space_reserve.bytes(),
-        decode_change: nbd_consensus::decode_change,
-        fault: None,
-        rng_seed: rand::random(),
-    };
-    let path = config.data_dir.clone();
-    run_blocking(move || open_blocking(&path, disk, options)).await
-}
-
-/// Size of the chunk metadata cache. Holds about 300,000 chunks, which cover 18 GiB of data.
-const META_CACHE_BYTES: usize = 32 << 20;
-
-fn open_blocking(
-    path: &Path,
-    disk: Option<Arc<dyn Disk>>,
-    options: StoreOptions,
-) -> Result<NodeStore, StartError> {
-    let unusable = |source| StartError::DataDir { path: path.to_owned(), source };
-    let open = |disk| {
-        NodeStore::open(disk, options)
-            .map_err(|source| StartError::Open { path: path.to_owned(), source })
-    };
-    if let Some(disk) = disk {
-        return open(disk);
-    }
-    let disk = Arc::new(FileDisk::open(path).map_err(unusable)?);
-    let store = open(Arc::clone(&disk) as _)?;
-    disk.log_file_system().map_err(unusable)?;
-    Ok(store)
-}
-
-fn serve_router(listener: TcpListener, router: axum::Router, shutdown: &Shutdown) {
-    let stop = shutdown.token();
-    shutdown.spawn(async move {
-        if let Err(error) = serve_http(listener, router, stop).await {
-            warn!(%error, "the HTTP server ended");
-        }
-    });
-}
-
-/// Identifies this run of the process by its start time. If the clock is set back to before the
-/// previous start, the sessions of the previous run stay open.
-fn incarnation() -> u64 {
-    let since = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);
-    since.map_or(0, |since| u64::try_from(since.as_nanos()).unwrap_or(u64::MAX))
 }

@@ -30,7 +30,7 @@ use tonic::{Request, Response, Status};
 use self::leader::Leader;
 use crate::members::admin_service::{AdminService, find_leader};
 use crate::members::formation::Oneself;
-use crate::members::membership_controller::Nudge;
+use crate::members::waker::Nudge;
 use crate::sessions::hosted::HostedShard;
 
 /// Metadata key that marks a forwarded call, so that it is not forwarded again.
@@ -290,7 +290,7 @@ impl Control for ControlService {
     ) -> Result<Response<v1::CordonNodeReply>, Status> {
         at_leader!(self, request, cordon_node, |leader, message, shard| {
             leader.cordon(&node_name(&message.node)?, message.cordoned).await?;
-            shard.steward.now();
+            shard.steward.wake();
             v1::CordonNodeReply {}
         })
     }

@@ -1,5 +1,6 @@
 //! The task that owns one replica of a shard, and the handle that other tasks use.
 
+pub(crate) mod attachment;
 pub(crate) mod clock;
 pub(crate) mod disk_reads;
 pub(crate) mod fetch;

@@ -6,3 +6,4 @@ pub(crate) mod isolation;
 pub(crate) mod join;
 pub(crate) mod membership_controller;
 pub(crate) mod restart_turns;
+pub(crate) mod waker;

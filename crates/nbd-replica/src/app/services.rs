@@ -17,7 +17,6 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tracing::{info, warn};
 
-use super::shards::ResyncProgresses;
 use crate::app::readiness::CatchUp;
 use crate::config::Config;
 use crate::control_service::{self, ControlParts, ControlShard};
@@ -32,8 +31,9 @@ use crate::members::formation::{
 };
 use crate::members::isolation::{IsolationWatch, WatchedShard};
 use crate::members::join::{GiveUpNotes, MemberWatch, RemovedShards};
-use crate::members::membership_controller::{Nudge, Steward};
+use crate::members::membership_controller::Steward;
 use crate::members::restart_turns::RestartTurns;
+use crate::members::waker::Nudge;
 use crate::repair::blocks::{RepairParts, Repairer};
 use crate::repair::chunk_service::{ChunkService, ChunkServiceParts};
 use crate::repair::resync::{ChunkPeers, ResyncParts, ResyncProgress, Throttle};
@@ -46,6 +46,9 @@ use crate::transport::{Transport, TransportHandle};
 /// Time for peers to close their gRPC connections during shutdown. A partitioned peer never closes
 /// its connection.
 const GOODBYE_MAX: Duration = Duration::from_millis(500);
+
+/// The resync progress of each shard. `None` while no resync runs.
+pub(super) type ResyncProgresses = HashMap<ShardId, watch::Receiver<Option<ResyncProgress>>>;
 
 /// The parts of the gRPC server that [`Services`] does not own.
 pub(super) struct ForCallers {

@@ -10,13 +10,12 @@ use nbd_service::Shutdown;
 use nbd_service::trace::Tracer;
 use nbd_shard::ShardReplica;
 use nbd_store::{CheckpointError, FormError, Formation, RecoveredShard};
-use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tracing::{debug, error, info, warn};
 
 use super::StartError;
-use super::services::Services;
+use super::services::{ResyncProgresses, Services};
 use crate::config::{Config, RAFT_TICK};
 use crate::disk::checkpoint_thread::JobError;
 use crate::disk::failure::Failure;
@@ -26,13 +25,10 @@ use crate::group::fetch::LogFetcher;
 use crate::group::handle::{GroupHandle, GroupMailbox};
 use crate::group::task::{GroupParts, GroupTask, Renewal};
 use crate::members::formation::FormationError;
-use crate::repair::resync::{self, ResyncDriver, ResyncHandle, ResyncProgress};
+use crate::repair::resync::{self, ResyncDriver, ResyncHandle};
 
 /// Delay between attempts to empty a shard on a full disk.
 const RESET_PAUSE: Duration = Duration::from_secs(1);
-
-/// The resync progress of each shard. `None` while no resync runs.
-pub(super) type ResyncProgresses = HashMap<ShardId, watch::Receiver<Option<ResyncProgress>>>;
 
 /// Starts the node's shards.
 #[derive(Clone)]

@@ -7,7 +7,7 @@ use nbd_rpc::v1;
 use nbd_store::{ListPosition, SessionInfo, VolumeInfo, VolumeOrder};
 
 use super::check::Invalid;
-use crate::sessions::hosted::{Attachment, Moved};
+use crate::group::attachment::{Attachment, Moved};
 
 /// Upper bound for the encoded size of a volume and its usage, excluding strings.
 const VOLUME_BYTES: usize = 80;

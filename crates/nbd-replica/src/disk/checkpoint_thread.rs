@@ -30,7 +30,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot, watch};
 use tracing::{debug, info, warn};
 
 use crate::disk::failure::Failure;
-use crate::disk::space::SpaceReturns;
+use crate::disk::space::returns::SpaceReturns;
 use crate::group::handle::GroupHandle;
 use crate::metrics::CheckpointMetrics;
 

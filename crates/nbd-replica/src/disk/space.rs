@@ -19,31 +19,20 @@
 //! - [`keeper`]: exchanges reports and runs recounts, as part of the group task.
 //! - [`returns`]: decides when the space of deleted data returns to the file system.
 
-mod keeper;
-mod ledger;
-mod returns;
+pub(crate) mod keeper;
+pub(crate) mod ledger;
+pub(crate) mod returns;
+pub(crate) mod shard;
 
 use std::fs;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::time::Duration;
 
-use nbd_store::{ReservationKind, ReservationTally, SpaceGauge, SpaceReservation};
-use parking_lot::Mutex;
-use tokio::sync::watch;
+use nbd_store::SpaceGauge;
 use xxhash_rust::xxh3::xxh3_64;
 
-use self::ledger::Allowance;
 use crate::disk::checkpoint_thread::CheckpointHandle;
-
-pub(crate) use self::keeper::{Looked, SpaceKeeper};
-pub(crate) use self::ledger::FullLogs;
-pub(crate) use self::returns::SpaceReturns;
-
-/// Timeout of a recount. The group task gives up sooner, so this applies only if it has stopped.
-const LOOK_MAX: Duration = Duration::from_secs(10);
 
 /// The disk space of this node, from which its replicas build their reports.
 #[derive(Debug, Clone)]
@@ -62,59 +51,4 @@ pub(crate) fn disk_id(data_dir: &Path) -> u64 {
     let machine = fs::read("/proc/sys/kernel/random/boot_id");
     let (Ok(machine), Ok(data)) = (machine, fs::metadata(data_dir)) else { return 0 };
     xxh3_64(&[&machine[..], &data.dev().to_le_bytes()].concat())
-}
-
-/// The reservation limit of a shard. The group task sets the limit, and the leader checks mutations
-/// against it.
-#[derive(Debug)]
-pub(crate) struct ShardSpace {
-    tally: Arc<ReservationTally>,
-    /// Limit for `tally`, in slots.
-    limit: AtomicU64,
-    trims_only: AtomicBool,
-    /// Known only to a leader.
-    full_logs: Mutex<FullLogs>,
-    /// Sequence number of the latest recount request.
-    wished: AtomicU64,
-    /// The latest request that a finished recount covers.
-    met: watch::Sender<u64>,
-}
-
-impl Default for ShardSpace {
-    fn default() -> Self {
-        let (tally, met) = (Arc::default(), watch::Sender::new(0));
-        let (limit, trims_only) = (AtomicU64::new(u64::MAX), AtomicBool::new(false));
-        let (full_logs, wished) = (Mutex::default(), AtomicU64::new(0));
-        Self { tally, limit, trims_only, full_logs, wished, met }
-    }
-}
-
-impl ShardSpace {
-    /// Counts a local reservation against the limit. Returns `false` if the replicas lack the
-    /// space.
-    pub(crate) fn admit(&self, grant: &mut SpaceReservation, kind: ReservationKind) -> bool {
-        if self.trims_only.load(Ordering::Relaxed) && !kind.makes_room() {
-            return false;
-        }
-        grant.slots() == 0 || grant.count_in(&self.tally, self.limit.load(Ordering::Relaxed))
-    }
-
-    /// Requests a recount from all replicas, and waits for the new limit.
-    pub(crate) async fn look_again(&self) {
-        let mut met = self.met.subscribe();
-        let wish = self.wished.fetch_add(1, Ordering::Relaxed) + 1;
-        // After a timeout, the current limit applies.
-        let _ = tokio::time::timeout(LOOK_MAX, met.wait_for(|met| *met >= wish)).await;
-    }
-
-    /// Returns the replicas that should not lead, because their logs accept only commands that free
-    /// space.
-    pub(crate) fn full_logs(&self) -> FullLogs {
-        self.full_logs.lock().clone()
-    }
-
-    fn allow(&self, allowance: Allowance) {
-        self.limit.store(allowance.limit, Ordering::Relaxed);
-        self.trims_only.store(allowance.trims_only, Ordering::Relaxed);
-    }
 }

@@ -15,7 +15,7 @@ use nbd_shard::{Answer, Checkpointed};
 use nbd_store::{Formation, Outcome, ShardReader, ShardSnapshot};
 use tokio::sync::{Notify, mpsc, oneshot, watch};
 
-use crate::disk::space::{Looked, ShardSpace};
+use crate::disk::space::shard::{Looked, ShardSpace};
 use crate::group::clock;
 use crate::group::disk_reads::DiskReads;
 use crate::group::reply::Reply;

@@ -5,11 +5,11 @@ use std::time::Instant;
 use nbd_consensus::Timestamp;
 use nbd_front::{Answered, Share};
 use nbd_service::trace::Span;
+use nbd_shard::Answer;
 use nbd_store::{Outcome, SpaceReservation};
 use tokio::sync::{mpsc, oneshot};
 
-use crate::group::task::Answer;
-use crate::sessions::hosted::Underway;
+use crate::group::attachment::Underway;
 
 /// The resources of a mutation: its share of the byte budget, its disk space and its in-flight
 /// count. They are held until the mutation is applied or abandoned, even if the client has left.

@@ -25,20 +25,18 @@ use nbd_front::finder::send_changed;
 use nbd_front::{LeaderAt, Route};
 use nbd_model::{NodeName, ReplicaId, ShardId, Term};
 use nbd_service::trace::{Span, Tracer};
-use nbd_shard::{Actions, Event, LogWrite, Persisted, ShardReplica};
+use nbd_shard::{Actions, Answer, Event, LogWrite, Persisted, ShardReplica};
 use nbd_store::{Formation, ReplicaInfo, ShardReader};
 use tokio::sync::mpsc;
 use tokio::time::MissedTickBehavior;
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, warn};
 
-use super::handle::{Control, Request};
-use super::handle::{GroupHandle, GroupMailbox, GroupStatus};
-pub(crate) use nbd_shard::Answer;
-
+use super::handle::{Control, GroupHandle, GroupMailbox, GroupStatus, Request};
 use crate::disk::failure::Failure;
 use crate::disk::log_thread::{LogHandle, LogJob};
-use crate::disk::space::{NodeSpace, SpaceKeeper};
+use crate::disk::space::NodeSpace;
+use crate::disk::space::keeper::SpaceKeeper;
 use crate::group::clock;
 use crate::group::disk_reads::DiskReadWatch;
 use crate::group::fetch::LogFetcher;

@@ -29,8 +29,8 @@ use nbd_service::trace::{Context, Kind, Span, Tracer, ago, halves, time_of};
 use nbd_shard::LogWrite;
 use nbd_store::{SessionId, decode_all};
 
+use crate::group::attachment::Underway;
 use crate::group::clock;
-use crate::sessions::hosted::Underway;
 use crate::transport::limits::TRACES_MAX;
 
 /// Maximum number of traced mutations that a replica tracks at a time. Further mutations get no

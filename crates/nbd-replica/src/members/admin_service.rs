@@ -32,8 +32,8 @@ use crate::members::formation::{
     registration_from_wire,
 };
 use crate::members::join::RemovedShards;
-use crate::members::membership_controller::Nudge;
 use crate::members::restart_turns::RestartTurns;
+use crate::members::waker::Nudge;
 use crate::repair::resync::ResyncProgress;
 use crate::repair::scrub::ScrubState;
 
@@ -103,7 +103,7 @@ impl AdminService {
     /// Wakes the shard's membership controller.
     fn nudge(&self, leader: &Leader) {
         if let Some(shard) = self.parts.shards.get(&leader.group.shard()) {
-            shard.steward.now();
+            shard.steward.wake();
         }
     }
 

@@ -9,22 +9,21 @@
 //! majority has space, so that leadership does not circulate among full disks.
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
 use std::time::Duration;
 
 use nbd_consensus::Status;
 use nbd_front::Route;
 use nbd_model::{NodeName, ReplicaId};
-use tokio::sync::Notify;
 use tokio::time::{Instant, MissedTickBehavior};
 use tokio_util::sync::CancellationToken;
 use tonic::Code;
 use tracing::{info, warn};
 
-use crate::disk::space::FullLogs;
+use crate::disk::space::ledger::FullLogs;
 use crate::group::handle::GroupHandle;
 use crate::members::admin_service::{Leader, relief};
 use crate::members::restart_turns::RestartTurns;
+use crate::members::waker::Nudge;
 
 const LOOK_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -61,16 +60,6 @@ struct Backoff {
     due: Instant,
     /// The delay after the next failed attempt.
     wait: Duration,
-}
-
-/// Wakes the membership controller of a shard. Clones share state.
-#[derive(Debug, Clone, Default)]
-pub(crate) struct Nudge(Arc<Notify>);
-
-impl Nudge {
-    pub(crate) fn now(&self) {
-        self.0.notify_one();
-    }
 }
 
 /// Maintains the membership and leadership of one shard while this node leads it.
@@ -120,7 +109,7 @@ impl Steward {
             }
             self.step_aside(&replaced).await;
             tokio::select! {
-                () = self.nudge.0.notified() => {}
+                () = self.nudge.woken() => {}
                 changed = route.changed() => if changed.is_err() {
                     return;
                 },

@@ -30,9 +30,7 @@ use tokio::sync::mpsc;
 use crate::group::handle::GroupHandle;
 use crate::metrics::ReplyMetrics;
 
-pub(crate) use attachments::{
-    Attachment, Attachments, Moved, Underway, VolumesMoved, end_attachments,
-};
+pub(crate) use attachments::{Attachments, VolumesMoved, end_attachments};
 pub(crate) use expiry::{Absences, expire_sessions};
 pub(crate) use local_attachment::{HostedSession, lead_query};
 pub(crate) use read::{BlockRepair, Fetched, NoCopy};

@@ -11,8 +11,9 @@ use nbd_service::workers::spawn_blocking;
 use nbd_store::{ReadError, ShardReader, SpaceStatus};
 use tracing::{info, warn};
 
+use super::NodeSpace;
 use super::ledger::{Allowance, FullLogs, Ledger, Member};
-use super::{NodeSpace, ShardSpace};
+use super::shard::{Looked, ShardSpace};
 use crate::group::handle::GroupHandle;
 
 /// Ticks between two reports to a replica, and between two updates of the limit: 250 ms.
@@ -66,15 +67,6 @@ struct Question {
     wish: u64,
     since: u64,
     answered: Vec<ReplicaId>,
-}
-
-/// The result of a local recount.
-#[derive(Debug)]
-pub(crate) struct Looked {
-    from: ReplicaId,
-    report: SpaceReport,
-    /// Total of the slots reserved before the recount.
-    granted: u64,
 }
 
 impl SpaceKeeper {

@@ -132,8 +132,8 @@ mod loopback {
     use crate::group::handle::{self, GroupKeeper, GroupMailbox};
     use crate::members::admin_service::{AdminParts, AdminService, AdminShard};
     use crate::members::join::RemovedShards;
-    use crate::members::membership_controller::Nudge;
     use crate::members::restart_turns::RestartTurns;
+    use crate::members::waker::Nudge;
     use crate::repair::scrub::ScrubState;
 
     const SHARD: ShardId = ShardId(0);

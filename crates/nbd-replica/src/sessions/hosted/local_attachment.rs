@@ -16,8 +16,9 @@ use nbd_store::{CommandHeader, CommandKind, VolumeId, decode_all};
 use tokio::sync::mpsc;
 
 use super::HostedShard;
-use super::attachments::{Attachment, Presence, Underway};
+use super::attachments::Presence;
 use super::read::{QueryError, Question, read_cached};
+use crate::group::attachment::{Attachment, Underway};
 use crate::group::clock;
 use crate::group::handle::ReadPermit;
 use crate::group::reply::{Hold, Reply};
@@ -281,8 +282,9 @@ impl Drop for Answer {
 mod tests {
     use nbd_store::{Epoch, SessionId};
 
-    use super::super::attachments::{Attachments, Moved};
+    use super::super::attachments::Attachments;
     use super::*;
+    use crate::group::attachment::Moved;
 
     #[tokio::test]
     async fn work_that_panics_is_answered_with_an_error() {

@@ -13,7 +13,7 @@ use nbd_store::{
 use tracing::error;
 
 use crate::disk::checkpoint_thread::CheckpointHandle;
-use crate::disk::space::ShardSpace;
+use crate::disk::space::shard::ShardSpace;
 use crate::limits::{SPACE_ATTEMPTS_MAX, SPACE_LOOKS_MAX};
 
 /// Retry interval for a mutation that needs no new space but is blocked by a full disk. The

@@ -11,9 +11,10 @@ use nbd_store::VolumeId;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio_util::task::AbortOnDropHandle;
 
+use crate::group::attachment::Underway;
 use crate::group::clock;
+use crate::sessions::hosted::HostedShard;
 use crate::sessions::hosted::read::{QueryError, Question, read_cached};
-use crate::sessions::hosted::{HostedShard, Underway};
 
 /// Maximum size of one block status extent, in memory and on the wire.
 const EXTENT_BYTES: u64 = 40;

@@ -1,0 +1,425 @@
+//! Starts a node. [`start`] shows the order of the stages.
+
+use std::collections::HashMap;
+use std::net::SocketAddr;
+use std::path::Path;
+use std::sync::Arc;
+
+use nbd_front::{Access, Front, Links, Listener, ShardClient, end_earlier_sessions};
+use nbd_log::io::{Disk, DiskLock, FileDisk};
+use nbd_model::ShardId;
+use nbd_service::http::serve_http;
+use nbd_service::telemetry::PrometheusHandle;
+use nbd_service::trace::{HttpTraces, Service, Tracer};
+use nbd_service::workers::{Worker, run_blocking};
+use nbd_service::{HostPort, Readiness, Shutdown, health, trace};
+use nbd_store::{ChunkKey, NodeStore, Owner, SpaceGauge, StoreOptions};
+use tokio::net::TcpListener;
+use tokio::sync::mpsc;
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
+use tracing::{info, warn};
+use xxhash_rust::xxh3::xxh3_64;
+
+use super::services::{ForCallers, OwnDirectory, ResyncProgresses, Services};
+use super::shards::ShardStarter;
+use super::starting::Starting;
+use super::{Replica, StartError, readiness};
+use crate::config::Config;
+use crate::disk::checkpoint_thread::{CheckpointHandle, CheckpointThread, DAMAGED_MAX};
+use crate::disk::failure::Failure;
+use crate::disk::log_thread;
+use crate::disk::space::{NodeSpace, disk_id};
+use crate::group::handle::{self, GroupHandle, GroupKeeper};
+use crate::group::peers::Addresses;
+use crate::http::{Health, Report, ShardProbe};
+use crate::metrics::ReplyMetrics;
+use crate::sessions::hosted::{
+    Absences, Attachments, CorruptReads, HostedShard, Hosting, Room, end_attachments,
+    expire_sessions,
+};
+use crate::sessions::node_port::NodePort;
+use crate::sessions::relay_service::RelayService;
+use crate::sessions::{leader_search, session_service};
+
+/// Implements [`Replica::start_on`].
+pub(super) async fn start(
+    disk: Option<Arc<dyn Disk>>,
+    config: Config,
+    metrics: PrometheusHandle,
+) -> Result<Replica, StartError> {
+    crate::metrics::describe();
+    let listener = bind("NBD", &config.listen.nbd).await?;
+    let grpc = bind("gRPC", &config.listen.grpc).await?;
+    let http = bind("HTTP", &config.listen.http).await?;
+    let (nbd_address, grpc_address, http_address) = (
+        local("NBD", &listener, &config.listen.nbd)?,
+        local("gRPC", &grpc, &config.listen.grpc)?,
+        local("HTTP", &http, &config.listen.http)?,
+    );
+
+    let report = Report::opening(&config.node, &config.shards);
+    let starting = Starting::serve(&http, report, metrics.clone()).map_err(|source| {
+        StartError::Listen { what: "HTTP", address: config.listen.http.clone(), source }
+    })?;
+    let store = open_store(&config, disk).await?;
+
+    let node = NodeContext::new(&config);
+    let (damaged_tx, damaged) = mpsc::channel(DAMAGED_MAX);
+    let running = node.start_groups(store, damaged_tx)?;
+    let shards = node.host_shards(&running);
+    node.serve_peers(grpc, &running, &shards, damaged);
+    let isolated = running.services.watch_isolation(&config, &running.resync);
+    let readiness = readiness::serve(running.services.catch_ups(), &node.shutdown);
+    let (front, router) = node.build_servers(&running, shards.clients, &readiness, metrics);
+
+    let NodeContext { failure, shutdown, abandon, checkpoints, tracer, .. } = node;
+    drop(starting);
+    serve_router(http, router, &shutdown);
+    let connections_max = config.tuning.connections_max as usize;
+    shutdown.spawn(Listener::new(listener, Arc::new(front), connections_max).run());
+    info!(node = %config.node, nbd = %nbd_address, grpc = %grpc_address, http = %http_address,
+          "started");
+    Ok(Replica {
+        node: config.node,
+        nbd: nbd_address,
+        grpc: grpc_address,
+        http: http_address,
+        failure,
+        isolated,
+        readiness,
+        abandon,
+        shutdown,
+        shutdown_deadline: config.tuning.shutdown_deadline.get(),
+        handles: running.handles,
+        keepers: running.keepers,
+        groups: running.groups,
+        services: running.services,
+        #[cfg(test)]
+        shards: shards.hosted,
+        log_thread: running.log_thread,
+        checkpoints,
+        checkpoint_thread: running.checkpoint_thread,
+        tracer,
+        lock: running.lock,
+    })
+}
+
+/// The settings and the node-wide handles that the stages share.
+struct NodeContext<'a> {
+    config: &'a Config,
+    failure: Failure,
+    shutdown: Shutdown,
+    abandon: CancellationToken,
+    checkpoints: CheckpointHandle,
+    tracer: Tracer,
+}
+
+/// The group tasks, with the threads and services that they use.
+struct RunningGroups {
+    handles: Vec<GroupHandle>,
+    keepers: Vec<GroupKeeper>,
+    groups: TaskTracker,
+    resync: ResyncProgresses,
+    services: Services,
+    space: Arc<SpaceGauge>,
+    log_thread: Worker,
+    checkpoint_thread: Worker,
+    lock: Box<dyn DiskLock>,
+}
+
+/// The node's shards, as front ends use them.
+struct HostedShards {
+    hosted: HashMap<ShardId, HostedShard>,
+    /// For the node's own front end.
+    clients: HashMap<ShardId, ShardClient>,
+    access: Arc<Access>,
+}
+
+impl<'a> NodeContext<'a> {
+    fn new(config: &'a Config) -> Self {
+        let (failure, shutdown) = (Failure::default(), Shutdown::new());
+        failure.include_panics();
+        let service = Service {
+            name: "nbd-replica",
+            instance: config.node.as_str(),
+            version: env!("CARGO_PKG_VERSION"),
+        };
+        let tracer = Tracer::start(&config.trace, service);
+        let (checkpoints, abandon) = (CheckpointHandle::new(), CancellationToken::new());
+        Self { config, failure, shutdown, abandon, checkpoints, tracer }
+    }
+
+    /// Starts the log thread, the checkpoint thread, the transport and the group tasks.
+    fn start_groups(
+        &self,
+        store: NodeStore,
+        damaged_tx: mpsc::Sender<ChunkKey>,
+    ) -> Result<RunningGroups, StartError> {
+        let Self { config, failure, shutdown, abandon, checkpoints, tracer } = self;
+        let NodeStore {
+            log,
+            log_reader,
+            segments,
+            checkpointer,
+            shards,
+            space,
+            identity,
+            given_up,
+            lock,
+        } = store;
+        let (log_handle, log_thread) = log_thread::spawn(
+            &config.node,
+            log,
+            Arc::clone(&segments),
+            checkpoints.clone(),
+            failure.clone(),
+            abandon.clone(),
+        )
+        .map_err(StartError::Thread)?;
+
+        let (mut handles, mut keepers, mut recovered) = (Vec::new(), Vec::new(), Vec::new());
+        let cluster = Arc::new(config.cluster.clone());
+        let addresses = Addresses::new(Arc::clone(&cluster));
+        let pass_bytes_max = config.tuning.pass_bytes_max();
+        for shard in shards {
+            let (handle, keeper, mailbox) = handle::mailbox(shard.reader.clone(), pass_bytes_max);
+            let handle = leader_search::start(handle, &cluster, &addresses, &config.node);
+            handles.push(handle.clone());
+            keepers.push(keeper);
+            // Keep the recovered entries until the group sets its own retention.
+            segments.retain(shard.shard, shard.raft.compacted.0);
+            recovered.push((shard, handle, mailbox));
+        }
+        let checkpoint_thread = CheckpointThread {
+            checkpointer,
+            segments,
+            space: Arc::clone(&space),
+            groups: handles.clone(),
+            handle: checkpoints.clone(),
+            damaged: damaged_tx.clone(),
+            failure: failure.clone(),
+        }
+        .spawn(&config.node)
+        .map_err(StartError::Thread)?;
+
+        let services = Services::new(
+            config,
+            addresses,
+            OwnDirectory { id: identity.directory, given_up },
+            &handles,
+            checkpoints.clone(),
+            failure.clone(),
+            damaged_tx,
+        );
+        let groups = TaskTracker::new();
+        let starter = ShardStarter {
+            config: Config::clone(config),
+            log: log_handle,
+            log_reader,
+            services: services.clone(),
+            failure: failure.clone(),
+            abandon: abandon.clone(),
+            shutdown: shutdown.clone(),
+            tracer: tracer.clone(),
+            space: NodeSpace {
+                gauge: Arc::clone(&space),
+                checkpoints: checkpoints.clone(),
+                disk: disk_id(&config.data_dir),
+                shards: u32::try_from(handles.len()).unwrap_or(u32::MAX),
+            },
+        };
+        let resync = starter.start_all(recovered, &groups);
+        Ok(RunningGroups {
+            handles,
+            keepers,
+            groups,
+            resync,
+            services,
+            space,
+            log_thread,
+            checkpoint_thread,
+            lock,
+        })
+    }
+
+    /// Makes the shards available to front ends, and starts the tasks that clean up sessions.
+    fn host_shards(&self, running: &RunningGroups) -> HostedShards {
+        let Self { config, shutdown, checkpoints, tracer, .. } = self;
+        let RunningGroups { handles, services, space, .. } = running;
+        let access = Arc::new(Access {
+            cluster: config.cluster.name().clone(),
+            owner: Owner {
+                node: xxh3_64(config.node.as_str().as_bytes()),
+                incarnation: incarnation(),
+            },
+            name: config.node.as_str().into(),
+            links: Links::default(),
+            shutdown: shutdown.clone(),
+        });
+        let hosting = Arc::new(Hosting {
+            room: Room { space: Arc::clone(space), checkpoints: checkpoints.clone() },
+            repair: services.repair(),
+            shutdown: shutdown.clone(),
+            corrupt: CorruptReads::new(),
+            tracer: tracer.clone(),
+            replies: ReplyMetrics::new(),
+        });
+        let hosted = |group: &GroupHandle| {
+            let (group, hosting) = (group.clone(), Arc::clone(&hosting));
+            let attached = Attachments::default();
+            let absences = Absences::new(config.tuning.session_expiry.get());
+            (group.shard(), HostedShard { group, attached, absences, hosting })
+        };
+        let hosted: HashMap<_, _> = handles.iter().map(hosted).collect();
+        let client = |shard: &HostedShard| shard.client(Arc::clone(&access));
+        let clients: HashMap<_, _> =
+            hosted.iter().map(|(id, shard)| (*id, client(shard))).collect();
+        for (id, shard) in &hosted {
+            shutdown.spawn(end_earlier_sessions(clients[id].clone()));
+            shutdown.spawn(expire_sessions(shard.clone()));
+            shutdown.spawn(end_attachments(shard.clone()));
+        }
+        HostedShards { hosted, clients, access }
+    }
+
+    /// Serves gRPC and relays to other processes, and starts the background tasks.
+    fn serve_peers(
+        &self,
+        grpc: TcpListener,
+        running: &RunningGroups,
+        shards: &HostedShards,
+        damaged: mpsc::Receiver<ChunkKey>,
+    ) {
+        let Self { config, shutdown, .. } = self;
+        let RunningGroups { services, resync, .. } = running;
+        let HostedShards { hosted, access, .. } = shards;
+        let sessions = session_service::service(
+            access.cluster.clone(),
+            hosted.clone(),
+            Some(services.addresses()),
+        );
+        let relays = RelayService::new(access.cluster.clone(), hosted.clone(), shutdown.clone());
+        let (port, callers) = NodePort::new(grpc, relays);
+        let incarnation = access.owner.incarnation;
+        let callers = ForCallers { callers, sessions, hosted: hosted.clone(), incarnation };
+        services.serve(port, callers, config, resync, damaged);
+    }
+
+    /// Builds the NBD front end and the HTTP routes.
+    fn build_servers(
+        &self,
+        running: &RunningGroups,
+        clients: HashMap<ShardId, ShardClient>,
+        readiness: &Readiness,
+        metrics: PrometheusHandle,
+    ) -> (Front, axum::Router) {
+        let Self { config, failure, shutdown, checkpoints, tracer, .. } = self;
+        let RunningGroups { handles, resync, .. } = running;
+        let probe = |group: &GroupHandle| {
+            let id = group.shard();
+            let (client, resync) = (clients[&id].clone(), resync[&id].clone());
+            Arc::new(ShardProbe::new(client, group.clone(), resync))
+        };
+        let health = Health {
+            node: config.node.clone(),
+            failure: failure.clone(),
+            deadline: config.tuning.health_deadline.get(),
+            shards: handles.iter().map(probe).collect(),
+            checkpoints: checkpoints.clone(),
+        };
+        let front = Front::new(
+            config.cluster.shard_count(),
+            clients,
+            config.volumes,
+            config.tuning.request_bytes_max.bytes(),
+            shutdown.clone(),
+        )
+        .traced(tracer.clone());
+        let traces = HttpTraces { tracer: tracer.clone(), by_chance: false };
+        let traced = axum::middleware::from_fn_with_state(traces, trace::traced);
+        let router = health::probes(readiness.clone(), metrics)
+            .merge(crate::http::router(Arc::new(health)))
+            .merge(front.sessions().router())
+            .layer(traced);
+        (front, router)
+    }
+}
+
+async fn bind(what: &'static str, address: &HostPort) -> Result<TcpListener, StartError> {
+    nbd_net::listen(what, &address.to_string()).await.map_err(|source| StartError::Listen {
+        what,
+        address: address.clone(),
+        source,
+    })
+}
+
+fn local(
+    what: &'static str,
+    listener: &TcpListener,
+    address: &HostPort,
+) -> Result<SocketAddr, StartError> {
+    listener.local_addr().map_err(|source| StartError::Listen {
+        what,
+        address: address.clone(),
+        source,
+    })
+}
+
+async fn open_store(config: &Config, disk: Option<Arc<dyn Disk>>) -> Result<NodeStore, StartError> {
+    let options = StoreOptions {
+        cluster: config.cluster.name().clone(),
+        node: config.node.clone(),
+        shards: config.shards.clone(),
+        segment_bytes: config.tuning.log_segment_bytes.bytes(),
+        log_bytes_max: config.tuning.log_bytes_max.bytes(),
+        log_cache_bytes: usize::try_from(config.tuning.log_cache_bytes.bytes())
+            .unwrap_or(usize::MAX),
+        checkpoint_log_bytes: config.tuning.checkpoint_log_bytes.bytes(),
+        meta_cache_bytes: META_CACHE_BYTES,
+        space_reserve_bytes: config.tuning.space_reserve.bytes(),
+        decode_change: nbd_consensus::decode_change,
+        fault: None,
+        rng_seed: rand::random(),
+    };
+    let path = config.data_dir.clone();
+    run_blocking(move || open_blocking(&path, disk, options)).await
+}
+
+/// Size of the chunk metadata cache. Holds about 300,000 chunks, which cover 18 GiB of data.
+const META_CACHE_BYTES: usize = 32 << 20;
+
+fn open_blocking(
+    path: &Path,
+    disk: Option<Arc<dyn Disk>>,
+    options: StoreOptions,
+) -> Result<NodeStore, StartError> {
+    let unusable = |source| StartError::DataDir { path: path.to_owned(), source };
+    let open = |disk| {
+        NodeStore::open(disk, options)
+            .map_err(|source| StartError::Open { path: path.to_owned(), source })
+    };
+    if let Some(disk) = disk {
+        return open(disk);
+    }
+    let disk = Arc::new(FileDisk::open(path).map_err(unusable)?);
+    let store = open(Arc::clone(&disk) as _)?;
+    disk.log_file_system().map_err(unusable)?;
+    Ok(store)
+}
+
+fn serve_router(listener: TcpListener, router: axum::Router, shutdown: &Shutdown) {
+    let stop = shutdown.token();
+    shutdown.spawn(async move {
+        if let Err(error) = serve_http(listener, router, stop).await {
+            warn!(%error, "the HTTP server ended");
+        }
+    });
+}
+
+/// Identifies this run of the process by its start time. If the clock is set back to before the
+/// previous start, the sessions of the previous run stay open.
+fn incarnation() -> u64 {
+    let since = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);
+    since.map_or(0, |since| u64::try_from(since.as_nanos()).unwrap_or(u64::MAX))
+}

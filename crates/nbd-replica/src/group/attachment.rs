@@ -1,0 +1,189 @@
+//! The state of one attachment that its own task shares with the group task.
+//!
+//! Both tasks update the counters without a lock. The registry of all attachments is
+//! [`Attachments`](crate::sessions::hosted::Attachments).
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
+use std::time::SystemTime;
+
+use nbd_consensus::Timestamp;
+use nbd_front::{Answered, Attaching};
+use nbd_relay::Caller;
+use nbd_store::{Epoch, SessionId, VolumeId};
+use tokio::sync::mpsc;
+
+/// Cumulative I/O statistics.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub(crate) struct Moved {
+    /// Reads that were answered.
+    pub(crate) reads: u64,
+    pub(crate) read_bytes: u64,
+    /// Applied writes, trims and write-zeroes. Only writes add to `write_bytes`.
+    pub(crate) writes: u64,
+    pub(crate) write_bytes: u64,
+    /// Total time from arrival to reply, in nanoseconds.
+    pub(crate) read_ns: u64,
+    pub(crate) write_ns: u64,
+}
+
+impl Moved {
+    /// Bytes in both directions.
+    pub(crate) const fn bytes(&self) -> u64 {
+        self.read_bytes.saturating_add(self.write_bytes)
+    }
+
+    pub(crate) const fn add(&mut self, other: &Self) {
+        self.reads += other.reads;
+        self.read_bytes += other.read_bytes;
+        self.writes += other.writes;
+        self.write_bytes += other.write_bytes;
+        self.read_ns += other.read_ns;
+        self.write_ns += other.write_ns;
+    }
+}
+
+/// The atomic counters behind [`Moved`].
+#[derive(Debug, Default)]
+struct Counts {
+    reads: AtomicU64,
+    read_bytes: AtomicU64,
+    writes: AtomicU64,
+    write_bytes: AtomicU64,
+    read_ns: AtomicU64,
+    write_ns: AtomicU64,
+}
+
+impl Counts {
+    fn read(&self, bytes: u64, elapsed_ns: u64) {
+        self.reads.fetch_add(1, Ordering::Relaxed);
+        self.read_bytes.fetch_add(bytes, Ordering::Relaxed);
+        self.read_ns.fetch_add(elapsed_ns, Ordering::Relaxed);
+    }
+
+    fn written(&self, bytes: u64, elapsed_ns: u64) {
+        self.writes.fetch_add(1, Ordering::Relaxed);
+        self.write_bytes.fetch_add(bytes, Ordering::Relaxed);
+        self.write_ns.fetch_add(elapsed_ns, Ordering::Relaxed);
+    }
+
+    fn now(&self) -> Moved {
+        let of = |count: &AtomicU64| count.load(Ordering::Relaxed);
+        Moved {
+            reads: of(&self.reads),
+            read_bytes: of(&self.read_bytes),
+            writes: of(&self.writes),
+            write_bytes: of(&self.write_bytes),
+            read_ns: of(&self.read_ns),
+            write_ns: of(&self.write_ns),
+        }
+    }
+}
+
+/// A session at this leader.
+#[derive(Debug)]
+pub(crate) struct Attachment {
+    pub(crate) session: SessionId,
+    pub(crate) epoch: Epoch,
+    pub(crate) volume: VolumeId,
+    /// The client and its front end.
+    pub(crate) caller: Caller,
+    /// Milliseconds since 1970.
+    pub(crate) attached_ms: u64,
+    counts: Counts,
+    /// Number of in-flight requests.
+    pending: AtomicU32,
+    /// Whether the front end was notified that the session has ended.
+    is_ended: AtomicBool,
+    /// Number of requests to trace. The front end resets it when it receives the notification.
+    wanted: Arc<AtomicU32>,
+    answers: mpsc::Sender<Answered>,
+}
+
+impl Attachment {
+    /// Notifications for the front end go to `answers`.
+    pub(crate) fn new(attaching: Attaching, answers: mpsc::Sender<Answered>) -> Self {
+        let Attaching { session, epoch, volume, caller } = attaching;
+        let since = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH);
+        let attached_ms = since.map_or(0, |since| u64::try_from(since.as_millis()).unwrap_or(0));
+        Self {
+            session,
+            epoch,
+            volume,
+            caller,
+            attached_ms,
+            counts: Counts::default(),
+            pending: AtomicU32::new(0),
+            is_ended: AtomicBool::new(false),
+            wanted: Arc::default(),
+            answers,
+        }
+    }
+
+    pub(crate) fn moved(&self) -> Moved {
+        self.counts.now()
+    }
+
+    /// Returns the number of in-flight requests.
+    pub(crate) fn pending(&self) -> u32 {
+        self.pending.load(Ordering::Relaxed)
+    }
+
+    /// Counts a completed read.
+    pub(crate) fn read(&self, bytes: u64, arrived: Timestamp, now: Timestamp) {
+        self.counts.read(bytes, now.0.saturating_sub(arrived.0));
+    }
+
+    /// Asks the front end to trace its next `requests` requests.
+    pub(crate) fn sample(&self, requests: u32) {
+        if self.wanted.fetch_max(requests, Ordering::Relaxed) == 0 {
+            // The channel has capacity for one such message, and at most one is ever queued.
+            let _ = self.answers.try_send(Answered::Sample(Arc::clone(&self.wanted)));
+        }
+    }
+
+    /// Notifies the front end that the session has ended. Returns `false` if it was notified
+    /// before.
+    pub(crate) fn end(&self) -> bool {
+        let is_news = !self.is_ended.swap(true, Ordering::Relaxed);
+        if is_news {
+            // The channel has capacity for this message.
+            let _ = self.answers.try_send(Answered::Ended);
+        }
+        is_news
+    }
+}
+
+/// Counts a request as in flight until dropped.
+#[derive(Debug)]
+pub(crate) struct Underway {
+    attachment: Arc<Attachment>,
+    arrived: Timestamp,
+}
+
+impl Underway {
+    pub(crate) fn begin(attachment: &Arc<Attachment>, arrived: Timestamp) -> Self {
+        attachment.pending.fetch_add(1, Ordering::Relaxed);
+        Self { attachment: Arc::clone(attachment), arrived }
+    }
+
+    pub(crate) const fn arrived(&self) -> Timestamp {
+        self.arrived
+    }
+
+    /// Counts the request as a completed read.
+    pub(crate) fn read(&self, bytes: u64, now: Timestamp) {
+        self.attachment.read(bytes, self.arrived, now);
+    }
+
+    /// Counts the request as an applied mutation with `bytes` of payload.
+    pub(crate) fn written(&self, bytes: u64, now: Timestamp) {
+        self.attachment.counts.written(bytes, now.0.saturating_sub(self.arrived.0));
+    }
+}
+
+impl Drop for Underway {
+    fn drop(&mut self) {
+        self.attachment.pending.fetch_sub(1, Ordering::Relaxed);
+    }
+}
