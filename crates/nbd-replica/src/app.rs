@@ -207,7 +207,7 @@ impl Replica {
         self.readiness.drain();
         // Transfer leadership first. Local requests then continue at the next leader, and clients
         // of other nodes do not wait for this node to drain.
-        hand_over(&self.handles).await;
+        transfer_all(&self.handles).await;
         self.drain().await;
         self.finish().await
     }
@@ -242,7 +242,7 @@ impl Replica {
             tokio::time::sleep(ABANDON_AFTER).await;
             abandon.cancel();
         });
-        self.checkpoints.hurry();
+        self.checkpoints.begin_shutdown();
         self.handles.iter().for_each(|group| group.reader().hurry());
         let (log, checkpoint) = (self.log_thread, self.checkpoint_thread);
         let checkpoints = self.checkpoints;
@@ -271,37 +271,37 @@ impl Replica {
 const ABANDON_AFTER: Duration = Duration::from_secs(2);
 
 /// Leadership transfers to attempt for each shard during shutdown.
-const HAND_OVER_ATTEMPTS: usize = 3;
+const TRANSFER_ATTEMPTS: usize = 3;
 
 /// Timeout of one leadership transfer. Slightly longer than the election timeout, after which Raft
 /// aborts the transfer. It also covers the time in which a restarted replica must not campaign.
-const HAND_OVER_MAX: Duration = RAFT_TICK.saturating_mul(14);
+const TRANSFER_TIMEOUT: Duration = RAFT_TICK.saturating_mul(14);
 
 /// Transfers the leadership of each group that this node leads, so that clients of other nodes need
 /// not wait for an election.
-async fn hand_over(groups: &[GroupHandle]) {
-    let mut handing = tokio::task::JoinSet::new();
+async fn transfer_all(groups: &[GroupHandle]) {
+    let mut transfers = tokio::task::JoinSet::new();
     for group in groups {
         let group = group.clone();
-        handing.spawn(async move {
-            if !hand_over_one(&group).await {
+        transfers.spawn(async move {
+            if !transfer_leadership(&group).await {
                 // Normal when all nodes stop at once.
                 info!(shard = %group.shard(), "no replica took over leadership in time");
             }
         });
     }
-    handing.join_all().await;
+    transfers.join_all().await;
 }
 
 /// Tries the voters in turn, because a restarted voter refuses at first. The most up-to-date voter
 /// comes first, and cordoned ones come last. Returns `false` if this replica still leads.
-async fn hand_over_one(group: &GroupHandle) -> bool {
-    for attempt in 0..HAND_OVER_ATTEMPTS {
+async fn transfer_leadership(group: &GroupHandle) -> bool {
+    for attempt in 0..TRANSFER_ATTEMPTS {
         // Check the role first, because the group task answers only once the shard is formed.
         if group.status().role != Role::Leader {
             return true;
         }
-        let details = tokio::time::timeout(HAND_OVER_MAX, group.details());
+        let details = tokio::time::timeout(TRANSFER_TIMEOUT, group.details());
         let status = match details.await {
             Ok(Ok(status)) => status,
             Ok(Err(_)) => return true,
@@ -322,7 +322,7 @@ async fn hand_over_one(group: &GroupHandle) -> bool {
         }
         let mut route = group.route();
         let elsewhere = |route: &Route| !route.serving && route.leader.is_some();
-        let moved = tokio::time::timeout(HAND_OVER_MAX, route.wait_for(elsewhere)).await;
+        let moved = tokio::time::timeout(TRANSFER_TIMEOUT, route.wait_for(elsewhere)).await;
         if moved.is_ok() {
             return true;
         }

@@ -407,7 +407,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_served_is_refused_by_name() {
+    fn unknown_nodes_and_nodes_without_shards_are_rejected() {
         let error = config(ONE, "c", Tuning::defaults()).unwrap_err();
         assert_eq!(error.to_string(), "node c is not in the cluster: it has a, b");
         let error = config(ONE, "b", Tuning::defaults()).unwrap_err();
@@ -415,7 +415,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_ends_itself_only_if_told_so_and_not_too_soon() {
+    fn isolation_exit_is_optional_and_has_a_minimum() {
         let after = |time: &str| {
             let config = config(ONE, "a", Tuning::defaults()).unwrap();
             config.with_isolation_exit(time.parse().unwrap())
@@ -431,7 +431,7 @@ mod tests {
     }
 
     #[test]
-    fn settings_pass_on_as_flags() {
+    fn settings_round_trip_through_flags() {
         let defaults = Tuning::defaults();
         assert_eq!(defaults.flags(), [""; 0]);
         let flags = ["--log-bytes-max=512MiB", "--read-mode=quorum", "--scrub-interval=90m"];
@@ -444,7 +444,7 @@ mod tests {
     }
 
     #[test]
-    fn sizes_are_held_to_their_ranges() {
+    fn out_of_range_settings_are_rejected() {
         let mut tuning = Tuning::defaults();
         tuning.log_bytes_max = ByteSize::new(128 << 20);
         let error = config(ONE, "a", tuning).unwrap_err();

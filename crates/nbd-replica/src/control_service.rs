@@ -1,7 +1,7 @@
 //! The gRPC service [`Control`], through which the control API manages volumes, sessions and nodes.
 //!
 //! The leader of a shard answers calls about that shard. Other replicas forward a call at most
-//! once, and mark it with [`PASSED_ON`].
+//! once, and mark it with [`FORWARDED_KEY`].
 //!
 //! This file routes the calls. [`leader`] executes them, [`check`] validates their arguments, and
 //! [`wire`] converts their results.
@@ -27,28 +27,28 @@ use tonic::metadata::{AsciiMetadataValue, MetadataMap};
 use tonic::transport::Channel;
 use tonic::{Request, Response, Status};
 
-use self::leader::Leader;
+use self::leader::ControlLeader;
 use crate::members::admin_service::{AdminService, find_leader};
-use crate::members::formation::Oneself;
-use crate::members::waker::Nudge;
+use crate::members::formation::NodeIdentity;
+use crate::members::waker::ControllerWaker;
 use crate::sessions::hosted::HostedShard;
 
 /// Metadata key that marks a forwarded call, so that it is not forwarded again.
-const PASSED_ON: &str = "cinderblock-passed-on";
+const FORWARDED_KEY: &str = "cinderblock-passed-on";
 
 /// Timeout for the leader's reply. A leader without a majority steps down much sooner.
-const ANSWER_DEADLINE: Duration = Duration::from_secs(5);
+const REPLY_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Clone)]
 pub(crate) struct ControlShard {
     pub(crate) hosted: HostedShard,
     /// Wakes the membership controller after a change.
-    pub(crate) steward: Nudge,
+    pub(crate) controller: ControllerWaker,
 }
 
 #[derive(Debug)]
 pub(crate) struct ControlParts {
-    pub(crate) oneself: Arc<Oneself>,
+    pub(crate) identity: Arc<NodeIdentity>,
     pub(crate) shards: HashMap<ShardId, ControlShard>,
     /// Provides the status of the node's replicas.
     pub(crate) admin: AdminService,
@@ -68,9 +68,9 @@ pub(crate) struct ControlService {
 }
 
 /// Where a call is answered.
-enum Place<'a> {
-    Here(&'a ControlShard),
-    There(ControlClient<Channel>),
+enum ControlCallTarget<'a> {
+    Local(&'a ControlShard),
+    Remote(ControlClient<Channel>),
 }
 
 /// Creates the service for the node's gRPC server.
@@ -83,27 +83,27 @@ pub(crate) fn service(parts: ControlParts) -> ControlServer<ControlService> {
         .max_encoding_message_size(MESSAGE_BYTES_MAX)
 }
 
-fn too_late() -> Status {
+fn majority_timeout() -> Status {
     Status::unavailable("the shard's leader does not get an answer from a majority: ask again")
 }
 
 impl ControlService {
     /// Finds the leader of the addressed shard.
-    async fn place(
+    async fn call_target(
         &self,
         target: Option<&v1::ShardTarget>,
         metadata: &MetadataMap,
-    ) -> Result<Place<'_>, Status> {
+    ) -> Result<ControlCallTarget<'_>, Status> {
         let target = target.ok_or(Refusal::Malformed("no shard is named"))?;
-        check_cluster(&target.cluster, &self.parts.oneself.cluster)?;
+        check_cluster(&target.cluster, &self.parts.identity.cluster)?;
         let id = ShardId(target.shard);
         let shard = self.parts.shards.get(&id).ok_or(Refusal::Shard(id))?;
         let leader = find_leader(&shard.hosted.group).await?;
         if leader.local {
-            return Ok(Place::Here(shard));
+            return Ok(ControlCallTarget::Local(shard));
         }
         let (node, grpc) = (&leader.node, &leader.grpc);
-        if metadata.contains_key(PASSED_ON) {
+        if metadata.contains_key(FORWARDED_KEY) {
             // Leadership is changing. The forwarding node will know the new leader shortly.
             let text = format!("shard {id} is led by {node}, at {grpc}: ask again");
             return Err(not_begun(NotBegun::NotLeader, text));
@@ -113,7 +113,7 @@ impl ControlService {
         let client = ControlClient::new(channel)
             .max_decoding_message_size(MESSAGE_BYTES_MAX)
             .max_encoding_message_size(MESSAGE_BYTES_MAX);
-        Ok(Place::There(client))
+        Ok(ControlCallTarget::Remote(client))
     }
 
     /// Starts the span of a call, if the call is traced.
@@ -126,26 +126,26 @@ impl ControlService {
         Some(span.with("rpc.system", "grpc").with("rpc.method", method))
     }
 
-    fn leader<'a>(&self, shard: &'a ControlShard) -> Leader<'a> {
-        Leader { shard: &shard.hosted, incarnation: self.parts.incarnation }
+    fn leader<'a>(&self, shard: &'a ControlShard) -> ControlLeader<'a> {
+        ControlLeader { shard: &shard.hosted, incarnation: self.parts.incarnation }
     }
 }
 
 /// Builds the request that forwards a call to the leader.
-fn passed_on<T>(message: T, span: Option<&Span>) -> Request<T> {
-    let mut request = within(ANSWER_DEADLINE, message);
-    request.metadata_mut().insert(PASSED_ON, AsciiMetadataValue::from_static("1"));
-    if let Some(Ok(above)) =
+fn forwarded_request<T>(message: T, span: Option<&Span>) -> Request<T> {
+    let mut request = within(REPLY_TIMEOUT, message);
+    request.metadata_mut().insert(FORWARDED_KEY, AsciiMetadataValue::from_static("1"));
+    if let Some(Ok(parent)) =
         span.map(|span| span.context().traceparent().parse::<AsciiMetadataValue>())
     {
-        request.metadata_mut().insert(TRACEPARENT, above);
+        request.metadata_mut().insert(TRACEPARENT, parent);
     }
     request
 }
 
 /// Converts the reply to a forwarded call. All transport errors become `UNAVAILABLE`, which asks
 /// the caller to retry. The leader may have executed the call nevertheless.
-fn from_there<T>(answer: Result<Response<T>, Status>) -> Result<Response<T>, Status> {
+fn forwarded_reply<T>(answer: Result<Response<T>, Status>) -> Result<Response<T>, Status> {
     answer.map_err(|status| {
         if nbd_rpc::is_refusal(&status) || status.code() == tonic::Code::Internal {
             // The rest of the status applies only to the connection to the leader.
@@ -166,16 +166,16 @@ macro_rules! at_leader {
         let (metadata, _, $message) = $request.into_parts();
         let mut span = $self.span(&metadata, stringify!($method));
         let answered: Result<_, Status> = async {
-            match $self.place($message.target.as_ref(), &metadata).await? {
-                Place::Here($shard) => {
+            match $self.call_target($message.target.as_ref(), &metadata).await? {
+                ControlCallTarget::Local($shard) => {
                     let $leader = $self.leader($shard);
                     let answer = async { Ok::<_, Status>($here) };
-                    let answered = tokio::time::timeout(ANSWER_DEADLINE, answer).await;
-                    Ok(Response::new(answered.map_err(|_| too_late())??))
+                    let answered = tokio::time::timeout(REPLY_TIMEOUT, answer).await;
+                    Ok(Response::new(answered.map_err(|_| majority_timeout())??))
                 }
-                Place::There(mut client) => {
-                    from_there(client.$method(passed_on($message, span.as_ref())).await)
-                }
+                ControlCallTarget::Remote(mut client) => forwarded_reply(
+                    client.$method(forwarded_request($message, span.as_ref())).await,
+                ),
             }
         }
         .await;
@@ -290,7 +290,7 @@ impl Control for ControlService {
     ) -> Result<Response<v1::CordonNodeReply>, Status> {
         at_leader!(self, request, cordon_node, |leader, message, shard| {
             leader.cordon(&node_name(&message.node)?, message.cordoned).await?;
-            shard.steward.wake();
+            shard.controller.wake();
             v1::CordonNodeReply {}
         })
     }
@@ -300,10 +300,10 @@ impl Control for ControlService {
         request: Request<v1::GetNodeRequest>,
     ) -> Result<Response<v1::GetNodeReply>, Status> {
         let parts = &self.parts;
-        check_cluster(&request.into_inner().cluster, &parts.oneself.cluster)?;
+        check_cluster(&request.into_inner().cluster, &parts.identity.cluster)?;
         let path = parts.data_dir.clone();
-        let looked = spawn_blocking(move || rustix::fs::statvfs(&path)).await;
-        let disk = match looked {
+        let result = spawn_blocking(move || rustix::fs::statvfs(&path)).await;
+        let disk = match result {
             Ok(Ok(disk)) => disk,
             Ok(Err(error)) => {
                 return Err(Status::internal(format!(
@@ -314,11 +314,13 @@ impl Control for ControlService {
         };
         let mut shards: Vec<_> = parts.shards.keys().copied().collect();
         shards.sort_unstable();
-        let shard = |id: &ShardId| v1::NodeShard { shard: id.0, status: parts.admin.standing(*id) };
+        let shard =
+            |id: &ShardId| v1::NodeShard { shard: id.0, status: parts.admin.replica_status(*id) };
         // All shards share the disk.
-        let space = parts.shards.values().next().map(|shard| &shard.hosted.hosting.room.space);
+        let space =
+            parts.shards.values().next().map(|shard| &shard.hosted.hosting.reservations.space);
         Ok(Response::new(v1::GetNodeReply {
-            node: parts.oneself.node.to_string(),
+            node: parts.identity.node.to_string(),
             version: env!("CARGO_PKG_VERSION").to_owned(),
             started_ms: parts.started_ms,
             disk_bytes: disk.f_blocks.saturating_mul(disk.f_frsize),

@@ -29,7 +29,7 @@ use crate::group::handle::GroupHandle;
 use crate::repair::resync::ResyncProgress;
 
 /// How long a probe result is cached, so that frequent probes cause little load.
-const SHARED_FOR: Duration = Duration::from_millis(100);
+const CACHE_TIME: Duration = Duration::from_millis(100);
 
 /// Answers `/health` and `/debug/digest`.
 pub(crate) fn router(health: Arc<Health>) -> Router {
@@ -60,7 +60,7 @@ pub(crate) struct ShardProbe {
 
 /// The response body of `/health`.
 #[derive(Debug, Clone, Serialize)]
-pub(crate) struct Report {
+pub(crate) struct HealthReport {
     status: &'static str,
     node: String,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -86,20 +86,20 @@ struct ShardHealth {
     elapsed_ms: f64,
     /// Present while the replica runs a resync.
     #[serde(skip_serializing_if = "Option::is_none")]
-    resync: Option<Resync>,
+    resync: Option<ResyncHealth>,
     #[serde(skip_serializing_if = "Option::is_none")]
     error: Option<String>,
 }
 
 #[derive(Debug, Clone, Serialize)]
-struct Resync {
+struct ResyncHealth {
     bytes_done: u64,
     bytes_total: u64,
     #[serde(skip_serializing_if = "Option::is_none")]
     eta_seconds: Option<f64>,
 }
 
-async fn health_handler(State(health): State<Arc<Health>>) -> (StatusCode, Json<Report>) {
+async fn health_handler(State(health): State<Arc<Health>>) -> (StatusCode, Json<HealthReport>) {
     // Probe concurrently, so that the response takes at most one deadline.
     let mut probes = JoinSet::new();
     for probe in &health.shards {
@@ -115,10 +115,10 @@ async fn health_handler(State(health): State<Arc<Health>>) -> (StatusCode, Json<
     } else {
         (StatusCode::SERVICE_UNAVAILABLE, "unavailable")
     };
-    (code, Json(Report { status, node: health.node.to_string(), error, shards }))
+    (code, Json(HealthReport { status, node: health.node.to_string(), error, shards }))
 }
 
-impl Report {
+impl HealthReport {
     /// The response of a node that is still opening its store.
     pub(crate) fn opening(node: &NodeName, shards: &[ShardId]) -> Self {
         let reason = "the data directory is being opened";
@@ -153,7 +153,7 @@ impl ShardProbe {
     async fn result(&self, deadline: Duration) -> ShardHealth {
         let mut last = self.last.lock().await;
         if let Some((at, health)) = &*last
-            && at.elapsed() < SHARED_FOR
+            && at.elapsed() < CACHE_TIME
         {
             return health.clone();
         }
@@ -174,7 +174,7 @@ impl ShardProbe {
             Ok(Ok(Outcome::Counter(value))) => (Some(value), None),
             Ok(Ok(other)) => (None, Some(format!("the counter did not move: {other:?}"))),
             Ok(Err(stopped)) => (None, Some(stopped.to_string())),
-            Err(_) => (None, Some(self.why_late(deadline))),
+            Err(_) => (None, Some(self.timeout_reason(deadline))),
         };
         let group = &self.group;
         let (status, route) = (group.status(), group.client_route().borrow().clone());
@@ -193,13 +193,13 @@ impl ShardProbe {
             committed: status.committed.0,
             applied: status.applied.0,
             elapsed_ms: started.elapsed().as_secs_f64() * 1000.0,
-            resync: self.resync.borrow().as_ref().map(Resync::of),
+            resync: self.resync.borrow().as_ref().map(ResyncHealth::of),
             error,
         }
     }
 
     /// Explains why a probe timed out.
-    fn why_late(&self, deadline: Duration) -> String {
+    fn timeout_reason(&self, deadline: Duration) -> String {
         let group = &self.group;
         let late = format!("the counter did not commit within {deadline:?}");
         if group.reader().formation().is_none() {
@@ -215,7 +215,7 @@ impl ShardProbe {
     }
 }
 
-impl Resync {
+impl ResyncHealth {
     fn of(progress: &ResyncProgress) -> Self {
         Self {
             bytes_done: progress.bytes_done,

@@ -21,4 +21,4 @@ pub(crate) const SPACE_ATTEMPTS_MAX: usize = 3;
 
 /// How many recounts a write waits for if other replicas seem full. Two, because the first recount
 /// may miss space that a trim is just freeing.
-pub(crate) const SPACE_LOOKS_MAX: usize = 2;
+pub(crate) const SPACE_RECOUNTS_MAX: usize = 2;

@@ -168,27 +168,27 @@ impl ReplyMetrics {
     }
 
     /// Records how long the outcome of a mutation took to reach its session.
-    pub(crate) fn got(&self, elapsed: Duration) {
+    pub(crate) fn delivered(&self, elapsed: Duration) {
         self.0.record(elapsed);
     }
 }
 
 /// Times batches of entries until enough followers have them.
 #[derive(Debug, Default)]
-pub(crate) struct Replicating {
+pub(crate) struct ReplicationTimer {
     /// The last index and the send time of each batch, both ascending.
-    under_way: VecDeque<(LogIndex, Timestamp)>,
+    in_flight: VecDeque<(LogIndex, Timestamp)>,
 }
 
-impl Replicating {
+impl ReplicationTimer {
     pub(crate) fn clear(&mut self) {
-        self.under_way.clear();
+        self.in_flight.clear();
     }
 
     /// Records that the entries up to `last` were sent.
     pub(crate) fn sent(&mut self, last: LogIndex, now: Timestamp) {
-        if self.under_way.len() < REPLICATING_MAX {
-            self.under_way.push_back((last, now));
+        if self.in_flight.len() < REPLICATING_MAX {
+            self.in_flight.push_back((last, now));
         }
     }
 
@@ -199,7 +199,7 @@ impl Replicating {
         now: Timestamp,
     ) -> impl Iterator<Item = Duration> {
         let reached = move |(last, _): &mut (LogIndex, Timestamp)| *last <= replicated;
-        std::iter::from_fn(move || self.under_way.pop_front_if(reached))
+        std::iter::from_fn(move || self.in_flight.pop_front_if(reached))
             .map(move |(_, since)| Duration::from_nanos(now.0.saturating_sub(since.0)))
     }
 }

@@ -17,22 +17,22 @@ use nbd_store::Formation;
 
 use crate::group::handle::GroupHandle;
 use crate::group::peers::Addresses;
-use crate::members::formation::{AdminPeers, Oneself};
-use crate::members::join::{Listed, RemovedShards, listed};
+use crate::members::formation::{AdminPeers, NodeIdentity};
+use crate::members::join::{Listing, RemovedShards, listed};
 
 /// Initial delay between two checks of a replica. Doubles after each check.
-const LOOK_MIN: Duration = Duration::from_millis(10);
+const CHECK_DELAY_MIN: Duration = Duration::from_millis(10);
 
-const LOOK_MAX: Duration = Duration::from_millis(500);
+const CHECK_DELAY_MAX: Duration = Duration::from_millis(500);
 
 /// Timeout for asking another node for the commit index.
-const ASK_DEADLINE: Duration = Duration::from_secs(2);
+const CALL_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Tracks whether one local replica has caught up.
 #[derive(Debug)]
 pub(crate) struct CatchUp {
     pub(crate) group: GroupHandle,
-    pub(crate) oneself: Arc<Oneself>,
+    pub(crate) identity: Arc<NodeIdentity>,
     pub(crate) peers: Arc<AdminPeers>,
     pub(crate) addresses: Addresses,
     pub(crate) removed: RemovedShards,
@@ -40,25 +40,25 @@ pub(crate) struct CatchUp {
 
 /// Starts to watch the replicas, and returns the node's readiness.
 pub(crate) fn serve(replicas: Vec<CatchUp>, shutdown: &Shutdown) -> Readiness {
-    let (readiness, [led, whole]) =
+    let (readiness, [led, caught_up]) =
         Readiness::new(["every shard to be led", "every replica to have its data"]);
     for replica in replicas {
-        let (led, whole) = (led.clone(), whole.clone());
+        let (led, caught_up) = (led.clone(), caught_up.clone());
         let stop = shutdown.started();
         shutdown.spawn(async move {
             tokio::select! {
-                () = replica.watch(led, whole) => {}
+                () = replica.watch(led, caught_up) => {}
                 () = stop => {}
             }
         });
     }
     led.release();
-    whole.release();
+    caught_up.release();
     readiness
 }
 
 impl CatchUp {
-    async fn watch(self, led: ReadyLatch, whole: ReadyLatch) {
+    async fn watch(self, led: ReadyLatch, caught_up: ReadyLatch) {
         let mut route = self.group.client_route();
         let is_led = |route: &Route| {
             let elsewhere = route.leader.as_ref().is_some_and(|leader| !leader.local);
@@ -68,17 +68,17 @@ impl CatchUp {
             return;
         }
         led.release();
-        let (mut wanted, mut pause) = (None, LOOK_MIN);
-        while !self.is_whole(&mut wanted).await {
+        let (mut wanted, mut pause) = (None, CHECK_DELAY_MIN);
+        while !self.has_caught_up(&mut wanted).await {
             tokio::time::sleep(pause).await;
-            pause = (pause * 2).min(LOOK_MAX);
+            pause = (pause * 2).min(CHECK_DELAY_MAX);
         }
-        whole.release();
+        caught_up.release();
     }
 
     /// Whether the replica votes and has applied all entries up to `wanted`. The first reply of the
     /// leader sets `wanted` to the commit index.
-    async fn is_whole(&self, wanted: &mut Option<LogIndex>) -> bool {
+    async fn has_caught_up(&self, wanted: &mut Option<LogIndex>) -> bool {
         let group = &self.group;
         if group.route().borrow().serving || self.removed.contains(group.shard()) {
             // A leader has all entries, and a removed replica needs none.
@@ -86,8 +86,8 @@ impl CatchUp {
         }
         if wanted.is_none() || !group.status().voter {
             let Some(reply) = self.members().await else { return false };
-            let directory = self.oneself.directory;
-            let is_gone = |me: Formation| listed(&reply, me.replica, directory) == Listed::No;
+            let directory = self.identity.directory;
+            let is_gone = |me: Formation| listed(&reply, me.replica, directory) == Listing::Absent;
             // An unformed replica is not listed either, but is about to join.
             if group.reader().formation().is_some_and(is_gone) {
                 return true;
@@ -102,12 +102,12 @@ impl CatchUp {
         let leader = self.group.client_route().borrow().leader.clone();
         let leader = leader.filter(|leader| !leader.local).map(|leader| leader.grpc);
         let members = self.addresses.resolve(self.group.reader().replicas());
-        let others = members.into_iter().filter(|member| member.node != self.oneself.node);
+        let others = members.into_iter().filter(|member| member.node != self.identity.node);
         for grpc in leader.into_iter().chain(others.map(|member| member.addresses.grpc)) {
             let Ok(mut client) = self.peers.client(&grpc) else { continue };
-            let request = v1::MembersRequest { to: self.oneself.address(self.group.shard()) };
-            let asked = client.members(within(ASK_DEADLINE, request));
-            if let Ok(Ok(reply)) = tokio::time::timeout(ASK_DEADLINE, asked).await {
+            let request = v1::MembersRequest { to: self.identity.address(self.group.shard()) };
+            let asked = client.members(within(CALL_TIMEOUT, request));
+            if let Ok(Ok(reply)) = tokio::time::timeout(CALL_TIMEOUT, asked).await {
                 return Some(reply.into_inner());
             }
         }

@@ -27,33 +27,33 @@ use crate::group::handle::GroupHandle;
 use crate::group::peers::{Addresses, GroupEvents};
 use crate::members::admin_service::{AdminParts, AdminService, AdminShard};
 use crate::members::formation::{
-    AdminPeers, FormationError, Former, Founders, Oneself, addresses_to_wire,
+    AdminPeers, FormationError, Founders, NodeIdentity, ShardFormer, addresses_to_wire,
 };
 use crate::members::isolation::{IsolationWatch, WatchedShard};
-use crate::members::join::{GiveUpNotes, MemberWatch, RemovedShards};
-use crate::members::membership_controller::Steward;
+use crate::members::join::{GivenUpRecord, MemberWatch, RemovedShards};
+use crate::members::membership_controller::MembershipController;
 use crate::members::restart_turns::RestartTurns;
-use crate::members::waker::Nudge;
+use crate::members::waker::ControllerWaker;
 use crate::repair::blocks::{RepairParts, Repairer};
 use crate::repair::chunk_service::{ChunkService, ChunkServiceParts};
 use crate::repair::resync::{ChunkPeers, ResyncParts, ResyncProgress, Throttle};
 use crate::repair::scrub::{Comparer, ScrubParts, ScrubState, Scrubber};
 use crate::sessions::hosted::{BlockRepair, HostedShard};
-use crate::sessions::node_port::{Callers, NodePort};
+use crate::sessions::node_port::{GrpcConnections, NodePort};
 use crate::sessions::session_service::SessionService;
 use crate::transport::{Transport, TransportHandle};
 
 /// Time for peers to close their gRPC connections during shutdown. A partitioned peer never closes
 /// its connection.
-const GOODBYE_MAX: Duration = Duration::from_millis(500);
+const CLOSE_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The resync progress of each shard. `None` while no resync runs.
 pub(super) type ResyncProgresses = HashMap<ShardId, watch::Receiver<Option<ResyncProgress>>>;
 
 /// The parts of the gRPC server that [`Services`] does not own.
-pub(super) struct ForCallers {
+pub(super) struct GrpcParts {
     /// Incoming connections.
-    pub(super) callers: Callers,
+    pub(super) connections: GrpcConnections,
     pub(super) sessions: SessionServer<SessionService>,
     pub(super) hosted: HashMap<ShardId, HostedShard>,
     /// Identifies this run of the process: its start time in nanoseconds since 1970.
@@ -61,7 +61,7 @@ pub(super) struct ForCallers {
 }
 
 /// The facts about this node's data directory that membership depends on.
-pub(super) struct OwnDirectory {
+pub(super) struct DirectoryIdentity {
     pub(super) id: u128,
     pub(super) given_up: GivenUp,
 }
@@ -69,7 +69,7 @@ pub(super) struct OwnDirectory {
 /// Services that all shards of a node use, apart from the log and the store. Clones share state.
 #[derive(Clone)]
 pub(super) struct Services {
-    oneself: Arc<Oneself>,
+    identity: Arc<NodeIdentity>,
     addresses: Addresses,
     founders: Arc<HashMap<ShardId, Founders>>,
     groups: Vec<GroupHandle>,
@@ -93,7 +93,7 @@ pub(super) struct Services {
 
 impl fmt::Debug for Services {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Services").field("node", &self.oneself.node).finish_non_exhaustive()
+        f.debug_struct("Services").field("node", &self.identity.node).finish_non_exhaustive()
     }
 }
 
@@ -101,7 +101,7 @@ impl Services {
     pub(super) fn new(
         config: &Config,
         addresses: Addresses,
-        directory: OwnDirectory,
+        directory: DirectoryIdentity,
         groups: &[GroupHandle],
         checkpoints: CheckpointHandle,
         failure: Failure,
@@ -112,7 +112,7 @@ impl Services {
         let by_shard: HashMap<_, _> = groups.iter().map(|g| (g.shard(), g.clone())).collect();
         let node = config.node.clone();
         let own = addresses.of(&node).unwrap_or_default();
-        let OwnDirectory { id: directory, given_up } = directory;
+        let DirectoryIdentity { id: directory, given_up } = directory;
         let transport = Transport::new(cluster.clone(), node.clone(), directory, rand::random())
             .reached_at(addresses_to_wire(&own));
         let events = Arc::new(GroupEvents { groups: by_shard, addresses: addresses.clone() });
@@ -137,7 +137,7 @@ impl Services {
         let founders =
             groups.iter().map(|group| (group.shard(), founders(group.shard()))).collect();
         Self {
-            oneself: Arc::new(Oneself { cluster, node, directory, addresses: own }),
+            identity: Arc::new(NodeIdentity { cluster, node, directory, addresses: own }),
             founders: Arc::new(founders),
             groups: groups.to_vec(),
             transport,
@@ -178,7 +178,7 @@ impl Services {
     pub(super) fn catch_ups(&self) -> Vec<CatchUp> {
         let of_group = |group: &GroupHandle| CatchUp {
             group: group.clone(),
-            oneself: Arc::clone(&self.oneself),
+            identity: Arc::clone(&self.identity),
             peers: Arc::clone(&self.admin_peers),
             addresses: self.addresses.clone(),
             removed: self.removed.clone(),
@@ -193,8 +193,8 @@ impl Services {
 
     /// Waits until the shard is formed, and returns the initial state of its group.
     pub(super) async fn form(&self, reader: &ShardReader) -> Result<Formation, FormationError> {
-        let former = Former {
-            oneself: Arc::clone(&self.oneself),
+        let former = ShardFormer {
+            identity: Arc::clone(&self.identity),
             peers: Arc::clone(&self.admin_peers),
             checkpoints: self.checkpoints.clone(),
             stop: self.stop.clone(),
@@ -232,16 +232,20 @@ impl Services {
     ) {
         let founders = self.founders.get(&group.shard());
         let nodes = founders.map(|founders| founders.nodes.as_slice()).unwrap_or_default();
-        let others = nodes.iter().filter(|(node, _)| *node != self.oneself.node);
+        let others = nodes.iter().filter(|(node, _)| *node != self.identity.node);
         let watch = MemberWatch {
             group: group.clone(),
-            oneself: Arc::clone(&self.oneself),
+            identity: Arc::clone(&self.identity),
             peers: Arc::clone(&self.admin_peers),
             contacts: others.map(|(_, grpc)| grpc.clone()).collect(),
             comparer: self.comparer.clone(),
             resync: resync.clone(),
             removed: self.removed.clone(),
-            notes: GiveUpNotes::new(group.shard(), self.given_up.clone(), self.failure.clone()),
+            given_up: GivenUpRecord::new(
+                group.shard(),
+                self.given_up.clone(),
+                self.failure.clone(),
+            ),
             stop: self.stop.clone(),
         };
         self.spawn(watch.run());
@@ -254,7 +258,7 @@ impl Services {
         config: &Config,
         resync: &ResyncProgresses,
     ) -> watch::Receiver<Option<String>> {
-        let (verdict, isolated) = watch::channel(None);
+        let (exit_reason, isolated) = watch::channel(None);
         let Some(after) = config.isolation_exit else { return isolated };
         let shard = |group: &GroupHandle| {
             let (group, resync) = (group.clone(), resync[&group.shard()].clone());
@@ -263,14 +267,14 @@ impl Services {
         let watch = IsolationWatch {
             after,
             shards: self.groups.iter().map(shard).collect(),
-            oneself: Arc::clone(&self.oneself),
+            identity: Arc::clone(&self.identity),
             peers: Arc::clone(&self.admin_peers),
             addresses: self.addresses.clone(),
             removed: self.removed.clone(),
             failure: self.failure.clone(),
             incarnation: rand::random(),
             stop: self.stop.clone(),
-            verdict,
+            exit_reason,
         };
         self.spawn(watch.run());
         isolated
@@ -280,49 +284,49 @@ impl Services {
     pub(super) fn serve(
         &self,
         port: NodePort,
-        callers: ForCallers,
+        parts: GrpcParts,
         config: &Config,
         resync: &ResyncProgresses,
         damaged: mpsc::Receiver<ChunkKey>,
     ) {
         let scrub = ScrubState::default();
-        let stewards: HashMap<ShardId, Nudge> =
-            self.groups.iter().map(|group| (group.shard(), Nudge::default())).collect();
+        let controllers: HashMap<ShardId, ControllerWaker> =
+            self.groups.iter().map(|group| (group.shard(), ControllerWaker::default())).collect();
         let turns: HashMap<ShardId, RestartTurns> =
             self.groups.iter().map(|group| (group.shard(), RestartTurns::default())).collect();
         for group in &self.groups {
-            let (node, nudge) = (self.oneself.node.clone(), stewards[&group.shard()].clone());
+            let (node, waker) = (self.identity.node.clone(), controllers[&group.shard()].clone());
             let (turns, stop) = (turns[&group.shard()].clone(), self.stop.clone());
-            self.spawn(Steward::new(node, group.clone(), nudge, turns, stop).run());
+            self.spawn(MembershipController::new(node, group.clone(), waker, turns, stop).run());
         }
         let shard = |group: &GroupHandle| {
             let id = group.shard();
             let founders = self.founders[&id].clone();
             let (group, resync) = (group.clone(), resync[&id].clone());
-            let (steward, turns) = (stewards[&id].clone(), turns[&id].clone());
-            (id, AdminShard { group, founders, resync, steward, turns })
+            let (controller, turns) = (controllers[&id].clone(), turns[&id].clone());
+            (id, AdminShard { group, founders, resync, controller, turns })
         };
         let admin = AdminService::new(AdminParts {
-            oneself: Arc::clone(&self.oneself),
+            identity: Arc::clone(&self.identity),
             shards: self.groups.iter().map(shard).collect(),
             peers: Arc::clone(&self.admin_peers),
             removed: self.removed.clone(),
             scrub: scrub.clone(),
         });
         let hosted = |(id, hosted): (ShardId, HostedShard)| {
-            (id, ControlShard { hosted, steward: stewards[&id].clone() })
+            (id, ControlShard { hosted, controller: controllers[&id].clone() })
         };
         let control = control_service::service(ControlParts {
-            oneself: Arc::clone(&self.oneself),
-            shards: callers.hosted.into_iter().map(hosted).collect(),
+            identity: Arc::clone(&self.identity),
+            shards: parts.hosted.into_iter().map(hosted).collect(),
             admin: admin.clone(),
             data_dir: config.data_dir.clone(),
-            started_ms: callers.incarnation / 1_000_000,
-            incarnation: callers.incarnation,
+            started_ms: parts.incarnation / 1_000_000,
+            incarnation: parts.incarnation,
         });
         let readers = self.groups.iter().map(|group| (group.shard(), group.reader().clone()));
         let chunks = ChunkService::new(ChunkServiceParts {
-            cluster: self.oneself.cluster.clone(),
+            cluster: self.identity.cluster.clone(),
             readers: readers.collect(),
             groups: self.groups.iter().map(|group| (group.shard(), group.clone())).collect(),
             checkpoints: self.checkpoints.clone(),
@@ -330,7 +334,7 @@ impl Services {
         });
         let server = nbd_rpc::server()
             .add_service(self.transport.service())
-            .add_service(callers.sessions)
+            .add_service(parts.sessions)
             .add_service(control)
             .add_service(
                 AdminServer::new(admin)
@@ -346,10 +350,10 @@ impl Services {
         let stop = self.stop.clone();
         self.spawn(async move {
             let stopped = stop.clone().cancelled_owned();
-            let served = server.serve_with_incoming_shutdown(callers.callers, stopped);
+            let served = server.serve_with_incoming_shutdown(parts.connections, stopped);
             let late = async {
                 stop.cancelled().await;
-                tokio::time::sleep(GOODBYE_MAX).await;
+                tokio::time::sleep(CLOSE_TIMEOUT).await;
             };
             tokio::select! {
                 served = served => if let Err(error) = served {

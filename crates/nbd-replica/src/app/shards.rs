@@ -137,7 +137,7 @@ impl ShardStarter {
                 }
             }
         };
-        mailbox.forget_controls();
+        mailbox.discard_control_events();
         self.log.retain(shard, LogIndex::ZERO);
         Some((recovered, formation, mailbox))
     }
@@ -207,7 +207,7 @@ mod tests {
     const MIB: usize = 1 << 20;
 
     #[test]
-    fn a_log_cannot_fill_with_what_is_not_committed() {
+    fn uncommitted_entries_cannot_fill_the_log() {
         for (log, shards, expected) in [
             (1024, 1, 64),
             (1024, 64, 4),

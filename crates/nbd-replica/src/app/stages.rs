@@ -21,22 +21,22 @@ use tokio_util::task::TaskTracker;
 use tracing::{info, warn};
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::services::{ForCallers, OwnDirectory, ResyncProgresses, Services};
+use super::services::{DirectoryIdentity, GrpcParts, ResyncProgresses, Services};
 use super::shards::ShardStarter;
-use super::starting::Starting;
+use super::starting::StartupServer;
 use super::{Replica, StartError, readiness};
 use crate::config::Config;
-use crate::disk::checkpoint_thread::{CheckpointHandle, CheckpointThread, DAMAGED_MAX};
+use crate::disk::checkpoint_thread::{CheckpointHandle, CheckpointThread, REPAIR_QUEUE_MAX};
 use crate::disk::failure::Failure;
 use crate::disk::log_thread;
 use crate::disk::space::{NodeSpace, disk_id};
 use crate::group::handle::{self, GroupHandle, GroupKeeper};
 use crate::group::peers::Addresses;
-use crate::http::{Health, Report, ShardProbe};
+use crate::http::{Health, HealthReport, ShardProbe};
 use crate::metrics::ReplyMetrics;
 use crate::sessions::hosted::{
-    Absences, Attachments, CorruptReads, HostedShard, Hosting, Room, end_attachments,
-    expire_sessions,
+    Attachments, CorruptReads, DetachedSessions, HostedShard, HostingContext, SpaceReservations,
+    end_attachments, expire_sessions,
 };
 use crate::sessions::node_port::NodePort;
 use crate::sessions::relay_service::RelayService;
@@ -53,19 +53,19 @@ pub(super) async fn start(
     let grpc = bind("gRPC", &config.listen.grpc).await?;
     let http = bind("HTTP", &config.listen.http).await?;
     let (nbd_address, grpc_address, http_address) = (
-        local("NBD", &listener, &config.listen.nbd)?,
-        local("gRPC", &grpc, &config.listen.grpc)?,
-        local("HTTP", &http, &config.listen.http)?,
+        local_address("NBD", &listener, &config.listen.nbd)?,
+        local_address("gRPC", &grpc, &config.listen.grpc)?,
+        local_address("HTTP", &http, &config.listen.http)?,
     );
 
-    let report = Report::opening(&config.node, &config.shards);
-    let starting = Starting::serve(&http, report, metrics.clone()).map_err(|source| {
+    let report = HealthReport::opening(&config.node, &config.shards);
+    let starting = StartupServer::serve(&http, report, metrics.clone()).map_err(|source| {
         StartError::Listen { what: "HTTP", address: config.listen.http.clone(), source }
     })?;
     let store = open_store(&config, disk).await?;
 
     let node = NodeContext::new(&config);
-    let (damaged_tx, damaged) = mpsc::channel(DAMAGED_MAX);
+    let (damaged_tx, damaged) = mpsc::channel(REPAIR_QUEUE_MAX);
     let running = node.start_groups(store, damaged_tx)?;
     let shards = node.host_shards(&running);
     node.serve_peers(grpc, &running, &shards, damaged);
@@ -206,7 +206,7 @@ impl<'a> NodeContext<'a> {
         let services = Services::new(
             config,
             addresses,
-            OwnDirectory { id: identity.directory, given_up },
+            DirectoryIdentity { id: identity.directory, given_up },
             &handles,
             checkpoints.clone(),
             failure.clone(),
@@ -257,8 +257,11 @@ impl<'a> NodeContext<'a> {
             links: Links::default(),
             shutdown: shutdown.clone(),
         });
-        let hosting = Arc::new(Hosting {
-            room: Room { space: Arc::clone(space), checkpoints: checkpoints.clone() },
+        let hosting = Arc::new(HostingContext {
+            reservations: SpaceReservations {
+                space: Arc::clone(space),
+                checkpoints: checkpoints.clone(),
+            },
             repair: services.repair(),
             shutdown: shutdown.clone(),
             corrupt: CorruptReads::new(),
@@ -268,8 +271,8 @@ impl<'a> NodeContext<'a> {
         let hosted = |group: &GroupHandle| {
             let (group, hosting) = (group.clone(), Arc::clone(&hosting));
             let attached = Attachments::default();
-            let absences = Absences::new(config.tuning.session_expiry.get());
-            (group.shard(), HostedShard { group, attached, absences, hosting })
+            let detached = DetachedSessions::new(config.tuning.session_expiry.get());
+            (group.shard(), HostedShard { group, attached, detached, hosting })
         };
         let hosted: HashMap<_, _> = handles.iter().map(hosted).collect();
         let client = |shard: &HostedShard| shard.client(Arc::clone(&access));
@@ -300,10 +303,10 @@ impl<'a> NodeContext<'a> {
             Some(services.addresses()),
         );
         let relays = RelayService::new(access.cluster.clone(), hosted.clone(), shutdown.clone());
-        let (port, callers) = NodePort::new(grpc, relays);
+        let (port, connections) = NodePort::new(grpc, relays);
         let incarnation = access.owner.incarnation;
-        let callers = ForCallers { callers, sessions, hosted: hosted.clone(), incarnation };
-        services.serve(port, callers, config, resync, damaged);
+        let parts = GrpcParts { connections, sessions, hosted: hosted.clone(), incarnation };
+        services.serve(port, parts, config, resync, damaged);
     }
 
     /// Builds the NBD front end and the HTTP routes.
@@ -354,7 +357,7 @@ async fn bind(what: &'static str, address: &HostPort) -> Result<TcpListener, Sta
     })
 }
 
-fn local(
+fn local_address(
     what: &'static str,
     listener: &TcpListener,
     address: &HostPort,

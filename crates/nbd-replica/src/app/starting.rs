@@ -14,16 +14,16 @@ use tokio::net::TcpListener;
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tracing::warn;
 
-use crate::http::Report;
+use crate::http::HealthReport;
 
 /// A temporary HTTP server. Stops when dropped.
 #[derive(Debug)]
-pub(crate) struct Starting {
+pub(crate) struct StartupServer {
     _stop: DropGuard,
     _opened: ReadyLatch,
 }
 
-impl Starting {
+impl StartupServer {
     /// Serves on the socket of `listener`. After the drop, pending connections go to the next user
     /// of `listener`.
     ///
@@ -31,7 +31,7 @@ impl Starting {
     /// Fails if the socket's descriptor cannot be duplicated.
     pub(crate) fn serve(
         listener: &TcpListener,
-        report: Report,
+        report: HealthReport,
         metrics: PrometheusHandle,
     ) -> io::Result<Self> {
         let socket = std::net::TcpListener::from(listener.as_fd().try_clone_to_owned()?);
@@ -73,12 +73,12 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_node_lives_and_is_not_ready_until_its_store_is_open() {
+    async fn a_starting_node_is_live_but_not_ready() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
-        let report = Report::opening(&"n1".parse().unwrap(), &[nbd_model::ShardId(3)]);
+        let report = HealthReport::opening(&"n1".parse().unwrap(), &[nbd_model::ShardId(3)]);
         let metrics = PrometheusBuilder::new().build_recorder().handle();
-        let starting = Starting::serve(&listener, report, metrics).unwrap();
+        let starting = StartupServer::serve(&listener, report, metrics).unwrap();
         assert!(get(address, "/livez").await.starts_with("HTTP/1.0 200"));
         let ready = get(address, "/readyz").await;
         assert!(ready.starts_with("HTTP/1.0 503") && ready.contains("data directory"), "{ready}");

@@ -20,9 +20,9 @@ const LIMIT_MAX: u32 = 1000;
 
 /// An invalid argument.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub(super) enum Invalid {
-    #[error("{field} has {found} bytes: allowed are {least} to {most}")]
-    Length { field: &'static str, found: usize, least: usize, most: usize },
+pub(super) enum InvalidArgument {
+    #[error("{field} has {found} bytes: allowed are {min} to {max}")]
+    Length { field: &'static str, found: usize, min: usize, max: usize },
     #[error("name has a NUL character: it could not be attached to")]
     NameWithNul,
     #[error(
@@ -48,64 +48,64 @@ pub(super) enum Invalid {
     TooManyLabels,
 }
 
-impl From<Invalid> for Status {
-    fn from(invalid: Invalid) -> Self {
+impl From<InvalidArgument> for Status {
+    fn from(invalid: InvalidArgument) -> Self {
         Self::invalid_argument(invalid.to_string())
     }
 }
 
-fn length(field: &'static str, text: &str, least: usize, most: usize) -> Result<(), Invalid> {
+fn length(field: &'static str, text: &str, min: usize, max: usize) -> Result<(), InvalidArgument> {
     let found = text.len();
-    if (least..=most).contains(&found) {
+    if (min..=max).contains(&found) {
         return Ok(());
     }
-    Err(Invalid::Length { field, found, least, most })
+    Err(InvalidArgument::Length { field, found, min, max })
 }
 
 /// Validates a volume name.
-pub(super) fn name(name: &str) -> Result<(), Invalid> {
+pub(super) fn name(name: &str) -> Result<(), InvalidArgument> {
     length("name", name, 1, VOLUME_NAME_BYTES_MAX)?;
-    ExportName::from_bytes(name.as_bytes()).map(|_| ()).map_err(|_| Invalid::NameWithNul)
+    ExportName::from_bytes(name.as_bytes()).map(|_| ()).map_err(|_| InvalidArgument::NameWithNul)
 }
 
 /// Validates the name prefix of a list call.
-pub(super) fn prefix(prefix: &str) -> Result<(), Invalid> {
+pub(super) fn prefix(prefix: &str) -> Result<(), InvalidArgument> {
     length("prefix", prefix, 0, VOLUME_NAME_BYTES_MAX)
 }
 
-pub(super) fn description(text: &str) -> Result<(), Invalid> {
+pub(super) fn description(text: &str) -> Result<(), InvalidArgument> {
     length("description", text, 0, DESCRIPTION_BYTES_MAX)
 }
 
-pub(super) const fn size(size: u64) -> Result<(), Invalid> {
+pub(super) const fn size(size: u64) -> Result<(), InvalidArgument> {
     let fits = size >= VOLUME_BYTES_MIN
         && size <= VOLUME_BYTES_MAX
         && size.is_multiple_of(VOLUME_SIZE_MULTIPLE);
-    if fits { Ok(()) } else { Err(Invalid::Size(size)) }
+    if fits { Ok(()) } else { Err(InvalidArgument::Size(size)) }
 }
 
 /// Validates an idempotency key.
-pub(super) fn key(key: &str) -> Result<(), Invalid> {
+pub(super) fn key(key: &str) -> Result<(), InvalidArgument> {
     length("key", key, 0, KEY_BYTES_MAX)
 }
 
-fn label_name(field: &'static str, name: &str) -> Result<(), Invalid> {
+fn label_name(field: &'static str, name: &str) -> Result<(), InvalidArgument> {
     length("the name of a label", name, 1, LABEL_NAME_BYTES_MAX)?;
     if is_label_name(name) {
         return Ok(());
     }
-    Err(Invalid::LabelName { field, name: name.to_owned() })
+    Err(InvalidArgument::LabelName { field, name: name.to_owned() })
 }
 
-const fn count(field: &'static str, found: usize) -> Result<(), Invalid> {
-    if found > LABELS_MAX { Err(Invalid::Count { field, found }) } else { Ok(()) }
+const fn count(field: &'static str, found: usize) -> Result<(), InvalidArgument> {
+    if found > LABELS_MAX { Err(InvalidArgument::Count { field, found }) } else { Ok(()) }
 }
 
 /// Validates the labels of a volume or of a filter.
 pub(super) fn labels(
     field: &'static str,
     labels: HashMap<String, String>,
-) -> Result<Labels, Invalid> {
+) -> Result<Labels, InvalidArgument> {
     count(field, labels.len())?;
     for (name, value) in &labels {
         label_name(field, name)?;
@@ -114,39 +114,39 @@ pub(super) fn labels(
     Ok(labels.into_iter().collect())
 }
 
-pub(super) fn label_names(field: &'static str, names: &[String]) -> Result<(), Invalid> {
+pub(super) fn label_names(field: &'static str, names: &[String]) -> Result<(), InvalidArgument> {
     count(field, names.len())?;
     names.iter().try_for_each(|name| label_name(field, name))
 }
 
 /// Validates a page size.
-pub(super) fn limit(limit: u32) -> Result<usize, Invalid> {
+pub(super) fn limit(limit: u32) -> Result<usize, InvalidArgument> {
     if !(1..=LIMIT_MAX).contains(&limit) {
-        return Err(Invalid::Limit(limit));
+        return Err(InvalidArgument::Limit(limit));
     }
-    usize::try_from(limit).map_err(|_| Invalid::Limit(limit))
+    usize::try_from(limit).map_err(|_| InvalidArgument::Limit(limit))
 }
 
 /// Validates the number of requests to trace.
-pub(super) const fn requests(requests: u32) -> Result<(), Invalid> {
+pub(super) const fn requests(requests: u32) -> Result<(), InvalidArgument> {
     if requests == 0 || requests > TRACED_MAX {
-        return Err(Invalid::Requests(requests));
+        return Err(InvalidArgument::Requests(requests));
     }
     Ok(())
 }
 
-pub(super) const fn volume(id: u64) -> Result<VolumeId, Invalid> {
+pub(super) const fn volume(id: u64) -> Result<VolumeId, InvalidArgument> {
     match id {
-        0 => Err(Invalid::NoVolume { field: "volume" }),
+        0 => Err(InvalidArgument::NoVolume { field: "volume" }),
         id => Ok(VolumeId(id)),
     }
 }
 
 /// Parses a session id: 16 bytes, big-endian.
-pub(super) fn session(field: &'static str, bytes: &[u8]) -> Result<SessionId, Invalid> {
+pub(super) fn session(field: &'static str, bytes: &[u8]) -> Result<SessionId, InvalidArgument> {
     let id: Result<[u8; 16], _> = bytes.try_into();
     id.map(|id| SessionId(u128::from_be_bytes(id)))
-        .map_err(|_| Invalid::Session { field, found: bytes.len() })
+        .map_err(|_| InvalidArgument::Session { field, found: bytes.len() })
 }
 
 #[cfg(test)]
@@ -158,9 +158,9 @@ mod tests {
     }
 
     #[test]
-    fn what_is_refused_is_named_with_what_is_allowed() {
+    fn errors_name_the_field_and_the_allowed_values() {
         let long = |bytes| "x".repeat(bytes);
-        let text = |refused: Result<(), Invalid>| refused.unwrap_err().to_string();
+        let text = |refused: Result<(), InvalidArgument>| refused.unwrap_err().to_string();
         assert_eq!(text(name("")), "name has 0 bytes: allowed are 1 to 4096");
         assert_eq!(text(name(&long(4097))), "name has 4097 bytes: allowed are 1 to 4096");
         assert!(text(name("a\0b")).contains("NUL"));
@@ -171,7 +171,7 @@ mod tests {
             assert!(text.starts_with(&format!("size is {bytes}")), "{text}");
             assert!(text.contains("512 from 4096 to 70368744177664"), "{text}");
         }
-        let text = |refused: Result<Labels, Invalid>| refused.unwrap_err().to_string();
+        let text = |refused: Result<Labels, InvalidArgument>| refused.unwrap_err().to_string();
         assert!(text(labels("labels", one("", ""))).contains("allowed are 1 to 63"));
         assert!(text(labels("labels", one(&long(64), ""))).contains("64 bytes"));
         assert!(text(labels("labels", one("n", &long(256)))).contains("the value of a label"));
@@ -182,13 +182,13 @@ mod tests {
         assert!(label_names("remove_labels", &vec!["a".to_owned(); 65]).is_err());
         assert!(requests(0).is_err() && requests(1001).is_err() && requests(1000).is_ok());
         assert!(limit(0).is_err() && limit(1001).is_err());
-        assert_eq!(volume(0), Err(Invalid::NoVolume { field: "volume" }));
+        assert_eq!(volume(0), Err(InvalidArgument::NoVolume { field: "volume" }));
         let short = session("session", &[1; 15]).unwrap_err().to_string();
         assert_eq!(short, "session has 15 bytes: a session's id has 16");
     }
 
     #[test]
-    fn what_is_allowed_passes() {
+    fn valid_arguments_are_accepted() {
         assert_eq!(name(&"x".repeat(4096)), Ok(()));
         assert_eq!(name("a/b c\u{e4}"), Ok(()));
         assert_eq!(size(64 << 40), Ok(()));

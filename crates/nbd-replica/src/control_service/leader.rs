@@ -14,10 +14,10 @@ use tonic::Status;
 use tracing::info;
 use xxhash_rust::xxh3::xxh3_128;
 
-use super::check::{self, Invalid};
+use super::check::{self, InvalidArgument};
 use super::wire;
 use crate::members::admin_service::{members, not_leader};
-use crate::sessions::hosted::{HostedShard, VolumesMoved};
+use crate::sessions::hosted::{HostedShard, ShardIoTotals};
 
 /// Size limit of a page of volumes. Session lists and activity reports may be twice as large. Both
 /// stay well below the gRPC message limit.
@@ -31,13 +31,13 @@ const ACTIVITY_BYTES: usize = 80;
 
 /// Executes control calls on a shard that this node leads.
 #[derive(Debug)]
-pub(super) struct Leader<'a> {
+pub(super) struct ControlLeader<'a> {
     pub(super) shard: &'a HostedShard,
     /// Identifies this run of the process.
     pub(super) incarnation: u64,
 }
 
-fn not_run(error: &RunError) -> Status {
+fn run_error(error: &RunError) -> Status {
     match error {
         RunError::NotLeader => not_leader(),
         RunError::Lost => Status::unavailable("leadership was lost meanwhile: ask again"),
@@ -54,7 +54,7 @@ fn unexpected(outcome: &Outcome) -> Status {
 }
 
 /// Converts an encoder error. Validated arguments should never cause one.
-fn not_encoded(error: CommandError) -> Status {
+fn encode_error(error: CommandError) -> Status {
     Status::invalid_argument(error.to_string())
 }
 
@@ -67,41 +67,41 @@ fn count(count: usize) -> u32 {
     u32::try_from(count).unwrap_or(u32::MAX)
 }
 
-impl Leader<'_> {
+impl ControlLeader<'_> {
     fn reader(&self) -> &ShardReader {
         self.shard.group.reader()
     }
 
     async fn run(&self, command: Bytes) -> Result<Outcome, Status> {
-        self.shard.group.run(command).await.map_err(|error| not_run(&error))
+        self.shard.group.run(command).await.map_err(|error| run_error(&error))
     }
 
     /// Reads the shard's state, and confirms that this replica still leads.
-    async fn look<T>(&self, look: impl Fn(&ShardReader) -> T) -> Result<T, Status> {
-        self.shard.look(|| look(self.reader())).await.map_err(|error| not_run(&error))
+    async fn read_as_leader<T>(&self, read: impl Fn(&ShardReader) -> T) -> Result<T, Status> {
+        self.shard.read_as_leader(|| read(self.reader())).await.map_err(|error| run_error(&error))
     }
 
     /// Counts allocated bytes, which may wait for the disk.
     async fn allocated(
         &self,
-        look: impl FnOnce(&ShardReader) -> Result<u64, ReadError> + Send + 'static,
+        read: impl FnOnce(&ShardReader) -> Result<u64, ReadError> + Send + 'static,
     ) -> Result<u64, Status> {
-        let looked = self.look_at_disk(look).await;
-        looked.map_err(|error| Status::internal(error.to_string()))
+        let result = self.read_blocking(read).await;
+        result.map_err(|error| Status::internal(error.to_string()))
     }
 
-    async fn look_at_disk<T: Send + 'static>(
+    async fn read_blocking<T: Send + 'static>(
         &self,
-        look: impl FnOnce(&ShardReader) -> T + Send + 'static,
+        read: impl FnOnce(&ShardReader) -> T + Send + 'static,
     ) -> T {
         let reader = self.reader().clone();
-        run_blocking(move || look(&reader)).await
+        run_blocking(move || read(&reader)).await
     }
 
     /// Returns the allocated bytes and the number of attached sessions of each volume.
-    async fn uses(&self, volumes: Vec<VolumeId>) -> Vec<v1::VolumeUse> {
+    async fn usage(&self, volumes: Vec<VolumeId>) -> Vec<v1::VolumeUse> {
         let attached = self.shard.attached.by_volume();
-        self.look_at_disk(move |reader| {
+        self.read_blocking(move |reader| {
             let used = |id: VolumeId| v1::VolumeUse {
                 allocated: reader.allocated_bytes(id).ok(),
                 attached: attached.get(&id).copied().unwrap_or(0),
@@ -130,7 +130,7 @@ impl Leader<'_> {
             key,
             now_ms,
         };
-        let command = command::encode_new_volume(&new).map_err(not_encoded)?;
+        let command = command::encode_new_volume(&new).map_err(encode_error)?;
         let found = |volume, repeated| {
             Ok(v1::CreateVolumeReply { volume: Some(wire::volume(&volume)), repeated })
         };
@@ -163,7 +163,7 @@ impl Leader<'_> {
     ) -> Result<v1::GetVolumeReply, Status> {
         check::name(&request.name)?;
         let found = self
-            .look(|reader| {
+            .read_as_leader(|reader| {
                 let volume = reader.volume_by_name(&request.name)?;
                 let sessions = count(reader.sessions_of(volume.id));
                 Some((volume, sessions))
@@ -190,7 +190,7 @@ impl Leader<'_> {
             limit: check::limit(request.limit)?,
         };
         let (found, mut more, total, total_bytes) = self
-            .look(|reader| {
+            .read_as_leader(|reader| {
                 let (found, more) = reader.list(&query);
                 (found, more, reader.volume_count() as u64, reader.provisioned_bytes())
             })
@@ -205,7 +205,7 @@ impl Leader<'_> {
             }
             volumes.push(wire::volume(info));
         }
-        let uses = self.uses(found.iter().take(volumes.len()).map(|info| info.id).collect()).await;
+        let uses = self.usage(found.iter().take(volumes.len()).map(|info| info.id).collect()).await;
         Ok(v1::ListVolumesReply { volumes, more, total, total_bytes, uses })
     }
 
@@ -225,13 +225,15 @@ impl Leader<'_> {
             remove_labels: &request.remove_labels,
             now_ms: request.now_ms,
         };
-        let command = command::encode_update_volume(volume, &update).map_err(not_encoded)?;
+        let command = command::encode_update_volume(volume, &update).map_err(encode_error)?;
         match self.run(command).await? {
             Outcome::VolumeChanged(volume) => {
                 Ok(v1::UpdateVolumeReply { volume: Some(wire::volume(&volume)) })
             }
             Outcome::Rejected(Rejection::UnknownVolume) => Err(unknown_volume()),
-            Outcome::Rejected(Rejection::LimitReached) => Err(Invalid::TooManyLabels.into()),
+            Outcome::Rejected(Rejection::LimitReached) => {
+                Err(InvalidArgument::TooManyLabels.into())
+            }
             other => Err(unexpected(&other)),
         }
     }
@@ -245,13 +247,15 @@ impl Leader<'_> {
         let volume = check::volume(volume)?;
         check::size(size)?;
         // If the new end lies inside a block, shrinking needs space like a write-zeroes.
-        let _grant = match self.reader().volume(volume) {
+        let _reservation = match self.reader().volume(volume) {
             Some(before) if size < before.size && force => {
                 let kind = ReservationKind::WriteZeroes { no_hole: false };
-                let (room, space) = (&self.shard.hosting.room, self.shard.group.space());
+                let (reservations, space) =
+                    (&self.shard.hosting.reservations, self.shard.group.space());
                 let range = (size, before.size - size);
-                let grant = room.look_for(space, self.reader(), volume, range, kind).await;
-                Some(grant.map_err(|_| {
+                let reservation =
+                    reservations.reserve_range(space, self.reader(), volume, range, kind).await;
+                Some(reservation.map_err(|_| {
                     Status::resource_exhausted("a replica's disk has no room for the change")
                 })?)
             }
@@ -310,7 +314,7 @@ impl Leader<'_> {
         let (sessions, _) = self.reader().sessions_after(Some(volume), SessionId::NONE, usize::MAX);
         let lost: Option<Vec<_>> = sessions
             .iter()
-            .map(|session| Some((session.id, self.shard.absences.lost(session.id)?.epoch)))
+            .map(|session| Some((session.id, self.shard.detached.lost(session.id)?.epoch)))
             .collect();
         for (session, epoch) in lost.unwrap_or_default() {
             // Close only the epoch that was lost, so that a resumed session survives.
@@ -332,7 +336,7 @@ impl Leader<'_> {
         let limit = check::limit(request.limit)?;
         // The extra session shows whether there is a next page.
         let (mut found, _) =
-            self.look(|reader| reader.sessions_after(volume, after, limit + 1)).await?;
+            self.read_as_leader(|reader| reader.sessions_after(volume, after, limit + 1)).await?;
         let mut more = found.len() > limit;
         found.truncate(limit);
         let mut bytes = 0;
@@ -353,7 +357,7 @@ impl Leader<'_> {
         let volume = self.reader().volume(info.volume);
         let name = volume.map(|volume| volume.name.to_string()).unwrap_or_default();
         let attachment = self.shard.attached.of(info.id);
-        let lost = self.shard.absences.lost(info.id).filter(|_| attachment.is_none());
+        let lost = self.shard.detached.lost(info.id).filter(|_| attachment.is_none());
         wire::session(info, name, attachment, lost.map(|lost| lost.expires_in))
     }
 
@@ -380,7 +384,7 @@ impl Leader<'_> {
         check::name(&request.name)?;
         check::requests(request.requests)?;
         let found = self
-            .look(|reader| {
+            .read_as_leader(|reader| {
                 let volume = reader.volume_by_name(&request.name)?.id;
                 Some((volume, self.shard.attached.sample(volume, request.requests)))
             })
@@ -391,26 +395,28 @@ impl Leader<'_> {
 
     pub(super) async fn activity(&self) -> Result<v1::ActivityReply, Status> {
         // The counters are local to this process, so confirm that this replica still leads.
-        let moved = self
-            .look(|reader| self.shard.attached.moved(|volume| reader.volume(volume).is_some()))
+        let totals = self
+            .read_as_leader(|reader| {
+                self.shard.attached.totals(|volume| reader.volume(volume).is_some())
+            })
             .await?;
-        let VolumesMoved { total, volumes } = moved;
+        let ShardIoTotals { total, volumes } = totals;
         let mut volumes: Vec<_> = volumes.into_iter().collect();
-        volumes.sort_unstable_by_key(|(id, (moved, _))| (std::cmp::Reverse(moved.bytes()), *id));
+        volumes.sort_unstable_by_key(|(id, (totals, _))| (std::cmp::Reverse(totals.bytes()), *id));
         let mut bytes = 0;
-        let mut told = Vec::new();
-        for (id, (moved, sessions)) in volumes {
+        let mut activity = Vec::new();
+        for (id, (totals, sessions)) in volumes {
             // Skip deleted volumes.
             let Some(info) = self.reader().volume(id) else { continue };
             bytes += info.name.len() + ACTIVITY_BYTES;
-            if told.len() >= ACTIVE_MAX || bytes > 2 * PAGE_BYTES_MAX {
+            if activity.len() >= ACTIVE_MAX || bytes > 2 * PAGE_BYTES_MAX {
                 break;
             }
-            let (name, counts) = (info.name.to_string(), Some(wire::counts(&moved)));
-            told.push(v1::VolumeActivity { volume: id.0, name, counts, sessions });
+            let (name, counts) = (info.name.to_string(), Some(wire::counts(&totals)));
+            activity.push(v1::VolumeActivity { volume: id.0, name, counts, sessions });
         }
         let (incarnation, total) = (self.incarnation, Some(wire::counts(&total)));
-        Ok(v1::ActivityReply { incarnation, total, volumes: told })
+        Ok(v1::ActivityReply { incarnation, total, volumes: activity })
     }
 
     pub(super) async fn shard(&self) -> Result<v1::GetShardReply, Status> {
@@ -439,8 +445,8 @@ impl Leader<'_> {
                 Ok(())
             }
             Outcome::Rejected(Rejection::LimitReached) => {
-                let most = nbd_store::limits::CORDONED_MAX;
-                Err(Status::resource_exhausted(format!("{most} nodes are cordoned already")))
+                let max = nbd_store::limits::CORDONED_MAX;
+                Err(Status::resource_exhausted(format!("{max} nodes are cordoned already")))
             }
             other => Err(unexpected(&other)),
         }

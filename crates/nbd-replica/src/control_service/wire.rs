@@ -6,8 +6,8 @@ use std::time::Duration;
 use nbd_rpc::v1;
 use nbd_store::{ListPosition, SessionInfo, VolumeInfo, VolumeOrder};
 
-use super::check::Invalid;
-use crate::group::attachment::{Attachment, Moved};
+use super::check::InvalidArgument;
+use crate::group::attachment::{Attachment, IoTotals};
 
 /// Upper bound for the encoded size of a volume and its usage, excluding strings.
 const VOLUME_BYTES: usize = 80;
@@ -34,8 +34,8 @@ pub(super) fn volume_bytes(info: &VolumeInfo) -> usize {
     info.name.len() + info.description.len() + VOLUME_BYTES + labels.sum::<usize>()
 }
 
-pub(super) fn order(order: i32) -> Result<VolumeOrder, Invalid> {
-    let wire = v1::VolumeOrder::try_from(order).map_err(|_| Invalid::Order(order))?;
+pub(super) fn order(order: i32) -> Result<VolumeOrder, InvalidArgument> {
+    let wire = v1::VolumeOrder::try_from(order).map_err(|_| InvalidArgument::Order(order))?;
     Ok(match wire {
         v1::VolumeOrder::Unspecified | v1::VolumeOrder::Name => VolumeOrder::Name,
         v1::VolumeOrder::Size => VolumeOrder::Size,
@@ -49,14 +49,14 @@ pub(super) fn position(position: v1::VolumePosition) -> ListPosition {
 }
 
 /// Converts I/O totals. The message uses microseconds.
-pub(super) const fn counts(moved: &Moved) -> v1::IoCounts {
+pub(super) const fn counts(totals: &IoTotals) -> v1::IoCounts {
     v1::IoCounts {
-        reads: moved.reads,
-        read_bytes: moved.read_bytes,
-        writes: moved.writes,
-        write_bytes: moved.write_bytes,
-        read_us: moved.read_ns / 1000,
-        write_us: moved.write_ns / 1000,
+        reads: totals.reads,
+        read_bytes: totals.read_bytes,
+        writes: totals.writes,
+        write_bytes: totals.write_bytes,
+        read_us: totals.read_ns / 1000,
+        write_us: totals.write_ns / 1000,
     }
 }
 
@@ -71,7 +71,7 @@ pub(super) fn session(
         via: attachment.caller.via.clone(),
         since_ms: attachment.caller.since_ms,
         attached_ms: attachment.attached_ms,
-        counts: Some(counts(&attachment.moved())),
+        counts: Some(counts(&attachment.totals())),
         pending: attachment.pending(),
     });
     v1::SessionView {

@@ -5,10 +5,10 @@
 //!
 //! A checkpoint runs when enough log has accumulated, or when dirty data reaches [`DIRTY_AGE_MAX`].
 //! A full log, a space reservation and shutdown also request one. A damaged block that was partly
-//! overwritten blocks the checkpoint (see [`Waiting`]). The thread then retries until it succeeds.
+//! overwritten blocks the checkpoint (see [`BlockedCheckpoint`]). The thread then retries until it succeeds.
 //!
 //! Jobs such as [`CheckpointHandle::write_chunks`] run in order between checkpoints. At most
-//! [`JOBS_PER_TURN`] jobs run before a checkpoint that is due.
+//! [`JOBS_PER_BATCH`] jobs run before a checkpoint that is due.
 
 use std::collections::{HashSet, VecDeque};
 use std::fmt;
@@ -56,10 +56,10 @@ const RESTORE_POLL: Duration = Duration::from_secs(5);
 const JOBS_MAX: usize = 8;
 
 /// Jobs to run before the thread checks whether a checkpoint is due.
-const JOBS_PER_TURN: usize = 4;
+const JOBS_PER_BATCH: usize = 4;
 
 /// Capacity of the repair queue. The scrub finds damaged chunks that do not fit.
-pub(crate) const DAMAGED_MAX: usize = 1024;
+pub(crate) const REPAIR_QUEUE_MAX: usize = 1024;
 
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum JobError<E: fmt::Debug + fmt::Display> {
@@ -71,28 +71,28 @@ pub(crate) enum JobError<E: fmt::Debug + fmt::Display> {
     Refused(E),
 }
 
-type Reply<T, E> = oneshot::Sender<Result<T, E>>;
+type JobReply<T, E> = oneshot::Sender<Result<T, E>>;
 
 /// An operation on the store that only the checkpoint thread may perform.
-enum Work {
-    Form(ShardId, Box<Formation>, Reply<(), FormError>),
-    Reset(ShardId, Box<Formation>, Reply<Box<RecoveredShard>, FormError>),
-    WriteChunks(ShardId, LogIndex, Vec<ChunkImage>, Reply<(), ReceiveError>),
-    RemoveAbsent(ShardId, Absent, Reply<u64, ReceiveError>),
-    Discard(ShardId, LogIndex, Vec<ChunkKey>, Reply<(), ReceiveError>),
-    Install(ShardId, Box<InstallPlan>, Reply<(), ReceiveError>),
-    Restore(ShardId, LogIndex, Box<ChunkImage>, Reply<bool, ReceiveError>),
+enum StoreOperation {
+    Form(ShardId, Box<Formation>, JobReply<(), FormError>),
+    Reset(ShardId, Box<Formation>, JobReply<Box<RecoveredShard>, FormError>),
+    WriteChunks(ShardId, LogIndex, Vec<ChunkImage>, JobReply<(), ReceiveError>),
+    RemoveAbsent(ShardId, Absent, JobReply<u64, ReceiveError>),
+    Discard(ShardId, LogIndex, Vec<ChunkKey>, JobReply<(), ReceiveError>),
+    Install(ShardId, Box<InstallPlan>, JobReply<(), ReceiveError>),
+    Restore(ShardId, LogIndex, Box<ChunkImage>, JobReply<bool, ReceiveError>),
 }
 
 struct Job {
-    work: Work,
+    work: StoreOperation,
     _permit: OwnedSemaphorePermit,
 }
 
 #[derive(Default)]
-struct Wish {
+struct PendingWork {
     /// Sequence number of the latest checkpoint request.
-    wanted: u64,
+    requested: u64,
     stop: bool,
     /// At most [`JOBS_MAX`].
     jobs: VecDeque<Job>,
@@ -101,16 +101,16 @@ struct Wish {
 }
 
 struct Shared {
-    wish: Mutex<Wish>,
+    pending: Mutex<PendingWork>,
     wake: Bell,
     /// The latest request that a finished attempt covers, even if the attempt failed.
     done: watch::Sender<u64>,
-    /// A checkpoint waits until damaged chunks are restored: see [`Waiting`].
-    waits: AtomicBool,
+    /// A checkpoint waits until damaged chunks are restored: see [`BlockedCheckpoint`].
+    is_blocked: AtomicBool,
     /// The node is stopping.
-    hurries: AtomicBool,
+    is_stopping: AtomicBool,
     /// One permit for each free position in the job queue.
-    room: Arc<Semaphore>,
+    job_permits: Arc<Semaphore>,
 }
 
 /// Requests checkpoints and submits jobs.
@@ -128,26 +128,26 @@ impl fmt::Debug for CheckpointHandle {
 impl CheckpointHandle {
     pub(crate) fn new() -> Self {
         let shared = Shared {
-            wish: Mutex::default(),
+            pending: Mutex::default(),
             wake: Bell::default(),
             done: watch::Sender::new(0),
-            waits: AtomicBool::new(false),
-            hurries: AtomicBool::new(false),
-            room: Arc::new(Semaphore::new(JOBS_MAX)),
+            is_blocked: AtomicBool::new(false),
+            is_stopping: AtomicBool::new(false),
+            job_permits: Arc::new(Semaphore::new(JOBS_MAX)),
         };
         Self { shared: Arc::new(shared) }
     }
 
     fn is_idle(&self) -> bool {
-        let wish = self.shared.wish.lock();
-        wish.wanted == *self.shared.done.borrow() && !wish.stop && wish.jobs.is_empty()
+        let pending = self.shared.pending.lock();
+        pending.requested == *self.shared.done.borrow() && !pending.stop && pending.jobs.is_empty()
     }
 
     /// Requests a checkpoint without waiting for it.
-    pub(crate) fn nudge(&self) {
-        let mut wish = self.shared.wish.lock();
-        if wish.wanted == *self.shared.done.borrow() {
-            wish.wanted += 1;
+    pub(crate) fn request(&self) {
+        let mut pending = self.shared.pending.lock();
+        if pending.requested == *self.shared.done.borrow() {
+            pending.requested += 1;
             self.shared.wake.ring();
         }
     }
@@ -157,10 +157,10 @@ impl CheckpointHandle {
     pub(crate) async fn attempt(&self) {
         let mut done = self.shared.done.subscribe();
         let target = {
-            let mut wish = self.shared.wish.lock();
-            wish.wanted += 1;
+            let mut pending = self.shared.pending.lock();
+            pending.requested += 1;
             self.shared.wake.ring();
-            wish.wanted
+            pending.requested
         };
         let _ = done.wait_for(|done| *done >= target).await;
     }
@@ -169,20 +169,20 @@ impl CheckpointHandle {
     /// an attempt frees nothing. Takes at most slightly longer than [`RESTORE_MAX`].
     pub(crate) async fn complete(&self) {
         self.attempt().await;
-        while self.shared.waits.load(Ordering::Acquire) {
+        while self.shared.is_blocked.load(Ordering::Acquire) {
             tokio::time::sleep(POLL).await;
             self.attempt().await;
         }
     }
 
     /// Announces shutdown. From now on, a checkpoint that runs out of space does not fail the node.
-    pub(crate) fn hurry(&self) {
-        self.shared.hurries.store(true, Ordering::Release);
+    pub(crate) fn begin_shutdown(&self) {
+        self.shared.is_stopping.store(true, Ordering::Release);
     }
 
     /// Stops the thread after a final checkpoint.
     pub(crate) fn stop(&self) {
-        self.shared.wish.lock().stop = true;
+        self.shared.pending.lock().stop = true;
         self.shared.wake.ring();
     }
 
@@ -192,7 +192,7 @@ impl CheckpointHandle {
         shard: ShardId,
         formation: Formation,
     ) -> Result<(), JobError<FormError>> {
-        self.run(|reply| Work::Form(shard, Box::new(formation), reply)).await
+        self.run(|reply| StoreOperation::Form(shard, Box::new(formation), reply)).await
     }
 
     /// Durably empties a shard and makes it a new replica. The old replica must have stopped.
@@ -201,7 +201,9 @@ impl CheckpointHandle {
         shard: ShardId,
         formation: Formation,
     ) -> Result<RecoveredShard, JobError<FormError>> {
-        self.run(|reply| Work::Reset(shard, Box::new(formation), reply)).await.map(|shard| *shard)
+        self.run(|reply| StoreOperation::Reset(shard, Box::new(formation), reply))
+            .await
+            .map(|shard| *shard)
     }
 
     /// Durably stores chunks from a peer whose checkpoint covers the entries up to `upto`.
@@ -211,7 +213,7 @@ impl CheckpointHandle {
         upto: LogIndex,
         images: Vec<ChunkImage>,
     ) -> Result<(), JobError<ReceiveError>> {
-        self.run(|reply| Work::WriteChunks(shard, upto, images, reply)).await
+        self.run(|reply| StoreOperation::WriteChunks(shard, upto, images, reply)).await
     }
 
     /// Removes chunks that a peer does not have. Returns how many.
@@ -220,7 +222,7 @@ impl CheckpointHandle {
         shard: ShardId,
         absent: Absent,
     ) -> Result<u64, JobError<ReceiveError>> {
-        self.run(|reply| Work::RemoveAbsent(shard, absent, reply)).await
+        self.run(|reply| StoreOperation::RemoveAbsent(shard, absent, reply)).await
     }
 
     /// Durably removes chunks that a peer listed but no longer has. The peer's checkpoint covers
@@ -231,7 +233,7 @@ impl CheckpointHandle {
         upto: LogIndex,
         chunks: Vec<ChunkKey>,
     ) -> Result<(), JobError<ReceiveError>> {
-        self.run(|reply| Work::Discard(shard, upto, chunks, reply)).await
+        self.run(|reply| StoreOperation::Discard(shard, upto, chunks, reply)).await
     }
 
     /// Switches the shard to a snapshot, durably.
@@ -240,7 +242,7 @@ impl CheckpointHandle {
         shard: ShardId,
         plan: InstallPlan,
     ) -> Result<(), JobError<ReceiveError>> {
-        self.run(|reply| Work::Install(shard, Box::new(plan), reply)).await
+        self.run(|reply| StoreOperation::Install(shard, Box::new(plan), reply)).await
     }
 
     /// Replaces a damaged, wrong or missing chunk with a peer's copy. The peer's checkpoint must
@@ -251,22 +253,22 @@ impl CheckpointHandle {
         upto: LogIndex,
         image: ChunkImage,
     ) -> Result<bool, JobError<ReceiveError>> {
-        self.run(|reply| Work::Restore(shard, upto, Box::new(image), reply)).await
+        self.run(|reply| StoreOperation::Restore(shard, upto, Box::new(image), reply)).await
     }
 
     async fn run<T, E: fmt::Debug + fmt::Display>(
         &self,
-        work: impl FnOnce(Reply<T, E>) -> Work,
+        work: impl FnOnce(JobReply<T, E>) -> StoreOperation,
     ) -> Result<T, JobError<E>> {
-        let room = Arc::clone(&self.shared.room);
-        let permit = room.acquire_owned().await.map_err(|_| JobError::Stopped)?;
+        let job_permits = Arc::clone(&self.shared.job_permits);
+        let permit = job_permits.acquire_owned().await.map_err(|_| JobError::Stopped)?;
         let (reply, answer) = oneshot::channel();
         {
-            let mut wish = self.shared.wish.lock();
-            if wish.ended {
+            let mut pending = self.shared.pending.lock();
+            if pending.ended {
                 return Err(JobError::Stopped);
             }
-            wish.jobs.push_back(Job { work: work(reply), _permit: permit });
+            pending.jobs.push_back(Job { work: work(reply), _permit: permit });
             self.shared.wake.ring();
         }
         answer.await.map_err(|_| JobError::Stopped)?.map_err(JobError::Refused)
@@ -274,19 +276,19 @@ impl CheckpointHandle {
 }
 
 /// Releases all waiting callers when the thread exits, even by a panic.
-struct Finished(CheckpointHandle);
+struct ExitGuard(CheckpointHandle);
 
-impl Drop for Finished {
+impl Drop for ExitGuard {
     fn drop(&mut self) {
         let shared = &self.0.shared;
-        shared.room.close();
+        shared.job_permits.close();
         let jobs = {
-            let mut wish = shared.wish.lock();
-            wish.ended = true;
-            std::mem::take(&mut wish.jobs)
+            let mut pending = shared.pending.lock();
+            pending.ended = true;
+            std::mem::take(&mut pending.jobs)
         };
         drop(jobs);
-        shared.waits.store(false, Ordering::Release);
+        shared.is_blocked.store(false, Ordering::Release);
         shared.done.send_replace(u64::MAX);
     }
 }
@@ -303,8 +305,8 @@ pub(crate) struct CheckpointThread {
 }
 
 /// The work for one iteration of the thread's loop.
-struct Turn {
-    wanted: u64,
+struct WorkBatch {
+    requested: u64,
     stop: bool,
     jobs: Vec<Job>,
 }
@@ -313,21 +315,21 @@ struct Turn {
 ///
 /// These chunks have damaged blocks that were partly overwritten. The new bytes exist only in the
 /// log, so freeing the log would lose acknowledged data on this replica.
-struct Waiting {
+struct BlockedCheckpoint {
     since: Instant,
     tried: Instant,
     chunks: HashSet<ChunkKey>,
 }
 
-impl Waiting {
-    fn is_over(&self) -> bool {
+impl BlockedCheckpoint {
+    fn should_retry(&self) -> bool {
         self.chunks.is_empty() || self.tried.elapsed() >= RESTORE_POLL
     }
 }
 
-enum Ended {
+enum CheckpointResult {
     Finished,
-    NoRoom,
+    NoSpace,
     /// These chunks have to be restored first.
     Damaged(Vec<DamagedChunk>),
 }
@@ -342,26 +344,26 @@ impl CheckpointThread {
     }
 
     async fn run(mut self, metrics: CheckpointMetrics) {
-        let _finished = Finished(self.handle.clone());
+        let _exit_guard = ExitGuard(self.handle.clone());
         metrics.gauges(&self.segments, &self.space);
         let mut dirty_since = None;
-        let mut waiting: Option<Waiting> = None;
+        let mut blocked: Option<BlockedCheckpoint> = None;
         let mut returns = SpaceReturns::new(Instant::now());
         loop {
-            let Turn { wanted, stop, jobs } = self.wait().await;
+            let WorkBatch { requested, stop, jobs } = self.wait().await;
             if self.failure.is_set() {
                 return;
             }
             prepare_segment(&self.segments);
             for job in jobs {
-                if let (Some(restored), Some(waiting)) = (self.carry_out(job), &mut waiting) {
-                    waiting.chunks.remove(&restored);
+                if let (Some(restored), Some(blocked)) = (self.run_job(job), &mut blocked) {
+                    blocked.chunks.remove(&restored);
                 }
             }
             if let Err(error) = self.space.refresh() {
                 warn!(%error, "cannot see how much room the disk has");
             }
-            let asked = wanted > *self.handle.shared.done.borrow();
+            let asked = requested > *self.handle.shared.done.borrow();
             if self.checkpointer.dirty_log_bytes() == 0 {
                 dirty_since = None;
             } else {
@@ -370,12 +372,13 @@ impl CheckpointThread {
             let aged = dirty_since.is_some_and(|since: Instant| since.elapsed() >= DIRTY_AGE_MAX);
             // A blocked checkpoint is always due, because no log is freed until it succeeds.
             let is_due =
-                asked || stop || aged || waiting.is_some() || self.checkpointer.should_run();
-            let may_run =
-                stop || waiting.as_ref().is_none_or(Waiting::is_over) || self.log_needs_room();
+                asked || stop || aged || blocked.is_some() || self.checkpointer.should_run();
+            let may_run = stop
+                || blocked.as_ref().is_none_or(BlockedCheckpoint::should_retry)
+                || self.log_needs_space();
             if is_due && may_run {
                 dirty_since = None;
-                let since = waiting.as_ref().map(|waiting| waiting.since);
+                let since = blocked.as_ref().map(|blocked| blocked.since);
                 let ended = self.checkpoint(&metrics, since);
                 // Finish returning the space that a previous run left pending. Writers may need
                 // exactly this space, and the thread is never idle while they wait.
@@ -383,19 +386,21 @@ impl CheckpointThread {
                     self.return_space(0);
                 }
                 // Set the flag before waking the callers, because they read it next.
-                let waits = matches!(ended, Ended::Damaged(_));
-                self.handle.shared.waits.store(waits, Ordering::Release);
-                self.handle.shared.done.send_replace(wanted);
-                if matches!(ended, Ended::NoRoom) && !stop {
+                let is_blocked = matches!(ended, CheckpointResult::Damaged(_));
+                self.handle.shared.is_blocked.store(is_blocked, Ordering::Release);
+                self.handle.shared.done.send_replace(requested);
+                if matches!(ended, CheckpointResult::NoSpace) && !stop {
                     pause(NO_SPACE_WAIT).await;
                 }
-                waiting = match ended {
-                    Ended::Damaged(chunks) => Some(self.wait_for(&chunks, since)),
-                    Ended::Finished | Ended::NoRoom => None,
+                blocked = match ended {
+                    CheckpointResult::Damaged(chunks) => {
+                        Some(self.block_on_repairs(&chunks, since))
+                    }
+                    CheckpointResult::Finished | CheckpointResult::NoSpace => None,
                 };
             } else if asked {
                 // The caller either asks again or continues without a checkpoint.
-                self.handle.shared.done.send_replace(wanted);
+                self.handle.shared.done.send_replace(requested);
             } else if !is_due {
                 let due = returns.due(Instant::now(), || self.checkpointer.unused_slots());
                 returns.returned(self.return_space(due));
@@ -413,97 +418,101 @@ impl CheckpointThread {
         match self.checkpointer.return_space(max) {
             Ok(slots) => slots,
             Err(error) => {
-                self.failed(&error, "giving disk space back");
+                self.fail_if_fatal(&error, "giving disk space back");
                 0
             }
         }
     }
 
     /// Sleeps until there may be something to do.
-    async fn wait(&self) -> Turn {
+    async fn wait(&self) -> WorkBatch {
         if self.handle.is_idle() {
             self.handle.shared.wake.wait(POLL).await;
         }
-        let mut wish = self.handle.shared.wish.lock();
-        let count = wish.jobs.len().min(JOBS_PER_TURN);
-        let jobs = wish.jobs.drain(..count).collect();
-        Turn { wanted: wish.wanted, stop: wish.stop, jobs }
+        let mut pending = self.handle.shared.pending.lock();
+        let count = pending.jobs.len().min(JOBS_PER_BATCH);
+        let jobs = pending.jobs.drain(..count).collect();
+        WorkBatch { requested: pending.requested, stop: pending.stop, jobs }
     }
 
     /// Runs a job. Returns the key of the chunk that the job restored, if any.
-    fn carry_out(&mut self, job: Job) -> Option<ChunkKey> {
+    fn run_job(&mut self, job: Job) -> Option<ChunkKey> {
         let store = &mut self.checkpointer;
         match job.work {
-            Work::Form(shard, formation, reply) => {
+            StoreOperation::Form(shard, formation, reply) => {
                 let done = store.form(shard, &formation);
                 if let Err(FormError::Store(error)) = &done {
-                    self.failed(error, "forming a shard");
+                    self.fail_if_fatal(error, "forming a shard");
                 }
                 let _ = reply.send(done);
             }
-            Work::Reset(shard, formation, reply) => {
+            StoreOperation::Reset(shard, formation, reply) => {
                 let done = store.reset(shard, &formation);
                 if let Err(FormError::Store(error)) = &done {
-                    self.failed(error, "emptying a shard");
+                    self.fail_if_fatal(error, "emptying a shard");
                 }
                 let _ = reply.send(done.map(Box::new));
             }
-            Work::WriteChunks(shard, upto, images, reply) => {
+            StoreOperation::WriteChunks(shard, upto, images, reply) => {
                 let done = store.write_chunks(shard, upto, images);
-                self.received(done, reply, "taking over chunks");
+                self.send_result(done, reply, "taking over chunks");
             }
-            Work::RemoveAbsent(shard, Absent { upto, after, next, present }, reply) => {
+            StoreOperation::RemoveAbsent(shard, Absent { upto, after, next, present }, reply) => {
                 let done = store.remove_absent(shard, upto, after, next, &present);
-                self.received(done, reply, "removing chunks");
+                self.send_result(done, reply, "removing chunks");
             }
-            Work::Discard(shard, upto, chunks, reply) => {
+            StoreOperation::Discard(shard, upto, chunks, reply) => {
                 let done = store.discard_chunks(shard, upto, &chunks);
-                self.received(done, reply, "removing chunks");
+                self.send_result(done, reply, "removing chunks");
             }
-            Work::Install(shard, plan, reply) => {
+            StoreOperation::Install(shard, plan, reply) => {
                 let done = store.install(shard, &plan.snapshot, plan.hard_state);
-                self.received(done, reply, "installing a snapshot");
+                self.send_result(done, reply, "installing a snapshot");
             }
-            Work::Restore(shard, upto, image, reply) => {
+            StoreOperation::Restore(shard, upto, image, reply) => {
                 let done = store.restore_chunk(shard, upto, &image);
                 let is_restored = matches!(done, Ok(true));
-                self.received(done, reply, "restoring a chunk");
+                self.send_result(done, reply, "restoring a chunk");
                 return is_restored.then_some((image.volume, image.chunk));
             }
         }
         None
     }
 
-    fn received<T>(
+    fn send_result<T>(
         &self,
         done: Result<T, ReceiveError>,
-        reply: Reply<T, ReceiveError>,
+        reply: JobReply<T, ReceiveError>,
         action: &'static str,
     ) {
         if let Err(ReceiveError::Store(error)) = &done {
-            self.failed(error, action);
+            self.fail_if_fatal(error, action);
         }
         let _ = reply.send(done);
     }
 
-    fn failed(&self, error: &CheckpointError, action: &'static str) {
+    fn fail_if_fatal(&self, error: &CheckpointError, action: &'static str) {
         if error.is_fatal() {
             self.failure.set(format!("{action} failed: {error}"));
         }
     }
 
     /// Whether the log is so full that a checkpoint must not wait for damaged chunks any longer.
-    fn log_needs_room(&self) -> bool {
+    fn log_needs_space(&self) -> bool {
         self.segments.live_bytes() > self.segments.ordinary_bytes_max() / 2
     }
 
     /// Runs one checkpoint. `since` is when damaged chunks first blocked it, if they did.
-    fn checkpoint(&mut self, metrics: &CheckpointMetrics, since: Option<Instant>) -> Ended {
+    fn checkpoint(
+        &mut self,
+        metrics: &CheckpointMetrics,
+        since: Option<Instant>,
+    ) -> CheckpointResult {
         let started = Instant::now();
         let segments = Arc::clone(&self.segments);
         // If no replica has an intact copy, the block is lost. Waiting would only fill the log.
         let is_late =
-            since.is_some_and(|since| since.elapsed() >= RESTORE_MAX) || self.log_needs_room();
+            since.is_some_and(|since| since.elapsed() >= RESTORE_MAX) || self.log_needs_space();
         let partly = if is_late { PartlyDamaged::Accept } else { PartlyDamaged::Refuse };
         // The log keeps growing during the checkpoint, and must not wait for a segment.
         let mut pace = |_| prepare_segment(&segments);
@@ -512,38 +521,42 @@ impl CheckpointThread {
                 metrics.finished(started.elapsed(), &report);
                 debug!(?report, elapsed = ?started.elapsed(), "checkpoint");
                 self.announce(&report);
-                Ended::Finished
+                CheckpointResult::Finished
             }
             Err(CheckpointError::NoSpace) => {
                 info!("no room to move data out of the log: writes to new places are refused");
-                Ended::NoRoom
+                CheckpointResult::NoSpace
             }
-            Err(CheckpointError::Damaged { chunks }) => Ended::Damaged(chunks),
+            Err(CheckpointError::Damaged { chunks }) => CheckpointResult::Damaged(chunks),
             // A stopping node does not wait for space. All data is safe in the log.
             Err(CheckpointError::Metadata(error))
                 if error.is_out_of_space()
-                    && self.handle.shared.hurries.load(Ordering::Acquire) =>
+                    && self.handle.shared.is_stopping.load(Ordering::Acquire) =>
             {
                 warn!("no room for a last checkpoint: the next start replays the log");
-                Ended::NoRoom
+                CheckpointResult::NoSpace
             }
             Err(error) => {
                 self.failure.set(format!("checkpoint failed: {error}"));
-                Ended::Finished
+                CheckpointResult::Finished
             }
         }
     }
 
     /// Requests the repair of the chunks that block a checkpoint.
-    fn wait_for(&self, chunks: &[DamagedChunk], since: Option<Instant>) -> Waiting {
+    fn block_on_repairs(
+        &self,
+        chunks: &[DamagedChunk],
+        since: Option<Instant>,
+    ) -> BlockedCheckpoint {
         info!(chunks = chunks.len(), "a checkpoint waits for damaged chunks to be restored");
-        self.report(chunks);
+        self.queue_repairs(chunks);
         let now = Instant::now();
         let chunks = chunks.iter().map(|damaged| (damaged.volume, damaged.chunk)).collect();
-        Waiting { since: since.unwrap_or(now), tried: now, chunks }
+        BlockedCheckpoint { since: since.unwrap_or(now), tried: now, chunks }
     }
 
-    fn report(&self, damaged: &[DamagedChunk]) {
+    fn queue_repairs(&self, damaged: &[DamagedChunk]) {
         for found in damaged {
             if self.damaged.try_send((found.volume, found.chunk)).is_err() {
                 debug!(?found, "left for the scrub to find");
@@ -572,7 +585,7 @@ impl CheckpointThread {
                 Err(error) => warn!(%shard, %error, "cannot look up the checkpoint"),
             }
         }
-        self.report(&report.damaged);
+        self.queue_repairs(&report.damaged);
     }
 }
 
@@ -591,10 +604,10 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn nobody_waits_for_repairs_once_the_thread_has_ended() {
+    async fn callers_stop_waiting_for_repairs_when_the_thread_exits() {
         let handle = CheckpointHandle::new();
-        handle.shared.waits.store(true, Ordering::Release);
-        drop(Finished(handle.clone()));
+        handle.shared.is_blocked.store(true, Ordering::Release);
+        drop(ExitGuard(handle.clone()));
         tokio::time::timeout(Duration::from_secs(10), handle.complete()).await.unwrap();
     }
 }

@@ -80,7 +80,7 @@ impl LogHandle {
     }
 
     pub(crate) fn request_checkpoint(&self) {
-        self.checkpoints.nudge();
+        self.checkpoints.request();
     }
 
     /// Records where the unapplied tail of `shard` begins, so that older log space can be freed.
@@ -143,25 +143,25 @@ impl LogThread {
                     break;
                 }
                 if !wrote {
-                    self.wait_for_room(&mut batch, queue).await?;
+                    self.wait_for_space(&mut batch, queue).await?;
                 }
             }
             self.metrics.write(started.elapsed(), bytes, count);
-            if let Some(rest) = self.rest_after(started.elapsed()) {
-                pause(rest).await;
+            if let Some(delay) = self.pause_after(started.elapsed()) {
+                pause(delay).await;
             }
         }
     }
 
     /// Waits briefly for a checkpoint to free a segment. Urgent jobs are written meanwhile, and
     /// other new jobs are appended to `batch`. Returns `None` if the node stops.
-    async fn wait_for_room(
+    async fn wait_for_space(
         &mut self,
         batch: &mut Vec<LogJob>,
         queue: &mut Receiver<LogJob>,
     ) -> Option<()> {
         debug!("waiting for a segment");
-        self.checkpoints.nudge();
+        self.checkpoints.request();
         if self.failure.is_set() || self.abandon.is_cancelled() {
             return None;
         }
@@ -210,12 +210,12 @@ impl LogThread {
 
     /// Returns the pause that slows writers down. Above [`PAUSE_FILL`], the pause is a multiple of
     /// `write_time` that grows as the log fills.
-    fn rest_after(&self, write_time: Duration) -> Option<Duration> {
+    fn pause_after(&self, write_time: Duration) -> Option<Duration> {
         let fill = float(self.segments.live_bytes()) / float(self.segments.ordinary_bytes_max());
         if fill <= PAUSE_FILL {
             return None;
         }
-        self.checkpoints.nudge();
+        self.checkpoints.request();
         let factor = (fill - PAUSE_FILL) / (1.0 - fill).max(0.01);
         Some(write_time.mul_f64(factor).min(PAUSE_MAX))
     }

@@ -15,7 +15,7 @@ use tokio::sync::mpsc;
 
 /// Cumulative I/O statistics.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub(crate) struct Moved {
+pub(crate) struct IoTotals {
     /// Reads that were answered.
     pub(crate) reads: u64,
     pub(crate) read_bytes: u64,
@@ -27,7 +27,7 @@ pub(crate) struct Moved {
     pub(crate) write_ns: u64,
 }
 
-impl Moved {
+impl IoTotals {
     /// Bytes in both directions.
     pub(crate) const fn bytes(&self) -> u64 {
         self.read_bytes.saturating_add(self.write_bytes)
@@ -43,9 +43,9 @@ impl Moved {
     }
 }
 
-/// The atomic counters behind [`Moved`].
+/// The atomic counters behind [`IoTotals`].
 #[derive(Debug, Default)]
-struct Counts {
+struct IoCounters {
     reads: AtomicU64,
     read_bytes: AtomicU64,
     writes: AtomicU64,
@@ -54,7 +54,7 @@ struct Counts {
     write_ns: AtomicU64,
 }
 
-impl Counts {
+impl IoCounters {
     fn read(&self, bytes: u64, elapsed_ns: u64) {
         self.reads.fetch_add(1, Ordering::Relaxed);
         self.read_bytes.fetch_add(bytes, Ordering::Relaxed);
@@ -67,9 +67,9 @@ impl Counts {
         self.write_ns.fetch_add(elapsed_ns, Ordering::Relaxed);
     }
 
-    fn now(&self) -> Moved {
+    fn load(&self) -> IoTotals {
         let of = |count: &AtomicU64| count.load(Ordering::Relaxed);
-        Moved {
+        IoTotals {
             reads: of(&self.reads),
             read_bytes: of(&self.read_bytes),
             writes: of(&self.writes),
@@ -90,7 +90,7 @@ pub(crate) struct Attachment {
     pub(crate) caller: Caller,
     /// Milliseconds since 1970.
     pub(crate) attached_ms: u64,
-    counts: Counts,
+    counts: IoCounters,
     /// Number of in-flight requests.
     pending: AtomicU32,
     /// Whether the front end was notified that the session has ended.
@@ -112,7 +112,7 @@ impl Attachment {
             volume,
             caller,
             attached_ms,
-            counts: Counts::default(),
+            counts: IoCounters::default(),
             pending: AtomicU32::new(0),
             is_ended: AtomicBool::new(false),
             wanted: Arc::default(),
@@ -120,8 +120,8 @@ impl Attachment {
         }
     }
 
-    pub(crate) fn moved(&self) -> Moved {
-        self.counts.now()
+    pub(crate) fn totals(&self) -> IoTotals {
+        self.counts.load()
     }
 
     /// Returns the number of in-flight requests.
@@ -145,23 +145,23 @@ impl Attachment {
     /// Notifies the front end that the session has ended. Returns `false` if it was notified
     /// before.
     pub(crate) fn end(&self) -> bool {
-        let is_news = !self.is_ended.swap(true, Ordering::Relaxed);
-        if is_news {
+        let is_first = !self.is_ended.swap(true, Ordering::Relaxed);
+        if is_first {
             // The channel has capacity for this message.
             let _ = self.answers.try_send(Answered::Ended);
         }
-        is_news
+        is_first
     }
 }
 
 /// Counts a request as in flight until dropped.
 #[derive(Debug)]
-pub(crate) struct Underway {
+pub(crate) struct InFlightRequest {
     attachment: Arc<Attachment>,
     arrived: Timestamp,
 }
 
-impl Underway {
+impl InFlightRequest {
     pub(crate) fn begin(attachment: &Arc<Attachment>, arrived: Timestamp) -> Self {
         attachment.pending.fetch_add(1, Ordering::Relaxed);
         Self { attachment: Arc::clone(attachment), arrived }
@@ -182,7 +182,7 @@ impl Underway {
     }
 }
 
-impl Drop for Underway {
+impl Drop for InFlightRequest {
     fn drop(&mut self) {
         self.attachment.pending.fetch_sub(1, Ordering::Relaxed);
     }

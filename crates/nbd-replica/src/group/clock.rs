@@ -19,7 +19,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn it_moves_forward() {
+    fn the_clock_advances() {
         let before = now();
         std::thread::sleep(std::time::Duration::from_millis(2));
         assert!(now().0 - before.0 >= 2_000_000);

@@ -40,7 +40,7 @@ impl Drop for DiskRead {
 
 impl DiskReadWatch {
     /// Whether reads are pending, and none has finished since the last check.
-    pub(crate) fn stand_still(&mut self, reads: &DiskReads) -> bool {
+    pub(crate) fn is_stalled(&mut self, reads: &DiskReads) -> bool {
         let ended = reads.ended.load(Ordering::Relaxed);
         let before = std::mem::replace(&mut self.ended, ended);
         before == ended && reads.begun.load(Ordering::Relaxed) != ended
@@ -52,15 +52,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn reads_stand_still_while_some_wait_and_none_ends() {
+    fn reads_are_stalled_while_no_pending_read_finishes() {
         let (reads, mut watch) = (Arc::new(DiskReads::default()), DiskReadWatch::default());
-        assert!(!watch.stand_still(&reads), "there are none");
+        assert!(!watch.is_stalled(&reads), "there are none");
         let (first, second) = (reads.begin(), reads.begin());
-        assert!(watch.stand_still(&reads) && watch.stand_still(&reads));
+        assert!(watch.is_stalled(&reads) && watch.is_stalled(&reads));
         drop(second);
-        assert!(!watch.stand_still(&reads), "one has ended");
-        assert!(watch.stand_still(&reads), "the other one still waits");
+        assert!(!watch.is_stalled(&reads), "one has ended");
+        assert!(watch.is_stalled(&reads), "the other one still waits");
         drop(first);
-        assert!(!watch.stand_still(&reads) && !watch.stand_still(&reads));
+        assert!(!watch.is_stalled(&reads) && !watch.is_stalled(&reads));
     }
 }

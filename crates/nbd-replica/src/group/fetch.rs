@@ -36,7 +36,7 @@ impl LogFetcher {
         self.begin(places, move |entries| async move { group.read_back(entries).await });
     }
 
-    fn begin<T, F>(&self, places: Vec<EntryLocation>, tell: T)
+    fn begin<T, F>(&self, places: Vec<EntryLocation>, deliver: T)
     where
         T: FnOnce(Vec<Entry>) -> F + Send + 'static,
         F: Future<Output = Result<(), GroupStopped>> + Send,
@@ -45,7 +45,7 @@ impl LogFetcher {
         tokio::spawn(async move {
             let entries = spawn_blocking(move || read(&log, &places)).await;
             // A group that has stopped needs no entries.
-            let _ = tell(entries.unwrap_or_default()).await;
+            let _ = deliver(entries.unwrap_or_default()).await;
         });
     }
 }
@@ -55,11 +55,11 @@ fn read(log: &LogReader, places: &[EntryLocation]) -> Vec<Entry> {
     // The pin keeps the segments from being freed or reused during the read.
     let _pin = log.pin();
     let mut entries = Vec::with_capacity(places.len());
-    for place in places {
-        let mut data = BytesMut::zeroed(place.len);
-        let (index, position) = (place.index, place.position);
+    for location in places {
+        let mut data = BytesMut::zeroed(location.len);
+        let (index, position) = (location.index, location.position);
         match log.read(position, &mut data) {
-            Ok(()) if crc32c(&data) == place.crc => {}
+            Ok(()) if crc32c(&data) == location.crc => {}
             Ok(()) => {
                 error!(%index, %position, "an entry in the log is damaged");
                 break;
@@ -75,9 +75,9 @@ fn read(log: &LogReader, places: &[EntryLocation]) -> Vec<Entry> {
             }
         }
         entries.push(Entry {
-            index: place.index,
-            term: place.term,
-            kind: raft_kind(place.kind),
+            index: location.index,
+            term: location.term,
+            kind: raft_kind(location.kind),
             data: data.freeze(),
         });
     }

@@ -19,44 +19,45 @@ use crate::metrics::float;
 const MEMBERS_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The usage gauges are updated only on every n-th tick, because that scans all unflushed chunks.
-const HELD_EVERY: u32 = 5;
+const USAGE_EVERY: u32 = 5;
 
 /// Value of a member gauge after this replica loses leadership or the member leaves. A series lasts
 /// as long as the process, so NaN marks it as unused.
-const NOTHING: f64 = f64::NAN;
+const UNSET: f64 = f64::NAN;
 
 /// The follower gauges of one shard.
 #[derive(Default)]
-struct Members {
+struct MemberGauges {
     /// The liveness and lag gauges, by node name.
     known: BTreeMap<String, (Gauge, Gauge)>,
 }
 
 /// Updates the gauges until the node stops.
 pub(crate) async fn watch(groups: Vec<GroupHandle>, data_dir: PathBuf, stop: CancellationToken) {
-    let looking = async {
+    let updating = async {
         let disk = gauge!("store_disk_bytes");
-        let mut members: Vec<Members> = groups.iter().map(|_| Members::default()).collect();
-        let mut looks = tokio::time::interval(MEMBERS_INTERVAL);
-        looks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut members: Vec<MemberGauges> =
+            groups.iter().map(|_| MemberGauges::default()).collect();
+        let mut ticks = tokio::time::interval(MEMBERS_INTERVAL);
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut number = 0_u32;
         loop {
-            looks.tick().await;
+            ticks.tick().await;
             for (group, members) in groups.iter().zip(&mut members) {
-                members.look(group).await;
+                members.update(group).await;
             }
-            if number.is_multiple_of(HELD_EVERY) {
-                look_at_held(&groups).await;
-                look_at_disk(&disk, data_dir.clone()).await;
+            if number.is_multiple_of(USAGE_EVERY) {
+                update_usage(&groups).await;
+                update_disk_size(&disk, data_dir.clone()).await;
             }
             number = number.wrapping_add(1);
         }
     };
-    stop.run_until_cancelled(looking).await;
+    stop.run_until_cancelled(updating).await;
 }
 
-impl Members {
-    async fn look(&mut self, group: &GroupHandle) {
+impl MemberGauges {
+    async fn update(&mut self, group: &GroupHandle) {
         let leads = group.status().role == Role::Leader;
         // A stopped group has no followers.
         let status = if leads { group.details().await.ok() } else { None };
@@ -69,8 +70,8 @@ impl Members {
         let now: BTreeMap<String, &PeerStatus> =
             peers.filter_map(|peer| Some((node_of(peer)?, peer))).collect();
         for (_, (alive, lag)) in self.known.iter().filter(|(node, _)| !now.contains_key(*node)) {
-            alive.set(NOTHING);
-            lag.set(NOTHING);
+            alive.set(UNSET);
+            lag.set(UNSET);
         }
         let committed = status.as_ref().map_or(0, |status| status.committed.0);
         for (node, peer) in now {
@@ -85,13 +86,13 @@ impl Members {
     }
 }
 
-async fn look_at_held(groups: &[GroupHandle]) {
+async fn update_usage(groups: &[GroupHandle]) {
     for group in groups {
         let (shard, reader) = (group.shard().to_string(), group.reader().clone());
         let provisioned = float(reader.provisioned_bytes());
         gauge!("shard_provisioned_bytes", "shard" => shard.clone()).set(provisioned);
-        let looked = spawn_blocking(move || ShardReader::allocated_total(&reader));
-        match looked.await {
+        let result = spawn_blocking(move || ShardReader::allocated_total(&reader));
+        match result.await {
             Ok(Ok(bytes)) => gauge!("shard_allocated_bytes", "shard" => shard).set(float(bytes)),
             // Client reads get the same database error, and report it.
             Ok(Err(error)) => debug!(shard, %error, "cannot tell what is allocated"),
@@ -100,9 +101,9 @@ async fn look_at_held(groups: &[GroupHandle]) {
     }
 }
 
-async fn look_at_disk(disk: &Gauge, data_dir: PathBuf) {
-    let looked = spawn_blocking(move || rustix::fs::statvfs(&data_dir)).await;
-    if let Ok(Ok(found)) = looked {
+async fn update_disk_size(disk: &Gauge, data_dir: PathBuf) {
+    let result = spawn_blocking(move || rustix::fs::statvfs(&data_dir)).await;
+    if let Ok(Ok(found)) = result {
         disk.set(float(found.f_blocks.saturating_mul(found.f_frsize)));
     }
 }

@@ -15,7 +15,7 @@ use nbd_shard::{Answer, Checkpointed};
 use nbd_store::{Formation, Outcome, ShardReader, ShardSnapshot};
 use tokio::sync::{Notify, mpsc, oneshot, watch};
 
-use crate::disk::space::shard::{Looked, ShardSpace};
+use crate::disk::space::shard::{Recount, ShardSpace};
 use crate::group::clock;
 use crate::group::disk_reads::DiskReads;
 use crate::group::reply::Reply;
@@ -24,7 +24,7 @@ use crate::repair::chunk_service::copies::Copies;
 
 /// A request to the group. Waits in the mailbox while the replica accepts no proposals.
 #[derive(Debug)]
-pub(super) enum Request {
+pub(super) enum GroupRequest {
     Propose { command: Bytes, reply: Reply },
     Barrier(Reply),
     Change(MembershipChange, Reply),
@@ -32,11 +32,11 @@ pub(super) enum Request {
 
 /// An event for the group task. Handled even while the replica accepts no proposals.
 #[derive(Debug)]
-pub(super) enum Control {
+pub(super) enum ControlEvent {
     Message(Bytes),
     Traces(Vec<TraceNote>),
     Space { from: ReplicaId, report: Box<SpaceReport> },
-    SpaceLooked(Box<Looked>),
+    SpaceRecounted(Box<Recount>),
     ConnectionLost(NodeName),
     Newcomer { peer: ReplicaId, node: NodeName, directory: u128 },
     Unreachable(ReplicaId),
@@ -82,12 +82,12 @@ pub(crate) struct ReadPermit {
 
 impl ReadPermit {
     /// Whether the lease is still valid. Check this after reading the data and before sending it.
-    pub(crate) fn holds(&self) -> bool {
-        self.still().is_some()
+    pub(crate) fn is_valid(&self) -> bool {
+        self.now_if_valid().is_some()
     }
 
     /// Returns the current time if the lease is still valid.
-    pub(crate) fn still(&self) -> Option<Timestamp> {
+    pub(crate) fn now_if_valid(&self) -> Option<Timestamp> {
         let now = clock::now();
         (now.0 < self.lease.0.load(Ordering::Acquire)).then_some(now)
     }
@@ -102,8 +102,8 @@ impl ReadPermit {
 #[derive(Debug, Clone)]
 pub(crate) struct GroupHandle {
     shard: ShardId,
-    mailbox: mpsc::WeakSender<Request>,
-    control: mpsc::WeakSender<Control>,
+    mailbox: mpsc::WeakSender<GroupRequest>,
+    control: mpsc::WeakSender<ControlEvent>,
     status: watch::Receiver<GroupStatus>,
     route: watch::Receiver<Route>,
     client_route: watch::Receiver<Route>,
@@ -119,8 +119,8 @@ pub(crate) struct GroupHandle {
 /// Keeps the group's task alive. Dropped at the end of a graceful shutdown.
 #[derive(Debug)]
 pub(crate) struct GroupKeeper {
-    _mailbox: mpsc::Sender<Request>,
-    _control: mpsc::Sender<Control>,
+    _mailbox: mpsc::Sender<GroupRequest>,
+    _control: mpsc::Sender<ControlEvent>,
 }
 
 impl GroupHandle {
@@ -181,7 +181,7 @@ impl GroupHandle {
     /// Proposes a command, and waits if the mailbox is full. A replica that does not lead rejects
     /// the command at once.
     pub(crate) async fn propose(&self, command: Bytes, reply: Reply) -> Result<(), GroupStopped> {
-        self.ask(Request::Propose { command, reply }).await
+        self.send_request(GroupRequest::Propose { command, reply }).await
     }
 
     /// Proposes a command here and waits for its outcome.
@@ -200,14 +200,14 @@ impl GroupHandle {
     /// Permits a local read without asking peers, if this replica holds a lease.
     pub(crate) fn read_permit(&self) -> Option<ReadPermit> {
         let since = clock::now();
-        let holds = since.0 < self.lease.0.load(Ordering::Acquire);
-        holds.then(|| ReadPermit { lease: Arc::clone(&self.lease), since })
+        let is_valid = since.0 < self.lease.0.load(Ordering::Acquire);
+        is_valid.then(|| ReadPermit { lease: Arc::clone(&self.lease), since })
     }
 
     /// Waits until a read that starts afterwards sees everything acknowledged before this call.
     pub(crate) async fn barrier(&self) -> Result<(), RunError> {
         let (reply, answer) = oneshot::channel();
-        self.ask(Request::Barrier(Reply::Once(reply))).await?;
+        self.send_request(GroupRequest::Barrier(Reply::Once(reply))).await?;
         match answer.await.map_err(|_| GroupStopped)? {
             Answer::Ready => Ok(()),
             _ => Err(RunError::NotLeader),
@@ -222,81 +222,81 @@ impl GroupHandle {
         change: MembershipChange,
     ) -> Result<Answer, GroupStopped> {
         let (reply, answer) = oneshot::channel();
-        self.ask(Request::Change(change, Reply::Once(reply))).await?;
+        self.send_request(GroupRequest::Change(change, Reply::Once(reply))).await?;
         answer.await.map_err(|_| GroupStopped)
     }
 
     /// Asks the group task for the full Raft status.
     pub(crate) async fn details(&self) -> Result<Status, GroupStopped> {
         let (reply, answer) = oneshot::channel();
-        self.tell(Control::Status(reply)).await?;
+        self.notify(ControlEvent::Status(reply)).await?;
         answer.await.map_err(|_| GroupStopped)
     }
 
     /// Starts a leadership transfer, if this replica leads.
     pub(crate) async fn transfer(&self, to: ReplicaId) -> Result<(), GroupStopped> {
-        self.tell(Control::Transfer(to)).await
+        self.notify(ControlEvent::Transfer(to)).await
     }
 
     /// Reports that a checkpoint is durable.
     pub(crate) fn checkpointed(&self, checkpoint: Checkpointed) {
         // A lost event only holds memory and log space until the next checkpoint.
-        self.try_tell(Control::Checkpointed(checkpoint));
+        self.try_notify(ControlEvent::Checkpointed(checkpoint));
     }
 
     /// Delivers a complete Raft message from a peer. Drops the message if the queue is full.
     pub(crate) fn message(&self, bytes: Bytes) {
-        self.try_tell(Control::Message(bytes));
+        self.try_notify(ControlEvent::Message(bytes));
     }
 
     /// Delivers the trace contexts of upcoming entries.
     pub(crate) fn traces(&self, notes: Vec<TraceNote>) {
-        self.try_tell(Control::Traces(notes));
+        self.try_notify(ControlEvent::Traces(notes));
     }
 
     /// Delivers the space report of another replica.
     pub(crate) fn space_reported(&self, from: ReplicaId, report: SpaceReport) {
-        self.try_tell(Control::Space { from, report: Box::new(report) });
+        self.try_notify(ControlEvent::Space { from, report: Box::new(report) });
     }
 
     /// Delivers the result of a local recount of disk space.
-    pub(crate) fn space_looked(&self, looked: Looked) {
-        self.try_tell(Control::SpaceLooked(Box::new(looked)));
+    pub(crate) fn space_recounted(&self, recount: Recount) {
+        self.try_notify(ControlEvent::SpaceRecounted(Box::new(recount)));
     }
 
     /// Reports a message from an unknown replica, which may have joined while this one was offline.
     pub(crate) fn newcomer(&self, peer: ReplicaId, node: &NodeName, directory: u128) {
-        self.try_tell(Control::Newcomer { peer, node: node.clone(), directory });
+        self.try_notify(ControlEvent::Newcomer { peer, node: node.clone(), directory });
     }
 
     /// Reports that the connection to `node` broke.
     pub(crate) fn connection_lost(&self, node: &NodeName) {
-        self.try_tell(Control::ConnectionLost(node.clone()));
+        self.try_notify(ControlEvent::ConnectionLost(node.clone()));
     }
 
     /// Reports that the address of a node has changed.
     pub(crate) fn peer_moved(&self) {
-        self.try_tell(Control::PeerMoved);
+        self.try_notify(ControlEvent::PeerMoved);
     }
 
     /// Reports that messages for `peer` were dropped.
     pub(crate) fn unreachable(&self, peer: ReplicaId) {
-        self.try_tell(Control::Unreachable(peer));
+        self.try_notify(ControlEvent::Unreachable(peer));
     }
 
     /// Reports that the store has all chunks of `snapshot`.
     pub(crate) async fn resync_ready(&self, snapshot: ShardSnapshot) -> Result<(), GroupStopped> {
-        self.tell(Control::ResyncReady(Box::new(snapshot))).await
+        self.notify(ControlEvent::ResyncReady(Box::new(snapshot))).await
     }
 
     /// Reports that the store has installed the requested snapshot.
     pub(crate) async fn installed(&self) -> Result<(), GroupStopped> {
-        self.tell(Control::Installed).await
+        self.notify(ControlEvent::Installed).await
     }
 
     /// Reports that the store has rejected the requested snapshot.
     pub(crate) async fn install_refused(&self) -> Result<(), GroupStopped> {
-        self.tell(Control::InstallRefused).await
+        self.notify(ControlEvent::InstallRefused).await
     }
 
     /// Reports that `peer` is copying the state as of `upto`, and will need all later entries.
@@ -305,13 +305,13 @@ impl GroupHandle {
         peer: ReplicaId,
         upto: LogIndex,
     ) -> Result<(), GroupStopped> {
-        self.tell(Control::Copying { peer, upto }).await
+        self.notify(ControlEvent::Copying { peer, upto }).await
     }
 
     /// Replaces the removed replica with a new one. `formation` has the id under which the group
     /// has readmitted this node.
     pub(crate) async fn renew(&self, formation: Formation) -> Result<(), GroupStopped> {
-        self.tell(Control::Renew(Box::new(formation))).await
+        self.notify(ControlEvent::Renew(Box::new(formation))).await
     }
 
     /// Delivers entries that were read from the log for a follower.
@@ -320,7 +320,7 @@ impl GroupHandle {
         first: LogIndex,
         entries: Vec<nbd_consensus::Entry>,
     ) -> Result<(), GroupStopped> {
-        self.tell(Control::Fetched { first, entries }).await
+        self.notify(ControlEvent::Fetched { first, entries }).await
     }
 
     /// Delivers entries that were read from the log for relocation.
@@ -328,20 +328,20 @@ impl GroupHandle {
         &self,
         entries: Vec<nbd_consensus::Entry>,
     ) -> Result<(), GroupStopped> {
-        self.tell(Control::ReadBack(entries)).await
+        self.notify(ControlEvent::ReadBack(entries)).await
     }
 
-    async fn ask(&self, request: Request) -> Result<(), GroupStopped> {
+    async fn send_request(&self, request: GroupRequest) -> Result<(), GroupStopped> {
         let mailbox = self.mailbox.upgrade().ok_or(GroupStopped)?;
         mailbox.send(request).await.map_err(|_| GroupStopped)
     }
 
-    async fn tell(&self, control: Control) -> Result<(), GroupStopped> {
+    async fn notify(&self, control: ControlEvent) -> Result<(), GroupStopped> {
         let mailbox = self.control.upgrade().ok_or(GroupStopped)?;
         mailbox.send(control).await.map_err(|_| GroupStopped)
     }
 
-    fn try_tell(&self, control: Control) {
+    fn try_notify(&self, control: ControlEvent) {
         if let Some(mailbox) = self.control.upgrade() {
             let _ = mailbox.try_send(control);
         }
@@ -351,8 +351,8 @@ impl GroupHandle {
 /// The group task's ends of the channels. They exist before the task, because the node is wired up
 /// before its shards are formed.
 pub(crate) struct GroupMailbox {
-    pub(super) requests: mpsc::Receiver<Request>,
-    pub(super) control: mpsc::Receiver<Control>,
+    pub(super) requests: mpsc::Receiver<GroupRequest>,
+    pub(super) control: mpsc::Receiver<ControlEvent>,
     pub(super) status: watch::Sender<GroupStatus>,
     pub(super) route: watch::Sender<Route>,
     pub(super) lease: Arc<LeaseCell>,
@@ -361,7 +361,7 @@ pub(crate) struct GroupMailbox {
 
 impl GroupMailbox {
     /// Discards queued control events, because they concern the previous replica.
-    pub(crate) fn forget_controls(&mut self) {
+    pub(crate) fn discard_control_events(&mut self) {
         while self.control.try_recv().is_ok() {}
     }
 }

@@ -20,7 +20,7 @@ impl Newcomers {
     /// `next_replica` is the lowest unassigned id in the local replicated state. Ids are never
     /// reused, so removed replicas have lower ids. The listed ids cannot serve as this bound,
     /// because newcomers appear in any order.
-    pub(crate) fn is_news(&self, replica: ReplicaId, next_replica: u64) -> bool {
+    pub(crate) fn should_add(&self, replica: ReplicaId, next_replica: u64) -> bool {
         let keeps = |oldest: &ReplicaInfo| self.0.len() < NEWCOMERS_MAX || oldest.id < replica;
         replica.get() >= next_replica
             && self.0.iter().all(|known| known.id != replica)
@@ -29,8 +29,8 @@ impl Newcomers {
 
     /// Adds a newcomer. A full list drops the oldest one, which has most likely left again.
     pub(crate) fn add(&mut self, new: ReplicaInfo) {
-        let place = self.0.partition_point(|known| known.id < new.id);
-        self.0.insert(place, new);
+        let position = self.0.partition_point(|known| known.id < new.id);
+        self.0.insert(position, new);
         if self.0.len() > NEWCOMERS_MAX {
             self.0.remove(0);
         }
@@ -72,15 +72,15 @@ mod tests {
     fn newcomers_are_known_in_any_order_and_removed_replicas_are_not() {
         let mut newcomers = Newcomers::default();
         for replica in [5, 4] {
-            assert!(newcomers.is_news(id(replica), 4));
+            assert!(newcomers.should_add(id(replica), 4));
             newcomers.add(info(replica));
-            assert!(!newcomers.is_news(id(replica), 4), "it is known now");
+            assert!(!newcomers.should_add(id(replica), 4), "it is known now");
         }
         assert_eq!(ids(&newcomers), [4, 5]);
-        assert!(!newcomers.is_news(id(2), 4), "it was removed");
+        assert!(!newcomers.should_add(id(2), 4), "it was removed");
         newcomers.forget_below(5);
         assert_eq!(ids(&newcomers), [5]);
-        assert!(!newcomers.is_news(id(4), 5));
+        assert!(!newcomers.should_add(id(4), 5));
     }
 
     #[test]
@@ -88,6 +88,6 @@ mod tests {
         let mut newcomers = Newcomers::default();
         (4..40).rev().for_each(|replica| newcomers.add(info(replica)));
         assert_eq!(ids(&newcomers), (24..40).collect::<Vec<_>>());
-        assert!(!newcomers.is_news(id(23), 4) && newcomers.is_news(id(40), 4));
+        assert!(!newcomers.should_add(id(23), 4) && newcomers.should_add(id(40), 4));
     }
 }

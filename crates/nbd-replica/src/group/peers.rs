@@ -190,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_has_moved_is_believed_and_one_behind_a_proxy_is_not() {
+    fn announced_addresses_are_used_only_if_the_node_has_moved() {
         let text = "name = 'demo'\n[[nodes]]\nname = 'n1'\nnbd = 'proxy:1'\ngrpc = 'proxy:2'\n\
                     http = 'proxy:3'\n[[shards]]\nreplicas = ['n1']";
         let cluster = ClusterConfig::from_toml(text, "cluster.toml".as_ref()).unwrap();

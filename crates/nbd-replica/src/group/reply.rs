@@ -9,15 +9,15 @@ use nbd_shard::Answer;
 use nbd_store::{Outcome, SpaceReservation};
 use tokio::sync::{mpsc, oneshot};
 
-use crate::group::attachment::Underway;
+use crate::group::attachment::InFlightRequest;
 
 /// The resources of a mutation: its share of the byte budget, its disk space and its in-flight
 /// count. They are held until the mutation is applied or abandoned, even if the client has left.
 #[derive(Debug)]
-pub(crate) struct Hold {
+pub(crate) struct MutationReservation {
     pub(crate) _share: Share,
-    pub(crate) _grant: SpaceReservation,
-    pub(crate) underway: Underway,
+    pub(crate) _space: SpaceReservation,
+    pub(crate) in_flight: InFlightRequest,
     /// Payload size of the mutation.
     pub(crate) bytes: u64,
     /// The leader's span, if the mutation is traced.
@@ -29,14 +29,14 @@ pub(crate) struct Hold {
 pub(crate) enum Reply {
     /// The attachment that sent mutation `seq`. The channel has capacity for all in-flight requests
     /// of the attachment.
-    Session { answers: mpsc::Sender<Answered>, seq: u64, hold: Hold },
+    Session { answers: mpsc::Sender<Answered>, seq: u64, reservation: MutationReservation },
     /// One waiting caller.
     Once(oneshot::Sender<Answer>),
 }
 
 /// Starts the leader's last span, which covers the delivery of the reply.
 #[cold]
-fn on_its_way(mut span: Span, outcome: &Outcome) -> Span {
+fn reply_span(mut span: Span, outcome: &Outcome) -> Span {
     if let Outcome::Rejected(rejection) = outcome {
         span.error(rejection.to_string());
     }
@@ -47,17 +47,18 @@ impl Reply {
     /// Returns the arrival time, if the command is a mutation.
     pub(crate) const fn arrived(&self) -> Option<Timestamp> {
         match self {
-            Self::Session { hold, .. } => Some(hold.underway.arrived()),
+            Self::Session { reservation, .. } => Some(reservation.in_flight.arrived()),
             _ => None,
         }
     }
 
     /// Returns the leader's span and the request, if the command is a traced mutation.
-    pub(crate) const fn trace(&self) -> Option<(&Span, &Underway)> {
+    pub(crate) const fn trace(&self) -> Option<(&Span, &InFlightRequest)> {
         match self {
-            Self::Session { hold: Hold { trace: Some(span), underway, .. }, .. } => {
-                Some((span, underway))
-            }
+            Self::Session {
+                reservation: MutationReservation { trace: Some(span), in_flight, .. },
+                ..
+            } => Some((span, in_flight)),
             _ => None,
         }
     }
@@ -66,14 +67,14 @@ impl Reply {
     /// answer on the lease clock and the monotonic clock.
     pub(crate) fn send(self, answer: Answer, (now, given): (Timestamp, Instant)) {
         match self {
-            Self::Session { answers, seq, hold } => {
-                let Hold { underway, bytes, trace, .. } = hold;
+            Self::Session { answers, seq, reservation } => {
+                let MutationReservation { in_flight, bytes, trace, .. } = reservation;
                 if matches!(answer, Answer::Outcome(Outcome::Done)) {
-                    underway.written(bytes, now);
+                    in_flight.written(bytes, now);
                 }
                 let answered = match answer {
                     Answer::Outcome(outcome) => {
-                        let trace = trace.map(|span| on_its_way(span, &outcome));
+                        let trace = trace.map(|span| reply_span(span, &outcome));
                         Answered::Mutation { seq, outcome, trace, given: Some(given) }
                     }
                     // The front end must resend the mutation to the next leader.

@@ -32,7 +32,7 @@ use tokio::time::MissedTickBehavior;
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, warn};
 
-use super::handle::{Control, GroupHandle, GroupMailbox, GroupStatus, Request};
+use super::handle::{ControlEvent, GroupHandle, GroupMailbox, GroupRequest, GroupStatus};
 use crate::disk::failure::Failure;
 use crate::disk::log_thread::{LogHandle, LogJob};
 use crate::disk::space::NodeSpace;
@@ -44,15 +44,15 @@ use crate::group::newcomers::Newcomers;
 use crate::group::peers::{Addresses, peer_addresses};
 use crate::group::reply::Reply;
 use crate::group::trace::{Follower, GroupTrace};
-use crate::metrics::{GroupMetrics, Replicating};
+use crate::metrics::{GroupMetrics, ReplicationTimer};
 use crate::repair::resync::ResyncHandle;
 use crate::transport::{Beside, TransportHandle};
 
 /// Maximum number of requests in one iteration of the loop.
-const TURN_REQUESTS_MAX: usize = 256;
+const BATCH_REQUESTS_MAX: usize = 256;
 
 /// Maximum number of control events in one iteration of the loop.
-const TURN_CONTROL_MAX: usize = 64;
+const BATCH_EVENTS_MAX: usize = 64;
 
 /// A delay of more than this many ticks is logged. Half of an election timeout.
 const LATE_TICKS: u32 = 6;
@@ -105,7 +105,7 @@ pub(crate) struct GroupTask {
     /// Term, leader and serving flag of the last published route.
     routed: Option<(Term, Option<ReplicaId>, bool)>,
     metrics: GroupMetrics,
-    replicating: Replicating,
+    replication_timer: ReplicationTimer,
     trace: GroupTrace,
     space: SpaceKeeper,
     disk_reads: DiskReadWatch,
@@ -128,13 +128,13 @@ impl GroupTask {
             renewal: None,
             routed: None,
             metrics: GroupMetrics::new(shard),
-            replicating: Replicating::default(),
+            replication_timer: ReplicationTimer::default(),
             trace: GroupTrace::new(parts.tracer.clone()),
             space: SpaceKeeper::new(shard, parts.replica_id, node, space),
             disk_reads: DiskReadWatch::default(),
             parts,
         };
-        task.learn_members();
+        task.reload_members();
         task
     }
 
@@ -147,8 +147,8 @@ impl GroupTask {
         let failure = self.parts.failure.clone();
         let failed = failure.wait();
         tokio::pin!(failed);
-        let mut turn = Vec::with_capacity(TURN_REQUESTS_MAX);
-        let mut told = Vec::with_capacity(TURN_CONTROL_MAX);
+        let mut batch = Vec::with_capacity(BATCH_REQUESTS_MAX);
+        let mut events = Vec::with_capacity(BATCH_EVENTS_MAX);
         if self.parts.sole_voter {
             self.step(Event::Campaign);
         }
@@ -164,8 +164,8 @@ impl GroupTask {
                 () = self.parts.abandon.cancelled() => break false,
                 // Ticks come before the queues, so that a busy queue cannot delay heartbeats.
                 due = clock.tick() => {
-                    self.note_lateness(due.elapsed());
-                    if self.disk_reads.stand_still(self.handle.disk_reads()) {
+                    self.log_late_tick(due.elapsed());
+                    if self.disk_reads.is_stalled(self.handle.disk_reads()) {
                         self.step(Event::ReadsStandStill);
                     }
                     self.step(Event::Tick);
@@ -176,20 +176,20 @@ impl GroupTask {
                     }
                 }
                 Some(persisted) = self.persisted.recv() => self.step(Event::Persisted(persisted)),
-                count = self.mailbox.control.recv_many(&mut told, TURN_CONTROL_MAX) => {
+                count = self.mailbox.control.recv_many(&mut events, BATCH_EVENTS_MAX) => {
                     if count == 0 {
                         break false;
                     }
-                    for control in told.drain(..) {
+                    for control in events.drain(..) {
                         self.on_control(control);
                     }
                 }
-                count = self.mailbox.requests.recv_many(&mut turn, TURN_REQUESTS_MAX),
+                count = self.mailbox.requests.recv_many(&mut batch, BATCH_REQUESTS_MAX),
                     if accepting => {
                     if count == 0 {
                         break false;
                     }
-                    self.on_requests(&mut turn);
+                    self.on_requests(&mut batch);
                 }
             }
         };
@@ -219,7 +219,7 @@ impl GroupTask {
 
     /// Logs a tick so late that peers may consider this replica dead. The line helps operators find
     /// the cause of an election.
-    fn note_lateness(&self, late: Duration) {
+    fn log_late_tick(&self, late: Duration) {
         if late > self.parts.tick * LATE_TICKS {
             warn!(
                 shard = %self.shard, late_ms = late.as_millis(),
@@ -228,30 +228,36 @@ impl GroupTask {
         }
     }
 
-    fn on_control(&mut self, control: Control) {
+    fn on_control(&mut self, control: ControlEvent) {
         match control {
-            Control::Message(bytes) => self.step(Event::Message(bytes)),
-            Control::Traces(notes) => self.trace.noted(notes),
-            Control::Space { from, report } => self.space.heard(from, *report, &self.handle),
-            Control::SpaceLooked(looked) => self.space.looked(*looked),
-            Control::ConnectionLost(node) => self.on_connection_lost(&node),
-            Control::Newcomer { peer, node, directory } => self.on_newcomer(peer, node, directory),
-            Control::Unreachable(peer) => self.step(Event::PeerUnreachable(peer)),
-            Control::PeerMoved => self.learn_members(),
-            Control::Checkpointed(checkpoint) => self.step(Event::Checkpointed(checkpoint)),
-            Control::ReadBack(entries) => self.step(Event::ReadBack(entries)),
-            Control::Fetched { first, entries } => self.step(Event::Fetched { first, entries }),
-            Control::Transfer(to) => self.step(Event::TransferLeader(to)),
-            Control::ResyncReady(snapshot) => self.step(Event::ResyncReady(*snapshot)),
-            Control::Installed => self.step(Event::Installed),
-            Control::InstallRefused => self.step(Event::InstallRefused),
-            Control::Copying { peer, upto } => self.step(Event::Copying { peer, upto }),
-            Control::Renew(formation) => {
+            ControlEvent::Message(bytes) => self.step(Event::Message(bytes)),
+            ControlEvent::Traces(notes) => self.trace.on_notes(notes),
+            ControlEvent::Space { from, report } => {
+                self.space.on_report(from, *report, &self.handle)
+            }
+            ControlEvent::SpaceRecounted(looked) => self.space.on_recount(*looked),
+            ControlEvent::ConnectionLost(node) => self.on_connection_lost(&node),
+            ControlEvent::Newcomer { peer, node, directory } => {
+                self.on_newcomer(peer, node, directory)
+            }
+            ControlEvent::Unreachable(peer) => self.step(Event::PeerUnreachable(peer)),
+            ControlEvent::PeerMoved => self.reload_members(),
+            ControlEvent::Checkpointed(checkpoint) => self.step(Event::Checkpointed(checkpoint)),
+            ControlEvent::ReadBack(entries) => self.step(Event::ReadBack(entries)),
+            ControlEvent::Fetched { first, entries } => {
+                self.step(Event::Fetched { first, entries })
+            }
+            ControlEvent::Transfer(to) => self.step(Event::TransferLeader(to)),
+            ControlEvent::ResyncReady(snapshot) => self.step(Event::ResyncReady(*snapshot)),
+            ControlEvent::Installed => self.step(Event::Installed),
+            ControlEvent::InstallRefused => self.step(Event::InstallRefused),
+            ControlEvent::Copying { peer, upto } => self.step(Event::Copying { peer, upto }),
+            ControlEvent::Renew(formation) => {
                 if formation.replica > self.parts.replica_id {
                     self.renewal = Some(*formation);
                 }
             }
-            Control::Status(reply) => {
+            ControlEvent::Status(reply) => {
                 let _ = reply.send(self.parts.replica.status());
             }
         }
@@ -272,7 +278,7 @@ impl GroupTask {
     /// Adds a possible new member to the peers, so that the replicas can exchange the log that
     /// confirms it. Accepts only nodes whose address this node already knows.
     fn on_newcomer(&mut self, peer: ReplicaId, node: NodeName, directory: u128) {
-        if !self.newcomers.is_news(peer, self.next_replica()) {
+        if !self.newcomers.should_add(peer, self.next_replica()) {
             return;
         }
         let Some(addresses) = self.parts.addresses.of(&node) else {
@@ -281,7 +287,7 @@ impl GroupTask {
         };
         info!(shard = %self.shard, %peer, %node, "a replica that joined meanwhile");
         self.newcomers.add(ReplicaInfo { id: peer, node, directory, addresses });
-        self.learn_members();
+        self.reload_members();
     }
 
     /// The lowest unassigned replica id, according to the applied log.
@@ -289,23 +295,23 @@ impl GroupTask {
         self.parts.reader.formation().map_or(0, |formed| formed.next_replica)
     }
 
-    fn on_requests(&mut self, turn: &mut Vec<Request>) {
-        let mut commands = Vec::with_capacity(turn.len());
+    fn on_requests(&mut self, batch: &mut Vec<GroupRequest>) {
+        let mut commands = Vec::with_capacity(batch.len());
         let now = clock::now();
-        for request in turn.drain(..) {
+        for request in batch.drain(..) {
             match request {
-                Request::Propose { command, reply } => {
+                GroupRequest::Propose { command, reply } => {
                     if let Some(arrived) = reply.arrived() {
                         let waited = now.0.saturating_sub(arrived.0);
                         self.metrics.waited(Duration::from_nanos(waited));
                     }
-                    if let Some((span, underway)) = reply.trace() {
-                        self.trace.arrived(&command, span, underway);
+                    if let Some((span, in_flight)) = reply.trace() {
+                        self.trace.arrived(&command, span, in_flight);
                     }
                     commands.push((command, reply));
                 }
-                Request::Barrier(reply) => self.step(Event::Barrier(reply)),
-                Request::Change(change, reply) => {
+                GroupRequest::Barrier(reply) => self.step(Event::Barrier(reply)),
+                GroupRequest::Change(change, reply) => {
                     self.step(Event::ChangeMembership(change, reply));
                 }
             }
@@ -332,7 +338,7 @@ impl GroupTask {
             self.metrics.applied(Duration::from_nanos(took));
         }
         if actions.membership_changed {
-            self.learn_members();
+            self.reload_members();
         }
         self.time_replication(now, &actions.log_writes);
         let mut appends = match traced {
@@ -369,8 +375,8 @@ impl GroupTask {
         for plan in actions.fetch {
             self.parts.fetcher.fetch(plan, self.handle.clone());
         }
-        if let Some(places) = actions.read_back {
-            self.parts.fetcher.read_back(places, self.handle.clone());
+        if let Some(locations) = actions.read_back {
+            self.parts.fetcher.read_back(locations, self.handle.clone());
         }
         if let Some(tail) = actions.log_tail {
             self.parts.log.tail_begins(self.shard, tail);
@@ -399,15 +405,15 @@ impl GroupTask {
     /// On the leader, measures how long new entries take to reach enough followers.
     fn time_replication(&mut self, now: Timestamp, writes: &[LogWrite]) {
         let Some(replicated) = self.parts.replica.replicated() else {
-            self.replicating.clear();
+            self.replication_timer.clear();
             return;
         };
         // Relocated entries are not sent to followers.
         let sent = writes.iter().rev().filter(|write| write.ready.is_some());
         if let Some(newest) = sent.filter_map(|write| write.entries.last()).next() {
-            self.replicating.sent(newest.index, now);
+            self.replication_timer.sent(newest.index, now);
         }
-        for elapsed in self.replicating.took(replicated, now) {
+        for elapsed in self.replication_timer.took(replicated, now) {
             self.metrics.replicated(elapsed);
         }
     }
@@ -439,7 +445,7 @@ impl GroupTask {
     }
 
     /// Reloads the member list and passes it to the transport.
-    fn learn_members(&mut self) {
+    fn reload_members(&mut self) {
         self.members = self.parts.addresses.resolve(self.parts.reader.replicas());
         self.newcomers.forget_below(self.next_replica());
         self.members.extend(self.newcomers.iter().cloned());
@@ -452,7 +458,7 @@ impl GroupTask {
     /// Publishes the replica's status and route.
     fn publish(&mut self) {
         let brief = self.parts.replica.brief();
-        self.space.role(brief.role, || self.parts.replica.status());
+        self.space.set_role(brief.role, || self.parts.replica.status());
         let now = GroupStatus {
             role: brief.role,
             term: brief.term,

@@ -29,18 +29,18 @@ use nbd_service::trace::{Context, Kind, Span, Tracer, ago, halves, time_of};
 use nbd_shard::LogWrite;
 use nbd_store::{SessionId, decode_all};
 
-use crate::group::attachment::Underway;
+use crate::group::attachment::InFlightRequest;
 use crate::group::clock;
 use crate::transport::limits::TRACES_MAX;
 
 /// Maximum number of traced mutations that a replica tracks at a time. Further mutations get no
 /// spans for replication.
-const FOLLOWED_MAX: usize = TRACES_MAX;
+const TRACKED_MAX: usize = TRACES_MAX;
 
 /// How long a mutation is tracked. A replica that takes longer to acknowledge is probably offline.
-const FOLLOWED_FOR: Duration = Duration::from_secs(10);
+const TRACKED_FOR: Duration = Duration::from_secs(10);
 
-type Place = (Term, LogIndex);
+type LogEntryId = (Term, LogIndex);
 
 /// A replica to which the leader sends entries.
 #[derive(Debug)]
@@ -53,14 +53,14 @@ pub(crate) struct Follower {
 
 /// A traced mutation on the leader.
 #[derive(Debug)]
-struct Leading {
+struct TracedMutation {
     /// Session and sequence number.
     key: (SessionId, u64),
     /// Context of the leader's span.
     context: Context,
     since: Instant,
     /// Set once the mutation is packed into an entry.
-    place: Option<Place>,
+    entry_id: Option<LogEntryId>,
     /// The current span: `propose`, then `commit`.
     step: Option<Span>,
     replicate: Vec<(ReplicaId, Span)>,
@@ -69,8 +69,8 @@ struct Leading {
 
 /// A traced entry on a follower.
 #[derive(Debug)]
-struct Following {
-    place: Place,
+struct TracedEntry {
+    entry_id: LogEntryId,
     /// Context of the leader's `replicate` span.
     context: Context,
     since: Instant,
@@ -81,8 +81,8 @@ struct Following {
 #[derive(Debug)]
 pub(crate) struct GroupTrace {
     tracer: Tracer,
-    leading: Vec<Leading>,
-    following: Vec<Following>,
+    leading: Vec<TracedMutation>,
+    following: Vec<TracedEntry>,
     /// Notes to send to followers with the next entries.
     notes: Vec<(ReplicaId, TraceNote)>,
 }
@@ -99,18 +99,18 @@ impl GroupTrace {
 
     /// Starts to track a traced mutation, just before it is proposed.
     #[cold]
-    pub(crate) fn arrived(&mut self, command: &Bytes, span: &Span, underway: &Underway) {
+    pub(crate) fn arrived(&mut self, command: &Bytes, span: &Span, in_flight: &InFlightRequest) {
         let Some(Ok(decoded)) = decode_all(command).next() else { return };
-        let waited = clock::now().0.saturating_sub(underway.arrived().0);
+        let waited = clock::now().0.saturating_sub(in_flight.arrived().0);
         drop(span.child_since("queue", ago(Duration::from_nanos(waited))));
-        if self.leading.len() >= FOLLOWED_MAX {
+        if self.leading.len() >= TRACKED_MAX {
             return;
         }
-        self.leading.push(Leading {
+        self.leading.push(TracedMutation {
             key: (decoded.header.session, decoded.header.seq),
             context: span.context(),
             since: Instant::now(),
-            place: None,
+            entry_id: None,
             step: Some(span.child("propose")),
             replicate: Vec::new(),
             is_applied: false,
@@ -119,20 +119,20 @@ impl GroupTrace {
 
     /// Records which upcoming entries the leader traces.
     #[cold]
-    pub(crate) fn noted(&mut self, notes: Vec<TraceNote>) {
+    pub(crate) fn on_notes(&mut self, notes: Vec<TraceNote>) {
         if !self.tracer.is_on() {
             return;
         }
         for note in notes {
             let trace_id = (u128::from(note.trace_id_high) << 64) | u128::from(note.trace_id_low);
             let Some(context) = Context::new(trace_id, note.span_id) else { continue };
-            if self.following.len() >= FOLLOWED_MAX {
+            if self.following.len() >= TRACKED_MAX {
                 return;
             }
-            let (place, since) = ((Term(note.term), LogIndex(note.index)), Instant::now());
+            let (entry_id, since) = ((Term(note.term), LogIndex(note.index)), Instant::now());
             // The leader may send a note twice.
             if !self.following.iter().any(|known| known.context == context) {
-                self.following.push(Following { place, context, since, is_logged: false });
+                self.following.push(TracedEntry { entry_id, context, since, is_logged: false });
             }
         }
     }
@@ -151,15 +151,15 @@ impl GroupTrace {
             return appends;
         }
         for entry in &write.entries {
-            let place = (entry.term, entry.index);
-            for entry in self.following.iter_mut().filter(|entry| entry.place == place) {
+            let entry_id = (entry.term, entry.index);
+            for entry in self.following.iter_mut().filter(|entry| entry.entry_id == entry_id) {
                 entry.is_logged = true;
                 let append = self.tracer.child_of(entry.context, "append", Kind::Server);
-                appends.extend(append.map(|span| at(span, place)));
+                appends.extend(append.map(|span| with_entry_id(span, entry_id)));
             }
-            let is_wanted = self.leading.iter().any(|mutation| mutation.place.is_none());
+            let is_wanted = self.leading.iter().any(|mutation| mutation.entry_id.is_none());
             if is_wanted && entry.kind == EntryKind::Command {
-                self.proposed(place, &entry.data, &followers, &mut appends);
+                self.proposed(entry_id, &entry.data, &followers, &mut appends);
             }
         }
         appends
@@ -168,21 +168,22 @@ impl GroupTrace {
     /// Starts the replication spans of the traced mutations in a new entry of this leader.
     fn proposed(
         &mut self,
-        place: Place,
+        entry_id: LogEntryId,
         data: &[u8],
         followers: impl Fn() -> Vec<Follower>,
         appends: &mut Vec<Span>,
     ) {
         for decoded in decode_all(data).map_while(Result::ok) {
             let key = (decoded.header.session, decoded.header.seq);
-            let waits = |mutation: &&mut Leading| mutation.place.is_none() && mutation.key == key;
+            let waits =
+                |mutation: &&mut TracedMutation| mutation.entry_id.is_none() && mutation.key == key;
             let Some(mutation) = self.leading.iter_mut().find(waits) else { continue };
-            mutation.place = Some(place);
+            mutation.entry_id = Some(entry_id);
             // Replacing `step` ends the `propose` span.
             let context = mutation.context;
             let child = |name| self.tracer.child_of(context, name, Kind::Internal);
             mutation.step = child("commit");
-            appends.extend(child("append").map(|span| at(span, place)));
+            appends.extend(child("append").map(|span| with_entry_id(span, entry_id)));
             for Follower { id, node, active } in followers() {
                 let name = format!("replicate {node}");
                 let Some(span) = self.tracer.child_of(context, name, Kind::Client) else { return };
@@ -194,13 +195,13 @@ impl GroupTrace {
                 let sent = span.context();
                 let [high, low] = halves(sent.trace_id());
                 let note = TraceNote {
-                    term: place.0.0,
-                    index: place.1.0,
+                    term: entry_id.0.0,
+                    index: entry_id.1.0,
                     trace_id_high: high,
                     trace_id_low: low,
                     span_id: sent.span_id(),
                 };
-                if self.notes.len() < FOLLOWED_MAX {
+                if self.notes.len() < TRACKED_MAX {
                     self.notes.push((id, note));
                 }
                 mutation.replicate.push((id, span));
@@ -229,14 +230,14 @@ impl GroupTrace {
                 open.chain(&mut mutation.step).for_each(|span| span.error("leadership was lost"));
             }
         }
-        let is_sent = |mutation: &Leading| !mutation.replicate.is_empty();
+        let is_sent = |mutation: &TracedMutation| !mutation.replicate.is_empty();
         let peers = if self.leading.iter().any(is_sent) { peers() } else { Vec::new() };
-        let apply = |above: Context| {
-            let span = self.tracer.child_since(above, "apply", Kind::Internal, began);
+        let apply = |parent: Context| {
+            let span = self.tracer.child_since(parent, "apply", Kind::Internal, began);
             drop(span.map(|span| span.until(ended)));
         };
         self.leading.retain_mut(|mutation| {
-            let Some((_, index)) = mutation.place else { return true };
+            let Some((_, index)) = mutation.entry_id else { return true };
             if now.committed >= index
                 && let Some(commit) = mutation.step.take()
             {
@@ -253,7 +254,7 @@ impl GroupTrace {
             !mutation.is_applied || is_sent(mutation)
         });
         self.following.retain(|entry| {
-            let is_applied = entry.is_logged && now.applied >= entry.place.1;
+            let is_applied = entry.is_logged && now.applied >= entry.entry_id.1;
             if is_applied {
                 apply(entry.context);
             }
@@ -261,12 +262,12 @@ impl GroupTrace {
         });
     }
 
-    /// Stops tracking mutations that are older than [`FOLLOWED_FOR`].
+    /// Stops tracking mutations that are older than [`TRACKED_FOR`].
     #[cold]
     pub(crate) fn expire(&mut self) {
-        self.following.retain(|entry| entry.since.elapsed() < FOLLOWED_FOR);
+        self.following.retain(|entry| entry.since.elapsed() < TRACKED_FOR);
         self.leading.retain_mut(|mutation| {
-            let stays = mutation.since.elapsed() < FOLLOWED_FOR;
+            let stays = mutation.since.elapsed() < TRACKED_FOR;
             if !stays {
                 let open = mutation.replicate.iter_mut().map(|(_, span)| span);
                 let late =
@@ -281,7 +282,7 @@ impl GroupTrace {
     }
 }
 
-fn at(span: Span, (term, index): Place) -> Span {
+fn with_entry_id(span: Span, (term, index): LogEntryId) -> Span {
     let number = |value: u64| i64::try_from(value).unwrap_or(i64::MAX);
     span.with("cinderblock.log.term", number(term.0)).with("cinderblock.log.index", number(index.0))
 }

@@ -25,28 +25,28 @@ use tonic::transport::Channel;
 use tonic::{Request, Response, Status};
 use tracing::info;
 
-use self::leader::Replaced;
+use self::leader::ReplaceResult;
 use crate::group::handle::GroupHandle;
 use crate::members::formation::{
-    AdminPeers, Founders, Oneself, check_founders, formation_reply, record_to_wire,
+    AdminPeers, Founders, NodeIdentity, check_founders, formation_reply, record_to_wire,
     registration_from_wire,
 };
 use crate::members::join::RemovedShards;
 use crate::members::restart_turns::RestartTurns;
-use crate::members::waker::Nudge;
+use crate::members::waker::ControllerWaker;
 use crate::repair::resync::ResyncProgress;
 use crate::repair::scrub::ScrubState;
 
-pub(crate) use self::leader::{Leader, find_leader, not_leader};
+pub(crate) use self::leader::{AdminLeader, find_leader, not_leader};
 #[cfg(test)]
 pub(crate) use self::rules::tests::status_at;
-pub(crate) use self::rules::{avoided, relief};
+pub(crate) use self::rules::{avoided, best_transfer_target};
 
 /// Timeout of a forwarded call.
 const FORWARD_DEADLINE: Duration = Duration::from_secs(10);
 
 /// Timeout for asking a node for its identity.
-const ASK_DEADLINE: Duration = Duration::from_secs(3);
+const CALL_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Time for a node to notice that its replica was removed. Slightly longer than a leaderless
 /// replica waits before it checks its membership. Shorter than [`FORWARD_DEADLINE`], so that the
@@ -62,14 +62,14 @@ pub(crate) struct AdminShard {
     pub(crate) founders: Founders,
     pub(crate) resync: watch::Receiver<Option<ResyncProgress>>,
     /// Wakes the membership controller after a change.
-    pub(crate) steward: Nudge,
+    pub(crate) controller: ControllerWaker,
     /// Decides which isolated node may exit.
     pub(crate) turns: RestartTurns,
 }
 
 #[derive(Debug)]
 pub(crate) struct AdminParts {
-    pub(crate) oneself: Arc<Oneself>,
+    pub(crate) identity: Arc<NodeIdentity>,
     pub(crate) shards: HashMap<ShardId, AdminShard>,
     pub(crate) peers: Arc<AdminPeers>,
     pub(crate) removed: RemovedShards,
@@ -83,10 +83,10 @@ pub(crate) struct AdminService {
 }
 
 /// Where a call is answered.
-enum Place {
-    Here(Leader),
+enum AdminCallTarget {
+    Local(AdminLeader),
     /// The leader's node, and the shard address for the forwarded call.
-    There(AdminClient<Channel>, v1::ShardAddress),
+    Remote(AdminClient<Channel>, v1::ShardAddress),
 }
 
 impl AdminService {
@@ -95,26 +95,26 @@ impl AdminService {
     }
 
     fn shard(&self, to: &v1::ShardAddress) -> Result<&AdminShard, Status> {
-        check_cluster(&to.cluster, &self.parts.oneself.cluster)?;
+        check_cluster(&to.cluster, &self.parts.identity.cluster)?;
         let shard = ShardId(to.shard);
         Ok(self.parts.shards.get(&shard).ok_or(Refusal::Shard(shard))?)
     }
 
     /// Wakes the shard's membership controller.
-    fn nudge(&self, leader: &Leader) {
+    fn wake_controller(&self, leader: &AdminLeader) {
         if let Some(shard) = self.parts.shards.get(&leader.group.shard()) {
-            shard.steward.wake();
+            shard.controller.wake();
         }
     }
 
     /// Finds the leader of the addressed shard.
-    async fn place(&self, to: Option<v1::ShardAddress>) -> Result<Place, Status> {
+    async fn call_target(&self, to: Option<v1::ShardAddress>) -> Result<AdminCallTarget, Status> {
         let to = to.ok_or(Refusal::Malformed("no address"))?;
         let group = self.shard(&to)?.group.clone();
         let leader = find_leader(&group).await?;
         let shard = to.shard;
         if leader.local {
-            return Ok(Place::Here(Leader { group }));
+            return Ok(AdminCallTarget::Local(AdminLeader { group }));
         }
         let (node, grpc) = (&leader.node, &leader.grpc);
         if to.forwarded {
@@ -123,11 +123,11 @@ impl AdminService {
         }
         let client = self.parts.peers.client(grpc);
         let client = client.map_err(|error| Status::internal(error.to_string()))?;
-        Ok(Place::There(client, v1::ShardAddress { forwarded: true, ..to }))
+        Ok(AdminCallTarget::Remote(client, v1::ShardAddress { forwarded: true, ..to }))
     }
 
     /// Asks a node for its identity, and checks its name.
-    async fn introduce(
+    async fn identify(
         &self,
         shard: ShardId,
         node: &str,
@@ -137,12 +137,12 @@ impl AdminService {
         let client = self.parts.peers.client(grpc);
         let mut client = client.map_err(|error| Status::invalid_argument(error.to_string()))?;
         let request = v1::FormationRequest {
-            to: self.parts.oneself.address(shard),
-            node: self.parts.oneself.node.to_string(),
+            to: self.parts.identity.address(shard),
+            node: self.parts.identity.node.to_string(),
             // An empty list skips the founder check, because a new node may have another list.
             nodes: Vec::new(),
         };
-        let reply = client.formation(within(ASK_DEADLINE, request)).await.map_err(|status| {
+        let reply = client.formation(within(CALL_TIMEOUT, request)).await.map_err(|status| {
             let reason = nbd_rpc::reason(&status);
             Status::failed_precondition(format!("cannot reach node {name} at {grpc}: {reason}"))
         })?;
@@ -159,10 +159,10 @@ impl AdminService {
 
     /// Adds a replica on a running node. If the node still holds a removed replica, waits until the
     /// node notices the removal. The node then empties the shard.
-    async fn add(&self, leader: &Leader, node: &str, grpc: &str) -> Result<ReplicaId, Status> {
+    async fn add(&self, leader: &AdminLeader, node: &str, grpc: &str) -> Result<ReplicaId, Status> {
         let started = Instant::now();
         loop {
-            let reply = self.introduce(leader.group.shard(), node, grpc).await?;
+            let reply = self.identify(leader.group.shard(), node, grpc).await?;
             let me = reply.me.ok_or(Refusal::Malformed("a node does not say who it is"))?;
             if reply.formed.is_none() || reply.rejoins {
                 return Ok(leader.join(registration_from_wire(me)?).await?.replica);
@@ -183,11 +183,11 @@ impl AdminService {
     }
 
     /// Returns the status of the local replica, or `None` if this node does not host the shard.
-    pub(crate) fn standing(&self, shard: ShardId) -> Option<v1::StatusReply> {
-        self.parts.shards.get(&shard).map(|shard| self.standing_of(shard))
+    pub(crate) fn replica_status(&self, shard: ShardId) -> Option<v1::StatusReply> {
+        self.parts.shards.get(&shard).map(|shard| self.status_of(shard))
     }
 
-    fn standing_of(&self, shard: &AdminShard) -> v1::StatusReply {
+    fn status_of(&self, shard: &AdminShard) -> v1::StatusReply {
         let AdminShard { group, resync, .. } = shard;
         let formation = group.reader().formation();
         let (status, route) = (group.status(), group.route().borrow().clone());
@@ -207,7 +207,7 @@ impl AdminService {
             eta_ms: progress.eta.map_or(0, |eta| u64::try_from(eta.as_millis()).unwrap_or(0)),
         });
         v1::StatusReply {
-            me: Some(self.parts.oneself.to_wire(formation.map(|me| me.replica))),
+            me: Some(self.parts.identity.to_wire(formation.map(|me| me.replica))),
             role: role.into(),
             term: status.term.0,
             leader: route.leader.map_or(0, |leader| leader.replica.get()),
@@ -221,7 +221,7 @@ impl AdminService {
 
 /// Lists the members of a group that this node leads.
 pub(crate) async fn members(group: &GroupHandle) -> Result<v1::MembersReply, Status> {
-    Leader::new(group).members().await
+    AdminLeader::new(group).members().await
 }
 
 fn optional_id(id: u64) -> Option<ReplicaId> {
@@ -232,9 +232,9 @@ fn optional_id(id: u64) -> Option<ReplicaId> {
 macro_rules! at_leader {
     ($self:ident, $request:ident, $method:ident, |$leader:ident, $message:ident| $here:expr) => {{
         let mut $message = $request.into_inner();
-        match $self.place($message.to.take()).await? {
-            Place::Here($leader) => Ok(Response::new($here)),
-            Place::There(mut client, to) => {
+        match $self.call_target($message.to.take()).await? {
+            AdminCallTarget::Local($leader) => Ok(Response::new($here)),
+            AdminCallTarget::Remote(mut client, to) => {
                 $message.to = Some(to);
                 client.$method(within(FORWARD_DEADLINE, $message)).await
             }
@@ -256,7 +256,7 @@ impl Admin for AdminService {
             check_founders(&nodes, &shard.founders)?;
         }
         let removed = self.parts.removed.contains(shard.group.shard());
-        Ok(Response::new(formation_reply(&self.parts.oneself, formation.as_ref(), removed)))
+        Ok(Response::new(formation_reply(&self.parts.identity, formation.as_ref(), removed)))
     }
 
     async fn join(
@@ -325,9 +325,9 @@ impl Admin for AdminService {
                 let text = "a replica is not replaced by itself";
                 return Err(Status::invalid_argument(text));
             }
-            if leader.replace(old, new).await? == Replaced::Noted {
+            if leader.replace(old, new).await? == ReplaceResult::Recorded {
                 info!(shard = %leader.group.shard(), %old, %new, "a replica is to be replaced");
-                self.nudge(&leader);
+                self.wake_controller(&leader);
             }
             v1::ReplaceReplicaReply { replica: new.get() }
         })
@@ -348,7 +348,7 @@ impl Admin for AdminService {
         request: Request<v1::StatusRequest>,
     ) -> Result<Response<v1::StatusReply>, Status> {
         let to = request.into_inner().to.ok_or(Refusal::Malformed("no address"))?;
-        Ok(Response::new(self.standing_of(self.shard(&to)?)))
+        Ok(Response::new(self.status_of(self.shard(&to)?)))
     }
 
     async fn may_restart(

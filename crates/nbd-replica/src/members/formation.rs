@@ -35,7 +35,7 @@ use tracing::{info, warn};
 use crate::disk::checkpoint_thread::{CheckpointHandle, JobError};
 
 /// Timeout of a formation call, which is only a look-up.
-const ASK_DEADLINE: Duration = Duration::from_secs(2);
+const CALL_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Initial retry delay. Doubles after each attempt.
 const RETRY_MIN: Duration = Duration::from_millis(100);
@@ -47,7 +47,7 @@ const LOG_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The identity that this node presents to other nodes.
 #[derive(Debug, Clone)]
-pub(crate) struct Oneself {
+pub(crate) struct NodeIdentity {
     pub(crate) cluster: ClusterName,
     pub(crate) node: NodeName,
     /// The random id of the data directory.
@@ -81,7 +81,7 @@ impl AdminPeers {
     }
 }
 
-impl Oneself {
+impl NodeIdentity {
     /// Returns the address of `shard` for admin calls.
     pub(crate) fn address(&self, shard: ShardId) -> Option<v1::ShardAddress> {
         let cluster = self.cluster.to_string();
@@ -169,20 +169,20 @@ pub(crate) fn record_from_wire(
 
 /// The state that another founder has reported.
 #[derive(Debug, Clone, PartialEq, Eq)]
-enum Heard {
+enum FounderState {
     Fresh(ReplicaRegistration),
     Formed(Formation),
 }
 
 #[derive(Debug, PartialEq, Eq)]
-enum Decision {
+enum FormationDecision {
     Form(Formation),
     Join,
     AskAgain,
 }
 
 /// The answers of one round, by founder id.
-type Answers = BTreeMap<ReplicaId, Heard>;
+type FounderStates = BTreeMap<ReplicaId, FounderState>;
 
 /// Implements the table in the module documentation. `others` has the ids of the other founders,
 /// and `last` has the answers of the previous round.
@@ -190,35 +190,35 @@ fn decide(
     my_id: ReplicaId,
     me: &ReplicaRegistration,
     others: &[ReplicaId],
-    last: &Answers,
-    now: &Answers,
-) -> Decision {
+    last: &FounderStates,
+    now: &FounderStates,
+) -> FormationDecision {
     let mut found = None;
-    for heard in now.values() {
-        if let Heard::Formed(formation) = heard {
+    for state in now.values() {
+        if let FounderState::Formed(formation) = state {
             let is_me = |known: &ReplicaInfo| known.id == my_id && known.directory == me.directory;
             if !formation.replicas.iter().any(is_me) {
-                return Decision::Join;
+                return FormationDecision::Join;
             }
             found = Some(Formation { replica: my_id, ..formation.clone() });
         }
     }
     if let Some(formation) = found {
-        return Decision::Form(formation);
+        return FormationDecision::Form(formation);
     }
     if now.len() < others.len() || (now != last && !others.is_empty()) {
-        return Decision::AskAgain;
+        return FormationDecision::AskAgain;
     }
     let mut replicas = vec![with_id(my_id, me.clone())];
-    for (id, heard) in now {
-        if let Heard::Fresh(registration) = heard {
+    for (id, state) in now {
+        if let FounderState::Fresh(registration) = state {
             replicas.push(with_id(*id, registration.clone()));
         }
     }
     replicas.sort_by_key(|replica| replica.id);
     let next_replica = replicas.len() as u64 + 1;
     let membership = Membership::of_voters(replicas.iter().map(|replica| replica.id));
-    Decision::Form(Formation { replica: my_id, membership, replicas, next_replica })
+    FormationDecision::Form(Formation { replica: my_id, membership, replicas, next_replica })
 }
 
 fn with_id(id: ReplicaId, registration: ReplicaRegistration) -> ReplicaInfo {
@@ -240,15 +240,15 @@ pub(crate) enum FormationError {
 
 /// Forms the shards of a node.
 #[derive(Debug, Clone)]
-pub(crate) struct Former {
-    pub(crate) oneself: std::sync::Arc<Oneself>,
+pub(crate) struct ShardFormer {
+    pub(crate) identity: std::sync::Arc<NodeIdentity>,
     pub(crate) peers: std::sync::Arc<AdminPeers>,
     pub(crate) checkpoints: CheckpointHandle,
     /// Cancelled when the node stops.
     pub(crate) stop: CancellationToken,
 }
 
-impl Former {
+impl ShardFormer {
     /// Returns the stored formation, or determines and stores a new one. Waits for the other
     /// founders without a timeout.
     pub(crate) async fn form(
@@ -262,7 +262,7 @@ impl Former {
         let shard = reader.shard();
         let formation = tokio::select! {
             () = self.stop.cancelled() => return Err(FormationError::Stopped),
-            found = self.find_out(shard, founders) => found?,
+            found = self.discover(shard, founders) => found?,
         };
         self.checkpoints.form(shard, formation.clone()).await?;
         let (replica, members) = (formation.replica, formation.replicas.len());
@@ -270,7 +270,7 @@ impl Former {
         Ok(formation)
     }
 
-    async fn find_out(
+    async fn discover(
         &self,
         shard: ShardId,
         founders: &Founders,
@@ -278,29 +278,29 @@ impl Former {
         let mut others: Vec<(ReplicaId, NodeName, String)> = Vec::new();
         let mut my_id = None;
         for (id, (node, grpc)) in (1..).filter_map(ReplicaId::new).zip(&founders.nodes) {
-            if *node == self.oneself.node {
+            if *node == self.identity.node {
                 my_id = Some(id);
             } else {
                 others.push((id, node.clone(), grpc.clone()));
             }
         }
         let my_id = my_id.ok_or(FormationError::NotFounder(shard))?;
-        let (me, ids) = (self.oneself.registration(), others.iter().map(|(id, ..)| *id));
+        let (me, ids) = (self.identity.registration(), others.iter().map(|(id, ..)| *id));
         let ids: Vec<ReplicaId> = ids.collect();
-        let (mut last, mut wait, mut logged) = (Answers::new(), RETRY_MIN, None);
+        let (mut last, mut wait, mut logged) = (FounderStates::new(), RETRY_MIN, None);
         let mut refusals = BTreeMap::new();
         loop {
             let now = self.ask_all(shard, founders, &others, &mut refusals).await;
             match decide(my_id, &me, &ids, &last, &now) {
-                Decision::Form(formation) => return Ok(formation),
-                Decision::Join => {
+                FormationDecision::Form(formation) => return Ok(formation),
+                FormationDecision::Join => {
                     info!(%shard, "the group has formed without this directory: joining it");
                     let contacts: Vec<String> = others.into_iter().map(|(.., at)| at).collect();
                     return Ok(self.join(shard, &contacts).await);
                 }
                 // All founders answered, so the second round can start at once.
-                Decision::AskAgain if now.len() == ids.len() => last = now,
-                Decision::AskAgain => {
+                FormationDecision::AskAgain if now.len() == ids.len() => last = now,
+                FormationDecision::AskAgain => {
                     if logged.is_none_or(|at: Instant| at.elapsed() >= LOG_INTERVAL) {
                         logged = Some(Instant::now());
                         let missing = others.iter().filter(|(id, ..)| !now.contains_key(id));
@@ -324,13 +324,13 @@ impl Former {
         founders: &Founders,
         others: &[(ReplicaId, NodeName, String)],
         refusals: &mut BTreeMap<ReplicaId, String>,
-    ) -> Answers {
+    ) -> FounderStates {
         let nodes: Vec<String> = founders.nodes.iter().map(|(node, _)| node.to_string()).collect();
         let mut asked = JoinSet::new();
         for (id, node, grpc) in others.iter().cloned() {
             let request = v1::FormationRequest {
-                to: self.oneself.address(shard),
-                node: self.oneself.node.to_string(),
+                to: self.identity.address(shard),
+                node: self.identity.node.to_string(),
                 nodes: nodes.clone(),
             };
             let client = self.peers.client(&grpc);
@@ -338,16 +338,16 @@ impl Former {
                 let answer = async {
                     let mut client =
                         client.map_err(|error| Status::invalid_argument(error.to_string()))?;
-                    let reply = client.formation(within(ASK_DEADLINE, request)).await?;
-                    Ok::<_, Status>(heard(&node, reply.into_inner())?)
+                    let reply = client.formation(within(CALL_TIMEOUT, request)).await?;
+                    Ok::<_, Status>(parse_reply(&node, reply.into_inner())?)
                 };
                 (id, answer.await)
             });
         }
-        let mut answers = Answers::new();
+        let mut answers = FounderStates::new();
         for (id, answer) in asked.join_all().await {
             match answer {
-                Ok(heard) => _ = answers.insert(id, heard),
+                Ok(state) => _ = answers.insert(id, state),
                 Err(status) if nbd_rpc::is_refusal(&status) => {
                     let refusal = status.message().to_owned();
                     if refusals.get(&id) != Some(&refusal) {
@@ -364,16 +364,16 @@ impl Former {
 }
 
 /// Parses a founder's reply, and checks that it comes from `node`.
-fn heard(node: &NodeName, reply: v1::FormationReply) -> Result<Heard, Refusal> {
+fn parse_reply(node: &NodeName, reply: v1::FormationReply) -> Result<FounderState, Refusal> {
     let me = reply.me.ok_or(Refusal::Malformed("a node does not say who it is"))?;
     if me.node != node.as_str() {
         return Err(Refusal::Node { found: node.to_string(), expected: node_name(&me.node)? });
     }
     match reply.formed {
-        None => Ok(Heard::Fresh(registration_from_wire(me)?)),
+        None => Ok(FounderState::Fresh(registration_from_wire(me)?)),
         Some(record) => {
             let id = replica_id(me.id)?;
-            Ok(Heard::Formed(record_from_wire(record, id)?))
+            Ok(FounderState::Formed(record_from_wire(record, id)?))
         }
     }
 }
@@ -381,12 +381,12 @@ fn heard(node: &NodeName, reply: v1::FormationReply) -> Result<Heard, Refusal> {
 /// Builds this node's reply to a formation call. `removed` means that the group has removed the
 /// local replica.
 pub(crate) fn formation_reply(
-    oneself: &Oneself,
+    identity: &NodeIdentity,
     formation: Option<&Formation>,
     removed: bool,
 ) -> v1::FormationReply {
     v1::FormationReply {
-        me: Some(oneself.to_wire(formation.map(|formation| formation.replica))),
+        me: Some(identity.to_wire(formation.map(|formation| formation.replica))),
         formed: formation.map(record_to_wire),
         rejoins: removed,
     }

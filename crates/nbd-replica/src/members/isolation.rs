@@ -32,27 +32,27 @@ use tracing::{error, info, warn};
 use crate::disk::failure::Failure;
 use crate::group::handle::GroupHandle;
 use crate::group::peers::Addresses;
-use crate::members::formation::{AdminPeers, Oneself};
+use crate::members::formation::{AdminPeers, NodeIdentity};
 use crate::members::join::RemovedShards;
 use crate::repair::resync::ResyncProgress;
 
-const LOOK_INTERVAL: Duration = Duration::from_secs(1);
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Timeout of a call to the leader through a peer.
-const ASK_DEADLINE: Duration = Duration::from_secs(2);
+const CALL_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A longer gap between two checks means that this process or machine was paused. Earlier
 /// observations are then discarded.
-const LOOK_GAP_MAX: Duration = Duration::from_secs(10);
+const CHECK_GAP_MAX: Duration = Duration::from_secs(10);
 
 /// Maximum delay before asking the leaders again for permission to exit.
 const TURN_WAIT_MAX: Duration = Duration::from_secs(3600);
 
 /// This node's state in one shard.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Standing {
+enum IsolationState {
     /// The replica was removed from the group.
-    Gone,
+    Removed,
     /// The replica is leading, forming, learning or resyncing.
     Busy,
     /// No current leader has reported on the replica.
@@ -60,55 +60,55 @@ enum Standing {
     /// Without this node the shard has no majority.
     Needed,
     /// The replica is active, and the shard has a majority without it.
-    Counted,
+    Active,
     /// The replica is inactive, and the shard has a majority without it.
     Isolated,
 }
 
 /// Derives the state of the replica `me` from the leader's member list.
-fn standing(me: ReplicaId, reply: &v1::MembersReply) -> Standing {
+fn isolation_state(me: ReplicaId, reply: &v1::MembersReply) -> IsolationState {
     let id = |member: &v1::Member| member.replica.as_ref().map(|replica| replica.id);
     let own = reply.members.iter().find(|member| id(member) == Some(me.get()));
     let voters = || reply.members.iter().filter(|member| member.voter);
     let others = voters().filter(|member| member.active && id(member) != Some(me.get())).count();
     match own {
         // `MemberWatch` handles a replica that is not listed.
-        None => Standing::Unknown,
-        Some(_) if reply.leader == me.get() => Standing::Busy,
-        Some(own) if !own.voter || own.resyncing => Standing::Busy,
-        Some(_) if others < voters().count() / 2 + 1 => Standing::Needed,
-        Some(own) if own.active => Standing::Counted,
-        Some(_) => Standing::Isolated,
+        None => IsolationState::Unknown,
+        Some(_) if reply.leader == me.get() => IsolationState::Busy,
+        Some(own) if !own.voter || own.resyncing => IsolationState::Busy,
+        Some(_) if others < voters().count() / 2 + 1 => IsolationState::Needed,
+        Some(own) if own.active => IsolationState::Active,
+        Some(_) => IsolationState::Isolated,
     }
 }
 
 /// Tracks how long the node has been isolated. Uses no clock and no network.
 #[derive(Debug)]
-struct Rule {
+struct IsolationRule {
     after: Duration,
     since: HashMap<ShardId, Instant>,
-    looked: Option<Instant>,
+    checked_at: Option<Instant>,
 }
 
-impl Rule {
+impl IsolationRule {
     fn new(after: Duration) -> Self {
-        Self { after, since: HashMap::new(), looked: None }
+        Self { after, since: HashMap::new(), checked_at: None }
     }
 
     /// Records the node's state in each shard. If the node should exit, returns the shard with the
     /// longest isolation, and its duration.
-    fn look(
+    fn check(
         &mut self,
         now: Instant,
-        standings: &[(ShardId, Standing)],
+        states: &[(ShardId, IsolationState)],
     ) -> Option<(ShardId, Duration)> {
-        if self.looked.is_some_and(|looked| now - looked > LOOK_GAP_MAX) {
+        if self.checked_at.is_some_and(|checked_at| now - checked_at > CHECK_GAP_MAX) {
             self.since.clear();
         }
-        self.looked = Some(now);
-        for &(shard, standing) in standings {
-            match standing {
-                Standing::Isolated => {
+        self.checked_at = Some(now);
+        for &(shard, state) in states {
+            match state {
+                IsolationState::Isolated => {
                     self.since.entry(shard).or_insert(now);
                 }
                 _ => {
@@ -116,10 +116,13 @@ impl Rule {
                 }
             }
         }
-        let dispensable = |&(_, standing): &(ShardId, Standing)| {
-            matches!(standing, Standing::Gone | Standing::Counted | Standing::Isolated)
+        let dispensable = |&(_, state): &(ShardId, IsolationState)| {
+            matches!(
+                state,
+                IsolationState::Removed | IsolationState::Active | IsolationState::Isolated
+            )
         };
-        if !standings.iter().all(dispensable) {
+        if !states.iter().all(dispensable) {
             return None;
         }
         let (shard, since) = self.since.iter().min_by_key(|(_, since)| **since)?;
@@ -139,7 +142,7 @@ pub(crate) struct WatchedShard {
 pub(crate) struct IsolationWatch {
     pub(crate) after: Duration,
     pub(crate) shards: Vec<WatchedShard>,
-    pub(crate) oneself: Arc<Oneself>,
+    pub(crate) identity: Arc<NodeIdentity>,
     pub(crate) peers: Arc<AdminPeers>,
     pub(crate) addresses: Addresses,
     pub(crate) removed: RemovedShards,
@@ -149,7 +152,7 @@ pub(crate) struct IsolationWatch {
     /// Cancelled when the node stops.
     pub(crate) stop: CancellationToken,
     /// Receives the reason to exit.
-    pub(crate) verdict: watch::Sender<Option<String>>,
+    pub(crate) exit_reason: watch::Sender<Option<String>>,
 }
 
 impl IsolationWatch {
@@ -160,21 +163,21 @@ impl IsolationWatch {
     }
 
     async fn watch(self: Arc<Self>) {
-        let mut rule = Rule::new(self.after);
-        let mut looks = tokio::time::interval(LOOK_INTERVAL);
-        looks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut rule = IsolationRule::new(self.after);
+        let mut ticks = tokio::time::interval(CHECK_INTERVAL);
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut was_isolated = false;
         // The earliest time to ask the leaders for permission to exit.
         let mut ask_at = Instant::now();
         // The last logged delay, to avoid repeated log lines.
         let mut logged = None;
         loop {
-            looks.tick().await;
-            let standings = self.look().await;
+            ticks.tick().await;
+            let states = self.check().await;
             if self.failure.is_set() {
                 return;
             }
-            let isolated = standings.iter().find(|(_, it)| *it == Standing::Isolated);
+            let isolated = states.iter().find(|(_, it)| *it == IsolationState::Isolated);
             match (was_isolated, isolated) {
                 (false, Some((shard, _))) => {
                     warn!(%shard, after = ?self.after, "the leader does not hear from this node");
@@ -186,10 +189,10 @@ impl IsolationWatch {
                 _ => {}
             }
             was_isolated = isolated.is_some();
-            if let Some((shard, lasted)) = rule.look(Instant::now(), &standings)
+            if let Some((shard, lasted)) = rule.check(Instant::now(), &states)
                 && Instant::now() >= ask_at
             {
-                if let Err(wait) = self.may_end(&standings).await {
+                if let Err(wait) = self.may_exit(&states).await {
                     if logged.replace(wait) != Some(wait) {
                         info!(retry_in = ?wait, "isolated, but not allowed to end yet");
                     }
@@ -202,94 +205,96 @@ impl IsolationWatch {
                     lasted.as_secs()
                 );
                 error!(%reason, "isolated");
-                self.verdict.send_replace(Some(reason));
+                self.exit_reason.send_replace(Some(reason));
                 return;
             }
         }
     }
 
     /// Asks the leader of each shard for permission to exit. The error is the retry delay.
-    async fn may_end(&self, standings: &[(ShardId, Standing)]) -> Result<(), Duration> {
+    async fn may_exit(&self, states: &[(ShardId, IsolationState)]) -> Result<(), Duration> {
         let mut shards: Vec<&WatchedShard> = self.shards.iter().collect();
         // All nodes ask in the same order, so that one of two competing nodes gets all permissions.
         shards.sort_by_key(|shard| shard.group.shard());
         for shard in shards {
             let id = shard.group.shard();
-            if standings.contains(&(id, Standing::Gone)) {
+            if states.contains(&(id, IsolationState::Removed)) {
                 continue;
             }
-            self.may_end_in(&shard.group).await?;
+            self.may_exit_shard(&shard.group).await?;
         }
         Ok(())
     }
 
-    async fn may_end_in(&self, group: &GroupHandle) -> Result<(), Duration> {
+    async fn may_exit_shard(&self, group: &GroupHandle) -> Result<(), Duration> {
         let request = v1::MayRestartRequest {
-            to: self.oneself.address(group.shard()),
-            node: self.oneself.node.to_string(),
+            to: self.identity.address(group.shard()),
+            node: self.identity.node.to_string(),
             incarnation: self.incarnation,
         };
         // The leader may be unreachable from here, but any member forwards the call.
         for member in self.addresses.resolve(group.reader().replicas()) {
-            if member.node == self.oneself.node {
+            if member.node == self.identity.node {
                 continue;
             }
             let Ok(mut client) = self.peers.client(&member.addresses.grpc) else { continue };
-            let asked = client.may_restart(within(ASK_DEADLINE, request.clone()));
-            let Ok(Ok(reply)) = tokio::time::timeout(ASK_DEADLINE, asked).await else { continue };
+            let asked = client.may_restart(within(CALL_TIMEOUT, request.clone()));
+            let Ok(Ok(reply)) = tokio::time::timeout(CALL_TIMEOUT, asked).await else { continue };
             let v1::MayRestartReply { granted, wait_ms } = reply.into_inner();
             if granted {
                 return Ok(());
             }
-            return Err(Duration::from_millis(wait_ms).clamp(LOOK_INTERVAL, TURN_WAIT_MAX));
+            return Err(Duration::from_millis(wait_ms).clamp(CHECK_INTERVAL, TURN_WAIT_MAX));
         }
         // Without an answer, the node stays up.
-        Err(LOOK_INTERVAL)
+        Err(CHECK_INTERVAL)
     }
 
     /// Checks the node's state in all shards concurrently.
-    async fn look(self: &Arc<Self>) -> Vec<(ShardId, Standing)> {
-        let mut looking = JoinSet::new();
-        for place in 0..self.shards.len() {
+    async fn check(self: &Arc<Self>) -> Vec<(ShardId, IsolationState)> {
+        let mut checks = JoinSet::new();
+        for index in 0..self.shards.len() {
             let watch = Arc::clone(self);
-            looking.spawn(async move {
-                let shard = &watch.shards[place];
-                (shard.group.shard(), watch.look_at(shard).await)
+            checks.spawn(async move {
+                let shard = &watch.shards[index];
+                (shard.group.shard(), watch.check_shard(shard).await)
             });
         }
-        looking.join_all().await
+        checks.join_all().await
     }
 
-    async fn look_at(&self, shard: &WatchedShard) -> Standing {
+    async fn check_shard(&self, shard: &WatchedShard) -> IsolationState {
         let (group, status) = (&shard.group, shard.group.status());
         if self.removed.contains(group.shard()) {
-            return Standing::Gone;
+            return IsolationState::Removed;
         }
-        let Some(formation) = group.reader().formation() else { return Standing::Busy };
+        let Some(formation) = group.reader().formation() else { return IsolationState::Busy };
         let resyncing = shard.resync.borrow().is_some();
         if status.role == Role::Leader || !status.voter || resyncing {
-            return Standing::Busy;
+            return IsolationState::Busy;
         }
-        let replies = self.ask(group).await;
+        let replies = self.fetch_members(group).await;
         // Trust the highest term, because a partitioned leader may not know that it was deposed.
         let newest = replies.into_iter().max_by_key(|reply| reply.term);
         match newest {
-            Some(reply) if reply.term >= status.term.0 => standing(formation.replica, &reply),
-            _ => Standing::Unknown,
+            Some(reply) if reply.term >= status.term.0 => {
+                isolation_state(formation.replica, &reply)
+            }
+            _ => IsolationState::Unknown,
         }
     }
 
     /// Requests the leader's member list through each of the other members.
-    async fn ask(&self, group: &GroupHandle) -> Vec<v1::MembersReply> {
+    async fn fetch_members(&self, group: &GroupHandle) -> Vec<v1::MembersReply> {
         let members = self.addresses.resolve(group.reader().replicas());
         let mut asking = JoinSet::new();
-        for member in members.into_iter().filter(|member| member.node != self.oneself.node) {
+        for member in members.into_iter().filter(|member| member.node != self.identity.node) {
             let Ok(mut client) = self.peers.client(&member.addresses.grpc) else { continue };
-            let request = v1::MembersRequest { to: self.oneself.address(group.shard()) };
+            let request = v1::MembersRequest { to: self.identity.address(group.shard()) };
             asking.spawn(async move {
                 // Enforce the deadline locally too, because the request may never leave this node.
-                let asked = client.members(within(ASK_DEADLINE, request));
-                let asked = tokio::time::timeout(ASK_DEADLINE, asked).await;
+                let asked = client.members(within(CALL_TIMEOUT, request));
+                let asked = tokio::time::timeout(CALL_TIMEOUT, asked).await;
                 asked.ok()?.ok().map(tonic::Response::into_inner)
             });
         }
@@ -314,84 +319,109 @@ mod tests {
         v1::Member { replica, voter: true, active, ..Default::default() }
     }
 
-    fn said(leader: u64, members: Vec<v1::Member>) -> Standing {
+    fn state_from(leader: u64, members: Vec<v1::Member>) -> IsolationState {
         let me = ReplicaId::new(3).unwrap();
-        standing(me, &v1::MembersReply { leader, members, ..Default::default() })
+        isolation_state(me, &v1::MembersReply { leader, members, ..Default::default() })
     }
 
     #[test]
-    fn the_leader_says_how_this_replica_stands() {
+    fn the_state_follows_from_the_member_list() {
         let all = |three| vec![member(1, true), member(2, true), member(3, three)];
-        assert_eq!(said(1, all(true)), Standing::Counted);
-        assert_eq!(said(1, all(false)), Standing::Isolated);
-        assert_eq!(said(3, all(true)), Standing::Busy, "it leads");
+        assert_eq!(state_from(1, all(true)), IsolationState::Active);
+        assert_eq!(state_from(1, all(false)), IsolationState::Isolated);
+        assert_eq!(state_from(3, all(true)), IsolationState::Busy, "it leads");
         let two = |three| vec![member(1, true), member(2, false), member(3, three)];
-        assert_eq!(said(1, two(true)), Standing::Needed);
-        assert_eq!(said(1, two(false)), Standing::Needed, "the shard has no majority at all");
-        assert_eq!(said(1, vec![member(1, true), member(2, true)]), Standing::Unknown);
+        assert_eq!(state_from(1, two(true)), IsolationState::Needed);
+        assert_eq!(
+            state_from(1, two(false)),
+            IsolationState::Needed,
+            "the shard has no majority at all"
+        );
+        assert_eq!(state_from(1, vec![member(1, true), member(2, true)]), IsolationState::Unknown);
         let learning = v1::Member { voter: false, ..member(3, false) };
-        assert_eq!(said(1, vec![member(1, true), member(2, true), learning]), Standing::Busy);
+        assert_eq!(
+            state_from(1, vec![member(1, true), member(2, true), learning]),
+            IsolationState::Busy
+        );
         let fetching = v1::Member { resyncing: true, ..member(3, false) };
-        assert_eq!(said(1, vec![member(1, true), member(2, true), fetching]), Standing::Busy);
+        assert_eq!(
+            state_from(1, vec![member(1, true), member(2, true), fetching]),
+            IsolationState::Busy
+        );
     }
 
     /// Feeds the rule the states from `at` once a second. Returns the second in which the node
     /// exits.
-    fn ends(seconds: u64, at: impl Fn(u64) -> Vec<(ShardId, Standing)>) -> Option<u64> {
-        let (mut rule, began) = (Rule::new(AFTER), Instant::now());
+    fn exit_second(
+        seconds: u64,
+        at: impl Fn(u64) -> Vec<(ShardId, IsolationState)>,
+    ) -> Option<u64> {
+        let (mut rule, began) = (IsolationRule::new(AFTER), Instant::now());
         (0..seconds)
-            .find(|second| rule.look(began + Duration::from_secs(*second), &at(*second)).is_some())
+            .find(|second| rule.check(began + Duration::from_secs(*second), &at(*second)).is_some())
     }
 
     #[test]
-    fn it_ends_after_the_time_and_not_before() {
-        let always = |standing| move |_| vec![(A, standing)];
-        assert_eq!(ends(60, always(Standing::Isolated)), Some(10));
-        for never in
-            [Standing::Gone, Standing::Busy, Standing::Unknown, Standing::Needed, Standing::Counted]
-        {
-            assert_eq!(ends(60, always(never)), None, "{never:?}");
+    fn the_node_exits_exactly_after_the_configured_time() {
+        let always = |state| move |_| vec![(A, state)];
+        assert_eq!(exit_second(60, always(IsolationState::Isolated)), Some(10));
+        for never in [
+            IsolationState::Removed,
+            IsolationState::Busy,
+            IsolationState::Unknown,
+            IsolationState::Needed,
+            IsolationState::Active,
+        ] {
+            assert_eq!(exit_second(60, always(never)), None, "{never:?}");
         }
     }
 
     #[test]
-    fn any_other_word_begins_the_time_anew() {
+    fn any_other_state_resets_the_timer() {
         let broken = |other| {
-            move |second| vec![(A, if second % 8 == 7 { other } else { Standing::Isolated })]
+            move |second| vec![(A, if second % 8 == 7 { other } else { IsolationState::Isolated })]
         };
-        for other in [Standing::Counted, Standing::Unknown, Standing::Needed, Standing::Busy] {
-            assert_eq!(ends(120, broken(other)), None, "{other:?}");
+        for other in [
+            IsolationState::Active,
+            IsolationState::Unknown,
+            IsolationState::Needed,
+            IsolationState::Busy,
+        ] {
+            assert_eq!(exit_second(120, broken(other)), None, "{other:?}");
         }
-        let recovers =
-            |second| vec![(A, if second == 5 { Standing::Counted } else { Standing::Isolated })];
-        assert_eq!(ends(60, recovers), Some(16));
+        let recovers = |second| {
+            vec![(A, if second == 5 { IsolationState::Active } else { IsolationState::Isolated })]
+        };
+        assert_eq!(exit_second(60, recovers), Some(16));
     }
 
     #[test]
-    fn no_other_shard_may_suffer() {
-        let with = |other| move |_| vec![(A, Standing::Isolated), (B, other)];
-        for harmless in [Standing::Gone, Standing::Counted, Standing::Isolated] {
-            assert_eq!(ends(60, with(harmless)), Some(10), "{harmless:?}");
+    fn another_shard_can_prevent_the_exit() {
+        let with = |other| move |_| vec![(A, IsolationState::Isolated), (B, other)];
+        for harmless in [IsolationState::Removed, IsolationState::Active, IsolationState::Isolated]
+        {
+            assert_eq!(exit_second(60, with(harmless)), Some(10), "{harmless:?}");
         }
-        for needed in [Standing::Busy, Standing::Needed, Standing::Unknown] {
-            assert_eq!(ends(60, with(needed)), None, "{needed:?}");
+        for needed in [IsolationState::Busy, IsolationState::Needed, IsolationState::Unknown] {
+            assert_eq!(exit_second(60, with(needed)), None, "{needed:?}");
         }
         // The node exits as soon as the other shard allows it.
         let later = |second| {
-            let other = if second < 20 { Standing::Busy } else { Standing::Counted };
-            vec![(A, Standing::Isolated), (B, other)]
+            let other = if second < 20 { IsolationState::Busy } else { IsolationState::Active };
+            vec![(A, IsolationState::Isolated), (B, other)]
         };
-        assert_eq!(ends(60, later), Some(20));
+        assert_eq!(exit_second(60, later), Some(20));
     }
 
     #[test]
-    fn a_node_that_stood_still_knows_nothing_of_the_time_in_between() {
-        let (mut rule, began) = (Rule::new(AFTER), Instant::now());
-        let mut look = |second| {
-            rule.look(began + Duration::from_secs(second), &[(A, Standing::Isolated)]).is_some()
+    fn a_pause_of_the_process_resets_the_timer() {
+        let (mut rule, began) = (IsolationRule::new(AFTER), Instant::now());
+        let mut check = |second| {
+            rule.check(began + Duration::from_secs(second), &[(A, IsolationState::Isolated)])
+                .is_some()
         };
-        assert!(!look(0) && !look(1));
-        assert!(!look(100), "it was stopped for as long");
-        assert!(!look(105) && look(110));
+        assert!(!check(0) && !check(1));
+        assert!(!check(100), "it was stopped for as long");
+        assert!(!check(105) && check(110));
     }
 }

@@ -18,11 +18,11 @@ use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
 use crate::group::handle::GroupHandle;
-use crate::members::formation::{AdminPeers, Former, Oneself, record_from_wire};
+use crate::members::formation::{AdminPeers, NodeIdentity, ShardFormer, record_from_wire};
 use crate::repair::resync::ResyncProgress;
 use crate::repair::scrub::Comparer;
 
-pub(crate) use self::given_up::GiveUpNotes;
+pub(crate) use self::given_up::GivenUpRecord;
 
 /// Timeout of a call that commits entries. Enough for several elections.
 const COMMIT_DEADLINE: Duration = Duration::from_secs(10);
@@ -52,21 +52,21 @@ const LOG_INTERVAL: Duration = Duration::from_secs(10);
 
 /// How long joining may fail before a warning is logged. At first, the group may be electing a
 /// leader, or may consider the node's previous replica alive.
-const PATIENCE: Duration = Duration::from_secs(10);
+const WARN_AFTER: Duration = Duration::from_secs(10);
 
-impl Former {
+impl ShardFormer {
     /// Obtains a replica id for this data directory through any of the `contacts`. Retries forever.
     pub(crate) async fn join(&self, shard: ShardId, contacts: &[String]) -> Formation {
         let (began, mut wait, mut logged) = (Instant::now(), RETRY_MIN, None);
         loop {
             let mut refusals = Vec::new();
             for contact in contacts {
-                match join_through(&self.peers, &self.oneself, shard, None, contact).await {
+                match join_through(&self.peers, &self.identity, shard, None, contact).await {
                     Ok(formation) => return formation,
                     Err(status) => refusals.push(nbd_rpc::reason(&status)),
                 }
             }
-            let state = (began.elapsed() >= PATIENCE, refusals);
+            let state = (began.elapsed() >= WARN_AFTER, refusals);
             if logged.as_ref() != Some(&state) {
                 let (lasts, refusals) = &state;
                 if *lasts {
@@ -86,14 +86,14 @@ impl Former {
 /// has a replica with this directory. Passing `outdated` gives up that id for a new one.
 async fn join_through(
     peers: &AdminPeers,
-    oneself: &Oneself,
+    identity: &NodeIdentity,
     shard: ShardId,
     outdated: Option<ReplicaId>,
     grpc: &str,
 ) -> Result<Formation, tonic::Status> {
     let mut client = client_of(peers, grpc)?;
-    let replica = Some(oneself.to_wire(outdated));
-    let request = v1::JoinRequest { to: oneself.address(shard), replica };
+    let replica = Some(identity.to_wire(outdated));
+    let request = v1::JoinRequest { to: identity.address(shard), replica };
     let reply = client.join(within(COMMIT_DEADLINE, request)).await?.into_inner();
     let id = replica_id(reply.replica)?;
     if outdated.is_some_and(|outdated| id <= outdated) {
@@ -141,7 +141,7 @@ impl RemovedShards {
 #[derive(Debug)]
 pub(crate) struct MemberWatch {
     pub(crate) group: GroupHandle,
-    pub(crate) oneself: Arc<Oneself>,
+    pub(crate) identity: Arc<NodeIdentity>,
     pub(crate) peers: Arc<AdminPeers>,
     /// The gRPC addresses of the shard's other configured nodes, as host:port.
     pub(crate) contacts: Vec<String>,
@@ -149,14 +149,14 @@ pub(crate) struct MemberWatch {
     pub(crate) resync: watch::Receiver<Option<ResyncProgress>>,
     pub(crate) removed: RemovedShards,
     /// Records across restarts whether the replica has given up its id.
-    pub(crate) notes: GiveUpNotes,
+    pub(crate) given_up: GivenUpRecord,
     /// Cancelled when the node stops.
     pub(crate) stop: CancellationToken,
 }
 
 /// The replica's own view of its membership.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Standing {
+enum MembershipState {
     /// No action is needed. An election may be in progress.
     Settled,
     /// The replica should ask whether it still belongs to the group.
@@ -167,32 +167,32 @@ enum Standing {
 
 /// How this node appears in the leader's member list.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Listed {
+pub(crate) enum Listing {
     Member,
     /// The replica was removed, and the group has admitted its directory under a new id.
-    Anew,
-    No,
+    Readmitted,
+    Absent,
 }
 
 /// `unsettled_for` is the time since the replica was last a member with a known leader.
-fn standing(
+fn membership_state(
     is_voter: bool,
     is_learner: bool,
     has_leader: bool,
     unsettled_for: Duration,
-) -> Standing {
+) -> MembershipState {
     let is_member = is_voter || is_learner;
     if (!is_member || !has_leader) && unsettled_for >= DOUBT_AFTER {
-        Standing::InDoubt
+        MembershipState::InDoubt
     } else if is_learner && has_leader {
-        Standing::Learning
+        MembershipState::Learning
     } else {
-        Standing::Settled
+        MembershipState::Settled
     }
 }
 
 /// Whether a learner has caught up enough to vote.
-const fn is_near(applied: LogIndex, committed: LogIndex) -> bool {
+const fn has_caught_up(applied: LogIndex, committed: LogIndex) -> bool {
     applied.0 + LAG_MAX >= committed.0
 }
 
@@ -210,7 +210,7 @@ impl MemberWatch {
         let shard = self.group.shard();
         let (mut settled_at, mut verified) = (Instant::now(), false);
         let mut logged: Option<Instant> = None;
-        self.notes.load().await;
+        self.given_up.load().await;
         loop {
             tokio::time::sleep(WATCH_INTERVAL).await;
             let Some(me) = self.group.reader().formation() else { continue };
@@ -224,10 +224,10 @@ impl MemberWatch {
             let is_outdated = self.group.status().outdated == Some(id);
             if !is_outdated && (is_voter || is_learner) && has_leader {
                 // Any later removal is deliberate, so the replica must not rejoin by itself.
-                self.notes.forget().await;
+                self.given_up.forget().await;
             }
             if is_outdated && settled_at.elapsed() >= GIVE_UP_AFTER {
-                self.notes.note(id).await;
+                self.given_up.note(id).await;
                 let tried = self.rejoin(Some(id)).await;
                 if let Err(reasons) = tried
                     && logged.is_none_or(|at| at.elapsed() >= LOG_INTERVAL)
@@ -238,35 +238,35 @@ impl MemberWatch {
                 (settled_at, verified) = (Instant::now(), false);
                 continue;
             }
-            match standing(is_voter, is_learner, has_leader, settled_at.elapsed()) {
-                Standing::Settled => {}
-                Standing::InDoubt => {
+            match membership_state(is_voter, is_learner, has_leader, settled_at.elapsed()) {
+                MembershipState::Settled => {}
+                MembershipState::InDoubt => {
                     // If no node answers, the replica asks again after `DOUBT_AFTER`.
                     if let Ok(reply) = self.members().await {
-                        match listed(&reply, id, self.oneself.directory) {
-                            Listed::Member => self.removed.remove(shard),
-                            Listed::Anew => {
+                        match listed(&reply, id, self.identity.directory) {
+                            Listing::Member => self.removed.remove(shard),
+                            Listing::Readmitted => {
                                 if let Err(reasons) = self.rejoin(None).await {
                                     info!(%shard, ?reasons, "cannot join the group anew yet");
                                 }
                             }
-                            Listed::No if self.notes.has(id) => {
+                            Listing::Absent if self.given_up.has(id) => {
                                 if let Err(reasons) = self.rejoin(Some(id)).await {
                                     info!(%shard, ?reasons, "cannot join under a new id yet");
                                 }
                             }
-                            Listed::No if self.removed.add(shard) => {
+                            Listing::Absent if self.removed.add(shard) => {
                                 info!(%shard, replica = %id, "removed from its group");
                             }
-                            Listed::No => {}
+                            Listing::Absent => {}
                         }
                     }
                     (settled_at, verified) = (Instant::now(), false);
                 }
-                Standing::Learning => {
+                MembershipState::Learning => {
                     // A new resync invalidates the earlier comparison.
                     verified &= self.resync.borrow_and_update().is_none();
-                    if let Err(reason) = self.rise(id, &mut verified).await
+                    if let Err(reason) = self.try_promote(id, &mut verified).await
                         && logged.is_none_or(|at| at.elapsed() >= LOG_INTERVAL)
                     {
                         logged = Some(Instant::now());
@@ -279,21 +279,21 @@ impl MemberWatch {
 
     /// Requests promotion if the learner has caught up and its data matches the leader's. The error
     /// describes the obstacle.
-    async fn rise(&self, id: ReplicaId, verified: &mut bool) -> Result<(), String> {
+    async fn try_promote(&self, id: ReplicaId, verified: &mut bool) -> Result<(), String> {
         if self.resync.borrow().is_some() {
             return Err("data is being fetched".to_owned());
         }
         let text = |status: tonic::Status| nbd_rpc::reason(&status);
         let committed = LogIndex(self.members().await.map_err(text)?.committed);
         let applied = self.group.reader().applied();
-        if !is_near(applied, committed) {
+        if !has_caught_up(applied, committed) {
             return Err(format!("applied {applied} of {committed} entries"));
         }
         let route = self.group.route().borrow().clone();
         let leader = route.leader.ok_or("no leader is known")?;
         if !*verified {
             let reader = self.group.reader();
-            let wrong = self.comparer.make_equal(reader, leader.replica, &leader.grpc).await;
+            let wrong = self.comparer.verify_and_repair(reader, leader.replica, &leader.grpc).await;
             let wrong = wrong.map_err(|error| format!("cannot compare: {error}"))?;
             if wrong > 0 {
                 return Err(format!("{wrong} chunks differ from the leader's: fetched again"));
@@ -301,7 +301,7 @@ impl MemberWatch {
             *verified = true;
         }
         let shard = self.group.shard();
-        let (to, applied) = (self.oneself.address(shard), self.group.reader().applied().0);
+        let (to, applied) = (self.identity.address(shard), self.group.reader().applied().0);
         let request = v1::PromoteRequest { to, replica: id.get(), applied };
         let mut client = client_of(&self.peers, &leader.grpc).map_err(text)?;
         client.promote(within(COMMIT_DEADLINE, request)).await.map_err(text)?;
@@ -314,7 +314,7 @@ impl MemberWatch {
     async fn rejoin(&self, outdated: Option<ReplicaId>) -> Result<(), Vec<String>> {
         let (shard, mut reasons) = (self.group.shard(), Vec::new());
         for grpc in self.others() {
-            match join_through(&self.peers, &self.oneself, shard, outdated, &grpc).await {
+            match join_through(&self.peers, &self.identity, shard, outdated, &grpc).await {
                 Ok(formation) => {
                     self.removed.remove(shard);
                     // Fails only if the node is stopping.
@@ -332,7 +332,7 @@ impl MemberWatch {
         let leader = self.group.client_route().borrow().leader.clone();
         let leader = leader.filter(|leader| !leader.local).map(|leader| leader.grpc);
         let known = self.group.reader().replicas();
-        let known = known.iter().filter(|info| info.node != self.oneself.node);
+        let known = known.iter().filter(|info| info.node != self.identity.node);
         let known = known.map(|info| info.addresses.grpc.clone());
         let mut others = Vec::new();
         for grpc in leader.into_iter().chain(known).chain(self.contacts.iter().cloned()) {
@@ -347,7 +347,7 @@ impl MemberWatch {
     async fn members(&self) -> Result<v1::MembersReply, tonic::Status> {
         let mut failure = tonic::Status::unavailable("there is nobody to ask");
         for grpc in self.others() {
-            let request = v1::MembersRequest { to: self.oneself.address(self.group.shard()) };
+            let request = v1::MembersRequest { to: self.identity.address(self.group.shard()) };
             match client_of(&self.peers, &grpc)?.members(within(COMMIT_DEADLINE, request)).await {
                 Ok(reply) => return Ok(reply.into_inner()),
                 Err(status) => failure = status,
@@ -358,15 +358,15 @@ impl MemberWatch {
 }
 
 /// Finds the replica `id`, or else its `directory`, in the member list.
-pub(crate) fn listed(reply: &v1::MembersReply, id: ReplicaId, directory: u128) -> Listed {
+pub(crate) fn listed(reply: &v1::MembersReply, id: ReplicaId, directory: u128) -> Listing {
     let directory = directory_to_bytes(directory);
     let mut replicas = reply.members.iter().filter_map(|member| member.replica.as_ref());
     if replicas.clone().any(|listed| listed.id == id.get()) {
-        Listed::Member
+        Listing::Member
     } else if replicas.any(|listed| listed.directory == directory) {
-        Listed::Anew
+        Listing::Readmitted
     } else {
-        Listed::No
+        Listing::Absent
     }
 }
 
@@ -375,22 +375,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_replica_doubts_only_after_a_while_and_learns_only_under_a_leader() {
+    fn the_state_depends_on_membership_leader_and_time() {
         let (short, long) = (DOUBT_AFTER / 2, DOUBT_AFTER);
         // As voter, learner, or neither; with a leader or without.
-        assert_eq!(standing(true, false, true, long), Standing::Settled);
-        assert_eq!(standing(true, false, false, short), Standing::Settled);
-        assert_eq!(standing(true, false, false, long), Standing::InDoubt);
-        assert_eq!(standing(false, true, true, short), Standing::Learning);
-        assert_eq!(standing(false, true, false, short), Standing::Settled);
-        assert_eq!(standing(false, false, true, short), Standing::Settled);
-        assert_eq!(standing(false, false, true, long), Standing::InDoubt);
+        assert_eq!(membership_state(true, false, true, long), MembershipState::Settled);
+        assert_eq!(membership_state(true, false, false, short), MembershipState::Settled);
+        assert_eq!(membership_state(true, false, false, long), MembershipState::InDoubt);
+        assert_eq!(membership_state(false, true, true, short), MembershipState::Learning);
+        assert_eq!(membership_state(false, true, false, short), MembershipState::Settled);
+        assert_eq!(membership_state(false, false, true, short), MembershipState::Settled);
+        assert_eq!(membership_state(false, false, true, long), MembershipState::InDoubt);
     }
 
     #[test]
-    fn a_learner_may_lack_what_is_committed_meanwhile() {
-        assert!(is_near(LogIndex(1000), LogIndex(1000 + LAG_MAX)));
-        assert!(!is_near(LogIndex(1000), LogIndex(1001 + LAG_MAX)));
+    fn a_learner_may_lag_slightly() {
+        assert!(has_caught_up(LogIndex(1000), LogIndex(1000 + LAG_MAX)));
+        assert!(!has_caught_up(LogIndex(1000), LogIndex(1001 + LAG_MAX)));
     }
 
     #[test]
@@ -402,9 +402,9 @@ mod tests {
         };
         let reply = v1::MembersReply { members: vec![member(1), member(4)], ..Default::default() };
         let listed = |id, directory| listed(&reply, ReplicaId::new(id).unwrap(), directory);
-        assert_eq!(listed(4, 40), Listed::Member);
-        assert_eq!(listed(2, 20), Listed::No);
-        assert_eq!(listed(2, 40), Listed::Anew, "the directory has another replica by now");
+        assert_eq!(listed(4, 40), Listing::Member);
+        assert_eq!(listed(2, 20), Listing::Absent);
+        assert_eq!(listed(2, 40), Listing::Readmitted, "the directory has another replica by now");
     }
 
     #[test]

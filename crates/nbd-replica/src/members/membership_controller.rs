@@ -21,31 +21,31 @@ use tracing::{info, warn};
 
 use crate::disk::space::ledger::FullLogs;
 use crate::group::handle::GroupHandle;
-use crate::members::admin_service::{Leader, relief};
+use crate::members::admin_service::{AdminLeader, best_transfer_target};
 use crate::members::restart_turns::RestartTurns;
-use crate::members::waker::Nudge;
+use crate::members::waker::ControllerWaker;
 
-const LOOK_INTERVAL: Duration = Duration::from_millis(500);
+const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Timeout of a leadership transfer. Slightly longer than the election timeout, after which Raft
 /// aborts the transfer.
-const HAND_OVER_MAX: Duration = crate::config::RAFT_TICK.saturating_mul(14);
+const TRANSFER_TIMEOUT: Duration = crate::config::RAFT_TICK.saturating_mul(14);
 
 /// Initial delay after a failed transfer. Doubles each time, because a transfer blocks commits.
-const AGAIN_MIN: Duration = Duration::from_secs(2);
+const RETRY_MIN: Duration = Duration::from_secs(2);
 
-const AGAIN_MAX: Duration = Duration::from_secs(60);
+const RETRY_MAX: Duration = Duration::from_secs(60);
 
 /// How long a replacement may be blocked before a warning is logged. A new leader needs time to
 /// learn which replicas are alive.
-const PATIENCE: Duration = Duration::from_secs(10);
+const WARN_AFTER: Duration = Duration::from_secs(10);
 
 /// Interval between warnings about a blocked replacement.
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Why a leader transfers leadership.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Leaving {
+enum TransferReason {
     /// The leader's node is cordoned. The leader stays if all other nodes are cordoned too.
     Cordoned,
     /// The leader is being replaced. Even a cordoned voter may take over.
@@ -64,40 +64,49 @@ struct Backoff {
 
 /// Maintains the membership and leadership of one shard while this node leads it.
 #[derive(Debug)]
-pub(crate) struct Steward {
+pub(crate) struct MembershipController {
     node: NodeName,
     group: GroupHandle,
-    nudge: Nudge,
+    waker: ControllerWaker,
     turns: RestartTurns,
     stop: CancellationToken,
-    again: Backoff,
+    backoff: Backoff,
     /// When a replacement became blocked.
-    held_up: Option<Instant>,
+    blocked_since: Option<Instant>,
     /// When the last warning about a blocked replacement was logged.
-    said: Option<Instant>,
+    warned_at: Option<Instant>,
 }
 
-impl Steward {
+impl MembershipController {
     pub(crate) fn new(
         node: NodeName,
         group: GroupHandle,
-        nudge: Nudge,
+        waker: ControllerWaker,
         turns: RestartTurns,
         stop: CancellationToken,
     ) -> Self {
-        Self { node, group, nudge, turns, stop, again: Backoff::new(), held_up: None, said: None }
+        Self {
+            node,
+            group,
+            waker,
+            turns,
+            stop,
+            backoff: Backoff::new(),
+            blocked_since: None,
+            warned_at: None,
+        }
     }
 
     /// Runs until the node stops.
     pub(crate) async fn run(mut self) {
         let stop = self.stop.clone();
-        stop.run_until_cancelled(self.look_after()).await;
+        stop.run_until_cancelled(self.reconcile_loop()).await;
     }
 
-    async fn look_after(&mut self) {
+    async fn reconcile_loop(&mut self) {
         let mut route = self.group.route();
-        let mut looks = tokio::time::interval(LOOK_INTERVAL);
-        looks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut ticks = tokio::time::interval(CHECK_INTERVAL);
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             let Ok(term) = route.wait_for(|now| now.serving).await.map(|route| route.term) else {
                 return;
@@ -105,15 +114,15 @@ impl Steward {
             self.turns.leads(term);
             let replaced = self.finish_replacements().await;
             if replaced.is_empty() {
-                self.held_up = None;
+                self.blocked_since = None;
             }
-            self.step_aside(&replaced).await;
+            self.transfer_if_needed(&replaced).await;
             tokio::select! {
-                () = self.nudge.woken() => {}
+                () = self.waker.woken() => {}
                 changed = route.changed() => if changed.is_err() {
                     return;
                 },
-                _ = looks.tick() => {}
+                _ = ticks.tick() => {}
             }
         }
     }
@@ -133,7 +142,7 @@ impl Steward {
                 continue;
             }
             let shard = self.group.shard();
-            match Leader::new(&self.group).remove(old).await {
+            match AdminLeader::new(&self.group).remove(old).await {
                 Ok(()) => {
                     info!(%shard, %old, %new, "replaced");
                     continue;
@@ -141,7 +150,7 @@ impl Steward {
                 // Another membership change is in progress.
                 Err(status) if status.code() == Code::Unavailable => {}
                 Err(status) => {
-                    if self.may_say() {
+                    if self.should_warn() {
                         let reason = status.message();
                         warn!(%shard, %old, %new, reason, "the old replica cannot be removed yet");
                     }
@@ -153,45 +162,51 @@ impl Steward {
     }
 
     /// Whether a warning about a blocked replacement is due.
-    fn may_say(&mut self) -> bool {
-        let lasts = self.held_up.get_or_insert_with(Instant::now).elapsed() >= PATIENCE;
-        let due = lasts && self.said.is_none_or(|said| said.elapsed() >= LOG_INTERVAL);
+    fn should_warn(&mut self) -> bool {
+        let lasts = self.blocked_since.get_or_insert_with(Instant::now).elapsed() >= WARN_AFTER;
+        let due =
+            lasts && self.warned_at.is_none_or(|warned_at| warned_at.elapsed() >= LOG_INTERVAL);
         if due {
-            self.said = Some(Instant::now());
+            self.warned_at = Some(Instant::now());
         }
         due
     }
 
     /// Returns the reason to transfer leadership, if any.
-    fn leaving(&self, replaced: &BTreeSet<ReplicaId>, full: &FullLogs) -> Option<Leaving> {
+    fn transfer_reason(
+        &self,
+        replaced: &BTreeSet<ReplicaId>,
+        full: &FullLogs,
+    ) -> Option<TransferReason> {
         let reader = self.group.reader();
         let me = reader.formation()?.replica;
         if replaced.contains(&me) {
-            Some(Leaving::Replaced)
+            Some(TransferReason::Replaced)
         } else if reader.is_cordoned(&self.node) {
-            Some(Leaving::Cordoned)
+            Some(TransferReason::Cordoned)
         } else {
-            (full.majority_has_space && full.replicas.contains(&me)).then_some(Leaving::DiskFull)
+            (full.majority_has_space && full.replicas.contains(&me))
+                .then_some(TransferReason::DiskFull)
         }
     }
 
     /// Transfers leadership if this replica should not lead and another one can.
-    async fn step_aside(&mut self, replaced: &BTreeSet<ReplicaId>) {
+    async fn transfer_if_needed(&mut self, replaced: &BTreeSet<ReplicaId>) {
         let full = self.group.space().full_logs();
-        let Some(why) = self.leaving(replaced, &full) else {
-            self.again = Backoff::new();
+        let Some(why) = self.transfer_reason(replaced, &full) else {
+            self.backoff = Backoff::new();
             return;
         };
-        if Instant::now() < self.again.due {
+        if Instant::now() < self.backoff.due {
             return;
         }
         let Ok(status) = self.group.details().await else { return };
-        let avoided = &Leader::new(&self.group).avoided() | &full.replicas;
+        let avoided = &AdminLeader::new(&self.group).avoided() | &full.replicas;
         let (shard, mut route) = (self.group.shard(), self.group.route());
-        let Some(to) = heir(&status, why, &avoided, replaced) else {
+        let Some(to) = transfer_target(&status, why, &avoided, replaced) else {
             // Warn only about replacements. A cordoned leader may have to stay indefinitely.
-            let stuck = why == Leaving::Replaced && status.transferring.is_none();
-            if stuck && self.may_say() {
+            let stuck = why == TransferReason::Replaced && status.transferring.is_none();
+            if stuck && self.should_warn() {
                 warn!(%shard, "this replica is to be removed, but no other one can lead yet");
             }
             return;
@@ -201,12 +216,12 @@ impl Steward {
             return;
         }
         let elsewhere = |route: &Route| !route.serving;
-        if tokio::time::timeout(HAND_OVER_MAX, route.wait_for(elsewhere)).await.is_ok() {
-            self.again = Backoff::new();
+        if tokio::time::timeout(TRANSFER_TIMEOUT, route.wait_for(elsewhere)).await.is_ok() {
+            self.backoff = Backoff::new();
         } else {
-            let wait = self.again.failed(Instant::now());
+            let wait = self.backoff.failed(Instant::now());
             // The first failure is no warning, because a restarted replica refuses at first.
-            if wait > AGAIN_MIN {
+            if wait > RETRY_MIN {
                 warn!(%shard, %to, ?wait, "it did not take over: it is asked again later");
             } else {
                 info!(%shard, %to, ?wait, "it did not take over: it is asked again soon");
@@ -217,33 +232,33 @@ impl Steward {
 
 impl Backoff {
     fn new() -> Self {
-        Self { due: Instant::now(), wait: AGAIN_MIN }
+        Self { due: Instant::now(), wait: RETRY_MIN }
     }
 
     /// Records a failed attempt, and returns the delay until the next one.
     fn failed(&mut self, now: Instant) -> Duration {
         let wait = self.wait;
-        (self.due, self.wait) = (now + wait, (wait * 2).min(AGAIN_MAX));
+        (self.due, self.wait) = (now + wait, (wait * 2).min(RETRY_MAX));
         wait
     }
 }
 
 /// Chooses a voter that has caught up, and is neither `avoided` nor about to be removed. `avoided`
 /// has the replicas that are cordoned or have full disks. Returns `None` during a transfer.
-fn heir(
+fn transfer_target(
     status: &Status,
-    why: Leaving,
+    why: TransferReason,
     avoided: &BTreeSet<ReplicaId>,
     replaced: &BTreeSet<ReplicaId>,
 ) -> Option<ReplicaId> {
     if status.transferring.is_some() {
         return None;
     }
-    let best = relief(status, &(avoided | replaced));
+    let best = best_transfer_target(status, &(avoided | replaced));
     match why {
-        Leaving::Cordoned | Leaving::DiskFull => best,
+        TransferReason::Cordoned | TransferReason::DiskFull => best,
         // A cordoned leader can finish the removal too.
-        Leaving::Replaced => best.or_else(|| relief(status, replaced)),
+        TransferReason::Replaced => best.or_else(|| best_transfer_target(status, replaced)),
     }
 }
 
@@ -263,10 +278,12 @@ mod tests {
     }
 
     #[test]
-    fn only_one_that_has_caught_up_is_asked_to_lead() {
+    fn the_transfer_target_must_have_caught_up() {
         let (nobody, two) = (BTreeSet::new(), BTreeSet::from([id(2)]));
-        for why in [Leaving::Cordoned, Leaving::Replaced, Leaving::DiskFull] {
-            let asked = |peers: &[(u64, u64)], avoided| heir(&status(peers), why, avoided, &nobody);
+        for why in [TransferReason::Cordoned, TransferReason::Replaced, TransferReason::DiskFull] {
+            let asked = |peers: &[(u64, u64)], avoided| {
+                transfer_target(&status(peers), why, avoided, &nobody)
+            };
             assert_eq!(asked(&[(2, 1000), (3, 990)], &nobody), Some(id(2)));
             assert_eq!(asked(&[(2, 1000), (3, 990)], &two), Some(id(3)));
             assert_eq!(asked(&[(2, 500), (3, 400)], &nobody), None, "commits would stand still");
@@ -274,41 +291,44 @@ mod tests {
     }
 
     #[test]
-    fn a_cordoned_one_is_asked_only_by_one_that_is_replaced() {
+    fn only_a_replaced_leader_transfers_to_a_cordoned_node() {
         let (avoided, replaced) = (BTreeSet::from([id(2), id(3)]), BTreeSet::from([id(1)]));
         let status = status(&[(2, 1000), (3, 990)]);
-        assert_eq!(heir(&status, Leaving::Cordoned, &avoided, &replaced), None);
-        assert_eq!(heir(&status, Leaving::Replaced, &avoided, &replaced), Some(id(2)));
+        assert_eq!(transfer_target(&status, TransferReason::Cordoned, &avoided, &replaced), None);
+        assert_eq!(
+            transfer_target(&status, TransferReason::Replaced, &avoided, &replaced),
+            Some(id(2))
+        );
     }
 
     #[test]
-    fn one_that_is_about_to_be_removed_is_not_asked() {
+    fn a_replaced_replica_is_no_transfer_target() {
         let (avoided, replaced) = (BTreeSet::new(), BTreeSet::from([id(1), id(2)]));
         let status = status(&[(2, 1000), (3, 990)]);
-        for why in [Leaving::Cordoned, Leaving::Replaced] {
-            assert_eq!(heir(&status, why, &avoided, &replaced), Some(id(3)));
+        for why in [TransferReason::Cordoned, TransferReason::Replaced] {
+            assert_eq!(transfer_target(&status, why, &avoided, &replaced), Some(id(3)));
         }
     }
 
     #[test]
-    fn nobody_is_asked_while_another_one_is() {
+    fn there_is_no_target_during_a_transfer() {
         let nobody = BTreeSet::new();
         let status = Status { transferring: Some(id(3)), ..status(&[(2, 1000), (3, 990)]) };
-        for why in [Leaving::Cordoned, Leaving::Replaced] {
-            assert_eq!(heir(&status, why, &nobody, &nobody), None);
+        for why in [TransferReason::Cordoned, TransferReason::Replaced] {
+            assert_eq!(transfer_target(&status, why, &nobody, &nobody), None);
         }
     }
 
     #[test]
-    fn each_attempt_that_comes_to_nothing_is_followed_by_a_longer_wait() {
-        let mut again = Backoff::new();
+    fn the_delay_doubles_after_each_failed_transfer() {
+        let mut backoff = Backoff::new();
         let mut now = Instant::now();
-        assert!(again.due <= now, "the first is made at once");
+        assert!(backoff.due <= now, "the first is made at once");
         for seconds in [2, 4, 8, 16, 32, 60, 60] {
             let wait = Duration::from_secs(seconds);
-            assert_eq!(again.failed(now), wait);
+            assert_eq!(backoff.failed(now), wait);
             now += wait;
-            assert_eq!(again.due, now);
+            assert_eq!(backoff.due, now);
         }
     }
 }

@@ -17,10 +17,10 @@ use parking_lot::Mutex;
 
 /// Time for a node to exit before the next node gets a turn. By then the leader has noticed the
 /// exit, and refuses nodes that the majority needs.
-pub(crate) const TURN: Duration = Duration::from_secs(35);
+pub(crate) const TURN_DURATION: Duration = Duration::from_secs(35);
 
 /// Time from a node's first turn to its second. Doubled after each turn.
-const WAIT_MIN: Duration = TURN.saturating_mul(2);
+const WAIT_MIN: Duration = TURN_DURATION.saturating_mul(2);
 
 /// Longest time between two turns of a node.
 const WAIT_MAX: Duration = Duration::from_secs(3600);
@@ -33,19 +33,19 @@ const NODES_MAX: usize = 64;
 
 /// The restart turns of one shard. Clones share state.
 #[derive(Debug, Clone)]
-pub(crate) struct RestartTurns(Arc<Mutex<Turns>>);
+pub(crate) struct RestartTurns(Arc<Mutex<TurnTable>>);
 
 #[derive(Debug)]
-struct Turns {
+struct TurnTable {
     /// The latest term in which this node led.
     term: Term,
     led_since: Instant,
-    nodes: BTreeMap<NodeName, Turn>,
+    nodes: BTreeMap<NodeName, RestartTurn>,
 }
 
 /// The last turn of a node.
 #[derive(Debug)]
-struct Turn {
+struct RestartTurn {
     /// The run of the node's process that got the turn.
     incarnation: u64,
     at: Instant,
@@ -55,7 +55,8 @@ struct Turn {
 
 impl Default for RestartTurns {
     fn default() -> Self {
-        let turns = Turns { term: Term::ZERO, led_since: Instant::now(), nodes: BTreeMap::new() };
+        let turns =
+            TurnTable { term: Term::ZERO, led_since: Instant::now(), nodes: BTreeMap::new() };
         Self(Arc::new(Mutex::new(turns)))
     }
 }
@@ -79,7 +80,7 @@ impl RestartTurns {
     }
 }
 
-impl Turns {
+impl TurnTable {
     fn leads(&mut self, now: Instant, term: Term) {
         if self.term != term {
             (self.term, self.led_since) = (term, now);
@@ -90,19 +91,19 @@ impl Turns {
         self.nodes.retain(|_, turn| now < turn.at + FORGOTTEN_AFTER);
         let own = self.nodes.get(node);
         let same = own.filter(|turn| turn.incarnation == incarnation);
-        if same.is_some_and(|turn| now < turn.at + TURN) {
+        if same.is_some_and(|turn| now < turn.at + TURN_DURATION) {
             // The node still has its turn, and was delayed by the leader of another shard.
             return Ok(());
         }
         let others = self.nodes.iter().filter(|(other, _)| *other != node);
-        let others = others.map(|(_, turn)| turn.at + TURN);
+        let others = others.map(|(_, turn)| turn.at + TURN_DURATION);
         let again = own.filter(|_| same.is_none()).map(|turn| turn.at + turn.wait);
-        let due = others.chain(again).fold(self.led_since + TURN, Instant::max);
+        let due = others.chain(again).fold(self.led_since + TURN_DURATION, Instant::max);
         if now < due {
             return Err(due - now);
         }
         if own.is_none() && self.nodes.len() >= NODES_MAX {
-            return Err(TURN);
+            return Err(TURN_DURATION);
         }
         let wait = match own {
             None => WAIT_MIN,
@@ -110,7 +111,7 @@ impl Turns {
             Some(turn) if same.is_some() => turn.wait,
             Some(turn) => (turn.wait * 2).min(WAIT_MAX),
         };
-        self.nodes.insert(node.clone(), Turn { incarnation, at: now, wait });
+        self.nodes.insert(node.clone(), RestartTurn { incarnation, at: now, wait });
         Ok(())
     }
 }
@@ -119,8 +120,8 @@ impl Turns {
 mod tests {
     use super::*;
 
-    fn turns(began: Instant) -> Turns {
-        Turns { term: Term(1), led_since: began, nodes: BTreeMap::new() }
+    fn turns(began: Instant) -> TurnTable {
+        TurnTable { term: Term(1), led_since: began, nodes: BTreeMap::new() }
     }
 
     fn node(name: &str) -> NodeName {
@@ -130,16 +131,16 @@ mod tests {
     const SECOND: Duration = Duration::from_secs(1);
 
     #[test]
-    fn nodes_that_see_the_same_end_one_after_the_other_and_ever_less_often() {
+    fn isolated_nodes_restart_one_at_a_time_with_backoff() {
         let began = Instant::now();
         let mut turns = turns(began);
         let nodes = [node("a"), node("b")];
         // Both nodes ask once a second. A node that gets a turn restarts at once.
-        let (mut lives, mut ends) = ([0, 0], Vec::new());
+        let (mut incarnations, mut ends) = ([0, 0], Vec::new());
         for second in 0..3000_u32 {
             for (at, node) in nodes.iter().enumerate() {
-                if turns.ask(began + SECOND * second, node, lives[at]).is_ok() {
-                    lives[at] += 1;
+                if turns.ask(began + SECOND * second, node, incarnations[at]).is_ok() {
+                    incarnations[at] += 1;
                     ends.push((second, at));
                 }
             }
@@ -155,7 +156,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_leader_lets_nobody_end_before_the_last_ones_turn_is_over() {
+    fn a_new_leader_waits_one_turn_before_granting_any() {
         let began = Instant::now();
         let mut turns = turns(began);
         assert_eq!(turns.ask(began + SECOND * 5, &node("a"), 1), Err(SECOND * 30));
@@ -163,11 +164,11 @@ mod tests {
         turns.leads(began + SECOND * 50, Term(1));
         assert_eq!(turns.ask(began + SECOND * 80, &node("b"), 1), Ok(()), "the same term");
         turns.leads(began + SECOND * 200, Term(2));
-        assert_eq!(turns.ask(began + SECOND * 200, &node("c"), 1), Err(TURN));
+        assert_eq!(turns.ask(began + SECOND * 200, &node("c"), 1), Err(TURN_DURATION));
     }
 
     #[test]
-    fn a_turn_lasts_for_one_life_of_the_node() {
+    fn a_turn_is_valid_for_one_incarnation() {
         let began = Instant::now();
         let (mut turns, a) = (turns(began), node("a"));
         let at = |second| began + SECOND * second;

@@ -6,9 +6,9 @@ use tokio::sync::Notify;
 
 /// Wakes the membership controller of a shard. Clones share state.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Nudge(Arc<Notify>);
+pub(crate) struct ControllerWaker(Arc<Notify>);
 
-impl Nudge {
+impl ControllerWaker {
     pub(crate) fn wake(&self) {
         self.0.notify_one();
     }

@@ -25,7 +25,7 @@ use tracing::{debug, error, info, warn};
 use crate::disk::checkpoint_thread::CheckpointHandle;
 use crate::repair::resync::ChunkPeers;
 use crate::repair::resync::source::{ChunkSource, SourceError};
-use crate::sessions::hosted::{BlockRepair, Fetched, NoCopy};
+use crate::sessions::hosted::{BlockFetch, BlockFetchError, BlockRepair};
 
 /// Attempts to restore a chunk while another replica may still deliver a good copy.
 const ATTEMPTS_MAX: u32 = 6;
@@ -80,7 +80,7 @@ pub(crate) struct Repairer {
 }
 
 /// Intact copies of blocks, by block number.
-type Found = BTreeMap<u64, Bytes>;
+type IntactBlocks = BTreeMap<u64, Bytes>;
 
 const fn chunk_of(block: u64) -> ChunkIndex {
     ChunkIndex(block / BLOCKS_PER_CHUNK as u64)
@@ -93,7 +93,7 @@ fn is_damaged_too(error: &SourceError) -> bool {
 }
 
 /// Waits until this replica has applied `index`. Returns `false` on timeout.
-async fn is_applied(reader: &ShardReader, index: LogIndex) -> bool {
+async fn wait_until_applied(reader: &ShardReader, index: LogIndex) -> bool {
     let started = Instant::now();
     while reader.applied() < index {
         if started.elapsed() >= APPLY_MAX {
@@ -118,12 +118,14 @@ impl Repairer {
         &self,
         volume: VolumeId,
         damaged: &[DamagedBlock],
-    ) -> Result<Vec<Bytes>, NoCopy> {
+    ) -> Result<Vec<Bytes>, BlockFetchError> {
         let shard = volume.shard();
-        let Some(reader) = self.parts.readers.get(&shard) else { return Err(NoCopy::Lost) };
+        let Some(reader) = self.parts.readers.get(&shard) else {
+            return Err(BlockFetchError::AllDamaged);
+        };
         // A usable copy must include all changes up to this entry.
         let applied = reader.applied();
-        let (sources, mut found) = (self.sources(shard), Found::new());
+        let (sources, mut found) = (self.sources(shard), IntactBlocks::new());
         for (peer, source) in &sources {
             let fetching = fetch_by_checksum(source, volume, damaged, &mut found);
             if let Err(error) = within(BLOCKS_DEADLINE, fetching).await {
@@ -131,7 +133,7 @@ impl Repairer {
                 debug!(%shard, from = %peer.node, %error, "no blocks from this peer");
             }
         }
-        let mut may_come = false;
+        let mut may_retry = false;
         for (peer, source) in &sources {
             let missing = missing(damaged, &found);
             if missing.is_empty() {
@@ -139,9 +141,9 @@ impl Repairer {
             }
             let fetching = fetch_as_of(reader, source, volume, applied, &missing, &mut found);
             match within(CHUNKS_DEADLINE, fetching).await {
-                Ok(()) => may_come = true,
+                Ok(()) => may_retry = true,
                 Err(error) => {
-                    may_come |= !is_damaged_too(&error);
+                    may_retry |= !is_damaged_too(&error);
                     let error = nbd_rpc::reason(&error);
                     debug!(%shard, from = %peer.node, %error, "no chunks from this peer");
                 }
@@ -155,12 +157,12 @@ impl Repairer {
             self.metrics.repaired.increment(damaged.len() as u64);
             return Ok(found.into_values().collect());
         }
-        if may_come {
-            return Err(NoCopy::Later);
+        if may_retry {
+            return Err(BlockFetchError::Unavailable);
         }
         error!(%shard, %volume, blocks = ?missing, "no replica has a good copy of damaged blocks");
         self.metrics.unrepairable.increment(missing.len() as u64);
-        Err(NoCopy::Lost)
+        Err(BlockFetchError::AllDamaged)
     }
 
     /// Queues the chunks of these blocks for background repair.
@@ -179,7 +181,7 @@ impl Repairer {
             let mut batch = Vec::new();
             tokio::select! {
                 () = stop.cancelled() => return,
-                count = damaged.recv_many(&mut batch, crate::disk::checkpoint_thread::DAMAGED_MAX) => {
+                count = damaged.recv_many(&mut batch, crate::disk::checkpoint_thread::REPAIR_QUEUE_MAX) => {
                     if count == 0 {
                         return;
                     }
@@ -216,23 +218,23 @@ impl Repairer {
             // entries.
             let covered = if attempt == 0 { checkpointed(reader).await } else { None };
             let upto = covered.unwrap_or_else(|| reader.applied());
-            let mut may_come = false;
+            let mut may_retry = false;
             for (peer, source) in self.sources(shard) {
                 let from = &peer.node;
                 let restoring = self.restore_from(reader, &source, chunk, upto);
                 match within(CHUNKS_DEADLINE, restoring).await {
                     Ok(true) => {
                         info!(%shard, %volume, chunk = %at, %from, "restored a damaged chunk");
-                        may_come = true;
+                        may_retry = true;
                         if attempt > 0 {
                             // Reads go to the damaged log until a checkpoint covers the entry.
-                            self.parts.checkpoints.nudge();
+                            self.parts.checkpoints.request();
                         }
                         break;
                     }
-                    Ok(false) => may_come = true,
+                    Ok(false) => may_retry = true,
                     Err(error) => {
-                        may_come |= !is_damaged_too(&error);
+                        may_retry |= !is_damaged_too(&error);
                         let error = nbd_rpc::reason(&error);
                         debug!(%shard, %from, %error, "no chunk from this peer");
                     }
@@ -242,7 +244,7 @@ impl Repairer {
             if self.is_undamaged(reader, chunk).await {
                 return true;
             }
-            if !may_come {
+            if !may_retry {
                 break;
             }
         }
@@ -262,7 +264,7 @@ impl Repairer {
     ) -> Result<bool, SourceError> {
         source.cover(upto).await?;
         let Some(image) = source.fetch_one(chunk).await? else { return Ok(false) };
-        Ok(is_applied(reader, image.last_index).await && self.restore(upto, image).await)
+        Ok(wait_until_applied(reader, image.last_index).await && self.restore(upto, image).await)
     }
 
     /// Replaces the local chunk with a peer's copy. The peer's checkpoint must have covered `upto`
@@ -285,8 +287,8 @@ impl Repairer {
 
     async fn is_undamaged(&self, reader: &ShardReader, (volume, chunk): ChunkKey) -> bool {
         let reader = reader.clone();
-        let look = spawn_blocking(move || reader.is_undamaged(volume, chunk)).await;
-        matches!(look, Ok(Ok(true)))
+        let result = spawn_blocking(move || reader.is_undamaged(volume, chunk)).await;
+        matches!(result, Ok(Ok(true)))
     }
 
     /// The other members of the shard, voters first.
@@ -324,7 +326,7 @@ async fn checkpointed(reader: &ShardReader) -> Option<LogIndex> {
 }
 
 /// Returns the damaged blocks that have no intact copy yet.
-fn missing(damaged: &[DamagedBlock], found: &Found) -> Vec<u64> {
+fn missing(damaged: &[DamagedBlock], found: &IntactBlocks) -> Vec<u64> {
     damaged.iter().map(|damaged| damaged.block).filter(|block| !found.contains_key(block)).collect()
 }
 
@@ -333,7 +335,7 @@ async fn fetch_by_checksum(
     source: &ChunkSource,
     volume: VolumeId,
     damaged: &[DamagedBlock],
-    found: &mut Found,
+    found: &mut IntactBlocks,
 ) -> Result<(), SourceError> {
     let missing = damaged.iter().filter(|damaged| !found.contains_key(&damaged.block));
     let wanted: Vec<_> =
@@ -354,7 +356,7 @@ async fn fetch_as_of(
     volume: VolumeId,
     applied: LogIndex,
     missing: &[u64],
-    found: &mut Found,
+    found: &mut IntactBlocks,
 ) -> Result<(), SourceError> {
     source.cover(applied).await?;
     let mut chunks: Vec<_> = missing.iter().map(|block| (volume, chunk_of(*block))).collect();
@@ -363,7 +365,7 @@ async fn fetch_as_of(
     while let Some(images) = fetching.next().await? {
         for image in images {
             // The copy must not be ahead of this replica, or a later read could return older data.
-            if image.volume != volume || !is_applied(reader, image.last_index).await {
+            if image.volume != volume || !wait_until_applied(reader, image.last_index).await {
                 continue;
             }
             for &block in missing.iter().filter(|block| chunk_of(**block) == image.chunk) {
@@ -377,7 +379,7 @@ async fn fetch_as_of(
 }
 
 impl BlockRepair for Repairer {
-    fn fetch(&self, volume: VolumeId, damaged: Vec<DamagedBlock>) -> Fetched {
+    fn fetch(&self, volume: VolumeId, damaged: Vec<DamagedBlock>) -> BlockFetch {
         let repairer = self.clone();
         Box::pin(async move { repairer.fetch(volume, &damaged).await })
     }

@@ -75,7 +75,7 @@ pub(crate) struct ChunkService {
 }
 
 /// A call that has passed the checks and holds a permit.
-struct Call {
+struct AdmittedCall {
     reader: ShardReader,
     group: Option<GroupHandle>,
     from: ReplicaId,
@@ -88,7 +88,7 @@ impl ChunkService {
     }
 
     /// Checks the caller, the addressed replica and the limit on concurrent calls.
-    fn admit(&self, to: Option<v1::ChunksAddress>) -> Result<Call, Status> {
+    fn admit(&self, to: Option<v1::ChunksAddress>) -> Result<AdmittedCall, Status> {
         let to = to.ok_or(Refusal::Malformed("no address"))?;
         check_cluster(&to.cluster, &self.parts.cluster)?;
         let shard = ShardId(to.shard);
@@ -112,7 +112,7 @@ impl ChunkService {
         if let Some(group) = &group {
             group.copies().heard(Instant::now(), from);
         }
-        Ok(Call { reader, group, from, permit })
+        Ok(AdmittedCall { reader, group, from, permit })
     }
 
     /// Returns the snapshot of a checkpoint that covers `at_least` and lists the caller as a
@@ -120,14 +120,14 @@ impl ChunkService {
     /// checkpoint.
     async fn recent_snapshot(
         &self,
-        call: &Call,
+        call: &AdmittedCall,
         at_least: LogIndex,
         fresh: bool,
     ) -> Result<nbd_store::ShardSnapshot, Status> {
         let mut wanted = if fresh { call.reader.applied().max(at_least) } else { at_least };
         for attempt in 0..2 {
             let reader = call.reader.clone();
-            let snapshot = look(move || reader.snapshot()).await?;
+            let snapshot = read_store(move || reader.snapshot()).await?;
             if snapshot.applied >= wanted && snapshot.membership.contains(call.from) {
                 return Ok(snapshot);
             }
@@ -143,10 +143,10 @@ impl ChunkService {
 }
 
 /// Reads from the store on the blocking pool.
-async fn look<T: Send + 'static>(
-    look: impl FnOnce() -> Result<T, ReadError> + Send + 'static,
+async fn read_store<T: Send + 'static>(
+    read: impl FnOnce() -> Result<T, ReadError> + Send + 'static,
 ) -> Result<T, Status> {
-    run_blocking(look).await.map_err(|error| read_error(&error))
+    run_blocking(read).await.map_err(|error| read_error(&error))
 }
 
 fn read_error(error: &ReadError) -> Status {
@@ -188,17 +188,17 @@ impl Chunks for ChunkService {
         let v1::SnapshotRequest { to, at_least, since, fresh } = request.into_inner();
         let call = self.admit(to)?;
         let snapshot = self.recent_snapshot(&call, LogIndex(at_least), fresh).await?;
-        let Call { reader, group, from, permit } = call;
+        let AdmittedCall { reader, group, from, permit } = call;
         // With `since` at its maximum, the caller only waits for a checkpoint and copies nothing.
         let copied_to = group.filter(|_| since != u64::MAX);
         if let Some(group) = &copied_to {
             // The group must keep the entries after the snapshot until the copy finishes.
-            let told = group.copying(from, snapshot.applied).await;
-            told.map_err(|_| Status::unavailable("the node is stopping"))?;
+            let notified = group.copying(from, snapshot.applied).await;
+            notified.map_err(|_| Status::unavailable("the node is stopping"))?;
             // The replica waits while this node measures, and does not count as silent.
             group.copies().heard(Instant::now() + MEASURE_MAX, from);
         }
-        let messages = look(move || {
+        let messages = read_store(move || {
             // Measuring scans all chunks, so skip it if the caller needs none.
             let since = LogIndex(since);
             let delta = if since < snapshot.applied { measure(&reader, since)? } else { (0, 0) };
@@ -217,9 +217,9 @@ impl Chunks for ChunkService {
         request: Request<v1::ManifestRequest>,
     ) -> Result<Response<v1::ManifestReply>, Status> {
         let v1::ManifestRequest { to, since, after, chunks_max } = request.into_inner();
-        let Call { reader, permit, .. } = self.admit(to)?;
+        let AdmittedCall { reader, permit, .. } = self.admit(to)?;
         let max = page_size(chunks_max, MANIFEST_CHUNKS_MAX);
-        let page = look(move || {
+        let page = read_store(move || {
             let _permit = permit;
             reader.manifest(LogIndex(since), after.map(key_from_wire), max)
         })
@@ -252,9 +252,9 @@ impl Chunks for ChunkService {
         request: Request<v1::DigestsRequest>,
     ) -> Result<Response<v1::DigestsReply>, Status> {
         let v1::DigestsRequest { to, after, ranges_max } = request.into_inner();
-        let Call { reader, permit, .. } = self.admit(to)?;
+        let AdmittedCall { reader, permit, .. } = self.admit(to)?;
         let max = page_size(ranges_max, DIGEST_RANGES_MAX);
-        let ranges = look(move || {
+        let ranges = read_store(move || {
             let _permit = permit;
             reader.digests(after.map(key_from_wire), max)
         })
@@ -269,9 +269,9 @@ impl Chunks for ChunkService {
         request: Request<v1::ChunkDigestsRequest>,
     ) -> Result<Response<v1::ChunkDigestsReply>, Status> {
         let v1::ChunkDigestsRequest { to, volume, start, end } = request.into_inner();
-        let Call { reader, permit, .. } = self.admit(to)?;
+        let AdmittedCall { reader, permit, .. } = self.admit(to)?;
         let range = digest_range(start, end)?;
-        let found = look(move || {
+        let found = read_store(move || {
             let _permit = permit;
             DigestsAt::read(&reader, VolumeId(volume), range)
         })
@@ -288,11 +288,11 @@ impl Chunks for ChunkService {
         request: Request<v1::BlocksRequest>,
     ) -> Result<Response<v1::BlocksReply>, Status> {
         let v1::BlocksRequest { to, blocks } = request.into_inner();
-        let Call { reader, permit, .. } = self.admit(to)?;
+        let AdmittedCall { reader, permit, .. } = self.admit(to)?;
         if blocks.len() > BLOCKS_MAX {
             return Err(Refusal::Malformed("too many blocks at a time").into());
         }
-        let blocks = look(move || {
+        let blocks = read_store(move || {
             let _permit = permit;
             let found = blocks.into_iter().map(|wanted| {
                 let data = reader.read_block(VolumeId(wanted.volume), wanted.block, wanted.crc)?;
@@ -334,7 +334,7 @@ impl DigestsAt {
 /// Damaged chunks are left out and reported, so that the peer finds them repaired next time. The
 /// stream then ends with an error, after all other chunks.
 async fn send_chunks(
-    call: Call,
+    call: AdmittedCall,
     keys: Vec<ChunkKey>,
     messages: mpsc::Sender<Result<v1::FetchReply, Status>>,
     damaged: mpsc::Sender<ChunkKey>,
@@ -343,7 +343,7 @@ async fn send_chunks(
     for keys in keys.chunks(MESSAGE_CHUNKS_MAX) {
         let (reader, keys, damaged) = (call.reader.clone(), keys.to_vec(), damaged.clone());
         let read = spawn_blocking(move || read_chunks(&reader, &keys, &damaged)).await;
-        let Ok(ChunksRead { chunks, error, is_over }) = read else {
+        let Ok(ChunksRead { chunks, error, disk_failed }) = read else {
             failed = Some(Status::internal("reading chunks panicked"));
             break;
         };
@@ -355,7 +355,7 @@ async fn send_chunks(
         if let Some(group) = &call.group {
             group.copies().sent(Instant::now(), call.from, bytes);
         }
-        if is_over {
+        if disk_failed {
             break;
         }
     }
@@ -370,7 +370,7 @@ struct ChunksRead {
     /// The error of the last unreadable chunk.
     error: Option<Status>,
     /// The disk has failed, so further reads are pointless.
-    is_over: bool,
+    disk_failed: bool,
 }
 
 /// Reads the chunks of one message. **Blocks.**
@@ -380,14 +380,14 @@ fn read_chunks(
     damaged: &mpsc::Sender<ChunkKey>,
 ) -> ChunksRead {
     let mut read =
-        ChunksRead { chunks: Vec::with_capacity(keys.len()), error: None, is_over: false };
+        ChunksRead { chunks: Vec::with_capacity(keys.len()), error: None, disk_failed: false };
     for &(volume, chunk) in keys {
         match reader.read_chunk(volume, chunk) {
             Ok(image) => read.chunks.extend(image.map(image_to_wire)),
             Err(error) => {
-                read.is_over = !matches!(error, ReadError::Corrupt { .. });
+                read.disk_failed = !matches!(error, ReadError::Corrupt { .. });
                 read.error = Some(read_error(&error));
-                if read.is_over {
+                if read.disk_failed {
                     break;
                 }
                 // If the queue is full, the scrub finds the chunk later.

@@ -83,7 +83,7 @@ pub(crate) struct Offer {
 
 /// Messages from the group that the driver has not received yet.
 #[derive(Debug, Default)]
-struct Slot {
+struct PendingMessages {
     /// The latest offer, which supersedes older ones.
     offer: Option<Offer>,
     install: Option<InstallPlan>,
@@ -92,7 +92,7 @@ struct Slot {
 
 #[derive(Debug, Default)]
 struct Shared {
-    slot: Mutex<Slot>,
+    pending: Mutex<PendingMessages>,
     filled: Notify,
 }
 
@@ -110,7 +110,7 @@ pub(crate) struct ResyncInbox {
 
 /// A message from the group to the driver.
 #[derive(Debug)]
-pub(crate) enum Said {
+pub(crate) enum GroupMessage {
     Offered(Offer),
     Install(InstallPlan),
     Dropped,
@@ -125,45 +125,45 @@ pub(crate) fn inbox() -> (ResyncHandle, ResyncInbox) {
 impl ResyncHandle {
     /// Requests a resync. The group repeats this while the replica is too far behind for the log.
     pub(crate) fn offered(&self, snapshot: SnapshotOffer, source: ReplicaInfo) {
-        self.say(|slot| slot.offer = Some(Offer { snapshot, source }));
+        self.send(|pending| pending.offer = Some(Offer { snapshot, source }));
     }
 
     /// Requests the installation of the snapshot that the driver reported as ready.
     pub(crate) fn install(&self, plan: InstallPlan) {
-        self.say(|slot| slot.install = Some(plan));
+        self.send(|pending| pending.install = Some(plan));
     }
 
     /// Discards the snapshot that the driver reported as ready.
     pub(crate) fn dropped(&self) {
-        self.say(|slot| slot.dropped = true);
+        self.send(|pending| pending.dropped = true);
     }
 
-    fn say(&self, what: impl FnOnce(&mut Slot)) {
-        what(&mut self.shared.slot.lock());
+    fn send(&self, what: impl FnOnce(&mut PendingMessages)) {
+        what(&mut self.shared.pending.lock());
         self.shared.filled.notify_one();
     }
 }
 
 impl ResyncInbox {
     /// Waits for the group's next message. Cancel safe.
-    async fn next(&self) -> Said {
+    async fn next(&self) -> GroupMessage {
         loop {
-            if let Some(said) = self.take() {
-                return said;
+            if let Some(message) = self.take() {
+                return message;
             }
             self.shared.filled.notified().await;
         }
     }
 
-    fn take(&self) -> Option<Said> {
-        let mut slot = self.shared.slot.lock();
-        if let Some(plan) = slot.install.take() {
-            return Some(Said::Install(plan));
+    fn take(&self) -> Option<GroupMessage> {
+        let mut pending = self.shared.pending.lock();
+        if let Some(plan) = pending.install.take() {
+            return Some(GroupMessage::Install(plan));
         }
-        if std::mem::take(&mut slot.dropped) {
-            return Some(Said::Dropped);
+        if std::mem::take(&mut pending.dropped) {
+            return Some(GroupMessage::Dropped);
         }
-        slot.offer.take().map(Said::Offered)
+        pending.offer.take().map(GroupMessage::Offered)
     }
 }
 

@@ -100,7 +100,7 @@ impl Comparer {
     /// Compares a learner's data with the leader's, and replaces differing chunks with the
     /// leader's. Both first checkpoint the entries that the learner has applied. Returns the number
     /// of differing chunks.
-    pub(crate) async fn make_equal(
+    pub(crate) async fn verify_and_repair(
         &self,
         reader: &ShardReader,
         leader: ReplicaId,
@@ -153,11 +153,11 @@ impl std::fmt::Debug for ScrubMetrics {
 /// The scrub's counters, for status calls.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct ScrubState {
-    counts: Arc<Counts>,
+    counts: Arc<ScrubCounters>,
 }
 
 #[derive(Debug, Default)]
-struct Counts {
+struct ScrubCounters {
     passes: AtomicU64,
     running: AtomicBool,
     mismatches: AtomicU64,
@@ -202,7 +202,7 @@ pub(crate) struct Scrubber {
 
 /// The result of comparing the copies of a chunk.
 #[derive(Debug, PartialEq, Eq)]
-enum Verdict {
+enum ScrubResult {
     /// No damage is proven: the copies are equal, have different versions or are unavailable.
     Fine,
     /// The local copy is wrong or missing, and this image must replace it.
@@ -215,8 +215,8 @@ enum Verdict {
 
 /// A replica's copy of a chunk.
 #[derive(Debug, Clone, PartialEq, Eq)]
-enum Copy {
-    Whole(Box<ChunkImage>),
+enum ChunkCopy {
+    Intact(Box<ChunkImage>),
     Damaged,
     /// The replica has no such chunk.
     Missing,
@@ -224,43 +224,48 @@ enum Copy {
     Unknown,
 }
 
-impl Copy {
+impl ChunkCopy {
     /// Whether this is a copy of another version than `image`: the chunk has changed meanwhile.
     fn has_other_version(&self, image: &ChunkImage) -> bool {
-        matches!(self, Self::Whole(copy) if copy.last_index != image.last_index)
+        matches!(self, Self::Intact(copy) if copy.last_index != image.last_index)
     }
 }
 
 /// Compares the local copy with `theirs`, and uses `others` to break a tie. All checkpoints cover
 /// the same entries, so lag cannot explain a missing chunk.
-fn judge(mine: &Copy, theirs: &Copy, others: &[Copy]) -> Verdict {
+fn compare_copies(mine: &ChunkCopy, theirs: &ChunkCopy, others: &[ChunkCopy]) -> ScrubResult {
     let votes = |image: &ChunkImage| {
-        others.iter().filter(|o| matches!(o, Copy::Whole(o) if **o == *image)).count()
+        others.iter().filter(|o| matches!(o, ChunkCopy::Intact(o) if **o == *image)).count()
     };
     match (mine, theirs) {
-        (Copy::Whole(mine), Copy::Whole(theirs)) => {
+        (ChunkCopy::Intact(mine), ChunkCopy::Intact(theirs)) => {
             if mine == theirs || mine.last_index != theirs.last_index {
-                return Verdict::Fine;
+                return ScrubResult::Fine;
             }
             match votes(theirs).cmp(&votes(mine)) {
-                std::cmp::Ordering::Greater => Verdict::Adopt(theirs.clone()),
-                std::cmp::Ordering::Less => Verdict::TheirsIsWrong,
-                std::cmp::Ordering::Equal => Verdict::Undecided,
+                std::cmp::Ordering::Greater => ScrubResult::Adopt(theirs.clone()),
+                std::cmp::Ordering::Less => ScrubResult::TheirsIsWrong,
+                std::cmp::Ordering::Equal => ScrubResult::Undecided,
             }
         }
-        (Copy::Damaged, Copy::Whole(theirs)) => Verdict::Adopt(theirs.clone()),
-        (Copy::Whole(_), Copy::Damaged) => Verdict::TheirsIsWrong,
-        (Copy::Missing, Copy::Whole(theirs)) if votes(theirs) > 0 => Verdict::Adopt(theirs.clone()),
-        (Copy::Whole(mine), Copy::Missing) if votes(mine) > 0 => Verdict::TheirsIsWrong,
-        (Copy::Missing, Copy::Whole(image)) | (Copy::Whole(image), Copy::Missing)
+        (ChunkCopy::Damaged, ChunkCopy::Intact(theirs)) => ScrubResult::Adopt(theirs.clone()),
+        (ChunkCopy::Intact(_), ChunkCopy::Damaged) => ScrubResult::TheirsIsWrong,
+        (ChunkCopy::Missing, ChunkCopy::Intact(theirs)) if votes(theirs) > 0 => {
+            ScrubResult::Adopt(theirs.clone())
+        }
+        (ChunkCopy::Intact(mine), ChunkCopy::Missing) if votes(mine) > 0 => {
+            ScrubResult::TheirsIsWrong
+        }
+        (ChunkCopy::Missing, ChunkCopy::Intact(image))
+        | (ChunkCopy::Intact(image), ChunkCopy::Missing)
             if others.iter().any(|other| other.has_other_version(image)) =>
         {
-            Verdict::Fine
+            ScrubResult::Fine
         }
-        (Copy::Missing, Copy::Missing) => Verdict::Fine,
+        (ChunkCopy::Missing, ChunkCopy::Missing) => ScrubResult::Fine,
         // Leave the chunk to the next pass.
-        (Copy::Unknown, _) | (_, Copy::Unknown) => Verdict::Fine,
-        _ => Verdict::Undecided,
+        (ChunkCopy::Unknown, _) | (_, ChunkCopy::Unknown) => ScrubResult::Fine,
+        _ => ScrubResult::Undecided,
     }
 }
 
@@ -317,7 +322,7 @@ impl Scrubber {
             let page = run_blocking(move || local.scrub(after, PAGE_CHUNKS)).await?;
             self.metrics.bytes.increment(page.bytes);
             for damaged in page.damaged {
-                self.found();
+                self.count_mismatch();
                 let chunk = (damaged.volume, damaged.chunk);
                 let repaired = self.parts.repairer.repair(chunk).await;
                 self.parts.state.counts.repaired.fetch_add(repaired.into(), Ordering::Relaxed);
@@ -335,7 +340,7 @@ impl Scrubber {
         self.parts.resync.get(&shard).is_some_and(|progress| progress.borrow().is_some())
     }
 
-    fn found(&self) {
+    fn count_mismatch(&self) {
         self.metrics.mismatches.increment(1);
         self.parts.state.counts.mismatches.fetch_add(1, Ordering::Relaxed);
     }
@@ -356,13 +361,13 @@ impl Scrubber {
                 return Ok(());
             }
             let node = with.node.as_str();
-            self.settle(group.reader(), volume, chunk, node, &source, &others).await;
+            self.resolve_mismatch(group.reader(), volume, chunk, node, &source, &others).await;
         }
         Ok(())
     }
 
     /// Compares all copies of a chunk, and repairs the local copy if it is wrong.
-    async fn settle(
+    async fn resolve_mismatch(
         &self,
         reader: &ShardReader,
         volume: VolumeId,
@@ -379,57 +384,62 @@ impl Scrubber {
                 return debug!(%shard, %volume, %chunk, %with, %error, "cannot compare a chunk");
             }
         };
-        let theirs = copy(source, upto, volume, chunk).await;
+        let theirs = peer_copy(source, upto, volume, chunk).await;
         let mut third = Vec::with_capacity(others.len());
         for other in others {
-            third.push(copy(other, upto, volume, chunk).await);
+            third.push(peer_copy(other, upto, volume, chunk).await);
         }
         // Read the local copy last, so that it is the newest.
         let mine = own_copy(reader, volume, chunk).await;
-        match judge(&mine, &theirs, &third) {
-            Verdict::Fine => {}
-            Verdict::Adopt(image) => {
-                self.found();
+        match compare_copies(&mine, &theirs, &third) {
+            ScrubResult::Fine => {}
+            ScrubResult::Adopt(image) => {
+                self.count_mismatch();
                 error!(%shard, %volume, %chunk, %with, "this copy of a chunk is wrong or missing");
                 if self.parts.repairer.restore(upto, *image).await {
                     self.parts.state.counts.repaired.fetch_add(1, Ordering::Relaxed);
                 }
             }
-            Verdict::TheirsIsWrong => {
-                self.found();
+            ScrubResult::TheirsIsWrong => {
+                self.count_mismatch();
                 error!(%shard, %volume, %chunk, %with, "another copy of a chunk is bad or missing");
             }
-            Verdict::Undecided => {
-                self.found();
+            ScrubResult::Undecided => {
+                self.count_mismatch();
                 error!(%shard, %volume, %chunk, %with, "copies of a chunk all differ");
             }
         }
     }
 }
 
-async fn own_copy(reader: &ShardReader, volume: VolumeId, chunk: ChunkIndex) -> Copy {
+async fn own_copy(reader: &ShardReader, volume: VolumeId, chunk: ChunkIndex) -> ChunkCopy {
     let local = reader.clone();
     match run_blocking(move || local.read_chunk(volume, chunk)).await {
-        Ok(Some(image)) => Copy::Whole(Box::new(image)),
-        Err(ReadError::Corrupt { .. }) => Copy::Damaged,
-        Ok(None) => Copy::Missing,
+        Ok(Some(image)) => ChunkCopy::Intact(Box::new(image)),
+        Err(ReadError::Corrupt { .. }) => ChunkCopy::Damaged,
+        Ok(None) => ChunkCopy::Missing,
         Err(error) => {
             warn!(error = nbd_rpc::reason(&error), "cannot read a chunk");
-            Copy::Unknown
+            ChunkCopy::Unknown
         }
     }
 }
 
 /// Fetches a peer's copy of a chunk, once the peer's checkpoint covers the entry `upto`.
-async fn copy(source: &ChunkSource, upto: LogIndex, volume: VolumeId, chunk: ChunkIndex) -> Copy {
+async fn peer_copy(
+    source: &ChunkSource,
+    upto: LogIndex,
+    volume: VolumeId,
+    chunk: ChunkIndex,
+) -> ChunkCopy {
     if source.cover(upto).await.is_err() {
-        return Copy::Unknown;
+        return ChunkCopy::Unknown;
     }
     match source.fetch_one((volume, chunk)).await {
-        Ok(Some(image)) => Copy::Whole(Box::new(image)),
-        Ok(None) => Copy::Missing,
-        Err(SourceError::Call(status)) if status.code() == Code::DataLoss => Copy::Damaged,
-        Err(_) => Copy::Unknown,
+        Ok(Some(image)) => ChunkCopy::Intact(Box::new(image)),
+        Ok(None) => ChunkCopy::Missing,
+        Err(SourceError::Call(status)) if status.code() == Code::DataLoss => ChunkCopy::Damaged,
+        Err(_) => ChunkCopy::Unknown,
     }
 }
 
@@ -440,10 +450,10 @@ mod tests {
 
     use super::*;
 
-    fn whole(last_index: u64, byte: u8) -> Copy {
+    fn intact(last_index: u64, byte: u8) -> ChunkCopy {
         let mut crcs = [0; nbd_store::limits::BLOCKS_PER_CHUNK];
         crcs[0] = u32::from(byte);
-        Copy::Whole(Box::new(ChunkImage {
+        ChunkCopy::Intact(Box::new(ChunkImage {
             volume: VolumeId(1),
             chunk: ChunkIndex(2),
             last_index: LogIndex(last_index),
@@ -454,57 +464,84 @@ mod tests {
         }))
     }
 
-    fn adopted(copy: &Copy) -> Verdict {
-        let Copy::Whole(image) = copy else { panic!("nothing to adopt") };
-        Verdict::Adopt(image.clone())
+    fn adopted(copy: &ChunkCopy) -> ScrubResult {
+        let ChunkCopy::Intact(image) = copy else { panic!("nothing to adopt") };
+        ScrubResult::Adopt(image.clone())
     }
 
     #[test]
-    fn two_whole_copies_are_judged_by_a_third() {
-        let (a, b) = (whole(5, 1), whole(5, 2));
-        assert_eq!(judge(&a, &a, &[]), Verdict::Fine);
-        assert_eq!(judge(&a, &b, std::slice::from_ref(&b)), adopted(&b));
-        assert_eq!(judge(&a, &b, std::slice::from_ref(&a)), Verdict::TheirsIsWrong);
-        assert_eq!(judge(&a, &b, &[]), Verdict::Undecided);
-        assert_eq!(judge(&a, &b, &[whole(5, 3)]), Verdict::Undecided);
-        assert_eq!(judge(&a, &b, &[Copy::Missing]), Verdict::Undecided);
+    fn a_third_copy_decides_between_two_intact_ones() {
+        let (a, b) = (intact(5, 1), intact(5, 2));
+        assert_eq!(compare_copies(&a, &a, &[]), ScrubResult::Fine);
+        assert_eq!(compare_copies(&a, &b, std::slice::from_ref(&b)), adopted(&b));
+        assert_eq!(compare_copies(&a, &b, std::slice::from_ref(&a)), ScrubResult::TheirsIsWrong);
+        assert_eq!(compare_copies(&a, &b, &[]), ScrubResult::Undecided);
+        assert_eq!(compare_copies(&a, &b, &[intact(5, 3)]), ScrubResult::Undecided);
+        assert_eq!(compare_copies(&a, &b, &[ChunkCopy::Missing]), ScrubResult::Undecided);
     }
 
     #[test]
     fn a_copy_that_changed_meanwhile_is_not_judged() {
-        assert_eq!(judge(&whole(5, 1), &whole(6, 2), &[whole(6, 2)]), Verdict::Fine);
-        assert_eq!(judge(&Copy::Missing, &Copy::Missing, &[]), Verdict::Fine);
-        assert_eq!(judge(&Copy::Missing, &whole(5, 1), &[whole(6, 2)]), Verdict::Fine);
+        assert_eq!(
+            compare_copies(&intact(5, 1), &intact(6, 2), &[intact(6, 2)]),
+            ScrubResult::Fine
+        );
+        assert_eq!(
+            compare_copies(&ChunkCopy::Missing, &ChunkCopy::Missing, &[]),
+            ScrubResult::Fine
+        );
+        assert_eq!(
+            compare_copies(&ChunkCopy::Missing, &intact(5, 1), &[intact(6, 2)]),
+            ScrubResult::Fine
+        );
     }
 
     #[test]
     fn a_missing_chunk_is_taken_from_two_equal_copies() {
-        let (good, other) = (whole(5, 1), whole(5, 2));
-        assert_eq!(judge(&Copy::Missing, &good, std::slice::from_ref(&good)), adopted(&good));
+        let (good, other) = (intact(5, 1), intact(5, 2));
         assert_eq!(
-            judge(&good, &Copy::Missing, std::slice::from_ref(&good)),
-            Verdict::TheirsIsWrong
+            compare_copies(&ChunkCopy::Missing, &good, std::slice::from_ref(&good)),
+            adopted(&good)
+        );
+        assert_eq!(
+            compare_copies(&good, &ChunkCopy::Missing, std::slice::from_ref(&good)),
+            ScrubResult::TheirsIsWrong
         );
         // A chunk that two replicas do not have may have been removed.
-        for third in [other, Copy::Missing, Copy::Damaged, Copy::Unknown] {
-            assert_eq!(judge(&Copy::Missing, &good, &[third]), Verdict::Undecided);
+        for third in [other, ChunkCopy::Missing, ChunkCopy::Damaged, ChunkCopy::Unknown] {
+            assert_eq!(
+                compare_copies(&ChunkCopy::Missing, &good, &[third]),
+                ScrubResult::Undecided
+            );
         }
-        assert_eq!(judge(&Copy::Missing, &good, &[]), Verdict::Undecided);
+        assert_eq!(compare_copies(&ChunkCopy::Missing, &good, &[]), ScrubResult::Undecided);
     }
 
     #[test]
-    fn without_an_answer_nothing_is_judged() {
-        let good = whole(5, 1);
-        assert_eq!(judge(&Copy::Unknown, &good, std::slice::from_ref(&good)), Verdict::Fine);
-        assert_eq!(judge(&good, &Copy::Unknown, std::slice::from_ref(&good)), Verdict::Fine);
+    fn an_unavailable_copy_is_no_mismatch() {
+        let good = intact(5, 1);
+        assert_eq!(
+            compare_copies(&ChunkCopy::Unknown, &good, std::slice::from_ref(&good)),
+            ScrubResult::Fine
+        );
+        assert_eq!(
+            compare_copies(&good, &ChunkCopy::Unknown, std::slice::from_ref(&good)),
+            ScrubResult::Fine
+        );
     }
 
     #[test]
     fn a_damaged_copy_never_wins() {
-        let good = whole(5, 1);
-        assert_eq!(judge(&Copy::Damaged, &good, &[]), adopted(&good));
-        assert_eq!(judge(&good, &Copy::Damaged, &[]), Verdict::TheirsIsWrong);
-        assert_eq!(judge(&Copy::Damaged, &Copy::Damaged, &[]), Verdict::Undecided);
-        assert_eq!(judge(&Copy::Damaged, &Copy::Missing, &[]), Verdict::Undecided);
+        let good = intact(5, 1);
+        assert_eq!(compare_copies(&ChunkCopy::Damaged, &good, &[]), adopted(&good));
+        assert_eq!(compare_copies(&good, &ChunkCopy::Damaged, &[]), ScrubResult::TheirsIsWrong);
+        assert_eq!(
+            compare_copies(&ChunkCopy::Damaged, &ChunkCopy::Damaged, &[]),
+            ScrubResult::Undecided
+        );
+        assert_eq!(
+            compare_copies(&ChunkCopy::Damaged, &ChunkCopy::Missing, &[]),
+            ScrubResult::Undecided
+        );
     }
 }

@@ -30,16 +30,16 @@ use tokio::sync::mpsc;
 use crate::group::handle::GroupHandle;
 use crate::metrics::ReplyMetrics;
 
-pub(crate) use attachments::{Attachments, VolumesMoved, end_attachments};
-pub(crate) use expiry::{Absences, expire_sessions};
-pub(crate) use local_attachment::{HostedSession, lead_query};
-pub(crate) use read::{BlockRepair, Fetched, NoCopy};
-pub(crate) use space::Room;
+pub(crate) use attachments::{Attachments, ShardIoTotals, end_attachments};
+pub(crate) use expiry::{DetachedSessions, expire_sessions};
+pub(crate) use local_attachment::{HostedAttachment, query_span_name};
+pub(crate) use read::{BlockFetch, BlockFetchError, BlockRepair};
+pub(crate) use space::SpaceReservations;
 
 /// The services that all hosted shards of a node share.
 #[derive(Debug)]
-pub(crate) struct Hosting {
-    pub(crate) room: Room,
+pub(crate) struct HostingContext {
+    pub(crate) reservations: SpaceReservations,
     pub(crate) repair: Arc<dyn BlockRepair>,
     pub(crate) shutdown: Shutdown,
     pub(crate) corrupt: CorruptReads,
@@ -74,8 +74,8 @@ pub(crate) struct HostedShard {
     /// The current attachments, while this replica leads.
     pub(crate) attached: Attachments,
     /// The open sessions without an attachment.
-    pub(crate) absences: Absences,
-    pub(crate) hosting: Arc<Hosting>,
+    pub(crate) detached: DetachedSessions,
+    pub(crate) hosting: Arc<HostingContext>,
 }
 
 impl HostedShard {
@@ -86,25 +86,25 @@ impl HostedShard {
     }
 
     /// Reads in-memory state linearizably: under the lease, or else after a barrier.
-    pub(crate) async fn look<T>(&self, look: impl Fn() -> T) -> Result<T, RunError> {
+    pub(crate) async fn read_as_leader<T>(&self, read: impl Fn() -> T) -> Result<T, RunError> {
         if let Some(permit) = self.group.read_permit() {
-            let found = look();
-            if permit.holds() {
+            let found = read();
+            if permit.is_valid() {
                 return Ok(found);
             }
         }
         self.group.barrier().await?;
-        Ok(look())
+        Ok(read())
     }
 
     /// Looks up a volume by name. The result is never stale.
     pub(crate) async fn describe(&self, name: &str) -> Result<Option<VolumeInfo>, RunError> {
-        self.look(|| self.group.reader().volume_by_name(name)).await
+        self.read_as_leader(|| self.group.reader().volume_by_name(name)).await
     }
 
     /// Lists the shard's volumes, oldest first. The result is never stale.
     pub(crate) async fn volumes(&self) -> Result<Vec<VolumeInfo>, RunError> {
-        self.look(|| self.group.reader().volumes()).await
+        self.read_as_leader(|| self.group.reader().volumes()).await
     }
 }
 
@@ -126,6 +126,6 @@ impl LocalReplica for HostedShard {
         session: Attaching,
         answers: mpsc::Sender<Answered>,
     ) -> Box<dyn LocalAttachment> {
-        Box::new(HostedSession::new(self.clone(), session, answers))
+        Box::new(HostedAttachment::new(self.clone(), session, answers))
     }
 }

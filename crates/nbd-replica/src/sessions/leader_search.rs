@@ -42,7 +42,7 @@ struct LeaderSearch {
 }
 
 /// The group has stopped permanently, so the route will not change again.
-struct Ended;
+struct RouteClosed;
 
 /// Starts the search task. Returns a handle whose [`GroupHandle::client_route`] includes the search
 /// results.
@@ -75,20 +75,20 @@ impl LeaderSearch {
         &self,
         own: &mut watch::Receiver<Route>,
         client_route: &watch::Sender<Route>,
-    ) -> Result<(), Ended> {
+    ) -> Result<(), RouteClosed> {
         let now = own.borrow_and_update().clone();
         let is_led = now.leader.is_some();
         send_changed(client_route, now);
         if is_led {
-            return own.changed().await.map_err(|_| Ended);
+            return own.changed().await.map_err(|_| RouteClosed);
         }
         let led = |route: &Route| route.leader.is_some();
         if let Ok(known) = tokio::time::timeout(LEADERLESS_MAX, own.wait_for(led)).await {
-            return known.map(|_| ()).map_err(|_| Ended);
+            return known.map(|_| ()).map_err(|_| RouteClosed);
         }
         let nodes = self.other_nodes();
         if nodes.is_empty() {
-            return own.wait_for(led).await.map(|_| ()).map_err(|_| Ended);
+            return own.wait_for(led).await.map(|_| ()).map_err(|_| RouteClosed);
         }
         let shard = self.group.shard();
         info!(%shard, nodes = nodes.len(), "no leader is known here: asking the other nodes");
@@ -104,7 +104,7 @@ impl LeaderSearch {
                 send_changed(client_route, leader);
             }
             tokio::select! {
-                known = own.wait_for(led) => return known.map(|_| ()).map_err(|_| Ended),
+                known = own.wait_for(led) => return known.map(|_| ()).map_err(|_| RouteClosed),
                 _ = found.changed() => {}
             }
         }

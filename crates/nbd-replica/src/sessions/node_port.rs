@@ -21,30 +21,30 @@ const UNDECIDED_MAX: usize = 4096;
 const FIRST_BYTE_MAX: Duration = Duration::from_secs(10);
 
 /// Capacity of the queue of connections for the gRPC server.
-const CALLERS_MAX: usize = 16;
+const GRPC_QUEUE_MAX: usize = 16;
 
 /// Delay after a failed `accept`, for example when file descriptors run out.
 const ACCEPT_RETRY: Duration = Duration::from_millis(100);
 
 /// The connections for the gRPC server.
-pub(crate) type Callers = ReceiverStream<io::Result<TcpStream>>;
+pub(crate) type GrpcConnections = ReceiverStream<io::Result<TcpStream>>;
 
 /// Accepts connections, and dispatches them to the gRPC server or the relay service.
 #[derive(Debug)]
 pub(crate) struct NodePort {
     listener: TcpListener,
     relays: RelayService,
-    callers: mpsc::Sender<io::Result<TcpStream>>,
+    grpc_connections: mpsc::Sender<io::Result<TcpStream>>,
     undecided: Arc<Semaphore>,
 }
 
 impl NodePort {
     /// Returns the port, which the caller must [run](Self::run), and the stream of gRPC
     /// connections.
-    pub(crate) fn new(listener: TcpListener, relays: RelayService) -> (Self, Callers) {
-        let (callers, incoming) = mpsc::channel(CALLERS_MAX);
+    pub(crate) fn new(listener: TcpListener, relays: RelayService) -> (Self, GrpcConnections) {
+        let (grpc_connections, incoming) = mpsc::channel(GRPC_QUEUE_MAX);
         let undecided = Arc::new(Semaphore::new(UNDECIDED_MAX));
-        (Self { listener, relays, callers, undecided }, ReceiverStream::new(incoming))
+        (Self { listener, relays, grpc_connections, undecided }, ReceiverStream::new(incoming))
     }
 
     /// Runs until `stop` is cancelled, or the gRPC server has ended.
@@ -52,11 +52,11 @@ impl NodePort {
         loop {
             let accepted = tokio::select! {
                 () = stop.cancelled() => return,
-                () = self.callers.closed() => return,
+                () = self.grpc_connections.closed() => return,
                 accepted = self.listener.accept() => accepted,
             };
             match accepted {
-                Ok((stream, _)) => self.decide(stream),
+                Ok((stream, _)) => self.dispatch(stream),
                 Err(error) => {
                     warn!(%error, "cannot accept a connection of another process");
                     tokio::time::sleep(ACCEPT_RETRY).await;
@@ -65,12 +65,12 @@ impl NodePort {
         }
     }
 
-    fn decide(&self, stream: TcpStream) {
-        let Ok(place) = Arc::clone(&self.undecided).try_acquire_owned() else {
+    fn dispatch(&self, stream: TcpStream) {
+        let Ok(permit) = Arc::clone(&self.undecided).try_acquire_owned() else {
             debug!(limit = UNDECIDED_MAX, "too many silent connections: closed a new one");
             return;
         };
-        let (relays, callers) = (self.relays.clone(), self.callers.clone());
+        let (relays, grpc_connections) = (self.relays.clone(), self.grpc_connections.clone());
         tokio::spawn(async move {
             let is_relay = match tokio::time::timeout(FIRST_BYTE_MAX, first_byte(&stream)).await {
                 Ok(Ok(Some(first))) => first == PREAMBLE[0],
@@ -79,9 +79,9 @@ impl NodePort {
             if is_relay {
                 relays.spawn(stream);
             } else if stream.set_nodelay(true).is_ok() {
-                let _ = callers.send(Ok(stream)).await;
+                let _ = grpc_connections.send(Ok(stream)).await;
             }
-            drop(place);
+            drop(permit);
         });
     }
 }

@@ -46,10 +46,10 @@ const RELAYS_MAX: usize = 16_384;
 const BYTES_MAX: u64 = 64 << 20;
 
 /// Timeout for the caller's preamble, and for its hello.
-const HELLO_MAX: Duration = Duration::from_secs(10);
+const HELLO_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Timeout for flushing the last messages of a relay.
-const GOODBYE_MAX: Duration = Duration::from_millis(500);
+const CLOSE_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Serves this node's shards to front ends in other processes. Clones share state.
 #[derive(Debug, Clone)]
@@ -95,12 +95,12 @@ impl RelayService {
     }
 
     async fn serve(self, mut stream: TcpStream) {
-        let Ok(_place) = Arc::clone(&self.shared.relays).try_acquire_owned() else {
+        let Ok(_permit) = Arc::clone(&self.shared.relays).try_acquire_owned() else {
             debug!(limit = RELAYS_MAX, "too many relays: closed a new one");
             return;
         };
         let preamble = tokio::select! {
-            preamble = tokio::time::timeout(HELLO_MAX, preamble(&mut stream)) => preamble,
+            preamble = tokio::time::timeout(HELLO_TIMEOUT, preamble(&mut stream)) => preamble,
             () = self.shared.shutdown.started() => return,
         };
         if !matches!(preamble, Ok(Ok(true))) {
@@ -109,39 +109,39 @@ impl RelayService {
         }
         let Ok(mut relay) = RelayStream::new(stream) else { return };
         let reason = match attachment::serve(&self.shared, &mut relay).await {
-            Ok(()) | Err(End::Gone) => return,
-            Err(End::Told(reason)) => reason,
-            Err(End::Ended) => {
+            Ok(()) | Err(RelayEnd::Disconnected) => return,
+            Err(RelayEnd::Closed(reason)) => reason,
+            Err(RelayEnd::Ended) => {
                 send(&mut relay, FromLeader::Ended);
                 "the session was ended".to_owned()
             }
         };
         debug!(reason, "a relay ends");
         send(&mut relay, FromLeader::End { reason });
-        let _ = tokio::time::timeout(GOODBYE_MAX, flush(&mut relay)).await;
+        let _ = tokio::time::timeout(CLOSE_TIMEOUT, flush(&mut relay)).await;
     }
 }
 
 /// Why a relay ends.
 #[derive(Debug)]
-enum End {
+enum RelayEnd {
     /// The caller has disconnected.
-    Gone,
+    Disconnected,
     /// This node closes the relay, and sends the reason to the caller.
-    Told(String),
+    Closed(String),
     /// The log has ended the session. The caller is notified, so that it does not resume.
     Ended,
 }
 
-impl End {
-    fn told(reason: impl ToString) -> Self {
-        Self::Told(reason.to_string())
+impl RelayEnd {
+    fn closed(reason: impl ToString) -> Self {
+        Self::Closed(reason.to_string())
     }
 }
 
-impl From<io::Error> for End {
+impl From<io::Error> for RelayEnd {
     fn from(_: io::Error) -> Self {
-        Self::Gone
+        Self::Disconnected
     }
 }
 

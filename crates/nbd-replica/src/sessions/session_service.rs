@@ -94,7 +94,7 @@ fn stopping() -> Status {
 }
 
 /// Converts the error of a look-up to a redirect, or to a status if the node is stopping.
-fn not_looked_up(shard: &HostedShard, error: &RunError) -> Result<v1::NotLeader, Status> {
+fn redirect(shard: &HostedShard, error: &RunError) -> Result<v1::NotLeader, Status> {
     match error {
         RunError::NotLeader | RunError::Lost => Ok(not_leader(shard)),
         RunError::Stopped(_) => Err(stopping()),
@@ -129,7 +129,7 @@ fn page(volumes: &[VolumeInfo]) -> v1::VolumePage {
         bytes += volume.name.len() + volume.description.len() + PAGE_ITEM_BYTES;
         bytes <= PAGE_BYTES_MAX
     });
-    v1::VolumePage { volumes: fitting.map(wire::volume_to).collect() }
+    v1::VolumePage { volumes: fitting.map(wire::volume_to_wire).collect() }
 }
 
 #[tonic::async_trait]
@@ -144,7 +144,7 @@ impl Session for SessionService {
         check_run(&request.command)?;
         let result = if shard.group.route().borrow().serving {
             match shard.group.run(request.command).await {
-                Ok(outcome) => wire::outcome_to(&outcome).map_or_else(
+                Ok(outcome) => wire::outcome_to_wire(&outcome).map_or_else(
                     || Err(Status::internal("an outcome that cannot be told")),
                     |outcome| Ok(Reply::Outcome(outcome)),
                 )?,
@@ -166,9 +166,9 @@ impl Session for SessionService {
         let request = request.into_inner();
         let shard = self.shared.shard(request.target.as_ref())?;
         let result = match shard.describe(&request.name).await {
-            Ok(Some(volume)) => Reply::Volume(wire::volume_to(&volume)),
+            Ok(Some(volume)) => Reply::Volume(wire::volume_to_wire(&volume)),
             Ok(None) => Reply::Unknown(v1::Empty {}),
-            Err(error) => Reply::NotLeader(not_looked_up(shard, &error)?),
+            Err(error) => Reply::NotLeader(redirect(shard, &error)?),
         };
         Ok(Response::new(v1::DescribeReply { result: Some(result) }))
     }
@@ -181,10 +181,10 @@ impl Session for SessionService {
         let request = request.into_inner();
         let shard = self.shared.shard(request.target.as_ref())?;
         let after = VolumeId(request.after);
-        let look = || shard.group.reader().volumes_after(after, PAGE_VOLUMES_MAX).0;
-        let result = match shard.look(look).await {
+        let read = || shard.group.reader().volumes_after(after, PAGE_VOLUMES_MAX).0;
+        let result = match shard.read_as_leader(read).await {
             Ok(volumes) => Reply::Page(page(&volumes)),
-            Err(error) => Reply::NotLeader(not_looked_up(shard, &error)?),
+            Err(error) => Reply::NotLeader(redirect(shard, &error)?),
         };
         Ok(Response::new(v1::ListReply { result: Some(result) }))
     }
@@ -196,7 +196,7 @@ impl Session for SessionService {
         request: Request<v1::WatchRequest>,
     ) -> Result<Response<Self::WatchStream>, Status> {
         let shard = self.shared.shard(request.into_inner().target.as_ref())?;
-        let Ok(place) = Arc::clone(&self.shared.watchers).try_acquire_owned() else {
+        let Ok(permit) = Arc::clone(&self.shared.watchers).try_acquire_owned() else {
             let what = "watchers of its shards";
             return Err(Refusal::TooMany { what, limit: WATCHERS_MAX }.into());
         };
@@ -209,7 +209,7 @@ impl Session for SessionService {
         };
         shutdown.spawn(async move {
             watcher.run(views).await;
-            drop(place);
+            drop(permit);
         });
         Ok(Response::new(ReceiverStream::new(outgoing)))
     }

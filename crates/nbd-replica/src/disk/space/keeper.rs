@@ -12,8 +12,8 @@ use nbd_store::{ReadError, ShardReader, SpaceStatus};
 use tracing::{info, warn};
 
 use super::NodeSpace;
-use super::ledger::{Allowance, FullLogs, Ledger, Member};
-use super::shard::{Looked, ShardSpace};
+use super::ledger::{FullLogs, Ledger, MemberProgress, ReservationLimit};
+use super::shard::{Recount, ShardSpace};
 use crate::group::handle::GroupHandle;
 
 /// Ticks between two reports to a replica, and between two updates of the limit: 250 ms.
@@ -40,9 +40,9 @@ pub(crate) struct SpaceKeeper {
     ledger: Ledger,
     leads: bool,
     ticks: u64,
-    sent: BTreeMap<ReplicaId, Sent>,
+    sent: BTreeMap<ReplicaId, SentReport>,
     /// On the leader: the recount in progress.
-    question: Option<Question>,
+    question: Option<PendingRecount>,
     /// On the leader: the number of the next recount. Starts at random, so that replicas do not
     /// confuse it with a recount from before a restart.
     next_question: u64,
@@ -51,20 +51,20 @@ pub(crate) struct SpaceKeeper {
     /// The result of the requested recount, until it is sent.
     answer: Option<SpaceReport>,
     /// Whether the warning about a full disk was logged.
-    told_full: bool,
+    logged_full: bool,
 }
 
 /// The last report sent to a replica.
-struct Sent {
+struct SentReport {
     tick: u64,
     trims_only: bool,
     question: u64,
 }
 
-struct Question {
+struct PendingRecount {
     number: u64,
     /// The latest local request that this recount covers.
-    wish: u64,
+    request: u64,
     since: u64,
     answered: Vec<ReplicaId>,
 }
@@ -76,7 +76,7 @@ impl SpaceKeeper {
         node: NodeSpace,
         space: Arc<ShardSpace>,
     ) -> Self {
-        space.allow(Allowance::ALL);
+        space.allow(ReservationLimit::ALL);
         Self {
             shard,
             replica,
@@ -90,7 +90,7 @@ impl SpaceKeeper {
             next_question: rand::random::<u64>() | 1,
             asked: None,
             answer: None,
-            told_full: false,
+            logged_full: false,
         }
     }
 
@@ -119,29 +119,29 @@ impl SpaceKeeper {
         if !is_due && !answers {
             return None;
         }
-        self.sent.insert(to, Sent { tick: self.ticks, trims_only, question });
+        self.sent.insert(to, SentReport { tick: self.ticks, trims_only, question });
         let answer = if answers { self.answer.take() } else { None };
         let report = answer.unwrap_or_else(|| self.node.report(applied, 0));
         Some(SpaceReport { question, ..report })
     }
 
     /// Handles a report from another replica.
-    pub(crate) fn heard(&mut self, from: ReplicaId, report: SpaceReport, group: &GroupHandle) {
+    pub(crate) fn on_report(&mut self, from: ReplicaId, report: SpaceReport, group: &GroupHandle) {
         let SpaceReport { question, answered, .. } = report;
-        self.ledger.heard(from, report);
-        if let Some(under_way) = self.question.as_mut().filter(|asked| asked.number == answered) {
-            under_way.answered.push(from);
+        self.ledger.on_report(from, report);
+        if let Some(pending) = self.question.as_mut().filter(|asked| asked.number == answered) {
+            pending.answered.push(from);
         }
         if question != 0 && self.asked != Some((from, question)) {
             self.asked = Some((from, question));
             self.answer = None;
-            self.look(from, question, group);
+            self.start_recount(from, question, group);
         }
     }
 
     /// Handles the result of a local recount.
-    pub(crate) fn looked(&mut self, looked: Looked) {
-        let Looked { from, report, granted } = looked;
+    pub(crate) fn on_recount(&mut self, recount: Recount) {
+        let Recount { from, report, reserved } = recount;
         if from != self.replica {
             if self.asked == Some((from, report.answered)) {
                 self.answer = Some(report);
@@ -150,27 +150,27 @@ impl SpaceKeeper {
         }
         if let Some(question) = self.question.as_mut().filter(|q| q.number == report.answered) {
             question.answered.push(from);
-            self.ledger.own(from, report, granted);
+            self.ledger.on_own_report(from, report, reserved);
         }
     }
 
     /// Advances by one Raft tick. Calls `status` only if necessary.
     pub(crate) fn tick(&mut self, status: impl FnOnce() -> Status, group: &GroupHandle) {
         self.ticks += 1;
-        let wished = self.space.wished.load(Ordering::Relaxed);
-        let is_wished = wished > *self.space.met.borrow();
+        let requested = self.space.requested.load(Ordering::Relaxed);
+        let is_requested = requested > *self.space.completed.borrow();
         if !self.leads {
-            if is_wished {
-                self.space.met.send_replace(wished);
+            if is_requested {
+                self.space.completed.send_replace(requested);
             }
             return;
         }
-        if self.question.is_none() && is_wished {
+        if self.question.is_none() && is_requested {
             let number = self.next_question;
             self.next_question = number.wrapping_add(2);
             let (since, answered) = (self.ticks, Vec::new());
-            self.question = Some(Question { number, wish: wished, since, answered });
-            self.look(self.replica, number, group);
+            self.question = Some(PendingRecount { number, request: requested, since, answered });
+            self.start_recount(self.replica, number, group);
         }
         if self.ticks.is_multiple_of(SAMPLE_TICKS) {
             // Read the tally first, so that the applied index covers all ended reservations.
@@ -178,12 +178,12 @@ impl SpaceKeeper {
             self.ledger.sample(group.reader().applied(), ended);
         }
         if self.question.is_some() || self.ticks.is_multiple_of(REPORT_TICKS) {
-            self.weigh(&status());
+            self.update_limit(&status());
         }
     }
 
     /// Updates the state if the replica has gained or lost leadership.
-    pub(crate) fn role(&mut self, role: Role, status: impl FnOnce() -> Status) {
+    pub(crate) fn set_role(&mut self, role: Role, status: impl FnOnce() -> Status) {
         let leads = role == Role::Leader;
         if leads == self.leads {
             return;
@@ -193,37 +193,41 @@ impl SpaceKeeper {
         if leads {
             let status = status();
             self.ledger.lead(status.last, self.space.tally.ended());
-            self.weigh(&status);
+            self.update_limit(&status);
         } else {
             // Release waiting mutations. Their proposals will report the leader change.
-            self.space.allow(Allowance::ALL);
+            self.space.allow(ReservationLimit::ALL);
             *self.space.full_logs.lock() = FullLogs::default();
-            self.space.met.send_replace(self.space.wished.load(Ordering::Relaxed));
+            self.space.completed.send_replace(self.space.requested.load(Ordering::Relaxed));
         }
     }
 
     /// Recalculates the limit, and finishes the recount once all answers have arrived.
-    fn weigh(&mut self, status: &Status) {
-        let others = status.peers.iter().map(|peer| Member {
+    fn update_limit(&mut self, status: &Status) {
+        let others = status.peers.iter().map(|peer| MemberProgress {
             replica: peer.replica,
             voter: !peer.learner,
             active: peer.active,
             matched: peer.matched,
         });
-        let oneself =
-            Member { replica: self.replica, voter: true, active: true, matched: status.last };
-        let members: Vec<Member> = others.chain([oneself]).collect();
-        let granted = self.space.tally.granted();
+        let local = MemberProgress {
+            replica: self.replica,
+            voter: true,
+            active: true,
+            matched: status.last,
+        };
+        let members: Vec<MemberProgress> = others.chain([local]).collect();
+        let reserved = self.space.tally.granted();
         if self.question.is_none() || self.ticks.is_multiple_of(REPORT_TICKS) {
-            self.ledger.own(self.replica, self.node.report(status.applied, 0), granted);
+            self.ledger.on_own_report(self.replica, self.node.report(status.applied, 0), reserved);
         }
-        self.ledger.keep(&members);
+        self.ledger.retain_members(&members);
         self.sent.retain(|replica, _| members.iter().any(|member| member.replica == *replica));
         let allowance = self.ledger.allowance(&members);
         self.space.allow(allowance);
         *self.space.full_logs.lock() = self.ledger.full_logs(&members);
         let Some(question) = &self.question else { return };
-        let is_awaited = |member: &Member| {
+        let is_awaited = |member: &MemberProgress| {
             member.voter
                 && member.active
                 && self.ledger.knows(member.replica)
@@ -232,19 +236,19 @@ impl SpaceKeeper {
         if members.iter().any(is_awaited) && self.ticks - question.since < ANSWER_TICKS {
             return;
         }
-        self.space.met.send_replace(question.wish);
+        self.space.completed.send_replace(question.request);
         self.question = None;
-        self.tell(allowance, granted);
+        self.log_fullness(allowance, reserved);
     }
 
     /// Logs when a disk becomes full, and when it has space again.
-    fn tell(&mut self, allowance: Allowance, granted: u64) {
-        let is_full = allowance.limit.saturating_sub(granted) < FULL_SLOTS || allowance.trims_only;
-        if is_full == self.told_full {
+    fn log_fullness(&mut self, allowance: ReservationLimit, reserved: u64) {
+        let is_full = allowance.limit.saturating_sub(reserved) < FULL_SLOTS || allowance.trims_only;
+        if is_full == self.logged_full {
             return;
         }
-        self.told_full = is_full;
-        let (shard, replica) = (self.shard, allowance.least.unwrap_or(self.replica));
+        self.logged_full = is_full;
+        let (shard, replica) = (self.shard, allowance.fullest.unwrap_or(self.replica));
         if is_full {
             warn!(
                 %shard, %replica,
@@ -257,17 +261,17 @@ impl SpaceKeeper {
     }
 
     /// Starts a local recount. If space is short, runs a checkpoint and counts again.
-    fn look(&self, from: ReplicaId, question: u64, group: &GroupHandle) {
+    fn start_recount(&self, from: ReplicaId, question: u64, group: &GroupHandle) {
         let (node, space, group) = (self.node.clone(), Arc::clone(&self.space), group.clone());
         tokio::spawn(async move {
-            let mut looked = node.look(&space, group.reader()).await;
-            if !looked.as_ref().is_some_and(|(report, _)| has_plenty(report)) {
+            let mut recount = node.recount(&space, group.reader()).await;
+            if !recount.as_ref().is_some_and(|(report, _)| has_plenty(report)) {
                 node.checkpoints.attempt().await;
-                looked = node.look(&space, group.reader()).await;
+                recount = node.recount(&space, group.reader()).await;
             }
-            let Some((report, granted)) = looked else { return };
+            let Some((report, reserved)) = recount else { return };
             let report = SpaceReport { answered: question, ..report };
-            group.space_looked(Looked { from, report, granted });
+            group.space_recounted(Recount { from, report, reserved });
         });
     }
 }
@@ -280,10 +284,10 @@ fn has_plenty(report: &SpaceReport) -> bool {
 }
 
 impl NodeSpace {
-    /// Builds a report that covers the entries up to `applied`. `at_home` is the number of changed
+    /// Builds a report that covers the entries up to `applied`. `allocated` is the number of changed
     /// chunks that need no new slot.
-    fn report(&self, applied: LogIndex, at_home: u64) -> SpaceReport {
-        let SpaceStatus { file, disk, claimed, trims_only } = self.gauge.standing(at_home);
+    fn report(&self, applied: LogIndex, allocated: u64) -> SpaceReport {
+        let SpaceStatus { file, disk, claimed, trims_only } = self.gauge.standing(allocated);
         SpaceReport {
             applied: applied.0,
             disk: self.disk,
@@ -299,15 +303,19 @@ impl NodeSpace {
 
     /// Builds an exact report by checking each changed chunk. Also returns the total of the slots
     /// reserved before. Returns `None` on disk or database errors, which are reported elsewhere.
-    async fn look(&self, space: &ShardSpace, reader: &ShardReader) -> Option<(SpaceReport, u64)> {
-        let (granted, applied) = (space.tally.granted(), reader.applied());
+    async fn recount(
+        &self,
+        space: &ShardSpace,
+        reader: &ShardReader,
+    ) -> Option<(SpaceReport, u64)> {
+        let (reserved, applied) = (space.tally.granted(), reader.applied());
         let (node, reader) = (self.clone(), reader.clone());
-        let look = move || {
-            let at_home = reader.pending_at_home()?;
+        let count = move || {
+            let allocated = reader.pending_at_home()?;
             node.gauge.refresh().map_err(ReadError::Io)?;
-            Ok::<_, ReadError>(node.report(applied, at_home))
+            Ok::<_, ReadError>(node.report(applied, allocated))
         };
-        let report = spawn_blocking(look).await.ok()?.ok()?;
-        Some((report, granted))
+        let report = spawn_blocking(count).await.ok()?.ok()?;
+        Some((report, reserved))
     }
 }

@@ -29,26 +29,26 @@ const SAMPLES_MAX: usize = 256;
 const ANSWER_REPORTS: u8 = 24;
 
 /// Margin (1 GiB) for the entries of the previous leader, whose reservations are unknown.
-const FORMER_SLOTS: u64 = 16_384;
+const PREVIOUS_LEADER_SLOTS: u64 = 16_384;
 
 /// The leader's view of the disk space of all replicas.
 #[derive(Debug, Default)]
 pub(super) struct Ledger {
     /// Each sample is an applied index, with the slots of all reservations that had ended before.
     samples: VecDeque<(LogIndex, u64)>,
-    heard: BTreeMap<ReplicaId, Heard>,
+    reports: BTreeMap<ReplicaId, ReplicaReports>,
 }
 
 #[derive(Debug)]
-struct Heard {
-    newest: Based,
+struct ReplicaReports {
+    newest: BasedReport,
     /// The latest recount result, and the number of reports until it expires. A recount finds more
     /// space than a regular report, which assumes that each changed chunk needs a slot.
-    answer: Option<(Based, u8)>,
+    answer: Option<(BasedReport, u8)>,
 }
 
 #[derive(Debug, Clone, Copy)]
-struct Based {
+struct BasedReport {
     report: SpaceReport,
     /// Slots reserved for the entries that the report covers. `None` if the report is older than
     /// all samples.
@@ -57,7 +57,7 @@ struct Based {
 
 /// A replica of the shard.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Member {
+pub(super) struct MemberProgress {
     pub(super) replica: ReplicaId,
     pub(super) voter: bool,
     /// Whether the leader received a message from the replica within an election timeout.
@@ -68,13 +68,13 @@ pub(super) struct Member {
 
 /// How much the leader may reserve.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Allowance {
+pub(super) struct ReservationLimit {
     /// Limit for the reservation tally, in slots.
     pub(super) limit: u64,
     /// Only commands that free space can reach a majority.
     pub(super) trims_only: bool,
     /// The replica with the least space.
-    pub(super) least: Option<ReplicaId>,
+    pub(super) fullest: Option<ReplicaId>,
 }
 
 /// The voters whose logs accept only commands that free space, as far as the leader knows.
@@ -87,14 +87,14 @@ pub(crate) struct FullLogs {
 
 /// The state of a voter. The majority is chosen from the voters in this order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Part {
+enum VoterState {
     Current,
     Behind,
-    Stuck,
+    LogFull,
 }
 
-impl Allowance {
-    pub(super) const ALL: Self = Self { limit: u64::MAX, trims_only: false, least: None };
+impl ReservationLimit {
+    pub(super) const ALL: Self = Self { limit: u64::MAX, trims_only: false, fullest: None };
 }
 
 impl Ledger {
@@ -103,9 +103,9 @@ impl Ledger {
     pub(super) fn lead(&mut self, last: LogIndex, ended: u64) {
         self.samples.clear();
         self.samples.push_back((last, ended));
-        for heard in self.heard.values_mut() {
-            heard.newest.base = None;
-            heard.answer = None;
+        for reports in self.reports.values_mut() {
+            reports.newest.base = None;
+            reports.answer = None;
         }
     }
 
@@ -127,80 +127,86 @@ impl Ledger {
     }
 
     /// Records the report of another replica.
-    pub(super) fn heard(&mut self, from: ReplicaId, report: SpaceReport) {
+    pub(super) fn on_report(&mut self, from: ReplicaId, report: SpaceReport) {
         let applied = LogIndex(report.applied);
         let covered = self.samples.iter().rev().find(|(index, _)| *index <= applied);
         let base = covered.map(|(_, ended)| *ended);
-        self.take(from, Based { report, base });
+        self.record(from, BasedReport { report, base });
     }
 
-    /// Records this replica's own report. `granted` is the total of reserved slots at that time.
-    pub(super) fn own(&mut self, replica: ReplicaId, report: SpaceReport, granted: u64) {
-        self.take(replica, Based { report, base: Some(granted) });
+    /// Records this replica's own report. `reserved` is the total of reserved slots at that time.
+    pub(super) fn on_own_report(&mut self, replica: ReplicaId, report: SpaceReport, reserved: u64) {
+        self.record(replica, BasedReport { report, base: Some(reserved) });
     }
 
-    fn take(&mut self, from: ReplicaId, newest: Based) {
-        let before = self.heard.remove(&from).and_then(|heard| heard.answer);
+    fn record(&mut self, from: ReplicaId, newest: BasedReport) {
+        let before = self.reports.remove(&from).and_then(|reports| reports.answer);
         let answer = if newest.report.answered == 0 {
             before.and_then(|(based, left)| Some((based, left.checked_sub(1)?)))
         } else {
             Some((newest, ANSWER_REPORTS))
         };
-        self.heard.insert(from, Heard { newest, answer });
+        self.reports.insert(from, ReplicaReports { newest, answer });
     }
 
     /// Whether the replica has sent any report. Older releases never send one.
     pub(super) fn knows(&self, replica: ReplicaId) -> bool {
-        self.heard.contains_key(&replica)
+        self.reports.contains_key(&replica)
     }
 
     /// Drops the reports of replicas that are not in `members`.
-    pub(super) fn keep(&mut self, members: &[Member]) {
-        self.heard.retain(|replica, _| members.iter().any(|member| member.replica == *replica));
+    pub(super) fn retain_members(&mut self, members: &[MemberProgress]) {
+        self.reports.retain(|replica, _| members.iter().any(|member| member.replica == *replica));
     }
 
     /// Calculates how much the leader may reserve. `members` includes this replica.
-    pub(super) fn allowance(&self, members: &[Member]) -> Allowance {
+    pub(super) fn allowance(&self, members: &[MemberProgress]) -> ReservationLimit {
         let voters = members.iter().filter(|member| member.voter);
         let majority = voters.clone().count() / 2 + 1;
         if majority == 1 {
             // For a sole voter, the local space check is enough.
-            return Allowance::ALL;
+            return ReservationLimit::ALL;
         }
         let first = self.samples.front().map_or(LogIndex::ZERO, |(index, _)| *index);
         let (newest, answers) = (self.limits(false), self.limits(true));
-        let mut parts: Vec<(Part, u64, Option<ReplicaId>)> = Vec::new();
+        let mut states: Vec<(VoterState, u64, Option<ReplicaId>)> = Vec::new();
         for voter in voters.filter(|voter| voter.active) {
             let id = voter.replica;
-            let Some(heard) = self.heard.get(&id) else {
-                parts.push((Part::Current, u64::MAX, None));
+            let Some(reports) = self.reports.get(&id) else {
+                states.push((VoterState::Current, u64::MAX, None));
                 continue;
             };
             let limit = newest.get(&id).max(answers.get(&id)).copied().unwrap_or_default();
-            let part = match &heard.newest {
-                Based { report, .. } if report.trims_only => Part::Stuck,
-                Based { base: None, .. } if voter.matched < first => Part::Behind,
-                Based { .. } => Part::Current,
+            let state = match &reports.newest {
+                BasedReport { report, .. } if report.trims_only => VoterState::LogFull,
+                BasedReport { base: None, .. } if voter.matched < first => VoterState::Behind,
+                BasedReport { .. } => VoterState::Current,
             };
-            parts.push((part, limit, Some(id)));
+            states.push((state, limit, Some(id)));
         }
-        parts.sort_unstable();
+        states.sort_unstable();
         // Include every voter that is at least as healthy as the worst one that a majority needs.
         // Without a majority nothing commits, and a refusal would turn a wait into an error.
-        let last = parts.get(majority - 1).map_or(Part::Behind, |(part, ..)| *part);
-        let least =
-            parts.iter().filter(|(part, ..)| *part <= last).min_by_key(|(_, limit, _)| limit);
-        let Some((_, limit, least)) = least else { return Allowance::ALL };
-        Allowance { limit: *limit, trims_only: last == Part::Stuck, least: *least }
+        let last = states.get(majority - 1).map_or(VoterState::Behind, |(state, ..)| *state);
+        let fullest =
+            states.iter().filter(|(state, ..)| *state <= last).min_by_key(|(_, limit, _)| limit);
+        let Some((_, limit, fullest)) = fullest else { return ReservationLimit::ALL };
+        ReservationLimit {
+            limit: *limit,
+            trims_only: last == VoterState::LogFull,
+            fullest: *fullest,
+        }
     }
 
     /// Finds the voters with full logs. `members` includes this replica.
-    pub(super) fn full_logs(&self, members: &[Member]) -> FullLogs {
+    pub(super) fn full_logs(&self, members: &[MemberProgress]) -> FullLogs {
         let voters = members.iter().filter(|member| member.voter);
         let majority = voters.clone().count() / 2 + 1;
         let (mut replicas, mut with_space) = (BTreeSet::new(), 0);
         for voter in voters {
-            let Some(Heard { newest, .. }) = self.heard.get(&voter.replica) else { continue };
+            let Some(ReplicaReports { newest, .. }) = self.reports.get(&voter.replica) else {
+                continue;
+            };
             if newest.report.trims_only {
                 replicas.insert(voter.replica);
             } else if voter.active && newest.base.is_some() {
@@ -214,16 +220,16 @@ impl Ledger {
     /// Calculates each replica's limit from its latest report. With `answers`, prefers its recount
     /// result.
     fn limits(&self, answers: bool) -> BTreeMap<ReplicaId, u64> {
-        let choose = |heard: &Heard| match &heard.answer {
+        let choose = |reports: &ReplicaReports| match &reports.answer {
             Some((answer, _)) if answers => *answer,
-            _ => heard.newest,
+            _ => reports.newest,
         };
         let chosen: BTreeMap<_, _> =
-            self.heard.iter().map(|(replica, heard)| (*replica, choose(heard))).collect();
-        let limit = |based: &Based| {
+            self.reports.iter().map(|(replica, reports)| (*replica, choose(reports))).collect();
+        let limit = |based: &BasedReport| {
             let SpaceReport { disk, file_slots, disk_slots, claimed_slots, shards, .. } =
                 based.report;
-            let same = |other: &&Based| disk != 0 && other.report.disk == disk;
+            let same = |other: &&BasedReport| disk != 0 && other.report.disk == disk;
             let others = || chosen.values().filter(same).map(|other| &other.report);
             // Slots that do not fit in the data files come out of the shared file system.
             let beyond =
@@ -242,7 +248,7 @@ impl Ledger {
                 Some(base) => base.saturating_add(free),
                 None => {
                     let base = self.samples.front().map_or(0, |(_, ended)| *ended);
-                    base.saturating_add(free.saturating_sub(FORMER_SLOTS))
+                    base.saturating_add(free.saturating_sub(PREVIOUS_LEADER_SLOTS))
                 }
             }
         };
@@ -259,9 +265,9 @@ mod tests {
     }
 
     /// Three active voters.
-    fn members() -> [Member; 3] {
+    fn members() -> [MemberProgress; 3] {
         let matched = LogIndex(u64::MAX);
-        [1, 2, 3].map(|n| Member { replica: id(n), voter: true, active: true, matched })
+        [1, 2, 3].map(|n| MemberProgress { replica: id(n), voter: true, active: true, matched })
     }
 
     fn report(applied: u64, free: u64) -> SpaceReport {
@@ -272,36 +278,39 @@ mod tests {
     fn leader(free: [u64; 2]) -> Ledger {
         let mut ledger = Ledger::default();
         ledger.lead(LogIndex(10), 0);
-        ledger.own(id(1), report(10, 1 << 30), 0);
-        ledger.heard(id(2), report(10, free[0]));
-        ledger.heard(id(3), report(10, free[1]));
+        ledger.on_own_report(id(1), report(10, 1 << 30), 0);
+        ledger.on_report(id(2), report(10, free[0]));
+        ledger.on_report(id(3), report(10, free[1]));
         ledger
     }
 
     #[test]
     fn the_smallest_disk_sets_the_limit() {
         let allowed = leader([500, 70]).allowance(&members());
-        assert_eq!(allowed, Allowance { limit: 70, trims_only: false, least: Some(id(3)) });
+        assert_eq!(
+            allowed,
+            ReservationLimit { limit: 70, trims_only: false, fullest: Some(id(3)) }
+        );
         let mut ledger = leader([500, 70]);
-        ledger.own(id(1), report(10, 30), 5);
+        ledger.on_own_report(id(1), report(10, 30), 5);
         assert_eq!(ledger.allowance(&members()).limit, 35, "the leader's own disk counts, too");
     }
 
     #[test]
-    fn grants_since_a_report_are_subtracted() {
+    fn reservations_since_a_report_are_subtracted() {
         let mut ledger = leader([1 << 20, 100]);
         // 40 slots went to entries up to 20, and 30 to those up to 30.
         ledger.sample(LogIndex(20), 40);
         ledger.sample(LogIndex(30), 70);
         assert_eq!(ledger.allowance(&members()).limit, 100);
         // The report covers the first 40 slots. The other 30 come out of its 60 free slots.
-        ledger.heard(id(3), report(29, 60));
+        ledger.on_report(id(3), report(29, 60));
         assert_eq!(ledger.allowance(&members()).limit, 100);
-        ledger.heard(id(3), report(30, 60));
+        ledger.on_report(id(3), report(30, 60));
         assert_eq!(ledger.allowance(&members()).limit, 130);
         // More reservations have ended, but no further entry was applied.
         ledger.sample(LogIndex(30), 75);
-        ledger.heard(id(3), report(30, 60));
+        ledger.on_report(id(3), report(30, 60));
         assert_eq!(ledger.allowance(&members()).limit, 135);
     }
 
@@ -309,18 +318,18 @@ mod tests {
     fn replicas_on_one_disk_share_its_space() {
         let on = |disk, claimed_slots| SpaceReport { disk, claimed_slots, ..report(10, 330) };
         let mut ledger = leader([0, 0]);
-        ledger.own(id(1), on(7, 10), 0);
-        ledger.heard(id(2), on(7, 10));
-        ledger.heard(id(3), on(7, 10));
+        ledger.on_own_report(id(1), on(7, 10), 0);
+        ledger.on_report(id(2), on(7, 10));
+        ledger.on_report(id(3), on(7, 10));
         assert_eq!(ledger.allowance(&members()).limit, 100);
-        ledger.heard(id(3), on(8, 30));
+        ledger.on_report(id(3), on(8, 30));
         assert_eq!(ledger.allowance(&members()).limit, 155);
         // Free slots in one data file do not help the other replica.
-        ledger.heard(id(2), SpaceReport { file_slots: 1010, ..on(7, 10) });
+        ledger.on_report(id(2), SpaceReport { file_slots: 1010, ..on(7, 10) });
         assert_eq!(ledger.allowance(&members()).limit, 160);
         // Disk id 0 means unknown.
         for replica in [1, 2, 3] {
-            ledger.heard(id(replica), on(0, 10));
+            ledger.on_report(id(replica), on(0, 10));
         }
         assert_eq!(ledger.allowance(&members()).limit, 320);
     }
@@ -328,27 +337,27 @@ mod tests {
     #[test]
     fn shards_of_a_node_share_its_space() {
         let mut ledger = leader([1 << 20, 0]);
-        ledger.heard(id(3), SpaceReport { shards: 4, ..report(10, 400) });
+        ledger.on_report(id(3), SpaceReport { shards: 4, ..report(10, 400) });
         assert_eq!(ledger.allowance(&members()).limit, 100);
     }
 
     #[test]
     fn a_replica_that_never_reports_is_of_an_older_version_and_ignored() {
         let mut ledger = leader([0, 90]);
-        ledger.keep(&[members()[0], members()[2]]);
+        ledger.retain_members(&[members()[0], members()[2]]);
         assert!(!ledger.knows(id(2)) && ledger.knows(id(3)));
         assert_eq!(ledger.allowance(&members()).limit, 90);
     }
 
     #[test]
-    fn who_takes_no_part_is_left_out_while_the_others_are_a_majority() {
+    fn inactive_replicas_and_learners_are_ignored() {
         let mut members = members();
         members[2].active = false;
         assert_eq!(leader([500, 0]).allowance(&members).limit, 500, "it is away");
         assert_eq!(leader([0, 500]).allowance(&members).limit, 0, "all that is left is needed");
         members[1].active = false;
         assert_eq!(leader([0, 0]).allowance(&members).limit, 1 << 30, "writes wait for the others");
-        members[2] = Member { voter: false, active: true, ..members[2] };
+        members[2] = MemberProgress { voter: false, active: true, ..members[2] };
         members[1].active = true;
         assert_eq!(leader([500, 0]).allowance(&members).limit, 500, "it only learns");
     }
@@ -357,18 +366,18 @@ mod tests {
     fn a_full_log_stops_all_but_trims_only_if_it_is_needed() {
         let stuck = || SpaceReport { trims_only: true, ..report(10, 0) };
         let mut ledger = leader([500, 0]);
-        ledger.heard(id(3), stuck());
-        let allowed = Allowance { limit: 500, trims_only: false, least: Some(id(2)) };
+        ledger.on_report(id(3), stuck());
+        let allowed = ReservationLimit { limit: 500, trims_only: false, fullest: Some(id(2)) };
         assert_eq!(ledger.allowance(&members()), allowed);
-        ledger.heard(id(2), stuck());
+        ledger.on_report(id(2), stuck());
         assert!(ledger.allowance(&members()).trims_only);
     }
 
     #[test]
-    fn a_majority_has_space_only_if_each_of_it_has_said_so_to_this_leader() {
+    fn a_majority_has_space_only_by_reports_to_this_leader() {
         let stuck = || SpaceReport { trims_only: true, ..report(10, 0) };
         let mut ledger = leader([500, 500]);
-        ledger.own(id(1), stuck(), 0);
+        ledger.on_own_report(id(1), stuck(), 0);
         let full = |replicas: &[u64], majority_has_space| {
             let replicas = replicas.iter().copied().map(id).collect();
             FullLogs { replicas, majority_has_space }
@@ -380,48 +389,48 @@ mod tests {
         assert_eq!(ledger.full_logs(&members()[..2]), full(&[1], false), "two need each other");
         // Reports to a previous leader may be stale.
         ledger.lead(LogIndex(20), 0);
-        ledger.own(id(1), stuck(), 0);
+        ledger.on_own_report(id(1), stuck(), 0);
         assert_eq!(ledger.full_logs(&members()), full(&[1], false));
-        ledger.heard(id(2), report(20, 500));
-        ledger.heard(id(3), report(20, 500));
+        ledger.on_report(id(2), report(20, 500));
+        ledger.on_report(id(3), report(20, 500));
         assert_eq!(ledger.full_logs(&members()), full(&[1], true));
-        ledger.heard(id(3), stuck());
+        ledger.on_report(id(3), stuck());
         assert_eq!(ledger.full_logs(&members()), full(&[1, 3], false));
     }
 
     #[test]
-    fn a_new_leader_leaves_space_for_what_the_former_one_granted() {
+    fn a_new_leader_leaves_a_margin_for_earlier_reservations() {
         let mut ledger = leader([1 << 20, 1 << 20]);
         ledger.lead(LogIndex(50), 7);
-        ledger.own(id(1), report(50, 1 << 30), 7);
-        assert_eq!(ledger.allowance(&members()).limit, 7 + (1 << 20) - FORMER_SLOTS);
-        ledger.heard(id(2), report(50, 900));
+        ledger.on_own_report(id(1), report(50, 1 << 30), 7);
+        assert_eq!(ledger.allowance(&members()).limit, 7 + (1 << 20) - PREVIOUS_LEADER_SLOTS);
+        ledger.on_report(id(2), report(50, 900));
         assert_eq!(ledger.allowance(&members()).limit, 907);
-        ledger.heard(id(3), report(49, 800));
+        ledger.on_report(id(3), report(49, 800));
         assert_eq!(ledger.allowance(&members()).limit, 7);
         let mut behind = members();
         behind[2].matched = LogIndex(49);
         assert_eq!(ledger.allowance(&behind).limit, 907, "two that are not behind are a majority");
-        ledger.heard(id(3), report(51, 800));
+        ledger.on_report(id(3), report(51, 800));
         assert_eq!(ledger.allowance(&members()).limit, 807);
     }
 
     #[test]
-    fn an_answer_counts_for_a_while() {
+    fn a_recount_result_expires() {
         let mut ledger = leader([1 << 20, 0]);
-        ledger.heard(id(3), SpaceReport { answered: 9, ..report(10, 60) });
+        ledger.on_report(id(3), SpaceReport { answered: 9, ..report(10, 60) });
         for _ in 0..ANSWER_REPORTS {
-            ledger.heard(id(3), report(10, 0));
+            ledger.on_report(id(3), report(10, 0));
             assert_eq!(ledger.allowance(&members()).limit, 60);
         }
-        ledger.heard(id(3), report(10, 0));
+        ledger.on_report(id(3), report(10, 0));
         assert_eq!(ledger.allowance(&members()).limit, 0);
     }
 
     #[test]
-    fn a_lone_voter_looks_at_its_own_disk_only() {
+    fn a_sole_voter_has_no_shard_limit() {
         let mut ledger = leader([0, 0]);
-        ledger.own(id(1), report(10, 0), 0);
-        assert_eq!(ledger.allowance(&members()[..1]), Allowance::ALL);
+        ledger.on_own_report(id(1), report(10, 0), 0);
+        assert_eq!(ledger.allowance(&members()[..1]), ReservationLimit::ALL);
     }
 }

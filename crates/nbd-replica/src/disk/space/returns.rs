@@ -20,21 +20,21 @@ const UNUSED_FOR: Duration = Duration::from_secs(20);
 /// Decides how many slots to return to the file system.
 #[derive(Debug)]
 pub(crate) struct SpaceReturns {
-    looked: Instant,
+    checked_at: Instant,
     /// Unused slots that are still to be returned.
     due: u64,
 }
 
 impl SpaceReturns {
     pub(crate) const fn new(now: Instant) -> Self {
-        Self { looked: now, due: 0 }
+        Self { checked_at: now, due: 0 }
     }
 
     /// Calculates how many slots to return now. `unused` yields the minimum number of free slots
     /// since its last call.
     pub(crate) fn due(&mut self, now: Instant, unused: impl FnOnce() -> u64) -> u64 {
-        if now.duration_since(self.looked) >= UNUSED_FOR {
-            self.looked = now;
+        if now.duration_since(self.checked_at) >= UNUSED_FOR {
+            self.checked_at = now;
             let spare = unused().saturating_sub(KEPT_SLOTS);
             self.due = if spare < RETURNED_MIN { 0 } else { spare };
             if self.due > 0 {
@@ -55,7 +55,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_nobody_needs_for_a_while_is_due_but_for_a_reserve() {
+    fn unused_slots_beyond_the_reserve_are_returned() {
         let start = Instant::now();
         let mut returns = SpaceReturns::new(start);
         let never = || unreachable!("it is too early to ask");

@@ -10,10 +10,10 @@ use nbd_store::{ReservationKind, ReservationTally, SpaceReservation};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-use super::ledger::{Allowance, FullLogs};
+use super::ledger::{FullLogs, ReservationLimit};
 
 /// Timeout of a recount. The group task gives up sooner, so this applies only if it has stopped.
-const LOOK_MAX: Duration = Duration::from_secs(10);
+const RECOUNT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The reservation limit of a shard. The group task sets the limit, and the leader checks mutations
 /// against it.
@@ -26,36 +26,45 @@ pub(crate) struct ShardSpace {
     /// Known only to a leader.
     pub(super) full_logs: Mutex<FullLogs>,
     /// Sequence number of the latest recount request.
-    pub(super) wished: AtomicU64,
+    pub(super) requested: AtomicU64,
     /// The latest request that a finished recount covers.
-    pub(super) met: watch::Sender<u64>,
+    pub(super) completed: watch::Sender<u64>,
 }
 
 impl Default for ShardSpace {
     fn default() -> Self {
-        let (tally, met) = (Arc::default(), watch::Sender::new(0));
+        let (tally, completed) = (Arc::default(), watch::Sender::new(0));
         let (limit, trims_only) = (AtomicU64::new(u64::MAX), AtomicBool::new(false));
-        let (full_logs, wished) = (Mutex::default(), AtomicU64::new(0));
-        Self { tally, limit, trims_only, full_logs, wished, met }
+        let (full_logs, requested) = (Mutex::default(), AtomicU64::new(0));
+        Self { tally, limit, trims_only, full_logs, requested, completed }
     }
 }
 
 impl ShardSpace {
     /// Counts a local reservation against the limit. Returns `false` if the replicas lack the
     /// space.
-    pub(crate) fn admit(&self, grant: &mut SpaceReservation, kind: ReservationKind) -> bool {
+    pub(crate) fn try_count(
+        &self,
+        reservation: &mut SpaceReservation,
+        kind: ReservationKind,
+    ) -> bool {
         if self.trims_only.load(Ordering::Relaxed) && !kind.makes_room() {
             return false;
         }
-        grant.slots() == 0 || grant.count_in(&self.tally, self.limit.load(Ordering::Relaxed))
+        reservation.slots() == 0
+            || reservation.count_in(&self.tally, self.limit.load(Ordering::Relaxed))
     }
 
     /// Requests a recount from all replicas, and waits for the new limit.
-    pub(crate) async fn look_again(&self) {
-        let mut met = self.met.subscribe();
-        let wish = self.wished.fetch_add(1, Ordering::Relaxed) + 1;
+    pub(crate) async fn recount(&self) {
+        let mut completed = self.completed.subscribe();
+        let request = self.requested.fetch_add(1, Ordering::Relaxed) + 1;
         // After a timeout, the current limit applies.
-        let _ = tokio::time::timeout(LOOK_MAX, met.wait_for(|met| *met >= wish)).await;
+        let _ = tokio::time::timeout(
+            RECOUNT_TIMEOUT,
+            completed.wait_for(|completed| *completed >= request),
+        )
+        .await;
     }
 
     /// Returns the replicas that should not lead, because their logs accept only commands that free
@@ -64,7 +73,7 @@ impl ShardSpace {
         self.full_logs.lock().clone()
     }
 
-    pub(super) fn allow(&self, allowance: Allowance) {
+    pub(super) fn allow(&self, allowance: ReservationLimit) {
         self.limit.store(allowance.limit, Ordering::Relaxed);
         self.trims_only.store(allowance.trims_only, Ordering::Relaxed);
     }
@@ -72,9 +81,9 @@ impl ShardSpace {
 
 /// The result of a local recount.
 #[derive(Debug)]
-pub(crate) struct Looked {
+pub(crate) struct Recount {
     pub(super) from: ReplicaId,
     pub(super) report: SpaceReport,
     /// Total of the slots reserved before the recount.
-    pub(super) granted: u64,
+    pub(super) reserved: u64,
 }

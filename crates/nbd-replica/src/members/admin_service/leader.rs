@@ -13,12 +13,12 @@ use nbd_store::{
     Formation, Outcome, Rejection, ReplicaInfo, ReplicaRegistration, encode_register_replica,
     encode_set_replacement,
 };
-use tonic::Status as Refused;
+use tonic::Status as RpcStatus;
 use tracing::info;
 
 use super::rules::{
-    Denied, Promotion, Removal, avoided, is_dispensable, leftovers, may_join, may_lead, may_rejoin,
-    promotion, removal, successor,
+    MembershipError, PromotionStep, RemovalStep, avoided, is_dispensable, leftovers, may_join,
+    may_lead, may_rejoin, promotion, removal, successor,
 };
 use crate::group::handle::GroupHandle;
 use crate::members::formation::info_to_wire;
@@ -38,7 +38,7 @@ const BUSY_WAIT: Duration = Duration::from_millis(50);
 
 /// Executes membership calls on a shard that this node leads.
 #[derive(Debug, Clone)]
-pub(crate) struct Leader {
+pub(crate) struct AdminLeader {
     pub(super) group: GroupHandle,
 }
 
@@ -47,18 +47,18 @@ const NEEDED_WAIT: Duration = Duration::from_secs(5);
 
 /// The result of requesting a replacement.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Replaced {
+pub(super) enum ReplaceResult {
     /// The old replica has already left the group.
-    Already,
+    AlreadyRemoved,
     /// The log records the replacement. The leader removes the old replica once the new one votes.
-    Noted,
+    Recorded,
 }
 
-fn stopped() -> Refused {
-    Refused::unavailable("the node is stopping")
+fn stopped() -> RpcStatus {
+    RpcStatus::unavailable("the node is stopping")
 }
 
-impl Leader {
+impl AdminLeader {
     pub(crate) fn new(group: &GroupHandle) -> Self {
         Self { group: group.clone() }
     }
@@ -69,14 +69,14 @@ impl Leader {
         avoided(&reader.replicas(), &reader.cordoned())
     }
 
-    fn me(&self) -> Result<Formation, Refused> {
+    fn me(&self) -> Result<Formation, RpcStatus> {
         let formed = self.group.reader().formation();
-        formed.ok_or_else(|| Refused::unavailable("the shard is not formed here yet"))
+        formed.ok_or_else(|| RpcStatus::unavailable("the shard is not formed here yet"))
     }
 
     /// Returns the Raft status once the last membership change has settled. A caller that sees a
     /// new voter may then safely shut down another replica.
-    async fn status(&self) -> Result<Status, Refused> {
+    async fn status(&self) -> Result<Status, RpcStatus> {
         for _ in 0..BUSY_ATTEMPTS {
             let status = self.group.details().await.map_err(|_| stopped())?;
             if status.role != Role::Leader || status.membership_settled {
@@ -84,11 +84,11 @@ impl Leader {
             }
             tokio::time::sleep(BUSY_WAIT).await;
         }
-        Err(Refused::unavailable("too few replicas know the present members: ask again"))
+        Err(RpcStatus::unavailable("too few replicas know the present members: ask again"))
     }
 
     /// Applies a membership change. Retries briefly while another change is in progress.
-    async fn change(&self, change: MembershipChange) -> Result<(), Refused> {
+    async fn change(&self, change: MembershipChange) -> Result<(), RpcStatus> {
         let shard = self.group.shard();
         for _ in 0..BUSY_ATTEMPTS {
             let answer = self.group.change_membership(change).await.map_err(|_| stopped())?;
@@ -102,42 +102,44 @@ impl Leader {
                 Answer::Refused(RejectReason::MembershipBusy | RejectReason::Transferring) => {
                     tokio::time::sleep(BUSY_WAIT).await;
                 }
-                Answer::Refused(reason) => return Err(Denied::Rejected(reason).into_status()),
+                Answer::Refused(reason) => {
+                    return Err(MembershipError::Rejected(reason).into_status());
+                }
                 Answer::NotLeader(_) => return Err(not_leader()),
                 Answer::Lost | Answer::Outcome(_) | Answer::Ready => {
-                    return Err(Refused::unavailable("leadership was lost meanwhile: ask again"));
+                    return Err(RpcStatus::unavailable("leadership was lost meanwhile: ask again"));
                 }
             }
         }
-        Err(Denied::Rejected(RejectReason::MembershipBusy).into_status())
+        Err(MembershipError::Rejected(RejectReason::MembershipBusy).into_status())
     }
 
     /// Adds a node as a learner with a new id, or returns its existing id. Removes dead learners
     /// that earlier data directories of the node left behind.
-    pub(super) async fn join(&self, new: ReplicaRegistration) -> Result<Formation, Refused> {
+    pub(super) async fn join(&self, new: ReplicaRegistration) -> Result<Formation, RpcStatus> {
         let me = self.me()?.replica;
         let status = self.status().await?;
         let replicas = self.group.reader().replicas();
         let cordoned = self.group.reader().cordoned();
-        may_join(&status, &replicas, me, &new, &cordoned).map_err(Denied::into_status)?;
+        may_join(&status, &replicas, me, &new, &cordoned).map_err(MembershipError::into_status)?;
         let next = ReplicaId::new(self.me()?.next_replica)
-            .ok_or_else(|| Refused::internal("there is no id left"))?;
+            .ok_or_else(|| RpcStatus::internal("there is no id left"))?;
         let command = encode_register_replica(&new, next)
-            .map_err(|error| Refused::invalid_argument(error.to_string()))?;
+            .map_err(|error| RpcStatus::invalid_argument(error.to_string()))?;
         let info = match self.group.run(command).await {
             Ok(Outcome::ReplicaRegistered(info)) => info,
             // Another node was given the id meanwhile.
             Ok(Outcome::Rejected(Rejection::BadCommand)) => {
-                return Err(Refused::unavailable("another node is joining: ask again"));
+                return Err(RpcStatus::unavailable("another node is joining: ask again"));
             }
             Ok(Outcome::Rejected(reason)) => {
-                return Err(Refused::failed_precondition(reason.to_string()));
+                return Err(RpcStatus::failed_precondition(reason.to_string()));
             }
             Ok(other) => {
-                return Err(Refused::internal(format!("registering a replica gave {other:?}")));
+                return Err(RpcStatus::internal(format!("registering a replica gave {other:?}")));
             }
             Err(RunError::NotLeader) => return Err(not_leader()),
-            Err(error) => return Err(Refused::unavailable(error.to_string())),
+            Err(error) => return Err(RpcStatus::unavailable(error.to_string())),
         };
         self.remove_leftovers(&info).await?;
         if !self.group.reader().membership().contains(info.id) {
@@ -152,14 +154,16 @@ impl Leader {
         &self,
         outdated: ReplicaId,
         new: ReplicaRegistration,
-    ) -> Result<Formation, Refused> {
+    ) -> Result<Formation, RpcStatus> {
         let (me, status) = (self.me()?.replica, self.status().await?);
         let reader = self.group.reader();
-        let is_it = |info: &ReplicaInfo| info.id == outdated && info.directory == new.directory;
+        let is_outdated =
+            |info: &ReplicaInfo| info.id == outdated && info.directory == new.directory;
         // An earlier attempt may have removed the replica already.
-        if status.membership.contains(outdated) && reader.replicas().iter().any(is_it) {
+        if status.membership.contains(outdated) && reader.replicas().iter().any(is_outdated) {
             let cordoned = reader.cordoned();
-            may_rejoin(&status, me, outdated, &new.node, &cordoned).map_err(Denied::into_status)?;
+            may_rejoin(&status, me, outdated, &new.node, &cordoned)
+                .map_err(MembershipError::into_status)?;
             let plans = reader.replacements().into_iter();
             let replaces: Vec<_> = plans.filter(|(_, by)| *by == outdated).collect();
             self.remove(outdated).await?;
@@ -173,7 +177,7 @@ impl Leader {
     }
 
     /// Removes dead learners on the node of `new`. `new` inherits their pending replacements.
-    async fn remove_leftovers(&self, new: &ReplicaInfo) -> Result<(), Refused> {
+    async fn remove_leftovers(&self, new: &ReplicaInfo) -> Result<(), RpcStatus> {
         let (me, status) = (self.me()?.replica, self.status().await?);
         for dead in leftovers(&status, &self.group.reader().replicas(), me, new) {
             for (old, by) in self.group.reader().replacements() {
@@ -187,28 +191,29 @@ impl Leader {
     }
 
     /// Promotes a learner to a voter.
-    pub(super) async fn promote(&self, replica: ReplicaId) -> Result<(), Refused> {
+    pub(super) async fn promote(&self, replica: ReplicaId) -> Result<(), RpcStatus> {
         let me = self.me()?.replica;
         for _ in 0..CHANGES_MAX {
             let status = self.status().await?;
             let replicas = self.group.reader().replicas();
-            let next = promotion(&status, &replicas, me, replica).map_err(Denied::into_status)?;
+            let next =
+                promotion(&status, &replicas, me, replica).map_err(MembershipError::into_status)?;
             match next {
-                Promotion::Done => return Ok(()),
-                Promotion::Remove(old) => self.change(MembershipChange::Remove(old)).await?,
-                Promotion::Promote => self.change(MembershipChange::AddVoter(replica)).await?,
+                PromotionStep::Done => return Ok(()),
+                PromotionStep::Remove(old) => self.change(MembershipChange::Remove(old)).await?,
+                PromotionStep::Promote => self.change(MembershipChange::AddVoter(replica)).await?,
             }
         }
-        Err(Refused::unavailable("the members keep changing: ask again"))
+        Err(RpcStatus::unavailable("the members keep changing: ask again"))
     }
 
     /// Fails if the replica `old` never existed.
-    pub(super) async fn may_replace(&self, old: ReplicaId) -> Result<(), Refused> {
+    pub(super) async fn may_replace(&self, old: ReplicaId) -> Result<(), RpcStatus> {
         let Formation { replica: me, next_replica, .. } = self.me()?;
         let status = self.status().await?;
         match removal(&status, me, old, next_replica, &self.avoided()) {
             // The replacement will add another voter first.
-            Ok(_) | Err(Denied::LastVoter(_) | Denied::NoSuccessor) => Ok(()),
+            Ok(_) | Err(MembershipError::LastVoter(_) | MembershipError::NoSuccessor) => Ok(()),
             Err(denied) => Err(denied.into_status()),
         }
     }
@@ -218,40 +223,40 @@ impl Leader {
         &self,
         old: ReplicaId,
         new: ReplicaId,
-    ) -> Result<Replaced, Refused> {
+    ) -> Result<ReplaceResult, RpcStatus> {
         if !self.group.reader().membership().contains(old) {
-            return Ok(Replaced::Already);
+            return Ok(ReplaceResult::AlreadyRemoved);
         }
         match self.group.run(encode_set_replacement(old, Some(new))).await {
-            Ok(Outcome::Done) => Ok(Replaced::Noted),
+            Ok(Outcome::Done) => Ok(ReplaceResult::Recorded),
             Ok(Outcome::Rejected(_)) if !self.group.reader().membership().contains(old) => {
-                Ok(Replaced::Already)
+                Ok(ReplaceResult::AlreadyRemoved)
             }
-            Ok(other) => Err(Refused::internal(format!("noting a replacement gave {other:?}"))),
+            Ok(other) => Err(RpcStatus::internal(format!("noting a replacement gave {other:?}"))),
             Err(RunError::NotLeader) => Err(not_leader()),
-            Err(error) => Err(Refused::unavailable(error.to_string())),
+            Err(error) => Err(RpcStatus::unavailable(error.to_string())),
         }
     }
 
     /// Removes a replica. To remove itself, the leader transfers leadership and asks for a retry.
-    pub(crate) async fn remove(&self, replica: ReplicaId) -> Result<(), Refused> {
+    pub(crate) async fn remove(&self, replica: ReplicaId) -> Result<(), RpcStatus> {
         let (Formation { replica: me, next_replica, .. }, status) =
             (self.me()?, self.status().await?);
         match removal(&status, me, replica, next_replica, &self.avoided())
-            .map_err(Denied::into_status)?
+            .map_err(MembershipError::into_status)?
         {
-            Removal::Done => Ok(()),
-            Removal::Remove => self.change(MembershipChange::Remove(replica)).await,
-            Removal::HandOver(to) => {
+            RemovalStep::Done => Ok(()),
+            RemovalStep::Remove => self.change(MembershipChange::Remove(replica)).await,
+            RemovalStep::TransferTo(to) => {
                 self.group.transfer(to).await.map_err(|_| stopped())?;
                 let text = format!("replica {replica} leads and hands over to {to}: ask again");
-                Err(Refused::unavailable(text))
+                Err(RpcStatus::unavailable(text))
             }
         }
     }
 
     /// Transfers leadership to `to`, or to the best voter. Returns the transfer target.
-    pub(super) async fn transfer(&self, to: Option<ReplicaId>) -> Result<ReplicaId, Refused> {
+    pub(super) async fn transfer(&self, to: Option<ReplicaId>) -> Result<ReplicaId, RpcStatus> {
         let (me, status) = (self.me()?.replica, self.status().await?);
         let avoided = self.avoided();
         let to = match to {
@@ -261,7 +266,7 @@ impl Leader {
             }
             None => successor(&status, &avoided),
         };
-        let to = to.map_err(Denied::into_status)?;
+        let to = to.map_err(MembershipError::into_status)?;
         self.group.transfer(to).await.map_err(|_| stopped())?;
         Ok(to)
     }
@@ -272,7 +277,7 @@ impl Leader {
         turns: &RestartTurns,
         node: &NodeName,
         incarnation: u64,
-    ) -> Result<Result<(), Duration>, Refused> {
+    ) -> Result<Result<(), Duration>, RpcStatus> {
         let (me, status) = (self.me()?.replica, self.status().await?);
         if status.role != Role::Leader {
             return Err(not_leader());
@@ -285,11 +290,11 @@ impl Leader {
 
     /// Lists the members. Confirms leadership first, because the stale list of a deposed leader
     /// would make a new member believe that it was removed.
-    pub(super) async fn members(&self) -> Result<v1::MembersReply, Refused> {
+    pub(super) async fn members(&self) -> Result<v1::MembersReply, RpcStatus> {
         match self.group.barrier().await {
             Ok(()) => {}
             Err(RunError::NotLeader) => return Err(not_leader()),
-            Err(error) => return Err(Refused::unavailable(error.to_string())),
+            Err(error) => return Err(RpcStatus::unavailable(error.to_string())),
         }
         let (me, status) = (self.me()?.replica, self.status().await?);
         Ok(members_reply(&status, &self.group.reader().replicas(), me))
@@ -298,7 +303,7 @@ impl Leader {
 
 /// Returns the shard's leader. Waits up to [`LEADER_WAIT`] if no leader is known, or if this
 /// replica leads but does not serve yet.
-pub(crate) async fn find_leader(group: &GroupHandle) -> Result<LeaderAt, Refused> {
+pub(crate) async fn find_leader(group: &GroupHandle) -> Result<LeaderAt, RpcStatus> {
     let mut route = group.client_route();
     let known = |route: &Route| route.usable().is_some();
     match tokio::time::timeout(LEADER_WAIT, route.wait_for(known)).await {
@@ -312,7 +317,7 @@ pub(crate) async fn find_leader(group: &GroupHandle) -> Result<LeaderAt, Refused
     })
 }
 
-pub(crate) fn not_leader() -> Refused {
+pub(crate) fn not_leader() -> RpcStatus {
     not_begun(NotBegun::NotLeader, "this replica no longer leads the shard: ask again")
 }
 

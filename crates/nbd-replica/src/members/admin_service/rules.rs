@@ -10,11 +10,11 @@ use nbd_store::{ReplicaInfo, ReplicaRegistration};
 
 /// Maximum lag of the target of an optional leadership transfer, in committed entries. Nothing
 /// commits until the target has caught up.
-const RELIEF_LAG_MAX: u64 = 256;
+const TRANSFER_LAG_MAX: u64 = 256;
 
 /// Why the leader refuses a call. The messages are for operators.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum Denied {
+pub(crate) enum MembershipError {
     /// The node's old replica is still alive. A node must not run with two data directories.
     #[error(
         "replica {replica} of node {node}, in another data directory, is alive: stop that process \
@@ -26,15 +26,15 @@ pub(crate) enum Denied {
         "replica {replica} of node {node} is alive: if another process runs with a copy of the \
          same data directory, stop that process"
     )]
-    Doubled { replica: ReplicaId, node: String },
+    DuplicateDirectory { replica: ReplicaId, node: String },
     #[error("replica {0} is not a member of the group")]
     NotMember(ReplicaId),
     #[error("there never was a replica {replica}: ids up to {newest} were given")]
-    NeverWas { replica: ReplicaId, newest: u64 },
+    NeverExisted { replica: ReplicaId, newest: u64 },
     #[error("replica {0} is a learner and cannot lead")]
     CannotLead(ReplicaId),
     #[error("replica {0} has not been heard from lately and cannot take over")]
-    Silent(ReplicaId),
+    Inactive(ReplicaId),
     /// No transfer target is available.
     #[error("there is no other voter that is alive")]
     NoSuccessor,
@@ -72,15 +72,15 @@ pub(crate) fn may_join(
     me: ReplicaId,
     new: &ReplicaRegistration,
     cordoned: &BTreeSet<NodeName>,
-) -> Result<(), Denied> {
+) -> Result<(), MembershipError> {
     // A known directory is only repeating its request, so the cordon does not apply.
     let is_known = replicas.iter().any(|info| info.directory == new.directory);
     if !is_known && cordoned.contains(&new.node) {
-        return Err(Denied::Cordoned { node: new.node.to_string() });
+        return Err(MembershipError::Cordoned { node: new.node.to_string() });
     }
     let mut old = predecessors(status, replicas, &new.node, new.directory);
     match old.find(|old| is_alive(status, me, old.id)) {
-        Some(old) => Err(Denied::Alive { replica: old.id, node: new.node.to_string() }),
+        Some(old) => Err(MembershipError::Alive { replica: old.id, node: new.node.to_string() }),
         None => Ok(()),
     }
 }
@@ -93,19 +93,22 @@ pub(crate) fn may_rejoin(
     outdated: ReplicaId,
     node: &NodeName,
     cordoned: &BTreeSet<NodeName>,
-) -> Result<(), Denied> {
+) -> Result<(), MembershipError> {
     if is_alive(status, me, outdated) {
-        return Err(Denied::Doubled { replica: outdated, node: node.to_string() });
+        return Err(MembershipError::DuplicateDirectory {
+            replica: outdated,
+            node: node.to_string(),
+        });
     }
     // With two voters, the removal needs the outdated replica's own vote. The change would stay in
     // the log and commit once that replica returns, which would leave only one copy of the data.
     let voters = status.membership.voters();
     if voters.len() == 2 && voters.contains(&outdated) {
-        return Err(Denied::Rejected(RejectReason::QuorumAtRisk));
+        return Err(MembershipError::Rejected(RejectReason::QuorumAtRisk));
     }
     // The new replica would be refused once the old one is gone.
     if cordoned.contains(node) {
-        return Err(Denied::Cordoned { node: node.to_string() });
+        return Err(MembershipError::Cordoned { node: node.to_string() });
     }
     Ok(())
 }
@@ -126,7 +129,7 @@ pub(crate) fn leftovers(
 
 /// The next step in promoting a learner.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Promotion {
+pub(crate) enum PromotionStep {
     /// The replica is already a voter.
     Done,
     /// This dead replica on the same node must be removed first.
@@ -140,20 +143,20 @@ pub(crate) fn promotion(
     replicas: &[ReplicaInfo],
     me: ReplicaId,
     replica: ReplicaId,
-) -> Result<Promotion, Denied> {
+) -> Result<PromotionStep, MembershipError> {
     if status.membership.is_voter(replica) {
-        return Ok(Promotion::Done);
+        return Ok(PromotionStep::Done);
     }
     let new = replicas.iter().find(|info| info.id == replica);
     let new = new.filter(|_| status.membership.contains(replica));
-    let new = new.ok_or(Denied::NotMember(replica))?;
+    let new = new.ok_or(MembershipError::NotMember(replica))?;
     let mut old = predecessors(status, replicas, &new.node, new.directory);
     match old.next() {
-        None => Ok(Promotion::Promote),
+        None => Ok(PromotionStep::Promote),
         Some(old) if is_alive(status, me, old.id) => {
-            Err(Denied::Alive { replica: old.id, node: new.node.to_string() })
+            Err(MembershipError::Alive { replica: old.id, node: new.node.to_string() })
         }
-        Some(old) => Ok(Promotion::Remove(old.id)),
+        Some(old) => Ok(PromotionStep::Remove(old.id)),
     }
 }
 
@@ -164,19 +167,19 @@ pub(crate) fn is_dispensable(
     me: ReplicaId,
     node: &NodeName,
 ) -> bool {
-    let is_there =
+    let is_on_node =
         |id: &ReplicaId| replicas.iter().any(|info| info.id == *id && info.node == *node);
-    let others = status.membership.voters().iter().filter(|id| !is_there(id));
+    let others = status.membership.voters().iter().filter(|id| !is_on_node(id));
     others.filter(|id| is_alive(status, me, **id)).count() >= status.membership.majority()
 }
 
 /// The next step in removing a replica.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Removal {
+pub(crate) enum RemovalStep {
     /// The replica has already left the group.
     Done,
     /// The replica leads, and must first transfer leadership to this voter.
-    HandOver(ReplicaId),
+    TransferTo(ReplicaId),
     /// Propose the removal. Raft may still reject it.
     Remove,
 }
@@ -188,24 +191,24 @@ pub(crate) fn removal(
     replica: ReplicaId,
     next_replica: u64,
     avoided: &BTreeSet<ReplicaId>,
-) -> Result<Removal, Denied> {
+) -> Result<RemovalStep, MembershipError> {
     if replica.get() >= next_replica {
-        return Err(Denied::NeverWas { replica, newest: next_replica - 1 });
+        return Err(MembershipError::NeverExisted { replica, newest: next_replica - 1 });
     }
     if !status.membership.contains(replica) {
-        return Ok(Removal::Done);
+        return Ok(RemovalStep::Done);
     }
     if status.membership.is_voter(replica) && status.membership.voters().len() == 1 {
-        return Err(Denied::LastVoter(replica));
+        return Err(MembershipError::LastVoter(replica));
     }
     if replica == me {
-        return Ok(Removal::HandOver(successor(status, avoided)?));
+        return Ok(RemovalStep::TransferTo(successor(status, avoided)?));
     }
-    Ok(Removal::Remove)
+    Ok(RemovalStep::Remove)
 }
 
 /// The other voters that are alive and need no snapshot.
-fn fit(status: &Status) -> impl Iterator<Item = &PeerStatus> {
+fn live_voters(status: &Status) -> impl Iterator<Item = &PeerStatus> {
     status.peers.iter().filter(|peer| peer.active && !peer.learner && !peer.snapshot)
 }
 
@@ -214,20 +217,24 @@ fn fit(status: &Status) -> impl Iterator<Item = &PeerStatus> {
 pub(crate) fn successor(
     status: &Status,
     avoided: &BTreeSet<ReplicaId>,
-) -> Result<ReplicaId, Denied> {
+) -> Result<ReplicaId, MembershipError> {
     // The lowest id breaks ties, so that the choice is deterministic.
-    let best = fit(status).max_by_key(|peer| {
+    let best = live_voters(status).max_by_key(|peer| {
         (!avoided.contains(&peer.replica), peer.matched, std::cmp::Reverse(peer.replica))
     });
-    best.map(|peer| peer.replica).ok_or(Denied::NoSuccessor)
+    best.map(|peer| peer.replica).ok_or(MembershipError::NoSuccessor)
 }
 
 /// Chooses the target of an optional leadership transfer: a voter that has caught up and is not
 /// avoided.
-pub(crate) fn relief(status: &Status, avoided: &BTreeSet<ReplicaId>) -> Option<ReplicaId> {
+pub(crate) fn best_transfer_target(
+    status: &Status,
+    avoided: &BTreeSet<ReplicaId>,
+) -> Option<ReplicaId> {
     let best = successor(status, avoided).ok()?;
     let lag = |peer: &PeerStatus| status.committed.0.saturating_sub(peer.matched.0);
-    let caught_up = fit(status).any(|peer| peer.replica == best && lag(peer) <= RELIEF_LAG_MAX);
+    let caught_up =
+        live_voters(status).any(|peer| peer.replica == best && lag(peer) <= TRANSFER_LAG_MAX);
     (caught_up && !avoided.contains(&best)).then_some(best)
 }
 
@@ -246,27 +253,27 @@ pub(crate) fn may_lead(
     replicas: &[ReplicaInfo],
     avoided: &BTreeSet<ReplicaId>,
     to: ReplicaId,
-) -> Result<(), Denied> {
+) -> Result<(), MembershipError> {
     if !status.membership.contains(to) {
-        return Err(Denied::NotMember(to));
+        return Err(MembershipError::NotMember(to));
     }
     if !status.membership.is_voter(to) {
-        return Err(Denied::CannotLead(to));
+        return Err(MembershipError::CannotLead(to));
     }
     if avoided.contains(&to) {
         let node = replicas.iter().find(|info| info.id == to).map(|info| info.node.to_string());
-        return Err(Denied::Cordoned { node: node.unwrap_or_default() });
+        return Err(MembershipError::Cordoned { node: node.unwrap_or_default() });
     }
     let is_active = status.peers.iter().any(|peer| peer.replica == to && peer.active);
-    if is_active { Ok(()) } else { Err(Denied::Silent(to)) }
+    if is_active { Ok(()) } else { Err(MembershipError::Inactive(to)) }
 }
 
-impl Denied {
+impl MembershipError {
     /// Converts to a gRPC status. The code shows whether to retry at once, later or never.
     pub(crate) fn into_status(self) -> tonic::Status {
         let text = self.to_string();
         match self {
-            Self::NotMember(_) | Self::NeverWas { .. } => tonic::Status::not_found(text),
+            Self::NotMember(_) | Self::NeverExisted { .. } => tonic::Status::not_found(text),
             Self::Rejected(
                 RejectReason::MembershipBusy
                 | RejectReason::Transferring
@@ -358,7 +365,7 @@ pub(crate) mod tests {
         let (me, replicas) = (id(1), three());
         let alive = status(&[(2, 100, true, false), (3, 100, true, false)]);
         let denied = may_join(&alive, &replicas, me, &new("b", 21), &NONE).unwrap_err();
-        assert_eq!(denied, Denied::Alive { replica: id(2), node: "b".to_owned() });
+        assert_eq!(denied, MembershipError::Alive { replica: id(2), node: "b".to_owned() });
         assert_eq!(denied.into_status().code(), tonic::Code::FailedPrecondition);
         let silent = status(&[(2, 100, false, false), (3, 100, true, false)]);
         assert_eq!(may_join(&silent, &replicas, me, &new("b", 21), &NONE), Ok(()));
@@ -369,20 +376,20 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn a_node_gives_up_an_outdated_replica_only_once_nobody_hears_it() {
+    fn an_outdated_replica_rejoins_only_if_it_is_inactive() {
         let (me, node) = (id(1), "b".parse().unwrap());
         let alive = status(&[(2, 100, true, false), (3, 100, true, false)]);
-        let doubled = Denied::Doubled { replica: id(2), node: "b".to_owned() };
+        let doubled = MembershipError::DuplicateDirectory { replica: id(2), node: "b".to_owned() };
         assert_eq!(may_rejoin(&alive, me, id(2), &node, &NONE), Err(doubled));
         let silent = status(&[(2, 100, false, false), (3, 100, true, false)]);
         assert_eq!(may_rejoin(&silent, me, id(2), &node, &NONE), Ok(()));
-        let cordoned = Denied::Cordoned { node: "b".to_owned() };
+        let cordoned = MembershipError::Cordoned { node: "b".to_owned() };
         assert_eq!(may_rejoin(&silent, me, id(2), &node, &[node.clone()].into()), Err(cordoned));
         assert!(may_rejoin(&silent, me, me, &node, &NONE).is_err(), "the leader itself");
     }
 
     #[test]
-    fn dead_learners_of_earlier_disks_are_left_over_and_nobody_else() {
+    fn only_dead_learners_of_earlier_disks_are_leftovers() {
         let mut replicas = three();
         replicas.extend([info(4, "b", 21), info(5, "b", 22), info(6, "d", 40), info(7, "b", 23)]);
         // Replica 2 votes, 5 is alive, 6 is another node's, 7 is the new one.
@@ -406,16 +413,16 @@ pub(crate) mod tests {
         replicas.push(info(4, "b", 21));
         let peers = [(2, 50, false, false), (3, 100, true, false), (4, 100, true, true)];
         let step = promotion(&status(&peers), &replicas, me, id(4));
-        assert_eq!(step, Ok(Promotion::Remove(id(2))));
+        assert_eq!(step, Ok(PromotionStep::Remove(id(2))));
         let step = promotion(&status(&peers[1..]), &replicas, me, id(4));
-        assert_eq!(step, Ok(Promotion::Promote));
+        assert_eq!(step, Ok(PromotionStep::Promote));
         let voting = [(3, 100, true, false), (4, 100, true, false)];
-        assert_eq!(promotion(&status(&voting), &replicas, me, id(4)), Ok(Promotion::Done));
+        assert_eq!(promotion(&status(&voting), &replicas, me, id(4)), Ok(PromotionStep::Done));
         let alive = [(2, 50, true, false), (3, 100, true, false), (4, 100, true, true)];
         let denied = promotion(&status(&alive), &replicas, me, id(4));
-        assert!(matches!(denied, Err(Denied::Alive { .. })));
+        assert!(matches!(denied, Err(MembershipError::Alive { .. })));
         let gone = promotion(&status(&peers), &replicas, me, id(9));
-        assert_eq!(gone, Err(Denied::NotMember(id(9))));
+        assert_eq!(gone, Err(MembershipError::NotMember(id(9))));
     }
 
     #[test]
@@ -434,14 +441,17 @@ pub(crate) mod tests {
     fn a_leader_hands_over_before_it_is_removed() {
         let peers = [(2, 90, true, false), (3, 100, true, false), (4, 100, true, true)];
         let three = status(&peers);
-        assert_eq!(removal(&three, id(1), id(2), 10, &NOBODY), Ok(Removal::Remove));
-        assert_eq!(removal(&three, id(1), id(1), 10, &NOBODY), Ok(Removal::HandOver(id(3))));
-        assert_eq!(removal(&three, id(1), id(9), 10, &NOBODY), Ok(Removal::Done));
-        let never = Denied::NeverWas { replica: id(9), newest: 8 };
+        assert_eq!(removal(&three, id(1), id(2), 10, &NOBODY), Ok(RemovalStep::Remove));
+        assert_eq!(removal(&three, id(1), id(1), 10, &NOBODY), Ok(RemovalStep::TransferTo(id(3))));
+        assert_eq!(removal(&three, id(1), id(9), 10, &NOBODY), Ok(RemovalStep::Done));
+        let never = MembershipError::NeverExisted { replica: id(9), newest: 8 };
         assert_eq!(removal(&three, id(1), id(9), 9, &NOBODY), Err(never));
         let alone = status(&peers[2..]);
-        assert_eq!(removal(&alone, id(1), id(1), 10, &NOBODY), Err(Denied::LastVoter(id(1))));
-        assert_eq!(removal(&alone, id(1), id(4), 10, &NOBODY), Ok(Removal::Remove));
+        assert_eq!(
+            removal(&alone, id(1), id(1), 10, &NOBODY),
+            Err(MembershipError::LastVoter(id(1)))
+        );
+        assert_eq!(removal(&alone, id(1), id(4), 10, &NOBODY), Ok(RemovalStep::Remove));
     }
 
     #[test]
@@ -450,16 +460,19 @@ pub(crate) mod tests {
         assert_eq!(successor(&status(&peers), &NOBODY), Ok(id(2)));
         let dead = [(2, 100, false, false), (3, 90, true, false)];
         assert_eq!(successor(&status(&dead), &NOBODY), Ok(id(3)));
-        assert_eq!(successor(&status(&dead[..1]), &NOBODY), Err(Denied::NoSuccessor));
+        assert_eq!(successor(&status(&dead[..1]), &NOBODY), Err(MembershipError::NoSuccessor));
         assert_eq!(may_lead(&status(&peers), &three(), &NOBODY, id(3)), Ok(()));
         assert_eq!(
             may_lead(&status(&peers), &three(), &NOBODY, id(4)),
-            Err(Denied::CannotLead(id(4)))
+            Err(MembershipError::CannotLead(id(4)))
         );
-        assert_eq!(may_lead(&status(&dead), &three(), &NOBODY, id(2)), Err(Denied::Silent(id(2))));
+        assert_eq!(
+            may_lead(&status(&dead), &three(), &NOBODY, id(2)),
+            Err(MembershipError::Inactive(id(2)))
+        );
         assert_eq!(
             may_lead(&status(&dead), &three(), &NOBODY, id(7)),
-            Err(Denied::NotMember(id(7)))
+            Err(MembershipError::NotMember(id(7)))
         );
     }
 
@@ -475,13 +488,13 @@ pub(crate) mod tests {
         let denied = may_lead(&status(&both), &three(), &avoided, id(2)).unwrap_err();
         assert!(denied.to_string().starts_with("node b is cordoned"), "{denied}");
         // A cordoned leader stays until another voter can lead.
-        assert_eq!(relief(&status(&both), &avoided), Some(id(3)));
-        assert_eq!(relief(&status(&other_dead), &avoided), None);
+        assert_eq!(best_transfer_target(&status(&both), &avoided), Some(id(3)));
+        assert_eq!(best_transfer_target(&status(&other_dead), &avoided), None);
         let mut behind = status(&both);
-        behind.committed = LogIndex(91 + RELIEF_LAG_MAX);
-        assert_eq!(relief(&behind, &avoided), None);
+        behind.committed = LogIndex(91 + TRANSFER_LAG_MAX);
+        assert_eq!(best_transfer_target(&behind, &avoided), None);
         let learner = [(2, 100, true, false), (3, 100, true, true)];
-        assert_eq!(relief(&status(&learner), &avoided), None);
+        assert_eq!(best_transfer_target(&status(&learner), &avoided), None);
     }
 
     #[test]
@@ -491,7 +504,7 @@ pub(crate) mod tests {
         let silent = status(&[(2, 100, false, false), (3, 100, true, false)]);
         for joins in [new("d", 40), new("b", 21)] {
             let denied = may_join(&silent, &replicas, me, &joins, &cordoned).unwrap_err();
-            assert_eq!(denied, Denied::Cordoned { node: joins.node.to_string() });
+            assert_eq!(denied, MembershipError::Cordoned { node: joins.node.to_string() });
             assert_eq!(denied.into_status().code(), tonic::Code::FailedPrecondition);
         }
         let known = new("b", 20);

@@ -21,73 +21,79 @@ fn formed(replica: u64, directories: &[(u64, u128)]) -> Formation {
     Formation { replica: id(replica), membership, replicas, next_replica }
 }
 
-fn fresh(n: u64, directory: u128) -> (ReplicaId, Heard) {
-    (id(n), Heard::Fresh(node(n, directory)))
+fn fresh(n: u64, directory: u128) -> (ReplicaId, FounderState) {
+    (id(n), FounderState::Fresh(node(n, directory)))
 }
 
-fn has_formed(n: u64, directories: &[(u64, u128)]) -> (ReplicaId, Heard) {
-    (id(n), Heard::Formed(formed(n, directories)))
+fn has_formed(n: u64, directories: &[(u64, u128)]) -> (ReplicaId, FounderState) {
+    (id(n), FounderState::Formed(formed(n, directories)))
 }
 
 /// The decision of the first of three nodes, whose directory is 100.
-fn decide_first(last: &[(ReplicaId, Heard)], now: &[(ReplicaId, Heard)]) -> Decision {
-    let answers = |heard: &[(ReplicaId, Heard)]| heard.iter().cloned().collect();
+fn decide_first(
+    last: &[(ReplicaId, FounderState)],
+    now: &[(ReplicaId, FounderState)],
+) -> FormationDecision {
+    let answers = |state: &[(ReplicaId, FounderState)]| state.iter().cloned().collect();
     decide(id(1), &node(1, 100), &[id(2), id(3)], &answers(last), &answers(now))
 }
 
 const ALL: [(u64, u128); 3] = [(1, 100), (2, 200), (3, 300)];
 
 #[test]
-fn all_fresh_twice_form_a_new_group_and_all_the_same() {
+fn two_fresh_rounds_form_the_same_group_on_all_nodes() {
     let round = [fresh(2, 200), fresh(3, 300)];
-    assert_eq!(decide_first(&[], &round), Decision::AskAgain);
-    assert_eq!(decide_first(&round, &round), Decision::Form(formed(1, &ALL)));
-    let others: Answers = [fresh(1, 100), fresh(3, 300)].into();
+    assert_eq!(decide_first(&[], &round), FormationDecision::AskAgain);
+    assert_eq!(decide_first(&round, &round), FormationDecision::Form(formed(1, &ALL)));
+    let others: FounderStates = [fresh(1, 100), fresh(3, 300)].into();
     let second = decide(id(2), &node(2, 200), &[id(1), id(3)], &others, &others);
-    assert_eq!(second, Decision::Form(formed(2, &ALL)));
+    assert_eq!(second, FormationDecision::Form(formed(2, &ALL)));
 }
 
 #[test]
-fn one_that_is_silent_is_waited_for() {
+fn formation_waits_for_all_founders() {
     let round = [fresh(2, 200)];
-    assert_eq!(decide_first(&round, &round), Decision::AskAgain);
-    assert_eq!(decide_first(&[], &[]), Decision::AskAgain);
+    assert_eq!(decide_first(&round, &round), FormationDecision::AskAgain);
+    assert_eq!(decide_first(&[], &[]), FormationDecision::AskAgain);
 }
 
 #[test]
 fn a_directory_that_changed_between_two_rounds_is_asked_again() {
     let (before, after) = ([fresh(2, 200), fresh(3, 300)], [fresh(2, 201), fresh(3, 300)]);
-    assert_eq!(decide_first(&before, &after), Decision::AskAgain);
+    assert_eq!(decide_first(&before, &after), FormationDecision::AskAgain);
 }
 
 #[test]
 fn one_formed_peer_that_knows_this_directory_is_enough() {
-    let expected = Decision::Form(formed(1, &ALL));
+    let expected = FormationDecision::Form(formed(1, &ALL));
     assert_eq!(decide_first(&[], &[has_formed(3, &ALL)]), expected);
     assert_eq!(decide_first(&[], &[fresh(2, 200), has_formed(3, &ALL)]), expected);
 }
 
 #[test]
-fn a_wiped_disk_joins_whatever_others_say() {
+fn a_wiped_disk_always_joins() {
     let wiped = [(1, 99), (2, 200), (3, 300)];
-    assert_eq!(decide_first(&[], &[has_formed(3, &wiped)]), Decision::Join);
-    assert_eq!(decide_first(&[], &[has_formed(2, &ALL), has_formed(3, &wiped)]), Decision::Join);
+    assert_eq!(decide_first(&[], &[has_formed(3, &wiped)]), FormationDecision::Join);
+    assert_eq!(
+        decide_first(&[], &[has_formed(2, &ALL), has_formed(3, &wiped)]),
+        FormationDecision::Join
+    );
     // Removed, or never a member.
-    assert_eq!(decide_first(&[], &[has_formed(3, &ALL[1..])]), Decision::Join);
+    assert_eq!(decide_first(&[], &[has_formed(3, &ALL[1..])]), FormationDecision::Join);
     // The node joined under a later id but did not store it. Joining again returns the same id.
     let joined = [(2, 200), (3, 300), (4, 100)];
-    assert_eq!(decide_first(&[], &[has_formed(2, &joined)]), Decision::Join);
+    assert_eq!(decide_first(&[], &[has_formed(2, &joined)]), FormationDecision::Join);
 }
 
 #[test]
 fn a_single_node_forms_at_once() {
-    let alone = decide(id(1), &node(1, 100), &[], &Answers::new(), &Answers::new());
-    assert_eq!(alone, Decision::Form(formed(1, &ALL[..1])));
+    let alone = decide(id(1), &node(1, 100), &[], &FounderStates::new(), &FounderStates::new());
+    assert_eq!(alone, FormationDecision::Form(formed(1, &ALL[..1])));
 }
 
 #[test]
-fn an_answer_arrives_as_it_left() {
-    let oneself = Oneself {
+fn a_formation_reply_round_trips() {
+    let identity = NodeIdentity {
         cluster: "demo".parse().unwrap(),
         node: "n2".parse().unwrap(),
         directory: 200,
@@ -95,12 +101,12 @@ fn an_answer_arrives_as_it_left() {
     };
     let name = "n2".parse().unwrap();
     let formation = formed(2, &ALL);
-    let reply = formation_reply(&oneself, Some(&formation), true);
-    assert_eq!(heard(&name, reply), Ok(Heard::Formed(formation)));
-    let reply = formation_reply(&oneself, None, false);
-    assert_eq!(heard(&name, reply.clone()), Ok(Heard::Fresh(node(2, 200))));
+    let reply = formation_reply(&identity, Some(&formation), true);
+    assert_eq!(parse_reply(&name, reply), Ok(FounderState::Formed(formation)));
+    let reply = formation_reply(&identity, None, false);
+    assert_eq!(parse_reply(&name, reply.clone()), Ok(FounderState::Fresh(node(2, 200))));
     // The address belongs to another node.
-    assert!(heard(&"n3".parse().unwrap(), reply).is_err());
+    assert!(parse_reply(&"n3".parse().unwrap(), reply).is_err());
 }
 
 #[test]
@@ -127,20 +133,20 @@ mod loopback {
     use tokio::net::TcpListener;
 
     use super::*;
-    use crate::disk::checkpoint_thread::{CheckpointThread, DAMAGED_MAX};
+    use crate::disk::checkpoint_thread::{CheckpointThread, REPAIR_QUEUE_MAX};
     use crate::disk::failure::Failure;
     use crate::group::handle::{self, GroupKeeper, GroupMailbox};
     use crate::members::admin_service::{AdminParts, AdminService, AdminShard};
     use crate::members::join::RemovedShards;
     use crate::members::restart_turns::RestartTurns;
-    use crate::members::waker::Nudge;
+    use crate::members::waker::ControllerWaker;
     use crate::repair::scrub::ScrubState;
 
     const SHARD: ShardId = ShardId(0);
 
     /// A node whose group is not started: it can only form.
     struct Node {
-        former: Former,
+        former: ShardFormer,
         reader: ShardReader,
         checkpoints: CheckpointHandle,
         _group: (GroupKeeper, GroupMailbox),
@@ -165,7 +171,9 @@ mod loopback {
                 rng_seed: rand::random(),
             };
             let store = NodeStore::open(Arc::new(disk.clone()), options).unwrap();
-            let NodeStore { segments, checkpointer, mut shards, space, identity, lock, .. } = store;
+            let NodeStore {
+                segments, checkpointer, mut shards, space, identity: stored, lock, ..
+            } = store;
             let reader = shards.remove(0).reader;
             let (group, keeper, mailbox) = handle::mailbox(reader.clone(), u64::MAX);
             let checkpoints = CheckpointHandle::new();
@@ -175,23 +183,23 @@ mod loopback {
                 space,
                 groups: Vec::new(),
                 handle: checkpoints.clone(),
-                damaged: tokio::sync::mpsc::channel(DAMAGED_MAX).0,
+                damaged: tokio::sync::mpsc::channel(REPAIR_QUEUE_MAX).0,
                 failure: Failure::default(),
             };
             checkpointing.spawn(&"node".parse().unwrap()).unwrap();
             let (peers, stop) = (Arc::new(AdminPeers::default()), CancellationToken::new());
-            let oneself = Arc::new(Oneself {
-                cluster: identity.cluster.clone(),
-                node: identity.node.clone(),
-                directory: identity.directory,
+            let identity = Arc::new(NodeIdentity {
+                cluster: stored.cluster.clone(),
+                node: stored.node.clone(),
+                directory: stored.directory,
                 addresses: ReplicaAddresses { grpc, ..Default::default() },
             });
             let resync = tokio::sync::watch::channel(None).1;
-            let (founders, steward) = (founders.clone(), Nudge::default());
+            let (founders, controller) = (founders.clone(), ControllerWaker::default());
             let turns = RestartTurns::default();
-            let shard = AdminShard { group, founders, resync, steward, turns };
+            let shard = AdminShard { group, founders, resync, controller, turns };
             let service = AdminService::new(AdminParts {
-                oneself: Arc::clone(&oneself),
+                identity: Arc::clone(&identity),
                 shards: HashMap::from([(SHARD, shard)]),
                 peers: Arc::clone(&peers),
                 removed: RemovedShards::default(),
@@ -199,7 +207,7 @@ mod loopback {
             });
             let server = nbd_rpc::server().add_service(AdminServer::new(service));
             tokio::spawn(server.serve_with_incoming(nbd_rpc::incoming(listener)));
-            let former = Former { oneself, peers, checkpoints: checkpoints.clone(), stop };
+            let former = ShardFormer { identity, peers, checkpoints: checkpoints.clone(), stop };
             Self { former, reader, checkpoints, _group: (keeper, mailbox), _lock: lock }
         }
 

@@ -12,41 +12,41 @@ use crate::disk::failure::Failure;
 
 /// The record of one shard. See [`GivenUp`].
 #[derive(Debug)]
-pub(crate) struct GiveUpNotes {
+pub(crate) struct GivenUpRecord {
     shard: ShardId,
     disk: GivenUp,
     failure: Failure,
-    noted: Option<ReplicaId>,
+    recorded: Option<ReplicaId>,
 }
 
-impl GiveUpNotes {
+impl GivenUpRecord {
     pub(crate) const fn new(shard: ShardId, disk: GivenUp, failure: Failure) -> Self {
-        Self { shard, disk, failure, noted: None }
+        Self { shard, disk, failure, recorded: None }
     }
 
     /// Loads the record of a previous run.
     pub(super) async fn load(&mut self) {
         let shard = self.shard;
-        self.noted = self.run(move |disk| disk.replica(shard)).await.flatten();
+        self.recorded = self.run(move |disk| disk.replica(shard)).await.flatten();
     }
 
     /// Whether this replica has given up its id.
     pub(super) fn has(&self, replica: ReplicaId) -> bool {
-        self.noted == Some(replica)
+        self.recorded == Some(replica)
     }
 
     /// Records that `replica` gives up its id.
     pub(super) async fn note(&mut self, replica: ReplicaId) {
         let shard = self.shard;
         if !self.has(replica) && self.run(move |disk| disk.note(shard, replica)).await.is_some() {
-            self.noted = Some(replica);
+            self.recorded = Some(replica);
         }
     }
 
     /// Deletes the record, once the local replica is a member again.
     pub(super) async fn forget(&mut self) {
         let shard = self.shard;
-        if self.noted.take().is_some() {
+        if self.recorded.take().is_some() {
             self.run(move |disk| disk.forget(shard)).await;
         }
     }

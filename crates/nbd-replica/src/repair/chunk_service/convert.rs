@@ -72,8 +72,8 @@ pub(crate) fn image_from_wire(image: v1::ChunkImage) -> Result<ChunkImage, Refus
         return Err(Refusal::Malformed("a chunk has one checksum for each block with data"));
     }
     let mut crcs = [0; BLOCKS_PER_CHUNK];
-    let places = (0..BLOCKS_PER_CHUNK).filter(|at| present & (1 << at) != 0);
-    for (at, crc) in places.zip(image.crcs) {
+    let positions = (0..BLOCKS_PER_CHUNK).filter(|at| present & (1 << at) != 0);
+    for (at, crc) in positions.zip(image.crcs) {
         crcs[at] = crc;
     }
     let image = ChunkImage {
@@ -154,14 +154,14 @@ mod tests {
     }
 
     #[test]
-    fn an_image_arrives_as_it_left() {
+    fn an_image_round_trips() {
         let wire = image_to_wire(image());
         assert_eq!(wire.crcs.len(), 2);
         assert_eq!(image_from_wire(wire).unwrap(), image());
     }
 
     #[test]
-    fn an_image_that_contradicts_itself_is_refused() {
+    fn an_inconsistent_image_is_rejected() {
         let broken = |change: fn(&mut v1::ChunkImage)| {
             let mut wire = image_to_wire(image());
             change(&mut wire);

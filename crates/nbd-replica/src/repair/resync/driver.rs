@@ -19,10 +19,10 @@ use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, warn};
 
-use super::progress::{Meter, ResyncProgress, Total};
+use super::progress::{ProgressMeter, ResyncProgress, ResyncTotals};
 use super::source::{ChunkPeers, ChunkSource, SourceError};
 use super::throttle::Throttle;
-use super::{Offer, ResyncGroup, ResyncInbox, Said};
+use super::{GroupMessage, Offer, ResyncGroup, ResyncInbox};
 use crate::disk::checkpoint_thread::{CheckpointHandle, JobError};
 use crate::disk::failure::Failure;
 use crate::repair::chunk_service::{DIGEST_RANGES_MAX, DigestsAt};
@@ -55,7 +55,7 @@ pub(crate) struct ResyncDriver<G> {
     shard: ShardId,
     reader: ShardReader,
     inbox: ResyncInbox,
-    pub(super) meter: Meter,
+    pub(super) meter: ProgressMeter,
 }
 
 /// Why a step failed.
@@ -72,7 +72,7 @@ pub(super) enum StepError {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Ended {
+pub(super) enum ResyncResult {
     /// The replica has caught up to the snapshot.
     Installed,
     /// The replica can catch up from the log after all.
@@ -83,59 +83,59 @@ pub(super) enum Ended {
 }
 
 /// The result of a step, or the event that interrupted the step.
-enum Turn {
+enum StepResult {
     Got(Got),
     Failed(StepError),
     Install(InstallPlan),
     SourceChanged(Offer),
-    Ended(Ended),
+    Ended(ResyncResult),
 }
 
 impl<G: ResyncGroup> ResyncDriver<G> {
     pub(crate) fn new(parts: ResyncParts<G>, inbox: ResyncInbox) -> Self {
         let reader = parts.group.reader().clone();
         let shard = reader.shard();
-        Self { parts, shard, reader, inbox, meter: Meter::new(shard) }
+        Self { parts, shard, reader, inbox, meter: ProgressMeter::new(shard) }
     }
 
     /// Watches the progress. The value is `None` while no resync runs.
     pub(crate) fn progress(&self) -> watch::Receiver<Option<ResyncProgress>> {
-        self.meter.shown()
+        self.meter.subscribe()
     }
 
     /// Runs until the node stops.
     pub(crate) async fn run(self) {
         loop {
-            let said = tokio::select! {
+            let message = tokio::select! {
                 () = self.parts.stop.cancelled() => return,
-                said = self.inbox.next() => said,
+                message = self.inbox.next() => message,
             };
-            match said {
-                Said::Offered(offer) if self.is_outdated(&offer) => {}
-                Said::Offered(offer) => {
+            match message {
+                GroupMessage::Offered(offer) if self.is_outdated(&offer) => {}
+                GroupMessage::Offered(offer) => {
                     self.meter.begin();
                     let ended = self.resync(offer).await;
-                    let Total { bytes, received, elapsed } = self.meter.end();
+                    let ResyncTotals { bytes, received, elapsed } = self.meter.end();
                     match ended {
-                        Ended::Installed => {
+                        ResyncResult::Installed => {
                             let shard = self.shard;
                             info!(%shard, bytes, received, ?elapsed, "resync finished");
                         }
-                        Ended::NotNeeded => {
+                        ResyncResult::NotNeeded => {
                             info!(shard = %self.shard, "resync given up: the log suffices");
                         }
                         // Never returned here, because `resync` starts another pass instead.
-                        Ended::Refused => {}
-                        Ended::Stopped => return,
+                        ResyncResult::Refused => {}
+                        ResyncResult::Stopped => return,
                     }
                 }
                 // Only an abandoned resync can have reported this snapshot as ready.
-                Said::Install(plan) => {
-                    if let Ended::Stopped = self.install(plan).await {
+                GroupMessage::Install(plan) => {
+                    if let ResyncResult::Stopped = self.install(plan).await {
                         return;
                     }
                 }
-                Said::Dropped => {}
+                GroupMessage::Dropped => {}
             }
         }
     }
@@ -144,7 +144,7 @@ impl<G: ResyncGroup> ResyncDriver<G> {
         self.reader.applied() >= offer.snapshot.index
     }
 
-    pub(super) async fn resync(&self, mut offer: Offer) -> Ended {
+    pub(super) async fn resync(&self, mut offer: Offer) -> ResyncResult {
         let began = Instant::now();
         let mut plan = Resync::new(self.parts.pass_bytes_max);
         let mut want = plan.begin();
@@ -157,14 +157,14 @@ impl<G: ResyncGroup> ResyncDriver<G> {
         log_start(&offer);
         loop {
             if self.is_outdated(&offer) && !plan.is_told() {
-                return Ended::NotNeeded;
+                return ResyncResult::NotNeeded;
             }
-            let got = match self.attend(&offer, want, plan.is_told()).await {
-                Turn::Got(got) => Ok(got),
-                Turn::Failed(error) => Err(error),
-                Turn::Ended(ended) => return ended,
-                Turn::Install(install) => match self.install(install).await {
-                    Ended::Refused => {
+            let got = match self.run_interruptible(&offer, want, plan.is_told()).await {
+                StepResult::Got(got) => Ok(got),
+                StepResult::Failed(error) => Err(error),
+                StepResult::Ended(ended) => return ended,
+                StepResult::Install(install) => match self.install(install).await {
+                    ResyncResult::Refused => {
                         plan.start_over();
                         want = plan.begin();
                         continue;
@@ -172,7 +172,7 @@ impl<G: ResyncGroup> ResyncDriver<G> {
                     ended => return ended,
                 },
                 // The current step is cancelled. The next pass reuses the stored chunks.
-                Turn::SourceChanged(newer) => {
+                StepResult::SourceChanged(newer) => {
                     log_start(&newer);
                     offer = newer;
                     plan.start_over();
@@ -182,7 +182,7 @@ impl<G: ResyncGroup> ResyncDriver<G> {
             };
             want = match got {
                 Ok(got) => plan.step(began.elapsed(), got),
-                Err(StepError::Store(JobError::Stopped)) => return Ended::Stopped,
+                Err(StepError::Store(JobError::Stopped)) => return ResyncResult::Stopped,
                 Err(error) => {
                     let from = &offer.source.node;
                     let reason = nbd_rpc::reason(&error);
@@ -202,39 +202,39 @@ impl<G: ResyncGroup> ResyncDriver<G> {
     }
 
     /// Runs one step. Messages from the group and shutdown can interrupt the step.
-    async fn attend(&self, offer: &Offer, want: Want, is_told: bool) -> Turn {
-        let step = self.carry_out(offer, want, is_told);
+    async fn run_interruptible(&self, offer: &Offer, want: Want, is_ready: bool) -> StepResult {
+        let step = self.execute(offer, want, is_ready);
         tokio::pin!(step);
         loop {
             tokio::select! {
                 biased;
-                () = self.parts.stop.cancelled() => return Turn::Ended(Ended::Stopped),
-                said = self.inbox.next() => match said {
-                    Said::Install(install) => return Turn::Install(install),
-                    Said::Dropped if is_told => return Turn::Ended(Ended::NotNeeded),
-                    Said::Offered(newer) if !is_told && newer.source.id != offer.source.id => {
-                        return Turn::SourceChanged(newer);
+                () = self.parts.stop.cancelled() => return StepResult::Ended(ResyncResult::Stopped),
+                message = self.inbox.next() => match message {
+                    GroupMessage::Install(install) => return StepResult::Install(install),
+                    GroupMessage::Dropped if is_ready => return StepResult::Ended(ResyncResult::NotNeeded),
+                    GroupMessage::Offered(newer) if !is_ready && newer.source.id != offer.source.id => {
+                        return StepResult::SourceChanged(newer);
                     }
-                    Said::Dropped | Said::Offered(_) => {}
+                    GroupMessage::Dropped | GroupMessage::Offered(_) => {}
                 },
-                got = &mut step => return got.map_or_else(Turn::Failed, Turn::Got),
+                got = &mut step => return got.map_or_else(StepResult::Failed, StepResult::Got),
             }
         }
     }
 
     /// Installs the snapshot and notifies the group, which is paused until then. On a full disk,
     /// retries until there is space or the node stops.
-    pub(super) async fn install(&self, plan: InstallPlan) -> Ended {
+    pub(super) async fn install(&self, plan: InstallPlan) -> ResyncResult {
         let InstallPlan { snapshot, hard_state } = plan;
         loop {
             let snapshot = snapshot.clone();
             let plan = InstallPlan { snapshot, hard_state };
             match self.parts.checkpoints.install(self.shard, plan).await {
                 Ok(()) => break,
-                Err(JobError::Stopped) => return Ended::Stopped,
+                Err(JobError::Stopped) => return ResyncResult::Stopped,
                 Err(JobError::Refused(ReceiveError::Store(CheckpointError::NoSpace))) => {
                     tokio::select! {
-                        () = self.parts.stop.cancelled() => return Ended::Stopped,
+                        () = self.parts.stop.cancelled() => return ResyncResult::Stopped,
                         () = tokio::time::sleep(INSTALL_PAUSE) => {}
                     }
                 }
@@ -244,20 +244,20 @@ impl<G: ResyncGroup> ResyncDriver<G> {
                         "the log changed many chunks during the copy: comparing all again"
                     );
                     return match self.parts.group.install_refused().await {
-                        Ok(()) => Ended::Refused,
-                        Err(_) => Ended::Stopped,
+                        Ok(()) => ResyncResult::Refused,
+                        Err(_) => ResyncResult::Stopped,
                     };
                 }
                 Err(JobError::Refused(error)) => {
                     let shard = self.shard;
                     self.parts.failure.set(format!("cannot install shard {shard}: {error}"));
-                    return Ended::Stopped;
+                    return ResyncResult::Stopped;
                 }
             }
         }
         match self.parts.group.installed().await {
-            Ok(()) => Ended::Installed,
-            Err(_) => Ended::Stopped,
+            Ok(()) => ResyncResult::Installed,
+            Err(_) => ResyncResult::Stopped,
         }
     }
 
@@ -267,13 +267,13 @@ impl<G: ResyncGroup> ResyncDriver<G> {
         Ok(self.parts.peers.source(self.shard, me, to.id, &to.addresses.grpc)?)
     }
 
-    pub(super) async fn carry_out(
+    pub(super) async fn execute(
         &self,
         offer: &Offer,
         want: Want,
-        is_told: bool,
+        is_ready: bool,
     ) -> Result<Got, StepError> {
-        if is_told {
+        if is_ready {
             // The snapshot is ready, so wait for the group's decision.
             std::future::pending::<()>().await;
         }
@@ -281,7 +281,7 @@ impl<G: ResyncGroup> ResyncDriver<G> {
         match want {
             Want::Checkpoint => {
                 self.parts.checkpoints.attempt().await;
-                Ok(Got::Checkpoint { applied: self.at_home().await? })
+                Ok(Got::Checkpoint { applied: self.checkpointed().await? })
             }
             Want::Snapshot { since } => {
                 let (snapshot, bytes) = source.snapshot(offer.snapshot.index, since, true).await?;
@@ -337,7 +337,7 @@ impl<G: ResyncGroup> ResyncDriver<G> {
     }
 
     /// The last entry that the durable checkpoint covers.
-    async fn at_home(&self) -> Result<LogIndex, StepError> {
+    async fn checkpointed(&self) -> Result<LogIndex, StepError> {
         let reader = self.reader.clone();
         Ok(run_blocking(move || reader.checkpointed()).await?)
     }
@@ -429,7 +429,7 @@ impl<G: ResyncGroup> ResyncDriver<G> {
             differing.extend(found.differing);
             stale |= found.stale;
         }
-        if next.is_none() && self.at_home().await? != self.reader.applied() {
+        if next.is_none() && self.checkpointed().await? != self.reader.applied() {
             // This replica has applied entries meanwhile. Flushing them may overwrite fetched
             // chunks.
             self.parts.checkpoints.attempt().await;

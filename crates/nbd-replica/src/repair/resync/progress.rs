@@ -23,17 +23,17 @@ pub(crate) struct ResyncProgress {
 
 /// Measures the progress of a shard's current resync.
 #[derive(Debug)]
-pub(crate) struct Meter {
+pub(crate) struct ProgressMeter {
     shard: ShardId,
-    count: Mutex<Count>,
-    shown: watch::Sender<Option<ResyncProgress>>,
+    count: Mutex<ResyncCounters>,
+    published: watch::Sender<Option<ResyncProgress>>,
     metrics: ResyncMetrics,
 }
 
 /// The counters of one resync. Each chunk counts once, although a resync may make several passes
 /// and repeat failed steps.
 #[derive(Debug)]
-struct Count {
+struct ResyncCounters {
     began: Instant,
     logged: Instant,
     /// Bytes received in all steps, including repeated ones.
@@ -56,7 +56,7 @@ struct Pass {
 
 /// The totals of a finished resync.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Total {
+pub(crate) struct ResyncTotals {
     /// Bytes of chunks that were fetched or were already present.
     pub(crate) bytes: u64,
     /// Bytes fetched, including repeated fetches.
@@ -84,7 +84,7 @@ impl std::fmt::Debug for ResyncMetrics {
     }
 }
 
-impl Count {
+impl ResyncCounters {
     const fn new(now: Instant) -> Self {
         let pass = Pass { began: now, total: 0, done: 0, step: 0 };
         Self { began: now, logged: now, received: 0, total: 0, pass }
@@ -101,7 +101,7 @@ impl Count {
     }
 }
 
-impl Meter {
+impl ProgressMeter {
     pub(crate) fn new(shard: ShardId) -> Self {
         let label = shard.to_string();
         let metrics = ResyncMetrics {
@@ -112,20 +112,20 @@ impl Meter {
             eta: gauge!("resync_eta_seconds", "shard" => label),
         };
         let now = Instant::now();
-        let count = Count::new(now);
-        Self { shard, count: Mutex::new(count), shown: watch::Sender::new(None), metrics }
+        let count = ResyncCounters::new(now);
+        Self { shard, count: Mutex::new(count), published: watch::Sender::new(None), metrics }
     }
 
     /// Watches the progress. The value is `None` while no resync runs.
-    pub(crate) fn shown(&self) -> watch::Receiver<Option<ResyncProgress>> {
-        self.shown.subscribe()
+    pub(crate) fn subscribe(&self) -> watch::Receiver<Option<ResyncProgress>> {
+        self.published.subscribe()
     }
 
     /// Resets the counters for a new resync.
     pub(crate) fn begin(&self) {
         let now = Instant::now();
-        *self.count.lock() = Count::new(now);
-        self.show();
+        *self.count.lock() = ResyncCounters::new(now);
+        self.publish();
     }
 
     /// Begins a pass over `bytes`. Chunks that the pass copies again count as not done.
@@ -135,7 +135,7 @@ impl Meter {
             count.total = count.total.max(bytes);
             count.pass = Pass { began: Instant::now(), total: bytes, done: 0, step: 0 };
         }
-        self.show();
+        self.publish();
     }
 
     /// Begins a step of the pass, or repeats one that failed. A repeated step counts from zero,
@@ -151,13 +151,13 @@ impl Meter {
             count.pass.done += bytes;
             count.pass.step = 0;
         }
-        self.show();
+        self.publish();
     }
 
     /// Counts chunks that were already present.
     pub(crate) fn found(&self, bytes: u64) {
         self.count.lock().pass.step += bytes;
-        self.show();
+        self.publish();
     }
 
     /// Counts fetched chunks.
@@ -169,27 +169,27 @@ impl Meter {
             count.pass.step += bytes;
             count.received += bytes;
         }
-        self.show();
+        self.publish();
     }
 
     /// Clears the published progress, and returns the totals. Also used for abandoned resyncs.
-    pub(crate) fn end(&self) -> Total {
-        self.shown.send_replace(None);
+    pub(crate) fn end(&self) -> ResyncTotals {
+        self.published.send_replace(None);
         for gauge in [&self.metrics.done, &self.metrics.total, &self.metrics.eta] {
             gauge.set(0.0);
         }
         let count = self.count.lock();
         let bytes = count.progress(Instant::now()).bytes_done;
-        Total { bytes, received: count.received, elapsed: count.began.elapsed() }
+        ResyncTotals { bytes, received: count.received, elapsed: count.began.elapsed() }
     }
 
-    fn show(&self) {
+    fn publish(&self) {
         let mut count = self.count.lock();
         let now = count.progress(Instant::now());
         self.metrics.done.set(float(now.bytes_done));
         self.metrics.total.set(float(now.bytes_total));
         self.metrics.eta.set(now.eta.unwrap_or_default().as_secs_f64());
-        self.shown.send_replace(Some(now));
+        self.published.send_replace(Some(now));
         if count.logged.elapsed() >= LOG_INTERVAL {
             count.logged = Instant::now();
             let ResyncProgress { bytes_done, bytes_total, eta } = now;
@@ -211,7 +211,7 @@ mod tests {
     #[test]
     fn the_estimate_follows_the_rate_of_the_pass() {
         let (start, second) = (Instant::now(), Duration::from_secs(1));
-        let mut count = Count::new(start);
+        let mut count = ResyncCounters::new(start);
         count.total = 1000;
         count.pass = Pass { began: start + second, total: 400, done: 0, step: 0 };
         assert_eq!(count.progress(start + 2 * second).eta, None);
@@ -225,27 +225,27 @@ mod tests {
     }
 
     #[test]
-    fn a_meter_shows_the_resync_under_way_and_only_that() {
-        let meter = Meter::new(ShardId(0));
-        let shown = meter.shown();
-        assert_eq!(*shown.borrow(), None);
+    fn progress_is_published_only_during_a_resync() {
+        let meter = ProgressMeter::new(ShardId(0));
+        let published = meter.subscribe();
+        assert_eq!(*published.borrow(), None);
         meter.begin();
         meter.begin_pass(1000);
         meter.begin_step();
         meter.found(300);
         meter.stored(1, 200);
-        let now = shown.borrow().unwrap();
+        let now = published.borrow().unwrap();
         assert_eq!((now.bytes_done, now.bytes_total), (500, 1000));
         let total = meter.end();
         assert_eq!((total.bytes, total.received), (500, 200));
-        assert_eq!(*shown.borrow(), None);
+        assert_eq!(*published.borrow(), None);
     }
 
     #[test]
     fn each_chunk_counts_once() {
-        let meter = Meter::new(ShardId(0));
-        let shown = meter.shown();
-        let now = || shown.borrow().map(|now| (now.bytes_done, now.bytes_total)).unwrap();
+        let meter = ProgressMeter::new(ShardId(0));
+        let published = meter.subscribe();
+        let now = || published.borrow().map(|now| (now.bytes_done, now.bytes_total)).unwrap();
         meter.begin();
         meter.begin_pass(1000);
         meter.begin_step();

@@ -47,7 +47,7 @@ pub(crate) enum SourceError {
     Call(#[from] Status),
     /// The reply is malformed or damaged.
     #[error(transparent)]
-    Answer(#[from] Refusal),
+    BadReply(#[from] Refusal),
     #[error(transparent)]
     Address(#[from] nbd_rpc::InvalidAddress),
 }
@@ -143,7 +143,7 @@ impl ChunkSource {
     }
 
     /// Starts to fetch chunks.
-    pub(crate) async fn fetch(&self, chunks: &[ChunkKey]) -> Result<Fetching, SourceError> {
+    pub(crate) async fn fetch(&self, chunks: &[ChunkKey]) -> Result<ChunkStream, SourceError> {
         // Each message covers a fixed number of requested chunks, even if they do not exist.
         let messages_left = chunks.len().div_ceil(MESSAGE_CHUNKS_MAX);
         let chunks = chunks.iter().copied().map(key_to_wire).collect();
@@ -151,7 +151,7 @@ impl ChunkSource {
         let mut client = self.client.clone();
         let call = tokio::time::timeout(FETCH_STALL, client.fetch(request));
         let stream = call.await.map_err(|_| stalled())??.into_inner();
-        Ok(Fetching { stream, messages_left })
+        Ok(ChunkStream { stream, messages_left })
     }
 
     /// Fetches one chunk. Returns `None` if the source does not have it.
@@ -249,14 +249,14 @@ pub(super) async fn receive_snapshot(
 
 /// A stream of fetched chunks.
 #[derive(Debug)]
-pub(crate) struct Fetching<S = Streaming<v1::FetchReply>> {
+pub(crate) struct ChunkStream<S = Streaming<v1::FetchReply>> {
     pub(super) stream: S,
     /// Messages still expected. A stopping source ends the stream early without an error, and the
     /// remaining chunks must not be mistaken for removed ones.
     pub(super) messages_left: usize,
 }
 
-impl<S: Stream<Item = Result<v1::FetchReply, Status>> + Unpin> Fetching<S> {
+impl<S: Stream<Item = Result<v1::FetchReply, Status>> + Unpin> ChunkStream<S> {
     /// Receives and verifies up to 1 MiB of chunks. Returns `None` at the end.
     pub(crate) async fn next(&mut self) -> Result<Option<Vec<ChunkImage>>, SourceError> {
         let message = tokio::time::timeout(FETCH_STALL, self.stream.next());

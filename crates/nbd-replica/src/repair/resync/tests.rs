@@ -25,10 +25,10 @@ use tokio_stream::StreamExt;
 use tokio_util::sync::CancellationToken;
 use tonic::Code;
 
-use super::driver::Ended;
-use super::source::{Fetching, SourceError, receive_snapshot};
+use super::driver::ResyncResult;
+use super::source::{ChunkStream, SourceError, receive_snapshot};
 use super::*;
-use crate::disk::checkpoint_thread::{CheckpointHandle, CheckpointThread, DAMAGED_MAX};
+use crate::disk::checkpoint_thread::{CheckpointHandle, CheckpointThread, REPAIR_QUEUE_MAX};
 use crate::disk::failure::Failure;
 use crate::repair::chunk_service::snapshot::{
     BODY_BYTES_MAX, PIECE_BYTES_MAX, SESSION_RECORD_BYTES_MAX, SnapshotMessages,
@@ -97,7 +97,7 @@ impl Node {
         let formation = Formation { replica: id(n), membership, replicas, next_replica: 4 };
         checkpointer.form(SHARD, &formation).unwrap();
         let (checkpoints, failure) = (CheckpointHandle::new(), Failure::default());
-        let (sender, receiver) = mpsc::channel(DAMAGED_MAX);
+        let (sender, receiver) = mpsc::channel(REPAIR_QUEUE_MAX);
         let checkpointing = CheckpointThread {
             checkpointer,
             segments,
@@ -254,7 +254,7 @@ impl ResyncGroup for FakeGroup {
 async fn resync(driver: &ResyncDriver<FakeGroup>, offer: Offer) -> u64 {
     driver.meter.begin();
     let ended = tokio::time::timeout(Duration::from_secs(60), driver.resync(offer)).await;
-    assert_eq!(ended.unwrap(), Ended::Installed);
+    assert_eq!(ended.unwrap(), ResyncResult::Installed);
     driver.meter.end().received
 }
 
@@ -271,7 +271,7 @@ async fn offered() -> (Node, Node, VolumeId, Offer) {
 // Goal: the resync fetches the current chunks. Chunks from an older checkpoint would have to be
 // fetched again after the next one.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_the_source_has_not_brought_home_yet_is_fetched_once() {
+async fn unflushed_chunks_of_the_source_are_fetched_once() {
     let (mut source, receiver, volume, offer) = offered().await;
     source.write(volume, 0..80, 100);
     let (driver, _) = receiver.driver(0);
@@ -302,12 +302,12 @@ async fn a_new_replica_gets_everything_and_later_only_what_changed() {
     assert!(receiver.content(volume) == source.content(volume));
 
     let comparer = Comparer { peers: peers(), checkpoints: receiver.checkpoints.clone() };
-    let differing = comparer.make_equal(&receiver.reader, id(1), &address.to_string()).await;
+    let differing = comparer.verify_and_repair(&receiver.reader, id(1), &address.to_string()).await;
     assert_eq!(differing.unwrap(), 0);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_interrupted_resync_goes_on_from_another_source_with_what_is_there() {
+async fn an_interrupted_resync_resumes_from_another_source() {
     let (mut source, receiver) = (Node::new(1), Node::new(2));
     let volume = source.create_volume();
     source.write(volume, 0..400, 0);
@@ -315,12 +315,12 @@ async fn an_interrupted_resync_goes_on_from_another_source_with_what_is_there() 
     let (driver, _) = receiver.driver(16 * MIB);
     let offer = source.offer(1, first).await;
     driver.meter.begin();
-    let mut shown = driver.progress();
+    let mut published = driver.progress();
     let interrupted = tokio::spawn({
         let (driver, offer) = (Arc::clone(&driver), offer.clone());
         async move { driver.resync(offer).await }
     });
-    let half = shown.wait_for(|now| now.is_some_and(|now| now.bytes_done >= 10 * MIB)).await;
+    let half = published.wait_for(|now| now.is_some_and(|now| now.bytes_done >= 10 * MIB)).await;
     assert_eq!(half.unwrap().unwrap().bytes_total, 400 * CHUNK);
     interrupted.abort();
     let _ = interrupted.await;
@@ -346,7 +346,7 @@ async fn a_resync_that_starts_over_counts_each_chunk_once() {
     for _ in 0..2 {
         let mut want = plan.begin();
         while !matches!(want, Want::Compare { .. }) {
-            let got = driver.carry_out(&offer, want, false).await.unwrap();
+            let got = driver.execute(&offer, want, false).await.unwrap();
             want = plan.step(Duration::ZERO, got);
         }
         let now = driver.progress().borrow().unwrap();
@@ -391,21 +391,21 @@ async fn a_chunk_that_the_source_lost_after_it_was_listed_is_removed() {
     let key = |chunk| (volume, nbd_store::ChunkIndex(chunk));
     let upto = offer.snapshot.index;
     let fetch = Want::Refetch { chunks: vec![key(0), key(1)], upto };
-    let got = driver.carry_out(&offer, fetch, false).await.unwrap();
+    let got = driver.execute(&offer, fetch, false).await.unwrap();
     assert_eq!(got, Got::Stored { gone: vec![key(1)] });
     let discard = Want::Discard { chunks: vec![key(1)], upto };
-    assert_eq!(driver.carry_out(&offer, discard, false).await.unwrap(), Got::Removed);
+    assert_eq!(driver.execute(&offer, discard, false).await.unwrap(), Got::Removed);
     let left = receiver.reader.chunk_digests(volume, key(0).1..key(9).1).unwrap();
     assert_eq!(left.iter().map(|digest| digest.chunk.0).collect::<Vec<_>>(), [0, 2]);
 }
 
 // Goal: chunks missing from a truncated stream are not mistaken for removed chunks.
 #[tokio::test]
-async fn an_answer_that_breaks_off_says_nothing_of_the_other_chunks() {
+async fn a_truncated_fetch_is_an_error() {
     let nothing = || Ok(v1::FetchReply { chunks: Vec::new() });
     let fetched = async |messages: usize| {
         let stream = tokio_stream::iter((0..messages).map(|_| nothing()));
-        let mut fetching = Fetching { stream, messages_left: 3 };
+        let mut fetching = ChunkStream { stream, messages_left: 3 };
         loop {
             match fetching.next().await {
                 Ok(Some(_)) => {}
@@ -433,7 +433,7 @@ async fn a_node_with_a_full_disk_stops_in_the_last_step() {
     assert!(early.is_err(), "there is no space for it");
     receiver.stop.cancel();
     let ended = tokio::time::timeout(Duration::from_secs(20), install).await;
-    assert_eq!(ended.expect("it ignores that the node stops"), Ended::Stopped);
+    assert_eq!(ended.expect("it ignores that the node stops"), ResyncResult::Stopped);
 }
 
 // Goal: a resync recovers if the replica's old log creates more chunks than the store can track.
@@ -446,7 +446,7 @@ async fn a_snapshot_that_the_store_refuses_takes_another_pass() {
     let offer = source.offer(1, address).await;
     let (driver, _) = receiver.driver(0);
     let (chunks, upto) = (vec![(volume, nbd_store::ChunkIndex(0))], offer.snapshot.index);
-    driver.carry_out(&offer, Want::Refetch { chunks, upto }, false).await.unwrap();
+    driver.execute(&offer, Want::Refetch { chunks, upto }, false).await.unwrap();
     let huge = 17 << 30;
     let created = receiver.apply(&encode_create_volume("huge", huge, "").unwrap());
     let [Outcome::VolumeCreated(own)] = &created[..] else { panic!("{created:?}") };
@@ -459,7 +459,7 @@ async fn a_snapshot_that_the_store_refuses_takes_another_pass() {
     receiver.checkpoints.attempt().await;
     let snapshot = source.reader.snapshot().unwrap();
     let hard_state = HardState { term: TERM, vote: 0, commit: snapshot.applied };
-    assert_eq!(driver.install(InstallPlan { snapshot, hard_state }).await, Ended::Refused);
+    assert_eq!(driver.install(InstallPlan { snapshot, hard_state }).await, ResyncResult::Refused);
     assert!(!receiver.failure.is_set(), "the node ends");
     resync(&driver, offer).await;
     assert!(receiver.content(volume) == source.content(volume));
@@ -502,7 +502,7 @@ async fn a_catalogue_larger_than_a_message_arrives() {
 
 // Goal: the receiver's size limit allows the largest possible shard.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_bound_of_a_snapshot_is_that_of_a_shard() {
+async fn snapshot_limits_match_the_largest_records() {
     let mut node = Node::new(1);
     let body_bytes = async |node: &Node| {
         node.checkpoints.attempt().await;
@@ -551,7 +551,7 @@ fn piece(bytes: impl Into<Bytes>) -> v1::SnapshotReply {
 }
 
 #[tokio::test]
-async fn a_snapshot_arrives_as_it_left() {
+async fn a_snapshot_round_trips() {
     for len in [0, 1, PIECE_BYTES_MAX, PIECE_BYTES_MAX + 1, 5 * PIECE_BYTES_MAX] {
         let body: Bytes = (0..len).map(|at| at.to_le_bytes()[0]).collect();
         let messages = snapshot_messages(body.clone());
@@ -569,7 +569,7 @@ async fn a_snapshot_that_is_not_as_announced_is_refused() {
     let body = Bytes::from(vec![7; 2 * PIECE_BYTES_MAX + 9]);
     let whole = snapshot_messages(body.clone());
     let refusal = async |messages: Vec<v1::SnapshotReply>| match received(messages).await {
-        Err(SourceError::Answer(refusal)) => refusal.to_string(),
+        Err(SourceError::BadReply(refusal)) => refusal.to_string(),
         other => panic!("{other:?}"),
     };
     let with_head = |change: fn(&mut v1::SnapshotHead)| {
@@ -582,8 +582,8 @@ async fn a_snapshot_that_is_not_as_announced_is_refused() {
     let huge = with_head(|head| head.body_bytes = BODY_BYTES_MAX as u64 + 1);
     assert!(refusal(huge).await.contains("larger than any shard's"));
     // The announced size alone must not allocate memory.
-    let boast = with_head(|head| head.body_bytes = BODY_BYTES_MAX as u64);
-    assert!(refusal(boast).await.contains("shorter than announced"));
+    let overstated = with_head(|head| head.body_bytes = BODY_BYTES_MAX as u64);
+    assert!(refusal(overstated).await.contains("shorter than announced"));
     assert!(refusal(whole[..3].to_vec()).await.contains("shorter than announced"));
     let more = [&whole[..], &[piece("x")]].concat();
     assert!(refusal(more).await.contains("longer than announced"));
@@ -605,7 +605,7 @@ async fn a_snapshot_that_is_not_as_announced_is_refused() {
 }
 
 #[tokio::test]
-async fn a_snapshot_that_breaks_off_or_stalls_is_given_up() {
+async fn a_broken_or_stalled_snapshot_stream_fails() {
     let mut messages: Vec<_> =
         snapshot_messages(Bytes::from(vec![7; PIECE_BYTES_MAX + 1])).into_iter().map(Ok).collect();
     messages[2] = Err(tonic::Status::unavailable("gone"));
@@ -620,7 +620,7 @@ async fn a_snapshot_that_breaks_off_or_stalls_is_given_up() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn strangers_are_refused() {
+async fn unknown_clusters_shards_and_replicas_are_refused() {
     let source = Node::new(1);
     let address = source.serve().await.0.to_string();
     let ask = async |cluster: &str, shard: u32, from: u64, to: u64| {
@@ -640,7 +640,7 @@ async fn strangers_are_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn jobs_given_after_the_end_are_turned_down() {
+async fn jobs_fail_after_the_checkpoint_thread_exits() {
     let mut node = Node::new(1);
     let checkpoints = node.checkpoints.clone();
     checkpoints.stop();

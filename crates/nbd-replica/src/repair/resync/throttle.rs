@@ -74,7 +74,7 @@ mod tests {
     }
 
     #[test]
-    fn without_a_bound_nobody_waits() {
+    fn a_rate_of_zero_never_waits() {
         let now = Instant::now();
         let mut bucket = Bucket { bytes_per_second: 0, paid_until: None };
         assert_eq!([bucket.take(now, u64::MAX), bucket.take(now, u64::MAX)], [now, now]);

@@ -21,10 +21,10 @@ use tracing::info;
 use super::HostedShard;
 
 /// Maximum interval between scans of a shard's sessions.
-const LOOK_MAX: Duration = Duration::from_secs(1);
+const SCAN_INTERVAL_MAX: Duration = Duration::from_secs(1);
 
 /// Minimum number of scans within the expiry time.
-const LOOKS: u32 = 8;
+const SCANS_PER_EXPIRY: u32 = 8;
 
 /// Time without an attachment after which a session counts as lost. Together with the scan
 /// interval, this is under 10 s. A live front end resumes its sessions much sooner.
@@ -32,15 +32,15 @@ const LOST_MIN: Duration = Duration::from_secs(8);
 
 /// The leader's record of open sessions without an attachment. Clones share state.
 #[derive(Debug, Clone)]
-pub(crate) struct Absences {
+pub(crate) struct DetachedSessions {
     /// Time without an attachment after which the leader closes a session.
     expiry: Duration,
-    absent: Arc<Mutex<Absent>>,
+    absent: Arc<Mutex<DetachTimes>>,
 }
 
 /// A session that has had no attachment for about 10 s.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Lost {
+pub(crate) struct LostSession {
     /// The session's epoch at the last scan.
     pub(crate) epoch: Epoch,
     /// Time until the leader closes the session, unless it is resumed.
@@ -49,13 +49,13 @@ pub(crate) struct Lost {
 
 /// The epoch of each detached session, and how long it has been detached.
 #[derive(Debug, Default)]
-struct Absent {
+struct DetachTimes {
     sessions: HashMap<SessionId, (Epoch, Duration)>,
 }
 
-impl Absent {
+impl DetachTimes {
     /// Updates the times from the `open` sessions. `passed` is the time since the last scan.
-    fn look(
+    fn scan(
         &mut self,
         passed: Duration,
         open: &[SessionInfo],
@@ -73,23 +73,23 @@ impl Absent {
     }
 
     /// Returns the sessions that have been detached for at least `time`.
-    fn since(&self, time: Duration) -> Vec<(SessionId, Epoch)> {
+    fn detached_for(&self, time: Duration) -> Vec<(SessionId, Epoch)> {
         let long = self.sessions.iter().filter(|(_, (_, absent))| *absent >= time);
         long.map(|(id, (epoch, _))| (*id, *epoch)).collect()
     }
 }
 
-impl Absences {
+impl DetachedSessions {
     pub(crate) fn new(expiry: Duration) -> Self {
         Self { expiry, absent: Arc::default() }
     }
 
     /// Returns `None` unless the session is known to be lost.
-    pub(crate) fn lost(&self, session: SessionId) -> Option<Lost> {
+    pub(crate) fn lost(&self, session: SessionId) -> Option<LostSession> {
         let absent = self.absent.lock();
         let &(epoch, time) = absent.sessions.get(&session)?;
         let expires_in = self.expiry.saturating_sub(time);
-        (time >= LOST_MIN).then_some(Lost { epoch, expires_in })
+        (time >= LOST_MIN).then_some(LostSession { epoch, expires_in })
     }
 }
 
@@ -101,15 +101,15 @@ pub(crate) async fn expire_sessions(shard: HostedShard) {
     let open_sessions = gauge!("shard_sessions", "shard" => label.clone());
     let expired = counter!("shard_sessions_expired_total", "shard" => label);
     let route = shard.group.route();
-    let Absences { expiry, absent } = &shard.absences;
-    let pause = (*expiry / LOOKS).min(LOOK_MAX);
-    let mut looks = tokio::time::interval(pause);
-    looks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let DetachedSessions { expiry, absent } = &shard.detached;
+    let pause = (*expiry / SCANS_PER_EXPIRY).min(SCAN_INTERVAL_MAX);
+    let mut ticks = tokio::time::interval(pause);
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut last = Instant::now();
     loop {
         let now = tokio::select! {
             () = stopping.cancelled() => return,
-            now = looks.tick() => now,
+            now = ticks.tick() => now,
         };
         let reader = shard.group.reader();
         let open = reader.session_count();
@@ -121,15 +121,15 @@ pub(crate) async fn expire_sessions(shard: HostedShard) {
         let due = {
             let mut absent = absent.lock();
             if !route.borrow().serving {
-                *absent = Absent::default();
+                *absent = DetachTimes::default();
                 continue;
             }
             // Avoid listing the sessions while all of them are attached.
             if absent.sessions.is_empty() && open == shard.attached.count() {
                 continue;
             }
-            absent.look(passed, &reader.sessions(), |id| shard.attached.contains(id));
-            absent.since(*expiry)
+            absent.scan(passed, &reader.sessions(), |id| shard.attached.contains(id));
+            absent.detached_for(*expiry)
         };
         for (session, epoch) in due {
             // Close only the observed epoch, so that a session resumed just now survives.
@@ -163,42 +163,42 @@ mod tests {
     }
 
     #[test]
-    fn only_what_was_absent_all_the_time_expires() {
-        let mut absent = Absent::default();
+    fn only_continuously_detached_sessions_expire() {
+        let mut absent = DetachTimes::default();
         let open = [session(1, 1), session(2, 1)];
-        absent.look(80 * SECOND, &open, |_| false);
-        assert_eq!(absent.since(SECOND), [], "nothing is known of the time before");
-        absent.look(79 * SECOND, &open, |id| id == SessionId(2));
-        assert_eq!(absent.since(80 * SECOND), []);
+        absent.scan(80 * SECOND, &open, |_| false);
+        assert_eq!(absent.detached_for(SECOND), [], "nothing is known of the time before");
+        absent.scan(79 * SECOND, &open, |id| id == SessionId(2));
+        assert_eq!(absent.detached_for(80 * SECOND), []);
         // Session 2 was attached in between.
-        absent.look(SECOND, &open, |_| false);
-        assert_eq!(absent.since(80 * SECOND), [(SessionId(1), Epoch(1))]);
-        absent.look(79 * SECOND, &open[1..], |_| false);
-        assert_eq!(absent.since(80 * SECOND), []);
-        absent.look(SECOND, &open[1..], |_| false);
-        assert_eq!(absent.since(80 * SECOND), [(SessionId(2), Epoch(1))]);
+        absent.scan(SECOND, &open, |_| false);
+        assert_eq!(absent.detached_for(80 * SECOND), [(SessionId(1), Epoch(1))]);
+        absent.scan(79 * SECOND, &open[1..], |_| false);
+        assert_eq!(absent.detached_for(80 * SECOND), []);
+        absent.scan(SECOND, &open[1..], |_| false);
+        assert_eq!(absent.detached_for(80 * SECOND), [(SessionId(2), Epoch(1))]);
     }
 
     #[test]
-    fn a_session_that_was_resumed_between_looks_counts_from_then() {
-        let mut absent = Absent::default();
-        absent.look(SECOND, &[session(1, 1)], |_| false);
-        absent.look(80 * SECOND, &[session(1, 2)], |_| false);
-        assert_eq!(absent.since(SECOND), []);
-        absent.look(SECOND, &[session(1, 2)], |_| false);
-        assert_eq!(absent.since(SECOND), [(SessionId(1), Epoch(2))]);
+    fn resuming_between_scans_resets_the_timer() {
+        let mut absent = DetachTimes::default();
+        absent.scan(SECOND, &[session(1, 1)], |_| false);
+        absent.scan(80 * SECOND, &[session(1, 2)], |_| false);
+        assert_eq!(absent.detached_for(SECOND), []);
+        absent.scan(SECOND, &[session(1, 2)], |_| false);
+        assert_eq!(absent.detached_for(SECOND), [(SessionId(1), Epoch(2))]);
     }
 
     #[test]
     fn a_session_is_lost_long_before_it_expires() {
-        let absences = Absences::new(3600 * SECOND);
-        let look = |seconds| {
-            absences.absent.lock().look(seconds * SECOND, &[session(1, 3)], |_| false);
-            absences.lost(SessionId(1))
+        let detached = DetachedSessions::new(3600 * SECOND);
+        let scan = |seconds| {
+            detached.absent.lock().scan(seconds * SECOND, &[session(1, 3)], |_| false);
+            detached.lost(SessionId(1))
         };
-        assert_eq!((look(1), look(7)), (None, None));
+        assert_eq!((scan(1), scan(7)), (None, None));
         let (epoch, expires_in) = (Epoch(3), 3592 * SECOND);
-        assert_eq!(look(1), Some(Lost { epoch, expires_in }));
-        assert_eq!(absences.lost(SessionId(2)), None);
+        assert_eq!(scan(1), Some(LostSession { epoch, expires_in }));
+        assert_eq!(detached.lost(SessionId(2)), None);
     }
 }

@@ -16,25 +16,25 @@ use nbd_store::{CommandHeader, CommandKind, VolumeId, decode_all};
 use tokio::sync::mpsc;
 
 use super::HostedShard;
-use super::attachments::Presence;
-use super::read::{QueryError, Question, read_cached};
-use crate::group::attachment::{Attachment, Underway};
+use super::attachments::AttachmentGuard;
+use super::read::{LocalQuery, QueryError, read_cached};
+use crate::group::attachment::{Attachment, InFlightRequest};
 use crate::group::clock;
 use crate::group::handle::ReadPermit;
-use crate::group::reply::{Hold, Reply};
+use crate::group::reply::{MutationReservation, Reply};
 
 /// An attachment to a replica in this process. Replies go to `answers`, which must have capacity
 /// for all in-flight requests of the session.
 #[derive(Debug)]
-pub(crate) struct HostedSession {
+pub(crate) struct HostedAttachment {
     pub(crate) shard: HostedShard,
     pub(crate) volume: VolumeId,
     pub(crate) answers: mpsc::Sender<Answered>,
     /// Keeps the session from expiring, and counts its I/O.
-    presence: Presence,
+    guard: AttachmentGuard,
 }
 
-impl HostedSession {
+impl HostedAttachment {
     /// Attaches a session that the log has opened.
     pub(crate) fn new(
         shard: HostedShard,
@@ -42,32 +42,32 @@ impl HostedSession {
         answers: mpsc::Sender<Answered>,
     ) -> Self {
         let (session, volume) = (attaching.session, attaching.volume);
-        let presence = shard.attached.enter(attaching, answers.clone());
-        presence.look(shard.group.reader().session(session).is_some());
-        Self { shard, volume, answers, presence }
+        let guard = shard.attached.register(attaching, answers.clone());
+        guard.end_if_closed(shard.group.reader().session(session).is_some());
+        Self { shard, volume, answers, guard }
     }
 
     const fn attachment(&self) -> &Arc<Attachment> {
-        &self.presence.attachment
+        &self.guard.attachment
     }
 
     /// Counts a query as in flight until the result is dropped.
-    pub(crate) fn begin(&self) -> Underway {
-        Underway::begin(self.attachment(), clock::now())
+    pub(crate) fn begin(&self) -> InFlightRequest {
+        InFlightRequest::begin(self.attachment(), clock::now())
     }
 
-    /// Starts the leader's trace span for a mutation, as a child of `above`.
-    pub(crate) fn lead_mutation(&self, above: Context, kind: Kind) -> Option<Span> {
-        self.lead(above, "lead write", kind)
+    /// Starts the leader's trace span for a mutation, as a child of `parent`.
+    pub(crate) fn mutation_span(&self, parent: Context, kind: Kind) -> Option<Span> {
+        self.leader_span(parent, "lead write", kind)
     }
 
-    /// Starts the leader's trace span for a query, as a child of `above`.
-    pub(crate) fn lead_query(&self, above: Context, query: &Query, kind: Kind) -> Option<Span> {
-        self.lead(above, lead_query(query), kind)
+    /// Starts the leader's trace span for a query, as a child of `parent`.
+    pub(crate) fn query_span(&self, parent: Context, query: &Query, kind: Kind) -> Option<Span> {
+        self.leader_span(parent, query_span_name(query), kind)
     }
 
-    fn lead(&self, above: Context, name: &'static str, kind: Kind) -> Option<Span> {
-        let span = self.shard.hosting.tracer.child_of(above, name, kind)?;
+    fn leader_span(&self, parent: Context, name: &'static str, kind: Kind) -> Option<Span> {
+        let span = self.shard.hosting.tracer.child_of(parent, name, kind)?;
         let volume = i64::try_from(self.volume.0).unwrap_or(i64::MAX);
         let span = span.with("cinderblock.shard", i64::from(self.shard.group.shard().0));
         Some(span.with("cinderblock.volume.id", volume))
@@ -84,37 +84,37 @@ impl HostedSession {
         share: Share,
         mut trace: Option<Span>,
     ) -> Result<(), GroupStopped> {
-        let (room, space) = (&self.shard.hosting.room, self.shard.group.space());
+        let (reservations, space) = (&self.shard.hosting.reservations, self.shard.group.space());
         let arrived_ns = clock::now().0;
         let bytes = written_bytes(header);
-        let waits = bytes > 0 && self.shard.group.copies().limits_writes();
-        let grant = if waits { None } else { room.admit_fast(space, header) };
+        let is_throttled = bytes > 0 && self.shard.group.copies().limits_writes();
+        let grant = if is_throttled { None } else { reservations.try_reserve(space, header) };
         if let Some(grant) = grant {
-            let granted =
+            let reserved =
                 ReservedMutation { seq: header.seq, command, share, grant, arrived_ns, trace };
-            return self.propose_of(bytes, granted).await;
+            return self.propose_reserved(bytes, reserved).await;
         }
-        let (room, space) = (room.clone(), Arc::clone(space));
+        let (reservations, space) = (reservations.clone(), Arc::clone(space));
         let (header, answers) = (*header, self.answers.clone());
         let group = self.shard.group.clone();
         self.shard.hosting.shutdown.spawn(async move {
-            if waits {
+            if is_throttled {
                 group.copies().turn(bytes).await;
             }
             let seq = header.seq;
-            let grant = match room.admit_fast(&space, &header) {
+            let grant = match reservations.try_reserve(&space, &header) {
                 Some(grant) => Ok(grant),
                 None => tokio::select! {
-                    grant = room.look(&space, group.reader(), &header) => grant,
+                    grant = reservations.reserve(&space, group.reader(), &header) => grant,
                     // This wait can last as long as a disk is full. The next leader reserves again.
                     () = answers.closed() => return,
                 },
             };
             let answered = match grant {
                 Ok(grant) => {
-                    let granted =
+                    let reserved =
                         ReservedMutation { seq, command, share, grant, arrived_ns, trace };
-                    Answered::Reserved(granted)
+                    Answered::Reserved(reserved)
                 }
                 Err(failed) => {
                     if let Some(span) = &mut trace {
@@ -130,21 +130,26 @@ impl HostedSession {
     }
 
     /// Proposes a mutation whose space is reserved.
-    pub(crate) async fn propose(&self, granted: ReservedMutation) -> Result<(), GroupStopped> {
-        let bytes = written_bytes(&header_of(&granted.command));
-        self.propose_of(bytes, granted).await
+    pub(crate) async fn propose(&self, reserved: ReservedMutation) -> Result<(), GroupStopped> {
+        let bytes = written_bytes(&header_of(&reserved.command));
+        self.propose_reserved(bytes, reserved).await
     }
 
-    async fn propose_of(&self, bytes: u64, granted: ReservedMutation) -> Result<(), GroupStopped> {
-        let ReservedMutation { seq, command, share, grant, arrived_ns, trace } = granted;
-        let underway = Underway::begin(self.attachment(), Timestamp(arrived_ns));
-        let hold = Hold { _share: share, _grant: grant, underway, bytes, trace };
-        let reply = Reply::Session { answers: self.answers.clone(), seq, hold };
+    async fn propose_reserved(
+        &self,
+        bytes: u64,
+        reserved: ReservedMutation,
+    ) -> Result<(), GroupStopped> {
+        let ReservedMutation { seq, command, share, grant, arrived_ns, trace } = reserved;
+        let in_flight = InFlightRequest::begin(self.attachment(), Timestamp(arrived_ns));
+        let reservation =
+            MutationReservation { _share: share, _space: grant, in_flight, bytes, trace };
+        let reply = Reply::Session { answers: self.answers.clone(), seq, reservation };
         self.shard.group.propose(command, reply).await
     }
 }
 
-impl LocalAttachment for HostedSession {
+impl LocalAttachment for HostedAttachment {
     fn mutate(
         &self,
         command: Bytes,
@@ -152,31 +157,32 @@ impl LocalAttachment for HostedSession {
         trace: Option<Context>,
     ) -> Boxed<'_, Result<(), GroupStopped>> {
         let header = header_of(&command);
-        let trace = trace.and_then(|above| self.lead_mutation(above, Kind::Internal));
+        let trace = trace.and_then(|parent| self.mutation_span(parent, Kind::Internal));
         Box::pin(async move { self.mutate(&header, command, share, trace).await })
     }
 
-    fn propose(&self, granted: ReservedMutation) -> Boxed<'_, Result<(), GroupStopped>> {
-        Box::pin(self.propose(granted))
+    fn propose(&self, reserved: ReservedMutation) -> Boxed<'_, Result<(), GroupStopped>> {
+        Box::pin(self.propose(reserved))
     }
 
     fn query(&self, id: QueryId, query: Query, trace: Option<Context>) {
-        let span = trace.and_then(|above| self.lead_query(above, &query, Kind::Internal));
+        let span = trace.and_then(|parent| self.query_span(parent, &query, Kind::Internal));
         let trace = span.as_ref().map(Span::context);
-        let question = Question { shard: self.shard.clone(), volume: self.volume, query, trace };
+        let local_query =
+            LocalQuery { shard: self.shard.clone(), volume: self.volume, query, trace };
         let permit = self.shard.group.read_permit();
         let arrived = permit.as_ref().map_or_else(clock::now, ReadPermit::since);
-        let underway = Underway::begin(self.attachment(), arrived);
-        let mut answer = Answer::new(self.answers.clone(), id, underway, query);
+        let in_flight = InFlightRequest::begin(self.attachment(), arrived);
+        let mut answer = QueryReply::new(self.answers.clone(), id, in_flight, query);
         answer.trace = span;
         let Some(permit) = permit else {
-            self.shard.hosting.shutdown.spawn(answer.of(question));
+            self.shard.hosting.shutdown.spawn(answer.run(local_query));
             return;
         };
         let runtime = tokio::runtime::Handle::current();
-        spawn_blocking(move || match question.answer_blocking(&permit) {
+        spawn_blocking(move || match local_query.answer_blocking(&permit) {
             Some(data) => answer.send(Answered::Query { id, result: Ok(data) }),
-            None => drop(runtime.spawn(answer.of(question))),
+            None => drop(runtime.spawn(answer.run(local_query))),
         });
     }
 
@@ -189,12 +195,12 @@ impl LocalAttachment for HostedSession {
     }
 
     fn got(&self, given: Instant) {
-        self.shard.hosting.replies.got(given.elapsed());
+        self.shard.hosting.replies.delivered(given.elapsed());
     }
 }
 
 /// Returns the name of the leader's span for a query.
-pub(crate) const fn lead_query(query: &Query) -> &'static str {
+pub(crate) const fn query_span_name(query: &Query) -> &'static str {
     match query {
         Query::Read { .. } => "lead read",
         Query::BlockStatus { .. } => "lead block-status",
@@ -219,35 +225,40 @@ fn header_of(command: &Bytes) -> CommandHeader {
 
 /// Sends the reply to a query when dropped. The default reply is an I/O error, so that the query is
 /// answered even after a panic.
-struct Answer {
+struct QueryReply {
     answers: mpsc::Sender<Answered>,
     answered: Option<Answered>,
     id: QueryId,
-    underway: Option<Underway>,
+    in_flight: Option<InFlightRequest>,
     /// The length of a read. `None` for other queries, which are not counted.
     read_bytes: Option<u64>,
     /// The leader's span, if the query is traced.
     trace: Option<Span>,
 }
 
-impl Answer {
-    fn new(answers: mpsc::Sender<Answered>, id: QueryId, underway: Underway, query: Query) -> Self {
+impl QueryReply {
+    fn new(
+        answers: mpsc::Sender<Answered>,
+        id: QueryId,
+        in_flight: InFlightRequest,
+        query: Query,
+    ) -> Self {
         let failed = Answered::Query { id, result: Err(Failed::Io) };
         let read_bytes = match query {
             Query::Read { len, .. } => Some(len),
             Query::BlockStatus { .. } => None,
         };
-        let (answered, underway) = (Some(failed), Some(underway));
-        Self { answers, answered, id, underway, read_bytes, trace: None }
+        let (answered, in_flight) = (Some(failed), Some(in_flight));
+        Self { answers, answered, id, in_flight, read_bytes, trace: None }
     }
 
     fn send(mut self, answered: Answered) {
         self.answered = Some(answered);
     }
 
-    async fn of(self, question: Question) {
+    async fn run(self, local_query: LocalQuery) {
         let id = self.id;
-        match question.answer().await {
+        match local_query.answer().await {
             Ok(data) => self.send(Answered::Query { id, result: Ok(data) }),
             Err(QueryError::Failed(failed)) => {
                 self.send(Answered::Query { id, result: Err(failed) });
@@ -257,7 +268,7 @@ impl Answer {
     }
 }
 
-impl Drop for Answer {
+impl Drop for QueryReply {
     fn drop(&mut self) {
         if let Some(answered) = self.answered.take() {
             if let (Some(span), Answered::Query { result: Err(failed), .. }) =
@@ -266,10 +277,10 @@ impl Drop for Answer {
                 span.error(failed.reason());
             }
             let is_read = matches!(answered, Answered::Query { result: Ok(_), .. });
-            if let (Some(underway), Some(bytes), true) =
-                (self.underway.take(), self.read_bytes, is_read)
+            if let (Some(in_flight), Some(bytes), true) =
+                (self.in_flight.take(), self.read_bytes, is_read)
             {
-                underway.read(bytes, clock::now());
+                in_flight.read(bytes, clock::now());
             }
             // Fails only if the attachment is gone, because the channel has capacity for all
             // replies.
@@ -284,7 +295,7 @@ mod tests {
 
     use super::super::attachments::Attachments;
     use super::*;
-    use crate::group::attachment::Moved;
+    use crate::group::attachment::IoTotals;
 
     #[tokio::test]
     async fn work_that_panics_is_answered_with_an_error() {
@@ -292,10 +303,10 @@ mod tests {
         let caller = nbd_relay::Caller::default();
         let (session, epoch, volume) = (SessionId(1), Epoch(1), VolumeId(1));
         let attaching = Attaching { session, epoch, volume, caller };
-        let presence = Attachments::default().enter(attaching, answers.clone());
-        let underway = Underway::begin(&presence.attachment, clock::now());
+        let guard = Attachments::default().register(attaching, answers.clone());
+        let in_flight = InFlightRequest::begin(&guard.attachment, clock::now());
         let query = Query::Read { offset: 0, len: 4096, holes: false };
-        let answer = Answer::new(answers, QueryId(3), underway, query);
+        let answer = QueryReply::new(answers, QueryId(3), in_flight, query);
         let work = spawn_blocking(move || {
             let _answer = answer;
             panic!("as the test wants");
@@ -303,7 +314,7 @@ mod tests {
         assert!(work.await.is_err());
         let answered = answered.recv().await.unwrap();
         assert!(matches!(answered, Answered::Query { id: QueryId(3), result: Err(Failed::Io) }));
-        assert_eq!(presence.attachment.moved(), Moved::default(), "it was not answered");
-        assert_eq!(presence.attachment.pending(), 0);
+        assert_eq!(guard.attachment.totals(), IoTotals::default(), "it was not answered");
+        assert_eq!(guard.attachment.pending(), 0);
     }
 }

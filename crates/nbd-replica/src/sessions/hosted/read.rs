@@ -31,22 +31,23 @@ const REPAIR_PAUSE: Duration = Duration::from_millis(100);
 
 /// Why no intact copy of a block is available.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum NoCopy {
+pub(crate) enum BlockFetchError {
     #[error("the copies of all other replicas are damaged, too")]
-    Lost,
+    AllDamaged,
     /// A retry may succeed.
     #[error("a replica that may have them is busy, is not reached, or lags behind")]
-    Later,
+    Unavailable,
 }
 
 /// Resolves to intact copies of the requested blocks, in order.
-pub(crate) type Fetched = Pin<Box<dyn Future<Output = Result<Vec<Bytes>, NoCopy>> + Send>>;
+pub(crate) type BlockFetch =
+    Pin<Box<dyn Future<Output = Result<Vec<Bytes>, BlockFetchError>> + Send>>;
 
 /// Fetches intact copies of damaged blocks, and schedules the local repair.
 pub(crate) trait BlockRepair: fmt::Debug + Send + Sync {
     /// Fetches the 4096 bytes of each block from other replicas. The data includes all entries
     /// applied locally before the call, and no entry that is still unapplied on return.
-    fn fetch(&self, volume: VolumeId, damaged: Vec<DamagedBlock>) -> Fetched;
+    fn fetch(&self, volume: VolumeId, damaged: Vec<DamagedBlock>) -> BlockFetch;
 }
 
 /// Why a query was not answered.
@@ -65,13 +66,13 @@ impl From<RunError> for QueryError {
 }
 
 /// The result of running a query on the local store.
-enum Looked {
-    Whole(QueryData),
-    Damaged(Partial),
+enum LocalResult {
+    Complete(QueryData),
+    Damaged(PartialRead),
 }
 
 /// The data of a read, without its damaged blocks.
-struct Partial {
+struct PartialRead {
     /// Offset of the first byte in the volume.
     offset: u64,
     bytes: Vec<u8>,
@@ -81,7 +82,7 @@ struct Partial {
 
 /// A query with everything needed to run it on any thread.
 #[derive(Debug, Clone)]
-pub(crate) struct Question {
+pub(crate) struct LocalQuery {
     pub(crate) shard: HostedShard,
     pub(crate) volume: VolumeId,
     pub(crate) query: Query,
@@ -89,7 +90,7 @@ pub(crate) struct Question {
     pub(crate) trace: Option<Context>,
 }
 
-impl Question {
+impl LocalQuery {
     /// Starts a child span, if the query is traced.
     fn span(&self, name: &'static str) -> Option<Span> {
         self.shard.hosting.tracer.child_of(self.trace?, name, Kind::Internal)
@@ -105,9 +106,9 @@ impl Question {
                 self.shard.group.barrier().await?;
                 drop(span);
             }
-            let answer = match self.clone().look_elsewhere().await {
-                Ok(Looked::Whole(data)) => Ok(Some(data)),
-                Ok(Looked::Damaged(partial)) => {
+            let answer = match self.clone().read_on_blocking_pool().await {
+                Ok(LocalResult::Complete(data)) => Ok(Some(data)),
+                Ok(LocalResult::Damaged(partial)) => {
                     let since = *damaged_since.get_or_insert_with(|| {
                         // Count each read once, however many attempts it takes.
                         self.shard.hosting.corrupt.increment();
@@ -117,7 +118,7 @@ impl Question {
                 }
                 Err(error) => Err(self.failed(&error)),
             };
-            if permit.is_some_and(|permit| !permit.holds()) {
+            if permit.is_some_and(|permit| !permit.is_valid()) {
                 // The lease has expired, so both the data and any error may be stale.
                 continue;
             }
@@ -129,19 +130,19 @@ impl Question {
         }
     }
 
-    async fn look_elsewhere(self) -> Result<Looked, ReadError> {
+    async fn read_on_blocking_pool(self) -> Result<LocalResult, ReadError> {
         let _span = self.span("disk");
-        run_blocking(move || self.look()).await
+        run_blocking(move || self.read_store()).await
     }
 
     /// The fast path: answers under `permit` on the calling thread, which may block. On `None`,
-    /// fall back to [`Question::answer`].
+    /// fall back to [`LocalQuery::answer`].
     pub(super) fn answer_blocking(&self, permit: &ReadPermit) -> Option<QueryData> {
         let span = self.span("disk");
-        let looked = self.look();
+        let result = self.read_store();
         drop(span);
-        match looked {
-            Ok(Looked::Whole(data)) if permit.holds() => Some(data),
+        match result {
+            Ok(LocalResult::Complete(data)) if permit.is_valid() => Some(data),
             _ => None,
         }
     }
@@ -149,10 +150,10 @@ impl Question {
     /// Fills in damaged blocks from other replicas. Returns `None` if the caller should retry.
     async fn complete(
         &self,
-        partial: Partial,
+        partial: PartialRead,
         since: Instant,
     ) -> Result<Option<QueryData>, QueryError> {
-        let Partial { offset, mut bytes, runs, damaged } = partial;
+        let PartialRead { offset, mut bytes, runs, damaged } = partial;
         let blocks: Vec<u64> = damaged.iter().map(|damaged| damaged.block).collect();
         match self.shard.hosting.repair.fetch(self.volume, damaged).await {
             Ok(good) => {
@@ -161,7 +162,7 @@ impl Question {
                 }
                 Ok(Some(QueryData::Bytes(ReadData { bytes: bytes.into(), runs })))
             }
-            Err(NoCopy::Later) if since.elapsed() < REPAIR_MAX => Ok(None),
+            Err(BlockFetchError::Unavailable) if since.elapsed() < REPAIR_MAX => Ok(None),
             Err(reason) => {
                 error!(query = ?self.query, ?blocks, %reason,
                        "read failed: no replica delivers good copies");
@@ -182,16 +183,16 @@ impl Question {
         })
     }
 
-    fn look(&self) -> Result<Looked, ReadError> {
+    fn read_store(&self) -> Result<LocalResult, ReadError> {
         let reader = self.shard.group.reader();
-        let _waits = self.shard.group.disk_reads().begin();
+        let _pending = self.shard.group.disk_reads().begin();
         match self.query {
             Query::Read { offset, len, holes } => {
                 read_blocking(reader, self.volume, offset, len, holes)
             }
             Query::BlockStatus { offset, len, extents_max } => {
                 let extents = reader.block_status(self.volume, offset, len, extents_max as usize);
-                Ok(Looked::Whole(QueryData::Extents(extents?)))
+                Ok(LocalResult::Complete(QueryData::Extents(extents?)))
             }
         }
     }
@@ -200,8 +201,9 @@ impl Question {
 /// Copies the part of `block` that overlaps a read into `bytes`. The read begins at `offset`.
 fn put_block(bytes: &mut [u8], offset: u64, block: u64, content: &[u8]) {
     let start = block * BLOCK_BYTES;
-    let place = |at: u64| usize::try_from(at).unwrap_or(usize::MAX);
-    let (at, skipped) = (place(start.saturating_sub(offset)), place(offset.saturating_sub(start)));
+    let to_index = |at: u64| usize::try_from(at).unwrap_or(usize::MAX);
+    let (at, skipped) =
+        (to_index(start.saturating_sub(offset)), to_index(offset.saturating_sub(start)));
     let out = bytes.get_mut(at..).unwrap_or_default();
     let content = content.get(skipped..).unwrap_or_default();
     let len = out.len().min(content.len());
@@ -224,7 +226,7 @@ pub(crate) fn read_cached(
     if !matches!(plan.try_read_cached(&mut data.bytes), Ok(true)) {
         return None;
     }
-    let now = permit.still()?;
+    let now = permit.now_if_valid()?;
     data.runs = runs(&plan, holes);
     Some((permit.since(), now))
 }
@@ -236,7 +238,7 @@ fn read_blocking(
     offset: u64,
     len: u64,
     holes: bool,
-) -> Result<Looked, ReadError> {
+) -> Result<LocalResult, ReadError> {
     let mut plan = reader.resolve(volume, offset, len)?;
     let mut bytes = vec![0; plan.len()];
     let damaged = match plan.read_undamaged(&mut bytes) {
@@ -250,9 +252,9 @@ fn read_blocking(
     };
     let runs = runs(&plan, holes);
     if damaged.is_empty() {
-        return Ok(Looked::Whole(QueryData::Bytes(ReadData { bytes: bytes.into(), runs })));
+        return Ok(LocalResult::Complete(QueryData::Bytes(ReadData { bytes: bytes.into(), runs })));
     }
-    Ok(Looked::Damaged(Partial { offset, bytes, runs, damaged }))
+    Ok(LocalResult::Damaged(PartialRead { offset, bytes, runs, damaged }))
 }
 
 /// Splits a finished read into runs, where `true` marks zeroes. Without `holes`, there is one run.

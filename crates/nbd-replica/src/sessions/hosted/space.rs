@@ -14,20 +14,20 @@ use tracing::error;
 
 use crate::disk::checkpoint_thread::CheckpointHandle;
 use crate::disk::space::shard::ShardSpace;
-use crate::limits::{SPACE_ATTEMPTS_MAX, SPACE_LOOKS_MAX};
+use crate::limits::{SPACE_ATTEMPTS_MAX, SPACE_RECOUNTS_MAX};
 
 /// Retry interval for a mutation that needs no new space but is blocked by a full disk. The
 /// checkpoint that may unblock it is retried about once a second.
-const HELD_UP_POLL: Duration = Duration::from_millis(200);
+const BLOCKED_POLL: Duration = Duration::from_millis(200);
 
 /// Reserves disk space for mutations.
 #[derive(Debug, Clone)]
-pub(crate) struct Room {
+pub(crate) struct SpaceReservations {
     pub(crate) space: Arc<SpaceGauge>,
     pub(crate) checkpoints: CheckpointHandle,
 }
 
-const fn admission_kind(header: &CommandHeader) -> ReservationKind {
+const fn reservation_kind(header: &CommandHeader) -> ReservationKind {
     match header.kind {
         CommandKind::Trim => ReservationKind::Trim,
         CommandKind::WriteZeroes => ReservationKind::WriteZeroes { no_hole: header.no_hole },
@@ -47,16 +47,16 @@ fn failed(error: &ReadError) -> Failed {
     }
 }
 
-impl Room {
+impl SpaceReservations {
     /// The fast path: reserves space if there is clearly enough. Never blocks.
-    pub(super) fn admit_fast(
+    pub(super) fn try_reserve(
         &self,
         shard: &ShardSpace,
         header: &CommandHeader,
     ) -> Option<SpaceReservation> {
-        let kind = admission_kind(header);
-        let mut grant = self.space.admit_fast(header.offset, header.length, kind)?;
-        shard.admit(&mut grant, kind).then_some(grant)
+        let kind = reservation_kind(header);
+        let mut reservation = self.space.admit_fast(header.offset, header.length, kind)?;
+        shard.try_count(&mut reservation, kind).then_some(reservation)
     }
 
     /// The slow path: counts the required space on the blocking pool, after a checkpoint if
@@ -67,18 +67,18 @@ impl Room {
     ///
     /// A mutation that needs no new space is never refused for lack of space. If checkpoints fail
     /// on full disks, it waits without a timeout.
-    pub(super) async fn look(
+    pub(super) async fn reserve(
         &self,
         shard: &ShardSpace,
         reader: &ShardReader,
         header: &CommandHeader,
     ) -> Result<SpaceReservation, Failed> {
         let (volume, offset, len) = (header.volume, header.offset, header.length);
-        self.look_for(shard, reader, volume, (offset, len), admission_kind(header)).await
+        self.reserve_range(shard, reader, volume, (offset, len), reservation_kind(header)).await
     }
 
     /// Like [`Self::reserve`], for any change of `len` bytes at `offset`.
-    pub(crate) async fn look_for(
+    pub(crate) async fn reserve_range(
         &self,
         shard: &ShardSpace,
         reader: &ShardReader,
@@ -86,35 +86,35 @@ impl Room {
         (offset, len): (u64, u64),
         kind: ReservationKind,
     ) -> Result<SpaceReservation, Failed> {
-        let mut looks = 0;
+        let mut recounts = 0;
         loop {
-            let mut grant = self.look_here(reader, volume, (offset, len), kind).await?;
-            if shard.admit(&mut grant, kind) {
-                return Ok(grant);
+            let mut reservation = self.reserve_locally(reader, volume, (offset, len), kind).await?;
+            if shard.try_count(&mut reservation, kind) {
+                return Ok(reservation);
             }
             // The reservation may include slots for chunks that already have one.
             let reader = reader.clone();
             let needed = move || reader.slots_needed(volume, offset, len, kind);
             let slots = run_blocking(needed).await.map_err(|error| failed(&error))?;
-            grant.shrink_to(slots);
-            if shard.admit(&mut grant, kind) {
-                return Ok(grant);
+            reservation.shrink_to(slots);
+            if shard.try_count(&mut reservation, kind) {
+                return Ok(reservation);
             }
             // Release the reservation first, or the recount would treat it as used space.
-            drop(grant);
+            drop(reservation);
             if slots == 0 {
-                tokio::time::sleep(HELD_UP_POLL).await;
-            } else if looks == SPACE_LOOKS_MAX {
+                tokio::time::sleep(BLOCKED_POLL).await;
+            } else if recounts == SPACE_RECOUNTS_MAX {
                 return Err(Failed::NoSpace);
             } else {
-                looks += 1;
+                recounts += 1;
             }
-            shard.look_again().await;
+            shard.recount().await;
         }
     }
 
     /// Reserves space on this node's disk.
-    async fn look_here(
+    async fn reserve_locally(
         &self,
         reader: &ShardReader,
         volume: VolumeId,
@@ -124,10 +124,10 @@ impl Room {
         let mut attempts = 0;
         loop {
             let reader = reader.clone();
-            let look = move || reader.admit(volume, offset, len, kind);
-            match run_blocking(look).await.map_err(|error| failed(&error))? {
-                ReservationResult::Reserved(grant) => return Ok(grant),
-                ReservationResult::Later => tokio::time::sleep(HELD_UP_POLL).await,
+            let reserve = move || reader.admit(volume, offset, len, kind);
+            match run_blocking(reserve).await.map_err(|error| failed(&error))? {
+                ReservationResult::Reserved(reservation) => return Ok(reservation),
+                ReservationResult::Later => tokio::time::sleep(BLOCKED_POLL).await,
                 ReservationResult::NoSpace if attempts > 0 => return Err(Failed::NoSpace),
                 ReservationResult::NeedCheckpoint if attempts == SPACE_ATTEMPTS_MAX => {
                     return Err(Failed::NoSpace);

@@ -30,9 +30,9 @@ use tokio::io::Ready;
 use tokio::sync::{Semaphore, mpsc};
 use tokio::time::{Instant, Interval, MissedTickBehavior};
 
-use super::query::{Part, QueryTask};
-use super::{End, HELLO_MAX, Shared, send};
-use crate::sessions::hosted::{HostedSession, HostedShard, lead_query};
+use super::query::{QueryTask, ReplyPiece};
+use super::{HELLO_TIMEOUT, RelayEnd, Shared, send};
+use crate::sessions::hosted::{HostedAttachment, HostedShard, query_span_name};
 
 /// Maximum number of unanswered queries of a session. More than any client may have in flight.
 const QUERIES_MAX: usize = 256;
@@ -44,37 +44,37 @@ const QUERIES_AT_ONCE: usize = 8;
 const ANSWERS_MAX: usize = MUTATIONS_IN_FLIGHT_MAX + QUERIES_MAX + 2;
 
 /// Capacity of the queue of reply pieces, which have at most 1 MiB each.
-const PARTS_MAX: usize = 8;
+const PIECES_MAX: usize = 8;
 
 /// Requests to start before the task handles replies and output again.
-const TURN_REQUESTS_MAX: usize = 64;
+const BATCH_REQUESTS_MAX: usize = 64;
 
 /// Commands up to this size are copied. Otherwise a small command would pin the large receive
 /// buffer for as long as its entry is kept.
 const OWN_BUFFER_BYTES_MAX: usize = 32 << 10;
 
-fn lost() -> End {
-    End::told("this replica does not lead the shard any more")
+fn lost() -> RelayEnd {
+    RelayEnd::closed("this replica does not lead the shard any more")
 }
 
-fn stopping() -> End {
-    End::told("this node is stopping")
+fn stopping() -> RelayEnd {
+    RelayEnd::closed("this node is stopping")
 }
 
-impl From<GroupStopped> for End {
+impl From<GroupStopped> for RelayEnd {
     fn from(_: GroupStopped) -> Self {
         stopping()
     }
 }
 
 /// Serves a relay whose preamble has been read.
-pub(super) async fn serve(shared: &Shared, relay: &mut RelayStream) -> Result<(), End> {
+pub(super) async fn serve(shared: &Shared, relay: &mut RelayStream) -> Result<(), RelayEnd> {
     let begin = async {
-        let hello = tokio::time::timeout(HELLO_MAX, hello(relay)).await;
-        let hello = hello.map_err(|_| End::told("no hello in time"))??;
-        let shard = shard(shared, &hello).map_err(End::told)?;
+        let hello = tokio::time::timeout(HELLO_TIMEOUT, hello(relay)).await;
+        let hello = hello.map_err(|_| RelayEnd::closed("no hello in time"))??;
+        let shard = shard(shared, &hello).map_err(RelayEnd::closed)?;
         let verdict = open(shard, &hello).await?;
-        Ok::<_, End>((hello, shard, verdict))
+        Ok::<_, RelayEnd>((hello, shard, verdict))
     };
     let (hello, shard, verdict) = tokio::select! {
         begun = begin => begun?,
@@ -83,16 +83,16 @@ pub(super) async fn serve(shared: &Shared, relay: &mut RelayStream) -> Result<()
     send(relay, FromLeader::Verdict(verdict));
     relay.try_send()?;
     if verdict != Verdict::Attached {
-        return Err(End::told("not attached"));
+        return Err(RelayEnd::closed("not attached"));
     }
-    Attached::new(shared, shard, &hello, relay).run().await
+    RelayAttachment::new(shared, shard, &hello, relay).run().await
 }
 
-async fn hello(relay: &mut RelayStream) -> Result<Hello, End> {
+async fn hello(relay: &mut RelayStream) -> Result<Hello, RelayEnd> {
     loop {
         match next(relay)? {
             Some(FromCaller::Hello(hello)) => return Ok(hello),
-            Some(_) => return Err(End::told("the first message is a hello")),
+            Some(_) => return Err(RelayEnd::closed("the first message is a hello")),
             None => {
                 let ready = relay.ready(true).await?;
                 receive(relay, ready)?;
@@ -102,15 +102,15 @@ async fn hello(relay: &mut RelayStream) -> Result<Hello, End> {
 }
 
 /// Decodes the next buffered message, if there is one.
-fn next(relay: &mut RelayStream) -> Result<Option<FromCaller>, End> {
-    let frame = relay.next_frame().map_err(End::told)?;
-    frame.map(FromCaller::decode).transpose().map_err(End::told)
+fn next(relay: &mut RelayStream) -> Result<Option<FromCaller>, RelayEnd> {
+    let frame = relay.next_frame().map_err(RelayEnd::closed)?;
+    frame.map(FromCaller::decode).transpose().map_err(RelayEnd::closed)
 }
 
-fn receive(relay: &mut RelayStream, ready: Ready) -> Result<(), End> {
+fn receive(relay: &mut RelayStream, ready: Ready) -> Result<(), RelayEnd> {
     let readable = ready.is_readable() || ready.is_read_closed();
     if readable && relay.receive()? == Received::End {
-        return Err(End::Gone);
+        return Err(RelayEnd::Disconnected);
     }
     Ok(())
 }
@@ -124,7 +124,7 @@ fn shard<'a>(shared: &'a Shared, hello: &Hello) -> Result<&'a HostedShard, Refus
 }
 
 /// Opens or resumes the session in the log.
-async fn open(shard: &HostedShard, hello: &Hello) -> Result<Verdict, End> {
+async fn open(shard: &HostedShard, hello: &Hello) -> Result<Verdict, RelayEnd> {
     if !shard.group.route().borrow().serving {
         return Ok(Verdict::NotLeader);
     }
@@ -140,7 +140,7 @@ async fn open(shard: &HostedShard, hello: &Hello) -> Result<Verdict, End> {
 }
 
 /// Whether the relay can process the next message.
-enum Stage {
+enum InputState {
     Ready,
     /// A mutation waits for its share of the byte budget, and blocks later messages.
     Budget {
@@ -152,22 +152,22 @@ enum Stage {
 }
 
 /// A session that was opened or resumed here.
-struct Attached<'a> {
+struct RelayAttachment<'a> {
     shared: &'a Shared,
     relay: &'a mut RelayStream,
     session: SessionId,
     epoch: Epoch,
-    local: HostedSession,
+    local: HostedAttachment,
     answers: mpsc::Receiver<Answered>,
-    parts: mpsc::Receiver<Part>,
-    parts_sender: mpsc::Sender<Part>,
-    stage: Stage,
+    pieces: mpsc::Receiver<ReplyPiece>,
+    pieces_sender: mpsc::Sender<ReplyPiece>,
+    input: InputState,
     /// Number of in-flight mutations.
     unanswered: usize,
     /// Limits the unanswered queries.
-    places: Arc<Semaphore>,
+    query_permits: Arc<Semaphore>,
     /// Limits the running queries.
-    turns: Arc<Semaphore>,
+    run_permits: Arc<Semaphore>,
     /// Reusable buffer for small reads.
     scratch: ReadBuffer,
     /// The id and the span of the next request, if it is traced.
@@ -179,7 +179,7 @@ struct Attached<'a> {
     pace: Option<(Instant, u64)>,
 }
 
-impl<'a> Attached<'a> {
+impl<'a> RelayAttachment<'a> {
     fn new(
         shared: &'a Shared,
         shard: &HostedShard,
@@ -190,7 +190,7 @@ impl<'a> Attached<'a> {
         let caller = hello.caller.clone();
         let attaching = Attaching { session, epoch, volume, caller };
         let (sender, answers) = mpsc::channel(ANSWERS_MAX);
-        let (parts_sender, parts) = mpsc::channel(PARTS_MAX);
+        let (pieces_sender, pieces) = mpsc::channel(PIECES_MAX);
         let mut clock = tokio::time::interval(ALIVE_INTERVAL);
         clock.set_missed_tick_behavior(MissedTickBehavior::Delay);
         Self {
@@ -198,14 +198,14 @@ impl<'a> Attached<'a> {
             relay,
             session,
             epoch,
-            local: HostedSession::new(shard.clone(), attaching, sender),
+            local: HostedAttachment::new(shard.clone(), attaching, sender),
             answers,
-            parts,
-            parts_sender,
-            stage: Stage::Ready,
+            pieces,
+            pieces_sender,
+            input: InputState::Ready,
             unanswered: 0,
-            places: Arc::new(Semaphore::new(QUERIES_MAX)),
-            turns: Arc::new(Semaphore::new(QUERIES_AT_ONCE)),
+            query_permits: Arc::new(Semaphore::new(QUERIES_MAX)),
+            run_permits: Arc::new(Semaphore::new(QUERIES_AT_ONCE)),
             scratch: ReadBuffer::default(),
             traced: None,
             clock,
@@ -213,7 +213,7 @@ impl<'a> Attached<'a> {
         }
     }
 
-    async fn run(mut self) -> Result<(), End> {
+    async fn run(mut self) -> Result<(), RelayEnd> {
         let shutdown = self.shared.shutdown.token();
         let mut route = self.local.shard.group.route();
         let mut deposed = pin!(async move { drop(route.wait_for(|now| !now.serving).await) });
@@ -227,22 +227,23 @@ impl<'a> Attached<'a> {
                 // Let other tasks on this worker run between two bursts of one caller.
                 tokio::task::yield_now().await;
             }
-            let has_room = self.has_room();
-            let reads = has_room && matches!(self.stage, Stage::Ready);
-            let owes = self.unanswered > 0 || self.places.available_permits() < QUERIES_MAX;
+            let has_output_capacity = self.has_output_capacity();
+            let reads = has_output_capacity && matches!(self.input, InputState::Ready);
+            let has_unanswered =
+                self.unanswered > 0 || self.query_permits.available_permits() < QUERIES_MAX;
             tokio::select! {
                 Some(answered) = self.answers.recv() => self.answer(answered).await?,
-                Some(part) = self.parts.recv(), if has_room => self.part(part),
+                Some(piece) = self.pieces.recv(), if has_output_capacity => self.send_piece(piece),
                 ready = self.relay.ready(reads) => {
                     let ready = ready?;
                     if reads {
                         receive(self.relay, ready)?;
                     }
                 }
-                share = budget_turn(&mut self.stage) => self.propose(share).await?,
-                _ = self.clock.tick(), if owes || self.relay.unsent() > 0 => {
+                share = wait_for_budget(&mut self.input) => self.propose(share).await?,
+                _ = self.clock.tick(), if has_unanswered || self.relay.unsent() > 0 => {
                     self.check_pace()?;
-                    self.show_life();
+                    self.send_keep_alive();
                 }
                 () = std::future::ready(()), if more => {}
                 () = &mut deposed => return Err(lost()),
@@ -251,20 +252,22 @@ impl<'a> Attached<'a> {
         }
     }
 
-    fn has_room(&self) -> bool {
+    fn has_output_capacity(&self) -> bool {
         self.relay.unsent() < OUTPUT_BYTES_MAX
     }
 
     /// Ends the relay if the caller reads slowly while other requests wait for its memory. This is
     /// the rule for NBD clients (`SHORT_STALL_MAX`), which a healthy front end easily meets.
-    fn check_pace(&mut self) -> Result<(), End> {
+    fn check_pace(&mut self) -> Result<(), RelayEnd> {
         let sent = self.relay.output().sent();
         match self.pace {
             _ if self.relay.unsent() == 0 => self.pace = None,
             None => self.pace = Some((Instant::now(), sent)),
             Some((since, before)) if since.elapsed() >= SHORT_STALL_MAX => {
                 if self.relay.output().is_wanted() && is_slow(sent - before, since.elapsed()) {
-                    return Err(End::told("the answers of this session are in the way of others"));
+                    return Err(RelayEnd::closed(
+                        "the answers of this session are in the way of others",
+                    ));
                 }
                 self.pace = Some((Instant::now(), sent));
             }
@@ -273,7 +276,7 @@ impl<'a> Attached<'a> {
         Ok(())
     }
 
-    fn show_life(&mut self) {
+    fn send_keep_alive(&mut self) {
         // Pending output already serves as a keep-alive.
         if self.relay.unsent() == 0 {
             send(self.relay, FromLeader::Alive);
@@ -281,19 +284,19 @@ impl<'a> Attached<'a> {
     }
 
     /// Starts the buffered requests. Returns `true` if more may be ready.
-    async fn take_input(&mut self) -> Result<bool, End> {
-        for _ in 0..TURN_REQUESTS_MAX {
-            if !self.has_room() || !matches!(self.stage, Stage::Ready) {
+    async fn take_input(&mut self) -> Result<bool, RelayEnd> {
+        for _ in 0..BATCH_REQUESTS_MAX {
+            if !self.has_output_capacity() || !matches!(self.input, InputState::Ready) {
                 return Ok(false);
             }
             let Some(message) = next(self.relay)? else { return Ok(false) };
             match message {
-                FromCaller::Hello(_) => return Err(End::told("a second hello")),
+                FromCaller::Hello(_) => return Err(RelayEnd::closed("a second hello")),
                 FromCaller::Mutation { header, command } => self.mutate(header, command).await?,
                 FromCaller::Query { id, query } => self.query(id, query)?,
                 FromCaller::Trace { id, trace_id, span_id } => {
                     self.traced = Context::new(trace_id, span_id)
-                        .and_then(|above| self.local.lead_mutation(above, Kind::Server))
+                        .and_then(|parent| self.local.mutation_span(parent, Kind::Server))
                         .map(|span| (id, span));
                 }
             }
@@ -309,15 +312,15 @@ impl<'a> Attached<'a> {
     }
 
     /// Proposes a mutation once it has its share of the byte budget.
-    async fn mutate(&mut self, header: CommandHeader, command: Bytes) -> Result<(), End> {
+    async fn mutate(&mut self, header: CommandHeader, command: Bytes) -> Result<(), RelayEnd> {
         let mine = (header.session, header.epoch, header.volume)
             == (self.session, self.epoch, self.local.volume);
         if !mine {
-            return Err(End::told("a mutation of another session"));
+            return Err(RelayEnd::closed("a mutation of another session"));
         }
         if self.unanswered >= MUTATIONS_IN_FLIGHT_MAX {
             let (what, limit) = ("unanswered mutations of a session", MUTATIONS_IN_FLIGHT_MAX);
-            return Err(End::told(Refusal::TooMany { what, limit }));
+            return Err(RelayEnd::closed(Refusal::TooMany { what, limit }));
         }
         self.unanswered += 1;
         let trace = self.trace(header.seq);
@@ -337,24 +340,24 @@ impl<'a> Attached<'a> {
         }
         let budget = budget.clone();
         let share = Box::pin(async move { budget.acquire(bytes).await });
-        self.stage = Stage::Budget { header, command, trace, share };
+        self.input = InputState::Budget { header, command, trace, share };
         Ok(())
     }
 
     /// Proposes the mutation that now has its share of the budget.
-    async fn propose(&mut self, share: BytePermit) -> Result<(), End> {
-        let before = std::mem::replace(&mut self.stage, Stage::Ready);
-        if let Stage::Budget { header, command, trace, .. } = before {
+    async fn propose(&mut self, share: BytePermit) -> Result<(), RelayEnd> {
+        let before = std::mem::replace(&mut self.input, InputState::Ready);
+        if let InputState::Budget { header, command, trace, .. } = before {
             self.local.mutate(&header, command, Some(Arc::new(share)), trace).await?;
         }
         Ok(())
     }
 
     /// Answers a small cached read inline. Starts a task for any other query.
-    fn query(&mut self, id: QueryId, query: Query) -> Result<(), End> {
+    fn query(&mut self, id: QueryId, query: Query) -> Result<(), RelayEnd> {
         let mut trace = self.trace(id.0);
         if let Some(span) = &mut trace {
-            span.rename(lead_query(&query));
+            span.rename(query_span_name(&query));
         }
         let query = match query {
             Query::Read { offset, len, holes } if len <= INLINE_READ_BYTES_MAX => {
@@ -371,9 +374,9 @@ impl<'a> Attached<'a> {
                 Query::BlockStatus { offset, len, extents_max: extents_max.min(most) }
             }
         };
-        let Ok(place) = Arc::clone(&self.places).try_acquire_owned() else {
+        let Ok(permit) = Arc::clone(&self.query_permits).try_acquire_owned() else {
             let (what, limit) = ("unanswered queries of a session", QUERIES_MAX);
-            return Err(End::told(Refusal::TooMany { what, limit }));
+            return Err(RelayEnd::closed(Refusal::TooMany { what, limit }));
         };
         let task = QueryTask {
             id,
@@ -381,12 +384,12 @@ impl<'a> Attached<'a> {
             shard: self.local.shard.clone(),
             volume: self.local.volume,
             budget: self.shared.query_budget.clone(),
-            parts: self.parts_sender.clone(),
+            pieces: self.pieces_sender.clone(),
             answers: self.local.answers.clone(),
-            turns: Arc::clone(&self.turns),
-            underway: self.local.begin(),
+            run_permits: Arc::clone(&self.run_permits),
+            in_flight: self.local.begin(),
             trace,
-            _place: place,
+            _permit: permit,
         };
         self.shared.shutdown.spawn(task.run());
         Ok(())
@@ -402,13 +405,13 @@ impl<'a> Attached<'a> {
     }
 
     /// Queues a piece of a reply. Its share of the budget is released once the piece is sent.
-    fn part(&mut self, part: Part) {
-        send(self.relay, part.message);
-        self.relay.output().hold(part.share);
+    fn send_piece(&mut self, piece: ReplyPiece) {
+        send(self.relay, piece.message);
+        self.relay.output().hold(piece.share);
     }
 
     /// Forwards an outcome or a notification to the caller.
-    async fn answer(&mut self, answered: Answered) -> Result<(), End> {
+    async fn answer(&mut self, answered: Answered) -> Result<(), RelayEnd> {
         let mut reply = None;
         let message = match answered {
             Answered::Mutation { seq, outcome, trace, given } => {
@@ -424,9 +427,9 @@ impl<'a> Attached<'a> {
                 FromLeader::Applied { seq, verdict }
             }
             Answered::Refused { seq, failed } => FromLeader::Refused { seq, failed },
-            Answered::Reserved(granted) => return Ok(self.local.propose(granted).await?),
+            Answered::Reserved(reserved) => return Ok(self.local.propose(reserved).await?),
             Answered::Lost => return Err(lost()),
-            Answered::Ended => return Err(End::Ended),
+            Answered::Ended => return Err(RelayEnd::Ended),
             Answered::Sample(wanted) => {
                 let requests = wanted.swap(0, Ordering::Relaxed);
                 send(self.relay, FromLeader::Sample { requests });
@@ -442,9 +445,9 @@ impl<'a> Attached<'a> {
     }
 }
 
-async fn budget_turn(stage: &mut Stage) -> BytePermit {
-    match stage {
-        Stage::Budget { share, .. } => share.await,
-        Stage::Ready => std::future::pending().await,
+async fn wait_for_budget(input: &mut InputState) -> BytePermit {
+    match input {
+        InputState::Budget { share, .. } => share.await,
+        InputState::Ready => std::future::pending().await,
     }
 }

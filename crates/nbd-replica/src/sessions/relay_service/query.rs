@@ -11,17 +11,17 @@ use nbd_store::VolumeId;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::group::attachment::Underway;
+use crate::group::attachment::InFlightRequest;
 use crate::group::clock;
 use crate::sessions::hosted::HostedShard;
-use crate::sessions::hosted::read::{QueryError, Question, read_cached};
+use crate::sessions::hosted::read::{LocalQuery, QueryError, read_cached};
 
 /// Maximum size of one block status extent, in memory and on the wire.
 const EXTENT_BYTES: u64 = 40;
 
 /// A piece of a reply, with its share of the byte budget.
 #[derive(Debug)]
-pub(super) struct Part {
+pub(super) struct ReplyPiece {
     pub(super) message: FromLeader,
     pub(super) share: BytePermit,
 }
@@ -34,21 +34,21 @@ pub(super) struct QueryTask {
     pub(super) volume: VolumeId,
     pub(super) budget: ByteBudget,
     /// Closed when the relay has ended.
-    pub(super) parts: mpsc::Sender<Part>,
+    pub(super) pieces: mpsc::Sender<ReplyPiece>,
     /// Notified if this replica has lost leadership.
     pub(super) answers: mpsc::Sender<Answered>,
     /// Limits how many queries of the relay run concurrently.
-    pub(super) turns: Arc<Semaphore>,
-    pub(super) underway: Underway,
+    pub(super) run_permits: Arc<Semaphore>,
+    pub(super) in_flight: InFlightRequest,
     /// The leader's span, if the query is traced.
     pub(super) trace: Option<Span>,
     /// Counts towards the relay's limit of unanswered queries.
-    pub(super) _place: OwnedSemaphorePermit,
+    pub(super) _permit: OwnedSemaphorePermit,
 }
 
 impl QueryTask {
     pub(super) async fn run(self) {
-        let Ok(_turn) = self.turns.acquire().await else { return };
+        let Ok(_running) = self.run_permits.acquire().await else { return };
         if let Err(QueryError::Lost) = self.answer().await {
             if let Some(mut span) = self.trace {
                 span.error("leadership was lost");
@@ -72,7 +72,7 @@ impl QueryTask {
                 let piece = piece_len(at, end, INLINE_READ_BYTES_MAX);
                 let Some(share) = self.share(piece).await else { return Ok(()) };
                 let mut data = ReadBuffer::default();
-                let span = self.trace.as_ref().map(|above| above.child("cache"));
+                let span = self.trace.as_ref().map(|parent| parent.child("cache"));
                 let read = read_cached(&self.shard, self.volume, (at, piece), holes, &mut data);
                 in_memory = read.is_some();
                 drop(span);
@@ -111,9 +111,9 @@ impl QueryTask {
     ) -> Result<bool, QueryError> {
         let Some(share) = self.share(bytes).await else { return Ok(false) };
         let (shard, trace) = (self.shard.clone(), self.trace.as_ref().map(Span::context));
-        let question = Question { shard, volume: self.volume, query, trace };
+        let local_query = LocalQuery { shard, volume: self.volume, query, trace };
         // Use a separate task, so that a panic fails only this query.
-        let answer = AbortOnDropHandle::new(tokio::spawn(question.answer())).await;
+        let answer = AbortOnDropHandle::new(tokio::spawn(local_query.answer())).await;
         let id = self.id;
         let message = match answer.unwrap_or(Err(QueryError::Failed(Failed::Io))) {
             Ok(QueryData::Bytes(data)) => {
@@ -132,7 +132,7 @@ impl QueryTask {
     async fn share(&self, bytes: u64) -> Option<BytePermit> {
         tokio::select! {
             share = self.budget.acquire(bytes) => Some(share),
-            () = self.parts.closed() => None,
+            () = self.pieces.closed() => None,
         }
     }
 
@@ -140,9 +140,9 @@ impl QueryTask {
     /// Returns `false` if the relay has ended.
     async fn send(&self, message: FromLeader, share: BytePermit, counted: Option<u64>) -> bool {
         if let Some(bytes) = counted {
-            self.underway.read(bytes, clock::now());
+            self.in_flight.read(bytes, clock::now());
         }
-        self.parts.send(Part { message, share }).await.is_ok()
+        self.pieces.send(ReplyPiece { message, share }).await.is_ok()
     }
 }
 

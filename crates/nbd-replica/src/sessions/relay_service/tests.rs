@@ -14,7 +14,7 @@ use nbd_store::{
 };
 
 use self::support::{
-    Client, DEADLINE, Follower, Leader, RawRelay, Wire, route_to, without_replica,
+    Client, DEADLINE, Follower, Leader, Proxy, RawRelay, route_to, without_replica,
 };
 
 /// Returns bytes that vary with their position.
@@ -70,14 +70,14 @@ async fn a_process_without_replicas_is_served_like_a_node_that_follows() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_is_in_flight_when_the_leader_is_lost_is_resumed_and_answered_once() {
+async fn in_flight_requests_survive_a_failover_and_are_answered_once() {
     let leader = Leader::start().await;
     let follower = Follower::of(&leader);
-    let wire = Wire::to(&leader.address).await;
-    follower.route.send_replace(route_to(&wire.address, 1));
+    let proxy = Proxy::to(&leader.address).await;
+    follower.route.send_replace(route_to(&proxy.address, 1));
     let mut client = Client::open(&follower.shard, leader.volume).await;
     let first = client.session.epoch();
-    wire.hold();
+    proxy.hold();
     let (small, large) = (pattern(1, 4096), pattern(2, 3 << 20));
     client.write(1, 0, &small).await;
     client.write(2, 1 << 20, &large).await;
@@ -90,7 +90,7 @@ async fn what_is_in_flight_when_the_leader_is_lost_is_resumed_and_answered_once(
     other.write(0, 0, &newer).await;
     other.done(1).await;
 
-    wire.cut();
+    proxy.cut();
     client.idle(Duration::from_millis(100)).await;
     follower.route.send_replace(route_to(&leader.address, 2));
     let mut tokens = Vec::new();
@@ -120,7 +120,7 @@ async fn read_across_leaders(in_pieces: bool) -> (Vec<u8>, u64) {
     const LEN: usize = 8 << 20;
     let leader = Leader::start().await;
     let follower = Follower::of(&leader);
-    let (first, second) = (Wire::to(&leader.address).await, Wire::to(&leader.address).await);
+    let (first, second) = (Proxy::to(&leader.address).await, Proxy::to(&leader.address).await);
     follower.route.send_replace(route_to(&first.address, 1));
     let mut client = Client::open(&follower.shard, leader.volume).await;
     let mut other = Client::open(&leader.shard, leader.volume).await;
@@ -153,38 +153,38 @@ async fn read_across_leaders(in_pieces: bool) -> (Vec<u8>, u64) {
         assert_eq!(at, bytes.len() as u64);
         bytes.extend(data.bytes);
     }
-    let came_again = second.passed();
+    let resent = second.passed();
     drop((client, other, follower));
     leader.stop().await;
-    (bytes, came_again)
+    (bytes, resent)
 }
 
 // Goal: if the leader is lost during a read, the next leader sends only the rest, and the parts fit
 // together.
 // Method: cut off the first leader after about half of the bytes, and overwrite the whole range.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_read_goes_on_where_a_lost_leader_has_left_it() {
+async fn a_partial_read_continues_at_the_next_leader() {
     let (old, new) = (pattern(1, 8 << 20), pattern(2, 8 << 20));
     for in_pieces in [true, false] {
-        let (bytes, came_again) = read_across_leaders(in_pieces).await;
+        let (bytes, resent) = read_across_leaders(in_pieces).await;
         assert_eq!(bytes.len(), old.len());
         let kept = bytes.iter().zip(&new).rposition(|(found, new)| found != new).unwrap() + 1;
         assert!(bytes[..kept] == old[..kept], "a place is from one leader or from the other");
         let kept = kept.next_multiple_of(512) as u64;
         assert!((2 << 20..4 << 20).contains(&kept), "{kept} bytes were kept");
         let rest = old.len() as u64 - kept;
-        assert!(came_again < rest + (256 << 10), "{came_again} bytes came again, of {rest}");
+        assert!(resent < rest + (256 << 10), "{resent} bytes came again, of {rest}");
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_leader_that_is_silent_is_left_as_soon_as_there_is_another() {
+async fn a_new_route_replaces_a_silent_leader_at_once() {
     let leader = Leader::start().await;
     let follower = Follower::of(&leader);
-    let wire = Wire::to(&leader.address).await;
-    follower.route.send_replace(route_to(&wire.address, 1));
+    let proxy = Proxy::to(&leader.address).await;
+    follower.route.send_replace(route_to(&proxy.address, 1));
     let mut client = Client::open(&follower.shard, leader.volume).await;
-    wire.hold();
+    proxy.hold();
     client.write(1, 0, &pattern(1, 4096)).await;
     client.idle(Duration::from_millis(50)).await;
     let began = std::time::Instant::now();
@@ -196,12 +196,12 @@ async fn a_leader_that_is_silent_is_left_as_soon_as_there_is_another() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn without_a_leader_requests_wait_and_leadership_may_come_home() {
+async fn requests_wait_until_the_local_replica_leads() {
     let leader = Leader::start().await;
     let follower = Follower::of(&leader);
     follower.route.send_replace(route_to(&leader.address, 1));
     let mut client = Client::open(&follower.shard, leader.volume).await;
-    let nowhere = Wire::to("127.0.0.1:1").await;
+    let nowhere = Proxy::to("127.0.0.1:1").await;
     nowhere.cut();
     follower.route.send_replace(route_to(&nowhere.address, 2));
     client.write(1, 0, &pattern(1, 4096)).await;
@@ -217,7 +217,7 @@ async fn without_a_leader_requests_wait_and_leadership_may_come_home() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_client_that_does_not_take_its_answers_holds_up_the_leader_and_nobody_else() {
+async fn a_slow_reader_does_not_block_other_clients() {
     let leader = Leader::start().await;
     let follower = Follower::of(&leader);
     follower.route.send_replace(route_to(&leader.address, 1));
@@ -309,13 +309,13 @@ async fn another_cluster_or_shard_is_refused_and_damage_is_found() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn relays_of_other_clusters_and_shards_are_told_why_they_end() {
+async fn relays_for_other_clusters_and_shards_end_with_a_reason() {
     let leader = Leader::start().await;
-    for (cluster, shard, says) in [("other", 0, "other"), ("demo", 7, "shard 7")] {
+    for (cluster, shard, expected) in [("other", 0, "other"), ("demo", 7, "shard 7")] {
         let mut relay = RawRelay::connect(&leader).await;
         relay.hello(cluster, shard, 77, 1, leader.volume).await;
         let end = relay.next().await;
-        assert!(matches!(&end, FromLeader::End { reason } if reason.contains(says)), "{end:?}");
+        assert!(matches!(&end, FromLeader::End { reason } if reason.contains(expected)), "{end:?}");
         assert!(relay.is_closed().await);
     }
     let mut relay = RawRelay::connect(&leader).await;
@@ -325,7 +325,7 @@ async fn relays_of_other_clusters_and_shards_are_told_why_they_end() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_leader_that_owes_an_answer_shows_that_it_is_alive() {
+async fn a_leader_sends_keep_alives_while_requests_are_in_flight() {
     let leader = Leader::start().await;
     let mut relay = RawRelay::open(&leader, 1).await;
     assert!(relay.is_silent_for(ALIVE_INTERVAL * 2).await, "nothing is owed");
@@ -344,13 +344,13 @@ async fn a_leader_that_owes_an_answer_shows_that_it_is_alive() {
 // Bug: a frozen or partitioned front end held the memory of its large reads for a minute, which
 // blocked all other reads.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn callers_that_take_nothing_make_way_for_others() {
+async fn frozen_callers_are_disconnected_when_others_need_memory() {
     let leader = Leader::start().await;
     let mut frozen = Vec::new();
     for session in 0..4 {
         let mut relay = RawRelay::attach(&leader, 100 + session, 1).await;
         for id in 0..64 {
-            relay.ask(id, 0, 1 << 20).await;
+            relay.send_read(id, 0, 1 << 20).await;
         }
         frozen.push(relay);
     }
@@ -365,7 +365,7 @@ async fn callers_that_take_nothing_make_way_for_others() {
     assert_eq!(quick.answer().await, FromLeader::Applied { seq: 1, verdict: Ok(()) });
     assert!(began.elapsed() < SHORT_STALL_MAX, "{:?}", began.elapsed());
     // A read waits until the frozen relays are closed.
-    quick.ask(1, 0, 1 << 20).await;
+    quick.send_read(1, 0, 1 << 20).await;
     assert_eq!(quick.read_answer(bytes.len()).await, bytes);
     assert!(began.elapsed() < SHORT_STALL_MAX * 4, "{:?}", began.elapsed());
     drop((frozen, quick));
@@ -388,7 +388,7 @@ async fn end_of(client: &mut Client) -> SessionEnd {
 // Goal: a session closed through the log loses its attachment at once, even if idle, and is not
 // resumed. Other sessions continue.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_session_that_the_log_has_ended_is_over_wherever_it_is_attached() {
+async fn closing_a_session_ends_local_and_relayed_attachments() {
     let leader = Leader::start().await;
     let follower = Follower::of(&leader);
     follower.route.send_replace(route_to(&leader.address, 1));
@@ -419,16 +419,16 @@ async fn a_session_that_the_log_has_ended_is_over_wherever_it_is_attached() {
     let caller = nbd_relay::Caller::default();
     let (session, epoch, volume) = (SessionId(78), Epoch(1), leader.volume);
     let attaching = Attaching { session, epoch, volume, caller };
-    let (answers, mut told) = tokio::sync::mpsc::channel(1);
+    let (answers, mut received) = tokio::sync::mpsc::channel(1);
     let _attached = leader.hosted.attach(attaching, answers);
-    assert!(matches!(told.recv().await, Some(Answered::Ended)));
+    assert!(matches!(received.recv().await, Some(Answered::Ended)));
     drop((follower, relay));
     leader.stop().await;
 }
 
 // Goal: the leader counts each request once, whether it is local or relayed.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_a_session_moves_is_counted_at_the_leader() {
+async fn the_leader_counts_the_io_of_a_session() {
     let leader = Leader::start().await;
     let follower = Follower::of(&leader);
     follower.route.send_replace(route_to(&leader.address, 1));
@@ -443,10 +443,10 @@ async fn what_a_session_moves_is_counted_at_the_leader() {
         }
         client.status(0, 4096).await;
         let attachment = leader.hosted.attached.of(client.session.id()).unwrap();
-        let moved = attachment.moved();
-        assert_eq!((moved.writes, moved.write_bytes), (6, 5 << 20), "a write a MiB, and a trim");
-        assert_eq!((moved.reads, moved.read_bytes), (2, 4096 + (3 << 20)));
-        assert!(moved.write_ns > 0 && moved.read_ns > 0);
+        let totals = attachment.totals();
+        assert_eq!((totals.writes, totals.write_bytes), (6, 5 << 20), "a write a MiB, and a trim");
+        assert_eq!((totals.reads, totals.read_bytes), (2, 4096 + (3 << 20)));
+        assert!(totals.write_ns > 0 && totals.read_ns > 0);
         assert_eq!(attachment.caller.client, "10.0.0.9:4711");
         assert_eq!(attachment.caller.via, "follows");
         client.session.close();

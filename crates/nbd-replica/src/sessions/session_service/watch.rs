@@ -67,24 +67,24 @@ impl Watcher {
     /// Returns when the group has ended, or the watcher has left.
     async fn follow(&self, views: &Views) {
         let mut route = self.group.route();
-        let mut look = tokio::time::interval(MEMBERS_POLL);
-        look.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let mut told = None;
+        let mut ticks = tokio::time::interval(MEMBERS_POLL);
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut last_sent = None;
         loop {
             // Wait for queue capacity first, so that the view is current when it is sent.
-            let Ok(room) = views.reserve().await else { return };
+            let Ok(permit) = views.reserve().await else { return };
             let now = self.view(&route.borrow_and_update());
-            if told.as_ref() != Some(&now) {
-                told = Some(now.clone());
-                room.send(Ok(now));
+            if last_sent.as_ref() != Some(&now) {
+                last_sent = Some(now.clone());
+                permit.send(Ok(now));
             } else {
-                drop(room);
+                drop(permit);
             }
             tokio::select! {
                 changed = route.changed() => if changed.is_err() {
                     return;
                 },
-                _ = look.tick() => {}
+                _ = ticks.tick() => {}
             }
         }
     }

@@ -3,7 +3,7 @@
 use nbd_rpc::v1;
 use nbd_store::{Outcome, Rejection, VolumeInfo};
 
-pub(super) fn volume_to(volume: &VolumeInfo) -> v1::VolumeDescription {
+pub(super) fn volume_to_wire(volume: &VolumeInfo) -> v1::VolumeDescription {
     v1::VolumeDescription {
         id: volume.id.0,
         name: volume.name.to_string(),
@@ -12,7 +12,7 @@ pub(super) fn volume_to(volume: &VolumeInfo) -> v1::VolumeDescription {
     }
 }
 
-const fn rejection_to(rejection: Rejection) -> v1::CommandRejection {
+const fn rejection_to_wire(rejection: Rejection) -> v1::CommandRejection {
     match rejection {
         Rejection::UnknownSession => v1::CommandRejection::UnknownSession,
         Rejection::StaleEpoch => v1::CommandRejection::StaleEpoch,
@@ -28,15 +28,15 @@ const fn rejection_to(rejection: Rejection) -> v1::CommandRejection {
 }
 
 /// Converts the outcome of a command that [`v1::RunRequest`] allows. Returns `None` for others.
-pub(super) fn outcome_to(outcome: &Outcome) -> Option<v1::CommandOutcome> {
+pub(super) fn outcome_to_wire(outcome: &Outcome) -> Option<v1::CommandOutcome> {
     use v1::command_outcome::Outcome as Wire;
     let outcome = match outcome {
-        Outcome::VolumeCreated(volume) => Wire::VolumeCreated(volume_to(volume)),
-        Outcome::VolumeExists(volume) => Wire::VolumeExists(volume_to(volume)),
+        Outcome::VolumeCreated(volume) => Wire::VolumeCreated(volume_to_wire(volume)),
+        Outcome::VolumeExists(volume) => Wire::VolumeExists(volume_to_wire(volume)),
         Outcome::SessionClosed => Wire::SessionClosed(v1::Empty {}),
         Outcome::SessionsEnded(count) => Wire::SessionsEnded(*count),
         Outcome::Counter(value) => Wire::Counter(*value),
-        Outcome::Rejected(rejection) => Wire::Rejected(rejection_to(*rejection).into()),
+        Outcome::Rejected(rejection) => Wire::Rejected(rejection_to_wire(*rejection).into()),
         _ => return None,
     };
     Some(v1::CommandOutcome { outcome: Some(outcome) })

@@ -4,7 +4,7 @@ use nbd_store::{ChunkIndex, DamagedBlock, ReplicaRegistration, encode_register_r
 
 use super::*;
 use crate::repair::blocks::{RepairParts, Repairer};
-use crate::sessions::hosted::NoCopy;
+use crate::sessions::hosted::BlockFetchError;
 
 const BLOCK: u64 = 4096;
 
@@ -68,7 +68,7 @@ impl Pair {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn damage_at_home_is_made_good_from_a_peer() {
+async fn a_damaged_data_file_is_repaired_from_a_peer() {
     let mut pair = Pair::new(4).await;
     pair.damage_all(16);
     let page = pair.node.reader.scrub(None, 100).unwrap();
@@ -122,7 +122,7 @@ async fn a_peer_that_lags_behind_may_deliver_a_block_later() {
     let write = encode_write(SESSION, Epoch::FIRST, seq, volume, 100, b"newer");
     pair.node.apply(&write);
     let (damaged, _) = pair.read(0, BLOCK);
-    assert_eq!(pair.repairer.fetch(volume, &damaged).await, Err(NoCopy::Later));
+    assert_eq!(pair.repairer.fetch(volume, &damaged).await, Err(BlockFetchError::Unavailable));
     pair.peer.apply(&write);
     let found = pair.repairer.fetch(volume, &damaged).await.unwrap();
     assert_eq!(&found[0][100..105], b"newer");

@@ -26,7 +26,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::app::Replica;
 use crate::config::{Config, Tuning};
-use crate::sessions::hosted::read::Question;
+use crate::sessions::hosted::read::LocalQuery;
 use crate::sessions::hosted::{Attachments, HostedShard};
 use crate::sessions::node_port::NodePort;
 use crate::sessions::relay_service::RelayService;
@@ -129,8 +129,8 @@ impl Leader {
     pub(super) async fn read(&self, offset: u64, len: u64) -> Vec<u8> {
         let query = Query::Read { offset, len, holes: false };
         let (shard, volume) = (self.hosted.clone(), self.volume);
-        let question = Question { shard, volume, query, trace: None };
-        match question.answer().await.unwrap() {
+        let local_query = LocalQuery { shard, volume, query, trace: None };
+        match local_query.answer().await.unwrap() {
             QueryData::Bytes(data) => data.bytes.into(),
             other => panic!("{other:?}"),
         }
@@ -320,7 +320,7 @@ impl RawRelay {
     }
 
     /// Sends a read request.
-    pub(super) async fn ask(&mut self, id: u64, offset: u64, len: u64) {
+    pub(super) async fn send_read(&mut self, id: u64, offset: u64, len: u64) {
         let query = Query::Read { offset, len, holes: false };
         let mut out = BytesMut::new();
         assert_eq!(FromCaller::Query { id: QueryId(id), query }.put(&mut out), None);
@@ -385,32 +385,32 @@ impl RawRelay {
 }
 
 /// A TCP proxy that can withhold replies and cut connections.
-pub(super) struct Wire {
+pub(super) struct Proxy {
     pub(super) address: String,
-    back: Arc<Back>,
+    back: Arc<ReplyGate>,
     cut: CancellationToken,
 }
 
 /// The state of the proxy's reply direction.
-struct Back {
+struct ReplyGate {
     /// Bytes forwarded so far.
     passed: AtomicU64,
     /// Forwarding pauses when `passed` reaches this value.
     allowed: watch::Sender<u64>,
 }
 
-impl Wire {
+impl Proxy {
     pub(super) async fn to(to: &str) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap().to_string();
         let (passed, allowed) = (AtomicU64::new(0), watch::Sender::new(u64::MAX));
-        let (back, cut) = (Arc::new(Back { passed, allowed }), CancellationToken::new());
-        let (of_all, to, stop) = (Arc::clone(&back), to.to_owned(), cut.clone());
+        let (back, cut) = (Arc::new(ReplyGate { passed, allowed }), CancellationToken::new());
+        let (gate, to, stop) = (Arc::clone(&back), to.to_owned(), cut.clone());
         tokio::spawn(cut.clone().run_until_cancelled_owned(async move {
             loop {
                 let (near, _) = listener.accept().await.unwrap();
                 let Ok(far) = TcpStream::connect(&to).await else { continue };
-                let back = Arc::clone(&of_all);
+                let back = Arc::clone(&gate);
                 tokio::spawn(stop.clone().run_until_cancelled_owned(carry(near, far, back)));
             }
         }));
@@ -438,21 +438,21 @@ impl Wire {
     }
 }
 
-async fn carry(near: TcpStream, far: TcpStream, of_all: Arc<Back>) {
-    let mut allowed = of_all.allowed.subscribe();
+async fn carry(near: TcpStream, far: TcpStream, gate: Arc<ReplyGate>) {
+    let mut allowed = gate.allowed.subscribe();
     let (mut near_read, mut near_write) = near.into_split();
     let (mut far_read, mut far_write) = far.into_split();
     let there = tokio::io::copy(&mut near_read, &mut far_write);
     let back = async {
         let mut bytes = vec![0; 64 << 10];
         while let Ok(count @ 1..) = far_read.read(&mut bytes).await {
-            let may_pass = |allowed: &u64| of_all.passed.load(Ordering::Relaxed) < *allowed;
+            let may_pass = |allowed: &u64| gate.passed.load(Ordering::Relaxed) < *allowed;
             if allowed.wait_for(may_pass).await.is_err()
                 || near_write.write_all(&bytes[..count]).await.is_err()
             {
                 return;
             }
-            of_all.passed.fetch_add(count as u64, Ordering::Relaxed);
+            gate.passed.fetch_add(count as u64, Ordering::Relaxed);
         }
     };
     tokio::select! {

@@ -42,7 +42,7 @@ fn cluster_name() -> ClusterName {
 }
 
 /// A node with a single-replica shard, and a second session service whose route the test sets.
-struct Scene {
+struct Fixture {
     replica: Replica,
     route: channel::Sender<Route>,
     client: RpcClient<Channel>,
@@ -50,7 +50,7 @@ struct Scene {
     _directory: TempDir,
 }
 
-impl Scene {
+impl Fixture {
     async fn start() -> Self {
         let directory = tempfile::tempdir().unwrap();
         let mut tuning = Tuning::defaults();
@@ -135,20 +135,20 @@ fn at(replica: u64, node: &str, grpc: &str, nbd: &str) -> v1::ReplicaAddress {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_watcher_is_told_at_once_and_of_every_change() {
-    let scene = Scene::start().await;
-    let mut views = scene.watch("demo", 0).await.unwrap();
+async fn a_watcher_gets_the_current_view_and_every_change() {
+    let fixture = Fixture::start().await;
+    let mut views = fixture.watch("demo", 0).await.unwrap();
     let alone = at(1, "alone", "127.0.0.1:22", "127.0.0.1:11");
     let members = vec![v1::ShardMember { at: Some(alone), voter: true }];
     let unknown = v1::ShardView { replica: 1, term: 0, leader: None, serving: false, members };
     assert_eq!(next(&mut views).await, unknown, "at the address that is configured by now");
 
-    scene.route.send_replace(route(4, 2, false));
+    fixture.route.send_replace(route(4, 2, false));
     let elsewhere =
         v1::ShardView { term: 4, leader: Some(at(2, "n2", "n2:7400", "")), ..unknown.clone() };
     assert_eq!(next(&mut views).await, elsewhere);
 
-    scene.route.send_replace(route(5, 1, true));
+    fixture.route.send_replace(route(5, 1, true));
     let here = v1::ShardView {
         term: 5,
         leader: Some(at(1, "n1", "n1:7400", "127.0.0.1:11")),
@@ -157,7 +157,7 @@ async fn a_watcher_is_told_at_once_and_of_every_change() {
     };
     assert_eq!(next(&mut views).await, here);
     // A later watcher gets the same view.
-    let mut late = scene.watch("demo", 0).await.unwrap();
+    let mut late = fixture.watch("demo", 0).await.unwrap();
     assert_eq!(next(&mut late).await, here);
 
     // Without a change, nothing is sent.
@@ -165,7 +165,7 @@ async fn a_watcher_is_told_at_once_and_of_every_change() {
     assert!(silence.is_err(), "{silence:?}");
 
     // The group ends.
-    let Scene { replica, route, client: _, stop, _directory } = scene;
+    let Fixture { replica, route, client: _, stop, _directory } = fixture;
     drop(route);
     let ended = tokio::time::timeout(DEADLINE, views.message()).await.unwrap().unwrap_err();
     assert_eq!(ended.code(), Code::Unavailable);
@@ -175,21 +175,21 @@ async fn a_watcher_is_told_at_once_and_of_every_change() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_watcher_that_does_not_belong_is_refused() {
-    let scene = Scene::start().await;
+async fn watchers_of_other_clusters_and_shards_are_refused() {
+    let fixture = Fixture::start().await;
     let code = |result: Result<Streaming<v1::ShardView>, Status>| result.unwrap_err().code();
-    assert_eq!(code(scene.watch("other", 0).await), Code::FailedPrecondition);
-    assert_eq!(code(scene.watch("other", 7).await), Code::FailedPrecondition);
-    assert_eq!(code(scene.watch("demo", 7).await), Code::NotFound);
-    let nameless = scene.client.clone().watch(v1::WatchRequest { target: None }).await;
+    assert_eq!(code(fixture.watch("other", 0).await), Code::FailedPrecondition);
+    assert_eq!(code(fixture.watch("other", 7).await), Code::FailedPrecondition);
+    assert_eq!(code(fixture.watch("demo", 7).await), Code::NotFound);
+    let nameless = fixture.client.clone().watch(v1::WatchRequest { target: None }).await;
     assert_eq!(nameless.unwrap_err().code(), Code::InvalidArgument);
-    scene.stop().await;
+    fixture.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn watchers_are_bounded_and_leave_their_places() {
-    let scene = Scene::start().await;
-    let (id, shard) = scene.replica.shards.iter().next().unwrap();
+async fn watchers_are_limited_and_release_their_permits() {
+    let fixture = Fixture::start().await;
+    let (id, shard) = fixture.replica.shards.iter().next().unwrap();
     let shards = HashMap::from([(*id, shard.clone())]);
     let shared = Shared {
         cluster: cluster_name(),
@@ -211,20 +211,20 @@ async fn watchers_are_bounded_and_leave_their_places() {
     };
     tokio::time::timeout(DEADLINE, again).await.expect("the place is free again");
     drop(service);
-    scene.stop().await;
+    fixture.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_that_stops_ends_its_watchers_streams() {
-    let scene = Scene::start().await;
+    let fixture = Fixture::start().await;
     // Use the node's real service.
-    let own = nbd_rpc::channel(&scene.replica.grpc_address().to_string()).unwrap();
+    let own = nbd_rpc::channel(&fixture.replica.grpc_address().to_string()).unwrap();
     let mut views = watch(RpcClient::new(own.connect_lazy()), "demo", 0).await.unwrap();
     let first = next(&mut views).await;
     assert!(first.serving && first.leader.unwrap().replica == 1);
     let own = first.members[0].at.as_ref().unwrap();
     assert_eq!((own.grpc.as_str(), own.nbd.as_str()), ("127.0.0.1:2", "127.0.0.1:1"));
-    scene.stop().await;
+    fixture.stop().await;
     let ended = tokio::time::timeout(DEADLINE, async {
         loop {
             match views.message().await {
