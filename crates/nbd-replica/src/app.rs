@@ -218,7 +218,7 @@ impl Replica {
     pub async fn drain(&self) {
         self.readiness.drain();
         if let Err(late) = self.shutdown.drain(self.shutdown_deadline).await {
-            warn!(%late, "stopping without waiting any longer");
+            warn!(%late, "shutdown deadline passed");
         }
     }
 
@@ -231,7 +231,7 @@ impl Replica {
         drop(self.keepers);
         self.groups.close();
         if tokio::time::timeout(ABANDON_AFTER, self.groups.wait()).await.is_err() {
-            warn!("the log does not take what is under way: abandoning it");
+            warn!("abandoning pending log writes");
             self.abandon.cancel();
             self.groups.wait().await;
         }
@@ -253,7 +253,7 @@ impl Replica {
         if log_ended && checkpoint_ended {
             info!(node = %self.node, "stopped");
         } else {
-            warn!(node = %self.node, "a thread ended badly");
+            warn!(node = %self.node, "thread failed during shutdown");
         }
         self.tracer.shutdown().await;
         drop(self.lock);
@@ -286,7 +286,7 @@ async fn transfer_all(groups: &[GroupHandle]) {
         transfers.spawn(async move {
             if !transfer_leadership(&group).await {
                 // Normal when all nodes stop at once.
-                info!(shard = %group.shard(), "no replica took over leadership in time");
+                info!(shard = %group.shard(), "stopping without a leadership transfer");
             }
         });
     }

@@ -212,7 +212,7 @@ pub struct Config {
 /// A setting that cannot be used.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum InvalidConfig {
-    #[error("node {node} is not in the cluster: it has {known}")]
+    #[error("node {node} is not in the cluster: its nodes are {known}")]
     UnknownNode {
         node: NodeName,
         /// The names of all configured nodes.
@@ -222,14 +222,14 @@ pub enum InvalidConfig {
     NoShards(NodeName),
     #[error(transparent)]
     Trace(#[from] InvalidTrace),
-    #[error("{name} is {value}: allowed is {allowed}")]
+    #[error("{name} is {value}: must be {allowed}")]
     OutOfRange {
         /// The name of the flag.
         name: &'static str,
         value: ByteSize,
         allowed: &'static str,
     },
-    #[error("{name} is {value}: allowed is {allowed}")]
+    #[error("{name} is {value}: must be {allowed}")]
     TimeOutOfRange {
         /// The name of the flag.
         name: &'static str,
@@ -409,7 +409,7 @@ mod tests {
     #[test]
     fn unknown_nodes_and_nodes_without_shards_are_rejected() {
         let error = config(ONE, "c", Tuning::defaults()).unwrap_err();
-        assert_eq!(error.to_string(), "node c is not in the cluster: it has a, b");
+        assert_eq!(error.to_string(), "node c is not in the cluster: its nodes are a, b");
         let error = config(ONE, "b", Tuning::defaults()).unwrap_err();
         assert_eq!(error.to_string(), "node b holds no shard");
     }
@@ -427,7 +427,7 @@ mod tests {
         assert_eq!(config.isolation_exit, Some(Duration::from_secs(60)));
         assert!(config.to_string().contains("isolation-exit       1m\n"), "{config}");
         let error = after("4s").unwrap_err().to_string();
-        assert_eq!(error, "--isolation-exit is 4s: allowed is 0s, or at least 5s");
+        assert_eq!(error, "--isolation-exit is 4s: must be 0s, or at least 5s");
     }
 
     #[test]
@@ -455,6 +455,6 @@ mod tests {
         let mut tuning = Tuning::defaults();
         tuning.session_expiry = "500ms".parse().unwrap();
         let error = config(ONE, "a", tuning).unwrap_err();
-        assert_eq!(error.to_string(), "--session-expiry is 500ms: allowed is at least 1s");
+        assert_eq!(error.to_string(), "--session-expiry is 500ms: must be at least 1s");
     }
 }

@@ -84,7 +84,7 @@ pub(crate) fn service(parts: ControlParts) -> ControlServer<ControlService> {
 }
 
 fn majority_timeout() -> Status {
-    Status::unavailable("the shard's leader does not get an answer from a majority: ask again")
+    Status::unavailable("the shard's leader timed out waiting for a majority: try again")
 }
 
 impl ControlService {
@@ -307,7 +307,7 @@ impl Control for ControlService {
             Ok(Ok(disk)) => disk,
             Ok(Err(error)) => {
                 return Err(Status::internal(format!(
-                    "cannot look at the data directory: {error}"
+                    "cannot read the disk usage of the data directory: {error}"
                 )));
             }
             Err(error) => return Err(Status::internal(error.to_string())),

@@ -206,7 +206,7 @@ impl ShardProbe {
             return format!("{late}: the shard is not formed yet");
         }
         match &group.client_route().borrow().leader {
-            None => format!("{late}: no leader is known, this replica hears of no majority"),
+            None => format!("{late}: no leader is known, and this replica reaches no majority"),
             Some(leader) if leader.local => {
                 format!("{late}: this replica leads and a majority does not answer")
             }

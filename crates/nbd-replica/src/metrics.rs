@@ -62,31 +62,31 @@ fn stage(name: &'static str) -> Histogram {
 /// Registers the help texts of all replica metrics, including those of other modules.
 pub(crate) fn describe() {
     for (name, help) in [
-        ("log_append_seconds", "Time from a group's log write to its being durable."),
+        ("log_append_seconds", "Time from submitting a log write until it is durable."),
         ("log_write_seconds", "Time of one durable write of the log."),
         ("raft_commit_seconds", "Time from packing an entry until it is committed."),
         ("checkpoint_seconds", "Duration of a checkpoint."),
-        ("request_stage_seconds", "Where the time of a write goes at the leader, by stage."),
+        ("request_stage_seconds", "Write latency at the leader, by stage."),
     ] {
         describe_histogram!(name, Unit::Seconds, help);
     }
-    describe_histogram!("log_write_jobs", "Log writes of groups joined in one durable write.");
+    describe_histogram!("log_write_jobs", "Log writes combined into one durable write.");
     for (name, help) in [
-        ("store_corrupt_reads_total", "Reads that met a block unlike its checksum."),
+        ("store_corrupt_reads_total", "Reads that found a block with a wrong checksum."),
         ("log_write_bytes_total", "Entry data written to the log."),
-        ("checkpoint_bytes_total", "Bytes moved from the log to their home."),
+        ("checkpoint_bytes_total", "Bytes flushed from the log to the data file."),
         ("resync_received_bytes_total", "Bytes of chunks received to catch up."),
         ("resync_chunks_total", "Chunks received to catch up."),
         ("integrity_repaired_blocks_total", "Blocks repaired from another replica's copy."),
-        ("integrity_unrepairable_total", "Blocks of which no replica had a good copy."),
-        ("scrub_bytes_total", "Bytes verified at rest."),
-        ("scrub_passes_total", "Passes of the scrub over all that is at rest."),
-        ("scrub_mismatches_total", "Copies found to differ from checksum or other replicas."),
-        ("shard_sessions_expired_total", "Sessions closed because nobody came back to them."),
+        ("integrity_unrepairable_total", "Blocks without an intact copy on any replica."),
+        ("scrub_bytes_total", "Bytes verified by the scrub."),
+        ("scrub_passes_total", "Completed scrub passes."),
+        ("scrub_mismatches_total", "Chunks found damaged or different from another replica."),
+        ("shard_sessions_expired_total", "Sessions closed because no front end resumed them."),
         ("raft_dropped_messages_total", "Messages dropped because a queue was full."),
         ("raft_sent_messages_total", "Raft messages sent to a peer."),
         ("raft_sent_bytes_total", "Bytes of Raft messages sent to a peer."),
-        ("raft_ignored_messages_total", "Messages that came and were not for this node."),
+        ("raft_ignored_messages_total", "Received messages that were not for this node."),
     ] {
         describe_counter!(name, help);
     }
@@ -94,20 +94,20 @@ pub(crate) fn describe() {
         ("log_live_bytes", "Size of the log's segments in use."),
         ("log_max_bytes", "Limit of the log's size."),
         ("raft_role", "1 if this replica leads the shard, else 0."),
-        ("raft_term", "The shard's Raft term here."),
+        ("raft_term", "Current Raft term of this replica."),
         ("raft_committed", "Highest index known to be committed."),
         ("raft_applied", "Highest index applied."),
         ("raft_connected", "1 while there is a connection to the peer, else 0."),
-        ("raft_member_alive", "On leaders: 1 if the member was heard lately, else 0."),
+        ("raft_member_alive", "On leaders: 1 if the member responded recently, else 0."),
         ("raft_member_lag_entries", "On leaders: committed entries that the member may lack."),
-        ("store_available_bytes", "Room for data that has none yet."),
+        ("store_available_bytes", "Disk space available for new data."),
         ("store_disk_bytes", "Size of the file system of the data directory."),
-        ("shard_provisioned_bytes", "Sizes of the shard's volumes together."),
-        ("shard_allocated_bytes", "What the data of the shard's volumes takes."),
+        ("shard_provisioned_bytes", "Total size of the shard's volumes."),
+        ("shard_allocated_bytes", "Disk space allocated to the shard's volumes."),
         ("shard_sessions", "Sessions that are open in the shard."),
-        ("resync_done_bytes", "Of a resync under way: bytes dealt with."),
-        ("resync_size_bytes", "Of a resync under way: bytes in all."),
-        ("resync_eta_seconds", "Of a resync under way: estimated time to go."),
+        ("resync_done_bytes", "Bytes that the running resync has completed."),
+        ("resync_size_bytes", "Total bytes of the running resync."),
+        ("resync_eta_seconds", "Estimated remaining time of the running resync."),
     ] {
         describe_gauge!(name, help);
     }

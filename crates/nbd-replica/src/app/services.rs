@@ -357,9 +357,9 @@ impl Services {
             };
             tokio::select! {
                 served = served => if let Err(error) = served {
-                    warn!(%error, "the gRPC server ended");
+                    warn!(%error, "gRPC server failed");
                 },
-                () = late => info!("a peer does not let go of its connection: leaving it"),
+                () = late => info!("timed out waiting for peers to close gRPC connections"),
             }
         });
         self.spawn(self.repairer.clone().run(damaged, self.stop.clone()));

@@ -168,7 +168,7 @@ impl ShardStarter {
             uncommitted_bytes_max(log_bytes_max, self.config.shards.len());
         let retention = self.config.tuning.log_retention_bytes.bytes().min(log_bytes_max / 4);
         if raft.applied == LogIndex::ZERO && was_formed && raft.kept.is_empty() {
-            debug!(%shard, "formed before, and nothing in the log");
+            debug!(%shard, "formed shard has an empty log");
         }
         let replica = ShardReplica::new(settings, writer, raft, retention)
             .map_err(|source| StartError::Group { shard, source })?;

@@ -415,7 +415,7 @@ fn serve_router(listener: TcpListener, router: axum::Router, shutdown: &Shutdown
     let stop = shutdown.token();
     shutdown.spawn(async move {
         if let Err(error) = serve_http(listener, router, stop).await {
-            warn!(%error, "the HTTP server ended");
+            warn!(%error, "HTTP server failed");
         }
     });
 }

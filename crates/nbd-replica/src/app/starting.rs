@@ -45,7 +45,7 @@ impl StartupServer {
         let stopped = stop.clone();
         tokio::spawn(async move {
             if let Err(error) = serve_http(listener, router, stopped).await {
-                warn!(%error, "the HTTP server ended");
+                warn!(%error, "HTTP server failed");
             }
         });
         Ok(Self { _stop: stop.drop_guard(), _opened: opened })

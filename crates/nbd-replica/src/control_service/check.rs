@@ -21,28 +21,28 @@ const LIMIT_MAX: u32 = 1000;
 /// An invalid argument.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(super) enum InvalidArgument {
-    #[error("{field} has {found} bytes: allowed are {min} to {max}")]
+    #[error("{field} has {found} bytes: must have {min} to {max}")]
     Length { field: &'static str, found: usize, min: usize, max: usize },
-    #[error("name has a NUL character: it could not be attached to")]
+    #[error("name has a NUL character, which NBD export names do not allow")]
     NameWithNul,
     #[error(
-        "size is {0}: allowed is a multiple of {VOLUME_SIZE_MULTIPLE} from {VOLUME_BYTES_MIN} to \
+        "size is {0}: must be a multiple of {VOLUME_SIZE_MULTIPLE} from {VOLUME_BYTES_MIN} to \
          {VOLUME_BYTES_MAX} bytes"
     )]
     Size(u64),
-    #[error("{field} has {found} entries: allowed are at most {LABELS_MAX}")]
+    #[error("{field} has {found} entries: must have at most {LABELS_MAX}")]
     Count { field: &'static str, found: usize },
     #[error("{field}: the name {name:?} may have letters, digits, '.', '_', '/' and '-' only")]
     LabelName { field: &'static str, name: String },
-    #[error("limit is {0}: allowed is 1 to {LIMIT_MAX}")]
+    #[error("limit is {0}: must be 1 to {LIMIT_MAX}")]
     Limit(u32),
-    #[error("requests is {0}: allowed is 1 to {TRACED_MAX}")]
+    #[error("requests is {0}: must be 1 to {TRACED_MAX}")]
     Requests(u32),
     #[error("{field} is 0: no volume has this id")]
     NoVolume { field: &'static str },
     #[error("{field} has {found} bytes: a session's id has 16")]
     Session { field: &'static str, found: usize },
-    #[error("order is {0}: allowed is 0 to 4")]
+    #[error("order is {0}: must be 0 to 4")]
     Order(i32),
     #[error("the volume would have more than {LABELS_MAX} labels: remove some first")]
     TooManyLabels,
@@ -161,8 +161,8 @@ mod tests {
     fn errors_name_the_field_and_the_allowed_values() {
         let long = |bytes| "x".repeat(bytes);
         let text = |refused: Result<(), InvalidArgument>| refused.unwrap_err().to_string();
-        assert_eq!(text(name("")), "name has 0 bytes: allowed are 1 to 4096");
-        assert_eq!(text(name(&long(4097))), "name has 4097 bytes: allowed are 1 to 4096");
+        assert_eq!(text(name("")), "name has 0 bytes: must have 1 to 4096");
+        assert_eq!(text(name(&long(4097))), "name has 4097 bytes: must have 1 to 4096");
         assert!(text(name("a\0b")).contains("NUL"));
         assert!(text(description(&long(4097))).starts_with("description has 4097 bytes"));
         assert!(text(key(&long(256))).starts_with("key has 256 bytes"));
@@ -178,7 +178,7 @@ mod tests {
         let bad = text(labels("set_labels", one("a b", "")));
         assert!(bad.starts_with("set_labels: the name \"a b\""), "{bad}");
         let many = (0..65).map(|n| (n.to_string(), String::new())).collect();
-        assert_eq!(text(labels("labels", many)), "labels has 65 entries: allowed are at most 64");
+        assert_eq!(text(labels("labels", many)), "labels has 65 entries: must have at most 64");
         assert!(label_names("remove_labels", &vec!["a".to_owned(); 65]).is_err());
         assert!(requests(0).is_err() && requests(1001).is_err() && requests(1000).is_ok());
         assert!(limit(0).is_err() && limit(1001).is_err());

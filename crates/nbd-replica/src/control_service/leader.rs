@@ -50,7 +50,7 @@ fn unknown_volume() -> Status {
 }
 
 fn unexpected(outcome: &Outcome) -> Status {
-    Status::internal(format!("the log answered {outcome:?}"))
+    Status::internal(format!("unexpected outcome of a command: {outcome:?}"))
 }
 
 /// Converts an encoder error. Validated arguments should never cause one.
@@ -146,11 +146,11 @@ impl ControlLeader<'_> {
             }
             Outcome::Rejected(Rejection::KeyReused) => {
                 let volume = self.reader().volume_by_name(&name);
-                let text = "the key was used to create a volume otherwise";
+                let text = "the key was used to create a volume with other settings";
                 Err(refused(v1::Conflict::KeyReused, volume.as_ref(), 0, text))
             }
             Outcome::Rejected(Rejection::LimitReached) => {
-                let text = "the shard has as many volumes as it may have";
+                let text = "the shard has reached its maximum number of volumes";
                 Err(refused(v1::Conflict::LimitReached, None, 0, text))
             }
             other => Err(unexpected(&other)),
@@ -256,7 +256,7 @@ impl ControlLeader<'_> {
                 let reservation =
                     reservations.reserve_range(space, self.reader(), volume, range, kind).await;
                 Some(reservation.map_err(|_| {
-                    Status::resource_exhausted("a replica's disk has no room for the change")
+                    Status::resource_exhausted("a replica has no disk space for the change")
                 })?)
             }
             _ => None,
@@ -270,14 +270,14 @@ impl ControlLeader<'_> {
             Outcome::Rejected(Rejection::UnknownVolume) => Err(unknown_volume()),
             Outcome::Rejected(Rejection::Changed) => {
                 let info = self.reader().volume(volume);
-                let text = "the volume has another size by now: look at it, and ask again";
+                let text = "the volume's size has changed: check the current size and try again";
                 Err(refused(v1::Conflict::Changed, info.as_ref(), 0, text))
             }
             Outcome::Rejected(Rejection::Shrinks) => {
                 let info = self.reader().volume(volume);
                 let sessions = count(self.reader().sessions_of(volume));
-                let text = "the volume is larger than that: what lies behind its new end is lost \
-                            if this is forced";
+                let text = "the volume is larger than the new size: data past the new end is lost \
+                            if the resize is forced";
                 Err(refused(v1::Conflict::Shrinks, info.as_ref(), sessions, text))
             }
             other => Err(unexpected(&other)),
@@ -441,7 +441,7 @@ impl ControlLeader<'_> {
     pub(super) async fn cordon(&self, node: &NodeName, cordoned: bool) -> Result<(), Status> {
         match self.run(command::encode_cordon_node(node, cordoned)).await? {
             Outcome::Done => {
-                info!(shard = %self.shard.group.shard(), %node, cordoned, "cordon");
+                info!(shard = %self.shard.group.shard(), %node, cordoned, "cordon changed");
                 Ok(())
             }
             Outcome::Rejected(Rejection::LimitReached) => {

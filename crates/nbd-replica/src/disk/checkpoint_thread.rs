@@ -5,7 +5,8 @@
 //!
 //! A checkpoint runs when enough log has accumulated, or when dirty data reaches [`DIRTY_AGE_MAX`].
 //! A full log, a space reservation and shutdown also request one. A damaged block that was partly
-//! overwritten blocks the checkpoint (see [`BlockedCheckpoint`]). The thread then retries until it succeeds.
+//! overwritten blocks the checkpoint (see [`BlockedCheckpoint`]). The thread then retries until it
+//! succeeds.
 //!
 //! Jobs such as [`CheckpointHandle::write_chunks`] run in order between checkpoints. At most
 //! [`JOBS_PER_BATCH`] jobs run before a checkpoint that is due.
@@ -64,7 +65,7 @@ pub(crate) const REPAIR_QUEUE_MAX: usize = 1024;
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum JobError<E: fmt::Debug + fmt::Display> {
     /// The thread has exited, because the node is stopping or has failed.
-    #[error("the store's thread has ended")]
+    #[error("the checkpoint thread has stopped")]
     Stopped,
     /// The store rejected the job.
     #[error("{0}")]
@@ -361,7 +362,7 @@ impl CheckpointThread {
                 }
             }
             if let Err(error) = self.space.refresh() {
-                warn!(%error, "cannot see how much room the disk has");
+                warn!(%error, "cannot measure free disk space");
             }
             let asked = requested > *self.handle.shared.done.borrow();
             if self.checkpointer.dirty_log_bytes() == 0 {
@@ -418,7 +419,7 @@ impl CheckpointThread {
         match self.checkpointer.return_space(max) {
             Ok(slots) => slots,
             Err(error) => {
-                self.fail_if_fatal(&error, "giving disk space back");
+                self.fail_if_fatal(&error, "returning disk space");
                 0
             }
         }
@@ -455,7 +456,7 @@ impl CheckpointThread {
             }
             StoreOperation::WriteChunks(shard, upto, images, reply) => {
                 let done = store.write_chunks(shard, upto, images);
-                self.send_result(done, reply, "taking over chunks");
+                self.send_result(done, reply, "storing chunks from a peer");
             }
             StoreOperation::RemoveAbsent(shard, Absent { upto, after, next, present }, reply) => {
                 let done = store.remove_absent(shard, upto, after, next, &present);
@@ -519,12 +520,12 @@ impl CheckpointThread {
         match self.checkpointer.run_as(partly, &mut pace) {
             Ok(report) => {
                 metrics.finished(started.elapsed(), &report);
-                debug!(?report, elapsed = ?started.elapsed(), "checkpoint");
+                debug!(?report, elapsed = ?started.elapsed(), "checkpoint finished");
                 self.announce(&report);
                 CheckpointResult::Finished
             }
             Err(CheckpointError::NoSpace) => {
-                info!("no room to move data out of the log: writes to new places are refused");
+                info!("checkpoint out of space: refusing writes that need new space");
                 CheckpointResult::NoSpace
             }
             Err(CheckpointError::Damaged { chunks }) => CheckpointResult::Damaged(chunks),
@@ -533,7 +534,7 @@ impl CheckpointThread {
                 if error.is_out_of_space()
                     && self.handle.shared.is_stopping.load(Ordering::Acquire) =>
             {
-                warn!("no room for a last checkpoint: the next start replays the log");
+                warn!("final checkpoint out of space: the next start replays the log");
                 CheckpointResult::NoSpace
             }
             Err(error) => {
@@ -559,7 +560,7 @@ impl CheckpointThread {
     fn queue_repairs(&self, damaged: &[DamagedChunk]) {
         for found in damaged {
             if self.damaged.try_send((found.volume, found.chunk)).is_err() {
-                debug!(?found, "left for the scrub to find");
+                debug!(?found, "repair queue full: damaged chunk left to the scrub");
             }
         }
     }

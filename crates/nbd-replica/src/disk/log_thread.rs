@@ -70,7 +70,7 @@ impl LogHandle {
     /// Panics if the queue is full, which is a bug: every group limits its in-flight writes.
     pub(crate) fn submit(&self, job: LogJob) {
         if let Err(TrySendError::Full(job)) = self.jobs.try_send(job) {
-            panic!("the group of shard {} broke its bound on log writes", job.shard);
+            panic!("the group of shard {} exceeded its limit on in-flight log writes", job.shard);
         }
     }
 
@@ -221,7 +221,7 @@ impl LogThread {
     }
 }
 
-#[expect(clippy::cast_precision_loss, reason = "a ratio of sizes needs no last digit")]
+#[expect(clippy::cast_precision_loss, reason = "an approximate ratio is enough")]
 const fn float(bytes: u64) -> f64 {
     bytes as f64
 }

@@ -65,7 +65,7 @@ fn read(log: &LogReader, places: &[EntryLocation]) -> Vec<Entry> {
                 break;
             }
             Err(LogReadError::Freed { .. }) => {
-                debug!(%index, %position, "an entry is not in the log any more");
+                debug!(%index, %position, "log entry already freed");
                 break;
             }
             Err(error) => {

@@ -95,8 +95,8 @@ async fn update_usage(groups: &[GroupHandle]) {
         match result.await {
             Ok(Ok(bytes)) => gauge!("shard_allocated_bytes", "shard" => shard).set(float(bytes)),
             // Client reads get the same database error, and report it.
-            Ok(Err(error)) => debug!(shard, %error, "cannot tell what is allocated"),
-            Err(error) => debug!(shard, %error, "cannot tell what is allocated"),
+            Ok(Err(error)) => debug!(shard, %error, "cannot count allocated bytes"),
+            Err(error) => debug!(shard, %error, "cannot count allocated bytes"),
         }
     }
 }

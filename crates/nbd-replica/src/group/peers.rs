@@ -96,7 +96,7 @@ impl Addresses {
         let Some(announced) = announced.get_mut(node).filter(|it| !it.in_use) else { return false };
         announced.in_use = true;
         let grpc = &announced.addresses.grpc;
-        info!(%node, %grpc, "a node has moved: using the address it gives");
+        info!(%node, %grpc, "node address changed");
         true
     }
 }

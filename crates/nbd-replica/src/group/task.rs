@@ -223,7 +223,7 @@ impl GroupTask {
         if late > self.parts.tick * LATE_TICKS {
             warn!(
                 shard = %self.shard, late_ms = late.as_millis(),
-                "stood still: the processors are overrun, or the process was stopped"
+                "group task stalled: the CPUs are overloaded, or the process was paused"
             );
         }
     }
@@ -282,10 +282,10 @@ impl GroupTask {
             return;
         }
         let Some(addresses) = self.parts.addresses.of(&node) else {
-            warn!(shard = %self.shard, %peer, %node, "a message of a node that is not configured");
+            warn!(shard = %self.shard, %peer, %node, "message from an unconfigured node");
             return;
         };
-        info!(shard = %self.shard, %peer, %node, "a replica that joined meanwhile");
+        info!(shard = %self.shard, %peer, %node, "new replica discovered");
         self.newcomers.add(ReplicaInfo { id: peer, node, directory, addresses });
         self.reload_members();
     }
@@ -438,7 +438,7 @@ impl GroupTask {
 
     fn begin_resync(&self, offer: SnapshotOffer) {
         let Some(source) = self.members.iter().find(|member| member.id == offer.from) else {
-            warn!(shard = %self.shard, from = %offer.from, "a snapshot from an unknown replica");
+            warn!(shard = %self.shard, from = %offer.from, "snapshot offer from unknown replica");
             return;
         };
         self.parts.resync.offered(offer, source.clone());
@@ -452,7 +452,7 @@ impl GroupTask {
         self.routed = None;
         let peers = peer_addresses(&self.members);
         self.parts.transport.set_peers(self.shard, self.parts.replica_id, peers);
-        debug!(shard = %self.shard, members = self.members.len(), "members");
+        debug!(shard = %self.shard, members = self.members.len(), "members reloaded");
     }
 
     /// Publishes the replica's status and route.
@@ -470,7 +470,7 @@ impl GroupTask {
         let changed = self.mailbox.status.send_if_modified(|status| {
             let changed = *status != now;
             if status.role != now.role {
-                info!(shard = %self.shard, role = ?now.role, term = %now.term, "role");
+                info!(shard = %self.shard, role = ?now.role, term = %now.term, "role changed");
             }
             *status = now.clone();
             changed

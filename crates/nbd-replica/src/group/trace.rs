@@ -189,7 +189,7 @@ impl GroupTrace {
                 let Some(span) = self.tracer.child_of(context, name, Kind::Client) else { return };
                 let mut span = span.with("cinderblock.node", node.to_string());
                 if !active {
-                    span.error("the replica was not heard from lately");
+                    span.error("the replica has not responded recently");
                     continue;
                 }
                 let sent = span.context();
@@ -270,8 +270,7 @@ impl GroupTrace {
             let stays = mutation.since.elapsed() < TRACKED_FOR;
             if !stays {
                 let open = mutation.replicate.iter_mut().map(|(_, span)| span);
-                let late =
-                    |span: &mut Span| span.error("not done after 10 s: not followed further");
+                let late = |span: &mut Span| span.error("tracing timed out after 10 s");
                 open.chain(&mut mutation.step).for_each(late);
             }
             stays

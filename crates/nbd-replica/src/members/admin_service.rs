@@ -151,9 +151,11 @@ impl AdminService {
             Some(me) if me.node == name.as_str() => Ok(reply),
             Some(me) => {
                 let found = &me.node;
-                Err(Status::failed_precondition(format!("at {grpc} is node {found}, not {name}")))
+                Err(Status::failed_precondition(format!(
+                    "the node at {grpc} is {found}, not {name}"
+                )))
             }
-            None => Err(Refusal::Malformed("a node does not say who it is").into()),
+            None => Err(Refusal::Malformed("a node's reply lacks its identity").into()),
         }
     }
 
@@ -163,7 +165,7 @@ impl AdminService {
         let started = Instant::now();
         loop {
             let reply = self.identify(leader.group.shard(), node, grpc).await?;
-            let me = reply.me.ok_or(Refusal::Malformed("a node does not say who it is"))?;
+            let me = reply.me.ok_or(Refusal::Malformed("a node's reply lacks its identity"))?;
             if reply.formed.is_none() || reply.rejoins {
                 return Ok(leader.join(registration_from_wire(me)?).await?.replica);
             }
@@ -173,8 +175,8 @@ impl AdminService {
             }
             if started.elapsed() >= REMOVAL_NOTICED_MAX {
                 let text = format!(
-                    "node {node} holds replica {id} of this shard, which is no member, and does \
-                     not give it up: empty the node's data directory first"
+                    "node {node} still holds replica {id} of this shard, which is not a \
+                     member: empty the node's data directory first"
                 );
                 return Err(Status::failed_precondition(text));
             }
@@ -264,7 +266,8 @@ impl Admin for AdminService {
         request: Request<v1::JoinRequest>,
     ) -> Result<Response<v1::JoinReply>, Status> {
         at_leader!(self, request, join, |leader, message| {
-            let new = message.replica.ok_or(Refusal::Malformed("nobody wants to join"))?;
+            let new =
+                message.replica.ok_or(Refusal::Malformed("the join request names no replica"))?;
             let outdated = optional_id(new.id);
             let new: ReplicaRegistration = registration_from_wire(new)?;
             let formation = match outdated {
@@ -322,11 +325,11 @@ impl Admin for AdminService {
             leader.may_replace(old).await?;
             let new = self.add(&leader, &message.node, &message.grpc).await?;
             if new == old {
-                let text = "a replica is not replaced by itself";
+                let text = "a replica cannot replace itself";
                 return Err(Status::invalid_argument(text));
             }
             if leader.replace(old, new).await? == ReplaceResult::Recorded {
-                info!(shard = %leader.group.shard(), %old, %new, "a replica is to be replaced");
+                info!(shard = %leader.group.shard(), %old, %new, "replacement started");
                 self.wake_controller(&leader);
             }
             v1::ReplaceReplicaReply { replica: new.get() }
@@ -359,7 +362,7 @@ impl Admin for AdminService {
             let (shard, node) = (leader.group.shard(), node_name(&message.node)?);
             let turns = &self.parts.shards.get(&shard).ok_or(Refusal::Shard(shard))?.turns;
             let wait = leader.may_restart(turns, &node, message.incarnation).await?.err();
-            info!(%shard, %node, granted = wait.is_none(), "an isolated node asks to end itself");
+            info!(%shard, %node, granted = wait.is_none(), "isolated node requested a restart");
             let wait_ms =
                 wait.map_or(0, |wait| u64::try_from(wait.as_millis()).unwrap_or(u64::MAX));
             v1::MayRestartReply { granted: wait.is_none(), wait_ms }

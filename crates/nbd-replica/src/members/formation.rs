@@ -229,7 +229,7 @@ fn with_id(id: ReplicaId, registration: ReplicaRegistration) -> ReplicaInfo {
 /// Why a shard was not formed.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum FormationError {
-    #[error("the node stops")]
+    #[error("the node is stopping")]
     Stopped,
     /// The store did not save the formation.
     #[error(transparent)]
@@ -266,7 +266,7 @@ impl ShardFormer {
         };
         self.checkpoints.form(shard, formation.clone()).await?;
         let (replica, members) = (formation.replica, formation.replicas.len());
-        info!(%shard, %replica, members, "formed");
+        info!(%shard, %replica, members, "shard formed");
         Ok(formation)
     }
 
@@ -306,7 +306,7 @@ impl ShardFormer {
                         let missing = others.iter().filter(|(id, ..)| !now.contains_key(id));
                         let missing: Vec<&str> =
                             missing.map(|(_, node, _)| node.as_str()).collect();
-                        info!(%shard, ?missing, "waiting for all nodes to form the group with");
+                        info!(%shard, ?missing, "waiting for all nodes to form the group");
                     }
                     last = now;
                     tokio::time::sleep(wait).await;
@@ -365,7 +365,7 @@ impl ShardFormer {
 
 /// Parses a founder's reply, and checks that it comes from `node`.
 fn parse_reply(node: &NodeName, reply: v1::FormationReply) -> Result<FounderState, Refusal> {
-    let me = reply.me.ok_or(Refusal::Malformed("a node does not say who it is"))?;
+    let me = reply.me.ok_or(Refusal::Malformed("a node's reply lacks its identity"))?;
     if me.node != node.as_str() {
         return Err(Refusal::Node { found: node.to_string(), expected: node_name(&me.node)? });
     }

@@ -180,10 +180,10 @@ impl IsolationWatch {
             let isolated = states.iter().find(|(_, it)| *it == IsolationState::Isolated);
             match (was_isolated, isolated) {
                 (false, Some((shard, _))) => {
-                    warn!(%shard, after = ?self.after, "the leader does not hear from this node");
+                    warn!(%shard, after = ?self.after, "isolation from the leader detected");
                 }
                 (true, None) => {
-                    info!("the leaders hear from this node again, or are not known");
+                    info!("isolation no longer detected");
                     logged = None;
                 }
                 _ => {}
@@ -194,14 +194,14 @@ impl IsolationWatch {
             {
                 if let Err(wait) = self.may_exit(&states).await {
                     if logged.replace(wait) != Some(wait) {
-                        info!(retry_in = ?wait, "isolated, but not allowed to end yet");
+                        info!(retry_in = ?wait, "isolated, but not allowed to exit yet");
                     }
                     ask_at = Instant::now() + wait;
                     continue;
                 }
                 let reason = format!(
-                    "for {} s the leader of shard {shard} has not heard from this node, which \
-                     hears of it: ending, so that a new process can begin",
+                    "for {} s the leader of shard {shard} has received nothing from this node: \
+                     exiting, so that the supervisor restarts the node",
                     lasted.as_secs()
                 );
                 error!(%reason, "isolated");
@@ -421,7 +421,7 @@ mod tests {
                 .is_some()
         };
         assert!(!check(0) && !check(1));
-        assert!(!check(100), "it was stopped for as long");
+        assert!(!check(100), "the process was paused");
         assert!(!check(105) && check(110));
     }
 }

@@ -97,11 +97,11 @@ async fn join_through(
     let reply = client.join(within(COMMIT_DEADLINE, request)).await?.into_inner();
     let id = replica_id(reply.replica)?;
     if outdated.is_some_and(|outdated| id <= outdated) {
-        let text = "the leader runs a version that gives a data directory no second id: update it";
+        let text = "the leader's release cannot assign a new id to a known directory: upgrade it";
         return Err(tonic::Status::unimplemented(text));
     }
     let record = reply.formation.ok_or(Refusal::Malformed("a group without members"))?;
-    info!(%shard, replica = %id, "joins under a new id");
+    info!(%shard, replica = %id, "joining under a new id");
     Ok(record_from_wire(record, id)?)
 }
 
@@ -247,7 +247,7 @@ impl MemberWatch {
                             Listing::Member => self.removed.remove(shard),
                             Listing::Readmitted => {
                                 if let Err(reasons) = self.rejoin(None).await {
-                                    info!(%shard, ?reasons, "cannot join the group anew yet");
+                                    info!(%shard, ?reasons, "cannot rejoin the group yet");
                                 }
                             }
                             Listing::Absent if self.given_up.has(id) => {
@@ -270,7 +270,7 @@ impl MemberWatch {
                         && logged.is_none_or(|at| at.elapsed() >= LOG_INTERVAL)
                     {
                         logged = Some(Instant::now());
-                        info!(%shard, replica = %id, %reason, "learning");
+                        info!(%shard, replica = %id, %reason, "learner not promoted yet");
                     }
                 }
             }
@@ -305,7 +305,7 @@ impl MemberWatch {
         let request = v1::PromoteRequest { to, replica: id.get(), applied };
         let mut client = client_of(&self.peers, &leader.grpc).map_err(text)?;
         client.promote(within(COMMIT_DEADLINE, request)).await.map_err(text)?;
-        info!(%shard, replica = %id, "votes from now on");
+        info!(%shard, replica = %id, "promoted to voter");
         Ok(())
     }
 
@@ -345,7 +345,7 @@ impl MemberWatch {
 
     /// Fetches the committed member list from the leader, directly or through another node.
     async fn members(&self) -> Result<v1::MembersReply, tonic::Status> {
-        let mut failure = tonic::Status::unavailable("there is nobody to ask");
+        let mut failure = tonic::Status::unavailable("no other node of the shard is known");
         for grpc in self.others() {
             let request = v1::MembersRequest { to: self.identity.address(self.group.shard()) };
             match client_of(&self.peers, &grpc)?.members(within(COMMIT_DEADLINE, request)).await {

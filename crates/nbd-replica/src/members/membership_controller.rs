@@ -144,7 +144,7 @@ impl MembershipController {
             let shard = self.group.shard();
             match AdminLeader::new(&self.group).remove(old).await {
                 Ok(()) => {
-                    info!(%shard, %old, %new, "replaced");
+                    info!(%shard, %old, %new, "replica replaced");
                     continue;
                 }
                 // Another membership change is in progress.
@@ -207,11 +207,11 @@ impl MembershipController {
             // Warn only about replacements. A cordoned leader may have to stay indefinitely.
             let stuck = why == TransferReason::Replaced && status.transferring.is_none();
             if stuck && self.should_warn() {
-                warn!(%shard, "this replica is to be removed, but no other one can lead yet");
+                warn!(%shard, "replacement blocked: no other replica can lead yet");
             }
             return;
         };
-        info!(%shard, %to, ?why, "this replica should not lead: another one is asked to");
+        info!(%shard, %to, ?why, "transferring leadership");
         if self.group.transfer(to).await.is_err() {
             return;
         }
@@ -222,9 +222,9 @@ impl MembershipController {
             let wait = self.backoff.failed(Instant::now());
             // The first failure is no warning, because a restarted replica refuses at first.
             if wait > RETRY_MIN {
-                warn!(%shard, %to, ?wait, "it did not take over: it is asked again later");
+                warn!(%shard, %to, ?wait, "leadership transfer timed out again");
             } else {
-                info!(%shard, %to, ?wait, "it did not take over: it is asked again soon");
+                info!(%shard, %to, ?wait, "leadership transfer timed out");
             }
         }
     }
@@ -286,7 +286,7 @@ mod tests {
             };
             assert_eq!(asked(&[(2, 1000), (3, 990)], &nobody), Some(id(2)));
             assert_eq!(asked(&[(2, 1000), (3, 990)], &two), Some(id(3)));
-            assert_eq!(asked(&[(2, 500), (3, 400)], &nobody), None, "commits would stand still");
+            assert_eq!(asked(&[(2, 500), (3, 400)], &nobody), None, "commits would stall");
         }
     }
 

@@ -175,7 +175,7 @@ mod tests {
         assert_eq!(turns.ask(at(40), &a, 1), Ok(()));
         assert_eq!(turns.ask(at(60), &a, 1), Ok(()), "another leader has refused meanwhile");
         assert_eq!(turns.ask(at(60), &node("b"), 1), Err(SECOND * 15));
-        assert_eq!(turns.ask(at(60), &a, 2), Err(SECOND * 50), "it has ended, and it did not help");
+        assert_eq!(turns.ask(at(60), &a, 2), Err(SECOND * 50), "the restart did not help");
         // After hours without isolation, the delay is reset.
         assert_eq!(turns.ask(at(3 * 3600), &a, 2), Ok(()));
         assert_eq!(turns.ask(at(3 * 3600 + 70), &a, 3), Ok(()));

@@ -22,7 +22,7 @@ use tokio_util::sync::CancellationToken;
 use tonic::{Code, Status};
 use tracing::{debug, error, info, warn};
 
-use crate::disk::checkpoint_thread::CheckpointHandle;
+use crate::disk::checkpoint_thread::{CheckpointHandle, REPAIR_QUEUE_MAX};
 use crate::repair::resync::ChunkPeers;
 use crate::repair::resync::source::{ChunkSource, SourceError};
 use crate::sessions::hosted::{BlockFetch, BlockFetchError, BlockRepair};
@@ -130,7 +130,7 @@ impl Repairer {
             let fetching = fetch_by_checksum(source, volume, damaged, &mut found);
             if let Err(error) = within(BLOCKS_DEADLINE, fetching).await {
                 let error = nbd_rpc::reason(&error);
-                debug!(%shard, from = %peer.node, %error, "no blocks from this peer");
+                debug!(%shard, from = %peer.node, %error, "fetching blocks failed");
             }
         }
         let mut may_retry = false;
@@ -145,7 +145,7 @@ impl Repairer {
                 Err(error) => {
                     may_retry |= !is_damaged_too(&error);
                     let error = nbd_rpc::reason(&error);
-                    debug!(%shard, from = %peer.node, %error, "no chunks from this peer");
+                    debug!(%shard, from = %peer.node, %error, "fetching chunks failed");
                 }
             }
         }
@@ -181,7 +181,7 @@ impl Repairer {
             let mut batch = Vec::new();
             tokio::select! {
                 () = stop.cancelled() => return,
-                count = damaged.recv_many(&mut batch, crate::disk::checkpoint_thread::REPAIR_QUEUE_MAX) => {
+                count = damaged.recv_many(&mut batch, REPAIR_QUEUE_MAX) => {
                     if count == 0 {
                         return;
                     }
@@ -236,7 +236,7 @@ impl Repairer {
                     Err(error) => {
                         may_retry |= !is_damaged_too(&error);
                         let error = nbd_rpc::reason(&error);
-                        debug!(%shard, %from, %error, "no chunk from this peer");
+                        debug!(%shard, %from, %error, "fetching a chunk failed");
                     }
                 }
             }

@@ -105,7 +105,7 @@ impl ChunkService {
             return Err(Status::failed_precondition(text));
         }
         let permit = Arc::clone(&self.calls).try_acquire_owned().map_err(|_| Refusal::TooMany {
-            what: "calls for chunks under way",
+            what: "concurrent calls for chunks",
             limit: CALLS_MAX,
         })?;
         let group = self.parts.groups.get(&shard).cloned();

@@ -300,7 +300,7 @@ impl Scrubber {
             for group in &self.parts.groups {
                 if let Err(error) = self.scrub_shard(group).await {
                     let error = nbd_rpc::reason(&error);
-                    info!(shard = %group.shard(), %error, "the scrub leaves this shard out");
+                    info!(shard = %group.shard(), %error, "scrub skipped a shard");
                 }
             }
             counts.running.store(false, Ordering::Relaxed);

@@ -58,7 +58,7 @@ impl NodePort {
             match accepted {
                 Ok((stream, _)) => self.dispatch(stream),
                 Err(error) => {
-                    warn!(%error, "cannot accept a connection of another process");
+                    warn!(%error, "cannot accept a connection on the gRPC port");
                     tokio::time::sleep(ACCEPT_RETRY).await;
                 }
             }

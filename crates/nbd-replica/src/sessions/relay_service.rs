@@ -104,7 +104,7 @@ impl RelayService {
             () = self.shared.shutdown.started() => return,
         };
         if !matches!(preamble, Ok(Ok(true))) {
-            debug!("a connection is no relay of this version: closed it");
+            debug!("connection closed: invalid relay preamble");
             return;
         }
         let Ok(mut relay) = RelayStream::new(stream) else { return };
@@ -116,7 +116,7 @@ impl RelayService {
                 "the session was ended".to_owned()
             }
         };
-        debug!(reason, "a relay ends");
+        debug!(reason, "relay closed");
         send(&mut relay, FromLeader::End { reason });
         let _ = tokio::time::timeout(CLOSE_TIMEOUT, flush(&mut relay)).await;
     }

@@ -105,7 +105,7 @@ fn redirect(shard: &HostedShard, error: &RunError) -> Result<v1::NotLeader, Stat
 fn check_run(command: &[u8]) -> Result<(), Refusal> {
     let mut commands = decode_all(command);
     let Some(Ok(decoded)) = commands.next() else {
-        return Err(Refusal::Malformed("a command that is none"));
+        return Err(Refusal::Malformed("the command is malformed"));
     };
     // All other commands go through services that check their preconditions.
     let may_run = matches!(
@@ -117,7 +117,7 @@ fn check_run(command: &[u8]) -> Result<(), Refusal> {
             | CommandKind::AddCounter
     );
     if !may_run || commands.next().is_some() {
-        return Err(Refusal::Malformed("one command that needs no attachment is run at a time"));
+        return Err(Refusal::Malformed("expected one command that needs no attachment"));
     }
     Ok(())
 }
@@ -145,7 +145,7 @@ impl Session for SessionService {
         let result = if shard.group.route().borrow().serving {
             match shard.group.run(request.command).await {
                 Ok(outcome) => wire::outcome_to_wire(&outcome).map_or_else(
-                    || Err(Status::internal("an outcome that cannot be told")),
+                    || Err(Status::internal("the outcome has no gRPC encoding")),
                     |outcome| Ok(Reply::Outcome(outcome)),
                 )?,
                 Err(RunError::NotLeader) => Reply::NotLeader(not_leader(shard)),

@@ -284,8 +284,8 @@ fn has_plenty(report: &SpaceReport) -> bool {
 }
 
 impl NodeSpace {
-    /// Builds a report that covers the entries up to `applied`. `allocated` is the number of changed
-    /// chunks that need no new slot.
+    /// Builds a report that covers the entries up to `applied`. `allocated` is the number of
+    /// changed chunks that need no new slot.
     fn report(&self, applied: LogIndex, allocated: u64) -> SpaceReport {
         let SpaceStatus { file, disk, claimed, trims_only } = self.gauge.standing(allocated);
         SpaceReport {

@@ -353,13 +353,13 @@ mod tests {
     fn inactive_replicas_and_learners_are_ignored() {
         let mut members = members();
         members[2].active = false;
-        assert_eq!(leader([500, 0]).allowance(&members).limit, 500, "it is away");
-        assert_eq!(leader([0, 500]).allowance(&members).limit, 0, "all that is left is needed");
+        assert_eq!(leader([500, 0]).allowance(&members).limit, 500, "replica 3 is inactive");
+        assert_eq!(leader([0, 500]).allowance(&members).limit, 0, "both active voters are needed");
         members[1].active = false;
         assert_eq!(leader([0, 0]).allowance(&members).limit, 1 << 30, "writes wait for the others");
         members[2] = MemberProgress { voter: false, active: true, ..members[2] };
         members[1].active = true;
-        assert_eq!(leader([500, 0]).allowance(&members).limit, 500, "it only learns");
+        assert_eq!(leader([500, 0]).allowance(&members).limit, 500, "a learner is ignored");
     }
 
     #[test]

@@ -38,7 +38,7 @@ impl SpaceReturns {
             let spare = unused().saturating_sub(KEPT_SLOTS);
             self.due = if spare < RETURNED_MIN { 0 } else { spare };
             if self.due > 0 {
-                info!(bytes = self.due * CHUNK_BYTES, "giving disk space of deleted data back");
+                info!(bytes = self.due * CHUNK_BYTES, "returning unused disk space");
             }
         }
         self.due

@@ -84,7 +84,9 @@ impl AdminLeader {
             }
             tokio::time::sleep(BUSY_WAIT).await;
         }
-        Err(RpcStatus::unavailable("too few replicas know the present members: ask again"))
+        Err(RpcStatus::unavailable(
+            "the last membership change has not reached a majority: try again",
+        ))
     }
 
     /// Applies a membership change. Retries briefly while another change is in progress.
@@ -123,7 +125,7 @@ impl AdminLeader {
         let cordoned = self.group.reader().cordoned();
         may_join(&status, &replicas, me, &new, &cordoned).map_err(MembershipError::into_status)?;
         let next = ReplicaId::new(self.me()?.next_replica)
-            .ok_or_else(|| RpcStatus::internal("there is no id left"))?;
+            .ok_or_else(|| RpcStatus::internal("no replica id is available"))?;
         let command = encode_register_replica(&new, next)
             .map_err(|error| RpcStatus::invalid_argument(error.to_string()))?;
         let info = match self.group.run(command).await {
@@ -136,7 +138,9 @@ impl AdminLeader {
                 return Err(RpcStatus::failed_precondition(reason.to_string()));
             }
             Ok(other) => {
-                return Err(RpcStatus::internal(format!("registering a replica gave {other:?}")));
+                return Err(RpcStatus::internal(format!(
+                    "registering a replica returned {other:?}"
+                )));
             }
             Err(RunError::NotLeader) => return Err(not_leader()),
             Err(error) => return Err(RpcStatus::unavailable(error.to_string())),
@@ -232,7 +236,9 @@ impl AdminLeader {
             Ok(Outcome::Rejected(_)) if !self.group.reader().membership().contains(old) => {
                 Ok(ReplaceResult::AlreadyRemoved)
             }
-            Ok(other) => Err(RpcStatus::internal(format!("noting a replacement gave {other:?}"))),
+            Ok(other) => {
+                Err(RpcStatus::internal(format!("recording a replacement returned {other:?}")))
+            }
             Err(RunError::NotLeader) => Err(not_leader()),
             Err(error) => Err(RpcStatus::unavailable(error.to_string())),
         }

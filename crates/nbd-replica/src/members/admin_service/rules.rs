@@ -18,7 +18,7 @@ pub(crate) enum MembershipError {
     /// The node's old replica is still alive. A node must not run with two data directories.
     #[error(
         "replica {replica} of node {node}, in another data directory, is alive: stop that process \
-         first, or wait until the group has not heard from it for an election timeout"
+         first, or wait until it has been unreachable for an election timeout"
     )]
     Alive { replica: ReplicaId, node: String },
     /// Two processes use copies of one data directory.
@@ -29,16 +29,16 @@ pub(crate) enum MembershipError {
     DuplicateDirectory { replica: ReplicaId, node: String },
     #[error("replica {0} is not a member of the group")]
     NotMember(ReplicaId),
-    #[error("there never was a replica {replica}: ids up to {newest} were given")]
+    #[error("replica {replica} never existed: the highest id is {newest}")]
     NeverExisted { replica: ReplicaId, newest: u64 },
     #[error("replica {0} is a learner and cannot lead")]
     CannotLead(ReplicaId),
-    #[error("replica {0} has not been heard from lately and cannot take over")]
+    #[error("replica {0} has not responded recently and cannot take over")]
     Inactive(ReplicaId),
     /// No transfer target is available.
     #[error("there is no other voter that is alive")]
     NoSuccessor,
-    #[error("node {node} is cordoned: it leads only if no other replica can, and takes no new one")]
+    #[error("node {node} is cordoned: it leads only as a last resort, and gets no new replicas")]
     Cordoned { node: String },
     #[error("replica {0} is the only voter: add another one first")]
     LastVoter(ReplicaId),

@@ -240,7 +240,7 @@ mod loopback {
         let second = Node::start(&disks[1], 2, &founders, rest.next().unwrap());
         let waiting = first.former.form(&first.reader, &founders);
         let waited = tokio::time::timeout(Duration::from_millis(500), waiting).await;
-        assert!(waited.is_err(), "a node that was not heard must not be formed without");
+        assert!(waited.is_err(), "formation must wait for the third node");
         assert_eq!(first.reader.formation(), None);
 
         let third = Node::start(&disks[2], 3, &founders, rest.next().unwrap());

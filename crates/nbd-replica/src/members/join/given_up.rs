@@ -61,11 +61,11 @@ impl GivenUpRecord {
         match spawn_blocking(move || work(&disk)).await.ok()? {
             Ok(done) => Some(done),
             Err(error) if is_out_of_space(&error) => {
-                warn!(%shard, "the disk is too full to note that a replica joins under a new id");
+                warn!(%shard, "disk full: cannot record that the replica gives up its id");
                 None
             }
             Err(error) => {
-                self.failure.set(format!("cannot note that a replica gives up its id: {error}"));
+                self.failure.set(format!("cannot record that a replica gives up its id: {error}"));
                 None
             }
         }

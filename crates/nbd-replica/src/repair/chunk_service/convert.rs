@@ -69,7 +69,7 @@ pub(crate) fn image_from_wire(image: v1::ChunkImage) -> Result<ChunkImage, Refus
         |bits: u32| u16::try_from(bits).map_err(|_| Refusal::Malformed("a chunk has 16 blocks"));
     let (present, zero) = (bits(image.present)?, bits(image.zero)?);
     if image.crcs.len() != present.count_ones() as usize {
-        return Err(Refusal::Malformed("a chunk has one checksum for each block with data"));
+        return Err(Refusal::Malformed("a chunk needs one checksum for each block with data"));
     }
     let mut crcs = [0; BLOCKS_PER_CHUNK];
     let positions = (0..BLOCKS_PER_CHUNK).filter(|at| present & (1 << at) != 0);
@@ -122,7 +122,7 @@ pub(crate) const fn digest_from_wire(digest: v1::ChunkDigest) -> ChunkDigest {
 /// Validates the chunk range of a digest request.
 pub(crate) fn digest_range(start: u64, end: u64) -> Result<Range<ChunkIndex>, Refusal> {
     if start > end || end - start > DIGEST_CHUNKS {
-        return Err(Refusal::Malformed("digests are asked for 1024 chunks at most"));
+        return Err(Refusal::Malformed("a digest request may cover at most 1024 chunks"));
     }
     Ok(ChunkIndex(start)..ChunkIndex(end))
 }

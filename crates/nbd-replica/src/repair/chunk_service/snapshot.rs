@@ -133,7 +133,7 @@ impl ArrivingSnapshot {
         };
         // Empty pieces could keep the stream open forever.
         if piece.is_empty() || piece.len() > PIECE_BYTES_MAX {
-            return Err(Refusal::Malformed("a piece of a snapshot has 1 byte to 1 MiB"));
+            return Err(Refusal::Malformed("a piece of a snapshot must have 1 byte to 1 MiB"));
         }
         if piece.len() > self.body_bytes - self.body.len() {
             return Err(Refusal::Malformed("a snapshot is longer than announced"));

@@ -122,7 +122,7 @@ impl<G: ResyncGroup> ResyncDriver<G> {
                             info!(%shard, bytes, received, ?elapsed, "resync finished");
                         }
                         ResyncResult::NotNeeded => {
-                            info!(shard = %self.shard, "resync given up: the log suffices");
+                            info!(shard = %self.shard, "resync cancelled: the log suffices");
                         }
                         // Never returned here, because `resync` starts another pass instead.
                         ResyncResult::Refused => {}
@@ -152,7 +152,8 @@ impl<G: ResyncGroup> ResyncDriver<G> {
         let mut logged = String::new();
         let log_start = |offer: &Offer| {
             let (from, index) = (&offer.source.node, offer.snapshot.index);
-            info!(shard = %self.shard, %from, %index, applied = %self.reader.applied(), "resync");
+            let applied = self.reader.applied();
+            info!(shard = %self.shard, %from, %index, %applied, "resync started");
         };
         log_start(&offer);
         loop {
@@ -189,7 +190,7 @@ impl<G: ResyncGroup> ResyncDriver<G> {
                     if reason != logged {
                         // The source may be restarting.
                         if matches!(error, StepError::Source(_)) {
-                            info!(shard = %self.shard, %from, %reason, "the resync is interrupted");
+                            info!(shard = %self.shard, %from, %reason, "resync interrupted");
                         } else {
                             warn!(shard = %self.shard, %from, %reason, "a resync step failed");
                         }
@@ -211,8 +212,12 @@ impl<G: ResyncGroup> ResyncDriver<G> {
                 () = self.parts.stop.cancelled() => return StepResult::Ended(ResyncResult::Stopped),
                 message = self.inbox.next() => match message {
                     GroupMessage::Install(install) => return StepResult::Install(install),
-                    GroupMessage::Dropped if is_ready => return StepResult::Ended(ResyncResult::NotNeeded),
-                    GroupMessage::Offered(newer) if !is_ready && newer.source.id != offer.source.id => {
+                    GroupMessage::Dropped if is_ready => {
+                        return StepResult::Ended(ResyncResult::NotNeeded);
+                    }
+                    GroupMessage::Offered(newer)
+                        if !is_ready && newer.source.id != offer.source.id =>
+                    {
                         return StepResult::SourceChanged(newer);
                     }
                     GroupMessage::Dropped | GroupMessage::Offered(_) => {}
@@ -302,7 +307,7 @@ impl<G: ResyncGroup> ResyncDriver<G> {
                 Ok(Got::Stored { gone })
             }
             Want::Refetch { chunks, upto } => {
-                warn!(shard = %self.shard, chunks = chunks.len(), "fetching what differs again");
+                warn!(shard = %self.shard, chunks = chunks.len(), "refetching differing chunks");
                 // The pass has already counted these chunks.
                 self.meter.begin_step();
                 let gone = self.fetch(&source, upto, chunks).await?;
@@ -311,12 +316,12 @@ impl<G: ResyncGroup> ResyncDriver<G> {
             }
             Want::Remove(absent) => {
                 let removed = self.parts.checkpoints.remove_absent(self.shard, absent).await?;
-                debug!(shard = %self.shard, removed, "removed what the source does not have");
+                debug!(shard = %self.shard, removed, "removed chunks that the source lacks");
                 Ok(Got::Removed)
             }
             Want::Discard { chunks, upto } => {
                 let (shard, count) = (self.shard, chunks.len());
-                debug!(%shard, count, "the source no longer has chunks");
+                debug!(%shard, count, "discarding chunks that the source has removed");
                 self.parts.checkpoints.discard_chunks(self.shard, upto, chunks).await?;
                 Ok(Got::Removed)
             }

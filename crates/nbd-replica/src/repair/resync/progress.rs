@@ -194,7 +194,7 @@ impl ProgressMeter {
             count.logged = Instant::now();
             let ResyncProgress { bytes_done, bytes_total, eta } = now;
             let eta = eta.unwrap_or_default();
-            info!(shard = %self.shard, bytes_done, bytes_total, ?eta, "resync under way");
+            info!(shard = %self.shard, bytes_done, bytes_total, ?eta, "resync in progress");
         }
     }
 }

@@ -135,7 +135,7 @@ impl ChunkSource {
         let reply = self.client.clone().manifest(request).await?.into_inner();
         let next = reply.next.map(key_from_wire);
         if next.is_some() && next <= after {
-            return Err(Refusal::Malformed("a page of the manifest leads back").into());
+            return Err(Refusal::Malformed("the manifest cursor does not advance").into());
         }
         let present = reply.present.into_iter().map(run_from_wire).collect::<Result<_, _>>()?;
         let chunks = reply.chunks.into_iter().map(stamp_from_wire).collect();
@@ -215,7 +215,7 @@ impl ChunkSource {
             let request = within(CALL_DEADLINE, request);
             let reply = self.client.clone().blocks(request).await?.into_inner();
             if reply.blocks.len() != wanted.len() {
-                return Err(Refusal::Malformed("not one answer for each block").into());
+                return Err(Refusal::Malformed("the reply has the wrong number of blocks").into());
             }
             let blocks = reply.blocks.into_iter().map(|block| block.data);
             found.extend(
@@ -227,7 +227,7 @@ impl ChunkSource {
 }
 
 fn stalled() -> Status {
-    Status::deadline_exceeded("the source sends nothing")
+    Status::deadline_exceeded("timed out waiting for data from the source")
 }
 
 /// Receives a snapshot and the size of the changed chunks. Fails if no message arrives for `stall`.

@@ -333,7 +333,7 @@ async fn an_interrupted_resync_resumes_from_another_source() {
     let (driver, _) = receiver.driver(0);
     let after = resync(&driver, moved).await;
     assert!(before + after <= 400 * CHUNK * 12 / 10, "{before} + {after}");
-    assert!(after < 400 * CHUNK, "what was there is not fetched again");
+    assert!(after < 400 * CHUNK, "stored chunks are not fetched again");
     assert!(receiver.content(volume) == source.content(volume));
 }
 
@@ -433,7 +433,7 @@ async fn a_node_with_a_full_disk_stops_in_the_last_step() {
     assert!(early.is_err(), "there is no space for it");
     receiver.stop.cancel();
     let ended = tokio::time::timeout(Duration::from_secs(20), install).await;
-    assert_eq!(ended.expect("it ignores that the node stops"), ResyncResult::Stopped);
+    assert_eq!(ended.expect("the installation must end at shutdown"), ResyncResult::Stopped);
 }
 
 // Goal: a resync recovers if the replica's old log creates more chunks than the store can track.
@@ -460,7 +460,7 @@ async fn a_snapshot_that_the_store_refuses_takes_another_pass() {
     let snapshot = source.reader.snapshot().unwrap();
     let hard_state = HardState { term: TERM, vote: 0, commit: snapshot.applied };
     assert_eq!(driver.install(InstallPlan { snapshot, hard_state }).await, ResyncResult::Refused);
-    assert!(!receiver.failure.is_set(), "the node ends");
+    assert!(!receiver.failure.is_set(), "the node must not fail");
     resync(&driver, offer).await;
     assert!(receiver.content(volume) == source.content(volume));
     assert_eq!(receiver.reader.volumes(), source.reader.volumes());

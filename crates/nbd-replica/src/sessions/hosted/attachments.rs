@@ -203,7 +203,7 @@ pub(crate) async fn end_attachments(shard: HostedShard) {
         for attachment in all.iter().filter(|attachment| closed.contains(&attachment.session)) {
             if attachment.end() {
                 let (session, client) = (attachment.session, &attachment.caller.client);
-                info!(shard = %shard.group.shard(), %session, client, "an attachment is ended");
+                info!(shard = %shard.group.shard(), %session, client, "attachment ended");
             }
         }
         tokio::time::sleep(SCAN_PAUSE).await;
@@ -261,7 +261,7 @@ mod tests {
         };
         assert_eq!(now(1), read);
         drop(guard);
-        assert_eq!(now(0), read, "a request is under way");
+        assert_eq!(now(0), read, "a request is in flight");
         late.written(512, Timestamp(60));
         let both = IoTotals { writes: 1, write_bytes: 512, write_ns: 50, ..read };
         assert_eq!(now(0), both);

@@ -138,10 +138,10 @@ pub(crate) async fn expire_sessions(shard: HostedShard) {
                     expired.increment(1);
                     info!(shard = %shard.group.shard(), %session, "a session has expired");
                 }
-                Ok(outcome) => info!(%session, ?outcome, "a session has not expired after all"),
+                Ok(outcome) => info!(%session, ?outcome, "session expiry rejected"),
                 // The next leader restarts the timers.
                 Err(error) => {
-                    info!(%session, %error, "an expired session is left to the next leader");
+                    info!(%session, %error, "session expiry left to the next leader");
                     break;
                 }
             }

@@ -219,7 +219,7 @@ const fn written_bytes(header: &CommandHeader) -> u64 {
 fn header_of(command: &Bytes) -> CommandHeader {
     match decode_all(command).next() {
         Some(Ok(decoded)) => decoded.header,
-        other => unreachable!("a command made by this process is none: {other:?}"),
+        other => unreachable!("this process built an invalid command: {other:?}"),
     }
 }
 
@@ -309,7 +309,7 @@ mod tests {
         let answer = QueryReply::new(answers, QueryId(3), in_flight, query);
         let work = spawn_blocking(move || {
             let _answer = answer;
-            panic!("as the test wants");
+            panic!("deliberate panic");
         });
         assert!(work.await.is_err());
         let answered = answered.recv().await.unwrap();

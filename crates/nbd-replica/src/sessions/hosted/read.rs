@@ -35,7 +35,7 @@ pub(crate) enum BlockFetchError {
     #[error("the copies of all other replicas are damaged, too")]
     AllDamaged,
     /// A retry may succeed.
-    #[error("a replica that may have them is busy, is not reached, or lags behind")]
+    #[error("a replica that may have them is busy, unreachable or behind")]
     Unavailable,
 }
 
@@ -244,7 +244,7 @@ fn read_blocking(
     let damaged = match plan.read_undamaged(&mut bytes) {
         Ok(damaged) => damaged,
         Err(first) => {
-            warn!(error = %first, "a read failed: looking the blocks up again");
+            warn!(error = %first, "retrying a failed read");
             drop(plan);
             plan = reader.resolve(volume, offset, len)?;
             plan.read_undamaged(&mut bytes)?

@@ -41,7 +41,7 @@ fn failed(error: &ReadError) -> Failed {
         ReadError::PastEnd => Failed::PastEnd,
         ReadError::UnknownVolume => Failed::Gone,
         error => {
-            error!(%error, "cannot look for room");
+            error!(%error, "cannot reserve disk space");
             Failed::Io
         }
     }

@@ -71,7 +71,7 @@ impl From<GroupStopped> for RelayEnd {
 pub(super) async fn serve(shared: &Shared, relay: &mut RelayStream) -> Result<(), RelayEnd> {
     let begin = async {
         let hello = tokio::time::timeout(HELLO_TIMEOUT, hello(relay)).await;
-        let hello = hello.map_err(|_| RelayEnd::closed("no hello in time"))??;
+        let hello = hello.map_err(|_| RelayEnd::closed("timed out waiting for the hello"))??;
         let shard = shard(shared, &hello).map_err(RelayEnd::closed)?;
         let verdict = open(shard, &hello).await?;
         Ok::<_, RelayEnd>((hello, shard, verdict))
@@ -92,7 +92,7 @@ async fn hello(relay: &mut RelayStream) -> Result<Hello, RelayEnd> {
     loop {
         match next(relay)? {
             Some(FromCaller::Hello(hello)) => return Ok(hello),
-            Some(_) => return Err(RelayEnd::closed("the first message is a hello")),
+            Some(_) => return Err(RelayEnd::closed("the first message must be a hello")),
             None => {
                 let ready = relay.ready(true).await?;
                 receive(relay, ready)?;
@@ -265,9 +265,7 @@ impl<'a> RelayAttachment<'a> {
             None => self.pace = Some((Instant::now(), sent)),
             Some((since, before)) if since.elapsed() >= SHORT_STALL_MAX => {
                 if self.relay.output().is_wanted() && is_slow(sent - before, since.elapsed()) {
-                    return Err(RelayEnd::closed(
-                        "the answers of this session are in the way of others",
-                    ));
+                    return Err(RelayEnd::closed("the session reads its replies too slowly"));
                 }
                 self.pace = Some((Instant::now(), sent));
             }

@@ -134,7 +134,7 @@ async fn read_across_leaders(in_pieces: bool) -> (Vec<u8>, u64) {
         client.session.query(Query::Read { offset: 512, len: LEN as u64, holes: false }, 5, None);
     }
     let mut events = client.events_within(Duration::from_millis(500)).await;
-    assert_eq!(in_pieces, !events.is_empty(), "pieces are told as they come, or not at all");
+    assert_eq!(in_pieces, !events.is_empty(), "pieces arrive early only on request");
     let mutations = other.write(0, 512, &pattern(2, LEN)).await;
     other.done(mutations).await;
     first.cut();
@@ -169,7 +169,7 @@ async fn a_partial_read_continues_at_the_next_leader() {
         let (bytes, resent) = read_across_leaders(in_pieces).await;
         assert_eq!(bytes.len(), old.len());
         let kept = bytes.iter().zip(&new).rposition(|(found, new)| found != new).unwrap() + 1;
-        assert!(bytes[..kept] == old[..kept], "a place is from one leader or from the other");
+        assert!(bytes[..kept] == old[..kept], "each byte comes from one of the leaders");
         let kept = kept.next_multiple_of(512) as u64;
         assert!((2 << 20..4 << 20).contains(&kept), "{kept} bytes were kept");
         let rest = old.len() as u64 - kept;

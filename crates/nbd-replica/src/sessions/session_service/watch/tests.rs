@@ -209,7 +209,7 @@ async fn watchers_are_limited_and_release_their_permits() {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     };
-    tokio::time::timeout(DEADLINE, again).await.expect("the place is free again");
+    tokio::time::timeout(DEADLINE, again).await.expect("the permit is released");
     drop(service);
     fixture.stop().await;
 }
