@@ -1,4 +1,4 @@
-//! Where a server is.
+//! The address of an NBD server.
 
 use std::fmt;
 use std::path::PathBuf;
@@ -8,7 +8,7 @@ use std::path::PathBuf;
 pub enum Address {
     /// `host:port`; the host is a name, an IPv4 address, or an IPv6 address in brackets.
     Tcp(String),
-    /// A Unix socket.
+    /// The path of a Unix socket.
     Unix(PathBuf),
 }
 

@@ -22,20 +22,20 @@ use crate::address::Address;
 use crate::error::{ConnectError, Error, Lost};
 use crate::limits::{CONNECT_MAX, INPUT_BYTES, REQUESTS_WAITING_MAX, WRITE_SLICES_MAX};
 
-/// How to attach, and how long to wait.
+/// Handshake options and timeouts of a connection.
 #[derive(Debug, Clone)]
 pub struct Options {
-    /// The richest replies to ask for; a server may grant less. Default extended.
+    /// The reply style to request. The server may grant a simpler one. Default: extended.
     pub replies: ReplyStyle,
-    /// Time for the server to attach the export. Default [`CONNECT_MAX`].
+    /// Timeout for connecting and attaching the export. Default: [`CONNECT_MAX`].
     pub connect_max: Duration,
-    /// Time in which, with requests in flight, none of them gets on, after which the connection is
-    /// given up. Default 30 s: longer than a cluster takes to elect a leader, however loaded.
+    /// The connection fails if no in-flight request makes progress for this long. The default of 30
+    /// s exceeds a leader election, even under load.
     pub silence_max: Duration,
 }
 
-/// An attached export. Clones are the same connection, which ends once the last of them is dropped
-/// and what was asked is answered.
+/// A connection to an export. Clones share the connection, which closes once the last clone is
+/// dropped and all requests are answered.
 #[derive(Debug, Clone)]
 pub struct Connection {
     requests: mpsc::Sender<Request>,
@@ -67,7 +67,7 @@ impl Connection {
     /// Connects, attaches `export`, and starts the connection's task on the runtime of the caller.
     ///
     /// # Errors
-    /// No connection in time, a refusal, or a server that breaks the protocol.
+    /// The connection fails or times out, or the server refuses or violates the protocol.
     pub async fn open(
         address: &Address,
         export: &ExportName,
@@ -76,7 +76,8 @@ impl Connection {
         let open = async {
             match address {
                 Address::Tcp(address) => {
-                    // NBD does not tell which cluster answers: an address of old may be another's.
+                    // A cached IP address may now belong to another cluster, and NBD cannot detect
+                    // that.
                     let stream = Connector::without_memory().connect(address).await?;
                     stream.set_nodelay(true)?;
                     let (reader, writer) = stream.into_split();
@@ -117,36 +118,36 @@ impl Connection {
         Ok(Self { requests, attached: Arc::new(attached), end })
     }
 
-    /// What the handshake agreed on.
+    /// The parameters negotiated in the handshake.
     pub fn attached(&self) -> &Attached {
         &self.attached
     }
 
-    /// Bytes of the export.
+    /// The size of the export in bytes.
     pub fn size(&self) -> u64 {
         self.attached.export.size
     }
 
-    /// Whether the server says that it can do this.
+    /// Whether the server advertises `flag`.
     pub fn can(&self, flag: TransmissionFlags) -> bool {
         self.attached.export.flags.contains(flag)
     }
 
-    /// Whether it has ended, and each further request fails.
+    /// Whether the connection is closed, so that all further requests fail.
     pub fn has_ended(&self) -> bool {
         self.requests.is_closed()
     }
 
-    /// Whether the other handle is of this connection.
+    /// Whether both handles refer to the same connection.
     pub fn is_same(&self, other: &Self) -> bool {
         Arc::ptr_eq(&self.end, &other.end)
     }
 
-    /// Sends a request and waits for its answer. `payload` belongs to a write; `buffer` is what a
-    /// read's content goes into, whatever it holds now (an empty one is made as large as needed).
+    /// Sends a request and waits for the reply. `payload` is the data of a write. A read overwrites
+    /// `buffer`, which grows as needed.
     ///
     /// # Errors
-    /// An error reply, or the end of the connection.
+    /// The server replies with an error, or the connection is lost.
     pub async fn ask(
         &self,
         command: Command,
@@ -182,7 +183,7 @@ impl Connection {
         self.ask(command, data, Vec::new()).await.map(drop)
     }
 
-    /// Makes a range read as zeroes, and not take up room if the server can.
+    /// Zeroes a range. The server may deallocate it.
     ///
     /// # Errors
     /// As [`ask`](Self::ask).
@@ -199,8 +200,8 @@ impl Connection {
         self.ask(Command::Flush, Bytes::new(), Vec::new()).await.map(drop)
     }
 
-    /// Allocation from `offset` on, as far as the server tells at once: at least one extent, none
-    /// beyond `len` bytes. Only if [`Attached::allocation_context`] is there.
+    /// Returns the extents from `offset` on: at least one, covering at most `len` bytes. Requires
+    /// an [`Attached::allocation_context`].
     ///
     /// # Errors
     /// As [`ask`](Self::ask).
@@ -213,8 +214,8 @@ impl Connection {
     }
 
     fn why(&self) -> Error {
-        // The task says why before it drops what was asked of it; one that was aborted with its
-        // runtime says nothing.
+        // The task stores the reason before it drops the requests. There is no reason if the
+        // runtime aborted the task.
         let end = self.end.get().cloned();
         Error::Lost(end.unwrap_or_else(|| Arc::new(Lost::Closed)))
     }
@@ -232,7 +233,7 @@ async fn handshake(
         goal: ClientGoal::Go,
         replies,
         allocation_context: true,
-        // Not the block size: whoever asks for it promises to keep to it.
+        // A client that requests the block size must obey it, so do not request it.
         info: InfoRequests { name: false, description: false, block_size: false },
     });
     loop {
@@ -242,7 +243,7 @@ async fn handshake(
             Some(ClientEvent::Attached(attached)) => return Ok(attached),
             Some(ClientEvent::Refused { error, message, .. }) => {
                 handshake.abort();
-                // The refusal counts, whether or not the server waits for the end.
+                // Report the refusal even if the server does not wait for the abort.
                 let _ = writer.write_all(&handshake.take_output()).await;
                 return Err(ConnectError::Refused { error, message });
             }
@@ -256,7 +257,7 @@ async fn handshake(
     }
 }
 
-/// Owns everything of one connection.
+/// Owns all state of one connection.
 struct Task {
     exchange: Exchange,
     replies: ReplyStyle,
@@ -265,7 +266,7 @@ struct Task {
     input: BytesMut,
     outgoing: VecDeque<Bytes>,
     waiters: HashMap<u64, Waiter>,
-    /// No more requests will come, and the server is told so.
+    /// All handles are dropped, and the disconnect request is queued.
     leaving: bool,
 }
 
@@ -280,13 +281,13 @@ impl Task {
             Ok(()) => Lost::Closed,
             Err(lost) => lost,
         };
-        // Before the waiters are dropped with `self`: they look here.
+        // Waiters read the reason as soon as `self` is dropped, so store it first.
         let _ = end.set(Arc::new(lost));
-        // A server that is gone need not be told; closing tells it all the same.
+        // Errors do not matter: dropping the socket closes the connection anyway.
         let _ = writer.shutdown().await;
     }
 
-    /// Until the last handle is dropped and all is answered.
+    /// Runs until the last handle is dropped and all requests are answered.
     async fn serve(
         &mut self,
         reader: &mut (impl AsyncRead + Unpin),
@@ -298,8 +299,7 @@ impl Task {
                 return Ok(());
             }
             let busy = self.exchange.in_flight() > 0;
-            // Requests wait in the channel, where their callers know of it, while the socket is
-            // behind.
+            // Backpressure: while the socket is congested, requests stay in the bounded channel.
             let room = !self.leaving && self.outgoing.len() < 2 * WRITE_SLICES_MAX;
             let slices = slices(&self.outgoing);
             tokio::select! {
@@ -328,7 +328,7 @@ impl Task {
     fn take(&mut self, request: Option<Request>) {
         let mut header = BytesMut::new();
         let Some(Request { command, payload, buffer, answer }) = request else {
-            // Only once nothing is in flight: each request holds a handle.
+            // No caller is waiting, because each waiting caller holds a handle.
             self.leaving = true;
             encode_disconnect(&mut header, self.replies);
             self.outgoing.push_back(header.freeze());
@@ -342,7 +342,7 @@ impl Task {
                     self.outgoing.push_back(payload);
                 }
             }
-            // Whoever no longer waits need not know.
+            // The caller may have stopped waiting.
             Err(error) => drop(answer.send(Err(error.into()))),
         }
     }
@@ -363,8 +363,8 @@ impl Task {
         Ok(())
     }
 
-    /// Hands out all answers that are there. Whether a request got on: endless replies that answer
-    /// nothing do not count.
+    /// Delivers all complete replies, and returns whether any request made progress. Reply chunks
+    /// that neither carry data nor complete a request do not count.
     fn receive(&mut self) -> Result<bool, Lost> {
         let mut got_on = false;
         while self.exchange.content().is_empty() {
@@ -374,24 +374,24 @@ impl Task {
                 Received::Answered { cookie, outcome } => {
                     got_on = true;
                     if let Some(waiter) = self.waiters.remove(&cookie) {
-                        // Whoever no longer waits need not know.
+                        // The caller may have stopped waiting.
                         drop(waiter.send(outcome.map_err(Error::from)));
                     }
                 }
             }
         }
-        // Content is of a bounded read, each byte once: to receive some is to get on.
+        // Read data counts as progress: a read is bounded, and no byte arrives twice.
         Ok(true)
     }
 }
 
-/// What to write next.
+/// The buffers for the next vectored write.
 fn slices(outgoing: &VecDeque<Bytes>) -> Vec<IoSlice<'_>> {
     outgoing.iter().take(WRITE_SLICES_MAX).map(|bytes| IoSlice::new(bytes)).collect()
 }
 
-/// Reads what comes next: content to where it belongs, else into the input. Loses nothing when it
-/// is dropped.
+/// Receives read data directly into the caller's buffer, and everything else into `input`. Cancel
+/// safe.
 async fn read(
     reader: &mut (impl AsyncRead + Unpin),
     input: &mut BytesMut,

@@ -1,4 +1,4 @@
-//! What a connection or a request can come to other than success.
+//! Errors of connections and requests.
 
 use std::io;
 use std::sync::Arc;
@@ -7,22 +7,21 @@ use std::time::Duration;
 use nbd_proto::constants::option_reply;
 use nbd_proto::{ClientHandshakeError, ExchangeError, NbdError, Refusal, RequestTooLong};
 
-/// Why there is no connection.
+/// Why a connection could not be opened.
 #[derive(Debug, thiserror::Error)]
 pub enum ConnectError {
-    /// The socket.
     #[error(transparent)]
     Io(#[from] io::Error),
     /// The server closed the connection in the middle of the handshake.
     #[error("the server closed the connection")]
     Closed,
-    /// The server does not answer in time.
+    /// The handshake timed out.
     #[error("the server does not answer within {0:?}")]
     Silent(Duration),
-    /// The server broke the protocol.
+    /// The server violated the protocol.
     #[error(transparent)]
     Handshake(#[from] ClientHandshakeError),
-    /// The server does not hand out the export.
+    /// The server refused the export.
     #[error("the server refuses: {}", refused(*.error, .message))]
     Refused {
         /// One of [`nbd_proto::constants::option_reply`], or another with the error bit set.
@@ -30,21 +29,21 @@ pub enum ConnectError {
         /// The server's text; may be empty.
         message: String,
     },
-    /// The handshake led where it was not to go.
+    /// The server's reply does not match the option that was sent.
     #[error("the server answers what was not asked")]
     Unasked,
 }
 
-/// Why a request has no answer that it could use.
+/// Why a request failed.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum Error {
-    /// The server answered with an error; the connection goes on.
+    /// The server replied with an error. The connection stays usable.
     #[error(transparent)]
     Refused(#[from] Refusal),
-    /// The connection ended first. Whether the request took effect is not known.
+    /// The connection was lost before the reply. The request may have taken effect.
     #[error(transparent)]
     Lost(#[from] Arc<Lost>),
-    /// The headers agreed on cannot carry the request's length; nothing was sent.
+    /// The length does not fit into the negotiated header. Nothing was sent.
     #[error(transparent)]
     TooLong(#[from] RequestTooLong),
 }
@@ -52,16 +51,13 @@ pub enum Error {
 /// Why a connection ended.
 #[derive(Debug, thiserror::Error)]
 pub enum Lost {
-    /// The socket.
     #[error("the connection broke: {0}")]
     Io(#[from] io::Error),
-    /// The server closed it.
     #[error("the server closed the connection")]
     Closed,
-    /// Requests are in flight, and none of them got on for as long as this.
+    /// No in-flight request made progress for this long.
     #[error("the server does not answer within {0:?}")]
     Silent(Duration),
-    /// The server broke the protocol.
     #[error("the server breaks the protocol: {0}")]
     Protocol(#[from] ExchangeError),
 }
@@ -80,11 +76,11 @@ fn refused(error: u32, message: &str) -> String {
 }
 
 impl ConnectError {
-    /// Whether to try again may help.
+    /// Whether a retry may succeed.
     pub fn is_transient(&self) -> bool {
         match self {
             Self::Io(_) | Self::Closed | Self::Silent(_) => true,
-            // The server cannot at the moment: no leader, say.
+            // The server is temporarily unavailable, for example during an election.
             Self::Refused { error, .. } => {
                 matches!(*error, option_reply::ERR_SHUTDOWN | option_reply::ERR_PLATFORM)
             }
@@ -92,14 +88,14 @@ impl ConnectError {
         }
     }
 
-    /// Whether the server says that there is no such export.
+    /// Whether the server reported that the export does not exist.
     pub fn is_unknown_export(&self) -> bool {
         matches!(self, Self::Refused { error: option_reply::ERR_UNKNOWN, .. })
     }
 }
 
 impl Error {
-    /// Whether the same request may be answered over another connection.
+    /// Whether the request may succeed on a new connection.
     pub fn is_transient(&self) -> bool {
         match self {
             Self::Lost(lost) => !matches!(**lost, Lost::Protocol(_)),
@@ -108,7 +104,7 @@ impl Error {
         }
     }
 
-    /// The error that the server answered with, if that is what this is.
+    /// The error code, if the server replied with one.
     pub fn nbd_error(&self) -> Option<NbdError> {
         match self {
             Self::Refused(refusal) => Some(refusal.error),

@@ -1,8 +1,8 @@
 //! An NBD client: one connection to one export, many requests in flight.
 //!
-//! What a server may say is [`nbd_proto::Exchange`]'s to judge; here are the socket, the deadlines
-//! and the callers that wait. A connection that is lost is not made again: that is for whoever
-//! knows which requests may be repeated.
+//! [`nbd_proto::Exchange`] validates the server's replies. This crate adds the socket, timeouts and
+//! waiting callers. The client never reconnects, because only the caller knows which requests are
+//! safe to repeat.
 //!
 //! ```text
 //!  Connection (cloned at will) ─▶ requests ─▶ task of the connection ─▶ socket
@@ -10,8 +10,8 @@
 //!          └──────────── one answer each ────────┘           └── socket
 //! ```
 //!
-//! Memory: the payloads and buffers of callers, of which the task takes in at most
-//! [`limits::REQUESTS_WAITING_MAX`] while the socket takes none, and a fixed input buffer.
+//! A connection holds an input buffer, plus the payloads and buffers of its callers. While the
+//! socket is congested, at most [`limits::REQUESTS_WAITING_MAX`] further requests are queued.
 
 mod address;
 mod connection;

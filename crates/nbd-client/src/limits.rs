@@ -1,18 +1,17 @@
-//! The bounds of a connection.
+//! Limits of a connection.
 
 use std::time::Duration;
 
-/// Time for the server to accept the connection and to attach the export. A cluster that elects a
-/// leader meanwhile needs a second or two of it.
+/// Timeout for connecting and attaching the export. Allows for a leader election, which takes a
+/// second or two.
 pub const CONNECT_MAX: Duration = Duration::from_secs(15);
 
-/// Requests that wait for the socket to take them. Above it callers wait, too.
+/// Capacity of the request queue. Callers wait while the queue is full.
 pub const REQUESTS_WAITING_MAX: usize = 64;
 
-/// Bytes of the input buffer at first: replies without content, and the head of content, which is
-/// read past it straight to where it goes. It grows to hold a block status chunk, whose size
-/// `nbd-proto` bounds.
+/// Initial size of the input buffer. Most read data bypasses this buffer. The buffer grows to hold
+/// a block status chunk, whose size `nbd-proto` limits.
 pub(crate) const INPUT_BYTES: usize = 64 * 1024;
 
-/// Buffers handed to the socket at once.
+/// Maximum number of buffers in one vectored write.
 pub(crate) const WRITE_SLICES_MAX: usize = 32;

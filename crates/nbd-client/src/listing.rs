@@ -1,4 +1,4 @@
-//! Asking a server for the names of its exports.
+//! Checks whether a server has an export, without attaching.
 
 use std::time::Duration;
 
@@ -18,7 +18,7 @@ use crate::limits::INPUT_BYTES;
 /// Attaches nothing, so that no server creates anything.
 ///
 /// # Errors
-/// No answer within `max`, or a server that lists nothing.
+/// The server does not answer within `max`, or refuses to list its exports.
 pub async fn lacks(
     address: &str,
     export: &ExportName,
@@ -33,8 +33,8 @@ async fn ask(address: &str, export: &ExportName) -> Result<bool, ConnectError> {
     let mut input = BytesMut::with_capacity(INPUT_BYTES);
     let mut handshake = ClientHandshake::new(ClientWish {
         export: export.clone(),
-        // First, since a cluster answers this only once the export's shard has a leader. A shard
-        // without one is missing from the list.
+        // The list omits shards without a leader. Send `NBD_OPT_INFO` first, because a cluster
+        // answers it only once the export's shard has a leader.
         goal: ClientGoal::Info,
         replies: ReplyStyle::Simple,
         allocation_context: false,
@@ -49,7 +49,7 @@ async fn ask(address: &str, export: &ExportName) -> Result<bool, ConnectError> {
                 may_have |= name == *export || name.is_empty();
             }
             Some(ClientEvent::ListEnd) => {
-                // A server that finds the connection closed has lost nothing.
+                // The abort is a courtesy, so errors do not matter.
                 handshake.abort();
                 let _ = stream.write_all(&handshake.take_output()).await;
                 return Ok(!may_have);

@@ -1,4 +1,4 @@
-//! The client against servers that others wrote, and against one that lies.
+//! Tests the client against third-party servers and a faulty server.
 
 #![expect(clippy::unwrap_used, reason = "a helper of a test fails like the test")]
 
@@ -16,7 +16,7 @@ use nbd_testkit::{require_tools, tools};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 
-/// Somebody's server of 16 MiB on a Unix socket; killed when dropped.
+/// A third-party server with a 16 MiB export on a Unix socket. Killed on drop.
 struct Server {
     child: Child,
     address: Address,
@@ -130,7 +130,7 @@ async fn a_server_that_dies_is_a_lost_connection() {
     assert!(connection.has_ended());
 }
 
-/// A server that attaches everything, and then answers every request with what `answer` says.
+/// A server that accepts any export, and replies to the first request with the bytes from `answer`.
 async fn liar(answer: fn(&ReplyEncoder, &mut BytesMut)) -> Address {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = Address::Tcp(listener.local_addr().unwrap().to_string());
@@ -168,7 +168,7 @@ async fn attach(stream: &mut TcpStream) -> Option<ReplyEncoder> {
             return None;
         }
     };
-    // The request.
+    // Wait for the request.
     stream.read_buf(&mut input).await.unwrap();
     Some(encoder)
 }
@@ -214,8 +214,8 @@ async fn lies_are_errors() {
     }
 }
 
-// Goal: a refused client ends the handshake as the protocol has it, and never promises to keep to
-// the server's block sizes.
+// Goal: a refused client aborts the handshake as the protocol requires, and never requests the
+// server's block sizes.
 #[tokio::test]
 async fn a_refused_client_says_goodbye() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -260,7 +260,7 @@ async fn a_refused_client_says_goodbye() {
 #[tokio::test]
 async fn silence_is_an_error_after_a_while_and_so_is_chatter() {
     let silent: fn(&ReplyEncoder, &mut BytesMut) = |_, _| {};
-    // Errors that do not end the reply can go on for ever; they do not count as getting on.
+    // A server can send non-final error chunks forever, so they do not count as progress.
     let chatter: fn(&ReplyEncoder, &mut BytesMut) = |encoder, out| {
         for _ in 0..1000 {
             let from = out.len();

@@ -1,9 +1,11 @@
-//! Asking the control API.
+//! The client of the control API.
 //!
-//! - `settings`: where it is, with which token, and how to print: flags, environment, file.
-//! - `server`: the address, checked. `url`: paths and parameters below it.
-//! - `client`: requests and answers; `explain`: what failed, in words and as an exit code.
-//! - `events`: watching an operation.
+//! - `settings`: server, token and output format, from flags, environment and file.
+//! - `server`: the validated address of the server.
+//! - `url`: paths and query parameters.
+//! - `client`: requests and responses.
+//! - `explain`: turns errors into messages, hints and exit codes.
+//! - `events`: watches an operation.
 
 mod client;
 mod events;

@@ -1,7 +1,8 @@
-//! `nbdctl attach` and `nbdctl detach`: volumes as block devices, by the kernel's NBD client.
+//! `nbdctl attach` and `nbdctl detach`: use volumes as block devices through the kernel's NBD
+//! client.
 //!
-//! - `device`: which devices there are, and which are free.
-//! - `nbd_client`: how the installed `nbd-client` takes the name of a device.
+//! - `device`: finds a free device.
+//! - `nbd_client`: detects which form of device name the installed `nbd-client` accepts.
 
 mod device;
 mod nbd_client;
@@ -25,15 +26,14 @@ use crate::shell::{self, find_program};
 /// The program that attaches and detaches devices.
 const NBD_CLIENT: &str = "nbd-client";
 
-/// Block sizes that every kernel takes: powers of two up to the smallest page.
+/// Block sizes that every kernel supports: powers of two up to the smallest page size.
 const BLOCK_SIZES: [u64; 4] = [512, 1024, 2048, 4096];
 
-/// Seconds without an answer after which the kernel gives a connection up. It has to be said: with
-/// several connections the kernel's own limit of 30 s counts otherwise, and a cluster without a
-/// majority may well pause for longer and then go on.
+/// The kernel's request timeout in seconds. With several connections, the default is 30 s. A
+/// cluster without a majority can pause for longer and then recover.
 const TIMEOUT_S: u32 = 600;
 
-/// Time for the volume's shard to get a leader.
+/// How long to wait for the volume's shard to elect a leader.
 const PATIENCE: Duration = Duration::from_secs(60);
 
 /// Flags of `nbdctl attach`.
@@ -50,18 +50,18 @@ Examples:
   sudo nbdctl attach vol2 --create --size 10GiB --block-size 4096
   nbdctl attach vol1 --device /dev/nbd3 --print")]
 pub(crate) struct AttachArgs {
-    /// The volume.
+    /// The name of the volume.
     volume: ExportName,
 
-    /// Create the volume if there is none of this name.
+    /// Create the volume if it does not exist.
     #[arg(long)]
     create: bool,
 
-    /// The new volume's size, as in 10GiB. Default: as configured for the cluster.
+    /// The size of the new volume, for example 10GiB. Default: the default size of the cluster.
     #[arg(long, requires = "create", value_name = "SIZE")]
     size: Option<ByteSize>,
 
-    /// The device. Default: the first /dev/nbdN that is free.
+    /// The device to use. Default: the first free /dev/nbdN.
     #[arg(long, value_name = "/dev/nbdN")]
     device: Option<Device>,
 
@@ -70,17 +70,17 @@ pub(crate) struct AttachArgs {
     #[arg(long, default_value = "512", value_name = "SIZE", value_parser = block_size)]
     block_size: u64,
 
-    /// Where NBD is served: the load balancer, or any replica.
+    /// The NBD address of the load balancer or of any replica.
     #[arg(long, env = "NBDCTL_NBD", default_value = "127.0.0.1:10809", value_name = "ADDR")]
     #[arg(value_parser = crate::nbd_address::parse)]
     nbd: HostPort,
 
-    /// Connections the kernel makes: requests of different CPUs need not wait for each other.
+    /// The number of connections. With several, requests from different CPUs run in parallel.
     #[arg(long, default_value_t = 4, value_name = "N")]
     #[arg(value_parser = clap::value_parser!(u32).range(1..=64))]
     connections: u32,
 
-    /// Only print the command.
+    /// Print the command without running it.
     #[arg(long)]
     print: bool,
 }
@@ -91,20 +91,20 @@ pub(crate) struct DetachArgs {
     /// The device, as /dev/nbdN.
     device: Device,
 
-    /// Only print the command.
+    /// Print the command without running it.
     #[arg(long)]
     print: bool,
 }
 
-/// A command line, and what stands in the way of running it.
+/// An `nbd-client` command, and the reason why it cannot run here, if any.
 #[derive(Debug)]
 struct Plan {
-    /// The command in each form that the installed `nbd-client` may want, the likeliest first.
+    /// One command for each form of device name to try, the most likely first.
     commands: Vec<Vec<String>>,
     obstacle: Option<String>,
 }
 
-/// A block size that the kernel takes.
+/// Parses the value of `--block-size`.
 fn block_size(text: &str) -> Result<u64, String> {
     let size = text.parse().map(ByteSize::bytes).map_err(|error| error.to_string())?;
     match BLOCK_SIZES.contains(&size) {
@@ -113,7 +113,6 @@ fn block_size(text: &str) -> Result<u64, String> {
     }
 }
 
-/// Attaches a volume.
 pub(crate) fn attach(args: &AttachArgs, connection: &Connection) -> Result<(), Failure> {
     check_size(args, args.size.map(ByteSize::bytes))?;
     let sys_block = Path::new(SYS_BLOCK);
@@ -133,7 +132,8 @@ pub(crate) fn attach(args: &AttachArgs, connection: &Connection) -> Result<(), F
     Ok(())
 }
 
-/// Refuses a volume whose last block would be cut off. `size`: its size, if that is known.
+/// Rejects a volume whose size is known and is not a multiple of the block size. The kernel would
+/// cut off the last block.
 fn check_size(args: &AttachArgs, size: Option<u64>) -> Result<(), Failure> {
     let AttachArgs { volume, block_size, .. } = args;
     match size {
@@ -144,8 +144,8 @@ fn check_size(args: &AttachArgs, size: Option<u64>) -> Result<(), Failure> {
     }
 }
 
-/// Makes sure that the volume exists, because the server may create one for a name with a typing
-/// error. `attaches`: whether the volume is attached next. Gives its size, if that is known.
+/// Checks that the volume exists, because attaching to a mistyped name may create a volume. Returns
+/// the size, if known. Creates nothing unless `attaches` is set.
 async fn find(
     args: &AttachArgs,
     connection: &Connection,
@@ -172,7 +172,6 @@ async fn find(
     Ok(None)
 }
 
-/// Detaches a device.
 pub(crate) fn detach(args: &DetachArgs) -> Result<(), nbd_service::Failure> {
     let device = args.device;
     let free = !device.is_busy(Path::new(SYS_BLOCK));
@@ -192,7 +191,7 @@ impl Plan {
         Self { commands, obstacle }
     }
 
-    /// Runs the command, unless it is only to be printed. Whether it ran.
+    /// Runs the command, or only prints it if `print` is set. Returns whether the command ran.
     fn run(&self, print: bool) -> Result<bool> {
         let line = shell::line(&self.commands[0]);
         if print {
@@ -222,7 +221,7 @@ impl Plan {
     }
 }
 
-/// How the installed `nbd-client` may want the name of a device.
+/// The forms of device name that the installed `nbd-client` may accept.
 fn forms() -> &'static [Form] {
     find_program(NBD_CLIENT).map_or(&[Form::Path][..], |program| Form::of(&program))
 }
@@ -232,10 +231,12 @@ pub(crate) fn example_device() -> String {
     forms()[0].name(Device::FIRST)
 }
 
-/// - `-block-size`: 512 by default, because partition tables of images count in such sectors.
-/// - `-connections`: a cluster keeps several of them consistent.
+/// Builds the command line of `nbd-client`.
+///
+/// - `-block-size`: 512 by default, because partition tables of images use this sector size.
+/// - `-connections`: safe, because the cluster keeps all connections consistent.
 /// - `-timeout`: see [`TIMEOUT_S`].
-/// - `-persist`: a load balancer that is replaced is connected to again.
+/// - `-persist`: reconnects when a load balancer is replaced.
 fn attach_arguments(args: &AttachArgs, device: &str) -> Vec<String> {
     let AttachArgs { volume, nbd, connections, block_size, .. } = args;
     let (host, port) = (nbd.host(), nbd.port().to_string());
@@ -247,7 +248,7 @@ fn attach_arguments(args: &AttachArgs, device: &str) -> Vec<String> {
     arguments.into_iter().map(str::to_owned).collect()
 }
 
-/// What keeps `nbd-client` from running here, if anything does.
+/// The reason why `nbd-client` cannot run on this machine, if any.
 fn obstacle() -> Option<String> {
     if find_program(NBD_CLIENT).is_none() {
         let text = "nbd-client is not installed (`apt install nbd-client` on Debian and Ubuntu, \

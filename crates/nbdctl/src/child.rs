@@ -1,8 +1,8 @@
-//! `nbdctl run-child`: becomes another program, which ends when its parent does.
+//! `nbdctl run-child`: executes a program that is killed when its parent exits.
 //!
-//! The kernel sees to it: it sends SIGKILL to a process whose parent has ended, if the process has
-//! asked for that. Only the process itself can ask, and exec keeps the wish: so the services need
-//! not know. A child that is stopped (SIGSTOP) ends too.
+//! With `PR_SET_PDEATHSIG`, the kernel sends SIGKILL to a process when its parent exits, even if
+//! the process is stopped. A process can set this option only for itself. The option survives exec,
+//! so the services need no code for it.
 
 use std::ffi::OsString;
 use std::os::unix::process::{CommandExt as _, parent_id};
@@ -16,14 +16,14 @@ use rustix::process::{Signal, set_parent_process_death_signal};
 /// Flags of `nbdctl run-child`.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// The id of the parent. If another process is, the parent has ended.
+    /// The expected parent process. A mismatch means that the parent has already exited.
     #[arg(long, value_name = "PID")]
     parent: u32,
 
-    /// The program to become.
+    /// The program to execute.
     program: PathBuf,
 
-    /// Its arguments.
+    /// The arguments of the program.
     #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
     arguments: Vec<OsString>,
 }
@@ -31,7 +31,7 @@ pub(crate) struct Args {
 /// Returns only if the program cannot be started.
 pub(crate) fn run(args: Args) -> Result<(), Failure> {
     set_parent_process_death_signal(Some(Signal::KILL)).context("ask to end with the parent")?;
-    // It may have ended before that.
+    // The parent may have exited before the signal was set.
     if parent_id() != args.parent {
         return Err(anyhow::anyhow!("the parent has ended").into());
     }

@@ -1,9 +1,10 @@
-//! `nbdctl completions`: what makes a shell complete the words of `nbdctl`.
+//! `nbdctl completions`: generates shell completion scripts.
 //!
 //! A script contains the commands and flags. For names, it runs the hidden `nbdctl complete-names`.
 //!
-//! - `typed`: which argument a person types. `names`: what the control API has for it.
-//! - `bash`: lines as bash splits them. Other shells pass words, and quote names themselves.
+//! - `typed`: finds the argument under the cursor.
+//! - `names`: fetches matching names from the control API.
+//! - `bash`: splits and quotes words for bash. Other shells do this themselves.
 
 mod bash;
 mod names;
@@ -20,14 +21,14 @@ use crate::shell;
 /// Flags of `nbdctl completions`.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// The shell.
+    /// The shell to generate the script for.
     shell: Shell,
 }
 
 /// Flags of `nbdctl complete-names`.
 #[derive(Debug, clap::Args)]
 pub(crate) struct NamesArgs {
-    /// The part of the line that bash replaces. With it, the whole line is given as one word.
+    /// The part of the line that bash replaces. With this option, pass the whole line as one word.
     #[arg(long, value_name = "TEXT", allow_hyphen_values = true)]
     bash: Option<String>,
 
@@ -36,7 +37,6 @@ pub(crate) struct NamesArgs {
     words: Vec<String>,
 }
 
-/// For `--help`.
 pub(crate) const HELP: &str = "\
 Examples:
   source <(nbdctl completions bash)                          # in this shell
@@ -51,10 +51,10 @@ and offer no names if it does not answer within half a second.";
 /// bash and zsh.
 const FUNCTION: &str = "_nbdctl() {";
 
-/// First line of the same function after [`with_names`] has renamed it.
+/// Replaces [`FUNCTION`] when [`with_names`] renames the generated function.
 const RENAMED: &str = "_nbdctl_words() {";
 
-/// bash gives the line, because it splits words at `:` and `=`.
+/// Passes the whole line, because bash splits words at `:` and `=`.
 const BASH: &str = r#"
 _nbdctl() {
     local IFS=' ' program line word="${2-${COMP_WORDS[COMP_CWORD]}}"
@@ -106,17 +106,17 @@ pub(crate) fn run(args: &Args) -> Result<(), Failure> {
     let mut script = Vec::new();
     clap_complete::generate(args.shell, &mut crate::command(), "nbdctl", &mut script);
     let script = String::from_utf8(script).context("read the completions")?;
-    // For programs that were started by a path which the shell does not know later.
+    // The script falls back to this path if the shell cannot find the program.
     let program = std::env::current_exe().context("find out where nbdctl is")?;
     let program = shell::word(&program.display().to_string());
     let script = with_names(args.shell, &script, &program);
     Ok(std::io::stdout().write_all(script.as_bytes())?)
 }
 
-/// The script, with names in the shells that most people use.
+/// Adds the completion of names to a script for bash, zsh or fish.
 fn with_names(shell: Shell, script: &str, program: &str) -> String {
     match shell {
-        // The end of the script registers `_nbdctl`, so this must be the function with names.
+        // The end of the script registers `_nbdctl`, so the wrapper must take this name.
         Shell::Bash | Shell::Zsh => {
             let own = if shell == Shell::Bash { BASH } else { ZSH };
             let own = format!("{}\n{RENAMED}", own.replace("PROGRAM", program).trim_start());
@@ -127,8 +127,8 @@ fn with_names(shell: Shell, script: &str, program: &str) -> String {
     }
 }
 
-/// Prints the names that the last word may become, one in each line. Prints no errors: they would
-/// get into the line that a person types.
+/// Prints the completions of the last word, one per line. Prints no errors, because they would
+/// garble the user's command line.
 pub(crate) fn complete_names(args: &NamesArgs) {
     let offered = match (&args.bash, args.words.as_slice()) {
         (Some(replaced), [line]) => bash::offer(line, replaced, names::complete),
@@ -136,7 +136,7 @@ pub(crate) fn complete_names(args: &NamesArgs) {
         _ => Vec::new(),
     };
     let text: String = offered.iter().map(|name| format!("{name}\n")).collect();
-    // Nobody reads if the shell has given up.
+    // The shell may have stopped reading.
     let _ = std::io::stdout().write_all(text.as_bytes());
 }
 

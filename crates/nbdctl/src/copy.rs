@@ -1,12 +1,16 @@
-//! `nbdctl import` and `nbdctl export`: images into volumes and out of them.
+//! `nbdctl import` and `nbdctl export`: copy images into and out of volumes.
 //!
-//! - `endpoint`: what is copied from and to: `file`, a raw image; `remote`, a volume, or an image
-//!   in another format behind a `qemu-nbd` of our own (`qemu`).
-//! - `format`: what kind of image a file is, by its content and by its name.
-//! - `engine`: copies pieces, many at a time. `stream`: the same for pipes. `verify`: compares.
-//! - `claim`: keeps other imports out of the volume while one runs.
-//! - `journal`: how far a copy has come, for the next run. `progress`: the same for people.
-//! - `import`, `export`: what each checks before and does behind. `resume`: where an import begins.
+//! - `import`, `export`: the commands, with their checks before and after the copy.
+//! - `endpoint`: a source or target, either a raw image (`file`) or an NBD export (`remote`).
+//! - `qemu`: serves images of other formats through a private `qemu-nbd`.
+//! - `format`: detects the format of an image.
+//! - `engine`: copies pieces concurrently.
+//! - `stream`: copies from and to pipes.
+//! - `verify`: compares the target with the source.
+//! - `claim`: keeps concurrent imports out of a volume.
+//! - `journal`: saves the progress for the next run.
+//! - `resume`: decides whether an import resumes or starts over.
+//! - `progress`: shows the progress to the user.
 
 mod claim;
 mod endpoint;
@@ -46,45 +50,46 @@ pub(crate) use self::export::Args as ExportArgs;
 pub(crate) use self::import::Args as ImportArgs;
 pub(crate) use self::journal::state_directory;
 
-/// The format that needs no one's help.
+/// The only format that does not need qemu.
 const RAW: &str = "raw";
 
-/// What an interrupted copy of files says.
+/// The message for an interrupted copy that can be resumed.
 const GOES_ON: &str = "interrupted; the same command goes on from here";
 
-/// Threads that copy. The work is the kernel's; more than these only wait for it.
+/// Number of worker threads. The kernel does most of the work, so more threads would only wait.
 const THREADS: usize = 4;
 
-/// Flags of both directions.
+/// Flags that `import` and `export` share.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Common {
-    /// Where NBD is served: the load balancer, or any replica.
+    /// The NBD address of the load balancer or of any replica.
     #[arg(long, env = "NBDCTL_NBD", default_value = "127.0.0.1:10809", value_name = "ADDR")]
     #[arg(value_parser = crate::nbd_address::parse)]
     nbd: HostPort,
 
-    /// Read everything back and compare.
+    /// Read all data back after the copy, and compare it.
     #[arg(long)]
     verify: bool,
 
-    /// Start over, wherever an earlier run was interrupted.
+    /// Start over instead of resuming an interrupted copy.
     #[arg(long)]
     restart: bool,
 
-    /// How long to try to reach a server again that is lost.
+    /// How long to keep reconnecting after the connection is lost.
     #[arg(long, default_value = "60s", value_name = "TIME")]
     retry_for: HumanDuration,
 
-    /// Say nothing but what is wrong.
+    /// Print only warnings and errors.
     #[arg(long, short)]
     quiet: bool,
 }
 
 /// Why there is no volume to copy.
 enum Missing {
-    /// There is none, or the question failed.
+    /// The volume does not exist, or the lookup failed.
     Surely(Failure),
-    /// Only the server's list says so. To attach may create the volume.
+    /// The NBD server does not list the volume, and no control API confirms this. Attaching may
+    /// create the volume.
     Unlisted(Failure),
 }
 
@@ -111,7 +116,7 @@ pub(crate) fn export(args: ExportArgs, connection: &Connection) -> Result<(), Fa
     run(&progress, interrupted, export::run(&args, connection, Arc::clone(&progress)))
 }
 
-/// Runs a copy until it ends or is interrupted, and shows how it gets on.
+/// Runs a copy and shows its progress, until the copy finishes or a signal arrives.
 fn run(
     progress: &Arc<Progress>,
     interrupted: &str,
@@ -146,7 +151,7 @@ impl Common {
         }
     }
 
-    /// Finds the volume before anything attaches to it. `None`: nobody can say whether it exists.
+    /// Looks up the volume without attaching. Returns `None` if its existence cannot be checked.
     async fn find(
         &self,
         volume: &ExportName,
@@ -168,7 +173,7 @@ impl Common {
     }
 }
 
-/// An image behind a `qemu-nbd` of our own.
+/// Opens an image through a private `qemu-nbd`.
 async fn behind_qemu(
     path: &Path,
     format: &str,
@@ -180,7 +185,7 @@ async fn behind_qemu(
         address: Address::Unix(server.socket().to_owned()),
         export: ExportName::default(),
         name: path.display().to_string(),
-        // It ends when it cannot go on, and then does not come back.
+        // `qemu-nbd` is never restarted, so long retries are pointless.
         retry_for: Duration::from_secs(1),
         known: None,
     };
@@ -188,7 +193,7 @@ async fn behind_qemu(
     Ok((server, Endpoint::Remote(Arc::new(remote))))
 }
 
-/// What a copy came to, in a line.
+/// The line that is printed after a successful copy.
 fn summary(done: &str, size: u64, from: u64, progress: &Progress, began: Instant) -> String {
     let (carried, passed) = (progress.carried(), began.elapsed());
     let millis = u64::try_from(passed.as_millis()).unwrap_or(u64::MAX).max(1);

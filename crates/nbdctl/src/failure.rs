@@ -1,5 +1,4 @@
-//! How a command ends that could not do what it was asked: an exit code that programs can tell
-//! apart, and lines that tell people what to do about it.
+//! The failure of a command: an exit code for scripts, and a message with hints for users.
 
 use std::fmt;
 use std::io;
@@ -9,19 +8,19 @@ use nbd_service::exit::USAGE;
 
 use crate::output::human;
 
-/// Exit code: it failed, for none of the reasons below.
+/// Exit code: a failure without a more specific code.
 pub(crate) const FAILED: u8 = 1;
 
-/// Exit code: there is no such thing.
+/// Exit code: the object was not found.
 pub(crate) const NOT_FOUND: u8 = 2;
 
-/// Exit code: as things stand, it cannot be done.
+/// Exit code: the current state does not allow the command.
 pub(crate) const CONFLICT: u8 = 3;
 
 /// Exit code: no control API, or the shard has no majority. Trying again later may help.
 pub(crate) const UNAVAILABLE: u8 = 4;
 
-/// Exit code: no token, an unknown one, or one that does not allow it.
+/// Exit code: the token is missing, unknown, or has too few rights.
 pub(crate) const NOT_ALLOWED: u8 = 5;
 
 /// The codes, for `--help`.
@@ -35,13 +34,13 @@ Exit codes:
   5   not allowed: the token is missing, unknown, or has too few rights
   64  a mistake in options, environment or configuration";
 
-/// Why a command ends without success.
+/// Why a command failed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Failure {
     code: u8,
-    /// What went wrong; none if the output has said so.
+    /// `None` if the output has already reported the failure.
     message: Option<String>,
-    /// What is wrong with each value, and what to do.
+    /// Further lines: invalid values and hints.
     notes: Vec<String>,
 }
 
@@ -54,7 +53,7 @@ impl Failure {
         Self::new(USAGE, message)
     }
 
-    /// Of an error and its causes.
+    /// Builds the message from an error and its causes.
     pub(crate) fn with_code(code: u8, error: &anyhow::Error) -> Self {
         let mut message = String::new();
         let mut previous = String::new();
@@ -70,7 +69,7 @@ impl Failure {
         Self::new(code, message)
     }
 
-    /// An end with this code, of which nothing is left to be said.
+    /// Exits with `code` and prints nothing.
     pub(crate) const fn silent(code: u8) -> Self {
         Self { code, message: None, notes: Vec::new() }
     }
@@ -79,7 +78,7 @@ impl Failure {
         self.code
     }
 
-    /// Adds what to do about it.
+    /// Adds a line that suggests what to do.
     pub(crate) fn hint(self, hint: impl AsRef<str>) -> Self {
         let hint = format!("hint: {}", hint.as_ref());
         self.note(hint)
@@ -96,8 +95,8 @@ impl Failure {
         message.chain(self.notes.iter().map(|note| one_line(note)))
     }
 
-    /// Does something with each of several, by name, also after one that failed, and tells of those
-    /// at once. The code is theirs, if they have the same.
+    /// Calls `each` for every name, reports each failure immediately, and continues. Exits with the
+    /// failures' common code, or with [`FAILED`] if the codes differ.
     pub(crate) fn of_each(
         names: &[String],
         mut each: impl FnMut(&str) -> Result<(), Self>,
@@ -106,7 +105,7 @@ impl Failure {
         for name in names {
             match each(name) {
                 Err(failure) if names.len() == 1 => return Err(failure),
-                // The output is gone: nobody would learn what becomes of the others.
+                // The output is closed, so further results could not be reported.
                 Err(failure) if failure.message.is_none() => return Err(failure),
                 Err(failure) => {
                     failure.report_as(&human::name(name));
@@ -124,14 +123,14 @@ impl Failure {
         }
     }
 
-    /// Writes them, the first one with what it is about: one of several.
+    /// Prints the failure with `subject` before the message.
     pub(crate) fn report_as(&self, subject: &str) {
         let about = |message| format!("{subject}: {message}");
         let failure = Self { message: self.message.as_deref().map(about), ..self.clone() };
         failure.report();
     }
 
-    /// Writes them, and gives the code.
+    /// Prints the failure to standard error, and returns the exit code.
     pub(crate) fn report(&self) -> ExitCode {
         for line in self.lines() {
             eprintln!("{line}");
@@ -140,7 +139,7 @@ impl Failure {
     }
 }
 
-/// What went wrong and what to do, in one line.
+/// Formats the message and the hints on one line.
 impl fmt::Display for Failure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let texts = self.message.iter().chain(&self.notes).map(|text| one_line(text));
@@ -148,10 +147,10 @@ impl fmt::Display for Failure {
     }
 }
 
-/// So that it can be the cause of another error, and be found again.
+/// Lets a failure pass through `anyhow::Error` and be recovered by downcasting.
 impl std::error::Error for Failure {}
 
-/// With the exit code of a failure among the causes, if there is one.
+/// Keeps the exit code if the error wraps a `Failure`.
 impl From<anyhow::Error> for Failure {
     fn from(error: anyhow::Error) -> Self {
         match error.downcast::<Self>() {
@@ -161,7 +160,7 @@ impl From<anyhow::Error> for Failure {
     }
 }
 
-/// Of writing the output. A reader that has gone away (`| head`) has all it wanted.
+/// Converts an error from writing the output. A closed pipe, as with `| head`, counts as success.
 impl From<io::Error> for Failure {
     fn from(error: io::Error) -> Self {
         match error.kind() {
@@ -171,7 +170,7 @@ impl From<io::Error> for Failure {
     }
 }
 
-/// Without line breaks and without anything that a terminal would obey; blanks in front stay.
+/// Replaces line breaks and other control characters with spaces. Keeps the indentation.
 fn one_line(text: &str) -> String {
     let visible = |c: char| if c.is_control() { ' ' } else { c };
     text.trim_end().chars().map(visible).collect()

@@ -1,4 +1,4 @@
-//! `nbdctl health`: whether the cluster is well.
+//! `nbdctl health`: shows the health of the cluster.
 
 use nbd_api::{Cluster, ClusterHealth, HealthStatus};
 
@@ -7,7 +7,6 @@ use crate::failure::{FAILED, Failure, UNAVAILABLE};
 use crate::output::{Cell, Column, Output, Session, human};
 use crate::shard;
 
-/// For `--help`.
 pub(crate) const HELP: &str = "\
 Examples:
   nbdctl health
@@ -17,7 +16,7 @@ Examples:
 Exit codes: 0 healthy; 1 degraded: all shards serve, but a replica is missing, behind or full;
 4 down: a shard does not serve, or there is no control API. `nbdctl --help` lists the others.";
 
-/// Prints it, and ends as the cluster is.
+/// Prints the health of the cluster. The exit code reflects the status.
 pub(crate) fn run(connection: &Connection) -> Result<(), Failure> {
     let mut session = Session::new(connection)?;
     let answer = session.client.get(&Url::new("/cluster/health"))?;
@@ -58,9 +57,10 @@ fn text(out: &Output, cluster: &Cluster, health: &ClusterHealth) -> String {
     summary + &out.table(columns, health.shards.iter().map(row).collect())
 }
 
-/// What the cluster holds. Shards that do not answer are not counted, and that is said.
+/// Summarises volumes and sessions. If a shard does not answer, the counts are marked as lower
+/// bounds.
 fn holdings(cluster: &Cluster, health: &ClusterHealth) -> String {
-    // A control API of an older version does not say which shards it left out.
+    // Older versions of the control API do not report missing shards.
     let down = health.shards.iter().filter(|shard| shard.status == HealthStatus::Down).count();
     let missing = cluster.missing_shards.len().max(down);
     if missing > 0 && missing >= usize::try_from(cluster.shards).unwrap_or(usize::MAX) {

@@ -1,7 +1,7 @@
-//! The volume that a command means: whether it exists, and whether it is still the same one.
+//! Checks that a volume exists, and that it has not been replaced.
 //!
-//! Attaching cannot tell: a cluster may create what nobody has created yet, and a new volume has
-//! the name and often the size of the one before. The control API knows, and is asked first.
+//! NBD cannot check either. Attaching may create a missing volume, and a replacement has the same
+//! name and often the same size. So commands ask the control API first.
 
 use std::net::{IpAddr, UdpSocket};
 use std::sync::Arc;
@@ -16,13 +16,13 @@ use nbd_service::HostPort;
 use crate::api::{Client, Connection, Lookup, Settings, Url};
 use crate::failure::{CONFLICT, Failure, NOT_FOUND};
 
-/// Longest time for a server to list its exports.
+/// Timeout for listing the exports of an NBD server.
 const LIST_MAX: Duration = Duration::from_secs(10);
 
-/// Between two questions about a shard that cannot answer yet.
+/// Delay between lookups while the shard is unavailable.
 const AGAIN: Duration = Duration::from_millis(500);
 
-/// A volume that the control API knows.
+/// A reference to a volume by name and id, obtained from the control API.
 #[derive(Debug, Clone)]
 pub(crate) struct Known {
     client: Arc<Client>,
@@ -31,24 +31,24 @@ pub(crate) struct Known {
     size: u64,
 }
 
-/// What there is under a name.
+/// Whether a volume with a given name exists.
 #[derive(Debug)]
 pub(crate) enum Found {
     Known(Known),
     Missing(Failure),
-    /// No control API says so, for this reason, but the server does not list the name either. To
-    /// attach may create the volume.
+    /// The control API cannot be used for the given reason, and the NBD server does not list the
+    /// name. Attaching may create the volume.
     Unlisted(String, Failure),
-    /// Nobody can say, for this reason.
+    /// The check is impossible for the given reason.
     Unknown(String),
 }
 
-/// Why a volume may not be used now.
+/// Why the identity of a volume could not be confirmed.
 #[derive(Debug)]
 pub(crate) enum Doubt {
-    /// It is gone, or another has its name.
+    /// The volume was deleted or replaced.
     Gone(Failure),
-    /// Whether it is the same cannot be said at the moment.
+    /// The lookup failed. A retry may succeed.
     Later(Failure),
 }
 
@@ -58,10 +58,11 @@ pub(crate) fn volume_name(export: &ExportName) -> &str {
 }
 
 impl Known {
-    /// Creates the volume. With the same `key`, a repeated creation gives the same volume.
+    /// Creates the volume. Repeating the call with the same `key` returns the same volume.
     ///
     /// # Errors
-    /// Mistakes in the settings, no control API, and its refusals: the name is taken, say.
+    /// The settings are invalid, or the control API is unreachable or refuses, for example because
+    /// the name is in use.
     pub(crate) async fn create(
         connection: &Connection,
         volume: CreateVolume,
@@ -86,12 +87,12 @@ impl Known {
         self.size
     }
 
-    /// The volume's number, which no other volume ever gets.
+    /// The id of the volume. Ids are never reused.
     pub(crate) fn id(&self) -> &str {
         &self.id
     }
 
-    /// Fails unless the volume of this name is still this one.
+    /// Fails unless the name still refers to this volume.
     pub(crate) async fn confirm(&self) -> Result<(), Doubt> {
         let name = &self.name;
         match look_up(&self.client, name).await {
@@ -108,11 +109,11 @@ impl Known {
     }
 }
 
-/// Finds the volume that `export` stands for at the server `nbd`. Creates nothing. A shard without
-/// a leader is given `patience` to get one.
+/// Looks up the volume for `export` at the server `nbd`, without creating it. Waits up to
+/// `leader_timeout` for the shard to elect a leader.
 ///
 /// # Errors
-/// Mistakes in the settings, and a shard that stays without a leader.
+/// The settings are invalid, or the shard stays without a leader.
 pub(crate) async fn find(
     connection: &Connection,
     nbd: &HostPort,
@@ -122,7 +123,7 @@ pub(crate) async fn find(
     let settings = Settings::load(connection)?;
     let (server, is_named) = (settings.server.to_string(), settings.is_named);
     let name = volume_name(export);
-    // The default address is this machine's, and knows nothing of clusters elsewhere.
+    // The default control API is local, so it does not manage a remote cluster.
     if !is_named && !is_here(nbd.host()) {
         let why = format!("no control API is named for {nbd}: see --server");
         return Ok(by_list(nbd, name, patience, why).await);
@@ -133,7 +134,7 @@ pub(crate) async fn find(
         return match look_up(&client, name).await {
             Lookup::Found(volume) => Ok(Found::Known(Known::new(client, volume))),
             Lookup::Missing if is_named => Ok(Found::Missing(missing(name))),
-            // The cluster at the default address need not be the one that is attached to.
+            // The default control API may belong to a different cluster than the NBD server.
             Lookup::Missing => {
                 let why = format!("the control API at {server} is that of another cluster");
                 Ok(match by_list(nbd, name, patience, why).await {
@@ -151,7 +152,8 @@ pub(crate) async fn find(
     }
 }
 
-/// What the server's list says about a name of which no control API tells, for the reason `why`.
+/// Falls back to the NBD server's list of exports. `why` explains why the control API cannot be
+/// used.
 async fn by_list(nbd: &HostPort, name: &str, patience: Duration, why: String) -> Found {
     let Ok(export) = ExportName::from_bytes(name.as_bytes()) else { return Found::Unknown(why) };
     match nbd_client::lacks(&nbd.to_string(), &export, patience.min(LIST_MAX)).await {
@@ -171,7 +173,7 @@ async fn look_up(client: &Arc<Client>, name: &str) -> Lookup {
     asked.context("ask the control API").unwrap_or_else(|error| Lookup::Unknown(error.into()))
 }
 
-/// Whether a host is this machine: only addresses of its own can be bound to.
+/// Whether `host` is this machine. Binding succeeds only for local addresses.
 fn is_here(host: &str) -> bool {
     let host = host.trim_matches(['[', ']']);
     let is_loopback = host.parse().is_ok_and(|address: IpAddr| address.is_loopback());
@@ -187,7 +189,7 @@ mod tests {
         for here in ["127.0.0.1", "127.0.0.2", "[::1]", "localhost"] {
             assert!(is_here(here), "{here}");
         }
-        // An address for documentation, which no machine has.
+        // This address is reserved for documentation.
         assert!(!is_here("192.0.2.1"));
     }
 }

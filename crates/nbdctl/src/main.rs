@@ -1,14 +1,23 @@
-//! `nbdctl`: the user's command.
+//! `nbdctl`: the command-line tool of Cinderblock.
 //!
-//! - `up`: a whole cluster on this machine.
-//! - `volume`, `session`, `shard`, `node`, `operation`, `health`, `top`: what the control API knows
-//!   and does. `api` asks it, `output` prints, `failure` says how they end.
-//! - `import`, `export`, `attach`: volumes by NBD. `known`: whether a volume exists, and stays the
-//!   same one.
-//! - `replica`: what a single replica knows and does, without a control API. `probe`: one HTTP
-//!   request.
-//! - `words`: the order of words that other tools use. `nbd_address`: where NBD is served.
-//! - `program`: the services, which this program is when it is called by their names.
+//! Commands:
+//! - `up` runs a whole cluster on this machine.
+//! - `volume`, `session`, `shard`, `node`, `operation`, `health` and `top` use the control API.
+//! - `copy` (import and export) and `attach` access volumes over NBD.
+//! - `replica` calls one replica directly, without a control API.
+//! - `probe` sends one HTTP request.
+//!
+//! Shared layers, each of which imports only earlier ones:
+//! - `human` formats sizes, times and names.
+//! - `failure` defines error messages and exit codes.
+//! - `api` is the client of the control API.
+//! - `output` prints tables and JSON.
+//!
+//! Helpers:
+//! - `volume_ref` checks that a volume exists and has not been replaced.
+//! - `aliases` accepts the argument order of other tools.
+//! - `nbd_address` parses `--nbd`.
+//! - `program` runs a service if the binary is invoked under that service's name.
 
 mod api;
 mod attach;
@@ -41,7 +50,7 @@ use nbd_service::exit::{parse_words, report};
 use self::api::Connection;
 use self::failure::{EXIT_CODES, Failure};
 
-/// Cinderblock: block volumes over NBD that survive what happens to machines.
+/// Manage Cinderblock, a replicated block store served over NBD.
 #[derive(Debug, Parser)]
 #[command(name = "nbdctl", version, arg_required_else_help = true, after_help = EXIT_CODES)]
 struct Args {
@@ -91,29 +100,29 @@ enum Command {
     Replica(Box<replica::Args>),
     /// Distribute NBD clients over several load balancers.
     Balance(Box<nbd_balance::Args>),
-    /// Request one URL, and report success by the exit code. This is for health checks.
+    /// Request a URL for a health check. The exit code reports the result.
     #[command(after_help = probe::HELP)]
     Probe(probe::Args),
     /// Print completions for a shell.
     #[command(after_help = completions::HELP, alias = "completion")]
     Completions(completions::Args),
-    /// Print the names that the last word of a command line may become.
+    /// Print the names that complete the last word of a command line.
     #[command(hide = true)]
     CompleteNames(completions::NamesArgs),
-    /// Become another program, which ends when its parent does.
+    /// Execute a program that is killed when its parent exits.
     #[command(hide = true)]
     RunChild(child::Args),
 }
 
-/// Commands that do not ask the control API.
+/// Commands that do not use the control API.
 const WITHOUT_API: [&str; 8] =
     ["up", "detach", "replica", "balance", "probe", "completions", "complete-names", "run-child"];
 
-/// The command line. What says whom to ask is shown where somebody is asked.
+/// Builds the command line. The help shows the API flags only for commands that use the API.
 fn command() -> clap::Command {
     let mut command = Args::command();
     let connection = command.get_arguments().filter(|arg| arg.is_global_set());
-    // Other names of theirs are options of some of these commands.
+    // Drop the aliases, which could clash with options of these commands.
     let plain: Vec<clap::Arg> =
         connection.map(|arg| arg.clone().alias(None::<&'static str>)).collect();
     let hidden: Vec<clap::Arg> = plain.iter().map(|arg| arg.clone().hide(true)).collect();
@@ -124,7 +133,7 @@ fn command() -> clap::Command {
     command
 }
 
-/// Gives a command, and those below it, these in place of the global ones of the same names.
+/// Overrides the global flags with `hidden` in a command and all its subcommands.
 fn with(mut command: clap::Command, hidden: &[clap::Arg]) -> clap::Command {
     let nested: Vec<String> =
         command.get_subcommands().map(|nested| nested.get_name().to_owned()).collect();
@@ -181,7 +190,7 @@ fn ended(done: Result<(), Failure>) -> ExitCode {
     }
 }
 
-/// Runs what has no use for the control API.
+/// Runs a command that does not use the control API, and rejects any API flag.
 fn alone(connection: &Connection, run: impl FnOnce() -> ExitCode) -> ExitCode {
     match connection.given() {
         None => run(),

@@ -1,12 +1,12 @@
-//! Where NBD is served, as `host:port` or as the URI that other NBD clients take.
+//! Parses the address of an NBD server: `host:port` or an `nbd://` URI.
 
 use nbd_service::HostPort;
 use nbd_service::cluster::NBD_PORT;
 
-/// Reads the value of `--nbd`.
+/// Parses the value of `--nbd`.
 ///
 /// # Errors
-/// The text is neither an address nor an NBD URI for TCP; the URI names a volume, too.
+/// The text is neither an address nor an NBD URI for TCP, or the URI includes a volume.
 pub(crate) fn parse(text: &str) -> Result<HostPort, String> {
     let Some((scheme, rest)) = text.split_once("://") else {
         return text.parse().map_err(|error: nbd_service::InvalidAddress| error.to_string());

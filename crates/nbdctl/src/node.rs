@@ -1,4 +1,4 @@
-//! `nbdctl node`: the processes that hold replicas.
+//! `nbdctl node`: shows, cordons and drains nodes.
 
 use clap::Subcommand;
 use nbd_api::{MemberRole, Node, NodeState};
@@ -36,7 +36,7 @@ enum Command {
         node: Option<String>,
     },
     /// Prepare a node for maintenance: cordon the node, and move leadership to other nodes. Clients
-    /// see a pause of some milliseconds.
+    /// see a pause of a few milliseconds.
     #[command(after_help = "Examples:\n  nbdctl node drain nbd-1-1 --wait\n  \
                             nbdctl node uncordon nbd-1-1                   # when it is back")]
     Drain {
@@ -60,7 +60,6 @@ enum Command {
     },
 }
 
-/// For `--help`.
 pub(crate) const HELP: &str = "\
 Examples:
   nbdctl node list
@@ -71,7 +70,6 @@ fn url(node: &str) -> Url {
     Url::new("/nodes").then(node)
 }
 
-/// Runs one command.
 pub(crate) fn run(args: Args, connection: &Connection) -> Result<(), Failure> {
     let mut session = Session::new(connection)?;
     match args.command {

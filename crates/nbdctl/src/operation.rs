@@ -1,4 +1,4 @@
-//! `nbdctl operation`: what takes long.
+//! `nbdctl operation`: shows, watches and cancels long-running operations.
 
 use clap::Subcommand;
 use nbd_api::{Operation, OperationState};
@@ -16,7 +16,7 @@ pub(crate) struct Args {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// List the operations that are under way.
+    /// List the running operations.
     #[command(alias = "ls")]
     #[command(after_help = "Example:\n  nbdctl operation list")]
     List,
@@ -50,14 +50,12 @@ enum Command {
     },
 }
 
-/// For `--help`.
 pub(crate) const HELP: &str = "\
 Examples:
   nbdctl operation list
   nbdctl operation watch resync-0-3
   nbdctl operation cancel drain-nbd-1-1";
 
-/// Runs one command.
 pub(crate) fn run(args: Args, connection: &Connection) -> Result<(), Failure> {
     let mut session = Session::new(connection)?;
     let url = |id: &str| Url::new("/operations").then(id);
@@ -122,7 +120,7 @@ fn line(operation: &Operation) -> String {
     format!("{id} {}: {message}\n", state(operation.state).text)
 }
 
-/// What to do with an operation that was begun: print it, or, with `wait`, see it through.
+/// Prints an operation that has just started. With `wait`, watches the operation until it ends.
 pub(crate) fn begun(session: &mut Session, answer: &Answer, wait: bool) -> Result<(), Failure> {
     if wait {
         let operation: Operation = answer.read()?;
@@ -138,8 +136,8 @@ pub(crate) fn begun(session: &mut Session, answer: &Answer, wait: bool) -> Resul
     })
 }
 
-/// Shows how an operation gets on until it is over, and then how it ended. With `each`, as JSON,
-/// each change.
+/// Shows the progress of an operation, then its result. With `json_lines`, prints each change as a
+/// line of JSON instead.
 fn watch(session: &mut Session, id: &str, each: bool) -> Result<(), Failure> {
     let Session { client, out } = session;
     let mut progress = (!each).then(ProgressLine::new);

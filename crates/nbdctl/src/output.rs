@@ -1,8 +1,8 @@
-//! What commands print: tables for people, JSON for programs.
+//! Prints results as tables or JSON.
 //!
-//! - `human`: sizes, ages, rates and names for people. `table`: columns. `terminal`: how wide it
-//!   is, whether it shows colours, and asking.
-//! - `progress`: a line that tells how far an operation is.
+//! - `table`: aligned columns.
+//! - `terminal`: size, colour support and confirmation prompts.
+//! - `progress`: the progress line of an operation.
 
 pub(crate) mod human;
 mod progress;
@@ -20,7 +20,7 @@ pub(crate) use self::table::{Cell, Column, Style, Table};
 use crate::api::{Answer, Client, Connection, Extent, Format, Settings, Url};
 use crate::failure::{Failure, UNAVAILABLE};
 
-/// What a command that asks the control API has: whom to ask, and where to print.
+/// The API client and the output of a command.
 #[derive(Debug)]
 pub(crate) struct Session {
     pub(crate) client: Client,
@@ -31,24 +31,24 @@ pub(crate) struct Session {
 #[derive(Debug)]
 pub(crate) struct Output {
     format: Format,
-    /// Lists have titles.
+    /// Whether lists have column headers.
     headers: bool,
     colours: bool,
-    /// What ages are counted to.
+    /// The reference time for ages.
     pub(crate) now: Timestamp,
     stdout: BufWriter<Stdout>,
 }
 
 impl Session {
     /// # Errors
-    /// Mistakes in the settings.
+    /// The settings are invalid.
     pub(crate) fn new(flags: &Connection) -> Result<Self, Failure> {
         let settings = Settings::load(flags)?;
         let out = Output::new(settings.format, settings.headers);
         Ok(Self { client: Client::new(settings), out })
     }
 
-    /// Gets one thing and prints it.
+    /// Fetches and prints one object.
     pub(crate) fn show<T: DeserializeOwned>(
         &mut self,
         url: &Url,
@@ -58,7 +58,7 @@ impl Session {
         self.out.answer(&answer, text)
     }
 
-    /// Gets a list and prints it, page by page. The last word is about shards that do not answer.
+    /// Fetches and prints a list, page by page. Fails at the end if a shard did not answer.
     pub(crate) fn list<T: DeserializeOwned>(
         &mut self,
         url: &Url,
@@ -88,7 +88,7 @@ impl Session {
                     }
                     Ok(())
                 });
-                // Not when it failed in between: half of a list must not look like a list.
+                // After a failure, leave the array open, so that a partial list is not valid JSON.
                 let missing = missing.inspect_err(|_| drop(out.stdout.flush()))?;
                 out.stdout.write_all(if first { b"[]\n" } else { b"\n]\n" })?;
                 missing
@@ -99,7 +99,7 @@ impl Session {
     }
 }
 
-/// Whether nothing is missing from a list.
+/// Fails if any shard is missing from a list.
 pub(crate) fn is_whole(missing: &[u32]) -> Result<(), Failure> {
     if missing.is_empty() {
         return Ok(());
@@ -122,7 +122,7 @@ impl Output {
         matches!(self.format, Format::Json)
     }
 
-    /// Prints an answer: as it is, or as `text` has it.
+    /// Prints a response, as raw JSON or formatted by `text`.
     pub(crate) fn answer<T: DeserializeOwned>(
         &mut self,
         answer: &Answer,
@@ -135,7 +135,7 @@ impl Output {
         self.print(&text)
     }
 
-    /// Prints what is for people only.
+    /// Prints a line, unless the output is JSON.
     pub(crate) fn tell(&mut self, line: &str) -> Result<(), Failure> {
         match self.format {
             Format::Json => Ok(()),
@@ -152,17 +152,17 @@ impl Output {
         Ok(self.stdout.flush()?)
     }
 
-    /// A table, whole.
+    /// Renders a complete table.
     pub(crate) fn table(&self, columns: Vec<Column>, rows: Vec<Vec<Cell>>) -> String {
         Table::new(columns, self.colours).block(rows)
     }
 
-    /// A text in a colour, if there are any.
+    /// Renders a cell, in colour if colours are enabled.
     pub(crate) fn styled(&self, cell: &Cell) -> String {
         cell.styled(self.colours)
     }
 
-    /// Names and what belongs to them, a line each; more than one thing takes more lines.
+    /// Renders `name: value` lines. Each further value of a name gets its own line.
     pub(crate) fn details(&self, details: &[(&str, Vec<Cell>)]) -> String {
         let width = details.iter().map(|(name, _)| name.len() + 2).max().unwrap_or(0);
         let mut text = String::new();

@@ -1,4 +1,4 @@
-//! `nbdctl probe`: one HTTP request, for health checks where there is no curl, as in the image.
+//! `nbdctl probe`: sends one HTTP request. The container image has no curl for health checks.
 
 use std::io::{self, Write as _};
 use std::time::Duration;
@@ -8,10 +8,9 @@ use ureq::http::Uri;
 
 use crate::failure::{FAILED, Failure};
 
-/// Time for all of it: what asks for health asks again soon, and must not pile up.
+/// Timeout for the whole request. Short, so that periodic health checks do not pile up.
 const DEADLINE: Duration = Duration::from_secs(3);
 
-/// For `--help`.
 pub(crate) const HELP: &str = "\
 Examples:
   nbdctl probe http://127.0.0.1:8080/health
@@ -22,7 +21,7 @@ Exit codes: 0 it answered with a status of 2xx; 1 with another, or not within 3 
 /// Flags of `nbdctl probe`.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// What to ask for, as http://HOST:PORT/PATH.
+    /// The URL to request, as http://HOST:PORT/PATH.
     #[arg(value_parser = url)]
     url: Uri,
 }
@@ -35,11 +34,11 @@ fn url(text: &str) -> Result<Uri, String> {
     }
 }
 
-/// Prints what is answered.
+/// Sends the request and prints the response body.
 pub(crate) fn run(args: &Args) -> Result<(), Failure> {
     let config = Agent::config_builder()
         .http_status_as_error(false)
-        // The answer of the one asked counts, whomever it points to.
+        // Only the probed server's own response counts.
         .max_redirects(0)
         .max_redirects_will_error(false)
         .proxy(None)

@@ -1,23 +1,22 @@
-//! `nbdctl` by another name: the services' programs.
+//! Makes `nbdctl` a multi-call binary.
 //!
-//! The binary holds all of Cinderblock. Called by a service's name (through a link, as in the
-//! image) it is that service: with its command line, its environment, its exit codes.
+//! The binary contains all services. When invoked under a service's name, it runs as that service,
+//! with the same flags, environment and exit codes. The container image uses links for this.
 
 use std::ffi::OsStr;
 use std::path::Path;
 use std::process::ExitCode;
 
-/// A program.
 type Main = fn() -> ExitCode;
 
-/// The services, by the names of their programs.
+/// The entry point of each service, by program name.
 const PROGRAMS: [(&str, Main); 3] = [
     ("nbd-replica", nbd_replica::program::main),
     ("nbd-lb", nbd_lb::program::main),
     ("nbd-control", nbd_control::program::main),
 ];
 
-/// The program to be, if it is not `nbdctl`. `called` is the first word of the command line.
+/// Returns the entry point if `called`, which is `argv[0]`, names a service.
 pub(crate) fn named(called: Option<&OsStr>) -> Option<Main> {
     let name = Path::new(called?).file_name()?;
     PROGRAMS.into_iter().find(|(program, _)| name == *program).map(|(_, main)| main)

@@ -1,4 +1,4 @@
-//! `nbdctl replica`: who holds a shard, and changing that.
+//! `nbdctl replica`: shows and changes the members of a shard over gRPC.
 
 use std::error::Error as _;
 use std::fmt::Write as _;
@@ -16,10 +16,10 @@ use tonic::{Code, Status};
 
 use crate::output::human;
 
-/// Times that a call is made while the shard elects a leader or changes its members, ...
+/// Maximum number of attempts while the shard elects a leader or changes its members.
 const ATTEMPTS: usize = 20;
 
-/// ... and the wait in between.
+/// Delay between attempts.
 const WAIT: Duration = Duration::from_millis(500);
 
 /// Flags of `nbdctl replica`.
@@ -55,22 +55,22 @@ enum Command {
     List,
     /// Show the state of the replica at the address in --grpc.
     Status,
-    /// Add a replica. The node must run, list the shard, and have no replica of the shard. If the
-    /// node has data of a removed replica, the node deletes that data first.
+    /// Add a replica. The node must be running, be configured for the shard, and have no replica of
+    /// it. The node first deletes any data left from a removed replica.
     Add {
         /// The name of the node.
         node: String,
         /// The gRPC address of the node, as host:port.
         at: HostPort,
     },
-    /// Remove a replica for good.
+    /// Remove a replica permanently.
     #[command(aliases = ["rm", "delete"])]
     Remove {
         /// The id of the replica, as `list` prints it.
         replica: u64,
     },
-    /// Replace a replica, dead or alive, by one on another node. The old replica is removed once
-    /// the new one votes.
+    /// Replace a running or failed replica with a new one on another node. The old replica is
+    /// removed once the new one is a voter.
     Replace {
         /// The id of the old replica.
         replica: u64,
@@ -79,9 +79,9 @@ enum Command {
         /// The gRPC address of the node, as host:port.
         at: HostPort,
     },
-    /// Hand leadership to another replica.
+    /// Transfer leadership to another replica.
     Transfer {
-        /// The id of the replica. Default: the most advanced replica.
+        /// The id of the replica. Default: the most up-to-date replica.
         replica: Option<u64>,
     },
 }
@@ -92,7 +92,7 @@ impl Command {
     }
 }
 
-/// Makes the call and prints what came of it.
+/// Makes the call and prints the result.
 pub(crate) fn run(args: Args) -> Result<(), Failure> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let text = runtime.block_on(call(&args))?;
@@ -111,7 +111,7 @@ async fn call(args: &Args) -> Result<String, Failure> {
     let mut attempt = 1;
     loop {
         match make(client.clone(), &args.command, to.clone()).await {
-            // A replica says so. Without an answer, the status has a cause.
+            // Retry only if a replica sent the status. A transport error has a source.
             Err(status)
                 if status.code() == Code::Unavailable
                     && status.source().is_none()
@@ -125,7 +125,7 @@ async fn call(args: &Args) -> Result<String, Failure> {
     }
 }
 
-/// Why a call failed, in terms of the options.
+/// Explains a failed call, and names the option to check.
 fn failure(grpc: &str, changes: bool, status: &Status) -> Failure {
     let reason = nbd_rpc::reason(status);
     if nbd_rpc::never_sent(status) {
@@ -214,7 +214,7 @@ fn members(reply: &v1::MembersReply) -> String {
     text
 }
 
-/// One replica's standing in a few lines.
+/// Formats the status of one replica.
 fn status(reply: &v1::StatusReply) -> String {
     let me = reply.me.clone().unwrap_or_default();
     let role = match reply.role() {

@@ -1,4 +1,4 @@
-//! `nbdctl session`: who uses volumes.
+//! `nbdctl session`: lists and disconnects the clients of volumes.
 
 use clap::Subcommand;
 use nbd_api::Session as Client;
@@ -16,7 +16,7 @@ pub(crate) struct Args {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// List the clients of volumes, with their addresses and what they have read and written.
+    /// List the clients of volumes, with their addresses and the bytes read and written.
     #[command(after_help = LIST_HELP, aliases = ["ls", "get", "ps"])]
     List {
         /// List only the clients of this volume.
@@ -29,19 +29,18 @@ enum Command {
         #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u64).range(1..))]
         limit: Option<u64>,
     },
-    /// End sessions. Their clients are disconnected and may lose requests that are not answered.
+    /// End sessions. Their clients are disconnected, and in-flight requests may be lost.
     #[command(after_help = END_HELP, aliases = ["rm", "remove", "delete", "kill"])]
     End {
         /// The ids of the sessions, as `list` prints them.
         #[arg(required = true, value_name = "ID")]
         ids: Vec<String>,
-        /// The shard of their volumes. Without it, nbdctl asks all shards.
+        /// The shard of the sessions. Default: search all shards.
         #[arg(long, value_name = "SHARD")]
         shard: Option<u32>,
     },
 }
 
-/// For `--help`.
 pub(crate) const HELP: &str = "\
 Examples:
   nbdctl session list --volume vol1
@@ -61,7 +60,6 @@ Examples:
   nbdctl session end 0123456789abcdef0123456789abcdef
   nbdctl session list --volume vol1 --output json | jq -r '.[].id' | xargs nbdctl session end";
 
-/// Runs one command.
 pub(crate) fn run(args: Args, connection: &Connection) -> Result<(), Failure> {
     let session = Session::new(connection)?;
     match args.command {
@@ -108,7 +106,7 @@ fn list(mut session: Session, url: &Url, limit: Option<u64>) -> Result<(), Failu
     })
 }
 
-/// Ends one after the other, also after one that could not be.
+/// Ends each session, and continues after a failure.
 fn end(mut session: Session, ids: &[String], shard: Option<u32>) -> Result<(), Failure> {
     Failure::of_each(ids, |id| {
         let url = Url::new("/sessions").then(id).with_some("shard", shard);

@@ -1,4 +1,4 @@
-//! `nbdctl shard`: the shards, and which nodes hold them.
+//! `nbdctl shard`: shows shards, and changes their replicas and leaders.
 
 use clap::Subcommand;
 use nbd_api::{
@@ -37,48 +37,48 @@ enum Command {
         /// The number of the shard.
         shard: Option<u32>,
     },
-    /// Hand leadership to another node. Clients see a pause of some milliseconds.
+    /// Transfer leadership to another node. Clients see a pause of a few milliseconds.
     #[command(after_help = "Examples:\n  nbdctl shard transfer 0\n  \
                             nbdctl shard transfer 0 nbd-1-2")]
     Transfer {
-        /// The shard's number.
+        /// The number of the shard.
         shard: u32,
-        /// The node. Default: the most advanced one that is not cordoned.
+        /// The new leader. Default: the most up-to-date node that is not cordoned.
         node: Option<String>,
     },
-    /// Add a replica. The node must run, list the shard, and have no replica of the shard. If the
-    /// node has data of a removed replica, the node deletes that data first.
+    /// Add a replica. The node must be running, be configured for the shard, and have no replica of
+    /// it. The node first deletes any data left from a removed replica.
     #[command(after_help = ADD_HELP)]
     Add {
-        /// The shard's number.
+        /// The number of the shard.
         shard: u32,
-        /// The node.
+        /// The node of the new replica.
         node: String,
         /// The gRPC address of the node. Default: the address in the control API's configuration.
         #[arg(long, value_name = "ADDR")]
         grpc: Option<HostPort>,
-        /// Wait until the replica votes, and show the progress.
+        /// Wait until the replica is a voter, and show the progress.
         #[arg(long)]
         wait: bool,
     },
-    /// Remove a replica for good. At a terminal, nbdctl asks first.
+    /// Remove a replica permanently. On a terminal, nbdctl asks for confirmation.
     #[command(aliases = ["rm", "delete"])]
     #[command(after_help = "Example:\n  nbdctl shard remove 0 3\n\n\
                             If the majority needs the replica, the exit code is 3.")]
     Remove {
-        /// The shard's number.
+        /// The number of the shard.
         shard: u32,
         /// The id of the replica, as `show` prints it.
         replica: u64,
-        /// Do not ask.
+        /// Do not ask for confirmation.
         #[arg(long, short)]
         yes: bool,
     },
-    /// Replace a replica, dead or alive, by one on another node. The old replica is removed once
-    /// the new one votes.
+    /// Replace a running or failed replica with a new one on another node. The old replica is
+    /// removed once the new one is a voter.
     #[command(after_help = REPLACE_HELP)]
     Replace {
-        /// The shard's number.
+        /// The number of the shard.
         shard: u32,
         /// The id of the old replica, as `show` prints it.
         replica: u64,
@@ -93,7 +93,6 @@ enum Command {
     },
 }
 
-/// For `--help`.
 pub(crate) const HELP: &str = "\
 Examples:
   nbdctl shard list
@@ -115,7 +114,6 @@ fn url(shard: u32) -> Url {
     Url::new("/shards").then(shard)
 }
 
-/// Runs one command.
 pub(crate) fn run(args: Args, connection: &Connection) -> Result<(), Failure> {
     let mut session = Session::new(connection)?;
     match args.command {
@@ -185,7 +183,7 @@ fn list(mut session: Session) -> Result<(), Failure> {
     })
 }
 
-/// How something is, in its colour.
+/// A health status as a coloured cell.
 pub(crate) fn health(status: HealthStatus) -> Cell {
     match status {
         HealthStatus::Ok => Cell::new("ok", Style::Good),

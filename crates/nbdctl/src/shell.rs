@@ -1,17 +1,17 @@
-//! Commands as a person would type them into a shell.
+//! Shell quoting and the search for programs.
 
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::PathBuf;
 
-/// Characters besides letters and digits that no shell takes for more than themselves.
+/// Punctuation that needs no quoting in any shell.
 pub(crate) const PLAIN: &str = "-_./:@%+=,";
 
-/// A command line of these words, in quotes where a shell needs them.
+/// Joins words into a command line, with quotes where needed.
 pub(crate) fn line(words: &[String]) -> String {
     words.iter().map(|text| word(text)).collect::<Vec<_>>().join(" ")
 }
 
-/// A word of a command line, in quotes if a shell would take it for more.
+/// Quotes a word if it is empty or contains special characters.
 pub(crate) fn word(text: &str) -> String {
     let is_plain = |c: char| c.is_ascii_alphanumeric() || PLAIN.contains(c);
     match !text.is_empty() && text.chars().all(is_plain) {
@@ -20,8 +20,8 @@ pub(crate) fn word(text: &str) -> String {
     }
 }
 
-/// The path of the program `name`. Searches `PATH`, then the directories of programs for root,
-/// which the `PATH` of other users often lacks.
+/// Finds the program `name` in `PATH`, then in the `sbin` directories, which the `PATH` of ordinary
+/// users often lacks.
 pub(crate) fn find_program(name: &str) -> Option<PathBuf> {
     let path = std::env::var_os("PATH").unwrap_or_default();
     let system = ["/usr/sbin", "/sbin"].map(PathBuf::from);

@@ -1,8 +1,8 @@
-//! `nbdctl top`: volumes and shards at work.
+//! `nbdctl top`: shows the live activity of volumes and shards.
 //!
-//! - `sample`: what the control API tells at a moment, and what that means for the time between two
-//!   of them. `view`: the lines of the screen, and what keys do to it; both pure.
-//! - `screen`: the terminal while it is ours, and how it gets back whatever happens.
+//! - `sample`: computes rates from two samples of the counters. Pure.
+//! - `view`: renders the screen and handles keys. Pure.
+//! - `screen`: puts the terminal into raw mode, and always restores it.
 
 mod sample;
 mod screen;
@@ -23,26 +23,25 @@ use crate::api::{Client, Connection, Extent, Url};
 use crate::failure::Failure;
 use crate::output::{Session, is_whole};
 
-/// Shortest time between two looks.
+/// The shortest refresh interval.
 const INTERVAL_MIN: Duration = Duration::from_millis(100);
 
 /// Flags of `nbdctl top`.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// Time between two looks, from 100ms.
+    /// The refresh interval, at least 100ms.
     #[arg(long, short, default_value = "1s", value_name = "TIME", value_parser = interval)]
     interval: HumanDuration,
 
-    /// What volumes are sorted by, the largest first.
+    /// Sort volumes by this property, largest first.
     #[arg(long, default_value = "iops", value_name = "ORDER")]
     sort: VolumeSort,
 
-    /// Print one table, of what happens in one interval, and end. So it is without a terminal.
+    /// Measure one interval, print the tables and exit. This is the default without a terminal.
     #[arg(long)]
     once: bool,
 }
 
-/// For `--help`.
 pub(crate) const HELP: &str = "\
 Examples:
   nbdctl top
@@ -68,7 +67,7 @@ fn interval(text: &str) -> Result<HumanDuration, String> {
     }
 }
 
-/// Shows the table once, or until a key ends it.
+/// Prints the tables once, or refreshes them until the user quits.
 pub(crate) fn run(args: &Args, connection: &Connection) -> Result<(), Failure> {
     let session = Session::new(connection)?;
     if session.out.is_json() {
@@ -98,7 +97,7 @@ fn once(args: &Args, mut session: Session) -> Result<(), Failure> {
     is_whole(&missing)
 }
 
-/// What the cluster does now, and the shards that do not say.
+/// Fetches the current counters. Also returns the shards that did not answer.
 fn look(client: &Client) -> Result<(Sample, Vec<u32>), Failure> {
     let (mut activities, mut shards): (Vec<Activity>, Vec<Shard>) = (Vec::new(), Vec::new());
     let mut missing = client.pages(&Url::new("/activity"), Extent::Whole, |items| {
@@ -118,14 +117,14 @@ fn look(client: &Client) -> Result<(Sample, Vec<u32>), Failure> {
 fn live(args: &Args, session: Session) -> Result<(), Failure> {
     let mut view = View::new(session.client.settings().server.to_string(), args.sort);
     view.interval = args.interval.get();
-    // The first look is made before the screen is taken: what fails at once is said in one line.
+    // Fetch before switching screens, so that an immediate failure prints a normal error.
     let (mut last, _) = look(&session.client)?;
     view.shards_only(&last);
     let screen = Screen::take()?;
     let (ask, asked) = mpsc::sync_channel::<()>(1);
     let events = screen.events();
     let client = session.client;
-    // Answers may take long; keys must not.
+    // Fetch on another thread, so that a slow response does not delay key presses.
     thread::Builder::new().name("look".to_owned()).spawn(move || {
         for () in asked {
             if events.send(Event::Looked(Box::new(look(&client)))).is_err() {
@@ -164,7 +163,7 @@ fn live(args: &Args, session: Session) -> Result<(), Failure> {
             Ok(Event::Resized) => {}
             Ok(Event::Signal(number)) => {
                 screen.give_back()?;
-                // As a shell tells of a process that a signal has ended.
+                // Shells use this exit code for a process that a signal killed.
                 return Err(Failure::silent(128 + number));
             }
             Err(RecvTimeoutError::Timeout) => continue,

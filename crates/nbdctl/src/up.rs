@@ -1,10 +1,14 @@
-//! `nbdctl up`: a whole cluster on this machine, for trying, developing and small set-ups: a load
-//! balancer, a control API, and the nodes with the replicas, in one process or in a process each.
+//! `nbdctl up`: runs a whole cluster on this machine, for evaluation, development and small
+//! set-ups. The load balancer, the control API and the nodes run in one process, or in one process
+//! each.
 //!
-//! - `shape`: how many shards and replicas, their names and ports. `directory`: where that is
-//!   written down, with the data. `ports`: whether they are free. `plan`: all of it, checked.
-//! - `threads`, `processes`: the two ways to run it. `crew`: what is running, and the order of its
-//!   end. `welcome`: what a person is told.
+//! - `shape`: the number of shards and replicas, and the names and ports of the nodes.
+//! - `directory`: stores the cluster's configuration and data.
+//! - `ports`: checks that ports are free.
+//! - `plan`: the validated configuration of all services.
+//! - `threads`, `processes`: the two ways to run the services.
+//! - `supervisor`: tracks the services and stops them in order.
+//! - `welcome`: the message that is printed once the cluster is up.
 
 mod crew;
 mod directory;
@@ -28,49 +32,48 @@ use self::crew::{BALANCER, CONTROL, Crew, Event, State};
 use self::plan::Plan;
 use self::shape::Wishes;
 
-/// What is logged unless the user says otherwise: the output is for a person at a terminal.
+/// The default log filter. Quiet, because the output usually goes to a terminal.
 const LOG_FILTER: &str = "warn";
 
-/// How long replicas that are not ready keep back the welcome when volumes can be used already.
+/// Once volumes are usable, the welcome message waits this long for the remaining services.
 const READY_GRACE: Duration = Duration::from_secs(3);
 
-/// Time after which a person is told what is waited for.
+/// After this time, the services that are still starting are printed.
 const WAITING_AFTER: Duration = Duration::from_secs(10);
 
 /// Flags of `nbdctl up`.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// Where the cluster keeps its data, one directory a node, and its description, cluster.toml.
-    /// Created if missing.
+    /// The directory for cluster.toml and for the data of each node. Created if missing.
     #[arg(long, default_value = "./data", value_name = "DIR")]
     data_dir: PathBuf,
 
-    /// Where NBD clients attach: the load balancer.
+    /// The NBD address of the load balancer, to which clients attach.
     #[arg(long, default_value = "127.0.0.1:10809", value_name = "ADDR")]
     #[arg(value_parser = crate::nbd_address::parse)]
     nbd: HostPort,
 
-    /// Where the load balancer serves health and metrics.
+    /// The HTTP address of the load balancer, for health and metrics.
     #[arg(long, default_value = "127.0.0.1:8080", value_name = "ADDR")]
     http: HostPort,
 
-    /// Where the control API is served, which `nbdctl volume` and the like talk to. Anybody who
-    /// reaches it may do everything.
+    /// The address of the control API, which commands such as `nbdctl volume` use. There is no
+    /// authentication: anyone who can reach the address has full access.
     #[arg(long, default_value = "127.0.0.1:8090", value_name = "ADDR")]
     api: HostPort,
 
     #[command(flatten)]
     wishes: Wishes,
 
-    /// Run each service as a process of its own, and print their ids: kill one and watch.
+    /// Run each service in its own process and print the process ids, for example to test failover.
     #[arg(long)]
     processes: bool,
 
-    /// Start a process again when it has ended. Without it, the command that does so is printed.
+    /// Restart a process when it exits. By default, nbdctl only prints the command to restart it.
     #[arg(long, requires = "processes")]
     restart: bool,
 
-    /// Log lines as text or as JSON. They go to standard error; RUST_LOG sets the level.
+    /// The log format. Logs go to standard error, and RUST_LOG sets the level.
     #[arg(long, default_value = "text", value_name = "text|json")]
     log_format: LogFormat,
 
@@ -78,13 +81,13 @@ pub(crate) struct Args {
     tuning: Tuning,
 }
 
-/// Runs the cluster until it is told to stop.
+/// Runs the cluster until a signal arrives or the cluster fails.
 pub(crate) fn run(args: Args) -> Result<(), Failure> {
     let is_set = std::env::var_os("RUST_LOG").is_some_and(|filter| !filter.is_empty());
     let filter = (!is_set).then_some(LOG_FILTER);
     telemetry::init_logging_by_thread(args.log_format, filter)?;
     nbd_service::open_files::raise_limit();
-    // Before any other thread or process starts.
+    // Must run before any other thread or process starts.
     nbd_service::io_flusher::enable();
     nbd_heap::trim_when_idle()?;
     let (processes, restart) = (args.processes, args.restart);
@@ -92,7 +95,7 @@ pub(crate) fn run(args: Args) -> Result<(), Failure> {
         processes::programs()?;
     }
     let (plan, _directory) = plan::make(args)?;
-    // Of this thread alone: it only looks after the services.
+    // One thread is enough, because this runtime only supervises the services.
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     runtime.block_on(async {
         let signal = async { shutdown::wait_for_signal().await.context("watch for signals") };
@@ -110,7 +113,7 @@ pub(crate) fn run(args: Args) -> Result<(), Failure> {
         }
         tokio::select! {
             reasons = crew.stop() => ended.and_then(|()| stopped(&plan, &reasons)),
-            // Nothing acknowledged is lost by it.
+            // A second signal exits immediately. No acknowledged write is lost.
             again = shutdown::wait_for_signal() => {
                 again.context("watch for signals")?;
                 ended
@@ -119,7 +122,7 @@ pub(crate) fn run(args: Args) -> Result<(), Failure> {
     })
 }
 
-/// Says how the cluster gets on, until it cannot.
+/// Reports the events of the services. Returns only when the cluster cannot continue.
 async fn watch(crew: &mut Crew, plan: &Plan, processes: bool, restart: bool) -> Failure {
     let began = Instant::now();
     let (mut welcomed, mut told_waiting, mut usable) = (false, false, None);
@@ -153,8 +156,8 @@ async fn watch(crew: &mut Crew, plan: &Plan, processes: bool, restart: bool) -> 
             }
             Event::Ended(ended) => {
                 let reason = ended.err().unwrap_or_else(|| "it has ended".to_owned());
-                // Processes come back by themselves, or are started by hand, as a person was told
-                // how to: that some have ended says nothing of those that run.
+                // A process can be restarted, automatically or by hand. Manual restarts are
+                // invisible here, so exits do not prove that the cluster is down.
                 let comes_back = welcomed && (processes || restart);
                 if !comes_back && !can_go_on(crew, plan, place, welcomed) {
                     return anyhow::anyhow!("{name}: {reason}").into();
@@ -166,26 +169,26 @@ async fn watch(crew: &mut Crew, plan: &Plan, processes: bool, restart: bool) -> 
     }
 }
 
-/// Tells a person something. If nobody listens any more (the reader of a pipe was stopped by the
-/// same Ctrl-C, say), the cluster goes on, and stops, as if somebody did.
+/// Prints to standard output and ignores errors. The cluster must keep running, and stop cleanly,
+/// even if Ctrl-C has killed the reader of a pipe.
 fn say(text: &str) {
     let mut stdout = std::io::stdout();
     let _ = stdout.write_all(text.as_bytes()).and_then(|()| stdout.flush());
 }
 
-/// The same for a line about what went wrong.
+/// Prints a line to standard error and ignores errors.
 fn complain(line: &str) {
     let _ = writeln!(std::io::stderr(), "{line}");
 }
 
-/// Whether volumes can be used, and nothing is worth waiting for any longer.
+/// Whether volumes are usable, and either no service is still starting or the grace period is over.
 fn is_up(crew: &Crew, usable: Option<Instant>) -> bool {
     let mut others = crew.replicas().chain([CONTROL]);
     let all = others.all(|place| crew.state(place) != State::Starting);
     usable.is_some_and(|since| all || since.elapsed() >= READY_GRACE)
 }
 
-/// Whether the cluster is of use without the service at `place`, which has ended.
+/// Whether the cluster can continue after the service at `index` has exited.
 fn can_go_on(crew: &Crew, plan: &Plan, place: usize, welcomed: bool) -> bool {
     if welcomed {
         return crew.replicas().any(|place| crew.state(place) != State::Ended);
@@ -209,7 +212,7 @@ fn waiting(crew: &Crew, plan: &Plan) -> String {
     format!("Still waiting for {starting}. To see why: curl http://{http}/health")
 }
 
-/// How a stop that was asked for went.
+/// Combines the errors that services reported during the shutdown.
 fn stopped(plan: &Plan, reasons: &[(usize, String)]) -> Result<(), Failure> {
     match reasons {
         [] => Ok(()),

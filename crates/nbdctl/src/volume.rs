@@ -1,6 +1,6 @@
 //! `nbdctl volume`: create, show, grow and delete volumes.
 //!
-//! - `grow`: growing by a difference, once for each command, however often that is repeated.
+//! - `grow`: makes growing by `+SIZE` safe to retry.
 
 mod grow;
 
@@ -35,14 +35,14 @@ enum Command {
         /// The size, for example 10GiB. Default: the default size of the cluster.
         #[arg(long, short, short_alias = 'L', value_name = "SIZE")]
         size: Option<ByteSize>,
-        /// Free text about the volume.
+        /// A description of the volume.
         #[arg(long, default_value = "", hide_default_value = true, value_name = "TEXT")]
         description: String,
         /// A label of the volume. Repeat the option for several labels.
         #[arg(long = "label", value_name = "KEY=VALUE")]
         labels: Vec<Label>,
-        /// Any word that you use for this volume only. The command can then be repeated, and
-        /// creates the volume once.
+        /// An idempotency key, unique to this volume. Repeating the command with the same key
+        /// creates the volume only once.
         #[arg(long, value_name = "WORD", value_parser = key)]
         key: Option<String>,
     },
@@ -52,7 +52,7 @@ enum Command {
         /// List only volumes whose names begin with this text.
         #[arg(long, value_name = "TEXT")]
         prefix: Option<String>,
-        /// List only volumes with this label. Repeat the option to demand several labels.
+        /// List only volumes with this label. Repeat the option to require several labels.
         #[arg(long = "label", short = 'l', alias = "selector", value_name = "KEY=VALUE")]
         labels: Vec<Label>,
         /// Sort by this property.
@@ -85,14 +85,14 @@ enum Command {
     Grow {
         /// The name of the volume.
         name: String,
-        /// The new size, for example 20GiB, or the difference, for example +5GiB.
+        /// The new size, for example 20GiB, or the amount to add, for example +5GiB.
         #[arg(required_unless_present = "new_size")]
         size: Option<NewSize>,
-        /// The same as SIZE.
+        /// An alternative to the argument SIZE.
         #[arg(long = "size", short = 's', short_alias = 'L', value_name = "SIZE", hide = true)]
         #[arg(conflicts_with = "size")]
         new_size: Option<NewSize>,
-        /// Allow a smaller size. All data behind the new end is lost.
+        /// Allow a smaller size. All data past the new end is lost.
         #[arg(long, alias = "allow-shrink")]
         shrink_and_lose_data: bool,
     },
@@ -103,7 +103,7 @@ enum Command {
     Set {
         /// The name of the volume.
         name: String,
-        /// Free text about the volume.
+        /// A description of the volume.
         #[arg(long, value_name = "TEXT")]
         description: Option<String>,
         /// A label to set. Repeat the option for several labels.
@@ -118,12 +118,12 @@ enum Command {
     Trace {
         /// The name of the volume.
         name: String,
-        /// The number of requests of each attached client.
+        /// The number of requests to trace for each attached client.
         #[arg(long, default_value_t = 10, value_name = "COUNT",
               value_parser = clap::value_parser!(u32).range(1..=1000))]
         requests: u32,
     },
-    /// Delete volumes and all their data. At a terminal, nbdctl asks first.
+    /// Delete volumes and all their data. On a terminal, nbdctl asks for confirmation.
     #[command(after_help = RM_HELP, aliases = ["remove", "delete", "del"])]
     Rm {
         /// The names of the volumes.
@@ -132,13 +132,12 @@ enum Command {
         /// Disconnect attached clients, and delete the volumes.
         #[arg(long)]
         force: bool,
-        /// Do not ask.
+        /// Do not ask for confirmation.
         #[arg(long, short)]
         yes: bool,
     },
 }
 
-/// For `--help`.
 pub(crate) const HELP: &str = "\
 Examples:
   nbdctl volume create vol1 --size 10GiB --label team=a
@@ -225,7 +224,7 @@ impl FromStr for Label {
     }
 }
 
-/// A size, or a difference to the present one.
+/// An absolute size, or an amount to add to the current size.
 #[derive(Debug, Clone, Copy)]
 enum NewSize {
     To(u64),
@@ -245,7 +244,7 @@ impl FromStr for NewSize {
     }
 }
 
-/// A word that can be in a header.
+/// Parses an idempotency key, which must be valid in an HTTP header.
 fn key(text: &str) -> Result<String, String> {
     let fits = (1..=255).contains(&text.len()) && text.bytes().all(|b| b.is_ascii_graphic());
     if fits { Ok(text.to_owned()) } else { Err("1 to 255 visible ASCII characters".to_owned()) }
@@ -255,7 +254,6 @@ fn url(name: &str) -> Url {
     Url::new("/volumes").then(name)
 }
 
-/// Runs one command.
 pub(crate) fn run(args: Args, connection: &Connection) -> Result<(), Failure> {
     let session = Session::new(connection)?;
     match args.command {
@@ -296,7 +294,7 @@ pub(crate) fn run(args: Args, connection: &Connection) -> Result<(), Failure> {
 
 fn create(mut session: Session, volume: &CreateVolume, key: Option<&str>) -> Result<(), Failure> {
     let answer = match session.client.create(&Url::new("/volumes"), volume, key) {
-        // An earlier command may have created it without an answer.
+        // An earlier attempt may have created the volume, although its response was lost.
         Err(failure) if failure.code() == CONFLICT && key.is_none() => {
             made_before(&session, volume).ok_or(failure)?
         }
@@ -309,7 +307,7 @@ fn create(mut session: Session, volume: &CreateVolume, key: Option<&str>) -> Res
     })
 }
 
-/// The volume of this name, if it is what was asked for and nobody has used it.
+/// Returns the existing volume if it matches the request and is unused.
 fn made_before(session: &Session, asked: &CreateVolume) -> Option<Answer> {
     let details: VolumeDetails = session.client.fetch(&url(&asked.name)).ok()?;
     let VolumeDetails { volume, allocated, sessions, .. } = details;
@@ -345,7 +343,7 @@ fn list(mut session: Session, url: &Url, limit: Option<u64>) -> Result<(), Failu
     })
 }
 
-/// Each as `key=value`.
+/// Formats each label as `key=value`.
 fn labels(labels: &Labels) -> Vec<String> {
     let pair = |(key, value): (&String, &String)| {
         format!("{}={}", human::visible(key), human::visible(value))
@@ -414,7 +412,7 @@ fn trace(mut session: Session, name: &str, requests: u32) -> Result<(), Failure>
     })
 }
 
-/// Deletes one after the other, also after one that could not be.
+/// Deletes each volume, and continues after a failure.
 fn remove(mut session: Session, names: &[String], force: bool, yes: bool) -> Result<(), Failure> {
     let shown: Vec<String> = names.iter().map(|name| human::name(name)).collect();
     let question = match shown.as_slice() {

@@ -1,9 +1,9 @@
-//! The order of words that other tools use. `kubectl get volumes` names the kind last, and `rbd ls`
-//! names none.
+//! Accepts the argument order of other tools. `kubectl get volumes` puts the kind of object last,
+//! and `rbd ls` omits it.
 
 use std::ffi::OsString;
 
-/// What is done to one kind only, which then need not be named.
+/// Verbs that apply to only one kind of object, so the kind may be omitted.
 const OWN_VERBS: [(&str, &str); 5] = [
     ("drain", "node"),
     ("cordon", "node"),
@@ -12,22 +12,22 @@ const OWN_VERBS: [(&str, &str); 5] = [
     ("end", "session"),
 ];
 
-/// The kinds of things.
+/// The kinds of object.
 const KINDS: [&str; 5] = ["volume", "session", "shard", "node", "operation"];
 
-/// Those that need no name behind the kind.
+/// Verbs that need no name after the kind.
 const LISTING: [&str; 3] = ["list", "ls", "get"];
 
-/// The words of a command line, the program's name first, with the kind in front of the verb, and
-/// with the option for the form of the output under its own name.
+/// Moves the kind before the verb, and rewrites `--format` to `--output`. `words` starts with the
+/// program name.
 pub(crate) fn in_order(command: &clap::Command, words: Vec<OsString>) -> Vec<OsString> {
     let mut words = kind_first(command, words);
-    // Copies have an option `--format`, which is that of the image. In front of any command it is
-    // that of the output.
+    // For `import` and `export`, `--format` is the image format. Before the command, it always
+    // means the output format.
     let first = words.get(1).and_then(|word| word.to_str()).unwrap_or_default();
     let prints = is_kind(command, first) || is_one_of(command, first, &["health", "top"]);
     let count = if prints { words.len() } else { 2 };
-    // Behind `--` are no options.
+    // Words after `--` are not options.
     for word in words.iter_mut().take(count).take_while(|word| *word != "--") {
         match word.to_str().and_then(|word| word.strip_prefix("--format")) {
             Some("") => *word = "--output".into(),
@@ -59,7 +59,7 @@ fn is_kind(command: &clap::Command, word: &str) -> bool {
     is_one_of(command, word, &KINDS)
 }
 
-/// Whether a word is a name of one of these commands.
+/// Whether `word` is the name or an alias of one of these commands.
 fn is_one_of(command: &clap::Command, word: &str, names: &[&str]) -> bool {
     command.find_subcommand(word).is_some_and(|found| names.contains(&found.get_name()))
 }

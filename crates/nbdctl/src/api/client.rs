@@ -1,4 +1,4 @@
-//! Requests to the control API, and its answers.
+//! Sends requests to the control API.
 
 use std::io::Read;
 use std::time::Duration;
@@ -15,70 +15,67 @@ use super::settings::Settings;
 use super::url::Url;
 use crate::failure::{FAILED, Failure, NOT_FOUND, UNAVAILABLE};
 
-/// Time to get a connection.
 const CONNECT_DEADLINE: Duration = Duration::from_secs(5);
 
-/// Time for the whole of an answer: some times what the control API gives the shards.
+/// Timeout for a complete response: several times the control API's own timeout for shards.
 const ANSWER_DEADLINE: Duration = Duration::from_secs(60);
 
-/// Time without a word after which a stream of events is asked for anew. The control API says
-/// something every few seconds.
+/// An event stream that is idle for this long is reopened. The control API sends a keep-alive every
+/// few seconds.
 const EVENTS_SILENCE_MAX: Duration = Duration::from_secs(30);
 
-/// Bytes of an answer: more than the fullest page has.
+/// Maximum size of a response. Exceeds the largest page.
 const ANSWER_BYTES_MAX: u64 = 256 << 20;
 
-/// Things on a page: as many as the control API gives.
+/// The largest page size that the control API allows.
 const PAGE_ITEMS_MAX: u64 = 1000;
 
-/// A control API.
+/// A blocking client of the control API.
 #[derive(Debug)]
 pub(crate) struct Client {
     agent: Agent,
     settings: Settings,
-    /// Time for the whole of an answer.
+    /// Timeout for a complete response.
     answer_deadline: Duration,
 }
 
-/// An answer that says that it was done.
+/// A successful response.
 #[derive(Debug)]
 pub(crate) struct Answer {
     pub(crate) status: u16,
-    /// JSON, or nothing.
+    /// The body: JSON, or empty.
     pub(crate) text: String,
 }
 
 impl Answer {
-    /// What it says.
+    /// Parses the body.
     ///
     /// # Errors
-    /// It is no such thing: whoever answered is not our control API.
+    /// The body is not a `T`, so the server is probably not a control API.
     pub(crate) fn read<T: DeserializeOwned>(&self) -> Result<T, Failure> {
         serde_json::from_str(&self.text).map_err(|_| explain::unreadable())
     }
 }
 
-/// What the control API says about a name.
+/// The result of looking up a volume by name.
 #[derive(Debug)]
 pub(crate) enum Lookup {
-    /// There is such a volume.
     Found(Volume),
-    /// There is none.
     Missing,
-    /// The shard cannot say at the moment.
+    /// The shard is temporarily unavailable.
     Later(Failure),
-    /// Nobody answers there, or nobody who would tell.
+    /// The control API is unreachable, or the request failed for another reason.
     Unknown(Failure),
 }
 
-/// How much of a list is asked for.
+/// How much of a list to fetch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Extent {
-    /// All of a list that is too short for pages: of shards, of nodes.
+    /// A short list without paging, such as shards or nodes.
     Whole,
-    /// All, in large pages.
+    /// All items, in large pages.
     Pages,
-    /// So many items, in large pages.
+    /// At most this many items, in large pages.
     First(u64),
 }
 
@@ -93,14 +90,14 @@ impl Client {
         Self::within(ANSWER_DEADLINE, settings)
     }
 
-    /// As [`new`](Self::new), with another time for the whole of an answer.
+    /// Like [`new`](Self::new), with a custom timeout for responses.
     pub(crate) fn within(answer_deadline: Duration, settings: Settings) -> Self {
         let config = Agent::config_builder()
             .http_status_as_error(false)
-            // A token is for this server alone, and whoever answers for another may not have it.
+            // A redirect could leak the token to another server.
             .max_redirects(0)
             .max_redirects_will_error(false)
-            // Nor is it for proxies that were meant for the web.
+            // A web proxy must not see the token either.
             .proxy(None)
             .user_agent(concat!("nbdctl/", env!("CARGO_PKG_VERSION")))
             .timeout_connect(Some(CONNECT_DEADLINE))
@@ -117,12 +114,12 @@ impl Client {
         self.call(Method::GET, url, None, None)
     }
 
-    /// As [`get`](Self::get), read.
+    /// Sends a GET request and parses the response.
     pub(crate) fn fetch<T: DeserializeOwned>(&self, url: &Url) -> Result<T, Failure> {
         self.get(url)?.read()
     }
 
-    /// Whether there is a volume of this name.
+    /// Looks up a volume by name.
     pub(crate) fn look_up(&self, name: &str) -> Lookup {
         let url = Url::new("/volumes").then(name);
         let request = self.request(Method::GET, &url, "application/json", None).body(());
@@ -144,7 +141,7 @@ impl Client {
         self.call(Method::POST, url, Some(json(body)?), None)
     }
 
-    /// A creation that may be repeated with the same key.
+    /// Sends a POST request with an optional idempotency key.
     pub(crate) fn create(
         &self,
         url: &Url,
@@ -154,7 +151,7 @@ impl Client {
         self.call(Method::POST, url, Some(json(body)?), key)
     }
 
-    /// A request without a body.
+    /// Sends a POST request without a body.
     pub(crate) fn act(&self, url: &Url) -> Result<Answer, Failure> {
         self.call(Method::POST, url, Some(Vec::new()), None)
     }
@@ -167,8 +164,7 @@ impl Client {
         self.call(Method::DELETE, url, None, None)
     }
 
-    /// Asks for a list, page by page, and gives each to `each` as it comes. Gives the shards whose
-    /// share of it is missing.
+    /// Fetches a list and calls `each` for every page. Returns the shards whose items are missing.
     pub(crate) fn pages<T: DeserializeOwned>(
         &self,
         url: &Url,
@@ -205,7 +201,7 @@ impl Client {
         Ok(missing)
     }
 
-    /// A stream of events.
+    /// Opens a stream of server-sent events.
     pub(super) fn events(&self, url: &Url) -> Result<impl Read + use<>, Failure> {
         let request = self.request(Method::GET, url, "text/event-stream", None);
         let request = request.body(()).map_err(|error| self.failed(&error.into()))?;
@@ -274,7 +270,8 @@ impl Client {
         self.agent.run(request.timeout_global(Some(self.answer_deadline)).build())
     }
 
-    /// An answer that is good, or why it is not.
+    /// Reads the body, and turns an error status into a failure. `changes` marks a request that
+    /// modifies the cluster.
     fn answer(&self, changes: bool, response: Response<Body>) -> Result<Answer, Failure> {
         let status = response.status();
         let header = |name| {

@@ -1,4 +1,4 @@
-//! Watching an operation: server-sent events, asked for anew when they break off.
+//! Watches an operation through server-sent events, and reconnects if the stream breaks.
 
 use std::io::{self, BufRead, BufReader, Read};
 use std::thread;
@@ -12,29 +12,29 @@ use super::explain;
 use super::url::Url;
 use crate::failure::{Failure, UNAVAILABLE};
 
-/// Bytes a line of a stream may have: far more than an operation takes.
+/// Maximum size of a line or an event. Far exceeds the JSON of an operation.
 const LINE_BYTES_MAX: u64 = 1 << 20;
 
-/// What comes of watching.
+/// An update on a watched operation.
 #[derive(Debug)]
 pub(crate) enum News<'a> {
-    /// The operation has changed; as JSON, too.
+    /// The new state of the operation, parsed and as JSON.
     Changed(&'a Operation, &'a str),
-    /// How it is cannot be told at the moment.
+    /// The state is temporarily unavailable.
     Unknown(&'a Failure),
 }
 
-/// Wait before a stream that broke off is asked for anew, ...
+/// Delay before a broken stream is reopened.
 const RETRY_WAIT: Duration = Duration::from_secs(1);
 
-/// ... and for how long that may fail.
+/// Reconnecting stops this long after the last event.
 const RETRIES_DEADLINE: Duration = Duration::from_secs(60);
 
 impl Client {
-    /// Shows an operation to `each` whenever it changes, until it is over. Gives how it ended.
+    /// Calls `each` whenever the operation changes, and returns the final state.
     ///
     /// # Errors
-    /// There is no such operation, or none any more; nobody tells how it is for a minute.
+    /// The operation does not exist, or no event arrives for a minute.
     pub(crate) fn watch(
         &self,
         id: &str,
@@ -51,7 +51,7 @@ impl Client {
                         heard = Instant::now();
                         match kind.as_str() {
                             "operation" | "message" => {}
-                            // The stream goes on: the server keeps looking.
+                            // The stream stays open, because the server keeps polling.
                             "problem" => {
                                 let failure = explain::problem(self.settings(), &read(&data)?);
                                 if failure.code() != UNAVAILABLE {
@@ -60,7 +60,7 @@ impl Client {
                                 each(News::Unknown(&failure))?;
                                 continue;
                             }
-                            // Of a newer server.
+                            // A newer server may send other kinds of event.
                             _ => continue,
                         }
                         let operation: Operation = read(&data)?;
@@ -93,12 +93,12 @@ fn read<T: DeserializeOwned>(data: &str) -> Result<T, Failure> {
 /// A server-sent event.
 #[derive(Debug, PartialEq, Eq)]
 struct Event {
-    /// `message` if it has no name.
+    /// The event type. Defaults to `message`.
     kind: String,
     data: String,
 }
 
-/// Server-sent events, one after the other.
+/// A parser of server-sent events.
 struct Events<R> {
     lines: BufReader<R>,
 }
@@ -108,14 +108,14 @@ impl<R: Read> Events<R> {
         Self { lines: BufReader::new(stream) }
     }
 
-    /// The next one with data; none at the end of the stream.
+    /// Returns the next event that has data, or `None` at the end of the stream.
     fn next(&mut self) -> io::Result<Option<Event>> {
         let (mut kind, mut data) = ("message".to_owned(), None::<String>);
         loop {
             let mut line = Vec::new();
             let count = (&mut self.lines).take(LINE_BYTES_MAX).read_until(b'\n', &mut line)?;
             if count == 0 {
-                // What is not complete does not count.
+                // Discard an incomplete event.
                 return Ok(None);
             }
             if line.last() != Some(&b'\n') {
@@ -130,7 +130,7 @@ impl<R: Read> Events<R> {
                 "message".clone_into(&mut kind);
                 continue;
             }
-            // Comments keep the stream alive; ids of events are of no use here.
+            // Ignore keep-alive comments and event ids.
             if let Some(value) = line.strip_prefix("event:") {
                 value.strip_prefix(' ').unwrap_or(value).clone_into(&mut kind);
             } else if let Some(value) = line.strip_prefix("data:") {

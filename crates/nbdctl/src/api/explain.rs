@@ -1,4 +1,4 @@
-//! What failed, in words and as an exit code.
+//! Turns failed requests into messages, hints and exit codes.
 
 use std::io;
 
@@ -10,10 +10,10 @@ use super::settings::Settings;
 use crate::failure::{CONFLICT, FAILED, Failure, NOT_ALLOWED, NOT_FOUND, UNAVAILABLE};
 use crate::output::human;
 
-/// Characters of an answer that is not one of ours which are shown.
+/// Maximum number of characters shown from an unexpected response.
 const STRANGE_SHOWN: usize = 100;
 
-/// An answer that is no success.
+/// A response whose status is not 2xx.
 #[derive(Debug)]
 pub(super) struct Refusal<'a> {
     pub(super) status: StatusCode,
@@ -22,7 +22,7 @@ pub(super) struct Refusal<'a> {
     pub(super) location: Option<String>,
 }
 
-/// Of an answer that is no success.
+/// Explains an error response.
 pub(super) fn refused(settings: &Settings, refusal: &Refusal<'_>) -> Failure {
     let Refusal { status, text, retry_after, location } = refusal;
     let Ok(problem) = serde_json::from_str::<Problem>(text) else {
@@ -31,13 +31,13 @@ pub(super) fn refused(settings: &Settings, refusal: &Refusal<'_>) -> Failure {
     told(settings, &problem, status.as_u16(), retry_after.as_deref())
 }
 
-/// Of a problem in the midst of a stream of events.
+/// Explains a problem that arrived in an event stream.
 pub(super) fn problem(settings: &Settings, problem: &Problem) -> Failure {
     told(settings, problem, problem.status, None)
 }
 
 fn told(settings: &Settings, problem: &Problem, status: u16, retry_after: Option<&str>) -> Failure {
-    // Other problems name fields, too: those that would help.
+    // Other problem types list fields as suggestions, not as invalid values.
     let wrong_values = match problem.kind {
         ProblemType::Invalid | ProblemType::Malformed => problem.errors.as_slice(),
         _ => &[],
@@ -77,7 +77,7 @@ fn told(settings: &Settings, problem: &Problem, status: u16, retry_after: Option
     }
 }
 
-/// What a person has given for a field of a request: a JSON pointer, a header or a parameter.
+/// Maps a request field (a JSON pointer, header or parameter) to the argument that the user typed.
 fn option(field: &str) -> String {
     let mut parts = field.trim_start_matches('/').splitn(2, '/');
     let name = parts.next().unwrap_or_default();
@@ -110,7 +110,7 @@ fn token_hint(settings: &Settings) -> String {
     }
 }
 
-/// Of an answer that a control API would not give.
+/// Explains an error response that is not in the control API's format.
 fn strange(settings: &Settings, status: StatusCode, text: &str, location: Option<&str>) -> Failure {
     let server = &settings.server;
     let code = match status.as_u16() {
@@ -132,7 +132,7 @@ fn strange(settings: &Settings, status: StatusCode, text: &str, location: Option
     )
 }
 
-/// Of a request without an answer.
+/// Explains a request that got no response.
 pub(super) fn not_reached(settings: &Settings, changes: bool, error: &ureq::Error) -> Failure {
     let server = &settings.server;
     let reason = reason(error);
@@ -184,13 +184,13 @@ fn reason(error: &ureq::Error) -> String {
     }
 }
 
-/// Of a success that cannot be read.
+/// Explains a successful response that cannot be parsed.
 pub(super) fn unreadable() -> Failure {
     Failure::new(FAILED, "the server's answer cannot be understood")
         .hint("is that the control API, and of this version? See --server")
 }
 
-/// Of an answer that should have been a stream.
+/// Explains a response that should have been an event stream.
 pub(super) fn no_events() -> Failure {
     Failure::new(FAILED, "the server gives no events of the operation")
         .hint("is that the control API, and of this version? See --server")

@@ -3,13 +3,13 @@
 use std::fmt;
 use std::str::FromStr;
 
-/// Where a control API is: `http://host:port`, with a path in front of the API's if a proxy adds
-/// one. Written without `http://` it means the same.
+/// The base URL of a control API: `http://host:port`, with a path prefix if a proxy needs one.
+/// Users may omit `http://`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Server(String);
 
 impl Server {
-    /// Where `nbdctl up` runs it.
+    /// The address that `nbdctl up` uses by default.
     pub(crate) fn default_address() -> Self {
         Self("http://127.0.0.1:8090".to_owned())
     }
@@ -51,7 +51,7 @@ impl FromStr for Server {
             Ok(parsed) => parsed,
             Err(error) => return refuse(&error.to_string()),
         };
-        // The parser takes any digits for a port.
+        // `Uri` does not check the range of the port.
         let has_port = |authority: &ureq::http::uri::Authority| {
             authority.as_str().len() == authority.host().len()
                 || authority.port_u16().is_some_and(|port| port != 0)

@@ -1,5 +1,5 @@
-//! Where the control API is, what to show it, and how to print: from flags, then the environment,
-//! then a file.
+//! The server, token and output format. Precedence, highest first: flags, environment,
+//! configuration file.
 
 use std::env;
 use std::fs;
@@ -12,28 +12,26 @@ use serde::Deserialize;
 use super::server::Server;
 use crate::failure::Failure;
 
-/// Environment: the server.
 const SERVER_ENV: &str = "NBDCTL_SERVER";
 
-/// Environment: the token.
 const TOKEN_ENV: &str = "NBDCTL_TOKEN";
 
-/// Bytes that a token, or a configuration file, may have.
+/// Maximum size of a token file or configuration file.
 const FILE_BYTES_MAX: u64 = 64 << 10;
 
-/// How to print.
+/// The output format.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, ValueEnum, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum Format {
-    /// For people.
+    /// Human-readable tables.
     #[default]
     #[value(aliases = ["plain", "wide"])]
     Table,
-    /// For programs: the answer of the control API; lists are one array.
+    /// The response of the control API. A list is one array.
     Json,
 }
 
-/// Flags of all commands that ask the control API.
+/// Flags of all commands that use the control API.
 #[derive(Debug, Clone, Default, clap::Args)]
 #[command(next_help_heading = "The control API")]
 pub(crate) struct Connection {
@@ -52,8 +50,7 @@ pub(crate) struct Connection {
     #[arg(long, global = true, value_name = "FILE")]
     config: Option<PathBuf>,
 
-    /// Tables for people, or JSON for programs. Default: `output` of the configuration file, else
-    /// table.
+    /// The output format. Default: `output` of the configuration file, else table.
     #[arg(
         long,
         short = 'o',
@@ -63,17 +60,17 @@ pub(crate) struct Connection {
     )]
     output: Option<Format>,
 
-    /// The same as --output json.
+    /// Short for --output json.
     #[arg(long, short = 'J', global = true, hide = true)]
     json: bool,
 
-    /// Print tables without titles.
+    /// Print tables without column headers.
     #[arg(long, alias = "noheadings", global = true)]
     no_headers: bool,
 }
 
 impl Connection {
-    /// A flag that was given, for commands that have no use for any.
+    /// The first of these flags that is set. Commands that do not use the API reject it.
     pub(crate) fn given(&self) -> Option<&'static str> {
         let flags = [
             ("--server", self.server.is_some()),
@@ -97,7 +94,7 @@ struct File {
     output: Option<Format>,
 }
 
-/// A text which no error message shows.
+/// A string that never appears in a parse error.
 #[derive(Debug)]
 struct Text(String);
 
@@ -110,23 +107,23 @@ impl<'de> Deserialize<'de> for Text {
     }
 }
 
-/// What holds for this call.
+/// The effective settings of this run.
 #[derive(Debug)]
 pub(crate) struct Settings {
     pub(crate) server: Server,
-    /// Somebody named the server; else it is the default one, which may be of another cluster.
+    /// The user chose the server. The default server may belong to another cluster.
     pub(crate) is_named: bool,
     pub(crate) token: Option<Token>,
     pub(crate) format: Format,
-    /// Tables have titles.
+    /// Whether tables have column headers.
     pub(crate) headers: bool,
-    /// Where a server may be set that is not the default one, for hints.
+    /// The path of the configuration file, for hints.
     pub(crate) config: PathBuf,
-    /// The file has a token that is for its own server, not for this one.
+    /// The configuration file has a token, but for a different server.
     pub(crate) token_kept_back: bool,
 }
 
-/// What the control API knows its user by. Never printed.
+/// A bearer token for the control API. Never printed.
 #[derive(Clone, PartialEq, Eq)]
 pub(crate) struct Token(String);
 
@@ -157,7 +154,7 @@ impl Token {
 
 impl Settings {
     /// # Errors
-    /// A file that is not there or not right; a bad value in the environment.
+    /// A file is missing or invalid, or an environment variable is invalid.
     pub(crate) fn load(flags: &Connection) -> Result<Self, Failure> {
         Self::resolve(flags, &|name| env::var(name).ok().filter(|value| !value.is_empty()))
     }
@@ -172,7 +169,7 @@ impl Settings {
         let of_env: Option<Server> =
             of_env.map_err(|error| Failure::usage(format!("{SERVER_ENV}: {error}")))?;
         let server = flags.server.clone().or(of_env);
-        // A token of the file is for the file's server, whoever else is asked.
+        // If the file names a server, only that server gets the file's token.
         let own = match (&server, &file.server) {
             (Some(asked), Some(of_file)) => asked == of_file,
             _ => true,
@@ -200,13 +197,13 @@ impl Settings {
 }
 
 fn default_file(env: &dyn Fn(&str) -> Option<String>) -> Option<PathBuf> {
-    // As the XDG specification has it: what is not absolute is as if it were not set.
+    // The XDG specification requires ignoring relative paths.
     let xdg = env("XDG_CONFIG_HOME").map(PathBuf::from).filter(|path| path.is_absolute());
     let directory = xdg.or_else(|| env("HOME").map(|home| Path::new(&home).join(".config")))?;
     Some(directory.join("cinderblock/nbdctl.toml"))
 }
 
-/// The file, which need not be there unless it `must`.
+/// Reads the configuration file. A missing file is an error only if `required` is set.
 fn read_config(path: &Path, must: bool) -> Result<File, Failure> {
     let text = match read(path) {
         Ok(text) => text,
@@ -214,7 +211,7 @@ fn read_config(path: &Path, must: bool) -> Result<File, Failure> {
         Err(error) => return Err(cannot_read(path, &error)),
     };
     toml::from_str(&text).map_err(|error| {
-        // Not `error` itself: it draws the line, which may be the one with the token.
+        // Displaying `error` would quote the line, which may contain the token.
         let line = error.span().map(|span| 1 + text[..span.start].matches('\n').count());
         let line = line.map(|line| format!(", line {line}")).unwrap_or_default();
         let message = error.message().split_whitespace().collect::<Vec<_>>().join(" ");

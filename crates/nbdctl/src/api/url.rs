@@ -2,8 +2,8 @@
 
 use std::fmt::Write as _;
 
-/// A path of the API, with parameters. Whatever is put into it is encoded, so that a volume's name
-/// may have any characters.
+/// An API path with query parameters. Segments and values are percent-encoded, so a volume name may
+/// contain any character.
 #[derive(Debug, Clone)]
 pub(crate) struct Url {
     path: String,
@@ -16,19 +16,19 @@ impl Url {
         Self { path: format!("{}{path}", nbd_api::PREFIX), parameters: String::new() }
     }
 
-    /// One more step of the path.
+    /// Appends a path segment.
     pub(crate) fn then(mut self, segment: impl ToString) -> Self {
         let segment = segment.to_string();
         self.path.push('/');
         match segment.as_str() {
-            // Whatever is on the way must not take them for steps to the directory above.
+            // Encode the dots, so that proxies do not resolve them as a relative path.
             "." | ".." => self.path += &segment.replace('.', "%2E"),
             segment => encode(segment, &mut self.path),
         }
         self
     }
 
-    /// A parameter more.
+    /// Appends a query parameter.
     pub(crate) fn with(mut self, name: &str, value: impl ToString) -> Self {
         self.parameters.push(if self.parameters.is_empty() { '?' } else { '&' });
         self.parameters += name;
@@ -37,7 +37,7 @@ impl Url {
         self
     }
 
-    /// The same, if there is a value.
+    /// Appends a query parameter if `value` is set.
     pub(crate) fn with_some(self, name: &str, value: Option<impl ToString>) -> Self {
         match value {
             Some(value) => self.with(name, value),
@@ -45,7 +45,7 @@ impl Url {
         }
     }
 
-    /// As it goes into a request.
+    /// The encoded path and query.
     pub(crate) fn text(&self) -> String {
         format!("{}{}", self.path, self.parameters)
     }

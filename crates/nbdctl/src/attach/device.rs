@@ -16,7 +16,7 @@ impl FromStr for Device {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        // `nbd-client` 3.27.1 taught its users the form without `/dev/`.
+        // Users of `nbd-client` 3.27.1 are used to omitting `/dev/`.
         let name = text.strip_prefix("/dev/").unwrap_or(text);
         let digits = name.strip_prefix("nbd").filter(|digits| is_number(digits));
         let number = digits.and_then(|digits| digits.parse().ok());
@@ -24,7 +24,7 @@ impl FromStr for Device {
     }
 }
 
-/// Whether the kernel writes numbers like this.
+/// Whether `text` has only digits and no leading zero, as in the kernel's device names.
 fn is_number(text: &str) -> bool {
     text == "0" || (!text.starts_with('0') && text.bytes().all(|byte| byte.is_ascii_digit()))
 }
@@ -36,7 +36,6 @@ impl fmt::Display for Device {
 }
 
 impl Device {
-    /// The first device of every machine.
     pub(super) const FIRST: Self = Self(0);
 
     /// The name without its directory.
@@ -44,15 +43,15 @@ impl Device {
         format!("nbd{}", self.0)
     }
 
-    /// Whether the device is attached. The kernel shows its process or its size as long as it is.
+    /// Whether the device is attached. An attached device has a pid or a nonzero size in sysfs.
     pub(super) fn is_busy(self, sys_block: &Path) -> bool {
         let shown = sys_block.join(self.name());
         let size = std::fs::read_to_string(shown.join("size")).unwrap_or_default();
         shown.join("pid").exists() || !matches!(size.trim(), "" | "0")
     }
 
-    /// The first device that is free. If all are in use, the first number without a device: the
-    /// kernel then makes a device of this number.
+    /// The first free device. If all are in use, returns the first unused number, for which the
+    /// kernel creates a device.
     pub(super) fn free(sys_block: &Path) -> Self {
         let shown = std::fs::read_dir(sys_block).into_iter().flatten().flatten();
         let shown = shown.filter_map(|entry| entry.file_name().to_str()?.parse().ok());
@@ -67,7 +66,7 @@ impl Device {
 mod tests {
     use super::*;
 
-    /// Makes the kernel show a device.
+    /// Adds a device to a fake `/sys/block`.
     fn show(sys_block: &Path, name: &str, size: &str, pid: bool) {
         let shown = sys_block.join(name);
         std::fs::create_dir(&shown).unwrap();

@@ -1,4 +1,4 @@
-//! The program `nbd-client`, and how its versions take the name of a device.
+//! The form of device name that each version of `nbd-client` accepts.
 
 use std::path::Path;
 use std::process::{Command, Stdio};
@@ -18,8 +18,7 @@ pub(super) enum Form {
 const VERSION_WITH_NAMES: &str = "3.27.1";
 
 impl Form {
-    /// The forms to try, the most likely one first. There are several if the program does not tell
-    /// its version.
+    /// The forms to try, the most likely first. Returns both if the version is unknown.
     pub(super) fn of(program: &Path) -> &'static [Self] {
         let mut command = Command::new(program);
         let output = command.arg("--version").stdin(Stdio::null()).output();
@@ -27,7 +26,7 @@ impl Form {
         Self::of_version(&String::from_utf8_lossy(&text))
     }
 
-    /// The same by the answer to `--version`: `This is nbd-client, from nbd 3.27.1`.
+    /// Chooses the forms from the output of `--version`: `This is nbd-client, from nbd 3.27.1`.
     fn of_version(text: &str) -> &'static [Self] {
         let is_digit = |word: &&str| word.starts_with(|c: char| c.is_ascii_digit());
         let Some(word) = text.split_whitespace().find(is_digit) else {

@@ -1,19 +1,19 @@
-//! Lines as bash splits them. bash puts what it is offered into the line as it is, so that a name
-//! without quotes could be a command.
+//! Word splitting and quoting for bash. bash inserts a completion verbatim, so an unquoted name
+//! could run a command.
 
 use crate::shell::PLAIN;
 
 /// A line up to the cursor.
 #[derive(Debug, PartialEq, Eq)]
 struct Line {
-    /// Its words without quotes. The last one may be empty.
+    /// The unquoted words. The last word may be empty.
     words: Vec<String>,
     /// Where the last word begins in the line.
     last: usize,
 }
 
 impl Line {
-    /// `None` if a quote is open: what bash would replace then depends on the quote.
+    /// Returns `None` if a quote is open, because the quote changes which text bash replaces.
     fn split(line: &str) -> Option<Self> {
         let (mut words, mut word, mut last) = (Vec::new(), String::new(), 0);
         let mut quote = None;
@@ -24,7 +24,7 @@ impl Line {
                 (None, '\'' | '"') => quote = Some(character),
                 (None | Some('"'), '\\') => word.extend(characters.next().map(|(_, next)| next)),
                 (None, ' ' | '\t' | '\n') => {
-                    // Several spaces in a row are as one.
+                    // Consecutive spaces are one separator.
                     if at > last {
                         words.push(std::mem::take(&mut word));
                     }
@@ -38,7 +38,7 @@ impl Line {
     }
 }
 
-/// A name as a word of a line.
+/// Escapes a name so that bash reads it as one literal word.
 fn quoted(name: &str) -> String {
     let mut word = String::new();
     for character in name.chars() {
@@ -50,8 +50,8 @@ fn quoted(name: &str) -> String {
     word
 }
 
-/// What bash may put in the place of `replaced`, the end of `line`: what `complete` gives for the
-/// words of the line. bash begins a new word at characters such as `:`, and keeps what is before.
+/// Returns the results of `complete` as replacements for `replaced`, the end of `line`. bash starts
+/// a new word at characters such as `:`, so the text before them is stripped.
 pub(super) fn offer(
     line: &str,
     replaced: &str,

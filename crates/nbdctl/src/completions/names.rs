@@ -1,4 +1,4 @@
-//! The names of volumes, nodes and shards that a word may become.
+//! Completes the names of volumes, nodes and shards.
 
 use std::ffi::OsString;
 use std::time::{Duration, Instant};
@@ -12,13 +12,13 @@ use crate::failure::{Failure, UNAVAILABLE};
 use crate::output::human;
 use crate::words;
 
-/// Time for the control API to answer: a person waits, with a finger on the key.
+/// Timeout for the control API. Short, because the user is waiting at the prompt.
 const ANSWER_DEADLINE: Duration = Duration::from_millis(500);
 
-/// Volumes that are asked for. Nobody reads more.
+/// Maximum number of volumes to offer. A longer list would not be read.
 const VOLUMES_MAX: u64 = 1000;
 
-/// What has names in the control API.
+/// The kind of object that an argument names.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Kind {
     Volume,
@@ -27,8 +27,8 @@ enum Kind {
 }
 
 impl Kind {
-    /// What an argument names, by its title in the help: `nbdctl shard add <SHARD> <NODE>`. The
-    /// `<NAME>` of a command is that of a volume, but `create` takes a new one.
+    /// Derives the kind from the argument's value name, as in `nbdctl shard add <SHARD> <NODE>`. A
+    /// positional `<NAME>` is an existing volume, except in `create`.
     fn of(command: &str, arg: &Arg) -> Option<Self> {
         match arg.get_value_names()?.first()?.as_str() {
             "VOLUME" => Some(Self::Volume),
@@ -40,14 +40,14 @@ impl Kind {
     }
 }
 
-/// Flags that say which control API to ask.
+/// The flags that select the control API.
 #[derive(Debug, clap::Parser)]
 struct Flags {
     #[command(flatten)]
     connection: Connection,
 }
 
-/// One of a list, by any of these names.
+/// The identifying field of a listed volume, node or shard.
 #[derive(Debug, Deserialize)]
 struct Item {
     name: Option<String>,
@@ -55,8 +55,8 @@ struct Item {
     shard: Option<u32>,
 }
 
-/// What the last of `words` may become. The first one is the program. Gives nothing if the control
-/// API is not there, or does not answer in time.
+/// Completes the last of `words`, which start with the program name. Returns nothing if the control
+/// API is unreachable or slow.
 pub(super) fn complete(words: &[String]) -> Vec<String> {
     let mut command = crate::command();
     let words = words::in_order(&command, words.iter().map(OsString::from).collect());
@@ -67,14 +67,14 @@ pub(super) fn complete(words: &[String]) -> Vec<String> {
     };
     let Some(kind) = Kind::of(command, arg) else { return Vec::new() };
     let mut names = Vec::new();
-    // Names that came before a failure are of use.
+    // Names received before a failure are still useful.
     let _ = ask(kind, value, &global, &mut names);
-    // A terminal would obey the others, or hide them.
+    // Omit names with control characters or invisible characters.
     names.retain(|name| name.starts_with(value) && human::visible(name) == *name);
     names.into_iter().map(|name| format!("{flag}{name}")).collect()
 }
 
-/// Adds the names to `names`. `flags` are those of [`Flags`].
+/// Appends the names from the control API to `names`. `flags` are parsed as [`Flags`].
 fn ask(kind: Kind, value: &str, flags: &[String], names: &mut Vec<String>) -> Result<(), Failure> {
     let program = "nbdctl".to_owned();
     let flags = Flags::try_parse_from([&program].into_iter().chain(flags));

@@ -7,13 +7,13 @@ use clap::{Arg, Command};
 pub(super) struct Typed<'a> {
     /// The name of the command that has the argument: `show`.
     pub(super) command: &'a str,
-    /// The argument whose value it is.
+    /// The argument that the word belongs to.
     pub(super) arg: &'a Arg,
     /// The flag in the same word: `--volume=`.
     pub(super) flag: &'a str,
     /// The value so far.
     pub(super) value: &'a str,
-    /// The flags for all commands that the other words give, each as `--flag=value`.
+    /// The global flags among the other words, each as `--flag=value`.
     pub(super) global: Vec<String>,
 }
 
@@ -38,8 +38,8 @@ fn by_letters<'a>(command: &'a Command, letters: &str) -> Option<&'a Arg> {
     (end == letters.len()).then_some(flag)
 }
 
-/// Finds the argument of the last of `words`, which begin with the program. `None`: the word is a
-/// command or a flag, or there is no such argument. `command` must be built.
+/// Finds the argument that the last of `words` belongs to. Returns `None` for a command, a flag or
+/// a surplus word. `words` starts with the program name, and `command` must be built.
 pub(super) fn typed<'a>(command: &'a Command, words: &'a [String]) -> Option<Typed<'a>> {
     let (last, before) = words.split_last()?;
     let (mut command, mut place, mut flag, mut only_values) = (command, 0, None::<&Arg>, false);

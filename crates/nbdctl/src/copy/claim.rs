@@ -1,8 +1,8 @@
 //! Keeps two imports from writing into one volume at the same time.
 //!
-//! A claim is a mark in the last two sectors of the volume. The image's own content gets there only
-//! once everything else is copied. Each sector is one register for all connections, so the two make
-//! a splitter: of those who walk through it at the same time, at most one gets to the end.
+//! A claim is a marker in the last two sectors of the volume. The image's data for these sectors is
+//! written last. Each sector acts as an atomic register across connections, so the two form a
+//! splitter, as in Lamport's fast mutex. At most one of several concurrent imports wins.
 //!
 //! ```text
 //! first := mine ─▶ is second as it was? ─▶ second := mine ─▶ is first mine? ─▶ claimed
@@ -21,30 +21,31 @@ use crate::failure::{CONFLICT, Failure};
 
 const SECTOR: u64 = 512;
 
-/// Bytes of a claim, at the end of the volume.
+/// The size of a claim in bytes.
 const CLAIM: u64 = 2 * SECTOR;
 
-/// How a mark begins.
+/// The prefix of every marker.
 const MAGIC: &[u8] = b"cinderblock: an import of nbdctl is under way\n";
 
-/// Between two looks at the own claim.
+/// How often an import checks that it still holds its claim.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 
-/// Time for an import whose claim is taken over to notice, and to stop.
+/// Delay after taking over a claim, so that the previous import can notice and stop.
 const HANDOVER: Duration = Duration::from_secs(3);
 
-/// Where the claim is in a volume of this size. A volume without room for one has none.
+/// The offset of the claim in a volume of `size` bytes. Returns `size` if the volume is too small
+/// for a claim.
 pub(super) const fn place(size: u64) -> u64 {
     if size < CLAIM { size } else { (size - CLAIM) / SECTOR * SECTOR }
 }
 
-/// A word that no other import has.
+/// A random token that identifies one import.
 pub(super) fn new_word() -> String {
     let number = || RandomState::new().build_hasher().finish();
     format!("{:016x}{:016x}", number(), number())
 }
 
-/// The right to write to a volume, as long as no other import takes it.
+/// The right to write to a volume, until another import takes it over.
 #[derive(Debug)]
 pub(super) struct Claim {
     target: Endpoint,
@@ -53,11 +54,11 @@ pub(super) struct Claim {
 }
 
 impl Claim {
-    /// Claims the volume `name` for the import of this word. A claim that the import of the word
-    /// `previous` has left there does not count; that of any other is taken over if it `may` be.
+    /// Claims the volume `name` for the import with `token`. Ignores a leftover claim with the
+    /// token `previous`. Takes over any other claim only if `take_over` is set.
     ///
     /// # Errors
-    /// Another import has begun, or is about to.
+    /// Another import holds the claim, or is claiming the volume at the same time.
     pub(super) async fn take(
         target: &Endpoint,
         name: &str,
@@ -89,7 +90,7 @@ impl Claim {
         Ok(claim)
     }
 
-    /// Does `work`, which fails as soon as another import has claimed the volume.
+    /// Runs `work`, and aborts it if another import takes over the claim.
     pub(super) async fn during<T>(&self, work: impl Future<Output = Result<T>>) -> Result<T> {
         tokio::select! {
             done = work => {
@@ -101,7 +102,7 @@ impl Claim {
         }
     }
 
-    /// Why the claim is lost, once it is. Only reads, so it may be dropped at any time.
+    /// Waits until the claim is lost, and returns the reason. Cancel safe, because it only reads.
     async fn watch(&self) -> anyhow::Error {
         loop {
             sleep(LOOK_EVERY).await;
@@ -116,7 +117,7 @@ impl Claim {
         if place(self.target.size()) == self.target.size() {
             return Ok(());
         }
-        // Whoever came too late may have left a mark in one of them.
+        // An import that lost the race may have overwritten one of the two sectors.
         let is_mine =
             read(&self.target, 0).await? == self.mark || read(&self.target, 1).await? == self.mark;
         if is_mine { Ok(()) } else { Err(self.lost()) }
@@ -133,7 +134,7 @@ impl Claim {
     }
 }
 
-/// Whether the volume has the claim of the import of this word.
+/// Whether the import with `token` holds the claim on the volume.
 pub(super) async fn is_of(target: &Endpoint, word: &str) -> Result<bool> {
     let mark = mark(word);
     let has_room = place(target.size()) < target.size();

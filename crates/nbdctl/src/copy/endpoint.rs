@@ -1,4 +1,4 @@
-//! What a copy reads from and writes to.
+//! The source or target of a copy.
 
 use std::sync::Arc;
 
@@ -8,14 +8,14 @@ use bytes::Bytes;
 use super::file::LocalFile;
 use super::remote::Remote;
 
-/// A source or a target: bytes of a known size, some of which are known to be zero.
+/// A source or target with a fixed size. It may be sparse.
 #[derive(Debug, Clone)]
 pub(super) enum Endpoint {
     File(Arc<LocalFile>),
     Remote(Arc<Remote>),
 }
 
-/// A stretch that reads as zeroes, or may not.
+/// A range of bytes. If `zero` is set, the range is known to read as zeroes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Stretch {
     pub(super) len: u64,
@@ -30,7 +30,7 @@ impl Endpoint {
         }
     }
 
-    /// What is at `offset`: at least one stretch, none beyond `len` bytes; they may end before.
+    /// Returns the regions from `offset` on: at least one, covering at most `len` bytes.
     pub(super) async fn stretches(&self, offset: u64, len: u64) -> Result<Vec<Stretch>> {
         match self {
             Self::File(file) => file.stretches(offset, len).await,
@@ -38,7 +38,7 @@ impl Endpoint {
         }
     }
 
-    /// Fills `buffer`, all of it, from `offset` on.
+    /// Fills the whole `buffer` with the data at `offset`.
     pub(super) async fn read(&self, offset: u64, buffer: Vec<u8>) -> Result<Vec<u8>> {
         match self {
             Self::File(file) => file.read(offset, buffer).await,
@@ -53,7 +53,7 @@ impl Endpoint {
         }
     }
 
-    /// Makes a range read as zeroes, without taking up room.
+    /// Zeroes a range, without allocating space if possible.
     pub(super) async fn zero(&self, offset: u64, len: u64) -> Result<()> {
         match self {
             Self::File(file) => file.zero(offset, len).await,
@@ -61,7 +61,7 @@ impl Endpoint {
         }
     }
 
-    /// Makes what was written durable.
+    /// Makes all completed writes durable.
     pub(super) async fn sync(&self) -> Result<()> {
         match self {
             Self::File(file) => file.sync().await,

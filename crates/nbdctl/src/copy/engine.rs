@@ -1,7 +1,8 @@
-//! Copies from one endpoint to another: pieces of a MiB, many at a time, zeroes told and not sent.
+//! Copies between two endpoints in concurrent pieces of 1 MiB. Zeroes are sent as ranges, without
+//! data.
 //!
-//! Pieces end in any order; what is before the first that has not ended is done, and once the
-//! target has synced it, the journal says so.
+//! Pieces finish in any order. The journal records the offset of the first unfinished piece, after
+//! the target has been synced.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, OnceLock};
@@ -17,62 +18,62 @@ use super::endpoint::{Endpoint, Stretch};
 use super::journal::{Journal, Record, Sample};
 use super::progress::Progress;
 
-/// Bytes of data copied at once. A server cuts larger writes at these boundaries.
+/// Maximum size of a data piece. The server would split larger writes at these boundaries.
 pub(super) const PIECE: u64 = 1 << 20;
 
-/// Bytes in flight, in buffers of ours.
+/// The budget for in-flight data, in bytes.
 pub(super) const IN_FLIGHT: usize = 16 << 20;
 
-/// Bytes of zeroes told at once: so that a journal gets on, and an interrupt is heard.
+/// Maximum size of a zero piece, so that the journal advances and interrupts are handled promptly.
 const ZERO_PIECE: u64 = 1 << 30;
 
-/// What a piece of zeroes counts among the bytes in flight.
+/// The share of the in-flight budget that a zero piece takes.
 const ZERO_COST: u32 = 64 << 10;
 
-/// Zeroes of this length in the midst of data are told and not sent: what a volume keeps as one.
+/// Granularity of zero detection within data. Equals the chunk size of a volume.
 const ZERO_GRAIN: usize = 64 << 10;
 
-/// Between two entries in the journal.
+/// How often the journal is saved.
 const JOURNAL_EVERY: Duration = Duration::from_secs(1);
 
-/// Every so many pieces, one is kept in the journal as a sample; the first of a run always is.
-/// Pieces of zeroes never are: they would not tell a copy from a volume made anew.
+/// The journal samples one in this many pieces, plus the first data piece of each run. Zero pieces
+/// are never sampled, because they would also match a recreated volume.
 const SAMPLE_EVERY: u64 = 16;
 
-/// What all pieces of a copy share.
+/// The state that all tasks of a copy share.
 #[derive(Debug)]
 pub(super) struct Shared {
     pub(super) target: Endpoint,
     pub(super) progress: Arc<Progress>,
-    /// Checksums of all that was carried, by offset, if the copy is to be verified.
+    /// Checksums of all copied pieces, by offset. Only collected for `--verify`.
     pub(super) sums: Option<Mutex<BTreeMap<u64, Sum>>>,
     samples: Mutex<Vec<Sample>>,
-    /// Where this run's first piece of data is: it is always sampled. Pieces end in any order, and
-    /// a sample counts once all before it is done.
+    /// The offset of this run's first data piece, which is always sampled. A sample enters the
+    /// journal only after all earlier pieces have finished.
     first_data: OnceLock<u64>,
     budget: Arc<Semaphore>,
     /// The end of the target, which is written last: until then, it holds the import's claim.
     end: Option<End>,
-    /// Buffers to be used again: fresh ones cost a page fault for each page.
+    /// A pool of buffers, because a new buffer costs one page fault per page.
     buffers: Mutex<Vec<Vec<u8>>>,
 }
 
-/// What the end of a target is to hold.
+/// Buffered data for the end of the target.
 #[derive(Debug)]
 struct End {
     at: u64,
     content: Mutex<Vec<u8>>,
 }
 
-/// What was written somewhere.
+/// The length and checksum of a written range.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Sum {
     pub(super) len: u64,
-    /// XXH3 of the bytes; `None`: zeroes.
+    /// XXH3 of the bytes, or `None` for zeroes.
     pub(super) sum: Option<u64>,
 }
 
-/// A piece of work.
+/// A range that one task copies.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Piece {
     pub(super) offset: u64,
@@ -86,14 +87,14 @@ impl Piece {
     }
 }
 
-/// Cuts a source into pieces.
+/// Splits a source into pieces.
 #[derive(Debug)]
 pub(super) struct Planner {
     source: Endpoint,
     at: u64,
-    /// Of the target; behind the source's end there are zeroes.
+    /// The offset at which to stop. Bytes past the end of the source count as zeroes.
     end: u64,
-    /// What is known of what comes next.
+    /// The regions from `at` on that the source has already reported.
     known: VecDeque<Stretch>,
 }
 
@@ -121,7 +122,7 @@ impl Planner {
         let offset = self.at;
         let len = match next.zero {
             true => next.len.min(ZERO_PIECE),
-            // Pieces end where a server would cut them anyway.
+            // Align pieces to the boundaries at which the server splits writes.
             false => next.len.min(PIECE - offset % PIECE),
         };
         if len < next.len {
@@ -132,7 +133,7 @@ impl Planner {
     }
 }
 
-/// How far pieces that end in any order have come without a gap.
+/// Tracks the offset below which all pieces have finished.
 #[derive(Debug)]
 pub(super) struct Mark {
     done: u64,
@@ -166,14 +167,14 @@ impl Shared {
         }
     }
 
-    /// Leaves all from `at` on as it is, until [`write_end`](Self::write_end).
+    /// Buffers all writes from offset `at` on, until [`write_end`](Self::write_end).
     pub(super) fn hold_back(mut self, at: u64) -> Result<Self> {
         let content = vec![0; usize::try_from(self.target.size() - at)?];
         self.end = Some(End { at, content: Mutex::new(content) });
         Ok(self)
     }
 
-    /// Writes what was held back, durably.
+    /// Writes the buffered end of the target, and syncs.
     pub(super) async fn write_end(&self) -> Result<()> {
         let Some(End { at, content }) = &self.end else { return Ok(()) };
         let content = std::mem::take(&mut *lock(content));
@@ -185,7 +186,8 @@ impl Shared {
         self.target.sync().await
     }
 
-    /// How much of a range can be written now. `keep` gets the place for the rest of it.
+    /// Returns how many bytes of a range can be written now. `keep` must store the rest in the
+    /// slice that it receives.
     fn split(&self, offset: u64, len: u64, keep: impl FnOnce(&mut [u8])) -> Result<u64> {
         let Some(End { at, content }) = &self.end else { return Ok(len) };
         let now = at.saturating_sub(offset).min(len);
@@ -210,7 +212,7 @@ impl Shared {
         if now == 0 { Ok(()) } else { self.target.zero(offset, now).await }
     }
 
-    /// Room for `cost` bytes in flight.
+    /// Waits until `cost` bytes of the in-flight budget are free.
     pub(super) async fn room(&self, cost: u32) -> OwnedSemaphorePermit {
         let budget = Arc::clone(&self.budget);
         budget.acquire_many_owned(cost).await.expect("the budget is never closed")
@@ -249,7 +251,7 @@ impl Shared {
         Ok(())
     }
 
-    /// Writes a piece of data; what of it is zeroes is told instead.
+    /// Writes a data piece. Runs of zeroes are sent as ranges.
     pub(super) async fn write(&self, offset: u64, data: Vec<u8>) -> Result<()> {
         let len = data.len() as u64;
         let runs = runs(&data);
@@ -283,7 +285,7 @@ impl Shared {
     }
 }
 
-/// Cuts data into runs of zeroes, of at least [`ZERO_GRAIN`], and of anything.
+/// Splits `data` at multiples of [`ZERO_GRAIN`] into runs of `(length, is_zero)`.
 fn runs(data: &[u8]) -> Vec<(usize, bool)> {
     static ZEROES: [u8; ZERO_GRAIN] = [0; ZERO_GRAIN];
     let mut runs: Vec<(usize, bool)> = Vec::new();
@@ -297,7 +299,7 @@ fn runs(data: &[u8]) -> Vec<(usize, bool)> {
     runs
 }
 
-/// Copies all of `source` behind what the record says is done, to the end of the target.
+/// Copies `source` from `record.done` to the end of the target.
 pub(super) async fn run(
     shared: &Arc<Shared>,
     source: &Endpoint,
@@ -309,7 +311,7 @@ pub(super) async fn run(
     let mut mark = Mark::new(record.done);
     shared.progress.begin(end, record.done);
     let mut book = Book { shared, journal, record: Some(record), writing: None };
-    // Dropping the set ends its tasks.
+    // Dropping the set aborts its tasks.
     let mut tasks: JoinSet<Result<Piece>> = JoinSet::new();
     let mut ticks = tokio::time::interval(JOURNAL_EVERY);
     ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
@@ -324,7 +326,7 @@ pub(super) async fn run(
                 _ = ticks.tick() => book.enter(mark.done).await?,
             }
         };
-        // Without it, a copy that never has to wait for room would never look.
+        // Otherwise a copy that never waits for the budget might not collect finished tasks.
         while let Some(ended) = tasks.try_join_next() {
             mark.finish(&ended.context("copy")??);
         }
@@ -348,18 +350,17 @@ pub(super) async fn run(
     book.close(mark.done).await
 }
 
-/// Keeps the journal, beside the copying.
+/// Saves the journal in the background.
 struct Book<'a> {
     shared: &'a Arc<Shared>,
     journal: &'a Arc<Journal>,
-    /// With the one that writes it otherwise.
+    /// `None` while the background task owns the record.
     record: Option<Record>,
     writing: Option<JoinHandle<Result<Record>>>,
 }
 
 impl Book<'_> {
-    /// Begins to write down that all before `done` is copied, unless the last entry is still being
-    /// written.
+    /// Starts saving `done` as the progress, unless the previous save is still running.
     async fn enter(&mut self, done: u64) -> Result<()> {
         if self.writing.as_ref().is_some_and(|writing| !writing.is_finished()) {
             return Ok(());
@@ -375,14 +376,14 @@ impl Book<'_> {
         Ok(())
     }
 
-    /// Writes the last entry.
+    /// Saves the final progress.
     async fn close(mut self, done: u64) -> Result<()> {
         let record = self.written().await?;
         let (shared, journal) = (Arc::clone(self.shared), Arc::clone(self.journal));
         write_entry(shared, journal, record, done).await.map(drop)
     }
 
-    /// The record, once no one else has it.
+    /// Waits for a running save, and takes the record.
     async fn written(&mut self) -> Result<Record> {
         if let Some(writing) = self.writing.take() {
             return writing.await.context("write the journal")?;

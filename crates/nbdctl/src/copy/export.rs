@@ -1,4 +1,4 @@
-//! A volume into an image.
+//! `nbdctl export`: copies a volume into an image.
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
@@ -36,17 +36,17 @@ Examples:
   nbdctl export vol1 disk.qcow2 --format qcow2
   nbdctl export vol1 - | zstd > disk.img.zst")]
 pub(crate) struct Args {
-    /// The volume.
+    /// The name of the volume.
     volume: ExportName,
 
-    /// The image; - is standard output, for raw images.
+    /// The image file, or - to write a raw image to standard output.
     pub(super) file: PathBuf,
 
-    /// The image's format: raw, or one that qemu-img can write (qcow2, say).
+    /// The image format: raw, or any format that qemu-img can write, such as qcow2.
     #[arg(long, default_value = RAW)]
     format: String,
 
-    /// Replace a file that is there.
+    /// Replace an existing file.
     #[arg(long)]
     overwrite: bool,
 
@@ -83,7 +83,7 @@ async fn to_file(args: &Args, connection: &Connection, progress: Arc<Progress>) 
         }
         _ => {}
     }
-    // A directory that is missing may be a disk that is not mounted.
+    // Never create the directory: it may be missing because a disk is not mounted.
     let directory = directory_of(file);
     directory.metadata().with_context(|| format!("open the directory {}", directory.display()))?;
     if let Some(odd) = format::odd_name(file, format) {
@@ -111,7 +111,7 @@ async fn to_file(args: &Args, connection: &Connection, progress: Arc<Progress>) 
         progress.say(&format!("going on at {done}, where an earlier run was interrupted"));
     }
     let (target, server) = open(&part, format, source.size(), keep, &progress).await?;
-    // The file's own number is known only now.
+    // The inode is known only after the file is created.
     let record = match record {
         Some(record) => record,
         None => Record::new(subject(Some(Identity::of(&part)?)), volume_id),
@@ -149,7 +149,7 @@ async fn to_file(args: &Args, connection: &Connection, progress: Arc<Progress>) 
 async fn to_stream(args: &Args, connection: &Connection, progress: Arc<Progress>) -> Result<()> {
     let began = Instant::now();
     let (source, _) = source(args, connection, &progress).await?;
-    // The target is the source: there is none to write to at places.
+    // A stream is not an endpoint, so the source stands in for the unused target.
     let shared = Arc::new(Shared::new(source.clone(), Arc::clone(&progress), false));
     stream::export(&shared, &source, tokio::io::stdout()).await?;
     let done = format!("exported {}", args.volume);
@@ -157,7 +157,7 @@ async fn to_stream(args: &Args, connection: &Connection, progress: Arc<Progress>
     Ok(())
 }
 
-/// The volume, and its number if that is known.
+/// Attaches the volume. Also returns its id, if known.
 async fn source(
     args: &Args,
     connection: &Connection,
@@ -173,7 +173,6 @@ async fn source(
     Ok((Endpoint::Remote(Arc::new(remote)), id))
 }
 
-/// The directory that a file is in.
 fn directory_of(file: &Path) -> &Path {
     match file.parent() {
         Some(directory) if directory != Path::new("") => directory,
@@ -181,7 +180,7 @@ fn directory_of(file: &Path) -> &Path {
     }
 }
 
-/// Where to begin, and why at the beginning, if that is news.
+/// Returns the record to resume from, or the reason for discarding an existing record.
 async fn start(
     args: &Args,
     journal: &Journal,
@@ -236,14 +235,14 @@ fn is_there(file: &Path) -> anyhow::Error {
     Failure::new(CONFLICT, what).into()
 }
 
-/// Gives the image its name. Without `overwrite`, a file that has come up meanwhile stays.
+/// Gives the image its final name. Without `overwrite`, a file created in the meantime is kept.
 fn rename(part: &Path, file: &Path, overwrite: bool) -> Result<()> {
     let about = || format!("rename {} to {}", part.display(), file.display());
     if !overwrite {
         match renameat_with(CWD, part, CWD, file, RenameFlags::NOREPLACE) {
             Ok(()) => return Ok(()),
             Err(Errno::EXIST) => return Err(is_there(file)),
-            // Not every file system knows it.
+            // Some file systems do not support `RENAME_NOREPLACE`.
             Err(Errno::INVAL | Errno::NOSYS) if file.symlink_metadata().is_ok() => {
                 return Err(is_there(file));
             }
@@ -264,7 +263,7 @@ fn complete(part: &Path, file: &Path, overwrite: bool) -> Result<()> {
     synced.with_context(|| format!("sync {}", directory.display()))
 }
 
-/// Says what to do when there is no room.
+/// Adds advice to an error that a full disk caused.
 fn disk_full(error: anyhow::Error, part: &Path) -> anyhow::Error {
     use std::io::ErrorKind;
     let full = error.chain().any(|cause| {

@@ -24,15 +24,14 @@ pub(super) struct LocalFile {
     size: u64,
 }
 
-/// What tells whether a file is still the same, and holds the same.
+/// Metadata that reveals whether a file was replaced or modified.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Identity {
-    /// As text: journals are JSON, and names from elsewhere need not be UTF-8.
+    /// Escaped if the path is not UTF-8, because the journal is JSON.
     path: String,
     device: u64,
     inode: u64,
     size: u64,
-    /// Of the last change of its content.
     modified_s: i64,
     modified_ns: i64,
 }
@@ -55,7 +54,7 @@ impl Identity {
         })
     }
 
-    /// The file's own, whatever it holds.
+    /// The device and inode, which identify the file regardless of its content.
     pub(super) fn inode(&self) -> (u64, u64) {
         (self.device, self.inode)
     }
@@ -66,7 +65,7 @@ impl Identity {
 }
 
 impl LocalFile {
-    /// Opens an image to read.
+    /// Opens an image for reading.
     pub(super) fn open(path: &Path) -> Result<Self> {
         let about = || format!("open {}", path.display());
         let file = File::open(path).with_context(about)?;
@@ -74,12 +73,12 @@ impl LocalFile {
         if !kind.is_file() && !kind.is_block_device() {
             bail!("{} is neither a file nor a block device; - is standard input", path.display());
         }
-        // A block device has no length, but an end.
+        // The metadata of a block device has length 0, so seek to the end.
         let size = rustix::fs::seek(&file, SeekFrom::End(0)).with_context(about)?;
         Ok(Self { file: Arc::new(file), path: path.to_owned(), size })
     }
 
-    /// Its first and last bytes, as far as they tell what kind of image it is.
+    /// Reads the first and last bytes of the image, for format detection.
     pub(super) fn ends(&self) -> Result<(Vec<u8>, Vec<u8>)> {
         let read = |len: usize, from_end: bool| {
             let len = len.min(usize::try_from(self.size).unwrap_or(len));
@@ -91,8 +90,8 @@ impl LocalFile {
         both.with_context(|| format!("read {}", self.path.display()))
     }
 
-    /// Opens a file to write to, which will have `size` bytes. What it has before `keep` stays, all
-    /// behind that becomes zeroes.
+    /// Opens a file for writing and resizes it to `size`. Keeps the first `keep` bytes and zeroes
+    /// the rest.
     pub(super) fn create(path: &Path, size: u64, keep: u64) -> Result<Self> {
         let about = || format!("write to {}", path.display());
         let mut options = OpenOptions::new();
@@ -130,7 +129,7 @@ impl LocalFile {
         self.run("sync", |file| file.sync_data()).await
     }
 
-    /// Lets what is read next come from the disk, as far as the kernel goes along.
+    /// Advises the kernel to drop cached pages, so that later reads come from the disk.
     pub(super) async fn forget_cached(&self) -> Result<()> {
         let work = |file: &File| {
             rustix::fs::fadvise(file, 0, None, Advice::DontNeed).map_err(io::Error::from)
@@ -149,14 +148,14 @@ impl LocalFile {
     }
 }
 
-/// The stretch of one kind that begins at `offset`, which is before `end`.
+/// The hole or data region that starts at `offset`. Requires `offset < end`.
 fn stretch(file: &File, offset: u64, end: u64) -> io::Result<Stretch> {
     let whole = Stretch { len: end - offset, zero: false };
     let data = match rustix::fs::seek(file, SeekFrom::Data(offset)) {
         Ok(data) => data.min(end),
         // No data up to the end of the file.
         Err(Errno::NXIO) => end,
-        // It does not know holes: a block device.
+        // Holes are not supported, as on a block device.
         Err(Errno::INVAL | Errno::NOTSUP) => return Ok(whole),
         Err(error) => return Err(error.into()),
     };
@@ -164,7 +163,7 @@ fn stretch(file: &File, offset: u64, end: u64) -> io::Result<Stretch> {
         return Ok(Stretch { len: data - offset, zero: true });
     }
     let hole = rustix::fs::seek(file, SeekFrom::Hole(offset))?.min(end);
-    // A file that shrinks meanwhile is noticed when it is read.
+    // If the file has shrunk in the meantime, the read reports the error.
     Ok(Stretch { len: hole.saturating_sub(offset).max(1), zero: false })
 }
 
@@ -175,7 +174,7 @@ fn zero(file: &File, offset: u64, len: u64) -> io::Result<()> {
         Err(Errno::NOTSUP | Errno::NOSYS) => {}
         Err(error) => return Err(error.into()),
     }
-    // A file system that knows no holes has to be told each zero.
+    // The file system cannot punch holes, so write the zeroes.
     let zeroes = vec![0; 1 << 20];
     let mut at = offset;
     while at < offset + len {

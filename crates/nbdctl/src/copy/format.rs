@@ -1,4 +1,4 @@
-//! What kind of image a file is: by its first and last bytes, or by what its name promises.
+//! Detects the format of an image from its first and last bytes, or from its file name.
 
 use std::ffi::{OsStr, OsString};
 use std::path::{Path, PathBuf};
@@ -7,23 +7,23 @@ use super::RAW;
 use crate::failure::{FAILED, Failure};
 use crate::shell;
 
-/// Bytes that tell formats apart, at each end of an image.
+/// Format detection reads `HEAD` bytes at the start of an image and `TAIL` bytes at the end.
 pub(super) const HEAD: usize = 1024;
 pub(super) const TAIL: usize = 512;
 
-/// What an image is.
+/// The detected format of an image that is not raw.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Kind {
-    /// A disk image that qemu reads, by qemu's name for the format.
+    /// A disk image, with qemu's name for the format.
     Disk(&'static str),
-    /// Something that holds an image: the program that packed it, and the words that unpack it.
-    /// `{}` stands for the file; without it the program reads standard input, too.
+    /// An archive or compressed file, with the name of the format and the command that unpacks it.
+    /// `{}` stands for the file. A command without `{}` reads standard input.
     Packed(&'static str, &'static [&'static str]),
-    /// A disk encrypted with LUKS: as good as a raw image, or one of qemu's.
+    /// A disk encrypted with LUKS. Ambiguous: it is valid both as a raw image and as a qemu format.
     Luks,
 }
 
-/// First bytes of the formats that can be told by these alone.
+/// The formats that a magic number alone identifies. `?` matches any byte.
 const MAGICS: [(&[u8], Kind); 28] = [
     (b"QFI\xfb\0\0\0\x01", Kind::Disk("qcow")),
     (b"QFI\xfb", Kind::Disk("qcow2")),
@@ -51,12 +51,12 @@ const MAGICS: [(&[u8], Kind); 28] = [
     (b"Rar!\x1a\x07", Kind::Packed("RAR", &["unrar", "p", "-inul", "{}"])),
     (b"MSCF\0\0\0\0", Kind::Packed("cabinet", &["cabextract", "-p", "{}"])),
     (b"\x3a\xff\x26\xed\x01\0", Kind::Packed("simg", &["simg2img", "{}", "/dev/stdout"])),
-    // Only the level stands between the name and the first block's mark, or that of the end.
+    // After the compression level comes the marker of the first block, or of the end of the stream.
     (b"BZh?1AY&SY", Kind::Packed("bzip2", &["bzip2", "-dc"])),
     (b"BZh?\x17rE8P\x90", Kind::Packed("bzip2", &["bzip2", "-dc"])),
 ];
 
-/// The kind of an image that begins and ends with these bytes. `None`: a raw one.
+/// Detects the format from the first and last bytes. Returns `None` for a raw image.
 pub(super) fn recognise(head: &[u8], tail: &[u8]) -> Option<Kind> {
     let begins = |magic: &[u8]| {
         head.len() >= magic.len() && head.iter().zip(magic).all(|(a, b)| a == b || *b == b'?')
@@ -72,7 +72,7 @@ pub(super) fn recognise(head: &[u8], tail: &[u8]) -> Option<Kind> {
         return Some(Kind::Disk("vmdk"));
     }
     if at(257, b"ustar") {
-        // An appliance (OVA) begins with its description; the disk is beside it.
+        // An OVA archive starts with its descriptor, and the disk is another member.
         let name: Vec<u8> = head.iter().take(100).take_while(|byte| **byte != 0).copied().collect();
         let is_appliance = name.to_ascii_lowercase().ends_with(b".ovf");
         return Some(Kind::Packed("tar", if is_appliance { &OVA } else { &TAR }));
@@ -83,13 +83,13 @@ pub(super) fn recognise(head: &[u8], tail: &[u8]) -> Option<Kind> {
 /// Stands for the packed file in a command.
 const FILE: &str = "{}";
 
-/// Programs that pack any content.
+/// General-purpose compression programs.
 const PACKERS: [&str; 8] = ["gzip", "bzip2", "xz", "zstd", "lz4", "lzip", "lzop", "zip"];
 
 const TAR: [&str; 3] = ["tar", "-xOf", "{}"];
 const OVA: [&str; 5] = ["tar", "-xOf", "{}", "--wildcards", "*.vmdk"];
 
-/// Whether it is the text that describes a VMware disk in other files.
+/// Whether `head` is a VMDK descriptor, a text file that refers to separate data files.
 fn is_vmdk_text(head: &[u8]) -> bool {
     let head = head.strip_prefix(b"\xef\xbb\xbf").unwrap_or(head);
     let text = String::from_utf8_lossy(head).to_ascii_lowercase();
@@ -101,8 +101,8 @@ fn is_vmdk_text(head: &[u8]) -> bool {
         })
 }
 
-/// Formats whose first bytes are few: more of the header has to make sense, so that encrypted disks
-/// and other random data are not taken for them.
+/// Detects formats with short magic numbers. Checks further header fields, so that encrypted disks
+/// and other random data do not match.
 fn packed_by_old_tools(head: &[u8]) -> Option<Kind> {
     match *head.first_chunk::<13>()? {
         [0x1f, 0x8b, 8, flags, .., extra, system, _, _, _]
@@ -113,22 +113,22 @@ fn packed_by_old_tools(head: &[u8]) -> Option<Kind> {
             Some(Kind::Packed("gzip", &["gzip", "-dc"]))
         }
         [0x1f, 0x9d, 0x89..=0x90, ..] => Some(Kind::Packed("compress", &["gzip", "-dc"])),
-        // Its size is unknown, or below 256 GiB.
+        // The uncompressed size must be unknown or below 256 GiB.
         [0x5d, 0, 0, _, _, size @ ..]
             if size == [0xff; 8] || u64::from_le_bytes(size) < 1 << 38 =>
         {
             Some(Kind::Packed("lzma", &["xz", "-dc"]))
         }
-        // A frame to be skipped, as parallel zstd writes it.
+        // Parallel zstd starts with a skippable frame.
         [0x50..=0x5f, 0x2a, 0x4d, 0x18, ..] => Some(Kind::Packed("zstd", &["zstd", "-dc"])),
         _ => None,
     }
 }
 
-/// The kind of an image whose first bytes are those of the disk itself.
+/// Detects formats that have a footer but no header.
 pub(super) fn by_tail(tail: &[u8]) -> Option<Kind> {
     let footer = &tail[tail.len().saturating_sub(TAIL)..];
-    // The first versions wrote a byte less.
+    // Early versions of VHD have a footer of 511 bytes.
     let is_vhd =
         [0, 1].iter().any(|at| footer.get(*at..).is_some_and(|f| f.starts_with(b"conectix")));
     if is_vhd && footer.len() == TAIL {
@@ -137,7 +137,7 @@ pub(super) fn by_tail(tail: &[u8]) -> Option<Kind> {
     (footer.len() == TAIL && footer.starts_with(b"koly")).then_some(Kind::Disk("dmg"))
 }
 
-/// Why an image in a file is not imported as it is, with the command that imports it.
+/// The error for a file that cannot be imported directly, with a command that works.
 pub(super) fn refuse_file(file: &Path, kind: Kind) -> Failure {
     let shown = file.display();
     let raw = again(file, file.as_os_str(), &["--format=raw"]);
@@ -159,7 +159,7 @@ pub(super) fn refuse_file(file: &Path, kind: Kind) -> Failure {
         .hint(format!("to copy it as it is: {raw}"))
 }
 
-/// Why what comes from standard input is not imported as it is, with the command that imports it.
+/// The error for standard input that cannot be imported directly, with a command that works.
 pub(super) fn refuse_stream(kind: Kind) -> Failure {
     let again = |file: &str, more: &[&str]| again(Path::new("-"), OsStr::new(file), more);
     let raw = again("-", &["--format=raw"]);
@@ -178,7 +178,7 @@ pub(super) fn refuse_stream(kind: Kind) -> Failure {
         .hint(format!("to copy it as it is: | {raw}"))
 }
 
-/// This command once more, with another file and more flags.
+/// The current command line, with `file` replaced by `other` and with `more` appended.
 fn again(file: &Path, other: &OsStr, more: &[&str]) -> String {
     let mut replaced = false;
     let arguments = std::env::args_os().enumerate().map(|(number, argument)| {
@@ -192,13 +192,13 @@ fn again(file: &Path, other: &OsStr, more: &[&str]) -> String {
     shell::line(&line)
 }
 
-/// A command line in which `file` has its place.
+/// Formats `command` for a shell, with `file` in place of `{}`.
 fn words(command: &[&str], file: &str) -> String {
     let word = |word: &&str| if *word == FILE { file.to_owned() } else { (*word).to_owned() };
     shell::line(&command.iter().map(word).collect::<Vec<_>>())
 }
 
-/// Where the content of a packed file can go: a name that is free.
+/// Suggests a name for the unpacked file.
 fn unpacked(file: &Path) -> PathBuf {
     let stem = file.with_extension("");
     if stem != file && !stem.exists() {
@@ -209,8 +209,7 @@ fn unpacked(file: &Path) -> PathBuf {
     name.into()
 }
 
-/// The format that a file's name promises, by qemu's name for it, or the program that packs such
-/// files. `None`: the name promises nothing.
+/// The qemu format or compression program that the file's extension suggests, if any.
 fn promised(file: &Path) -> Option<&'static str> {
     let extension = file.extension()?.to_string_lossy().to_ascii_lowercase();
     Some(match extension.as_str() {
@@ -238,7 +237,7 @@ fn promised(file: &Path) -> Option<&'static str> {
     })
 }
 
-/// What is odd about writing an image of `format` to a file of this name.
+/// Returns a warning if the file's extension does not match `format`.
 pub(super) fn odd_name(file: &Path, format: &str) -> Option<String> {
     let promised = promised(file).filter(|promised| *promised != format)?;
     let shown = file.display();

@@ -1,4 +1,4 @@
-//! An image into a volume.
+//! `nbdctl import`: copies an image into a volume.
 
 use std::io::Cursor;
 use std::path::PathBuf;
@@ -42,26 +42,26 @@ Examples:
   nbdctl import disk.vmdk vol1 --verify
   zstd -dc disk.img.zst | nbdctl import - vol1")]
 pub(crate) struct Args {
-    /// The image; - is standard input, for raw images.
+    /// The image file, or - to read a raw image from standard input.
     pub(super) file: PathBuf,
 
-    /// The volume. Behind the end of the image it will have zeroes.
+    /// The name of the volume. If the volume is larger than the image, the rest is zeroed.
     volume: ExportName,
 
-    /// The image's format: raw, or one that qemu-img knows. Default: what its content says. With
-    /// raw any content is copied as it is.
+    /// The image format: raw, or any format that qemu-img can read. With raw, the file is copied
+    /// unchanged. Default: detected from the content.
     #[arg(long)]
     format: Option<String>,
 
-    /// Create the volume, by the control API, as large as the image.
+    /// Create the volume through the control API, with the size of the image.
     #[arg(long)]
     create: bool,
 
-    /// Create it with this size instead.
+    /// The size of the new volume. Default: the size of the image.
     #[arg(long, requires = "create", value_name = "SIZE")]
     size: Option<ByteSize>,
 
-    /// Write over what the volume holds.
+    /// Overwrite existing data in the volume.
     #[arg(long)]
     overwrite: bool,
 
@@ -92,7 +92,7 @@ async fn from_file(args: &Args, connection: &Connection, progress: Arc<Progress>
     let began = Instant::now();
     let Args { file, volume, common, .. } = args;
     let known = find(args, connection, &progress).await?;
-    // Before it is read: a change while it is read is one.
+    // Record the identity before the first read, to detect any change during the copy.
     let identity = Identity::of(file)?;
     let (source, format, _server) = open(args, &progress).await?;
     let (server, name) = (common.nbd.to_string(), volume.as_str());
@@ -131,7 +131,7 @@ async fn from_file(args: &Args, connection: &Connection, progress: Arc<Progress>
     };
     let (word, may_hold) = (claim::new_word(), is_ours || args.overwrite);
     let claim = resume::claim(&target, name, &word, previous.as_deref(), may_hold).await?;
-    // Before the first byte: whatever is found in the volume later is ours.
+    // Save the token before writing data, so that a later run recognises the data as its own.
     record.claim = Some(word);
     journal.store(&record)?;
     let from = record.done;
@@ -174,7 +174,7 @@ async fn from_stream(args: &Args, connection: &Connection, progress: Arc<Progres
         return Err(format::refuse_stream(kind).into());
     }
     let known = match args.create {
-        // Nothing tells one stream from another: a volume that is there is not its own.
+        // A stream has no identity, so an existing volume cannot be matched to an earlier run.
         true => Some(create(args, 0, connection, None).await?),
         false => known,
     };
@@ -195,7 +195,7 @@ async fn from_stream(args: &Args, connection: &Connection, progress: Arc<Progres
     Ok(())
 }
 
-/// The volume as the control API knows it, unless it is still to be created.
+/// Looks up the volume in the control API, unless `--create` is set.
 async fn find(
     args: &Args,
     connection: &Connection,
@@ -212,7 +212,7 @@ async fn find(
     }
 }
 
-/// The image, and its format: as said, or as its content says.
+/// Opens the image. Also returns its format, from `--format` or from the content.
 async fn open(
     args: &Args,
     progress: &Arc<Progress>,
@@ -252,10 +252,10 @@ async fn create(
     if size < image_size {
         return Err(too_small(args, image_size, size));
     }
-    // What a volume can have: whole sectors, and 4 KiB at least.
+    // A volume consists of whole sectors and has at least 4 KiB.
     let size = size.next_multiple_of(512).max(4096);
     let name = known::volume_name(&args.volume).to_owned();
-    // A key stands for one volume: the image may go into others, too.
+    // The key includes the volume, because one image may be imported into several volumes.
     let key = image.map(|image| {
         let what = format!("{image:?}\0{name}\0{size}");
         format!("nbdctl-import-{:032x}", xxh3_128(what.as_bytes()))
@@ -279,7 +279,7 @@ fn too_small(args: &Args, image_size: u64, size: u64) -> anyhow::Error {
     Failure::new(CONFLICT, what).into()
 }
 
-/// What the copy's pieces share. The end of the volume holds the claim until all else is there.
+/// Creates the state of the copy. The end of the volume holds the claim, so it is written last.
 fn shared(target: Endpoint, args: &Args, progress: &Arc<Progress>) -> Result<Arc<Shared>> {
     let end = claim::place(target.size());
     let shared = Shared::new(target, Arc::clone(progress), args.common.verify);
@@ -294,7 +294,7 @@ async fn confirm(target: &Endpoint) -> Result<()> {
     }
 }
 
-/// The volume, if the image fits in.
+/// Attaches the volume, and checks that it is writable and large enough.
 async fn target(
     args: &Args,
     size: u64,

@@ -1,8 +1,8 @@
-//! How far a copy has come, on disk, so that the same command goes on there.
+//! Saves the progress of a copy, so that repeating the command resumes it.
 //!
-//! What a journal says is done is on stable storage at the target: it is written behind that. It
-//! also keeps checksums of some of the data, by which a target is known again that is not what the
-//! copy left behind (a volume that was deleted and made anew under its name, say).
+//! The journal is written after the target is synced, so all recorded progress is durable. The
+//! journal also holds checksums of sample pieces. These reveal a changed volume, such as one that
+//! was deleted and recreated under the same name.
 
 use std::fs::{self, File, OpenOptions, TryLockError};
 use std::io::{self, Write as _};
@@ -17,10 +17,10 @@ use super::file::Identity;
 use super::progress::Progress;
 use crate::failure::{CONFLICT, Failure};
 
-/// Samples a journal keeps. When there are more, every other one goes.
+/// Maximum number of samples. Above this limit, every second sample is dropped.
 const SAMPLES_MAX: usize = 64;
 
-/// What is copied, as far as it must be the same for a copy to go on.
+/// The parameters that must be unchanged for a copy to resume.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Subject {
     /// `import` or `export`.
@@ -42,37 +42,37 @@ pub(super) struct Sample {
     pub(super) sum: u64,
 }
 
-/// What is in the file.
+/// The content of a journal file.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Record {
     version: u32,
     pub(super) subject: Subject,
-    /// All before this is copied.
+    /// All bytes below this offset are copied.
     pub(super) done: u64,
-    /// Of what is before `done`, in order.
+    /// Samples below `done`, sorted by offset.
     pub(super) samples: Vec<Sample>,
-    /// The volume's number, if it was known.
+    /// The id of the volume, if known.
     #[serde(default)]
     pub(super) volume_id: Option<String>,
-    /// The word by which the volume's claim is that of this import.
+    /// The token of this import's claim on the volume.
     #[serde(default)]
     pub(super) claim: Option<String>,
 }
 
-/// A journal. While it is open no other copy uses its file.
+/// An open journal. A lock keeps other copies from using its file.
 #[derive(Debug)]
 pub(super) struct Journal {
-    /// `None`: nothing is kept, and an interrupted copy has to start again.
+    /// `None` if progress is not saved. An interrupted copy must then start over.
     files: Option<Files>,
 }
 
 #[derive(Debug)]
 struct Files {
     path: PathBuf,
-    /// Holds the lock. Of a file of its own: the journal is replaced by each write.
+    /// The lock is on a separate file, because each save replaces the journal file.
     _lock: File,
     lock_path: PathBuf,
-    /// A copy goes on when the journal cannot be written, and says so here once.
+    /// If set, a failed save prints one warning instead of failing the copy.
     complaints: Option<Complaints>,
 }
 
@@ -90,7 +90,7 @@ impl Record {
         Self { version: VERSION, subject, done: 0, samples: Vec::new(), volume_id, claim: None }
     }
 
-    /// Keeps a bounded choice of samples, spread over all that is done.
+    /// Adds samples, and thins them out to at most [`SAMPLES_MAX`].
     pub(super) fn add(&mut self, samples: impl IntoIterator<Item = Sample>) {
         self.samples.extend(samples);
         self.samples.sort_unstable_by_key(|sample| sample.offset);
@@ -105,7 +105,7 @@ impl Record {
 }
 
 impl Journal {
-    /// Opens the journal at `path`, which need not be there yet. Its directory has to be.
+    /// Opens the journal at `path`. The file may be missing, but its directory must exist.
     pub(super) fn open(path: PathBuf) -> Result<Self> {
         let lock_path = with_suffix(&path, ".lock");
         let about = || format!("lock {}", lock_path.display());
@@ -126,11 +126,11 @@ impl Journal {
         }
     }
 
-    /// Opens the journal of an import: in the user's state directory, under a name for this file,
-    /// server and volume. Without a place for it, the import goes on without a journal.
+    /// Opens the journal for this file, server and volume in the user's state directory. If the
+    /// directory is unusable, the import runs without a journal.
     ///
     /// # Errors
-    /// Another nbdctl is at the same import.
+    /// Another nbdctl is running the same import.
     pub(super) fn of_import(
         file: &str,
         server: &str,
@@ -160,7 +160,7 @@ impl Journal {
         }
     }
 
-    /// What it says. A journal that cannot be understood says nothing.
+    /// Reads the record. Returns `None` if the journal is missing, damaged or of another version.
     pub(super) fn load(&self) -> Result<Option<Record>> {
         let Some(Files { path, .. }) = &self.files else { return Ok(None) };
         let text = match fs::read(path) {
@@ -172,12 +172,12 @@ impl Journal {
         Ok(record.filter(|record| record.version == VERSION))
     }
 
-    /// Writes it anew, whole or not at all.
+    /// Replaces the record atomically.
     pub(super) fn store(&self, record: &Record) -> Result<()> {
         let Some(Files { path, complaints, .. }) = &self.files else { return Ok(()) };
         match (write(path, record), complaints) {
             (Err(error), Some(Complaints { progress, made })) => {
-                // What the journal said before still holds.
+                // The previous record is still valid.
                 if !made.swap(true, Ordering::Relaxed) {
                     progress.say(&unkept(&error));
                 }
@@ -187,7 +187,7 @@ impl Journal {
         }
     }
 
-    /// Removes it: the copy is complete.
+    /// Removes the journal of a completed copy.
     pub(super) fn remove(self) -> Result<()> {
         let Some(Files { path, lock_path, .. }) = &self.files else { return Ok(()) };
         for path in [path, lock_path] {
@@ -212,7 +212,7 @@ fn write(path: &Path, record: &Record) -> Result<()> {
     fs::rename(&new, path).with_context(about)
 }
 
-/// What a person should know who may interrupt an import.
+/// The warning that an import cannot be resumed.
 fn unkept(error: &anyhow::Error) -> String {
     format!(
         "if this import is interrupted, it has to start again, with --overwrite: its progress \
@@ -220,13 +220,13 @@ fn unkept(error: &anyhow::Error) -> String {
     )
 }
 
-/// The directory in which the user's commands keep their state. It may not exist yet.
+/// The user's state directory for `nbdctl`. It may not exist yet.
 ///
 /// # Errors
-/// No environment variable says where it is.
+/// `XDG_STATE_HOME` is not set, and `HOME` is not a directory.
 pub(crate) fn state_directory() -> Result<PathBuf> {
     let named = |name: &str| std::env::var_os(name).filter(|value| !value.is_empty());
-    // If the home directory does not exist, a command of root must not create it.
+    // When running as root, do not create a missing home directory.
     let home = || named("HOME").map(PathBuf::from).filter(|home| home.is_dir());
     let state = named("XDG_STATE_HOME").map(PathBuf::from);
     let state = state.or_else(|| Some(home()?.join(".local/state")));
@@ -234,12 +234,12 @@ pub(crate) fn state_directory() -> Result<PathBuf> {
     Ok(state.join("cinderblock"))
 }
 
-/// Where the journal of an export to `part` is: beside it.
+/// The path of the journal for an export to `part`.
 pub(super) fn of_export(part: &Path) -> PathBuf {
     with_suffix(part, ".journal")
 }
 
-/// `path` with something behind its name.
+/// Appends `suffix` to the file name.
 pub(super) fn with_suffix(path: &Path, suffix: &str) -> PathBuf {
     let mut name = path.as_os_str().to_owned();
     name.push(suffix);

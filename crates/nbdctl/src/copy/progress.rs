@@ -1,4 +1,4 @@
-//! What a person is told while a copy runs: a bar on a terminal, else a line now and then.
+//! Shows the progress of a copy: a bar on a terminal, otherwise periodic lines.
 
 use std::io::{IsTerminal as _, Write as _};
 use std::sync::Mutex;
@@ -9,24 +9,24 @@ use rustix::termios::tcgetwinsize;
 
 use crate::output::human;
 
-/// Between two drawings of the bar, ...
+/// How often the bar is redrawn.
 const DRAW: Duration = Duration::from_millis(200);
 
-/// ... and between two lines.
+/// How often a line is printed when there is no terminal.
 const LINE: Duration = Duration::from_secs(5);
 
-/// Time over which the rate is taken. A stall shows within it.
+/// The window over which the rate is averaged. A stall becomes visible within this time.
 const RATE_OVER: Duration = Duration::from_secs(5);
 
-/// How a copy gets on, and where that is shown.
+/// The counters and the display of a copy's progress.
 #[derive(Debug)]
 pub(super) struct Progress {
     mode: Mode,
-    /// Bytes in all, data and zeroes; 0 if that is not known.
+    /// Total bytes, including zeroes, or 0 if unknown.
     total: AtomicU64,
-    /// Bytes done with, those of earlier runs among them.
+    /// Completed bytes, including those of earlier runs.
     done: AtomicU64,
-    /// Bytes of data that this run has carried.
+    /// Bytes of data that this run has transferred.
     carried: AtomicU64,
     screen: Mutex<Screen>,
 }
@@ -40,20 +40,20 @@ enum Mode {
 
 #[derive(Debug, Default)]
 struct Screen {
-    /// The bar is the last that was written.
+    /// The bar is on the current line of the terminal.
     drawn: bool,
-    /// Moments of late, and what was done by then; the oldest first.
+    /// Recent pairs of elapsed time and completed bytes, oldest first.
     samples: Vec<(Duration, u64)>,
     began: Option<Instant>,
     said: Option<Instant>,
 }
 
-/// What a drawing shows.
+/// A snapshot of the progress.
 #[derive(Debug, Clone, Copy)]
 struct View {
     total: u64,
     done: u64,
-    /// Bytes a second, if known.
+    /// Bytes per second, if known.
     rate: Option<f64>,
 }
 
@@ -69,7 +69,7 @@ impl Progress {
         Self { mode, total: zero(), done: zero(), carried: zero(), screen }
     }
 
-    /// A stretch of work begins: `done` of `total` bytes are done already.
+    /// Starts a phase in which `done` of `total` bytes are already complete.
     pub(super) fn begin(&self, total: u64, done: u64) {
         self.total.store(total, Ordering::Relaxed);
         self.done.store(done, Ordering::Relaxed);
@@ -85,12 +85,12 @@ impl Progress {
         self.carried.fetch_add(bytes, Ordering::Relaxed);
     }
 
-    /// Bytes of data that were carried so far.
+    /// Bytes of data transferred so far, without zeroes.
     pub(super) fn carried(&self) -> u64 {
         self.carried.load(Ordering::Relaxed)
     }
 
-    /// Shows it, for ever.
+    /// Updates the display periodically. Never returns.
     pub(super) async fn show(&self) {
         if self.mode == Mode::Quiet {
             return std::future::pending().await;
@@ -116,10 +116,10 @@ impl Progress {
         let view = View { total, done, rate };
         match self.mode {
             Mode::Bar => {
-                // A terminal may not know how wide it is.
+                // Some terminals do not report their width.
                 let width = tcgetwinsize(std::io::stderr()).map_or(0, |size| size.ws_col);
                 let width = if width == 0 { 80 } else { width };
-                // A terminal that is gone is no reason to stop.
+                // The copy continues even if the terminal is closed.
                 let _ = write!(std::io::stderr(), "\r\x1b[K{}", view.bar(usize::from(width)));
                 screen.drawn = true;
             }
@@ -131,21 +131,21 @@ impl Progress {
         }
     }
 
-    /// Tells a person something, on a line of its own.
+    /// Prints a message on its own line, unless `--quiet` is set.
     pub(super) fn say(&self, text: &str) {
         if self.mode != Mode::Quiet {
             self.warn(text);
         }
     }
 
-    /// The same, also if nothing is to be said but what is wrong.
+    /// Prints a message on its own line, even with `--quiet`.
     pub(super) fn warn(&self, text: &str) {
         let mut screen = self.screen();
         let clear = if std::mem::take(&mut screen.drawn) { "\r\x1b[K" } else { "" };
         let _ = writeln!(std::io::stderr(), "{clear}{text}");
     }
 
-    /// Takes the bar away.
+    /// Erases the bar.
     pub(super) fn clear(&self) {
         if std::mem::take(&mut self.screen().drawn) {
             let _ = write!(std::io::stderr(), "\r\x1b[K");
@@ -175,10 +175,10 @@ impl View {
         text
     }
 
-    /// The same behind a bar, as far as it fits into `width` columns.
+    /// A bar followed by the text, limited to `width` columns.
     fn bar(&self, width: usize) -> String {
         let text = self.text();
-        // The last column stays free: some terminals go to the next line otherwise.
+        // Leave the last column empty, because some terminals would wrap the line.
         let room = width.saturating_sub(text.len() + 4).min(40);
         if self.total == 0 || room < 5 {
             return text.chars().take(width.saturating_sub(1)).collect();
@@ -187,14 +187,14 @@ impl View {
         format!("[{}{}] {text}", "#".repeat(full), "-".repeat(room - full))
     }
 
-    /// 100 only when all is done.
+    /// Rounds down, so 100 means complete.
     fn percent(&self) -> u64 {
         let percent = u128::from(self.done) * 100 / u128::from(self.total.max(1));
         u64::try_from(percent).unwrap_or(100).min(100)
     }
 }
 
-/// `1.5GiB`, as everywhere.
+/// Formats a byte count: `1.5GiB`.
 pub(super) fn bytes(count: u64) -> String {
     human::amount(count)
 }
@@ -208,7 +208,7 @@ pub(super) fn time(seconds: u64) -> String {
     }
 }
 
-/// For people: 52 bits are enough.
+/// The 52 bits of a float are precise enough for display.
 fn precise(count: u64) -> f64 {
     count as f64
 }

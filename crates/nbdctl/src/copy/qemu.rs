@@ -1,5 +1,5 @@
-//! Images in formats that qemu knows: a `qemu-nbd` of our own makes the file one more NBD server,
-//! on a Unix socket that only this user can reach.
+//! Access to qemu's image formats. A private `qemu-nbd` serves the file on a Unix socket that only
+//! the current user can reach.
 
 use std::io::Read as _;
 use std::path::{Path, PathBuf};
@@ -12,10 +12,10 @@ use tokio::io::AsyncReadExt as _;
 use tokio::net::UnixStream;
 use tokio::time::sleep;
 
-/// Time for `qemu-nbd` to listen, and to write back what it has when it is told to stop.
+/// Timeout for `qemu-nbd` to start, and to flush and exit.
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// A `qemu-nbd` that serves one image. Dropping it ends it.
+/// A `qemu-nbd` process that serves one image. Killed on drop.
 #[derive(Debug)]
 pub(super) struct QemuNbd {
     child: Child,
@@ -24,8 +24,8 @@ pub(super) struct QemuNbd {
 }
 
 impl QemuNbd {
-    /// Serves the image at `path`. Must be called from a thread that lasts as long as the process:
-    /// `qemu-nbd` ends with it.
+    /// Serves the image at `path`. Call this from a thread that lives as long as the process,
+    /// because `qemu-nbd` is killed when the thread exits.
     pub(super) async fn start(path: &Path, format: &str, read_only: bool) -> Result<Self> {
         let program = program("qemu-nbd")?;
         let directory = tempfile::tempdir().context("make a directory for a socket")?;
@@ -42,7 +42,7 @@ impl QemuNbd {
         let child = command.spawn().context("start qemu-nbd")?;
         let mut server = Self { child, socket, _directory: directory };
         let began = Instant::now();
-        // It listens before it has looked at the image.
+        // `qemu-nbd` listens before it opens the image, so wait for the greeting.
         while greeting(&server.socket).await.is_err() {
             if server.child.try_wait().context("wait for qemu-nbd")?.is_some() {
                 let reason = server.complaint();
@@ -60,7 +60,7 @@ impl QemuNbd {
         &self.socket
     }
 
-    /// Lets it write back all it has, and waits for its end.
+    /// Asks `qemu-nbd` to flush and exit, and waits for it.
     pub(super) async fn stop(mut self) -> Result<()> {
         let pid = i32::try_from(self.child.id()).ok().and_then(Pid::from_raw);
         let pid = pid.context("qemu-nbd has no process id")?;
@@ -80,11 +80,11 @@ impl QemuNbd {
         }
     }
 
-    /// What it wrote, once it has ended.
+    /// Reads the standard error of the exited process.
     fn complaint(&mut self) -> String {
         let mut text = String::new();
         if let Some(stderr) = &mut self.child.stderr {
-            // What cannot be read is not there to be told.
+            // Best effort: the text only adds detail to another error.
             let _ = stderr.read_to_string(&mut text);
         }
         text.trim().replace("qemu-nbd: ", "")
@@ -93,7 +93,7 @@ impl QemuNbd {
 
 impl Drop for QemuNbd {
     fn drop(&mut self) {
-        // It has ended already, unless something failed.
+        // The process may have exited already.
         let _ = self.child.kill();
         let _ = self.child.wait();
     }
@@ -114,7 +114,7 @@ pub(super) fn create(path: &Path, format: &str, size: u64) -> Result<()> {
     run(command, &format!("make an image {}", path.display()))
 }
 
-/// Gives back what an interrupted run has allocated and not used.
+/// Frees clusters that an interrupted run leaked.
 pub(super) fn repair_leaks(path: &Path, format: &str) -> Result<()> {
     let mut command = Command::new(program("qemu-img")?);
     command.args(["check", "-q", "-r", "leaks", "-f", format]).arg(absolute(path)?);
@@ -130,7 +130,7 @@ fn run(mut command: Command, what: &str) -> Result<()> {
     Err(anyhow!("{}", text.trim())).with_context(|| what.to_owned())
 }
 
-/// So that no name is taken for a flag or a protocol (`json:`, `nbd:`).
+/// qemu could mistake a relative path for a flag or a protocol (`json:`, `nbd:`).
 fn absolute(path: &Path) -> Result<PathBuf> {
     std::path::absolute(path).with_context(|| format!("find {}", path.display()))
 }

@@ -1,8 +1,7 @@
-//! A volume on a server, or an image behind a server of our own: NBD, over connections that are
-//! made again when they are lost.
+//! An NBD endpoint that reconnects automatically: a volume, or an image served by `qemu-nbd`.
 //!
-//! Each request of a copy may be sent twice: it writes the same bytes to the same place, and no
-//! other request of the copy writes there.
+//! Every request of a copy is safe to repeat. A repeated write stores the same bytes, and no other
+//! request of the copy writes to that range.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -21,34 +20,35 @@ use super::progress::Progress;
 use crate::failure::{FAILED, Failure, NOT_FOUND, UNAVAILABLE};
 use crate::known::{Doubt, Known};
 
-/// Connections to a server that keeps them consistent.
+/// Number of connections to a server that supports multi-conn.
 const CONNECTIONS: usize = 4;
 
-/// First and longest wait between attempts to connect.
+/// Initial and maximum delay between connection attempts.
 const BACKOFF: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(2));
 
-/// Longest time without any answer after which a connection is given up; or `--retry-for`, if that
-/// is shorter.
+/// A connection is dropped after this long without a reply, or after `--retry-for` if that is
+/// shorter.
 const SILENCE_MAX: Duration = Duration::from_secs(30);
 
-/// Bytes asked about at once: what a length of 32 bits holds in whole blocks.
+/// Maximum length of a block status request: block-aligned and within 32 bits.
 const STATUS_BYTES_MAX: u64 = 1 << 31;
 
-/// How a server is reached.
+/// How to reach an export.
 #[derive(Debug, Clone)]
 pub(super) struct Place {
     pub(super) address: Address,
     pub(super) export: ExportName,
-    /// What it is called in messages.
+    /// The name of the export in messages.
     pub(super) name: String,
-    /// How long to try to reach it again when it is lost.
+    /// How long to keep reconnecting.
     pub(super) retry_for: Duration,
     /// The volume, if the control API knows it.
     pub(super) known: Option<Known>,
 }
 
 impl Place {
-    /// Fails unless the volume is still the same. Attaching creates a volume where there is none.
+    /// Fails if the volume was deleted or replaced. Attaching could silently recreate a deleted
+    /// volume.
     async fn confirm(&self) -> Result<(), Doubt> {
         match &self.known {
             Some(known) => known.confirm().await,
@@ -56,16 +56,17 @@ impl Place {
         }
     }
 
-    /// Attaches, if the volume is still the same before and afterwards.
+    /// Attaches, and confirms the identity of the volume before and afterwards.
     async fn attach(&self) -> Result<Connection, Unattached> {
         self.confirm().await?;
         let opened = Connection::open(&self.address, &self.export, &options(self)).await;
-        // Also after a failure: the volume may have been deleted, which explains it.
+        // Check even after a failure, because a deleted volume would explain the failure.
         self.confirm().await?;
         Ok(opened?)
     }
 
-    /// The exit code when it is out of reach. A server of our own that is lost does not come back.
+    /// The exit code for an unreachable server. A private `qemu-nbd` never comes back, so its loss
+    /// is not reported as temporary.
     fn lost_code(&self) -> u8 {
         match self.address {
             Address::Unix(_) => FAILED,
@@ -74,7 +75,7 @@ impl Place {
     }
 }
 
-/// Why there is no connection to a place.
+/// Why an attempt to attach failed.
 #[derive(Debug)]
 enum Unattached {
     Doubt(Doubt),
@@ -93,23 +94,24 @@ impl From<ConnectError> for Unattached {
     }
 }
 
-/// An export that stays attached.
+/// An export that is reattached whenever a connection is lost.
 #[derive(Debug)]
 pub(super) struct Remote {
     place: Place,
     size: u64,
     has_status: bool,
     flags: TransmissionFlags,
-    /// Locked while one is made.
+    /// An entry stays locked while its connection is being opened.
     connections: Vec<Mutex<Option<Connection>>>,
     next: AtomicUsize,
-    /// Since when there was no answer, if the last that happened was a loss.
+    /// The start of the current outage, if any.
     down_since: std::sync::Mutex<Option<Instant>>,
     progress: Arc<Progress>,
 }
 
 impl Remote {
-    /// Attaches. A server that is not there is no reason to wait: it has never been.
+    /// Attaches for the first time. I/O errors are not retried, because the server has never been
+    /// reached.
     pub(super) async fn open(place: Place, progress: Arc<Progress>) -> Result<Self> {
         let began = Instant::now();
         let mut wait = BACKOFF.0;
@@ -144,7 +146,7 @@ impl Remote {
         Ok(Self { place, size, has_status, flags, connections, next, down_since, progress })
     }
 
-    /// Fails unless the volume of this name is still the one that was copied.
+    /// Fails if the volume was deleted or replaced during the copy.
     pub(super) async fn confirm(&self) -> Result<()> {
         let mut wait = BACKOFF.0;
         loop {
@@ -165,7 +167,7 @@ impl Remote {
         self.size
     }
 
-    /// Whether it tells what is allocated.
+    /// Whether the server supports block status.
     pub(super) fn has_status(&self) -> bool {
         self.has_status
     }
@@ -201,7 +203,7 @@ impl Remote {
         self.ask(command, data, Vec::new()).await.map(drop)
     }
 
-    /// Leaves alone what is zero already.
+    /// Zeroes a range, and skips regions that are already zero.
     pub(super) async fn zero(&self, offset: u64, len: u64) -> Result<()> {
         let end = offset + len;
         let mut at = offset;
@@ -238,12 +240,12 @@ impl Remote {
         self.ask(Command::Flush, Bytes::new(), Vec::new()).await.map(drop)
     }
 
-    /// Asks until there is an answer, for as long as the server may stay away.
+    /// Sends a request, and retries transient failures for up to `retry_for`.
     async fn ask(&self, command: Command, payload: Bytes, mut buffer: Vec<u8>) -> Result<Answer> {
         let slot = self.next.fetch_add(1, Ordering::Relaxed) % self.connections.len();
         loop {
             let connection = self.connection(slot).await?;
-            // It goes with a connection that is lost; another is made then.
+            // The buffer is lost with the connection. A retry allocates a new one.
             let buffer = std::mem::take(&mut buffer);
             match connection.ask(command, payload.clone(), buffer).await {
                 Ok(answer) => {
@@ -258,7 +260,7 @@ impl Remote {
         }
     }
 
-    /// The connection at `slot`, made again if need be.
+    /// Returns the connection at `slot`, and reconnects if necessary.
     async fn connection(&self, slot: usize) -> Result<Connection> {
         let mut held = self.connections[slot].lock().await;
         if let Some(connection) = held.as_ref().filter(|connection| !connection.has_ended()) {
@@ -297,7 +299,7 @@ impl Remote {
                 Lost::Silent(silence) => silence,
                 _ => Duration::ZERO,
             },
-            // A server that says that it goes down does not say when.
+            // The server is shutting down, but may keep the connection open for a while.
             _ => {
                 let mut held = self.connections[slot].lock().await;
                 if held.as_ref().is_some_and(|held| held.is_same(connection)) {
@@ -311,8 +313,8 @@ impl Remote {
         self.is_down(silence, &error)
     }
 
-    /// Notes that there is no answer, and for how long there was none already; fails once that is
-    /// too long.
+    /// Records an outage that began `silence` ago. Fails once the outage has lasted for
+    /// `retry_for`.
     fn is_down(&self, silence: Duration, error: &dyn std::error::Error) -> Result<()> {
         let now = Instant::now();
         let mut down_since = self.down_since();

@@ -1,4 +1,4 @@
-//! Where an import begins: at the start, or where an earlier run was interrupted.
+//! Decides whether an import resumes or starts over.
 
 use anyhow::{Result, bail};
 
@@ -8,22 +8,24 @@ use super::journal::{Record, Subject};
 use super::verify;
 use crate::failure::{CONFLICT, Failure};
 
-/// Bytes before a claim that may be allocated together with it: what a volume keeps as one.
+/// Writing a claim allocates a whole chunk, so up to this many bytes before the claim may be
+/// allocated.
 const NEAR: u64 = 64 << 10;
 
 /// Where an import begins.
 pub(super) enum Start {
-    /// Where an earlier run was interrupted.
+    /// Resume from the record of an interrupted run.
     At(Box<Record>),
-    /// At the beginning, for a reason that a person should know. The data that the volume holds
-    /// may be that of an earlier run of ours.
+    /// Start at the beginning. `why` is shown to the user. `ours` means that an earlier run of this
+    /// import wrote the volume's data, which may therefore be overwritten.
     Over { why: Option<&'static str>, ours: bool },
 }
 
-/// Where to begin. An import goes on only in a volume that is known to be the one that it wrote
-/// to, and in which no other import has ended since. The volume's number and the import's claim say
-/// so. Without them, the volume has to hold each sample, and zeroes wherever the source has them;
-/// without samples, too, it could be anyone's. `previous`: what the journal says.
+/// Decides where to start, given the journal's record `previous`.
+///
+/// An import resumes only in the same volume, and only if no other import has completed there
+/// since. The volume id and the claim prove both. Without them, all samples must match, and the
+/// source's holes must be zero in the volume. Without samples, the import starts over.
 pub(super) async fn start(
     restart: bool,
     previous: Option<Record>,
@@ -58,7 +60,7 @@ pub(super) async fn start(
     if record.subject != *subject {
         return over("the image has changed since the interrupted run", true);
     }
-    // Behind it is the claim.
+    // Exclude the claim from the comparison.
     let end = record.done.min(claim::place(target.size()));
     if !is_claimed && !verify::keeps_holes(source, target, end).await? {
         return over(other, false);
@@ -66,8 +68,8 @@ pub(super) async fn start(
     Ok(Start::At(Box::new(record)))
 }
 
-/// Claims the volume for the import of this word. `may_hold`: data that may be overwritten.
-/// `previous`: the word of the interrupted run.
+/// Claims the volume for the import with `token`. Unless `may_overwrite` is set, the volume must be
+/// empty. `previous` is the token of the interrupted run.
 pub(super) async fn claim(
     target: &Endpoint,
     volume: &str,
@@ -80,13 +82,13 @@ pub(super) async fn claim(
     }
     let claim = Claim::take(target, volume, word, previous, may_hold).await?;
     if !may_hold {
-        // Another import may have begun and ended in between.
+        // Another import may have run completely between the first check and the claim.
         refuse_data(target, volume, Some(word)).await?;
     }
     Ok(claim)
 }
 
-/// Fails if the volume holds data other than the claim of this word.
+/// Fails if the volume holds any data except the claim with `token`.
 async fn refuse_data(target: &Endpoint, volume: &str, word: Option<&str>) -> Result<()> {
     if matches!(target, Endpoint::Remote(remote) if !remote.has_status()) {
         bail!("whether volume {volume} holds data is not known; --overwrite writes over it");
@@ -99,7 +101,7 @@ async fn refuse_data(target: &Endpoint, volume: &str, word: Option<&str>) -> Res
     let mut at = 0;
     while at < end {
         for stretch in target.stretches(at, end - at).await? {
-            // Around a claim, more is allocated than was written.
+            // The rest of the claim's chunk is allocated, but may be all zeroes.
             let is_near = has_claim && at + NEAR >= end;
             let is_zero = stretch.zero || (is_near && verify::is_zero(target, at, end).await?);
             if !is_zero {

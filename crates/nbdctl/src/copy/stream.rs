@@ -1,4 +1,4 @@
-//! Raw images through standard input and output: in order, and once.
+//! Copies raw images through standard input and output, in one sequential pass.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -12,21 +12,21 @@ use super::endpoint::Endpoint;
 use super::engine::{PIECE, Piece, Planner, Shared};
 use super::format::{self, Kind, TAIL};
 
-/// Pieces read ahead of what is written out.
+/// Number of pieces that an export reads ahead.
 const AHEAD: usize = 16;
 
-/// Bytes written out at once when they are zeroes.
+/// The buffer from which holes are written.
 static ZEROES: [u8; 64 << 10] = [0; 64 << 10];
 
-/// What came, and where it goes.
+/// A piece of the input, with its offset in the target.
 struct Part {
     offset: u64,
     data: Vec<u8>,
     room: OwnedSemaphorePermit,
 }
 
-/// Writes all that comes to the target; what is behind it becomes zeroes. How many bytes came.
-/// `is_raw`: also if the end looks like that of another format.
+/// Copies `input` to the target, zeroes the rest of the target, and returns the size of the image.
+/// `is_raw` disables the detection of footers.
 pub(super) async fn import(
     shared: &Arc<Shared>,
     mut input: impl AsyncRead + Unpin,
@@ -55,7 +55,7 @@ pub(super) async fn import(
         });
         Ok(())
     };
-    // The last part is held back: only its end tells some formats.
+    // Hold back the last piece, because some formats are identified only by their footer.
     let mut held: Option<Part> = None;
     loop {
         let room = shared.room(u32::try_from(PIECE)?).await;
@@ -80,7 +80,7 @@ pub(super) async fn import(
     if let Some(mut last) = held {
         match format::by_tail(&last.data).filter(|_| !is_raw) {
             None => {}
-            // A disk as it is, with a description behind it.
+            // A fixed VHD is a raw image followed by a footer.
             Some(Kind::Disk("vpc")) => {
                 last.data.truncate(last.data.len().saturating_sub(TAIL));
                 at = last.offset + last.data.len() as u64;
@@ -100,7 +100,7 @@ pub(super) async fn import(
     Ok(at)
 }
 
-/// Writes all of `source` out, in order.
+/// Writes all of `source` to `output`, in order.
 pub(super) async fn export(
     shared: &Arc<Shared>,
     source: &Endpoint,
@@ -146,7 +146,7 @@ pub(super) async fn export(
     output.flush().await.context("write to standard output")
 }
 
-/// A read that is under way; it ends when nobody waits for it any more.
+/// An in-flight read that is aborted on drop.
 struct Reading(Option<JoinHandle<Result<Vec<u8>>>>);
 
 impl Drop for Reading {

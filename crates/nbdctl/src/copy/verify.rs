@@ -1,4 +1,4 @@
-//! Reads a target back and compares.
+//! Reads the target back and compares it with the source.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -11,17 +11,17 @@ use super::endpoint::Endpoint;
 use super::engine::{PIECE, Piece, Planner, Shared, Sum, lock};
 use super::journal::Sample;
 
-/// What a stretch of the target must hold.
+/// The expected content of a range of the target.
 #[derive(Debug, Clone, Copy)]
 enum Expected {
     Sum(u64),
     Zeroes,
-    /// What the source does: an earlier run has carried it.
+    /// An earlier run copied the range, so compare with the source.
     Source,
 }
 
-/// Compares all of the target with what was carried to it, by the checksums of this run; what
-/// earlier runs carried is read again from `source`.
+/// Verifies the whole target against the checksums of this run. Ranges that earlier runs copied are
+/// compared with `source`.
 pub(super) async fn run(shared: &Arc<Shared>, source: Option<&Endpoint>) -> Result<()> {
     let end = shared.target.size();
     shared.progress.begin(end, 0);
@@ -31,7 +31,7 @@ pub(super) async fn run(shared: &Arc<Shared>, source: Option<&Endpoint>) -> Resu
     let mut at = 0;
     while at < end {
         let (to, expected) = next(&sums, at, end);
-        // Zeroes are cut as the target's own allocation says, the rest as it was carried.
+        // Split zero ranges by the target's allocation, and other ranges as they were copied.
         let (cutter, expected) = match (expected, source) {
             (Expected::Source, Some(source)) => (source.clone(), expected),
             (Expected::Source, None) => bail!("the source cannot be read again to verify"),
@@ -68,7 +68,7 @@ pub(super) async fn run(shared: &Arc<Shared>, source: Option<&Endpoint>) -> Resu
     Ok(())
 }
 
-/// Up to where the same is expected from `at` on, and what that is.
+/// Returns the end and the expected content of the range that starts at `at`.
 fn next(sums: &BTreeMap<u64, Sum>, at: u64, end: u64) -> (u64, Expected) {
     match sums.range(at..).next() {
         Some((offset, sum)) if *offset == at => {
@@ -89,7 +89,7 @@ async fn check(
     let Piece { offset, len, zero } = piece;
     match expected {
         Expected::Zeroes => {
-            // Told by the target; or the source has zeroes here, and the target may not.
+            // Read only the regions that the target does not report as zero.
             let mut at = offset;
             while at < offset + len {
                 for stretch in shared.target.stretches(at, offset + len - at).await? {
@@ -135,8 +135,8 @@ async fn check_zeroes(shared: &Shared, offset: u64, len: u64) -> Result<()> {
     Ok(())
 }
 
-/// Whether all before `end` that the source knows to be zero is zero in `target`, too. What the
-/// target tells to be allocated there is read.
+/// Whether all holes of `source` below `end` are zero in `target`. Reads the ranges that the target
+/// reports as allocated.
 pub(super) async fn keeps_holes(source: &Endpoint, target: &Endpoint, end: u64) -> Result<bool> {
     let mut planner = Planner::new(source.clone(), 0, end);
     while let Some(hole) = planner.next().await? {
@@ -147,13 +147,14 @@ pub(super) async fn keeps_holes(source: &Endpoint, target: &Endpoint, end: u64) 
     Ok(true)
 }
 
-/// Whether all from `at` to `end` is zero.
+/// Whether all bytes in `at..end` are zero.
 pub(super) async fn is_zero(target: &Endpoint, at: u64, end: u64) -> Result<bool> {
     let range = Piece { offset: at, len: end - at, zero: false };
     Ok(filled(target, range).await?.is_empty())
 }
 
-/// Where a range holds anything but zeroes: pieces of at most [`PIECE`].
+/// Returns the `(offset, length)` of each part of `range` with nonzero data. A part has at most
+/// [`PIECE`] bytes.
 async fn filled(target: &Endpoint, range: Piece) -> Result<Vec<(u64, u64)>> {
     let (mut at, end) = (range.offset, range.offset + range.len);
     let (mut found, mut buffer) = (Vec::new(), Vec::new());
@@ -175,8 +176,8 @@ async fn filled(target: &Endpoint, range: Piece) -> Result<Vec<(u64, u64)>> {
     Ok(found)
 }
 
-/// Compares all of the target before `done` with the source, and copies again what differs. How
-/// many bytes that were.
+/// Compares the target with the source below `done`, and recopies the pieces that differ. Returns
+/// the number of recopied bytes.
 pub(super) async fn mend(shared: &Arc<Shared>, source: &Endpoint, done: u64) -> Result<u64> {
     let mut planner = Planner::new(source.clone(), 0, done);
     let mut tasks: JoinSet<Result<u64>> = JoinSet::new();
@@ -228,7 +229,7 @@ fn differs(offset: u64, len: u64) -> Result<()> {
     bail!("verification failed: the {len} bytes at {offset} are not what was copied there")
 }
 
-/// Whether an endpoint still holds what a journal remembers of it.
+/// Whether the endpoint's data still matches all samples.
 pub(super) async fn holds(endpoint: &Endpoint, samples: &[Sample]) -> Result<bool> {
     for Sample { offset, len, sum } in samples {
         let size = usize::try_from(*len).ok().filter(|len| *len as u64 <= PIECE);

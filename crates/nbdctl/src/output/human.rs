@@ -1,23 +1,23 @@
-//! Sizes, ages, rates and names, as people read them.
+//! Human-readable sizes, ages, rates and names.
 
 use nbd_api::Timestamp;
 use nbd_service::ByteSize;
 
-/// Digits of an exact size that are still easy to read.
+/// Maximum number of digits with which an exact size is still easy to read.
 const EXACT_DIGITS_MAX: usize = 5;
 
 const UNITS: [(&str, u64); 5] =
     [("PiB", 1 << 50), ("TiB", 1 << 40), ("GiB", 1 << 30), ("MiB", 1 << 20), ("KiB", 1 << 10)];
 
-/// A size that somebody chose: exact, so that it can be given to a command again, unless that has
-/// too many digits.
+/// Formats a configured size exactly, so that it can be pasted into a command. Rounds only if there
+/// are too many digits.
 pub(crate) fn size(bytes: u64) -> String {
     let exact = format!("{:#}", ByteSize::new(bytes));
     let digits = exact.bytes().take_while(u8::is_ascii_digit).count();
     if digits <= EXACT_DIGITS_MAX { exact } else { amount(bytes) }
 }
 
-/// A number of bytes that came about, with one digit behind the point.
+/// Formats a measured byte count with at most one decimal place.
 pub(crate) fn amount(bytes: u64) -> String {
     if bytes == 0 {
         return "0".to_owned();
@@ -28,7 +28,7 @@ pub(crate) fn amount(bytes: u64) -> String {
 
 fn scaled(bytes: f64) -> String {
     #[expect(clippy::cast_precision_loss, reason = "powers of two are exact")]
-    // What is rounded up to 1024.0 is 1 of the next unit.
+    // A value that would round to 1024.0 uses the next unit.
     let unit = UNITS.iter().find(|(_, value)| bytes >= *value as f64 * (1.0 - 0.05 / 1024.0));
     match unit {
         None => format!("{bytes:.0}B"),
@@ -40,12 +40,12 @@ fn scaled(bytes: f64) -> String {
     }
 }
 
-/// Bytes a second.
+/// Formats bytes per second.
 pub(crate) fn bandwidth(bytes: f64) -> String {
     if bytes < 0.5 { "0".to_owned() } else { format!("{}/s", scaled(bytes)) }
 }
 
-/// So many times a second.
+/// Formats events per second.
 pub(crate) fn frequency(times: f64) -> String {
     match times {
         0.0 => "0".to_owned(),
@@ -56,7 +56,7 @@ pub(crate) fn frequency(times: f64) -> String {
     }
 }
 
-/// Microseconds that something takes.
+/// Formats a duration given in microseconds.
 pub(crate) fn latency(us: f64) -> String {
     match us {
         us if us < 999.5 => format!("{us:.0}us"),
@@ -67,12 +67,12 @@ pub(crate) fn latency(us: f64) -> String {
     }
 }
 
-/// Time since a moment, in its largest unit. Clocks differ: what is yet to come is now.
+/// Formats the time since `then`. A future time, caused by clock skew, counts as zero.
 pub(crate) fn age(now: Timestamp, then: Timestamp) -> String {
     seconds(u64::try_from(now.duration_since(then).as_secs()).unwrap_or(0))
 }
 
-/// A length of time, in its largest unit.
+/// Formats a duration with a single unit.
 pub(crate) fn seconds(seconds: u64) -> String {
     match seconds {
         0..120 => format!("{seconds}s"),
@@ -83,10 +83,10 @@ pub(crate) fn seconds(seconds: u64) -> String {
     }
 }
 
-/// A moment and how long ago that is.
+/// Formats a timestamp with its age.
 pub(crate) fn moment(now: Timestamp, then: Option<Timestamp>) -> String {
     match then {
-        // Fractions of a second are of no interest to people.
+        // Omit fractions of a second.
         Some(then) => {
             let whole = Timestamp::from_second(then.as_second()).unwrap_or(then);
             format!("{whole} ({} ago)", age(now, then))
@@ -95,11 +95,11 @@ pub(crate) fn moment(now: Timestamp, then: Option<Timestamp>) -> String {
     }
 }
 
-/// A text that somebody else has chosen, without what a terminal would obey, or would hide.
+/// Escapes control characters and invisible characters in untrusted text.
 pub(crate) fn visible(text: &str) -> String {
     let mut visible = String::with_capacity(text.len());
     for c in text.chars() {
-        // Control characters, and those that turn the direction of a line or have no width.
+        // These characters change the text direction, break the line or have no width.
         let hidden = matches!(c, '\u{200b}'..='\u{200f}' | '\u{2028}'..='\u{202e}'
             | '\u{2060}'..='\u{206f}' | '\u{feff}' | '\u{ad}');
         if c.is_control() || hidden {
@@ -111,14 +111,14 @@ pub(crate) fn visible(text: &str) -> String {
     visible
 }
 
-/// A name, in quotes if it could be taken for something else.
+/// Escapes a name, and quotes it if it is empty or contains whitespace or escapes.
 pub(crate) fn name(name: &str) -> String {
     let shown = visible(name);
     let plain = !shown.is_empty() && !shown.contains(char::is_whitespace) && shown == name;
     if plain { shown } else { format!("\"{shown}\"") }
 }
 
-/// A number of things.
+/// Formats a count with its noun: `1 shard`, `2 shards`.
 pub(crate) fn counted(count: u64, what: &str) -> String {
     format!("{count} {what}{}", if count == 1 { "" } else { "s" })
 }

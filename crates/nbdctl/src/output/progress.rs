@@ -1,5 +1,5 @@
-//! How far an operation is, on standard error: one line that is drawn again at a terminal, else a
-//! line now and then.
+//! Shows the progress of an operation on standard error. A terminal gets one line that is redrawn.
+//! Other outputs get occasional new lines.
 
 use std::io::{self, IsTerminal as _, Write as _};
 
@@ -12,14 +12,14 @@ use super::{human, terminal};
 /// Width of the bar.
 const BAR: usize = 20;
 
-/// Percent after which there is a new line, where lines stay.
+/// Without a terminal, a line is printed after each step of this many percent.
 const STEP: u64 = 10;
 
-/// A line about one operation. Dropping it leaves the line as it is.
+/// The progress line of one operation. The line stays visible after the drop.
 #[derive(Debug)]
 pub(crate) struct ProgressLine {
     at_terminal: bool,
-    /// The last line that stays, without a terminal.
+    /// The message and step that were printed last. Unused on a terminal.
     last: Option<(String, u64)>,
     drawn: bool,
 }
@@ -29,11 +29,11 @@ impl ProgressLine {
         Self { at_terminal: io::stderr().is_terminal(), last: None, drawn: false }
     }
 
-    /// Shows how it is now. What cannot be shown does not matter.
+    /// Shows the current state. Ignores write errors.
     pub(crate) fn show(&mut self, operation: &Operation) {
         let mut stderr = io::stderr();
         if self.at_terminal {
-            // As wide as the window is at this moment; a line that is wrapped cannot be drawn over.
+            // Truncate to the current width, because a wrapped line cannot be redrawn.
             let (width, _) = terminal::size(&stderr);
             let line = fit(&line(operation), width.saturating_sub(1));
             let _ = write!(stderr, "\r\x1b[K{line}").and_then(|()| stderr.flush());
@@ -50,10 +50,10 @@ impl ProgressLine {
 }
 
 impl ProgressLine {
-    /// A line that stays, in the place of what is drawn.
+    /// Replaces the progress line with a permanent message.
     pub(crate) fn say(&mut self, text: &str) {
         let clear = if self.drawn { "\r\x1b[K" } else { "" };
-        // As with what is shown: if it cannot be, no matter.
+        // Progress output is best effort.
         let _ = writeln!(io::stderr(), "{clear}{text}");
         self.drawn = false;
     }
@@ -93,14 +93,14 @@ pub(crate) fn counts(progress: &Progress) -> String {
     }
 }
 
-/// How much is done: 100 only if all is.
+/// Rounds down, so 100 means complete.
 fn percent(progress: &Progress) -> u64 {
     let (done, total) = (u128::from(progress.done), u128::from(progress.total));
     let percent = (done * 100).checked_div(total).unwrap_or(100);
     u64::try_from(percent.min(100)).unwrap_or(100)
 }
 
-/// As much of a line as has room.
+/// Truncates a line to `width` columns.
 fn fit(line: &str, width: usize) -> String {
     let mut fitting = String::new();
     for c in line.chars() {

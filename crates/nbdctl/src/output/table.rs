@@ -1,11 +1,11 @@
-//! Columns without borders, aligned, that can be printed in pieces.
+//! Borderless tables that can be printed incrementally.
 
 use unicode_width::UnicodeWidthStr as _;
 
-/// Blanks between two columns.
+/// Number of spaces between two columns.
 const GAP: usize = 2;
 
-/// How a text looks on a terminal that shows colours.
+/// The colour or emphasis of a text on a terminal.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) enum Style {
     #[default]
@@ -30,7 +30,7 @@ impl Style {
     }
 }
 
-/// A text and how it looks.
+/// A text with a style.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Cell {
     pub(crate) text: String,
@@ -48,12 +48,11 @@ impl Cell {
         Self { text: text.into(), style }
     }
 
-    /// A number.
     pub(crate) fn number(number: u64) -> Self {
         number.to_string().into()
     }
 
-    /// What is not there.
+    /// The placeholder for a missing value.
     pub(crate) fn none() -> Self {
         Self::new("-", Style::Dim)
     }
@@ -62,7 +61,7 @@ impl Cell {
         self.text.width()
     }
 
-    /// The text, in its colour if there are `colours`.
+    /// Renders the text, with escape codes if `colours` is set.
     pub(crate) fn styled(&self, colours: bool) -> String {
         match self.style {
             Style::Plain => self.text.clone(),
@@ -72,7 +71,6 @@ impl Cell {
     }
 }
 
-/// A column.
 #[derive(Debug, Clone)]
 pub(crate) struct Column {
     title: &'static str,
@@ -84,13 +82,13 @@ impl Column {
         Self { title, right: false }
     }
 
-    /// For numbers.
+    /// A right-aligned column, for numbers.
     pub(crate) const fn right(title: &'static str) -> Self {
         Self { title, right: true }
     }
 }
 
-/// A table that is printed in blocks: columns only get wider.
+/// A table that is printed in blocks of rows. Columns can widen between blocks, but never shrink.
 #[derive(Debug)]
 pub(crate) struct Table {
     columns: Vec<Column>,
@@ -105,14 +103,14 @@ impl Table {
         Self { columns, widths, headed: false, colours }
     }
 
-    /// Without the line of titles, and without room for them.
+    /// Omits the headers, and ignores them in the column widths.
     pub(crate) fn without_titles(mut self) -> Self {
         self.headed = true;
         self.widths.fill(0);
         self
     }
 
-    /// The next rows as lines, the titles in front of the first.
+    /// Renders the next rows. The first block includes the headers.
     pub(crate) fn block(&mut self, rows: Vec<Vec<Cell>>) -> String {
         for row in &rows {
             for (width, cell) in self.widths.iter_mut().zip(row) {
@@ -136,7 +134,7 @@ impl Table {
         for ((column, width), cell) in self.columns.iter().zip(&self.widths).zip(row) {
             let pad = width.saturating_sub(cell.width());
             let (before, after) = if column.right { (pad, 0) } else { (0, pad) };
-            // Only in front of something, so that no line ends with blanks.
+            // Pad only before text, to avoid trailing spaces.
             if !cell.text.is_empty() {
                 line += &" ".repeat(blanks + before);
                 line += &cell.styled(self.colours);

@@ -1,4 +1,4 @@
-//! The terminal: whether there is one, what it can do, and asking whoever sits at it.
+//! Terminal size, colour support and confirmation prompts.
 
 use std::env;
 use std::io::{self, BufRead as _, IsTerminal as _, Write as _};
@@ -6,17 +6,17 @@ use std::os::fd::AsFd;
 
 use crate::failure::{FAILED, Failure};
 
-/// Columns and rows of a terminal that does not tell.
+/// The assumed columns and rows if the terminal reports no size.
 const SIZE_DEFAULT: (usize, usize) = (80, 24);
 
-/// Whether colours are of use on standard output.
+/// Whether to use colours on standard output.
 pub(crate) fn shows_colours() -> bool {
     let is_set = |name| env::var_os(name).is_some_and(|value| !value.is_empty());
     let is_dumb = env::var_os("TERM").is_some_and(|term| term == "dumb");
     io::stdout().is_terminal() && !is_set("NO_COLOR") && !is_dumb
 }
 
-/// Columns and rows.
+/// Returns the number of columns and rows.
 pub(crate) fn size(terminal: impl AsFd) -> (usize, usize) {
     match rustix::termios::tcgetwinsize(terminal) {
         Ok(size) if size.ws_col > 0 && size.ws_row > 0 => {
@@ -26,11 +26,10 @@ pub(crate) fn size(terminal: impl AsFd) -> (usize, usize) {
     }
 }
 
-/// Asks at a terminal whether something is meant. Without one, nobody can be asked, and what a
-/// script says is meant.
+/// Asks the user for confirmation, unless `yes` is set or standard input is not a terminal.
 ///
 /// # Errors
-/// It is not meant.
+/// The user declines.
 pub(crate) fn confirm(question: &str, yes: bool) -> Result<(), Failure> {
     if yes || !io::stdin().is_terminal() {
         return Ok(());

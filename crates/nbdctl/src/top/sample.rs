@@ -1,4 +1,4 @@
-//! What happened between two looks at the cluster.
+//! Computes I/O rates from two samples of the cluster's counters.
 
 use std::cmp::Ordering;
 use std::collections::HashMap;
@@ -7,7 +7,7 @@ use std::time::Instant;
 use clap::ValueEnum;
 use nbd_api::{Activity, HealthStatus, IoCounts, Shard};
 
-/// What the control API tells at a moment.
+/// The counters and shard states at one instant.
 #[derive(Debug)]
 pub(super) struct Sample {
     pub(super) at: Instant,
@@ -15,7 +15,7 @@ pub(super) struct Sample {
     pub(super) shards: Vec<Shard>,
 }
 
-/// What volumes can be sorted by.
+/// The sort key for volumes.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, ValueEnum)]
 pub(super) enum VolumeSort {
     #[default]
@@ -38,7 +38,7 @@ impl VolumeSort {
     }
 }
 
-/// One direction of I/O. Each a second; microseconds, if there was a request.
+/// The per-second rates of reads or of writes. The latency is `None` if there were no requests.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 pub(super) struct Flow {
     pub(super) iops: f64,
@@ -46,14 +46,14 @@ pub(super) struct Flow {
     pub(super) latency_us: Option<f64>,
 }
 
-/// Both directions.
+/// The rates of reads and writes.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 pub(super) struct Rate {
     pub(super) read: Flow,
     pub(super) write: Flow,
 }
 
-/// A volume. Without a rate, it is not known: its shard has just got another leader, say.
+/// A row of the volume table. `rate` is `None` if unknown, for example after a leader change.
 #[derive(Debug, Clone, PartialEq)]
 pub(super) struct VolumeRate {
     pub(super) name: String,
@@ -62,7 +62,7 @@ pub(super) struct VolumeRate {
     pub(super) rate: Option<Rate>,
 }
 
-/// A shard.
+/// A row of the shard table.
 #[derive(Debug, Clone, PartialEq)]
 pub(super) struct ShardRate {
     pub(super) shard: u32,
@@ -73,7 +73,7 @@ pub(super) struct ShardRate {
     pub(super) rate: Option<Rate>,
 }
 
-/// Everything, as the tables have it.
+/// The rows of both tables.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub(super) struct Rates {
     pub(super) shards: Vec<ShardRate>,
@@ -109,7 +109,7 @@ impl Rate {
         self.read.bandwidth + self.write.bandwidth
     }
 
-    /// Of all requests together.
+    /// The mean latency over reads and writes.
     fn latency_us(&self) -> f64 {
         let total = |flow: &Flow| flow.latency_us.unwrap_or(0.0) * flow.iops;
         let iops = self.iops();
@@ -118,14 +118,14 @@ impl Rate {
 }
 
 impl Rates {
-    /// What happened between two samples.
+    /// Computes the rates between two samples.
     pub(super) fn between(old: &Sample, new: &Sample) -> Self {
         let seconds = new.at.saturating_duration_since(old.at).as_secs_f64();
         let before: HashMap<u32, &Activity> =
             old.activities.iter().map(|activity| (activity.shard, activity)).collect();
         let now: HashMap<u32, &Activity> =
             new.activities.iter().map(|activity| (activity.shard, activity)).collect();
-        // Counts of another origin have begun anew.
+        // A changed origin means that the counters were reset.
         let comparable = |activity: &Activity| {
             let before = before.get(&activity.shard).copied();
             before.filter(|before| before.origin == activity.origin && seconds > 0.0)
@@ -155,7 +155,7 @@ impl Rates {
                 .collect();
             let nothing = IoCounts::default();
             volumes.extend(activity.volumes.iter().map(|volume| {
-                // One that was not there before has done since all that it has ever done.
+                // The counters of a newly listed volume started at zero.
                 let old = counts.get(volume.name.as_str()).copied().unwrap_or(&nothing);
                 VolumeRate {
                     name: volume.name.clone(),
@@ -168,7 +168,7 @@ impl Rates {
         Self { shards: new.shards.iter().map(shard).collect(), volumes }
     }
 
-    /// Sorts the volumes, by name where nothing else tells them apart.
+    /// Sorts the volumes, and breaks ties by name.
     pub(super) fn sort(&mut self, by: VolumeSort, reverse: bool) {
         let key = |volume: &VolumeRate| {
             let rate = volume.rate.unwrap_or_default();

@@ -1,5 +1,5 @@
-//! The terminal while it is ours: the alternate screen, keys one by one, no echo; and its old ways
-//! again at the end, at a panic, at a signal, and while the program is suspended.
+//! Switches the terminal to raw mode and the alternate screen. Restores the terminal on exit, on a
+//! panic, on a signal, and while the program is suspended.
 
 use std::io::{self, Read as _, Write as _};
 use std::panic;
@@ -17,25 +17,25 @@ use super::view::{Key, View};
 use crate::failure::{FAILED, Failure};
 use crate::output::terminal;
 
-/// Events that wait: more than a person types between two looks at the queue.
+/// Capacity of the event queue. Exceeds what a user types between two polls.
 const EVENTS_MAX: usize = 64;
 
-/// To the alternate screen, no cursor, no wrapping of lines; and back.
+/// Enters the alternate screen, hides the cursor and disables line wrapping. `LEAVE` undoes this.
 const ENTER: &str = "\x1b[?1049h\x1b[?25l\x1b[?7l";
 const LEAVE: &str = "\x1b[?7h\x1b[?25h\x1b[?1049l";
 
-/// What happens while the screen is shown.
+/// An input to the main loop.
 #[derive(Debug)]
 pub(super) enum Event {
     Key(Key),
     Resized,
-    /// The signal of this number asks for the end.
+    /// A termination signal with this number arrived.
     Signal(u8),
-    /// The control API was asked.
+    /// The result of fetching a sample.
     Looked(Box<Result<(Sample, Vec<u32>), Failure>>),
 }
 
-/// The terminal. Dropping it gives it back.
+/// The terminal in raw mode. Restored on drop.
 #[derive(Debug)]
 pub(super) struct Screen {
     old: Restore,
@@ -44,12 +44,12 @@ pub(super) struct Screen {
     colours: bool,
 }
 
-/// How the terminal was. What is taken out has been given back.
+/// The original terminal settings, or `None` once they are restored.
 #[derive(Debug, Clone)]
 struct Restore(Arc<Mutex<Option<Termios>>>);
 
 impl Restore {
-    /// Gives the terminal back, once.
+    /// Restores the terminal. Idempotent.
     fn restore(&self) -> io::Result<()> {
         let old = self.0.lock().unwrap_or_else(PoisonError::into_inner).take();
         let Some(old) = old else { return Ok(()) };
@@ -62,16 +62,16 @@ impl Restore {
 
 impl Screen {
     /// # Errors
-    /// It is no terminal after all.
+    /// The terminal cannot be set up.
     pub(super) fn take() -> Result<Self, Failure> {
         let (sender, events) = mpsc::sync_channel(EVENTS_MAX);
         let old = Restore(Arc::new(Mutex::new(None)));
         let screen = Self { old, events, sender, colours: terminal::shows_colours() };
-        // Signals first, so that none comes in between.
+        // Handle signals first, so that no signal can leave the terminal in raw mode.
         watch_signals(screen.sender.clone())?;
         let (old, hook) = (screen.old.clone(), panic::take_hook());
         panic::set_hook(Box::new(move |info| {
-            // So that its message stays on the screen.
+            // Leave the alternate screen, so that the panic message stays visible.
             let _ = old.restore();
             hook(info);
         }));
@@ -93,7 +93,7 @@ impl Screen {
         Ok(stdout.flush()?)
     }
 
-    /// Where whoever has something to tell puts it.
+    /// A sender for events from other threads.
     pub(super) fn events(&self) -> SyncSender<Event> {
         self.sender.clone()
     }
@@ -102,10 +102,10 @@ impl Screen {
         self.events.recv_timeout(wait)
     }
 
-    /// Draws it all at once: what is only overwritten does not flicker.
+    /// Overwrites the screen in one write. Clearing it first would flicker.
     ///
     /// # Errors
-    /// The terminal takes nothing any more, or a thread has panicked and given it back.
+    /// The write fails, or a panicking thread has restored the terminal.
     pub(super) fn draw(&self, view: &mut View) -> Result<(), Failure> {
         if self.old.0.lock().unwrap_or_else(PoisonError::into_inner).is_none() {
             return Err(Failure::silent(FAILED));
@@ -123,7 +123,7 @@ impl Screen {
         Ok(stdout.flush()?)
     }
 
-    /// Stops the program, as Ctrl-Z does elsewhere, until the shell has it go on.
+    /// Suspends the process, like Ctrl-Z outside raw mode, until the shell resumes it.
     pub(super) fn suspend(&self) -> Result<(), Failure> {
         self.old.restore()?;
         kill_process(getpid(), Signal::TSTP).map_err(|error| no_terminal(error.into()))?;
@@ -137,7 +137,7 @@ impl Screen {
 
 impl Drop for Screen {
     fn drop(&mut self) {
-        // Nobody could be told that it failed.
+        // There is no way to report an error here.
         let _ = self.old.restore();
     }
 }
@@ -146,7 +146,7 @@ fn no_terminal(error: io::Error) -> Failure {
     Failure::new(FAILED, format!("cannot use the terminal: {error}"))
 }
 
-/// Tells of signals, on a thread of their own.
+/// Starts a thread that forwards signals as events.
 fn watch_signals(events: SyncSender<Event>) -> Result<(), Failure> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let entered = runtime.enter();
@@ -172,12 +172,12 @@ fn watch_signals(events: SyncSender<Event>) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Tells of keys, until the terminal is gone.
+/// Forwards key presses as events, until the terminal is closed.
 fn read_keys(events: &SyncSender<Event>) {
     let (mut stdin, mut bytes) = (io::stdin().lock(), [0; 64]);
     loop {
         match stdin.read(&mut bytes) {
-            // Nobody is there any more.
+            // Treat a closed terminal as SIGHUP.
             Ok(0) => {
                 let _ = events.send(Event::Signal(1));
                 return;
@@ -198,7 +198,7 @@ fn read_keys(events: &SyncSender<Event>) {
     }
 }
 
-/// The keys that bytes stand for; those of no use are left out.
+/// Decodes key presses, and ignores unknown keys.
 fn keys(mut bytes: &[u8]) -> Vec<Key> {
     const SEQUENCES: [(&[u8], Key); 12] = [
         (b"\x1b[A", Key::Up),
@@ -230,7 +230,7 @@ fn keys(mut bytes: &[u8]) -> Vec<Key> {
                 keys.push(Key::CtrlZ);
                 rest
             }
-            // A sequence of another key: its letters are not meant as such.
+            // Skip an unknown escape sequence entirely, so that its letters are not read as keys.
             0x1b => {
                 let body = rest.strip_prefix(b"[").or_else(|| rest.strip_prefix(b"O"));
                 body.map_or(rest, |body| {

@@ -1,4 +1,4 @@
-//! The screen of `nbdctl top` as lines, and what keys do to it.
+//! Renders the screen of `nbdctl top`, and handles key presses.
 
 use std::time::Duration;
 
@@ -8,7 +8,7 @@ use super::sample::{Flow, Rate, Rates, Sample, VolumeSort};
 use crate::output::{Cell, Column, Style, Table, human};
 use crate::shard::{health, optional};
 
-/// Times between looks that `+` and `-` go through.
+/// The refresh intervals that `+` and `-` step through.
 const INTERVALS: [Duration; 8] = [
     Duration::from_millis(100),
     Duration::from_millis(250),
@@ -20,10 +20,9 @@ const INTERVALS: [Duration; 8] = [
     Duration::from_secs(60),
 ];
 
-/// Most lines that shards may take of a screen, as a part of its height.
+/// The shard table takes at most the screen height divided by this number.
 const SHARDS_PART: usize = 3;
 
-/// A key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Key {
     Char(char),
@@ -37,19 +36,18 @@ pub(super) enum Key {
     CtrlZ,
 }
 
-/// What comes of a key.
+/// The effect of a key press.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Change {
-    /// The screen is to be drawn.
     Shown,
-    /// It is to be drawn, and the time between looks is another.
+    /// Redraw, and restart the refresh timer.
     Rhythm,
     Nothing,
     End,
     Suspend,
 }
 
-/// All that the screen shows.
+/// The state of the display.
 #[derive(Debug)]
 pub(super) struct View {
     server: String,
@@ -57,9 +55,9 @@ pub(super) struct View {
     pub(super) paused: bool,
     sort: VolumeSort,
     reverse: bool,
-    /// The first volume that is shown.
+    /// The index of the first visible volume.
     top: usize,
-    /// Volumes that the screen has room for, as it was drawn last.
+    /// The number of volumes that fitted on the screen at the last draw.
     room: usize,
     rates: Rates,
     trouble: Option<String>,
@@ -80,7 +78,7 @@ impl View {
         }
     }
 
-    /// Shows what is known before there is anything to compare with.
+    /// Shows the first sample, which has no rates yet.
     pub(super) fn shards_only(&mut self, sample: &Sample) {
         self.update(Rates::between(sample, sample), &[]);
     }
@@ -93,7 +91,7 @@ impl View {
             (!missing.is_empty()).then(|| format!("no answer from shard {}", shards.join(", ")));
     }
 
-    /// Shows that nothing new is known, and why.
+    /// Shows an error below the last known data.
     pub(super) fn fail(&mut self, trouble: String) {
         self.trouble = Some(trouble);
     }
@@ -140,14 +138,14 @@ impl View {
         self.rates.sort(by, self.reverse);
     }
 
-    /// The lines of a screen of this size, none longer than it is wide.
+    /// Renders exactly `height` lines of at most `width` columns.
     pub(super) fn lines(&mut self, width: usize, height: usize, colours: bool) -> Vec<String> {
         let mut lines = vec![self.title(colours), String::new()];
         let ((shard_columns, shard_rows), (columns, rows)) = tables(&self.rates);
         let room = (height / SHARDS_PART).max(2);
         lines.extend(cut(shard_columns, shard_rows, 0, room, colours));
         lines.push(String::new());
-        // The titles and the last line take one each.
+        // The header and the status line take one row each.
         self.room = height.saturating_sub(lines.len() + 2).max(1);
         self.top = self.top.min(rows.len().saturating_sub(self.room));
         lines.extend(cut(columns, rows, self.top, self.room + 1, colours));
@@ -181,7 +179,7 @@ impl View {
 /// Columns and rows.
 type Content = (Vec<Column>, Vec<Vec<Cell>>);
 
-/// Both tables: the shards', the volumes'.
+/// Builds the shard table and the volume table.
 pub(super) fn tables(rates: &Rates) -> (Content, Content) {
     let flows = [
         Column::right("READ/s"),
@@ -239,8 +237,8 @@ fn cells(rate: Option<Rate>) -> [Cell; 6] {
     ]
 }
 
-/// The lines of a table, its titles first, `room` of them, rows from `top` on. Columns are as wide
-/// as all rows need, so that scrolling does not move them.
+/// Renders the header and the rows from `top` on, in at most `rows_max` lines. Column widths depend
+/// on all rows, so scrolling does not move the columns.
 fn cut(
     columns: Vec<Column>,
     rows: Vec<Vec<Cell>>,
@@ -254,7 +252,7 @@ fn cut(
     titles.into_iter().chain(lines.skip(top)).take(room).collect()
 }
 
-/// As much of a line as has room; escape sequences have no width.
+/// Truncates a line to `width` columns. Escape sequences have no width.
 fn fit(line: &str, width: usize) -> String {
     let (mut fitting, mut used, mut escaped) = (String::new(), 0, false);
     if !line.contains('\x1b') && line.width() <= width {

@@ -1,38 +1,37 @@
-//! The services of a cluster while they run, as threads or as processes: how they stand, and
-//! stopping them in order.
+//! Tracks the state of the services, which run as threads or processes, and stops them in order.
 //!
 //! ```text
-//!  thread or task of a member ──Report──▶ Crew ──Phase──▶ each member
+//!  each service ──ServiceEvent──▶ Supervisor ──Phase──▶ each service
 //!
 //!  Phase   load balancer, control API  replica
 //!  Run     serves                      serves
-//!  Drain   finishes and ends           finishes what clients have under way
-//!  Stop                                ends
+//!  Drain   finishes and exits          finishes in-flight requests
+//!  Stop                                exits
 //! ```
 //!
-//! Load balancer and control API end first, then all replicas are drained, then all end: so that a
-//! majority is there for as long as anybody waits for an answer.
+//! The load balancer and the control API stop first. Then all replicas drain, and only then do they
+//! stop. This keeps a majority available while any request is in flight.
 
 use std::time::Duration;
 
 use tokio::sync::{mpsc, watch};
 
-/// Time between looks whether a service is ready.
+/// Interval between readiness checks.
 pub(super) const READY_POLL: Duration = Duration::from_millis(20);
 
-/// Place of the load balancer in a crew.
+/// The service index of the load balancer.
 pub(super) const BALANCER: usize = 0;
 
-/// Place of the control API.
+/// The service index of the control API.
 pub(super) const CONTROL: usize = 1;
 
-/// Place of the first replica: that of the first node in the cluster's list. The others follow.
+/// The service index of the first node. The other nodes follow in the order of the configuration.
 pub(super) const FIRST_REPLICA: usize = 2;
 
-/// Reports of a member that wait to be read: more than it makes from one start to its end.
+/// Queue capacity per service. Exceeds the number of events between a start and an exit.
 const REPORTS_PER_MEMBER: usize = 8;
 
-/// What a member shall do.
+/// What the supervisor wants a service to do.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Phase {
     Run,
@@ -40,20 +39,19 @@ pub(super) enum Phase {
     Stop,
 }
 
-/// What a member tells.
+/// An event that a service reports to the supervisor.
 #[derive(Debug)]
 pub(super) enum Event {
-    /// It was started, as a process of its own if it has an id.
+    /// Carries the process id if the service has its own process.
     Started(Option<u32>),
-    /// It can serve.
     Ready,
-    /// It has nothing under way any more.
+    /// The service has no in-flight requests left.
     Drained,
-    /// It has ended, in good order or for a reason. With `--restart` it may be started again.
+    /// The service exited, cleanly or with an error. With `--restart`, it may start again.
     Ended(Result<(), String>),
 }
 
-/// How a member stands.
+/// The last reported state of a service.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum State {
     Starting,
@@ -62,7 +60,7 @@ pub(super) enum State {
     Ended,
 }
 
-/// All services of the cluster.
+/// Supervises all services of the cluster.
 #[derive(Debug)]
 pub(super) struct Crew {
     members: Vec<Member>,
@@ -76,7 +74,7 @@ struct Member {
     pid: Option<u32>,
 }
 
-/// A member's end of the crew. Clones are the same.
+/// A service's link to the supervisor. Clones refer to the same service.
 #[derive(Debug, Clone)]
 pub(super) struct Post {
     place: usize,
@@ -84,7 +82,7 @@ pub(super) struct Post {
     reports: mpsc::Sender<(usize, Event)>,
 }
 
-/// A crew of so many, and a post for each.
+/// Creates a supervisor for `count` services, and a handle for each service.
 pub(super) fn muster(count: usize) -> (Crew, Vec<Post>) {
     let (sender, reports) = mpsc::channel(count * REPORTS_PER_MEMBER);
     let (mut members, mut posts) = (Vec::new(), Vec::new());
@@ -97,34 +95,34 @@ pub(super) fn muster(count: usize) -> (Crew, Vec<Post>) {
 }
 
 impl Post {
-    /// Tells the crew.
+    /// Sends an event to the supervisor.
     pub(super) async fn tell(&self, event: Event) {
-        // Nobody listens once the crew is gone, and then nobody has to.
+        // Events are irrelevant once the supervisor is dropped.
         let _ = self.reports.send((self.place, event)).await;
     }
 
-    /// As [`tell`](Self::tell), from a thread that may wait.
+    /// Like [`report`](Self::report), for use outside the async runtime.
     pub(super) fn tell_blocking(&self, event: Event) {
         let _ = self.reports.blocking_send((self.place, event));
     }
 
-    /// Waits until the member shall do this, or what comes after it.
+    /// Waits until the supervisor requests `phase` or a later phase.
     pub(super) async fn until(&mut self, phase: Phase) {
-        // If the crew is gone, it is time to end.
+        // A dropped supervisor counts as a request to stop.
         let _ = self.phase.wait_for(|now| *now >= phase).await;
     }
 
-    /// Whether the member shall end.
+    /// Whether the service should shut down.
     pub(super) fn is_over(&self) -> bool {
         *self.phase.borrow() > Phase::Run || self.phase.has_changed().is_err()
     }
 }
 
 impl Crew {
-    /// The next thing that a member tells.
+    /// Waits for the next event, and updates the state of its service.
     pub(super) async fn next(&mut self) -> (usize, Event) {
         let Some((place, event)) = self.reports.recv().await else {
-            // All members are gone, and each has told its end.
+            // All services have exited and reported it.
             return std::future::pending().await;
         };
         let member = &mut self.members[place];
@@ -140,23 +138,22 @@ impl Crew {
         (place, event)
     }
 
-    /// How the member at `place` stands.
     pub(super) fn state(&self, place: usize) -> State {
         self.members[place].state
     }
 
-    /// The id of its process, if it has one of its own.
+    /// The process id, if the service is running in its own process.
     pub(super) fn pid(&self, place: usize) -> Option<u32> {
         let member = &self.members[place];
         member.pid.filter(|_| member.state != State::Ended)
     }
 
-    /// The places of all replicas.
+    /// The service indices of all replicas.
     pub(super) fn replicas(&self) -> std::ops::Range<usize> {
         FIRST_REPLICA..self.members.len()
     }
 
-    /// Stops all, and waits for their ends. Gives the reasons of those that ended badly.
+    /// Stops all services and waits for them. Returns the index and error of each one that failed.
     pub(super) async fn stop(&mut self) -> Vec<(usize, String)> {
         let mut reasons = Vec::new();
         self.order(0..FIRST_REPLICA, Phase::Stop);
@@ -192,7 +189,7 @@ impl Crew {
 mod tests {
     use super::*;
 
-    /// A member that notes when it is told what.
+    /// A fake service that records each requested phase.
     async fn serve(mut post: Post, notes: mpsc::Sender<(usize, &'static str)>) {
         post.tell(Event::Started(None)).await;
         post.tell(Event::Ready).await;

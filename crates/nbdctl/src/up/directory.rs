@@ -12,41 +12,39 @@ use nbd_store::{Identity, stored_shards};
 
 use super::shape;
 
-/// Describes the cluster, for all its processes.
+/// The configuration that all services share.
 const CLUSTER_FILE: &str = "cluster.toml";
 
-/// Its name while it is being written.
+/// The temporary name of [`CLUSTER_FILE`] while it is written.
 const UNFINISHED_FILE: &str = "cluster.toml.new";
 
 /// Held by the `nbdctl up` that runs the cluster.
 const LOCK_FILE: &str = "up.lock";
 
-/// What a reader of the file should know.
+/// The comment at the top of [`CLUSTER_FILE`].
 const HEADER: &str = "\
 # Written by `nbdctl up`, and read by it at each start. Addresses may be changed while the cluster
 # is down; names, the number of shards and the order of their replicas never.
 ";
 
-/// A cluster's directory, kept from other `nbdctl up` until this is dropped.
+/// A cluster's directory, locked against other instances of `nbdctl up` until dropped.
 #[derive(Debug)]
 pub(super) struct Directory {
     path: PathBuf,
     _lock: File,
 }
 
-/// What is in a directory.
+/// What a cluster's directory contains.
 #[derive(Debug)]
 pub(super) enum Contents {
-    /// No node.
     Nothing,
-    /// The one node of versions that ran no other, and wrote no `cluster.toml`.
+    /// The data of an early version, which ran a single node and wrote no `cluster.toml`.
     OneNode(Identity),
-    /// A cluster.
     Cluster(ClusterConfig),
 }
 
 impl Directory {
-    /// Opens a directory that exists; `None` if there is none.
+    /// Opens and locks the directory. Returns `None` if it does not exist.
     pub(super) fn open(path: &Path) -> anyhow::Result<Option<Self>> {
         let mut options = File::options();
         let lock = path.join(LOCK_FILE);
@@ -59,7 +57,7 @@ impl Directory {
         }
     }
 
-    /// Makes the directory.
+    /// Creates and locks the directory.
     pub(super) fn create(path: &Path) -> anyhow::Result<Self> {
         let unusable = || format!("cannot make the directory {}", path.display());
         create_dir_durably(path).with_context(unusable)?;
@@ -82,20 +80,20 @@ impl Directory {
         }
     }
 
-    /// Where the cluster in the directory `path` is described.
+    /// The path of `cluster.toml` in the cluster directory `path`.
     pub(super) fn cluster_file(path: &Path) -> PathBuf {
         path.join(CLUSTER_FILE)
     }
 
-    /// Where a node of the cluster in the directory `path` keeps its data.
+    /// The data directory of `node` in the cluster directory `path`.
     pub(super) fn of_node(path: &Path, node: &NodeName) -> PathBuf {
         path.join(node.as_str())
     }
 
-    /// Looks at what is there.
+    /// Inspects the directory.
     ///
     /// # Errors
-    /// A `cluster.toml` that is none; the data of nodes, and none that tells of which cluster.
+    /// `cluster.toml` is invalid, or is missing although nodes have data.
     pub(super) fn contents(&self) -> Result<Contents, Failure> {
         let file = Self::cluster_file(&self.path);
         if fs::exists(&file).with_context(|| format!("look for {}", file.display()))? {
@@ -104,7 +102,7 @@ impl Directory {
         let mut one = None;
         for (place, node) in shape::all_names().enumerate() {
             let Some(identity) = self.identity(&node)? else { continue };
-            // The number of shards decides where each volume is, and must not be guessed.
+            // The number of shards determines the placement of volumes, so it must not be guessed.
             if place > 0 || self.has_several_shards(&node)? {
                 let (there, file) = (Self::of_node(&self.path, &node), file.display());
                 let there = there.display();
@@ -117,7 +115,7 @@ impl Directory {
         Ok(one.map_or(Contents::Nothing, Contents::OneNode))
     }
 
-    /// Whether a node's data is of more than one shard.
+    /// Whether the node stores more than one shard.
     fn has_several_shards(&self, node: &NodeName) -> anyhow::Result<bool> {
         let path = Self::of_node(&self.path, node);
         let unusable = || format!("cannot use the data directory {}", path.display());
@@ -126,7 +124,8 @@ impl Directory {
         Ok(shards.is_some_and(|shards| shards.len() > 1))
     }
 
-    /// Whose data is in a node's directory; `None` if there is none. Refuses what is no node's.
+    /// Reads the identity in a node's directory, if any. Fails if the directory holds unrelated
+    /// files.
     fn identity(&self, node: &NodeName) -> anyhow::Result<Option<Identity>> {
         let path = Self::of_node(&self.path, node);
         let unusable = || format!("cannot use the data directory {}", path.display());
@@ -137,7 +136,7 @@ impl Directory {
         Identity::peek(&disk).with_context(unusable)
     }
 
-    /// Writes the description. It appears at once, or, after a crash, not at all.
+    /// Writes `cluster.toml` atomically and durably.
     pub(super) fn store(&self, cluster: &ClusterConfig) -> anyhow::Result<()> {
         let (unfinished, file) = (self.path.join(UNFINISHED_FILE), Self::cluster_file(&self.path));
         let write = || -> io::Result<()> {

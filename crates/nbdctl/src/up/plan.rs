@@ -1,4 +1,4 @@
-//! What is to run, with which settings: found out and checked before anything is made or started.
+//! Builds and validates the configuration of all services, before anything is created or started.
 
 use std::path::{Path, PathBuf};
 
@@ -13,36 +13,38 @@ use super::directory::{Contents, Directory};
 use super::ports::{self, Wanted};
 use super::shape::{self, Shape, Wishes};
 
-/// What the load balancer is called in messages and log lines.
+/// The name of the load balancer in messages and log lines.
 pub(super) const BALANCER_NAME: &str = "nbd-lb";
 
-/// The same for the control API.
+/// The name of the control API in messages and log lines.
 pub(super) const CONTROL_NAME: &str = "nbd-control";
 
-/// A cluster that can be started.
+/// The validated configuration of a cluster.
 #[derive(Debug)]
 pub(super) struct Plan {
     pub(super) cluster: ClusterConfig,
-    /// Whether the cluster is made now: it forms once all its nodes are there.
+    /// Whether this run creates the cluster. A new cluster forms only when all its nodes are
+    /// running.
     pub(super) is_new: bool,
-    /// Nodes that join a cluster that was there before.
+    /// Nodes that this run adds to an existing cluster.
     pub(super) added: Vec<NodeName>,
-    /// Where clients attach to the load balancer, and where it tells how it is.
+    /// `nbd` and `http` are the addresses of the load balancer.
     pub(super) nbd: HostPort,
     pub(super) http: HostPort,
-    /// Where the control API is served.
+    /// The address of the control API.
     pub(super) api: HostPort,
-    /// Absolute.
+    /// An absolute path.
     pub(super) data_dir: PathBuf,
     pub(super) tuning: Tuning,
     pub(super) log_format: LogFormat,
 }
 
-/// Finds out what is to run, checks it, and takes the directory for it. Makes the directory and
-/// describes the cluster there, if need be.
+/// Builds and validates the plan, and locks the directory. Creates the directory and writes
+/// `cluster.toml` if necessary.
 ///
 /// # Errors
-/// What cannot be; then nothing was made, but for the lock in a directory that was there.
+/// The settings are invalid, or a port or the directory is unavailable. A rejected plan creates
+/// nothing, except for the lock file in an existing directory.
 pub(super) fn make(args: Args) -> Result<(Plan, Directory), Failure> {
     let data_dir = std::path::absolute(&args.data_dir)?;
     let (nbd, http) = (ports::settle(&args.nbd)?, ports::settle(&args.http)?);
@@ -84,7 +86,7 @@ pub(super) fn make(args: Args) -> Result<(Plan, Directory), Failure> {
     Ok((plan, directory))
 }
 
-/// What an earlier version made: a cluster of one node, whose ports were not written down.
+/// The configuration for a single-node cluster of an early version, which did not save its ports.
 fn one_node(
     name: &nbd_model::ClusterName,
     ports: Option<u16>,
@@ -122,8 +124,7 @@ impl Plan {
             .map_err(Failure::usage)
     }
 
-    /// The command line of each service as a process of its own: its name, its program, its flags.
-    /// In the order of their places in the crew.
+    /// The name, program and flags of each service for `--processes`, ordered by service index.
     pub(super) fn commands(&self) -> Vec<(String, &'static str, Vec<String>)> {
         let node = |name: &NodeName| {
             let directory = Directory::of_node(&self.data_dir, name);
@@ -146,7 +147,7 @@ impl Plan {
         let Tuning { connections_max, request_bytes_max, shutdown_deadline, .. } = &self.tuning;
         let mut flags = vec![
             self.cluster_flag(),
-            // Whoever ends the cluster means it: its clients' replicas go, too.
+            // Do not wait for clients to leave, because the replicas stop too.
             "--drain-deadline=0s".to_owned(),
             format!("--name={BALANCER_NAME}"),
             format!("--nbd={}", self.nbd),
@@ -178,7 +179,7 @@ impl Plan {
         (format != LogFormat::default()).then(|| format!("--log-format={format}"))
     }
 
-    /// The name of the service at this place of the crew.
+    /// The name of the service at `index`.
     pub(super) fn name_of(&self, place: usize) -> &str {
         match place {
             BALANCER => BALANCER_NAME,
@@ -187,13 +188,13 @@ impl Plan {
         }
     }
 
-    /// The place of a node in the crew.
+    /// The service index of a node.
     pub(super) fn place_of(&self, node: &NodeName) -> Option<usize> {
         let place = self.cluster.nodes().iter().position(|known| known.name == *node)?;
         Some(FIRST_REPLICA + place)
     }
 
-    /// What is listened on, and for what.
+    /// All listen addresses, each with its purpose.
     fn wanted(&self) -> Vec<Wanted> {
         let mut wanted = vec![
             ("NBD of the load balancer (--nbd)".to_owned(), self.nbd.clone()),

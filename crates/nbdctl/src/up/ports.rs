@@ -1,4 +1,4 @@
-//! Whether the addresses of a cluster can be listened on, found out before anything is started.
+//! Checks that the listen addresses are free, before any service starts.
 
 use std::net::TcpListener;
 use std::thread;
@@ -7,14 +7,14 @@ use std::time::{Duration, Instant};
 use anyhow::Context as _;
 use nbd_service::HostPort;
 
-/// How long an address may stay taken: processes of an `nbdctl up` that was killed end a moment
-/// after it.
+/// How long to wait for an address to become free. The children of a killed `nbdctl up` exit
+/// shortly after it.
 const PATIENCE: Duration = Duration::from_secs(1);
 
-/// Wait between two attempts.
+/// Delay between attempts.
 const RETRY: Duration = Duration::from_millis(50);
 
-/// An address, and what for: `NBD of nbd-1-1`.
+/// A purpose, such as `NBD of nbd-1-1`, and its listen address.
 pub(super) type Wanted = (String, HostPort);
 
 /// Whether a port of 127.0.0.1 is free.
@@ -22,7 +22,7 @@ pub(super) fn is_free(port: u16) -> bool {
     TcpListener::bind(("127.0.0.1", port)).is_ok()
 }
 
-/// The address with a port that is free, if it has port 0.
+/// Replaces port 0 with a free port.
 pub(super) fn settle(address: &HostPort) -> anyhow::Result<HostPort> {
     if address.port() != 0 {
         return Ok(address.clone());
@@ -32,10 +32,10 @@ pub(super) fn settle(address: &HostPort) -> anyhow::Result<HostPort> {
     Ok(format!("{}:{}", address.host(), found.port()).parse()?)
 }
 
-/// Whether all can be listened on at the same time.
+/// Checks that all addresses can be bound at the same time.
 ///
 /// # Errors
-/// The first that cannot, and what it was wanted for.
+/// Names the first address that cannot be bound, and its purpose.
 pub(super) fn check(wanted: &[Wanted]) -> anyhow::Result<()> {
     let began = Instant::now();
     let mut held = Vec::with_capacity(wanted.len());

@@ -1,8 +1,8 @@
-//! Each service as a process of its own, so that one can be killed to watch what happens.
+//! Runs each service in its own process, so that users can kill one to test failover.
 //!
-//! They end with `nbdctl` whatever becomes of it (see [`child`](crate::child)). Each is in a
-//! process group of its own: Ctrl-C at a terminal reaches `nbdctl` alone, which stops them in
-//! order. What they log comes out of `nbdctl`'s standard error, with the name of the service.
+//! The processes always exit with `nbdctl` (see [`child`](crate::child)). Each has its own process
+//! group, so Ctrl-C reaches only `nbdctl`, which stops them in order. `nbdctl` forwards their logs
+//! to its standard error, and adds the name of the service.
 
 use std::env;
 use std::path::PathBuf;
@@ -20,45 +20,45 @@ use tokio::time::{Instant, sleep, timeout};
 use super::crew::{self, Crew, Event, Phase, Post, READY_POLL};
 use super::plan::Plan;
 
-/// This program, also when the file it was started from has been replaced.
+/// The running executable, even if its file has been replaced.
 const ONESELF: &str = "/proc/self/exe";
 
-/// Time that a process has for `/readyz`.
+/// Timeout for one request to `/readyz`.
 const READY_DEADLINE: Duration = Duration::from_secs(2);
 
-/// Time that a process has to end once it has nothing to wait for; then it is killed.
+/// A process is killed if it exceeds its shutdown deadline by this much.
 const END_DEADLINE: Duration = Duration::from_secs(10);
 
-/// The first wait before a process is started again, doubled each time it ends soon after.
+/// The initial restart delay. Doubles each time the process exits soon after its start.
 const RESTART_MIN: Duration = Duration::from_secs(1);
 
-/// The longest wait before a process is started again.
+/// The maximum restart delay.
 const RESTART_MAX: Duration = Duration::from_secs(30);
 
-/// What a process wrote last is waited for no longer than this once it has ended.
+/// How long to wait for the remaining output of an exited process.
 const LAST_WORDS_MAX: Duration = Duration::from_secs(1);
 
-/// How one service is run.
+/// How to run one service.
 #[derive(Debug)]
 struct Setup {
     name: String,
     program: PathBuf,
     flags: Vec<String>,
-    /// Where `/readyz` is, as host:port.
+    /// The address that serves `/readyz`, as host:port.
     http: String,
     log_format: LogFormat,
-    /// Time that it may take to finish what is under way.
+    /// The time that the service has to finish in-flight requests.
     shutdown_deadline: Duration,
     restart: bool,
 }
 
-/// Starts all. With `restart`, each is started again when it ends.
+/// Starts all services. With `restart`, a service that exits is restarted.
 ///
-/// Must be called, and polled, on the main thread: the processes end with the thread that started
-/// them.
+/// Must be called and polled on the main thread, because the processes are killed when the spawning
+/// thread exits.
 ///
 /// # Errors
-/// A program is not there.
+/// The executable of a service is missing.
 pub(super) fn start(plan: &Plan, restart: bool) -> Result<Crew, Failure> {
     let directory = programs()?;
     let nodes = plan.cluster.nodes().iter().map(|node| &node.listen.http);
@@ -81,7 +81,7 @@ pub(super) fn start(plan: &Plan, restart: bool) -> Result<Crew, Failure> {
     Ok(crew)
 }
 
-/// The directory of the services' programs: where this one is.
+/// Returns the directory of `nbdctl`, after checking that it contains the services' executables.
 pub(super) fn programs() -> anyhow::Result<PathBuf> {
     let oneself = env::current_exe().context("find out where nbdctl is")?;
     let directory = oneself.parent().context("nbdctl is in a directory")?;
@@ -98,7 +98,7 @@ pub(super) fn programs() -> anyhow::Result<PathBuf> {
     Ok(directory.to_owned())
 }
 
-/// Runs a service until the crew is stopped, or, without restarts, once.
+/// Runs a service, and restarts it if configured, until the supervisor stops it.
 async fn keep(setup: Setup, mut post: Post) {
     let mut wait = RESTART_MIN;
     loop {
@@ -121,7 +121,7 @@ async fn keep(setup: Setup, mut post: Post) {
     }
 }
 
-/// One life of a process, from its start to its end.
+/// Starts the process and waits for its exit.
 async fn live(setup: &Setup, post: &mut Post) -> Result<(), String> {
     let mut child = setup.command().spawn().map_err(|error| format!("cannot start it: {error}"))?;
     let pid = child.id();
@@ -142,22 +142,22 @@ async fn live(setup: &Setup, post: &mut Post) -> Result<(), String> {
         status = ready => status,
     };
     let status = status.map_err(|error| format!("cannot wait for it: {error}"))?;
-    // They must come out before what is said about the end.
+    // Print the remaining output before reporting the exit.
     let last = timeout(LAST_WORDS_MAX, words).await.ok().and_then(Result::ok).unwrap_or_default();
     if over.is_over() && status.success() {
         return Ok(());
     }
     let pid = pid.unwrap_or_default();
-    // A process that fails says why in its last line.
+    // A failing process prints its error as the last line.
     let last = if status.code().is_some_and(|code| code != 0) { last } else { String::new() };
     let colon = if last.is_empty() { "" } else { ": " };
     Err(format!("process {pid} has ended ({status}){colon}{last}"))
 }
 
-/// Asks a process to end, and makes it if it does not.
+/// Sends SIGTERM, and SIGKILL if the process does not exit in time.
 async fn terminate(child: &mut Child, finish: Duration) -> std::io::Result<ExitStatus> {
     if let Some(pid) = child.id().and_then(|id| i32::try_from(id).ok()).and_then(Pid::from_raw) {
-        // It has not been waited for, so the id is its own. It may have been stopped.
+        // The child is not reaped yet, so its pid is still valid. SIGCONT wakes a stopped process.
         for signal in [Signal::TERM, Signal::CONT] {
             let _ = kill_process(pid, signal);
         }
@@ -176,7 +176,7 @@ impl Setup {
         let mut command = Command::new(ONESELF);
         command.arg("run-child").arg(format!("--parent={}", std::process::id()));
         command.arg("--").arg(&self.program).args(&self.flags);
-        // What they say has been taken into the flags.
+        // The flags already include the settings from these variables.
         for (name, _) in env::vars_os() {
             if name.as_encoded_bytes().starts_with(b"NBD_") {
                 command.env_remove(name);
@@ -190,7 +190,7 @@ impl Setup {
         command
     }
 
-    /// What the user is told of an end that nobody asked for.
+    /// Adds to the reason for an unexpected exit when or how the process is restarted.
     fn explain(&self, reason: &str, wait: Duration, over: bool) -> String {
         if over {
             reason.to_owned()
@@ -205,7 +205,7 @@ impl Setup {
     }
 }
 
-/// A word as a shell takes it.
+/// Quotes a word for a shell, if necessary.
 fn quoted(word: &str) -> String {
     let plain = |c: char| c.is_ascii_alphanumeric() || "-_=./:[],@+%".contains(c);
     if word.chars().all(plain) {
@@ -215,7 +215,7 @@ fn quoted(word: &str) -> String {
     }
 }
 
-/// Prints what a process writes, line by line, with its name. Gives the last line.
+/// Forwards each line of `stderr` with the name of the service. Returns the last line.
 async fn pass_on(stderr: ChildStderr, name: String, format: LogFormat) -> String {
     let (mut lines, mut line, mut last) = (BufReader::new(stderr), Vec::new(), String::new());
     while lines.read_until(b'\n', &mut line).await.is_ok_and(|count| count > 0) {
@@ -226,7 +226,7 @@ async fn pass_on(stderr: ChildStderr, name: String, format: LogFormat) -> String
     last.strip_prefix("error: ").unwrap_or(&last).to_owned()
 }
 
-/// A log line with the name of the service: in JSON as threads are named, else in front.
+/// Adds the name of the service to a log line: as `threadName` in JSON, otherwise as a prefix.
 fn named(line: &str, name: &str, format: LogFormat) -> String {
     match line.strip_prefix('{') {
         Some(rest) if format == LogFormat::Json => format!("{{\"threadName\":\"{name}\",{rest}"),
@@ -234,7 +234,7 @@ fn named(line: &str, name: &str, format: LogFormat) -> String {
     }
 }
 
-/// Whether a service says that it can serve.
+/// Whether `/readyz` returns status 200.
 async fn is_ready(http: &str) -> bool {
     let ask = async {
         let mut stream = TcpStream::connect(http).await.ok()?;

@@ -1,10 +1,10 @@
-//! The shape of a cluster: how many shards of how many replicas, their names and ports.
+//! The shape of a cluster: the number of shards and replicas, and the names and ports of the nodes.
 //!
-//! It is fixed when the cluster is created, but for replicas, which may become more: a node that is
-//! added to a shard's list joins its group by itself. What cannot be followed is refused.
+//! The shape is fixed at creation, except that replicas can be added. A node that is added to a
+//! shard's list joins the group automatically. Other changes are rejected.
 //!
-//! A new cluster has as many nodes as replicas of a shard, and each node hosts all shards. Earlier
-//! versions gave each shard nodes of its own. Such a cluster keeps them, and grows as it began.
+//! A new cluster has one node per replica, and each node hosts all shards. Earlier versions gave
+//! each shard its own nodes. Such a cluster keeps this layout when it grows.
 
 use std::collections::BTreeSet;
 
@@ -12,36 +12,33 @@ use anyhow::{Context as _, bail};
 use nbd_model::{ClusterName, NodeName, ShardId};
 use nbd_service::{ByteSize, ClusterConfig, HostPort, NodeAddresses, NodeConfig, VolumePolicy};
 
-/// Name of a cluster that the user does not name.
 const NAME_DEFAULT: &str = "cinderblock";
 
-/// Shards of a cluster that the user says nothing of.
 const SHARDS_DEFAULT: u16 = 1;
 
-/// Replicas of a shard that the user says nothing of: the loss of any one is survived.
+/// Three replicas tolerate the loss of any one.
 const REPLICAS_DEFAULT: u16 = 3;
 
-/// Most shards of a new cluster. In clusters of earlier versions, they are a digit of the ports.
+/// Limited to one digit, because clusters of earlier versions encode the shard in their ports.
 pub(super) const SHARDS_MAX: i64 = 9;
 
-/// Most replicas of a shard, as anywhere.
 pub(super) const REPLICAS_MAX: i64 = nbd_model::shard_map::REPLICAS_MAX as i64;
 
-/// Where a search for free ports begins, how it goes on, and where it ends.
+/// The range and step of the search for a free base port.
 const PORTS_FIRST: u16 = 11_000;
 const PORTS_STEP: usize = 1000;
 const PORTS_LAST: u16 = 31_000;
 
-/// Smallest value of `--ports`: below are ports of the system.
+/// Smallest value of `--ports`. Lower ports are privileged.
 const PORTS_MIN: i64 = 1024;
 
 /// Largest value of `--ports`: all ports of the largest cluster are below 65536.
 pub(super) const PORTS_MAX: i64 = 64_000;
 
-/// What the user asks of a cluster. `None`: as it is, or the default of a new one.
+/// The requested shape. `None` keeps the current value, or uses the default for a new cluster.
 #[derive(Debug, Clone, Default, clap::Args)]
 pub(super) struct Wishes {
-    /// Name of the cluster; its directory remembers it. New ones are named cinderblock.
+    /// The name of the cluster. Saved in the data directory. Default: cinderblock.
     #[arg(long, value_name = "NAME")]
     pub(super) name: Option<ClusterName>,
 
@@ -50,13 +47,12 @@ pub(super) struct Wishes {
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=SHARDS_MAX))]
     pub(super) shards: Option<u16>,
 
-    /// Number of replicas of each shard, on as many nodes: 1 to 7. A new cluster has 3 by default.
-    /// A higher number adds replicas to an existing cluster.
+    /// Number of replicas of each shard, each on its own node: 1 to 7. A new cluster has 3 by
+    /// default. A higher number adds replicas to an existing cluster.
     #[arg(long, value_name = "M", value_parser = clap::value_parser!(u16).range(1..=REPLICAS_MAX))]
     pub(super) replicas: Option<u16>,
 
-    /// Size of volumes that are created by attaching to them: 1GiB unless told otherwise; the
-    /// cluster remembers it.
+    /// The size of volumes that are created on first attach. Saved for later starts. Default: 1GiB.
     #[arg(long, value_name = "SIZE")]
     pub(super) size: Option<ByteSize>,
 
@@ -68,15 +64,15 @@ pub(super) struct Wishes {
     pub(super) ports: Option<u16>,
 }
 
-/// A cluster as it shall run.
+/// The cluster configuration to run.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Shape {
     pub(super) cluster: ClusterConfig,
-    /// Nodes that were added to a cluster that was there before.
+    /// Nodes that were added to an existing cluster.
     pub(super) added: Vec<NodeName>,
 }
 
-/// The shape of a new cluster. `is_free` tells whether a port can be listened on.
+/// Builds the shape of a new cluster. `is_free` checks whether a port can be bound.
 pub(super) fn create(wishes: &Wishes, is_free: &dyn Fn(u16) -> bool) -> anyhow::Result<Shape> {
     let shards = wishes.shards.unwrap_or(SHARDS_DEFAULT);
     let replicas = wishes.replicas.unwrap_or(REPLICAS_DEFAULT);
@@ -92,7 +88,7 @@ pub(super) fn create(wishes: &Wishes, is_free: &dyn Fn(u16) -> bool) -> anyhow::
     Ok(Shape { cluster, added: Vec::new() })
 }
 
-/// The cluster that is there already, with what may be changed as wished.
+/// Applies the flags to an existing cluster, and rejects unsupported changes.
 pub(super) fn follow(
     existing: &ClusterConfig,
     wishes: &Wishes,
@@ -137,24 +133,25 @@ pub(super) fn follow(
     Ok(Shape { cluster, added: added.iter().map(|new| new.place.name()).collect() })
 }
 
-/// The names of all nodes that a cluster may be made with, that of the smallest first.
+/// All node names that `nbdctl up` can generate, starting with `nbd-1-1`.
 pub(super) fn all_names() -> impl Iterator<Item = NodeName> {
     all_places().map(|place| place.name())
 }
 
-/// All places that nodes may be made for, those of the first shard first.
+/// All possible node numbers, ordered by shard.
 fn all_places() -> impl Iterator<Item = Place> {
     let digits = |max: i64| (1..).take_while(move |n| i64::from(*n) <= max);
     digits(SHARDS_MAX)
         .flat_map(move |shard| digits(REPLICAS_MAX).map(move |replica| Place { shard, replica }))
 }
 
-/// A number of things, for people.
+/// Formats a count with its noun: `1 shard`, `2 shards`.
 pub(super) fn counted(count: usize, what: &str) -> String {
     format!("{count} {what}{}", if count == 1 { "" } else { "s" })
 }
 
-/// A node by the first shard that it was made for and its number there, both from 1.
+/// The two numbers in the node name `nbd-N-M`: the node's first shard, and its position in that
+/// shard. Both start at 1.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Place {
     shard: u16,
@@ -167,7 +164,8 @@ impl Place {
         name.parse().expect("a few letters and digits are a name")
     }
 
-    /// The ports of NBD, gRPC and HTTP. Shard and replica are digits of them.
+    /// The ports for NBD, gRPC and HTTP. The shard sets the hundreds, and the replica sets the
+    /// tens.
     fn ports(&self, base: u16) -> [u16; 3] {
         [1, 2, 3].map(|service| base + 100 * self.shard + 10 * self.replica + service)
     }
@@ -193,8 +191,8 @@ struct NewNode {
     shards: Vec<ShardId>,
 }
 
-/// The nodes that the shards lack to have so many replicas. Shards on the same nodes get the same
-/// new nodes.
+/// The nodes to add so that each shard has `replicas` replicas. Shards that share their nodes also
+/// share the new nodes.
 fn missing_replicas(existing: &ClusterConfig, replicas: u16) -> anyhow::Result<Vec<NewNode>> {
     let mut groups: Vec<(BTreeSet<&NodeName>, Vec<ShardId>)> = Vec::new();
     for (shard, nodes) in existing.shard_map().shards() {
@@ -229,7 +227,7 @@ fn missing_replicas(existing: &ClusterConfig, replicas: u16) -> anyhow::Result<V
     Ok(missing)
 }
 
-/// The port from which those of `places` count: as wished, or the first at which all are free.
+/// Returns the requested base port, or else the first base at which all ports are free.
 fn choose_ports(
     wished: Option<u16>,
     places: &[Place],
@@ -245,7 +243,7 @@ fn choose_ports(
         .context("no free ports for the replicas: say where they begin with --ports")
 }
 
-/// The port from which those of the nodes that are there count, by the first that has such ports.
+/// Infers the base port from the first node whose ports follow the numbering scheme.
 fn ports_of(existing: &ClusterConfig) -> Option<u16> {
     existing.nodes().iter().find_map(|node| {
         let place = all_places().find(|place| place.name() == node.name)?;
@@ -254,7 +252,7 @@ fn ports_of(existing: &ClusterConfig) -> Option<u16> {
     })
 }
 
-/// Whether a node has this port.
+/// Whether any node uses `port`.
 fn uses(cluster: &ClusterConfig, port: u16) -> bool {
     let of_node = |NodeAddresses { nbd, grpc, http }: &NodeAddresses| {
         [nbd, grpc, http].iter().any(|address| address.port() == port)
@@ -262,7 +260,7 @@ fn uses(cluster: &ClusterConfig, port: u16) -> bool {
     cluster.nodes().iter().any(|node| of_node(&node.addresses))
 }
 
-/// Whether the nodes that are there have the ports that `base` would give them.
+/// Fails if the ports of the existing nodes do not match `base`.
 fn check_ports(existing: &ClusterConfig, base: u16) -> anyhow::Result<()> {
     let shards = existing.shard_map().shards().map(|(_, nodes)| nodes);
     for (shard, nodes) in (1..=SHARDS_MAX).zip(shards) {

@@ -1,8 +1,8 @@
-//! All services in this process: each has threads of its own, which its metrics and log lines
-//! are told apart by.
+//! Runs all services in this process. Each service has its own threads, which keeps its metrics and
+//! log lines separate.
 //!
-//! A replica that fails is given up with its threads, as if its process had ended. The others go
-//! on. The same goes for a service of which any thread or task panics.
+//! If a replica fails, or any thread or task of a service panics, that service is abandoned as if
+//! its process had exited. The other services keep running.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::thread;
@@ -19,20 +19,20 @@ use tokio::runtime::Runtime;
 use super::crew::{self, Crew, Event, Phase, Post, READY_POLL};
 use super::plan::{BALANCER_NAME, CONTROL_NAME, Plan};
 
-/// Most threads of one service that run its tasks. A laptop's share: several services run.
+/// Maximum number of worker threads per service. Small, because the services may share a laptop.
 const WORKERS_MAX: usize = 4;
 
-/// What a member of the crew is to run.
+/// A service and its configuration.
 enum Service {
     Balancer(Box<nbd_lb::Config>),
     Control(Box<nbd_control::Config>),
     Replica(Box<nbd_replica::Config>),
 }
 
-/// Starts all.
+/// Starts all services.
 ///
 /// # Errors
-/// The system refuses threads, or the like.
+/// A thread, runtime or metrics recorder cannot be created.
 pub(super) fn start(plan: &Plan) -> Result<Crew, Failure> {
     let mut services = vec![
         (BALANCER_NAME.to_owned(), Service::Balancer(Box::new(plan.balancer()?))),
@@ -58,7 +58,7 @@ pub(super) fn start(plan: &Plan) -> Result<Crew, Failure> {
     Ok(crew)
 }
 
-/// Threads that are named after the service and count for it.
+/// Builds a runtime whose threads use the service's name, metrics recorder and panic watch.
 fn runtime(name: &str, recorder: ThreadRecorder, panics: PanicWatch) -> std::io::Result<Runtime> {
     let cores = thread::available_parallelism().map_or(1, std::num::NonZero::get);
     program::runtime()
@@ -71,7 +71,7 @@ fn runtime(name: &str, recorder: ThreadRecorder, panics: PanicWatch) -> std::io:
         .build()
 }
 
-/// The life of a member, on a thread of its own.
+/// Runs a service on the current thread, and reports its exit.
 fn run(
     service: Service,
     recorder: ThreadRecorder,
@@ -92,14 +92,15 @@ fn run(
                     ended = control(*config, recorder, &mut post) => ended,
                     reason = panics.wait() => Err(reason),
                 },
-                // Its failure includes panics: it is given up with its directory locked.
+                // A replica handles panics itself, so that it is abandoned with its directory still
+                // locked.
                 Service::Replica(config) => replicate(*config, recorder, &mut post).await,
             }
         })
     };
     let ended = catch_unwind(AssertUnwindSafe(live));
     let ended = ended.unwrap_or_else(|_| Err("a panic, see above".to_owned()));
-    // Not waiting for reads that a failed disk may never finish.
+    // Do not wait for reads, which may hang forever on a failed disk.
     runtime.shutdown_background();
     post.tell_blocking(Event::Ended(ended));
 }

@@ -1,4 +1,4 @@
-//! What a person is told once the cluster is up.
+//! The message that is printed once the cluster is up.
 
 use std::fmt::Write as _;
 use std::thread;
@@ -13,13 +13,13 @@ use super::shape::counted;
 use crate::attach::example_device;
 use crate::shell;
 
-/// Time to find out how many volumes there are.
+/// Timeout for counting the volumes.
 const COUNTING_MAX: Duration = Duration::from_secs(2);
 
-/// Wait between two questions for them.
+/// Delay between attempts to count the volumes.
 const PAUSE: Duration = Duration::from_millis(100);
 
-/// How many volumes the cluster has, if all shards tell in time.
+/// The number of volumes, if all shards answer in time.
 pub(super) async fn volumes(plan: &Plan) -> Option<u64> {
     let url = format!("http://{}{}/cluster", plan.api, nbd_api::PREFIX);
     let config = ureq::Agent::config_builder().proxy(None).timeout_global(Some(COUNTING_MAX));
@@ -33,7 +33,7 @@ pub(super) async fn volumes(plan: &Plan) -> Option<u64> {
                 .ok()
                 .and_then(|mut answer| answer.body_mut().read_to_string().ok());
             let cluster = text.and_then(|text| serde_json::from_str::<Cluster>(&text).ok());
-            // What is down leaves its volumes out.
+            // The count is incomplete while a shard is down.
             match cluster.filter(|cluster| cluster.health != HealthStatus::Down) {
                 Some(cluster) => return Some(cluster.volumes),
                 None => thread::sleep(PAUSE),
@@ -44,10 +44,10 @@ pub(super) async fn volumes(plan: &Plan) -> Option<u64> {
     tokio::task::spawn_blocking(count).await.ok().flatten()
 }
 
-/// The whole text. `volumes`: how many there are, if that is known.
+/// Builds the message. `volumes` is the number of volumes, if known.
 pub(super) fn text(plan: &Plan, crew: &Crew, volumes: Option<u64>) -> String {
     let (nbd, http, api) = (local(&plan.nbd), local(&plan.http), &plan.api);
-    // Only URIs have brackets round an IPv6 address.
+    // IPv6 addresses need brackets only in URIs.
     let (host, port) = (nbd.host().trim_matches(['[', ']']), nbd.port());
     let (shape, data_dir) = (shape(plan), plan.data_dir.display());
     let cluster = match volumes {
@@ -59,12 +59,12 @@ pub(super) fn text(plan: &Plan, crew: &Crew, volumes: Option<u64>) -> String {
     };
     let services = services(plan, crew);
     let grpc = shell::word(&plan.cluster.nodes()[0].addresses.grpc.to_string());
-    // As this program was called, so that a person can call it again.
+    // Use the path that the user typed, so that the commands can be pasted.
     let nbdctl = shell::word(&std::env::args().next().unwrap_or_else(|| "nbdctl".to_owned()));
     let name = plan.cluster.name();
     let of_cluster =
         if name.as_str() == "cinderblock" { String::new() } else { format!(" --cluster {name}") };
-    // Nothing to say where it is the default.
+    // Omit `--server` for the default address.
     let server = match api.to_string().as_str() {
         "127.0.0.1:8090" => String::new(),
         _ => format!("--server {} ", shell::word(&format!("http://{}", local(api)))),
@@ -106,7 +106,7 @@ Stop with Ctrl-C. Everything acknowledged is on disk.
     )
 }
 
-/// Where this machine reaches what listens at an address.
+/// Replaces a wildcard listen address with the loopback address.
 fn local(address: &HostPort) -> HostPort {
     let host = match address.host() {
         "0.0.0.0" => "127.0.0.1",
@@ -116,7 +116,7 @@ fn local(address: &HostPort) -> HostPort {
     format!("{host}:{}", address.port()).parse().unwrap_or_else(|_| address.clone())
 }
 
-/// Tells of nodes that have just been added.
+/// The line about newly added nodes, if any.
 fn added(plan: &Plan) -> String {
     if plan.added.is_empty() {
         return String::new();
@@ -125,8 +125,8 @@ fn added(plan: &Plan) -> String {
     format!("New: {}. Each counts once it holds what the others do.\n", names.join(", "))
 }
 
-/// `1 shard of 3 replicas`, `2 shards of 3 replicas on 3 nodes`, or, if they are not all alike,
-/// `2 shards, 5 replicas on 5 nodes`.
+/// `1 shard of 3 replicas`, or `2 shards of 3 replicas on 3 nodes`. If the shards differ: `2
+/// shards, 5 replicas on 5 nodes`.
 fn shape(plan: &Plan) -> String {
     let map = plan.cluster.shard_map();
     let counts: Vec<usize> = map.shards().map(|(_, nodes)| nodes.len()).collect();
@@ -141,7 +141,7 @@ fn shape(plan: &Plan) -> String {
     }
 }
 
-/// A line for each service: name, process if it has one, and where it is.
+/// One line per service, with its name, process id and addresses.
 fn services(plan: &Plan, crew: &Crew) -> String {
     let nodes = plan.cluster.nodes().iter().map(|node| (node.name.as_str(), &node.addresses));
     let nodes = nodes.map(|(name, addresses)| (name, Some(&addresses.nbd), &addresses.http));

@@ -1,8 +1,8 @@
-//! `nbdctl volume grow NAME +SIZE`: the volume grows once, however often the command is repeated
-//! because its answer was lost.
+//! `nbdctl volume grow NAME +SIZE`: grows the volume only once, even if the command is repeated
+//! after a lost response.
 //!
-//! The new size is in a file of the user from before the request until the answer. A repeated
-//! command finds it there, and asks for the same size again.
+//! The target size is saved in the user's state directory until the response arrives. A repeated
+//! command finds the file and requests the same size.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -17,20 +17,20 @@ use crate::failure::{FAILED, Failure, UNAVAILABLE};
 use crate::output::Session;
 use crate::shell;
 
-/// Time after which the same command is a new one.
+/// After this time, an identical command counts as a new request.
 const REPEATED_WITHIN: Duration = Duration::from_secs(24 * 3600);
 
-/// A growth whose answer has not come.
+/// A resize request whose outcome is unknown.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Growth {
-    /// The volume's id: another one may have its name by now.
+    /// The id of the volume, because the name may have been reused.
     volume: String,
     from: u64,
     to: u64,
 }
 
 impl Growth {
-    /// The one in the file, if there is one that is not old.
+    /// Reads the file. Returns `None` if it is missing, damaged or expired.
     fn load(path: &Path) -> Option<Self> {
         let changed = fs::metadata(path).and_then(|about| about.modified()).ok()?;
         if changed.elapsed().is_ok_and(|age| age > REPEATED_WITHIN) {
@@ -50,14 +50,13 @@ impl Growth {
         fs::write(path, format!("{} {} {}\n", self.volume, self.from, self.to))
     }
 
-    /// Whether the volume is what this growth left behind, or what it began with.
+    /// Whether `volume` has the same id, and either the old or the requested size.
     fn is_of(&self, volume: &Volume) -> bool {
         self.volume == volume.id && [self.from, self.to].contains(&volume.size)
     }
 }
 
-/// The file of a growth: in the user's directory for state, with a name for server, volume and
-/// difference.
+/// The state file for this combination of server, volume and amount.
 fn file(server: &str, name: &str, more: u64) -> Option<PathBuf> {
     let key = xxh3_128(format!("{server}\0{name}\0{more}").as_bytes());
     Some(state_directory().ok()?.join(format!("grow-{key:032x}")))
@@ -78,12 +77,12 @@ pub(super) fn by(mut session: Session, name: &str, more: u64) -> Result<(), Fail
         }
     };
     let is_stored = file.as_deref().is_some_and(|file| growth.store(file).is_ok());
-    // Not forced: if somebody else has made the volume larger meanwhile, it keeps that size.
+    // Never force: if another user has grown the volume further, it must not shrink.
     let request = ResizeVolume { size: growth.to, force: false };
     let answer = session.client.post(&url(name).then("resize"), &request);
     let is_open = answer.as_ref().is_err_and(|failure| failure.code() == UNAVAILABLE);
     if let Some(file) = file.filter(|_| !is_open) {
-        // Nothing is lost if it stays: it is too old tomorrow.
+        // A leftover file expires after a day.
         let _ = fs::remove_file(file);
     }
     let answer = answer.map_err(|failure| match is_open && !is_stored {

@@ -1,4 +1,4 @@
-//! What commands ask for, and what comes of it.
+//! The requests that commands send, and the output that they print.
 
 use std::io::Write as _;
 use std::net::TcpListener;
@@ -10,7 +10,7 @@ use serde_json::json;
 use crate::fake::{Fake, problem};
 use crate::support::{ask, nbdctl, run};
 
-/// The one request that was made.
+/// Asserts that exactly one request was sent, and returns it.
 #[track_caller]
 fn only(fake: &Fake) -> crate::fake::Seen {
     let seen = fake.seen();
@@ -35,7 +35,7 @@ fn volumes_are_created() {
     assert_eq!(text, "c created: 1GiB, on shard 1\n");
     let seen = only(&fake);
     assert_eq!(seen.key.as_deref(), Some("order-1"));
-    // The cluster's own default.
+    // No size is sent, so the cluster's default applies.
     assert_eq!(seen.body, json!({"name": "c", "description": "", "labels": {}}));
     let again = ask(&fake, &["volume", "create", "c", "--key", "order-1"]).succeeds();
     assert_eq!(again, "c was there already: 1GiB, on shard 1\n");
@@ -79,7 +79,7 @@ fn volumes_grow_and_shrink_on_purpose_only() {
     assert_eq!(only(&fake).body, json!({"size": 2_u64 << 30, "force": false}));
     let text = ask(&fake, &["volume", "grow", "vol1", "+512MiB"]).succeeds();
     assert_eq!(text, "vol1 has 2.5GiB\n");
-    // What is said relative to the present size never shrinks, whatever another does meanwhile.
+    // A relative size never shrinks the volume, even after a concurrent resize.
     fake.seen();
     ask(&fake, &["volume", "grow", "vol1", "+1MiB", "--shrink-and-lose-data"]).succeeds();
     assert_eq!(fake.seen().last().unwrap().body["force"], json!(false));
@@ -92,7 +92,7 @@ fn volumes_grow_and_shrink_on_purpose_only() {
     ask(&fake, &["volume", "grow", "vol1", "+16383PiB"]).fails(1, &["larger than any volume"]);
 }
 
-// Goal: a change whose answer was lost is made once, also if its command is repeated.
+// Goal: repeating a command after a lost response applies the change only once.
 #[test]
 fn a_repeated_command_makes_its_change_once() {
     let fake = Fake::start();
@@ -104,7 +104,7 @@ fn a_repeated_command_makes_its_change_once() {
     let lost = problem("unavailable", 503, "no answer. The change may still happen");
     fake.script("POST /volumes/vol1/resize", 503, &[], &lost);
     grow().fails(4, &["may still happen"]);
-    // It happened, or not.
+    // Test both cases: the lost request was applied, or was not.
     fake.forget("POST /volumes/vol1/resize");
     for size in [1_u64 << 30, 2 << 30] {
         fake.script("POST /volumes/vol1/resize", 503, &[], &lost);
@@ -114,7 +114,7 @@ fn a_repeated_command_makes_its_change_once() {
         assert!(grow().succeeds().starts_with("vol1 has 2GiB"), "from {size}");
         fake.set_size("vol1", 1 << 30);
     }
-    // A new command is another growth.
+    // After a success, the same command grows the volume again.
     grow().succeeds();
     assert_eq!(grow().succeeds(), "vol1 has 3GiB\n");
 
@@ -126,7 +126,7 @@ fn a_repeated_command_makes_its_change_once() {
     create("2GiB").fails(3, &["there is a volume new already"]);
 }
 
-// Goal: what users type by habit from docker, kubectl, rbd and lsblk does what they mean.
+// Goal: the command forms of docker, kubectl, rbd and lsblk work.
 #[test]
 fn words_of_other_tools_are_understood() {
     let fake = Fake::start();
@@ -202,7 +202,7 @@ fn volumes_are_deleted() {
     assert!(fake.has("db/main"));
     let text = ask(&fake, &["volume", "rm", "--force", "db/main"]).succeeds();
     assert_eq!(text, "db/main deleted\n");
-    // The others go, whatever became of one.
+    // One failure does not stop the other deletions.
     let run = ask(&fake, &["volume", "rm", "gone", "vol1"]);
     assert_eq!((run.code, run.out.as_str()), (2, "vol1 deleted\n"));
     assert_eq!(run.err, "error: gone: there is no volume gone\n");
@@ -217,7 +217,7 @@ fn sessions_end() {
     assert_eq!(text, format!("{id} ended\n"));
     assert_eq!(only(&fake).line, format!("DELETE /sessions/{id}?shard=0"));
     ask(&fake, &["session", "end", "abc"]).fails(2, &["no DELETE /sessions/abc"]);
-    // The others end, whatever became of one.
+    // One failure does not keep the other sessions from ending.
     let run = ask(&fake, &["session", "end", "abc", id]);
     assert_eq!((run.code, run.out), (2, format!("{id} ended\n")));
     assert!(run.err.starts_with("error: abc: there is no"), "{}", run.err);
@@ -258,7 +258,7 @@ fn waiting_shows_how_it_gets_on() {
     let run = ask(&fake, &["node", "drain", "nbd-1-1", "--wait", "-o", "json"]);
     let end: serde_json::Value = serde_json::from_str(&run.out).unwrap();
     assert_eq!((run.code, &end["state"]), (0, &json!("done")), "{run:?}");
-    // One that does not succeed.
+    // A cancelled operation exits with code 1.
     let run = ask(&fake, &["operation", "watch", "resync-0-3"]);
     assert_eq!((run.code, run.out.as_str()), (1, "resync-0-3 ended: it was cancelled\n"));
     let run = ask(&fake, &["operation", "watch", "add-0-4", "-o", "json"]);
@@ -269,7 +269,7 @@ fn waiting_shows_how_it_gets_on() {
 #[test]
 fn a_broken_stream_is_asked_for_again() {
     let fake = Fake::start();
-    // It breaks off after a first event, until the test lets it go on.
+    // The stream breaks after the first event, until the test replaces the response.
     let line = "GET /operations/drain-x/events";
     let event = |state: &str| {
         let operation = json!({"id": "drain-x", "kind": "drain", "state": state, "message": "m",
@@ -315,7 +315,7 @@ fn a_problem_in_a_stream_is_told_and_outlived() {
     assert_eq!(run.err, "drain-x: m\ndrain-x: so it is; still watching\n");
     let run = ask(&fake, &["operation", "watch", "drain-x", "-o", "json"]);
     assert_eq!((run.code, run.out.lines().count()), (0, 2), "{run:?}");
-    // It is gone, say: nothing more will come.
+    // A permanent problem, such as a missing operation, ends the watch.
     fake.script(line, 200, &kind, &[event("running"), trouble(404, "not-found")].concat());
     let run = ask(&fake, &["operation", "watch", "drain-x"]);
     assert_eq!((run.code, run.out.as_str()), (2, ""), "{run:?}");
@@ -331,7 +331,7 @@ fn nodes_are_cordoned_and_drained() {
     assert_eq!(text, "nbd-1-1 uncordoned\n");
     let text = ask(&fake, &["node", "drain", "nbd-1-1"]).succeeds();
     assert!(text.starts_with("drain-nbd-1-1 running"), "{text}");
-    // One that is over needs no watching.
+    // A finished operation prints no hint about watching.
     let done = json!({"id": "drain-x", "kind": "drain", "state": "done", "message": "it leads none",
         "cancellable": false});
     fake.script("POST /nodes/x/drain", 202, &[], &done.to_string());
@@ -370,7 +370,7 @@ fn top_prints_one_table_without_a_terminal() {
     assert!(text.contains("nbd-2-1"), "{text}");
 }
 
-/// What bash offers for the last word of `line`, which has no quotes.
+/// The completions that bash offers for the last word of `line`. The line must have no quotes.
 fn completed(server: &str, line: &str) -> Vec<String> {
     let script = run(&mut nbdctl(&["completions", "bash"])).succeeds();
     let mut bash = Command::new("bash")
@@ -395,7 +395,7 @@ fn completed(server: &str, line: &str) -> Vec<String> {
     text.lines().filter(|line| !line.is_empty()).map(str::to_owned).collect()
 }
 
-// Goal: whatever a volume is called, its name is a word of the line, and never a command.
+// Goal: any volume name is completed as one literal word, and never runs a command.
 #[test]
 fn names_are_completed_in_bash() {
     let fake = Fake::start();

@@ -1,4 +1,4 @@
-//! How commands fail: one line that says what, and a code that programs can tell apart.
+//! Error messages and exit codes.
 
 use std::io::{Read as _, Write as _};
 use std::net::TcpListener;
@@ -48,7 +48,7 @@ fn values_out_of_bounds_are_named_one_by_one() {
         "error: these values cannot be used:\n  --size: a multiple of 512\n  \
          --label \"a/b c\": no blanks\n"
     );
-    // One value is one line. A refusal that names what would help is none of a value.
+    // One invalid value takes one line. Suggested fields are not shown as invalid values.
     let problem = json!({"type": "/problems/malformed", "title": "t", "status": 400,
         "detail": "limit: too many", "errors": [{"field": "limit", "detail": "too many"}]});
     fake.script("GET /volumes", 400, &[], &problem.to_string());

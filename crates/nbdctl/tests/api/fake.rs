@@ -1,5 +1,4 @@
-//! A control API in memory: a few volumes and shards, the rules that `nbdctl` meets, and whatever
-//! answer a test puts into it.
+//! An in-memory control API with a few volumes and shards. Tests can override any response.
 
 use std::collections::{BTreeMap, HashMap};
 use std::net::{SocketAddr, TcpListener};
@@ -14,16 +13,16 @@ use axum::http::{HeaderMap, Method, StatusCode, Uri, header};
 use axum::response::{IntoResponse as _, Response};
 use serde_json::{Value, json};
 
-/// Volumes on a page, so that lists have several.
+/// A small page size, so that lists have several pages.
 const PAGE: usize = 2;
 
-/// A running one. It ends with the test's process.
+/// A fake control API that runs until the test process exits.
 pub(crate) struct Fake {
     pub(crate) address: SocketAddr,
     world: Arc<Mutex<World>>,
 }
 
-/// A request, as it came.
+/// A request that the fake received.
 #[derive(Debug, Clone)]
 pub(crate) struct Seen {
     pub(crate) line: String,
@@ -40,13 +39,13 @@ struct World {
     volumes: BTreeMap<String, Value>,
     keys: HashMap<String, String>,
     seen: Vec<Seen>,
-    /// Answers that a test has put in: status, headers, body.
+    /// Responses that the test has scripted, by request line.
     scripted: HashMap<String, Scripted>,
     missing: Vec<u32>,
     looks: u64,
 }
 
-/// So many seconds ago.
+/// The timestamp of `seconds` ago.
 fn ago(seconds: i64) -> String {
     let now = jiff::Timestamp::now().as_second();
     jiff::Timestamp::from_second(now - seconds).unwrap().to_string()
@@ -92,7 +91,7 @@ impl Fake {
         format!("http://{}", self.address)
     }
 
-    /// Answers `line` (`GET /volumes`, without parameters) so from now on.
+    /// Sets the response for `line`, such as `GET /volumes`. Query parameters are ignored.
     pub(crate) fn script(
         &self,
         line: &str,
@@ -105,7 +104,7 @@ impl Fake {
         self.world.lock().unwrap().scripted.insert(line.to_owned(), answer);
     }
 
-    /// Answers `line` by itself again.
+    /// Removes the scripted response for `line`.
     pub(crate) fn forget(&self, line: &str) {
         self.world.lock().unwrap().scripted.remove(line);
     }
@@ -114,12 +113,12 @@ impl Fake {
         self.world.lock().unwrap().volumes.get_mut(name).unwrap()["size"] = json!(size);
     }
 
-    /// Nobody has attached to the volume yet.
+    /// Marks the volume as having no data and no sessions.
     pub(crate) fn set_unused(&self, name: &str) {
         self.world.lock().unwrap().volumes.get_mut(name).unwrap()["unused"] = json!(true);
     }
 
-    /// Lists leave these shards out.
+    /// Reports these shards as missing from the volume list.
     pub(crate) fn lose(&self, shards: &[u32]) {
         self.world.lock().unwrap().missing = shards.to_vec();
     }
@@ -134,7 +133,7 @@ impl Fake {
         self.world.lock().unwrap().volumes.contains_key(name)
     }
 
-    /// The requests so far, and forgets them.
+    /// Returns and clears the recorded requests.
     pub(crate) fn seen(&self) -> Vec<Seen> {
         std::mem::take(&mut self.world.lock().unwrap().seen)
     }
@@ -357,7 +356,7 @@ impl World {
         ok(json!({"items": items, "next": next, "missing_shards": self.missing}))
     }
 
-    /// A volume with its use, which one of the shards does not tell.
+    /// A list entry. Only shard 0 reports the usage of its volumes.
     fn listed(&self, volume: &Value) -> Value {
         let mut listed = volume.clone();
         if volume["shard"] == 0 {

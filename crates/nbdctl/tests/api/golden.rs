@@ -1,9 +1,9 @@
-//! What is printed, to the letter.
+//! Compares the output with golden files.
 
 use crate::fake::Fake;
 use crate::support::{ask, is_golden, nbdctl, run};
 
-/// Moments are another in each run; their ages are not.
+/// Masks timestamps, which differ between runs. Ages are stable.
 fn without_moments(text: &str) -> String {
     let shape = b"dddd-dd-ddTdd:dd:ddZ";
     let is_moment = |bytes: &[u8]| {
@@ -55,7 +55,7 @@ fn json_is_what_the_api_says() {
     let fake = Fake::start();
     let text = ask(&fake, &["volume", "list", "--output", "json"]).succeeds();
     is_golden("volume-list.json", &without_moments(&text));
-    // Fields that this version does not know, too.
+    // Unknown fields are passed through.
     let volumes: serde_json::Value = serde_json::from_str(&text).unwrap();
     assert_eq!(volumes[2]["future"], true);
     for (command, pointer) in [

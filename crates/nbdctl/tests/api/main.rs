@@ -1,5 +1,4 @@
-//! `nbdctl` as a person and a program use it, against a control API made for it: what it prints
-//! (golden files), what it asks for, and how it ends.
+//! Tests the output, requests and exit codes of `nbdctl` against a fake control API.
 
 #![expect(clippy::unwrap_used, reason = "a helper of a test fails like the test")]
 

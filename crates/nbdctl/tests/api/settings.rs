@@ -1,4 +1,4 @@
-//! Where the control API is, and the token: that it goes where it should, and nowhere else.
+//! The choice of server and token. A token must reach only its own server.
 
 use std::fs;
 
@@ -41,7 +41,7 @@ fn flags_environment_and_file_are_heard_in_this_order() {
     .succeeds();
     assert!(text.starts_with("SHARD"), "{text}");
     assert_eq!(by_flag.seen()[0].token.as_deref(), Some("Bearer of-flag"));
-    // In front of the command they mean the same.
+    // The flags also work before the command.
     let text = run(&mut nbdctl(&["--server", &by_flag.url(), "-o", "json", "shard", "list"]));
     assert!(text.succeeds().starts_with('['));
     assert!(by_file.seen().is_empty());
@@ -59,7 +59,7 @@ fn a_redirect_is_not_followed_and_no_token_leaks() {
         assert!(!err.contains("s3cret"), "{err}");
     }
     assert!(other.seen().is_empty());
-    // Nor does it go to a proxy.
+    // The token is not sent to a proxy either.
     let proxied = run(nbdctl(&["shard", "list", "--server", &fake.url()])
         .env("http_proxy", other.url())
         .env("ALL_PROXY", other.url())

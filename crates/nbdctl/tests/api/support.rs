@@ -5,7 +5,7 @@ use std::process::{Command, Output, Stdio};
 
 use crate::fake::Fake;
 
-/// How a run ended.
+/// The exit code and output of a run.
 #[derive(Debug)]
 pub(crate) struct Run {
     pub(crate) code: i32,
@@ -13,7 +13,7 @@ pub(crate) struct Run {
     pub(crate) err: String,
 }
 
-/// `nbdctl` with none of the tester's own settings.
+/// An `nbdctl` command that ignores the developer's settings.
 pub(crate) fn nbdctl(words: &[&str]) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_nbdctl"));
     for (name, _) in std::env::vars().filter(|(name, _)| name.starts_with("NBD")) {
@@ -30,7 +30,7 @@ pub(crate) fn run(command: &mut Command) -> Run {
     Run { code: status.code().unwrap_or_else(|| panic!("{status}: {err}")), out, err }
 }
 
-/// Asks the fake one.
+/// Runs `nbdctl` against the fake control API.
 pub(crate) fn ask(fake: &Fake, words: &[&str]) -> Run {
     run(nbdctl(words).env("NBDCTL_SERVER", fake.url()))
 }
@@ -42,7 +42,7 @@ impl Run {
         self.out
     }
 
-    /// Fails with this code, without output, and with each of these words.
+    /// Asserts the exit code, an empty standard output, and an error that contains all `words`.
     #[track_caller]
     pub(crate) fn fails(self, code: i32, words: &[&str]) -> String {
         assert_eq!(self.code, code, "{self:?}");
@@ -55,7 +55,7 @@ impl Run {
     }
 }
 
-/// Compares with a file, or, with `CINDERBLOCK_BLESS=1`, writes it.
+/// Compares `text` with a golden file. With `CINDERBLOCK_BLESS=1`, updates the file instead.
 #[track_caller]
 pub(crate) fn is_golden(name: &str, text: &str) {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden").join(name);

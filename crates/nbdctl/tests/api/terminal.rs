@@ -1,4 +1,4 @@
-//! `nbdctl` in a real terminal, by tmux: the live screen, progress, questions, colours.
+//! Runs `nbdctl` in tmux to test the live screen, progress, prompts and colours.
 
 use std::fs;
 use std::process::Command;
@@ -12,7 +12,7 @@ use crate::fake::Fake;
 
 const DEADLINE: Duration = Duration::from_secs(30);
 
-/// A terminal with a shell in it. Dropping it ends it.
+/// A tmux session with a shell. Killed on drop.
 struct Terminal {
     directory: tempfile::TempDir,
 }
@@ -80,8 +80,8 @@ impl Terminal {
         self.wait_for(text, |screen| screen.contains(text))
     }
 
-    /// Waits until the shell asks for a command. The line of the last command has the prompt, too,
-    /// but can be seen while that command still runs and reads what is typed.
+    /// Waits for an empty prompt. The previous prompt does not count, because its command may still
+    /// be running and reading input.
     #[track_caller]
     fn wait_prompt(&self) {
         self.wait_for("the prompt", |screen| {
@@ -90,10 +90,10 @@ impl Terminal {
         });
     }
 
-    /// Whether the shell is there again and shows what is typed: the code of the last command.
+    /// Returns the exit code of the last command, and checks that the terminal echoes again.
     #[track_caller]
     fn code(&self) -> String {
-        // The quotes keep the words that are typed apart from those that are printed.
+        // The quotes distinguish the typed command from its output.
         self.keys("echo code'='$?; stty -a | grep -o ' -\\?echo ' | tr ' ' '_'");
         self.key("Enter");
         let screen = self.wait_for("the shell", |screen| screen.contains("_echo_"));
@@ -123,7 +123,7 @@ fn top_is_live_and_gives_the_terminal_back() {
     terminal.keys("n");
     let screen = terminal.wait("by name");
     assert!(position(&screen, "quiet") < position(&screen, "vol1"), "{screen}");
-    // A smaller window is filled, a larger one too.
+    // The screen adapts to a smaller and a larger window.
     terminal.resize(60, 12);
     let fits = |rows: usize, screen: &str| {
         let lines: Vec<&str> = screen.lines().collect();
@@ -150,7 +150,7 @@ fn top_ends_well_however_it_ends() {
     assert_eq!(terminal.code(), "0");
     terminal.keys("clear");
     terminal.key("Enter");
-    // By a signal. It runs in place of a shell that has written down its id.
+    // Exit on a signal. A subshell saves its pid and then executes `nbdctl`.
     terminal.keys(&format!("(echo $BASHPID > ~/pid; exec {} top)", env!("CARGO_BIN_EXE_nbdctl")));
     terminal.key("Enter");
     terminal.wait("by IOPS");
@@ -160,7 +160,7 @@ fn top_ends_well_however_it_ends() {
     assert_eq!(terminal.code(), "143");
     terminal.keys("clear");
     terminal.key("Enter");
-    // Suspended and gone on with.
+    // Suspend and resume.
     terminal.nbdctl("top");
     terminal.wait("by IOPS");
     terminal.key("C-z");

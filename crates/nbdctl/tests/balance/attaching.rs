@@ -1,4 +1,4 @@
-//! Who gets a client, and what a client sees when a load balancer is gone.
+//! The distribution of clients, and the effect of a failed load balancer.
 
 use std::net::TcpStream;
 use std::thread;
@@ -8,8 +8,8 @@ use nbd_testkit::process::Signal;
 
 use crate::process::{Stack, wait_until};
 
-/// What attaching may take when one of the load balancers does not answer: a quarter of a second to
-/// find that out, and what a loaded machine adds.
+/// The time limit for attaching while a load balancer is unresponsive: 250 ms for detection, plus a
+/// margin for a busy machine.
 const ATTACH_MAX: Duration = Duration::from_secs(3);
 
 #[test]
@@ -21,8 +21,8 @@ fn clients_spread_over_all() {
     wait_until("all to be gone", || stack.balance.connections() == 0);
 }
 
-// Goal: attaching goes on when one is killed or stands still; those attached elsewhere notice
-// nothing; and it gets clients again once it is back.
+// Goal: clients can attach while a load balancer is killed or frozen. Clients of the other one are
+// unaffected. A recovered load balancer gets clients again.
 #[test]
 fn one_that_is_lost_costs_a_moment() {
     let mut stack = Stack::start(2, &[]);
@@ -58,7 +58,7 @@ fn one_that_is_lost_costs_a_moment() {
     drop(stack.balance.connect("v"));
 }
 
-// Goal: who attaches while nobody is there waits, and is served once somebody is.
+// Goal: if no load balancer is up, a client waits until one starts.
 #[test]
 fn a_client_waits_for_a_load_balancer() {
     let mut stack = Stack::start(1, &[]);

@@ -1,4 +1,4 @@
-//! What goes through arrives whole, both ways, and so does an end.
+//! Data and connection shutdowns are forwarded intact in both directions.
 
 use std::io::Write as _;
 use std::net::Shutdown;
@@ -46,7 +46,7 @@ fn a_client_that_has_said_all_gets_every_answer() {
         let write = Request::Write { offset: place << 16, len: 1 << 16 };
         client.send(&write, &vec![u8::try_from(place).unwrap(); 1 << 16]).unwrap();
     }
-    // Of a client that just falls silent, a load balancer answers nothing more.
+    // Without a disconnect request, the load balancer would drop the outstanding replies.
     let mut disconnect = BytesMut::new();
     encode_disconnect(&mut disconnect, client.attached().replies);
     client.stream().write_all(&disconnect).unwrap();

@@ -1,5 +1,5 @@
-//! `nbdctl balance` in front of real load balancers, and what else the one program of the image is
-//! asked to be: `nbdctl probe`, and the services by their names.
+//! Tests the roles of the binary in the container image: `nbdctl balance` with real load balancers,
+//! `nbdctl probe`, and the services.
 
 #![expect(clippy::unwrap_used, reason = "a helper of a test fails like the test")]
 

@@ -1,4 +1,4 @@
-//! A running `nbdctl balance`, and what is behind it.
+//! Runs `nbdctl balance` and its back ends.
 
 use std::net::SocketAddr;
 use std::process::{Command, ExitStatus, Stdio};
@@ -9,7 +9,7 @@ use nbd_testkit::http::{self, Response};
 use nbd_testkit::process::Signal;
 use nbd_testkit::{Cluster, NbdClient, ServerProcess, StartedProcess};
 
-/// Time for anything that is awaited; nothing takes nearly as long.
+/// A generous timeout for every wait.
 const DEADLINE: Duration = Duration::from_secs(60);
 
 #[track_caller]
@@ -21,7 +21,7 @@ pub(crate) fn wait_until(what: &str, mut holds: impl FnMut() -> bool) {
     }
 }
 
-/// `nbdctl`, with nothing of the tests' own environment.
+/// An `nbdctl` command without the `NBD*` variables of the test environment.
 pub(crate) fn nbdctl() -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_nbdctl"));
     for (name, _) in std::env::vars().filter(|(name, _)| name.starts_with("NBD")) {
@@ -54,7 +54,7 @@ impl Stack {
         Self { balance, lbs, _cluster: cluster }
     }
 
-    /// Clients that each load balancer says it has.
+    /// The number of clients that each load balancer reports.
     pub(crate) fn spread(&self) -> Vec<usize> {
         let clients = |lb: &ServerProcess| {
             let listed = lb.get("/sessions").json();
@@ -64,7 +64,7 @@ impl Stack {
     }
 }
 
-/// A running `nbdctl balance`. Dropping it kills it.
+/// A running `nbdctl balance`. Killed on drop.
 pub(crate) struct Balance(StartedProcess);
 
 impl Balance {
@@ -95,13 +95,13 @@ impl Balance {
         http::get(self.http(), path).unwrap()
     }
 
-    /// Load balancers that greeted when they were last asked.
+    /// The number of load balancers that passed their last health check.
     pub(crate) fn up(&self) -> usize {
         let health = self.get("/health").json();
         health["backends"].as_array().unwrap().iter().filter(|it| it["up"] == true).count()
     }
 
-    /// Connections that are carried.
+    /// The number of forwarded connections.
     pub(crate) fn connections(&self) -> u64 {
         let health = self.get("/health").json();
         let backends = health["backends"].as_array().unwrap().clone();

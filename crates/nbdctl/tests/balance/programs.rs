@@ -1,4 +1,4 @@
-//! One program, several names.
+//! `nbdctl probe`, and `nbdctl` as a multi-call binary.
 
 use std::os::unix::fs::symlink;
 use std::process::{Command, Output};
@@ -26,7 +26,7 @@ fn a_probe_says_by_its_exit_code_how_it_was_answered() {
     assert_eq!(asks.status.code(), Some(64), "no flag of the control API");
 }
 
-// Goal: as in the image, where the services are links to one program.
+// Goal: the services run through links to `nbdctl`, as in the container image.
 #[test]
 fn the_services_are_there_by_their_names() {
     let directory = tempfile::tempdir().unwrap();

@@ -1,4 +1,4 @@
-//! Images in all formats, with names as people give them.
+//! Imports of all image formats, with realistic file names.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -8,7 +8,7 @@ use nbd_testkit::{require_tools, tools};
 
 use crate::support::{Bench, random_file, status};
 
-/// Formats that qemu-img writes, and how: its name for them, and options.
+/// Format names and options for qemu-img.
 const FORMATS: [(&str, &str); 13] = [
     ("qcow", ""),
     ("qcow2", ""),
@@ -25,7 +25,7 @@ const FORMATS: [(&str, &str); 13] = [
     ("parallels", ""),
 ];
 
-/// Programs that pack files: how they write to standard output.
+/// Compression commands that write to standard output.
 const PACKERS: [&[&str]; 9] = [
     &["gzip", "-c"],
     &["bzip2", "-c"],
@@ -70,7 +70,7 @@ fn images_are_known_by_their_content() {
         assert!(said.contains(&format!("a {format} image")), "{said}");
         assert!(volume_holds(&volume), "{format} {options}");
 
-        // In order, only what is the disk itself with something behind it can be read.
+        // A pipe works only for fixed VHD, which is a raw image with a footer.
         let stream = fs::File::open(&image).unwrap();
         let volume = format!("stream{number}");
         let arguments = ["import", "-", &volume, "--create", "--size=8MiB"];
@@ -84,7 +84,7 @@ fn images_are_known_by_their_content() {
             assert!(said.contains("nbdctl import image "), "{said}");
         }
     }
-    // Whoever says that it is raw gets it as it is.
+    // `--format=raw` copies the file unchanged.
     let image = bench.path("Größe 1.img");
     bench.runs(&["import", image.to_str().unwrap(), "as-is", "--create", "--format=raw"]);
     assert!(bench.judged("as-is").starts_with(b"QFI\xfb"));

@@ -33,7 +33,7 @@ fn a_file_system_goes_in_and_comes_out() {
     expected.resize(64 << 20, 0);
     assert!(bench.judged("vol1") == expected);
 
-    // A client changes the last block of the volume, behind the file system.
+    // A client changes a block past the end of the file system.
     let uri = bench.node().uri("vol1");
     let mut change = Command::new(tools::tool("qemu-io").unwrap());
     assert!(status(change.args(["-f", "raw", "-c", "write -P 7 60M 4k"]).arg(uri)));
@@ -117,7 +117,7 @@ fn an_import_that_was_killed_goes_on() {
     assert!(said.contains("going on"), "{said}");
     assert_eq!(carried(&said), (256 << 20) - done, "the rest and no more");
     assert!(bench.judged("vol1") == fs::read(&file).unwrap());
-    // It is complete: the next is a new one, which may not write over it.
+    // The import is complete, so another run is a new import and must not overwrite the data.
     assert!(bench.fails(&arguments).contains("holds data"));
 }
 
@@ -143,13 +143,13 @@ fn an_import_goes_on_only_in_the_volume_that_it_left() {
     let bench = Bench::new("300MiB", 1);
     let (file, state) = (bench.path("image"), bench.path("state/cinderblock"));
     random_file(&file, 256);
-    // It begins with a hole.
+    // The image starts with a hole.
     let image = fs::read(&file).unwrap();
     let sparse = fs::File::create(&file).unwrap();
     sparse.set_len(260 << 20).unwrap();
     sparse.write_all_at(&image, 4 << 20).unwrap();
     let arguments = ["import", file.to_str().unwrap(), "vol1"];
-    // Behind the hole and some data.
+    // Interrupt after the hole and some data.
     bench.interrupted(&arguments, &state, 8 << 20);
     let entries = fs::read_dir(&state).unwrap().map(|entry| entry.unwrap().path());
     let journal = entries.into_iter().find(|path| path.extension().unwrap() == "json").unwrap();
@@ -157,7 +157,7 @@ fn an_import_goes_on_only_in_the_volume_that_it_left() {
     let mut record: serde_json::Value = serde_json::from_slice(&kept).unwrap();
     assert!(!record["samples"].as_array().unwrap().is_empty(), "the first data is a sample");
 
-    // Without samples, what the volume holds could be anyone's.
+    // Without samples, the origin of the volume's data is unknown.
     record["samples"] = serde_json::json!([]);
     fs::write(&journal, serde_json::to_vec(&record).unwrap()).unwrap();
     let refused = |arguments: &[&str]| {
@@ -168,7 +168,7 @@ fn an_import_goes_on_only_in_the_volume_that_it_left() {
     };
     refused(&arguments);
 
-    // With them, it is not as it was left when there is data where the image has none.
+    // With samples, data in a hole of the image shows that the volume has changed.
     fs::write(&journal, kept).unwrap();
     let uri = bench.node().uri("vol1");
     let mut change = Command::new(tools::tool("qemu-io").unwrap());
@@ -226,7 +226,7 @@ fn an_export_that_was_killed_goes_on() {
     fs::create_dir(out.parent().unwrap()).unwrap();
     random_file(&file, 256);
     bench.runs(&["import", file.to_str().unwrap(), "vol1"]);
-    // Slower than the disk, so that there is a middle to be killed in.
+    // Kill the export as soon as the partial file exists.
     let arguments = ["export", "vol1", out.to_str().unwrap()];
     let mut child = bench.nbdctl(&arguments).stderr(Stdio::null()).spawn().unwrap();
     let began = Instant::now();

@@ -1,4 +1,4 @@
-//! Copies in a cluster with a control API, which tells volumes of the same name apart.
+//! Copies with a control API, which can distinguish volumes of the same name.
 
 use std::fs;
 use std::io::{Read as _, Write as _};
@@ -8,7 +8,7 @@ use nbd_testkit::{require_tools, tools};
 
 use crate::support::{Bench, carried, random_file};
 
-/// Ends a copy, which must fail. What it said.
+/// Waits for a copy that must fail, and returns its standard error.
 #[track_caller]
 fn fails(child: Child) -> String {
     let Output { status, stderr, .. } = child.wait_with_output().unwrap();
@@ -22,7 +22,7 @@ fn replace(bench: &Bench, volume: &str) {
     bench.manages(&["volume", "create", volume, "--size=64MiB"]);
 }
 
-// Goal: a name that is misspelled is an error, and no backup of nothing.
+// Goal: a misspelled name is an error, and does not produce an empty backup.
 #[test]
 fn only_what_is_to_be_created_is_created() {
     let bench = Bench::managed("8MiB");
@@ -62,14 +62,14 @@ fn only_what_is_to_be_created_is_created() {
     assert!(said.contains("No such file or directory"), "{said}");
     assert!(!bench.path("backup").exists());
 
-    // A name that promises another format than the one that is written.
+    // The file extension does not match the format.
     let odd = bench.path("Kopie von vm1.QCOW2");
     let output = bench.nbdctl(&["export", "vm1", odd.to_str().unwrap(), "--quiet"]).output();
     let said = String::from_utf8(output.unwrap().stderr).unwrap();
     assert!(said.contains("--format qcow2"), "{said}");
     assert!(fs::read(&odd).unwrap() == fs::read(file).unwrap());
 
-    // A system service has no place for state.
+    // A system service may have no state directory.
     let mut service = bench.nbdctl(&["import", file, "vm9", "--create"]);
     let output = service.env_remove("XDG_STATE_HOME").env_remove("HOME").output().unwrap();
     let said = String::from_utf8(output.stderr).unwrap();
@@ -98,7 +98,7 @@ fn a_copy_ends_with_its_volume() {
     }
     replace(&bench, "vol1");
     for _ in 0..32 {
-        // It may have ended.
+        // The import may have exited already.
         let _ = input.write_all(&piece);
     }
     drop(input);
@@ -129,7 +129,7 @@ fn a_copy_ends_with_its_volume() {
     assert!(!left.contains("vol2"), "no connection creates it anew: {left}");
 }
 
-// Goal: an import that goes on leaves the image in the volume, whoever wrote there meanwhile.
+// Goal: after a resumed import, the volume equals the image, despite writes in the meantime.
 #[test]
 fn an_import_that_goes_on_mends_the_volume() {
     require_tools!["nbdcopy", "qemu-io"];
@@ -155,7 +155,7 @@ fn an_import_that_goes_on_mends_the_volume() {
     assert!(bench.judged("vol1") == fs::read(&file).unwrap());
 }
 
-// Goal: of two people who import different images into a volume, one at most is told of success.
+// Goal: of two concurrent imports into one volume, at most one succeeds.
 #[test]
 fn two_imports_do_not_share_a_volume() {
     require_tools!["nbdcopy"];
@@ -179,7 +179,7 @@ fn two_imports_do_not_share_a_volume() {
             assert!(bench.judged(&name) == fs::read(&images[number]).unwrap());
         }
     }
-    // One that is late, and may overwrite, takes the volume over.
+    // A later import with `--overwrite` takes over the volume.
     bench.manages(&["volume", "create", "late", "--size=8MiB"]);
     let mut first = bench.nbdctl(&["import", "-", "late"]).stdin(Stdio::piped()).spawn().unwrap();
     let mut input = first.stdin.take().unwrap();

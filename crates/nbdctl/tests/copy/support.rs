@@ -1,4 +1,4 @@
-//! Running copies, and judging what they left.
+//! Helpers that run copies and check their results.
 
 use std::fs::File;
 use std::io::{Read as _, Write as _};
@@ -11,27 +11,27 @@ use nbd_testkit::{Cluster, NodeProcess, ServerProcess, tools};
 use rand::{Rng as _, RngExt as _, SeedableRng as _};
 use rustix::process::Signal;
 
-/// Time that anything awaited may take on a busy machine.
+/// Timeout for every wait, long enough for a busy machine.
 pub(crate) const DEADLINE: Duration = Duration::from_secs(120);
 
-/// A cluster, or what stands in front of it, and a directory for files.
+/// A cluster and a temporary directory.
 pub(crate) struct Bench {
     pub(crate) cluster: Cluster,
     pub(crate) directory: tempfile::TempDir,
-    /// The control API; or an address where none is.
+    /// The URL of the control API, or of an unused port.
     pub(crate) api: String,
     _control: Option<ServerProcess>,
 }
 
 impl Bench {
-    /// Without a control API.
+    /// Starts a cluster without a control API.
     pub(crate) fn new(volume_size: &str, replicas: usize) -> Self {
         let cluster = Cluster::builder().default_size(volume_size).replicas(replicas).start();
         let directory = tempfile::tempdir().unwrap();
         Self { cluster, directory, api: nobody(), _control: None }
     }
 
-    /// With a control API, a load balancer, and two shards.
+    /// Starts a cluster with a control API, a load balancer and two shards.
     pub(crate) fn managed(volume_size: &str) -> Self {
         let shards: [&[&str]; 2] = [&["nbd-1-1"], &["nbd-2-1"]];
         let mut cluster = Cluster::builder().default_size(volume_size).shards(&shards).start();
@@ -51,14 +51,14 @@ impl Bench {
         self.directory.path().join(name)
     }
 
-    /// `nbdctl`, with state of its own, for the server in front.
+    /// An `nbdctl` command for the cluster's front end, with a private state directory.
     pub(crate) fn nbdctl(&self, arguments: &[&str]) -> Command {
         let mut command = nbdctl(self.directory.path(), self.cluster.front(), arguments);
         command.env("NBDCTL_SERVER", &self.api);
         command
     }
 
-    /// `nbdctl` for a command that only asks the control API; it must succeed. What it printed.
+    /// Runs a control API command that must succeed, and returns its standard output.
     #[track_caller]
     pub(crate) fn manages(&self, arguments: &[&str]) -> String {
         let mut command = Command::new(env!("CARGO_BIN_EXE_nbdctl"));
@@ -68,7 +68,7 @@ impl Bench {
         String::from_utf8(output.stdout).unwrap()
     }
 
-    /// Runs it; it must fail with this exit code. All that it said.
+    /// Runs a command that must exit with `code`, and returns its standard error.
     #[track_caller]
     pub(crate) fn refuses(&self, arguments: &[&str], code: i32) -> String {
         let Output { status, stderr, .. } = self.nbdctl(arguments).output().unwrap();
@@ -77,7 +77,7 @@ impl Bench {
         said
     }
 
-    /// Runs it; it must succeed. What it said.
+    /// Runs a command that must succeed, and returns its standard error.
     #[track_caller]
     pub(crate) fn runs(&self, arguments: &[&str]) -> String {
         let output = self.nbdctl(arguments).output().unwrap();
@@ -86,7 +86,7 @@ impl Bench {
         said
     }
 
-    /// Runs it; it must fail. What it said last.
+    /// Runs a command that must fail, and returns the last line of its standard error.
     #[track_caller]
     pub(crate) fn fails(&self, arguments: &[&str]) -> String {
         let Output { status, stderr, .. } = self.nbdctl(arguments).output().unwrap();
@@ -97,7 +97,7 @@ impl Bench {
         last
     }
 
-    /// What nbdcopy reads of a volume, as an independent judge.
+    /// Reads a volume with nbdcopy, which is independent of the code under test.
     pub(crate) fn judged(&self, volume: &str) -> Vec<u8> {
         let path = self.path("judged");
         let uri = self.cluster.front().uri(volume);
@@ -106,7 +106,7 @@ impl Bench {
         std::fs::read(path).unwrap()
     }
 
-    /// Waits until a copy is under way.
+    /// Waits until a copy is transferring data.
     pub(crate) fn wait_begun(&self) {
         let began = Instant::now();
         loop {
@@ -136,16 +136,16 @@ impl Bench {
         }
     }
 
-    /// Has the server stand still for longer than the time between two entries of the journal: no
-    /// copy is too fast for what is looked at.
+    /// Freezes the server for longer than the journal interval, so that even a fast copy can be
+    /// observed.
     pub(crate) fn hold(&self) {
         self.cluster.front().signal(Signal::STOP);
         std::thread::sleep(Duration::from_millis(1200));
         self.cluster.front().signal(Signal::CONT);
     }
 
-    /// Starts it, waits until its journal says that more than `beyond` of the copy is done, and
-    /// kills it. How much that is; the journal must be one of `journals`.
+    /// Starts a copy, and kills it once its journal in the directory `journals` records more than
+    /// `beyond` bytes. Returns the recorded progress.
     pub(crate) fn interrupted(&self, arguments: &[&str], journals: &Path, beyond: u64) -> u64 {
         let mut child = self.nbdctl(arguments).stderr(Stdio::null()).spawn().unwrap();
         self.wait_begun();
@@ -153,7 +153,7 @@ impl Bench {
         while done(journals).is_none_or(|done| done <= beyond) {
             assert!(child.try_wait().unwrap().is_none(), "it ended before it could be killed");
             assert!(began.elapsed() < DEADLINE, "the journal says nothing");
-            // An entry that has come due is made when the server goes on, and little else.
+            // Let the server run just long enough for the overdue journal save.
             self.hold();
             std::thread::sleep(Duration::from_millis(20));
         }
@@ -163,7 +163,7 @@ impl Bench {
     }
 }
 
-/// An address where no control API is. The default one may be that of a cluster in use.
+/// The URL of an unused port. The default URL might reach a real cluster.
 pub(crate) fn nobody() -> String {
     format!("http://127.0.0.1:{}", nbd_testkit::free_port())
 }
@@ -177,7 +177,7 @@ pub(crate) fn nbdctl(state: &Path, server: &ServerProcess, arguments: &[&str]) -
     command
 }
 
-/// What the one journal in a directory says is done.
+/// The progress recorded by the only journal in a directory.
 fn done(journals: &Path) -> Option<u64> {
     let is_journal = |path: &PathBuf| {
         let name = path.to_string_lossy();
@@ -189,7 +189,7 @@ fn done(journals: &Path) -> Option<u64> {
     record["done"].as_u64()
 }
 
-/// Bytes of data that a run says it carried.
+/// Parses the number of transferred bytes from the summary of a copy.
 #[track_caller]
 pub(crate) fn carried(said: &str) -> u64 {
     let number =
@@ -209,7 +209,7 @@ pub(crate) fn random_file(path: &Path, mib: usize) {
     }
 }
 
-/// A sparse file with some KiB of data at random places, both ends among them.
+/// Creates a sparse file with 8 KiB of data at both ends and at random offsets.
 pub(crate) fn sparse_file(path: &Path, size: u64) {
     let mut random = rand::rngs::StdRng::seed_from_u64(nbd_testkit::seed());
     let file = File::create(path).unwrap();
@@ -223,7 +223,7 @@ pub(crate) fn sparse_file(path: &Path, size: u64) {
     }
 }
 
-/// Runs a program to its end; whether it succeeded.
+/// Runs a program, and returns whether it succeeded.
 pub(crate) fn status(command: &mut Command) -> bool {
     let mut child = command.stdout(Stdio::piped()).spawn().unwrap();
     let mut text = String::new();

@@ -1,4 +1,4 @@
-//! `nbdctl up` as a person runs it.
+//! End-to-end tests of `nbdctl up`.
 
 #![expect(clippy::unwrap_used, reason = "a helper of a test fails like the test")]
 

@@ -28,7 +28,7 @@ fn json(up: &Up, command: &str) -> Value {
     serde_json::from_str(&does(up, &format!("{command} --output json"))).unwrap()
 }
 
-/// The command's exit code, and what it complains of.
+/// Runs a command that must fail, and returns its exit code and standard error.
 #[track_caller]
 fn fails(up: &Up, command: &str) -> (Option<i32>, String) {
     let output = run(up, command);
@@ -36,7 +36,7 @@ fn fails(up: &Up, command: &str) -> (Option<i32>, String) {
     (output.status.code(), String::from_utf8(output.stderr).unwrap())
 }
 
-// Goal: what a person does in a first hour with volumes, with a client attached.
+// Goal: the basic volume commands work while a client is attached.
 #[test]
 fn a_volume_is_made_used_grown_and_removed() {
     let directory = TempDir::new().unwrap();
@@ -109,7 +109,7 @@ fn remove_replica(up: &Up, replica: u64, node: &str) {
     });
 }
 
-/// Looks whether a port is open, in the ways of load balancers and monitoring programs.
+/// Probes a port as load balancers and monitoring tools do.
 fn check_port(port: u16) {
     let connect = || TcpStream::connect(("127.0.0.1", port)).unwrap();
     drop(connect());
@@ -118,7 +118,7 @@ fn check_port(port: u16) {
     connect().write_all(b"GET / HTTP/1.0\r\n\r\n").unwrap();
 }
 
-// Goal: an operator who looks for the cause of a problem finds no lines about ordinary work.
+// Goal: routine operations log no warnings that would distract an operator.
 #[test]
 fn ordinary_work_leaves_no_warnings() {
     let directory = TempDir::new().unwrap();
@@ -140,7 +140,7 @@ fn ordinary_work_leaves_no_warnings() {
     up.stop(Signal::INT);
 }
 
-// Goal: an image larger than what volumes are by default goes into a volume of its own.
+// Goal: `--create` makes a volume that fits an image larger than the default size.
 #[test]
 fn an_image_is_imported_into_a_volume_made_for_it() {
     let directory = TempDir::new().unwrap();
@@ -156,7 +156,7 @@ fn an_image_is_imported_into_a_volume_made_for_it() {
     let end = expected.len();
     expected[end - 100..].fill(0);
     assert!(client.read(0, end).unwrap() == expected);
-    // The same file, so the same volume; but it holds data, and the first run has ended.
+    // The same file maps to the same volume, which now holds the data of a completed import.
     let (_, said) = fails(&up, &import);
     assert!(said.contains("--overwrite"), "{said}");
     std::fs::write(&file, b"another").unwrap();

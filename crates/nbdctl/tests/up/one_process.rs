@@ -35,14 +35,14 @@ fn says_how_to_attach_to_look_and_to_stop() {
     assert!(up.welcome.contains(&format!("New cluster in {}", data.display())));
     let qemu = up.welcome.lines().find(|line| line.contains("qemu")).unwrap();
     assert!(qemu.contains("127.0.0.1") && qemu.contains(&nbd.to_string()), "{qemu}");
-    // All of it holds as soon as it is said.
+    // Everything in the welcome message works immediately.
     assert_eq!(up.get("/readyz").status, 200);
     let health = up.get("/health");
     assert_eq!((health.status, &health.json()["status"]), (200, &"ok".into()));
     for node in NODES {
         let http = ("127.0.0.1", up.http_of(node));
         assert_eq!(http::get(http, "/health").unwrap().json()["node"], node);
-        // Any replica can be attached to as well.
+        // Clients can also attach to any replica.
         let nbd = port_after(up.line(node), "nbd://127.0.0.1:");
         let mut client = nbd_testkit::NbdClient::connect(("127.0.0.1", nbd), "direct").unwrap();
         client.write(0, node.as_bytes()).unwrap();
@@ -58,8 +58,8 @@ fn families(page: &str) -> BTreeSet<&str> {
     page.lines().filter_map(|line| line.strip_prefix("# TYPE ")?.split(' ').next()).collect()
 }
 
-// Goal: in one process, what each replica counts is its own, and all of it.
-// Method: their pages, beside that of a replica with a process to itself.
+// Goal: in one process, each replica has separate and complete metrics.
+// Method: compare their metrics with those of a replica in its own process.
 #[test]
 fn each_service_has_metrics_of_its_own() {
     let directory = TempDir::new().unwrap();
@@ -102,7 +102,7 @@ fn stops_at_either_signal_and_keeps_what_was_written() {
             assert_eq!(content, [earlier; 10_000]);
         }
         client.write(u64::from(round) * 10_000, &[round; 10_000]).unwrap();
-        // With the client still attached.
+        // Stop while the client is still attached.
         let began = Instant::now();
         let said = up.stop(signal);
         assert!(said.contains("Stopping"), "{said:?}");
@@ -132,7 +132,7 @@ fn what_was_copied_in_survives_kill_9() {
     up.stop(Signal::TERM);
 }
 
-// Goal: a replica whose data is damaged is named, and the others serve without it.
+// Goal: a replica with damaged data is reported, and the others serve without it.
 #[test]
 fn a_replica_that_cannot_start_is_reported_and_the_rest_goes_on() {
     let directory = TempDir::new().unwrap();
@@ -146,7 +146,7 @@ fn a_replica_that_cannot_start_is_reported_and_the_rest_goes_on() {
     assert_eq!(up.connect("vol1").read(0, 4).unwrap(), b"kept");
     let (status, _, errors) = up.end(Signal::TERM);
     assert_eq!(status.code(), Some(0), "{errors}");
-    // Without a majority there is nothing to go on with.
+    // Without a majority, the start fails.
     fs::write(directory.path().join("nbd-1-3/identity"), "nonsense").unwrap();
     let mut command = command(directory.path(), free_port(), free_port());
     let (code, errors) = {
@@ -157,8 +157,8 @@ fn a_replica_that_cannot_start_is_reported_and_the_rest_goes_on() {
     assert!(errors.lines().last().unwrap().starts_with("error: nbd-1-"), "{errors}");
 }
 
-// Goal: a replica whose disk fails while it runs is given up, and says so; clients notice nothing.
-// Method: its log loses the directory in which the next segment would be made.
+// Goal: a replica whose disk fails is stopped and reported, and clients see no error.
+// Method: delete the log directory, so that the next segment cannot be created.
 #[test]
 fn a_replica_that_fails_is_reported_and_the_rest_goes_on() {
     let directory = TempDir::new().unwrap();
@@ -176,13 +176,13 @@ fn a_replica_that_fails_is_reported_and_the_rest_goes_on() {
     client.write(0, &[4; 4096]).unwrap();
     assert_eq!(client.read(0, 4096).unwrap(), [4; 4096]);
     assert_ne!(up.leader(0), leader);
-    // Gone as if its process had ended.
+    // The replica is unreachable, as if its process had exited.
     assert!(http::get(("127.0.0.1", up.http_of(&leader)), "/livez").is_err());
     let (status, _, errors) = up.end(Signal::TERM);
     assert_eq!(status.code(), Some(0), "{errors}");
 }
 
-// Goal: log lines of several services in one process can be told apart.
+// Goal: each log line identifies its service.
 #[test]
 fn log_lines_name_the_service() {
     let directory = TempDir::new().unwrap();
@@ -206,7 +206,7 @@ fn log_lines_name_the_service() {
     assert_eq!(speakers, BTreeSet::from(expected));
 }
 
-// Goal: a cluster that nobody uses leaves a laptop alone.
+// Goal: an idle cluster uses little CPU.
 #[test]
 fn an_idle_cluster_uses_little_of_a_core() {
     let directory = TempDir::new().unwrap();
@@ -215,11 +215,11 @@ fn an_idle_cluster_uses_little_of_a_core() {
     let before = cpu_time(pid);
     std::thread::sleep(span);
     let used = cpu_time(pid) - before;
-    // A few percent; far less than what a thread that spins takes, on whatever machine.
+    // A few percent is normal. This limit catches a spinning thread on any machine.
     assert!(used < span / 4, "{used:?} in {span:?}");
 }
 
-// Bug: `nbdctl up | tee log` and Ctrl-C, which ends `tee` first: it panicked instead of stopping.
+// Bug: with `nbdctl up | tee log`, Ctrl-C killed `tee` first, and `nbdctl` panicked.
 #[test]
 fn it_stops_in_good_order_when_nobody_reads_what_it_says() {
     let directory = TempDir::new().unwrap();

@@ -24,8 +24,8 @@ fn is_ready(http: u16) -> bool {
     nbd_testkit::http::get(("127.0.0.1", http), "/readyz").is_ok_and(|page| page.status == 200)
 }
 
-// Goal: what the whole is for: kill the leader's process, and clients see no error. Then start it
-// again as told, and nothing is wrong on any replica.
+// Goal: clients see no error when the leader is killed. The printed command restarts the replica,
+// and the data is intact.
 #[test]
 fn the_leader_is_killed_while_clients_write() {
     build_services();
@@ -48,7 +48,7 @@ fn the_leader_is_killed_while_clients_write() {
     assert!(said.contains("SIGKILL"), "{said}");
     assert_ne!(up.leader(0), leader);
 
-    // Replicas may have warned of something before and after.
+    // Warnings of replicas may surround the command.
     let mut line = None;
     wait_until("the command", || {
         let errors = up.errors();
@@ -72,8 +72,8 @@ fn the_leader_is_killed_while_clients_write() {
     assert_eq!(status.code(), Some(0), "{said}");
 }
 
-// Bug: once every replica had ended at some time, it took the cluster down, although those that had
-// been started again by hand, as it tells how to, were serving.
+// Bug: `nbdctl` stopped the cluster once every replica had exited at some point, although manually
+// restarted replicas were serving.
 #[test]
 fn it_goes_on_whichever_processes_have_ended() {
     build_services();
@@ -113,7 +113,7 @@ fn a_process_that_ended_is_started_again_if_wished() {
     assert_eq!(errors.matches("It is started again in 1 s").count(), 2, "{errors}");
 }
 
-// Goal: no process outlives `nbdctl`, not even one that stands still.
+// Goal: no process outlives `nbdctl`, not even a frozen one.
 #[test]
 fn sigkill_leaves_no_process_behind() {
     build_services();
@@ -130,8 +130,8 @@ fn sigkill_leaves_no_process_behind() {
     assert_eq!(up.connect("vol1").read(0, 4).unwrap(), b"kept");
 }
 
-// Goal: Ctrl-C at a terminal, which signals the whole foreground group, stops all in good order,
-// and one that stands still does not hold it up.
+// Goal: Ctrl-C, which signals the whole foreground group, stops all services cleanly. A frozen
+// process does not block the shutdown.
 #[test]
 fn ctrl_c_stops_in_good_order() {
     build_services();
@@ -143,7 +143,7 @@ fn ctrl_c_stops_in_good_order() {
     let (status, said, errors) = up.end(Signal::INT);
     assert_eq!(status.code(), Some(0), "{errors}");
     assert!(said.contains("Stopping"), "{said}");
-    // The last replica may say that it has lost its majority. None has failed, or was killed.
+    // The last replica may warn about its lost majority. No service may fail or be killed.
     let wrong = errors.lines().find(|line| !line.contains("WARN"));
     assert_eq!(wrong, None, "{errors}");
     assert!(!pids.iter().any(|pid| is_alive(*pid)), "{pids:?}");

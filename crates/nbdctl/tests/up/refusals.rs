@@ -1,4 +1,4 @@
-//! What is in the way of a start, and mistakes.
+//! Start-up failures and usage errors.
 
 use std::fs;
 use std::net::TcpListener;
@@ -44,7 +44,7 @@ fn a_replicas_port_that_is_taken_is_named() {
     assert!(!data.exists(), "something was made");
     drop(taken);
     Up::start_as_is(&data, &[&format!("--ports={ports}")]).stop(Signal::TERM);
-    // Once it is there, the file says where the port comes from.
+    // For an existing cluster, the error names `cluster.toml` as the source of the port.
     let _taken = TcpListener::bind(("127.0.0.1", grpc)).unwrap();
     let mut again = command(&data, free_port(), free_port());
     fails_in_one_line(&mut again, 1, &["gRPC of nbd-1-2", "in use", "cluster.toml"]);
@@ -53,7 +53,7 @@ fn a_replicas_port_that_is_taken_is_named() {
 #[test]
 fn ports_in_use_are_passed_over_when_a_cluster_is_made() {
     let directory = TempDir::new().unwrap();
-    // Others may run a cluster here: then they hold it, which is as good.
+    // If another program already holds the port, the test works just as well.
     let _taken = TcpListener::bind(("127.0.0.1", 11_113));
     let up = Up::start_as_is(directory.path(), &["--replicas=1"]);
     assert_ne!(up.http_of("nbd-1-1"), 11_113);

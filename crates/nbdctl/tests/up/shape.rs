@@ -1,4 +1,4 @@
-//! Clusters of other shapes than the default, remembered, grown, and refused.
+//! Custom cluster shapes: saving them, adding replicas, and rejecting other changes.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -24,7 +24,7 @@ fn two_shards_share_the_volumes_and_are_remembered() {
     up.stop(Signal::TERM);
     let described = fs::read_to_string(directory.path().join("cluster.toml")).unwrap();
 
-    // The same command without what is remembered.
+    // Restart without the flags, which were saved.
     let up = Up::start(directory.path(), &[]);
     assert_eq!(fs::read_to_string(directory.path().join("cluster.toml")).unwrap(), described);
     let begin = format!("Cluster with 12 volumes in {}", directory.path().display());
@@ -77,7 +77,7 @@ fn a_wrong_shape_is_refused_and_harms_nothing() {
     refused("--replicas=1", &["2 replicas, not 1"]);
 }
 
-/// What `nbdctl replica list` says, asked at a node's gRPC.
+/// The output of `nbdctl replica list` for a node's gRPC address.
 fn members(up: &Up, node: &str) -> String {
     let grpc = port_after(up.line(node), "nbd://127.0.0.1:") + 1;
     let nbdctl_replica = format!("nbdctl replica --grpc 127.0.0.1:{grpc} list");
@@ -87,9 +87,9 @@ fn members(up: &Up, node: &str) -> String {
     String::from_utf8(command.output().unwrap().stdout).unwrap()
 }
 
-// Goal: a cluster of one replica, as earlier versions made it, stays what it is until it is asked
-// to grow, and then has its data on three.
-// Method: its directory without `cluster.toml` is such a one. In the end the first replica goes.
+// Goal: a single-replica cluster of an early version keeps its shape, and can grow to three
+// replicas.
+// Method: delete `cluster.toml` to get the old layout. After growing, kill the first replica.
 #[test]
 fn one_replica_grows_to_three() {
     build_services();
@@ -141,7 +141,7 @@ fn earlier_cluster(base: u16) -> String {
     [name, node(1), node(2), shard(1), shard(2), volumes.to_owned()].concat()
 }
 
-// Goal: a cluster in which each shard has nodes of its own keeps them, also when it grows.
+// Goal: a cluster with separate nodes for each shard keeps this layout when it grows.
 #[test]
 fn shards_keep_the_nodes_that_earlier_versions_gave_them() {
     let directory = TempDir::new().unwrap();
@@ -179,7 +179,7 @@ fn data_whose_description_is_lost_is_not_guessed_at() {
     refused(&mut again, &["nbd-1-1", "cluster.toml", "gone"]);
     fs::rename(data.join("away"), data.join("cluster.toml")).unwrap();
     Up::start(data, &[]).stop(Signal::TERM);
-    // Nor is one that cannot be read.
+    // An invalid file is rejected too.
     fs::write(data.join("cluster.toml"), "name = 7").unwrap();
     fails_in_one_line(&mut command(data, free_port(), free_port()), 64, &["cluster.toml", "name"]);
 }

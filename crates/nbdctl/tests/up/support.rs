@@ -1,4 +1,4 @@
-//! A running `nbdctl up`, and what it says.
+//! Runs `nbdctl up` and captures its output.
 
 use std::io::{BufRead as _, BufReader, Read as _};
 use std::os::unix::process::CommandExt as _;
@@ -12,29 +12,29 @@ use nbd_testkit::http::{self, Response};
 use nbd_testkit::process::{Signal, send_signal};
 use nbd_testkit::{NbdClient, Target, binary, free_port, free_ports_at};
 
-/// Time that anything awaited may take on a busy machine.
+/// Timeout for every wait, long enough for a busy machine.
 pub(crate) const DEADLINE: Duration = Duration::from_secs(60);
 
-/// Logs of a size for tests.
+/// Flags that keep the replicas' logs small.
 pub(crate) const SMALL_LOG: [&str; 3] =
     ["--log-segment-bytes=4MiB", "--log-bytes-max=32MiB", "--checkpoint-log-bytes=4MiB"];
 
-/// The last line of what a person is told once the cluster is up.
+/// The last line of the welcome message.
 const LAST_LINE: &str = "Stop with Ctrl-C";
 
-/// What a replica says that has got no processor for a while.
+/// The warning of a replica that was starved of CPU time.
 const STOOD_STILL: &str = "stood still: the processors are overrun";
 
-/// What a leader says that has not heard from others for a while: they stood still, perhaps.
+/// The warning of a leader that lost contact with its followers, which CPU starvation can cause.
 const NO_MAJORITY: &str = "no majority was heard from, so the leader steps down";
 
-/// A running `nbdctl up`. Dropping it kills it.
+/// A running `nbdctl up`. Killed on drop.
 pub(crate) struct Up {
     pub(crate) child: Child,
     lines: mpsc::Receiver<String>,
     errors: Arc<Mutex<String>>,
     error_reader: Option<thread::JoinHandle<()>>,
-    /// All that was printed until it was up.
+    /// The standard output up to the end of the welcome message.
     pub(crate) welcome: String,
     pub(crate) nbd: u16,
     pub(crate) http: u16,
@@ -47,7 +47,7 @@ pub(crate) fn replica_ports() -> u16 {
     free_ports_at(offsets.as_flattened().as_flattened())
 }
 
-/// `nbdctl` with none of the tester's own settings.
+/// An `nbdctl` command that ignores the developer's settings.
 pub(crate) fn nbdctl() -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_nbdctl"));
     for (name, _) in std::env::vars().filter(|(name, _)| name.starts_with("NBD_")) {
@@ -68,7 +68,7 @@ pub(crate) fn command(data: &Path, nbd: u16, http: u16) -> Command {
 }
 
 impl Up {
-    /// A cluster with small logs in `data`, at ports of its own if it is new.
+    /// Starts a cluster with small logs in `data`. A new cluster gets free ports.
     pub(crate) fn start(data: &Path, arguments: &[&str]) -> Self {
         let ports = format!("--ports={}", replica_ports());
         let ports = (!data.join("cluster.toml").exists()).then_some(ports.as_str());
@@ -79,12 +79,12 @@ impl Up {
 
     pub(crate) fn start_as_is(data: &Path, arguments: &[&str]) -> Self {
         let (nbd, http) = (free_port(), free_port());
-        // As at a terminal: a process group, which Ctrl-C signals as a whole.
+        // Use a new process group, as a shell does, so that the test can imitate Ctrl-C.
         let mut child = command(data, nbd, http).args(arguments).process_group(0).spawn().unwrap();
         let stdout = BufReader::new(child.stdout.take().unwrap());
         let (sender, lines) = mpsc::channel();
         thread::spawn(move || {
-            // It ends with the process, or with the test that no longer listens.
+            // The thread ends when the process exits or the receiver is dropped.
             stdout.lines().map_while(Result::ok).try_for_each(|line| sender.send(line))
         });
         let stderr = BufReader::new(child.stderr.take().unwrap());
@@ -101,7 +101,7 @@ impl Up {
         up
     }
 
-    /// Waits for a line that holds `text`, and gives all up to it.
+    /// Waits for a line that contains `text`, and returns the output up to and including that line.
     #[track_caller]
     pub(crate) fn wait_line(&mut self, text: &str) -> String {
         let (began, mut said) = (Instant::now(), String::new());
@@ -120,7 +120,7 @@ impl Up {
         }
     }
 
-    /// Waits until it has written `text` on standard error, and gives all that it has.
+    /// Waits until standard error contains `text`, and returns all of it.
     #[track_caller]
     pub(crate) fn wait_error(&self, text: &str) -> String {
         wait_until(text, || self.errors().contains(text));
@@ -139,7 +139,7 @@ impl Up {
         format!("nbd://127.0.0.1:{}/{export}", self.nbd)
     }
 
-    /// `nbdctl`, told to ask this cluster's control API.
+    /// An `nbdctl` command that uses this cluster's control API.
     pub(crate) fn nbdctl(&self, arguments: &[&str]) -> Command {
         let line = self.welcome.lines().find(|line| line.contains("/docs")).unwrap_or_default();
         let api = line.trim().split("/docs").next().unwrap_or_default();
@@ -148,39 +148,39 @@ impl Up {
         command
     }
 
-    /// A page of the load balancer.
+    /// Sends a GET request to the load balancer.
     pub(crate) fn get(&self, path: &str) -> Response {
         http::get(("127.0.0.1", self.http), path).unwrap()
     }
 
-    /// The line of the welcome about a service.
+    /// The line about `service` in the welcome message.
     #[track_caller]
     pub(crate) fn line(&self, service: &str) -> &str {
         let line = self.welcome.lines().find(|line| line.starts_with(service));
         line.unwrap_or_else(|| panic!("{service} is not in {}", self.welcome))
     }
 
-    /// The id of a service's process, by the welcome.
+    /// The process id of a service, from the welcome message.
     #[track_caller]
     pub(crate) fn pid(&self, service: &str) -> u32 {
         let mut words = self.line(service).split_whitespace().skip_while(|word| *word != "pid");
         words.nth(1).and_then(|pid| pid.parse().ok()).unwrap_or_else(|| panic!("{}", self.welcome))
     }
 
-    /// The ids of all processes but its own.
+    /// The process ids of all services.
     pub(crate) fn pids(&self) -> Vec<u32> {
         let services = self.welcome.lines().filter(|line| line.contains(" pid "));
         let services: Vec<&str> = services.filter_map(|l| l.split_whitespace().next()).collect();
         services.into_iter().map(|service| self.pid(service)).collect()
     }
 
-    /// The port at which a replica serves HTTP, by the welcome.
+    /// The HTTP port of a node, from the welcome message.
     #[track_caller]
     pub(crate) fn http_of(&self, node: &str) -> u16 {
         port_after(self.line(node), "http://127.0.0.1:")
     }
 
-    /// The node that leads a shard, by the load balancer.
+    /// The leader of a shard, according to the load balancer.
     #[track_caller]
     pub(crate) fn leader(&self, shard: usize) -> String {
         let mut leader = None;
@@ -192,19 +192,19 @@ impl Up {
         leader.unwrap()
     }
 
-    /// What it has written on standard error so far.
+    /// The standard error so far.
     pub(crate) fn errors(&self) -> String {
         self.errors.lock().unwrap().clone()
     }
 
-    /// What it wrote on standard error until its end, which has come.
+    /// The complete standard error. The process must have exited.
     fn all_errors(&mut self) -> String {
         self.error_reader.take().unwrap().join().unwrap();
         self.errors()
     }
 
-    /// Sends `signal` to its process group, as a terminal does, and waits for the end. Gives the
-    /// exit status, and what it printed and wrote to standard error.
+    /// Sends `signal` to the process group, as a terminal does, and waits for the exit. Returns the
+    /// status, the remaining standard output, and standard error.
     pub(crate) fn end(mut self, signal: Signal) -> (ExitStatus, String, String) {
         let group = rustix::process::Pid::from_child(&self.child);
         rustix::process::kill_process_group(group, signal).unwrap();
@@ -214,8 +214,8 @@ impl Up {
         (status, rest.join("\n"), errors)
     }
 
-    /// As [`end`](Self::end), in good order and without a warning but of an overrun machine. Gives
-    /// what it printed.
+    /// Like [`end`](Self::end), but requires a clean exit with no warnings except about overload.
+    /// Returns the remaining standard output.
     #[track_caller]
     pub(crate) fn stop(self, signal: Signal) -> String {
         let (status, said, errors) = self.end(signal);
@@ -224,7 +224,7 @@ impl Up {
         said
     }
 
-    /// Ends it as a crash would.
+    /// Simulates a crash.
     pub(crate) fn kill_9(mut self) {
         send_signal(self.child.id(), Signal::KILL);
         wait(&mut self.child);
@@ -233,7 +233,7 @@ impl Up {
 
 impl Drop for Up {
     fn drop(&mut self) {
-        // It has ended already in most tests.
+        // In most tests, the process has already exited.
         let _ = self.child.kill();
         let _ = self.child.wait();
         if thread::panicking() {
@@ -242,7 +242,7 @@ impl Drop for Up {
     }
 }
 
-/// The lines on standard error that an overrun machine does not explain.
+/// The lines on standard error that an overloaded machine does not explain.
 fn wrong(errors: &str) -> Vec<&str> {
     let overrun = errors.contains(STOOD_STILL);
     let is_excused =
@@ -272,7 +272,6 @@ pub(crate) fn wait(child: &mut Child) -> ExitStatus {
     }
 }
 
-/// Waits for a condition.
 #[track_caller]
 pub(crate) fn wait_until(what: &str, mut holds: impl FnMut() -> bool) {
     let began = Instant::now();
@@ -282,14 +281,13 @@ pub(crate) fn wait_until(what: &str, mut holds: impl FnMut() -> bool) {
     }
 }
 
-/// Whether there is a process of this id.
 pub(crate) fn is_alive(pid: u32) -> bool {
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
-    // What has ended and was not waited for is not alive.
+    // A zombie does not count as alive.
     stat.rsplit_once(')').is_some_and(|(_, rest)| !rest.trim_start().starts_with('Z'))
 }
 
-/// A run that must fail by itself: its code, and its words on standard error.
+/// Runs a command that must fail, and returns its exit code and standard error.
 #[track_caller]
 pub(crate) fn fails(command: &mut Command) -> (i32, String) {
     let mut child = command.spawn().unwrap();
@@ -302,7 +300,7 @@ pub(crate) fn fails(command: &mut Command) -> (i32, String) {
     (status.code().unwrap(), err)
 }
 
-/// As [`fails`], with one line that holds each of `words`.
+/// Like [`fails`], but requires a single line that contains all `words`.
 #[track_caller]
 pub(crate) fn fails_in_one_line(command: &mut Command, code: i32, words: &[&str]) {
     let (found, err) = fails(command);
@@ -313,7 +311,7 @@ pub(crate) fn fails_in_one_line(command: &mut Command, code: i32, words: &[&str]
     }
 }
 
-/// Sees to it that the services' programs are there, beside `nbdctl`.
+/// Ensures that the services' executables exist next to `nbdctl`.
 pub(crate) fn build_services() -> PathBuf {
     binary("nbd-lb");
     binary("nbd-control");

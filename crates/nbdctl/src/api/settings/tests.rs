@@ -88,7 +88,7 @@ fn the_token_of_the_file_goes_to_the_server_of_the_file_only() {
     assert!(settings.token_kept_back);
     world.flags.server = Some("http://mine:1/".parse().unwrap());
     assert!(world.settings().token.is_some());
-    // One that names no server does not say whom it is for.
+    // If the file names no server, any server gets its token.
     let mut world = World::new("token = 'secret'\n");
     world.flags.server = Some("http://other:1".parse().unwrap());
     assert!(world.settings().token.is_some());

@@ -51,7 +51,7 @@ fn counts_that_began_anew_tell_no_rate() {
     let old = sample(start, "a", &[("v", counts(1000, 0))]);
     let new = sample(start + Duration::from_secs(1), "b", &[("v", counts(3, 0))]);
     assert_eq!(Rates::between(&old, &new).volumes[0].rate, None);
-    // Nor does no time at all.
+    // An empty interval has no rate either.
     assert_eq!(Rates::between(&old, &old).volumes[0].rate, None);
 }
 

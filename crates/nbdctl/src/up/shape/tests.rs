@@ -103,7 +103,7 @@ fn an_added_node_hosts_all_shards() {
     assert_eq!(shape.cluster, created(3, 3));
 }
 
-// Goal: the lists of replicas keep their order, which ids follow from, and grow at their ends.
+// Goal: new replicas are appended to the lists, because the order determines the replica ids.
 #[test]
 fn shards_with_nodes_of_their_own_get_new_nodes_of_their_own() {
     let existing = earlier(2, 1, 11_000);
@@ -115,7 +115,7 @@ fn shards_with_nodes_of_their_own_get_new_nodes_of_their_own() {
     for node in existing.nodes() {
         assert_eq!(shape.cluster.node(&node.name), Some(node));
     }
-    // Not at a port of a node that is there, though it does not run.
+    // Ports of existing nodes are avoided, even if those nodes are not running.
     let mut nodes = existing.nodes().to_vec();
     nodes[1].addresses.nbd = "127.0.0.1:11121".parse().unwrap();
     let lists = existing.shard_map().shards().map(|(_, list)| list.to_vec()).collect();
@@ -130,7 +130,7 @@ fn added_replicas_have_ports_beside_the_others() {
     let shape = follow(&existing, &wish(2, 4), &any).unwrap();
     assert_eq!(addresses(&shape.cluster, "nbd-1-4")[0], "127.0.0.1:26241");
     assert_eq!(addresses(&shape.cluster, "nbd-2-4")[2], "127.0.0.1:26343");
-    // Unless one of them is taken.
+    // If one of these ports is in use, another base is chosen.
     let shape = follow(&existing, &wish(2, 4), &|port| port != 26_342).unwrap();
     assert_eq!(addresses(&shape.cluster, "nbd-1-4")[0], "127.0.0.1:11141");
 }
