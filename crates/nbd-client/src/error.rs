@@ -16,13 +16,13 @@ pub enum ConnectError {
     #[error("the server closed the connection")]
     Closed,
     /// The handshake timed out.
-    #[error("the server does not answer within {0:?}")]
+    #[error("the server did not answer within {0:?}")]
     Silent(Duration),
     /// The server violated the protocol.
     #[error(transparent)]
     Handshake(#[from] ClientHandshakeError),
     /// The server refused the export.
-    #[error("the server refuses: {}", refused(*.error, .message))]
+    #[error("the server refused the request: {}", refused(*.error, .message))]
     Refused {
         /// One of [`nbd_proto::constants::option_reply`], or another with the error bit set.
         error: u32,
@@ -30,7 +30,7 @@ pub enum ConnectError {
         message: String,
     },
     /// The server's reply does not match the option that was sent.
-    #[error("the server answers what was not asked")]
+    #[error("the server sent an unexpected reply during the handshake")]
     Unasked,
 }
 
@@ -51,14 +51,14 @@ pub enum Error {
 /// Why a connection ended.
 #[derive(Debug, thiserror::Error)]
 pub enum Lost {
-    #[error("the connection broke: {0}")]
+    #[error("the connection failed: {0}")]
     Io(#[from] io::Error),
     #[error("the server closed the connection")]
     Closed,
     /// No in-flight request made progress for this long.
-    #[error("the server does not answer within {0:?}")]
+    #[error("the server did not answer within {0:?}")]
     Silent(Duration),
-    #[error("the server breaks the protocol: {0}")]
+    #[error("the server violated the protocol: {0}")]
     Protocol(#[from] ExchangeError),
 }
 
@@ -69,8 +69,8 @@ fn refused(error: u32, message: &str) -> String {
     match error {
         option_reply::ERR_UNKNOWN => "no such export".to_owned(),
         option_reply::ERR_POLICY => "not allowed".to_owned(),
-        option_reply::ERR_TLS_REQD => "it wants TLS, which is not spoken here".to_owned(),
-        option_reply::ERR_SHUTDOWN => "it is being shut down".to_owned(),
+        option_reply::ERR_TLS_REQD => "TLS is required but not supported".to_owned(),
+        option_reply::ERR_SHUTDOWN => "the server is shutting down".to_owned(),
         other => format!("error {other:#x}"),
     }
 }

@@ -40,7 +40,7 @@ const PATIENCE: Duration = Duration::from_secs(60);
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 Needs nbd-client, the kernel's nbd module, and root. --print only shows the command.
-The control API tells whether the volume exists. A name without a volume ends with exit code 2.
+nbdctl checks with the control API that the volume exists. If it does not, the exit code is 2.
 
 With --block-size 4096, new file systems write whole blocks of 4 KiB, which is faster. Images with a
 partition table usually need 512.
@@ -120,7 +120,7 @@ pub(crate) fn attach(args: &AttachArgs, connection: &Connection) -> Result<(), F
     let busy = device.is_busy(sys_block).then(|| format!("{device} is in use"));
     let plan = Plan::new(busy.or_else(obstacle), |form| attach_arguments(args, &form.name(device)));
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    let runtime = runtime.context("start a thread")?;
+    let runtime = runtime.context("start the async runtime")?;
     let size = runtime.block_on(find(args, connection, !args.print && plan.obstacle.is_none()))?;
     check_size(args, size)?;
     if plan.run(args.print)? {
@@ -164,7 +164,7 @@ async fn find(
             };
             return Known::create(connection, volume, None).await.map(|known| Some(known.size()));
         }
-        Found::Missing(missing) => return Err(missing.hint("--create makes the volume")),
+        Found::Missing(missing) => return Err(missing.hint("use --create to create the volume")),
         Found::Unlisted(_, missing) if attaches && !args.create => return Err(missing),
         Found::Unlisted(why, _) | Found::Unknown(why) => why,
     };
@@ -197,7 +197,7 @@ impl Plan {
         if print {
             println!("{line}");
             if let Some(obstacle) = &self.obstacle {
-                eprintln!("it cannot run here: {obstacle}");
+                eprintln!("the command cannot run here: {obstacle}");
             }
             return Ok(false);
         }
@@ -205,7 +205,7 @@ impl Plan {
             println!("{line}");
             bail!("the command above cannot run here: {obstacle}");
         }
-        let program = find_program(NBD_CLIENT).context("nbd-client is gone")?;
+        let program = find_program(NBD_CLIENT).context("cannot find nbd-client")?;
         let mut failed = None;
         for command in &self.commands {
             let status = Command::new(&program).args(&command[1..]).status();
@@ -215,9 +215,9 @@ impl Plan {
             }
             failed = Some((command, status));
         }
-        let (command, status) = failed.context("there is a command")?;
+        let (command, status) = failed.context("no nbd-client command to run")?;
         println!("{}", shell::line(command));
-        bail!("the command above ended with {status}")
+        bail!("the command above failed with {status}")
     }
 }
 
@@ -259,7 +259,7 @@ fn obstacle() -> Option<String> {
         let text = "the kernel's nbd module is not loaded (`modprobe nbd` as root)";
         return Some(text.to_owned());
     }
-    (!rustix::process::geteuid().is_root()).then(|| "it has to run as root".to_owned())
+    (!rustix::process::geteuid().is_root()).then(|| "root privileges are required".to_owned())
 }
 
 #[cfg(test)]

@@ -30,10 +30,10 @@ pub(crate) struct Args {
 
 /// Returns only if the program cannot be started.
 pub(crate) fn run(args: Args) -> Result<(), Failure> {
-    set_parent_process_death_signal(Some(Signal::KILL)).context("ask to end with the parent")?;
+    set_parent_process_death_signal(Some(Signal::KILL)).context("set the parent death signal")?;
     // The parent may have exited before the signal was set.
     if parent_id() != args.parent {
-        return Err(anyhow::anyhow!("the parent has ended").into());
+        return Err(anyhow::anyhow!("the parent process has exited").into());
     }
     let error = Command::new(&args.program).args(&args.arguments).exec();
     Err(error).with_context(|| format!("cannot start {}", args.program.display()))?

@@ -41,7 +41,7 @@ pub(crate) const HELP: &str = "\
 Examples:
   source <(nbdctl completions bash)                          # in this shell
   nbdctl completions bash > ~/.local/share/bash-completion/completions/nbdctl
-  nbdctl completions zsh > ~/.zfunc/_nbdctl                  # a directory of fpath
+  nbdctl completions zsh > ~/.zfunc/_nbdctl                  # must be in fpath
   nbdctl completions fish > ~/.config/fish/completions/nbdctl.fish
 
 bash, zsh and fish also complete the names of volumes, nodes and shards. They ask the control API,
@@ -107,7 +107,7 @@ pub(crate) fn run(args: &Args) -> Result<(), Failure> {
     clap_complete::generate(args.shell, &mut crate::command(), "nbdctl", &mut script);
     let script = String::from_utf8(script).context("read the completions")?;
     // The script falls back to this path if the shell cannot find the program.
-    let program = std::env::current_exe().context("find out where nbdctl is")?;
+    let program = std::env::current_exe().context("locate the nbdctl executable")?;
     let program = shell::word(&program.display().to_string());
     let script = with_names(args.shell, &script, &program);
     Ok(std::io::stdout().write_all(script.as_bytes())?)

@@ -54,7 +54,7 @@ pub(crate) use self::journal::state_directory;
 const RAW: &str = "raw";
 
 /// The message for an interrupted copy that can be resumed.
-const GOES_ON: &str = "interrupted; the same command goes on from here";
+const GOES_ON: &str = "interrupted; repeat the command to resume";
 
 /// Number of worker threads. The kernel does most of the work, so more threads would only wait.
 const THREADS: usize = 4;
@@ -97,8 +97,8 @@ enum Missing {
 pub(crate) fn import(args: ImportArgs, connection: &Connection) -> Result<(), Failure> {
     let progress = Arc::new(Progress::new(args.common.quiet));
     let interrupted = if is_stream(&args.file) {
-        "interrupted; the volume holds a part of it. What comes from standard input cannot go on: \
-         give the command again with --overwrite and all of the image"
+        "interrupted; the volume holds a partial image. An import from standard input cannot be \
+         resumed: repeat the command with --overwrite and the whole image"
     } else {
         GOES_ON
     };
@@ -109,7 +109,7 @@ pub(crate) fn import(args: ImportArgs, connection: &Connection) -> Result<(), Fa
 pub(crate) fn export(args: ExportArgs, connection: &Connection) -> Result<(), Failure> {
     let progress = Arc::new(Progress::new(args.common.quiet));
     let interrupted = if is_stream(&args.file) {
-        "interrupted; what went to standard output is a part of the image only, and cannot go on"
+        "interrupted; the image on standard output is incomplete, and the export cannot be resumed"
     } else {
         GOES_ON
     };
@@ -127,7 +127,7 @@ fn run(
     let ended = runtime.block_on(async {
         tokio::select! {
             ended = copy => ended,
-            () = progress.show() => unreachable!("it is shown as long as it lasts"),
+            () = progress.show() => unreachable!("the progress display never returns"),
             signal = shutdown::wait_for_signal() => {
                 signal.context("watch for signals")?;
                 Err(Failure::new(FAILED, interrupted))
@@ -200,10 +200,10 @@ fn summary(done: &str, size: u64, from: u64, progress: &Progress, began: Instant
     let rate = carried.saturating_mul(1000) / millis;
     let resumed = match from {
         0 => String::new(),
-        from => format!(", from {} on", bytes(from)),
+        from => format!(" (resumed at {})", bytes(from)),
     };
     format!(
-        "{done}: {}, {carried} bytes of data carried{resumed} in {}, {}/s",
+        "{done}: {}, {carried} bytes of data transferred{resumed} in {}, {}/s",
         human::size(size),
         time(passed.as_secs()),
         bytes(rate)

@@ -30,9 +30,9 @@ Exit codes:
   1   failed
   2   not found
   3   conflict: the current state does not allow this
-  4   unavailable: no control API, or a shard without majority; try again later
+  4   unavailable: no control API, or a shard has no majority; try again later
   5   not allowed: the token is missing, unknown, or has too few rights
-  64  a mistake in options, environment or configuration";
+  64  usage error: invalid option, environment variable or configuration";
 
 /// Why a command failed.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -11,10 +11,13 @@ pub(crate) const HELP: &str = "\
 Examples:
   nbdctl health
   nbdctl health --output json | jq -r .status
-  nbdctl health > /dev/null || echo 'look at the cluster'
+  nbdctl health > /dev/null || echo 'cluster is unhealthy'
 
-Exit codes: 0 healthy; 1 degraded: all shards serve, but a replica is missing, behind or full;
-4 down: a shard does not serve, or there is no control API. `nbdctl --help` lists the others.";
+Exit codes:
+  0  healthy
+  1  degraded: all shards are available, but a replica is missing, lagging or out of space
+  4  down: a shard is unavailable, or the control API is unreachable
+`nbdctl --help` lists the other codes.";
 
 /// Prints the health of the cluster. The exit code reflects the status.
 pub(crate) fn run(connection: &Connection) -> Result<(), Failure> {
@@ -108,7 +111,7 @@ mod tests {
         assert_eq!(shown(&[], 0, 0), "0 volumes (0, 0 allocated), 1 session");
         let some = "at least 7 volumes (7GiB, 7MiB allocated), at least 1 session";
         assert_eq!(shown(&[1], 0, 7), some);
-        assert_eq!(shown(&[], 1, 7), some, "as an older control API answers");
+        assert_eq!(shown(&[], 1, 7), some, "an older control API omits missing_shards");
         assert_eq!(shown(&[0, 1], 2, 0), "volumes unknown");
         assert_eq!(shown(&[], 2, 0), "volumes unknown");
     }

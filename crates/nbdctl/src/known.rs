@@ -73,7 +73,7 @@ impl Known {
         let created = tokio::task::spawn_blocking(move || {
             asked.create(&Url::new("/volumes"), &volume, key.as_deref())?.read::<Volume>()
         });
-        let volume = created.await.context("ask the control API")??;
+        let volume = created.await.context("call the control API")??;
         Ok(Self::new(client, volume))
     }
 
@@ -98,7 +98,7 @@ impl Known {
         match look_up(&self.client, name).await {
             Lookup::Found(volume) if volume.id == self.id => Ok(()),
             Lookup::Found(_) => {
-                let what = format!("volume {name:?} was deleted, and another has its name now");
+                let what = format!("volume {name:?} was deleted and recreated");
                 Err(Doubt::Gone(Failure::new(CONFLICT, what)))
             }
             Lookup::Missing => {
@@ -125,7 +125,7 @@ pub(crate) async fn find(
     let name = volume_name(export);
     // The default control API is local, so it does not manage a remote cluster.
     if !is_named && !is_here(nbd.host()) {
-        let why = format!("no control API is named for {nbd}: see --server");
+        let why = format!("no control API is configured for {nbd}; use --server");
         return Ok(by_list(nbd, name, patience, why).await);
     }
     let client = Arc::new(Client::new(settings));
@@ -136,7 +136,7 @@ pub(crate) async fn find(
             Lookup::Missing if is_named => Ok(Found::Missing(missing(name))),
             // The default control API may belong to a different cluster than the NBD server.
             Lookup::Missing => {
-                let why = format!("the control API at {server} is that of another cluster");
+                let why = format!("the control API at {server} belongs to another cluster");
                 Ok(match by_list(nbd, name, patience, why).await {
                     Found::Unlisted(_, missing) => Found::Missing(missing),
                     other => other,
@@ -164,13 +164,13 @@ async fn by_list(nbd: &HostPort, name: &str, patience: Duration, why: String) ->
 
 fn missing(name: &str) -> Failure {
     Failure::new(NOT_FOUND, format!("there is no volume {name:?}"))
-        .hint("`nbdctl volume list` shows those that there are")
+        .hint("`nbdctl volume list` shows all volumes")
 }
 
 async fn look_up(client: &Arc<Client>, name: &str) -> Lookup {
     let (client, name) = (Arc::clone(client), name.to_owned());
     let asked = tokio::task::spawn_blocking(move || client.look_up(&name)).await;
-    asked.context("ask the control API").unwrap_or_else(|error| Lookup::Unknown(error.into()))
+    asked.context("call the control API").unwrap_or_else(|error| Lookup::Unknown(error.into()))
 }
 
 /// Whether `host` is this machine. Binding succeeds only for local addresses.

@@ -195,7 +195,7 @@ fn alone(connection: &Connection, run: impl FnOnce() -> ExitCode) -> ExitCode {
     match connection.given() {
         None => run(),
         Some(flag) => {
-            Failure::usage(format!("this command does not ask the control API: take {flag} away"))
+            Failure::usage(format!("this command does not use the control API; remove {flag}"))
                 .report()
         }
     }

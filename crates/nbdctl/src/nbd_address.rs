@@ -12,12 +12,12 @@ pub(crate) fn parse(text: &str) -> Result<HostPort, String> {
         return text.parse().map_err(|error: nbd_service::InvalidAddress| error.to_string());
     };
     if !["nbd", "nbd+tcp"].iter().any(|known| scheme.eq_ignore_ascii_case(known)) {
-        return Err("write host:port or nbd://host:port".to_owned());
+        return Err("expected host:port or nbd://host:port".to_owned());
     }
     let (address, volume) = rest.split_once('/').unwrap_or((rest, ""));
     if !volume.is_empty() {
         return Err(format!(
-            "it is the address of a server: write nbd://{address}, and name the volume separately"
+            "expected only a server: use nbd://{address}, and name the volume separately"
         ));
     }
     let has_port = address.rsplit_once(':').is_some_and(|(_, port)| !port.ends_with(']'));

@@ -38,7 +38,7 @@ enum Command {
     /// Prepare a node for maintenance: cordon the node, and move leadership to other nodes. Clients
     /// see a pause of a few milliseconds.
     #[command(after_help = "Examples:\n  nbdctl node drain nbd-1-1 --wait\n  \
-                            nbdctl node uncordon nbd-1-1                   # when it is back")]
+                            nbdctl node uncordon nbd-1-1                   # after maintenance")]
     Drain {
         /// The name of the node.
         node: String,

@@ -107,8 +107,8 @@ pub(crate) fn is_whole(missing: &[u32]) -> Result<(), Failure> {
     let shards: Vec<String> = missing.iter().map(u32::to_string).collect();
     let (shards, s) = (shards.join(", "), if missing.len() == 1 { "" } else { "s" });
     let verb = if missing.len() == 1 { "does" } else { "do" };
-    let message = format!("the list is not whole: shard{s} {shards} {verb} not answer");
-    Err(Failure::new(UNAVAILABLE, message).hint("`nbdctl health` says why"))
+    let message = format!("the list is incomplete: shard{s} {shards} {verb} not answer");
+    Err(Failure::new(UNAVAILABLE, message).hint("run `nbdctl health` for details"))
 }
 
 impl Output {

@@ -16,7 +16,9 @@ Examples:
   nbdctl probe http://127.0.0.1:8080/health
   nbdctl probe http://127.0.0.1:8080/readyz > /dev/null && echo ready
 
-Exit codes: 0 it answered with a status of 2xx; 1 with another, or not within 3 seconds.";
+Exit codes:
+  0  the response has a 2xx status
+  1  any other status, or no response within 3 seconds";
 
 /// Flags of `nbdctl probe`.
 #[derive(Debug, clap::Args)]
@@ -30,7 +32,7 @@ fn url(text: &str) -> Result<Uri, String> {
     let url: Uri = text.parse().map_err(|error| format!("{error}"))?;
     match (url.scheme_str(), url.host()) {
         (Some("http"), Some(host)) if !host.is_empty() => Ok(url),
-        _ => Err("write http://HOST:PORT/PATH".to_owned()),
+        _ => Err("expected http://HOST:PORT/PATH".to_owned()),
     }
 }
 

@@ -129,10 +129,9 @@ async fn call(args: &Args) -> Result<String, Failure> {
 fn failure(grpc: &str, changes: bool, status: &Status) -> Failure {
     let reason = nbd_rpc::reason(status);
     if nbd_rpc::never_sent(status) {
-        return anyhow!("no replica answers at {grpc}: {reason}; --grpc names another address")
-            .into();
+        return anyhow!("no replica answers at {grpc}: {reason}; check --grpc").into();
     }
-    let asked = |option| format!("the replica at {grpc}: {reason}; see {option}");
+    let asked = |option| format!("the replica at {grpc}: {reason}; check {option}");
     match nbd_rpc::why_not_begun(status) {
         Some(NotBegun::OtherCluster) => return Failure::usage(anyhow!(asked("--cluster"))),
         Some(NotBegun::ShardNotHosted) => return Failure::usage(anyhow!(asked("--shard"))),
@@ -163,7 +162,7 @@ async fn make(
             let (node, grpc) = (node.clone(), at.to_string());
             let request = v1::AddReplicaRequest { to, node, grpc };
             let id = client.add_replica(request).await?.into_inner().replica;
-            format!("replica {id} is catching up; it votes once it has\n")
+            format!("replica {id} is catching up, and will then become a voter\n")
         }
         Command::Remove { replica } => {
             let replica = *replica;
@@ -174,13 +173,13 @@ async fn make(
             let (replica, node, grpc) = (*replica, node.clone(), at.to_string());
             let request = v1::ReplaceReplicaRequest { to, replica, node, grpc };
             let new = client.replace_replica(request).await?.into_inner().replica;
-            format!("replica {new} is catching up; replica {replica} is removed once it votes\n")
+            format!("replica {new} is catching up, and will then replace replica {replica}\n")
         }
         Command::Transfer { replica } => {
             let replica = replica.unwrap_or(0);
             let request = v1::TransferLeadershipRequest { to, replica };
             let new = client.transfer_leadership(request).await?.into_inner().replica;
-            format!("replica {new} is asked to lead\n")
+            format!("transferring leadership to replica {new}\n")
         }
     })
 }
@@ -209,7 +208,7 @@ fn members(reply: &v1::MembersReply) -> String {
             text,
             "{id:>7}  {node:<16} {role:<8} {alive:<7} {matched:>12} {lag:>9}  {grpc}"
         );
-        debug_assert!(line.is_ok(), "a String takes everything");
+        debug_assert!(line.is_ok(), "writing to a String cannot fail");
     }
     text
 }

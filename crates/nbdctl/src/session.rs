@@ -52,7 +52,7 @@ Examples:
   nbdctl session list --volume vol1
   nbdctl session list --output json | jq -r '.[].attachment.client'
 
-READ and WRITTEN count from when the client's requests began to go to LEADER.
+READ and WRITTEN count the bytes since the session attached to the current LEADER.
 A lost client has had no contact with the cluster for 10 seconds. `nbdctl volume rm` ignores it.";
 
 const END_HELP: &str = "\

@@ -64,7 +64,7 @@ enum Command {
     /// Remove a replica permanently. On a terminal, nbdctl asks for confirmation.
     #[command(aliases = ["rm", "delete"])]
     #[command(after_help = "Example:\n  nbdctl shard remove 0 3\n\n\
-                            If the majority needs the replica, the exit code is 3.")]
+                            If the shard would lose its majority, the exit code is 3.")]
     Remove {
         /// The number of the shard.
         shard: u32,
@@ -126,7 +126,7 @@ pub(crate) fn run(args: Args, connection: &Connection) -> Result<(), Failure> {
             let answer = session.client.post(&url, &TransferLeadership { node })?;
             session.out.answer(&answer, |_, shard: &Shard| match &shard.leader {
                 Some(leader) => format!("shard {} is led by {leader}\n", shard.shard),
-                None => format!("shard {} elects its leader\n", shard.shard),
+                None => format!("shard {} is electing a leader\n", shard.shard),
             })
         }
         Command::Add { shard, node, grpc, wait } => {
@@ -136,7 +136,7 @@ pub(crate) fn run(args: Args, connection: &Connection) -> Result<(), Failure> {
             operation::begun(&mut session, &answer, wait)
         }
         Command::Remove { shard, replica, yes } => {
-            let question = format!("Remove replica {replica} of shard {shard}, with its copy?");
+            let question = format!("Remove replica {replica} of shard {shard} and its data?");
             terminal::confirm(&question, yes)?;
             session.client.delete(&url(shard).then("members").then(replica))?;
             session.out.tell(&format!("replica {replica} of shard {shard} removed"))

@@ -46,24 +46,23 @@ pub(crate) const HELP: &str = "\
 Examples:
   nbdctl top
   nbdctl top --sort latency --interval 5s
-  nbdctl top --once --output json > activity.json    # counts, not rates
+  nbdctl top --once --output json > activity.json    # raw counters, not rates
 
 Keys: i, b, l, s, n  sort by IOPS, bandwidth, latency, sessions, name
-      r              turn the order round
+      r              reverse the order
       up, down, page up, page down, home, end  scroll
-      + -            look less or more often
+      + -            lengthen or shorten the interval
       p              pause
-      q, Ctrl-C      end
+      q, Ctrl-C      quit
 
-IOPS are requests a second, read and written; latency is the time that a request takes at the
-leader, on average, with what its shard waits for; LAG is how many entries of the log the slowest
-live replica has yet to get.";
+IOPS are reads and writes per second. Latency is the mean time of a request at the leader, including
+waits within the shard. LAG is the number of log entries that the slowest live replica is behind.";
 
 fn interval(text: &str) -> Result<HumanDuration, String> {
     let interval: HumanDuration = text.parse().map_err(|error| format!("{error}"))?;
     match interval.get() >= INTERVAL_MIN {
         true => Ok(interval),
-        false => Err("100ms is the shortest".to_owned()),
+        false => Err("the minimum is 100ms".to_owned()),
     }
 }
 

@@ -155,7 +155,7 @@ async fn watch(crew: &mut Crew, plan: &Plan, processes: bool, restart: bool) -> 
                 say(&format!("{name} runs as process {pid}.\n"));
             }
             Event::Ended(ended) => {
-                let reason = ended.err().unwrap_or_else(|| "it has ended".to_owned());
+                let reason = ended.err().unwrap_or_else(|| "exited unexpectedly".to_owned());
                 // A process can be restarted, automatically or by hand. Manual restarts are
                 // invisible here, so exits do not prove that the cluster is down.
                 let comes_back = welcomed && (processes || restart);

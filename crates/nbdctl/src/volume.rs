@@ -149,10 +149,10 @@ const CREATE_HELP: &str = "\
 Examples:
   nbdctl volume create vol1 --size 10GiB
   nbdctl volume create db/main --size 1TiB --description 'the shop' --label team=a --label tier=gold
-  nbdctl volume create vol2 --key order-4711     # may be repeated if no answer came
+  nbdctl volume create vol2 --key order-4711     # safe to retry
 
-If the name is in use, the exit code is 3. A repeated command succeeds if the volume is the one that
-it asked for, and nobody has used that volume.";
+If the name is in use, the exit code is 3. A repeated command succeeds if the existing volume
+matches the request and is unused.";
 
 const LIST_HELP: &str = "\
 Examples:
@@ -172,7 +172,7 @@ Examples:
   nbdctl volume grow vol1 +5GiB
   nbdctl volume grow vol1 1GiB --shrink-and-lose-data
 
-If the answer to +5GiB is lost, repeat the command. The volume grows once.";
+If a command with +SIZE gets no response, repeat it. The volume grows only once.";
 
 const SET_HELP: &str = "\
 Examples:
@@ -185,7 +185,7 @@ Examples:
   nbdctl volume trace vol1 --requests 100 --output json | jq -r .search
 
 The processes send traces to the collector in OTEL_EXPORTER_OTLP_ENDPOINT or JAEGER_AGENT_HOST. If
-the control API was started with --jaeger-ui, nbdctl prints where to see the traces.";
+the control API was started with --jaeger-ui, nbdctl prints a link to the traces.";
 
 const RM_HELP: &str = "\
 Examples:
@@ -219,7 +219,7 @@ impl FromStr for Label {
             Some((key, value)) if !key.is_empty() => {
                 Ok(Self { key: key.to_owned(), value: value.to_owned() })
             }
-            _ => Err("write KEY=VALUE".to_owned()),
+            _ => Err("expected KEY=VALUE".to_owned()),
         }
     }
 }
@@ -247,7 +247,11 @@ impl FromStr for NewSize {
 /// Parses an idempotency key, which must be valid in an HTTP header.
 fn key(text: &str) -> Result<String, String> {
     let fits = (1..=255).contains(&text.len()) && text.bytes().all(|b| b.is_ascii_graphic());
-    if fits { Ok(text.to_owned()) } else { Err("1 to 255 visible ASCII characters".to_owned()) }
+    if fits {
+        Ok(text.to_owned())
+    } else {
+        Err("expected 1 to 255 visible ASCII characters".to_owned())
+    }
 }
 
 fn url(name: &str) -> Url {
@@ -278,7 +282,7 @@ pub(crate) fn run(args: Args, connection: &Connection) -> Result<(), Failure> {
             match size.or(new_size) {
                 Some(NewSize::To(size)) => resize(session, &name, size, force),
                 Some(NewSize::By(more)) => grow::by(session, &name, more),
-                None => Err(Failure::usage("give the new size, for example 20GiB")),
+                None => Err(Failure::usage("specify the new size, for example 20GiB")),
             }
         }
         Command::Set { name, description, labels, unlabel } => {
@@ -300,7 +304,7 @@ fn create(mut session: Session, volume: &CreateVolume, key: Option<&str>) -> Res
         }
         answer => answer?,
     };
-    let verb = if answer.status == 200 { "was there already" } else { "created" };
+    let verb = if answer.status == 200 { "already exists" } else { "created" };
     session.out.answer(&answer, |_, volume: &Volume| {
         let (name, size) = (human::name(&volume.name), human::size(volume.size));
         format!("{name} {verb}: {size}, on shard {}\n", volume.shard)
@@ -416,9 +420,9 @@ fn trace(mut session: Session, name: &str, requests: u32) -> Result<(), Failure>
 fn remove(mut session: Session, names: &[String], force: bool, yes: bool) -> Result<(), Failure> {
     let shown: Vec<String> = names.iter().map(|name| human::name(name)).collect();
     let question = match shown.as_slice() {
-        [one] => format!("Delete {one} and all that is on it?"),
+        [one] => format!("Delete {one} and all its data?"),
         many => {
-            format!("Delete {} volumes and all that is on them: {}?", many.len(), many.join(" "))
+            format!("Delete {} volumes and all their data: {}?", many.len(), many.join(" "))
         }
     };
     terminal::confirm(&question, yes)?;

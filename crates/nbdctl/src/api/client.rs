@@ -191,7 +191,7 @@ impl Client {
                 break;
             }
             if next == cursor {
-                let what = "the list does not come to an end: the server repeats a page";
+                let what = "cannot fetch the whole list: the server repeats a page";
                 return Err(Failure::new(FAILED, what));
             }
             cursor = next;
@@ -295,5 +295,7 @@ impl Client {
 }
 
 fn json(body: &impl Serialize) -> Result<Vec<u8>, Failure> {
-    serde_json::to_vec(body).map_err(|error| Failure::new(FAILED, format!("as JSON: {error}")))
+    serde_json::to_vec(body).map_err(|error| {
+        Failure::new(FAILED, format!("cannot encode the request as JSON: {error}"))
+    })
 }

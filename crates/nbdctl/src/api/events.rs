@@ -72,7 +72,7 @@ impl Client {
                         }
                         seen = Some(operation);
                     }
-                    let words = format!("nobody tells how {id} is; it goes on by itself");
+                    let words = format!("cannot get the state of {id}; it may still be running");
                     Failure::new(UNAVAILABLE, words)
                 }
                 Err(failure) if failure.code() != UNAVAILABLE => return Err(failure),
@@ -119,7 +119,7 @@ impl<R: Read> Events<R> {
                 return Ok(None);
             }
             if line.last() != Some(&b'\n') {
-                return Err(io::Error::other("a line without end"));
+                return Err(io::Error::other("event stream line is incomplete or too long"));
             }
             let line = String::from_utf8_lossy(&line);
             let line = line.trim_end_matches(['\n', '\r']);
@@ -140,7 +140,7 @@ impl<R: Read> Events<R> {
                     data.push('\n');
                 }
                 if (data.len() + value.len()) as u64 > LINE_BYTES_MAX {
-                    return Err(io::Error::other("an event without end"));
+                    return Err(io::Error::other("event is too large"));
                 }
                 data.push_str(value);
             }

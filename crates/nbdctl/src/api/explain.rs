@@ -57,18 +57,18 @@ fn told(settings: &Settings, problem: &Problem, status: u16, retry_after: Option
         [] => Failure::new(code, &problem.detail),
         [one] => Failure::new(code, wrong(one)),
         several => {
-            let failure = Failure::new(code, "these values cannot be used:");
+            let failure = Failure::new(code, "invalid values:");
             several.iter().fold(failure, |failure, one| failure.note(format!("  {}", wrong(one))))
         }
     };
     match (problem.kind, retry_after) {
         (ProblemType::Unauthorized, _) => failure.hint(token_hint(settings)),
-        (ProblemType::Forbidden, _) => failure.hint("this needs a token whose role is admin"),
+        (ProblemType::Forbidden, _) => failure.hint("use a token with the admin role"),
         (ProblemType::VolumeAttached, _) => failure.hint(
             "`nbdctl session list --volume NAME` shows the clients; --force disconnects them",
         ),
         (ProblemType::VolumeShrinks, _) => {
-            failure.hint("--shrink-and-lose-data makes the volume smaller, and loses its end")
+            failure.hint("--shrink-and-lose-data allows this, and discards data past the new end")
         }
         (_, Some(after)) if after.bytes().all(|byte| byte.is_ascii_digit()) => {
             failure.hint(format!("try again in {after} s"))
@@ -99,13 +99,13 @@ fn option(field: &str) -> String {
 fn token_hint(settings: &Settings) -> String {
     let config = settings.config.display();
     match (&settings.token, settings.token_kept_back) {
-        (Some(_), _) => "the server does not know this token; was it taken away?".to_owned(),
+        (Some(_), _) => "the server does not know this token; it may be revoked".to_owned(),
         (None, true) => format!(
-            "the token in {config} is for the server that is named there; give one for this \
-             server with --token-file FILE or NBDCTL_TOKEN"
+            "the token in {config} is for a different server; provide a token for this server \
+             with --token-file FILE or NBDCTL_TOKEN"
         ),
         (None, false) => {
-            format!("give a token with --token-file FILE, NBDCTL_TOKEN, or token in {config}")
+            format!("provide a token with --token-file FILE, NBDCTL_TOKEN, or `token` in {config}")
         }
     }
 }
@@ -119,17 +119,16 @@ fn strange(settings: &Settings, status: StatusCode, text: &str, location: Option
         _ => FAILED,
     };
     if let (true, Some(location)) = (status.is_redirection(), location) {
-        let message = format!("{server} says that it is somewhere else: {location}");
-        return Failure::new(code, message)
-            .hint("redirects are not followed, so that no token gets elsewhere; see --server");
+        let message = format!("{server} redirects to {location}");
+        return Failure::new(code, message).hint(
+            "redirects are not followed, to protect the token; set the address with --server",
+        );
     }
     let line = text.lines().find(|line| !line.trim().is_empty()).unwrap_or_default();
     let line: String = line.chars().take(STRANGE_SHOWN).collect();
     let colon = if line.is_empty() { "" } else { ": " };
-    Failure::new(code, format!("{server} answers {status}{colon}{line}")).hint(
-        "is that the control API? Load balancers and replicas serve HTTP too, on other ports; see \
-         --server",
-    )
+    Failure::new(code, format!("{server} returned {status}{colon}{line}"))
+        .hint("check that --server names the control API, not a load balancer or replica")
 }
 
 /// Explains a request that got no response.
@@ -151,16 +150,16 @@ pub(super) fn not_reached(settings: &Settings, changes: bool, error: &ureq::Erro
     let failure = Failure::new(UNAVAILABLE, message);
     match error {
         ureq::Error::Io(error) if error.kind() == io::ErrorKind::ConnectionRefused => {
-            failure.hint(elsewhere(settings, "is `nbdctl up` not running?"))
+            failure.hint(elsewhere(settings, "is `nbdctl up` running?"))
         }
-        ureq::Error::HostNotFound => failure.hint(elsewhere(settings, "is the name right?")),
+        ureq::Error::HostNotFound => failure.hint(elsewhere(settings, "is the host name correct?")),
         _ => failure,
     }
 }
 
 fn elsewhere(settings: &Settings, question: &str) -> String {
     format!(
-        "{question} Another server is named with --server URL, NBDCTL_SERVER, or server in {}",
+        "{question} To use another server, set --server URL, NBDCTL_SERVER, or `server` in {}",
         settings.config.display()
     )
 }
@@ -170,28 +169,28 @@ fn reason(error: &ureq::Error) -> String {
         ureq::Error::Io(error) => match error.kind() {
             io::ErrorKind::ConnectionRefused => "connection refused".to_owned(),
             io::ErrorKind::ConnectionReset => "the connection was lost".to_owned(),
-            io::ErrorKind::UnexpectedEof => "the connection ended early".to_owned(),
+            io::ErrorKind::UnexpectedEof => "the connection closed unexpectedly".to_owned(),
             _ => nbd_rpc::reason(error),
         },
-        ureq::Error::HostNotFound => "there is no such host".to_owned(),
-        ureq::Error::ConnectionFailed => "no connection".to_owned(),
-        ureq::Error::Protocol(_) | ureq::Error::Http(_) => "it does not speak HTTP".to_owned(),
+        ureq::Error::HostNotFound => "host not found".to_owned(),
+        ureq::Error::ConnectionFailed => "connection failed".to_owned(),
+        ureq::Error::Protocol(_) | ureq::Error::Http(_) => "invalid HTTP response".to_owned(),
         ureq::Error::Timeout(ureq::Timeout::Connect | ureq::Timeout::Resolve) => {
-            "no connection in time".to_owned()
+            "connection timed out".to_owned()
         }
-        ureq::Error::Timeout(_) => "no answer in time".to_owned(),
+        ureq::Error::Timeout(_) => "request timed out".to_owned(),
         error => error.to_string(),
     }
 }
 
 /// Explains a successful response that cannot be parsed.
 pub(super) fn unreadable() -> Failure {
-    Failure::new(FAILED, "the server's answer cannot be understood")
-        .hint("is that the control API, and of this version? See --server")
+    Failure::new(FAILED, "cannot parse the server's response")
+        .hint("check that --server names a control API of the same version as nbdctl")
 }
 
 /// Explains a response that should have been an event stream.
 pub(super) fn no_events() -> Failure {
-    Failure::new(FAILED, "the server gives no events of the operation")
-        .hint("is that the control API, and of this version? See --server")
+    Failure::new(FAILED, "the server returned no event stream for the operation")
+        .hint("check that --server names a control API of the same version as nbdctl")
 }

@@ -26,25 +26,25 @@ impl FromStr for Server {
 
     fn from_str(text: &str) -> Result<Self, String> {
         let refuse =
-            |reason: &str| Err(format!("{text:?} is not the address of a server: {reason}"));
+            |reason: &str| Err(format!("{text:?} is not a valid server address: {reason}"));
         let rest = match text.split_once("://") {
             None => text,
             Some(("http", rest)) => rest,
             Some(("https", _)) => {
                 return refuse(
-                    "https is not built in; use http over a tunnel (ssh -L), or through a proxy \
-                     on this machine that speaks TLS",
+                    "https is not supported; use http through a tunnel (ssh -L) or a local TLS \
+                     proxy",
                 );
             }
-            Some(_) => return refuse("write http://HOST:PORT"),
+            Some(_) => return refuse("expected http://HOST:PORT"),
         };
         if rest.contains('@') {
-            return refuse("a name and password in it are of no use; give a token");
+            return refuse("user names and passwords are not supported; use a token");
         }
         let rest = rest.trim_end_matches('/');
         let plain = |c: char| c.is_ascii_graphic() && !"?#\\\"<>^`{|}".contains(c);
         if rest.is_empty() || rest.starts_with(['/', ':']) || !rest.chars().all(plain) {
-            return refuse("write http://HOST:PORT");
+            return refuse("expected http://HOST:PORT");
         }
         let url = format!("http://{rest}");
         let parsed = match url.parse::<ureq::http::Uri>() {
@@ -57,7 +57,7 @@ impl FromStr for Server {
                 || authority.port_u16().is_some_and(|port| port != 0)
         };
         if parsed.authority().is_none_or(|authority| !has_port(authority)) {
-            return refuse("its port is none: 1 to 65535 are");
+            return refuse("the port must be between 1 and 65535");
         }
         Ok(Self(url))
     }
@@ -85,15 +85,15 @@ mod tests {
     #[test]
     fn what_cannot_be_asked_is_refused_with_the_reason() {
         for (text, reason) in [
-            ("https://x", "https is not built in"),
+            ("https://x", "https is not supported"),
             ("ftp://x", "http://HOST:PORT"),
             ("", "http://HOST:PORT"),
             ("http://", "http://HOST:PORT"),
             ("http://:80", "http://HOST:PORT"),
             ("http://a b", "http://HOST:PORT"),
             ("http://a/?x=1", "http://HOST:PORT"),
-            ("http://me:secret@a", "give a token"),
-            ("http://a:99999999", "not the address"),
+            ("http://me:secret@a", "use a token"),
+            ("http://a:99999999", "not a valid server address"),
         ] {
             let error = text.parse::<Server>().unwrap_err();
             assert!(error.contains(reason), "{text}: {error}");

@@ -33,10 +33,10 @@ pub(crate) enum Format {
 
 /// Flags of all commands that use the control API.
 #[derive(Debug, Clone, Default, clap::Args)]
-#[command(next_help_heading = "The control API")]
+#[command(next_help_heading = "Control API options")]
 pub(crate) struct Connection {
-    /// The address of the control API, as http://HOST:PORT. Default: NBDCTL_SERVER, else `server` of
-    /// the configuration file, else http://127.0.0.1:8090.
+    /// The address of the control API, as http://HOST:PORT. Default: NBDCTL_SERVER, else `server`
+    /// of the configuration file, else http://127.0.0.1:8090.
     #[arg(long, global = true, value_name = "URL")]
     server: Option<Server>,
 
@@ -102,7 +102,7 @@ impl<'de> Deserialize<'de> for Text {
     fn deserialize<D: serde::Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         match toml::Value::deserialize(deserializer)? {
             toml::Value::String(text) => Ok(Self(text)),
-            _ => Err(serde::de::Error::custom("token is not a text in quotes")),
+            _ => Err(serde::de::Error::custom("token must be a quoted string")),
         }
     }
 }
@@ -145,7 +145,7 @@ impl Token {
             return Err(Failure::usage(format!("{from} has no token")));
         }
         if !token.bytes().all(|byte| byte.is_ascii_graphic()) {
-            let what = "a token has visible ASCII characters only";
+            let what = "a token may contain only visible ASCII characters";
             return Err(Failure::usage(format!("{from}: {what}")));
         }
         Ok(Self(token.to_owned()))
@@ -229,7 +229,7 @@ fn file_token(file: &File, path: &Path) -> Result<Option<Token>, Failure> {
         }
         (Some(_), Some(_)) => {
             let path = path.display();
-            Err(Failure::usage(format!("{path} has both token and token_file: take one away")))
+            Err(Failure::usage(format!("{path} has both token and token_file; remove one")))
         }
     }
 }
@@ -248,7 +248,7 @@ fn read(path: &Path) -> std::io::Result<String> {
     let mut text = String::new();
     fs::File::open(path)?.take(FILE_BYTES_MAX + 1).read_to_string(&mut text)?;
     match text.len() as u64 > FILE_BYTES_MAX {
-        true => Err(std::io::Error::other(format!("more than {FILE_BYTES_MAX} bytes"))),
+        true => Err(std::io::Error::other(format!("the file exceeds {FILE_BYTES_MAX} bytes"))),
         false => Ok(text),
     }
 }

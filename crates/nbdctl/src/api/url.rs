@@ -57,7 +57,7 @@ fn encode(text: &str, into: &mut String) {
             into.push(byte.into());
         } else {
             let written = write!(into, "%{byte:02X}");
-            debug_assert!(written.is_ok(), "a String takes everything");
+            debug_assert!(written.is_ok(), "writing to a String cannot fail");
         }
     }
 }

@@ -86,7 +86,7 @@ mod tests {
         {
             show(sys.path(), name, size, pid);
         }
-        assert_eq!(Device::free(sys.path()), Device(10), "one that exists");
+        assert_eq!(Device::free(sys.path()), Device(10), "an existing device is preferred");
         show(sys.path(), "nbd2", "0", false);
         assert_eq!(Device::free(sys.path()), Device(2));
         assert!(Device(0).is_busy(sys.path()));

@@ -95,7 +95,7 @@ fn ask(kind: Kind, value: &str, flags: &[String], names: &mut Vec<String>) -> Re
         names.extend(items.into_iter().filter_map(name));
         match began.elapsed() < ANSWER_DEADLINE {
             true => Ok(()),
-            false => Err(Failure::new(UNAVAILABLE, "the list takes too long")),
+            false => Err(Failure::new(UNAVAILABLE, "listing the names timed out")),
         }
     })?;
     Ok(())

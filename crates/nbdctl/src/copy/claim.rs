@@ -129,7 +129,7 @@ impl Claim {
     }
 
     fn lost(&self) -> anyhow::Error {
-        let what = format!("another import writes to volume {}, too; this one gives up", self.name);
+        let what = format!("aborted: another import is writing to volume {}", self.name);
         Failure::new(CONFLICT, what).into()
     }
 }

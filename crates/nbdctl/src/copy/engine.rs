@@ -115,7 +115,7 @@ impl Planner {
                 self.known.push_back(Stretch { len: self.end - self.at, zero: true });
             }
         }
-        let mut next = self.known.pop_front().context("nothing is known of what comes next")?;
+        let mut next = self.known.pop_front().context("the source reported no extents")?;
         while let Some(more) = self.known.pop_front_if(|more| more.zero == next.zero) {
             next.len += more.len;
         }
@@ -194,7 +194,7 @@ impl Shared {
         if now < len {
             let from = usize::try_from(offset + now - at)?;
             let to = from + usize::try_from(len - now)?;
-            keep(lock(content).get_mut(from..to).context("behind the end of the target")?);
+            keep(lock(content).get_mut(from..to).context("write past the end of the target")?);
         }
         Ok(now)
     }
@@ -346,7 +346,7 @@ pub(super) async fn run(
             _ = ticks.tick() => book.enter(mark.done).await?,
         }
     }
-    debug_assert_eq!(mark.done, end, "all pieces have ended");
+    debug_assert_eq!(mark.done, end, "all pieces must have finished");
     book.close(mark.done).await
 }
 
@@ -388,7 +388,7 @@ impl Book<'_> {
         if let Some(writing) = self.writing.take() {
             return writing.await.context("write the journal")?;
         }
-        self.record.take().context("the journal's record is lost")
+        self.record.take().context("the journal record is missing")
     }
 }
 

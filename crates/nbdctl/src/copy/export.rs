@@ -24,12 +24,12 @@ use crate::failure::{CONFLICT, Failure};
 /// Flags of `nbdctl export`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
-The image grows as FILE.part and gets its name once it is complete. An interrupted export goes on
-where it was when the same command is given again. Of what is in the image already, only samples (64
-pieces of a MiB at most) are then compared with the volume: if it was written to meanwhile, that may
-stay unseen, and the image be partly as the volume was, partly as it is. --verify compares all of
-it; --restart starts over. The same goes for writes while an export runs. One to standard output
-cannot go on.
+The image is written to FILE.part, and renamed when it is complete. Export only volumes that no
+client writes to. Otherwise the image may mix old and new data.
+
+Repeat the command to resume an interrupted export. Resuming compares only samples (up to 64 pieces
+of 1 MiB), so it can miss changes to the volume. Use --verify to compare all data, or --restart to
+start over. An export to standard output cannot be resumed.
 
 Examples:
   nbdctl export vol1 disk.img
@@ -63,11 +63,11 @@ pub(super) async fn run(
         return Ok(to_file(args, connection, progress).await?);
     }
     if args.format != RAW {
-        let what = "standard output carries raw images only: others are not in order";
+        let what = "standard output supports raw images only; export other formats to a file";
         return Err(Failure::usage(what));
     }
     if args.common.verify {
-        let what = "what went through standard output cannot be read back to --verify";
+        let what = "--verify needs a file, because standard output cannot be read back";
         return Err(Failure::usage(what));
     }
     Ok(to_stream(args, connection, progress).await?)
@@ -77,7 +77,7 @@ async fn to_file(args: &Args, connection: &Connection, progress: Arc<Progress>) 
     let began = Instant::now();
     let Args { volume, file, format, overwrite, common } = args;
     match file.symlink_metadata() {
-        Ok(data) if !data.is_file() => bail!("{} is there and is no file", file.display()),
+        Ok(data) if !data.is_file() => bail!("{} exists and is not a regular file", file.display()),
         Ok(_) if !overwrite => {
             return Err(is_there(file));
         }
@@ -108,7 +108,7 @@ async fn to_file(args: &Args, connection: &Connection, progress: Arc<Progress>) 
     }
     if keep > 0 {
         let done = bytes(keep);
-        progress.say(&format!("going on at {done}, where an earlier run was interrupted"));
+        progress.say(&format!("resuming the interrupted export at {done}"));
     }
     let (target, server) = open(&part, format, source.size(), keep, &progress).await?;
     // The inode is known only after the file is created.
@@ -191,18 +191,18 @@ async fn start(
 ) -> Result<(Option<Record>, Option<&'static str>)> {
     let Some(record) = journal.load()? else { return Ok((None, None)) };
     if args.common.restart {
-        return Ok((None, Some("as told by --restart")));
+        return Ok((None, Some("--restart is set")));
     }
     let Some(found) = part.exists().then(|| Identity::of(part)).transpose()? else {
-        return Ok((None, Some("the unfinished image is gone")));
+        return Ok((None, Some("the partial image is missing")));
     };
     if record.subject.file.as_ref().map(Identity::inode) != Some(found.inode()) {
-        return Ok((None, Some("the unfinished image is another file")));
+        return Ok((None, Some("the partial image was replaced")));
     }
     let is_other =
         record.volume_id.as_deref().zip(volume_id).is_some_and(|(then, now)| then != now);
     if is_other || record.subject != subject(record.subject.file.clone()) {
-        return Ok((None, Some("the interrupted run was of another volume or format")));
+        return Ok((None, Some("the interrupted run used a different volume or format")));
     }
     if record.done > source.size() || !verify::holds(source, &record.samples).await? {
         return Ok((None, Some("the volume has changed since the interrupted run")));
@@ -225,13 +225,13 @@ async fn open(
     }
     let (server, target) = behind_qemu(part, format, false, Arc::clone(progress)).await?;
     if target.size() < size {
-        bail!("a {format} image of {size} bytes has only {}", target.size());
+        bail!("the {format} image holds only {} bytes, but {size} are needed", target.size());
     }
     Ok((target, Some(server)))
 }
 
 fn is_there(file: &Path) -> anyhow::Error {
-    let what = format!("{} is there already; --overwrite replaces it", file.display());
+    let what = format!("{} already exists; use --overwrite to replace it", file.display());
     Failure::new(CONFLICT, what).into()
 }
 
@@ -276,7 +276,7 @@ fn disk_full(error: anyhow::Error, part: &Path) -> anyhow::Error {
         return error;
     }
     error.context(format!(
-        "the disk is full; {} keeps what is there: make room and give the same command again",
+        "the disk is full; free some space and repeat the command to resume {}",
         part.display()
     ))
 }
@@ -294,7 +294,7 @@ mod tests {
         let failure = Failure::from(complete(&part, &file, false).unwrap_err());
         assert_eq!(failure.code(), CONFLICT, "{failure}");
         assert_eq!(fs::read(&file).unwrap(), b"theirs");
-        assert!(part.exists(), "what was copied is kept");
+        assert!(part.exists(), "the partial image must be kept");
         complete(&part, &file, true).unwrap();
         assert_eq!(fs::read(&file).unwrap(), b"new");
         fs::rename(&file, &part).unwrap();

@@ -25,6 +25,8 @@ pub(super) struct LocalFile {
 }
 
 /// Metadata that reveals whether a file was replaced or modified.
+///
+/// The `Debug` output is hashed into an import's idempotency key, so the names must not change.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Identity {
     /// Escaped if the path is not UTF-8, because the journal is JSON.
@@ -38,7 +40,7 @@ pub(super) struct Identity {
 
 impl Identity {
     pub(super) fn of(path: &Path) -> Result<Self> {
-        let about = || format!("look at {}", path.display());
+        let about = || format!("read the metadata of {}", path.display());
         let data = path.metadata().with_context(about)?;
         let path = path.canonicalize().with_context(about)?;
         Ok(Self {
@@ -71,7 +73,10 @@ impl LocalFile {
         let file = File::open(path).with_context(about)?;
         let kind = file.metadata().with_context(about)?.file_type();
         if !kind.is_file() && !kind.is_block_device() {
-            bail!("{} is neither a file nor a block device; - is standard input", path.display());
+            bail!(
+                "{} is neither a file nor a block device; use - for standard input",
+                path.display()
+            );
         }
         // The metadata of a block device has length 0, so seek to the end.
         let size = rustix::fs::seek(&file, SeekFrom::End(0)).with_context(about)?;
@@ -109,7 +114,7 @@ impl LocalFile {
     pub(super) async fn stretches(&self, offset: u64, len: u64) -> Result<Vec<Stretch>> {
         let end = (offset + len).min(self.size);
         let work = move |file: &File| stretch(file, offset, end).map(|stretch| vec![stretch]);
-        self.run("look for holes in", work).await
+        self.run("find holes in", work).await
     }
 
     pub(super) async fn read(&self, offset: u64, mut buffer: Vec<u8>) -> Result<Vec<u8>> {
@@ -134,7 +139,7 @@ impl LocalFile {
         let work = |file: &File| {
             rustix::fs::fadvise(file, 0, None, Advice::DontNeed).map_err(io::Error::from)
         };
-        self.run("advise on", work).await
+        self.run("drop the page cache of", work).await
     }
 
     async fn run<T: Send + 'static>(

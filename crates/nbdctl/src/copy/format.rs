@@ -143,7 +143,7 @@ pub(super) fn refuse_file(file: &Path, kind: Kind) -> Failure {
     let raw = again(file, file.as_os_str(), &["--format=raw"]);
     let Kind::Packed(packer, unpack) = kind else {
         return Failure::new(FAILED, format!("{shown} is a disk encrypted with LUKS"))
-            .hint(format!("to copy it as it is: {raw}"));
+            .hint(format!("to copy it unchanged: {raw}"));
     };
     let out = unpacked(file);
     let from = file.to_string_lossy().into_owned();
@@ -156,7 +156,7 @@ pub(super) fn refuse_file(file: &Path, kind: Kind) -> Failure {
     let import = again(file, out.as_os_str(), &[]);
     Failure::new(FAILED, format!("{shown} is packed with {packer}, and is not a disk image itself"))
         .hint(format!("unpack it first: {unpack} > {to} && {import}"))
-        .hint(format!("to copy it as it is: {raw}"))
+        .hint(format!("to copy it unchanged: {raw}"))
 }
 
 /// The error for standard input that cannot be imported directly, with a command that works.
@@ -171,11 +171,11 @@ pub(super) fn refuse_stream(kind: Kind) -> Failure {
             format!("| {} | {}", words(unpack, ""), again("-", &[])),
         ),
         Kind::Packed(packer, _) => store(format!("packed with {packer}")),
-        Kind::Disk(format) => store(format!("a {format} image, which cannot be read in order")),
+        Kind::Disk(format) => store(format!("a {format} image, which needs a seekable file")),
     };
     Failure::new(FAILED, format!("standard input is {what}"))
-        .hint(format!("end the command that writes it with: {command}"))
-        .hint(format!("to copy it as it is: | {raw}"))
+        .hint(format!("end the pipeline with: {command}"))
+        .hint(format!("to copy it unchanged: | {raw}"))
 }
 
 /// The current command line, with `file` replaced by `other` and with `more` appended.
@@ -245,9 +245,9 @@ pub(super) fn odd_name(file: &Path, format: &str) -> Option<String> {
     let instead = if is_packer {
         format!("to pack it: `nbdctl export VOLUME - | {promised}`")
     } else {
-        format!("--format {promised} writes what the name says")
+        format!("use --format {promised} to match the name")
     };
-    Some(format!("warning: {shown} will be a {format} image, whatever its name says; {instead}"))
+    Some(format!("warning: {shown} will be a {format} image despite its extension; {instead}"))
 }
 
 #[cfg(test)]

@@ -29,13 +29,12 @@ use crate::known::{self, Known};
 /// Flags of `nbdctl import`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
-An interrupted import goes on where it was when the same command is given again. What was copied
-before is compared with the image, and copied again where it differs. In a volume that may be
-another one the import starts over, and writes over data only with --overwrite. One of standard
-input cannot go on.
+Repeat the command to resume an interrupted import. nbdctl compares the copied part with the image,
+and recopies any differences. If the volume may have been replaced, the import starts over, and
+needs --overwrite if the volume holds data. An import from standard input cannot be resumed.
 
-Images in the formats of qemu-img are converted. For a packed image (gzip, xz, zip, ...) the command
-that unpacks it is printed.
+Images in the formats of qemu-img are converted. For a packed image (gzip, xz, zip, ...), nbdctl
+prints the command that unpacks it.
 
 Examples:
   nbdctl import disk.img vol1 --create
@@ -76,11 +75,11 @@ pub(super) async fn run(
 ) -> Result<(), Failure> {
     if is_stream(&args.file) {
         if args.format.as_ref().is_some_and(|format| format != RAW) {
-            let what = "standard input carries raw images only: others are not in order";
+            let what = "standard input supports raw images only; import other formats from a file";
             return Err(Failure::usage(what));
         }
         if args.create && args.size.is_none() {
-            let what = "how much standard input holds is not known: give --size, too";
+            let what = "--create needs --size, because the size of standard input is unknown";
             return Err(Failure::usage(what));
         }
         return Ok(from_stream(args, connection, progress).await?);
@@ -119,7 +118,7 @@ async fn from_file(args: &Args, connection: &Connection, progress: Arc<Progress>
     let (mut record, goes_on, is_ours) = match start {
         Start::At(record) => {
             let done = bytes(record.done);
-            progress.say(&format!("going on at {done}, where an earlier run was interrupted"));
+            progress.say(&format!("resuming the interrupted import at {done}"));
             (*record, true, true)
         }
         Start::Over { why, ours } => {
@@ -141,7 +140,7 @@ async fn from_file(args: &Args, connection: &Connection, progress: Arc<Progress>
             let mended = verify::mend(&shared, &source, from).await?;
             if mended > 0 {
                 let mended = bytes(mended);
-                progress.say(&format!("copied {mended} again, which had changed in the volume"));
+                progress.say(&format!("recopied {mended} that had changed in the volume"));
             }
         }
         engine::run(&shared, &source, &journal, record).await
@@ -149,7 +148,7 @@ async fn from_file(args: &Args, connection: &Connection, progress: Arc<Progress>
     copied.await?;
     shared.write_end().await?;
     if Identity::of(file)? != identity {
-        bail!("{} was changed while it was read; give the command again", file.display());
+        bail!("{} was modified during the import; repeat the command", file.display());
     }
     if common.verify {
         progress.say("verifying");
@@ -206,7 +205,7 @@ async fn find(
     }
     match args.common.find(&args.volume, connection, progress).await {
         Ok(known) => Ok(known),
-        Err(Missing::Surely(failure)) => Err(failure.hint("--create makes the volume")),
+        Err(Missing::Surely(failure)) => Err(failure.hint("use --create to create the volume")),
         // Without a control API, only attaching creates volumes.
         Err(Missing::Unlisted(_)) => Ok(None),
     }
@@ -227,7 +226,7 @@ async fn open(
                 None => RAW.to_owned(),
                 Some(Kind::Disk(format)) => {
                     let file = file.display();
-                    progress.say(&format!("{file} is a {format} image and is read as one"));
+                    progress.say(&format!("reading {file} as a {format} image"));
                     format.to_owned()
                 }
                 Some(kind) => return Err(format::refuse_file(file, kind).into()),
@@ -272,8 +271,8 @@ async fn create(
 fn too_small(args: &Args, image_size: u64, size: u64) -> anyhow::Error {
     let Args { file, volume, .. } = args;
     let what = format!(
-        "{} has {image_size} bytes, volume {volume} only {size}; a new one is made large enough \
-         with --create",
+        "{} has {image_size} bytes, but volume {volume} has only {size}; use --create without \
+         --size for a new volume that fits",
         file.display()
     );
     Failure::new(CONFLICT, what).into()

@@ -118,7 +118,7 @@ impl Journal {
                 Ok(Self { files: Some(files) })
             }
             Err(TryLockError::WouldBlock) => {
-                let what = "another nbdctl is at the same copy";
+                let what = "another nbdctl is running the same copy";
                 let what = format!("{what} (it holds {})", lock_path.display());
                 Err(Failure::new(CONFLICT, what).into())
             }
@@ -215,8 +215,8 @@ fn write(path: &Path, record: &Record) -> Result<()> {
 /// The warning that an import cannot be resumed.
 fn unkept(error: &anyhow::Error) -> String {
     format!(
-        "if this import is interrupted, it has to start again, with --overwrite: its progress \
-         cannot be stored: {error:#}"
+        "cannot save the progress, so an interrupted import must start again with --overwrite: \
+         {error:#}"
     )
 }
 
@@ -230,7 +230,7 @@ pub(crate) fn state_directory() -> Result<PathBuf> {
     let home = || named("HOME").map(PathBuf::from).filter(|home| home.is_dir());
     let state = named("XDG_STATE_HOME").map(PathBuf::from);
     let state = state.or_else(|| Some(home()?.join(".local/state")));
-    let state = state.context("neither XDG_STATE_HOME nor HOME says where")?;
+    let state = state.context("no state directory; set XDG_STATE_HOME or HOME")?;
     Ok(state.join("cinderblock"))
 }
 
@@ -275,7 +275,7 @@ mod tests {
             assert_eq!(journal.load().unwrap().as_ref(), Some(&record));
         }
         fs::write(&path, "{\"version\":1, torn").unwrap();
-        assert_eq!(journal.load().unwrap(), None, "one that is torn says nothing");
+        assert_eq!(journal.load().unwrap(), None, "a torn journal is ignored");
         journal.remove().unwrap();
         assert_eq!(fs::read_dir(path.parent().unwrap()).unwrap().count(), 0);
     }

@@ -213,11 +213,7 @@ fn precise(count: u64) -> f64 {
     count as f64
 }
 
-#[expect(
-    clippy::cast_possible_truncation,
-    clippy::cast_sign_loss,
-    reason = "a float that does not fit becomes the nearest that does"
-)]
+#[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "the cast saturates")]
 fn rounded(value: f64) -> u64 {
     value.round() as u64
 }

@@ -28,9 +28,9 @@ impl QemuNbd {
     /// because `qemu-nbd` is killed when the thread exits.
     pub(super) async fn start(path: &Path, format: &str, read_only: bool) -> Result<Self> {
         let program = program("qemu-nbd")?;
-        let directory = tempfile::tempdir().context("make a directory for a socket")?;
+        let directory = tempfile::tempdir().context("create a socket directory")?;
         let socket = directory.path().join("nbd");
-        let nbdctl = std::env::current_exe().context("find nbdctl itself")?;
+        let nbdctl = std::env::current_exe().context("locate the nbdctl executable")?;
         let mut command = Command::new(nbdctl);
         command.args(["run-child", &format!("--parent={}", std::process::id()), "--"]);
         command.arg(program).args(["--persistent", "--shared=16", "--discard=unmap"]);
@@ -49,7 +49,7 @@ impl QemuNbd {
                 bail!("qemu-nbd cannot open {} as {format}: {reason}", path.display());
             }
             if began.elapsed() > PATIENCE {
-                bail!("qemu-nbd does not serve {}", path.display());
+                bail!("timed out waiting for qemu-nbd to serve {}", path.display());
             }
             sleep(Duration::from_millis(10)).await;
         }
@@ -71,10 +71,10 @@ impl QemuNbd {
                 if status.success() {
                     return Ok(());
                 }
-                bail!("qemu-nbd ended with {status}: {}", self.complaint());
+                bail!("qemu-nbd failed with {status}: {}", self.complaint());
             }
             if began.elapsed() > PATIENCE {
-                bail!("qemu-nbd does not stop");
+                bail!("timed out waiting for qemu-nbd to exit");
             }
             sleep(Duration::from_millis(10)).await;
         }
@@ -111,7 +111,7 @@ pub(super) fn create(path: &Path, format: &str, size: u64) -> Result<()> {
     let arguments = ["create", "-q", "-f", format];
     let mut command = Command::new(program("qemu-img")?);
     command.args(arguments).arg(absolute(path)?).arg(size.to_string());
-    run(command, &format!("make an image {}", path.display()))
+    run(command, &format!("create the image {}", path.display()))
 }
 
 /// Frees clusters that an interrupted run leaked.
@@ -138,7 +138,7 @@ fn absolute(path: &Path) -> Result<PathBuf> {
 fn program(name: &str) -> Result<PathBuf> {
     crate::shell::find_program(name).with_context(|| {
         format!(
-            "images other than raw ones need {name}, which is not installed: \
+            "formats other than raw need {name}, which is not installed: \
              `apt install qemu-utils` (Debian, Ubuntu), `dnf install qemu-img` (Fedora)"
         )
     })

@@ -320,14 +320,14 @@ impl Remote {
         let mut down_since = self.down_since();
         if down_since.is_none() {
             let name = &self.place.name;
-            self.progress.say(&format!("{name}: {error}; trying again"));
+            self.progress.say(&format!("{name}: {error}; retrying"));
         }
         let since = *down_since.get_or_insert(now.checked_sub(silence).unwrap_or(now));
         let retry_for = self.place.retry_for;
         if now.duration_since(since) < retry_for {
             return Ok(());
         }
-        let what = format!("{} was out of reach for {retry_for:?}: {error}", self.place.name);
+        let what = format!("{} was unreachable for {retry_for:?}: {error}", self.place.name);
         Err(Failure::new(self.place.lost_code(), what).into())
     }
 
@@ -337,7 +337,7 @@ impl Remote {
 
     fn failed(&self, error: Error) -> anyhow::Error {
         let full = error.nbd_error() == Some(NbdError::NoSpc);
-        let hint = if full { ": its disks are full" } else { "" };
+        let hint = if full { ": out of disk space" } else { "" };
         anyhow::Error::from(error).context(format!("{}{hint}", self.place.name))
     }
 }
@@ -354,8 +354,8 @@ fn unattached(place: &Place, error: ConnectError) -> anyhow::Error {
     let Place { address, name, .. } = place;
     if unknown {
         let what = format!(
-            "there is no volume {name:?} at {address}, and attaching does not create it there; \
-             `nbdctl volume create` does"
+            "there is no volume {name:?} at {address}, and the server does not create volumes on \
+             attach; use `nbdctl volume create`"
         );
         return Failure::new(NOT_FOUND, what).into();
     }

@@ -40,22 +40,22 @@ pub(super) async fn start(
     let over = |why, ours| Ok(Start::Over { why: Some(why), ours });
     let is_same = record.volume_id.as_deref().zip(volume_id).map(|(then, now)| then == now);
     if is_same == Some(false) || record.subject.volume_size != subject.volume_size {
-        return over("the volume is not the one of the interrupted run", false);
+        return over("the volume was replaced or resized since the interrupted run", false);
     }
     let is_claimed = match &record.claim {
         Some(word) if is_same == Some(true) => claim::is_of(target, word).await?,
         _ => false,
     };
     if record.samples.is_empty() {
-        return over("the interrupted run had kept no account of data yet", is_claimed);
+        return over("the interrupted run had not recorded any copied data", is_claimed);
     }
-    let other = "the volume does not hold what the interrupted run left there";
+    let other = "the volume's data has changed since the interrupted run";
     let is_there = record.done <= target.size();
     if !is_there || !is_claimed && !verify::holds(target, &record.samples).await? {
         return over(other, false);
     }
     if restart {
-        return over("as told by --restart", true);
+        return over("--restart is set", true);
     }
     if record.subject != *subject {
         return over("the image has changed since the interrupted run", true);
@@ -91,7 +91,7 @@ pub(super) async fn claim(
 /// Fails if the volume holds any data except the claim with `token`.
 async fn refuse_data(target: &Endpoint, volume: &str, word: Option<&str>) -> Result<()> {
     if matches!(target, Endpoint::Remote(remote) if !remote.has_status()) {
-        bail!("whether volume {volume} holds data is not known; --overwrite writes over it");
+        bail!("cannot check whether volume {volume} holds data; use --overwrite to import anyway");
     }
     let has_claim = match word {
         Some(word) => claim::is_of(target, word).await?,
@@ -106,7 +106,7 @@ async fn refuse_data(target: &Endpoint, volume: &str, word: Option<&str>) -> Res
             let is_zero = stretch.zero || (is_near && verify::is_zero(target, at, end).await?);
             if !is_zero {
                 let what = format!(
-                    "volume {volume} holds data, at {at} first; --overwrite writes over it"
+                    "volume {volume} holds data at offset {at}; use --overwrite to replace it"
                 );
                 return Err(Failure::new(CONFLICT, what).into());
             }

@@ -41,7 +41,7 @@ pub(super) async fn import(
         let Part { offset, data, room } = part;
         let len = data.len() as u64;
         if offset + len > size {
-            bail!("standard input has more than the {size} bytes of {name}");
+            bail!("standard input is larger than volume {name}, which has {size} bytes");
         }
         while let Some(ended) = tasks.try_join_next() {
             ended.context("copy")??;
@@ -84,7 +84,7 @@ pub(super) async fn import(
             Some(Kind::Disk("vpc")) => {
                 last.data.truncate(last.data.len().saturating_sub(TAIL));
                 at = last.offset + last.data.len() as u64;
-                shared.progress.say("standard input is a VHD image and is read as one");
+                shared.progress.say("reading standard input as a VHD image");
             }
             Some(kind) => return Err(format::refuse_stream(kind).into()),
         }

@@ -34,14 +34,14 @@ pub(super) async fn run(shared: &Arc<Shared>, source: Option<&Endpoint>) -> Resu
         // Split zero ranges by the target's allocation, and other ranges as they were copied.
         let (cutter, expected) = match (expected, source) {
             (Expected::Source, Some(source)) => (source.clone(), expected),
-            (Expected::Source, None) => bail!("the source cannot be read again to verify"),
+            (Expected::Source, None) => bail!("cannot verify: the source cannot be read again"),
             _ => (shared.target.clone(), expected),
         };
         let mut planner = Planner::new(cutter, at, to);
         while at < to {
             let piece = match expected {
                 Expected::Sum(_) => Piece { offset: at, len: to - at, zero: false },
-                _ => planner.next().await?.context("the planner stops short")?,
+                _ => planner.next().await?.context("the planner ended before the range did")?,
             };
             at += piece.len;
             let expected = match expected {
@@ -101,7 +101,7 @@ async fn check(
             }
             Ok(())
         }
-        _ if zero => bail!("zeroes where data was carried, at {offset}"),
+        _ if zero => bail!("verification failed: expected data at offset {offset}, found zeroes"),
         Expected::Sum(sum) => {
             let data = shared.target.read(offset, shared.buffer(len)).await?;
             let found = xxh3_64(&data);
@@ -226,7 +226,7 @@ async fn mend_piece(shared: &Shared, source: &Endpoint, piece: Piece) -> Result<
 }
 
 fn differs(offset: u64, len: u64) -> Result<()> {
-    bail!("verification failed: the {len} bytes at {offset} are not what was copied there")
+    bail!("verification failed: the {len} bytes at offset {offset} differ from the source")
 }
 
 /// Whether the endpoint's data still matches all samples.

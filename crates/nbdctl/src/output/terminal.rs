@@ -44,6 +44,6 @@ pub(crate) fn confirm(question: &str, yes: bool) -> Result<(), Failure> {
     }
     match answer.trim().to_ascii_lowercase().as_str() {
         "y" | "yes" => Ok(()),
-        _ => Err(Failure::new(FAILED, "nothing was done")),
+        _ => Err(Failure::new(FAILED, "cancelled; nothing was changed")),
     }
 }

@@ -159,7 +159,7 @@ impl View {
         let paused = if self.paused { ", paused" } else { "" };
         let interval = nbd_service::HumanDuration::new(self.interval);
         let title = Cell::new(format!("nbdctl top  {}", self.server), Style::Strong);
-        let turned = if self.reverse { ", turned round" } else { "" };
+        let turned = if self.reverse { ", reversed" } else { "" };
         let (title, sort) = (title.styled(colours), self.sort.word());
         format!("{title}  every {interval}{paused}, by {sort}{turned}")
     }
@@ -169,7 +169,7 @@ impl View {
             Some(trouble) => Cell::new(human::visible(trouble), Style::Bad).styled(colours),
             None => {
                 let keys =
-                    "q end  i/b/l/s/n sort  r turn round  arrows scroll  +/- rhythm  p pause";
+                    "q quit  i/b/l/s/n sort  r reverse  arrows scroll  +/- interval  p pause";
                 Cell::new(keys, Style::Dim).styled(colours)
             }
         }

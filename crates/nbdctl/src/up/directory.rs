@@ -59,11 +59,12 @@ impl Directory {
 
     /// Creates and locks the directory.
     pub(super) fn create(path: &Path) -> anyhow::Result<Self> {
-        let unusable = || format!("cannot make the directory {}", path.display());
+        let unusable = || format!("cannot create the directory {}", path.display());
         create_dir_durably(path).with_context(unusable)?;
-        let directory = Self::open(path)?.context("it is gone again").with_context(unusable)?;
+        let directory =
+            Self::open(path)?.context("it was removed concurrently").with_context(unusable)?;
         if fs::exists(Self::cluster_file(path)).with_context(unusable)? {
-            bail!("another nbdctl up has just made a cluster in {}", path.display());
+            bail!("another nbdctl up has just created a cluster in {}", path.display());
         }
         Ok(directory)
     }
@@ -96,7 +97,7 @@ impl Directory {
     /// `cluster.toml` is invalid, or is missing although nodes have data.
     pub(super) fn contents(&self) -> Result<Contents, Failure> {
         let file = Self::cluster_file(&self.path);
-        if fs::exists(&file).with_context(|| format!("look for {}", file.display()))? {
+        if fs::exists(&file).with_context(|| format!("check for {}", file.display()))? {
             return ClusterConfig::load(&file).map(Contents::Cluster).map_err(Failure::usage);
         }
         let mut one = None;
@@ -107,7 +108,7 @@ impl Directory {
                 let (there, file) = (Self::of_node(&self.path, &node), file.display());
                 let there = there.display();
                 let lost =
-                    format!("{there} has data of a cluster whose {file} is gone: put it back");
+                    format!("{there} holds cluster data, but {file} is missing; restore the file");
                 return Err(anyhow::anyhow!(lost).into());
             }
             one = Some(identity);

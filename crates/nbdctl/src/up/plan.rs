@@ -98,7 +98,7 @@ fn one_node(
 }
 
 fn in_words(data_dir: &Path) -> String {
-    format!("cannot run this in {}", data_dir.display())
+    format!("cannot start the cluster in {}", data_dir.display())
 }
 
 impl Plan {

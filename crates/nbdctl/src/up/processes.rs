@@ -83,14 +83,14 @@ pub(super) fn start(plan: &Plan, restart: bool) -> Result<Crew, Failure> {
 
 /// Returns the directory of `nbdctl`, after checking that it contains the services' executables.
 pub(super) fn programs() -> anyhow::Result<PathBuf> {
-    let oneself = env::current_exe().context("find out where nbdctl is")?;
-    let directory = oneself.parent().context("nbdctl is in a directory")?;
+    let oneself = env::current_exe().context("locate the nbdctl executable")?;
+    let directory = oneself.parent().context("the path of nbdctl has no directory")?;
     for program in ["nbd-lb", "nbd-control", "nbd-replica"] {
         if !directory.join(program).is_file() {
             let (there, release) = (directory.display(), directory.ends_with("release"));
             let release = if release { " --release" } else { "" };
             bail!(
-                "--processes needs {program} beside nbdctl, in {there}: build it with `cargo build\
+                "--processes needs {program} next to nbdctl, in {there}: build it with `cargo build\
                  {release} --bin nbd-lb --bin nbd-control --bin nbd-replica`"
             );
         }
@@ -123,10 +123,11 @@ async fn keep(setup: Setup, mut post: Post) {
 
 /// Starts the process and waits for its exit.
 async fn live(setup: &Setup, post: &mut Post) -> Result<(), String> {
-    let mut child = setup.command().spawn().map_err(|error| format!("cannot start it: {error}"))?;
+    let mut child =
+        setup.command().spawn().map_err(|error| format!("cannot start the process: {error}"))?;
     let pid = child.id();
     post.tell(Event::Started(pid)).await;
-    let stderr = child.stderr.take().expect("it is piped");
+    let stderr = child.stderr.take().expect("stderr is piped");
     let words = tokio::spawn(pass_on(stderr, setup.name.clone(), setup.log_format));
     let ready = async {
         while !is_ready(&setup.http).await {
@@ -141,7 +142,7 @@ async fn live(setup: &Setup, post: &mut Post) -> Result<(), String> {
         () = over.until(Phase::Drain) => terminate(&mut child, setup.shutdown_deadline).await,
         status = ready => status,
     };
-    let status = status.map_err(|error| format!("cannot wait for it: {error}"))?;
+    let status = status.map_err(|error| format!("cannot wait for the process: {error}"))?;
     // Print the remaining output before reporting the exit.
     let last = timeout(LAST_WORDS_MAX, words).await.ok().and_then(Result::ok).unwrap_or_default();
     if over.is_over() && status.success() {
@@ -151,7 +152,7 @@ async fn live(setup: &Setup, post: &mut Post) -> Result<(), String> {
     // A failing process prints its error as the last line.
     let last = if status.code().is_some_and(|code| code != 0) { last } else { String::new() };
     let colon = if last.is_empty() { "" } else { ": " };
-    Err(format!("process {pid} has ended ({status}){colon}{last}"))
+    Err(format!("process {pid} exited ({status}){colon}{last}"))
 }
 
 /// Sends SIGTERM, and SIGKILL if the process does not exit in time.
@@ -195,12 +196,12 @@ impl Setup {
         if over {
             reason.to_owned()
         } else if self.restart {
-            format!("{reason}. It is started again in {} s", wait.as_secs())
+            format!("{reason}. Restarting in {} s", wait.as_secs())
         } else {
             let words = [self.program.display().to_string()];
             let words = words.iter().chain(&self.flags).map(|word| quoted(word));
             let command = words.collect::<Vec<_>>().join(" ");
-            format!("{reason}. To start it again, in another terminal:\n  {command}")
+            format!("{reason}. To restart it, run this in another terminal:\n  {command}")
         }
     }
 }

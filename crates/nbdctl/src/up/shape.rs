@@ -96,13 +96,13 @@ pub(super) fn follow(
 ) -> anyhow::Result<Shape> {
     let Wishes { name, shards, replicas, size, ports } = wishes;
     if let Some(name) = name.as_ref().filter(|name| *name != existing.name()) {
-        bail!("the cluster there is named {}, not {name}", existing.name());
+        bail!("the existing cluster is named {}, not {name}", existing.name());
     }
     let count = existing.shard_count().get();
     if let Some(shards) = shards.filter(|shards| u32::from(*shards) != count) {
         bail!(
-            "the cluster there has {}, not {shards}: which volume is where depends on that number, \
-             so it is fixed when a cluster is created; a new --data-dir makes a new cluster",
+            "the existing cluster has {}, not {shards}; volume placement depends on this number, \
+             so it cannot change; use another --data-dir for a new cluster",
             counted(count as usize, "shard"),
         );
     }
@@ -161,7 +161,7 @@ struct Place {
 impl Place {
     fn name(&self) -> NodeName {
         let name = format!("nbd-{}-{}", self.shard, self.replica);
-        name.parse().expect("a few letters and digits are a name")
+        name.parse().expect("nbd-N-M is a valid node name")
     }
 
     /// The ports for NBD, gRPC and HTTP. The shard sets the hundreds, and the replica sets the
@@ -177,7 +177,7 @@ impl Place {
 
     fn addresses(&self, base: u16) -> NodeAddresses {
         let address = |port: u16| -> HostPort {
-            format!("127.0.0.1:{port}").parse().expect("an address and a port")
+            format!("127.0.0.1:{port}").parse().expect("127.0.0.1:PORT is a valid address")
         };
         let [nbd, grpc, http] = self.ports(base).map(address);
         NodeAddresses { nbd, grpc, http }
@@ -199,8 +199,8 @@ fn missing_replicas(existing: &ClusterConfig, replicas: u16) -> anyhow::Result<V
         let has = nodes.len();
         if has > usize::from(replicas) {
             bail!(
-                "shard {shard} of the cluster there has {}, not {replicas}: replicas are added by \
-                 a higher number, and none may be left out, for they make up the majority",
+                "shard {shard} of the existing cluster has {}, not {replicas}; --replicas cannot \
+                 be lowered, because all replicas count towards the majority",
                 counted(has, "replica"),
             );
         }
@@ -217,7 +217,7 @@ fn missing_replicas(existing: &ClusterConfig, replicas: u16) -> anyhow::Result<V
             continue;
         }
         if i64::from(shards[0].0) >= SHARDS_MAX {
-            bail!("replicas can be added to clusters of up to {SHARDS_MAX} shards");
+            bail!("replicas can only be added to clusters of up to {SHARDS_MAX} shards");
         }
         let shard = u16::try_from(shards[0].0 + 1)?;
         let places = (1..).map(|replica| Place { shard, replica });
@@ -240,7 +240,7 @@ fn choose_ports(
     (PORTS_FIRST..=PORTS_LAST)
         .step_by(PORTS_STEP)
         .find(all_free)
-        .context("no free ports for the replicas: say where they begin with --ports")
+        .context("no free ports for the replicas; choose a base port with --ports")
 }
 
 /// Infers the base port from the first node whose ports follow the numbering scheme.
@@ -267,11 +267,11 @@ fn check_ports(existing: &ClusterConfig, base: u16) -> anyhow::Result<()> {
         let shard = u16::try_from(shard)?;
         let places = (1..).map(|replica| Place { shard, replica });
         for (place, name) in places.zip(nodes) {
-            let node = existing.node(name).context("a shard's replica is a node")?;
+            let node = existing.node(name).context("a shard lists an unknown node")?;
             if node.name == place.name() && node.addresses != place.addresses(base) {
                 bail!(
-                    "the ports of the cluster there are fixed, and others than {base} gives: \
-                     {name} has {}; they may be changed in its cluster.toml",
+                    "--ports {base} does not match the existing cluster: {name} has {}; edit \
+                     cluster.toml to change the ports",
                     node.addresses.nbd,
                 );
             }

@@ -99,7 +99,7 @@ fn run(
         })
     };
     let ended = catch_unwind(AssertUnwindSafe(live));
-    let ended = ended.unwrap_or_else(|_| Err("a panic, see above".to_owned()));
+    let ended = ended.unwrap_or_else(|_| Err("panicked; see the message above".to_owned()));
     // Do not wait for reads, which may hang forever on a failed disk.
     runtime.shutdown_background();
     post.tell_blocking(Event::Ended(ended));
@@ -165,7 +165,7 @@ async fn replicate(
             replica.abandon();
             return Err(reason);
         }
-        () = ready => unreachable!("waits for ever once it has told"),
+        () = ready => unreachable!("the readiness future never completes"),
     }
     replica.drain().await;
     post.tell(Event::Drained).await;

@@ -70,9 +70,9 @@ pub(super) fn text(plan: &Plan, crew: &Crew, volumes: Option<u64>) -> String {
         _ => format!("--server {} ", shell::word(&format!("http://{}", local(api)))),
     };
     let watch = if crew.pid(BALANCER).is_some() {
-        "To watch:      kill -9 a replica (or -STOP and -CONT): clients see a pause, no error\n"
+        "Try failover:  kill -9 a replica (or -STOP and -CONT): clients see a pause, no error\n"
     } else {
-        "To watch:      with --processes each is a process, and any replica can be killed\n"
+        "Try failover:  start with --processes, then kill any replica\n"
     };
     let added = added(plan);
     let device = example_device();
@@ -94,14 +94,14 @@ Manage volumes:
   {nbdctl} {server}volume list
   {nbdctl} {server}top
   http://{api}/docs
-See who leads, and the metrics (each replica has its own beside its health):
+Show leaders and metrics (each replica also serves its own /metrics):
   curl {health}
   {nbdctl} replica{of_cluster} --grpc {grpc} list
   curl {metrics}
 
 {services}
 {watch}
-Stop with Ctrl-C. Everything acknowledged is on disk.
+Stop with Ctrl-C. All acknowledged writes are on disk.
 "
     )
 }
@@ -122,7 +122,7 @@ fn added(plan: &Plan) -> String {
         return String::new();
     }
     let names: Vec<&str> = plan.added.iter().map(nbd_model::NodeName::as_str).collect();
-    format!("New: {}. Each counts once it holds what the others do.\n", names.join(", "))
+    format!("New: {}. Each becomes a voter once it has caught up.\n", names.join(", "))
 }
 
 /// `1 shard of 3 replicas`, or `2 shards of 3 replicas on 3 nodes`. If the shards differ: `2
@@ -156,7 +156,7 @@ fn services(plan: &Plan, crew: &Crew) -> String {
             State::Ready | State::Drained => "",
         };
         let line = writeln!(text, "{name:<14} {pid}{nbd:<23} http://{http}/health{state}");
-        debug_assert!(line.is_ok(), "a String takes everything");
+        debug_assert!(line.is_ok(), "writing to a String cannot fail");
     }
     text
 }

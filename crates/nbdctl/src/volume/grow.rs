@@ -68,7 +68,7 @@ pub(super) fn by(mut session: Session, name: &str, more: u64) -> Result<(), Fail
     let file = file(&session.client.settings().server.to_string(), name, more);
     let before = file.as_deref().and_then(Growth::load).filter(|before| before.is_of(&now));
     let is_done = before.as_ref().is_some_and(|before| before.to == now.size);
-    let too_large = || Failure::new(FAILED, "the volume would be larger than any volume can be");
+    let too_large = || Failure::new(FAILED, "the new size exceeds the maximum volume size");
     let growth = match before {
         Some(before) => before,
         None => {
@@ -87,14 +87,14 @@ pub(super) fn by(mut session: Session, name: &str, more: u64) -> Result<(), Fail
     }
     let answer = answer.map_err(|failure| match is_open && !is_stored {
         true => failure.hint(format!(
-            "to repeat it, give the size: nbdctl volume grow {} {}",
+            "to retry safely, use the absolute size: nbdctl volume grow {} {}",
             shell::word(name),
             growth.to
         )),
         false => failure,
     })?;
     session.out.answer(&answer, |_, volume: &Volume| match is_done {
-        true => format!("{} (by the same command before)\n", has(volume).trim_end()),
+        true => format!("{} (already grown by an earlier attempt)\n", has(volume).trim_end()),
         false => has(volume),
     })
 }
@@ -112,10 +112,10 @@ mod tests {
         growth.store(&path).unwrap();
         assert_eq!(Growth::load(&path), Some(growth));
         fs::write(&path, "00ff 40").unwrap();
-        assert_eq!(Growth::load(&path), None, "one that is torn says nothing");
+        assert_eq!(Growth::load(&path), None, "a torn file is ignored");
         let old = fs::File::options().write(true).open(&path).unwrap();
         fs::write(&path, "00ff 1 2").unwrap();
         old.set_modified(std::time::SystemTime::now() - 2 * REPEATED_WITHIN).unwrap();
-        assert_eq!(Growth::load(&path), None, "one of the day before yesterday is another one");
+        assert_eq!(Growth::load(&path), None, "an expired file is ignored");
     }
 }

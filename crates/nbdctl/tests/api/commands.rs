@@ -38,7 +38,7 @@ fn volumes_are_created() {
     // No size is sent, so the cluster's default applies.
     assert_eq!(seen.body, json!({"name": "c", "description": "", "labels": {}}));
     let again = ask(&fake, &["volume", "create", "c", "--key", "order-1"]).succeeds();
-    assert_eq!(again, "c was there already: 1GiB, on shard 1\n");
+    assert_eq!(again, "c already exists: 1GiB, on shard 1\n");
     ask(&fake, &["volume", "create", "d", "--key", "order-1"]).fails(3, &["key was used"]);
     ask(&fake, &["volume", "create", "c"]).fails(3, &["error: there is a volume c already\n"]);
 }
@@ -89,7 +89,8 @@ fn volumes_grow_and_shrink_on_purpose_only() {
     assert_eq!(ask(&fake, &words).succeeds(), "vol1 has 1MiB\n");
     ask(&fake, &["volume", "grow", "vol1", "1.1GiB"]).fails(64, &["whole number of bytes"]);
     ask(&fake, &["volume", "grow", "vol1", "+16383PiB"]).succeeds();
-    ask(&fake, &["volume", "grow", "vol1", "+16383PiB"]).fails(1, &["larger than any volume"]);
+    ask(&fake, &["volume", "grow", "vol1", "+16383PiB"])
+        .fails(1, &["exceeds the maximum volume size"]);
 }
 
 // Goal: repeating a command after a lost response applies the change only once.
@@ -122,7 +123,7 @@ fn a_repeated_command_makes_its_change_once() {
     create("1GiB").succeeds();
     create("1GiB").fails(3, &["there is a volume new already"]);
     fake.set_unused("new");
-    assert_eq!(create("1GiB").succeeds(), "new was there already: 1GiB, on shard 1\n");
+    assert_eq!(create("1GiB").succeeds(), "new already exists: 1GiB, on shard 1\n");
     create("2GiB").fails(3, &["there is a volume new already"]);
 }
 

@@ -45,7 +45,7 @@ fn values_out_of_bounds_are_named_one_by_one() {
     let err = ask(&fake, &["volume", "create", "x"]).fails(64, &[]);
     assert_eq!(
         err,
-        "error: these values cannot be used:\n  --size: a multiple of 512\n  \
+        "error: invalid values:\n  --size: a multiple of 512\n  \
          --label \"a/b c\": no blanks\n"
     );
     // One invalid value takes one line. Suggested fields are not shown as invalid values.
@@ -91,9 +91,9 @@ fn nobody_there_is_said_with_a_hint() {
     let began = std::time::Instant::now();
     let replica = nbdctl(&["replica", "--grpc", &format!("127.0.0.1:{port}"), "list"]).output();
     let said = String::from_utf8(replica.unwrap().stderr).unwrap();
-    assert!(said.contains("Connection refused; --grpc names another address"), "{said}");
+    assert!(said.contains("Connection refused; check --grpc"), "{said}");
     assert!(said.matches("refused").count() == 1 && !said.contains("os error"), "{said}");
-    assert!(began.elapsed().as_secs() < 9, "it is not asked again and again: {said}");
+    assert!(began.elapsed().as_secs() < 9, "a refused connection is not retried: {said}");
     run(nbdctl(&["top"]).env("NBDCTL_SERVER", &server)).fails(4, &words);
     run(&mut nbdctl(&["operation", "watch", "x", "--server", &server])).fails(4, &words);
     let nowhere = ["health", "--server", "http://no-such-host.invalid"];
@@ -118,14 +118,14 @@ fn a_connection_that_is_lost_is_no_answer() {
 fn another_kind_of_server_is_noticed() {
     let fake = Fake::start();
     fake.script("GET /volumes/x", 404, &[], "<html>\nnope");
-    let words = ["404 Not Found: <html>", "is that the control API?"];
+    let words = ["404 Not Found: <html>", "check that --server names the control API"];
     ask(&fake, &["volume", "show", "x"]).fails(1, &words);
     fake.script("GET /volumes/x", 200, &[], "<html>");
-    ask(&fake, &["volume", "show", "x"]).fails(1, &["cannot be understood"]);
+    ask(&fake, &["volume", "show", "x"]).fails(1, &["cannot parse"]);
     fake.script("GET /volumes/x", 502, &[], "");
     ask(&fake, &["volume", "show", "x"]).fails(4, &["502 Bad Gateway"]);
     fake.script("GET /operations/x/events", 200, &[("content-type", "text/html")], "<html>");
-    ask(&fake, &["operation", "watch", "x"]).fails(1, &["no events"]);
+    ask(&fake, &["operation", "watch", "x"]).fails(1, &["no event stream"]);
 }
 
 #[test]
@@ -152,12 +152,12 @@ fn mistakes_in_flags_are_usage_errors() {
         ("volume trace x --requests 1001", "1001 is not in 1 to 1000"),
         ("volume set x", "--label"),
         ("shard add 0 n --grpc nowhere", "nowhere"),
-        ("top --interval 1ms", "100ms is the shortest"),
-        ("health --server https://x", "https is not built in"),
+        ("top --interval 1ms", "the minimum is 100ms"),
+        ("health --server https://x", "https is not supported"),
         ("health --output yaml", "yaml"),
         ("completions cmd", "cmd"),
-        ("up --server http://x", "does not ask the control API"),
-        ("replica list -o json", "take --output away"),
+        ("up --server http://x", "does not use the control API"),
+        ("replica list -o json", "remove --output"),
     ] {
         let words: Vec<&str> = command.split(' ').collect();
         let failed = run(&mut nbdctl(&words));

@@ -123,5 +123,5 @@ fn help_is_there_with_examples() {
         all += &format!("$ nbdctl {command} --help\n{text}\n");
     }
     assert!(all.contains("Exit codes:"));
-    assert!(all.contains("64  a mistake"));
+    assert!(all.contains("64  usage error"));
 }

@@ -55,7 +55,7 @@ fn a_redirect_is_not_followed_and_no_token_leaks() {
         fake.script("GET /shards", status, &[("location", &elsewhere)], "");
         let err =
             run(nbdctl(&["shard", "list", "--server", &fake.url()]).env("NBDCTL_TOKEN", "s3cret"))
-                .fails(1, &["somewhere else", &elsewhere, "not followed"]);
+                .fails(1, &["redirects to", &elsewhere, "not followed"]);
         assert!(!err.contains("s3cret"), "{err}");
     }
     assert!(other.seen().is_empty());
@@ -79,7 +79,7 @@ fn who_is_not_allowed_is_told_what_to_do() {
             .fails(5, &["does not know this token"]);
     assert!(!err.contains("s3cret"), "{err}");
     fake.script("DELETE /volumes/x", 403, &[], &problem("forbidden", 403, "reader"));
-    ask(&fake, &["volume", "rm", "x"]).fails(5, &["error: reader", "role is admin"]);
+    ask(&fake, &["volume", "rm", "x"]).fails(5, &["error: reader", "admin role"]);
 }
 
 #[test]

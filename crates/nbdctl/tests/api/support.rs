@@ -64,5 +64,5 @@ pub(crate) fn is_golden(name: &str, text: &str) {
         return;
     }
     let golden = std::fs::read_to_string(&path).unwrap_or_default();
-    assert_eq!(text, golden, "{}: CINDERBLOCK_BLESS=1 takes what is printed now", path.display());
+    assert_eq!(text, golden, "{}: CINDERBLOCK_BLESS=1 updates this file", path.display());
 }

@@ -127,7 +127,7 @@ fn top_is_live_and_gives_the_terminal_back() {
     terminal.resize(60, 12);
     let fits = |rows: usize, screen: &str| {
         let lines: Vec<&str> = screen.lines().collect();
-        lines.len() == rows && lines[rows - 1].starts_with("q end") && lines[0].contains("top")
+        lines.len() == rows && lines[rows - 1].starts_with("q quit") && lines[0].contains("top")
     };
     terminal.wait_for("12 rows", |screen| fits(12, screen));
     terminal.resize(120, 40);
@@ -135,7 +135,7 @@ fn top_is_live_and_gives_the_terminal_back() {
     terminal.keys("q");
     terminal.wait_prompt();
     assert_eq!(terminal.code(), "0");
-    assert!(!terminal.screen().contains("by name"), "the screen is as it was before");
+    assert!(!terminal.screen().contains("by name"), "the original screen is restored");
 }
 
 #[test]
@@ -187,7 +187,7 @@ fn top_goes_on_when_nobody_answers() {
         &crate::fake::problem("unavailable", 503, "no majority"),
     );
     let screen = terminal.wait("error: no majority");
-    assert!(screen.contains("vol1"), "what was known stays: {screen}");
+    assert!(screen.contains("vol1"), "the last data stays visible: {screen}");
     terminal.keys("q");
     terminal.wait_prompt();
 }
@@ -198,9 +198,9 @@ fn deleting_asks_first() {
     let fake = Fake::start();
     let terminal = Terminal::start(&fake, 100, 24);
     terminal.nbdctl("volume rm vol1");
-    terminal.wait("Delete vol1 and all that is on it? [y/N]");
+    terminal.wait("Delete vol1 and all its data? [y/N]");
     terminal.key("Enter");
-    terminal.wait("error: nothing was done");
+    terminal.wait("error: cancelled; nothing was changed");
     assert_eq!(terminal.code(), "1");
     assert!(fake.has("vol1"));
     terminal.nbdctl("volume rm vol1");

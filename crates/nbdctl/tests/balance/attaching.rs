@@ -18,7 +18,7 @@ fn clients_spread_over_all() {
     let clients: Vec<_> = (0..9).map(|_| stack.balance.connect("v")).collect();
     assert_eq!(stack.spread(), [3, 3, 3]);
     drop(clients);
-    wait_until("all to be gone", || stack.balance.connections() == 0);
+    wait_until("all connections to close", || stack.balance.connections() == 0);
 }
 
 // Goal: clients can attach while a load balancer is killed or frozen. Clients of the other one are
@@ -36,9 +36,9 @@ fn one_that_is_lost_costs_a_moment() {
         client.write(0, &[round; 4096]).unwrap();
         assert_eq!(client.read(0, 4096).unwrap(), [round; 4096]);
     }
-    wait_until("it to be seen", || stack.balance.up() == 1);
+    wait_until("the failure to be detected", || stack.balance.up() == 1);
     stack.lbs[0].resume();
-    wait_until("it to be back", || stack.balance.up() == 2);
+    wait_until("the load balancer to recover", || stack.balance.up() == 2);
     stack.lbs[0].kill_9();
     for _ in 0..4 {
         let began = Instant::now();
@@ -47,14 +47,14 @@ fn one_that_is_lost_costs_a_moment() {
     }
     assert_eq!(stack.balance.get("/health").status, 200);
     let alive = clients.iter_mut().filter_map(|client| client.read(0, 512).ok()).count();
-    assert_eq!(alive, 1, "the other one's client goes on");
+    assert_eq!(alive, 1, "the client of the other load balancer survives");
     stack.lbs[1].kill_9();
-    wait_until("nobody to be left", || stack.balance.get("/health").status == 503);
+    wait_until("all back ends to be down", || stack.balance.get("/health").status == 503);
     assert_eq!(stack.balance.get("/livez").status, 200);
     for lb in &mut stack.lbs {
         lb.start();
     }
-    wait_until("both to be back", || stack.balance.up() == 2);
+    wait_until("both load balancers to recover", || stack.balance.up() == 2);
     drop(stack.balance.connect("v"));
 }
 
@@ -80,7 +80,7 @@ fn the_limit_of_connections_holds() {
     assert!(page.contains("balance_refused_total 1\n"), "{page}");
     assert!(page.contains("# HELP balance_refused_total "), "{page}");
     drop(held);
-    wait_until("both to be gone", || stack.balance.connections() == 0);
+    wait_until("both connections to close", || stack.balance.connections() == 0);
     drop(stack.balance.connect("v"));
 }
 

@@ -54,6 +54,6 @@ fn a_client_that_has_said_all_gets_every_answer() {
     for _ in 0..32 {
         assert_eq!(client.receive().unwrap().1.unwrap(), Reply::Done);
     }
-    assert_eq!(read_some(client.stream(), &mut [0; 16]).unwrap(), 0, "and then the end");
-    wait_until("it to be gone", || stack.balance.connections() == 0);
+    assert_eq!(read_some(client.stream(), &mut [0; 16]).unwrap(), 0, "EOF follows the replies");
+    wait_until("the connection to close", || stack.balance.connections() == 0);
 }

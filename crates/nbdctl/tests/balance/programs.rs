@@ -20,10 +20,10 @@ fn a_probe_says_by_its_exit_code_how_it_was_answered() {
     assert_eq!(absent.status.code(), Some(1));
     assert!(String::from_utf8_lossy(&absent.stderr).contains("404"), "{absent:?}");
     drop(stack);
-    assert_eq!(probe(&format!("http://{at}/health")).status.code(), Some(1), "nobody there");
+    assert_eq!(probe(&format!("http://{at}/health")).status.code(), Some(1), "server is down");
     assert_eq!(probe("nowhere").status.code(), Some(64));
     let asks = nbdctl().args(["--server=http://x", "probe", "http://x"]).output().unwrap();
-    assert_eq!(asks.status.code(), Some(64), "no flag of the control API");
+    assert_eq!(asks.status.code(), Some(64), "API flags are rejected");
 }
 
 // Goal: the services run through links to `nbdctl`, as in the container image.

@@ -41,7 +41,7 @@ fn a_file_system_goes_in_and_comes_out() {
     let out = bench.path("out");
     bench.runs(&["export", "vol1", out.to_str().unwrap(), "--verify"]);
     assert!(fs::read(&out).unwrap() == expected);
-    assert!(out.metadata().unwrap().blocks() * 512 < 16 << 20, "it stays sparse");
+    assert!(out.metadata().unwrap().blocks() * 512 < 16 << 20, "the image stays sparse");
     let leftovers: Vec<_> = fs::read_dir(bench.directory.path()).unwrap().collect();
     assert!(
         leftovers.iter().all(|entry| {
@@ -57,7 +57,7 @@ fn a_file_system_goes_in_and_comes_out() {
     assert!(holds.contains("holds data") && holds.contains("--overwrite"), "{holds}");
     bench.runs(&["import", file, "vol1", "--overwrite"]);
     expected[60 << 20..(60 << 20) + 4096].fill(0);
-    assert!(bench.judged("vol1") == expected, "what is behind the image is zeroes");
+    assert!(bench.judged("vol1") == expected, "the rest of the volume is zeroed");
 }
 
 #[test]
@@ -77,7 +77,7 @@ fn a_large_sparse_file_takes_seconds() {
         .map(|extent| if extent.zero { extent.len } else { 0 })
         .sum();
     assert!(zeroes > (100 << 30) - (64 << 20), "the volume has holes");
-    assert!(out.metadata().unwrap().blocks() * 512 < 64 << 20, "and so has the file");
+    assert!(out.metadata().unwrap().blocks() * 512 < 64 << 20, "the file has holes");
     let mut compare = Command::new(tools::tool("qemu-img").unwrap());
     assert!(status(compare.args(["compare", "-f", "raw", "-F", "raw"]).arg(&file).arg(&out)));
 }
@@ -96,7 +96,7 @@ fn qcow2_goes_both_ways() {
     bench.runs(&["export", "vol1", out.to_str().unwrap(), "--format=qcow2", "--verify"]);
     let compare = ["compare", "-f", "raw", "-F", "qcow2"];
     assert!(status(Command::new(&qemu_img).args(compare).arg(&raw).arg(&out)));
-    assert!(out.metadata().unwrap().len() < 16 << 20, "it stays sparse");
+    assert!(out.metadata().unwrap().len() < 16 << 20, "the image stays sparse");
     let no_image = bench.fails(&["import", raw.to_str().unwrap(), "vol2", "--format=qcow2"]);
     assert!(no_image.contains("as qcow2"), "{no_image}");
     let mut bare = bench.nbdctl(&["import", qcow2.to_str().unwrap(), "vol2", "--format=vmdk"]);
@@ -114,8 +114,8 @@ fn an_import_that_was_killed_goes_on() {
     let arguments = ["import", file.to_str().unwrap(), "vol1"];
     let done = bench.interrupted(&arguments, &bench.path("state/cinderblock"), 0);
     let said = bench.runs(&arguments);
-    assert!(said.contains("going on"), "{said}");
-    assert_eq!(carried(&said), (256 << 20) - done, "the rest and no more");
+    assert!(said.contains("resuming"), "{said}");
+    assert_eq!(carried(&said), (256 << 20) - done, "only the remainder is copied");
     assert!(bench.judged("vol1") == fs::read(&file).unwrap());
     // The import is complete, so another run is a new import and must not overwrite the data.
     assert!(bench.fails(&arguments).contains("holds data"));
@@ -216,7 +216,7 @@ fn an_interrupted_pipe_does_not_promise_to_go_on() {
     let said = String::from_utf8(output.stderr).unwrap();
     assert_eq!(output.status.code(), Some(1), "{said}");
     assert!(said.contains("interrupted") && said.contains("--overwrite"), "{said}");
-    assert!(!said.contains("goes on"), "{said}");
+    assert!(!said.contains("to resume"), "{said}");
 }
 
 #[test]
@@ -237,10 +237,10 @@ fn an_export_that_was_killed_goes_on() {
     }
     child.kill().unwrap();
     child.wait().unwrap();
-    assert!(!out.exists(), "nothing bears the name before it is complete");
+    assert!(!out.exists(), "a partial image must not have the final name");
     bench.runs(&arguments);
     assert!(fs::read(&out).unwrap() == fs::read(&file).unwrap());
-    assert_eq!(fs::read_dir(out.parent().unwrap()).unwrap().count(), 1, "nothing is left");
+    assert_eq!(fs::read_dir(out.parent().unwrap()).unwrap().count(), 1, "no temporary files");
 }
 
 #[test]
@@ -253,7 +253,7 @@ fn an_import_through_a_balancer_outlives_the_leader() {
     let leader = bench.cluster.wait_leader();
     let mut child = bench.nbdctl(&["import", file.to_str().unwrap(), "vol1"]).spawn().unwrap();
     thread::sleep(Duration::from_millis(700));
-    assert!(child.try_wait().unwrap().is_none(), "the import is under way");
+    assert!(child.try_wait().unwrap().is_none(), "the import is still running");
     bench.cluster.at_mut(leader).kill_9();
     assert!(child.wait().unwrap().success());
     assert!(bench.judged("vol1") == fs::read(&file).unwrap());
@@ -332,7 +332,7 @@ fn a_server_that_is_silent_is_given_up() {
     let output = command.env("NBDCTL_SERVER", nobody()).output().unwrap();
     let said = String::from_utf8(output.stderr).unwrap();
     assert_eq!(output.status.code(), Some(4), "{said}");
-    assert!(said.contains("does not answer") && began.elapsed().as_secs() < 30, "{said}");
+    assert!(said.contains("did not answer") && began.elapsed().as_secs() < 30, "{said}");
 }
 
 #[test]

@@ -54,7 +54,7 @@ fn only_what_is_to_be_created_is_created() {
     assert!(small.contains("only 1048576"), "{small}");
     let listed = bench.manages(&["volume", "list", "--output=json"]);
     assert!(listed.matches("\"name\"").count() == 7, "{listed}");
-    assert!(!listed.contains("vm8"), "nothing is created for what cannot be done: {listed}");
+    assert!(!listed.contains("vm8"), "a rejected import creates no volume: {listed}");
 
     // The backup disk is not mounted.
     let missing = bench.path("backup/vm1.img");
@@ -126,7 +126,7 @@ fn a_copy_ends_with_its_volume() {
         }
     }
     let left = bench.manages(&["volume", "list", "--output=json"]);
-    assert!(!left.contains("vol2"), "no connection creates it anew: {left}");
+    assert!(!left.contains("vol2"), "reconnecting must not recreate the volume: {left}");
 }
 
 // Goal: after a resumed import, the volume equals the image, despite writes in the meantime.
@@ -150,7 +150,7 @@ fn an_import_that_goes_on_mends_the_volume() {
     change.arg(bench.cluster.front().uri("vol1")).stdout(Stdio::null());
     assert!(change.status().unwrap().success());
     let said = bench.runs(&arguments);
-    assert!(said.contains("going on") && said.contains("again, which had changed"), "{said}");
+    assert!(said.contains("resuming") && said.contains("that had changed in the volume"), "{said}");
     assert!(carried(&said) < 255 << 20, "{said}");
     assert!(bench.judged("vol1") == fs::read(&file).unwrap());
 }

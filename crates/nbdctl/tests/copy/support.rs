@@ -151,8 +151,8 @@ impl Bench {
         self.wait_begun();
         let began = Instant::now();
         while done(journals).is_none_or(|done| done <= beyond) {
-            assert!(child.try_wait().unwrap().is_none(), "it ended before it could be killed");
-            assert!(began.elapsed() < DEADLINE, "the journal says nothing");
+            assert!(child.try_wait().unwrap().is_none(), "the copy finished before the kill");
+            assert!(began.elapsed() < DEADLINE, "the journal shows no progress");
             // Let the server run just long enough for the overdue journal save.
             self.hold();
             std::thread::sleep(Duration::from_millis(20));
@@ -193,7 +193,7 @@ fn done(journals: &Path) -> Option<u64> {
 #[track_caller]
 pub(crate) fn carried(said: &str) -> u64 {
     let number =
-        said.split(" bytes of data carried").next().and_then(|text| text.rsplit(' ').next());
+        said.split(" bytes of data transferred").next().and_then(|text| text.rsplit(' ').next());
     number.and_then(|number| number.parse().ok()).unwrap_or_else(|| panic!("{said}"))
 }
 

@@ -60,8 +60,8 @@ fn a_volume_is_made_used_grown_and_removed() {
     assert_eq!(attachment["counts"]["write_bytes"], 1 << 20, "{sessions}");
 
     does(&up, "volume grow db/main +64MiB");
-    assert_eq!(up.connect("db/main").size(), 128 << 20, "the next to attach sees it");
-    assert_eq!(client.read(0, 4096).unwrap(), [7; 4096], "who is attached is not disturbed");
+    assert_eq!(up.connect("db/main").size(), 128 << 20, "a new client sees the new size");
+    assert_eq!(client.read(0, 4096).unwrap(), [7; 4096], "the attached client still works");
 
     let (code, said) = fails(&up, "volume rm db/main --yes");
     assert_eq!(code, Some(3), "{said}");
@@ -69,7 +69,7 @@ fn a_volume_is_made_used_grown_and_removed() {
     does(&up, &format!("session end {id}"));
     let began = Instant::now();
     while client.read(0, 512).is_ok() {
-        assert!(began.elapsed() < Duration::from_secs(10), "its session was ended");
+        assert!(began.elapsed() < Duration::from_secs(10), "the client is still connected");
         std::thread::sleep(Duration::from_millis(20));
     }
     does(&up, "volume rm db/main --yes --force");

@@ -87,7 +87,7 @@ fn each_service_has_metrics_of_its_own() {
     alone.node().connect("vol1").unwrap().write(0, &[7; 4096]).unwrap();
     let alone = alone.node().get("/metrics").body;
     let missing: Vec<_> = families(&alone).into_iter().filter(|f| !all.contains(*f)).collect();
-    assert!(missing.is_empty(), "only of a process to itself: {missing:?}");
+    assert!(missing.is_empty(), "metrics missing in one process: {missing:?}");
 }
 
 #[test]
@@ -128,7 +128,7 @@ fn what_was_copied_in_survives_kill_9() {
     up.kill_9();
     let up = Up::start(&data, &[]);
     copy(&up.uri("vol1"), &back);
-    assert!(fs::read(&back).unwrap() == content, "it came back changed");
+    assert!(fs::read(&back).unwrap() == content, "the data has changed");
     up.stop(Signal::TERM);
 }
 
@@ -233,7 +233,7 @@ fn it_stops_in_good_order_when_nobody_reads_what_it_says() {
     let mut line = String::new();
     while !line.contains("Stop with Ctrl-C") {
         line.clear();
-        assert!(said.read_line(&mut line).unwrap() > 0, "it ended before it was up");
+        assert!(said.read_line(&mut line).unwrap() > 0, "nbdctl exited during start-up");
     }
     drop((said, child.stderr.take()));
     send_signal(child.id(), Signal::INT);

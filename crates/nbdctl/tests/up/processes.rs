@@ -43,7 +43,7 @@ fn the_leader_is_killed_while_clients_write() {
     let leader = up.leader(0);
     send_signal(up.pid(&leader), Signal::KILL);
     wait_for(&load, 100);
-    let said = up.wait_error("To start it again");
+    let said = up.wait_error("To restart it");
     assert!(said.contains(&format!("{leader}: process {}", up.pid(&leader))), "{said}");
     assert!(said.contains("SIGKILL"), "{said}");
     assert_ne!(up.leader(0), leader);
@@ -52,7 +52,7 @@ fn the_leader_is_killed_while_clients_write() {
     let mut line = None;
     wait_until("the command", || {
         let errors = up.errors();
-        let mut from = errors.lines().skip_while(|line| !line.contains("To start it again"));
+        let mut from = errors.lines().skip_while(|line| !line.contains("To restart it"));
         line = from.nth(1).map(|line| line.trim().to_owned());
         line.is_some()
     });
@@ -110,7 +110,7 @@ fn a_process_that_ended_is_started_again_if_wished() {
     up.connect("vol1").write(0, b"x").unwrap();
     let (status, _, errors) = up.end(Signal::TERM);
     assert_eq!(status.code(), Some(0), "{errors}");
-    assert_eq!(errors.matches("It is started again in 1 s").count(), 2, "{errors}");
+    assert_eq!(errors.matches("Restarting in 1 s").count(), 2, "{errors}");
 }
 
 // Goal: no process outlives `nbdctl`, not even a frozen one.
@@ -125,7 +125,7 @@ fn sigkill_leaves_no_process_behind() {
     assert_eq!(pids.len(), 5, "{}", up.welcome);
     send_signal(up.pid("nbd-1-2"), Signal::STOP);
     up.kill_9();
-    wait_until("their ends", || !pids.iter().any(|pid| is_alive(*pid)));
+    wait_until("all services to exit", || !pids.iter().any(|pid| is_alive(*pid)));
     let up = Up::start(directory.path(), &["--processes"]);
     assert_eq!(up.connect("vol1").read(0, 4).unwrap(), b"kept");
 }

@@ -20,7 +20,7 @@ fn what_is_in_the_way_of_a_start_is_said_in_one_line() {
     fails_in_one_line(&mut to_nbd, 1, &["NBD of the load balancer", &nbd, "in use"]);
     let mut to_http = command(&other, free_port(), up.http);
     fails_in_one_line(&mut to_http, 1, &["HTTP of the load balancer", &http, "in use"]);
-    assert!(!other.exists(), "something was made");
+    assert!(!other.exists(), "a failed start created the directory");
     let mut to_data = command(&data, free_port(), free_port());
     fails_in_one_line(&mut to_data, 1, &[&data.display().to_string(), "in use"]);
     up.connect("vol1").write(0, b"x").unwrap();
@@ -41,7 +41,7 @@ fn a_replicas_port_that_is_taken_is_named() {
         let grpc = grpc.to_string();
         fails_in_one_line(&mut command, 1, &["gRPC of nbd-1-2", &grpc, "in use", "--ports"]);
     }
-    assert!(!data.exists(), "something was made");
+    assert!(!data.exists(), "a failed start created the directory");
     drop(taken);
     Up::start_as_is(&data, &[&format!("--ports={ports}")]).stop(Signal::TERM);
     // For an existing cluster, the error names `cluster.toml` as the source of the port.
@@ -110,5 +110,5 @@ fn silly_settings_are_usage_errors() {
             err.lines().take(2).any(|line| line.contains(flag) || line.contains("--processes"));
         assert!(said, "{err}");
     }
-    assert!(!data.exists(), "a data directory was made for a mistake");
+    assert!(!data.exists(), "a usage error created the data directory");
 }

@@ -176,7 +176,7 @@ fn data_whose_description_is_lost_is_not_guessed_at() {
     fs::rename(data.join("cluster.toml"), data.join("away")).unwrap();
     let refused = |command: &mut Command, words: &[&str]| fails_in_one_line(command, 1, words);
     let mut again = command(data, free_port(), free_port());
-    refused(&mut again, &["nbd-1-1", "cluster.toml", "gone"]);
+    refused(&mut again, &["nbd-1-1", "cluster.toml", "missing"]);
     fs::rename(data.join("away"), data.join("cluster.toml")).unwrap();
     Up::start(data, &[]).stop(Signal::TERM);
     // An invalid file is rejected too.

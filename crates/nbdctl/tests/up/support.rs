@@ -219,7 +219,7 @@ impl Up {
     #[track_caller]
     pub(crate) fn stop(self, signal: Signal) -> String {
         let (status, said, errors) = self.end(signal);
-        assert!(wrong(&errors).is_empty(), "an orderly life has no warnings: {errors}");
+        assert!(wrong(&errors).is_empty(), "a clean run must log no warnings: {errors}");
         assert_eq!(status.code(), Some(0), "{signal:?}");
         said
     }

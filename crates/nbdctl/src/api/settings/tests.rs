@@ -105,7 +105,7 @@ fn a_token_file_is_found_beside_the_file_that_names_it() {
 fn mistakes_in_the_file_are_named_and_no_token_is_shown() {
     World::new("sever = 'http://x'").is_refused(&["nbdctl.toml, line 1", "`sever`", "`server`"]);
     World::new("\noutput = 'yaml'").is_refused(&["nbdctl.toml, line 2", "`yaml`"]);
-    World::new("server = 'https://x'").is_refused(&["nbdctl.toml", "https is not built in"]);
+    World::new("server = 'https://x'").is_refused(&["nbdctl.toml", "https is not supported"]);
     World::new("token = 'a'\ntoken_file = 'b'").is_refused(&["both token and token_file"]);
     World::new("token_file = 'gone'").is_refused(&["gone", "No such file"]);
     for broken in

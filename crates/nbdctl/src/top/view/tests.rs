@@ -68,7 +68,7 @@ fn keys_change_order_and_rhythm() {
     assert_eq!(view.press(Key::Char('n')), Change::Shown);
     assert_eq!(view.press(Key::Char('r')), Change::Shown);
     let text = screen(&mut view, 80, 24);
-    assert!(text.contains("by name, turned round"), "{text}");
+    assert!(text.contains("by name, reversed"), "{text}");
     assert!(text.find("v02").unwrap() < text.find("v00").unwrap(), "{text}");
     assert_eq!(view.press(Key::Char('-')), Change::Rhythm);
     assert!(screen(&mut view, 80, 24).contains("every 500ms"));

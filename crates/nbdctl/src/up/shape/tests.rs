@@ -85,10 +85,10 @@ fn a_shape_that_would_lose_data_is_refused() {
     let shards = refusal(&existing, &wish(3, 3));
     assert!(shards.contains("has 2 shards, not 3"), "{shards}");
     let fewer = refusal(&existing, &wish(2, 1));
-    assert!(fewer.contains("shard 0 of the cluster there has 3 replicas, not 1"), "{fewer}");
+    assert!(fewer.contains("shard 0 of the existing cluster has 3 replicas, not 1"), "{fewer}");
     let renamed = Wishes { name: Some("other".parse().unwrap()), ..Wishes::default() };
     let renamed = refusal(&existing, &renamed);
-    assert_eq!(renamed, "the cluster there is named cinderblock, not other");
+    assert_eq!(renamed, "the existing cluster is named cinderblock, not other");
     let moved = Wishes { ports: Some(15_000), ..Wishes::default() };
     let moved = refusal(&existing, &moved);
     assert!(moved.contains("nbd-1-1 has 127.0.0.1:11111"), "{moved}");
