@@ -43,8 +43,8 @@ use self::remote::{Place, Remote};
 
 use crate::api::Connection;
 use crate::failure::{FAILED, Failure};
+use crate::human;
 use crate::known::{self, Found, Known};
-use crate::output::human;
 
 pub(crate) use self::export::Args as ExportArgs;
 pub(crate) use self::import::Args as ImportArgs;

@@ -6,7 +6,7 @@ use std::process::ExitCode;
 
 use nbd_service::exit::USAGE;
 
-use crate::output::human;
+use crate::human;
 
 /// Exit code: a failure without a more specific code.
 pub(crate) const FAILED: u8 = 1;

@@ -4,7 +4,8 @@ use nbd_api::{Cluster, ClusterHealth, HealthStatus};
 
 use crate::api::{Connection, Url};
 use crate::failure::{FAILED, Failure, UNAVAILABLE};
-use crate::output::{Cell, Column, Output, Session, human};
+use crate::human;
+use crate::output::{Cell, Column, Output, Session};
 use crate::shard;
 
 pub(crate) const HELP: &str = "\

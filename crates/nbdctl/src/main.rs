@@ -26,6 +26,7 @@ mod completions;
 mod copy;
 mod failure;
 mod health;
+mod human;
 mod known;
 mod nbd_address;
 mod node;

@@ -5,8 +5,9 @@ use nbd_api::{MemberRole, Node, NodeState};
 
 use crate::api::{Connection, Extent, Url};
 use crate::failure::Failure;
+use crate::human;
 use crate::operation;
-use crate::output::{Cell, Column, Output, Session, Style, human};
+use crate::output::{Cell, Column, Output, Session, Style};
 use crate::shard::{optional, role};
 
 /// Flags of `nbdctl node`.

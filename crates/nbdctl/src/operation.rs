@@ -5,7 +5,8 @@ use nbd_api::{Operation, OperationState};
 
 use crate::api::{Answer, Connection, Extent, News, Url};
 use crate::failure::{FAILED, Failure};
-use crate::output::{Cell, Column, Output, ProgressLine, Session, Style, human, progress_counts};
+use crate::human;
+use crate::output::{Cell, Column, Output, ProgressLine, Session, Style, progress_counts};
 
 /// Flags of `nbdctl operation`.
 #[derive(Debug, clap::Args)]

@@ -4,7 +4,6 @@
 //! - `terminal`: size, colour support and confirmation prompts.
 //! - `progress`: the progress line of an operation.
 
-pub(crate) mod human;
 mod progress;
 mod table;
 pub(crate) mod terminal;

@@ -14,7 +14,7 @@ use nbd_service::{Failure, HostPort};
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
-use crate::output::human;
+use crate::human;
 
 /// Maximum number of attempts while the shard elects a leader or changes its members.
 const ATTEMPTS: usize = 20;

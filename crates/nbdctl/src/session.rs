@@ -5,7 +5,8 @@ use nbd_api::Session as Client;
 
 use crate::api::{Connection, Url};
 use crate::failure::Failure;
-use crate::output::{Cell, Column, Session, human};
+use crate::human;
+use crate::output::{Cell, Column, Session};
 
 /// Flags of `nbdctl session`.
 #[derive(Debug, clap::Args)]

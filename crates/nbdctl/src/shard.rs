@@ -8,8 +8,9 @@ use nbd_service::HostPort;
 
 use crate::api::{Connection, Extent, Url};
 use crate::failure::Failure;
+use crate::human;
 use crate::operation;
-use crate::output::{Cell, Column, Output, Session, Style, human, terminal};
+use crate::output::{Cell, Column, Output, Session, Style, terminal};
 
 /// Flags of `nbdctl shard`.
 #[derive(Debug, clap::Args)]

@@ -16,7 +16,8 @@ use nbd_service::ByteSize;
 
 use crate::api::{Answer, Connection, Url};
 use crate::failure::{CONFLICT, Failure};
-use crate::output::{Cell, Column, Output, Session, human, terminal};
+use crate::human;
+use crate::output::{Cell, Column, Output, Session, terminal};
 
 /// Flags of `nbdctl volume`.
 #[derive(Debug, clap::Args)]

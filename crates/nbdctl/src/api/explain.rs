@@ -8,7 +8,7 @@ use ureq::http::StatusCode;
 
 use super::settings::Settings;
 use crate::failure::{CONFLICT, FAILED, Failure, NOT_ALLOWED, NOT_FOUND, UNAVAILABLE};
-use crate::output::human;
+use crate::human;
 
 /// Maximum number of characters shown from an unexpected response.
 const STRANGE_SHOWN: usize = 100;

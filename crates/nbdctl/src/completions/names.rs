@@ -9,7 +9,7 @@ use serde::Deserialize;
 use super::typed::{Typed, typed};
 use crate::api::{Client, Connection, Extent, Settings, Url};
 use crate::failure::{Failure, UNAVAILABLE};
-use crate::output::human;
+use crate::human;
 use crate::words;
 
 /// Timeout for the control API. Short, because the user is waiting at the prompt.

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use rustix::termios::tcgetwinsize;
 
-use crate::output::human;
+use crate::human;
 
 /// How often the bar is redrawn.
 const DRAW: Duration = Duration::from_millis(200);

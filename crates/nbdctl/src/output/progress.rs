@@ -7,7 +7,8 @@ use nbd_api::operation::ProgressUnit;
 use nbd_api::{Operation, Progress};
 use unicode_width::UnicodeWidthStr as _;
 
-use super::{human, terminal};
+use super::terminal;
+use crate::human;
 
 /// Width of the bar.
 const BAR: usize = 20;

@@ -5,7 +5,8 @@ use std::time::Duration;
 use unicode_width::{UnicodeWidthChar as _, UnicodeWidthStr as _};
 
 use super::sample::{Flow, Rate, Rates, Sample, VolumeSort};
-use crate::output::{Cell, Column, Style, Table, human};
+use crate::human;
+use crate::output::{Cell, Column, Style, Table};
 use crate::shard::{health, optional};
 
 /// The refresh intervals that `+` and `-` step through.
