@@ -20,8 +20,8 @@ use self::device::{Device, SYS_BLOCK};
 use self::nbd_client::Form;
 use crate::api::Connection;
 use crate::failure::Failure;
-use crate::known::{self, Found, Known};
 use crate::shell::{self, find_program};
+use crate::volume_ref::{self, Found, Known};
 
 /// The program that attaches and detaches devices.
 const NBD_CLIENT: &str = "nbd-client";
@@ -152,12 +152,12 @@ async fn find(
     attaches: bool,
 ) -> Result<Option<u64>, Failure> {
     let AttachArgs { volume, nbd, .. } = args;
-    let why = match known::find(connection, nbd, volume, PATIENCE).await? {
+    let why = match volume_ref::find(connection, nbd, volume, PATIENCE).await? {
         Found::Known(known) => return Ok(Some(known.size())),
         Found::Missing(_) if args.create && !attaches => return Ok(None),
         Found::Missing(_) if args.create => {
             let volume = CreateVolume {
-                name: known::volume_name(volume).to_owned(),
+                name: volume_ref::volume_name(volume).to_owned(),
                 size: args.size.map(ByteSize::bytes),
                 description: String::new(),
                 labels: Labels::default(),

@@ -44,7 +44,7 @@ use self::remote::{Place, Remote};
 use crate::api::Connection;
 use crate::failure::{FAILED, Failure};
 use crate::human;
-use crate::known::{self, Found, Known};
+use crate::volume_ref::{self, Found, Known};
 
 pub(crate) use self::export::Args as ExportArgs;
 pub(crate) use self::import::Args as ImportArgs;
@@ -145,7 +145,7 @@ impl Common {
         Place {
             address: Address::Tcp(self.nbd.to_string()),
             export: volume.clone(),
-            name: known::volume_name(volume).to_owned(),
+            name: volume_ref::volume_name(volume).to_owned(),
             retry_for: self.retry_for.get(),
             known,
         }
@@ -158,14 +158,14 @@ impl Common {
         connection: &Connection,
         progress: &Progress,
     ) -> Result<Option<Known>, Missing> {
-        let found = known::find(connection, &self.nbd, volume, self.retry_for.get()).await;
+        let found = volume_ref::find(connection, &self.nbd, volume, self.retry_for.get()).await;
         let (why, missing) = match found.map_err(Missing::Surely)? {
             Found::Known(known) => return Ok(Some(known)),
             Found::Missing(missing) => return Err(Missing::Surely(missing)),
             Found::Unlisted(why, missing) => (why, Some(missing)),
             Found::Unknown(why) => (why, None),
         };
-        let name = known::volume_name(volume);
+        let name = volume_ref::volume_name(volume);
         progress.say(&format!(
             "cannot check that volume {name} exists and stays the same during the copy: {why}"
         ));

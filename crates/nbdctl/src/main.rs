@@ -19,6 +19,7 @@
 //! - `nbd_address` parses `--nbd`.
 //! - `program` runs a service if the binary is invoked under that service's name.
 
+mod aliases;
 mod api;
 mod attach;
 mod child;
@@ -27,7 +28,6 @@ mod copy;
 mod failure;
 mod health;
 mod human;
-mod known;
 mod nbd_address;
 mod node;
 mod operation;
@@ -41,7 +41,7 @@ mod shell;
 mod top;
 mod up;
 mod volume;
-mod words;
+mod volume_ref;
 
 use std::process::ExitCode;
 
@@ -149,7 +149,7 @@ fn main() -> ExitCode {
         return main();
     }
     let line = command();
-    let words = words::in_order(&line, std::env::args_os().collect());
+    let words = aliases::in_order(&line, std::env::args_os().collect());
     let Args { connection, command } = match parse_words::<Args>(line, words) {
         Ok(args) => args,
         Err(code) => return code,

@@ -10,12 +10,12 @@
 //! - `supervisor`: tracks the services and stops them in order.
 //! - `welcome`: the message that is printed once the cluster is up.
 
-mod crew;
 mod directory;
 mod plan;
 mod ports;
 mod processes;
 mod shape;
+mod supervisor;
 mod threads;
 mod welcome;
 
@@ -28,9 +28,9 @@ use nbd_replica::Tuning;
 use nbd_service::{Failure, HostPort, LogFormat, shutdown, telemetry};
 use tokio::time::{Instant, sleep_until};
 
-use self::crew::{BALANCER, CONTROL, Crew, Event, State};
 use self::plan::Plan;
 use self::shape::Wishes;
+use self::supervisor::{BALANCER, CONTROL, Crew, Event, State};
 
 /// The default log filter. Quiet, because the output usually goes to a terminal.
 const LOG_FILTER: &str = "warn";

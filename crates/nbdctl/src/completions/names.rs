@@ -7,10 +7,10 @@ use clap::{Arg, Parser as _};
 use serde::Deserialize;
 
 use super::typed::{Typed, typed};
+use crate::aliases;
 use crate::api::{Client, Connection, Extent, Settings, Url};
 use crate::failure::{Failure, UNAVAILABLE};
 use crate::human;
-use crate::words;
 
 /// Timeout for the control API. Short, because the user is waiting at the prompt.
 const ANSWER_DEADLINE: Duration = Duration::from_millis(500);
@@ -59,7 +59,7 @@ struct Item {
 /// API is unreachable or slow.
 pub(super) fn complete(words: &[String]) -> Vec<String> {
     let mut command = crate::command();
-    let words = words::in_order(&command, words.iter().map(OsString::from).collect());
+    let words = aliases::in_order(&command, words.iter().map(OsString::from).collect());
     let words: Vec<String> = words.into_iter().filter_map(|word| word.into_string().ok()).collect();
     command.build();
     let Some(Typed { command, arg, flag, value, global }) = typed(&command, &words) else {

@@ -24,7 +24,7 @@ use super::resume::{self, Start};
 use super::{Common, Missing, RAW, behind_qemu, claim, is_stream, stream, summary, verify};
 use crate::api::Connection;
 use crate::failure::{CONFLICT, Failure};
-use crate::known::{self, Known};
+use crate::volume_ref::{self, Known};
 
 /// Flags of `nbdctl import`.
 #[derive(Debug, clap::Args)]
@@ -253,7 +253,7 @@ async fn create(
     }
     // A volume consists of whole sectors and has at least 4 KiB.
     let size = size.next_multiple_of(512).max(4096);
-    let name = known::volume_name(&args.volume).to_owned();
+    let name = volume_ref::volume_name(&args.volume).to_owned();
     // The key includes the volume, because one image may be imported into several volumes.
     let key = image.map(|image| {
         let what = format!("{image:?}\0{name}\0{size}");

@@ -18,7 +18,7 @@ use tokio::time::{Instant, sleep};
 use super::endpoint::Stretch;
 use super::progress::Progress;
 use crate::failure::{FAILED, Failure, NOT_FOUND, UNAVAILABLE};
-use crate::known::{Doubt, Known};
+use crate::volume_ref::{Doubt, Known};
 
 /// Number of connections to a server that supports multi-conn.
 const CONNECTIONS: usize = 4;

@@ -8,10 +8,10 @@ use nbd_replica::Tuning;
 use nbd_service::{ClusterConfig, Failure, HostPort, LogFormat};
 
 use super::Args;
-use super::crew::{BALANCER, CONTROL, FIRST_REPLICA};
 use super::directory::{Contents, Directory};
 use super::ports::{self, Wanted};
 use super::shape::{self, Shape, Wishes};
+use super::supervisor::{BALANCER, CONTROL, FIRST_REPLICA};
 
 /// The name of the load balancer in messages and log lines.
 pub(super) const BALANCER_NAME: &str = "nbd-lb";

@@ -17,8 +17,8 @@ use tokio::net::TcpStream;
 use tokio::process::{Child, ChildStderr, Command};
 use tokio::time::{Instant, sleep, timeout};
 
-use super::crew::{self, Crew, Event, Phase, Post, READY_POLL};
 use super::plan::Plan;
+use super::supervisor::{self, Crew, Event, Phase, Post, READY_POLL};
 
 /// The running executable, even if its file has been replaced.
 const ONESELF: &str = "/proc/self/exe";
@@ -74,7 +74,7 @@ pub(super) fn start(plan: &Plan, restart: bool) -> Result<Crew, Failure> {
             restart,
         });
     let setups: Vec<Setup> = setups.collect();
-    let (crew, posts) = crew::muster(setups.len());
+    let (crew, posts) = supervisor::muster(setups.len());
     for (setup, post) in setups.into_iter().zip(posts) {
         tokio::spawn(keep(setup, post));
     }

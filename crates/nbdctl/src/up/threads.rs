@@ -16,8 +16,8 @@ use nbd_service::telemetry::ThreadRecorder;
 use nbd_service::{Failure, program};
 use tokio::runtime::Runtime;
 
-use super::crew::{self, Crew, Event, Phase, Post, READY_POLL};
 use super::plan::{BALANCER_NAME, CONTROL_NAME, Plan};
+use super::supervisor::{self, Crew, Event, Phase, Post, READY_POLL};
 
 /// Maximum number of worker threads per service. Small, because the services may share a laptop.
 const WORKERS_MAX: usize = 4;
@@ -43,7 +43,7 @@ pub(super) fn start(plan: &Plan) -> Result<Crew, Failure> {
         services.push((node.name.to_string(), Service::Replica(config)));
     }
     panics::install();
-    let (crew, posts) = crew::muster(services.len());
+    let (crew, posts) = supervisor::muster(services.len());
     for ((name, service), post) in services.into_iter().zip(posts) {
         let recorder = ThreadRecorder::new()?;
         let panics = PanicWatch::default();

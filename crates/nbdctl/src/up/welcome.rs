@@ -7,9 +7,9 @@ use std::time::{Duration, Instant};
 use nbd_api::{Cluster, HealthStatus};
 use nbd_service::HostPort;
 
-use super::crew::{BALANCER, Crew, State};
 use super::plan::Plan;
 use super::shape::counted;
+use super::supervisor::{BALANCER, Crew, State};
 use crate::attach::example_device;
 use crate::shell;
 

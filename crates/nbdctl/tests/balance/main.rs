@@ -4,6 +4,6 @@
 #![expect(clippy::unwrap_used, reason = "a helper of a test fails like the test")]
 
 mod attaching;
-mod carrying;
+mod forwarding;
 mod process;
 mod programs;

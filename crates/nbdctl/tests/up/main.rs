@@ -5,6 +5,6 @@
 mod managed;
 mod one_process;
 mod processes;
-mod refusals;
 mod shape;
+mod start_errors;
 mod support;
