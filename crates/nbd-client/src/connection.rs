@@ -19,15 +19,15 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, sleep_until, timeout};
 
 use crate::address::Address;
-use crate::error::{ConnectError, Error, Lost};
-use crate::limits::{CONNECT_MAX, INPUT_BYTES, REQUESTS_WAITING_MAX, WRITE_SLICES_MAX};
+use crate::error::{ConnectError, ConnectionLost, Error};
+use crate::limits::{CONNECT_TIMEOUT, INPUT_BYTES, REQUESTS_WAITING_MAX, WRITE_SLICES_MAX};
 
 /// Handshake options and timeouts of a connection.
 #[derive(Debug, Clone)]
 pub struct Options {
     /// The reply style to request. The server may grant a simpler one. Default: extended.
     pub replies: ReplyStyle,
-    /// Timeout for connecting and attaching the export. Default: [`CONNECT_MAX`].
+    /// Timeout for connecting and attaching the export. Default: [`CONNECT_TIMEOUT`].
     pub connect_max: Duration,
     /// The connection fails if no in-flight request makes progress for this long. The default of 30
     /// s exceeds a leader election, even under load.
@@ -40,7 +40,7 @@ pub struct Options {
 pub struct Connection {
     requests: mpsc::Sender<Request>,
     attached: Arc<Attached>,
-    end: Arc<OnceLock<Arc<Lost>>>,
+    close_reason: Arc<OnceLock<Arc<ConnectionLost>>>,
 }
 
 #[derive(Debug)]
@@ -57,7 +57,7 @@ impl Default for Options {
     fn default() -> Self {
         Self {
             replies: ReplyStyle::Extended,
-            connect_max: CONNECT_MAX,
+            connect_max: CONNECT_TIMEOUT,
             silence_max: Duration::from_secs(30),
         }
     }
@@ -89,8 +89,8 @@ impl Connection {
                 }
             }
         };
-        let silent = |_| ConnectError::Silent(options.connect_max);
-        timeout(options.connect_max, open).await.map_err(silent)?
+        let timed_out = |_| ConnectError::TimedOut(options.connect_max);
+        timeout(options.connect_max, open).await.map_err(timed_out)?
     }
 
     async fn attach(
@@ -103,19 +103,19 @@ impl Connection {
         let attached =
             handshake(&mut reader, &mut writer, &mut input, export, options.replies).await?;
         let (requests, incoming) = mpsc::channel(REQUESTS_WAITING_MAX);
-        let end = Arc::new(OnceLock::new());
-        let task = Task {
+        let close_reason = Arc::new(OnceLock::new());
+        let task = ConnectionTask {
             exchange: Exchange::new(&attached),
             replies: attached.replies,
             incoming,
-            silence_max: options.silence_max,
+            stall_timeout: options.silence_max,
             input,
             outgoing: VecDeque::new(),
             waiters: HashMap::new(),
-            leaving: false,
+            disconnecting: false,
         };
-        tokio::spawn(task.run(reader, writer, Arc::clone(&end)));
-        Ok(Self { requests, attached: Arc::new(attached), end })
+        tokio::spawn(task.run(reader, writer, Arc::clone(&close_reason)));
+        Ok(Self { requests, attached: Arc::new(attached), close_reason })
     }
 
     /// The parameters negotiated in the handshake.
@@ -129,18 +129,18 @@ impl Connection {
     }
 
     /// Whether the server advertises `flag`.
-    pub fn can(&self, flag: TransmissionFlags) -> bool {
+    pub fn supports(&self, flag: TransmissionFlags) -> bool {
         self.attached.export.flags.contains(flag)
     }
 
     /// Whether the connection is closed, so that all further requests fail.
-    pub fn has_ended(&self) -> bool {
+    pub fn is_closed(&self) -> bool {
         self.requests.is_closed()
     }
 
     /// Whether both handles refer to the same connection.
     pub fn is_same(&self, other: &Self) -> bool {
-        Arc::ptr_eq(&self.end, &other.end)
+        Arc::ptr_eq(&self.close_reason, &other.close_reason)
     }
 
     /// Sends a request and waits for the reply. `payload` is the data of a write. A read overwrites
@@ -157,9 +157,9 @@ impl Connection {
         let (answer, answered) = oneshot::channel();
         let request = Request { command, payload, buffer, answer };
         if self.requests.send(request).await.is_err() {
-            return Err(self.why());
+            return Err(self.lost_error());
         }
-        answered.await.unwrap_or_else(|_| Err(self.why()))
+        answered.await.unwrap_or_else(|_| Err(self.lost_error()))
     }
 
     /// Reads `len` bytes at `offset`.
@@ -213,11 +213,11 @@ impl Connection {
         }
     }
 
-    fn why(&self) -> Error {
+    fn lost_error(&self) -> Error {
         // The task stores the reason before it drops the requests. There is no reason if the
         // runtime aborted the task.
-        let end = self.end.get().cloned();
-        Error::Lost(end.unwrap_or_else(|| Arc::new(Lost::Closed)))
+        let close_reason = self.close_reason.get().cloned();
+        Error::Lost(close_reason.unwrap_or_else(|| Arc::new(ConnectionLost::Closed)))
     }
 }
 
@@ -247,7 +247,7 @@ async fn handshake(
                 let _ = writer.write_all(&handshake.take_output()).await;
                 return Err(ConnectError::Refused { error, message });
             }
-            Some(_) => return Err(ConnectError::Unasked),
+            Some(_) => return Err(ConnectError::UnexpectedReply),
             None => {
                 if reader.read_buf(input).await? == 0 {
                     return Err(ConnectError::Closed);
@@ -258,31 +258,31 @@ async fn handshake(
 }
 
 /// Owns all state of one connection.
-struct Task {
+struct ConnectionTask {
     exchange: Exchange,
     replies: ReplyStyle,
     incoming: mpsc::Receiver<Request>,
-    silence_max: Duration,
+    stall_timeout: Duration,
     input: BytesMut,
     outgoing: VecDeque<Bytes>,
     waiters: HashMap<u64, Waiter>,
     /// All handles are dropped, and the disconnect request is queued.
-    leaving: bool,
+    disconnecting: bool,
 }
 
-impl Task {
+impl ConnectionTask {
     async fn run(
         mut self,
         mut reader: impl AsyncRead + Unpin,
         mut writer: impl AsyncWrite + Unpin,
-        end: Arc<OnceLock<Arc<Lost>>>,
+        close_reason: Arc<OnceLock<Arc<ConnectionLost>>>,
     ) {
         let lost = match self.serve(&mut reader, &mut writer).await {
-            Ok(()) => Lost::Closed,
+            Ok(()) => ConnectionLost::Closed,
             Err(lost) => lost,
         };
         // Waiters read the reason as soon as `self` is dropped, so store it first.
-        let _ = end.set(Arc::new(lost));
+        let _ = close_reason.set(Arc::new(lost));
         // Errors do not matter: dropping the socket closes the connection anyway.
         let _ = writer.shutdown().await;
     }
@@ -292,20 +292,20 @@ impl Task {
         &mut self,
         reader: &mut (impl AsyncRead + Unpin),
         writer: &mut (impl AsyncWrite + Unpin),
-    ) -> Result<(), Lost> {
-        let mut moved = Instant::now();
+    ) -> Result<(), ConnectionLost> {
+        let mut last_progress = Instant::now();
         loop {
-            if self.leaving && self.outgoing.is_empty() {
+            if self.disconnecting && self.outgoing.is_empty() {
                 return Ok(());
             }
             let busy = self.exchange.in_flight() > 0;
             // Backpressure: while the socket is congested, requests stay in the bounded channel.
-            let room = !self.leaving && self.outgoing.len() < 2 * WRITE_SLICES_MAX;
+            let has_capacity = !self.disconnecting && self.outgoing.len() < 2 * WRITE_SLICES_MAX;
             let slices = slices(&self.outgoing);
             tokio::select! {
-                request = self.incoming.recv(), if room => {
+                request = self.incoming.recv(), if has_capacity => {
                     if !busy {
-                        moved = Instant::now();
+                        last_progress = Instant::now();
                     }
                     self.take(request);
                 }
@@ -315,11 +315,11 @@ impl Task {
                 read = read(reader, &mut self.input, &mut self.exchange) => {
                     read?;
                     if self.receive()? {
-                        moved = Instant::now();
+                        last_progress = Instant::now();
                     }
                 }
-                () = sleep_until(moved + self.silence_max), if busy => {
-                    return Err(Lost::Silent(self.silence_max));
+                () = sleep_until(last_progress + self.stall_timeout), if busy => {
+                    return Err(ConnectionLost::TimedOut(self.stall_timeout));
                 }
             }
         }
@@ -329,7 +329,7 @@ impl Task {
         let mut header = BytesMut::new();
         let Some(Request { command, payload, buffer, answer }) = request else {
             // No caller is waiting, because each waiting caller holds a handle.
-            self.leaving = true;
+            self.disconnecting = true;
             encode_disconnect(&mut header, self.replies);
             self.outgoing.push_back(header.freeze());
             return;
@@ -347,9 +347,9 @@ impl Task {
         }
     }
 
-    fn written(&mut self, mut count: usize) -> Result<(), Lost> {
+    fn written(&mut self, mut count: usize) -> Result<(), ConnectionLost> {
         if count == 0 {
-            return Err(Lost::Io(io::ErrorKind::WriteZero.into()));
+            return Err(ConnectionLost::Io(io::ErrorKind::WriteZero.into()));
         }
         while let Some(first) = self.outgoing.front_mut() {
             let part = count.min(first.len());
@@ -365,14 +365,14 @@ impl Task {
 
     /// Delivers all complete replies, and returns whether any request made progress. Reply chunks
     /// that neither carry data nor complete a request do not count.
-    fn receive(&mut self) -> Result<bool, Lost> {
-        let mut got_on = false;
+    fn receive(&mut self) -> Result<bool, ConnectionLost> {
+        let mut progressed = false;
         while self.exchange.content().is_empty() {
             match self.exchange.receive(&mut self.input)? {
-                Received::NeedMore => return Ok(got_on),
-                Received::Content => got_on = true,
+                Received::NeedMore => return Ok(progressed),
+                Received::Content => progressed = true,
                 Received::Answered { cookie, outcome } => {
-                    got_on = true;
+                    progressed = true;
                     if let Some(waiter) = self.waiters.remove(&cookie) {
                         // The caller may have stopped waiting.
                         drop(waiter.send(outcome.map_err(Error::from)));
@@ -396,7 +396,7 @@ async fn read(
     reader: &mut (impl AsyncRead + Unpin),
     input: &mut BytesMut,
     exchange: &mut Exchange,
-) -> Result<(), Lost> {
+) -> Result<(), ConnectionLost> {
     let content = exchange.content();
     let count = if content.is_empty() {
         input.reserve(INPUT_BYTES / 4);
@@ -406,5 +406,5 @@ async fn read(
         exchange.content_received(count);
         count
     };
-    if count == 0 { Err(Lost::Closed) } else { Ok(()) }
+    if count == 0 { Err(ConnectionLost::Closed) } else { Ok(()) }
 }

@@ -17,7 +17,7 @@ pub enum ConnectError {
     Closed,
     /// The handshake timed out.
     #[error("the server did not answer within {0:?}")]
-    Silent(Duration),
+    TimedOut(Duration),
     /// The server violated the protocol.
     #[error(transparent)]
     Handshake(#[from] ClientHandshakeError),
@@ -31,7 +31,7 @@ pub enum ConnectError {
     },
     /// The server's reply does not match the option that was sent.
     #[error("the server sent an unexpected reply during the handshake")]
-    Unasked,
+    UnexpectedReply,
 }
 
 /// Why a request failed.
@@ -42,7 +42,7 @@ pub enum Error {
     Refused(#[from] Refusal),
     /// The connection was lost before the reply. The request may have taken effect.
     #[error(transparent)]
-    Lost(#[from] Arc<Lost>),
+    Lost(#[from] Arc<ConnectionLost>),
     /// The length does not fit into the negotiated header. Nothing was sent.
     #[error(transparent)]
     TooLong(#[from] RequestTooLong),
@@ -50,14 +50,14 @@ pub enum Error {
 
 /// Why a connection ended.
 #[derive(Debug, thiserror::Error)]
-pub enum Lost {
+pub enum ConnectionLost {
     #[error("the connection failed: {0}")]
     Io(#[from] io::Error),
     #[error("the server closed the connection")]
     Closed,
     /// No in-flight request made progress for this long.
     #[error("the server did not answer within {0:?}")]
-    Silent(Duration),
+    TimedOut(Duration),
     #[error("the server violated the protocol: {0}")]
     Protocol(#[from] ExchangeError),
 }
@@ -79,12 +79,12 @@ impl ConnectError {
     /// Whether a retry may succeed.
     pub fn is_transient(&self) -> bool {
         match self {
-            Self::Io(_) | Self::Closed | Self::Silent(_) => true,
+            Self::Io(_) | Self::Closed | Self::TimedOut(_) => true,
             // The server is temporarily unavailable, for example during an election.
             Self::Refused { error, .. } => {
                 matches!(*error, option_reply::ERR_SHUTDOWN | option_reply::ERR_PLATFORM)
             }
-            Self::Handshake(_) | Self::Unasked => false,
+            Self::Handshake(_) | Self::UnexpectedReply => false,
         }
     }
 
@@ -98,7 +98,7 @@ impl Error {
     /// Whether the request may succeed on a new connection.
     pub fn is_transient(&self) -> bool {
         match self {
-            Self::Lost(lost) => !matches!(**lost, Lost::Protocol(_)),
+            Self::Lost(lost) => !matches!(**lost, ConnectionLost::Protocol(_)),
             Self::Refused(refusal) => refusal.error == NbdError::Shutdown,
             Self::TooLong(_) => false,
         }

@@ -21,5 +21,5 @@ mod listing;
 
 pub use address::Address;
 pub use connection::{Connection, Options};
-pub use error::{ConnectError, Error, Lost};
-pub use listing::lacks;
+pub use error::{ConnectError, ConnectionLost, Error};
+pub use listing::lacks_export;

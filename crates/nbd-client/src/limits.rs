@@ -4,7 +4,7 @@ use std::time::Duration;
 
 /// Timeout for connecting and attaching the export. Allows for a leader election, which takes a
 /// second or two.
-pub const CONNECT_MAX: Duration = Duration::from_secs(15);
+pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Capacity of the request queue. Callers wait while the queue is full.
 pub const REQUESTS_WAITING_MAX: usize = 64;

@@ -19,16 +19,16 @@ use crate::limits::INPUT_BYTES;
 ///
 /// # Errors
 /// The server does not answer within `max`, or refuses to list its exports.
-pub async fn lacks(
+pub async fn lacks_export(
     address: &str,
     export: &ExportName,
     max: Duration,
 ) -> Result<bool, ConnectError> {
-    let silent = |_| ConnectError::Silent(max);
-    timeout(max, ask(address, export)).await.map_err(silent)?
+    let timed_out = |_| ConnectError::TimedOut(max);
+    timeout(max, query(address, export)).await.map_err(timed_out)?
 }
 
-async fn ask(address: &str, export: &ExportName) -> Result<bool, ConnectError> {
+async fn query(address: &str, export: &ExportName) -> Result<bool, ConnectError> {
     let mut stream = Connector::without_memory().connect(address).await?;
     let mut input = BytesMut::with_capacity(INPUT_BYTES);
     let mut handshake = ClientHandshake::new(ClientWish {
@@ -64,7 +64,7 @@ async fn ask(address: &str, export: &ExportName) -> Result<bool, ConnectError> {
                 described = true;
                 handshake.ask(ClientGoal::List, export.clone());
             }
-            Some(_) => return Err(ConnectError::Unasked),
+            Some(_) => return Err(ConnectError::UnexpectedReply),
             None => {
                 if stream.read_buf(&mut input).await? == 0 {
                     return Err(ConnectError::Closed);

@@ -6,7 +6,7 @@ use std::process::{Child, Command as Process, Stdio};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use nbd_client::{Address, ConnectError, Connection, Error, Lost, Options};
+use nbd_client::{Address, ConnectError, Connection, ConnectionLost, Error, Options};
 use nbd_proto::constants::{TransmissionFlags, option};
 use nbd_proto::{
     ExchangeError, ExportInfo, ExportName, ExportRefusal, HandshakeEvent, NbdError, ReplyEncoder,
@@ -74,7 +74,7 @@ async fn every_operation_works_in_every_style() {
         let connection = server.connect(replies).await;
         assert_eq!(connection.size(), 16 << 20);
         assert!(connection.attached().replies <= replies);
-        assert!(connection.can(TransmissionFlags::SEND_FLUSH));
+        assert!(connection.supports(TransmissionFlags::SEND_FLUSH));
         connection.write(1000, Bytes::from_static(b"hello")).await.unwrap();
         connection.flush().await.unwrap();
         assert_eq!(connection.read(999, 7).await.unwrap(), b"\0hello\0");
@@ -91,7 +91,7 @@ async fn every_operation_works_in_every_style() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn many_requests_in_flight_find_their_answers() {
+async fn concurrent_requests_get_their_own_replies() {
     require_tools!["nbdkit"];
     let server = Server::nbdkit().await;
     let connection = server.connect(ReplyStyle::Extended).await;
@@ -127,11 +127,11 @@ async fn a_server_that_dies_is_a_lost_connection() {
     server.child.kill().unwrap();
     let error = connection.read(0, 512).await.unwrap_err();
     assert!(error.is_transient() && matches!(error, Error::Lost(_)), "{error}");
-    assert!(connection.has_ended());
+    assert!(connection.is_closed());
 }
 
 /// A server that accepts any export, and replies to the first request with the bytes from `answer`.
-async fn liar(answer: fn(&ReplyEncoder, &mut BytesMut)) -> Address {
+async fn faulty_server(answer: fn(&ReplyEncoder, &mut BytesMut)) -> Address {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = Address::Tcp(listener.local_addr().unwrap().to_string());
     tokio::spawn(async move {
@@ -176,48 +176,53 @@ async fn attach(stream: &mut TcpStream) -> Option<ReplyEncoder> {
 const TO: ReplyTo = ReplyTo { cookie: 0, offset: 0 };
 
 #[tokio::test]
-async fn lies_are_errors() {
-    type Lie = fn(&ReplyEncoder, &mut BytesMut);
-    type Noticed = fn(&Lost) -> bool;
-    let lies: [(Lie, Noticed); 5] = [
+async fn protocol_violations_are_errors() {
+    type Violation = fn(&ReplyEncoder, &mut BytesMut);
+    type IsExpected = fn(&ConnectionLost) -> bool;
+    let violations: [(Violation, IsExpected); 5] = [
         (
             |encoder, out| encoder.done(out, &ReplyTo { cookie: 77, offset: 0 }),
-            |lost| matches!(lost, Lost::Protocol(ExchangeError::UnknownCookie { cookie: 77 })),
+            |lost| {
+                matches!(
+                    lost,
+                    ConnectionLost::Protocol(ExchangeError::UnknownCookie { cookie: 77 })
+                )
+            },
         ),
         (
             |encoder, out| {
                 encoder.read_hole(out, &TO, 0, 512, false);
                 encoder.read_hole(out, &TO, 256, 256, true);
             },
-            |lost| matches!(lost, Lost::Protocol(ExchangeError::Misplaced { .. })),
+            |lost| matches!(lost, ConnectionLost::Protocol(ExchangeError::Misplaced { .. })),
         ),
         (
             |encoder, out| encoder.read_hole(out, &TO, 0, 1 << 20, true),
-            |lost| matches!(lost, Lost::Protocol(ExchangeError::Reply(_))),
+            |lost| matches!(lost, ConnectionLost::Protocol(ExchangeError::Reply(_))),
         ),
         (
             |encoder, out| encoder.done(out, &TO),
-            |lost| matches!(lost, Lost::Protocol(ExchangeError::Incomplete { .. })),
+            |lost| matches!(lost, ConnectionLost::Protocol(ExchangeError::Incomplete { .. })),
         ),
         (
             |_, out| out.extend_from_slice(&[0xff; 64]),
-            |lost| matches!(lost, Lost::Protocol(ExchangeError::Reply(_))),
+            |lost| matches!(lost, ConnectionLost::Protocol(ExchangeError::Reply(_))),
         ),
     ];
-    for (place, (lie, expected)) in lies.into_iter().enumerate() {
-        let address = liar(lie).await;
+    for (index, (violation, expected)) in violations.into_iter().enumerate() {
+        let address = faulty_server(violation).await;
         let name = ExportName::default();
         let connection = Connection::open(&address, &name, &Options::default()).await.unwrap();
         let error = connection.read(0, 512).await.unwrap_err();
-        assert!(!error.is_transient(), "{place}: {error}");
-        assert!(matches!(&error, Error::Lost(lost) if expected(lost)), "{place}: {error}");
+        assert!(!error.is_transient(), "{index}: {error}");
+        assert!(matches!(&error, Error::Lost(lost) if expected(lost)), "{index}: {error}");
     }
 }
 
 // Goal: a refused client aborts the handshake as the protocol requires, and never requests the
 // server's block sizes.
 #[tokio::test]
-async fn a_refused_client_says_goodbye() {
+async fn a_refused_client_aborts_the_handshake() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = Address::Tcp(listener.local_addr().unwrap().to_string());
     let server = tokio::spawn(async move {
@@ -258,7 +263,7 @@ async fn a_refused_client_says_goodbye() {
 }
 
 #[tokio::test]
-async fn silence_is_an_error_after_a_while_and_so_is_chatter() {
+async fn requests_without_progress_time_out() {
     let silent: fn(&ReplyEncoder, &mut BytesMut) = |_, _| {};
     // A server can send non-final error chunks forever, so they do not count as progress.
     let chatter: fn(&ReplyEncoder, &mut BytesMut) = |encoder, out| {
@@ -269,7 +274,7 @@ async fn silence_is_an_error_after_a_while_and_so_is_chatter() {
         }
     };
     for answer in [silent, chatter] {
-        let address = liar(answer).await;
+        let address = faulty_server(answer).await;
         let silence_max = Duration::from_millis(300);
         let options = Options { silence_max, ..Options::default() };
         let connection =
@@ -277,7 +282,7 @@ async fn silence_is_an_error_after_a_while_and_so_is_chatter() {
         let error = connection.read(0, 512).await.unwrap_err();
         assert!(error.is_transient(), "{error}");
         assert!(
-            matches!(&error, Error::Lost(lost) if matches!(**lost, Lost::Silent(_))),
+            matches!(&error, Error::Lost(lost) if matches!(**lost, ConnectionLost::TimedOut(_))),
             "{error}"
         );
     }
@@ -289,5 +294,5 @@ async fn a_handshake_has_a_deadline() {
     let address = Address::Tcp(listener.local_addr().unwrap().to_string());
     let options = Options { connect_max: Duration::from_millis(200), ..Options::default() };
     let error = Connection::open(&address, &ExportName::default(), &options).await.unwrap_err();
-    assert!(matches!(error, ConnectError::Silent(_)) && error.is_transient(), "{error}");
+    assert!(matches!(error, ConnectError::TimedOut(_)) && error.is_transient(), "{error}");
 }

@@ -4,7 +4,7 @@
 use std::ffi::OsString;
 
 /// Verbs that apply to only one kind of object, so the kind may be omitted.
-const OWN_VERBS: [(&str, &str); 5] = [
+const SINGLE_KIND_VERBS: [(&str, &str); 5] = [
     ("drain", "node"),
     ("cordon", "node"),
     ("uncordon", "node"),
@@ -20,7 +20,7 @@ const LISTING: [&str; 3] = ["list", "ls", "get"];
 
 /// Moves the kind before the verb, and rewrites `--format` to `--output`. `words` starts with the
 /// program name.
-pub(crate) fn in_order(command: &clap::Command, words: Vec<OsString>) -> Vec<OsString> {
+pub(crate) fn normalize(command: &clap::Command, words: Vec<OsString>) -> Vec<OsString> {
     let mut words = kind_first(command, words);
     // For `import` and `export`, `--format` is the image format. Before the command, it always
     // means the output format.
@@ -39,11 +39,11 @@ pub(crate) fn in_order(command: &clap::Command, words: Vec<OsString>) -> Vec<OsS
 }
 
 fn kind_first(command: &clap::Command, mut words: Vec<OsString>) -> Vec<OsString> {
-    let word = |place: usize| words.get(place).and_then(|word| word.to_str()).unwrap_or_default();
+    let word = |index: usize| words.get(index).and_then(|word| word.to_str()).unwrap_or_default();
     let verb = word(1);
-    let own = OWN_VERBS.iter().find(|(own, _)| *own == verb).map(|(_, kind)| *kind);
-    let of_volumes = || command.find_subcommand("volume")?.find_subcommand(verb);
-    let Some(kind) = own.or_else(|| of_volumes().map(|_| "volume")) else {
+    let own = SINGLE_KIND_VERBS.iter().find(|(own, _)| *own == verb).map(|(_, kind)| *kind);
+    let volume_verb = || command.find_subcommand("volume")?.find_subcommand(verb);
+    let Some(kind) = own.or_else(|| volume_verb().map(|_| "volume")) else {
         return words;
     };
     // In `rm vol`, `vol` is the name of a volume.
@@ -71,7 +71,7 @@ mod tests {
     #[test]
     fn the_kind_comes_first() {
         let command = crate::command();
-        for (given, meant) in [
+        for (given, expected) in [
             ("volume list", "volume list"),
             ("ls", "volume ls"),
             ("rm vol1", "volume rm vol1"),
@@ -93,9 +93,10 @@ mod tests {
             ("", ""),
         ] {
             let words = ["nbdctl"].into_iter().chain(given.split_whitespace());
-            let found = in_order(&command, words.map(OsString::from).collect());
-            let meant: Vec<&str> = ["nbdctl"].into_iter().chain(meant.split_whitespace()).collect();
-            assert_eq!(found, meant, "{given}");
+            let found = normalize(&command, words.map(OsString::from).collect());
+            let expected: Vec<&str> =
+                ["nbdctl"].into_iter().chain(expected.split_whitespace()).collect();
+            assert_eq!(found, expected, "{given}");
         }
     }
 }

@@ -14,7 +14,7 @@ mod server;
 mod settings;
 mod url;
 
-pub(crate) use self::client::{Answer, Client, Extent, Lookup};
-pub(crate) use self::events::News;
-pub(crate) use self::settings::{Connection, Format, Settings};
+pub(crate) use self::client::{ApiResponse, Client, ListScope, VolumeLookup};
+pub(crate) use self::events::WatchEvent;
+pub(crate) use self::settings::{ApiFlags, Format, Settings};
 pub(crate) use self::url::Url;

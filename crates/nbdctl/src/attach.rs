@@ -17,11 +17,11 @@ use nbd_proto::ExportName;
 use nbd_service::{ByteSize, HostPort};
 
 use self::device::{Device, SYS_BLOCK};
-use self::nbd_client::Form;
-use crate::api::Connection;
+use self::nbd_client::NameForm;
+use crate::api::ApiFlags;
 use crate::failure::Failure;
 use crate::shell::{self, find_program};
-use crate::volume_ref::{self, Found, Known};
+use crate::volume_ref::{self, Existence, VolumeRef};
 
 /// The program that attaches and detaches devices.
 const NBD_CLIENT: &str = "nbd-client";
@@ -34,7 +34,7 @@ const BLOCK_SIZES: [u64; 4] = [512, 1024, 2048, 4096];
 const TIMEOUT_S: u32 = 600;
 
 /// How long to wait for the volume's shard to elect a leader.
-const PATIENCE: Duration = Duration::from_secs(60);
+const LEADER_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Flags of `nbdctl attach`.
 #[derive(Debug, clap::Args)]
@@ -98,10 +98,10 @@ pub(crate) struct DetachArgs {
 
 /// An `nbd-client` command, and the reason why it cannot run here, if any.
 #[derive(Debug)]
-struct Plan {
+struct ClientCommand {
     /// One command for each form of device name to try, the most likely first.
     commands: Vec<Vec<String>>,
-    obstacle: Option<String>,
+    blocker: Option<String>,
 }
 
 /// Parses the value of `--block-size`.
@@ -113,15 +113,17 @@ fn block_size(text: &str) -> Result<u64, String> {
     }
 }
 
-pub(crate) fn attach(args: &AttachArgs, connection: &Connection) -> Result<(), Failure> {
+pub(crate) fn attach(args: &AttachArgs, api_flags: &ApiFlags) -> Result<(), Failure> {
     check_size(args, args.size.map(ByteSize::bytes))?;
     let sys_block = Path::new(SYS_BLOCK);
     let device = args.device.unwrap_or_else(|| Device::free(sys_block));
     let busy = device.is_busy(sys_block).then(|| format!("{device} is in use"));
-    let plan = Plan::new(busy.or_else(obstacle), |form| attach_arguments(args, &form.name(device)));
+    let plan = ClientCommand::new(busy.or_else(blocker), |form| {
+        attach_arguments(args, &form.name(device))
+    });
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime = runtime.context("start the async runtime")?;
-    let size = runtime.block_on(find(args, connection, !args.print && plan.obstacle.is_none()))?;
+    let size = runtime.block_on(find(args, api_flags, !args.print && plan.blocker.is_none()))?;
     check_size(args, size)?;
     if plan.run(args.print)? {
         let volume = &args.volume;
@@ -148,25 +150,29 @@ fn check_size(args: &AttachArgs, size: Option<u64>) -> Result<(), Failure> {
 /// the size, if known. Creates nothing unless `attaches` is set.
 async fn find(
     args: &AttachArgs,
-    connection: &Connection,
+    api_flags: &ApiFlags,
     attaches: bool,
 ) -> Result<Option<u64>, Failure> {
     let AttachArgs { volume, nbd, .. } = args;
-    let why = match volume_ref::find(connection, nbd, volume, PATIENCE).await? {
-        Found::Known(known) => return Ok(Some(known.size())),
-        Found::Missing(_) if args.create && !attaches => return Ok(None),
-        Found::Missing(_) if args.create => {
+    let why = match volume_ref::find(api_flags, nbd, volume, LEADER_TIMEOUT).await? {
+        Existence::Exists(known) => return Ok(Some(known.size())),
+        Existence::Missing(_) if args.create && !attaches => return Ok(None),
+        Existence::Missing(_) if args.create => {
             let volume = CreateVolume {
                 name: volume_ref::volume_name(volume).to_owned(),
                 size: args.size.map(ByteSize::bytes),
                 description: String::new(),
                 labels: Labels::default(),
             };
-            return Known::create(connection, volume, None).await.map(|known| Some(known.size()));
+            return VolumeRef::create(api_flags, volume, None)
+                .await
+                .map(|known| Some(known.size()));
         }
-        Found::Missing(missing) => return Err(missing.hint("use --create to create the volume")),
-        Found::Unlisted(_, missing) if attaches && !args.create => return Err(missing),
-        Found::Unlisted(why, _) | Found::Unknown(why) => why,
+        Existence::Missing(missing) => {
+            return Err(missing.hint("use --create to create the volume"));
+        }
+        Existence::Unlisted(_, missing) if attaches && !args.create => return Err(missing),
+        Existence::Unlisted(why, _) | Existence::Unknown(why) => why,
     };
     eprintln!("cannot check whether volume {volume} exists: {why}");
     Ok(None)
@@ -176,7 +182,7 @@ pub(crate) fn detach(args: &DetachArgs) -> Result<(), nbd_service::Failure> {
     let device = args.device;
     let free = !device.is_busy(Path::new(SYS_BLOCK));
     let not_attached = || format!("{device} is not attached");
-    let plan = Plan::new(obstacle().or_else(|| free.then(not_attached)), |form| {
+    let plan = ClientCommand::new(blocker().or_else(|| free.then(not_attached)), |form| {
         vec![NBD_CLIENT.to_owned(), "-d".to_owned(), form.name(device)]
     });
     if plan.run(args.print)? {
@@ -185,10 +191,10 @@ pub(crate) fn detach(args: &DetachArgs) -> Result<(), nbd_service::Failure> {
     Ok(())
 }
 
-impl Plan {
-    fn new(obstacle: Option<String>, command: impl Fn(Form) -> Vec<String>) -> Self {
+impl ClientCommand {
+    fn new(blocker: Option<String>, command: impl Fn(NameForm) -> Vec<String>) -> Self {
         let commands = forms().iter().map(|form| command(*form)).collect();
-        Self { commands, obstacle }
+        Self { commands, blocker }
     }
 
     /// Runs the command, or only prints it if `print` is set. Returns whether the command ran.
@@ -196,14 +202,14 @@ impl Plan {
         let line = shell::line(&self.commands[0]);
         if print {
             println!("{line}");
-            if let Some(obstacle) = &self.obstacle {
-                eprintln!("the command cannot run here: {obstacle}");
+            if let Some(blocker) = &self.blocker {
+                eprintln!("the command cannot run here: {blocker}");
             }
             return Ok(false);
         }
-        if let Some(obstacle) = &self.obstacle {
+        if let Some(blocker) = &self.blocker {
             println!("{line}");
-            bail!("the command above cannot run here: {obstacle}");
+            bail!("the command above cannot run here: {blocker}");
         }
         let program = find_program(NBD_CLIENT).context("cannot find nbd-client")?;
         let mut failed = None;
@@ -222,8 +228,8 @@ impl Plan {
 }
 
 /// The forms of device name that the installed `nbd-client` may accept.
-fn forms() -> &'static [Form] {
-    find_program(NBD_CLIENT).map_or(&[Form::Path][..], |program| Form::of(&program))
+fn forms() -> &'static [NameForm] {
+    find_program(NBD_CLIENT).map_or(&[NameForm::Path][..], |program| NameForm::of(&program))
 }
 
 /// The first device in the form that the installed `nbd-client` accepts, for examples.
@@ -249,7 +255,7 @@ fn attach_arguments(args: &AttachArgs, device: &str) -> Vec<String> {
 }
 
 /// The reason why `nbd-client` cannot run on this machine, if any.
-fn obstacle() -> Option<String> {
+fn blocker() -> Option<String> {
     if find_program(NBD_CLIENT).is_none() {
         let text = "nbd-client is not installed (`apt install nbd-client` on Debian and Ubuntu, \
                     `dnf install nbd` on Fedora)";

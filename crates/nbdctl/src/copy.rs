@@ -39,12 +39,12 @@ use nbd_service::{HostPort, HumanDuration, shutdown};
 use self::endpoint::Endpoint;
 use self::progress::{Progress, bytes, time};
 use self::qemu::QemuNbd;
-use self::remote::{Place, Remote};
+use self::remote::{Remote, RemoteConfig};
 
-use crate::api::Connection;
+use crate::api::ApiFlags;
 use crate::failure::{FAILED, Failure};
 use crate::human;
-use crate::volume_ref::{self, Found, Known};
+use crate::volume_ref::{self, Existence, VolumeRef};
 
 pub(crate) use self::export::Args as ExportArgs;
 pub(crate) use self::import::Args as ImportArgs;
@@ -54,14 +54,14 @@ pub(crate) use self::journal::state_directory;
 const RAW: &str = "raw";
 
 /// The message for an interrupted copy that can be resumed.
-const GOES_ON: &str = "interrupted; repeat the command to resume";
+const RESUME_MESSAGE: &str = "interrupted; repeat the command to resume";
 
 /// Number of worker threads. The kernel does most of the work, so more threads would only wait.
 const THREADS: usize = 4;
 
 /// Flags that `import` and `export` share.
 #[derive(Debug, clap::Args)]
-pub(crate) struct Common {
+pub(crate) struct CopyFlags {
     /// The NBD address of the load balancer or of any replica.
     #[arg(long, env = "NBDCTL_NBD", default_value = "127.0.0.1:10809", value_name = "ADDR")]
     #[arg(value_parser = crate::nbd_address::parse)]
@@ -85,35 +85,35 @@ pub(crate) struct Common {
 }
 
 /// Why there is no volume to copy.
-enum Missing {
+enum MissingVolume {
     /// The volume does not exist, or the lookup failed.
-    Surely(Failure),
+    Confirmed(Failure),
     /// The NBD server does not list the volume, and no control API confirms this. Attaching may
     /// create the volume.
     Unlisted(Failure),
 }
 
 /// Copies an image into a volume.
-pub(crate) fn import(args: ImportArgs, connection: &Connection) -> Result<(), Failure> {
+pub(crate) fn import(args: ImportArgs, api_flags: &ApiFlags) -> Result<(), Failure> {
     let progress = Arc::new(Progress::new(args.common.quiet));
     let interrupted = if is_stream(&args.file) {
         "interrupted; the volume holds a partial image. An import from standard input cannot be \
          resumed: repeat the command with --overwrite and the whole image"
     } else {
-        GOES_ON
+        RESUME_MESSAGE
     };
-    run(&progress, interrupted, import::run(&args, connection, Arc::clone(&progress)))
+    run(&progress, interrupted, import::run(&args, api_flags, Arc::clone(&progress)))
 }
 
 /// Copies a volume into an image.
-pub(crate) fn export(args: ExportArgs, connection: &Connection) -> Result<(), Failure> {
+pub(crate) fn export(args: ExportArgs, api_flags: &ApiFlags) -> Result<(), Failure> {
     let progress = Arc::new(Progress::new(args.common.quiet));
     let interrupted = if is_stream(&args.file) {
         "interrupted; the image on standard output is incomplete, and the export cannot be resumed"
     } else {
-        GOES_ON
+        RESUME_MESSAGE
     };
-    run(&progress, interrupted, export::run(&args, connection, Arc::clone(&progress)))
+    run(&progress, interrupted, export::run(&args, api_flags, Arc::clone(&progress)))
 }
 
 /// Runs a copy and shows its progress, until the copy finishes or a signal arrives.
@@ -124,9 +124,9 @@ fn run(
 ) -> Result<(), Failure> {
     let mut builder = tokio::runtime::Builder::new_multi_thread();
     let runtime = builder.worker_threads(THREADS).enable_all().build().context("start threads")?;
-    let ended = runtime.block_on(async {
+    let result = runtime.block_on(async {
         tokio::select! {
-            ended = copy => ended,
+            result = copy => result,
             () = progress.show() => unreachable!("the progress display never returns"),
             signal = shutdown::wait_for_signal() => {
                 signal.context("watch for signals")?;
@@ -137,12 +137,12 @@ fn run(
     progress.clear();
     // A read of standard input may never return.
     runtime.shutdown_background();
-    ended
+    result
 }
 
-impl Common {
-    fn place(&self, volume: &ExportName, known: Option<Known>) -> Place {
-        Place {
+impl CopyFlags {
+    fn remote_config(&self, volume: &ExportName, known: Option<VolumeRef>) -> RemoteConfig {
+        RemoteConfig {
             address: Address::Tcp(self.nbd.to_string()),
             export: volume.clone(),
             name: volume_ref::volume_name(volume).to_owned(),
@@ -155,33 +155,33 @@ impl Common {
     async fn find(
         &self,
         volume: &ExportName,
-        connection: &Connection,
+        api_flags: &ApiFlags,
         progress: &Progress,
-    ) -> Result<Option<Known>, Missing> {
-        let found = volume_ref::find(connection, &self.nbd, volume, self.retry_for.get()).await;
-        let (why, missing) = match found.map_err(Missing::Surely)? {
-            Found::Known(known) => return Ok(Some(known)),
-            Found::Missing(missing) => return Err(Missing::Surely(missing)),
-            Found::Unlisted(why, missing) => (why, Some(missing)),
-            Found::Unknown(why) => (why, None),
+    ) -> Result<Option<VolumeRef>, MissingVolume> {
+        let found = volume_ref::find(api_flags, &self.nbd, volume, self.retry_for.get()).await;
+        let (why, missing) = match found.map_err(MissingVolume::Confirmed)? {
+            Existence::Exists(known) => return Ok(Some(known)),
+            Existence::Missing(missing) => return Err(MissingVolume::Confirmed(missing)),
+            Existence::Unlisted(why, missing) => (why, Some(missing)),
+            Existence::Unknown(why) => (why, None),
         };
         let name = volume_ref::volume_name(volume);
-        progress.say(&format!(
+        progress.info(&format!(
             "cannot check that volume {name} exists and stays the same during the copy: {why}"
         ));
-        missing.map_or(Ok(None), |missing| Err(Missing::Unlisted(missing)))
+        missing.map_or(Ok(None), |missing| Err(MissingVolume::Unlisted(missing)))
     }
 }
 
 /// Opens an image through a private `qemu-nbd`.
-async fn behind_qemu(
+async fn open_with_qemu(
     path: &Path,
     format: &str,
     read_only: bool,
     progress: Arc<Progress>,
 ) -> Result<(QemuNbd, Endpoint)> {
     let server = QemuNbd::start(path, format, read_only).await?;
-    let place = Place {
+    let config = RemoteConfig {
         address: Address::Unix(server.socket().to_owned()),
         export: ExportName::default(),
         name: path.display().to_string(),
@@ -189,21 +189,21 @@ async fn behind_qemu(
         retry_for: Duration::from_secs(1),
         known: None,
     };
-    let remote = Remote::open(place, progress).await?;
+    let remote = Remote::open(config, progress).await?;
     Ok((server, Endpoint::Remote(Arc::new(remote))))
 }
 
 /// The line that is printed after a successful copy.
-fn summary(done: &str, size: u64, from: u64, progress: &Progress, began: Instant) -> String {
-    let (carried, passed) = (progress.carried(), began.elapsed());
+fn summary(done: &str, size: u64, from: u64, progress: &Progress, started_at: Instant) -> String {
+    let (transferred, passed) = (progress.transferred(), started_at.elapsed());
     let millis = u64::try_from(passed.as_millis()).unwrap_or(u64::MAX).max(1);
-    let rate = carried.saturating_mul(1000) / millis;
+    let rate = transferred.saturating_mul(1000) / millis;
     let resumed = match from {
         0 => String::new(),
         from => format!(" (resumed at {})", bytes(from)),
     };
     format!(
-        "{done}: {}, {carried} bytes of data transferred{resumed} in {}, {}/s",
+        "{done}: {}, {transferred} bytes of data transferred{resumed} in {}, {}/s",
         human::size(size),
         time(passed.as_secs()),
         bytes(rate)

@@ -97,7 +97,7 @@ impl Failure {
 
     /// Calls `each` for every name, reports each failure immediately, and continues. Exits with the
     /// failures' common code, or with [`FAILED`] if the codes differ.
-    pub(crate) fn of_each(
+    pub(crate) fn for_each_name(
         names: &[String],
         mut each: impl FnMut(&str) -> Result<(), Self>,
     ) -> Result<(), Self> {
@@ -181,7 +181,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_error_keeps_its_code_and_tells_its_causes() {
+    fn an_error_keeps_its_code_and_causes() {
         use anyhow::Context as _;
 
         let taken = Failure::new(CONFLICT, "there is a volume vol1 already").hint("another name");
@@ -191,14 +191,14 @@ mod tests {
     }
 
     #[test]
-    fn what_a_server_says_cannot_steer_the_terminal() {
+    fn control_characters_are_removed() {
         let failure = Failure::new(CONFLICT, "no\n\x1b[2Jroom").hint("tidy\rup");
         let lines: Vec<String> = failure.lines().collect();
         assert_eq!(lines, ["error: no  [2Jroom", "hint: tidy up"]);
     }
 
     #[test]
-    fn a_reader_that_has_enough_is_no_failure() {
+    fn a_broken_pipe_is_success() {
         let failure = Failure::from(io::Error::from(io::ErrorKind::BrokenPipe));
         assert_eq!((failure.code(), failure.lines().count()), (0, 0));
         let full = Failure::from(io::Error::from(io::ErrorKind::StorageFull));

@@ -2,10 +2,10 @@
 
 use nbd_api::{Cluster, ClusterHealth, HealthStatus};
 
-use crate::api::{Connection, Url};
+use crate::api::{ApiFlags, Url};
 use crate::failure::{FAILED, Failure, UNAVAILABLE};
 use crate::human;
-use crate::output::{Cell, Column, Output, Session};
+use crate::output::{Cell, Column, CommandContext, Output};
 use crate::shard;
 
 pub(crate) const HELP: &str = "\
@@ -21,16 +21,16 @@ Exit codes:
 `nbdctl --help` lists the other codes.";
 
 /// Prints the health of the cluster. The exit code reflects the status.
-pub(crate) fn run(connection: &Connection) -> Result<(), Failure> {
-    let mut session = Session::new(connection)?;
-    let answer = session.client.get(&Url::new("/cluster/health"))?;
-    let health: ClusterHealth = answer.read()?;
-    if session.out.is_json() {
-        session.out.answer(&answer, |_, _: &ClusterHealth| String::new())?;
+pub(crate) fn run(api_flags: &ApiFlags) -> Result<(), Failure> {
+    let mut context = CommandContext::new(api_flags)?;
+    let response = context.client.get(&Url::new("/cluster/health"))?;
+    let health: ClusterHealth = response.parse()?;
+    if context.out.is_json() {
+        context.out.print_response(&response, |_, _: &ClusterHealth| String::new())?;
     } else {
-        let cluster = session.client.fetch(&Url::new("/cluster"))?;
-        let text = text(&session.out, &cluster, &health);
-        session.out.print(&text)?;
+        let cluster = context.client.fetch(&Url::new("/cluster"))?;
+        let text = text(&context.out, &cluster, &health);
+        context.out.print(&text)?;
     }
     match health.status {
         HealthStatus::Ok => Ok(()),
@@ -47,7 +47,7 @@ fn text(out: &Output, cluster: &Cluster, health: &ClusterHealth) -> String {
     let mut summary = format!(
         "{name}: {status}; {shards}, {nodes_up} of {} up, {}\n",
         human::counted((*nodes).into(), "node"),
-        holdings(cluster, health),
+        usage_summary(cluster, health),
     );
     if !cluster.cordoned.is_empty() {
         let nodes: Vec<_> = cluster.cordoned.iter().map(|node| human::visible(node)).collect();
@@ -63,7 +63,7 @@ fn text(out: &Output, cluster: &Cluster, health: &ClusterHealth) -> String {
 
 /// Summarises volumes and sessions. If a shard does not answer, the counts are marked as lower
 /// bounds.
-fn holdings(cluster: &Cluster, health: &ClusterHealth) -> String {
+fn usage_summary(cluster: &Cluster, health: &ClusterHealth) -> String {
     // Older versions of the control API do not report missing shards.
     let down = health.shards.iter().filter(|shard| shard.status == HealthStatus::Down).count();
     let missing = cluster.missing_shards.len().max(down);
@@ -104,11 +104,11 @@ mod tests {
         };
         let health =
             ClusterHealth { status: HealthStatus::Down, shards: (0..2).map(shard).collect() };
-        holdings(&cluster, &health)
+        usage_summary(&cluster, &health)
     }
 
     #[test]
-    fn what_shards_hold_that_do_not_answer_is_not_taken_for_nothing() {
+    fn missing_shards_are_not_counted_as_empty() {
         assert_eq!(shown(&[], 0, 0), "0 volumes (0, 0 allocated), 1 session");
         let some = "at least 7 volumes (7GiB, 7MiB allocated), at least 1 session";
         assert_eq!(shown(&[1], 0, 7), some);

@@ -128,7 +128,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn chosen_sizes_can_be_given_again() {
+    fn configured_sizes_round_trip() {
         for text in ["0", "512B", "4KiB", "1500MiB", "1.5GiB", "10GiB", "64TiB"] {
             let bytes = text.parse::<ByteSize>().unwrap().bytes();
             assert_eq!(size(bytes), text);
@@ -187,7 +187,7 @@ mod tests {
     }
 
     #[test]
-    fn names_cannot_steer_the_terminal() {
+    fn names_are_escaped() {
         assert_eq!(name("vol/1.a"), "vol/1.a");
         assert_eq!(name("größe"), "größe");
         assert_eq!(name(""), "\"\"");

@@ -48,7 +48,7 @@ use std::process::ExitCode;
 use clap::{CommandFactory as _, Parser, Subcommand};
 use nbd_service::exit::{parse_words, report};
 
-use self::api::Connection;
+use self::api::ApiFlags;
 use self::failure::{EXIT_CODES, Failure};
 
 /// Manage Cinderblock, a replicated block store served over NBD.
@@ -56,7 +56,7 @@ use self::failure::{EXIT_CODES, Failure};
 #[command(name = "nbdctl", version, arg_required_else_help = true, after_help = EXIT_CODES)]
 struct Args {
     #[command(flatten)]
-    connection: Connection,
+    api_flags: ApiFlags,
 
     #[command(subcommand)]
     command: Command,
@@ -122,24 +122,24 @@ const WITHOUT_API: [&str; 8] =
 /// Builds the command line. The help shows the API flags only for commands that use the API.
 fn command() -> clap::Command {
     let mut command = Args::command();
-    let connection = command.get_arguments().filter(|arg| arg.is_global_set());
+    let api_flags = command.get_arguments().filter(|arg| arg.is_global_set());
     // Drop the aliases, which could clash with options of these commands.
     let plain: Vec<clap::Arg> =
-        connection.map(|arg| arg.clone().alias(None::<&'static str>)).collect();
+        api_flags.map(|arg| arg.clone().alias(None::<&'static str>)).collect();
     let hidden: Vec<clap::Arg> = plain.iter().map(|arg| arg.clone().hide(true)).collect();
     command = command.mut_subcommand("import", |command| command.args(&plain));
     for name in WITHOUT_API {
-        command = command.mut_subcommand(name, |command| with(command, &hidden));
+        command = command.mut_subcommand(name, |command| override_flags(command, &hidden));
     }
     command
 }
 
 /// Overrides the global flags with `hidden` in a command and all its subcommands.
-fn with(mut command: clap::Command, hidden: &[clap::Arg]) -> clap::Command {
+fn override_flags(mut command: clap::Command, hidden: &[clap::Arg]) -> clap::Command {
     let nested: Vec<String> =
         command.get_subcommands().map(|nested| nested.get_name().to_owned()).collect();
     for name in nested {
-        command = command.mut_subcommand(name, |command| with(command, hidden));
+        command = command.mut_subcommand(name, |command| override_flags(command, hidden));
     }
     command.args(hidden)
 }
@@ -149,42 +149,42 @@ fn main() -> ExitCode {
         return main();
     }
     let line = command();
-    let words = aliases::in_order(&line, std::env::args_os().collect());
-    let Args { connection, command } = match parse_words::<Args>(line, words) {
+    let words = aliases::normalize(&line, std::env::args_os().collect());
+    let Args { api_flags, command } = match parse_words::<Args>(line, words) {
         Ok(args) => args,
         Err(code) => return code,
     };
     let done = match command {
-        Command::Up(args) => return alone(&connection, || report(up::run(*args))),
-        Command::Replica(args) => return alone(&connection, || report(replica::run(*args))),
-        Command::Attach(args) => return ended(attach::attach(&args, &connection)),
-        Command::Detach(args) => return alone(&connection, || report(attach::detach(&args))),
-        Command::Import(args) => return ended(copy::import(*args, &connection)),
-        Command::Export(args) => return ended(copy::export(*args, &connection)),
+        Command::Up(args) => return without_api(&api_flags, || report(up::run(*args))),
+        Command::Replica(args) => return without_api(&api_flags, || report(replica::run(*args))),
+        Command::Attach(args) => return exit_code(attach::attach(&args, &api_flags)),
+        Command::Detach(args) => return without_api(&api_flags, || report(attach::detach(&args))),
+        Command::Import(args) => return exit_code(copy::import(*args, &api_flags)),
+        Command::Export(args) => return exit_code(copy::export(*args, &api_flags)),
         Command::Balance(args) => {
-            return alone(&connection, || report(nbd_balance::program::run(*args)));
+            return without_api(&api_flags, || report(nbd_balance::program::run(*args)));
         }
-        Command::Probe(args) => return alone(&connection, || ended(probe::run(&args))),
+        Command::Probe(args) => return without_api(&api_flags, || exit_code(probe::run(&args))),
         Command::RunChild(args) => return report(child::run(args)),
         Command::Completions(args) => {
-            return alone(&connection, || ended(completions::run(&args)));
+            return without_api(&api_flags, || exit_code(completions::run(&args)));
         }
         Command::CompleteNames(args) => {
             completions::complete_names(&args);
             return ExitCode::SUCCESS;
         }
-        Command::Volume(args) => volume::run(args, &connection),
-        Command::Session(args) => session::run(args, &connection),
-        Command::Shard(args) => shard::run(args, &connection),
-        Command::Node(args) => node::run(args, &connection),
-        Command::Operation(args) => operation::run(args, &connection),
-        Command::Health => health::run(&connection),
-        Command::Top(args) => top::run(&args, &connection),
+        Command::Volume(args) => volume::run(args, &api_flags),
+        Command::Session(args) => session::run(args, &api_flags),
+        Command::Shard(args) => shard::run(args, &api_flags),
+        Command::Node(args) => node::run(args, &api_flags),
+        Command::Operation(args) => operation::run(args, &api_flags),
+        Command::Health => health::run(&api_flags),
+        Command::Top(args) => top::run(&args, &api_flags),
     };
-    ended(done)
+    exit_code(done)
 }
 
-fn ended(done: Result<(), Failure>) -> ExitCode {
+fn exit_code(done: Result<(), Failure>) -> ExitCode {
     match done {
         Ok(()) => ExitCode::SUCCESS,
         Err(failure) => failure.report(),
@@ -192,8 +192,8 @@ fn ended(done: Result<(), Failure>) -> ExitCode {
 }
 
 /// Runs a command that does not use the control API, and rejects any API flag.
-fn alone(connection: &Connection, run: impl FnOnce() -> ExitCode) -> ExitCode {
-    match connection.given() {
+fn without_api(api_flags: &ApiFlags, run: impl FnOnce() -> ExitCode) -> ExitCode {
+    match api_flags.first_set() {
         None => run(),
         Some(flag) => {
             Failure::usage(format!("this command does not use the control API; remove {flag}"))
@@ -212,7 +212,7 @@ mod tests {
     }
 
     #[test]
-    fn flags_of_the_control_api_are_shown_where_it_is_asked() {
+    fn help_shows_api_flags_only_for_api_commands() {
         let help = |path: &[&str]| {
             let words = ["nbdctl"].iter().chain(path).chain(&["--help"]);
             command().try_get_matches_from(words).unwrap_err().to_string()

@@ -3,11 +3,11 @@
 use clap::Subcommand;
 use nbd_api::{MemberRole, Node, NodeState};
 
-use crate::api::{Connection, Extent, Url};
+use crate::api::{ApiFlags, ListScope, Url};
 use crate::failure::Failure;
 use crate::human;
 use crate::operation;
-use crate::output::{Cell, Column, Output, Session, Style};
+use crate::output::{Cell, Column, CommandContext, Output, Style};
 use crate::shard::{optional, role};
 
 /// Flags of `nbdctl node`.
@@ -71,31 +71,31 @@ fn url(node: &str) -> Url {
     Url::new("/nodes").then(node)
 }
 
-pub(crate) fn run(args: Args, connection: &Connection) -> Result<(), Failure> {
-    let mut session = Session::new(connection)?;
+pub(crate) fn run(args: Args, api_flags: &ApiFlags) -> Result<(), Failure> {
+    let mut context = CommandContext::new(api_flags)?;
     match args.command {
-        Command::List | Command::Get { node: None } => list(session),
+        Command::List | Command::Get { node: None } => list(context),
         Command::Show { node } | Command::Get { node: Some(node) } => {
-            session.show(&url(&node), details)
+            context.show(&url(&node), details)
         }
         Command::Drain { node, wait } => {
-            let answer = session.client.act(&url(&node).then("drain"))?;
-            operation::begun(&mut session, &answer, wait)
+            let response = context.client.post_empty(&url(&node).then("drain"))?;
+            operation::report_started(&mut context, &response, wait)
         }
-        Command::Cordon { node } => cordon(session, &node, "cordon"),
-        Command::Uncordon { node } => cordon(session, &node, "uncordon"),
+        Command::Cordon { node } => cordon(context, &node, "cordon"),
+        Command::Uncordon { node } => cordon(context, &node, "uncordon"),
     }
 }
 
-fn cordon(mut session: Session, node: &str, action: &str) -> Result<(), Failure> {
-    let answer = session.client.act(&url(node).then(action))?;
-    session.out.answer(&answer, |_, node: &Node| {
+fn cordon(mut context: CommandContext, node: &str, action: &str) -> Result<(), Failure> {
+    let response = context.client.post_empty(&url(node).then(action))?;
+    context.out.print_response(&response, |_, node: &Node| {
         let result = if node.cordoned { "cordoned" } else { "uncordoned" };
         format!("{} {result}\n", human::visible(&node.node))
     })
 }
 
-fn list(mut session: Session) -> Result<(), Failure> {
+fn list(mut context: CommandContext) -> Result<(), Failure> {
     let columns = vec![
         Column::left("NODE"),
         Column::left("STATE"),
@@ -108,7 +108,7 @@ fn list(mut session: Session) -> Result<(), Failure> {
         Column::left("GRPC"),
         Column::left("REASON"),
     ];
-    session.list(&Url::new("/nodes"), Extent::Whole, columns, |out, node: &Node| {
+    context.list(&Url::new("/nodes"), ListScope::Unpaged, columns, |out, node: &Node| {
         let leads = node.shards.iter().filter(|shard| shard.role == MemberRole::Leader).count();
         let amount =
             |bytes: Option<u64>| bytes.map_or_else(Cell::none, |bytes| human::amount(bytes).into());

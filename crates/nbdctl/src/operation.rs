@@ -3,10 +3,10 @@
 use clap::Subcommand;
 use nbd_api::{Operation, OperationState};
 
-use crate::api::{Answer, Connection, Extent, News, Url};
+use crate::api::{ApiFlags, ApiResponse, ListScope, Url, WatchEvent};
 use crate::failure::{FAILED, Failure};
 use crate::human;
-use crate::output::{Cell, Column, Output, ProgressLine, Session, Style, progress_counts};
+use crate::output::{Cell, Column, CommandContext, Output, ProgressLine, Style, progress_counts};
 
 /// Flags of `nbdctl operation`.
 #[derive(Debug, clap::Args)]
@@ -57,39 +57,44 @@ Examples:
   nbdctl operation watch resync-0-3
   nbdctl operation cancel drain-nbd-1-1";
 
-pub(crate) fn run(args: Args, connection: &Connection) -> Result<(), Failure> {
-    let mut session = Session::new(connection)?;
+pub(crate) fn run(args: Args, api_flags: &ApiFlags) -> Result<(), Failure> {
+    let mut context = CommandContext::new(api_flags)?;
     let url = |id: &str| Url::new("/operations").then(id);
     match args.command {
-        Command::List | Command::Get { id: None } => list(session),
-        Command::Show { id } | Command::Get { id: Some(id) } => session.show(&url(&id), details),
+        Command::List | Command::Get { id: None } => list(context),
+        Command::Show { id } | Command::Get { id: Some(id) } => context.show(&url(&id), details),
         Command::Watch { id } => {
-            let json = session.out.is_json();
-            watch(&mut session, &id, json)
+            let json = context.out.is_json();
+            watch(&mut context, &id, json)
         }
         Command::Cancel { id } => {
-            let answer = session.client.delete(&url(&id))?;
-            session.out.answer(&answer, |_, operation: &Operation| line(operation))
+            let response = context.client.delete(&url(&id))?;
+            context.out.print_response(&response, |_, operation: &Operation| line(operation))
         }
     }
 }
 
-fn list(mut session: Session) -> Result<(), Failure> {
+fn list(mut context: CommandContext) -> Result<(), Failure> {
     let columns = vec![
         Column::left("OPERATION"),
         Column::left("STATE"),
         Column::left("PROGRESS"),
         Column::left("MESSAGE"),
     ];
-    session.list(&Url::new("/operations"), Extent::Whole, columns, |_, operation: &Operation| {
-        let progress = operation.progress.as_ref().map(progress_counts);
-        vec![
-            human::visible(&operation.id).into(),
-            state(operation.state),
-            progress.map_or_else(Cell::none, Cell::from),
-            human::visible(&operation.message).into(),
-        ]
-    })
+    context.list(
+        &Url::new("/operations"),
+        ListScope::Unpaged,
+        columns,
+        |_, operation: &Operation| {
+            let progress = operation.progress.as_ref().map(progress_counts);
+            vec![
+                human::visible(&operation.id).into(),
+                state(operation.state),
+                progress.map_or_else(Cell::none, Cell::from),
+                human::visible(&operation.message).into(),
+            ]
+        },
+    )
 }
 
 fn state(state: OperationState) -> Cell {
@@ -122,12 +127,16 @@ fn line(operation: &Operation) -> String {
 }
 
 /// Prints an operation that has just started. With `wait`, watches the operation until it ends.
-pub(crate) fn begun(session: &mut Session, answer: &Answer, wait: bool) -> Result<(), Failure> {
+pub(crate) fn report_started(
+    context: &mut CommandContext,
+    response: &ApiResponse,
+    wait: bool,
+) -> Result<(), Failure> {
     if wait {
-        let operation: Operation = answer.read()?;
-        return watch(session, &operation.id, false);
+        let operation: Operation = response.parse()?;
+        return watch(context, &operation.id, false);
     }
-    session.out.answer(answer, |_, operation: &Operation| {
+    context.out.print_response(response, |_, operation: &Operation| {
         let result = line(operation);
         if operation.state != OperationState::Running {
             return result;
@@ -139,32 +148,32 @@ pub(crate) fn begun(session: &mut Session, answer: &Answer, wait: bool) -> Resul
 
 /// Shows the progress of an operation, then its result. With `json_lines`, prints each change as a
 /// line of JSON instead.
-fn watch(session: &mut Session, id: &str, each: bool) -> Result<(), Failure> {
-    let Session { client, out } = session;
-    let mut progress = (!each).then(ProgressLine::new);
+fn watch(context: &mut CommandContext, id: &str, json_lines: bool) -> Result<(), Failure> {
+    let CommandContext { client, out } = context;
+    let mut progress = (!json_lines).then(ProgressLine::new);
     let mut last = String::new();
-    let operation = client.watch(id, &mut |news| {
-        match (news, &mut progress) {
-            (News::Changed(operation, _), Some(progress))
+    let operation = client.watch(id, &mut |event| {
+        match (event, &mut progress) {
+            (WatchEvent::Changed(operation, _), Some(progress))
                 if operation.state == OperationState::Running =>
             {
                 progress.show(operation);
             }
-            (News::Changed(_, json), Some(_)) => json.clone_into(&mut last),
-            (News::Changed(_, json), None) => out.print(&format!("{json}\n"))?,
-            (News::Unknown(failure), Some(progress)) => {
-                progress.say(&format!("{}: {failure}; still watching", human::visible(id)));
+            (WatchEvent::Changed(_, json), Some(_)) => json.clone_into(&mut last),
+            (WatchEvent::Changed(_, json), None) => out.print(&format!("{json}\n"))?,
+            (WatchEvent::Unknown(failure), Some(progress)) => {
+                progress.print_line(&format!("{}: {failure}; still watching", human::visible(id)));
             }
-            (News::Unknown(failure), None) => {
+            (WatchEvent::Unknown(failure), None) => {
                 eprintln!("{}: {failure}; still watching", human::visible(id));
             }
         }
         Ok(())
     })?;
     drop(progress);
-    if !each {
-        let answer = Answer { status: 200, text: last };
-        out.answer(&answer, |_, operation: &Operation| line(operation))?;
+    if !json_lines {
+        let response = ApiResponse { status: 200, text: last };
+        out.print_response(&response, |_, operation: &Operation| line(operation))?;
     }
     match operation.state {
         OperationState::Ended => Err(Failure::silent(FAILED)),

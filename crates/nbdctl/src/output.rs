@@ -16,12 +16,12 @@ use serde_json::value::RawValue;
 
 pub(crate) use self::progress::{ProgressLine, counts as progress_counts};
 pub(crate) use self::table::{Cell, Column, Style, Table};
-use crate::api::{Answer, Client, Connection, Extent, Format, Settings, Url};
+use crate::api::{ApiFlags, ApiResponse, Client, Format, ListScope, Settings, Url};
 use crate::failure::{Failure, UNAVAILABLE};
 
 /// The API client and the output of a command.
 #[derive(Debug)]
-pub(crate) struct Session {
+pub(crate) struct CommandContext {
     pub(crate) client: Client,
     pub(crate) out: Output,
 }
@@ -38,10 +38,10 @@ pub(crate) struct Output {
     stdout: BufWriter<Stdout>,
 }
 
-impl Session {
+impl CommandContext {
     /// # Errors
     /// The settings are invalid.
-    pub(crate) fn new(flags: &Connection) -> Result<Self, Failure> {
+    pub(crate) fn new(flags: &ApiFlags) -> Result<Self, Failure> {
         let settings = Settings::load(flags)?;
         let out = Output::new(settings.format, settings.headers);
         Ok(Self { client: Client::new(settings), out })
@@ -53,15 +53,15 @@ impl Session {
         url: &Url,
         text: impl FnOnce(&Output, &T) -> String,
     ) -> Result<(), Failure> {
-        let answer = self.client.get(url)?;
-        self.out.answer(&answer, text)
+        let response = self.client.get(url)?;
+        self.out.print_response(&response, text)
     }
 
     /// Fetches and prints a list, page by page. Fails at the end if a shard did not answer.
     pub(crate) fn list<T: DeserializeOwned>(
         &mut self,
         url: &Url,
-        extent: Extent,
+        scope: ListScope,
         columns: Vec<Column>,
         row: impl Fn(&Output, &T) -> Vec<Cell>,
     ) -> Result<(), Failure> {
@@ -70,16 +70,16 @@ impl Session {
             Format::Table => {
                 let mut table = Table::new(columns, out.colours);
                 if !out.headers {
-                    table = table.without_titles();
+                    table = table.without_headers();
                 }
-                client.pages::<T>(url, extent, |items| {
+                client.pages::<T>(url, scope, |items| {
                     let rows = items.iter().map(|item| row(out, item)).collect();
                     Ok(out.stdout.write_all(table.block(rows).as_bytes())?)
                 })?
             }
             Format::Json => {
                 let mut first = true;
-                let missing = client.pages::<Box<RawValue>>(url, extent, |items| {
+                let missing = client.pages::<Box<RawValue>>(url, scope, |items| {
                     for item in items {
                         let before = if first { "[\n" } else { ",\n" };
                         first = false;
@@ -94,12 +94,12 @@ impl Session {
             }
         };
         out.flush()?;
-        is_whole(&missing)
+        check_complete(&missing)
     }
 }
 
 /// Fails if any shard is missing from a list.
-pub(crate) fn is_whole(missing: &[u32]) -> Result<(), Failure> {
+pub(crate) fn check_complete(missing: &[u32]) -> Result<(), Failure> {
     if missing.is_empty() {
         return Ok(());
     }
@@ -122,20 +122,20 @@ impl Output {
     }
 
     /// Prints a response, as raw JSON or formatted by `text`.
-    pub(crate) fn answer<T: DeserializeOwned>(
+    pub(crate) fn print_response<T: DeserializeOwned>(
         &mut self,
-        answer: &Answer,
+        response: &ApiResponse,
         text: impl FnOnce(&Self, &T) -> String,
     ) -> Result<(), Failure> {
         let text = match self.format {
-            Format::Json => answer.text.trim_end().to_owned() + "\n",
-            Format::Table => text(self, &answer.read()?),
+            Format::Json => response.text.trim_end().to_owned() + "\n",
+            Format::Table => text(self, &response.parse()?),
         };
         self.print(&text)
     }
 
     /// Prints a line, unless the output is JSON.
-    pub(crate) fn tell(&mut self, line: &str) -> Result<(), Failure> {
+    pub(crate) fn print_message(&mut self, line: &str) -> Result<(), Failure> {
         match self.format {
             Format::Json => Ok(()),
             Format::Table => self.print(&format!("{line}\n")),

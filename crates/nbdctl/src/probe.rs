@@ -70,7 +70,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_whole_http_addresses_are_taken() {
+    fn only_absolute_http_urls_are_accepted() {
         for fine in ["http://127.0.0.1:8080/health", "http://[::1]:1", "http://nbd-1-1/livez?a=b"] {
             url(fine).unwrap();
         }

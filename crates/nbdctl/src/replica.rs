@@ -20,7 +20,7 @@ use crate::human;
 const ATTEMPTS: usize = 20;
 
 /// Delay between attempts.
-const WAIT: Duration = Duration::from_millis(500);
+const RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// Flags of `nbdctl replica`.
 #[derive(Debug, clap::Args)]
@@ -110,7 +110,7 @@ async fn call(args: &Args) -> Result<String, Failure> {
     let to = Some(v1::ShardAddress { cluster, shard: args.shard, forwarded: false });
     let mut attempt = 1;
     loop {
-        match make(client.clone(), &args.command, to.clone()).await {
+        match send_request(client.clone(), &args.command, to.clone()).await {
             // Retry only if a replica sent the status. A transport error has a source.
             Err(status)
                 if status.code() == Code::Unavailable
@@ -118,7 +118,7 @@ async fn call(args: &Args) -> Result<String, Failure> {
                     && attempt < ATTEMPTS =>
             {
                 attempt += 1;
-                tokio::time::sleep(WAIT).await;
+                tokio::time::sleep(RETRY_DELAY).await;
             }
             done => return done.map_err(|status| failure(&grpc, args.command.changes(), &status)),
         }
@@ -147,7 +147,7 @@ fn failure(grpc: &str, changes: bool, status: &Status) -> Failure {
     }
 }
 
-async fn make(
+async fn send_request(
     mut client: AdminClient<Channel>,
     command: &Command,
     to: Option<v1::ShardAddress>,
@@ -279,7 +279,7 @@ mod tests {
     }
 
     #[test]
-    fn a_status_tells_what_is_under_way() {
+    fn the_status_shows_a_running_resync() {
         let mut reply = v1::StatusReply {
             me: Some(v1::ReplicaInfo { id: 4, node: "n2".to_owned(), ..Default::default() }),
             term: 7,

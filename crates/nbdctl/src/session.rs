@@ -1,12 +1,12 @@
 //! `nbdctl session`: lists and disconnects the clients of volumes.
 
 use clap::Subcommand;
-use nbd_api::Session as Client;
+use nbd_api::Session;
 
-use crate::api::{Connection, Url};
+use crate::api::{ApiFlags, Url};
 use crate::failure::Failure;
 use crate::human;
-use crate::output::{Cell, Column, Session};
+use crate::output::{Cell, Column, CommandContext};
 
 /// Flags of `nbdctl session`.
 #[derive(Debug, clap::Args)]
@@ -61,18 +61,18 @@ Examples:
   nbdctl session end 0123456789abcdef0123456789abcdef
   nbdctl session list --volume vol1 --output json | jq -r '.[].id' | xargs nbdctl session end";
 
-pub(crate) fn run(args: Args, connection: &Connection) -> Result<(), Failure> {
-    let session = Session::new(connection)?;
+pub(crate) fn run(args: Args, api_flags: &ApiFlags) -> Result<(), Failure> {
+    let context = CommandContext::new(api_flags)?;
     match args.command {
         Command::List { volume, shard, limit } => {
             let url = Url::new("/sessions").with_some("volume", volume).with_some("shard", shard);
-            list(session, &url, limit)
+            list(context, &url, limit)
         }
-        Command::End { ids, shard } => end(session, &ids, shard),
+        Command::End { ids, shard } => end(context, &ids, shard),
     }
 }
 
-fn list(mut session: Session, url: &Url, limit: Option<u64>) -> Result<(), Failure> {
+fn list(mut context: CommandContext, url: &Url, limit: Option<u64>) -> Result<(), Failure> {
     let columns = vec![
         Column::left("SESSION"),
         Column::left("VOLUME"),
@@ -84,11 +84,11 @@ fn list(mut session: Session, url: &Url, limit: Option<u64>) -> Result<(), Failu
         Column::right("WRITTEN"),
         Column::right("PENDING"),
     ];
-    session.list(url, limit.into(), columns, |out, client: &Client| {
-        let mut row = vec![human::visible(&client.id).into(), human::name(&client.volume).into()];
-        match &client.attachment {
+    context.list(url, limit.into(), columns, |out, session: &Session| {
+        let mut row = vec![human::visible(&session.id).into(), human::name(&session.volume).into()];
+        match &session.attachment {
             None => {
-                row.push(client.lost.map_or_else(Cell::none, |lost| {
+                row.push(session.lost.map_or_else(Cell::none, |lost| {
                     format!("lost, ends in {}", human::seconds(lost.expires_in_seconds)).into()
                 }));
                 row.extend((0..6).map(|_| Cell::none()));
@@ -108,10 +108,10 @@ fn list(mut session: Session, url: &Url, limit: Option<u64>) -> Result<(), Failu
 }
 
 /// Ends each session, and continues after a failure.
-fn end(mut session: Session, ids: &[String], shard: Option<u32>) -> Result<(), Failure> {
-    Failure::of_each(ids, |id| {
+fn end(mut context: CommandContext, ids: &[String], shard: Option<u32>) -> Result<(), Failure> {
+    Failure::for_each_name(ids, |id| {
         let url = Url::new("/sessions").then(id).with_some("shard", shard);
-        session.client.delete(&url)?;
-        session.out.tell(&format!("{} ended", human::name(id)))
+        context.client.delete(&url)?;
+        context.out.print_message(&format!("{} ended", human::name(id)))
     })
 }

@@ -6,11 +6,11 @@ use nbd_api::{
 };
 use nbd_service::HostPort;
 
-use crate::api::{Connection, Extent, Url};
+use crate::api::{ApiFlags, ListScope, Url};
 use crate::failure::Failure;
 use crate::human;
 use crate::operation;
-use crate::output::{Cell, Column, Output, Session, Style, terminal};
+use crate::output::{Cell, Column, CommandContext, Output, Style, terminal};
 
 /// Flags of `nbdctl shard`.
 #[derive(Debug, clap::Args)]
@@ -115,17 +115,17 @@ fn url(shard: u32) -> Url {
     Url::new("/shards").then(shard)
 }
 
-pub(crate) fn run(args: Args, connection: &Connection) -> Result<(), Failure> {
-    let mut session = Session::new(connection)?;
+pub(crate) fn run(args: Args, api_flags: &ApiFlags) -> Result<(), Failure> {
+    let mut context = CommandContext::new(api_flags)?;
     match args.command {
-        Command::List | Command::Get { shard: None } => list(session),
+        Command::List | Command::Get { shard: None } => list(context),
         Command::Show { shard } | Command::Get { shard: Some(shard) } => {
-            session.show(&url(shard), details)
+            context.show(&url(shard), details)
         }
         Command::Transfer { shard, node } => {
             let url = url(shard).then("transfer");
-            let answer = session.client.post(&url, &TransferLeadership { node })?;
-            session.out.answer(&answer, |_, shard: &Shard| match &shard.leader {
+            let response = context.client.post(&url, &TransferLeadership { node })?;
+            context.out.print_response(&response, |_, shard: &Shard| match &shard.leader {
                 Some(leader) => format!("shard {} is led by {leader}\n", shard.shard),
                 None => format!("shard {} is electing a leader\n", shard.shard),
             })
@@ -133,25 +133,25 @@ pub(crate) fn run(args: Args, connection: &Connection) -> Result<(), Failure> {
         Command::Add { shard, node, grpc, wait } => {
             let grpc = grpc.map(|grpc| grpc.to_string());
             let url = url(shard).then("members");
-            let answer = session.client.post(&url, &AddMember { node, grpc })?;
-            operation::begun(&mut session, &answer, wait)
+            let response = context.client.post(&url, &AddMember { node, grpc })?;
+            operation::report_started(&mut context, &response, wait)
         }
         Command::Remove { shard, replica, yes } => {
             let question = format!("Remove replica {replica} of shard {shard} and its data?");
             terminal::confirm(&question, yes)?;
-            session.client.delete(&url(shard).then("members").then(replica))?;
-            session.out.tell(&format!("replica {replica} of shard {shard} removed"))
+            context.client.delete(&url(shard).then("members").then(replica))?;
+            context.out.print_message(&format!("replica {replica} of shard {shard} removed"))
         }
         Command::Replace { shard, replica, node, grpc, wait } => {
             let grpc = grpc.map(|grpc| grpc.to_string());
             let url = url(shard).then("members").then(replica).then("replace");
-            let answer = session.client.post(&url, &ReplaceMember { node, grpc })?;
-            operation::begun(&mut session, &answer, wait)
+            let response = context.client.post(&url, &ReplaceMember { node, grpc })?;
+            operation::report_started(&mut context, &response, wait)
         }
     }
 }
 
-fn list(mut session: Session) -> Result<(), Failure> {
+fn list(mut context: CommandContext) -> Result<(), Failure> {
     let columns = vec![
         Column::right("SHARD"),
         Column::left("HEALTH"),
@@ -165,7 +165,7 @@ fn list(mut session: Session) -> Result<(), Failure> {
         Column::right("SESSIONS"),
         Column::left("REASON"),
     ];
-    session.list(&Url::new("/shards"), Extent::Whole, columns, |_, shard: &Shard| {
+    context.list(&Url::new("/shards"), ListScope::Unpaged, columns, |_, shard: &Shard| {
         let alive = shard.members.iter().filter(|member| member.alive).count();
         let lag = shard.members.iter().filter(|m| m.alive).map(|member| member.lag).max();
         vec![

@@ -37,7 +37,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_shell_takes_the_line_as_it_is_meant() {
+    fn lines_are_quoted_for_a_shell() {
         let words = ["nbd-client", "10.0.0.5", "it's a $volume", ""].map(str::to_owned);
         assert_eq!(line(&words), r"nbd-client 10.0.0.5 'it'\''s a $volume' ''");
     }

@@ -17,11 +17,11 @@ use nbd_api::{Activity, Shard};
 use nbd_service::HumanDuration;
 
 use self::sample::{Rates, Sample, VolumeSort};
-use self::screen::{Event, Screen};
-use self::view::{Change, View};
-use crate::api::{Client, Connection, Extent, Url};
+use self::screen::{Screen, ScreenEvent};
+use self::view::{KeyEffect, View};
+use crate::api::{ApiFlags, Client, ListScope, Url};
 use crate::failure::Failure;
-use crate::output::{Session, is_whole};
+use crate::output::{CommandContext, check_complete};
 
 /// The shortest refresh interval.
 const INTERVAL_MIN: Duration = Duration::from_millis(100);
@@ -67,44 +67,45 @@ fn interval(text: &str) -> Result<HumanDuration, String> {
 }
 
 /// Prints the tables once, or refreshes them until the user quits.
-pub(crate) fn run(args: &Args, connection: &Connection) -> Result<(), Failure> {
-    let session = Session::new(connection)?;
-    if session.out.is_json() {
-        return activity(session);
+pub(crate) fn run(args: &Args, api_flags: &ApiFlags) -> Result<(), Failure> {
+    let context = CommandContext::new(api_flags)?;
+    if context.out.is_json() {
+        return activity(context);
     }
     if args.once || !stdout().is_terminal() || !stdin().is_terminal() {
-        return once(args, session);
+        return once(args, context);
     }
-    live(args, session)
+    live(args, context)
 }
 
-fn activity(mut session: Session) -> Result<(), Failure> {
-    session.list(&Url::new("/activity"), Extent::Whole, Vec::new(), |_, _: &Activity| Vec::new())
+fn activity(mut context: CommandContext) -> Result<(), Failure> {
+    context
+        .list(&Url::new("/activity"), ListScope::Unpaged, Vec::new(), |_, _: &Activity| Vec::new())
 }
 
-fn once(args: &Args, mut session: Session) -> Result<(), Failure> {
-    let (first, _) = look(&session.client)?;
+fn once(args: &Args, mut context: CommandContext) -> Result<(), Failure> {
+    let (first, _) = fetch_sample(&context.client)?;
     let next = first.at + args.interval.get();
     thread::sleep(next.saturating_duration_since(Instant::now()));
-    let (second, missing) = look(&session.client)?;
+    let (second, missing) = fetch_sample(&context.client)?;
     let mut rates = Rates::between(&first, &second);
     rates.sort(args.sort, false);
     let (shards, volumes) = view::tables(&rates);
     let [shards, volumes] =
-        [shards, volumes].map(|(columns, rows)| session.out.table(columns, rows));
-    session.out.print(&format!("{shards}\n{volumes}"))?;
-    is_whole(&missing)
+        [shards, volumes].map(|(columns, rows)| context.out.table(columns, rows));
+    context.out.print(&format!("{shards}\n{volumes}"))?;
+    check_complete(&missing)
 }
 
 /// Fetches the current counters. Also returns the shards that did not answer.
-fn look(client: &Client) -> Result<(Sample, Vec<u32>), Failure> {
+fn fetch_sample(client: &Client) -> Result<(Sample, Vec<u32>), Failure> {
     let (mut activities, mut shards): (Vec<Activity>, Vec<Shard>) = (Vec::new(), Vec::new());
-    let mut missing = client.pages(&Url::new("/activity"), Extent::Whole, |items| {
+    let mut missing = client.pages(&Url::new("/activity"), ListScope::Unpaged, |items| {
         activities.extend(items);
         Ok(())
     })?;
     let at = Instant::now();
-    missing.extend(client.pages(&Url::new("/shards"), Extent::Whole, |items| {
+    missing.extend(client.pages(&Url::new("/shards"), ListScope::Unpaged, |items| {
         shards.extend(items);
         Ok(())
     })?);
@@ -113,20 +114,20 @@ fn look(client: &Client) -> Result<(Sample, Vec<u32>), Failure> {
     Ok((Sample { at, activities, shards }, missing))
 }
 
-fn live(args: &Args, session: Session) -> Result<(), Failure> {
-    let mut view = View::new(session.client.settings().server.to_string(), args.sort);
+fn live(args: &Args, context: CommandContext) -> Result<(), Failure> {
+    let mut view = View::new(context.client.settings().server.to_string(), args.sort);
     view.interval = args.interval.get();
     // Fetch before switching screens, so that an immediate failure prints a normal error.
-    let (mut last, _) = look(&session.client)?;
+    let (mut last, _) = fetch_sample(&context.client)?;
     view.shards_only(&last);
     let screen = Screen::take()?;
-    let (ask, asked) = mpsc::sync_channel::<()>(1);
+    let (refresh, refreshes) = mpsc::sync_channel::<()>(1);
     let events = screen.events();
-    let client = session.client;
+    let client = context.client;
     // Fetch on another thread, so that a slow response does not delay key presses.
     thread::Builder::new().name("look".to_owned()).spawn(move || {
-        for () in asked {
-            if events.send(Event::Looked(Box::new(look(&client)))).is_err() {
+        for () in refreshes {
+            if events.send(ScreenEvent::Sampled(Box::new(fetch_sample(&client)))).is_err() {
                 break;
             }
         }
@@ -137,14 +138,14 @@ fn live(args: &Args, session: Session) -> Result<(), Failure> {
     loop {
         let now = Instant::now();
         if now >= next && !waiting && !view.paused {
-            waiting = ask.try_send(()).is_ok();
+            waiting = refresh.try_send(()).is_ok();
             next = now + view.interval;
         }
         let pause = next.saturating_duration_since(now).max(INTERVAL_MIN / 10);
         match screen.next(pause) {
-            Ok(Event::Looked(looked)) => {
+            Ok(ScreenEvent::Sampled(result)) => {
                 waiting = false;
-                match *looked {
+                match *result {
                     Ok((sample, missing)) => {
                         view.update(Rates::between(&last, &sample), &missing);
                         last = sample;
@@ -152,21 +153,21 @@ fn live(args: &Args, session: Session) -> Result<(), Failure> {
                     Err(failure) => view.fail(failure.lines().next().unwrap_or_default()),
                 }
             }
-            Ok(Event::Key(key)) => match view.press(key) {
-                Change::Shown => {}
-                Change::Rhythm => next = Instant::now() + view.interval,
-                Change::Nothing => continue,
-                Change::End => return screen.give_back(),
-                Change::Suspend => screen.suspend()?,
+            Ok(ScreenEvent::Key(key)) => match view.press(key) {
+                KeyEffect::Redraw => {}
+                KeyEffect::IntervalChanged => next = Instant::now() + view.interval,
+                KeyEffect::Nothing => continue,
+                KeyEffect::Quit => return screen.restore(),
+                KeyEffect::Suspend => screen.suspend()?,
             },
-            Ok(Event::Resized) => {}
-            Ok(Event::Signal(number)) => {
-                screen.give_back()?;
+            Ok(ScreenEvent::Resized) => {}
+            Ok(ScreenEvent::Signal(number)) => {
+                screen.restore()?;
                 // Shells use this exit code for a process that a signal killed.
                 return Err(Failure::silent(128 + number));
             }
             Err(RecvTimeoutError::Timeout) => continue,
-            Err(RecvTimeoutError::Disconnected) => return screen.give_back(),
+            Err(RecvTimeoutError::Disconnected) => return screen.restore(),
         }
         screen.draw(&mut view)?;
     }

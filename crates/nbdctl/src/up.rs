@@ -29,8 +29,8 @@ use nbd_service::{Failure, HostPort, LogFormat, shutdown, telemetry};
 use tokio::time::{Instant, sleep_until};
 
 use self::plan::Plan;
-use self::shape::Wishes;
-use self::supervisor::{BALANCER, CONTROL, Crew, Event, State};
+use self::shape::ShapeFlags;
+use self::supervisor::{BALANCER, CONTROL, ServiceEvent, ServiceState, Supervisor};
 
 /// The default log filter. Quiet, because the output usually goes to a terminal.
 const LOG_FILTER: &str = "warn";
@@ -63,7 +63,7 @@ pub(crate) struct Args {
     api: HostPort,
 
     #[command(flatten)]
-    wishes: Wishes,
+    shape_flags: ShapeFlags,
 
     /// Run each service in its own process and print the process ids, for example to test failover.
     #[arg(long)]
@@ -100,114 +100,119 @@ pub(crate) fn run(args: Args) -> Result<(), Failure> {
     runtime.block_on(async {
         let signal = async { shutdown::wait_for_signal().await.context("watch for signals") };
         tokio::pin!(signal);
-        let mut crew = match processes {
+        let mut supervisor = match processes {
             true => processes::start(&plan, restart)?,
             false => threads::start(&plan)?,
         };
-        let ended = tokio::select! {
+        let result = tokio::select! {
             signal = signal => signal.map(|_| ()).map_err(Failure::from),
-            failure = watch(&mut crew, &plan, processes, restart) => Err(failure),
+            failure = watch(&mut supervisor, &plan, processes, restart) => Err(failure),
         };
-        if ended.is_ok() {
-            say("\nStopping.\n");
+        if result.is_ok() {
+            print_out("\nStopping.\n");
         }
         tokio::select! {
-            reasons = crew.stop() => ended.and_then(|()| stopped(&plan, &reasons)),
+            reasons = supervisor.stop() => result.and_then(|()| stopped(&plan, &reasons)),
             // A second signal exits immediately. No acknowledged write is lost.
             again = shutdown::wait_for_signal() => {
                 again.context("watch for signals")?;
-                ended
+                result
             }
         }
     })
 }
 
 /// Reports the events of the services. Returns only when the cluster cannot continue.
-async fn watch(crew: &mut Crew, plan: &Plan, processes: bool, restart: bool) -> Failure {
-    let began = Instant::now();
-    let (mut welcomed, mut told_waiting, mut usable) = (false, false, None);
+async fn watch(
+    supervisor: &mut Supervisor,
+    plan: &Plan,
+    processes: bool,
+    restart: bool,
+) -> Failure {
+    let started_at = Instant::now();
+    let (mut welcomed, mut reported_waiting, mut usable) = (false, false, None);
     loop {
-        if !welcomed && is_up(crew, usable) {
+        if !welcomed && is_up(supervisor, usable) {
             welcomed = true;
             let volumes = if plan.is_new { None } else { welcome::volumes(plan).await };
-            say(&welcome::text(plan, crew, volumes));
+            print_out(&welcome::text(plan, supervisor, volumes));
         }
-        let look = if welcomed {
+        let wake_at = if welcomed {
             None
         } else {
-            let waiting = (!told_waiting).then_some(began + WAITING_AFTER);
+            let waiting = (!reported_waiting).then_some(started_at + WAITING_AFTER);
             usable.map(|at: Instant| at + READY_GRACE).into_iter().chain(waiting).min()
         };
-        let (place, event) = tokio::select! {
-            told = crew.next() => told,
-            () = sleep_until(look.unwrap_or(began)), if look.is_some() => {
-                if !told_waiting && began.elapsed() >= WAITING_AFTER {
-                    told_waiting = true;
-                    say(&format!("{}\n", waiting(crew, plan)));
+        let (index, event) = tokio::select! {
+            event = supervisor.next() => event,
+            () = sleep_until(wake_at.unwrap_or(started_at)), if wake_at.is_some() => {
+                if !reported_waiting && started_at.elapsed() >= WAITING_AFTER {
+                    reported_waiting = true;
+                    print_out(&format!("{}\n", waiting(supervisor, plan)));
                 }
                 continue;
             }
         };
-        let name = plan.name_of(place);
+        let name = plan.name_of(index);
         match event {
-            Event::Ready if place == BALANCER => usable = Some(Instant::now()),
-            Event::Started(Some(pid)) if welcomed => {
-                say(&format!("{name} runs as process {pid}.\n"));
+            ServiceEvent::Ready if index == BALANCER => usable = Some(Instant::now()),
+            ServiceEvent::Started(Some(pid)) if welcomed => {
+                print_out(&format!("{name} runs as process {pid}.\n"));
             }
-            Event::Ended(ended) => {
-                let reason = ended.err().unwrap_or_else(|| "exited unexpectedly".to_owned());
+            ServiceEvent::Exited(result) => {
+                let reason = result.err().unwrap_or_else(|| "exited unexpectedly".to_owned());
                 // A process can be restarted, automatically or by hand. Manual restarts are
                 // invisible here, so exits do not prove that the cluster is down.
-                let comes_back = welcomed && (processes || restart);
-                if !comes_back && !can_go_on(crew, plan, place, welcomed) {
+                let may_restart = welcomed && (processes || restart);
+                if !may_restart && !can_continue(supervisor, plan, index, welcomed) {
                     return anyhow::anyhow!("{name}: {reason}").into();
                 }
-                complain(&format!("{name}: {reason}"));
+                print_err(&format!("{name}: {reason}"));
             }
-            Event::Started(_) | Event::Ready | Event::Drained => {}
+            ServiceEvent::Started(_) | ServiceEvent::Ready | ServiceEvent::Drained => {}
         }
     }
 }
 
 /// Prints to standard output and ignores errors. The cluster must keep running, and stop cleanly,
 /// even if Ctrl-C has killed the reader of a pipe.
-fn say(text: &str) {
+fn print_out(text: &str) {
     let mut stdout = std::io::stdout();
     let _ = stdout.write_all(text.as_bytes()).and_then(|()| stdout.flush());
 }
 
 /// Prints a line to standard error and ignores errors.
-fn complain(line: &str) {
+fn print_err(line: &str) {
     let _ = writeln!(std::io::stderr(), "{line}");
 }
 
 /// Whether volumes are usable, and either no service is still starting or the grace period is over.
-fn is_up(crew: &Crew, usable: Option<Instant>) -> bool {
-    let mut others = crew.replicas().chain([CONTROL]);
-    let all = others.all(|place| crew.state(place) != State::Starting);
+fn is_up(supervisor: &Supervisor, usable: Option<Instant>) -> bool {
+    let mut others = supervisor.replicas().chain([CONTROL]);
+    let all = others.all(|index| supervisor.state(index) != ServiceState::Starting);
     usable.is_some_and(|since| all || since.elapsed() >= READY_GRACE)
 }
 
 /// Whether the cluster can continue after the service at `index` has exited.
-fn can_go_on(crew: &Crew, plan: &Plan, place: usize, welcomed: bool) -> bool {
+fn can_continue(supervisor: &Supervisor, plan: &Plan, index: usize, welcomed: bool) -> bool {
     if welcomed {
-        return crew.replicas().any(|place| crew.state(place) != State::Ended);
+        return supervisor.replicas().any(|index| supervisor.state(index) != ServiceState::Exited);
     }
-    if place == BALANCER || place == CONTROL || plan.is_new {
+    if index == BALANCER || index == CONTROL || plan.is_new {
         return false;
     }
     let lives = |node: &&nbd_model::NodeName| {
-        plan.place_of(node).is_some_and(|place| crew.state(place) != State::Ended)
+        plan.index_of(node).is_some_and(|index| supervisor.state(index) != ServiceState::Exited)
     };
     let has_majority =
         |nodes: &[nbd_model::NodeName]| nodes.iter().filter(lives).count() * 2 > nodes.len();
     plan.cluster.shard_map().shards().all(|(_, nodes)| has_majority(nodes))
 }
 
-fn waiting(crew: &Crew, plan: &Plan) -> String {
-    let places = [BALANCER, CONTROL].into_iter().chain(crew.replicas());
-    let starting = places.filter(|place| crew.state(*place) == State::Starting);
-    let starting: Vec<&str> = starting.map(|place| plan.name_of(place)).collect();
+fn waiting(supervisor: &Supervisor, plan: &Plan) -> String {
+    let indices = [BALANCER, CONTROL].into_iter().chain(supervisor.replicas());
+    let starting = indices.filter(|index| supervisor.state(*index) == ServiceState::Starting);
+    let starting: Vec<&str> = starting.map(|index| plan.name_of(index)).collect();
     let (starting, http) = (starting.join(", "), &plan.http);
     format!("Still waiting for {starting}. To see why: curl http://{http}/health")
 }

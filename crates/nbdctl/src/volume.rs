@@ -14,10 +14,10 @@ use nbd_api::{
 };
 use nbd_service::ByteSize;
 
-use crate::api::{Answer, Connection, Url};
+use crate::api::{ApiFlags, ApiResponse, Url};
 use crate::failure::{CONFLICT, Failure};
 use crate::human;
-use crate::output::{Cell, Column, Output, Session, terminal};
+use crate::output::{Cell, Column, CommandContext, Output, terminal};
 
 /// Flags of `nbdctl volume`.
 #[derive(Debug, clap::Args)]
@@ -259,14 +259,14 @@ fn url(name: &str) -> Url {
     Url::new("/volumes").then(name)
 }
 
-pub(crate) fn run(args: Args, connection: &Connection) -> Result<(), Failure> {
-    let session = Session::new(connection)?;
+pub(crate) fn run(args: Args, api_flags: &ApiFlags) -> Result<(), Failure> {
+    let context = CommandContext::new(api_flags)?;
     match args.command {
         Command::Create { name, size, description, labels, key } => {
             let labels = labels.into_iter().map(|label| (label.key, label.value)).collect();
             let size = size.map(ByteSize::bytes);
             let volume = CreateVolume { name, size, description, labels };
-            create(session, &volume, key.as_deref())
+            create(context, &volume, key.as_deref())
         }
         Command::List { prefix, labels, sort, reverse, limit } => {
             let minus = if reverse { "-" } else { "" };
@@ -275,14 +275,14 @@ pub(crate) fn run(args: Args, connection: &Connection) -> Result<(), Failure> {
             for Label { key, value } in labels {
                 url = url.with("label", format!("{key}={value}"));
             }
-            list(session, &url, limit)
+            list(context, &url, limit)
         }
-        Command::Show { name } | Command::Get { name: Some(name) } => show(session, &name),
-        Command::Get { name: None } => list(session, &Url::new("/volumes"), None),
+        Command::Show { name } | Command::Get { name: Some(name) } => show(context, &name),
+        Command::Get { name: None } => list(context, &Url::new("/volumes"), None),
         Command::Grow { name, size, new_size, shrink_and_lose_data: force } => {
             match size.or(new_size) {
-                Some(NewSize::To(size)) => resize(session, &name, size, force),
-                Some(NewSize::By(more)) => grow::by(session, &name, more),
+                Some(NewSize::To(size)) => resize(context, &name, size, force),
+                Some(NewSize::By(more)) => grow::by(context, &name, more),
                 None => Err(Failure::usage("specify the new size, for example 20GiB")),
             }
         }
@@ -290,40 +290,44 @@ pub(crate) fn run(args: Args, connection: &Connection) -> Result<(), Failure> {
             let mut changes: BTreeMap<String, Option<String>> =
                 unlabel.into_iter().map(|key| (key, None)).collect();
             changes.extend(labels.into_iter().map(|label| (label.key, Some(label.value))));
-            set(session, &name, &UpdateVolume { description, labels: changes })
+            set(context, &name, &UpdateVolume { description, labels: changes })
         }
-        Command::Trace { name, requests } => trace(session, &name, requests),
-        Command::Rm { names, force, yes } => remove(session, &names, force, yes),
+        Command::Trace { name, requests } => trace(context, &name, requests),
+        Command::Rm { names, force, yes } => remove(context, &names, force, yes),
     }
 }
 
-fn create(mut session: Session, volume: &CreateVolume, key: Option<&str>) -> Result<(), Failure> {
-    let answer = match session.client.create(&Url::new("/volumes"), volume, key) {
+fn create(
+    mut context: CommandContext,
+    volume: &CreateVolume,
+    key: Option<&str>,
+) -> Result<(), Failure> {
+    let response = match context.client.create(&Url::new("/volumes"), volume, key) {
         // An earlier attempt may have created the volume, although its response was lost.
         Err(failure) if failure.code() == CONFLICT && key.is_none() => {
-            made_before(&session, volume).ok_or(failure)?
+            find_unused_match(&context, volume).ok_or(failure)?
         }
-        answer => answer?,
+        response => response?,
     };
-    let verb = if answer.status == 200 { "already exists" } else { "created" };
-    session.out.answer(&answer, |_, volume: &Volume| {
+    let verb = if response.status == 200 { "already exists" } else { "created" };
+    context.out.print_response(&response, |_, volume: &Volume| {
         let (name, size) = (human::name(&volume.name), human::size(volume.size));
         format!("{name} {verb}: {size}, on shard {}\n", volume.shard)
     })
 }
 
 /// Returns the existing volume if it matches the request and is unused.
-fn made_before(session: &Session, asked: &CreateVolume) -> Option<Answer> {
-    let details: VolumeDetails = session.client.fetch(&url(&asked.name)).ok()?;
+fn find_unused_match(context: &CommandContext, request: &CreateVolume) -> Option<ApiResponse> {
+    let details: VolumeDetails = context.client.fetch(&url(&request.name)).ok()?;
     let VolumeDetails { volume, allocated, sessions, .. } = details;
-    let is_asked_for = asked.size.is_none_or(|size| size == volume.size)
-        && asked.description == volume.description
-        && asked.labels == volume.labels;
+    let is_match = request.size.is_none_or(|size| size == volume.size)
+        && request.description == volume.description
+        && request.labels == volume.labels;
     let text = serde_json::to_string(&volume).ok()?;
-    (is_asked_for && allocated == 0 && sessions == 0).then_some(Answer { status: 200, text })
+    (is_match && allocated == 0 && sessions == 0).then_some(ApiResponse { status: 200, text })
 }
 
-fn list(mut session: Session, url: &Url, limit: Option<u64>) -> Result<(), Failure> {
+fn list(mut context: CommandContext, url: &Url, limit: Option<u64>) -> Result<(), Failure> {
     let columns = vec![
         Column::left("NAME"),
         Column::right("SIZE"),
@@ -333,7 +337,7 @@ fn list(mut session: Session, url: &Url, limit: Option<u64>) -> Result<(), Failu
         Column::right("AGE"),
         Column::left("LABELS"),
     ];
-    session.list(url, limit.into(), columns, |out, listed: &ListedVolume| {
+    context.list(url, limit.into(), columns, |out, listed: &ListedVolume| {
         let ListedVolume { volume, allocated, attached } = listed;
         let age = volume.created.map_or_else(Cell::none, |then| human::age(out.now, then).into());
         vec![
@@ -356,8 +360,8 @@ fn labels(labels: &Labels) -> Vec<String> {
     labels.iter().map(pair).collect()
 }
 
-fn show(mut session: Session, name: &str) -> Result<(), Failure> {
-    session.show(&url(name), |out, details: &VolumeDetails| details_of(out, details))
+fn show(mut context: CommandContext, name: &str) -> Result<(), Failure> {
+    context.show(&url(name), |out, details: &VolumeDetails| details_of(out, details))
 }
 
 fn details_of(out: &Output, details: &VolumeDetails) -> String {
@@ -380,27 +384,27 @@ fn details_of(out: &Output, details: &VolumeDetails) -> String {
     ])
 }
 
-fn resize(mut session: Session, name: &str, size: u64, force: bool) -> Result<(), Failure> {
-    let answer = session.client.post(&url(name).then("resize"), &ResizeVolume { size, force })?;
-    session.out.answer(&answer, |_, volume: &Volume| has(volume))
+fn resize(mut context: CommandContext, name: &str, size: u64, force: bool) -> Result<(), Failure> {
+    let response = context.client.post(&url(name).then("resize"), &ResizeVolume { size, force })?;
+    context.out.print_response(&response, |_, volume: &Volume| size_line(volume))
 }
 
-fn has(volume: &Volume) -> String {
+fn size_line(volume: &Volume) -> String {
     format!("{} has {}\n", human::name(&volume.name), human::size(volume.size))
 }
 
-fn set(mut session: Session, name: &str, update: &UpdateVolume) -> Result<(), Failure> {
-    let answer = session.client.patch(&url(name), update)?;
-    session.out.answer(&answer, |_, volume: &Volume| {
+fn set(mut context: CommandContext, name: &str, update: &UpdateVolume) -> Result<(), Failure> {
+    let response = context.client.patch(&url(name), update)?;
+    context.out.print_response(&response, |_, volume: &Volume| {
         let labels = labels(&volume.labels);
         let labels = if labels.is_empty() { "none".to_owned() } else { labels.join(",") };
         format!("{} changed; its labels: {labels}\n", human::name(&volume.name))
     })
 }
 
-fn trace(mut session: Session, name: &str, requests: u32) -> Result<(), Failure> {
-    let answer = session.client.post(&url(name).then("trace"), &TraceVolume { requests })?;
-    session.out.answer(&answer, |_, traced: &Traced| {
+fn trace(mut context: CommandContext, name: &str, requests: u32) -> Result<(), Failure> {
+    let response = context.client.post(&url(name).then("trace"), &TraceVolume { requests })?;
+    context.out.print_response(&response, |_, traced: &Traced| {
         let (name, Traced { requests, sessions, search }) = (human::name(name), traced);
         let (what, whose) = match (requests, sessions) {
             (_, 0) => {
@@ -418,7 +422,12 @@ fn trace(mut session: Session, name: &str, requests: u32) -> Result<(), Failure>
 }
 
 /// Deletes each volume, and continues after a failure.
-fn remove(mut session: Session, names: &[String], force: bool, yes: bool) -> Result<(), Failure> {
+fn remove(
+    mut context: CommandContext,
+    names: &[String],
+    force: bool,
+    yes: bool,
+) -> Result<(), Failure> {
     let shown: Vec<String> = names.iter().map(|name| human::name(name)).collect();
     let question = match shown.as_slice() {
         [one] => format!("Delete {one} and all its data?"),
@@ -427,9 +436,9 @@ fn remove(mut session: Session, names: &[String], force: bool, yes: bool) -> Res
         }
     };
     terminal::confirm(&question, yes)?;
-    Failure::of_each(names, |name| {
+    Failure::for_each_name(names, |name| {
         let url = url(name).with_some("force", force.then_some(true));
-        session.client.delete(&url)?;
-        session.out.tell(&format!("{} deleted", human::name(name)))
+        context.client.delete(&url)?;
+        context.out.print_message(&format!("{} deleted", human::name(name)))
     })
 }

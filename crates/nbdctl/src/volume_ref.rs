@@ -13,18 +13,18 @@ use nbd_model::DEFAULT_VOLUME_NAME;
 use nbd_proto::ExportName;
 use nbd_service::HostPort;
 
-use crate::api::{Client, Connection, Lookup, Settings, Url};
+use crate::api::{ApiFlags, Client, Settings, Url, VolumeLookup};
 use crate::failure::{CONFLICT, Failure, NOT_FOUND};
 
 /// Timeout for listing the exports of an NBD server.
-const LIST_MAX: Duration = Duration::from_secs(10);
+const LIST_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Delay between lookups while the shard is unavailable.
-const AGAIN: Duration = Duration::from_millis(500);
+const RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// A reference to a volume by name and id, obtained from the control API.
 #[derive(Debug, Clone)]
-pub(crate) struct Known {
+pub(crate) struct VolumeRef {
     client: Arc<Client>,
     name: String,
     id: String,
@@ -33,8 +33,8 @@ pub(crate) struct Known {
 
 /// Whether a volume with a given name exists.
 #[derive(Debug)]
-pub(crate) enum Found {
-    Known(Known),
+pub(crate) enum Existence {
+    Exists(VolumeRef),
     Missing(Failure),
     /// The control API cannot be used for the given reason, and the NBD server does not list the
     /// name. Attaching may create the volume.
@@ -45,11 +45,11 @@ pub(crate) enum Found {
 
 /// Why the identity of a volume could not be confirmed.
 #[derive(Debug)]
-pub(crate) enum Doubt {
+pub(crate) enum ConfirmError {
     /// The volume was deleted or replaced.
     Gone(Failure),
     /// The lookup failed. A retry may succeed.
-    Later(Failure),
+    Unavailable(Failure),
 }
 
 /// The name of the volume that an export name stands for.
@@ -57,21 +57,21 @@ pub(crate) fn volume_name(export: &ExportName) -> &str {
     if export.is_empty() { DEFAULT_VOLUME_NAME } else { export.as_str() }
 }
 
-impl Known {
+impl VolumeRef {
     /// Creates the volume. Repeating the call with the same `key` returns the same volume.
     ///
     /// # Errors
     /// The settings are invalid, or the control API is unreachable or refuses, for example because
     /// the name is in use.
     pub(crate) async fn create(
-        connection: &Connection,
+        api_flags: &ApiFlags,
         volume: CreateVolume,
         key: Option<String>,
     ) -> Result<Self, Failure> {
-        let client = Arc::new(Client::new(Settings::load(connection)?));
+        let client = Arc::new(Client::new(Settings::load(api_flags)?));
         let asked = Arc::clone(&client);
         let created = tokio::task::spawn_blocking(move || {
-            asked.create(&Url::new("/volumes"), &volume, key.as_deref())?.read::<Volume>()
+            asked.create(&Url::new("/volumes"), &volume, key.as_deref())?.parse::<Volume>()
         });
         let volume = created.await.context("call the control API")??;
         Ok(Self::new(client, volume))
@@ -93,18 +93,21 @@ impl Known {
     }
 
     /// Fails unless the name still refers to this volume.
-    pub(crate) async fn confirm(&self) -> Result<(), Doubt> {
+    pub(crate) async fn confirm(&self) -> Result<(), ConfirmError> {
         let name = &self.name;
         match look_up(&self.client, name).await {
-            Lookup::Found(volume) if volume.id == self.id => Ok(()),
-            Lookup::Found(_) => {
-                let what = format!("volume {name:?} was deleted and recreated");
-                Err(Doubt::Gone(Failure::new(CONFLICT, what)))
+            VolumeLookup::Found(volume) if volume.id == self.id => Ok(()),
+            VolumeLookup::Found(_) => {
+                let message = format!("volume {name:?} was deleted and recreated");
+                Err(ConfirmError::Gone(Failure::new(CONFLICT, message)))
             }
-            Lookup::Missing => {
-                Err(Doubt::Gone(Failure::new(NOT_FOUND, format!("volume {name:?} was deleted"))))
+            VolumeLookup::Missing => Err(ConfirmError::Gone(Failure::new(
+                NOT_FOUND,
+                format!("volume {name:?} was deleted"),
+            ))),
+            VolumeLookup::Unavailable(failure) | VolumeLookup::Unknown(failure) => {
+                Err(ConfirmError::Unavailable(failure))
             }
-            Lookup::Later(failure) | Lookup::Unknown(failure) => Err(Doubt::Later(failure)),
         }
     }
 }
@@ -115,50 +118,61 @@ impl Known {
 /// # Errors
 /// The settings are invalid, or the shard stays without a leader.
 pub(crate) async fn find(
-    connection: &Connection,
+    api_flags: &ApiFlags,
     nbd: &HostPort,
     export: &ExportName,
-    patience: Duration,
-) -> Result<Found, Failure> {
-    let settings = Settings::load(connection)?;
-    let (server, is_named) = (settings.server.to_string(), settings.is_named);
+    leader_timeout: Duration,
+) -> Result<Existence, Failure> {
+    let settings = Settings::load(api_flags)?;
+    let (server, is_explicit) = (settings.server.to_string(), settings.is_explicit);
     let name = volume_name(export);
     // The default control API is local, so it does not manage a remote cluster.
-    if !is_named && !is_here(nbd.host()) {
+    if !is_explicit && !is_local(nbd.host()) {
         let why = format!("no control API is configured for {nbd}; use --server");
-        return Ok(by_list(nbd, name, patience, why).await);
+        return Ok(check_export_list(nbd, name, leader_timeout, why).await);
     }
     let client = Arc::new(Client::new(settings));
-    let began = Instant::now();
+    let started_at = Instant::now();
     loop {
         return match look_up(&client, name).await {
-            Lookup::Found(volume) => Ok(Found::Known(Known::new(client, volume))),
-            Lookup::Missing if is_named => Ok(Found::Missing(missing(name))),
+            VolumeLookup::Found(volume) => Ok(Existence::Exists(VolumeRef::new(client, volume))),
+            VolumeLookup::Missing if is_explicit => Ok(Existence::Missing(missing(name))),
             // The default control API may belong to a different cluster than the NBD server.
-            Lookup::Missing => {
+            VolumeLookup::Missing => {
                 let why = format!("the control API at {server} belongs to another cluster");
-                Ok(match by_list(nbd, name, patience, why).await {
-                    Found::Unlisted(_, missing) => Found::Missing(missing),
+                Ok(match check_export_list(nbd, name, leader_timeout, why).await {
+                    Existence::Unlisted(_, missing) => Existence::Missing(missing),
                     other => other,
                 })
             }
-            Lookup::Later(_) if began.elapsed() < patience => {
-                tokio::time::sleep(AGAIN).await;
+            VolumeLookup::Unavailable(_) if started_at.elapsed() < leader_timeout => {
+                tokio::time::sleep(RETRY_DELAY).await;
                 continue;
             }
-            Lookup::Later(failure) => Err(failure),
-            Lookup::Unknown(failure) => Ok(by_list(nbd, name, patience, failure.to_string()).await),
+            VolumeLookup::Unavailable(failure) => Err(failure),
+            VolumeLookup::Unknown(failure) => {
+                Ok(check_export_list(nbd, name, leader_timeout, failure.to_string()).await)
+            }
         };
     }
 }
 
 /// Falls back to the NBD server's list of exports. `why` explains why the control API cannot be
 /// used.
-async fn by_list(nbd: &HostPort, name: &str, patience: Duration, why: String) -> Found {
-    let Ok(export) = ExportName::from_bytes(name.as_bytes()) else { return Found::Unknown(why) };
-    match nbd_client::lacks(&nbd.to_string(), &export, patience.min(LIST_MAX)).await {
-        Ok(true) => Found::Unlisted(why, missing(name)),
-        _ => Found::Unknown(why),
+async fn check_export_list(
+    nbd: &HostPort,
+    name: &str,
+    leader_timeout: Duration,
+    why: String,
+) -> Existence {
+    let Ok(export) = ExportName::from_bytes(name.as_bytes()) else {
+        return Existence::Unknown(why);
+    };
+    match nbd_client::lacks_export(&nbd.to_string(), &export, leader_timeout.min(LIST_TIMEOUT))
+        .await
+    {
+        Ok(true) => Existence::Unlisted(why, missing(name)),
+        _ => Existence::Unknown(why),
     }
 }
 
@@ -167,14 +181,16 @@ fn missing(name: &str) -> Failure {
         .hint("`nbdctl volume list` shows all volumes")
 }
 
-async fn look_up(client: &Arc<Client>, name: &str) -> Lookup {
+async fn look_up(client: &Arc<Client>, name: &str) -> VolumeLookup {
     let (client, name) = (Arc::clone(client), name.to_owned());
     let asked = tokio::task::spawn_blocking(move || client.look_up(&name)).await;
-    asked.context("call the control API").unwrap_or_else(|error| Lookup::Unknown(error.into()))
+    asked
+        .context("call the control API")
+        .unwrap_or_else(|error| VolumeLookup::Unknown(error.into()))
 }
 
 /// Whether `host` is this machine. Binding succeeds only for local addresses.
-fn is_here(host: &str) -> bool {
+fn is_local(host: &str) -> bool {
     let host = host.trim_matches(['[', ']']);
     let is_loopback = host.parse().is_ok_and(|address: IpAddr| address.is_loopback());
     is_loopback || UdpSocket::bind((host, 0)).is_ok()
@@ -185,11 +201,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn this_machine_is_known_by_its_addresses() {
+    fn local_addresses_are_detected() {
         for here in ["127.0.0.1", "127.0.0.2", "[::1]", "localhost"] {
-            assert!(is_here(here), "{here}");
+            assert!(is_local(here), "{here}");
         }
         // This address is reserved for documentation.
-        assert!(!is_here("192.0.2.1"));
+        assert!(!is_local("192.0.2.1"));
     }
 }

@@ -10,22 +10,22 @@ use ureq::http::header::{ACCEPT, AUTHORIZATION, CONTENT_TYPE, HeaderName, LOCATI
 use ureq::http::{Method, Request, Response};
 use ureq::{Agent, Body};
 
-use super::explain::{self, Refusal};
+use super::explain::{self, ErrorResponse};
 use super::settings::Settings;
 use super::url::Url;
 use crate::failure::{FAILED, Failure, NOT_FOUND, UNAVAILABLE};
 
-const CONNECT_DEADLINE: Duration = Duration::from_secs(5);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Timeout for a complete response: several times the control API's own timeout for shards.
-const ANSWER_DEADLINE: Duration = Duration::from_secs(60);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// An event stream that is idle for this long is reopened. The control API sends a keep-alive every
 /// few seconds.
-const EVENTS_SILENCE_MAX: Duration = Duration::from_secs(30);
+const EVENTS_IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Maximum size of a response. Exceeds the largest page.
-const ANSWER_BYTES_MAX: u64 = 256 << 20;
+const RESPONSE_BYTES_MAX: u64 = 256 << 20;
 
 /// The largest page size that the control API allows.
 const PAGE_ITEMS_MAX: u64 = 1000;
@@ -36,62 +36,62 @@ pub(crate) struct Client {
     agent: Agent,
     settings: Settings,
     /// Timeout for a complete response.
-    answer_deadline: Duration,
+    response_timeout: Duration,
 }
 
 /// A successful response.
 #[derive(Debug)]
-pub(crate) struct Answer {
+pub(crate) struct ApiResponse {
     pub(crate) status: u16,
     /// The body: JSON, or empty.
     pub(crate) text: String,
 }
 
-impl Answer {
+impl ApiResponse {
     /// Parses the body.
     ///
     /// # Errors
     /// The body is not a `T`, so the server is probably not a control API.
-    pub(crate) fn read<T: DeserializeOwned>(&self) -> Result<T, Failure> {
+    pub(crate) fn parse<T: DeserializeOwned>(&self) -> Result<T, Failure> {
         serde_json::from_str(&self.text).map_err(|_| explain::unreadable())
     }
 }
 
 /// The result of looking up a volume by name.
 #[derive(Debug)]
-pub(crate) enum Lookup {
+pub(crate) enum VolumeLookup {
     Found(Volume),
     Missing,
     /// The shard is temporarily unavailable.
-    Later(Failure),
+    Unavailable(Failure),
     /// The control API is unreachable, or the request failed for another reason.
     Unknown(Failure),
 }
 
 /// How much of a list to fetch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Extent {
+pub(crate) enum ListScope {
     /// A short list without paging, such as shards or nodes.
-    Whole,
+    Unpaged,
     /// All items, in large pages.
-    Pages,
+    All,
     /// At most this many items, in large pages.
     First(u64),
 }
 
-impl From<Option<u64>> for Extent {
+impl From<Option<u64>> for ListScope {
     fn from(limit: Option<u64>) -> Self {
-        limit.map_or(Self::Pages, Self::First)
+        limit.map_or(Self::All, Self::First)
     }
 }
 
 impl Client {
     pub(crate) fn new(settings: Settings) -> Self {
-        Self::within(ANSWER_DEADLINE, settings)
+        Self::with_timeout(RESPONSE_TIMEOUT, settings)
     }
 
     /// Like [`new`](Self::new), with a custom timeout for responses.
-    pub(crate) fn within(answer_deadline: Duration, settings: Settings) -> Self {
+    pub(crate) fn with_timeout(response_timeout: Duration, settings: Settings) -> Self {
         let config = Agent::config_builder()
             .http_status_as_error(false)
             // A redirect could leak the token to another server.
@@ -100,44 +100,44 @@ impl Client {
             // A web proxy must not see the token either.
             .proxy(None)
             .user_agent(concat!("nbdctl/", env!("CARGO_PKG_VERSION")))
-            .timeout_connect(Some(CONNECT_DEADLINE))
-            .timeout_resolve(Some(CONNECT_DEADLINE))
+            .timeout_connect(Some(CONNECT_TIMEOUT))
+            .timeout_resolve(Some(CONNECT_TIMEOUT))
             .build();
-        Self { agent: config.into(), settings, answer_deadline }
+        Self { agent: config.into(), settings, response_timeout }
     }
 
     pub(crate) const fn settings(&self) -> &Settings {
         &self.settings
     }
 
-    pub(crate) fn get(&self, url: &Url) -> Result<Answer, Failure> {
+    pub(crate) fn get(&self, url: &Url) -> Result<ApiResponse, Failure> {
         self.call(Method::GET, url, None, None)
     }
 
     /// Sends a GET request and parses the response.
     pub(crate) fn fetch<T: DeserializeOwned>(&self, url: &Url) -> Result<T, Failure> {
-        self.get(url)?.read()
+        self.get(url)?.parse()
     }
 
     /// Looks up a volume by name.
-    pub(crate) fn look_up(&self, name: &str) -> Lookup {
+    pub(crate) fn look_up(&self, name: &str) -> VolumeLookup {
         let url = Url::new("/volumes").then(name);
         let request = self.request(Method::GET, &url, "application/json", None).body(());
         let response = match request.map_err(Into::into).and_then(|request| self.run(request)) {
             Ok(response) => response,
-            Err(error) => return Lookup::Unknown(self.failed(&error)),
+            Err(error) => return VolumeLookup::Unknown(self.failed(&error)),
         };
-        match self.answer(false, response).and_then(|answer| answer.read()) {
-            Ok(volume) => Lookup::Found(volume),
+        match self.read_response(false, response).and_then(|answer| answer.parse()) {
+            Ok(volume) => VolumeLookup::Found(volume),
             Err(failure) => match failure.code() {
-                NOT_FOUND => Lookup::Missing,
-                UNAVAILABLE => Lookup::Later(failure),
-                _ => Lookup::Unknown(failure),
+                NOT_FOUND => VolumeLookup::Missing,
+                UNAVAILABLE => VolumeLookup::Unavailable(failure),
+                _ => VolumeLookup::Unknown(failure),
             },
         }
     }
 
-    pub(crate) fn post(&self, url: &Url, body: &impl Serialize) -> Result<Answer, Failure> {
+    pub(crate) fn post(&self, url: &Url, body: &impl Serialize) -> Result<ApiResponse, Failure> {
         self.call(Method::POST, url, Some(json(body)?), None)
     }
 
@@ -147,20 +147,20 @@ impl Client {
         url: &Url,
         body: &impl Serialize,
         key: Option<&str>,
-    ) -> Result<Answer, Failure> {
+    ) -> Result<ApiResponse, Failure> {
         self.call(Method::POST, url, Some(json(body)?), key)
     }
 
     /// Sends a POST request without a body.
-    pub(crate) fn act(&self, url: &Url) -> Result<Answer, Failure> {
+    pub(crate) fn post_empty(&self, url: &Url) -> Result<ApiResponse, Failure> {
         self.call(Method::POST, url, Some(Vec::new()), None)
     }
 
-    pub(crate) fn patch(&self, url: &Url, body: &impl Serialize) -> Result<Answer, Failure> {
+    pub(crate) fn patch(&self, url: &Url, body: &impl Serialize) -> Result<ApiResponse, Failure> {
         self.call(Method::PATCH, url, Some(json(body)?), None)
     }
 
-    pub(crate) fn delete(&self, url: &Url) -> Result<Answer, Failure> {
+    pub(crate) fn delete(&self, url: &Url) -> Result<ApiResponse, Failure> {
         self.call(Method::DELETE, url, None, None)
     }
 
@@ -168,17 +168,17 @@ impl Client {
     pub(crate) fn pages<T: DeserializeOwned>(
         &self,
         url: &Url,
-        extent: Extent,
+        scope: ListScope,
         mut each: impl FnMut(Vec<T>) -> Result<(), Failure>,
     ) -> Result<Vec<u32>, Failure> {
         let (mut cursor, mut missing) = (None::<String>, Vec::new());
-        let mut left = match extent {
-            Extent::Whole | Extent::Pages => None,
-            Extent::First(limit) => Some(limit),
+        let mut left = match scope {
+            ListScope::Unpaged | ListScope::All => None,
+            ListScope::First(limit) => Some(limit),
         };
         loop {
             let size = left.unwrap_or(PAGE_ITEMS_MAX).min(PAGE_ITEMS_MAX);
-            let size = (extent != Extent::Whole).then_some(size);
+            let size = (scope != ListScope::Unpaged).then_some(size);
             let page = url.clone().with_some("limit", size).with_some("cursor", cursor.as_ref());
             let Page { mut items, next, missing_shards } = self.fetch::<Page<T>>(&page)?;
             missing.extend(missing_shards);
@@ -191,8 +191,8 @@ impl Client {
                 break;
             }
             if next == cursor {
-                let what = "cannot fetch the whole list: the server repeats a page";
-                return Err(Failure::new(FAILED, what));
+                let message = "cannot fetch the whole list: the server repeats a page";
+                return Err(Failure::new(FAILED, message));
             }
             cursor = next;
         }
@@ -208,12 +208,15 @@ impl Client {
         let request = self
             .agent
             .configure_request(request)
-            .timeout_recv_response(Some(ANSWER_DEADLINE))
-            .timeout_per_read(Some(EVENTS_SILENCE_MAX))
+            .timeout_recv_response(Some(RESPONSE_TIMEOUT))
+            .timeout_per_read(Some(EVENTS_IDLE_TIMEOUT))
             .build();
         let response = self.agent.run(request).map_err(|error| self.failed(&error))?;
         if response.status().as_u16() != 200 {
-            return Err(self.answer(false, response).err().unwrap_or_else(explain::no_events));
+            return Err(self
+                .read_response(false, response)
+                .err()
+                .unwrap_or_else(explain::no_events));
         }
         let kind = response.headers().get(CONTENT_TYPE).and_then(|kind| kind.to_str().ok());
         if !kind.is_some_and(|kind| kind.starts_with("text/event-stream")) {
@@ -228,7 +231,7 @@ impl Client {
         url: &Url,
         body: Option<Vec<u8>>,
         key: Option<&str>,
-    ) -> Result<Answer, Failure> {
+    ) -> Result<ApiResponse, Failure> {
         let changes = method != Method::GET;
         let mut request = self.request(method, url, "application/json", key);
         let response = match body {
@@ -240,8 +243,8 @@ impl Client {
             }
             None => request.body(()).map_err(Into::into).and_then(|request| self.run(request)),
         };
-        let lost = |error| explain::not_reached(&self.settings, changes, &error);
-        self.answer(changes, response.map_err(lost)?)
+        let lost = |error| explain::transport_error(&self.settings, changes, &error);
+        self.read_response(changes, response.map_err(lost)?)
     }
 
     fn request(
@@ -267,30 +270,35 @@ impl Client {
 
     fn run(&self, request: Request<impl ureq::AsSendBody>) -> Result<Response<Body>, ureq::Error> {
         let request = self.agent.configure_request(request);
-        self.agent.run(request.timeout_global(Some(self.answer_deadline)).build())
+        self.agent.run(request.timeout_global(Some(self.response_timeout)).build())
     }
 
     /// Reads the body, and turns an error status into a failure. `changes` marks a request that
     /// modifies the cluster.
-    fn answer(&self, changes: bool, response: Response<Body>) -> Result<Answer, Failure> {
+    fn read_response(
+        &self,
+        changes: bool,
+        response: Response<Body>,
+    ) -> Result<ApiResponse, Failure> {
         let status = response.status();
         let header = |name| {
             let value = response.headers().get(name);
             value.and_then(|value| value.to_str().ok()).map(str::to_owned)
         };
         let (retry_after, location) = (header(RETRY_AFTER), header(LOCATION));
-        let body = response.into_body().into_with_config().limit(ANSWER_BYTES_MAX).lossy_utf8(true);
-        let lost = |error| explain::not_reached(&self.settings, changes, &error);
+        let body =
+            response.into_body().into_with_config().limit(RESPONSE_BYTES_MAX).lossy_utf8(true);
+        let lost = |error| explain::transport_error(&self.settings, changes, &error);
         let text = body.read_to_string().map_err(lost)?;
         if status.is_success() {
-            return Ok(Answer { status: status.as_u16(), text });
+            return Ok(ApiResponse { status: status.as_u16(), text });
         }
-        let refusal = Refusal { status, text: &text, retry_after, location };
-        Err(explain::refused(&self.settings, &refusal))
+        let refusal = ErrorResponse { status, text: &text, retry_after, location };
+        Err(explain::error_response(&self.settings, &refusal))
     }
 
     fn failed(&self, error: &ureq::Error) -> Failure {
-        explain::not_reached(&self.settings, false, error)
+        explain::transport_error(&self.settings, false, error)
     }
 }
 

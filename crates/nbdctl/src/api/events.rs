@@ -17,7 +17,7 @@ const LINE_BYTES_MAX: u64 = 1 << 20;
 
 /// An update on a watched operation.
 #[derive(Debug)]
-pub(crate) enum News<'a> {
+pub(crate) enum WatchEvent<'a> {
     /// The new state of the operation, parsed and as JSON.
     Changed(&'a Operation, &'a str),
     /// The state is temporarily unavailable.
@@ -28,7 +28,7 @@ pub(crate) enum News<'a> {
 const RETRY_WAIT: Duration = Duration::from_secs(1);
 
 /// Reconnecting stops this long after the last event.
-const RETRIES_DEADLINE: Duration = Duration::from_secs(60);
+const RECONNECT_TIMEOUT: Duration = Duration::from_secs(60);
 
 impl Client {
     /// Calls `each` whenever the operation changes, and returns the final state.
@@ -38,17 +38,17 @@ impl Client {
     pub(crate) fn watch(
         &self,
         id: &str,
-        each: &mut dyn FnMut(News<'_>) -> Result<(), Failure>,
+        each: &mut dyn FnMut(WatchEvent<'_>) -> Result<(), Failure>,
     ) -> Result<Operation, Failure> {
         let url = Url::new("/operations").then(id).then("events");
-        let mut heard = Instant::now();
+        let mut last_event_at = Instant::now();
         let mut seen = None;
         loop {
             let failure = match self.events(&url) {
                 Ok(stream) => {
-                    let mut events = Events::new(stream);
-                    while let Ok(Some(Event { kind, data })) = events.next() {
-                        heard = Instant::now();
+                    let mut events = EventParser::new(stream);
+                    while let Ok(Some(ServerEvent { kind, data })) = events.next() {
+                        last_event_at = Instant::now();
                         match kind.as_str() {
                             "operation" | "message" => {}
                             // The stream stays open, because the server keeps polling.
@@ -57,7 +57,7 @@ impl Client {
                                 if failure.code() != UNAVAILABLE {
                                     return Err(failure);
                                 }
-                                each(News::Unknown(&failure))?;
+                                each(WatchEvent::Unknown(&failure))?;
                                 continue;
                             }
                             // A newer server may send other kinds of event.
@@ -65,20 +65,20 @@ impl Client {
                         }
                         let operation: Operation = read(&data)?;
                         if seen.as_ref() != Some(&operation) {
-                            each(News::Changed(&operation, &data))?;
+                            each(WatchEvent::Changed(&operation, &data))?;
                         }
                         if operation.state != OperationState::Running {
                             return Ok(operation);
                         }
                         seen = Some(operation);
                     }
-                    let words = format!("cannot get the state of {id}; it may still be running");
-                    Failure::new(UNAVAILABLE, words)
+                    let message = format!("cannot get the state of {id}; it may still be running");
+                    Failure::new(UNAVAILABLE, message)
                 }
                 Err(failure) if failure.code() != UNAVAILABLE => return Err(failure),
                 Err(failure) => failure,
             };
-            if seen.is_none() || heard.elapsed() > RETRIES_DEADLINE {
+            if seen.is_none() || last_event_at.elapsed() > RECONNECT_TIMEOUT {
                 return Err(failure);
             }
             thread::sleep(RETRY_WAIT);
@@ -92,24 +92,24 @@ fn read<T: DeserializeOwned>(data: &str) -> Result<T, Failure> {
 
 /// A server-sent event.
 #[derive(Debug, PartialEq, Eq)]
-struct Event {
+struct ServerEvent {
     /// The event type. Defaults to `message`.
     kind: String,
     data: String,
 }
 
 /// A parser of server-sent events.
-struct Events<R> {
+struct EventParser<R> {
     lines: BufReader<R>,
 }
 
-impl<R: Read> Events<R> {
+impl<R: Read> EventParser<R> {
     fn new(stream: R) -> Self {
         Self { lines: BufReader::new(stream) }
     }
 
     /// Returns the next event that has data, or `None` at the end of the stream.
-    fn next(&mut self) -> io::Result<Option<Event>> {
+    fn next(&mut self) -> io::Result<Option<ServerEvent>> {
         let (mut kind, mut data) = ("message".to_owned(), None::<String>);
         loop {
             let mut line = Vec::new();
@@ -125,7 +125,7 @@ impl<R: Read> Events<R> {
             let line = line.trim_end_matches(['\n', '\r']);
             if line.is_empty() {
                 if let Some(data) = data {
-                    return Ok(Some(Event { kind, data }));
+                    return Ok(Some(ServerEvent { kind, data }));
                 }
                 "message".clone_into(&mut kind);
                 continue;
@@ -153,8 +153,8 @@ mod tests {
     use super::*;
 
     fn all(stream: &str) -> Vec<(String, String)> {
-        let mut events = Events::new(stream.as_bytes());
-        let event = |Event { kind, data }| (kind, data);
+        let mut events = EventParser::new(stream.as_bytes());
+        let event = |ServerEvent { kind, data }| (kind, data);
         std::iter::from_fn(|| events.next().unwrap().map(event)).collect()
     }
 
@@ -170,15 +170,15 @@ mod tests {
     }
 
     #[test]
-    fn what_breaks_off_does_not_count() {
+    fn incomplete_events_are_discarded() {
         assert_eq!(all("data: 1\n\ndata: 2\n"), owned([("message", "1")]));
-        assert!(Events::new(&b"data: 2"[..]).next().is_err());
+        assert!(EventParser::new(&b"data: 2"[..]).next().is_err());
         assert_eq!(all(":\n\nevent: empty\n\n"), []);
     }
 
     #[test]
-    fn a_line_has_an_end() {
+    fn line_length_is_limited() {
         let endless = BufReader::new(io::repeat(b'x'));
-        assert!(Events::new(endless).next().is_err());
+        assert!(EventParser::new(endless).next().is_err());
     }
 }

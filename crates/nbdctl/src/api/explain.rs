@@ -11,11 +11,11 @@ use crate::failure::{CONFLICT, FAILED, Failure, NOT_ALLOWED, NOT_FOUND, UNAVAILA
 use crate::human;
 
 /// Maximum number of characters shown from an unexpected response.
-const STRANGE_SHOWN: usize = 100;
+const EXCERPT_CHARS_MAX: usize = 100;
 
 /// A response whose status is not 2xx.
 #[derive(Debug)]
-pub(super) struct Refusal<'a> {
+pub(super) struct ErrorResponse<'a> {
     pub(super) status: StatusCode,
     pub(super) text: &'a str,
     pub(super) retry_after: Option<String>,
@@ -23,20 +23,25 @@ pub(super) struct Refusal<'a> {
 }
 
 /// Explains an error response.
-pub(super) fn refused(settings: &Settings, refusal: &Refusal<'_>) -> Failure {
-    let Refusal { status, text, retry_after, location } = refusal;
+pub(super) fn error_response(settings: &Settings, refusal: &ErrorResponse<'_>) -> Failure {
+    let ErrorResponse { status, text, retry_after, location } = refusal;
     let Ok(problem) = serde_json::from_str::<Problem>(text) else {
-        return strange(settings, *status, text, location.as_deref());
+        return unexpected_response(settings, *status, text, location.as_deref());
     };
-    told(settings, &problem, status.as_u16(), retry_after.as_deref())
+    explain_problem(settings, &problem, status.as_u16(), retry_after.as_deref())
 }
 
 /// Explains a problem that arrived in an event stream.
 pub(super) fn problem(settings: &Settings, problem: &Problem) -> Failure {
-    told(settings, problem, problem.status, None)
+    explain_problem(settings, problem, problem.status, None)
 }
 
-fn told(settings: &Settings, problem: &Problem, status: u16, retry_after: Option<&str>) -> Failure {
+fn explain_problem(
+    settings: &Settings,
+    problem: &Problem,
+    status: u16,
+    retry_after: Option<&str>,
+) -> Failure {
     // Other problem types list fields as suggestions, not as invalid values.
     let wrong_values = match problem.kind {
         ProblemType::Invalid | ProblemType::Malformed => problem.errors.as_slice(),
@@ -98,7 +103,7 @@ fn option(field: &str) -> String {
 
 fn token_hint(settings: &Settings) -> String {
     let config = settings.config.display();
-    match (&settings.token, settings.token_kept_back) {
+    match (&settings.token, settings.token_withheld) {
         (Some(_), _) => "the server does not know this token; it may be revoked".to_owned(),
         (None, true) => format!(
             "the token in {config} is for a different server; provide a token for this server \
@@ -111,7 +116,12 @@ fn token_hint(settings: &Settings) -> String {
 }
 
 /// Explains an error response that is not in the control API's format.
-fn strange(settings: &Settings, status: StatusCode, text: &str, location: Option<&str>) -> Failure {
+fn unexpected_response(
+    settings: &Settings,
+    status: StatusCode,
+    text: &str,
+    location: Option<&str>,
+) -> Failure {
     let server = &settings.server;
     let code = match status.as_u16() {
         401 | 403 => NOT_ALLOWED,
@@ -125,14 +135,14 @@ fn strange(settings: &Settings, status: StatusCode, text: &str, location: Option
         );
     }
     let line = text.lines().find(|line| !line.trim().is_empty()).unwrap_or_default();
-    let line: String = line.chars().take(STRANGE_SHOWN).collect();
+    let line: String = line.chars().take(EXCERPT_CHARS_MAX).collect();
     let colon = if line.is_empty() { "" } else { ": " };
     Failure::new(code, format!("{server} returned {status}{colon}{line}"))
         .hint("check that --server names the control API, not a load balancer or replica")
 }
 
 /// Explains a request that got no response.
-pub(super) fn not_reached(settings: &Settings, changes: bool, error: &ureq::Error) -> Failure {
+pub(super) fn transport_error(settings: &Settings, changes: bool, error: &ureq::Error) -> Failure {
     let server = &settings.server;
     let reason = reason(error);
     let never_sent = match error {
@@ -150,14 +160,16 @@ pub(super) fn not_reached(settings: &Settings, changes: bool, error: &ureq::Erro
     let failure = Failure::new(UNAVAILABLE, message);
     match error {
         ureq::Error::Io(error) if error.kind() == io::ErrorKind::ConnectionRefused => {
-            failure.hint(elsewhere(settings, "is `nbdctl up` running?"))
+            failure.hint(server_hint(settings, "is `nbdctl up` running?"))
         }
-        ureq::Error::HostNotFound => failure.hint(elsewhere(settings, "is the host name correct?")),
+        ureq::Error::HostNotFound => {
+            failure.hint(server_hint(settings, "is the host name correct?"))
+        }
         _ => failure,
     }
 }
 
-fn elsewhere(settings: &Settings, question: &str) -> String {
+fn server_hint(settings: &Settings, question: &str) -> String {
     format!(
         "{question} To use another server, set --server URL, NBDCTL_SERVER, or `server` in {}",
         settings.config.display()

@@ -74,7 +74,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn addresses_are_taken_in_one_form() {
+    fn addresses_are_normalized() {
         for text in ["http://[::1]:8090/", "http://[::1]:8090", "[::1]:8090"] {
             assert_eq!(text.parse::<Server>().unwrap().to_string(), "http://[::1]:8090");
         }
@@ -83,7 +83,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_asked_is_refused_with_the_reason() {
+    fn invalid_addresses_are_rejected_with_a_reason() {
         for (text, reason) in [
             ("https://x", "https is not supported"),
             ("ftp://x", "http://HOST:PORT"),

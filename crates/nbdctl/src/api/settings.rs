@@ -34,7 +34,7 @@ pub(crate) enum Format {
 /// Flags of all commands that use the control API.
 #[derive(Debug, Clone, Default, clap::Args)]
 #[command(next_help_heading = "Control API options")]
-pub(crate) struct Connection {
+pub(crate) struct ApiFlags {
     /// The address of the control API, as http://HOST:PORT. Default: NBDCTL_SERVER, else `server`
     /// of the configuration file, else http://127.0.0.1:8090.
     #[arg(long, global = true, value_name = "URL")]
@@ -69,9 +69,9 @@ pub(crate) struct Connection {
     no_headers: bool,
 }
 
-impl Connection {
+impl ApiFlags {
     /// The first of these flags that is set. Commands that do not use the API reject it.
-    pub(crate) fn given(&self) -> Option<&'static str> {
+    pub(crate) fn first_set(&self) -> Option<&'static str> {
         let flags = [
             ("--server", self.server.is_some()),
             ("--token-file", self.token_file.is_some()),
@@ -80,25 +80,25 @@ impl Connection {
             ("--json", self.json),
             ("--no-headers", self.no_headers),
         ];
-        flags.into_iter().find_map(|(flag, given)| given.then_some(flag))
+        flags.into_iter().find_map(|(flag, is_set)| is_set.then_some(flag))
     }
 }
 
 /// The configuration file.
 #[derive(Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields)]
-struct File {
+struct ConfigFile {
     server: Option<Server>,
-    token: Option<Text>,
+    token: Option<Secret>,
     token_file: Option<PathBuf>,
     output: Option<Format>,
 }
 
 /// A string that never appears in a parse error.
 #[derive(Debug)]
-struct Text(String);
+struct Secret(String);
 
-impl<'de> Deserialize<'de> for Text {
+impl<'de> Deserialize<'de> for Secret {
     fn deserialize<D: serde::Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         match toml::Value::deserialize(deserializer)? {
             toml::Value::String(text) => Ok(Self(text)),
@@ -112,7 +112,7 @@ impl<'de> Deserialize<'de> for Text {
 pub(crate) struct Settings {
     pub(crate) server: Server,
     /// The user chose the server. The default server may belong to another cluster.
-    pub(crate) is_named: bool,
+    pub(crate) is_explicit: bool,
     pub(crate) token: Option<Token>,
     pub(crate) format: Format,
     /// Whether tables have column headers.
@@ -120,7 +120,7 @@ pub(crate) struct Settings {
     /// The path of the configuration file, for hints.
     pub(crate) config: PathBuf,
     /// The configuration file has a token, but for a different server.
-    pub(crate) token_kept_back: bool,
+    pub(crate) token_withheld: bool,
 }
 
 /// A bearer token for the control API. Never printed.
@@ -145,8 +145,8 @@ impl Token {
             return Err(Failure::usage(format!("{from} has no token")));
         }
         if !token.bytes().all(|byte| byte.is_ascii_graphic()) {
-            let what = "a token may contain only visible ASCII characters";
-            return Err(Failure::usage(format!("{from}: {what}")));
+            let message = "a token may contain only visible ASCII characters";
+            return Err(Failure::usage(format!("{from}: {message}")));
         }
         Ok(Self(token.to_owned()))
     }
@@ -155,44 +155,44 @@ impl Token {
 impl Settings {
     /// # Errors
     /// A file is missing or invalid, or an environment variable is invalid.
-    pub(crate) fn load(flags: &Connection) -> Result<Self, Failure> {
+    pub(crate) fn load(flags: &ApiFlags) -> Result<Self, Failure> {
         Self::resolve(flags, &|name| env::var(name).ok().filter(|value| !value.is_empty()))
     }
 
-    fn resolve(flags: &Connection, env: &dyn Fn(&str) -> Option<String>) -> Result<Self, Failure> {
+    fn resolve(flags: &ApiFlags, env: &dyn Fn(&str) -> Option<String>) -> Result<Self, Failure> {
         let config = flags.config.clone().or_else(|| default_file(env));
         let file = match &config {
             Some(path) => read_config(path, flags.config.is_some())?,
-            None => File::default(),
+            None => ConfigFile::default(),
         };
-        let of_env = env(SERVER_ENV).map(|text| text.parse()).transpose();
-        let of_env: Option<Server> =
-            of_env.map_err(|error| Failure::usage(format!("{SERVER_ENV}: {error}")))?;
-        let server = flags.server.clone().or(of_env);
+        let from_env = env(SERVER_ENV).map(|text| text.parse()).transpose();
+        let from_env: Option<Server> =
+            from_env.map_err(|error| Failure::usage(format!("{SERVER_ENV}: {error}")))?;
+        let server = flags.server.clone().or(from_env);
         // If the file names a server, only that server gets the file's token.
-        let own = match (&server, &file.server) {
-            (Some(asked), Some(of_file)) => asked == of_file,
+        let uses_file_token = match (&server, &file.server) {
+            (Some(asked), Some(from_file)) => asked == from_file,
             _ => true,
         };
         let config = config.unwrap_or_else(|| PathBuf::from("~/.config/cinderblock/nbdctl.toml"));
-        let mut token_kept_back = false;
+        let mut token_withheld = false;
         let token = if let Some(path) = &flags.token_file {
             Some(read_token(path)?)
         } else if let Some(token) = env(TOKEN_ENV) {
             Some(Token::new(&token, TOKEN_ENV)?)
-        } else if own {
+        } else if uses_file_token {
             file_token(&file, &config)?
         } else {
-            token_kept_back = file.token.is_some() || file.token_file.is_some();
+            token_withheld = file.token.is_some() || file.token_file.is_some();
             None
         };
         let server = server.or(file.server);
-        let is_named = server.is_some();
+        let is_explicit = server.is_some();
         let server = server.unwrap_or_else(Server::default_address);
-        let of_flags = if flags.json { Some(Format::Json) } else { flags.output };
-        let format = of_flags.or(file.output).unwrap_or_default();
+        let from_flags = if flags.json { Some(Format::Json) } else { flags.output };
+        let format = from_flags.or(file.output).unwrap_or_default();
         let headers = !flags.no_headers;
-        Ok(Self { server, is_named, token, format, headers, config, token_kept_back })
+        Ok(Self { server, is_explicit, token, format, headers, config, token_withheld })
     }
 }
 
@@ -204,10 +204,12 @@ fn default_file(env: &dyn Fn(&str) -> Option<String>) -> Option<PathBuf> {
 }
 
 /// Reads the configuration file. A missing file is an error only if `required` is set.
-fn read_config(path: &Path, must: bool) -> Result<File, Failure> {
+fn read_config(path: &Path, required: bool) -> Result<ConfigFile, Failure> {
     let text = match read(path) {
         Ok(text) => text,
-        Err(error) if error.kind() == ErrorKind::NotFound && !must => return Ok(File::default()),
+        Err(error) if error.kind() == ErrorKind::NotFound && !required => {
+            return Ok(ConfigFile::default());
+        }
         Err(error) => return Err(cannot_read(path, &error)),
     };
     toml::from_str(&text).map_err(|error| {
@@ -219,10 +221,10 @@ fn read_config(path: &Path, must: bool) -> Result<File, Failure> {
     })
 }
 
-fn file_token(file: &File, path: &Path) -> Result<Option<Token>, Failure> {
+fn file_token(file: &ConfigFile, path: &Path) -> Result<Option<Token>, Failure> {
     match (&file.token, &file.token_file) {
         (None, None) => Ok(None),
-        (Some(Text(token)), None) => Token::new(token, &path.display().to_string()).map(Some),
+        (Some(Secret(token)), None) => Token::new(token, &path.display().to_string()).map(Some),
         (None, Some(token_file)) => {
             let beside = path.parent().unwrap_or_else(|| Path::new("."));
             read_token(&beside.join(token_file)).map(Some)

@@ -7,7 +7,7 @@ use super::device::Device;
 
 /// How a command line names a device.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Form {
+pub(super) enum NameForm {
     /// `/dev/nbd0`.
     Path,
     /// `nbd0`.
@@ -17,7 +17,7 @@ pub(super) enum Form {
 /// The only version that refuses `/dev/nbd0`. Earlier versions refuse `nbd0`, later ones take both.
 const VERSION_WITH_NAMES: &str = "3.27.1";
 
-impl Form {
+impl NameForm {
     /// The forms to try, the most likely first. Returns both if the version is unknown.
     pub(super) fn of(program: &Path) -> &'static [Self] {
         let mut command = Command::new(program);
@@ -56,14 +56,14 @@ mod tests {
     #[test]
     fn the_version_decides_on_the_form() {
         for (text, forms) in [
-            ("This is nbd-client, from nbd 3.24\n", &[Form::Path][..]),
-            ("This is nbd-client, from nbd 3.27.0\n", &[Form::Path]),
-            ("This is nbd-client, from nbd 3.27.1\n", &[Form::Name]),
-            ("nbd-client version 3.27.1-2\n", &[Form::Name]),
-            ("This is nbd-client, from nbd 3.27.10\n", &[Form::Path]),
-            ("", &[Form::Path, Form::Name]),
+            ("This is nbd-client, from nbd 3.24\n", &[NameForm::Path][..]),
+            ("This is nbd-client, from nbd 3.27.0\n", &[NameForm::Path]),
+            ("This is nbd-client, from nbd 3.27.1\n", &[NameForm::Name]),
+            ("nbd-client version 3.27.1-2\n", &[NameForm::Name]),
+            ("This is nbd-client, from nbd 3.27.10\n", &[NameForm::Path]),
+            ("", &[NameForm::Path, NameForm::Name]),
         ] {
-            assert_eq!(Form::of_version(text), forms, "{text}");
+            assert_eq!(NameForm::of_version(text), forms, "{text}");
         }
     }
 }

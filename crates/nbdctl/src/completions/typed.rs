@@ -4,7 +4,7 @@ use clap::{Arg, Command};
 
 /// The last word of a command line.
 #[derive(Debug)]
-pub(super) struct Typed<'a> {
+pub(super) struct CursorWord<'a> {
     /// The name of the command that has the argument: `show`.
     pub(super) command: &'a str,
     /// The argument that the word belongs to.
@@ -40,16 +40,16 @@ fn by_letters<'a>(command: &'a Command, letters: &str) -> Option<&'a Arg> {
 
 /// Finds the argument that the last of `words` belongs to. Returns `None` for a command, a flag or
 /// a surplus word. `words` starts with the program name, and `command` must be built.
-pub(super) fn typed<'a>(command: &'a Command, words: &'a [String]) -> Option<Typed<'a>> {
+pub(super) fn typed<'a>(command: &'a Command, words: &'a [String]) -> Option<CursorWord<'a>> {
     let (last, before) = words.split_last()?;
-    let (mut command, mut place, mut flag, mut only_values) = (command, 0, None::<&Arg>, false);
+    let (mut command, mut position, mut flag, mut only_values) = (command, 0, None::<&Arg>, false);
     let mut global = Vec::new();
     for word in before.iter().skip(1) {
         if let Some(arg) = flag.take() {
             let long = arg.get_long().filter(|_| arg.is_global_set());
             global.extend(long.map(|long| format!("--{long}={word}")));
         } else if only_values {
-            place += 1;
+            position += 1;
         } else if word == "--" {
             only_values = true;
         } else if let Some(long) = word.strip_prefix("--") {
@@ -62,26 +62,32 @@ pub(super) fn typed<'a>(command: &'a Command, words: &'a [String]) -> Option<Typ
             }
         } else if let Some(letters) = word.strip_prefix('-').filter(|letters| !letters.is_empty()) {
             flag = by_letters(command, letters);
-        } else if let Some(nested) = command.find_subcommand(word).filter(|_| place == 0) {
+        } else if let Some(nested) = command.find_subcommand(word).filter(|_| position == 0) {
             command = nested;
         } else {
-            place += 1;
+            position += 1;
         }
     }
     let name = command.get_name();
     if let Some(arg) = flag {
-        return Some(Typed { command: name, arg, flag: "", value: last, global });
+        return Some(CursorWord { command: name, arg, flag: "", value: last, global });
     }
     if last.starts_with('-') && !only_values {
         let (long, value) = last.strip_prefix("--")?.split_once('=')?;
         let flag = &last[..last.len() - value.len()];
-        return Some(Typed { command: name, arg: by_long(command, long)?, flag, value, global });
+        return Some(CursorWord {
+            command: name,
+            arg: by_long(command, long)?,
+            flag,
+            value,
+            global,
+        });
     }
     let mut positionals: Vec<&Arg> = command.get_positionals().collect();
     positionals.sort_by_key(|arg| arg.get_index());
     let takes_many = |arg: &&&Arg| arg.get_num_args().is_some_and(|count| count.max_values() > 1);
-    let arg = *positionals.get(place).or_else(|| positionals.last().filter(takes_many))?;
-    Some(Typed { command: name, arg, flag: "", value: last, global })
+    let arg = *positionals.get(position).or_else(|| positionals.last().filter(takes_many))?;
+    Some(CursorWord { command: name, arg, flag: "", value: last, global })
 }
 
 #[cfg(test)]

@@ -28,19 +28,19 @@ const CLAIM: u64 = 2 * SECTOR;
 const MAGIC: &[u8] = b"cinderblock: an import of nbdctl is under way\n";
 
 /// How often an import checks that it still holds its claim.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Delay after taking over a claim, so that the previous import can notice and stop.
-const HANDOVER: Duration = Duration::from_secs(3);
+const TAKEOVER_DELAY: Duration = Duration::from_secs(3);
 
 /// The offset of the claim in a volume of `size` bytes. Returns `size` if the volume is too small
 /// for a claim.
-pub(super) const fn place(size: u64) -> u64 {
+pub(super) const fn offset(size: u64) -> u64 {
     if size < CLAIM { size } else { (size - CLAIM) / SECTOR * SECTOR }
 }
 
 /// A random token that identifies one import.
-pub(super) fn new_word() -> String {
+pub(super) fn new_token() -> String {
     let number = || RandomState::new().build_hasher().finish();
     format!("{:016x}{:016x}", number(), number())
 }
@@ -49,7 +49,7 @@ pub(super) fn new_word() -> String {
 #[derive(Debug)]
 pub(super) struct Claim {
     target: Endpoint,
-    mark: Bytes,
+    marker: Bytes,
     name: String,
 }
 
@@ -62,18 +62,18 @@ impl Claim {
     pub(super) async fn take(
         target: &Endpoint,
         name: &str,
-        word: &str,
+        token: &str,
         previous: Option<&str>,
-        may: bool,
+        take_over: bool,
     ) -> Result<Self> {
-        let claim = Self { target: target.clone(), mark: mark(word), name: name.to_owned() };
-        if place(target.size()) == target.size() {
+        let claim = Self { target: target.clone(), marker: marker(token), name: name.to_owned() };
+        if offset(target.size()) == target.size() {
             return Ok(claim);
         }
         let before = read(target, 1).await?;
         let is_taken =
-            before.starts_with(MAGIC) && previous.is_none_or(|word| before != mark(word));
-        if is_taken && !may {
+            before.starts_with(MAGIC) && previous.is_none_or(|token| before != marker(token));
+        if is_taken && !take_over {
             return Err(claim.lost());
         }
         claim.write(0).await?;
@@ -81,11 +81,11 @@ impl Claim {
             return Err(claim.lost());
         }
         claim.write(1).await?;
-        if read(target, 0).await? != claim.mark {
+        if read(target, 0).await? != claim.marker {
             return Err(claim.lost());
         }
         if is_taken {
-            sleep(HANDOVER).await;
+            sleep(TAKEOVER_DELAY).await;
         }
         Ok(claim)
     }
@@ -105,7 +105,7 @@ impl Claim {
     /// Waits until the claim is lost, and returns the reason. Cancel safe, because it only reads.
     async fn watch(&self) -> anyhow::Error {
         loop {
-            sleep(LOOK_EVERY).await;
+            sleep(CHECK_INTERVAL).await;
             if let Err(error) = self.check().await {
                 return error;
             }
@@ -114,42 +114,42 @@ impl Claim {
 
     /// Fails if another import has claimed the volume.
     async fn check(&self) -> Result<()> {
-        if place(self.target.size()) == self.target.size() {
+        if offset(self.target.size()) == self.target.size() {
             return Ok(());
         }
         // An import that lost the race may have overwritten one of the two sectors.
-        let is_mine =
-            read(&self.target, 0).await? == self.mark || read(&self.target, 1).await? == self.mark;
+        let is_mine = read(&self.target, 0).await? == self.marker
+            || read(&self.target, 1).await? == self.marker;
         if is_mine { Ok(()) } else { Err(self.lost()) }
     }
 
     async fn write(&self, sector: u64) -> Result<()> {
-        let at = place(self.target.size()) + sector * SECTOR;
-        self.target.write(at, self.mark.clone()).await
+        let at = offset(self.target.size()) + sector * SECTOR;
+        self.target.write(at, self.marker.clone()).await
     }
 
     fn lost(&self) -> anyhow::Error {
-        let what = format!("aborted: another import is writing to volume {}", self.name);
-        Failure::new(CONFLICT, what).into()
+        let message = format!("aborted: another import is writing to volume {}", self.name);
+        Failure::new(CONFLICT, message).into()
     }
 }
 
 /// Whether the import with `token` holds the claim on the volume.
-pub(super) async fn is_of(target: &Endpoint, word: &str) -> Result<bool> {
-    let mark = mark(word);
-    let has_room = place(target.size()) < target.size();
-    Ok(has_room && (read(target, 0).await? == mark || read(target, 1).await? == mark))
+pub(super) async fn is_held_by(target: &Endpoint, token: &str) -> Result<bool> {
+    let marker = marker(token);
+    let fits = offset(target.size()) < target.size();
+    Ok(fits && (read(target, 0).await? == marker || read(target, 1).await? == marker))
 }
 
 async fn read(target: &Endpoint, sector: u64) -> Result<Vec<u8>> {
-    let at = place(target.size()) + sector * SECTOR;
+    let at = offset(target.size()) + sector * SECTOR;
     target.read(at, vec![0; 512]).await
 }
 
-fn mark(word: &str) -> Bytes {
-    let mut mark = [MAGIC, word.as_bytes()].concat();
-    mark.resize(512, 0);
-    mark.into()
+fn marker(token: &str) -> Bytes {
+    let mut marker = [MAGIC, token.as_bytes()].concat();
+    marker.resize(512, 0);
+    marker.into()
 }
 
 #[cfg(test)]
@@ -161,15 +161,15 @@ mod tests {
 
     // Goal: of imports that begin at the same time, at most one copies.
     #[tokio::test]
-    async fn one_import_at_most_has_a_volume() {
+    async fn at_most_one_concurrent_claim_succeeds() {
         let directory = tempfile::tempdir().unwrap();
         for round in 0..50 {
             let path = directory.path().join(round.to_string());
             let file = LocalFile::create(&path, 1 << 20, 0).unwrap();
             let target = Endpoint::File(Arc::new(file));
-            let take = |word: &'static str| {
+            let take = |token: &'static str| {
                 let target = target.clone();
-                tokio::spawn(async move { Claim::take(&target, "vol1", word, None, false).await })
+                tokio::spawn(async move { Claim::take(&target, "vol1", token, None, false).await })
             };
             let claims = [take("a"), take("b"), take("c")];
             let mut taken = Vec::new();

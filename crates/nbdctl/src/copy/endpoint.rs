@@ -17,7 +17,7 @@ pub(super) enum Endpoint {
 
 /// A range of bytes. If `zero` is set, the range is known to read as zeroes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Stretch {
+pub(super) struct Region {
     pub(super) len: u64,
     pub(super) zero: bool,
 }
@@ -31,10 +31,10 @@ impl Endpoint {
     }
 
     /// Returns the regions from `offset` on: at least one, covering at most `len` bytes.
-    pub(super) async fn stretches(&self, offset: u64, len: u64) -> Result<Vec<Stretch>> {
+    pub(super) async fn regions(&self, offset: u64, len: u64) -> Result<Vec<Region>> {
         match self {
-            Self::File(file) => file.stretches(offset, len).await,
-            Self::Remote(remote) => remote.stretches(offset, len).await,
+            Self::File(file) => file.regions(offset, len).await,
+            Self::Remote(remote) => remote.regions(offset, len).await,
         }
     }
 

@@ -14,8 +14,8 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::task::{JoinHandle, JoinSet};
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::endpoint::{Endpoint, Stretch};
-use super::journal::{Journal, Record, Sample};
+use super::endpoint::{Endpoint, Region};
+use super::journal::{Journal, JournalRecord, Sample};
 use super::progress::Progress;
 
 /// Maximum size of a data piece. The server would split larger writes at these boundaries.
@@ -34,7 +34,7 @@ const ZERO_COST: u32 = 64 << 10;
 const ZERO_GRAIN: usize = 64 << 10;
 
 /// How often the journal is saved.
-const JOURNAL_EVERY: Duration = Duration::from_secs(1);
+const JOURNAL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The journal samples one in this many pieces, plus the first data piece of each run. Zero pieces
 /// are never sampled, because they would also match a recreated volume.
@@ -42,32 +42,32 @@ const SAMPLE_EVERY: u64 = 16;
 
 /// The state that all tasks of a copy share.
 #[derive(Debug)]
-pub(super) struct Shared {
+pub(super) struct CopyState {
     pub(super) target: Endpoint,
     pub(super) progress: Arc<Progress>,
     /// Checksums of all copied pieces, by offset. Only collected for `--verify`.
-    pub(super) sums: Option<Mutex<BTreeMap<u64, Sum>>>,
+    pub(super) sums: Option<Mutex<BTreeMap<u64, Checksum>>>,
     samples: Mutex<Vec<Sample>>,
     /// The offset of this run's first data piece, which is always sampled. A sample enters the
     /// journal only after all earlier pieces have finished.
     first_data: OnceLock<u64>,
     budget: Arc<Semaphore>,
     /// The end of the target, which is written last: until then, it holds the import's claim.
-    end: Option<End>,
+    end: Option<DeferredTail>,
     /// A pool of buffers, because a new buffer costs one page fault per page.
     buffers: Mutex<Vec<Vec<u8>>>,
 }
 
 /// Buffered data for the end of the target.
 #[derive(Debug)]
-struct End {
+struct DeferredTail {
     at: u64,
     content: Mutex<Vec<u8>>,
 }
 
 /// The length and checksum of a written range.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Sum {
+pub(super) struct Checksum {
     pub(super) len: u64,
     /// XXH3 of the bytes, or `None` for zeroes.
     pub(super) sum: Option<u64>,
@@ -95,28 +95,28 @@ pub(super) struct Planner {
     /// The offset at which to stop. Bytes past the end of the source count as zeroes.
     end: u64,
     /// The regions from `at` on that the source has already reported.
-    known: VecDeque<Stretch>,
+    pending: VecDeque<Region>,
 }
 
 impl Planner {
     pub(super) fn new(source: Endpoint, from: u64, end: u64) -> Self {
-        Self { source, at: from, end, known: VecDeque::new() }
+        Self { source, at: from, end, pending: VecDeque::new() }
     }
 
     pub(super) async fn next(&mut self) -> Result<Option<Piece>> {
         if self.at >= self.end {
             return Ok(None);
         }
-        if self.known.is_empty() {
+        if self.pending.is_empty() {
             let size = self.source.size().min(self.end);
             if self.at < size {
-                self.known.extend(self.source.stretches(self.at, size - self.at).await?);
+                self.pending.extend(self.source.regions(self.at, size - self.at).await?);
             } else {
-                self.known.push_back(Stretch { len: self.end - self.at, zero: true });
+                self.pending.push_back(Region { len: self.end - self.at, zero: true });
             }
         }
-        let mut next = self.known.pop_front().context("the source reported no extents")?;
-        while let Some(more) = self.known.pop_front_if(|more| more.zero == next.zero) {
+        let mut next = self.pending.pop_front().context("the source reported no extents")?;
+        while let Some(more) = self.pending.pop_front_if(|more| more.zero == next.zero) {
             next.len += more.len;
         }
         let offset = self.at;
@@ -126,7 +126,7 @@ impl Planner {
             false => next.len.min(PIECE - offset % PIECE),
         };
         if len < next.len {
-            self.known.push_front(Stretch { len: next.len - len, zero: next.zero });
+            self.pending.push_front(Region { len: next.len - len, zero: next.zero });
         }
         self.at += len;
         Ok(Some(Piece { offset, len, zero: next.zero }))
@@ -135,12 +135,12 @@ impl Planner {
 
 /// Tracks the offset below which all pieces have finished.
 #[derive(Debug)]
-pub(super) struct Mark {
+pub(super) struct Watermark {
     done: u64,
     beyond: BTreeMap<u64, u64>,
 }
 
-impl Mark {
+impl Watermark {
     pub(super) fn new(done: u64) -> Self {
         Self { done, beyond: BTreeMap::new() }
     }
@@ -153,7 +153,7 @@ impl Mark {
     }
 }
 
-impl Shared {
+impl CopyState {
     pub(super) fn new(target: Endpoint, progress: Arc<Progress>, verify: bool) -> Self {
         Self {
             target,
@@ -170,13 +170,13 @@ impl Shared {
     /// Buffers all writes from offset `at` on, until [`write_end`](Self::write_end).
     pub(super) fn hold_back(mut self, at: u64) -> Result<Self> {
         let content = vec![0; usize::try_from(self.target.size() - at)?];
-        self.end = Some(End { at, content: Mutex::new(content) });
+        self.end = Some(DeferredTail { at, content: Mutex::new(content) });
         Ok(self)
     }
 
     /// Writes the buffered end of the target, and syncs.
     pub(super) async fn write_end(&self) -> Result<()> {
-        let Some(End { at, content }) = &self.end else { return Ok(()) };
+        let Some(DeferredTail { at, content }) = &self.end else { return Ok(()) };
         let content = std::mem::take(&mut *lock(content));
         if content.iter().all(|byte| *byte == 0) {
             self.target.zero(*at, content.len() as u64).await?;
@@ -189,7 +189,7 @@ impl Shared {
     /// Returns how many bytes of a range can be written now. `keep` must store the rest in the
     /// slice that it receives.
     fn split(&self, offset: u64, len: u64, keep: impl FnOnce(&mut [u8])) -> Result<u64> {
-        let Some(End { at, content }) = &self.end else { return Ok(len) };
+        let Some(DeferredTail { at, content }) = &self.end else { return Ok(len) };
         let now = at.saturating_sub(offset).min(len);
         if now < len {
             let from = usize::try_from(offset + now - at)?;
@@ -213,7 +213,7 @@ impl Shared {
     }
 
     /// Waits until `cost` bytes of the in-flight budget are free.
-    pub(super) async fn room(&self, cost: u32) -> OwnedSemaphorePermit {
+    pub(super) async fn reserve(&self, cost: u32) -> OwnedSemaphorePermit {
         let budget = Arc::clone(&self.budget);
         budget.acquire_many_owned(cost).await.expect("the budget is never closed")
     }
@@ -224,7 +224,7 @@ impl Shared {
         buffer
     }
 
-    pub(super) fn give_back(&self, data: Vec<u8>) {
+    pub(super) fn recycle(&self, data: Vec<u8>) {
         let mut buffers = lock(&self.buffers);
         if buffers.len() < IN_FLIGHT >> 20 {
             buffers.push(data);
@@ -246,7 +246,7 @@ impl Shared {
     pub(super) async fn write_zeroes(&self, offset: u64, len: u64) -> Result<()> {
         self.put_zeroes(offset, len).await?;
         if let Some(sums) = &self.sums {
-            lock(sums).insert(offset, Sum { len, sum: None });
+            lock(sums).insert(offset, Checksum { len, sum: None });
         }
         Ok(())
     }
@@ -265,7 +265,7 @@ impl Shared {
                 lock(&self.samples).push(Sample { offset, len, sum });
             }
             if let Some(sums) = &self.sums {
-                lock(sums).insert(offset, Sum { len, sum: Some(sum) });
+                lock(sums).insert(offset, Checksum { len, sum: Some(sum) });
             }
         }
         let data = Bytes::from(data);
@@ -276,11 +276,11 @@ impl Shared {
                 self.put_zeroes(offset, len as u64).await?;
             } else {
                 self.put(offset, data.slice(at..at + len)).await?;
-                self.progress.carry(len as u64);
+                self.progress.add_transferred(len as u64);
             }
             at += len;
         }
-        self.give_back(data.into());
+        self.recycle(data.into());
         Ok(())
     }
 }
@@ -301,67 +301,67 @@ fn runs(data: &[u8]) -> Vec<(usize, bool)> {
 
 /// Copies `source` from `record.done` to the end of the target.
 pub(super) async fn run(
-    shared: &Arc<Shared>,
+    copy_state: &Arc<CopyState>,
     source: &Endpoint,
     journal: &Arc<Journal>,
-    record: Record,
+    record: JournalRecord,
 ) -> Result<()> {
-    let end = shared.target.size();
+    let end = copy_state.target.size();
     let mut planner = Planner::new(source.clone(), record.done, end);
-    let mut mark = Mark::new(record.done);
-    shared.progress.begin(end, record.done);
-    let mut book = Book { shared, journal, record: Some(record), writing: None };
+    let mut watermark = Watermark::new(record.done);
+    copy_state.progress.begin(end, record.done);
+    let mut writer = JournalWriter { copy_state, journal, record: Some(record), writing: None };
     // Dropping the set aborts its tasks.
     let mut tasks: JoinSet<Result<Piece>> = JoinSet::new();
-    let mut ticks = tokio::time::interval(JOURNAL_EVERY);
+    let mut ticks = tokio::time::interval(JOURNAL_INTERVAL);
     ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     while let Some(piece) = planner.next().await? {
         if !piece.zero {
-            shared.first_data.get_or_init(|| piece.offset);
+            copy_state.first_data.get_or_init(|| piece.offset);
         }
         let permit = loop {
             tokio::select! {
-                permit = shared.room(piece.cost()) => break permit,
-                Some(ended) = tasks.join_next() => mark.finish(&ended.context("copy")??),
-                _ = ticks.tick() => book.enter(mark.done).await?,
+                permit = copy_state.reserve(piece.cost()) => break permit,
+                Some(result) = tasks.join_next() => watermark.finish(&result.context("copy")??),
+                _ = ticks.tick() => writer.save(watermark.done).await?,
             }
         };
         // Otherwise a copy that never waits for the budget might not collect finished tasks.
-        while let Some(ended) = tasks.try_join_next() {
-            mark.finish(&ended.context("copy")??);
+        while let Some(result) = tasks.try_join_next() {
+            watermark.finish(&result.context("copy")??);
         }
-        let (shared, source) = (Arc::clone(shared), source.clone());
+        let (copy_state, source) = (Arc::clone(copy_state), source.clone());
         tasks.spawn(async move {
-            shared.copy(&source, piece).await?;
+            copy_state.copy(&source, piece).await?;
             drop(permit);
             Ok(piece)
         });
     }
     loop {
         tokio::select! {
-            ended = tasks.join_next() => match ended {
-                Some(ended) => mark.finish(&ended.context("copy")??),
+            result = tasks.join_next() => match result {
+                Some(result) => watermark.finish(&result.context("copy")??),
                 None => break,
             },
-            _ = ticks.tick() => book.enter(mark.done).await?,
+            _ = ticks.tick() => writer.save(watermark.done).await?,
         }
     }
-    debug_assert_eq!(mark.done, end, "all pieces must have finished");
-    book.close(mark.done).await
+    debug_assert_eq!(watermark.done, end, "all pieces must have finished");
+    writer.close(watermark.done).await
 }
 
 /// Saves the journal in the background.
-struct Book<'a> {
-    shared: &'a Arc<Shared>,
+struct JournalWriter<'a> {
+    copy_state: &'a Arc<CopyState>,
     journal: &'a Arc<Journal>,
     /// `None` while the background task owns the record.
-    record: Option<Record>,
-    writing: Option<JoinHandle<Result<Record>>>,
+    record: Option<JournalRecord>,
+    writing: Option<JoinHandle<Result<JournalRecord>>>,
 }
 
-impl Book<'_> {
+impl JournalWriter<'_> {
     /// Starts saving `done` as the progress, unless the previous save is still running.
-    async fn enter(&mut self, done: u64) -> Result<()> {
+    async fn save(&mut self, done: u64) -> Result<()> {
         if self.writing.as_ref().is_some_and(|writing| !writing.is_finished()) {
             return Ok(());
         }
@@ -370,7 +370,7 @@ impl Book<'_> {
             self.record = Some(record);
         } else {
             let entry =
-                write_entry(Arc::clone(self.shared), Arc::clone(self.journal), record, done);
+                write_entry(Arc::clone(self.copy_state), Arc::clone(self.journal), record, done);
             self.writing = Some(tokio::spawn(entry));
         }
         Ok(())
@@ -379,12 +379,12 @@ impl Book<'_> {
     /// Saves the final progress.
     async fn close(mut self, done: u64) -> Result<()> {
         let record = self.written().await?;
-        let (shared, journal) = (Arc::clone(self.shared), Arc::clone(self.journal));
-        write_entry(shared, journal, record, done).await.map(drop)
+        let (copy_state, journal) = (Arc::clone(self.copy_state), Arc::clone(self.journal));
+        write_entry(copy_state, journal, record, done).await.map(drop)
     }
 
     /// Waits for a running save, and takes the record.
-    async fn written(&mut self) -> Result<Record> {
+    async fn written(&mut self) -> Result<JournalRecord> {
         if let Some(writing) = self.writing.take() {
             return writing.await.context("write the journal")?;
         }
@@ -393,14 +393,14 @@ impl Book<'_> {
 }
 
 async fn write_entry(
-    shared: Arc<Shared>,
+    copy_state: Arc<CopyState>,
     journal: Arc<Journal>,
-    mut record: Record,
+    mut record: JournalRecord,
     done: u64,
-) -> Result<Record> {
-    shared.target.sync().await?;
+) -> Result<JournalRecord> {
+    copy_state.target.sync().await?;
     let entries: Vec<Sample> = {
-        let mut samples = lock(&shared.samples);
+        let mut samples = lock(&copy_state.samples);
         let behind = |sample: &Sample| sample.offset + sample.len > done;
         let (later, now) = std::mem::take(&mut *samples).into_iter().partition(behind);
         *samples = later;
@@ -422,7 +422,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn zeroes_are_found_by_the_grain() {
+    fn zero_runs_are_detected_per_chunk() {
         let mut data = vec![0; 4 * ZERO_GRAIN + 10];
         assert_eq!(runs(&data), [(data.len(), true)]);
         data[ZERO_GRAIN] = 1;
@@ -433,16 +433,16 @@ mod tests {
     }
 
     #[test]
-    fn the_mark_stops_at_a_gap() {
+    fn the_watermark_stops_at_a_gap() {
         let piece = |offset, len| Piece { offset, len, zero: false };
-        let mut mark = Mark::new(10);
-        mark.finish(&piece(20, 10));
-        mark.finish(&piece(40, 10));
-        assert_eq!(mark.done, 10);
-        mark.finish(&piece(10, 10));
-        assert_eq!(mark.done, 30);
-        mark.finish(&piece(30, 10));
-        assert_eq!((mark.done, mark.beyond.len()), (50, 0));
+        let mut watermark = Watermark::new(10);
+        watermark.finish(&piece(20, 10));
+        watermark.finish(&piece(40, 10));
+        assert_eq!(watermark.done, 10);
+        watermark.finish(&piece(10, 10));
+        assert_eq!(watermark.done, 30);
+        watermark.finish(&piece(30, 10));
+        assert_eq!((watermark.done, watermark.beyond.len()), (50, 0));
     }
 
     #[tokio::test]

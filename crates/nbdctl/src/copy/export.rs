@@ -11,14 +11,16 @@ use rustix::fs::{CWD, RenameFlags, renameat_with};
 use rustix::io::Errno;
 
 use super::endpoint::Endpoint;
-use super::engine::{self, Shared};
+use super::engine::{self, CopyState};
 use super::file::{Identity, LocalFile};
-use super::journal::{self, Journal, Record, Subject, with_suffix};
+use super::journal::{self, CopyParameters, Journal, JournalRecord, with_suffix};
 use super::progress::{Progress, bytes};
 use super::qemu::{self, QemuNbd};
 use super::remote::Remote;
-use super::{Common, Missing, RAW, behind_qemu, format, is_stream, stream, summary, verify};
-use crate::api::Connection;
+use super::{
+    CopyFlags, MissingVolume, RAW, format, is_stream, open_with_qemu, stream, summary, verify,
+};
+use crate::api::ApiFlags;
 use crate::failure::{CONFLICT, Failure};
 
 /// Flags of `nbdctl export`.
@@ -51,49 +53,49 @@ pub(crate) struct Args {
     overwrite: bool,
 
     #[command(flatten)]
-    pub(super) common: Common,
+    pub(super) common: CopyFlags,
 }
 
 pub(super) async fn run(
     args: &Args,
-    connection: &Connection,
+    api_flags: &ApiFlags,
     progress: Arc<Progress>,
 ) -> Result<(), Failure> {
     if !is_stream(&args.file) {
-        return Ok(to_file(args, connection, progress).await?);
+        return Ok(to_file(args, api_flags, progress).await?);
     }
     if args.format != RAW {
-        let what = "standard output supports raw images only; export other formats to a file";
-        return Err(Failure::usage(what));
+        let message = "standard output supports raw images only; export other formats to a file";
+        return Err(Failure::usage(message));
     }
     if args.common.verify {
-        let what = "--verify needs a file, because standard output cannot be read back";
-        return Err(Failure::usage(what));
+        let message = "--verify needs a file, because standard output cannot be read back";
+        return Err(Failure::usage(message));
     }
-    Ok(to_stream(args, connection, progress).await?)
+    Ok(to_stream(args, api_flags, progress).await?)
 }
 
-async fn to_file(args: &Args, connection: &Connection, progress: Arc<Progress>) -> Result<()> {
-    let began = Instant::now();
+async fn to_file(args: &Args, api_flags: &ApiFlags, progress: Arc<Progress>) -> Result<()> {
+    let started_at = Instant::now();
     let Args { volume, file, format, overwrite, common } = args;
     match file.symlink_metadata() {
         Ok(data) if !data.is_file() => bail!("{} exists and is not a regular file", file.display()),
         Ok(_) if !overwrite => {
-            return Err(is_there(file));
+            return Err(already_exists(file));
         }
         _ => {}
     }
     // Never create the directory: it may be missing because a disk is not mounted.
     let directory = directory_of(file);
     directory.metadata().with_context(|| format!("open the directory {}", directory.display()))?;
-    if let Some(odd) = format::odd_name(file, format) {
-        progress.warn(&odd);
+    if let Some(warning) = format::extension_warning(file, format) {
+        progress.warn(&warning);
     }
-    let (source, volume_id) = source(args, connection, &progress).await?;
+    let (source, volume_id) = source(args, api_flags, &progress).await?;
     let volume_id = volume_id.as_deref();
     let part = with_suffix(file, ".part");
     let journal = Journal::open(journal::of_export(&part))?;
-    let subject = |file| Subject {
+    let subject = |file| CopyParameters {
         what: "export".to_owned(),
         file,
         format: format.clone(),
@@ -104,32 +106,32 @@ async fn to_file(args: &Args, connection: &Connection, progress: Arc<Progress>) 
     let (record, why) = start(args, &journal, &subject, volume_id, &source, &part).await?;
     let keep = record.as_ref().map_or(0, |record| record.done);
     if let Some(why) = why {
-        progress.say(&format!("starting over: {why}"));
+        progress.info(&format!("starting over: {why}"));
     }
     if keep > 0 {
         let done = bytes(keep);
-        progress.say(&format!("resuming the interrupted export at {done}"));
+        progress.info(&format!("resuming the interrupted export at {done}"));
     }
     let (target, server) = open(&part, format, source.size(), keep, &progress).await?;
     // The inode is known only after the file is created.
     let record = match record {
         Some(record) => record,
-        None => Record::new(subject(Some(Identity::of(&part)?)), volume_id),
+        None => JournalRecord::new(subject(Some(Identity::of(&part)?)), volume_id),
     };
     journal.store(&record)?;
-    let shared = Arc::new(Shared::new(target, Arc::clone(&progress), common.verify));
+    let copy_state = Arc::new(CopyState::new(target, Arc::clone(&progress), common.verify));
     let journal = Arc::new(journal);
-    let copied = engine::run(&shared, &source, &journal, record).await;
+    let copied = engine::run(&copy_state, &source, &journal, record).await;
     copied.map_err(|error| disk_full(error, &part))?;
     if common.verify {
-        progress.say("verifying");
-        if let Endpoint::File(file) = &shared.target {
+        progress.info("verifying");
+        if let Endpoint::File(file) = &copy_state.target {
             file.sync().await?;
-            file.forget_cached().await?;
+            file.drop_page_cache().await?;
         }
-        verify::run(&shared, Some(&source)).await?;
+        verify::run(&copy_state, Some(&source)).await?;
     }
-    drop(shared);
+    drop(copy_state);
     if let Some(server) = server {
         server.stop().await?;
         if keep > 0 {
@@ -142,34 +144,36 @@ async fn to_file(args: &Args, connection: &Connection, progress: Arc<Progress>) 
         Err(_) => bail!("the journal is still being written"),
     }
     let done = format!("exported {volume} to {}", file.display());
-    progress.say(&summary(&done, source.size(), keep, &progress, began));
+    progress.info(&summary(&done, source.size(), keep, &progress, started_at));
     Ok(())
 }
 
-async fn to_stream(args: &Args, connection: &Connection, progress: Arc<Progress>) -> Result<()> {
-    let began = Instant::now();
-    let (source, _) = source(args, connection, &progress).await?;
+async fn to_stream(args: &Args, api_flags: &ApiFlags, progress: Arc<Progress>) -> Result<()> {
+    let started_at = Instant::now();
+    let (source, _) = source(args, api_flags, &progress).await?;
     // A stream is not an endpoint, so the source stands in for the unused target.
-    let shared = Arc::new(Shared::new(source.clone(), Arc::clone(&progress), false));
-    stream::export(&shared, &source, tokio::io::stdout()).await?;
+    let copy_state = Arc::new(CopyState::new(source.clone(), Arc::clone(&progress), false));
+    stream::export(&copy_state, &source, tokio::io::stdout()).await?;
     let done = format!("exported {}", args.volume);
-    progress.say(&summary(&done, source.size(), 0, &progress, began));
+    progress.info(&summary(&done, source.size(), 0, &progress, started_at));
     Ok(())
 }
 
 /// Attaches the volume. Also returns its id, if known.
 async fn source(
     args: &Args,
-    connection: &Connection,
+    api_flags: &ApiFlags,
     progress: &Arc<Progress>,
 ) -> Result<(Endpoint, Option<String>)> {
     let Args { volume, common, .. } = args;
-    let known = match common.find(volume, connection, progress).await {
+    let known = match common.find(volume, api_flags, progress).await {
         Ok(known) => known,
-        Err(Missing::Surely(failure) | Missing::Unlisted(failure)) => return Err(failure.into()),
+        Err(MissingVolume::Confirmed(failure) | MissingVolume::Unlisted(failure)) => {
+            return Err(failure.into());
+        }
     };
     let id = known.as_ref().map(|known| known.id().to_owned());
-    let remote = Remote::open(common.place(volume, known), Arc::clone(progress)).await?;
+    let remote = Remote::open(common.remote_config(volume, known), Arc::clone(progress)).await?;
     Ok((Endpoint::Remote(Arc::new(remote)), id))
 }
 
@@ -184,11 +188,11 @@ fn directory_of(file: &Path) -> &Path {
 async fn start(
     args: &Args,
     journal: &Journal,
-    subject: &impl Fn(Option<Identity>) -> Subject,
+    subject: &impl Fn(Option<Identity>) -> CopyParameters,
     volume_id: Option<&str>,
     source: &Endpoint,
     part: &Path,
-) -> Result<(Option<Record>, Option<&'static str>)> {
+) -> Result<(Option<JournalRecord>, Option<&'static str>)> {
     let Some(record) = journal.load()? else { return Ok((None, None)) };
     if args.common.restart {
         return Ok((None, Some("--restart is set")));
@@ -204,7 +208,7 @@ async fn start(
     if is_other || record.subject != subject(record.subject.file.clone()) {
         return Ok((None, Some("the interrupted run used a different volume or format")));
     }
-    if record.done > source.size() || !verify::holds(source, &record.samples).await? {
+    if record.done > source.size() || !verify::samples_match(source, &record.samples).await? {
         return Ok((None, Some("the volume has changed since the interrupted run")));
     }
     Ok((Some(record), None))
@@ -223,16 +227,16 @@ async fn open(
     if keep == 0 {
         qemu::create(part, format, size)?;
     }
-    let (server, target) = behind_qemu(part, format, false, Arc::clone(progress)).await?;
+    let (server, target) = open_with_qemu(part, format, false, Arc::clone(progress)).await?;
     if target.size() < size {
         bail!("the {format} image holds only {} bytes, but {size} are needed", target.size());
     }
     Ok((target, Some(server)))
 }
 
-fn is_there(file: &Path) -> anyhow::Error {
-    let what = format!("{} already exists; use --overwrite to replace it", file.display());
-    Failure::new(CONFLICT, what).into()
+fn already_exists(file: &Path) -> anyhow::Error {
+    let message = format!("{} already exists; use --overwrite to replace it", file.display());
+    Failure::new(CONFLICT, message).into()
 }
 
 /// Gives the image its final name. Without `overwrite`, a file created in the meantime is kept.
@@ -241,10 +245,10 @@ fn rename(part: &Path, file: &Path, overwrite: bool) -> Result<()> {
     if !overwrite {
         match renameat_with(CWD, part, CWD, file, RenameFlags::NOREPLACE) {
             Ok(()) => return Ok(()),
-            Err(Errno::EXIST) => return Err(is_there(file)),
+            Err(Errno::EXIST) => return Err(already_exists(file)),
             // Some file systems do not support `RENAME_NOREPLACE`.
             Err(Errno::INVAL | Errno::NOSYS) if file.symlink_metadata().is_ok() => {
-                return Err(is_there(file));
+                return Err(already_exists(file));
             }
             Err(Errno::INVAL | Errno::NOSYS) => {}
             Err(error) => return Err(error).with_context(about),
@@ -286,7 +290,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_file_that_came_up_meanwhile_stays() {
+    fn a_concurrently_created_file_is_kept() {
         let directory = tempfile::tempdir().unwrap();
         let (part, file) = (directory.path().join("image.part"), directory.path().join("image"));
         fs::write(&part, "new").unwrap();

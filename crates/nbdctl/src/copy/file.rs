@@ -13,7 +13,7 @@ use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
 use tokio::task::spawn_blocking;
 
-use super::endpoint::Stretch;
+use super::endpoint::Region;
 use super::format::{HEAD, TAIL};
 
 /// A raw image: a regular file, or a block device to read from.
@@ -84,7 +84,7 @@ impl LocalFile {
     }
 
     /// Reads the first and last bytes of the image, for format detection.
-    pub(super) fn ends(&self) -> Result<(Vec<u8>, Vec<u8>)> {
+    pub(super) fn head_and_tail(&self) -> Result<(Vec<u8>, Vec<u8>)> {
         let read = |len: usize, from_end: bool| {
             let len = len.min(usize::try_from(self.size).unwrap_or(len));
             let mut bytes = vec![0; len];
@@ -111,9 +111,9 @@ impl LocalFile {
         self.size
     }
 
-    pub(super) async fn stretches(&self, offset: u64, len: u64) -> Result<Vec<Stretch>> {
+    pub(super) async fn regions(&self, offset: u64, len: u64) -> Result<Vec<Region>> {
         let end = (offset + len).min(self.size);
-        let work = move |file: &File| stretch(file, offset, end).map(|stretch| vec![stretch]);
+        let work = move |file: &File| region(file, offset, end).map(|region| vec![region]);
         self.run("find holes in", work).await
     }
 
@@ -135,7 +135,7 @@ impl LocalFile {
     }
 
     /// Advises the kernel to drop cached pages, so that later reads come from the disk.
-    pub(super) async fn forget_cached(&self) -> Result<()> {
+    pub(super) async fn drop_page_cache(&self) -> Result<()> {
         let work = |file: &File| {
             rustix::fs::fadvise(file, 0, None, Advice::DontNeed).map_err(io::Error::from)
         };
@@ -154,8 +154,8 @@ impl LocalFile {
 }
 
 /// The hole or data region that starts at `offset`. Requires `offset < end`.
-fn stretch(file: &File, offset: u64, end: u64) -> io::Result<Stretch> {
-    let whole = Stretch { len: end - offset, zero: false };
+fn region(file: &File, offset: u64, end: u64) -> io::Result<Region> {
+    let whole = Region { len: end - offset, zero: false };
     let data = match rustix::fs::seek(file, SeekFrom::Data(offset)) {
         Ok(data) => data.min(end),
         // No data up to the end of the file.
@@ -165,11 +165,11 @@ fn stretch(file: &File, offset: u64, end: u64) -> io::Result<Stretch> {
         Err(error) => return Err(error.into()),
     };
     if data > offset {
-        return Ok(Stretch { len: data - offset, zero: true });
+        return Ok(Region { len: data - offset, zero: true });
     }
     let hole = rustix::fs::seek(file, SeekFrom::Hole(offset))?.min(end);
     // If the file has shrunk in the meantime, the read reports the error.
-    Ok(Stretch { len: hole.saturating_sub(offset).max(1), zero: false })
+    Ok(Region { len: hole.saturating_sub(offset).max(1), zero: false })
 }
 
 fn zero(file: &File, offset: u64, len: u64) -> io::Result<()> {
@@ -194,26 +194,26 @@ fn zero(file: &File, offset: u64, len: u64) -> io::Result<()> {
 mod tests {
     use super::*;
 
-    async fn all(file: &LocalFile) -> Vec<Stretch> {
+    async fn all(file: &LocalFile) -> Vec<Region> {
         let (mut at, mut found) = (0, Vec::new());
         while at < file.size() {
-            let stretches = file.stretches(at, file.size() - at).await.unwrap();
-            at += stretches.iter().map(|stretch| stretch.len).sum::<u64>();
-            found.extend(stretches);
+            let regions = file.regions(at, file.size() - at).await.unwrap();
+            at += regions.iter().map(|region| region.len).sum::<u64>();
+            found.extend(regions);
         }
         found
     }
 
     #[tokio::test]
-    async fn holes_are_seen_and_made() {
+    async fn holes_are_detected_and_punched() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("image");
         let file = LocalFile::create(&path, 8 << 20, 0).unwrap();
-        assert_eq!(all(&file).await, [Stretch { len: 8 << 20, zero: true }]);
+        assert_eq!(all(&file).await, [Region { len: 8 << 20, zero: true }]);
         file.write(1 << 20, vec![7; 2 << 20].into()).await.unwrap();
         file.zero(2 << 20, 1 << 20).await.unwrap();
-        let stretches = [(1, true), (1, false), (6, true)];
-        let expected = stretches.map(|(mib, zero)| Stretch { len: mib << 20, zero });
+        let regions = [(1, true), (1, false), (6, true)];
+        let expected = regions.map(|(mib, zero)| Region { len: mib << 20, zero });
         assert_eq!(all(&file).await, expected);
         assert_eq!(file.read(1 << 20, vec![1; 10]).await.unwrap(), [7; 10]);
         assert_eq!(file.read(2 << 20, vec![1; 10]).await.unwrap(), [0; 10]);
@@ -222,7 +222,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_is_kept_stays_and_the_rest_is_zero() {
+    async fn create_keeps_the_prefix_and_zeroes_the_rest() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("image");
         std::fs::write(&path, vec![7; 3 << 20]).unwrap();

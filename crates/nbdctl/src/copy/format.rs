@@ -13,7 +13,7 @@ pub(super) const TAIL: usize = 512;
 
 /// The detected format of an image that is not raw.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Kind {
+pub(super) enum ImageKind {
     /// A disk image, with qemu's name for the format.
     Disk(&'static str),
     /// An archive or compressed file, with the name of the format and the command that unpacks it.
@@ -24,40 +24,40 @@ pub(super) enum Kind {
 }
 
 /// The formats that a magic number alone identifies. `?` matches any byte.
-const MAGICS: [(&[u8], Kind); 28] = [
-    (b"QFI\xfb\0\0\0\x01", Kind::Disk("qcow")),
-    (b"QFI\xfb", Kind::Disk("qcow2")),
-    (b"QED\0", Kind::Disk("qed")),
-    (b"KDMV", Kind::Disk("vmdk")),
-    (b"COWD", Kind::Disk("vmdk")),
-    (b"vhdxfile", Kind::Disk("vhdx")),
-    (b"conectix", Kind::Disk("vpc")),
-    (b"WithoutFreeSpace", Kind::Disk("parallels")),
-    (b"WithouFreSpacExt", Kind::Disk("parallels")),
-    (b"Bochs Virtual HD Image", Kind::Disk("bochs")),
-    (b"#!/bin/sh\n#V2.0 Format\n", Kind::Disk("cloop")),
-    (b"LUKS\xba\xbe", Kind::Luks),
-    (b"\xfd7zXZ\0", Kind::Packed("xz", &["xz", "-dc"])),
-    (b"\x28\xb5\x2f\xfd", Kind::Packed("zstd", &["zstd", "-dc"])),
-    (b"\x04\x22\x4d\x18", Kind::Packed("lz4", &["lz4", "-dc"])),
-    (b"\x02\x21\x4c\x18", Kind::Packed("lz4", &["lz4", "-dc"])),
-    (b"LZIP\x01", Kind::Packed("lzip", &["lzip", "-dc"])),
-    (b"\x89LZO\0\r\n\x1a\n", Kind::Packed("lzop", &["lzop", "-dc"])),
-    (b"LRZI", Kind::Packed("lrzip", &["lrzip", "-d", "-o", "-", "{}"])),
-    (b"\xff\x06\0\0sNaPpY", Kind::Packed("snzip", &["snzip", "-dc"])),
-    (b"PK\x03\x04", Kind::Packed("zip", &["unzip", "-p", "{}"])),
-    (b"PK\x07\x08PK\x03\x04", Kind::Packed("zip", &["unzip", "-p", "{}"])),
-    (b"7z\xbc\xaf\x27\x1c", Kind::Packed("7-Zip", &["7z", "x", "-so", "{}"])),
-    (b"Rar!\x1a\x07", Kind::Packed("RAR", &["unrar", "p", "-inul", "{}"])),
-    (b"MSCF\0\0\0\0", Kind::Packed("cabinet", &["cabextract", "-p", "{}"])),
-    (b"\x3a\xff\x26\xed\x01\0", Kind::Packed("simg", &["simg2img", "{}", "/dev/stdout"])),
+const MAGICS: [(&[u8], ImageKind); 28] = [
+    (b"QFI\xfb\0\0\0\x01", ImageKind::Disk("qcow")),
+    (b"QFI\xfb", ImageKind::Disk("qcow2")),
+    (b"QED\0", ImageKind::Disk("qed")),
+    (b"KDMV", ImageKind::Disk("vmdk")),
+    (b"COWD", ImageKind::Disk("vmdk")),
+    (b"vhdxfile", ImageKind::Disk("vhdx")),
+    (b"conectix", ImageKind::Disk("vpc")),
+    (b"WithoutFreeSpace", ImageKind::Disk("parallels")),
+    (b"WithouFreSpacExt", ImageKind::Disk("parallels")),
+    (b"Bochs Virtual HD Image", ImageKind::Disk("bochs")),
+    (b"#!/bin/sh\n#V2.0 Format\n", ImageKind::Disk("cloop")),
+    (b"LUKS\xba\xbe", ImageKind::Luks),
+    (b"\xfd7zXZ\0", ImageKind::Packed("xz", &["xz", "-dc"])),
+    (b"\x28\xb5\x2f\xfd", ImageKind::Packed("zstd", &["zstd", "-dc"])),
+    (b"\x04\x22\x4d\x18", ImageKind::Packed("lz4", &["lz4", "-dc"])),
+    (b"\x02\x21\x4c\x18", ImageKind::Packed("lz4", &["lz4", "-dc"])),
+    (b"LZIP\x01", ImageKind::Packed("lzip", &["lzip", "-dc"])),
+    (b"\x89LZO\0\r\n\x1a\n", ImageKind::Packed("lzop", &["lzop", "-dc"])),
+    (b"LRZI", ImageKind::Packed("lrzip", &["lrzip", "-d", "-o", "-", "{}"])),
+    (b"\xff\x06\0\0sNaPpY", ImageKind::Packed("snzip", &["snzip", "-dc"])),
+    (b"PK\x03\x04", ImageKind::Packed("zip", &["unzip", "-p", "{}"])),
+    (b"PK\x07\x08PK\x03\x04", ImageKind::Packed("zip", &["unzip", "-p", "{}"])),
+    (b"7z\xbc\xaf\x27\x1c", ImageKind::Packed("7-Zip", &["7z", "x", "-so", "{}"])),
+    (b"Rar!\x1a\x07", ImageKind::Packed("RAR", &["unrar", "p", "-inul", "{}"])),
+    (b"MSCF\0\0\0\0", ImageKind::Packed("cabinet", &["cabextract", "-p", "{}"])),
+    (b"\x3a\xff\x26\xed\x01\0", ImageKind::Packed("simg", &["simg2img", "{}", "/dev/stdout"])),
     // After the compression level comes the marker of the first block, or of the end of the stream.
-    (b"BZh?1AY&SY", Kind::Packed("bzip2", &["bzip2", "-dc"])),
-    (b"BZh?\x17rE8P\x90", Kind::Packed("bzip2", &["bzip2", "-dc"])),
+    (b"BZh?1AY&SY", ImageKind::Packed("bzip2", &["bzip2", "-dc"])),
+    (b"BZh?\x17rE8P\x90", ImageKind::Packed("bzip2", &["bzip2", "-dc"])),
 ];
 
 /// Detects the format from the first and last bytes. Returns `None` for a raw image.
-pub(super) fn recognise(head: &[u8], tail: &[u8]) -> Option<Kind> {
+pub(super) fn recognise(head: &[u8], tail: &[u8]) -> Option<ImageKind> {
     let begins = |magic: &[u8]| {
         head.len() >= magic.len() && head.iter().zip(magic).all(|(a, b)| a == b || *b == b'?')
     };
@@ -66,18 +66,18 @@ pub(super) fn recognise(head: &[u8], tail: &[u8]) -> Option<Kind> {
     }
     let at = |at: usize, text: &[u8]| head.get(at..).is_some_and(|rest| rest.starts_with(text));
     if at(64, b"\x7f\x10\xda\xbe") {
-        return Some(Kind::Disk("vdi"));
+        return Some(ImageKind::Disk("vdi"));
     }
     if is_vmdk_text(head) {
-        return Some(Kind::Disk("vmdk"));
+        return Some(ImageKind::Disk("vmdk"));
     }
     if at(257, b"ustar") {
         // An OVA archive starts with its descriptor, and the disk is another member.
         let name: Vec<u8> = head.iter().take(100).take_while(|byte| **byte != 0).copied().collect();
         let is_appliance = name.to_ascii_lowercase().ends_with(b".ovf");
-        return Some(Kind::Packed("tar", if is_appliance { &OVA } else { &TAR }));
+        return Some(ImageKind::Packed("tar", if is_appliance { &OVA } else { &TAR }));
     }
-    packed_by_old_tools(head).or_else(|| by_tail(tail))
+    by_short_magic(head).or_else(|| by_tail(tail))
 }
 
 /// Stands for the packed file in a command.
@@ -103,45 +103,45 @@ fn is_vmdk_text(head: &[u8]) -> bool {
 
 /// Detects formats with short magic numbers. Checks further header fields, so that encrypted disks
 /// and other random data do not match.
-fn packed_by_old_tools(head: &[u8]) -> Option<Kind> {
+fn by_short_magic(head: &[u8]) -> Option<ImageKind> {
     match *head.first_chunk::<13>()? {
         [0x1f, 0x8b, 8, flags, .., extra, system, _, _, _]
             if flags & 0xe0 == 0
                 && [0, 2, 4].contains(&extra)
                 && (system < 14 || system == 255) =>
         {
-            Some(Kind::Packed("gzip", &["gzip", "-dc"]))
+            Some(ImageKind::Packed("gzip", &["gzip", "-dc"]))
         }
-        [0x1f, 0x9d, 0x89..=0x90, ..] => Some(Kind::Packed("compress", &["gzip", "-dc"])),
+        [0x1f, 0x9d, 0x89..=0x90, ..] => Some(ImageKind::Packed("compress", &["gzip", "-dc"])),
         // The uncompressed size must be unknown or below 256 GiB.
         [0x5d, 0, 0, _, _, size @ ..]
             if size == [0xff; 8] || u64::from_le_bytes(size) < 1 << 38 =>
         {
-            Some(Kind::Packed("lzma", &["xz", "-dc"]))
+            Some(ImageKind::Packed("lzma", &["xz", "-dc"]))
         }
         // Parallel zstd starts with a skippable frame.
-        [0x50..=0x5f, 0x2a, 0x4d, 0x18, ..] => Some(Kind::Packed("zstd", &["zstd", "-dc"])),
+        [0x50..=0x5f, 0x2a, 0x4d, 0x18, ..] => Some(ImageKind::Packed("zstd", &["zstd", "-dc"])),
         _ => None,
     }
 }
 
 /// Detects formats that have a footer but no header.
-pub(super) fn by_tail(tail: &[u8]) -> Option<Kind> {
+pub(super) fn by_tail(tail: &[u8]) -> Option<ImageKind> {
     let footer = &tail[tail.len().saturating_sub(TAIL)..];
     // Early versions of VHD have a footer of 511 bytes.
     let is_vhd =
         [0, 1].iter().any(|at| footer.get(*at..).is_some_and(|f| f.starts_with(b"conectix")));
     if is_vhd && footer.len() == TAIL {
-        return Some(Kind::Disk("vpc"));
+        return Some(ImageKind::Disk("vpc"));
     }
-    (footer.len() == TAIL && footer.starts_with(b"koly")).then_some(Kind::Disk("dmg"))
+    (footer.len() == TAIL && footer.starts_with(b"koly")).then_some(ImageKind::Disk("dmg"))
 }
 
 /// The error for a file that cannot be imported directly, with a command that works.
-pub(super) fn refuse_file(file: &Path, kind: Kind) -> Failure {
+pub(super) fn refuse_file(file: &Path, kind: ImageKind) -> Failure {
     let shown = file.display();
-    let raw = again(file, file.as_os_str(), &["--format=raw"]);
-    let Kind::Packed(packer, unpack) = kind else {
+    let raw = amended_command(file, file.as_os_str(), &["--format=raw"]);
+    let ImageKind::Packed(packer, unpack) = kind else {
         return Failure::new(FAILED, format!("{shown} is a disk encrypted with LUKS"))
             .hint(format!("to copy it unchanged: {raw}"));
     };
@@ -153,25 +153,26 @@ pub(super) fn refuse_file(file: &Path, kind: Kind) -> Failure {
         format!("{} < {}", words(unpack, ""), shell::line(&[from]))
     };
     let to = shell::line(&[out.to_string_lossy().into_owned()]);
-    let import = again(file, out.as_os_str(), &[]);
+    let import = amended_command(file, out.as_os_str(), &[]);
     Failure::new(FAILED, format!("{shown} is packed with {packer}, and is not a disk image itself"))
         .hint(format!("unpack it first: {unpack} > {to} && {import}"))
         .hint(format!("to copy it unchanged: {raw}"))
 }
 
 /// The error for standard input that cannot be imported directly, with a command that works.
-pub(super) fn refuse_stream(kind: Kind) -> Failure {
-    let again = |file: &str, more: &[&str]| again(Path::new("-"), OsStr::new(file), more);
-    let raw = again("-", &["--format=raw"]);
-    let store = |what: String| (what, format!("> image && {}", again("image", &[])));
+pub(super) fn refuse_stream(kind: ImageKind) -> Failure {
+    let amended_command =
+        |file: &str, more: &[&str]| amended_command(Path::new("-"), OsStr::new(file), more);
+    let raw = amended_command("-", &["--format=raw"]);
+    let store = |what: String| (what, format!("> image && {}", amended_command("image", &[])));
     let (what, command) = match kind {
-        Kind::Luks => ("a disk encrypted with LUKS".to_owned(), format!("| {raw}")),
-        Kind::Packed(packer, unpack) if !unpack.contains(&FILE) => (
+        ImageKind::Luks => ("a disk encrypted with LUKS".to_owned(), format!("| {raw}")),
+        ImageKind::Packed(packer, unpack) if !unpack.contains(&FILE) => (
             format!("packed with {packer}"),
-            format!("| {} | {}", words(unpack, ""), again("-", &[])),
+            format!("| {} | {}", words(unpack, ""), amended_command("-", &[])),
         ),
-        Kind::Packed(packer, _) => store(format!("packed with {packer}")),
-        Kind::Disk(format) => store(format!("a {format} image, which needs a seekable file")),
+        ImageKind::Packed(packer, _) => store(format!("packed with {packer}")),
+        ImageKind::Disk(format) => store(format!("a {format} image, which needs a seekable file")),
     };
     Failure::new(FAILED, format!("standard input is {what}"))
         .hint(format!("end the pipeline with: {command}"))
@@ -179,7 +180,7 @@ pub(super) fn refuse_stream(kind: Kind) -> Failure {
 }
 
 /// The current command line, with `file` replaced by `other` and with `more` appended.
-fn again(file: &Path, other: &OsStr, more: &[&str]) -> String {
+fn amended_command(file: &Path, other: &OsStr, more: &[&str]) -> String {
     let mut replaced = false;
     let arguments = std::env::args_os().enumerate().map(|(number, argument)| {
         let is_file = number > 0 && !replaced && argument == file.as_os_str();
@@ -210,7 +211,7 @@ fn unpacked(file: &Path) -> PathBuf {
 }
 
 /// The qemu format or compression program that the file's extension suggests, if any.
-fn promised(file: &Path) -> Option<&'static str> {
+fn implied_format(file: &Path) -> Option<&'static str> {
     let extension = file.extension()?.to_string_lossy().to_ascii_lowercase();
     Some(match extension.as_str() {
         "qcow2" | "qcow3" => "qcow2",
@@ -238,14 +239,14 @@ fn promised(file: &Path) -> Option<&'static str> {
 }
 
 /// Returns a warning if the file's extension does not match `format`.
-pub(super) fn odd_name(file: &Path, format: &str) -> Option<String> {
-    let promised = promised(file).filter(|promised| *promised != format)?;
+pub(super) fn extension_warning(file: &Path, format: &str) -> Option<String> {
+    let implied_format = implied_format(file).filter(|implied_format| *implied_format != format)?;
     let shown = file.display();
-    let is_packer = PACKERS.contains(&promised.split(' ').next().unwrap_or_default());
+    let is_packer = PACKERS.contains(&implied_format.split(' ').next().unwrap_or_default());
     let instead = if is_packer {
-        format!("to pack it: `nbdctl export VOLUME - | {promised}`")
+        format!("to pack it: `nbdctl export VOLUME - | {implied_format}`")
     } else {
-        format!("use --format {promised} to match the name")
+        format!("use --format {implied_format} to match the name")
     };
     Some(format!("warning: {shown} will be a {format} image despite its extension; {instead}"))
 }
@@ -267,7 +268,7 @@ mod tests {
     }
 
     #[test]
-    fn names_that_promise_another_format_are_odd() {
+    fn a_mismatched_extension_causes_a_warning() {
         for (name, format, word) in [
             ("copy.qcow2", "raw", "--format qcow2"),
             ("Über uns.VHD", "raw", "--format vpc"),
@@ -275,11 +276,11 @@ mod tests {
             ("copy.raw", "qcow2", "--format raw"),
             ("copy.img.gz", "raw", "| gzip`"),
         ] {
-            let said = odd_name(Path::new(name), format).unwrap();
-            assert!(said.contains(word), "{said}");
+            let warning = extension_warning(Path::new(name), format).unwrap();
+            assert!(warning.contains(word), "{warning}");
         }
         for (name, format) in [("copy.img", "raw"), ("copy", "qcow2"), ("a.b/c.QCOW2", "qcow2")] {
-            assert_eq!(odd_name(Path::new(name), format), None);
+            assert_eq!(extension_warning(Path::new(name), format), None);
         }
     }
 }

@@ -13,18 +13,20 @@ use tokio::io::AsyncReadExt as _;
 use xxhash_rust::xxh3::xxh3_128;
 
 use super::endpoint::Endpoint;
-use super::engine::{self, Shared};
+use super::engine::{self, CopyState};
 use super::file::{Identity, LocalFile};
-use super::format::{self, HEAD, Kind};
-use super::journal::{Journal, Record, Subject};
+use super::format::{self, HEAD, ImageKind};
+use super::journal::{CopyParameters, Journal, JournalRecord};
 use super::progress::{Progress, bytes};
 use super::qemu::QemuNbd;
 use super::remote::Remote;
-use super::resume::{self, Start};
-use super::{Common, Missing, RAW, behind_qemu, claim, is_stream, stream, summary, verify};
-use crate::api::Connection;
+use super::resume::{self, ImportStart};
+use super::{
+    CopyFlags, MissingVolume, RAW, claim, is_stream, open_with_qemu, stream, summary, verify,
+};
+use crate::api::ApiFlags;
 use crate::failure::{CONFLICT, Failure};
-use crate::volume_ref::{self, Known};
+use crate::volume_ref::{self, VolumeRef};
 
 /// Flags of `nbdctl import`.
 #[derive(Debug, clap::Args)]
@@ -65,45 +67,46 @@ pub(crate) struct Args {
     overwrite: bool,
 
     #[command(flatten)]
-    pub(super) common: Common,
+    pub(super) common: CopyFlags,
 }
 
 pub(super) async fn run(
     args: &Args,
-    connection: &Connection,
+    api_flags: &ApiFlags,
     progress: Arc<Progress>,
 ) -> Result<(), Failure> {
     if is_stream(&args.file) {
         if args.format.as_ref().is_some_and(|format| format != RAW) {
-            let what = "standard input supports raw images only; import other formats from a file";
-            return Err(Failure::usage(what));
+            let message =
+                "standard input supports raw images only; import other formats from a file";
+            return Err(Failure::usage(message));
         }
         if args.create && args.size.is_none() {
-            let what = "--create needs --size, because the size of standard input is unknown";
-            return Err(Failure::usage(what));
+            let message = "--create needs --size, because the size of standard input is unknown";
+            return Err(Failure::usage(message));
         }
-        return Ok(from_stream(args, connection, progress).await?);
+        return Ok(from_stream(args, api_flags, progress).await?);
     }
-    Ok(from_file(args, connection, progress).await?)
+    Ok(from_file(args, api_flags, progress).await?)
 }
 
-async fn from_file(args: &Args, connection: &Connection, progress: Arc<Progress>) -> Result<()> {
-    let began = Instant::now();
+async fn from_file(args: &Args, api_flags: &ApiFlags, progress: Arc<Progress>) -> Result<()> {
+    let started_at = Instant::now();
     let Args { file, volume, common, .. } = args;
-    let known = find(args, connection, &progress).await?;
+    let known = find(args, api_flags, &progress).await?;
     // Record the identity before the first read, to detect any change during the copy.
     let identity = Identity::of(file)?;
     let (source, format, _server) = open(args, &progress).await?;
     let (server, name) = (common.nbd.to_string(), volume.as_str());
     let journal = Journal::of_import(identity.path(), &server, name, &progress)?;
     let known = match args.create {
-        true => Some(create(args, source.size(), connection, Some(&identity)).await?),
+        true => Some(create(args, source.size(), api_flags, Some(&identity)).await?),
         false => known,
     };
     let volume_id = known.as_ref().map(|known| known.id().to_owned());
     let target = target(args, source.size(), known, &progress).await?;
 
-    let subject = Subject {
+    let subject = CopyParameters {
         what: "import".to_owned(),
         file: Some(identity.clone()),
         format,
@@ -115,99 +118,101 @@ async fn from_file(args: &Args, connection: &Connection, progress: Arc<Progress>
     let record = journal.load()?;
     let previous = record.as_ref().and_then(|record| record.claim.clone());
     let start = resume::start(common.restart, record, &subject, id, &source, &target).await?;
-    let (mut record, goes_on, is_ours) = match start {
-        Start::At(record) => {
+    let (mut record, resumes, is_ours) = match start {
+        ImportStart::Resume(record) => {
             let done = bytes(record.done);
-            progress.say(&format!("resuming the interrupted import at {done}"));
+            progress.info(&format!("resuming the interrupted import at {done}"));
             (*record, true, true)
         }
-        Start::Over { why, ours } => {
+        ImportStart::Restart { why, ours } => {
             if let Some(why) = why {
-                progress.say(&format!("starting over: {why}"));
+                progress.info(&format!("starting over: {why}"));
             }
-            (Record::new(subject, id), false, ours)
+            (JournalRecord::new(subject, id), false, ours)
         }
     };
-    let (word, may_hold) = (claim::new_word(), is_ours || args.overwrite);
-    let claim = resume::claim(&target, name, &word, previous.as_deref(), may_hold).await?;
+    let (token, may_overwrite) = (claim::new_token(), is_ours || args.overwrite);
+    let claim = resume::claim(&target, name, &token, previous.as_deref(), may_overwrite).await?;
     // Save the token before writing data, so that a later run recognises the data as its own.
-    record.claim = Some(word);
+    record.claim = Some(token);
     journal.store(&record)?;
     let from = record.done;
-    let (shared, journal) = (shared(target, args, &progress)?, Arc::new(journal));
+    let (copy_state, journal) = (copy_state(target, args, &progress)?, Arc::new(journal));
     let copied = claim.during(async {
-        if goes_on {
-            let mended = verify::mend(&shared, &source, from).await?;
-            if mended > 0 {
-                let mended = bytes(mended);
-                progress.say(&format!("recopied {mended} that had changed in the volume"));
+        if resumes {
+            let recopied = verify::recopy_changed(&copy_state, &source, from).await?;
+            if recopied > 0 {
+                let recopied = bytes(recopied);
+                progress.info(&format!("recopied {recopied} that had changed in the volume"));
             }
         }
-        engine::run(&shared, &source, &journal, record).await
+        engine::run(&copy_state, &source, &journal, record).await
     });
     copied.await?;
-    shared.write_end().await?;
+    copy_state.write_end().await?;
     if Identity::of(file)? != identity {
         bail!("{} was modified during the import; repeat the command", file.display());
     }
     if common.verify {
-        progress.say("verifying");
-        verify::run(&shared, Some(&source)).await?;
+        progress.info("verifying");
+        verify::run(&copy_state, Some(&source)).await?;
     }
-    confirm(&shared.target).await?;
+    confirm(&copy_state.target).await?;
     finish(journal)?;
     let done = format!("imported {} into {name}", file.display());
-    progress.say(&summary(&done, source.size(), from, &progress, began));
+    progress.info(&summary(&done, source.size(), from, &progress, started_at));
     Ok(())
 }
 
-async fn from_stream(args: &Args, connection: &Connection, progress: Arc<Progress>) -> Result<()> {
-    let began = Instant::now();
+async fn from_stream(args: &Args, api_flags: &ApiFlags, progress: Arc<Progress>) -> Result<()> {
+    let started_at = Instant::now();
     let name = args.volume.as_str();
-    let known = find(args, connection, &progress).await?;
+    let known = find(args, api_flags, &progress).await?;
     let mut input = tokio::io::stdin();
     let mut head = Vec::new();
     (&mut input).take(HEAD as u64).read_to_end(&mut head).await.context("read standard input")?;
-    let is_told = args.format.is_some();
-    if let Some(kind) = format::recognise(&head, &[]).filter(|_| !is_told) {
+    let has_format = args.format.is_some();
+    if let Some(kind) = format::recognise(&head, &[]).filter(|_| !has_format) {
         return Err(format::refuse_stream(kind).into());
     }
     let known = match args.create {
         // A stream has no identity, so an existing volume cannot be matched to an earlier run.
-        true => Some(create(args, 0, connection, None).await?),
+        true => Some(create(args, 0, api_flags, None).await?),
         false => known,
     };
     let target = target(args, 0, known, &progress).await?;
-    let claim = resume::claim(&target, name, &claim::new_word(), None, args.overwrite).await?;
-    let shared = shared(target, args, &progress)?;
+    let claim = resume::claim(&target, name, &claim::new_token(), None, args.overwrite).await?;
+    let copy_state = copy_state(target, args, &progress)?;
     let copied =
-        claim.during(stream::import(&shared, Cursor::new(head).chain(input), name, is_told));
+        claim.during(stream::import(&copy_state, Cursor::new(head).chain(input), name, has_format));
     let size = copied.await?;
-    shared.write_end().await?;
+    copy_state.write_end().await?;
     if args.common.verify {
-        progress.say("verifying");
-        verify::run(&shared, None).await?;
+        progress.info("verifying");
+        verify::run(&copy_state, None).await?;
     }
-    confirm(&shared.target).await?;
+    confirm(&copy_state.target).await?;
     let done = format!("imported standard input into {name}");
-    progress.say(&summary(&done, size, 0, &progress, began));
+    progress.info(&summary(&done, size, 0, &progress, started_at));
     Ok(())
 }
 
 /// Looks up the volume in the control API, unless `--create` is set.
 async fn find(
     args: &Args,
-    connection: &Connection,
+    api_flags: &ApiFlags,
     progress: &Progress,
-) -> Result<Option<Known>, Failure> {
+) -> Result<Option<VolumeRef>, Failure> {
     if args.create {
         return Ok(None);
     }
-    match args.common.find(&args.volume, connection, progress).await {
+    match args.common.find(&args.volume, api_flags, progress).await {
         Ok(known) => Ok(known),
-        Err(Missing::Surely(failure)) => Err(failure.hint("use --create to create the volume")),
+        Err(MissingVolume::Confirmed(failure)) => {
+            Err(failure.hint("use --create to create the volume"))
+        }
         // Without a control API, only attaching creates volumes.
-        Err(Missing::Unlisted(_)) => Ok(None),
+        Err(MissingVolume::Unlisted(_)) => Ok(None),
     }
 }
 
@@ -221,12 +226,12 @@ async fn open(
     let format = match &args.format {
         Some(format) => format.clone(),
         None => {
-            let (head, tail) = raw.ends()?;
+            let (head, tail) = raw.head_and_tail()?;
             match format::recognise(&head, &tail) {
                 None => RAW.to_owned(),
-                Some(Kind::Disk(format)) => {
+                Some(ImageKind::Disk(format)) => {
                     let file = file.display();
-                    progress.say(&format!("reading {file} as a {format} image"));
+                    progress.info(&format!("reading {file} as a {format} image"));
                     format.to_owned()
                 }
                 Some(kind) => return Err(format::refuse_file(file, kind).into()),
@@ -236,7 +241,7 @@ async fn open(
     if format == RAW {
         return Ok((Endpoint::File(Arc::new(raw)), format, None));
     }
-    let (server, source) = behind_qemu(file, &format, true, Arc::clone(progress)).await?;
+    let (server, source) = open_with_qemu(file, &format, true, Arc::clone(progress)).await?;
     Ok((source, format, Some(server)))
 }
 
@@ -244,9 +249,9 @@ async fn open(
 async fn create(
     args: &Args,
     image_size: u64,
-    connection: &Connection,
+    api_flags: &ApiFlags,
     image: Option<&Identity>,
-) -> Result<Known> {
+) -> Result<VolumeRef> {
     let size = args.size.map_or(image_size, ByteSize::bytes);
     if size < image_size {
         return Err(too_small(args, image_size, size));
@@ -256,8 +261,8 @@ async fn create(
     let name = volume_ref::volume_name(&args.volume).to_owned();
     // The key includes the volume, because one image may be imported into several volumes.
     let key = image.map(|image| {
-        let what = format!("{image:?}\0{name}\0{size}");
-        format!("nbdctl-import-{:032x}", xxh3_128(what.as_bytes()))
+        let input = format!("{image:?}\0{name}\0{size}");
+        format!("nbdctl-import-{:032x}", xxh3_128(input.as_bytes()))
     });
     let volume = CreateVolume {
         name,
@@ -265,24 +270,24 @@ async fn create(
         description: String::new(),
         labels: Labels::default(),
     };
-    Ok(Known::create(connection, volume, key).await?)
+    Ok(VolumeRef::create(api_flags, volume, key).await?)
 }
 
 fn too_small(args: &Args, image_size: u64, size: u64) -> anyhow::Error {
     let Args { file, volume, .. } = args;
-    let what = format!(
+    let message = format!(
         "{} has {image_size} bytes, but volume {volume} has only {size}; use --create without \
          --size for a new volume that fits",
         file.display()
     );
-    Failure::new(CONFLICT, what).into()
+    Failure::new(CONFLICT, message).into()
 }
 
 /// Creates the state of the copy. The end of the volume holds the claim, so it is written last.
-fn shared(target: Endpoint, args: &Args, progress: &Arc<Progress>) -> Result<Arc<Shared>> {
-    let end = claim::place(target.size());
-    let shared = Shared::new(target, Arc::clone(progress), args.common.verify);
-    Ok(Arc::new(shared.hold_back(end)?))
+fn copy_state(target: Endpoint, args: &Args, progress: &Arc<Progress>) -> Result<Arc<CopyState>> {
+    let end = claim::offset(target.size());
+    let copy_state = CopyState::new(target, Arc::clone(progress), args.common.verify);
+    Ok(Arc::new(copy_state.hold_back(end)?))
 }
 
 /// Fails if the volume was replaced by another meanwhile.
@@ -297,11 +302,11 @@ async fn confirm(target: &Endpoint) -> Result<()> {
 async fn target(
     args: &Args,
     size: u64,
-    known: Option<Known>,
+    known: Option<VolumeRef>,
     progress: &Arc<Progress>,
 ) -> Result<Endpoint> {
     let Args { volume, common, .. } = args;
-    let remote = Remote::open(common.place(volume, known), Arc::clone(progress)).await?;
+    let remote = Remote::open(common.remote_config(volume, known), Arc::clone(progress)).await?;
     if remote.is_read_only() {
         bail!("volume {volume} is read-only");
     }

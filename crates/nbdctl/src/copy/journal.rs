@@ -22,7 +22,7 @@ const SAMPLES_MAX: usize = 64;
 
 /// The parameters that must be unchanged for a copy to resume.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Subject {
+pub(super) struct CopyParameters {
     /// `import` or `export`.
     pub(super) what: String,
     /// An import's source, or an export's unfinished target.
@@ -44,9 +44,9 @@ pub(super) struct Sample {
 
 /// The content of a journal file.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Record {
+pub(super) struct JournalRecord {
     version: u32,
-    pub(super) subject: Subject,
+    pub(super) subject: CopyParameters,
     /// All bytes below this offset are copied.
     pub(super) done: u64,
     /// Samples below `done`, sorted by offset.
@@ -73,19 +73,19 @@ struct Files {
     _lock: File,
     lock_path: PathBuf,
     /// If set, a failed save prints one warning instead of failing the copy.
-    complaints: Option<Complaints>,
+    save_warning: Option<SaveWarning>,
 }
 
 #[derive(Debug)]
-struct Complaints {
+struct SaveWarning {
     progress: Arc<Progress>,
-    made: AtomicBool,
+    printed: AtomicBool,
 }
 
 const VERSION: u32 = 1;
 
-impl Record {
-    pub(super) fn new(subject: Subject, volume_id: Option<&str>) -> Self {
+impl JournalRecord {
+    pub(super) fn new(subject: CopyParameters, volume_id: Option<&str>) -> Self {
         let volume_id = volume_id.map(str::to_owned);
         Self { version: VERSION, subject, done: 0, samples: Vec::new(), volume_id, claim: None }
     }
@@ -114,13 +114,13 @@ impl Journal {
         let lock = lock.with_context(about)?;
         match lock.try_lock() {
             Ok(()) => {
-                let files = Files { path, _lock: lock, lock_path, complaints: None };
+                let files = Files { path, _lock: lock, lock_path, save_warning: None };
                 Ok(Self { files: Some(files) })
             }
             Err(TryLockError::WouldBlock) => {
-                let what = "another nbdctl is running the same copy";
-                let what = format!("{what} (it holds {})", lock_path.display());
-                Err(Failure::new(CONFLICT, what).into())
+                let message = "another nbdctl is running the same copy";
+                let message = format!("{message} (it holds {})", lock_path.display());
+                Err(Failure::new(CONFLICT, message).into())
             }
             Err(TryLockError::Error(error)) => Err(error).with_context(about),
         }
@@ -145,41 +145,41 @@ impl Journal {
         });
         match opened {
             Ok(mut journal) => {
-                let complaints =
-                    Complaints { progress: Arc::clone(progress), made: AtomicBool::new(false) };
+                let save_warning =
+                    SaveWarning { progress: Arc::clone(progress), printed: AtomicBool::new(false) };
                 if let Some(files) = &mut journal.files {
-                    files.complaints = Some(complaints);
+                    files.save_warning = Some(save_warning);
                 }
                 Ok(journal)
             }
             Err(error) if error.is::<Failure>() => Err(error),
             Err(error) => {
-                progress.say(&unkept(&error));
+                progress.info(&unsaved_warning(&error));
                 Ok(Self { files: None })
             }
         }
     }
 
     /// Reads the record. Returns `None` if the journal is missing, damaged or of another version.
-    pub(super) fn load(&self) -> Result<Option<Record>> {
+    pub(super) fn load(&self) -> Result<Option<JournalRecord>> {
         let Some(Files { path, .. }) = &self.files else { return Ok(None) };
         let text = match fs::read(path) {
             Ok(text) => text,
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             Err(error) => return Err(error).with_context(|| format!("read {}", path.display())),
         };
-        let record = serde_json::from_slice::<Record>(&text).ok();
+        let record = serde_json::from_slice::<JournalRecord>(&text).ok();
         Ok(record.filter(|record| record.version == VERSION))
     }
 
     /// Replaces the record atomically.
-    pub(super) fn store(&self, record: &Record) -> Result<()> {
-        let Some(Files { path, complaints, .. }) = &self.files else { return Ok(()) };
-        match (write(path, record), complaints) {
-            (Err(error), Some(Complaints { progress, made })) => {
+    pub(super) fn store(&self, record: &JournalRecord) -> Result<()> {
+        let Some(Files { path, save_warning, .. }) = &self.files else { return Ok(()) };
+        match (write(path, record), save_warning) {
+            (Err(error), Some(SaveWarning { progress, printed })) => {
                 // The previous record is still valid.
-                if !made.swap(true, Ordering::Relaxed) {
-                    progress.say(&unkept(&error));
+                if !printed.swap(true, Ordering::Relaxed) {
+                    progress.info(&unsaved_warning(&error));
                 }
                 Ok(())
             }
@@ -202,7 +202,7 @@ impl Journal {
     }
 }
 
-fn write(path: &Path, record: &Record) -> Result<()> {
+fn write(path: &Path, record: &JournalRecord) -> Result<()> {
     let about = || format!("write {}", path.display());
     let new = with_suffix(path, ".new");
     let text = serde_json::to_vec(record).with_context(about)?;
@@ -213,7 +213,7 @@ fn write(path: &Path, record: &Record) -> Result<()> {
 }
 
 /// The warning that an import cannot be resumed.
-fn unkept(error: &anyhow::Error) -> String {
+fn unsaved_warning(error: &anyhow::Error) -> String {
     format!(
         "cannot save the progress, so an interrupted import must start again with --overwrite: \
          {error:#}"
@@ -250,8 +250,8 @@ pub(super) fn with_suffix(path: &Path, suffix: &str) -> PathBuf {
 mod tests {
     use super::*;
 
-    fn record() -> Record {
-        let subject = Subject {
+    fn record() -> JournalRecord {
+        let subject = CopyParameters {
             what: "import".to_owned(),
             file: None,
             format: "raw".to_owned(),
@@ -259,11 +259,11 @@ mod tests {
             volume: "vol1".to_owned(),
             volume_size: 1 << 30,
         };
-        Record::new(subject, None)
+        JournalRecord::new(subject, None)
     }
 
     #[test]
-    fn a_journal_says_what_was_stored_last() {
+    fn load_returns_the_last_stored_record() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("journal");
         let journal = Journal::open(path.clone()).unwrap();

@@ -10,13 +10,13 @@ use rustix::termios::tcgetwinsize;
 use crate::human;
 
 /// How often the bar is redrawn.
-const DRAW: Duration = Duration::from_millis(200);
+const DRAW_INTERVAL: Duration = Duration::from_millis(200);
 
 /// How often a line is printed when there is no terminal.
-const LINE: Duration = Duration::from_secs(5);
+const LINE_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The window over which the rate is averaged. A stall becomes visible within this time.
-const RATE_OVER: Duration = Duration::from_secs(5);
+const RATE_WINDOW: Duration = Duration::from_secs(5);
 
 /// The counters and the display of a copy's progress.
 #[derive(Debug)]
@@ -27,8 +27,8 @@ pub(super) struct Progress {
     /// Completed bytes, including those of earlier runs.
     done: AtomicU64,
     /// Bytes of data that this run has transferred.
-    carried: AtomicU64,
-    screen: Mutex<Screen>,
+    transferred: AtomicU64,
+    screen: Mutex<DisplayState>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -39,18 +39,18 @@ enum Mode {
 }
 
 #[derive(Debug, Default)]
-struct Screen {
+struct DisplayState {
     /// The bar is on the current line of the terminal.
     drawn: bool,
     /// Recent pairs of elapsed time and completed bytes, oldest first.
     samples: Vec<(Duration, u64)>,
-    began: Option<Instant>,
-    said: Option<Instant>,
+    started_at: Option<Instant>,
+    last_line_at: Option<Instant>,
 }
 
 /// A snapshot of the progress.
 #[derive(Debug, Clone, Copy)]
-struct View {
+struct ProgressSnapshot {
     total: u64,
     done: u64,
     /// Bytes per second, if known.
@@ -65,8 +65,8 @@ impl Progress {
             (false, false) => Mode::Lines,
         };
         let zero = || AtomicU64::new(0);
-        let screen = Mutex::new(Screen::default());
-        Self { mode, total: zero(), done: zero(), carried: zero(), screen }
+        let screen = Mutex::new(DisplayState::default());
+        Self { mode, total: zero(), done: zero(), transferred: zero(), screen }
     }
 
     /// Starts a phase in which `done` of `total` bytes are already complete.
@@ -74,20 +74,20 @@ impl Progress {
         self.total.store(total, Ordering::Relaxed);
         self.done.store(done, Ordering::Relaxed);
         let mut screen = self.screen();
-        *screen = Screen { drawn: screen.drawn, ..Screen::default() };
+        *screen = DisplayState { drawn: screen.drawn, ..DisplayState::default() };
     }
 
     pub(super) fn advance(&self, bytes: u64) {
         self.done.fetch_add(bytes, Ordering::Relaxed);
     }
 
-    pub(super) fn carry(&self, bytes: u64) {
-        self.carried.fetch_add(bytes, Ordering::Relaxed);
+    pub(super) fn add_transferred(&self, bytes: u64) {
+        self.transferred.fetch_add(bytes, Ordering::Relaxed);
     }
 
     /// Bytes of data transferred so far, without zeroes.
-    pub(super) fn carried(&self) -> u64 {
-        self.carried.load(Ordering::Relaxed)
+    pub(super) fn transferred(&self) -> u64 {
+        self.transferred.load(Ordering::Relaxed)
     }
 
     /// Updates the display periodically. Never returns.
@@ -95,7 +95,7 @@ impl Progress {
         if self.mode == Mode::Quiet {
             return std::future::pending().await;
         }
-        let mut ticks = tokio::time::interval(DRAW);
+        let mut ticks = tokio::time::interval(DRAW_INTERVAL);
         loop {
             ticks.tick().await;
             self.draw(Instant::now());
@@ -106,14 +106,14 @@ impl Progress {
         let total = self.total.load(Ordering::Relaxed);
         let done = self.done.load(Ordering::Relaxed);
         let mut screen = self.screen();
-        let began = *screen.began.get_or_insert(now);
-        let at = now.duration_since(began);
-        screen.samples.retain(|(sample, _)| at.saturating_sub(*sample) <= RATE_OVER);
+        let started_at = *screen.started_at.get_or_insert(now);
+        let at = now.duration_since(started_at);
+        screen.samples.retain(|(sample, _)| at.saturating_sub(*sample) <= RATE_WINDOW);
         screen.samples.push((at, done));
         let (first, before) = screen.samples[0];
         let passed = at.saturating_sub(first).as_secs_f64();
-        let rate = (passed > 0.0).then(|| precise(done.saturating_sub(before)) / passed);
-        let view = View { total, done, rate };
+        let rate = (passed > 0.0).then(|| to_f64(done.saturating_sub(before)) / passed);
+        let view = ProgressSnapshot { total, done, rate };
         match self.mode {
             Mode::Bar => {
                 // Some terminals do not report their width.
@@ -123,8 +123,10 @@ impl Progress {
                 let _ = write!(std::io::stderr(), "\r\x1b[K{}", view.bar(usize::from(width)));
                 screen.drawn = true;
             }
-            Mode::Lines if now.duration_since(*screen.said.get_or_insert(now)) >= LINE => {
-                screen.said = Some(now);
+            Mode::Lines
+                if now.duration_since(*screen.last_line_at.get_or_insert(now)) >= LINE_INTERVAL =>
+            {
+                screen.last_line_at = Some(now);
                 let _ = writeln!(std::io::stderr(), "{}", view.text());
             }
             Mode::Lines | Mode::Quiet => {}
@@ -132,7 +134,7 @@ impl Progress {
     }
 
     /// Prints a message on its own line, unless `--quiet` is set.
-    pub(super) fn say(&self, text: &str) {
+    pub(super) fn info(&self, text: &str) {
         if self.mode != Mode::Quiet {
             self.warn(text);
         }
@@ -152,12 +154,12 @@ impl Progress {
         }
     }
 
-    fn screen(&self) -> std::sync::MutexGuard<'_, Screen> {
+    fn screen(&self) -> std::sync::MutexGuard<'_, DisplayState> {
         self.screen.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
     }
 }
 
-impl View {
+impl ProgressSnapshot {
     /// `45 % 460MiB of 1GiB, 210MiB/s, 3 s left`
     fn text(&self) -> String {
         let mut text = match self.total {
@@ -170,7 +172,7 @@ impl View {
         text += &format!(", {}/s", bytes(rounded(rate)));
         let left = self.total.saturating_sub(self.done);
         if left > 0 && rate >= 1.0 {
-            text += &format!(", {} left", time(rounded(precise(left) / rate)));
+            text += &format!(", {} left", time(rounded(to_f64(left) / rate)));
         }
         text
     }
@@ -179,12 +181,12 @@ impl View {
     fn bar(&self, width: usize) -> String {
         let text = self.text();
         // Leave the last column empty, because some terminals would wrap the line.
-        let room = width.saturating_sub(text.len() + 4).min(40);
-        if self.total == 0 || room < 5 {
+        let bar_width = width.saturating_sub(text.len() + 4).min(40);
+        if self.total == 0 || bar_width < 5 {
             return text.chars().take(width.saturating_sub(1)).collect();
         }
-        let full = usize::try_from(self.percent()).unwrap_or(100).min(100) * room / 100;
-        format!("[{}{}] {text}", "#".repeat(full), "-".repeat(room - full))
+        let full = usize::try_from(self.percent()).unwrap_or(100).min(100) * bar_width / 100;
+        format!("[{}{}] {text}", "#".repeat(full), "-".repeat(bar_width - full))
     }
 
     /// Rounds down, so 100 means complete.
@@ -209,7 +211,7 @@ pub(super) fn time(seconds: u64) -> String {
 }
 
 /// The 52 bits of a float are precise enough for display.
-fn precise(count: u64) -> f64 {
+fn to_f64(count: u64) -> f64 {
     count as f64
 }
 
@@ -222,16 +224,17 @@ fn rounded(value: f64) -> u64 {
 mod tests {
     use super::*;
 
-    const HALF: View = View { total: 1 << 30, done: 512 << 20, rate: Some(52_428_800.0) };
+    const HALF: ProgressSnapshot =
+        ProgressSnapshot { total: 1 << 30, done: 512 << 20, rate: Some(52_428_800.0) };
 
     #[test]
-    fn a_view_says_how_far_and_how_long() {
+    fn the_text_shows_progress_and_time_left() {
         assert_eq!(HALF.text(), " 50 % 512MiB of 1GiB, 50MiB/s, 10 s left");
-        assert_eq!(View { rate: None, ..HALF }.text(), " 50 % 512MiB of 1GiB");
-        let stalled = View { rate: Some(0.0), ..HALF };
+        assert_eq!(ProgressSnapshot { rate: None, ..HALF }.text(), " 50 % 512MiB of 1GiB");
+        let stalled = ProgressSnapshot { rate: Some(0.0), ..HALF };
         assert_eq!(stalled.text(), " 50 % 512MiB of 1GiB, 0/s");
-        assert_eq!(View { total: 0, ..HALF }.text(), "512MiB, 50MiB/s");
-        let nearly = View { done: (1 << 30) - 1, rate: None, ..HALF };
+        assert_eq!(ProgressSnapshot { total: 0, ..HALF }.text(), "512MiB, 50MiB/s");
+        let nearly = ProgressSnapshot { done: (1 << 30) - 1, rate: None, ..HALF };
         assert_eq!(nearly.percent(), 99);
     }
 

@@ -13,7 +13,7 @@ use tokio::net::UnixStream;
 use tokio::time::sleep;
 
 /// Timeout for `qemu-nbd` to start, and to flush and exit.
-const PATIENCE: Duration = Duration::from_secs(60);
+const QEMU_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A `qemu-nbd` process that serves one image. Killed on drop.
 #[derive(Debug)]
@@ -41,14 +41,14 @@ impl QemuNbd {
         command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::piped());
         let child = command.spawn().context("start qemu-nbd")?;
         let mut server = Self { child, socket, _directory: directory };
-        let began = Instant::now();
+        let started_at = Instant::now();
         // `qemu-nbd` listens before it opens the image, so wait for the greeting.
         while greeting(&server.socket).await.is_err() {
             if server.child.try_wait().context("wait for qemu-nbd")?.is_some() {
-                let reason = server.complaint();
+                let reason = server.read_stderr();
                 bail!("qemu-nbd cannot open {} as {format}: {reason}", path.display());
             }
-            if began.elapsed() > PATIENCE {
+            if started_at.elapsed() > QEMU_TIMEOUT {
                 bail!("timed out waiting for qemu-nbd to serve {}", path.display());
             }
             sleep(Duration::from_millis(10)).await;
@@ -65,15 +65,15 @@ impl QemuNbd {
         let pid = i32::try_from(self.child.id()).ok().and_then(Pid::from_raw);
         let pid = pid.context("qemu-nbd has no process id")?;
         kill_process(pid, Signal::TERM).context("stop qemu-nbd")?;
-        let began = Instant::now();
+        let started_at = Instant::now();
         loop {
             if let Some(status) = self.child.try_wait().context("wait for qemu-nbd")? {
                 if status.success() {
                     return Ok(());
                 }
-                bail!("qemu-nbd failed with {status}: {}", self.complaint());
+                bail!("qemu-nbd failed with {status}: {}", self.read_stderr());
             }
-            if began.elapsed() > PATIENCE {
+            if started_at.elapsed() > QEMU_TIMEOUT {
                 bail!("timed out waiting for qemu-nbd to exit");
             }
             sleep(Duration::from_millis(10)).await;
@@ -81,7 +81,7 @@ impl QemuNbd {
     }
 
     /// Reads the standard error of the exited process.
-    fn complaint(&mut self) -> String {
+    fn read_stderr(&mut self) -> String {
         let mut text = String::new();
         if let Some(stderr) = &mut self.child.stderr {
             // Best effort: the text only adds detail to another error.
@@ -102,7 +102,7 @@ impl Drop for QemuNbd {
 /// Waits for the first bytes that an NBD server sends.
 async fn greeting(socket: &Path) -> std::io::Result<()> {
     let mut stream = UnixStream::connect(socket).await?;
-    tokio::time::timeout(PATIENCE, stream.read_exact(&mut [0; 8])).await??;
+    tokio::time::timeout(QEMU_TIMEOUT, stream.read_exact(&mut [0; 8])).await??;
     Ok(())
 }
 

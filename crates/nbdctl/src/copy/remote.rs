@@ -9,16 +9,16 @@ use std::time::Duration;
 
 use anyhow::{Result, bail};
 use bytes::Bytes;
-use nbd_client::{Address, ConnectError, Connection, Error, Lost, Options};
+use nbd_client::{Address, ConnectError, Connection, ConnectionLost, Error, Options};
 use nbd_proto::constants::TransmissionFlags;
 use nbd_proto::{Answer, Command, ExportName, NbdError};
 use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep};
 
-use super::endpoint::Stretch;
+use super::endpoint::Region;
 use super::progress::Progress;
 use crate::failure::{FAILED, Failure, NOT_FOUND, UNAVAILABLE};
-use crate::volume_ref::{Doubt, Known};
+use crate::volume_ref::{ConfirmError, VolumeRef};
 
 /// Number of connections to a server that supports multi-conn.
 const CONNECTIONS: usize = 4;
@@ -28,14 +28,14 @@ const BACKOFF: (Duration, Duration) = (Duration::from_millis(100), Duration::fro
 
 /// A connection is dropped after this long without a reply, or after `--retry-for` if that is
 /// shorter.
-const SILENCE_MAX: Duration = Duration::from_secs(30);
+const STALL_TIMEOUT_MAX: Duration = Duration::from_secs(30);
 
 /// Maximum length of a block status request: block-aligned and within 32 bits.
 const STATUS_BYTES_MAX: u64 = 1 << 31;
 
 /// How to reach an export.
 #[derive(Debug, Clone)]
-pub(super) struct Place {
+pub(super) struct RemoteConfig {
     pub(super) address: Address,
     pub(super) export: ExportName,
     /// The name of the export in messages.
@@ -43,13 +43,13 @@ pub(super) struct Place {
     /// How long to keep reconnecting.
     pub(super) retry_for: Duration,
     /// The volume, if the control API knows it.
-    pub(super) known: Option<Known>,
+    pub(super) known: Option<VolumeRef>,
 }
 
-impl Place {
+impl RemoteConfig {
     /// Fails if the volume was deleted or replaced. Attaching could silently recreate a deleted
     /// volume.
-    async fn confirm(&self) -> Result<(), Doubt> {
+    async fn confirm(&self) -> Result<(), ConfirmError> {
         match &self.known {
             Some(known) => known.confirm().await,
             None => Ok(()),
@@ -57,7 +57,7 @@ impl Place {
     }
 
     /// Attaches, and confirms the identity of the volume before and afterwards.
-    async fn attach(&self) -> Result<Connection, Unattached> {
+    async fn attach(&self) -> Result<Connection, AttachFailure> {
         self.confirm().await?;
         let opened = Connection::open(&self.address, &self.export, &options(self)).await;
         // Check even after a failure, because a deleted volume would explain the failure.
@@ -77,18 +77,18 @@ impl Place {
 
 /// Why an attempt to attach failed.
 #[derive(Debug)]
-enum Unattached {
-    Doubt(Doubt),
+enum AttachFailure {
+    ConfirmError(ConfirmError),
     Refused(ConnectError),
 }
 
-impl From<Doubt> for Unattached {
-    fn from(doubt: Doubt) -> Self {
-        Self::Doubt(doubt)
+impl From<ConfirmError> for AttachFailure {
+    fn from(error: ConfirmError) -> Self {
+        Self::ConfirmError(error)
     }
 }
 
-impl From<ConnectError> for Unattached {
+impl From<ConnectError> for AttachFailure {
     fn from(error: ConnectError) -> Self {
         Self::Refused(error)
     }
@@ -97,7 +97,7 @@ impl From<ConnectError> for Unattached {
 /// An export that is reattached whenever a connection is lost.
 #[derive(Debug)]
 pub(super) struct Remote {
-    place: Place,
+    config: RemoteConfig,
     size: u64,
     has_status: bool,
     flags: TransmissionFlags,
@@ -112,51 +112,55 @@ pub(super) struct Remote {
 impl Remote {
     /// Attaches for the first time. I/O errors are not retried, because the server has never been
     /// reached.
-    pub(super) async fn open(place: Place, progress: Arc<Progress>) -> Result<Self> {
-        let began = Instant::now();
+    pub(super) async fn open(config: RemoteConfig, progress: Arc<Progress>) -> Result<Self> {
+        let started_at = Instant::now();
         let mut wait = BACKOFF.0;
         let connection = loop {
-            match place.attach().await {
+            match config.attach().await {
                 Ok(connection) => break connection,
-                Err(Unattached::Doubt(Doubt::Gone(failure))) => return Err(failure.into()),
-                Err(Unattached::Doubt(Doubt::Later(failure))) => {
-                    if began.elapsed() >= place.retry_for {
+                Err(AttachFailure::ConfirmError(ConfirmError::Gone(failure))) => {
+                    return Err(failure.into());
+                }
+                Err(AttachFailure::ConfirmError(ConfirmError::Unavailable(failure))) => {
+                    if started_at.elapsed() >= config.retry_for {
                         return Err(failure.into());
                     }
                     sleep(wait).await;
                     wait = (2 * wait).min(BACKOFF.1);
                 }
-                Err(Unattached::Refused(error))
+                Err(AttachFailure::Refused(error))
                     if error.is_transient()
                         && !matches!(error, ConnectError::Io(_))
-                        && began.elapsed() < place.retry_for =>
+                        && started_at.elapsed() < config.retry_for =>
                 {
                     sleep(wait).await;
                     wait = (2 * wait).min(BACKOFF.1);
                 }
-                Err(Unattached::Refused(error)) => return Err(unattached(&place, error)),
+                Err(AttachFailure::Refused(error)) => return Err(attach_error(&config, error)),
             }
         };
-        let many = connection.can(TransmissionFlags::CAN_MULTI_CONN);
+        let many = connection.supports(TransmissionFlags::CAN_MULTI_CONN);
         let (size, flags) = (connection.size(), connection.attached().export.flags);
         let has_status = connection.attached().allocation_context.is_some();
         let mut connections = vec![Mutex::new(Some(connection))];
         connections.resize_with(if many { CONNECTIONS } else { 1 }, || Mutex::new(None));
         let (next, down_since) = (AtomicUsize::new(0), std::sync::Mutex::new(None));
-        Ok(Self { place, size, has_status, flags, connections, next, down_since, progress })
+        Ok(Self { config, size, has_status, flags, connections, next, down_since, progress })
     }
 
     /// Fails if the volume was deleted or replaced during the copy.
     pub(super) async fn confirm(&self) -> Result<()> {
         let mut wait = BACKOFF.0;
         loop {
-            match self.place.confirm().await {
+            match self.config.confirm().await {
                 Ok(()) => {
                     *self.down_since() = None;
                     return Ok(());
                 }
-                Err(Doubt::Gone(failure)) => return Err(failure.into()),
-                Err(Doubt::Later(failure)) => self.is_down(Duration::ZERO, &failure)?,
+                Err(ConfirmError::Gone(failure)) => return Err(failure.into()),
+                Err(ConfirmError::Unavailable(failure)) => {
+                    self.record_outage(Duration::ZERO, &failure)?
+                }
             }
             sleep(wait).await;
             wait = (2 * wait).min(BACKOFF.1);
@@ -176,15 +180,15 @@ impl Remote {
         self.flags.contains(TransmissionFlags::READ_ONLY)
     }
 
-    pub(super) async fn stretches(&self, offset: u64, len: u64) -> Result<Vec<Stretch>> {
+    pub(super) async fn regions(&self, offset: u64, len: u64) -> Result<Vec<Region>> {
         if !self.has_status {
-            return Ok(vec![Stretch { len, zero: false }]);
+            return Ok(vec![Region { len, zero: false }]);
         }
         let len = len.min(STATUS_BYTES_MAX);
         let command = Command::BlockStatus { offset, len, req_one: false };
-        match self.ask(command, Bytes::new(), Vec::new()).await? {
+        match self.request(command, Bytes::new(), Vec::new()).await? {
             Answer::Extents(extents) => {
-                Ok(extents.iter().map(|it| Stretch { len: it.len, zero: it.zero }).collect())
+                Ok(extents.iter().map(|it| Region { len: it.len, zero: it.zero }).collect())
             }
             Answer::Done | Answer::Data(_) => unreachable!("status is answered with extents"),
         }
@@ -192,7 +196,7 @@ impl Remote {
 
     pub(super) async fn read(&self, offset: u64, buffer: Vec<u8>) -> Result<Vec<u8>> {
         let command = Command::Read { offset, len: buffer.len() as u64, dont_fragment: false };
-        match self.ask(command, Bytes::new(), buffer).await? {
+        match self.request(command, Bytes::new(), buffer).await? {
             Answer::Data(data) => Ok(data),
             Answer::Done | Answer::Extents(_) => unreachable!("a read is answered with content"),
         }
@@ -200,7 +204,7 @@ impl Remote {
 
     pub(super) async fn write(&self, offset: u64, data: Bytes) -> Result<()> {
         let command = Command::Write { offset, len: data.len() as u64 };
-        self.ask(command, data, Vec::new()).await.map(drop)
+        self.request(command, data, Vec::new()).await.map(drop)
     }
 
     /// Zeroes a range, and skips regions that are already zero.
@@ -208,7 +212,7 @@ impl Remote {
         let end = offset + len;
         let mut at = offset;
         while at < end {
-            for Stretch { len, zero } in self.stretches(at, end - at).await? {
+            for Region { len, zero } in self.regions(at, end - at).await? {
                 if !zero {
                     self.write_zeroes(at, len).await?;
                 }
@@ -221,7 +225,7 @@ impl Remote {
     async fn write_zeroes(&self, offset: u64, len: u64) -> Result<()> {
         if self.flags.contains(TransmissionFlags::SEND_WRITE_ZEROES) {
             let command = Command::WriteZeroes { offset, len, no_hole: false };
-            return self.ask(command, Bytes::new(), Vec::new()).await.map(drop);
+            return self.request(command, Bytes::new(), Vec::new()).await.map(drop);
         }
         let zeroes = Bytes::from(vec![0; 1 << 20]);
         let mut at = offset;
@@ -237,11 +241,16 @@ impl Remote {
         if !self.flags.contains(TransmissionFlags::SEND_FLUSH) {
             return Ok(());
         }
-        self.ask(Command::Flush, Bytes::new(), Vec::new()).await.map(drop)
+        self.request(Command::Flush, Bytes::new(), Vec::new()).await.map(drop)
     }
 
     /// Sends a request, and retries transient failures for up to `retry_for`.
-    async fn ask(&self, command: Command, payload: Bytes, mut buffer: Vec<u8>) -> Result<Answer> {
+    async fn request(
+        &self,
+        command: Command,
+        payload: Bytes,
+        mut buffer: Vec<u8>,
+    ) -> Result<Answer> {
         let slot = self.next.fetch_add(1, Ordering::Relaxed) % self.connections.len();
         loop {
             let connection = self.connection(slot).await?;
@@ -263,30 +272,34 @@ impl Remote {
     /// Returns the connection at `slot`, and reconnects if necessary.
     async fn connection(&self, slot: usize) -> Result<Connection> {
         let mut held = self.connections[slot].lock().await;
-        if let Some(connection) = held.as_ref().filter(|connection| !connection.has_ended()) {
+        if let Some(connection) = held.as_ref().filter(|connection| !connection.is_closed()) {
             return Ok(connection.clone());
         }
         let mut wait = BACKOFF.0;
         loop {
-            match self.place.attach().await {
+            match self.config.attach().await {
                 Ok(connection) if connection.size() == self.size => {
                     *held = Some(connection.clone());
                     return Ok(connection);
                 }
                 Ok(connection) => bail!(
                     "{} has changed its size from {} to {} bytes",
-                    self.place.name,
+                    self.config.name,
                     self.size,
                     connection.size()
                 ),
-                Err(Unattached::Doubt(Doubt::Gone(failure))) => return Err(failure.into()),
-                Err(Unattached::Doubt(Doubt::Later(failure))) => {
-                    self.is_down(Duration::ZERO, &failure)?;
+                Err(AttachFailure::ConfirmError(ConfirmError::Gone(failure))) => {
+                    return Err(failure.into());
                 }
-                Err(Unattached::Refused(error)) if error.is_transient() => {
-                    self.is_down(Duration::ZERO, &error)?;
+                Err(AttachFailure::ConfirmError(ConfirmError::Unavailable(failure))) => {
+                    self.record_outage(Duration::ZERO, &failure)?;
                 }
-                Err(Unattached::Refused(error)) => return Err(unattached(&self.place, error)),
+                Err(AttachFailure::Refused(error)) if error.is_transient() => {
+                    self.record_outage(Duration::ZERO, &error)?;
+                }
+                Err(AttachFailure::Refused(error)) => {
+                    return Err(attach_error(&self.config, error));
+                }
             }
             sleep(wait).await;
             wait = (2 * wait).min(BACKOFF.1);
@@ -296,7 +309,7 @@ impl Remote {
     async fn lost(&self, connection: &Connection, slot: usize, error: Error) -> Result<()> {
         let silence = match &error {
             Error::Lost(lost) => match **lost {
-                Lost::Silent(silence) => silence,
+                ConnectionLost::TimedOut(silence) => silence,
                 _ => Duration::ZERO,
             },
             // The server is shutting down, but may keep the connection open for a while.
@@ -310,25 +323,25 @@ impl Remote {
                 Duration::ZERO
             }
         };
-        self.is_down(silence, &error)
+        self.record_outage(silence, &error)
     }
 
     /// Records an outage that began `silence` ago. Fails once the outage has lasted for
     /// `retry_for`.
-    fn is_down(&self, silence: Duration, error: &dyn std::error::Error) -> Result<()> {
+    fn record_outage(&self, silence: Duration, error: &dyn std::error::Error) -> Result<()> {
         let now = Instant::now();
         let mut down_since = self.down_since();
         if down_since.is_none() {
-            let name = &self.place.name;
-            self.progress.say(&format!("{name}: {error}; retrying"));
+            let name = &self.config.name;
+            self.progress.info(&format!("{name}: {error}; retrying"));
         }
         let since = *down_since.get_or_insert(now.checked_sub(silence).unwrap_or(now));
-        let retry_for = self.place.retry_for;
+        let retry_for = self.config.retry_for;
         if now.duration_since(since) < retry_for {
             return Ok(());
         }
-        let what = format!("{} was unreachable for {retry_for:?}: {error}", self.place.name);
-        Err(Failure::new(self.place.lost_code(), what).into())
+        let message = format!("{} was unreachable for {retry_for:?}: {error}", self.config.name);
+        Err(Failure::new(self.config.lost_code(), message).into())
     }
 
     fn down_since(&self) -> std::sync::MutexGuard<'_, Option<Instant>> {
@@ -338,27 +351,27 @@ impl Remote {
     fn failed(&self, error: Error) -> anyhow::Error {
         let full = error.nbd_error() == Some(NbdError::NoSpc);
         let hint = if full { ": out of disk space" } else { "" };
-        anyhow::Error::from(error).context(format!("{}{hint}", self.place.name))
+        anyhow::Error::from(error).context(format!("{}{hint}", self.config.name))
     }
 }
 
-fn options(place: &Place) -> Options {
-    let silence_max = place.retry_for.clamp(Duration::from_secs(1), SILENCE_MAX);
+fn options(config: &RemoteConfig) -> Options {
+    let silence_max = config.retry_for.clamp(Duration::from_secs(1), STALL_TIMEOUT_MAX);
     let connect_max = silence_max.min(Options::default().connect_max);
     Options { silence_max, connect_max, ..Options::default() }
 }
 
-fn unattached(place: &Place, error: ConnectError) -> anyhow::Error {
+fn attach_error(config: &RemoteConfig, error: ConnectError) -> anyhow::Error {
     let (unknown, transient) = (error.is_unknown_export(), error.is_transient());
     let error = anyhow::Error::from(error);
-    let Place { address, name, .. } = place;
+    let RemoteConfig { address, name, .. } = config;
     if unknown {
-        let what = format!(
+        let message = format!(
             "there is no volume {name:?} at {address}, and the server does not create volumes on \
              attach; use `nbdctl volume create`"
         );
-        return Failure::new(NOT_FOUND, what).into();
+        return Failure::new(NOT_FOUND, message).into();
     }
     let error = error.context(format!("attach {name} at {address}"));
-    if transient { Failure::with_code(place.lost_code(), &error).into() } else { error }
+    if transient { Failure::with_code(config.lost_code(), &error).into() } else { error }
 }

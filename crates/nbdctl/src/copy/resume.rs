@@ -4,21 +4,21 @@ use anyhow::{Result, bail};
 
 use super::claim::{self, Claim};
 use super::endpoint::Endpoint;
-use super::journal::{Record, Subject};
+use super::journal::{CopyParameters, JournalRecord};
 use super::verify;
 use crate::failure::{CONFLICT, Failure};
 
 /// Writing a claim allocates a whole chunk, so up to this many bytes before the claim may be
 /// allocated.
-const NEAR: u64 = 64 << 10;
+const CHUNK_BYTES: u64 = 64 << 10;
 
 /// Where an import begins.
-pub(super) enum Start {
+pub(super) enum ImportStart {
     /// Resume from the record of an interrupted run.
-    At(Box<Record>),
+    Resume(Box<JournalRecord>),
     /// Start at the beginning. `why` is shown to the user. `ours` means that an earlier run of this
     /// import wrote the volume's data, which may therefore be overwritten.
-    Over { why: Option<&'static str>, ours: bool },
+    Restart { why: Option<&'static str>, ours: bool },
 }
 
 /// Decides where to start, given the journal's record `previous`.
@@ -28,30 +28,30 @@ pub(super) enum Start {
 /// source's holes must be zero in the volume. Without samples, the import starts over.
 pub(super) async fn start(
     restart: bool,
-    previous: Option<Record>,
-    subject: &Subject,
+    previous: Option<JournalRecord>,
+    subject: &CopyParameters,
     volume_id: Option<&str>,
     source: &Endpoint,
     target: &Endpoint,
-) -> Result<Start> {
+) -> Result<ImportStart> {
     let Some(record) = previous else {
-        return Ok(Start::Over { why: None, ours: false });
+        return Ok(ImportStart::Restart { why: None, ours: false });
     };
-    let over = |why, ours| Ok(Start::Over { why: Some(why), ours });
+    let over = |why, ours| Ok(ImportStart::Restart { why: Some(why), ours });
     let is_same = record.volume_id.as_deref().zip(volume_id).map(|(then, now)| then == now);
     if is_same == Some(false) || record.subject.volume_size != subject.volume_size {
         return over("the volume was replaced or resized since the interrupted run", false);
     }
     let is_claimed = match &record.claim {
-        Some(word) if is_same == Some(true) => claim::is_of(target, word).await?,
+        Some(token) if is_same == Some(true) => claim::is_held_by(target, token).await?,
         _ => false,
     };
     if record.samples.is_empty() {
         return over("the interrupted run had not recorded any copied data", is_claimed);
     }
     let other = "the volume's data has changed since the interrupted run";
-    let is_there = record.done <= target.size();
-    if !is_there || !is_claimed && !verify::holds(target, &record.samples).await? {
+    let fits = record.done <= target.size();
+    if !fits || !is_claimed && !verify::samples_match(target, &record.samples).await? {
         return over(other, false);
     }
     if restart {
@@ -61,11 +61,11 @@ pub(super) async fn start(
         return over("the image has changed since the interrupted run", true);
     }
     // Exclude the claim from the comparison.
-    let end = record.done.min(claim::place(target.size()));
-    if !is_claimed && !verify::keeps_holes(source, target, end).await? {
+    let end = record.done.min(claim::offset(target.size()));
+    if !is_claimed && !verify::holes_are_zero(source, target, end).await? {
         return over(other, false);
     }
-    Ok(Start::At(Box::new(record)))
+    Ok(ImportStart::Resume(Box::new(record)))
 }
 
 /// Claims the volume for the import with `token`. Unless `may_overwrite` is set, the volume must be
@@ -73,44 +73,44 @@ pub(super) async fn start(
 pub(super) async fn claim(
     target: &Endpoint,
     volume: &str,
-    word: &str,
+    token: &str,
     previous: Option<&str>,
-    may_hold: bool,
+    may_overwrite: bool,
 ) -> Result<Claim> {
-    if !may_hold {
-        refuse_data(target, volume, previous).await?;
+    if !may_overwrite {
+        ensure_empty(target, volume, previous).await?;
     }
-    let claim = Claim::take(target, volume, word, previous, may_hold).await?;
-    if !may_hold {
+    let claim = Claim::take(target, volume, token, previous, may_overwrite).await?;
+    if !may_overwrite {
         // Another import may have run completely between the first check and the claim.
-        refuse_data(target, volume, Some(word)).await?;
+        ensure_empty(target, volume, Some(token)).await?;
     }
     Ok(claim)
 }
 
 /// Fails if the volume holds any data except the claim with `token`.
-async fn refuse_data(target: &Endpoint, volume: &str, word: Option<&str>) -> Result<()> {
+async fn ensure_empty(target: &Endpoint, volume: &str, token: Option<&str>) -> Result<()> {
     if matches!(target, Endpoint::Remote(remote) if !remote.has_status()) {
         bail!("cannot check whether volume {volume} holds data; use --overwrite to import anyway");
     }
-    let has_claim = match word {
-        Some(word) => claim::is_of(target, word).await?,
+    let has_claim = match token {
+        Some(token) => claim::is_held_by(target, token).await?,
         None => false,
     };
-    let end = if has_claim { claim::place(target.size()) } else { target.size() };
+    let end = if has_claim { claim::offset(target.size()) } else { target.size() };
     let mut at = 0;
     while at < end {
-        for stretch in target.stretches(at, end - at).await? {
+        for region in target.regions(at, end - at).await? {
             // The rest of the claim's chunk is allocated, but may be all zeroes.
-            let is_near = has_claim && at + NEAR >= end;
-            let is_zero = stretch.zero || (is_near && verify::is_zero(target, at, end).await?);
+            let is_near = has_claim && at + CHUNK_BYTES >= end;
+            let is_zero = region.zero || (is_near && verify::is_zero(target, at, end).await?);
             if !is_zero {
-                let what = format!(
+                let message = format!(
                     "volume {volume} holds data at offset {at}; use --overwrite to replace it"
                 );
-                return Err(Failure::new(CONFLICT, what).into());
+                return Err(Failure::new(CONFLICT, message).into());
             }
-            at += stretch.len;
+            at += region.len;
         }
     }
     Ok(())

@@ -9,57 +9,57 @@ use tokio::sync::OwnedSemaphorePermit;
 use tokio::task::{JoinHandle, JoinSet};
 
 use super::endpoint::Endpoint;
-use super::engine::{PIECE, Piece, Planner, Shared};
-use super::format::{self, Kind, TAIL};
+use super::engine::{CopyState, PIECE, Piece, Planner};
+use super::format::{self, ImageKind, TAIL};
 
 /// Number of pieces that an export reads ahead.
-const AHEAD: usize = 16;
+const READ_AHEAD: usize = 16;
 
 /// The buffer from which holes are written.
 static ZEROES: [u8; 64 << 10] = [0; 64 << 10];
 
 /// A piece of the input, with its offset in the target.
-struct Part {
+struct InputPiece {
     offset: u64,
     data: Vec<u8>,
-    room: OwnedSemaphorePermit,
+    permit: OwnedSemaphorePermit,
 }
 
 /// Copies `input` to the target, zeroes the rest of the target, and returns the size of the image.
 /// `is_raw` disables the detection of footers.
 pub(super) async fn import(
-    shared: &Arc<Shared>,
+    copy_state: &Arc<CopyState>,
     mut input: impl AsyncRead + Unpin,
     name: &str,
     is_raw: bool,
 ) -> Result<u64> {
-    let size = shared.target.size();
-    shared.progress.begin(0, 0);
+    let size = copy_state.target.size();
+    copy_state.progress.begin(0, 0);
     let mut tasks: JoinSet<Result<()>> = JoinSet::new();
     let mut at = 0;
-    let mut begin = |part: Part| -> Result<()> {
-        let Part { offset, data, room } = part;
+    let mut begin = |part: InputPiece| -> Result<()> {
+        let InputPiece { offset, data, permit } = part;
         let len = data.len() as u64;
         if offset + len > size {
             bail!("standard input is larger than volume {name}, which has {size} bytes");
         }
-        while let Some(ended) = tasks.try_join_next() {
-            ended.context("copy")??;
+        while let Some(result) = tasks.try_join_next() {
+            result.context("copy")??;
         }
-        let shared = Arc::clone(shared);
+        let copy_state = Arc::clone(copy_state);
         tasks.spawn(async move {
-            shared.write(offset, data).await?;
-            shared.progress.advance(len);
-            drop(room);
+            copy_state.write(offset, data).await?;
+            copy_state.progress.advance(len);
+            drop(permit);
             anyhow::Ok(())
         });
         Ok(())
     };
     // Hold back the last piece, because some formats are identified only by their footer.
-    let mut held: Option<Part> = None;
+    let mut held: Option<InputPiece> = None;
     loop {
-        let room = shared.room(u32::try_from(PIECE)?).await;
-        let mut data = shared.buffer(PIECE);
+        let permit = copy_state.reserve(u32::try_from(PIECE)?).await;
+        let mut data = copy_state.buffer(PIECE);
         let mut have = 0;
         while have < data.len() {
             match input.read(&mut data[have..]).await.context("read standard input")? {
@@ -71,7 +71,7 @@ pub(super) async fn import(
         if have == 0 {
             break;
         }
-        let part = Part { offset: at, data, room };
+        let part = InputPiece { offset: at, data, permit };
         at += have as u64;
         if let Some(part) = held.replace(part) {
             begin(part)?;
@@ -81,55 +81,55 @@ pub(super) async fn import(
         match format::by_tail(&last.data).filter(|_| !is_raw) {
             None => {}
             // A fixed VHD is a raw image followed by a footer.
-            Some(Kind::Disk("vpc")) => {
+            Some(ImageKind::Disk("vpc")) => {
                 last.data.truncate(last.data.len().saturating_sub(TAIL));
                 at = last.offset + last.data.len() as u64;
-                shared.progress.say("reading standard input as a VHD image");
+                copy_state.progress.info("reading standard input as a VHD image");
             }
             Some(kind) => return Err(format::refuse_stream(kind).into()),
         }
         begin(last)?;
     }
-    while let Some(ended) = tasks.join_next().await {
-        ended.context("copy")??;
+    while let Some(result) = tasks.join_next().await {
+        result.context("copy")??;
     }
     if at < size {
-        shared.write_zeroes(at, size - at).await?;
+        copy_state.write_zeroes(at, size - at).await?;
     }
-    shared.target.sync().await?;
+    copy_state.target.sync().await?;
     Ok(at)
 }
 
 /// Writes all of `source` to `output`, in order.
 pub(super) async fn export(
-    shared: &Arc<Shared>,
+    copy_state: &Arc<CopyState>,
     source: &Endpoint,
     mut output: impl AsyncWrite + Unpin,
 ) -> Result<()> {
     let size = source.size();
-    shared.progress.begin(size, 0);
+    copy_state.progress.begin(size, 0);
     let mut planner = Planner::new(source.clone(), 0, size);
-    let mut ahead: VecDeque<(Piece, Reading)> = VecDeque::new();
+    let mut ahead: VecDeque<(Piece, PendingRead)> = VecDeque::new();
     let mut more = true;
     loop {
-        while more && ahead.len() < AHEAD {
+        while more && ahead.len() < READ_AHEAD {
             let Some(piece) = planner.next().await? else {
                 more = false;
                 break;
             };
             let reading = (!piece.zero).then(|| {
-                let (source, buffer) = (source.clone(), shared.buffer(piece.len));
+                let (source, buffer) = (source.clone(), copy_state.buffer(piece.len));
                 tokio::spawn(async move { source.read(piece.offset, buffer).await })
             });
-            ahead.push_back((piece, Reading(reading)));
+            ahead.push_back((piece, PendingRead(reading)));
         }
         let Some((piece, mut reading)) = ahead.pop_front() else { break };
         match reading.0.take() {
             Some(reading) => {
                 let data = reading.await.context("copy")??;
                 output.write_all(&data).await.context("write to standard output")?;
-                shared.progress.carry(piece.len);
-                shared.give_back(data);
+                copy_state.progress.add_transferred(piece.len);
+                copy_state.recycle(data);
             }
             None => {
                 let mut left = piece.len;
@@ -141,15 +141,15 @@ pub(super) async fn export(
                 }
             }
         }
-        shared.progress.advance(piece.len);
+        copy_state.progress.advance(piece.len);
     }
     output.flush().await.context("write to standard output")
 }
 
 /// An in-flight read that is aborted on drop.
-struct Reading(Option<JoinHandle<Result<Vec<u8>>>>);
+struct PendingRead(Option<JoinHandle<Result<Vec<u8>>>>);
 
-impl Drop for Reading {
+impl Drop for PendingRead {
     fn drop(&mut self) {
         if let Some(reading) = &self.0 {
             reading.abort();

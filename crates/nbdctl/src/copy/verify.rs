@@ -8,13 +8,13 @@ use tokio::task::JoinSet;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::endpoint::Endpoint;
-use super::engine::{PIECE, Piece, Planner, Shared, Sum, lock};
+use super::engine::{Checksum, CopyState, PIECE, Piece, Planner, lock};
 use super::journal::Sample;
 
 /// The expected content of a range of the target.
 #[derive(Debug, Clone, Copy)]
 enum Expected {
-    Sum(u64),
+    Checksum(u64),
     Zeroes,
     /// An earlier run copied the range, so compare with the source.
     Source,
@@ -22,25 +22,25 @@ enum Expected {
 
 /// Verifies the whole target against the checksums of this run. Ranges that earlier runs copied are
 /// compared with `source`.
-pub(super) async fn run(shared: &Arc<Shared>, source: Option<&Endpoint>) -> Result<()> {
-    let end = shared.target.size();
-    shared.progress.begin(end, 0);
-    let sums = shared.sums.as_ref().map(|sums| std::mem::take(&mut *lock(sums)));
+pub(super) async fn run(copy_state: &Arc<CopyState>, source: Option<&Endpoint>) -> Result<()> {
+    let end = copy_state.target.size();
+    copy_state.progress.begin(end, 0);
+    let sums = copy_state.sums.as_ref().map(|sums| std::mem::take(&mut *lock(sums)));
     let sums = sums.unwrap_or_default();
     let mut tasks = JoinSet::new();
     let mut at = 0;
     while at < end {
         let (to, expected) = next(&sums, at, end);
         // Split zero ranges by the target's allocation, and other ranges as they were copied.
-        let (cutter, expected) = match (expected, source) {
+        let (layout, expected) = match (expected, source) {
             (Expected::Source, Some(source)) => (source.clone(), expected),
             (Expected::Source, None) => bail!("cannot verify: the source cannot be read again"),
-            _ => (shared.target.clone(), expected),
+            _ => (copy_state.target.clone(), expected),
         };
-        let mut planner = Planner::new(cutter, at, to);
+        let mut planner = Planner::new(layout, at, to);
         while at < to {
             let piece = match expected {
-                Expected::Sum(_) => Piece { offset: at, len: to - at, zero: false },
+                Expected::Checksum(_) => Piece { offset: at, len: to - at, zero: false },
                 _ => planner.next().await?.context("the planner ended before the range did")?,
             };
             at += piece.len;
@@ -48,31 +48,31 @@ pub(super) async fn run(shared: &Arc<Shared>, source: Option<&Endpoint>) -> Resu
                 Expected::Source if piece.zero => Expected::Zeroes,
                 other => other,
             };
-            while let Some(ended) = tasks.try_join_next() {
-                ended.context("verify")??;
+            while let Some(result) = tasks.try_join_next() {
+                result.context("verify")??;
             }
             let cost = if piece.zero { 64 << 10 } else { u32::try_from(2 * piece.len)? };
-            let permit = shared.room(cost).await;
-            let (shared, source) = (Arc::clone(shared), source.cloned());
+            let permit = copy_state.reserve(cost).await;
+            let (copy_state, source) = (Arc::clone(copy_state), source.cloned());
             tasks.spawn(async move {
-                check(&shared, source.as_ref(), piece, expected).await?;
-                shared.progress.advance(piece.len);
+                check(&copy_state, source.as_ref(), piece, expected).await?;
+                copy_state.progress.advance(piece.len);
                 drop(permit);
                 anyhow::Ok(())
             });
         }
     }
-    while let Some(ended) = tasks.join_next().await {
-        ended.context("verify")??;
+    while let Some(result) = tasks.join_next().await {
+        result.context("verify")??;
     }
     Ok(())
 }
 
 /// Returns the end and the expected content of the range that starts at `at`.
-fn next(sums: &BTreeMap<u64, Sum>, at: u64, end: u64) -> (u64, Expected) {
+fn next(sums: &BTreeMap<u64, Checksum>, at: u64, end: u64) -> (u64, Expected) {
     match sums.range(at..).next() {
         Some((offset, sum)) if *offset == at => {
-            let expected = sum.sum.map_or(Expected::Zeroes, Expected::Sum);
+            let expected = sum.sum.map_or(Expected::Zeroes, Expected::Checksum);
             ((at + sum.len).min(end), expected)
         }
         Some((offset, _)) => ((*offset).min(end), Expected::Source),
@@ -81,7 +81,7 @@ fn next(sums: &BTreeMap<u64, Sum>, at: u64, end: u64) -> (u64, Expected) {
 }
 
 async fn check(
-    shared: &Shared,
+    copy_state: &CopyState,
     source: Option<&Endpoint>,
     piece: Piece,
     expected: Expected,
@@ -92,41 +92,41 @@ async fn check(
             // Read only the regions that the target does not report as zero.
             let mut at = offset;
             while at < offset + len {
-                for stretch in shared.target.stretches(at, offset + len - at).await? {
-                    if !stretch.zero {
-                        check_zeroes(shared, at, stretch.len).await?;
+                for region in copy_state.target.regions(at, offset + len - at).await? {
+                    if !region.zero {
+                        check_zeroes(copy_state, at, region.len).await?;
                     }
-                    at += stretch.len;
+                    at += region.len;
                 }
             }
             Ok(())
         }
         _ if zero => bail!("verification failed: expected data at offset {offset}, found zeroes"),
-        Expected::Sum(sum) => {
-            let data = shared.target.read(offset, shared.buffer(len)).await?;
+        Expected::Checksum(sum) => {
+            let data = copy_state.target.read(offset, copy_state.buffer(len)).await?;
             let found = xxh3_64(&data);
-            shared.give_back(data);
+            copy_state.recycle(data);
             if found != sum { differs(offset, len) } else { Ok(()) }
         }
         Expected::Source => {
             let source = source.context("the source cannot be read again")?;
-            let ours = source.read(offset, shared.buffer(len)).await?;
-            let theirs = shared.target.read(offset, shared.buffer(len)).await?;
-            let equal = ours == theirs;
-            shared.give_back(ours);
-            shared.give_back(theirs);
+            let source_data = source.read(offset, copy_state.buffer(len)).await?;
+            let target_data = copy_state.target.read(offset, copy_state.buffer(len)).await?;
+            let equal = source_data == target_data;
+            copy_state.recycle(source_data);
+            copy_state.recycle(target_data);
             if equal { Ok(()) } else { differs(offset, len) }
         }
     }
 }
 
-async fn check_zeroes(shared: &Shared, offset: u64, len: u64) -> Result<()> {
+async fn check_zeroes(copy_state: &CopyState, offset: u64, len: u64) -> Result<()> {
     let mut at = offset;
     while at < offset + len {
         let part = (offset + len - at).min(PIECE);
-        let data = shared.target.read(at, shared.buffer(part)).await?;
+        let data = copy_state.target.read(at, copy_state.buffer(part)).await?;
         let zero = data.iter().all(|byte| *byte == 0);
-        shared.give_back(data);
+        copy_state.recycle(data);
         if !zero {
             return differs(at, part);
         }
@@ -137,10 +137,10 @@ async fn check_zeroes(shared: &Shared, offset: u64, len: u64) -> Result<()> {
 
 /// Whether all holes of `source` below `end` are zero in `target`. Reads the ranges that the target
 /// reports as allocated.
-pub(super) async fn keeps_holes(source: &Endpoint, target: &Endpoint, end: u64) -> Result<bool> {
+pub(super) async fn holes_are_zero(source: &Endpoint, target: &Endpoint, end: u64) -> Result<bool> {
     let mut planner = Planner::new(source.clone(), 0, end);
     while let Some(hole) = planner.next().await? {
-        if hole.zero && !filled(target, hole).await?.is_empty() {
+        if hole.zero && !nonzero_ranges(target, hole).await?.is_empty() {
             return Ok(false);
         }
     }
@@ -150,19 +150,19 @@ pub(super) async fn keeps_holes(source: &Endpoint, target: &Endpoint, end: u64) 
 /// Whether all bytes in `at..end` are zero.
 pub(super) async fn is_zero(target: &Endpoint, at: u64, end: u64) -> Result<bool> {
     let range = Piece { offset: at, len: end - at, zero: false };
-    Ok(filled(target, range).await?.is_empty())
+    Ok(nonzero_ranges(target, range).await?.is_empty())
 }
 
 /// Returns the `(offset, length)` of each part of `range` with nonzero data. A part has at most
 /// [`PIECE`] bytes.
-async fn filled(target: &Endpoint, range: Piece) -> Result<Vec<(u64, u64)>> {
+async fn nonzero_ranges(target: &Endpoint, range: Piece) -> Result<Vec<(u64, u64)>> {
     let (mut at, end) = (range.offset, range.offset + range.len);
     let (mut found, mut buffer) = (Vec::new(), Vec::new());
     while at < end {
-        for stretch in target.stretches(at, end - at).await? {
-            let stretch_end = at + stretch.len;
-            while !stretch.zero && at < stretch_end {
-                buffer.resize(usize::try_from((stretch_end - at).min(PIECE))?, 0);
+        for region in target.regions(at, end - at).await? {
+            let region_end = at + region.len;
+            while !region.zero && at < region_end {
+                buffer.resize(usize::try_from((region_end - at).min(PIECE))?, 0);
                 buffer = target.read(at, buffer).await?;
                 let len = buffer.len() as u64;
                 if buffer.iter().any(|byte| *byte != 0) {
@@ -170,7 +170,7 @@ async fn filled(target: &Endpoint, range: Piece) -> Result<Vec<(u64, u64)>> {
                 }
                 at += len;
             }
-            at = stretch_end;
+            at = region_end;
         }
     }
     Ok(found)
@@ -178,50 +178,54 @@ async fn filled(target: &Endpoint, range: Piece) -> Result<Vec<(u64, u64)>> {
 
 /// Compares the target with the source below `done`, and recopies the pieces that differ. Returns
 /// the number of recopied bytes.
-pub(super) async fn mend(shared: &Arc<Shared>, source: &Endpoint, done: u64) -> Result<u64> {
+pub(super) async fn recopy_changed(
+    copy_state: &Arc<CopyState>,
+    source: &Endpoint,
+    done: u64,
+) -> Result<u64> {
     let mut planner = Planner::new(source.clone(), 0, done);
     let mut tasks: JoinSet<Result<u64>> = JoinSet::new();
-    let mut mended = 0;
-    shared.progress.begin(done, 0);
+    let mut recopied = 0;
+    copy_state.progress.begin(done, 0);
     while let Some(piece) = planner.next().await? {
-        while let Some(ended) = tasks.try_join_next() {
-            mended += ended.context("compare")??;
+        while let Some(result) = tasks.try_join_next() {
+            recopied += result.context("compare")??;
         }
         let cost = if piece.zero { 64 << 10 } else { u32::try_from(2 * piece.len)? };
-        let permit = shared.room(cost).await;
-        let (shared, source) = (Arc::clone(shared), source.clone());
+        let permit = copy_state.reserve(cost).await;
+        let (copy_state, source) = (Arc::clone(copy_state), source.clone());
         tasks.spawn(async move {
-            let mended = mend_piece(&shared, &source, piece).await?;
-            shared.progress.advance(piece.len);
+            let recopied = recopy_piece(&copy_state, &source, piece).await?;
+            copy_state.progress.advance(piece.len);
             drop(permit);
-            anyhow::Ok(mended)
+            anyhow::Ok(recopied)
         });
     }
-    while let Some(ended) = tasks.join_next().await {
-        mended += ended.context("compare")??;
+    while let Some(result) = tasks.join_next().await {
+        recopied += result.context("compare")??;
     }
-    Ok(mended)
+    Ok(recopied)
 }
 
-async fn mend_piece(shared: &Shared, source: &Endpoint, piece: Piece) -> Result<u64> {
+async fn recopy_piece(copy_state: &CopyState, source: &Endpoint, piece: Piece) -> Result<u64> {
     let Piece { offset, len, zero } = piece;
     if zero {
-        let mut mended = 0;
-        for (at, len) in filled(&shared.target, piece).await? {
-            shared.write_zeroes(at, len).await?;
-            mended += len;
+        let mut recopied = 0;
+        for (at, len) in nonzero_ranges(&copy_state.target, piece).await? {
+            copy_state.write_zeroes(at, len).await?;
+            recopied += len;
         }
-        return Ok(mended);
+        return Ok(recopied);
     }
-    let ours = source.read(offset, shared.buffer(len)).await?;
-    let theirs = shared.target.read(offset, shared.buffer(len)).await?;
-    let equal = ours == theirs;
-    shared.give_back(theirs);
+    let source_data = source.read(offset, copy_state.buffer(len)).await?;
+    let target_data = copy_state.target.read(offset, copy_state.buffer(len)).await?;
+    let equal = source_data == target_data;
+    copy_state.recycle(target_data);
     if equal {
-        shared.give_back(ours);
+        copy_state.recycle(source_data);
         return Ok(0);
     }
-    shared.write(offset, ours).await?;
+    copy_state.write(offset, source_data).await?;
     Ok(len)
 }
 
@@ -230,7 +234,7 @@ fn differs(offset: u64, len: u64) -> Result<()> {
 }
 
 /// Whether the endpoint's data still matches all samples.
-pub(super) async fn holds(endpoint: &Endpoint, samples: &[Sample]) -> Result<bool> {
+pub(super) async fn samples_match(endpoint: &Endpoint, samples: &[Sample]) -> Result<bool> {
     for Sample { offset, len, sum } in samples {
         let size = usize::try_from(*len).ok().filter(|len| *len as u64 <= PIECE);
         let end = offset.checked_add(*len).is_some_and(|end| end <= endpoint.size());

@@ -52,7 +52,7 @@ impl ProgressLine {
 
 impl ProgressLine {
     /// Replaces the progress line with a permanent message.
-    pub(crate) fn say(&mut self, text: &str) {
+    pub(crate) fn print_line(&mut self, text: &str) {
         let clear = if self.drawn { "\r\x1b[K" } else { "" };
         // Progress output is best effort.
         let _ = writeln!(io::stderr(), "{clear}{text}");
@@ -134,7 +134,7 @@ mod tests {
     }
 
     #[test]
-    fn a_line_says_how_far_it_is() {
+    fn the_line_shows_the_progress() {
         let (unit, seconds_left) = (ProgressUnit::Bytes, Some(35));
         let progress = Progress { done: 1 << 30, total: 4 << 30, unit, seconds_left };
         assert_eq!(
@@ -146,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_to_do_is_all_done() {
+    fn percent_handles_edge_cases() {
         let progress =
             |done, total| Progress { done, total, unit: ProgressUnit::Shards, seconds_left: None };
         assert_eq!(percent(&progress(0, 0)), 100);

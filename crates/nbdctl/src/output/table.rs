@@ -93,19 +93,19 @@ impl Column {
 pub(crate) struct Table {
     columns: Vec<Column>,
     widths: Vec<usize>,
-    headed: bool,
+    header_printed: bool,
     colours: bool,
 }
 
 impl Table {
     pub(crate) fn new(columns: Vec<Column>, colours: bool) -> Self {
         let widths = columns.iter().map(|column| column.title.width()).collect();
-        Self { columns, widths, headed: false, colours }
+        Self { columns, widths, header_printed: false, colours }
     }
 
     /// Omits the headers, and ignores them in the column widths.
-    pub(crate) fn without_titles(mut self) -> Self {
-        self.headed = true;
+    pub(crate) fn without_headers(mut self) -> Self {
+        self.header_printed = true;
         self.widths.fill(0);
         self
     }
@@ -118,8 +118,8 @@ impl Table {
             }
         }
         let mut text = String::new();
-        if !self.headed {
-            self.headed = true;
+        if !self.header_printed {
+            self.header_printed = true;
             let titles = self.columns.iter().map(|column| Cell::new(column.title, Style::Dim));
             text += &self.line(&titles.collect::<Vec<_>>());
         }
@@ -152,7 +152,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn columns_are_aligned_and_lines_end_where_they_end() {
+    fn columns_are_aligned_without_trailing_spaces() {
         let columns = vec![Column::left("NAME"), Column::right("SIZE"), Column::left("LABELS")];
         let mut table = Table::new(columns, false);
         let row =
@@ -165,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn colours_take_no_room() {
+    fn colours_have_no_width() {
         let mut table = Table::new(vec![Column::left("A"), Column::left("B")], true);
         let text = table.block(vec![vec![Cell::new("ok", Style::Good), "x".into()]]);
         assert_eq!(text, "\x1b[2mA\x1b[0m   \x1b[2mB\x1b[0m\n\x1b[32mok\x1b[0m  x\n");

@@ -40,7 +40,7 @@ impl VolumeSort {
 
 /// The per-second rates of reads or of writes. The latency is `None` if there were no requests.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
-pub(super) struct Flow {
+pub(super) struct DirectionRate {
     pub(super) iops: f64,
     pub(super) bandwidth: f64,
     pub(super) latency_us: Option<f64>,
@@ -49,8 +49,8 @@ pub(super) struct Flow {
 /// The rates of reads and writes.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 pub(super) struct Rate {
-    pub(super) read: Flow,
-    pub(super) write: Flow,
+    pub(super) read: DirectionRate,
+    pub(super) write: DirectionRate,
 }
 
 /// A row of the volume table. `rate` is `None` if unknown, for example after a leader change.
@@ -87,7 +87,7 @@ impl Rate {
             let [count, bytes, us] =
                 [0, 1, 2].map(|field| new[field].saturating_sub(old[field]) as f64);
             let latency_us = (count > 0.0).then(|| us / count);
-            Flow { iops: count / seconds, bandwidth: bytes / seconds, latency_us }
+            DirectionRate { iops: count / seconds, bandwidth: bytes / seconds, latency_us }
         };
         Self {
             read: flow(
@@ -111,7 +111,7 @@ impl Rate {
 
     /// The mean latency over reads and writes.
     fn latency_us(&self) -> f64 {
-        let total = |flow: &Flow| flow.latency_us.unwrap_or(0.0) * flow.iops;
+        let total = |flow: &DirectionRate| flow.latency_us.unwrap_or(0.0) * flow.iops;
         let iops = self.iops();
         if iops > 0.0 { (total(&self.read) + total(&self.write)) / iops } else { 0.0 }
     }

@@ -26,29 +26,29 @@ const LEAVE: &str = "\x1b[?7h\x1b[?25h\x1b[?1049l";
 
 /// An input to the main loop.
 #[derive(Debug)]
-pub(super) enum Event {
+pub(super) enum ScreenEvent {
     Key(Key),
     Resized,
     /// A termination signal with this number arrived.
     Signal(u8),
     /// The result of fetching a sample.
-    Looked(Box<Result<(Sample, Vec<u32>), Failure>>),
+    Sampled(Box<Result<(Sample, Vec<u32>), Failure>>),
 }
 
 /// The terminal in raw mode. Restored on drop.
 #[derive(Debug)]
 pub(super) struct Screen {
-    old: Restore,
-    events: Receiver<Event>,
-    sender: SyncSender<Event>,
+    old: SavedTerminal,
+    events: Receiver<ScreenEvent>,
+    sender: SyncSender<ScreenEvent>,
     colours: bool,
 }
 
 /// The original terminal settings, or `None` once they are restored.
 #[derive(Debug, Clone)]
-struct Restore(Arc<Mutex<Option<Termios>>>);
+struct SavedTerminal(Arc<Mutex<Option<Termios>>>);
 
-impl Restore {
+impl SavedTerminal {
     /// Restores the terminal. Idempotent.
     fn restore(&self) -> io::Result<()> {
         let old = self.0.lock().unwrap_or_else(PoisonError::into_inner).take();
@@ -65,7 +65,7 @@ impl Screen {
     /// The terminal cannot be set up.
     pub(super) fn take() -> Result<Self, Failure> {
         let (sender, events) = mpsc::sync_channel(EVENTS_MAX);
-        let old = Restore(Arc::new(Mutex::new(None)));
+        let old = SavedTerminal(Arc::new(Mutex::new(None)));
         let screen = Self { old, events, sender, colours: terminal::shows_colours() };
         // Handle signals first, so that no signal can leave the terminal in raw mode.
         watch_signals(screen.sender.clone())?;
@@ -94,11 +94,11 @@ impl Screen {
     }
 
     /// A sender for events from other threads.
-    pub(super) fn events(&self) -> SyncSender<Event> {
+    pub(super) fn events(&self) -> SyncSender<ScreenEvent> {
         self.sender.clone()
     }
 
-    pub(super) fn next(&self, wait: Duration) -> Result<Event, RecvTimeoutError> {
+    pub(super) fn next(&self, wait: Duration) -> Result<ScreenEvent, RecvTimeoutError> {
         self.events.recv_timeout(wait)
     }
 
@@ -130,7 +130,7 @@ impl Screen {
         self.enter()
     }
 
-    pub(super) fn give_back(self) -> Result<(), Failure> {
+    pub(super) fn restore(self) -> Result<(), Failure> {
         Ok(self.old.restore()?)
     }
 }
@@ -147,7 +147,7 @@ fn no_terminal(error: io::Error) -> Failure {
 }
 
 /// Starts a thread that forwards signals as events.
-fn watch_signals(events: SyncSender<Event>) -> Result<(), Failure> {
+fn watch_signals(events: SyncSender<ScreenEvent>) -> Result<(), Failure> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let entered = runtime.enter();
     let mut resized = signal(SignalKind::window_change())?;
@@ -158,10 +158,10 @@ fn watch_signals(events: SyncSender<Event>) -> Result<(), Failure> {
     let watch = async move {
         loop {
             let event = tokio::select! {
-                _ = resized.recv() => Event::Resized,
-                _ = interrupt.recv() => Event::Signal(2),
-                _ = terminate.recv() => Event::Signal(15),
-                _ = hangup.recv() => Event::Signal(1),
+                _ = resized.recv() => ScreenEvent::Resized,
+                _ = interrupt.recv() => ScreenEvent::Signal(2),
+                _ = terminate.recv() => ScreenEvent::Signal(15),
+                _ = hangup.recv() => ScreenEvent::Signal(1),
             };
             if events.send(event).is_err() {
                 return;
@@ -173,25 +173,25 @@ fn watch_signals(events: SyncSender<Event>) -> Result<(), Failure> {
 }
 
 /// Forwards key presses as events, until the terminal is closed.
-fn read_keys(events: &SyncSender<Event>) {
+fn read_keys(events: &SyncSender<ScreenEvent>) {
     let (mut stdin, mut bytes) = (io::stdin().lock(), [0; 64]);
     loop {
         match stdin.read(&mut bytes) {
             // Treat a closed terminal as SIGHUP.
             Ok(0) => {
-                let _ = events.send(Event::Signal(1));
+                let _ = events.send(ScreenEvent::Signal(1));
                 return;
             }
             Ok(count) => {
                 for key in keys(&bytes[..count]) {
-                    if events.send(Event::Key(key)).is_err() {
+                    if events.send(ScreenEvent::Key(key)).is_err() {
                         return;
                     }
                 }
             }
             Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
             Err(_) => {
-                let _ = events.send(Event::Signal(1));
+                let _ = events.send(ScreenEvent::Signal(1));
                 return;
             }
         }
@@ -268,7 +268,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_of_no_use_do_nothing() {
+    fn unknown_keys_are_ignored() {
         assert_eq!(keys(b"\x1b[15~\x1b[1;5q\x1bOPn\xc3\xa4\x1b"), [Key::Char('n')]);
         assert_eq!(keys(b"\x1b[12"), []);
     }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use unicode_width::{UnicodeWidthChar as _, UnicodeWidthStr as _};
 
-use super::sample::{Flow, Rate, Rates, Sample, VolumeSort};
+use super::sample::{DirectionRate, Rate, Rates, Sample, VolumeSort};
 use crate::human;
 use crate::output::{Cell, Column, Style, Table};
 use crate::shard::{health, optional};
@@ -22,7 +22,7 @@ const INTERVALS: [Duration; 8] = [
 ];
 
 /// The shard table takes at most the screen height divided by this number.
-const SHARDS_PART: usize = 3;
+const SHARDS_HEIGHT_DIVISOR: usize = 3;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Key {
@@ -39,12 +39,12 @@ pub(super) enum Key {
 
 /// The effect of a key press.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Change {
-    Shown,
+pub(super) enum KeyEffect {
+    Redraw,
     /// Redraw, and restart the refresh timer.
-    Rhythm,
+    IntervalChanged,
     Nothing,
-    End,
+    Quit,
     Suspend,
 }
 
@@ -59,9 +59,9 @@ pub(super) struct View {
     /// The index of the first visible volume.
     top: usize,
     /// The number of volumes that fitted on the screen at the last draw.
-    room: usize,
+    rows_max: usize,
     rates: Rates,
-    trouble: Option<String>,
+    error_line: Option<String>,
 }
 
 impl View {
@@ -73,9 +73,9 @@ impl View {
             sort,
             reverse: false,
             top: 0,
-            room: 1,
+            rows_max: 1,
             rates: Rates::default(),
-            trouble: None,
+            error_line: None,
         }
     }
 
@@ -88,20 +88,20 @@ impl View {
         self.rates = rates;
         self.rates.sort(self.sort, self.reverse);
         let shards: Vec<String> = missing.iter().map(u32::to_string).collect();
-        self.trouble =
+        self.error_line =
             (!missing.is_empty()).then(|| format!("no answer from shard {}", shards.join(", ")));
     }
 
     /// Shows an error below the last known data.
-    pub(super) fn fail(&mut self, trouble: String) {
-        self.trouble = Some(trouble);
+    pub(super) fn fail(&mut self, error_line: String) {
+        self.error_line = Some(error_line);
     }
 
-    pub(super) fn press(&mut self, key: Key) -> Change {
+    pub(super) fn press(&mut self, key: Key) -> KeyEffect {
         let last = self.rates.volumes.len().saturating_sub(1);
         match key {
-            Key::CtrlC | Key::Char('q' | 'Q') => return Change::End,
-            Key::CtrlZ => return Change::Suspend,
+            Key::CtrlC | Key::Char('q' | 'Q') => return KeyEffect::Quit,
+            Key::CtrlZ => return KeyEffect::Suspend,
             Key::Char('i') => self.order(VolumeSort::Iops),
             Key::Char('b') => self.order(VolumeSort::Bandwidth),
             Key::Char('l') => self.order(VolumeSort::Latency),
@@ -115,22 +115,22 @@ impl View {
             Key::Char('+') => {
                 let longer = INTERVALS.into_iter().find(|interval| *interval > self.interval);
                 self.interval = longer.unwrap_or(self.interval);
-                return Change::Rhythm;
+                return KeyEffect::IntervalChanged;
             }
             Key::Char('-') => {
                 let shorter = INTERVALS.into_iter().rfind(|interval| *interval < self.interval);
                 self.interval = shorter.unwrap_or(self.interval);
-                return Change::Rhythm;
+                return KeyEffect::IntervalChanged;
             }
             Key::Up => self.top = self.top.saturating_sub(1),
             Key::Down => self.top = (self.top + 1).min(last),
-            Key::PageUp => self.top = self.top.saturating_sub(self.room),
-            Key::PageDown => self.top = (self.top + self.room).min(last),
+            Key::PageUp => self.top = self.top.saturating_sub(self.rows_max),
+            Key::PageDown => self.top = (self.top + self.rows_max).min(last),
             Key::Home => self.top = 0,
-            Key::End => self.top = (last + 1).saturating_sub(self.room),
-            Key::Char(_) => return Change::Nothing,
+            Key::End => self.top = (last + 1).saturating_sub(self.rows_max),
+            Key::Char(_) => return KeyEffect::Nothing,
         }
-        Change::Shown
+        KeyEffect::Redraw
     }
 
     fn order(&mut self, by: VolumeSort) {
@@ -143,13 +143,13 @@ impl View {
     pub(super) fn lines(&mut self, width: usize, height: usize, colours: bool) -> Vec<String> {
         let mut lines = vec![self.title(colours), String::new()];
         let ((shard_columns, shard_rows), (columns, rows)) = tables(&self.rates);
-        let room = (height / SHARDS_PART).max(2);
-        lines.extend(cut(shard_columns, shard_rows, 0, room, colours));
+        let rows_max = (height / SHARDS_HEIGHT_DIVISOR).max(2);
+        lines.extend(table_lines(shard_columns, shard_rows, 0, rows_max, colours));
         lines.push(String::new());
         // The header and the status line take one row each.
-        self.room = height.saturating_sub(lines.len() + 2).max(1);
-        self.top = self.top.min(rows.len().saturating_sub(self.room));
-        lines.extend(cut(columns, rows, self.top, self.room + 1, colours));
+        self.rows_max = height.saturating_sub(lines.len() + 2).max(1);
+        self.top = self.top.min(rows.len().saturating_sub(self.rows_max));
+        lines.extend(table_lines(columns, rows, self.top, self.rows_max + 1, colours));
         lines.truncate(height.saturating_sub(1));
         lines.resize(height.saturating_sub(1), String::new());
         lines.push(self.last_line(colours));
@@ -160,14 +160,14 @@ impl View {
         let paused = if self.paused { ", paused" } else { "" };
         let interval = nbd_service::HumanDuration::new(self.interval);
         let title = Cell::new(format!("nbdctl top  {}", self.server), Style::Strong);
-        let turned = if self.reverse { ", reversed" } else { "" };
+        let reversed = if self.reverse { ", reversed" } else { "" };
         let (title, sort) = (title.styled(colours), self.sort.word());
-        format!("{title}  every {interval}{paused}, by {sort}{turned}")
+        format!("{title}  every {interval}{paused}, by {sort}{reversed}")
     }
 
     fn last_line(&self, colours: bool) -> String {
-        match &self.trouble {
-            Some(trouble) => Cell::new(human::visible(trouble), Style::Bad).styled(colours),
+        match &self.error_line {
+            Some(error_line) => Cell::new(human::visible(error_line), Style::Bad).styled(colours),
             None => {
                 let keys =
                     "q quit  i/b/l/s/n sort  r reverse  arrows scroll  +/- interval  p pause";
@@ -226,8 +226,9 @@ pub(super) fn tables(rates: &Rates) -> (Content, Content) {
 
 fn cells(rate: Option<Rate>) -> [Cell; 6] {
     let Some(Rate { read, write }) = rate else { return [(); 6].map(|()| Cell::none()) };
-    let latency =
-        |flow: Flow| flow.latency_us.map_or_else(Cell::none, |us| human::latency(us).into());
+    let latency = |flow: DirectionRate| {
+        flow.latency_us.map_or_else(Cell::none, |us| human::latency(us).into())
+    };
     [
         human::frequency(read.iops).into(),
         human::frequency(write.iops).into(),
@@ -240,17 +241,17 @@ fn cells(rate: Option<Rate>) -> [Cell; 6] {
 
 /// Renders the header and the rows from `top` on, in at most `rows_max` lines. Column widths depend
 /// on all rows, so scrolling does not move the columns.
-fn cut(
+fn table_lines(
     columns: Vec<Column>,
     rows: Vec<Vec<Cell>>,
     top: usize,
-    room: usize,
+    rows_max: usize,
     colours: bool,
 ) -> Vec<String> {
     let text = Table::new(columns, colours).block(rows);
     let mut lines = text.lines().map(str::to_owned);
     let titles = lines.next();
-    titles.into_iter().chain(lines.skip(top)).take(room).collect()
+    titles.into_iter().chain(lines.skip(top)).take(rows_max).collect()
 }
 
 /// Truncates a line to `width` columns. Escape sequences have no width.

@@ -101,10 +101,10 @@ impl Directory {
             return ClusterConfig::load(&file).map(Contents::Cluster).map_err(Failure::usage);
         }
         let mut one = None;
-        for (place, node) in shape::all_names().enumerate() {
+        for (index, node) in shape::all_names().enumerate() {
             let Some(identity) = self.identity(&node)? else { continue };
             // The number of shards determines the placement of volumes, so it must not be guessed.
-            if place > 0 || self.has_several_shards(&node)? {
+            if index > 0 || self.has_several_shards(&node)? {
                 let (there, file) = (Self::of_node(&self.path, &node), file.display());
                 let there = there.display();
                 let lost =

@@ -9,8 +9,8 @@ use nbd_service::{ClusterConfig, Failure, HostPort, LogFormat};
 
 use super::Args;
 use super::directory::{Contents, Directory};
-use super::ports::{self, Wanted};
-use super::shape::{self, Shape, Wishes};
+use super::ports::{self, ListenAddress};
+use super::shape::{self, Shape, ShapeFlags};
 use super::supervisor::{BALANCER, CONTROL, FIRST_REPLICA};
 
 /// The name of the load balancer in messages and log lines.
@@ -47,27 +47,27 @@ pub(super) struct Plan {
 /// nothing, except for the lock file in an existing directory.
 pub(super) fn make(args: Args) -> Result<(Plan, Directory), Failure> {
     let data_dir = std::path::absolute(&args.data_dir)?;
-    let (nbd, http) = (ports::settle(&args.nbd)?, ports::settle(&args.http)?);
-    let api = ports::settle(&args.api)?;
+    let (nbd, http) = (ports::assign_port(&args.nbd)?, ports::assign_port(&args.http)?);
+    let api = ports::assign_port(&args.api)?;
     let given = [nbd.port(), http.port(), api.port()];
     let is_free = |port: u16| !given.contains(&port) && ports::is_free(port);
     let directory = Directory::open(&data_dir)?;
     let contents = directory.as_ref().map_or(Ok(Contents::Nothing), Directory::contents)?;
     let is_new = matches!(contents, Contents::Nothing);
     let (before, shape) = match contents {
-        Contents::Nothing => (None, shape::create(&args.wishes, &is_free)),
+        Contents::Nothing => (None, shape::create(&args.shape_flags, &is_free)),
         Contents::OneNode(identity) => {
-            let one = one_node(&identity.cluster, args.wishes.ports, &is_free);
+            let one = one_node(&identity.cluster, args.shape_flags.ports, &is_free);
             let one = one.map_err(Failure::usage)?;
-            (None, shape::follow(&one, &args.wishes, &is_free))
+            (None, shape::update(&one, &args.shape_flags, &is_free))
         }
         Contents::Cluster(cluster) => {
-            let shape = shape::follow(&cluster, &args.wishes, &is_free);
+            let shape = shape::update(&cluster, &args.shape_flags, &is_free);
             (Some(cluster), shape)
         }
     };
     let Shape { cluster, added } =
-        shape.map_err(|error| Failure::usage(error.context(in_words(&args.data_dir))))?;
+        shape.map_err(|error| Failure::usage(error.context(error_context(&args.data_dir))))?;
     let Args { tuning, log_format, .. } = args;
     let plan = Plan { cluster, is_new, added, nbd, http, api, data_dir, tuning, log_format };
     plan.balancer()?;
@@ -75,7 +75,7 @@ pub(super) fn make(args: Args) -> Result<(Plan, Directory), Failure> {
     for node in plan.cluster.nodes() {
         plan.replica(node.name.clone())?;
     }
-    ports::check(&plan.wanted())?;
+    ports::check(&plan.listen_addresses())?;
     let directory = match directory {
         Some(directory) => directory,
         None => Directory::create(&plan.data_dir)?,
@@ -93,11 +93,11 @@ fn one_node(
     is_free: &dyn Fn(u16) -> bool,
 ) -> anyhow::Result<ClusterConfig> {
     let (name, shards, replicas) = (Some(name.clone()), Some(1), Some(1));
-    let wishes = Wishes { name, shards, replicas, ports, ..Wishes::default() };
-    Ok(shape::create(&wishes, is_free)?.cluster)
+    let shape_flags = ShapeFlags { name, shards, replicas, ports, ..ShapeFlags::default() };
+    Ok(shape::create(&shape_flags, is_free)?.cluster)
 }
 
-fn in_words(data_dir: &Path) -> String {
+fn error_context(data_dir: &Path) -> String {
     format!("cannot start the cluster in {}", data_dir.display())
 }
 
@@ -180,8 +180,8 @@ impl Plan {
     }
 
     /// The name of the service at `index`.
-    pub(super) fn name_of(&self, place: usize) -> &str {
-        match place {
+    pub(super) fn name_of(&self, index: usize) -> &str {
+        match index {
             BALANCER => BALANCER_NAME,
             CONTROL => CONTROL_NAME,
             replica => self.cluster.nodes()[replica - FIRST_REPLICA].name.as_str(),
@@ -189,14 +189,14 @@ impl Plan {
     }
 
     /// The service index of a node.
-    pub(super) fn place_of(&self, node: &NodeName) -> Option<usize> {
-        let place = self.cluster.nodes().iter().position(|known| known.name == *node)?;
-        Some(FIRST_REPLICA + place)
+    pub(super) fn index_of(&self, node: &NodeName) -> Option<usize> {
+        let index = self.cluster.nodes().iter().position(|known| known.name == *node)?;
+        Some(FIRST_REPLICA + index)
     }
 
     /// All listen addresses, each with its purpose.
-    fn wanted(&self) -> Vec<Wanted> {
-        let mut wanted = vec![
+    fn listen_addresses(&self) -> Vec<ListenAddress> {
+        let mut listen_addresses = vec![
             ("NBD of the load balancer (--nbd)".to_owned(), self.nbd.clone()),
             ("HTTP of the load balancer (--http)".to_owned(), self.http.clone()),
             ("the control API (--api)".to_owned(), self.api.clone()),
@@ -207,10 +207,10 @@ impl Plan {
             let addresses = &node.listen;
             let services =
                 [("NBD", &addresses.nbd), ("gRPC", &addresses.grpc), ("HTTP", &addresses.http)];
-            wanted.extend(services.map(|(service, address)| {
+            listen_addresses.extend(services.map(|(service, address)| {
                 (format!("{service} of {} ({origin})", node.name), address.clone())
             }));
         }
-        wanted
+        listen_addresses
     }
 }

@@ -9,13 +9,13 @@ use nbd_service::HostPort;
 
 /// How long to wait for an address to become free. The children of a killed `nbdctl up` exit
 /// shortly after it.
-const PATIENCE: Duration = Duration::from_secs(1);
+const BIND_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Delay between attempts.
 const RETRY: Duration = Duration::from_millis(50);
 
 /// A purpose, such as `NBD of nbd-1-1`, and its listen address.
-pub(super) type Wanted = (String, HostPort);
+pub(super) type ListenAddress = (String, HostPort);
 
 /// Whether a port of 127.0.0.1 is free.
 pub(super) fn is_free(port: u16) -> bool {
@@ -23,7 +23,7 @@ pub(super) fn is_free(port: u16) -> bool {
 }
 
 /// Replaces port 0 with a free port.
-pub(super) fn settle(address: &HostPort) -> anyhow::Result<HostPort> {
+pub(super) fn assign_port(address: &HostPort) -> anyhow::Result<HostPort> {
     if address.port() != 0 {
         return Ok(address.clone());
     }
@@ -36,14 +36,14 @@ pub(super) fn settle(address: &HostPort) -> anyhow::Result<HostPort> {
 ///
 /// # Errors
 /// Names the first address that cannot be bound, and its purpose.
-pub(super) fn check(wanted: &[Wanted]) -> anyhow::Result<()> {
-    let began = Instant::now();
-    let mut held = Vec::with_capacity(wanted.len());
-    for (what, address) in wanted {
+pub(super) fn check(listen_addresses: &[ListenAddress]) -> anyhow::Result<()> {
+    let started_at = Instant::now();
+    let mut held = Vec::with_capacity(listen_addresses.len());
+    for (what, address) in listen_addresses {
         held.push(loop {
             match listen(address) {
                 Ok(listener) => break listener,
-                Err(_) if began.elapsed() < PATIENCE => thread::sleep(RETRY),
+                Err(_) if started_at.elapsed() < BIND_TIMEOUT => thread::sleep(RETRY),
                 Err(error) => {
                     let refused = || format!("cannot listen on {address} for {what}");
                     return Err(error).with_context(refused);

@@ -18,16 +18,16 @@ use tokio::process::{Child, ChildStderr, Command};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::plan::Plan;
-use super::supervisor::{self, Crew, Event, Phase, Post, READY_POLL};
+use super::supervisor::{Phase, READY_POLL, ServiceEvent, ServiceHandle, Supervisor};
 
 /// The running executable, even if its file has been replaced.
-const ONESELF: &str = "/proc/self/exe";
+const CURRENT_EXE: &str = "/proc/self/exe";
 
 /// Timeout for one request to `/readyz`.
 const READY_DEADLINE: Duration = Duration::from_secs(2);
 
 /// A process is killed if it exceeds its shutdown deadline by this much.
-const END_DEADLINE: Duration = Duration::from_secs(10);
+const EXIT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The initial restart delay. Doubles each time the process exits soon after its start.
 const RESTART_MIN: Duration = Duration::from_secs(1);
@@ -36,11 +36,11 @@ const RESTART_MIN: Duration = Duration::from_secs(1);
 const RESTART_MAX: Duration = Duration::from_secs(30);
 
 /// How long to wait for the remaining output of an exited process.
-const LAST_WORDS_MAX: Duration = Duration::from_secs(1);
+const OUTPUT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How to run one service.
 #[derive(Debug)]
-struct Setup {
+struct ProcessConfig {
     name: String,
     program: PathBuf,
     flags: Vec<String>,
@@ -59,12 +59,12 @@ struct Setup {
 ///
 /// # Errors
 /// The executable of a service is missing.
-pub(super) fn start(plan: &Plan, restart: bool) -> Result<Crew, Failure> {
+pub(super) fn start(plan: &Plan, restart: bool) -> Result<Supervisor, Failure> {
     let directory = programs()?;
     let nodes = plan.cluster.nodes().iter().map(|node| &node.listen.http);
     let http = [&plan.http, &plan.api].into_iter().chain(nodes);
     let setups =
-        plan.commands().into_iter().zip(http).map(|((name, program, flags), http)| Setup {
+        plan.commands().into_iter().zip(http).map(|((name, program, flags), http)| ProcessConfig {
             name,
             program: directory.join(program),
             flags,
@@ -73,18 +73,18 @@ pub(super) fn start(plan: &Plan, restart: bool) -> Result<Crew, Failure> {
             shutdown_deadline: plan.tuning.shutdown_deadline.get(),
             restart,
         });
-    let setups: Vec<Setup> = setups.collect();
-    let (crew, posts) = supervisor::muster(setups.len());
-    for (setup, post) in setups.into_iter().zip(posts) {
-        tokio::spawn(keep(setup, post));
+    let setups: Vec<ProcessConfig> = setups.collect();
+    let (supervisor, handles) = Supervisor::new(setups.len());
+    for (setup, handle) in setups.into_iter().zip(handles) {
+        tokio::spawn(supervise(setup, handle));
     }
-    Ok(crew)
+    Ok(supervisor)
 }
 
 /// Returns the directory of `nbdctl`, after checking that it contains the services' executables.
 pub(super) fn programs() -> anyhow::Result<PathBuf> {
-    let oneself = env::current_exe().context("locate the nbdctl executable")?;
-    let directory = oneself.parent().context("the path of nbdctl has no directory")?;
+    let executable = env::current_exe().context("locate the nbdctl executable")?;
+    let directory = executable.parent().context("the path of nbdctl has no directory")?;
     for program in ["nbd-lb", "nbd-control", "nbd-replica"] {
         if !directory.join(program).is_file() {
             let (there, release) = (directory.display(), directory.ends_with("release"));
@@ -99,53 +99,56 @@ pub(super) fn programs() -> anyhow::Result<PathBuf> {
 }
 
 /// Runs a service, and restarts it if configured, until the supervisor stops it.
-async fn keep(setup: Setup, mut post: Post) {
+async fn supervise(setup: ProcessConfig, mut handle: ServiceHandle) {
     let mut wait = RESTART_MIN;
     loop {
-        let began = Instant::now();
-        let ended = live(&setup, &mut post).await;
-        let over = post.is_over();
-        if began.elapsed() >= RESTART_MAX {
+        let started_at = Instant::now();
+        let result = run_once(&setup, &mut handle).await;
+        let stopping = handle.is_stopping();
+        if started_at.elapsed() >= RESTART_MAX {
             wait = RESTART_MIN;
         }
-        let ended = ended.map_err(|reason| setup.explain(&reason, wait, over));
-        post.tell(Event::Ended(ended)).await;
-        if over || !setup.restart {
+        let result = result.map_err(|reason| setup.explain(&reason, wait, stopping));
+        handle.report(ServiceEvent::Exited(result)).await;
+        if stopping || !setup.restart {
             return;
         }
         tokio::select! {
             biased;
-            () = post.until(Phase::Drain) => return,
+            () = handle.wait_for_phase(Phase::Drain) => return,
             () = sleep(wait) => wait = (wait * 2).min(RESTART_MAX),
         }
     }
 }
 
 /// Starts the process and waits for its exit.
-async fn live(setup: &Setup, post: &mut Post) -> Result<(), String> {
+async fn run_once(setup: &ProcessConfig, handle: &mut ServiceHandle) -> Result<(), String> {
     let mut child =
         setup.command().spawn().map_err(|error| format!("cannot start the process: {error}"))?;
     let pid = child.id();
-    post.tell(Event::Started(pid)).await;
+    handle.report(ServiceEvent::Started(pid)).await;
     let stderr = child.stderr.take().expect("stderr is piped");
-    let words = tokio::spawn(pass_on(stderr, setup.name.clone(), setup.log_format));
+    let forwarder = tokio::spawn(forward_stderr(stderr, setup.name.clone(), setup.log_format));
     let ready = async {
         while !is_ready(&setup.http).await {
             sleep(READY_POLL).await;
         }
-        post.tell(Event::Ready).await;
+        handle.report(ServiceEvent::Ready).await;
         std::future::pending().await
     };
-    let mut over = post.clone();
+    let mut stopping = handle.clone();
     let status = tokio::select! {
         status = child.wait() => status,
-        () = over.until(Phase::Drain) => terminate(&mut child, setup.shutdown_deadline).await,
+        () = stopping.wait_for_phase(Phase::Drain) => {
+            terminate(&mut child, setup.shutdown_deadline).await
+        }
         status = ready => status,
     };
     let status = status.map_err(|error| format!("cannot wait for the process: {error}"))?;
     // Print the remaining output before reporting the exit.
-    let last = timeout(LAST_WORDS_MAX, words).await.ok().and_then(Result::ok).unwrap_or_default();
-    if over.is_over() && status.success() {
+    let last =
+        timeout(OUTPUT_TIMEOUT, forwarder).await.ok().and_then(Result::ok).unwrap_or_default();
+    if stopping.is_stopping() && status.success() {
         return Ok(());
     }
     let pid = pid.unwrap_or_default();
@@ -163,7 +166,7 @@ async fn terminate(child: &mut Child, finish: Duration) -> std::io::Result<ExitS
             let _ = kill_process(pid, signal);
         }
     }
-    match timeout(finish + END_DEADLINE, child.wait()).await {
+    match timeout(finish + EXIT_TIMEOUT, child.wait()).await {
         Ok(status) => status,
         Err(_) => {
             child.kill().await?;
@@ -172,9 +175,9 @@ async fn terminate(child: &mut Child, finish: Duration) -> std::io::Result<ExitS
     }
 }
 
-impl Setup {
+impl ProcessConfig {
     fn command(&self) -> Command {
-        let mut command = Command::new(ONESELF);
+        let mut command = Command::new(CURRENT_EXE);
         command.arg("run-child").arg(format!("--parent={}", std::process::id()));
         command.arg("--").arg(&self.program).args(&self.flags);
         // The flags already include the settings from these variables.
@@ -192,8 +195,8 @@ impl Setup {
     }
 
     /// Adds to the reason for an unexpected exit when or how the process is restarted.
-    fn explain(&self, reason: &str, wait: Duration, over: bool) -> String {
-        if over {
+    fn explain(&self, reason: &str, wait: Duration, stopping: bool) -> String {
+        if stopping {
             reason.to_owned()
         } else if self.restart {
             format!("{reason}. Restarting in {} s", wait.as_secs())
@@ -217,11 +220,11 @@ fn quoted(word: &str) -> String {
 }
 
 /// Forwards each line of `stderr` with the name of the service. Returns the last line.
-async fn pass_on(stderr: ChildStderr, name: String, format: LogFormat) -> String {
+async fn forward_stderr(stderr: ChildStderr, name: String, format: LogFormat) -> String {
     let (mut lines, mut line, mut last) = (BufReader::new(stderr), Vec::new(), String::new());
     while lines.read_until(b'\n', &mut line).await.is_ok_and(|count| count > 0) {
         last = String::from_utf8_lossy(&line).trim_end().to_owned();
-        super::complain(&named(&last, &name, format));
+        super::print_err(&named(&last, &name, format));
         line.clear();
     }
     last.strip_prefix("error: ").unwrap_or(&last).to_owned()

@@ -37,7 +37,7 @@ pub(super) const PORTS_MAX: i64 = 64_000;
 
 /// The requested shape. `None` keeps the current value, or uses the default for a new cluster.
 #[derive(Debug, Clone, Default, clap::Args)]
-pub(super) struct Wishes {
+pub(super) struct ShapeFlags {
     /// The name of the cluster. Saved in the data directory. Default: cinderblock.
     #[arg(long, value_name = "NAME")]
     pub(super) name: Option<ClusterName>,
@@ -73,28 +73,32 @@ pub(super) struct Shape {
 }
 
 /// Builds the shape of a new cluster. `is_free` checks whether a port can be bound.
-pub(super) fn create(wishes: &Wishes, is_free: &dyn Fn(u16) -> bool) -> anyhow::Result<Shape> {
-    let shards = wishes.shards.unwrap_or(SHARDS_DEFAULT);
-    let replicas = wishes.replicas.unwrap_or(REPLICAS_DEFAULT);
-    let places: Vec<Place> = (1..=replicas).map(|replica| Place { shard: 1, replica }).collect();
-    let base = choose_ports(wishes.ports, &places, is_free)?;
-    let nodes = places.iter().map(|place| place.node(base)).collect();
-    let names: Vec<NodeName> = places.iter().map(Place::name).collect();
+pub(super) fn create(
+    shape_flags: &ShapeFlags,
+    is_free: &dyn Fn(u16) -> bool,
+) -> anyhow::Result<Shape> {
+    let shards = shape_flags.shards.unwrap_or(SHARDS_DEFAULT);
+    let replicas = shape_flags.replicas.unwrap_or(REPLICAS_DEFAULT);
+    let numbers: Vec<NodeNumber> =
+        (1..=replicas).map(|replica| NodeNumber { shard: 1, replica }).collect();
+    let base = choose_ports(shape_flags.ports, &numbers, is_free)?;
+    let nodes = numbers.iter().map(|number| number.node(base)).collect();
+    let names: Vec<NodeName> = numbers.iter().map(NodeNumber::name).collect();
     let lists = vec![names; usize::from(shards)];
-    let name = wishes.name.clone().map_or_else(|| NAME_DEFAULT.parse(), Ok)?;
+    let name = shape_flags.name.clone().map_or_else(|| NAME_DEFAULT.parse(), Ok)?;
     let mut volumes = VolumePolicy { auto_create: true, ..VolumePolicy::default() };
-    volumes.default_size = wishes.size.unwrap_or(volumes.default_size);
+    volumes.default_size = shape_flags.size.unwrap_or(volumes.default_size);
     let cluster = ClusterConfig::new(name, nodes, lists, volumes)?;
     Ok(Shape { cluster, added: Vec::new() })
 }
 
 /// Applies the flags to an existing cluster, and rejects unsupported changes.
-pub(super) fn follow(
+pub(super) fn update(
     existing: &ClusterConfig,
-    wishes: &Wishes,
+    shape_flags: &ShapeFlags,
     is_free: &dyn Fn(u16) -> bool,
 ) -> anyhow::Result<Shape> {
-    let Wishes { name, shards, replicas, size, ports } = wishes;
+    let ShapeFlags { name, shards, replicas, size, ports } = shape_flags;
     if let Some(name) = name.as_ref().filter(|name| *name != existing.name()) {
         bail!("the existing cluster is named {}, not {name}", existing.name());
     }
@@ -116,33 +120,34 @@ pub(super) fn follow(
     let mut nodes = existing.nodes().to_vec();
     if !added.is_empty() {
         let is_free = |port| is_free(port) && !uses(existing, port);
-        let places: Vec<Place> = added.iter().map(|new| new.place).collect();
-        let fits = |base: &u16| places.iter().flat_map(|place| place.ports(*base)).all(&is_free);
+        let numbers: Vec<NodeNumber> = added.iter().map(|new| new.number).collect();
+        let fits = |base: &u16| numbers.iter().flat_map(|number| number.ports(*base)).all(&is_free);
         let base = ports.or_else(|| ports_of(existing).filter(fits));
-        let base = choose_ports(base, &places, &is_free)?;
-        nodes.extend(places.iter().map(|place| place.node(base)));
+        let base = choose_ports(base, &numbers, &is_free)?;
+        nodes.extend(numbers.iter().map(|number| number.node(base)));
     }
     let of_shard = |shard: ShardId| {
         let new = added.iter().filter(|new| new.shards.contains(&shard));
-        existing.replicas(shard).iter().cloned().chain(new.map(|new| new.place.name())).collect()
+        existing.replicas(shard).iter().cloned().chain(new.map(|new| new.number.name())).collect()
     };
     let lists = existing.shard_map().shards().map(|(shard, _)| of_shard(shard)).collect();
     let mut volumes = existing.volumes();
     volumes.default_size = size.unwrap_or(volumes.default_size);
     let cluster = ClusterConfig::new(existing.name().clone(), nodes, lists, volumes)?;
-    Ok(Shape { cluster, added: added.iter().map(|new| new.place.name()).collect() })
+    Ok(Shape { cluster, added: added.iter().map(|new| new.number.name()).collect() })
 }
 
 /// All node names that `nbdctl up` can generate, starting with `nbd-1-1`.
 pub(super) fn all_names() -> impl Iterator<Item = NodeName> {
-    all_places().map(|place| place.name())
+    all_numbers().map(|number| number.name())
 }
 
 /// All possible node numbers, ordered by shard.
-fn all_places() -> impl Iterator<Item = Place> {
+fn all_numbers() -> impl Iterator<Item = NodeNumber> {
     let digits = |max: i64| (1..).take_while(move |n| i64::from(*n) <= max);
-    digits(SHARDS_MAX)
-        .flat_map(move |shard| digits(REPLICAS_MAX).map(move |replica| Place { shard, replica }))
+    digits(SHARDS_MAX).flat_map(move |shard| {
+        digits(REPLICAS_MAX).map(move |replica| NodeNumber { shard, replica })
+    })
 }
 
 /// Formats a count with its noun: `1 shard`, `2 shards`.
@@ -153,12 +158,12 @@ pub(super) fn counted(count: usize, what: &str) -> String {
 /// The two numbers in the node name `nbd-N-M`: the node's first shard, and its position in that
 /// shard. Both start at 1.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct Place {
+struct NodeNumber {
     shard: u16,
     replica: u16,
 }
 
-impl Place {
+impl NodeNumber {
     fn name(&self) -> NodeName {
         let name = format!("nbd-{}-{}", self.shard, self.replica);
         name.parse().expect("nbd-N-M is a valid node name")
@@ -187,7 +192,7 @@ impl Place {
 /// A node that is added to a cluster, and the shards that it hosts.
 #[derive(Debug)]
 struct NewNode {
-    place: Place,
+    number: NodeNumber,
     shards: Vec<ShardId>,
 }
 
@@ -220,23 +225,23 @@ fn missing_replicas(existing: &ClusterConfig, replicas: u16) -> anyhow::Result<V
             bail!("replicas can only be added to clusters of up to {SHARDS_MAX} shards");
         }
         let shard = u16::try_from(shards[0].0 + 1)?;
-        let places = (1..).map(|replica| Place { shard, replica });
-        let free = places.filter(|place| existing.node(&place.name()).is_none());
-        missing.extend(free.take(lacks).map(|place| NewNode { place, shards: shards.clone() }));
+        let numbers = (1..).map(|replica| NodeNumber { shard, replica });
+        let free = numbers.filter(|number| existing.node(&number.name()).is_none());
+        missing.extend(free.take(lacks).map(|number| NewNode { number, shards: shards.clone() }));
     }
     Ok(missing)
 }
 
 /// Returns the requested base port, or else the first base at which all ports are free.
 fn choose_ports(
-    wished: Option<u16>,
-    places: &[Place],
+    requested: Option<u16>,
+    numbers: &[NodeNumber],
     is_free: &dyn Fn(u16) -> bool,
 ) -> anyhow::Result<u16> {
-    if let Some(wished) = wished {
-        return Ok(wished);
+    if let Some(requested) = requested {
+        return Ok(requested);
     }
-    let all_free = |base: &u16| places.iter().flat_map(|place| place.ports(*base)).all(is_free);
+    let all_free = |base: &u16| numbers.iter().flat_map(|number| number.ports(*base)).all(is_free);
     (PORTS_FIRST..=PORTS_LAST)
         .step_by(PORTS_STEP)
         .find(all_free)
@@ -246,9 +251,9 @@ fn choose_ports(
 /// Infers the base port from the first node whose ports follow the numbering scheme.
 fn ports_of(existing: &ClusterConfig) -> Option<u16> {
     existing.nodes().iter().find_map(|node| {
-        let place = all_places().find(|place| place.name() == node.name)?;
-        let base = node.addresses.nbd.port().checked_sub(place.ports(0)[0])?;
-        (node.addresses == place.addresses(base)).then_some(base)
+        let number = all_numbers().find(|number| number.name() == node.name)?;
+        let base = node.addresses.nbd.port().checked_sub(number.ports(0)[0])?;
+        (node.addresses == number.addresses(base)).then_some(base)
     })
 }
 
@@ -265,10 +270,10 @@ fn check_ports(existing: &ClusterConfig, base: u16) -> anyhow::Result<()> {
     let shards = existing.shard_map().shards().map(|(_, nodes)| nodes);
     for (shard, nodes) in (1..=SHARDS_MAX).zip(shards) {
         let shard = u16::try_from(shard)?;
-        let places = (1..).map(|replica| Place { shard, replica });
-        for (place, name) in places.zip(nodes) {
+        let numbers = (1..).map(|replica| NodeNumber { shard, replica });
+        for (number, name) in numbers.zip(nodes) {
             let node = existing.node(name).context("a shard lists an unknown node")?;
-            if node.name == place.name() && node.addresses != place.addresses(base) {
+            if node.name == number.name() && node.addresses != number.addresses(base) {
                 bail!(
                     "--ports {base} does not match the existing cluster: {name} has {}; edit \
                      cluster.toml to change the ports",

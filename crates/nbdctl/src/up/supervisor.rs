@@ -29,7 +29,7 @@ pub(super) const CONTROL: usize = 1;
 pub(super) const FIRST_REPLICA: usize = 2;
 
 /// Queue capacity per service. Exceeds the number of events between a start and an exit.
-const REPORTS_PER_MEMBER: usize = 8;
+const EVENTS_PER_SERVICE: usize = 8;
 
 /// What the supervisor wants a service to do.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -41,145 +41,146 @@ pub(super) enum Phase {
 
 /// An event that a service reports to the supervisor.
 #[derive(Debug)]
-pub(super) enum Event {
+pub(super) enum ServiceEvent {
     /// Carries the process id if the service has its own process.
     Started(Option<u32>),
     Ready,
     /// The service has no in-flight requests left.
     Drained,
     /// The service exited, cleanly or with an error. With `--restart`, it may start again.
-    Ended(Result<(), String>),
+    Exited(Result<(), String>),
 }
 
 /// The last reported state of a service.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum State {
+pub(super) enum ServiceState {
     Starting,
     Ready,
     Drained,
-    Ended,
+    Exited,
 }
 
 /// Supervises all services of the cluster.
 #[derive(Debug)]
-pub(super) struct Crew {
-    members: Vec<Member>,
-    reports: mpsc::Receiver<(usize, Event)>,
+pub(super) struct Supervisor {
+    services: Vec<Supervised>,
+    reports: mpsc::Receiver<(usize, ServiceEvent)>,
 }
 
 #[derive(Debug)]
-struct Member {
+struct Supervised {
     phase: watch::Sender<Phase>,
-    state: State,
+    state: ServiceState,
     pid: Option<u32>,
 }
 
 /// A service's link to the supervisor. Clones refer to the same service.
 #[derive(Debug, Clone)]
-pub(super) struct Post {
-    place: usize,
+pub(super) struct ServiceHandle {
+    index: usize,
     phase: watch::Receiver<Phase>,
-    reports: mpsc::Sender<(usize, Event)>,
+    reports: mpsc::Sender<(usize, ServiceEvent)>,
 }
 
-/// Creates a supervisor for `count` services, and a handle for each service.
-pub(super) fn muster(count: usize) -> (Crew, Vec<Post>) {
-    let (sender, reports) = mpsc::channel(count * REPORTS_PER_MEMBER);
-    let (mut members, mut posts) = (Vec::new(), Vec::new());
-    for place in 0..count {
-        let (phase, orders) = watch::channel(Phase::Run);
-        members.push(Member { phase, state: State::Starting, pid: None });
-        posts.push(Post { place, phase: orders, reports: sender.clone() });
-    }
-    (Crew { members, reports }, posts)
-}
-
-impl Post {
+impl ServiceHandle {
     /// Sends an event to the supervisor.
-    pub(super) async fn tell(&self, event: Event) {
+    pub(super) async fn report(&self, event: ServiceEvent) {
         // Events are irrelevant once the supervisor is dropped.
-        let _ = self.reports.send((self.place, event)).await;
+        let _ = self.reports.send((self.index, event)).await;
     }
 
     /// Like [`report`](Self::report), for use outside the async runtime.
-    pub(super) fn tell_blocking(&self, event: Event) {
-        let _ = self.reports.blocking_send((self.place, event));
+    pub(super) fn report_blocking(&self, event: ServiceEvent) {
+        let _ = self.reports.blocking_send((self.index, event));
     }
 
     /// Waits until the supervisor requests `phase` or a later phase.
-    pub(super) async fn until(&mut self, phase: Phase) {
+    pub(super) async fn wait_for_phase(&mut self, phase: Phase) {
         // A dropped supervisor counts as a request to stop.
         let _ = self.phase.wait_for(|now| *now >= phase).await;
     }
 
     /// Whether the service should shut down.
-    pub(super) fn is_over(&self) -> bool {
+    pub(super) fn is_stopping(&self) -> bool {
         *self.phase.borrow() > Phase::Run || self.phase.has_changed().is_err()
     }
 }
 
-impl Crew {
+impl Supervisor {
+    /// Creates a supervisor for `count` services, and a handle for each service.
+    pub(super) fn new(count: usize) -> (Self, Vec<ServiceHandle>) {
+        let (sender, reports) = mpsc::channel(count * EVENTS_PER_SERVICE);
+        let (mut services, mut handles) = (Vec::new(), Vec::new());
+        for index in 0..count {
+            let (phase, receiver) = watch::channel(Phase::Run);
+            services.push(Supervised { phase, state: ServiceState::Starting, pid: None });
+            handles.push(ServiceHandle { index, phase: receiver, reports: sender.clone() });
+        }
+        (Self { services, reports }, handles)
+    }
+
     /// Waits for the next event, and updates the state of its service.
-    pub(super) async fn next(&mut self) -> (usize, Event) {
-        let Some((place, event)) = self.reports.recv().await else {
+    pub(super) async fn next(&mut self) -> (usize, ServiceEvent) {
+        let Some((index, event)) = self.reports.recv().await else {
             // All services have exited and reported it.
             return std::future::pending().await;
         };
-        let member = &mut self.members[place];
-        member.state = match &event {
-            Event::Started(pid) => {
-                member.pid = *pid;
-                State::Starting
+        let service = &mut self.services[index];
+        service.state = match &event {
+            ServiceEvent::Started(pid) => {
+                service.pid = *pid;
+                ServiceState::Starting
             }
-            Event::Ready => State::Ready,
-            Event::Drained => State::Drained,
-            Event::Ended(_) => State::Ended,
+            ServiceEvent::Ready => ServiceState::Ready,
+            ServiceEvent::Drained => ServiceState::Drained,
+            ServiceEvent::Exited(_) => ServiceState::Exited,
         };
-        (place, event)
+        (index, event)
     }
 
-    pub(super) fn state(&self, place: usize) -> State {
-        self.members[place].state
+    pub(super) fn state(&self, index: usize) -> ServiceState {
+        self.services[index].state
     }
 
     /// The process id, if the service is running in its own process.
-    pub(super) fn pid(&self, place: usize) -> Option<u32> {
-        let member = &self.members[place];
-        member.pid.filter(|_| member.state != State::Ended)
+    pub(super) fn pid(&self, index: usize) -> Option<u32> {
+        let service = &self.services[index];
+        service.pid.filter(|_| service.state != ServiceState::Exited)
     }
 
     /// The service indices of all replicas.
     pub(super) fn replicas(&self) -> std::ops::Range<usize> {
-        FIRST_REPLICA..self.members.len()
+        FIRST_REPLICA..self.services.len()
     }
 
     /// Stops all services and waits for them. Returns the index and error of each one that failed.
     pub(super) async fn stop(&mut self) -> Vec<(usize, String)> {
         let mut reasons = Vec::new();
-        self.order(0..FIRST_REPLICA, Phase::Stop);
-        self.wait(0..FIRST_REPLICA, &[State::Ended], &mut reasons).await;
-        self.order(self.replicas(), Phase::Drain);
-        self.wait(self.replicas(), &[State::Drained, State::Ended], &mut reasons).await;
-        self.order(self.replicas(), Phase::Stop);
-        self.wait(self.replicas(), &[State::Ended], &mut reasons).await;
+        self.set_phase(0..FIRST_REPLICA, Phase::Stop);
+        self.wait(0..FIRST_REPLICA, &[ServiceState::Exited], &mut reasons).await;
+        self.set_phase(self.replicas(), Phase::Drain);
+        self.wait(self.replicas(), &[ServiceState::Drained, ServiceState::Exited], &mut reasons)
+            .await;
+        self.set_phase(self.replicas(), Phase::Stop);
+        self.wait(self.replicas(), &[ServiceState::Exited], &mut reasons).await;
         reasons
     }
 
-    fn order(&self, places: std::ops::Range<usize>, phase: Phase) {
-        for member in &self.members[places] {
-            member.phase.send_replace(phase);
+    fn set_phase(&self, indices: std::ops::Range<usize>, phase: Phase) {
+        for service in &self.services[indices] {
+            service.phase.send_replace(phase);
         }
     }
 
     async fn wait(
         &mut self,
-        places: std::ops::Range<usize>,
-        states: &[State],
+        indices: std::ops::Range<usize>,
+        states: &[ServiceState],
         reasons: &mut Vec<(usize, String)>,
     ) {
-        while !places.clone().all(|place| states.contains(&self.state(place))) {
-            if let (place, Event::Ended(Err(reason))) = self.next().await {
-                reasons.push((place, reason));
+        while !indices.clone().all(|index| states.contains(&self.state(index))) {
+            if let (index, ServiceEvent::Exited(Err(reason))) = self.next().await {
+                reasons.push((index, reason));
             }
         }
     }
@@ -190,38 +191,38 @@ mod tests {
     use super::*;
 
     /// A fake service that records each requested phase.
-    async fn serve(mut post: Post, notes: mpsc::Sender<(usize, &'static str)>) {
-        post.tell(Event::Started(None)).await;
-        post.tell(Event::Ready).await;
-        post.until(Phase::Drain).await;
-        notes.send((post.place, "drain")).await.unwrap();
-        if post.place >= FIRST_REPLICA {
-            post.tell(Event::Drained).await;
-            post.until(Phase::Stop).await;
-            notes.send((post.place, "stop")).await.unwrap();
+    async fn serve(mut handle: ServiceHandle, notes: mpsc::Sender<(usize, &'static str)>) {
+        handle.report(ServiceEvent::Started(None)).await;
+        handle.report(ServiceEvent::Ready).await;
+        handle.wait_for_phase(Phase::Drain).await;
+        notes.send((handle.index, "drain")).await.unwrap();
+        if handle.index >= FIRST_REPLICA {
+            handle.report(ServiceEvent::Drained).await;
+            handle.wait_for_phase(Phase::Stop).await;
+            notes.send((handle.index, "stop")).await.unwrap();
         }
-        let ended = if post.place == 2 { Err("disk on fire".to_owned()) } else { Ok(()) };
-        post.tell(Event::Ended(ended)).await;
+        let result = if handle.index == 2 { Err("disk on fire".to_owned()) } else { Ok(()) };
+        handle.report(ServiceEvent::Exited(result)).await;
     }
 
     #[tokio::test]
-    async fn what_clients_use_ends_first_and_no_replica_before_all_are_drained() {
-        let (mut crew, posts) = muster(5);
+    async fn front_ends_stop_first_and_all_replicas_drain_before_any_stops() {
+        let (mut supervisor, handles) = Supervisor::new(5);
         let (notes, mut noted) = mpsc::channel(16);
-        let gone = posts.into_iter().map(|post| tokio::spawn(serve(post, notes.clone())));
-        let gone: Vec<_> = gone.collect();
+        let tasks = handles.into_iter().map(|handle| tokio::spawn(serve(handle, notes.clone())));
+        let tasks: Vec<_> = tasks.collect();
         drop(notes);
-        while !(0..5).all(|place| crew.state(place) == State::Ready) {
-            crew.next().await;
+        while !(0..5).all(|index| supervisor.state(index) == ServiceState::Ready) {
+            supervisor.next().await;
         }
-        assert_eq!(crew.stop().await, [(2, "disk on fire".to_owned())]);
-        assert!((0..5).all(|place| crew.state(place) == State::Ended));
-        for member in gone {
-            member.await.unwrap();
+        assert_eq!(supervisor.stop().await, [(2, "disk on fire".to_owned())]);
+        assert!((0..5).all(|index| supervisor.state(index) == ServiceState::Exited));
+        for service in tasks {
+            service.await.unwrap();
         }
         let mut order = Vec::new();
-        while let Some((place, what)) = noted.recv().await {
-            order.push((if place < FIRST_REPLICA { "front" } else { "replica" }, what));
+        while let Some((index, what)) = noted.recv().await {
+            order.push((if index < FIRST_REPLICA { "front" } else { "replica" }, what));
         }
         let expected = [
             [("front", "drain"); 2].as_slice(),
@@ -232,20 +233,20 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn who_has_ended_is_not_waited_for() {
-        let (mut crew, posts) = muster(3);
-        for post in &posts {
-            post.tell(Event::Ended(Ok(()))).await;
+    async fn stop_does_not_wait_for_exited_services() {
+        let (mut supervisor, handles) = Supervisor::new(3);
+        for handle in &handles {
+            handle.report(ServiceEvent::Exited(Ok(()))).await;
         }
-        assert_eq!(crew.stop().await, []);
+        assert_eq!(supervisor.stop().await, []);
     }
 
     #[tokio::test]
-    async fn a_member_ends_when_the_crew_is_gone() {
-        let (crew, mut posts) = muster(1);
-        assert!(!posts[0].is_over());
-        drop(crew);
-        posts[0].until(Phase::Stop).await;
-        assert!(posts[0].is_over());
+    async fn a_service_stops_when_the_supervisor_is_dropped() {
+        let (supervisor, mut handles) = Supervisor::new(1);
+        assert!(!handles[0].is_stopping());
+        drop(supervisor);
+        handles[0].wait_for_phase(Phase::Stop).await;
+        assert!(handles[0].is_stopping());
     }
 }

@@ -17,7 +17,7 @@ use nbd_service::{Failure, program};
 use tokio::runtime::Runtime;
 
 use super::plan::{BALANCER_NAME, CONTROL_NAME, Plan};
-use super::supervisor::{self, Crew, Event, Phase, Post, READY_POLL};
+use super::supervisor::{Phase, READY_POLL, ServiceEvent, ServiceHandle, Supervisor};
 
 /// Maximum number of worker threads per service. Small, because the services may share a laptop.
 const WORKERS_MAX: usize = 4;
@@ -33,7 +33,7 @@ enum Service {
 ///
 /// # Errors
 /// A thread, runtime or metrics recorder cannot be created.
-pub(super) fn start(plan: &Plan) -> Result<Crew, Failure> {
+pub(super) fn start(plan: &Plan) -> Result<Supervisor, Failure> {
     let mut services = vec![
         (BALANCER_NAME.to_owned(), Service::Balancer(Box::new(plan.balancer()?))),
         (CONTROL_NAME.to_owned(), Service::Control(Box::new(plan.control()?))),
@@ -43,19 +43,19 @@ pub(super) fn start(plan: &Plan) -> Result<Crew, Failure> {
         services.push((node.name.to_string(), Service::Replica(config)));
     }
     panics::install();
-    let (crew, posts) = supervisor::muster(services.len());
-    for ((name, service), post) in services.into_iter().zip(posts) {
+    let (supervisor, handles) = Supervisor::new(services.len());
+    for ((name, service), handle) in services.into_iter().zip(handles) {
         let recorder = ThreadRecorder::new()?;
         let panics = PanicWatch::default();
         let runtime = runtime(&name, recorder, panics.clone());
         let runtime = runtime.context("start the threads of a service")?;
         let member = move || {
             panics.enter();
-            run(service, recorder, runtime, post, &panics);
+            run(service, recorder, runtime, handle, &panics);
         };
         thread::Builder::new().name(name).spawn(member).context("start a thread")?;
     }
-    Ok(crew)
+    Ok(supervisor)
 }
 
 /// Builds a runtime whose threads use the service's name, metrics recorder and panic watch.
@@ -76,52 +76,52 @@ fn run(
     service: Service,
     recorder: ThreadRecorder,
     runtime: Runtime,
-    mut post: Post,
+    mut handle: ServiceHandle,
     panics: &PanicWatch,
 ) {
     recorder.enter();
-    let live = || {
+    let run_once = || {
         runtime.block_on(async {
-            post.tell(Event::Started(None)).await;
+            handle.report(ServiceEvent::Started(None)).await;
             match service {
                 Service::Balancer(config) => tokio::select! {
-                    ended = balance(*config, recorder, &mut post) => ended,
+                    result = balance(*config, recorder, &mut handle) => result,
                     reason = panics.wait() => Err(reason),
                 },
                 Service::Control(config) => tokio::select! {
-                    ended = control(*config, recorder, &mut post) => ended,
+                    result = control(*config, recorder, &mut handle) => result,
                     reason = panics.wait() => Err(reason),
                 },
                 // A replica handles panics itself, so that it is abandoned with its directory still
                 // locked.
-                Service::Replica(config) => replicate(*config, recorder, &mut post).await,
+                Service::Replica(config) => replicate(*config, recorder, &mut handle).await,
             }
         })
     };
-    let ended = catch_unwind(AssertUnwindSafe(live));
-    let ended = ended.unwrap_or_else(|_| Err("panicked; see the message above".to_owned()));
+    let result = catch_unwind(AssertUnwindSafe(run_once));
+    let result = result.unwrap_or_else(|_| Err("panicked; see the message above".to_owned()));
     // Do not wait for reads, which may hang forever on a failed disk.
     runtime.shutdown_background();
-    post.tell_blocking(Event::Ended(ended));
+    handle.report_blocking(ServiceEvent::Exited(result));
 }
 
 async fn balance(
     config: nbd_lb::Config,
     recorder: ThreadRecorder,
-    post: &mut Post,
+    handle: &mut ServiceHandle,
 ) -> Result<(), String> {
-    let mut over = post.clone();
+    let mut stopping = handle.clone();
     let balancer = tokio::select! {
         started = LoadBalancer::start(config, recorder.handle()) => {
             started.map_err(|error| in_one_line(error.into()))?
         }
-        () = over.until(Phase::Drain) => return Ok(()),
+        () = stopping.wait_for_phase(Phase::Drain) => return Ok(()),
     };
     tokio::select! {
-        () = tell_ready(post, || balancer.is_ready()) => {}
-        () = over.until(Phase::Drain) => {}
+        () = report_ready(handle, || balancer.is_ready()) => {}
+        () = stopping.wait_for_phase(Phase::Drain) => {}
     }
-    over.until(Phase::Drain).await;
+    stopping.wait_for_phase(Phase::Drain).await;
     balancer.stop().await;
     Ok(())
 }
@@ -129,16 +129,16 @@ async fn balance(
 async fn control(
     config: nbd_control::Config,
     recorder: ThreadRecorder,
-    post: &mut Post,
+    handle: &mut ServiceHandle,
 ) -> Result<(), String> {
     let control = tokio::select! {
         started = ControlApi::start(config, recorder.handle()) => {
             started.map_err(|error| in_one_line(error.into()))?
         }
-        () = post.until(Phase::Drain) => return Ok(()),
+        () = handle.wait_for_phase(Phase::Drain) => return Ok(()),
     };
-    post.tell(Event::Ready).await;
-    post.until(Phase::Drain).await;
+    handle.report(ServiceEvent::Ready).await;
+    handle.wait_for_phase(Phase::Drain).await;
     control.stop().await;
     Ok(())
 }
@@ -146,21 +146,21 @@ async fn control(
 async fn replicate(
     config: nbd_replica::Config,
     recorder: ThreadRecorder,
-    post: &mut Post,
+    handle: &mut ServiceHandle,
 ) -> Result<(), String> {
-    let mut over = post.clone();
+    let mut stopping = handle.clone();
     let replica = tokio::select! {
         started = Replica::start(config, recorder.handle()) => {
             started.map_err(|error| in_one_line(error.into()))?
         }
-        () = over.until(Phase::Drain) => return Ok(()),
+        () = stopping.wait_for_phase(Phase::Drain) => return Ok(()),
     };
     let ready = async {
-        tell_ready(post, || replica.is_ready()).await;
+        report_ready(handle, || replica.is_ready()).await;
         std::future::pending::<()>().await;
     };
     tokio::select! {
-        () = over.until(Phase::Drain) => {}
+        () = stopping.wait_for_phase(Phase::Drain) => {}
         reason = replica.failed() => {
             replica.abandon();
             return Err(reason);
@@ -168,16 +168,16 @@ async fn replicate(
         () = ready => unreachable!("the readiness future never completes"),
     }
     replica.drain().await;
-    post.tell(Event::Drained).await;
-    post.until(Phase::Stop).await;
+    handle.report(ServiceEvent::Drained).await;
+    handle.wait_for_phase(Phase::Stop).await;
     replica.finish().await
 }
 
-async fn tell_ready(post: &Post, is_ready: impl Fn() -> bool) {
+async fn report_ready(handle: &ServiceHandle, is_ready: impl Fn() -> bool) {
     while !is_ready() {
         tokio::time::sleep(READY_POLL).await;
     }
-    post.tell(Event::Ready).await;
+    handle.report(ServiceEvent::Ready).await;
 }
 
 fn in_one_line(error: anyhow::Error) -> String {

@@ -9,12 +9,12 @@ use nbd_service::HostPort;
 
 use super::plan::Plan;
 use super::shape::counted;
-use super::supervisor::{BALANCER, Crew, State};
+use super::supervisor::{BALANCER, ServiceState, Supervisor};
 use crate::attach::example_device;
 use crate::shell;
 
 /// Timeout for counting the volumes.
-const COUNTING_MAX: Duration = Duration::from_secs(2);
+const COUNT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Delay between attempts to count the volumes.
 const PAUSE: Duration = Duration::from_millis(100);
@@ -22,11 +22,11 @@ const PAUSE: Duration = Duration::from_millis(100);
 /// The number of volumes, if all shards answer in time.
 pub(super) async fn volumes(plan: &Plan) -> Option<u64> {
     let url = format!("http://{}{}/cluster", plan.api, nbd_api::PREFIX);
-    let config = ureq::Agent::config_builder().proxy(None).timeout_global(Some(COUNTING_MAX));
+    let config = ureq::Agent::config_builder().proxy(None).timeout_global(Some(COUNT_TIMEOUT));
     let agent = ureq::Agent::from(config.build());
     let count = move || {
-        let began = Instant::now();
-        while began.elapsed() < COUNTING_MAX {
+        let started_at = Instant::now();
+        while started_at.elapsed() < COUNT_TIMEOUT {
             let text = agent
                 .get(&url)
                 .call()
@@ -45,7 +45,7 @@ pub(super) async fn volumes(plan: &Plan) -> Option<u64> {
 }
 
 /// Builds the message. `volumes` is the number of volumes, if known.
-pub(super) fn text(plan: &Plan, crew: &Crew, volumes: Option<u64>) -> String {
+pub(super) fn text(plan: &Plan, supervisor: &Supervisor, volumes: Option<u64>) -> String {
     let (nbd, http, api) = (local(&plan.nbd), local(&plan.http), &plan.api);
     // IPv6 addresses need brackets only in URIs.
     let (host, port) = (nbd.host().trim_matches(['[', ']']), nbd.port());
@@ -57,7 +57,7 @@ pub(super) fn text(plan: &Plan, crew: &Crew, volumes: Option<u64>) -> String {
         }
         None => "Cluster".to_owned(),
     };
-    let services = services(plan, crew);
+    let services = services(plan, supervisor);
     let grpc = shell::word(&plan.cluster.nodes()[0].addresses.grpc.to_string());
     // Use the path that the user typed, so that the commands can be pasted.
     let nbdctl = shell::word(&std::env::args().next().unwrap_or_else(|| "nbdctl".to_owned()));
@@ -69,7 +69,7 @@ pub(super) fn text(plan: &Plan, crew: &Crew, volumes: Option<u64>) -> String {
         "127.0.0.1:8090" => String::new(),
         _ => format!("--server {} ", shell::word(&format!("http://{}", local(api)))),
     };
-    let watch = if crew.pid(BALANCER).is_some() {
+    let watch = if supervisor.pid(BALANCER).is_some() {
         "Try failover:  kill -9 a replica (or -STOP and -CONT): clients see a pause, no error\n"
     } else {
         "Try failover:  start with --processes, then kill any replica\n"
@@ -142,18 +142,18 @@ fn shape(plan: &Plan) -> String {
 }
 
 /// One line per service, with its name, process id and addresses.
-fn services(plan: &Plan, crew: &Crew) -> String {
+fn services(plan: &Plan, supervisor: &Supervisor) -> String {
     let nodes = plan.cluster.nodes().iter().map(|node| (node.name.as_str(), &node.addresses));
     let nodes = nodes.map(|(name, addresses)| (name, Some(&addresses.nbd), &addresses.http));
     let fronts = [("load balancer", Some(&plan.nbd), &plan.http), ("control API", None, &plan.api)];
     let mut text = String::new();
-    for (place, (name, nbd, http)) in fronts.into_iter().chain(nodes).enumerate() {
-        let pid = crew.pid(place).map(|pid| format!("pid {pid:<9}")).unwrap_or_default();
+    for (index, (name, nbd, http)) in fronts.into_iter().chain(nodes).enumerate() {
+        let pid = supervisor.pid(index).map(|pid| format!("pid {pid:<9}")).unwrap_or_default();
         let nbd = nbd.map(|nbd| format!("nbd://{nbd}")).unwrap_or_default();
-        let state = match crew.state(place) {
-            State::Starting => "  (not ready yet)",
-            State::Ended => "  (has ended)",
-            State::Ready | State::Drained => "",
+        let state = match supervisor.state(index) {
+            ServiceState::Starting => "  (not ready yet)",
+            ServiceState::Exited => "  (has ended)",
+            ServiceState::Ready | ServiceState::Drained => "",
         };
         let line = writeln!(text, "{name:<14} {pid}{nbd:<23} http://{http}/health{state}");
         debug_assert!(line.is_ok(), "writing to a String cannot fail");
@@ -166,7 +166,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn addresses_are_those_to_connect_to() {
+    fn wildcard_addresses_become_loopback() {
         let local = |text: &str| local(&text.parse().unwrap()).to_string();
         assert_eq!((local("0.0.0.0:1"), local("[::]:2")), ("127.0.0.1:1".into(), "[::1]:2".into()));
         assert_eq!(local("10.0.0.5:1"), "10.0.0.5:1");

@@ -11,10 +11,10 @@ use std::time::Duration;
 use nbd_api::{ResizeVolume, Volume};
 use xxhash_rust::xxh3::xxh3_128;
 
-use super::{has, url};
+use super::{size_line, url};
 use crate::copy::state_directory;
 use crate::failure::{FAILED, Failure, UNAVAILABLE};
-use crate::output::Session;
+use crate::output::CommandContext;
 use crate::shell;
 
 /// After this time, an identical command counts as a new request.
@@ -22,14 +22,14 @@ const REPEATED_WITHIN: Duration = Duration::from_secs(24 * 3600);
 
 /// A resize request whose outcome is unknown.
 #[derive(Debug, Clone, PartialEq, Eq)]
-struct Growth {
+struct PendingResize {
     /// The id of the volume, because the name may have been reused.
     volume: String,
     from: u64,
     to: u64,
 }
 
-impl Growth {
+impl PendingResize {
     /// Reads the file. Returns `None` if it is missing, damaged or expired.
     fn load(path: &Path) -> Option<Self> {
         let changed = fs::metadata(path).and_then(|about| about.modified()).ok()?;
@@ -51,7 +51,7 @@ impl Growth {
     }
 
     /// Whether `volume` has the same id, and either the old or the requested size.
-    fn is_of(&self, volume: &Volume) -> bool {
+    fn matches(&self, volume: &Volume) -> bool {
         self.volume == volume.id && [self.from, self.to].contains(&volume.size)
     }
 }
@@ -63,29 +63,30 @@ fn file(server: &str, name: &str, more: u64) -> Option<PathBuf> {
 }
 
 /// Makes a volume larger by `more` bytes.
-pub(super) fn by(mut session: Session, name: &str, more: u64) -> Result<(), Failure> {
-    let now: Volume = session.client.fetch(&url(name))?;
-    let file = file(&session.client.settings().server.to_string(), name, more);
-    let before = file.as_deref().and_then(Growth::load).filter(|before| before.is_of(&now));
+pub(super) fn by(mut context: CommandContext, name: &str, more: u64) -> Result<(), Failure> {
+    let now: Volume = context.client.fetch(&url(name))?;
+    let file = file(&context.client.settings().server.to_string(), name, more);
+    let before =
+        file.as_deref().and_then(PendingResize::load).filter(|before| before.matches(&now));
     let is_done = before.as_ref().is_some_and(|before| before.to == now.size);
     let too_large = || Failure::new(FAILED, "the new size exceeds the maximum volume size");
     let growth = match before {
         Some(before) => before,
         None => {
             let to = now.size.checked_add(more).ok_or_else(too_large)?;
-            Growth { volume: now.id, from: now.size, to }
+            PendingResize { volume: now.id, from: now.size, to }
         }
     };
     let is_stored = file.as_deref().is_some_and(|file| growth.store(file).is_ok());
     // Never force: if another user has grown the volume further, it must not shrink.
     let request = ResizeVolume { size: growth.to, force: false };
-    let answer = session.client.post(&url(name).then("resize"), &request);
-    let is_open = answer.as_ref().is_err_and(|failure| failure.code() == UNAVAILABLE);
-    if let Some(file) = file.filter(|_| !is_open) {
+    let response = context.client.post(&url(name).then("resize"), &request);
+    let outcome_unknown = response.as_ref().is_err_and(|failure| failure.code() == UNAVAILABLE);
+    if let Some(file) = file.filter(|_| !outcome_unknown) {
         // A leftover file expires after a day.
         let _ = fs::remove_file(file);
     }
-    let answer = answer.map_err(|failure| match is_open && !is_stored {
+    let response = response.map_err(|failure| match outcome_unknown && !is_stored {
         true => failure.hint(format!(
             "to retry safely, use the absolute size: nbdctl volume grow {} {}",
             shell::word(name),
@@ -93,9 +94,9 @@ pub(super) fn by(mut session: Session, name: &str, more: u64) -> Result<(), Fail
         )),
         false => failure,
     })?;
-    session.out.answer(&answer, |_, volume: &Volume| match is_done {
-        true => format!("{} (already grown by an earlier attempt)\n", has(volume).trim_end()),
-        false => has(volume),
+    context.out.print_response(&response, |_, volume: &Volume| match is_done {
+        true => format!("{} (already grown by an earlier attempt)\n", size_line(volume).trim_end()),
+        false => size_line(volume),
     })
 }
 
@@ -104,18 +105,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_growth_is_found_again() {
+    fn a_pending_resize_is_saved_until_it_expires() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("deep/grow");
-        assert_eq!(Growth::load(&path), None);
-        let growth = Growth { volume: "00ff".to_owned(), from: 4096, to: 8192 };
+        assert_eq!(PendingResize::load(&path), None);
+        let growth = PendingResize { volume: "00ff".to_owned(), from: 4096, to: 8192 };
         growth.store(&path).unwrap();
-        assert_eq!(Growth::load(&path), Some(growth));
+        assert_eq!(PendingResize::load(&path), Some(growth));
         fs::write(&path, "00ff 40").unwrap();
-        assert_eq!(Growth::load(&path), None, "a torn file is ignored");
+        assert_eq!(PendingResize::load(&path), None, "a torn file is ignored");
         let old = fs::File::options().write(true).open(&path).unwrap();
         fs::write(&path, "00ff 1 2").unwrap();
         old.set_modified(std::time::SystemTime::now() - 2 * REPEATED_WITHIN).unwrap();
-        assert_eq!(Growth::load(&path), None, "an expired file is ignored");
+        assert_eq!(PendingResize::load(&path), None, "an expired file is ignored");
     }
 }

@@ -7,12 +7,12 @@ use std::time::{Duration, Instant};
 
 use serde_json::json;
 
-use crate::fake::{Fake, problem};
-use crate::support::{ask, nbdctl, run};
+use crate::fake::{FakeApi, problem};
+use crate::support::{nbdctl, run, run_against};
 
 /// Asserts that exactly one request was sent, and returns it.
 #[track_caller]
-fn only(fake: &Fake) -> crate::fake::Seen {
+fn only_request(fake: &FakeApi) -> crate::fake::RecordedRequest {
     let seen = fake.seen();
     assert_eq!(seen.len(), 1, "{seen:?}");
     seen[0].clone()
@@ -20,83 +20,84 @@ fn only(fake: &Fake) -> crate::fake::Seen {
 
 #[test]
 fn volumes_are_created() {
-    let fake = Fake::start();
+    let fake = FakeApi::start();
     let words = "volume create a/b --size 10GiB --description x --label k=v=w --label l=";
-    let text = ask(&fake, &words.split(' ').collect::<Vec<_>>()).succeeds();
+    let text = run_against(&fake, &words.split(' ').collect::<Vec<_>>()).succeeds();
     assert_eq!(text, "a/b created: 10GiB, on shard 1\n");
-    let seen = only(&fake);
+    let seen = only_request(&fake);
     assert_eq!(seen.line, "POST /volumes");
     assert_eq!(
         seen.body,
         json!({"name": "a/b", "size": 10_u64 << 30, "description": "x",
             "labels": {"k": "v=w", "l": ""}})
     );
-    let text = ask(&fake, &["volume", "create", "c", "--key", "order-1"]).succeeds();
+    let text = run_against(&fake, &["volume", "create", "c", "--key", "order-1"]).succeeds();
     assert_eq!(text, "c created: 1GiB, on shard 1\n");
-    let seen = only(&fake);
+    let seen = only_request(&fake);
     assert_eq!(seen.key.as_deref(), Some("order-1"));
     // No size is sent, so the cluster's default applies.
     assert_eq!(seen.body, json!({"name": "c", "description": "", "labels": {}}));
-    let again = ask(&fake, &["volume", "create", "c", "--key", "order-1"]).succeeds();
+    let again = run_against(&fake, &["volume", "create", "c", "--key", "order-1"]).succeeds();
     assert_eq!(again, "c already exists: 1GiB, on shard 1\n");
-    ask(&fake, &["volume", "create", "d", "--key", "order-1"]).fails(3, &["key was used"]);
-    ask(&fake, &["volume", "create", "c"]).fails(3, &["error: there is a volume c already\n"]);
+    run_against(&fake, &["volume", "create", "d", "--key", "order-1"]).fails(3, &["key was used"]);
+    run_against(&fake, &["volume", "create", "c"])
+        .fails(3, &["error: there is a volume c already\n"]);
 }
 
 #[test]
 fn volumes_are_listed_page_by_page() {
-    let fake = Fake::start();
-    let text = ask(&fake, &["volume", "list", "--sort=size", "--reverse"]).succeeds();
+    let fake = FakeApi::start();
+    let text = run_against(&fake, &["volume", "list", "--sort=size", "--reverse"]).succeeds();
     assert_eq!(text.lines().count(), 4, "{text}");
     let seen: Vec<String> = fake.seen().into_iter().map(|seen| seen.line).collect();
     assert_eq!(
         seen,
         ["GET /volumes?sort=-size&limit=1000", "GET /volumes?sort=-size&limit=1000&cursor=2"]
     );
-    let text = ask(&fake, &["volume", "list", "--limit=1"]).succeeds();
+    let text = run_against(&fake, &["volume", "list", "--limit=1"]).succeeds();
     assert_eq!(text.lines().count(), 2, "{text}");
-    assert_eq!(only(&fake).line, "GET /volumes?sort=name&limit=1");
-    let text = ask(&fake, &["volume", "list", "--limit=3", "-o", "json"]).succeeds();
+    assert_eq!(only_request(&fake).line, "GET /volumes?sort=name&limit=1");
+    let text = run_against(&fake, &["volume", "list", "--limit=3", "-o", "json"]).succeeds();
     assert_eq!(serde_json::from_str::<Vec<serde_json::Value>>(&text).unwrap().len(), 3);
-    let text = ask(&fake, &["volume", "list", "--prefix=db/", "--label=team=a"]).succeeds();
+    let text = run_against(&fake, &["volume", "list", "--prefix=db/", "--label=team=a"]).succeeds();
     assert!(text.contains("db/main") && text.lines().count() == 2, "{text}");
 }
 
 #[test]
-fn what_others_have_named_cannot_steer_the_terminal() {
-    let fake = Fake::start();
+fn names_and_labels_are_escaped() {
+    let fake = FakeApi::start();
     fake.add_volume("a\x1b[2J", json!({"k": "v\u{202e}\x07"}));
-    let text = ask(&fake, &["volume", "list"]).succeeds();
+    let text = run_against(&fake, &["volume", "list"]).succeeds();
     assert!(text.contains(r#""a\u{1b}[2J""#) && text.contains(r"k=v\u{202e}\u{7}"), "{text}");
     assert!(!text.contains(['\x1b', '\x07', '\u{202e}']), "{text:?}");
 }
 
 #[test]
 fn volumes_grow_and_shrink_on_purpose_only() {
-    let fake = Fake::start();
-    let text = ask(&fake, &["volume", "grow", "vol1", "2GiB"]).succeeds();
+    let fake = FakeApi::start();
+    let text = run_against(&fake, &["volume", "grow", "vol1", "2GiB"]).succeeds();
     assert_eq!(text, "vol1 has 2GiB\n");
-    assert_eq!(only(&fake).body, json!({"size": 2_u64 << 30, "force": false}));
-    let text = ask(&fake, &["volume", "grow", "vol1", "+512MiB"]).succeeds();
+    assert_eq!(only_request(&fake).body, json!({"size": 2_u64 << 30, "force": false}));
+    let text = run_against(&fake, &["volume", "grow", "vol1", "+512MiB"]).succeeds();
     assert_eq!(text, "vol1 has 2.5GiB\n");
     // A relative size never shrinks the volume, even after a concurrent resize.
     fake.seen();
-    ask(&fake, &["volume", "grow", "vol1", "+1MiB", "--shrink-and-lose-data"]).succeeds();
+    run_against(&fake, &["volume", "grow", "vol1", "+1MiB", "--shrink-and-lose-data"]).succeeds();
     assert_eq!(fake.seen().last().unwrap().body["force"], json!(false));
-    let refused = ask(&fake, &["volume", "grow", "vol1", "1MiB"]);
+    let refused = run_against(&fake, &["volume", "grow", "vol1", "1MiB"]);
     refused.fails(3, &["would become smaller", "hint: --shrink-and-lose-data"]);
     let words = ["volume", "grow", "vol1", "1MiB", "--shrink-and-lose-data"];
-    assert_eq!(ask(&fake, &words).succeeds(), "vol1 has 1MiB\n");
-    ask(&fake, &["volume", "grow", "vol1", "1.1GiB"]).fails(64, &["whole number of bytes"]);
-    ask(&fake, &["volume", "grow", "vol1", "+16383PiB"]).succeeds();
-    ask(&fake, &["volume", "grow", "vol1", "+16383PiB"])
+    assert_eq!(run_against(&fake, &words).succeeds(), "vol1 has 1MiB\n");
+    run_against(&fake, &["volume", "grow", "vol1", "1.1GiB"]).fails(64, &["whole number of bytes"]);
+    run_against(&fake, &["volume", "grow", "vol1", "+16383PiB"]).succeeds();
+    run_against(&fake, &["volume", "grow", "vol1", "+16383PiB"])
         .fails(1, &["exceeds the maximum volume size"]);
 }
 
 // Goal: repeating a command after a lost response applies the change only once.
 #[test]
 fn a_repeated_command_makes_its_change_once() {
-    let fake = Fake::start();
+    let fake = FakeApi::start();
     let state = tempfile::TempDir::new().unwrap();
     let grow = || {
         let mut command = nbdctl(&["volume", "grow", "vol1", "+1GiB"]);
@@ -119,7 +120,7 @@ fn a_repeated_command_makes_its_change_once() {
     grow().succeeds();
     assert_eq!(grow().succeeds(), "vol1 has 3GiB\n");
 
-    let create = |size: &str| ask(&fake, &["volume", "create", "new", "--size", size]);
+    let create = |size: &str| run_against(&fake, &["volume", "create", "new", "--size", size]);
     create("1GiB").succeeds();
     create("1GiB").fails(3, &["there is a volume new already"]);
     fake.set_unused("new");
@@ -130,7 +131,7 @@ fn a_repeated_command_makes_its_change_once() {
 // Goal: the command forms of docker, kubectl, rbd and lsblk work.
 #[test]
 fn words_of_other_tools_are_understood() {
-    let fake = Fake::start();
+    let fake = FakeApi::start();
     for (words, line) in [
         ("volume ls", "GET /volumes?sort=name&limit=1000"),
         ("volumes get", "GET /volumes?limit=1000"),
@@ -154,122 +155,122 @@ fn words_of_other_tools_are_understood() {
         ("rm vol1", "DELETE /volumes/vol1"),
     ] {
         fake.seen();
-        ask(&fake, &words.split(' ').collect::<Vec<_>>()).succeeds();
+        run_against(&fake, &words.split(' ').collect::<Vec<_>>()).succeeds();
         assert_eq!(fake.seen()[0].line, line, "{words}");
     }
-    let text = ask(&fake, &["volume", "list", "--no-headers"]).succeeds();
+    let text = run_against(&fake, &["volume", "list", "--no-headers"]).succeeds();
     assert!(text.starts_with("db/main"), "{text}");
-    let json = ask(&fake, &["volume", "list", "--json"]).succeeds();
+    let json = run_against(&fake, &["volume", "list", "--json"]).succeeds();
     assert!(json.starts_with('['), "{json}");
 }
 
 #[test]
-fn labels_are_set_and_taken_away() {
-    let fake = Fake::start();
+fn labels_are_set_and_removed() {
+    let fake = FakeApi::start();
     let words = ["volume", "set", "db/main", "--label", "tier=silver", "--unlabel", "team"];
-    let text = ask(&fake, &words).succeeds();
+    let text = run_against(&fake, &words).succeeds();
     assert_eq!(text, "db/main changed; its labels: tier=silver\n");
-    let seen = only(&fake);
+    let seen = only_request(&fake);
     assert_eq!(seen.line, "PATCH /volumes/db%2Fmain");
     assert_eq!(seen.body, json!({"labels": {"tier": "silver", "team": null}}));
-    ask(&fake, &["volume", "set", "vol1", "--description="]).succeeds();
-    assert_eq!(only(&fake).body, json!({"description": "", "labels": {}}));
-    ask(&fake, &["volume", "set", "vol1"]).fails(64, &["--description"]);
+    run_against(&fake, &["volume", "set", "vol1", "--description="]).succeeds();
+    assert_eq!(only_request(&fake).body, json!({"description": "", "labels": {}}));
+    run_against(&fake, &["volume", "set", "vol1"]).fails(64, &["--description"]);
 }
 
 #[test]
-fn traces_are_asked_for() {
-    let fake = Fake::start();
-    let text = ask(&fake, &["volume", "trace", "db/main", "--requests", "5"]).succeeds();
-    let told = "db/main: the next 5 requests of its client will be traced\n\
+fn traces_are_requested() {
+    let fake = FakeApi::start();
+    let text = run_against(&fake, &["volume", "trace", "db/main", "--requests", "5"]).succeeds();
+    let expected = "db/main: the next 5 requests of its client will be traced\n\
                 http://jaeger/search?service=nbd-replica\n";
-    assert_eq!(text, told);
-    let seen = only(&fake);
+    assert_eq!(text, expected);
+    let seen = only_request(&fake);
     assert_eq!(
         (seen.line.as_str(), seen.body),
         ("POST /volumes/db%2Fmain/trace", json!({"requests": 5}))
     );
-    let text = ask(&fake, &["volume", "trace", "vol1"]).succeeds();
+    let text = run_against(&fake, &["volume", "trace", "vol1"]).succeeds();
     assert!(text.starts_with("no client is attached to vol1"), "{text}");
-    assert_eq!(only(&fake).body, json!({"requests": 10}));
-    ask(&fake, &["volume", "trace", "vol1", "--requests=0"]).fails(64, &["--requests"]);
-    ask(&fake, &["volume", "trace", "vol1", "--requests=1001"]).fails(64, &["--requests"]);
+    assert_eq!(only_request(&fake).body, json!({"requests": 10}));
+    run_against(&fake, &["volume", "trace", "vol1", "--requests=0"]).fails(64, &["--requests"]);
+    run_against(&fake, &["volume", "trace", "vol1", "--requests=1001"]).fails(64, &["--requests"]);
 }
 
 #[test]
 fn volumes_are_deleted() {
-    let fake = Fake::start();
-    ask(&fake, &["volume", "rm", "db/main"]).fails(3, &["attached to db/main", "--force"]);
+    let fake = FakeApi::start();
+    run_against(&fake, &["volume", "rm", "db/main"]).fails(3, &["attached to db/main", "--force"]);
     assert!(fake.has("db/main"));
-    let text = ask(&fake, &["volume", "rm", "--force", "db/main"]).succeeds();
+    let text = run_against(&fake, &["volume", "rm", "--force", "db/main"]).succeeds();
     assert_eq!(text, "db/main deleted\n");
     // One failure does not stop the other deletions.
-    let run = ask(&fake, &["volume", "rm", "gone", "vol1"]);
+    let run = run_against(&fake, &["volume", "rm", "gone", "vol1"]);
     assert_eq!((run.code, run.out.as_str()), (2, "vol1 deleted\n"));
     assert_eq!(run.err, "error: gone: there is no volume gone\n");
-    ask(&fake, &["volume", "rm", "gone", "-o", "json"]).fails(2, &["no volume gone"]);
+    run_against(&fake, &["volume", "rm", "gone", "-o", "json"]).fails(2, &["no volume gone"]);
 }
 
 #[test]
 fn sessions_end() {
-    let fake = Fake::start();
+    let fake = FakeApi::start();
     let id = "00000000000000000000000000000abc";
-    let text = ask(&fake, &["session", "end", id, "--shard=0"]).succeeds();
+    let text = run_against(&fake, &["session", "end", id, "--shard=0"]).succeeds();
     assert_eq!(text, format!("{id} ended\n"));
-    assert_eq!(only(&fake).line, format!("DELETE /sessions/{id}?shard=0"));
-    ask(&fake, &["session", "end", "abc"]).fails(2, &["no DELETE /sessions/abc"]);
+    assert_eq!(only_request(&fake).line, format!("DELETE /sessions/{id}?shard=0"));
+    run_against(&fake, &["session", "end", "abc"]).fails(2, &["no DELETE /sessions/abc"]);
     // One failure does not keep the other sessions from ending.
-    let run = ask(&fake, &["session", "end", "abc", id]);
+    let run = run_against(&fake, &["session", "end", "abc", id]);
     assert_eq!((run.code, run.out), (2, format!("{id} ended\n")));
     assert!(run.err.starts_with("error: abc: there is no"), "{}", run.err);
     fake.seen();
-    ask(&fake, &["session", "list", "--volume=a b", "--shard=1"]).succeeds();
-    assert_eq!(only(&fake).line, "GET /sessions?volume=a%20b&shard=1&limit=1000");
+    run_against(&fake, &["session", "list", "--volume=a b", "--shard=1"]).succeeds();
+    assert_eq!(only_request(&fake).line, "GET /sessions?volume=a%20b&shard=1&limit=1000");
 }
 
 #[test]
 fn shards_are_changed() {
-    let fake = Fake::start();
-    let text = ask(&fake, &["shard", "transfer", "0", "nbd-1-2"]).succeeds();
+    let fake = FakeApi::start();
+    let text = run_against(&fake, &["shard", "transfer", "0", "nbd-1-2"]).succeeds();
     assert_eq!(text, "shard 0 is led by nbd-1-2\n");
-    assert_eq!(only(&fake).body, json!({"node": "nbd-1-2"}));
-    ask(&fake, &["shard", "transfer", "0"]).succeeds();
-    assert_eq!(only(&fake).body, json!({}));
-    let text = ask(&fake, &["shard", "add", "0", "nbd-1-4", "--grpc=h:1"]).succeeds();
+    assert_eq!(only_request(&fake).body, json!({"node": "nbd-1-2"}));
+    run_against(&fake, &["shard", "transfer", "0"]).succeeds();
+    assert_eq!(only_request(&fake).body, json!({}));
+    let text = run_against(&fake, &["shard", "add", "0", "nbd-1-4", "--grpc=h:1"]).succeeds();
     assert_eq!(
         text,
         "add-0-4 running: fetching chunks\nTo watch it: nbdctl operation watch add-0-4\n"
     );
-    assert_eq!(only(&fake).body, json!({"node": "nbd-1-4", "grpc": "h:1"}));
-    let text = ask(&fake, &["shard", "remove", "0", "3"]).succeeds();
+    assert_eq!(only_request(&fake).body, json!({"node": "nbd-1-4", "grpc": "h:1"}));
+    let text = run_against(&fake, &["shard", "remove", "0", "3"]).succeeds();
     assert_eq!(text, "replica 3 of shard 0 removed\n");
-    ask(&fake, &["shard", "remove", "0", "9"]).fails(2, &["/members/9"]);
+    run_against(&fake, &["shard", "remove", "0", "9"]).fails(2, &["/members/9"]);
 }
 
 #[test]
-fn waiting_shows_how_it_gets_on() {
-    let fake = Fake::start();
-    let run = ask(&fake, &["shard", "replace", "0", "2", "nbd-1-4", "--wait"]);
+fn wait_shows_the_progress() {
+    let fake = FakeApi::start();
+    let run = run_against(&fake, &["shard", "replace", "0", "2", "nbd-1-4", "--wait"]);
     assert_eq!((run.code, run.out.as_str()), (0, "replace-0-2-4 done: all is there\n"), "{run:?}");
     assert_eq!(
         run.err,
         "replace-0-2-4: [....................]   0%  0 of 100MiB, 100s left  fetching chunks\n\
          replace-0-2-4: [#########...........]  45%  45MiB of 100MiB, 55s left  fetching chunks\n"
     );
-    let run = ask(&fake, &["node", "drain", "nbd-1-1", "--wait", "-o", "json"]);
+    let run = run_against(&fake, &["node", "drain", "nbd-1-1", "--wait", "-o", "json"]);
     let end: serde_json::Value = serde_json::from_str(&run.out).unwrap();
     assert_eq!((run.code, &end["state"]), (0, &json!("done")), "{run:?}");
     // A cancelled operation exits with code 1.
-    let run = ask(&fake, &["operation", "watch", "resync-0-3"]);
+    let run = run_against(&fake, &["operation", "watch", "resync-0-3"]);
     assert_eq!((run.code, run.out.as_str()), (1, "resync-0-3 ended: it was cancelled\n"));
-    let run = ask(&fake, &["operation", "watch", "add-0-4", "-o", "json"]);
+    let run = run_against(&fake, &["operation", "watch", "add-0-4", "-o", "json"]);
     assert_eq!((run.code, run.out.lines().count(), run.err.as_str()), (0, 3, ""));
-    ask(&fake, &["operation", "watch", "add-9-9"]).fails(2, &["add-9-9"]);
+    run_against(&fake, &["operation", "watch", "add-9-9"]).fails(2, &["add-9-9"]);
 }
 
 #[test]
-fn a_broken_stream_is_asked_for_again() {
-    let fake = Fake::start();
+fn a_broken_stream_is_reopened() {
+    let fake = FakeApi::start();
     // The stream breaks after the first event, until the test replaces the response.
     let line = "GET /operations/drain-x/events";
     let event = |state: &str| {
@@ -297,8 +298,8 @@ fn a_broken_stream_is_asked_for_again() {
 }
 
 #[test]
-fn a_problem_in_a_stream_is_told_and_outlived() {
-    let fake = Fake::start();
+fn watch_reports_temporary_problems_and_continues() {
+    let fake = FakeApi::start();
     let line = "GET /operations/drain-x/events";
     let event = |state: &str| {
         let operation = json!({"id": "drain-x", "kind": "drain", "state": state, "message": "m",
@@ -311,54 +312,54 @@ fn a_problem_in_a_stream_is_told_and_outlived() {
     let unknown = "event: weather\ndata: fine\n\n";
     let silence = trouble(503, "unavailable");
     fake.script(line, 200, &kind, &[&event("running"), unknown, &silence, &event("done")].concat());
-    let run = ask(&fake, &["operation", "watch", "drain-x"]);
+    let run = run_against(&fake, &["operation", "watch", "drain-x"]);
     assert_eq!((run.code, run.out.as_str()), (0, "drain-x done: m\n"), "{run:?}");
     assert_eq!(run.err, "drain-x: m\ndrain-x: so it is; still watching\n");
-    let run = ask(&fake, &["operation", "watch", "drain-x", "-o", "json"]);
+    let run = run_against(&fake, &["operation", "watch", "drain-x", "-o", "json"]);
     assert_eq!((run.code, run.out.lines().count()), (0, 2), "{run:?}");
     // A permanent problem, such as a missing operation, ends the watch.
     fake.script(line, 200, &kind, &[event("running"), trouble(404, "not-found")].concat());
-    let run = ask(&fake, &["operation", "watch", "drain-x"]);
+    let run = run_against(&fake, &["operation", "watch", "drain-x"]);
     assert_eq!((run.code, run.out.as_str()), (2, ""), "{run:?}");
     assert_eq!(run.err, "drain-x: m\nerror: so it is\n");
 }
 
 #[test]
 fn nodes_are_cordoned_and_drained() {
-    let fake = Fake::start();
-    let text = ask(&fake, &["node", "cordon", "nbd-1-1"]).succeeds();
+    let fake = FakeApi::start();
+    let text = run_against(&fake, &["node", "cordon", "nbd-1-1"]).succeeds();
     assert_eq!(text, "nbd-1-1 cordoned\n");
-    let text = ask(&fake, &["node", "uncordon", "nbd-1-1"]).succeeds();
+    let text = run_against(&fake, &["node", "uncordon", "nbd-1-1"]).succeeds();
     assert_eq!(text, "nbd-1-1 uncordoned\n");
-    let text = ask(&fake, &["node", "drain", "nbd-1-1"]).succeeds();
+    let text = run_against(&fake, &["node", "drain", "nbd-1-1"]).succeeds();
     assert!(text.starts_with("drain-nbd-1-1 running"), "{text}");
     // A finished operation prints no hint about watching.
     let done = json!({"id": "drain-x", "kind": "drain", "state": "done", "message": "it leads none",
         "cancellable": false});
     fake.script("POST /nodes/x/drain", 202, &[], &done.to_string());
-    let text = ask(&fake, &["node", "drain", "x"]).succeeds();
+    let text = run_against(&fake, &["node", "drain", "x"]).succeeds();
     assert_eq!(text, "drain-x done: it leads none\n");
-    let text = ask(&fake, &["operation", "cancel", "drain-nbd-1-1"]).succeeds();
+    let text = run_against(&fake, &["operation", "cancel", "drain-nbd-1-1"]).succeeds();
     assert_eq!(text, "drain-nbd-1-1 ended: it was cancelled\n");
-    ask(&fake, &["operation", "cancel", "add-0-4"]).fails(3, &["cannot be cancelled"]);
+    run_against(&fake, &["operation", "cancel", "add-0-4"]).fails(3, &["cannot be cancelled"]);
 }
 
 #[test]
 fn health_is_an_exit_code() {
-    let fake = Fake::start();
+    let fake = FakeApi::start();
     for (status, code) in [("ok", 0), ("degraded", 1), ("down", 4)] {
         let health = json!({"status": status, "shards": []}).to_string();
         fake.script("GET /cluster/health", 200, &[], &health);
-        let run = ask(&fake, &["health", "--output=json"]);
+        let run = run_against(&fake, &["health", "--output=json"]);
         assert_eq!((run.code, run.out), (code, format!("{health}\n")));
-        assert_eq!(ask(&fake, &["health"]).code, code);
+        assert_eq!(run_against(&fake, &["health"]).code, code);
     }
 }
 
 #[test]
 fn top_prints_one_table_without_a_terminal() {
-    let fake = Fake::start();
-    let text = ask(&fake, &["top", "--interval=200ms"]).succeeds();
+    let fake = FakeApi::start();
+    let text = run_against(&fake, &["top", "--interval=200ms"]).succeeds();
     let row: Vec<&str> =
         text.lines().find(|line| line.starts_with("vol1")).unwrap().split_whitespace().collect();
     // 1,000 reads and 10 writes in 200 ms or somewhat more.
@@ -399,7 +400,7 @@ fn completed(server: &str, line: &str) -> Vec<String> {
 // Goal: any volume name is completed as one literal word, and never runs a command.
 #[test]
 fn names_are_completed_in_bash() {
-    let fake = Fake::start();
+    let fake = FakeApi::start();
     fake.add_volume("x;reboot $(reboot) *", json!({}));
     for (line, names) in [
         ("nbdctl volume show v", &["vol1"][..]),
@@ -418,15 +419,19 @@ fn names_are_completed_in_bash() {
 }
 
 #[test]
-fn a_control_api_that_does_not_answer_is_no_matter_for_the_shell() {
+fn completion_tolerates_an_unavailable_api() {
     let silent = TcpListener::bind("127.0.0.1:0").unwrap();
     let silent = format!("http://{}", silent.local_addr().unwrap());
-    let broken = Fake::start();
+    let broken = FakeApi::start();
     broken.script("GET /volumes", 500, &[], "no JSON");
     for server in [silent.as_str(), "http://127.0.0.1:1", &broken.url(), "nonsense://"] {
-        let began = Instant::now();
+        let started_at = Instant::now();
         assert_eq!(completed(server, "nbdctl volume show v"), [""; 0], "{server}");
-        assert!(began.elapsed() < Duration::from_secs(5), "{server}: {:?}", began.elapsed());
+        assert!(
+            started_at.elapsed() < Duration::from_secs(5),
+            "{server}: {:?}",
+            started_at.elapsed()
+        );
     }
 }
 
@@ -439,8 +444,8 @@ fn completions_load_in_bash() {
 }
 
 #[test]
-fn a_reader_that_has_enough_ends_it_quietly() {
-    let fake = Fake::start();
+fn a_closed_pipe_exits_quietly() {
+    let fake = FakeApi::start();
     let mut shell = Command::new("bash");
     shell.args(["-c", "set -o pipefail; \"$NBDCTL\" volume list | head -c 1 > /dev/null"]);
     shell.env("NBDCTL", env!("CARGO_BIN_EXE_nbdctl")).env("NBDCTL_SERVER", fake.url());

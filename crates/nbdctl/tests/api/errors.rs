@@ -6,12 +6,12 @@ use std::thread;
 
 use serde_json::json;
 
-use crate::fake::{Fake, problem};
-use crate::support::{ask, nbdctl, run};
+use crate::fake::{FakeApi, problem};
+use crate::support::{nbdctl, run, run_against};
 
 #[test]
 fn each_problem_has_its_code() {
-    let fake = Fake::start();
+    let fake = FakeApi::start();
     for (status, kind, code) in [
         (400, "malformed", 1),
         (401, "unauthorized", 5),
@@ -29,20 +29,20 @@ fn each_problem_has_its_code() {
         (409, "of-another-version", 3),
     ] {
         fake.script("GET /shards/0", status, &[], &problem(kind, status, "so it is"));
-        let err = ask(&fake, &["shard", "show", "0"]).fails(code, &["error: so it is\n"]);
+        let err = run_against(&fake, &["shard", "show", "0"]).fails(code, &["error: so it is\n"]);
         assert!(err.lines().count() <= 2, "{kind}: {err}");
     }
 }
 
 #[test]
 fn values_out_of_bounds_are_named_one_by_one() {
-    let fake = Fake::start();
+    let fake = FakeApi::start();
     let problem = json!({"type": "/problems/invalid", "title": "t", "status": 422,
         "detail": "2 values are out of bounds", "errors": [
             {"field": "/size", "detail": "a multiple of 512"},
             {"field": "/labels/a~1b c", "detail": "no blanks"}]});
     fake.script("POST /volumes", 422, &[], &problem.to_string());
-    let err = ask(&fake, &["volume", "create", "x"]).fails(64, &[]);
+    let err = run_against(&fake, &["volume", "create", "x"]).fails(64, &[]);
     assert_eq!(
         err,
         "error: invalid values:\n  --size: a multiple of 512\n  \
@@ -52,30 +52,31 @@ fn values_out_of_bounds_are_named_one_by_one() {
     let problem = json!({"type": "/problems/malformed", "title": "t", "status": 400,
         "detail": "limit: too many", "errors": [{"field": "limit", "detail": "too many"}]});
     fake.script("GET /volumes", 400, &[], &problem.to_string());
-    let err = ask(&fake, &["volume", "list"]).fails(64, &[]);
+    let err = run_against(&fake, &["volume", "list"]).fails(64, &[]);
     assert_eq!(err, "error: --limit: too many\n");
     let problem = json!({"type": "/problems/volume-shrinks", "title": "t", "status": 409,
         "detail": "the volume has 2GiB", "errors": [{"field": "/force", "detail": "true does"}]});
     fake.script("POST /volumes/x/resize", 409, &[], &problem.to_string());
-    let err = ask(&fake, &["volume", "grow", "x", "1GiB"]).fails(3, &["--shrink-and-lose-data"]);
+    let err =
+        run_against(&fake, &["volume", "grow", "x", "1GiB"]).fails(3, &["--shrink-and-lose-data"]);
     assert!(!err.contains("/force") && !err.contains("true"), "{err}");
 }
 
 #[test]
 fn a_shard_without_majority_says_when_to_try_again() {
-    let fake = Fake::start();
+    let fake = FakeApi::start();
     let body = problem("unavailable", 503, "shard 0 has no leader");
     fake.script("GET /volumes/vol1", 503, &[("retry-after", "2")], &body);
-    let err = ask(&fake, &["volume", "show", "vol1"]).fails(4, &[]);
+    let err = run_against(&fake, &["volume", "show", "vol1"]).fails(4, &[]);
     assert_eq!(err, "error: shard 0 has no leader\nhint: try again in 2 s\n");
 }
 
 #[test]
-fn a_list_that_is_not_whole_says_so() {
-    let fake = Fake::start();
-    fake.lose(&[3, 1]);
+fn an_incomplete_list_is_reported() {
+    let fake = FakeApi::start();
+    fake.set_missing_shards(&[3, 1]);
     for format in ["table", "json"] {
-        let run = ask(&fake, &["volume", "list", "--output", format]);
+        let run = run_against(&fake, &["volume", "list", "--output", format]);
         assert_eq!(run.code, 4);
         assert!(run.out.contains("db/main"), "{}", run.out);
         assert!(run.err.contains("shards 1, 3 do not answer"), "{}", run.err);
@@ -83,17 +84,17 @@ fn a_list_that_is_not_whole_says_so() {
 }
 
 #[test]
-fn nobody_there_is_said_with_a_hint() {
+fn unreachable_api_prints_a_hint() {
     let port = nbd_testkit::free_port();
     let server = format!("http://127.0.0.1:{port}");
     let words = [&server, "connection refused", "`nbdctl up`", "--server URL", "NBDCTL_SERVER"];
     run(nbdctl(&["volume", "list"]).env("NBDCTL_SERVER", &server)).fails(4, &words);
-    let began = std::time::Instant::now();
+    let started_at = std::time::Instant::now();
     let replica = nbdctl(&["replica", "--grpc", &format!("127.0.0.1:{port}"), "list"]).output();
-    let said = String::from_utf8(replica.unwrap().stderr).unwrap();
-    assert!(said.contains("Connection refused; check --grpc"), "{said}");
-    assert!(said.matches("refused").count() == 1 && !said.contains("os error"), "{said}");
-    assert!(began.elapsed().as_secs() < 9, "a refused connection is not retried: {said}");
+    let stderr = String::from_utf8(replica.unwrap().stderr).unwrap();
+    assert!(stderr.contains("Connection refused; check --grpc"), "{stderr}");
+    assert!(stderr.matches("refused").count() == 1 && !stderr.contains("os error"), "{stderr}");
+    assert!(started_at.elapsed().as_secs() < 9, "a refused connection is not retried: {stderr}");
     run(nbdctl(&["top"]).env("NBDCTL_SERVER", &server)).fails(4, &words);
     run(&mut nbdctl(&["operation", "watch", "x", "--server", &server])).fails(4, &words);
     let nowhere = ["health", "--server", "http://no-such-host.invalid"];
@@ -101,7 +102,7 @@ fn nobody_there_is_said_with_a_hint() {
 }
 
 #[test]
-fn a_connection_that_is_lost_is_no_answer() {
+fn a_lost_connection_exits_as_unavailable() {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let server = format!("http://{}", listener.local_addr().unwrap());
     thread::spawn(move || {
@@ -116,24 +117,24 @@ fn a_connection_that_is_lost_is_no_answer() {
 
 #[test]
 fn another_kind_of_server_is_noticed() {
-    let fake = Fake::start();
+    let fake = FakeApi::start();
     fake.script("GET /volumes/x", 404, &[], "<html>\nnope");
     let words = ["404 Not Found: <html>", "check that --server names the control API"];
-    ask(&fake, &["volume", "show", "x"]).fails(1, &words);
+    run_against(&fake, &["volume", "show", "x"]).fails(1, &words);
     fake.script("GET /volumes/x", 200, &[], "<html>");
-    ask(&fake, &["volume", "show", "x"]).fails(1, &["cannot parse"]);
+    run_against(&fake, &["volume", "show", "x"]).fails(1, &["cannot parse"]);
     fake.script("GET /volumes/x", 502, &[], "");
-    ask(&fake, &["volume", "show", "x"]).fails(4, &["502 Bad Gateway"]);
+    run_against(&fake, &["volume", "show", "x"]).fails(4, &["502 Bad Gateway"]);
     fake.script("GET /operations/x/events", 200, &[("content-type", "text/html")], "<html>");
-    ask(&fake, &["operation", "watch", "x"]).fails(1, &["no event stream"]);
+    run_against(&fake, &["operation", "watch", "x"]).fails(1, &["no event stream"]);
 }
 
 #[test]
 fn an_endless_list_ends() {
-    let fake = Fake::start();
+    let fake = FakeApi::start();
     let page = json!({"items": [], "next": "again"}).to_string();
     fake.script("GET /nodes", 200, &[], &page);
-    let run = ask(&fake, &["node", "list"]);
+    let run = run_against(&fake, &["node", "list"]);
     assert_eq!(run.code, 1);
     assert!(run.err.contains("repeats a page"), "{}", run.err);
 }

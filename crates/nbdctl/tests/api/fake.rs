@@ -17,14 +17,14 @@ use serde_json::{Value, json};
 const PAGE: usize = 2;
 
 /// A fake control API that runs until the test process exits.
-pub(crate) struct Fake {
+pub(crate) struct FakeApi {
     pub(crate) address: SocketAddr,
-    world: Arc<Mutex<World>>,
+    world: Arc<Mutex<FakeState>>,
 }
 
 /// A request that the fake received.
 #[derive(Debug, Clone)]
-pub(crate) struct Seen {
+pub(crate) struct RecordedRequest {
     pub(crate) line: String,
     pub(crate) body: Value,
     pub(crate) token: Option<String>,
@@ -35,14 +35,14 @@ pub(crate) struct Seen {
 type Scripted = (u16, Vec<(&'static str, String)>, String);
 
 #[derive(Default)]
-struct World {
+struct FakeState {
     volumes: BTreeMap<String, Value>,
     keys: HashMap<String, String>,
-    seen: Vec<Seen>,
+    seen: Vec<RecordedRequest>,
     /// Responses that the test has scripted, by request line.
     scripted: HashMap<String, Scripted>,
     missing: Vec<u32>,
-    looks: u64,
+    polls: u64,
 }
 
 /// The timestamp of `seconds` ago.
@@ -53,9 +53,9 @@ fn ago(seconds: i64) -> String {
 
 const HOUR: i64 = 3600;
 
-impl Fake {
+impl FakeApi {
     pub(crate) fn start() -> Self {
-        let mut world = World::default();
+        let mut world = FakeState::default();
         for (number, (name, size, hours)) in
             [("db/main", 1_u64 << 40, 30 * 24 + 1), ("größe", 3 << 29, 5), ("vol1", 1 << 30, 3)]
                 .into_iter()
@@ -119,7 +119,7 @@ impl Fake {
     }
 
     /// Reports these shards as missing from the volume list.
-    pub(crate) fn lose(&self, shards: &[u32]) {
+    pub(crate) fn set_missing_shards(&self, shards: &[u32]) {
         self.world.lock().unwrap().missing = shards.to_vec();
     }
 
@@ -134,13 +134,13 @@ impl Fake {
     }
 
     /// Returns and clears the recorded requests.
-    pub(crate) fn seen(&self) -> Vec<Seen> {
+    pub(crate) fn seen(&self) -> Vec<RecordedRequest> {
         std::mem::take(&mut self.world.lock().unwrap().seen)
     }
 }
 
 async fn answer(
-    State(world): State<Arc<Mutex<World>>>,
+    State(world): State<Arc<Mutex<FakeState>>>,
     method: Method,
     uri: Uri,
     headers: HeaderMap,
@@ -151,7 +151,7 @@ async fn answer(
     let query = uri.query().map(|query| format!("?{query}")).unwrap_or_default();
     let header = |name: &str| headers.get(name).map(|value| value.to_str().unwrap().to_owned());
     let body = serde_json::from_slice(&body).unwrap_or(Value::Null);
-    let seen = Seen {
+    let seen = RecordedRequest {
         line: format!("{line}{query}"),
         body: body.clone(),
         token: header("authorization"),
@@ -196,7 +196,7 @@ fn refuse(kind: &str, status: u16, detail: &str) -> Response {
     (status_code, media, problem(kind, status, detail)).into_response()
 }
 
-impl World {
+impl FakeState {
     fn answer(&mut self, line: &str, query: &str, body: &Value, key: Option<String>) -> Response {
         let parts: Vec<String> = line.split(['/', ' ']).map(decode).collect();
         let parts: Vec<&str> = parts.iter().map(String::as_str).collect();
@@ -319,11 +319,11 @@ impl World {
                 {"shard": 0, "status": "ok", "reason": null},
                 {"shard": 1, "status": "degraded", "reason": "nbd-2-3 does not answer"}]})),
             ["GET", "", "activity"] => {
-                self.looks += 1;
-                page(json!([{"shard": 0, "origin": "x", "lag": 2, "total": counts(self.looks),
+                self.polls += 1;
+                page(json!([{"shard": 0, "origin": "x", "lag": 2, "total": counts(self.polls),
                     "volumes": [
                         {"name": "quiet", "counts": counts(0), "sessions": 0},
-                        {"name": "vol1", "counts": counts(self.looks), "sessions": 1}]}]))
+                        {"name": "vol1", "counts": counts(self.polls), "sessions": 1}]}]))
             }
             _ => refuse("not-found", 404, &format!("there is no {line}")),
         }
@@ -402,10 +402,10 @@ fn counts(times: u64) -> Value {
         "write_bytes": times << 20, "read_us": times * 250_000, "write_us": times * 15_000})
 }
 
-fn shard(number: u32, well: bool) -> Value {
+fn shard(number: u32, healthy: bool) -> Value {
     let node = |replica: u32| format!("nbd-{}-{replica}", number + 1);
     let member = |replica: u32| {
-        let away = !well && replica == 3;
+        let away = !healthy && replica == 3;
         json!({"replica": replica, "node": node(replica),
             "role": if replica == 1 { "leader" } else if away { "learner" } else { "voter" },
             "alive": !away, "lag": if away { 77 } else { 0 },
@@ -413,8 +413,8 @@ fn shard(number: u32, well: bool) -> Value {
             "resync": if away { json!({"bytes_done": 1 << 20, "bytes_total": 4 << 20,
                 "seconds_left": 35}) } else { Value::Null }})
     };
-    json!({"shard": number, "health": if well { "ok" } else { "degraded" },
-        "reason": if well { Value::Null } else { json!("nbd-2-3 does not answer") },
+    json!({"shard": number, "health": if healthy { "ok" } else { "degraded" },
+        "reason": if healthy { Value::Null } else { json!("nbd-2-3 does not answer") },
         "leader": node(1), "term": 3, "committed": 90, "volumes": 2, "provisioned": 1_u64 << 40,
         "allocated": 26 << 16, "sessions": 1, "writable": 40_u64 << 30,
         "members": [member(1), member(2), member(3)]})

@@ -1,12 +1,12 @@
 //! Compares the output with golden files.
 
-use crate::fake::Fake;
-use crate::support::{ask, is_golden, nbdctl, run};
+use crate::fake::FakeApi;
+use crate::support::{assert_golden, nbdctl, run, run_against};
 
 /// Masks timestamps, which differ between runs. Ages are stable.
-fn without_moments(text: &str) -> String {
+fn mask_timestamps(text: &str) -> String {
     let shape = b"dddd-dd-ddTdd:dd:ddZ";
-    let is_moment = |bytes: &[u8]| {
+    let is_timestamp = |bytes: &[u8]| {
         bytes.len() >= shape.len()
             && shape.iter().zip(bytes).all(|(shape, byte)| match shape {
                 b'd' => byte.is_ascii_digit(),
@@ -15,7 +15,7 @@ fn without_moments(text: &str) -> String {
     };
     let (mut bytes, mut out) = (text.as_bytes(), Vec::new());
     while let [first, rest @ ..] = bytes {
-        if is_moment(bytes) {
+        if is_timestamp(bytes) {
             out.extend(b"<moment>");
             bytes = &bytes[shape.len()..];
         } else {
@@ -27,8 +27,8 @@ fn without_moments(text: &str) -> String {
 }
 
 #[test]
-fn tables_are_for_people() {
-    let fake = Fake::start();
+fn tables_match_the_golden_files() {
+    let fake = FakeApi::start();
     for (name, command) in [
         ("volume-list", "volume list"),
         ("volume-show", "volume show db/main"),
@@ -41,20 +41,20 @@ fn tables_are_for_people() {
         ("operation-show", "operation show resync-0-3"),
     ] {
         let words: Vec<&str> = command.split(' ').collect();
-        let text = ask(&fake, &words).succeeds();
+        let text = run_against(&fake, &words).succeeds();
         assert!(!text.contains('\x1b'), "colours are for terminals: {text:?}");
-        is_golden(&format!("{name}.txt"), &without_moments(&text));
+        assert_golden(&format!("{name}.txt"), &mask_timestamps(&text));
     }
-    let health = ask(&fake, &["health"]);
+    let health = run_against(&fake, &["health"]);
     assert_eq!(health.code, 1, "degraded");
-    is_golden("health.txt", &health.out);
+    assert_golden("health.txt", &health.out);
 }
 
 #[test]
-fn json_is_what_the_api_says() {
-    let fake = Fake::start();
-    let text = ask(&fake, &["volume", "list", "--output", "json"]).succeeds();
-    is_golden("volume-list.json", &without_moments(&text));
+fn json_output_is_the_api_response() {
+    let fake = FakeApi::start();
+    let text = run_against(&fake, &["volume", "list", "--output", "json"]).succeeds();
+    assert_golden("volume-list.json", &mask_timestamps(&text));
     // Unknown fields are passed through.
     let volumes: serde_json::Value = serde_json::from_str(&text).unwrap();
     assert_eq!(volumes[2]["future"], true);
@@ -70,18 +70,18 @@ fn json_is_what_the_api_says() {
         ("top", "/0/volumes/1/counts/reads"),
     ] {
         let words = ["-o", "json"].into_iter().chain(command.split(' '));
-        let text = ask(&fake, &words.collect::<Vec<_>>()).succeeds();
+        let text = run_against(&fake, &words.collect::<Vec<_>>()).succeeds();
         let value: serde_json::Value = serde_json::from_str(&text).unwrap();
         assert!(value.pointer(pointer).is_some_and(|value| !value.is_null()), "{command}: {text}");
     }
-    let none = ask(&fake, &["volume", "list", "--prefix=none", "--output=json"]).succeeds();
+    let none = run_against(&fake, &["volume", "list", "--prefix=none", "--output=json"]).succeeds();
     assert_eq!(none, "[]\n");
-    let none = ask(&fake, &["volume", "list", "--prefix=none"]).succeeds();
+    let none = run_against(&fake, &["volume", "list", "--prefix=none"]).succeeds();
     assert_eq!(none, "NAME  SIZE  USED  ATTACHED  SHARD  AGE  LABELS\n");
 }
 
 #[test]
-fn help_is_there_with_examples() {
+fn help_has_examples() {
     let mut all = String::new();
     for command in [
         "",

@@ -4,12 +4,12 @@ use std::fs;
 
 use tempfile::TempDir;
 
-use crate::fake::{Fake, problem};
-use crate::support::{ask, nbdctl, run};
+use crate::fake::{FakeApi, problem};
+use crate::support::{nbdctl, run, run_against};
 
 #[test]
-fn flags_environment_and_file_are_heard_in_this_order() {
-    let (by_flag, by_env, by_file) = (Fake::start(), Fake::start(), Fake::start());
+fn precedence_is_flags_then_environment_then_file() {
+    let (by_flag, by_env, by_file) = (FakeApi::start(), FakeApi::start(), FakeApi::start());
     let home = TempDir::new().unwrap();
     let directory = home.path().join(".config/cinderblock");
     fs::create_dir_all(&directory).unwrap();
@@ -49,7 +49,7 @@ fn flags_environment_and_file_are_heard_in_this_order() {
 
 #[test]
 fn a_redirect_is_not_followed_and_no_token_leaks() {
-    let (fake, other) = (Fake::start(), Fake::start());
+    let (fake, other) = (FakeApi::start(), FakeApi::start());
     let elsewhere = format!("{}/api/v1/shards", other.url());
     for status in [301, 302, 307, 308] {
         fake.script("GET /shards", status, &[("location", &elsewhere)], "");
@@ -69,17 +69,17 @@ fn a_redirect_is_not_followed_and_no_token_leaks() {
 }
 
 #[test]
-fn who_is_not_allowed_is_told_what_to_do() {
-    let fake = Fake::start();
+fn authorization_errors_print_a_hint() {
+    let fake = FakeApi::start();
     let unknown = problem("unauthorized", 401, "no token was given");
     fake.script("GET /shards", 401, &[], &unknown);
-    ask(&fake, &["shard", "list"]).fails(5, &["--token-file FILE", "NBDCTL_TOKEN"]);
+    run_against(&fake, &["shard", "list"]).fails(5, &["--token-file FILE", "NBDCTL_TOKEN"]);
     let err =
         run(nbdctl(&["shard", "list", "--server", &fake.url()]).env("NBDCTL_TOKEN", "s3cret"))
             .fails(5, &["does not know this token"]);
     assert!(!err.contains("s3cret"), "{err}");
     fake.script("DELETE /volumes/x", 403, &[], &problem("forbidden", 403, "reader"));
-    ask(&fake, &["volume", "rm", "x"]).fails(5, &["error: reader", "admin role"]);
+    run_against(&fake, &["volume", "rm", "x"]).fails(5, &["error: reader", "admin role"]);
 }
 
 #[test]

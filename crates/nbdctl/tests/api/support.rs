@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::process::{Command, Output, Stdio};
 
-use crate::fake::Fake;
+use crate::fake::FakeApi;
 
 /// The exit code and output of a run.
 #[derive(Debug)]
@@ -31,7 +31,7 @@ pub(crate) fn run(command: &mut Command) -> Run {
 }
 
 /// Runs `nbdctl` against the fake control API.
-pub(crate) fn ask(fake: &Fake, words: &[&str]) -> Run {
+pub(crate) fn run_against(fake: &FakeApi, words: &[&str]) -> Run {
     run(nbdctl(words).env("NBDCTL_SERVER", fake.url()))
 }
 
@@ -57,7 +57,7 @@ impl Run {
 
 /// Compares `text` with a golden file. With `CINDERBLOCK_BLESS=1`, updates the file instead.
 #[track_caller]
-pub(crate) fn is_golden(name: &str, text: &str) {
+pub(crate) fn assert_golden(name: &str, text: &str) {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden").join(name);
     if std::env::var_os("CINDERBLOCK_BLESS").is_some() {
         std::fs::write(&path, text).unwrap();

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use nbd_testkit::process::{Signal, send_signal};
 use nbd_testkit::require_tools;
 
-use crate::fake::Fake;
+use crate::fake::FakeApi;
 
 const DEADLINE: Duration = Duration::from_secs(30);
 
@@ -18,7 +18,7 @@ struct Terminal {
 }
 
 impl Terminal {
-    fn start(fake: &Fake, columns: u32, rows: u32) -> Self {
+    fn start(fake: &FakeApi, columns: u32, rows: u32) -> Self {
         let terminal = Self { directory: tempfile::TempDir::new().unwrap() };
         let (server, home) = (fake.url(), terminal.directory.path().display().to_string());
         let shell = format!(
@@ -64,13 +64,13 @@ impl Terminal {
 
     #[track_caller]
     fn wait_for(&self, what: &str, holds: impl Fn(&str) -> bool) -> String {
-        let began = Instant::now();
+        let started_at = Instant::now();
         loop {
             let screen = self.screen();
             if holds(&screen) {
                 return screen;
             }
-            assert!(began.elapsed() < DEADLINE, "waited for {what}:\n{screen}");
+            assert!(started_at.elapsed() < DEADLINE, "waited for {what}:\n{screen}");
             thread::sleep(Duration::from_millis(20));
         }
     }
@@ -110,9 +110,9 @@ impl Drop for Terminal {
 }
 
 #[test]
-fn top_is_live_and_gives_the_terminal_back() {
+fn top_refreshes_and_restores_the_terminal() {
     require_tools!["tmux"];
-    let fake = Fake::start();
+    let fake = FakeApi::start();
     let terminal = Terminal::start(&fake, 100, 24);
     terminal.nbdctl("top --interval 100ms");
     terminal.wait("by IOPS");
@@ -139,9 +139,9 @@ fn top_is_live_and_gives_the_terminal_back() {
 }
 
 #[test]
-fn top_ends_well_however_it_ends() {
+fn top_restores_the_terminal_on_every_exit() {
     require_tools!["tmux"];
-    let fake = Fake::start();
+    let fake = FakeApi::start();
     let terminal = Terminal::start(&fake, 100, 24);
     terminal.nbdctl("top");
     terminal.wait("by IOPS");
@@ -174,9 +174,9 @@ fn top_ends_well_however_it_ends() {
 }
 
 #[test]
-fn top_goes_on_when_nobody_answers() {
+fn top_survives_api_errors() {
     require_tools!["tmux"];
-    let fake = Fake::start();
+    let fake = FakeApi::start();
     let terminal = Terminal::start(&fake, 100, 24);
     terminal.nbdctl("top --interval 100ms");
     terminal.wait("250us");
@@ -195,7 +195,7 @@ fn top_goes_on_when_nobody_answers() {
 #[test]
 fn deleting_asks_first() {
     require_tools!["tmux"];
-    let fake = Fake::start();
+    let fake = FakeApi::start();
     let terminal = Terminal::start(&fake, 100, 24);
     terminal.nbdctl("volume rm vol1");
     terminal.wait("Delete vol1 and all its data? [y/N]");
@@ -216,7 +216,7 @@ fn deleting_asks_first() {
 #[test]
 fn progress_is_one_line_and_colours_are_for_terminals_that_want_them() {
     require_tools!["tmux"];
-    let fake = Fake::start();
+    let fake = FakeApi::start();
     let terminal = Terminal::start(&fake, 120, 24);
     terminal.nbdctl("node drain nbd-1-1 --wait");
     let screen = terminal.wait("drain-nbd-1-1 done: all is there");

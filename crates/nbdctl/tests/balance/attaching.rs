@@ -24,15 +24,15 @@ fn clients_spread_over_all() {
 // Goal: clients can attach while a load balancer is killed or frozen. Clients of the other one are
 // unaffected. A recovered load balancer gets clients again.
 #[test]
-fn one_that_is_lost_costs_a_moment() {
+fn a_failed_load_balancer_delays_attaching_only_briefly() {
     let mut stack = Stack::start(2, &[]);
     let mut clients: Vec<_> = (0..2).map(|_| stack.balance.connect("v")).collect();
     assert_eq!(stack.spread(), [1, 1]);
     stack.lbs[0].pause();
     for round in 0..4_u8 {
-        let began = Instant::now();
+        let started_at = Instant::now();
         let mut client = stack.balance.connect("v");
-        assert!(began.elapsed() < ATTACH_MAX, "{:?}", began.elapsed());
+        assert!(started_at.elapsed() < ATTACH_MAX, "{:?}", started_at.elapsed());
         client.write(0, &[round; 4096]).unwrap();
         assert_eq!(client.read(0, 4096).unwrap(), [round; 4096]);
     }
@@ -41,9 +41,9 @@ fn one_that_is_lost_costs_a_moment() {
     wait_until("the load balancer to recover", || stack.balance.up() == 2);
     stack.lbs[0].kill_9();
     for _ in 0..4 {
-        let began = Instant::now();
+        let started_at = Instant::now();
         drop(stack.balance.connect("v"));
-        assert!(began.elapsed() < ATTACH_MAX, "{:?}", began.elapsed());
+        assert!(started_at.elapsed() < ATTACH_MAX, "{:?}", started_at.elapsed());
     }
     assert_eq!(stack.balance.get("/health").status, 200);
     let alive = clients.iter_mut().filter_map(|client| client.read(0, 512).ok()).count();

@@ -17,7 +17,7 @@ fn run(command: &mut Command) {
 }
 
 #[test]
-fn a_clients_bytes_are_whole_both_ways() {
+fn data_is_forwarded_intact_in_both_directions() {
     require_tools!["nbdcopy"];
     let stack = Stack::start(2, &[]);
     let uri = stack.balance.uri("copied");
@@ -39,12 +39,12 @@ fn a_clients_bytes_are_whole_both_ways() {
 }
 
 #[test]
-fn a_client_that_has_said_all_gets_every_answer() {
+fn a_half_closed_client_gets_every_reply() {
     let stack = Stack::start(1, &[]);
     let mut client = stack.balance.connect("v");
-    for place in 0..32 {
-        let write = Request::Write { offset: place << 16, len: 1 << 16 };
-        client.send(&write, &vec![u8::try_from(place).unwrap(); 1 << 16]).unwrap();
+    for index in 0..32 {
+        let write = Request::Write { offset: index << 16, len: 1 << 16 };
+        client.send(&write, &vec![u8::try_from(index).unwrap(); 1 << 16]).unwrap();
     }
     // Without a disconnect request, the load balancer would drop the outstanding replies.
     let mut disconnect = BytesMut::new();

@@ -14,9 +14,9 @@ const DEADLINE: Duration = Duration::from_secs(60);
 
 #[track_caller]
 pub(crate) fn wait_until(what: &str, mut holds: impl FnMut() -> bool) {
-    let began = Instant::now();
+    let started_at = Instant::now();
     while !holds() {
-        assert!(began.elapsed() < DEADLINE, "still waiting for {what}");
+        assert!(started_at.elapsed() < DEADLINE, "still waiting for {what}");
         thread::sleep(Duration::from_millis(20));
     }
 }

@@ -10,7 +10,7 @@ fn probe(url: &str) -> Output {
 }
 
 #[test]
-fn a_probe_says_by_its_exit_code_how_it_was_answered() {
+fn probe_reports_the_status_by_exit_code() {
     let stack = Stack::start(1, &[]);
     let at = stack.balance.http();
     let healthy = probe(&format!("http://{at}/health"));
@@ -28,14 +28,14 @@ fn a_probe_says_by_its_exit_code_how_it_was_answered() {
 
 // Goal: the services run through links to `nbdctl`, as in the container image.
 #[test]
-fn the_services_are_there_by_their_names() {
+fn links_run_the_named_service() {
     let directory = tempfile::tempdir().unwrap();
     for name in ["nbd-replica", "nbd-lb", "nbd-control"] {
         let link = directory.path().join(name);
         symlink(env!("CARGO_BIN_EXE_nbdctl"), &link).unwrap();
         let output = Command::new(&link).arg("--version").output().unwrap();
-        let said = String::from_utf8_lossy(&output.stdout).into_owned();
-        assert!(output.status.success() && said.starts_with(&format!("{name} ")), "{said}");
+        let printed = String::from_utf8_lossy(&output.stdout).into_owned();
+        assert!(output.status.success() && printed.starts_with(&format!("{name} ")), "{printed}");
     }
     let output = nbdctl().arg("--version").output().unwrap();
     assert!(String::from_utf8_lossy(&output.stdout).starts_with("nbdctl "));

@@ -15,7 +15,7 @@ use rustix::process::Signal;
 pub(crate) const DEADLINE: Duration = Duration::from_secs(120);
 
 /// A cluster and a temporary directory.
-pub(crate) struct Bench {
+pub(crate) struct Fixture {
     pub(crate) cluster: Cluster,
     pub(crate) directory: tempfile::TempDir,
     /// The URL of the control API, or of an unused port.
@@ -23,12 +23,12 @@ pub(crate) struct Bench {
     _control: Option<ServerProcess>,
 }
 
-impl Bench {
+impl Fixture {
     /// Starts a cluster without a control API.
     pub(crate) fn new(volume_size: &str, replicas: usize) -> Self {
         let cluster = Cluster::builder().default_size(volume_size).replicas(replicas).start();
         let directory = tempfile::tempdir().unwrap();
-        Self { cluster, directory, api: nobody(), _control: None }
+        Self { cluster, directory, api: unused_api_url(), _control: None }
     }
 
     /// Starts a cluster with a control API, a load balancer and two shards.
@@ -60,11 +60,11 @@ impl Bench {
 
     /// Runs a control API command that must succeed, and returns its standard output.
     #[track_caller]
-    pub(crate) fn manages(&self, arguments: &[&str]) -> String {
+    pub(crate) fn run_api_command(&self, arguments: &[&str]) -> String {
         let mut command = Command::new(env!("CARGO_BIN_EXE_nbdctl"));
         let output = command.args(arguments).env("NBDCTL_SERVER", &self.api).output().unwrap();
-        let said = String::from_utf8_lossy(&output.stderr);
-        assert!(output.status.success(), "{arguments:?}: {said}");
+        let messages = String::from_utf8_lossy(&output.stderr);
+        assert!(output.status.success(), "{arguments:?}: {messages}");
         String::from_utf8(output.stdout).unwrap()
     }
 
@@ -72,33 +72,33 @@ impl Bench {
     #[track_caller]
     pub(crate) fn refuses(&self, arguments: &[&str], code: i32) -> String {
         let Output { status, stderr, .. } = self.nbdctl(arguments).output().unwrap();
-        let said = String::from_utf8(stderr).unwrap();
-        assert_eq!(status.code(), Some(code), "{arguments:?}\n{said}");
-        said
+        let messages = String::from_utf8(stderr).unwrap();
+        assert_eq!(status.code(), Some(code), "{arguments:?}\n{messages}");
+        messages
     }
 
     /// Runs a command that must succeed, and returns its standard error.
     #[track_caller]
     pub(crate) fn runs(&self, arguments: &[&str]) -> String {
         let output = self.nbdctl(arguments).output().unwrap();
-        let said = String::from_utf8(output.stderr.clone()).unwrap();
-        assert!(output.status.success(), "{arguments:?}: {}\n{said}", output.status);
-        said
+        let messages = String::from_utf8(output.stderr.clone()).unwrap();
+        assert!(output.status.success(), "{arguments:?}: {}\n{messages}", output.status);
+        messages
     }
 
     /// Runs a command that must fail, and returns the last line of its standard error.
     #[track_caller]
     pub(crate) fn fails(&self, arguments: &[&str]) -> String {
         let Output { status, stderr, .. } = self.nbdctl(arguments).output().unwrap();
-        let said = String::from_utf8(stderr).unwrap();
-        assert!(!status.success(), "{arguments:?}\n{said}");
-        let last = said.lines().last().unwrap_or_default().to_owned();
-        assert!(last.starts_with("error: "), "{said}");
+        let messages = String::from_utf8(stderr).unwrap();
+        assert!(!status.success(), "{arguments:?}\n{messages}");
+        let last = messages.lines().last().unwrap_or_default().to_owned();
+        assert!(last.starts_with("error: "), "{messages}");
         last
     }
 
     /// Reads a volume with nbdcopy, which is independent of the code under test.
-    pub(crate) fn judged(&self, volume: &str) -> Vec<u8> {
+    pub(crate) fn read_volume(&self, volume: &str) -> Vec<u8> {
         let path = self.path("judged");
         let uri = self.cluster.front().uri(volume);
         let status = Command::new(tools::tool("nbdcopy").unwrap()).arg(uri).arg(&path).status();
@@ -107,8 +107,8 @@ impl Bench {
     }
 
     /// Waits until a copy is transferring data.
-    pub(crate) fn wait_begun(&self) {
-        let began = Instant::now();
+    pub(crate) fn wait_for_transfer(&self) {
+        let started_at = Instant::now();
         loop {
             let sessions = self.cluster.front().get("/sessions").json();
             let bytes = |session: &serde_json::Value| {
@@ -119,26 +119,26 @@ impl Bench {
             if moved > 4 << 20 {
                 return;
             }
-            assert!(began.elapsed() < DEADLINE, "no copy has begun");
+            assert!(started_at.elapsed() < DEADLINE, "no copy has begun");
         }
     }
 
     /// Waits until a volume holds data.
     pub(crate) fn wait_data(&self, volume: &str) {
-        let began = Instant::now();
+        let started_at = Instant::now();
         loop {
-            let shown = self.manages(&["volume", "show", volume, "--output=json"]);
+            let shown = self.run_api_command(&["volume", "show", volume, "--output=json"]);
             let shown: serde_json::Value = serde_json::from_str(&shown).unwrap();
             if shown["allocated"].as_u64().unwrap() >= 1 << 20 {
                 return;
             }
-            assert!(began.elapsed() < DEADLINE, "{volume} stays empty");
+            assert!(started_at.elapsed() < DEADLINE, "{volume} stays empty");
         }
     }
 
     /// Freezes the server for longer than the journal interval, so that even a fast copy can be
     /// observed.
-    pub(crate) fn hold(&self) {
+    pub(crate) fn freeze_server(&self) {
         self.cluster.front().signal(Signal::STOP);
         std::thread::sleep(Duration::from_millis(1200));
         self.cluster.front().signal(Signal::CONT);
@@ -148,13 +148,13 @@ impl Bench {
     /// `beyond` bytes. Returns the recorded progress.
     pub(crate) fn interrupted(&self, arguments: &[&str], journals: &Path, beyond: u64) -> u64 {
         let mut child = self.nbdctl(arguments).stderr(Stdio::null()).spawn().unwrap();
-        self.wait_begun();
-        let began = Instant::now();
+        self.wait_for_transfer();
+        let started_at = Instant::now();
         while done(journals).is_none_or(|done| done <= beyond) {
             assert!(child.try_wait().unwrap().is_none(), "the copy finished before the kill");
-            assert!(began.elapsed() < DEADLINE, "the journal shows no progress");
+            assert!(started_at.elapsed() < DEADLINE, "the journal shows no progress");
             // Let the server run just long enough for the overdue journal save.
-            self.hold();
+            self.freeze_server();
             std::thread::sleep(Duration::from_millis(20));
         }
         child.kill().unwrap();
@@ -164,7 +164,7 @@ impl Bench {
 }
 
 /// The URL of an unused port. The default URL might reach a real cluster.
-pub(crate) fn nobody() -> String {
+pub(crate) fn unused_api_url() -> String {
     format!("http://127.0.0.1:{}", nbd_testkit::free_port())
 }
 
@@ -172,7 +172,7 @@ pub(crate) fn nbdctl(state: &Path, server: &ServerProcess, arguments: &[&str]) -
     let (host, port) = server.nbd_address();
     let mut command = Command::new(env!("CARGO_BIN_EXE_nbdctl"));
     command.args(arguments).arg(format!("--nbd={host}:{port}"));
-    command.env("XDG_STATE_HOME", state.join("state")).env("NBDCTL_SERVER", nobody());
+    command.env("XDG_STATE_HOME", state.join("state")).env("NBDCTL_SERVER", unused_api_url());
     command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
     command
 }
@@ -191,10 +191,12 @@ fn done(journals: &Path) -> Option<u64> {
 
 /// Parses the number of transferred bytes from the summary of a copy.
 #[track_caller]
-pub(crate) fn carried(said: &str) -> u64 {
-    let number =
-        said.split(" bytes of data transferred").next().and_then(|text| text.rsplit(' ').next());
-    number.and_then(|number| number.parse().ok()).unwrap_or_else(|| panic!("{said}"))
+pub(crate) fn transferred(messages: &str) -> u64 {
+    let number = messages
+        .split(" bytes of data transferred")
+        .next()
+        .and_then(|text| text.rsplit(' ').next());
+    number.and_then(|number| number.parse().ok()).unwrap_or_else(|| panic!("{messages}"))
 }
 
 /// A file of random bytes.

@@ -16,16 +16,16 @@ fn run(up: &Up, command: &str) -> Output {
 }
 
 #[track_caller]
-fn does(up: &Up, command: &str) -> String {
+fn succeeds(up: &Up, command: &str) -> String {
     let output = run(up, command);
-    let said = String::from_utf8(output.stderr).unwrap();
-    assert!(output.status.success(), "{command}: {said}\n{}", up.errors());
+    let printed = String::from_utf8(output.stderr).unwrap();
+    assert!(output.status.success(), "{command}: {printed}\n{}", up.errors());
     String::from_utf8(output.stdout).unwrap()
 }
 
 #[track_caller]
 fn json(up: &Up, command: &str) -> Value {
-    serde_json::from_str(&does(up, &format!("{command} --output json"))).unwrap()
+    serde_json::from_str(&succeeds(up, &format!("{command} --output json"))).unwrap()
 }
 
 /// Runs a command that must fail, and returns its exit code and standard error.
@@ -41,9 +41,9 @@ fn fails(up: &Up, command: &str) -> (Option<i32>, String) {
 fn a_volume_is_made_used_grown_and_removed() {
     let directory = TempDir::new().unwrap();
     let up = Up::start(directory.path(), &["--shards=2", "--replicas=1"]);
-    does(&up, "volume create db/main --size 64MiB --label team=a --description shop");
-    let (code, said) = fails(&up, "volume create db/main --size 64MiB");
-    assert_eq!(code, Some(3), "{said}");
+    succeeds(&up, "volume create db/main --size 64MiB --label team=a --description shop");
+    let (code, printed) = fails(&up, "volume create db/main --size 64MiB");
+    assert_eq!(code, Some(3), "{printed}");
     let before = json(&up, "volume show db/main");
     assert_eq!((&before["size"], &before["sessions"]), (&(64 << 20).into(), &0.into()));
 
@@ -59,49 +59,49 @@ fn a_volume_is_made_used_grown_and_removed() {
     assert_eq!(attachment["via"], "nbd-lb", "{sessions}");
     assert_eq!(attachment["counts"]["write_bytes"], 1 << 20, "{sessions}");
 
-    does(&up, "volume grow db/main +64MiB");
+    succeeds(&up, "volume grow db/main +64MiB");
     assert_eq!(up.connect("db/main").size(), 128 << 20, "a new client sees the new size");
     assert_eq!(client.read(0, 4096).unwrap(), [7; 4096], "the attached client still works");
 
-    let (code, said) = fails(&up, "volume rm db/main --yes");
-    assert_eq!(code, Some(3), "{said}");
+    let (code, printed) = fails(&up, "volume rm db/main --yes");
+    assert_eq!(code, Some(3), "{printed}");
     let id = sessions[0]["id"].as_str().unwrap();
-    does(&up, &format!("session end {id}"));
-    let began = Instant::now();
+    succeeds(&up, &format!("session end {id}"));
+    let started_at = Instant::now();
     while client.read(0, 512).is_ok() {
-        assert!(began.elapsed() < Duration::from_secs(10), "the client is still connected");
+        assert!(started_at.elapsed() < Duration::from_secs(10), "the client is still connected");
         std::thread::sleep(Duration::from_millis(20));
     }
-    does(&up, "volume rm db/main --yes --force");
+    succeeds(&up, "volume rm db/main --yes --force");
     assert_eq!(fails(&up, "volume show db/main").0, Some(2));
     assert_eq!(json(&up, "volume list"), Value::Array(Vec::new()));
 }
 
 #[test]
-fn the_cluster_tells_how_it_is() {
+fn status_commands_show_the_cluster() {
     let directory = TempDir::new().unwrap();
     let up = Up::start(directory.path(), &[]);
     let mut client = up.connect("vol1");
     client.write(0, &[1; 4096]).unwrap();
-    let health = does(&up, "health");
+    let health = succeeds(&up, "health");
     assert!(health.contains("cinderblock: ok; 1 shard, 3 of 3 nodes up, 1 volume"), "{health}");
     let shards = json(&up, "shard list");
     let old = shards[0]["leader"].as_str().unwrap().to_owned();
-    let nodes = does(&up, "node list");
+    let nodes = succeeds(&up, "node list");
     assert!(nodes.contains(&old), "{nodes}");
-    let top = does(&up, "top --once");
+    let top = succeeds(&up, "top --once");
     assert!(top.contains("vol1"), "{top}");
 
-    does(&up, &format!("node drain {old} --wait"));
+    succeeds(&up, &format!("node drain {old} --wait"));
     let now = json(&up, "shard show 0");
     assert_ne!(now["leader"], old.as_str(), "{now}");
     client.write(4096, &[2; 4096]).unwrap();
-    does(&up, &format!("node uncordon {old}"));
+    succeeds(&up, &format!("node uncordon {old}"));
 }
 
 /// Removes a replica, and waits until its node has noticed this.
 fn remove_replica(up: &Up, replica: u64, node: &str) {
-    does(up, &format!("shard remove 0 {replica}"));
+    succeeds(up, &format!("shard remove 0 {replica}"));
     let grpc = format!("--grpc=127.0.0.1:{}", port_after(up.line(node), "nbd://127.0.0.1:") + 1);
     wait_until("the node to notice the removal", || {
         let output = nbdctl().args(["replica", &grpc, "status"]).output().unwrap();
@@ -128,13 +128,13 @@ fn ordinary_work_leaves_no_warnings() {
     for port in [up.nbd, port_after(up.line("nbd-1-1"), "nbd://127.0.0.1:")] {
         check_port(port);
     }
-    does(&up, "node drain nbd-1-1 --wait");
-    does(&up, "node uncordon nbd-1-1");
-    does(&up, "shard transfer 0 nbd-1-1");
+    succeeds(&up, "node drain nbd-1-1 --wait");
+    succeeds(&up, "node uncordon nbd-1-1");
+    succeeds(&up, "shard transfer 0 nbd-1-1");
     remove_replica(&up, 3, "nbd-1-3");
-    does(&up, "shard add 0 nbd-1-3 --wait");
+    succeeds(&up, "shard add 0 nbd-1-3 --wait");
     remove_replica(&up, 2, "nbd-1-2");
-    does(&up, "shard replace 0 1 nbd-1-2 --wait");
+    succeeds(&up, "shard replace 0 1 nbd-1-2 --wait");
     client.write(4096, &[2; 4096]).unwrap();
     // The client is still attached.
     up.stop(Signal::INT);
@@ -149,7 +149,7 @@ fn an_image_is_imported_into_a_volume_made_for_it() {
     let content: Vec<u8> = (0..2_u32 << 20).map(|at| (at / 3000).to_le_bytes()[0]).collect();
     std::fs::write(&file, &content[..content.len() - 100]).unwrap();
     let import = format!("import {} vol1 --create --nbd 127.0.0.1:{}", file.display(), up.nbd);
-    does(&up, &import);
+    succeeds(&up, &import);
     let mut client = up.connect("vol1");
     assert_eq!(client.size(), content.len() as u64, "whole sectors");
     let mut expected = content;
@@ -157,9 +157,9 @@ fn an_image_is_imported_into_a_volume_made_for_it() {
     expected[end - 100..].fill(0);
     assert!(client.read(0, end).unwrap() == expected);
     // The same file maps to the same volume, which now holds the data of a completed import.
-    let (_, said) = fails(&up, &import);
-    assert!(said.contains("--overwrite"), "{said}");
+    let (_, printed) = fails(&up, &import);
+    assert!(printed.contains("--overwrite"), "{printed}");
     std::fs::write(&file, b"another").unwrap();
-    let (_, said) = fails(&up, &import);
-    assert!(said.contains("already") || said.contains("exists"), "{said}");
+    let (_, printed) = fails(&up, &import);
+    assert!(printed.contains("already") || printed.contains("exists"), "{printed}");
 }

@@ -15,7 +15,7 @@ use nbd_testkit::free_port;
 const NODES: [&str; 3] = ["nbd-1-1", "nbd-1-2", "nbd-1-3"];
 
 #[test]
-fn says_how_to_attach_to_look_and_to_stop() {
+fn the_welcome_explains_attaching_monitoring_and_stopping() {
     let directory = TempDir::new().unwrap();
     let data = directory.path().join("deep/data");
     let up = Up::start(&data, &[]);
@@ -103,15 +103,19 @@ fn stops_at_either_signal_and_keeps_what_was_written() {
         }
         client.write(u64::from(round) * 10_000, &[round; 10_000]).unwrap();
         // Stop while the client is still attached.
-        let began = Instant::now();
-        let said = up.stop(signal);
-        assert!(said.contains("Stopping"), "{said:?}");
-        assert!(began.elapsed() < Duration::from_secs(8), "it took {:?}", began.elapsed());
+        let started_at = Instant::now();
+        let printed = up.stop(signal);
+        assert!(printed.contains("Stopping"), "{printed:?}");
+        assert!(
+            started_at.elapsed() < Duration::from_secs(8),
+            "it took {:?}",
+            started_at.elapsed()
+        );
     }
 }
 
 #[test]
-fn what_was_copied_in_survives_kill_9() {
+fn written_data_survives_kill_9() {
     require_tools!["nbdcopy"];
     let directory = TempDir::new().unwrap();
     let (image, back) = (directory.path().join("image"), directory.path().join("back"));
@@ -134,7 +138,7 @@ fn what_was_copied_in_survives_kill_9() {
 
 // Goal: a replica with damaged data is reported, and the others serve without it.
 #[test]
-fn a_replica_that_cannot_start_is_reported_and_the_rest_goes_on() {
+fn a_replica_that_cannot_start_is_reported_and_the_others_serve() {
     let directory = TempDir::new().unwrap();
     let up = Up::start(directory.path(), &[]);
     up.connect("vol1").write(0, b"kept").unwrap();
@@ -160,7 +164,7 @@ fn a_replica_that_cannot_start_is_reported_and_the_rest_goes_on() {
 // Goal: a replica whose disk fails is stopped and reported, and clients see no error.
 // Method: delete the log directory, so that the next segment cannot be created.
 #[test]
-fn a_replica_that_fails_is_reported_and_the_rest_goes_on() {
+fn a_failed_replica_is_reported_and_the_others_serve() {
     let directory = TempDir::new().unwrap();
     let up = Up::start(directory.path(), &["--size=64MiB"]);
     let leader = up.leader(0);
@@ -196,14 +200,14 @@ fn log_lines_name_the_service() {
     send_signal(child.id(), Signal::TERM);
     let output = child.wait_with_output().unwrap();
     assert!(output.status.success());
-    let mut speakers = BTreeSet::new();
+    let mut services = BTreeSet::new();
     for line in String::from_utf8(output.stderr).unwrap().lines() {
         let event: serde_json::Value = serde_json::from_str(line).unwrap();
-        speakers
+        services
             .insert(event["threadName"].as_str().unwrap().split(':').next().unwrap().to_owned());
     }
     let expected = ["nbd-1-1", "nbd-1-2", "nbd-1-3", "nbd-control", "nbd-lb"].map(str::to_owned);
-    assert_eq!(speakers, BTreeSet::from(expected));
+    assert_eq!(services, BTreeSet::from(expected));
 }
 
 // Goal: an idle cluster uses little CPU.
@@ -221,7 +225,7 @@ fn an_idle_cluster_uses_little_of_a_core() {
 
 // Bug: with `nbdctl up | tee log`, Ctrl-C killed `tee` first, and `nbdctl` panicked.
 #[test]
-fn it_stops_in_good_order_when_nobody_reads_what_it_says() {
+fn stops_cleanly_with_closed_output() {
     let directory = TempDir::new().unwrap();
     let ports = format!("--ports={}", replica_ports());
     let mut child = command(directory.path(), free_port(), free_port())
@@ -229,13 +233,13 @@ fn it_stops_in_good_order_when_nobody_reads_what_it_says() {
         .args(["--replicas=1", &ports])
         .spawn()
         .unwrap();
-    let mut said = BufReader::new(child.stdout.take().unwrap());
+    let mut printed = BufReader::new(child.stdout.take().unwrap());
     let mut line = String::new();
     while !line.contains("Stop with Ctrl-C") {
         line.clear();
-        assert!(said.read_line(&mut line).unwrap() > 0, "nbdctl exited during start-up");
+        assert!(printed.read_line(&mut line).unwrap() > 0, "nbdctl exited during start-up");
     }
-    drop((said, child.stderr.take()));
+    drop((printed, child.stderr.take()));
     send_signal(child.id(), Signal::INT);
     assert_eq!(wait(&mut child).code(), Some(0));
 }

@@ -43,9 +43,9 @@ fn the_leader_is_killed_while_clients_write() {
     let leader = up.leader(0);
     send_signal(up.pid(&leader), Signal::KILL);
     wait_for(&load, 100);
-    let said = up.wait_error("To restart it");
-    assert!(said.contains(&format!("{leader}: process {}", up.pid(&leader))), "{said}");
-    assert!(said.contains("SIGKILL"), "{said}");
+    let printed = up.wait_error("To restart it");
+    assert!(printed.contains(&format!("{leader}: process {}", up.pid(&leader))), "{printed}");
+    assert!(printed.contains("SIGKILL"), "{printed}");
     assert_ne!(up.leader(0), leader);
 
     // Warnings of replicas may surround the command.
@@ -68,14 +68,14 @@ fn the_leader_is_killed_while_clients_write() {
     assert_eq!((finished.reconnects, finished.lost), (0, 0));
     send_signal(started.id(), Signal::TERM);
     assert!(wait(&mut started).success());
-    let (status, said, _) = up.end(Signal::INT);
-    assert_eq!(status.code(), Some(0), "{said}");
+    let (status, printed, _) = up.end(Signal::INT);
+    assert_eq!(status.code(), Some(0), "{printed}");
 }
 
 // Bug: `nbdctl` stopped the cluster once every replica had exited at some point, although manually
 // restarted replicas were serving.
 #[test]
-fn it_goes_on_whichever_processes_have_ended() {
+fn keeps_running_after_all_replicas_exit() {
     build_services();
     let directory = TempDir::new().unwrap();
     let mut up = Up::start(directory.path(), &["--processes"]);
@@ -93,16 +93,16 @@ fn it_goes_on_whichever_processes_have_ended() {
 }
 
 #[test]
-fn a_process_that_ended_is_started_again_if_wished() {
+fn the_restart_flag_restarts_exited_processes() {
     build_services();
     let directory = TempDir::new().unwrap();
     let mut up = Up::start(directory.path(), &["--processes", "--restart"]);
     for service in ["nbd-1-2", "load balancer"] {
         let old = up.pid(service);
         send_signal(old, Signal::KILL);
-        let said = up.wait_line("runs as process");
+        let printed = up.wait_line("runs as process");
         let name = if service == "load balancer" { "nbd-lb" } else { service };
-        assert!(said.starts_with(&format!("{name} runs as process ")), "{said}");
+        assert!(printed.starts_with(&format!("{name} runs as process ")), "{printed}");
         assert!(!is_alive(old));
     }
     wait_until("the replica", || is_ready(up.http_of("nbd-1-2")));
@@ -133,26 +133,26 @@ fn sigkill_leaves_no_process_behind() {
 // Goal: Ctrl-C, which signals the whole foreground group, stops all services cleanly. A frozen
 // process does not block the shutdown.
 #[test]
-fn ctrl_c_stops_in_good_order() {
+fn ctrl_c_stops_cleanly() {
     build_services();
     let directory = TempDir::new().unwrap();
     let up = Up::start(directory.path(), &["--processes"]);
     let (mut client, pids) = (up.connect("vol1"), up.pids());
     client.write(0, b"kept").unwrap();
     send_signal(up.pid("nbd-1-3"), Signal::STOP);
-    let (status, said, errors) = up.end(Signal::INT);
+    let (status, printed, errors) = up.end(Signal::INT);
     assert_eq!(status.code(), Some(0), "{errors}");
-    assert!(said.contains("Stopping"), "{said}");
+    assert!(printed.contains("Stopping"), "{printed}");
     // The last replica may warn about its lost majority. No service may fail or be killed.
-    let wrong = errors.lines().find(|line| !line.contains("WARN"));
-    assert_eq!(wrong, None, "{errors}");
+    let unexpected = errors.lines().find(|line| !line.contains("WARN"));
+    assert_eq!(unexpected, None, "{errors}");
     assert!(!pids.iter().any(|pid| is_alive(*pid)), "{pids:?}");
     let up = Up::start(directory.path(), &["--processes"]);
     assert_eq!(up.connect("vol1").read(0, 4).unwrap(), b"kept");
 }
 
 #[test]
-fn programs_that_are_missing_are_named_and_how_to_build_them() {
+fn missing_executables_print_the_build_command() {
     let directory = TempDir::new().unwrap();
     let release = directory.path().join("release");
     fs::create_dir(&release).unwrap();

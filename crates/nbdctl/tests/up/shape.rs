@@ -169,7 +169,7 @@ fn shards_keep_the_nodes_that_earlier_versions_gave_them() {
 }
 
 #[test]
-fn data_whose_description_is_lost_is_not_guessed_at() {
+fn data_without_a_valid_cluster_file_is_rejected() {
     let directory = TempDir::new().unwrap();
     let data = directory.path();
     Up::start(data, &["--shards=2", "--replicas=1"]).stop(Signal::TERM);
@@ -185,7 +185,7 @@ fn data_whose_description_is_lost_is_not_guessed_at() {
 }
 
 #[test]
-fn sizes_are_those_of_new_volumes_only() {
+fn size_applies_only_to_new_volumes() {
     let directory = TempDir::new().unwrap();
     let up = Up::start(directory.path(), &["--replicas=1", "--size=16MiB"]);
     assert_eq!(up.connect("first").size(), 16 << 20);

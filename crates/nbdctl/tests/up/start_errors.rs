@@ -10,7 +10,7 @@ use crate::support::{Up, command, fails, fails_in_one_line, replica_ports};
 use nbd_testkit::free_port;
 
 #[test]
-fn what_is_in_the_way_of_a_start_is_said_in_one_line() {
+fn start_errors_take_one_line() {
     let directory = TempDir::new().unwrap();
     let data = directory.path().join("data");
     let other = directory.path().join("other");
@@ -51,7 +51,7 @@ fn a_replicas_port_that_is_taken_is_named() {
 }
 
 #[test]
-fn ports_in_use_are_passed_over_when_a_cluster_is_made() {
+fn a_new_cluster_skips_ports_in_use() {
     let directory = TempDir::new().unwrap();
     // If another program already holds the port, the test works just as well.
     let _taken = TcpListener::bind(("127.0.0.1", 11_113));
@@ -61,7 +61,7 @@ fn ports_in_use_are_passed_over_when_a_cluster_is_made() {
 }
 
 #[test]
-fn a_directory_of_something_else_is_left_alone() {
+fn an_unrelated_directory_is_not_modified() {
     let directory = TempDir::new().unwrap();
     let foreign = directory.path().join("foreign/nbd-1-1");
     fs::create_dir_all(&foreign).unwrap();
@@ -76,7 +76,7 @@ fn a_directory_of_something_else_is_left_alone() {
 }
 
 #[test]
-fn silly_settings_are_usage_errors() {
+fn invalid_settings_are_usage_errors() {
     let directory = TempDir::new().unwrap();
     let data = directory.path().join("data");
     for size in ["0", "1000", "4097", "65TiB", "8EiB"] {
@@ -106,9 +106,9 @@ fn silly_settings_are_usage_errors() {
         let (code, err) = fails(command.arg(mistake));
         assert_eq!(code, 64, "{mistake}: {err}");
         let flag = mistake.split('=').next().unwrap();
-        let said =
+        let printed =
             err.lines().take(2).any(|line| line.contains(flag) || line.contains("--processes"));
-        assert!(said, "{err}");
+        assert!(printed, "{err}");
     }
     assert!(!data.exists(), "a usage error created the data directory");
 }

@@ -104,18 +104,18 @@ impl Up {
     /// Waits for a line that contains `text`, and returns the output up to and including that line.
     #[track_caller]
     pub(crate) fn wait_line(&mut self, text: &str) -> String {
-        let (began, mut said) = (Instant::now(), String::new());
+        let (started_at, mut printed) = (Instant::now(), String::new());
         loop {
-            let left = DEADLINE.saturating_sub(began.elapsed());
+            let left = DEADLINE.saturating_sub(started_at.elapsed());
             match self.lines.recv_timeout(left) {
-                Ok(line) => said += &format!("{line}\n"),
+                Ok(line) => printed += &format!("{line}\n"),
                 Err(error) => {
                     let _ = self.child.kill();
-                    panic!("{error} instead of {text:?}: {said}\n{}", self.all_errors())
+                    panic!("{error} instead of {text:?}: {printed}\n{}", self.all_errors())
                 }
             }
-            if said.lines().last().is_some_and(|line| line.contains(text)) {
-                return said;
+            if printed.lines().last().is_some_and(|line| line.contains(text)) {
+                return printed;
             }
         }
     }
@@ -218,10 +218,10 @@ impl Up {
     /// Returns the remaining standard output.
     #[track_caller]
     pub(crate) fn stop(self, signal: Signal) -> String {
-        let (status, said, errors) = self.end(signal);
-        assert!(wrong(&errors).is_empty(), "a clean run must log no warnings: {errors}");
+        let (status, printed, errors) = self.end(signal);
+        assert!(unexpected(&errors).is_empty(), "a clean run must log no warnings: {errors}");
         assert_eq!(status.code(), Some(0), "{signal:?}");
-        said
+        printed
     }
 
     /// Simulates a crash.
@@ -243,7 +243,7 @@ impl Drop for Up {
 }
 
 /// The lines on standard error that an overloaded machine does not explain.
-fn wrong(errors: &str) -> Vec<&str> {
+fn unexpected(errors: &str) -> Vec<&str> {
     let overrun = errors.contains(STOOD_STILL);
     let is_excused =
         |line: &str| overrun && [STOOD_STILL, NO_MAJORITY].iter().any(|text| line.contains(text));
@@ -259,12 +259,12 @@ pub(crate) fn port_after(line: &str, prefix: &str) -> u16 {
 }
 
 pub(crate) fn wait(child: &mut Child) -> ExitStatus {
-    let began = Instant::now();
+    let started_at = Instant::now();
     loop {
         if let Some(status) = child.try_wait().unwrap() {
             return status;
         }
-        if began.elapsed() > DEADLINE {
+        if started_at.elapsed() > DEADLINE {
             child.kill().unwrap();
             panic!("still runs after {DEADLINE:?}");
         }
@@ -274,9 +274,9 @@ pub(crate) fn wait(child: &mut Child) -> ExitStatus {
 
 #[track_caller]
 pub(crate) fn wait_until(what: &str, mut holds: impl FnMut() -> bool) {
-    let began = Instant::now();
+    let started_at = Instant::now();
     while !holds() {
-        assert!(began.elapsed() < DEADLINE, "waited {DEADLINE:?} for {what}");
+        assert!(started_at.elapsed() < DEADLINE, "waited {DEADLINE:?} for {what}");
         thread::sleep(Duration::from_millis(20));
     }
 }

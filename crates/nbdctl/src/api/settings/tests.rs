@@ -7,7 +7,7 @@ use super::*;
 struct World {
     directory: TempDir,
     env: HashMap<&'static str, String>,
-    flags: Connection,
+    flags: ApiFlags,
 }
 
 impl World {
@@ -17,7 +17,7 @@ impl World {
         fs::create_dir(&own).unwrap();
         fs::write(own.join("nbdctl.toml"), config).unwrap();
         let home = directory.path().display().to_string();
-        Self { directory, env: [("XDG_CONFIG_HOME", home)].into(), flags: Connection::default() }
+        Self { directory, env: [("XDG_CONFIG_HOME", home)].into(), flags: ApiFlags::default() }
     }
 
     fn settings(&self) -> Settings {
@@ -52,14 +52,14 @@ fn header(settings: &Settings) -> Option<String> {
 }
 
 #[test]
-fn without_anything_the_local_cluster_is_asked() {
-    let settings = Settings::resolve(&Connection::default(), &|_| None).unwrap();
+fn the_default_server_is_local() {
+    let settings = Settings::resolve(&ApiFlags::default(), &|_| None).unwrap();
     assert_eq!(settings.server.to_string(), "http://127.0.0.1:8090");
     assert_eq!((settings.token, settings.format), (None, Format::Table));
 }
 
 #[test]
-fn flags_come_before_the_environment_and_that_before_the_file() {
+fn precedence_is_flags_then_environment_then_file() {
     let mut world = World::new("server = 'http://file:1'\ntoken = 'of-file'\noutput = 'json'\n");
     let settings = world.settings();
     assert_eq!(settings.server.to_string(), "http://file:1");
@@ -85,7 +85,7 @@ fn the_token_of_the_file_goes_to_the_server_of_the_file_only() {
     world.flags.server = Some("http://other:1".parse().unwrap());
     let settings = world.settings();
     assert_eq!(settings.token, None);
-    assert!(settings.token_kept_back);
+    assert!(settings.token_withheld);
     world.flags.server = Some("http://mine:1/".parse().unwrap());
     assert!(world.settings().token.is_some());
     // If the file names no server, any server gets its token.

@@ -31,7 +31,7 @@ fn sample(at: Instant, origin: &str, volumes: &[(&str, IoCounts)]) -> Sample {
 }
 
 #[test]
-fn rates_are_what_happened_by_second() {
+fn rates_are_differences_per_second() {
     let start = Instant::now();
     let old = sample(start, "a", &[("v", counts(10, 10))]);
     let end = start + Duration::from_secs(2);
@@ -46,7 +46,7 @@ fn rates_are_what_happened_by_second() {
 }
 
 #[test]
-fn counts_that_began_anew_tell_no_rate() {
+fn reset_counters_have_no_rate() {
     let start = Instant::now();
     let old = sample(start, "a", &[("v", counts(1000, 0))]);
     let new = sample(start + Duration::from_secs(1), "b", &[("v", counts(3, 0))]);

@@ -4,8 +4,8 @@ use super::super::sample::{ShardRate, VolumeRate};
 use super::*;
 
 fn view(volumes: usize) -> View {
-    let flow = Flow { iops: 100.0, bandwidth: 409_600.0, latency_us: Some(250.0) };
-    let rate = Some(Rate { read: flow, write: Flow::default() });
+    let flow = DirectionRate { iops: 100.0, bandwidth: 409_600.0, latency_us: Some(250.0) };
+    let rate = Some(Rate { read: flow, write: DirectionRate::default() });
     let shard = ShardRate {
         shard: 0,
         health: HealthStatus::Ok,
@@ -31,7 +31,7 @@ fn screen(view: &mut View, width: usize, height: usize) -> String {
 }
 
 #[test]
-fn the_screen_is_as_large_as_it_is() {
+fn the_view_fits_any_screen_size() {
     let mut view = view(50);
     let text = screen(&mut view, 100, 24);
     assert!(text.contains("VOLUME  SHARD  SESSIONS  READ/s  WRITE/s"), "{text}");
@@ -49,7 +49,7 @@ fn the_screen_is_as_large_as_it_is() {
 fn keys_scroll_within_the_list() {
     let mut view = view(50);
     screen(&mut view, 80, 24);
-    assert_eq!(view.press(Key::Down), Change::Shown);
+    assert_eq!(view.press(Key::Down), KeyEffect::Redraw);
     let text = screen(&mut view, 80, 24);
     assert!(!text.contains("v00") && text.contains("v01"), "{text}");
     view.press(Key::End);
@@ -63,26 +63,26 @@ fn keys_scroll_within_the_list() {
 }
 
 #[test]
-fn keys_change_order_and_rhythm() {
+fn keys_change_order_and_interval() {
     let mut view = view(3);
-    assert_eq!(view.press(Key::Char('n')), Change::Shown);
-    assert_eq!(view.press(Key::Char('r')), Change::Shown);
+    assert_eq!(view.press(Key::Char('n')), KeyEffect::Redraw);
+    assert_eq!(view.press(Key::Char('r')), KeyEffect::Redraw);
     let text = screen(&mut view, 80, 24);
     assert!(text.contains("by name, reversed"), "{text}");
     assert!(text.find("v02").unwrap() < text.find("v00").unwrap(), "{text}");
-    assert_eq!(view.press(Key::Char('-')), Change::Rhythm);
+    assert_eq!(view.press(Key::Char('-')), KeyEffect::IntervalChanged);
     assert!(screen(&mut view, 80, 24).contains("every 500ms"));
     for _ in 0..20 {
         view.press(Key::Char('+'));
     }
     assert!(screen(&mut view, 80, 24).contains("every 1m"));
-    assert_eq!(view.press(Key::Char('q')), Change::End);
-    assert_eq!(view.press(Key::CtrlC), Change::End);
-    assert_eq!(view.press(Key::Char('x')), Change::Nothing);
+    assert_eq!(view.press(Key::Char('q')), KeyEffect::Quit);
+    assert_eq!(view.press(Key::CtrlC), KeyEffect::Quit);
+    assert_eq!(view.press(Key::Char('x')), KeyEffect::Nothing);
 }
 
 #[test]
-fn trouble_is_told_below_what_was_known() {
+fn errors_appear_below_the_last_data() {
     let mut view = view(3);
     view.fail("error: no control API at http://x: connection refused".to_owned());
     let text = screen(&mut view, 80, 24);
