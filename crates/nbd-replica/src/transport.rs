@@ -1,8 +1,8 @@
-//! Raft messages to and from the other nodes of the cluster.
+//! Carries Raft messages between the nodes of the cluster.
 //!
-//! It knows nodes, connections and addresses; it does not know what a message says, nor who leads.
-//! Sending never waits and never grows: what a peer does not take in time is dropped, and the group
-//! is told, for Raft repeats what matters.
+//! The transport knows nodes, connections and addresses. It neither parses messages nor tracks
+//! leaders. Sending never blocks, and all queues are bounded. If a peer falls behind, its messages
+//! are dropped and the group is notified. This is safe because Raft retransmits.
 //!
 //! ```text
 //!  group task ─▶ TransportHandle::send ─▶ outbox (control) ═▶ lane task ─▶ TCP ─▶ peer's service
@@ -13,19 +13,18 @@
 //!  peer's lane task ─▶ TCP ─▶ service ─▶ PeerEvents::message ─▶ group task
 //!
 //!  task                 ends when                           then
-//!  lane task            stop, or no group has the peer      what is queued goes out, bounded
+//!  lane task            stop, or no group has the peer      flushes its queue, with a timeout
 //!  receiving task       stop, its stream ends, or a newer   the peer gets the reason as a status
-//!                       stream of the same lane came
+//!                       stream of the same lane opens
 //! ```
 //!
-//! - Lanes: messages with entries ([`Lane::Bulk`]) have a TCP connection of their own, so that they
-//!   cannot delay the others ([`Lane::Control`]). Within a lane order is kept.
-//! - A connection that breaks is a *hint* that the peer's process died:
-//!   [`PeerEvents::connection_lost`]. It comes as soon as the system tells, also when nothing is
-//!   being sent, from either direction's streams. A peer that is merely silent gives no such hint
-//!   before its connection is given up, about two seconds later.
-//! - `book`: which replica is where. `outbox`: what waits for one peer on one lane. `peer`: a peer
-//!   and its lane tasks. `service`: the receiving side. `metrics`, [`limits`].
+//! - Lanes: messages with entries ([`Lane::Bulk`]) have their own TCP connection, so they cannot
+//!   delay other messages ([`Lane::Control`]). Each lane preserves order.
+//! - A broken connection suggests that the peer's process died. [`PeerEvents::connection_lost`]
+//!   fires as soon as the kernel reports the break, in either direction and even on an idle stream.
+//!   For a silent peer, it fires only when the connection times out, after about two seconds.
+//! - Modules: `address_book` maps replicas to nodes, `outbox` queues messages, `peer` sends them,
+//!   and `service` receives them. [`limits`] has the bounds.
 
 mod book;
 pub mod limits;
@@ -52,72 +51,68 @@ use tokio::runtime::Handle;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use self::book::Book;
+use self::book::AddressBook;
 use self::metrics::{DropMetrics, PeerMetrics};
-use self::outbox::{Push, Waiting};
+use self::outbox::{PushResult, QueuedMessage};
 use self::peer::{LaneTask, Peer};
-use self::service::Incoming;
+use self::service::IncomingStreams;
 pub use self::service::{Acks, TransportService};
 
-/// What the transport tells the groups of this node. Called from the transport's tasks and from
-/// [`TransportHandle::send`]; must not wait.
+/// Callbacks from the transport to the groups of this node. They run on the transport's tasks and
+/// in [`TransportHandle::send`], so they must not block.
 pub trait PeerEvents: Send + Sync {
-    /// A message for this node's replica `to` of `shard`, from its peer `from`. To be dropped when
-    /// the group cannot take it now.
+    /// Delivers a message from replica `from` to the local replica `to`. Drop the message if the
+    /// group cannot accept it now.
     fn message(&self, shard: ShardId, to: ReplicaId, from: ReplicaId, bytes: Bytes);
 
-    /// Entries to come are traced. Told just before [`PeerEvents::message`]; there is at least one.
+    /// Delivers one or more trace notes for upcoming entries, just before [`PeerEvents::message`].
     fn traces(&self, shard: ShardId, traces: Vec<TraceNote>);
 
-    /// The shard's replica `from` says how much disk space it has. Told just before
-    /// [`PeerEvents::message`].
+    /// Delivers the disk space report of replica `from`, just before [`PeerEvents::message`].
     fn space(&self, shard: ShardId, from: ReplicaId, report: SpaceReport);
 
-    /// A message for this node's replica of `shard` has come from a replica that the address book
-    /// does not have, on a node of this cluster: it may have joined while this node was away. Told
-    /// just before [`PeerEvents::message`].
+    /// Reports a sender in this cluster that is missing from the address book. The replica may have
+    /// joined while this node was down. Called just before [`PeerEvents::message`].
     fn newcomer(&self, shard: ShardId, peer: ReplicaId, node: &NodeName, directory: u128);
 
-    /// A connection from or to this node broke. A hint that its process died, never a proof. May
-    /// come several times for one death.
+    /// Reports a broken connection to or from `node`. The node's process may have died, but this is
+    /// only a hint. One crash can cause several calls.
     fn connection_lost(&self, node: &NodeName);
 
-    /// A peer says where it is reached. Answers whether to try its gRPC address there when the
-    /// known one fails: not if the peer's identity is not the known one.
+    /// Reports the addresses that a peer announced. Returns whether to use its gRPC address as a
+    /// fallback. Must return `false` if the peer's identity differs from the recorded one.
     fn announced(&self, node: &NodeName, directory: u128, addresses: &NodeAddresses) -> bool;
 
-    /// The peer was not reached at the known address, but at the one that it announced.
+    /// Reports that the peer's known address failed and its announced address worked.
     fn moved(&self, node: &NodeName);
 
-    /// Messages to this replica were dropped. Told once, and then not again before messages to its
-    /// node have flowed again.
+    /// Reports that messages to `peer` were dropped. The report is not repeated until messages to
+    /// the peer's node have flowed again.
     fn unreachable(&self, shard: ShardId, peer: ReplicaId);
 }
 
-/// Where a replica is.
+/// The location of a replica.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PeerAddress {
-    /// The node it is on.
     pub node: NodeName,
     /// The node's gRPC address, `host:port`.
     pub grpc: String,
-    /// Identity of the data directory that the replica lives in, once known. Its messages are taken
-    /// from no other.
+    /// The id of the replica's data directory, once known. Messages that claim to be from this
+    /// replica but come from another directory are dropped.
     pub directory: Option<u128>,
 }
 
-/// Who this node is to the others.
+/// The identity that this node presents to its peers.
 #[derive(Clone)]
 pub struct Transport {
-    /// The cluster; other clusters' nodes are refused.
+    /// Nodes of other clusters are refused.
     pub cluster: ClusterName,
-    /// This node.
     pub node: NodeName,
     /// Identity of this node's data directory.
     pub directory: u128,
     /// Drawn at random when this process started.
     pub incarnation: u64,
-    /// Where others reach this node. They are told at each connection.
+    /// This node's addresses, announced to the peer on every new connection.
     pub addresses: NodeAddresses,
 }
 
@@ -128,21 +123,21 @@ impl fmt::Debug for Transport {
 }
 
 impl Transport {
-    /// A transport that takes every message that arrived whole; whether the payloads in it are as
-    /// they should be is for the group to see.
+    /// Creates a transport. It verifies only the checksum of each whole message; the group verifies
+    /// the payloads inside.
     #[must_use]
     pub fn new(cluster: ClusterName, node: NodeName, directory: u128, incarnation: u64) -> Self {
         Self { cluster, node, directory, incarnation, addresses: NodeAddresses::default() }
     }
 
-    /// The same, with the addresses at which others reach this node.
+    /// Sets the addresses that this node announces to its peers.
     #[must_use]
     pub fn reached_at(self, addresses: NodeAddresses) -> Self {
         Self { addresses, ..self }
     }
 
-    /// Starts it, with no peers yet. All its tasks end soon after `stop`, which is to be cancelled
-    /// only when the groups have nothing to say any more.
+    /// Starts the transport without peers. All tasks end soon after `stop` is cancelled, so cancel
+    /// it only after the groups have sent their last messages.
     ///
     /// # Panics
     /// Outside a tokio runtime.
@@ -150,7 +145,7 @@ impl Transport {
     pub fn spawn(self, events: Arc<dyn PeerEvents>, stop: CancellationToken) -> TransportHandle {
         TransportHandle {
             shared: Arc::new(Shared {
-                me: self,
+                identity: self,
                 events,
                 book: RwLock::default(),
                 incoming: Mutex::default(),
@@ -173,10 +168,9 @@ pub enum Lane {
 }
 
 impl Lane {
-    /// Both.
     pub const ALL: [Self; 2] = [Self::Control, Self::Bulk];
 
-    const fn place(self) -> usize {
+    const fn index(self) -> usize {
         match self {
             Self::Control => 0,
             Self::Bulk => 1,
@@ -206,33 +200,31 @@ impl Lane {
     }
 }
 
-/// What goes beside messages, for whom. Each is taken out when it goes with a message.
+/// Metadata to piggyback on messages, by recipient. Items are removed as they are attached.
 #[derive(Debug)]
 pub struct Beside<'a> {
-    /// Notes on traced entries: for replicas that are sent entries.
+    /// Notes on traced entries. They are attached only to messages with entries.
     pub traces: &'a mut Vec<(ReplicaId, TraceNote)>,
-    /// Reports on disk space.
     pub space: &'a mut Vec<(ReplicaId, SpaceReport)>,
 }
 
-/// A replica of a shard, as far as telling a group about it goes.
-type Member = (ShardId, ReplicaId);
+/// Identifies a replica across shards.
+type ShardMember = (ShardId, ReplicaId);
 
-/// What the handles, the lane tasks and the service have in common.
+/// State shared by the handles, the lane tasks and the service.
 struct Shared {
-    me: Transport,
+    identity: Transport,
     events: Arc<dyn PeerEvents>,
     /// Read for each message, written when a membership changes or a peer connects.
-    book: RwLock<Book>,
-    /// The streams that others have open to this node.
-    incoming: Mutex<Incoming>,
+    book: RwLock<AddressBook>,
+    incoming: Mutex<IncomingStreams>,
     drops: DropMetrics,
     stop: CancellationToken,
     tasks: TaskTracker,
     runtime: Handle,
 }
 
-/// Handle on the transport; clones are the same one.
+/// A handle to the running transport. Clones share the same state.
 #[derive(Clone)]
 pub struct TransportHandle {
     shared: Arc<Shared>,
@@ -240,27 +232,29 @@ pub struct TransportHandle {
 
 impl fmt::Debug for TransportHandle {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("TransportHandle").field("me", &self.shared.me).finish_non_exhaustive()
+        f.debug_struct("TransportHandle")
+            .field("identity", &self.shared.identity)
+            .finish_non_exhaustive()
     }
 }
 
 impl TransportHandle {
-    /// Sends a group's messages. Never waits; what cannot be queued is dropped and told through
-    /// [`PeerEvents::unreachable`]. Messages to the same peer on the same lane keep their order.
+    /// Sends a group's messages without blocking. Messages that cannot be queued are dropped and
+    /// reported to [`PeerEvents::unreachable`]. Order is preserved for each peer and lane.
     pub fn send(&self, shard: ShardId, from: ReplicaId, messages: Vec<OutMessage>) {
-        let beside = Beside { traces: &mut Vec::new(), space: &mut Vec::new() };
-        self.send_with(shard, from, messages, beside);
+        let piggyback = Beside { traces: &mut Vec::new(), space: &mut Vec::new() };
+        self.send_with(shard, from, messages, piggyback);
     }
 
-    /// The same, with what goes beside the messages.
+    /// Like [`Self::send`], but attaches trace notes and space reports to the messages.
     pub fn send_with(
         &self,
         shard: ShardId,
         from: ReplicaId,
         messages: Vec<OutMessage>,
-        beside: Beside<'_>,
+        piggyback: Beside<'_>,
     ) {
-        let Beside { traces: notes, space: reports } = beside;
+        let Beside { traces: notes, space: reports } = piggyback;
         let mut wakers: Vec<Waker> = Vec::new();
         let mut unreachable: Vec<ReplicaId> = Vec::new();
         {
@@ -273,25 +267,25 @@ impl TransportHandle {
                 let lane = if bulk { Lane::Bulk } else { Lane::Control };
                 let traces = match lane {
                     Lane::Bulk if !notes.is_empty() => {
-                        let taken = notes.extract_if(.., |(whom, _)| *whom == to);
+                        let taken = notes.extract_if(.., |(recipient, _)| *recipient == to);
                         taken.map(|(_, note)| note).collect()
                     }
                     Lane::Bulk | Lane::Control => Vec::new(),
                 };
-                let report = reports.iter().position(|(whom, _)| *whom == to);
-                let space = report.map(|place| reports.swap_remove(place).1);
-                let waiting = Waiting { shard, from, to, bytes, traces, space };
-                match peer.outbox(lane).push(waiting) {
-                    Push::Queued(waker) => wakers.extend(waker),
-                    Push::Dropped { tell } => {
-                        if tell {
+                let report = reports.iter().position(|(recipient, _)| *recipient == to);
+                let space = report.map(|index| reports.swap_remove(index).1);
+                let message = QueuedMessage { shard, from, to, bytes, traces, space };
+                match peer.outbox(lane).push(message) {
+                    PushResult::Queued(waker) => wakers.extend(waker),
+                    PushResult::Dropped { notify } => {
+                        if notify {
                             unreachable.push(to);
                         }
                     }
                 }
             }
         }
-        // Last, so that all of a call's messages go into one frame.
+        // Wake the senders last, so that the messages of this call can share one frame.
         for waker in wakers {
             waker.wake();
         }
@@ -300,9 +294,8 @@ impl TransportHandle {
         }
     }
 
-    /// Replaces what is known of a shard: this node's replica of it, and where every other replica
-    /// is. Connects to nodes that are new, and lets go of those that no shard needs any more.
-    /// Replicas on this very node are left out.
+    /// Replaces a shard's local replica id and peer addresses. Connects to new nodes and
+    /// disconnects from nodes that no shard needs. Ignores peers located on this node.
     pub fn set_peers(
         &self,
         shard: ShardId,
@@ -310,7 +303,7 @@ impl TransportHandle {
         mut peers: BTreeMap<ReplicaId, PeerAddress>,
     ) {
         let shared = &self.shared;
-        peers.retain(|_, address| address.node != shared.me.node);
+        peers.retain(|_, address| address.node != shared.identity.node);
         let mut book = shared.book.write();
         let started = book.replace(shard, local, peers, |name, grpc| {
             let metrics = PeerMetrics::new(name);

@@ -1,4 +1,4 @@
-//! Which replica is where, and which nodes there are connections to.
+//! Maps replicas to nodes, and nodes to their connections.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -6,16 +6,14 @@ use std::sync::Arc;
 use nbd_model::{NodeName, ReplicaId, ShardId};
 
 use super::peer::Peer;
-use super::{Member, PeerAddress};
+use super::{PeerAddress, ShardMember};
 
-/// The addresses of all shards on this node. There is one [`Peer`] for each node that any shard
-/// names, shared by all.
+/// The peer addresses of all shards on this node. Shards share one [`Peer`] for each remote node.
 #[derive(Default)]
-pub(super) struct Book {
+pub(super) struct AddressBook {
     shards: HashMap<ShardId, ShardPeers>,
     peers: HashMap<NodeName, Arc<Peer>>,
-    /// Where nodes say that they are reached, if that is believed. A node may say so before any
-    /// shard names it.
+    /// Accepted address announcements. A node may announce its address before any shard lists it.
     announced: HashMap<NodeName, String>,
 }
 
@@ -25,18 +23,18 @@ struct ShardPeers {
     others: BTreeMap<ReplicaId, PeerAddress>,
 }
 
-/// Why a message that arrived is not for this node, or not from whom it says.
+/// Why an incoming message does not match the address book.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Stranger {
+pub(super) enum AddressMismatch {
     Shard,
     Receiver,
-    /// A replica that is known, on another node or in another data directory.
+    /// The sender is known, but on another node or in another data directory.
     Sender,
-    /// A replica that is not known.
-    Newcomer,
+    /// The sender is not in the address book.
+    UnknownSender,
 }
 
-impl Book {
+impl AddressBook {
     /// The node that a shard's replica is on.
     pub(super) fn peer(&self, shard: ShardId, replica: ReplicaId) -> Option<&Arc<Peer>> {
         let address = self.shards.get(&shard)?.others.get(&replica)?;
@@ -48,8 +46,8 @@ impl Book {
         self.peers.get(name)
     }
 
-    /// Notes where a node says that it is reached, for its [`Peer`] of now and for later ones.
-    /// `None`: what it says is not believed.
+    /// Records a node's announced address for its current and any future [`Peer`]. `None` means
+    /// that the announcement was rejected.
     pub(super) fn announce(&mut self, node: &NodeName, address: Option<String>) {
         if let Some(peer) = self.peers.get(node) {
             peer.announce(address.clone());
@@ -61,39 +59,39 @@ impl Book {
     }
 
     /// Every replica on a node.
-    pub(super) fn members(&self, node: &NodeName) -> Vec<Member> {
+    pub(super) fn members(&self, node: &NodeName) -> Vec<ShardMember> {
         self.addresses(node).map(|(member, _)| member).collect()
     }
 
-    fn addresses(&self, node: &NodeName) -> impl Iterator<Item = (Member, &PeerAddress)> {
+    fn addresses(&self, node: &NodeName) -> impl Iterator<Item = (ShardMember, &PeerAddress)> {
         self.shards.iter().flat_map(move |(shard, peers)| {
             let here = peers.others.iter().filter(move |(_, address)| address.node == *node);
             here.map(|(replica, address)| ((*shard, *replica), address))
         })
     }
 
-    /// Whether a message from `node`, with its data directory, is for this node's replica and from
-    /// one that lives there.
+    /// Checks that a message is addressed to the local replica, and that its sender belongs to
+    /// `node` and `directory`.
     pub(super) fn admit(
         &self,
-        (shard, from): Member,
+        (shard, from): ShardMember,
         to: ReplicaId,
         node: &NodeName,
         directory: u128,
-    ) -> Result<(), Stranger> {
-        let peers = self.shards.get(&shard).ok_or(Stranger::Shard)?;
+    ) -> Result<(), AddressMismatch> {
+        let peers = self.shards.get(&shard).ok_or(AddressMismatch::Shard)?;
         if peers.local != to {
-            return Err(Stranger::Receiver);
+            return Err(AddressMismatch::Receiver);
         }
-        let address = peers.others.get(&from).ok_or(Stranger::Newcomer)?;
+        let address = peers.others.get(&from).ok_or(AddressMismatch::UnknownSender)?;
         if address.node != *node || address.directory.is_some_and(|known| known != directory) {
-            return Err(Stranger::Sender);
+            return Err(AddressMismatch::Sender);
         }
         Ok(())
     }
 
-    /// Replaces what is known of a shard. Peers that are new, or whose address changed, are made
-    /// with `make` and returned to be started; peers that are not needed any more are stopped.
+    /// Replaces a shard's addresses. Calls `make` for nodes that are new or have moved, and returns
+    /// these peers for the caller to start. Stops peers that are no longer needed.
     pub(super) fn replace(
         &mut self,
         shard: ShardId,

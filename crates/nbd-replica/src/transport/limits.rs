@@ -1,83 +1,79 @@
-//! Every bound of the transport. Past one, messages are dropped, never queued: Raft repeats what
-//! matters.
+//! Limits of the transport. Messages that exceed a limit are dropped, which is safe because Raft
+//! retransmits.
 
 use std::time::Duration;
 
 use nbd_rpc::MESSAGE_BYTES_MAX;
 
-/// Messages without entries that may wait for one peer. A heartbeat, its answer or a vote each: at
-/// 20 heartbeats a second and shard, 100 shards fill it in two seconds, past which a connection is
-/// given up anyway.
+/// Maximum number of queued control messages (heartbeats, responses, votes) per peer. 100 shards at
+/// 20 heartbeats a second fill the queue in two seconds, when the connection times out anyway.
 pub const CONTROL_MESSAGES_MAX: usize = 4096;
 
-/// Bytes of messages without entries that may wait for one peer. Such a message has 50 to 100
-/// bytes.
+/// Maximum bytes of queued control messages per peer. One message has 50 to 100 bytes.
 pub const CONTROL_BYTES_MAX: usize = 4 << 20;
 
-/// Messages with entries that may wait for one peer.
+/// Maximum number of queued bulk messages per peer.
 pub const BULK_MESSAGES_MAX: usize = 65_536;
 
-/// Bytes of messages with entries that may wait for one peer. A leader has at most 16 MiB of
-/// appends a follower and shard on the way, so this is four busy shards; the bytes are shared with
-/// the log's cache as long as an entry is a message of its own.
+/// Maximum bytes of queued bulk messages per peer. A leader has at most 16 MiB of appends in flight
+/// per follower, so this covers four busy shards. A message with a single entry shares its memory
+/// with the log cache.
 pub const BULK_BYTES_MAX: usize = 64 << 20;
 
-/// Memory a waiting message takes besides its bytes, counted so that empty ones are not free.
+/// Memory charged for each queued message on top of its length, so that empty messages count too.
 pub const MESSAGE_OVERHEAD_BYTES: usize = 64;
 
-/// Messages are put into one frame up to this many bytes; a single larger one still goes. 1 MiB is
-/// one HTTP/2 frame.
+/// Maximum size of a batch, equal to one HTTP/2 frame. A larger message is sent alone.
 pub const BATCH_BYTES_MAX: usize = 1 << 20;
 
-/// Messages put into one frame.
+/// Maximum number of messages in a batch.
 pub const BATCH_MESSAGES_MAX: usize = 256;
 
-/// Longest message that is sent: an entry of the largest size with its surroundings, and then some.
+/// Maximum size of a message: the largest entry plus its envelope, with a margin.
 pub const MESSAGE_MAX: usize = 3 << 20;
 
-/// Shorter messages are copied out of the frame that they came in, so that one heartbeat that is
-/// looked at late does not keep a whole frame of entries in memory.
+/// Messages below this size are copied out of their frame. Otherwise one delayed heartbeat could
+/// pin a whole frame of entries in memory.
 pub const COPY_BYTES_MAX: usize = 4 << 10;
 
-/// First wait after a connection was lost or refused; doubled each time up to
-/// [`RECONNECT_WAIT_MAX`], and shortened by up to a half at random.
+/// Initial reconnect backoff. It doubles up to [`RECONNECT_WAIT_MAX`], and jitter shortens each
+/// wait by up to half.
 pub const RECONNECT_WAIT_MIN: Duration = Duration::from_millis(50);
 
-/// Longest wait between attempts to connect: how late a peer that comes back is noticed, unless it
-/// connects itself first.
+/// Maximum reconnect backoff. A recovered peer is detected within this time, or sooner if it
+/// connects first.
 pub const RECONNECT_WAIT_MAX: Duration = Duration::from_secs(1);
 
-/// Time for a peer that took the TCP connection to accept the stream.
+/// Timeout for connecting to a peer and having the stream accepted.
 pub const ACCEPT_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Time for a caller to say who it is.
+/// Timeout for a caller's hello frame.
 pub const HELLO_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Time that a connection with entries has to answer a sign of life. Longer than usual, for the
-/// question waits behind megabytes of entries; a dead peer is noticed on the other lane, which
-/// takes this one with it.
+/// Keepalive timeout of the bulk lane. It exceeds the default because pings queue behind megabytes
+/// of entries. The control lane detects a dead peer and then closes the bulk lane too.
 pub const BULK_KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Time, when stopping, for what is queued to reach the peer.
+/// Timeout for flushing queued messages at shutdown.
 pub const FLUSH_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Streams taken from others at the same time: two lanes of 128 nodes.
+/// Maximum number of incoming streams: two lanes for each of 128 nodes.
 pub const INCOMING_STREAMS_MAX: usize = 256;
 
-/// What Protobuf and gRPC add to a message in a batch, at most: tags, lengths and numbers.
+/// Maximum Protobuf and gRPC overhead per message in a batch: tags, lengths and numbers.
 const ENVELOPE_BYTES_MAX: usize = 64;
 
-/// Notes of traced entries that are sent with one message.
+/// Maximum number of trace notes per message.
 pub const TRACES_MAX: usize = 64;
 
-/// What a note takes in a message, at most.
+/// Maximum encoded size of a trace note.
 const TRACE_BYTES_MAX: usize = 64;
 
-/// Bytes of the notes of one message. They are read only if they are no longer: a note takes twenty
-/// times as much memory as its shortest form on the wire.
+/// Maximum encoded size of a message's trace notes. Longer input is not decoded, because a decoded
+/// note can take twenty times its encoded size.
 pub const TRACES_BYTES_MAX: usize = TRACES_MAX * TRACE_BYTES_MAX;
 
-/// What Raft adds to the data of an entry, at most.
+/// Maximum Raft overhead per entry.
 const ENTRY_ENVELOPE_BYTES_MAX: usize = 1024;
 
 const _: () = assert!(
@@ -93,6 +89,6 @@ const _: () = assert!(
     MESSAGE_MAX + ENVELOPE_BYTES_MAX + TRACES_BYTES_MAX <= MESSAGE_BYTES_MAX
         && BATCH_BYTES_MAX + BATCH_MESSAGES_MAX * (ENVELOPE_BYTES_MAX + TRACES_BYTES_MAX)
             <= MESSAGE_BYTES_MAX,
-    "every batch is taken by the receiver"
+    "every batch must fit the receiver's message limit"
 );
 const _: () = assert!(BULK_BYTES_MAX >= 2 * MESSAGE_MAX && CONTROL_BYTES_MAX >= MESSAGE_MAX);

@@ -4,21 +4,21 @@
 //! | --- | --- | --- |
 //! | `raft_connected` | `peer`, `lane` | 1 while this node's stream to the peer is accepted, else 0 |
 //! | `raft_sent_messages_total` | `peer`, `lane` | messages handed to the connection |
-//! | `raft_sent_bytes_total` | `peer`, `lane` | their bytes, without what frames add |
+//! | `raft_sent_bytes_total` | `peer`, `lane` | bytes of sent messages, excluding framing |
 //! | `raft_dropped_messages_total` | `peer` | messages that were not sent: no connection, or a queue was full; `unknown` when no address is known |
-//! | `raft_ignored_messages_total` | `reason` | messages taken in and thrown away: `shard` not hosted here, `receiver` or `sender` not of the group as known here |
+//! | `raft_ignored_messages_total` | `reason` | received messages that were discarded: the `shard` is not hosted here, or the `receiver` or `sender` does not match the address book |
 
 use metrics::{Counter, Gauge, counter, gauge};
 use nbd_model::NodeName;
 
 use super::Lane;
 
-/// Of one peer, outgoing.
+/// Metrics of the outgoing traffic to one peer.
 pub(super) struct PeerMetrics {
     pub(super) lanes: [LaneMetrics; Lane::ALL.len()],
 }
 
-/// Of one lane to a peer.
+/// Metrics of one lane to a peer.
 #[derive(Clone)]
 pub(super) struct LaneMetrics {
     pub(super) connected: Gauge,
@@ -46,7 +46,7 @@ impl PeerMetrics {
     }
 }
 
-/// Of messages that belong nowhere.
+/// Counters of messages that do not match the address book.
 pub(super) struct DropMetrics {
     pub(super) unknown_peer: Counter,
     pub(super) ignored_shard: Counter,

@@ -1,4 +1,4 @@
-//! What waits for one peer on one lane.
+//! The send queue for one peer on one lane.
 
 use std::collections::{HashSet, VecDeque};
 use std::task::{Context, Poll, Waker};
@@ -13,23 +13,22 @@ use super::limits::{
     CONTROL_MESSAGES_MAX, MESSAGE_MAX, MESSAGE_OVERHEAD_BYTES,
 };
 use super::metrics::LaneMetrics;
-use super::{Lane, Member};
+use super::{Lane, ShardMember};
 
-/// A message on its way to the connection.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Waiting {
+pub(super) struct QueuedMessage {
     pub(super) shard: ShardId,
     pub(super) from: ReplicaId,
     pub(super) to: ReplicaId,
     pub(super) bytes: Bytes,
-    /// Of the entries in it or behind it, those that are traced.
+    /// Trace notes for entries in this message or in later ones.
     pub(super) traces: Vec<TraceNote>,
-    /// The sender's disk space, if it is time to tell it.
+    /// The sender's disk space, if a report is due.
     pub(super) space: Option<SpaceReport>,
 }
 
-impl Waiting {
-    const fn member(&self) -> Member {
+impl QueuedMessage {
+    const fn member(&self) -> ShardMember {
         (self.shard, self.to)
     }
 
@@ -38,20 +37,19 @@ impl Waiting {
     }
 }
 
-/// What came of handing over a message.
 #[derive(Debug)]
-pub(super) enum Push {
-    /// It waits. Whoever sends must be woken.
+pub(super) enum PushResult {
+    /// The message is queued. The caller must wake the sending task.
     Queued(Option<Waker>),
-    /// There is no room, or no connection in sight.
+    /// The queue is full or closed, or the message is too long.
     Dropped {
-        /// Whether the group has not been told yet.
-        tell: bool,
+        /// Whether the group still has to be notified.
+        notify: bool,
     },
 }
 
-/// A bounded queue between the groups, which push, and one connection at a time, which polls for
-/// batches. Nobody waits for room.
+/// A bounded queue. Groups push messages, and one connection at a time polls for batches. Pushing
+/// never blocks.
 pub(super) struct Outbox {
     messages_max: usize,
     bytes_max: usize,
@@ -63,30 +61,31 @@ struct Inner {
     state: State,
     /// Whether the current connection counts as connected in the metrics.
     established: bool,
-    /// Number of the current connection attempt: an earlier one gets nothing any more.
+    /// Number of the current connection attempt. Earlier attempts get no more batches.
     epoch: u64,
-    messages: VecDeque<Waiting>,
+    messages: VecDeque<QueuedMessage>,
     /// Sum of the costs of `messages`. `bytes <= bytes_max`.
     bytes: usize,
-    /// Who was told that messages were dropped, and has had no reason to think otherwise since.
-    told: HashSet<Member>,
+    /// Replicas already reported as unreachable. Cleared when sending leaves the queue at most half
+    /// full.
+    reported: HashSet<ShardMember>,
     waker: Option<Waker>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum State {
-    /// Waiting to try again: messages are dropped.
+    /// Waiting to reconnect. Messages are dropped.
     Closed,
-    /// An attempt is under way: messages wait for its success.
+    /// Messages are queued until the connection attempt succeeds.
     Connecting,
     /// Messages flow.
     Established,
-    /// No more messages are taken; those that wait still flow.
+    /// New messages are dropped, but queued messages are still sent.
     Finishing,
 }
 
 impl Outbox {
-    /// An outbox that takes messages for the first attempt.
+    /// Creates an outbox that already queues messages for the first connection attempt.
     pub(super) fn new(lane: Lane, metrics: LaneMetrics) -> Self {
         let (messages_max, bytes_max) = match lane {
             Lane::Control => (CONTROL_MESSAGES_MAX, CONTROL_BYTES_MAX),
@@ -98,29 +97,29 @@ impl Outbox {
             epoch: 0,
             messages: VecDeque::new(),
             bytes: 0,
-            told: HashSet::new(),
+            reported: HashSet::new(),
             waker: None,
         };
         Self { messages_max, bytes_max, metrics, inner: Mutex::new(inner) }
     }
 
-    /// Hands over a message.
-    pub(super) fn push(&self, message: Waiting) -> Push {
+    /// Queues a message, or drops it if the outbox cannot accept it.
+    pub(super) fn push(&self, message: QueuedMessage) -> PushResult {
         let mut inner = self.inner.lock();
-        let takes = matches!(inner.state, State::Connecting | State::Established);
-        let room = inner.messages.len() < self.messages_max
+        let accepting = matches!(inner.state, State::Connecting | State::Established);
+        let fits = inner.messages.len() < self.messages_max
             && inner.bytes + message.cost() <= self.bytes_max
             && message.bytes.len() <= MESSAGE_MAX;
-        if takes && room {
+        if accepting && fits {
             inner.bytes += message.cost();
             inner.messages.push_back(message);
-            return Push::Queued(inner.waker.take());
+            return PushResult::Queued(inner.waker.take());
         }
         self.metrics.dropped.increment(1);
-        Push::Dropped { tell: inner.told.insert(message.member()) }
+        PushResult::Dropped { notify: inner.reported.insert(message.member()) }
     }
 
-    /// Begins an attempt to connect; messages are taken from now on. Returns its number.
+    /// Starts queueing messages for a new connection attempt. Returns the attempt's number.
     pub(super) fn open(&self) -> u64 {
         let mut inner = self.inner.lock();
         inner.state = State::Connecting;
@@ -128,14 +127,14 @@ impl Outbox {
         inner.epoch
     }
 
-    /// The attempt succeeded: lets messages flow.
+    /// Starts sending after a successful connection attempt.
     pub(super) fn establish(&self) {
         self.inner.lock().established = true;
         self.metrics.connected.increment(1.0);
         self.change(State::Established);
     }
 
-    /// Takes no more messages, and ends the stream behind those that wait.
+    /// Stops accepting messages. The stream ends once the queue is drained.
     pub(super) fn finish(&self) {
         self.change(State::Finishing);
     }
@@ -149,11 +148,12 @@ impl Outbox {
         wake(waker);
     }
 
-    /// The connection is gone, or did not come about: drops what waits. Returns who must be told:
-    /// whose messages these were, and `lost`, whose messages may have been lost on the way; without
-    /// those who know.
-    pub(super) fn close(&self, lost: &[Member]) -> Vec<Member> {
-        let (dropped, waker, tell) = {
+    /// Drops all queued messages after a connection broke or an attempt failed. `lost` lists the
+    /// replicas whose messages may have been lost in flight.
+    ///
+    /// Returns the affected replicas that have not been reported as unreachable yet.
+    pub(super) fn close(&self, lost: &[ShardMember]) -> Vec<ShardMember> {
+        let (dropped, waker, notify) = {
             let mut inner = self.inner.lock();
             if inner.established {
                 inner.established = false;
@@ -163,18 +163,22 @@ impl Outbox {
             inner.epoch += 1;
             inner.bytes = 0;
             let dropped = std::mem::take(&mut inner.messages);
-            let affected = lost.iter().copied().chain(dropped.iter().map(Waiting::member));
-            let tell = affected.filter(|member| inner.told.insert(*member)).collect();
-            (dropped, inner.waker.take(), tell)
+            let affected = lost.iter().copied().chain(dropped.iter().map(QueuedMessage::member));
+            let notify = affected.filter(|member| inner.reported.insert(*member)).collect();
+            (dropped, inner.waker.take(), notify)
         };
         self.metrics.dropped.increment(dropped.len() as u64);
         wake(waker);
-        tell
+        notify
     }
 
-    /// The next batch for the connection of the attempt `epoch`, as much as is there without
-    /// waiting for more. `None` when that connection is not to send any more.
-    pub(super) fn poll_batch(&self, epoch: u64, cx: &Context<'_>) -> Poll<Option<Vec<Waiting>>> {
+    /// Returns the next batch for connection attempt `epoch`, without waiting to fill the batch.
+    /// `None` means that the connection must stop sending.
+    pub(super) fn poll_batch(
+        &self,
+        epoch: u64,
+        cx: &Context<'_>,
+    ) -> Poll<Option<Vec<QueuedMessage>>> {
         let (batch, bytes) = {
             let mut inner = self.inner.lock();
             if inner.epoch != epoch {
@@ -192,7 +196,7 @@ impl Outbox {
             let taken = inner.take_batch();
             let (messages, bytes) = (inner.messages.len(), inner.bytes);
             if messages <= self.messages_max / 2 && bytes <= self.bytes_max / 2 {
-                inner.told.clear();
+                inner.reported.clear();
             }
             taken
         };
@@ -201,17 +205,17 @@ impl Outbox {
         Poll::Ready(Some(batch))
     }
 
-    /// Messages and bytes that wait, as counted against the limits.
+    /// The queued messages and bytes, as counted against the limits.
     #[cfg(test)]
-    pub(super) fn waiting(&self) -> (usize, usize) {
+    pub(super) fn queued(&self) -> (usize, usize) {
         let inner = self.inner.lock();
         (inner.messages.len(), inner.bytes)
     }
 }
 
 impl Inner {
-    /// Takes messages for one frame, at least one, and the sum of their bytes.
-    fn take_batch(&mut self) -> (Vec<Waiting>, usize) {
+    /// Dequeues a batch of at least one message. Also returns the batch's size in bytes.
+    fn take_batch(&mut self) -> (Vec<QueuedMessage>, usize) {
         let mut count = 0;
         let mut bytes = 0;
         for message in self.messages.iter().take(BATCH_MESSAGES_MAX) {
@@ -226,7 +230,7 @@ impl Inner {
     }
 }
 
-/// Outside the lock, for it may run the other side at once.
+/// Call this outside the lock, because the woken task may run immediately.
 fn wake(waker: Option<Waker>) {
     if let Some(waker) = waker {
         waker.wake();
@@ -242,13 +246,13 @@ mod tests {
 
     fn outbox(lane: Lane) -> Outbox {
         let name = "peer".parse().unwrap();
-        Outbox::new(lane, PeerMetrics::new(&name).lanes[lane.place()].clone())
+        Outbox::new(lane, PeerMetrics::new(&name).lanes[lane.index()].clone())
     }
 
-    fn message(to: u64, len: usize) -> Waiting {
+    fn message(to: u64, len: usize) -> QueuedMessage {
         let id = |id| ReplicaId::new(id).unwrap();
         let (shard, bytes, traces) = (ShardId(0), vec![0; len].into(), Vec::new());
-        Waiting { shard, from: id(1), to: id(to), bytes, traces, space: None }
+        QueuedMessage { shard, from: id(1), to: id(to), bytes, traces, space: None }
     }
 
     /// The sizes of the next batch, or `None` when there is none now.
@@ -265,10 +269,10 @@ mod tests {
         let epoch = outbox.open();
         let large = BATCH_BYTES_MAX + 1;
         for len in [1, BATCH_BYTES_MAX - 1, 1, large, 2] {
-            assert!(matches!(outbox.push(message(2, len)), Push::Queued(_)));
+            assert!(matches!(outbox.push(message(2, len)), PushResult::Queued(_)));
         }
         for _ in 0..BATCH_MESSAGES_MAX + 1 {
-            assert!(matches!(outbox.push(message(2, 0)), Push::Queued(_)));
+            assert!(matches!(outbox.push(message(2, 0)), PushResult::Queued(_)));
         }
         assert_eq!(batch(&outbox, epoch), None, "not before the peer has accepted");
         outbox.establish();
@@ -278,50 +282,56 @@ mod tests {
         let full = batch(&outbox, epoch).unwrap();
         assert_eq!((full.len(), full[0]), (BATCH_MESSAGES_MAX, 2));
         assert_eq!(batch(&outbox, epoch), Some(vec![0, 0]));
-        assert_eq!(outbox.waiting(), (0, 0));
+        assert_eq!(outbox.queued(), (0, 0));
     }
 
     #[test]
-    fn a_full_outbox_drops_and_tells_once_until_it_has_emptied() {
+    fn a_full_outbox_reports_drops_once_until_drained() {
         let outbox = outbox(Lane::Control);
         let epoch = outbox.open();
         outbox.establish();
-        let told = |to| match outbox.push(message(to, 10)) {
-            Push::Queued(_) => None,
-            Push::Dropped { tell } => Some(tell),
+        let reported = |to| match outbox.push(message(to, 10)) {
+            PushResult::Queued(_) => None,
+            PushResult::Dropped { notify } => Some(notify),
         };
         for _ in 0..CONTROL_MESSAGES_MAX {
-            assert_eq!(told(2), None);
+            assert_eq!(reported(2), None);
         }
-        assert_eq!([told(2), told(2), told(3), told(3)], [true, false, true, false].map(Some));
-        assert_eq!(outbox.waiting().0, CONTROL_MESSAGES_MAX);
+        assert_eq!(
+            [reported(2), reported(2), reported(3), reported(3)],
+            [true, false, true, false].map(Some)
+        );
+        assert_eq!(outbox.queued().0, CONTROL_MESSAGES_MAX);
         while batch(&outbox, epoch).is_some() {}
         for _ in 0..CONTROL_MESSAGES_MAX {
-            assert_eq!(told(2), None);
+            assert_eq!(reported(2), None);
         }
-        assert_eq!(told(2), Some(true), "a new episode");
+        assert_eq!(reported(2), Some(true), "reported again after the queue drained");
     }
 
     #[test]
     fn a_message_too_long_for_the_peer_is_dropped() {
         let outbox = outbox(Lane::Bulk);
         outbox.open();
-        assert!(matches!(outbox.push(message(2, MESSAGE_MAX)), Push::Queued(_)));
-        assert!(matches!(outbox.push(message(2, MESSAGE_MAX + 1)), Push::Dropped { tell: true }));
+        assert!(matches!(outbox.push(message(2, MESSAGE_MAX)), PushResult::Queued(_)));
+        assert!(matches!(
+            outbox.push(message(2, MESSAGE_MAX + 1)),
+            PushResult::Dropped { notify: true }
+        ));
     }
 
     #[test]
-    fn a_lost_connection_drops_what_waits_and_ends_its_stream() {
+    fn a_lost_connection_drops_queued_messages_and_ends_its_stream() {
         let outbox = outbox(Lane::Bulk);
         let former = outbox.open();
         outbox.establish();
         outbox.push(message(2, 10));
         let (two, three) = (message(2, 0).member(), message(3, 0).member());
         assert_eq!(outbox.close(&[three]), [three, two]);
-        assert!(matches!(outbox.push(message(2, 10)), Push::Dropped { tell: false }));
+        assert!(matches!(outbox.push(message(2, 10)), PushResult::Dropped { notify: false }));
         let epoch = outbox.open();
-        assert!(matches!(outbox.push(message(2, 20)), Push::Queued(_)));
-        assert_eq!(outbox.close(&[]), [], "nothing new to tell");
+        assert!(matches!(outbox.push(message(2, 20)), PushResult::Queued(_)));
+        assert_eq!(outbox.close(&[]), [], "already reported");
         let next = outbox.open();
         outbox.push(message(2, 30));
         outbox.establish();
@@ -333,13 +343,13 @@ mod tests {
     }
 
     #[test]
-    fn finishing_lets_out_what_waits_and_takes_nothing_more() {
+    fn finishing_drains_the_queue_and_drops_new_messages() {
         let outbox = outbox(Lane::Bulk);
         let epoch = outbox.open();
         outbox.establish();
         outbox.push(message(2, 10));
         outbox.finish();
-        assert!(matches!(outbox.push(message(2, 20)), Push::Dropped { .. }));
+        assert!(matches!(outbox.push(message(2, 20)), PushResult::Dropped { .. }));
         assert_eq!(batch(&outbox, epoch), Some(vec![10]));
         let ended = outbox.poll_batch(epoch, &Context::from_waker(Waker::noop()));
         assert_eq!(ended, Poll::Ready(None));

@@ -24,19 +24,19 @@ use super::limits::{
     ACCEPT_TIMEOUT, BULK_KEEPALIVE_TIMEOUT, FLUSH_TIMEOUT, RECONNECT_WAIT_MAX, RECONNECT_WAIT_MIN,
 };
 use super::metrics::PeerMetrics;
-use super::outbox::{Outbox, Waiting};
+use super::outbox::{Outbox, QueuedMessage};
 use super::{Lane, Shared};
 
 /// Another node at one address.
 pub(super) struct Peer {
     name: NodeName,
     address: String,
-    /// Another address, which the peer has announced itself.
+    /// The fallback address that the peer announced.
     announced: Mutex<Option<String>>,
     outboxes: [Outbox; Lane::ALL.len()],
-    /// Ends a lane's wait for its next attempt to connect.
-    pokes: [Notify; Lane::ALL.len()],
-    /// Tells the bulk lane that the control lane lost its connection.
+    /// Interrupts the reconnect backoff of a lane.
+    reconnect_signals: [Notify; Lane::ALL.len()],
+    /// Notifies the bulk lane that the control lane lost its connection.
     control_lost: Notify,
     stop: CancellationToken,
 }
@@ -48,10 +48,18 @@ impl Peer {
         stop: CancellationToken,
         metrics: PeerMetrics,
     ) -> Self {
-        let outboxes = Lane::ALL.map(|lane| Outbox::new(lane, metrics.lanes[lane.place()].clone()));
-        let pokes = Lane::ALL.map(|_| Notify::new());
+        let outboxes = Lane::ALL.map(|lane| Outbox::new(lane, metrics.lanes[lane.index()].clone()));
+        let reconnect_signals = Lane::ALL.map(|_| Notify::new());
         let announced = Mutex::default();
-        Self { name, address, announced, outboxes, pokes, control_lost: Notify::new(), stop }
+        Self {
+            name,
+            address,
+            announced,
+            outboxes,
+            reconnect_signals,
+            control_lost: Notify::new(),
+            stop,
+        }
     }
 
     pub(super) fn address(&self) -> &str {
@@ -64,17 +72,17 @@ impl Peer {
     }
 
     pub(super) const fn outbox(&self, lane: Lane) -> &Outbox {
-        &self.outboxes[lane.place()]
+        &self.outboxes[lane.index()]
     }
 
-    /// The peer gave a sign of life: connects at once instead of waiting.
-    pub(super) fn poke(&self) {
-        for poke in &self.pokes {
-            poke.notify_one();
+    /// Skips the reconnect backoff, because the peer is known to be alive.
+    pub(super) fn reconnect_now(&self) {
+        for signal in &self.reconnect_signals {
+            signal.notify_one();
         }
     }
 
-    /// Ends its tasks, after what is queued has gone out.
+    /// Stops the lane tasks once they have flushed their queues.
     pub(super) fn stop(&self) {
         self.stop.cancel();
     }
@@ -88,16 +96,16 @@ pub(super) struct LaneTask {
 }
 
 /// Why a lane is not connected.
-enum Down {
-    /// The connection did not come about.
+enum DownReason {
+    /// The connection attempt failed.
     Unreachable(String),
-    /// The peer turned this node away.
+    /// The peer refused this node.
     Refused(String),
     /// An accepted stream broke.
     Lost(String),
-    /// The other lane's connection broke.
-    LostOther,
-    /// The transport stops, or the peer is not needed any more.
+    /// The control lane's connection broke, which also closes the bulk lane.
+    ControlLaneLost,
+    /// The transport is stopping, or the peer is no longer needed.
     Stopped,
 }
 
@@ -106,36 +114,39 @@ impl LaneTask {
         Self { shared, peer, lane }
     }
 
-    /// Connects, and connects again, until stopped.
+    /// Connects and reconnects until stopped.
     pub(super) async fn run(self) {
         let mut wait = RECONNECT_WAIT_MIN;
-        let mut complaint = String::new();
+        let mut last_logged = String::new();
         loop {
             let down = self.connection().await;
-            self.tell(&down);
+            self.report_down(&down);
             match down {
-                Down::Stopped => return,
-                Down::Refused(why) => self.complain(&mut complaint, why, true),
-                Down::Unreachable(why) => self.complain(&mut complaint, why, false),
-                Down::Lost(why) => {
-                    info!(peer = %self.peer.name, lane = self.lane.name(), %why, "lost a peer");
-                    (wait, complaint) = (RECONNECT_WAIT_MIN, String::new());
+                DownReason::Stopped => return,
+                DownReason::Refused(why) => self.log_failure(&mut last_logged, why, true),
+                DownReason::Unreachable(why) => self.log_failure(&mut last_logged, why, false),
+                DownReason::Lost(why) => {
+                    let (peer, lane) = (&self.peer.name, self.lane.name());
+                    info!(%peer, lane, %why, "peer connection lost");
+                    (wait, last_logged) = (RECONNECT_WAIT_MIN, String::new());
                 }
-                Down::LostOther => (wait, complaint) = (RECONNECT_WAIT_MIN, String::new()),
+                DownReason::ControlLaneLost => {
+                    (wait, last_logged) = (RECONNECT_WAIT_MIN, String::new())
+                }
             }
             tokio::select! {
                 () = self.peer.stop.cancelled() => return,
-                () = self.peer.pokes[self.lane.place()].notified() => {}
-                () = tokio::time::sleep(shortened(wait)) => {}
+                () = self.peer.reconnect_signals[self.lane.index()].notified() => {}
+                () = tokio::time::sleep(with_jitter(wait)) => {}
             }
             wait = (wait * 2).min(RECONNECT_WAIT_MAX);
         }
     }
 
-    /// One connection from the attempt to its end.
-    async fn connection(&self) -> Down {
+    /// Connects once, and returns when the attempt fails or the connection ends.
+    async fn connection(&self) -> DownReason {
         let accepted = tokio::select! {
-            () = self.peer.stop.cancelled() => return Down::Stopped,
+            () = self.peer.stop.cancelled() => return DownReason::Stopped,
             accepted = self.connect() => accepted,
         };
         let acks = match accepted {
@@ -143,12 +154,12 @@ impl LaneTask {
             Err(down) => return down,
         };
         self.outbox().establish();
-        debug!(peer = %self.peer.name, lane = self.lane.name(), "connected to a peer");
+        debug!(peer = %self.peer.name, lane = self.lane.name(), "peer connected");
         self.watch(acks).await
     }
 
     /// Connects to the known address, or else to the one that the peer has announced.
-    async fn connect(&self) -> Result<Streaming<DeliverAck>, Down> {
+    async fn connect(&self) -> Result<Streaming<DeliverAck>, DownReason> {
         let known = self.connect_to(&self.peer.address).await;
         let announced = self.peer.announced.lock().clone();
         let (Err(_), Some(announced)) = (&known, announced) else { return known };
@@ -157,16 +168,17 @@ impl LaneTask {
         Ok(acks)
     }
 
-    async fn connect_to(&self, address: &str) -> Result<Streaming<DeliverAck>, Down> {
+    async fn connect_to(&self, address: &str) -> Result<Streaming<DeliverAck>, DownReason> {
         let stream = tokio::time::timeout(ACCEPT_TIMEOUT, self.open_stream(address)).await;
-        let silent = |_| Down::Unreachable("it does not accept the stream".to_owned());
-        stream.map_err(silent)?
+        let timed_out =
+            |_| DownReason::Unreachable("the peer did not accept the stream in time".to_owned());
+        stream.map_err(timed_out)?
     }
 
-    async fn open_stream(&self, address: &str) -> Result<Streaming<DeliverAck>, Down> {
+    async fn open_stream(&self, address: &str) -> Result<Streaming<DeliverAck>, DownReason> {
         let epoch = self.outbox().open();
         let unreachable =
-            |error: &(dyn std::error::Error + 'static)| Down::Unreachable(reason(error));
+            |error: &(dyn std::error::Error + 'static)| DownReason::Unreachable(reason(error));
         let mut endpoint = nbd_rpc::channel(address).map_err(|e| unreachable(&e))?;
         if self.lane == Lane::Bulk {
             endpoint = endpoint.keep_alive_timeout(BULK_KEEPALIVE_TIMEOUT);
@@ -177,11 +189,11 @@ impl LaneTask {
             .max_decoding_message_size(MESSAGE_BYTES_MAX);
         let down = |status: Status| {
             if is_refusal(&status) {
-                return Down::Refused(status.message().to_owned());
+                return DownReason::Refused(status.message().to_owned());
             }
             unreachable(&status)
         };
-        let frames = Frames {
+        let frames = OutgoingFrames {
             peer: Arc::clone(&self.peer),
             lane: self.lane,
             epoch,
@@ -190,27 +202,26 @@ impl LaneTask {
         let mut acks = client.deliver(frames).await.map_err(down)?.into_inner();
         match acks.message().await.map_err(down)? {
             Some(DeliverAck {}) => Ok(acks),
-            None => Err(Down::Unreachable("it ended the stream".to_owned())),
+            None => Err(DownReason::Unreachable("the peer ended the stream".to_owned())),
         }
     }
 
     fn hello(&self) -> DeliverHello {
-        let me = &self.shared.me;
+        let identity = &self.shared.identity;
         DeliverHello {
             protocol: PROTOCOL_VERSION,
-            cluster: me.cluster.to_string(),
-            from_node: me.node.to_string(),
+            cluster: identity.cluster.to_string(),
+            from_node: identity.node.to_string(),
             to_node: self.peer.name.to_string(),
-            directory: directory_to_bytes(me.directory),
-            incarnation: me.incarnation,
+            directory: directory_to_bytes(identity.directory),
+            incarnation: identity.incarnation,
             lane: self.lane.to_wire().into(),
-            addresses: Some(me.addresses.clone()),
+            addresses: Some(identity.addresses.clone()),
         }
     }
 
-    /// Waits for the end of an accepted stream. The system's word that a process died arrives here,
-    /// whether or not anything is being sent.
-    async fn watch(&self, mut acks: Streaming<DeliverAck>) -> Down {
+    /// Waits until an accepted stream ends. This detects a connection reset even on an idle lane.
+    async fn watch(&self, mut acks: Streaming<DeliverAck>) -> DownReason {
         let mut control_lost = pin!(self.peer.control_lost.notified());
         let mut stop = pin!(self.peer.stop.cancelled());
         loop {
@@ -218,47 +229,50 @@ impl LaneTask {
                 biased;
                 () = &mut stop => {
                     self.flush(acks).await;
-                    return Down::Stopped;
+                    return DownReason::Stopped;
                 }
                 ack = acks.message() => match ack {
                     Ok(Some(DeliverAck {})) => {}
-                    Ok(None) => return Down::Lost("it ended the stream".to_owned()),
+                    Ok(None) => return DownReason::Lost("the peer ended the stream".to_owned()),
                     Err(status) if is_refusal(&status) => {
-                        return Down::Refused(status.message().to_owned());
+                        return DownReason::Refused(status.message().to_owned());
                     }
-                    Err(status) => return Down::Lost(reason(&status)),
+                    Err(status) => return DownReason::Lost(reason(&status)),
                 },
-                () = &mut control_lost, if self.lane == Lane::Bulk => return Down::LostOther,
+                () = &mut control_lost, if self.lane == Lane::Bulk => {
+                    return DownReason::ControlLaneLost;
+                }
             }
         }
     }
 
-    /// Lets what is queued go out, and waits until the peer has seen the end of it.
+    /// Sends the queued messages and waits until the peer confirms the end of the stream.
     async fn flush(&self, mut acks: Streaming<DeliverAck>) {
         self.outbox().finish();
         let ended = async { while let Ok(Some(DeliverAck {})) = acks.message().await {} };
         if tokio::time::timeout(FLUSH_TIMEOUT, ended).await.is_err() {
-            debug!(peer = %self.peer.name, lane = self.lane.name(), "a peer took no farewell");
+            debug!(peer = %self.peer.name, lane = self.lane.name(), "peer flush timed out");
         }
     }
 
-    /// Drops what is queued and tells the groups. The hint comes first: it is the urgent part.
-    fn tell(&self, down: &Down) {
+    /// Drops the queued messages and notifies the groups. `connection_lost` comes first because it
+    /// speeds up failover.
+    fn report_down(&self, down: &DownReason) {
         let events = &self.shared.events;
         let lost = match down {
-            Down::Lost(_) | Down::LostOther => {
+            DownReason::Lost(_) | DownReason::ControlLaneLost => {
                 if self.lane == Lane::Control {
                     self.peer.control_lost.notify_waiters();
                 }
-                if matches!(down, Down::Lost(_)) {
+                if matches!(down, DownReason::Lost(_)) {
                     events.connection_lost(&self.peer.name);
                 }
                 self.shared.book.read().members(&self.peer.name)
             }
-            Down::Unreachable(_) | Down::Refused(_) | Down::Stopped => Vec::new(),
+            DownReason::Unreachable(_) | DownReason::Refused(_) | DownReason::Stopped => Vec::new(),
         };
         let unreachable = self.outbox().close(&lost);
-        if matches!(down, Down::Stopped) {
+        if matches!(down, DownReason::Stopped) {
             return;
         }
         for (shard, replica) in unreachable {
@@ -266,17 +280,17 @@ impl LaneTask {
         }
     }
 
-    /// Logs why the lane is down, unless that was the last thing logged. Being turned away needs a
-    /// human; a peer that is not there yet does not.
-    fn complain(&self, last: &mut String, why: String, refused: bool) {
+    /// Logs why the lane is down, unless the reason is unchanged. Only a refusal is a warning,
+    /// because it needs an operator. An unreachable peer may just be starting.
+    fn log_failure(&self, last: &mut String, why: String, refused: bool) {
         if *last == why {
             return;
         }
         let (peer, lane) = (&self.peer.name, self.lane.name());
         if refused {
-            warn!(%peer, lane, %why, "refused by a peer");
+            warn!(%peer, lane, %why, "stream refused by peer");
         } else {
-            info!(%peer, lane, %why, "cannot reach a peer");
+            info!(%peer, lane, %why, "peer unreachable");
         }
         *last = why;
     }
@@ -286,21 +300,21 @@ impl LaneTask {
     }
 }
 
-/// A wait less up to a half of it, so that two nodes do not try in step for ever.
-fn shortened(wait: Duration) -> Duration {
+/// Shortens `wait` by up to half at random, so that nodes do not retry in lockstep.
+fn with_jitter(wait: Duration) -> Duration {
     wait.mul_f64(rand::random_range(0.5..=1.0))
 }
 
-/// The frames of one stream. Polled by the connection when it can take more, so that a batch is
-/// whatever has come together since.
-struct Frames {
+/// The frames of one stream. The connection polls only when it can send, so each batch contains the
+/// messages queued since the last poll.
+struct OutgoingFrames {
     peer: Arc<Peer>,
     lane: Lane,
     epoch: u64,
     hello: Option<DeliverHello>,
 }
 
-impl Stream for Frames {
+impl Stream for OutgoingFrames {
     type Item = DeliverFrame;
 
     fn poll_next(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<DeliverFrame>> {
@@ -316,7 +330,7 @@ impl Stream for Frames {
     }
 }
 
-fn to_wire(message: Waiting) -> RaftMessage {
+fn to_wire(message: QueuedMessage) -> RaftMessage {
     RaftMessage {
         shard: message.shard.0,
         from_replica: message.from.get(),

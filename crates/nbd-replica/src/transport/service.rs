@@ -1,4 +1,4 @@
-//! The receiving side: checks who calls, then hands on what arrives.
+//! The receiving side: validates each caller, then delivers its messages to the groups.
 
 use std::collections::HashMap;
 use std::pin::{Pin, pin};
@@ -24,7 +24,7 @@ use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status, Streaming};
 use tracing::{debug, info, warn};
 
-use super::book::Stranger;
+use super::book::AddressMismatch;
 use super::limits::{COPY_BYTES_MAX, HELLO_TIMEOUT, INCOMING_STREAMS_MAX, TRACES_BYTES_MAX};
 use super::{Lane, Shared};
 
@@ -33,20 +33,20 @@ pub struct TransportService {
     shared: Arc<Shared>,
 }
 
-/// The streams that others have open to this node, at most one for each node and lane.
+/// The open incoming streams, at most one for each node and lane.
 #[derive(Default)]
-pub(super) struct Incoming {
-    streams: HashMap<(NodeName, Lane), Open>,
+pub(super) struct IncomingStreams {
+    streams: HashMap<(NodeName, Lane), OpenStream>,
     next_number: u64,
 }
 
-struct Open {
+struct OpenStream {
     number: u64,
     incarnation: u64,
     superseded: CancellationToken,
 }
 
-/// Who calls, once that is checked.
+/// The validated identity of a calling peer.
 struct Caller {
     node: NodeName,
     directory: u128,
@@ -55,20 +55,22 @@ struct Caller {
 }
 
 /// How a stream ended.
-enum End {
-    /// The caller ended it.
+enum StreamEnd {
+    /// The caller closed the stream.
     Finished,
     /// The connection broke.
     Broken(Status),
-    /// We end it.
+    /// This node closes the stream with an error.
     Refused(Refusal),
-    /// This node stops.
+    /// This node is shutting down.
     Stopping,
 }
 
 impl std::fmt::Debug for TransportService {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("TransportService").field("me", &self.shared.me).finish_non_exhaustive()
+        f.debug_struct("TransportService")
+            .field("identity", &self.shared.identity)
+            .finish_non_exhaustive()
     }
 }
 
@@ -77,14 +79,14 @@ impl TransportService {
         Self { shared }
     }
 
-    /// Checks everything that a caller says of itself and of us.
+    /// Validates the protocol version, both identities and the lane in a hello frame.
     fn check(&self, hello: &DeliverHello) -> Result<Caller, Refusal> {
-        let me = &self.shared.me;
+        let identity = &self.shared.identity;
         check_protocol(hello.protocol)?;
-        check_cluster(&hello.cluster, &me.cluster)?;
-        check_node(&hello.to_node, &me.node)?;
+        check_cluster(&hello.cluster, &identity.cluster)?;
+        check_node(&hello.to_node, &identity.node)?;
         let node = node_name(&hello.from_node)?;
-        if node == me.node {
+        if node == identity.node {
             return Err(Refusal::Oneself(node));
         }
         let directory = directory_from_bytes(&hello.directory)?;
@@ -93,23 +95,24 @@ impl TransportService {
         Ok(Caller { node, directory, incarnation: hello.incarnation, lane })
     }
 
-    /// Notes where a caller says that it is reached.
-    fn note_addresses(&self, caller: &Caller, addresses: &NodeAddresses) {
+    /// Records the caller's announced gRPC address, if the announcement is accepted.
+    fn record_addresses(&self, caller: &Caller, addresses: &NodeAddresses) {
         let events = &self.shared.events;
-        let believed = events.announced(&caller.node, caller.directory, addresses);
-        let address = believed.then(|| addresses.grpc.clone());
+        let accepted = events.announced(&caller.node, caller.directory, addresses);
+        let address = accepted.then(|| addresses.grpc.clone());
         self.shared.book.write().announce(&caller.node, address);
     }
 
-    /// Enters a caller's stream, in place of an older one of the same lane.
-    fn enter(&self, caller: &Caller) -> Result<(u64, CancellationToken), Refusal> {
-        let mut reborn = false;
-        let entered = {
+    /// Registers a caller's stream. It supersedes an older stream of the same lane, and all streams
+    /// of the caller's previous process.
+    fn register(&self, caller: &Caller) -> Result<(u64, CancellationToken), Refusal> {
+        let mut restarted = false;
+        let registered = {
             let mut incoming = self.shared.incoming.lock();
             incoming.streams.retain(|(node, lane), open| {
                 let other = *node != caller.node;
                 let dead = !other && open.incarnation != caller.incarnation;
-                reborn |= dead;
+                restarted |= dead;
                 let stays = other || (!dead && *lane != caller.lane);
                 if !stays {
                     open.superseded.cancel();
@@ -123,20 +126,23 @@ impl TransportService {
             let number = incoming.next_number;
             incoming.next_number += 1;
             let superseded = CancellationToken::new();
-            let open =
-                Open { number, incarnation: caller.incarnation, superseded: superseded.clone() };
+            let open = OpenStream {
+                number,
+                incarnation: caller.incarnation,
+                superseded: superseded.clone(),
+            };
             incoming.streams.insert((caller.node.clone(), caller.lane), open);
             (number, superseded)
         };
-        if reborn {
-            info!(peer = %caller.node, "a peer has started anew, and its former streams are dead");
+        if restarted {
+            info!(peer = %caller.node, "peer restarted");
             self.shared.events.connection_lost(&caller.node);
         }
-        // It is there, so it may be connected to.
+        // The peer is alive, so skip the reconnect backoff.
         if let Some(peer) = self.shared.book.read().node(&caller.node) {
-            peer.poke();
+            peer.reconnect_now();
         }
-        Ok(entered)
+        Ok(registered)
     }
 }
 
@@ -157,19 +163,19 @@ impl RaftTransport for TransportService {
                 return Err(Refusal::Malformed("a stream begins with its hello").into());
             }
         };
-        let entered = self.check(&hello).and_then(|caller| {
-            // Before the caller is connected to.
+        let registered = self.check(&hello).and_then(|caller| {
+            // Record the address first, because `register` triggers a connection to the caller.
             if let Some(addresses) = &hello.addresses {
-                self.note_addresses(&caller, addresses);
+                self.record_addresses(&caller, addresses);
             }
-            let (number, superseded) = self.enter(&caller)?;
+            let (number, superseded) = self.register(&caller)?;
             Ok((caller, number, superseded))
         });
-        let (caller, number, superseded) = entered.inspect_err(|refusal| {
-            warn!(peer = %hello.from_node, why = %refusal, "refused a peer");
+        let (caller, number, superseded) = registered.inspect_err(|refusal| {
+            warn!(peer = %hello.from_node, why = %refusal, "incoming peer stream refused");
         })?;
         let (end, ended) = oneshot::channel();
-        let receiver = Receiver { shared: Arc::clone(&self.shared), caller, number };
+        let receiver = StreamReceiver { shared: Arc::clone(&self.shared), caller, number };
         let tasks = &self.shared.tasks;
         tasks.spawn(async move {
             if let Some(status) = receiver.run(frames, superseded).await {
@@ -181,7 +187,7 @@ impl RaftTransport for TransportService {
     }
 }
 
-/// The answers of a stream: accepted, and then the status with which it ends.
+/// The response stream: one acknowledgement that accepts the caller, then the final status.
 #[derive(Debug)]
 pub struct Acks {
     accepted: bool,
@@ -197,41 +203,41 @@ impl Stream for Acks {
             this.accepted = true;
             return Poll::Ready(Some(Ok(DeliverAck {})));
         }
-        // A dropped sender is a stream that ended well.
+        // A dropped sender means that the stream ended without an error.
         Pin::new(&mut this.ended).poll(cx).map(|status| status.ok().map(Err))
     }
 }
 
 /// Owner of one incoming stream.
-struct Receiver {
+struct StreamReceiver {
     shared: Arc<Shared>,
     caller: Caller,
     number: u64,
 }
 
-impl Receiver {
-    /// Hands on messages until the stream ends. Returns the status to end it with, if not OK.
+impl StreamReceiver {
+    /// Delivers messages until the stream ends. Returns the error status to send, if any.
     async fn run(
         self,
         frames: Streaming<DeliverFrame>,
         superseded: CancellationToken,
     ) -> Option<Status> {
         let end = self.receive(frames, superseded).await;
-        self.leave();
+        self.unregister();
         let (peer, lane) = (&self.caller.node, self.caller.lane.name());
         match end {
-            End::Finished => None,
-            End::Broken(status) => {
+            StreamEnd::Finished => None,
+            StreamEnd::Broken(status) => {
                 self.shared.events.connection_lost(peer);
-                info!(%peer, lane, why = %reason(&status), "a peer's stream broke");
+                info!(%peer, lane, why = %reason(&status), "incoming peer stream lost");
                 None
             }
-            End::Refused(Refusal::Superseded) => Some(Refusal::Superseded.into()),
-            End::Refused(refusal) => {
-                warn!(%peer, lane, why = %refusal, "ended a peer's stream");
+            StreamEnd::Refused(Refusal::Superseded) => Some(Refusal::Superseded.into()),
+            StreamEnd::Refused(refusal) => {
+                warn!(%peer, lane, why = %refusal, "incoming peer stream aborted");
                 Some(refusal.into())
             }
-            End::Stopping => Some(Status::unavailable("this node is stopping")),
+            StreamEnd::Stopping => Some(Status::unavailable("this node is stopping")),
         }
     }
 
@@ -239,33 +245,34 @@ impl Receiver {
         &self,
         mut frames: Streaming<DeliverFrame>,
         superseded: CancellationToken,
-    ) -> End {
+    ) -> StreamEnd {
         let mut superseded = pin!(superseded.cancelled());
         let mut stop = pin!(self.shared.stop.cancelled());
         loop {
             let frame = tokio::select! {
                 biased;
-                () = &mut superseded => return End::Refused(Refusal::Superseded),
-                () = &mut stop => return End::Stopping,
+                () = &mut superseded => return StreamEnd::Refused(Refusal::Superseded),
+                () = &mut stop => return StreamEnd::Stopping,
                 frame = frames.message() => frame,
             };
             let messages = match frame.map(|frame| frame.map(|frame| frame.frame)) {
                 Ok(Some(Some(Frame::Batch(batch)))) => batch.messages,
                 Ok(Some(_)) => {
-                    return End::Refused(Refusal::Malformed("only batches follow the hello"));
+                    return StreamEnd::Refused(Refusal::Malformed("only batches follow the hello"));
                 }
-                Ok(None) => return End::Finished,
-                Err(status) => return End::Broken(status),
+                Ok(None) => return StreamEnd::Finished,
+                Err(status) => return StreamEnd::Broken(status),
             };
             for message in messages {
                 if let Err(refusal) = self.message(message) {
-                    return End::Refused(refusal);
+                    return StreamEnd::Refused(refusal);
                 }
             }
         }
     }
 
-    /// Hands on one message, or drops it when it is for or from nobody known here.
+    /// Verifies and delivers one message. Drops it if it contradicts the address book. Messages
+    /// from unknown senders are delivered, because these may be new members.
     fn message(&self, message: RaftMessage) -> Result<(), Refusal> {
         let RaftMessage { shard, from_replica, to_replica, message: bytes, .. } = message;
         let (expected, traces, space) = (message.crc32c, message.traces, message.space);
@@ -277,33 +284,33 @@ impl Receiver {
             (ShardId(shard), replica_id(from_replica)?, replica_id(to_replica)?);
         let Caller { node, directory, .. } = &self.caller;
         let admitted = self.shared.book.read().admit((shard, from), to, node, *directory);
-        if let Err(stranger) = admitted {
+        if let Err(mismatch) = admitted {
             let drops = &self.shared.drops;
-            match stranger {
-                Stranger::Shard => drops.ignored_shard.increment(1),
-                Stranger::Receiver => drops.ignored_receiver.increment(1),
-                Stranger::Sender => drops.ignored_sender.increment(1),
-                Stranger::Newcomer => {
+            match mismatch {
+                AddressMismatch::Shard => drops.ignored_shard.increment(1),
+                AddressMismatch::Receiver => drops.ignored_receiver.increment(1),
+                AddressMismatch::Sender => drops.ignored_sender.increment(1),
+                AddressMismatch::UnknownSender => {
                     self.shared.events.newcomer(shard, from, node, *directory);
                 }
             }
-            if stranger != Stranger::Newcomer {
+            if mismatch != AddressMismatch::UnknownSender {
                 return Ok(());
             }
         }
         if let (Some(report), Ok(())) = (space, admitted) {
             self.shared.events.space(shard, from, report);
         }
-        let notes = notes(traces);
+        let notes = decode_notes(traces);
         if !notes.is_empty() {
             self.shared.events.traces(shard, notes);
         }
-        self.shared.events.message(shard, to, from, detached(bytes));
+        self.shared.events.message(shard, to, from, detach_if_small(bytes));
         Ok(())
     }
 
-    /// Takes the stream off the list, unless another took its place.
-    fn leave(&self) {
+    /// Unregisters the stream, unless a newer stream has replaced it.
+    fn unregister(&self) {
         let mut incoming = self.shared.incoming.lock();
         let key = (self.caller.node.clone(), self.caller.lane);
         if incoming.streams.get(&key).is_some_and(|open| open.number == self.number) {
@@ -312,22 +319,22 @@ impl Receiver {
     }
 }
 
-/// None if they cannot be read: no message is to be lost for the sake of a trace.
-fn notes(traces: Bytes) -> Vec<TraceNote> {
+/// Decodes trace notes. Invalid notes are ignored, because tracing must never cost a message.
+fn decode_notes(traces: Bytes) -> Vec<TraceNote> {
     if traces.len() > TRACES_BYTES_MAX {
-        debug!(bytes = traces.len(), "a message's trace notes are too long");
+        debug!(bytes = traces.len(), "oversized trace notes ignored");
         return Vec::new();
     }
     match TraceNotes::decode(traces) {
         Ok(TraceNotes { notes }) => notes,
         Err(error) => {
-            debug!(%error, "a message's trace notes cannot be read");
+            debug!(%error, "malformed trace notes ignored");
             Vec::new()
         }
     }
 }
 
-/// Large messages stay slices of the frame that they came in; small ones let go of it.
-fn detached(bytes: Bytes) -> Bytes {
+/// Copies a small message so that it does not pin its frame. Large messages remain slices.
+fn detach_if_small(bytes: Bytes) -> Bytes {
     if bytes.len() < COPY_BYTES_MAX { Bytes::copy_from_slice(&bytes) } else { bytes }
 }

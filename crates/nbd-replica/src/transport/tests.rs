@@ -13,14 +13,14 @@ use tokio::time::timeout;
 use super::*;
 
 const SHARD: ShardId = ShardId(3);
-/// Longest wait for something that must happen, on a machine that is busy with other tests.
-const PATIENCE: Duration = Duration::from_secs(20);
+/// Timeout for expected events. It is generous because other tests load the machine.
+const TIMEOUT: Duration = Duration::from_secs(20);
 
 fn replica(id: u64) -> ReplicaId {
     ReplicaId::new(id).unwrap()
 }
 
-/// What a group would see, in order.
+/// A recorded call of [`PeerEvents`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum Event {
     Message { to: ReplicaId, from: ReplicaId, bytes: Bytes },
@@ -36,7 +36,7 @@ struct Recorder(mpsc::Sender<Event>);
 
 impl Recorder {
     fn record(&self, event: Event) {
-        self.0.try_send(event).expect("a test takes its events in time");
+        self.0.try_send(event).expect("the test's event queue overflowed");
     }
 }
 
@@ -98,10 +98,10 @@ impl Node {
         let address = listener.local_addr().unwrap();
         let (sender, events) = mpsc::channel(1 << 20);
         let stop = CancellationToken::new();
-        let me = Transport::new("demo".parse().unwrap(), node_name(id), id.into(), 100 + id);
+        let identity = Transport::new("demo".parse().unwrap(), node_name(id), id.into(), 100 + id);
         let grpc = address.to_string();
-        let me = me.reached_at(NodeAddresses { grpc, ..Default::default() });
-        let handle = change(me).spawn(Arc::new(Recorder(sender)), stop.clone());
+        let identity = identity.reached_at(NodeAddresses { grpc, ..Default::default() });
+        let handle = change(identity).spawn(Arc::new(Recorder(sender)), stop.clone());
         let serving = nbd_rpc::server().add_service(handle.service()).serve_with_incoming_shutdown(
             nbd_rpc::incoming(listener),
             stop.clone().cancelled_owned(),
@@ -110,7 +110,7 @@ impl Node {
         Self { id, address, handle, events, stop }
     }
 
-    fn knows(&self, peers: impl IntoIterator<Item = (u64, SocketAddr)>) {
+    fn set_peers(&self, peers: impl IntoIterator<Item = (u64, SocketAddr)>) {
         let peers = peers.into_iter().map(|(id, address)| (replica(id), at(id, address)));
         self.handle.set_peers(SHARD, replica(self.id), peers.collect());
     }
@@ -121,10 +121,10 @@ impl Node {
     }
 
     async fn event(&mut self) -> Event {
-        timeout(PATIENCE, self.events.recv()).await.expect("an event in time").unwrap()
+        timeout(TIMEOUT, self.events.recv()).await.expect("timed out waiting for an event").unwrap()
     }
 
-    /// The next message, past hints and the like.
+    /// Waits for the next message and skips other events.
     async fn message(&mut self) -> Bytes {
         loop {
             if let Event::Message { bytes, .. } = self.event().await {
@@ -153,14 +153,14 @@ fn at(id: u64, address: SocketAddr) -> PeerAddress {
 /// Two nodes that have both lanes up, 1 sending to 2.
 async fn pair() -> (Node, Node) {
     let (one, mut two) = (Node::start(1).await, Node::start(2).await);
-    one.knows([(2, two.address)]);
-    two.knows([(1, one.address)]);
-    settle(&one, &mut two).await;
+    one.set_peers([(2, two.address)]);
+    two.set_peers([(1, one.address)]);
+    wait_for_lanes(&one, &mut two).await;
     (one, two)
 }
 
 /// Waits until both lanes from `one` to `two` work.
-async fn settle(one: &Node, two: &mut Node) {
+async fn wait_for_lanes(one: &Node, two: &mut Node) {
     for lane in Lane::ALL {
         one.send(two.id, lane, "settle");
     }

@@ -1,4 +1,4 @@
-//! Measurements, printed. Run with `--ignored --nocapture`.
+//! Prints the cost of sending messages. Run with `--ignored --nocapture`.
 
 use std::time::Instant;
 
@@ -17,12 +17,12 @@ fn cpu() -> Duration {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "a measurement"]
 async fn cost_of_messages() {
-    // On a worker, as the groups are.
+    // Run on a worker thread, as group tasks do.
     tokio::spawn(measure()).await.unwrap();
 }
 
 async fn measure() {
-    // What waking up alone costs here: to be taken off the figure for heartbeats.
+    // Measure a bare timer wake-up, to subtract from the cost of heartbeats.
     let used = cpu();
     for _ in 0..120 {
         tokio::time::sleep(Duration::from_millis(25)).await;
@@ -41,7 +41,7 @@ async fn measure() {
             bulk: lane == Lane::Bulk,
             bytes: Bytes::from(vec![7; len]),
         };
-        let (begun, used) = (Instant::now(), cpu());
+        let (started, used) = (Instant::now(), cpu());
         let mut waited = Duration::ZERO;
         for _ in 0..rounds {
             let sent = Instant::now();
@@ -58,14 +58,14 @@ async fn measure() {
         let each = |time: Duration| time.as_secs_f64() * 1e6 / count;
         println!(
             "{name}: {:.0} messages/s, {:.0} MB/s, {:.1} us CPU a message (both), {:.1} us wait",
-            count / begun.elapsed().as_secs_f64(),
-            count * len as f64 / 1e6 / begun.elapsed().as_secs_f64(),
+            count / started.elapsed().as_secs_f64(),
+            count * len as f64 / 1e6 / started.elapsed().as_secs_f64(),
             each(cpu() - used),
             each(waited),
         );
     }
-    let (begun, used) = (Instant::now(), cpu());
+    let (started, used) = (Instant::now(), cpu());
     tokio::time::sleep(Duration::from_secs(5)).await;
-    let share = (cpu() - used).as_secs_f64() / begun.elapsed().as_secs_f64();
+    let share = (cpu() - used).as_secs_f64() / started.elapsed().as_secs_f64();
     println!("idle, two nodes, four connections: {:.3} ms of CPU a second", share * 1e3);
 }

@@ -1,4 +1,4 @@
-//! A TCP proxy in front of a node: a network that can be slow, frozen or gone.
+//! A TCP proxy that simulates a slow, frozen or dead network.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -13,9 +13,9 @@ use tokio::sync::watch;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Mode {
     Pass,
-    /// Takes at most this many bytes a second and direction.
+    /// Forwards at most this many bytes per second in each direction.
     Slow(u32),
-    /// Takes nothing, and says nothing.
+    /// Keeps connections open but forwards nothing.
     Frozen,
     /// Closes every connection, and refuses new ones.
     Dead,
@@ -29,7 +29,7 @@ pub(super) struct Proxy {
 
 impl Proxy {
     pub(super) async fn to(target: SocketAddr) -> Self {
-        // One of those from which the kernel takes none for connections, while nobody listens.
+        // Avoid ephemeral ports: the kernel could reuse one while the proxy is dead.
         let address = SocketAddr::from(([127, 0, 0, 1], free_port()));
         let listener = TcpListener::bind(address).await.unwrap();
         let mode = watch::Sender::new(Mode::Pass);
@@ -41,7 +41,7 @@ impl Proxy {
         self.mode.send_replace(mode);
     }
 
-    /// Listens again after it was dead.
+    /// Listens again after [`Mode::Dead`].
     pub(super) async fn revive(&self) {
         self.set(Mode::Pass);
         let listener = TcpListener::bind(self.address).await.unwrap();

@@ -11,10 +11,10 @@ use tonic::{Code, Status, Streaming};
 
 use super::*;
 
-/// Makes one thing wrong.
+/// Corrupts one field.
 type Change<T> = fn(&mut T);
 
-/// Node 2's hello to node 1, as it should be.
+/// A valid hello from node 2 to node 1.
 fn hello() -> DeliverHello {
     DeliverHello {
         protocol: PROTOCOL_VERSION,
@@ -44,7 +44,7 @@ fn frame(frame: Frame) -> DeliverFrame {
     DeliverFrame { frame: Some(frame) }
 }
 
-/// Frames from a test, for as long as it keeps the sender.
+/// A stream of frames that stays open while the test holds the sender.
 struct Script(mpsc::Receiver<DeliverFrame>);
 
 impl Stream for Script {
@@ -58,7 +58,7 @@ impl Stream for Script {
     }
 }
 
-/// A caller with a script.
+/// A `Deliver` call that the test drives frame by frame.
 struct Call {
     frames: mpsc::Sender<DeliverFrame>,
     acks: Streaming<DeliverAck>,
@@ -80,9 +80,9 @@ impl Call {
     }
 
     async fn end(mut self) -> Status {
-        match timeout(PATIENCE, self.acks.message()).await.unwrap() {
+        match timeout(TIMEOUT, self.acks.message()).await.unwrap() {
             Err(status) => status,
-            Ok(more) => panic!("a status was due, and not {more:?}"),
+            Ok(more) => panic!("expected an error status, got {more:?}"),
         }
     }
 }
@@ -90,12 +90,12 @@ impl Call {
 /// Node 1, which knows node 2.
 async fn callee() -> Node {
     let one = Node::start(1).await;
-    one.knows([(2, "127.0.0.1:1".parse().unwrap())]);
+    one.set_peers([(2, "127.0.0.1:1".parse().unwrap())]);
     one
 }
 
 #[tokio::test]
-async fn a_caller_that_does_not_belong_is_refused() {
+async fn an_invalid_hello_is_refused() {
     let one = callee().await;
     let cases: [(&str, Change<DeliverHello>, Code, &str); 8] = [
         ("protocol", |h| h.protocol = 2, Code::FailedPrecondition, "protocol version 2"),
@@ -118,13 +118,13 @@ async fn a_caller_that_does_not_belong_is_refused() {
     }
     let batch = Frame::Batch(DeliverBatch { messages: vec![message("x")] });
     let Err(status) = Call::begin(&one, frame(batch)).await else {
-        panic!("no hello was accepted");
+        panic!("a stream without a hello was accepted");
     };
     assert_eq!(status.code(), Code::InvalidArgument);
 }
 
 #[tokio::test]
-async fn strangers_messages_are_dropped_and_others_taken() {
+async fn only_messages_that_contradict_the_address_book_are_dropped() {
     let mut one = callee().await;
     let call = Call::begin(&one, frame(Frame::Hello(hello()))).await.unwrap();
     let cases: [(&str, Change<RaftMessage>); 2] =
@@ -140,8 +140,8 @@ async fn strangers_messages_are_dropped_and_others_taken() {
     let good = Event::Message { to: replica(1), from: replica(2), bytes: "good".into() };
     assert_eq!(one.event().await, good);
 
-    // Replica 2 has moved to another directory, and what it still sends from the old one is worth
-    // nothing; replica 4 lives in the old one.
+    // Replica 2 has moved to another directory, so its messages from the old one are dropped.
+    // Replica 4 is still in the old directory.
     let address = at(2, "127.0.0.1:1".parse().unwrap());
     let elsewhere = PeerAddress { directory: Some(7), ..address.clone() };
     let peers = [(replica(2), elsewhere), (replica(4), address)];
@@ -151,25 +151,26 @@ async fn strangers_messages_are_dropped_and_others_taken() {
     assert_eq!(one.message().await, "from the neighbour");
 }
 
-// A wiped node comes back in a new directory: what it says under the old id is worth nothing, and
-// under a new one it may have joined while this node was away.
+// A wiped node returns with a new directory. Messages with its old replica id are dropped. Messages
+// with a new id are delivered, because that replica may have joined meanwhile.
 #[tokio::test]
-async fn a_replica_that_is_not_known_is_announced_and_heard() {
+async fn an_unknown_replica_is_reported_and_its_message_delivered() {
     let mut one = callee().await;
-    let reborn = DeliverHello { directory: directory_to_bytes(7), ..hello() };
-    let call = Call::begin(&one, frame(Frame::Hello(reborn))).await.unwrap();
+    let restarted = DeliverHello { directory: directory_to_bytes(7), ..hello() };
+    let call = Call::begin(&one, frame(Frame::Hello(restarted))).await.unwrap();
     let newcomer = RaftMessage { from_replica: 9, ..message("under a new id") };
     call.send(vec![message("under the old id"), newcomer]).await;
     let announced = Event::Newcomer { peer: replica(9), node: node_name(2), directory: 7 };
     assert_eq!(one.event().await, announced);
-    let heard = Event::Message { to: replica(1), from: replica(9), bytes: "under a new id".into() };
-    assert_eq!(one.event().await, heard);
+    let delivered =
+        Event::Message { to: replica(1), from: replica(9), bytes: "under a new id".into() };
+    assert_eq!(one.event().await, delivered);
 }
 
 #[tokio::test]
 async fn damaged_and_malformed_messages_end_the_stream() {
     let one = Node::start(1).await;
-    one.knows([(2, "127.0.0.1:1".parse().unwrap())]);
+    one.set_peers([(2, "127.0.0.1:1".parse().unwrap())]);
     let cases: [(Change<RaftMessage>, Code, &str); 3] = [
         (|m| m.crc32c ^= 1, Code::DataLoss, "CRC32C"),
         (|m| m.message = "other bytes".into(), Code::DataLoss, "CRC32C"),
@@ -189,16 +190,16 @@ async fn damaged_and_malformed_messages_end_the_stream() {
     assert_eq!(call.end().await.code(), Code::InvalidArgument);
 }
 
-// Goal: what is wrong with notes of traces costs no message.
+// Goal: invalid trace notes never cause a message to be dropped.
 #[tokio::test]
-async fn notes_of_traces_are_taken_if_they_are_sound_and_short() {
+async fn malformed_and_oversized_trace_notes_are_ignored() {
     let mut one = callee().await;
     let call = Call::begin(&one, frame(Frame::Hello(hello()))).await.unwrap();
     let note = |index| TraceNote { term: 1, index, span_id: 7, ..TraceNote::default() };
     let notes: Vec<TraceNote> = (0..64).map(note).collect();
-    let sound = TraceNotes { notes: notes.clone() }.encode_to_vec();
+    let valid = TraceNotes { notes: notes.clone() }.encode_to_vec();
     let cases: [(Vec<u8>, &[TraceNote]); 3] =
-        [(sound, &notes), (b"no notes".to_vec(), &[]), ([0x0a, 0].repeat(2049), &[])];
+        [(valid, &notes), (b"no notes".to_vec(), &[]), ([0x0a, 0].repeat(2049), &[])];
     for (traces, taken) in cases {
         call.send(vec![RaftMessage { traces: traces.into(), ..message("x") }]).await;
         if !taken.is_empty() {
@@ -214,16 +215,16 @@ async fn a_report_on_disk_space_comes_before_its_message() {
     let mut one = callee().await;
     let call = Call::begin(&one, frame(Frame::Hello(hello()))).await.unwrap();
     let report = SpaceReport { applied: 3, disk_slots: 5, ..SpaceReport::default() };
-    let stranger = RaftMessage { from_replica: 9, space: Some(report), ..message("new") };
-    call.send(vec![RaftMessage { space: Some(report), ..message("x") }, stranger]).await;
+    let unknown = RaftMessage { from_replica: 9, space: Some(report), ..message("new") };
+    call.send(vec![RaftMessage { space: Some(report), ..message("x") }, unknown]).await;
     assert_eq!(one.event().await, Event::Space(replica(2), report));
     assert_eq!(one.message().await, "x");
-    // Who is no member yet has no say.
+    // Space reports from non-members are ignored.
     assert!(matches!(one.event().await, Event::Newcomer { .. }));
 }
 
-// Goal: a stream of the same process takes its predecessor's place in silence; one of a new process
-// proves that the old one is dead.
+// Goal: a new stream from the same process silently replaces the old stream. A stream from a new
+// process proves that the old process died.
 #[tokio::test]
 async fn a_newer_stream_supersedes_older_ones() {
     let mut one = callee().await;
@@ -234,17 +235,17 @@ async fn a_newer_stream_supersedes_older_ones() {
     assert_eq!(first.end().await.code(), Code::Aborted);
     second.send(vec![message("still here")]).await;
     let message = Event::Message { to: replica(1), from: replica(2), bytes: "still here".into() };
-    assert_eq!(one.event().await, message, "and no hint before it");
+    assert_eq!(one.event().await, message, "no lost connection may be reported first");
 
-    let reborn = DeliverHello { incarnation: 7, ..hello() };
-    let _third = Call::begin(&one, frame(Frame::Hello(reborn))).await.unwrap();
+    let restarted = DeliverHello { incarnation: 7, ..hello() };
+    let _third = Call::begin(&one, frame(Frame::Hello(restarted))).await.unwrap();
     assert_eq!(one.event().await, Event::Lost(node_name(2)));
     assert_eq!(second.end().await.code(), Code::Aborted);
     assert_eq!(other_lane.end().await.code(), Code::Aborted);
 }
 
 #[tokio::test]
-async fn a_stream_that_ends_well_is_no_hint() {
+async fn a_clean_close_is_not_reported_as_a_lost_connection() {
     let mut one = callee().await;
     let call = Call::begin(&one, frame(Frame::Hello(hello()))).await.unwrap();
     let Call { frames, mut acks } = call;
@@ -254,15 +255,15 @@ async fn a_stream_that_ends_well_is_no_hint() {
 }
 
 #[tokio::test]
-async fn a_refused_node_is_told_why_and_gives_no_hint() {
+async fn a_refusal_is_not_reported_as_a_lost_connection() {
     let mut one = Node::start_with(1, |mut transport| {
         transport.cluster = "other".parse().unwrap();
         transport
     })
     .await;
     let mut two = Node::start(2).await;
-    two.knows([(1, one.address)]);
-    one.knows([(2, two.address)]);
+    two.set_peers([(1, one.address)]);
+    one.set_peers([(2, two.address)]);
     one.send(2, Lane::Control, "hello?");
     assert_eq!(one.event().await, Event::Unreachable(replica(2)));
     tokio::time::sleep(Duration::from_millis(300)).await;
