@@ -1,7 +1,7 @@
-//! Magic numbers, flags and codes, each with the section of the protocol document it comes from.
+//! Magic numbers, flags and codes. Quoted titles refer to sections of the NBD specification.
 //!
-//! The document is `doc/proto.md` of NetworkBlockDevice/nbd; what concerns extended headers is in
-//! the same file on its branch `extension-ext-header`. All numbers are big-endian on the wire.
+//! The specification is `doc/proto.md` of NetworkBlockDevice/nbd. Extended headers are specified on
+//! its branch `extension-ext-header`. All numbers are big-endian on the wire.
 
 /// First 8 bytes a server sends, ASCII `NBDMAGIC` ("Newstyle negotiation").
 pub const INIT_MAGIC: u64 = 0x4e42_444d_4147_4943;
@@ -27,7 +27,8 @@ pub const GREETING_BYTES: usize = 18;
 pub const OPTION_HEADER_BYTES: usize = 16;
 /// Bytes of an option reply's header: magic, option, reply type, length.
 pub const OPTION_REPLY_HEADER_BYTES: usize = 20;
-/// Zero bytes that follow the answer to `NBD_OPT_EXPORT_NAME` unless both sides gave them up.
+/// Length of the zero padding after the reply to `NBD_OPT_EXPORT_NAME`, unless `NO_ZEROES` is
+/// agreed.
 pub const EXPORT_NAME_PADDING_BYTES: usize = 124;
 /// Bytes of a compact request's header.
 pub const REQUEST_HEADER_BYTES: usize = 28;
@@ -40,9 +41,9 @@ pub const STRUCTURED_REPLY_HEADER_BYTES: usize = 20;
 /// Bytes of an extended reply chunk's header.
 pub const EXTENDED_REPLY_HEADER_BYTES: usize = 32;
 
-/// The one metadata context served ("The `base:allocation` metadata context").
+/// The only supported metadata context ("The `base:allocation` metadata context").
 pub const ALLOCATION_CONTEXT: &str = "base:allocation";
-/// Query that stands for every context of the `base` namespace when listing, and for none when
+/// The wildcard query for the `base` namespace. It matches all contexts when listing and none when
 /// selecting ("The `base:` metadata namespace").
 pub const BASE_WILDCARD: &str = "base:";
 /// Id the server gives to [`ALLOCATION_CONTEXT`]. Clients treat ids as opaque.
@@ -113,9 +114,9 @@ macro_rules! flag_set {
 }
 
 flag_set! {
-    /// What the server says of itself in its greeting ("Handshake flags").
+    /// Flags in the server's greeting ("Handshake flags").
     HandshakeFlags: u16 {
-        /// Options are answered, unknown ones too.
+        /// The server replies to all options, including unknown ones.
         FIXED_NEWSTYLE = 0;
         /// The padding after `NBD_OPT_EXPORT_NAME` may be left out.
         NO_ZEROES = 1;
@@ -123,10 +124,10 @@ flag_set! {
 }
 
 flag_set! {
-    /// The client's answer to the greeting ("Client flags"). A server drops a client that sets
-    /// others.
+    /// The client's reply to the greeting ("Client flags"). The server disconnects a client that
+    /// sets unknown flags.
     ClientFlags: u32 {
-        /// The client understands answers to options.
+        /// The client understands option replies.
         FIXED_NEWSTYLE = 0;
         /// The client wants no padding after `NBD_OPT_EXPORT_NAME`.
         NO_ZEROES = 1;
@@ -134,31 +135,31 @@ flag_set! {
 }
 
 flag_set! {
-    /// What an export can do ("Transmission flags").
+    /// The capabilities of an export ("Transmission flags").
     TransmissionFlags: u16 {
         /// Always set.
         HAS_FLAGS = 0;
         /// Commands that write fail with `NBD_EPERM`.
         READ_ONLY = 1;
-        /// `NBD_CMD_FLUSH` is understood.
+        /// `NBD_CMD_FLUSH` is supported.
         SEND_FLUSH = 2;
-        /// [`CommandFlags::FUA`] is understood.
+        /// [`CommandFlags::FUA`] is supported.
         SEND_FUA = 3;
-        /// The medium likes sequential access.
+        /// The medium is rotational, so sequential access is faster.
         ROTATIONAL = 4;
-        /// `NBD_CMD_TRIM` is understood.
+        /// `NBD_CMD_TRIM` is supported.
         SEND_TRIM = 5;
-        /// `NBD_CMD_WRITE_ZEROES` is understood.
+        /// `NBD_CMD_WRITE_ZEROES` is supported.
         SEND_WRITE_ZEROES = 6;
-        /// [`CommandFlags::DF`] is understood.
+        /// [`CommandFlags::DF`] is supported.
         SEND_DF = 7;
         /// A flush or FUA answered on one connection holds for all connections of the export.
         CAN_MULTI_CONN = 8;
-        /// `NBD_CMD_RESIZE` is understood (experimental; never set here).
+        /// `NBD_CMD_RESIZE` is supported (experimental; never set here).
         SEND_RESIZE = 9;
-        /// `NBD_CMD_CACHE` is understood.
+        /// `NBD_CMD_CACHE` is supported.
         SEND_CACHE = 10;
-        /// [`CommandFlags::FAST_ZERO`] is understood.
+        /// [`CommandFlags::FAST_ZERO`] is supported.
         SEND_FAST_ZERO = 11;
         /// `NBD_CMD_BLOCK_STATUS` takes a payload (never set here).
         BLOCK_STATUS_PAYLOAD = 12;
@@ -194,7 +195,7 @@ flag_set! {
 flag_set! {
     /// Status of an extent in [`ALLOCATION_CONTEXT`].
     AllocationFlags: u32 {
-        /// Not allocated; a write here may meet `NBD_ENOSPC`.
+        /// Not allocated. A write to the extent may fail with `NBD_ENOSPC`.
         HOLE = 0;
         /// Reads as zeroes.
         ZERO = 1;
@@ -203,23 +204,23 @@ flag_set! {
 
 /// Option codes ("Option types").
 pub mod option {
-    /// Choose an export and start, without any way to be refused politely.
+    /// Select an export and start transmission. The server can refuse only by disconnecting.
     pub const EXPORT_NAME: u32 = 1;
     /// End the handshake.
     pub const ABORT: u32 = 2;
-    /// Name the exports.
+    /// List the exports.
     pub const LIST: u32 = 3;
-    /// Withdrawn from the document; answered as unknown.
+    /// Withdrawn from the specification; treated as unknown.
     pub const PEEK_EXPORT: u32 = 4;
-    /// Go on over TLS.
+    /// Upgrade the connection to TLS.
     pub const STARTTLS: u32 = 5;
     /// Describe an export.
     pub const INFO: u32 = 6;
-    /// Describe an export and start.
+    /// Describe an export and start transmission.
     pub const GO: u32 = 7;
-    /// Reply in chunks.
+    /// Enable structured replies.
     pub const STRUCTURED_REPLY: u32 = 8;
-    /// Name an export's metadata contexts.
+    /// List an export's metadata contexts.
     pub const LIST_META_CONTEXT: u32 = 9;
     /// Select metadata contexts for an export.
     pub const SET_META_CONTEXT: u32 = 10;
@@ -235,29 +236,29 @@ pub mod option_reply {
     pub const ACK: u32 = 1;
     /// One export of a list.
     pub const SERVER: u32 = 2;
-    /// One aspect of an export.
+    /// One item of information about an export.
     pub const INFO: u32 = 3;
     /// One metadata context.
     pub const META_CONTEXT: u32 = 4;
     /// The option is unknown.
     pub const ERR_UNSUP: u32 = ERROR_BIT + 1;
-    /// The server will not, by its settings.
+    /// The server's policy forbids the option.
     pub const ERR_POLICY: u32 = ERROR_BIT + 2;
-    /// The option makes no sense as sent.
+    /// The option is malformed or invalid at this point.
     pub const ERR_INVALID: u32 = ERROR_BIT + 3;
-    /// The server can not, where it runs.
+    /// The server's platform does not support the option.
     pub const ERR_PLATFORM: u32 = ERROR_BIT + 4;
-    /// Only over TLS.
+    /// TLS is required.
     pub const ERR_TLS_REQD: u32 = ERROR_BIT + 5;
     /// No such export.
     pub const ERR_UNKNOWN: u32 = ERROR_BIT + 6;
-    /// The server is going down.
+    /// The server is shutting down.
     pub const ERR_SHUTDOWN: u32 = ERROR_BIT + 7;
-    /// Only for clients that promise to keep to the block size.
+    /// The client must first agree to the block size constraints.
     pub const ERR_BLOCK_SIZE_REQD: u32 = ERROR_BIT + 8;
     /// Request or answer too large.
     pub const ERR_TOO_BIG: u32 = ERROR_BIT + 9;
-    /// Only with, or no longer without, extended headers.
+    /// Extended headers are required, or are already negotiated and cannot be turned off.
     pub const ERR_EXT_HEADER_REQD: u32 = ERROR_BIT + 10;
 }
 
@@ -265,31 +266,31 @@ pub mod option_reply {
 pub mod info {
     /// Size and transmission flags.
     pub const EXPORT: u16 = 0;
-    /// The server's own name for the export.
+    /// The canonical name of the export.
     pub const NAME: u16 = 1;
-    /// Text for people.
+    /// A human-readable description.
     pub const DESCRIPTION: u16 = 2;
-    /// Smallest and preferred block, and the payload bound.
+    /// Minimum block size, preferred block size and maximum payload size.
     pub const BLOCK_SIZE: u16 = 3;
 }
 
 /// Request types ("Request types").
 pub mod command {
-    /// Read.
+    /// Read a range.
     pub const READ: u16 = 0;
     /// Write; the payload follows the header.
     pub const WRITE: u16 = 1;
-    /// End the session; never answered.
+    /// Disconnect. The server sends no reply.
     pub const DISC: u16 = 2;
     /// Make every answered write durable.
     pub const FLUSH: u16 = 3;
-    /// Forget a range.
+    /// Discard a range.
     pub const TRIM: u16 = 4;
-    /// Bring a range closer.
+    /// Prefetch a range.
     pub const CACHE: u16 = 5;
     /// Write zeroes without sending them.
     pub const WRITE_ZEROES: u16 = 6;
-    /// Ask what is allocated.
+    /// Query the allocation status of a range.
     pub const BLOCK_STATUS: u16 = 7;
     /// Experimental; answered as unknown.
     pub const RESIZE: u16 = 8;
@@ -301,16 +302,16 @@ pub mod chunk {
     pub const ERROR_BIT: u16 = 1 << 15;
     /// No content; the last chunk.
     pub const NONE: u16 = 0;
-    /// An offset and the bytes found there.
+    /// An offset and the data at that offset.
     pub const OFFSET_DATA: u16 = 1;
-    /// An offset and how many zeroes are found there.
+    /// The offset and length of a run of zeroes.
     pub const OFFSET_HOLE: u16 = 2;
     /// Extents with 32-bit lengths.
     pub const BLOCK_STATUS: u16 = 5;
     /// Extents with 64-bit lengths, with extended headers only.
     pub const BLOCK_STATUS_EXT: u16 = 6;
-    /// Error and text.
+    /// An error code and a message.
     pub const ERROR: u16 = ERROR_BIT + 1;
-    /// Error, text, and where it struck.
+    /// An error code, a message and the offset of the failure.
     pub const ERROR_OFFSET: u16 = ERROR_BIT + 2;
 }

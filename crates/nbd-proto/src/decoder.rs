@@ -7,20 +7,20 @@ use crate::error::{NbdError, TransmissionError};
 use crate::export::Negotiated;
 use crate::limits::WRITE_DRAIN_BYTES_MAX;
 use crate::request::{Command, CommandKind, Refused, Request, RequestHeader};
-use crate::validate::{Refusal, Rules};
+use crate::validate::{RequestValidator, ValidationError};
 
-/// Cuts a client's bytes into validated requests.
+/// Decodes a client's byte stream into validated requests.
 ///
-/// Call [`decode`](Self::decode) until it wants more. When it yields a write, its payload comes
-/// next in the stream: take all of it with [`take_payload`](Self::take_payload) and, for what is
-/// not in `input`, by reading from the socket straight into the final buffer and reporting it with
-/// [`payload_received`](Self::payload_received). Only then call `decode` again. A write whose
-/// payload did not arrive in full never happened.
+/// Call [`decode`](Self::decode) until it returns [`Decoded::NeedMore`]. After a write, consume the
+/// whole payload before calling `decode` again. Use [`take_payload`](Self::take_payload) for bytes
+/// that are already in `input`. Read the rest from the socket directly into the final buffer, and
+/// report it with [`payload_received`](Self::payload_received). A write with an incomplete payload
+/// must have no effect.
 ///
-/// Buffers nothing of its own; `input` never needs to hold more than one header.
+/// The decoder has no buffer, and `input` never needs to hold more than one header.
 #[derive(Debug)]
 pub struct RequestDecoder {
-    rules: Rules,
+    validator: RequestValidator,
     state: State,
 }
 
@@ -30,36 +30,34 @@ enum State {
     Header,
     /// `remaining > 0` bytes of this write's payload are still to come.
     Payload { request: Request, remaining: u64 },
-    /// `remaining` bytes are still to be thrown away before the refusal goes out.
+    /// `remaining` payload bytes must be discarded before the refusal is returned.
     Drain { refused: Refused, remaining: u64 },
-    /// The client said goodbye.
+    /// The client sent `NBD_CMD_DISC`.
     Disconnected,
 }
 
-/// What a call of [`RequestDecoder::decode`] found.
+/// The result of [`RequestDecoder::decode`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Decoded {
-    /// `input` ends before the next request does, or while a refused payload is being thrown away.
+    /// More input is needed to complete a header or to discard a refused payload.
     NeedMore,
-    /// A request to carry out. For [`Command::Write`] its payload comes next.
+    /// A valid request. The payload of a [`Command::Write`] follows in the stream.
     Request(Request),
-    /// A request to answer with an error, and no more. Its payload is already gone.
+    /// A request that only needs an error reply. Its payload is already discarded.
     Refused(Refused),
-    /// `NBD_CMD_DISC`: finish what is under way, then close. Further bytes are not looked at.
+    /// `NBD_CMD_DISC`: finish the in-flight requests, then close. Further input is ignored.
     Disconnect,
 }
 
 impl RequestDecoder {
-    /// A decoder at the first byte after the handshake.
+    /// Creates a decoder for the bytes that follow the handshake.
     pub fn new(negotiated: &Negotiated) -> Self {
-        Self { rules: Rules::new(negotiated), state: State::Header }
+        Self { validator: RequestValidator::new(negotiated), state: State::Header }
     }
 
-    /// The next request in `input`, consuming exactly its header (and the payload of a refused
-    /// one).
+    /// Decodes the next request. Consumes only its header, plus the payload if it is refused.
     ///
-    /// An error is final: the stream can no longer be followed, and each further call returns it
-    /// again.
+    /// Errors are fatal because the framing is lost. Every later call returns the same error.
     ///
     /// # Panics
     ///
@@ -75,24 +73,23 @@ impl RequestDecoder {
         }
     }
 
-    /// Whether the next request in `input` passes the end of the export as it was when the size was
-    /// last set. It may have grown since: [`decode`](Self::decode) refuses the request unless
-    /// [`set_size`](Self::set_size) tells of a larger size first.
+    /// Whether the next request in `input` exceeds the last known size of the export. If the export
+    /// has grown, call [`set_size`](Self::set_size) first, or [`decode`](Self::decode) refuses the
+    /// request.
     pub fn is_past_end(&self, input: &[u8]) -> bool {
         matches!(self.state, State::Header)
             && matches!(
-                RequestHeader::decode(input, self.rules.replies),
-                Ok(Some(header)) if self.rules.is_past_end(&header)
+                RequestHeader::decode(input, self.validator.replies),
+                Ok(Some(header)) if self.validator.is_past_end(&header)
             )
     }
 
-    /// The export has another size than before: the next requests are checked against it.
+    /// Sets the export size against which later requests are checked.
     pub const fn set_size(&mut self, size: u64) {
-        self.rules.size = size;
+        self.validator.size = size;
     }
 
-    /// Whether nothing was taken of the next request: a decoder made anew would go on from here all
-    /// the same.
+    /// Whether the stream is at a request boundary, where a new decoder could take over.
     pub fn is_between_requests(&self) -> bool {
         matches!(self.state, State::Header)
     }
@@ -105,8 +102,8 @@ impl RequestDecoder {
         }
     }
 
-    /// Moves payload from `input` to `dest` and returns how much: the least of what `input` has,
-    /// what `dest` holds, and what remains.
+    /// Moves as much of the outstanding payload as possible from `input` to `dest`. Returns the
+    /// number of bytes moved.
     pub fn take_payload(&mut self, input: &mut BytesMut, dest: &mut [u8]) -> usize {
         let remaining = usize::try_from(self.payload_remaining()).unwrap_or(usize::MAX);
         let count = input.len().min(dest.len()).min(remaining);
@@ -115,12 +112,12 @@ impl RequestDecoder {
         count
     }
 
-    /// Tells that `count` bytes of payload were read from the socket without passing `input`, which
-    /// must have been empty.
+    /// Records that `count` payload bytes were read directly from the socket. `input` must have
+    /// been empty.
     ///
     /// # Panics
     ///
-    /// If that is more than remains.
+    /// If `count` exceeds the outstanding payload.
     pub fn payload_received(&mut self, count: usize) {
         if count == 0 {
             return;
@@ -136,8 +133,8 @@ impl RequestDecoder {
         }
     }
 
-    /// Gives up the write whose payload is outstanding: what remains of it is thrown away by the
-    /// next calls of [`decode`](Self::decode), and then it comes out as [`Decoded::Refused`].
+    /// Refuses the write whose payload is outstanding. Later calls of [`decode`](Self::decode)
+    /// discard the rest of the payload and then return [`Decoded::Refused`].
     ///
     /// # Panics
     ///
@@ -152,24 +149,24 @@ impl RequestDecoder {
     }
 
     fn decode_header(&mut self, input: &mut BytesMut) -> Result<Decoded, TransmissionError> {
-        let Some(header) = RequestHeader::decode(input, self.rules.replies)? else {
+        let Some(header) = RequestHeader::decode(input, self.validator.replies)? else {
             return Ok(Decoded::NeedMore);
         };
         if header.command == command::DISC {
-            input.advance(RequestHeader::encoded_len(self.rules.replies));
+            input.advance(RequestHeader::encoded_len(self.validator.replies));
             self.state = State::Disconnected;
             return Ok(Decoded::Disconnect);
         }
-        let payload = self.rules.payload_len(&header);
+        let payload = self.validator.payload_len(&header);
         if payload > WRITE_DRAIN_BYTES_MAX {
             return Err(TransmissionError::PayloadTooLong {
                 length: payload,
                 max: WRITE_DRAIN_BYTES_MAX,
             });
         }
-        input.advance(RequestHeader::encoded_len(self.rules.replies));
+        input.advance(RequestHeader::encoded_len(self.validator.replies));
         let RequestHeader { cookie, offset, .. } = header;
-        match self.rules.validate(&header) {
+        match self.validator.validate(&header) {
             Ok(command) => {
                 let request = Request { cookie, offset, command };
                 if matches!(command, Command::Write { .. }) && payload > 0 {
@@ -177,7 +174,7 @@ impl RequestDecoder {
                 }
                 Ok(Decoded::Request(request))
             }
-            Err(Refusal(error, message)) => {
+            Err(ValidationError(error, message)) => {
                 let command = CommandKind::from_code(header.command);
                 let refused = Refused { cookie, offset, command, error, message };
                 self.state = State::Drain { refused, remaining: payload };

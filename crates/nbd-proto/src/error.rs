@@ -1,11 +1,10 @@
-//! What goes wrong: on the wire ([`NbdError`]), and in a peer's conduct (the rest).
+//! Error codes of replies ([`NbdError`]) and protocol violations (all other types).
 //!
-//! Errors of the last kind end the session; which text a peer saw before, if any, is in the output
-//! that was already handed out.
+//! A protocol violation ends the connection. Any message for the peer is already in the output.
 
 use crate::export::ExportNameError;
 
-/// The error values a reply may carry ("Error values"). Nothing else goes on the wire.
+/// The only error values that a reply may carry ("Error values").
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, thiserror::Error)]
 pub enum NbdError {
     /// `NBD_EPERM`: a write to a read-only export.
@@ -14,22 +13,22 @@ pub enum NbdError {
     /// `NBD_EIO`: the data could not be read or stored.
     #[error("input/output error")]
     Io,
-    /// `NBD_ENOMEM`: avoid, says the document.
+    /// `NBD_ENOMEM`: out of memory. The specification discourages this error.
     #[error("cannot allocate memory")]
     NoMem,
-    /// `NBD_EINVAL`: the request makes no sense, or passes the end without writing.
+    /// `NBD_EINVAL`: an invalid request, or a non-write request past the end of the export.
     #[error("invalid argument")]
     Inval,
-    /// `NBD_ENOSPC`: no room, or a write past the end.
+    /// `NBD_ENOSPC`: the disk is full, or a write extends past the end of the export.
     #[error("no space left on device")]
     NoSpc,
-    /// `NBD_EOVERFLOW`: more asked for at once than will be answered at once.
+    /// `NBD_EOVERFLOW`: the requested length exceeds the maximum payload.
     #[error("value too large")]
     Overflow,
     /// `NBD_ENOTSUP`: a fast zero that would not be fast.
     #[error("operation not supported")]
     NotSup,
-    /// `NBD_ESHUTDOWN`: the server is going down.
+    /// `NBD_ESHUTDOWN`: the server is shutting down.
     #[error("server is in the process of being shut down")]
     Shutdown,
 }
@@ -49,8 +48,8 @@ impl NbdError {
         }
     }
 
-    /// The error for a non-zero value on the wire; an unexpected one is [`NbdError::Inval`], as the
-    /// document tells clients to take it.
+    /// Decodes a non-zero error value. Unknown values become [`NbdError::Inval`], as the
+    /// specification recommends.
     pub const fn from_code(code: u32) -> Self {
         match code {
             1 => Self::Perm,
@@ -65,102 +64,102 @@ impl NbdError {
     }
 }
 
-/// Why a server ends a session during the handshake. Send what output is left, then close.
+/// A fatal handshake error on the server. Send the remaining output, then close the connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum HandshakeError {
-    /// The client set a flag this server did not offer; the document demands to drop it.
-    #[error("client flags {found:#x} are not known here")]
+    /// The client set a flag that was not offered. The specification requires a disconnect.
+    #[error("unknown client flags {found:#x}")]
     UnknownClientFlags {
         /// The flags as sent.
         found: u32,
     },
-    /// The bytes where an option should begin do not begin one.
+    /// An option has the wrong magic number.
     #[error("an option began with {found:#x} instead of its magic number")]
     BadOptionMagic {
         /// The 8 bytes as sent.
         found: u64,
     },
-    /// An option announced more than
-    /// [`limits::OPTION_SKIP_BYTES_MAX`](crate::limits::OPTION_SKIP_BYTES_MAX) bytes of data, or
-    /// `NBD_OPT_EXPORT_NAME` (which cannot be answered with an error) more than a name has.
-    #[error("option {option} announced {length} bytes of data, {max} are allowed")]
+    /// An option's length exceeds
+    /// [`limits::OPTION_SKIP_BYTES_MAX`](crate::limits::OPTION_SKIP_BYTES_MAX). For
+    /// `NBD_OPT_EXPORT_NAME`, which has no error reply, the limit is the maximum name length.
+    #[error("option {option} announced {length} bytes of data; the limit is {max}")]
     OptionTooLong {
         /// The option's code.
         option: u32,
         /// The announced length.
         length: u32,
-        /// The most that is taken.
+        /// The maximum allowed length.
         max: u32,
     },
-    /// More than [`limits::OPTIONS_MAX`](crate::limits::OPTIONS_MAX) options, and more than
+    /// The client sent more options than [`limits::OPTIONS_MAX`](crate::limits::OPTIONS_MAX) plus
     /// [`limits::OPTIONS_PER_EXPORT`](crate::limits::OPTIONS_PER_EXPORT) for each listed export.
     #[error("the client sent too many options")]
     TooManyOptions,
-    /// A client that did not agree to fixed newstyle sent anything but `NBD_OPT_EXPORT_NAME`.
+    /// A client without fixed newstyle sent an option other than `NBD_OPT_EXPORT_NAME`.
     #[error("option {option} needs fixed newstyle, which the client did not agree to")]
     NotFixedNewstyle {
         /// The option's code.
         option: u32,
     },
-    /// `NBD_OPT_EXPORT_NAME` carried a name that is none.
-    #[error("the client asked for an impossible export name")]
+    /// `NBD_OPT_EXPORT_NAME` carried an invalid name.
+    #[error("the client sent an invalid export name")]
     InvalidExportName(#[source] ExportNameError),
-    /// `NBD_OPT_EXPORT_NAME` after extended headers were agreed on, which the document forbids.
+    /// `NBD_OPT_EXPORT_NAME` followed extended headers, which the specification forbids.
     #[error("the client used NBD_OPT_EXPORT_NAME after it asked for extended headers")]
     ExportNameWithExtendedHeaders,
-    /// `NBD_OPT_EXPORT_NAME` was refused; it has no other way to say so.
-    #[error("the export asked for with NBD_OPT_EXPORT_NAME was refused")]
+    /// `NBD_OPT_EXPORT_NAME` was refused. This option has no error reply.
+    #[error("the export requested with NBD_OPT_EXPORT_NAME was refused")]
     ExportRefused,
     /// The handshake is over: it was aborted, or an export was attached.
     #[error("the handshake is over")]
     Ended,
 }
 
-/// Why a server ends a session during transmission. The peer is told nothing: the byte stream can
-/// no longer be followed.
+/// A fatal transmission error on the server. The framing is lost, so the connection is closed
+/// without a reply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum TransmissionError {
-    /// The bytes where a request should begin do not begin one of the style agreed on.
+    /// A request has the wrong magic number for the negotiated header style.
     #[error("a request began with {found:#x} instead of its magic number")]
     BadMagic {
         /// The 4 bytes as sent.
         found: u32,
     },
-    /// A payload longer than
-    /// [`limits::WRITE_DRAIN_BYTES_MAX`](crate::limits::WRITE_DRAIN_BYTES_MAX): not worth reading.
-    #[error("a request announced {length} bytes of payload, {max} are allowed")]
+    /// The payload is too long even to discard: it exceeds
+    /// [`limits::WRITE_DRAIN_BYTES_MAX`](crate::limits::WRITE_DRAIN_BYTES_MAX).
+    #[error("a request announced {length} bytes of payload; the limit is {max}")]
     PayloadTooLong {
         /// The announced length.
         length: u64,
-        /// The most that is taken.
+        /// The maximum allowed length.
         max: u64,
     },
 }
 
-/// Why a client gives up a handshake: the server broke the protocol, or is too old.
+/// A fatal handshake error on the client: the server violated the protocol or is too old.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ClientHandshakeError {
-    /// The server did not greet as an NBD server of the newstyle does.
-    #[error("the peer is no newstyle NBD server")]
+    /// The peer did not send a newstyle NBD greeting.
+    #[error("the peer is not a newstyle NBD server")]
     BadGreeting,
-    /// Only fixed newstyle servers can be asked this.
+    /// The goal requires fixed newstyle, which the server does not offer.
     #[error("the server does not speak fixed newstyle")]
     NotFixedNewstyle,
-    /// The bytes where a reply should begin do not begin one.
+    /// An option reply has the wrong magic number.
     #[error("an option reply began with {found:#x} instead of its magic number")]
     BadReplyMagic {
         /// The 8 bytes as sent.
         found: u64,
     },
-    /// The reply is to an option that was not asked.
-    #[error("the server replied to option {found}, asked was {expected}")]
+    /// The reply does not match the option that was sent.
+    #[error("the server replied to option {found} instead of option {expected}")]
     WrongOption {
         /// The option in the reply.
         found: u32,
         /// The option that was sent.
         expected: u32,
     },
-    /// The reply's type does not belong to the option.
+    /// The reply type is not valid for the option.
     #[error("the server sent reply type {reply:#x} to option {option}")]
     UnexpectedReply {
         /// The option that was sent.
@@ -181,7 +180,7 @@ pub enum ClientHandshakeError {
         reply: u32,
     },
     /// `NBD_REP_ACK` without the mandatory `NBD_INFO_EXPORT` before it.
-    #[error("the server accepted the export without saying its size")]
+    #[error("the server accepted the export without sending its size")]
     MissingExportInfo,
     /// More than [`limits::EXPORT_BYTES_MAX`](crate::limits::EXPORT_BYTES_MAX).
     #[error("the server announced an export of {size} bytes")]
@@ -194,10 +193,10 @@ pub enum ClientHandshakeError {
     Ended,
 }
 
-/// Why a client gives up a session during transmission: the server broke the protocol.
+/// A malformed reply during transmission. The client must close the connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ReplyError {
-    /// The bytes where a reply should begin do not begin one of the style agreed on.
+    /// A reply has the wrong magic number for the negotiated reply style.
     #[error("a reply began with {found:#x} instead of a magic number")]
     BadMagic {
         /// The 4 bytes as sent.
@@ -206,14 +205,14 @@ pub enum ReplyError {
     /// A read was answered with a simple reply although replies are structured.
     #[error("a read was answered with a simple reply although replies are structured")]
     SimpleReplyToRead,
-    /// A chunk type that is unknown or does not belong to the style agreed on.
-    #[error("a reply chunk has type {kind}")]
+    /// The chunk type is unknown, or invalid for the negotiated reply style.
+    #[error("a reply chunk has unexpected type {kind}")]
     UnknownChunk {
         /// The type as sent.
         kind: u16,
     },
     /// A chunk whose length does not fit its type.
-    #[error("a reply chunk of type {kind} has {length} bytes")]
+    #[error("a reply chunk of type {kind} has invalid length {length}")]
     BadChunkLength {
         /// The type as sent.
         kind: u16,
@@ -221,18 +220,18 @@ pub enum ReplyError {
         length: u64,
     },
     /// A chunk whose fields contradict each other or the request.
-    #[error("a reply chunk of type {kind} makes no sense")]
+    #[error("a reply chunk of type {kind} is malformed")]
     BadChunk {
         /// The type as sent.
         kind: u16,
     },
-    /// Content for a cookie under which no read is outstanding.
-    #[error("content arrived for cookie {cookie:#x}, which is no read")]
+    /// Content arrived for a cookie that belongs to no in-flight read.
+    #[error("content arrived for cookie {cookie:#x}, which is not an in-flight read")]
     NotARead {
         /// The cookie as sent.
         cookie: u64,
     },
-    /// Content outside the range that was asked for.
+    /// Content lies outside the requested range.
     #[error("content at {offset} with {length} bytes lies outside its request")]
     OutsideRequest {
         /// The content's offset.
@@ -242,20 +241,19 @@ pub enum ReplyError {
     },
 }
 
-/// Why a client gives up a session during transmission: a reply cannot be followed, or is no answer
-/// to what was asked.
+/// A reply is malformed or does not match its request. The client must close the connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ExchangeError {
-    /// The bytes cannot be followed.
+    /// The reply could not be decoded.
     #[error(transparent)]
     Reply(#[from] ReplyError),
     /// A reply to a request that is not in flight.
-    #[error("the server replied to cookie {cookie:#x}, under which nothing was asked")]
+    #[error("the server replied with unknown cookie {cookie:#x}")]
     UnknownCookie {
         /// The cookie as sent.
         cookie: u64,
     },
-    /// Pieces of a read's content that overlap, or lie outside of what was asked for.
+    /// Content chunks of a read overlap or lie outside the requested range.
     #[error("{len} bytes of content at {offset} overlap other content, or were not asked for")]
     Misplaced {
         /// The content's offset.
@@ -264,23 +262,23 @@ pub enum ExchangeError {
         len: u64,
     },
     /// More than [`limits::READ_PIECES_MAX`](crate::limits::READ_PIECES_MAX).
-    #[error("the server scatters the content of a read in too many pieces")]
+    #[error("the server split a read into too many disjoint ranges")]
     TooManyPieces,
-    /// A read was answered without error and without all its bytes.
-    #[error("the server answered a read of {len} bytes with {received}")]
+    /// A read completed without an error, but part of its data is missing.
+    #[error("the server returned only {received} of the {len} bytes of a read")]
     Incomplete {
         /// Bytes asked for.
         len: u64,
         /// Bytes received.
         received: u64,
     },
-    /// A reply of another kind than its request, or of another metadata context.
-    #[error("the reply to cookie {cookie:#x} is of another kind than the request")]
+    /// The reply has the wrong type for its request, or the wrong metadata context.
+    #[error("the reply to cookie {cookie:#x} has the wrong type for its request")]
     OtherKind {
         /// The cookie as sent.
         cookie: u64,
     },
-    /// Extents that go on behind the end of the request.
-    #[error("the server told the status of more than it was asked about")]
+    /// An extent starts at or after the end of the requested range.
+    #[error("the server sent block status beyond the requested range")]
     StatusBeyondRequest,
 }

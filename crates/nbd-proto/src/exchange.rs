@@ -1,4 +1,4 @@
-//! Client side of transmission as a whole: commands out, whole answers in.
+//! Client side of transmission: encodes requests and assembles complete replies.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -12,42 +12,42 @@ use crate::reply::Extent;
 use crate::reply_decoder::{PendingRead, ReplyDecoder, ReplyEvent};
 use crate::request::{Command, RequestTooLong, encode_request};
 
-/// The requests of one connection that are not answered yet, and what of their answers has come.
+/// Tracks the in-flight requests of one connection and their partial replies.
 ///
 /// ```text
 ///  begin ─▶ bytes to send (and, after a write's, its payload)
-///  receive ─▶ NeedMore: read on
-///          ─▶ Content: fill `content` from `input` and the socket, tell `content_received`
-///          ─▶ Answered: that request is done with
+///  receive ─▶ NeedMore: read more input
+///          ─▶ Content: fill `content` from `input` and the socket, call `content_received`
+///          ─▶ Answered: the request is complete
 /// ```
 ///
-/// A server is believed nothing that can be checked: content that overlaps, that lies outside its
-/// read or is missing, answers to what was not asked or of another kind than it, and status beyond
-/// the request are errors. Each of them is final: the connection can only be closed.
+/// The server is not trusted. Overlapping, missing or out-of-range content is an error. So are
+/// unknown cookies, replies of the wrong type, and block status beyond the request. After any
+/// error, the connection must be closed.
 ///
-/// Memory: the buffers that callers gave for their reads, and a bounded amount for each request.
+/// Memory use is the callers' read buffers plus a bounded amount per request.
 #[derive(Debug)]
 pub struct Exchange {
     replies: ReplyStyle,
     allocation_context: Option<u32>,
     decoder: ReplyDecoder,
-    pending: HashMap<u64, Pending>,
+    pending: HashMap<u64, InFlightRequest>,
     next_cookie: u64,
-    filling: Option<Filling>,
+    cursor: Option<ContentCursor>,
 }
 
-/// What [`Exchange::receive`] found.
+/// The result of [`Exchange::receive`].
 #[derive(Debug, PartialEq, Eq)]
 pub enum Received {
-    /// `input` ends before the next piece of an answer does.
+    /// More input is needed.
     NeedMore,
-    /// Content comes next in the stream and belongs into [`Exchange::content`].
+    /// Read data follows in the stream. Store it in [`Exchange::content`].
     Content,
-    /// A request is answered.
+    /// The reply to a request is complete.
     Answered {
-        /// The mark that [`Exchange::begin`] gave it.
+        /// The cookie that [`Exchange::begin`] returned.
         cookie: u64,
-        /// How.
+        /// The result of the request.
         outcome: Result<Answer, Refusal>,
     },
 }
@@ -55,12 +55,12 @@ pub enum Received {
 /// The answer to a request that succeeded.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Answer {
-    /// To anything but the two below.
+    /// Success without data.
     Done,
-    /// To a read: as many bytes as were asked for, holes as zeroes.
+    /// All requested bytes of a read. Holes are filled with zeroes.
     Data(Vec<u8>),
-    /// To a block status request: at least one extent, from the request's offset on, none of them
-    /// beyond the request. They may end before it does.
+    /// Block status: one or more extents, starting at the request's offset. They may cover less
+    /// than the requested range, but never more.
     Extents(Vec<Extent>),
 }
 
@@ -68,13 +68,13 @@ pub enum Answer {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("the server answered {command} at {offset}: {error}{}", in_parentheses(.message))]
 pub struct Refusal {
-    /// The error.
+    /// The NBD error code.
     pub error: NbdError,
     /// The server's text; empty in simple replies.
     pub message: String,
-    /// What was asked for.
+    /// The name of the failed command.
     pub command: &'static str,
-    /// Where in the export: as the server said, else where the request began.
+    /// The error offset that the server reported, or else the request's offset.
     pub offset: u64,
 }
 
@@ -84,19 +84,19 @@ fn in_parentheses(message: &str) -> String {
 
 /// One request in flight.
 #[derive(Debug)]
-struct Pending {
+struct InFlightRequest {
     command: Command,
-    /// Content of a read. Sized when the first piece comes.
+    /// The buffer of a read. It is resized when the first chunk arrives.
     data: Vec<u8>,
-    /// Ranges of `data` that have come, start to end; neighbours are joined.
+    /// The received ranges of `data`, as a map from start to end. Adjacent ranges are merged.
     covered: BTreeMap<usize, usize>,
     extents: Option<Vec<Extent>>,
     refusal: Option<Refusal>,
 }
 
-/// Where outstanding content goes.
+/// The part of a read buffer that the current content chunk has yet to fill.
 #[derive(Debug)]
-struct Filling {
+struct ContentCursor {
     cookie: u64,
     start: usize,
     end: usize,
@@ -104,7 +104,7 @@ struct Filling {
 }
 
 impl Exchange {
-    /// An exchange at the first byte after the handshake.
+    /// Creates an exchange for the bytes that follow the handshake.
     pub fn new(attached: &Attached) -> Self {
         Self {
             replies: attached.replies,
@@ -112,15 +112,15 @@ impl Exchange {
             decoder: ReplyDecoder::new(attached.replies),
             pending: HashMap::new(),
             next_cookie: 0,
-            filling: None,
+            cursor: None,
         }
     }
 
-    /// Appends a request's header to `out` and returns its mark. A write's payload is to be sent
-    /// right after it. `buffer` is what a read's content goes into, whatever it holds now.
+    /// Appends a request header to `out` and returns its cookie. The caller sends a write's payload
+    /// right after the header. A read overwrites `buffer` with its data.
     ///
     /// # Errors
-    /// A length that the headers agreed on cannot carry; then nothing was appended.
+    /// If the length does not fit the negotiated header style. `out` is then unchanged.
     pub fn begin(
         &mut self,
         out: &mut BytesMut,
@@ -130,7 +130,7 @@ impl Exchange {
         let cookie = self.next_cookie;
         encode_request(out, self.replies, cookie, &command, false)?;
         self.next_cookie += 1;
-        self.pending.insert(cookie, Pending::new(command, buffer));
+        self.pending.insert(cookie, InFlightRequest::new(command, buffer));
         Ok(cookie)
     }
 
@@ -139,32 +139,32 @@ impl Exchange {
         self.pending.len()
     }
 
-    /// The next that `input` has, consuming exactly that.
+    /// Consumes `input` up to the next event, and no further.
     ///
     /// # Errors
-    /// A server that breaks the protocol.
+    /// If the server violates the protocol.
     ///
     /// # Panics
     /// If content is still outstanding.
     pub fn receive(&mut self, input: &mut BytesMut) -> Result<Received, ExchangeError> {
         assert!(self.content().is_empty(), "receive called with content outstanding");
-        if let Some(Filling { cookie, last: true, .. }) = self.filling.take() {
+        if let Some(ContentCursor { cookie, last: true, .. }) = self.cursor.take() {
             return self.finish(cookie);
         }
         loop {
             let pending = &self.pending;
-            let read = |cookie| pending.get(&cookie).and_then(Pending::read);
+            let read = |cookie| pending.get(&cookie).and_then(InFlightRequest::read);
             let (cookie, last) = match self.decoder.decode(input, read)? {
                 ReplyEvent::NeedMore => return Ok(Received::NeedMore),
                 ReplyEvent::Data { cookie, offset, len, last } => {
-                    let (start, end) = self.find(cookie)?.place(offset, len)?;
-                    self.filling = Some(Filling { cookie, start, end, last });
+                    let (start, end) = self.find(cookie)?.claim_range(offset, len)?;
+                    self.cursor = Some(ContentCursor { cookie, start, end, last });
                     self.take_content(input);
                     return Ok(Received::Content);
                 }
                 ReplyEvent::Hole { cookie, offset, len, last } => {
                     let pending = self.find(cookie)?;
-                    let (start, end) = pending.place(offset, len)?;
+                    let (start, end) = pending.claim_range(offset, len)?;
                     pending.data[start..end].fill(0);
                     (cookie, last)
                 }
@@ -185,33 +185,34 @@ impl Exchange {
         }
     }
 
-    /// Where outstanding content goes; empty if there is none.
+    /// The buffer for outstanding read data. Empty if none is outstanding.
     pub fn content(&mut self) -> &mut [u8] {
-        let Some(Filling { cookie, start, end, .. }) = self.filling else { return &mut [] };
-        let pending = self.pending.get_mut(&cookie).expect("content is of a request in flight");
+        let Some(ContentCursor { cookie, start, end, .. }) = self.cursor else { return &mut [] };
+        let pending =
+            self.pending.get_mut(&cookie).expect("content belongs to an in-flight request");
         &mut pending.data[start..end]
     }
 
-    /// Tells that the first `count` bytes of [`content`](Self::content) are there, read from the
-    /// socket without passing `input`.
+    /// Records that the first `count` bytes of [`content`](Self::content) were read directly from
+    /// the socket.
     ///
     /// # Panics
-    /// If that is more than is outstanding.
+    /// If `count` exceeds the outstanding content.
     pub fn content_received(&mut self, count: usize) {
         self.decoder.payload_received(count);
-        if let Some(filling) = &mut self.filling {
-            filling.start += count;
+        if let Some(cursor) = &mut self.cursor {
+            cursor.start += count;
         }
     }
 
     fn take_content(&mut self, input: &mut BytesMut) {
-        let Some(filling) = &mut self.filling else { return };
-        let pending = self.pending.get_mut(&filling.cookie);
-        let data = &mut pending.expect("content is of a request in flight").data;
-        filling.start += self.decoder.take_payload(input, &mut data[filling.start..filling.end]);
+        let Some(cursor) = &mut self.cursor else { return };
+        let pending = self.pending.get_mut(&cursor.cookie);
+        let data = &mut pending.expect("content belongs to an in-flight request").data;
+        cursor.start += self.decoder.take_payload(input, &mut data[cursor.start..cursor.end]);
     }
 
-    fn find(&mut self, cookie: u64) -> Result<&mut Pending, ExchangeError> {
+    fn find(&mut self, cookie: u64) -> Result<&mut InFlightRequest, ExchangeError> {
         self.pending.get_mut(&cookie).ok_or(ExchangeError::UnknownCookie { cookie })
     }
 
@@ -222,7 +223,7 @@ impl Exchange {
     }
 }
 
-impl Pending {
+impl InFlightRequest {
     fn new(command: Command, data: Vec<u8>) -> Self {
         Self { command, data, covered: BTreeMap::new(), extents: None, refusal: None }
     }
@@ -234,13 +235,13 @@ impl Pending {
         }
     }
 
-    /// Claims the place for `len` bytes of content that belong to `offset` of the export.
-    fn place(&mut self, offset: u64, len: u64) -> Result<(usize, usize), ExchangeError> {
+    /// Marks `len` bytes at export offset `offset` as received. Returns their range in `data`.
+    fn claim_range(&mut self, offset: u64, len: u64) -> Result<(usize, usize), ExchangeError> {
         let misplaced = ExchangeError::Misplaced { offset, len };
-        let PendingRead { offset: from, len: asked } = self.read().ok_or(misplaced)?;
+        let PendingRead { offset: from, len: requested } = self.read().ok_or(misplaced)?;
         let range = || {
             let start = offset.checked_sub(from)?;
-            let end = start.checked_add(len).filter(|end| *end <= asked)?;
+            let end = start.checked_add(len).filter(|end| *end <= requested)?;
             Some((usize::try_from(start).ok()?, usize::try_from(end).ok()?))
         };
         let (start, end) = range().ok_or(misplaced)?;
@@ -252,14 +253,14 @@ impl Pending {
             Some((first, covered)) if covered == start => first,
             _ => start,
         };
-        let behind = self.covered.remove(&end).unwrap_or(end);
-        self.covered.insert(first, behind);
+        let merged_end = self.covered.remove(&end).unwrap_or(end);
+        self.covered.insert(first, merged_end);
         if self.covered.len() > READ_PIECES_MAX {
             return Err(ExchangeError::TooManyPieces);
         }
-        let asked = usize::try_from(asked).map_err(|_| misplaced)?;
-        if self.data.len() != asked {
-            self.data.resize(asked, 0);
+        let requested = usize::try_from(requested).map_err(|_| misplaced)?;
+        if self.data.len() != requested {
+            self.data.resize(requested, 0);
         }
         Ok((start, end))
     }
@@ -270,19 +271,19 @@ impl Pending {
         expected: bool,
         mut extents: Vec<Extent>,
     ) -> Result<(), ExchangeError> {
-        let Command::BlockStatus { len: asked, .. } = self.command else {
+        let Command::BlockStatus { len: requested, .. } = self.command else {
             return Err(ExchangeError::OtherKind { cookie });
         };
         if !expected || self.extents.is_some() {
             return Err(ExchangeError::OtherKind { cookie });
         }
         let count = extents.len();
-        let mut left = asked;
-        for (place, extent) in extents.iter_mut().enumerate() {
-            if left == 0 || (extent.len > left && place + 1 < count) {
+        let mut left = requested;
+        for (index, extent) in extents.iter_mut().enumerate() {
+            if left == 0 || (extent.len > left && index + 1 < count) {
                 return Err(ExchangeError::StatusBeyondRequest);
             }
-            // Only the last may pass the end of the request, and of no use to us.
+            // Only the last extent may exceed the request. The excess is not needed.
             extent.len = extent.len.min(left);
             left -= extent.len;
         }
@@ -290,7 +291,7 @@ impl Pending {
         Ok(())
     }
 
-    /// The first error is the cause; a server may add others about further pieces.
+    /// Keeps only the first error, which is the cause. A server may send more for later chunks.
     fn refuse(&mut self, error: NbdError, message: String, offset: Option<u64>) {
         let command = self.command.kind().name();
         let offset = offset.unwrap_or_else(|| self.command.range().0);
@@ -344,10 +345,10 @@ mod tests {
     }
 
     /// An exchange with one request in flight, cookie 0.
-    fn asked(command: Command) -> (Exchange, ReplyEncoder) {
+    fn with_request(command: Command) -> (Exchange, ReplyEncoder) {
         let (mut exchange, encoder) = exchange(ReplyStyle::Extended);
         let mut out = BytesMut::new();
-        // A buffer that was used before: nothing of it must be left in the answer.
+        // The old content of a reused buffer must not leak into the result.
         assert_eq!(exchange.begin(&mut out, command, vec![0xee; 8]), Ok(0));
         assert!(!out.is_empty());
         (exchange, encoder)
@@ -356,12 +357,12 @@ mod tests {
     const READ: Command = Command::Read { offset: 100, len: 8, dont_fragment: false };
     const STATUS: Command = Command::BlockStatus { offset: 100, len: 8192, req_one: false };
 
-    /// What the bytes come to, when they come one at a time.
+    /// Feeds `bytes` one at a time and returns the result.
     fn outcome(exchange: &mut Exchange, bytes: &[u8]) -> Result<Received, ExchangeError> {
         let mut input = BytesMut::new();
         for byte in bytes {
-            if let Some(place) = exchange.content().first_mut() {
-                *place = *byte;
+            if let Some(target) = exchange.content().first_mut() {
+                *target = *byte;
                 exchange.content_received(1);
             } else {
                 input.extend_from_slice(&[*byte]);
@@ -382,8 +383,8 @@ mod tests {
     }
 
     #[test]
-    fn pieces_in_any_order_make_the_whole() {
-        let (mut exchange, encoder) = asked(READ);
+    fn chunks_are_assembled_in_any_order() {
+        let (mut exchange, encoder) = with_request(READ);
         let mut bytes = BytesMut::new();
         piece(&encoder, &mut bytes, 104, b"ever", false);
         encoder.read_hole(&mut bytes, &TO, 102, 2, false);
@@ -395,8 +396,8 @@ mod tests {
     }
 
     #[test]
-    fn content_is_taken_from_the_input_as_far_as_it_has_some() {
-        let (mut exchange, encoder) = asked(READ);
+    fn buffered_content_is_consumed_first() {
+        let (mut exchange, encoder) = with_request(READ);
         let mut input = BytesMut::new();
         piece(&encoder, &mut input, 100, b"wherever", true);
         let rest = input.split_off(input.len() - 3);
@@ -412,7 +413,7 @@ mod tests {
     #[test]
     fn content_that_overlaps_or_is_missing_is_an_error() {
         for (first, second) in [((100, 4), (103, 2)), ((103, 2), (100, 4)), ((102, 2), (102, 2))] {
-            let (mut exchange, encoder) = asked(READ);
+            let (mut exchange, encoder) = with_request(READ);
             let mut bytes = BytesMut::new();
             for (offset, len) in [first, second] {
                 piece(&encoder, &mut bytes, offset, &vec![1; len], false);
@@ -420,12 +421,12 @@ mod tests {
             let found = outcome(&mut exchange, &bytes);
             assert!(matches!(found, Err(ExchangeError::Misplaced { .. })), "{found:?}");
         }
-        let (mut exchange, encoder) = asked(READ);
+        let (mut exchange, encoder) = with_request(READ);
         let mut bytes = BytesMut::new();
         piece(&encoder, &mut bytes, 101, b"7 bytes", true);
         let missing = ExchangeError::Incomplete { len: 8, received: 7 };
         assert_eq!(outcome(&mut exchange, &bytes), Err(missing));
-        let (mut exchange, encoder) = asked(READ);
+        let (mut exchange, encoder) = with_request(READ);
         let mut bytes = BytesMut::new();
         encoder.done(&mut bytes, &TO);
         let missing = ExchangeError::Incomplete { len: 8, received: 0 };
@@ -433,36 +434,36 @@ mod tests {
     }
 
     #[test]
-    fn content_in_crumbs_is_refused_before_it_takes_memory() {
+    fn too_many_disjoint_chunks_are_an_error() {
         let len = 4 * READ_PIECES_MAX as u64;
         let command = Command::Read { offset: 0, len, dont_fragment: false };
-        let (mut exchange, encoder) = asked(command);
+        let (mut exchange, encoder) = with_request(command);
         let mut input = BytesMut::new();
-        for place in 0..=READ_PIECES_MAX as u64 {
-            encoder.read_hole(&mut input, &ReplyTo { cookie: 0, offset: 0 }, 2 * place, 1, false);
+        for index in 0..=READ_PIECES_MAX as u64 {
+            encoder.read_hole(&mut input, &ReplyTo { cookie: 0, offset: 0 }, 2 * index, 1, false);
         }
         assert_eq!(exchange.receive(&mut input), Err(ExchangeError::TooManyPieces));
     }
 
     #[test]
-    fn answers_to_what_was_not_asked_are_errors() {
-        let stranger = ReplyTo { cookie: 9, offset: 0 };
-        let (mut exchange, encoder) = asked(Command::Flush);
+    fn replies_that_match_no_request_are_errors() {
+        let unknown_request = ReplyTo { cookie: 9, offset: 0 };
+        let (mut exchange, encoder) = with_request(Command::Flush);
         let mut bytes = BytesMut::new();
-        encoder.done(&mut bytes, &stranger);
+        encoder.done(&mut bytes, &unknown_request);
         let unknown = ExchangeError::UnknownCookie { cookie: 9 };
         assert_eq!(outcome(&mut exchange, &bytes), Err(unknown));
         let zero = Extent { len: 4096, hole: true, zero: true };
         for command in [READ, Command::Flush] {
-            let (mut exchange, encoder) = asked(command);
+            let (mut exchange, encoder) = with_request(command);
             let mut bytes = BytesMut::new();
             encoder.block_status(&mut bytes, &TO, CONTEXT, &[zero], true);
             let other = ExchangeError::OtherKind { cookie: 0 };
             assert_eq!(outcome(&mut exchange, &bytes), Err(other));
         }
-        // No status at all, one of another context, and two.
+        // No status chunk, a chunk of the wrong context, and duplicate chunks.
         for contexts in [&[][..], &[CONTEXT + 1], &[CONTEXT, CONTEXT]] {
-            let (mut exchange, encoder) = asked(STATUS);
+            let (mut exchange, encoder) = with_request(STATUS);
             let mut bytes = BytesMut::new();
             for context in contexts {
                 encoder.block_status(&mut bytes, &TO, *context, &[zero], false);
@@ -474,10 +475,10 @@ mod tests {
     }
 
     #[test]
-    fn status_is_held_to_the_request() {
+    fn block_status_is_limited_to_the_request() {
         let extent = |len| Extent { len, hole: false, zero: false };
         let answer = |extents: &[Extent]| {
-            let (mut exchange, encoder) = asked(STATUS);
+            let (mut exchange, encoder) = with_request(STATUS);
             let mut bytes = BytesMut::new();
             encoder.block_status(&mut bytes, &TO, CONTEXT, extents, true);
             match outcome(&mut exchange, &bytes)? {
@@ -496,7 +497,7 @@ mod tests {
 
     #[test]
     fn the_first_error_of_a_reply_is_its_outcome() {
-        let (mut exchange, encoder) = asked(READ);
+        let (mut exchange, encoder) = with_request(READ);
         let mut bytes = BytesMut::new();
         piece(&encoder, &mut bytes, 100, b"some", false);
         encoder.read_error_after_data(&mut bytes, &TO, 104, NbdError::Io, "bad sector");
@@ -510,7 +511,7 @@ mod tests {
     }
 
     #[test]
-    fn a_simple_reply_has_its_data_behind_it() {
+    fn data_follows_a_simple_reply() {
         let (mut exchange, encoder) = exchange(ReplyStyle::Simple);
         let mut out = BytesMut::new();
         exchange.begin(&mut out, READ, Vec::new()).unwrap();

@@ -1,4 +1,4 @@
-//! Exports as both sides see them, and what a handshake agrees on.
+//! Export names, export properties and the result of a handshake.
 
 use std::fmt;
 
@@ -12,9 +12,9 @@ use crate::limits::{EXPORT_BYTES_MAX, EXPORT_NAME_BYTES_MAX};
 pub struct ExportName(String);
 
 impl ExportName {
-    /// The name in `bytes` as they came from the wire.
+    /// Validates a name received from a peer.
     pub fn from_bytes(bytes: &[u8]) -> Result<Self, ExportNameError> {
-        // The length first: no work is spent on a name that is too long anyway.
+        // Check the length first, to avoid scanning an oversized name.
         if bytes.len() > EXPORT_NAME_BYTES_MAX {
             return Err(ExportNameError::TooLong { length: bytes.len() });
         }
@@ -30,12 +30,12 @@ impl ExportName {
         &self.0
     }
 
-    /// The name as it is on the wire, which is also what placement hashes.
+    /// The name's bytes on the wire. Shard placement hashes the same bytes.
     pub fn as_bytes(&self) -> &[u8] {
         self.0.as_bytes()
     }
 
-    /// Whether this asks for the default export.
+    /// Whether this is the empty name, which selects the default export.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
@@ -55,7 +55,7 @@ impl fmt::Display for ExportName {
     }
 }
 
-/// Why bytes are no export name. Does not repeat them: they came from a peer.
+/// Why an export name is invalid. The error omits the name, because it is untrusted input.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ExportNameError {
     /// Longer than [`EXPORT_NAME_BYTES_MAX`].
@@ -75,11 +75,11 @@ pub enum ExportNameError {
 /// An export as the server describes it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ExportInfo {
-    /// The server's own name for the export, sent when asked for. It may differ from the name the
-    /// client used (the empty name has one of its own).
+    /// The canonical name, sent on request. It may differ from the name that the client used, for
+    /// example for the default export.
     pub name: ExportName,
-    /// Text for people, sent when asked for; cut to
-    /// [`limits::DESCRIPTION_BYTES_MAX`](crate::limits::DESCRIPTION_BYTES_MAX). Empty: none.
+    /// A human-readable description, or empty. It is sent on request, truncated to
+    /// [`limits::DESCRIPTION_BYTES_MAX`](crate::limits::DESCRIPTION_BYTES_MAX).
     pub description: String,
     /// Bytes of the export, at most [`EXPORT_BYTES_MAX`].
     pub size: u64,
@@ -88,15 +88,15 @@ pub struct ExportInfo {
 }
 
 impl ExportInfo {
-    /// The transmission flags of this export under `replies`.
+    /// The transmission flags of this export for the given reply style.
     ///
-    /// `CAN_MULTI_CONN` and `SEND_FUA` are promises the server keeps by answering no write before
-    /// it is durable and visible to every connection. Flags of commands that write are left out for
-    /// a read-only export, as qemu and nbdkit do.
+    /// `CAN_MULTI_CONN` and `SEND_FUA` hold because every write is durable and visible to all
+    /// connections before its reply. A read-only export omits the flags of write commands, as in
+    /// qemu and nbdkit.
     ///
     /// # Panics
     ///
-    /// If the size is above [`EXPORT_BYTES_MAX`]: the server made such an export, no peer did.
+    /// If the size exceeds [`EXPORT_BYTES_MAX`]. This is a server bug; a peer cannot cause it.
     pub fn transmission_flags(&self, replies: ReplyStyle) -> TransmissionFlags {
         assert!(self.size <= EXPORT_BYTES_MAX, "export of {} bytes", self.size);
         let mut flags = TransmissionFlags::HAS_FLAGS
@@ -119,21 +119,21 @@ impl ExportInfo {
     }
 }
 
-/// Why a server does not hand out an export. The texts are fixed: a client's name is never echoed.
+/// Why the server refuses an export. The messages are static and never echo client input.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ExportRefusal {
-    /// No such export, or none this client may know of: `NBD_REP_ERR_UNKNOWN`.
+    /// The export does not exist or is hidden from this client: `NBD_REP_ERR_UNKNOWN`.
     Unknown,
     /// Forbidden by the server's settings: `NBD_REP_ERR_POLICY`.
     Policy,
-    /// The server is going down: `NBD_REP_ERR_SHUTDOWN`.
+    /// The server is shutting down: `NBD_REP_ERR_SHUTDOWN`.
     Shutdown,
-    /// The server cannot at the moment (no leader, say), with a text for people:
+    /// The export is temporarily unavailable for the given reason, such as a missing leader:
     /// `NBD_REP_ERR_PLATFORM`.
     Platform(&'static str),
 }
 
-/// How replies look, from the poorest to the richest. Extended replies go with extended requests.
+/// The reply format, ordered by capability. Extended replies imply extended requests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub enum ReplyStyle {
     /// One header, and data only for a read that succeeded.
@@ -145,12 +145,12 @@ pub enum ReplyStyle {
     Extended,
 }
 
-/// What a handshake ended in, on the server's side.
+/// The result of a successful handshake on the server.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Negotiated {
-    /// The export attached.
+    /// The attached export.
     pub export: ExportInfo,
-    /// How requests and replies look.
+    /// The format of requests and replies.
     pub replies: ReplyStyle,
     /// Id of `base:allocation`, if the client selected it for this export; without it
     /// `NBD_CMD_BLOCK_STATUS` is refused. `Some` only if `replies` is not simple.

@@ -1,8 +1,8 @@
-//! Entry points for fuzzers: hostile bytes go through the real state machines, and what must always
-//! hold is asserted. Compiled always, so that the stable test suite replays the fuzzers' corpus.
+//! Fuzzer entry points, which feed arbitrary bytes to the state machines and assert their
+//! invariants. This module is always compiled, so that tests on stable Rust can replay the corpus.
 //!
-//! Each entry runs its bytes twice, all at once and in small pieces, and demands the same outcome:
-//! how a stream is cut by the network must not matter.
+//! Each entry point feeds its input both at once and in small pieces. The results must be equal,
+//! because the network may split a stream anywhere.
 
 use bytes::{BufMut, BytesMut};
 
@@ -20,11 +20,12 @@ use crate::{
     ReplyEvent, ReplyStyle, Request, RequestDecoder, ServerHandshake,
 };
 
-/// More than any answer to one option takes, with the exports that [`answer`] makes up.
+/// Upper bound on the output for one option, given the exports that [`answer`] returns.
 const OPTION_OUTPUT_BYTES_MAX: usize = 512;
 
-/// A client's bytes against [`ServerHandshake`], and on into transmission if they get there.
-/// `data[0]`: which events are refused (bit i: the i-th, modulo 8). The rest is the stream.
+/// Feeds client bytes to [`ServerHandshake`], and to the request decoder if the handshake succeeds.
+///
+/// Bit i of `data[0]` refuses event i (modulo 8). The remaining bytes are the stream.
 pub fn handshake(data: &[u8]) {
     let Some((&refusals, stream)) = data.split_first() else { return };
     let at_once = drive_server(refusals, stream, stream.len().max(1));
@@ -36,9 +37,10 @@ pub fn handshake(data: &[u8]) {
     }
 }
 
-/// A client's bytes against [`RequestDecoder`]; each request is answered, and the answer read back.
-/// `data[0]`: bits 0-1 the style, bit 2 read-only, bit 3 block status; `data[1]`: the export's
-/// size, of a few. The rest is the stream.
+/// Feeds client bytes to [`RequestDecoder`], then encodes and decodes a reply to each request.
+///
+/// In `data[0]`, bits 0-1 select the style, bit 2 read-only and bit 3 block status. `data[1]`
+/// selects the export size. The remaining bytes are the stream.
 pub fn transmission(data: &[u8]) {
     let Some((&[settings, size], stream)) = data.split_first_chunk::<2>() else { return };
     let sizes = [1 << 30, 0, 1, 4096, 1_000_003, 1 << 44, EXPORT_BYTES_MAX];
@@ -57,23 +59,24 @@ pub fn transmission(data: &[u8]) {
     check_transmission(&negotiated, stream);
 }
 
-/// A server's bytes against [`ClientHandshake`], and on into [`ReplyDecoder`] if they get there.
-/// `data[0]`: bits 0-1 the style wished for, bits 2-3 the goal, bit 4 block status, bit 5 the
-/// questions. The rest is the stream.
+/// Feeds server bytes to [`ClientHandshake`], and to [`ReplyDecoder`] if the handshake succeeds.
+///
+/// In `data[0]`, bits 0-1 select the style, bits 2-3 the goal, bit 4 block status and bit 5 the
+/// information requests. The remaining bytes are the stream.
 pub fn client(data: &[u8]) {
     let Some((&settings, stream)) = data.split_first() else { return };
     let asked = settings & 32 != 0;
     let goals = [ClientGoal::Go, ClientGoal::Info, ClientGoal::List, ClientGoal::ExportName];
-    let wish = ClientWish {
+    let options = ClientWish {
         export: ExportName::default(),
         goal: goals[usize::from(settings >> 2 & 3)],
         replies: style(settings),
         allocation_context: settings & 16 != 0,
         info: InfoRequests { name: asked, description: asked, block_size: asked },
     };
-    let at_once = drive_client(&wish, stream, stream.len().max(1));
+    let at_once = drive_client(&options, stream, stream.len().max(1));
     for piece in [1, 7] {
-        assert_eq!(drive_client(&wish, stream, piece), at_once, "in pieces of {piece}");
+        assert_eq!(drive_client(&options, stream, piece), at_once, "in pieces of {piece}");
     }
 }
 
@@ -93,7 +96,7 @@ impl<'a> Feed<'a> {
         Self { pieces: stream.chunks(piece), input: BytesMut::new() }
     }
 
-    /// Lets the next piece arrive; false at the end of the stream.
+    /// Appends the next piece to the input. Returns `false` at the end of the stream.
     fn more(&mut self) -> bool {
         let Some(piece) = self.pieces.next() else { return false };
         self.input.put_slice(piece);
@@ -246,7 +249,7 @@ fn drive_transmission(negotiated: &Negotiated, stream: &[u8], piece: usize) -> T
     TransmissionTrace { found, payload, consumed: stream.len() - feed.left(), error }
 }
 
-/// What validation promises of each request.
+/// Asserts the invariants of a validated request.
 fn check_request(negotiated: &Negotiated, request: &Request) {
     let (offset, len) = request.command.range();
     assert!(offset.checked_add(len).is_some_and(|end| end <= negotiated.export.size));
@@ -333,9 +336,9 @@ struct ClientTrace {
     consumed: usize,
 }
 
-fn drive_client(wish: &ClientWish, stream: &[u8], piece: usize) -> ClientTrace {
+fn drive_client(options: &ClientWish, stream: &[u8], piece: usize) -> ClientTrace {
     let mut feed = Feed::new(stream, piece);
-    let mut handshake = ClientHandshake::new(wish.clone());
+    let mut handshake = ClientHandshake::new(options.clone());
     let mut trace = ClientTrace {
         events: Vec::new(),
         output: BytesMut::new(),

@@ -1,9 +1,11 @@
 //! The NBD wire protocol, both directions, sans-IO.
 //!
-//! Nothing here reads a socket, a file or a clock, and nothing blocks: bytes go in, events and
-//! bytes come out. A peer is never trusted. Whatever it sends leads to an event, to a refusal, or
-//! to an error that ends its session; never to a panic, and never to memory by a length it
-//! announced. Panics are left for callers that break the order of calls documented on each type.
+//! This crate uses no socket, file or clock, and never blocks. It consumes bytes and produces
+//! events and bytes.
+//!
+//! Peers are untrusted. Any input yields an event, a refusal or an error that ends the connection.
+//! Input never causes a panic or an allocation sized by an announced length. Panics are reserved
+//! for callers that violate the documented call order.
 //!
 //! ```text
 //!  server                                                          client
@@ -16,18 +18,18 @@
 //!  socket ◀─ ReplyEncoder   ◀─ done, error, data      ReplyDecoder   ◀─ socket
 //! ```
 //!
-//! What is spoken: fixed newstyle, `NBD_OPT_EXPORT_NAME` for old clients, structured replies, the
-//! metadata context `base:allocation`, extended headers. What is not: oldstyle, TLS (refused by
-//! policy), the experimental resize.
+//! Supported: fixed newstyle, `NBD_OPT_EXPORT_NAME` for old clients, structured replies, the
+//! metadata context `base:allocation`, and extended headers. Not supported: oldstyle, TLS (refused
+//! by policy) and the experimental resize.
 //!
-//! - [`constants`]: every magic number, flag and code, with its section of the document.
-//! - [`limits`]: every bound a peer is held to.
+//! - [`constants`]: magic numbers, flags and codes, with their sections in the specification.
+//! - [`limits`]: the limits enforced on peers.
 //! - [`option`]: options and their replies as bytes.
 //! - [`ServerHandshake`], [`ClientHandshake`]: from the greeting to an attached export.
 //! - [`RequestDecoder`], [`ReplyEncoder`]: the server's transmission phase.
-//! - [`encode_request`], [`ReplyDecoder`]: the client's; [`Exchange`]: both, with the requests in
-//!   flight, for clients that want whole answers.
-//! - [`NbdError`]: what a reply may say; the other errors end sessions.
+//! - [`encode_request`], [`ReplyDecoder`]: the client's transmission phase.
+//! - [`Exchange`]: tracks a client's in-flight requests and assembles complete replies.
+//! - [`NbdError`]: the error codes of replies. Protocol violations end the connection.
 
 #![warn(missing_docs)]
 

@@ -14,7 +14,7 @@ use crate::wire::Reader;
 ///
 /// # Panics
 ///
-/// If the data is longer than 32 bits can tell.
+/// If the length of the data does not fit in 32 bits.
 pub fn encode_option(out: &mut BytesMut, option: u32, data: &[u8]) {
     out.reserve(OPTION_HEADER_BYTES + data.len());
     out.put_u64(OPTION_MAGIC);
@@ -27,7 +27,7 @@ pub fn encode_option(out: &mut BytesMut, option: u32, data: &[u8]) {
 ///
 /// # Panics
 ///
-/// If the data is longer than 32 bits can tell.
+/// If the length of the data does not fit in 32 bits.
 pub fn encode_option_reply(out: &mut BytesMut, option: u32, reply: u32, data: &[&[u8]]) {
     let length: usize = data.iter().map(|piece| piece.len()).sum();
     out.reserve(OPTION_REPLY_HEADER_BYTES + length);
@@ -43,14 +43,14 @@ pub fn encode_option_reply(out: &mut BytesMut, option: u32, reply: u32, data: &[
 /// Data of `NBD_OPT_INFO` and `NBD_OPT_GO`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct InfoOption {
-    /// The export asked about.
+    /// The export to look up.
     pub name: ExportName,
-    /// What is asked about it.
+    /// The requested information.
     pub requests: InfoRequests,
 }
 
-/// Kinds of information asked for. `NBD_INFO_EXPORT` is answered without being asked for, unknown
-/// kinds are not answered, and a kind asked for twice is answered once.
+/// The requested information types. The server always sends `NBD_INFO_EXPORT`, ignores unknown
+/// types and answers duplicates once.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 pub struct InfoRequests {
     /// `NBD_INFO_NAME`.
@@ -62,7 +62,7 @@ pub struct InfoRequests {
 }
 
 impl InfoOption {
-    /// The data as it is on the wire.
+    /// Encodes the option's data, without the option header.
     pub fn encode(&self) -> BytesMut {
         let kinds = [
             (self.requests.name, info::NAME),
@@ -77,7 +77,7 @@ impl InfoOption {
         out
     }
 
-    /// Reads all of `data`.
+    /// Decodes the option's data. Trailing bytes are an error.
     pub fn decode(data: &[u8]) -> Result<Self, OptionDataError> {
         let mut reader = Reader::new(data);
         let name = read_name(&mut reader)?;
@@ -101,7 +101,7 @@ impl InfoOption {
 /// Data of `NBD_OPT_LIST_META_CONTEXT` and `NBD_OPT_SET_META_CONTEXT`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MetaContextOption<'a> {
-    /// The export asked about.
+    /// The export whose contexts are queried.
     pub name: ExportName,
     /// The queries, each `namespace:leaf` by convention, at most
     /// [`META_QUERIES_MAX`]. Not checked to be UTF-8: they are only compared.
@@ -109,11 +109,11 @@ pub struct MetaContextOption<'a> {
 }
 
 impl<'a> MetaContextOption<'a> {
-    /// The data as it is on the wire.
+    /// Encodes the option's data, without the option header.
     ///
     /// # Panics
     ///
-    /// If a query is longer than 32 bits can tell.
+    /// If the length of a query does not fit in 32 bits.
     pub fn encode(&self) -> BytesMut {
         let mut out = BytesMut::new();
         put_prefixed(&mut out, self.name.as_bytes());
@@ -122,7 +122,7 @@ impl<'a> MetaContextOption<'a> {
         out
     }
 
-    /// Reads all of `data`.
+    /// Decodes the option's data. Trailing bytes are an error.
     pub fn decode(data: &'a [u8]) -> Result<Self, OptionDataError> {
         let mut reader = Reader::new(data);
         let name = read_name(&mut reader)?;
@@ -146,16 +146,16 @@ impl<'a> MetaContextOption<'a> {
     }
 }
 
-/// Why an option's data makes no sense. The option is refused, the handshake goes on.
+/// Why an option's data is malformed. The option is refused, but the handshake continues.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum OptionDataError {
-    /// A length or count inside the data passes its end.
+    /// A length or count points past the end of the data.
     #[error("option data ends too early")]
     Truncated,
-    /// Data is left over. Taken for the start of another option it brought down qemu-nbd.
+    /// The data has trailing bytes. qemu-nbd once crashed by parsing these as the next option.
     #[error("option data has bytes left over")]
     TrailingBytes,
-    /// The export name is none.
+    /// The export name is invalid.
     #[error("option data has an invalid export name")]
     Name(#[source] ExportNameError),
     /// More than [`META_QUERIES_MAX`].

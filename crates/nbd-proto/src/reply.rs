@@ -1,7 +1,7 @@
-//! Server side of transmission: replies out, in the style agreed on.
+//! Server side of transmission: encodes replies in the negotiated style.
 //!
-//! With structured or extended replies everything is sent in chunks, never as a simple reply: that
-//! is always allowed, a must for reads, and gives errors room for a text.
+//! With structured or extended replies, every reply is sent in chunks. Chunks are always allowed,
+//! are required for reads, and let errors carry a message.
 
 use bytes::{BufMut, BytesMut};
 
@@ -17,23 +17,27 @@ use crate::limits::{
 };
 use crate::request::ReplyTo;
 
-/// Writes replies.
+/// Encodes replies.
 ///
-/// Each request gets exactly one of: [`done`](Self::done); [`error`](Self::error);
-/// [`block_status`](Self::block_status); or, for a read of at least one byte, content chunks
-/// ([`read_prefix`](Self::read_prefix) followed by its data, [`read_hole`](Self::read_hole)) that
-/// cover it without overlap, the last of them marked `last`, or broken off with
-/// [`read_error_after_data`](Self::read_error_after_data). Chunks of different requests may
-/// interleave. An empty read is answered with [`done`](Self::done).
+/// Each request gets exactly one of these replies:
+///
+/// - [`done`](Self::done), which also answers an empty read.
+/// - [`error`](Self::error).
+/// - [`block_status`](Self::block_status).
+/// - Content chunks that cover a read without overlap: [`read_prefix`](Self::read_prefix) followed
+///   by its data, or [`read_hole`](Self::read_hole). Mark the final chunk as `last`, or abort with
+///   [`read_error_after_data`](Self::read_error_after_data).
+///
+/// Chunks of different requests may interleave.
 #[derive(Clone, Copy, Debug)]
 pub struct ReplyEncoder {
     replies: ReplyStyle,
 }
 
-/// A stretch of equal allocation status.
+/// A range with a uniform allocation status.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Extent {
-    /// Bytes; not zero.
+    /// Length in bytes, never zero.
     pub len: u64,
     /// Not allocated.
     pub hole: bool,
@@ -62,12 +66,12 @@ impl Extent {
 }
 
 impl ReplyEncoder {
-    /// An encoder for what was negotiated.
+    /// Creates an encoder for the negotiated reply style.
     pub fn new(negotiated: &Negotiated) -> Self {
         Self { replies: negotiated.replies }
     }
 
-    /// Success without data.
+    /// Appends a success reply without data.
     pub fn done(&self, out: &mut BytesMut, to: &ReplyTo) {
         match self.replies {
             ReplyStyle::Simple => simple(out, to, 0),
@@ -75,8 +79,8 @@ impl ReplyEncoder {
         }
     }
 
-    /// Failure before any content. `message` is for people; it is sent where the style has room for
-    /// one, cut to [`ERROR_TEXT_BYTES_MAX`].
+    /// Appends an error reply; no content may have been sent. `message` is truncated to
+    /// [`ERROR_TEXT_BYTES_MAX`] and is omitted from simple replies.
     pub fn error(&self, out: &mut BytesMut, to: &ReplyTo, error: NbdError, message: &str) {
         if self.replies == ReplyStyle::Simple {
             simple(out, to, error.code());
@@ -87,8 +91,8 @@ impl ReplyEncoder {
         put_error(out, error, text);
     }
 
-    /// The bytes that precede `len` bytes of data found at `offset`; the caller sends the data
-    /// right after them.
+    /// Appends the header for `len` bytes of data at `offset`. The caller sends the data right
+    /// after the header.
     ///
     /// # Panics
     ///
@@ -105,7 +109,7 @@ impl ReplyEncoder {
         out.put_u64(offset);
     }
 
-    /// `len` zeroes found at `offset`, sent without sending them.
+    /// Appends a hole chunk, which stands for `len` zero bytes at `offset`.
     ///
     /// # Panics
     ///
@@ -121,8 +125,8 @@ impl ReplyEncoder {
         out.put_u32(len);
     }
 
-    /// Whether reads are answered in chunks: several of them, holes among them, and an error even
-    /// after some. If not, a read that fails after its header was sent can only end the connection.
+    /// Whether read replies use chunks, which allow holes and errors after partial data. Without
+    /// chunks, a read that fails after its header was sent must close the connection.
     pub const fn can_send_holes(&self) -> bool {
         !matches!(self.replies, ReplyStyle::Simple)
     }
@@ -148,17 +152,18 @@ impl ReplyEncoder {
         out.put_u64(offset);
     }
 
-    /// Allocation status from the request's offset on, in the form the style demands.
+    /// Appends the allocation status, starting at the request's offset.
     ///
-    /// Only the first [`BLOCK_STATUS_EXTENTS_MAX`] extents are sent, and with 32-bit lengths only
-    /// those up to the first that is longer than [`COMPACT_EXTENT_BYTES_MAX`], cut to that: an
-    /// answer may be shorter than the question. It is the caller's part that all but the last
-    /// extent lie inside the request, that none passes the export's end, and that there is just
-    /// one, inside the request, if the client asked for one.
+    /// The reply may cover less than the request. It has at most [`BLOCK_STATUS_EXTENTS_MAX`]
+    /// extents. With 32-bit lengths, the first extent above [`COMPACT_EXTENT_BYTES_MAX`] is
+    /// truncated and ends the reply.
+    ///
+    /// The caller must ensure that only the last extent exceeds the request, and that none exceeds
+    /// the export. With `REQ_ONE`, pass exactly one extent that lies within the request.
     ///
     /// # Panics
     ///
-    /// If replies are simple, there is no extent, or one is empty.
+    /// If replies are simple, `extents` is empty, or an extent has length zero.
     pub fn block_status(
         &self,
         out: &mut BytesMut,

@@ -13,15 +13,15 @@ use crate::limits::{ERROR_CHUNK_BYTES_MAX, ERROR_TEXT_BYTES_MAX, REPLY_EXTENTS_M
 use crate::reply::Extent;
 use crate::wire::Reader;
 
-/// Cuts a server's bytes into replies.
+/// Decodes a server's byte stream into replies.
 ///
-/// Call [`decode`](Self::decode) until it wants more. When it yields [`ReplyEvent::Data`], the data
-/// comes next in the stream: take all of it with [`take_payload`](Self::take_payload) and, for what
-/// is not in `input`, by reading from the socket and reporting it with
-/// [`payload_received`](Self::payload_received). Only then call `decode` again.
+/// Call [`decode`](Self::decode) until it returns [`ReplyEvent::NeedMore`]. After
+/// [`ReplyEvent::Data`], consume all the data before calling `decode` again. Use
+/// [`take_payload`](Self::take_payload) for bytes that are already in `input`. Read the rest from
+/// the socket, and report it with [`payload_received`](Self::payload_received).
 ///
-/// Content is held to the range of its read; that chunks of one read do not overlap and together
-/// cover it is for the caller to check, who knows the read.
+/// The decoder checks that content lies within its read. The caller must check that the chunks
+/// cover the read without overlap.
 ///
 /// Memory: `input` never needs to hold more than a block status chunk of [`REPLY_EXTENTS_MAX`]
 /// extents.
@@ -32,67 +32,67 @@ pub struct ReplyDecoder {
     payload_remaining: u64,
 }
 
-/// The range of a read whose reply is awaited.
+/// The range of an in-flight read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PendingRead {
-    /// First byte.
+    /// Byte offset in the export.
     pub offset: u64,
-    /// Bytes.
+    /// Length in bytes.
     pub len: u64,
 }
 
-/// What a call of [`ReplyDecoder::decode`] found. `last` says that this ends the reply.
+/// The result of [`ReplyDecoder::decode`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ReplyEvent {
-    /// `input` ends before the next reply does.
+    /// More input is needed.
     NeedMore,
     /// The end of a reply. The request succeeded, unless an error came before.
     Done {
-        /// The request's mark.
+        /// The client's id for the request.
         cookie: u64,
     },
     /// The request failed.
     Error {
-        /// The request's mark.
+        /// The client's id for the request.
         cookie: u64,
-        /// How.
+        /// The NBD error code.
         error: NbdError,
         /// The server's text; may be empty.
         message: String,
-        /// Where, if the server said.
+        /// The offset of the failure, if the server sent one.
         offset: Option<u64>,
         /// Whether this ends the reply.
         last: bool,
     },
-    /// `len` bytes of content (not zero) that belong to `offset` come next in the stream.
+    /// The `len` bytes at `offset` follow in the stream. `len` is never zero.
     Data {
-        /// The request's mark.
+        /// The client's id for the request.
         cookie: u64,
-        /// First byte.
+        /// Byte offset in the export.
         offset: u64,
-        /// Bytes.
+        /// Length in bytes.
         len: u64,
         /// Whether this ends the reply.
         last: bool,
     },
     /// `len` bytes at `offset` are zeroes.
     Hole {
-        /// The request's mark.
+        /// The client's id for the request.
         cookie: u64,
-        /// First byte.
+        /// Byte offset in the export.
         offset: u64,
-        /// Bytes.
+        /// Length in bytes.
         len: u64,
         /// Whether this ends the reply.
         last: bool,
     },
-    /// Allocation status from the request's offset on.
+    /// Allocation status, starting at the request's offset.
     BlockStatus {
-        /// The request's mark.
+        /// The client's id for the request.
         cookie: u64,
         /// Id of the metadata context.
         context_id: u32,
-        /// Consecutive, none of them empty, at least one.
+        /// One or more consecutive, non-empty extents.
         extents: Vec<Extent>,
         /// Whether this ends the reply.
         last: bool,
@@ -101,7 +101,7 @@ pub enum ReplyEvent {
 
 /// A chunk's header, of either style.
 #[derive(Clone, Copy, Debug)]
-struct Chunk {
+struct ChunkHeader {
     header_len: usize,
     last: bool,
     kind: u16,
@@ -112,16 +112,16 @@ struct Chunk {
 }
 
 impl ReplyDecoder {
-    /// A decoder at the first byte after the handshake.
+    /// Creates a decoder for the bytes that follow the handshake.
     pub fn new(replies: ReplyStyle) -> Self {
         Self { replies, payload_remaining: 0 }
     }
 
-    /// The next reply, or part of one, in `input`, consuming exactly that.
+    /// Decodes the next reply or chunk, and consumes nothing beyond it.
     ///
-    /// `pending` tells the range of the read outstanding under a cookie; `None` if that is no read.
-    /// A simple reply cannot be followed without it. An error is final: each further call returns
-    /// it again.
+    /// `pending` maps a cookie to the range of its in-flight read, or to `None` for other requests.
+    /// The decoder needs the range because simple replies carry no length. Errors are fatal: every
+    /// later call returns the same error.
     ///
     /// # Panics
     ///
@@ -151,8 +151,8 @@ impl ReplyDecoder {
         self.payload_remaining
     }
 
-    /// Moves content from `input` to `dest` and returns how much: the least of what `input` has,
-    /// what `dest` holds, and what remains.
+    /// Moves as much of the outstanding content as possible from `input` to `dest`. Returns the
+    /// number of bytes moved.
     pub fn take_payload(&mut self, input: &mut BytesMut, dest: &mut [u8]) -> usize {
         let remaining = usize::try_from(self.payload_remaining).unwrap_or(usize::MAX);
         let count = input.len().min(dest.len()).min(remaining);
@@ -161,12 +161,12 @@ impl ReplyDecoder {
         count
     }
 
-    /// Tells that `count` bytes of content were read from the socket without passing `input`, which
-    /// must have been empty.
+    /// Records that `count` content bytes were read directly from the socket. `input` must have
+    /// been empty.
     ///
     /// # Panics
     ///
-    /// If that is more than remains.
+    /// If `count` exceeds the outstanding content.
     pub fn payload_received(&mut self, count: usize) {
         let count = count as u64;
         assert!(count <= self.payload_remaining, "more content received than outstanding");
@@ -200,7 +200,7 @@ impl ReplyDecoder {
         }
     }
 
-    fn chunk(&self, input: &[u8]) -> Option<Chunk> {
+    fn chunk(&self, input: &[u8]) -> Option<ChunkHeader> {
         let extended = self.replies == ReplyStyle::Extended;
         let header_len =
             if extended { EXTENDED_REPLY_HEADER_BYTES } else { STRUCTURED_REPLY_HEADER_BYTES };
@@ -211,23 +211,23 @@ impl ReplyDecoder {
         let cookie = reader.u64()?;
         let offset = if extended { Some(reader.u64()?) } else { None };
         let length = if extended { reader.u64()? } else { u64::from(reader.u32()?) };
-        Some(Chunk { header_len, last, kind, cookie, offset, length })
+        Some(ChunkHeader { header_len, last, kind, cookie, offset, length })
     }
 
     fn decode_chunk(
         &mut self,
         input: &mut BytesMut,
-        chunk: Chunk,
+        chunk: ChunkHeader,
         pending: impl FnOnce(u64) -> Option<PendingRead>,
     ) -> Result<ReplyEvent, ReplyError> {
-        let Chunk { header_len, kind, cookie, length, .. } = chunk;
+        let ChunkHeader { header_len, kind, cookie, length, .. } = chunk;
         let bad_length = ReplyError::BadChunkLength { kind, length };
         let status_kind = match self.replies {
             ReplyStyle::Extended => chunk::BLOCK_STATUS_EXT,
             _ => chunk::BLOCK_STATUS,
         };
-        // How much of the payload has to be in the input before anything is consumed: all of it,
-        // but for content of which only the offset.
+        // The whole payload must be buffered before anything is consumed. Data chunks need only
+        // their offset field.
         let needed = match kind {
             chunk::NONE if length == 0 => 0,
             chunk::OFFSET_DATA if length > 8 => 8,
@@ -267,11 +267,11 @@ fn bounded(length: u64, max: usize) -> Option<usize> {
 }
 
 fn content(
-    chunk: &Chunk,
+    chunk: &ChunkHeader,
     payload: &[u8],
     read: Option<PendingRead>,
 ) -> Result<ReplyEvent, ReplyError> {
-    let Chunk { kind, cookie, last, length, .. } = *chunk;
+    let ChunkHeader { kind, cookie, last, length, .. } = *chunk;
     let read = read.ok_or(ReplyError::NotARead { cookie })?;
     if chunk.offset.is_some_and(|offset| offset != read.offset) {
         return Err(ReplyError::BadChunk { kind });
@@ -282,7 +282,7 @@ fn content(
         chunk::OFFSET_DATA => length - 8,
         _ => u64::from(reader.u32().unwrap_or_default()),
     };
-    // Neither sum can wrap unseen: the read's own range is the client's and fits.
+    // The read's range comes from the client and cannot overflow. The server's range is checked.
     let end = read.offset.saturating_add(read.len);
     if offset < read.offset || offset.checked_add(len).is_none_or(|content_end| content_end > end) {
         return Err(ReplyError::OutsideRequest { offset, length: len });
@@ -294,7 +294,7 @@ fn content(
     }
 }
 
-fn block_status(chunk: &Chunk, payload: &[u8], replies: ReplyStyle) -> Option<ReplyEvent> {
+fn block_status(chunk: &ChunkHeader, payload: &[u8], replies: ReplyStyle) -> Option<ReplyEvent> {
     let mut reader = Reader::new(payload);
     let context_id = reader.u32()?;
     let extended = replies == ReplyStyle::Extended;
@@ -322,9 +322,9 @@ fn block_status(chunk: &Chunk, payload: &[u8], replies: ReplyStyle) -> Option<Re
     Some(ReplyEvent::BlockStatus { cookie: chunk.cookie, context_id, extents, last: chunk.last })
 }
 
-/// Also for error chunks of unknown types, which begin alike ("All error chunk types have bit 15
-/// set, and begin with the same fields").
-fn error(chunk: &Chunk, payload: &[u8]) -> Option<ReplyEvent> {
+/// Decodes an error chunk, even of an unknown type ("All error chunk types have bit 15 set, and
+/// begin with the same fields").
+fn error(chunk: &ChunkHeader, payload: &[u8]) -> Option<ReplyEvent> {
     let mut reader = Reader::new(payload);
     let error = NbdError::from_code(reader.u32()?);
     let length = usize::from(reader.u16()?);

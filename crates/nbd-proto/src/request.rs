@@ -10,37 +10,37 @@ use crate::error::{NbdError, TransmissionError};
 use crate::export::ReplyStyle;
 use crate::wire::Reader;
 
-/// A request that passed every check against the export and what was negotiated.
+/// A request that was validated against the export and the negotiated features.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Request {
-    /// The client's mark, echoed in each reply. Opaque; clients may repeat it.
+    /// The client's opaque request id, echoed in each reply. It need not be unique.
     pub cookie: u64,
     /// Offset exactly as sent, which extended replies echo.
     pub offset: u64,
-    /// What to do.
+    /// The operation and its range.
     pub command: Command,
 }
 
 impl Request {
-    /// What a reply has to echo.
+    /// The fields that a reply must echo.
     pub const fn reply_to(&self) -> ReplyTo {
         ReplyTo { cookie: self.cookie, offset: self.offset }
     }
 }
 
-/// What to do, with `offset + len` inside the export and only flags that belong to the command.
+/// A validated operation: its range lies within the export, and its flags are valid for it.
 ///
-/// `len` may be zero, in which case there is nothing to do but to reply (never for
-/// [`Command::BlockStatus`]). [`CommandFlags::FUA`] is accepted on every command and not shown
-/// here: this server replies to no command before its effect is durable.
+/// `len` may be zero, except in [`Command::BlockStatus`]. Such a request only needs a reply.
+/// [`CommandFlags::FUA`] is accepted and ignored, because every command is durable before its
+/// reply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Command {
     /// `NBD_CMD_READ`, at most
     /// [`limits::REQUEST_PAYLOAD_BYTES_MAX`](crate::limits::REQUEST_PAYLOAD_BYTES_MAX) bytes.
     Read {
-        /// First byte.
+        /// Byte offset in the export.
         offset: u64,
-        /// Bytes.
+        /// Length in bytes.
         len: u64,
         /// Answer with at most one content chunk.
         dont_fragment: bool,
@@ -48,42 +48,42 @@ pub enum Command {
     /// `NBD_CMD_WRITE`; `len` bytes of payload follow, at most
     /// [`limits::REQUEST_PAYLOAD_BYTES_MAX`](crate::limits::REQUEST_PAYLOAD_BYTES_MAX).
     Write {
-        /// First byte.
+        /// Byte offset in the export.
         offset: u64,
-        /// Bytes.
+        /// Length in bytes.
         len: u64,
     },
     /// `NBD_CMD_FLUSH`.
     Flush,
     /// `NBD_CMD_TRIM`, of any length.
     Trim {
-        /// First byte.
+        /// Byte offset in the export.
         offset: u64,
-        /// Bytes.
+        /// Length in bytes.
         len: u64,
     },
     /// `NBD_CMD_CACHE`, of any length.
     Cache {
-        /// First byte.
+        /// Byte offset in the export.
         offset: u64,
-        /// Bytes.
+        /// Length in bytes.
         len: u64,
     },
-    /// `NBD_CMD_WRITE_ZEROES`, of any length. `FAST_ZERO` is not shown: zeroing is always fast
-    /// here.
+    /// `NBD_CMD_WRITE_ZEROES`, of any length. `FAST_ZERO` is ignored because zeroing is always
+    /// fast.
     WriteZeroes {
-        /// First byte.
+        /// Byte offset in the export.
         offset: u64,
-        /// Bytes.
+        /// Length in bytes.
         len: u64,
         /// Keep the range allocated.
         no_hole: bool,
     },
     /// `NBD_CMD_BLOCK_STATUS`; `len` is at least 1.
     BlockStatus {
-        /// First byte.
+        /// Byte offset in the export.
         offset: u64,
-        /// Bytes of interest.
+        /// Length in bytes.
         len: u64,
         /// Answer with exactly one extent, not longer than `len`.
         req_one: bool,
@@ -177,24 +177,24 @@ impl CommandKind {
     }
 }
 
-/// A request that was refused before it reached anyone. Its payload, if it had one, is already
-/// consumed; the connection goes on.
+/// A request that the decoder refused. Its payload is already consumed, so the connection remains
+/// usable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Refused {
-    /// The client's mark.
+    /// The client's id for the request.
     pub cookie: u64,
     /// Offset exactly as sent.
     pub offset: u64,
-    /// Which command it was.
+    /// The type of the refused command.
     pub command: CommandKind,
-    /// What to reply.
+    /// The error code for the reply.
     pub error: NbdError,
-    /// Text to reply, where the style has room for one.
+    /// The message for the reply. Simple replies omit it.
     pub message: &'static str,
 }
 
 impl Refused {
-    /// What the reply has to echo.
+    /// The fields that the reply must echo.
     pub const fn reply_to(&self) -> ReplyTo {
         ReplyTo { cookie: self.cookie, offset: self.offset }
     }
@@ -203,29 +203,29 @@ impl Refused {
 /// The fields of a request that its replies echo.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ReplyTo {
-    /// The client's mark.
+    /// The client's id for the request.
     pub cookie: u64,
     /// Offset exactly as sent.
     pub offset: u64,
 }
 
-/// A request's header as it is on the wire, before any check but that of its magic number.
+/// A raw request header. Only its magic number has been checked.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RequestHeader {
     /// Flags as sent, unknown ones included.
     pub flags: CommandFlags,
-    /// One of [`constants::command`](crate::constants::command), or anything.
+    /// A code from [`constants::command`](crate::constants::command), or an unknown value.
     pub command: u16,
-    /// The client's mark.
+    /// The client's id for the request.
     pub cookie: u64,
-    /// First byte.
+    /// Byte offset in the export.
     pub offset: u64,
-    /// Bytes of payload or of effect; at most 32 bits in compact headers.
+    /// Length of the payload or of the affected range. Compact headers limit it to 32 bits.
     pub length: u64,
 }
 
 impl RequestHeader {
-    /// Bytes of a header under `replies`.
+    /// The header size for the given reply style.
     pub const fn encoded_len(replies: ReplyStyle) -> usize {
         match replies {
             ReplyStyle::Extended => EXTENDED_REQUEST_HEADER_BYTES,
@@ -257,19 +257,19 @@ impl RequestHeader {
     /// Appends the header to `out`.
     pub fn encode(&self, out: &mut BytesMut, replies: ReplyStyle) -> Result<(), RequestTooLong> {
         if replies == ReplyStyle::Extended {
-            self.put_front(out, EXTENDED_REQUEST_MAGIC);
+            self.put_common_fields(out, EXTENDED_REQUEST_MAGIC);
             out.put_u64(self.length);
             return Ok(());
         }
         let length =
             u32::try_from(self.length).map_err(|_| RequestTooLong { length: self.length })?;
-        self.put_front(out, REQUEST_MAGIC);
+        self.put_common_fields(out, REQUEST_MAGIC);
         out.put_u32(length);
         Ok(())
     }
 
-    /// Everything before the length, which is all that the styles have in common.
-    fn put_front(&self, out: &mut BytesMut, magic: u32) {
+    /// Appends the fields before the length, which have the same layout in all styles.
+    fn put_common_fields(&self, out: &mut BytesMut, magic: u32) {
         out.put_u32(magic);
         out.put_u16(self.flags.bits());
         out.put_u16(self.command);
@@ -278,7 +278,7 @@ impl RequestHeader {
     }
 }
 
-/// A length above 32 bits has no place in a compact header; nothing was written.
+/// The length does not fit the 32 bits of a compact header. Nothing was written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("a length of {length} bytes needs extended headers")]
 pub struct RequestTooLong {
@@ -286,8 +286,8 @@ pub struct RequestTooLong {
     pub length: u64,
 }
 
-/// Client side: appends a request's header to `out`. The payload of [`Command::Write`] is the
-/// caller's to send right after it.
+/// Client side: appends a request header to `out`. For [`Command::Write`], the caller sends the
+/// payload right after the header.
 pub fn encode_request(
     out: &mut BytesMut,
     replies: ReplyStyle,

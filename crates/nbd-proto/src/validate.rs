@@ -1,21 +1,21 @@
-//! The rules a request has to pass, each with the error the client gets.
+//! Request validation, and the error for each violation.
 //!
 //! | what is wrong | reply |
 //! | --- | --- |
 //! | unknown command, unknown flag, flag of another command | `NBD_EINVAL` |
-//! | another command than write with `PAYLOAD_LEN` | `NBD_EINVAL`, its payload consumed |
+//! | a command other than write with `PAYLOAD_LEN` | `NBD_EINVAL`, its payload consumed |
 //! | write, trim or write zeroes on a read-only export | `NBD_EPERM` |
 //! | write or write zeroes past the end | `NBD_ENOSPC` |
 //! | read, trim, cache or block status past the end | `NBD_EINVAL` |
-//! | read of more than the payload bound | `NBD_EOVERFLOW` |
-//! | write of more than the payload bound | `NBD_EINVAL` |
+//! | read longer than the maximum payload | `NBD_EOVERFLOW` |
+//! | write longer than the maximum payload | `NBD_EINVAL` |
 //! | flush with an offset or a length | `NBD_EINVAL` |
-//! | block status without a context, or of nothing | `NBD_EINVAL` |
+//! | block status without a context, or of length zero | `NBD_EINVAL` |
 //!
-//! `NBD_EOVERFLOW` for a read is what the document provides for "a command without payload
-//! requests a length larger than an advertised maximum payload length" ("Error values").
-//! `NBD_ENOTSUP` never appears, since zeroing is always fast. An empty block status is refused
-//! because its answer needs an extent, and extents are not empty.
+//! The specification prescribes `NBD_EOVERFLOW` when "a command without payload requests a length
+//! larger than an advertised maximum payload length" ("Error values"). `NBD_ENOTSUP` never occurs,
+//! because zeroing is always fast. An empty block status request is refused because the reply needs
+//! a non-empty extent.
 
 use crate::constants::CommandFlags;
 use crate::error::NbdError;
@@ -23,16 +23,16 @@ use crate::export::{Negotiated, ReplyStyle};
 use crate::limits::{EXPORT_BYTES_MAX, REQUEST_PAYLOAD_BYTES_MAX};
 use crate::request::{Command, CommandKind, RequestHeader};
 
-/// What requests are checked against: fixed for the life of a connection, except for the size.
+/// Validates the requests of one connection. Only `size` can change after the handshake.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Rules {
+pub(crate) struct RequestValidator {
     pub(crate) size: u64,
     read_only: bool,
     pub(crate) replies: ReplyStyle,
     block_status: bool,
 }
 
-impl Rules {
+impl RequestValidator {
     pub(crate) fn new(negotiated: &Negotiated) -> Self {
         Self {
             size: negotiated.export.size,
@@ -42,12 +42,11 @@ impl Rules {
         }
     }
 
-    /// Payload bytes that follow `header`: a write always has some, with extended headers also
-    /// whatever carries the payload flag.
+    /// The number of payload bytes after `header`. Writes have a payload, and so does any extended
+    /// request with the payload flag.
     ///
-    /// The document demands the flag on extended writes, but qemu's client (10.0) leaves it out,
-    /// and its payload follows all the same. Nobody sends a write without a payload, so a missing
-    /// flag is forgiven, as qemu's server does.
+    /// The specification requires the flag on extended writes, but qemu's client (10.0) omits it
+    /// and still sends the payload. A missing flag is therefore tolerated, as in qemu's server.
     pub(crate) fn payload_len(&self, header: &RequestHeader) -> u64 {
         let flagged = self.replies == ReplyStyle::Extended
             && header.flags.contains(CommandFlags::PAYLOAD_LEN);
@@ -58,12 +57,12 @@ impl Rules {
         }
     }
 
-    /// The command in `header`, or what to tell the client.
-    pub(crate) fn validate(&self, header: &RequestHeader) -> Result<Command, Refusal> {
+    /// Returns the validated command, or the error for the client.
+    pub(crate) fn validate(&self, header: &RequestHeader) -> Result<Command, ValidationError> {
         let kind = CommandKind::from_code(header.command);
         self.check_flags(kind, header.flags)?;
         if self.read_only && writes(kind) {
-            return Err(Refusal(NbdError::Perm, "the export is read-only"));
+            return Err(ValidationError(NbdError::Perm, "the export is read-only"));
         }
         let RequestHeader { offset, length: len, .. } = *header;
         self.check_range(kind, offset, len)?;
@@ -91,8 +90,7 @@ impl Rules {
         })
     }
 
-    /// Whether the request ends after the known end of the export, where a larger export could have
-    /// its end.
+    /// Whether the request ends past the known size of the export, but could fit a larger export.
     pub(crate) fn is_past_end(&self, header: &RequestHeader) -> bool {
         let kind = CommandKind::from_code(header.command);
         let end = header.offset.checked_add(header.length);
@@ -100,7 +98,7 @@ impl Rules {
             && end.is_some_and(|end| end > self.size && end <= EXPORT_BYTES_MAX)
     }
 
-    fn check_flags(&self, kind: CommandKind, flags: CommandFlags) -> Result<(), Refusal> {
+    fn check_flags(&self, kind: CommandKind, flags: CommandFlags) -> Result<(), ValidationError> {
         let chunked = self.replies != ReplyStyle::Simple;
         let extended = self.replies == ReplyStyle::Extended;
         let own = match kind {
@@ -121,7 +119,7 @@ impl Rules {
         Ok(())
     }
 
-    fn check_range(&self, kind: CommandKind, offset: u64, len: u64) -> Result<(), Refusal> {
+    fn check_range(&self, kind: CommandKind, offset: u64, len: u64) -> Result<(), ValidationError> {
         if kind == CommandKind::Flush {
             return if offset == 0 && len == 0 {
                 Ok(())
@@ -137,10 +135,13 @@ impl Rules {
                 CommandKind::Write | CommandKind::WriteZeroes => NbdError::NoSpc,
                 _ => NbdError::Inval,
             };
-            return Err(Refusal(error, "the range passes the end of the export"));
+            return Err(ValidationError(error, "the range passes the end of the export"));
         }
         if kind == CommandKind::Read && len > REQUEST_PAYLOAD_BYTES_MAX {
-            return Err(Refusal(NbdError::Overflow, "the read is longer than the maximum payload"));
+            return Err(ValidationError(
+                NbdError::Overflow,
+                "the read is longer than the maximum payload",
+            ));
         }
         if kind == CommandKind::BlockStatus && len == 0 {
             return Err(invalid("a block status request needs a length"));
@@ -149,12 +150,12 @@ impl Rules {
     }
 }
 
-/// What the client is told instead of being served.
+/// The error code and message for an invalid request.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Refusal(pub(crate) NbdError, pub(crate) &'static str);
+pub(crate) struct ValidationError(pub(crate) NbdError, pub(crate) &'static str);
 
-const fn invalid(message: &'static str) -> Refusal {
-    Refusal(NbdError::Inval, message)
+const fn invalid(message: &'static str) -> ValidationError {
+    ValidationError(NbdError::Inval, message)
 }
 
 const fn writes(kind: CommandKind) -> bool {

@@ -1,7 +1,6 @@
-//! Reading numbers and pieces out of bytes that may end too early.
+//! Bounds-checked reading of integers and byte strings.
 
-/// The unread rest of a message. Every method takes from the front, or returns `None` and takes
-/// nothing.
+/// A cursor over a message. If too few bytes remain, a read returns `None` and consumes nothing.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Reader<'a>(&'a [u8]);
 
@@ -16,7 +15,7 @@ impl<'a> Reader<'a> {
         Some(taken)
     }
 
-    /// Bytes with a 32-bit length before them.
+    /// Reads a byte string with a 32-bit length prefix.
     pub(crate) fn prefixed(&mut self) -> Option<&'a [u8]> {
         let mut ahead = *self;
         let length = usize::try_from(ahead.u32()?).ok()?;

@@ -1,8 +1,8 @@
-//! The fuzzers' corpus and some ten thousand mutations of it, on the stable toolchain.
+//! Replays the fuzz corpus and tens of thousands of mutations on the stable toolchain.
 //!
-//! `UPDATE_CORPUS=1 cargo test -p nbd-proto --test fuzz_replay seeds` writes the corpus anew.
+//! `UPDATE_CORPUS=1 cargo test -p nbd-proto --test fuzz_replay seeds` regenerates the corpus.
 
-#![expect(clippy::unwrap_used, reason = "a test that cannot go on fails where it stands")]
+#![expect(clippy::unwrap_used, reason = "test helpers may panic")]
 
 mod seeds;
 
@@ -10,11 +10,11 @@ use std::path::PathBuf;
 
 use nbd_proto::fuzzing;
 
-/// Mutations of each target's corpus. The lot takes less than a second.
+/// Mutations per fuzz target. All of them together take less than a second.
 const MUTATIONS: usize = 20_000;
-/// Longest mutated input: what a mutation may grow a seed to.
+/// Maximum length of a mutated input.
 const INPUT_BYTES_MAX: usize = 8192;
-/// A fuzz target's name and its entry.
+/// A fuzz target's name and entry point.
 type Target = (&'static str, fn(&[u8]));
 const TARGETS: [Target; 3] = [
     ("server_handshake", fuzzing::handshake),
@@ -26,7 +26,7 @@ fn corpus_dir(target: &str) -> PathBuf {
     PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../../fuzz/corpus").join(target)
 }
 
-/// Every file of a target's corpus, in the order of its names: also those a fuzzer added.
+/// All files of a target's corpus, sorted by name, including those that a fuzzer added.
 fn corpus(target: &str) -> Vec<(String, Vec<u8>)> {
     let entries = std::fs::read_dir(corpus_dir(target)).unwrap();
     let mut files: Vec<_> = entries
@@ -41,8 +41,9 @@ fn corpus(target: &str) -> Vec<(String, Vec<u8>)> {
 }
 
 #[test]
-fn committed_seeds_are_what_the_encoders_make() {
-    // Goal: the corpus stays alive: a change of the encoders shows here, and its names stay true.
+fn committed_seeds_match_the_encoders() {
+    // Goal: the seeds stay in sync with the encoders, so each still covers the case it is named
+    // for.
     let update = std::env::var_os("UPDATE_CORPUS").is_some();
     let seeds = seeds::all();
     if update {
@@ -64,12 +65,12 @@ fn committed_seeds_are_what_the_encoders_make() {
 }
 
 #[test]
-fn the_corpus_holds() {
+fn invariants_hold_for_the_corpus() {
     for (target, entry) in TARGETS {
         for (name, bytes) in corpus(target) {
             println!("{target}/{name}");
             entry(&bytes);
-            // Cut anywhere, too.
+            // Also try truncated inputs.
             for cut in 0..bytes.len().min(300) {
                 entry(&bytes[..cut]);
             }
@@ -78,9 +79,9 @@ fn the_corpus_holds() {
 }
 
 #[test]
-fn mutations_of_the_corpus_hold() {
-    // Goal: what the fuzzers look for, a little of it on every run.
-    // Method: a fixed sequence of mutations; a failure prints the input it came from.
+fn invariants_hold_for_mutated_inputs() {
+    // Goal: every test run does a little fuzzing.
+    // Method: apply a fixed sequence of mutations. A failure prints its input.
     for (target, entry) in TARGETS {
         let corpus = corpus(target);
         let mut random = Random(0x9e37_79b9_7f4a_7c15);

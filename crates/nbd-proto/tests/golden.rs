@@ -1,7 +1,7 @@
-//! Byte-exact messages, written out from the protocol document by hand (and from its branch
-//! `extension-ext-header` for extended headers). Each test names its section.
+//! Byte-exact messages, transcribed from the NBD specification and its branch
+//! `extension-ext-header`. Each test names its section.
 
-#![expect(clippy::unwrap_used, reason = "a test that cannot go on fails where it stands")]
+#![expect(clippy::unwrap_used, reason = "test helpers may panic")]
 
 use bytes::BytesMut;
 use nbd_proto::constants::{ALLOCATION_CONTEXT_ID, option, option_reply};
@@ -14,7 +14,7 @@ use nbd_proto::{
     RequestDecoder, ServerHandshake, encode_disconnect, encode_request,
 };
 
-/// Bytes from hex digits; spaces and line ends do not count.
+/// Parses hex digits and ignores whitespace.
 fn hex(text: &str) -> Vec<u8> {
     let digits: Vec<u8> = text.bytes().filter(|byte| !byte.is_ascii_whitespace()).collect();
     assert!(digits.len().is_multiple_of(2));
@@ -36,7 +36,7 @@ fn negotiated(replies: ReplyStyle) -> Negotiated {
 }
 
 /// A handshake past greeting and client flags, with an empty output.
-fn haggling(client_flags: &str) -> ServerHandshake {
+fn after_client_flags(client_flags: &str) -> ServerHandshake {
     let mut handshake = ServerHandshake::new();
     handshake.take_output();
     let mut input = BytesMut::from(&hex(client_flags)[..]);
@@ -65,11 +65,11 @@ fn greeting() {
 
 #[test]
 fn export_name_with_and_without_padding() {
-    // "Newstyle negotiation": size, transmission flags, 124 zeroes unless both sides gave them up.
+    // "Newstyle negotiation": size, transmission flags, and 124 zeroes unless NO_ZEROES is agreed.
     // Flags: HAS_FLAGS, FLUSH, FUA, TRIM, WRITE_ZEROES, CAN_MULTI_CONN, CACHE, FAST_ZERO = 0x0d6d.
     let option = "49484156454f5054 00000001 00000004 6469736b";
     for (client_flags, padding) in [("00000001", 124), ("00000003", 0), ("00000000", 124)] {
-        let mut handshake = haggling(client_flags);
+        let mut handshake = after_client_flags(client_flags);
         let event = receive(&mut handshake, option).unwrap();
         let expected = HandshakeEvent::Resolve { name: name("disk"), purpose: Purpose::Attach };
         assert_eq!(event, expected);
@@ -82,11 +82,11 @@ fn export_name_with_and_without_padding() {
 }
 
 #[test]
-fn go_with_every_information() {
+fn go_with_all_info_requests() {
     // "Option types", NBD_OPT_GO; "Option reply types", NBD_REP_INFO.
     let go = "49484156454f5054 00000007 00000010
               00000004 6469736b 0003 0001 0002 0003";
-    let mut handshake = haggling("00000003");
+    let mut handshake = after_client_flags("00000003");
     let event = receive(&mut handshake, go).unwrap();
     let expected = HandshakeEvent::Resolve { name: name("disk"), purpose: Purpose::Attach };
     assert_eq!(event, expected);
@@ -104,7 +104,7 @@ fn go_with_every_information() {
 fn info_under_structured_replies_offers_df() {
     // "Transmission flags": SEND_DF (bit 7) once replies are structured or extended.
     for option in [STRUCTURED, EXTENDED] {
-        let mut handshake = haggling("00000003");
+        let mut handshake = after_client_flags("00000003");
         assert_eq!(receive(&mut handshake, option), None);
         handshake.take_output();
         let info = "49484156454f5054 00000006 00000006 00000000 0000";
@@ -121,7 +121,7 @@ fn info_under_structured_replies_offers_df() {
 #[test]
 fn list() {
     // "Option types", NBD_OPT_LIST; "Option reply types", NBD_REP_SERVER.
-    let mut handshake = haggling("00000003");
+    let mut handshake = after_client_flags("00000003");
     assert_eq!(receive(&mut handshake, LIST), Some(HandshakeEvent::List));
     let exports = [(name("disk"), "text".to_owned()), (name(""), String::new())];
     handshake.answer_list(exports.into_iter());
@@ -137,7 +137,7 @@ fn abort_is_acknowledged() {
     for option in
         ["49484156454f5054 00000002 00000000", "49484156454f5054 00000002 00000003 ffffff"]
     {
-        let mut handshake = haggling("00000003");
+        let mut handshake = after_client_flags("00000003");
         assert_eq!(receive(&mut handshake, option), Some(HandshakeEvent::Aborted));
         let answer = hex("0003e889045565a9 00000002 00000001 00000000");
         assert_eq!(handshake.take_output(), answer);
@@ -146,7 +146,8 @@ fn abort_is_acknowledged() {
 
 #[test]
 fn options_that_only_get_an_acknowledgement_or_an_error() {
-    // "Option types" and "Option reply types". The errors' texts are ours; lengths cover them.
+    // "Option types" and "Option reply types". Error texts are unspecified, so only their length
+    // and encoding are checked.
     let cases = [
         (STRUCTURED, "00000008 00000001"),
         (EXTENDED, "0000000b 00000001"),
@@ -159,7 +160,7 @@ fn options_that_only_get_an_acknowledgement_or_an_error() {
         ("49484156454f5054 12345678 00000002 abcd", "12345678 80000001"),
     ];
     for (option, reply) in cases {
-        let mut handshake = haggling("00000003");
+        let mut handshake = after_client_flags("00000003");
         assert_eq!(receive(&mut handshake, option), None, "{option}");
         let output = handshake.take_output();
         assert_eq!(output[..8], hex("0003e889045565a9"));
@@ -176,7 +177,7 @@ fn metadata_contexts() {
     let query = "00000004 6469736b 00000001 0000000f 626173653a616c6c6f636174696f6e";
     let context = "626173653a616c6c6f636174696f6e";
     for (code, id) in [("0000000a", "00000001"), ("00000009", "00000000")] {
-        let mut handshake = haggling("00000003");
+        let mut handshake = after_client_flags("00000003");
         receive(&mut handshake, STRUCTURED);
         handshake.take_output();
         let option = format!("49484156454f5054 {code} 0000001f {query}");
@@ -277,7 +278,7 @@ fn request_headers() {
 }
 
 #[test]
-fn request_with_fua_and_goodbye() {
+fn request_with_fua_and_disconnect() {
     let mut out = BytesMut::new();
     encode_request(&mut out, ReplyStyle::Simple, 7, &Command::Flush, true).unwrap();
     encode_disconnect(&mut out, ReplyStyle::Simple);
@@ -290,7 +291,7 @@ fn request_with_fua_and_goodbye() {
 
 const TO: ReplyTo = ReplyTo { cookie: 0x0102_0304_0506_0708, offset: 0x1000 };
 
-/// Encodes one reply and reads it back; the events are for the caller to look at.
+/// Encodes one reply, compares it with `expected`, and returns the decoded event.
 fn reply(
     replies: ReplyStyle,
     encode: impl Fn(&ReplyEncoder, &mut BytesMut),
@@ -442,7 +443,7 @@ fn block_status() {
 
 #[test]
 fn error_values() {
-    // "Error values"; an unexpected one is to be taken for NBD_EINVAL.
+    // "Error values". An unknown value is treated as NBD_EINVAL.
     let table = [
         (NbdError::Perm, 1),
         (NbdError::Io, 5),

@@ -1,7 +1,7 @@
 //! The handshake: our client against our server, every order of options, hostile options, and
 //! limits.
 
-#![expect(clippy::unwrap_used, reason = "a test that cannot go on fails where it stands")]
+#![expect(clippy::unwrap_used, reason = "test helpers may panic")]
 
 use bytes::{BufMut, BytesMut};
 use nbd_proto::constants::{ALLOCATION_CONTEXT_ID, TransmissionFlags, option, option_reply};
@@ -28,7 +28,7 @@ fn disk() -> ExportInfo {
     ExportInfo { name: name("disk"), description, size: 1 << 40, read_only: false }
 }
 
-/// The server's owner: `disk` exists, also as the default export, and nothing else does.
+/// Resolves an export name. Only `disk` exists, and it is also the default export.
 fn lookup(asked: &ExportName) -> Result<ExportInfo, ExportRefusal> {
     match asked.as_str() {
         "" | "disk" => Ok(disk()),
@@ -36,14 +36,14 @@ fn lookup(asked: &ExportName) -> Result<ExportInfo, ExportRefusal> {
     }
 }
 
-/// Acts on `event` as [`lookup`] says.
-fn act(server: &mut ServerHandshake, event: HandshakeEvent) -> Option<Negotiated> {
+/// Answers `event` using [`lookup`].
+fn answer_event(server: &mut ServerHandshake, event: HandshakeEvent) -> Option<Negotiated> {
     match event {
         HandshakeEvent::Resolve { name, purpose } => {
             let agreement = (purpose == Purpose::Attach).then(|| server.agreement());
             let negotiated = server.answer_export(lookup(&name));
             if let Some(Negotiated { replies, allocation_context, .. }) = &negotiated {
-                assert_eq!(agreement, Some((*replies, *allocation_context)), "known before");
+                assert_eq!(agreement, Some((*replies, *allocation_context)), "preview differs");
             }
             negotiated
         }
@@ -56,7 +56,7 @@ fn act(server: &mut ServerHandshake, event: HandshakeEvent) -> Option<Negotiated
 }
 
 /// A server past the client's flags (fixed newstyle, no zeroes), with an empty output.
-fn haggling() -> ServerHandshake {
+fn after_client_flags() -> ServerHandshake {
     let mut server = ServerHandshake::new();
     assert_eq!(server.receive(&mut BytesMut::from(&[0, 0, 0, 3][..])), Ok(None));
     server.take_output();
@@ -92,7 +92,8 @@ fn replies(output: &[u8]) -> Vec<(u32, Vec<u8>)> {
     found
 }
 
-/// Sends one option and acts on what comes of it: the reply types, and the end if it is one.
+/// Sends one option and answers its events. Returns the reply types, and the negotiated result if
+/// the handshake ended.
 fn exchange(
     server: &mut ServerHandshake,
     option: u32,
@@ -101,7 +102,7 @@ fn exchange(
     let mut input = option_bytes(option, data);
     let mut negotiated = None;
     while let Some(event) = server.receive(&mut input).unwrap() {
-        negotiated = act(server, event);
+        negotiated = answer_event(server, event);
         if negotiated.is_some() {
             break;
         }
@@ -111,8 +112,8 @@ fn exchange(
     (found.into_iter().map(|(reply, _)| reply).collect(), negotiated)
 }
 
-/// Runs client and server against each other, `piece` bytes at a time, to the client's event.
-fn meet(
+/// Exchanges `piece` bytes at a time between client and server until the client has an event.
+fn run_handshake(
     client: &mut ClientHandshake,
     server: &mut ServerHandshake,
     piece: usize,
@@ -126,11 +127,11 @@ fn meet(
             moved = true;
             to_client.put_slice(bytes);
             if let Some(event) = client.receive(&mut to_client).unwrap() {
-                // What is left of the output belongs to events to come: listings only.
+                // The remaining output belongs to later events, which only listings have.
                 let used = bytes.as_ptr() as usize - output.as_ptr() as usize + bytes.len();
                 to_client.put_slice(&output[used..]);
                 if !matches!(event, ClientEvent::Listed { .. }) {
-                    assert!(to_client.is_empty(), "the server said more");
+                    assert!(to_client.is_empty(), "unexpected server output");
                     return (Ok(Some(event)), negotiated);
                 }
                 while let Some(event) = client.receive(&mut to_client).unwrap() {
@@ -148,7 +149,7 @@ fn meet(
             loop {
                 match server.receive(&mut to_server) {
                     Ok(None) => break,
-                    Ok(Some(event)) => negotiated = act(server, event),
+                    Ok(Some(event)) => negotiated = answer_event(server, event),
                     Err(HandshakeError::Ended) if negotiated.is_some() => break,
                     Err(error) => return (Err(error), None),
                 }
@@ -162,8 +163,8 @@ fn meet(
 
 #[test]
 fn client_and_server_agree() {
-    // Goal: whatever a client wishes, both sides end with the same idea of the session.
-    // Method: every goal, style, question and export, in pieces of several sizes.
+    // Goal: both sides negotiate the same result for any client options.
+    // Method: try every goal, style, info request and export, with several piece sizes.
     let goals = [ClientGoal::Go, ClientGoal::ExportName, ClientGoal::Info];
     let all = InfoRequests { name: true, description: true, block_size: true };
     for (goal, replies) in goals.iter().flat_map(|goal| STYLES.map(|style| (*goal, style))) {
@@ -171,34 +172,37 @@ fn client_and_server_agree() {
             [(false, InfoRequests::default()), (true, InfoRequests::default()), (true, all)]
         {
             for (export, piece) in [("disk", 1), ("disk", 1000), ("", 3), ("nothing", 1000)] {
-                let wish =
+                let options =
                     ClientWish { export: name(export), goal, replies, allocation_context, info };
-                let mut client = ClientHandshake::new(wish.clone());
+                let mut client = ClientHandshake::new(options.clone());
                 let mut server = ServerHandshake::new();
-                let (event, negotiated) = meet(&mut client, &mut server, piece);
-                check_agreement(&wish, event, negotiated);
+                let (event, negotiated) = run_handshake(&mut client, &mut server, piece);
+                check_agreement(&options, event, negotiated);
             }
         }
     }
 }
 
 fn check_agreement(
-    wish: &ClientWish,
+    options: &ClientWish,
     event: Result<Option<ClientEvent>, HandshakeError>,
     negotiated: Option<Negotiated>,
 ) {
-    let style = match (wish.goal, wish.replies) {
+    let style = match (options.goal, options.replies) {
         (ClientGoal::ExportName, ReplyStyle::Extended) => ReplyStyle::Structured,
         (_, style) => style,
     };
     let export = match event {
         Err(error) => {
-            assert_eq!(wish.goal, ClientGoal::ExportName);
-            assert_eq!((wish.export.as_str(), error), ("nothing", HandshakeError::ExportRefused));
+            assert_eq!(options.goal, ClientGoal::ExportName);
+            assert_eq!(
+                (options.export.as_str(), error),
+                ("nothing", HandshakeError::ExportRefused)
+            );
             return;
         }
         Ok(Some(ClientEvent::Refused { option, error, message })) => {
-            assert_eq!(wish.export.as_str(), "nothing");
+            assert_eq!(options.export.as_str(), "nothing");
             assert!(option == option::GO || option == option::INFO);
             assert_eq!((error, message.as_str()), (option_reply::ERR_UNKNOWN, "no such export"));
             return;
@@ -207,13 +211,13 @@ fn check_agreement(
             let negotiated = negotiated.unwrap();
             assert_eq!((replies, negotiated.replies), (style, style));
             assert_eq!(allocation_context, negotiated.allocation_context);
-            let selected = wish.allocation_context && style != ReplyStyle::Simple;
+            let selected = options.allocation_context && style != ReplyStyle::Simple;
             assert_eq!(allocation_context, selected.then_some(ALLOCATION_CONTEXT_ID));
             assert_eq!(negotiated.export, disk());
             export
         }
         Ok(Some(ClientEvent::Described(export))) => {
-            assert_eq!((wish.goal, negotiated), (ClientGoal::Info, None));
+            assert_eq!((options.goal, negotiated), (ClientGoal::Info, None));
             export
         }
         other => panic!("{other:?}"),
@@ -221,10 +225,10 @@ fn check_agreement(
     assert_eq!(export.size, disk().size);
     assert_eq!(export.flags, disk().transmission_flags(style));
     assert_eq!(export.flags.contains(TransmissionFlags::SEND_DF), style != ReplyStyle::Simple);
-    if wish.goal != ClientGoal::ExportName {
-        assert_eq!(export.name, wish.info.name.then(|| name("disk")));
-        assert_eq!(export.description, wish.info.description.then(|| "a volume".to_owned()));
-        assert_eq!(export.block_size.is_some(), wish.info.block_size);
+    if options.goal != ClientGoal::ExportName {
+        assert_eq!(export.name, options.info.name.then(|| name("disk")));
+        assert_eq!(export.description, options.info.description.then(|| "a volume".to_owned()));
+        assert_eq!(export.block_size.is_some(), options.info.block_size);
     }
     if let Some(sizes) = export.block_size {
         assert_eq!((sizes.minimum, sizes.preferred, sizes.payload_max), (1, 4096, 1 << 25));
@@ -232,8 +236,8 @@ fn check_agreement(
 }
 
 #[test]
-fn a_client_lists_then_describes_then_goes() {
-    // Goal: a handshake goes on after each answer, and INFO and GO say the same.
+fn a_client_lists_describes_and_attaches() {
+    // Goal: the handshake continues after each reply, and INFO and GO return the same information.
     for piece in [1, 5, 10_000] {
         let mut client = ClientHandshake::new(ClientWish {
             export: name(""),
@@ -243,16 +247,16 @@ fn a_client_lists_then_describes_then_goes() {
             info: InfoRequests { name: true, description: true, block_size: true },
         });
         let mut server = ServerHandshake::new();
-        let (event, _) = meet(&mut client, &mut server, piece);
+        let (event, _) = run_handshake(&mut client, &mut server, piece);
         assert_eq!(event, Ok(Some(ClientEvent::ListEnd)));
         client.ask(ClientGoal::Info, name("nothing"));
-        let (event, _) = meet(&mut client, &mut server, piece);
+        let (event, _) = run_handshake(&mut client, &mut server, piece);
         assert!(matches!(event, Ok(Some(ClientEvent::Refused { .. }))));
         client.ask(ClientGoal::Info, name("disk"));
-        let (event, _) = meet(&mut client, &mut server, piece);
+        let (event, _) = run_handshake(&mut client, &mut server, piece);
         let Ok(Some(ClientEvent::Described(described))) = event else { panic!("{event:?}") };
         client.ask(ClientGoal::Go, name("disk"));
-        let (event, negotiated) = meet(&mut client, &mut server, piece);
+        let (event, negotiated) = run_handshake(&mut client, &mut server, piece);
         let Ok(Some(ClientEvent::Attached(attached))) = event else { panic!("{event:?}") };
         assert_eq!(attached.export, described);
         assert_eq!(attached.allocation_context, negotiated.unwrap().allocation_context);
@@ -270,7 +274,7 @@ fn a_client_aborts() {
         info: InfoRequests::default(),
     });
     let mut server = ServerHandshake::new();
-    assert!(meet(&mut client, &mut server, 1000).0.unwrap().is_some());
+    assert!(run_handshake(&mut client, &mut server, 1000).0.unwrap().is_some());
     client.abort();
     let mut to_server = client.take_output();
     assert_eq!(server.receive(&mut to_server), Ok(Some(HandshakeEvent::Aborted)));
@@ -291,7 +295,7 @@ enum Step {
     Unknown,
 }
 
-/// What the document says must come of options in this order.
+/// Predicts the replies that the specification requires for a sequence of options.
 #[derive(Default)]
 struct Model {
     replies: ReplyStyle,
@@ -339,7 +343,7 @@ fn send(server: &mut ServerHandshake, step: Step) -> Vec<u32> {
         Step::Extended => (option::EXTENDED_HEADERS, BytesMut::new()),
         Step::Unknown => (0xdead_beef, BytesMut::from(&[0; 40][..])),
         Step::Select => (option::SET_META_CONTEXT, meta_data(&name("disk"), &context)),
-        // The same volume by another name: not the same name.
+        // An alias of the same volume counts as a different export name.
         Step::SelectOther => (option::SET_META_CONTEXT, meta_data(&name(""), &context)),
         Step::SelectUnknown => (option::SET_META_CONTEXT, meta_data(&name("nothing"), &context)),
         Step::ListContexts => (option::LIST_META_CONTEXT, meta_data(&name("disk"), &[])),
@@ -349,7 +353,7 @@ fn send(server: &mut ServerHandshake, step: Step) -> Vec<u32> {
 
 #[test]
 fn every_order_of_options() {
-    // Goal: each option's answer, and what GO ends in, depend on order as the document says.
+    // Goal: the replies and the negotiated result depend on the option order as specified.
     // Method: all sequences of up to five of seven options (19,608 of them) against a model.
     let steps = [
         Step::Structured,
@@ -362,7 +366,7 @@ fn every_order_of_options() {
     ];
     for length in 0..=5 {
         for mut code in 0..steps.len().pow(length) {
-            let mut server = haggling();
+            let mut server = after_client_flags();
             let mut model = Model::default();
             let mut sequence = Vec::new();
             for _ in 0..length {
@@ -397,7 +401,7 @@ fn queries_of_metadata_contexts() {
         (set, &["qemu:allocation-depth", "base:allocation"], true),
     ];
     for (option, queries, matched) in cases {
-        let mut server = haggling();
+        let mut server = after_client_flags();
         send(&mut server, Step::Structured);
         let (found, _) = exchange(&mut server, option, &meta_data(&name("disk"), queries));
         let expected = if matched {
@@ -411,7 +415,7 @@ fn queries_of_metadata_contexts() {
 
 #[test]
 fn too_many_or_too_long_queries() {
-    let mut server = haggling();
+    let mut server = after_client_flags();
     send(&mut server, Step::Structured);
     let select = |server: &mut ServerHandshake, queries: &[&str]| {
         exchange(server, option::SET_META_CONTEXT, &meta_data(&name("disk"), queries)).0
@@ -429,8 +433,8 @@ fn too_many_or_too_long_queries() {
 
 #[test]
 fn malformed_data_is_refused_and_the_next_option_is_served() {
-    // Goal: options are consumed exactly, whatever their data claims about itself.
-    // Method: every cut and every extension of good data; then a good option must still work.
+    // Goal: the server consumes exactly one option, whatever the lengths inside its data claim.
+    // Method: send truncated and padded data, then check that a valid option still works.
     let disk = name("disk");
     let good = [
         (option::INFO, go_data(&disk)),
@@ -438,13 +442,13 @@ fn malformed_data_is_refused_and_the_next_option_is_served() {
         (option::SET_META_CONTEXT, meta_data(&disk, &["base:", "base:allocation"])),
     ];
     for (option, data) in good {
-        let mut server = haggling();
+        let mut server = after_client_flags();
         send(&mut server, Step::Structured);
         for cut in 0..data.len() {
             let (found, _) = exchange(&mut server, option, &data[..cut]);
             assert_eq!(found, [option_reply::ERR_INVALID], "option {option} cut at {cut}");
         }
-        // 16 bytes that look like an option's header brought down qemu-nbd here.
+        // qemu-nbd crashed on 16 trailing bytes that look like an option header.
         for tail in [&b"x"[..], &option_bytes(option::ABORT, b""), &[0; 100]] {
             let (found, _) = exchange(&mut server, option, &[&data[..], tail].concat());
             assert_eq!(found, [option_reply::ERR_INVALID]);
@@ -455,8 +459,8 @@ fn malformed_data_is_refused_and_the_next_option_is_served() {
 }
 
 #[test]
-fn lying_lengths_inside_options() {
-    let mut server = haggling();
+fn wrong_lengths_inside_options_are_refused() {
+    let mut server = after_client_flags();
     send(&mut server, Step::Structured);
     for length in [7_u32, 0x7fff_ffff, 0xffff_fffa, u32::MAX] {
         let mut data = BytesMut::new();
@@ -477,7 +481,7 @@ fn lying_lengths_inside_options() {
 }
 
 #[test]
-fn impossible_names() {
+fn invalid_names_are_refused() {
     let long = "x".repeat(EXPORT_NAME_BYTES_MAX + 1);
     let cases = [
         (&b"good\0junk"[..], ExportNameError::Nul),
@@ -486,7 +490,7 @@ fn impossible_names() {
     ];
     for (bytes, error) in cases {
         assert_eq!(ExportName::from_bytes(bytes), Err(error));
-        let mut server = haggling();
+        let mut server = after_client_flags();
         let mut data = BytesMut::new();
         data.put_u32(u32::try_from(bytes.len()).unwrap());
         data.put_slice(bytes);
@@ -502,7 +506,7 @@ fn impossible_names() {
         }
     }
     let longest = name(&long[1..]);
-    let (found, _) = exchange(&mut haggling(), option::GO, &go_data(&longest));
+    let (found, _) = exchange(&mut after_client_flags(), option::GO, &go_data(&longest));
     assert_eq!(found, [option_reply::ERR_UNKNOWN]);
 }
 
@@ -510,7 +514,7 @@ fn impossible_names() {
 fn names_are_never_echoed() {
     // Goal: nothing a client sent comes back in an error (CVE-2020-10761).
     let secret = name("do-not-echo-this");
-    let mut server = haggling();
+    let mut server = after_client_flags();
     send(&mut server, Step::Structured);
     for (option, data) in [
         (option::GO, go_data(&secret)),
@@ -521,7 +525,7 @@ fn names_are_never_echoed() {
     ] {
         let mut input = option_bytes(option, &data);
         if let Some(event) = server.receive(&mut input).unwrap() {
-            act(&mut server, event);
+            answer_event(&mut server, event);
         }
         let output = server.take_output();
         assert!(output.windows(11).all(|window| window != b"do-not-echo"));
@@ -537,7 +541,7 @@ fn refusals_have_their_codes() {
         (ExportRefusal::Platform("no leader"), option_reply::ERR_PLATFORM),
     ];
     for (refusal, code) in table {
-        let mut server = haggling();
+        let mut server = after_client_flags();
         send(&mut server, Step::Structured);
         for (option, data) in [
             (option::INFO, go_data(&name("disk"))),
@@ -557,7 +561,7 @@ fn refusals_have_their_codes() {
 }
 
 #[test]
-fn information_is_given_once_however_often_asked() {
+fn duplicate_info_requests_are_answered_once() {
     let mut data = BytesMut::new();
     data.put_u32(4);
     data.put_slice(b"disk");
@@ -565,13 +569,13 @@ fn information_is_given_once_however_often_asked() {
     for kind in (0..1000_u16).map(|index| index % 6) {
         data.put_u16(kind);
     }
-    let (found, _) = exchange(&mut haggling(), option::INFO, &data);
+    let (found, _) = exchange(&mut after_client_flags(), option::INFO, &data);
     use option_reply::{ACK, INFO};
     assert_eq!(found, [INFO, INFO, INFO, INFO, ACK]);
 }
 
 #[test]
-fn what_follows_the_handshake_stays_in_the_input() {
+fn bytes_after_the_handshake_stay_in_the_input() {
     // Goal: a client that sends its first requests along with its last option loses none of them.
     for (option, data) in
         [(option::GO, go_data(&name("disk"))), (option::EXPORT_NAME, BytesMut::from("disk"))]
@@ -583,7 +587,7 @@ fn what_follows_the_handshake_stays_in_the_input() {
         let event = server.receive(&mut input).unwrap().unwrap();
         let expected = HandshakeEvent::Resolve { name: name("disk"), purpose: Purpose::Attach };
         assert_eq!(event, expected);
-        assert!(act(&mut server, event).is_some());
+        assert!(answer_event(&mut server, event).is_some());
         assert_eq!(&input[..], b"requests");
         assert_eq!(server.receive(&mut input), Err(HandshakeError::Ended));
         assert_eq!(&input[..], b"requests");
@@ -591,12 +595,12 @@ fn what_follows_the_handshake_stays_in_the_input() {
 }
 
 #[test]
-fn clients_that_are_dropped() {
+fn protocol_violations_end_the_handshake() {
     let flags = |bits: u32| BytesMut::from(&bits.to_be_bytes()[..]);
     let unknown = ServerHandshake::new().receive(&mut flags(4));
     assert_eq!(unknown, Err(HandshakeError::UnknownClientFlags { found: 4 }));
 
-    let mut server = haggling();
+    let mut server = after_client_flags();
     let result = server.receive(&mut BytesMut::from("GET / HTTP/1.1\r\n\r\n"));
     let found = u64::from_be_bytes(*b"GET / HT");
     assert_eq!(result, Err(HandshakeError::BadOptionMagic { found }));
@@ -609,14 +613,14 @@ fn clients_that_are_dropped() {
         assert_eq!(server.receive(&mut input), Err(HandshakeError::NotFixedNewstyle { option }));
     }
 
-    let mut server = haggling();
+    let mut server = after_client_flags();
     send(&mut server, Step::Extended);
     let result = server.receive(&mut option_bytes(option::EXPORT_NAME, b"disk"));
     assert_eq!(result, Err(HandshakeError::ExportNameWithExtendedHeaders));
 
-    let mut server = haggling();
+    let mut server = after_client_flags();
     let event = server.receive(&mut option_bytes(option::EXPORT_NAME, b"nothing")).unwrap();
-    assert_eq!(act(&mut server, event.unwrap()), None);
+    assert_eq!(answer_event(&mut server, event.unwrap()), None);
     assert!(server.take_output().is_empty());
     let result = server.receive(&mut BytesMut::new());
     assert_eq!(result, Err(HandshakeError::ExportRefused));
@@ -624,7 +628,7 @@ fn clients_that_are_dropped() {
 
 #[test]
 fn the_number_of_options_is_bounded() {
-    let mut server = haggling();
+    let mut server = after_client_flags();
     for _ in 0..OPTIONS_MAX {
         assert_eq!(send(&mut server, Step::Unknown), [option_reply::ERR_UNSUP]);
     }
@@ -635,8 +639,8 @@ fn the_number_of_options_is_bounded() {
 #[test]
 fn a_client_may_describe_every_export_of_a_list() {
     const EXPORTS: u32 = 10_000;
-    let mut server = haggling();
-    // Listing again and again gives no more options.
+    let mut server = after_client_flags();
+    // Repeated listings do not raise the option limit further.
     for _ in 0..3 {
         assert!(server.receive(&mut option_bytes(option::LIST, b"")).unwrap().is_some());
         server.answer_list((0..EXPORTS).map(|index| (name(&index.to_string()), String::new())));
@@ -651,7 +655,7 @@ fn a_client_may_describe_every_export_of_a_list() {
 
 #[test]
 fn a_list_that_lacks_exports_ends_with_an_error() {
-    let mut server = haggling();
+    let mut server = after_client_flags();
     assert!(server.receive(&mut option_bytes(option::LIST, b"")).unwrap().is_some());
     let known = [(name("disk"), String::new())].into_iter();
     server.answer_incomplete_list(known, ExportRefusal::Platform("a shard does not answer"));
@@ -662,9 +666,9 @@ fn a_list_that_lacks_exports_ends_with_an_error() {
 
 #[test]
 fn the_length_of_options_is_bounded() {
-    // Goal: up to the first bound looked at, up to the second skipped, beyond it closed.
+    // Goal: data is parsed up to the first limit and skipped up to the second. More is fatal.
     for option in [option::GO, option::LIST_META_CONTEXT] {
-        let mut server = haggling();
+        let mut server = after_client_flags();
         let (found, _) = exchange(&mut server, option, &vec![0; OPTION_BYTES_MAX]);
         assert_eq!(found, [option_reply::ERR_INVALID]);
         let (found, _) = exchange(&mut server, option, &vec![0; OPTION_BYTES_MAX + 1]);
@@ -676,7 +680,7 @@ fn the_length_of_options_is_bounded() {
         (option::STARTTLS, option_reply::ERR_INVALID),
         (99, option_reply::ERR_UNSUP),
     ] {
-        let mut server = haggling();
+        let mut server = after_client_flags();
         let (found, _) = exchange(&mut server, option, &vec![0; OPTION_SKIP_BYTES_MAX]);
         assert_eq!(found, [reply]);
         let mut input = option_bytes(option, &vec![0; OPTION_SKIP_BYTES_MAX + 1]);
@@ -686,7 +690,7 @@ fn the_length_of_options_is_bounded() {
 
 #[test]
 fn a_list_that_is_too_long_is_cut() {
-    let mut server = haggling();
+    let mut server = after_client_flags();
     assert!(server.receive(&mut option_bytes(option::LIST, b"")).unwrap().is_some());
     let long = "d".repeat(DESCRIPTION_BYTES_MAX + 100);
     server.answer_list((0..100_000).map(|index| (name(&index.to_string()), long.clone())));
@@ -700,13 +704,13 @@ fn a_list_that_is_too_long_is_cut() {
 
 #[test]
 #[should_panic(expected = "event to be answered")]
-fn receiving_on_with_an_event_unanswered_is_a_bug() {
-    let mut server = haggling();
+fn receive_panics_with_an_unanswered_event() {
+    let mut server = after_client_flags();
     let _ = server.receive(&mut option_bytes(option::LIST, b""));
     let _ = server.receive(&mut BytesMut::new());
 }
 
-/// A server's replies as raw bytes, after its greeting.
+/// Returns a client that has received a greeting and the replies in `script`.
 fn scripted(goal: ClientGoal, script: &[(u32, u32, &[u8])]) -> ClientHandshake {
     let mut client = ClientHandshake::new(ClientWish {
         export: name("disk"),
@@ -725,8 +729,8 @@ fn scripted(goal: ClientGoal, script: &[(u32, u32, &[u8])]) -> ClientHandshake {
 }
 
 #[test]
-fn a_client_makes_do_with_an_old_server() {
-    // Goal: a server that knows nothing but the baseline is used through NBD_OPT_EXPORT_NAME.
+fn a_client_falls_back_to_export_name() {
+    // Goal: the client falls back to NBD_OPT_EXPORT_NAME if the server supports nothing else.
     let unsup = option_reply::ERR_UNSUP;
     let mut client = scripted(
         ClientGoal::Go,
@@ -807,7 +811,7 @@ fn hostile_servers_are_errors() {
 }
 
 #[test]
-fn a_client_is_told_that_tls_is_needed() {
+fn a_client_reports_that_tls_is_required() {
     let mut client = scripted(ClientGoal::Go, &[]);
     let mut input = BytesMut::new();
     let (extended, error) = (option::EXTENDED_HEADERS, option_reply::ERR_TLS_REQD);

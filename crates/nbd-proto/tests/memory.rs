@@ -1,8 +1,8 @@
-//! No memory is taken by an announced length. In a test binary of its own, so that nothing else
-//! moves the process's numbers.
+//! Announced lengths cause no allocation. This is a separate test binary, so that other tests do
+//! not affect the memory statistics.
 
 #![cfg(target_os = "linux")]
-#![expect(clippy::unwrap_used, reason = "a test that cannot go on fails where it stands")]
+#![expect(clippy::unwrap_used, reason = "test helpers may panic")]
 
 use bytes::{BufMut, BytesMut};
 use nbd_proto::constants::{CommandFlags, command, option};
@@ -12,8 +12,7 @@ use nbd_proto::{
     ReplyEvent, ReplyStyle, RequestDecoder, RequestHeader, ServerHandshake,
 };
 
-/// The most address space this process has had, in bytes: counts what was asked for, touched or
-/// not.
+/// The peak virtual memory of this process in bytes. It includes untouched allocations.
 fn address_space_peak() -> usize {
     let status = std::fs::read_to_string("/proc/self/status").unwrap();
     let line = status.lines().find(|line| line.starts_with("VmPeak:")).unwrap();
@@ -27,7 +26,7 @@ fn option_header(option: u32, length: u32) -> BytesMut {
     header
 }
 
-fn haggling() -> ServerHandshake {
+fn after_client_flags() -> ServerHandshake {
     let mut server = ServerHandshake::new();
     assert_eq!(server.receive(&mut BytesMut::from(&[0, 0, 0, 3][..])), Ok(None));
     server
@@ -45,17 +44,17 @@ fn negotiated(replies: ReplyStyle) -> Negotiated {
 
 #[test]
 fn announced_lengths_take_no_memory() {
-    // Goal: nothing is allocated by a length a peer announces, only by bytes that came.
-    // Method: announce, send next to nothing, and compare the peak of the address space.
+    // Goal: memory use depends only on received bytes, never on announced lengths.
+    // Method: announce large lengths, send almost no data, and compare the peak virtual memory.
     let mut piece = BytesMut::with_capacity(1 << 16);
     let before = address_space_peak();
 
     for option in 0..20 {
-        let result = haggling().receive(&mut option_header(option, u32::MAX));
+        let result = after_client_flags().receive(&mut option_header(option, u32::MAX));
         assert!(matches!(result, Err(HandshakeError::OptionTooLong { .. })), "option {option}");
     }
     for (option, length) in [(option::GO, 1 << 16), (99, OPTION_SKIP_BYTES_MAX)] {
-        let mut server = haggling();
+        let mut server = after_client_flags();
         let header = &mut option_header(option, u32::try_from(length).unwrap());
         assert_eq!(server.receive(header), Ok(None));
         assert!(header.is_empty());

@@ -1,7 +1,6 @@
-//! Requests and replies: validation, payloads, truncation, limits, and what properties hold for
-//! all.
+//! Requests and replies: validation, payloads, truncation, limits and property tests.
 
-#![expect(clippy::unwrap_used, reason = "a test that cannot go on fails where it stands")]
+#![expect(clippy::unwrap_used, reason = "test helpers may panic")]
 
 use bytes::{BufMut, BytesMut};
 use nbd_proto::constants::{ALLOCATION_CONTEXT_ID, CommandFlags, command};
@@ -35,7 +34,7 @@ fn header(command: u16, flags: CommandFlags, offset: u64, length: u64) -> Reques
     RequestHeader { flags, command, cookie: 9, offset, length }
 }
 
-/// What comes of one header, with the payload of a write under extended headers flagged.
+/// Decodes one header and returns its command or error. Supplies zeroes for a refused payload.
 fn decide(negotiated: &Negotiated, header: RequestHeader) -> Result<Command, NbdError> {
     let mut wire = BytesMut::new();
     header.encode(&mut wire, negotiated.replies).unwrap();
@@ -62,7 +61,7 @@ fn decide(negotiated: &Negotiated, header: RequestHeader) -> Result<Command, Nbd
     }
 }
 
-/// A header of `command` as `replies` wants it: a write under extended headers has a payload flag.
+/// Builds a header for the reply style. Extended writes get the payload flag.
 fn styled(replies: ReplyStyle, command: u16, offset: u64, length: u64) -> RequestHeader {
     let payload = replies == ReplyStyle::Extended && command == command::WRITE;
     let flags = if payload { CommandFlags::PAYLOAD_LEN } else { CommandFlags::NONE };
@@ -71,7 +70,7 @@ fn styled(replies: ReplyStyle, command: u16, offset: u64, length: u64) -> Reques
 
 #[test]
 fn ranges_past_the_end() {
-    // Goal: the error of each command that leaves the export, also where offset + length wraps.
+    // Goal: each out-of-range command gets the right error, even if offset + length overflows.
     let table = [
         (command::READ, NbdError::Inval),
         (command::WRITE, NbdError::NoSpc),
@@ -97,7 +96,7 @@ fn ranges_past_the_end() {
 }
 
 #[test]
-fn an_export_that_has_grown_is_used_whole() {
+fn set_size_allows_requests_in_the_grown_range() {
     for replies in STYLES {
         let mut decoder = RequestDecoder::new(&negotiated(replies));
         let mut wire = BytesMut::new();
@@ -108,9 +107,9 @@ fn an_export_that_has_grown_is_used_whole() {
         assert!(!decoder.is_past_end(&wire));
         let Ok(Decoded::Request(request)) = decoder.decode(&mut wire) else { panic!() };
         assert_eq!(request.command, Command::Write { offset: SIZE, len: 512 });
-        assert!(!decoder.is_past_end(&[0xff; 32]), "the payload is no request");
+        assert!(!decoder.is_past_end(&[0xff; 32]), "a payload must not be parsed as a request");
         decoder.payload_received(512);
-        // No export is as large as that, and a flush has no range.
+        // No export can be that large, and a flush has no range.
         for (command, offset) in [(command::READ, EXPORT_BYTES_MAX), (command::FLUSH, 2 * SIZE)] {
             wire.clear();
             header(command, CommandFlags::NONE, offset, 512).encode(&mut wire, replies).unwrap();
@@ -134,7 +133,7 @@ fn empty_requests_are_accepted() {
             assert!(decide(&negotiated, past).is_err());
         }
     }
-    // Its answer needs an extent, and there is none of no length.
+    // A block status reply needs an extent, and extents cannot be empty.
     let empty = header(command::BLOCK_STATUS, CommandFlags::NONE, 0, 0);
     let result = decide(&negotiated(ReplyStyle::Structured), empty);
     assert_eq!(result, Err(NbdError::Inval));
@@ -216,7 +215,7 @@ fn flags_reach_the_command() {
 }
 
 #[test]
-fn unknown_commands_and_a_flush_of_something() {
+fn unknown_commands_and_flushes_with_a_range_are_refused() {
     for replies in STYLES {
         let negotiated = negotiated(replies);
         for command in [command::RESIZE, 9, 100, u16::MAX] {
@@ -299,7 +298,7 @@ fn a_payload_beyond_the_drain_bound_is_fatal() {
 
 #[test]
 fn a_refused_payload_is_drained_exactly() {
-    // Goal: what follows a refused payload is the next request, however the payload is cut.
+    // Goal: decoding resumes right after a refused payload, however the stream is split.
     for (replies, flags, code) in [
         (ReplyStyle::Simple, CommandFlags::NO_HOLE, command::WRITE),
         (ReplyStyle::Extended, CommandFlags::PAYLOAD_LEN, command::READ),
@@ -333,7 +332,7 @@ fn a_refused_payload_is_drained_exactly() {
 }
 
 #[test]
-fn an_extended_write_without_its_flag_is_forgiven() {
+fn an_extended_write_without_the_payload_flag_is_accepted() {
     // Goal: qemu's client, which leaves the flag out and sends the payload, is served.
     let replies = ReplyStyle::Extended;
     let mut stream = BytesMut::new();
@@ -378,7 +377,7 @@ fn a_payload_comes_from_the_input_and_from_the_socket() {
 }
 
 #[test]
-fn the_session_may_refuse_a_write_it_has_begun() {
+fn a_write_can_be_refused_mid_payload() {
     let mut stream = BytesMut::new();
     let write = Command::Write { offset: 512, len: 10 };
     encode_request(&mut stream, ReplyStyle::Simple, 1, &write, false).unwrap();
@@ -386,7 +385,7 @@ fn the_session_may_refuse_a_write_it_has_begun() {
     let mut decoder = RequestDecoder::new(&negotiated(ReplyStyle::Simple));
     assert!(matches!(decoder.decode(&mut stream), Ok(Decoded::Request(_))));
     decoder.take_payload(&mut stream, &mut [0; 2]);
-    decoder.refuse_write(NbdError::NoSpc, "the volume has no room");
+    decoder.refuse_write(NbdError::NoSpc, "the volume is full");
     assert_eq!(decoder.payload_remaining(), 0);
     assert_eq!(decoder.decode(&mut stream), Ok(Decoded::NeedMore));
     stream.put_slice(b"56789");
@@ -395,15 +394,15 @@ fn the_session_may_refuse_a_write_it_has_begun() {
         offset: 512,
         command: CommandKind::Write,
         error: NbdError::NoSpc,
-        message: "the volume has no room",
+        message: "the volume is full",
     };
     assert_eq!(decoder.decode(&mut stream), Ok(Decoded::Refused(refused)));
     assert_eq!(decoder.decode(&mut stream), Ok(Decoded::NeedMore));
 }
 
-// Goal: a decoder made anew may take another's place where it says so, and nowhere else.
+// Goal: `is_between_requests` is true exactly where a new decoder could take over.
 #[test]
-fn between_requests_is_where_nothing_of_one_was_taken() {
+fn is_between_requests_only_at_request_boundaries() {
     let mut stream = BytesMut::new();
     let write = Command::Write { offset: 512, len: 10 };
     encode_request(&mut stream, ReplyStyle::Simple, 1, &write, false).unwrap();
@@ -417,7 +416,7 @@ fn between_requests_is_where_nothing_of_one_was_taken() {
     assert!(matches!(decoder.decode(&mut half), Ok(Decoded::Request(_))));
     assert!(!decoder.is_between_requests());
     decoder.take_payload(&mut half, &mut [0; 4]);
-    decoder.refuse_write(NbdError::NoSpc, "the volume has no room");
+    decoder.refuse_write(NbdError::NoSpc, "the volume is full");
     assert!(!decoder.is_between_requests(), "a refused payload is thrown away first");
     assert!(matches!(decoder.decode(&mut half), Ok(Decoded::Refused(_))));
     assert!(decoder.is_between_requests());
@@ -428,7 +427,7 @@ fn between_requests_is_where_nothing_of_one_was_taken() {
 
 #[test]
 #[should_panic(expected = "payload outstanding")]
-fn decoding_on_with_a_payload_outstanding_is_a_bug() {
+fn decode_panics_with_a_payload_outstanding() {
     let mut stream = BytesMut::new();
     let write = Command::Write { offset: 0, len: 1 };
     encode_request(&mut stream, ReplyStyle::Simple, 1, &write, false).unwrap();
@@ -465,7 +464,7 @@ fn compact_headers_hold_32_bits() {
 }
 
 #[test]
-fn block_status_is_cut_to_what_the_style_holds() {
+fn block_status_is_truncated_to_fit_the_reply_style() {
     // Goal: an extent above 32 bits is cut to a block boundary and ends the compact answer.
     let extent = |len| Extent { len, hole: true, zero: true };
     let extents = [extent(4096), extent(1 << 40), extent(4096)];
@@ -487,7 +486,7 @@ fn block_status_is_cut_to_what_the_style_holds() {
 }
 
 #[test]
-fn texts_are_cut_at_a_character() {
+fn messages_are_truncated_at_a_character_boundary() {
     let text = "é".repeat(ERROR_TEXT_BYTES_MAX);
     for replies in [ReplyStyle::Structured, ReplyStyle::Extended] {
         let mut out = BytesMut::new();
@@ -503,7 +502,7 @@ fn texts_are_cut_at_a_character() {
 
 #[test]
 fn hostile_replies_are_errors() {
-    // Goal: each way a server's chunk can lie is an error of its own, and takes nothing.
+    // Goal: each kind of malformed chunk yields a specific error and consumes no input.
     let chunk = |kind: u16, flags: u16, length: u32, payload: &[u8]| {
         let mut wire = BytesMut::new();
         wire.put_u32(0x668e_33ef);
@@ -553,11 +552,11 @@ fn hostile_replies_are_errors() {
         assert_eq!(decoder.decode(&mut input, read), Err(expected));
         assert_eq!(input, wire);
     }
-    // Content nobody asked for.
+    // Content without a matching read.
     let mut input = chunk(2, 1, 12, &at(4096, 1));
     let result = ReplyDecoder::new(ReplyStyle::Structured).decode(&mut input, |_| None);
     assert_eq!(result, Err(ReplyError::NotARead { cookie: 9 }));
-    // An error of an unknown type is an error all the same.
+    // An unknown error chunk type still decodes as an error.
     let mut input = chunk(0x80ff, 0, 10, &[0, 0, 0, 5, 0, 2, b'n', b'o', 1, 2]);
     let result = ReplyDecoder::new(ReplyStyle::Structured).decode(&mut input, |_| None);
     let (message, error) = ("no".to_owned(), NbdError::Io);
@@ -566,7 +565,7 @@ fn hostile_replies_are_errors() {
 }
 
 #[test]
-fn simple_replies_under_structured_ones() {
+fn structured_mode_allows_simple_replies_except_for_reads() {
     // Goal: a server may answer anything with a simple reply, but not a read.
     let mut out = BytesMut::new();
     ReplyEncoder::new(&negotiated(ReplyStyle::Simple)).done(&mut out, &TO);
@@ -613,7 +612,7 @@ fn any_command(replies: ReplyStyle) -> impl Strategy<Value = Command> {
     )
 }
 
-/// A style and requests of it: cookie, command, FUA.
+/// A reply style and requests that are valid for it: cookie, command, FUA.
 type Requests = (ReplyStyle, Vec<(u64, Command, bool)>);
 
 fn any_requests() -> impl Strategy<Value = Requests> {
@@ -634,7 +633,7 @@ fn encode_all((replies, requests): &Requests) -> BytesMut {
     stream
 }
 
-/// Everything found in `stream` when it comes in pieces, and what was left over.
+/// Decodes `stream` in pieces. Returns the requests and the number of leftover or missing bytes.
 fn decode_all(
     replies: ReplyStyle,
     stream: &[u8],

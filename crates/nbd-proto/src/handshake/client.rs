@@ -2,11 +2,11 @@
 //!
 //! ```text
 //! greeting ─▶ extended headers ─▶ structured replies ─▶ select base:allocation ─▶ goal
-//!             (if wished)         (if wished and not    (if wished, and replies
+//!             (if wanted)         (if wanted and not    (if wanted, and replies
 //!                                  extended)             are not simple)
 //! ```
-//! A step the server refuses is done without: the result says what was agreed on. Only
-//! `NBD_REP_ERR_TLS_REQD` and `NBD_REP_ERR_SHUTDOWN` end it there and then.
+//! If the server refuses an optional step, the handshake continues without that feature. Only
+//! `NBD_REP_ERR_TLS_REQD` and `NBD_REP_ERR_SHUTDOWN` stop it immediately.
 
 use bytes::{Buf, BufMut, BytesMut};
 
@@ -21,134 +21,136 @@ use crate::limits::{ERROR_TEXT_BYTES_MAX, EXPORT_BYTES_MAX, OPTION_REPLY_BYTES_M
 use crate::option::{InfoOption, InfoRequests, MetaContextOption, encode_option};
 use crate::wire::Reader;
 
-/// What a client wants from a handshake.
+/// The export and features that a client requests in a handshake.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ClientWish {
-    /// The export; not looked at for [`ClientGoal::List`].
+    /// The export name. Ignored for [`ClientGoal::List`].
     pub export: ExportName,
-    /// Where the handshake leads.
+    /// The final option of the handshake.
     pub goal: ClientGoal,
-    /// The richest replies to ask for. With [`ClientGoal::ExportName`] extended counts as
-    /// structured, since the document keeps the two apart.
+    /// The most capable reply style to request. [`ClientGoal::ExportName`] downgrades extended to
+    /// structured, because the specification forbids that combination.
     pub replies: ReplyStyle,
     /// Select `base:allocation`.
     pub allocation_context: bool,
-    /// What to ask about the export with [`ClientGoal::Go`] and [`ClientGoal::Info`].
+    /// The information to request with [`ClientGoal::Go`] and [`ClientGoal::Info`].
     pub info: InfoRequests,
 }
 
-/// Where a client's handshake leads.
+/// The option that a client sends once the features are negotiated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum ClientGoal {
-    /// Attach with `NBD_OPT_GO`; with `NBD_OPT_EXPORT_NAME` if the server does not know that.
+    /// Attach with `NBD_OPT_GO`, or with `NBD_OPT_EXPORT_NAME` if `NBD_OPT_GO` is unsupported.
     Go,
-    /// Attach with `NBD_OPT_EXPORT_NAME`. A refusal shows as the server closing the connection.
+    /// Attach with `NBD_OPT_EXPORT_NAME`. The server refuses by closing the connection.
     ExportName,
     /// Describe the export.
     Info,
-    /// Name all exports.
+    /// List all exports.
     List,
 }
 
-/// What a client's handshake comes to.
+/// An event returned by [`ClientHandshake::receive`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ClientEvent {
-    /// The export is attached; what follows in the input is transmission.
+    /// The export is attached. The remaining input belongs to the transmission phase.
     Attached(Attached),
-    /// The answer to [`ClientGoal::Info`]. Go on with [`ClientHandshake::ask`] or
+    /// The answer to [`ClientGoal::Info`]. Next call [`ClientHandshake::ask`] or
     /// [`ClientHandshake::abort`].
     Described(RemoteExport),
     /// One export of the answer to [`ClientGoal::List`]. Call [`ClientHandshake::receive`] again.
     Listed {
-        /// Its name.
+        /// The export's name.
         name: ExportName,
-        /// Text for people; may be empty.
+        /// A human-readable description, or empty.
         description: String,
     },
-    /// The answer to [`ClientGoal::List`] is complete. Go on with [`ClientHandshake::ask`] or
+    /// The answer to [`ClientGoal::List`] is complete. Next call [`ClientHandshake::ask`] or
     /// [`ClientHandshake::abort`].
     ListEnd,
-    /// The server refuses. Go on with [`ClientHandshake::ask`] or [`ClientHandshake::abort`].
+    /// The server refused an option. Next call [`ClientHandshake::ask`] or
+    /// [`ClientHandshake::abort`].
     Refused {
-        /// The option it refused.
+        /// The refused option.
         option: u32,
         /// One of the errors in [`constants::option_reply`](crate::constants::option_reply), or
         /// another with the error bit set.
         error: u32,
-        /// The server's text, at most [`ERROR_TEXT_BYTES_MAX`] bytes of it.
+        /// The server's message, truncated to [`ERROR_TEXT_BYTES_MAX`] bytes.
         message: String,
     },
-    /// The server acknowledged [`ClientHandshake::abort`]. Close. (Servers may also just close.)
+    /// The server acknowledged [`ClientHandshake::abort`]; close the connection. A server may also
+    /// disconnect without acknowledging.
     Aborted,
 }
 
-/// What a handshake ended in, on the client's side.
+/// The result of a successful handshake on the client.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Attached {
-    /// The export.
+    /// The attached export.
     pub export: RemoteExport,
-    /// How requests and replies look.
+    /// The format of requests and replies.
     pub replies: ReplyStyle,
-    /// Id under which block status replies speak of `base:allocation`.
+    /// The id of `base:allocation` in block status replies, if selected.
     pub allocation_context: Option<u32>,
 }
 
 /// An export as a server describes it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RemoteExport {
-    /// Bytes; at most [`EXPORT_BYTES_MAX`].
+    /// Size in bytes, at most [`EXPORT_BYTES_MAX`].
     pub size: u64,
-    /// What it can do.
+    /// The export's capabilities.
     pub flags: TransmissionFlags,
-    /// The server's own name for it, if it said.
+    /// The canonical name, if the server sent one.
     pub name: Option<ExportName>,
-    /// Text for people, if it said.
+    /// The human-readable description, if the server sent one.
     pub description: Option<String>,
-    /// What sizes it wants to see, if it said.
+    /// The size constraints, if the server sent them.
     pub block_size: Option<BlockSize>,
 }
 
 /// A server's size constraints, in bytes, as it sent them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct BlockSize {
-    /// Every offset and length is a multiple of it.
+    /// The required alignment of offsets and lengths.
     pub minimum: u32,
-    /// Multiples of it are cheap.
+    /// The alignment at which requests are efficient.
     pub preferred: u32,
-    /// The most payload in one request.
+    /// The maximum payload of one request.
     pub payload_max: u32,
 }
 
 /// A handshake with one server.
 ///
-/// The order of calls: loop over reading from the server, [`receive`](Self::receive), acting on the
-/// event, and sending [`take_output`](Self::take_output). After an event other than `Attached` and
-/// `Aborted` call `receive` again before reading on.
+/// In a loop, read from the server, call [`receive`](Self::receive), handle the event, and send
+/// [`take_output`](Self::take_output). After any event except `Attached` and `Aborted`, call
+/// `receive` again before reading more.
 ///
 /// Memory: `input` never needs to hold more than a reply of [`OPTION_REPLY_BYTES_MAX`].
 #[derive(Debug)]
 pub struct ClientHandshake {
-    wish: ClientWish,
+    options: ClientWish,
     state: State,
     output: BytesMut,
     /// What the server offered in its greeting.
     server: HandshakeFlags,
     replies: ReplyStyle,
     allocation_context: Option<u32>,
-    /// What the replies to the option under way have said so far.
+    /// The information received so far for the current option.
     export: PartialExport,
 }
 
 #[derive(Debug)]
 enum State {
     Greeting,
-    /// Replies to this option are awaited.
-    Asked(u32),
-    /// The answer to `NBD_OPT_EXPORT_NAME`, which has no header, is awaited.
+    /// Waiting for the replies to this option.
+    AwaitingReply(u32),
+    /// Waiting for the reply to `NBD_OPT_EXPORT_NAME`, which has no header.
     ExportName,
-    /// The caller decides how to go on.
+    /// Waiting for the caller's next goal or abort.
     Idle,
-    Over(ClientHandshakeError),
+    Ended(ClientHandshakeError),
 }
 
 #[derive(Debug, Default)]
@@ -166,10 +168,10 @@ enum Step {
 }
 
 impl ClientHandshake {
-    /// A handshake at its start: the server speaks first.
-    pub fn new(wish: ClientWish) -> Self {
+    /// Creates a handshake that waits for the server's greeting.
+    pub fn new(options: ClientWish) -> Self {
         Self {
-            wish,
+            options,
             state: State::Greeting,
             output: BytesMut::new(),
             server: HandshakeFlags::NONE,
@@ -179,8 +181,8 @@ impl ClientHandshake {
         }
     }
 
-    /// Takes what it can use from `input`, and not a byte more, up to the next event. `None`: send
-    /// the output and read on. An error is final, and so is the end; each further call then fails.
+    /// Consumes `input` up to the next event, and no further. On `None`, send the output and read
+    /// more. After an error or the end of the handshake, every call fails.
     pub fn receive(
         &mut self,
         input: &mut BytesMut,
@@ -191,7 +193,7 @@ impl ClientHandshake {
                 Ok(Step::NeedMore) => return Ok(None),
                 Ok(Step::Event(event)) => return Ok(Some(event)),
                 Err(error) => {
-                    self.state = State::Over(error);
+                    self.state = State::Ended(error);
                     return Err(error);
                 }
             }
@@ -203,36 +205,36 @@ impl ClientHandshake {
         self.output.split()
     }
 
-    /// Goes on with another goal, after an event that leaves the handshake open. A context is
-    /// selected anew.
+    /// Continues with another goal, after an event that leaves the handshake open. The metadata
+    /// context is selected again.
     ///
     /// # Panics
     ///
-    /// If an answer is still awaited, or the handshake is over.
+    /// If a reply is outstanding or the handshake has ended.
     pub fn ask(&mut self, goal: ClientGoal, export: ExportName) {
-        assert!(matches!(self.state, State::Idle), "ask called with an answer awaited");
-        self.wish.goal = goal;
-        self.wish.export = export;
-        self.ask_meta_context();
+        assert!(matches!(self.state, State::Idle), "ask called with a reply outstanding");
+        self.options.goal = goal;
+        self.options.export = export;
+        self.request_meta_context();
     }
 
-    /// Ends the session politely, after an event that leaves the handshake open.
+    /// Sends `NBD_OPT_ABORT`, after an event that leaves the handshake open.
     ///
     /// # Panics
     ///
-    /// If an answer is still awaited, or the handshake is over.
+    /// If a reply is outstanding or the handshake has ended.
     pub fn abort(&mut self) {
-        assert!(matches!(self.state, State::Idle), "abort called with an answer awaited");
-        self.ask_option(option::ABORT, &[]);
+        assert!(matches!(self.state, State::Idle), "abort called with a reply outstanding");
+        self.request_option(option::ABORT, &[]);
     }
 
     fn step(&mut self, input: &mut BytesMut) -> Result<Step, ClientHandshakeError> {
         match self.state {
             State::Greeting => self.receive_greeting(input),
-            State::Asked(option) => self.receive_reply(option, input),
+            State::AwaitingReply(option) => self.receive_reply(option, input),
             State::ExportName => self.receive_export_name(input),
             State::Idle => Ok(Step::NeedMore),
-            State::Over(error) => Err(error),
+            State::Ended(error) => Err(error),
         }
     }
 
@@ -256,66 +258,66 @@ impl ClientHandshake {
         }
         self.output.put_u32(flags.bits());
         if self.server.contains(HandshakeFlags::FIXED_NEWSTYLE) {
-            self.ask_extended_headers();
-        } else if matches!(self.wish.goal, ClientGoal::Go | ClientGoal::ExportName) {
-            self.ask_export_name();
+            self.request_extended_headers();
+        } else if matches!(self.options.goal, ClientGoal::Go | ClientGoal::ExportName) {
+            self.request_export_name();
         } else {
             return Err(ClientHandshakeError::NotFixedNewstyle);
         }
         Ok(Step::Again)
     }
 
-    fn ask_extended_headers(&mut self) {
-        let allowed = self.wish.goal != ClientGoal::ExportName;
-        if allowed && self.wish.replies == ReplyStyle::Extended {
-            self.ask_option(option::EXTENDED_HEADERS, &[]);
+    fn request_extended_headers(&mut self) {
+        let allowed = self.options.goal != ClientGoal::ExportName;
+        if allowed && self.options.replies == ReplyStyle::Extended {
+            self.request_option(option::EXTENDED_HEADERS, &[]);
         } else {
-            self.ask_structured_reply();
+            self.request_structured_reply();
         }
     }
 
-    fn ask_structured_reply(&mut self) {
-        if self.wish.replies != ReplyStyle::Simple {
-            self.ask_option(option::STRUCTURED_REPLY, &[]);
+    fn request_structured_reply(&mut self) {
+        if self.options.replies != ReplyStyle::Simple {
+            self.request_option(option::STRUCTURED_REPLY, &[]);
         } else {
-            self.ask_meta_context();
+            self.request_meta_context();
         }
     }
 
-    fn ask_meta_context(&mut self) {
+    fn request_meta_context(&mut self) {
         self.allocation_context = None;
-        let attaches = matches!(self.wish.goal, ClientGoal::Go | ClientGoal::ExportName);
-        if attaches && self.wish.allocation_context && self.replies != ReplyStyle::Simple {
-            let name = self.wish.export.clone();
+        let attaches = matches!(self.options.goal, ClientGoal::Go | ClientGoal::ExportName);
+        if attaches && self.options.allocation_context && self.replies != ReplyStyle::Simple {
+            let name = self.options.export.clone();
             let queries = vec![ALLOCATION_CONTEXT.as_bytes()];
             let data = MetaContextOption { name, queries }.encode();
-            self.ask_option(option::SET_META_CONTEXT, &data);
+            self.request_option(option::SET_META_CONTEXT, &data);
         } else {
-            self.ask_goal();
+            self.request_goal();
         }
     }
 
-    fn ask_goal(&mut self) {
-        let option = match self.wish.goal {
-            ClientGoal::ExportName => return self.ask_export_name(),
-            ClientGoal::List => return self.ask_option(option::LIST, &[]),
+    fn request_goal(&mut self) {
+        let option = match self.options.goal {
+            ClientGoal::ExportName => return self.request_export_name(),
+            ClientGoal::List => return self.request_option(option::LIST, &[]),
             ClientGoal::Info => option::INFO,
             ClientGoal::Go => option::GO,
         };
-        let name = self.wish.export.clone();
-        let data = InfoOption { name, requests: self.wish.info }.encode();
-        self.ask_option(option, &data);
+        let name = self.options.export.clone();
+        let data = InfoOption { name, requests: self.options.info }.encode();
+        self.request_option(option, &data);
     }
 
-    fn ask_export_name(&mut self) {
-        encode_option(&mut self.output, option::EXPORT_NAME, self.wish.export.as_bytes());
+    fn request_export_name(&mut self) {
+        encode_option(&mut self.output, option::EXPORT_NAME, self.options.export.as_bytes());
         self.state = State::ExportName;
     }
 
-    fn ask_option(&mut self, option: u32, data: &[u8]) {
+    fn request_option(&mut self, option: u32, data: &[u8]) {
         encode_option(&mut self.output, option, data);
         self.export = PartialExport::default();
-        self.state = State::Asked(option);
+        self.state = State::AwaitingReply(option);
     }
 
     fn receive_export_name(&mut self, input: &mut BytesMut) -> Result<Step, ClientHandshakeError> {
@@ -378,16 +380,16 @@ impl ClientHandshake {
         match option {
             option::EXTENDED_HEADERS => {
                 self.replies = ReplyStyle::Extended;
-                self.ask_meta_context();
+                self.request_meta_context();
                 Ok(Step::Again)
             }
             option::STRUCTURED_REPLY => {
                 self.replies = ReplyStyle::Structured;
-                self.ask_meta_context();
+                self.request_meta_context();
                 Ok(Step::Again)
             }
             option::SET_META_CONTEXT => {
-                self.ask_goal();
+                self.request_goal();
                 Ok(Step::Again)
             }
             option::GO => self.attach(),
@@ -400,7 +402,7 @@ impl ClientHandshake {
                 Ok(Step::Event(ClientEvent::ListEnd))
             }
             _ => {
-                self.state = State::Over(ClientHandshakeError::Ended);
+                self.state = State::Ended(ClientHandshakeError::Ended);
                 Ok(Step::Event(ClientEvent::Aborted))
             }
         }
@@ -409,19 +411,19 @@ impl ClientHandshake {
     fn receive_error(&mut self, option: u32, error: u32, text: &[u8]) -> Step {
         let fatal = matches!(error, option_reply::ERR_TLS_REQD | option_reply::ERR_SHUTDOWN);
         match option {
-            option::EXTENDED_HEADERS if !fatal => self.ask_structured_reply(),
-            option::STRUCTURED_REPLY if !fatal => self.ask_meta_context(),
+            option::EXTENDED_HEADERS if !fatal => self.request_structured_reply(),
+            option::STRUCTURED_REPLY if !fatal => self.request_meta_context(),
             option::SET_META_CONTEXT if !fatal => {
                 self.allocation_context = None;
-                self.ask_goal();
+                self.request_goal();
             }
             option::GO
                 if error == option_reply::ERR_UNSUP && self.replies != ReplyStyle::Extended =>
             {
-                self.ask_export_name();
+                self.request_export_name();
             }
             option::ABORT => {
-                self.state = State::Over(ClientHandshakeError::Ended);
+                self.state = State::Ended(ClientHandshakeError::Ended);
                 return Step::Event(ClientEvent::Aborted);
             }
             _ => {
@@ -434,7 +436,7 @@ impl ClientHandshake {
         Step::Again
     }
 
-    /// `Ok(None)`: the data does not parse.
+    /// Handles a reply that carries data. Returns `Ok(None)` if the data is malformed.
     fn receive_content(
         &mut self,
         option: u32,
@@ -461,7 +463,7 @@ impl ClientHandshake {
         }
     }
 
-    /// `None`: the data does not parse.
+    /// Parses an `NBD_REP_INFO` reply. Returns `None` if it is malformed.
     fn receive_info(&mut self, mut reader: Reader<'_>) -> Option<()> {
         match reader.u16()? {
             info::EXPORT => {
@@ -492,7 +494,7 @@ impl ClientHandshake {
 
     fn attach(&mut self) -> Result<Step, ClientHandshakeError> {
         let export = self.take_export()?;
-        self.state = State::Over(ClientHandshakeError::Ended);
+        self.state = State::Ended(ClientHandshakeError::Ended);
         let (replies, allocation_context) = (self.replies, self.allocation_context);
         Ok(Step::Event(ClientEvent::Attached(Attached { export, replies, allocation_context })))
     }

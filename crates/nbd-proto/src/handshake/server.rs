@@ -1,20 +1,20 @@
 //! The server's side of the handshake.
 //!
 //! ```text
-//! receive: client flags ─▶ option header ─┬▶ data (looked at) ──▶ reply ───────────────┐
+//! receive: client flags ─▶ option header ─┬▶ data (parsed) ─────▶ reply ───────────────┐
 //!              ▲                          ├▶ skip (too long, unwanted, unknown) ─▶ reply ┤
 //!              │                          └▶ close                                       │
 //!              └──────────────◀── answered ◀── Resolve | List ◀───────────────────────◀──┘
 //! ```
 //!
-//! Choices the document leaves open:
+//! Choices that the specification leaves open:
 //!
-//! - `NBD_INFO_BLOCK_SIZE` is sent only when asked for: ours are the document's defaults, so a
-//!   client that does not ask keeps to them anyway.
+//! - `NBD_INFO_BLOCK_SIZE` is sent only on request. The sizes equal the specification's defaults,
+//!   so other clients respect them anyway.
 //! - `NBD_OPT_STRUCTURED_REPLY` and `NBD_OPT_EXTENDED_HEADERS` may be repeated.
-//! - Both metadata options are refused until replies are structured, as qemu and nbdkit do.
-//! - A query without a colon is taken for one of an unknown namespace, and ignored.
-//! - A client without fixed newstyle is served through `NBD_OPT_EXPORT_NAME`, and closed otherwise.
+//! - Both metadata options require structured replies, as in qemu and nbdkit.
+//! - A query without a colon is treated as an unknown namespace and ignored.
+//! - A client without fixed newstyle is disconnected unless it sends `NBD_OPT_EXPORT_NAME`.
 
 use bytes::{Buf, BufMut, BytesMut};
 
@@ -37,12 +37,15 @@ use crate::wire::Reader;
 
 /// One client's handshake, from the greeting to the export it attaches.
 ///
-/// The order of calls: send [`take_output`](Self::take_output) (the greeting is in it), then loop:
-/// read from the client, call [`receive`](Self::receive); on an event answer it
-/// ([`answer_export`](Self::answer_export), [`answer_list`](Self::answer_list) or
-/// [`refuse_list`](Self::refuse_list)), send the output, and call `receive` again before reading
-/// on. Send the output before closing, too. The handshake is over when `answer_export` returns
-/// [`Negotiated`], when [`HandshakeEvent::Aborted`] comes, or when `receive` fails.
+/// First send the greeting from [`take_output`](Self::take_output). Then repeat these steps:
+///
+/// 1. Read from the client and call [`receive`](Self::receive).
+/// 2. Answer any event with [`answer_export`](Self::answer_export),
+///    [`answer_list`](Self::answer_list) or [`refuse_list`](Self::refuse_list).
+/// 3. Send the output. After an event, call `receive` again before reading more.
+///
+/// The handshake ends when `answer_export` returns [`Negotiated`], or when `receive` returns
+/// [`HandshakeEvent::Aborted`] or an error. Send the remaining output before closing.
 ///
 /// Memory: `input` never needs to hold more than an option of
 /// [`OPTION_BYTES_MAX`]; the output between two events stays within
@@ -55,38 +58,38 @@ pub struct ServerHandshake {
     fixed: bool,
     /// The client wants no padding after `NBD_OPT_EXPORT_NAME`.
     no_zeroes: bool,
-    /// Grows only, and from structured on `selection` may be set.
+    /// Never downgraded. `selection` requires at least structured replies.
     replies: ReplyStyle,
     /// Export for which `base:allocation` is selected, by the name the client used.
     selection: Option<ExportName>,
     /// Option headers seen; `<= options_max`.
     options: u32,
-    /// [`OPTIONS_MAX`], and [`OPTIONS_PER_EXPORT`] for each export of the longest list.
+    /// [`OPTIONS_MAX`] plus [`OPTIONS_PER_EXPORT`] for each export of the longest list sent.
     options_max: u32,
 }
 
-/// What the owner of a handshake has to act on.
+/// An event that the caller of [`ServerHandshake::receive`] must handle.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum HandshakeEvent {
     /// Look the export up and call [`ServerHandshake::answer_export`].
     Resolve {
         /// The name the client used; empty for the default export.
         name: ExportName,
-        /// What the client wants with it.
+        /// Whether the client describes or attaches the export.
         purpose: Purpose,
     },
     /// Call [`ServerHandshake::answer_list`] or [`ServerHandshake::refuse_list`].
     List,
-    /// The client ended the session; its acknowledgement is in the output. Send it and close.
+    /// The client aborted the handshake. Send the acknowledgement in the output, then close.
     Aborted,
 }
 
-/// What a client wants with an export it names.
+/// Why a client looks up an export.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Purpose {
-    /// To know about it: `NBD_OPT_INFO` and the metadata options. The handshake goes on.
+    /// `NBD_OPT_INFO` or a metadata option. The handshake continues.
     Describe,
-    /// To use it: `NBD_OPT_GO` and `NBD_OPT_EXPORT_NAME`. Success ends the handshake.
+    /// `NBD_OPT_GO` or `NBD_OPT_EXPORT_NAME`. Success ends the handshake.
     Attach,
 }
 
@@ -94,25 +97,25 @@ pub enum Purpose {
 enum State {
     ClientFlags,
     OptionHeader,
-    /// `length` bytes of data, at most [`OPTION_BYTES_MAX`], have to be in the input at once.
+    /// Waiting until all `length` data bytes are buffered, at most [`OPTION_BYTES_MAX`].
     OptionData {
         option: u32,
         length: usize,
     },
-    /// `remaining` bytes of data are thrown away as they come, then `verdict` is replied.
+    /// Discarding `remaining` data bytes before `final_reply` is sent.
     Skip {
         option: u32,
         remaining: usize,
-        verdict: Verdict,
+        final_reply: FinalReply,
     },
-    /// An event is with the owner.
-    Waiting(Question),
-    Over(HandshakeError),
+    /// Waiting for the caller to answer an event.
+    AwaitingAnswer(PendingOption),
+    Ended(HandshakeError),
 }
 
-/// What the owner was asked, and how its answer is sent.
+/// The option that waits for the caller's answer, with the state needed to reply.
 #[derive(Debug)]
-enum Question {
+enum PendingOption {
     List,
     ExportName,
     Info { option: u32, name: ExportName, requests: InfoRequests },
@@ -121,11 +124,11 @@ enum Question {
 
 /// A reply that ends an option: a type and a fixed text.
 #[derive(Clone, Copy, Debug)]
-struct Verdict(u32, &'static str);
+struct FinalReply(u32, &'static str);
 
-const ACK: Verdict = Verdict(option_reply::ACK, "");
+const ACK: FinalReply = FinalReply(option_reply::ACK, "");
 
-/// What one step of [`ServerHandshake::receive`] led to.
+/// The result of one step of [`ServerHandshake::receive`].
 enum Step {
     NeedMore,
     Again,
@@ -139,7 +142,7 @@ impl Default for ServerHandshake {
 }
 
 impl ServerHandshake {
-    /// A handshake at its start; the greeting is in the output.
+    /// Creates a handshake with the greeting in its output.
     pub fn new() -> Self {
         let mut output = BytesMut::new();
         output.put_u64(INIT_MAGIC);
@@ -157,8 +160,8 @@ impl ServerHandshake {
         }
     }
 
-    /// Takes what it can use from `input`, and not a byte more, up to the next event. `None`: more
-    /// input is needed. An error is final, and so is the end; each further call then fails.
+    /// Consumes `input` up to the next event, and no further. Returns `None` if more input is
+    /// needed. After an error or the end of the handshake, every call fails.
     ///
     /// # Panics
     ///
@@ -173,7 +176,7 @@ impl ServerHandshake {
                 Ok(Step::NeedMore) => return Ok(None),
                 Ok(Step::Event(event)) => return Ok(Some(event)),
                 Err(error) => {
-                    self.state = State::Over(error);
+                    self.state = State::Ended(error);
                     return Err(error);
                 }
             }
@@ -191,69 +194,69 @@ impl ServerHandshake {
         self.options
     }
 
-    /// What the client that asks to attach (a [`HandshakeEvent::Resolve`] with [`Purpose::Attach`])
-    /// will have agreed on if it is answered well: how requests and replies look, and the id of
-    /// `base:allocation` if that is selected for this export.
+    /// Returns the reply style and the `base:allocation` id that will apply if the pending attach
+    /// succeeds. The id is `None` unless the context is selected for this export.
     ///
     /// # Panics
     ///
-    /// If no such event is to be answered.
+    /// If no [`HandshakeEvent::Resolve`] with [`Purpose::Attach`] is pending.
     pub fn agreement(&self) -> (ReplyStyle, Option<u32>) {
         let selected = match &self.state {
-            State::Waiting(Question::ExportName) => self.selection.is_some(),
-            State::Waiting(Question::Info { option: option::GO, name, .. }) => {
+            State::AwaitingAnswer(PendingOption::ExportName) => self.selection.is_some(),
+            State::AwaitingAnswer(PendingOption::Info { option: option::GO, name, .. }) => {
                 self.selection.as_ref() == Some(name)
             }
-            _ => panic!("agreement called with nobody asking to attach"),
+            _ => panic!("agreement called without a pending attach"),
         };
         (self.replies, selected.then_some(ALLOCATION_CONTEXT_ID))
     }
 
-    /// Answers [`HandshakeEvent::Resolve`]. `Some`: the client is attached, and what follows in the
-    /// input is transmission. `None`: call [`receive`](Self::receive) again; after a refused
-    /// `NBD_OPT_EXPORT_NAME` that fails, since the client cannot be told.
+    /// Answers [`HandshakeEvent::Resolve`]. On `Some`, the client is attached and the remaining
+    /// input belongs to the transmission phase. On `None`, call [`receive`](Self::receive) again.
+    /// That call fails after a refused `NBD_OPT_EXPORT_NAME`, which has no error reply.
     ///
     /// # Panics
     ///
-    /// If no [`HandshakeEvent::Resolve`] is to be answered, or if the export is larger than
+    /// If no [`HandshakeEvent::Resolve`] is pending, or if the export is larger than
     /// [`EXPORT_BYTES_MAX`](crate::limits::EXPORT_BYTES_MAX).
     pub fn answer_export(
         &mut self,
         answer: Result<ExportInfo, ExportRefusal>,
     ) -> Option<Negotiated> {
-        let State::Waiting(question) = std::mem::replace(&mut self.state, State::OptionHeader)
+        let State::AwaitingAnswer(pending) =
+            std::mem::replace(&mut self.state, State::OptionHeader)
         else {
             panic!("answer_export called with no event to answer");
         };
-        match question {
-            Question::List => panic!("answer_export called for a list"),
-            Question::ExportName => self.answer_export_name(answer),
-            Question::Info { option, name, requests } => {
+        match pending {
+            PendingOption::List => panic!("answer_export called for a list"),
+            PendingOption::ExportName => self.answer_export_name(answer),
+            PendingOption::Info { option, name, requests } => {
                 self.answer_info(option, name, requests, answer)
             }
-            Question::MetaContext { option, name, matched } => {
+            PendingOption::MetaContext { option, name, matched } => {
                 self.answer_meta_context(option, name, matched, answer);
                 None
             }
         }
     }
 
-    /// Answers [`HandshakeEvent::List`] with names and descriptions (empty: none). Beyond
-    /// [`LIST_REPLY_BYTES_MAX`] the rest is left out and the client told so.
+    /// Answers [`HandshakeEvent::List`] with names and descriptions, which may be empty. A list
+    /// longer than [`LIST_REPLY_BYTES_MAX`] is truncated and ends with an error.
     ///
     /// # Panics
     ///
-    /// If no [`HandshakeEvent::List`] is to be answered.
+    /// If no [`HandshakeEvent::List`] is pending.
     pub fn answer_list(&mut self, exports: impl Iterator<Item = (ExportName, String)>) {
         self.list(exports, ACK);
     }
 
-    /// Like [`answer_list`](Self::answer_list), for a list that lacks exports. The client gets
-    /// those that are known, and then the reason as an error.
+    /// Like [`answer_list`](Self::answer_list), but some exports are missing. The client receives
+    /// the known exports and then `reason` as an error.
     ///
     /// # Panics
     ///
-    /// If no [`HandshakeEvent::List`] is to be answered.
+    /// If no [`HandshakeEvent::List`] is pending.
     pub fn answer_incomplete_list(
         &mut self,
         exports: impl Iterator<Item = (ExportName, String)>,
@@ -262,8 +265,8 @@ impl ServerHandshake {
         self.list(exports, reason.into());
     }
 
-    fn list(&mut self, exports: impl Iterator<Item = (ExportName, String)>, last: Verdict) {
-        self.take_list_question();
+    fn list(&mut self, exports: impl Iterator<Item = (ExportName, String)>, last: FinalReply) {
+        self.take_pending_list();
         let start = self.output.len();
         let mut options_max = OPTIONS_MAX;
         for (name, description) in exports {
@@ -273,8 +276,8 @@ impl ServerHandshake {
                 [&length.to_be_bytes(), name.as_bytes(), description.as_bytes()];
             let size = 20 + 4 + name.as_bytes().len() + description.len();
             if self.output.len() - start + size > LIST_REPLY_BYTES_MAX {
-                let verdict = Verdict(option_reply::ERR_TOO_BIG, "the list is cut short");
-                self.reply(option::LIST, verdict);
+                let final_reply = FinalReply(option_reply::ERR_TOO_BIG, "the list is cut short");
+                self.reply(option::LIST, final_reply);
                 return;
             }
             encode_option_reply(&mut self.output, option::LIST, option_reply::SERVER, &pieces);
@@ -288,9 +291,9 @@ impl ServerHandshake {
     ///
     /// # Panics
     ///
-    /// If no [`HandshakeEvent::List`] is to be answered.
+    /// If no [`HandshakeEvent::List`] is pending.
     pub fn refuse_list(&mut self, refusal: ExportRefusal) {
-        self.take_list_question();
+        self.take_pending_list();
         self.reply(option::LIST, refusal.into());
     }
 
@@ -307,18 +310,18 @@ impl ServerHandshake {
                 let data = input.split_to(length);
                 self.receive_option_data(option, &data)
             }
-            State::Skip { option, remaining, verdict } => {
+            State::Skip { option, remaining, final_reply } => {
                 let count = (*remaining).min(input.len());
                 input.advance(count);
                 *remaining -= count;
                 if *remaining > 0 {
                     return Ok(Step::NeedMore);
                 }
-                let (option, verdict) = (*option, *verdict);
-                Ok(self.finish_option(option, verdict))
+                let (option, final_reply) = (*option, *final_reply);
+                Ok(self.finish_option(option, final_reply))
             }
-            State::Waiting(_) => panic!("receive called with an event to be answered"),
-            State::Over(error) => Err(*error),
+            State::AwaitingAnswer(_) => panic!("receive called with an event to be answered"),
+            State::Ended(error) => Err(*error),
         }
     }
 
@@ -354,7 +357,7 @@ impl ServerHandshake {
         Ok(Step::Again)
     }
 
-    /// How the data of an option is read, by the option and the announced length alone.
+    /// Decides from an option's header whether to buffer or skip its data.
     fn plan_option(&mut self, option: u32, announced: u32) -> Result<State, HandshakeError> {
         let length = usize::try_from(announced).unwrap_or(usize::MAX);
         let within = |max: usize| match u32::try_from(max) {
@@ -371,7 +374,7 @@ impl ServerHandshake {
             // this command fails)".
             self.selection = None;
         }
-        let verdict = match option {
+        let final_reply = match option {
             option::EXPORT_NAME => {
                 if self.replies == ReplyStyle::Extended {
                     return Err(HandshakeError::ExportNameWithExtendedHeaders);
@@ -383,7 +386,7 @@ impl ServerHandshake {
                 if length <= OPTION_BYTES_MAX {
                     return Ok(State::OptionData { option, length });
                 }
-                Verdict(option_reply::ERR_TOO_BIG, "the option is too long")
+                FinalReply(option_reply::ERR_TOO_BIG, "the option is too long")
             }
             // Data with an abort is ignored; elsewhere it is an error.
             option::ABORT => ACK,
@@ -391,32 +394,32 @@ impl ServerHandshake {
                 return Ok(State::OptionData { option, length });
             }
             option::STARTTLS if length == 0 => {
-                Verdict(option_reply::ERR_POLICY, "TLS is not offered here")
+                FinalReply(option_reply::ERR_POLICY, "TLS is not offered here")
             }
             option::LIST
             | option::STRUCTURED_REPLY
             | option::EXTENDED_HEADERS
-            | option::STARTTLS => Verdict(option_reply::ERR_INVALID, "the option takes no data"),
-            _ => Verdict(option_reply::ERR_UNSUP, "the option is not known here"),
+            | option::STARTTLS => FinalReply(option_reply::ERR_INVALID, "the option takes no data"),
+            _ => FinalReply(option_reply::ERR_UNSUP, "the option is not known here"),
         };
         within(OPTION_SKIP_BYTES_MAX)?;
-        Ok(State::Skip { option, remaining: length, verdict })
+        Ok(State::Skip { option, remaining: length, final_reply })
     }
 
-    /// Acts on an option whose data is complete, and only its data.
+    /// Handles a fully received option. `data` is exactly the option's data.
     fn receive_option_data(&mut self, option: u32, data: &[u8]) -> Result<Step, HandshakeError> {
         match option {
             option::EXPORT_NAME => {
                 let name =
                     ExportName::from_bytes(data).map_err(HandshakeError::InvalidExportName)?;
-                self.state = State::Waiting(Question::ExportName);
+                self.state = State::AwaitingAnswer(PendingOption::ExportName);
                 self.drop_selection_for_other(&name);
                 Ok(resolve(name, Purpose::Attach))
             }
             option::INFO | option::GO => match InfoOption::decode(data) {
                 Ok(InfoOption { name, requests }) => {
-                    let question = Question::Info { option, name: name.clone(), requests };
-                    self.state = State::Waiting(question);
+                    let pending = PendingOption::Info { option, name: name.clone(), requests };
+                    self.state = State::AwaitingAnswer(pending);
                     let attach = option == option::GO;
                     Ok(resolve(name, if attach { Purpose::Attach } else { Purpose::Describe }))
                 }
@@ -426,12 +429,12 @@ impl ServerHandshake {
                 Ok(self.receive_meta_context(option, data))
             }
             option::LIST => {
-                self.state = State::Waiting(Question::List);
+                self.state = State::AwaitingAnswer(PendingOption::List);
                 Ok(Step::Event(HandshakeEvent::List))
             }
             option::STRUCTURED_REPLY if self.replies == ReplyStyle::Extended => {
                 let text = "extended headers are already agreed on";
-                Ok(self.finish_option(option, Verdict(option_reply::ERR_EXT_HEADER_REQD, text)))
+                Ok(self.finish_option(option, FinalReply(option_reply::ERR_EXT_HEADER_REQD, text)))
             }
             option::STRUCTURED_REPLY => {
                 self.replies = ReplyStyle::Structured;
@@ -452,18 +455,18 @@ impl ServerHandshake {
         };
         if self.replies == ReplyStyle::Simple {
             let text = "structured replies must be agreed on first";
-            return self.finish_option(option, Verdict(option_reply::ERR_INVALID, text));
+            return self.finish_option(option, FinalReply(option_reply::ERR_INVALID, text));
         }
-        // Our one context is named by itself, when listing also by the wildcard of its namespace or
-        // by no query at all. However often it is named, it is answered once.
+        // The only context matches by name. A listing also matches it by the namespace wildcard or
+        // an empty query list. Several matches yield one reply.
         let listing = option == option::LIST_META_CONTEXT;
         let matched = (listing && queries.is_empty())
             || queries.iter().any(|query| {
                 *query == ALLOCATION_CONTEXT.as_bytes()
                     || (listing && *query == BASE_WILDCARD.as_bytes())
             });
-        let question = Question::MetaContext { option, name: name.clone(), matched };
-        self.state = State::Waiting(question);
+        let pending = PendingOption::MetaContext { option, name: name.clone(), matched };
+        self.state = State::AwaitingAnswer(pending);
         resolve(name, Purpose::Describe)
     }
 
@@ -472,7 +475,7 @@ impl ServerHandshake {
         answer: Result<ExportInfo, ExportRefusal>,
     ) -> Option<Negotiated> {
         let Ok(export) = answer else {
-            self.state = State::Over(HandshakeError::ExportRefused);
+            self.state = State::Ended(HandshakeError::ExportRefused);
             return None;
         };
         self.output.put_u64(export.size);
@@ -544,14 +547,14 @@ impl ServerHandshake {
         self.reply(option, ACK);
     }
 
-    /// A selection counts only for the very name it was made for ("and where the final time it was
-    /// sent, it referred to the same export name that was ultimately selected").
+    /// Drops a context that was selected under another export name. The specification requires that
+    /// the selection "referred to the same export name that was ultimately selected".
     fn drop_selection_for_other(&mut self, attached: &ExportName) {
         self.selection = self.selection.take().filter(|selected| selected == attached);
     }
 
     fn attach(&mut self, export: ExportInfo) -> Negotiated {
-        self.state = State::Over(HandshakeError::Ended);
+        self.state = State::Ended(HandshakeError::Ended);
         let allocation_context = self.selection.take().map(|_| ALLOCATION_CONTEXT_ID);
         assert!(
             allocation_context.is_none() || self.replies != ReplyStyle::Simple,
@@ -560,26 +563,26 @@ impl ServerHandshake {
         Negotiated { export, replies: self.replies, allocation_context }
     }
 
-    fn take_list_question(&mut self) {
+    fn take_pending_list(&mut self) {
         let state = std::mem::replace(&mut self.state, State::OptionHeader);
         assert!(
-            matches!(state, State::Waiting(Question::List)),
-            "a list was answered that is not asked for"
+            matches!(state, State::AwaitingAnswer(PendingOption::List)),
+            "a list was answered without a pending list request"
         );
     }
 
-    /// Replies, and leaves the option behind.
-    fn finish_option(&mut self, option: u32, verdict: Verdict) -> Step {
-        self.reply(option, verdict);
+    /// Sends the final reply, then expects the next option or ends an aborted handshake.
+    fn finish_option(&mut self, option: u32, final_reply: FinalReply) -> Step {
+        self.reply(option, final_reply);
         if option == option::ABORT {
-            self.state = State::Over(HandshakeError::Ended);
+            self.state = State::Ended(HandshakeError::Ended);
             return Step::Event(HandshakeEvent::Aborted);
         }
         self.state = State::OptionHeader;
         Step::Again
     }
 
-    fn reply(&mut self, option: u32, Verdict(reply, text): Verdict) {
+    fn reply(&mut self, option: u32, FinalReply(reply, text): FinalReply) {
         let text = clip(text, ERROR_TEXT_BYTES_MAX);
         encode_option_reply(&mut self.output, option, reply, &[text.as_bytes()]);
     }
@@ -595,7 +598,7 @@ fn resolve(name: ExportName, purpose: Purpose) -> Step {
     Step::Event(HandshakeEvent::Resolve { name, purpose })
 }
 
-impl From<ExportRefusal> for Verdict {
+impl From<ExportRefusal> for FinalReply {
     fn from(refusal: ExportRefusal) -> Self {
         match refusal {
             ExportRefusal::Unknown => Self(option_reply::ERR_UNKNOWN, "no such export"),
@@ -608,7 +611,7 @@ impl From<ExportRefusal> for Verdict {
     }
 }
 
-impl From<OptionDataError> for Verdict {
+impl From<OptionDataError> for FinalReply {
     fn from(error: OptionDataError) -> Self {
         match error {
             OptionDataError::Truncated => {

@@ -1,5 +1,5 @@
-//! The fuzzers' committed corpus, built from the crate's own encoders: one named conversation a
-//! file. The first bytes of each steer the entry (see `nbd_proto::fuzzing`), the rest is the
+//! Builds the committed fuzz corpus with the crate's own encoders, one conversation per file. The
+//! first bytes of a file configure the entry point (see `nbd_proto::fuzzing`). The rest is the
 //! stream.
 
 use bytes::{BufMut, BytesMut};
@@ -14,11 +14,10 @@ use nbd_proto::{
 
 /// One file of the corpus.
 pub(crate) struct Seed {
-    /// Which fuzz target it is for.
+    /// The name of the fuzz target.
     pub(crate) target: &'static str,
-    /// Its file name: what the conversation is about.
+    /// The file name, which describes the conversation.
     pub(crate) name: &'static str,
-    /// Its content.
     pub(crate) bytes: Vec<u8>,
 }
 
@@ -39,7 +38,7 @@ fn name(text: &str) -> ExportName {
     text.parse().unwrap()
 }
 
-/// A client's stream: what to refuse, its flags, and options.
+/// A handshake seed: the mask of events to refuse, the client flags, and the options.
 fn options(refusals: u8, flags: u32, options: &[(u32, &[u8])]) -> BytesMut {
     let mut out = BytesMut::new();
     out.put_u8(refusals);
@@ -139,7 +138,7 @@ fn handshakes() -> Vec<(&'static str, BytesMut)> {
     ]
 }
 
-/// A client's stream in transmission: settings, size, then what `put` adds.
+/// A transmission seed: settings, size, then the bytes that `put` appends.
 fn requests(settings: u8, size: u8, put: impl Fn(&mut BytesMut, ReplyStyle)) -> BytesMut {
     let styles = [ReplyStyle::Simple, ReplyStyle::Structured, ReplyStyle::Extended];
     let mut out = BytesMut::from(&[settings, size][..]);
@@ -238,7 +237,7 @@ fn transmissions() -> Vec<(&'static str, BytesMut)> {
     ]
 }
 
-/// A server's stream: settings, the greeting, then what `put` adds.
+/// A client seed: settings, the server's greeting, then the bytes that `put` appends.
 fn server(settings: u8, put: impl Fn(&mut BytesMut)) -> BytesMut {
     let mut out = BytesMut::new();
     out.put_u8(settings);
@@ -251,7 +250,7 @@ fn acks(out: &mut BytesMut, options: &[u32]) {
     options.iter().for_each(|option| encode_option_reply(out, *option, option_reply::ACK, &[]));
 }
 
-/// The rest of a server's stream once the goal is asked: information, and an acknowledgement.
+/// Appends the server's replies to GO or INFO: the information, then an acknowledgement.
 fn put_go(out: &mut BytesMut, option: u32) {
     let export = [&[0; 2][..], &(1_u64 << 30).to_be_bytes(), &[0x0d, 0xed]].concat();
     let sizes = [&[0, 3][..], &[0, 0, 0, 1, 0, 0, 16, 0, 2, 0, 0, 0]].concat();
@@ -285,7 +284,7 @@ fn replies(settings: u8, put: impl Fn(&mut BytesMut, &ReplyEncoder)) -> BytesMut
 fn clients() -> Vec<(&'static str, BytesMut)> {
     let (extended, structured) = (option::EXTENDED_HEADERS, option::STRUCTURED_REPLY);
     let (info, list) = (1 << 2, 2 << 2);
-    // The entry expects reads of `cookie % 4096` bytes from 512 on.
+    // The entry point expects reads of `cookie % 4096` bytes at offset 512.
     let (to, nil) = (ReplyTo { cookie: 601, offset: 512 }, ReplyTo { cookie: 9, offset: 512 });
     let extents = [
         Extent { len: 4096, hole: true, zero: true },
