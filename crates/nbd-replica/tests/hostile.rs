@@ -1,11 +1,10 @@
 //! Hostile, broken and slow clients against a real node, while a good client is served.
 //!
-//! Each test attacks a node of its own in one way; [`scene::Scene`] runs the good client beside it
-//! and checks afterwards that it was served correctly and in time, that a new client is, and that
-//! the node neither ended nor logged an error. What the attacked connection itself must see is
-//! checked by the test.
+//! Each test runs one kind of misbehaving client against its own node, and checks that client's
+//! result. Meanwhile, [`scene::Fixture`] runs a good client. It asserts that this client and a new
+//! one are served correctly and in time, and that the node neither exits nor logs an error.
 
-#![expect(clippy::unwrap_used, reason = "a helper of a test fails like the test")]
+#![expect(clippy::unwrap_used, reason = "test helpers may panic")]
 
 #[path = "hostile/scene.rs"]
 mod scene;
@@ -34,15 +33,14 @@ use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 use socket2::SockRef;
 
-use self::scene::{Scene, fresh_client_is_served};
-use self::sessions::{HURRY, Leave, Recording, VICTIM, mutated, play, recordings};
-use self::slow::{Fate, Herd};
+use self::scene::{Fixture, assert_new_client_is_served};
+use self::sessions::{CloseMode, REPLAY_TIMEOUT, Recording, VICTIM, mutated, play, recordings};
+use self::slow::{ExpectedState, SlowClients};
 
 const MIB: u64 = 1 << 20;
 
-/// The most memory that a node may take under any of these attacks, unless its test says otherwise:
-/// the budget for requests (96 MiB), caches (48 MiB of log here unless said otherwise, 16 + 32 MiB
-/// of metadata) and 64 MiB for everything else.
+/// The node's memory limit in these tests. It covers the request budget (96 MiB), the log cache (up
+/// to 48 MiB), metadata caches (16 + 32 MiB), and 64 MiB for everything else.
 const RSS_MAX: u64 = 256 * MIB;
 
 const STYLES: [ReplyStyle; 3] = [ReplyStyle::Simple, ReplyStyle::Structured, ReplyStyle::Extended];
@@ -53,7 +51,7 @@ fn attach(node: &NodeProcess, export: &str, replies: ReplyStyle) -> NbdClient {
     NbdClient::connect_with(node.nbd_address(), &options).unwrap()
 }
 
-/// Leaves with a reset instead of an orderly close.
+/// Closes the connection with a TCP reset.
 fn reset(mut client: NbdClient) {
     let socket = SockRef::from(&*client.stream());
     socket.set_linger(Some(Duration::ZERO)).unwrap();
@@ -61,20 +59,23 @@ fn reset(mut client: NbdClient) {
 
 /// Waits until the node has `count` connections.
 fn await_connections(node: &NodeProcess, count: f64) {
-    let began = Instant::now();
+    let started = Instant::now();
     while node.metric("nbd_connections") != Some(count) {
         let connections = node.metric("nbd_connections");
-        assert!(began.elapsed() < Duration::from_secs(20), "{connections:?} are not {count}");
+        assert!(
+            started.elapsed() < Duration::from_secs(20),
+            "{connections:?} connections, not {count}"
+        );
         thread::sleep(Duration::from_millis(10));
     }
 }
 
-/// Waits until the server has closed this connection; whatever still comes is thrown away.
-fn await_close(stream: &mut TcpStream, patience: Duration) {
-    let began = Instant::now();
+/// Discards input until the server closes the connection.
+fn await_close(stream: &mut TcpStream, timeout: Duration) {
+    let started = Instant::now();
     let mut buffer = [0; 4096];
     loop {
-        let left = patience.saturating_sub(began.elapsed());
+        let left = timeout.saturating_sub(started.elapsed());
         assert!(!left.is_zero(), "the server has not closed the connection");
         stream.set_read_timeout(Some(left)).unwrap();
         match read_some(stream, &mut buffer) {
@@ -86,18 +87,18 @@ fn await_close(stream: &mut TcpStream, patience: Duration) {
 }
 
 #[test]
-fn random_and_mutated_sessions_hurt_nobody() {
+fn random_and_mutated_input_does_not_affect_other_clients() {
     const SESSIONS: usize = 3000;
     let seed = seed();
-    // With a small log cache the node's memory reaches its level in the first half.
-    let scene = Scene::start(Cluster::builder().argument("--log-cache-bytes=4MiB"));
+    // With a small log cache, memory use levels off during the first half.
+    let scene = Fixture::start(Cluster::builder().argument("--log-cache-bytes=4MiB"));
     let address = scene.node().nbd_address();
     let recordings = recordings();
 
-    // Unharmed, each is served to its end, whatever else the machine is doing.
+    // Each unmodified recording must be served completely, even on a busy machine.
     for recording in &recordings {
-        let patience = Duration::from_secs(20);
-        let answer = play(address, &recording.bytes, [0, 0], Leave::HalfClose, patience);
+        let timeout = Duration::from_secs(20);
+        let answer = play(address, &recording.bytes, [0, 0], CloseMode::HalfClose, timeout);
         assert!(answer.len() > 250, "only {} bytes were answered", answer.len());
     }
     let storm = |sessions: std::ops::Range<usize>| {
@@ -111,7 +112,13 @@ fn random_and_mutated_sessions_hurt_nobody() {
                 let mut random = StdRng::seed_from_u64(seed.wrapping_add(session as u64));
                 let bytes = mutated(&mut random, &recordings);
                 let cuts = [0, 1].map(|_| random.random_range(0..=bytes.len()));
-                play(address, &bytes, cuts, Leave::ALL[random.random_range(0..4)], HURRY);
+                play(
+                    address,
+                    &bytes,
+                    cuts,
+                    CloseMode::ALL[random.random_range(0..4)],
+                    REPLAY_TIMEOUT,
+                );
             }
         };
         thread::scope(|scope| (0..8).for_each(|_| drop(scope.spawn(work))));
@@ -124,7 +131,7 @@ fn random_and_mutated_sessions_hurt_nobody() {
     assert!(peak < RSS_MAX, "the node took {peak} bytes of memory");
     assert!(end < half + 16 * MIB, "the node grew from {half} to {end} bytes");
 
-    // The sessions did reach all the places they were made for.
+    // Check that the inputs reached every phase of a connection.
     let log = scene.node().stderr();
     let count = |text: &str| log.lines().filter(|line| line.contains(text)).count();
     for text in ["handshake failed", "attached", "connection ended"] {
@@ -137,18 +144,18 @@ fn random_and_mutated_sessions_hurt_nobody() {
 }
 
 #[test]
-fn sessions_cut_at_any_byte_hurt_nobody() {
-    let scene = Scene::start(Cluster::builder());
+fn connections_cut_at_any_byte_do_not_affect_other_clients() {
+    let scene = Fixture::start(Cluster::builder());
     let address = scene.node().nbd_address();
     let recordings = recordings();
     thread::scope(|scope| {
         for (number, Recording { bytes, .. }) in recordings.iter().enumerate() {
             scope.spawn(move || {
-                // All of the handshake and of the first header, then samples.
+                // Cut at every byte of the handshake and the first header, then at intervals.
                 let cuts = (0..300).chain((300..bytes.len()).step_by(97));
                 for cut in cuts.filter(|cut| *cut < bytes.len()) {
-                    let leave = Leave::ALL[(cut + number) % 3];
-                    play(address, &bytes[..cut], [cut / 2, cut], leave, HURRY);
+                    let close_mode = CloseMode::ALL[(cut + number) % 3];
+                    play(address, &bytes[..cut], [cut / 2, cut], close_mode, REPLAY_TIMEOUT);
                 }
             });
         }
@@ -168,7 +175,7 @@ fn write_request(style: ReplyStyle, offset: u64, payload: &[u8]) -> Vec<u8> {
 
 #[test]
 fn a_write_that_is_cut_off_never_takes_effect() {
-    let scene = Scene::start(Cluster::builder());
+    let scene = Fixture::start(Cluster::builder());
     let content: Vec<u8> = (0..4 * MIB).map(|byte| (byte % 199) as u8).collect();
     let mut checker = attach(scene.node(), VICTIM, ReplyStyle::Extended);
     checker.write(0, &content).unwrap();
@@ -186,7 +193,7 @@ fn a_write_that_is_cut_off_never_takes_effect() {
         }
     };
     for style in STYLES {
-        // Neither aligned nor within one block; every byte of the header, and samples beyond.
+        // An unaligned write across blocks. Cut at every header byte, then at intervals.
         let small = write_request(style, 5000, &[0xee; 9000]);
         let cuts = (0..small.len() - 9000).chain((small.len() - 9000..small.len()).step_by(211));
         for (number, cut) in cuts.chain([small.len() - 1]).enumerate() {
@@ -202,22 +209,22 @@ fn a_write_that_is_cut_off_never_takes_effect() {
             cut_off(style, &large, cut);
         }
     }
-    // Once the node is done with all of them, still nothing has happened.
+    // The data is still unchanged after the node has closed all these connections.
     await_connections(scene.node(), 2.0);
     assert!(checker.read(0, content.len()).unwrap() == content);
     scene.finish();
 }
 
 #[test]
-fn what_was_sent_before_the_cut_takes_effect_whole() {
-    let scene = Scene::start(Cluster::builder());
+fn a_complete_write_before_a_cut_is_never_torn() {
+    let scene = Fixture::start(Cluster::builder());
     for round in 0..20_u8 {
         let mut client = attach(scene.node(), VICTIM, ReplyStyle::Structured);
         let mut bytes = write_request(ReplyStyle::Structured, 8000, &[0x40 + round; 10_000]);
         let cut_off = write_request(ReplyStyle::Structured, 8000, &[0xee; 10_000]);
         bytes.extend_from_slice(&cut_off[..cut_off.len() - 1]);
         client.stream().write_all(&bytes).unwrap();
-        // The first write is answered before the connection ends, or it is not: but never in part.
+        // The first write may or may not be applied, but never partially.
         let answered = client.stream().shutdown(Shutdown::Write).is_ok();
         assert!(answered);
         await_close(client.stream(), Duration::from_secs(10));
@@ -230,26 +237,26 @@ fn what_was_sent_before_the_cut_takes_effect_whole() {
     scene.finish();
 }
 
-// Goal: slow handshakes end in time. An attached client may pause for as long as it likes: its
-// virtual machine would see a broken disk.
+// Goal: slow handshakes time out. An attached client may pause indefinitely, because its virtual
+// machine would see a disconnect as a disk failure.
 #[test]
 fn slow_handshakes_are_dropped_in_time_and_paused_clients_stay() {
-    let scene = Scene::start(Cluster::builder());
+    let scene = Fixture::start(Cluster::builder());
     let address = scene.node().nbd_address();
     let mut checker = attach(scene.node(), VICTIM, ReplyStyle::Extended);
     checker.write(0, &[0x11; 65_536]).unwrap();
 
-    // Attached and idle: kept for ever.
+    // Idle attached clients are never dropped.
     let mut idle: Vec<NbdClient> =
         (0..20).map(|_| attach(scene.node(), VICTIM, ReplyStyle::Structured)).collect();
-    // Silent in the middle of a payload.
+    // These clients stall in the middle of a payload.
     let request = write_request(ReplyStyle::Simple, 0, &[0xee; 65_536]);
     let mut writers: Vec<NbdClient> =
         (0..4).map(|_| attach(scene.node(), VICTIM, ReplyStyle::Simple)).collect();
     for writer in &mut writers {
         writer.stream().write_all(&request[..30_000]).unwrap();
     }
-    // Its replies fill all buffers on the way.
+    // This client's unread replies fill all socket buffers.
     let mut reader = attach(scene.node(), VICTIM, ReplyStyle::Simple);
     let read = Command::Read { offset: 65_536, len: 32 * MIB, dont_fragment: false };
     for _ in 0..3 {
@@ -257,30 +264,30 @@ fn slow_handshakes_are_dropped_in_time_and_paused_clients_stay() {
     }
     let paused_since = Instant::now();
 
-    // One byte each 100 ms: the first kind cannot be done in the 10 s a handshake may take, the
-    // second can.
+    // At one byte per 100 ms, `endless` exceeds the handshake timeout of 10 s, but `finite` does
+    // not.
     let mut endless = vec![0, 0, 0, 3];
     let mut out = BytesMut::new();
     encode_option(&mut out, 0x4242, &[0; 60_000]);
     endless.extend_from_slice(&out);
-    let mut patient = vec![0, 0, 0, 3];
+    let mut finite = vec![0, 0, 0, 3];
     let mut out = BytesMut::new();
     encode_option(&mut out, option::EXPORT_NAME, b"patient");
-    patient.extend_from_slice(&out);
-    let mut herd = Herd::new(address);
-    herd.join(40, &[], Fate::Dropped);
-    herd.join(40, &endless, Fate::Dropped);
-    herd.join(10, &endless[..1], Fate::Dropped);
-    herd.join(10, &patient[..patient.len() - 1], Fate::Dropped);
-    herd.join(5, &patient, Fate::Attached);
-    herd.half_close(20);
-    herd.run(Duration::from_millis(100), Duration::from_secs(10));
+    finite.extend_from_slice(&out);
+    let mut slow_clients = SlowClients::new(address);
+    slow_clients.join(40, &[], ExpectedState::Dropped);
+    slow_clients.join(40, &endless, ExpectedState::Dropped);
+    slow_clients.join(10, &endless[..1], ExpectedState::Dropped);
+    slow_clients.join(10, &finite[..finite.len() - 1], ExpectedState::Dropped);
+    slow_clients.join(5, &finite, ExpectedState::Attached);
+    slow_clients.half_close(20);
+    slow_clients.run(Duration::from_millis(100), Duration::from_secs(10));
 
     for client in &mut idle {
         assert_eq!(client.read(65_000, 536).unwrap(), [0x11; 536]);
     }
     assert_eq!(checker.read(0, 65_536).unwrap(), [0x11; 65_536]);
-    // The kernel, too, has no patience for longer unless it is told to.
+    // Pause for over a minute, to expose TCP timeouts in the kernel too.
     thread::sleep(Duration::from_secs(65).saturating_sub(paused_since.elapsed()));
     for _ in 0..3 {
         let (_, answer) = reader.receive().unwrap();
@@ -294,12 +301,12 @@ fn slow_handshakes_are_dropped_in_time_and_paused_clients_stay() {
         assert_eq!(answer[4..8], [0; 4], "the write succeeds");
     }
     assert_eq!(checker.read(0, 65_536).unwrap(), [0xee; 65_536]);
-    drop((idle, herd, reader, writers));
+    drop((idle, slow_clients, reader, writers));
     await_connections(scene.node(), 2.0);
     scene.finish();
 }
 
-/// Sends read requests until the server takes no more for a while, or `limit` of them.
+/// Sends up to `limit` read requests. Stops early if the server applies back-pressure.
 fn send_reads(client: &mut NbdClient, len: u64, limit: usize) -> usize {
     let stream = client.stream();
     stream.set_write_timeout(Some(Duration::from_millis(300))).unwrap();
@@ -316,11 +323,11 @@ fn send_reads(client: &mut NbdClient, len: u64, limit: usize) -> usize {
 }
 
 #[test]
-fn clients_that_do_not_read_their_replies_cost_little() {
+fn unread_replies_use_bounded_memory() {
     // Simple replies carry zeroes as bytes, so the volume can stay empty.
-    let scene = Scene::start(Cluster::builder().argument("--log-cache-bytes=4MiB"));
+    let scene = Fixture::start(Cluster::builder().argument("--log-cache-bytes=4MiB"));
     let mut hogs = Vec::new();
-    // Each asks for far more than is kept for it: 64 or 128 MiB of replies.
+    // Each client requests 64 or 128 MiB, far more than the server buffers for it.
     for len in [1 << 20, 1 << 20, 1 << 20, 4096] {
         for _ in 0..6 {
             let mut client = attach(scene.node(), VICTIM, ReplyStyle::Simple);
@@ -332,8 +339,8 @@ fn clients_that_do_not_read_their_replies_cost_little() {
     let rss = process::rss_peak_bytes(scene.node().pid());
     println!("rss peak with {} clients that do not read: {rss}", hogs.len());
     assert!(rss < RSS_MAX, "the node took {rss} bytes of memory");
-    fresh_client_is_served(scene.node());
-    // One that begins to read after all gets everything it asked for.
+    assert_new_client_is_served(scene.node());
+    // A client that starts reading late still receives all its replies.
     let mut late = hogs.swap_remove(0);
     let mut expected = 64 * ((1 << 20) + 16);
     let mut buffer = vec![0; 1 << 20];
@@ -350,13 +357,13 @@ fn clients_that_do_not_read_their_replies_cost_little() {
 /// Clients that announce a payload of 32 MiB and send a byte at a time.
 const TRICKLERS: usize = 8;
 
-/// Longest wait of a large write behind them: two of them hold the room at a time, and lose it
-/// after 5 s.
+/// Maximum wait of a large write behind the trickling clients. Two of them hold the memory budget
+/// at a time, and are disconnected after 5 s.
 const TRICKLED_WAIT_MAX: Duration = Duration::from_secs(45);
 
 #[test]
-fn trickled_payloads_hold_up_no_small_request() {
-    let scene = Scene::start(Cluster::builder().argument("--log-cache-bytes=4MiB"));
+fn trickled_payloads_do_not_block_small_requests() {
+    let scene = Fixture::start(Cluster::builder().argument("--log-cache-bytes=4MiB"));
     let trickler = |number: usize| {
         let style = STYLES[number % 3];
         let mut client = attach(scene.node(), VICTIM, style);
@@ -365,16 +372,17 @@ fn trickled_payloads_hold_up_no_small_request() {
         client
     };
     let mut clients: Vec<NbdClient> = (0..TRICKLERS).map(trickler).collect();
-    // A client that means what it announces gets its turn: who holds room for a large payload and
-    // does not fill it while others wait is disconnected.
+    // A normal large write makes progress, because the server disconnects slow clients that hold
+    // memory while others wait.
     let address = scene.node().nbd_address();
     let large = thread::spawn(move || {
         let mut client = NbdClient::connect(address, "large").unwrap();
-        let began = Instant::now();
+        let started = Instant::now();
         client.write(0, &vec![7; 32 << 20]).unwrap();
-        began.elapsed()
+        started.elapsed()
     });
-    // Comes when the large write has long been waiting, so that it holds nothing before that.
+    // This client connects after the large write is queued, so it holds no memory that the write
+    // needs.
     let mut late = None;
     let mut dropped = 0;
     while !large.is_finished() {
@@ -390,19 +398,19 @@ fn trickled_payloads_hold_up_no_small_request() {
     let waited = large.join().unwrap();
     println!("a large write behind {TRICKLERS} tricklers took {waited:?}; {dropped} were dropped");
     let mut late = late.expect("tricklers are dropped first");
-    late.stream().write_all(&[0xee]).expect("who holds nothing is not in the way");
+    late.stream().write_all(&[0xee]).expect("a client that holds no memory stays connected");
     clients.push(late);
     assert!(waited < TRICKLED_WAIT_MAX, "a large write waited {waited:?}");
     let rss = process::rss_peak_bytes(scene.node().pid());
     println!("rss peak with {} payloads announced: {rss}", clients.len());
     assert!(rss < RSS_MAX, "the node took {rss} bytes of memory");
-    // Small requests on a new connection, too.
+    // Small requests also work on a new connection.
     let mut small = attach(scene.node(), "small", ReplyStyle::Extended);
     small.write(0, &[1; 65_536]).unwrap();
     assert_eq!(small.read(0, 65_536).unwrap(), [1; 65_536]);
     drop((small, clients));
     await_connections(scene.node(), 1.0);
-    // Nothing of it took effect, and the room for large payloads is back.
+    // No trickled write took effect, and their memory was released.
     let mut victim = attach(scene.node(), VICTIM, ReplyStyle::Extended);
     assert!(victim.read(0, 32 << 20).unwrap().iter().all(|byte| *byte == 0));
     let large: Vec<u8> = (0..32 * MIB).map(|byte| (byte % 251) as u8).collect();
@@ -415,7 +423,7 @@ fn trickled_payloads_hold_up_no_small_request() {
 fn surplus_connections_are_closed_before_the_greeting() {
     const MAX: usize = 16;
     let argument = format!("--connections-max={MAX}");
-    let scene = Scene::start(Cluster::builder().argument(&argument));
+    let scene = Fixture::start(Cluster::builder().argument(&argument));
     let mut served: Vec<NbdClient> = (1..MAX)
         .map(|number| attach(scene.node(), &format!("vol{number}"), ReplyStyle::Extended))
         .collect();
@@ -424,9 +432,9 @@ fn surplus_connections_are_closed_before_the_greeting() {
         let mut stream = TcpStream::connect(scene.node().nbd_address()).unwrap();
         stream.set_read_timeout(Some(Duration::from_secs(10))).unwrap();
         let mut greeting = Vec::new();
-        // A reset does as well: it says the same.
+        // A reset is as acceptable as an orderly close.
         let _ = stream.read_to_end(&mut greeting);
-        assert_eq!(greeting, b"", "a connection too many was greeted");
+        assert_eq!(greeting, b"", "a connection above the limit was greeted");
     }
     let refused = scene.node().metric("nbd_connections_refused_total");
     assert_eq!(refused, Some(f64::from(surplus)));
@@ -434,7 +442,7 @@ fn surplus_connections_are_closed_before_the_greeting() {
     for (client, byte) in served.iter_mut().zip(1..) {
         client.write(0, &[byte; 4096]).unwrap();
     }
-    // Whether they leave by the book or not, there is room again.
+    // Both clean and abrupt disconnects free a connection slot.
     let again = served.split_off(5);
     for (number, client) in again.into_iter().enumerate() {
         match number % 3 {
@@ -495,7 +503,7 @@ impl Negotiation {
 
 #[test]
 fn refused_options_keep_the_connection() {
-    let scene = Scene::start(Cluster::builder());
+    let scene = Fixture::start(Cluster::builder());
     let requests = InfoRequests { block_size: true, ..InfoRequests::default() };
     let go = |name: &str| {
         let name = ExportName::from_bytes(name.as_bytes()).unwrap();
@@ -529,7 +537,7 @@ fn refused_options_keep_the_connection() {
         assert_eq!(found, expected, "option {option} with {} bytes", data.len());
     }
     assert_eq!(client.option(option::GO, &go(VICTIM)), option_reply::ACK);
-    // And it is attached indeed: a flush is answered.
+    // A reply to a flush proves that the client is attached.
     let mut out = BytesMut::new();
     encode_request(&mut out, ReplyStyle::Simple, 42, &Command::Flush, false).unwrap();
     client.stream.write_all(&out).unwrap();
@@ -538,7 +546,7 @@ fn refused_options_keep_the_connection() {
     assert_eq!(reply[4..], [0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 42]);
     drop(client);
 
-    // What no connection survives: too much to skip, too many options, no options at all.
+    // Fatal errors: an option too long to skip, too many options, and a bad magic number.
     let mut client = Negotiation::begin(scene.node());
     client.stream.write_all(b"IHAVEOPT\0\0\x42\x42\xff\xff\xff\xff").unwrap();
     client.await_close();
@@ -555,9 +563,9 @@ fn refused_options_keep_the_connection() {
 }
 
 /// A request that is refused: command, flags, offset, length, bytes of payload, error.
-type Refused = (u16, CommandFlags, u64, u64, usize, NbdError);
+type InvalidRequest = (u16, CommandFlags, u64, u64, usize, NbdError);
 
-fn refused_requests(style: ReplyStyle, size: u64) -> Vec<Refused> {
+fn refused_requests(style: ReplyStyle, size: u64) -> Vec<InvalidRequest> {
     use NbdError::{Inval, NoSpc, Overflow};
     let none = CommandFlags::NONE;
     let (no_hole, odd) = (CommandFlags::NO_HOLE, CommandFlags::from_bits(1 << 14));
@@ -609,7 +617,7 @@ fn refused_requests(style: ReplyStyle, size: u64) -> Vec<Refused> {
 
 #[test]
 fn refused_requests_keep_the_connection() {
-    let scene = Scene::start(Cluster::builder());
+    let scene = Fixture::start(Cluster::builder());
     for style in STYLES {
         let mut client = attach(scene.node(), VICTIM, style);
         let content: Vec<u8> = (0..100_000_u32).map(|byte| (byte % 241) as u8).collect();
@@ -645,7 +653,7 @@ fn refused_requests_keep_the_connection() {
 
 #[test]
 fn block_status_without_a_context_is_refused() {
-    let scene = Scene::start(Cluster::builder());
+    let scene = Fixture::start(Cluster::builder());
     let node = scene.node();
     for goal in [ClientGoal::Go, ClientGoal::ExportName] {
         let (export, replies) = (VICTIM.to_owned(), ReplyStyle::Structured);
@@ -666,7 +674,7 @@ fn memory_is_bounded_with_many_busy_clients() {
     const DEPTH: usize = 32;
     // A small log cache is full before the first half begins, however slow the machine is.
     let builder = Cluster::builder().default_size("1GiB").argument("--log-cache-bytes=4MiB");
-    let scene = Scene::start(builder);
+    let scene = Fixture::start(builder);
     let stop = AtomicBool::new(false);
     let operations = AtomicUsize::new(0);
     let work = |number: u8| {
@@ -683,12 +691,12 @@ fn memory_is_bounded_with_many_busy_clients() {
         };
         (0..DEPTH).for_each(|_| send(&mut client));
         while !stop.load(Ordering::Relaxed) {
-            take_answer(&mut client, number);
+            check_reply(&mut client, number);
             operations.fetch_add(1, Ordering::Relaxed);
             send(&mut client);
         }
         while client.in_flight() > 0 {
-            take_answer(&mut client, number);
+            check_reply(&mut client, number);
         }
         client.disconnect().unwrap();
     };
@@ -713,8 +721,8 @@ fn memory_is_bounded_with_many_busy_clients() {
     scene.finish();
 }
 
-/// Blocks hold zeroes, or what their one client writes.
-fn take_answer(client: &mut NbdClient, number: u8) {
+/// Receives one reply. Read data may contain only zeroes and this client's bytes.
+fn check_reply(client: &mut NbdClient, number: u8) {
     match client.receive().unwrap().1.unwrap() {
         Reply::Data(data) => {
             let own = |byte: &u8| *byte == 0 || *byte == number;
@@ -725,13 +733,13 @@ fn take_answer(client: &mut NbdClient, number: u8) {
 }
 
 #[test]
-fn a_client_that_breaks_the_protocol_is_dropped_alone() {
-    let scene = Scene::start(Cluster::builder());
+fn a_protocol_violation_drops_only_that_client() {
+    let scene = Fixture::start(Cluster::builder());
     for style in STYLES {
         let mut client = attach(scene.node(), VICTIM, style);
         client.stream().write_all(&[0; 32]).unwrap();
         assert!(matches!(client.receive(), Err(ClientError::Closed | ClientError::Io(_))));
-        // A write under way is carried out although its client then talks nonsense.
+        // A completed write persists although its client then sends garbage.
         let mut client = attach(scene.node(), VICTIM, style);
         client.write(0, &[7; 4096]).unwrap();
         client.stream().write_all(&[0xff; 1000]).unwrap();

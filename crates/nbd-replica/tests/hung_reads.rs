@@ -1,6 +1,6 @@
-//! Three replicas in this process, on disks in memory whose reads can be made to hang.
+//! Three in-process replicas on memory disks whose reads can hang.
 
-#![expect(clippy::unwrap_used, reason = "a helper of a test fails like the test")]
+#![expect(clippy::unwrap_used, reason = "test helpers may panic")]
 
 use std::fmt::Write as _;
 use std::io;
@@ -17,15 +17,15 @@ use nbd_testkit::{NbdClient, free_port};
 use parking_lot::{Condvar, Mutex};
 use tokio::runtime::Runtime;
 
-/// A disk whose writes always work.
+/// A disk whose reads hang on demand. Writes always succeed.
 #[derive(Debug, Clone)]
-struct Hanging {
+struct HangingDisk {
     disk: MemoryDisk,
-    reads: Arc<Reads>,
+    reads: Arc<ReadGate>,
 }
 
 #[derive(Debug, Default)]
-struct Reads {
+struct ReadGate {
     hang: Mutex<bool>,
     changed: Condvar,
 }
@@ -33,13 +33,13 @@ struct Reads {
 #[derive(Debug)]
 struct HangingFile {
     file: Arc<dyn DiskFile>,
-    reads: Arc<Reads>,
+    reads: Arc<ReadGate>,
 }
 
-impl Hanging {
+impl HangingDisk {
     fn new(seed: u64) -> Self {
         let disk = MemoryDisk::new(seed);
-        // Reads of clients wait for the disk.
+        // Bypass the page cache, so that client reads reach the disk.
         disk.set_cached_reads(false);
         Self { disk, reads: Arc::default() }
     }
@@ -50,7 +50,7 @@ impl Hanging {
     }
 }
 
-impl Disk for Hanging {
+impl Disk for HangingDisk {
     fn open(&self, name: &str, mode: OpenMode) -> io::Result<Arc<dyn DiskFile>> {
         let file = self.disk.open(name, mode)?;
         Ok(Arc::new(HangingFile { file, reads: Arc::clone(&self.reads) }))
@@ -156,7 +156,7 @@ fn three_nodes() -> ClusterConfig {
 }
 
 /// Starts all nodes, and waits until they serve.
-async fn start(disks: &[Hanging]) -> Vec<Replica> {
+async fn start(disks: &[HangingDisk]) -> Vec<Replica> {
     let cluster = three_nodes();
     let mut nodes = Vec::new();
     for (node, disk) in (1..).zip(disks) {
@@ -180,13 +180,13 @@ async fn start(disks: &[Hanging]) -> Vec<Replica> {
     nodes
 }
 
-/// Time in which the leader has to be replaced: twice as long as a disk may hang.
+/// Time limit for replacing the leader: twice the threshold for a stalled disk.
 const REPLACED_WITHIN: Duration = Duration::from_secs(5);
 
-// Goal: there are no writes that could show that the disk hangs, and they would not hang.
+// Goal: hanging reads alone trigger a leadership transfer, without any stalled write.
 #[test]
 fn reads_that_hang_at_the_leader_are_answered_by_another_replica() {
-    let disks: Vec<_> = (1..=3).map(Hanging::new).collect();
+    let disks: Vec<_> = (1..=3).map(HangingDisk::new).collect();
     let runtime = Runtime::new().unwrap();
     let nodes = runtime.block_on(start(&disks));
     let mut client = NbdClient::connect(nodes[0].nbd_address(), "volume").unwrap();
@@ -195,11 +195,11 @@ fn reads_that_hang_at_the_leader_are_answered_by_another_replica() {
         client.write(u64::from(at) << 20, &content(at)).unwrap();
     }
     for hung in &disks {
-        // Each in turn, because any of them may lead.
+        // Hang each disk in turn, because any node may be the leader.
         hung.hang(true);
-        let began = Instant::now();
+        let started = Instant::now();
         assert!(client.read(0, 1 << 20).unwrap() == content(0));
-        let waited = began.elapsed();
+        let waited = started.elapsed();
         println!("a read took {waited:?}");
         hung.hang(false);
         assert!(waited < REPLACED_WITHIN, "a read took {waited:?}");

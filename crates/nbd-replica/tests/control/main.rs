@@ -1,10 +1,11 @@
-//! What the control API asks of replicas, by gRPC, of three real processes.
+//! Tests the gRPC calls of the control API against three replica processes.
 //!
-//! [`volumes`]: the life of volumes, also while the leader is lost. [`sessions`]: who is attached,
-//! what they move, and how they are ended. [`nodes`]: cordoned nodes, replaced replicas.
-//! [`support`]: the caller.
+//! - [`volumes`]: the volume lifecycle, also during a failover.
+//! - [`sessions`]: listing and ending sessions, and their I/O counters.
+//! - [`nodes`]: cordons and replica replacement.
+//! - [`support`]: the gRPC client.
 
-#![expect(clippy::unwrap_used, reason = "a helper of a test fails like the test")]
+#![expect(clippy::unwrap_used, reason = "test helpers may panic")]
 
 mod nodes;
 mod sessions;

@@ -1,4 +1,4 @@
-//! Cordoned nodes, replaced replicas, and what nodes say of themselves.
+//! Cordons, replica replacement and node status.
 
 use std::time::{Duration, Instant};
 
@@ -13,7 +13,7 @@ fn leader_is(cluster: &Cluster, wanted: impl Fn(usize) -> bool) -> bool {
 }
 
 #[test]
-fn a_cordoned_node_gives_leadership_away_and_leads_only_if_it_must() {
+fn a_cordoned_node_leads_only_if_no_other_can() {
     let mut cluster = cluster();
     let first = cluster.wait_leader();
     let followers = cluster.followers();
@@ -25,7 +25,7 @@ fn a_cordoned_node_gives_leadership_away_and_leads_only_if_it_must() {
     assert_eq!(caller.shard().cordoned, [name.as_str()]);
     wait_until("another leader", || leader_is(&cluster, |at| at != first));
     client.write(0, &[1; 4096]).unwrap();
-    // It is not handed back, neither by accident nor by request.
+    // Neither an explicit nor an automatic transfer target may be the cordoned node.
     let request = v1::TransferLeadershipRequest {
         to: Some(v1::ShardAddress { cluster: "test".to_owned(), ..Default::default() }),
         replica: 0,
@@ -44,9 +44,8 @@ fn a_cordoned_node_gives_leadership_away_and_leads_only_if_it_must() {
     };
     assert_eq!(transfer(id(&name)).unwrap_err().code(), Code::FailedPrecondition);
     transfer(0).unwrap();
-    wait_until("the third to lead or the second still", || leader_is(&cluster, |at| at != first));
-    // Cordoned, both that could take over: one of them does when the last is lost, and the volume
-    // stays available.
+    wait_until("an uncordoned leader", || leader_is(&cluster, |at| at != first));
+    // If both followers are cordoned and the leader dies, one of them must lead anyway.
     let last = cluster.wait_leader();
     let third = followers.iter().copied().find(|at| *at != last).unwrap();
     caller.cordon(cluster.at(third).name(), true);
@@ -55,26 +54,26 @@ fn a_cordoned_node_gives_leadership_away_and_leads_only_if_it_must() {
     let survivor = if last == first { third } else { first };
     let mut client = cluster.at(survivor).connect("v").unwrap();
     client.write(4096, &[2; 4096]).unwrap();
-    // And it goes again as soon as there is one that is not.
+    // Leadership returns as soon as an uncordoned node is available.
     cluster.at_mut(last).start();
-    wait_until("the one that is not cordoned", || leader_is(&cluster, |at| at == last));
+    wait_until("the uncordoned node to lead", || leader_is(&cluster, |at| at == last));
     assert_eq!(client.read(4096, 4096).unwrap(), [2; 4096]);
-    let there = Caller::of(cluster.at(last));
-    there.cordon(&name, false);
-    there.cordon(cluster.at(third).name(), false);
-    assert!(there.shard().cordoned.is_empty());
-    assert_eq!(there.sessions(volume).len(), 2, "nobody was disconnected but the killed node's");
+    let leader_caller = Caller::of(cluster.at(last));
+    leader_caller.cordon(&name, false);
+    leader_caller.cordon(cluster.at(third).name(), false);
+    assert!(leader_caller.shard().cordoned.is_empty());
+    assert_eq!(leader_caller.sessions(volume).len(), 2, "both clients must stay connected");
 }
 
 #[test]
-fn a_replacement_goes_on_though_its_leader_was_killed() {
+fn a_replacement_survives_the_loss_of_the_leader() {
     let mut cluster = cluster();
     let leader = cluster.wait_leader();
     let followers = cluster.followers();
     let caller = Caller::of(cluster.at(followers[0]));
     caller.create("v", 64 * MIB, "");
     let mut client = cluster.at(followers[0]).connect("v").unwrap();
-    // More than the log keeps, so that the new replica has to fetch it, slowly.
+    // Write more than the log retains, so that the new replica needs a (throttled) resync.
     for round in 0..3 {
         for mib in 0..24 {
             client.write(mib * MIB, &vec![round + 1; 1 << 20]).unwrap();
@@ -91,7 +90,7 @@ fn a_replacement_goes_on_though_its_leader_was_killed() {
             .find(|member| member.replica.as_ref().is_some_and(|replica| replica.node == name));
         found.map(|member| (member.replica.unwrap().id, member.voter))
     };
-    wait_until("the new one to be a learner", || replica_of(&node).is_some());
+    wait_until("the new replica to be a learner", || replica_of(&node).is_some());
     let (old, _) = replica_of(cluster.at(followers[1]).name()).unwrap();
     let request = v1::ReplaceReplicaRequest {
         to: Some(v1::ShardAddress { cluster: "test".to_owned(), ..Default::default() }),
@@ -106,14 +105,14 @@ fn a_replacement_goes_on_though_its_leader_was_killed() {
         })
     };
     let new_id = replace().unwrap().replica;
-    assert_eq!(replica_of(&node), Some((new_id, false)), "it votes too soon for this test");
+    assert_eq!(replica_of(&node), Some((new_id, false)), "promoted too early for this test");
     let replacements = caller.shard().replacements;
     assert_eq!(replacements, [v1::Replacement { old, new: new_id }]);
     cluster.at_mut(leader).kill_9();
     wait_until("another leader", || leader_is(&cluster, |at| at != leader));
-    assert_eq!(caller.shard().replacements, replacements, "known to whoever leads");
+    assert_eq!(caller.shard().replacements, replacements, "the new leader lost the replacement");
     cluster.at_mut(leader).start();
-    wait_until("the new one to have replaced the old", || {
+    wait_until("the new replica to have replaced the old", || {
         replica_of(&node) == Some((new_id, true))
             && members()
                 .iter()
@@ -121,7 +120,7 @@ fn a_replacement_goes_on_though_its_leader_was_killed() {
     });
     assert!(caller.shard().replacements.is_empty());
     assert_eq!(members().len(), 3);
-    // Asked again, it is so already.
+    // Repeating the request is idempotent.
     assert_eq!(replace().unwrap().replica, new_id);
     assert_eq!(client.read(0, 4096).unwrap(), [3; 4096]);
 }
@@ -139,11 +138,11 @@ fn no_replica_joins_on_a_cordoned_node() {
         std::thread::sleep(Duration::from_millis(100));
     }
     caller.cordon("nbd-1-4", false);
-    wait_until("it to join by itself", || members() == 4);
+    wait_until("the node to join", || members() == 4);
 }
 
 #[test]
-fn a_node_says_how_it_stands() {
+fn a_node_reports_its_status() {
     let cluster = cluster();
     for at in 0..3 {
         let caller = Caller::of(cluster.at(at));

@@ -1,4 +1,4 @@
-//! Who is attached, what they move, and how they are ended.
+//! Listing and ending sessions, and their I/O counters.
 
 use std::time::{Duration, Instant};
 
@@ -8,21 +8,21 @@ use tonic::Code;
 
 use crate::support::{Caller, MIB, assert_disconnected, cluster, wait_until};
 
-/// Ends the only session of the volume, and sees to it that its client is disconnected and stays
-/// so.
+/// Ends the volume's only session. Asserts that the client is disconnected and the session is not
+/// reopened.
 #[track_caller]
 fn end_the_session_of(caller: &Caller, volume: u64, client: &mut NbdClient) {
     let sessions = caller.sessions(volume);
     let [session] = &sessions[..] else { panic!("{sessions:?}") };
     caller.end(&session.id).unwrap();
     assert_disconnected(client);
-    assert!(caller.sessions(volume).is_empty(), "nobody has opened it again");
+    assert!(caller.sessions(volume).is_empty(), "the session was reopened");
     assert_eq!(caller.end(&session.id).unwrap_err().code(), Code::NotFound);
 }
 
-// Goal: wherever a client is attached, an operator sees it, and ends it for good.
+// Goal: an operator can see and permanently end a session, whichever front end serves it.
 #[test]
-fn a_session_that_is_ended_loses_its_client_wherever_that_is_attached() {
+fn ending_a_session_disconnects_its_client_at_any_front_end() {
     let cluster = cluster();
     let (leader, follower) = (cluster.wait_leader(), cluster.followers()[0]);
     let caller = Caller::of(cluster.at(follower));
@@ -33,7 +33,7 @@ fn a_session_that_is_ended_loses_its_client_wherever_that_is_attached() {
         (cluster.at(leader).nbd_address(), Some(cluster.at(leader).name())),
         (cluster.at(follower).nbd_address(), Some(cluster.at(follower).name())),
         (balancer.nbd_address(), Some("lb-7")),
-        // The session is that of the replica behind it.
+        // In splice mode, the session belongs to the replica behind the load balancer.
         (splicer.nbd_address(), None),
     ];
     for (address, name) in servers {
@@ -59,7 +59,7 @@ fn a_session_that_is_ended_loses_its_client_wherever_that_is_attached() {
     assert_eq!(list["total"], 0, "{list}");
 }
 
-/// The counts of the only volume that moved something, as `Activity` has them.
+/// The `Activity` counters of the only volume with I/O.
 fn counts(caller: &Caller) -> nbd_rpc::v1::IoCounts {
     let activity = caller.activity();
     let [volume] = &activity.volumes[..] else { panic!("{activity:?}") };
@@ -85,7 +85,7 @@ fn expect_load(counts: &nbd_rpc::v1::IoCounts, times: u64) {
     assert!(counts.write_us < 60_000_000 && counts.read_us < 60_000_000, "{counts:?}");
 }
 
-fn counts_follow(cluster: &Cluster, at: usize) {
+fn check_counters(cluster: &Cluster, at: usize) {
     let caller = Caller::of(cluster.at(at));
     let volume = caller.create("v", 8 * MIB, "").volume.unwrap().id;
     let incarnation = caller.activity().incarnation;
@@ -97,7 +97,7 @@ fn counts_follow(cluster: &Cluster, at: usize) {
     expect_load(attachment.counts.as_ref().unwrap(), 1);
     assert_eq!((attachment.pending, sessions[0].name.as_str()), (0, "v"));
     expect_load(&counts(&caller), 1);
-    // What was counted stays with the volume; an attachment begins anew.
+    // The volume keeps its totals, but a new attachment starts from zero.
     drop(client);
     wait_until("the session to be closed", || caller.sessions(volume).is_empty());
     expect_load(&counts(&caller), 1);
@@ -113,19 +113,19 @@ fn counts_follow(cluster: &Cluster, at: usize) {
 }
 
 #[test]
-fn counts_are_those_of_a_load_at_the_leader() {
+fn counters_match_a_load_at_the_leader() {
     let cluster = cluster();
-    counts_follow(&cluster, cluster.wait_leader());
+    check_counters(&cluster, cluster.wait_leader());
 }
 
 #[test]
-fn counts_are_those_of_a_load_through_a_follower() {
+fn counters_match_a_load_through_a_follower() {
     let cluster = cluster();
-    counts_follow(&cluster, cluster.followers()[0]);
+    check_counters(&cluster, cluster.followers()[0]);
 }
 
 #[test]
-fn sessions_come_in_pages() {
+fn sessions_are_paginated() {
     let cluster = cluster();
     let caller = Caller::of(cluster.at(0));
     let volume = caller.create("v", MIB, "").volume.unwrap().id;
@@ -151,10 +151,9 @@ fn sessions_come_in_pages() {
     drop(clients);
 }
 
-// Bug: after the crash of a load balancer, its clients kept their volumes from being deleted for an
-// hour.
+// Regression: after a load balancer crashed, its sessions blocked volume deletion for an hour.
 #[test]
-fn clients_of_a_dead_load_balancer_do_not_keep_their_volume() {
+fn sessions_of_a_dead_load_balancer_do_not_block_deletion() {
     let cluster = cluster();
     let caller = Caller::of(cluster.at(0));
     let [dead, mixed] = ["dead", "mixed"].map(|name| caller.create(name, MIB, "").volume.unwrap());
@@ -164,7 +163,7 @@ fn clients_of_a_dead_load_balancer_do_not_keep_their_volume() {
         .into();
     let mut live = cluster.at(0).connect("mixed").unwrap();
     let code = |volume: &Volume| caller.delete(volume.id, false).map_err(|status| status.code());
-    assert_eq!(code(&dead), Err(Code::FailedPrecondition), "its clients are there");
+    assert_eq!(code(&dead), Err(Code::FailedPrecondition), "clients are still attached");
     balancer.kill_9();
     let killed = Instant::now();
     wait_until("the sessions to be lost", || {
@@ -173,7 +172,7 @@ fn clients_of_a_dead_load_balancer_do_not_keep_their_volume() {
     });
     assert!(killed.elapsed() < Duration::from_secs(10), "{:?}", killed.elapsed());
     assert_eq!(code(&dead), Ok(0));
-    assert_eq!(code(&mixed), Err(Code::FailedPrecondition), "one client is there");
+    assert_eq!(code(&mixed), Err(Code::FailedPrecondition), "one client is still attached");
     live.write(0, &[1; 512]).unwrap();
     drop(live);
     wait_until("the client to leave", || caller.sessions(mixed.id).len() == 1);

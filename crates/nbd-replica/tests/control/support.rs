@@ -1,4 +1,4 @@
-//! A caller of `Control`, and what tests wait for.
+//! A blocking client for the `Control` and `Admin` services, and helpers that wait.
 
 use std::future::Future;
 use std::thread;
@@ -14,13 +14,13 @@ use tonic::{Code, Response, Status};
 
 pub(crate) const MIB: u64 = 1 << 20;
 
-/// Time for anything that is awaited; nothing takes nearly as long.
+/// A generous timeout for every wait.
 const DEADLINE: Duration = Duration::from_secs(60);
 
 /// Time in which a client must be disconnected once its session was ended.
 pub(crate) const DISCONNECT_MAX: Duration = Duration::from_secs(2);
 
-/// Flags of nodes with logs so short that checkpoints happen.
+/// Flags that make the log small enough to trigger checkpoints.
 pub(crate) const FLAGS: [&str; 4] = [
     "--log-segment-bytes=4MiB",
     "--log-bytes-max=32MiB",
@@ -28,7 +28,7 @@ pub(crate) const FLAGS: [&str; 4] = [
     "--log-cache-bytes=4MiB",
 ];
 
-/// Three replicas, and no volumes but those created.
+/// Starts three replicas with automatic volume creation turned off.
 pub(crate) fn cluster() -> Cluster {
     let builder = Cluster::builder().replicas(3).auto_create(false);
     let mut cluster = FLAGS.iter().fold(builder, |builder, flag| builder.argument(flag)).start();
@@ -36,7 +36,6 @@ pub(crate) fn cluster() -> Cluster {
     cluster
 }
 
-/// Waits for a condition.
 #[track_caller]
 pub(crate) fn wait_until(what: &str, mut holds: impl FnMut() -> bool) {
     let started = Instant::now();
@@ -62,12 +61,12 @@ pub(crate) fn assert_disconnected(client: &mut NbdClient) {
 }
 
 /// Shard 0 of the cluster.
-#[expect(clippy::unnecessary_wraps, reason = "as messages have it")]
+#[expect(clippy::unnecessary_wraps, reason = "the message field is an `Option`")]
 pub(crate) fn target() -> Option<v1::ShardTarget> {
     Some(v1::ShardTarget { cluster: "test".to_owned(), shard: 0 })
 }
 
-/// Calls one node.
+/// A blocking gRPC client for one node.
 pub(crate) struct Caller {
     runtime: Runtime,
     channel: Channel,
@@ -83,7 +82,7 @@ impl Caller {
         Self { runtime, channel }
     }
 
-    /// Makes one call.
+    /// Makes a `Control` call without retries.
     pub(crate) fn once<T, F: Future<Output = Result<Response<T>, Status>>>(
         &self,
         call: impl FnOnce(ControlClient<Channel>) -> F,
@@ -91,12 +90,12 @@ impl Caller {
         let client = ControlClient::new(self.channel.clone());
         let answer = self.runtime.block_on(async {
             let answer = tokio::time::timeout(DEADLINE, call(client)).await;
-            answer.expect("an answer in time")
+            answer.expect("the call timed out")
         });
         answer.map(Response::into_inner)
     }
 
-    /// Makes a call, again as long as the shard is unavailable.
+    /// Makes a `Control` call, and retries while the shard is unavailable.
     pub(crate) fn call<T, F: Future<Output = Result<Response<T>, Status>>>(
         &self,
         call: impl Fn(ControlClient<Channel>) -> F,
@@ -114,7 +113,7 @@ impl Caller {
         }
     }
 
-    /// The same for calls about members.
+    /// Makes an `Admin` call, and retries while the shard is unavailable.
     pub(crate) fn admin<T, F: Future<Output = Result<Response<T>, Status>>>(
         &self,
         call: impl Fn(AdminClient<Channel>) -> F,

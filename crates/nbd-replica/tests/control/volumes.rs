@@ -1,4 +1,4 @@
-//! The life of volumes.
+//! Creating, listing, updating, resizing and deleting volumes.
 
 use std::collections::HashMap;
 
@@ -19,12 +19,12 @@ fn volumes_are_created_listed_changed_and_deleted_through_a_follower() {
     let cluster = cluster();
     let follower = Caller::of(cluster.at(cluster.followers()[0]));
     let leader = Caller::of(cluster.at(cluster.wait_leader()));
-    let made = follower.create("vol/1", 8 * MIB, "key-1");
-    let volume = made.volume.unwrap();
-    assert!(!made.repeated && volume.id != 0);
+    let created = follower.create("vol/1", 8 * MIB, "key-1");
+    let volume = created.volume.unwrap();
+    assert!(!created.repeated && volume.id != 0);
     assert_eq!((volume.size, volume.labels["env"].as_str()), (8 * MIB, "test"));
     assert_eq!((volume.created_ms, volume.modified_ms), (1_700_000_000_000, 1_700_000_000_000));
-    // The same call again, and others that are not the same.
+    // An identical request is idempotent. Requests that differ conflict.
     let again = leader.create("vol/1", 8 * MIB, "key-1");
     assert_eq!((again.repeated, again.volume.as_ref()), (true, Some(&volume)));
     let create = |size, key: &str| {
@@ -54,11 +54,11 @@ fn volumes_are_created_listed_changed_and_deleted_through_a_follower() {
         (query.order, query.descending) = (v1::VolumeOrder::Size.into(), true);
     });
     assert_eq!(by_size, ["b", "vol/1", "a"]);
-    let behind = names(|query| {
+    let next_page = names(|query| {
         query.after = Some(v1::VolumePosition { name: "a".to_owned(), value: 0 });
         query.limit = 1;
     });
-    assert_eq!(behind, ["b"]);
+    assert_eq!(next_page, ["b"]);
     assert!(
         names(|query| query.labels = [("env".to_owned(), "prod".to_owned())].into()).is_empty()
     );
@@ -86,10 +86,9 @@ fn volumes_are_created_listed_changed_and_deleted_through_a_follower() {
     assert_eq!(names(|_| ()), ["a", "b"]);
 }
 
-// Goal: a caller that asks again until it has its answer creates each volume once, whichever answer
-// got lost with a leader.
+// Goal: retries create each volume exactly once, even if a reply is lost with the leader.
 #[test]
-fn volumes_are_created_once_though_the_leader_is_lost() {
+fn volumes_are_created_exactly_once_across_a_failover() {
     let mut cluster = cluster();
     let (leader, follower) = (cluster.wait_leader(), cluster.followers()[0]);
     let caller = Caller::of(cluster.at(follower));
@@ -99,8 +98,8 @@ fn volumes_are_created_once_though_the_leader_is_lost() {
             cluster.at_mut(leader).kill_9();
         }
         let name = format!("v{number}");
-        let made = caller.create(&name, MIB, &format!("key of {name}"));
-        ids.insert(name, made.volume.unwrap().id);
+        let created = caller.create(&name, MIB, &format!("key of {name}"));
+        ids.insert(name, created.volume.unwrap().id);
     }
     let listed = caller.list(|_| ());
     assert_eq!(listed.len(), 40, "{listed:?}");
@@ -113,10 +112,10 @@ fn volumes_are_created_once_though_the_leader_is_lost() {
     cluster.wait_until_equal();
 }
 
-// Goal: deletion is refused while attached; forced, the client is disconnected at once, the space
-// comes back, and what is created under the name is empty.
+// Goal: an attached volume can be deleted only by force, which disconnects its clients and frees
+// its space. A new volume of the same name is empty.
 #[test]
-fn a_deleted_volume_takes_its_clients_along_and_gives_its_space_back() {
+fn forced_deletion_disconnects_clients_and_frees_space() {
     let cluster = cluster();
     let caller = Caller::of(cluster.at(0));
     let volume = caller.create("v", 32 * MIB, "").volume.unwrap().id;
@@ -126,22 +125,22 @@ fn a_deleted_volume_takes_its_clients_along_and_gives_its_space_back() {
     for mib in 0..16 {
         clients[0].write(mib * MIB, &vec![7; 1 << 20]).unwrap();
     }
-    wait_until("what was written to be at home", || caller.shard().allocated >= 16 * MIB);
+    wait_until("the writes to be flushed", || caller.shard().allocated >= 16 * MIB);
     assert!(caller.get("v").unwrap().allocated >= 16 * MIB);
     let (kind, detail) = conflict(&caller.delete(volume, false).unwrap_err());
     assert_eq!((kind, detail.sessions), (v1::Conflict::Attached, 3));
-    assert_eq!(clients[1].read(0, 4096).unwrap(), [7; 4096], "nothing has happened");
+    assert_eq!(clients[1].read(0, 4096).unwrap(), [7; 4096], "the volume must be unchanged");
 
     assert_eq!(caller.delete(volume, true).unwrap(), 3);
     clients.iter_mut().for_each(assert_disconnected);
     bystander.write(0, &[1; 4096]).unwrap();
     assert_eq!(bystander.read(0, 4096).unwrap(), [1; 4096]);
-    let anew = caller.create("v", 32 * MIB, "").volume.unwrap().id;
-    assert!(anew > volume, "ids are never used again");
+    let recreated = caller.create("v", 32 * MIB, "").volume.unwrap().id;
+    assert!(recreated > volume, "ids are never used again");
     let mut client = cluster.at(1).connect("v").unwrap();
     assert!(client.read(0, 16 << 20).unwrap().iter().all(|byte| *byte == 0));
-    wait_until("the space", || {
-        // Whatever makes checkpoints happen.
+    wait_until("the space to be freed", || {
+        // Keep writing to trigger checkpoints.
         bystander.write(0, &vec![2; 1 << 20]).unwrap();
         caller.shard().allocated <= 2 * MIB
     });
@@ -151,8 +150,8 @@ fn a_deleted_volume_takes_its_clients_along_and_gives_its_space_back() {
     cluster.wait_until_equal();
 }
 
-// Goal: clients that stay attached may use all of a volume that has grown, wherever they are
-// attached. Those whose volume was made smaller get errors, not wrong bytes or a disconnect.
+// Goal: attached clients can use a volume's new range after it grows, at any front end. After it
+// shrinks, they get errors instead of wrong data or a disconnect.
 #[test]
 fn a_volume_that_is_resized_under_its_clients_stays_usable() {
     let cluster = cluster();
@@ -169,7 +168,7 @@ fn a_volume_that_is_resized_under_its_clients_stays_usable() {
     }
     assert_eq!(caller.resize(volume, 16 * MIB, false).unwrap(), 16 * MIB);
     for (number, client) in (8_u8..).zip(&mut clients) {
-        assert_eq!(client.size(), 8 * MIB, "as when it attached");
+        assert_eq!(client.size(), 8 * MIB, "the client keeps the size from its handshake");
         client.write(0, &[1; 512]).unwrap();
         let at = u64::from(number) * MIB;
         client.write(at - 512, &[number; 1024]).unwrap();
@@ -209,7 +208,7 @@ fn a_volume_that_is_resized_under_its_clients_stays_usable() {
 }
 
 #[test]
-fn values_out_of_bounds_are_refused_by_name() {
+fn errors_name_the_invalid_field() {
     let cluster = cluster();
     let caller = Caller::of(cluster.at(cluster.followers()[0]));
     let good = v1::CreateVolumeRequest {
@@ -258,7 +257,7 @@ fn values_out_of_bounds_are_refused_by_name() {
     let refused = caller.once(|mut client| async move { client.get_shard(request).await });
     let status = refused.unwrap_err();
     assert_eq!(status.code(), Code::FailedPrecondition);
-    assert_eq!(conflict_of(&status), None, "no conflict, another cluster");
+    assert_eq!(conflict_of(&status), None, "a wrong cluster is not a conflict");
     let unknown = v1::ShardTarget { cluster: "test".to_owned(), shard: 7 };
     let request = v1::GetShardRequest { target: Some(unknown) };
     let refused = caller.once(|mut client| async move { client.get_shard(request).await });

@@ -1,9 +1,8 @@
-//! What was acknowledged survives `kill -9`, at any moment, any number of times.
+//! Acknowledged writes survive repeated `kill -9` at any moment.
 //!
-//! Each round runs several clients with a write load whose content can be recognised, kills the
-//! process at a random moment, starts it again, and reads every block: it holds the newest
-//! acknowledged version or one that was under way when the process died, and nothing else. A block
-//! once seen with a version never shows an older one later.
+//! In each round, several clients write versioned data until the node is killed at a random time.
+//! After the restart, every sector must hold the last acknowledged version or one that was in
+//! flight. A sector never reverts to a version older than one already read.
 
 mod model;
 
@@ -18,7 +17,7 @@ use rand::{RngExt, SeedableRng};
 
 use crate::model::Writer;
 
-/// Kills; each is followed by a check of everything.
+/// Number of kills. All data is verified after each one.
 const ROUNDS: u32 = 50;
 
 /// Clients that write at the same time, each to a volume of its own.
@@ -27,11 +26,11 @@ const WRITERS: u64 = 3;
 /// Longest time that a load runs before the kill.
 const LOAD_MAX: Duration = Duration::from_millis(250);
 
-/// Longest start after a crash.
+/// Maximum start-up time after a crash.
 const START_MAX: Duration = Duration::from_secs(5);
 
 /// Runs the rounds against a node with these flags.
-fn survive(flags: &[&str], rounds: u32) {
+fn run_crash_rounds(flags: &[&str], rounds: u32) {
     let mut rng = StdRng::seed_from_u64(seed());
     let mut builder = Cluster::builder().default_size(&format!("{}B", model::VOLUME_BYTES));
     for flag in flags {
@@ -61,7 +60,7 @@ fn survive(flags: &[&str], rounds: u32) {
         writers = threads
             .into_iter()
             .map(|thread| {
-                let (writer, count) = thread.join().expect("a writer found no fault");
+                let (writer, count) = thread.join().expect("a writer panicked");
                 acknowledged += count;
                 writer
             })
@@ -77,7 +76,7 @@ fn survive(flags: &[&str], rounds: u32) {
     println!(
         "{rounds} kills, {acknowledged} acknowledged mutations, slowest start {slowest_start:?}"
     );
-    assert!(acknowledged > u64::from(rounds) * 10, "the load did not get going");
+    assert!(acknowledged > u64::from(rounds) * 10, "too few mutations were acknowledged");
     assert!(slowest_start < START_MAX, "a start after a crash took {slowest_start:?}");
     assert!(cluster.node_mut().terminate().success(), "a graceful stop exits with 0");
     cluster.node_mut().start();
@@ -96,10 +95,10 @@ fn acknowledged_writes_survive_kill_9() {
         "--checkpoint-log-bytes=2MiB",
         "--log-cache-bytes=1MiB",
     ];
-    survive(&flags, ROUNDS);
+    run_crash_rounds(&flags, ROUNDS);
 }
 
 #[test]
 fn acknowledged_writes_survive_kill_9_with_default_sizes() {
-    survive(&[], ROUNDS / 5);
+    run_crash_rounds(&[], ROUNDS / 5);
 }

@@ -1,4 +1,4 @@
-//! A writer that knows what each of its blocks may hold.
+//! A writer that tracks the allowed versions of each sector.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -8,7 +8,7 @@ use nbd_testkit::NbdClient;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
-/// Unit that the model keeps account of: the sector, the unit of consistency.
+/// The model tracks sectors, because they are the unit of consistency.
 const SECTOR: usize = 512;
 
 /// Size of each writer's volume.
@@ -16,23 +16,23 @@ pub(crate) const VOLUME_BYTES: usize = 8 << 20;
 
 const SECTORS: usize = VOLUME_BYTES / SECTOR;
 
-/// Requests kept under way.
+/// Requests kept in flight.
 const DEPTH: usize = 16;
 
-/// Version of a sector that reads as zero: never written, trimmed or zeroed. Such a sector holds no
-/// version number, so which zeroing it stems from cannot be told.
+/// The version of an unwritten, trimmed or zeroed sector. Zeroes carry no version number, so these
+/// cases are indistinguishable.
 const ZERO: u64 = 0;
 
-/// What one sector may hold.
+/// The versions that one sector may hold.
 #[derive(Debug, Clone, Default)]
 struct Sector {
-    /// Newest acknowledged change, and the version that it leaves.
+    /// The number and resulting version of the last acknowledged change.
     acknowledged: (u64, u64),
-    /// Changes under way or unanswered at a crash, later than `acknowledged` or concurrent with it.
-    open: Vec<(u64, u64)>,
+    /// Unacknowledged changes that are later than `acknowledged` or concurrent with it.
+    unacknowledged: Vec<(u64, u64)>,
 }
 
-/// A change under way.
+/// An in-flight change.
 #[derive(Debug)]
 struct Change {
     number: u64,
@@ -41,7 +41,7 @@ struct Change {
     version: u64,
 }
 
-/// One client's volume and what must be on it.
+/// One client and the expected content of its volume.
 #[derive(Debug)]
 pub(crate) struct Writer {
     number: u64,
@@ -60,36 +60,37 @@ impl Writer {
         format!("crash-{}", self.number)
     }
 
-    /// Writes until told to stop and cut off, and gives the number of acknowledged changes. Ranges
-    /// of requests under way never overlap: what an overlap leaves is not defined.
+    /// Writes until stopped or disconnected, and returns the number of acknowledged changes.
+    /// In-flight requests never overlap, because the result would be undefined.
     pub(crate) fn run(&mut self, mut client: NbdClient, stop: &AtomicBool) -> u64 {
-        let mut under_way: HashMap<u64, Change> = HashMap::new();
+        let mut in_flight: HashMap<u64, Change> = HashMap::new();
         let mut acknowledged = 0;
         while !stop.load(Ordering::Relaxed) {
-            while under_way.len() < DEPTH {
-                let Some((cookie, change)) = self.send(&mut client, &under_way) else { break };
+            while in_flight.len() < DEPTH {
+                let Some((cookie, change)) = self.send(&mut client, &in_flight) else { break };
                 match cookie {
-                    Some(cookie) => drop(under_way.insert(cookie, change)),
+                    Some(cookie) => drop(in_flight.insert(cookie, change)),
                     None => return acknowledged,
                 }
             }
             let Ok((cookie, outcome)) = client.receive() else { break };
-            let change = under_way.remove(&cookie).expect("a reply to a request");
+            let change = in_flight.remove(&cookie).expect("a reply to a request");
             assert!(outcome.is_ok(), "{change:?} failed: {outcome:?}");
             acknowledged += 1;
             for sector in &mut self.sectors[change.first..change.end] {
-                sector.open.retain(|(number, _)| *number > change.number);
+                sector.unacknowledged.retain(|(number, _)| *number > change.number);
                 sector.acknowledged = (change.number, change.version);
             }
         }
         acknowledged
     }
 
-    /// Sends one change. The outer `None`: it would overlap one under way. The inner: cut off.
+    /// Sends a random change and returns it with its cookie. Returns `None` if it would overlap an
+    /// in-flight change. The cookie is `None` if the connection is lost.
     fn send(
         &mut self,
         client: &mut NbdClient,
-        under_way: &HashMap<u64, Change>,
+        in_flight: &HashMap<u64, Change>,
     ) -> Option<(Option<u64>, Change)> {
         let sectors = match self.rng.random_range(0..10) {
             0..5 => 8,
@@ -103,7 +104,7 @@ impl Writer {
             first -= first % 8;
         }
         let end = first + sectors;
-        if under_way.values().any(|change| first < change.end && change.first < end) {
+        if in_flight.values().any(|change| first < change.end && change.first < end) {
             return None;
         }
         let number = self.next_change;
@@ -117,7 +118,7 @@ impl Writer {
                 client.send(&Command::Write { offset, len }, &self.content(first, end, number))
             }
             10 => {
-                // Only whole 4 KiB blocks are given back: the rest keeps what it has.
+                // A trim discards only whole 4 KiB blocks. Partial blocks keep their data.
                 change.first = first.next_multiple_of(8);
                 change.end = (end / 8 * 8).max(change.first);
                 client.send(&Command::Trim { offset, len }, &[])
@@ -128,12 +129,12 @@ impl Writer {
             }
         };
         for sector in &mut self.sectors[change.first..change.end] {
-            sector.open.push((number, version));
+            sector.unacknowledged.push((number, version));
         }
         Some((sent.ok(), change))
     }
 
-    /// Each sector says where it belongs and which change wrote it, over and over.
+    /// Fills each sector with a repeated stamp of its location and version.
     fn content(&self, first: usize, end: usize, version: u64) -> Vec<u8> {
         let mut bytes = Vec::with_capacity((end - first) * SECTOR);
         for sector in first..end {
@@ -144,47 +145,48 @@ impl Writer {
     }
 
     fn stamp(&self, sector: usize, version: u64) -> [u8; 16] {
-        let place = (self.number << 32) | sector as u64;
+        let index = (self.number << 32) | sector as u64;
         let mut stamp = [0; 16];
-        stamp[..8].copy_from_slice(&(place ^ 0x5eed_0000_0000_0000).to_le_bytes());
+        stamp[..8].copy_from_slice(&(index ^ 0x5eed_0000_0000_0000).to_le_bytes());
         stamp[8..].copy_from_slice(&version.to_le_bytes());
         stamp
     }
 
-    /// Reads everything and holds it against the account. What is found is the truth from now on.
+    /// Checks the whole volume against the model. The versions read become the new baseline.
     pub(crate) fn verify(&mut self, client: &mut NbdClient, when: &str) {
         const STEP: usize = 1 << 20;
         for at in (0..VOLUME_BYTES).step_by(STEP) {
             let bytes = client.read(at as u64, STEP).expect("read");
-            for (place, content) in bytes.chunks_exact(SECTOR).enumerate() {
-                self.verify_sector(at / SECTOR + place, content, when);
+            for (index, content) in bytes.chunks_exact(SECTOR).enumerate() {
+                self.verify_sector(at / SECTOR + index, content, when);
             }
         }
     }
 
-    fn verify_sector(&mut self, place: usize, content: &[u8], when: &str) {
-        let version = self.version(place, content).unwrap_or_else(|| {
-            panic!("{when}: sector {place} of {} is torn or foreign", self.volume())
+    fn verify_sector(&mut self, index: usize, content: &[u8], when: &str) {
+        let version = self.version(index, content).unwrap_or_else(|| {
+            panic!("{when}: sector {index} of {} is torn or foreign", self.volume())
         });
-        let sector = &self.sectors[place];
+        let sector = &self.sectors[index];
         let allowed = sector.acknowledged.1 == version
-            || sector.open.iter().any(|(_, open)| *open == version);
+            || sector.unacknowledged.iter().any(|(_, unacknowledged)| *unacknowledged == version);
         assert!(
             allowed,
-            "{when}: sector {place} of {} holds version {version}, not one of {sector:?}",
+            "{when}: sector {index} of {} holds version {version}, not one of {sector:?}",
             self.volume()
         );
         let number = if version == ZERO { self.next_change } else { version };
-        self.sectors[place] = Sector { acknowledged: (number, version), open: Vec::new() };
+        self.sectors[index] =
+            Sector { acknowledged: (number, version), unacknowledged: Vec::new() };
     }
 
-    /// The version a sector's content shows; `None` if it is not one that was ever written there.
-    fn version(&self, place: usize, content: &[u8]) -> Option<u64> {
+    /// Decodes a sector's version. Returns `None` if the sector is torn or misplaced.
+    fn version(&self, index: usize, content: &[u8]) -> Option<u64> {
         if content.iter().all(|byte| *byte == 0) {
             return Some(ZERO);
         }
         let version = u64::from_le_bytes(content[8..16].try_into().expect("8 bytes"));
-        let stamp = self.stamp(place, version);
+        let stamp = self.stamp(index, version);
         content.chunks_exact(16).all(|chunk| chunk == stamp).then_some(version)
     }
 }

@@ -1,4 +1,4 @@
-//! A cluster under attack, with a good client that is served all the while.
+//! The test fixture: one node, and a good client that must be served throughout.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -9,27 +9,26 @@ use nbd_testkit::{Cluster, ClusterBuilder, ConnectOptions, NbdClient, NodeProces
 use rand::rngs::StdRng;
 use rand::{Rng as _, RngExt as _, SeedableRng as _};
 
-/// The longest that any request of a good client may take. Far above what is normal (a
-/// millisecond), so that a busy machine is not taken for a fault; far below what a client that
-/// waits behind a hostile one would see (10 s handshakes, 30 s payloads, 60 s replies).
+/// Maximum latency for a good client. It is far above the normal millisecond, to tolerate a busy
+/// machine. It is well below the 10 s or more that waiting behind a hostile client would take.
 const LATENCY_MAX: Duration = Duration::from_secs(5);
 
-/// Blocks of the good client's volume that it uses.
+/// Number of blocks that the good client uses.
 const BLOCKS: usize = 512;
 const BLOCK_BYTES: usize = 4096;
 
-/// What the good client does at least, however short the attack.
+/// Minimum number of operations by the good client, even in a short test.
 const OPERATIONS_MIN: u64 = 50;
 
 /// A cluster of one node and a good client on a volume of its own. [`finish`](Self::finish) checks
 /// what must hold after every scenario.
-pub(crate) struct Scene {
+pub(crate) struct Fixture {
     bystander: Option<Bystander>,
     cluster: Cluster,
 }
 
-impl Scene {
-    /// Starts a node as described, and the good client on it.
+impl Fixture {
+    /// Starts the node and the good client.
     pub(crate) fn start(builder: ClusterBuilder) -> Self {
         let cluster = builder.start();
         let bystander = Some(Bystander::start(cluster.node()));
@@ -40,12 +39,12 @@ impl Scene {
         self.cluster.node()
     }
 
-    /// The good client saw right answers in good time; a new client is served; the node lives and
-    /// has nothing to complain of but its clients.
+    /// Asserts that the good client got correct and timely replies, that a new client is served,
+    /// and that the node is running and logged no error.
     pub(crate) fn finish(mut self) {
-        assert!(self.cluster.node_mut().is_running(), "the node has ended");
-        fresh_client_is_served(self.node());
-        let bystander = self.bystander.take().expect("a scene is finished once");
+        assert!(self.cluster.node_mut().is_running(), "the node exited");
+        assert_new_client_is_served(self.node());
+        let bystander = self.bystander.take().expect("`finish` runs only once");
         let (operations, worst) = bystander.stop();
         println!("good client: {operations} operations, the slowest took {worst:?}");
         assert!(worst < LATENCY_MAX, "an operation of the good client took {worst:?}");
@@ -55,16 +54,16 @@ impl Scene {
     }
 }
 
-/// A client that comes now attaches, writes and reads.
-pub(crate) fn fresh_client_is_served(node: &NodeProcess) {
-    let began = Instant::now();
+/// Asserts that a new client can attach, write and read.
+pub(crate) fn assert_new_client_is_served(node: &NodeProcess) {
+    let started = Instant::now();
     let mut client = connect(node, "fresh");
     let mut data = vec![0; 1 << 20];
-    StdRng::seed_from_u64(began.elapsed().subsec_nanos().into()).fill_bytes(&mut data);
+    StdRng::seed_from_u64(started.elapsed().subsec_nanos().into()).fill_bytes(&mut data);
     client.write(12_345, &data).expect("write as a fresh client");
     assert!(client.read(12_345, data.len()).expect("read as a fresh client") == data);
     client.disconnect().expect("disconnect a fresh client");
-    assert!(began.elapsed() < LATENCY_MAX, "a fresh client needed {:?}", began.elapsed());
+    assert!(started.elapsed() < LATENCY_MAX, "a fresh client needed {:?}", started.elapsed());
 }
 
 fn connect(node: &NodeProcess, export: &str) -> NbdClient {
@@ -83,24 +82,24 @@ impl Bystander {
     fn start(node: &NodeProcess) -> Self {
         let client = connect(node, "bystander");
         let stop = Arc::new(AtomicBool::new(false));
-        let told = Arc::clone(&stop);
-        let thread = thread::spawn(move || stand_by(client, &told));
+        let stop_flag = Arc::clone(&stop);
+        let thread = thread::spawn(move || run_bystander(client, &stop_flag));
         Self { stop, thread }
     }
 
-    /// How many operations were answered, and how long the slowest took.
+    /// Returns the number of completed operations and the maximum latency.
     fn stop(self) -> (u64, Duration) {
         self.stop.store(true, Ordering::Relaxed);
         self.thread.join().expect("the good client was not served")
     }
 }
 
-fn stand_by(mut client: NbdClient, stop: &AtomicBool) -> (u64, Duration) {
+fn run_bystander(mut client: NbdClient, stop: &AtomicBool) -> (u64, Duration) {
     let mut random = StdRng::seed_from_u64(1);
     let mut model = vec![0_u8; BLOCKS * BLOCK_BYTES];
     let (mut operations, mut worst) = (0, Duration::ZERO);
     while operations < OPERATIONS_MIN || !stop.load(Ordering::Relaxed) {
-        let began = Instant::now();
+        let started = Instant::now();
         let count = random.random_range(1..=4);
         let first = random.random_range(0..=BLOCKS - count);
         let range = first * BLOCK_BYTES..(first + count) * BLOCK_BYTES;
@@ -113,8 +112,8 @@ fn stand_by(mut client: NbdClient, stop: &AtomicBool) -> (u64, Duration) {
             assert!(data == model[range], "the good client read other bytes than it wrote");
         }
         operations += 1;
-        worst = worst.max(began.elapsed());
-        // A load that is always there, and leaves the machine to the others.
+        worst = worst.max(started.elapsed());
+        // Keep the load steady but light.
         thread::sleep(Duration::from_millis(2));
     }
     let data = client.read(0, model.len()).expect("read all as the good client");

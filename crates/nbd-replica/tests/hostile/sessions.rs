@@ -1,4 +1,4 @@
-//! What clients send: valid sessions as recordings, and what becomes of them in hostile hands.
+//! Recordings of valid client traffic, and random corruption of these recordings.
 
 use std::io::Write as _;
 use std::net::{Shutdown, TcpStream};
@@ -14,38 +14,38 @@ use rand::rngs::StdRng;
 use rand::{Rng as _, RngExt as _};
 use socket2::SockRef;
 
-/// The volume that hostile sessions attach, as long as nobody garbles its name.
+/// The volume that hostile clients attach, unless the name is corrupted.
 pub(crate) const VICTIM: &str = "victim";
 
-/// Everything a hostile session may take, from its first byte to its last.
-pub(crate) const HURRY: Duration = Duration::from_millis(300);
+/// Time limit for one hostile connection.
+pub(crate) const REPLAY_TIMEOUT: Duration = Duration::from_millis(300);
 
-/// All that a client sends in one session.
+/// The bytes that a client sends on one connection.
 #[derive(Clone, Default)]
 pub(crate) struct Recording {
     pub(crate) bytes: Vec<u8>,
-    /// Where lengths, counts and offsets stand: a liar's favourite places.
+    /// Byte ranges of the length, count and offset fields, for targeted corruption.
     numbers: Vec<Range<usize>>,
 }
 
-/// How a client leaves.
+/// How a client disconnects.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Leave {
-    /// Closes at once, whatever the server has still to say.
+pub(crate) enum CloseMode {
+    /// Closes immediately, without reading the replies.
     Close,
     /// Resets the connection at once.
     Reset,
-    /// Says that it sends no more, and reads to the end.
+    /// Shuts down the sending side and reads until EOF.
     HalfClose,
-    /// Reads for a while, saying nothing, then closes.
+    /// Reads briefly without sending, then closes.
     Linger,
 }
 
-impl Leave {
+impl CloseMode {
     pub(crate) const ALL: [Self; 4] = [Self::Close, Self::Reset, Self::HalfClose, Self::Linger];
 }
 
-/// Valid sessions that together send every option and every command, in every reply style.
+/// Valid recordings that together cover every option and command, in every reply style.
 pub(crate) fn recordings() -> Vec<Recording> {
     let transmissions = [ReplyStyle::Simple, ReplyStyle::Structured, ReplyStyle::Extended];
     let attached = transmissions.into_iter().map(|style| {
@@ -86,7 +86,7 @@ impl Recording {
         self.bytes.extend_from_slice(&flags.to_be_bytes());
     }
 
-    /// Adds an option; `numbers` are places in its data.
+    /// Adds an option. `numbers` are the ranges of the numeric fields in `data`.
     fn option(&mut self, option: u32, data: &[u8], numbers: &[Range<usize>]) {
         let start = self.bytes.len();
         let mut out = BytesMut::new();
@@ -150,9 +150,9 @@ impl Recording {
         self.request(style, (command::DISC, plain), (0, 0), &[]);
     }
 
-    /// Says something impossible, or nearly so, where a number stands.
-    fn lie(&mut self, random: &mut StdRng) {
-        const LIES: [u64; 12] = [
+    /// Overwrites a random numeric field with a boundary value.
+    fn corrupt_number(&mut self, random: &mut StdRng) {
+        const BOUNDARY_VALUES: [u64; 12] = [
             0,
             1,
             0x7fff_ffff,
@@ -166,14 +166,14 @@ impl Recording {
             u64::MAX - 1,
             u64::MAX,
         ];
-        let place = self.numbers[random.random_range(0..self.numbers.len())].clone();
-        let lie = LIES[random.random_range(0..LIES.len())].to_be_bytes();
-        let width = place.len();
-        self.bytes[place].copy_from_slice(&lie[8 - width..]);
+        let field = self.numbers[random.random_range(0..self.numbers.len())].clone();
+        let value = BOUNDARY_VALUES[random.random_range(0..BOUNDARY_VALUES.len())].to_be_bytes();
+        let width = field.len();
+        self.bytes[field].copy_from_slice(&value[8 - width..]);
     }
 }
 
-/// A hostile session: a recording in which some things went wrong, or nothing sensible at all.
+/// Returns a randomly corrupted recording, or occasionally plain garbage.
 pub(crate) fn mutated(random: &mut StdRng, recordings: &[Recording]) -> Vec<u8> {
     let mut recording = recordings[random.random_range(0..recordings.len())].clone();
     if random.random_bool(0.05) {
@@ -185,7 +185,7 @@ pub(crate) fn mutated(random: &mut StdRng, recordings: &[Recording]) -> Vec<u8> 
         return recording.bytes;
     }
     if random.random_bool(0.5) {
-        recording.lie(random);
+        recording.corrupt_number(random);
     }
     let mut bytes = recording.bytes;
     for _ in 0..random.random_range(0..4) {
@@ -194,7 +194,7 @@ pub(crate) fn mutated(random: &mut StdRng, recordings: &[Recording]) -> Vec<u8> 
     bytes
 }
 
-/// One thing goes wrong.
+/// Applies one random corruption.
 fn garble(random: &mut StdRng, bytes: &mut Vec<u8>) {
     if bytes.is_empty() {
         return;
@@ -219,45 +219,45 @@ fn garble(random: &mut StdRng, bytes: &mut Vec<u8>) {
     }
 }
 
-/// Plays one session: sends `bytes` in up to three pieces, and leaves. The server may close
-/// whenever it likes.
+/// Connects, sends `bytes` in up to three pieces, and disconnects. The server may close the
+/// connection at any point.
 pub(crate) fn play(
     address: (&'static str, u16),
     bytes: &[u8],
     cuts: [usize; 2],
-    leave: Leave,
+    close_mode: CloseMode,
     deadline: Duration,
 ) -> Vec<u8> {
-    let began = Instant::now();
+    let started = Instant::now();
     let mut stream = TcpStream::connect(address).expect("the server accepts connections");
     stream.set_nodelay(true).expect("set TCP_NODELAY");
     stream.set_write_timeout(Some(deadline)).expect("set a timeout");
     let (first, second) = (cuts[0].min(cuts[1]), cuts[0].max(cuts[1]));
     let (first, second) = (first.min(bytes.len()), second.min(bytes.len()));
     for piece in [&bytes[..first], &bytes[first..second], &bytes[second..]] {
-        // The server has closed, or waits for us to read: either is its right.
+        // The server may have closed the connection or applied back-pressure. Both are valid.
         if stream.write_all(piece).is_err() {
             break;
         }
     }
-    let patience = match leave {
-        Leave::Close => Duration::ZERO,
-        Leave::Reset => {
+    let timeout = match close_mode {
+        CloseMode::Close => Duration::ZERO,
+        CloseMode::Reset => {
             let reset = SockRef::from(&stream).set_linger(Some(Duration::ZERO));
             reset.expect("set SO_LINGER");
             Duration::ZERO
         }
-        Leave::HalfClose => {
-            // It fails if the server has closed.
+        CloseMode::HalfClose => {
+            // This fails if the server has already closed the connection.
             let _ = stream.shutdown(Shutdown::Write);
             deadline
         }
-        Leave::Linger => deadline / 20,
+        CloseMode::Linger => deadline / 20,
     };
-    read_until(&mut stream, began + patience)
+    read_until(&mut stream, started + timeout)
 }
 
-/// Reads until the end of the connection or of patience.
+/// Reads until EOF, an error or the deadline.
 fn read_until(stream: &mut TcpStream, deadline: Instant) -> Vec<u8> {
     let mut received = Vec::new();
     let mut buffer = vec![0; 64 << 10];

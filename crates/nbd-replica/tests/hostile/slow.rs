@@ -7,82 +7,88 @@ use std::time::{Duration, Instant};
 
 use nbd_testkit::read_some;
 
-/// What is to become of a slow client.
+/// The expected final state of a slow client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Fate {
-    /// The server closes it when the handshake's deadline has passed, not before.
+pub(crate) enum ExpectedState {
+    /// Disconnected at the handshake timeout, and no earlier.
     Dropped,
-    /// It is attached in the end, and stays.
+    /// Attached and still connected.
     Attached,
-    /// The server closes it, early or late.
+    /// Disconnected at any time.
     Closed,
 }
 
 #[derive(Debug)]
-struct Slow {
+struct SlowClient {
     stream: TcpStream,
-    /// What is still to be sent, one byte at a time.
+    /// The bytes left to send, in reverse order.
     script: Vec<u8>,
     received: usize,
-    fate: Fate,
-    /// When the server closed it, counted from the connection.
+    expected: ExpectedState,
+    /// When the server closed the connection, relative to the start.
     closed: Option<Duration>,
 }
 
 /// Slow clients, connected at about the same time.
 #[derive(Debug)]
-pub(crate) struct Herd {
+pub(crate) struct SlowClients {
     address: (&'static str, u16),
-    began: Instant,
-    clients: Vec<Slow>,
+    started: Instant,
+    clients: Vec<SlowClient>,
 }
 
-impl Herd {
+impl SlowClients {
     pub(crate) fn new(address: (&'static str, u16)) -> Self {
-        Self { address, began: Instant::now(), clients: Vec::new() }
+        Self { address, started: Instant::now(), clients: Vec::new() }
     }
 
     /// Adds clients that will send `script` a byte at a time, and then nothing.
-    pub(crate) fn join(&mut self, count: usize, script: &[u8], fate: Fate) {
+    pub(crate) fn join(&mut self, count: usize, script: &[u8], expected: ExpectedState) {
         for _ in 0..count {
             let stream = TcpStream::connect(self.address).expect("the server accepts connections");
             stream.set_nodelay(true).expect("set TCP_NODELAY");
             stream.set_nonblocking(true).expect("make a socket non-blocking");
             let script = script.iter().rev().copied().collect();
-            self.clients.push(Slow { stream, script, received: 0, fate, closed: None });
+            self.clients.push(SlowClient { stream, script, received: 0, expected, closed: None });
         }
     }
 
-    /// Adds clients that say at once that they will send nothing.
+    /// Adds clients that immediately shut down their sending side.
     pub(crate) fn half_close(&mut self, count: usize) {
         let start = self.clients.len();
-        self.join(count, &[], Fate::Closed);
+        self.join(count, &[], ExpectedState::Closed);
         for client in &self.clients[start..] {
             client.stream.shutdown(Shutdown::Write).expect("shut down one direction");
         }
     }
 
-    /// Lets every client send a byte per `pace` until all have met their fate; those to be dropped
-    /// meet it when `deadline` has passed, within the margin that a busy machine needs.
+    /// Sends one byte per `pace` from every client, then checks their final states. Timeouts must
+    /// occur at `deadline`, within a margin for a busy machine.
     pub(crate) fn run(&mut self, pace: Duration, deadline: Duration) {
         let (early, late) = (deadline - deadline / 10, deadline + deadline / 2);
-        while self.began.elapsed() < late {
-            let began = self.began;
-            self.clients.iter_mut().for_each(|client| client.turn(began));
-            if self.clients.iter().all(|client| client.is_done(early, began)) {
+        while self.started.elapsed() < late {
+            let started = self.started;
+            self.clients.iter_mut().for_each(|client| client.step(started));
+            if self.clients.iter().all(|client| client.is_done(early, started)) {
                 break;
             }
             thread::sleep(pace);
         }
         for client in &self.clients {
-            match client.fate {
-                Fate::Attached => {
-                    assert_eq!(client.closed, None, "a patient client was dropped");
+            match client.expected {
+                ExpectedState::Attached => {
+                    assert_eq!(client.closed, None, "a slow but timely client was dropped");
                     // The greeting and the answer to NBD_OPT_EXPORT_NAME.
-                    assert_eq!(client.received, 18 + 10, "a patient client was not attached");
+                    assert_eq!(
+                        client.received,
+                        18 + 10,
+                        "a slow but timely client was not attached"
+                    );
                 }
-                Fate::Closed => assert!(client.closed.is_some(), "a half-open client stays"),
-                Fate::Dropped => {
+                ExpectedState::Closed => {
+                    assert!(client.closed.is_some(), "a half-closed client was kept")
+                }
+                ExpectedState::Dropped => {
                     let closed =
                         client.closed.unwrap_or_else(|| panic!("never dropped: {client:?}"));
                     assert!(closed >= early && closed < late, "dropped after {closed:?}");
@@ -92,15 +98,15 @@ impl Herd {
     }
 }
 
-impl Slow {
-    fn is_done(&self, early: Duration, began: Instant) -> bool {
-        match self.fate {
-            Fate::Attached => began.elapsed() > early,
-            Fate::Dropped | Fate::Closed => self.closed.is_some(),
+impl SlowClient {
+    fn is_done(&self, early: Duration, started: Instant) -> bool {
+        match self.expected {
+            ExpectedState::Attached => started.elapsed() > early,
+            ExpectedState::Dropped | ExpectedState::Closed => self.closed.is_some(),
         }
     }
 
-    fn turn(&mut self, began: Instant) {
+    fn step(&mut self, started: Instant) {
         if self.closed.is_some() {
             return;
         }
@@ -110,10 +116,10 @@ impl Slow {
         };
         let mut buffer = [0; 1024];
         match read_some(&mut self.stream, &mut buffer) {
-            Ok(0) => self.closed = Some(began.elapsed()),
+            Ok(0) => self.closed = Some(started.elapsed()),
             Ok(count) => self.received += count,
             Err(error) if error.kind() == ErrorKind::WouldBlock && sent.is_ok() => {}
-            Err(_) => self.closed = Some(began.elapsed()),
+            Err(_) => self.closed = Some(started.elapsed()),
         }
     }
 }

@@ -1,12 +1,12 @@
-//! The clients of `interop` once more, with three replicas, attached to one that does not lead: it
-//! forwards what they ask, and they must not notice.
+//! Runs the `interop` cases against a follower in a group of three. Forwarding to the leader must
+//! be invisible to the clients.
 
 #[path = "../interop/cases/mod.rs"]
 mod cases;
 
 use nbd_testkit::{Cluster, ClusterBuilder};
 
-/// The cluster that all tests of this binary meet.
+/// Starts the cluster for the shared test cases.
 fn start(builder: ClusterBuilder) -> Cluster {
     let mut cluster = builder.replicas(3).start();
     cluster.wait_until_serving();

@@ -1,4 +1,4 @@
-//! What clients are told of exports.
+//! Describing, listing and automatically creating exports.
 
 use std::fs;
 use std::io::Write as _;
@@ -15,9 +15,9 @@ use nbd_testkit::{
     ClientError, Cluster, ConnectOptions, NbdClient, NodeProcess, list_exports, read_some,
 };
 
-use crate::{MIB, connect_simply};
+use crate::{MIB, connect_with_simple_replies};
 
-/// What INFO says of an export; the refusal's code if it is one.
+/// Sends `NBD_OPT_INFO`. Returns the export, or the error code of the refusal.
 fn describe(node: &NodeProcess, export: &str) -> Result<RemoteExport, u32> {
     let mut stream = TcpStream::connect(node.nbd_address()).unwrap();
     stream.set_read_timeout(Some(Duration::from_secs(10))).unwrap();
@@ -47,23 +47,23 @@ fn describe(node: &NodeProcess, export: &str) -> Result<RemoteExport, u32> {
 }
 
 #[test]
-fn info_creates_nothing_and_tells_what_go_would() {
+fn info_matches_go_but_creates_no_volume() {
     let cluster = Cluster::builder().default_size("48MiB").start();
     let node = cluster.node();
     let described = describe(node, "new").unwrap();
     assert_eq!(list_exports(node.nbd_address()).unwrap(), [""; 0]);
-    let client = connect_simply(node, "new");
+    let client = connect_with_simple_replies(node, "new");
     assert_eq!(client.size(), 48 * MIB);
     assert_eq!(client.attached().export, described);
     assert_eq!(describe(node, "new").unwrap(), described);
     assert_eq!(list_exports(node.nbd_address()).unwrap(), ["new"]);
-    // The empty name stands for a volume with a name.
+    // The empty name is an alias of the volume `default`.
     drop(node.connect("").unwrap());
     assert_eq!(list_exports(node.nbd_address()).unwrap(), ["default", "new"]);
 }
 
 #[test]
-fn without_auto_create_only_what_exists_is_served() {
+fn without_auto_create_only_existing_volumes_are_served() {
     let mut cluster = Cluster::start();
     cluster.node().connect("old").unwrap().write(0, b"kept").unwrap();
     let file = cluster.cluster_file().to_owned();

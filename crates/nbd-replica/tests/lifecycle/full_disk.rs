@@ -11,16 +11,16 @@ use crate::MIB;
 use crate::mount::SmallDisk;
 use crate::probes::health;
 
-/// A volume on a disk that is about to be full, and what it should hold.
+/// A client that fills a volume and tracks its expected content.
 struct Filler {
     client: NbdClient,
     chunks: Vec<Option<Chunk>>,
 }
 
-/// Content of a chunk that holds something.
+/// The expected content of a written chunk.
 #[derive(Clone, Copy)]
 struct Chunk {
-    /// Every byte but those of the patch.
+    /// The value of all bytes outside [`PATCH`].
     byte: u8,
     /// The bytes of [`PATCH`].
     patch: u8,
@@ -28,7 +28,7 @@ struct Chunk {
 
 const CHUNK_BYTES: usize = 65_536;
 
-/// A part of a chunk without a whole block in it: neither end is on a block's edge.
+/// An unaligned range of a chunk that contains no whole block.
 const PATCH: std::ops::Range<usize> = 5000..9000;
 
 impl Chunk {
@@ -50,7 +50,7 @@ impl Filler {
         Ok(())
     }
 
-    /// Writes to new places until there is no room, and returns how many were written.
+    /// Writes to unallocated chunks until the disk is full. Returns the number of chunks written.
     fn fill(&mut self) -> usize {
         let empty = |chunk: &usize| self.chunks[*chunk].is_none();
         let empty: Vec<usize> = (0..self.chunks.len()).filter(empty).collect();
@@ -63,12 +63,12 @@ impl Filler {
         panic!("the disk never became full");
     }
 
-    /// The chunks that hold something.
+    /// The indexes of the written chunks.
     fn filled(&self) -> Vec<usize> {
         (0..self.chunks.len()).filter(|chunk| self.chunks[*chunk].is_some()).collect()
     }
 
-    /// Writes anew every chunk that holds something.
+    /// Overwrites every written chunk.
     fn overwrite(&mut self, byte: u8) {
         for chunk in self.filled() {
             let outcome = self.write(chunk, byte);
@@ -76,7 +76,7 @@ impl Filler {
         }
     }
 
-    /// Writes anew parts of blocks in every chunk that holds something.
+    /// Overwrites partial blocks in every written chunk.
     fn patch(&mut self, byte: u8) {
         for chunk in self.filled() {
             let offset = (chunk * CHUNK_BYTES + PATCH.start) as u64;
@@ -86,9 +86,9 @@ impl Filler {
         }
     }
 
-    /// Gives up the first `count` chunks and writes them anew, `rounds` times. All but one: the
-    /// metadata database takes a page or two meanwhile (8 KiB were seen over 50 rounds), and when
-    /// those are the first of what would be a chunk, there is one chunk less room for data.
+    /// Trims the first `count` chunks and rewrites all but one, `rounds` times. The metadata
+    /// database may grow meanwhile (8 KiB in 50 rounds was observed), which can cost the space of
+    /// one chunk.
     fn trim_and_write_again(&mut self, count: usize, rounds: u8) -> Result<(), ClientError> {
         for round in 0..rounds {
             self.client.trim(0, (count * CHUNK_BYTES) as u64)?;
@@ -102,7 +102,7 @@ impl Filler {
         for (number, chunk) in self.chunks.iter().enumerate() {
             let data = self.client.read((number * CHUNK_BYTES) as u64, CHUNK_BYTES).unwrap();
             let expected = chunk.map_or_else(|| vec![0; CHUNK_BYTES], Chunk::content);
-            assert!(data == expected, "chunk {number} holds something else");
+            assert!(data == expected, "chunk {number} has the wrong content");
         }
     }
 }
@@ -115,7 +115,7 @@ fn start_on(disk: &Path) -> Cluster {
         .argument("--checkpoint-log-bytes=4MiB")
         .argument("--space-reserve=4MiB")
         .prepare();
-    // Only the data is on the small disk; what the process prints is not to be lost with it.
+    // Put only the data on the small disk, so that a full disk does not swallow the node's output.
     let data = format!("--data-dir={}", disk.join("data").display());
     cluster.node_mut().set_argument(&data);
     cluster.node_mut().start();
@@ -123,7 +123,7 @@ fn start_on(disk: &Path) -> Cluster {
 }
 
 #[test]
-fn a_full_disk_refuses_new_places_and_nothing_else() {
+fn a_full_disk_refuses_only_new_allocations() {
     let disk = match SmallDisk::mount(96 * MIB) {
         Ok(disk) => disk,
         Err(reason) => return tools::skip(file!(), &reason),
@@ -134,16 +134,16 @@ fn a_full_disk_refuses_new_places_and_nothing_else() {
     println!("{written} chunks were written before the disk was full");
     assert!(written > 500, "only {written} chunks of 64 KiB fit a disk of 96 MiB");
     filler.check();
-    // More than the log holds: what is overwritten finds its way home although the disk is full.
+    // Overwrite more than the log holds. Checkpoints must still flush to the full disk.
     filler.overwrite(0xaa);
     filler.patch(0xab);
     filler.check();
-    assert!(filler.fill() < 64, "a full disk had room after all");
-    // Zeroing and reading need no room.
+    assert!(filler.fill() < 64, "a full disk accepted new chunks");
+    // Zeroing and reading need no space.
     filler.client.write_zeroes(120 * MIB, MIB, false).unwrap();
     assert_eq!(health(cluster.node())["status"], "ok");
 
-    // A stop, and a crash, while it is full.
+    // Restart cleanly, then crash, while the disk is full.
     for (crash, byte) in [(false, 0xc0), (true, 0xd0)] {
         let chunks = std::mem::take(&mut filler.chunks);
         if crash {
@@ -156,18 +156,18 @@ fn a_full_disk_refuses_new_places_and_nothing_else() {
         filler.check();
         filler.overwrite(byte);
         filler.patch(byte + 1);
-        assert!(filler.fill() < 64, "a full disk had room after a restart");
+        assert!(filler.fill() < 64, "a full disk accepted new chunks after a restart");
         filler.check();
     }
 
-    // Room that is given up is room for others.
+    // Trimmed space can be reused.
     filler.client.trim(0, (200 * CHUNK_BYTES) as u64).unwrap();
     filler.chunks[..200].fill(None);
     let again = filler.fill();
-    println!("{again} chunks were written after 200 were given up");
-    assert!((190..264).contains(&again), "{again} chunks fit where 200 were given up");
+    println!("{again} chunks were written after 200 were trimmed");
+    assert!((190..264).contains(&again), "{again} chunks fit where 200 were trimmed");
     filler.check();
-    // Also in the middle of checkpoints, which others' overwriting keeps under way.
+    // Trimmed space can also be reused while another client keeps checkpoints running.
     let stop = AtomicBool::new(false);
     let mut other = cluster.node().connect("filled").unwrap();
     thread::scope(|scope| {
@@ -179,16 +179,15 @@ fn a_full_disk_refuses_new_places_and_nothing_else() {
         });
         let outcome = filler.trim_and_write_again(20, 50);
         stop.store(true, Ordering::Relaxed);
-        outcome.unwrap_or_else(|error| panic!("no room where some was given up: {error}"));
+        outcome.unwrap_or_else(|error| panic!("trimmed space was not reusable: {error}"));
     });
     assert!(cluster.node_mut().terminate().success());
     drop(cluster);
 }
 
-/// What waits while a log write is under way is proposed in pieces that the log can hold, however
-/// small it is.
+/// Mutations that queue up behind a log write are proposed in batches that fit even a small log.
 #[test]
-fn writes_larger_than_the_log_go_through() {
+fn writes_larger_than_the_log_succeed() {
     let cluster = Cluster::builder()
         .default_size("64MiB")
         .argument("--log-segment-bytes=4MiB")

@@ -1,4 +1,4 @@
-//! A heavy load of writes that remembers what was acknowledged, to be cut short and checked later.
+//! A heavy write load that records acknowledgements, for verification after an interruption.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -8,18 +8,18 @@ use std::thread::{self, JoinHandle};
 use nbd_proto::{Command, NbdError};
 use nbd_testkit::{ClientError, NbdClient, NodeProcess};
 
-/// Writes that each client has under way.
+/// In-flight writes per client.
 const DEPTH: usize = 16;
 
-/// Clients that write the parts of one volume over and over, until they are cut off or stopped.
+/// Clients that keep overwriting their own regions of a volume until stopped or disconnected.
 pub(crate) struct Load {
     stop: Arc<AtomicBool>,
-    threads: Vec<JoinHandle<Written>>,
+    threads: Vec<JoinHandle<WriteHistory>>,
 }
 
-/// What one client knows of each of its blocks.
-pub(crate) struct Written {
-    /// Offset of its first block in the volume.
+/// The write history of one client's blocks.
+pub(crate) struct WriteHistory {
+    /// Offset of the client's first block in the volume.
     start: u64,
     block_bytes: usize,
     /// By block: the highest round that was acknowledged, and the highest that was sent. Rounds
@@ -28,7 +28,7 @@ pub(crate) struct Written {
 }
 
 impl Load {
-    /// Begins to write `export` with `clients` connections, each `blocks` blocks of `block_bytes`.
+    /// Starts `clients` connections to `export`. Each writes `blocks` blocks of `block_bytes`.
     pub(crate) fn start(
         node: &NodeProcess,
         export: &str,
@@ -40,7 +40,7 @@ impl Load {
         let start = |number: u64| {
             let client = node.connect(export).expect("attach a client");
             let start = number * (blocks * block_bytes) as u64;
-            let written = Written { start, block_bytes, rounds: vec![(0, 0); blocks] };
+            let written = WriteHistory { start, block_bytes, rounds: vec![(0, 0); blocks] };
             let stop = Arc::clone(&stop);
             thread::spawn(move || written.write(client, &stop))
         };
@@ -48,31 +48,31 @@ impl Load {
         Self { stop, threads }
     }
 
-    /// What was written, now that every client was cut off or has stopped by itself.
-    pub(crate) fn stop(self) -> Vec<Written> {
+    /// Stops the clients and returns their write histories.
+    pub(crate) fn stop(self) -> Vec<WriteHistory> {
         self.stop.store(true, Ordering::Relaxed);
-        self.threads.into_iter().map(|t| t.join().expect("a client was served badly")).collect()
+        self.threads.into_iter().map(|t| t.join().expect("a client panicked")).collect()
     }
 }
 
 /// How many bytes were acknowledged.
-pub(crate) fn acknowledged_bytes(all: &[Written]) -> u64 {
-    let blocks = |written: &Written| {
+pub(crate) fn acknowledged_bytes(all: &[WriteHistory]) -> u64 {
+    let blocks = |written: &WriteHistory| {
         let rounds: u64 = written.rounds.iter().map(|(acked, _)| u64::from(*acked)).sum();
         rounds * written.block_bytes as u64
     };
     all.iter().map(blocks).sum()
 }
 
-/// Reads everything and holds it against what was acknowledged and what was sent.
-pub(crate) fn verify(node: &NodeProcess, export: &str, all: &[Written]) {
+/// Asserts that each block holds its last acknowledged write or a later one.
+pub(crate) fn verify(node: &NodeProcess, export: &str, all: &[WriteHistory]) {
     let mut client = node.connect(export).expect("attach to check");
     for written in all {
         written.verify(&mut client);
     }
 }
 
-/// A block's content says which block it is and which round wrote it, all over.
+/// Fills a block with a repeated stamp of its location and round.
 fn content(block: u64, round: u32, block_bytes: usize) -> Vec<u8> {
     let mut stamp = [0; 16];
     stamp[..8].copy_from_slice(&block.to_le_bytes());
@@ -80,52 +80,53 @@ fn content(block: u64, round: u32, block_bytes: usize) -> Vec<u8> {
     stamp.repeat(block_bytes / stamp.len())
 }
 
-impl Written {
+impl WriteHistory {
     fn write(mut self, mut client: NbdClient, stop: &AtomicBool) -> Self {
-        // At most one write of a block is under way at a time: the rest of the blocks come between.
+        // With more blocks than `DEPTH`, each block has at most one write in flight.
         assert!(self.rounds.len() > DEPTH);
         let mut next = 0;
-        let mut under_way = HashMap::new();
+        let mut in_flight = HashMap::new();
         let end = loop {
             let stopping = stop.load(Ordering::Relaxed);
-            if under_way.len() < DEPTH && !stopping {
+            if in_flight.len() < DEPTH && !stopping {
                 let block = next % self.rounds.len();
                 next += 1;
                 self.rounds[block].1 += 1;
                 let (offset, len) = (self.offset(block), self.block_bytes as u64);
                 let data = content(offset, self.rounds[block].1, self.block_bytes);
                 match client.send(&Command::Write { offset, len }, &data) {
-                    Ok(cookie) => under_way.insert(cookie, block),
+                    Ok(cookie) => in_flight.insert(cookie, block),
                     Err(error) => break error,
                 };
-            } else if under_way.is_empty() {
+            } else if in_flight.is_empty() {
                 return self;
             } else {
                 match client.receive() {
                     Ok((cookie, Ok(_))) => {
-                        let block = under_way.remove(&cookie).expect("a write under way");
+                        let block = in_flight.remove(&cookie).expect("an in-flight write");
                         self.rounds[block].0 = self.rounds[block].1;
                     }
-                    // A node that stops may say so; the write happened or it did not.
+                    // A stopping node may return ESHUTDOWN. The outcome of the write is then
+                    // unknown.
                     Ok((cookie, Err(refused))) if refused.error == NbdError::Shutdown => {
-                        under_way.remove(&cookie);
+                        in_flight.remove(&cookie);
                     }
                     Ok((_, Err(refused))) => panic!("a write was answered with {refused}"),
                     Err(error) => break error,
                 }
             }
         };
-        // Replies that came before the end were given out first; what is left is unknown.
+        // The connection has ended. Writes without a reply have an unknown outcome.
         assert!(matches!(end, ClientError::Closed | ClientError::Io(_)), "{end}");
-        self.take_last_answers(&mut client, &under_way);
+        self.drain_replies(&mut client, &in_flight);
         self
     }
 
-    /// A send may fail while answers still wait to be read.
-    fn take_last_answers(&mut self, client: &mut NbdClient, under_way: &HashMap<u64, usize>) {
+    /// Reads the remaining replies, which may still be buffered after a send fails.
+    fn drain_replies(&mut self, client: &mut NbdClient, in_flight: &HashMap<u64, usize>) {
         while let Ok((cookie, outcome)) = client.receive() {
             if outcome.is_ok() {
-                let block = under_way[&cookie];
+                let block = in_flight[&cookie];
                 self.rounds[block].0 = self.rounds[block].1;
             }
         }

@@ -1,10 +1,12 @@
-//! One node from its first start to its last.
+//! The lifecycle of a single node.
 //!
-//! [`probes`]: what it says of itself. [`starting`]: settings, and what can be in the way.
-//! [`stopping`]: on request and by a crash. [`exports`]: what clients are told. [`full_disk`]: a
-//! disk that becomes full.
+//! - [`probes`]: health checks and metrics.
+//! - [`starting`]: configuration and start-up errors.
+//! - [`stopping`]: graceful stops and crashes.
+//! - [`exports`]: describing and listing exports.
+//! - [`full_disk`]: running out of disk space.
 
-#![expect(clippy::unwrap_used, reason = "a helper of a test fails like the test")]
+#![expect(clippy::unwrap_used, reason = "test helpers may panic")]
 
 mod exports;
 mod full_disk;
@@ -20,8 +22,8 @@ use nbd_testkit::{ConnectOptions, NbdClient, NodeProcess};
 
 const MIB: u64 = 1 << 20;
 
-/// A client that asks for nothing beyond what NBD began with.
-fn connect_simply(node: &NodeProcess, export: &str) -> NbdClient {
+/// Connects with simple replies and no metadata context.
+fn connect_with_simple_replies(node: &NodeProcess, export: &str) -> NbdClient {
     let options = ConnectOptions {
         export: export.to_owned(),
         replies: ReplyStyle::Simple,

@@ -1,4 +1,4 @@
-//! A small ext4 of its own, loop-mounted: a disk that a test may fill.
+//! A small loop-mounted ext4 file system that a test can fill.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt as _;
@@ -15,7 +15,7 @@ pub(crate) struct SmallDisk {
 }
 
 impl SmallDisk {
-    /// Makes and mounts a file system of `bytes` bytes. `Err` says what the test lacks.
+    /// Creates and mounts a file system of `bytes` bytes. `Err` names a missing requirement.
     pub(crate) fn mount(bytes: u64) -> Result<Self, String> {
         let missing = tools::missing(&["mke2fs", "mount", "umount"]);
         if !missing.is_empty() {
@@ -29,7 +29,7 @@ impl SmallDisk {
         fs::create_dir(&empty).expect("make a directory");
         fs::create_dir(&path).expect("make a directory");
         let image = Ext4Image::create(&directory.path().join("image"), bytes, &empty);
-        let mut mount = Command::new(tools::tool("mount").expect("looked for above"));
+        let mut mount = Command::new(tools::tool("mount").expect("checked above"));
         let output = mount.args(["-o", "loop"]).arg(image.path()).arg(&path).output();
         let output = output.expect("start mount");
         if !output.status.success() {
@@ -38,7 +38,7 @@ impl SmallDisk {
         Ok(Self { path, _directory: directory })
     }
 
-    /// Where it is mounted.
+    /// The mount point.
     pub(crate) fn path(&self) -> &Path {
         &self.path
     }
@@ -47,7 +47,7 @@ impl SmallDisk {
 impl Drop for SmallDisk {
     fn drop(&mut self) {
         let Some(umount) = tools::tool("umount") else { return };
-        // Lazily, should a process of a failed test still sit on it.
+        // Unmount lazily, because a process of a failed test may still use the file system.
         let output = Command::new(umount).arg("--lazy").arg(&self.path).output();
         match output {
             Ok(output) if output.status.success() => {}

@@ -1,4 +1,4 @@
-//! What a node says of itself: probes, metrics and health.
+//! A node's probes, metrics and health checks.
 
 use std::net::TcpStream;
 use std::thread;
@@ -18,7 +18,7 @@ fn probes_answer() {
     assert_eq!((live.status, live.body.trim()), (200, "ok"));
     assert_eq!((ready.status, ready.body.trim()), (200, "ready"));
     assert_eq!(node.get("/nothing").status, 404);
-    // Not ready any more once it stops, alive until it is gone.
+    // An idle HTTP connection does not block the shutdown, and probes fail afterwards.
     let idle_http = TcpStream::connect(node.http_address()).unwrap();
     assert!(cluster.node_mut().terminate().success());
     drop(idle_http);
@@ -65,10 +65,10 @@ fn metrics_count_what_happened() {
         assert!(value(series) > Some(0.0), "{series} is {:?}", value(series));
     }
     assert!(value("log_write_bytes_total") >= Some(50.0 * 65_536.0));
-    // Checkpoints come when their time has.
-    let began = Instant::now();
+    // Checkpoints run in the background, so wait for one.
+    let started = Instant::now();
     while value("checkpoint_seconds_count") < Some(1.0) {
-        assert!(began.elapsed() < Duration::from_secs(10), "no checkpoint");
+        assert!(started.elapsed() < Duration::from_secs(10), "no checkpoint");
         thread::sleep(Duration::from_millis(20));
     }
     assert!(value("checkpoint_bytes_total") > Some(0.0));
@@ -98,7 +98,7 @@ fn every_command_is_counted() {
     }
 }
 
-/// The answer to `/health`, which must be that all is well, in exactly the documented shape.
+/// Fetches `/health`. Asserts that the node is healthy and that the JSON has the documented shape.
 pub(crate) fn health(node: &NodeProcess) -> Value {
     let answer = node.get("/health");
     assert_eq!(answer.status, 200, "{answer:?}");
@@ -129,27 +129,27 @@ fn committed(json: &Value) -> u64 {
     json["shards"][0]["committed"].as_u64().unwrap()
 }
 
-/// For tests of what `/health` does: that a busy disk makes it fail in time is another's matter.
-const PATIENT_HEALTH: &str = "--health-deadline=20s";
+/// A long deadline, so that a busy disk cannot fail these tests. Another test covers the deadline.
+const LONG_HEALTH_DEADLINE: &str = "--health-deadline=20s";
 
-/// Longer than a result of `/health` is shared.
-const UNSHARED: Duration = Duration::from_millis(150);
+/// A delay after which the cached result of `/health` has expired.
+const HEALTH_CACHE_EXPIRY: Duration = Duration::from_millis(150);
 
 #[test]
-fn health_moves_the_counter_of_every_shard() {
+fn health_changes_the_counter_of_every_shard() {
     let three: &[&[&str]] = &[&["nbd-1-1"], &["nbd-1-1"], &["nbd-1-1"]];
-    let mut cluster = Cluster::builder().shards(three).argument(PATIENT_HEALTH).start();
+    let mut cluster = Cluster::builder().shards(three).argument(LONG_HEALTH_DEADLINE).start();
     let mut last = health(cluster.node());
     assert_eq!(last["shards"].as_array().unwrap().len(), 3);
     for round in 0..8 {
-        // The counter is replicated state: it goes on after a stop and after a crash.
+        // The counter is replicated state, so it survives a restart and a crash.
         match round {
             3 => cluster.node_mut().restart(),
             6 => {
                 cluster.node_mut().kill_9();
                 cluster.node_mut().start();
             }
-            _ => thread::sleep(UNSHARED),
+            _ => thread::sleep(HEALTH_CACHE_EXPIRY),
         }
         let now = health(cluster.node());
         for shard in 0..3 {
@@ -162,17 +162,17 @@ fn health_moves_the_counter_of_every_shard() {
 }
 
 #[test]
-fn a_storm_of_health_checks_is_no_load() {
-    let cluster = Cluster::builder().argument(PATIENT_HEALTH).start();
+fn concurrent_health_checks_share_proposals() {
+    let cluster = Cluster::builder().argument(LONG_HEALTH_DEADLINE).start();
     let node = cluster.node();
     let before = committed(&health(node));
-    thread::sleep(UNSHARED);
-    let began = Instant::now();
+    thread::sleep(HEALTH_CACHE_EXPIRY);
+    let started = Instant::now();
     thread::scope(|scope| (0..200).for_each(|_| drop(scope.spawn(|| health(node)))));
-    let elapsed = began.elapsed();
-    thread::sleep(UNSHARED);
+    let elapsed = started.elapsed();
+    thread::sleep(HEALTH_CACHE_EXPIRY);
     let proposals = committed(&health(node)) - before;
-    // One for each window of 100 ms that the storm touched, and the last probe's own.
+    // Expect one proposal per 100 ms window of the burst, plus one for the final probe.
     let windows = u64::try_from(elapsed.as_millis()).unwrap() / 100 + 1;
     println!("200 calls in {elapsed:?} cost {proposals} proposals");
     assert!(proposals <= windows + 2, "{proposals} proposals in {elapsed:?}");

@@ -1,4 +1,4 @@
-//! Runs of `nbd-replica` that end by themselves, or never get to serve.
+//! Runs `nbd-replica` in cases where it exits early or never starts serving.
 
 use std::fs::{self, File};
 use std::io::{Read as _, Seek as _};
@@ -9,16 +9,16 @@ use std::time::{Duration, Instant};
 use nbd_testkit::binary;
 use nbd_testkit::process::{Signal, send_signal};
 
-/// Time that a run which must not succeed, or only prints, may take.
+/// Timeout for a process that is expected to exit.
 const DEADLINE: Duration = Duration::from_secs(20);
 
-/// Time between looks at a run.
+/// The polling interval.
 const POLL: Duration = Duration::from_millis(5);
 
-/// What a run logs that cannot listen yet.
+/// The log message of a node that cannot bind its address yet.
 const WAITING: &str = "waiting for the address to listen on";
 
-/// How a run ended and what it said.
+/// The exit code and output of a process.
 #[derive(Debug)]
 pub(crate) struct Run {
     pub(crate) code: Option<i32>,
@@ -27,7 +27,7 @@ pub(crate) struct Run {
 }
 
 impl Run {
-    /// Runs `nbd-replica` with these flags and variables, to its end.
+    /// Runs `nbd-replica` to completion with these flags and environment variables.
     pub(crate) fn new(arguments: &[&str], environment: &[(&str, &str)]) -> Self {
         let mut outputs = [(); 2].map(|()| tempfile::tempfile().expect("make a temporary file"));
         let [stdout, stderr] = outputs
@@ -35,20 +35,20 @@ impl Run {
             .map(|file| Stdio::from(file.try_clone().expect("duplicate a descriptor")));
         let mut command = command(arguments, environment);
         let mut child = command.stdout(stdout).stderr(stderr).spawn().expect("start nbd-replica");
-        let status = wait_end(&mut child);
-        let [stdout, stderr] = outputs.each_mut().map(whole);
+        let status = wait_exit(&mut child);
+        let [stdout, stderr] = outputs.each_mut().map(read_all);
         assert!(status.is_some(), "{arguments:?} still ran after {DEADLINE:?}: {stderr}");
         Self { code: status.and_then(|status| status.code()), stdout, stderr }
     }
 
-    /// It ended with `code` and one line on standard error that holds each of `words`.
-    pub(crate) fn fails(&self, code: i32, words: &[&str]) {
-        self.fails_with_explanation(code, words);
+    /// Asserts the exit code, and that standard error is one line that contains all `words`.
+    pub(crate) fn assert_fails(&self, code: i32, words: &[&str]) {
+        self.assert_fails_with_help(code, words);
         assert_eq!(self.stderr.lines().count(), 1, "{self:?}");
     }
 
-    /// As [`fails`](Self::fails), but help may follow the line: mistakes in flags get some.
-    pub(crate) fn fails_with_explanation(&self, code: i32, words: &[&str]) {
+    /// Like [`Self::assert_fails`], but allows the usage help that follows a flag error.
+    pub(crate) fn assert_fails_with_help(&self, code: i32, words: &[&str]) {
         assert_eq!(self.code, Some(code), "{self:?}");
         let line = self.stderr.lines().next().unwrap_or_default();
         assert!(line.starts_with("error: "), "{self:?}");
@@ -59,30 +59,30 @@ impl Run {
     }
 }
 
-/// Runs `nbd-replica` with these flags, which have it listen where it cannot yet. It has to say so,
-/// to go on, and to end with success when it is told to stop.
-pub(crate) fn waits(arguments: &[&str]) {
+/// Runs `nbd-replica` with a listen address that is not available. Asserts that it logs this, keeps
+/// running, and exits successfully on SIGTERM.
+pub(crate) fn assert_waits_for_address(arguments: &[&str]) {
     let log = tempfile::NamedTempFile::new().expect("make a temporary file");
     let stderr = log.reopen().expect("open a temporary file");
-    let said = || fs::read_to_string(log.path()).expect("read a temporary file");
+    let logged = || fs::read_to_string(log.path()).expect("read a temporary file");
     let mut command = command(arguments, &[]);
     let mut child =
         command.stdout(Stdio::null()).stderr(stderr).spawn().expect("start nbd-replica");
-    let began = Instant::now();
-    while !said().contains(WAITING) && began.elapsed() < DEADLINE {
+    let started = Instant::now();
+    while !logged().contains(WAITING) && started.elapsed() < DEADLINE {
         thread::sleep(POLL);
     }
-    // By then it has tried again.
+    // Allow time for a retry.
     thread::sleep(Duration::from_millis(500));
     let ended = child.try_wait().expect("wait for a child");
-    assert_eq!(ended, None, "it does not wait: {}", said());
+    assert_eq!(ended, None, "the node exited instead of waiting: {}", logged());
     send_signal(child.id(), Signal::TERM);
-    let status = wait_end(&mut child);
-    assert!(status.is_some_and(|status| status.success()), "{status:?}: {}", said());
-    assert!(said().contains(WAITING), "it does not say that it waits: {}", said());
+    let status = wait_exit(&mut child);
+    assert!(status.is_some_and(|status| status.success()), "{status:?}: {}", logged());
+    assert!(logged().contains(WAITING), "the wait was not logged: {}", logged());
 }
 
-/// `nbd-replica` with these flags and variables, and no settings but these.
+/// Builds a command for `nbd-replica` that inherits no settings from the test's environment.
 fn command(arguments: &[&str], environment: &[(&str, &str)]) -> Command {
     let mut command = Command::new(binary("nbd-replica"));
     for (name, _) in std::env::vars_os() {
@@ -95,14 +95,14 @@ fn command(arguments: &[&str], environment: &[(&str, &str)]) -> Command {
     command
 }
 
-/// How a run ended. `None`: it had to be killed.
-fn wait_end(child: &mut Child) -> Option<ExitStatus> {
-    let began = Instant::now();
+/// Waits for the process to exit. Kills it and returns `None` on a timeout.
+fn wait_exit(child: &mut Child) -> Option<ExitStatus> {
+    let started = Instant::now();
     loop {
         if let Some(status) = child.try_wait().expect("wait for a child") {
             return Some(status);
         }
-        if began.elapsed() > DEADLINE {
+        if started.elapsed() > DEADLINE {
             child.kill().and_then(|()| child.wait()).expect("kill a child");
             return None;
         }
@@ -110,7 +110,7 @@ fn wait_end(child: &mut Child) -> Option<ExitStatus> {
     }
 }
 
-fn whole(file: &mut File) -> String {
+fn read_all(file: &mut File) -> String {
     let mut text = String::new();
     file.rewind().and_then(|()| file.read_to_string(&mut text)).expect("read a temporary file");
     text

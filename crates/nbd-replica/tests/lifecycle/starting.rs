@@ -1,4 +1,4 @@
-//! Settings, and what can be in the way of a start.
+//! Configuration and start-up errors.
 
 use std::fs;
 use std::net::TcpListener;
@@ -8,12 +8,12 @@ use nbd_testkit::Cluster;
 use crate::run::{self, Run};
 
 /// A cluster file, and flags that would start its node `a`.
-struct Description {
+struct NodeSetup {
     directory: tempfile::TempDir,
     flags: [String; 3],
 }
 
-impl Description {
+impl NodeSetup {
     fn new(toml: &str) -> Self {
         let directory = tempfile::tempdir().unwrap();
         let file = directory.path().join("cluster.toml");
@@ -52,13 +52,13 @@ fn three_nodes() -> String {
 }
 
 #[test]
-fn a_configuration_that_cannot_be_is_a_usage_error() {
+fn an_invalid_configuration_is_a_usage_error() {
     let good = three_nodes();
     let wrong = |from: &str, to: &str, words: &[&str]| {
         assert!(good.contains(from));
-        let description = Description::new(&good.replacen(from, to, 1));
-        description.run(&[]).fails(64, words);
-        assert!(!description.data().exists(), "a data directory was made for {to:?}");
+        let setup = NodeSetup::new(&good.replacen(from, to, 1));
+        setup.run(&[]).assert_fails(64, words);
+        assert!(!setup.data().exists(), "a data directory was made for {to:?}");
     };
     wrong("[\"a\"]", "[\"a\", \"b\", \"a\"]", &["shards[0]", "a"]);
     wrong("[\"a\"]", "[\"b\"]", &["node a", "no shard"]);
@@ -80,25 +80,27 @@ fn a_configuration_that_cannot_be_is_a_usage_error() {
     wrong("[[shards]]", "[volumes]\ndefault_size = \"big\"\n[[shards]]", &["default_size", "big"]);
     wrong("[[shards]]", "[volumes]\ndefault_size = \"1EiB\"\n[[shards]]", &["default_size"]);
 
-    let description = Description::new("\0\u{1}not toml");
-    description.run(&[]).fails(64, &["cluster.toml", "line 1"]);
-    let description = Description::new("");
-    description.run(&[]).fails(64, &["cluster.toml"]);
+    let setup = NodeSetup::new("\0\u{1}not toml");
+    setup.run(&[]).assert_fails(64, &["cluster.toml", "line 1"]);
+    let setup = NodeSetup::new("");
+    setup.run(&[]).assert_fails(64, &["cluster.toml"]);
 
-    let data = format!("--data-dir={}", description.data().display());
-    let missing = description.directory.path().join("nowhere.toml");
+    let data = format!("--data-dir={}", setup.data().display());
+    let missing = setup.directory.path().join("nowhere.toml");
     let cluster = format!("--cluster={}", missing.display());
-    Run::new(&[&cluster, "--node=a", &data], &[]).fails(64, &["nowhere.toml", "No such file"]);
-    Run::new(&["--node=a", &data], &[]).fails(64, &["no cluster", "--cluster", "NBD_SHARDS"]);
+    Run::new(&[&cluster, "--node=a", &data], &[])
+        .assert_fails(64, &["nowhere.toml", "No such file"]);
+    Run::new(&["--node=a", &data], &[])
+        .assert_fails(64, &["no cluster", "--cluster", "NBD_SHARDS"]);
     let shards = [("NBD_SHARDS", "[[\"a\"")];
-    Run::new(&["--node=a", &data], &shards).fails(64, &["NBD_SHARDS"]);
+    Run::new(&["--node=a", &data], &shards).assert_fails(64, &["NBD_SHARDS"]);
 }
 
 #[test]
-fn flags_that_cannot_be_are_usage_errors() {
-    let description = Description::new(&three_nodes());
-    let unknown = [&description.flags[0], "--node=z", &description.flags[2]];
-    Run::new(&unknown, &[]).fails(64, &["node z", "a, b, c"]);
+fn invalid_flags_are_usage_errors() {
+    let setup = NodeSetup::new(&three_nodes());
+    let unknown = [&setup.flags[0], "--node=z", &setup.flags[2]];
+    Run::new(&unknown, &[]).assert_fails(64, &["node z", "a, b, c"]);
     let out_of_range = [
         ("--log-segment-bytes", "2MiB"),
         ("--log-segment-bytes", "2GiB"),
@@ -109,9 +111,9 @@ fn flags_that_cannot_be_are_usage_errors() {
         ("--request-bytes-max", "1MiB"),
     ];
     for (flag, value) in out_of_range {
-        description.run(&[&format!("{flag}={value}")]).fails(64, &[flag, "allowed"]);
+        setup.run(&[&format!("{flag}={value}")]).assert_fails(64, &[flag, "allowed"]);
     }
-    let nonsense = [
+    let unparsable = [
         "--log-bytes-max=lots",
         "--log-bytes-max=-1",
         "--log-bytes-max=99999999999999999999GiB",
@@ -122,18 +124,18 @@ fn flags_that_cannot_be_are_usage_errors() {
         "--log-format=xml",
         "--no-such-flag",
     ];
-    for flag in nonsense {
+    for flag in unparsable {
         let name = flag.split('=').next().unwrap();
-        description.run(&[flag]).fails_with_explanation(64, &[name]);
+        setup.run(&[flag]).assert_fails_with_help(64, &[name]);
     }
-    let bad_name = [&description.flags[0], "--node=a b", &description.flags[2]];
-    Run::new(&bad_name, &[]).fails_with_explanation(64, &["--node"]);
-    Run::new(&[], &[]).fails_with_explanation(64, &["required"]);
-    assert!(!description.data().exists());
+    let bad_name = [&setup.flags[0], "--node=a b", &setup.flags[2]];
+    Run::new(&bad_name, &[]).assert_fails_with_help(64, &["--node"]);
+    Run::new(&[], &[]).assert_fails_with_help(64, &["required"]);
+    assert!(!setup.data().exists());
 }
 
 #[test]
-fn what_is_in_the_way_of_a_start_is_said_in_one_line() {
+fn start_errors_are_reported_in_one_line() {
     let mut cluster = Cluster::builder().name("mine").start();
     let node = cluster.node();
     let ((_, nbd), (_, grpc)) = (node.nbd_address(), node.grpc_address());
@@ -148,7 +150,7 @@ fn what_is_in_the_way_of_a_start_is_said_in_one_line() {
         Run::new(&[&cluster, &node, &data], &[])
     };
     let elsewhere = |text: &str| {
-        // Ports that nobody else has: those of a cluster that is never started.
+        // Borrow free ports from a cluster that is never started.
         let free = Cluster::builder().prepare();
         let free = free.node();
         let ports = [
@@ -162,75 +164,72 @@ fn what_is_in_the_way_of_a_start_is_said_in_one_line() {
     };
     let unused = cluster.directory().join("unused").display().to_string();
 
-    // Ports.
+    // Ports that are in use.
     let run = try_start(&text, "nbd-1-1", &unused);
-    run.fails(1, &["NBD", &format!("127.0.0.1:{nbd}"), "in use"]);
+    run.assert_fails(1, &["NBD", &format!("127.0.0.1:{nbd}"), "in use"]);
     let moved = elsewhere(&text);
     let http_taken = TcpListener::bind("127.0.0.1:0").unwrap();
     let taken = http_taken.local_addr().unwrap();
     let (before, after) = moved.split_once("http = \"").unwrap();
     let (_, after) = after.split_once('"').unwrap();
     let run = try_start(&format!("{before}http = \"{taken}\"{after}"), "nbd-1-1", &unused);
-    run.fails(1, &["HTTP", &taken.to_string(), "in use"]);
+    run.assert_fails(1, &["HTTP", &taken.to_string(), "in use"]);
 
-    // Data directories of others.
+    // Data directories that are locked, foreign or invalid.
     let run = try_start(&elsewhere(&text), "nbd-1-1", &running);
-    run.fails(1, &[&running, "use"]);
+    run.assert_fails(1, &[&running, "use"]);
     assert!(cluster.node().connect("still").unwrap().write(0, b"works").is_ok());
     assert!(cluster.node_mut().terminate().success());
     let run = try_start(&text.replace("mine", "theirs"), "nbd-1-1", &running);
-    run.fails(1, &[&running, "mine", "theirs"]);
+    run.assert_fails(1, &[&running, "mine", "theirs"]);
     let run = try_start(&text.replace("nbd-1-1", "nbd-9-9"), "nbd-9-9", &running);
-    run.fails(1, &[&running, "nbd-1-1", "nbd-9-9"]);
+    run.assert_fails(1, &[&running, "nbd-1-1", "nbd-9-9"]);
     let run = try_start(&text, "nbd-1-1", "/dev/null/data");
-    run.fails(1, &["/dev/null/data"]);
+    run.assert_fails(1, &["/dev/null/data"]);
 
-    // Nothing of all that has harmed the node's own.
+    // The failed starts did not damage the node's data.
     cluster.node_mut().start();
     assert_eq!(cluster.node().connect("still").unwrap().read(0, 5).unwrap(), b"works");
 }
 
 #[test]
-fn an_address_that_is_not_there_yet_is_waited_for() {
-    // An address for documentation, which no machine has.
+fn a_node_waits_for_an_unavailable_address() {
+    // This address is reserved for documentation, so no machine has it.
     let elsewhere = three_nodes().replacen("127.0.0.1:11201", "192.0.2.1:11201", 1);
-    let description = Description::new(&elsewhere);
-    run::waits(&description.flags.each_ref().map(String::as_str));
+    let setup = NodeSetup::new(&elsewhere);
+    run::assert_waits_for_address(&setup.flags.each_ref().map(String::as_str));
 }
 
 #[test]
-fn a_directory_of_something_else_is_left_alone() {
-    let description = Description::new(&three_nodes());
-    let data = description.data();
+fn an_unrelated_directory_is_left_untouched() {
+    let setup = NodeSetup::new(&three_nodes());
+    let data = setup.data();
     fs::create_dir(&data).unwrap();
     fs::write(data.join("thesis.tex"), "years of work").unwrap();
-    description.run(&[]).fails(1, &[&data.display().to_string(), "not empty"]);
+    setup.run(&[]).assert_fails(1, &[&data.display().to_string(), "not empty"]);
     let names: Vec<_> = fs::read_dir(&data).unwrap().map(|e| e.unwrap().file_name()).collect();
     assert_eq!(names, ["thesis.tex"]);
 }
 
 #[test]
-fn check_config_prints_what_would_be_used_and_does_nothing() {
-    let description = Description::new(&three_nodes());
-    // It binds nothing: the port may be taken.
+fn check_config_prints_settings_without_side_effects() {
+    let setup = NodeSetup::new(&three_nodes());
+    // The check binds no port, so it passes although the port is in use.
     let taken = TcpListener::bind("127.0.0.1:0").unwrap();
     let port = taken.local_addr().unwrap().port().to_string();
-    fs::write(
-        description.directory.path().join("cluster.toml"),
-        three_nodes().replace("11201", &port),
-    )
-    .unwrap();
-    let run = description.run(&["--check-config"]);
+    fs::write(setup.directory.path().join("cluster.toml"), three_nodes().replace("11201", &port))
+        .unwrap();
+    let run = setup.run(&["--check-config"]);
     assert_eq!((run.code, run.stderr.as_str()), (Some(0), ""), "{run:?}");
-    for word in ["demo", &port, &description.data().display().to_string()] {
+    for word in ["demo", &port, &setup.data().display().to_string()] {
         assert!(run.stdout.contains(word), "{word} is not in {}", run.stdout);
     }
-    assert!(!description.data().exists());
-    description.run(&["--check-config", "--log-bytes-max=1MiB"]).fails(64, &["--log-bytes-max"]);
+    assert!(!setup.data().exists());
+    setup.run(&["--check-config", "--log-bytes-max=1MiB"]).assert_fails(64, &["--log-bytes-max"]);
 }
 
 #[test]
-fn check_config_speaks_in_units_and_takes_flags_before_variables() {
+fn check_config_prints_units_and_prefers_flags_to_variables() {
     let directory = tempfile::tempdir().unwrap();
     let data = directory.path().join("data").display().to_string();
     let environment = [

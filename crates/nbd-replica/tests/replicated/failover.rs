@@ -1,4 +1,4 @@
-//! The leader is lost, and clients of the others go on.
+//! Clients of the other replicas keep working when the leader is lost.
 
 use std::time::{Duration, Instant};
 
@@ -7,32 +7,30 @@ use nbd_testkit::{Cluster, Target};
 
 use crate::{cluster, finish, load};
 
-/// No client may stand still for longer while one term passes: votes that are split cost another.
-/// Far above the promise, which a release build is measured against: tests run in debug builds on
-/// machines that do other things.
+/// Maximum client stall per election; a split vote needs another election. This is far above the
+/// target for release builds, because tests run debug builds on busy machines.
 const STALL_MAX: Duration = Duration::from_secs(5);
 
-/// The targets that are not at `place`.
-fn others(cluster: &Cluster, place: usize) -> Vec<Target> {
+/// The targets that are not at `index`.
+fn others(cluster: &Cluster, index: usize) -> Vec<Target> {
     let mut targets = cluster.targets();
-    targets.remove(place);
+    targets.remove(index);
     targets
 }
 
-/// The term that the shard has come to, by what its replicas say.
+/// The highest term that any replica reports.
 fn term(cluster: &Cluster) -> f64 {
     let terms = (0..3).filter_map(|at| cluster.at(at).metric("raft_term{shard=\"0\"}"));
     terms.fold(0.0, f64::max)
 }
 
-/// It was not longer than may be while so many terms passed, or the one that had to.
+/// Asserts that the stall is below [`STALL_MAX`] per elapsed term, counting at least one term.
 #[track_caller]
 fn assert_bounded(stall: Duration, terms: f64) {
     assert!(stall < STALL_MAX.mul_f64(terms.max(1.0)), "{stall:?} while {terms} terms passed");
 }
 
-/// Each client has kept its one connection and stood still for a bounded time only, while one
-/// leader was lost and so many terms passed.
+/// Asserts that no client reconnected or lost a request, and that all stalls were bounded.
 #[track_caller]
 fn assert_unharmed(finished: &Finished, terms: f64) {
     assert_eq!((finished.reconnects, finished.lost), (0, 0));
@@ -45,7 +43,7 @@ fn wait_for(load: &Load, answers: u64) {
 }
 
 #[test]
-fn a_killed_leader_costs_clients_of_others_no_error_and_no_data() {
+fn clients_of_followers_survive_a_killed_leader() {
     let mut cluster = cluster();
     for _ in 0..2 {
         let before = term(&cluster);
@@ -63,7 +61,7 @@ fn a_killed_leader_costs_clients_of_others_no_error_and_no_data() {
     }
 }
 
-/// The load wants an empty volume.
+/// Zeroes the volume, because a new load expects it to be empty.
 fn fresh_volume(cluster: &Cluster) {
     let mut client = cluster.node().connect("load").unwrap();
     let size = client.size();
@@ -71,7 +69,7 @@ fn fresh_volume(cluster: &Cluster) {
 }
 
 #[test]
-fn a_silent_leader_costs_clients_of_others_no_error_and_no_data() {
+fn clients_of_followers_survive_a_paused_leader() {
     let mut cluster = cluster();
     let before = term(&cluster);
     let leader = cluster.wait_leader();
@@ -80,14 +78,14 @@ fn a_silent_leader_costs_clients_of_others_no_error_and_no_data() {
     cluster.at_mut(leader).pause();
     wait_for(&load, 100);
     assert_ne!(cluster.wait_leader(), leader);
-    // It still takes itself for the leader, and must not answer as one.
+    // The resumed node still believes that it leads, but must not answer as the leader.
     cluster.at_mut(leader).resume();
     wait_for(&load, 50);
     assert_unharmed(&finish(load, &mut cluster), term(&cluster) - before);
 }
 
 #[test]
-fn a_client_of_the_paused_leader_goes_on_through_it_afterwards() {
+fn a_client_of_a_paused_leader_continues_when_it_resumes() {
     let mut cluster = cluster();
     let leader = cluster.wait_leader();
     let load = load(&cluster.targets()[leader..=leader]);
@@ -104,7 +102,7 @@ fn a_client_of_the_paused_leader_goes_on_through_it_afterwards() {
 }
 
 #[test]
-fn a_leader_that_is_stopped_hands_over_before_it_goes() {
+fn a_stopping_leader_transfers_leadership_first() {
     let mut cluster = cluster();
     for _ in 0..2 {
         let before = term(&cluster);
@@ -112,7 +110,7 @@ fn a_leader_that_is_stopped_hands_over_before_it_goes() {
         let load = load(&others(&cluster, leader));
         wait_for(&load, 50);
         assert!(cluster.at_mut(leader).terminate().success());
-        // No election timeout has gone by since it ended.
+        // A new leader exists already, before any election timeout.
         let leads = |at: &usize| cluster.at(*at).metric("raft_role{shard=\"0\"}") == Some(1.0);
         assert_eq!((0..3).filter(leads).count(), 1);
         wait_for(&load, 50);

@@ -1,4 +1,4 @@
-//! A cluster that begins, and any replica of it can be attached to.
+//! A new cluster forms, and every replica serves clients.
 
 use std::thread;
 use std::time::{Duration, Instant};
@@ -12,7 +12,7 @@ fn a_new_cluster_waits_for_all_its_replicas_and_then_serves() {
     let mut cluster = builder().prepare();
     cluster.at_mut(0).spawn();
     cluster.at_mut(1).spawn();
-    // A majority could elect a leader and must not: the third might hold data of an older life.
+    // Two nodes must not form the group, because the third might hold data from an earlier cluster.
     thread::sleep(Duration::from_secs(1));
     for at in [0, 1] {
         assert!(cluster.at_mut(at).is_running(), "{}", cluster.at(at).tail());
@@ -30,12 +30,12 @@ fn a_new_cluster_waits_for_all_its_replicas_and_then_serves() {
     assert_eq!(leaders, 1, "{health:?}");
 }
 
-/// Stops a node, which must not wait for the others.
+/// Asserts that a node stops promptly, without waiting for its peers.
 #[track_caller]
-fn stops_soon(node: &mut NodeProcess, state: &str) {
-    let began = Instant::now();
+fn assert_stops_promptly(node: &mut NodeProcess, state: &str) {
+    let started = Instant::now();
     let status = node.terminate();
-    let stopping = began.elapsed();
+    let stopping = started.elapsed();
     assert_eq!(status.code(), Some(0), "{state}: {}", node.tail());
     assert!(stopping < Duration::from_secs(8), "{state}: stopping took {stopping:?}");
 }
@@ -46,36 +46,36 @@ fn a_replica_that_waits_for_others_can_be_stopped() {
     let answers = |node: &NodeProcess| node.health().is_some();
     cluster.at_mut(0).spawn();
     wait_until("the first node", || answers(cluster.at(0)));
-    stops_soon(cluster.at_mut(0), "waiting for a new cluster to form");
+    assert_stops_promptly(cluster.at_mut(0), "waiting for a new cluster to form");
     (0..3).for_each(|at| cluster.at_mut(at).spawn());
     cluster.wait_until_serving();
     let left = cluster.wait_leader();
     let others: Vec<_> = (0..3).filter(|at| *at != left).collect();
     others.iter().for_each(|at| cluster.at_mut(*at).kill_9());
-    stops_soon(cluster.at_mut(left), "waiting for a majority");
+    assert_stops_promptly(cluster.at_mut(left), "waiting for a majority");
     cluster.at_mut(left).wipe();
     cluster.at_mut(left).spawn();
     wait_until("the wiped node", || answers(cluster.at(left)));
-    stops_soon(cluster.at_mut(left), "waiting to find out who it is");
-    // One member alone says that there is a group, and cannot take anybody in.
+    assert_stops_promptly(cluster.at_mut(left), "waiting for its identity");
+    // A single member can confirm that the group exists, but cannot admit a new replica.
     cluster.at_mut(others[0]).spawn();
     cluster.at_mut(left).spawn();
     wait_until("an attempt to join", || cluster.at(left).stderr().contains("cannot join"));
-    stops_soon(cluster.at_mut(left), "waiting to join");
-    stops_soon(cluster.at_mut(others[0]), "waiting for a majority after a restart");
+    assert_stops_promptly(cluster.at_mut(left), "waiting to join");
+    assert_stops_promptly(cluster.at_mut(others[0]), "waiting for a majority after a restart");
 }
 
 #[test]
-fn the_counter_of_health_is_one_for_all_replicas() {
-    // That a busy disk makes it fail in time is another test's matter.
+fn all_replicas_share_the_health_counter() {
+    // Use a long deadline, so that a busy disk cannot fail this test.
     let mut cluster = builder().argument("--health-deadline=20s").start();
     cluster.wait_until_serving();
     let counter = |at: usize| {
-        // Past the time for which probes share a result.
+        // Wait until the cached health result has expired.
         thread::sleep(Duration::from_millis(150));
         cluster.at(at).health().unwrap().shards[0].counter.unwrap()
     };
-    // Each probe moves it by one, up or down.
+    // Each probe increments or decrements the counter by one.
     for at in [0, 1, 2, 1, 0, 2] {
         let before = counter((at + 1) % 3);
         let after = counter(at);
@@ -84,7 +84,7 @@ fn the_counter_of_health_is_one_for_all_replicas() {
 }
 
 #[test]
-fn every_replica_takes_requests_and_shows_what_others_took() {
+fn writes_through_any_replica_are_visible_at_all_replicas() {
     let cluster = cluster();
     let mut clients: Vec<_> = (0..3).map(|at| cluster.at(at).connect("volume").unwrap()).collect();
     for round in 0..60_u8 {

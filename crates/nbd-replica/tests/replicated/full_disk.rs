@@ -4,15 +4,15 @@ use nbd_proto::NbdError;
 use nbd_testkit::{NbdClient, tools};
 
 use crate::mount::SmallDisk;
-use crate::{MIB, builder, lead, wait_until};
+use crate::{MIB, builder, make_leader, wait_until};
 
-/// Size of a chunk: a write to a new one needs space.
+/// The chunk size. The first write to a chunk needs disk space.
 const CHUNK: u64 = 64 << 10;
 
 /// Chunks of the volume: four times as many as the small disks hold.
 const CHUNKS: u64 = 4096;
 
-/// Writes to chunks from `first` on until the cluster has no space, and returns how many it took.
+/// Writes chunks from `first` until ENOSPC. Returns the number of chunks written.
 fn fill_from(client: &mut NbdClient, first: u64) -> u64 {
     for chunk in first..CHUNKS {
         if let Err(error) = write(client, chunk, 1) {
@@ -39,24 +39,24 @@ fn followers_with_less_space_refuse_new_data_in_time() {
         [Err(reason), _] | [_, Err(reason)] => return tools::skip(file!(), &reason),
     };
     let mut cluster = builder().argument("--space-reserve=4MiB").default_size("256MiB").prepare();
-    for (place, disk) in disks.iter().enumerate() {
+    for (index, disk) in disks.iter().enumerate() {
         let data = format!("--data-dir={}", disk.path().join("data").display());
-        cluster.at_mut(place + 1).set_argument(&data);
+        cluster.at_mut(index + 1).set_argument(&data);
     }
     for node in cluster.nodes() {
         node.set_argument("--log-bytes-max=16MiB");
         node.spawn();
     }
     cluster.wait_until_serving();
-    lead(&mut cluster, 0);
+    make_leader(&mut cluster, 0);
 
     let mut client = cluster.at(0).connect("volume").unwrap();
     let written = fill_from(&mut client, 0);
     println!("{written} chunks were written before a disk was full");
     assert!(written > 400, "only {written} chunks of 64 KiB fit a disk of 96 MiB");
-    assert!(client.write_zeroes(200 * MIB, 8 * MIB, true).is_err(), "such zeroes need space");
+    assert!(client.write_zeroes(200 * MIB, 8 * MIB, true).is_err(), "NO_HOLE needs space");
     client.write_zeroes(200 * MIB, 8 * MIB, false).unwrap();
-    // Far more than the log holds: the followers go on writing checkpoints.
+    // Overwrite far more than the log holds, which works only if the followers keep checkpointing.
     for round in 2..4 {
         for chunk in 0..written {
             let outcome = write(&mut client, chunk, round);
@@ -65,12 +65,12 @@ fn followers_with_less_space_refuse_new_data_in_time() {
     }
     cluster.wait_until_equal();
 
-    // A new leader knows how much space the others have, too.
-    lead(&mut cluster, 1);
+    // A new leader also knows the free space of the other replicas.
+    make_leader(&mut cluster, 1);
     let mut client = cluster.at(1).connect("volume").unwrap();
     let more = fill_from(&mut client, written);
     assert!(more < 64, "full disks took {more} chunks after a change of the leader");
-    lead(&mut cluster, 0);
+    make_leader(&mut cluster, 0);
 
     let mut client = cluster.at(0).connect("volume").unwrap();
     client.trim(0, 200 * CHUNK).unwrap();
@@ -85,10 +85,10 @@ fn followers_with_less_space_refuse_new_data_in_time() {
             _ => content(chunk, 3),
         };
         let found = client.read(chunk * CHUNK, expected.len()).unwrap();
-        assert!(found == expected, "chunk {chunk} holds something else");
+        assert!(found == expected, "chunk {chunk} has the wrong content");
     }
     wait_until("all nodes to serve", || {
-        (0..3).all(|place| cluster.at(place).health().is_some_and(|health| health.is_ok()))
+        (0..3).all(|index| cluster.at(index).health().is_some_and(|health| health.is_ok()))
     });
     cluster.wait_until_equal();
 }

@@ -1,9 +1,9 @@
-//! Data directories that do not belong where they are found.
+//! A node refuses the data directory of another node.
 
 use std::fs;
 use std::path::Path;
 
-use crate::{MIB, cluster, expect, fill};
+use crate::{MIB, assert_pattern, cluster, fill};
 
 fn swap(one: &Path, other: &Path) {
     let aside = one.with_extension("aside");
@@ -25,15 +25,15 @@ fn nodes_refuse_each_others_data_directories() {
         cluster.at_mut(at).spawn();
         let status = cluster.at_mut(at).wait_exit();
         assert!(!status.success(), "{status}");
-        let said = cluster.at(at).stderr();
-        let line = said.lines().find(|line| line.starts_with("error: ")).unwrap_or_default();
-        assert!(line.contains("nbd-1-1") && line.contains("nbd-1-2"), "{said}");
+        let stderr = cluster.at(at).stderr();
+        let line = stderr.lines().find(|line| line.starts_with("error: ")).unwrap_or_default();
+        assert!(line.contains("nbd-1-1") && line.contains("nbd-1-2"), "{stderr}");
     }
     swap(&paths[0], &paths[1]);
     for at in [0, 1] {
         cluster.at_mut(at).spawn();
     }
     cluster.wait_until_serving();
-    expect(&mut cluster.at(1).connect("volume").unwrap(), 0, 2 * MIB, 0);
+    assert_pattern(&mut cluster.at(1).connect("volume").unwrap(), 0, 2 * MIB, 0);
     cluster.wait_until_equal();
 }

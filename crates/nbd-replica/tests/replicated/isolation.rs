@@ -1,4 +1,4 @@
-//! A node that its peers do without ends itself, and no other does.
+//! A node exits only if it is isolated while its peers keep serving.
 
 use std::thread;
 use std::time::{Duration, Instant};
@@ -7,13 +7,13 @@ use nbd_testkit::{Cluster, Fault};
 
 use crate::{builder, wait_until};
 
-/// The least that can be configured.
-const AFTER: Duration = Duration::from_secs(5);
+/// The minimum value of `--isolation-exit`.
+const ISOLATION_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The exit code of a node that is to be started again.
-const ISOLATED: i32 = 75;
+/// The exit code of an isolated node, which asks for a restart.
+const EXIT_ISOLATED: i32 = 75;
 
-/// How often a node is tried to be isolated.
+/// Maximum number of attempts to isolate a node.
 const ATTEMPTS: u32 = 3;
 
 fn cluster() -> Cluster {
@@ -22,43 +22,43 @@ fn cluster() -> Cluster {
     cluster
 }
 
-// Method: what one follower sends to the leader does not arrive. It hears heartbeats, so that it
-// does not stand for election, and it reaches the third node, which can ask the leader for it.
+// Method: block one follower's traffic to the leader. The follower still receives heartbeats, so it
+// starts no election. It can query the leader through the third node.
 #[test]
-fn one_that_is_not_heard_ends_and_comes_back() {
+fn an_isolated_node_exits_and_rejoins() {
     let mut cluster = cluster();
-    let isolated = (0..ATTEMPTS).any(|_| is_isolated(&mut cluster));
-    assert!(isolated, "leadership moved again and again: are the others disturbed?");
+    let isolated = (0..ATTEMPTS).any(|_| try_isolate(&mut cluster));
+    assert!(isolated, "leadership moved in every attempt; the fault may affect other nodes");
 }
 
-/// Isolates a node. `false`: leadership moved meanwhile, as it may when the leader stands still on
-/// a machine that does other things. The new leader may well hear the node.
-fn is_isolated(cluster: &mut Cluster) -> bool {
+/// Isolates a node and checks that it exits. Returns `false` if leadership moved meanwhile, as can
+/// happen on a busy machine. The node may then reach the new leader.
+fn try_isolate(cluster: &mut Cluster) -> bool {
     let leader = cluster.wait_leader();
-    // Any other node, also if another one leads by now.
+    // Pick any other node, even if leadership has just moved.
     let lost = (leader + 1) % 3;
     let mut client = cluster.at(leader).connect("v").unwrap();
     client.write(0, &[1; 4096]).unwrap();
-    let began = Instant::now();
+    let started = Instant::now();
     cluster.network().set(lost, leader, Fault::Hold);
     let mut status = None;
-    wait_until("the node to end by itself", || {
+    wait_until("the node to exit", || {
         status = cluster.at_mut(lost).ended_by_itself();
         status.is_some() || cluster.at(leader).metric("raft_role{shard=\"0\"}") == Some(0.0)
     });
     let Some(status) = status else {
-        begin_anew(cluster, lost);
+        heal_and_restart(cluster, lost);
         return false;
     };
-    assert_eq!(status.code(), Some(ISOLATED), "as one that is to be started again");
-    assert!(began.elapsed() >= AFTER, "{:?}", began.elapsed());
+    assert_eq!(status.code(), Some(EXIT_ISOLATED), "the exit code must ask for a restart");
+    assert!(started.elapsed() >= ISOLATION_TIMEOUT, "{:?}", started.elapsed());
     client.write(0, &[2; 4096]).unwrap();
     if cluster.wait_leader() != leader {
-        begin_anew(cluster, lost);
+        heal_and_restart(cluster, lost);
         return false;
     }
     cluster.network().heal();
-    assert_eq!(cluster.at_mut(lost).wait_exit().code(), Some(ISOLATED));
+    assert_eq!(cluster.at_mut(lost).wait_exit().code(), Some(EXIT_ISOLATED));
     cluster.at_mut(lost).start();
     cluster.wait_until_serving();
     cluster.wait_until_equal();
@@ -66,41 +66,40 @@ fn is_isolated(cluster: &mut Cluster) -> bool {
     true
 }
 
-/// Ends the fault, and starts the node anew that was not heard: the new process does not remember
-/// how long that was so.
-fn begin_anew(cluster: &mut Cluster, lost: usize) {
+/// Heals the network and restarts the isolated node, which resets its isolation timer.
+fn heal_and_restart(cluster: &mut Cluster, lost: usize) {
     cluster.network().heal();
     if let Some(status) = cluster.at_mut(lost).ended_by_itself() {
-        assert_eq!(status.code(), Some(ISOLATED));
+        assert_eq!(status.code(), Some(EXIT_ISOLATED));
     }
     cluster.at_mut(lost).kill_9();
     cluster.at_mut(lost).start();
     cluster.wait_until_serving();
 }
 
-// Goal: where no majority is left every node stays, to be there when the network is.
+// Goal: without a majority, all nodes keep running so that they recover with the network.
 #[test]
-fn nobody_ends_in_a_cluster_that_has_fallen_apart() {
+fn no_node_exits_in_a_fully_partitioned_cluster() {
     let mut cluster = cluster();
     cluster.network().set_between(0, 1, Fault::Hold);
     cluster.network().set_between(1, 2, Fault::Hold);
     cluster.network().set_between(0, 2, Fault::Hold);
-    thread::sleep(3 * AFTER);
-    for place in 0..3 {
-        assert_eq!(cluster.at_mut(place).ended_by_itself(), None, "node {place}");
+    thread::sleep(3 * ISOLATION_TIMEOUT);
+    for index in 0..3 {
+        assert_eq!(cluster.at_mut(index).ended_by_itself(), None, "node {index}");
     }
     cluster.network().heal();
     cluster.wait_until_serving();
     cluster.wait_until_equal();
 }
 
-// Goal: nor does one that was itself cut off from all, for it cannot know how they are.
+// Goal: a node that reaches no peer keeps running, because it cannot know the state of the others.
 #[test]
-fn one_that_reaches_nobody_stays() {
+fn a_node_that_reaches_no_peer_keeps_running() {
     let mut cluster = cluster();
     let alone = cluster.followers()[0];
     cluster.network().set_around(alone, Fault::Cut);
-    thread::sleep(3 * AFTER);
+    thread::sleep(3 * ISOLATION_TIMEOUT);
     assert_eq!(cluster.at_mut(alone).ended_by_itself(), None);
     cluster.network().heal();
     cluster.wait_until_serving();

@@ -1,16 +1,20 @@
-//! Three replicas as processes: what a client and an operator see when nodes come, fall away, come
-//! back with what they had, with too little, with nothing, or with something broken.
+//! Failures and recovery of three replica processes, as clients and operators see them.
 //!
-//! [`formation`]: a cluster that begins. [`failover`]: the leader is lost under load. [`catch_up`]:
-//! a replica comes back. [`majority`]: too few replicas are left. [`identity`]: data directories
-//! that do not belong. [`full_disk`]: some have less space than others. [`isolation`]: a node whose
-//! peers do without it ends. [`measures`]: what its metrics say of a write and of the members.
-//! [`members`]: replicas are removed, and come back.
-//! [`relocation`]: a node gets another address. [`repair`]: a disk that changes what it holds.
-//! [`sessions`]: what is left of clients whose node is gone.
-//! [`shared_disk`]: other programs use the disk, too.
+//! - [`formation`]: a new cluster forms.
+//! - [`failover`]: the leader is lost under load.
+//! - [`catch_up`]: a replica returns with old or missing data.
+//! - [`majority`]: the majority is lost.
+//! - [`identity`]: data directories are swapped.
+//! - [`full_disk`]: followers have less space than the leader.
+//! - [`isolation`]: an isolated node exits.
+//! - [`measures`]: metrics of writes and members.
+//! - [`members`]: replicas are removed and added.
+//! - [`relocation`]: a node changes its address.
+//! - [`repair`]: stored blocks are corrupted.
+//! - [`sessions`]: orphaned sessions are closed.
+//! - [`shared_disk`]: another program fills the disk.
 
-#![expect(clippy::unwrap_used, reason = "a helper of a test fails like the test")]
+#![expect(clippy::unwrap_used, reason = "test helpers may panic")]
 
 mod catch_up;
 mod failover;
@@ -36,10 +40,11 @@ use nbd_testkit::{Cluster, ClusterBuilder, NbdClient, Target, seed};
 
 const MIB: u64 = 1 << 20;
 
-/// Time for anything that is awaited; nothing takes nearly as long.
+/// A generous timeout for every wait.
 const DEADLINE: Duration = Duration::from_secs(60);
 
-/// Three replicas with volumes of 64 MiB, and a log so short that checkpoints and recycling happen.
+/// Three replicas with 64 MiB volumes, and a log small enough to force checkpoints and segment
+/// reuse.
 fn builder() -> ClusterBuilder {
     Cluster::builder()
         .replicas(3)
@@ -55,11 +60,11 @@ fn cluster() -> Cluster {
     cluster
 }
 
-/// Restarts the leader until the node at `place` leads.
-fn lead(cluster: &mut Cluster, place: usize) {
+/// Restarts the leader until the node at `index` leads.
+fn make_leader(cluster: &mut Cluster, index: usize) {
     loop {
         let leader = cluster.wait_leader();
-        if leader == place {
+        if leader == index {
             return;
         }
         cluster.at_mut(leader).restart();
@@ -67,14 +72,14 @@ fn lead(cluster: &mut Cluster, place: usize) {
     }
 }
 
-/// A load of two threads that ends soon enough for tests.
+/// Starts a small two-thread load that is quick to verify.
 fn load(targets: &[Target]) -> Load {
     let seed = seed();
     let options = LoadOptions { threads: 2, region_bytes: 1 << 20, seed, ..Default::default() };
     Load::start(targets, options)
 }
 
-/// Stops a load, and checks all it knows through every node and that all nodes hold the same.
+/// Stops the load, verifies its data through every node, and checks that all replicas are equal.
 fn finish(load: Load, cluster: &mut Cluster) -> nbd_testkit::load::Finished {
     cluster.wait_until_serving();
     let mut finished = load.stop().unwrap_or_else(|failure| panic!("{failure}"));
@@ -86,7 +91,6 @@ fn finish(load: Load, cluster: &mut Cluster) -> nbd_testkit::load::Finished {
     finished
 }
 
-/// Waits for a condition.
 #[track_caller]
 fn wait_until(what: &str, mut holds: impl FnMut() -> bool) {
     let started = Instant::now();
@@ -96,27 +100,27 @@ fn wait_until(what: &str, mut holds: impl FnMut() -> bool) {
     }
 }
 
-/// Writes `len` bytes from `offset` on that tell where they belong and which `round` wrote them.
+/// Writes `len` bytes at `offset`, with a pattern that encodes the position and `round`.
 fn fill(client: &mut NbdClient, offset: u64, len: u64, round: u64) {
     for offset in (offset..offset + len).step_by(1 << 20) {
         client.write(offset, &pattern(offset, round)).expect("write");
     }
 }
 
-/// Expects what [`fill`] wrote.
+/// Asserts that the range holds the pattern of [`fill`].
 #[track_caller]
-fn expect(client: &mut NbdClient, offset: u64, len: u64, round: u64) {
+fn assert_pattern(client: &mut NbdClient, offset: u64, len: u64, round: u64) {
     for offset in (offset..offset + len).step_by(1 << 20) {
         let content = client.read(offset, 1 << 20).expect("read");
         assert!(content == pattern(offset, round), "content at {offset}");
     }
 }
 
-/// A MiB whose every 16 bytes are unlike any others.
+/// One MiB in which every 16-byte unit is unique.
 fn pattern(offset: u64, round: u64) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(1 << 20);
-    for place in (offset..offset + MIB).step_by(16) {
-        bytes.extend_from_slice(&(place ^ 0xc1de_0000_0000_0000).to_le_bytes());
+    for position in (offset..offset + MIB).step_by(16) {
+        bytes.extend_from_slice(&(position ^ 0xc1de_0000_0000_0000).to_le_bytes());
         bytes.extend_from_slice(&(round + 1).to_le_bytes());
     }
     bytes

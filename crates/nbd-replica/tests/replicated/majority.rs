@@ -1,4 +1,4 @@
-//! Too few replicas are left: nothing is served, nothing is lost, and it is said.
+//! Without a majority, requests wait, health checks fail, and no data is lost.
 
 use std::thread;
 use std::time::{Duration, Instant};
@@ -9,11 +9,11 @@ use nbd_testkit::{Fault, Reply};
 use crate::{builder, cluster, wait_until};
 
 #[test]
-fn health_without_a_majority_says_so_within_its_deadline() {
+fn health_fails_within_its_deadline_without_a_majority() {
     let mut cluster = cluster();
     let leader = cluster.wait_leader();
     let followers = cluster.followers();
-    // First a follower that is left alone, then, once all are back, the leader.
+    // The only survivor is first a follower, then the leader.
     for alone in [followers[0], leader] {
         let others: Vec<usize> = (0..3).filter(|at| *at != alone).collect();
         for at in &others {
@@ -42,11 +42,11 @@ fn health_without_a_majority_says_so_within_its_deadline() {
 }
 
 #[test]
-fn requests_wait_for_a_majority_and_then_go_on() {
+fn requests_wait_for_a_majority_and_then_complete() {
     let mut cluster = cluster();
     let leader = cluster.wait_leader();
     let followers = cluster.followers();
-    // Attached to what becomes a leader without followers, and a follower without others.
+    // The client's node is the only survivor: first the leader, then a follower.
     for alone in [leader, followers[0]] {
         let others: Vec<usize> = (0..3).filter(|at| *at != alone).collect();
         let mut client = cluster.at(alone).connect("volume").unwrap();
@@ -79,7 +79,7 @@ fn requests_wait_for_a_majority_and_then_go_on() {
 }
 
 #[test]
-fn a_node_that_no_other_hears_stops_all_the_same() {
+fn a_partitioned_node_still_stops_in_time() {
     let mut cluster = builder().proxied().argument("--shutdown-deadline=1s").start();
     cluster.wait_until_serving();
     let leader = cluster.wait_leader();
@@ -87,11 +87,12 @@ fn a_node_that_no_other_hears_stops_all_the_same() {
         let mut client = cluster.at(alone).connect("volume").unwrap();
         client.write(0, &[1; 4096]).unwrap();
         cluster.network().set_around(alone, Fault::Hold);
-        // It waits for a majority, in vain.
+        // This write can never reach a majority.
         client.send(&Command::Write { offset: 0, len: 4096 }, &[2; 4096]).unwrap();
         let started = Instant::now();
         assert!(cluster.at_mut(alone).terminate().success());
-        // Deadlines of 1 s for the request, somewhat more to hand over, 2 s for the log.
+        // The stop waits 1 s for the request, a little more for the leadership transfer, and 2 s
+        // for the log.
         assert!(started.elapsed() < Duration::from_secs(8), "{:?}", started.elapsed());
         cluster.network().heal();
         cluster.at_mut(alone).start();
@@ -115,7 +116,7 @@ fn a_full_outage_loses_nothing() {
     }
     load.wait_for_answers(50).unwrap();
     crate::finish(load, &mut cluster);
-    // Stopped in order, one after the other: the last has no majority to hand over to.
+    // Stop the nodes gracefully in turn. The last one has no majority for a leadership transfer.
     for node in cluster.nodes() {
         assert!(node.terminate().success());
     }

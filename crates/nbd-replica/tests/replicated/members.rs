@@ -1,4 +1,4 @@
-//! Replicas that are removed, and come back.
+//! Removing replicas and adding them again.
 
 use std::thread;
 use std::time::{Duration, Instant};
@@ -15,14 +15,14 @@ use tonic::{Code, Response, Status};
 use crate::catch_up::restore_old_copy;
 use crate::{DEADLINE, MIB, builder, cluster, fill, wait_until};
 
-/// Makes calls about the members of one shard, at any of its nodes.
-struct Members {
+/// A blocking client for the membership calls of one shard.
+struct MembershipClient {
     runtime: Runtime,
     client: AdminClient<Channel>,
     shard: u32,
 }
 
-impl Members {
+impl MembershipClient {
     fn at(node: &NodeProcess, shard: u32) -> Self {
         let runtime = Runtime::new().unwrap();
         let (host, port) = node.grpc_address();
@@ -37,7 +37,7 @@ impl Members {
         Some(v1::ShardAddress { cluster, shard: self.shard, forwarded: false })
     }
 
-    /// Makes a call, again while the shard is electing a leader or changing its members.
+    /// Makes a call, and retries during an election or a membership change.
     #[track_caller]
     fn call<T, F: Future<Output = Result<Response<T>, Status>>>(
         &self,
@@ -87,7 +87,7 @@ impl Members {
         });
     }
 
-    /// Adds the replica of a node that is not there. Gives its id.
+    /// Adds a replica for a node that does not exist, and returns its id.
     #[track_caller]
     fn add_dead(&self, node: &str, directory: u128) -> u64 {
         let replica = v1::ReplicaInfo {
@@ -105,8 +105,8 @@ impl Members {
     }
 }
 
-impl Members {
-    /// Adds a replica on a node that runs. Gives its id.
+impl MembershipClient {
+    /// Adds a replica on a running node, and returns its id.
     #[track_caller]
     fn add(&self, node: &NodeProcess) -> u64 {
         let (host, port) = node.grpc_address();
@@ -120,8 +120,8 @@ impl Members {
     }
 
     fn votes(&self, id: u64) -> bool {
-        let is_it = |member: &v1::Member| member.replica.as_ref().is_some_and(|it| it.id == id);
-        self.list().iter().any(|member| is_it(member) && member.voter)
+        let has_id = |member: &v1::Member| member.replica.as_ref().is_some_and(|it| it.id == id);
+        self.list().iter().any(|member| has_id(member) && member.voter)
     }
 }
 
@@ -138,36 +138,36 @@ fn clients_of_a_removed_replica_are_served_by_the_others() {
     let mut client = cluster.at(removed).connect("volume").unwrap();
     client.write(0, &[1; 4096]).unwrap();
     let name = cluster.at(removed).name().to_owned();
-    Members::at(cluster.at(removed), 0).remove(&name);
+    MembershipClient::at(cluster.at(removed), 0).remove(&name);
     client.write(4096, &[2; 4096]).unwrap();
-    // Also once another replica leads, which the removed one does not hear of.
+    // I/O continues after a leader change, although the removed replica gets no Raft messages.
     let (leader, next) = (cluster.wait_leader(), third(&cluster, removed));
     cluster.at_mut(leader).restart();
     client.write(8192, &[3; 4096]).unwrap();
     let mut other = cluster.at(next).connect("volume").unwrap();
     assert_eq!(other.read(4096, 4096).unwrap(), [2; 4096]);
     assert_eq!(other.read(8192, 4096).unwrap(), [3; 4096]);
-    // And clients that come later, also after a restart.
+    // New clients are served too, even after a restart.
     let mut late = cluster.at(removed).connect("volume").unwrap();
     assert_eq!(late.read(0, 4096).unwrap(), [1; 4096]);
     cluster.at_mut(removed).restart();
     let mut late = cluster.at(removed).connect("volume").unwrap();
     assert_eq!(late.read(8192, 4096).unwrap(), [3; 4096]);
-    wait_until("the node to say that it serves", || {
+    wait_until("the node to become healthy", || {
         cluster.at(removed).health().is_some_and(|health| health.is_ok())
     });
 }
 
-/// More disks than a group has room for learners.
+/// More disk replacements than the maximum number of learners.
 const DISKS: u128 = 9;
 
 #[test]
-fn a_node_joins_however_often_its_disk_was_replaced_before_it_caught_up() {
+fn repeated_disk_replacements_leave_only_one_learner() {
     let cluster = cluster();
-    let members = Members::at(cluster.at(0), 0);
+    let members = MembershipClient::at(cluster.at(0), 0);
     let mut newest = 3;
     for directory in 1..=DISKS {
-        // Nobody is there: the disk is lost as soon as the group knows it.
+        // Simulate a disk that is lost right after it joins.
         let joined = members.add_dead("nbd-1-4", directory);
         assert!(joined > newest, "{joined} after {newest}");
         newest = joined;
@@ -177,17 +177,16 @@ fn a_node_joins_however_often_its_disk_was_replaced_before_it_caught_up() {
     assert_eq!(learners, [newest]);
 }
 
-// Goal: no operator has to add a replica that nobody has removed.
+// Goal: a replica that no operator removed rejoins without an operator's help.
 #[test]
-fn a_replica_that_gave_up_its_id_joins_again_though_its_process_ended_in_between() {
+fn a_replica_rejoins_after_a_crash_between_removal_and_join() {
     let mut cluster = cluster();
     fill(&mut cluster.node().connect("volume").unwrap(), 0, 2 * MIB, 0);
     let restored = cluster.followers()[0];
     let name = cluster.at(restored).name().to_owned();
-    let members = Members::at(cluster.at((restored + 1) % 3), 0);
+    let members = MembershipClient::at(cluster.at((restored + 1) % 3), 0);
     let old = members.id_of(&name).unwrap();
-    // The group has as many learners as it may have. It removes the replica, and has no room for
-    // the new one.
+    // Fill all learner slots. The group then removes the old replica but cannot add the new one.
     let learners: Vec<u64> =
         (1..=LEARNERS_MAX).map(|n| members.add_dead(&format!("dead-{n}"), n as u128)).collect();
     restore_old_copy(&mut cluster, restored);
@@ -216,7 +215,7 @@ fn expect_all(node: &NodeProcess, fill: u8) {
 }
 
 #[test]
-fn one_of_two_shards_of_a_node_loses_its_replica_and_gets_it_back() {
+fn a_replica_is_removed_and_added_without_affecting_another_shard() {
     let nodes: &[&str] = &["nbd-1-1", "nbd-1-2", "nbd-1-3"];
     let mut cluster = builder().shards(&[nodes, nodes]).start();
     cluster.wait_until_serving();
@@ -224,21 +223,21 @@ fn one_of_two_shards_of_a_node_loses_its_replica_and_gets_it_back() {
     let node = cluster.followers()[0];
     let other = third(&cluster, node);
     let name = cluster.at(node).name().to_owned();
-    let members = Members::at(cluster.at(other), 0);
+    let members = MembershipClient::at(cluster.at(other), 0);
     let old = members.remove(&name);
-    // Ready although one of its shards is served elsewhere only.
+    // The node becomes ready although it has no replica of one shard.
     cluster.at_mut(node).restart();
     write_all(cluster.at(node), 2);
 
     let new = members.add(cluster.at(node));
     assert!(new > old && new > 3, "{new} after {old}");
-    assert_eq!(members.add(cluster.at(node)), new, "asked again");
+    assert_eq!(members.add(cluster.at(node)), new, "adding must be idempotent");
     wait_until("the new replica to vote", || members.votes(new));
-    let second = Members::at(cluster.at(other), 1);
+    let second = MembershipClient::at(cluster.at(other), 1);
     let ids: Vec<_> = second.list().into_iter().filter_map(|member| member.replica).collect();
-    assert!(ids.iter().all(|replica| replica.id <= 3), "the other shard is as it was: {ids:?}");
+    assert!(ids.iter().all(|replica| replica.id <= 3), "the other shard changed: {ids:?}");
     cluster.wait_until_equal();
-    // It is one of a majority, also after a restart.
+    // The new replica counts towards a majority, even after a restart.
     cluster.at_mut(node).restart();
     cluster.at_mut(other).kill_9();
     wait_until("the two that are left to serve", || {

@@ -1,4 +1,4 @@
-//! A node gets another address, and only its own configuration says so.
+//! A node changes its address, and only its own configuration is updated.
 
 use crate::cluster;
 
@@ -10,7 +10,7 @@ fn a_node_serves_at_a_new_address_that_the_others_do_not_know() {
     cluster.at_mut(moved).relocate();
     cluster.at_mut(moved).start();
     cluster.wait_until_serving();
-    // Now the moved node is needed for each majority, or leads.
+    // Without the old leader, every majority needs the moved node.
     cluster.at_mut(leader).kill_9();
     cluster.wait_until_serving();
     for at in (0..3).filter(|at| *at != leader) {

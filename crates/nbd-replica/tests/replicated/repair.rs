@@ -1,5 +1,4 @@
-//! A disk that changes what it holds: what is damaged is never served, and is made good from the
-//! other copies.
+//! Corrupted blocks are never served, and are repaired from other replicas.
 
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt as _;
@@ -7,30 +6,31 @@ use std::path::Path;
 
 use nbd_testkit::{Cluster, NodeProcess};
 
-use crate::{MIB, cluster, expect, fill, pattern, wait_until};
+use crate::{MIB, assert_pattern, cluster, fill, pattern, wait_until};
 
-/// Offset in a node's data file where the block at `offset` of the volume lies.
-fn home_of(file: &Path, offset: u64) -> Option<u64> {
+/// Finds the volume's block at `offset` in a node's data file.
+fn data_file_offset(file: &Path, offset: u64) -> Option<u64> {
     let block = &pattern(offset, 3)[..4096];
     let content = fs::read(file).unwrap();
-    let place = content.chunks_exact(4096).position(|place| place == block)?;
-    Some(place as u64 * 4096)
+    let index = content.chunks_exact(4096).position(|stored| stored == block)?;
+    Some(index as u64 * 4096)
 }
 
-/// Flips a byte in several blocks of the volume on a node's disk. All that is read from then on
-/// comes from there: the node has checkpointed and was started anew.
+/// Flips one byte in each of these blocks in a node's data file. A checkpoint and a restart first
+/// ensure that reads use the data file.
 fn damage(cluster: &mut Cluster, at: usize, offsets: &[u64]) {
     let file = cluster.at(at).data_directory().join("data");
-    wait_until("the data to come home", || home_of(&file, 0).is_some());
-    // The log and what is cached of it are no longer needed for these blocks.
+    wait_until("the data to be flushed", || data_file_offset(&file, 0).is_some());
+    // After the restart, neither the log nor its cache serves these blocks.
     cluster.at_mut(at).restart();
     cluster.wait_until_serving();
     let data = File::options().read(true).write(true).open(&file).unwrap();
     for offset in offsets {
-        let home = home_of(&file, *offset).expect("a block has its home") + 100;
+        let position =
+            data_file_offset(&file, *offset).expect("the block is in the data file") + 100;
         let mut byte = [0];
-        data.read_exact_at(&mut byte, home).unwrap();
-        data.write_all_at(&[byte[0] ^ 0x10], home).unwrap();
+        data.read_exact_at(&mut byte, position).unwrap();
+        data.write_all_at(&[byte[0] ^ 0x10], position).unwrap();
     }
     data.sync_all().unwrap();
 }
@@ -40,7 +40,7 @@ fn corrupt_reads(node: &NodeProcess) -> f64 {
 }
 
 #[test]
-fn damaged_blocks_are_read_whole_and_repaired() {
+fn damaged_blocks_are_read_correctly_and_repaired() {
     let mut cluster = cluster();
     let at = cluster.followers()[0];
     let mut client = cluster.at(at).connect("volume").unwrap();
@@ -48,22 +48,22 @@ fn damaged_blocks_are_read_whole_and_repaired() {
     drop(client);
     let offsets = [0, 4096, 5 * MIB, 9 * MIB + 64 * 1024];
     damage(&mut cluster, at, &offsets);
-    // The leader reads from its own copy: make the damaged one the leader's.
+    // Reads use the leader's copy, so make the damaged node the leader.
     while cluster.wait_leader() != at {
         let leader = cluster.wait_leader();
         cluster.at_mut(leader).restart();
         cluster.wait_until_serving();
     }
     let mut client = cluster.at(at).connect("volume").unwrap();
-    expect(&mut client, 0, 16 * MIB, 3);
+    assert_pattern(&mut client, 0, 16 * MIB, 3);
     let found = corrupt_reads(cluster.at(at));
-    assert!(found >= 1.0, "the damage was not where reads go");
+    assert!(found >= 1.0, "no read hit the damaged blocks");
     wait_until("the repair", || {
         let before = corrupt_reads(cluster.at(at));
-        expect(&mut client, 0, 16 * MIB, 3);
+        assert_pattern(&mut client, 0, 16 * MIB, 3);
         corrupt_reads(cluster.at(at)) == before
     });
-    // Its disk is good again by itself: nothing is asked of the others after a start.
+    // The repair is durable: the node's own copy is still correct after a restart.
     cluster.at_mut(at).restart();
     cluster.wait_until_serving();
     cluster.wait_until_equal();

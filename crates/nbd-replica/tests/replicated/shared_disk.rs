@@ -1,4 +1,4 @@
-//! A disk that other programs use, too.
+//! Another program fills a node's disk.
 
 use std::fs::{self, File};
 use std::io::Write as _;
@@ -11,14 +11,14 @@ use nbd_proto::NbdError;
 use nbd_testkit::{Cluster, ClusterBuilder, tools};
 
 use crate::mount::SmallDisk;
-use crate::{MIB, lead, wait_until};
+use crate::{MIB, make_leader, wait_until};
 
 const CHUNK: u64 = 64 << 10;
 
 /// Chunks that are written before the disk is full.
 const CHUNKS: u64 = 200;
 
-/// Takes all that the file system has left.
+/// Fills the file system completely.
 fn take_all_space(path: &Path) {
     let mut file = File::create(path).unwrap();
     for piece in [1 << 20, 4096, 1] {
@@ -57,7 +57,7 @@ fn overwrites_wait_while_another_program_fills_the_disk() {
     take_all_space(&other);
     let written = AtomicUsize::new(0);
     thread::scope(|scope| {
-        // Three times what the log holds.
+        // Write three times the size of the log.
         let overwrites = scope.spawn(|| {
             for (round, chunk) in (2..6).flat_map(|round| (0..CHUNKS).map(move |at| (round, at))) {
                 client.write(chunk * CHUNK, &content(chunk, round))?;
@@ -70,7 +70,7 @@ fn overwrites_wait_while_another_program_fills_the_disk() {
             thread::sleep(Duration::from_secs(2));
             before == written.load(Ordering::Relaxed)
         });
-        assert!(!overwrites.is_finished(), "overwrites fail on a full disk, or need no log");
+        assert!(!overwrites.is_finished(), "overwrites did not wait for space");
         assert_eq!(cluster.node().metric("store_available_bytes"), Some(0.0));
         let mut another = cluster.node().connect("volume").unwrap();
         let new = another.write(CHUNKS * 2 * CHUNK, &content(0, 1)).unwrap_err();
@@ -81,14 +81,14 @@ fn overwrites_wait_while_another_program_fills_the_disk() {
     });
     for chunk in 0..CHUNKS {
         let found = client.read(chunk * CHUNK, usize::try_from(CHUNK).unwrap()).unwrap();
-        assert!(found == content(chunk, 5), "chunk {chunk} holds something else");
+        assert!(found == content(chunk, 5), "chunk {chunk} has the wrong content");
     }
     assert!(cluster.node_mut().terminate().success());
 }
 
 // Goal: one full disk must not stop clients while a majority has space, whichever replica leads.
 #[test]
-fn a_leader_whose_disk_alone_is_full_hands_over() {
+fn a_leader_with_the_only_full_disk_transfers_leadership() {
     let disk = match SmallDisk::mount(96 * MIB) {
         Ok(disk) => disk,
         Err(reason) => return tools::skip(file!(), &reason),
@@ -100,16 +100,16 @@ fn a_leader_whose_disk_alone_is_full_hands_over() {
         node.spawn();
     }
     cluster.wait_until_serving();
-    lead(&mut cluster, 0);
+    make_leader(&mut cluster, 0);
     let mut client = cluster.at(0).connect("volume").unwrap();
-    // Enough for the log to have all its files.
+    // Write enough to allocate all log segments.
     for (round, chunk) in (0..2).flat_map(|round| (0..CHUNKS).map(move |at| (round, at))) {
         client.write(chunk * CHUNK, &content(chunk, round)).unwrap();
     }
 
     let other = disk.path().join("other");
     take_all_space(&other);
-    // Three times what the log holds.
+    // Write three times the size of the log.
     for (round, chunk) in (2..6).flat_map(|round| (0..CHUNKS).map(move |at| (round, at))) {
         client.write(chunk * CHUNK, &content(chunk, round)).unwrap();
     }
@@ -123,6 +123,6 @@ fn a_leader_whose_disk_alone_is_full_hands_over() {
     cluster.wait_until_equal();
     for chunk in 0..CHUNKS {
         let found = client.read(chunk * CHUNK, usize::try_from(CHUNK).unwrap()).unwrap();
-        assert!(found == content(chunk, 5), "chunk {chunk} holds something else");
+        assert!(found == content(chunk, 5), "chunk {chunk} has the wrong content");
     }
 }

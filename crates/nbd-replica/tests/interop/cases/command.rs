@@ -1,4 +1,4 @@
-//! Running a client to its end.
+//! Runs external tools with a timeout.
 
 use std::ffi::OsStr;
 use std::fmt;
@@ -9,30 +9,31 @@ use std::process::{Command, ExitStatus, Stdio};
 use std::thread;
 use std::time::{Duration, Instant};
 
-/// How long a client may run. Each takes a few seconds at most; one that waits for an answer that
-/// never comes must fail its test rather than hang it.
+/// Timeout for a tool, so that a missing reply fails the test instead of hanging it. Normal runs
+/// take a few seconds.
 const DEADLINE: Duration = Duration::from_secs(60);
 
-/// A program to be run.
+/// A command line for an external tool.
 pub(crate) struct Tool {
     name: String,
     command: Command,
 }
 
-/// How a run ended. Shown with all it wrote.
-pub(crate) struct Outcome {
+/// The exit status and output of a tool.
+pub(crate) struct ToolOutput {
     pub(crate) status: ExitStatus,
     pub(crate) stdout: String,
     stderr: String,
 }
 
-impl fmt::Display for Outcome {
+impl fmt::Display for ToolOutput {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}; it wrote:\n{}{}", self.status, self.stdout, self.stderr)
+        write!(f, "{}; output:\n{}{}", self.status, self.stdout, self.stderr)
     }
 }
 
-/// The program `name`, which is installed: [`nbd_testkit::require_tools!`] has seen to that.
+/// Starts a command line for `name`. Call [`nbd_testkit::require_tools!`] first to ensure that the
+/// tool is installed.
 pub(crate) fn tool(name: &str) -> Tool {
     let program =
         nbd_testkit::tools::tool(name).unwrap_or_else(|| panic!("{name} is not installed"));
@@ -50,16 +51,16 @@ impl Tool {
         self
     }
 
-    /// Where it runs, and leaves what files it makes.
+    /// Sets the working directory.
     pub(crate) fn directory(mut self, directory: &Path) -> Self {
         self.command.current_dir(directory);
         self
     }
 
-    /// Runs it, and returns its standard output.
+    /// Runs the tool and returns its standard output.
     ///
     /// # Panics
-    /// If it fails, or does not end in time.
+    /// If the tool fails or times out.
     pub(crate) fn run(self) -> String {
         let line = format!("{:?}", self.command);
         let outcome = self.outcome();
@@ -67,18 +68,18 @@ impl Tool {
         outcome.stdout
     }
 
-    /// Runs it and says how that ended.
+    /// Runs the tool and returns its exit status and output.
     ///
     /// # Panics
-    /// If it does not end in time.
-    pub(crate) fn outcome(self) -> Outcome {
+    /// If the tool cannot start or times out.
+    pub(crate) fn outcome(self) -> ToolOutput {
         self.try_outcome().unwrap_or_else(|error| panic!("{error}"))
     }
 
-    /// As [`outcome`](Self::outcome), but a run that does not end in time, or begin, is an error
-    /// with a text for people: for use while a test is panicking already.
-    pub(crate) fn try_outcome(mut self) -> Result<Outcome, String> {
-        // Files, because a pipe that nobody empties would stop a client that writes much.
+    /// Like [`outcome`](Self::outcome), but returns an error instead of panicking. Use this for
+    /// clean-up during a panic.
+    pub(crate) fn try_outcome(mut self) -> Result<ToolOutput, String> {
+        // Capture to files, because a full pipe would block the tool.
         let mut stdout = tempfile::tempfile().map_err(|e| e.to_string())?;
         let mut stderr = tempfile::tempfile().map_err(|e| e.to_string())?;
         let clone = |file: &File| file.try_clone().map_err(|e| e.to_string());
@@ -90,22 +91,22 @@ impl Tool {
                 break status;
             }
             if started.elapsed() > DEADLINE {
-                // It may have ended just now; either way it must not outlive the test.
+                // Ignore errors, because the tool may have just exited.
                 let _ = child.kill();
                 let _ = child.wait();
                 let written = content(&mut stdout) + &content(&mut stderr);
                 let command = &self.command;
-                return Err(format!("{command:?} runs after {DEADLINE:?}; it wrote:\n{written}"));
+                return Err(format!("{command:?} exceeded {DEADLINE:?}; output:\n{written}"));
             }
             thread::sleep(Duration::from_millis(2));
         };
-        Ok(Outcome { status, stdout: content(&mut stdout), stderr: content(&mut stderr) })
+        Ok(ToolOutput { status, stdout: content(&mut stdout), stderr: content(&mut stderr) })
     }
 }
 
 fn content(file: &mut File) -> String {
     let mut bytes = Vec::new();
-    // What cannot be read back is left out: there is no reason it should not be.
+    // Reading a temporary file should not fail. If it does, return the partial output.
     let _ = file.rewind().and_then(|()| file.read_to_end(&mut bytes));
     String::from_utf8_lossy(&bytes).into_owned()
 }

@@ -1,4 +1,4 @@
-//! What the clients write: trees of files, and images.
+//! Test data: file trees and disk images.
 
 use std::fs::{self, File};
 use std::io::Read;
@@ -12,16 +12,16 @@ use rand::{Rng as _, RngExt as _, SeedableRng as _};
 use super::command::tool;
 use super::{KIB, MIB};
 
-/// Where this machine keeps text of other people; the first that exists is taken.
+/// Directories with realistic files on the host. The first one that exists is used.
 const MACHINE_TREES: [&str; 3] = ["/usr/share/doc", "/usr/share", "/etc"];
 
-/// Files taken over from the machine, and the most bytes of each and of all.
+/// Limits on the files copied from the host: count, size per file and total size.
 const MACHINE_FILES: usize = 300;
 const MACHINE_FILE_BYTES_MAX: u64 = 256 * KIB;
 const MACHINE_BYTES_MAX: u64 = 6 * MIB;
 
-/// Makes a directory with files of this machine and some that are made to be awkward: empty, large,
-/// sparse, deep, linked, named in other scripts.
+/// Creates a tree with files from the host and with edge cases: empty, large, sparse, deeply
+/// nested, linked and non-ASCII.
 pub(crate) fn make_tree(root: &Path) {
     let mut random = StdRng::seed_from_u64(1);
     let machine = root.join("machine");
@@ -42,12 +42,12 @@ pub(crate) fn make_tree(root: &Path) {
     fs::hard_link(made.join("noise"), made.join("same noise")).expect("make a link");
     let sparse = File::create(made.join("sparse")).expect("create a file");
     sparse.set_len(8 * MIB).expect("extend a file");
-    for place in [0, MIB + 5, 3 * MIB, 8 * MIB - 1] {
-        sparse.write_all_at(b"!", place).expect("write to a file");
+    for position in [0, MIB + 5, 3 * MIB, 8 * MIB - 1] {
+        sparse.write_all_at(b"!", position).expect("write to a file");
     }
 }
 
-/// Copies small regular files, in the order of their names, so that a machine has always the same.
+/// Copies small regular files in name order, so that the selection is stable on one host.
 fn copy_machine_files(to: &Path) {
     fs::create_dir_all(to).expect("create a directory");
     let source = MACHINE_TREES.iter().find(|path| Path::new(path).is_dir());
@@ -89,8 +89,8 @@ pub(crate) fn ext4_image(directory: &Path, bytes: u64) -> Ext4Image {
     Ext4Image::create(&directory.join("image"), bytes, &tree)
 }
 
-/// An image of `bytes` bytes whose first half is data, written zeroes and holes in turn, some of
-/// them a single block; the second half is one hole.
+/// Creates an image of `bytes` bytes. The first half mixes data, written zeroes and holes, down to
+/// single blocks. The second half is one hole.
 pub(crate) fn scattered_image(path: &Path, bytes: u64) {
     let mut random = StdRng::seed_from_u64(2);
     let image = File::create(path).expect("create an image");
@@ -111,7 +111,7 @@ pub(crate) fn scattered_image(path: &Path, bytes: u64) {
     }
 }
 
-/// Bytes that are the same whenever asked for with the same `seed`.
+/// Deterministic pseudo-random bytes.
 pub(crate) fn noise(seed: u64, len: usize) -> Vec<u8> {
     let mut bytes = vec![0; len];
     StdRng::seed_from_u64(seed).fill_bytes(&mut bytes);
@@ -123,7 +123,7 @@ pub(crate) fn noise(seed: u64, len: usize) -> Vec<u8> {
 pub(crate) fn assert_same_file(actual: &Path, expected: &Path) {
     let open = |path: &Path| File::open(path).unwrap_or_else(|e| panic!("open {path:?}: {e}"));
     let (mut left, mut right) = (open(actual), open(expected));
-    let len = |file: &File| file.metadata().expect("look at a file").len();
+    let len = |file: &File| file.metadata().expect("stat a file").len();
     assert_eq!(len(&left), len(&right), "length of {actual:?}");
     let (mut left_buffer, mut right_buffer) = (vec![0; 1 << 20], vec![0; 1 << 20]);
     let mut offset = 0;
@@ -131,8 +131,8 @@ pub(crate) fn assert_same_file(actual: &Path, expected: &Path) {
         let read = left.read(&mut left_buffer).expect("read a file");
         right.read_exact(&mut right_buffer[..read]).expect("read a file");
         let differs = |i: &usize| left_buffer[*i] != right_buffer[*i];
-        if let Some(place) = (0..read).find(differs) {
-            panic!("{actual:?} differs from {expected:?} at byte {}", offset + place);
+        if let Some(position) = (0..read).find(differs) {
+            panic!("{actual:?} differs from {expected:?} at byte {}", offset + position);
         }
         if read == 0 {
             return;
@@ -141,7 +141,7 @@ pub(crate) fn assert_same_file(actual: &Path, expected: &Path) {
     }
 }
 
-/// Panics unless two directories hold the same files with the same content, links as links.
+/// Panics unless two directory trees are equal. Symbolic links are not followed.
 #[track_caller]
 pub(crate) fn assert_same_tree(actual: &Path, expected: &Path) {
     let diff = tool("diff").args(["-r", "--no-dereference", "--exclude=lost+found"]);

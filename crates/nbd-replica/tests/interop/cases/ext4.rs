@@ -13,7 +13,8 @@ use super::content::{assert_same_file, assert_same_tree, ext4_image, make_tree, 
 use super::mount::{MountedVolume, require_mounts};
 use super::{KIB, MIB, cluster};
 
-/// A cluster whose volume `volume` holds an ext4 image with the files of `tree` in its directory.
+/// Starts a cluster whose `volume` holds an ext4 image of the `tree` folder in the cluster's
+/// directory.
 fn cluster_with_files() -> Cluster {
     let cluster = cluster("64MiB");
     let image = ext4_image(cluster.directory(), 64 * MIB);
@@ -55,7 +56,7 @@ fn a_file_system_written_to_is_clean_and_complete() {
     mounted.unmount();
 }
 
-/// New files, a large one, one overwritten here and there, one cut off, some gone.
+/// Creates, overwrites, truncates, removes and renames files.
 fn change_files(root: &Path) {
     make_tree(&root.join("again"));
     let mut large = File::create(root.join("large")).expect("create a file");
@@ -63,9 +64,9 @@ fn change_files(root: &Path) {
         large.write_all(&noise(part, 1 << 20)).expect("write to a file");
     }
     large.sync_all().expect("sync a file");
-    for place in 0..200 {
-        let offset = place * 39_119 % (8 * MIB - 4 * KIB);
-        large.write_all_at(&noise(place, 1500), offset).expect("write to a file");
+    for index in 0..200 {
+        let offset = index * 39_119 % (8 * MIB - 4 * KIB);
+        large.write_all_at(&noise(index, 1500), offset).expect("write to a file");
     }
     large.sync_data().expect("sync a file");
     let cut = File::options().write(true).open(root.join("made/noise")).expect("open a file");
@@ -75,7 +76,7 @@ fn change_files(root: &Path) {
 }
 
 #[test]
-fn files_synced_before_the_node_died_are_there_after() {
+fn synced_files_survive_a_crash() {
     require_mounts!();
     let mut cluster = cluster_with_files();
     let source = cluster.directory().join("synced");
@@ -83,7 +84,7 @@ fn files_synced_before_the_node_died_are_there_after() {
     let mounted = mount_volume(&cluster);
     fs::copy(&source, mounted.root().join("synced")).unwrap();
     File::open(mounted.root().join("synced")).unwrap().sync_all().unwrap();
-    // What the file system has in memory only is lost with the connection, as in a power cut.
+    // Unsynced data is lost with the connection, as in a power cut.
     cluster.front_mut().kill_9();
     mounted.abandon();
     cluster.front_mut().start();

@@ -1,4 +1,4 @@
-//! Where a volume has data and where it has holes, as clients see it.
+//! Allocation maps of volumes, as clients report them.
 
 use std::fmt;
 use std::fs::File;
@@ -12,9 +12,9 @@ use super::command::tool;
 /// The granularity of volumes.
 const BLOCK_BYTES: usize = 4096;
 
-/// What a client is told about a range of a volume.
+/// The allocation status of a range.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Kind {
+pub(crate) enum ExtentKind {
     Data,
     /// Allocated, and reads as zero.
     Zero,
@@ -27,7 +27,7 @@ pub(crate) enum Kind {
 pub(crate) struct Extent {
     pub(crate) offset: u64,
     pub(crate) len: u64,
-    pub(crate) kind: Kind,
+    pub(crate) kind: ExtentKind,
 }
 
 impl fmt::Debug for Extent {
@@ -37,8 +37,8 @@ impl fmt::Debug for Extent {
     }
 }
 
-/// The map with these lengths and kinds, from 0 on.
-pub(crate) fn map_of(extents: &[(u64, Kind)]) -> Vec<Extent> {
+/// Builds a map of consecutive extents that starts at offset 0.
+pub(crate) fn map_of(extents: &[(u64, ExtentKind)]) -> Vec<Extent> {
     let mut map = Vec::new();
     for &(len, kind) in extents {
         append(&mut map, len, kind);
@@ -46,16 +46,16 @@ pub(crate) fn map_of(extents: &[(u64, Kind)]) -> Vec<Extent> {
     map
 }
 
-/// The map of an export, as `nbdinfo --map` has it.
+/// The map that `nbdinfo --map` reports.
 pub(crate) fn nbdinfo_map(uri: &str) -> Vec<Extent> {
     let list = json(&tool("nbdinfo").args(["--map", "--json", uri]).run());
     let mut map = Vec::new();
     for entry in list.as_array().expect("a list of extents") {
         assert_eq!(entry["offset"].as_u64(), Some(end(&map)), "extents adjoin: {list}");
         let kind = match (&entry["type"], &entry["description"]) {
-            (t, d) if t == 0 && d == "data" => Kind::Data,
-            (t, d) if t == 2 && d == "zero" => Kind::Zero,
-            (t, d) if t == 3 && d == "hole,zero" => Kind::Hole,
+            (t, d) if t == 0 && d == "data" => ExtentKind::Data,
+            (t, d) if t == 2 && d == "zero" => ExtentKind::Zero,
+            (t, d) if t == 3 && d == "hole,zero" => ExtentKind::Hole,
             _ => panic!("unknown kind of extent: {entry}"),
         };
         append(&mut map, entry["length"].as_u64().expect("a length"), kind);
@@ -63,16 +63,16 @@ pub(crate) fn nbdinfo_map(uri: &str) -> Vec<Extent> {
     map
 }
 
-/// The map of an export, as `qemu-img map` has it: it knows data and zeroes.
+/// The map that `qemu-img map` reports.
 pub(crate) fn qemu_map(uri: &str) -> Vec<Extent> {
     let list = json(&tool("qemu-img").args(["map", "--output=json", "-f", "raw", uri]).run());
     let mut map = Vec::new();
     for entry in list.as_array().expect("a list of extents") {
         assert_eq!(entry["start"].as_u64(), Some(end(&map)), "extents adjoin: {list}");
         let kind = match (entry["data"].as_bool(), entry["zero"].as_bool()) {
-            (Some(true), Some(false)) => Kind::Data,
-            (Some(true), Some(true)) => Kind::Zero,
-            (Some(false), Some(true)) => Kind::Hole,
+            (Some(true), Some(false)) => ExtentKind::Data,
+            (Some(true), Some(true)) => ExtentKind::Zero,
+            (Some(false), Some(true)) => ExtentKind::Hole,
             _ => panic!("unknown kind of extent: {entry}"),
         };
         append(&mut map, entry["length"].as_u64().expect("a length"), kind);
@@ -80,8 +80,7 @@ pub(crate) fn qemu_map(uri: &str) -> Vec<Extent> {
     map
 }
 
-/// The map that a volume has after a file was copied onto it as sparsely as can be: a hole for each
-/// block of zeroes.
+/// The expected map after a fully sparse copy of `file`: every zero block is a hole.
 pub(crate) fn sparsest_map(file: &Path) -> Vec<Extent> {
     let mut file = File::open(file).expect("open an image");
     let mut map = Vec::new();
@@ -94,7 +93,11 @@ pub(crate) fn sparsest_map(file: &Path) -> Vec<Extent> {
         assert_eq!(read % BLOCK_BYTES, 0, "images are read in whole blocks");
         for block in buffer[..read].chunks(BLOCK_BYTES) {
             let zero = block.iter().all(|&byte| byte == 0);
-            append(&mut map, BLOCK_BYTES as u64, if zero { Kind::Hole } else { Kind::Data });
+            append(
+                &mut map,
+                BLOCK_BYTES as u64,
+                if zero { ExtentKind::Hole } else { ExtentKind::Data },
+            );
         }
     }
 }
@@ -109,7 +112,7 @@ pub(crate) fn assert_same_map(actual: &[Extent], expected: &[Extent]) {
 }
 
 /// Adds a range, joined with the last one if that is of the same kind.
-fn append(map: &mut Vec<Extent>, len: u64, kind: Kind) {
+fn append(map: &mut Vec<Extent>, len: u64, kind: ExtentKind) {
     match map.last_mut() {
         Some(last) if last.kind == kind => last.len += len,
         _ => map.push(Extent { offset: end(map), len, kind }),
@@ -120,7 +123,7 @@ fn end(map: &[Extent]) -> u64 {
     map.last().map_or(0, |last| last.offset + last.len)
 }
 
-/// The JSON that a client wrote.
+/// Parses a tool's JSON output.
 pub(crate) fn json(text: &str) -> Value {
     serde_json::from_str(text).unwrap_or_else(|e| panic!("not JSON: {e}\n{text}"))
 }

@@ -1,10 +1,9 @@
-//! The cases.
+//! The interoperability test cases. A test is skipped if its client is not installed.
 //!
-//! A module for each client: [`nbdinfo`], [`nbdcopy`], [`qemu`], [`fio`], [`ext4`] (through nbdfuse
-//! and a loop device). Then what concerns several: [`multi_conn`], [`restart`], [`old_clients`],
-//! and [`trouble`], of which there must be none. The helpers are [`command`] (running a program),
-//! [`map`] (where data is), [`content`] (what to write), [`mount`] and [`cluster`] (what they
-//! meet). A test whose client is not installed skips itself.
+//! - By client: [`nbdinfo`], [`nbdcopy`], [`qemu`], [`fio`], [`ext4`] (through nbdfuse and a loop
+//!   device).
+//! - Across clients: [`multi_conn`], [`restart`], [`old_clients`], [`trouble`].
+//! - Helpers: [`command`], [`map`], [`content`], [`mount`], [`cluster`].
 
 mod cluster;
 mod command;

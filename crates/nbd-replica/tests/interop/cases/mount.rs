@@ -1,4 +1,4 @@
-//! volume -> nbdfuse -> file -> loop device -> ext4 -> directory, and back again whatever happens.
+//! Mounts a volume (nbdfuse -> loop device -> ext4), and cleans up even after a failure.
 
 use std::fs::{self, File};
 use std::os::unix::fs::MetadataExt as _;
@@ -11,10 +11,10 @@ use nbd_testkit::tools;
 
 use super::command::tool;
 
-/// How long nbdfuse may take to come up, and to end once it is unmounted.
+/// Timeout for nbdfuse to start, and to exit after the unmount.
 const DEADLINE: Duration = Duration::from_secs(20);
 
-/// The bit of `CAP_SYS_ADMIN`, without which root may mount nothing, as in most containers.
+/// The capability needed for mounting. Most containers lack it, even for root.
 const CAP_SYS_ADMIN: u64 = 1 << 21;
 
 /// Skips the calling test unless this machine can mount a volume.
@@ -23,7 +23,7 @@ macro_rules! require_mounts {
         nbd_testkit::require_tools![
             "nbdfuse", "nbdcopy", "losetup", "mount", "umount", "mke2fs", "e2fsck",
         ];
-        if let Some(reason) = super::mount::obstacle() {
+        if let Some(reason) = super::mount::missing_requirement() {
             nbd_testkit::tools::skip(file!(), &reason);
             return;
         }
@@ -31,8 +31,8 @@ macro_rules! require_mounts {
 }
 pub(crate) use require_mounts;
 
-/// Why this machine cannot mount a volume, if so.
-pub(crate) fn obstacle() -> Option<String> {
+/// Returns the reason if this machine cannot mount a volume.
+pub(crate) fn missing_requirement() -> Option<String> {
     let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
     let capabilities = status.lines().find_map(|line| line.strip_prefix("CapEff:"));
     let capabilities = capabilities.and_then(|hex| u64::from_str_radix(hex.trim(), 16).ok());
@@ -44,9 +44,9 @@ pub(crate) fn obstacle() -> Option<String> {
     devices.into_iter().find(closed).map(|device| format!("needs {device}"))
 }
 
-/// A volume's file system in a directory. Dropping it undoes every step that was taken.
+/// A mounted volume. Dropping it unmounts the volume and releases the devices.
 pub(crate) struct MountedVolume {
-    // In the order in which they must go.
+    // The fields are declared in drop order.
     directory: Option<MountedDirectory>,
     device: Option<LoopDevice>,
     file: FuseFile,
@@ -69,45 +69,44 @@ impl MountedVolume {
         &self.directory.as_ref().expect("mounted until dropped").path
     }
 
-    /// Writes back everything and undoes every step.
+    /// Syncs and unmounts the file system, then releases the loop device and nbdfuse.
     ///
     /// # Panics
-    /// If any of them fails.
+    /// If any step fails.
     pub(crate) fn unmount(mut self) {
         let mut directory = self.directory.take().expect("mounted until dropped");
         tool("sync").arg("-f").arg(&directory.path).run();
         tool("umount").arg(&directory.path).run();
-        directory.gone = true;
+        directory.released = true;
         let mut device = self.device.take().expect("attached until dropped");
         tool("losetup").arg("-d").arg(&device.path).run();
-        device.gone = true;
-        assert!(device.lets_go(), "{} still holds its file", device.path.display());
+        device.released = true;
+        assert!(device.wait_detached(), "{} still holds its file", device.path.display());
         tool("umount").arg(&self.file.mount_point).run();
-        assert!(self.file.ends(), "nbdfuse still runs after {DEADLINE:?}");
-        self.file.gone = true;
+        assert!(self.file.wait_exit(), "nbdfuse still runs after {DEADLINE:?}");
+        self.file.released = true;
     }
 
-    /// Undoes every step, whatever of it fails: the volume is gone.
+    /// Cleans up and ignores errors. Use this after the connection to the volume is lost.
     pub(crate) fn abandon(self) {}
 }
 
-/// A mounted directory.
 struct MountedDirectory {
     path: PathBuf,
-    gone: bool,
+    released: bool,
 }
 
 impl MountedDirectory {
     fn mount(device: &Path, path: &Path) -> Self {
         fs::create_dir_all(path).expect("create a mount point");
         tool("mount").args(["-t", "ext4"]).arg(device).arg(path).run();
-        Self { path: path.to_owned(), gone: false }
+        Self { path: path.to_owned(), released: false }
     }
 }
 
 impl Drop for MountedDirectory {
     fn drop(&mut self) {
-        if !self.gone {
+        if !self.released {
             clean_up("umount", &["-l"], &self.path);
         }
     }
@@ -117,18 +116,18 @@ impl Drop for MountedDirectory {
 struct LoopDevice {
     path: PathBuf,
     file: PathBuf,
-    gone: bool,
+    released: bool,
 }
 
 impl LoopDevice {
     fn attach(file: &Path) -> Self {
         let path = tool("losetup").args(["--find", "--show"]).arg(file).run();
-        Self { path: PathBuf::from(path.trim()), file: file.to_owned(), gone: false }
+        Self { path: PathBuf::from(path.trim()), file: file.to_owned(), released: false }
     }
 
-    /// Waits until the device has let go of its file. `losetup -d` returns before that if anybody
-    /// has the device open, as programs do that look at all devices for a file system.
-    fn lets_go(&self) -> bool {
+    /// Waits until the device releases its backing file. `losetup -d` returns early if another
+    /// process, such as a file system prober, has the device open.
+    fn wait_detached(&self) -> bool {
         let name = self.path.file_name().expect("a device has a name");
         let backing = Path::new("/sys/block").join(name).join("loop/backing_file");
         let holds = || {
@@ -145,18 +144,18 @@ impl LoopDevice {
 
 impl Drop for LoopDevice {
     fn drop(&mut self) {
-        if !self.gone {
+        if !self.released {
             clean_up("losetup", &["-d"], &self.path);
         }
     }
 }
 
-/// An nbdfuse process, and the directory in which it shows the volume as a file.
+/// An nbdfuse process that exposes the volume as a file.
 struct FuseFile {
     mount_point: PathBuf,
     process: Child,
     stderr: PathBuf,
-    gone: bool,
+    released: bool,
 }
 
 impl FuseFile {
@@ -169,7 +168,7 @@ impl FuseFile {
         command.arg(mount_point.join("volume")).arg(uri).stdin(Stdio::null()).stderr(log);
         let process = command.spawn().expect("start nbdfuse");
         let mount_point = mount_point.to_owned();
-        let mut file = Self { mount_point, process, stderr, gone: false };
+        let mut file = Self { mount_point, process, stderr, released: false };
         file.wait_mounted();
         file
     }
@@ -189,8 +188,8 @@ impl FuseFile {
         self.mount_point.join("volume")
     }
 
-    /// Whether nbdfuse ends by itself, as it does once nobody has its directory mounted.
-    fn ends(&mut self) -> bool {
+    /// Waits for nbdfuse to exit after the unmount. Returns `false` on a timeout.
+    fn wait_exit(&mut self) -> bool {
         let started = Instant::now();
         while started.elapsed() < DEADLINE {
             if self.process.try_wait().is_ok_and(|status| status.is_some()) {
@@ -204,7 +203,7 @@ impl FuseFile {
 
 impl Drop for FuseFile {
     fn drop(&mut self) {
-        if self.gone {
+        if self.released {
             return;
         }
         if thread::panicking() {
@@ -212,15 +211,15 @@ impl Drop for FuseFile {
             eprintln!("nbdfuse wrote:\n{written}");
         }
         clean_up("umount", &["-l"], &self.mount_point);
-        if !self.ends() {
+        if !self.wait_exit() {
             let _ = self.process.kill();
             let _ = self.process.wait();
         }
     }
 }
 
-/// Runs a program that must not fail the test: it runs while one is failing, or when the volume is
-/// gone and failing is right.
+/// Runs a clean-up command and only prints failures. The test may already be panicking, or the
+/// volume may be lost on purpose.
 fn clean_up(name: &str, arguments: &[&str], path: &Path) {
     match tool(name).args(arguments).arg(path).try_outcome() {
         Ok(outcome) if outcome.status.success() => {}

@@ -4,14 +4,14 @@ use nbd_testkit::{NbdClient, require_tools};
 
 use super::command::tool;
 use super::content::{assert_same_file, noise, scattered_image};
-use super::fio::{Moved, fio};
+use super::fio::{FioBytes, fio};
 use super::{KIB, MIB, cluster};
 
 #[test]
-fn clients_are_told_that_they_may() {
+fn multi_conn_is_advertised() {
     require_tools!["nbdinfo"];
     let cluster = cluster("1MiB");
-    // It says so by its exit status.
+    // The exit status carries the result.
     tool("nbdinfo").args(["--can", "multi-conn", &cluster.front().uri("volume")]).run();
 }
 
@@ -44,19 +44,19 @@ fn four_connections_read_back_what_one_copied() {
 }
 
 #[test]
-fn what_four_connections_wrote_four_others_verify() {
+fn writes_on_four_connections_verify_on_four_others() {
     require_tools!["fio"];
     let cluster = cluster("64MiB");
     let arguments =
         ["--rw=randwrite", "--bs=4k", "--numjobs=4", "--size=4m", "--offset_increment=4m"];
-    let moved = fio(&cluster, "volume", &[&arguments[..], &["--do_verify=0"]].concat());
-    assert_eq!(moved, Moved { written: 16 * MIB, read: 0, trimmed: 0 });
-    let moved = fio(&cluster, "volume", &[&arguments[..], &["--verify_only"]].concat());
-    assert_eq!(moved.read, 16 * MIB);
+    let bytes = fio(&cluster, "volume", &[&arguments[..], &["--do_verify=0"]].concat());
+    assert_eq!(bytes, FioBytes { written: 16 * MIB, read: 0, trimmed: 0 });
+    let bytes = fio(&cluster, "volume", &[&arguments[..], &["--verify_only"]].concat());
+    assert_eq!(bytes.read, 16 * MIB);
 }
 
 #[test]
-fn what_one_connection_wrote_the_others_read_at_once() {
+fn a_write_is_immediately_visible_on_other_connections() {
     let cluster = cluster("8MiB");
     let connect = |_| cluster.front().connect("volume").unwrap();
     let mut clients: Vec<NbdClient> = (0..4).map(connect).collect();

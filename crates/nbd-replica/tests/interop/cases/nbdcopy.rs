@@ -9,7 +9,7 @@ use super::content::{assert_same_file, ext4_image, scattered_image};
 use super::map::{assert_same_map, nbdinfo_map, sparsest_map};
 use super::{MIB, cluster};
 
-/// Copies an ext4 image in and out with `flags`, and expects it back bit by bit.
+/// Copies an ext4 image in and out with `flags`, and asserts that the copy is identical.
 fn copy_in_and_out(flags: &[&str]) {
     let cluster = cluster("64MiB");
     let uri = cluster.front().uri("volume");
@@ -22,19 +22,19 @@ fn copy_in_and_out(flags: &[&str]) {
 }
 
 #[test]
-fn an_image_comes_back_as_it_was() {
+fn an_image_round_trips() {
     require_tools!["nbdcopy", "mke2fs", "e2fsck"];
     copy_in_and_out(&[]);
 }
 
 #[test]
-fn an_image_comes_back_as_it_was_one_request_at_a_time() {
+fn an_image_round_trips_one_request_at_a_time() {
     require_tools!["nbdcopy", "mke2fs", "e2fsck"];
     copy_in_and_out(&["--connections=1", "--requests=1"]);
 }
 
 #[test]
-fn an_image_comes_back_as_it_was_without_libnbds_threads() {
+fn an_image_round_trips_without_libnbds_threads() {
     require_tools!["nbdcopy", "mke2fs", "e2fsck"];
     copy_in_and_out(&["--synchronous", "--request-size=1048576", "--flush"]);
 }
@@ -57,7 +57,7 @@ fn holes_stay_holes() {
 }
 
 #[test]
-fn what_a_volume_held_before_does_not_show_through_holes() {
+fn holes_in_an_image_erase_old_volume_data() {
     require_tools!["nbdcopy", "nbdinfo"];
     let cluster = cluster("32MiB");
     let uri = cluster.front().uri("volume");

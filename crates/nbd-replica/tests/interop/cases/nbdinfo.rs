@@ -1,15 +1,15 @@
-//! What nbdinfo tells of an export.
+//! Export properties and allocation maps, as nbdinfo reports them.
 
 use nbd_testkit::require_tools;
 use serde_json::json;
 
 use super::cluster;
 use super::command::tool;
-use super::map::{Kind, assert_same_map, json, map_of, nbdinfo_map};
+use super::map::{ExtentKind, assert_same_map, json, map_of, nbdinfo_map};
 use super::{KIB, MIB};
 
 #[test]
-fn an_export_shows_its_size_abilities_and_block_sizes() {
+fn an_export_shows_its_size_capabilities_and_block_sizes() {
     require_tools!["nbdinfo"];
     let cluster = cluster("64MiB");
     let uri = cluster.front().uri("volume");
@@ -48,7 +48,7 @@ fn the_protocol_is_fixed_newstyle_with_structured_replies() {
 }
 
 #[test]
-fn the_page_for_people_shows_the_same() {
+fn the_text_output_shows_the_export_properties() {
     require_tools!["nbdinfo"];
     let cluster = cluster("64MiB");
     let page = tool("nbdinfo").arg(cluster.front().uri("volume")).run();
@@ -85,7 +85,7 @@ fn the_empty_name_is_the_default_volume() {
     require_tools!["nbdinfo"];
     let cluster = cluster("1MiB");
     cluster.front().connect("default").unwrap().write(0, b"here").unwrap();
-    let expected = map_of(&[(4 * KIB, Kind::Data), (MIB - 4 * KIB, Kind::Hole)]);
+    let expected = map_of(&[(4 * KIB, ExtentKind::Data), (MIB - 4 * KIB, ExtentKind::Hole)]);
     assert_same_map(&nbdinfo_map(&cluster.front().uri("")), &expected);
 }
 
@@ -95,56 +95,56 @@ fn the_map_is_exact_to_the_block() {
     let cluster = cluster("64MiB");
     let uri = cluster.front().uri("volume");
     let mut client = cluster.front().connect("volume").unwrap();
-    assert_same_map(&nbdinfo_map(&uri), &map_of(&[(64 * MIB, Kind::Hole)]));
+    assert_same_map(&nbdinfo_map(&uri), &map_of(&[(64 * MIB, ExtentKind::Hole)]));
 
-    // Single blocks, one of them at the end of a chunk; a byte; across a chunk's end.
+    // Write a block, the last block of a chunk, one byte, and a range across a chunk boundary.
     client.write(8 * KIB, &[1; 4096]).unwrap();
     client.write(60 * KIB, &[2; 4096]).unwrap();
     client.write(MIB + 5, &[3]).unwrap();
     client.write(2 * MIB - 2, &[4; 4]).unwrap();
     let expected = map_of(&[
-        (8 * KIB, Kind::Hole),
-        (4 * KIB, Kind::Data),
-        (48 * KIB, Kind::Hole),
-        (4 * KIB, Kind::Data),
-        (MIB - 64 * KIB, Kind::Hole),
-        (4 * KIB, Kind::Data),
-        (MIB - 8 * KIB, Kind::Hole),
-        (8 * KIB, Kind::Data),
-        (62 * MIB - 4 * KIB, Kind::Hole),
+        (8 * KIB, ExtentKind::Hole),
+        (4 * KIB, ExtentKind::Data),
+        (48 * KIB, ExtentKind::Hole),
+        (4 * KIB, ExtentKind::Data),
+        (MIB - 64 * KIB, ExtentKind::Hole),
+        (4 * KIB, ExtentKind::Data),
+        (MIB - 8 * KIB, ExtentKind::Hole),
+        (8 * KIB, ExtentKind::Data),
+        (62 * MIB - 4 * KIB, ExtentKind::Hole),
     ]);
     assert_same_map(&nbdinfo_map(&uri), &expected);
 }
 
 #[test]
-fn the_map_tells_trimmed_zeroed_and_kept_ranges_apart() {
+fn the_map_distinguishes_holes_zeroes_and_data() {
     require_tools!["nbdinfo"];
     let cluster = cluster("4MiB");
     let mut client = cluster.front().connect("volume").unwrap();
     client.write(0, &vec![1; 512 << 10]).unwrap();
-    // A trim leaves blocks alone that it covers in part; zeroes are exact to the byte.
+    // A trim skips partially covered blocks. Write-zeroes is exact to the byte.
     client.trim(5 * KIB, 12 * KIB).unwrap();
     client.write_zeroes(64 * KIB, 64 * KIB, false).unwrap();
     client.write_zeroes(200 * KIB, 8 * KIB, true).unwrap();
     client.write_zeroes(300 * KIB + 1, 4 * KIB, false).unwrap();
     client.write_zeroes(2 * MIB, MIB, true).unwrap();
     let expected = map_of(&[
-        (8 * KIB, Kind::Data),
-        (8 * KIB, Kind::Hole),
-        (48 * KIB, Kind::Data),
-        (64 * KIB, Kind::Hole),
-        (72 * KIB, Kind::Data),
-        (8 * KIB, Kind::Zero),
-        (304 * KIB, Kind::Data),
-        (1536 * KIB, Kind::Hole),
-        (MIB, Kind::Zero),
-        (MIB, Kind::Hole),
+        (8 * KIB, ExtentKind::Data),
+        (8 * KIB, ExtentKind::Hole),
+        (48 * KIB, ExtentKind::Data),
+        (64 * KIB, ExtentKind::Hole),
+        (72 * KIB, ExtentKind::Data),
+        (8 * KIB, ExtentKind::Zero),
+        (304 * KIB, ExtentKind::Data),
+        (1536 * KIB, ExtentKind::Hole),
+        (MIB, ExtentKind::Zero),
+        (MIB, ExtentKind::Hole),
     ]);
     assert_same_map(&nbdinfo_map(&cluster.front().uri("volume")), &expected);
 }
 
 #[test]
-fn the_map_of_a_terabyte_comes_at_once() {
+fn a_sparse_terabyte_is_mapped_quickly() {
     require_tools!["nbdinfo"];
     let cluster = cluster("1TiB");
     let tib = 1024 * 1024 * MIB;
@@ -152,10 +152,10 @@ fn the_map_of_a_terabyte_comes_at_once() {
     client.write(tib / 2, &[1; 4096]).unwrap();
     client.write(tib - 1, &[1]).unwrap();
     let expected = map_of(&[
-        (tib / 2, Kind::Hole),
-        (4 * KIB, Kind::Data),
-        (tib / 2 - 8 * KIB, Kind::Hole),
-        (4 * KIB, Kind::Data),
+        (tib / 2, ExtentKind::Hole),
+        (4 * KIB, ExtentKind::Data),
+        (tib / 2 - 8 * KIB, ExtentKind::Hole),
+        (4 * KIB, ExtentKind::Data),
     ]);
     assert_same_map(&nbdinfo_map(&cluster.front().uri("volume")), &expected);
 }

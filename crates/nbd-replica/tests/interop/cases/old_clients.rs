@@ -1,4 +1,4 @@
-//! Clients that know less of the protocol: no `OPT_GO`, no structured replies.
+//! Old clients that support neither `OPT_GO` nor structured replies.
 
 use nbd_proto::{ClientGoal, ReplyStyle};
 use nbd_testkit::{ClientError, Cluster, ConnectOptions, NbdClient, require_tools};
@@ -7,8 +7,8 @@ use super::command::tool;
 use super::content::noise;
 use super::{MIB, cluster};
 
-/// As a client from before 2016 attaches.
-fn connect_as_of_old(cluster: &Cluster, export: &str) -> Result<NbdClient, ClientError> {
+/// Attaches like a client from before 2016.
+fn connect_old_client(cluster: &Cluster, export: &str) -> Result<NbdClient, ClientError> {
     let options = ConnectOptions {
         export: export.to_owned(),
         replies: ReplyStyle::Simple,
@@ -22,7 +22,7 @@ fn connect_as_of_old(cluster: &Cluster, export: &str) -> Result<NbdClient, Clien
 #[test]
 fn an_old_client_attaches_by_export_name() {
     let cluster = cluster("8MiB");
-    let client = connect_as_of_old(&cluster, "volume").unwrap();
+    let client = connect_old_client(&cluster, "volume").unwrap();
     assert_eq!(client.size(), 8 * MIB);
     assert_eq!(client.attached().replies, ReplyStyle::Simple);
 }
@@ -30,7 +30,7 @@ fn an_old_client_attaches_by_export_name() {
 #[test]
 fn an_old_client_writes_what_a_new_one_reads() {
     let cluster = cluster("8MiB");
-    let mut old = connect_as_of_old(&cluster, "volume").unwrap();
+    let mut old = connect_old_client(&cluster, "volume").unwrap();
     let mut new = cluster.front().connect("volume").unwrap();
     let data = noise(3, 300_000);
     old.write(1234, &data).unwrap();
@@ -44,9 +44,9 @@ fn an_old_client_writes_what_a_new_one_reads() {
 }
 
 #[test]
-fn an_old_client_is_hung_up_on_if_there_is_no_such_export() {
+fn an_old_client_is_disconnected_for_an_unknown_export() {
     let cluster = crate::start(Cluster::builder().auto_create(false));
-    let refusal = connect_as_of_old(&cluster, "volume").unwrap_err();
+    let refusal = connect_old_client(&cluster, "volume").unwrap_err();
     assert!(matches!(refusal, ClientError::Closed), "{refusal:?}");
 }
 

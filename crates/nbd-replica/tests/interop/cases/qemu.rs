@@ -1,10 +1,10 @@
-//! qemu-img and qemu-io, which speak NBD by qemu's own client.
+//! qemu-img and qemu-io, which use qemu's own NBD client.
 
 use nbd_testkit::require_tools;
 
-use super::command::{Outcome, tool};
+use super::command::{ToolOutput, tool};
 use super::content::{assert_same_file, ext4_image, scattered_image};
-use super::map::{Kind, assert_same_map, map_of, nbdinfo_map, qemu_map, sparsest_map};
+use super::map::{ExtentKind, assert_same_map, map_of, nbdinfo_map, qemu_map, sparsest_map};
 use super::{KIB, MIB, cluster};
 
 /// Panics unless `qemu-img compare` finds two images to be the same, byte by byte.
@@ -75,21 +75,21 @@ fn a_volume_is_converted_out_to_raw_and_qcow2() {
     nbd_testkit::Ext4Image::at(&back).check();
 }
 
-/// Runs qemu-io commands in one process. It ends with an error if any of them fails.
-fn qemu_io(uri: &str, commands: &[&str]) -> Outcome {
+/// Runs the commands in one qemu-io process, which fails if any command fails.
+fn qemu_io(uri: &str, commands: &[&str]) -> ToolOutput {
     let commands = commands.iter().flat_map(|command| ["-c", command]);
     tool("qemu-io").args(["-f", "raw"]).args(commands).arg(uri).outcome()
 }
 
 #[track_caller]
-fn qemu_io_does(uri: &str, commands: &[&str]) {
+fn assert_qemu_io_succeeds(uri: &str, commands: &[&str]) {
     let outcome = qemu_io(uri, commands);
     assert!(outcome.status.success(), "{outcome}");
     assert!(!outcome.stdout.contains("failed"), "{outcome}");
 }
 
 #[test]
-fn patterns_read_back_wherever_they_lie() {
+fn patterns_read_back_at_any_offset() {
     require_tools!["qemu-io"];
     let cluster = cluster("64MiB");
     let uri = cluster.front().uri("volume");
@@ -102,7 +102,7 @@ fn patterns_read_back_wherever_they_lie() {
         "write -P 0x66 67108863 1",
         "writev -P 0x77 10M 512 4096 1000 65536",
     ];
-    qemu_io_does(&uri, &write);
+    assert_qemu_io_succeeds(&uri, &write);
     let read = [
         "read -P 0x11 0 4k",
         "read -P 0x22 4096 904",
@@ -117,11 +117,11 @@ fn patterns_read_back_wherever_they_lie() {
         "read -P 0 67108000 863",
         "read -P 0x66 67108863 1",
     ];
-    qemu_io_does(&uri, &read);
+    assert_qemu_io_succeeds(&uri, &read);
 }
 
 #[test]
-fn a_wrong_pattern_is_seen() {
+fn a_wrong_pattern_is_detected() {
     require_tools!["qemu-io"];
     let cluster = cluster("1MiB");
     let uri = cluster.front().uri("volume");
@@ -152,41 +152,41 @@ fn zeroes_and_discards_read_as_zero_and_show_in_the_map() {
         "read -P 0 7340033 6",
         "read -P 1 7340039 1048569",
     ];
-    qemu_io_does(&uri, &commands);
+    assert_qemu_io_succeeds(&uri, &commands);
     let expected = map_of(&[
-        (MIB, Kind::Data),
-        (MIB, Kind::Zero),
-        (MIB, Kind::Data),
-        (MIB + 64 * KIB, Kind::Hole),
-        (MIB - 64 * KIB, Kind::Data),
-        (MIB, Kind::Hole),
-        (2 * MIB, Kind::Data),
+        (MIB, ExtentKind::Data),
+        (MIB, ExtentKind::Zero),
+        (MIB, ExtentKind::Data),
+        (MIB + 64 * KIB, ExtentKind::Hole),
+        (MIB - 64 * KIB, ExtentKind::Data),
+        (MIB, ExtentKind::Hole),
+        (2 * MIB, ExtentKind::Data),
     ]);
     assert_same_map(&nbdinfo_map(&uri), &expected);
 }
 
 #[test]
-fn requests_in_flight_together_are_all_carried_out() {
+fn concurrent_requests_all_succeed() {
     require_tools!["qemu-io"];
     let cluster = cluster("64MiB");
     let uri = cluster.front().uri("volume");
-    let place = |n: u64| n * (MIB + 4 * KIB + 512);
-    let write = (1..50).map(|n| format!("aio_write -P {n} {} 70000", place(n)));
-    let read = (1..50).map(|n| format!("aio_read -P {n} {} 70000", place(n)));
+    let offset = |n: u64| n * (MIB + 4 * KIB + 512);
+    let write = (1..50).map(|n| format!("aio_write -P {n} {} 70000", offset(n)));
+    let read = (1..50).map(|n| format!("aio_read -P {n} {} 70000", offset(n)));
     let wait = || std::iter::once("aio_flush".to_owned());
     let commands: Vec<_> = write.chain(wait()).chain(read).chain(wait()).collect();
     let commands: Vec<_> = commands.iter().map(String::as_str).collect();
-    qemu_io_does(&uri, &commands);
+    assert_qemu_io_succeeds(&uri, &commands);
 }
 
 #[test]
-fn writes_through_the_cache_are_there_for_the_next_process() {
+fn fua_and_flushed_writes_are_visible_to_the_next_process() {
     require_tools!["qemu-io"];
     let cluster = cluster("8MiB");
     let uri = cluster.front().uri("volume");
     // -f: with FUA.
-    qemu_io_does(&uri, &["write -f -P 9 1000 5000", "write -P 8 1M 64k", "flush"]);
-    qemu_io_does(&uri, &["read -P 9 1000 5000", "read -P 8 1M 64k"]);
+    assert_qemu_io_succeeds(&uri, &["write -f -P 9 1000 5000", "write -P 8 1M 64k", "flush"]);
+    assert_qemu_io_succeeds(&uri, &["read -P 9 1000 5000", "read -P 8 1M 64k"]);
 }
 
 #[test]
@@ -194,5 +194,5 @@ fn a_request_of_32_mib_is_carried_out() {
     require_tools!["qemu-io"];
     let cluster = cluster("64MiB");
     let uri = cluster.front().uri("volume");
-    qemu_io_does(&uri, &["write -P 5 1M 32M", "read -P 5 1M 32M", "read -P 0 33M 31M"]);
+    assert_qemu_io_succeeds(&uri, &["write -P 5 1M 32M", "read -P 5 1M 32M", "read -P 0 33M 31M"]);
 }

@@ -1,4 +1,4 @@
-//! What the servers themselves say of their clients.
+//! The server's logs and metrics after normal use by third-party clients.
 
 use nbd_testkit::{Cluster, ServerProcess, require_tools};
 
@@ -8,7 +8,7 @@ use super::fio::fio;
 use super::map::{nbdinfo_map, qemu_map};
 use super::{MIB, cluster};
 
-/// Every client at its work, one after the other.
+/// Runs a typical workload with each client in turn.
 fn use_all_clients(cluster: &Cluster) {
     let uri = cluster.front().uri("volume");
     let image = cluster.directory().join("image");
@@ -31,17 +31,18 @@ fn clients_cause_no_warning_and_no_refusal() {
     let mut cluster = cluster("32MiB");
     use_all_clients(&cluster);
     let log = cluster.front().stderr();
-    let grave = |line: &&str| line.contains(" WARN ") || line.contains(" ERROR ");
-    assert_eq!(log.lines().filter(grave).collect::<Vec<_>>(), [""; 0]);
+    let is_warning = |line: &&str| line.contains(" WARN ") || line.contains(" ERROR ");
+    assert_eq!(log.lines().filter(is_warning).collect::<Vec<_>>(), [""; 0]);
     for name in
         ["nbd_requests_refused_total", "nbd_requests_failed_total", "nbd_connections_refused_total"]
     {
         assert_eq!(metric(cluster.front(), name), 0, "{name}");
     }
-    let mut of_nodes = |name| cluster.nodes().iter().map(|node| metric(node, name)).sum::<u64>();
-    assert_eq!(of_nodes("store_corrupt_reads_total"), 0);
-    // Else none of these tests has read from the chunk store.
-    assert!(of_nodes("checkpoint_seconds_count") > 0);
+    let mut sum_over_nodes =
+        |name| cluster.nodes().iter().map(|node| metric(node, name)).sum::<u64>();
+    assert_eq!(sum_over_nodes("store_corrupt_reads_total"), 0);
+    // Without a checkpoint, no read would have come from the data file.
+    assert!(sum_over_nodes("checkpoint_seconds_count") > 0);
 }
 
 #[test]
@@ -60,5 +61,5 @@ fn metric(server: &ServerProcess, name: &str) -> u64 {
     let page = server.get("/metrics").body;
     let value = page.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
     let value = value.unwrap_or_else(|| panic!("no {name} in\n{page}"));
-    value.parse().unwrap_or_else(|_| panic!("{name} is {value}, no count"))
+    value.parse().unwrap_or_else(|_| panic!("{name} is {value}, not an integer"))
 }
