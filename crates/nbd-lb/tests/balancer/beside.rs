@@ -1,17 +1,17 @@
-//! What goes on beside a test.
+//! Background activity during a test.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread;
 
-/// Does something over and over beside a test, until it is told to stop.
-pub(crate) struct Beside {
+/// Repeats an action on a separate thread until stopped.
+pub(crate) struct BackgroundLoop {
     stop: Arc<AtomicBool>,
     rounds: Arc<AtomicU64>,
     thread: Option<thread::JoinHandle<()>>,
 }
 
-impl Beside {
+impl BackgroundLoop {
     pub(crate) fn start(mut act: impl FnMut() + Send + 'static) -> Self {
         let (stop, rounds) = <(Arc<AtomicBool>, Arc<AtomicU64>)>::default();
         let shared = (stop.clone(), rounds.clone());
@@ -24,12 +24,11 @@ impl Beside {
         Self { stop, rounds, thread: Some(thread) }
     }
 
-    /// Rounds so far.
     pub(crate) fn rounds(&self) -> u64 {
         self.rounds.load(Ordering::Relaxed)
     }
 
-    /// Stops it. Gives how many rounds there were, all of which went well.
+    /// Stops the loop and returns the number of rounds. Panics if any round panicked.
     pub(crate) fn stop(mut self) -> u64 {
         self.stop.store(true, Ordering::Relaxed);
         self.thread.take().unwrap().join().unwrap();

@@ -1,4 +1,4 @@
-//! Clients attached through the load balancer: what they see of what happens to replicas.
+//! Replay mode: clients of the load balancer stay connected when replicas fail.
 
 use std::process::Command;
 use std::thread;
@@ -11,9 +11,8 @@ use nbd_testkit::{
 
 use crate::support::{Balancer, cluster, start, toml, wait_until};
 
-/// No client may stand still for longer while one term passes: votes that are split cost another.
-/// Far above the promise, which a release build is measured against: tests run in debug builds on
-/// machines that do other things.
+/// Maximum client stall per election; a split vote needs another election. This is far above the
+/// target for release builds, because tests run debug builds on busy machines.
 const STALL_MAX: Duration = Duration::from_secs(5);
 
 fn load(balancer: &Balancer) -> Load {
@@ -26,12 +25,12 @@ fn wait_for(load: &Load, answers: u64) {
     load.wait_for_answers(answers).unwrap_or_else(|failure| panic!("{failure}"));
 }
 
-/// Stops a load and checks all that it knows: through the load balancer and at each replica.
+/// Stops the load and verifies its data through the load balancer and every replica.
 fn finish(load: Load, cluster: &mut Cluster, balancer: &Balancer) -> Finished {
     finish_at(load, cluster, &balancer.target())
 }
 
-/// The same through the load balancer at this address.
+/// Like [`finish`], for a load balancer given by its address.
 pub(crate) fn finish_at(load: Load, cluster: &mut Cluster, balancer: &Target) -> Finished {
     cluster.wait_until_serving();
     let mut finished = load.stop().unwrap_or_else(|failure| panic!("{failure}"));
@@ -43,22 +42,23 @@ pub(crate) fn finish_at(load: Load, cluster: &mut Cluster, balancer: &Target) ->
     finished
 }
 
-/// The term that the shard has come to, by what its replicas say.
+/// The highest term that any replica reports.
 pub(crate) fn term(cluster: &Cluster) -> f64 {
-    let places = 0..cluster.targets().len();
-    let terms = places.filter_map(|place| cluster.at(place).metric("raft_term{shard=\"0\"}"));
+    let indexes = 0..cluster.targets().len();
+    let terms = indexes.filter_map(|index| cluster.at(index).metric("raft_term{shard=\"0\"}"));
     terms.fold(0.0, f64::max)
 }
 
-/// Each client has kept its one connection, got every answer, and stood still for a bounded time.
-/// Meanwhile so many leaders were lost, and so many terms have `passed`: those beyond one for each
-/// leader may all be part of the longest stall.
+/// Asserts that no client reconnected or lost a request, and that all stalls were bounded.
+///
+/// `leaders` is the number of failovers, each of which needs one term. All additional terms
+/// may fall into the longest stall.
 #[track_caller]
-pub(crate) fn assert_unharmed(finished: &Finished, leaders: u32, passed: f64) {
+pub(crate) fn assert_unharmed(finished: &Finished, leaders: u32, elapsed_terms: f64) {
     assert_eq!((finished.reconnects, finished.lost), (0, 0));
     let longest = finished.stalls.iter().map(Stall::length).max().unwrap_or_default();
-    let terms = (1.0 + passed - f64::from(leaders)).max(1.0);
-    assert!(longest < STALL_MAX.mul_f64(terms), "{longest:?} while {passed} terms passed");
+    let terms = (1.0 + elapsed_terms - f64::from(leaders)).max(1.0);
+    assert!(longest < STALL_MAX.mul_f64(terms), "{longest:?} while {elapsed_terms} terms passed");
 }
 
 fn connect(balancer: &Balancer, export: &str) -> NbdClient {
@@ -79,7 +79,7 @@ fn a_client_outlives_every_replica() {
         cluster.at_mut(leader).start();
         cluster.wait_until_serving();
     }
-    // One that is frozen with its connections open, and one that stops in good order.
+    // Then freeze one leader with its connections open, and stop another gracefully.
     let leader = cluster.wait_leader();
     cluster.at_mut(leader).pause();
     wait_for(&load, 100);
@@ -106,16 +106,16 @@ fn a_client_waits_while_there_is_no_majority() {
         client.write(0, &[2; 4096]).unwrap();
         client
     });
-    // A new client is told the reason.
+    // A new client is refused with the reason.
     let refusal = NbdClient::connect(balancer.target().address(), "v").unwrap_err().to_string();
     assert!(refusal.contains("too few of its replicas are up"), "{refusal}");
-    assert!(!writer.is_finished(), "one of three answered a write");
+    assert!(!writer.is_finished(), "a write was answered without a majority");
     cluster.at_mut(one).start();
     let mut client = writer.join().unwrap();
     assert_eq!(client.read(0, 4096).unwrap(), [2; 4096]);
 }
 
-// Goal: one shard that is down costs the list its own exports, and nothing else.
+// Goal: when a shard is down, only its own exports are missing from the list.
 #[test]
 fn the_exports_of_shards_that_answer_are_listed() {
     let mut cluster = start(Cluster::builder().shards(&[&["a"], &["b"]]));
@@ -125,20 +125,20 @@ fn the_exports_of_shards_that_answer_are_listed() {
     let listed = || list_exports(balancer.target().address()).unwrap();
     assert_eq!(listed(), names);
     cluster.at_mut(1).kill_9();
-    let began = Instant::now();
+    let started = Instant::now();
     let (rest, refusal) = list_known_exports(balancer.target().address()).unwrap();
-    assert!(began.elapsed() < Duration::from_secs(8));
-    let refusal = refusal.expect("the client is told that exports are missing").to_string();
+    assert!(started.elapsed() < Duration::from_secs(8));
+    let refusal = refusal.expect("an incomplete list must end with an error").to_string();
     assert!(refusal.contains("exports of a shard are missing"), "{refusal}");
     assert!(!rest.is_empty() && rest.len() < names.len(), "{rest:?}");
     assert!(rest.iter().all(|name| names.contains(name)));
-    // They are served, too.
+    // The listed exports are still usable.
     connect(&balancer, &rest[0]).write(0, &[1; 512]).unwrap();
 }
 
 #[test]
-fn a_stop_answers_what_was_received_and_ends_the_sessions() {
-    // So that open sessions are counted every five seconds, and none expires before 40.
+fn stopping_keeps_written_data_and_closes_sessions() {
+    // With this setting, sessions are counted every 5 s and expire after 40 s.
     let cluster = start(Cluster::builder().replicas(3).argument("--session-expiry=40s"));
     let balancer = Balancer::of(&toml(&cluster));
     let open_sessions = || {
@@ -148,17 +148,20 @@ fn a_stop_answers_what_was_received_and_ends_the_sessions() {
     let mut client = connect(&balancer, "v");
     client.write(0, &[7; 4096]).unwrap();
     wait_until("the session to be counted", || open_sessions() == Some(1.0));
-    let began = Instant::now();
+    let started = Instant::now();
     balancer.stop();
     client.read(0, 4096).unwrap_err();
     wait_until("the session to be gone", || open_sessions() == Some(0.0));
-    assert!(began.elapsed() < Duration::from_secs(30), "it was left to expire");
+    assert!(
+        started.elapsed() < Duration::from_secs(30),
+        "the session expired instead of being closed"
+    );
     let mut direct = cluster.at(cluster.wait_leader()).connect("v").unwrap();
     assert_eq!(direct.read(0, 4096).unwrap(), [7; 4096]);
 }
 
 #[test]
-fn other_peoples_clients_are_served() {
+fn third_party_clients_are_served() {
     require_tools!["nbdinfo", "nbdcopy"];
     let cluster = cluster();
     let balancer = Balancer::of(&toml(&cluster));
@@ -179,8 +182,8 @@ fn other_peoples_clients_are_served() {
         String::from_utf8(output.stdout).unwrap()
     };
     run(Command::new("nbdcopy").arg(&image).arg(&uri));
-    let told = run(Command::new("nbdinfo").arg(&uri));
-    assert!(told.contains("can_multi_conn: true"), "{told}");
+    let output = run(Command::new("nbdinfo").arg(&uri));
+    assert!(output.contains("can_multi_conn: true"), "{output}");
     run(Command::new("nbdcopy").arg(&uri).arg(&back));
     assert!(std::fs::read(&back).unwrap()[..bytes.len()] == bytes);
     wait_until("the copy to be listed", || {
@@ -188,10 +191,10 @@ fn other_peoples_clients_are_served() {
     });
 }
 
-// Bug: a client that left while its leader stood still kept its place and its memory for ever, once
-// another leader was known before the old one was given up.
+// Regression: a client that disconnected while its leader was frozen leaked its connection slot and
+// memory. This happened if the new leader was known before the old one timed out.
 #[test]
-fn a_client_that_leaves_while_its_leader_is_frozen_is_let_go() {
+fn a_client_that_leaves_while_its_leader_is_frozen_is_cleaned_up() {
     let mut cluster = cluster();
     let balancer = Balancer::of(&toml(&cluster));
     let mut client = connect(&balancer, "v");
@@ -200,9 +203,9 @@ fn a_client_that_leaves_while_its_leader_is_frozen_is_let_go() {
     cluster.at_mut(leader).pause();
     client.send(&nbd_proto::Command::Write { offset: 0, len: 4096 }, &[2; 4096]).unwrap();
     drop(client);
-    let elsewhere = cluster.at(leader).name().to_owned();
-    balancer.wait_reached_elsewhere(crate::support::SHARD, &elsewhere);
-    wait_until("the client to be let go", || balancer.get("/sessions").json()["total"] == 0);
+    let frozen = cluster.at(leader).name().to_owned();
+    balancer.wait_reached_elsewhere(crate::support::SHARD, &frozen);
+    wait_until("the client to be cleaned up", || balancer.get("/sessions").json()["total"] == 0);
     cluster.at_mut(leader).resume();
     cluster.wait_until_serving();
     balancer.stop();

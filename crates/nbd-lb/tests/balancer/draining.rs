@@ -1,4 +1,4 @@
-//! Stopping without a successor: clients go on for a while, and what was received is answered.
+//! Draining without a successor: clients are served until they leave or the deadline passes.
 
 use std::net::TcpStream;
 use std::thread;
@@ -6,30 +6,30 @@ use std::time::{Duration, Instant};
 
 use nbd_testkit::process::Signal;
 
-use crate::succession::Place;
+use crate::succession::Endpoint;
 use crate::support::{cluster, wait_until};
 
-/// Waits until the load balancer says that it stops, and accepts no more clients.
-pub(crate) fn wait_draining(place: &Place) {
+/// Waits until the load balancer reports that it is draining and refuses new connections.
+pub(crate) fn wait_draining(endpoint: &Endpoint) {
     wait_until("503 from /readyz", || {
-        place.get("/readyz").is_some_and(|answer| answer.status == 503)
+        endpoint.get("/readyz").is_some_and(|answer| answer.status == 503)
     });
-    assert_eq!(place.get("/readyz").unwrap().body, "draining\n");
+    assert_eq!(endpoint.get("/readyz").unwrap().body, "draining\n");
     wait_until("connections to be refused", || {
-        TcpStream::connect(("127.0.0.1", place.nbd)).is_err()
+        TcpStream::connect(("127.0.0.1", endpoint.nbd)).is_err()
     });
 }
 
 #[test]
 fn a_draining_load_balancer_serves_its_clients_until_they_leave() {
     let cluster = cluster();
-    let place = Place::new();
-    let mut balancer = place.start(&cluster, &["--drain-deadline=1h"]);
-    let mut clients = [place.connect("v"), place.connect("w")];
+    let endpoint = Endpoint::new();
+    let mut balancer = endpoint.start(&cluster, &["--drain-deadline=1h"]);
+    let mut clients = [endpoint.connect("v"), endpoint.connect("w")];
     balancer.signal(Signal::TERM);
-    wait_draining(&place);
-    assert_eq!(place.get("/livez").unwrap().status, 200);
-    assert_eq!(place.metric("nbd_connections"), Some(2.0));
+    wait_draining(&endpoint);
+    assert_eq!(endpoint.get("/livez").unwrap().status, 200);
+    assert_eq!(endpoint.metric("nbd_connections"), Some(2.0));
     for (client, byte) in clients.iter_mut().zip([1, 2]) {
         client.write(0, &[byte; 4096]).unwrap();
         assert_eq!(client.read(0, 4096).unwrap(), [byte; 4096]);
@@ -44,12 +44,12 @@ fn a_draining_load_balancer_serves_its_clients_until_they_leave() {
 }
 
 #[test]
-fn a_drain_has_an_end_and_answers_what_was_received() {
+fn a_drain_ends_at_the_deadline_without_io_errors() {
     let cluster = cluster();
-    let place = Place::new();
-    let mut balancer = place.start(&cluster, &["--drain-deadline=2s"]);
-    let mut client = place.connect("v");
-    let began = Instant::now();
+    let endpoint = Endpoint::new();
+    let mut balancer = endpoint.start(&cluster, &["--drain-deadline=2s"]);
+    let mut client = endpoint.connect("v");
+    let started = Instant::now();
     balancer.signal(Signal::TERM);
     let mut writes = 0_u64;
     let last = loop {
@@ -58,7 +58,7 @@ fn a_drain_has_an_end_and_answers_what_was_received() {
             Err(error) => break error,
         }
     };
-    let lasted = began.elapsed();
+    let lasted = started.elapsed();
     assert!(writes > 0 && lasted >= Duration::from_secs(2), "{writes} in {lasted:?}: {last}");
     assert!(lasted < Duration::from_secs(10), "{lasted:?}");
     assert_ne!(last.nbd_error(), Some(nbd_proto::NbdError::Io), "{last}");
@@ -68,13 +68,13 @@ fn a_drain_has_an_end_and_answers_what_was_received() {
 }
 
 #[test]
-fn a_second_signal_ends_at_once() {
+fn a_second_signal_exits_immediately() {
     let cluster = cluster();
-    let place = Place::new();
-    let mut balancer = place.start(&cluster, &["--drain-deadline=1h", "--shutdown-deadline=1h"]);
-    let mut client = place.connect("v");
+    let endpoint = Endpoint::new();
+    let mut balancer = endpoint.start(&cluster, &["--drain-deadline=1h", "--shutdown-deadline=1h"]);
+    let mut client = endpoint.connect("v");
     balancer.signal(Signal::TERM);
-    wait_draining(&place);
+    wait_draining(&endpoint);
     thread::sleep(Duration::from_millis(300));
     assert_eq!(balancer.ended(), None);
     balancer.signal(Signal::INT);

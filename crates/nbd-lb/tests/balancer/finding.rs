@@ -6,13 +6,13 @@ use nbd_front::Route;
 use nbd_model::ShardId;
 use nbd_testkit::Cluster;
 
-use crate::support::{Balancer, SHARD, cluster, stale_but, start, toml};
+use crate::support::{Balancer, SHARD, cluster, start, toml, toml_with_stale_addresses};
 
-/// Far above what a failover takes, which is measured in release builds: these are debug builds on
-/// machines that do other things. For each term that passes: votes that are split cost another.
+/// Maximum failover time per election; a split vote needs another election. This is far above the
+/// time in release builds, because tests run debug builds on busy machines.
 const FAILOVER_MAX: Duration = Duration::from_secs(5);
 
-/// The route went from one leader to the next soon enough.
+/// Asserts that the route moved to a newer term in time.
 #[track_caller]
 fn assert_in_time(took: Duration, before: &Route, next: &Route) {
     assert!(next.term > before.term, "{before:?}, then {next:?}");
@@ -48,7 +48,7 @@ fn the_route_follows_leaders_that_are_killed_and_come_back() {
 }
 
 #[test]
-fn a_frozen_leader_is_left_as_soon_as_there_is_another() {
+fn the_route_leaves_a_frozen_leader_after_the_election() {
     let mut cluster = cluster();
     let balancer = Balancer::of(&toml(&cluster));
     let leader = cluster.wait_leader();
@@ -65,26 +65,26 @@ fn a_frozen_leader_is_left_as_soon_as_there_is_another() {
     balancer.wait_streams(3);
 }
 
-// Goal: what is configured is where to begin, and no more.
-// Method: all addresses but one lead nowhere; then the node at the right one is killed. The others
-// were learnt from it, and through them the route is kept current, and the node found again.
+// Goal: the configured addresses are needed only for bootstrapping.
+// Method: configure one correct address, then kill that node. The load balancer must track the
+// leader through the discovered nodes, and reconnect to the node when it returns.
 #[test]
-fn one_configured_address_that_is_right_is_enough() {
+fn one_correct_configured_address_is_enough() {
     let mut cluster = cluster();
-    for right in 0..2 {
-        let balancer = Balancer::of(&stale_but(&mut cluster, right));
+    for reachable in 0..2 {
+        let balancer = Balancer::of(&toml_with_stale_addresses(&mut cluster, reachable));
         balancer.wait_streams(3);
         for _ in 0..2 {
             let leader = cluster.wait_leader();
             balancer.wait_leader(cluster.at(leader));
-            cluster.at_mut(right).kill_9();
+            cluster.at_mut(reachable).kill_9();
             let leader = cluster.wait_leader();
-            assert_ne!(leader, right);
+            assert_ne!(leader, reachable);
             let route = balancer.wait_leader(cluster.at(leader));
             let (host, port) = cluster.at(leader).grpc_address();
             assert_eq!(route.leader.unwrap().grpc, format!("{host}:{port}"));
             balancer.wait_streams(2);
-            cluster.at_mut(right).start();
+            cluster.at_mut(reachable).start();
             cluster.wait_until_serving();
             balancer.wait_streams(3);
         }
@@ -93,7 +93,7 @@ fn one_configured_address_that_is_right_is_enough() {
 }
 
 #[test]
-fn a_leader_that_hands_over_takes_the_route_along() {
+fn the_route_follows_a_leadership_transfer() {
     let mut cluster = cluster();
     let balancer = Balancer::of(&toml(&cluster));
     balancer.wait_streams(3);
@@ -105,10 +105,10 @@ fn a_leader_that_hands_over_takes_the_route_along() {
     balancer.stop();
 }
 
-// Goal: shards are followed each for itself, over connections that they share.
-// Method: of two shards on the same nodes, whichever node leads the first one dies.
+// Goal: each shard's leader is tracked independently, although shards share connections.
+// Method: place two shards on the same nodes, and kill the leader of the first.
 #[test]
-fn shards_that_share_nodes_are_followed_each_for_itself() {
+fn shards_on_the_same_nodes_are_tracked_independently() {
     let nodes: &[&str] = &["nbd-1-1", "nbd-1-2", "nbd-1-3"];
     let mut cluster = start(Cluster::builder().shards(&[nodes, nodes]));
     let balancer = Balancer::of(&toml(&cluster));

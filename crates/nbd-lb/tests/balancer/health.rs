@@ -1,12 +1,12 @@
-//! What an operator sees of it.
+//! The load balancer's health checks, metrics and command line.
 
 use nbd_testkit::Cluster;
 
-use crate::process::{Process, command};
+use crate::process::{BalancerProcess, command};
 use crate::support::{Balancer, cluster, toml, wait_until};
 
 #[test]
-fn health_tells_whether_there_is_a_majority() {
+fn health_reports_whether_there_is_a_majority() {
     let mut cluster = cluster();
     let balancer = Balancer::of(&toml(&cluster));
     wait_until("the leader", || balancer.get("/health").status == 200);
@@ -20,7 +20,7 @@ fn health_tells_whether_there_is_a_majority() {
         body["status"] == "ok" && body["shards"][0]["leader"] == name.as_str()
     });
 
-    // The followers are lost: the leader cannot lead any more, and says so.
+    // Without its followers, the leader steps down.
     for follower in cluster.followers() {
         cluster.at_mut(follower).kill_9();
     }
@@ -29,18 +29,18 @@ fn health_tells_whether_there_is_a_majority() {
     assert_eq!(body["status"], "unavailable");
     let error = body["shards"][0]["error"].as_str().unwrap().to_owned();
     assert!(error.contains("1 nodes answer") || error.contains("cannot be reached"), "{error}");
-    // What was ready stays so: it waits, as clients do.
+    // The load balancer stays ready, because clients can wait for the majority.
     assert_eq!(balancer.get("/readyz").status, 200);
 
-    // Nobody is left.
+    // Kill the last node.
     cluster.at_mut(leader).kill_9();
     wait_until("nobody to answer", || {
         let body = balancer.get("/health").json();
         body["shards"][0]["error"].as_str().is_some_and(|error| error.starts_with("none of"))
     });
 
-    for place in 0..3 {
-        cluster.at_mut(place).spawn();
+    for index in 0..3 {
+        cluster.at_mut(index).spawn();
     }
     wait_until("200 again", || balancer.get("/health").status == 200);
     cluster.wait_until_serving();
@@ -50,7 +50,7 @@ fn health_tells_whether_there_is_a_majority() {
 #[test]
 fn the_program_starts_serves_and_stops() {
     let cluster = Cluster::start();
-    let lb = Process::start(&cluster, &[]);
+    let lb = BalancerProcess::start(&cluster, &[]);
     assert_eq!(lb.get("/health").status, 200);
     let metrics = lb.get("/metrics").body;
     assert!(metrics.contains("lb_shard_reached{shard=\"0\"} 1\n"), "{metrics}");
@@ -59,7 +59,7 @@ fn the_program_starts_serves_and_stops() {
 }
 
 #[test]
-fn mistakes_are_told_before_anything_starts() {
+fn configuration_errors_are_reported_before_startup() {
     let cluster = Cluster::builder().prepare();
     let file = format!("--cluster={}", cluster.cluster_file().display());
     let run = |arguments: &[&str]| {

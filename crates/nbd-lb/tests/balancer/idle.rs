@@ -1,4 +1,4 @@
-//! Clients that say nothing: those that are there, and those that are not any more.
+//! Idle clients stay connected, and clients on a dead host are dropped.
 
 use std::fs::File;
 use std::os::fd::AsFd as _;
@@ -10,26 +10,26 @@ use nbd_proto::Command as Request;
 use nbd_testkit::{NbdClient, require_tools, tools};
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 
-use crate::succession::Place;
+use crate::succession::Endpoint;
 use crate::support::{cluster, wait_until};
 
-/// Within this a client whose host is gone is noticed. It takes 20 s, but the busy client's machine
-/// here repeats what it has sent. It counts as silent only once the gaps are that long: after 45 s.
+/// Time limit for detecting a dead client host. Detection needs 20 s of silence. The busy client's
+/// host retransmits with growing gaps, which reach that length only after 45 s.
 const DEAD_AFTER: Duration = Duration::from_secs(60);
 
-/// What a busy machine may add to that.
+/// Extra time for a busy machine.
 const MARGIN: Duration = Duration::from_secs(20);
 
-/// The client's address on the wire as it is known to the server's end, ...
-const KNOWN: &str = "02:00:00:00:00:02";
+/// The client's MAC address in the server's neighbour table.
+const KNOWN_MAC: &str = "02:00:00:00:00:02";
 
-/// ... and another, at which nobody looks for it.
-const UNKNOWN: &str = "02:00:00:00:00:03";
+/// A MAC address that the server does not know.
+const UNKNOWN_MAC: &str = "02:00:00:00:00:03";
 
-/// A network namespace, and a wire to it. Removed when dropped.
-struct Wire {
+/// A network namespace connected by a veth pair. Both are removed on drop.
+struct ClientNetwork {
     namespace: String,
-    /// This end of the wire.
+    /// The server's end of the veth pair.
     interface: String,
     server: String,
 }
@@ -39,35 +39,35 @@ fn ip(arguments: &str) -> bool {
     status.unwrap().success()
 }
 
-impl Wire {
-    /// `None` if this user may not lay any.
-    fn lay() -> Option<Self> {
+impl ClientNetwork {
+    /// Returns `None` if this user may not create network namespaces.
+    fn create() -> Option<Self> {
         let id = std::process::id();
         let namespace = format!("cinderblock-{id}");
         if !ip(&format!("netns add {namespace}")) {
             return None;
         }
-        // Of the range for tests between networks (RFC 2544); others may be at it, too.
+        // Use the benchmarking range of RFC 2544. The process id keeps concurrent runs apart.
         let net = format!("198.{}.{}", 18 + (id >> 14 & 1), id >> 6 & 255);
         let host = |number: u32| format!("{net}.{}", (id & 63) * 4 + number);
         let (server, client) = (host(1), host(2));
-        let wire = Self { namespace, interface: format!("cb{id}"), server };
-        let Self { namespace, interface, server } = &wire;
-        let peer = format!("peer name wire address {KNOWN} netns {namespace}");
+        let network = Self { namespace, interface: format!("cb{id}"), server };
+        let Self { namespace, interface, server } = &network;
+        let peer = format!("peer name wire address {KNOWN_MAC} netns {namespace}");
         let steps = [
             format!("link add {interface} type veth {peer}"),
             format!("address add {server}/30 dev {interface}"),
             format!("link set {interface} up"),
             format!("-n {namespace} address add {client}/30 dev wire"),
             format!("-n {namespace} link set wire up"),
-            format!("neighbour replace {client} lladdr {KNOWN} dev {interface} nud permanent"),
+            format!("neighbour replace {client} lladdr {KNOWN_MAC} dev {interface} nud permanent"),
         ];
         assert!(steps.iter().all(|step| ip(step)));
-        Some(wire)
+        Some(network)
     }
 
-    /// Does something at the other end: sockets that it makes are there.
-    fn far<T: Send>(&self, act: impl FnOnce(&str) -> T + Send) -> T {
+    /// Runs `act` inside the namespace, so that its sockets belong to the client's side.
+    fn run_inside<T: Send>(&self, act: impl FnOnce(&str) -> T + Send) -> T {
         let act = || {
             let namespace = File::open(format!("/run/netns/{}", self.namespace)).unwrap();
             let network = Some(LinkNameSpaceType::Network);
@@ -77,47 +77,47 @@ impl Wire {
         thread::scope(|scope| scope.spawn(act).join().unwrap())
     }
 
-    /// From now on packets to the other end are lost, and nobody is told.
-    fn lose_everything(&self) {
-        assert!(ip(&format!("-n {} link set wire address {UNKNOWN}", self.namespace)));
+    /// Silently drops all further packets to the client's side.
+    fn drop_packets(&self) {
+        assert!(ip(&format!("-n {} link set wire address {UNKNOWN_MAC}", self.namespace)));
     }
 }
 
-impl Drop for Wire {
+impl Drop for ClientNetwork {
     fn drop(&mut self) {
-        // The wire goes with the namespace.
+        // Deleting the namespace also deletes the veth pair.
         ip(&format!("netns delete {}", self.namespace));
     }
 }
 
-// Goal: a client whose host vanishes is noticed within a minute, whether or not it had anything
-// under way; one that is merely idle stays for longer than that.
-// Method: the packets of two clients in a network namespace of their own get lost.
+// Goal: a dead client host is detected within a minute, with or without in-flight requests. An idle
+// client stays connected for longer.
+// Method: drop the packets to two clients in a separate network namespace.
 #[test]
-fn clients_whose_host_is_gone_are_let_go_and_idle_ones_are_kept() {
+fn clients_on_a_dead_host_are_dropped_and_idle_clients_are_kept() {
     require_tools!["ip"];
-    let Some(wire) = Wire::lay() else {
+    let Some(network) = ClientNetwork::create() else {
         return tools::skip(file!(), "needs the right to make network namespaces");
     };
     let cluster = cluster();
-    let place = Place::on("0.0.0.0");
-    let _balancer = place.start(&cluster, &[]);
-    let mut idle = place.connect("idle");
-    let port = place.nbd;
-    let [mut gone, mut busy] = wire.far(|server| {
+    let endpoint = Endpoint::on("0.0.0.0");
+    let _balancer = endpoint.start(&cluster, &[]);
+    let mut idle = endpoint.connect("idle");
+    let port = endpoint.nbd;
+    let [mut gone, mut busy] = network.run_inside(|server| {
         ["gone", "busy"].map(|export| NbdClient::connect((server, port), export).unwrap())
     });
     for client in [&mut idle, &mut gone, &mut busy] {
         client.write(0, &[1; 4096]).unwrap();
     }
-    let clients = || place.metric("nbd_connections");
+    let clients = || endpoint.metric("nbd_connections");
     assert_eq!(clients(), Some(3.0));
-    wire.lose_everything();
+    network.drop_packets();
     let lost = Instant::now();
-    // It arrives, and its answer does not.
+    // This request arrives, but its reply is lost.
     busy.send(&Request::Read { offset: 0, len: 4096, dont_fragment: false }, &[]).unwrap();
     thread::sleep(Duration::from_secs(15).saturating_sub(lost.elapsed()));
-    assert_eq!(clients(), Some(3.0), "given up after {:?}", lost.elapsed());
+    assert_eq!(clients(), Some(3.0), "dropped too early, after {:?}", lost.elapsed());
     wait_until("both to be gone", || {
         let (clients, after) = (clients(), lost.elapsed());
         assert!(after < DEAD_AFTER + MARGIN, "{clients:?} after {after:?}");

@@ -1,4 +1,4 @@
-//! Clients that leave a load balancer with requests under way, and go on through another.
+//! A client abandons its in-flight requests and continues through another load balancer.
 
 use std::io::Write as _;
 use std::thread;
@@ -7,24 +7,23 @@ use std::time::{Duration, Instant};
 use nbd_proto::Command;
 use nbd_testkit::process::{self, Signal};
 
-use crate::succession::Place;
+use crate::succession::Endpoint;
 use crate::support::{cluster, wait_until};
 
-// Goal: a client writes, gets no answer, repeats the write through another load balancer, and
-// writes something newer. The old write, which the first load balancer still has, never replaces
-// that.
-// Method: the first load balancer is stopped. The client's end is there when it goes on, or hides
-// behind bytes that fill the socket.
+// Goal: a write that is stuck in one load balancer never overwrites data that the client later
+// wrote through another.
+// Method: freeze the first load balancer. When it resumes, the client's EOF has either arrived or
+// is still queued behind a full socket buffer.
 #[test]
-fn an_old_write_does_not_replace_what_its_client_wrote_later_elsewhere() {
+fn an_abandoned_write_never_overwrites_newer_data() {
     let cluster = cluster();
-    let (first, second) = (Place::new(), Place::new());
+    let (first, second) = (Endpoint::new(), Endpoint::new());
     let (stopped, _other) = (first.start(&cluster, &[]), second.start(&cluster, &[]));
     for is_full in [false, true] {
         let mut client = first.connect("v");
         client.write(0, &[0; 4096]).unwrap();
         process::stop(stopped.pid());
-        let began = Instant::now();
+        let started = Instant::now();
         client.send(&Command::Write { offset: 0, len: 4096 }, &[1; 4096]).unwrap();
         if is_full {
             let stream = client.stream();
@@ -35,13 +34,13 @@ fn an_old_write_does_not_replace_what_its_client_wrote_later_elsewhere() {
         let mut client = second.connect("v");
         client.write(0, &[1; 4096]).unwrap();
         client.write(0, &[2; 4096]).unwrap();
-        thread::sleep(Duration::from_millis(1500).saturating_sub(began.elapsed()));
+        thread::sleep(Duration::from_millis(1500).saturating_sub(started.elapsed()));
         stopped.signal(Signal::CONT);
-        wait_until("the first client to be let go", || {
+        wait_until("the first client to be cleaned up", || {
             first.get("/sessions").is_some_and(|answer| answer.json()["total"] == 0)
         });
-        // The old write would be on its way to the log now.
+        // Give a wrongly forwarded write time to reach the log.
         thread::sleep(Duration::from_millis(500));
-        assert!(client.read(0, 4096).unwrap() == [2; 4096], "the old write came last");
+        assert!(client.read(0, 4096).unwrap() == [2; 4096], "the old write overwrote newer data");
     }
 }

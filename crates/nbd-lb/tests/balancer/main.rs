@@ -1,7 +1,7 @@
-//! The load balancer and replicas as processes: who leads, found and kept up with, clients whose
-//! connection outlives every replica, and those whose bytes are moved within the kernel.
+//! Tests the load balancer against replica processes: leader discovery, replay and splice modes,
+//! limits, draining and takeovers.
 
-#![expect(clippy::unwrap_used, reason = "a helper of a test fails like the test")]
+#![expect(clippy::unwrap_used, reason = "test helpers may panic")]
 
 mod beside;
 mod carrying;

@@ -1,4 +1,4 @@
-//! What clients cost that do nothing.
+//! Memory use of idle clients.
 
 use nbd_testkit::NbdClient;
 
@@ -7,7 +7,7 @@ use crate::support::cluster;
 /// Clients, each with a volume of its own.
 const CLIENTS: u64 = 500;
 
-/// Resident memory that 2,000 of them may add to a load balancer.
+/// The resident memory that 2,000 idle clients may add to a load balancer.
 const BYTES_OF_2000: u64 = 100 << 20;
 
 #[test]
@@ -19,7 +19,7 @@ fn idle_clients_take_little_memory_and_are_served_afterwards() {
         client.write(0, &[1; 4096]).unwrap();
         client
     };
-    // So that what is made once is there.
+    // Warm up, so that one-time allocations are part of the baseline.
     drop(attach("first".to_owned()));
     let before = balancer.rss_bytes();
     let mut clients: Vec<NbdClient> =

@@ -1,5 +1,4 @@
-//! One client with connections through several load balancers, as `CAN_MULTI_CONN` allows: they
-//! must be as one.
+//! Connections through different load balancers see the same data, as `CAN_MULTI_CONN` promises.
 
 use nbd_proto::Command;
 use nbd_testkit::load::{Load, LoadOptions};
@@ -11,10 +10,10 @@ use crate::support::{Balancer, cluster, toml};
 /// Bytes of each request.
 const BLOCK: usize = 8192;
 
-/// Requests under way on each connection.
+/// In-flight requests per connection.
 const DEPTH: u64 = 64;
 
-fn two(cluster: &Cluster) -> [Balancer; 2] {
+fn two_balancers(cluster: &Cluster) -> [Balancer; 2] {
     [(); 2].map(|()| Balancer::of(&toml(cluster)))
 }
 
@@ -31,25 +30,25 @@ fn offset(number: u64) -> u64 {
     number * BLOCK as u64
 }
 
-/// A block that tells which one it is, and in which round it was written.
+/// A block stamped with its number and round.
 fn block(number: u64, round: u64) -> Vec<u8> {
     ((number << 32) | (round + 1)).to_le_bytes().repeat(BLOCK / 8)
 }
 
 #[test]
-fn clients_are_told_that_they_may_have_several_connections() {
+fn multi_conn_is_advertised() {
     require_tools!["nbdinfo"];
     let cluster = cluster();
-    for balancer in &two(&cluster) {
-        // It says so by its exit status.
+    for balancer in &two_balancers(&cluster) {
+        // The exit status carries the result.
         tool("nbdinfo").args(["--can", "multi-conn", &uri(balancer)]).run();
     }
 }
 
 #[test]
-fn what_one_connection_wrote_the_other_reads_at_once() {
+fn a_write_is_immediately_visible_on_the_other_connection() {
     let cluster = cluster();
-    let balancers = two(&cluster);
+    let balancers = two_balancers(&cluster);
     let [mut one, mut other] = balancers.each_ref().map(connect);
     for round in 0..200 {
         let (offset, data) = (round * 7777 % (4 << 20), block(round, round));
@@ -61,29 +60,29 @@ fn what_one_connection_wrote_the_other_reads_at_once() {
     assert!(other.read(0, 4 << 20).unwrap().iter().all(|byte| *byte == 0));
 }
 
-// Goal: the same with many requests under way on both connections.
-// Method: each writes every other block, all at once; as soon as a block is answered, the other
-// connection reads it, behind whatever else it has under way.
+// Goal: acknowledged writes are visible on the other connection, even with many requests in flight.
+// Method: the connections write alternate blocks concurrently. After each acknowledgement, the
+// other connection reads that block.
 #[test]
-fn what_is_answered_over_one_connection_is_there_for_the_other() {
+fn pipelined_writes_are_visible_on_the_other_connection() {
     let cluster = cluster();
-    let balancers = two(&cluster);
+    let balancers = two_balancers(&cluster);
     let mut clients = balancers.each_ref().map(connect);
     for round in 0..4 {
         let mut blocks = [Vec::new(), Vec::new()];
         for number in 0..2 * DEPTH {
-            let place = usize::from(number % 2 == 1);
+            let index = usize::from(number % 2 == 1);
             let write = Command::Write { offset: offset(number), len: BLOCK as u64 };
-            let cookie = clients[place].send(&write, &block(number, round)).unwrap();
-            blocks[place].push((cookie, number));
+            let cookie = clients[index].send(&write, &block(number, round)).unwrap();
+            blocks[index].push((cookie, number));
         }
         for _ in 0..DEPTH {
-            for place in [0, 1] {
-                let (cookie, outcome) = clients[place].receive().unwrap();
+            for index in [0, 1] {
+                let (cookie, outcome) = clients[index].receive().unwrap();
                 outcome.unwrap();
-                let written = blocks[place].iter().find(|(sent, _)| *sent == cookie);
+                let written = blocks[index].iter().find(|(sent, _)| *sent == cookie);
                 let number = written.unwrap().1;
-                let read = clients[1 - place].read(offset(number), BLOCK).unwrap();
+                let read = clients[1 - index].read(offset(number), BLOCK).unwrap();
                 assert!(read == block(number, round), "block {number} in round {round}");
             }
         }
@@ -91,10 +90,10 @@ fn what_is_answered_over_one_connection_is_there_for_the_other() {
 }
 
 #[test]
-fn what_fio_wrote_over_one_it_verifies_over_the_other() {
+fn fio_verifies_its_data_through_another_load_balancer() {
     require_tools!["fio"];
     let cluster = cluster();
-    let balancers = two(&cluster);
+    let balancers = two_balancers(&cluster);
     let [one, other] = balancers.each_ref().map(uri);
     let fio = |uri: &str, arguments: &[&str]| {
         let common = ["--name=verify", "--ioengine=nbd", "--iodepth=16", "--rw=randwrite"];
@@ -107,13 +106,13 @@ fn what_fio_wrote_over_one_it_verifies_over_the_other() {
     fio(&other, &["--verify_only"]);
 }
 
-// Goal: the same while leaders are lost.
-// Method: connections through both write and read one region, each of whose sectors must have been
-// linearizable over all of them.
+// Goal: the connections stay consistent during failovers.
+// Method: read and write one region through both load balancers, then check that every sector's
+// history is linearizable.
 #[test]
-fn connections_through_two_stay_consistent_while_leaders_are_killed() {
+fn two_load_balancers_stay_consistent_during_failovers() {
     let mut cluster = cluster();
-    let balancers = two(&cluster);
+    let balancers = two_balancers(&cluster);
     let options =
         LoadOptions { threads: 4, region_bytes: 512 << 10, seed: seed(), ..Default::default() };
     let load = Load::start(&balancers.each_ref().map(Balancer::target), options);
@@ -133,6 +132,6 @@ fn connections_through_two_stay_consistent_while_leaders_are_killed() {
         finished.verify(&balancer.target()).unwrap_or_else(|failure| panic!("{failure}"));
     }
     let checked = finished.check_history().unwrap_or_else(|failure| panic!("{failure}"));
-    assert!(checked >= 500, "{checked} operations are too few to show anything");
+    assert!(checked >= 500, "{checked} operations are too few for a useful test");
     cluster.wait_until_equal();
 }

@@ -1,4 +1,4 @@
-//! Which shard a volume is on, whoever carries its client there.
+//! All load balancers map a volume name to the same shard.
 
 use std::collections::BTreeSet;
 use std::num::NonZeroU32;
@@ -8,7 +8,7 @@ use nbd_testkit::{Cluster, NbdClient, list_exports};
 
 use crate::support::{Balancer, start, toml};
 
-/// Volumes whose names tell nothing but apart, one a rather long one, and the default one.
+/// Number of volumes: numbered names, one long name and the default volume.
 const VOLUMES: usize = 200;
 
 /// Bytes that each volume holds, at its start.
@@ -19,7 +19,7 @@ fn names() -> Vec<String> {
     named.chain(["with spaces, ünïcode and ".repeat(8), String::new()]).collect()
 }
 
-/// What is written to a volume: its name, over and over.
+/// The content of a volume: its name, repeated.
 fn content(name: &str) -> Vec<u8> {
     format!("<{name}>").bytes().cycle().take(BYTES).collect()
 }
@@ -28,10 +28,9 @@ fn attach(balancer: &Balancer, name: &str) -> NbdClient {
     NbdClient::connect(balancer.target().address(), name).unwrap()
 }
 
-// Goal: whichever load balancer a client comes to, its volume is the same.
-// Method: each volume is made and written through one, and read and found through the other. Two
-// shards with a replica each tell as much of that as if there were more; the replicas themselves
-// then say which shard holds a volume.
+// Goal: a name refers to the same volume at every load balancer.
+// Method: create and write each volume through one load balancer, and read it through the other.
+// Then list the volumes of each shard directly. Two single-replica shards suffice for this.
 #[test]
 fn every_name_is_on_the_same_shard_from_both_load_balancers() {
     let cluster = start(Cluster::builder().shards(&[&["nbd-1-1"], &["nbd-2-1"]]));
@@ -51,12 +50,12 @@ fn every_name_is_on_the_same_shard_from_both_load_balancers() {
         let name = if name.is_empty() { "default".to_owned() } else { name };
         expected[shard].insert(name);
     }
-    let held = [0, 1].map(|place| {
-        let listed = list_exports(cluster.at(place).nbd_address()).unwrap();
+    let held = [0, 1].map(|index| {
+        let listed = list_exports(cluster.at(index).nbd_address()).unwrap();
         listed.into_iter().collect::<BTreeSet<_>>()
     });
     assert_eq!(held, expected);
-    // Three standard deviations of 200 tosses of a coin.
+    // Allow three standard deviations of 200 fair coin tosses.
     let counts = held.each_ref().map(BTreeSet::len);
     assert!(counts.iter().all(|count| (79..=121).contains(count)), "{counts:?}");
 

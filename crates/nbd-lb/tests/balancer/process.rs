@@ -1,4 +1,4 @@
-//! A load balancer as a process of its own: what it exports as metrics, holds open and logs.
+//! Runs a load balancer as a child process, so that tests can inspect its metrics and descriptors.
 
 use std::fs;
 use std::process::{Command, ExitStatus, Stdio};
@@ -9,10 +9,10 @@ use nbd_testkit::{Cluster, NbdClient, StartedProcess};
 
 use crate::support::wait_until;
 
-/// A running `nbd-lb`. Dropping it kills it.
-pub(crate) struct Process(StartedProcess);
+/// A running `nbd-lb` process, which is killed on drop.
+pub(crate) struct BalancerProcess(StartedProcess);
 
-/// `nbd-lb`, with nothing of the tests' own environment.
+/// Builds a command for `nbd-lb` that inherits no `NBD_` variables.
 pub(crate) fn command() -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_nbd-lb"));
     for (name, _) in std::env::vars().filter(|(name, _)| name.starts_with("NBD_")) {
@@ -22,13 +22,13 @@ pub(crate) fn command() -> Command {
     command
 }
 
-impl Process {
-    /// One that has reached the leader of each shard of `cluster`.
+impl BalancerProcess {
+    /// Starts a load balancer and waits until it has reached the leader of every shard.
     #[track_caller]
     pub(crate) fn start(cluster: &Cluster, flags: &[&str]) -> Self {
         let mut command = command();
         command.arg(format!("--cluster={}", cluster.cluster_file().display()));
-        // Not the defaults, which a cluster may have that somebody runs beside the tests.
+        // Avoid the default ports, which a developer's own cluster may be using.
         command.args(["--nbd=127.0.0.1:0", "--http=127.0.0.1:0", "--log-format=json"]);
         let process = Self(StartedProcess::start(command.args(flags)));
         wait_until("a load balancer that is ready", || process.get("/readyz").status == 200);
@@ -55,12 +55,12 @@ impl Process {
         page.lines().find_map(value).unwrap_or_else(|| panic!("no {series} in:\n{page}"))
     }
 
-    /// Files, sockets and pipes that it has open.
+    /// The number of open file descriptors.
     pub(crate) fn descriptors(&self) -> usize {
         fs::read_dir(format!("/proc/{}/fd", self.0.pid())).unwrap().count()
     }
 
-    /// Tells it to stop, and waits until it has.
+    /// Sends SIGTERM and waits for the exit.
     pub(crate) fn terminate(mut self) -> ExitStatus {
         self.0.signal(Signal::TERM);
         self.0.wait()

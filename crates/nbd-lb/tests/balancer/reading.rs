@@ -1,4 +1,4 @@
-//! Large reads: they are passed on in pieces, and outlive the leader that began them.
+//! Large reads are forwarded in pieces and survive a failover.
 
 use std::fs::{self, File};
 use std::io::ErrorKind;
@@ -13,13 +13,13 @@ use crate::support::{Balancer, cluster, start, toml, wait_until};
 
 const MIB: usize = 1 << 20;
 
-/// The largest read there is.
+/// The maximum length of a read.
 const LARGEST: usize = 32 * MIB;
 
-/// Shorter than any failover, far longer than the rest of a read takes that nobody disturbs.
+/// Shorter than any failover, but far longer than the rest of an undisturbed read.
 const INTERRUPTED_MIN: Duration = Duration::from_millis(250);
 
-/// Bytes that differ from place to place.
+/// Bytes that vary with their position.
 fn pattern(len: usize) -> Vec<u8> {
     (0..len as u64).map(|at| (at.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 56) as u8).collect()
 }
@@ -40,11 +40,11 @@ fn read(len: usize) -> Command {
     Command::Read { offset: 0, len: len as u64, dont_fragment: false }
 }
 
-/// Waits until the first bytes of a reply are there.
+/// Waits until the first bytes of a reply arrive.
 fn await_bytes(client: &mut NbdClient) {
     loop {
         match client.stream().peek(&mut [0]) {
-            // By a signal, which says nothing of the server: see `nbd_testkit::read_some`.
+            // Retry after a signal; see `nbd_testkit::read_some`.
             Err(error) if error.kind() == ErrorKind::Interrupted => {}
             seen => {
                 assert_eq!(seen.unwrap(), 1);
@@ -54,10 +54,9 @@ fn await_bytes(client: &mut NbdClient) {
     }
 }
 
-// Goal: a read that a leader has begun to answer is finished by the next, with the right bytes; the
-// client sees no more than a pause.
-// Method: leaders are frozen while a read of the largest size is under way: with replies in chunks
-// as soon as the first bytes are there, with simple ones, which begin when all is there, at once.
+// Goal: the next leader correctly completes a partly answered read. The client sees only a pause.
+// Method: freeze the leader during a maximum-size read. With chunked replies, wait for the first
+// bytes. A simple reply starts only when all data is ready, so freeze right away.
 #[test]
 fn a_read_is_finished_by_the_next_leader() {
     let mut cluster = cluster();
@@ -78,9 +77,9 @@ fn a_read_is_finished_by_the_next_leader() {
             }
             cluster.at_mut(leader).pause();
             let paused = Instant::now();
-            let (of, outcome) = client.receive().unwrap();
+            let (replied, outcome) = client.receive().unwrap();
             let Ok(Reply::Data(found)) = outcome else { panic!("{replies:?}: {outcome:?}") };
-            assert!(of == cookie && found == bytes, "{replies:?}: wrong bytes");
+            assert!(replied == cookie && found == bytes, "{replies:?}: wrong bytes");
             interrupted = paused.elapsed() > INTERRUPTED_MIN;
             cluster.at_mut(leader).resume();
             cluster.wait_until_serving();
@@ -93,29 +92,30 @@ fn a_read_is_finished_by_the_next_leader() {
     balancer.stop();
 }
 
-/// Flips a bit of the block at `offset` in the one replica's data file, and makes it read from
-/// there.
+/// Flips a bit of the block at `offset` in the only replica's data file. A restart first ensures
+/// that reads use this file.
 fn damage(cluster: &mut Cluster, bytes: &[u8], offset: usize) {
     let file = cluster.node().data_directory().join("data");
-    let home = || {
+    let find_block = || {
         let content = fs::read(&file).unwrap();
         content.chunks_exact(4096).position(|block| *block == bytes[offset..offset + 4096])
     };
-    wait_until("the data to come home", || home().is_some());
+    wait_until("the data to be flushed", || find_block().is_some());
     cluster.node_mut().restart();
     cluster.wait_until_serving();
-    let place = home().unwrap() as u64 * 4096 + 100;
+    let position = find_block().unwrap() as u64 * 4096 + 100;
     let data = File::options().read(true).write(true).open(&file).unwrap();
     let mut byte = [0];
-    data.read_exact_at(&mut byte, place).unwrap();
-    data.write_all_at(&[byte[0] ^ 0x10], place).unwrap();
+    data.read_exact_at(&mut byte, position).unwrap();
+    data.write_all_at(&[byte[0] ^ 0x10], position).unwrap();
     data.sync_all().unwrap();
 }
 
-// Goal: a read that fails in the middle fails as the protocol demands, and alone.
-// Method: the only copy of a block in the third MiB is damaged.
+// Goal: a read that fails midway gets the error that the protocol requires, and other requests are
+// unaffected.
+// Method: damage the only copy of a block in the third MiB.
 #[test]
-fn a_read_that_fails_behind_its_first_pieces_says_where() {
+fn a_read_that_fails_midway_reports_the_offset() {
     let mut cluster = start(Cluster::builder());
     let balancer = Balancer::of(&toml(&cluster));
     let bytes = pattern(16 * MIB);
@@ -132,9 +132,13 @@ fn a_read_that_fails_behind_its_first_pieces_says_where() {
         let (_, outcome) = client.receive().unwrap();
         let error = outcome.unwrap_err();
         assert_eq!((error.error, error.offset), (NbdError::Io, offset), "{replies:?}");
-        assert_eq!(client.read(0, 2 * MIB).unwrap(), bytes[..2 * MIB], "the connection goes on");
+        assert_eq!(
+            client.read(0, 2 * MIB).unwrap(),
+            bytes[..2 * MIB],
+            "the connection stays usable"
+        );
         if replies != ReplyStyle::Simple {
-            // Nothing was passed on of a read that must come in one chunk.
+            // With DF, no data is forwarded before the error.
             let whole = Command::Read { offset: 0, len: 4 * MIB as u64, dont_fragment: true };
             client.send(&whole, &[]).unwrap();
             let error = client.receive().unwrap().1.unwrap_err();

@@ -1,4 +1,4 @@
-//! Who is attached, and what is counted of it.
+//! The session list and the session metrics.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use nbd_testkit::{Cluster, NbdClient};
 use serde_json::Value;
 
-use crate::process::Process;
+use crate::process::BalancerProcess;
 use crate::support::{Balancer, cluster, start, toml, wait_until};
 
 fn sessions(balancer: &Balancer) -> Vec<Value> {
@@ -54,7 +54,7 @@ fn sessions_are_listed_as_long_as_they_last() {
         listed.len() == 1 && listed[0]["export"] == "other"
     });
 
-    // A replica lists those who attach to it.
+    // A replica lists its directly attached clients.
     let direct = leader.connect("direct").unwrap();
     let listed = leader.get("/sessions").json();
     assert_eq!((&listed["total"], &listed["sessions"][0]["export"]), (&1.into(), &"direct".into()));
@@ -62,7 +62,7 @@ fn sessions_are_listed_as_long_as_they_last() {
 }
 
 #[test]
-fn a_list_comes_in_pages() {
+fn the_session_list_is_paginated() {
     let cluster = start(Cluster::builder());
     let balancer = Balancer::of(&toml(&cluster));
     let _clients: Vec<_> = (0..5).map(|_| balancer.connect("v")).collect();
@@ -98,9 +98,9 @@ fn a_session_without_a_leader_is_listed_as_waiting() {
     });
     let waits = sessions(&balancer);
     assert!(waits[0]["backend_seconds"].as_f64() < waits[0]["age_seconds"].as_f64(), "{waits:?}");
-    for place in 0..3 {
-        if !cluster.at_mut(place).is_running() {
-            cluster.at_mut(place).start();
+    for index in 0..3 {
+        if !cluster.at_mut(index).is_running() {
+            cluster.at_mut(index).start();
         }
     }
     let _client = writer.join().unwrap();
@@ -108,25 +108,25 @@ fn a_session_without_a_leader_is_listed_as_waiting() {
     assert!(listed[0]["backend"]["node"].is_string(), "{listed:?}");
 }
 
-/// A client that writes all the time. Its longest wait for an answer, and bytes written.
+/// Writes continuously until `stop` is set. Returns the maximum latency and the bytes written.
 fn write_until(mut client: NbdClient, stop: &AtomicBool) -> (Duration, u64) {
     let (mut longest, mut written) = (Duration::ZERO, 0);
     while !stop.load(Ordering::Relaxed) {
-        let asked = Instant::now();
+        let sent_at = Instant::now();
         client.write(written % (1 << 20), &[1; 4096]).unwrap();
-        longest = longest.max(asked.elapsed());
+        longest = longest.max(sent_at.elapsed());
         written += 4096;
     }
     (longest, written)
 }
 
-// Goal: failovers and stalls are counted as clients felt them.
-// Method: two clients write all the time and a third is idle while the leader is killed. Each is
-// resumed once; the two waited, each as long as its longest answer took, and the third did not.
+// Goal: the failover and stall metrics match what clients observe.
+// Method: kill the leader while two clients write and a third is idle. All three sessions resume
+// once. Only the writers stall, each for at most its maximum latency.
 #[test]
-fn failovers_and_stalls_are_counted_as_felt() {
+fn failover_and_stall_metrics_match_client_observations() {
     let mut cluster = cluster();
-    let balancer = Process::start(&cluster, &[]);
+    let balancer = BalancerProcess::start(&cluster, &[]);
     let shard = |name: &str| format!("{name}{{shard=\"0\"}}");
     let mut idle = balancer.connect("idle");
     for name in ["nbd_failovers_total", "nbd_received_bytes_total", "nbd_sent_bytes_total"] {
@@ -147,26 +147,26 @@ fn failovers_and_stalls_are_counted_as_felt() {
             && balancer.metric(&shard("nbd_stall_seconds_count")) >= 2.0
     });
     stop.store(true, Ordering::Relaxed);
-    let felt = writers.map(|writer| writer.join().unwrap());
+    let observed = writers.map(|writer| writer.join().unwrap());
 
     let (failovers, stalled) = (
         balancer.metric(&shard("nbd_failovers_total")),
         balancer.metric(&shard("nbd_stall_seconds_count")),
     );
-    // Unless a machine that does other things has held more than one election.
+    // The exact counts hold only for a single election. A busy machine may need more.
     if balancer.metric(&shard("lb_shard_term")) == term + 1.0 {
         assert_eq!((failovers, stalled), (3.0, 2.0));
     }
-    let longest: f64 = felt.iter().map(|(longest, _)| longest.as_secs_f64()).sum();
+    let longest: f64 = observed.iter().map(|(longest, _)| longest.as_secs_f64()).sum();
     let stalls = balancer.metric(&shard("nbd_stall_seconds_sum"));
-    // Nobody leads before the lease of the one that was lost has run out.
+    // The stall lasts at least until the old leader's lease expires.
     assert!(stalls > 0.2 && stalls < longest * stalled / 2.0, "{stalls} of {longest} s");
     assert_eq!(balancer.metric("nbd_stall_seconds_bucket{shard=\"0\",le=\"0.01\"}"), 0.0);
     assert_eq!(balancer.metric("nbd_stall_seconds_bucket{shard=\"0\",le=\"60\"}"), stalled);
     #[expect(clippy::cast_precision_loss, reason = "some megabytes")]
-    let written = felt.iter().map(|(_, written)| *written as f64).sum::<f64>();
+    let written = observed.iter().map(|(_, written)| *written as f64).sum::<f64>();
     let received = balancer.metric(&shard("nbd_received_bytes_total"));
-    // A header of 32 bytes to each write of 4096, and three for the ends.
+    // Each write of 4096 bytes has a 32-byte header. Allow three more headers for disconnects.
     let expected = written * (4096.0 + 32.0) / 4096.0;
     assert!((expected..=expected + 96.0).contains(&received), "{received} of {expected}");
     assert!(balancer.metric(&shard("nbd_sent_bytes_total")) >= written / 4096.0 * 16.0);
@@ -174,24 +174,24 @@ fn failovers_and_stalls_are_counted_as_felt() {
     assert_eq!(balancer.metric(&shard("nbd_requests_pending")), 0.0);
     idle.read(0, 512).unwrap();
     let stalls = balancer.metric(&shard("nbd_stall_seconds_count"));
-    assert_eq!(stalls, stalled, "it asked when all was over");
+    assert_eq!(stalls, stalled, "a request after the failover is not a stall");
     cluster.at_mut(leader).start();
 }
 
 #[test]
 fn requests_that_wait_are_counted() {
     let mut cluster = cluster();
-    let balancer = Process::start(&cluster, &[]);
+    let balancer = BalancerProcess::start(&cluster, &[]);
     let pending = "nbd_requests_pending{shard=\"0\"}";
     let mut client = balancer.connect("v");
     for follower in cluster.followers() {
         cluster.at_mut(follower).kill_9();
     }
-    for place in 0..5 {
-        let write = nbd_proto::Command::Write { offset: place * 512, len: 512 };
+    for index in 0..5 {
+        let write = nbd_proto::Command::Write { offset: index * 512, len: 512 };
         client.send(&write, &[1; 512]).unwrap();
     }
-    wait_until("five that wait", || balancer.metric(pending) == 5.0);
+    wait_until("five pending requests", || balancer.metric(pending) == 5.0);
     drop(client);
-    wait_until("none to wait", || balancer.metric(pending) == 0.0);
+    wait_until("no pending requests", || balancer.metric(pending) == 0.0);
 }

@@ -1,4 +1,4 @@
-//! Clients whose bytes are moved within the kernel: they attach anew when their replica is lost.
+//! Splice mode: the kernel forwards the bytes, and clients must reconnect if their replica dies.
 
 use std::net::Shutdown;
 use std::process::Command;
@@ -10,15 +10,15 @@ use nbd_testkit::{
     ClientError, Cluster, ConnectOptions, NbdClient, Reply, list_exports, read_some, require_tools,
 };
 
-use crate::process::Process;
+use crate::process::BalancerProcess;
 use crate::support::{Balancer, cluster, start, toml, wait_until};
 
 const SPLICE: &[&str] = &["--mode=splice"];
 
-/// Time for a client to learn that its replica is gone. Far more than it takes.
+/// A generous time limit for a client to notice that its replica died.
 const NOTICE_MAX: Duration = Duration::from_secs(2);
 
-/// Pipes that a load balancer keeps for the next who needs one have two descriptors each.
+/// The descriptors of the load balancer's pool of idle pipes, two per pipe.
 const PIPE_DESCRIPTORS_MAX: usize = 2 * 64;
 
 fn run(command: &mut Command) -> String {
@@ -34,10 +34,10 @@ fn backend_node(balancer: &Balancer) -> String {
 }
 
 #[test]
-fn other_peoples_clients_are_served() {
+fn third_party_clients_are_served() {
     require_tools!["nbdinfo", "nbdcopy", "fio"];
     let cluster = cluster();
-    let balancer = Process::start(&cluster, SPLICE);
+    let balancer = BalancerProcess::start(&cluster, SPLICE);
     let uri = balancer.uri("copied");
     let directory = tempfile::tempdir().unwrap();
     let (image, back) = (directory.path().join("image"), directory.path().join("back"));
@@ -45,13 +45,16 @@ fn other_peoples_clients_are_served() {
         (0..32_u32 << 20).map(|at| (at.wrapping_mul(2_654_435_761) >> 24) as u8).collect();
     std::fs::write(&image, &bytes).unwrap();
     run(Command::new("nbdcopy").arg(&image).arg(&uri));
-    let told = run(Command::new("nbdinfo").arg(&uri));
-    assert!(told.contains("can_multi_conn: true") && told.contains("base:allocation"), "{told}");
+    let output = run(Command::new("nbdinfo").arg(&uri));
+    assert!(
+        output.contains("can_multi_conn: true") && output.contains("base:allocation"),
+        "{output}"
+    );
     let listed = run(Command::new("nbdinfo").arg("--list").arg(balancer.uri("")));
     assert!(listed.contains("export=\"copied\""), "{listed}");
     run(Command::new("nbdcopy").arg(&uri).arg(&back));
     assert!(std::fs::read(&back).unwrap()[..bytes.len()] == bytes);
-    // Every block with a checksum in it, written in any order and read again.
+    // Write checksummed blocks in random order, then verify them.
     let fio = [
         "--name=verify",
         "--ioengine=nbd",
@@ -66,14 +69,14 @@ fn other_peoples_clients_are_served() {
     ];
     let uri = format!("--uri={}", balancer.uri("checked"));
     run(Command::new("fio").current_dir(&directory).args(fio).arg(uri));
-    // All that went through was counted, and by nobody twice.
+    // All forwarded bytes are counted exactly once.
     let received = balancer.metric("nbd_received_bytes_total{shard=\"0\"}");
     assert!(received > f64::from(48 << 20) && received < f64::from(60 << 20), "{received}");
     assert!(balancer.metric("nbd_sent_bytes_total{shard=\"0\"}") > f64::from(40 << 20));
 }
 
 #[test]
-fn clients_old_and_new_get_what_they_agreed_on() {
+fn every_negotiation_matches_a_direct_connection() {
     let cluster = cluster();
     let balancer = Balancer::with(&toml(&cluster), SPLICE);
     let styles = [ReplyStyle::Simple, ReplyStyle::Structured, ReplyStyle::Extended];
@@ -107,32 +110,32 @@ fn clients_old_and_new_get_what_they_agreed_on() {
 }
 
 #[test]
-fn a_client_that_has_said_all_gets_every_answer() {
+fn a_disconnecting_client_gets_every_reply() {
     let cluster = cluster();
     let balancer = Balancer::with(&toml(&cluster), SPLICE);
-    let outstanding = |client: &mut NbdClient| {
-        for place in 0..32 {
-            let write = Request::Write { offset: place << 16, len: 1 << 16 };
-            client.send(&write, &vec![u8::try_from(place).unwrap(); 1 << 16]).unwrap();
+    let send_writes = |client: &mut NbdClient| {
+        for index in 0..32 {
+            let write = Request::Write { offset: index << 16, len: 1 << 16 };
+            client.send(&write, &vec![u8::try_from(index).unwrap(); 1 << 16]).unwrap();
         }
     };
     let mut client = balancer.connect("v");
-    outstanding(&mut client);
+    send_writes(&mut client);
     let answers = client.disconnect().unwrap();
     assert!(answers.len() == 32 && answers.iter().all(|(_, answer)| answer.is_ok()));
-    // The same of one that ends its direction and does not say so.
+    // A client that half-closes without NBD_CMD_DISC also gets every reply.
     let mut client = balancer.connect("v");
-    outstanding(&mut client);
+    send_writes(&mut client);
     client.stream().shutdown(Shutdown::Write).unwrap();
     for _ in 0..32 {
         assert_eq!(client.receive().unwrap().1.unwrap(), Reply::Done);
     }
-    assert_eq!(read_some(client.stream(), &mut [0; 16]).unwrap(), 0, "and then the end");
+    assert_eq!(read_some(client.stream(), &mut [0; 16]).unwrap(), 0, "expected EOF");
     wait_until("both to be gone", || balancer.get("/sessions").json()["total"] == 0);
 }
 
 #[test]
-fn what_is_listed_and_described_is_as_ever() {
+fn listing_and_refusing_exports_work_in_splice_mode() {
     let cluster = start(Cluster::builder().auto_create(false));
     let balancer = Balancer::with(&toml(&cluster), SPLICE);
     assert_eq!(list_exports(balancer.target().address()).unwrap(), [""; 0]);
@@ -140,7 +143,8 @@ fn what_is_listed_and_described_is_as_ever() {
     assert!(matches!(error, ClientError::Refused { .. }), "{error}");
 }
 
-// Goal: a client whose replica dies is told at once, and finds its data when it attaches anew.
+// Goal: a client is disconnected promptly when its replica dies, and finds its data after
+// reconnecting.
 #[test]
 fn a_lost_replica_is_a_lost_connection() {
     let mut cluster = cluster();
@@ -166,8 +170,8 @@ fn a_lost_replica_is_a_lost_connection() {
     }
 }
 
-// Goal: a client stays where it is when another replica leads: its own carries requests there.
-// Method: the leader, which it is attached to, stands still until it does not lead any more.
+// Goal: a client stays at its replica after a leader change, and the replica relays its requests.
+// Method: freeze the client's replica until another replica leads.
 #[test]
 fn a_session_stays_with_a_replica_that_does_not_lead_any_more() {
     let mut cluster = cluster();
@@ -182,7 +186,7 @@ fn a_session_stays_with_a_replica_that_does_not_lead_any_more() {
     client.write(4096, &[2; 4096]).unwrap();
     assert_eq!(client.read(0, 8192).unwrap(), [[1; 4096], [2; 4096]].concat());
     assert_eq!(backend_node(&balancer), cluster.at(leader).name());
-    // One that comes now is attached to the one that leads.
+    // A new client goes to the new leader.
     drop(client);
     wait_until("the first to be gone", || balancer.get("/sessions").json()["total"] == 0);
     let leads = cluster.wait_leader();
@@ -191,18 +195,18 @@ fn a_session_stays_with_a_replica_that_does_not_lead_any_more() {
     assert_eq!(backend_node(&balancer), cluster.at(leads).name());
 }
 
-// Goal: NBD addresses that are stale cost nothing, where nodes say themselves where they are.
+// Goal: stale NBD addresses in the configuration are harmless, because nodes announce their own.
 #[test]
-fn a_replica_is_found_where_it_says_it_is() {
+fn a_replica_is_reached_at_its_announced_address() {
     let mut cluster = cluster();
     let mut text = toml(&cluster);
-    // Nobody listens there: privileged, and of no service in use.
-    let mut nowhere = 2..;
+    // No service listens on these privileged ports.
+    let mut dead_ports = 2..;
     for node in cluster.nodes() {
         let (host, port) = node.nbd_address();
         let old = format!("nbd = \"{host}:{port}\"");
         assert!(text.contains(&old), "{text}");
-        text = text.replace(&old, &format!("nbd = \"{host}:{}\"", nowhere.next().unwrap()));
+        text = text.replace(&old, &format!("nbd = \"{host}:{}\"", dead_ports.next().unwrap()));
     }
     let balancer = Balancer::with(&text, SPLICE);
     let mut client = balancer.connect("v");
@@ -215,19 +219,19 @@ fn a_replica_is_found_where_it_says_it_is() {
 }
 
 #[test]
-fn a_stop_answers_what_was_received() {
+fn stopping_answers_in_flight_requests() {
     let cluster = cluster();
     let balancer = Balancer::with(&toml(&cluster), SPLICE);
     let mut client = balancer.connect("v");
     let idle = balancer.connect("v");
-    for place in 0..16 {
-        client.send(&Request::Write { offset: place << 12, len: 4096 }, &[5; 4096]).unwrap();
+    for index in 0..16 {
+        client.send(&Request::Write { offset: index << 12, len: 4096 }, &[5; 4096]).unwrap();
     }
-    // So that all of them are with the replica.
+    // After the first reply, all requests have reached the replica.
     client.receive().unwrap().1.unwrap();
-    let began = Instant::now();
+    let started = Instant::now();
     balancer.stop();
-    assert!(began.elapsed() < Duration::from_secs(5), "{:?}", began.elapsed());
+    assert!(started.elapsed() < Duration::from_secs(5), "{:?}", started.elapsed());
     for _ in 1..16 {
         client.receive().unwrap().1.unwrap();
     }
@@ -235,8 +239,8 @@ fn a_stop_answers_what_was_received() {
     drop(idle);
 }
 
-/// All of them read what is theirs at the same time, and before that write it if they are to.
-fn use_at_once(clients: &mut [NbdClient], round: u8, write: bool) {
+/// All clients concurrently read their own regions, and first write them if `write` is set.
+fn run_concurrent_io(clients: &mut [NbdClient], round: u8, write: bool) {
     thread::scope(|scope| {
         for (client, number) in clients.iter_mut().zip(0_u8..) {
             scope.spawn(move || {
@@ -250,17 +254,17 @@ fn use_at_once(clients: &mut [NbdClient], round: u8, write: bool) {
     });
 }
 
-// Goal: many clients at a time get their own bytes, and leave nothing behind.
-// Method: they attach a few at a time, for a replica has two seconds to agree with each. Once all
-// are attached they write and read at the same time.
+// Goal: many concurrent clients each get their own data and leak no descriptors.
+// Method: attach a few clients at a time, because each handshake with the replica is limited to two
+// seconds. Then all clients write and read concurrently.
 #[test]
-fn two_hundred_clients_leave_nothing_open() {
+fn two_hundred_clients_leak_no_descriptors() {
     const CLIENTS: usize = 200;
     const ATTACHING: usize = 16;
     let cluster = cluster();
-    let balancer = Process::start(&cluster, SPLICE);
+    let balancer = BalancerProcess::start(&cluster, SPLICE);
     drop(balancer.connect("v"));
-    wait_until("nobody", || balancer.get("/sessions").json()["total"] == 0);
+    wait_until("all sessions to end", || balancer.get("/sessions").json()["total"] == 0);
     let before = balancer.descriptors();
     for round in 0..2_u8 {
         let attach = |first: usize| -> Vec<NbdClient> {
@@ -271,17 +275,17 @@ fn two_hundred_clients_leave_nothing_open() {
             let threads: Vec<_> = threads.collect();
             threads.into_iter().flat_map(|thread| thread.join().unwrap()).collect()
         });
-        use_at_once(&mut clients, round, true);
+        run_concurrent_io(&mut clients, round, true);
         let listed = balancer.get("/sessions").json();
         assert_eq!(listed["total"], CLIENTS);
         assert_eq!(balancer.metric("nbd_sessions{shard=\"0\"}"), 200.0);
-        // Two sockets each, and no pipe of its own for one that is idle.
+        // Each client needs two sockets. An idle client holds no pipe.
         let open = balancer.descriptors();
         let most = before + 2 * CLIENTS + PIPE_DESCRIPTORS_MAX + 8;
         assert!((before + 2 * CLIENTS..=most).contains(&open), "{before}, now {open}");
-        use_at_once(&mut clients, round, false);
+        run_concurrent_io(&mut clients, round, false);
         drop(clients);
-        wait_until("nobody", || balancer.get("/sessions").json()["total"] == 0);
+        wait_until("all sessions to end", || balancer.get("/sessions").json()["total"] == 0);
         let after = balancer.descriptors();
         assert!(after <= before + PIPE_DESCRIPTORS_MAX + 8, "{before}, then {after}");
     }

@@ -1,4 +1,4 @@
-//! Load balancers as processes, one after the other at the same address.
+//! Runs successive load balancer processes on the same ports, for takeover tests.
 
 use std::cell::Cell;
 use std::fs::{self, File};
@@ -14,45 +14,45 @@ use nbd_testkit::{Cluster, NbdClient, Target, free_port};
 
 use crate::support::{DEADLINE, wait_until};
 
-/// Where load balancers of a test listen, and their files.
-pub(crate) struct Place {
+/// The ports and directory that the load balancers of a test share.
+pub(crate) struct Endpoint {
     host: &'static str,
     pub(crate) nbd: u16,
     pub(crate) http: u16,
     directory: Rc<tempfile::TempDir>,
-    /// Processes started, to name their logs.
+    /// The number of processes started so far, used to name their logs.
     started: Cell<usize>,
 }
 
-/// A load balancer as a process. Dropping it kills it.
+/// A load balancer process, which is killed on drop.
 pub(crate) struct Process {
     child: Child,
     log: PathBuf,
 }
 
-impl Place {
+impl Endpoint {
     pub(crate) fn new() -> Self {
         Self::on("127.0.0.1")
     }
 
-    /// On other addresses of this machine.
+    /// Listens for NBD on the local address `host`.
     pub(crate) fn on(host: &'static str) -> Self {
         let (nbd, http) = (free_port(), free_port());
         let directory = Rc::new(tempfile::tempdir().unwrap());
         Self { host, nbd, http, directory, started: Cell::new(0) }
     }
 
-    /// On other ports, but found by those that are here.
-    pub(crate) fn elsewhere(&self) -> Self {
+    /// An endpoint with different ports but the same takeover socket.
+    pub(crate) fn with_other_ports(&self) -> Self {
         Self { directory: Rc::clone(&self.directory), started: Cell::new(100), ..Self::new() }
     }
 
-    /// Where load balancers find each other.
+    /// The path of the Unix socket for takeovers.
     pub(crate) fn takeover(&self) -> PathBuf {
         self.directory.path().join("takeover")
     }
 
-    /// Starts a load balancer that finds the nodes by this file.
+    /// Starts a load balancer with the given cluster file.
     pub(crate) fn spawn_with(&self, cluster: &Path, flags: &[&str]) -> Process {
         let mut command = Command::new(env!("CARGO_BIN_EXE_nbd-lb"));
         for (name, _) in std::env::vars().filter(|(name, _)| name.starts_with("NBD_")) {
@@ -85,7 +85,7 @@ impl Place {
         process
     }
 
-    /// Where clients attach.
+    /// The NBD address for clients.
     pub(crate) fn target(&self) -> Target {
         Target::lasting("lb", self.nbd)
     }
@@ -94,7 +94,7 @@ impl Place {
         NbdClient::connect(self.target().address(), export).unwrap()
     }
 
-    /// An answer over HTTP, if there is one.
+    /// Sends an HTTP GET. Returns `None` if there is no response.
     pub(crate) fn get(&self, path: &str) -> Option<Response> {
         http::get_within(Duration::from_secs(4), ("127.0.0.1", self.http), path).ok()
     }
@@ -124,7 +124,6 @@ impl Process {
         self.child.wait().unwrap();
     }
 
-    /// What it has logged.
     pub(crate) fn log(&self) -> String {
         fs::read_to_string(&self.log).unwrap()
     }
@@ -136,18 +135,18 @@ impl Process {
         });
     }
 
-    /// Waits until it has ended well; gives how long that took.
+    /// Waits for a successful exit and returns the time waited.
     #[track_caller]
     pub(crate) fn wait_success(&mut self) -> Duration {
-        let began = Instant::now();
-        while began.elapsed() < DEADLINE {
+        let started = Instant::now();
+        while started.elapsed() < DEADLINE {
             if let Some(status) = self.ended() {
                 assert!(status.success(), "{status}: {}", self.log());
-                return began.elapsed();
+                return started.elapsed();
             }
             thread::sleep(Duration::from_millis(5));
         }
-        panic!("it does not end: {}", self.log());
+        panic!("the load balancer did not exit: {}", self.log());
     }
 }
 

@@ -1,4 +1,4 @@
-//! Successors that break off in the middle: whose a client is must be plain at any time.
+//! Takeovers that fail midway. Every client must have exactly one owner at all times.
 
 use std::io::{Read as _, Write as _};
 use std::os::fd::OwnedFd;
@@ -13,31 +13,30 @@ use nbd_testkit::{ConnectOptions, NbdClient};
 use tokio::net::UnixStream;
 use tokio::runtime::Runtime;
 
-use crate::beside::Beside;
+use crate::beside::BackgroundLoop;
 use crate::draining::wait_draining;
-use crate::succession::Place;
+use crate::succession::Endpoint;
 use crate::support::{cluster, wait_until};
 
-const PATIENT: &str = "--drain-deadline=10m";
+const LONG_DRAIN: &str = "--drain-deadline=10m";
 
-/// The cluster's name.
 const CLUSTER: &str = "test";
 
-/// One that speaks the protocol as far as it is told to.
-struct Successor {
+/// A fake successor that the test drives through the takeover protocol step by step.
+struct FakeSuccessor {
     channel: Channel,
     runtime: Runtime,
-    /// What it was given: the listening sockets and the Unix socket.
-    _given: Vec<OwnedFd>,
+    /// The received listening sockets and Unix socket, kept open.
+    _sockets: Vec<OwnedFd>,
 }
 
-impl Successor {
-    fn connect(place: &Place) -> Self {
+impl FakeSuccessor {
+    fn connect(endpoint: &Endpoint) -> Self {
         let runtime = Runtime::new().unwrap();
         let channel = runtime.block_on(async {
-            Channel::new(UnixStream::connect(place.takeover()).await.unwrap()).unwrap()
+            Channel::new(UnixStream::connect(endpoint.takeover()).await.unwrap()).unwrap()
         });
-        Self { channel, runtime, _given: Vec::new() }
+        Self { channel, runtime, _sockets: Vec::new() }
     }
 
     fn send(&self, kind: Kind, body: &[u8]) -> Result<(), ChannelError> {
@@ -48,18 +47,18 @@ impl Successor {
         self.runtime.block_on(self.channel.receive()).unwrap().unwrap()
     }
 
-    /// Takes over, up to where sessions come.
-    fn take(place: &Place) -> Self {
-        let mut successor = Self::connect(place);
+    /// Runs the takeover up to the point where sessions are offered.
+    fn take(endpoint: &Endpoint) -> Self {
+        let mut successor = Self::connect(endpoint);
         let hello = [&1_u32.to_le_bytes(), CLUSTER.as_bytes()].concat();
         successor.send(Kind::Hello, &hello).unwrap();
         let listeners = successor.receive();
         assert_eq!((listeners.kind, listeners.descriptors.len()), (Kind::Listeners, 2));
-        successor._given.extend(listeners.descriptors);
+        successor._sockets.extend(listeners.descriptors);
         successor.send(Kind::Take, &[]).unwrap();
         let yours = successor.receive();
         assert_eq!((yours.kind, yours.descriptors.len()), (Kind::Yours, 1));
-        successor._given.extend(yours.descriptors);
+        successor._sockets.extend(yours.descriptors);
         successor
     }
 
@@ -71,106 +70,107 @@ impl Successor {
     }
 }
 
-fn use_it(client: &mut NbdClient, byte: u8) {
+fn write_and_read(client: &mut NbdClient, byte: u8) {
     client.write(0, &[byte; 4096]).unwrap();
     assert_eq!(client.read(0, 4096).unwrap(), [byte; 4096]);
 }
 
-// Goal: a client that was offered, and whose new owner dies before it says that it takes it, goes
-// on where it was. That process serves as before, and the next one takes over from it.
+// Goal: if the successor dies before it accepts an offered client, the old process keeps the
+// client. The old process resumes serving, and a later takeover works.
 #[test]
-fn a_session_that_was_offered_and_not_taken_goes_on() {
+fn an_offered_session_continues_if_the_successor_dies() {
     let cluster = cluster();
-    let place = Place::new();
-    let mut balancer = place.start(&cluster, &[PATIENT]);
-    let mut client = place.connect("v");
-    use_it(&mut client, 1);
-    let mut successor = Successor::take(&place);
+    let endpoint = Endpoint::new();
+    let mut balancer = endpoint.start(&cluster, &[LONG_DRAIN]);
+    let mut client = endpoint.connect("v");
+    write_and_read(&mut client, 1);
+    let mut successor = FakeSuccessor::take(&endpoint);
     let socket = successor.session();
     drop((socket, successor));
-    use_it(&mut client, 2);
+    write_and_read(&mut client, 2);
     balancer.wait_log("the other load balancer is lost");
     balancer.wait_log("this one does again");
-    use_it(&mut client, 3);
-    assert_eq!(place.get("/readyz").unwrap().status, 200);
-    let mut newcomer = place.connect("w");
-    let _after = place.spawn(&cluster, &[PATIENT]);
+    write_and_read(&mut client, 3);
+    assert_eq!(endpoint.get("/readyz").unwrap().status, 200);
+    let mut new_client = endpoint.connect("w");
+    let _after = endpoint.spawn(&cluster, &[LONG_DRAIN]);
     balancer.wait_success();
-    use_it(&mut client, 4);
-    use_it(&mut newcomer, 5);
+    write_and_read(&mut client, 4);
+    write_and_read(&mut new_client, 5);
 }
 
-// Goal: clients outlive a successor that dies right after it has taken over, and the next one gets
-// them all, however they are served.
-// Method: the next one comes only after the drain deadline, which does not count meanwhile.
+// Goal: clients survive a successor that dies right after taking over. In both modes, the next
+// successor receives them all.
+// Method: start the next successor after the drain deadline, which must not apply meanwhile.
 #[test]
 fn clients_of_a_successor_that_died_go_to_the_next() {
     let cluster = cluster();
     for mode in ["--mode=replay", "--mode=splice"] {
         let flags = ["--drain-deadline=5s", mode];
-        let place = Place::new();
-        let mut balancer = place.start(&cluster, &flags);
-        let mut clients = [place.connect("v"), place.connect("w")];
+        let endpoint = Endpoint::new();
+        let mut balancer = endpoint.start(&cluster, &flags);
+        let mut clients = [endpoint.connect("v"), endpoint.connect("w")];
         for round in 1..=2 {
-            drop(Successor::take(&place));
+            drop(FakeSuccessor::take(&endpoint));
             balancer.wait_log("the other load balancer is lost");
             wait_until("the first to serve again", || {
                 balancer.log().matches("this one does again").count() == round
             });
         }
         thread::sleep(Duration::from_secs(6));
-        clients.iter_mut().for_each(|client| use_it(client, 1));
-        let _after = place.spawn(&cluster, &flags);
+        clients.iter_mut().for_each(|client| write_and_read(client, 1));
+        let _after = endpoint.spawn(&cluster, &flags);
         balancer.wait_success();
-        clients.iter_mut().for_each(|client| use_it(client, 2));
+        clients.iter_mut().for_each(|client| write_and_read(client, 2));
     }
 }
 
-// Goal: clients that are left find the process that serves, also if that has begun by itself.
-// Method: the successor keeps nothing of what it was given, so that the next process finds nobody.
-// Then it dies.
+// Goal: remaining clients move to the serving process, even if it started without a takeover.
+// Method: the successor closes the sockets that it received, so the next process starts fresh. Then
+// the successor dies.
 #[test]
-fn clients_that_are_left_are_brought_to_whoever_serves() {
+fn remaining_clients_move_to_a_freshly_started_process() {
     let cluster = cluster();
     for mode in ["--mode=replay", "--mode=splice"] {
-        let place = Place::new();
-        let mut balancer = place.start(&cluster, &[PATIENT, mode]);
-        let mut client = place.connect("v");
-        let mut successor = Successor::take(&place);
-        successor._given.clear();
-        let mut after = place.start(&cluster, &[PATIENT, mode]);
-        use_it(&mut client, 1);
+        let endpoint = Endpoint::new();
+        let mut balancer = endpoint.start(&cluster, &[LONG_DRAIN, mode]);
+        let mut client = endpoint.connect("v");
+        let mut successor = FakeSuccessor::take(&endpoint);
+        successor._sockets.clear();
+        let mut after = endpoint.start(&cluster, &[LONG_DRAIN, mode]);
+        write_and_read(&mut client, 1);
         drop(successor);
         balancer.wait_success();
         after.wait_log("taking them over");
-        use_it(&mut client, 2);
+        write_and_read(&mut client, 2);
     }
 }
 
-// Goal: a process that is told to stop, and has clients, is found as well.
+// Goal: a process that is draining after SIGTERM can still hand off its clients.
 #[test]
-fn a_process_that_is_told_to_stop_hands_its_clients_over() {
+fn a_draining_process_hands_off_its_clients() {
     let cluster = cluster();
-    let place = Place::new();
-    let mut balancer = place.start(&cluster, &[PATIENT]);
-    let mut client = place.connect("v");
+    let endpoint = Endpoint::new();
+    let mut balancer = endpoint.start(&cluster, &[LONG_DRAIN]);
+    let mut client = endpoint.connect("v");
     balancer.signal(Signal::TERM);
-    wait_draining(&place);
-    let _after = place.spawn(&cluster, &[PATIENT]);
+    wait_draining(&endpoint);
+    let _after = endpoint.spawn(&cluster, &[LONG_DRAIN]);
     balancer.wait_success();
-    use_it(&mut client, 1);
-    use_it(&mut place.connect("v"), 2);
+    write_and_read(&mut client, 1);
+    write_and_read(&mut endpoint.connect("v"), 2);
 }
 
-/// A client that cannot be handed over: half of what it writes has arrived. With the other half.
-fn stay_behind(place: &Place) -> (NbdClient, Vec<u8>) {
+/// Sends half of a write, which blocks the client's hand-off. Returns the client and the other
+/// half.
+fn start_partial_write(endpoint: &Endpoint) -> (NbdClient, Vec<u8>) {
     let options = ConnectOptions {
         export: "v".to_owned(),
         replies: ReplyStyle::Simple,
         allocation_context: false,
         ..ConnectOptions::default()
     };
-    let mut client = NbdClient::connect_with(place.target().address(), &options).unwrap();
+    let mut client = NbdClient::connect_with(endpoint.target().address(), &options).unwrap();
     let mut bytes = BytesMut::new();
     let write = Request::Write { offset: 0, len: 4096 };
     nbd_proto::encode_request(&mut bytes, options.replies, 77, &write, false).unwrap();
@@ -178,154 +178,153 @@ fn stay_behind(place: &Place) -> (NbdClient, Vec<u8>) {
     let (half, rest) = bytes.split_at(2000);
     client.stream().write_all(half).unwrap();
     wait_until("half of a write", || {
-        let listed = place.get("/sessions").unwrap().json();
+        let listed = endpoint.get("/sessions").unwrap().json();
         listed["sessions"][0]["received_bytes"].as_u64() == Some(2000)
     });
     (client, rest.to_vec())
 }
 
-/// It writes the other half, and is answered.
-fn go_on(client: &mut NbdClient, rest: &[u8]) {
+/// Sends the rest of the write and checks the result.
+fn finish_partial_write(client: &mut NbdClient, rest: &[u8]) {
     client.stream().write_all(rest).unwrap();
     client.stream().read_exact(&mut [0; 16]).unwrap();
     assert_eq!(client.read(0, 4096).unwrap(), [7; 4096]);
 }
 
-// Goal: clients that stay behind over several takeovers find the newest process.
-// Method: the first process cannot hand its client over while the second one lives.
+// Goal: a client whose hand-off is delayed over several takeovers reaches the newest process.
+// Method: block the client's hand-off for the whole life of the second process.
 #[test]
-fn a_client_that_stays_behind_follows_over_two_takeovers() {
+fn a_delayed_hand_off_reaches_the_newest_process() {
     let cluster = cluster();
-    let place = Place::new();
-    let mut first = place.start(&cluster, &[PATIENT]);
-    let (mut client, rest) = stay_behind(&place);
-    let mut second = place.spawn(&cluster, &["--drain-deadline=1s"]);
+    let endpoint = Endpoint::new();
+    let mut first = endpoint.start(&cluster, &[LONG_DRAIN]);
+    let (mut client, rest) = start_partial_write(&endpoint);
+    let mut second = endpoint.spawn(&cluster, &["--drain-deadline=1s"]);
     first.wait_log("another load balancer has taken over");
-    let mut third = place.spawn(&cluster, &[PATIENT]);
+    let mut third = endpoint.spawn(&cluster, &[LONG_DRAIN]);
     second.wait_success();
     third.wait_log("taking them over");
-    go_on(&mut client, &rest);
+    finish_partial_write(&mut client, &rest);
     first.wait_success();
-    use_it(&mut client, 1);
+    write_and_read(&mut client, 1);
 }
 
-// Goal: if the successor is told to stop, the process before it does not begin anew. Its clients
-// can be taken over all the same.
+// Goal: the old process does not resume listening if its successor is stopped on purpose. Its
+// clients can still be taken over.
 #[test]
-fn a_successor_that_is_told_to_stop_is_not_replaced_by_the_one_before() {
+fn the_old_process_does_not_resume_when_its_successor_is_stopped() {
     let cluster = cluster();
-    let place = Place::new();
-    let mut first = place.start(&cluster, &[PATIENT]);
-    let (mut client, rest) = stay_behind(&place);
-    let mut second = place.spawn(&cluster, &["--drain-deadline=0s"]);
+    let endpoint = Endpoint::new();
+    let mut first = endpoint.start(&cluster, &[LONG_DRAIN]);
+    let (mut client, rest) = start_partial_write(&endpoint);
+    let mut second = endpoint.spawn(&cluster, &["--drain-deadline=0s"]);
     second.wait_log("started");
     second.signal(Signal::TERM);
     second.wait_success();
     first.wait_log("was told to stop");
-    wait_draining(&place);
-    let _third = place.spawn(&cluster, &[PATIENT]);
-    go_on(&mut client, &rest);
+    wait_draining(&endpoint);
+    let _third = endpoint.spawn(&cluster, &[LONG_DRAIN]);
+    finish_partial_write(&mut client, &rest);
     first.wait_success();
-    use_it(&mut client, 1);
+    write_and_read(&mut client, 1);
 }
 
-// Goal: a process of an older version, which does not know of clients whose bytes are moved, is not
-// told of them.
+// Goal: spliced clients are not offered to an older version that does not support them.
 #[test]
 fn an_older_successor_is_offered_sessions_only() {
     let cluster = cluster();
-    let place = Place::new();
-    let mut balancer = place.start(&cluster, &[PATIENT, "--mode=splice"]);
-    let mut client = place.connect("v");
-    let mut successor = Successor::take(&place);
-    let Successor { channel, runtime, .. } = &mut successor;
-    let news = runtime
+    let endpoint = Endpoint::new();
+    let mut balancer = endpoint.start(&cluster, &[LONG_DRAIN, "--mode=splice"]);
+    let mut client = endpoint.connect("v");
+    let mut successor = FakeSuccessor::take(&endpoint);
+    let FakeSuccessor { channel, runtime, .. } = &mut successor;
+    let offer = runtime
         .block_on(async { tokio::time::timeout(Duration::from_secs(1), channel.receive()).await });
-    assert!(news.is_err(), "{news:?}");
-    use_it(&mut client, 1);
+    assert!(offer.is_err(), "{offer:?}");
+    write_and_read(&mut client, 1);
     drop(client);
     balancer.wait_success();
 }
 
-// Goal: requests go on that were here already and not looked at any more when it was offered.
-// Method: a client sends more at once than may be under way, and nothing behind it that would wake
-// the session. It is not taken twice, for one reason and the other.
+// Goal: requests that were buffered during a failed hand-off are still processed.
+// Method: send bursts above the in-flight limit, with no later bytes that could wake the
+// connection. The successor first declines the offer and then dies.
 #[test]
-fn requests_that_were_held_back_are_carried_out_when_the_session_stays() {
+fn buffered_requests_are_processed_after_a_failed_hand_off() {
     let cluster = cluster();
-    let place = Place::new();
-    let mut balancer = place.start(&cluster, &[PATIENT]);
+    let endpoint = Endpoint::new();
+    let mut balancer = endpoint.start(&cluster, &[LONG_DRAIN]);
     let options = ConnectOptions {
         export: "v".to_owned(),
         replies: ReplyStyle::Simple,
         allocation_context: false,
         ..ConnectOptions::default()
     };
-    let mut client = NbdClient::connect_with(place.target().address(), &options).unwrap();
+    let mut client = NbdClient::connect_with(endpoint.target().address(), &options).unwrap();
     let mut burst = BytesMut::new();
     for cookie in 0..300 {
         let read = Request::Read { offset: 0, len: 512, dont_fragment: false };
         nbd_proto::encode_request(&mut burst, options.replies, cookie, &read, false).unwrap();
     }
     let mut replies = vec![0; 300 * (16 + 512)];
-    let bursts = Beside::start(move || {
+    let bursts = BackgroundLoop::start(move || {
         client.stream().write_all(&burst).unwrap();
         client.stream().read_exact(&mut replies).unwrap();
     });
     wait_until("bursts", || bursts.rounds() > 3);
-    let mut successor = Successor::take(&place);
+    let mut successor = FakeSuccessor::take(&endpoint);
     drop(successor.session());
     successor.send(Kind::Kept, &[]).unwrap();
     let kept = bursts.rounds();
-    wait_until("more of them", || bursts.rounds() > kept + 3);
+    wait_until("more bursts", || bursts.rounds() > kept + 3);
     let socket = successor.session();
     drop((socket, successor));
     balancer.wait_log("the other load balancer is lost");
-    // It is offered once more after a rest, when there is nobody any more: look behind that.
+    // Wait past the next offer, which follows after a delay and finds no successor.
     thread::sleep(Duration::from_secs(5));
     let lost = bursts.rounds();
-    wait_until("more of them", || bursts.rounds() > lost + 3);
+    wait_until("more bursts", || bursts.rounds() > lost + 3);
     bursts.stop();
     balancer.signal(Signal::TERM);
     balancer.wait_success();
 }
 
-// Goal: a new owner that says too late that it takes a client does not get it: there are never two.
-// Method: it does not answer for longer than it is waited for; then its word must not arrive, which
-// is what it goes by.
+// Goal: a successor that accepts a client too late does not get it, so there are never two owners.
+// Method: let the offer time out. Sending `Taken` must then fail, because a successful send
+// transfers ownership.
 #[test]
 fn a_session_that_is_taken_too_late_stays_where_it_is() {
     let cluster = cluster();
-    let place = Place::new();
-    let mut balancer = place.start(&cluster, &[PATIENT]);
-    let mut client = place.connect("v");
-    use_it(&mut client, 1);
-    let mut successor = Successor::take(&place);
+    let endpoint = Endpoint::new();
+    let mut balancer = endpoint.start(&cluster, &[LONG_DRAIN]);
+    let mut client = endpoint.connect("v");
+    write_and_read(&mut client, 1);
+    let mut successor = FakeSuccessor::take(&endpoint);
     let _socket = successor.session();
-    let asked = Instant::now();
+    let sent_at = Instant::now();
     let writer = thread::spawn(move || {
-        use_it(&mut client, 2);
+        write_and_read(&mut client, 2);
         client
     });
     balancer.wait_log("the other load balancer is lost");
-    assert!(asked.elapsed() >= Duration::from_secs(4), "{:?}", asked.elapsed());
+    assert!(sent_at.elapsed() >= Duration::from_secs(4), "{:?}", sent_at.elapsed());
     successor.send(Kind::Taken, &[]).unwrap_err();
     let mut client = writer.join().unwrap();
-    use_it(&mut client, 3);
+    write_and_read(&mut client, 3);
     drop(client);
     balancer.wait_success();
 }
 
-// Goal: the word of a new owner counts once it is given, also if it dies right after: the client's
-// connection ends with it, and is not served by two.
+// Goal: `Taken` is final, even if the successor dies right afterwards. The connection then closes,
+// and the old process does not serve it again.
 #[test]
-fn a_session_that_was_taken_is_left_alone() {
+fn the_old_process_never_serves_a_taken_session() {
     let cluster = cluster();
-    let place = Place::new();
-    let mut balancer = place.start(&cluster, &[PATIENT]);
-    let mut client = place.connect("v");
-    use_it(&mut client, 1);
-    let mut successor = Successor::take(&place);
+    let endpoint = Endpoint::new();
+    let mut balancer = endpoint.start(&cluster, &[LONG_DRAIN]);
+    let mut client = endpoint.connect("v");
+    write_and_read(&mut client, 1);
+    let mut successor = FakeSuccessor::take(&endpoint);
     let socket = successor.session();
     successor.send(Kind::Taken, &[]).unwrap();
     balancer.wait_success();
@@ -337,13 +336,13 @@ fn a_session_that_was_taken_is_left_alone() {
 #[test]
 fn a_session_that_a_successor_cannot_serve_stays_and_is_offered_again() {
     let cluster = cluster();
-    let place = Place::new();
-    let mut balancer = place.start(&cluster, &[PATIENT]);
-    let mut client = place.connect("v");
-    let mut successor = Successor::take(&place);
+    let endpoint = Endpoint::new();
+    let mut balancer = endpoint.start(&cluster, &[LONG_DRAIN]);
+    let mut client = endpoint.connect("v");
+    let mut successor = FakeSuccessor::take(&endpoint);
     drop(successor.session());
     successor.send(Kind::Kept, &[]).unwrap();
-    use_it(&mut client, 1);
+    write_and_read(&mut client, 1);
     let socket = successor.session();
     successor.send(Kind::Taken, &[]).unwrap();
     balancer.wait_success();
@@ -351,13 +350,13 @@ fn a_session_that_a_successor_cannot_serve_stays_and_is_offered_again() {
 }
 
 #[test]
-fn strangers_are_turned_away() {
+fn incompatible_successors_are_refused() {
     let cluster = cluster();
-    let place = Place::new();
-    let mut balancer = place.start(&cluster, &[PATIENT]);
-    let mut client = place.connect("v");
+    let endpoint = Endpoint::new();
+    let mut balancer = endpoint.start(&cluster, &[LONG_DRAIN]);
+    let mut client = endpoint.connect("v");
     for (shards, name) in [(2, CLUSTER), (1, "another")] {
-        let mut successor = Successor::connect(&place);
+        let mut successor = FakeSuccessor::connect(&endpoint);
         successor
             .send(Kind::Hello, &[&u32::to_le_bytes(shards), name.as_bytes()].concat())
             .unwrap();
@@ -366,23 +365,23 @@ fn strangers_are_turned_away() {
         let why = String::from_utf8(answer.body).unwrap();
         assert!(why.contains("another cluster"), "{why}");
     }
-    let successor = Successor::connect(&place);
+    let successor = FakeSuccessor::connect(&endpoint);
     successor.send(Kind::Take, &[]).unwrap();
     drop(successor);
     balancer.wait_log("it said something out of turn");
-    use_it(&mut client, 1);
+    write_and_read(&mut client, 1);
 
-    // A program that cannot take over says so, and what runs goes on.
+    // A process that cannot take over logs the reason and exits. The running process is unaffected.
     let directory = tempfile::tempdir().unwrap();
     let file = directory.path().join("cluster.toml");
     let text = crate::support::toml(&cluster);
     std::fs::write(&file, text.replace(&format!("\"{CLUSTER}\""), "\"another\"")).unwrap();
-    let mut other = place.spawn_with(&file, &[]);
-    wait_until("it to give up", || other.ended().is_some());
+    let mut other = endpoint.spawn_with(&file, &[]);
+    wait_until("the process to exit", || other.ended().is_some());
     assert!(other.log().contains("the running load balancer refuses"), "{}", other.log());
-    let mut elsewhere = place.elsewhere().spawn(&cluster, &[]);
-    wait_until("it to give up", || elsewhere.ended().is_some());
+    let mut elsewhere = endpoint.with_other_ports().spawn(&cluster, &[]);
+    wait_until("the process to exit", || elsewhere.ended().is_some());
     assert!(elsewhere.log().contains("serves NBD on port"), "{}", elsewhere.log());
-    use_it(&mut client, 2);
-    assert_eq!(place.get("/readyz").unwrap().status, 200);
+    write_and_read(&mut client, 2);
+    assert_eq!(endpoint.get("/readyz").unwrap().status, 200);
 }

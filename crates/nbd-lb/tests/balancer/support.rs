@@ -1,4 +1,4 @@
-//! A load balancer in this process, beside a cluster of real ones.
+//! An in-process load balancer in front of replica processes.
 
 use std::fs;
 use std::path::Path;
@@ -15,17 +15,17 @@ use nbd_testkit::http::{self, Response};
 use nbd_testkit::{Cluster, ClusterBuilder, NbdClient, NodeProcess, Target};
 use tokio::runtime::Runtime;
 
-/// Time for anything that is awaited; nothing takes nearly as long.
+/// A generous timeout for every wait.
 pub(crate) const DEADLINE: Duration = Duration::from_secs(60);
 
 pub(crate) const SHARD: ShardId = ShardId(0);
 
-/// Three replicas that serve.
+/// Starts three replicas and waits until they serve.
 pub(crate) fn cluster() -> Cluster {
     start(Cluster::builder().replicas(3))
 }
 
-/// A cluster that serves, with logs of a size for tests.
+/// Starts a cluster with small logs and waits until it serves.
 pub(crate) fn start(builder: ClusterBuilder) -> Cluster {
     let mut cluster = builder
         .argument("--log-segment-bytes=4MiB")
@@ -43,18 +43,18 @@ pub(crate) struct Balancer {
 }
 
 impl Balancer {
-    /// Of the cluster that this text describes.
+    /// Starts a load balancer from the text of a `cluster.toml`.
     pub(crate) fn of(cluster: &str) -> Self {
         Self::with(cluster, &[])
     }
 
-    /// The same, with these flags.
+    /// Like [`Self::of`], with additional flags.
     pub(crate) fn with(cluster: &str, flags: &[&str]) -> Self {
         let cluster = ClusterConfig::from_toml(cluster, Path::new("cluster.toml")).unwrap();
         let flags = [&["nbd-lb", "--nbd=127.0.0.1:0", "--http=127.0.0.1:0"], flags].concat();
         let config = Config::new(cluster, Args::parse_from(flags)).unwrap();
         let runtime = Runtime::new().unwrap();
-        // Not the process's own: that can be installed once only.
+        // Use a private recorder, because the global one can be installed only once.
         let metrics = PrometheusBuilder::new().build_recorder().handle();
         let balancer = runtime.block_on(LoadBalancer::start(config, metrics)).unwrap();
         Self { balancer: Some(balancer), runtime }
@@ -64,7 +64,7 @@ impl Balancer {
         self.balancer.as_ref().unwrap()
     }
 
-    /// Waits until a route is published that `holds`.
+    /// Waits for a route that satisfies `holds`.
     #[track_caller]
     pub(crate) fn wait_route(&self, what: &str, holds: impl Fn(&Route) -> bool) -> Route {
         let mut route = self.balancer().finder().route(SHARD).unwrap();
@@ -76,7 +76,7 @@ impl Balancer {
         found.unwrap_or_else(|_| panic!("no route {what}: {:?}", *status.borrow()))
     }
 
-    /// The route to the node of this name.
+    /// Waits until the route points to `node`.
     #[track_caller]
     pub(crate) fn wait_leader(&self, node: &NodeProcess) -> Route {
         let name = node.name();
@@ -85,7 +85,7 @@ impl Balancer {
         })
     }
 
-    /// Waits until the shard's leader is reached, on another node than this one.
+    /// Waits until the shard has a reachable leader other than `node`.
     #[track_caller]
     pub(crate) fn wait_reached_elsewhere(&self, shard: ShardId, node: &str) -> Route {
         let mut status = self.balancer().finder().status(shard).unwrap();
@@ -101,7 +101,7 @@ impl Balancer {
         reached.unwrap_or_else(|_| panic!("not reached elsewhere: {:?}", *now.borrow()))
     }
 
-    /// Waits until streams from so many nodes are open.
+    /// Waits until streams from exactly `count` nodes are open.
     #[track_caller]
     pub(crate) fn wait_streams(&self, count: usize) {
         let mut status = self.balancer().finder().status(SHARD).unwrap();
@@ -112,12 +112,11 @@ impl Balancer {
         assert!(found, "{:?}", self.balancer().finder().status(SHARD).unwrap().borrow());
     }
 
-    /// Where clients attach.
+    /// The NBD address for clients.
     pub(crate) fn target(&self) -> Target {
         Target::lasting("lb", self.balancer().nbd_address().port())
     }
 
-    /// A client that is attached.
     pub(crate) fn connect(&self, export: &str) -> NbdClient {
         NbdClient::connect(self.target().address(), export).unwrap()
     }
@@ -137,24 +136,23 @@ pub(crate) fn toml(cluster: &Cluster) -> String {
     fs::read_to_string(cluster.cluster_file()).unwrap()
 }
 
-/// The same with every gRPC address but that of the node at `right` leading nowhere.
-pub(crate) fn stale_but(cluster: &mut Cluster, right: usize) -> String {
+/// The `cluster.toml` with a dead gRPC address for every node except the one at index `reachable`.
+pub(crate) fn toml_with_stale_addresses(cluster: &mut Cluster, reachable: usize) -> String {
     let mut text = toml(cluster);
-    // Nobody listens there: privileged, and of no service in use.
-    let mut nowhere = 2..;
-    for (place, node) in cluster.nodes().iter().enumerate() {
-        if place != right {
+    // No service listens on these privileged ports.
+    let mut dead_ports = 2..;
+    for (index, node) in cluster.nodes().iter().enumerate() {
+        if index != reachable {
             let (host, port) = node.grpc_address();
             let old = format!("grpc = \"{host}:{port}\"");
             assert!(text.contains(&old), "{text}");
-            let new = format!("grpc = \"{host}:{}\"", nowhere.next().unwrap());
+            let new = format!("grpc = \"{host}:{}\"", dead_ports.next().unwrap());
             text = text.replace(&old, &new);
         }
     }
     text
 }
 
-/// Waits for a condition.
 #[track_caller]
 pub(crate) fn wait_until(what: &str, mut holds: impl FnMut() -> bool) {
     let started = Instant::now();

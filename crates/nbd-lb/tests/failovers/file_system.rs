@@ -1,4 +1,4 @@
-//! A file system on a volume, mounted through the load balancer and at work while leaders are lost.
+//! A busy file system, mounted through the load balancer, during failovers.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread;
@@ -8,26 +8,25 @@ use nbd_testkit::{Cluster, Ext4Image};
 
 use crate::command::tool;
 use crate::content::{assert_same_tree, ext4_image};
-use crate::files::Work;
-use crate::leaders::{Way, lose_leader};
+use crate::files::FileWorkload;
+use crate::leaders::{FailoverKind, trigger_failover};
 use crate::mount::{MountedVolume, require_mounts};
 use crate::{MIB, SetOnDrop, cluster};
 
-/// Leaders that are lost.
 const FAILOVERS: usize = 20;
 
-/// Time for a round of work. Far above what one takes, with a leader lost in it.
+/// A generous time limit for one round of the workload, including a failover.
 const ROUND_MAX: Duration = Duration::from_secs(30);
 
 fn mount(cluster: &Cluster) -> MountedVolume {
     MountedVolume::mount(&cluster.front().uri("volume"), &cluster.directory().join("mounts"))
 }
 
-// Goal: a file system never learns that a leader was lost.
-// Method: the same work is done in a directory of this machine, to compare with in the end, after
-// the volume was mounted anew and so is read from the replicas.
+// Goal: failovers are invisible to a file system.
+// Method: run the same workload in a local directory and compare the trees. Remount before the last
+// comparison, so that the data comes from the replicas.
 #[test]
-fn an_ext4_at_work_outlives_twenty_leaders() {
+fn a_busy_ext4_survives_twenty_failovers() {
     require_mounts!();
     let mut cluster = cluster();
     let image = ext4_image(cluster.directory(), 64 * MIB);
@@ -35,7 +34,7 @@ fn an_ext4_at_work_outlives_twenty_leaders() {
     let expected = cluster.directory().join("tree");
 
     let mounted = mount(&cluster);
-    let mut work = Work::new([mounted.root(), &expected]);
+    let mut work = FileWorkload::new([mounted.root(), &expected]);
     let (stop, rounds) = (AtomicBool::new(false), AtomicU64::new(0));
     thread::scope(|scope| {
         let worker = scope.spawn(|| {
@@ -45,13 +44,13 @@ fn an_ext4_at_work_outlives_twenty_leaders() {
             }
         });
         let _stop = SetOnDrop(&stop);
-        for way in Way::ALL.into_iter().cycle().take(FAILOVERS) {
+        for kind in FailoverKind::ALL.into_iter().cycle().take(FAILOVERS) {
             let (before, started) = (rounds.load(Ordering::Relaxed), Instant::now());
-            lose_leader(&mut cluster, way);
-            // Something was done with the new leader.
+            trigger_failover(&mut cluster, kind);
+            // Wait for progress under the new leader.
             while rounds.load(Ordering::Relaxed) < before + 2 {
                 assert!(!worker.is_finished(), "the work has failed");
-                assert!(started.elapsed() < 2 * ROUND_MAX, "the file system stands still");
+                assert!(started.elapsed() < 2 * ROUND_MAX, "the file system is stalled");
                 thread::sleep(Duration::from_millis(10));
             }
         }

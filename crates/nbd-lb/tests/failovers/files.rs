@@ -1,4 +1,4 @@
-//! Work on files, done alike in several directories.
+//! A file workload that is applied identically to several directories.
 
 use std::fs::{self, File};
 use std::io::Write as _;
@@ -8,23 +8,23 @@ use std::path::{Path, PathBuf};
 use crate::KIB;
 use crate::content::noise;
 
-/// Bytes of the file that is overwritten here and there.
+/// Size of the file that gets scattered overwrites.
 const LARGE_BYTES: usize = 4 << 20;
 
-/// Files that a round makes.
+/// Files created per round.
 const FILES: u64 = 8;
 
-/// Rounds whose files are kept, so that the work goes on for as long as one likes.
-const KEPT: u64 = 8;
+/// Number of rounds whose files are kept. Older files are removed to bound the disk use.
+const ROUNDS_KEPT: u64 = 8;
 
-/// Rounds of work, each like the others and with content of its own.
-pub(crate) struct Work {
+/// Repeats the same file operations with different content in each round.
+pub(crate) struct FileWorkload {
     roots: Vec<PathBuf>,
     round: u64,
 }
 
-impl Work {
-    /// Work to be done under each of `roots`, which are there.
+impl FileWorkload {
+    /// Prepares the workload in `roots`, which must exist.
     pub(crate) fn new(roots: [&Path; 2]) -> Self {
         for root in roots {
             let large = File::create_new(root.join("large file")).unwrap();
@@ -34,11 +34,10 @@ impl Work {
         Self { roots: roots.map(Path::to_owned).to_vec(), round: 0 }
     }
 
-    /// Makes files, some of them synced, appends to one and overwrites parts of another, moves
-    /// one, cuts one off, and removes what has become old.
+    /// Creates, syncs, appends to, overwrites, renames, truncates and removes files.
     ///
     /// # Panics
-    /// If any of that fails.
+    /// If any operation fails.
     pub(crate) fn round(&mut self) {
         for root in &self.roots {
             round(root, self.round);
@@ -64,14 +63,14 @@ fn round(root: &Path, round: u64) {
     journal.write_all(&noise(round, 3000)).unwrap();
     journal.sync_data().unwrap();
     let large = File::options().write(true).open(root.join("large file")).unwrap();
-    for place in 0..20 {
-        let offset = (round * 20 + place) * 39_119 % (LARGE_BYTES as u64 - 4 * KIB);
-        large.write_all_at(&noise(round + place, 1500), offset).unwrap();
+    for index in 0..20 {
+        let offset = (round * 20 + index) * 39_119 % (LARGE_BYTES as u64 - 4 * KIB);
+        large.write_all_at(&noise(round + index, 1500), offset).unwrap();
     }
     large.sync_data().unwrap();
     fs::rename(own.join("file 1"), root.join("work").join("moved")).unwrap();
     File::options().write(true).open(own.join("file 3")).unwrap().set_len(1000).unwrap();
-    if let Some(old) = round.checked_sub(KEPT) {
+    if let Some(old) = round.checked_sub(ROUNDS_KEPT) {
         fs::remove_dir_all(directory(old)).unwrap();
     }
 }

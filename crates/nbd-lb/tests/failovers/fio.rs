@@ -1,4 +1,4 @@
-//! fio, which verifies what it wrote, while the leader is lost in every way there is.
+//! fio verifies its writes during every kind of failover.
 
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -9,30 +9,28 @@ use nbd_testkit::{Cluster, require_tools};
 use serde_json::Value;
 
 use crate::command::tool;
-use crate::leaders::{Way, lose_leader};
+use crate::leaders::{FailoverKind, trigger_failover};
 use crate::{MIB, SetOnDrop, cluster};
 
-/// How long leaders are lost; each way comes at least once whatever it takes.
+/// Duration of the failovers. The test runs longer if needed to cover each kind once.
 const DURATION: Duration = Duration::from_secs(30);
 
-/// No request may take longer where the loss of a leader costs one term: votes that are split cost
-/// another. Far above the promise, which a release build is measured against: these are debug
-/// builds on machines that do other things.
+/// Maximum request latency per election; a split vote needs another election. This is far above the
+/// target for release builds, because tests run debug builds on busy machines.
 const LATENCY_MAX: Duration = Duration::from_secs(5);
 
 /// Bytes that each run of fio writes and verifies.
 const RUN_BYTES: u64 = 2 * (8 * MIB);
 
-/// What all runs of fio came to.
 #[derive(Debug, Default)]
-struct Moved {
+struct FioTotals {
     runs: u32,
     written: u64,
     verified: u64,
     latency_max: Duration,
 }
 
-impl Moved {
+impl FioTotals {
     /// Adds a run's report.
     fn add(&mut self, report: &Value) {
         let job = &report["jobs"][0];
@@ -48,9 +46,9 @@ impl Moved {
     }
 }
 
-/// Writes anywhere in two regions, a connection for each, and verifies each block a little later
-/// and so while leaders are lost as well. Slow enough that several are lost in a run. Panics if fio
-/// meets an error, a lost connection, or a block that is not what it wrote.
+/// Writes randomly to two regions on separate connections, and verifies each block shortly
+/// afterwards. The run is throttled so that it spans several failovers. Panics on an I/O error, a
+/// disconnect or a verification failure.
 fn run_fio(uri: &str, directory: &Path) -> Value {
     let output = tool("fio")
         .directory(directory)
@@ -62,38 +60,40 @@ fn run_fio(uri: &str, directory: &Path) -> Value {
         .args(["--verify_state_save=0", "--group_reporting", "--output-format=json"])
         .arg(format!("--uri={uri}"))
         .run();
-    // Warnings come first.
+    // Skip any warnings before the JSON.
     serde_json::from_str(&output[output.find('{').unwrap()..]).unwrap()
 }
 
-/// The term that the shard has come to, by what its replicas say.
+/// The highest term that any replica reports.
 fn term(cluster: &Cluster) -> f64 {
     let terms = (0..3).filter_map(|at| cluster.at(at).metric("raft_term{shard=\"0\"}"));
     terms.fold(0.0, f64::max)
 }
 
 #[test]
-fn what_is_written_while_leaders_are_lost_verifies() {
+fn writes_during_failovers_verify() {
     require_tools!["fio"];
     let mut cluster = cluster();
     let (uri, directory) = (cluster.front().uri("volume"), cluster.directory().to_owned());
     let (stop, mut lost) = (AtomicBool::new(false), 0);
-    // The most terms that passed from one loss of a leader to the next.
+    // Track the largest number of terms that one failover needed.
     let (mut before, mut terms) = (term(&cluster), 1.0_f64);
-    let moved = thread::scope(|scope| {
+    let totals = thread::scope(|scope| {
         let fio = scope.spawn(|| {
-            let mut moved = Moved::default();
+            let mut totals = FioTotals::default();
             while !stop.load(Ordering::Relaxed) {
-                moved.add(&run_fio(&uri, &directory));
+                totals.add(&run_fio(&uri, &directory));
             }
-            moved
+            totals
         });
         let (stop, started) = (SetOnDrop(&stop), Instant::now());
-        for way in Way::ALL.into_iter().cycle() {
-            if fio.is_finished() || (lost >= Way::ALL.len() && started.elapsed() > DURATION) {
+        for kind in FailoverKind::ALL.into_iter().cycle() {
+            if fio.is_finished()
+                || (lost >= FailoverKind::ALL.len() && started.elapsed() > DURATION)
+            {
                 break;
             }
-            lose_leader(&mut cluster, way);
+            trigger_failover(&mut cluster, kind);
             lost += 1;
             let now = term(&cluster);
             terms = terms.max(now - before);
@@ -103,10 +103,10 @@ fn what_is_written_while_leaders_are_lost_verifies() {
         fio.join().unwrap()
     });
     terms = terms.max(term(&cluster) - before);
-    println!("{lost} leaders lost, in up to {terms} terms each: {moved:?}");
-    assert!(lost >= Way::ALL.len());
-    assert_eq!(moved.written, RUN_BYTES * u64::from(moved.runs));
-    assert_eq!(moved.verified, moved.written);
-    assert!(moved.latency_max < LATENCY_MAX.mul_f64(terms), "{moved:?} in {terms} terms");
+    println!("{lost} leaders lost, in up to {terms} terms each: {totals:?}");
+    assert!(lost >= FailoverKind::ALL.len());
+    assert_eq!(totals.written, RUN_BYTES * u64::from(totals.runs));
+    assert_eq!(totals.verified, totals.written);
+    assert!(totals.latency_max < LATENCY_MAX.mul_f64(terms), "{totals:?} in {terms} terms");
     cluster.wait_until_equal();
 }

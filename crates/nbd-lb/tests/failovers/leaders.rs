@@ -1,4 +1,4 @@
-//! Losing the leader.
+//! Triggers failovers.
 
 use std::thread;
 use std::time::{Duration, Instant};
@@ -8,63 +8,65 @@ use nbd_rpc::v1::admin_client::AdminClient;
 use nbd_testkit::{Cluster, Fault};
 use tokio::runtime::Runtime;
 
-/// Time for another to lead. Far above what it takes: these are debug builds on machines that do
-/// other things.
+/// Timeout for a new leader. It is generous because tests run debug builds on busy machines.
 const DEADLINE: Duration = Duration::from_secs(30);
 
-/// Time after which a transfer that has not come about is asked for again. It lapses after an
-/// election timeout.
-const TRANSFER_AGAIN: Duration = Duration::from_secs(2);
+/// Retry interval for a leadership transfer, which expires after an election timeout.
+const TRANSFER_RETRY: Duration = Duration::from_secs(2);
 
-/// A way of losing the leader.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Way {
+pub(crate) enum FailoverKind {
     /// SIGKILL.
     Kill,
-    /// SIGSTOP, and SIGCONT once another leads.
+    /// SIGSTOP, then SIGCONT after the failover.
     Freeze,
-    /// Its connections to the other replicas break, until another leads.
+    /// Breaks the leader's connections to the other replicas.
     CutOff,
-    /// Nothing passes between it and the other replicas, until another leads.
+    /// Silently holds all traffic between the leader and the other replicas.
     Silence,
-    /// An operator hands leadership over.
+    /// An operator requests a leadership transfer.
     Transfer,
     /// SIGTERM.
     Stop,
 }
 
-impl Way {
+impl FailoverKind {
     pub(crate) const ALL: [Self; 6] =
         [Self::Kill, Self::Freeze, Self::CutOff, Self::Transfer, Self::Silence, Self::Stop];
 }
 
-/// Loses the leader, waits until another leads, and brings the lost one back. Returns when all
-/// replicas serve.
+/// Triggers a failover, waits for a new leader, and restores the old one. Returns when all replicas
+/// serve.
 ///
 /// # Panics
-/// If any of that does not come about in time.
-pub(crate) fn lose_leader(cluster: &mut Cluster, way: Way) {
+/// If any step times out.
+pub(crate) fn trigger_failover(cluster: &mut Cluster, kind: FailoverKind) {
     let leader = cluster.wait_leader();
-    match way {
-        Way::Kill => cluster.at_mut(leader).kill_9(),
-        Way::Freeze => cluster.at_mut(leader).pause(),
-        Way::CutOff => cluster.network().set_around(leader, Fault::Cut),
-        Way::Silence => cluster.network().set_around(leader, Fault::Hold),
-        Way::Transfer => transfer(cluster, leader),
-        Way::Stop => assert!(cluster.at_mut(leader).terminate().success(), "a stop ends well"),
+    match kind {
+        FailoverKind::Kill => cluster.at_mut(leader).kill_9(),
+        FailoverKind::Freeze => cluster.at_mut(leader).pause(),
+        FailoverKind::CutOff => cluster.network().set_around(leader, Fault::Cut),
+        FailoverKind::Silence => cluster.network().set_around(leader, Fault::Hold),
+        FailoverKind::Transfer => transfer(cluster, leader),
+        FailoverKind::Stop => {
+            assert!(cluster.at_mut(leader).terminate().success(), "the stop failed")
+        }
     }
-    assert!(leads_elsewhere(cluster, leader, DEADLINE), "nobody leads {DEADLINE:?} after {way:?}");
-    match way {
-        Way::Kill | Way::Stop => cluster.at_mut(leader).start(),
-        Way::Freeze => cluster.at_mut(leader).resume(),
-        Way::CutOff | Way::Silence => cluster.network().heal(),
-        Way::Transfer => {}
+    assert!(
+        wait_for_new_leader(cluster, leader, DEADLINE),
+        "nobody leads {DEADLINE:?} after {kind:?}"
+    );
+    match kind {
+        FailoverKind::Kill | FailoverKind::Stop => cluster.at_mut(leader).start(),
+        FailoverKind::Freeze => cluster.at_mut(leader).resume(),
+        FailoverKind::CutOff | FailoverKind::Silence => cluster.network().heal(),
+        FailoverKind::Transfer => {}
     }
     cluster.wait_until_serving();
 }
 
-/// Whether another node comes to lead in time.
-fn leads_elsewhere(cluster: &Cluster, lost: usize, time: Duration) -> bool {
+/// Waits up to `time` for a leader other than `lost`. Returns `false` on a timeout.
+fn wait_for_new_leader(cluster: &Cluster, lost: usize, time: Duration) -> bool {
     let started = Instant::now();
     loop {
         if cluster.leader().is_some_and(|leader| leader != lost) {
@@ -77,21 +79,21 @@ fn leads_elsewhere(cluster: &Cluster, lost: usize, time: Duration) -> bool {
     }
 }
 
-/// Asks the leader to hand over to whoever is most advanced, until it has.
+/// Requests a transfer to the most up-to-date follower, and retries until it succeeds.
 fn transfer(cluster: &Cluster, leader: usize) {
     let (host, port) = cluster.at(leader).grpc_address();
     let runtime = Runtime::new().unwrap();
     let started = Instant::now();
     loop {
-        let asked = runtime.block_on(async {
+        let reply = runtime.block_on(async {
             let channel = nbd_rpc::channel(&format!("{host}:{port}")).unwrap().connect_lazy();
             let to = v1::ShardAddress { cluster: "test".to_owned(), shard: 0, forwarded: false };
             let request = v1::TransferLeadershipRequest { to: Some(to), replica: 0 };
             AdminClient::new(channel).transfer_leadership(request).await
         });
-        if leads_elsewhere(cluster, leader, TRANSFER_AGAIN) {
+        if wait_for_new_leader(cluster, leader, TRANSFER_RETRY) {
             return;
         }
-        assert!(started.elapsed() < DEADLINE, "no transfer comes about: {asked:?}");
+        assert!(started.elapsed() < DEADLINE, "leadership transfer timed out: {reply:?}");
     }
 }

@@ -1,21 +1,20 @@
-//! Other people's clients attached through a load balancer while leaders are lost, in every way
-//! that they can be: the clients must not notice more than a pause.
+//! Third-party clients of a load balancer see only a pause during any kind of failover.
 //!
-//! [`fio`]: writes and verifies. [`file_system`]: an ext4 that is mounted and worked on by
-//! [`files`]. [`leaders`]: loses them.
+//! [`fio`] writes and verifies blocks. [`file_system`] runs the workload of [`files`] on a mounted
+//! ext4. [`leaders`] triggers the failovers.
 
-#![expect(clippy::unwrap_used, reason = "a helper of a test fails like the test")]
+#![expect(clippy::unwrap_used, reason = "test helpers may panic")]
 
 #[path = "../../../nbd-replica/tests/interop/cases/command.rs"]
 mod command;
-#[expect(dead_code, reason = "of what there is to write, these tests need a part")]
+#[expect(dead_code, reason = "these tests use only part of the module")]
 #[path = "../../../nbd-replica/tests/interop/cases/content.rs"]
 mod content;
 mod file_system;
 mod files;
 mod fio;
 mod leaders;
-#[expect(dead_code, reason = "a mount that must not be lost is not abandoned")]
+#[expect(dead_code, reason = "these tests never abandon a mount")]
 #[path = "../../../nbd-replica/tests/interop/cases/mount.rs"]
 mod mount;
 
@@ -26,7 +25,7 @@ use nbd_testkit::Cluster;
 const KIB: u64 = 1 << 10;
 const MIB: u64 = 1 << 20;
 
-/// Three replicas with a load balancer in front, which can be cut off from each other.
+/// Starts a load balancer and three replicas whose network can be partitioned.
 fn cluster() -> Cluster {
     let mut cluster = Cluster::builder()
         .replicas(3)
@@ -40,8 +39,7 @@ fn cluster() -> Cluster {
     cluster
 }
 
-/// Set when this is dropped: a thread that looks at it ends also when the test that waits for it
-/// fails.
+/// Sets a stop flag on drop, so that a worker thread also ends when the test panics.
 struct SetOnDrop<'a>(&'a AtomicBool);
 
 impl Drop for SetOnDrop<'_> {

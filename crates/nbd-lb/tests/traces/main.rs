@@ -1,6 +1,6 @@
 //! Traces of real processes, as a collector sees them.
 
-#![expect(clippy::unwrap_used, reason = "a helper of a test fails like the test")]
+#![expect(clippy::unwrap_used, reason = "test helpers may panic")]
 
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
@@ -14,10 +14,10 @@ use nbd_testkit::{
 };
 use tokio::runtime::Runtime;
 
-/// Most reads until one is answered from memory.
+/// Maximum number of attempts to get a read served from memory.
 const READS_MAX: usize = 5;
 
-/// Three replicas that send the traces of so many requests, and a load balancer in front.
+/// Starts three replicas and a load balancer that export traces with the given sampler.
 fn cluster(endpoint: &str, sampler: &str) -> Cluster {
     let mut cluster = Cluster::builder()
         .replicas(3)
@@ -32,8 +32,8 @@ fn attach(process: &ServerProcess) -> NbdClient {
     process.connect("traced").unwrap()
 }
 
-fn name(cluster: &Cluster, place: usize) -> String {
-    cluster.at(place).name().to_owned()
+fn name(cluster: &Cluster, index: usize) -> String {
+    cluster.at(index).name().to_owned()
 }
 
 #[test]
@@ -43,7 +43,7 @@ fn a_write_and_a_read_are_each_one_tree_across_all_processes() {
     let (leader, followers) = (cluster.wait_leader(), cluster.followers());
     let balancer = cluster.front().name().to_owned();
     let (leader, [one, two]) =
-        (name(&cluster, leader), [followers[0], followers[1]].map(|place| name(&cluster, place)));
+        (name(&cluster, leader), [followers[0], followers[1]].map(|index| name(&cluster, index)));
     let mut client = attach(cluster.front());
     client.write(4096, &[7; 4096]).unwrap();
 
@@ -71,7 +71,8 @@ fn a_write_and_a_read_are_each_one_tree_across_all_processes() {
     }
     let trace: Vec<_> = seen.iter().filter(|span| span.trace == write.trace).collect();
     assert!(trace.iter().all(|span| span.error.is_none()), "{trace:?}");
-    // One machine, one clock: what the client waited for lies within its request.
+    // All processes share one clock, so the spans on the critical path lie within the request's
+    // span.
     for span in trace
         .iter()
         .filter(|span| ["lead write", "queue", "propose", "commit"].contains(&span.name.as_str()))
@@ -85,9 +86,8 @@ fn a_write_and_a_read_are_each_one_tree_across_all_processes() {
     assert!(order.is_sorted(), "{order:?}");
 }
 
-/// Reads until the trace of a read is `expected`, as when the leader answers from memory under its
-/// lease. Without a lease, as after it stood still on an overrun machine, it asks the others first:
-/// that makes more spans.
+/// Repeats a read until its trace equals `expected`, the trace of a cached read under a lease. On a
+/// busy machine the lease may expire, and the quorum check then adds spans.
 fn assert_read_tree(collector: &SpanCollector, mut read: impl FnMut(), expected: &[String]) {
     for _ in 0..READS_MAX {
         let earlier: Vec<u128> = collector.seen().iter().map(|span| span.trace).collect();
@@ -132,7 +132,7 @@ fn a_client_of_a_replica_is_traced_from_there() {
 }
 
 #[test]
-fn a_failover_is_told_by_the_requests_that_it_held_up() {
+fn requests_delayed_by_a_failover_record_an_event() {
     let collector = SpanCollector::start();
     let mut cluster = cluster(&collector.endpoint(), "always_on");
     let mut client = attach(cluster.front());
@@ -166,19 +166,19 @@ fn requests_of_a_volume_are_traced_when_asked_for() {
         let (name, requests) = ("traced".to_owned(), 3);
         let message = v1::TraceVolumeRequest { target, name, requests };
         let mut request = tonic::Request::new(message);
-        let above = "00-00000000000000000000000000000abc-000000000000000d-01";
-        request.metadata_mut().insert("traceparent", above.parse().unwrap());
+        let parent_span = "00-00000000000000000000000000000abc-000000000000000d-01";
+        request.metadata_mut().insert("traceparent", parent_span.parse().unwrap());
         let channel = nbd_rpc::channel(&format!("{host}:{port}")).unwrap().connect_lazy();
         ControlClient::new(channel).trace_volume(request).await.unwrap().into_inner()
     };
-    let asked = Runtime::new().unwrap().block_on(ask);
-    assert_eq!(asked.sessions, 1);
+    let reply = Runtime::new().unwrap().block_on(ask);
+    assert_eq!(reply.sessions, 1);
     for _ in 0..10 {
         client.write(0, &[1; 4096]).unwrap();
     }
     let roots = |seen: &[SeenSpan]| seen.iter().filter(|span| span.name == "NBD write").count();
     collector.wait_for("three writes", |seen| (roots(seen) >= 3).then_some(()));
-    // The call, at the follower that was asked and at the leader that it was passed on to.
+    // The call has spans at the follower and at the leader to which it was forwarded.
     let (follower, leader) = (name(&cluster, follower), name(&cluster, leader));
     let call = |node: &str| {
         collector.wait_for("a span of the call", |seen| {
@@ -186,10 +186,10 @@ fn requests_of_a_volume_are_traced_when_asked_for() {
             seen.iter().find(of_call).cloned()
         })
     };
-    let (passed_on, answered) = (call(&follower), call(&leader));
-    assert_eq!((passed_on.parent, passed_on.name.as_str()), (Some(0xd), "Control/trace_volume"));
-    assert_eq!((answered.parent, answered.name), (Some(passed_on.id), passed_on.name));
-    // What else there is to send goes out after a second.
+    let (forwarded, answered) = (call(&follower), call(&leader));
+    assert_eq!((forwarded.parent, forwarded.name.as_str()), (Some(0xd), "Control/trace_volume"));
+    assert_eq!((answered.parent, answered.name), (Some(forwarded.id), forwarded.name));
+    // Any further spans would be exported within a second.
     thread::sleep(Duration::from_secs(2));
     assert_eq!(roots(&collector.seen()), 3);
 }
@@ -202,13 +202,13 @@ fn without_sampling_nothing_is_sent() {
     for at in 0..100 {
         client.write(at * 4096, &[1; 4096]).unwrap();
     }
-    // What there is to send goes out after a second.
+    // Any spans would be exported within a second.
     thread::sleep(Duration::from_secs(3));
     assert_eq!(collector.seen(), []);
 }
 
 #[test]
-fn a_collector_that_is_away_stops_nothing() {
+fn an_unreachable_collector_blocks_nothing() {
     let nowhere = format!("http://127.0.0.1:{}", free_port());
     let mut cluster = cluster(&nowhere, "always_on");
     let mut client = attach(cluster.front());
@@ -226,13 +226,13 @@ fn a_collector_that_is_away_stops_nothing() {
 }
 
 #[test]
-fn http_endpoints_take_up_traces() {
+fn http_endpoints_continue_incoming_traces() {
     let collector = SpanCollector::start();
     let cluster = cluster(&collector.endpoint(), "always_off");
-    let (trace, above) = (0x4bf9_2f35_77b3_4da6_a3ce_929d_0e0e_4736_u128, 0xf067_u64);
-    let w3c = format!("traceparent: 00-{trace:032x}-{above:016x}-01");
-    let jaeger = format!("uber-trace-id: {:x}:{above:x}:0:1", trace + 1);
-    let unsampled = format!("traceparent: 00-{:032x}-{above:016x}-00", trace + 2);
+    let (trace, parent_span) = (0x4bf9_2f35_77b3_4da6_a3ce_929d_0e0e_4736_u128, 0xf067_u64);
+    let w3c = format!("traceparent: 00-{trace:032x}-{parent_span:016x}-01");
+    let jaeger = format!("uber-trace-id: {:x}:{parent_span:x}:0:1", trace + 1);
+    let unsampled = format!("traceparent: 00-{:032x}-{parent_span:016x}-00", trace + 2);
     for header in [&w3c, &jaeger, &unsampled] {
         for process in [cluster.front(), cluster.at(0)] {
             get(process, "/health", header);
@@ -246,16 +246,16 @@ fn http_endpoints_take_up_traces() {
             seen.iter().find(is_wanted).cloned()
         };
         let span = collector.wait_for(&format!("a span of {service}"), found);
-        assert_eq!((span.parent, span.kind), (Some(above), 2));
+        assert_eq!((span.parent, span.kind), (Some(parent_span), 2));
         assert_eq!(span.name, "GET /health");
         assert_eq!(span.attributes["http.route"], "/health");
         assert_eq!(span.attributes["http.request.method"], "GET");
         assert_eq!(span.attributes["http.response.status_code"], "200");
     }
-    assert_eq!(collector.seen().len(), 4, "nothing of the request that is not sampled");
+    assert_eq!(collector.seen().len(), 4, "an unsampled request must have no spans");
 }
 
-/// Asks with a header.
+/// Sends an HTTP GET with an extra header.
 fn get(process: &ServerProcess, path: &str, header: &str) {
     let mut stream = TcpStream::connect(process.http_address()).unwrap();
     let request =
@@ -266,9 +266,9 @@ fn get(process: &ServerProcess, path: &str, header: &str) {
     assert!(answer.starts_with("HTTP/1.1 200"), "{answer}");
 }
 
-// Such variables are often set for all services of a platform.
+// Platforms often set these variables for all services.
 #[test]
-fn no_variable_of_opentelemetry_stops_a_service() {
+fn invalid_opentelemetry_variables_do_not_stop_a_service() {
     let mut builder = Cluster::builder();
     let variables = [
         ("OTEL_EXPORTER_OTLP_ENDPOINT", "collector:::1"),
