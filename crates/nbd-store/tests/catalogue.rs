@@ -1,5 +1,5 @@
-//! Volumes that come, change and go: what becomes of them, of what they held, and of who was
-//! attached, with a crash at any point, and on a replica that was away.
+//! Creating, changing and deleting volumes: the effects on their data and sessions, including a
+//! crash at any point.
 
 #![allow(
     clippy::unwrap_used,
@@ -67,15 +67,15 @@ fn reopen(node: Node, disk: &MemoryDisk) -> Node {
     Node::open(disk).unwrap()
 }
 
-/// Chunks at home, of whatever volume.
-fn at_home(node: &Node) -> Vec<(VolumeId, u64)> {
+/// The runs of chunks in the data file, as volume and number of chunks.
+fn stored_chunks(node: &Node) -> Vec<(VolumeId, u64)> {
     let page = node.reader.manifest(LogIndex::ZERO, None, usize::MAX).unwrap();
     assert_eq!(page.next, None);
     page.present.iter().map(|run| (run.volume, run.end.0 - run.start.0)).collect()
 }
 
 #[test]
-fn a_volume_is_created_once_by_one_key() {
+fn creation_with_the_same_key_is_idempotent() {
     let disk = MemoryDisk::new(1);
     let mut node = Node::open(&disk).unwrap();
     let labels = [label("env", "prod")].into();
@@ -109,7 +109,7 @@ fn a_volume_is_created_once_by_one_key() {
     assert_eq!(deleted, Outcome::VolumeDeleted { sessions_ended: 0 });
     assert_eq!((node.reader.volume_count(), node.reader.provisioned_bytes()), (0, 0));
     let next = create(&mut node, &new);
-    assert_eq!(next.id.0, info.id.0 + 1, "ids are never given twice");
+    assert_eq!(next.id.0, info.id.0 + 1, "ids are never reused");
 }
 
 #[test]
@@ -145,7 +145,7 @@ fn descriptions_and_labels_change() {
     let many: Labels = (0..63).map(|n| label(&n.to_string(), "")).collect();
     let update = VolumeUpdate { set_labels: Some(&many), ..VolumeUpdate::default() };
     let full = propose(&mut node, encode_update_volume(info.id, &update).unwrap());
-    assert_eq!(full, rejected(Rejection::LimitReached), "65 of them");
+    assert_eq!(full, rejected(Rejection::LimitReached), "65 labels exceed the limit");
     assert_eq!(node.reader.volume(info.id), Some(expected));
     let unknown = encode_update_volume(VolumeId(99), &VolumeUpdate::default()).unwrap();
     assert_eq!(propose(&mut node, unknown), rejected(Rejection::UnknownVolume));
@@ -170,7 +170,7 @@ fn an_attached_volume_is_deleted_by_force_only() {
         assert_eq!(propose(&mut node, write(session, 1, volume)), Outcome::Done);
     }
     node.checkpoint().unwrap();
-    assert_eq!(at_home(&node), [(a, 1), (b, 1)]);
+    assert_eq!(stored_chunks(&node), [(a, 1), (b, 1)]);
     assert_eq!((node.reader.sessions_of(a), node.reader.sessions_of(b)), (2, 1));
     let (page, more) = node.reader.sessions_after(Some(a), SessionId(1), 5);
     assert_eq!((page.len(), page[0].id, more), (1, SessionId(3), false));
@@ -180,7 +180,7 @@ fn an_attached_volume_is_deleted_by_force_only() {
 
     let again = create(&mut node, &new_volume("a", SIZE, &none)).id;
     for round in 0..4 {
-        // Nothing of the volume is left, and nothing of its sessions counts any more.
+        // The volume is gone, and commands of its sessions are rejected.
         assert_eq!(node.reader.volume(a), None);
         assert!(matches!(node.reader.resolve(a, 0, 512), Err(ReadError::UnknownVolume)));
         let late = propose(&mut node, write(1, 2, a));
@@ -197,7 +197,7 @@ fn an_attached_volume_is_deleted_by_force_only() {
             0 => node = reopen(node, &disk),
             1 => {
                 node.checkpoint().unwrap();
-                assert_eq!(at_home(&node), [(b, 1)]);
+                assert_eq!(stored_chunks(&node), [(b, 1)]);
             }
             _ => node = reopen(node, &disk),
         }
@@ -206,10 +206,10 @@ fn an_attached_volume_is_deleted_by_force_only() {
     assert_eq!(twice, rejected(Rejection::UnknownVolume));
 }
 
-// Bug: a forced shrink that was held up on its way, and sent again meanwhile, could be applied once
-// more behind the growth that followed it, and take what was written then.
+// Regression: a delayed duplicate of a forced shrink could be applied after a later growth, and
+// destroy the data written since.
 #[test]
-fn a_resize_from_another_size_changes_nothing() {
+fn a_resize_with_a_stale_expected_size_is_rejected() {
     let disk = MemoryDisk::new(1);
     let mut node = Node::open(&disk).unwrap();
     let info = create(&mut node, &new_volume("v", SIZE, &Labels::new()));
@@ -220,14 +220,14 @@ fn a_resize_from_another_size_changes_nothing() {
         other => panic!("{other:?}"),
     };
     assert_eq!(size(propose(&mut node, shrink())), 4096);
-    assert_eq!(size(propose(&mut node, shrink())), 4096, "it is so already");
+    assert_eq!(size(propose(&mut node, shrink())), 4096, "a repeat is idempotent");
     assert_eq!(size(propose(&mut node, grow())), 2 * SIZE);
     assert_eq!(propose(&mut node, shrink()), rejected(Rejection::Changed));
     assert_eq!(size(propose(&mut node, grow())), 2 * SIZE);
 }
 
 #[test]
-fn what_is_cut_off_reads_as_zero_when_it_comes_back() {
+fn a_truncated_range_reads_as_zero_after_growing() {
     let end = |chunks: u64, bytes: u64| chunks * CHUNK as u64 + bytes;
     for (seed, small) in [end(3, 0), end(3, 512), end(2, 8192), end(5, 4096 + 512), end(6, 0), 4096]
         .iter()
@@ -275,7 +275,7 @@ fn what_is_cut_off_reads_as_zero_when_it_comes_back() {
 }
 
 #[test]
-fn sizes_are_judged() {
+fn sizes_are_validated() {
     let mut node = Node::open(&MemoryDisk::new(1)).unwrap();
     let info = create(&mut node, &new_volume("v", SIZE, &Labels::new()));
     for size in [0, 512, 4095, SIZE + 1, (64 << 40) + 512, u64::MAX] {
@@ -283,7 +283,7 @@ fn sizes_are_judged() {
         assert_eq!(resized, rejected(Rejection::BadCommand), "{size}");
     }
     let same = propose(&mut node, encode_resize_volume(info.id, None, SIZE, false, 99));
-    assert_eq!(same, Outcome::VolumeChanged(info.clone()), "nothing changed, and nobody did it");
+    assert_eq!(same, Outcome::VolumeChanged(info.clone()), "the modification time must not change");
     let largest = propose(&mut node, encode_resize_volume(info.id, None, 64 << 40, false, 99));
     assert!(matches!(largest, Outcome::VolumeChanged(info) if info.size == 64 << 40));
     assert_eq!(node.reader.provisioned_bytes(), 64 << 40);
@@ -297,7 +297,7 @@ fn cordoned_nodes_and_replacements_are_kept() {
     let mut node = Node::open(&disk).unwrap();
     let name = "nbd-1-2".parse().unwrap();
     assert_eq!(propose(&mut node, encode_cordon_node(&name, true)), Outcome::Done);
-    // Nobody is a member here, so nobody can be replaced.
+    // This shard has no members, so a replacement is rejected.
     let (old, new) = (ReplicaId::new(1).unwrap(), ReplicaId::new(2));
     let bad = propose(&mut node, encode_set_replacement(old, new));
     assert_eq!(bad, rejected(Rejection::BadCommand));
@@ -311,10 +311,10 @@ fn cordoned_nodes_and_replacements_are_kept() {
     assert!(node.reader.cordoned().is_empty() && node.reader.replacements().is_empty());
 }
 
-// Goal: giving back what a large volume held takes several transactions, each of a bounded size,
-// and a crash between any two of them loses nothing and leaves nothing behind.
+// Goal: a large volume is freed in several bounded transactions. A crash between them neither loses
+// data nor leaks chunks.
 #[test]
-fn a_large_volume_goes_in_several_transactions() {
+fn a_large_volume_is_freed_in_several_transactions() {
     const CHUNKS: u64 = 1500;
     let disk = MemoryDisk::new(1);
     let mut node = Node::open(&disk).unwrap();
@@ -332,13 +332,13 @@ fn a_large_volume_goes_in_several_transactions() {
     assert_eq!(propose(&mut node, write), Outcome::Done);
     assert_eq!(node.reader.allocated_bytes(large).unwrap(), CHUNKS * CHUNK as u64);
     node.checkpoint().unwrap();
-    assert_eq!(at_home(&node), [(large, CHUNKS), (other, 7)]);
+    assert_eq!(stored_chunks(&node), [(large, CHUNKS), (other, 7)]);
     assert_eq!(node.reader.allocated_bytes(large).unwrap(), CHUNKS * CHUNK as u64);
     assert_eq!(node.reader.allocated_total().unwrap(), (CHUNKS + 7) * CHUNK as u64);
     propose(&mut node, encode_delete_volume(large, true));
     drop(node);
 
-    // So little room is left that a transaction may change a few hundred chunks.
+    // Leave so little space that a transaction can change only a few hundred chunks.
     let full = |disk: &MemoryDisk| {
         let available = nbd_log::io::Disk::space_available(disk).unwrap();
         disk.set_capacity((1 << 50) - available + 5 * MIB);
@@ -354,12 +354,13 @@ fn a_large_volume_goes_in_several_transactions() {
         drop(node);
         let copy = copy.after_crash(n);
         let mut node = Node::open(&copy).unwrap();
-        let left = at_home(&node).iter().find(|(volume, _)| *volume == large).map_or(0, |l| l.1);
+        let left =
+            stored_chunks(&node).iter().find(|(volume, _)| *volume == large).map_or(0, |l| l.1);
         partly += u32::from(left > 0 && left < CHUNKS);
         assert_eq!(node.reader.volume(large), None);
         assert_eq!(node.read(other, 0, SIZE as usize).unwrap(), whole);
         node.checkpoint().unwrap();
-        assert_eq!(at_home(&node), [(other, 7)], "after a crash at {n}");
+        assert_eq!(stored_chunks(&node), [(other, 7)], "after a crash at {n}");
         assert_eq!(node.reader.allocated_bytes(large).unwrap(), 0);
         assert_eq!(node.reader.allocated_total().unwrap(), 7 * CHUNK as u64);
         assert_eq!(node.reader.scrub(None, 100).unwrap().damaged, []);
@@ -372,7 +373,7 @@ fn a_large_volume_goes_in_several_transactions() {
     assert!(partly > 2 && runs > 8, "{partly} of {runs} crashes came in the middle");
 }
 
-/// What is done to a handful of volumes.
+/// An operation on one of a few volumes.
 #[derive(Debug, Clone)]
 enum Step {
     Create { name: u8, size: u64 },
@@ -400,7 +401,7 @@ fn steps() -> impl Strategy<Value = Step> {
     ]
 }
 
-/// The volumes as they ought to be.
+/// The expected state of the volumes.
 #[derive(Clone, Default)]
 struct Catalogue {
     volumes: BTreeMap<u8, (VolumeInfo, Model)>,
@@ -408,7 +409,7 @@ struct Catalogue {
 }
 
 impl Catalogue {
-    /// The command of a step, if it has one, and its effect.
+    /// Applies a step to the model and returns its command, if it has one.
     fn step(&mut self, step: &Step, created: u64) -> Option<Bytes> {
         match *step {
             Step::Create { name, size } => {
@@ -488,15 +489,16 @@ impl Catalogue {
             }
         }
         if node.reader.session_count() != self.attached.len() {
-            return Err("there are sessions of no volume".into());
+            return Err("there are orphaned sessions".into());
         }
         Ok(())
     }
 
-    /// Once everything is home: no chunk is there that no volume has, and the books are right.
-    fn check_home(&self, node: &Node) {
+    /// After a checkpoint, asserts that no chunk is orphaned and that the allocation totals are
+    /// correct.
+    fn check_allocation(&self, node: &Node) {
         let mut counted = BTreeMap::new();
-        for (volume, chunks) in at_home(node) {
+        for (volume, chunks) in stored_chunks(node) {
             *counted.entry(volume).or_insert(0) += chunks;
         }
         let mut total = 0;
@@ -535,16 +537,16 @@ fn run(steps: &[Step]) -> Result<(), TestCaseError> {
         prop_assert!(checked.is_ok(), "after {:?}: {:?}", step, checked);
     }
     node.checkpoint().unwrap();
-    catalogue.check_home(&node);
+    catalogue.check_allocation(&node);
     let node = reopen(node, &disk);
-    catalogue.check_home(&node);
+    catalogue.check_allocation(&node);
     Ok(())
 }
 
 proptest! {
     #![proptest_config(ProptestConfig { cases: 128, ..ProptestConfig::default() })]
     #[test]
-    fn volumes_come_change_and_go(steps in prop::collection::vec(steps(), 1..60)) {
+    fn volume_operations_match_the_model(steps in prop::collection::vec(steps(), 1..60)) {
         run(&steps)?;
     }
 }
@@ -571,10 +573,10 @@ fn is_crash(failure: &Failure) -> bool {
     !matches!(failure, Failure::Checkpoint(CheckpointError::NoSpace))
 }
 
-// Goal: whatever power fails in the middle of, all that was acknowledged of volumes is there, what
-// was not acknowledged is there wholly or not at all, and nothing is left of what was deleted.
+// Goal: after a power loss at any point, acknowledged changes persist and others are atomic.
+// Deleted volumes leak nothing.
 #[test]
-fn power_loss_anywhere_leaves_volumes_whole() {
+fn power_loss_anywhere_leaves_volumes_consistent() {
     let mut runs = 0;
     for seed in 0..3 {
         let mut rng = StdRng::seed_from_u64(seed);
@@ -617,7 +619,7 @@ fn power_loss_anywhere_leaves_volumes_whole() {
             }
             node.checkpoint().unwrap();
             certain.check(&node).unwrap();
-            certain.check_home(&node);
+            certain.check_allocation(&node);
             runs += 1;
             if !crashed {
                 break;
@@ -627,7 +629,7 @@ fn power_loss_anywhere_leaves_volumes_whole() {
     assert!(runs > 150, "{runs} runs");
 }
 
-// Goal: pages put together are what sorting all of it at once gives, in each order.
+// Goal: in every sort order, the concatenated pages equal the fully sorted list.
 #[test]
 fn volumes_are_listed_page_by_page() {
     let mut node = Node::open(&MemoryDisk::new(1)).unwrap();

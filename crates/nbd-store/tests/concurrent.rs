@@ -20,13 +20,13 @@ use nbd_store::{Applied, Epoch, Outcome, ReadError, StoreOptions, encode_trim, e
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
-/// Registers: each a run of blocks that is always written whole, with one number.
+/// Number of registers. A register is a run of blocks that is written atomically with one number.
 const REGISTERS: usize = 96;
-/// Three blocks, so that a register often crosses a chunk.
+/// Three blocks, so that registers often cross a chunk boundary.
 const REGISTER: usize = 3 * BLOCK;
 const TIME: Duration = Duration::from_secs(4);
 
-/// The number that a register was written with, if all of it is of one write.
+/// Returns the number in a register. Panics if the register mixes several writes.
 fn number_of(register: usize, bytes: &[u8]) -> u64 {
     let number = u64::from_le_bytes(bytes[..8].try_into().unwrap());
     assert!(bytes == content(register, number), "register {register} is mixed, {number}");
@@ -46,8 +46,8 @@ fn content(register: usize, number: u64) -> Vec<u8> {
 fn readers_see_old_or_new_but_never_a_mixture() {
     let dir = tempfile::tempdir().unwrap();
     let disk = Arc::new(FileDisk::open(dir.path()).unwrap());
-    // A small log and small caches, so that everything is met: the file of the log, homes not in
-    // memory, segments that are used again.
+    // A small log and small caches exercise reads from log files, metadata cache misses and segment
+    // reuse.
     let options = StoreOptions { meta_cache_bytes: 0, log_bytes_max: 4 * MIB, ..options() };
     let mut node = Node::open_with(&disk, options.clone()).unwrap();
     let volume = node.prepare("v", (REGISTERS * REGISTER) as u64).unwrap();
@@ -78,7 +78,10 @@ fn readers_see_old_or_new_but_never_a_mixture() {
                     drop(plan);
                     let number = number_of(register, &buf);
                     let begun = numbers[register][1].load(Ordering::SeqCst);
-                    assert!((acknowledged..=begun).contains(&number), "went back in time");
+                    assert!(
+                        (acknowledged..=begun).contains(&number),
+                        "read a stale or unwritten value"
+                    );
                     let status = reader.block_status(volume, offset, REGISTER as u64, 10).unwrap();
                     assert_eq!(status.iter().map(|e| e.len).sum::<u64>(), REGISTER as u64);
                     reads += 1;
@@ -91,7 +94,8 @@ fn readers_see_old_or_new_but_never_a_mixture() {
     let peer = {
         let (reader, stop) = (reader.clone(), Arc::clone(&stop));
         thread::spawn(move || {
-            // What is at home is whole, however often it is overwritten in place meanwhile.
+            // Chunks in the data file must read as intact, even while they are overwritten in
+            // place.
             let mut images = 0;
             while !stop.load(Ordering::Relaxed) {
                 assert_eq!(reader.scrub(None, 1000).unwrap().damaged, []);
@@ -123,7 +127,7 @@ fn readers_see_old_or_new_but_never_a_mixture() {
     let (start, mut seq) = (Instant::now(), 0);
     let (mut index, mut writer, mut log) = (node.index, node.writer, node.log);
     while start.elapsed() < TIME {
-        // Each register in two mutations of one entry when it is to be split.
+        // Reserve two sequence numbers, because an entry may write a register in two mutations.
         seq += 2;
         let register = rng.random_range(0..REGISTERS);
         let number = seq;

@@ -1,4 +1,4 @@
-//! Entries that hold up the log are copied to its end, and power fails in between.
+//! Power fails while entries that pin old segments are copied to the end of the log.
 
 #![allow(
     clippy::unwrap_used,
@@ -47,7 +47,7 @@ fn entries_survive_a_crash_between_their_copies() {
         let (disk, entries) = (MemoryDisk::new(1), entries());
         let mut node = Node::open_follower(&disk, common::options()).unwrap();
         write(&mut node, &entries, 1..=8);
-        // Copies of all that are not applied were to come.
+        // Copy only the first entries, as if the copying was interrupted.
         write(&mut node, &entries, 3..=4);
         if restarts {
             drop(node);

@@ -1,5 +1,4 @@
-//! Power loss at every durability operation: nothing acknowledged is ever lost, nothing is ever
-//! mixed.
+//! A power loss at any sync point neither loses an acknowledged write nor tears a mutation.
 
 #![allow(
     clippy::unwrap_used,
@@ -34,9 +33,9 @@ fn workload(seed: u64, steps: usize) -> Vec<Step> {
                 return Step::Checkpoint;
             }
             let unit = [1, 512, BLOCK, BLOCK, CHUNK][rng.random_range(0..5)];
-            let places = SIZE / unit;
-            let first = rng.random_range(0..places);
-            let count = rng.random_range(1..=(places - first).min(18));
+            let units = SIZE / unit;
+            let first = rng.random_range(0..units);
+            let count = rng.random_range(1..=(units - first).min(18));
             let (offset, len) = ((first * unit) as u64, (count * unit) as u64);
             Step::Change(match rng.random_range(0..10) {
                 0..7 => Op::Write { offset, len, fill: step as u64 + 1 },
@@ -47,22 +46,22 @@ fn workload(seed: u64, steps: usize) -> Vec<Step> {
         .collect()
 }
 
-/// What must be found after a crash.
-struct Truth {
+/// The expected state after a crash.
+struct ExpectedState {
     model: Model,
-    /// Handed to the log, but not acknowledged: it may have happened or not, wholly.
+    /// An unacknowledged mutation, which must be applied either completely or not at all.
     in_doubt: Option<Op>,
     seq: u64,
-    /// Last term that was promised to the log.
+    /// The last term that the log acknowledged.
     term: Term,
 }
 
-impl Truth {
+impl ExpectedState {
     fn new() -> Self {
         Self { model: Model::new(SIZE), in_doubt: None, seq: 0, term: Term::ZERO }
     }
 
-    /// Compares, and settles what was in doubt.
+    /// Compares the node with the model and resolves the in-doubt mutation.
     fn check(&mut self, node: &Node, volume: VolumeId) {
         let found = node.raft.hard_state;
         assert!(found.term >= self.term && found.vote == 1, "{found:?}, not {}", self.term);
@@ -89,19 +88,24 @@ fn is_crash(failure: &Failure) -> bool {
 }
 
 /// Runs the workload until it is done or power fails.
-fn work(node: &mut Node, volume: VolumeId, truth: &mut Truth, steps: &[Step]) -> bool {
+fn run_steps(
+    node: &mut Node,
+    volume: VolumeId,
+    expected: &mut ExpectedState,
+    steps: &[Step],
+) -> bool {
     for step in steps {
         let result = match *step {
             Step::Checkpoint => node.checkpoint(),
             Step::Change(op) => {
-                truth.seq += 1;
-                truth.in_doubt = Some(op);
-                let result = node.propose(op.encode(truth.seq, volume));
+                expected.seq += 1;
+                expected.in_doubt = Some(op);
+                let result = node.propose(op.encode(expected.seq, volume));
                 if let Ok(outcomes) = &result {
                     assert_eq!(*outcomes, [Outcome::Done]);
-                    truth.in_doubt = None;
-                    truth.term = node.term;
-                    truth.model.apply(op);
+                    expected.in_doubt = None;
+                    expected.term = node.term;
+                    expected.model.apply(op);
                 }
                 result.map(|_| ())
             }
@@ -114,7 +118,7 @@ fn work(node: &mut Node, volume: VolumeId, truth: &mut Truth, steps: &[Step]) ->
     true
 }
 
-/// Opens the disk, losing power `crashes` times on the way.
+/// Opens the disk, with up to `crashes` power losses during recovery.
 fn reopen(mut disk: MemoryDisk, seed: u64, crashes: u64) -> (MemoryDisk, Node) {
     for crash in 0..crashes {
         disk.crash_at(1 + (seed + crash * 3) % 9);
@@ -125,7 +129,7 @@ fn reopen(mut disk: MemoryDisk, seed: u64, crashes: u64) -> (MemoryDisk, Node) {
             }
             Ok(_) => {}
             Err(OpenError::Missing(missing)) => panic!("{missing}"),
-            Err(_) => assert!(disk.crashed(), "an opening fails only because power does"),
+            Err(_) => assert!(disk.crashed(), "opening failed without a power loss"),
         }
         disk = disk.after_crash(seed.wrapping_mul(31) + crash);
     }
@@ -134,28 +138,29 @@ fn reopen(mut disk: MemoryDisk, seed: u64, crashes: u64) -> (MemoryDisk, Node) {
     (disk, node)
 }
 
-/// Loses power at durability operation `n`, checks, goes on, loses power again, checks.
+/// Loses power at sync point `n` of `first` and again during `second`. Verifies after each
+/// recovery.
 fn crash_at(n: u64, seed: u64, first: &[Step], second: &[Step]) {
     let disk = MemoryDisk::new(seed);
     let mut node = Node::open(&disk).unwrap();
     let volume = node.prepare("v", SIZE as u64).unwrap();
-    let mut truth = Truth::new();
+    let mut expected = ExpectedState::new();
     disk.crash_at(disk.sync_points() + n);
-    work(&mut node, volume, &mut truth, first);
+    run_steps(&mut node, volume, &mut expected, first);
     drop(node);
 
     let (disk, mut node) = reopen(disk.after_crash(seed + n), seed + n, (seed + n) % 3);
-    truth.check(&node, volume);
+    expected.check(&node, volume);
     assert_eq!(node.reader.sessions()[0].id, SESSION);
     let later = disk.sync_points() + 1 + (n * 7 + seed) % 40;
     disk.crash_at(later);
-    work(&mut node, volume, &mut truth, second);
+    run_steps(&mut node, volume, &mut expected, second);
     drop(node);
 
     let (_disk, mut node) = reopen(disk.after_crash(seed ^ n), seed * n, n % 2);
-    truth.check(&node, volume);
+    expected.check(&node, volume);
     node.checkpoint().unwrap();
-    truth.check(&node, volume);
+    expected.check(&node, volume);
 }
 
 #[test]
@@ -167,7 +172,7 @@ fn power_loss_anywhere_loses_nothing_acknowledged() {
         let mut node = Node::open(&disk).unwrap();
         let volume = node.prepare("v", SIZE as u64).unwrap();
         let start = disk.sync_points();
-        assert!(work(&mut node, volume, &mut Truth::new(), &first));
+        assert!(run_steps(&mut node, volume, &mut ExpectedState::new(), &first));
         let sync_points = disk.sync_points() - start;
         for n in 1..=sync_points + 1 {
             crash_at(n, seed * 1000 + 1, &first, &second);
@@ -192,10 +197,10 @@ fn power_loss_while_a_directory_is_made() {
     }
 }
 
-// Goal: a checkpoint that power failed in has overwritten blocks in place by halves. The log has
-// all of it, so that no replica that asks for the chunk, and no scrub, takes it for damaged.
+// Goal: blocks torn by an interrupted checkpoint are recovered from the log. Neither a peer that
+// fetches the chunk nor a scrub sees them as damaged.
 #[test]
-fn a_checkpoint_that_power_failed_in_leaves_nothing_damaged() {
+fn an_interrupted_checkpoint_leaves_nothing_damaged() {
     let mut torn = 0;
     for seed in 0..40 {
         let disk = MemoryDisk::new(seed);
@@ -216,8 +221,8 @@ fn a_checkpoint_that_power_failed_in_leaves_nothing_damaged() {
         let image = node.reader.read_chunk(volume, ChunkIndex(0)).unwrap().unwrap();
         assert!(image.is_sound());
         let is = |fill| image.data == common::pattern(fill, 0, CHUNK as u64);
-        assert!(is(1) || is(2), "one or the other");
+        assert!(is(1) || is(2), "the chunk is neither old nor new");
         torn += u32::from(is(2));
     }
-    assert!(torn > 0, "none was torn");
+    assert!(torn > 0, "no run tore a chunk");
 }

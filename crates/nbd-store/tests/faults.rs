@@ -1,4 +1,4 @@
-//! Each planted fault does what it says: a test of the tests that look for it.
+//! Checks that each planted fault really causes the bug that other tests must detect.
 #![cfg(feature = "planted-faults")]
 #![allow(
     clippy::unwrap_used,
@@ -18,7 +18,7 @@ fn with(fault: Option<StoreFault>) -> StoreOptions {
     StoreOptions { fault, ..options() }
 }
 
-/// Whether a volume is not what it ought to be after power failed somewhere in a checkpoint.
+/// Whether a power loss at some point of a checkpoint corrupts the volume.
 fn breaks(fault: Option<StoreFault>, before: &[Op], after: &[Op]) -> bool {
     for n in 1.. {
         let disk = MemoryDisk::new(5);
@@ -38,7 +38,6 @@ fn breaks(fault: Option<StoreFault>, before: &[Op], after: &[Op]) -> bool {
         if finished {
             return false;
         }
-        // The log goes on, and says on disk what was freed.
         drop(node);
         let disk = disk.after_crash_as(CrashStyle::Kept, 1);
         let Ok(node) = Node::open_with(&disk, with(fault)) else { return true };
@@ -63,13 +62,13 @@ fn faults_of_checkpoints_lose_data_when_power_fails() {
     for (fault, (before, after)) in
         [(StoreFault::PartialBlockInPlace, &split), (StoreFault::SlotReusedEarly, &moved)]
     {
-        assert!(!breaks(None, before, after), "{fault:?} is not needed");
+        assert!(!breaks(None, before, after), "data is lost even without {fault:?}");
         assert!(breaks(Some(fault), before, after), "{fault:?}");
     }
 }
 
 #[test]
-fn log_that_is_freed_early_is_missed() {
+fn freeing_the_log_early_loses_data() {
     let survives = |fault| {
         let disk = MemoryDisk::new(5);
         let mut node = Node::open_with(&disk, with(fault)).unwrap();
@@ -83,7 +82,7 @@ fn log_that_is_freed_early_is_missed() {
         disk.fail_sync_at(points + 3);
         let failed = node.checkpoint().is_err();
         assert!(failed, "the data file's sync failed");
-        // Somebody else's entry says on disk what was freed.
+        // Any later append records the freed segments on disk.
         let data = whole(0, 1).encode(99, volume);
         node.log
             .append(&[nbd_log::log::Record::Entry(nbd_log::log::EntryRecord {
@@ -103,7 +102,7 @@ fn log_that_is_freed_early_is_missed() {
 }
 
 #[test]
-fn faults_of_sessions_apply_what_must_not_be() {
+fn session_faults_apply_duplicate_and_stale_writes() {
     let first_byte = |fault| {
         let mut node = Node::open_with(&MemoryDisk::new(1), with(Some(fault))).unwrap();
         let volume = node.prepare("v", SIZE as u64).unwrap();

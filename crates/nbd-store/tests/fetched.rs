@@ -21,7 +21,7 @@ const SIZE: usize = 12 * CHUNK;
 const TERM: Term = Term(9);
 const VOLUME: VolumeId = VolumeId(((SHARD.0 as u64) << 32) | 1);
 
-/// Entries of a shard from the first on, and what its volume holds after the last.
+/// A shard's complete log, and the final content of its volume.
 struct History {
     entries: Vec<Bytes>,
     model: Model,
@@ -62,7 +62,7 @@ fn apply(node: &mut Node, history: &History, through: usize) {
     }
 }
 
-/// Copies what `node` lacks, page by page. `between` is called after each page.
+/// Copies the chunks that `node` lacks, page by page. Calls `between` after each page.
 fn fetch(node: &mut Node, source: &Node, mut between: impl FnMut(&mut Node)) -> ShardSnapshot {
     let snapshot = source.reader.snapshot().unwrap();
     let (since, upto) = (node.reader.snapshot().unwrap().applied, snapshot.applied);
@@ -116,7 +116,7 @@ fn write(chunk: usize, fill: u64) -> Op {
     Op::Write { offset, len, fill }
 }
 
-// Goal: a trim that comes after the newest write of a chunk, and beside it, does not remove it.
+// Goal: trimming an adjacent chunk after a chunk's last write does not remove that chunk.
 #[test]
 fn a_fetched_chunk_survives_the_trim_of_its_neighbour() {
     let ops = [write(3, 1), trim(3), write(3, 2), trim(4), write(8, 3)];

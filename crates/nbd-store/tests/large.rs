@@ -21,8 +21,8 @@ fn change(node: &mut Node, volume: VolumeId, seq: u64, op: Op) {
     assert_eq!(node.propose(op.encode(seq, volume)).unwrap(), [Outcome::Done]);
 }
 
-/// Blocks written here and there in the first 20 TiB.
-fn places() -> impl Iterator<Item = u64> {
+/// Block offsets scattered over the first 20 TiB.
+fn offsets() -> impl Iterator<Item = u64> {
     (0..200_u64).map(|n| (n * (TIB / 10) / 4096 + 3) * 4096)
 }
 
@@ -32,7 +32,7 @@ fn trims_of_many_tebibytes_are_quick() {
     let mut node = Node::open(&disk).unwrap();
     let volume = node.prepare("huge", SIZE).unwrap();
     let mut seq = 0;
-    for (n, offset) in places().enumerate() {
+    for (n, offset) in offsets().enumerate() {
         seq += 1;
         change(&mut node, volume, seq, Op::Write { offset, len: BLOCK as u64, fill: n as u64 });
         if n % 100 == 50 {
@@ -55,7 +55,7 @@ fn trims_of_many_tebibytes_are_quick() {
         let start = Instant::now();
         let mut expected = Vec::new();
         let mut at = 0;
-        for offset in places().filter(|offset| *offset >= trimmed - 1000) {
+        for offset in offsets().filter(|offset| *offset >= trimmed - 1000) {
             expected.push((offset - at, BlockStatus::HOLE));
             expected.push((BLOCK as u64, BlockStatus::DATA));
             at = offset + BLOCK as u64;
@@ -69,11 +69,11 @@ fn trims_of_many_tebibytes_are_quick() {
         let took = start.elapsed();
         assert!(took.as_millis() < 200, "{took:?}");
 
-        for (n, offset) in places().enumerate() {
+        for (n, offset) in offsets().enumerate() {
             let found = node.read(volume, offset, BLOCK).unwrap();
-            let is_there = offset >= trimmed - 1000;
+            let survives = offset >= trimmed - 1000;
             let written = pattern(n as u64, offset, BLOCK as u64);
-            assert!(found == if is_there { written } else { vec![0; BLOCK] });
+            assert!(found == if survives { written } else { vec![0; BLOCK] });
         }
         match round {
             0 => node.checkpoint().unwrap(),
@@ -86,8 +86,8 @@ fn trims_of_many_tebibytes_are_quick() {
 }
 
 #[test]
-fn one_call_looks_at_a_bounded_number_of_chunks() {
-    // Every chunk has data and a hole: the longest possible answer, cut by the number of extents.
+fn block_status_covers_a_fragmented_range() {
+    // Every chunk has data and a hole, so the reply comes close to the extent limit.
     let disk = MemoryDisk::new(1);
     let mut node = Node::open(&disk).unwrap();
     let volume = node.prepare("v", 64 << 20).unwrap();

@@ -1,5 +1,5 @@
-//! What is not committed yet is found again after every crash, whatever was written again, copied
-//! to the log's end, superseded or freed before.
+//! Uncommitted entries survive every crash, after any mix of rewriting, copying, superseding and
+//! freeing.
 
 #![allow(
     clippy::unwrap_used,
@@ -27,7 +27,7 @@ struct Replica {
     /// Entry `n` is at `n - 1`.
     entries: Vec<(Term, Bytes)>,
     term: Term,
-    /// Entries up to this one are known to be committed, also by the disk.
+    /// The commit index, which is also stored on disk.
     committed: u64,
     /// End of the newest data written.
     written: LogPosition,
@@ -49,7 +49,7 @@ impl Replica {
         this
     }
 
-    /// Writes entries from this index on. False if the log is full.
+    /// Writes entries starting at index `first`. Returns `false` if the log is full.
     fn write(&mut self, first: u64, entries: &[(Term, Bytes)]) -> bool {
         let record = |(index, (term, data))| {
             let (index, kind) = (LogIndex(index), EntryKind::Command);
@@ -82,7 +82,7 @@ impl Replica {
         Op::Write { offset: 0, len, fill: self.seq }.encode(self.seq, VOLUME)
     }
 
-    /// Commits and applies entries up to this one, unless the log is full.
+    /// Commits and applies entries up to `through`, unless the log is full.
     fn apply(&mut self, through: u64) {
         let hard_state = HardState { term: self.term, vote: 1, commit: LogIndex(through) };
         if self.node.log.append(&[Record::HardState(SHARD, hard_state)]).is_err() {
@@ -96,7 +96,8 @@ impl Replica {
         self.committed = through;
     }
 
-    /// Copies what is not applied to the end of the log, or only the first of it.
+    /// Copies the unapplied entries to the end of the log. With `is_cut_short`, copies only a
+    /// prefix.
     fn copy(&mut self, is_cut_short: bool) {
         let tail = self.entries[self.committed as usize..].to_vec();
         let count = if is_cut_short { self.rng.random_range(0..=tail.len()) } else { tail.len() };
@@ -137,7 +138,7 @@ impl Replica {
                 let through = self.rng.random_range(self.committed + 1..=last);
                 self.apply(through);
             }
-            // Another leader has other entries.
+            // A new leader overwrites part of the tail.
             9 if last > self.committed => {
                 self.term = Term(self.term.0 + 1);
                 let first = self.rng.random_range(self.committed + 1..=last);
@@ -161,7 +162,7 @@ impl Replica {
 }
 
 #[test]
-fn what_is_not_committed_is_found_after_every_crash() {
+fn uncommitted_entries_survive_every_crash() {
     for seed in 0..40 {
         (0..80).fold(Replica::new(seed), Replica::step);
     }

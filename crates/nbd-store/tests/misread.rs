@@ -1,4 +1,4 @@
-//! A bit is flipped on its way from the disk while a node starts.
+//! A transient bit flip in a read during recovery.
 
 #![allow(
     clippy::unwrap_used,
@@ -15,10 +15,10 @@ use rand::{RngExt, SeedableRng};
 
 const SIZE: usize = 12 * CHUNK;
 
-// Goal: whichever read of a start gets one wrong bit, nothing that was acknowledged is lost or
-// changed, neither now nor after the next start.
+// Goal: a bit flip in any read during recovery neither loses nor changes acknowledged data, even
+// after another restart.
 #[test]
-fn one_wrong_bit_in_any_read_of_a_start_changes_nothing() {
+fn a_bit_flip_in_any_recovery_read_is_harmless() {
     let original = MemoryDisk::new(1);
     let mut node = Node::open(&original).unwrap();
     let volume = node.prepare("v", SIZE as u64).unwrap();

@@ -13,7 +13,7 @@ use nbd_log::io::MemoryDisk;
 use nbd_store::Outcome;
 use proptest::prelude::*;
 
-/// Seven chunks and a bit: the last block is not whole.
+/// Seven chunks plus a partial block.
 const SIZE: usize = 7 * CHUNK + 3 * 512;
 
 #[derive(Debug, Clone, Copy)]

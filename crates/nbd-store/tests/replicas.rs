@@ -1,5 +1,4 @@
-//! What replicas of a shard agree on: members, sessions' owners, versions of chunks; and how one
-//! makes good what is damaged at another.
+//! Replicated state (members, session owners, chunk versions), and repair from another replica.
 
 #![allow(
     clippy::unwrap_used,
@@ -72,7 +71,7 @@ fn a_shard_is_formed_once() {
     let mut old = Node::open(&MemoryDisk::new(2)).unwrap();
     old.prepare("v", SIZE as u64).unwrap();
     let late = old.checkpointer.form(SHARD, &formation(1));
-    assert!(matches!(late, Err(FormError::AlreadyFormed)), "it has a history of its own");
+    assert!(matches!(late, Err(FormError::AlreadyFormed)), "the shard already has entries");
 }
 
 /// Appends and applies a change of the membership.
@@ -86,7 +85,7 @@ fn change(node: &mut Node, change: MembershipChange) {
 }
 
 #[test]
-fn members_come_and_go_and_are_found_again() {
+fn membership_changes_survive_restarts() {
     let disk = MemoryDisk::new(1);
     let mut node = Node::open(&disk).unwrap();
     node.checkpointer.form(SHARD, &formation(2)).unwrap();
@@ -100,7 +99,7 @@ fn members_come_and_go_and_are_found_again() {
     };
     let fourth = registered(&mut node, 33);
     assert_eq!((fourth.id, fourth.directory), (id(4), 33));
-    assert_eq!(registered(&mut node, 33), fourth, "asked again");
+    assert_eq!(registered(&mut node, 33), fourth, "registration is idempotent");
     assert_eq!(registered(&mut node, 3).id, id(3), "known from the start");
     change(&mut node, MembershipChange::AddLearner(id(4)));
     change(&mut node, MembershipChange::Remove(id(3)));
@@ -108,7 +107,7 @@ fn members_come_and_go_and_are_found_again() {
     let expected = node.reader.formation().unwrap();
     assert_eq!(expected.membership, Membership::of_voters([id(1), id(2), id(4)]));
     assert_eq!(expected.replicas.iter().map(|r| r.id.get()).collect::<Vec<_>>(), [1, 2, 4]);
-    // One more entry, so that what came before is known to be committed.
+    // Append one more entry to record that the earlier ones are committed.
     node.propose(Bytes::new()).unwrap();
     for checkpoint in [false, true, false] {
         if checkpoint {
@@ -120,7 +119,7 @@ fn members_come_and_go_and_are_found_again() {
         assert_eq!(node.raft.membership, expected.membership);
         assert_eq!(node.reader.replicas(), expected.replicas);
     }
-    assert_eq!(registered(&mut node, 3).id, id(5), "an id that left is never given again");
+    assert_eq!(registered(&mut node, 3).id, id(5), "the id of a removed replica is never reused");
 }
 
 fn propose(node: &mut Node, data: Bytes) -> Outcome {
@@ -152,13 +151,13 @@ fn a_session_is_opened_once_and_resumed_only_while_it_lives() {
     assert_eq!((owner(&node), node.reader.sessions()[0].epoch), (other, Epoch(3)));
     let close = encode_close_session(SESSION, Epoch(3));
     assert_eq!(propose(&mut node, close), Outcome::SessionClosed);
-    // It would not know what it applied before.
+    // A closed session cannot resume, because its result window is gone.
     assert_eq!(propose(&mut node, open(4, other)), rejected(Rejection::UnknownSession));
     assert_eq!(node.reader.sessions(), []);
 }
 
 #[test]
-fn sessions_of_earlier_lives_of_a_node_are_ended() {
+fn sessions_of_earlier_incarnations_are_ended() {
     let disk = MemoryDisk::new(1);
     let mut node = Node::open(&disk).unwrap();
     let volume = node.prepare("v", SIZE as u64).unwrap();
@@ -172,14 +171,14 @@ fn sessions_of_earlier_lives_of_a_node_are_ended() {
     assert_eq!(propose(&mut node, end.clone()), Outcome::SessionsEnded(3));
     assert_eq!(propose(&mut node, end), Outcome::SessionsEnded(0));
     let left: Vec<_> = node.reader.sessions().iter().map(|session| session.id.0).collect();
-    // The one of a later life stays: the command may have been on its way for long.
+    // The session of a later incarnation stays, because the command may have been delayed.
     assert_eq!(left, [13, 14, 15, SESSION.0]);
     let write = encode_write(SessionId(11), Epoch(1), 1, volume, 0, &[1; 512]);
     assert_eq!(propose(&mut node, write), Outcome::Rejected(Rejection::UnknownSession));
 }
 
 #[test]
-fn entries_are_kept_for_followers_until_the_log_needs_the_room() {
+fn entries_are_retained_for_followers_until_the_log_is_full() {
     let disk = MemoryDisk::new(1);
     let mut node = Node::open(&disk).unwrap();
     let volume = node.prepare("v", SIZE as u64).unwrap();
@@ -196,12 +195,12 @@ fn entries_are_kept_for_followers_until_the_log_needs_the_room() {
     assert!(kept > LogIndex(2) && kept <= LogIndex(21), "{kept}");
     assert!(node.segments.retained_bytes() >= 2 * MIB);
     assert!(node.segments.live_bytes() < 2 * MIB);
-    // The log takes note on disk of what was freed with its next batch.
+    // The next batch records the freed segments on disk.
     node.propose(Bytes::new()).unwrap();
     let index = node.index;
     drop(node);
 
-    // Opened again, they are still there to be sent.
+    // The retained entries are still available after a restart.
     let mut node = Node::open(&disk).unwrap();
     assert_eq!(node.index, index);
     assert!(node.raft.compacted.0 >= kept && node.raft.compacted.0 <= LogIndex(21));
@@ -213,7 +212,7 @@ fn entries_are_kept_for_followers_until_the_log_needs_the_room() {
     assert!(data == write(first.index.0 - 2));
     assert_eq!(node.raft.kept.last().unwrap().index, index);
 
-    // New entries need the room.
+    // Retained entries are freed when new entries need the space.
     node.segments.retain(SHARD, LogIndex(20));
     for seq in 61..=200 {
         node.propose(write(seq)).unwrap();
@@ -225,22 +224,22 @@ fn entries_are_kept_for_followers_until_the_log_needs_the_room() {
 #[derive(Debug, Clone, Copy)]
 enum Event {
     Checkpoint,
-    /// Power fails at so many durability operations into a checkpoint.
-    CutCheckpoint(u64),
+    /// Power fails at this sync point of a checkpoint.
+    InterruptedCheckpoint(u64),
     Reopen,
 }
 
 fn events() -> impl Strategy<Value = Vec<(usize, Event)>> {
     let event = prop_oneof![
         3 => Just(Event::Checkpoint),
-        3 => (1..20_u64).prop_map(Event::CutCheckpoint),
+        3 => (1..20_u64).prop_map(Event::InterruptedCheckpoint),
         1 => Just(Event::Reopen),
     ];
     prop::collection::vec((0..60_usize, event), 0..12)
 }
 
-/// Applies the same history with its own interruptions, and says what came of it.
-fn live_through(
+/// Applies `ops`, interrupted by `events`. Returns each chunk's index, version and digest.
+fn replay_with_events(
     ops: &[Vec<Op>],
     events: &[(usize, Event)],
     seed: u64,
@@ -262,7 +261,7 @@ fn live_through(
         for (_, event) in events.iter().filter(|(when, _)| *when == at) {
             match event {
                 Event::Checkpoint => node.checkpoint().unwrap(),
-                Event::CutCheckpoint(n) => {
+                Event::InterruptedCheckpoint(n) => {
                     disk.crash_at(disk.sync_points() + n);
                     _ = node.checkpoint();
                     drop(node);
@@ -293,7 +292,7 @@ proptest! {
     ) {
         let mut rng = StdRng::seed_from_u64(seed);
         let mut op = |at| {
-            // Ranges of whole chunks above all, in which neighbours could be joined.
+            // Favour whole-chunk ranges, which the store could merge with their neighbours.
             match random_op(&mut rng, SIZE, at) {
                 Op::Zero { offset, len, .. } => {
                     let chunk = CHUNK as u64;
@@ -305,14 +304,14 @@ proptest! {
             }
         };
         let ops: Vec<Vec<Op>> = (0..60_u64).map(|at| vec![op(at), op(at + 1000)]).collect();
-        let found = live_through(&ops, &first, 1);
+        let found = replay_with_events(&ops, &first, 1);
         prop_assert!(!found.is_empty());
-        prop_assert_eq!(&found, &live_through(&ops, &second, 2));
-        prop_assert_eq!(&found, &live_through(&ops, &[], 3));
+        prop_assert_eq!(&found, &replay_with_events(&ops, &second, 2));
+        prop_assert_eq!(&found, &replay_with_events(&ops, &[], 3));
     }
 }
 
-/// Two nodes with the same history, all of it home.
+/// Two nodes with the same history, fully checkpointed.
 fn pair(ops: &[Op]) -> ([MemoryDisk; 2], [Node; 2], VolumeId, Model) {
     let disks = [MemoryDisk::new(1), MemoryDisk::new(2)];
     let mut nodes = [Node::open(&disks[0]).unwrap(), Node::open(&disks[1]).unwrap()];
@@ -333,7 +332,7 @@ fn whole(chunk: u64, fill: u64) -> Op {
     Op::Write { offset: chunk * CHUNK as u64, len: CHUNK as u64, fill }
 }
 
-/// Scrubs all, a few chunks at a time.
+/// Scrubs the whole shard, a few chunks at a time.
 fn scrub(node: &Node) -> (u64, Vec<DamagedChunk>) {
     let (mut bytes, mut damaged, mut after) = (0, Vec::new(), None::<ChunkKey>);
     loop {
@@ -348,19 +347,19 @@ fn scrub(node: &Node) -> (u64, Vec<DamagedChunk>) {
 }
 
 #[test]
-fn a_scrub_finds_damage_and_a_peer_makes_it_good() {
+fn a_scrub_finds_damage_and_a_peer_repairs_it() {
     let zeroes = Op::Zero { offset: 3 * CHUNK as u64, len: CHUNK as u64, no_hole: true };
     let (disks, [mut node, peer], volume, model) =
         pair(&[whole(0, 1), whole(1, 2), whole(2, 3), zeroes]);
     assert_eq!(scrub(&node), (3 * CHUNK as u64, vec![]));
     disks[0].flip_bit_once("data", CHUNK as u64 + 9);
-    assert_eq!(scrub(&node).1, [], "damaged on the way is not damaged");
+    assert_eq!(scrub(&node).1, [], "a transient read error is not damage");
     disks[0].flip_bit("data", CHUNK as u64 + 2 * BLOCK as u64 + 9);
     let bad = DamagedChunk { volume, chunk: ChunkIndex(1), last_index: LogIndex(4) };
     assert_eq!(scrub(&node), (3 * CHUNK as u64, vec![bad]));
     assert!(matches!(node.reader.read_chunk(volume, bad.chunk), Err(ReadError::Corrupt { .. })));
 
-    // The read that meets it can be served by the peer.
+    // The peer can supply the block for a read that hits the damage.
     let block = 16 + 2;
     let error = node.read(volume, block * BLOCK as u64, 100).unwrap_err();
     let ReadError::Corrupt { block: found, crc: Some(crc), .. } = error else { panic!("{error}") };
@@ -370,7 +369,7 @@ fn a_scrub_finds_damage_and_a_peer_makes_it_good() {
     assert_eq!(node.reader.read_block(volume, block, crc).unwrap(), None);
     assert_eq!(peer.reader.read_block(volume, block, !crc).unwrap(), None);
 
-    // And the chunk as a whole is put right.
+    // The peer's copy also repairs the whole chunk.
     let image = peer.reader.read_chunk(volume, bad.chunk).unwrap().unwrap();
     assert_eq!(image.last_index, bad.last_index);
     assert!(node.checkpointer.restore_chunk(SHARD, peer.index, &image).unwrap());
@@ -383,14 +382,14 @@ fn a_scrub_finds_damage_and_a_peer_makes_it_good() {
 }
 
 #[test]
-fn an_older_copy_of_a_chunk_is_not_taken() {
+fn an_older_copy_of_a_chunk_is_rejected() {
     let (_, [mut node, peer], volume, mut model) = pair(&[whole(0, 1), whole(1, 2)]);
     let upto = peer.index;
     let image = peer.reader.read_chunk(volume, ChunkIndex(1)).unwrap().unwrap();
     let part = Op::Write { offset: CHUNK as u64 + 10, len: 20, fill: 7 };
     assert_eq!(propose(&mut node, part.encode(3, volume)), Outcome::Done);
     model.apply(part);
-    // Changed in the log only: the data file may still be restored, the change stays on top.
+    // The change is only in the log, so the chunk can still be restored underneath it.
     assert!(node.checkpointer.restore_chunk(SHARD, upto, &image).unwrap());
     model.check(&node, volume).unwrap();
     node.checkpoint().unwrap();
@@ -400,14 +399,14 @@ fn an_older_copy_of_a_chunk_is_not_taken() {
     node.checkpoint().unwrap();
     assert!(
         !node.checkpointer.restore_chunk(SHARD, upto, &image).unwrap(),
-        "nor does it come back"
+        "a trimmed chunk must not be restored"
     );
     model.apply(trim);
     model.check(&node, volume).unwrap();
 }
 
 #[test]
-fn a_newer_copy_of_a_chunk_is_taken_under_what_was_applied() {
+fn a_newer_copy_is_accepted_only_after_its_entries_are_applied() {
     let (disks, [mut node, mut peer], volume, mut model) = pair(&[whole(0, 1), whole(1, 2)]);
     disks[0].flip_bit("data", 5 * BLOCK as u64 + 1);
     let part = |seq: u64, block: u64| Op::Write {
@@ -463,7 +462,7 @@ fn a_partly_overwritten_damaged_block_keeps_the_log() {
     disks[0].flip_bit("data", 5 * BLOCK as u64 + 1);
     let op = Op::Write { offset: 5 * BLOCK as u64 + 100, len: 500, fill: 3 };
     for node in [&mut node, &mut peer] {
-        // Of a shard with a single member, nobody else has a copy.
+        // Add members, because a checkpoint waits for a repair only if another replica has a copy.
         for replica in [1, 2] {
             change(node, MembershipChange::AddVoter(id(replica)));
         }
@@ -477,7 +476,7 @@ fn a_partly_overwritten_damaged_block_keeps_the_log() {
         let CheckpointError::Damaged { chunks } = refused else { panic!("{refused}") };
         assert_eq!(chunks.iter().map(|c| c.chunk).collect::<Vec<_>>(), [ChunkIndex(0)]);
     }
-    // The peer's checkpoint does not have the new part: that is still in the log here.
+    // The peer's checkpoint lacks the partial write, but the local log still has it.
     let image = peer.reader.read_chunk(volume, ChunkIndex(0)).unwrap().unwrap();
     assert!(node.checkpointer.restore_chunk(SHARD, upto, &image).unwrap());
     let report = node.checkpointer.run_as(PartlyDamaged::Refuse, &mut |_| ()).unwrap();
@@ -486,7 +485,7 @@ fn a_partly_overwritten_damaged_block_keeps_the_log() {
 }
 
 #[test]
-fn damage_that_a_checkpoint_meets_is_reported_and_can_be_made_good() {
+fn damage_found_by_a_checkpoint_is_reported_and_repairable() {
     let (disks, [mut node, mut peer], volume, mut model) = pair(&[whole(0, 1), whole(1, 2)]);
     disks[0].flip_bit("data", 5 * BLOCK as u64 + 1);
     // Both a part of the damaged block and another block change, so that the chunk moves.
@@ -517,7 +516,7 @@ fn blocks_are_found_in_every_layer() {
     let volume = node.prepare("v", SIZE as u64).unwrap();
     propose(&mut node, whole(0, 1).encode(1, volume));
     node.checkpoint().unwrap();
-    let home = node.read(volume, 0, BLOCK).unwrap();
+    let flushed = node.read(volume, 0, BLOCK).unwrap();
     propose(&mut node, Op::Write { offset: 5, len: 10, fill: 2 }.encode(2, volume));
     let merged = node.read(volume, 0, BLOCK).unwrap();
     propose(
@@ -526,12 +525,12 @@ fn blocks_are_found_in_every_layer() {
     );
     let in_log = node.read(volume, BLOCK as u64, BLOCK).unwrap();
     let find = |block, bytes: &[u8]| node.reader.read_block(volume, block, crc32c(bytes)).unwrap();
-    for (block, bytes) in [(0, &home), (0, &merged), (1, &in_log), (20, &vec![0; BLOCK])] {
+    for (block, bytes) in [(0, &flushed), (0, &merged), (1, &in_log), (20, &vec![0; BLOCK])] {
         assert_eq!(find(block, bytes).as_deref(), Some(&bytes[..]));
     }
-    assert_eq!(find(2, &home), None);
+    assert_eq!(find(2, &flushed), None);
     let foreign = VolumeId(volume.0 + (1 << 32));
-    assert_eq!(node.reader.read_block(foreign, 0, crc32c(&home)).unwrap(), None);
+    assert_eq!(node.reader.read_block(foreign, 0, crc32c(&flushed)).unwrap(), None);
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! One shard of a node is emptied and begins anew as another replica, while the others go on.
+//! One shard is reset to a new, empty replica without affecting the node's other shards.
 
 #![allow(
     clippy::unwrap_used,
@@ -75,7 +75,7 @@ fn prepare(store: &mut NodeStore, at: usize) -> VolumeId {
     info.id
 }
 
-/// Writes the whole volume `rounds` times.
+/// Writes one chunk for each sequence number, cycling through the volume.
 fn write(store: &mut NodeStore, at: usize, volume: VolumeId, seqs: std::ops::Range<u64>) {
     for seq in seqs {
         let offset = seq % 8 * CHUNK as u64;
@@ -100,7 +100,7 @@ fn reset(store: &mut NodeStore, replica: u64) {
 }
 
 #[test]
-fn a_shard_is_emptied_and_begins_anew_beside_another_one() {
+fn a_shard_is_reset_without_affecting_another() {
     let disk = MemoryDisk::new(1);
     let mut store = open(&disk);
     store.checkpointer.form(SHARDS[0], &formation(3)).unwrap();
@@ -108,7 +108,7 @@ fn a_shard_is_emptied_and_begins_anew_beside_another_one() {
     write(&mut store, 0, volumes[0], 1..60);
     write(&mut store, 1, volumes[1], 1..20);
     store.checkpointer.run().unwrap();
-    // Some of it only in the log.
+    // These writes are only in the log.
     write(&mut store, 0, volumes[0], 60..70);
     let other = read(&store, 1, volumes[1]);
 
@@ -121,19 +121,25 @@ fn a_shard_is_emptied_and_begins_anew_beside_another_one() {
     assert!(renewed.reader.resolve(volumes[0], 0, SIZE).is_err());
     assert_eq!(read(&store, 1, volumes[1]), other);
 
-    // Again, as after a call whose answer was lost.
+    // Repeat the reset, as a caller would after a lost reply.
     reset(&mut store, 4);
     let refused = store.checkpointer.reset(SHARDS[0], &formation(3));
     assert!(matches!(refused, Err(FormError::AlreadyFormed)), "{refused:?}");
 
-    // The same volume again, whose chunks the old replica had too.
+    // Recreate a volume with the id that the old replica used.
     let volume = prepare(&mut store, 0);
     assert_eq!(volume, volumes[0]);
-    assert!(read(&store, 0, volume).iter().all(|byte| *byte == 0), "nothing of the old replica");
+    assert!(
+        read(&store, 0, volume).iter().all(|byte| *byte == 0),
+        "data of the old replica remains"
+    );
     let refused = store.checkpointer.reset(SHARDS[0], &formation(4));
-    assert!(matches!(refused, Err(FormError::AlreadyFormed)), "it has a history: {refused:?}");
-    // More log than there may be, so that segments are freed: those of the new replica only once
-    // its entries are at home.
+    assert!(
+        matches!(refused, Err(FormError::AlreadyFormed)),
+        "the replica already has entries: {refused:?}"
+    );
+    // Exceed the log's capacity, so that segments are freed. The new replica's segments must stay
+    // until they are checkpointed.
     write(&mut store, 0, volume, 1..40);
     let content = read(&store, 0, volume);
     drop(store);
@@ -158,7 +164,8 @@ fn a_checkpoint_of_the_other_shard_frees_nothing_of_the_new_replica() {
     let applied = store.checkpointer.run().unwrap().applied;
     assert_eq!(applied[&SHARDS[0]], LogIndex(31));
     write(&mut store, 0, volume, 30..50);
-    // What recovery needs is there, although the old replica had got further.
+    // Freeing must keep the entries that recovery needs, although the old replica had a higher
+    // index.
     let segments = &store.segments;
     segments.free_through(&applied, &segments.hard_states());
     let content = read(&store, 0, volume);

@@ -1,5 +1,4 @@
-//! A replica that the log does not reach any more is brought up to date from another one, while
-//! that one goes on working.
+//! Resync of a replica that is too far behind for the log, while the source keeps changing.
 
 #![allow(
     clippy::unwrap_used,
@@ -28,7 +27,7 @@ use rand::{RngExt, SeedableRng};
 const SIZE: usize = 12 * CHUNK + 512;
 const TERM: Term = Term(9);
 
-/// A shard's history, and what its volume ought to hold.
+/// A shard's log and the expected content of its volume.
 struct History {
     /// Entry `n` is at `n - 1`.
     entries: Vec<Bytes>,
@@ -38,8 +37,8 @@ struct History {
     seq: u64,
     /// Volumes created besides the first.
     created: u64,
-    /// One that will be deleted.
-    passing: Option<VolumeId>,
+    /// A temporary volume that a later entry deletes.
+    temporary: Option<VolumeId>,
 }
 
 impl History {
@@ -59,7 +58,7 @@ impl History {
             self.shrink_and_grow();
         }
         if self.rng.random_ratio(1, 6) {
-            self.come_and_go();
+            self.create_or_delete_temporary();
         }
     }
 
@@ -71,9 +70,9 @@ impl History {
         }
     }
 
-    /// A volume is created and written to, and deleted later, attached or not.
-    fn come_and_go(&mut self) {
-        if let Some(volume) = self.passing.take() {
+    /// Creates and writes a temporary volume, or force-deletes the existing one.
+    fn create_or_delete_temporary(&mut self) {
+        if let Some(volume) = self.temporary.take() {
             self.entries.push(encode_delete_volume(volume, true));
             return;
         }
@@ -86,11 +85,11 @@ impl History {
         self.entries.push(encode_open_session(session, Epoch(1), volume, common::OWNER));
         let bytes = vec![0x77; 5 * CHUNK];
         self.entries.push(encode_write(session, Epoch(1), 1, volume, 4096, &bytes));
-        self.passing = Some(volume);
+        self.temporary = Some(volume);
     }
 }
 
-/// Appends entries of the history behind the last one in the log, and applies as many as asked.
+/// Appends the history up to `append_to`, and applies it up to `apply_to`.
 fn follow(node: &mut Node, history: &History, append_to: usize, apply_to: usize) {
     while (node.index.0 as usize) < append_to {
         let (index, kind) = (node.index.next(), EntryKind::Command);
@@ -122,7 +121,7 @@ struct Setup {
     model: Model,
     seq: u64,
     created: u64,
-    passing: Option<VolumeId>,
+    temporary: Option<VolumeId>,
     /// Entries that the receiver has in its log.
     appended: usize,
 }
@@ -140,7 +139,7 @@ fn setup(seed: u64) -> Setup {
         rng: StdRng::seed_from_u64(seed),
         seq: 0,
         created: 0,
-        passing: None,
+        temporary: None,
     };
     assert_eq!(node.index, LogIndex(2));
     (0..60).for_each(|_| history.change());
@@ -162,27 +161,27 @@ fn setup(seed: u64) -> Setup {
         }
     }
     node.checkpoint().unwrap();
-    let History { entries, volume, model, seq, created, passing, .. } = history;
-    Setup { source, receiver, entries, volume, model, seq, created, passing, appended }
+    let History { entries, volume, model, seq, created, temporary, .. } = history;
+    Setup { source, receiver, entries, volume, model, seq, created, temporary, appended }
 }
 
-/// One walk over the manifest, with everything else going on in between.
-struct Walk<'a> {
+/// One resync pass over the manifest, interleaved with activity on both nodes.
+struct ResyncPass<'a> {
     source: &'a mut Node,
     history: &'a mut History,
     fetched: usize,
     skipped: usize,
-    /// Chunks that the source lost while they were copied.
+    /// Chunks that the source removed during the copy.
     discarded: usize,
 }
 
-impl<'a> Walk<'a> {
+impl<'a> ResyncPass<'a> {
     const fn new(source: &'a mut Node, history: &'a mut History) -> Self {
         Self { source, history, fetched: 0, skipped: 0, discarded: 0 }
     }
 
-    /// The source changes and brings its changes home.
-    fn go_on(&mut self) {
+    /// Applies more mutations at the source, and sometimes checkpoints them.
+    fn advance_source(&mut self) {
         (0..3).for_each(|_| self.history.change());
         let end = self.history.entries.len();
         follow(self.source, self.history, end, end);
@@ -191,14 +190,14 @@ impl<'a> Walk<'a> {
         }
     }
 
-    /// Carries out the product's own plan, up to the comparison with the source.
+    /// Drives the production [`Resync`] state machine up to the final comparison.
     fn run(&mut self, node: &mut Node, appended: usize) -> Result<ShardSnapshot, ReceiveError> {
         let mut plan = Resync::new(u64::MAX);
         let mut want = plan.begin();
         let mut taken = None;
         loop {
             let got = match want {
-                // There was no room for one just now.
+                // Skip the checkpoint, as if there were no space for one.
                 Want::Checkpoint => {
                     let applied = node.reader.manifest(LogIndex::ZERO, None, 1).unwrap().applied;
                     Got::Checkpoint { applied }
@@ -222,7 +221,7 @@ impl<'a> Walk<'a> {
                 }
                 Want::Remove(Absent { upto, after, next, present }) => {
                     node.checkpointer.remove_absent(SHARD, upto, after, next, &present)?;
-                    // The old log is applied meanwhile, and comes home over what was fetched.
+                    // Meanwhile, the old log is applied and checkpointed over the fetched chunks.
                     let to = (node.writer.applied().0 as usize + 2).min(appended);
                     apply(node, self.history, to);
                     node.checkpointer.run().map_err(ReceiveError::Store)?;
@@ -235,7 +234,7 @@ impl<'a> Walk<'a> {
         }
     }
 
-    /// Copies chunks while the source works. Returns those that it does not have any more.
+    /// Copies chunks while the source changes. Returns the chunks that the source no longer has.
     fn fetch(
         &mut self,
         node: &mut Node,
@@ -244,7 +243,7 @@ impl<'a> Walk<'a> {
     ) -> Result<Vec<ChunkKey>, ReceiveError> {
         let (mut images, mut gone) = (Vec::new(), Vec::new());
         for &ChunkStamp { volume, chunk, last_index, .. } in chunks {
-            self.go_on();
+            self.advance_source();
             if node.reader.has_chunk(volume, chunk, last_index).unwrap() {
                 self.skipped += 1;
                 continue;
@@ -268,7 +267,7 @@ fn install(node: &mut Node, snapshot: &ShardSnapshot) -> Result<(), ReceiveError
     Ok(())
 }
 
-fn same(source: &Node, receiver: &Node) {
+fn assert_same_state(source: &Node, receiver: &Node) {
     let digests = |node: &Node| node.reader.digests(None, 100).unwrap();
     let chunks = |node: &Node| {
         let volume = source.reader.volumes()[0].id;
@@ -283,7 +282,7 @@ fn same(source: &Node, receiver: &Node) {
 }
 
 impl Setup {
-    /// Copies, so that a setup can be used again and again.
+    /// Opens copies of the disks, so that the setup can be reused.
     fn open(&self, seed: u64) -> (Node, MemoryDisk, History) {
         let source = Node::open(&self.source.after_crash_as(CrashStyle::Kept, 0)).unwrap();
         let history = History {
@@ -293,18 +292,18 @@ impl Setup {
             rng: StdRng::seed_from_u64(seed),
             seq: self.seq,
             created: self.created,
-            passing: self.passing,
+            temporary: self.temporary,
         };
         (source, self.receiver.after_crash_as(CrashStyle::Kept, 0), history)
     }
 }
 
-/// Opens a receiver without applying what nobody says is committed.
+/// Opens a receiver without applying its uncommitted tail.
 fn reopen(disk: &MemoryDisk) -> Result<Node, OpenError> {
     Node::open_follower(disk, common::options())
 }
 
-/// Ends a transfer: installs, applies the log behind the snapshot, compares.
+/// Installs the snapshot, applies the later entries, and compares the result with the source.
 fn finish(node: &mut Node, source: &mut Node, history: &History, snapshot: &ShardSnapshot) {
     install(node, snapshot).unwrap();
     let end = history.entries.len();
@@ -312,32 +311,32 @@ fn finish(node: &mut Node, source: &mut Node, history: &History, snapshot: &Shar
     history.model.check(node, history.volume).unwrap();
     node.checkpoint().unwrap();
     source.checkpoint().unwrap();
-    same(source, node);
+    assert_same_state(source, node);
     history.model.check(node, history.volume).unwrap();
 }
 
 #[test]
-fn a_replica_is_brought_up_to_date_while_the_source_works() {
-    // With the last five, the source loses chunks while they are copied, and writes them again.
+fn a_replica_resyncs_while_the_source_changes() {
+    // With the last five seeds, the source removes and rewrites chunks during the copy.
     let (mut fetched, mut discarded) = (0, 0);
     for seed in (0..12).chain([433, 615, 635, 740, 1164]) {
         let setup = setup(seed);
         let (mut source, disk, mut history) = setup.open(seed);
         let mut node = reopen(&disk).unwrap();
-        let mut walk = Walk::new(&mut source, &mut history);
-        let snapshot = walk.run(&mut node, setup.appended).unwrap();
-        (fetched, discarded) = (fetched + walk.fetched, discarded + walk.discarded);
-        assert!(walk.history.entries.len() > snapshot.applied.0 as usize);
+        let mut pass = ResyncPass::new(&mut source, &mut history);
+        let snapshot = pass.run(&mut node, setup.appended).unwrap();
+        (fetched, discarded) = (fetched + pass.fetched, discarded + pass.discarded);
+        assert!(pass.history.entries.len() > snapshot.applied.0 as usize);
         finish(&mut node, &mut source, &history, &snapshot);
 
-        // The old log is void, also for who opens the directory later.
+        // The old log stays discarded after a restart.
         drop(node);
         let mut node = Node::open(&disk).unwrap();
-        assert_eq!(node.raft.compacted, (snapshot.applied.next(), TERM), "the first that is kept");
+        assert_eq!(node.raft.compacted, (snapshot.applied.next(), TERM), "first retained entry");
         assert_eq!(node.index.0 as usize, history.entries.len());
         history.model.check(&node, history.volume).unwrap();
         assert_eq!(node.raft.hard_state.term, TERM);
-        // A mutation that was applied at the source counts here as well.
+        // A mutation that the source already applied is recognized as a duplicate.
         let op = Op::Write { offset: 0, len: 512, fill: 0xdead };
         let again = node.propose(op.encode(history.seq, history.volume)).unwrap();
         assert!(matches!(again[..], [Outcome::Done]), "{again:?}");
@@ -352,20 +351,20 @@ fn an_empty_replica_is_filled() {
     let (mut source, _, mut history) = setup.open(5);
     let disk = MemoryDisk::new(3);
     let mut node = reopen(&disk).unwrap();
-    let mut walk = Walk::new(&mut source, &mut history);
-    let snapshot = walk.run(&mut node, 0).unwrap();
+    let mut pass = ResyncPass::new(&mut source, &mut history);
+    let snapshot = pass.run(&mut node, 0).unwrap();
     finish(&mut node, &mut source, &history, &snapshot);
 }
 
-/// Power fails at the receiver at durability operation `n` of a transfer. True if it was over by
-/// then.
+/// Cuts the receiver's power at sync point `n` of a resync. Returns whether the resync finished
+/// first.
 fn cut_at(n: u64, setup: &Setup, style: CrashStyle) -> bool {
     let (mut source, disk, mut history) = setup.open(n);
     let mut node = reopen(&disk).unwrap();
     disk.crash_at(disk.sync_points() + n);
-    let mut walk = Walk::new(&mut source, &mut history);
-    let result = walk.run(&mut node, setup.appended);
-    let first = walk.fetched;
+    let mut pass = ResyncPass::new(&mut source, &mut history);
+    let result = pass.run(&mut node, setup.appended);
+    let first = pass.fetched;
     let installed = result.and_then(|snapshot| install(&mut node, &snapshot));
     if let Err(error) = &installed {
         assert!(matches!(error, ReceiveError::Store(_)) && disk.crashed(), "{error:?}");
@@ -376,15 +375,15 @@ fn cut_at(n: u64, setup: &Setup, style: CrashStyle) -> bool {
     let mut node = reopen(&disk).unwrap();
     let applied = node.reader.applied();
     let is_old = applied.0 as usize <= setup.appended;
-    assert!(is_old || applied.0 as usize >= setup.entries.len(), "one or the other");
+    assert!(is_old || applied.0 as usize >= setup.entries.len(), "neither old nor new state");
     node.checkpoint().unwrap();
     if is_old {
-        assert!(installed.is_err(), "what was installed is there for good");
-        // What of the old log is committed by now goes on, over whatever was fetched.
+        assert!(installed.is_err(), "an installed snapshot was lost");
+        // The committed part of the old log is applied over the chunks already fetched.
         node.positions.extend(node.raft.kept.iter().map(|e| (e.index, e.position)));
-        let mut walk = Walk::new(&mut source, &mut history);
-        let snapshot = walk.run(&mut node, setup.appended).unwrap();
-        assert!(walk.fetched + walk.skipped >= first.min(3));
+        let mut pass = ResyncPass::new(&mut source, &mut history);
+        let snapshot = pass.run(&mut node, setup.appended).unwrap();
+        assert!(pass.fetched + pass.skipped >= first.min(3));
         finish(&mut node, &mut source, &history, &snapshot);
     } else {
         node.index = applied;
@@ -392,7 +391,7 @@ fn cut_at(n: u64, setup: &Setup, style: CrashStyle) -> bool {
         follow(&mut node, &history, end, end);
         node.checkpoint().unwrap();
         source.checkpoint().unwrap();
-        same(&source, &node);
+        assert_same_state(&source, &node);
         history.model.check(&node, history.volume).unwrap();
     }
     installed.is_ok()
@@ -408,7 +407,7 @@ fn power_loss_at_the_receiver_anywhere_in_a_transfer() {
 }
 
 #[test]
-fn a_chunk_that_the_old_log_brings_back_goes_again() {
+fn a_chunk_recreated_by_the_old_log_is_removed_again() {
     let (source_disk, disk) = (MemoryDisk::new(1), MemoryDisk::new(2));
     let (mut source, mut node) = (reopen(&source_disk).unwrap(), reopen(&disk).unwrap());
     let volume = VolumeId((u64::from(SHARD.0) << 32) | 1);
@@ -424,9 +423,9 @@ fn a_chunk_that_the_old_log_brings_back_goes_again() {
     let mut entries = vec![create, common::open_session(volume), encode_add_counter(42)];
     entries.extend((1..).zip(ops).map(|(seq, op)| op.encode(seq, volume)));
     let (rng, seq) = (StdRng::seed_from_u64(1), 100);
-    let history = History { entries, volume, model, rng, seq, created: 0, passing: None };
+    let history = History { entries, volume, model, rng, seq, created: 0, temporary: None };
 
-    // The receiver has not yet applied what wrote chunks 3, 5 and 6.
+    // The receiver has not yet applied the entries that write chunks 3, 5 and 6.
     follow(&mut node, &history, 6, 4);
     node.checkpoint().unwrap();
     let end = history.entries.len();
@@ -460,9 +459,9 @@ fn a_transfer_that_the_log_has_overtaken_is_refused() {
     let mut entries = vec![create, common::open_session(volume)];
     entries.extend((1..).zip(ops).map(|(seq, op)| op.encode(seq, volume)));
     let (rng, seq) = (StdRng::seed_from_u64(1), 100);
-    let history = History { entries, volume, model, rng, seq, created: 0, passing: None };
+    let history = History { entries, volume, model, rng, seq, created: 0, temporary: None };
 
-    // The source has not yet trimmed chunk 3, nor written chunk 9, when it is asked.
+    // The source answers before it trims chunk 3 and writes chunk 9.
     follow(&mut source, &history, 4, 4);
     source.checkpoint().unwrap();
     let upto = source.reader.snapshot().unwrap().applied;
@@ -470,7 +469,7 @@ fn a_transfer_that_the_log_has_overtaken_is_refused() {
     assert_eq!(page.chunks.len(), 2);
     let image = |at| source.reader.read_chunk(volume, ChunkIndex(at)).unwrap().unwrap();
     let images = vec![image(3), image(5)];
-    // Its answer is late: the log has brought all of that home here by then.
+    // The answer arrives after the receiver has applied and checkpointed these later entries.
     let end = history.entries.len();
     follow(&mut node, &history, end, end);
     node.checkpoint().unwrap();
@@ -481,7 +480,7 @@ fn a_transfer_that_the_log_has_overtaken_is_refused() {
     history.model.check(&node, volume).unwrap();
 }
 
-// Goal: power fails while copies are written, and again later: what was in the log is there.
+// Goal: no entry is lost if copying to the end of the log is interrupted and more restarts follow.
 #[test]
 fn copies_cut_short_lose_nothing() {
     let disk = MemoryDisk::new(1);
@@ -495,7 +494,7 @@ fn copies_cut_short_lose_nothing() {
             node.log.append(&[Record::Entry(entry)]).unwrap();
         }
     };
-    // Two to a segment. None is committed, as far as is known here.
+    // Two entries fill a segment. None is known to be committed.
     append(&mut node, 1..=5);
     append(&mut node, 1..=2);
     for _ in 0..3 {
@@ -503,7 +502,7 @@ fn copies_cut_short_lose_nothing() {
         node = reopen(&disk).unwrap();
         let kept: Vec<_> = node.raft.kept.iter().map(|entry| entry.index.0).collect();
         assert_eq!(kept, [1, 2, 3, 4, 5]);
-        // Lets go of what nothing keeps, and says so on disk.
+        // Free the unused segments, and record this on disk with the next append.
         node.checkpoint().unwrap();
         let hard_state = HardState { term: Term(2), vote: 1, commit: LogIndex(0) };
         node.log.append(&[Record::HardState(SHARD, hard_state)]).unwrap();
@@ -511,25 +510,25 @@ fn copies_cut_short_lose_nothing() {
 }
 
 #[test]
-fn the_very_last_entry_of_the_old_log_is_void_too() {
-    // It may be an empty one, as leaders begin their terms with, whose data ends where it begins:
-    // at the end of the log if the record fills its block.
+fn the_last_entry_of_the_old_log_is_discarded_too() {
+    // The last entry may be empty, like the first entry of a term. If its record fills a block
+    // exactly, its data position equals the end of the log.
     let (source_disk, mut found) = (MemoryDisk::new(1), 0);
     let mut source = reopen(&source_disk).unwrap();
     source.propose(encode_add_counter(42)).unwrap();
     source.checkpoint().unwrap();
     let snapshot = source.reader.snapshot().unwrap();
-    for filling in 0..4096_usize {
+    for padding in 0..4096_usize {
         let disk = MemoryDisk::new(2);
         let mut node = reopen(&disk).unwrap();
-        let filling = vec![0; filling];
+        let padding = vec![0; padding];
         let entry = |index, data| {
             let (index, kind) = (LogIndex(index), EntryKind::Command);
             Record::Entry(EntryRecord { shard: SHARD, index, term: Term(2), kind, data })
         };
         let empty = Bytes::new();
-        let filling = Bytes::from(filling);
-        let records = [entry(1, &filling), entry(2, &empty), entry(3, &empty)];
+        let padding = Bytes::from(padding);
+        let records = [entry(1, &padding), entry(2, &empty), entry(3, &empty)];
         let positions = node.log.append(&records).unwrap();
         if positions[2] < node.segments.next_position() {
             continue;
@@ -538,14 +537,14 @@ fn the_very_last_entry_of_the_old_log_is_void_too() {
         install(&mut node, &snapshot).unwrap();
         drop(node);
         let node = reopen(&disk).unwrap();
-        assert_eq!(node.raft.kept, [], "nothing of it comes back");
+        assert_eq!(node.raft.kept, [], "an entry of the old log reappeared");
         assert_eq!(node.reader.counter(), 42);
     }
     assert!(found > 0, "no record ends where its block does");
 }
 
 #[test]
-fn what_was_fetched_before_a_crash_is_not_fetched_again() {
+fn chunks_fetched_before_a_crash_are_not_fetched_again() {
     let setup = setup(300);
     let (mut source, disk, mut history) = setup.open(1);
     let mut node = reopen(&disk).unwrap();
@@ -566,22 +565,23 @@ fn what_was_fetched_before_a_crash_is_not_fetched_again() {
         let has = node.reader.has_chunk(stamp.volume, stamp.chunk, stamp.last_index).unwrap();
         assert!(has, "{stamp:?}");
     }
-    let mut walk = Walk::new(&mut source, &mut history);
+    let mut pass = ResyncPass::new(&mut source, &mut history);
     node.positions.extend(node.raft.kept.iter().map(|e| (e.index, e.position)));
-    let snapshot = walk.run(&mut node, setup.appended).unwrap();
-    assert!(walk.skipped > 0);
+    let snapshot = pass.run(&mut node, setup.appended).unwrap();
+    assert!(pass.skipped > 0);
     finish(&mut node, &mut source, &history, &snapshot);
 }
 
 #[test]
 fn an_abandoned_transfer_does_no_harm() {
-    // Chunks have come, newer than the log; then a leader turns up that still has all of the log.
+    // The receiver has fetched chunks newer than its log. Then a leader with the complete log takes
+    // over.
     for seed in 0..10 {
         let setup = setup(400 + seed);
         let (mut source, disk, mut history) = setup.open(seed);
         let mut node = reopen(&disk).unwrap();
-        let mut walk = Walk::new(&mut source, &mut history);
-        walk.run(&mut node, setup.appended).unwrap();
+        let mut pass = ResyncPass::new(&mut source, &mut history);
+        pass.run(&mut node, setup.appended).unwrap();
         let end = history.entries.len();
         for at in (0..=end).step_by(7).chain([end]) {
             let at = at.max(node.writer.applied().0 as usize);
@@ -590,12 +590,12 @@ fn an_abandoned_transfer_does_no_harm() {
         }
         source.checkpoint().unwrap();
         history.model.check(&node, history.volume).unwrap();
-        same(&source, &node);
+        assert_same_state(&source, &node);
     }
 }
 
 #[test]
-fn nothing_damaged_foreign_or_old_is_taken_over() {
+fn damaged_foreign_and_stale_data_is_rejected() {
     let setup = setup(500);
     let (source, disk, history) = setup.open(1);
     let mut node = reopen(&disk).unwrap();
@@ -626,7 +626,7 @@ fn nothing_damaged_foreign_or_old_is_taken_over() {
     let old = node.reader.snapshot().unwrap();
     apply(&mut node, &history, 25);
     assert!(matches!(install(&mut node, &old), Err(ReceiveError::Stale { .. })));
-    // None of it counts as a failure of the disk.
+    // These rejections are not disk failures, so the store keeps working.
     node.checkpoint().unwrap();
     let write = Op::Write { offset: 0, len: 512, fill: 1 }.encode(9999, history.volume);
     let proposed: Result<Vec<Outcome>, Failure> = {

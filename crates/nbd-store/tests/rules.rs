@@ -1,4 +1,4 @@
-//! The rules that keep data whole, one test each.
+//! The store's rules for data integrity, with one test for each.
 
 #![allow(
     clippy::unwrap_used,
@@ -44,9 +44,9 @@ fn prepared(disk: &MemoryDisk, before: &[Op], after: &[Op]) -> (Node, VolumeId, 
     (node, volume, model)
 }
 
-/// Stops power at each durability operation of a checkpoint, with everything written so far kept,
-/// and looks at the volume as replayed.
-fn survives_a_cut_checkpoint(before: &[Op], after: &[Op]) {
+/// Cuts the power at each sync point of a checkpoint, keeping all writes so far. Then checks the
+/// recovered volume.
+fn assert_survives_interrupted_checkpoint(before: &[Op], after: &[Op]) {
     for n in 1.. {
         let disk = MemoryDisk::new(5);
         let (mut node, volume, model) = prepared(&disk, before, after);
@@ -68,25 +68,25 @@ fn survives_a_cut_checkpoint(before: &[Op], after: &[Op]) {
 }
 
 #[test]
-fn a_partly_overwritten_block_does_not_go_in_place() {
+fn a_partly_overwritten_block_is_not_written_in_place() {
     let part = Op::Write { offset: 5000, len: 1000, fill: 2 };
-    survives_a_cut_checkpoint(&[whole_chunk(0, 1)], &[part]);
+    assert_survives_interrupted_checkpoint(&[whole_chunk(0, 1)], &[part]);
     let edge = Op::Zero { offset: 100, len: 3 * BLOCK as u64, no_hole: false };
-    survives_a_cut_checkpoint(&[whole_chunk(0, 1)], &[edge]);
+    assert_survives_interrupted_checkpoint(&[whole_chunk(0, 1)], &[edge]);
 }
 
 #[test]
-fn a_left_slot_is_not_reused_in_the_same_transaction() {
-    // Chunk 0 moves, for a part of it was overwritten; chunk 1 must not get its old slot.
+fn a_freed_slot_is_not_reused_in_the_same_transaction() {
+    // A partial overwrite moves chunk 0. Chunk 1 must not get its old slot.
     let part = Op::Write { offset: 10, len: 10, fill: 2 };
-    survives_a_cut_checkpoint(&[whole_chunk(0, 1)], &[part, whole_chunk(1, 3)]);
+    assert_survives_interrupted_checkpoint(&[whole_chunk(0, 1)], &[part, whole_chunk(1, 3)]);
 }
 
 #[test]
 fn whole_blocks_overwritten_in_place_are_replayed() {
     let block = Op::Write { offset: 3 * BLOCK as u64, len: 2 * BLOCK as u64, fill: 2 };
     let trim = Op::Trim { offset: 4 * BLOCK as u64, len: BLOCK as u64 };
-    survives_a_cut_checkpoint(&[whole_chunk(0, 1)], &[block, trim]);
+    assert_survives_interrupted_checkpoint(&[whole_chunk(0, 1)], &[block, trim]);
 }
 
 #[test]
@@ -95,7 +95,7 @@ fn recovery_replays_at_least_what_was_overwritten_in_place() {
     let disk = MemoryDisk::new(9);
     let (mut node, ..) = prepared(&disk, &[whole_chunk(0, 1)], &[whole_chunk(0, 2)]);
     let applied = node.index;
-    // Past the intent, in the middle of writing home.
+    // Crash after the intent is durable, while blocks are being flushed.
     let start = disk.sync_points();
     node.checkpointer.run_paced(&mut |_| disk.crash()).unwrap_err();
     assert!(disk.sync_points() > start, "the intent was made durable");
@@ -118,7 +118,7 @@ fn a_checkpoint_waits_for_older_readers() {
     assert!(!checkpoint.is_finished(), "the slot that the plan names must not be overwritten");
     let mut buf = vec![0; CHUNK];
     plan.read_blocking(&mut buf).unwrap();
-    assert!(buf == pattern(1, 0, CHUNK as u64), "the plan sees what it was made for");
+    assert!(buf == pattern(1, 0, CHUNK as u64), "the plan must read the old data");
     drop(plan);
     checkpoint.join().unwrap().unwrap();
     let mut plan = reader.resolve(volume, 0, CHUNK as u64).unwrap();
@@ -150,7 +150,7 @@ fn corrupt_block(node: &Node, volume: VolumeId, offset: u64) -> (u64, Place) {
 }
 
 #[test]
-fn a_flipped_bit_at_home_is_never_served() {
+fn a_flipped_bit_in_the_data_file_is_never_served() {
     let disk = MemoryDisk::new(3);
     let (mut node, volume, mut model) = prepared(&disk, &[whole_chunk(0, 1)], &[whole_chunk(2, 1)]);
     disk.flip_bit("data", 2 * BLOCK as u64 + 77);
@@ -158,7 +158,7 @@ fn a_flipped_bit_at_home_is_never_served() {
     let place = Place::Data(2 * BLOCK as u64);
     assert_eq!(corrupt_block(&node, volume, at), (2, place));
     assert_eq!(node.read(volume, 0, 2 * BLOCK).unwrap(), model.bytes[..2 * BLOCK]);
-    // Moving the chunk, or overwriting a part of the block, does not make it whole.
+    // Neither moving the chunk nor partly overwriting the block repairs the damage.
     for (seq, offset) in [(50, 20 * 7), (51, at - 500)] {
         let op = Op::Write { offset, len: 20, fill: 3 };
         node.propose(op.encode(seq, volume)).unwrap();
@@ -168,7 +168,7 @@ fn a_flipped_bit_at_home_is_never_served() {
         assert_eq!(corrupt_block(&node, volume, at).0, 2);
     }
     assert_eq!(node.read(volume, 0, 2 * BLOCK).unwrap(), model.bytes[..2 * BLOCK]);
-    // Overwriting all of it does.
+    // Overwriting the whole block repairs it.
     let op = Op::Write { offset: 2 * BLOCK as u64, len: BLOCK as u64, fill: 4 };
     node.propose(op.encode(52, volume)).unwrap();
     model.apply(op);
@@ -177,13 +177,13 @@ fn a_flipped_bit_at_home_is_never_served() {
     model.check(&node, volume).unwrap();
 }
 
-// Goal: a copy in memory that is wrong does not make the disk a damaged one.
+// Goal: a corrupt copy in the page cache is not mistaken for damage on disk.
 #[test]
-fn a_bit_flipped_on_its_way_into_memory_is_read_from_the_disk() {
+fn a_corrupt_cached_block_is_read_again_from_disk() {
     let disk = MemoryDisk::new(3);
     let (mut node, volume, mut model) = prepared(&disk, &[whole_chunk(0, 1)], &[whole_chunk(2, 1)]);
     let misread = |node: &Node| {
-        // Looks the chunk's home up, so that the next read is one of its data.
+        // Load the chunk's metadata first, so that the next disk read is for its data.
         node.read(volume, BLOCK as u64, BLOCK).unwrap();
         disk.flip_bit_in_read(disk.reads() + 1, 77);
         let mut plan = node.reader.resolve(volume, BLOCK as u64, BLOCK as u64).unwrap();
@@ -223,7 +223,7 @@ fn a_flipped_bit_in_the_log_is_never_served() {
         flip(at);
         model.check(&node, volume).unwrap();
     }
-    // Brought home while it is damaged, it stays damaged.
+    // A damaged block stays damaged after it is flushed.
     flip(96 + 5);
     assert_eq!(node.checkpointer.run().unwrap().corrupt_blocks, 1);
     assert_eq!(corrupt_block(&node, volume, 5000).0, 1);
@@ -232,7 +232,7 @@ fn a_flipped_bit_in_the_log_is_never_served() {
     assert!(found == model.bytes[rest as usize..]);
 }
 
-/// The blocks of a range that are damaged; all others are as the model has them.
+/// Returns the damaged blocks of a range, and asserts that all others match the model.
 fn damaged_blocks(node: &Node, volume: VolumeId, model: &Model, len: usize) -> Vec<u64> {
     let mut plan = node.reader.resolve(volume, 0, len as u64).unwrap();
     let mut bytes = vec![0; len];
@@ -252,20 +252,20 @@ fn an_unreadable_sector_is_a_damaged_block() {
     disk.refuse_reads("data", 2 * BLOCK as u64 + 512..2 * BLOCK as u64 + 1024);
     assert_eq!(corrupt_block(&node, volume, 2 * BLOCK as u64), (2, Place::Data(2 * BLOCK as u64)));
     assert_eq!(damaged_blocks(&node, volume, &model, SIZE), [2], "one read covers them all");
-    // Neither the scrub nor a transfer gives up the shard.
+    // The scrub and a chunk transfer report the damage without failing the shard.
     let page = node.reader.scrub(None, 100).unwrap();
     assert_eq!(page.damaged.iter().map(|damaged| damaged.chunk.0).collect::<Vec<_>>(), [0]);
     let image = node.reader.read_chunk(volume, page.damaged[0].chunk);
     assert!(matches!(image, Err(ReadError::Corrupt { block: 2, .. })));
 
-    // The chunk moves because of another block: the checkpoint goes on.
+    // A write to another block moves the chunk. The checkpoint still succeeds.
     let neighbour = Op::Write { offset: 10, len: 20, fill: 3 };
     node.propose(neighbour.encode(50, volume)).unwrap();
     model.apply(neighbour);
     let report = node.checkpointer.run_as(PartlyDamaged::Refuse, &mut |_| ()).unwrap();
     assert_eq!(report.corrupt_blocks, 1);
     assert_eq!(damaged_blocks(&node, volume, &model, SIZE), [2]);
-    // Writing the whole block makes it good.
+    // Overwriting the whole block repairs it.
     let whole = Op::Write { offset: 2 * BLOCK as u64, len: BLOCK as u64, fill: 4 };
     node.propose(whole.encode(51, volume)).unwrap();
     model.apply(whole);
@@ -312,7 +312,7 @@ fn an_unreadable_sector_of_the_log_is_a_damaged_block() {
     node.propose(op.encode(1, volume)).unwrap();
     model.apply(op);
     let payload = node.last_position.plus(64 + 4 * 4).0 % MIB;
-    // Of the part in block 0, and of block 2.
+    // Make the payloads of partial block 0 and of block 2 unreadable.
     for at in [payload + 10, payload + 96 + 4096 + 7] {
         disk.refuse_reads("log/000000.seg", at..at + 1);
     }
@@ -322,7 +322,7 @@ fn an_unreadable_sector_of_the_log_is_a_damaged_block() {
 }
 
 #[test]
-fn each_mutation_counts_once() {
+fn each_mutation_is_applied_exactly_once() {
     let disk = MemoryDisk::new(1);
     let mut node = Node::open(&disk).unwrap();
     let volume = node.prepare("v", SIZE as u64).unwrap();
@@ -337,7 +337,7 @@ fn each_mutation_counts_once() {
     assert_eq!(first_byte(&node), 2, "not applied again");
     assert_eq!(node.propose(write(older, 3, 3)).unwrap(), rejected(Rejection::StaleEpoch));
 
-    // Two commands in one entry, the second past the end; its verdict is remembered.
+    // One entry has two commands. The second is past the end, and its rejection is recorded.
     let past = encode_trim(SESSION, epoch, 5, volume, SIZE as u64 - 10, 11);
     let both = [write(epoch, 4, 4), past.clone()].concat();
     let outcomes = node.propose(Bytes::from(both)).unwrap();
@@ -351,7 +351,7 @@ fn each_mutation_counts_once() {
     assert_eq!(node.propose(write(epoch, 2, 2)).unwrap(), [Outcome::Done]);
     assert_eq!(first_byte(&node), 4);
 
-    // Resumed: the older epoch is refused, what it applied is still known.
+    // After a resume, the old epoch is rejected, but its results are still known.
     let resume = encode_open_session(SESSION, Epoch(2), volume, OWNER);
     assert_eq!(node.propose(resume).unwrap(), [Outcome::SessionOpened]);
     assert_eq!(node.propose(write(epoch, 6, 6)).unwrap(), rejected(Rejection::StaleEpoch));
@@ -364,7 +364,7 @@ fn each_mutation_counts_once() {
     let stale = encode_close_session(SESSION, epoch);
     assert_eq!(node.propose(stale).unwrap(), rejected(Rejection::StaleEpoch));
 
-    // Far ahead, the window moves, and what fell out of it is refused.
+    // A much higher sequence number moves the result window. Numbers below the window are rejected.
     assert_eq!(node.propose(write(Epoch(2), 1000, 8)).unwrap(), [Outcome::Done]);
     assert_eq!(node.propose(write(Epoch(2), 700, 9)).unwrap(), rejected(Rejection::BadCommand));
     assert_eq!(node.propose(write(Epoch(2), 800, 9)).unwrap(), [Outcome::Done]);
@@ -415,10 +415,10 @@ fn volumes_and_counters() {
     }
     let next = node.propose(create("third", 4096)).unwrap();
     let Outcome::VolumeCreated(third) = &next[0] else { panic!("{next:?}") };
-    assert_eq!(third.id.0, info.id.0 + 1, "ids are never given twice");
+    assert_eq!(third.id.0, info.id.0 + 1, "ids are never reused");
 }
 
-/// Appends to the log only, as a replica does that does not know yet what is committed.
+/// Appends an entry without applying it, as a follower does before the commit.
 fn append(node: &mut Node, index: u64, term: u64, commit: u64, data: &Bytes) -> LogPosition {
     let hard_state = HardState { term: Term(term), vote: 2, commit: LogIndex(commit) };
     let (index, term, kind) = (LogIndex(index), Term(term), EntryKind::Command);
@@ -437,7 +437,7 @@ fn only_committed_entries_are_replayed_and_newer_ones_supersede() {
     append(&mut node, 2, 1, 1, &add(10));
     append(&mut node, 3, 1, 1, &add(100));
     append(&mut node, 4, 1, 1, &add(1000));
-    // A new leader overwrites entry 3: entry 4 is void with it.
+    // A new leader overwrites entry 3, which also discards entry 4.
     let third = append(&mut node, 3, 2, 2, &add(5000));
     drop(node);
     let mut store =
@@ -455,7 +455,7 @@ fn only_committed_entries_are_replayed_and_newer_ones_supersede() {
 }
 
 #[test]
-fn freed_segments_take_no_hard_state_with_them() {
+fn freeing_segments_preserves_the_hard_state() {
     let disk = MemoryDisk::new(1);
     let mut node = Node::open(&disk).unwrap();
     let volume = node.prepare("v", SIZE as u64).unwrap();
@@ -529,12 +529,12 @@ fn a_failed_sync_is_final() {
 }
 
 #[test]
-fn a_log_full_of_what_is_home_is_freed_at_opening() {
+fn a_full_log_of_checkpointed_entries_is_freed_on_open() {
     let disk = MemoryDisk::new(1);
     let mut node = Node::open(&disk).unwrap();
     let volume = node.prepare("v", SIZE as u64).unwrap();
     let mut seq = 0;
-    // Until it is full, as a disk may be when power fails behind the checkpoint's commit.
+    // Fill the log, which can be full when power fails right after a checkpoint commits.
     loop {
         seq += 1;
         let (index, term, kind) = (node.index.next(), node.term, EntryKind::Command);
@@ -545,7 +545,7 @@ fn a_log_full_of_what_is_home_is_freed_at_opening() {
         node.index = index;
     }
     node.checkpoint().unwrap();
-    // Freed in memory only: nothing was written to the log since.
+    // The segments are freed only in memory, because nothing was appended since.
     drop(node);
     let mut node = Node::open(&disk).unwrap();
     assert_eq!(node.raft.tail, []);

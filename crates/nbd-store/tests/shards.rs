@@ -91,7 +91,7 @@ fn shards_share_a_node_and_nothing_else() {
         if seq % 31 == 0 {
             drop(store);
             store = open(&disk);
-            // Nothing said that the last entries are committed.
+            // The log has no commit index for the last entries, so apply them here.
             for shard in &mut store.shards {
                 for entry in std::mem::take(&mut shard.raft.tail) {
                     let applied = Applied::Command(&entry.data);
@@ -114,7 +114,7 @@ fn a_vote_cast_during_a_checkpoint_is_not_freed_with_its_segment() {
         let op = Op::Write { offset: 0, len: CHUNK as u64, fill: seq };
         propose(&mut log, &mut shards[0], &op.encode(seq, volume));
     }
-    // Held from within the run, this plan delays its end: the transaction is durable by then.
+    // A read plan created during the checkpoint blocks it after its transaction is durable.
     let reader = shards[0].reader.clone();
     let (send, receive) = mpsc::channel();
     let run = std::thread::spawn(move || {
@@ -132,11 +132,11 @@ fn a_vote_cast_during_a_checkpoint_is_not_freed_with_its_segment() {
     drop(plan);
     let report = run.join().unwrap();
     assert!(report.segments_freed > 0);
-    // The log takes note on disk of what was freed with its next batch.
+    // The next batch records the freed segments on disk.
     log.append(&[Record::HardState(SHARDS[0], vote(700, 1))]).unwrap();
     drop((log, shards, lock, segments));
     let store = open(&disk);
     assert_eq!(store.shards[0].raft.hard_state.term, Term(700));
     let found = store.shards[1].raft.hard_state;
-    assert_eq!((found.term, found.vote), (Term(88), 2), "or it might vote again");
+    assert_eq!((found.term, found.vote), (Term(88), 2), "a lost vote allows voting twice");
 }

@@ -1,4 +1,4 @@
-//! A disk that runs full.
+//! Space reservations and checkpoints on a full disk.
 
 #![allow(
     clippy::unwrap_used,
@@ -25,8 +25,8 @@ fn write(chunk: usize, fill: u64) -> Op {
     Op::Write { offset: (chunk * CHUNK) as u64, len: CHUNK as u64, fill }
 }
 
-/// Asks for room as the service would, running a checkpoint when told to.
-fn admit(
+/// Reserves space as the service does, and runs a checkpoint if the store asks for one.
+fn reserve(
     node: &mut Node,
     volume: VolumeId,
     (offset, len): (u64, u64),
@@ -34,15 +34,15 @@ fn admit(
 ) -> Option<SpaceReservation> {
     for _ in 0..3 {
         match node.reader.admit(volume, offset, len, kind).unwrap() {
-            ReservationResult::Reserved(grant) => return Some(grant),
+            ReservationResult::Reserved(reservation) => return Some(reservation),
             ReservationResult::Later | ReservationResult::NoSpace => return None,
             ReservationResult::NeedCheckpoint => node.checkpoint().unwrap(),
         }
     }
-    panic!("a checkpoint settles the question");
+    panic!("the reservation is still undecided after checkpoints");
 }
 
-struct Filled {
+struct FullDisk {
     disk: MemoryDisk,
     node: Node,
     volume: VolumeId,
@@ -51,7 +51,7 @@ struct Filled {
     chunks: usize,
 }
 
-impl Filled {
+impl FullDisk {
     fn change(&mut self, op: Op) {
         self.seq += 1;
         let outcomes = self.node.propose(op.encode(self.seq, self.volume)).unwrap();
@@ -64,34 +64,36 @@ impl Filled {
     }
 }
 
-/// Fills the disk until there is no room, which must come before anything breaks.
-fn filled() -> Filled {
+/// Writes new chunks until a reservation is refused, which must happen before any write fails.
+fn filled() -> FullDisk {
     let disk = MemoryDisk::new(4);
     let mut node = Node::open(&disk).unwrap();
     let volume = node.prepare("v", SIZE as u64).unwrap();
     node.checkpoint().unwrap();
-    // Room for the log to grow to its bound, for the reserve, and for some chunks.
+    // Leave space for the full log, the reserve and some chunks.
     disk.set_capacity(8 * MIB + 12 * MIB + 10 * MIB);
     node.space.refresh().unwrap();
     let (model, seq, chunks) = (Model::new(SIZE), 0, 0);
-    let mut all = Filled { disk, node, volume, model, seq, chunks };
-    while let Some(_grant) = admit(&mut all.node, volume, write(all.chunks, 1).range(), WRITE) {
-        all.change(write(all.chunks, 1));
-        all.chunks += 1;
-        assert!(all.chunks < 1000, "the disk is smaller than that");
+    let mut store = FullDisk { disk, node, volume, model, seq, chunks };
+    while let Some(_reservation) =
+        reserve(&mut store.node, volume, write(store.chunks, 1).range(), WRITE)
+    {
+        store.change(write(store.chunks, 1));
+        store.chunks += 1;
+        assert!(store.chunks < 1000, "the disk never became full");
     }
-    assert!(all.chunks > 100, "{} chunks fitted", all.chunks);
-    all.node.checkpoint().unwrap();
-    all.check();
-    all
+    assert!(store.chunks > 100, "{} chunks fitted", store.chunks);
+    store.node.checkpoint().unwrap();
+    store.check();
+    store
 }
 
 #[test]
 fn a_full_disk_refuses_new_chunks_and_nothing_else() {
-    let mut all = filled();
-    let (volume, chunks) = (all.volume, all.chunks);
-    // Overwrites of allocated chunks go on, in whole and in part, of all chunks at once, which
-    // needs more fresh slots than there are.
+    let mut store = filled();
+    let (volume, chunks) = (store.volume, store.chunks);
+    // Whole and partial overwrites still work, even for all chunks at once. This needs more new
+    // slots than are free.
     for round in 2..5 {
         for chunk in 0..chunks {
             let op = match (chunk + round) % 3 {
@@ -103,69 +105,71 @@ fn a_full_disk_refuses_new_chunks_and_nothing_else() {
                 },
             };
             let (offset, len) = op.range();
-            let grant = admit(&mut all.node, volume, (offset, len), WRITE);
-            assert!(grant.is_some(), "chunk {chunk} has a slot");
-            all.change(op);
+            let reservation = reserve(&mut store.node, volume, (offset, len), WRITE);
+            assert!(reservation.is_some(), "chunk {chunk} has a slot");
+            store.change(op);
         }
-        all.node.checkpoint().unwrap();
-        all.check();
-        // A chunk or two, for the file has grown by whole slots meanwhile, but no more.
+        store.node.checkpoint().unwrap();
+        store.check();
+        // One or two chunks might fit, because the file grows by whole slots. Eight must not.
         let some = (((chunks + 10) * CHUNK) as u64, 8 * CHUNK as u64);
-        assert!(admit(&mut all.node, volume, some, WRITE).is_none());
+        assert!(reserve(&mut store.node, volume, some, WRITE).is_none());
     }
     let no_hole = ReservationKind::WriteZeroes { no_hole: true };
     let some = (((chunks + 10) * CHUNK) as u64, 8 * CHUNK as u64);
-    assert!(admit(&mut all.node, volume, some, no_hole).is_none(), "zeroes need room, too");
+    assert!(reserve(&mut store.node, volume, some, no_hole).is_none(), "NO_HOLE needs space");
     let whole = (0, SIZE as u64);
     let hole = ReservationKind::WriteZeroes { no_hole: false };
-    assert!(admit(&mut all.node, volume, whole, hole).is_some());
-    assert!(admit(&mut all.node, volume, whole, ReservationKind::Trim).is_some());
-    drop(all.node);
-    all.node = Node::open(&all.disk).unwrap();
-    all.check();
+    assert!(reserve(&mut store.node, volume, whole, hole).is_some());
+    assert!(reserve(&mut store.node, volume, whole, ReservationKind::Trim).is_some());
+    drop(store.node);
+    store.node = Node::open(&store.disk).unwrap();
+    store.check();
 }
 
 #[test]
-fn trims_make_room() {
-    let mut all = filled();
-    let (volume, chunks) = (all.volume, all.chunks);
-    all.change(Op::Trim { offset: 0, len: 20 * CHUNK as u64 });
+fn trims_free_space() {
+    let mut store = filled();
+    let (volume, chunks) = (store.volume, store.chunks);
+    store.change(Op::Trim { offset: 0, len: 20 * CHUNK as u64 });
     let mut taken = 0;
-    while let Some(_grant) = admit(&mut all.node, volume, write(chunks + taken, 9).range(), WRITE) {
-        all.change(write(chunks + taken, 9));
+    while let Some(_reservation) =
+        reserve(&mut store.node, volume, write(chunks + taken, 9).range(), WRITE)
+    {
+        store.change(write(chunks + taken, 9));
         taken += 1;
-        assert!(taken < 100, "the disk is smaller than that");
+        assert!(taken < 100, "the disk never became full");
     }
-    // A chunk more or less, for the database may have grown by a few pages meanwhile.
+    // Allow a difference of one chunk, because the database may have grown by a few pages.
     assert!((19..=21).contains(&taken), "{taken} chunks took the place of 20 trimmed ones");
-    all.node.checkpoint().unwrap();
-    all.check();
+    store.node.checkpoint().unwrap();
+    store.check();
 }
 
 #[test]
-fn grants_are_counted_until_they_are_dropped() {
-    let all = filled();
-    let fast = |len| all.node.space.admit_fast(0, len, WRITE);
+fn reservations_are_counted_until_they_are_dropped() {
+    let store = filled();
+    let fast = |len| store.node.space.admit_fast(0, len, WRITE);
     assert!(fast(64 * MIB).is_none());
-    assert!(all.node.space.admit_fast(0, u64::MAX, ReservationKind::Trim).is_some());
-    all.disk.set_capacity(200 * MIB);
-    all.node.space.refresh().unwrap();
+    assert!(store.node.space.admit_fast(0, u64::MAX, ReservationKind::Trim).is_some());
+    store.disk.set_capacity(200 * MIB);
+    store.node.space.refresh().unwrap();
     let first = fast(64 * MIB).unwrap();
-    let room = all.node.space.available_bytes();
-    let second = fast(room).unwrap();
+    let available = store.node.space.available_bytes();
+    let second = fast(available).unwrap();
     assert!(fast(CHUNK as u64).is_none());
     drop(first);
-    assert_eq!(all.node.space.available_bytes(), 64 * MIB);
+    assert_eq!(store.node.space.available_bytes(), 64 * MIB);
     drop(second);
-    assert_eq!(all.node.space.available_bytes(), 64 * MIB + room);
+    assert_eq!(store.node.space.available_bytes(), 64 * MIB + available);
 }
 
 #[test]
-fn a_tally_counts_grants_up_to_its_limit() {
+fn a_tally_counts_reservations_up_to_its_limit() {
     let node = Node::open(&MemoryDisk::new(4)).unwrap();
-    let grant = |chunks| node.space.admit_fast(0, chunks * CHUNK as u64, WRITE).unwrap();
+    let reservation = |chunks| node.space.admit_fast(0, chunks * CHUNK as u64, WRITE).unwrap();
     let tally = Arc::new(ReservationTally::default());
-    let (mut first, mut second) = (grant(3), grant(3));
+    let (mut first, mut second) = (reservation(3), reservation(3));
     assert!(first.count_in(&tally, 5));
     assert!(!second.count_in(&tally, 5), "only two are left");
     assert_eq!((tally.granted(), tally.ended()), (3, 0));
@@ -177,66 +181,66 @@ fn a_tally_counts_grants_up_to_its_limit() {
 }
 
 #[test]
-fn a_checkpoint_without_room_changes_nothing_and_is_made_up_for() {
-    let mut all = filled();
-    let (volume, chunks) = (all.volume, all.chunks);
-    // Somebody else fills the disk: what was admitted does not fit any more. (Nobody was asked
-    // here.)
+fn a_checkpoint_without_space_loses_nothing_and_can_be_retried() {
+    let mut store = filled();
+    let (volume, chunks) = (store.volume, store.chunks);
+    // Write without reservations, to simulate another program using up the reserved space.
     for chunk in chunks..chunks + 100 {
         let (offset, len) = write(chunk, 5).range();
         let bytes = common::pattern(5, offset, len);
-        all.seq += 1;
-        let data = encode_write(SESSION, Epoch(1), all.seq, volume, offset, &bytes);
-        all.node.propose(data).unwrap();
-        all.model.apply(write(chunk, 5));
+        store.seq += 1;
+        let data = encode_write(SESSION, Epoch(1), store.seq, volume, offset, &bytes);
+        store.node.propose(data).unwrap();
+        store.model.apply(write(chunk, 5));
         if chunk % 20 == 0 {
             let kept = Op::Write { offset: 100, len: 5000, fill: chunk as u64 };
-            all.change(kept);
+            store.change(kept);
         }
     }
     let full = |node: &mut Node| {
         let result = node.checkpointer.run();
         assert!(matches!(result, Err(CheckpointError::NoSpace)), "{result:?}");
     };
-    full(&mut all.node);
-    all.check();
-    // What comes after it lies over it, also when it is tried again.
-    all.change(Op::Trim { offset: (chunks * CHUNK) as u64, len: 10 * CHUNK as u64 });
-    all.change(Op::Write { offset: (chunks * CHUNK) as u64 + 77, len: 10_000, fill: 6 });
-    all.check();
-    full(&mut all.node);
-    all.check();
-    all.change(Op::Trim { offset: CHUNK as u64, len: 70 * CHUNK as u64 });
-    all.check();
-    all.node.checkpoint().unwrap();
-    all.check();
-    let index = all.node.index;
-    drop(all.node);
-    all.node = Node::open(&all.disk).unwrap();
-    assert_eq!(all.node.raft.applied, index);
-    all.check();
+    full(&mut store.node);
+    store.check();
+    // Later mutations take precedence over the unflushed ones, even after another failed
+    // checkpoint.
+    store.change(Op::Trim { offset: (chunks * CHUNK) as u64, len: 10 * CHUNK as u64 });
+    store.change(Op::Write { offset: (chunks * CHUNK) as u64 + 77, len: 10_000, fill: 6 });
+    store.check();
+    full(&mut store.node);
+    store.check();
+    store.change(Op::Trim { offset: CHUNK as u64, len: 70 * CHUNK as u64 });
+    store.check();
+    store.node.checkpoint().unwrap();
+    store.check();
+    let index = store.node.index;
+    drop(store.node);
+    store.node = Node::open(&store.disk).unwrap();
+    assert_eq!(store.node.raft.applied, index);
+    store.check();
 }
 
-/// Power loss in a checkpoint of many transactions, for slots that are given from hand to hand.
+/// Power fails in a checkpoint where each transaction reuses the slots that the previous one freed.
 #[test]
 fn power_loss_between_the_transactions_of_a_checkpoint() {
-    let mut all = filled();
-    for chunk in 0..all.chunks {
+    let mut store = filled();
+    for chunk in 0..store.chunks {
         let offset = (chunk * CHUNK + 300) as u64;
-        all.change(Op::Write { offset, len: 700, fill: 2 });
+        store.change(Op::Write { offset, len: 700, fill: 2 });
     }
-    all.change(Op::Trim { offset: 3 * CHUNK as u64, len: 5 * CHUNK as u64 });
-    let index = all.node.index;
-    drop(all.node);
+    store.change(Op::Trim { offset: 3 * CHUNK as u64, len: 5 * CHUNK as u64 });
+    let index = store.node.index;
+    drop(store.node);
     for n in 1.. {
-        let (disk, mut node) = Node::open_failing_copy(&all.disk, n);
+        let (disk, mut node) = Node::open_failing_copy(&store.disk, n);
         let finished = node.checkpoint().is_ok();
         drop(node);
         let mut node = Node::open(&disk.after_crash(n)).unwrap();
         assert_eq!(node.index, index);
-        all.model.check(&node, all.volume).unwrap_or_else(|e| panic!("at {n}: {e}"));
+        store.model.check(&node, store.volume).unwrap_or_else(|e| panic!("at {n}: {e}"));
         node.checkpoint().unwrap();
-        all.model.check(&node, all.volume).unwrap();
+        store.model.check(&node, store.volume).unwrap();
         if finished {
             assert!(n > 10, "more than one transaction");
             return;
@@ -244,61 +248,65 @@ fn power_loss_between_the_transactions_of_a_checkpoint() {
     }
 }
 
-/// Somebody else takes what the disk had left, so that what is in the log cannot go home and the
-/// log cannot be freed. Overwrites must end while there is still log for the trim that helps. They
-/// need no new space, and so wait instead of failing.
+/// Another program fills the disk, so checkpoints fail and the log cannot be freed. Overwrites must
+/// stop while the log still has space for a trim. They wait instead of failing, because they need
+/// no new space.
 #[test]
-fn a_checkpoint_without_room_leaves_log_for_trims() {
-    let mut all = filled();
-    let (volume, chunks) = (all.volume, all.chunks);
+fn a_checkpoint_without_space_leaves_log_space_for_trims() {
+    let mut store = filled();
+    let (volume, chunks) = (store.volume, store.chunks);
     let taken = 4096;
-    let whole_disk = all.disk.space_available().unwrap();
+    let whole_disk = store.disk.space_available().unwrap();
     // A chunk that only the log has.
-    all.change(write(chunks, 3));
-    // Partial overwrites of every chunk want fresh slots; there is not even room for one.
+    store.change(write(chunks, 3));
+    // Partial overwrites need new slots, but there is no space for even one.
     for chunk in 0..chunks {
-        all.change(Op::Write { offset: (chunk * CHUNK + 300) as u64, len: 512, fill: 7 });
+        store.change(Op::Write { offset: (chunk * CHUNK + 300) as u64, len: 512, fill: 7 });
     }
-    all.disk.set_capacity(28 * MIB - whole_disk + taken);
-    let ask = |node: &Node, op: Op| {
+    store.disk.set_capacity(28 * MIB - whole_disk + taken);
+    let request_space = |node: &Node, op: Op| {
         let (offset, len) = op.range();
         node.reader.admit(volume, offset, len, WRITE).unwrap()
     };
     let mut overwrites = 0;
-    let (refused, admission) = loop {
-        let starved = all.node.checkpoint().is_err();
+    let (refused, result) = loop {
+        let starved = store.node.checkpoint().is_err();
         let op = Op::Write { offset: (overwrites % 50 * CHUNK) as u64, len: 65_536, fill: 9 };
-        match ask(&all.node, op) {
-            ReservationResult::Reserved(_grant) => all.change(op),
-            admission => break (starved, admission),
+        match request_space(&store.node, op) {
+            ReservationResult::Reserved(_reservation) => store.change(op),
+            result => break (starved, result),
         }
         overwrites += 1;
-        assert!(overwrites < 1000, "the log is smaller than that");
+        assert!(overwrites < 1000, "the log never became full");
     };
-    assert!(refused, "refused although the checkpoint found room");
-    assert!(matches!(admission, ReservationResult::Later), "{admission:?}");
-    let in_log_only = ask(&all.node, write(chunks, 4));
+    assert!(refused, "refused although the checkpoint succeeded");
+    assert!(matches!(result, ReservationResult::Later), "{result:?}");
+    let in_log_only = request_space(&store.node, write(chunks, 4));
     assert!(matches!(in_log_only, ReservationResult::Later), "{in_log_only:?}");
-    let new = ask(&all.node, write(chunks + 1, 4));
+    let new = request_space(&store.node, write(chunks + 1, 4));
     assert!(matches!(new, ReservationResult::NoSpace), "{new:?}");
-    assert_eq!(all.node.space.available_bytes(), 0, "operators see that the disk is full");
-    // The log still takes what makes room, and then all goes on.
+    assert_eq!(store.node.space.available_bytes(), 0, "operators see that the disk is full");
+    // The log still accepts a trim, and writes resume once there is space.
     let trim = Op::Trim { offset: (60 * CHUNK) as u64, len: 30 * CHUNK as u64 };
     assert!(
-        all.node.space.admit_fast(trim.range().0, trim.range().1, ReservationKind::Trim).is_some()
+        store
+            .node
+            .space
+            .admit_fast(trim.range().0, trim.range().1, ReservationKind::Trim)
+            .is_some()
     );
-    all.change(trim);
-    all.disk.set_capacity(30 * MIB);
-    all.node.checkpoint().unwrap();
+    store.change(trim);
+    store.disk.set_capacity(30 * MIB);
+    store.node.checkpoint().unwrap();
     let op = write(0, 11);
-    assert!(admit(&mut all.node, volume, op.range(), WRITE).is_some());
-    all.change(op);
-    all.check();
+    assert!(reserve(&mut store.node, volume, op.range(), WRITE).is_some());
+    store.change(op);
+    store.check();
 }
 
 /// A chunk that is only in the log has its space already, so it can be overwritten on a full disk.
 #[test]
-fn what_is_only_in_the_log_takes_no_more_space_when_it_is_overwritten() {
+fn overwriting_an_unflushed_chunk_needs_no_more_space() {
     let node = &mut Node::open(&MemoryDisk::new(4)).unwrap();
     let volume = node.prepare("v", SIZE as u64).unwrap();
     let change = |node: &mut Node, seq, op: Op| {
@@ -312,7 +320,7 @@ fn what_is_only_in_the_log_takes_no_more_space_when_it_is_overwritten() {
     change(node, 2, Op::Write { offset: 5 * CHUNK as u64, len: 4096, fill: 1 });
     change(node, 3, Op::Zero { offset: 7 * CHUNK as u64, len: CHUNK as u64, no_hole: true });
     assert_eq!((needed(node, 8, WRITE), needed(node, 100, zeroes)), (5, 98));
-    // What was trimmed since needs a slot again.
+    // Trimmed chunks need a slot again.
     change(node, 4, Op::Trim { offset: 0, len: CHUNK as u64 });
     change(node, 5, Op::Trim { offset: 5 * CHUNK as u64, len: 4096 });
     assert_eq!((needed(node, 8, WRITE), needed(node, 100, zeroes)), (7, 100));
@@ -320,38 +328,38 @@ fn what_is_only_in_the_log_takes_no_more_space_when_it_is_overwritten() {
     assert_eq!((needed(node, 8, WRITE), needed(node, 100, zeroes)), (7, 99));
 }
 
-/// On file systems that copy on write, overwrites need new space, too. A disk without enough of it
-/// is full, not broken.
+/// On copy-on-write file systems, overwrites need new space too. Running out of it is a recoverable
+/// error.
 #[test]
-fn a_full_disk_that_copies_on_write_goes_on() {
-    let mut all = filled();
-    all.disk.copy_on_write();
-    let used = 30 * MIB - all.disk.space_available().unwrap();
-    // Less than the blocks of a checkpoint, and enough for its metadata.
-    all.disk.set_capacity(used + MIB + MIB / 2);
+fn a_full_copy_on_write_disk_is_recoverable() {
+    let mut store = filled();
+    store.disk.copy_on_write();
+    let used = 30 * MIB - store.disk.space_available().unwrap();
+    // Leave enough space for a checkpoint's metadata, but not for all its blocks.
+    store.disk.set_capacity(used + MIB + MIB / 2);
     for chunk in 0..30 {
-        all.change(write(chunk, 2));
+        store.change(write(chunk, 2));
     }
-    all.node.checkpoint().unwrap();
-    all.check();
-    // Now there is no room for a checkpoint at all.
+    store.node.checkpoint().unwrap();
+    store.check();
+    // Now there is no space for a checkpoint at all.
     for chunk in 0..30 {
-        all.change(write(chunk, 3));
+        store.change(write(chunk, 3));
     }
-    all.disk.set_capacity(used + MIB / 2);
+    store.disk.set_capacity(used + MIB / 2);
     for _ in 0..2 {
-        let result = all.node.checkpointer.run();
+        let result = store.node.checkpointer.run();
         assert!(matches!(result, Err(CheckpointError::NoSpace)), "{result:?}");
     }
-    all.check();
-    drop(all.node);
-    all.node = Node::open(&all.disk).unwrap();
-    all.check();
-    all.change(Op::Trim { offset: 0, len: 20 * CHUNK as u64 });
-    all.check();
-    all.disk.set_capacity(used + 2 * MIB);
-    all.node.checkpoint().unwrap();
-    all.change(write(3, 4));
-    all.node.checkpoint().unwrap();
-    all.check();
+    store.check();
+    drop(store.node);
+    store.node = Node::open(&store.disk).unwrap();
+    store.check();
+    store.change(Op::Trim { offset: 0, len: 20 * CHUNK as u64 });
+    store.check();
+    store.disk.set_capacity(used + 2 * MIB);
+    store.node.checkpoint().unwrap();
+    store.change(write(3, 4));
+    store.node.checkpoint().unwrap();
+    store.check();
 }

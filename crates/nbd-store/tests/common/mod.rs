@@ -1,7 +1,7 @@
-//! A node of one replica that drives the store as consensus would, and the model it is held
-//! against.
+//! A single-replica test node that drives the store as Raft would, and a reference model of a
+//! volume.
 
-#![allow(dead_code, reason = "each test uses a part of it")]
+#![allow(dead_code, reason = "each test binary uses only part of this module")]
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -47,7 +47,7 @@ pub(crate) fn options() -> StoreOptions {
     }
 }
 
-/// Membership entries of these tests: a byte for the kind, then the id.
+/// Decodes the tests' own format of membership entries: one byte for the kind, then the id.
 pub(crate) fn decode_change(data: &[u8]) -> Option<MembershipChange> {
     let (kind, id) = data.split_first()?;
     let id = ReplicaId::new(u64::from_le_bytes(id.try_into().ok()?))?;
@@ -68,7 +68,7 @@ pub(crate) fn encode_change(change: MembershipChange) -> Bytes {
     [&[kind][..], &id.get().to_le_bytes()].concat().into()
 }
 
-/// A node, with a volume and a session once it has been prepared.
+/// A store with one shard. [`Node::prepare`] adds a volume and a session.
 pub(crate) struct Node {
     pub(crate) log: LogWriter,
     pub(crate) log_reader: LogReader,
@@ -81,7 +81,7 @@ pub(crate) struct Node {
     pub(crate) index: LogIndex,
     pub(crate) term: Term,
     pub(crate) last_position: LogPosition,
-    /// Where entries lie that were not applied yet.
+    /// The log positions of entries that are not applied yet.
     pub(crate) positions: BTreeMap<LogIndex, LogPosition>,
     pub(crate) lock: Box<dyn nbd_log::io::DiskLock>,
 }
@@ -93,7 +93,7 @@ pub(crate) enum Failure {
 }
 
 impl Node {
-    /// Opens the node and, as its only voter, commits whatever is in its log.
+    /// Opens the node as the only voter, which commits and applies its whole log.
     pub(crate) fn open(disk: &impl CloneDisk) -> Result<Self, OpenError> {
         Self::open_with(disk, options())
     }
@@ -113,7 +113,7 @@ impl Node {
         Ok(node)
     }
 
-    /// Opens the node on a copy of a disk. The copy's power fails at its `n`th sync from then on.
+    /// Opens the node on a copy of `disk` that loses power at the `n`th sync after opening.
     pub(crate) fn open_failing_copy(disk: &MemoryDisk, n: u64) -> (MemoryDisk, Self) {
         let copy = disk.after_crash_as(CrashStyle::Kept, n);
         let node = Self::open(&copy).unwrap();
@@ -121,7 +121,7 @@ impl Node {
         (copy, node)
     }
 
-    /// Opens the node as one of several: what nobody says is committed stays in the log.
+    /// Opens the node as a follower. Entries that are not known to be committed stay unapplied.
     pub(crate) fn open_follower(
         disk: &impl CloneDisk,
         options: StoreOptions,
@@ -149,7 +149,7 @@ impl Node {
         Ok(node)
     }
 
-    /// Appends an entry, with a hard state that lags behind as Raft's does, and applies it.
+    /// Appends and applies an entry. The stored commit index lags by one entry, as in Raft.
     pub(crate) fn propose(&mut self, data: Bytes) -> Result<Vec<Outcome>, Failure> {
         let index = self.index.next();
         for _ in 0..3 {
@@ -174,10 +174,10 @@ impl Node {
                 Err(error) => return Err(Failure::Append(error)),
             }
         }
-        panic!("a checkpoint frees log");
+        panic!("the log is still full after checkpoints");
     }
 
-    /// The volume of this name, created and with the session opened.
+    /// Creates the volume if needed and opens the test session on it.
     pub(crate) fn prepare(&mut self, name: &str, size: u64) -> Result<VolumeId, Failure> {
         let outcomes = self.propose(encode_create_volume(name, size, "").unwrap())?;
         let id = match &outcomes[..] {
@@ -218,12 +218,12 @@ pub(crate) fn open_session(volume: VolumeId) -> Bytes {
     encode_open_session(SESSION, Epoch(1), volume, OWNER)
 }
 
-/// A change of any kind and size of a volume of `size` bytes.
+/// A random mutation within a volume of `size` bytes.
 pub(crate) fn random_op(rng: &mut StdRng, size: usize, fill: u64) -> Op {
     let unit = [1, 512, BLOCK, BLOCK, CHUNK][rng.random_range(0..5)];
-    let places = size / unit;
-    let first = rng.random_range(0..places);
-    let count = rng.random_range(1..=(places - first).min(if unit == CHUNK { 6 } else { 18 }));
+    let units = size / unit;
+    let first = rng.random_range(0..units);
+    let count = rng.random_range(1..=(units - first).min(if unit == CHUNK { 6 } else { 18 }));
     let (offset, len) = ((first * unit) as u64, (count * unit) as u64);
     match rng.random_range(0..10) {
         0..6 => Op::Write { offset, len, fill: fill + 1 },
@@ -232,7 +232,7 @@ pub(crate) fn random_op(rng: &mut StdRng, size: usize, fill: u64) -> Op {
     }
 }
 
-/// Disks that can be handed to several owners.
+/// A disk that can be shared.
 pub(crate) trait CloneDisk {
     fn dyn_disk(&self) -> Arc<dyn Disk>;
 }
@@ -249,7 +249,7 @@ impl CloneDisk for Arc<nbd_log::io::FileDisk> {
     }
 }
 
-/// A change of a volume.
+/// A mutation of a volume.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Op {
     Write { offset: u64, len: u64, fill: u64 },
@@ -257,7 +257,7 @@ pub(crate) enum Op {
     Zero { offset: u64, len: u64, no_hole: bool },
 }
 
-/// Bytes that differ from place to place and from `fill` to `fill`.
+/// Bytes that vary with both their position and `fill`.
 pub(crate) fn pattern(fill: u64, offset: u64, len: u64) -> Vec<u8> {
     (offset..offset + len)
         .map(|at| {
@@ -292,7 +292,7 @@ impl Op {
     }
 }
 
-/// A volume as it ought to be.
+/// The expected content and allocation status of a volume.
 #[derive(Clone, PartialEq, Eq)]
 pub(crate) struct Model {
     pub(crate) bytes: Vec<u8>,
@@ -327,14 +327,14 @@ impl Model {
                 self.status[start / BLOCK..end.div_ceil(BLOCK)].fill(BlockStatus::DATA);
                 let kind = if no_hole { BlockStatus::ZERO } else { BlockStatus::HOLE };
                 if !whole.is_empty() {
-                    // The edges were written; they keep what they are made of.
+                    // Partial blocks at the edges remain data.
                     self.status[whole].fill(kind);
                 }
             }
         }
     }
 
-    /// The volume gets another size. What is cut off reads as zero should it grow again.
+    /// Resizes the volume. A truncated range reads as zero if the volume grows again.
     pub(crate) fn resize(&mut self, size: usize) {
         let old = self.bytes.len();
         if size < old {
