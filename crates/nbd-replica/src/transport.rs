@@ -26,7 +26,7 @@
 //! - Modules: `address_book` maps replicas to nodes, `outbox` queues messages, `peer` sends them,
 //!   and `service` receives them. [`limits`] has the bounds.
 
-mod book;
+mod address_book;
 pub mod limits;
 mod metrics;
 mod outbox;
@@ -51,7 +51,7 @@ use tokio::runtime::Handle;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use self::book::AddressBook;
+use self::address_book::AddressBook;
 use self::metrics::{DropMetrics, PeerMetrics};
 use self::outbox::{PushResult, QueuedMessage};
 use self::peer::{LaneTask, Peer};

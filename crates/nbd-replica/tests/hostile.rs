@@ -1,13 +1,13 @@
 //! Hostile, broken and slow clients against a real node, while a good client is served.
 //!
 //! Each test runs one kind of misbehaving client against its own node, and checks that client's
-//! result. Meanwhile, [`scene::Fixture`] runs a good client. It asserts that this client and a new
-//! one are served correctly and in time, and that the node neither exits nor logs an error.
+//! result. Meanwhile, [`fixture::Fixture`] runs a good client. It asserts that this client and a
+//! new one are served correctly and in time, and that the node neither exits nor logs an error.
 
 #![expect(clippy::unwrap_used, reason = "test helpers may panic")]
 
-#[path = "hostile/scene.rs"]
-mod scene;
+#[path = "hostile/fixture.rs"]
+mod fixture;
 #[path = "hostile/sessions.rs"]
 mod sessions;
 #[path = "hostile/slow.rs"]
@@ -33,7 +33,7 @@ use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 use socket2::SockRef;
 
-use self::scene::{Fixture, assert_new_client_is_served};
+use self::fixture::{Fixture, assert_new_client_is_served};
 use self::sessions::{CloseMode, REPLAY_TIMEOUT, Recording, VICTIM, mutated, play, recordings};
 use self::slow::{ExpectedState, SlowClients};
 
@@ -91,8 +91,8 @@ fn random_and_mutated_input_does_not_affect_other_clients() {
     const SESSIONS: usize = 3000;
     let seed = seed();
     // With a small log cache, memory use levels off during the first half.
-    let scene = Fixture::start(Cluster::builder().argument("--log-cache-bytes=4MiB"));
-    let address = scene.node().nbd_address();
+    let fixture = Fixture::start(Cluster::builder().argument("--log-cache-bytes=4MiB"));
+    let address = fixture.node().nbd_address();
     let recordings = recordings();
 
     // Each unmodified recording must be served completely, even on a busy machine.
@@ -122,31 +122,31 @@ fn random_and_mutated_input_does_not_affect_other_clients() {
             }
         };
         thread::scope(|scope| (0..8).for_each(|_| drop(scope.spawn(work))));
-        scene.node().rss_bytes()
+        fixture.node().rss_bytes()
     };
     let half = storm(0..SESSIONS / 2);
     let end = storm(SESSIONS / 2..SESSIONS);
-    let peak = process::rss_peak_bytes(scene.node().pid());
+    let peak = process::rss_peak_bytes(fixture.node().pid());
     println!("rss: {half} after half of the sessions, {end} after all, peak {peak}");
     assert!(peak < RSS_MAX, "the node took {peak} bytes of memory");
     assert!(end < half + 16 * MIB, "the node grew from {half} to {end} bytes");
 
     // Check that the inputs reached every phase of a connection.
-    let log = scene.node().stderr();
+    let log = fixture.node().stderr();
     let count = |text: &str| log.lines().filter(|line| line.contains(text)).count();
     for text in ["handshake failed", "attached", "connection ended"] {
         assert!(count(text) > SESSIONS / 60, "{text:?} was logged {} times", count(text));
     }
-    let refused = scene.node().metric("nbd_requests_refused_total").unwrap();
+    let refused = fixture.node().metric("nbd_requests_refused_total").unwrap();
     assert!(refused > 30.0, "{refused} requests were refused");
-    await_connections(scene.node(), 1.0);
-    scene.finish();
+    await_connections(fixture.node(), 1.0);
+    fixture.finish();
 }
 
 #[test]
 fn connections_cut_at_any_byte_do_not_affect_other_clients() {
-    let scene = Fixture::start(Cluster::builder());
-    let address = scene.node().nbd_address();
+    let fixture = Fixture::start(Cluster::builder());
+    let address = fixture.node().nbd_address();
     let recordings = recordings();
     thread::scope(|scope| {
         for (number, Recording { bytes, .. }) in recordings.iter().enumerate() {
@@ -160,8 +160,8 @@ fn connections_cut_at_any_byte_do_not_affect_other_clients() {
             });
         }
     });
-    await_connections(scene.node(), 1.0);
-    scene.finish();
+    await_connections(fixture.node(), 1.0);
+    fixture.finish();
 }
 
 /// A write of `payload` as bytes on the wire.
@@ -175,13 +175,13 @@ fn write_request(style: ReplyStyle, offset: u64, payload: &[u8]) -> Vec<u8> {
 
 #[test]
 fn a_write_that_is_cut_off_never_takes_effect() {
-    let scene = Fixture::start(Cluster::builder());
+    let fixture = Fixture::start(Cluster::builder());
     let content: Vec<u8> = (0..4 * MIB).map(|byte| (byte % 199) as u8).collect();
-    let mut checker = attach(scene.node(), VICTIM, ReplyStyle::Extended);
+    let mut checker = attach(fixture.node(), VICTIM, ReplyStyle::Extended);
     checker.write(0, &content).unwrap();
 
     let cut_off = |style, request: &[u8], cut: usize| {
-        let mut client = attach(scene.node(), VICTIM, style);
+        let mut client = attach(fixture.node(), VICTIM, style);
         client.stream().write_all(&request[..cut]).unwrap();
         match cut % 3 {
             0 => drop(client),
@@ -210,16 +210,16 @@ fn a_write_that_is_cut_off_never_takes_effect() {
         }
     }
     // The data is still unchanged after the node has closed all these connections.
-    await_connections(scene.node(), 2.0);
+    await_connections(fixture.node(), 2.0);
     assert!(checker.read(0, content.len()).unwrap() == content);
-    scene.finish();
+    fixture.finish();
 }
 
 #[test]
 fn a_complete_write_before_a_cut_is_never_torn() {
-    let scene = Fixture::start(Cluster::builder());
+    let fixture = Fixture::start(Cluster::builder());
     for round in 0..20_u8 {
-        let mut client = attach(scene.node(), VICTIM, ReplyStyle::Structured);
+        let mut client = attach(fixture.node(), VICTIM, ReplyStyle::Structured);
         let mut bytes = write_request(ReplyStyle::Structured, 8000, &[0x40 + round; 10_000]);
         let cut_off = write_request(ReplyStyle::Structured, 8000, &[0xee; 10_000]);
         bytes.extend_from_slice(&cut_off[..cut_off.len() - 1]);
@@ -229,35 +229,35 @@ fn a_complete_write_before_a_cut_is_never_torn() {
         assert!(answered);
         await_close(client.stream(), Duration::from_secs(10));
     }
-    await_connections(scene.node(), 1.0);
-    let mut checker = attach(scene.node(), VICTIM, ReplyStyle::Structured);
+    await_connections(fixture.node(), 1.0);
+    let mut checker = attach(fixture.node(), VICTIM, ReplyStyle::Structured);
     let content = checker.read(8000, 10_000).unwrap();
     assert!(content.iter().all(|byte| *byte == content[0]), "a write took effect in part");
     assert!((0x40..0x40 + 20).contains(&content[0]), "a cut-off write took effect");
-    scene.finish();
+    fixture.finish();
 }
 
 // Goal: slow handshakes time out. An attached client may pause indefinitely, because its virtual
 // machine would see a disconnect as a disk failure.
 #[test]
 fn slow_handshakes_are_dropped_in_time_and_paused_clients_stay() {
-    let scene = Fixture::start(Cluster::builder());
-    let address = scene.node().nbd_address();
-    let mut checker = attach(scene.node(), VICTIM, ReplyStyle::Extended);
+    let fixture = Fixture::start(Cluster::builder());
+    let address = fixture.node().nbd_address();
+    let mut checker = attach(fixture.node(), VICTIM, ReplyStyle::Extended);
     checker.write(0, &[0x11; 65_536]).unwrap();
 
     // Idle attached clients are never dropped.
     let mut idle: Vec<NbdClient> =
-        (0..20).map(|_| attach(scene.node(), VICTIM, ReplyStyle::Structured)).collect();
+        (0..20).map(|_| attach(fixture.node(), VICTIM, ReplyStyle::Structured)).collect();
     // These clients stall in the middle of a payload.
     let request = write_request(ReplyStyle::Simple, 0, &[0xee; 65_536]);
     let mut writers: Vec<NbdClient> =
-        (0..4).map(|_| attach(scene.node(), VICTIM, ReplyStyle::Simple)).collect();
+        (0..4).map(|_| attach(fixture.node(), VICTIM, ReplyStyle::Simple)).collect();
     for writer in &mut writers {
         writer.stream().write_all(&request[..30_000]).unwrap();
     }
     // This client's unread replies fill all socket buffers.
-    let mut reader = attach(scene.node(), VICTIM, ReplyStyle::Simple);
+    let mut reader = attach(fixture.node(), VICTIM, ReplyStyle::Simple);
     let read = Command::Read { offset: 65_536, len: 32 * MIB, dont_fragment: false };
     for _ in 0..3 {
         reader.send(&read, &[]).unwrap();
@@ -302,8 +302,8 @@ fn slow_handshakes_are_dropped_in_time_and_paused_clients_stay() {
     }
     assert_eq!(checker.read(0, 65_536).unwrap(), [0xee; 65_536]);
     drop((idle, slow_clients, reader, writers));
-    await_connections(scene.node(), 2.0);
-    scene.finish();
+    await_connections(fixture.node(), 2.0);
+    fixture.finish();
 }
 
 /// Sends up to `limit` read requests. Stops early if the server applies back-pressure.
@@ -325,21 +325,21 @@ fn send_reads(client: &mut NbdClient, len: u64, limit: usize) -> usize {
 #[test]
 fn unread_replies_use_bounded_memory() {
     // Simple replies carry zeroes as bytes, so the volume can stay empty.
-    let scene = Fixture::start(Cluster::builder().argument("--log-cache-bytes=4MiB"));
+    let fixture = Fixture::start(Cluster::builder().argument("--log-cache-bytes=4MiB"));
     let mut hogs = Vec::new();
     // Each client requests 64 or 128 MiB, far more than the server buffers for it.
     for len in [1 << 20, 1 << 20, 1 << 20, 4096] {
         for _ in 0..6 {
-            let mut client = attach(scene.node(), VICTIM, ReplyStyle::Simple);
+            let mut client = attach(fixture.node(), VICTIM, ReplyStyle::Simple);
             send_reads(&mut client, len, if len > 4096 { 64 } else { 32_000 });
             hogs.push(client);
         }
     }
     thread::sleep(Duration::from_secs(2));
-    let rss = process::rss_peak_bytes(scene.node().pid());
+    let rss = process::rss_peak_bytes(fixture.node().pid());
     println!("rss peak with {} clients that do not read: {rss}", hogs.len());
     assert!(rss < RSS_MAX, "the node took {rss} bytes of memory");
-    assert_new_client_is_served(scene.node());
+    assert_new_client_is_served(fixture.node());
     // A client that starts reading late still receives all its replies.
     let mut late = hogs.swap_remove(0);
     let mut expected = 64 * ((1 << 20) + 16);
@@ -350,8 +350,8 @@ fn unread_replies_use_bounded_memory() {
         expected -= count;
     }
     drop((late, hogs));
-    await_connections(scene.node(), 1.0);
-    scene.finish();
+    await_connections(fixture.node(), 1.0);
+    fixture.finish();
 }
 
 /// Clients that announce a payload of 32 MiB and send a byte at a time.
@@ -363,10 +363,10 @@ const TRICKLED_WAIT_MAX: Duration = Duration::from_secs(45);
 
 #[test]
 fn trickled_payloads_do_not_block_small_requests() {
-    let scene = Fixture::start(Cluster::builder().argument("--log-cache-bytes=4MiB"));
+    let fixture = Fixture::start(Cluster::builder().argument("--log-cache-bytes=4MiB"));
     let trickler = |number: usize| {
         let style = STYLES[number % 3];
-        let mut client = attach(scene.node(), VICTIM, style);
+        let mut client = attach(fixture.node(), VICTIM, style);
         let request = write_request(style, 0, &[0; 32 << 20]);
         client.stream().write_all(&request[..40]).unwrap();
         client
@@ -374,7 +374,7 @@ fn trickled_payloads_do_not_block_small_requests() {
     let mut clients: Vec<NbdClient> = (0..TRICKLERS).map(trickler).collect();
     // A normal large write makes progress, because the server disconnects slow clients that hold
     // memory while others wait.
-    let address = scene.node().nbd_address();
+    let address = fixture.node().nbd_address();
     let large = thread::spawn(move || {
         let mut client = NbdClient::connect(address, "large").unwrap();
         let started = Instant::now();
@@ -401,44 +401,44 @@ fn trickled_payloads_do_not_block_small_requests() {
     late.stream().write_all(&[0xee]).expect("a client that holds no memory stays connected");
     clients.push(late);
     assert!(waited < TRICKLED_WAIT_MAX, "a large write waited {waited:?}");
-    let rss = process::rss_peak_bytes(scene.node().pid());
+    let rss = process::rss_peak_bytes(fixture.node().pid());
     println!("rss peak with {} payloads announced: {rss}", clients.len());
     assert!(rss < RSS_MAX, "the node took {rss} bytes of memory");
     // Small requests also work on a new connection.
-    let mut small = attach(scene.node(), "small", ReplyStyle::Extended);
+    let mut small = attach(fixture.node(), "small", ReplyStyle::Extended);
     small.write(0, &[1; 65_536]).unwrap();
     assert_eq!(small.read(0, 65_536).unwrap(), [1; 65_536]);
     drop((small, clients));
-    await_connections(scene.node(), 1.0);
+    await_connections(fixture.node(), 1.0);
     // No trickled write took effect, and their memory was released.
-    let mut victim = attach(scene.node(), VICTIM, ReplyStyle::Extended);
+    let mut victim = attach(fixture.node(), VICTIM, ReplyStyle::Extended);
     assert!(victim.read(0, 32 << 20).unwrap().iter().all(|byte| *byte == 0));
     let large: Vec<u8> = (0..32 * MIB).map(|byte| (byte % 251) as u8).collect();
     victim.write(0, &large).unwrap();
     assert!(victim.read(0, large.len()).unwrap() == large);
-    scene.finish();
+    fixture.finish();
 }
 
 #[test]
 fn surplus_connections_are_closed_before_the_greeting() {
     const MAX: usize = 16;
     let argument = format!("--connections-max={MAX}");
-    let scene = Fixture::start(Cluster::builder().argument(&argument));
+    let fixture = Fixture::start(Cluster::builder().argument(&argument));
     let mut served: Vec<NbdClient> = (1..MAX)
-        .map(|number| attach(scene.node(), &format!("vol{number}"), ReplyStyle::Extended))
+        .map(|number| attach(fixture.node(), &format!("vol{number}"), ReplyStyle::Extended))
         .collect();
     let surplus = 30;
     for _ in 0..surplus {
-        let mut stream = TcpStream::connect(scene.node().nbd_address()).unwrap();
+        let mut stream = TcpStream::connect(fixture.node().nbd_address()).unwrap();
         stream.set_read_timeout(Some(Duration::from_secs(10))).unwrap();
         let mut greeting = Vec::new();
         // A reset is as acceptable as an orderly close.
         let _ = stream.read_to_end(&mut greeting);
         assert_eq!(greeting, b"", "a connection above the limit was greeted");
     }
-    let refused = scene.node().metric("nbd_connections_refused_total");
+    let refused = fixture.node().metric("nbd_connections_refused_total");
     assert_eq!(refused, Some(f64::from(surplus)));
-    assert_eq!(scene.node().metric("nbd_connections"), Some(16.0));
+    assert_eq!(fixture.node().metric("nbd_connections"), Some(16.0));
     for (client, byte) in served.iter_mut().zip(1..) {
         client.write(0, &[byte; 4096]).unwrap();
     }
@@ -451,15 +451,15 @@ fn surplus_connections_are_closed_before_the_greeting() {
             _ => reset(client),
         }
     }
-    await_connections(scene.node(), 6.0);
+    await_connections(fixture.node(), 6.0);
     let more: Vec<NbdClient> = (6..MAX)
-        .map(|number| attach(scene.node(), &format!("vol{number}"), ReplyStyle::Extended))
+        .map(|number| attach(fixture.node(), &format!("vol{number}"), ReplyStyle::Extended))
         .collect();
     for (mut client, byte) in served.into_iter().chain(more).zip(1..) {
         assert_eq!(client.read(0, 4096).unwrap(), [byte; 4096]);
     }
-    await_connections(scene.node(), 1.0);
-    scene.finish();
+    await_connections(fixture.node(), 1.0);
+    fixture.finish();
 }
 
 /// A connection in the middle of its handshake.
@@ -503,13 +503,13 @@ impl Negotiation {
 
 #[test]
 fn refused_options_keep_the_connection() {
-    let scene = Fixture::start(Cluster::builder());
+    let fixture = Fixture::start(Cluster::builder());
     let requests = InfoRequests { block_size: true, ..InfoRequests::default() };
     let go = |name: &str| {
         let name = ExportName::from_bytes(name.as_bytes()).unwrap();
         InfoOption { name, requests }.encode().to_vec()
     };
-    let mut client = Negotiation::begin(scene.node());
+    let mut client = Negotiation::begin(fixture.node());
     let (unsup, invalid) = (option_reply::ERR_UNSUP, option_reply::ERR_INVALID);
     let trailing = [go(VICTIM), vec![0; 16]].concat();
     let lying = [&[0xff; 4][..], VICTIM.as_bytes(), &[0; 2]].concat();
@@ -547,19 +547,19 @@ fn refused_options_keep_the_connection() {
     drop(client);
 
     // Fatal errors: an option too long to skip, too many options, and a bad magic number.
-    let mut client = Negotiation::begin(scene.node());
+    let mut client = Negotiation::begin(fixture.node());
     client.stream.write_all(b"IHAVEOPT\0\0\x42\x42\xff\xff\xff\xff").unwrap();
     client.await_close();
-    let mut client = Negotiation::begin(scene.node());
+    let mut client = Negotiation::begin(fixture.node());
     for _ in 0..256 {
         assert_eq!(client.option(0x4242, &[]), unsup);
     }
     client.stream.write_all(b"IHAVEOPT\0\0\0\x03\0\0\0\0").unwrap();
     client.await_close();
-    let mut client = Negotiation::begin(scene.node());
+    let mut client = Negotiation::begin(fixture.node());
     client.stream.write_all(&[0; 16]).unwrap();
     client.await_close();
-    scene.finish();
+    fixture.finish();
 }
 
 /// A request that is refused: command, flags, offset, length, bytes of payload, error.
@@ -617,9 +617,9 @@ fn refused_requests(style: ReplyStyle, size: u64) -> Vec<InvalidRequest> {
 
 #[test]
 fn refused_requests_keep_the_connection() {
-    let scene = Fixture::start(Cluster::builder());
+    let fixture = Fixture::start(Cluster::builder());
     for style in STYLES {
-        let mut client = attach(scene.node(), VICTIM, style);
+        let mut client = attach(fixture.node(), VICTIM, style);
         let content: Vec<u8> = (0..100_000_u32).map(|byte| (byte % 241) as u8).collect();
         client.write(0, &content).unwrap();
         for (number, refused) in refused_requests(style, client.size()).into_iter().enumerate() {
@@ -648,13 +648,13 @@ fn refused_requests_keep_the_connection() {
         client.send_header(&header, None).unwrap();
         await_close(client.stream(), Duration::from_secs(5));
     }
-    scene.finish();
+    fixture.finish();
 }
 
 #[test]
 fn block_status_without_a_context_is_refused() {
-    let scene = Fixture::start(Cluster::builder());
-    let node = scene.node();
+    let fixture = Fixture::start(Cluster::builder());
+    let node = fixture.node();
     for goal in [ClientGoal::Go, ClientGoal::ExportName] {
         let (export, replies) = (VICTIM.to_owned(), ReplyStyle::Structured);
         let allocation_context = false;
@@ -665,7 +665,7 @@ fn block_status_without_a_context_is_refused() {
         assert_eq!(refused.nbd_error(), Some(NbdError::Inval));
         client.write(0, b"x").unwrap();
     }
-    scene.finish();
+    fixture.finish();
 }
 
 #[test]
@@ -674,11 +674,11 @@ fn memory_is_bounded_with_many_busy_clients() {
     const DEPTH: usize = 32;
     // A small log cache is full before the first half begins, however slow the machine is.
     let builder = Cluster::builder().default_size("1GiB").argument("--log-cache-bytes=4MiB");
-    let scene = Fixture::start(builder);
+    let fixture = Fixture::start(builder);
     let stop = AtomicBool::new(false);
     let operations = AtomicUsize::new(0);
     let work = |number: u8| {
-        let mut client = attach(scene.node(), "busy", STYLES[usize::from(number % 3)]);
+        let mut client = attach(fixture.node(), "busy", STYLES[usize::from(number % 3)]);
         let mut random = StdRng::seed_from_u64(number.into());
         let mut send = |client: &mut NbdClient| {
             let offset = u64::from(number) * 16 * MIB + random.random_range(0..4096) * 4096;
@@ -700,7 +700,7 @@ fn memory_is_bounded_with_many_busy_clients() {
         }
         client.disconnect().unwrap();
     };
-    let (mut halves, pid) = ([0, 0], scene.node().pid());
+    let (mut halves, pid) = ([0, 0], fixture.node().pid());
     thread::scope(|scope| {
         let work = &work;
         (0..CLIENTS).for_each(|number| drop(scope.spawn(move || work(number))));
@@ -718,7 +718,7 @@ fn memory_is_bounded_with_many_busy_clients() {
     println!("{operations:?} operations; rss by halves {halves:?}, peak {peak}");
     assert!(peak < RSS_MAX, "the node took {peak} bytes of memory");
     assert!(halves[1] < halves[0] + 24 * MIB, "memory grows: {halves:?}");
-    scene.finish();
+    fixture.finish();
 }
 
 /// Receives one reply. Read data may contain only zeroes and this client's bytes.
@@ -734,18 +734,18 @@ fn check_reply(client: &mut NbdClient, number: u8) {
 
 #[test]
 fn a_protocol_violation_drops_only_that_client() {
-    let scene = Fixture::start(Cluster::builder());
+    let fixture = Fixture::start(Cluster::builder());
     for style in STYLES {
-        let mut client = attach(scene.node(), VICTIM, style);
+        let mut client = attach(fixture.node(), VICTIM, style);
         client.stream().write_all(&[0; 32]).unwrap();
         assert!(matches!(client.receive(), Err(ClientError::Closed | ClientError::Io(_))));
         // A completed write persists although its client then sends garbage.
-        let mut client = attach(scene.node(), VICTIM, style);
+        let mut client = attach(fixture.node(), VICTIM, style);
         client.write(0, &[7; 4096]).unwrap();
         client.stream().write_all(&[0xff; 1000]).unwrap();
         await_close(client.stream(), Duration::from_secs(5));
-        let mut client = attach(scene.node(), VICTIM, style);
+        let mut client = attach(fixture.node(), VICTIM, style);
         assert_eq!(client.read(0, 4096).unwrap(), [7; 4096]);
     }
-    scene.finish();
+    fixture.finish();
 }

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use nbd_testkit::process::Signal;
 
-use crate::succession::Endpoint;
+use crate::endpoint::Endpoint;
 use crate::support::{cluster, wait_until};
 
 /// Waits until the load balancer reports that it is draining and refuses new connections.

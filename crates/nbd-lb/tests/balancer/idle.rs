@@ -10,7 +10,7 @@ use nbd_proto::Command as Request;
 use nbd_testkit::{NbdClient, require_tools, tools};
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 
-use crate::succession::Endpoint;
+use crate::endpoint::Endpoint;
 use crate::support::{cluster, wait_until};
 
 /// Time limit for detecting a dead client host. Detection needs 20 s of silence. The busy client's

@@ -9,7 +9,7 @@ use nbd_proto::{ClientGoal, Command, ReplyStyle};
 use nbd_testkit::process::rss_peak_bytes;
 use nbd_testkit::{ConnectOptions, NbdClient};
 
-use crate::succession::Endpoint;
+use crate::endpoint::Endpoint;
 use crate::support::{cluster, wait_until};
 
 #[test]

@@ -3,25 +3,25 @@
 
 #![expect(clippy::unwrap_used, reason = "test helpers may panic")]
 
-mod beside;
-mod carrying;
+mod abandoned_writes;
+mod background;
 #[path = "../../../nbd-replica/tests/interop/cases/command.rs"]
 mod command;
+mod discovery;
 mod draining;
-mod finding;
+mod endpoint;
 mod freed_memory;
 mod health;
 mod idle;
-mod leaving;
 mod limits;
 mod memory;
 mod multi_conn;
 mod placement;
 mod process;
 mod reading;
+mod replay;
 mod sessions;
 mod splicing;
-mod succession;
 mod successor;
 mod support;
 mod takeover;

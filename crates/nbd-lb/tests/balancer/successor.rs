@@ -13,9 +13,9 @@ use nbd_testkit::{ConnectOptions, NbdClient};
 use tokio::net::UnixStream;
 use tokio::runtime::Runtime;
 
-use crate::beside::BackgroundLoop;
+use crate::background::BackgroundLoop;
 use crate::draining::wait_draining;
-use crate::succession::Endpoint;
+use crate::endpoint::Endpoint;
 use crate::support::{cluster, wait_until};
 
 const LONG_DRAIN: &str = "--drain-deadline=10m";

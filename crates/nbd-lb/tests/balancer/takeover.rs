@@ -12,9 +12,9 @@ use nbd_proto::{Command as Request, ReplyStyle};
 use nbd_testkit::load::{Load, LoadOptions};
 use nbd_testkit::{ConnectOptions, NbdClient, Reply, list_exports, require_tools, seed};
 
-use crate::beside::BackgroundLoop;
-use crate::carrying::{assert_unharmed, finish_at, term};
-use crate::succession::{Endpoint, Process};
+use crate::background::BackgroundLoop;
+use crate::endpoint::{Endpoint, Process};
+use crate::replay::{assert_unharmed, finish_at, term};
 use crate::support::{cluster, toml_with_stale_addresses, wait_until};
 
 /// A drain deadline that no test reaches.

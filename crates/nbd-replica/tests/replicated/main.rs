@@ -7,7 +7,7 @@
 //! - [`identity`]: data directories are swapped.
 //! - [`full_disk`]: followers have less space than the leader.
 //! - [`isolation`]: an isolated node exits.
-//! - [`measures`]: metrics of writes and members.
+//! - [`leader_metrics`]: metrics of writes and members.
 //! - [`members`]: replicas are removed and added.
 //! - [`relocation`]: a node changes its address.
 //! - [`repair`]: stored blocks are corrupted.
@@ -22,8 +22,8 @@ mod formation;
 mod full_disk;
 mod identity;
 mod isolation;
+mod leader_metrics;
 mod majority;
-mod measures;
 mod members;
 #[path = "../lifecycle/mount.rs"]
 mod mount;

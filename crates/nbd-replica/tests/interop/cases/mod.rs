@@ -2,7 +2,7 @@
 //!
 //! - By client: [`nbdinfo`], [`nbdcopy`], [`qemu`], [`fio`], [`ext4`] (through nbdfuse and a loop
 //!   device).
-//! - Across clients: [`multi_conn`], [`restart`], [`old_clients`], [`trouble`].
+//! - Across clients: [`multi_conn`], [`restart`], [`old_clients`], [`telemetry`].
 //! - Helpers: [`command`], [`map`], [`content`], [`mount`], [`cluster`].
 
 mod cluster;
@@ -18,6 +18,6 @@ mod nbdinfo;
 mod old_clients;
 mod qemu;
 mod restart;
-mod trouble;
+mod telemetry;
 
 use self::cluster::{KIB, MIB, cluster};

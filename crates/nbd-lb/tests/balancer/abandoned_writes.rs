@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use nbd_proto::Command;
 use nbd_testkit::process::{self, Signal};
 
-use crate::succession::Endpoint;
+use crate::endpoint::Endpoint;
 use crate::support::{cluster, wait_until};
 
 // Goal: a write that is stuck in one load balancer never overwrites data that the client later
