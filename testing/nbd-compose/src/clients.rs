@@ -9,8 +9,8 @@ use std::time::Duration;
 use anyhow::{Context as _, bail};
 use nbd_testkit::tools::missing;
 
-use crate::bounded;
 use crate::cluster::Cluster;
+use crate::subprocess;
 
 /// Time for one run of a client.
 const CLIENT_MAX: Duration = Duration::from_secs(60);
@@ -95,5 +95,5 @@ fn path(path: &Path) -> anyhow::Result<&str> {
 }
 
 fn run(program: &str, words: &[&str]) -> anyhow::Result<String> {
-    bounded::output(Command::new(program).args(words), CLIENT_MAX)
+    subprocess::output(Command::new(program).args(words), CLIENT_MAX)
 }

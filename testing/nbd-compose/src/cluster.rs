@@ -11,9 +11,9 @@ use anyhow::{Context as _, bail};
 use nbd_testkit::http::{self, Response};
 use nbd_testkit::{Health, NbdClient, Target, free_port};
 
-use crate::bounded;
 use crate::engine::{Container, Engine, docker};
-use crate::waiting::wait_for;
+use crate::poll::wait_for;
+use crate::subprocess;
 
 /// The shipped files that are used, and nothing else: what cannot be had without a registry is left
 /// out by the second.
@@ -124,7 +124,7 @@ impl Cluster {
         for file in FILES {
             command.args(["--file", file]);
         }
-        bounded::output(command.args(words), COMPOSE_MAX)
+        subprocess::output(command.args(words), COMPOSE_MAX)
     }
 
     /// Starts everything, and waits until every health check of Docker's has passed.

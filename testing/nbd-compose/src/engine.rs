@@ -7,7 +7,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use anyhow::Context as _;
 use serde_json::Value;
 
-use crate::bounded;
+use crate::subprocess;
 
 /// Time for one command of Docker. Far above what any takes here, on a loaded machine too.
 const DOCKER_MAX: Duration = Duration::from_secs(60);
@@ -40,7 +40,7 @@ impl Engine {
     pub(crate) fn find() -> Result<Self, String> {
         let asked = |words: &[&str]| {
             let mut command = command_of(words);
-            bounded::output(&mut command, ANSWER_MAX).ok().map(|said| said.trim().to_owned())
+            subprocess::output(&mut command, ANSWER_MAX).ok().map(|said| said.trim().to_owned())
         };
         let server =
             asked(&["docker", "version", "--format", "{{.Server.Version}} {{.Server.Os}}"]);
@@ -80,7 +80,7 @@ fn command_of(words: &[&str]) -> Command {
 /// # Errors
 /// It fails, or is not done within [`DOCKER_MAX`].
 pub(crate) fn docker(words: &[&str]) -> anyhow::Result<String> {
-    bounded::output(Command::new("docker").args(words), DOCKER_MAX)
+    subprocess::output(Command::new("docker").args(words), DOCKER_MAX)
 }
 
 /// The ids that a listing (`ps --all`, `network ls`, `volume ls`) has for a project.
@@ -163,7 +163,7 @@ impl Container {
     pub(crate) fn log(&self, which: &[&str]) -> anyhow::Result<String> {
         let mut logs = Command::new("docker");
         logs.arg("logs").args(which).arg(&self.id);
-        let ended = bounded::run(&mut logs, DOCKER_MAX)?;
+        let ended = subprocess::run(&mut logs, DOCKER_MAX)?;
         Ok(ended.stdout + &ended.stderr)
     }
 

@@ -7,9 +7,9 @@ use std::time::{Duration, Instant, SystemTime};
 
 use anyhow::{Context as _, bail};
 
-use crate::bounded;
 use crate::cluster::Cluster;
 use crate::engine::{Container, docker, exit_codes};
+use crate::subprocess;
 
 /// Time for one change of a container's network.
 const TOOL_MAX: Duration = Duration::from_secs(20);
@@ -206,7 +206,7 @@ impl Inside {
 
     fn run(&self, words: &[&str]) -> anyhow::Result<()> {
         let words = [self.prefix, words].concat();
-        bounded::output(Command::new(words[0]).args(&words[1..]), TOOL_MAX).map(drop)
+        subprocess::output(Command::new(words[0]).args(&words[1..]), TOOL_MAX).map(drop)
     }
 
     /// Runs a program of this machine in the network of a container.

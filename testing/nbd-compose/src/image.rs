@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use anyhow::{Context as _, bail};
 
-use crate::bounded;
 use crate::engine::docker;
+use crate::subprocess;
 
 /// Time to build an image of files that are there: most of it is spent on sending them.
 const BUILD_MAX: Duration = Duration::from_secs(180);
@@ -77,19 +77,19 @@ fn build_target(context: &Path, file: &str, target: &[&str], tag: &str) -> anyho
     let mut build = Command::new("docker");
     build.arg("build").arg("--file").arg(context.join(file)).args(target);
     build.args(["--tag", tag]).arg(context);
-    bounded::output(&mut build, BUILD_MAX).map(drop)
+    subprocess::output(&mut build, BUILD_MAX).map(drop)
 }
 
 /// Copies a program without its debug information. `false`: there is no `strip` that can.
 fn strip(program: &Path, to: &Path) -> bool {
     let mut strip = Command::new("strip");
     strip.arg("--strip-debug").arg("-o").arg(to).arg(program);
-    bounded::run(&mut strip, TOOL_MAX).is_ok_and(|ended| ended.status.success())
+    subprocess::run(&mut strip, TOOL_MAX).is_ok_and(|ended| ended.status.success())
 }
 
 /// The loader and the libraries that a program needs; none if it is static.
 fn libraries(program: &Path) -> anyhow::Result<Vec<PathBuf>> {
-    let ended = bounded::run(Command::new("ldd").arg(program), TOOL_MAX)?;
+    let ended = subprocess::run(Command::new("ldd").arg(program), TOOL_MAX)?;
     parse_libraries(&ended.stdout, &ended.stderr)
         .with_context(|| format!("ldd {}: {}", program.display(), ended.status))
 }

@@ -8,28 +8,28 @@
 //! this process. Whatever it makes bears the project's name, and is taken down in the end, however
 //! that comes about.
 //!
-//! - `story`: the run, from the image to the last check. `steps`: what it tells.
+//! - `scenario`: the run, from the image to the last check. `steps`: what it tells.
 //! - [`cluster`]: the project, and looks at it. [`image`]: its image.
-//! - [`trial`]: load and faults. [`fault`]: what is done to one container. [`attaching`]: clients
+//! - [`trial`]: load and faults. [`fault`]: what is done to one container. [`churn`]: clients
 //!   that come and go meanwhile.
 //! - [`clients`], [`metrics`], [`traces`]: what else is checked.
-//! - [`engine`]: Docker and compose. [`bounded`], [`waiting`]: deadlines.
+//! - [`engine`]: Docker and compose. [`subprocess`], [`poll`]: deadlines.
 //! - [`sweeper`]: takes down what was made.
 
-mod attaching;
-mod bounded;
+mod churn;
 mod clients;
 mod cluster;
 mod engine;
 mod fault;
 mod image;
 mod metrics;
+mod poll;
+mod scenario;
 mod steps;
-mod story;
+mod subprocess;
 mod sweeper;
 mod traces;
 mod trial;
-mod waiting;
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -72,7 +72,7 @@ struct TestArgs {
 
 fn main() -> ExitCode {
     let done = match Arguments::parse().command {
-        Command::Test(args) => story::run(&args),
+        Command::Test(args) => scenario::run(&args),
         Command::Sweep { project } => sweeper::main(&project),
     };
     match done {

@@ -9,8 +9,8 @@ use std::time::Duration;
 use anyhow::{Context as _, bail};
 use nbd_testkit::tools::tool;
 
-use crate::bounded;
 use crate::cluster::{BALANCERS, CONTROL, Cluster, FRONT, services};
+use crate::subprocess;
 
 /// Time for promtool to read one scrape.
 const PROMTOOL_MAX: Duration = Duration::from_secs(30);
@@ -101,7 +101,8 @@ impl Scrapes {
                     file.write_all(scrape.as_bytes()).and_then(|()| file.rewind())?;
                     let mut check = Command::new(&promtool);
                     check.args(["check", "metrics"]);
-                    let ended = bounded::run_reading(&mut check, Stdio::from(file), PROMTOOL_MAX)?;
+                    let ended =
+                        subprocess::run_reading(&mut check, Stdio::from(file), PROMTOOL_MAX)?;
                     if !ended.status.success() {
                         faults.push(format!("{service}: {}{}", ended.stdout, ended.stderr));
                     }

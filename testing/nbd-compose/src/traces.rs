@@ -4,7 +4,7 @@ use anyhow::{Context as _, bail};
 use nbd_testkit::{SeenSpan, SpanCollector, http, write_tree};
 
 use crate::cluster::{CONTROL, Cluster};
-use crate::waiting::wait_for;
+use crate::poll::wait_for;
 
 /// The volume that is traced, on this shard. Nobody else uses it.
 pub(crate) const SHARD: usize = 0;

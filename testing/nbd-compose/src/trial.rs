@@ -13,8 +13,8 @@ use nbd_testkit::load::{Finished, Load, LoadOptions};
 use crate::cluster::{BALANCERS, CONTROL, Cluster, FRONT, ISOLATION_EXIT, REPLICAS, services};
 use crate::engine::exit_codes;
 use crate::fault::{Fault, Inside};
+use crate::poll::wait_for;
 use crate::steps::Steps;
-use crate::waiting::wait_for;
 
 /// How long a fault lasts that does not end by itself; below [`ISOLATION_EXIT`], and above the time
 /// in which a leader is missed.

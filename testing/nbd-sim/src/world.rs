@@ -12,16 +12,16 @@
 //!   front ends. `resync`: bringing a replica up to date.
 //! - `front`: sessions and the way to the leader. `clients`: what is asked for.
 //! - `catalogue`: volumes that change and go.
-//! - `nemesis`: what goes wrong. `ending`: healing, and the last checks.
+//! - `nemesis`: what goes wrong. `phases`: healing, and the last checks.
 
 mod catalogue;
 mod clients;
 mod disks;
-mod ending;
 mod front;
 mod log;
 mod nemesis;
 mod node;
+mod phases;
 mod resync;
 mod server;
 
@@ -38,10 +38,10 @@ use nbd_store::{
 use rand::rngs::StdRng;
 
 use self::clients::{Client, Workload};
-use self::ending::Phase;
 use self::front::Front;
 use self::nemesis::Nemesis;
 use self::node::Node;
+use self::phases::Phase;
 use crate::failure::{Breach, Failure};
 use crate::history::{History, OperationId};
 use crate::ledger::Ledger;
@@ -259,7 +259,7 @@ impl World {
         world.make_fronts();
         world.make_clients();
         world.plan_faults();
-        world.schedule.after(ending::LOOK, Planned::Look);
+        world.schedule.after(phases::LOOK, Planned::Look);
         world
     }
 

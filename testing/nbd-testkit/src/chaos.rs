@@ -13,12 +13,12 @@
 //! The seed fixes the kinds, lengths and order of the faults and the loads' choices; real processes
 //! do not take the same steps twice, though.
 //!
-//! - `kind`: what can happen. `plan`: what the seed says of each fault. `act`: how it is done.
+//! - `kind`: what can happen. `plan`: what the seed says of each fault. `inject`: how it is done.
 //! - `disks`: file systems that can hang. `loads`: a load for each shard.
 //! - `leaders`: whether each shard has a leader. `report`: the table at the end.
 
-mod act;
 mod disks;
+mod inject;
 mod kind;
 mod leaders;
 mod loads;

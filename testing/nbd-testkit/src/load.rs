@@ -10,7 +10,7 @@
 //! A failure is: content that cannot be there, an error reply, a connection lost although its node
 //! was not ended, no answer within [`ANSWER_MAX`].
 
-mod line;
+mod connection;
 mod region;
 mod worker;
 
@@ -23,7 +23,7 @@ use crate::client::{ClientError, NbdClient};
 use crate::history;
 use crate::server::Target;
 
-use self::line::Line;
+use self::connection::Line;
 use self::region::{Region, SECTOR, value_in};
 use self::worker::Worker;
 

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, anyhow, bail};
 
 use super::{ANSWERS, FAULT_LENGTH, Trial};
-use crate::attaching::Attaching;
+use crate::churn::Attaching;
 use crate::cluster::{CONTROL, FRONT};
 use crate::fault::Fault;
 
@@ -43,21 +43,20 @@ impl Trial<'_> {
             front.count_ending();
             self.cluster.target(victim).count_ending();
         }
-        let attaching = Attaching::start(front, &self.volume);
+        let churn = Attaching::start(front, &self.volume);
         // Some are there before.
         thread::sleep(Duration::from_millis(500));
         let begin = Instant::now();
         fault.begin(self.cluster, None, victim, &[])?;
         let began = (begin, Instant::now());
-        attaching.wait_for_visits()?;
+        churn.wait_for_visits()?;
         // Of a load balancer that is frozen, so are its clients.
         let going_on = if fault == Fault::Pause { None } else { Some(self.wait_for_answers()?) };
         thread::sleep((began.1 + FAULT_LENGTH).saturating_duration_since(Instant::now()));
         let until = Instant::now();
         fault.end(self.cluster, None, victim, &[])?;
         let lasted = begin.elapsed();
-        let attached =
-            attaching.finish(began, until).with_context(|| format!("{fault}: {victim}"))?;
+        let attached = churn.finish(began, until).with_context(|| format!("{fault}: {victim}"))?;
         let changed = if fault.ends_process() { &[victim][..] } else { &[] };
         let well = self.settle(changed)?;
         self.tell(&format!("{fault}: {victim}"), lasted, going_on.unwrap_or(lasted), well);

@@ -11,8 +11,8 @@ use nbd_store::{Outcome, Rejection, SessionId, WriteBuilder, encode_trim, encode
 use rand::RngExt;
 use rand::rngs::StdRng;
 
-use super::ending::Phase;
 use super::front::Link;
+use super::phases::Phase;
 use super::{Planned, Told, Volume, World};
 use crate::content;
 use crate::failure::Breach;

@@ -4,8 +4,8 @@ use nbd_model::ShardId;
 use nbd_shard::FetchPlan;
 use rand::RngExt;
 
-use super::ending::Phase;
 use super::nemesis::Relief;
+use super::phases::Phase;
 use super::{Planned, World};
 use crate::failure::Breach;
 use crate::profile::FaultKind;

@@ -7,8 +7,8 @@ use nbd_shard::Event;
 use rand::RngExt;
 use rand::rngs::StdRng;
 
-use super::ending::Phase;
 use super::node::DISK_BYTES;
+use super::phases::Phase;
 use super::{Planned, Told, World};
 use crate::network::{Host, Side};
 use crate::profile::FaultKind;

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use anyhow::{anyhow, bail};
 use nbd_testkit::{ClientError, ConnectOptions, NbdClient, Target};
 
-use crate::waiting::wait_for;
+use crate::poll::wait_for;
 
 /// Clients at a time.
 const CLIENTS: usize = 2;
