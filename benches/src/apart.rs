@@ -1,14 +1,13 @@
-//! What a load balancer costs when it does not take its processor from others: client, balancer and
-//! leader, each with the same share of one core, as if each had a machine of its own.
+//! Measures the cost of a load balancer as if it had its own machine. Client, load balancer and
+//! leader each get the same share of one core.
 //!
-//! On a machine with few cores all of them compete, and a stream through a balancer has to pay for
-//! one process more out of the same cores: for large requests, which cost a copy and little else,
-//! that alone takes a third off. What a user with machines apart sees is how the slowest process of
-//! the chain compares with the slowest one of the shorter chain, and that can be measured on one
-//! machine as long as the shares together are less than it has. The other replicas, idle in reads,
-//! have what is left.
+//! On a machine with few cores, the load balancer competes with the other processes for CPU time.
+//! For large requests, which mostly cost copying, this alone lowers throughput by a third. On
+//! separate machines, the slowest process in the chain limits throughput instead. CPU quotas
+//! reproduce this if they add up to less than the machine has. The followers, which are idle during
+//! reads, use the rest.
 //!
-//! Shares are CPU bandwidth of control groups, version 1 or 2; it takes root to set them.
+//! The quotas use cgroups v1 or v2, and need root.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -17,25 +16,22 @@ use anyhow::{Context as _, Result, bail};
 
 use crate::fio::Job;
 use crate::server::{self, EXPORT};
-use crate::{Place, jobs, median};
+use crate::{Paths, jobs, median};
 
-/// Time in which a share is to be kept, in microseconds: short, so that a process which has used
-/// its own up does not stand still for long.
+/// The quota period in microseconds. Short, so that a throttled process does not stall for long.
 const PERIOD_US: u32 = 10_000;
 
-/// Where control groups are.
-const GROUPS: &str = "/sys/fs/cgroup";
+const CGROUP_ROOT: &str = "/sys/fs/cgroup";
 
-/// How the chains are compared.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// Rounds; each runs every job once through the balancer and once at the leader.
+    /// Number of rounds. Each round runs every job through the load balancer and at the leader.
     #[arg(long, default_value_t = 5)]
     rounds: usize,
     /// Seconds of each run.
     #[arg(long, default_value_t = 5)]
     seconds: u32,
-    /// Share of one core that client, balancer and leader have each.
+    /// Fraction of one core for each of client, load balancer and leader.
     #[arg(long, default_value_t = 0.4)]
     share: f64,
     /// Runs only the jobs whose name contains this.
@@ -43,23 +39,23 @@ pub(crate) struct Args {
     only: Option<String>,
 }
 
-/// A control group with a share of one core; removed when dropped.
-struct Group {
+/// A cgroup with a CPU quota. Removed when dropped.
+struct Cgroup {
     path: PathBuf,
 }
 
-impl Group {
+impl Cgroup {
     fn new(name: &str, share: f64) -> Result<Self> {
-        let version_1 = Path::new(GROUPS).join("cpu");
+        let version_1 = Path::new(CGROUP_ROOT).join("cpu");
         let is_1 = version_1.is_dir();
-        let parent = if is_1 { version_1 } else { PathBuf::from(GROUPS) };
+        let parent = if is_1 { version_1 } else { PathBuf::from(CGROUP_ROOT) };
         let path = parent.join(format!("cinderblock-bench-{}-{name}", std::process::id()));
         fs::create_dir(&path).with_context(|| {
-            format!("make a control group in {} (takes root)", parent.display())
+            format!("make a control group in {} (needs root)", parent.display())
         })?;
         let group = Self { path };
         let quota = (share * f64::from(PERIOD_US)).round();
-        // The heaviest weights there are: what else runs must not take the share away.
+        // Use the maximum weight, so that other processes cannot take the share away.
         if is_1 {
             group.set("cpu.shares", "262144")?;
             group.set("cpu.cfs_period_us", &PERIOD_US.to_string())?;
@@ -76,14 +72,14 @@ impl Group {
         fs::write(&path, value).with_context(|| format!("write {value} to {}", path.display()))
     }
 
-    fn take(&self, pid: u32) -> Result<()> {
+    fn add_process(&self, pid: u32) -> Result<()> {
         self.set("cgroup.procs", &pid.to_string())
     }
 }
 
-impl Drop for Group {
+impl Drop for Cgroup {
     fn drop(&mut self) {
-        // Only an empty one can be removed, and who is in it may end a moment later.
+        // Only an empty cgroup can be removed, so move its processes to the parent.
         if let Some(parent) = self.path.parent() {
             for pid in
                 fs::read_to_string(self.path.join("cgroup.procs")).unwrap_or_default().lines()
@@ -92,13 +88,13 @@ impl Drop for Group {
             }
         }
         if let Err(error) = fs::remove_dir(&self.path) {
-            eprintln!("{} is left behind: {error}", self.path.display());
+            eprintln!("cannot remove {}: {error}", self.path.display());
         }
     }
 }
 
-pub(crate) fn run(args: &Args, place: &Place) -> Result<()> {
-    let cluster = server::cluster(3, &place.dir, &place.replica);
+pub(crate) fn run(args: &Args, paths: &Paths) -> Result<()> {
+    let cluster = server::cluster(3, &paths.dir, &paths.replica);
     let balancer = cluster.balancer();
     let leader = cluster.wait_leader();
     let (through, at_leader) = (balancer.uri(EXPORT), cluster.at(leader).uri(EXPORT));
@@ -109,39 +105,44 @@ pub(crate) fn run(args: &Args, place: &Place) -> Result<()> {
             continue;
         }
         job.prepare(&through)?;
-        // Behind the preparation, which may take what it can get.
+        // Apply the quotas only now, so that the preparation runs at full speed.
         let groups = ["client", "balancer", "leader"];
-        let [client, middle, end] = groups.map(|name| Group::new(name, args.share));
-        let (client, middle, end) = (client?, middle?, end?);
-        client.take(std::process::id())?;
-        middle.take(balancer.pid())?;
-        end.take(cluster.at(leader).pid())?;
+        let [client, balancer_group, leader_group] =
+            groups.map(|name| Cgroup::new(name, args.share));
+        let (client, balancer_group, leader_group) = (client?, balancer_group?, leader_group?);
+        client.add_process(std::process::id())?;
+        balancer_group.add_process(balancer.pid())?;
+        leader_group.add_process(cluster.at(leader).pid())?;
         compare(&job, args.rounds, &through, &at_leader)?;
         if cluster.wait_leader() != leader {
-            bail!("the leader changed meanwhile: the figures mean nothing");
+            bail!("the leader changed, so the results are invalid; run the benchmark again");
         }
     }
     Ok(())
 }
 
-/// Runs one job on both ways, and prints medians, and that of the rounds' ratios.
+/// Runs one job over both paths. Prints the median rates and the median ratio.
 fn compare(job: &Job, rounds: usize, through: &str, at_leader: &str) -> Result<()> {
-    let (mut of_through, mut of_leader) = (Vec::new(), Vec::new());
+    let (mut balancer_rates, mut leader_rates) = (Vec::new(), Vec::new());
     for round in 0..rounds {
-        // In turn, so that neither always comes behind the other.
+        // Alternate the order, so that neither path always runs second.
         for second in [round % 2 == 1, round % 2 == 0] {
-            let (uri, into) =
-                if second { (at_leader, &mut of_leader) } else { (through, &mut of_through) };
+            let (uri, into) = if second {
+                (at_leader, &mut leader_rates)
+            } else {
+                (through, &mut balancer_rates)
+            };
             into.push(job.run(uri)?);
         }
     }
-    let mut ratios: Vec<f64> = of_through.iter().zip(&of_leader).map(|(a, b)| a / b).collect();
+    let mut ratios: Vec<f64> =
+        balancer_rates.iter().zip(&leader_rates).map(|(a, b)| a / b).collect();
     println!(
         "{:<20} {:>8.0} {:<5} {:>8.0} {:<5} {:>5.2}",
         job.name,
-        median(&mut of_through),
+        median(&mut balancer_rates),
         job.unit(),
-        median(&mut of_leader),
+        median(&mut leader_rates),
         job.unit(),
         median(&mut ratios),
     );

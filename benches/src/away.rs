@@ -1,4 +1,4 @@
-//! What it takes to bring a replica up to date that was away.
+//! Measures how much data a replica fetches to catch up after downtime.
 
 use std::collections::HashSet;
 use std::thread;
@@ -7,38 +7,36 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use nbd_testkit::{Cluster, NbdClient};
 
-use crate::Place;
+use crate::Paths;
 use crate::server::{EXPORT, cluster};
 
-/// Bytes that a transfer moves together at most: a chunk.
+/// The unit in which a resync copies data.
 const CHUNK_BYTES: u64 = 64 << 10;
 
-/// Bytes of one write.
 const WRITE_BYTES: u64 = 4 << 10;
 
-/// Bytes of a write that fills the region before.
+/// Size of the writes that prefill the region.
 const FILL_BYTES: u64 = 1 << 20;
 
-/// What to measure.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// Minutes that a follower is away.
+    /// Minutes for which a follower is down.
     #[arg(long, default_value_t = 10.0)]
     minutes: f64,
-    /// Writes of 4 KiB a second meanwhile.
+    /// Number of 4 KiB writes per second while the follower is down.
     #[arg(long, default_value_t = 100)]
     writes_per_second: u32,
-    /// MiB that the writes are spread over; all of it is written before.
+    /// Size of the written region, in MiB. The region is prefilled.
     #[arg(long, default_value_t = 512)]
     region_mib: u64,
 }
 
-/// Kills a follower of three, writes, starts it again, and prints how much it fetched of what
-/// changed. That is nothing as long as the log reaches back to where it was.
-pub(crate) fn run(args: &Args, place: &Place) -> Result<()> {
+/// Kills one follower of three replicas, writes, and restarts the follower. Prints the ratio of
+/// fetched to changed data, which is zero if the follower can catch up from the log.
+pub(crate) fn run(args: &Args, paths: &Paths) -> Result<()> {
     ensure!(args.writes_per_second > 0 && args.region_mib > 0, "nothing to write");
-    let away = Duration::try_from_secs_f64(args.minutes * 60.0).context("use --minutes")?;
-    let mut cluster = cluster(3, &place.dir, &place.replica);
+    let away = Duration::try_from_secs_f64(args.minutes * 60.0).context("invalid --minutes")?;
+    let mut cluster = cluster(3, &paths.dir, &paths.replica);
     let (leader, follower) = (cluster.wait_leader(), cluster.followers()[0]);
     let mut client = cluster.at(leader).connect(EXPORT)?;
     let region = args.region_mib << 20;
@@ -54,27 +52,28 @@ pub(crate) fn run(args: &Args, place: &Place) -> Result<()> {
     cluster.at_mut(follower).start();
     cluster.wait_until_equal();
     let took = started.elapsed();
-    let moved = fetched(&cluster, follower)?;
+    let transferred = fetched(&cluster, follower)?;
     #[expect(clippy::cast_precision_loss, reason = "a ratio of sizes needs no last digit")]
     let changed = changed as f64;
     println!("away                {:>10.0} s", away.as_secs_f64());
     println!("writes of 4 KiB     {writes:>10}");
     println!("changed, in chunks  {:>10.1} MiB", changed / f64::from(1 << 20));
-    println!("fetched             {:>10.1} MiB", moved / f64::from(1 << 20));
-    println!("fetched / changed   {:>10.3}", moved / changed);
+    println!("fetched             {:>10.1} MiB", transferred / f64::from(1 << 20));
+    println!("fetched / changed   {:>10.3}", transferred / changed);
     println!("equal again after   {:>10.1} s", took.as_secs_f64());
     Ok(())
 }
 
-/// Writes at an even pace. Returns the number of writes, and the bytes of all chunks they fell in.
+/// Writes at a constant rate. Returns the number of writes and the total size of the changed
+/// chunks.
 fn write_for(client: &mut NbdClient, args: &Args, time: Duration) -> Result<(u64, u64)> {
     let pause = Duration::from_secs(1) / args.writes_per_second;
-    let places = (args.region_mib << 20) / WRITE_BYTES;
+    let blocks = (args.region_mib << 20) / WRITE_BYTES;
     let (started, mut writes, mut chunks) = (Instant::now(), 0_u64, HashSet::new());
     let mut next = started;
     while started.elapsed() < time {
-        // A multiplier without a factor in common with the places visits all of them.
-        let offset = writes.wrapping_mul(2_654_435_761) % places * WRITE_BYTES;
+        // The multiplier is coprime to the number of blocks, so the writes visit every block.
+        let offset = writes.wrapping_mul(2_654_435_761) % blocks * WRITE_BYTES;
         client.write(offset, &content(writes, WRITE_BYTES))?;
         chunks.insert(offset / CHUNK_BYTES);
         writes += 1;
@@ -84,7 +83,7 @@ fn write_for(client: &mut NbdClient, args: &Args, time: Duration) -> Result<(u64
     Ok((writes, chunks.len() as u64 * CHUNK_BYTES))
 }
 
-/// Bytes that are not zero and differ from number to number.
+/// Nonzero content that differs for each `number`.
 fn content(number: u64, len: u64) -> Vec<u8> {
     (0..len / 8).flat_map(|at| (number ^ at << 40 ^ 0xa5a5).to_le_bytes()).collect()
 }
@@ -92,5 +91,5 @@ fn content(number: u64, len: u64) -> Vec<u8> {
 /// Bytes of chunks that a node has fetched since its start.
 fn fetched(cluster: &Cluster, at: usize) -> Result<f64> {
     let bytes = cluster.at(at).metric("resync_received_bytes_total");
-    bytes.context("the node does not tell what it fetched")
+    bytes.context("the node does not report resync_received_bytes_total")
 }

@@ -1,9 +1,9 @@
-//! What it costs a load balancer to carry connections: `--mode splice` beside `--mode replay`, both
-//! in front of the same three replicas, in turn.
+//! Compares the load balancer modes `--mode splice` and `--mode replay`, in front of the same three
+//! replicas.
 //!
-//! CPU is the time of the load balancer's process, user and kernel, for each GiB that clients
-//! moved; what the replicas use is not in it. Where the machine is busy otherwise (replicas and
-//! clients run on it too), throughput says little of the load balancer, and CPU still much.
+//! The CPU figure is the load balancer's user and kernel time per GiB transferred. It excludes the
+//! replicas. If replicas and clients share the machine, CPU time is more meaningful than
+//! throughput.
 
 use std::time::Duration;
 
@@ -13,12 +13,11 @@ use nbd_testkit::process::cpu_time;
 
 use crate::fio::Job;
 use crate::server::{self, EXPORT};
-use crate::{Place, median};
+use crate::{Paths, median};
 
-/// How the two modes are compared.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// Rounds; each runs every job once in each mode.
+    /// Number of rounds. Each round runs every job once in each mode.
     #[arg(long, default_value_t = 5)]
     rounds: usize,
     /// Seconds of each run.
@@ -29,8 +28,8 @@ pub(crate) struct Args {
     only: Option<String>,
 }
 
-/// What one run came to.
-struct Figures {
+/// The result of one run.
+struct RunResult {
     mib_per_second: f64,
     cpu_seconds_per_gib: f64,
 }
@@ -45,8 +44,8 @@ fn jobs(seconds: u32) -> [Job; 4] {
     ]
 }
 
-pub(crate) fn run(args: &Args, place: &Place) -> Result<()> {
-    let cluster = server::cluster(3, &place.dir, &place.replica);
+pub(crate) fn run(args: &Args, paths: &Paths) -> Result<()> {
+    let cluster = server::cluster(3, &paths.dir, &paths.replica);
     let replay = cluster.balancer_with(&["--mode=replay"]);
     let splice = cluster.balancer_with(&["--mode=splice"]);
     println!("                    MiB/s                     CPU seconds a GiB");
@@ -59,47 +58,51 @@ pub(crate) fn run(args: &Args, place: &Place) -> Result<()> {
     Ok(())
 }
 
-/// Runs one job in both modes, and prints medians, and medians of the rounds' ratios.
+/// Runs one job in both modes. Prints the median results and the median ratios.
 fn compare(job: &Job, rounds: usize, replay: &ServerProcess, splice: &ServerProcess) -> Result<()> {
     job.prepare(&replay.uri(EXPORT))?;
-    let (mut of_replay, mut of_splice) = (Vec::new(), Vec::new());
+    let (mut replay_runs, mut splice_runs) = (Vec::new(), Vec::new());
     for round in 0..rounds {
-        // In turn, so that neither always comes behind the other.
+        // Alternate the order, so that neither mode always runs second.
         for second in [round % 2 == 1, round % 2 == 0] {
             let (program, into) =
-                if second { (splice, &mut of_splice) } else { (replay, &mut of_replay) };
+                if second { (splice, &mut splice_runs) } else { (replay, &mut replay_runs) };
             into.push(measure(job, program)?);
         }
     }
-    let middle = |runs: &[Figures], of: fn(&Figures) -> f64| {
+    let median_of = |runs: &[RunResult], of: fn(&RunResult) -> f64| {
         median(&mut runs.iter().map(of).collect::<Vec<_>>())
     };
-    let ratio = |of: fn(&Figures) -> f64| {
+    let ratio = |of: fn(&RunResult) -> f64| {
         median(
-            &mut of_splice.iter().zip(&of_replay).map(|(a, b)| of(a) / of(b)).collect::<Vec<_>>(),
+            &mut splice_runs
+                .iter()
+                .zip(&replay_runs)
+                .map(|(a, b)| of(a) / of(b))
+                .collect::<Vec<_>>(),
         )
     };
-    let rate: fn(&Figures) -> f64 = |run| run.mib_per_second;
-    let cpu: fn(&Figures) -> f64 = |run| run.cpu_seconds_per_gib;
+    let rate: fn(&RunResult) -> f64 = |run| run.mib_per_second;
+    let cpu: fn(&RunResult) -> f64 = |run| run.cpu_seconds_per_gib;
     println!(
         "{:<18} {:>7.0} {:>8.0} {:>7.2} {:>8.3} {:>8.3} {:>7.2}",
         job.name,
-        middle(&of_replay, rate),
-        middle(&of_splice, rate),
+        median_of(&replay_runs, rate),
+        median_of(&splice_runs, rate),
         ratio(rate),
-        middle(&of_replay, cpu),
-        middle(&of_splice, cpu),
+        median_of(&replay_runs, cpu),
+        median_of(&splice_runs, cpu),
         ratio(cpu),
     );
     Ok(())
 }
 
-fn measure(job: &Job, balancer: &ServerProcess) -> Result<Figures> {
+fn measure(job: &Job, balancer: &ServerProcess) -> Result<RunResult> {
     let before = cpu_time(balancer.pid());
-    let moved = job.run_counted(&balancer.uri(EXPORT))?;
+    let transferred = job.run_counted(&balancer.uri(EXPORT))?;
     let cpu: Duration = cpu_time(balancer.pid()) - before;
-    Ok(Figures {
-        mib_per_second: moved.bytes_per_second / f64::from(1 << 20),
-        cpu_seconds_per_gib: cpu.as_secs_f64() / (moved.bytes / f64::from(1 << 30)),
+    Ok(RunResult {
+        mib_per_second: transferred.bytes_per_second / f64::from(1 << 20),
+        cpu_seconds_per_gib: cpu.as_secs_f64() / (transferred.bytes / f64::from(1 << 30)),
     })
 }

@@ -1,5 +1,5 @@
-//! What managing volumes costs: how long calls of the control API take with few and with many
-//! volumes, what the catalogue takes of replicas' memory, and what calls take away from I/O.
+//! Measures the control API: call latency with few and many volumes, memory use of the volume
+//! catalogue, and the effect of calls on I/O.
 
 use std::fmt::Write as _;
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
@@ -13,38 +13,37 @@ use nbd_testkit::{Cluster, ServerProcess};
 
 use crate::fio::Job;
 use crate::server::EXPORT;
-use crate::{Place, median};
+use crate::{Paths, median};
 
 /// Volumes of the first measurement, in one shard.
-const FEW: usize = 1000;
+const FEW_VOLUMES: usize = 1000;
 
-/// Connections over which many volumes are made.
-const MAKERS: usize = 16;
+/// Number of connections that create the large set of volumes.
+const CREATORS: usize = 16;
 
-/// Pages looked at in a long list.
+/// Number of timed list calls.
 const PAGES: usize = 50;
 
-/// Calls a second beside I/O.
+/// Total rate of API calls during the I/O measurement.
 const CALLS_PER_SECOND: u32 = 200;
 
-/// Connections that they are made over.
+/// Number of connections for the API calls during the I/O measurement.
 const CALLERS: u32 = 4;
 
-/// How much is measured.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// Volumes in the cluster of 2 shards.
+    /// Number of volumes to create in a cluster with two shards.
     #[arg(long, default_value_t = 100_000)]
     volumes: usize,
     /// Rounds of I/O with and without calls.
     #[arg(long, default_value_t = 5)]
     rounds: usize,
-    /// Seconds of each.
+    /// Seconds of each run.
     #[arg(long, default_value_t = 5)]
     seconds: u32,
 }
 
-/// A connection that is kept.
+/// A persistent HTTP connection to the control API.
 struct Api {
     stream: BufReader<TcpStream>,
 }
@@ -56,7 +55,7 @@ impl Api {
         Ok(Self { stream: BufReader::new(stream) })
     }
 
-    /// Makes a call and gives the body of its answer.
+    /// Sends a request and returns the response body.
     fn call(&mut self, method: &str, path: &str, body: &str) -> Result<String> {
         let mut request = format!("{method} /api/v1{path} HTTP/1.1\r\nhost: localhost\r\n");
         let length = body.len();
@@ -91,11 +90,11 @@ impl Api {
     }
 }
 
-fn millis(times: &mut [f64], part: f64) -> f64 {
+fn quantile(times: &mut [f64], fraction: f64) -> f64 {
     times.sort_by(f64::total_cmp);
-    #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "a place in it")]
-    let place = ((times.len() - 1) as f64 * part) as usize;
-    times[place]
+    #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "a valid index")]
+    let index = ((times.len() - 1) as f64 * fraction) as usize;
+    times[index]
 }
 
 fn timed(work: impl FnOnce() -> Result<()>) -> Result<f64> {
@@ -104,10 +103,10 @@ fn timed(work: impl FnOnce() -> Result<()>) -> Result<f64> {
     Ok(began.elapsed().as_secs_f64() * 1000.0)
 }
 
-fn cluster(shards: usize, place: &Place) -> Cluster {
-    // All on the same nodes.
+fn cluster(shards: usize, paths: &Paths) -> Cluster {
+    // All shards use the same nodes.
     let replicas = vec![["nbd-1-1", "nbd-1-2", "nbd-1-3"].as_slice(); shards];
-    let builder = Cluster::builder().shards(&replicas).program(&place.replica).under(&place.dir);
+    let builder = Cluster::builder().shards(&replicas).program(&paths.replica).under(&paths.dir);
     let mut cluster = builder.name("bench").default_size("1GiB").start();
     cluster.wait_until_serving();
     cluster
@@ -117,41 +116,41 @@ fn resident_mib(cluster: &mut Cluster) -> Vec<u64> {
     cluster.nodes().iter().map(|node| node.rss_bytes() >> 20).collect()
 }
 
-pub(crate) fn run(args: &Args, place: &Place) -> Result<()> {
-    few(place)?;
-    many(args, place)?;
-    beside_io(args, place)
+pub(crate) fn run(args: &Args, paths: &Paths) -> Result<()> {
+    few_volumes(paths)?;
+    many_volumes(args, paths)?;
+    calls_during_io(args, paths)
 }
 
-/// One shard, volume by volume.
-fn few(place: &Place) -> Result<()> {
-    let cluster = cluster(1, place);
+/// Creates volumes one at a time in one shard, and lists them.
+fn few_volumes(paths: &Paths) -> Result<()> {
+    let cluster = cluster(1, paths);
     let control = cluster.control();
     let mut api = Api::connect(&control)?;
     let mut times = Vec::new();
-    for number in 0..FEW {
+    for number in 0..FEW_VOLUMES {
         times.push(timed(|| api.create(&format!("volume-{number:06}")))?);
     }
-    let (half, most) = (millis(&mut times, 0.5), millis(&mut times, 0.99));
-    println!("create, {FEW} volumes in one shard: p50 {half:.1} ms, p99 {most:.1} ms");
+    let (p50, p99) = (quantile(&mut times, 0.5), quantile(&mut times, 0.99));
+    println!("create, {FEW_VOLUMES} volumes in one shard: p50 {p50:.1} ms, p99 {p99:.1} ms");
     let mut times = Vec::new();
     for _ in 0..PAGES {
         times.push(timed(|| api.call("GET", "/volumes?limit=1000", "").map(drop))?);
     }
-    let (half, most) = (millis(&mut times, 0.5), millis(&mut times, 0.99));
-    println!("list all {FEW} in a page: p50 {half:.1} ms, p99 {most:.1} ms");
+    let (p50, p99) = (quantile(&mut times, 0.5), quantile(&mut times, 0.99));
+    println!("list all {FEW_VOLUMES} in a page: p50 {p50:.1} ms, p99 {p99:.1} ms");
     Ok(())
 }
 
-/// Two shards on the same three nodes, with very many volumes.
-fn many(args: &Args, place: &Place) -> Result<()> {
-    let mut cluster = cluster(2, place);
+/// Creates and lists a large number of volumes in two shards.
+fn many_volumes(args: &Args, paths: &Paths) -> Result<()> {
+    let mut cluster = cluster(2, paths);
     let control = cluster.control();
     let before = resident_mib(&mut cluster);
     let began = Instant::now();
     let next = AtomicU64::new(0);
     thread::scope(|scope| {
-        let makers: Vec<_> = (0..MAKERS)
+        let creators: Vec<_> = (0..CREATORS)
             .map(|_| {
                 scope.spawn(|| -> Result<Vec<f64>> {
                     let mut api = Api::connect(&control)?;
@@ -166,8 +165,8 @@ fn many(args: &Args, place: &Place) -> Result<()> {
                 })
             })
             .collect();
-        for maker in makers {
-            maker.join().map_err(|_| anyhow::anyhow!("a maker panicked"))??;
+        for creator in creators {
+            creator.join().map_err(|_| anyhow::anyhow!("a creator panicked"))??;
         }
         Ok::<_, anyhow::Error>(())
     })?;
@@ -180,7 +179,7 @@ fn many(args: &Args, place: &Place) -> Result<()> {
     for number in 0..100 {
         times.push(timed(|| api.create(&format!("another-{number:06}")))?);
     }
-    println!("create one more: p50 {:.1} ms", millis(&mut times, 0.5));
+    println!("create one more: p50 {:.1} ms", quantile(&mut times, 0.5));
     for sort in ["name", "-created", "size"] {
         let (mut first, mut last) = (Vec::new(), Vec::new());
         let mut cursor = String::new();
@@ -203,25 +202,25 @@ fn many(args: &Args, place: &Place) -> Result<()> {
             let Some(next) = page["next"].as_str() else { break };
             cursor = format!("&cursor={next}");
         }
-        let rest = if last.is_empty() { f64::NAN } else { millis(&mut last, 0.5) };
+        let rest = if last.is_empty() { f64::NAN } else { quantile(&mut last, 0.5) };
         println!(
             "list by {sort}: {pages} pages of 1000 in {:.1} s; p50 of the first ten {:.1} ms, of \
              the others {rest:.1} ms",
             began.elapsed().as_secs_f64(),
-            millis(&mut first, 0.5),
+            quantile(&mut first, 0.5),
         );
     }
     Ok(())
 }
 
-/// Writes with and without calls beside them, in turn.
-fn beside_io(args: &Args, place: &Place) -> Result<()> {
-    let mut cluster = cluster(1, place);
+/// Compares write throughput with and without concurrent API calls.
+fn calls_during_io(args: &Args, paths: &Paths) -> Result<()> {
+    let mut cluster = cluster(1, paths);
     let leader = cluster.wait_leader();
     cluster.put_in_front(leader);
     let control = cluster.control();
     let mut api = Api::connect(&control)?;
-    for number in 0..FEW {
+    for number in 0..FEW_VOLUMES {
         api.create(&format!("volume-{number:06}"))?;
     }
     let seconds = args.seconds;
@@ -256,12 +255,12 @@ fn beside_io(args: &Args, place: &Place) -> Result<()> {
     Ok(())
 }
 
-/// Lists, looks at and changes volumes at a steady pace, over several connections: one waits for
-/// each answer. Gives the calls a second.
+/// Lists, gets and updates volumes at a constant rate, and returns the achieved calls per second.
+/// Uses several connections, because each one waits for its responses.
 fn call_steadily(control: &ServerProcess, stop: &AtomicBool) -> Result<f64> {
     thread::scope(|scope| {
         let callers: Vec<_> = (0..CALLERS)
-            .map(|caller| scope.spawn(move || call_in_turn(control, stop, caller)))
+            .map(|caller| scope.spawn(move || run_caller(control, stop, caller)))
             .collect();
         let mut rate = 0.0;
         for caller in callers {
@@ -271,8 +270,8 @@ fn call_steadily(control: &ServerProcess, stop: &AtomicBool) -> Result<f64> {
     })
 }
 
-/// Every so many calls of all are this caller's.
-fn call_in_turn(control: &ServerProcess, stop: &AtomicBool, caller: u32) -> Result<f64> {
+/// Makes one caller's share of the calls: one in every [`CALLERS`].
+fn run_caller(control: &ServerProcess, stop: &AtomicBool, caller: u32) -> Result<f64> {
     let mut api = Api::connect(control)?;
     let (began, mut made) = (Instant::now(), 0_u32);
     while !stop.load(Ordering::Relaxed) {

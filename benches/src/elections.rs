@@ -1,15 +1,14 @@
-//! Whether full load makes replicas take their leader for dead.
+//! Checks whether full load causes spurious elections.
 
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
 use nbd_testkit::Cluster;
 
-use crate::Place;
+use crate::Paths;
 use crate::fio::Job;
 use crate::server::{EXPORT, cluster};
 
-/// What to measure.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
     /// Minutes of load.
@@ -17,11 +16,11 @@ pub(crate) struct Args {
     minutes: f64,
 }
 
-/// Loads three replicas through the leader and through a follower in turn, with small writes, large
-/// ones and reads, and prints how often the term changed.
-pub(crate) fn run(args: &Args, place: &Place) -> Result<()> {
-    let cluster = cluster(3, &place.dir, &place.replica);
-    let duration = Duration::try_from_secs_f64(args.minutes * 60.0).context("use --minutes")?;
+/// Runs small writes, large writes and reads on three replicas, alternately through the leader and
+/// a follower. Prints how often the term changed.
+pub(crate) fn run(args: &Args, paths: &Paths) -> Result<()> {
+    let cluster = cluster(3, &paths.dir, &paths.replica);
+    let duration = Duration::try_from_secs_f64(args.minutes * 60.0).context("invalid --minutes")?;
     let job = |name, rw, block_kib, depth| Job { name, rw, block_kib, depth, seconds: 10 };
     let jobs = [
         job("4k-randwrite-qd64", "randwrite", 4, 64),
@@ -54,5 +53,5 @@ pub(crate) fn run(args: &Args, place: &Place) -> Result<()> {
 /// The highest term that any node knows.
 pub(crate) fn term(cluster: &Cluster) -> Result<f64> {
     let terms = (0..3).filter_map(|at| cluster.at(at).metric("raft_term{shard=\"0\"}"));
-    terms.max_by(f64::total_cmp).context("no node tells its term")
+    terms.max_by(f64::total_cmp).context("no node reports its term")
 }

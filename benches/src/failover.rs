@@ -1,7 +1,7 @@
-//! How long clients stand still when the leader is lost.
+//! Measures how long clients stall when the leader fails.
 //!
-//! The leader is lost, and back once clients go on; when all replicas serve it is lost again, and
-//! so on. Clients are attached to a replica that stays ([`attached`]), or through a load balancer
+//! Each iteration fails the leader, restores it once the clients have resumed, and waits until all
+//! replicas serve. Clients attach to a surviving replica ([`attached`]) or through a load balancer
 //! ([`balanced`]).
 
 mod attached;
@@ -13,86 +13,85 @@ use anyhow::{Context, Result};
 use clap::ValueEnum;
 use nbd_testkit::NodeProcess;
 
-use crate::Place;
+use crate::Paths;
 use crate::server::cluster;
 
-/// What to measure.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// Times that the leader is killed, and that it is stopped.
+    /// How often to stop the leader with SIGKILL, and how often with SIGTERM.
     #[arg(long, default_value_t = 50)]
     kills: usize,
-    /// Times that the leader is frozen. Default: as often as it is killed.
+    /// How often to freeze the leader with SIGSTOP. Default: the value of --kills.
     #[arg(long)]
     freezes: Option<usize>,
-    /// What clients are attached to.
+    /// Where clients attach.
     #[arg(long, value_enum, default_value_t = Via::Follower)]
     via: Via,
 }
 
-/// What clients are attached to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 enum Via {
-    /// A replica that stays; one client, which writes.
+    /// One writing client at a surviving replica.
     Follower,
-    /// A load balancer; four clients, whose every answer is checked.
+    /// Four clients through a load balancer. Every reply is verified.
     Balancer,
 }
 
-/// A way of losing the leader, and the stall promised for 99 of 100 cases.
-struct Way {
+/// A way to fail the leader, and the target for the p99 stall.
+struct LeaderFault {
     name: &'static str,
     aim: Duration,
     times: fn(&Args) -> usize,
-    lose: fn(&mut NodeProcess),
+    inject: fn(&mut NodeProcess),
     restore: fn(&mut NodeProcess),
 }
 
-const WAYS: [Way; 3] = [
-    Way {
+const LEADER_FAULTS: [LeaderFault; 3] = [
+    LeaderFault {
         name: "kill -9",
         aim: Duration::from_millis(500),
         times: |args| args.kills,
-        lose: |node| node.kill_9(),
+        inject: |node| node.kill_9(),
         restore: |node| node.start(),
     },
-    Way {
+    LeaderFault {
         name: "SIGSTOP",
         aim: Duration::from_millis(1500),
         times: |args| args.freezes.unwrap_or(args.kills),
-        lose: |node| node.pause(),
+        inject: |node| node.pause(),
         restore: |node| node.resume(),
     },
-    Way {
+    LeaderFault {
         name: "SIGTERM",
         aim: Duration::from_millis(500),
         times: |args| args.kills,
-        lose: |node| assert!(node.terminate().success(), "a stop ends well"),
+        inject: |node| assert!(node.terminate().success(), "the node failed on SIGTERM"),
         restore: |node| node.start(),
     },
 ];
 
-/// Measures each way and prints a table.
+/// Measures each kind of leader fault and prints a table.
 ///
 /// # Errors
-/// Clients that do not go on; through a load balancer, also one that is disconnected, gets an error
-/// or wrong bytes.
-pub(crate) fn run(args: &Args, place: &Place) -> Result<()> {
+/// If clients do not resume. Through a load balancer, also on a disconnect, an error reply or wrong
+/// data.
+pub(crate) fn run(args: &Args, paths: &Paths) -> Result<()> {
     println!("leader lost by    times    p50 ms    p99 ms    max ms    aim p99 ms");
-    for way in &WAYS {
-        let times = (way.times)(args);
+    for fault in &LEADER_FAULTS {
+        let times = (fault.times)(args);
         if times == 0 {
             continue;
         }
         let (mut stalls, note) = match args.via {
             Via::Follower => {
-                let mut cluster = cluster(3, &place.dir, &place.replica);
-                let stalls = (0..times).map(|_| attached::lose_leader(&mut cluster, way));
+                let mut cluster = cluster(3, &paths.dir, &paths.replica);
+                let stalls = (0..times).map(|_| attached::fail_leader(&mut cluster, fault));
                 (stalls.collect::<Result<Vec<_>>>()?, None)
             }
             Via::Balancer => {
-                let done = balanced::run(way, times, place);
-                let done = done.with_context(|| format!("lose leaders by {}", way.name))?;
+                let done = balanced::run(fault, times, paths);
+                let done =
+                    done.with_context(|| format!("measure failover after {}", fault.name))?;
                 let note = format!(
                     "    {} answers, 0 disconnects, 0 errors, 0 wrong bytes; {} operations on \
                      shared sectors linearizable",
@@ -103,17 +102,17 @@ pub(crate) fn run(args: &Args, place: &Place) -> Result<()> {
         };
         stalls.sort_unstable();
         let at = |percent: usize| {
-            let place = (stalls.len() * percent).div_ceil(100).max(1) - 1;
-            stalls.get(place).map_or(f64::NAN, |stall| stall.as_secs_f64() * 1000.0)
+            let index = (stalls.len() * percent).div_ceil(100).max(1) - 1;
+            stalls.get(index).map_or(f64::NAN, |stall| stall.as_secs_f64() * 1000.0)
         };
         println!(
             "{:<15} {:>7} {:>9.1} {:>9.1} {:>9.1} {:>13}",
-            way.name,
+            fault.name,
             stalls.len(),
             at(50),
             at(99),
             at(100),
-            way.aim.as_millis(),
+            fault.aim.as_millis(),
         );
         if let Some(note) = note {
             println!("{note}");

@@ -1,4 +1,4 @@
-//! fio's nbd engine as the client.
+//! Runs fio with its nbd engine as the client.
 
 use std::process::Command;
 
@@ -18,9 +18,9 @@ pub(crate) struct Job {
     pub(crate) seconds: u32,
 }
 
-/// What a run moved.
+/// The amount and rate of data that a run transferred.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Moved {
+pub(crate) struct Transferred {
     pub(crate) bytes: f64,
     pub(crate) bytes_per_second: f64,
 }
@@ -30,13 +30,12 @@ impl Job {
         self.rw.ends_with("read")
     }
 
-    /// Small blocks are judged by requests a second, large ones by MiB a second.
+    /// Jobs with small blocks report IOPS, and jobs with large blocks report MiB/s.
     pub(crate) const fn unit(&self) -> &'static str {
         if self.block_kib >= 128 { "MiB/s" } else { "IOPS" }
     }
 
-    /// Brings the export into the state the job starts from: fully written and, for reads, read
-    /// once.
+    /// Writes the whole export. For read jobs, also reads it to warm the cache.
     pub(crate) fn prepare(&self, uri: &str) -> Result<()> {
         let write = ["--rw=write", "--bs=1M", "--iodepth=8", "--name=prepare"];
         fio(uri, &write)?;
@@ -48,7 +47,7 @@ impl Job {
         Ok(())
     }
 
-    /// Runs the job and gives its rate in [`Self::unit`].
+    /// Runs the job and returns its rate in [`Self::unit`].
     pub(crate) fn run(&self, uri: &str) -> Result<f64> {
         let warm_up = format!("--ramp_time={}", self.seconds.div_ceil(5));
         let figures = self.figures(uri, &[&warm_up])?;
@@ -59,17 +58,17 @@ impl Job {
         rate.with_context(|| format!("fio reported no rate for {}", self.name))
     }
 
-    /// Runs the job without a warm-up, so that all that it moves is counted.
-    pub(crate) fn run_counted(&self, uri: &str) -> Result<Moved> {
+    /// Runs the job without a warm-up, so that all transferred bytes are counted.
+    pub(crate) fn run_counted(&self, uri: &str) -> Result<Transferred> {
         let figures = self.figures(uri, &[])?;
         let figure = |name: &str| figures[name].as_f64();
-        let moved = figure("io_bytes").zip(figure("bw_bytes"));
+        let transferred = figure("io_bytes").zip(figure("bw_bytes"));
         let (bytes, bytes_per_second) =
-            moved.with_context(|| format!("fio counted no bytes for {}", self.name))?;
-        Ok(Moved { bytes, bytes_per_second })
+            transferred.with_context(|| format!("fio counted no bytes for {}", self.name))?;
+        Ok(Transferred { bytes, bytes_per_second })
     }
 
-    /// What fio reports of the side that the job is about.
+    /// Runs the job, and returns the `read` or `write` section of fio's report.
     fn figures(&self, uri: &str, more: &[&str]) -> Result<Value> {
         let job = [
             &*format!("--name={}", self.name),

@@ -1,4 +1,4 @@
-//! What servers cost when nothing happens.
+//! Measures the CPU and memory use of idle servers.
 
 use std::thread;
 use std::time::Duration;
@@ -6,23 +6,22 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use nbd_testkit::{Cluster, NbdClient, ServerProcess, process};
 
-use crate::Place;
+use crate::Paths;
 use crate::server::{EXPORT, cluster};
 
-/// Time for what a start, or clients that attach, leave to be done.
+/// Time for background work to finish after start-up, and after clients attach.
 const SETTLE: Duration = Duration::from_secs(3);
 
-/// Bytes that each client reads, as one does that looks for a file system.
+/// Bytes that each client reads, like a probe for a file system.
 const READ_BYTES: usize = 4096;
 
-/// What to measure.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// Seconds to watch.
+    /// Length of the idle period, in seconds.
     #[arg(long, default_value_t = 30)]
     for_seconds: u64,
-    /// Clients, each with a volume of its own, attached through a load balancer. 0: one, attached
-    /// to the leader.
+    /// Number of clients that attach through a load balancer, each to its own volume. With 0, one
+    /// client attaches to the leader.
     #[arg(long, default_value_t = 0)]
     clients: usize,
 }
@@ -30,9 +29,9 @@ pub(crate) struct Args {
 /// Starts three replicas, attaches clients that do nothing, and prints a table.
 ///
 /// # Errors
-/// A client that is not served, also after having been idle.
-pub(crate) fn run(args: &Args, place: &Place) -> Result<()> {
-    let cluster = cluster(3, &place.dir, &place.replica);
+/// If a client's request fails, before or after the idle period.
+pub(crate) fn run(args: &Args, paths: &Paths) -> Result<()> {
+    let cluster = cluster(3, &paths.dir, &paths.replica);
     let balancer = (args.clients > 0).then(|| cluster.balancer());
     let leader = cluster.wait_leader();
     let servers = servers(&cluster, leader, balancer.as_ref());
@@ -43,7 +42,7 @@ pub(crate) fn run(args: &Args, place: &Place) -> Result<()> {
     match &balancer {
         None => clients.push(cluster.at(leader).connect(EXPORT)?),
         Some(balancer) => {
-            // A socket for each.
+            // Each client needs a file descriptor.
             nbd_service::open_files::raise_limit();
             for number in 0..args.clients {
                 clients.push(balancer.connect(&format!("idle-{number}"))?);
@@ -61,28 +60,28 @@ pub(crate) fn run(args: &Args, place: &Place) -> Result<()> {
 
     println!("{} clients, idle for {} s", clients.len(), watched.as_secs());
     println!("                 role         CPU %    resident MiB before    with clients");
-    for (place, (server, role)) in servers.iter().enumerate() {
-        let used = cpu_after[place].saturating_sub(cpu_before[place]);
+    for (index, (server, role)) in servers.iter().enumerate() {
+        let used = cpu_after[index].saturating_sub(cpu_before[index]);
         println!(
             "{:<16} {:<13} {:>4.2} {:>22.1} {:>15.1}",
             server.name(),
             role,
             used.as_secs_f64() / watched.as_secs_f64() * 100.0,
-            before[place],
-            attached[place],
+            before[index],
+            attached[index],
         );
     }
     Ok(())
 }
 
-/// Every process, with what it does.
+/// All server processes with their roles.
 pub(crate) fn servers<'a>(
     cluster: &'a Cluster,
     leader: usize,
     balancer: Option<&'a ServerProcess>,
 ) -> Vec<(&'a ServerProcess, &'static str)> {
-    let role = |place| if place == leader { "leader" } else { "follower" };
-    let nodes = (0..3).map(|place| (&**cluster.at(place), role(place)));
+    let role = |index| if index == leader { "leader" } else { "follower" };
+    let nodes = (0..3).map(|index| (&**cluster.at(index), role(index)));
     nodes.chain(balancer.map(|balancer| (balancer, "balancer"))).collect()
 }
 
@@ -96,7 +95,7 @@ fn cpu(servers: &[(&ServerProcess, &str)]) -> Vec<Duration> {
     servers.iter().map(|(server, _)| process::cpu_time(server.pid())).collect()
 }
 
-/// Each client is served.
+/// Checks that each client can read.
 fn read_all(clients: &mut [NbdClient]) -> Result<()> {
     for client in clients {
         client.read(0, READ_BYTES)?;

@@ -1,9 +1,8 @@
-//! Measurements of Cinderblock, most of them in pairs with other NBD servers, in one run on one
-//! disk.
+//! Benchmarks. Most compare Cinderblock with another NBD server, in one run on one disk.
 //!
-//! Machines drift, so no figure is judged alone: every job runs against Cinderblock and its
-//! reference in turn, several rounds, and what counts is the median of the ratios. fio's nbd engine
-//! is the client for all.
+//! Machine performance drifts, so absolute figures are unreliable. Each job alternates between
+//! Cinderblock and its reference for several rounds, and the result is the median ratio. The client
+//! is fio's nbd engine.
 //!
 //! | job | reference | aim, 1 replica | aim, 3 replicas on this machine |
 //! | --- | --- | --- | --- |
@@ -13,16 +12,16 @@
 //! | 1 MiB sequential writes, depth 8, durable | `qemu-nbd --cache=writethrough` | none | none |
 //! | 1 MiB sequential reads, cached, depth 8 | `nbdkit file` | none | none |
 //!
-//! Through a load balancer the same jobs run against another such cluster, attached to at the
-//! leader: the aims are 0.8 at depth 64, 0.75 for reads at depth 32 and 0.85 for large requests.
+//! The same jobs also run through a load balancer. Their reference is the leader of a second
+//! three-replica cluster. The aims are 0.8 at depth 64, 0.75 for reads at depth 32, and 0.85 for
+//! large requests.
 //!
-//! The other servers keep one copy, also where Cinderblock keeps three. Three replicas are attached
-//! to at the leader; at a follower as well, which has no aims.
+//! The other servers always store one copy. With three replicas, the aims apply to clients of the
+//! leader. Clients of a follower are measured without an aim.
 //!
-//! Then there is what no other server has: [`failover`], [`idle`], [`memory`], [`elections`],
-//! [`away`], [`wiped`], [`control`], [`tracing`]; and [`carrying`], which compares a load
-//! balancer's two modes, and [`apart`], in which the load balancer does not compete with client and
-//! leader.
+//! These benchmarks have no reference server: [`failover`], [`idle`], [`memory`], [`elections`],
+//! [`away`], [`wiped`], [`control`] and [`tracing`]. [`carrying`] compares the two modes of the
+//! load balancer. [`apart`] measures a load balancer that does not compete for CPU time.
 
 mod apart;
 mod away;
@@ -45,24 +44,24 @@ use clap::{Parser, Subcommand};
 use crate::fio::Job;
 use crate::server::{Server, ServerKind};
 
-/// Runs measurements and prints tables.
+/// Runs benchmarks and prints the results. Without a subcommand, compares Cinderblock with other
+/// NBD servers.
 #[derive(Debug, Parser)]
 struct Args {
     #[command(flatten)]
     compare: CompareArgs,
     #[command(flatten)]
-    place: Place,
+    paths: Paths,
     #[command(subcommand)]
     measurement: Option<Measurement>,
 }
 
-/// How comparisons run.
 #[derive(Debug, clap::Args)]
 struct CompareArgs {
-    /// Rounds; each runs every job once against each server.
+    /// Number of rounds. Each round runs every job once against each server.
     #[arg(long, default_value_t = 5)]
     rounds: usize,
-    /// Seconds of each run, behind a warm-up of a fifth of it.
+    /// Seconds of each run. A warm-up of one fifth of this time comes first.
     #[arg(long, default_value_t = 5)]
     seconds: u32,
     /// Runs only the jobs whose name contains this.
@@ -72,48 +71,47 @@ struct CompareArgs {
     /// `balancer`.
     #[arg(long)]
     server: Option<String>,
-    /// Prints each figure as a line of JSON as well.
+    /// Also prints each result as a line of JSON.
     #[arg(long)]
     json: bool,
 }
 
-/// What is measured, and where.
+/// The disk and the program under test.
 #[derive(Debug, clap::Args)]
-struct Place {
-    /// Where the servers keep their data: on the disk to be measured.
+struct Paths {
+    /// Directory for the servers' data. Put it on the disk that you want to measure.
     #[arg(long, global = true, default_value = "target/bench-data")]
     dir: PathBuf,
-    /// The `nbd-replica` binary to measure; beside it, the `nbd-lb`.
+    /// The `nbd-replica` binary to measure. `nbd-lb` must be in the same directory.
     #[arg(long, global = true, default_value = "target/release/nbd-replica")]
     replica: PathBuf,
 }
 
-/// Without any, the comparisons.
 #[derive(Debug, Subcommand)]
 enum Measurement {
-    /// How long clients stand still when the leader is lost.
+    /// Client stalls when the leader fails.
     Failover(failover::Args),
-    /// What servers use when nothing happens.
+    /// CPU and memory use of idle servers.
     Idle(idle::Args),
-    /// The memory that servers keep when clients have left.
+    /// Memory that servers retain after clients disconnect.
     Memory(memory::Args),
     /// How often the leader changes under full load.
     Elections(elections::Args),
-    /// What a replica fetches that was away while there were light writes.
+    /// Data that a replica fetches after downtime with light writes.
     Away(away::Args),
-    /// How long a wiped replica has no vote under full load, and what it copies.
+    /// Time and data that a wiped replica needs to become a voter under full load.
     Wiped(wiped::Args),
-    /// CPU and throughput of a load balancer, by how it carries connections.
+    /// CPU use and throughput of a load balancer in each mode.
     Carrying(carrying::Args),
-    /// What managing volumes costs, and what it takes away from I/O.
+    /// Latency of the control API, and its effect on I/O.
     Control(control::Args),
-    /// Through a load balancer and at the leader, each process with a share of its own of the CPU.
+    /// Overhead of a load balancer when each process has its own CPU quota.
     Apart(apart::Args),
-    /// What tracing takes away from small writes.
+    /// Overhead of tracing on small writes.
     Tracing(tracing::Args),
 }
 
-/// A job, the servers it is compared on, and the ratio aimed at.
+/// A job, the two servers that run it, and the target ratio.
 struct Comparison {
     job: Job,
     ours: ServerKind,
@@ -121,7 +119,7 @@ struct Comparison {
     aim: Option<f64>,
 }
 
-/// The jobs that everything is compared on.
+/// The standard jobs of all comparisons.
 fn jobs(seconds: u32) -> [Job; 5] {
     let job = |name, rw, block_kib, depth| Job { name, rw, block_kib, depth, seconds };
     [
@@ -136,7 +134,7 @@ fn jobs(seconds: u32) -> [Job; 5] {
 fn comparisons(seconds: u32) -> Vec<Comparison> {
     let (writethrough, file) = (ServerKind::QemuWritethrough, ServerKind::NbdkitFile);
     let [writes, write, reads, large_writes, large_reads] = jobs(seconds);
-    // With the aims for one replica and for three.
+    // The last two columns are the aims for one replica and for three.
     let jobs = [
         (writes, writethrough, Some(3.0), Some(1.5)),
         (write, writethrough, Some(0.8), Some(0.6)),
@@ -155,7 +153,7 @@ fn comparisons(seconds: u32) -> Vec<Comparison> {
             Comparison { job, ours, reference, aim }
         }));
     }
-    // Of the latency that a balancer adds, depth 1 tells.
+    // Depth 1 has no aim, because it shows the latency that a load balancer adds.
     let aims = [Some(0.8), None, Some(0.75), Some(0.85), Some(0.85)];
     comparisons.extend(jobs.iter().zip(aims).map(|((job, ..), aim)| {
         let (ours, reference) = (ServerKind::Balanced, ServerKind::Leader);
@@ -165,24 +163,24 @@ fn comparisons(seconds: u32) -> Vec<Comparison> {
 }
 
 fn main() -> Result<()> {
-    let Args { compare, place, measurement } = Args::parse();
-    std::fs::create_dir_all(&place.dir).context("create the data directory")?;
+    let Args { compare, paths, measurement } = Args::parse();
+    std::fs::create_dir_all(&paths.dir).context("create the data directory")?;
     match measurement {
-        None => compare_all(&compare, &place),
-        Some(Measurement::Failover(args)) => failover::run(&args, &place),
-        Some(Measurement::Idle(args)) => idle::run(&args, &place),
-        Some(Measurement::Memory(args)) => memory::run(&args, &place),
-        Some(Measurement::Elections(args)) => elections::run(&args, &place),
-        Some(Measurement::Away(args)) => away::run(&args, &place),
-        Some(Measurement::Wiped(args)) => wiped::run(&args, &place),
-        Some(Measurement::Carrying(args)) => carrying::run(&args, &place),
-        Some(Measurement::Control(args)) => control::run(&args, &place),
-        Some(Measurement::Apart(args)) => apart::run(&args, &place),
-        Some(Measurement::Tracing(args)) => tracing::run(&args, &place),
+        None => compare_all(&compare, &paths),
+        Some(Measurement::Failover(args)) => failover::run(&args, &paths),
+        Some(Measurement::Idle(args)) => idle::run(&args, &paths),
+        Some(Measurement::Memory(args)) => memory::run(&args, &paths),
+        Some(Measurement::Elections(args)) => elections::run(&args, &paths),
+        Some(Measurement::Away(args)) => away::run(&args, &paths),
+        Some(Measurement::Wiped(args)) => wiped::run(&args, &paths),
+        Some(Measurement::Carrying(args)) => carrying::run(&args, &paths),
+        Some(Measurement::Control(args)) => control::run(&args, &paths),
+        Some(Measurement::Apart(args)) => apart::run(&args, &paths),
+        Some(Measurement::Tracing(args)) => tracing::run(&args, &paths),
     }
 }
 
-fn compare_all(args: &CompareArgs, place: &Place) -> Result<()> {
+fn compare_all(args: &CompareArgs, paths: &Paths) -> Result<()> {
     println!(
         "job                  replicas       cinderblock    reference      ratio   aim   reference"
     );
@@ -193,7 +191,7 @@ fn compare_all(args: &CompareArgs, place: &Place) -> Result<()> {
     for comparison in comparisons(args.seconds) {
         let (job, server) = (comparison.job.name, comparison.ours.describe());
         if !lacks(&args.only, job) && !lacks(&args.server, server) {
-            missed += usize::from(!run(args, place, &comparison)?);
+            missed += usize::from(!run(args, paths, &comparison)?);
         }
     }
     if missed > 0 {
@@ -202,17 +200,17 @@ fn compare_all(args: &CompareArgs, place: &Place) -> Result<()> {
     Ok(())
 }
 
-/// Runs one comparison. `false` if its aim was missed.
-fn run(args: &CompareArgs, place: &Place, comparison: &Comparison) -> Result<bool> {
-    let ours = Server::start(comparison.ours, &place.dir, &place.replica)?;
-    let reference = Server::start(comparison.reference, &place.dir, &place.replica)?;
+/// Runs one comparison. Returns `false` if it missed its aim.
+fn run(args: &CompareArgs, paths: &Paths, comparison: &Comparison) -> Result<bool> {
+    let ours = Server::start(comparison.ours, &paths.dir, &paths.replica)?;
+    let reference = Server::start(comparison.reference, &paths.dir, &paths.replica)?;
     for server in [&ours, &reference] {
         comparison.job.prepare(&server.uri())?;
     }
     let term = ours.term();
     let mut rates = (Vec::new(), Vec::new());
     for round in 0..args.rounds {
-        // In turn, so that neither always runs on a disk that the other has just left busy.
+        // Alternate the order, so that neither server always inherits a busy disk from the other.
         let order = if round % 2 == 0 { [true, false] } else { [false, true] };
         for first in order {
             let (server, into) =
@@ -237,7 +235,7 @@ fn run(args: &CompareArgs, place: &Place, comparison: &Comparison) -> Result<boo
         comparison.reference.describe(),
     );
     if ours.term() != term {
-        println!("    the leader changed meanwhile: term {term:?}, then {:?}", ours.term());
+        println!("    the leader changed during the run: term {term:?}, then {:?}", ours.term());
     }
     if args.json {
         let line = serde_json::json!({

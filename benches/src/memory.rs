@@ -1,4 +1,4 @@
-//! The memory that servers keep when their clients have left.
+//! Measures the memory that servers retain after their clients disconnect.
 
 use std::thread;
 use std::time::{Duration, Instant};
@@ -6,40 +6,39 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, anyhow};
 use nbd_testkit::{NbdClient, ServerProcess, process};
 
-use crate::Place;
+use crate::Paths;
 use crate::idle::{resident_mib, servers};
 use crate::server::{EXPORT, VOLUME_BYTES, cluster};
 
 /// Requests of each client in a round.
 const REQUESTS: u64 = 20;
 
-/// Stack of each client's thread.
+/// Stack size of each client thread.
 const STACK_BYTES: usize = 128 << 10;
 
-/// What to measure.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// Clients of each round, all attached at the same time.
+    /// Number of concurrent clients in each round.
     #[arg(long, default_value_t = 1000)]
     clients: usize,
-    /// Rounds.
+    /// Number of rounds.
     #[arg(long, default_value_t = 4)]
     rounds: usize,
     /// Size of a request in KiB.
     #[arg(long, default_value_t = 64)]
     request_kib: u64,
-    /// Seconds between the last client's end and the measurement.
+    /// Seconds between the last disconnect and the measurement.
     #[arg(long, default_value_t = 5)]
     settle_seconds: u64,
 }
 
-/// Lets clients write, read and leave, and prints a table.
+/// Runs rounds in which clients write, read and disconnect. Prints a table.
 ///
 /// # Errors
-/// A client that is not served.
-pub(crate) fn run(args: &Args, place: &Place) -> Result<()> {
+/// If a client's request fails.
+pub(crate) fn run(args: &Args, paths: &Paths) -> Result<()> {
     nbd_service::open_files::raise_limit();
-    let cluster = cluster(3, &place.dir, &place.replica);
+    let cluster = cluster(3, &paths.dir, &paths.replica);
     let balancer = cluster.balancer();
     let leader = cluster.wait_leader();
     let servers = servers(&cluster, leader, Some(&balancer));
@@ -64,7 +63,7 @@ pub(crate) fn run(args: &Args, place: &Place) -> Result<()> {
     let requests = (args.clients as u64 * REQUESTS) as f64;
     for round in 1..=args.rounds {
         let before = cpu();
-        let took = serve(args, &balancer)?;
+        let took = run_round(args, &balancer)?;
         let each = cpu().saturating_sub(before).as_secs_f64() * 1e6 / requests;
         thread::sleep(settle);
         let rate = requests / took.as_secs_f64();
@@ -73,9 +72,9 @@ pub(crate) fn run(args: &Args, place: &Place) -> Result<()> {
     Ok(())
 }
 
-/// Attaches all clients, lets them work at the same time, and detaches them. Gives the time that
-/// their requests took.
-fn serve(args: &Args, balancer: &ServerProcess) -> Result<Duration> {
+/// Attaches all clients, runs them concurrently, and disconnects them. Returns the time that their
+/// requests took.
+fn run_round(args: &Args, balancer: &ServerProcess) -> Result<Duration> {
     let mut clients = Vec::new();
     for _ in 0..args.clients {
         clients.push(balancer.connect(EXPORT)?);
@@ -85,7 +84,7 @@ fn serve(args: &Args, balancer: &ServerProcess) -> Result<Duration> {
     thread::scope(|scope| {
         let mut working = Vec::new();
         for (client, number) in clients.iter_mut().zip(0..) {
-            let work = move || exchange(client, number, bytes);
+            let work = move || write_and_read(client, number, bytes);
             working.push(thread::Builder::new().stack_size(STACK_BYTES).spawn_scoped(scope, work)?);
         }
         let mut ended = working.into_iter().map(thread::ScopedJoinHandle::join);
@@ -98,8 +97,8 @@ fn serve(args: &Args, balancer: &ServerProcess) -> Result<Duration> {
     Ok(took)
 }
 
-/// Writes and reads in turn, at places that clients share.
-fn exchange(client: &mut NbdClient, number: u64, bytes: u64) -> Result<()> {
+/// Alternates writes and reads. The offsets of different clients may overlap.
+fn write_and_read(client: &mut NbdClient, number: u64, bytes: u64) -> Result<()> {
     let len = usize::try_from(bytes)?;
     let data = vec![0xa5; len];
     for request in 0..REQUESTS / 2 {

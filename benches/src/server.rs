@@ -1,4 +1,4 @@
-//! The servers that are measured, each on a free loopback port with data of its own.
+//! The servers under test. Each has its own data and a free loopback port.
 
 use std::fs::{self, File};
 use std::net::TcpStream;
@@ -16,19 +16,18 @@ pub(crate) const VOLUME_BYTES: u64 = 1 << 30;
 /// Name of every export.
 pub(crate) const EXPORT: &str = "bench";
 
-/// Time a server has to accept connections.
+/// Timeout for a server to start accepting connections.
 const START_DEADLINE: Duration = Duration::from_secs(20);
 
-/// Which server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ServerKind {
     /// `nbd-replica`, one replica.
     Single,
     /// `nbd-replica`, three replicas on this machine, attached to the leader.
     Leader,
-    /// The same, attached to a follower.
+    /// Three replicas, attached to a follower.
     Follower,
-    /// The same, attached through a load balancer.
+    /// Three replicas, attached through a load balancer.
     Balanced,
     /// `qemu-nbd` on a raw file, every write durable when answered.
     QemuWritethrough,
@@ -52,11 +51,9 @@ impl ServerKind {
 /// A running server; stopped and its data removed when dropped.
 #[derive(Debug)]
 pub(crate) enum Server {
-    /// One of ours.
     Cluster(Cluster),
-    /// A load balancer, and one of ours behind it.
+    /// A load balancer and its cluster.
     Balanced(ServerProcess, Cluster),
-    /// Another's.
     Reference(Reference),
 }
 
@@ -94,7 +91,7 @@ impl Server {
         }
     }
 
-    /// Raft's term: a change means that the leader has changed in a measurement.
+    /// The Raft term. A change during a measurement means that there was an election.
     pub(crate) fn term(&self) -> Option<f64> {
         match self {
             Self::Cluster(cluster) | Self::Balanced(_, cluster) => {
@@ -105,15 +102,15 @@ impl Server {
     }
 }
 
-/// A serving cluster of this many replicas.
+/// Starts a cluster, and waits until it serves.
 ///
 /// # Panics
-/// If it does not come to serve.
+/// If the cluster does not serve in time.
 pub(crate) fn cluster(replicas: usize, dir: &Path, replica: &Path) -> Cluster {
     cluster_with_volumes_of(VOLUME_BYTES, replicas, dir, replica)
 }
 
-/// The same, with volumes of another size.
+/// Like [`cluster`], with the given default volume size.
 ///
 /// # Panics
 /// As [`cluster`].
@@ -138,18 +135,18 @@ pub(crate) struct Program {
 }
 
 impl Program {
-    /// Starts it, and waits until it listens at `port`.
-    fn start(mut command: Command, port: u16, what: &str) -> Result<Self> {
+    /// Starts the program, and waits until it listens on `port`.
+    fn start(mut command: Command, port: u16, name: &str) -> Result<Self> {
         command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
-        let child = command.spawn().with_context(|| format!("start {what}"))?;
+        let child = command.spawn().with_context(|| format!("start {name}"))?;
         let mut program = Self { child, port };
         let deadline = Instant::now() + START_DEADLINE;
         while TcpStream::connect(("127.0.0.1", port)).is_err() {
             if let Some(status) = program.child.try_wait()? {
-                bail!("{what} ended at once: {status}");
+                bail!("{name} exited during start-up: {status}");
             }
             if Instant::now() > deadline {
-                bail!("{what} did not listen within {START_DEADLINE:?}");
+                bail!("{name} did not listen within {START_DEADLINE:?}");
             }
             sleep(Duration::from_millis(20));
         }
@@ -159,13 +156,13 @@ impl Program {
 
 impl Drop for Program {
     fn drop(&mut self) {
-        // Only what this run started, by its pid.
+        // Errors are ignored because the process may have exited already.
         let _ = self.child.kill();
         let _ = self.child.wait();
     }
 }
 
-/// Another's server.
+/// A third-party server to compare with.
 #[derive(Debug)]
 pub(crate) struct Reference {
     program: Program,

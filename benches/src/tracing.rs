@@ -1,10 +1,9 @@
-//! What tracing takes away from writes: the same cluster without a collector, with one and no
-//! request sampled, and with one request in a thousand sampled.
+//! Measures the overhead of tracing on writes. Compares three clusters: no collector, a collector
+//! without sampling, and one request in a thousand sampled.
 //!
-//! The differences looked for are smaller than what a shared machine does to throughput from one
-//! run to the next. So there are many short rounds, each with every cluster in turn, and beside the
-//! rate the CPU time of balancer and replicas for each write is compared, which other programs
-//! touch less.
+//! The overhead is smaller than the run-to-run noise of a shared machine. The benchmark therefore
+//! runs many short rounds over all clusters. It also compares the CPU time per write of load
+//! balancer and replicas, which other programs affect less.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -15,25 +14,24 @@ use nbd_testkit::{Cluster, ClusterBuilder, ServerProcess, SpanCollector};
 
 use crate::fio::Job;
 use crate::server::{EXPORT, VOLUME_BYTES};
-use crate::{Place, median};
+use crate::{Paths, median};
 
-/// How much is measured.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// Rounds; in each, every cluster is written to once.
+    /// Number of rounds. Each round writes to every cluster once.
     #[arg(long, default_value_t = 15)]
     rounds: usize,
     /// Seconds of each run.
     #[arg(long, default_value_t = 4)]
     seconds: u32,
-    /// An `nbd-replica` that knows nothing of tracing, with its `nbd-lb` beside it, as a fourth
-    /// cluster: what the others are compared with then.
+    /// An `nbd-replica` built without tracing, to run as a fourth cluster and as the baseline.
+    /// `nbd-lb` must be in the same directory.
     #[arg(long)]
     without: Option<PathBuf>,
 }
 
-/// A cluster, and a load balancer in front of it.
-struct Traced {
+/// One tracing configuration: a cluster, its load balancer, and the results so far.
+struct TracedCluster {
     name: &'static str,
     cluster: Cluster,
     balancer: ServerProcess,
@@ -41,14 +39,14 @@ struct Traced {
     cpu_us: Vec<f64>,
 }
 
-impl Traced {
+impl TracedCluster {
     fn start(
         name: &'static str,
         replica: &Path,
-        place: &Place,
+        paths: &Paths,
         environment: &[(&str, &str)],
     ) -> Result<Self> {
-        let builder = Cluster::builder().replicas(3).program(replica).under(&place.dir);
+        let builder = Cluster::builder().replicas(3).program(replica).under(&paths.dir);
         let builder = builder.name("bench").default_size(&format!("{VOLUME_BYTES}B"));
         let with = |builder: ClusterBuilder, (name, value): &(&str, &str)| {
             builder.environment(name, value)
@@ -68,38 +66,38 @@ impl Traced {
 
     fn write(&mut self, seconds: u32) -> Result<()> {
         let before = self.cpu_s();
-        let moved = Job { seconds, ..JOB }.run_counted(&self.balancer.uri(EXPORT))?;
-        let writes = moved.bytes / f64::from(JOB.block_kib << 10);
-        self.rates.push(moved.bytes_per_second / f64::from(JOB.block_kib << 10));
+        let transferred = Job { seconds, ..JOB }.run_counted(&self.balancer.uri(EXPORT))?;
+        let writes = transferred.bytes / f64::from(JOB.block_kib << 10);
+        self.rates.push(transferred.bytes_per_second / f64::from(JOB.block_kib << 10));
         let took = self.cpu_s() - before;
         self.cpu_us.push(took * 1e6 / writes);
         Ok(())
     }
 }
 
-/// What is compared: small writes, of which there are most a second.
+/// Small writes have the highest request rate, and so the highest overhead.
 const JOB: Job =
     Job { name: "4k-randwrite-qd64", rw: "randwrite", block_kib: 4, depth: 64, seconds: 4 };
 
-pub(crate) fn run(args: &Args, place: &Place) -> Result<()> {
+pub(crate) fn run(args: &Args, paths: &Paths) -> Result<()> {
     let collector = SpanCollector::start();
     let endpoint = collector.endpoint();
-    let to_it = ("OTEL_EXPORTER_OTLP_ENDPOINT", &*endpoint);
+    let export = ("OTEL_EXPORTER_OTLP_ENDPOINT", &*endpoint);
     let ratio =
-        [to_it, ("OTEL_TRACES_SAMPLER", "traceidratio"), ("OTEL_TRACES_SAMPLER_ARG", "0.001")];
-    let none = [to_it, ("OTEL_TRACES_SAMPLER", "always_off")];
+        [export, ("OTEL_TRACES_SAMPLER", "traceidratio"), ("OTEL_TRACES_SAMPLER_ARG", "0.001")];
+    let none = [export, ("OTEL_TRACES_SAMPLER", "always_off")];
     let mut clusters = Vec::new();
     if let Some(replica) = &args.without {
-        clusters.push(Traced::start("no tracing built in", replica, place, &[])?);
+        clusters.push(TracedCluster::start("no tracing built in", replica, paths, &[])?);
     }
-    clusters.push(Traced::start("no collector", &place.replica, place, &[])?);
-    clusters.push(Traced::start("nothing sampled", &place.replica, place, &none)?);
-    clusters.push(Traced::start("1 in 1000 sampled", &place.replica, place, &ratio)?);
+    clusters.push(TracedCluster::start("no collector", &paths.replica, paths, &[])?);
+    clusters.push(TracedCluster::start("nothing sampled", &paths.replica, paths, &none)?);
+    clusters.push(TracedCluster::start("1 in 1000 sampled", &paths.replica, paths, &ratio)?);
     for round in 0..args.rounds {
-        // Who begins changes: whatever a run leaves behind is not always the same one's.
+        // Rotate the order, so that after-effects of a run do not always hit the same cluster.
         for turn in 0..clusters.len() {
-            let place = (round + turn) % clusters.len();
-            clusters[place].write(args.seconds)?;
+            let index = (round + turn) % clusters.len();
+            clusters[index].write(args.seconds)?;
         }
     }
     println!("4 KiB writes at depth 64 through a load balancer, {} rounds", args.rounds);
@@ -108,7 +106,7 @@ pub(crate) fn run(args: &Args, place: &Place) -> Result<()> {
     let ratios = |own: &[f64], first: &[f64]| {
         median(&mut own.iter().zip(first).map(|(own, first)| own / first).collect::<Vec<_>>())
     };
-    for Traced { name, rates, cpu_us, .. } in &clusters {
+    for TracedCluster { name, rates, cpu_us, .. } in &clusters {
         println!(
             "{name:<20} {:>6.0} {:>7.3} {:>16.1} {:>7.3}",
             median(&mut rates.clone()),

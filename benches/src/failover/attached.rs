@@ -1,6 +1,5 @@
-//! One client, attached to a replica that stays, writes 4 KiB blocks one after the other. What
-//! counts is the time from just before the leader is lost to the acknowledgement of the first write
-//! that was sent after it.
+//! One client writes 4 KiB blocks sequentially through a surviving replica. The stall lasts from
+//! just before the leader fails until the first later write is acknowledged.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -11,64 +10,68 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result};
 use nbd_testkit::{Cluster, ConnectOptions, NbdClient};
 
-use super::Way;
+use super::LeaderFault;
 use crate::server::{EXPORT, VOLUME_BYTES};
 
-/// Bytes of each write.
 const BLOCK_BYTES: usize = 4096;
 
 /// Writes acknowledged before the leader is lost.
 const WRITES_BEFORE: usize = 100;
 
-/// Time in which the first write must be acknowledged, or the measurement is given up.
-const GIVE_UP: Duration = Duration::from_secs(30);
+/// The measurement fails if a write takes longer than this.
+const WRITE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Loses the leader once. Gives the stall.
-pub(super) fn lose_leader(cluster: &mut Cluster, way: &Way) -> Result<Duration> {
+/// Fails the leader once, and returns the length of the stall.
+pub(super) fn fail_leader(cluster: &mut Cluster, fault: &LeaderFault) -> Result<Duration> {
     cluster.wait_until_serving();
     let leader = cluster.wait_leader();
     let survivor = cluster.followers()[0];
-    let options =
-        ConnectOptions { export: EXPORT.to_owned(), timeout: GIVE_UP, ..ConnectOptions::default() };
+    let options = ConnectOptions {
+        export: EXPORT.to_owned(),
+        timeout: WRITE_TIMEOUT,
+        ..ConnectOptions::default()
+    };
     let address = cluster.at(survivor).nbd_address();
     let client = NbdClient::connect_with(address, &options).context("attach to a follower")?;
     let stop = Arc::new(AtomicBool::new(false));
     let (writer, writes) = start_writer(client, Arc::clone(&stop));
     for _ in 0..WRITES_BEFORE {
-        writes.recv_timeout(GIVE_UP).context("write before the leader is lost")?;
+        writes.recv_timeout(WRITE_TIMEOUT).context("write before the leader is lost")?;
     }
     let lost = Instant::now();
-    (way.lose)(cluster.at_mut(leader));
+    (fault.inject)(cluster.at_mut(leader));
     let stall = first_after(&writes, lost);
     stop.store(true, Ordering::Relaxed);
-    (way.restore)(cluster.at_mut(leader));
+    (fault.restore)(cluster.at_mut(leader));
     let _ = writer.join();
     stall
 }
 
-/// From `lost` to the end of the first write that was sent after it.
+/// The time from `lost` until the first write sent after `lost` is acknowledged.
 fn first_after(writes: &Receiver<(Instant, Instant)>, lost: Instant) -> Result<Duration> {
     loop {
         let (sent, done) =
-            writes.recv_timeout(GIVE_UP).context("write after the leader is lost")?;
+            writes.recv_timeout(WRITE_TIMEOUT).context("write after the leader is lost")?;
         if sent >= lost {
             return Ok(done - lost);
         }
     }
 }
 
-/// Writes until told to stop, and tells when each write was sent and acknowledged.
+/// Starts a thread that writes until `stop` is set. It reports the send and completion time of each
+/// write.
 fn start_writer(
     mut client: NbdClient,
     stop: Arc<AtomicBool>,
 ) -> (thread::JoinHandle<()>, Receiver<(Instant, Instant)>) {
-    let (told, writes) = channel();
+    let (sender, writes) = channel();
     let writer = thread::spawn(move || {
         let block = [0x5a; BLOCK_BYTES];
         let mut offset = 0;
         while !stop.load(Ordering::Relaxed) {
             let sent = Instant::now();
-            if client.write(offset, &block).is_err() || told.send((sent, Instant::now())).is_err() {
+            if client.write(offset, &block).is_err() || sender.send((sent, Instant::now())).is_err()
+            {
                 return;
             }
             offset = (offset + BLOCK_BYTES as u64) % VOLUME_BYTES;

@@ -1,7 +1,6 @@
-//! Clients attached through a load balancer, whose every answer is checked. What counts is, for
-//! each leader lost, the longest time that any of them got no answer although it had asked, until
-//! the next one is lost: the lost node's return may cost something, too. Times below 20 ms count
-//! as none.
+//! Clients attach through a load balancer, and verify every reply. The result for each failover is
+//! the longest stall of any client before the next failover. This includes stalls that the node's
+//! return causes. Stalls below 20 ms count as zero.
 
 use std::time::{Duration, Instant};
 
@@ -9,29 +8,29 @@ use anyhow::{Result, anyhow};
 use nbd_testkit::load::{Load, LoadOptions, Stall};
 use nbd_testkit::{ServerProcess, seed};
 
-use super::Way;
-use crate::Place;
+use super::LeaderFault;
+use crate::Paths;
 use crate::server::cluster;
 
-/// Answers that each client gets before the leader is lost, and after.
+/// Replies that each client must receive before and after each failover.
 const ANSWERS_BETWEEN: u64 = 100;
 
-/// What a measurement came to; with anything else it fails.
-pub(super) struct Balanced {
-    /// For each leader lost.
+/// The result of a successful measurement.
+pub(super) struct FailoverResult {
+    /// The longest stall of each failover.
     pub(super) stalls: Vec<Duration>,
-    /// Requests answered, all of them rightly and over the first connection of their client.
+    /// Number of requests that were answered correctly, all without a reconnect.
     pub(super) answers: u64,
-    /// Operations on sectors that all clients share, found to be linearizable.
+    /// Number of operations on shared sectors that passed the linearizability check.
     pub(super) checked: usize,
 }
 
-/// Loses the leader so many times.
+/// Fails the leader `times` times.
 ///
 /// # Errors
-/// A connection that broke, an error reply, an answer that does not come, wrong bytes.
-pub(super) fn run(way: &Way, times: usize, place: &Place) -> Result<Balanced> {
-    let mut cluster = cluster(3, &place.dir, &place.replica);
+/// On a disconnect, an error reply, a missing reply or wrong data.
+pub(super) fn run(fault: &LeaderFault, times: usize, paths: &Paths) -> Result<FailoverResult> {
+    let mut cluster = cluster(3, &paths.dir, &paths.replica);
     let balancer = cluster.balancer();
     let seed = seed();
     let load = Load::start(&[balancer.target()], LoadOptions { seed, ..LoadOptions::default() });
@@ -41,9 +40,9 @@ pub(super) fn run(way: &Way, times: usize, place: &Place) -> Result<Balanced> {
         wait_for_answers(&load, &balancer)?;
         let leader = cluster.wait_leader();
         begins.push(Instant::now());
-        (way.lose)(cluster.at_mut(leader));
+        (fault.inject)(cluster.at_mut(leader));
         wait_for_answers(&load, &balancer)?;
-        (way.restore)(cluster.at_mut(leader));
+        (fault.restore)(cluster.at_mut(leader));
     }
     cluster.wait_until_serving();
     wait_for_answers(&load, &balancer)?;
@@ -54,7 +53,7 @@ pub(super) fn run(way: &Way, times: usize, place: &Place) -> Result<Balanced> {
     let checked = finished.check_history().map_err(|failure| anyhow!(failure))?;
     cluster.wait_until_equal();
     let stalls = longest(&begins, &finished.stalls);
-    Ok(Balanced { stalls, answers: finished.operations, checked })
+    Ok(FailoverResult { stalls, answers: finished.operations, checked })
 }
 
 fn wait_for_answers(load: &Load, balancer: &ServerProcess) -> Result<()> {
@@ -62,10 +61,10 @@ fn wait_for_answers(load: &Load, balancer: &ServerProcess) -> Result<()> {
     load.wait_for_answers(ANSWERS_BETWEEN).map_err(explain)
 }
 
-/// The longest stall from each beginning to the next.
+/// The longest stall between each failover and the next.
 fn longest(begins: &[Instant], stalls: &[Stall]) -> Vec<Duration> {
-    let of_one = |(place, begin): (usize, &Instant)| {
-        let next = begins.get(place + 1);
+    let of_one = |(index, begin): (usize, &Instant)| {
+        let next = begins.get(index + 1);
         let within =
             |stall: &&Stall| stall.end >= *begin && next.is_none_or(|next| stall.end < *next);
         stalls.iter().filter(within).map(Stall::length).max().unwrap_or_default()

@@ -1,9 +1,9 @@
-//! Clients that write as fast as they can, and know what must be on the volume.
+//! Clients that write at full speed and verify the volume.
 //!
-//! Each client has a part of the volume to itself. It writes this part from end to end, and then
-//! again and again in a scattered order. No two writes of one place are under way at a time, so the
-//! last write of a place is what must be there. Now and then a client reads a place. In the end,
-//! the whole volume is read.
+//! Each client owns one region of the volume, divided into blocks of the write size. It writes the
+//! region sequentially once, and then repeatedly in a scattered order. A block has at most one
+//! write in flight, so it must hold its last write. Clients read a block now and then, and the
+//! whole volume is read at the end.
 
 use std::collections::HashMap;
 use std::ops::Range;
@@ -16,44 +16,44 @@ use anyhow::{Context, Result, anyhow, bail, ensure};
 use nbd_proto::Command;
 use nbd_testkit::{NbdClient, ServerProcess};
 
-/// Writes that a client has under way.
+/// In-flight writes of each client.
 const DEPTH: usize = 8;
 
-/// After so many writes, a client reads a place.
+/// A client verifies one block after this many writes.
 const WRITES_PER_READ: u64 = 64;
 
-/// Repeated over a whole place: which place it is, and which write.
+/// Size of the stamp that is repeated to fill a block. A stamp holds the block and write numbers.
 const STAMP_BYTES: usize = 16;
 
-/// Without a factor in common with the places of a part, unless there are billions: a multiple of
-/// it for each write visits all places.
+/// Coprime to the number of blocks in a region, unless there are billions. Its multiples therefore
+/// visit every block.
 const SCATTER: u64 = 2_654_435_761;
 
-/// What the clients and their owner share.
+/// State shared between the client threads and the [`Load`].
 #[derive(Debug, Default)]
 struct Shared {
     stop: AtomicBool,
     /// Bytes that were acknowledged.
     written: AtomicU64,
-    /// Clients that have written all of their part.
+    /// Number of clients that have written their whole region.
     full: AtomicU64,
-    /// Why the first client that failed did.
+    /// The first failure of any client.
     failure: Mutex<Option<String>>,
 }
 
-/// Clients at work.
+/// The running clients.
 #[derive(Debug)]
 pub(super) struct Load {
     shared: Arc<Shared>,
-    clients: Vec<JoinHandle<Part>>,
+    clients: Vec<JoinHandle<Region>>,
 }
 
-/// A client's part of the volume, in places of one write each.
+/// One client's region of the volume.
 #[derive(Debug)]
-struct Part {
+struct Region {
     write_bytes: usize,
-    places: Range<u64>,
-    /// For each place, the number of its last write.
+    blocks: Range<u64>,
+    /// For each block, the number of its last write.
     last: Vec<u64>,
 }
 
@@ -66,20 +66,20 @@ impl Load {
         write_bytes: u64,
         clients: u64,
     ) -> Result<Self> {
-        let (shared, places) = (Arc::new(Shared::default()), size / write_bytes);
+        let (shared, blocks) = (Arc::new(Shared::default()), size / write_bytes);
         let mut threads = Vec::new();
         for number in 0..clients {
             let mut client = server.connect(volume).context("attach a client")?;
             ensure!(client.size() >= size, "the volume has {} bytes", client.size());
-            let places = places * number / clients..places * (number + 1) / clients;
-            let mut part = Part::new(places, usize::try_from(write_bytes)?)?;
+            let blocks = blocks * number / clients..blocks * (number + 1) / clients;
+            let mut region = Region::new(blocks, usize::try_from(write_bytes)?)?;
             let shared = Arc::clone(&shared);
             threads.push(thread::spawn(move || {
-                if let Err(error) = part.write(&mut client, &shared) {
+                if let Err(error) = region.write(&mut client, &shared) {
                     let failure = format!("client {number}: {error:#}");
                     lock(&shared.failure).get_or_insert(failure);
                 }
-                part
+                region
             }));
         }
         Ok(Self { shared, clients: threads })
@@ -88,7 +88,7 @@ impl Load {
     /// Bytes that were acknowledged so far.
     ///
     /// # Errors
-    /// What a client met: an error, wrong bytes, the end of its connection.
+    /// If a client got an error reply or wrong data, or lost its connection.
     pub(super) fn written(&self) -> Result<u64> {
         match &*lock(&self.shared.failure) {
             Some(failure) => bail!("{failure}"),
@@ -108,20 +108,19 @@ impl Load {
         Ok(())
     }
 
-    /// Stops the clients, and reads the whole volume, which they must have
-    /// [written](Self::wait_until_full).
+    /// Stops the clients, and verifies the whole volume. Call [`Self::wait_until_full`] first.
     ///
     /// # Errors
     /// As [`written`](Self::written).
     pub(super) fn finish(mut self, server: &ServerProcess, volume: &str) -> Result<()> {
         self.shared.stop.store(true, Ordering::Relaxed);
-        let parts = self.clients.drain(..).map(JoinHandle::join).collect::<Result<Vec<_>, _>>();
-        let parts = parts.map_err(|_| anyhow!("a client panicked"))?;
+        let regions = self.clients.drain(..).map(JoinHandle::join).collect::<Result<Vec<_>, _>>();
+        let regions = regions.map_err(|_| anyhow!("a client panicked"))?;
         self.written()?;
-        let mut client = server.connect(volume).context("attach to read all")?;
-        for part in parts {
-            for place in part.places.clone() {
-                part.check(&mut client, place)?;
+        let mut client = server.connect(volume).context("attach to verify the volume")?;
+        for region in regions {
+            for block in region.blocks.clone() {
+                region.check(&mut client, block)?;
             }
         }
         Ok(())
@@ -130,97 +129,97 @@ impl Load {
 
 impl Drop for Load {
     fn drop(&mut self) {
-        // They end with their connection at the latest.
+        // The threads are not joined. They exit when their connections close, at the latest.
         self.shared.stop.store(true, Ordering::Relaxed);
     }
 }
 
-impl Part {
-    fn new(places: Range<u64>, write_bytes: usize) -> Result<Self> {
-        ensure!(!places.is_empty(), "there are more clients than places to write");
-        let last = vec![0; usize::try_from(places.end - places.start)?];
-        Ok(Self { write_bytes, places, last })
+impl Region {
+    fn new(blocks: Range<u64>, write_bytes: usize) -> Result<Self> {
+        ensure!(!blocks.is_empty(), "there are more clients than blocks to write");
+        let last = vec![0; usize::try_from(blocks.end - blocks.start)?];
+        Ok(Self { write_bytes, blocks, last })
     }
 
-    /// Writes until told to stop, and waits for all answers.
+    /// Writes until the load stops, and waits for all replies.
     fn write(&mut self, client: &mut NbdClient, shared: &Shared) -> Result<()> {
-        let count = self.places.end - self.places.start;
-        // The places of writes under way, by their cookies.
-        let mut flights: HashMap<u64, u64> = HashMap::new();
+        let count = self.blocks.end - self.blocks.start;
+        // The block of each in-flight write, by cookie.
+        let mut in_flight: HashMap<u64, u64> = HashMap::new();
         let mut number = 0;
         while !shared.stop.load(Ordering::Relaxed) {
             let scattered = number >= count;
             let nth = if scattered { number.wrapping_mul(SCATTER) % count } else { number };
-            let place = self.places.start + nth;
-            while flights.len() == DEPTH || flights.values().any(|busy| *busy == place) {
-                self.take_answer(client, &mut flights, shared)?;
+            let block = self.blocks.start + nth;
+            while in_flight.len() == DEPTH || in_flight.values().any(|busy| *busy == block) {
+                self.receive_reply(client, &mut in_flight, shared)?;
             }
             number += 1;
             if number == count {
-                while !flights.is_empty() {
-                    self.take_answer(client, &mut flights, shared)?;
+                while !in_flight.is_empty() {
+                    self.receive_reply(client, &mut in_flight, shared)?;
                 }
                 shared.full.fetch_add(1, Ordering::Relaxed);
             }
             self.last[usize::try_from(nth)?] = number;
-            let (offset, len) = (self.offset(place), self.write_bytes as u64);
-            let content = content(place, number, self.write_bytes);
-            flights.insert(client.send(&Command::Write { offset, len }, &content)?, place);
+            let (offset, len) = (self.offset(block), self.write_bytes as u64);
+            let content = content(block, number, self.write_bytes);
+            in_flight.insert(client.send(&Command::Write { offset, len }, &content)?, block);
             if scattered && number.is_multiple_of(WRITES_PER_READ) {
-                while flights.values().any(|busy| *busy == place) {
-                    self.take_answer(client, &mut flights, shared)?;
+                while in_flight.values().any(|busy| *busy == block) {
+                    self.receive_reply(client, &mut in_flight, shared)?;
                 }
-                self.check(client, place)?;
+                self.check(client, block)?;
             }
         }
-        while !flights.is_empty() {
-            self.take_answer(client, &mut flights, shared)?;
+        while !in_flight.is_empty() {
+            self.receive_reply(client, &mut in_flight, shared)?;
         }
         Ok(())
     }
 
-    fn take_answer(
+    fn receive_reply(
         &self,
         client: &mut NbdClient,
-        flights: &mut HashMap<u64, u64>,
+        in_flight: &mut HashMap<u64, u64>,
         shared: &Shared,
     ) -> Result<()> {
         let (cookie, outcome) = client.receive()?;
-        flights.remove(&cookie).context("an answer to nothing")?;
+        in_flight.remove(&cookie).context("a reply has an unknown cookie")?;
         outcome.context("write")?;
         shared.written.fetch_add(self.write_bytes as u64, Ordering::Relaxed);
         Ok(())
     }
 
-    const fn offset(&self, place: u64) -> u64 {
-        place * self.write_bytes as u64
+    const fn offset(&self, block: u64) -> u64 {
+        block * self.write_bytes as u64
     }
 
-    /// Reads a place of which no write is under way.
-    fn check(&self, client: &mut NbdClient, place: u64) -> Result<()> {
-        let found = client.read(self.offset(place), self.write_bytes).context("read")?;
-        let number = self.last[usize::try_from(place - self.places.start)?];
-        if found == content(place, number, self.write_bytes) {
+    /// Verifies a block that has no write in flight.
+    fn check(&self, client: &mut NbdClient, block: u64) -> Result<()> {
+        let found = client.read(self.offset(block), self.write_bytes).context("read")?;
+        let number = self.last[usize::try_from(block - self.blocks.start)?];
+        if found == content(block, number, self.write_bytes) {
             return Ok(());
         }
         let shown: String = found[..STAMP_BYTES].iter().map(|b| format!("{b:02x}")).collect();
-        bail!("wrong bytes at {}: {shown}..., not write {number}", self.offset(place))
+        bail!("wrong bytes at {}: {shown}..., not write {number}", self.offset(block))
     }
 }
 
-/// What a write leaves: its stamp, over and over.
-fn content(place: u64, number: u64, len: usize) -> Vec<u8> {
+/// The data of a write: its stamp, repeated.
+fn content(block: u64, number: u64, len: usize) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(len);
-    bytes.extend_from_slice(&place.to_le_bytes());
+    bytes.extend_from_slice(&block.to_le_bytes());
     bytes.extend_from_slice(&number.to_le_bytes());
-    // Doubled each time: a loop over stamps would take the processor from the servers.
+    // Double the buffer each time, because a loop over stamps would take CPU time from the servers.
     while bytes.len() < len {
         bytes.extend_from_within(..bytes.len().min(len - bytes.len()));
     }
     bytes
 }
 
-/// A client that panicked leaves nothing half changed.
+/// Ignores poisoning, because a panic cannot leave the protected state inconsistent.
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

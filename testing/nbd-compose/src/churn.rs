@@ -1,4 +1,4 @@
-//! Clients that attach, read and leave, one after the other, while load balancers die.
+//! Short-lived clients that attach, read and disconnect while load balancers fail.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -10,120 +10,126 @@ use nbd_testkit::{ClientError, ConnectOptions, NbdClient, Target};
 
 use crate::poll::wait_for;
 
-/// Clients at a time.
+/// Number of concurrent clients.
 const CLIENTS: usize = 2;
 
-/// Clients that must come and go while a fault lasts.
-const VISITS_MIN: usize = 2 * CLIENTS;
+/// Minimum number of connections that must complete during a fault.
+const ATTEMPTS_MIN: usize = 2 * CLIENTS;
 
-/// Time for one of them; far above what it takes, with a load balancer that stands still too.
-const CLIENT_MAX: Duration = Duration::from_secs(20);
+/// Client timeout. Generous even when a load balancer is frozen.
+const CLIENT_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// One client that came and went.
+/// One connection, from attach to disconnect.
 #[derive(Debug)]
-struct Visit {
+struct Attempt {
     begin: Instant,
     end: Instant,
     error: Option<String>,
 }
 
-/// Clients that come and go until they are told to stop.
+/// Threads that connect repeatedly until they are stopped.
 #[derive(Debug)]
-pub(crate) struct Attaching {
+pub(crate) struct Churn {
     stop: Arc<AtomicBool>,
-    /// How many have come and gone.
-    visits: Arc<AtomicUsize>,
-    threads: Vec<JoinHandle<Vec<Visit>>>,
+    /// Number of completed attempts.
+    attempts: Arc<AtomicUsize>,
+    threads: Vec<JoinHandle<Vec<Attempt>>>,
 }
 
-impl Attaching {
-    /// Clients that attach to a volume which is there, at `target`.
+impl Churn {
+    /// Starts clients that attach to an existing volume at `target`.
     pub(crate) fn start(target: &Target, volume: &str) -> Self {
         let (stop, ended) = (Arc::<AtomicBool>::default(), Arc::<AtomicUsize>::default());
         let thread = || {
             let (target, stop, ended) = (target.clone(), Arc::clone(&stop), Arc::clone(&ended));
             let options = ConnectOptions {
                 export: volume.to_owned(),
-                timeout: CLIENT_MAX,
+                timeout: CLIENT_TIMEOUT,
                 ..ConnectOptions::default()
             };
             thread::spawn(move || {
-                let mut visits = Vec::new();
+                let mut attempts = Vec::new();
                 while !stop.load(Ordering::Relaxed) {
                     let begin = Instant::now();
-                    let error = visit(&target, &options).err().map(|error| error.to_string());
-                    visits.push(Visit { begin, end: Instant::now(), error });
+                    let error = attempt(&target, &options).err().map(|error| error.to_string());
+                    attempts.push(Attempt { begin, end: Instant::now(), error });
                     ended.fetch_add(1, Ordering::Relaxed);
                 }
-                visits
+                attempts
             })
         };
         let threads = (0..CLIENTS).map(|_| thread()).collect();
-        Self { stop, visits: ended, threads }
+        Self { stop, attempts: ended, threads }
     }
 
-    /// Waits until enough clients have come and gone from now on.
+    /// Waits until enough new attempts have completed.
     ///
     /// # Errors
-    /// They do not within the time that anything has.
-    pub(crate) fn wait_for_visits(&self) -> anyhow::Result<()> {
-        // Each of those that are there now may have come before.
-        let enough = self.visits.load(Ordering::Relaxed) + CLIENTS + VISITS_MIN;
-        wait_for("clients to come and go", || {
-            let visits = self.visits.load(Ordering::Relaxed);
-            if visits < enough {
-                bail!("{visits} of {enough} have");
+    /// On timeout.
+    pub(crate) fn wait_for_attempts(&self) -> anyhow::Result<()> {
+        // Attempts that are already in progress do not count.
+        let enough = self.attempts.load(Ordering::Relaxed) + CLIENTS + ATTEMPTS_MIN;
+        wait_for("short-lived clients to complete", || {
+            let attempts = self.attempts.load(Ordering::Relaxed);
+            if attempts < enough {
+                bail!("{attempts} of {enough} have completed");
             }
             Ok(())
         })
     }
 
-    /// Stops, and holds all clients to what they may see of a fault that began in `began`, from the
-    /// command's start to its end, and went on until `until`: those that came afterwards were
-    /// served. One whose handshake was under way at that moment may have lost its connection, each
-    /// at most once. Some must have come and gone while the fault lasted.
+    /// Stops the clients, checks their results, and returns a summary.
+    ///
+    /// `began` holds the start and end time of the command that injected the fault, and `until` is
+    /// the end of the fault. Only attempts that overlap with the command may fail, at most as many
+    /// as there are clients. Some attempts must have completed during the fault.
     ///
     /// # Errors
-    /// What was not so.
+    /// If one of these conditions does not hold.
     pub(crate) fn finish(
         self,
         began: (Instant, Instant),
         until: Instant,
     ) -> anyhow::Result<String> {
         self.stop.store(true, Ordering::Relaxed);
-        let mut visits = Vec::new();
+        let mut attempts = Vec::new();
         for thread in self.threads {
-            visits.extend(thread.join().map_err(|_| anyhow!("a client panicked"))?);
+            attempts.extend(thread.join().map_err(|_| anyhow!("a client panicked"))?);
         }
-        judge(&visits, began, until)
+        check_attempts(&attempts, began, until)
     }
 }
 
-fn judge(visits: &[Visit], began: (Instant, Instant), until: Instant) -> anyhow::Result<String> {
-    let hit = |visit: &&Visit| visit.begin < began.1 && visit.end > began.0;
-    let failed = || visits.iter().filter(|visit| visit.error.is_some());
-    if let Some(Visit { error, .. }) = failed().find(|visit| !hit(visit)) {
+fn check_attempts(
+    attempts: &[Attempt],
+    began: (Instant, Instant),
+    until: Instant,
+) -> anyhow::Result<String> {
+    let hit = |attempt: &&Attempt| attempt.begin < began.1 && attempt.end > began.0;
+    let failed = || attempts.iter().filter(|attempt| attempt.error.is_some());
+    if let Some(Attempt { error, .. }) = failed().find(|attempt| !hit(attempt)) {
         bail!("a client was not served: {}", error.as_deref().unwrap_or_default());
     }
     let broken = failed().count();
     if broken > CLIENTS {
-        bail!("{broken} clients lost their connection, and no more than {CLIENTS} were attaching");
+        bail!("{broken} clients lost their connection, but at most {CLIENTS} were attaching");
     }
-    let within = |visit: &&Visit| visit.begin >= began.1 && visit.end <= until;
-    let meanwhile = visits.iter().filter(within).count();
-    if meanwhile < VISITS_MIN {
-        bail!("only {meanwhile} clients came and went while the fault lasted");
+    let within = |attempt: &&Attempt| attempt.begin >= began.1 && attempt.end <= until;
+    let during_fault = attempts.iter().filter(within).count();
+    if during_fault < ATTEMPTS_MIN {
+        bail!("only {during_fault} clients completed during the fault");
     }
-    let longest = visits.iter().map(|visit| visit.end - visit.begin).max().unwrap_or_default();
+    let longest =
+        attempts.iter().map(|attempt| attempt.end - attempt.begin).max().unwrap_or_default();
     Ok(format!(
-        "{} clients attached, {meanwhile} of them meanwhile, {broken} at that moment again; \
+        "{} clients attached, {during_fault} during the fault, {broken} disconnected by it; \
          longest {:.2} s",
-        visits.len(),
+        attempts.len(),
         longest.as_secs_f64()
     ))
 }
 
-fn visit(target: &Target, options: &ConnectOptions) -> Result<(), ClientError> {
+fn attempt(target: &Target, options: &ConnectOptions) -> Result<(), ClientError> {
     let mut client = NbdClient::connect_with(target.address(), options)?;
     client.read(0, 4096)?;
     client.disconnect().map(drop)
@@ -133,29 +139,29 @@ fn visit(target: &Target, options: &ConnectOptions) -> Result<(), ClientError> {
 mod tests {
     use super::*;
 
-    /// Judges visits given as begin and end in milliseconds and whether they failed; the fault
-    /// begins between 100 and 110 and is over at 1000.
-    fn judged(visits: &[(u64, u64, bool)]) -> anyhow::Result<String> {
+    /// Checks attempts given as (start, end, failed), in milliseconds. The fault is injected
+    /// between 100 and 110, and ends at 1000.
+    fn check(attempts: &[(u64, u64, bool)]) -> anyhow::Result<String> {
         let zero = Instant::now();
         let at = |ms: u64| zero + Duration::from_millis(ms);
-        let visit = |&(begin, end, failed): &(u64, u64, bool)| Visit {
+        let attempt = |&(begin, end, failed): &(u64, u64, bool)| Attempt {
             begin: at(begin),
             end: at(end),
             error: failed.then(|| "closed".to_owned()),
         };
-        let visits: Vec<_> = visits.iter().map(visit).collect();
-        judge(&visits, (at(100), at(110)), at(1000))
+        let attempts: Vec<_> = attempts.iter().map(attempt).collect();
+        check_attempts(&attempts, (at(100), at(110)), at(1000))
     }
 
     #[test]
-    fn only_who_was_attaching_may_lose_the_connection() {
+    fn only_attempts_during_the_injection_may_fail() {
         let fine = [(200, 210, false), (210, 220, false), (300, 310, false), (400, 500, false)];
-        assert!(judged(&fine).is_ok());
-        assert!(judged(&[&fine[..], &[(95, 105, true), (109, 130, true)]].concat()).is_ok());
-        assert!(judged(&[&fine[..], &[(111, 120, true)]].concat()).is_err(), "it came later");
-        assert!(judged(&[&fine[..], &[(50, 99, true)]].concat()).is_err(), "it left before");
+        assert!(check(&fine).is_ok());
+        assert!(check(&[&fine[..], &[(95, 105, true), (109, 130, true)]].concat()).is_ok());
+        assert!(check(&[&fine[..], &[(111, 120, true)]].concat()).is_err(), "started later");
+        assert!(check(&[&fine[..], &[(50, 99, true)]].concat()).is_err(), "ended earlier");
         let thrice = [(95, 105, true), (95, 104, true), (104, 120, true)];
-        assert!(judged(&[&fine[..], &thrice].concat()).is_err());
-        assert!(judged(&fine[..3]).is_err(), "too few");
+        assert!(check(&[&fine[..], &thrice].concat()).is_err());
+        assert!(check(&fine[..3]).is_err(), "too few");
     }
 }

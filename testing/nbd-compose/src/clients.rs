@@ -1,4 +1,4 @@
-//! Other people's clients, at the one published address.
+//! Runs third-party NBD clients against the published address.
 
 use std::fs::{self, File};
 use std::io::Read as _;
@@ -12,53 +12,51 @@ use nbd_testkit::tools::missing;
 use crate::cluster::Cluster;
 use crate::subprocess;
 
-/// Time for one run of a client.
-const CLIENT_MAX: Duration = Duration::from_secs(60);
+const CLIENT_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The programs.
 const TOOLS: [&str; 3] = ["nbdinfo", "nbdcopy", "qemu-io"];
 
-/// Size of a volume that nobody gave one, as compose.yaml has it.
+/// The default volume size in compose.yaml.
 const DEFAULT_SIZE: &str = "1073741824";
 
 /// Bytes of the image that is copied in.
 pub(crate) const IMAGE_BYTES: usize = 8 << 20;
 
-/// Bytes that qemu-io writes, and the volume for it.
+/// Bytes that qemu-io writes.
 pub(crate) const PATTERN_BYTES: usize = 2 << 20;
 
 const QEMU_VOLUME: &str = "by-qemu-io";
 
 const COPY_VOLUME: &str = "by-nbdcopy";
 
-/// An image that was copied into a volume, to be found there ever after.
+/// An image that was copied into a volume, kept for later verification.
 #[derive(Debug)]
-pub(crate) struct Copied {
+pub(crate) struct CopiedImage {
     directory: tempfile::TempDir,
     image: PathBuf,
 }
 
-/// Has each client do what it is for.
+/// Exercises each client. Returns `Ok(None)` if any of them is not installed.
 ///
 /// # Errors
-/// One fails, or sees what is not so. `Ok(None)`: some are not installed.
-pub(crate) fn use_all(cluster: &Cluster) -> anyhow::Result<Option<Copied>> {
+/// If a client fails or reads wrong data.
+pub(crate) fn run_all(cluster: &Cluster) -> anyhow::Result<Option<CopiedImage>> {
     if !missing(&TOOLS).is_empty() {
         return Ok(None);
     }
     let size = run("nbdinfo", &["--size", &cluster.uri("by-nbdinfo")])?;
     if size.trim() != DEFAULT_SIZE {
-        bail!("nbdinfo says that a new volume has {size:?} bytes");
+        bail!("nbdinfo reports that a new volume has {size:?} bytes");
     }
     let write = format!("write -P 0xa5 1M {PATTERN_BYTES}");
     let commands = [&write, "flush", "read -P 0xa5 1M 2M", "read -P 0 0 1M", "read -P 0 3M 64k"];
-    let mut words = vec!["-f", "raw"];
-    words.extend(commands.iter().flat_map(|command| ["-c", command]));
+    let mut args = vec!["-f", "raw"];
+    args.extend(commands.iter().flat_map(|command| ["-c", command]));
     let uri = cluster.uri(QEMU_VOLUME);
-    words.push(&uri);
-    let said = run("qemu-io", &words)?;
-    if said.contains("verification failed") || said.contains("failed:") {
-        bail!("qemu-io: {said}");
+    args.push(&uri);
+    let output = run("qemu-io", &args)?;
+    if output.contains("verification failed") || output.contains("failed:") {
+        bail!("qemu-io: {output}");
     }
 
     let directory = tempfile::tempdir().context("make a directory for images")?;
@@ -67,16 +65,16 @@ pub(crate) fn use_all(cluster: &Cluster) -> anyhow::Result<Option<Copied>> {
     File::open("/dev/urandom").and_then(|mut random| random.read_exact(&mut content))?;
     fs::write(&image, &content)?;
     run("nbdcopy", &["--flush", path(&image)?, &cluster.uri(COPY_VOLUME)])?;
-    let copied = Copied { directory, image };
+    let copied = CopiedImage { directory, image };
     copied.check(cluster)?;
     Ok(Some(copied))
 }
 
-impl Copied {
-    /// Copies the volume out and compares.
+impl CopiedImage {
+    /// Copies the volume out, and compares it with the image.
     ///
     /// # Errors
-    /// It is not as it was copied in.
+    /// If the copy fails or the data differs.
     pub(crate) fn check(&self, cluster: &Cluster) -> anyhow::Result<()> {
         let back = self.directory.path().join("back");
         run("nbdcopy", &[&cluster.uri(COPY_VOLUME), path(&back)?])?;
@@ -84,7 +82,7 @@ impl Copied {
         File::open(&back)?.read_exact(&mut content)?;
         fs::remove_file(&back)?;
         if content != fs::read(&self.image)? {
-            bail!("what nbdcopy reads is not what it wrote");
+            bail!("nbdcopy read different data than it wrote");
         }
         Ok(())
     }
@@ -94,6 +92,6 @@ fn path(path: &Path) -> anyhow::Result<&str> {
     path.to_str().context("a temporary directory is not UTF-8")
 }
 
-fn run(program: &str, words: &[&str]) -> anyhow::Result<String> {
-    subprocess::output(Command::new(program).args(words), CLIENT_MAX)
+fn run(program: &str, args: &[&str]) -> anyhow::Result<String> {
+    subprocess::output(Command::new(program).args(args), CLIENT_TIMEOUT)
 }

@@ -1,4 +1,4 @@
-//! The cluster of the shipped compose file, as one project of its own: names, ports, looks at it.
+//! Runs the shipped compose file as a separate project, and probes its services.
 
 use std::fmt::Write as _;
 use std::io;
@@ -15,14 +15,14 @@ use crate::engine::{Container, Engine, docker};
 use crate::poll::wait_for;
 use crate::subprocess;
 
-/// The shipped files that are used, and nothing else: what cannot be had without a registry is left
-/// out by the second.
+/// The shipped compose files, used unchanged. The second disables the services that need a
+/// registry.
 const FILES: [&str; 2] = ["compose.yaml", "deploy/compose.offline.yaml"];
 
-/// What a replica waits for before it ends itself: the least there is.
+/// How long an isolated replica waits before it exits. This is the minimum setting.
 pub(crate) const ISOLATION_EXIT: Duration = Duration::from_secs(5);
 
-/// The one address in front of the load balancers.
+/// The service that provides the single published address in front of the load balancers.
 pub(crate) const FRONT: &str = "nbd";
 
 /// The control API.
@@ -35,26 +35,26 @@ pub(crate) const BALANCERS: [&str; 3] = ["nbd-lb-1", "nbd-lb-2", "nbd-lb-3"];
 pub(crate) const REPLICAS: [[&str; 3]; 2] =
     [["nbd-1-1", "nbd-1-2", "nbd-1-3"], ["nbd-2-1", "nbd-2-2", "nbd-2-3"]];
 
-/// Time for a command of compose that starts or stops everything.
-const COMPOSE_MAX: Duration = Duration::from_secs(180);
+/// Timeout for a compose command that starts or stops all services.
+const COMPOSE_TIMEOUT: Duration = Duration::from_secs(180);
 
-/// Time for an answer of a server that may stand still; above the deadline of `/health`.
-const LOOK_MAX: Duration = Duration::from_secs(4);
+/// Timeout for probing a server that may be stalled. Longer than the deadline of `/health`.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// Lines of each container's log that are shown after a failure.
 const TAIL_LINES: &str = "80";
 
-/// Variables that the user's shell may have for a cluster of their own.
-const FOREIGN: [&str; 8] =
+/// Environment variables to remove, because they may configure the user's own cluster.
+const REMOVED_ENV_PREFIXES: [&str; 8] =
     ["NBD_", "OTEL_", "JAEGER_", "PROMETHEUS_", "GRAFANA_", "CINDERBLOCK_", "COMPOSE_", "RUST_LOG"];
 
-/// All services that are ours.
+/// All Cinderblock services.
 pub(crate) fn services() -> impl Iterator<Item = &'static str> {
     let replicas = REPLICAS.into_iter().flatten();
     [FRONT, CONTROL].into_iter().chain(BALANCERS).chain(replicas)
 }
 
-/// The variable of compose.yaml that says where a service's HTTP is published.
+/// The variable in compose.yaml that sets a service's published HTTP port.
 fn http_variable(service: &str) -> String {
     match service {
         CONTROL => "NBD_CONTROL_PORT".to_owned(),
@@ -62,12 +62,12 @@ fn http_variable(service: &str) -> String {
     }
 }
 
-/// The same for NBD.
+/// The variable in compose.yaml that sets a service's published NBD port.
 fn nbd_variable(service: &str) -> String {
     format!("{}_PORT", service.replace('-', "_").to_uppercase())
 }
 
-/// A project of compose.
+/// A compose project.
 #[derive(Debug)]
 pub(crate) struct Cluster {
     engine: Engine,
@@ -75,14 +75,14 @@ pub(crate) struct Cluster {
     project: String,
     /// Variables of compose.yaml.
     environment: Vec<(String, String)>,
-    /// Where each service's HTTP is published, on 127.0.0.1.
+    /// The published HTTP port of each service, on 127.0.0.1.
     http: Vec<(&'static str, u16)>,
-    /// The same for NBD.
+    /// The published NBD port of each service that has one.
     nbd: Vec<(&'static str, Target, u16)>,
 }
 
 impl Cluster {
-    /// The project of this name, of which nothing runs yet; its spans go to `collector`.
+    /// Configures the project without starting it. Spans go to `collector`.
     pub(crate) fn new(
         engine: Engine,
         root: PathBuf,
@@ -110,12 +110,12 @@ impl Cluster {
         Self { engine, root, project: project.to_owned(), environment, http, nbd }
     }
 
-    /// A call of compose for this project.
-    fn compose(&self, words: &[&str]) -> anyhow::Result<String> {
+    /// Runs a compose command for this project.
+    fn compose(&self, args: &[&str]) -> anyhow::Result<String> {
         let mut command: Command = self.engine.compose();
         for (name, _) in std::env::vars_os() {
             let name = name.to_string_lossy();
-            if FOREIGN.iter().any(|foreign| name.starts_with(foreign)) {
+            if REMOVED_ENV_PREFIXES.iter().any(|prefix| name.starts_with(prefix)) {
                 command.env_remove(&*name);
             }
         }
@@ -124,69 +124,61 @@ impl Cluster {
         for file in FILES {
             command.args(["--file", file]);
         }
-        subprocess::output(command.args(words), COMPOSE_MAX)
+        subprocess::output(command.args(args), COMPOSE_TIMEOUT)
     }
 
-    /// Starts everything, and waits until every health check of Docker's has passed.
+    /// Starts all services, and waits until their Docker health checks pass.
     ///
     /// # Errors
-    /// Compose fails; something is not healthy in time.
+    /// If compose fails, or a service is not healthy in time.
     pub(crate) fn up(&self) -> anyhow::Result<()> {
         self.compose(&["up", "--detach", "--no-build"])?;
         self.wait_healthy()
     }
 
-    /// Stops everything in good order, and holds every process to having ended well.
+    /// Stops all services gracefully.
     ///
     /// # Errors
-    /// Compose fails; a process did not end with 0.
+    /// If compose fails, or a process does not exit with code 0.
     pub(crate) fn stop(&self) -> anyhow::Result<()> {
         self.compose(&["stop"])?;
-        let ended_badly: Vec<_> = self
+        let failed: Vec<_> = self
             .containers()?
             .into_iter()
             .filter(|container| container.status != "exited" || container.exit_code != 0)
             .map(|Container { service, status, exit_code, .. }| (service, status, exit_code))
             .collect();
-        if !ended_badly.is_empty() {
-            bail!("did not stop with exit code 0: {ended_badly:?}");
+        if !failed.is_empty() {
+            bail!("did not stop with exit code 0: {failed:?}");
         }
         Ok(())
     }
 
-    /// Removes containers and networks; volumes too if asked for.
-    ///
-    /// # Errors
-    /// Compose fails.
+    /// Removes containers and networks, and optionally volumes.
     pub(crate) fn down(&self, volumes: bool) -> anyhow::Result<()> {
-        let words = if volumes { &["down", "--volumes"][..] } else { &["down"] };
-        self.compose(words).map(drop)
+        let args = if volumes { &["down", "--volumes"][..] } else { &["down"] };
+        self.compose(args).map(drop)
     }
 
-    /// Waits until every health check of Docker's has passed.
-    ///
-    /// # Errors
-    /// One has not in time.
+    /// Waits, with a timeout, until all Docker health checks pass.
     pub(crate) fn wait_healthy(&self) -> anyhow::Result<()> {
         wait_for("all containers to be healthy", || {
             let containers = self.containers()?;
-            let ill = containers.iter().filter(|container| container.health != "healthy");
-            let ill: Vec<_> = ill.map(|it| (&it.service, &it.status, &it.health)).collect();
-            if containers.len() == services().count() && ill.is_empty() {
+            let unhealthy = containers.iter().filter(|container| container.health != "healthy");
+            let unhealthy: Vec<_> =
+                unhealthy.map(|it| (&it.service, &it.status, &it.health)).collect();
+            if containers.len() == services().count() && unhealthy.is_empty() {
                 return Ok(());
             }
-            bail!("{} containers, of which these are not: {ill:?}", containers.len())
+            bail!("{} containers; unhealthy: {unhealthy:?}", containers.len())
         })
     }
 
-    /// Waits until every service answers that it is well, and every replica takes part in its
-    /// shard. Gives the time that took.
-    ///
-    /// # Errors
-    /// Not in time.
-    pub(crate) fn wait_well(&self) -> anyhow::Result<Duration> {
+    /// Waits, with a timeout, until `/health` succeeds on every service and every replica is a
+    /// voter. Returns the time waited.
+    pub(crate) fn wait_serving(&self) -> anyhow::Result<Duration> {
         let started = Instant::now();
-        wait_for("all services to be well", || {
+        wait_for("all services to pass /health", || {
             for service in services() {
                 let answer = self.get(service, "/health").with_context(|| service.to_owned())?;
                 if answer.status != 200 {
@@ -204,10 +196,7 @@ impl Cluster {
         Ok(started.elapsed())
     }
 
-    /// What a replica is in its shard.
-    ///
-    /// # Errors
-    /// It does not say.
+    /// Gets a replica's Raft role from `/health`.
     pub(crate) fn role(&self, replica: &str) -> anyhow::Result<String> {
         let answer = self.get(replica, "/health").with_context(|| replica.to_owned())?;
         let health = Health::parse(answer.status, &answer.json());
@@ -215,24 +204,22 @@ impl Cluster {
         Ok(shard.with_context(|| format!("{replica} has no shard: {answer:?}"))?.role)
     }
 
-    /// The service that leads a shard, and the two that follow, in order of their names.
+    /// Returns the leader of a shard, and its two followers sorted by name.
     ///
     /// # Errors
-    /// Nobody leads for as long as everything may take.
+    /// If no leader appears in time.
     pub(crate) fn roles(&self, shard: usize) -> anyhow::Result<(&'static str, [&'static str; 2])> {
         wait_for("a leader", || {
             let leads = |replica: &&&str| self.role(replica).is_ok_and(|role| role == "leader");
-            let leader = REPLICAS[shard].iter().find(leads).context("nobody says that it leads")?;
+            let leader = REPLICAS[shard].iter().find(leads).context("no replica is the leader")?;
             let mut others = REPLICAS[shard].into_iter().filter(|other| other != leader);
             let both = [others.next(), others.next()].map(Option::unwrap_or_default);
             Ok((*leader, both))
         })
     }
 
-    /// Waits until the stores of all replicas of each shard are equal. Gives the time that took.
-    ///
-    /// # Errors
-    /// They are not in time.
+    /// Waits, with a timeout, until all replicas of each shard have equal digests. Returns the time
+    /// waited.
     pub(crate) fn wait_equal(&self) -> anyhow::Result<Duration> {
         let started = Instant::now();
         wait_for("all replicas of a shard to be equal", || {
@@ -253,10 +240,7 @@ impl Cluster {
         Ok(started.elapsed())
     }
 
-    /// Every container of the project.
-    ///
-    /// # Errors
-    /// Docker fails.
+    /// All containers of the project.
     pub(crate) fn containers(&self) -> anyhow::Result<Vec<Container>> {
         Container::of_project(&self.project)
     }
@@ -264,60 +248,54 @@ impl Cluster {
     /// The container of a service.
     ///
     /// # Errors
-    /// There is none; Docker fails.
+    /// If the service has no container, or Docker fails.
     pub(crate) fn container(&self, service: &str) -> anyhow::Result<Container> {
         let mut containers = self.containers()?.into_iter();
         let found = containers.find(|container| container.service == service);
         found.with_context(|| format!("{service} has no container"))
     }
 
-    /// The name that a network of the compose file has here.
+    /// The Docker name of a network in the compose file.
     pub(crate) fn network(&self, name: &str) -> String {
         format!("{}_{name}", self.project)
     }
 
-    /// Gets a page from where a service is published.
-    ///
-    /// # Errors
-    /// It does not answer.
+    /// Gets a page from a service's published HTTP port.
     pub(crate) fn get(&self, service: &str, path: &str) -> io::Result<Response> {
-        http::get_within(LOOK_MAX, self.http_address(service), path)
+        http::get_within(PROBE_TIMEOUT, self.http_address(service), path)
     }
 
-    /// Where a service's HTTP is published.
+    /// The published HTTP address of a service.
     ///
     /// # Panics
-    /// If it has none.
+    /// If the service has no HTTP port.
     pub(crate) fn http_address(&self, service: &str) -> (Ipv4Addr, u16) {
         let found = self.http.iter().find(|(of, _)| *of == service);
         (Ipv4Addr::LOCALHOST, found.unwrap_or_else(|| panic!("{service} has no HTTP")).1)
     }
 
-    /// How a load finds what is published for NBD clients.
+    /// A service as a target for a load.
     ///
     /// # Panics
-    /// If the service is not.
+    /// If the service has no published NBD port.
     pub(crate) fn target(&self, service: &str) -> &Target {
         let found = self.nbd.iter().find(|(of, ..)| *of == service);
         &found.unwrap_or_else(|| panic!("{service} has no NBD")).1
     }
 
-    /// The URI of a volume at the one published address.
+    /// The URI of a volume at the published address.
     pub(crate) fn uri(&self, volume: &str) -> String {
         let (host, port) = self.target(FRONT).address();
         format!("nbd://{host}:{port}/{volume}")
     }
 
-    /// A client attached to a volume at the one published address.
-    ///
-    /// # Errors
-    /// It is not served.
+    /// Attaches a client to a volume at the published address.
     pub(crate) fn attach(&self, volume: &str) -> anyhow::Result<NbdClient> {
         let attached = NbdClient::connect(self.target(FRONT).address(), volume);
         attached.with_context(|| format!("attach to {volume}"))
     }
 
-    /// The end of every container's log, for people.
+    /// The last lines of every container's log.
     pub(crate) fn tails(&self) -> String {
         let mut tails = String::new();
         for container in self.containers().unwrap_or_default() {
@@ -330,11 +308,8 @@ impl Cluster {
         tails
     }
 
-    /// Does something to the container of a service: `kill`, `pause`, `start` and so on.
-    ///
-    /// # Errors
-    /// Docker fails.
-    pub(crate) fn act(&self, verb: &str, service: &str) -> anyhow::Result<()> {
+    /// Runs a Docker command such as `kill`, `pause` or `start` on the container of a service.
+    pub(crate) fn run_docker(&self, verb: &str, service: &str) -> anyhow::Result<()> {
         docker(&[verb, &self.container(service)?.id]).map(drop)
     }
 }
@@ -345,10 +320,10 @@ mod tests {
 
     use super::*;
 
-    // Goal: a variable that is misspelt here would leave the port at its default, which may be the
-    // user's own cluster.
+    // Goal: catch misspelt variables. They would leave a port at its default, which the user's own
+    // cluster may use.
     #[test]
-    fn every_variable_is_one_of_compose_yaml() {
+    fn every_variable_occurs_in_compose_yaml() {
         let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../compose.yaml");
         let file = std::fs::read_to_string(file).unwrap();
         let cluster = Cluster::new(
@@ -362,7 +337,7 @@ mod tests {
             assert!(file.contains(&format!("${{{name}:-")), "{name}");
         }
         let published = file.lines().filter(|line| line.contains("_PORT:-")).count();
-        let left_out = ["JAEGER_PORT", "PROMETHEUS_PORT", "GRAFANA_PORT"].len();
-        assert_eq!(cluster.http.len() + cluster.nbd.len(), published - left_out);
+        let skipped = ["JAEGER_PORT", "PROMETHEUS_PORT", "GRAFANA_PORT"].len();
+        assert_eq!(cluster.http.len() + cluster.nbd.len(), published - skipped);
     }
 }

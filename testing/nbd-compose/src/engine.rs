@@ -1,4 +1,4 @@
-//! The Docker engine and compose, by their command lines.
+//! Wrappers for the Docker and compose command lines.
 
 use std::net::Ipv4Addr;
 use std::process::Command;
@@ -9,47 +9,49 @@ use serde_json::Value;
 
 use crate::subprocess;
 
-/// Time for one command of Docker. Far above what any takes here, on a loaded machine too.
-const DOCKER_MAX: Duration = Duration::from_secs(60);
+/// Timeout for one Docker command. Generous even on a loaded machine.
+const DOCKER_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Time in which an engine that is there answers.
-const ANSWER_MAX: Duration = Duration::from_secs(20);
+/// Timeout for detecting the engine.
+const DETECT_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// The compose commands there are, in the order in which they are tried.
+/// The variants of the compose command, in order of preference.
 const COMPOSE: [&[&str]; 2] = [&["docker", "compose"], &["docker-compose"]];
 
-/// The label by which compose marks what belongs to a project.
+/// The label that compose puts on all resources of a project.
 pub(crate) const PROJECT_LABEL: &str = "com.docker.compose.project";
 
-/// The same for a container's service.
+/// The label that names a container's service.
 const SERVICE_LABEL: &str = "com.docker.compose.service";
 
-/// An engine that answers, and how compose is called.
+/// A working Docker engine, and its compose command.
 #[derive(Debug)]
 pub(crate) struct Engine {
     compose: &'static [&'static str],
-    /// What both call themselves, for people.
+    /// The versions of Docker and compose, for display.
     pub(crate) versions: String,
 }
 
 impl Engine {
-    /// The machine's engine.
+    /// Detects the local engine.
     ///
     /// # Errors
-    /// Why there is none that can be used here, in a few words.
+    /// A short reason why no engine is usable.
     pub(crate) fn find() -> Result<Self, String> {
-        let asked = |words: &[&str]| {
-            let mut command = command_of(words);
-            subprocess::output(&mut command, ANSWER_MAX).ok().map(|said| said.trim().to_owned())
+        let query = |args: &[&str]| {
+            let mut command = command_of(args);
+            subprocess::output(&mut command, DETECT_TIMEOUT)
+                .ok()
+                .map(|output| output.trim().to_owned())
         };
         let server =
-            asked(&["docker", "version", "--format", "{{.Server.Version}} {{.Server.Os}}"]);
+            query(&["docker", "version", "--format", "{{.Server.Version}} {{.Server.Os}}"]);
         let server = server.ok_or("needs a Docker engine that answers")?;
         if !server.ends_with(" linux") {
             return Err("needs a Docker engine that runs Linux containers".to_owned());
         }
         let mut found = COMPOSE.into_iter().filter_map(|compose| {
-            Some((compose, asked(&[compose, &["version", "--short"]].concat())?))
+            Some((compose, query(&[compose, &["version", "--short"]].concat())?))
         });
         let (compose, version) =
             found.next().ok_or("needs docker compose, or docker-compose 1.29 or newer")?;
@@ -57,33 +59,33 @@ impl Engine {
         Ok(Self { compose, versions })
     }
 
-    /// One that is not there, for tests that call nothing.
+    /// A fake engine, for tests that run no commands.
     #[cfg(test)]
     pub(crate) fn stand_in() -> Self {
         Self { compose: COMPOSE[1], versions: String::new() }
     }
 
-    /// A call of compose.
+    /// Creates a compose command without arguments.
     pub(crate) fn compose(&self) -> Command {
         command_of(self.compose)
     }
 }
 
-fn command_of(words: &[&str]) -> Command {
-    let mut command = Command::new(words[0]);
-    command.args(&words[1..]);
+fn command_of(args: &[&str]) -> Command {
+    let mut command = Command::new(args[0]);
+    command.args(&args[1..]);
     command
 }
 
-/// Runs a command of Docker and gives what it says.
+/// Runs a Docker command and returns its standard output.
 ///
 /// # Errors
-/// It fails, or is not done within [`DOCKER_MAX`].
-pub(crate) fn docker(words: &[&str]) -> anyhow::Result<String> {
-    subprocess::output(Command::new("docker").args(words), DOCKER_MAX)
+/// If the command fails, or takes longer than [`DOCKER_TIMEOUT`].
+pub(crate) fn docker(args: &[&str]) -> anyhow::Result<String> {
+    subprocess::output(Command::new("docker").args(args), DOCKER_TIMEOUT)
 }
 
-/// The ids that a listing (`ps --all`, `network ls`, `volume ls`) has for a project.
+/// Lists the ids of a project's resources. `listing` is `ps --all`, `network ls` or `volume ls`.
 ///
 /// # Errors
 /// As [`docker`].
@@ -93,25 +95,25 @@ pub(crate) fn ids(listing: &[&str], project: &str) -> anyhow::Result<Vec<String>
     Ok(listed.split_whitespace().map(str::to_owned).collect())
 }
 
-/// A container, as it was when it was looked at.
+/// A snapshot of a container's state.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Container {
     pub(crate) id: String,
-    /// Its service in the compose file.
+    /// The service name in the compose file.
     pub(crate) service: String,
     /// `running`, `paused`, `restarting`, `exited` and so on.
     pub(crate) status: String,
     /// `healthy`, `unhealthy`, `starting`; empty if it has no health check.
     pub(crate) health: String,
-    /// Of its first process; 0 while it does not run.
+    /// Id of the main process; 0 if the container is not running.
     pub(crate) pid: u64,
-    /// Of its last run; 0 while it runs.
+    /// Exit code of the last run; 0 while the container is running.
     pub(crate) exit_code: i64,
-    /// How often the restart policy has started it again.
+    /// Number of restarts by the restart policy.
     pub(crate) restarts: u64,
-    /// When it was last started.
+    /// Time of the last start.
     pub(crate) started: String,
-    /// Its networks, and its address in each.
+    /// The container's address in each of its networks.
     pub(crate) networks: Vec<(String, Option<Ipv4Addr>)>,
 }
 
@@ -119,18 +121,18 @@ impl Container {
     /// All containers of a project.
     ///
     /// # Errors
-    /// As [`docker`]; an answer of another form.
+    /// As [`docker`], or if the output has an unexpected format.
     pub(crate) fn of_project(project: &str) -> anyhow::Result<Vec<Self>> {
         let ids = ids(&["ps", "--all"], project)?;
         if ids.is_empty() {
             return Ok(Vec::new());
         }
-        let words: Vec<&str> =
+        let args: Vec<&str> =
             ["inspect"].into_iter().chain(ids.iter().map(String::as_str)).collect();
-        Self::parse_all(&docker(&words)?)
+        Self::parse_all(&docker(&args)?)
     }
 
-    /// Reads the answer of `docker inspect`.
+    /// Parses the output of `docker inspect`.
     fn parse_all(answer: &str) -> anyhow::Result<Vec<Self>> {
         let answer: Value = serde_json::from_str(answer).context("docker inspect")?;
         let list = answer.as_array().context("docker inspect gives no list")?;
@@ -156,41 +158,38 @@ impl Container {
         })
     }
 
-    /// What its process has written, over all its runs; `which` are flags of `docker logs`.
-    ///
-    /// # Errors
-    /// Docker fails.
-    pub(crate) fn log(&self, which: &[&str]) -> anyhow::Result<String> {
+    /// The container's output over all its runs. `flags` are passed to `docker logs`.
+    pub(crate) fn log(&self, flags: &[&str]) -> anyhow::Result<String> {
         let mut logs = Command::new("docker");
-        logs.arg("logs").args(which).arg(&self.id);
-        let ended = subprocess::run(&mut logs, DOCKER_MAX)?;
+        logs.arg("logs").args(flags).arg(&self.id);
+        let ended = subprocess::run(&mut logs, DOCKER_TIMEOUT)?;
         Ok(ended.stdout + &ended.stderr)
     }
 
-    /// Its address in the network whose name in the compose file is this.
+    /// The container's address in a network, given by its name in the compose file.
     pub(crate) fn address_in(&self, network: &str) -> Option<Ipv4Addr> {
         let end = format!("_{network}");
         self.networks.iter().find(|(name, _)| name.ends_with(&end))?.1
     }
 }
 
-/// The exit codes with which a container's process has ended since a moment.
+/// The exit codes of a container's process since the given time.
 ///
 /// # Errors
 /// As [`docker`].
 pub(crate) fn exit_codes(container: &Container, since: SystemTime) -> anyhow::Result<Vec<i64>> {
     let filter = format!("container={}", container.id);
-    // A moment told as an age, such as `0s`, is rounded down to a second, and what happened since
-    // is left out.
+    // Docker rounds relative times such as `0s` down to a second, which would omit the latest
+    // events.
     let (since, until) = (timestamp(since), timestamp(SystemTime::now()));
     let events = ["events", "--since", &since, "--until", &until, "--filter", &filter];
-    let of_ends = ["--filter", "event=die", "--format", "{{.Actor.Attributes.exitCode}}"];
-    let listed = docker(&[&events[..], &of_ends].concat())?;
+    let exits_only = ["--filter", "event=die", "--format", "{{.Actor.Attributes.exitCode}}"];
+    let listed = docker(&[&events[..], &exits_only].concat())?;
     let codes = listed.split_whitespace().map(str::parse).collect::<Result<_, _>>();
     codes.with_context(|| format!("exit codes: {listed:?}"))
 }
 
-/// Seconds since 1970, to the nanosecond, as Docker reads them.
+/// Formats a time for Docker: seconds since 1970, with nanosecond precision.
 fn timestamp(moment: SystemTime) -> String {
     let since = moment.duration_since(UNIX_EPOCH).unwrap_or_default();
     format!("{}.{:09}", since.as_secs(), since.subsec_nanos())
@@ -199,19 +198,19 @@ fn timestamp(moment: SystemTime) -> String {
 /// The address of this machine at which containers reach it.
 ///
 /// # Errors
-/// As [`docker`]; the engine's bridge has no IPv4 network.
+/// As [`docker`], or if the engine's bridge has no IPv4 network.
 pub(crate) fn host_address() -> anyhow::Result<Ipv4Addr> {
     let answer: Value = serde_json::from_str(&docker(&["network", "inspect", "bridge"])?)?;
     gateway(&answer).context("the network `bridge` of the engine has no IPv4 address")
 }
 
-/// The gateway of the first IPv4 subnet of a network. An engine that was not told which takes the
-/// subnet's first address, and does not always list it.
+/// The gateway of a network's first IPv4 subnet. By default the engine uses the subnet's first
+/// address, and does not always list it.
 fn gateway(answer: &Value) -> Option<Ipv4Addr> {
     let subnets = answer[0]["IPAM"]["Config"].as_array()?;
     subnets.iter().find_map(|subnet| {
-        let told = subnet["Gateway"].as_str().and_then(|address| address.parse().ok());
-        told.or_else(|| {
+        let listed = subnet["Gateway"].as_str().and_then(|address| address.parse().ok());
+        listed.or_else(|| {
             let (network, _) = subnet["Subnet"].as_str()?.split_once('/')?;
             let network: Ipv4Addr = network.parse().ok()?;
             Some(Ipv4Addr::from(u32::from(network) + 1))
@@ -226,7 +225,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn containers_are_read_from_what_docker_says() {
+    fn containers_are_parsed_from_docker_inspect() {
         let answer = json!([{
             "Id": "0a1b", "RestartCount": 2,
             "Config": {"Labels": {"com.docker.compose.service": "nbd-lb-1"}},
@@ -245,13 +244,13 @@ mod tests {
     }
 
     #[test]
-    fn moments_are_told_to_the_nanosecond() {
+    fn timestamps_have_nanosecond_precision() {
         let moment = UNIX_EPOCH + Duration::new(1_795_761_873, 7_000_009);
         assert_eq!(timestamp(moment), "1795761873.007000009");
     }
 
     #[test]
-    fn the_gateway_is_told_or_the_first_address() {
+    fn the_gateway_defaults_to_the_first_address() {
         let with = |config: Value| gateway(&json!([{"IPAM": {"Config": [config]}}]));
         let first = Some(Ipv4Addr::new(172, 17, 0, 1));
         assert_eq!(with(json!({"Subnet": "172.17.0.0/16"})), first);

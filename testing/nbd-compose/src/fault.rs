@@ -1,4 +1,4 @@
-//! What is done to a container, and undone.
+//! Injects and heals the faults of one container.
 
 use std::fmt;
 use std::net::Ipv4Addr;
@@ -11,101 +11,96 @@ use crate::cluster::Cluster;
 use crate::engine::{Container, docker, exit_codes};
 use crate::subprocess;
 
-/// Time for one change of a container's network.
-const TOOL_MAX: Duration = Duration::from_secs(20);
+/// Timeout for one change to a container's network.
+const TOOL_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Time for the threads of a container to finish what they have asked the disk.
-const FREEZE_MAX: Duration = Duration::from_secs(20);
+/// How long to retry freezing a container whose threads are in disk I/O.
+const FREEZE_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// What Docker says if a thread of the container takes long.
+/// Docker's error message when a thread does not freeze in time.
 const CANNOT_FREEZE: &str = "unable to freeze";
 
-/// Seconds that a process has to stop, as the longest `stop_grace_period` of compose.yaml.
+/// Seconds that a process gets to stop. Matches the longest `stop_grace_period` in compose.yaml.
 const STOP_SECONDS_MAX: &str = "30";
 
 /// A fault of one container, or of its network.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Fault {
-    /// `docker kill`, and a start: the restart policy does not act.
+    /// `docker kill`, then `docker start`. The restart policy does not apply.
     Kill,
-    /// SIGTERM, and a start.
+    /// SIGTERM, then a restart.
     Restart,
     /// `docker pause` and `docker unpause`.
     Pause,
-    /// Out of the network of replicas, and back.
+    /// Disconnects the container from the replicas' network, and reconnects it.
     Disconnect,
-    /// Nothing that it sends arrives at the others of its shard.
-    Unheard,
-    /// Nothing that the others of its shard send arrives.
-    Deaf,
-    /// SIGKILL to its process from outside of Docker, as a crash: the restart policy starts it.
+    /// Drops packets to the other replicas of the shard.
+    DropOutbound,
+    /// Drops packets from the other replicas of the shard.
+    DropInbound,
+    /// Simulates a crash with a SIGKILL from outside Docker. The restart policy restarts the
+    /// container.
     Crash,
 }
 
 impl Fault {
-    /// Whether it takes more than Docker: see [`Inside`].
-    pub(crate) const fn needs_inside(self) -> bool {
-        matches!(self, Self::Unheard | Self::Deaf | Self::Crash)
+    /// Whether the fault needs [`HostAccess`] in addition to Docker.
+    pub(crate) const fn needs_host_access(self) -> bool {
+        matches!(self, Self::DropOutbound | Self::DropInbound | Self::Crash)
     }
 
-    /// Whether the process is another one afterwards.
+    /// Whether the fault replaces the container's process.
     pub(crate) const fn ends_process(self) -> bool {
         matches!(self, Self::Kill | Self::Restart | Self::Crash)
     }
 
-    /// Whether something has to be done for it to end.
+    /// Whether the fault lasts until [`Self::end`] is called.
     pub(crate) const fn lasts(self) -> bool {
         !matches!(self, Self::Restart | Self::Crash)
     }
 
-    /// Begins.
-    ///
-    /// # Errors
-    /// It cannot be done.
+    /// Injects the fault into `service`. `others` are the peers for one-access packet drops.
     pub(crate) fn begin(
         self,
         cluster: &Cluster,
-        inside: Option<&Inside>,
+        host: Option<&HostAccess>,
         service: &str,
         others: &[&str],
     ) -> anyhow::Result<()> {
         match self {
-            Self::Kill => cluster.act("kill", service),
+            Self::Kill => cluster.run_docker("kill", service),
             Self::Restart => restart(&cluster.container(service)?),
             Self::Pause => pause(cluster, service),
             Self::Disconnect => {
                 let container = cluster.container(service)?;
                 docker(&["network", "disconnect", &cluster.network(BACK), &container.id]).map(drop)
             }
-            Self::Crash => inside.context(NEEDS_INSIDE)?.crash(&cluster.container(service)?),
-            Self::Unheard | Self::Deaf => {
-                self.change_drops(cluster, inside, "--insert", service, others)
+            Self::Crash => host.context(NEEDS_HOST_ACCESS)?.crash(&cluster.container(service)?),
+            Self::DropOutbound | Self::DropInbound => {
+                self.change_drops(cluster, host, "--insert", service, others)
             }
         }
     }
 
-    /// Ends what does not end by itself.
-    ///
-    /// # Errors
-    /// It cannot be done.
+    /// Heals the fault, unless it ends by itself.
     pub(crate) fn end(
         self,
         cluster: &Cluster,
-        inside: Option<&Inside>,
+        host: Option<&HostAccess>,
         service: &str,
         others: &[&str],
     ) -> anyhow::Result<()> {
         match self {
-            Self::Kill => cluster.act("start", service),
-            Self::Pause => cluster.act("unpause", service),
+            Self::Kill => cluster.run_docker("start", service),
+            Self::Pause => cluster.run_docker("unpause", service),
             Self::Disconnect => {
                 let (container, network) = (cluster.container(service)?, cluster.network(BACK));
-                // Docker does not remember by what names it was known there.
+                // Docker forgets a container's network aliases on disconnect.
                 docker(&["network", "connect", "--alias", service, &network, &container.id])
                     .map(drop)
             }
-            Self::Unheard | Self::Deaf => {
-                self.change_drops(cluster, inside, "--delete", service, others)
+            Self::DropOutbound | Self::DropInbound => {
+                self.change_drops(cluster, host, "--delete", service, others)
             }
             Self::Restart | Self::Crash => Ok(()),
         }
@@ -114,20 +109,20 @@ impl Fault {
     fn change_drops(
         self,
         cluster: &Cluster,
-        inside: Option<&Inside>,
+        host: Option<&HostAccess>,
         change: &str,
         service: &str,
         others: &[&str],
     ) -> anyhow::Result<()> {
-        let (container, inside) = (cluster.container(service)?, inside.context(NEEDS_INSIDE)?);
+        let (container, host) = (cluster.container(service)?, host.context(NEEDS_HOST_ACCESS)?);
         for other in others {
             let other = cluster.container(other)?;
             let address = other.address_in(BACK).context("a replica has no address")?;
             let (chain, end) = match self {
-                Self::Deaf => ("INPUT", "--source"),
+                Self::DropInbound => ("INPUT", "--source"),
                 _ => ("OUTPUT", "--destination"),
             };
-            inside.change_drop(&container, change, chain, end, address)?;
+            host.change_drop(&container, change, chain, end, address)?;
         }
         Ok(())
     }
@@ -140,28 +135,28 @@ impl fmt::Display for Fault {
             Self::Restart => "SIGTERM and start",
             Self::Pause => "pause",
             Self::Disconnect => "cut off from the network",
-            Self::Unheard => "not heard by the others",
-            Self::Deaf => "hears nothing from the others",
+            Self::DropOutbound => "outbound packets dropped",
+            Self::DropInbound => "inbound packets dropped",
             Self::Crash => "crash",
         })
     }
 }
 
-/// Freezes a container. The kernel cannot do that while one of its threads waits for the disk. If
-/// this takes long, Docker gives up, and lets the container go on: then it is frozen later.
+/// Freezes a container. The kernel cannot freeze a thread that waits for the disk, and Docker gives
+/// up after a while. This function then retries.
 fn pause(cluster: &Cluster, service: &str) -> anyhow::Result<()> {
     let began = Instant::now();
     loop {
-        match cluster.act("pause", service) {
+        match cluster.run_docker("pause", service) {
             Err(error)
-                if format!("{error:#}").contains(CANNOT_FREEZE) && began.elapsed() < FREEZE_MAX => {
-            }
+                if format!("{error:#}").contains(CANNOT_FREEZE)
+                    && began.elapsed() < FREEZE_TIMEOUT => {}
             done => return done,
         }
     }
 }
 
-/// Has a container's process stop in good order, and starts it again.
+/// Restarts a container, and checks that its process stopped gracefully.
 fn restart(container: &Container) -> anyhow::Result<()> {
     let since = SystemTime::now();
     docker(&["restart", "--time", STOP_SECONDS_MAX, &container.id])?;
@@ -172,47 +167,47 @@ fn restart(container: &Container) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// The network of the compose file in which replicas hear each other.
+/// The compose network that connects the replicas.
 const BACK: &str = "back";
 
-const NEEDS_INSIDE: &str = "needs a way into the container";
+const NEEDS_HOST_ACCESS: &str = "needs root access on the host";
 
-/// A way to do, from this machine, what goes past Docker: packets dropped in a container's network,
-/// a signal to its process.
+/// Root access on the host, for faults that Docker cannot inject: dropping a container's packets,
+/// and signalling its process.
 #[derive(Debug)]
-pub(crate) struct Inside {
-    /// What goes before each command.
+pub(crate) struct HostAccess {
+    /// Prefix for each command: `sudo`, or nothing.
     prefix: &'static [&'static str],
 }
 
-impl Inside {
-    /// As root, or by sudo where that asks for no password.
+impl HostAccess {
+    /// Tries direct access as root, then `sudo` without a password.
     ///
     /// # Errors
-    /// Why there is none, for people.
+    /// The reason why neither works.
     pub(crate) fn find(container: &Container) -> Result<Self, String> {
         let prefixes: [&[&str]; 2] = [&[], &["sudo", "--non-interactive"]];
-        let ways = prefixes.into_iter().map(|prefix| Self { prefix });
+        let candidates = prefixes.into_iter().map(|prefix| Self { prefix });
         let mut last = String::new();
-        for way in ways {
-            let words = ["iptables", "--wait", "--list-rules"];
-            match way.enter(container, &words) {
-                Ok(()) => return Ok(way),
+        for access in candidates {
+            let args = ["iptables", "--wait", "--list-rules"];
+            match access.enter(container, &args) {
+                Ok(()) => return Ok(access),
                 Err(error) => last = format!("{error:#}"),
             }
         }
         Err(format!("needs root, nsenter and iptables: {last}"))
     }
 
-    fn run(&self, words: &[&str]) -> anyhow::Result<()> {
-        let words = [self.prefix, words].concat();
-        subprocess::output(Command::new(words[0]).args(&words[1..]), TOOL_MAX).map(drop)
+    fn run(&self, args: &[&str]) -> anyhow::Result<()> {
+        let args = [self.prefix, args].concat();
+        subprocess::output(Command::new(args[0]).args(&args[1..]), TOOL_TIMEOUT).map(drop)
     }
 
-    /// Runs a program of this machine in the network of a container.
-    fn enter(&self, container: &Container, words: &[&str]) -> anyhow::Result<()> {
+    /// Runs a host program in the network namespace of a container.
+    fn enter(&self, container: &Container, args: &[&str]) -> anyhow::Result<()> {
         let pid = container.pid.to_string();
-        self.run(&[&["nsenter", "--target", &pid, "--net", "--"], words].concat())
+        self.run(&[&["nsenter", "--target", &pid, "--net", "--"], args].concat())
     }
 
     fn change_drop(

@@ -1,20 +1,19 @@
-//! The cluster of `compose.yaml`, as shipped, under faults: `cargo xtask compose-test`.
+//! Tests the shipped `compose.yaml` under faults: `cargo xtask compose-test`.
 //!
-//! Builds the image of `deploy/Dockerfile` around a program that is built already, starts the
-//! cluster as a compose project of its own, at free ports, and holds it to what the documents
-//! promise: health checks, metrics, one write's trace across all services, other people's clients,
-//! and no wrong byte and no error while containers are killed, frozen, cut off and made deaf. Needs
-//! a Docker engine and compose, and no registry: in Jaeger's place there is a collector of spans in
-//! this process. Whatever it makes bears the project's name, and is taken down in the end, however
-//! that comes about.
+//! The test builds the image of `deploy/Dockerfile` from a prebuilt program, and starts a separate
+//! compose project on free ports. It checks health probes, metrics, traces and third-party clients.
+//! It then kills, freezes and partitions containers, and allows no wrong byte and no error reply.
 //!
-//! - `scenario`: the run, from the image to the last check. `steps`: what it tells.
-//! - [`cluster`]: the project, and looks at it. [`image`]: its image.
-//! - [`trial`]: load and faults. [`fault`]: what is done to one container. [`churn`]: clients
-//!   that come and go meanwhile.
-//! - [`clients`], [`metrics`], [`traces`]: what else is checked.
-//! - [`engine`]: Docker and compose. [`subprocess`], [`poll`]: deadlines.
-//! - [`sweeper`]: takes down what was made.
+//! The test needs Docker and compose, but no registry: an in-process span collector replaces
+//! Jaeger. All resources carry the project's name, and are removed even if the test is killed.
+//!
+//! - [`scenario`]: the whole test. [`steps`]: its progress output.
+//! - [`cluster`]: the compose project. [`image`]: its image.
+//! - [`trial`]: the sequence of faults under load. [`fault`]: the faults of one container.
+//! - [`churn`]: short-lived clients during a fault.
+//! - [`clients`], [`metrics`], [`traces`]: the other checks.
+//! - [`engine`]: Docker and compose. [`subprocess`], [`poll`]: timeouts.
+//! - [`sweeper`]: removes all resources.
 
 mod churn;
 mod clients;
@@ -36,7 +35,7 @@ use std::process::ExitCode;
 
 use clap::{Parser, Subcommand};
 
-/// The cluster of compose.yaml, under faults.
+/// Tests the cluster in compose.yaml under faults.
 #[derive(Debug, Parser)]
 #[command(name = "nbd-compose")]
 struct Arguments {
@@ -46,26 +45,25 @@ struct Arguments {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Build an image, start the cluster, and test it. Without Docker: say so, and succeed.
+    /// Build an image, start the cluster, and test it. Skips the test if Docker is unavailable.
     Test(TestArgs),
-    /// Wait for the end of standard input, and remove all of a project.
+    /// Wait until standard input closes, then remove all resources of a project.
     #[command(hide = true)]
     Sweep {
-        /// The project.
+        /// Name of the compose project.
         project: String,
     },
 }
 
-/// What is to be tested.
 #[derive(Debug, clap::Args)]
 struct TestArgs {
-    /// The repository, with compose.yaml.
+    /// The repository root, which contains compose.yaml.
     #[arg(long, default_value = ".")]
     root: PathBuf,
-    /// The `nbdctl` for the image. One that is not static takes its libraries along.
+    /// The `nbdctl` binary for the image. Shared libraries are copied too.
     #[arg(long)]
     program: PathBuf,
-    /// It is what ships: it must be static, and the image as small as is promised.
+    /// Check the release requirements: a static binary, and an image below the size limit.
     #[arg(long)]
     shipped: bool,
 }

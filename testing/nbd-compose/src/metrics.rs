@@ -1,4 +1,4 @@
-//! What the services measure, as Prometheus would scrape it.
+//! Scrapes and checks the Prometheus metrics of all services.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -12,14 +12,14 @@ use nbd_testkit::tools::tool;
 use crate::cluster::{BALANCERS, CONTROL, Cluster, FRONT, services};
 use crate::subprocess;
 
-/// Time for promtool to read one scrape.
-const PROMTOOL_MAX: Duration = Duration::from_secs(30);
+/// Timeout for promtool to check one scrape.
+const PROMTOOL_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// What every process measures.
-const OF_ALL: [&str; 2] = ["process_resident_memory_bytes", "process_open_fds"];
+/// Metrics that every process exports.
+const COMMON_METRICS: [&str; 2] = ["process_resident_memory_bytes", "process_open_fds"];
 
-/// What a service measures as soon as it has served a client.
-fn of_service(service: &str) -> &'static [&'static str] {
+/// Metrics that a service exports once it has served a client.
+fn service_metrics(service: &str) -> &'static [&'static str] {
     match service {
         FRONT => &["balance_attached_total", "balance_backend_up"],
         CONTROL => &["control_requests_total", "control_request_seconds_count"],
@@ -32,7 +32,7 @@ fn of_service(service: &str) -> &'static [&'static str] {
 #[derive(Debug, Clone, PartialEq)]
 struct Sample<'a> {
     name: &'a str,
-    /// What is in braces.
+    /// The text between the braces.
     labels: &'a str,
     value: f64,
 }
@@ -40,7 +40,7 @@ struct Sample<'a> {
 fn samples(scrape: &str) -> impl Iterator<Item = Option<Sample<'_>>> {
     let lines = scrape.lines().filter(|line| !line.is_empty() && !line.starts_with('#'));
     lines.map(|line| {
-        // Labels may hold spaces; what follows them does not.
+        // Labels may contain spaces, but the value cannot.
         let (series, value) = line.rsplit_once(' ')?;
         let (name, labels) = series.split_once('{').unwrap_or((series, "}"));
         let labels = labels.strip_suffix('}')?;
@@ -54,15 +54,15 @@ fn sum(scrape: &str, name: &str, label: &str) -> f64 {
     samples(scrape).flatten().filter(wanted).map(|sample| sample.value).sum()
 }
 
-/// What every service answered at `/metrics`.
+/// The `/metrics` page of every service.
 #[derive(Debug)]
 pub(crate) struct Scrapes(BTreeMap<&'static str, String>);
 
 impl Scrapes {
-    /// Asks all services.
+    /// Scrapes all services.
     ///
     /// # Errors
-    /// One does not answer, or with what is not a scrape.
+    /// If a service does not answer, or its page is malformed.
     pub(crate) fn take(cluster: &Cluster) -> anyhow::Result<Self> {
         let mut scrapes = BTreeMap::new();
         for service in services() {
@@ -71,52 +71,55 @@ impl Scrapes {
                 bail!("{service}: /metrics answers {}", answer.status);
             }
             if samples(&answer.body).any(|sample| sample.is_none()) {
-                bail!("{service}: /metrics has a line that is no sample:\n{}", answer.body);
+                bail!("{service}: /metrics has a malformed line:\n{}", answer.body);
             }
             scrapes.insert(service, answer.body);
         }
         Ok(Self(scrapes))
     }
 
-    /// Holds each to what its service measures, and to promtool's rules if promtool is there.
-    /// Gives what was checked, for people.
+    /// Checks that each service exports its required metrics, and runs promtool if it is installed.
+    /// Returns a summary.
     ///
     /// # Errors
-    /// What is missing or breaks a rule.
+    /// If a metric is missing, or promtool reports a problem.
     pub(crate) fn check(&self) -> anyhow::Result<String> {
         for (service, scrape) in &self.0 {
-            for name in OF_ALL.iter().chain(of_service(service)) {
+            for name in COMMON_METRICS.iter().chain(service_metrics(service)) {
                 if !samples(scrape).flatten().any(|sample| sample.name == *name) {
-                    bail!("{service} does not measure {name}:\n{scrape}");
+                    bail!("{service} does not export {name}:\n{scrape}");
                 }
             }
         }
         let count: usize = self.0.values().map(|scrape| samples(scrape).count()).sum();
         let by = match tool("promtool") {
-            None => "promtool is not there".to_owned(),
+            None => "promtool is not installed".to_owned(),
             Some(promtool) => {
-                let mut faults = Vec::new();
+                let mut problems = Vec::new();
                 for (service, scrape) in &self.0 {
                     let mut file: File = tempfile::tempfile()?;
                     file.write_all(scrape.as_bytes()).and_then(|()| file.rewind())?;
                     let mut check = Command::new(&promtool);
                     check.args(["check", "metrics"]);
-                    let ended =
-                        subprocess::run_reading(&mut check, Stdio::from(file), PROMTOOL_MAX)?;
-                    if !ended.status.success() {
-                        faults.push(format!("{service}: {}{}", ended.stdout, ended.stderr));
+                    let output = subprocess::run_with_stdin(
+                        &mut check,
+                        Stdio::from(file),
+                        PROMTOOL_TIMEOUT,
+                    )?;
+                    if !output.status.success() {
+                        problems.push(format!("{service}: {}{}", output.stdout, output.stderr));
                     }
                 }
-                if !faults.is_empty() {
-                    bail!("promtool finds\n{}", faults.join("\n"));
+                if !problems.is_empty() {
+                    bail!("promtool failed:\n{}", problems.join("\n"));
                 }
-                "promtool finds no fault".to_owned()
+                "promtool passed".to_owned()
             }
         };
         Ok(format!("{count} series of {} services; {by}", self.0.len()))
     }
 
-    /// A sum over some services.
+    /// Sums the matching samples of the given services.
     pub(crate) fn sum(&self, of: &[&str], name: &str, label: &str) -> f64 {
         let scrapes = self.0.iter().filter(|(service, _)| of.contains(service));
         scrapes.map(|(_, scrape)| sum(scrape, name, label)).sum()
@@ -143,8 +146,8 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_sample_is_told() {
-        assert!(samples("<html> 1\n").flatten().next().is_some(), "a name is not looked into");
+    fn malformed_lines_are_detected() {
+        assert!(samples("<html> 1\n").flatten().next().is_some(), "names are not validated");
         assert!(samples("up one\n").any(|sample| sample.is_none()));
         assert!(samples("up\n").any(|sample| sample.is_none()));
     }

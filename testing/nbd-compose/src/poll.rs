@@ -1,29 +1,28 @@
-//! Waiting until something is so, with a deadline.
+//! Polls a condition, with a timeout.
 
 use std::thread;
 use std::time::{Duration, Instant};
 
-/// Time in which all must be well again, whatever was. Far above what it takes.
+/// A generous timeout for recovery from any fault.
 const DEADLINE: Duration = Duration::from_secs(60);
 
-/// Time between two looks.
-const LOOK_AGAIN: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Waits until `look` succeeds.
+/// Waits until `check` succeeds.
 ///
 /// # Errors
-/// It does not in time: what it said last.
+/// On timeout, returns the last error of `check`.
 pub(crate) fn wait_for<T>(
     what: &str,
-    mut look: impl FnMut() -> anyhow::Result<T>,
+    mut check: impl FnMut() -> anyhow::Result<T>,
 ) -> anyhow::Result<T> {
     let started = Instant::now();
     loop {
-        match look() {
+        match check() {
             Err(error) if started.elapsed() > DEADLINE => {
                 return Err(error.context(format!("waited {DEADLINE:?} for {what}")));
             }
-            Err(_) => thread::sleep(LOOK_AGAIN),
+            Err(_) => thread::sleep(POLL_INTERVAL),
             found => return found,
         }
     }
@@ -36,11 +35,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn waiting_ends_when_it_is_so() {
-        let mut looks = 0;
-        let third = wait_for("the third look", || {
-            looks += 1;
-            if looks < 3 { bail!("not yet") } else { Ok(looks) }
+    fn polling_stops_at_the_first_success() {
+        let mut checks = 0;
+        let third = wait_for("the third check", || {
+            checks += 1;
+            if checks < 3 { bail!("not yet") } else { Ok(checks) }
         });
         assert_eq!(third.unwrap(), 3);
     }

@@ -1,4 +1,4 @@
-//! A run from its beginning to its end.
+//! The whole test, from building the image to the last check.
 
 use std::net::TcpListener;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -19,16 +19,16 @@ use crate::sweeper::{Sweeper, image_of};
 use crate::traces;
 use crate::trial::Trial;
 
-/// What the image that ships may have.
+/// Size limit of the release image.
 const SHIPPED_BYTES_MAX: u64 = 40_000_000;
 
-/// The least number of faults that a run must have seen.
+/// Minimum number of faults that a run must inject.
 const FAULTS_MIN: usize = 10;
 
 /// Runs the test, or skips it.
 ///
 /// # Errors
-/// Whatever was not as it is to be. The containers' logs are printed before.
+/// The first failed check. The containers' logs are printed first.
 pub(crate) fn run(args: &TestArgs) -> anyhow::Result<()> {
     let engine = match Engine::find() {
         Ok(engine) => engine,
@@ -48,15 +48,16 @@ pub(crate) fn run(args: &TestArgs) -> anyhow::Result<()> {
     let steps = Steps::new();
     steps.done(&engine.versions);
     let project = project_name();
-    // Before anything is made.
+    // Start the sweeper before creating any resource.
     let sweeper = Sweeper::start(&project)?;
     let collector = SpanCollector::start_at(host);
     let image = image_of(&project);
-    let root = args.root.canonicalize().context("the repository")?;
+    let root = args.root.canonicalize().context("find the repository")?;
     let cluster = Cluster::new(engine, root, &project, &image, &collector.endpoint());
-    let tell = || test(args, &cluster, &collector, &steps, &image, seed);
-    // The test kit's checks panic; what the containers have written is wanted then, too.
-    let tested = catch_unwind(AssertUnwindSafe(tell)).unwrap_or_else(|_| Err(anyhow!("a panic")));
+    let run_test = || test(args, &cluster, &collector, &steps, &image, seed);
+    // The test kit's checks panic. Print the containers' logs in that case too.
+    let tested = catch_unwind(AssertUnwindSafe(run_test))
+        .unwrap_or_else(|_| Err(anyhow!("the test panicked")));
     if tested.is_err() {
         println!("{}", cluster.tails());
     }
@@ -80,8 +81,8 @@ fn test(
     cluster.up()?;
     let healthy = begin.elapsed().as_secs_f64();
     steps.done(&format!("from the built image to all healthy: {healthy:.1} s"));
-    cluster.wait_well()?;
-    answers_everywhere(cluster)?;
+    cluster.wait_serving()?;
+    check_probes(cluster)?;
     steps.done("/health, /livez and /readyz of all services: 200");
 
     let traced = volume_on(traces::SHARD, "traced");
@@ -90,10 +91,10 @@ fn test(
     let spans = traces::check_control(cluster, collector)?;
     steps.done(&format!("one request to the control API: {spans} spans"));
 
-    let copied = clients::use_all(cluster)?;
+    let copied = clients::run_all(cluster)?;
     match &copied {
         Some(_) => steps.done("nbdinfo, qemu-io, nbdcopy: served at the published port"),
-        None => steps.left_out("other people's clients", "needs nbdinfo, nbdcopy and qemu-io"),
+        None => steps.skipped("third-party clients", "needs nbdinfo, nbdcopy and qemu-io"),
     }
     let scrapes = Scrapes::take(cluster)?;
     let checked = scrapes.check()?;
@@ -101,7 +102,7 @@ fn test(
     #[expect(clippy::cast_precision_loss, reason = "a few mebibytes")]
     let wanted = if copied.is_some() { (IMAGE_BYTES + PATTERN_BYTES) as f64 } else { 4096.0 };
     if written < wanted {
-        bail!("the load balancers have counted {written} bytes written, of {wanted} or more");
+        bail!("the load balancers counted {written} written bytes, expected at least {wanted}");
     }
     steps.done(&format!("/metrics: {checked}"));
 
@@ -115,12 +116,12 @@ fn test(
     }
     let equal = cluster.wait_equal()?;
     cluster.wait_healthy()?;
-    answers_everywhere(cluster)?;
+    check_probes(cluster)?;
     steps.done(&format!("all replicas equal after {:.1} s; all healthy", equal.as_secs_f64()));
     Scrapes::take(cluster)?.check().context("after the faults")?;
     traces::check_write(cluster, collector, &traced, 800 << 20).context("after the faults")?;
     steps.done("/metrics and the trace of a write: as before the faults");
-    nobody_panicked(cluster)?;
+    check_no_panics(cluster)?;
 
     cluster.stop()?;
     steps.done("stopped: every process with exit code 0");
@@ -130,7 +131,7 @@ fn test(
     if let Some(copied) = copied {
         copied.check(cluster)?;
     }
-    steps.done("taken down and up again on its volumes: all there");
+    steps.done("containers recreated on the same volumes: all data intact");
     cluster.down(true)?;
     if !cluster.containers()?.is_empty() {
         bail!("containers are left: {:?}", cluster.containers()?);
@@ -142,7 +143,7 @@ fn test(
 fn build_image(args: &TestArgs, steps: &Steps, tag: &str) -> anyhow::Result<()> {
     let begin = Instant::now();
     let image = image::build(&args.root, &args.program, tag)?;
-    #[expect(clippy::cast_precision_loss, reason = "for people")]
+    #[expect(clippy::cast_precision_loss, reason = "only displayed")]
     let megabytes = image.bytes as f64 / 1e6;
     let kind = if image.is_static { "static" } else { "with its libraries" };
     steps.done(&format!(
@@ -150,7 +151,7 @@ fn build_image(args: &TestArgs, steps: &Steps, tag: &str) -> anyhow::Result<()> 
         begin.elapsed().as_secs_f64()
     ));
     if args.shipped && !image.is_static {
-        bail!("{} is to ship, and is not static", args.program.display());
+        bail!("{} must be statically linked for --shipped", args.program.display());
     }
     if args.shipped && image.bytes >= SHIPPED_BYTES_MAX {
         bail!("an image that ships must be below {SHIPPED_BYTES_MAX} bytes");
@@ -158,8 +159,8 @@ fn build_image(args: &TestArgs, steps: &Steps, tag: &str) -> anyhow::Result<()> 
     Ok(())
 }
 
-/// Every service is alive, ready and well.
-fn answers_everywhere(cluster: &Cluster) -> anyhow::Result<()> {
+/// Checks that all three probes succeed on every service.
+fn check_probes(cluster: &Cluster) -> anyhow::Result<()> {
     for service in services() {
         for path in ["/health", "/livez", "/readyz"] {
             let answer = cluster.get(service, path).with_context(|| service.to_owned())?;
@@ -171,8 +172,8 @@ fn answers_everywhere(cluster: &Cluster) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// No process has written that it panicked, over all its runs.
-fn nobody_panicked(cluster: &Cluster) -> anyhow::Result<()> {
+/// Checks that no container's log contains a panic.
+fn check_no_panics(cluster: &Cluster) -> anyhow::Result<()> {
     for container in cluster.containers()? {
         let log = container.log(&[])?;
         if let Some(line) = log.lines().find(|line| line.contains("panicked at")) {
@@ -182,16 +183,17 @@ fn nobody_panicked(cluster: &Cluster) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// A volume's name, which puts it on this shard.
+/// Returns a volume name that starts with `name` and hashes to `shard`.
 fn volume_on(shard: usize, name: &str) -> String {
     let count = u32::try_from(REPLICAS.len()).ok().and_then(std::num::NonZeroU32::new);
     let count = count.unwrap_or(std::num::NonZeroU32::MIN);
-    let on_it = |name: &String| usize::try_from(shard_of(name.as_bytes(), count).0) == Ok(shard);
+    let is_on_shard =
+        |name: &String| usize::try_from(shard_of(name.as_bytes(), count).0) == Ok(shard);
     let mut names = (0..).map(|number: u32| format!("{name}-{number}"));
-    names.find(on_it).unwrap_or_default()
+    names.find(is_on_shard).unwrap_or_default()
 }
 
-/// A name that no other run on this machine has, nor any cluster of a user's.
+/// A project name that does not collide with other runs or with the user's clusters.
 fn project_name() -> String {
     let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     format!("cinderblock-test-{}-{}", std::process::id(), since.subsec_millis())

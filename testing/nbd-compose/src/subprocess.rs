@@ -1,4 +1,4 @@
-//! Programs that are run with a deadline: Docker can stand still, and a test must not.
+//! Runs programs with a timeout, so that a hung Docker command cannot hang the test.
 
 use std::fs::File;
 use std::io::{Read as _, Seek as _};
@@ -9,36 +9,35 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, bail};
 
-/// Time between two looks whether a program has ended.
-const LOOK_AGAIN: Duration = Duration::from_millis(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
-/// A program that has ended in time.
+/// The result of a program that exited in time.
 #[derive(Debug)]
-pub(crate) struct Ended {
+pub(crate) struct CommandOutput {
     pub(crate) status: ExitStatus,
     pub(crate) stdout: String,
     pub(crate) stderr: String,
 }
 
-/// Runs a program to its end.
+/// Runs a program until it exits.
 ///
 /// # Errors
-/// It cannot be started, or is not done in time: then it is killed.
-pub(crate) fn run(command: &mut Command, within: Duration) -> anyhow::Result<Ended> {
-    run_reading(command, Stdio::null(), within)
+/// If the program cannot start, or times out. A program that times out is killed.
+pub(crate) fn run(command: &mut Command, timeout: Duration) -> anyhow::Result<CommandOutput> {
+    run_with_stdin(command, Stdio::null(), timeout)
 }
 
 /// As [`run`], for a program that reads its standard input.
 ///
 /// # Errors
 /// As [`run`].
-pub(crate) fn run_reading(
+pub(crate) fn run_with_stdin(
     command: &mut Command,
     input: Stdio,
-    within: Duration,
-) -> anyhow::Result<Ended> {
+    timeout: Duration,
+) -> anyhow::Result<CommandOutput> {
     let shown = show(command);
-    // Files and not pipes: what the program has started itself may outlive it, with a pipe in hand.
+    // Use files, because a grandchild process could keep a pipe open after the program exits.
     let (mut stdout, mut stderr) = (tempfile::tempfile()?, tempfile::tempfile()?);
     command.stdin(input).stdout(stdout.try_clone()?).stderr(stderr.try_clone()?);
     let mut child = command.spawn().with_context(|| format!("start {shown}"))?;
@@ -47,27 +46,27 @@ pub(crate) fn run_reading(
         if let Some(status) = child.try_wait().with_context(|| format!("wait for {shown}"))? {
             break status;
         }
-        if started.elapsed() > within {
-            // Either way it is of no more use.
+        if started.elapsed() > timeout {
+            // Errors are ignored because the process may have just exited.
             let _ = child.kill();
             let _ = child.wait();
             bail!(
-                "{shown}: not done within {within:?}\n{}{}",
+                "{shown}: timed out after {timeout:?}\n{}{}",
                 text(&mut stdout),
                 text(&mut stderr)
             );
         }
-        thread::sleep(LOOK_AGAIN);
+        thread::sleep(POLL_INTERVAL);
     };
-    Ok(Ended { status, stdout: text(&mut stdout), stderr: text(&mut stderr) })
+    Ok(CommandOutput { status, stdout: text(&mut stdout), stderr: text(&mut stderr) })
 }
 
-/// Runs a program that is to succeed, and gives what it wrote to standard output.
+/// Runs a program that must succeed, and returns its standard output.
 ///
 /// # Errors
-/// As [`run`]; it fails: then what it wrote is in the error.
-pub(crate) fn output(command: &mut Command, within: Duration) -> anyhow::Result<String> {
-    let Ended { status, stdout, stderr } = run(command, within)?;
+/// As [`run`], or if the program fails. The error includes the program's output.
+pub(crate) fn output(command: &mut Command, timeout: Duration) -> anyhow::Result<String> {
+    let CommandOutput { status, stdout, stderr } = run(command, timeout)?;
     if !status.success() {
         bail!("{}: {status}\n{}{}", show(command), stdout, stderr.trim_end());
     }
@@ -76,7 +75,7 @@ pub(crate) fn output(command: &mut Command, within: Duration) -> anyhow::Result<
 
 fn text(file: &mut File) -> String {
     let mut bytes = Vec::new();
-    // What cannot be read back is missing from a message, no more.
+    // A read error only truncates the captured output.
     let _ = file.rewind().and_then(|()| file.read_to_end(&mut bytes));
     String::from_utf8_lossy(&bytes).into_owned()
 }
@@ -84,8 +83,8 @@ fn text(file: &mut File) -> String {
 fn show(command: &Command) -> String {
     let program = Path::new(command.get_program());
     let program = program.file_name().unwrap_or(program.as_os_str());
-    let words = std::iter::once(program).chain(command.get_args());
-    words.map(|word| word.to_string_lossy()).collect::<Vec<_>>().join(" ")
+    let args = std::iter::once(program).chain(command.get_args());
+    args.map(|word| word.to_string_lossy()).collect::<Vec<_>>().join(" ")
 }
 
 #[cfg(test)]
@@ -101,7 +100,7 @@ mod tests {
     const LONG: Duration = Duration::from_secs(60);
 
     #[test]
-    fn output_and_failures_are_told() {
+    fn output_and_failures_are_reported() {
         assert_eq!(output(&mut shell("echo out; echo err >&2"), LONG).unwrap(), "out\n");
         let error = output(&mut shell("echo why >&2; exit 3"), LONG).unwrap_err().to_string();
         assert!(error.contains("exit status: 3") && error.contains("why"), "{error}");
@@ -109,11 +108,11 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_done_in_time_is_killed() {
+    fn a_program_that_times_out_is_killed() {
         let started = Instant::now();
         let script = "echo begun; sleep 60";
         let error = run(&mut shell(script), Duration::from_millis(300)).unwrap_err().to_string();
-        assert!(error.contains("not done") && error.contains("begun"), "{error}");
+        assert!(error.contains("timed out") && error.contains("begun"), "{error}");
         assert!(started.elapsed() < LONG);
     }
 }

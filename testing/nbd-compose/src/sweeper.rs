@@ -1,8 +1,8 @@
-//! Takes down what a run has made, however the run ends.
+//! Removes the resources of a run, even if the run is killed.
 //!
-//! A process of its own, which outlives the run: it waits for its standard input to end, as it does
-//! when the run is over, fails, is interrupted or killed, and then removes what bears the project's
-//! name. So there is one way in which everything goes, and every run takes it.
+//! The sweeper is a separate process that waits until its standard input closes. This happens
+//! whenever the run exits, for any reason. The sweeper then removes everything that carries the
+//! project's name. Successful runs use the same path, so it is always exercised.
 
 use std::io::{self, Read as _};
 use std::os::unix::process::CommandExt as _;
@@ -14,66 +14,63 @@ use anyhow::{Context as _, bail};
 
 use crate::engine::{docker, ids};
 
-/// Time until it is looked for what came meanwhile.
-const LOOK_AGAIN: Duration = Duration::from_secs(2);
+/// Delay before checking for resources that appeared during a sweep.
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
 
-/// How often at most.
+/// Maximum number of sweeps.
 const ROUNDS_MAX: u32 = 10;
 
-/// The process that waits for the end of this one.
+/// A handle to the sweeper process.
 #[derive(Debug)]
 pub(crate) struct Sweeper {
     child: Child,
 }
 
 impl Sweeper {
-    /// Starts it.
-    ///
-    /// # Errors
-    /// It does not start.
+    /// Starts the sweeper process for a project.
     pub(crate) fn start(project: &str) -> anyhow::Result<Self> {
         let program = std::env::current_exe().context("the path of this program")?;
         let mut command = Command::new(program);
-        // A group of its own: Ctrl-C at a terminal goes to the whole group of the run.
+        // Use a new process group, because Ctrl-C goes to the whole foreground group.
         command.args(["sweep", project]).stdin(Stdio::piped()).process_group(0);
         Ok(Self { child: command.spawn().context("start the sweeper")? })
     }
 
-    /// Lets it sweep now, and waits until it has.
+    /// Triggers the cleanup, and waits until it is done.
     ///
     /// # Errors
-    /// Something is left.
+    /// If resources remain.
     pub(crate) fn sweep(mut self) -> anyhow::Result<()> {
         drop(self.child.stdin.take());
         let status = self.child.wait().context("wait for the sweeper")?;
         if !status.success() {
-            bail!("the sweeper: {status}");
+            bail!("the sweeper failed: {status}");
         }
         Ok(())
     }
 }
 
-/// What the process does.
+/// The entry point of the sweeper process.
 ///
 /// # Errors
-/// Something is left.
+/// If resources remain.
 pub(crate) fn main(project: &str) -> anyhow::Result<()> {
-    // What comes is of no interest; an error is an end as well.
+    // The input is ignored. A read error also counts as the end of the run.
     let _ = io::stdin().read_to_end(&mut Vec::new());
-    // A call of compose that the run was in the middle of may still be making things, or removing
-    // them: what then fails is tried again.
+    // An interrupted compose command may still be creating or removing resources, so repeat until
+    // none are left.
     for _ in 0..ROUNDS_MAX {
         match sweep(project) {
             Ok(false) => return remove(&["rmi", "--force"], &images(project)?),
             Ok(true) => {}
-            Err(error) => eprintln!("removing what is left of {project} again: {error:#}"),
+            Err(error) => eprintln!("cleanup of {project} failed, retrying: {error:#}"),
         }
-        thread::sleep(LOOK_AGAIN);
+        thread::sleep(POLL_INTERVAL);
     }
     bail!("containers, networks or volumes of {project} are left")
 }
 
-/// Removes containers, networks and volumes, as far as it can. Whether there were any.
+/// Removes as many containers, networks and volumes as possible. Returns whether any existed.
 fn sweep(project: &str) -> anyhow::Result<bool> {
     let kinds = [
         (&["ps", "--all"][..], &["rm", "--force", "--volumes"][..]),
@@ -106,12 +103,12 @@ fn is_image_of(tag: &str, project: &str) -> bool {
     tag.strip_prefix(project).is_some_and(|rest| rest.starts_with(':'))
 }
 
-fn remove(words: &[&str], names: &[String]) -> anyhow::Result<()> {
+fn remove(args: &[&str], names: &[String]) -> anyhow::Result<()> {
     if names.is_empty() {
         return Ok(());
     }
     let names: Vec<&str> = names.iter().map(String::as_str).collect();
-    docker(&[words, &names].concat()).map(drop)
+    docker(&[args, &names].concat()).map(drop)
 }
 
 #[cfg(test)]
@@ -119,7 +116,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_projects_own_images_go() {
+    fn only_the_projects_own_images_are_removed() {
         let project = "cinderblock-test-1";
         assert!(is_image_of(&image_of(project), project));
         assert!(is_image_of(&(image_of(project) + "-prebuilt"), project));

@@ -1,4 +1,4 @@
-//! One write, and one request to the control API, as trees of spans across all services.
+//! Checks the distributed traces of one write and of one request to the control API.
 
 use anyhow::{Context as _, bail};
 use nbd_testkit::{SeenSpan, SpanCollector, http, write_tree};
@@ -6,27 +6,26 @@ use nbd_testkit::{SeenSpan, SpanCollector, http, write_tree};
 use crate::cluster::{CONTROL, Cluster};
 use crate::poll::wait_for;
 
-/// The volume that is traced, on this shard. Nobody else uses it.
+/// The shard of the traced volume. No other client uses that volume.
 pub(crate) const SHARD: usize = 0;
 
-/// Where it is written, at places of 4 KiB: more than are needed.
-const PLACES_BYTES: u64 = 64 << 20;
+/// Size of the region for traced 4 KiB writes. Larger than any run needs.
+const REGION_BYTES: u64 = 64 << 20;
 
-/// A trace of another program, which asks the control API.
+/// Trace id of a fictitious caller of the control API.
 const TRACE: u128 = 0x4bf9_2f35_77b3_4da6_a3ce_929d_0e0e_4736;
-const ABOVE: u64 = 0x00f0_67aa_0ba9_02b7;
+const PARENT_SPAN: u64 = 0x00f0_67aa_0ba9_02b7;
 
-/// Numbers of kinds of spans.
+/// OTLP span kinds.
 const SERVER: i32 = 2;
 const CLIENT: i32 = 3;
 
-/// Asks for the next request of a volume to be traced, writes from `offset` on until one is, and
-/// holds its tree of spans to what it is to be: load balancer, leader, two followers. Nobody else
-/// writes there: by this it is known among requests that happened to be sampled. Gives the number
-/// of spans.
+/// Requests a trace of a volume's next request, and writes from `offset` until a write is traced.
+/// Checks that the trace covers the load balancer, the leader and two followers. The offset
+/// distinguishes the write from randomly sampled requests. Returns the number of spans.
 ///
 /// # Errors
-/// It is another; it does not arrive.
+/// If the trace does not arrive, or has other spans than expected.
 pub(crate) fn check_write(
     cluster: &Cluster,
     collector: &SpanCollector,
@@ -40,62 +39,62 @@ pub(crate) fn check_write(
     let address = cluster.http_address(CONTROL);
     let answer = http::request(address, "POST", &path, &json, br#"{"requests": 1}"#)?;
     if answer.status != 200 || answer.json()["sessions"] != 1 {
-        bail!("asked for a trace: {answer:?}");
+        bail!("the trace request failed: {answer:?}");
     }
-    let places = offset..offset + PLACES_BYTES;
+    let region = offset..offset + REGION_BYTES;
     let is_root = |span: &SeenSpan| {
         let at = span.attributes.get("nbd.offset").and_then(|at| at.parse().ok());
-        let here = at.is_some_and(|at: u64| places.contains(&at));
+        let here = at.is_some_and(|at: u64| region.contains(&at));
         span.parent.is_none() && span.name == "NBD write" && here
     };
-    // The wish is on its way to the load balancer while the answer to it is on its way here.
-    let mut place = places.clone().step_by(4096);
+    // The API can reply before the trace request reaches the load balancer, so keep writing.
+    let mut offsets = region.clone().step_by(4096);
     let balancer = wait_for("the root of a write", || {
-        let place = place.next().context("no place is left")?;
-        client.write(place, &[7; 4096]).context("a write that is to be traced")?;
+        let offset = offsets.next().context("the traced region is exhausted")?;
+        client.write(offset, &[7; 4096]).context("write to the traced volume")?;
         let seen = collector.seen();
-        let root = seen.iter().find(|span| is_root(span)).context("it has not arrived")?;
+        let root = seen.iter().find(|span| is_root(span)).context("no root span yet")?;
         Ok(root.instance().to_owned())
     })?;
     let expected = write_tree(&balancer, leader, followers);
     let tree = wait_for("all spans of the write", || {
         let tree = collector.tree_of(is_root).unwrap_or_default();
         if tree.len() < expected.len() {
-            bail!("these have arrived:\n{}", tree.join("\n"));
+            bail!("received so far:\n{}", tree.join("\n"));
         }
         Ok(tree)
     })?;
     if tree != expected {
-        bail!("the write's spans are\n{}\nand not\n{}", tree.join("\n"), expected.join("\n"));
+        bail!("the write's spans are\n{}\nexpected\n{}", tree.join("\n"), expected.join("\n"));
     }
     Ok(tree.len())
 }
 
-/// Asks the control API in the name of a traced request, and finds its span below that, and spans
-/// of the replicas that it asked below its own.
+/// Calls the control API with a `traceparent` header, and checks that the trace continues through
+/// the API to the replicas.
 ///
 /// # Errors
-/// They do not arrive.
+/// If the spans do not arrive.
 pub(crate) fn check_control(cluster: &Cluster, collector: &SpanCollector) -> anyhow::Result<usize> {
-    let parent = format!("00-{TRACE:032x}-{ABOVE:016x}-01");
+    let parent = format!("00-{TRACE:032x}-{PARENT_SPAN:016x}-01");
     let headers = [("traceparent", parent.as_str())];
     let address = cluster.http_address(CONTROL);
     let answer = http::request(address, "GET", "/api/v1/volumes", &headers, b"")?;
     if answer.status != 200 {
-        bail!("asked for the volumes: {answer:?}");
+        bail!("listing volumes failed: {answer:?}");
     }
     wait_for("the spans of a request to the control API", || {
         let mut seen = collector.seen();
         seen.retain(|span| span.trace == TRACE);
-        if is_whole(&seen) { Ok(seen.len()) } else { bail!("these have arrived: {seen:#?}") }
+        if is_complete(&seen) { Ok(seen.len()) } else { bail!("received so far: {seen:#?}") }
     })
 }
 
-/// Whether the control API's span is there, below that of who asked, and below it calls, each with
-/// the span of the replica that answered.
-fn is_whole(seen: &[SeenSpan]) -> bool {
+/// Whether the control API's span is a child of the caller's, and each of its calls has a child
+/// span from a replica.
+fn is_complete(seen: &[SeenSpan]) -> bool {
     let of_control = |span: &&SeenSpan| {
-        span.parent == Some(ABOVE) && span.service() == CONTROL && span.kind == SERVER
+        span.parent == Some(PARENT_SPAN) && span.service() == CONTROL && span.kind == SERVER
     };
     let Some(root) = seen.iter().find(of_control) else { return false };
     let called = |span: &&SeenSpan| span.parent == Some(root.id) && span.kind == CLIENT;

@@ -1,5 +1,5 @@
-//! Faults, one after the other, while every answer is checked. Here: those of replicas, and what
-//! holds for all; `front`: those of what stands before them.
+//! Injects a sequence of faults while loads verify every reply. This module has the replica faults
+//! and the common checks. `front` has the faults of the other services.
 
 mod front;
 
@@ -12,28 +12,27 @@ use nbd_testkit::load::{Finished, Load, LoadOptions};
 
 use crate::cluster::{BALANCERS, CONTROL, Cluster, FRONT, ISOLATION_EXIT, REPLICAS, services};
 use crate::engine::exit_codes;
-use crate::fault::{Fault, Inside};
+use crate::fault::{Fault, HostAccess};
 use crate::poll::wait_for;
 use crate::steps::Steps;
 
-/// How long a fault lasts that does not end by itself; below [`ISOLATION_EXIT`], and above the time
-/// in which a leader is missed.
+/// Length of a fault that does not end by itself. Shorter than [`ISOLATION_EXIT`], and longer than
+/// the election timeout.
 const FAULT_LENGTH: Duration = Duration::from_secs(2);
 
-/// Answers that each client must get while a fault lasts that takes nobody's majority, and after
-/// each.
+/// Replies that each client must receive after each fault, and during faults that leave a majority.
 const ANSWERS: u64 = 20;
 
 /// How long a shard without a majority is watched.
-const STANDSTILL: Duration = Duration::from_secs(1);
+const STALL_CHECK_TIME: Duration = Duration::from_secs(1);
 
-/// The exit code of a replica that ends itself since it is isolated.
+/// The exit code of an isolated replica.
 const ISOLATED: i64 = 75;
 
-/// How often a replica is tried to be isolated.
+/// Maximum number of attempts to isolate a replica.
 const ISOLATION_ATTEMPTS: u32 = 5;
 
-/// The load on each shard: more is not the point, on a machine that runs ten containers.
+/// The load on each shard. Kept light, because the machine runs about ten containers.
 fn load_options(volume: &str, seed: u64) -> LoadOptions {
     LoadOptions {
         volume: volume.to_owned(),
@@ -50,15 +49,15 @@ fn load_options(volume: &str, seed: u64) -> LoadOptions {
 pub(crate) struct Trial<'a> {
     cluster: &'a Cluster,
     steps: &'a Steps,
-    /// A way to do what Docker cannot, if there is one.
-    inside: Option<Inside>,
-    /// The load on each shard: the first attached to the one published address, the second to each
-    /// load balancer.
+    /// `None` without root access. Faults that need it are skipped.
+    host: Option<HostAccess>,
+    /// One load for each shard. The first uses the published address, and the second attaches to
+    /// the load balancers directly.
     loads: [Load; 2],
-    /// The volume of the first.
+    /// The volume of the first load.
     volume: String,
     faults: usize,
-    /// When each container was last started, as far as that was meant to be.
+    /// The last expected start time of each container, to detect unexpected restarts.
     started: BTreeMap<String, String>,
 }
 
@@ -66,7 +65,7 @@ impl<'a> Trial<'a> {
     /// Attaches the loads to two volumes, one on each shard.
     ///
     /// # Errors
-    /// Docker fails.
+    /// If Docker fails.
     ///
     /// # Panics
     /// If a load cannot attach.
@@ -76,10 +75,10 @@ impl<'a> Trial<'a> {
         volumes: [&str; 2],
         seed: u64,
     ) -> anyhow::Result<Self> {
-        let inside = match Inside::find(&cluster.container(REPLICAS[0][0])?) {
-            Ok(inside) => Some(inside),
+        let host = match HostAccess::find(&cluster.container(REPLICAS[0][0])?) {
+            Ok(host) => Some(host),
             Err(reason) => {
-                steps.left_out("faults past Docker (one-way drops, crashes, isolation)", &reason);
+                steps.skipped("faults that need root (one-way drops, crashes, isolation)", &reason);
                 None
             }
         };
@@ -92,21 +91,19 @@ impl<'a> Trial<'a> {
         let mut trial = Self {
             cluster,
             steps,
-            inside,
+            host,
             loads,
             volume: volumes[0].to_owned(),
             faults: 0,
             started: BTreeMap::new(),
         };
-        trial.note_starts()?;
+        trial.record_start_times()?;
         trial.wait_for_answers()?;
         Ok(trial)
     }
 
-    /// All faults. Those that cost no client its connection come first: until then none may break.
-    ///
-    /// # Errors
-    /// Whatever was wrong.
+    /// Runs all faults. Faults that must not disconnect clients come first, so that any disconnect
+    /// during them is detected.
     pub(crate) fn run(&mut self) -> anyhow::Result<()> {
         for (fault, shard, at_leader) in [
             (Fault::Kill, 0, true),
@@ -116,15 +113,15 @@ impl<'a> Trial<'a> {
             (Fault::Disconnect, 0, true),
             (Fault::Disconnect, 1, false),
             (Fault::Restart, 1, true),
-            (Fault::Unheard, 0, false),
-            (Fault::Deaf, 1, true),
+            (Fault::DropOutbound, 0, false),
+            (Fault::DropInbound, 1, true),
             (Fault::Crash, 0, true),
         ] {
-            if self.inside.is_some() || !fault.needs_inside() {
+            if self.host.is_some() || !fault.needs_host_access() {
                 self.replica_fault(fault, shard, at_leader)?;
             }
         }
-        if self.inside.is_some() {
+        if self.host.is_some() {
             self.isolation()?;
         }
         self.lost_majority()?;
@@ -136,7 +133,7 @@ impl<'a> Trial<'a> {
         self.front_kill()
     }
 
-    /// A fault of one replica, which its shard does without.
+    /// Injects a fault into one replica. Its shard must keep serving.
     fn replica_fault(&mut self, fault: Fault, shard: usize, at_leader: bool) -> anyhow::Result<()> {
         let (leader, followers) = self.cluster.roles(shard)?;
         let victim = if at_leader { leader } else { followers[0] };
@@ -145,22 +142,23 @@ impl<'a> Trial<'a> {
             .into_iter()
             .filter(|other| *other != victim)
             .collect();
-        let inside = self.inside.as_ref();
+        let host = self.host.as_ref();
         let begin = Instant::now();
-        fault.begin(self.cluster, inside, victim, &others)?;
-        let going_on = self.wait_for_answers()?;
+        fault.begin(self.cluster, host, victim, &others)?;
+        let resumed = self.wait_for_answers()?;
         if fault.lasts() {
             thread::sleep(FAULT_LENGTH.saturating_sub(begin.elapsed()));
         }
         let lasted = begin.elapsed();
-        fault.end(self.cluster, inside, victim, &others)?;
+        fault.end(self.cluster, host, victim, &others)?;
         let changed = if fault.ends_process() { &[victim][..] } else { &[] };
-        let well = self.settle(changed)?;
-        self.tell(&format!("{fault}: {victim}, {role}"), lasted, going_on, well);
+        let recovery = self.settle(changed)?;
+        self.report_fault(&format!("{fault}: {victim}, {role}"), lasted, resumed, recovery);
         Ok(())
     }
 
-    /// What a follower sends to its leader is lost: it ends itself, and Docker starts it again.
+    /// Drops a follower's packets to its leader. The follower must exit, and Docker must restart
+    /// it.
     fn isolation(&mut self) -> anyhow::Result<()> {
         for _ in 0..ISOLATION_ATTEMPTS {
             if self.isolated_once()? {
@@ -169,19 +167,19 @@ impl<'a> Trial<'a> {
             self.steps.note("leadership moved meanwhile: isolating again");
             self.settle(&[])?;
         }
-        bail!("leadership moved again and again");
+        bail!("leadership moved during every attempt to isolate a replica");
     }
 
-    /// The same, unless leadership moves meanwhile, as it may on a loaded machine: then it may be
-    /// another replica that is not heard, and `false` is returned at once.
+    /// One attempt of [`Self::isolation`]. Returns `false` if leadership moves, which can happen on
+    /// a loaded machine. A different replica may then be the isolated one.
     fn isolated_once(&mut self) -> anyhow::Result<bool> {
         let (leader, [victim, _]) = self.cluster.roles(1)?;
-        let inside = self.inside.as_ref().context("a way into containers")?;
+        let host = self.host.as_ref().context("needs root access on the host")?;
         let (container, since) = (self.cluster.container(victim)?, SystemTime::now());
         let begin = Instant::now();
-        Fault::Unheard.begin(self.cluster, Some(inside), victim, &[leader])?;
-        let going_on = self.wait_for_answers()?;
-        // A new process has a network of its own, in which nothing is dropped.
+        Fault::DropOutbound.begin(self.cluster, Some(host), victim, &[leader])?;
+        let resumed = self.wait_for_answers()?;
+        // A restarted container has a new network namespace, without the drop rules.
         let ended = wait_for("an isolated replica to be started again", || {
             let now = self.cluster.container(victim)?;
             if now.restarts == container.restarts + 1 && now.status == "running" {
@@ -190,11 +188,11 @@ impl<'a> Trial<'a> {
             if self.cluster.role(leader).is_ok_and(|role| role != "leader") {
                 return Ok(false);
             }
-            bail!("{victim} is as it was: {now:?}")
+            bail!("{victim} has not restarted: {now:?}")
         })?;
         if !ended {
-            // If it ended itself just now, its network went with it, and the fault.
-            let ending = Fault::Unheard.end(self.cluster, Some(inside), victim, &[leader]);
+            // If the replica has just exited, its drop rules are already gone.
+            let ending = Fault::DropOutbound.end(self.cluster, Some(host), victim, &[leader]);
             if self.cluster.container(victim)?.restarts == container.restarts {
                 ending?;
             }
@@ -202,28 +200,28 @@ impl<'a> Trial<'a> {
         }
         let lasted = begin.elapsed();
         if lasted < ISOLATION_EXIT {
-            bail!("{victim} ended after {lasted:?}, before it was to");
+            bail!("{victim} exited too early, after {lasted:?}");
         }
         let codes = exit_codes(&container, since)?;
         if codes != [ISOLATED] {
-            bail!("{victim} ended with {codes:?}, and not with {ISOLATED}");
+            bail!("{victim} exited with {codes:?}, expected {ISOLATED}");
         }
-        let well = self.settle(&[victim])?;
-        let what = format!("not heard by its leader: {victim}, which ended itself");
-        self.tell(&what, lasted, going_on, well);
+        let recovery = self.settle(&[victim])?;
+        let what = format!("isolated from its leader: {victim}, which exited");
+        self.report_fault(&what, lasted, resumed, recovery);
         Ok(true)
     }
 
-    /// Two of three replicas die: requests wait, health checks tell of it, and the other shard is
-    /// not concerned.
+    /// Kills two of three replicas. Requests must wait, health checks must fail, and the other
+    /// shard must keep serving.
     fn lost_majority(&mut self) -> anyhow::Result<()> {
         let (leader, followers) = self.cluster.roles(0)?;
         let begin = Instant::now();
         for follower in followers {
-            self.cluster.act("kill", follower)?;
+            self.cluster.run_docker("kill", follower)?;
         }
         let unavailable = [BALANCERS.as_slice(), &[leader, CONTROL]].concat();
-        wait_for("a lost majority to be told of", || {
+        wait_for("/health to report the lost majority", || {
             for service in &unavailable {
                 let answer = self.cluster.get(service, "/health")?;
                 if answer.status != 503 {
@@ -232,14 +230,15 @@ impl<'a> Trial<'a> {
             }
             Ok(())
         })?;
-        // Of a process it says nothing that others are gone: probes of an orchestrator stay calm.
+        // Liveness must not depend on other processes, or an orchestrator would restart healthy
+        // ones.
         for service in &unavailable {
             let alive = self.cluster.get(service, "/livez")?;
             if alive.status != 200 {
                 bail!("{service} is not alive without a majority: {alive:?}");
             }
         }
-        wait_for("those that have all they need to be well", || {
+        wait_for("the unaffected services to be healthy", || {
             for service in [FRONT].into_iter().chain(REPLICAS[1]) {
                 let answer = self.cluster.get(service, "/health")?;
                 if answer.status != 200 {
@@ -250,67 +249,67 @@ impl<'a> Trial<'a> {
         })?;
         let before = self.loads[0].answers();
         self.loads[1].wait_for_answers(ANSWERS).map_err(|failure| anyhow!(failure))?;
-        thread::sleep(STANDSTILL);
+        thread::sleep(STALL_CHECK_TIME);
         let during = self.loads[0].answers();
-        // What is read from memory under a lease would be answers, too: but there is none left.
+        // Reads under a lease would count as replies too, but the lease has expired by now.
         if before != during {
             bail!("answers without a majority: {before:?}, then {during:?}");
         }
         let lasted = begin.elapsed();
         for follower in followers {
-            self.cluster.act("start", follower)?;
+            self.cluster.run_docker("start", follower)?;
         }
-        let well = self.settle(&followers)?;
-        let what = "two of three replicas killed: 503 from all concerned";
+        let recovery = self.settle(&followers)?;
+        let what = "two of three replicas killed: 503 from all affected services";
         self.faults += 1;
         self.steps.done(&format!(
-            "{what}, for {:.1} s; well after {:.1} s more",
+            "{what}, for {:.1} s; recovered in {:.1} s",
             lasted.as_secs_f64(),
-            well.as_secs_f64()
+            recovery.as_secs_f64()
         ));
         Ok(())
     }
 
-    /// All replicas of a shard die.
+    /// Kills all replicas of a shard. The other shard must keep serving.
     fn lost_shard(&mut self) -> anyhow::Result<()> {
         let begin = Instant::now();
         for replica in REPLICAS[1] {
-            self.cluster.act("kill", replica)?;
+            self.cluster.run_docker("kill", replica)?;
         }
         self.loads[0].wait_for_answers(ANSWERS).map_err(|failure| anyhow!(failure))?;
-        let going_on = begin.elapsed();
+        let resumed = begin.elapsed();
         for replica in REPLICAS[1] {
-            self.cluster.act("start", replica)?;
+            self.cluster.run_docker("start", replica)?;
         }
         let lasted = begin.elapsed();
-        let well = self.settle(&REPLICAS[1])?;
-        self.tell("kill: all replicas of a shard", lasted, going_on, well);
+        let recovery = self.settle(&REPLICAS[1])?;
+        self.report_fault("kill: all replicas of a shard", lasted, resumed, recovery);
         Ok(())
     }
 
-    /// Waits until all is well again after a fault that has ended, and every client has answers;
-    /// and sees that no process is another one but those of `changed`.
+    /// Waits until the cluster has recovered and every client receives replies. Checks that only
+    /// the services in `changed` have restarted.
     fn settle(&mut self, changed: &[&str]) -> anyhow::Result<Duration> {
-        let well = self.cluster.wait_well()?;
+        let recovery = self.cluster.wait_serving()?;
         self.wait_for_answers()?;
         let before = std::mem::take(&mut self.started);
-        self.note_starts()?;
+        self.record_start_times()?;
         let differs = |service: &&str| before.get(*service) != self.started.get(*service);
-        let surprising: Vec<&str> =
+        let unexpected: Vec<&str> =
             services().filter(differs).filter(|service| !changed.contains(service)).collect();
-        if !surprising.is_empty() {
-            bail!("started anew, and nobody meant them to be: {surprising:?}");
+        if !unexpected.is_empty() {
+            bail!("services restarted unexpectedly: {unexpected:?}");
         }
-        Ok(well)
+        Ok(recovery)
     }
 
-    fn note_starts(&mut self) -> anyhow::Result<()> {
+    fn record_start_times(&mut self) -> anyhow::Result<()> {
         let containers = self.cluster.containers()?.into_iter();
         self.started = containers.map(|container| (container.service, container.started)).collect();
         Ok(())
     }
 
-    /// Waits until every client has had some more answers.
+    /// Waits until every client has received [`ANSWERS`] more replies.
     fn wait_for_answers(&self) -> anyhow::Result<Duration> {
         let started = Instant::now();
         for load in &self.loads {
@@ -319,23 +318,29 @@ impl<'a> Trial<'a> {
         Ok(started.elapsed())
     }
 
-    fn tell(&mut self, what: &str, lasted: Duration, going_on: Duration, well: Duration) {
+    fn report_fault(
+        &mut self,
+        what: &str,
+        lasted: Duration,
+        resumed: Duration,
+        recovery: Duration,
+    ) {
         self.faults += 1;
         self.steps.done(&format!(
-            "{what}; for {:.1} s, {ANSWERS} answers each after {:.1} s, well {:.1} s after the end",
+            "{what}; for {:.1} s, {ANSWERS} answers each after {:.1} s, recovered in {:.1} s",
             lasted.as_secs_f64(),
-            going_on.as_secs_f64(),
-            well.as_secs_f64()
+            resumed.as_secs_f64(),
+            recovery.as_secs_f64()
         ));
     }
 
-    /// Stops the loads, and holds what is on the volumes against their accounts, through each load
-    /// balancer and the address in front of them. Gives the loads' accounts, for another look.
+    /// Stops the loads, and verifies their volumes through each load balancer and the published
+    /// address. Returns the expected content for later checks.
     ///
     /// # Errors
-    /// A wrong byte; any failure of a load.
-    pub(crate) fn finish(self) -> anyhow::Result<Verified> {
-        let mut verified = Verified { faults: self.faults, loads: Vec::new() };
+    /// If any data is wrong, or a load has failed.
+    pub(crate) fn finish(self) -> anyhow::Result<TrialResult> {
+        let mut verified = TrialResult { faults: self.faults, loads: Vec::new() };
         let mut histories = 0;
         for load in self.loads {
             let load = load.stop().map_err(|failure| anyhow!(failure))?;
@@ -345,8 +350,8 @@ impl<'a> Trial<'a> {
         verified.verify(self.cluster)?;
         let sum = |of: fn(&Finished) -> u64| verified.loads.iter().map(of).sum::<u64>();
         self.steps.done(&format!(
-            "{} faults, {} requests answered, no wrong byte, no error; {} lost with what was \
-             ended, {} times attached again; {histories} operations linearizable",
+            "{} faults, {} requests answered, no wrong byte, no error; {} lost with their \
+             connection, {} reconnects; {histories} operations linearizable",
             self.faults,
             sum(|load| load.operations),
             sum(|load| load.lost),
@@ -356,19 +361,19 @@ impl<'a> Trial<'a> {
     }
 }
 
-/// What the loads have left on their volumes.
+/// The expected content of the loads' volumes.
 #[derive(Debug)]
-pub(crate) struct Verified {
-    /// Faults that there were.
+pub(crate) struct TrialResult {
+    /// Number of injected faults.
     pub(crate) faults: usize,
     loads: Vec<Finished>,
 }
 
-impl Verified {
-    /// Reads all of it through each load balancer and the address in front of them.
+impl TrialResult {
+    /// Verifies all data through each load balancer and the published address.
     ///
     /// # Errors
-    /// A byte that cannot be there; a read that fails.
+    /// If a read fails or returns wrong data.
     pub(crate) fn verify(&mut self, cluster: &Cluster) -> anyhow::Result<()> {
         for load in &mut self.loads {
             for service in [FRONT].into_iter().chain(BALANCERS) {

@@ -6,25 +6,25 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::{LazyLock, Mutex};
 
-/// Names a directory of programs that are built already; set by `cargo xtask test`.
+/// Environment variable that names a directory of prebuilt programs. `cargo xtask test` sets it.
 const BIN_DIR: &str = "CINDERBLOCK_BIN_DIR";
 
-/// The path of a program of this workspace, built if need be: `binary("nbd-replica")`.
+/// Returns the path of a program of this workspace, such as `binary("nbd-replica")`.
 ///
-/// cargo tells a test only about the programs of its own package. So: the directory that
-/// `CINDERBLOCK_BIN_DIR` names, or else the one the running test was built into, after a
-/// `cargo build` there, once a process (cargo itself sees to it that nothing is built twice).
+/// Cargo gives a test only the paths of its own package's programs. This function therefore uses
+/// `CINDERBLOCK_BIN_DIR` if it is set. Otherwise it runs `cargo build` in the test's target
+/// directory, once per process and program.
 ///
 /// # Panics
-/// If it does not build.
+/// If the program is missing or does not build.
 pub fn binary(name: &str) -> PathBuf {
     static BUILT: LazyLock<Mutex<HashMap<String, PathBuf>>> = LazyLock::new(Mutex::default);
     if let Some(directory) = env::var_os(BIN_DIR) {
         let path = Path::new(&directory).join(name);
-        assert!(path.is_file(), "{} is not there, though {BIN_DIR} says so", path.display());
+        assert!(path.is_file(), "{} does not exist; check {BIN_DIR}", path.display());
         return path;
     }
-    // A test that panicked while it built leaves nothing half done here.
+    // A panic during a build leaves the map consistent, so poisoning is harmless.
     let mut built = BUILT.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
     built.entry(name.to_owned()).or_insert_with(|| build(name)).clone()
 }

@@ -1,21 +1,20 @@
-//! Two shards on four nodes under load, and faults by a schedule that a seed gives.
+//! Chaos runs: two shards on four nodes under load, with a seeded schedule of faults.
 //!
-//! One fault after another hits a node, its disk or the network, often a leader; some come two at a
-//! time, and some take everything down for a moment. Clients attach to the nodes, or through load
-//! balancers, which are then hit as well. The shards have two nodes in common, so one shard can
-//! lose its majority while the other must go on. Between faults a majority can always work.
+//! Each fault hits a node (often a leader), its disk or the network. Some faults overlap with a
+//! second one, and some stop all nodes briefly. If clients attach through load balancers, faults
+//! hit those too. The shards share two nodes, so one shard can lose its majority while the other
+//! must keep serving. Between faults, a majority is always healthy.
 //!
-//! These are failures: whatever a load finds wrong, a process that ends by itself, and a shard
-//! without a leader for more than 3 s while a majority of its replicas is healthy. When the time is
-//! over everything is healed, all data is read through each node and load balancer, and held
-//! against the loads' accounts, and the replicas' stores must be equal.
+//! A run fails if a load detects an error or a process exits unexpectedly. It also fails if a shard
+//! with a healthy majority has no leader for more than 3 s. At the end, all faults are healed, and
+//! all data is verified through each node and load balancer. The replicas' stores must be equal.
 //!
-//! The seed fixes the kinds, lengths and order of the faults and the loads' choices; real processes
-//! do not take the same steps twice, though.
+//! The seed determines the kind, length and order of the faults, and the choices of the loads. Real
+//! processes are not deterministic, so runs with the same seed still differ.
 //!
-//! - `kind`: what can happen. `plan`: what the seed says of each fault. `inject`: how it is done.
-//! - `disks`: file systems that can hang. `loads`: a load for each shard.
-//! - `leaders`: whether each shard has a leader. `report`: the table at the end.
+//! - `kind`: the kinds of faults. `plan`: the parameters of one fault. `inject`: fault injection.
+//! - `disks`: file systems that can hang. `loads`: one load for each shard.
+//! - `leaders`: checks that each shard has a leader. `report`: the final table.
 
 mod disks;
 mod inject;
@@ -37,22 +36,21 @@ use crate::load::LoadOptions;
 use crate::server::{ServerProcess, Target};
 
 use self::disks::Disks;
-use self::kind::Kind;
-use self::leaders::Leaders;
+use self::kind::FaultKind;
+use self::leaders::LeaderMonitor;
 use self::loads::Loads;
-use self::plan::Plan;
+use self::plan::FaultPlan;
 
 pub use self::report::Report;
 
-/// Nodes.
 const NODES: usize = 4;
 
-/// The nodes of each shard, by their places. The first and the last node have one shard each.
+/// The node indexes of each shard. The first and the last node host only one shard each.
 const SHARDS: [[usize; 3]; 2] = [[0, 1, 2], [1, 2, 3]];
 
-/// What makes checkpoints, log recycling and resyncs happen in a run of a minute. A copy takes long
-/// enough for clients to write and trim meanwhile. A node that is to stop without a majority waits
-/// for requests under way in vain: not for long here.
+/// Small limits cause checkpoints, log recycling and resyncs within a one-minute run. A resync is
+/// slow enough to overlap with writes and trims. The shutdown deadline is short because a node
+/// without a majority cannot finish its in-flight requests.
 const FLAGS: [&str; 6] = [
     "--shutdown-deadline=2s",
     "--log-segment-bytes=4MiB",
@@ -62,83 +60,83 @@ const FLAGS: [&str; 6] = [
     "--resync-bytes-per-second=16MiB",
 ];
 
-/// For how long a load balancer that is to stop waits for its clients, who stay.
+/// The clients never disconnect, so a stopping load balancer always waits for the whole deadline.
 const DRAIN: &str = "--drain-deadline=1s";
 
-/// Answers that each client must get after a fault before the next may come.
+/// Replies that each client must receive after a fault before the next fault starts.
 const ANSWERS_BETWEEN: u64 = 3;
 
-/// Answers that each client must get when all faults are over.
+/// Replies that each client must receive after the last fault.
 const ANSWERS_AT_END: u64 = 50;
 
-/// Time for a wiped replica to vote again, and for all replicas of a shard to become equal.
-const COPY_MAX: Duration = Duration::from_secs(60);
+/// Timeout for a wiped replica to become a voter, and for all replicas of a shard to converge.
+const RESYNC_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// What a run is to be.
+/// Settings of a chaos run.
 #[derive(Debug, Clone)]
 pub struct ChaosOptions {
-    /// Where the schedule comes from.
+    /// Seed of the fault schedule and the loads.
     pub seed: u64,
-    /// How long faults go on.
+    /// How long faults are injected.
     pub duration: Duration,
-    /// The load of each shard. The volumes' names begin with the one given.
+    /// The load on each shard. Its volume name is the prefix of the actual volume names.
     pub load: LoadOptions,
-    /// Load balancers that it attaches through; 0: it attaches to the nodes.
+    /// Number of load balancers. With 0, clients attach directly to the nodes.
     pub balancers: usize,
-    /// The `nbd-replica` to run, with `nbd-lb` beside it. Default: those of this workspace, built
-    /// if need be.
+    /// The `nbd-replica` to run; `nbd-lb` must be in the same directory. By default, both are built
+    /// from this workspace.
     pub program: Option<PathBuf>,
     /// Where the nodes keep their data. Default: the system's directory for temporary files.
     pub directory: Option<PathBuf>,
 }
 
-/// A fault that was.
+/// A completed fault.
 #[derive(Debug, Clone)]
-struct Event {
-    kind: Kind,
+struct FaultRecord {
+    kind: FaultKind,
     leader: bool,
-    /// Whether another node failed within it.
+    /// Whether a second node failed during the fault.
     second: bool,
-    /// Names of those whose clients it may stop.
+    /// Names of the affected processes, whose clients are expected to stall.
     victims: Vec<String>,
     begin: Instant,
-    /// When the last thread of the load had answers again, counted from the end of the fault.
+    /// Time from the end of the fault until every load thread received replies again.
     recovery: Duration,
 }
 
 /// Runs the schedule to its end.
 ///
 /// # Errors
-/// What was wrong.
+/// Describes the first failure.
 ///
 /// # Panics
 /// If a node does not start, or the replicas do not serve or become equal in time.
 pub fn run(options: &ChaosOptions) -> Result<Report, String> {
     let mut chaos = Chaos::start(options);
     while chaos.started.elapsed() < options.duration {
-        let plan = Plan::draw(&mut chaos.random, options.balancers > 0);
+        let plan = FaultPlan::draw(&mut chaos.random, options.balancers > 0);
         chaos.fault(&plan)?;
     }
     chaos.finish()
 }
 
 struct Chaos {
-    // First: a process that writes to a frozen disk cannot be killed.
+    // Dropped first, because a process that writes to a frozen disk cannot be killed.
     disks: Option<Disks>,
-    // Above the cluster, whose directory holds their output.
+    // Dropped before the cluster, whose directory holds the balancers' output.
     balancers: Vec<ServerProcess>,
-    leaders: Leaders,
+    leaders: LeaderMonitor,
     cluster: Cluster,
     loads: Loads,
     random: StdRng,
     started: Instant,
-    events: Vec<Event>,
+    events: Vec<FaultRecord>,
 }
 
 impl Chaos {
     fn start(options: &ChaosOptions) -> Self {
         let disks = Disks::mount(NODES, options.directory.as_deref());
-        let disks = disks.inspect_err(|why| println!("no faults of disks: {why}")).ok();
+        let disks = disks.inspect_err(|why| println!("skipping disk faults: {why}")).ok();
         let mut cluster = cluster(options, disks.as_ref());
         cluster.wait_until_serving();
         let balancers: Vec<_> =
@@ -153,7 +151,7 @@ impl Chaos {
         Self {
             disks,
             balancers,
-            leaders: Leaders::watch(addresses),
+            leaders: LeaderMonitor::watch(addresses),
             cluster,
             loads,
             random: StdRng::seed_from_u64(options.seed),
@@ -162,7 +160,7 @@ impl Chaos {
         }
     }
 
-    /// Lets time pass, and the loads fail.
+    /// Sleeps, but returns early if the run fails.
     fn wait(&mut self, length: Duration) -> Result<(), String> {
         let until = Instant::now() + length;
         while Instant::now() < until {
@@ -173,24 +171,24 @@ impl Chaos {
         Ok(())
     }
 
-    /// Nothing has gone wrong so far.
+    /// Returns an error if the run has failed.
     fn check(&mut self) -> Result<(), String> {
         if let Some(failure) = self.loads.failure() {
-            return Err(self.explain(&failure));
+            return Err(self.with_logs(&failure));
         }
-        if let Err(failure) = self.leaders.longest_vacancy() {
-            return Err(self.explain(&failure));
+        if let Err(failure) = self.leaders.longest_leaderless() {
+            return Err(self.with_logs(&failure));
         }
         for server in servers(&mut self.cluster, &mut self.balancers) {
             if let Some(status) = server.ended_by_itself() {
                 let (name, tail) = (server.name(), server.tail());
-                return Err(format!("{name} ended by itself: {status}; {tail}"));
+                return Err(format!("{name} exited unexpectedly: {status}; {tail}"));
             }
         }
         Ok(())
     }
 
-    /// Every node's copies are complete again and count.
+    /// Waits until every replica has caught up and is a voter.
     fn wait_until_voters(&mut self) -> Result<(), String> {
         let started = Instant::now();
         loop {
@@ -203,15 +201,15 @@ impl Chaos {
             if voters.count() == NODES {
                 return Ok(());
             }
-            if started.elapsed() > COPY_MAX {
-                return Err(self.explain(&format!("not all replicas are voters: {healths:?}")));
+            if started.elapsed() > RESYNC_TIMEOUT {
+                return Err(self.with_logs(&format!("not all replicas are voters: {healths:?}")));
             }
             thread::sleep(Duration::from_millis(50));
         }
     }
 
-    /// A failure, with what the servers said last.
-    fn explain(&mut self, failure: &str) -> String {
+    /// Appends the end of each server's log to a failure message.
+    fn with_logs(&mut self, failure: &str) -> String {
         let servers = servers(&mut self.cluster, &mut self.balancers);
         let tail =
             |server: &mut ServerProcess| format!("\n--- {}\n{}", server.name(), server.tail());
@@ -221,8 +219,8 @@ impl Chaos {
     fn finish(mut self) -> Result<Report, String> {
         self.cluster.network().heal();
         self.wait_until_voters()?;
-        self.loads.wait_for_answers(ANSWERS_AT_END).map_err(|why| self.explain(&why))?;
-        let vacancy = self.leaders.longest_vacancy()?;
+        self.loads.wait_for_answers(ANSWERS_AT_END).map_err(|why| self.with_logs(&why))?;
+        let leaderless = self.leaders.longest_leaderless()?;
         let Self { disks, mut balancers, leaders, mut cluster, loads, events, .. } = self;
         let mut finished = loads.stop()?;
         let mut checked = 0;
@@ -240,15 +238,15 @@ impl Chaos {
             }
         }
         drop((leaders, disks));
-        Ok(Report::new(&events, &finished, checked, vacancy))
+        Ok(Report::new(&events, &finished, checked, leaderless))
     }
 }
 
-/// Four nodes, each with a disk of its own if there are disks.
+/// Starts four nodes. If `disks` is given, each node gets its own disk.
 fn cluster(options: &ChaosOptions, disks: Option<&Disks>) -> Cluster {
     let size = format!("{}B", options.load.volume_bytes());
-    let names: [String; NODES] = std::array::from_fn(|place| format!("nbd-1-{}", place + 1));
-    let shards = SHARDS.map(|places| places.map(|place| names[place].as_str()));
+    let names: [String; NODES] = std::array::from_fn(|index| format!("nbd-1-{}", index + 1));
+    let shards = SHARDS.map(|indexes| indexes.map(|index| names[index].as_str()));
     let shards: Vec<&[&str]> = shards.iter().map(|names| names.as_slice()).collect();
     let mut builder = Cluster::builder().shards(&shards).proxied().default_size(&size);
     for flag in FLAGS {
@@ -261,9 +259,9 @@ fn cluster(options: &ChaosOptions, disks: Option<&Disks>) -> Cluster {
         builder = builder.under(directory);
     }
     let mut cluster = builder.prepare();
-    for (place, node) in cluster.nodes().iter_mut().enumerate() {
+    for (index, node) in cluster.nodes().iter_mut().enumerate() {
         if let Some(disks) = disks {
-            node.put_data_in(&disks.path(place).join("data"));
+            node.put_data_in(&disks.path(index).join("data"));
         }
         node.spawn();
     }
@@ -273,25 +271,25 @@ fn cluster(options: &ChaosOptions, disks: Option<&Disks>) -> Cluster {
 
 /// The nodes that serve the volumes of a shard.
 fn targets(cluster: &Cluster, shard: usize) -> Vec<Target> {
-    SHARDS[shard].iter().map(|place| cluster.at(*place).target()).collect()
+    SHARDS[shard].iter().map(|index| cluster.at(*index).target()).collect()
 }
 
-/// Waits until the replicas of each shard hold the same. Nothing may write.
+/// Waits until the replicas of each shard have equal digests. All writers must have stopped.
 fn wait_until_equal(cluster: &Cluster) -> Result<(), String> {
     let started = Instant::now();
     loop {
-        let all: Vec<_> = (0..NODES).map(|place| cluster.at(place).digests()).collect();
-        let digest = |place: usize, shard: usize| {
-            all[place].iter().flatten().find(|digest| digest.shard == shard as u64)
+        let all: Vec<_> = (0..NODES).map(|index| cluster.at(index).digests()).collect();
+        let digest = |index: usize, shard: usize| {
+            all[index].iter().flatten().find(|digest| digest.shard == shard as u64)
         };
-        let equal = SHARDS.iter().enumerate().all(|(shard, places)| {
-            let first = digest(places[0], shard);
-            first.is_some() && places.iter().all(|place| digest(*place, shard) == first)
+        let equal = SHARDS.iter().enumerate().all(|(shard, indexes)| {
+            let first = digest(indexes[0], shard);
+            first.is_some() && indexes.iter().all(|index| digest(*index, shard) == first)
         });
         if equal {
             return Ok(());
         }
-        if started.elapsed() > COPY_MAX {
+        if started.elapsed() > RESYNC_TIMEOUT {
             return Err(format!("the replicas of a shard differ: {all:?}"));
         }
         thread::sleep(Duration::from_millis(50));

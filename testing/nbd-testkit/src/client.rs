@@ -17,22 +17,22 @@ use nbd_proto::{
 };
 
 pub use self::error::{ClientError, ErrorReply};
-use self::pending::Pending;
+use self::pending::PendingRequest;
 use crate::read_some;
 
-/// How long a connection may stand still before an operation fails. Well above any stall that a
-/// test provokes on purpose.
+/// How long a connection may stall before an operation fails. Well above any stall that a test
+/// causes on purpose.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Bytes asked of the socket at once.
+/// Maximum size of one socket read.
 const READ_BYTES: usize = 64 * 1024;
 
 /// A connection attached to one export.
 ///
-/// The plain operations ([`read`](Self::read), [`write`](Self::write), ...) send one request and
-/// wait for its reply. For many at a time, [`send`](Self::send) them and [`receive`](Self::receive)
-/// the replies in whatever order they come. Both may be mixed: replies that come while a plain
-/// operation waits for its own are kept. To misbehave, use [`send_header`](Self::send_header) and
+/// Simple operations such as [`read`](Self::read) and [`write`](Self::write) send one request and
+/// wait for its reply. To pipeline requests, use [`send`](Self::send) and
+/// [`receive`](Self::receive). The two styles can be mixed, because a simple operation queues the
+/// replies to other requests. To break the protocol, use [`send_header`](Self::send_header) and
 /// [`stream`](Self::stream).
 #[derive(Debug)]
 pub struct NbdClient {
@@ -41,39 +41,38 @@ pub struct NbdClient {
     input: BytesMut,
     decoder: ReplyDecoder,
     /// Requests sent and not fully answered, by cookie.
-    pending: HashMap<u64, Pending>,
-    /// Replies received and not handed out.
-    finished: VecDeque<(u64, Outcome)>,
-    /// Each request gets the next.
+    pending: HashMap<u64, PendingRequest>,
+    /// Complete replies that `receive` has not returned yet.
+    finished: VecDeque<(u64, RequestResult)>,
     next_cookie: u64,
 }
 
-/// How to attach.
+/// Options for the handshake and the connection.
 #[derive(Debug, Clone)]
 pub struct ConnectOptions {
     /// The export's name. Default empty.
     pub export: String,
-    /// The richest replies to ask for; a server may grant less. Default extended.
+    /// The preferred reply style; the server may negotiate a simpler one. Default: extended.
     pub replies: ReplyStyle,
-    /// `NBD_OPT_GO`, or `NBD_OPT_EXPORT_NAME` as old clients do. Default the former.
+    /// `NBD_OPT_GO` (the default), or `NBD_OPT_EXPORT_NAME` as old clients use.
     pub goal: ClientGoal,
     /// Select `base:allocation`, which [`NbdClient::block_status`] needs. Default true.
     pub allocation_context: bool,
-    /// How long the connection may stand still before an operation fails. Default 60 s.
+    /// How long the connection may stall before an operation fails. Default 60 s.
     pub timeout: Duration,
 }
 
-/// What a request was answered with.
-pub type Outcome = Result<Reply, ErrorReply>;
+/// The server's reply to a request, successful or not.
+pub type RequestResult = Result<Reply, ErrorReply>;
 
 /// The answer to a request that succeeded.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Reply {
-    /// To anything but the two below.
+    /// The reply to a request that returns no data.
     Done,
-    /// To a read: as many bytes as were asked for, holes as zeroes.
+    /// The full content of a read. Holes are filled with zeroes.
     Data(Vec<u8>),
-    /// To a block status request.
+    /// The reply to a block status request.
     Extents(Vec<Extent>),
 }
 
@@ -92,7 +91,7 @@ impl Default for ConnectOptions {
 /// The names of the server's exports, in its order.
 ///
 /// # Errors
-/// No connection, a refusal, or a server that breaks the protocol.
+/// If the connection fails, or the server refuses or breaks the protocol.
 pub fn list_exports(address: impl ToSocketAddrs) -> Result<Vec<String>, ClientError> {
     let (names, refusal) = list_known_exports(address)?;
     refusal.map_or(Ok(names), Err)
@@ -101,7 +100,7 @@ pub fn list_exports(address: impl ToSocketAddrs) -> Result<Vec<String>, ClientEr
 /// The names that the server listed, and the refusal with which its list ended, if any.
 ///
 /// # Errors
-/// No connection, or a server that breaks the protocol.
+/// If the connection fails or the server breaks the protocol.
 pub fn list_known_exports(
     address: impl ToSocketAddrs,
 ) -> Result<(Vec<String>, Option<ClientError>), ClientError> {
@@ -128,14 +127,14 @@ fn begin(
     stream.set_nodelay(true)?;
     stream.set_read_timeout(Some(options.timeout))?;
     stream.set_write_timeout(Some(options.timeout))?;
-    let wish = ClientWish {
+    let requested = ClientWish {
         export: ExportName::from_bytes(options.export.as_bytes())?,
         goal: options.goal,
         replies: options.replies,
         allocation_context: options.allocation_context,
         info: InfoRequests { name: true, description: true, block_size: true },
     };
-    Ok((stream, ClientHandshake::new(wish)))
+    Ok((stream, ClientHandshake::new(requested)))
 }
 
 fn next_event(
@@ -162,7 +161,7 @@ fn refusal(event: ClientEvent) -> ClientError {
     }
 }
 
-/// Reads what there is, and waits for at least a byte.
+/// Reads the available bytes into `input`. Blocks until there is at least one.
 fn fill(stream: &mut TcpStream, input: &mut BytesMut) -> Result<(), ClientError> {
     let start = input.len();
     input.resize(start + READ_BYTES, 0);
@@ -175,16 +174,16 @@ fn fill(stream: &mut TcpStream, input: &mut BytesMut) -> Result<(), ClientError>
 }
 
 impl NbdClient {
-    /// Attaches to `export` with the richest replies the server grants.
+    /// Attaches to `export` with the best reply style that the server supports.
     ///
     /// # Errors
-    /// No connection, a refusal, or a server that breaks the protocol.
+    /// If the connection fails, or the server refuses or breaks the protocol.
     pub fn connect(address: impl ToSocketAddrs, export: &str) -> Result<Self, ClientError> {
         let export = export.to_owned();
         Self::connect_with(address, &ConnectOptions { export, ..ConnectOptions::default() })
     }
 
-    /// Attaches as `options` say.
+    /// Attaches with the given options.
     ///
     /// # Errors
     /// As [`connect`](Self::connect).
@@ -203,7 +202,7 @@ impl NbdClient {
         Ok(Self { stream, attached, input, decoder, pending, finished, next_cookie: 1 })
     }
 
-    /// What was agreed on.
+    /// The result of the negotiation.
     pub fn attached(&self) -> &Attached {
         &self.attached
     }
@@ -216,7 +215,7 @@ impl NbdClient {
     /// Reads `len` bytes at `offset`.
     ///
     /// # Errors
-    /// The server's refusal ([`ClientError::nbd_error`]), or the end of the connection.
+    /// If the server replies with an error ([`ClientError::nbd_error`]) or the connection closes.
     pub fn read(&mut self, offset: u64, len: usize) -> Result<Vec<u8>, ClientError> {
         let len = len as u64;
         match self.call(&Command::Read { offset, len, dont_fragment: false }, &[])? {
@@ -233,7 +232,7 @@ impl NbdClient {
         self.call_done(&Command::Write { offset, len: data.len() as u64 }, data)
     }
 
-    /// Gives up the content of a range.
+    /// Discards the content of a range.
     ///
     /// # Errors
     /// As [`read`](Self::read).
@@ -262,7 +261,8 @@ impl NbdClient {
         self.call_done(&Command::Flush, &[])
     }
 
-    /// Allocation status from `offset` on; may cover less than `len`, and its last extent more.
+    /// Returns the allocation status from `offset`. The extents may cover less than `len`, and the
+    /// last one may extend beyond it.
     ///
     /// # Errors
     /// As [`read`](Self::read).
@@ -273,14 +273,13 @@ impl NbdClient {
         }
     }
 
-    /// Sends a request, with `payload` if it is a write, and returns the cookie its reply will
-    /// bear.
+    /// Sends a request and returns its cookie. `payload` is the data of a write.
     ///
-    /// Whoever sends without receiving for long enough finds the server no longer reading: after
-    /// the timeout this fails.
+    /// The server stops reading from a client that keeps sending without receiving. This call then
+    /// fails after the timeout.
     ///
     /// # Errors
-    /// The end of the connection; a length that the agreed headers cannot carry.
+    /// If the connection closes, or the length does not fit the negotiated header.
     pub fn send(&mut self, command: &Command, payload: &[u8]) -> Result<u64, ClientError> {
         self.send_flagged(command, payload, false)
     }
@@ -307,13 +306,13 @@ impl NbdClient {
             Command::Read { offset, len, .. } => Some(PendingRead { offset, len }),
             _ => None,
         };
-        self.pending.insert(cookie, Pending::new(read));
+        self.pending.insert(cookie, PendingRequest::new(read));
         self.stream.write_all(&out)?;
         Ok(cookie)
     }
 
-    /// Sends a header exactly as given, whatever it says, and awaits a reply to its cookie. `read`
-    /// is the range whose content the reply may carry.
+    /// Sends a header without validating it, and marks its cookie as in flight. `read` is the range
+    /// whose content the reply may carry.
     ///
     /// # Errors
     /// As [`send`](Self::send).
@@ -324,12 +323,12 @@ impl NbdClient {
     ) -> Result<(), ClientError> {
         let mut out = BytesMut::new();
         header.encode(&mut out, self.attached.replies)?;
-        self.pending.insert(header.cookie, Pending::new(read));
+        self.pending.insert(header.cookie, PendingRequest::new(read));
         self.stream.write_all(&out)?;
         Ok(())
     }
 
-    /// The socket, to send anything at all, or to close one direction.
+    /// The socket, for sending raw bytes or closing one direction.
     pub fn stream(&mut self) -> &mut TcpStream {
         &mut self.stream
     }
@@ -342,19 +341,19 @@ impl NbdClient {
     /// The next reply to any request in flight, with its cookie.
     ///
     /// # Errors
-    /// The end of the connection, or a server that breaks the protocol.
-    pub fn receive(&mut self) -> Result<(u64, Outcome), ClientError> {
+    /// If the connection closes or the server breaks the protocol.
+    pub fn receive(&mut self) -> Result<(u64, RequestResult), ClientError> {
         match self.finished.pop_front() {
             Some(finished) => Ok(finished),
             None => self.receive_next(),
         }
     }
 
-    /// Sends `NBD_CMD_DISC` and returns the replies that still came before the server closed.
+    /// Sends `NBD_CMD_DISC` and returns the replies that arrive before the server closes.
     ///
     /// # Errors
-    /// A connection that breaks off or stays open, or a server that breaks the protocol.
-    pub fn disconnect(mut self) -> Result<Vec<(u64, Outcome)>, ClientError> {
+    /// If the connection breaks or stays open, or the server breaks the protocol.
+    pub fn disconnect(mut self) -> Result<Vec<(u64, RequestResult)>, ClientError> {
         let mut out = BytesMut::new();
         encode_disconnect(&mut out, self.attached.replies);
         self.stream.write_all(&out)?;
@@ -392,10 +391,10 @@ impl NbdClient {
         }
     }
 
-    fn receive_next(&mut self) -> Result<(u64, Outcome), ClientError> {
+    fn receive_next(&mut self) -> Result<(u64, RequestResult), ClientError> {
         loop {
             let pending = &self.pending;
-            let read = |cookie| pending.get(&cookie).and_then(Pending::read);
+            let read = |cookie| pending.get(&cookie).and_then(PendingRequest::read);
             let event = self.decoder.decode(&mut self.input, read)?;
             if event == ReplyEvent::NeedMore {
                 fill(&mut self.stream, &mut self.input)?;
@@ -406,7 +405,10 @@ impl NbdClient {
     }
 
     /// Adds a piece of a reply to its request, and returns the reply if that was the last piece.
-    fn take_event(&mut self, event: ReplyEvent) -> Result<Option<(u64, Outcome)>, ClientError> {
+    fn take_event(
+        &mut self,
+        event: ReplyEvent,
+    ) -> Result<Option<(u64, RequestResult)>, ClientError> {
         let (cookie, last) = match event {
             ReplyEvent::NeedMore => return Ok(None),
             ReplyEvent::Done { cookie } => {
@@ -418,14 +420,14 @@ impl NbdClient {
                 (cookie, last)
             }
             ReplyEvent::Data { cookie, offset, len, last } => {
-                let dest = find(&mut self.pending, cookie)?.place(offset, len)?;
+                let dest = find(&mut self.pending, cookie)?.buffer_for(offset, len)?;
                 let taken = self.decoder.take_payload(&mut self.input, dest);
                 self.stream.read_exact(&mut dest[taken..])?;
                 self.decoder.payload_received(dest.len() - taken);
                 (cookie, last)
             }
             ReplyEvent::Hole { cookie, offset, len, last } => {
-                find(&mut self.pending, cookie)?.place(offset, len)?;
+                find(&mut self.pending, cookie)?.buffer_for(offset, len)?;
                 (cookie, last)
             }
             ReplyEvent::BlockStatus { cookie, extents, last, .. } => {
@@ -441,6 +443,9 @@ impl NbdClient {
     }
 }
 
-fn find(pending: &mut HashMap<u64, Pending>, cookie: u64) -> Result<&mut Pending, ClientError> {
+fn find(
+    pending: &mut HashMap<u64, PendingRequest>,
+    cookie: u64,
+) -> Result<&mut PendingRequest, ClientError> {
     pending.get_mut(&cookie).ok_or(ClientError::UnknownCookie(cookie))
 }

@@ -17,34 +17,34 @@ use crate::server::{ServerProcess, ServerSetup, Target};
 
 pub use self::builder::ClusterBuilder;
 
-/// Time a cluster has to serve again, or its replicas to become equal. Far above what either takes,
-/// also on a loaded machine and with a whole volume to copy.
+/// Timeout for a cluster to serve again, or for its replicas to converge. Generous even for copying
+/// a whole volume on a loaded machine.
 const DEADLINE: Duration = Duration::from_secs(90);
 
-/// Time between two looks at a condition.
-const LOOK_AGAIN: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Set to anything, keeps the files of a cluster whose test fails, and says where they are.
+/// If this environment variable is set, a failed test keeps the cluster's files and prints their
+/// path.
 const KEEP: &str = "CINDERBLOCK_KEEP";
 
 /// `nbd-replica` processes that serve one cluster. Dropping it kills them and removes their data.
 #[derive(Debug)]
 pub struct Cluster {
-    // Above the directory, so that the processes are gone before their data is.
+    // Declared before `directory`, so that the processes are killed before their data is removed.
     nodes: Vec<NodeProcess>,
     front: Front,
     network: Option<Network>,
-    /// The `nbd-replica` that runs, if it is not the one of this workspace.
+    /// Overrides the `nbd-replica` of this workspace.
     program: Option<PathBuf>,
     environment: Vec<(String, String)>,
     cluster_file: PathBuf,
     directory: TempDir,
 }
 
-/// What clients attach to.
+/// The server that clients attach to.
 #[derive(Debug)]
 enum Front {
-    /// The node at this place.
+    /// The node with this index.
     Node(usize),
     Balancer(Box<ServerProcess>),
 }
@@ -58,53 +58,53 @@ impl Cluster {
         Self::builder().start()
     }
 
-    /// A cluster to be described further.
     pub fn builder() -> ClusterBuilder {
         ClusterBuilder::new()
     }
 
-    /// What clients attach to: the first node, unless [`put_in_front`](Self::put_in_front) or
-    /// [`put_balancer_in_front`](Self::put_balancer_in_front) said otherwise.
+    /// The server that clients attach to. This is the first node, unless changed by
+    /// [`put_in_front`](Self::put_in_front) or
+    /// [`put_balancer_in_front`](Self::put_balancer_in_front).
     pub fn front(&self) -> &ServerProcess {
         match &self.front {
-            Front::Node(place) => &self.nodes[*place],
+            Front::Node(index) => &self.nodes[*index],
             Front::Balancer(balancer) => balancer,
         }
     }
 
-    /// What clients attach to, to act on.
+    /// Mutable version of [`front`](Self::front).
     pub fn front_mut(&mut self) -> &mut ServerProcess {
         match &mut self.front {
-            Front::Node(place) => &mut self.nodes[*place],
+            Front::Node(index) => &mut self.nodes[*index],
             Front::Balancer(balancer) => balancer,
         }
     }
 
-    /// The node in front, or else the first, which is the only one of a cluster of one replica.
+    /// The node that clients attach to, or the first node if they attach to a load balancer.
     pub fn node(&self) -> &NodeProcess {
-        &self.nodes[self.node_place()]
+        &self.nodes[self.node_index()]
     }
 
-    /// The same, to act on.
+    /// Mutable version of [`node`](Self::node).
     pub fn node_mut(&mut self) -> &mut NodeProcess {
-        let place = self.node_place();
-        &mut self.nodes[place]
+        let index = self.node_index();
+        &mut self.nodes[index]
     }
 
-    const fn node_place(&self) -> usize {
+    const fn node_index(&self) -> usize {
         match self.front {
-            Front::Node(place) => place,
+            Front::Node(index) => index,
             Front::Balancer(_) => 0,
         }
     }
 
-    /// Makes the node at `place` what clients attach to.
-    pub fn put_in_front(&mut self, place: usize) {
-        assert!(place < self.nodes.len(), "there is no node {place}");
-        self.front = Front::Node(place);
+    /// Makes clients attach to the node at `index`.
+    pub fn put_in_front(&mut self, index: usize) {
+        assert!(index < self.nodes.len(), "there is no node {index}");
+        self.front = Front::Node(index);
     }
 
-    /// Makes a new load balancer what clients attach to.
+    /// Starts a load balancer, and makes clients attach to it.
     ///
     /// # Panics
     /// As [`balancer`](Self::balancer).
@@ -112,9 +112,9 @@ impl Cluster {
         self.front = Front::Balancer(Box::new(self.balancer()));
     }
 
-    /// Starts a load balancer in front of the cluster, and waits until it has reached the leader of
-    /// every shard. It reaches nodes directly, also those of a [`proxied`](ClusterBuilder::proxied)
-    /// cluster. It must not outlive the cluster.
+    /// Starts a load balancer, and waits until it has reached the leader of every shard. The load
+    /// balancer bypasses the proxies of a [`proxied`](ClusterBuilder::proxied) cluster. It must not
+    /// outlive the cluster.
     ///
     /// # Panics
     /// If the program does not build, or does not become ready.
@@ -122,7 +122,7 @@ impl Cluster {
         self.balancer_with(&[])
     }
 
-    /// The same with further flags.
+    /// Like [`balancer`](Self::balancer), with additional flags.
     ///
     /// # Panics
     /// As [`balancer`](Self::balancer).
@@ -153,8 +153,8 @@ impl Cluster {
         balancer
     }
 
-    /// Starts a control API for the cluster, and waits until it serves. It reaches nodes directly,
-    /// also those of a [`proxied`](ClusterBuilder::proxied) cluster, and serves no NBD.
+    /// Starts a control API, and waits until it is ready. The control API bypasses the proxies of a
+    /// [`proxied`](ClusterBuilder::proxied) cluster, and has no NBD port.
     ///
     /// # Panics
     /// If the program does not build, or does not become ready.
@@ -162,7 +162,7 @@ impl Cluster {
         self.control_with(&[])
     }
 
-    /// The same with further flags.
+    /// Like [`control`](Self::control), with additional flags.
     ///
     /// # Panics
     /// As [`control`](Self::control).
@@ -180,7 +180,7 @@ impl Cluster {
         ];
         arguments.extend(flags.iter().map(ToString::to_string));
         let mut control = ServerProcess::new(ServerSetup {
-            // Nobody listens there.
+            // The control API has no NBD port.
             nbd: 0,
             http,
             program,
@@ -193,27 +193,27 @@ impl Cluster {
         control
     }
 
-    /// Every node, in the order of their names.
+    /// All nodes, sorted by name.
     pub fn nodes(&mut self) -> &mut [NodeProcess] {
         &mut self.nodes
     }
 
-    /// The node at `place`, in the order of their names.
-    pub fn at(&self, place: usize) -> &NodeProcess {
-        &self.nodes[place]
+    /// The node at `index`. Nodes are sorted by name.
+    pub fn at(&self, index: usize) -> &NodeProcess {
+        &self.nodes[index]
     }
 
-    /// The node at `place`, to act on.
-    pub fn at_mut(&mut self, place: usize) -> &mut NodeProcess {
-        &mut self.nodes[place]
+    /// Mutable version of [`at`](Self::at).
+    pub fn at_mut(&mut self, index: usize) -> &mut NodeProcess {
+        &mut self.nodes[index]
     }
 
-    /// How a load finds each node.
+    /// All nodes, as targets for a load.
     pub fn targets(&self) -> Vec<Target> {
         self.nodes.iter().map(|node| node.target()).collect()
     }
 
-    /// The network between the nodes, to put faults into.
+    /// The network between the nodes, for injecting faults.
     ///
     /// # Panics
     /// If the cluster was not built [`proxied`](ClusterBuilder::proxied).
@@ -221,58 +221,58 @@ impl Cluster {
         self.network.as_ref().expect("the cluster is not proxied")
     }
 
-    /// Place of the node that leads shard 0 and can commit. `None` if none says so now.
+    /// Index of the node that leads shard 0 and can commit, if there is one.
     pub fn leader(&self) -> Option<usize> {
         let leads = |health: Health| {
             let shard = health.shards.iter().find(|shard| shard.shard == 0)?;
             (health.is_ok() && shard.role == "leader").then_some(shard.term)
         };
-        let term = |place: &usize| self.nodes[*place].health().and_then(leads);
-        let terms = (0..self.nodes.len()).filter_map(|place| Some((term(&place)?, place)));
-        terms.max().map(|(_, place)| place)
+        let term = |index: &usize| self.nodes[*index].health().and_then(leads);
+        let terms = (0..self.nodes.len()).filter_map(|index| Some((term(&index)?, index)));
+        terms.max().map(|(_, index)| index)
     }
 
-    /// Place of the node that leads shard 0, once there is one.
+    /// Waits until shard 0 has a leader, and returns its node index.
     ///
     /// # Panics
-    /// If there is none in time.
+    /// On timeout.
     pub fn wait_leader(&self) -> usize {
         wait_for("a leader", || self.leader().ok_or_else(|| self.describe()))
     }
 
-    /// Places of two nodes or more that do not lead shard 0, in order.
+    /// Indexes of the nodes that do not lead shard 0, in ascending order.
     ///
     /// # Panics
     /// As [`wait_leader`](Self::wait_leader).
     pub fn followers(&self) -> Vec<usize> {
         let leader = self.wait_leader();
-        (0..self.nodes.len()).filter(|place| *place != leader).collect()
+        (0..self.nodes.len()).filter(|index| *index != leader).collect()
     }
 
-    /// Waits until every node that runs and is not paused can serve, by its `/health`.
+    /// Waits until `/health` succeeds on every node that is running and not paused.
     ///
     /// # Panics
-    /// If one cannot in time.
+    /// On timeout.
     pub fn wait_until_serving(&mut self) {
         let started = Instant::now();
-        for place in 0..self.nodes.len() {
-            let node = &mut self.nodes[place];
+        for index in 0..self.nodes.len() {
+            let node = &mut self.nodes[index];
             while node.is_running()
                 && !node.is_paused()
                 && !node.health().is_some_and(|health| health.is_ok())
             {
                 if started.elapsed() > DEADLINE {
-                    panic!("{} does not serve: {}", self.nodes[place].name(), self.describe());
+                    panic!("{} does not serve: {}", self.nodes[index].name(), self.describe());
                 }
-                thread::sleep(LOOK_AGAIN);
+                thread::sleep(POLL_INTERVAL);
             }
         }
     }
 
-    /// Waits until all nodes' stores hold the same, and gives what that is. Nothing may write.
+    /// Waits until all nodes have equal digests, and returns them. All writers must have stopped.
     ///
     /// # Panics
-    /// If they do not in time.
+    /// On timeout.
     pub fn wait_until_equal(&self) -> Vec<ShardDigest> {
         wait_for("all replicas to be equal", || {
             let digests: Vec<_> = self.nodes.iter().map(NodeProcess::digests).collect();
@@ -285,7 +285,7 @@ impl Cluster {
         })
     }
 
-    /// Each node's state in a line, for people.
+    /// Describes each node's health on one line, for failure messages.
     fn describe(&self) -> String {
         let line = |node: &NodeProcess| format!("{}: {:?}\n", node.name(), node.health());
         self.nodes.iter().map(line).collect()
@@ -296,8 +296,8 @@ impl Cluster {
         &self.cluster_file
     }
 
-    /// Starts a further node, with an empty directory, that knows itself as a replica of shard 0:
-    /// it joins by itself. The others' configuration does not name it. Gives its place.
+    /// Starts an additional node with an empty directory, and returns its index. Only the new
+    /// node's configuration lists it as a replica of shard 0, so it joins the group automatically.
     ///
     /// # Panics
     /// If the program does not build.
@@ -323,7 +323,7 @@ impl Cluster {
         self.nodes.len() - 1
     }
 
-    /// A directory that lasts as long as the cluster, for files of the test.
+    /// A directory for the test's own files. It is removed with the cluster.
     pub fn directory(&self) -> &Path {
         self.directory.path()
     }
@@ -349,19 +349,19 @@ fn with_node(known: &str, name: &str, ports: &Ports) -> String {
     )
 }
 
-/// Asks until the answer is there.
+/// Calls `poll` until it succeeds.
 ///
 /// # Panics
-/// If it is not in time; with the last reason why not.
-fn wait_for<T>(what: &str, mut ask: impl FnMut() -> Result<T, String>) -> T {
+/// On timeout, with the last error.
+fn wait_for<T>(what: &str, mut poll: impl FnMut() -> Result<T, String>) -> T {
     let started = Instant::now();
     loop {
-        match ask() {
+        match poll() {
             Ok(answer) => return answer,
             Err(reason) if started.elapsed() > DEADLINE => {
                 panic!("waited {DEADLINE:?} for {what}: {reason}")
             }
-            Err(_) => thread::sleep(LOOK_AGAIN),
+            Err(_) => thread::sleep(POLL_INTERVAL),
         }
     }
 }

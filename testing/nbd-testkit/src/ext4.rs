@@ -13,8 +13,7 @@ pub struct Ext4Image {
 }
 
 impl Ext4Image {
-    /// Makes an image of `bytes` bytes at `path`, which holds a copy of what is in the directory
-    /// `content`.
+    /// Creates an image of `bytes` bytes at `path`, with a copy of the directory `content`.
     ///
     /// # Panics
     /// If `mke2fs` is missing or fails.
@@ -25,12 +24,11 @@ impl Ext4Image {
         Self { path: path.to_owned() }
     }
 
-    /// An image that is there already, for checking.
+    /// Opens an existing image.
     pub fn at(path: &Path) -> Self {
         Self { path: path.to_owned() }
     }
 
-    /// Where it is.
     pub fn path(&self) -> &Path {
         &self.path
     }
@@ -38,12 +36,12 @@ impl Ext4Image {
     /// Checks every structure of the file system, changing nothing.
     ///
     /// # Panics
-    /// If `e2fsck` is missing or finds anything at all.
+    /// If `e2fsck` is missing or reports any problem.
     pub fn check(&self) {
         run("e2fsck", |command| command.args(["-f", "-n"]).arg(&self.path));
     }
 
-    /// The content of a file in the image, by its path there.
+    /// Returns the content of the file at the path `name` inside the image.
     ///
     /// # Panics
     /// If `debugfs` is missing, or there is no such file.
@@ -75,7 +73,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_image_holds_what_it_was_made_from() {
+    fn an_image_contains_its_source_files() {
         crate::require_tools!["mke2fs", "e2fsck", "debugfs"];
         let directory = tempfile::tempdir().unwrap();
         let content = directory.path().join("content");

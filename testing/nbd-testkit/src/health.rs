@@ -1,13 +1,13 @@
-//! What a node says of itself.
+//! Parses a node's `/health` and `/debug/digest` responses.
 
 use serde_json::Value;
 
 /// A node's answer to `GET /health`.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Health {
-    /// The status code: 200, or 503 if a shard's counter did not move.
+    /// 200, or 503 if the probe could not change the counter of a shard.
     pub status: u16,
-    /// Why the whole node is not well.
+    /// An error that affects the whole node.
     pub error: Option<String>,
     /// The shards that the node has replicas of.
     pub shards: Vec<ShardHealth>,
@@ -16,35 +16,33 @@ pub struct Health {
 /// One shard in a [`Health`].
 #[derive(Debug, Clone, PartialEq)]
 pub struct ShardHealth {
-    /// The shard.
     pub shard: u64,
     /// `leader`, `follower`, `candidate`, `learner`.
     pub role: String,
-    /// Raft's term.
     pub term: u64,
-    /// The node that leads, if this one knows.
+    /// Name of the leader's node, if known.
     pub leader: Option<String>,
-    /// The replicated counter behind the probe's own change.
+    /// Value of the replicated counter after this probe's change.
     pub counter: Option<i64>,
     /// Highest index known to be committed.
     pub committed: u64,
     /// Highest index applied.
     pub applied: u64,
-    /// Why the counter did not move.
+    /// Why the probe could not change the counter.
     pub error: Option<String>,
     /// The whole object, for fields not named here.
     pub all: Value,
 }
 
 impl Health {
-    /// Reads the answer's body. `None` if it is not of the documented form.
+    /// Parses the response body. Returns `None` if it does not have the documented format.
     pub fn parse(status: u16, body: &Value) -> Option<Self> {
         let shards = body["shards"].as_array()?.iter().map(ShardHealth::parse);
         let shards = shards.collect::<Option<_>>()?;
         Some(Self { status, error: text(&body["error"]), shards })
     }
 
-    /// Whether every shard's counter moved.
+    /// Whether the probe changed the counter of every shard.
     pub fn is_ok(&self) -> bool {
         self.status == 200
     }
@@ -70,19 +68,18 @@ fn text(value: &Value) -> Option<String> {
     value.as_str().map(str::to_owned)
 }
 
-/// What a replica's own store holds, by `GET /debug/digest`.
+/// Digest of a replica's local store, from `GET /debug/digest`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ShardDigest {
-    /// The shard.
     pub shard: u64,
-    /// Index up to which the log is in the digest.
+    /// The last log index that the digest includes.
     pub applied: u64,
-    /// Over all that the replica holds of the shard; equal for equal content.
+    /// Covers all of the replica's data. Replicas with equal content have equal digests.
     pub digest: String,
 }
 
 impl ShardDigest {
-    /// Reads the answer's body. `None` if it is not of the documented form.
+    /// Parses the response body. Returns `None` if it does not have the documented format.
     pub fn parse_all(body: &Value) -> Option<Vec<Self>> {
         let parse = |value: &Value| {
             let (shard, applied) = (value["shard"].as_u64()?, value["applied"].as_u64()?);

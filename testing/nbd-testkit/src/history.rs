@@ -1,56 +1,60 @@
-//! Whether what clients saw of a register can be put in one order that agrees with real time.
+//! Checks that the history of a register is linearizable.
 //!
-//! Each value is written once, which makes this decidable at a glance (P. Gibbons and E. Korach,
-//! "Testing Shared Memories", 1997): a write and the reads of its value form a cluster, which must
-//! be contiguous in the order. Let `f` be the earliest end in a cluster and `s` its latest start.
-//! With `f < s` the register must hold the value from `f` to `s`: a forward zone. Else it held it
-//! at some moment from `s` to `f`: a backward zone. An order exists exactly if no read ends before
-//! its write starts, no two forward zones overlap, and no backward zone lies inside a forward one.
+//! Each value is written only once, so the check needs no search (P. Gibbons and E. Korach,
+//! "Testing Shared Memories", 1997). A write and the reads of its value form a cluster, which must
+//! be contiguous in the linearization. Let `f` be the earliest end in a cluster, and `s` the latest
+//! start. If `f < s`, the register must hold the value from `f` to `s`: a forward zone. Otherwise
+//! it holds the value at some moment between `s` and `f`: a backward zone.
+//!
+//! A history is linearizable if and only if all of these hold:
+//!
+//! - No read ends before the write of its value starts.
+//! - No two forward zones overlap.
+//! - No backward zone lies inside a forward zone.
 //!
 //! A write that was never answered may take effect at any time after its start, or never.
 
 use std::collections::HashMap;
 use std::fmt;
 
-/// What a client did to a register, and saw of it.
+/// One read or write of a register.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Operation {
-    /// Whether it wrote `value`, else it read it.
+    /// False for a read.
     pub write: bool,
-    /// The value.
     pub value: u64,
-    /// When it was sent, in any unit. Above 0, which is the time of the register's first value.
+    /// When the request was sent, in any unit. Must be above 0, the time of the initial value.
     pub start: u64,
-    /// When the answer was there. `None`: there was none. Reads without answer do not belong here.
+    /// When the reply arrived. `None` for an unanswered write. Omit unanswered reads.
     pub end: Option<u64>,
 }
 
-/// Why no order of a register's operations explains what was read.
+/// Why a history is not linearizable.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Violation {
-    /// A value was read that nobody wrote.
-    Invented(u64),
+    /// A read returned a value that was never written.
+    NeverWritten(u64),
     /// A value was written twice: the history cannot be checked.
     WrittenTwice(u64),
-    /// A value was read before anybody began to write it.
-    Early(u64),
-    /// Both values must have been there at one time.
+    /// A read ended before the write of its value started.
+    ReadBeforeWrite(u64),
+    /// The forward zones of the two values overlap.
     Overlap(u64, u64),
-    /// The first value was there only while the second must have been.
+    /// The backward zone of the first value lies inside the forward zone of the second.
     Inside(u64, u64),
 }
 
 impl fmt::Display for Violation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Invented(value) => write!(f, "{value:#x} was read and never written"),
+            Self::NeverWritten(value) => write!(f, "{value:#x} was read and never written"),
             Self::WrittenTwice(value) => write!(f, "{value:#x} was written twice"),
-            Self::Early(value) => write!(f, "{value:#x} was read before its write began"),
+            Self::ReadBeforeWrite(value) => write!(f, "{value:#x} was read before its write began"),
             Self::Overlap(one, other) => {
-                write!(f, "{one:#x} and {other:#x} must both have been there at one time")
+                write!(f, "the register would have to hold {one:#x} and {other:#x} at once")
             }
             Self::Inside(value, around) => {
-                write!(f, "{value:#x} was read while only {around:#x} can have been there")
+                write!(f, "{value:#x} was current while the register had to hold {around:#x}")
             }
         }
     }
@@ -67,10 +71,10 @@ struct Cluster {
     answered: bool,
 }
 
-/// Checks the operations on a register that held `initial` at first.
+/// Checks the operations on a register whose initial value is `initial`.
 ///
 /// # Errors
-/// Why there is no order.
+/// If the history is not linearizable.
 pub fn check(initial: u64, operations: &[Operation]) -> Result<(), Violation> {
     let clusters = clusters(initial, operations)?;
     let mut forward: Vec<&Cluster> =
@@ -82,9 +86,10 @@ pub fn check(initial: u64, operations: &[Operation]) -> Result<(), Violation> {
         }
     }
     for cluster in clusters.iter().filter(|c| c.first_end >= c.last_start) {
-        // Forward zones are in order and apart: the last to begin before is the last to end.
+        // Forward zones are sorted and disjoint, so only the last one that starts earlier can
+        // contain this zone.
         let before = forward.partition_point(|zone| zone.first_end < cluster.last_start);
-        if let Some(zone) = before.checked_sub(1).map(|place| forward[place])
+        if let Some(zone) = before.checked_sub(1).map(|index| forward[index])
             && cluster.first_end < zone.last_start
         {
             return Err(Violation::Inside(cluster.value, zone.value));
@@ -119,12 +124,12 @@ fn clusters(initial: u64, operations: &[Operation]) -> Result<Vec<Cluster>, Viol
     }
     for operation in operations.iter().filter(|operation| !operation.write) {
         let cluster = &clusters[&operation.value];
-        let start = cluster.write_start.ok_or(Violation::Invented(operation.value))?;
+        let start = cluster.write_start.ok_or(Violation::NeverWritten(operation.value))?;
         if operation.end.is_some_and(|end| end < start) {
-            return Err(Violation::Early(operation.value));
+            return Err(Violation::ReadBeforeWrite(operation.value));
         }
     }
-    // A write that nobody was told of and nobody saw need not have happened.
+    // A write that was neither acknowledged nor read may never have taken effect.
     Ok(clusters.into_values().filter(|cluster| cluster.answered || cluster.read).collect())
 }
 
@@ -148,7 +153,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_register_may_do_passes() {
+    fn linearizable_histories_pass() {
         assert_eq!(check(0, &[]), Ok(()));
         assert_eq!(
             check(0, &[read(0, 1, 2), write(7, 3, 6), read(0, 4, 5), read(7, 4, 5)]),
@@ -159,51 +164,51 @@ mod tests {
     }
 
     #[test]
-    fn what_it_may_not_do_is_named() {
+    fn each_violation_is_reported() {
         let stale = [write(7, 1, 2), read(0, 3, 4)];
         assert!(matches!(check(0, &stale), Err(Violation::Overlap(..) | Violation::Inside(..))));
         let back = [write(7, 1, 2), write(8, 3, 4), read(7, 5, 6)];
         assert_eq!(check(0, &back), Err(Violation::Inside(8, 7)));
         let again = [lost(7, 1), read(7, 2, 3), write(8, 4, 5), read(8, 6, 7), read(7, 8, 9)];
         assert_eq!(check(0, &again), Err(Violation::Overlap(7, 8)));
-        assert_eq!(check(0, &[read(5, 1, 2)]), Err(Violation::Invented(5)));
-        assert_eq!(check(0, &[read(5, 1, 2), write(5, 3, 4)]), Err(Violation::Early(5)));
+        assert_eq!(check(0, &[read(5, 1, 2)]), Err(Violation::NeverWritten(5)));
+        assert_eq!(check(0, &[read(5, 1, 2), write(5, 3, 4)]), Err(Violation::ReadBeforeWrite(5)));
         assert_eq!(check(0, &[lost(5, 1), lost(5, 1)]), Err(Violation::WrittenTwice(5)));
     }
 
-    /// Whether some order explains the operations, by trying all of them.
-    fn explained(now: u64, left: &[Operation]) -> bool {
+    /// Checks linearizability by trying every order.
+    fn is_linearizable(now: u64, left: &[Operation]) -> bool {
         let answered = left.iter().filter_map(|operation| operation.end);
         let Some(deadline) = answered.min() else { return true };
-        (0..left.len()).any(|place| {
-            let operation = left[place];
+        (0..left.len()).any(|index| {
+            let operation = left[index];
             let mut rest = left.to_vec();
-            rest.remove(place);
+            rest.remove(index);
             operation.start <= deadline
                 && match operation.write {
-                    true => explained(operation.value, &rest),
-                    false => operation.value == now && explained(now, &rest),
+                    true => is_linearizable(operation.value, &rest),
+                    false => operation.value == now && is_linearizable(now, &rest),
                 }
         })
     }
 
     #[test]
-    fn small_histories_are_judged_as_by_trying_all_orders() {
+    fn the_check_agrees_with_brute_force_on_small_histories() {
         let mut random = StdRng::seed_from_u64(1);
         let (mut good, mut bad) = (0, 0);
         for _ in 0..20_000 {
             let writes = random.random_range(1..4);
             let mut operations = Vec::new();
-            for place in 0..random.random_range(writes..7) {
+            for index in 0..random.random_range(writes..7) {
                 let start = random.random_range(1..12);
                 let end = start + random.random_range(0..6);
-                operations.push(match place < writes {
-                    true if random.random_bool(0.3) => lost(place, start),
-                    true => write(place, start, end),
+                operations.push(match index < writes {
+                    true if random.random_bool(0.3) => lost(index, start),
+                    true => write(index, start, end),
                     false => read(random.random_range(0..writes), start, end),
                 });
             }
-            let expected = explained(99, &operations);
+            let expected = is_linearizable(99, &operations);
             *(if expected { &mut good } else { &mut bad }) += 1;
             assert_eq!(check(99, &operations).is_ok(), expected, "{operations:?}");
         }

@@ -1,26 +1,23 @@
-//! HTTP, as much of it as probes, metrics and the control API need.
+//! A minimal HTTP client for probes, metrics and the control API.
 
 use std::fmt::Write as _;
 use std::io::{self, Read as _, Write as _};
 use std::net::{TcpStream, ToSocketAddrs};
 use std::time::Duration;
 
-/// How long a whole answer may take; above every deadline of the servers under test.
+/// Socket timeout. Longer than every deadline of the servers under test.
 const TIMEOUT: Duration = Duration::from_secs(30);
 
-/// An answer.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Response {
-    /// The status code, as in 200.
     pub status: u16,
-    /// Names, in small letters, and values of the headers.
+    /// Header names in lower case, with their values.
     pub headers: Vec<(String, String)>,
-    /// The body.
     pub body: String,
 }
 
 impl Response {
-    /// The value of a header; its name is given in small letters.
+    /// The value of a header. `name` must be in lower case.
     pub fn header(&self, name: &str) -> Option<&str> {
         self.headers.iter().find(|(other, _)| other == name).map(|(_, value)| value.as_str())
     }
@@ -28,21 +25,21 @@ impl Response {
     /// The body as JSON.
     ///
     /// # Panics
-    /// If it is not.
+    /// If the body is not valid JSON.
     pub fn json(&self) -> serde_json::Value {
         serde_json::from_str(&self.body).unwrap_or_else(|e| panic!("{self:?} is not JSON: {e}"))
     }
 }
 
-/// Gets `path` from the server at `address`, over a connection of its own.
+/// Gets `path` from the server at `address`, over a new connection.
 ///
 /// # Errors
-/// No connection, no answer within 30 s, or one that is not HTTP.
+/// If the connection fails, the server is silent for 30 s, or the response is not HTTP.
 pub fn get(address: impl ToSocketAddrs, path: &str) -> io::Result<Response> {
     get_within(TIMEOUT, address, path)
 }
 
-/// As [`get`], for a server that may stand still: it has `timeout` for each piece of its answer.
+/// Like [`get`], for a server that may be stalled. `timeout` applies to each socket operation.
 ///
 /// # Errors
 /// As [`get`].
@@ -54,8 +51,8 @@ pub fn get_within(
     request_within(timeout, address, "GET", path, &[], b"")
 }
 
-/// Sends a request of any kind to the server at `address`, over a connection of its own. The length
-/// of a body that is not empty is added to the headers.
+/// Sends a request to the server at `address`, over a new connection. Adds `Content-Length` if the
+/// body is not empty.
 ///
 /// # Errors
 /// As [`get`].
@@ -80,7 +77,7 @@ fn request_within(
     let mut stream = TcpStream::connect(address)?;
     stream.set_read_timeout(Some(timeout))?;
     stream.set_write_timeout(Some(timeout))?;
-    // Version 1.0 knows no chunks: the body ends where the connection does.
+    // HTTP/1.0 has no chunked encoding, so the body ends when the connection closes.
     let mut head = format!("{method} {path} HTTP/1.0\r\nHost: localhost\r\n");
     for (name, value) in headers {
         let _ = write!(head, "{name}: {value}\r\n");
@@ -89,7 +86,7 @@ fn request_within(
         let _ = write!(head, "Content-Length: {}\r\n", body.len());
     }
     stream.write_all((head + "\r\n").as_bytes())?;
-    // A server may answer, and close, before it has read a body that it does not want.
+    // A server that rejects the request may reply and close before it has read the body.
     let sent = stream.write_all(body);
     let mut answer = String::new();
     match stream.read_to_string(&mut answer) {
@@ -115,7 +112,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn answers_parse() {
+    fn responses_are_parsed() {
         let answer = "HTTP/1.0 503 Service Unavailable\r\ncontent-length: 9\r\n\r\n{\"a\": 1}\n";
         let response = parse(answer).unwrap();
         assert_eq!(response.status, 503);

@@ -1,28 +1,26 @@
-//! Support for tests that run real processes: the tier below is tested in each crate itself.
+//! Support for tests that run real processes. This crate is not shipped.
 //!
-//! Everything here is blocking and panics with what a person needs to see, since its callers are
-//! tests; only [`NbdClient`] returns errors, because tests want to look at them. Nothing of this
-//! ships.
+//! All functions block, and most panic with a diagnostic message on failure. [`NbdClient`] returns
+//! errors instead, because tests inspect them.
 //!
-//! - [`Cluster`], [`NodeProcess`]: `nbd-replica` processes on free loopback ports, each with a data
-//!   directory of its own: kill, terminate, pause, wipe, restart; gone with the test. `nbd-lb`
-//!   processes in front of them: [`Cluster::balancer`]; `nbd-control` processes beside them:
-//!   [`Cluster::control`]. [`ServerProcess`]: what all of them are. [`StartedProcess`]: one that
-//!   chooses its own ports.
-//! - [`Network`]: proxies between the nodes, which cut, hold or delay what passes, one-way too.
-//! - [`load`]: requests over many connections to many nodes, each answer held against what may
-//!   legally be there; [`history`]: whether registers were linearizable.
-//! - [`chaos`]: a cluster under load, with faults by a schedule from a seed.
-//! - [`NbdClient`]: an NBD client over `nbd-proto`'s client side, with pipelining and access to the
-//!   bytes for tests that misbehave.
-//! - [`read_some()`]: from a socket with a time limit, whatever signals come.
-//! - [`http`]: requests, for probes, metrics and the control API; [`schemathesis`]: requests made
-//!   up from a server's OpenAPI document.
-//! - [`tools`]: finding programs, and skipping tests that need a missing one ([`require_tools!`]).
+//! - [`Cluster`], [`NodeProcess`]: `nbd-replica` processes on free loopback ports, each with its
+//!   own data directory. Tests can kill, terminate, pause, wipe and restart them.
+//!   [`Cluster::balancer`] adds an `nbd-lb`, and [`Cluster::control`] adds an `nbd-control`.
+//! - [`ServerProcess`]: any process of a cluster. [`StartedProcess`]: a process that chooses its
+//!   own ports. Both are killed when dropped.
+//! - [`Network`]: proxies between the nodes, which cut, hold or delay traffic in either direction.
+//! - [`load`]: concurrent clients that verify every reply. [`history`]: a linearizability checker.
+//! - [`chaos`]: a cluster under load, with a seeded schedule of faults.
+//! - [`NbdClient`]: an NBD client built on `nbd-proto`, with pipelining and raw socket access.
+//! - [`read_some()`]: a socket read that retries after signals.
+//! - [`http`]: a client for probes, metrics and the control API.
+//! - [`schemathesis`]: requests generated from a server's OpenAPI document.
+//! - [`tools`]: finds programs, and skips tests that need a missing one ([`require_tools!`]).
 //! - [`SilentAddress`]: an address that drops packets.
-//! - [`Ext4Image`]: an ext4 image with known files, and a check of one.
-//! - `SpanCollector`: takes traces, and shows them. Only with the feature `spans`.
-//! - [`process`]: memory use and signals, by process id. [`seed()`]: of random tests.
+//! - [`Ext4Image`]: creates and checks ext4 images with known files.
+//! - `SpanCollector`: receives traces for inspection. Needs the feature `spans`.
+//! - [`process`]: memory use and signals, by process id.
+//! - [`seed()`]: the seed for a random test.
 
 pub mod chaos;
 pub mod history;
@@ -50,7 +48,7 @@ mod started;
 
 pub use self::binary::binary;
 pub use self::client::{
-    ClientError, ConnectOptions, ErrorReply, NbdClient, Outcome, Reply, list_exports,
+    ClientError, ConnectOptions, ErrorReply, NbdClient, Reply, RequestResult, list_exports,
     list_known_exports,
 };
 pub use self::cluster::{Cluster, ClusterBuilder};

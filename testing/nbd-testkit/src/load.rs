@@ -1,14 +1,15 @@
-//! A load whose every answer is held against what may legally be on the volume.
+//! A load generator that checks every reply against the legal contents of the volume.
 //!
-//! Several threads, each with one connection to some node. A thread owns a region of the volume and
-//! keeps account of each of its sectors (`region`); all threads write and read a shared region,
-//! whose sectors' histories are checked in the end ([`crate::history`]). A thread keeps several
-//! requests of all kinds under way. When its node is ended it connects to another; what was under
-//! way may have happened, may happen later, or never: a client of NBD cannot know. A client
-//! can also be made to leave while its requests wait ([`Load::leave`]).
+//! Each thread has one connection, and keeps several requests of all kinds in flight. A thread owns
+//! one region of the volume, and tracks the legal values of each sector (`region`). All threads
+//! also use a shared region, which is checked for linearizability at the end ([`crate::history`]).
 //!
-//! A failure is: content that cannot be there, an error reply, a connection lost although its node
-//! was not ended, no answer within [`ANSWER_MAX`].
+//! When its node is stopped, a thread connects to another node. The outcome of its in-flight
+//! requests is then unknown: they may take effect at any time, or never. [`Load::leave`] forces a
+//! client to disconnect with requests in flight.
+//!
+//! The load fails on illegal content, an error reply, or no reply within [`ANSWER_MAX`]. It also
+//! fails if a connection breaks although its node was not stopped.
 
 mod connection;
 mod region;
@@ -23,32 +24,32 @@ use crate::client::{ClientError, NbdClient};
 use crate::history;
 use crate::server::Target;
 
-use self::connection::Line;
+use self::connection::ConnectionHandle;
 use self::region::{Region, SECTOR, value_in};
 use self::worker::Worker;
 
-/// Time for an answer. Above any stall that faults on purpose cause, full outages too.
+/// Reply timeout. Longer than any stall that an injected fault causes, including full outages.
 pub const ANSWER_MAX: Duration = Duration::from_secs(60);
 
-/// Bytes read at once when everything is verified.
+/// Size of each read in the final verification.
 const VERIFY_BYTES: usize = 1 << 20;
 
-/// What a [`Load`] is to be.
+/// Settings of a [`Load`].
 #[derive(Debug, Clone)]
 pub struct LoadOptions {
-    /// The volume's name. It must be empty and large enough.
+    /// Name of the volume, which must be empty and large enough.
     pub volume: String,
     /// Threads, each with a connection.
     pub threads: usize,
-    /// Requests under way on each connection.
+    /// Maximum number of in-flight requests on each connection.
     pub depth: usize,
     /// Bytes that each thread owns, a multiple of 4096.
     pub region_bytes: usize,
     /// Sectors that all threads share.
     pub shared_sectors: usize,
-    /// Requests a second of each thread at most.
+    /// Maximum number of requests per second for each thread.
     pub pace: u32,
-    /// Where the threads' random choices come from.
+    /// Seed for the threads' random choices.
     pub seed: u64,
 }
 
@@ -67,7 +68,7 @@ impl Default for LoadOptions {
 }
 
 impl LoadOptions {
-    /// Bytes that the volume must have.
+    /// The minimum size of the volume.
     pub const fn volume_bytes(&self) -> usize {
         (self.region_bytes * self.threads + self.shared_sectors * SECTOR).next_multiple_of(4096)
     }
@@ -77,39 +78,36 @@ impl LoadOptions {
     }
 }
 
-/// A time without any answer although requests were under way.
+/// A period in which a thread had requests in flight but received no reply.
 #[derive(Debug, Clone)]
 pub struct Stall {
-    /// The node attached to when it ended.
+    /// The server that the thread was attached to when the stall ended.
     pub node: String,
-    /// Whether the connection was lost and made anew in it.
+    /// Whether the thread reconnected during the stall.
     pub reconnected: bool,
-    /// When it began.
     pub begin: Instant,
-    /// When it ended.
     pub end: Instant,
 }
 
 impl Stall {
-    /// How long it was.
     pub fn length(&self) -> Duration {
         self.end - self.begin
     }
 }
 
-/// What the threads of a load share.
+/// State shared by the threads of a load.
 #[derive(Debug)]
 struct Shared {
     options: LoadOptions,
     targets: Vec<Target>,
-    /// Times in histories are nanoseconds since this.
+    /// Times in histories are nanoseconds since this instant.
     epoch: Instant,
     stop: AtomicBool,
     failure: Mutex<Option<String>>,
     /// Answers so far, for each thread.
     answers: Vec<AtomicU64>,
     /// The connection of each thread.
-    lines: Vec<Line>,
+    connections: Vec<ConnectionHandle>,
 }
 
 impl Shared {
@@ -124,25 +122,25 @@ impl Shared {
     }
 }
 
-/// A load that runs.
+/// A running load.
 #[derive(Debug)]
 pub struct Load {
     shared: Arc<Shared>,
-    threads: Vec<thread::JoinHandle<Outcome>>,
+    threads: Vec<thread::JoinHandle<WorkerResult>>,
 }
 
-/// What one thread comes back with.
+/// The result of one thread.
 #[derive(Debug)]
-struct Outcome {
+struct WorkerResult {
     region: Region,
-    /// For each operation on a sector of the shared region: which, and what.
+    /// Operations on the shared region, each with its sector number.
     history: Vec<(usize, history::Operation)>,
     stalls: Vec<Stall>,
     lost: u64,
     reconnects: u64,
 }
 
-/// A load that has ended without a failure, and what is known about the volume.
+/// A load that ended without a failure, with the expected content of the volume.
 #[derive(Debug)]
 pub struct Finished {
     /// Requests answered.
@@ -151,7 +149,7 @@ pub struct Finished {
     pub lost: u64,
     /// Connections made after the first.
     pub reconnects: u64,
-    /// Every time of at least `worker::STALL_MIN` that a thread got no answer.
+    /// All stalls of at least `worker::STALL_MIN`.
     pub stalls: Vec<Stall>,
     options: LoadOptions,
     epoch: Instant,
@@ -160,11 +158,11 @@ pub struct Finished {
 }
 
 impl Load {
-    /// Starts the threads; the first is attached to the first target, the second to the second, and
-    /// so on around. Returns when all are attached.
+    /// Starts the threads, and assigns them to the targets round-robin. Returns when all threads
+    /// are attached.
     ///
     /// # Panics
-    /// If one cannot attach.
+    /// If a thread cannot attach.
     pub fn start(targets: &[Target], options: LoadOptions) -> Self {
         let shared = Arc::new(Shared {
             targets: targets.to_vec(),
@@ -172,7 +170,7 @@ impl Load {
             stop: AtomicBool::new(false),
             failure: Mutex::default(),
             answers: (0..options.threads).map(|_| AtomicU64::new(0)).collect(),
-            lines: (0..options.threads).map(|_| Line::default()).collect(),
+            connections: (0..options.threads).map(|_| ConnectionHandle::default()).collect(),
             options,
         });
         let worker = |number| Worker::start(number, Arc::clone(&shared));
@@ -191,16 +189,16 @@ impl Load {
         self.shared.answers.iter().map(|count| count.load(Ordering::Relaxed)).collect()
     }
 
-    /// Has a thread close its connection now, whatever is under way, and go on at another target if
-    /// there is one.
+    /// Closes a thread's connection, even with requests in flight. The thread reconnects to another
+    /// target if there is one.
     pub fn leave(&self, thread: usize) {
-        self.shared.lines[thread].close();
+        self.shared.connections[thread].close();
     }
 
-    /// Waits until every thread has had `count` more answers.
+    /// Waits until every thread has received `count` more replies.
     ///
     /// # Errors
-    /// The load's failure; one that has had too few for [`ANSWER_MAX`].
+    /// If the load has failed, or a thread gets too few replies within [`ANSWER_MAX`].
     pub fn wait_for_answers(&self, count: u64) -> Result<(), String> {
         let (before, started) = (self.answers(), Instant::now());
         loop {
@@ -220,19 +218,19 @@ impl Load {
         }
     }
 
-    /// Lets every request come to its end and stops.
+    /// Waits for all in-flight requests, and stops the threads.
     ///
     /// # Errors
     /// The first failure of any thread.
     ///
     /// # Panics
-    /// If a thread did.
+    /// If a thread panicked.
     pub fn stop(self) -> Result<Finished, String> {
         self.shared.stop.store(true, Ordering::Relaxed);
-        let outcomes: Vec<Outcome> = self
+        let outcomes: Vec<WorkerResult> = self
             .threads
             .into_iter()
-            .map(|thread| thread.join().expect("a thread of the load"))
+            .map(|thread| thread.join().expect("a load thread panicked"))
             .collect();
         if let Some(failure) = self.shared.failure() {
             return Err(failure);
@@ -263,10 +261,10 @@ impl Load {
 }
 
 impl Finished {
-    /// Reads everything through one node and holds it against the account.
+    /// Reads all regions through one server, and compares them with the expected content.
     ///
     /// # Errors
-    /// What is there and cannot be; a read that fails.
+    /// If a read fails or returns illegal content.
     pub fn verify(&mut self, target: &Target) -> Result<(), String> {
         let explain = |error: ClientError| format!("verify through {}: {error}", target.name());
         let mut client =
@@ -295,11 +293,11 @@ impl Finished {
         Ok(())
     }
 
-    /// Checks that each sector of the shared region was linearizable, and gives the number of
-    /// operations that went into it.
+    /// Checks that each sector of the shared region is linearizable. Returns the number of checked
+    /// operations.
     ///
     /// # Errors
-    /// The first sector that was not.
+    /// Describes the first sector that is not linearizable.
     pub fn check_history(&self) -> Result<usize, String> {
         for (sector, operations) in self.histories.iter().enumerate() {
             history::check(0, operations).map_err(|violation| {

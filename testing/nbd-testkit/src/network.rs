@@ -6,9 +6,9 @@
 //!                                                  whichever of the two had dialled
 //! ```
 //!
-//! A fault is set for a direction, so that partitions can be one-way, and concerns all connections
-//! between the two nodes. Each connection has two threads that copy, one a direction; each listener
-//! has one that accepts. All end when the [`Network`] is dropped.
+//! A fault applies to one direction, so partitions can be one-way. It affects all connections
+//! between the two nodes. Each listener has an accepting thread, and each connection has one
+//! copying thread per direction. All threads stop when the [`Network`] is dropped.
 
 use std::collections::BTreeMap;
 use std::io::{Read as _, Write as _};
@@ -21,23 +21,23 @@ use std::time::Duration;
 /// Bytes copied at once: large enough that bulk data costs little CPU on a small machine.
 const COPY_BYTES: usize = 256 * 1024;
 
-/// What becomes of the bytes of one direction between two nodes.
+/// A fault in one direction between two nodes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Fault {
-    /// Nothing: they pass.
+    /// Traffic passes normally.
     #[default]
     None,
-    /// All connections between the two nodes are closed, and new ones at once, as by a firewall
-    /// that rejects. Both directions of a connection end with it.
+    /// Existing and new connections between the two nodes are closed in both directions, like by a
+    /// firewall that rejects packets.
     Cut,
-    /// Nothing passes, and no connection ends, as behind a firewall that drops. What was sent
-    /// meanwhile is delivered when the fault is over, late and in order, as TCP would.
+    /// Traffic stops but connections stay open, like behind a firewall that drops packets. When the
+    /// fault ends, the held data is delivered in order, as with TCP retransmission.
     Hold,
-    /// Each piece waits at least this long.
+    /// Each piece of data is delayed by at least this time.
     Delay(Duration),
 }
 
-/// The proxies between all nodes of a cluster, by the nodes' places in the order of their names.
+/// The proxies between all nodes of a cluster. Nodes are identified by index, sorted by name.
 #[derive(Debug)]
 pub struct Network {
     directions: BTreeMap<(usize, usize), Arc<Direction>>,
@@ -57,9 +57,9 @@ impl Network {
         let directions: BTreeMap<_, _> =
             pairs().map(|pair| (pair, Arc::new(Direction::default()))).collect();
         let proxy = |(from, to): (usize, usize)| {
-            let there = Arc::clone(&directions[&(from, to)]);
-            let back = Arc::clone(&directions[&(to, from)]);
-            ((from, to), Proxy::start(ports[to], there, back))
+            let outbound = Arc::clone(&directions[&(from, to)]);
+            let inbound = Arc::clone(&directions[&(to, from)]);
+            ((from, to), Proxy::start(ports[to], outbound, inbound))
         };
         let proxies = pairs().map(proxy).collect();
         Self { directions, proxies, nodes }
@@ -68,7 +68,7 @@ impl Network {
     /// The port of 127.0.0.1 where node `from` reaches node `to`.
     ///
     /// # Panics
-    /// If there are no two such nodes.
+    /// If an index is out of range, or both are equal.
     pub fn port(&self, from: usize, to: usize) -> u16 {
         self.proxies[&(from, to)].port
     }
@@ -76,7 +76,7 @@ impl Network {
     /// Sets the fault of one direction.
     ///
     /// # Panics
-    /// If there are no two such nodes.
+    /// If an index is out of range, or both are equal.
     pub fn set(&self, from: usize, to: usize, fault: Fault) {
         self.directions[&(from, to)].set(fault);
         if fault == Fault::Cut {
@@ -114,7 +114,7 @@ impl Network {
 
 impl Drop for Network {
     fn drop(&mut self) {
-        // Copying threads that hold bytes back see it and end.
+        // Wakes the copying threads that are holding data, so that they exit.
         for direction in self.directions.values() {
             direction.set(Fault::Cut);
         }
@@ -137,7 +137,7 @@ impl Direction {
         *lock(&self.fault) == Fault::Cut
     }
 
-    /// Waits as the fault says. `false`: the connection is to end.
+    /// Blocks for as long as the fault requires. Returns `false` if the connection must close.
     fn pass(&self) -> bool {
         let mut fault = lock(&self.fault);
         while *fault == Fault::Hold {
@@ -151,7 +151,7 @@ impl Direction {
     }
 }
 
-/// A panic in a thread of the network leaves nothing half changed.
+/// Ignores poisoning, because a panic cannot leave the protected state inconsistent.
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
@@ -167,8 +167,8 @@ struct Proxy {
 #[derive(Debug)]
 struct Shared {
     target: u16,
-    there: Arc<Direction>,
-    back: Arc<Direction>,
+    outbound: Arc<Direction>,
+    inbound: Arc<Direction>,
     connections: Mutex<Vec<Arc<Connection>>>,
     stopping: AtomicBool,
 }
@@ -191,11 +191,11 @@ impl Connection {
 }
 
 impl Proxy {
-    fn start(target: u16, there: Arc<Direction>, back: Arc<Direction>) -> Self {
+    fn start(target: u16, outbound: Arc<Direction>, inbound: Arc<Direction>) -> Self {
         let port = crate::ports::free_port();
         let listener = TcpListener::bind(("127.0.0.1", port)).expect("bind a proxy's port");
         let (connections, stopping) = (Mutex::default(), AtomicBool::new(false));
-        let shared = Arc::new(Shared { target, there, back, connections, stopping });
+        let shared = Arc::new(Shared { target, outbound, inbound, connections, stopping });
         let accepting = Arc::clone(&shared);
         let acceptor = thread::spawn(move || accepting.accept(&listener));
         Self { port, shared, acceptor: Some(acceptor) }
@@ -224,22 +224,22 @@ impl Shared {
             if self.stopping.load(Ordering::Relaxed) {
                 return;
             }
-            // A node that is down refuses; its peer then finds its own connection closed at once.
+            // If the target node is down, dropping `near` closes the peer's connection at once.
             if let Ok(near) = near
                 && !self.is_cut()
                 && let Ok(far) = TcpStream::connect(("127.0.0.1", self.target))
             {
-                self.carry(near, far);
+                self.start_copying(near, far);
             }
         }
     }
 
     fn is_cut(&self) -> bool {
-        self.there.is_cut() || self.back.is_cut()
+        self.outbound.is_cut() || self.inbound.is_cut()
     }
 
-    fn carry(&self, near: TcpStream, far: TcpStream) {
-        // Best effort: a connection that is gone already shows when bytes are copied.
+    fn start_copying(&self, near: TcpStream, far: TcpStream) {
+        // Best effort: copying will detect a broken connection.
         let _ = near.set_nodelay(true);
         let _ = far.set_nodelay(true);
         let connection = Arc::new(Connection { near, far, ended: AtomicBool::new(false) });
@@ -248,14 +248,14 @@ impl Shared {
             connections.retain(|other| !other.ended.load(Ordering::Relaxed));
             connections.push(Arc::clone(&connection));
         }
-        // A cut that came since the look above has not seen this connection.
+        // A cut that started after the check in `accept` may have missed this connection.
         if self.is_cut() {
             connection.close();
             return;
         }
         for backward in [false, true] {
             let connection = Arc::clone(&connection);
-            let direction = Arc::clone(if backward { &self.back } else { &self.there });
+            let direction = Arc::clone(if backward { &self.inbound } else { &self.outbound });
             thread::spawn(move || {
                 let (near, far) = (&connection.near, &connection.far);
                 let (from, to) = if backward { (far, near) } else { (near, far) };
@@ -267,7 +267,8 @@ impl Shared {
     }
 }
 
-/// Copies until the end of `from`, which it passes on. `None`: the connection is broken or cut.
+/// Copies data until end of stream, and forwards the shutdown. Returns `None` if the connection is
+/// broken or cut.
 fn copy(mut from: &TcpStream, mut to: &TcpStream, direction: &Direction) -> Option<()> {
     let mut buffer = vec![0; COPY_BYTES];
     loop {
@@ -290,7 +291,7 @@ mod tests {
     use super::*;
     use crate::read_some;
 
-    /// A node that sends back what it is sent.
+    /// Starts an echo server and returns its port.
     fn echo() -> u16 {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let port = listener.local_addr().unwrap().port();
@@ -313,13 +314,13 @@ mod tests {
         stream
     }
 
-    fn ask(mut stream: &TcpStream, text: &[u8]) -> io::Result<Vec<u8>> {
+    fn round_trip(mut stream: &TcpStream, text: &[u8]) -> io::Result<Vec<u8>> {
         stream.write_all(text)?;
         let mut answer = vec![0; text.len()];
         stream.read_exact(&mut answer).map(|()| answer)
     }
 
-    /// Whether nothing comes for a while.
+    /// Whether no data arrives within 100 ms.
     fn silent(mut stream: &TcpStream) -> bool {
         stream.set_read_timeout(Some(Duration::from_millis(100))).unwrap();
         let ended = read_some(&mut stream, &mut [0]);
@@ -328,10 +329,10 @@ mod tests {
     }
 
     #[test]
-    fn bytes_and_ends_pass() {
+    fn data_and_end_of_stream_are_forwarded() {
         let network = network();
         let mut stream = dial(&network, 0, 1);
-        assert_eq!(ask(&stream, b"hello").unwrap(), b"hello");
+        assert_eq!(round_trip(&stream, b"hello").unwrap(), b"hello");
         let large = vec![7; 3 << 20];
         let mut writer = stream.try_clone().unwrap();
         let sent = large.clone();
@@ -351,22 +352,22 @@ mod tests {
         let (old, reverse, other) =
             (dial(&network, 0, 1), dial(&network, 1, 0), dial(&network, 2, 1));
         for stream in [&old, &reverse, &other] {
-            ask(stream, b"x").unwrap();
+            round_trip(stream, b"x").unwrap();
         }
         network.set(1, 0, Fault::Cut);
-        assert!(ask(&old, b"x").is_err());
-        assert!(ask(&reverse, b"x").is_err());
-        assert!(ask(&dial(&network, 0, 1), b"x").is_err());
-        ask(&other, b"x").unwrap();
+        assert!(round_trip(&old, b"x").is_err());
+        assert!(round_trip(&reverse, b"x").is_err());
+        assert!(round_trip(&dial(&network, 0, 1), b"x").is_err());
+        round_trip(&other, b"x").unwrap();
         network.heal();
-        ask(&dial(&network, 0, 1), b"x").unwrap();
+        round_trip(&dial(&network, 0, 1), b"x").unwrap();
     }
 
     #[test]
-    fn what_was_held_is_delivered_late() {
+    fn held_data_is_delivered_late() {
         let network = network();
         let mut stream = dial(&network, 0, 1);
-        ask(&stream, b"x").unwrap();
+        round_trip(&stream, b"x").unwrap();
         // The echo's answers travel from 1 to 0.
         network.set(1, 0, Fault::Hold);
         stream.write_all(b"late").unwrap();
@@ -381,21 +382,21 @@ mod tests {
     fn a_hold_is_one_way() {
         let network = network();
         let (forward, backward) = (dial(&network, 0, 1), dial(&network, 1, 0));
-        ask(&forward, b"x").unwrap();
+        round_trip(&forward, b"x").unwrap();
         network.set_around(2, Fault::Hold);
-        ask(&backward, b"x").unwrap();
+        round_trip(&backward, b"x").unwrap();
         network.set(0, 1, Fault::Hold);
         (&forward).write_all(b"y").unwrap();
         assert!(silent(&forward));
     }
 
     #[test]
-    fn a_delay_takes_its_time() {
+    fn a_delay_applies_in_each_direction() {
         let network = network();
         let stream = dial(&network, 0, 1);
         network.set_between(0, 1, Fault::Delay(Duration::from_millis(20)));
         let started = Instant::now();
-        ask(&stream, b"x").unwrap();
+        round_trip(&stream, b"x").unwrap();
         assert!(started.elapsed() >= Duration::from_millis(40));
     }
 
@@ -403,10 +404,10 @@ mod tests {
     fn dropping_the_network_ends_everything() {
         let network = network();
         let stream = dial(&network, 0, 1);
-        ask(&stream, b"x").unwrap();
+        round_trip(&stream, b"x").unwrap();
         let port = network.port(0, 1);
         drop(network);
-        assert!(ask(&stream, b"x").is_err());
+        assert!(round_trip(&stream, b"x").is_err());
         assert!(TcpStream::connect(("127.0.0.1", port)).is_err());
     }
 }

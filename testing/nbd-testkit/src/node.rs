@@ -9,8 +9,8 @@ use crate::http;
 use crate::ports::{Ports, free_ports};
 use crate::server::{ServerProcess, ServerSetup};
 
-/// One node of a [`Cluster`](crate::Cluster): a [`ServerProcess`], which it can be used as, with
-/// data and a place among the others.
+/// One node of a [`Cluster`](crate::Cluster). Adds a data directory and a gRPC port to
+/// [`ServerProcess`], to which it dereferences.
 #[derive(Debug)]
 pub struct NodeProcess {
     server: ServerProcess,
@@ -19,7 +19,6 @@ pub struct NodeProcess {
     cluster_file: PathBuf,
 }
 
-/// What a node is started with.
 #[derive(Debug)]
 pub(crate) struct NodeSetup {
     pub(crate) name: String,
@@ -33,7 +32,7 @@ pub(crate) struct NodeSetup {
 }
 
 impl NodeProcess {
-    /// A node that does not run yet.
+    /// Creates the node without starting it.
     pub(crate) fn new(setup: NodeSetup) -> Self {
         let NodeSetup { name, ports, program, cluster_file, directory, arguments, environment } =
             setup;
@@ -57,26 +56,26 @@ impl NodeProcess {
         Self { server, grpc, data_directory, cluster_file }
     }
 
-    /// Has a node that has never run keep its data in this directory, say on a disk of its own.
+    /// Sets the data directory, for example to use a separate disk. Call before the first start.
     pub fn put_data_in(&mut self, directory: &Path) {
         directory.clone_into(&mut self.data_directory);
         self.set_argument(&format!("--data-dir={}", directory.display()));
     }
 
-    /// Removes all data of a node that does not run, as if it got an empty disk.
+    /// Removes all data of a stopped node, as if its disk had been replaced.
     ///
     /// # Panics
-    /// If it runs, or the data cannot be removed.
+    /// If the node is running, or the data cannot be removed.
     pub fn wipe(&mut self) {
-        assert!(!self.is_running(), "{} runs", self.name());
+        assert!(!self.is_running(), "{} is still running", self.name());
         fs::remove_dir_all(&self.data_directory).expect("remove a data directory");
     }
 
-    /// Gives a node that does not run other ports, as if it got another address. Only the cluster
-    /// file of this node says so.
+    /// Moves a stopped node to other ports, as if its address had changed. Updates only this node's
+    /// cluster file.
     ///
     /// # Panics
-    /// If it runs, or the file cannot be written.
+    /// If the node is running, or the file cannot be written.
     pub fn relocate(&mut self) {
         let mut text = fs::read_to_string(&self.cluster_file).expect("read cluster.toml");
         let now = free_ports();
@@ -92,25 +91,23 @@ impl NodeProcess {
         self.grpc = now.grpc;
     }
 
-    /// Where other nodes reach it.
     pub fn grpc_address(&self) -> (&'static str, u16) {
         ("127.0.0.1", self.grpc)
     }
 
-    /// What the node says of itself. `None` if it does not answer. Moves the replicated counter.
+    /// Gets `/health`, which changes the replicated counter. `None` if the node does not answer.
     pub fn health(&self) -> Option<Health> {
-        let answer = self.look("/health")?;
+        let answer = self.try_get("/health")?;
         Health::parse(answer.status, &serde_json::from_str(&answer.body).ok()?)
     }
 
-    /// What the node's own store holds. `None` if it cannot say now.
+    /// Gets the digests of the node's local store. `None` if they are currently unavailable.
     pub fn digests(&self) -> Option<Vec<ShardDigest>> {
         let answer = http::get(self.http_address(), "/debug/digest").ok()?;
         let body = serde_json::from_str(&answer.body).ok()?;
         ShardDigest::parse_all(&body).filter(|_| answer.status == 200)
     }
 
-    /// Where the node keeps its data.
     pub fn data_directory(&self) -> &Path {
         &self.data_directory
     }

@@ -10,7 +10,7 @@ use rand::RngExt as _;
 use rustix::net::sockopt::set_socket_reuseaddr;
 use rustix::net::{AddressFamily, SocketFlags, SocketType, bind, socket_with};
 
-/// The ports of one node, on 127.0.0.1; the same for all its runs.
+/// The ports of one node on 127.0.0.1. They stay the same across restarts.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Ports {
     pub(crate) nbd: u16,
@@ -18,21 +18,22 @@ pub(crate) struct Ports {
     pub(crate) http: u16,
 }
 
-/// Ports as [`free_port`] gives them.
+/// Reserves three ports with [`free_port`].
 pub(crate) fn free_ports() -> Ports {
     Ports { nbd: free_port(), grpc: free_port(), http: free_port() }
 }
 
-/// A port that nobody listens on, and that nobody else is given as long as this process lives: not
-/// by it, nor by other tests that run at the same time.
+/// Reserves an unused port until this process exits. No other call gets the same port, even in
+/// another test process.
 ///
-/// It lies below the range from which the kernel takes ports for outgoing connections, so that none
-/// of those sits on it while its node is down.
+/// The port is below the kernel's ephemeral range, so that no outgoing connection takes it while
+/// its node is down.
 pub fn free_port() -> u16 {
     free_ports_at(&[0])
 }
 
-/// A number to which each of `offsets`, which are below 1000, can be added to get such a port.
+/// Returns a base port, and reserves `base + offset` for each offset like [`free_port`]. Offsets
+/// must be below 1000.
 pub fn free_ports_at(offsets: &[u16]) -> u16 {
     static GIVEN: LazyLock<Mutex<HashMap<u16, UnixListener>>> = LazyLock::new(Mutex::default);
     let mut given = GIVEN.lock().unwrap_or_else(PoisonError::into_inner);
@@ -40,7 +41,7 @@ pub fn free_ports_at(offsets: &[u16]) -> u16 {
     for _ in 0..1000 {
         let first = random.random_range(12_000..31_000);
         let ports = offsets.iter().map(|offset| first + offset);
-        // A port that was given before is claimed already.
+        // Claiming fails for a port that was reserved before.
         let claims: Option<Vec<_>> = ports.map(|port| Some((port, claim(port)?))).collect();
         if let Some(claims) = claims {
             given.extend(claims);
@@ -50,18 +51,18 @@ pub fn free_ports_at(offsets: &[u16]) -> u16 {
     panic!("no free port on 127.0.0.1 between 12000 and 32000")
 }
 
-/// Claims a port that nobody listens on, by a socket whose name tells the port: the kernel gives
-/// such a name once, and takes it back when the process ends, however it does.
+/// Claims an unused port by binding an abstract Unix socket that is named after the port. Only one
+/// socket can have the name, and the kernel releases it even if the process is killed.
 fn claim(port: u16) -> Option<UnixListener> {
     let name = format!("cinderblock-test-port-{port}");
     let claim = UnixListener::bind_addr(&SocketAddr::from_abstract_name(name).ok()?).ok()?;
     is_free(port).then_some(claim)
 }
 
-/// Whether nobody listens on a port.
+/// Whether no socket listens on a port.
 ///
-/// Found out by a socket that does not listen: a process that is being started has a copy of it for
-/// a moment, and one that listens would keep the port from whom it was given to.
+/// The probe binds but does not listen. A child process briefly inherits the socket between fork
+/// and exec, and a listening copy would block the port for the caller.
 fn is_free(port: u16) -> bool {
     let bound = || {
         let socket =
@@ -94,16 +95,16 @@ mod tests {
     fn ports_are_given_out_once() {
         let ports: HashSet<u16> = (0..50).map(|_| free_port()).collect();
         assert_eq!(ports.len(), 50);
-        assert!(ports.into_iter().all(|port| claim(port).is_none()), "nor to others");
+        assert!(ports.into_iter().all(|port| claim(port).is_none()), "a port was claimed twice");
     }
 
     #[test]
-    fn a_port_that_is_listened_on_is_not_given() {
+    fn a_port_in_use_cannot_be_claimed() {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         assert!(claim(listener.local_addr().unwrap().port()).is_none());
     }
 
-    // A process that is being started has, for a moment, all that its parent had open.
+    // Between fork and exec, a child process holds all file descriptors of its parent.
     #[test]
     fn a_port_can_be_listened_on_at_once_while_processes_are_started() {
         let stop = AtomicBool::new(false);

@@ -1,4 +1,4 @@
-//! Other processes, by id.
+//! Signals and resource usage of other processes, by process id.
 
 use std::fs;
 use std::thread;
@@ -11,18 +11,18 @@ pub use rustix::process::Signal;
 /// Sends `signal` to the process `pid`.
 ///
 /// # Panics
-/// If there is no such process, or it is not ours to signal.
+/// If the process does not exist, or permission is denied.
 pub fn send_signal(pid: u32, signal: Signal) {
     let id = i32::try_from(pid).ok().and_then(Pid::from_raw);
     let id = id.unwrap_or_else(|| panic!("{pid} is not a process id"));
     kill_process(id, signal).unwrap_or_else(|e| panic!("send {signal:?} to {pid}: {e}"));
 }
 
-/// Stops the process `pid` where it is, with SIGSTOP, and waits until none of its threads runs: the
-/// signal reaches them one by one, and those behind go on for a moment.
+/// Sends SIGSTOP to the process `pid`, and waits until all its threads have stopped. The signal
+/// reaches the threads one by one, so some keep running briefly.
 ///
 /// # Panics
-/// If there is no such process, it is not ours to signal, or it does not stop.
+/// If the process does not exist, permission is denied, or the process does not stop in time.
 pub fn stop(pid: u32) {
     send_signal(pid, Signal::STOP);
     let sent = Instant::now();
@@ -32,10 +32,10 @@ pub fn stop(pid: u32) {
     }
 }
 
-/// Time for a process to stop: a thread that waits for a disk stops when it has been served.
+/// Timeout for SIGSTOP to take effect. A thread in disk I/O stops only after the I/O completes.
 const STOP_MAX: Duration = Duration::from_secs(60);
 
-/// Whether no thread of the process `pid` runs, because it is stopped.
+/// Whether all threads of the process `pid` are stopped.
 fn is_stopped(pid: u32) -> bool {
     let path = format!("/proc/{pid}/task");
     let tasks = fs::read_dir(&path).unwrap_or_else(|e| panic!("read {path}: {e}"));
@@ -45,12 +45,12 @@ fn is_stopped(pid: u32) -> bool {
     stats.map(|stat| parse_state(&stat)).all(|state| state == Some('T'))
 }
 
-/// The field state, the first behind the program's name in parentheses.
+/// Parses the `state` field, which follows the parenthesised program name.
 fn parse_state(stat: &str) -> Option<char> {
     stat.rsplit_once(')')?.1.trim_start().chars().next()
 }
 
-/// Memory of the process `pid` that is resident now, in bytes.
+/// Current resident set size of the process `pid`, in bytes.
 ///
 /// # Panics
 /// If there is no such process.
@@ -58,7 +58,7 @@ pub fn rss_bytes(pid: u32) -> u64 {
     status_kib(pid, "VmRSS") * 1024
 }
 
-/// The most memory of the process `pid` that was ever resident, in bytes.
+/// Peak resident set size of the process `pid`, in bytes.
 ///
 /// # Panics
 /// If there is no such process.
@@ -77,14 +77,14 @@ pub fn cpu_time(pid: u32) -> Duration {
     Duration::from_millis(ticks * MILLIS_PER_TICK)
 }
 
-/// The kernel counts CPU time for user space in hundredths of a second, on all architectures.
+/// The kernel reports CPU time in hundredths of a second on all architectures.
 const MILLIS_PER_TICK: u64 = 10;
 
-/// The sum of the fields utime and stime, the 14th and 15th. The second is the program's name in
-/// parentheses, which may hold anything.
+/// Adds `utime` and `stime`, fields 14 and 15. Field 2 is the parenthesised program name, which may
+/// contain any character.
 fn parse_cpu_ticks(stat: &str) -> Option<u64> {
     let fields: Vec<&str> = stat.rsplit_once(')')?.1.split_whitespace().collect();
-    let field = |place: usize| fields.get(place)?.parse::<u64>().ok();
+    let field = |index: usize| fields.get(index)?.parse::<u64>().ok();
     Some(field(11)? + field(12)?)
 }
 
@@ -107,7 +107,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn own_memory_is_there() {
+    fn own_memory_use_is_reported() {
         let pid = std::process::id();
         assert!(rss_bytes(pid) > 0);
         assert!(rss_peak_bytes(pid) >= rss_bytes(pid) / 2);
@@ -115,8 +115,8 @@ mod tests {
         assert_eq!(parse_kib("VmRSSx: 7 kB", "VmRSS"), None);
     }
 
-    // Goal: what a process that was stopped would have done is not done.
-    // Method: it counts, and its count is as it was when it was stopped.
+    // Goal: a process does no more work once `stop` has returned.
+    // Method: the process appends to a file, whose size must not change while it is stopped.
     #[test]
     fn a_stopped_process_does_nothing_more() {
         let directory = tempfile::tempdir().unwrap();

@@ -1,20 +1,20 @@
-//! Reading from sockets with a time limit.
+//! Reading from sockets that have a timeout.
 
 use std::io::{ErrorKind, Read, Result};
 
-/// Reads as [`Read::read`] does, and goes on when a signal cut it short.
+/// Like [`Read::read`], but retries when a signal interrupts the read.
 ///
-/// The kernel does not take up a read of a socket with a time limit after a signal (signal(7)): the
-/// read ends with [`ErrorKind::Interrupted`], which says nothing of the server. After one the time
-/// limit runs anew.
+/// The kernel does not restart an interrupted read on a socket with a timeout (signal(7)). The read
+/// fails with [`ErrorKind::Interrupted`] although the server did nothing wrong. Each retry restarts
+/// the timeout.
 ///
 /// # Errors
-/// As `read`, [`ErrorKind::Interrupted`] apart.
+/// Any error of `read` except [`ErrorKind::Interrupted`].
 pub fn read_some(source: &mut impl Read, buffer: &mut [u8]) -> Result<usize> {
     loop {
         match source.read(buffer) {
             Err(error) if error.kind() == ErrorKind::Interrupted => {}
-            ended => return ended,
+            result => return result,
         }
     }
 }
@@ -23,7 +23,7 @@ pub fn read_some(source: &mut impl Read, buffer: &mut [u8]) -> Result<usize> {
 mod tests {
     use super::*;
 
-    /// Signals come twice, then a byte.
+    /// A reader that is interrupted twice, and then returns one byte.
     struct Interrupted(u32);
 
     impl Read for Interrupted {
@@ -38,7 +38,7 @@ mod tests {
     }
 
     #[test]
-    fn a_signal_is_no_answer() {
+    fn interrupted_reads_are_retried() {
         let mut buffer = [0; 4];
         assert_eq!(read_some(&mut Interrupted(0), &mut buffer).unwrap(), 1);
         assert_eq!(buffer, [7, 0, 0, 0]);

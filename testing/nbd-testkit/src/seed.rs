@@ -1,13 +1,13 @@
 //! Seeds of random tests.
 
-/// The seed in `CINDERBLOCK_SEED`, or one drawn at random. Printed before anything else, so that a
-/// failure can be repeated.
+/// Returns the seed in `CINDERBLOCK_SEED`, or a random one. Prints the seed, so that a failure can
+/// be reproduced.
 ///
 /// # Panics
 /// If the variable does not hold a number.
 pub fn seed() -> u64 {
     let seed = match std::env::var("CINDERBLOCK_SEED") {
-        Ok(seed) => seed.parse().expect("CINDERBLOCK_SEED is a number"),
+        Ok(seed) => seed.parse().expect("CINDERBLOCK_SEED must be a number"),
         Err(_) => rand::random(),
     };
     println!("CINDERBLOCK_SEED={seed}");

@@ -1,4 +1,4 @@
-//! A process that serves HTTP, and NBD: an `nbd-replica`, an `nbd-lb` or an `nbd-control`.
+//! A server process: an `nbd-replica`, an `nbd-lb` or an `nbd-control`.
 
 use std::fs::{self, File, OpenOptions};
 use std::path::PathBuf;
@@ -12,21 +12,21 @@ use crate::client::{ClientError, NbdClient};
 use crate::http::{self, Response};
 use crate::process::{self, Signal};
 
-/// Time a process has to become ready, and to end after SIGTERM. Far above what either takes, also
-/// on a loaded machine; one that stands still is seen by this only.
+/// Timeout for a process to become ready, or to exit after SIGTERM. Generous even on a loaded
+/// machine, because it only has to catch a hung process.
 const DEADLINE: Duration = Duration::from_secs(60);
 
-/// Time a process has to answer a look at its state; it may stand still on purpose. Above the
-/// deadline that `/health` has by default.
-const LOOK_TIMEOUT: Duration = Duration::from_secs(4);
+/// Timeout for probing a process that may be stalled on purpose. Longer than the default deadline
+/// of `/health`.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// Lines of a process's standard error that go into a panic's message.
 const TAIL_LINES: usize = 60;
 
-/// A program of a [`Cluster`](crate::Cluster) that serves NBD and HTTP at ports of its own, the
-/// same for all its runs, and its process while it runs. Dropping it kills the process.
+/// A server of a [`Cluster`](crate::Cluster), running or stopped. Its NBD and HTTP ports stay the
+/// same across restarts. Dropping this value kills the process.
 ///
-/// A load balancer is no more than this; what a node has besides is [`NodeProcess`]'s.
+/// A load balancer needs nothing else. [`NodeProcess`] adds the state of a node.
 ///
 /// [`NodeProcess`]: crate::NodeProcess
 #[derive(Debug)]
@@ -39,83 +39,81 @@ pub struct ServerProcess {
     environment: Vec<(String, String)>,
     stderr: PathBuf,
     child: Option<Child>,
-    /// Whether the last of SIGSTOP and SIGCONT was the former.
+    /// True between SIGSTOP and SIGCONT.
     paused: bool,
-    endings: Arc<AtomicU64>,
+    stop_count: Arc<AtomicU64>,
 }
 
-/// What a process is started with.
 #[derive(Debug)]
 pub(crate) struct ServerSetup {
     pub(crate) name: String,
-    /// Port of 127.0.0.1 where it serves NBD, as its arguments or its cluster file say.
+    /// The NBD port on 127.0.0.1. Must match the arguments or the cluster file.
     pub(crate) nbd: u16,
-    /// The same for HTTP.
+    /// The HTTP port on 127.0.0.1. Must match the arguments or the cluster file.
     pub(crate) http: u16,
     pub(crate) program: PathBuf,
     pub(crate) arguments: Vec<String>,
     pub(crate) environment: Vec<(String, String)>,
-    /// Holds its captured output. Made if need be.
+    /// Directory for the captured output. Created if missing.
     pub(crate) directory: PathBuf,
 }
 
-/// Where a load finds a process, and how it tells a connection lost for a reason from one that was
-/// not to be lost.
+/// A server that a load attaches to. Counts deliberate stops, so that the load can distinguish
+/// expected from unexpected disconnects.
 #[derive(Debug, Clone)]
 pub struct Target {
     name: String,
     port: u16,
-    endings: Arc<AtomicU64>,
+    stop_count: Arc<AtomicU64>,
 }
 
 impl Target {
-    /// Something else that serves NBD at this port of 127.0.0.1: no connection to it may be lost,
-    /// unless [`count_ending`](Self::count_ending) says that it is ended.
+    /// A target for an NBD server on 127.0.0.1 that is not a [`ServerProcess`]. Any lost connection
+    /// is a failure, unless [`expect_stop`](Self::expect_stop) was called first.
     pub fn lasting(name: &str, port: u16) -> Self {
-        Self { name: name.to_owned(), port, endings: Arc::default() }
+        Self { name: name.to_owned(), port, stop_count: Arc::default() }
     }
 
-    /// The process's name.
     pub fn name(&self) -> &str {
         &self.name
     }
 
-    /// Where its NBD clients connect.
+    /// The server's NBD address.
     pub fn address(&self) -> (&'static str, u16) {
         ("127.0.0.1", self.port)
     }
 
-    /// Says that it will be ended on purpose, now.
-    pub fn count_ending(&self) {
-        self.endings.fetch_add(1, Ordering::SeqCst);
+    /// Records that the server is about to be stopped on purpose.
+    pub fn expect_stop(&self) {
+        self.stop_count.fetch_add(1, Ordering::SeqCst);
     }
 
-    /// How often the process was ended on purpose so far; counted before it is.
-    pub fn endings(&self) -> u64 {
-        self.endings.load(Ordering::SeqCst)
+    /// Number of deliberate stops. Incremented before each stop.
+    pub fn stop_count(&self) -> u64 {
+        self.stop_count.load(Ordering::SeqCst)
     }
 }
 
 impl ServerProcess {
-    /// A process that does not run yet.
+    /// Creates the server without starting it.
     pub(crate) fn new(setup: ServerSetup) -> Self {
         let ServerSetup { name, nbd, http, program, arguments, environment, directory } = setup;
         fs::create_dir_all(&directory).expect("create a directory for a process's output");
         let stderr = directory.join("stderr");
-        let (child, paused, endings) = (None, false, Arc::default());
-        Self { name, nbd, http, program, arguments, environment, stderr, child, paused, endings }
+        let (child, paused, stop_count) = (None, false, Arc::default());
+        Self { name, nbd, http, program, arguments, environment, stderr, child, paused, stop_count }
     }
 
-    /// Changes the ports of the next run; its arguments must say the same.
+    /// Changes the ports for the next start. The caller must change the arguments to match.
     pub(crate) fn set_ports(&mut self, nbd: u16, http: u16) {
-        assert!(self.child.is_none(), "{} runs", self.name);
+        assert!(self.child.is_none(), "{} is still running", self.name);
         (self.nbd, self.http) = (nbd, http);
     }
 
-    /// Starts the process and waits until `/readyz` says that it can serve.
+    /// Starts the process and waits until `/readyz` succeeds.
     ///
     /// # Panics
-    /// If it runs already, ends at once, or is not ready in time.
+    /// If the process is already running, exits, or is not ready in time.
     pub fn start(&mut self) {
         self.spawn();
         self.wait_ready();
@@ -124,9 +122,9 @@ impl ServerProcess {
     /// Starts the process without waiting for anything.
     ///
     /// # Panics
-    /// If it runs already, or cannot be started.
+    /// If the process is already running, or cannot be started.
     pub fn spawn(&mut self) {
-        assert!(self.child.is_none(), "{} runs already", self.name);
+        assert!(self.child.is_none(), "{} is already running", self.name);
         let log = OpenOptions::new().create(true).append(true).open(&self.stderr);
         let log: File = log.unwrap_or_else(|e| panic!("open {}: {e}", self.stderr.display()));
         let mut command = Command::new(&self.program);
@@ -140,10 +138,10 @@ impl ServerProcess {
             Some(child.unwrap_or_else(|e| panic!("start {}: {e}", self.program.display())));
     }
 
-    /// Waits until `/readyz` says that the process can serve.
+    /// Waits until `/readyz` succeeds.
     ///
     /// # Panics
-    /// If it ends, or is not ready in time.
+    /// If the process exits, or is not ready in time.
     pub fn wait_ready(&mut self) {
         let started = Instant::now();
         while !self.is_ready() {
@@ -158,35 +156,35 @@ impl ServerProcess {
         }
     }
 
-    /// Whether `/readyz` says that the process can serve.
+    /// Whether `/readyz` succeeds.
     pub fn is_ready(&self) -> bool {
-        self.look("/readyz").is_some_and(|answer| answer.status == 200)
+        self.try_get("/readyz").is_some_and(|answer| answer.status == 200)
     }
 
-    /// Ends the process with SIGKILL, as a crash would.
+    /// Kills the process with SIGKILL, to simulate a crash.
     ///
     /// # Panics
-    /// If it does not run.
+    /// If the process is not running.
     pub fn kill_9(&mut self) {
-        self.endings.fetch_add(1, Ordering::SeqCst);
+        self.stop_count.fetch_add(1, Ordering::SeqCst);
         let mut child = self.take_child();
         child.kill().and_then(|()| child.wait()).expect("kill a child");
     }
 
-    /// Asks the process to stop with SIGTERM and waits for its end.
+    /// Sends SIGTERM and waits until the process exits.
     ///
     /// # Panics
-    /// If it does not run, or does not end in time.
+    /// If the process is not running, or does not exit in time.
     pub fn terminate(&mut self) -> ExitStatus {
-        self.endings.fetch_add(1, Ordering::SeqCst);
+        self.stop_count.fetch_add(1, Ordering::SeqCst);
         self.signal(Signal::TERM);
         self.wait_exit()
     }
 
-    /// Waits until the process ends by itself.
+    /// Waits until the process exits, without sending a signal.
     ///
     /// # Panics
-    /// If it does not run, or does not end in time.
+    /// If the process is not running, or does not exit in time.
     pub fn wait_exit(&mut self) -> ExitStatus {
         let started = Instant::now();
         loop {
@@ -204,7 +202,7 @@ impl ServerProcess {
     /// Terminates the process if it runs, and starts it again with the same data and ports.
     ///
     /// # Panics
-    /// As [`terminate`](Self::terminate) and [`start`](Self::start), and if it ends with a failure.
+    /// As [`terminate`](Self::terminate) and [`start`](Self::start), or on a nonzero exit status.
     pub fn restart(&mut self) {
         if self.child.is_some() {
             let status = self.terminate();
@@ -215,25 +213,24 @@ impl ServerProcess {
         self.start();
     }
 
-    /// Stops the process where it is, with SIGSTOP, until [`resume`](Self::resume).
+    /// Pauses the process with SIGSTOP until [`resume`](Self::resume) is called.
     ///
     /// # Panics
-    /// If it does not run.
+    /// If the process is not running.
     pub fn pause(&mut self) {
         process::stop(self.pid());
         self.paused = true;
     }
 
-    /// Lets a paused process go on.
+    /// Resumes a paused process with SIGCONT.
     ///
     /// # Panics
-    /// If it does not run.
+    /// If the process is not running.
     pub fn resume(&mut self) {
         self.signal(Signal::CONT);
         self.paused = false;
     }
 
-    /// Whether the process is paused.
     pub fn is_paused(&self) -> bool {
         self.paused
     }
@@ -241,7 +238,7 @@ impl ServerProcess {
     /// Sends the process a signal (SIGSTOP, SIGCONT, ...).
     ///
     /// # Panics
-    /// If it does not run.
+    /// If the process is not running.
     pub fn signal(&self, signal: Signal) {
         process::send_signal(self.pid(), signal);
     }
@@ -253,12 +250,11 @@ impl ServerProcess {
         self.arguments.push(argument.to_owned());
     }
 
-    /// Whether the process runs.
     pub fn is_running(&mut self) -> bool {
         self.child.is_some() && self.try_wait().is_none()
     }
 
-    /// How the process ended, if it did so without having been ended by the test.
+    /// The exit status, if the process exited without being stopped by the test.
     pub fn ended_by_itself(&mut self) -> Option<ExitStatus> {
         self.child.as_mut()?.try_wait().expect("wait for a child")
     }
@@ -266,40 +262,37 @@ impl ServerProcess {
     /// The id of the process.
     ///
     /// # Panics
-    /// If it does not run.
+    /// If the process is not running.
     pub fn pid(&self) -> u32 {
-        self.child.as_ref().unwrap_or_else(|| panic!("{} does not run", self.name)).id()
+        self.child.as_ref().unwrap_or_else(|| panic!("{} is not running", self.name)).id()
     }
 
-    /// Memory of the process that is resident now, in bytes.
+    /// Current resident set size of the process, in bytes.
     ///
     /// # Panics
-    /// If it does not run.
+    /// If the process is not running.
     pub fn rss_bytes(&self) -> u64 {
         process::rss_bytes(self.pid())
     }
 
-    /// Its name.
     pub fn name(&self) -> &str {
         &self.name
     }
 
-    /// Where its NBD clients connect.
     pub fn nbd_address(&self) -> (&'static str, u16) {
         ("127.0.0.1", self.nbd)
     }
 
-    /// Where its probes answer.
     pub fn http_address(&self) -> (&'static str, u16) {
         ("127.0.0.1", self.http)
     }
 
-    /// The URI of a volume here, as NBD tools take it. `export` needs no quoting.
+    /// The NBD URI of a volume on this server. `export` is not escaped, so it must be URL-safe.
     pub fn uri(&self, export: &str) -> String {
         format!("nbd://127.0.0.1:{}/{export}", self.nbd)
     }
 
-    /// A client attached to a volume here.
+    /// Attaches a client to a volume on this server.
     ///
     /// # Errors
     /// As [`NbdClient::connect`].
@@ -310,16 +303,16 @@ impl ServerProcess {
     /// Gets a page from the process.
     ///
     /// # Panics
-    /// If it does not answer.
+    /// If the process does not answer.
     pub fn get(&self, path: &str) -> Response {
         let answer = http::get(self.http_address(), path);
         answer.unwrap_or_else(|error| self.fail(&format!("does not answer GET {path}: {error}")))
     }
 
-    /// Sends a request of any kind to the process, with a JSON body unless that is empty.
+    /// Sends an HTTP request. The content type of a non-empty body defaults to JSON.
     ///
     /// # Panics
-    /// If it does not answer.
+    /// If the process does not answer.
     pub fn send(&self, method: &str, path: &str, headers: &[(&str, &str)], body: &str) -> Response {
         let mut headers = headers.to_vec();
         if !body.is_empty() && !headers.iter().any(|(name, _)| *name == "content-type") {
@@ -329,47 +322,47 @@ impl ServerProcess {
         answer.unwrap_or_else(|e| self.fail(&format!("does not answer {method} {path}: {e}")))
     }
 
-    /// How a load finds it.
+    /// This server as a target for a load.
     pub fn target(&self) -> Target {
-        let endings = Arc::clone(&self.endings);
-        Target { name: self.name.clone(), port: self.nbd, endings }
+        let stop_count = Arc::clone(&self.stop_count);
+        Target { name: self.name.clone(), port: self.nbd, stop_count }
     }
 
-    /// The value of one series of `/metrics`, written as Prometheus writes it: `name` or
-    /// `name{label="value"}`. `None` if there is none, or no answer.
+    /// The value of one series in `/metrics`, given as `name` or `name{label="value"}`. `None` if
+    /// the series is missing or the process does not answer.
     pub fn metric(&self, series: &str) -> Option<f64> {
-        let page = self.look("/metrics")?;
+        let page = self.try_get("/metrics")?;
         let value = |line: &str| line.strip_prefix(series)?.strip_prefix(' ')?.trim().parse().ok();
         page.body.lines().find_map(value)
     }
 
-    /// Gets a page from a process that may be down or stand still.
-    pub(crate) fn look(&self, path: &str) -> Option<Response> {
+    /// Gets a page from a process that may be down or stalled.
+    pub(crate) fn try_get(&self, path: &str) -> Option<Response> {
         if self.child.is_none() || self.paused {
             return None;
         }
-        http::get_within(LOOK_TIMEOUT, self.http_address(), path).ok()
+        http::get_within(PROBE_TIMEOUT, self.http_address(), path).ok()
     }
 
-    /// What the process has written to standard error (and output), over all its runs.
+    /// The combined standard error and standard output of all runs of the process.
     pub fn stderr(&self) -> String {
         let bytes = fs::read(&self.stderr).unwrap_or_default();
         String::from_utf8_lossy(&bytes).into_owned()
     }
 
-    /// The end of what the process has written to standard error.
+    /// The last lines of [`stderr`](Self::stderr).
     pub fn tail(&self) -> String {
         tail(&self.stderr())
     }
 
     fn try_wait(&mut self) -> Option<ExitStatus> {
         let name = &self.name;
-        let child = self.child.as_mut().unwrap_or_else(|| panic!("{name} does not run"));
+        let child = self.child.as_mut().unwrap_or_else(|| panic!("{name} is not running"));
         child.try_wait().expect("wait for a child")
     }
 
     fn take_child(&mut self) -> Child {
-        self.child.take().unwrap_or_else(|| panic!("{} does not run", self.name))
+        self.child.take().unwrap_or_else(|| panic!("{} is not running", self.name))
     }
 
     /// Panics with `what` and the end of the process's standard error.
@@ -381,7 +374,7 @@ impl ServerProcess {
 impl Drop for ServerProcess {
     fn drop(&mut self) {
         if let Some(mut child) = self.child.take() {
-            // It may have ended by itself; either way it must be gone when the test is.
+            // Errors are ignored because the process may have exited already.
             let _ = child.kill();
             let _ = child.wait();
         }
@@ -419,7 +412,7 @@ mod tests {
         })
     }
 
-    /// Answers one probe in the stand-in's place.
+    /// Answers one probe on behalf of the stand-in.
     fn answer_once(server: &ServerProcess) -> thread::JoinHandle<()> {
         let listener = TcpListener::bind(server.http_address()).unwrap();
         thread::spawn(move || {
@@ -469,7 +462,7 @@ mod tests {
 
     #[test]
     #[should_panic(expected = "ended before it was ready: exit status: 3; it wrote:\nno such disk")]
-    fn a_server_that_does_not_start_says_why() {
+    fn a_failed_start_shows_the_server_output() {
         let directory = tempfile::tempdir().unwrap();
         let mut server = stand_in(directory.path());
         server.arguments[1] = "echo no such disk >&2; exit 3".to_owned();
@@ -487,7 +480,7 @@ mod tests {
     }
 
     #[test]
-    fn the_tail_is_the_end() {
+    fn the_tail_has_the_last_lines() {
         let text: String = (0..100).map(|n| format!("line {n}\n")).collect();
         let tail = tail(&text);
         assert_eq!(tail.lines().count(), TAIL_LINES);

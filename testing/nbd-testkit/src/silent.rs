@@ -4,18 +4,17 @@ use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4, TcpListener, TcpStream};
 
 use rustix::net::{AddressFamily, SocketType, bind, listen, socket};
 
-/// An address of 127.0.0.1 at which attempts to connect get no answer, as long as this exists.
+/// A loopback address at which connection attempts hang, until this value is dropped.
 #[derive(Debug)]
 pub struct SilentAddress {
-    /// The address.
     pub address: SocketAddr,
     _listener: TcpListener,
-    /// Fills the listener's queue: the kernel drops what comes after it.
+    /// Fills the listen backlog, so that the kernel drops further connection attempts.
     _first: TcpStream,
 }
 
 impl SilentAddress {
-    /// Makes one.
+    /// Binds a free port and fills its backlog.
     ///
     /// # Panics
     /// If the system refuses a socket.

@@ -1,4 +1,4 @@
-//! A collector of traces: takes what processes send by OTLP over gRPC, and shows it to tests.
+//! A trace collector that receives OTLP over gRPC, so that tests can inspect spans.
 
 use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, SocketAddrV4};
@@ -18,36 +18,31 @@ use tokio::net::TcpListener;
 use tokio_stream::wrappers::TcpListenerStream;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-/// Time that spans have to arrive. Far above the second that they are gathered for.
+/// Timeout for spans to arrive. Far above the exporters' batching delay of one second.
 const DEADLINE: Duration = Duration::from_secs(60);
 
-/// Time between two looks.
-const LOOK_AGAIN: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// A span as it arrived.
+/// A span that the collector received.
 #[derive(Debug, Clone, PartialEq)]
 pub struct SeenSpan {
-    /// What is said of the process: `service.name`, `service.instance.id` and so on.
+    /// Attributes of the process, such as `service.name` and `service.instance.id`.
     pub resource: BTreeMap<String, String>,
-    /// Its trace.
     pub trace: u128,
-    /// Its id in the trace.
     pub id: u64,
-    /// The span above; `None` of a root.
+    /// `None` for a root span.
     pub parent: Option<u64>,
-    /// What it is called.
     pub name: String,
-    /// The number of its kind: 1 internal, 2 server, 3 client.
+    /// The OTLP span kind: 1 internal, 2 server, 3 client.
     pub kind: i32,
     /// Nanoseconds since 1970.
     pub start_ns: u64,
-    /// The same; not before `start_ns`.
+    /// Nanoseconds since 1970; not before `start_ns`.
     pub end_ns: u64,
-    /// What is said of it.
     pub attributes: BTreeMap<String, String>,
-    /// What happened meanwhile, in order, and what is said of that.
+    /// Name and attributes of each event, in order.
     pub events: Vec<(String, BTreeMap<String, String>)>,
-    /// Why it failed, if it did.
+    /// The status message, if the span has an error status.
     pub error: Option<String>,
 }
 
@@ -63,7 +58,7 @@ impl SeenSpan {
     }
 }
 
-/// Receives spans at a port of its own until it is dropped.
+/// Receives spans on a free port until it is dropped.
 #[derive(Debug)]
 pub struct SpanCollector {
     address: SocketAddrV4,
@@ -86,29 +81,31 @@ impl TraceService for Receiver {
 }
 
 impl SpanCollector {
-    /// A collector that has seen nothing yet.
+    /// Starts a collector on 127.0.0.1.
     ///
     /// # Panics
-    /// If it cannot be started.
+    /// If the collector cannot start.
     pub fn start() -> Self {
         Self::start_at(Ipv4Addr::LOCALHOST)
     }
 
-    /// The same at another address of this machine, for processes that do not reach 127.0.0.1.
+    /// Starts a collector on another local address, for processes that cannot reach 127.0.0.1.
     ///
     /// # Panics
-    /// If it cannot be started: the address is not this machine's, say.
+    /// If the collector cannot start, for example because the address is not local.
     pub fn start_at(address: Ipv4Addr) -> Self {
         let seen = Arc::<Mutex<Vec<SeenSpan>>>::default();
         let stop = CancellationToken::new();
         let (service, stopped) = (Receiver(Arc::clone(&seen)), stop.clone().cancelled_owned());
-        let (tell, told) = mpsc::sync_channel(1);
+        let (port_sender, port_receiver) = mpsc::sync_channel(1);
         thread::spawn(move || {
             let mut runtime = tokio::runtime::Builder::new_current_thread();
             let runtime = runtime.enable_all().build().expect("make a runtime");
             runtime.block_on(async move {
                 let listener = TcpListener::bind((address, 0)).await.expect("bind");
-                tell.send(listener.local_addr().expect("its address").port()).expect("tell it");
+                port_sender
+                    .send(listener.local_addr().expect("get the address").port())
+                    .expect("send the port");
                 let server = tonic::transport::Server::builder()
                     .add_service(TraceServiceServer::new(service))
                     .serve_with_incoming(TcpListenerStream::new(listener));
@@ -118,11 +115,11 @@ impl SpanCollector {
                 }
             });
         });
-        let port = told.recv().expect("the collector starts");
+        let port = port_receiver.recv().expect("the collector starts");
         Self { address: SocketAddrV4::new(address, port), seen, _stop: stop.drop_guard() }
     }
 
-    /// Where it is, for `OTEL_EXPORTER_OTLP_ENDPOINT`.
+    /// The value for `OTEL_EXPORTER_OTLP_ENDPOINT`.
     pub fn endpoint(&self) -> String {
         format!("http://{}", self.address)
     }
@@ -132,10 +129,10 @@ impl SpanCollector {
         self.seen.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// Looks at what has arrived until `found` finds what it looks for there.
+    /// Polls the received spans until `found` returns a value.
     ///
     /// # Panics
-    /// If it does not in time; with what has arrived.
+    /// On timeout. The message lists all received spans.
     pub fn wait_for<T>(&self, what: &str, found: impl Fn(&[SeenSpan]) -> Option<T>) -> T {
         let started = Instant::now();
         loop {
@@ -147,12 +144,12 @@ impl SpanCollector {
                 let lines: Vec<String> = seen.iter().map(|span| format!("{span:?}")).collect();
                 panic!("waited {DEADLINE:?} for {what} among\n{}", lines.join("\n"));
             }
-            thread::sleep(LOOK_AGAIN);
+            thread::sleep(POLL_INTERVAL);
         }
     }
 
-    /// The whole trace whose root is called `root`, once there is one of so many spans: as
-    /// [`Self::tree_of`] draws it.
+    /// Waits until the trace whose root is named `root` has at least `spans` spans. Returns the
+    /// trace in the format of [`Self::tree_of`].
     ///
     /// # Panics
     /// As [`Self::wait_for`].
@@ -163,16 +160,15 @@ impl SpanCollector {
         })
     }
 
-    /// What has arrived of the trace whose root is the first that `is_root` takes: each span as
-    /// `service instance: name`, below its parent's line and indented by its depth, brothers in
-    /// order of their names.
+    /// Renders the trace whose root is the first span that matches `is_root`. Each span is one
+    /// line, `service instance: name`, indented below its parent. Siblings are sorted by name.
     pub fn tree_of(&self, is_root: impl Fn(&SeenSpan) -> bool) -> Option<Vec<String>> {
         tree_in(&self.seen(), is_root)
     }
 }
 
-/// The tree of a write through a load balancer, as [`SpanCollector::tree_of`] draws it: of these
-/// three nodes, one leads.
+/// The expected trace of a write through a load balancer to three replicas, in the format of
+/// [`SpanCollector::tree_of`].
 pub fn write_tree(balancer: &str, leader: &str, mut followers: [&str; 2]) -> Vec<String> {
     followers.sort_unstable();
     let (balancer, leads) = (format!("nbd-lb {balancer}"), format!("nbd-replica {leader}"));
@@ -205,7 +201,7 @@ fn tree_in(seen: &[SeenSpan], is_root: impl Fn(&SeenSpan) -> bool) -> Option<Vec
     let trace: Vec<_> = seen.iter().filter(|span| span.trace == root.trace).collect();
     let mut lines = Vec::new();
     draw(root, &trace, 0, &mut lines);
-    // What hangs nowhere is shown, too.
+    // Also list the spans whose parent is missing.
     let known: Vec<u64> = trace.iter().map(|span| span.id).collect();
     let is_lost = |span: &&&SeenSpan| span.parent.is_some_and(|parent| !known.contains(&parent));
     lines.extend(trace.iter().filter(is_lost).map(|span| format!("lost: {}", line(span))));

@@ -1,4 +1,4 @@
-//! A process that chooses its own ports, and says in its log which.
+//! A process that chooses its own ports and logs them.
 
 use std::io::{BufRead as _, BufReader};
 use std::net::SocketAddr;
@@ -11,12 +11,13 @@ use serde_json::Value;
 
 use crate::process::{Signal, send_signal};
 
-/// Time for a process to say that it has started. None takes nearly as long.
+/// A generous timeout for a process to log that it has started.
 const START_MAX: Duration = Duration::from_secs(60);
 
-/// A process that serves NBD and HTTP. Dropping it kills it, and shows its log if a test fails.
+/// A process that serves NBD and HTTP on ports that it chooses itself. Dropping this value kills
+/// the process, and prints its log if the test is failing.
 ///
-/// For programs that a [`ServerProcess`](crate::ServerProcess), whose ports are given, is not for.
+/// For fixed ports, use [`ServerProcess`](crate::ServerProcess).
 #[derive(Debug)]
 pub struct StartedProcess {
     child: Child,
@@ -26,11 +27,11 @@ pub struct StartedProcess {
 }
 
 impl StartedProcess {
-    /// Runs `command`, whose log is to be JSON (`--log-format=json`), until it says `started` with
-    /// the addresses `nbd` and `http`.
+    /// Starts `command`, and waits until it logs `started` with the addresses `nbd` and `http`. The
+    /// command must use `--log-format=json`.
     ///
     /// # Panics
-    /// If it cannot be run, or ends before it has started.
+    /// If the command cannot be run, or does not log `started`.
     #[track_caller]
     pub fn start(command: &mut Command) -> Self {
         let mut child = command.stderr(Stdio::piped()).spawn().expect("run a program");
@@ -47,33 +48,30 @@ impl StartedProcess {
         Self { child, nbd: address("nbd"), http: address("http"), log: Some(log) }
     }
 
-    /// Where it serves NBD.
     pub const fn nbd(&self) -> SocketAddr {
         self.nbd
     }
 
-    /// Where it serves HTTP.
     pub const fn http(&self) -> SocketAddr {
         self.http
     }
 
-    /// Its process id.
     pub fn pid(&self) -> u32 {
         self.child.id()
     }
 
-    /// Sends it a signal.
+    /// Sends a signal to the process.
     ///
     /// # Panics
-    /// If it has ended, and was waited for.
+    /// If the process has exited and was reaped.
     pub fn signal(&self, signal: Signal) {
         send_signal(self.pid(), signal);
     }
 
-    /// Waits until it has ended.
+    /// Waits until the process exits.
     ///
     /// # Panics
-    /// If that fails.
+    /// If waiting fails.
     pub fn wait(&mut self) -> ExitStatus {
         self.child.wait().expect("wait for a process")
     }
@@ -81,7 +79,7 @@ impl StartedProcess {
 
 impl Drop for StartedProcess {
     fn drop(&mut self) {
-        // It may have ended.
+        // The process may have exited already.
         let _ = self.child.kill();
         let _ = self.child.wait();
         let log = self.log.take().and_then(|log| log.join().ok()).unwrap_or_default();
@@ -91,13 +89,13 @@ impl Drop for StartedProcess {
     }
 }
 
-/// Reads the log to its end, and passes on what it says of a start.
+/// Reads the whole log, and sends the fields of the `started` event to `started`.
 fn read_log(stderr: ChildStderr, started: &Sender<Value>) -> Vec<String> {
     let mut lines = Vec::new();
     for line in BufReader::new(stderr).lines().map_while(Result::ok) {
         let entry = serde_json::from_str::<Value>(&line).unwrap_or_default();
         if entry["fields"]["message"] == "started" {
-            // Nobody waits for it any more, if it started late.
+            // The receiver is gone if the start timed out.
             let _ = started.send(entry["fields"].clone());
         }
         lines.push(line);

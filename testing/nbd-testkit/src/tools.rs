@@ -1,9 +1,9 @@
 //! Programs that some tests need, and skipping the tests when they are missing.
 //!
-//! The test harness cannot say "skipped" at run time. So a test that lacks a tool prints
-//! `SKIPPED <test>: needs <tools>`, appends `<test>: needs <tools>` to the file named by
-//! `CINDERBLOCK_SKIP_LOG`, and returns; `cargo xtask test` sets that variable and moves those tests
-//! from passed to skipped.
+//! The test harness cannot skip a test at run time. A test that lacks a tool therefore prints
+//! `SKIPPED <test>: needs <tools>` and returns. It also appends `<test>: needs <tools>` to the file
+//! named by `CINDERBLOCK_SKIP_LOG`. `cargo xtask test` sets this variable, and counts these tests
+//! as skipped instead of passed.
 
 use std::env;
 use std::fs::OpenOptions;
@@ -14,8 +14,8 @@ use std::path::{Path, PathBuf};
 /// Names the file to which skipped tests are appended.
 const SKIP_LOG: &str = "CINDERBLOCK_SKIP_LOG";
 
-/// The path of the program `name`: along `PATH`, then where Debian keeps what only root's `PATH`
-/// has.
+/// Finds the program `name` in `PATH`, or in the `sbin` directories, which Debian puts only in
+/// root's `PATH`.
 pub fn tool(name: &str) -> Option<PathBuf> {
     let path = env::var_os("PATH").unwrap_or_default();
     let system = ["/usr/sbin", "/sbin"].map(PathBuf::from);
@@ -23,32 +23,32 @@ pub fn tool(name: &str) -> Option<PathBuf> {
     directories.map(|directory| directory.join(name)).find(|path| is_executable(path))
 }
 
-/// The path of a tool in Python that `cargo xtask test` puts under the target directory, which the
-/// running test is somewhere below. `None` if it is not there.
+/// Finds a Python tool that `cargo xtask test` installed in the target directory. Searches upwards
+/// from the running test binary.
 pub fn python_tool(name: &str) -> Option<PathBuf> {
     let test = env::current_exe().ok()?;
-    let place = |directory: &Path| directory.join("tools").join(name).join("bin").join(name);
-    test.ancestors().map(place).find(|path| is_executable(path))
+    let candidate = |directory: &Path| directory.join("tools").join(name).join("bin").join(name);
+    test.ancestors().map(candidate).find(|path| is_executable(path))
 }
 
-/// Those of `names` that are not installed.
+/// The programs in `names` that are not installed.
 pub fn missing<'a>(names: &[&'a str]) -> Vec<&'a str> {
     names.iter().copied().filter(|name| tool(name).is_none()).collect()
 }
 
-/// Records that the running test is skipped because of `reason`. `place` tells tests of the same
-/// name in different files apart. Tests call [`require_tools!`](crate::require_tools), or this for
-/// a need that is no program, and then return.
+/// Records that the running test is skipped; the test must then return. `source_file` distinguishes
+/// tests with the same name. For missing programs, use [`require_tools!`](crate::require_tools)
+/// instead.
 ///
 /// # Panics
-/// If the skip log cannot be written: the totals would then call the test passed.
-pub fn skip(place: &str, reason: &str) {
+/// If the skip log cannot be written, because the test would otherwise count as passed.
+pub fn skip(source_file: &str, reason: &str) {
     let thread = std::thread::current();
-    let line = format!("{place}::{}: {reason}", thread.name().unwrap_or("main"));
+    let line = format!("{source_file}::{}: {reason}", thread.name().unwrap_or("main"));
     eprintln!("SKIPPED {line}");
     let Some(log) = env::var_os(SKIP_LOG) else { return };
     let line = line + "\n";
-    // One write in append mode, so that lines of tests that run at the same time stay whole.
+    // A single append keeps the lines of concurrent tests from interleaving.
     let written = OpenOptions::new()
         .append(true)
         .create(true)
@@ -79,19 +79,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn finds_what_is_there_only() {
+    fn only_installed_tools_are_found() {
         assert!(tool("sh").is_some());
         assert_eq!(missing(&["sh", "no-such-program-anywhere"]), ["no-such-program-anywhere"]);
     }
 
     #[test]
-    fn goes_on_with_the_tools_at_hand() {
-        let mut went_on = false;
+    fn a_test_continues_if_its_tools_are_installed() {
+        let mut continued = false;
         let mut test = || {
             require_tools!["sh", "cat"];
-            went_on = true;
+            continued = true;
         };
         test();
-        assert!(went_on);
+        assert!(continued);
     }
 }

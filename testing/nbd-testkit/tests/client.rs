@@ -1,4 +1,4 @@
-//! The NBD client against a server that others wrote.
+//! Tests the NBD client against nbdkit, an independent server.
 
 #![expect(clippy::unwrap_used, reason = "a helper of a test fails like the test")]
 
@@ -16,7 +16,7 @@ use nbd_testkit::{
 
 const SIZE: u64 = 16 << 20;
 
-/// An nbdkit with 16 MiB of memory to serve; killed when dropped.
+/// An nbdkit process that serves a 16 MiB memory disk. Killed when dropped.
 struct Nbdkit {
     child: Child,
     port: u16,
@@ -95,7 +95,7 @@ fn replies_are_matched_to_requests_in_any_order() {
         let command = Command::Write { offset: u64::from(block) * 4096, len: 4096 };
         client.send(&command, &[block; 4096]).unwrap();
     }
-    // Waits for its own reply, and keeps those of the writes.
+    // The flush waits for its own reply, and queues the replies to the writes.
     client.flush().unwrap();
     for _ in 0..64 {
         assert_eq!(client.receive().unwrap().1, Ok(Reply::Done));
@@ -116,7 +116,7 @@ fn replies_are_matched_to_requests_in_any_order() {
 }
 
 #[test]
-fn misbehaviour_gets_through_to_the_server() {
+fn invalid_requests_reach_the_server() {
     require_tools!["nbdkit"];
     let server = Nbdkit::start();
     let mut client = server.connect(ReplyStyle::Structured, ClientGoal::Go);

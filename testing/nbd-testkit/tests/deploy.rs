@@ -1,5 +1,5 @@
-//! What lies under `deploy/`, held to the tools that know the formats: `deploy/tests/check.py`. A
-//! check whose tool is missing is skipped, with the reason.
+//! Validates the files under `deploy/` with `deploy/tests/check.py`. A check is skipped if its tool
+//! is missing.
 
 #![expect(clippy::unwrap_used, reason = "a helper of a test fails like the test")]
 
@@ -9,7 +9,7 @@ use std::process::Command;
 use nbd_testkit::require_tools;
 use nbd_testkit::tools::{python_tool, skip};
 
-/// The Python that has the packages of the checks, or else the system's.
+/// The Python interpreter that has the packages for the checks, or else the system's.
 fn python() -> PathBuf {
     let beside = |tool: PathBuf| Some(tool.parent()?.join("python3"));
     python_tool("kubernetes-validate").and_then(beside).unwrap_or_else(|| "python3".into())
@@ -23,14 +23,14 @@ fn check(name: &str) {
         .current_dir(root)
         .output()
         .unwrap();
-    let said = String::from_utf8_lossy(&output.stdout).into_owned();
+    let stdout = String::from_utf8_lossy(&output.stdout).into_owned();
     let error = String::from_utf8_lossy(&output.stderr);
-    assert!(output.status.success(), "{said}{error}");
-    if let Some((_, reason)) = said.split_once("SKIPPED: ") {
+    assert!(output.status.success(), "{stdout}{error}");
+    if let Some((_, reason)) = stdout.split_once("SKIPPED: ") {
         skip(file!(), reason.lines().next().unwrap_or_default());
         return;
     }
-    assert!(said.contains("1 passed, 0 failed, 0 skipped"), "{said}");
+    assert!(stdout.contains("1 passed, 0 failed, 0 skipped"), "{stdout}");
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! Faults of the control API, of load balancers, and of what stands in front of those.
+//! Faults of the control API, the load balancers, and the service in front of the load balancers.
 
 use std::thread;
 use std::time::{Duration, Instant};
@@ -6,33 +6,27 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, anyhow, bail};
 
 use super::{ANSWERS, FAULT_LENGTH, Trial};
-use crate::churn::Attaching;
+use crate::churn::Churn;
 use crate::cluster::{CONTROL, FRONT};
 use crate::fault::Fault;
 
 impl Trial<'_> {
-    /// The control API stops in good order and comes back; clients do not need it.
-    ///
-    /// # Errors
-    /// Whatever was wrong.
+    /// Restarts the control API gracefully. Clients must be unaffected.
     pub(super) fn control_restart(&mut self) -> anyhow::Result<()> {
         let begin = Instant::now();
         Fault::Restart.begin(self.cluster, None, CONTROL, &[])?;
         let lasted = begin.elapsed();
-        let going_on = self.wait_for_answers()?;
-        let well = self.settle(&[CONTROL])?;
+        let resumed = self.wait_for_answers()?;
+        let recovery = self.settle(&[CONTROL])?;
         let volumes = self.cluster.get(CONTROL, "/api/v1/volumes")?;
         if volumes.status != 200 || !volumes.body.contains(&self.volume) {
             bail!("the control API does not know the volumes any more: {volumes:?}");
         }
-        self.tell(&format!("SIGTERM and start: {CONTROL}"), lasted, going_on, well);
+        self.report_fault(&format!("SIGTERM and start: {CONTROL}"), lasted, resumed, recovery);
         Ok(())
     }
 
-    /// A fault of a load balancer while clients come and go at the one published address.
-    ///
-    /// # Errors
-    /// Whatever was wrong.
+    /// Injects a fault into a load balancer while short-lived clients use the published address.
     pub(super) fn balancer_fault(
         &mut self,
         fault: Fault,
@@ -40,45 +34,47 @@ impl Trial<'_> {
     ) -> anyhow::Result<()> {
         let front = self.cluster.target(FRONT);
         if fault.ends_process() {
-            front.count_ending();
-            self.cluster.target(victim).count_ending();
+            front.expect_stop();
+            self.cluster.target(victim).expect_stop();
         }
-        let churn = Attaching::start(front, &self.volume);
-        // Some are there before.
+        let churn = Churn::start(front, &self.volume);
+        // Let some clients connect before the fault.
         thread::sleep(Duration::from_millis(500));
         let begin = Instant::now();
         fault.begin(self.cluster, None, victim, &[])?;
         let began = (begin, Instant::now());
-        churn.wait_for_visits()?;
-        // Of a load balancer that is frozen, so are its clients.
-        let going_on = if fault == Fault::Pause { None } else { Some(self.wait_for_answers()?) };
+        churn.wait_for_attempts()?;
+        // The clients of a frozen load balancer stall, so do not wait for them.
+        let resumed = if fault == Fault::Pause { None } else { Some(self.wait_for_answers()?) };
         thread::sleep((began.1 + FAULT_LENGTH).saturating_duration_since(Instant::now()));
         let until = Instant::now();
         fault.end(self.cluster, None, victim, &[])?;
         let lasted = begin.elapsed();
         let attached = churn.finish(began, until).with_context(|| format!("{fault}: {victim}"))?;
         let changed = if fault.ends_process() { &[victim][..] } else { &[] };
-        let well = self.settle(changed)?;
-        self.tell(&format!("{fault}: {victim}"), lasted, going_on.unwrap_or(lasted), well);
+        let recovery = self.settle(changed)?;
+        self.report_fault(
+            &format!("{fault}: {victim}"),
+            lasted,
+            resumed.unwrap_or(lasted),
+            recovery,
+        );
         self.steps.note(&attached);
         Ok(())
     }
 
-    /// What stands in front of the load balancers dies: its clients have to attach again, and those
-    /// of the load balancers themselves notice nothing.
-    ///
-    /// # Errors
-    /// Whatever was wrong.
+    /// Kills the service in front of the load balancers. Its clients must reconnect, and direct
+    /// clients of the load balancers must be unaffected.
     pub(super) fn front_kill(&mut self) -> anyhow::Result<()> {
         let begin = Instant::now();
-        self.cluster.target(FRONT).count_ending();
-        self.cluster.act("kill", FRONT)?;
+        self.cluster.target(FRONT).expect_stop();
+        self.cluster.run_docker("kill", FRONT)?;
         self.loads[1].wait_for_answers(ANSWERS).map_err(|failure| anyhow!(failure))?;
-        let going_on = begin.elapsed();
-        self.cluster.act("start", FRONT)?;
+        let resumed = begin.elapsed();
+        self.cluster.run_docker("start", FRONT)?;
         let lasted = begin.elapsed();
-        let well = self.settle(&[FRONT])?;
-        self.tell(&format!("kill: {FRONT}"), lasted, going_on, well);
+        let recovery = self.settle(&[FRONT])?;
+        self.report_fault(&format!("kill: {FRONT}"), lasted, resumed, recovery);
         Ok(())
     }
 }

@@ -1,9 +1,9 @@
-//! Disks that can hang: a file system for each node, in a file.
+//! Disks that can hang: one loop-mounted file system for each node.
 //!
-//! A frozen file system keeps whoever writes to it waiting, as a disk does that no longer answers.
-//! It takes root and loop devices. A shell looks after each file system: it thaws and unmounts it
-//! also when this process is killed. It freezes nothing but a mounted file system, since the
-//! directory of one that is not mounted belongs to the disk of the machine.
+//! A frozen file system blocks all writers, like an unresponsive disk. Freezing needs root and loop
+//! devices. A shell process manages each file system, so that it is thawed and unmounted even if
+//! this process is killed. The shell freezes only mount points, because any other directory belongs
+//! to the machine's own disk.
 
 use std::fs::{self, File};
 use std::io::{BufRead as _, BufReader, Write as _};
@@ -15,20 +15,19 @@ use tempfile::TempDir;
 
 use crate::tools;
 
-/// Size of each file system. Its file takes only what is written.
+/// Size of each file system. The image file is sparse.
 const DISK_BYTES: u64 = 2 << 30;
 
-/// Programs that this needs.
 const TOOLS: [&str; 5] = ["mke2fs", "mount", "mountpoint", "umount", "fsfreeze"];
 
-/// Mounts the image `$1` at `$2`, and answers each order with its exit code.
-const KEEPER: &str = r#"
+/// Mounts the image `$1` at `$2`. Then runs each command from stdin, and prints its exit code.
+const MOUNT_SCRIPT: &str = r#"
 PATH=$PATH:/usr/sbin:/sbin
 trap '' HUP INT TERM
 mount -o loop "$1" "$2" || exit 1
 echo 0
-while read -r order; do
-    mountpoint -q "$2" && fsfreeze "--$order" "$2"
+while read -r command; do
+    mountpoint -q "$2" && fsfreeze "--$command" "$2"
     echo $?
 done
 mountpoint -q "$2" || exit 0
@@ -36,9 +35,9 @@ fsfreeze --unfreeze "$2" 2>/dev/null
 umount --lazy "$2"
 "#;
 
-/// The disks of all nodes, by their places. Dropping them thaws and unmounts them, and removes them
-/// when the nodes have ended. A process that writes to a frozen disk cannot even be killed, so drop
-/// them first.
+/// The disks of all nodes, by node index. Dropping this value thaws and unmounts them; their space
+/// is freed once the nodes exit. Drop the disks before the nodes, because a process that writes to
+/// a frozen disk cannot be killed.
 #[derive(Debug)]
 pub(super) struct Disks {
     disks: Vec<Disk>,
@@ -48,10 +47,10 @@ pub(super) struct Disks {
 #[derive(Debug)]
 struct Disk {
     path: PathBuf,
-    keeper: Child,
-    /// `None` once the keeper is to end.
-    orders: Option<ChildStdin>,
-    answers: BufReader<ChildStdout>,
+    shell: Child,
+    /// Set to `None` to make the shell exit.
+    commands: Option<ChildStdin>,
+    exit_codes: BufReader<ChildStdout>,
     frozen: bool,
 }
 
@@ -59,14 +58,14 @@ impl Disks {
     /// Makes and mounts `count` file systems, in files under `parent`.
     ///
     /// # Errors
-    /// What this machine lacks.
+    /// Names the requirement that this machine does not meet.
     pub(super) fn mount(count: usize, parent: Option<&Path>) -> Result<Self, String> {
         let missing = tools::missing(&TOOLS);
         if !missing.is_empty() {
-            return Err(format!("they need {}", missing.join(" ")));
+            return Err(format!("needs {}", missing.join(" ")));
         }
         if fs::metadata("/proc/self").map_or(u32::MAX, |data| data.uid()) != 0 {
-            return Err("they need root".to_owned());
+            return Err("needs root".to_owned());
         }
         let mut builder = tempfile::Builder::new();
         builder.prefix("cinderblock-disks-");
@@ -75,30 +74,24 @@ impl Disks {
             None => builder.tempdir(),
         };
         let directory = directory.map_err(|error| format!("make a directory: {error}"))?;
-        let disk = |place: usize| Disk::mount(&directory.path().join(place.to_string()));
+        let disk = |index: usize| Disk::mount(&directory.path().join(index.to_string()));
         let disks = (0..count).map(disk).collect::<Result<_, _>>()?;
         Ok(Self { disks, _directory: directory })
     }
 
     /// Where a disk is mounted.
-    pub(super) fn path(&self, place: usize) -> &Path {
-        &self.disks[place].path
+    pub(super) fn path(&self, index: usize) -> &Path {
+        &self.disks[index].path
     }
 
-    /// Keeps all writes to a disk waiting.
-    ///
-    /// # Errors
-    /// It cannot be frozen.
-    pub(super) fn freeze(&mut self, place: usize) -> Result<(), String> {
-        self.disks[place].set_frozen(true)
+    /// Blocks all writes to a disk.
+    pub(super) fn freeze(&mut self, index: usize) -> Result<(), String> {
+        self.disks[index].set_frozen(true)
     }
 
-    /// Lets the writes go on.
-    ///
-    /// # Errors
-    /// It cannot be thawed.
-    pub(super) fn thaw(&mut self, place: usize) -> Result<(), String> {
-        self.disks[place].set_frozen(false)
+    /// Unblocks the writes to a disk.
+    pub(super) fn thaw(&mut self, index: usize) -> Result<(), String> {
+        self.disks[index].set_frozen(false)
     }
 }
 
@@ -109,19 +102,19 @@ impl Disk {
         let (image, path) = (directory.join("image"), directory.join("mnt"));
         fs::create_dir_all(&path).map_err(explain)?;
         File::create(&image).and_then(|file| file.set_len(DISK_BYTES)).map_err(explain)?;
-        let mke2fs = tools::tool("mke2fs").ok_or("they need mke2fs")?;
+        let mke2fs = tools::tool("mke2fs").ok_or("needs mke2fs")?;
         let made = Command::new(mke2fs).args(["-q", "-F", "-t", "ext4"]).arg(&image).status();
         if !made.map_err(explain)?.success() {
             return Err("mke2fs failed".to_owned());
         }
         let mut shell = Command::new("/bin/sh");
-        shell.args(["-c", KEEPER, "keeper"]).arg(&image).arg(&path);
+        shell.args(["-c", MOUNT_SCRIPT, "disk"]).arg(&image).arg(&path);
         shell.stdin(Stdio::piped()).stdout(Stdio::piped());
-        let mut keeper = shell.spawn().map_err(explain)?;
-        let (orders, answers) = (keeper.stdin.take(), keeper.stdout.take());
-        let answers = BufReader::new(answers.ok_or("a shell without output")?);
-        let mut disk = Self { path, keeper, orders, answers, frozen: false };
-        disk.take_answer().map_err(|_| "they need loop devices")?;
+        let mut shell = shell.spawn().map_err(explain)?;
+        let (commands, exit_codes) = (shell.stdin.take(), shell.stdout.take());
+        let exit_codes = BufReader::new(exit_codes.ok_or("the shell has no stdout")?);
+        let mut disk = Self { path, shell, commands, exit_codes, frozen: false };
+        disk.wait_for_command().map_err(|_| "needs loop devices")?;
         Ok(disk)
     }
 
@@ -129,19 +122,20 @@ impl Disk {
         if frozen == self.frozen {
             return Ok(());
         }
-        let order = if frozen { "freeze" } else { "unfreeze" };
-        let explain = |error| format!("{order} {}: {error}", self.path.display());
-        let orders = self.orders.as_mut().ok_or("the disk is gone")?;
-        writeln!(orders, "{order}").map_err(explain)?;
-        self.take_answer().map_err(|code| format!("{order} {}: {code}", self.path.display()))?;
+        let command = if frozen { "freeze" } else { "unfreeze" };
+        let explain = |error| format!("{command} {}: {error}", self.path.display());
+        let commands = self.commands.as_mut().ok_or("the disk is gone")?;
+        writeln!(commands, "{command}").map_err(explain)?;
+        self.wait_for_command()
+            .map_err(|code| format!("{command} {}: {code}", self.path.display()))?;
         self.frozen = frozen;
         Ok(())
     }
 
-    /// Waits until an order is carried out. The error is what the shell said.
-    fn take_answer(&mut self) -> Result<(), String> {
+    /// Waits until the shell has run a command. The error contains the exit code.
+    fn wait_for_command(&mut self) -> Result<(), String> {
         let mut answer = String::new();
-        let read = self.answers.read_line(&mut answer);
+        let read = self.exit_codes.read_line(&mut answer);
         match read {
             Ok(_) if answer.trim() == "0" => Ok(()),
             Ok(_) => Err(format!("exit code {:?}", answer.trim())),
@@ -152,9 +146,9 @@ impl Disk {
 
 impl Drop for Disk {
     fn drop(&mut self) {
-        // The end of its input tells the shell to unmount.
-        self.orders = None;
-        if let Err(error) = self.keeper.wait() {
+        // Closing stdin makes the shell unmount the disk.
+        self.commands = None;
+        if let Err(error) = self.shell.wait() {
             eprintln!("{} may still be mounted: {error}", self.path.display());
         }
     }
@@ -168,14 +162,14 @@ mod tests {
 
     use super::*;
 
-    // Goal: a frozen disk keeps a write waiting, and no other disk; nothing stays mounted.
+    // Goal: a frozen disk blocks writes, other disks keep working, and nothing stays mounted.
     #[test]
     fn a_frozen_disk_keeps_writes_waiting() {
         let mut disks = match Disks::mount(2, None) {
             Ok(disks) => disks,
             Err(reason) => return tools::skip(file!(), &reason),
         };
-        let paths = [0, 1].map(|place| disks.path(place).to_owned());
+        let paths = [0, 1].map(|index| disks.path(index).to_owned());
         disks.freeze(0).unwrap();
         fs::write(paths[1].join("file"), "1").unwrap();
         let (done, written) = channel();

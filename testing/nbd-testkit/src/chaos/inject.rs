@@ -1,179 +1,181 @@
-//! How a fault is done, and what must hold while it lasts.
+//! Injects faults, and checks what must hold while they last.
 
 use std::time::{Duration, Instant};
 
-use super::kind::{Effect, Kind};
-use super::plan::Plan;
-use super::{ANSWERS_BETWEEN, Chaos, Event, NODES, SHARDS};
+use super::kind::{FaultKind, NodeImpact};
+use super::plan::FaultPlan;
+use super::{ANSWERS_BETWEEN, Chaos, FaultRecord, NODES, SHARDS};
 use crate::network::Fault;
 use crate::server::ServerProcess;
 
-/// For how long each write to a slow disk waits at most.
+/// How long a slow disk stays frozen at a time.
 const SLOW_WAIT: Duration = Duration::from_millis(150);
 
-/// Time between two such waits.
+/// How long a slow disk works between two freezes.
 const SLOW_PAUSE: Duration = Duration::from_millis(20);
 
-/// Whom a fault hits.
-struct Aim {
-    /// Places of the nodes, the one that was chosen first; or that of a load balancer.
-    places: Vec<usize>,
-    /// Whether the first leads.
+/// The processes that a fault hits.
+struct Targets {
+    /// Indexes of the nodes, starting with the main victim, or the index of a load balancer.
+    indexes: Vec<usize>,
+    /// Whether the main victim leads a shard.
     leader: bool,
 }
 
 impl Chaos {
-    /// One fault, from its choice to its end and the recovery from it.
-    pub(super) fn fault(&mut self, plan: &Plan) -> Result<(), String> {
-        let Plan { kind, length, .. } = *plan;
+    /// Injects one fault, heals it, and waits until the clients have recovered.
+    pub(super) fn fault(&mut self, plan: &FaultPlan) -> Result<(), String> {
+        let FaultPlan { kind, length, .. } = *plan;
         if kind.needs_disks() && self.disks.is_none() {
-            self.tell("left out", plan);
+            self.print_fault("skipped", plan);
             return Ok(());
         }
-        if kind == Kind::Wipe {
-            // A copy that is not complete must not be the only one left.
+        if kind == FaultKind::Wipe {
+            // Otherwise an incomplete copy could be the only one left.
             self.wait_until_voters()?;
         }
-        let aim = self.aim(plan);
-        let mut victims = self.names(kind, &aim.places);
-        self.tell(&format!("{}{}", victims.join(", "), kind.role(aim.leader)), plan);
+        let targets = self.choose_targets(plan);
+        let mut victims = self.names(kind, &targets.indexes);
+        self.print_fault(&format!("{}{}", victims.join(", "), kind.role(targets.leader)), plan);
         let begin = Instant::now();
-        if kind == Kind::InTurn {
-            self.restart_in_turn(&plan.setting)?;
+        if kind == FaultKind::RollingRestart {
+            self.rolling_restart(&plan.setting)?;
         } else {
-            self.begin(plan, &aim.places)?;
+            self.begin(plan, &targets.indexes)?;
             match plan.second {
                 Some(second) => {
-                    let other = (aim.places[0] + plan.distance) % NODES;
+                    let other = (targets.indexes[0] + plan.distance) % NODES;
                     victims.extend(self.names(second, &[other]));
                     self.second(second, other, length)?;
                 }
-                None => self.during(plan, &aim.places)?,
+                None => self.during(plan, &targets.indexes)?,
             }
-            self.end(kind, &aim.places)?;
+            self.end(kind, &targets.indexes)?;
         }
         let healed = Instant::now();
-        if kind == Kind::Wipe {
+        if kind == FaultKind::Wipe {
             self.wait_until_voters()?;
-            self.leaders.healed(&aim.places);
+            self.leaders.healed(&targets.indexes);
         }
-        self.loads.wait_for_answers(ANSWERS_BETWEEN).map_err(|why| self.explain(&why))?;
-        let (recovery, leader, second) = (healed.elapsed(), aim.leader, plan.second.is_some());
-        self.events.push(Event { kind, leader, second, victims, begin, recovery });
+        self.loads.wait_for_answers(ANSWERS_BETWEEN).map_err(|why| self.with_logs(&why))?;
+        let (recovery, leader, second) = (healed.elapsed(), targets.leader, plan.second.is_some());
+        self.events.push(FaultRecord { kind, leader, second, victims, begin, recovery });
         self.wait(plan.rest)
     }
 
-    fn aim(&self, plan: &Plan) -> Aim {
-        let other = |place: usize| (place + plan.distance) % NODES;
+    fn choose_targets(&self, plan: &FaultPlan) -> Targets {
+        let other = |index: usize| (index + plan.distance) % NODES;
         let chosen = match plan.kind {
             kind if kind.hits_balancer() => {
-                let places = vec![plan.place % self.balancers.len()];
-                return Aim { places, leader: false };
+                let indexes = vec![plan.index % self.balancers.len()];
+                return Targets { indexes, leader: false };
             }
-            Kind::Outage | Kind::InTurn | Kind::Leave => {
-                return Aim { places: (0..NODES).collect(), leader: false };
+            FaultKind::Outage | FaultKind::RollingRestart | FaultKind::ClientsLeave => {
+                return Targets { indexes: (0..NODES).collect(), leader: false };
             }
-            Kind::Majority => {
-                // Of the other shard, it must be one node only.
-                let is_in = |shard: &[usize; 3], place: &usize| shard.contains(place);
+            FaultKind::MajorityLoss => {
+                // The other shard must lose only one node.
+                let is_in = |shard: &[usize; 3], index: &usize| shard.contains(index);
                 let [own, other] = [SHARDS[plan.shard], SHARDS[1 - plan.shard]];
-                let alone = own.into_iter().filter(|place| !is_in(&other, place));
-                let common = own.into_iter().filter(|place| is_in(&other, place));
-                let places = alone.chain(common.skip(plan.place % 2).take(1)).collect();
-                return Aim { places, leader: false };
+                let alone = own.into_iter().filter(|index| !is_in(&other, index));
+                let common = own.into_iter().filter(|index| is_in(&other, index));
+                let indexes = alone.chain(common.skip(plan.index % 2).take(1)).collect();
+                return Targets { indexes, leader: false };
             }
-            _ => self.leaders.leader(plan.shard).filter(|_| plan.at_leader).unwrap_or(plan.place),
+            _ => self.leaders.leader(plan.shard).filter(|_| plan.at_leader).unwrap_or(plan.index),
         };
         let leader = (0..SHARDS.len()).any(|shard| self.leaders.leader(shard) == Some(chosen));
-        let places = match plan.kind {
-            Kind::CutPair | Kind::HoldPair => vec![chosen, other(chosen)],
+        let indexes = match plan.kind {
+            FaultKind::CutPair | FaultKind::HoldPair => vec![chosen, other(chosen)],
             _ => vec![chosen],
         };
-        Aim { places, leader }
+        Targets { indexes, leader }
     }
 
-    fn names(&self, kind: Kind, places: &[usize]) -> Vec<String> {
-        let name = |place: &usize| match kind.hits_balancer() {
-            true => self.balancers[*place].name().to_owned(),
-            false => self.cluster.at(*place).name().to_owned(),
+    fn names(&self, kind: FaultKind, indexes: &[usize]) -> Vec<String> {
+        let name = |index: &usize| match kind.hits_balancer() {
+            true => self.balancers[*index].name().to_owned(),
+            false => self.cluster.at(*index).name().to_owned(),
         };
-        places.iter().map(name).collect()
+        indexes.iter().map(name).collect()
     }
 
-    /// A second node fails as well, for a moment within the first one's fault.
-    fn second(&mut self, kind: Kind, other: usize, length: Duration) -> Result<(), String> {
+    /// Makes a second node fail briefly during the fault of the first one.
+    fn second(&mut self, kind: FaultKind, other: usize, length: Duration) -> Result<(), String> {
         self.wait(length / 2)?;
         println!("{:>9}  and {kind}: {}", "", self.cluster.at(other).name());
         self.leaders.hit(&[other], kind.effect());
-        self.strike(kind, other)?;
+        self.inject(kind, other)?;
         self.wait(length / 4)?;
         self.end(kind, &[other])?;
         self.wait(length / 4)
     }
 
-    fn begin(&mut self, plan: &Plan, places: &[usize]) -> Result<(), String> {
-        let victim = places[0];
-        let others = (0..NODES).filter(|place| *place != victim);
+    fn begin(&mut self, plan: &FaultPlan, indexes: &[usize]) -> Result<(), String> {
+        let victim = indexes[0];
+        let others = (0..NODES).filter(|index| *index != victim);
         match plan.kind.effect() {
-            Effect::None => {}
-            // The other end of a pair is healthy without the first.
-            Effect::Weak => self.leaders.hit(&places[..1], Effect::Weak),
-            Effect::Out => self.leaders.hit(places, Effect::Out),
+            NodeImpact::None => {}
+            // The second node of a pair counts as healthy, because it reaches all other nodes.
+            NodeImpact::Degraded => self.leaders.hit(&indexes[..1], NodeImpact::Degraded),
+            NodeImpact::Down => self.leaders.hit(indexes, NodeImpact::Down),
         }
         let network = self.cluster.network();
         match plan.kind {
-            Kind::Cut => network.set_around(victim, Fault::Cut),
-            Kind::Hold => network.set_around(victim, Fault::Hold),
-            Kind::HoldOut => others.for_each(|to| network.set(victim, to, Fault::Hold)),
-            Kind::HoldIn => others.for_each(|from| network.set(from, victim, Fault::Hold)),
-            Kind::CutPair => network.set_between(victim, places[1], Fault::Cut),
-            Kind::HoldPair => network.set_between(victim, places[1], Fault::Hold),
-            Kind::Delay => network.set_around(victim, Fault::Delay(plan.delay)),
-            kind => return places.iter().try_for_each(|place| self.strike(kind, *place)),
+            FaultKind::Cut => network.set_around(victim, Fault::Cut),
+            FaultKind::Hold => network.set_around(victim, Fault::Hold),
+            FaultKind::HoldOut => others.for_each(|to| network.set(victim, to, Fault::Hold)),
+            FaultKind::HoldIn => others.for_each(|from| network.set(from, victim, Fault::Hold)),
+            FaultKind::CutPair => network.set_between(victim, indexes[1], Fault::Cut),
+            FaultKind::HoldPair => network.set_between(victim, indexes[1], Fault::Hold),
+            FaultKind::Delay => network.set_around(victim, Fault::Delay(plan.delay)),
+            kind => return indexes.iter().try_for_each(|index| self.inject(kind, *index)),
         }
         Ok(())
     }
 
     /// Begins a fault of one process, or of its disk.
-    fn strike(&mut self, kind: Kind, place: usize) -> Result<(), String> {
+    fn inject(&mut self, kind: FaultKind, index: usize) -> Result<(), String> {
         match kind {
-            Kind::Kill | Kind::Outage | Kind::Majority => self.cluster.at_mut(place).kill_9(),
-            Kind::Terminate => terminate(self.cluster.at_mut(place))?,
-            Kind::Pause | Kind::Leave => self.cluster.at_mut(place).pause(),
-            Kind::Wipe => {
-                let node = self.cluster.at_mut(place);
+            FaultKind::Kill | FaultKind::Outage | FaultKind::MajorityLoss => {
+                self.cluster.at_mut(index).kill_9()
+            }
+            FaultKind::Terminate => terminate(self.cluster.at_mut(index))?,
+            FaultKind::Pause | FaultKind::ClientsLeave => self.cluster.at_mut(index).pause(),
+            FaultKind::Wipe => {
+                let node = self.cluster.at_mut(index);
                 node.kill_9();
                 node.wipe();
             }
-            Kind::BalancerKill => self.balancers[place].kill_9(),
-            Kind::BalancerTerminate => terminate(&mut self.balancers[place])?,
-            Kind::BalancerPause => self.balancers[place].pause(),
-            Kind::DiskHang => self.set_frozen(place, true)?,
-            // Of the network, or done while it lasts.
+            FaultKind::BalancerKill => self.balancers[index].kill_9(),
+            FaultKind::BalancerTerminate => terminate(&mut self.balancers[index])?,
+            FaultKind::BalancerPause => self.balancers[index].pause(),
+            FaultKind::DiskHang => self.set_frozen(index, true)?,
+            // `begin` injects network faults, and `during` slows disks.
             _ => {}
         }
         Ok(())
     }
 
-    /// What happens while a fault lasts.
-    fn during(&mut self, plan: &Plan, places: &[usize]) -> Result<(), String> {
+    /// Waits for the length of a fault, and runs the steps that belong in this period.
+    fn during(&mut self, plan: &FaultPlan, indexes: &[usize]) -> Result<(), String> {
         match plan.kind {
-            Kind::DiskSlow => {
+            FaultKind::DiskSlow => {
                 let until = Instant::now() + plan.length;
                 while Instant::now() < until {
-                    self.set_frozen(places[0], true)?;
+                    self.set_frozen(indexes[0], true)?;
                     self.wait(SLOW_WAIT)?;
-                    self.set_frozen(places[0], false)?;
+                    self.set_frozen(indexes[0], false)?;
                     self.wait(SLOW_PAUSE)?;
                 }
                 Ok(())
             }
-            Kind::Majority => {
+            FaultKind::MajorityLoss => {
                 let done = self.loads.wait_for_others(plan.shard, ANSWERS_BETWEEN);
-                done.map_err(|why| self.explain(&why))?;
+                done.map_err(|why| self.with_logs(&why))?;
                 self.wait(plan.length)
             }
-            Kind::Leave => {
+            FaultKind::ClientsLeave => {
                 self.wait(plan.length / 2)?;
                 self.loads.leave();
                 self.wait(plan.length / 2)
@@ -182,54 +184,60 @@ impl Chaos {
         }
     }
 
-    fn end(&mut self, kind: Kind, places: &[usize]) -> Result<(), String> {
-        for &place in places {
+    fn end(&mut self, kind: FaultKind, indexes: &[usize]) -> Result<(), String> {
+        for &index in indexes {
             match kind {
-                Kind::Kill | Kind::Terminate | Kind::Wipe | Kind::Outage | Kind::Majority => {
-                    self.cluster.at_mut(place).spawn();
+                FaultKind::Kill
+                | FaultKind::Terminate
+                | FaultKind::Wipe
+                | FaultKind::Outage
+                | FaultKind::MajorityLoss => {
+                    self.cluster.at_mut(index).spawn();
                 }
-                Kind::Pause | Kind::Leave => self.cluster.at_mut(place).resume(),
-                Kind::BalancerKill | Kind::BalancerTerminate => self.balancers[place].spawn(),
-                Kind::BalancerPause => self.balancers[place].resume(),
-                Kind::DiskHang | Kind::DiskSlow => self.set_frozen(place, false)?,
+                FaultKind::Pause | FaultKind::ClientsLeave => self.cluster.at_mut(index).resume(),
+                FaultKind::BalancerKill | FaultKind::BalancerTerminate => {
+                    self.balancers[index].spawn()
+                }
+                FaultKind::BalancerPause => self.balancers[index].resume(),
+                FaultKind::DiskHang | FaultKind::DiskSlow => self.set_frozen(index, false)?,
                 _ => self.cluster.network().heal(),
             }
         }
-        // A wiped replica counts when its copy is complete.
-        if !kind.hits_balancer() && kind != Kind::Wipe {
-            self.leaders.healed(places);
+        // A wiped replica counts as healthy only after its resync.
+        if !kind.hits_balancer() && kind != FaultKind::Wipe {
+            self.leaders.healed(indexes);
         }
         self.check()
     }
 
-    fn set_frozen(&mut self, place: usize, frozen: bool) -> Result<(), String> {
+    fn set_frozen(&mut self, index: usize, frozen: bool) -> Result<(), String> {
         match &mut self.disks {
-            Some(disks) if frozen => disks.freeze(place),
-            Some(disks) => disks.thaw(place),
+            Some(disks) if frozen => disks.freeze(index),
+            Some(disks) => disks.thaw(index),
             None => Ok(()),
         }
     }
 
-    /// Restarts one node after the other with another setting, as an operator does.
-    fn restart_in_turn(&mut self, setting: &str) -> Result<(), String> {
-        for place in 0..NODES {
+    /// Performs a rolling restart with a changed setting, as an operator would.
+    fn rolling_restart(&mut self, setting: &str) -> Result<(), String> {
+        for index in 0..NODES {
             self.wait_until_voters()?;
-            self.leaders.hit(&[place], Effect::Out);
-            let node = self.cluster.at_mut(place);
+            self.leaders.hit(&[index], NodeImpact::Down);
+            let node = self.cluster.at_mut(index);
             terminate(node)?;
             node.set_argument(setting);
             node.spawn();
-            self.leaders.healed(&[place]);
+            self.leaders.healed(&[index]);
         }
         self.wait_until_voters()
     }
 
-    fn tell(&self, victims: &str, plan: &Plan) {
+    fn print_fault(&self, victims: &str, plan: &FaultPlan) {
         println!("{:7.2} s  {plan}: {victims}", self.started.elapsed().as_secs_f64());
     }
 }
 
-/// Stops a process with SIGTERM, which it must end well after.
+/// Stops a process with SIGTERM, and checks that it exits successfully.
 fn terminate(server: &mut ServerProcess) -> Result<(), String> {
     let status = server.terminate();
     if status.success() {

@@ -1,4 +1,4 @@
-//! What can happen in a run of chaos, and how often.
+//! The kinds of faults in a chaos run, and their frequencies.
 
 use std::fmt;
 use std::time::Duration;
@@ -6,16 +6,15 @@ use std::time::Duration;
 use rand::RngExt as _;
 use rand::rngs::StdRng;
 
-/// What happens.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Kind {
-    /// SIGKILL, and a start.
+pub(super) enum FaultKind {
+    /// SIGKILL, then a restart.
     Kill,
-    /// SIGTERM, and a start.
+    /// SIGTERM, then a restart.
     Terminate,
     /// SIGSTOP and SIGCONT.
     Pause,
-    /// SIGKILL, an empty data directory, and a start.
+    /// SIGKILL, then a restart with an empty data directory.
     Wipe,
     /// The node's connections to all others break, and new ones are refused.
     Cut,
@@ -29,120 +28,120 @@ pub(super) enum Kind {
     CutPair,
     /// Nothing passes between the node and one other.
     HoldPair,
-    /// What the node sends and receives takes longer.
+    /// All traffic of the node is delayed.
     Delay,
-    /// SIGKILL to all nodes, and a start of all.
+    /// SIGKILL to all nodes, then a restart.
     Outage,
-    /// Nothing that the node writes reaches its disk, and nothing fails.
+    /// Writes to the node's disk block without an error.
     DiskHang,
-    /// Writes to the node's disk wait again and again.
+    /// Writes to the node's disk block intermittently.
     DiskSlow,
-    /// SIGTERM and a start with other settings, one node after the other.
-    InTurn,
-    /// SIGKILL to two nodes of three that hold a shard, and a start. Other shards go on.
-    Majority,
-    /// SIGSTOP to all nodes. Half of the clients close their connections while requests wait, and
-    /// go on elsewhere. Then SIGCONT.
-    Leave,
-    /// SIGKILL to a load balancer, and a start.
+    /// A rolling restart with a changed setting.
+    RollingRestart,
+    /// SIGKILL to two of a shard's three nodes, then a restart. The other shard keeps serving.
+    MajorityLoss,
+    /// SIGSTOP to all nodes. Half of the clients disconnect with requests in flight, and reconnect
+    /// elsewhere. Then SIGCONT.
+    ClientsLeave,
+    /// SIGKILL to a load balancer, then a restart.
     BalancerKill,
-    /// SIGTERM to a load balancer, and a start.
+    /// SIGTERM to a load balancer, then a restart.
     BalancerTerminate,
     /// SIGSTOP and SIGCONT to a load balancer.
     BalancerPause,
 }
 
-/// A kind, how often it comes in relation to others, and its least and longest time in
-/// milliseconds.
-type Share = (Kind, u32, u64, u64);
+/// A kind of fault, its relative weight, and its minimum and maximum length in milliseconds.
+type WeightedFault = (FaultKind, u32, u64, u64);
 
-/// What happens to nodes.
-const OF_NODES: [Share; 17] = [
-    (Kind::Kill, 25, 0, 2500),
-    (Kind::Terminate, 10, 0, 1500),
-    (Kind::Pause, 15, 100, 3500),
-    (Kind::Wipe, 6, 0, 1000),
-    (Kind::Cut, 8, 200, 3500),
-    (Kind::Hold, 10, 200, 3500),
-    (Kind::HoldOut, 6, 200, 3500),
-    (Kind::HoldIn, 6, 200, 3500),
-    (Kind::CutPair, 4, 200, 3500),
-    (Kind::HoldPair, 4, 200, 3500),
-    (Kind::Delay, 3, 500, 2500),
-    (Kind::Outage, 3, 0, 1000),
-    (Kind::DiskHang, 10, 200, 4500),
-    (Kind::DiskSlow, 6, 1000, 6000),
-    (Kind::InTurn, 4, 0, 1),
-    (Kind::Majority, 8, 500, 4000),
-    (Kind::Leave, 8, 200, 2500),
+const NODE_FAULTS: [WeightedFault; 17] = [
+    (FaultKind::Kill, 25, 0, 2500),
+    (FaultKind::Terminate, 10, 0, 1500),
+    (FaultKind::Pause, 15, 100, 3500),
+    (FaultKind::Wipe, 6, 0, 1000),
+    (FaultKind::Cut, 8, 200, 3500),
+    (FaultKind::Hold, 10, 200, 3500),
+    (FaultKind::HoldOut, 6, 200, 3500),
+    (FaultKind::HoldIn, 6, 200, 3500),
+    (FaultKind::CutPair, 4, 200, 3500),
+    (FaultKind::HoldPair, 4, 200, 3500),
+    (FaultKind::Delay, 3, 500, 2500),
+    (FaultKind::Outage, 3, 0, 1000),
+    (FaultKind::DiskHang, 10, 200, 4500),
+    (FaultKind::DiskSlow, 6, 1000, 6000),
+    (FaultKind::RollingRestart, 4, 0, 1),
+    (FaultKind::MajorityLoss, 8, 500, 4000),
+    (FaultKind::ClientsLeave, 8, 200, 2500),
 ];
 
-/// What a fault takes from the nodes that it hits.
+/// How a fault affects the nodes that it hits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Effect {
-    /// They are healthy.
+pub(super) enum NodeImpact {
+    /// The nodes stay healthy.
     None,
-    /// They can lead or vote, and cannot be relied on.
-    Weak,
-    /// They can do neither.
-    Out,
+    /// The nodes can lead or vote, but not reliably.
+    Degraded,
+    /// The nodes can neither lead nor vote.
+    Down,
 }
 
-/// What happens to load balancers, if clients attach through any.
-const OF_BALANCERS: [Share; 3] = [
-    (Kind::BalancerKill, 10, 0, 1500),
-    (Kind::BalancerTerminate, 10, 0, 1500),
-    (Kind::BalancerPause, 5, 100, 3500),
+/// Used only if clients attach through load balancers.
+const BALANCER_FAULTS: [WeightedFault; 3] = [
+    (FaultKind::BalancerKill, 10, 0, 1500),
+    (FaultKind::BalancerTerminate, 10, 0, 1500),
+    (FaultKind::BalancerPause, 5, 100, 3500),
 ];
 
-impl Kind {
+impl FaultKind {
     /// Draws a kind and a length.
     pub(super) fn choose(random: &mut StdRng, balancers: bool) -> (Self, Duration) {
-        let of_balancers = if balancers { &OF_BALANCERS[..] } else { &[] };
-        let shares = || OF_NODES.iter().chain(of_balancers);
-        let mut pick = random.random_range(0..shares().map(|(_, weight, ..)| weight).sum());
-        for &(kind, weight, least, most) in shares() {
+        let balancer_faults = if balancers { &BALANCER_FAULTS[..] } else { &[] };
+        let faults = || NODE_FAULTS.iter().chain(balancer_faults);
+        let mut pick = random.random_range(0..faults().map(|(_, weight, ..)| weight).sum());
+        for &(kind, weight, min_ms, max_ms) in faults() {
             if pick < weight {
-                return (kind, Duration::from_millis(random.random_range(least..most)));
+                return (kind, Duration::from_millis(random.random_range(min_ms..max_ms)));
             }
             pick -= weight;
         }
         unreachable!("the pick is below the sum of the weights")
     }
 
-    /// Whether it hits a load balancer; else it hits a node.
+    /// Whether the fault hits a load balancer instead of a node.
     pub(super) const fn hits_balancer(self) -> bool {
         matches!(self, Self::BalancerKill | Self::BalancerTerminate | Self::BalancerPause)
     }
 
-    /// Whether it hits one node, which may lead.
+    /// Whether the fault hits a single node, which may be a leader.
     pub(super) const fn hits_one(self) -> bool {
-        let several = matches!(self, Self::Outage | Self::InTurn | Self::Majority | Self::Leave);
+        let several = matches!(
+            self,
+            Self::Outage | Self::RollingRestart | Self::MajorityLoss | Self::ClientsLeave
+        );
         !self.hits_balancer() && !several
     }
 
-    /// Whether another node may fail within it.
+    /// Whether a second node may fail during the fault.
     pub(super) const fn may_have_second(self) -> bool {
         self.hits_one() && !matches!(self, Self::Wipe | Self::DiskSlow)
     }
 
-    /// Whether it needs disks that can hang.
+    /// Whether the fault needs disks that can hang.
     pub(super) const fn needs_disks(self) -> bool {
         matches!(self, Self::DiskHang | Self::DiskSlow)
     }
 
-    /// What becomes of the nodes that it hits.
-    pub(super) const fn effect(self) -> Effect {
+    pub(super) const fn effect(self) -> NodeImpact {
         match self {
-            Self::BalancerKill | Self::BalancerTerminate | Self::BalancerPause => Effect::None,
-            // A leader gives a bad disk some time, and more each time, before it hands over.
-            Self::DiskHang | Self::DiskSlow => Effect::Weak,
-            Self::CutPair | Self::HoldPair | Self::Delay => Effect::Weak,
-            _ => Effect::Out,
+            Self::BalancerKill | Self::BalancerTerminate | Self::BalancerPause => NodeImpact::None,
+            // A leader with a bad disk hands over only after a delay, which grows each time.
+            Self::DiskHang | Self::DiskSlow => NodeImpact::Degraded,
+            Self::CutPair | Self::HoldPair | Self::Delay => NodeImpact::Degraded,
+            _ => NodeImpact::Down,
         }
     }
 
-    /// For people, behind the name of what is hit: whether it led.
+    /// The suffix that shows the victim's role in reports.
     pub(super) const fn role(self, leader: bool) -> &'static str {
         match (self.hits_one(), leader) {
             (false, _) => "",
@@ -152,7 +151,7 @@ impl Kind {
     }
 }
 
-impl fmt::Display for Kind {
+impl fmt::Display for FaultKind {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::Kill => "kill -9",
@@ -169,9 +168,9 @@ impl fmt::Display for Kind {
             Self::Outage => "full outage",
             Self::DiskHang => "disk hangs",
             Self::DiskSlow => "disk slow",
-            Self::InTurn => "restart in turn",
-            Self::Majority => "majority lost",
-            Self::Leave => "clients leave",
+            Self::RollingRestart => "restart in turn",
+            Self::MajorityLoss => "majority lost",
+            Self::ClientsLeave => "clients leave",
             Self::BalancerKill => "balancer kill -9",
             Self::BalancerTerminate => "balancer SIGTERM",
             Self::BalancerPause => "balancer SIGSTOP",
@@ -188,17 +187,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_kind_comes_when_it_may() {
-        let drawn = |balancers: bool| -> BTreeSet<Kind> {
+    fn every_applicable_kind_is_drawn() {
+        let drawn = |balancers: bool| -> BTreeSet<FaultKind> {
             let mut random = StdRng::seed_from_u64(1);
-            (0..5000).map(|_| Kind::choose(&mut random, balancers).0).collect()
+            (0..5000).map(|_| FaultKind::choose(&mut random, balancers).0).collect()
         };
         let (without, with) = (drawn(false), drawn(true));
         assert_eq!(
             (without.len(), with.len()),
-            (OF_NODES.len(), OF_NODES.len() + OF_BALANCERS.len())
+            (NODE_FAULTS.len(), NODE_FAULTS.len() + BALANCER_FAULTS.len())
         );
         assert!(!without.iter().any(|kind| kind.hits_balancer()));
-        assert_eq!(with.iter().filter(|kind| kind.hits_balancer()).count(), OF_BALANCERS.len());
+        assert_eq!(with.iter().filter(|kind| kind.hits_balancer()).count(), BALANCER_FAULTS.len());
     }
 }

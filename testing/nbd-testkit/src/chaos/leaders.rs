@@ -1,38 +1,35 @@
-//! Whether each shard has a leader whenever it can have one.
+//! Checks that each shard has a leader whenever a majority of its replicas is healthy.
 //!
-//! A thread asks all nodes again and again whom they lead. While a majority of a shard's replicas
-//! is healthy, one replica must lead the shard; [`VACANT_MAX`] is the longest time without. Who is
-//! healthy is known from the faults: [`Leaders::hit`], [`Leaders::healed`]. A node that starts
-//! counts once it takes part in the shard.
+//! A thread polls the roles of all nodes. A shard with a healthy majority may be leaderless for at
+//! most [`LEADERLESS_MAX`]. [`LeaderMonitor::hit`] and [`LeaderMonitor::healed`] record which nodes
+//! are healthy. A restarted node counts as healthy once it reports a role in the shard.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
-use super::kind::Effect;
+use super::kind::NodeImpact;
 use super::{NODES, SHARDS};
 use crate::http;
 
 /// Longest time that a shard with a healthy majority may be without a leader.
-const VACANT_MAX: Duration = Duration::from_secs(3);
+const LEADERLESS_MAX: Duration = Duration::from_secs(3);
 
-/// Time between two looks.
-const LOOK_AGAIN: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Time for a node to answer a look.
-const LOOK_MAX: Duration = Duration::from_secs(1);
+const POLL_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The thread that asks. It ends when this is dropped.
+/// Owns the polling thread, which stops when this value is dropped.
 #[derive(Debug)]
-pub(super) struct Leaders {
+pub(super) struct LeaderMonitor {
     shared: Arc<Shared>,
     thread: Option<JoinHandle<()>>,
 }
 
 #[derive(Debug)]
 struct Shared {
-    /// Where the nodes answer.
+    /// HTTP addresses of the nodes.
     addresses: Vec<(&'static str, u16)>,
     stop: AtomicBool,
     state: Mutex<State>,
@@ -40,49 +37,49 @@ struct Shared {
 
 #[derive(Debug)]
 struct State {
-    effects: [Effect; NODES],
-    /// Times that `effects` changed.
+    effects: [NodeImpact; NODES],
+    /// Counts changes of `effects`, so that a poll that overlaps with a change can be discarded.
     changes: u64,
     shards: [Leadership; SHARDS.len()],
 }
 
-/// Who leads a shard, and for how long nobody has.
+/// The current leader of a shard, and its longest time without one.
 #[derive(Debug, Clone, Copy, Default)]
 struct Leadership {
     leader: Option<usize>,
-    /// Since when somebody should lead and nobody does.
-    vacant_since: Option<Instant>,
+    /// Since when the shard has had a healthy majority but no leader.
+    leaderless_since: Option<Instant>,
     longest: Duration,
 }
 
-/// What a node says of its replica of a shard: whether it leads. `None`: it takes no part.
+/// Whether a node reports that it leads a shard. `None` if the node reports no role.
 type Leads = Option<bool>;
 
 impl Leadership {
-    /// Takes what the replicas say, each with its place and what a fault does to it.
-    fn judge(&mut self, now: Instant, replicas: &[(usize, Effect, Leads)]) {
-        let leads = |(place, effect, leads): &(usize, Effect, Leads)| {
-            (*effect != Effect::Out && *leads == Some(true)).then_some(*place)
+    /// Records one poll: the node index, fault effect and reported role of each replica.
+    fn observe(&mut self, now: Instant, replicas: &[(usize, NodeImpact, Leads)]) {
+        let leads = |(index, effect, leads): &(usize, NodeImpact, Leads)| {
+            (*effect != NodeImpact::Down && *leads == Some(true)).then_some(*index)
         };
-        let takes_part = |(_, effect, leads): &&(usize, Effect, Leads)| {
-            *effect == Effect::None && leads.is_some()
+        let takes_part = |(_, effect, leads): &&(usize, NodeImpact, Leads)| {
+            *effect == NodeImpact::None && leads.is_some()
         };
         self.leader = replicas.iter().find_map(leads);
         let has_majority = replicas.iter().filter(takes_part).count() > replicas.len() / 2;
         if self.leader.is_some() || !has_majority {
-            self.vacant_since = None;
+            self.leaderless_since = None;
             return;
         }
-        let since = *self.vacant_since.get_or_insert(now);
+        let since = *self.leaderless_since.get_or_insert(now);
         self.longest = self.longest.max(now - since);
     }
 }
 
-impl Leaders {
-    /// Watches the nodes that answer HTTP at these addresses. All are healthy.
+impl LeaderMonitor {
+    /// Starts polling the nodes at these HTTP addresses. All nodes start as healthy.
     pub(super) fn watch(addresses: Vec<(&'static str, u16)>) -> Self {
         let shards = [Leadership::default(); SHARDS.len()];
-        let state = Mutex::new(State { effects: [Effect::None; NODES], changes: 0, shards });
+        let state = Mutex::new(State { effects: [NodeImpact::None; NODES], changes: 0, shards });
         let shared = Arc::new(Shared { addresses, stop: AtomicBool::new(false), state });
         let watching = Arc::clone(&shared);
         let thread = Some(thread::spawn(move || watching.run()));
@@ -90,16 +87,16 @@ impl Leaders {
     }
 
     /// A fault is about to hit these nodes.
-    pub(super) fn hit(&self, places: &[usize], effect: Effect) {
-        self.shared.change(places, effect);
+    pub(super) fn hit(&self, indexes: &[usize], effect: NodeImpact) {
+        self.shared.change(indexes, effect);
     }
 
     /// The fault is over for these nodes. Those that were restarted need not serve yet.
-    pub(super) fn healed(&self, places: &[usize]) {
-        self.shared.change(places, Effect::None);
+    pub(super) fn healed(&self, indexes: &[usize]) {
+        self.shared.change(indexes, NodeImpact::None);
     }
 
-    /// The node that leads a shard, as of the last look.
+    /// The node that leads a shard, as of the last poll.
     pub(super) fn leader(&self, shard: usize) -> Option<usize> {
         self.shared.state().shards[shard].leader
     }
@@ -107,23 +104,23 @@ impl Leaders {
     /// The longest time that any shard was without a leader although a majority was healthy.
     ///
     /// # Errors
-    /// It was too long.
-    pub(super) fn longest_vacancy(&self) -> Result<Duration, String> {
+    /// If that time exceeds [`LEADERLESS_MAX`].
+    pub(super) fn longest_leaderless(&self) -> Result<Duration, String> {
         let shards = self.shared.state().shards;
-        let vacancies = shards.iter().map(|shard| shard.longest).enumerate();
-        let (shard, longest) = vacancies.max_by_key(|(_, longest)| *longest).unwrap_or_default();
-        if longest <= VACANT_MAX {
+        let times = shards.iter().map(|shard| shard.longest).enumerate();
+        let (shard, longest) = times.max_by_key(|(_, longest)| *longest).unwrap_or_default();
+        if longest <= LEADERLESS_MAX {
             return Ok(longest);
         }
         Err(format!("shard {shard} had no leader for {longest:.1?} with a healthy majority"))
     }
 }
 
-impl Drop for Leaders {
+impl Drop for LeaderMonitor {
     fn drop(&mut self) {
         self.shared.stop.store(true, Ordering::Relaxed);
         if let Some(thread) = self.thread.take() {
-            // If it panicked, that was said.
+            // The panic hook has already reported any panic.
             let _ = thread.join();
         }
     }
@@ -134,15 +131,15 @@ impl Shared {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn change(&self, places: &[usize], effect: Effect) {
+    fn change(&self, indexes: &[usize], effect: NodeImpact) {
         let mut state = self.state();
         state.changes += 1;
-        for place in places {
-            state.effects[*place] = effect;
+        for index in indexes {
+            state.effects[*index] = effect;
         }
-        if effect != Effect::None {
-            // Another leader may be lost now, and the shards get their time anew.
-            state.shards.iter_mut().for_each(|shard| shard.vacant_since = None);
+        if effect != NodeImpact::None {
+            // The new fault may remove another leader, so restart the timers.
+            state.shards.iter_mut().for_each(|shard| shard.leaderless_since = None);
         }
     }
 
@@ -153,27 +150,27 @@ impl Shared {
                 (state.changes, state.effects)
             };
             let pages = self.addresses.iter().zip(effects).map(|(address, effect)| {
-                let page = (effect != Effect::Out)
-                    .then(|| http::get_within(LOOK_MAX, *address, "/metrics").ok());
+                let page = (effect != NodeImpact::Down)
+                    .then(|| http::get_within(POLL_TIMEOUT, *address, "/metrics").ok());
                 page.flatten().map(|page| page.body).unwrap_or_default()
             });
             let pages: Vec<String> = pages.collect();
             let mut state = self.state();
             if state.changes == changes {
                 let now = Instant::now();
-                for (shard, places) in SHARDS.iter().enumerate() {
+                for (shard, indexes) in SHARDS.iter().enumerate() {
                     let replicas =
-                        places.map(|place| (place, effects[place], leads(&pages[place], shard)));
-                    state.shards[shard].judge(now, &replicas);
+                        indexes.map(|index| (index, effects[index], leads(&pages[index], shard)));
+                    state.shards[shard].observe(now, &replicas);
                 }
             }
             drop(state);
-            thread::sleep(LOOK_AGAIN);
+            thread::sleep(POLL_INTERVAL);
         }
     }
 }
 
-/// What a page of metrics says of the replica of a shard.
+/// Extracts the role in a shard from a node's metrics page.
 fn leads(page: &str, shard: usize) -> Leads {
     let series = format!("raft_role{{shard=\"{shard}\"}} ");
     page.lines().find_map(|line| line.strip_prefix(&series)).map(|role| role.trim() == "1")
@@ -184,29 +181,29 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_shard_is_vacant_only_while_a_majority_is_healthy() {
-        use Effect::{None as Healthy, Out, Weak};
+    fn leaderless_time_counts_only_with_a_healthy_majority() {
+        use NodeImpact::{Degraded, Down, None as Healthy};
         let (start, second) = (Instant::now(), Duration::from_secs(1));
         let (leads, follows) = (Some(true), Some(false));
         let mut shard = Leadership::default();
-        shard.judge(start, &[(0, Healthy, leads), (1, Healthy, follows), (2, Healthy, follows)]);
+        shard.observe(start, &[(0, Healthy, leads), (1, Healthy, follows), (2, Healthy, follows)]);
         assert_eq!((shard.leader, shard.longest), (Some(0), Duration::ZERO));
-        // The leader is lost, and what it says of itself does not count.
-        let lost = [(0, Out, leads), (1, Healthy, follows), (2, Healthy, follows)];
-        shard.judge(start, &lost);
-        shard.judge(start + second, &lost);
+        // The leader is down, so its own claim to lead is ignored.
+        let lost = [(0, Down, leads), (1, Healthy, follows), (2, Healthy, follows)];
+        shard.observe(start, &lost);
+        shard.observe(start + second, &lost);
         assert_eq!((shard.leader, shard.longest), (None, second));
-        // One alone cannot lead, nor one with another that only starts or is weak.
-        for other in [(2, Out, follows), (2, Healthy, None), (2, Weak, follows)] {
-            shard.judge(start + 9 * second, &[lost[0], lost[1], other]);
-            assert_eq!((shard.vacant_since, shard.longest), (None, second));
+        // There is no healthy majority if the third node is down, starting or degraded.
+        for other in [(2, Down, follows), (2, Healthy, None), (2, Degraded, follows)] {
+            shard.observe(start + 9 * second, &[lost[0], lost[1], other]);
+            assert_eq!((shard.leaderless_since, shard.longest), (None, second));
         }
-        shard.judge(start, &[(0, Weak, leads), lost[1], lost[2]]);
+        shard.observe(start, &[(0, Degraded, leads), lost[1], lost[2]]);
         assert_eq!(shard.leader, Some(0));
     }
 
     #[test]
-    fn a_page_tells_who_leads() {
+    fn roles_are_parsed_from_metrics() {
         let page = "raft_role{shard=\"0\"} 0\nraft_role{shard=\"1\"} 1\n";
         assert_eq!([0, 1, 2].map(|shard| leads(page, shard)), [Some(false), Some(true), None]);
     }

@@ -1,4 +1,4 @@
-//! A load for each shard, so that one can wait while the others must go on.
+//! One load for each shard, so that one shard can stall while the others must make progress.
 
 use std::num::NonZeroU32;
 
@@ -8,12 +8,12 @@ use super::SHARDS;
 use crate::load::{Finished, Load, LoadOptions};
 use crate::server::Target;
 
-/// The loads, by their shards' numbers.
+/// Indexed by shard number.
 #[derive(Debug)]
 pub(super) struct Loads(Vec<Load>);
 
 impl Loads {
-    /// Starts a load on a volume of each shard. `targets` says what its clients attach to.
+    /// Starts a load on one volume of each shard. `targets` returns the servers for a shard.
     ///
     /// # Panics
     /// As [`Load::start`].
@@ -31,7 +31,7 @@ impl Loads {
         self.0.iter().find_map(Load::failure)
     }
 
-    /// Waits until every client has had so many more answers.
+    /// Waits until every client has received `count` more replies.
     ///
     /// # Errors
     /// As [`Load::wait_for_answers`].
@@ -39,7 +39,7 @@ impl Loads {
         self.0.iter().try_for_each(|load| load.wait_for_answers(count))
     }
 
-    /// The same for the clients of all shards but one.
+    /// Waits until the clients of all shards except `shard` have received `count` more replies.
     ///
     /// # Errors
     /// As [`Load::wait_for_answers`].
@@ -48,7 +48,7 @@ impl Loads {
         others.map(|(_, load)| load).try_for_each(|load| load.wait_for_answers(count))
     }
 
-    /// Half of the clients close their connections, and go on elsewhere.
+    /// Makes half of the clients disconnect and reconnect elsewhere.
     pub(super) fn leave(&self) {
         for load in &self.0 {
             (0..load.answers().len()).step_by(2).for_each(|thread| load.leave(thread));

@@ -1,4 +1,4 @@
-//! The schedule: what a seed says of each fault.
+//! The parameters of each fault, drawn from the seed.
 
 use std::fmt;
 use std::time::Duration;
@@ -6,10 +6,10 @@ use std::time::Duration;
 use rand::RngExt as _;
 use rand::rngs::StdRng;
 
-use super::kind::Kind;
+use super::kind::FaultKind;
 use super::{NODES, SHARDS};
 
-/// Settings that nodes are restarted with. Whatever is combined must be allowed.
+/// Settings for rolling restarts. Every combination must be valid.
 const SETTINGS: [(&str, &[&str]); 7] = [
     ("read-mode", &["lease", "quorum"]),
     ("log-bytes-max", &["24MiB", "32MiB", "64MiB"]),
@@ -20,34 +20,35 @@ const SETTINGS: [(&str, &[&str]); 7] = [
     ("scrub-bytes-per-second", &["0B", "8MiB", "64MiB"]),
 ];
 
-/// One fault. Whom it hits may depend on who leads when it comes.
+/// One planned fault. The victim may depend on which node leads when the fault starts.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Plan {
-    pub(super) kind: Kind,
+pub(super) struct FaultPlan {
+    pub(super) kind: FaultKind,
     pub(super) length: Duration,
-    /// The shard that it is about, if it is about one.
+    /// The target shard, for faults that have one.
     pub(super) shard: usize,
-    /// Whether it hits the node that leads this shard, if one does.
+    /// Whether the victim is the leader of `shard`, if there is a leader.
     pub(super) at_leader: bool,
-    /// The node that it hits otherwise; of load balancers, the rest of a division tells which.
-    pub(super) place: usize,
-    /// From the node hit to another one.
+    /// Index of the victim if it is not the leader. For load balancers, taken modulo their number.
+    pub(super) index: usize,
+    /// Offset from the victim's index to the index of a second node.
     pub(super) distance: usize,
-    /// What happens to the other one meanwhile.
-    pub(super) second: Option<Kind>,
-    /// How much later messages arrive.
+    /// The fault that hits the second node in the meantime.
+    pub(super) second: Option<FaultKind>,
+    /// Added network latency, for [`FaultKind::Delay`].
     pub(super) delay: Duration,
     /// The setting for a restart.
     pub(super) setting: String,
-    /// Time without a fault that follows.
+    /// Fault-free time after this fault.
     pub(super) rest: Duration,
 }
 
-impl Plan {
-    /// Draws the next fault. It takes the same numbers from `random` whatever it comes to.
+impl FaultPlan {
+    /// Draws the next fault. Every kind consumes the same amount of randomness.
     pub(super) fn draw(random: &mut StdRng, with_balancers: bool) -> Self {
-        let (kind, length) = Kind::choose(random, with_balancers);
-        let second = [Kind::Kill, Kind::Pause, Kind::Terminate][random.random_range(0..3)];
+        let (kind, length) = FaultKind::choose(random, with_balancers);
+        let second =
+            [FaultKind::Kill, FaultKind::Pause, FaultKind::Terminate][random.random_range(0..3)];
         let has_second = random.random_bool(0.2) && kind.may_have_second();
         let (name, values) = SETTINGS[random.random_range(0..SETTINGS.len())];
         let value = values[random.random_range(0..60) % values.len()];
@@ -56,7 +57,7 @@ impl Plan {
             length,
             shard: random.random_range(0..SHARDS.len()),
             at_leader: random.random_bool(0.5),
-            place: random.random_range(0..NODES),
+            index: random.random_range(0..NODES),
             distance: random.random_range(1..NODES),
             second: has_second.then_some(second),
             delay: Duration::from_millis(random.random_range(2..30)),
@@ -66,12 +67,11 @@ impl Plan {
     }
 }
 
-/// The fault by its name, and for how long.
-impl fmt::Display for Plan {
+impl fmt::Display for FaultPlan {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { kind, length, setting, .. } = self;
         match kind {
-            Kind::InTurn => write!(f, "{kind} with {setting}"),
+            FaultKind::RollingRestart => write!(f, "{kind} with {setting}"),
             _ => write!(f, "{kind} for {:.2} s", length.as_secs_f64()),
         }
     }
@@ -83,9 +83,9 @@ mod tests {
 
     use super::*;
 
-    fn schedule(seed: u64) -> Vec<Plan> {
+    fn schedule(seed: u64) -> Vec<FaultPlan> {
         let mut random = StdRng::seed_from_u64(seed);
-        (0..50).map(|_| Plan::draw(&mut random, true)).collect()
+        (0..50).map(|_| FaultPlan::draw(&mut random, true)).collect()
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! What a run of chaos came to, for people.
+//! The summary of a chaos run.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -6,45 +6,44 @@ use std::time::Duration;
 
 use crate::load::{Finished, Stall};
 
-use super::Event;
-use super::kind::Kind;
+use super::FaultRecord;
+use super::kind::FaultKind;
 
-/// Counts, and how long clients stood still. Shown as a table.
+/// Counters and client stall times. Displays as a table.
 #[derive(Debug, Clone)]
 pub struct Report {
     /// Requests answered.
     pub operations: u64,
-    /// Requests that were never answered, since what their client was attached to was ended.
+    /// Requests that were never answered because their connection was lost.
     pub lost: u64,
-    /// Operations on the shared region that went into the check of histories.
+    /// Operations on the shared region that were checked for linearizability.
     pub checked: usize,
-    /// Faults.
     pub faults: usize,
     /// Longest time that a shard was without a leader although a majority was healthy.
-    pub vacancy: Duration,
+    pub leaderless: Duration,
     reconnects: u64,
-    /// By whether another node failed as well, kind of fault, and whether it hit the leader.
-    rows: BTreeMap<(bool, Kind, bool), Row>,
+    /// The key is: whether a second node failed, the kind of fault, and whether it hit a leader.
+    rows: BTreeMap<(bool, FaultKind, bool), Row>,
 }
 
 #[derive(Debug, Clone, Default)]
 struct Row {
-    /// Longest stall of a client not attached to what was hit, for each fault, in order of length.
+    /// For each fault, the longest stall of a client that was not attached to a victim. Sorted.
     stalls: Vec<Duration>,
-    /// From the end of each fault until all clients had answers, in order of length.
+    /// For each fault, the time from its end until all clients received replies. Sorted.
     recoveries: Vec<Duration>,
 }
 
 impl Report {
     pub(super) fn new(
-        events: &[Event],
+        events: &[FaultRecord],
         finished: &[Finished],
         checked: usize,
-        vacancy: Duration,
+        leaderless: Duration,
     ) -> Self {
-        let mut rows: BTreeMap<(bool, Kind, bool), Row> = BTreeMap::new();
-        for (place, event) in events.iter().enumerate() {
-            let next = events.get(place + 1).map(|next| next.begin);
+        let mut rows: BTreeMap<(bool, FaultKind, bool), Row> = BTreeMap::new();
+        for (index, event) in events.iter().enumerate() {
+            let next = events.get(index + 1).map(|next| next.begin);
             let within = |stall: &&Stall| {
                 stall.end >= event.begin && next.is_none_or(|next| stall.end < next)
             };
@@ -66,29 +65,29 @@ impl Report {
             lost: sum(|load| load.lost),
             checked,
             faults: events.len(),
-            vacancy,
+            leaderless,
             reconnects: sum(|load| load.reconnects),
             rows,
         }
     }
 }
 
-/// The value below which this percentage lies, of values in order; the highest of few.
+/// The nearest-rank percentile of sorted values.
 fn percentile(sorted: &[Duration], percent: usize) -> Duration {
-    let place = (sorted.len() * percent).div_ceil(100);
-    sorted.get(place.saturating_sub(1)).copied().unwrap_or_default()
+    let index = (sorted.len() * percent).div_ceil(100);
+    sorted.get(index.saturating_sub(1)).copied().unwrap_or_default()
 }
 
 impl fmt::Display for Report {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { operations, lost, checked, faults, vacancy, reconnects, rows } = self;
+        let Self { operations, lost, checked, faults, leaderless, reconnects, rows } = self;
         writeln!(
             f,
             "{faults} faults, {operations} requests answered, {lost} lost with their connection, \
              {reconnects} reconnections, {checked} operations in histories"
         )?;
-        let vacancy = vacancy.as_millis();
-        writeln!(f, "longest time without a leader while a majority was healthy: {vacancy} ms")?;
+        let leaderless = leaderless.as_millis();
+        writeln!(f, "longest time without a leader while a majority was healthy: {leaderless} ms")?;
         writeln!(f, "{:<28}{:>6}{:>42}{:>16}", "", "", "longest stall of other clients, ms", "")?;
         writeln!(
             f,
@@ -118,7 +117,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn percentiles_of_few_values_are_among_them() {
+    fn percentiles_use_the_nearest_rank() {
         let values: Vec<_> = (1..=10).map(Duration::from_millis).collect();
         assert_eq!(percentile(&values, 50), Duration::from_millis(5));
         assert_eq!(percentile(&values, 99), Duration::from_millis(10));

@@ -1,4 +1,4 @@
-//! What a client's operation can come to other than success.
+//! Errors of the test client.
 
 use std::io;
 
@@ -11,58 +11,43 @@ use super::Reply;
 /// Why an operation of an [`NbdClient`](crate::NbdClient) failed.
 #[derive(Debug, thiserror::Error)]
 pub enum ClientError {
-    /// The socket: refused, reset, or nothing for as long as the timeout.
-    #[error("socket")]
+    /// The connection was refused or reset, or timed out.
+    #[error("socket I/O failed")]
     Io(#[from] io::Error),
-    /// The server closed the connection.
     #[error("the server closed the connection")]
     Closed,
-    /// The name cannot be an export's.
-    #[error("export name")]
+    #[error("invalid export name")]
     ExportName(#[from] ExportNameError),
     /// The server broke the protocol in the handshake.
-    #[error("handshake")]
+    #[error("the handshake failed")]
     Handshake(#[from] ClientHandshakeError),
     /// The server refused an option.
     #[error("option {option} refused with {error:#x}: {message}")]
     Refused {
-        /// The option.
         option: u32,
-        /// The error's value in the reply.
+        /// The error code in the reply.
         error: u32,
-        /// The server's text.
         message: String,
     },
-    /// The handshake led where it was not to go.
-    #[error("unexpected: {0:?}")]
+    /// The handshake produced an event that does not match its goal.
+    #[error("unexpected handshake event: {0:?}")]
     UnexpectedEvent(Box<ClientEvent>),
-    /// The request's length does not fit the agreed headers; nothing was sent.
-    #[error("request")]
+    /// The request's length does not fit the negotiated header. Nothing was sent.
+    #[error("the request is too long")]
     TooLong(#[from] RequestTooLong),
     /// The server broke the protocol in a reply.
-    #[error("reply")]
+    #[error("invalid reply")]
     Reply(#[from] ReplyError),
-    /// A reply to a request that is not in flight.
     #[error("a reply to cookie {0}, which is not in flight")]
     UnknownCookie(u64),
-    /// Pieces of a read's content that overlap, or lie outside of what was asked for.
-    #[error("content of {len} bytes at {offset} overlaps other content or the read's range")]
-    Misplaced {
-        /// First byte.
-        offset: u64,
-        /// Bytes.
-        len: u64,
-    },
-    /// A read was answered without error and without all its bytes.
+    /// A piece of a read overlaps another piece, or lies outside the requested range.
+    #[error("content of {len} bytes at {offset} overlaps other content or is outside the read")]
+    Misplaced { offset: u64, len: u64 },
+    /// A successful read reply did not contain all requested bytes.
     #[error("a read of {len} bytes was answered with {received}")]
-    Incomplete {
-        /// Bytes asked for.
-        len: u64,
-        /// Bytes received.
-        received: u64,
-    },
-    /// A reply of another kind than the request's.
-    #[error("a reply of another kind: {0:?}")]
+    Incomplete { len: u64, received: u64 },
+    /// The type of the reply does not match the request.
+    #[error("unexpected reply type: {0:?}")]
     UnexpectedReply(Reply),
     /// The server answered the request with an error.
     #[error(transparent)]
@@ -73,16 +58,15 @@ pub enum ClientError {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{error}: {message}")]
 pub struct ErrorReply {
-    /// The error.
     pub error: NbdError,
     /// The server's text; empty in simple replies.
     pub message: String,
-    /// Where in the export, if the server said.
+    /// Offset of the error in the export, if the server reported one.
     pub offset: Option<u64>,
 }
 
 impl ClientError {
-    /// The error that the server answered the request with, if that is what this is.
+    /// The NBD error code, if this is an error reply.
     pub fn nbd_error(&self) -> Option<NbdError> {
         match self {
             Self::Error(reply) => Some(reply.error),

@@ -1,22 +1,22 @@
-//! A request in flight, and what of its reply has come.
+//! An in-flight request, and the parts of its reply that have arrived.
 
 use nbd_proto::{Extent, PendingRead};
 
 use super::error::{ClientError, ErrorReply};
-use super::{Outcome, Reply};
+use super::{Reply, RequestResult};
 
 #[derive(Debug)]
-pub(super) struct Pending {
+pub(super) struct PendingRequest {
     read: Option<PendingRead>,
-    /// Content of the read; made when the first piece comes, so that asking costs nothing.
+    /// Content of the read. Allocated when the first piece arrives, so that sending is cheap.
     data: Vec<u8>,
-    /// Ranges of `data` that have come, as (start, end).
+    /// Received ranges of `data`, as (start, end).
     covered: Vec<(usize, usize)>,
     extents: Option<Vec<Extent>>,
     error: Option<ErrorReply>,
 }
 
-impl Pending {
+impl PendingRequest {
     pub(super) fn new(read: Option<PendingRead>) -> Self {
         Self { read, data: Vec::new(), covered: Vec::new(), extents: None, error: None }
     }
@@ -25,8 +25,9 @@ impl Pending {
         self.read
     }
 
-    /// The place for `len` bytes of content that belong to `offset` of the export.
-    pub(super) fn place(&mut self, offset: u64, len: u64) -> Result<&mut [u8], ClientError> {
+    /// Returns the buffer for the `len` bytes at `offset` in the export, and marks them as
+    /// received.
+    pub(super) fn buffer_for(&mut self, offset: u64, len: u64) -> Result<&mut [u8], ClientError> {
         let misplaced = || ClientError::Misplaced { offset, len };
         let read = self.read.ok_or_else(misplaced)?;
         let start = offset.checked_sub(read.offset).ok_or_else(misplaced)?;
@@ -52,15 +53,15 @@ impl Pending {
         self.error.get_or_insert(error);
     }
 
-    /// The whole reply.
-    pub(super) fn finish(self) -> Result<Outcome, ClientError> {
+    /// Assembles the complete reply.
+    pub(super) fn finish(self) -> Result<RequestResult, ClientError> {
         if let Some(error) = self.error {
             return Ok(Err(error));
         }
         let Some(PendingRead { len, .. }) = self.read else {
             return Ok(Ok(self.extents.map_or(Reply::Done, Reply::Extents)));
         };
-        // Pieces do not overlap, so their sum tells whether they cover the read.
+        // Pieces do not overlap, so their total length shows whether they cover the read.
         let received = self.covered.iter().map(|(start, end)| (end - start) as u64).sum();
         if received == len {
             Ok(Ok(Reply::Data(self.data)))
@@ -76,30 +77,30 @@ mod tests {
 
     use super::*;
 
-    fn read_of_8_at_100() -> Pending {
-        Pending::new(Some(PendingRead { offset: 100, len: 8 }))
+    fn read_of_8_at_100() -> PendingRequest {
+        PendingRequest::new(Some(PendingRead { offset: 100, len: 8 }))
     }
 
     #[test]
-    fn pieces_in_any_order_make_the_whole() {
+    fn pieces_are_assembled_in_any_order() {
         let mut pending = read_of_8_at_100();
-        pending.place(104, 4).unwrap().copy_from_slice(b"ever");
-        pending.place(100, 2).unwrap().copy_from_slice(b"ho");
-        pending.place(102, 2).unwrap();
+        pending.buffer_for(104, 4).unwrap().copy_from_slice(b"ever");
+        pending.buffer_for(100, 2).unwrap().copy_from_slice(b"ho");
+        pending.buffer_for(102, 2).unwrap();
         assert_eq!(pending.finish().unwrap(), Ok(Reply::Data(b"ho\0\0ever".to_vec())));
     }
 
     #[test]
-    fn pieces_are_held_to_the_read() {
+    fn pieces_must_cover_the_read_exactly() {
         for (offset, len) in [(99, 1), (107, 2), (102, 1), (100, 8), (u64::MAX, 2)] {
             let mut pending = read_of_8_at_100();
-            pending.place(102, 2).unwrap();
-            assert!(pending.place(offset, len).is_err(), "{offset} {len}");
+            pending.buffer_for(102, 2).unwrap();
+            assert!(pending.buffer_for(offset, len).is_err(), "{offset} {len}");
         }
         let mut pending = read_of_8_at_100();
-        pending.place(100, 7).unwrap();
+        pending.buffer_for(100, 7).unwrap();
         assert!(matches!(pending.finish(), Err(ClientError::Incomplete { len: 8, received: 7 })));
-        assert!(Pending::new(None).place(0, 1).is_err());
+        assert!(PendingRequest::new(None).buffer_for(0, 1).is_err());
     }
 
     #[test]
@@ -112,13 +113,13 @@ mod tests {
     }
 
     #[test]
-    fn other_requests_have_other_replies() {
-        assert_eq!(Pending::new(None).finish().unwrap(), Ok(Reply::Done));
+    fn the_reply_type_matches_the_request() {
+        assert_eq!(PendingRequest::new(None).finish().unwrap(), Ok(Reply::Done));
         let extent = Extent { len: 4096, hole: true, zero: true };
-        let mut pending = Pending::new(None);
+        let mut pending = PendingRequest::new(None);
         pending.extents(vec![extent]);
         assert_eq!(pending.finish().unwrap(), Ok(Reply::Extents(vec![extent])));
-        let empty = Pending::new(Some(PendingRead { offset: 5, len: 0 }));
+        let empty = PendingRequest::new(Some(PendingRead { offset: 5, len: 0 }));
         assert_eq!(empty.finish().unwrap(), Ok(Reply::Data(Vec::new())));
     }
 }

@@ -1,4 +1,4 @@
-//! What a cluster is to be, and the files its nodes start from.
+//! Configures a cluster, and writes the configuration files of its nodes.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -11,7 +11,7 @@ use crate::network::Network;
 use crate::node::{NodeProcess, NodeSetup};
 use crate::ports::{Ports, free_ports};
 
-/// What a [`Cluster`] is to be: one shard of one replica, unless told otherwise.
+/// Configures a [`Cluster`]. The default is one shard with one replica.
 #[derive(Debug, Clone)]
 pub struct ClusterBuilder {
     name: String,
@@ -62,16 +62,15 @@ impl ClusterBuilder {
         self
     }
 
-    /// Puts a proxy between each two nodes' gRPC, so that the network can be made to fail:
-    /// [`Cluster::network`]. Each node then has a `cluster.toml` of its own, in which the others'
-    /// addresses are those of the proxies.
+    /// Routes gRPC between each pair of nodes through a proxy, so that [`Cluster::network`] can
+    /// inject faults. Each node then gets its own `cluster.toml` with the addresses of the proxies.
     #[must_use]
     pub fn proxied(mut self) -> Self {
         self.proxied = true;
         self
     }
 
-    /// The `nbd-replica` to run. Default: the one of this workspace, built if need be.
+    /// The `nbd-replica` to run. By default, it is built from this workspace.
     #[must_use]
     pub fn program(mut self, program: &Path) -> Self {
         self.program = Some(program.to_owned());
@@ -92,35 +91,35 @@ impl ClusterBuilder {
         self
     }
 
-    /// A further flag for every node: `--log-bytes-max=64MiB`.
+    /// Adds a flag for every node, such as `--log-bytes-max=64MiB`.
     #[must_use]
     pub fn argument(mut self, argument: &str) -> Self {
         self.arguments.push(argument.to_owned());
         self
     }
 
-    /// A further environment variable for every node.
+    /// Adds an environment variable for every node.
     #[must_use]
     pub fn environment(mut self, name: &str, value: &str) -> Self {
         self.environment.push((name.to_owned(), value.to_owned()));
         self
     }
 
-    /// Puts the cluster's files in a new directory under this one, say on a file system of a
-    /// certain kind. Default: the system's directory for temporary files.
+    /// Puts the cluster's files in a new subdirectory of `directory`, for example to select a file
+    /// system. Default: the system's temporary directory.
     #[must_use]
     pub fn under(mut self, directory: &Path) -> Self {
         self.directory = Some(directory.to_owned());
         self
     }
 
-    /// Builds the program if need be, starts every node, and waits until all are ready.
+    /// Builds the program if necessary, starts every node, and waits until all are ready.
     ///
     /// # Panics
     /// If the program does not build, or a node does not become ready.
     pub fn start(self) -> Cluster {
         let mut cluster = self.prepare();
-        // All at once: with several replicas to a shard, one alone is not ready.
+        // Spawn all nodes before waiting, because a node is not ready without its peers.
         cluster.nodes.iter_mut().for_each(|node| node.spawn());
         cluster.nodes.iter_mut().for_each(|node| node.wait_ready());
         cluster
@@ -145,13 +144,13 @@ impl ClusterBuilder {
         let cluster_file = directory.path().join("cluster.toml");
         fs::write(&cluster_file, self.cluster_toml(&ports)).expect("write cluster.toml");
         let program = self.program.clone().unwrap_or_else(|| binary("nbd-replica"));
-        let node = |(place, (name, own)): (usize, (&String, &Ports))| {
+        let node = |(index, (name, own)): (usize, (&String, &Ports))| {
             let own_directory = directory.path().join(name);
             fs::create_dir_all(&own_directory).expect("create a node's directory");
             let cluster_file = match &network {
                 Some(network) => {
                     let file = own_directory.join("cluster.toml");
-                    let text = self.cluster_toml(&seen_from(place, &ports, network));
+                    let text = self.cluster_toml(&seen_from(index, &ports, network));
                     fs::write(&file, text).expect("write cluster.toml");
                     file
                 }
@@ -201,14 +200,14 @@ impl ClusterBuilder {
     }
 }
 
-/// The nodes' ports as node `place` is to know them: its own, and of the others their proxies'.
+/// The ports for the configuration of node `index`. The gRPC ports of its peers are proxy ports.
 fn seen_from(
-    place: usize,
+    index: usize,
     ports: &BTreeMap<String, Ports>,
     network: &Network,
 ) -> BTreeMap<String, Ports> {
     let seen = |(other, (name, ports)): (usize, (&String, &Ports))| {
-        let grpc = if other == place { ports.grpc } else { network.port(place, other) };
+        let grpc = if other == index { ports.grpc } else { network.port(index, other) };
         (name.clone(), Ports { grpc, ..*ports })
     };
     ports.iter().enumerate().map(seen).collect()

@@ -1,11 +1,11 @@
-//! The connection of a thread, as its owner can close it from outside.
+//! Lets a load close the connection of one of its threads.
 
 use std::net::{Shutdown, TcpStream};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-/// One thread's connection. Its thread may be waiting for an answer.
+/// A second handle to a thread's socket. Works even while the thread is blocked on a reply.
 #[derive(Debug, Default)]
-pub(super) struct Line(Mutex<State>);
+pub(super) struct ConnectionHandle(Mutex<State>);
 
 #[derive(Debug, Default)]
 struct State {
@@ -14,8 +14,8 @@ struct State {
     closed: bool,
 }
 
-impl Line {
-    /// The thread is attached over this connection.
+impl ConnectionHandle {
+    /// Registers the thread's new connection.
     pub(super) fn open(&self, stream: Option<TcpStream>) {
         *self.state() = State { stream, closed: false };
     }
@@ -30,7 +30,7 @@ impl Line {
         }
     }
 
-    /// Whether the connection was closed from here.
+    /// Whether [`Self::close`] closed the connection.
     pub(super) fn is_closed(&self) -> bool {
         self.state().closed
     }

@@ -16,33 +16,31 @@ use crate::client::{ClientError, ConnectOptions, NbdClient, Reply};
 use crate::history::Operation;
 use crate::server::Target;
 
-use super::region::{ReadFlight, Region, SECTOR, ZERO, content, value_in};
-use super::{ANSWER_MAX, Outcome, Shared, Stall, nanoseconds};
+use super::region::{InFlightRead, Region, SECTOR, ZERO, content, value_in};
+use super::{ANSWER_MAX, Shared, Stall, WorkerResult, nanoseconds};
 
-/// Shorter times without an answer are not remembered.
+/// Shorter stalls are not recorded.
 pub(super) const STALL_MIN: Duration = Duration::from_millis(20);
 
-/// Time for one attempt to attach; then the next node is tried.
+/// Timeout of one attempt to attach, after which another node is tried.
 const ATTACH_MAX: Duration = Duration::from_secs(3);
 
-/// Of a thousand requests, how many go to the shared region.
+/// Share of requests that go to the shared region.
 const SHARED_PER_MILLE: u32 = 250;
 
-/// Sectors of a block: trims leave blocks alone that they cover in part.
+/// Sectors per block. A trim does not change blocks that it covers only partly.
 const BLOCK_SECTORS: usize = 8;
 
-/// Sectors that a trim or a write of zeroes takes at most: 512 KiB, which is several chunks of the
-/// store.
+/// Maximum length of a trim or write-zeroes: 512 KiB, which spans several chunks.
 const ZEROED_SECTORS_MAX: usize = 1024;
 
-/// A request under way.
 #[derive(Debug)]
-enum Flight {
-    /// Write, trim or write-zeroes in the own region.
+enum InFlightRequest {
+    /// A write, trim or write-zeroes in the thread's own region.
     Mutation(Range<usize>),
-    Read(ReadFlight),
+    Read(InFlightRead),
     Flush,
-    /// In the shared region: the sectors, when it was sent, and the value if it is a write.
+    /// A request in the shared region. `start` is the send time, and `value` is `None` for a read.
     Shared {
         sectors: Range<usize>,
         start: u64,
@@ -50,135 +48,138 @@ enum Flight {
     },
 }
 
-/// An attachment, and which run of its node it belongs to.
-struct Attachment {
+/// A connection, with the stop count of its target at the time of connecting.
+struct Connection {
     client: NbdClient,
     target: Target,
-    endings: u64,
+    stop_count: u64,
 }
 
 pub(super) struct Worker {
     number: usize,
     shared: Arc<Shared>,
     random: StdRng,
-    attachment: Attachment,
-    /// Place of the target attached to.
-    at: usize,
-    flights: HashMap<u64, Flight>,
-    /// Values written so far; the next is unique in the volume.
+    connection: Connection,
+    /// Index of the current target.
+    target_index: usize,
+    in_flight: HashMap<u64, InFlightRequest>,
+    /// Number of values written so far, used to make each value unique in the volume.
     values: u64,
-    /// When the last answer came, or the first request after a time without any was sent.
+    /// Start of the current wait: the last reply, or the first request after an idle period.
     quiet_since: Instant,
     reconnected: bool,
-    /// Requests still to be sent together.
+    /// Requests that remain in the current burst.
     burst: u32,
     /// When the next burst is due.
     next_send: Instant,
-    outcome: Outcome,
+    result: WorkerResult,
 }
 
 impl Worker {
-    /// Attaches.
+    /// Attaches to the worker's first target.
     ///
     /// # Panics
-    /// If it cannot.
+    /// If attaching fails, or the volume is too small.
     pub(super) fn start(number: usize, shared: Arc<Shared>) -> Self {
         let options = &shared.options;
         let seed = options.seed.wrapping_add((number as u64).wrapping_mul(0x9e37_79b9));
-        let at = number % shared.targets.len();
+        let target_index = number % shared.targets.len();
         let sectors = options.region_bytes / SECTOR;
-        let outcome = Outcome {
+        let result = WorkerResult {
             region: Region::new(number * sectors, sectors),
             history: Vec::new(),
             stalls: Vec::new(),
             lost: 0,
             reconnects: 0,
         };
-        let attachment = attach(&shared.targets[at], &options.volume);
-        let mut attachment = attachment.unwrap_or_else(|error| panic!("attach a load: {error}"));
-        shared.lines[number].open(attachment.client.stream().try_clone().ok());
-        assert!(attachment.client.size() >= options.volume_bytes() as u64, "the volume is small");
+        let connection = attach(&shared.targets[target_index], &options.volume);
+        let mut connection = connection.unwrap_or_else(|error| panic!("attach a load: {error}"));
+        shared.connections[number].open(connection.client.stream().try_clone().ok());
+        assert!(
+            connection.client.size() >= options.volume_bytes() as u64,
+            "the volume is too small"
+        );
         Self {
             number,
             random: StdRng::seed_from_u64(seed),
-            attachment,
-            at,
-            flights: HashMap::new(),
+            connection,
+            target_index,
+            in_flight: HashMap::new(),
             values: 0,
             quiet_since: Instant::now(),
             reconnected: false,
             burst: 0,
             next_send: Instant::now(),
-            outcome,
+            result,
             shared,
         }
     }
 
-    /// Runs until told to stop.
-    pub(super) fn run(mut self) -> Outcome {
-        while !(self.is_stopping() && self.flights.is_empty()) {
+    /// Runs until the load stops.
+    pub(super) fn run(mut self) -> WorkerResult {
+        while !(self.is_stopping() && self.in_flight.is_empty()) {
             let done = self.step();
             if let Err(error) = done
                 && let Err(failure) = self.recover(&error)
             {
-                let node = self.attachment.target.name();
+                let node = self.connection.target.name();
                 self.shared.fail(format!("thread {} at {node}: {failure}", self.number));
                 break;
             }
         }
-        // As a good client does. The connection may be broken; either way it ends here.
-        let _ = self.attachment.client.disconnect();
-        self.outcome
+        // Disconnect cleanly. Errors are ignored because the connection may already be broken.
+        let _ = self.connection.client.disconnect();
+        self.result
     }
 
     fn is_stopping(&self) -> bool {
         self.shared.stop.load(Ordering::Relaxed)
     }
 
-    /// Sends a request if it is time for one, else awaits an answer.
-    fn step(&mut self) -> Result<(), Trouble> {
-        let room = self.flights.len() < self.shared.options.depth && !self.is_stopping();
+    /// Sends a request if one is due. Otherwise waits for a reply.
+    fn step(&mut self) -> Result<(), StepError> {
+        let can_send = self.in_flight.len() < self.shared.options.depth && !self.is_stopping();
         let now = Instant::now();
         if self.burst == 0 && now >= self.next_send {
             let depth = u32::try_from(self.shared.options.depth).unwrap_or(u32::MAX);
             self.burst = self.random.random_range(1..=depth);
             let interval = Duration::from_secs(1) / self.shared.options.pace;
-            // Time lost in a stall is not made up for.
+            // Do not catch up on time lost in a stall.
             self.next_send = (self.next_send + interval * self.burst).max(now);
         }
-        if room && self.burst > 0 {
+        if can_send && self.burst > 0 {
             self.burst -= 1;
-            if self.flights.is_empty() {
+            if self.in_flight.is_empty() {
                 self.quiet_since = now;
             }
             return self.send();
         }
-        if self.flights.is_empty() {
+        if self.in_flight.is_empty() {
             thread::sleep(self.next_send.saturating_duration_since(now));
             return Ok(());
         }
-        let (cookie, outcome) = self.attachment.client.receive()?;
-        let flight = self.flights.remove(&cookie).ok_or(ClientError::UnknownCookie(cookie))?;
+        let (cookie, outcome) = self.connection.client.receive()?;
+        let request = self.in_flight.remove(&cookie).ok_or(ClientError::UnknownCookie(cookie))?;
         match outcome {
-            Ok(reply) => self.take(flight, &reply),
+            Ok(reply) => self.on_reply(request, &reply),
             Err(refused) => {
-                self.give_up(flight);
-                Err(Trouble::Client(ClientError::Error(refused)))
+                self.record_lost(request);
+                Err(StepError::Client(ClientError::Error(refused)))
             }
         }
     }
 
-    fn send(&mut self) -> Result<(), Trouble> {
+    fn send(&mut self) -> Result<(), StepError> {
         match self.random.random_range(0..1000) {
             0..SHARED_PER_MILLE => self.send_shared(),
             SHARED_PER_MILLE..600 => self.send_read(),
             600..950 => self.send_write(),
             950..990 => self.send_zeroes(),
-            _ => self.transmit(Flight::Flush, &Command::Flush, &[]),
+            _ => self.transmit(InFlightRequest::Flush, &Command::Flush, &[]),
         }
     }
 
-    /// Some sectors of a region of `len`, in blocks more often than not.
+    /// Chooses a range in a region of `len` sectors. Most ranges start at a block boundary.
     fn choose(&mut self, len: usize, most: usize) -> Range<usize> {
         let sectors = match self.random.random_range(0..10) {
             0..5 => BLOCK_SECTORS,
@@ -193,49 +194,50 @@ impl Worker {
         start..start + sectors
     }
 
-    fn send_shared(&mut self) -> Result<(), Trouble> {
+    fn send_shared(&mut self) -> Result<(), StepError> {
         let sectors = self.choose(self.shared.options.shared_sectors, BLOCK_SECTORS);
         let (first, start) = (self.shared.options.shared_offset() / SECTOR, self.now());
         let (offset, len) = bytes_of(&(first + sectors.start..first + sectors.end));
         let value = self.random.random_bool(0.5).then(|| self.next_value());
-        let flight = Flight::Shared { sectors: sectors.clone(), start, value };
+        let request = InFlightRequest::Shared { sectors: sectors.clone(), start, value };
         let Some(value) = value else {
             let read = Command::Read { offset, len, dont_fragment: false };
-            return self.transmit(flight, &read, &[]);
+            return self.transmit(request, &read, &[]);
         };
         let mut payload = Vec::new();
         for sector in sectors {
             content(first + sector, value, &mut payload);
         }
-        self.transmit(flight, &Command::Write { offset, len }, &payload)
+        self.transmit(request, &Command::Write { offset, len }, &payload)
     }
 
-    fn send_read(&mut self) -> Result<(), Trouble> {
-        let sectors = self.choose(self.outcome.region.len(), 256);
+    fn send_read(&mut self) -> Result<(), StepError> {
+        let sectors = self.choose(self.result.region.len(), 256);
         let (offset, len) = self.bytes_at(&sectors);
         let read = Command::Read { offset, len, dont_fragment: false };
-        self.transmit(Flight::Read(ReadFlight::new(sectors)), &read, &[])
+        self.transmit(InFlightRequest::Read(InFlightRead::new(sectors)), &read, &[])
     }
 
-    fn send_write(&mut self) -> Result<(), Trouble> {
-        let sectors = self.choose(self.outcome.region.len(), 512);
-        // What two writes of one place leave, both under way, is not for the account to know.
-        if self.outcome.region.is_busy(sectors.clone()) {
+    fn send_write(&mut self) -> Result<(), StepError> {
+        let sectors = self.choose(self.result.region.len(), 512);
+        // The order of two overlapping in-flight writes is undefined, so the region could not track
+        // the result.
+        if self.result.region.is_busy(sectors.clone()) {
             return Ok(());
         }
         let value = self.next_value();
         let mut payload = Vec::new();
         for sector in sectors.clone() {
-            content(self.outcome.region.place(sector), value, &mut payload);
+            content(self.result.region.volume_sector(sector), value, &mut payload);
         }
         let (offset, len) = self.bytes_at(&sectors);
-        self.outcome.region.begin(sectors.clone(), value);
-        self.transmit(Flight::Mutation(sectors), &Command::Write { offset, len }, &payload)
+        self.result.region.begin(sectors.clone(), value);
+        self.transmit(InFlightRequest::Mutation(sectors), &Command::Write { offset, len }, &payload)
     }
 
-    fn send_zeroes(&mut self) -> Result<(), Trouble> {
-        let sectors = self.choose(self.outcome.region.len(), ZEROED_SECTORS_MAX);
-        if self.outcome.region.is_busy(sectors.clone()) {
+    fn send_zeroes(&mut self) -> Result<(), StepError> {
+        let sectors = self.choose(self.result.region.len(), ZEROED_SECTORS_MAX);
+        if self.result.region.is_busy(sectors.clone()) {
             return Ok(());
         }
         let (offset, len) = self.bytes_at(&sectors);
@@ -247,33 +249,38 @@ impl Worker {
             let no_hole = self.random.random();
             (Command::WriteZeroes { offset, len, no_hole }, sectors)
         };
-        self.outcome.region.begin(changed.clone(), ZERO);
-        self.transmit(Flight::Mutation(changed), &command, &[])
+        self.result.region.begin(changed.clone(), ZERO);
+        self.transmit(InFlightRequest::Mutation(changed), &command, &[])
     }
 
-    fn transmit(&mut self, flight: Flight, command: &Command, data: &[u8]) -> Result<(), Trouble> {
-        match self.attachment.client.send(command, data) {
+    fn transmit(
+        &mut self,
+        request: InFlightRequest,
+        command: &Command,
+        data: &[u8],
+    ) -> Result<(), StepError> {
+        match self.connection.client.send(command, data) {
             Ok(cookie) => {
-                self.flights.insert(cookie, flight);
+                self.in_flight.insert(cookie, request);
                 Ok(())
             }
             Err(error) => {
-                // Part of it may have gone out, with all that matters.
-                self.give_up(flight);
+                // The server may have received the request despite the error.
+                self.record_lost(request);
                 Err(error.into())
             }
         }
     }
 
-    /// A request is answered.
-    fn take(&mut self, flight: Flight, reply: &Reply) -> Result<(), Trouble> {
+    /// Checks and records the reply to a request.
+    fn on_reply(&mut self, request: InFlightRequest, reply: &Reply) -> Result<(), StepError> {
         self.note_answer();
-        let reads = self.flights.values_mut().filter_map(Flight::read_mut);
-        match flight {
-            Flight::Flush => {}
-            Flight::Mutation(sectors) => self.outcome.region.finish(sectors, reads),
-            Flight::Read(read) => self.outcome.region.check(&read, data(reply)?, reads)?,
-            Flight::Shared { sectors, start, value } => {
+        let reads = self.in_flight.values_mut().filter_map(InFlightRequest::read_mut);
+        match request {
+            InFlightRequest::Flush => {}
+            InFlightRequest::Mutation(sectors) => self.result.region.finish(sectors, reads),
+            InFlightRequest::Read(read) => self.result.region.check(&read, data(reply)?, reads)?,
+            InFlightRequest::Shared { sectors, start, value } => {
                 let end = Some(nanoseconds(self.shared.epoch));
                 let first = self.shared.options.shared_offset() / SECTOR;
                 for (number, sector) in sectors.enumerate() {
@@ -285,23 +292,25 @@ impl Worker {
                         }
                     };
                     let operation = Operation { write, value, start, end };
-                    self.outcome.history.push((sector, operation));
+                    self.result.history.push((sector, operation));
                 }
             }
         }
         Ok(())
     }
 
-    /// A request will not be answered.
-    fn give_up(&mut self, flight: Flight) {
-        self.outcome.lost += 1;
-        match flight {
-            Flight::Mutation(sectors) => self.outcome.region.lose(sectors),
-            Flight::Shared { sectors, start, value: Some(value) } => {
+    /// Records a request that will never be answered.
+    fn record_lost(&mut self, request: InFlightRequest) {
+        self.result.lost += 1;
+        match request {
+            InFlightRequest::Mutation(sectors) => self.result.region.lose(sectors),
+            InFlightRequest::Shared { sectors, start, value: Some(value) } => {
                 let operation = Operation { write: true, value, start, end: None };
-                self.outcome.history.extend(sectors.map(|sector| (sector, operation)));
+                self.result.history.extend(sectors.map(|sector| (sector, operation)));
             }
-            Flight::Read(_) | Flight::Flush | Flight::Shared { value: None, .. } => {}
+            InFlightRequest::Read(_)
+            | InFlightRequest::Flush
+            | InFlightRequest::Shared { value: None, .. } => {}
         }
     }
 
@@ -309,8 +318,8 @@ impl Worker {
         self.shared.answers[self.number].fetch_add(1, Ordering::Relaxed);
         let now = Instant::now();
         if now - self.quiet_since >= STALL_MIN {
-            self.outcome.stalls.push(Stall {
-                node: self.attachment.target.name().to_owned(),
+            self.result.stalls.push(Stall {
+                node: self.connection.target.name().to_owned(),
                 reconnected: self.reconnected,
                 begin: self.quiet_since,
                 end: now,
@@ -320,49 +329,51 @@ impl Worker {
         self.reconnected = false;
     }
 
-    /// Goes on after trouble that was to be expected.
+    /// Recovers from an expected error, by reconnecting if necessary.
     ///
     /// # Errors
-    /// It was not.
-    fn recover(&mut self, trouble: &Trouble) -> Result<(), String> {
-        let error = match trouble {
-            Trouble::Wrong(wrong) => return Err(wrong.clone()),
-            Trouble::Client(error) => error,
+    /// If the error was not expected.
+    fn recover(&mut self, error: &StepError) -> Result<(), String> {
+        let error = match error {
+            StepError::IllegalContent(wrong) => return Err(wrong.clone()),
+            StepError::Client(error) => error,
         };
-        let left = self.shared.lines[self.number].is_closed();
-        let ended = left || self.attachment.target.endings() != self.attachment.endings;
+        let left = self.shared.connections[self.number].is_closed();
+        let ended = left || self.connection.target.stop_count() != self.connection.stop_count;
         match error {
-            // A node that stops may say so before it closes the connection.
+            // A stopping node may reply with `ESHUTDOWN` before it closes the connection.
             ClientError::Error(reply) if reply.error == NbdError::Shutdown && ended => Ok(()),
             ClientError::Io(io)
                 if matches!(io.kind(), ErrorKind::WouldBlock | ErrorKind::TimedOut) =>
             {
-                Err(format!("no answer within {ANSWER_MAX:?} to {:?}", self.flights))
+                Err(format!("no answer within {ANSWER_MAX:?} to {:?}", self.in_flight))
             }
             ClientError::Io(_) | ClientError::Closed if ended => self.reconnect(),
             ClientError::Io(_) | ClientError::Closed => {
-                Err(format!("the connection broke though the node was not ended: {error:?}"))
+                Err(format!("the connection broke although the node was not stopped: {error:?}"))
             }
             _ => Err(format!("{error:?}")),
         }
     }
 
     fn reconnect(&mut self) -> Result<(), String> {
-        let flights: Vec<Flight> = self.flights.drain().map(|(_, flight)| flight).collect();
-        flights.into_iter().for_each(|flight| self.give_up(flight));
-        let (started, before, targets) = (Instant::now(), self.at, self.shared.targets.len());
-        let left = self.shared.lines[self.number].is_closed();
+        let in_flight: Vec<InFlightRequest> =
+            self.in_flight.drain().map(|(_, request)| request).collect();
+        in_flight.into_iter().for_each(|request| self.record_lost(request));
+        let (started, before, targets) =
+            (Instant::now(), self.target_index, self.shared.targets.len());
+        let left = self.shared.connections[self.number].is_closed();
         while !self.is_stopping() {
-            self.at = self.random.random_range(0..targets);
-            if left && self.at == before && targets > 1 {
+            self.target_index = self.random.random_range(0..targets);
+            if left && self.target_index == before && targets > 1 {
                 continue;
             }
-            match attach(&self.shared.targets[self.at], &self.shared.options.volume) {
-                Ok(mut attachment) => {
-                    let stream = attachment.client.stream().try_clone().ok();
-                    self.shared.lines[self.number].open(stream);
-                    self.attachment = attachment;
-                    self.outcome.reconnects += 1;
+            match attach(&self.shared.targets[self.target_index], &self.shared.options.volume) {
+                Ok(mut connection) => {
+                    let stream = connection.client.stream().try_clone().ok();
+                    self.shared.connections[self.number].open(stream);
+                    self.connection = connection;
+                    self.result.reconnects += 1;
                     self.reconnected = true;
                     return Ok(());
                 }
@@ -385,15 +396,15 @@ impl Worker {
         ((self.number as u64 + 1) << 40) | self.values
     }
 
-    /// Offset and length in the volume of sectors of the own region.
+    /// Converts sectors of the thread's own region to a byte offset and length in the volume.
     fn bytes_at(&self, sectors: &Range<usize>) -> (u64, u64) {
-        let place = |sector| self.outcome.region.place(sector);
-        bytes_of(&(place(sectors.start)..place(sectors.end)))
+        let index = |sector| self.result.region.volume_sector(sector);
+        bytes_of(&(index(sectors.start)..index(sectors.end)))
     }
 }
 
-impl Flight {
-    fn read_mut(&mut self) -> Option<&mut ReadFlight> {
+impl InFlightRequest {
+    fn read_mut(&mut self) -> Option<&mut InFlightRead> {
         match self {
             Self::Read(read) => Some(read),
             _ => None,
@@ -401,41 +412,40 @@ impl Flight {
     }
 }
 
-/// What a step can come to other than success.
 #[derive(Debug)]
-enum Trouble {
+enum StepError {
     Client(ClientError),
-    /// Content that cannot be there.
-    Wrong(String),
+    /// A reply had illegal content.
+    IllegalContent(String),
 }
 
-impl From<ClientError> for Trouble {
+impl From<ClientError> for StepError {
     fn from(error: ClientError) -> Self {
         Self::Client(error)
     }
 }
 
-impl From<String> for Trouble {
+impl From<String> for StepError {
     fn from(wrong: String) -> Self {
-        Self::Wrong(wrong)
+        Self::IllegalContent(wrong)
     }
 }
 
-fn attach(target: &Target, volume: &str) -> Result<Attachment, ClientError> {
-    // Read first: an end that comes later is then seen as one.
-    let endings = target.endings();
+fn attach(target: &Target, volume: &str) -> Result<Connection, ClientError> {
+    // Read the count before connecting, so that every later stop is detected.
+    let stop_count = target.stop_count();
     let (export, timeout) = (volume.to_owned(), ATTACH_MAX);
     let options = ConnectOptions { export, timeout, ..ConnectOptions::default() };
     let mut client = NbdClient::connect_with(target.address(), &options)?;
     client.stream().set_read_timeout(Some(ANSWER_MAX))?;
     client.stream().set_write_timeout(Some(ANSWER_MAX))?;
-    Ok(Attachment { client, target: target.clone(), endings })
+    Ok(Connection { client, target: target.clone(), stop_count })
 }
 
-fn data(reply: &Reply) -> Result<&[u8], Trouble> {
+fn data(reply: &Reply) -> Result<&[u8], StepError> {
     match reply {
         Reply::Data(data) => Ok(data),
-        other => Err(Trouble::Wrong(format!("a read was answered with {other:?}"))),
+        other => Err(StepError::IllegalContent(format!("a read was answered with {other:?}"))),
     }
 }
 
