@@ -1,4 +1,4 @@
-//! What a written sector looks like: its bytes say which operation wrote it, and where.
+//! Sector content that identifies the operation that wrote it, the volume and the sector number.
 
 use nbd_store::VolumeId;
 
@@ -7,13 +7,11 @@ use crate::history::Value;
 const SECTOR: usize = 512;
 const _: () = assert!(SECTOR as u64 == crate::history::SECTOR_BYTES);
 
-/// A sector whose bytes no operation can have written there.
+/// A sector whose content no operation wrote to that location.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("sector {sector} of volume {volume} holds what nobody wrote there")]
-pub struct Garbled {
-    /// The volume.
+#[error("sector {sector} of volume {volume} holds data that was never written there")]
+pub struct CorruptSector {
     pub volume: VolumeId,
-    /// The sector.
     pub sector: u64,
 }
 
@@ -25,7 +23,7 @@ fn pattern(value: Value, volume: VolumeId, sector: u64, word: usize) -> u64 {
     }
 }
 
-/// Fills whole sectors from `first` on with `value`.
+/// Fills whole sectors with `value`, starting at the sector number `first`.
 pub fn fill(buffer: &mut [u8], value: Value, volume: VolumeId, first: u64) {
     for (sector, bytes) in (first..).zip(buffer.chunks_exact_mut(SECTOR)) {
         for (n, word) in bytes.as_chunks_mut::<8>().0.iter_mut().enumerate() {
@@ -34,23 +32,23 @@ pub fn fill(buffer: &mut [u8], value: Value, volume: VolumeId, first: u64) {
     }
 }
 
-/// The values of whole sectors from `first` on.
+/// Decodes the values of whole sectors, starting at the sector number `first`.
 ///
 /// # Errors
-/// A sector is neither all zeroes nor as [`fill`] leaves it.
-pub fn values(buffer: &[u8], volume: VolumeId, first: u64) -> Result<Vec<Value>, Garbled> {
+/// If a sector is neither all zeroes nor the output of [`fill`].
+pub fn values(buffer: &[u8], volume: VolumeId, first: u64) -> Result<Vec<Value>, CorruptSector> {
     let sectors = (first..).zip(buffer.chunks_exact(SECTOR));
     sectors.map(|(sector, bytes)| value_of(bytes, volume, sector)).collect()
 }
 
-fn value_of(bytes: &[u8], volume: VolumeId, sector: u64) -> Result<Value, Garbled> {
+fn value_of(bytes: &[u8], volume: VolumeId, sector: u64) -> Result<Value, CorruptSector> {
     let words = bytes.as_chunks::<8>().0;
     let value = Value(u64::from_le_bytes(words[0]));
-    let sound = words.iter().enumerate().all(|(n, word)| {
+    let valid = words.iter().enumerate().all(|(n, word)| {
         let expected = if value == Value::ZERO { 0 } else { pattern(value, volume, sector, n) };
         u64::from_le_bytes(*word) == expected
     });
-    if sound { Ok(value) } else { Err(Garbled { volume, sector }) }
+    if valid { Ok(value) } else { Err(CorruptSector { volume, sector }) }
 }
 
 #[cfg(test)]
@@ -58,7 +56,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn sectors_tell_who_wrote_them_and_damage_shows() {
+    fn values_round_trip_and_damage_is_detected() {
         let volume = VolumeId(7);
         let mut buffer = vec![0; 3 * SECTOR];
         fill(&mut buffer[SECTOR..], Value(9), volume, 41);

@@ -1,4 +1,4 @@
-//! What a world can turn out to have broken.
+//! The ways in which a simulation run can fail.
 
 use std::fmt;
 
@@ -10,131 +10,79 @@ use crate::history::{OperationId, Value};
 use crate::linear::Violation;
 use crate::time::SimTime;
 
-/// A promise that was broken.
+/// A violated safety or liveness property.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum Breach {
-    /// What clients saw cannot be explained.
+pub enum FailureKind {
     #[error("not linearizable: {0}")]
     NotLinearizable(Box<Violation>),
-    /// The checker gave up.
-    #[error("the history of sector {sector} of volume {volume} is too tangled to be judged")]
+    /// The linearizability search exceeded its limits.
+    #[error("the history of sector {sector} of volume {volume} is too complex to check")]
     Undecided {
-        /// The volume, counted from 0.
+        /// Index of the volume.
         volume: usize,
-        /// The sector.
         sector: u64,
     },
-    /// Two leaders in one term.
     #[error("replicas {leaders:?} both lead in term {term}")]
     TwoLeaders {
-        /// The term.
         term: Term,
-        /// Who was seen first, and who was seen then.
+        /// In the order in which they were observed.
         leaders: [ReplicaId; 2],
     },
-    /// Two replicas hold different entries for committed.
-    #[error("replica {replica} has another entry {index} committed than its peers, or none")]
-    CommittedDiffer {
-        /// The replica.
-        replica: ReplicaId,
-        /// The entry.
-        index: LogIndex,
-    },
-    /// A vote that was on stable storage is not there after a restart.
+    /// Two replicas committed different entries at the same index.
+    #[error("committed entry {index} of replica {replica} is missing or differs from its peers")]
+    CommittedDiffer { replica: ReplicaId, index: LogIndex },
+    /// A durable term or vote is missing after a restart.
     #[error("after a restart the newest term is {found}, before it was {before:?}")]
     VoteLost {
-        /// As it was on stable storage.
+        /// The durable state before the restart.
         before: HardState,
-        /// As it was found.
+        /// The term after the restart.
         found: Term,
     },
-    /// An entry that was on stable storage is not there after a restart.
+    /// A durable entry is missing after a restart.
     #[error("entry {index} of term {term} is gone after a restart")]
-    EntryLost {
-        /// The entry.
-        index: LogIndex,
-        /// Its term.
-        term: Term,
-    },
-    /// A mutation was answered and had no effect.
+    EntryLost { index: LogIndex, term: Term },
     #[error("operation {0:?} was answered, but its command never took effect")]
     AnsweredWithoutEffect(OperationId),
-    /// A mutation was accepted that the log forbids.
-    #[error("mutation {seq} of session {session} was accepted in epoch {epoch}, against the log")]
-    WrongVerdict {
-        /// The session.
+    /// A replica accepted a mutation that the reference model rejects.
+    #[error("mutation {seq} of session {session} was wrongly accepted in epoch {epoch}")]
+    WronglyAccepted {
         session: nbd_store::SessionId,
-        /// The epoch of the attachment that sent it.
+        /// The epoch of the attachment that sent the mutation.
         epoch: nbd_store::Epoch,
-        /// Its number.
         seq: u64,
     },
-    /// A mutation that cannot fail was rejected by the log.
+    /// The log rejected a valid mutation.
     #[error("operation {0:?} was rejected: {1}")]
     Rejected(OperationId, nbd_store::Rejection),
-    /// The log forgot a session that nobody ended.
+    /// A session disappeared although it was never closed.
     #[error("the session of client {0} is gone")]
     SessionLost(u32),
-    /// A replica holds something else than what was committed.
+    /// A replica's data differs from the committed data.
     #[error("node {node} holds {found:?} in sector {sector} of volume {volume}, not {expected:?}")]
-    ReplicaDiffers {
-        /// The node.
-        node: usize,
-        /// The volume.
-        volume: VolumeId,
-        /// The sector.
-        sector: u64,
-        /// What was committed.
-        expected: Value,
-        /// What is there.
-        found: Value,
-    },
-    /// A replica has other volumes than the log has made.
+    ReplicaDiffers { node: usize, volume: VolumeId, sector: u64, expected: Value, found: Value },
+    /// A replica's list of volumes differs from the committed list.
     #[error("node {node} has volumes {found:?}, not {expected:?}")]
     CatalogueDiffers {
-        /// The node.
         node: usize,
-        /// What the log has made: names, and sizes in sectors.
+        /// Id, name and size in sectors of each committed volume.
         expected: Vec<(VolumeId, (String, u64))>,
-        /// What is there.
         found: Vec<(VolumeId, (String, u64))>,
     },
-    /// A replica keeps chunks of a volume that is gone.
     #[error("node {node} keeps chunks of volume {volume}, which was deleted")]
-    ChunksKept {
-        /// The node.
-        node: usize,
-        /// The volume.
-        volume: VolumeId,
-    },
-    /// A replica's volume cannot be read, or holds what nobody wrote.
+    ChunksKept { node: usize, volume: VolumeId },
+    /// A replica's volume cannot be read, or holds data that was never written.
     #[error("node {node}: {reason}")]
-    Unreadable {
-        /// The node.
-        node: usize,
-        /// Why.
-        reason: String,
-    },
-    /// Replicas keep different books.
+    Unreadable { node: usize, reason: String },
+    /// The chunk metadata of two replicas differs.
     #[error("digests of shard {shard} differ between nodes {nodes:?}")]
-    DigestsDiffer {
-        /// The shard.
-        shard: ShardId,
-        /// Two nodes that differ.
-        nodes: [usize; 2],
-    },
-    /// A node does not start again.
+    DigestsDiffer { shard: ShardId, nodes: [usize; 2] },
     #[error("node {node} does not start: {reason}")]
-    StartFailed {
-        /// The node.
-        node: usize,
-        /// Why.
-        reason: String,
-    },
-    /// One disk hangs, and writes wait for it although a majority has them.
-    #[error("no write was answered for {0} ms although the disk of one node alone hangs")]
+    StartFailed { node: usize, reason: String },
+    /// Writes wait for one hung disk although a majority has stored them.
+    #[error("no write was answered for {0} ms although only one node's disk hangs")]
     WaitsForOneDisk(u64),
-    /// Everything is healed, and still something does not come to an end.
+    /// The cluster makes no progress although all faults are healed.
     #[error("stuck: {0}")]
     Stuck(String),
     /// An assertion failed.
@@ -142,17 +90,15 @@ pub enum Breach {
     Panicked(String),
 }
 
-/// A broken promise, and when it showed.
+/// A violated property, and the time at which it was detected.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Failure {
-    /// When.
     pub at: SimTime,
-    /// What.
-    pub breach: Breach,
+    pub kind: FailureKind,
 }
 
 impl fmt::Display for Failure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "at {}: {}", self.at, self.breach)
+        write!(f, "at {}: {}", self.at, self.kind)
     }
 }

@@ -1,11 +1,10 @@
-//! What clients asked for and what they were told.
+//! The history of client requests and replies.
 
 use std::ops::Range;
 
-/// Bytes of a sector: the unit that is one register.
+/// Size of a sector. Each sector is checked as one register.
 pub const SECTOR_BYTES: u64 = 512;
 
-/// Sectors of a block.
 const BLOCK_SECTORS: u64 = 8;
 
 /// The sectors that a trim of `range` clears: whole blocks only. A volume of `size` sectors can end
@@ -17,69 +16,65 @@ pub const fn trimmed(range: &Range<u64>, size: u64) -> Range<u64> {
     start..if end > start { end } else { start }
 }
 
-/// A place in the one order of everything that clients saw.
+/// A logical timestamp. All requests and replies have one total order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Moment(pub u64);
 
 impl Moment {
-    /// Before everything.
+    /// Earlier than every operation.
     pub const START: Self = Self(0);
-    /// After everything.
+    /// Later than every operation.
     pub const END: Self = Self(u64::MAX);
 }
 
-/// What a sector holds: the number of the operation that wrote it, or zeroes.
+/// The content of a sector: the number of the operation that wrote it, or zero.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Value(pub u64);
 
 impl Value {
-    /// Never written, trimmed or zeroed.
+    /// The value of an unwritten, trimmed or zeroed sector.
     pub const ZERO: Self = Self(0);
 }
 
-/// What a client asked for. Ranges are in sectors.
+/// A client's request. Ranges are in sectors.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Action {
     /// Writes this operation's value to each sector.
     Write(Range<u64>),
     /// Trims or writes zeroes.
     Zero(Range<u64>),
-    /// Reads; what was found is here once it was answered.
+    /// A read, and the returned values once it is answered.
     Read(Range<u64>, Vec<Value>),
 }
 
 /// How an operation ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum End {
-    /// It was answered then.
+    /// The reply arrived at this moment.
     Answered(Moment),
-    /// Never answered. If it has an effect, that comes before this moment.
+    /// No reply arrived. The operation can take effect only before this moment.
     Unknown(Moment),
 }
 
-/// One operation.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Operation {
-    /// The volume, counted from 0.
+    /// Index of the volume.
     pub volume: usize,
-    /// Who asked.
     pub client: u32,
-    /// What for.
     pub action: Action,
-    /// When.
+    /// When the client sent the request.
     pub asked: Moment,
-    /// How it ended.
     pub end: End,
 }
 
-/// Everything that clients asked for, in order. Operation `n` writes the value `n + 1`.
+/// All client operations, in order of invocation. Operation `n` writes the value `n + 1`.
 #[derive(Debug, Default)]
 pub struct History {
     operations: Vec<Operation>,
     moment: u64,
 }
 
-/// Names an operation in its history.
+/// The index of an operation in its history.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct OperationId(pub usize);
 
@@ -90,7 +85,7 @@ impl OperationId {
         Value(self.0 as u64 + 1)
     }
 
-    /// The operation that writes this value; zeroes have none of their own.
+    /// The operation that writes this value. `None` for zero, which is not unique.
     #[must_use]
     pub fn of(value: Value) -> Option<Self> {
         Some(Self(usize::try_from(value.0.checked_sub(1)?).ok()?))
@@ -98,13 +93,13 @@ impl OperationId {
 }
 
 impl History {
-    /// A moment of its own.
+    /// Returns a new, unique timestamp.
     pub fn moment(&mut self) -> Moment {
         self.moment += 1;
         Moment(self.moment)
     }
 
-    /// A client asks.
+    /// Records the start of an operation.
     pub fn ask(&mut self, client: u32, volume: usize, action: Action) -> OperationId {
         let asked = self.moment();
         let end = End::Unknown(Moment::END);
@@ -112,10 +107,10 @@ impl History {
         OperationId(self.operations.len() - 1)
     }
 
-    /// A client is answered.
+    /// Records the reply to an operation. `found` holds the values that a read returned.
     ///
     /// # Panics
-    /// If it was answered before.
+    /// If the operation was already answered.
     pub fn answer(&mut self, id: OperationId, found: Vec<Value>) {
         let now = self.moment();
         let operation = &mut self.operations[id.0];
@@ -126,8 +121,8 @@ impl History {
         }
     }
 
-    /// The end of a volume is cut off: those sectors are zeroes from this moment on.
-    pub fn cut_off(&mut self, volume: usize, sectors: Range<u64>) {
+    /// Records that a volume shrank. The removed sectors count as zeroes from now on.
+    pub fn shrunk(&mut self, volume: usize, sectors: Range<u64>) {
         let (asked, end) = (self.moment(), End::Answered(self.moment()));
         let action = Action::Zero(sectors);
         self.operations.push(Operation { volume, client: u32::MAX, action, asked, end });
@@ -138,14 +133,14 @@ impl History {
         self.operations[id.0].action = Action::Zero(sectors);
     }
 
-    /// The log has refused a mutation: it has no effect, and never will.
+    /// Records that the log rejected a mutation, so that it can never take effect.
     pub fn refused(&mut self, id: OperationId) {
         if let Action::Write(range) | Action::Zero(range) = &mut self.operations[id.0].action {
             *range = 0..0;
         }
     }
 
-    /// A volume is gone: nothing that was not answered takes effect on it any more.
+    /// Records that a volume was deleted, which fences all its unanswered operations.
     pub fn deleted(&mut self, volume: usize) {
         let of = |(at, operation): (usize, &Operation)| {
             (operation.volume == volume).then_some(OperationId(at))
@@ -154,7 +149,7 @@ impl History {
         all.into_iter().for_each(|id| self.fence(id));
     }
 
-    /// From now on the operation, if it was never answered, cannot take effect any more.
+    /// Records that an unanswered operation can no longer take effect.
     pub fn fence(&mut self, id: OperationId) {
         let now = self.moment();
         if let End::Unknown(end) = &mut self.operations[id.0].end {
@@ -162,7 +157,6 @@ impl History {
         }
     }
 
-    /// All operations.
     #[must_use]
     pub fn operations(&self) -> &[Operation] {
         &self.operations

@@ -1,7 +1,7 @@
-//! What the cluster as a whole has committed, and what that must have come to.
+//! The global record of committed entries, and the state that they must produce.
 //!
-//! Replicas tell what they log and how far it is committed; here it is compared, and applied once
-//! more to a model that is too simple to be wrong.
+//! The ledger observes each replica's log writes and commit index, and checks that replicas agree.
+//! It also applies each committed entry to a simple reference model.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -14,7 +14,7 @@ use nbd_store::command::CreateVolumeBody;
 use nbd_store::{CommandHeader, CommandKind, Epoch, Owner, RaftRecovered, SessionId, VolumeId};
 
 use crate::content;
-use crate::failure::Breach;
+use crate::failure::FailureKind;
 use crate::history::{self, SECTOR_BYTES, Value};
 
 /// A committed entry.
@@ -25,33 +25,33 @@ struct Entry {
     data: Bytes,
 }
 
-/// What one replica has in its log, as far as it said so.
+/// A copy of one replica's log, built from its log writes.
 #[derive(Debug, Default)]
-pub struct Mirror {
-    /// Entries by index; those found at a start have no data unless their fate was open.
+pub struct LogMirror {
+    /// Entries by index. Recovered entries have data only if they were not known to be committed.
     entries: BTreeMap<u64, (Term, EntryKind, Option<Bytes>)>,
-    /// Compared up to here.
+    /// The last index that was compared with the ledger.
     compared: u64,
     /// The newest hard state that is on stable storage.
     durable_state: HardState,
     /// Entries on stable storage: index and term.
     durable: BTreeMap<u64, Term>,
     /// Appends not yet on stable storage, oldest first.
-    under_way: Vec<UnderWay>,
+    in_flight: Vec<InFlightAppend>,
 }
 
-/// An append: its number, the hard state and the entries in it.
-type UnderWay = (u64, Option<HardState>, Vec<(u64, Term)>);
+/// An append: its ready number, its hard state, and the index and term of each entry.
+type InFlightAppend = (u64, Option<HardState>, Vec<(u64, Term)>);
 
-impl Mirror {
-    /// The log of a replica that starts with what its store found.
+impl LogMirror {
+    /// Builds the mirror from the state that a replica recovered at start-up.
     #[must_use]
     pub fn of(raft: &RaftRecovered) -> Self {
         let mut mirror = Self { compared: raft.compacted.0.0, ..Self::default() };
-        for place in &raft.kept {
-            let kind = nbd_shard::raft_kind(place.kind);
-            mirror.entries.insert(place.index.0, (place.term, kind, None));
-            mirror.durable.insert(place.index.0, place.term);
+        for location in &raft.kept {
+            let kind = nbd_shard::raft_kind(location.kind);
+            mirror.entries.insert(location.index.0, (location.term, kind, None));
+            mirror.durable.insert(location.index.0, location.term);
         }
         for entry in &raft.tail {
             let kind = nbd_shard::raft_kind(entry.kind);
@@ -65,44 +65,44 @@ impl Mirror {
         mirror
     }
 
-    /// The replica hands a log write out.
+    /// Records a log write that the replica has issued.
     pub fn write(&mut self, write: &LogWrite) {
-        // Copies change nothing.
+        // Relocated copies of entries do not change the log's content.
         let Some(ready) = write.ready else { return };
         if let Some(first) = write.entries.first() {
             self.entries.split_off(&first.index.0);
         }
-        let mut places = Vec::new();
+        let mut entry_ids = Vec::new();
         for entry in &write.entries {
             let known = (entry.term, entry.kind, Some(entry.data.clone()));
             self.entries.insert(entry.index.0, known);
-            places.push((entry.index.0, entry.term));
+            entry_ids.push((entry.index.0, entry.term));
         }
-        self.under_way.push((ready.0, write.hard_state, places));
+        self.in_flight.push((ready.0, write.hard_state, entry_ids));
     }
 
-    /// Everything up to this log write is on stable storage.
+    /// Records that all log writes up to the number `ready` are durable.
     pub fn persisted(&mut self, ready: u64) {
-        while self.under_way.first().is_some_and(|(number, ..)| *number <= ready) {
-            let (_, hard_state, places) = self.under_way.remove(0);
+        while self.in_flight.first().is_some_and(|(number, ..)| *number <= ready) {
+            let (_, hard_state, entry_ids) = self.in_flight.remove(0);
             self.durable_state = hard_state.unwrap_or(self.durable_state);
-            if let Some((first, _)) = places.first() {
+            if let Some((first, _)) = entry_ids.first() {
                 self.durable.split_off(first);
             }
-            self.durable.extend(places);
+            self.durable.extend(entry_ids);
         }
     }
 
-    /// The replica's log was replaced by a snapshot.
+    /// Records that a snapshot replaced the replica's log.
     pub fn installed(&mut self, index: LogIndex) {
         *self = Self { compared: index.0, durable_state: self.durable_state, ..Self::default() };
     }
 
-    /// Compares what a replica finds at its start with what it had on stable storage at its end.
+    /// Compares the recovered state with the state that was durable before the replica stopped.
     ///
     /// # Errors
-    /// A vote or an entry that was promised is not there.
-    pub fn check_kept(&self, found: &RaftRecovered) -> Result<(), Breach> {
+    /// If a durable vote or entry is missing.
+    pub fn check_kept(&self, found: &RaftRecovered) -> Result<(), FailureKind> {
         let state = found.hard_state;
         let before = self.durable_state;
         if state.term < before.term
@@ -110,46 +110,43 @@ impl Mirror {
                 && before.vote.is_some()
                 && ReplicaId::new(state.vote) != before.vote)
         {
-            return Err(Breach::VoteLost { before, found: state.term });
+            return Err(FailureKind::VoteLost { before, found: state.term });
         }
         let (compacted, _) = found.compacted;
         let last = compacted.0 + found.terms.len() as u64;
         for (&index, &term) in self.durable.range(compacted.0 + 1..) {
             let at = usize::try_from(index - compacted.0 - 1).unwrap_or(usize::MAX);
-            // What was being written over it may be there instead.
-            let replaced = self
-                .under_way
-                .iter()
-                .any(|(_, _, places)| places.first().is_some_and(|(first, _)| *first <= index));
+            // An in-flight append may have replaced the entry.
+            let replaced = self.in_flight.iter().any(|(_, _, entry_ids)| {
+                entry_ids.first().is_some_and(|(first, _)| *first <= index)
+            });
             if !replaced && (index > last || found.terms.get(at) != Some(&term)) {
-                return Err(Breach::EntryLost { index: LogIndex(index), term });
+                return Err(FailureKind::EntryLost { index: LogIndex(index), term });
             }
         }
         Ok(())
     }
 }
 
-/// A session as the model has it.
+/// A session in the reference model.
 #[derive(Debug, Clone)]
 struct Session {
     epoch: Epoch,
     volume: VolumeId,
     owner: Owner,
-    /// Numbers of its mutations, and whether they were done or refused.
+    /// Sequence numbers of the session's mutations, and whether each was accepted.
     applied: BTreeMap<u64, bool>,
 }
 
-/// Something that befell a volume as a whole.
+/// A change to a volume that the client history must reflect.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Change {
-    /// It became smaller.
-    CutOff {
-        /// The volume.
+pub enum VolumeChange {
+    /// The volume shrank.
+    Shrunk {
         volume: VolumeId,
-        /// What it has no more.
+        /// The removed sectors.
         sectors: Range<u64>,
     },
-    /// It is gone.
     Deleted(VolumeId),
     /// A trim cleared these sectors. They depend on the volume's size when the entry is applied.
     Trimmed {
@@ -162,24 +159,23 @@ pub enum Change {
     },
 }
 
-/// What applying every committed entry once comes to.
+/// The reference model: the result of applying every committed entry once.
 #[derive(Debug, Default)]
 struct Model {
     sessions: BTreeMap<SessionId, Session>,
-    /// Numbers of every mutation that had an effect, of sessions that are gone as well.
+    /// Every mutation that took effect, including those of closed sessions.
     effects: BTreeSet<(SessionId, u64)>,
     sectors: BTreeMap<(VolumeId, u64), Value>,
-    /// Volumes that there are: their names, and their sizes in sectors.
+    /// Name and size in sectors of each existing volume.
     volumes: BTreeMap<VolumeId, (String, u64)>,
-    /// How many there ever were.
+    /// Number of volumes ever created.
     created: u64,
-    /// Changes that were not handed out yet, each with the index of its entry.
-    changes: Vec<(LogIndex, Change)>,
-    /// Every mutation whose verdict is that it is done, by the epoch it was sent in.
+    /// Changes that `take_changes` has not returned yet, each with the index of its entry.
+    changes: Vec<(LogIndex, VolumeChange)>,
+    /// Every accepted mutation, with the epoch in which it was sent.
     done: BTreeSet<(SessionId, Epoch, u64)>,
 }
 
-/// One shard.
 #[derive(Debug, Default)]
 struct Shard {
     /// Highest index that a serving leader has applied. Clients see an entry's effect from then on,
@@ -190,30 +186,30 @@ struct Shard {
     model: Model,
 }
 
-/// All shards.
+/// The committed entries and the reference model of each shard.
 #[derive(Debug, Default)]
 pub struct Ledger {
     shards: BTreeMap<ShardId, Shard>,
 }
 
 impl Ledger {
-    /// Looks at a replica after a step.
+    /// Checks a replica after a step, and records its newly committed entries.
     ///
     /// # Errors
-    /// Two leaders of one term, or committed entries that differ.
+    /// If a term has two leaders, or committed entries differ.
     pub fn observe<R>(
         &mut self,
         id: ReplicaId,
         replica: &ShardReplica<R>,
-        mirror: &mut Mirror,
-    ) -> Result<(), Breach> {
+        mirror: &mut LogMirror,
+    ) -> Result<(), FailureKind> {
         let brief = replica.brief();
         let number = replica.shard();
         let shard = self.shards.entry(number).or_default();
         if brief.role == Role::Leader {
             let leader = *shard.leaders.entry(brief.term).or_insert(id);
             if leader != id {
-                return Err(Breach::TwoLeaders { term: brief.term, leaders: [leader, id] });
+                return Err(FailureKind::TwoLeaders { term: brief.term, leaders: [leader, id] });
             }
         }
         while mirror.compared < brief.committed.0 {
@@ -235,7 +231,7 @@ impl Ledger {
         at.zip(entries).and_then(|(at, entries)| entries.get(at)).map_or(Term::ZERO, |e| e.term)
     }
 
-    /// The last committed entry that anybody knows of.
+    /// The highest index that any replica has committed.
     #[must_use]
     pub fn last(&self, shard: ShardId) -> LogIndex {
         LogIndex(self.shards.get(&shard).map_or(0, |shard| shard.committed.len() as u64))
@@ -248,22 +244,22 @@ impl Ledger {
         shard.is_some_and(|shard| shard.model.effects.contains(&(session, seq)))
     }
 
-    /// Whether the log says that a mutation sent in this epoch is done.
+    /// Whether the model accepted this mutation in this epoch.
     #[must_use]
     pub fn is_done(&self, shard: ShardId, session: SessionId, epoch: Epoch, seq: u64) -> bool {
         let shard = self.shards.get(&shard);
         shard.is_some_and(|shard| shard.model.done.contains(&(session, epoch, seq)))
     }
 
-    /// The volumes that there must be once everything committed is applied: their names, and their
-    /// sizes in sectors.
+    /// Name and size in sectors of each volume that must exist once all committed entries are
+    /// applied.
     #[must_use]
     pub fn volumes(&self, shard: ShardId) -> BTreeMap<VolumeId, (String, u64)> {
         self.shards.get(&shard).map(|shard| shard.model.volumes.clone()).unwrap_or_default()
     }
 
     /// Changes of volumes that became visible to clients since the last call.
-    pub fn take_changes(&mut self) -> Vec<Change> {
+    pub fn take_changes(&mut self) -> Vec<VolumeChange> {
         let seen = |shard: &mut Shard| {
             let served = shard.served;
             let changes = &mut shard.model.changes;
@@ -273,7 +269,7 @@ impl Ledger {
         self.shards.values_mut().flat_map(seen).collect()
     }
 
-    /// What a volume's sectors must hold once everything committed is applied.
+    /// The expected values of a volume's sectors once all committed entries are applied.
     #[must_use]
     pub fn content(&self, shard: ShardId, volume: VolumeId, sectors: u64) -> Vec<Value> {
         let known = self.shards.get(&shard).map(|shard| &shard.model.sectors);
@@ -289,10 +285,10 @@ impl Shard {
         id: ReplicaId,
         index: u64,
         entry: Option<&(Term, EntryKind, Option<Bytes>)>,
-    ) -> Result<(), Breach> {
-        let differ = || Breach::CommittedDiffer { replica: id, index: LogIndex(index) };
+    ) -> Result<(), FailureKind> {
+        let differ = || FailureKind::CommittedDiffer { replica: id, index: LogIndex(index) };
         let (term, kind, data) = entry.ok_or_else(differ)?;
-        let at = usize::try_from(index - 1).expect("a world is small");
+        let at = usize::try_from(index - 1).expect("the index fits in usize");
         match self.committed.get(at) {
             Some(known) => {
                 let same_data = data.as_ref().is_none_or(|data| *data == known.data);
@@ -363,7 +359,7 @@ impl Model {
         }
     }
 
-    /// No world reaches a limit, and none names a key twice.
+    /// Ignores limits and idempotency keys, because no run reaches a limit or reuses a key.
     fn create(&mut self, shard: ShardId, header: &CommandHeader, body: &[u8]) {
         let Ok(body) = CreateVolumeBody::decode(body) else { return };
         if self.volumes.values().any(|(name, _)| name == body.name) {
@@ -383,14 +379,14 @@ impl Model {
             for sector in sectors.clone() {
                 self.sectors.insert((volume, sector), Value::ZERO);
             }
-            self.changes.push((index, Change::CutOff { volume, sectors }));
+            self.changes.push((index, VolumeChange::Shrunk { volume, sectors }));
         }
     }
 
     fn delete(&mut self, index: LogIndex, header: &CommandHeader) {
         if self.volumes.remove(&header.volume).is_some() {
             self.sessions.retain(|_, session| session.volume != header.volume);
-            self.changes.push((index, Change::Deleted(header.volume)));
+            self.changes.push((index, VolumeChange::Deleted(header.volume)));
         }
     }
 
@@ -422,7 +418,7 @@ impl Model {
             CommandKind::Trim => {
                 let sectors = history::trimmed(&(first..end), size / SECTOR_BYTES);
                 let (session, seq) = (header.session, header.seq);
-                let change = Change::Trimmed { session, seq, sectors: sectors.clone() };
+                let change = VolumeChange::Trimmed { session, seq, sectors: sectors.clone() };
                 self.changes.push((index, change));
                 sectors
             }
@@ -464,17 +460,20 @@ mod tests {
     }
 
     #[test]
-    fn clients_see_that_a_volume_is_shorter_once_a_serving_leader_has_applied_it() {
+    fn a_shrink_is_visible_once_a_serving_leader_has_applied_it() {
         let mut ledger = volume(16);
         serve(&mut ledger, 1);
         assert_eq!(ledger.take_changes(), []);
         serve(&mut ledger, 2);
-        assert_eq!(ledger.take_changes(), [Change::CutOff { volume: VOLUME, sectors: 16..24 }]);
+        assert_eq!(
+            ledger.take_changes(),
+            [VolumeChange::Shrunk { volume: VOLUME, sectors: 16..24 }]
+        );
         assert_eq!(ledger.take_changes(), []);
     }
 
     #[test]
-    fn a_trim_clears_what_a_volume_has_of_its_last_block() {
+    fn a_trim_clears_the_partial_last_block() {
         let mut ledger = volume(17);
         let (session, epoch) = (SessionId(1), Epoch::FIRST);
         let owner = Owner { node: 1, incarnation: 1 };
@@ -483,7 +482,7 @@ mod tests {
         commit(&mut ledger, 4, encode_trim(session, epoch, 1, VOLUME, offset, len));
         serve(&mut ledger, 4);
         let sectors = 16..17;
-        let trimmed = Change::Trimmed { session, seq: 1, sectors };
+        let trimmed = VolumeChange::Trimmed { session, seq: 1, sectors };
         assert_eq!(ledger.take_changes().last(), Some(&trimmed));
     }
 }

@@ -1,4 +1,4 @@
-//! A whole cluster in one thread from one seed.
+//! Deterministic simulation of a whole cluster in one thread. The seed determines the entire run.
 
 pub mod content;
 pub mod failure;

@@ -1,9 +1,8 @@
-//! Whether what clients saw can be explained: is each sector one linearizable register?
+//! Checks that each sector behaves as a linearizable register.
 //!
-//! Every write has a value of its own, so that for most sectors a look at *zones* decides (Gibbons
-//! and Korach): a value that was surely there at two moments was there in between, and no other
-//! value may have been there then. Zeroes have no name of their own; where they can be of more than
-//! one origin, a search over all possible orders decides.
+//! Every write has a unique value, so the zone test of Gibbons and Korach decides most sectors. If
+//! a register held a value at two moments, it cannot have held another value in between. Zero is
+//! not unique. If a read of zero can come from several writes, the checker searches all orders.
 
 mod search;
 mod zones;
@@ -16,13 +15,13 @@ use crate::history::{Action, End, Moment, Operation, OperationId, Value};
 /// A write of one register.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Write {
-    /// `None` for what was there at the beginning.
+    /// `None` for the initial value.
     id: Option<OperationId>,
     value: Value,
-    asked: Moment,
-    /// Its effect comes before this.
+    start: Moment,
+    /// The write takes effect before this moment.
     end: Moment,
-    /// Whether it has an effect at all: it was answered, or its value was seen.
+    /// Whether the write was answered, and so must have taken effect.
     certain: bool,
 }
 
@@ -31,59 +30,52 @@ struct Write {
 struct Read {
     id: OperationId,
     value: Value,
-    asked: Moment,
+    start: Moment,
     end: Moment,
 }
 
-/// Everything that was done to one register.
+/// All operations on one sector.
 #[derive(Debug, Clone, Default)]
 struct Register {
     writes: Vec<Write>,
     reads: Vec<Read>,
 }
 
-/// What the checker found.
+/// The result of the linearizability check.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Verdict {
-    /// There is an order that explains everything.
     Linearizable,
-    /// There is none.
     Violation(Violation),
-    /// The search became too large: nothing is known of this sector.
+    /// The search exceeded its limits, so the result for this sector is unknown.
     Undecided {
-        /// The volume, counted from 0.
+        /// Index of the volume.
         volume: usize,
-        /// The sector.
         sector: u64,
     },
 }
 
-/// A sector whose history nothing explains.
+/// A sector whose history is not linearizable.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Violation {
-    /// The volume, counted from 0.
+    /// Index of the volume.
     pub volume: usize,
-    /// The sector.
     pub sector: u64,
-    /// What is wrong.
     pub reason: Reason,
-    /// Everything that was done to the sector, in the order of asking.
+    /// All operations on the sector, in order of invocation.
     pub operations: Vec<(OperationId, Operation)>,
 }
 
-/// Why no order explains a sector's history.
+/// Why a sector's history is not linearizable.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum Reason {
-    /// A value that nobody wrote.
     #[error("read {0:?} found value {1:?}, which was never written there")]
-    Invented(OperationId, Value),
-    /// A value from the future.
+    NeverWritten(OperationId, Value),
     #[error("read {0:?} found value {1:?} before it was written")]
-    FromTheFuture(OperationId, Value),
-    /// A value surely there before and after another one.
-    #[error("value {0:?} was there before and after value {1:?}")]
+    ReadBeforeWrite(OperationId, Value),
+    /// The sector held the first value both before and after the second.
+    #[error("value {0:?} reappeared after value {1:?}")]
     Reappeared(Value, Value),
-    /// The search found no order; at this operation none was left.
+    /// The search ran out of valid orders at this operation.
     #[error("no order explains operation {0:?}")]
     NoOrder(OperationId),
 }
@@ -135,7 +127,7 @@ pub fn check(operations: &[Operation]) -> Verdict {
 fn registers(operations: &[Operation]) -> BTreeMap<(usize, u64), Register> {
     let mut registers: BTreeMap<(usize, u64), Register> = BTreeMap::new();
     for (n, operation) in operations.iter().enumerate() {
-        let (id, asked) = (OperationId(n), operation.asked);
+        let (id, start) = (OperationId(n), operation.asked);
         let (end, certain) = match operation.end {
             End::Answered(end) => (end, true),
             End::Unknown(end) => (end, false),
@@ -146,14 +138,14 @@ fn registers(operations: &[Operation]) -> BTreeMap<(usize, u64), Register> {
             Action::Read(range, found) => {
                 for (sector, &value) in range.clone().zip(found) {
                     let register = registers.entry((operation.volume, sector)).or_default();
-                    register.reads.push(Read { id, value, asked, end });
+                    register.reads.push(Read { id, value, start, end });
                 }
                 continue;
             }
         };
         for sector in range.clone() {
             let register = registers.entry((operation.volume, sector)).or_default();
-            register.writes.push(Write { id: Some(id), value, asked, end, certain });
+            register.writes.push(Write { id: Some(id), value, start, end, certain });
         }
     }
     registers
@@ -174,23 +166,23 @@ fn of_sector(
 }
 
 impl Register {
-    /// Whether an order explains it; `Ok(false)` if that could not be found out.
+    /// Returns `Ok(true)` if the register is linearizable, and `Ok(false)` if that is undecided.
     fn check(mut self) -> Result<bool, Reason> {
         let start = Moment::START;
         let id = None;
         let value = Value::ZERO;
-        self.writes.insert(0, Write { id, value, asked: start, end: start, certain: true });
+        self.writes.insert(0, Write { id, value, start, end: start, certain: true });
         for read in &self.reads {
             let mut origins = self.writes.iter().filter(|write| write.value == read.value);
-            let Some(first) = origins.clone().map(|write| write.asked).min() else {
-                return Err(Reason::Invented(read.id, read.value));
+            let Some(first) = origins.clone().map(|write| write.start).min() else {
+                return Err(Reason::NeverWritten(read.id, read.value));
             };
             if read.end < first {
-                return Err(Reason::FromTheFuture(read.id, read.value));
+                return Err(Reason::ReadBeforeWrite(read.id, read.value));
             }
             debug_assert!(origins.next().is_some());
         }
-        // What may have had no effect, and was never seen, need not have had any.
+        // An unanswered write whose value was never read may never have taken effect.
         let reads = &self.reads;
         let seen = |value: Value| reads.iter().any(|read| read.value == value);
         self.writes.retain(|write| write.certain || seen(write.value));

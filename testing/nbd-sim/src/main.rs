@@ -14,41 +14,41 @@ use nbd_sim::profile::Profile;
 use nbd_sim::run;
 use nbd_sim::seeds;
 use nbd_sim::shrink::shrink;
-use nbd_sim::world::Tally;
+use nbd_sim::world::EventCounts;
 
-/// Runs a whole cluster in one thread from one seed, many times over.
+/// Simulates a whole cluster deterministically, once for each seed.
 #[derive(Debug, Parser)]
 #[command(name = "nbd-sim")]
 struct Arguments {
     /// How many seeds to run.
     #[arg(long, default_value_t = 100, conflicts_with = "seed")]
     seeds: u64,
-    /// The first of them.
+    /// The first seed.
     #[arg(long, default_value_t = 1, conflicts_with = "seed")]
     from: u64,
-    /// Run this seed alone, twice, and compare the traces.
+    /// Run only this seed. Runs twice and checks that both traces are equal.
     #[arg(long)]
     seed: Option<u64>,
-    /// Use this profile in place of the one that the seed draws.
+    /// Use this named profile instead of a random one.
     #[arg(long, value_parser = Profile::NAMES)]
     profile: Option<String>,
-    /// Print everything that happens.
+    /// Print every event.
     #[arg(long, requires = "seed")]
     trace: bool,
-    /// Do not look for a smaller world that fails as well.
+    /// Do not search for a smaller profile that also fails.
     #[arg(long)]
     no_shrink: bool,
-    /// Break this rule on purpose.
+    /// Enable this deliberate bug.
     #[cfg(feature = "planted-faults")]
     #[arg(long, value_parser = PossibleValuesParser::new(Plant::all().map(|(name, _)| name)))]
     plant: Option<String>,
-    /// Threads, each with worlds of its own.
+    /// Number of threads. Each thread runs one seed at a time.
     #[arg(long, default_value_t = 2)]
     jobs: u64,
 }
 
 impl Arguments {
-    fn world(&self, seed: u64) -> Profile {
+    fn profile_for(&self, seed: u64) -> Profile {
         let name = self.profile.as_deref();
         name.and_then(|name| Profile::named(name, seed)).unwrap_or_else(|| Profile::draw(seed))
     }
@@ -73,18 +73,18 @@ impl Arguments {
 
 fn main() -> ExitCode {
     let arguments = Arguments::parse();
-    // A failed assertion is reported with its seed, by whoever runs the world.
+    // `run::run` catches panics, and `report` prints them with their seed.
     std::panic::set_hook(Box::new(|_| ()));
     let clean = match arguments.seed {
-        Some(seed) => one(&arguments, seed),
-        None => many(&arguments),
+        Some(seed) => run_one(&arguments, seed),
+        None => run_many(&arguments),
     };
     if clean { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
-fn one(arguments: &Arguments, seed: u64) -> bool {
+fn run_one(arguments: &Arguments, seed: u64) -> bool {
     println!("seed {seed}");
-    let profile = arguments.world(seed);
+    let profile = arguments.profile_for(seed);
     println!("{profile:#?}");
     let first = run::run(seed, profile.clone(), arguments.plant(), arguments.trace);
     for line in &first.lines {
@@ -92,11 +92,11 @@ fn one(arguments: &Arguments, seed: u64) -> bool {
     }
     println!(
         "{} requests, {} events, {} s, trace {:016x}",
-        first.operations, first.events, first.lasted, first.trace_hash
+        first.operations, first.events, first.duration, first.trace_hash
     );
     let second = run::run(seed, profile.clone(), arguments.plant(), false);
     if second.trace_hash != first.trace_hash {
-        println!("the second run took another course: trace {:016x}", second.trace_hash);
+        println!("the second run diverged: trace {:016x}", second.trace_hash);
         return false;
     }
     match first.failure {
@@ -114,26 +114,26 @@ fn report(arguments: &Arguments, seed: u64, profile: Profile, failure: Failure) 
     if !arguments.no_shrink {
         let shrunk = shrink(seed, profile, failure, arguments.plant());
         println!(
-            "smallest world that fails: {} requests, faults {:?}: {}",
+            "smallest failing profile: {} requests, faults {:?}: {}",
             shrunk.profile.operations, shrunk.profile.faults, shrunk.failure
         );
     }
 }
 
-fn many(arguments: &Arguments) -> bool {
+fn run_many(arguments: &Arguments) -> bool {
     let (from, end) = (arguments.from, arguments.from.saturating_add(arguments.seeds));
     println!("seeds {from} to {}", end.saturating_sub(1));
     let (done, events) = (AtomicU64::new(0), AtomicU64::new(0));
     let failed = AtomicBool::new(false);
-    let tally = Mutex::new(Tally::new());
+    let counts = Mutex::new(EventCounts::new());
     let started = Instant::now();
     seeds::for_each(from..end, arguments.jobs, |seed| {
-        let profile = arguments.world(seed);
+        let profile = arguments.profile_for(seed);
         let outcome = run::run(seed, profile.clone(), arguments.plant(), false);
         events.fetch_add(outcome.events, Ordering::Relaxed);
-        if let Ok(mut tally) = tally.lock() {
-            for (what, count) in outcome.tally {
-                *tally.entry(what).or_default() += count;
+        if let Ok(mut counts) = counts.lock() {
+            for (name, count) in outcome.counts {
+                *counts.entry(name).or_default() += count;
             }
         }
         if let Some(failure) = outcome.failure {
@@ -146,13 +146,13 @@ fn many(arguments: &Arguments) -> bool {
             println!("{count} seeds in {seconds} s");
         }
     });
-    for (what, count) in tally.into_inner().unwrap_or_default() {
-        println!("{count:>12} {what}");
+    for (name, count) in counts.into_inner().unwrap_or_default() {
+        println!("{count:>12} {name}");
     }
     let (count, elapsed) = (done.into_inner(), started.elapsed());
     let each = elapsed.as_millis() * u128::from(arguments.jobs) / u128::from(count.max(1));
     println!(
-        "{count} seeds, {} events, {} s, {each} ms of one core each: {}",
+        "{count} seeds, {} events, {} s, {each} ms per seed: {}",
         events.into_inner(),
         elapsed.as_secs(),
         if failed.load(Ordering::Relaxed) { "FAILED" } else { "clean" }

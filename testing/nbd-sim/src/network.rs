@@ -1,4 +1,4 @@
-//! What lies between hosts: messages that may get lost, and connections that keep order and break.
+//! The simulated network: messages that can be lost, and ordered connections that can break.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -8,19 +8,18 @@ use crate::profile::NetworkProfile;
 use crate::random::Draw;
 use crate::time::Nanos;
 
-/// Number of a host: first the nodes, then the balancers.
+/// Index of a host. Nodes come first, then load balancers.
 pub type Host = usize;
 
-/// Names a connection. Never used twice.
+/// Identifies a connection. Never reused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ConnectionId(pub u64);
 
 /// An end of a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Side {
-    /// Who opened it.
+    /// The end that opened the connection.
     Client,
-    /// Whom it was opened to.
     Server,
 }
 
@@ -39,38 +38,37 @@ impl Side {
     }
 }
 
-/// What comes out of a connection.
+/// An item that a connection delivers, in order.
 #[derive(Debug)]
-pub enum Parcel<M> {
-    /// What was sent, in order.
-    Message(M),
-    /// Nothing more will come.
+pub enum Packet<M> {
+    Data(M),
+    /// End of stream.
     Closed,
 }
 
 #[derive(Debug)]
 struct Connection<M> {
     hosts: [Host; 2],
-    /// For each side what is on its way there.
-    to: [VecDeque<Parcel<M>>; 2],
-    /// Whether the side still listens.
+    /// The packets in transit to each side.
+    to: [VecDeque<Packet<M>>; 2],
+    /// Whether each side is still open.
     open: [bool; 2],
-    /// When the last parcel for each side is due; later ones are due later.
+    /// Arrival time of the last packet to each side. Later packets arrive after it.
     due: [u64; 2],
-    /// Until when nothing gets through: packets were lost and are sent again.
+    /// Nothing is delivered before this time, which simulates packet loss and retransmission.
     held_until: u64,
 }
 
-/// The network. What is on its way has an event of its own in the schedule, which asks here what
-/// has arrived.
+/// The simulated network. The caller schedules one event for each packet in transit, and takes the
+/// packet when the event fires.
 #[derive(Debug)]
 pub struct Network<M> {
     rng: StdRng,
     profile: NetworkProfile,
     hosts: usize,
-    /// For each pair, `from * hosts + to`: how many partitions keep them apart.
+    /// Number of partitions that block each direction, indexed by `from * hosts + to`.
     blocked: Vec<u32>,
-    /// Likewise, how many of these partitions answer for whom they keep away: no connection works.
+    /// Number of partitions that also reject connections, indexed like `blocked`.
     refused: Vec<u32>,
     connections: BTreeMap<ConnectionId, Connection<M>>,
     next: u64,
@@ -85,8 +83,8 @@ impl<M> Network<M> {
         Self { rng, profile, hosts, blocked, refused, connections: BTreeMap::new(), next: 1 }
     }
 
-    /// Messages neither get lost nor late from now on.
-    pub fn calm(&mut self) {
+    /// Ends all partitions, and disables loss, duplication and latency spikes.
+    pub fn heal(&mut self) {
         let profile = &mut self.profile;
         (profile.loss_ppm, profile.duplicate_ppm, profile.spike_ppm) = (0, 0, 0);
         self.blocked.fill(0);
@@ -99,13 +97,13 @@ impl<M> Network<M> {
         *count = if begins { *count + 1 } else { count.saturating_sub(1) };
     }
 
-    /// Begins or ends that connections in one direction, which is blocked, are refused.
+    /// Starts or stops rejecting connections in a blocked direction.
     pub fn refuse(&mut self, from: Host, to: Host, begins: bool) {
         let count = &mut self.refused[from * self.hosts + to];
         *count = if begins { *count + 1 } else { count.saturating_sub(1) };
     }
 
-    /// Whether whoever sends something to `side` is told that nobody is there.
+    /// Whether sending to `side` resets the connection.
     #[must_use]
     pub fn is_refused(&self, id: ConnectionId, side: Side) -> bool {
         self.connections.get(&id).is_some_and(|connection| {
@@ -115,7 +113,7 @@ impl<M> Network<M> {
         })
     }
 
-    /// Whether nothing gets through.
+    /// Whether a partition blocks this direction.
     #[must_use]
     pub fn is_blocked(&self, from: Host, to: Host) -> bool {
         from != to && self.blocked[from * self.hosts + to] > 0
@@ -132,7 +130,8 @@ impl<M> Network<M> {
         delay
     }
 
-    /// How long each copy of a message takes: none if it is lost, two if it comes twice.
+    /// Returns the delay of each copy of a message. A lost message has no copy, a duplicated one
+    /// two.
     pub fn send(&mut self, from: Host, to: Host) -> [Option<Nanos>; 2] {
         if self.is_blocked(from, to) || self.rng.chance(self.profile.loss_ppm) {
             return [None, None];
@@ -142,12 +141,12 @@ impl<M> Network<M> {
         [Some(first), again.then(|| self.delay(from, to))]
     }
 
-    /// A way there, or `None` if there is none.
-    pub fn way(&mut self, from: Host, to: Host) -> Option<Nanos> {
+    /// Draws a one-way delay. `None` if the direction is blocked.
+    pub fn one_way(&mut self, from: Host, to: Host) -> Option<Nanos> {
         (!self.is_blocked(from, to)).then(|| self.delay(from, to))
     }
 
-    /// A way there and back, or `None` if there is none.
+    /// Draws a round-trip time. `None` if either direction is blocked.
     pub fn round_trip(&mut self, from: Host, to: Host) -> Option<Nanos> {
         if self.is_blocked(from, to) || self.is_blocked(to, from) {
             return None;
@@ -155,7 +154,7 @@ impl<M> Network<M> {
         Some(self.delay(from, to) + self.delay(to, from))
     }
 
-    /// Opens a connection. It works at once; whether anybody is there shows when something is sent.
+    /// Opens a connection. Always succeeds; a dead server is detected only when a packet is sent.
     pub fn open(&mut self, client: Host, server: Host) -> ConnectionId {
         let id = ConnectionId(self.next);
         self.next += 1;
@@ -170,13 +169,13 @@ impl<M> Network<M> {
         id
     }
 
-    /// Puts a parcel on its way to `side`; says in how long to look whether it has arrived. `None`:
-    /// nobody listens there any more.
+    /// Queues a packet for the side `to`, and returns the delay until it arrives. Returns `None` if
+    /// that side is closed.
     pub fn transmit(
         &mut self,
         id: ConnectionId,
         to: Side,
-        parcel: Parcel<M>,
+        packet: Packet<M>,
         now: u64,
     ) -> Option<Nanos> {
         let hosts = self.connections.get(&id)?.hosts;
@@ -185,7 +184,7 @@ impl<M> Network<M> {
         if !connection.open[to.index()] {
             return None;
         }
-        connection.to[to.index()].push_back(parcel);
+        connection.to[to.index()].push_back(packet);
         let due = &mut connection.due[to.index()];
         *due = (*due + 1).max(now + delay);
         Some(*due - now)
@@ -197,7 +196,7 @@ impl<M> Network<M> {
         self.connections.get(&id).map(|connection| connection.hosts[side.index()])
     }
 
-    /// Whether parcels to `side` are held up by a partition.
+    /// Whether a partition or [`Self::hold`] delays packets to `side`.
     #[must_use]
     pub fn is_stuck(&self, id: ConnectionId, side: Side, now: u64) -> bool {
         self.connections.get(&id).is_some_and(|connection| {
@@ -207,22 +206,22 @@ impl<M> Network<M> {
         })
     }
 
-    /// Holds up everything on a connection.
+    /// Delays all packets on a connection until the given time.
     pub fn hold(&mut self, id: ConnectionId, until: u64) {
         if let Some(connection) = self.connections.get_mut(&id) {
             connection.held_until = until;
         }
     }
 
-    /// Takes the next parcel for `side`, if that side still listens.
-    pub fn take(&mut self, id: ConnectionId, side: Side) -> Option<Parcel<M>> {
+    /// Takes the next packet for `side`, if that side is still open.
+    pub fn take(&mut self, id: ConnectionId, side: Side) -> Option<Packet<M>> {
         let connection = self.connections.get_mut(&id)?;
-        let parcel = connection.to[side.index()].pop_front()?;
-        connection.open[side.index()].then_some(parcel)
+        let packet = connection.to[side.index()].pop_front()?;
+        connection.open[side.index()].then_some(packet)
     }
 
-    /// `side` listens no more. What it sent stays on its way.
-    pub fn leave(&mut self, id: ConnectionId, side: Side) {
+    /// Closes one side. Packets that it has sent are still delivered.
+    pub fn close(&mut self, id: ConnectionId, side: Side) {
         let Some(connection) = self.connections.get_mut(&id) else { return };
         connection.open[side.index()] = false;
         if connection.open == [false; 2] {
@@ -230,7 +229,7 @@ impl<M> Network<M> {
         }
     }
 
-    /// Connections with an end at `host` that still listens, and which end that is.
+    /// All open connection ends at `host`.
     #[must_use]
     pub fn ends_at(&self, host: Host) -> Vec<(ConnectionId, Side)> {
         let mut ends = Vec::new();
@@ -253,22 +252,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_refused_is_told_once_and_in_one_direction() {
+    fn a_refusal_is_reported_once_and_in_one_direction() {
         let streams = Streams::new(1);
         let profile = Profile::calm(&mut streams.of(Purpose::Profile)).network;
         let mut network = Network::<u8>::new(2, profile, streams.of(Purpose::Network));
         let id = network.open(0, 1);
         network.block(0, 1, true);
-        assert!(network.is_stuck(id, Side::Server, 0), "nobody answers for it");
+        assert!(network.is_stuck(id, Side::Server, 0), "packets are held silently");
         assert!(!network.is_refused(id, Side::Server));
         network.refuse(0, 1, true);
-        assert!(network.transmit(id, Side::Server, Parcel::Message(7), 0).is_some());
+        assert!(network.transmit(id, Side::Server, Packet::Data(7), 0).is_some());
         assert!(network.is_refused(id, Side::Server));
         assert!(!network.is_refused(id, Side::Client), "the way back is open");
-        // Whoever is told takes the connection for broken: there is nothing to tell again.
-        network.leave(id, Side::Server);
+        // The sender now treats the connection as broken, so the refusal is not reported again.
+        network.close(id, Side::Server);
         assert!(!network.is_refused(id, Side::Server));
-        assert!(network.transmit(id, Side::Server, Parcel::Message(8), 0).is_none());
+        assert!(network.transmit(id, Side::Server, Packet::Data(8), 0).is_none());
         let another = network.open(0, 1);
         network.refuse(0, 1, false);
         assert!(!network.is_refused(another, Side::Server));

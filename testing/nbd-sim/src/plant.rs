@@ -1,21 +1,17 @@
-//! Rules broken on purpose, to show that the checkers can see.
+//! Planted faults: deliberate bugs that prove that the checkers work.
 
-/// A rule that a world breaks.
+/// The planted fault of a run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Plant {
-    /// None.
     #[default]
     Nothing,
-    /// One of consensus.
     #[cfg(feature = "planted-faults")]
     Consensus(nbd_consensus::Fault),
-    /// One of the store.
     #[cfg(feature = "planted-faults")]
     Store(nbd_store::StoreFault),
-    /// One of the session.
     #[cfg(feature = "planted-faults")]
     Session(nbd_session::Fault),
-    /// The lease is not looked at again once the bytes were read.
+    /// The lease is not checked again after the data was read.
     #[cfg(feature = "planted-faults")]
     LeaseNotCheckedAfterRead,
     /// Entries count as persisted before their payloads have left the disk's own cache.
@@ -28,7 +24,7 @@ pub enum Plant {
 
 #[cfg(feature = "planted-faults")]
 impl Plant {
-    /// Every rule that can be broken, and every earlier defect, by name.
+    /// All planted faults with their names: broken safety rules, and defects of earlier versions.
     pub fn all() -> impl Iterator<Item = (&'static str, Self)> {
         let earlier = nbd_planted::Fault::ALL.iter();
         let earlier = earlier.map(|(name, fault)| (*name, Self::Earlier(*fault)));
@@ -82,7 +78,7 @@ planted! {
     session: Self::Session(fault) => Some(fault), Option<nbd_session::Fault>, None;
     forwards_stale_replies:
         Self::Session(nbd_session::Fault::ForwardStaleReply) => true, bool, false;
-    skips_second_look: Self::LeaseNotCheckedAfterRead => true, bool, false;
-    disk_lies: Self::PersistedWithoutPayload => true, bool, false;
+    skips_lease_recheck: Self::LeaseNotCheckedAfterRead => true, bool, false;
+    has_volatile_cache: Self::PersistedWithoutPayload => true, bool, false;
     earlier: Self::Earlier(fault) => Some(fault), Option<nbd_planted::Fault>, None;
 }

@@ -1,4 +1,4 @@
-//! What a world is like: how large, and which faults strike how often.
+//! The parameters of a run: cluster size, workload, and the kinds and rates of faults.
 
 use std::collections::BTreeMap;
 
@@ -9,74 +9,73 @@ use rand::rngs::StdRng;
 use crate::random::{Draw, Purpose, Streams};
 use crate::time::{MILLISECOND, Nanos, SECOND};
 
-/// Sectors of a piece of a read in the product: 1 MiB.
+/// Sectors in one piece of a large read in production: 1 MiB.
 const PIECE_SECTORS: u64 = 2_048;
 
-/// Something that goes wrong, or is done to the cluster, now and then.
+/// A fault or an administrative operation that is injected periodically.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum FaultKind {
     /// Some hosts cannot reach some others; both ways or one way.
     Partition,
-    /// A leader is cut off from its followers, but not from the front end on its own node: what
-    /// leases must survive. Its followers may take it for dead.
+    /// A leader is cut off from its followers, but not from the front end on its own node. The
+    /// followers may consider the leader dead. Leases must keep reads correct.
     CutLeader,
-    /// The same while one follower has not heard from it for long, and the other has just lost
-    /// power and comes back at once.
+    /// Like `CutLeader`, but one follower's election timer is about to expire. The other followers
+    /// lose power and restart at once.
     CornerLeader,
-    /// A leader is cut off from everything but its own node as soon as a majority has confirmed its
-    /// lease once more: that then lasts for as long as it may, and nobody hears from the leader
-    /// again after the round that it counts from.
+    /// A leader is cut off from all other hosts right after a majority has renewed its lease. The
+    /// lease then has its maximum remaining time, and followers receive nothing after the renewal.
     CutAfterRound,
-    /// A leader stands still for longer than its lease, and its connections break meanwhile.
+    /// A leader pauses for longer than its lease, and its connections break.
     PauseLeader,
-    /// A node loses power, and comes back.
+    /// A node loses power, and restarts.
     Crash,
-    /// A node loses power in the middle of a checkpoint, and comes back.
+    /// A node loses power in the middle of a checkpoint, and restarts.
     CrashInCheckpoint,
     /// Every node loses power at once.
     Blackout,
-    /// A host stands still for a while.
+    /// A host pauses for a while.
     Pause,
-    /// Connections between two hosts break, though nobody died.
+    /// Connections between two live hosts break.
     Reset,
     /// A client's connection to its front end breaks.
     Disconnect,
-    /// A front end dies with its clients' connections, and comes back as another.
+    /// A load balancer crashes, which disconnects its clients, and restarts.
     FrontCrash,
     /// Leadership is handed over.
     Transfer,
-    /// A follower is cut off for a while; shortly after it is back, leadership is handed over to
-    /// another one, and then to itself.
+    /// A follower is cut off for a while. Soon after it returns, leadership moves to another
+    /// follower, and then to the returned one.
     Strand,
     /// A sync of a node's disk fails.
     FailedSync,
-    /// A node's disk has hardly any room for a while.
+    /// A node's disk is almost full for a while.
     FullDisk,
     /// A node's disk stores nothing for some seconds, and returns no error.
     HungDisk,
-    /// A bit of a node's data changes by itself.
+    /// A bit flips in a node's data file.
     BitFlip,
-    /// A node loses its disk, and joins anew.
+    /// A node loses its disk, and rejoins.
     Wipe,
-    /// A volume becomes smaller and then as large as before, while clients work on it.
+    /// A volume shrinks and grows back while clients use it.
     Resize,
-    /// A volume is deleted by force while clients work on it, and another one of its name created.
+    /// A volume is deleted by force while clients use it, and is recreated under the same name.
     Recreate,
-    /// The leader's disk stores nothing for some seconds. The others' disks work, so that writes
-    /// must be answered all the same.
+    /// The leader's disk hangs for some seconds. The other disks work, so writes must still
+    /// complete.
     HungLeader,
-    /// A node loses power, and comes back. One bit of what it then reads is wrong.
+    /// A node loses power. One read during its recovery returns a flipped bit.
     Misread,
-    /// An entry of the leader's log changes by itself when a follower needs it.
+    /// An entry in the leader's log is damaged just when a follower needs it.
     DamagedLog,
-    /// A node loses its disk. As soon as the leader reports another voter in its place, the leader
-    /// loses its disk, too.
+    /// A node loses its disk. As soon as the leader reports the replacement replica as a voter, the
+    /// leader loses its disk too.
     WipeAgain,
 }
 
 impl FaultKind {
-    /// Those that a world without a named profile draws from. Another kind in this list would
-    /// change the course of every known seed.
+    /// The kinds that random profiles draw from. Adding a kind would change the run of every known
+    /// seed.
     pub const ALL: [Self; 20] = [
         Self::Partition,
         Self::CutLeader,
@@ -100,7 +99,7 @@ impl FaultKind {
         Self::Recreate,
     ];
 
-    /// How often it strikes by default, when it does: the mean time between two of a kind.
+    /// The default mean time between two faults of this kind.
     const fn mean_interval(self) -> Nanos {
         match self {
             Self::Pause | Self::Reset | Self::Transfer => 700 * MILLISECOND,
@@ -119,112 +118,108 @@ impl FaultKind {
 /// How the rates of nodes' clocks differ.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Drift {
-    /// Not at all.
+    /// All clocks run at the true rate.
     None,
-    /// Each has a rate of its own, within the bound.
+    /// Each clock has a random rate within the drift bound.
     Any,
-    /// One is as slow, the others are as fast as the bound allows: the worst for what the one
-    /// promises itself for as long as the others wait.
-    Apart,
+    /// One clock is as slow as the bound allows, and the others are as fast. This is the worst case
+    /// for a lease of the slow node.
+    Opposed,
 }
 
-/// How messages travel.
+/// Latency and reliability of the network.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NetworkProfile {
-    /// Chance of a message to be lost, in millionths.
+    /// Probability that a message is lost, in parts per million.
     pub loss_ppm: u32,
-    /// Chance of a message to come twice, in millionths.
+    /// Probability that a message is duplicated, in parts per million.
     pub duplicate_ppm: u32,
-    /// Shortest way.
+    /// Minimum one-way delay.
     pub delay_min: Nanos,
-    /// Longest way, as a rule.
+    /// Maximum one-way delay, excluding spikes.
     pub delay_max: Nanos,
-    /// Chance of a message to take up to `spike_max` longer, in millionths.
+    /// Probability of an extra delay of up to `spike_max`, in parts per million.
     pub spike_ppm: u32,
     /// Longest extra delay.
     pub spike_max: Nanos,
 }
 
-/// How long disks take.
+/// Latency of the disks.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DiskProfile {
-    /// Shortest write of the log.
+    /// Minimum latency of a log write.
     pub write_min: Nanos,
-    /// Longest write of the log, as a rule.
+    /// Maximum latency of a log write, excluding stalls.
     pub write_max: Nanos,
-    /// Chance of a write to take up to `stall_max`, in millionths.
+    /// Probability that a write stalls for up to `stall_max`, in parts per million.
     pub stall_ppm: u32,
-    /// Longest stall.
     pub stall_max: Nanos,
-    /// Longest read.
+    /// Maximum latency of a read.
     pub read_max: Nanos,
 }
 
-/// A world to be.
+/// The parameters of one run.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Profile {
     /// Nodes, each with a replica of every shard.
     pub nodes: usize,
-    /// Front ends of their own; further ones are part of the nodes.
+    /// Number of load balancers. Each node also has a front end.
     pub balancers: usize,
-    /// Shards.
     pub shards: u32,
-    /// Volumes, dealt out to the shards in turn.
+    /// Number of volumes, assigned to the shards round-robin.
     pub volumes: usize,
     /// Size of a volume, in sectors. A multiple of 8.
     pub sectors: u64,
-    /// Sectors that most requests fall on.
+    /// Most requests start in the first `hot_sectors` sectors.
     pub hot_sectors: u64,
-    /// Clients.
     pub clients: usize,
-    /// How many of them only read.
+    /// Number of clients that only read.
     pub readers: usize,
-    /// Chance of a client to choose a node's own front end rather than a balancer, in millionths.
+    /// Probability that a client connects to a node instead of a load balancer, in parts per
+    /// million.
     pub at_nodes_ppm: u32,
-    /// Requests of all clients together.
+    /// Total number of requests of all clients.
     pub operations: u32,
-    /// Requests that a client has under way, at most.
+    /// Maximum number of in-flight requests of a client.
     pub depth: usize,
-    /// Longest time that a client thinks between two requests.
+    /// Maximum pause between two requests of a client.
     pub think_max: Nanos,
-    /// Chance of a request to be a read, in millionths; most others are writes.
+    /// Probability that a request is a read, in parts per million. Most others are writes.
     pub reads_ppm: u32,
-    /// Chance of a write to be long, in millionths.
+    /// Probability that a request may be long, in parts per million.
     pub long_writes_ppm: u32,
-    /// Chance of a mutation to trim a whole chunk, in millionths.
+    /// Probability that a mutation trims a whole chunk, in parts per million.
     pub chunk_trims_ppm: u32,
-    /// Sectors that leaders answer reads in at a time: pieces end at multiples of it.
+    /// Leaders answer reads in pieces that end at multiples of this number of sectors.
     pub piece_sectors: u64,
-    /// How leaders know that they still lead: dealt out to the nodes in turn.
+    /// Read modes, assigned to the nodes round-robin.
     pub read_modes: Vec<ReadMode>,
     /// How clocks differ in rate.
     pub drift: Drift,
     /// Bytes of log entries that nodes keep in memory.
     pub log_cache_bytes: usize,
-    /// Bytes of log that nodes keep for followers that lag: dealt out to the nodes in turn.
+    /// Bytes of log kept for lagging followers, assigned to the nodes round-robin.
     pub retention_bytes: Vec<u64>,
     /// Mean time between two checkpoints of a node.
     pub checkpoint_interval: Nanos,
-    /// Longest time that either end of a transfer takes for a step of it: to look something up, or
-    /// until its checkpoint thread comes to the job.
+    /// Maximum delay of one resync step at either end: a lookup, or the wait for the checkpoint
+    /// thread.
     pub transfer_delay_max: Nanos,
-    /// Chunks in one page of a transfer.
+    /// Chunks in one manifest page of a resync.
     pub page_chunks: usize,
-    /// How messages travel.
     pub network: NetworkProfile,
-    /// How long disks take.
     pub disk: DiskProfile,
-    /// Which faults strike, and the mean time between two of a kind.
+    /// The enabled faults, each with its mean interval.
     pub faults: BTreeMap<FaultKind, Nanos>,
 }
 
 impl Profile {
-    /// The profile that belongs to a seed.
+    /// Draws the random profile of a seed.
     #[must_use]
     pub fn draw(seed: u64) -> Self {
         let mut rng = Streams::new(seed).of(Purpose::Profile);
         let mut profile = Self::calm(&mut rng);
-        // Few kinds at a time reach further than all at once.
+        // Runs with a few kinds of faults reach deeper states than runs with all kinds.
         let kinds = rng.random_range(0..=5);
         for _ in 0..kinds {
             let kind = FaultKind::ALL[rng.random_range(0..FaultKind::ALL.len())];
@@ -243,17 +238,17 @@ impl Profile {
             profile.disk.stall_ppm = rng.random_range(0..50_000);
         }
         if rng.chance(500_000) {
-            profile.cut_reads(&mut rng);
+            profile.split_reads(&mut rng);
         }
         profile
     }
 
-    /// Small pieces: most reads take several, and attachments are lost between them.
-    fn cut_reads(&mut self, rng: &mut StdRng) {
+    /// Splits reads into small pieces, so that attachments are lost in the middle of reads.
+    fn split_reads(&mut self, rng: &mut StdRng) {
         self.piece_sectors = rng.random_range(1..=8);
     }
 
-    /// A world in which nothing goes wrong.
+    /// Draws a profile without faults.
     #[must_use]
     pub fn calm(rng: &mut StdRng) -> Self {
         let nodes = [3, 3, 3, 3, 4, 5][rng.random_range(0..6)];
@@ -305,7 +300,7 @@ impl Profile {
 }
 
 impl Profile {
-    /// The names of [`Self::named`].
+    /// The names that [`Self::named`] accepts.
     pub const NAMES: [&'static str; 17] = [
         "calm",
         "elections",
@@ -326,14 +321,27 @@ impl Profile {
         "successors",
     ];
 
-    /// A profile of a certain kind; what else there is to it comes from the seed. `calm` is without
-    /// faults; the others look at one thing closely: elections with nodes that lose power, reads
-    /// while leaders are cut off, cornered or standing still, leases at the very end of which there
-    /// may be another leader, sessions that are attached anew, checkpoints that power fails in, a
-    /// log that goes round, transfers that the log overtakes, volumes that change their size or go,
-    /// also while a replica is away, disks that hang, nodes with different read modes, a leader
-    /// whose disk hangs alone, bits that are misread at a start, damaged entries that followers
-    /// need, and replicas that are replaced one after the other.
+    /// Returns a profile that focuses on one scenario. The seed determines the other parameters.
+    ///
+    /// | name | scenario |
+    /// | --- | --- |
+    /// | `calm` | no faults |
+    /// | `elections` | elections while nodes lose power |
+    /// | `cut` | reads while the leader is cut off |
+    /// | `corner` | reads while the leader is cut off and followers restart |
+    /// | `pauses` | reads while the leader is paused |
+    /// | `leases` | a new leader right at the end of a lease |
+    /// | `sessions` | sessions that reattach |
+    /// | `checkpoints` | power loss during checkpoints |
+    /// | `log` | recycling of log segments |
+    /// | `transfers` | resyncs that the log overtakes |
+    /// | `volumes` | resizing and deleting volumes, also while a replica is away |
+    /// | `disks` | hung disks |
+    /// | `modes` | nodes with different read modes |
+    /// | `hangs` | only the leader's disk hangs |
+    /// | `misreads` | flipped bits in reads during recovery |
+    /// | `damages` | damaged entries that followers need |
+    /// | `successors` | replicas that are replaced in quick succession |
     #[must_use]
     pub fn named(name: &str, seed: u64) -> Option<Self> {
         let mut rng = Streams::new(seed).of(Purpose::Profile);
@@ -351,7 +359,7 @@ impl Profile {
                 ]
             }
             "cut" | "corner" | "pauses" => {
-                profile.watch_leases(&mut rng);
+                profile.stress_leases(&mut rng);
                 match name {
                     "cut" => &[(FaultKind::CutLeader, 1_200 * MILLISECOND)],
                     "corner" => &[(FaultKind::CornerLeader, 1_800 * MILLISECOND)],
@@ -359,13 +367,13 @@ impl Profile {
                 }
             }
             "leases" => {
-                profile.watch_lease_ends(&mut rng);
+                profile.stress_lease_expiry(&mut rng);
                 &[(FaultKind::CutAfterRound, 700 * MILLISECOND)]
             }
             "sessions" => {
                 (profile.hot_sectors, profile.reads_ppm) = (4, 400_000);
                 profile.think_max = 8 * MILLISECOND;
-                profile.cut_reads(&mut rng);
+                profile.split_reads(&mut rng);
                 &[
                     (FaultKind::Reset, 120 * MILLISECOND),
                     (FaultKind::Transfer, 500 * MILLISECOND),
@@ -394,11 +402,11 @@ impl Profile {
                 ]
             }
             "transfers" => {
-                profile.watch_transfers(&mut rng);
+                profile.stress_resyncs(&mut rng);
                 &[(FaultKind::Strand, 500 * MILLISECOND)]
             }
             "volumes" => {
-                profile.watch_transfers(&mut rng);
+                profile.stress_resyncs(&mut rng);
                 profile.volumes = 2;
                 (profile.sectors, profile.hot_sectors) = (1_024, 1_000);
                 (profile.operations, profile.long_writes_ppm) = (800, 300_000);
@@ -416,7 +424,7 @@ impl Profile {
                 &[(FaultKind::HungDisk, 3 * SECOND), (FaultKind::Crash, 4 * SECOND)]
             }
             "modes" => {
-                profile.watch_leases(&mut rng);
+                profile.stress_leases(&mut rng);
                 profile.read_modes = vec![ReadMode::Lease, ReadMode::Quorum, ReadMode::Quorum];
                 &[(FaultKind::CutLeader, 1_200 * MILLISECOND)]
             }
@@ -448,9 +456,8 @@ impl Profile {
         Some(profile)
     }
 
-    /// Many short requests for the same few sectors, at nodes that may still take themselves for
-    /// leaders.
-    fn watch_leases(&mut self, rng: &mut StdRng) {
+    /// Sends many short requests for a few sectors directly to nodes, which may be deposed leaders.
+    fn stress_leases(&mut self, rng: &mut StdRng) {
         self.nodes = 3;
         (self.clients, self.volumes, self.shards) = (4, 1, 1);
         (self.hot_sectors, self.reads_ppm, self.operations) = (3, 600_000, 4_000);
@@ -461,11 +468,11 @@ impl Profile {
         self.network.spike_max = 250 * MILLISECOND;
     }
 
-    /// The same with clocks as far apart, and with messages and disks as quick as can be: only a
-    /// few milliseconds lie between the end of a lease and what the next leader does.
-    fn watch_lease_ends(&mut self, rng: &mut StdRng) {
-        self.watch_leases(rng);
-        self.drift = Drift::Apart;
+    /// Like `stress_leases`, with maximum clock drift and a fast network and disks. The next leader
+    /// then acts within a few milliseconds of the end of a lease.
+    fn stress_lease_expiry(&mut self, rng: &mut StdRng) {
+        self.stress_leases(rng);
+        self.drift = Drift::Opposed;
         (self.clients, self.readers, self.operations) = (8, 4, 12_000);
         (self.hot_sectors, self.reads_ppm) = (2, 500_000);
         (self.depth, self.think_max) = (2, 6 * MILLISECOND);
@@ -478,9 +485,9 @@ impl Profile {
         self.disk.read_max = rng.span(20_000, 500_000);
     }
 
-    /// Chunks that come and go, sources that take their time, and logs that reach back far on some
-    /// nodes and not at all on others.
-    fn watch_transfers(&mut self, rng: &mut StdRng) {
+    /// Allocates and frees many chunks, and slows resyncs. Some nodes retain a long log, and others
+    /// retain none.
+    fn stress_resyncs(&mut self, rng: &mut StdRng) {
         (self.nodes, self.shards, self.volumes) = (3, 1, 1);
         (self.sectors, self.hot_sectors) = (4_096, 4_000);
         (self.clients, self.depth, self.operations) = (4, 4, 1_500);

@@ -1,12 +1,12 @@
-//! Randomness, all of it from one seed.
+//! Random numbers, all derived from one seed.
 
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
 use crate::time::Nanos;
 
-/// Streams of random numbers of one world, one for each purpose: that a fault draws one number more
-/// then does not change what clients do.
+/// Independent random streams, one for each purpose. An extra draw for a fault therefore does not
+/// change the clients' choices.
 #[derive(Debug, Clone, Copy)]
 pub struct Streams {
     seed: u64,
@@ -15,22 +15,21 @@ pub struct Streams {
 /// What a stream is for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Purpose {
-    /// Which faults a world has, and how strong.
+    /// The parameters of the run.
     Profile,
-    /// Delays and losses on the way.
+    /// Network delays and losses.
     Network,
-    /// What clients ask for.
+    /// Client requests.
     Workload,
-    /// When which fault strikes.
+    /// Timing and targets of faults.
     Nemesis,
     /// Delays inside nodes.
     Nodes,
-    /// What is left on a disk after a crash.
+    /// The content of a disk after a crash.
     Disks,
 }
 
 impl Streams {
-    /// The streams of a world.
     #[must_use]
     pub const fn new(seed: u64) -> Self {
         Self { seed }
@@ -46,13 +45,13 @@ impl Streams {
     }
 }
 
-/// Draws the world needs again and again.
+/// Common random draws.
 pub trait Draw {
-    /// True once in a million times `ppm`.
+    /// Returns true with a probability of `ppm` parts per million.
     fn chance(&mut self, ppm: u32) -> bool;
 
-    /// A span within `least..=most`.
-    fn span(&mut self, least: Nanos, most: Nanos) -> Nanos;
+    /// Draws a duration in `min..=max`.
+    fn span(&mut self, min: Nanos, max: Nanos) -> Nanos;
 }
 
 impl<R: RngExt> Draw for R {
@@ -60,7 +59,7 @@ impl<R: RngExt> Draw for R {
         ppm > 0 && self.random_range(0..1_000_000) < ppm
     }
 
-    fn span(&mut self, least: Nanos, most: Nanos) -> Nanos {
-        self.random_range(least..=most.max(least))
+    fn span(&mut self, min: Nanos, max: Nanos) -> Nanos {
+        self.random_range(min..=max.max(min))
     }
 }

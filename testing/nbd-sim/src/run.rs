@@ -1,52 +1,49 @@
-//! One world from beginning to end.
+//! Runs one simulation.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
-use crate::failure::{Breach, Failure};
+use crate::failure::{Failure, FailureKind};
 use crate::plant::Plant;
 use crate::profile::Profile;
 use crate::time::SimTime;
-use crate::world::{Tally, World};
+use crate::world::{EventCounts, World};
 
-/// What came of a world.
+/// The result of one run.
 #[derive(Debug, Clone)]
-pub struct Outcome {
-    /// Stands for everything that happened: the same seed gives the same.
+pub struct RunReport {
+    /// Hash of all events. The same seed always gives the same hash.
     pub trace_hash: u64,
-    /// Events.
     pub events: u64,
-    /// Requests of clients.
+    /// Number of client requests.
     pub operations: usize,
-    /// How long it lasted.
-    pub lasted: SimTime,
-    /// What broke.
+    /// Simulated duration of the run.
+    pub duration: SimTime,
     pub failure: Option<Failure>,
-    /// How often what happened.
-    pub tally: Tally,
-    /// Everything that happened as text, if asked for.
+    pub counts: EventCounts,
+    /// The events as text, if requested.
     pub lines: Vec<String>,
 }
 
-/// Lives through the world of a seed.
+/// Runs the simulation of one seed. A panic is reported as a failure.
 #[must_use]
-pub fn run(seed: u64, profile: Profile, plant: Plant, with_text: bool) -> Outcome {
+pub fn run(seed: u64, profile: Profile, plant: Plant, with_text: bool) -> RunReport {
     let mut world = World::new(seed, profile, plant, with_text);
     let failure = match catch_unwind(AssertUnwindSafe(|| world.run())) {
         Ok(failure) => failure,
         Err(panic) => {
             let text = panic.downcast_ref::<String>().cloned();
             let text = text.or_else(|| panic.downcast_ref::<&str>().map(ToString::to_string));
-            let breach = Breach::Panicked(text.unwrap_or_default());
-            Some(Failure { at: world.now(), breach })
+            let kind = FailureKind::Panicked(text.unwrap_or_default());
+            Some(Failure { at: world.now(), kind })
         }
     };
-    Outcome {
+    RunReport {
         trace_hash: world.trace().hash(),
         events: world.trace().events(),
         operations: world.history().operations().len(),
-        lasted: world.now(),
+        duration: world.now(),
         failure,
-        tally: world.tally().clone(),
+        counts: world.counts().clone(),
         lines: world.trace().lines().to_vec(),
     }
 }

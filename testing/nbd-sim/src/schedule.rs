@@ -1,28 +1,28 @@
-//! What happens next.
+//! The event queue.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
 
 use crate::time::{Nanos, SimTime};
 
-/// Events in the order of their time; those of one moment in the order in which they were planned.
+/// Events ordered by time. Events with the same time keep their insertion order.
 #[derive(Debug)]
 pub struct Schedule<E> {
     now: SimTime,
-    planned: u64,
+    scheduled: u64,
     heap: BinaryHeap<Reverse<Item<E>>>,
 }
 
 #[derive(Debug)]
 struct Item<E> {
     at: SimTime,
-    nth: u64,
+    sequence: u64,
     event: E,
 }
 
 impl<E> PartialEq for Item<E> {
     fn eq(&self, other: &Self) -> bool {
-        self.nth == other.nth
+        self.sequence == other.sequence
     }
 }
 
@@ -36,13 +36,13 @@ impl<E> PartialOrd for Item<E> {
 
 impl<E> Ord for Item<E> {
     fn cmp(&self, other: &Self) -> std::cmp::Ordering {
-        (self.at, self.nth).cmp(&(other.at, other.nth))
+        (self.at, self.sequence).cmp(&(other.at, other.sequence))
     }
 }
 
 impl<E> Default for Schedule<E> {
     fn default() -> Self {
-        Self { now: SimTime::default(), planned: 0, heap: BinaryHeap::new() }
+        Self { now: SimTime::default(), scheduled: 0, heap: BinaryHeap::new() }
     }
 }
 
@@ -53,14 +53,14 @@ impl<E> Schedule<E> {
         self.now
     }
 
-    /// Plans an event for `span` from now.
+    /// Schedules an event for `span` from now.
     pub fn after(&mut self, span: Nanos, event: E) {
-        self.planned += 1;
-        let item = Item { at: self.now.plus(span), nth: self.planned, event };
+        self.scheduled += 1;
+        let item = Item { at: self.now.plus(span), sequence: self.scheduled, event };
         self.heap.push(Reverse(item));
     }
 
-    /// The next event, if there is any before `end`. It is now then.
+    /// Takes the next event if it is due before `end`, and advances the clock to its time.
     pub fn next_before(&mut self, end: SimTime) -> Option<E> {
         if self.heap.peek().is_none_or(|Reverse(item)| item.at >= end) {
             return None;
@@ -70,10 +70,10 @@ impl<E> Schedule<E> {
         Some(item.event)
     }
 
-    /// Events taken and still to come.
+    /// Number of events ever scheduled.
     #[must_use]
-    pub const fn planned(&self) -> u64 {
-        self.planned
+    pub const fn scheduled(&self) -> u64 {
+        self.scheduled
     }
 }
 
@@ -82,7 +82,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn events_come_by_time_and_then_in_the_order_of_planning() {
+    fn events_are_ordered_by_time_then_by_insertion() {
         let mut schedule = Schedule::default();
         schedule.after(5, 'c');
         schedule.after(3, 'a');

@@ -1,4 +1,4 @@
-//! Many seeds on several threads.
+//! Runs many seeds in parallel.
 
 use std::ops::Range;
 use std::sync::atomic::{AtomicU64, Ordering};

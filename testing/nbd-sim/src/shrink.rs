@@ -1,24 +1,23 @@
-//! The smallest world that still fails.
+//! Reduces a failing profile to a smaller one that still fails.
 
 use crate::failure::Failure;
 use crate::plant::Plant;
 use crate::profile::Profile;
 use crate::run;
 
-/// Worlds tried at most.
+/// Maximum number of profiles to try.
 const TRIES_MAX: u32 = 60;
 
-/// A smaller world of the same seed that fails too.
+/// A smaller profile that also fails with the same seed.
 #[derive(Debug, Clone)]
 pub struct Shrunk {
-    /// The world.
     pub profile: Profile,
-    /// How it fails; not necessarily as the larger one did.
+    /// May differ from the original failure.
     pub failure: Failure,
 }
 
-/// Takes away kinds of faults, then requests, for as long as something still breaks. A smaller
-/// world is another world: it fails for the same reason only as a rule.
+/// Removes kinds of faults, then requests, while the run still fails. A smaller profile gives a
+/// different run, so the cause is usually, but not always, the same.
 #[must_use]
 pub fn shrink(seed: u64, profile: Profile, failure: Failure, plant: Plant) -> Shrunk {
     let mut best = Shrunk { profile, failure };

@@ -1,23 +1,21 @@
-//! Simulated time, and the clocks that nodes read it by.
+//! Simulated time, and the drifting clocks of the nodes.
 
 use std::fmt;
 use std::time::Duration;
 
-/// Nanoseconds since the world began, by the one clock that is right. No node can read it.
+/// True time in nanoseconds since the start of the run. Nodes can read only their own clocks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct SimTime(pub u64);
 
 /// A span of simulated time, in nanoseconds.
 pub type Nanos = u64;
 
-/// One millisecond.
 pub const MILLISECOND: Nanos = 1_000_000;
 
-/// One second.
 pub const SECOND: Nanos = 1_000 * MILLISECOND;
 
-/// Most that a clock runs fast or slow, in millionths: two of them are then less than 10 % apart,
-/// which is what leases are made for.
+/// Maximum clock drift, in parts per million. The rates of two clocks then differ by less than 10
+/// %, which leases are designed to tolerate.
 pub const DRIFT_PPM_MAX: i64 = 47_500;
 
 const MILLION: u128 = 1_000_000;
@@ -36,8 +34,8 @@ impl fmt::Display for SimTime {
     }
 }
 
-/// A node's clock: never goes back, goes on during pauses, starts anywhere and runs at a rate of
-/// its own.
+/// A node's monotonic clock, with its own offset and rate. It keeps running while the node is
+/// paused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct NodeClock {
     offset: Nanos,
@@ -45,11 +43,11 @@ pub struct NodeClock {
 }
 
 impl NodeClock {
-    /// A clock that shows `offset` at the beginning and runs fast by `rate_ppm` millionths, slow if
-    /// that is negative.
+    /// Creates a clock that starts at `offset` and gains `rate_ppm` parts per million. A negative
+    /// rate makes it slow.
     ///
     /// # Panics
-    /// If it drifts by more than [`DRIFT_PPM_MAX`].
+    /// If the drift exceeds [`DRIFT_PPM_MAX`].
     #[must_use]
     pub fn new(offset: Nanos, rate_ppm: i64) -> Self {
         assert!(rate_ppm.abs() <= DRIFT_PPM_MAX, "a drift of {rate_ppm} ppm is out of bounds");
@@ -60,13 +58,13 @@ impl NodeClock {
         (1_000_000 + self.rate_ppm).unsigned_abs() as u128
     }
 
-    /// What it shows.
+    /// The clock's reading at the true time `now`.
     #[must_use]
     pub fn read(self, now: SimTime) -> Nanos {
         self.offset + to_nanos(u128::from(now.0) * self.rate() / MILLION)
     }
 
-    /// How long it really takes until it shows `span` more.
+    /// The true time that this clock needs to advance by `span`.
     #[must_use]
     pub fn true_span(self, span: Duration) -> Nanos {
         to_nanos(span.as_nanos() * MILLION / self.rate())
@@ -74,7 +72,7 @@ impl NodeClock {
 }
 
 fn to_nanos(value: u128) -> Nanos {
-    Nanos::try_from(value).expect("a world does not last for centuries")
+    Nanos::try_from(value).expect("a run does not last for centuries")
 }
 
 #[cfg(test)]

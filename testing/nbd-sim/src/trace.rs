@@ -1,15 +1,14 @@
-//! What happened, in brief: a hash that two runs of one seed must share, and text on demand.
+//! The event trace of a run: a hash that checks determinism, and optional text.
 
 use std::fmt::Debug;
 use std::hash::{Hash, Hasher};
 
 use crate::time::SimTime;
 
-/// Lines kept for the report of a failure.
+/// Maximum number of text lines to keep.
 const LINES_MAX: usize = 400_000;
 
-/// A record of everything that happened. Each event is hashed; as text it is only kept if asked
-/// for.
+/// Hashes every event, and keeps events as text if requested.
 #[derive(Debug)]
 pub struct Trace {
     hasher: Fnv,
@@ -17,7 +16,7 @@ pub struct Trace {
     lines: Option<Vec<String>>,
 }
 
-/// Fowler-Noll-Vo: the same on every run, unlike the standard library's.
+/// Fowler-Noll-Vo hash. Unlike the standard library's hasher, it is stable across runs.
 #[derive(Debug)]
 struct Fnv(u64);
 
@@ -33,7 +32,7 @@ impl Hasher for Fnv {
     }
 
     fn write_u64(&mut self, value: u64) {
-        // A whole word at a time: the trace must not be what a simulation spends its time on.
+        // Hash a whole word at a time, so that tracing does not dominate the run time.
         self.0 = (self.0 ^ value).wrapping_mul(0x9e37_79b9_7f4a_7c15).rotate_left(29);
     }
 }
@@ -46,8 +45,7 @@ impl Trace {
         Self { hasher: Fnv(0xcbf2_9ce4_8422_2325), events: 0, lines }
     }
 
-    /// Notes an event.
-    pub fn note<E: Hash + Debug>(&mut self, now: SimTime, event: &E) {
+    pub fn record<E: Hash + Debug>(&mut self, now: SimTime, event: &E) {
         self.events += 1;
         self.hasher.write_u64(now.0);
         event.hash(&mut self.hasher);
@@ -58,13 +56,13 @@ impl Trace {
         }
     }
 
-    /// Stands for everything noted so far.
+    /// Hash of all events so far.
     #[must_use]
     pub fn hash(&self) -> u64 {
         self.hasher.finish()
     }
 
-    /// Events noted.
+    /// Number of events so far.
     #[must_use]
     pub const fn events(&self) -> u64 {
         self.events

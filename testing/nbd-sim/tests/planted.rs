@@ -1,5 +1,4 @@
-//! A checker that has never seen a mistake proves nothing: each rule is broken on purpose here, and
-//! the simulation must notice, by itself, within a thousand seeds.
+//! Proves that the checkers work: the simulation must detect each planted fault within 1,000 seeds.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread;
@@ -8,7 +7,7 @@ use nbd_sim::plant::Plant;
 use nbd_sim::profile::Profile;
 use nbd_sim::run::run;
 
-/// The profile that looks closest at the rule, by the name of the mistake.
+/// Each planted fault, with the profile that is most likely to detect it.
 const CASES: [(&str, &str); 25] = [
     ("ack-before-persist", "elections"),
     ("change-reported-early", "successors"),
@@ -36,11 +35,11 @@ const CASES: [(&str, &str); 25] = [
     ("vote-before-persist", "elections"),
     ("vote-inside-lease", "cut"),
 ];
-/// Of that profile, of which one must fail.
+/// At least one of this many seeds must fail.
 const SEEDS: u64 = 1000;
 
 #[test]
-fn every_mistake_is_looked_for() {
+fn every_planted_fault_has_a_case() {
     let mut covered: Vec<_> = CASES.iter().map(|(name, _)| *name).collect();
     covered.sort_unstable();
     let mut all: Vec<_> = Plant::all().map(|(name, _)| name).collect();
@@ -49,20 +48,20 @@ fn every_mistake_is_looked_for() {
 }
 
 #[test]
-fn every_mistake_made_on_purpose_is_noticed() {
-    // A world that breaks may say so by failing an assertion of the product.
+fn every_planted_fault_is_detected() {
+    // A planted fault may trigger an assertion in the product. Do not print these panics.
     std::panic::set_hook(Box::new(|_| ()));
     let mut missed = Vec::new();
     for (name, profile) in CASES {
-        let (_, plant) = Plant::all().find(|(of, _)| *of == name).expect("it is listed");
-        let draw = |seed| Profile::named(profile, seed).expect("it is a profile");
+        let (_, plant) = Plant::all().find(|(of, _)| *of == name).expect("the fault exists");
+        let draw = |seed| Profile::named(profile, seed).expect("the profile exists");
         let Some((seed, failure)) = first_failure(plant, draw) else {
-            missed.push(format!("{name}: {SEEDS} seeds of {profile} saw nothing"));
+            missed.push(format!("{name}: not detected in {SEEDS} seeds of {profile}"));
             continue;
         };
         let what = failure.lines().next().unwrap_or_default();
         println!("{name}: seed {seed} of {profile} fails {what}");
-        // It is the mistake that fails, not the world.
+        // The same seed must pass without the planted fault.
         if let Some(failure) = run(seed, draw(seed), Plant::Nothing, false).failure {
             missed.push(format!("{name}: seed {seed} of {profile} fails without it: {failure}"));
         }
@@ -71,7 +70,7 @@ fn every_mistake_made_on_purpose_is_noticed() {
     assert!(missed.is_empty(), "{missed:#?}");
 }
 
-/// A seed that fails with that mistake, of the first [`SEEDS`].
+/// Finds one of the first [`SEEDS`] seeds that fails with the planted fault.
 fn first_failure(plant: Plant, draw: impl Fn(u64) -> Profile + Sync) -> Option<(u64, String)> {
     let (next, found) = (AtomicU64::new(1), std::sync::Mutex::new(None));
     thread::scope(|scope| {

@@ -1,4 +1,4 @@
-//! Whole clusters from fixed seeds: nothing that was promised breaks, and a seed tells all.
+//! Runs fixed seeds, and checks that all guarantees hold and that runs are deterministic.
 
 use nbd_sim::plant::Plant;
 use nbd_sim::profile::Profile;
@@ -7,11 +7,11 @@ use nbd_sim::seeds;
 
 /// As many as a few seconds allow; `cargo xtask sim --seeds N` runs more.
 const SEEDS: u64 = 150;
-/// Of each named profile.
+/// Number of seeds for each named profile.
 const SEEDS_OF_PROFILE: u64 = 6;
 
 #[test]
-fn the_same_seed_takes_the_same_course() {
+fn the_same_seed_gives_the_same_trace() {
     for seed in [1, 7, 42] {
         let once = run(seed, Profile::draw(seed), Plant::Nothing, false);
         let again = run(seed, Profile::draw(seed), Plant::Nothing, false);
@@ -22,26 +22,36 @@ fn the_same_seed_takes_the_same_course() {
 }
 
 #[test]
-fn different_seeds_take_different_courses() {
+fn different_seeds_give_different_traces() {
     let traces =
         [1, 2].map(|seed| run(seed, Profile::draw(seed), Plant::Nothing, false).trace_hash);
     assert_ne!(traces[0], traces[1]);
 }
 
 #[test]
-fn no_seed_breaks_a_promise() {
+fn the_trace_names_events_and_nodes() {
+    let profile = Profile::named("calm", 1).expect("the profile exists");
+    let traced = run(1, profile.clone(), Plant::Nothing, true);
+    for text in ["NodeStarted { node: 0,", "Tick { node: 1 }", "role: Leader"] {
+        assert!(traced.lines.iter().any(|line| line.contains(text)), "no line has {text:?}");
+    }
+    assert_eq!(traced.trace_hash, run(1, profile, Plant::Nothing, false).trace_hash);
+}
+
+#[test]
+fn random_profiles_pass() {
     all_clean(SEEDS, Profile::draw, "");
 }
 
 #[test]
-fn no_seed_of_a_named_profile_breaks_a_promise() {
+fn named_profiles_pass() {
     for name in Profile::NAMES {
-        let draw = |seed| Profile::named(name, seed).expect("it is one of the names");
+        let draw = |seed| Profile::named(name, seed).expect("the profile exists");
         all_clean(SEEDS_OF_PROFILE, draw, &format!(" --profile {name}"));
     }
 }
 
-/// Runs seeds 1 to `seeds` on both cores; a failure says how to see it again.
+/// Runs seeds 1 to `seeds` on two threads. A failure prints the command that replays it.
 fn all_clean(seeds: u64, draw: impl Fn(u64) -> Profile + Sync, options: &str) {
     seeds::for_each(1..seeds + 1, 2, |seed| {
         let outcome = run(seed, draw(seed), Plant::Nothing, false);

@@ -1,21 +1,22 @@
-//! Registers in which zeroes may be of more than one origin: a search over all orders.
+//! Searches all orders, for registers in which several writes can produce zero.
 //!
-//! It goes through starts and ends of operations in time and keeps every state that the register
-//! may be in: its value, and which of the operations under way have had their effect. An operation
-//! takes effect as late as possible: only when one that ends needs it.
+//! The search visits the starts and ends of operations in time order, and tracks all possible
+//! states. A state is the register's value and the set of in-flight operations that have taken
+//! effect. An operation takes effect as late as possible: only when an ending operation requires
+//! it.
 
 use std::collections::BTreeSet;
 
 use super::{Reason, Register};
 use crate::history::{Moment, OperationId, Value};
 
-/// States kept at a time. Past it the search gives up.
+/// The search gives up if it must track more states than this.
 const STATES_MAX: usize = 200_000;
 
-/// Operations under way at a time, and those that may take effect at any later time.
+/// Maximum number of concurrent operations, including unanswered ones that never end.
 const SLOTS: usize = 128;
 
-/// The register's value, and a bit for each operation under way that has had its effect.
+/// The register's value, and one bit for each in-flight operation that has taken effect.
 type State = (Value, u128);
 
 #[derive(Debug, Clone, Copy)]
@@ -24,9 +25,9 @@ enum Kind {
     Read,
 }
 
-/// An operation under way, in its slot.
+/// An in-flight operation, which occupies one slot.
 #[derive(Debug, Clone, Copy)]
-struct Open {
+struct InFlight {
     kind: Kind,
     value: Value,
 }
@@ -34,13 +35,13 @@ struct Open {
 #[derive(Debug, Clone, Copy)]
 struct Operation {
     id: OperationId,
-    open: Open,
-    asked: Moment,
+    open: InFlight,
+    start: Moment,
     end: Moment,
     certain: bool,
 }
 
-/// A start or an end.
+/// The start or the end of an operation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct Step {
     at: Moment,
@@ -48,18 +49,18 @@ struct Step {
     operation: usize,
 }
 
-/// `Ok(false)` if there are too many states or operations to tell.
+/// Returns `Ok(false)` if there are too many states or operations to decide.
 pub(super) fn check(register: &Register) -> Result<bool, Reason> {
     let operations = operations(register);
     let mut steps = Vec::with_capacity(operations.len() * 2);
     for (n, operation) in operations.iter().enumerate() {
-        steps.push(Step { at: operation.asked, is_end: false, operation: n });
+        steps.push(Step { at: operation.start, is_end: false, operation: n });
         if operation.end != Moment::END {
             steps.push(Step { at: operation.end, is_end: true, operation: n });
         }
     }
     steps.sort_unstable();
-    let mut slots: [Option<Open>; SLOTS] = [None; SLOTS];
+    let mut slots: [Option<InFlight>; SLOTS] = [None; SLOTS];
     let mut slot_of = vec![0; operations.len()];
     let mut states: BTreeSet<State> = BTreeSet::from([(Value::ZERO, 0)]);
     for step in steps {
@@ -68,7 +69,7 @@ pub(super) fn check(register: &Register) -> Result<bool, Reason> {
             let Some(slot) = slots.iter().position(Option::is_none) else { return Ok(false) };
             slots[slot] = Some(operation.open);
             slot_of[step.operation] = slot;
-            states = states.into_iter().map(|state| settle(state, &slots)).collect();
+            states = states.into_iter().map(|state| linearize_reads(state, &slots)).collect();
             continue;
         }
         let slot = slot_of[step.operation];
@@ -76,7 +77,7 @@ pub(super) fn check(register: &Register) -> Result<bool, Reason> {
         if operation.certain {
             states = with;
         } else {
-            // It may also never have had an effect, and will not have one any more.
+            // An unanswered write may never take effect, so keep the states without it too.
             states.extend(with);
         }
         slots[slot] = None;
@@ -93,22 +94,22 @@ fn operations(register: &Register) -> Vec<Operation> {
     for write in &register.writes {
         // The register begins with zeroes.
         let Some(id) = write.id else { continue };
-        let open = Open { kind: Kind::Write, value: write.value };
-        let (asked, end, certain) = (write.asked, write.end, write.certain);
-        operations.push(Operation { id, open, asked, end, certain });
+        let open = InFlight { kind: Kind::Write, value: write.value };
+        let (start, end, certain) = (write.start, write.end, write.certain);
+        operations.push(Operation { id, open, start, end, certain });
     }
     for read in &register.reads {
-        let open = Open { kind: Kind::Read, value: read.value };
-        let (id, asked, end) = (read.id, read.asked, read.end);
-        operations.push(Operation { id, open, asked, end, certain: true });
+        let open = InFlight { kind: Kind::Read, value: read.value };
+        let (id, start, end) = (read.id, read.start, read.end);
+        operations.push(Operation { id, open, start, end, certain: true });
     }
     operations
 }
 
-/// Lets every read under way that finds its value have it: to wait would gain it nothing.
-fn settle((value, mut done): State, slots: &[Option<Open>; SLOTS]) -> State {
+/// Linearizes every in-flight read of the current value. Delaying such a read never helps.
+fn linearize_reads((value, mut done): State, slots: &[Option<InFlight>; SLOTS]) -> State {
     for (slot, open) in slots.iter().enumerate() {
-        if let Some(Open { kind: Kind::Read, value: wanted }) = open
+        if let Some(InFlight { kind: Kind::Read, value: wanted }) = open
             && *wanted == value
         {
             done |= 1 << slot;
@@ -117,12 +118,12 @@ fn settle((value, mut done): State, slots: &[Option<Open>; SLOTS]) -> State {
     (value, done)
 }
 
-/// Every state in which the operation in `slot` has had its effect, reached by letting others have
-/// theirs first as needed. `None` if there are too many.
+/// Returns all reachable states in which the operation in `slot` has taken effect. Other operations
+/// may take effect first. Returns `None` if there are too many states.
 fn with_effect(
     states: &BTreeSet<State>,
     slot: usize,
-    slots: &[Option<Open>; SLOTS],
+    slots: &[Option<InFlight>; SLOTS],
 ) -> Option<BTreeSet<State>> {
     let mut reached = BTreeSet::new();
     let mut seen = states.clone();
@@ -133,11 +134,11 @@ fn with_effect(
             continue;
         }
         for (other, operation) in slots.iter().enumerate() {
-            let Some(Open { kind: Kind::Write, value }) = operation else { continue };
+            let Some(InFlight { kind: Kind::Write, value }) = operation else { continue };
             if state.1 & (1 << other) != 0 {
                 continue;
             }
-            let next = settle((*value, state.1 | (1 << other)), slots);
+            let next = linearize_reads((*value, state.1 | (1 << other)), slots);
             if seen.insert(next) {
                 open.push(next);
             }

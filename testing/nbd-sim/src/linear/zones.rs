@@ -1,36 +1,36 @@
-//! Registers in which each value has one origin.
+//! The zone test, for registers in which each value that is read comes from one write.
 
 use super::{Reason, Register};
 use crate::history::{Moment, Value};
 
-/// When a value was there: what is known from its write and its reads.
+/// The time span in which the register held a value, derived from its write and its reads.
 struct Zone {
     value: Value,
-    /// The first of its operations to end.
+    /// The earliest end of an operation on the value.
     first_end: Moment,
-    /// The last of its operations to begin.
+    /// The latest start of an operation on the value.
     last_start: Moment,
 }
 
 impl Zone {
-    /// Whether the value was surely there from `first_end` to `last_start`. Otherwise all its
-    /// operations overlap, and it need only have been there at one moment in between.
+    /// Whether the register must hold the value from `first_end` to `last_start`. Otherwise all
+    /// operations on the value overlap, and one moment in between suffices.
     fn is_forward(&self) -> bool {
         self.first_end < self.last_start
     }
 }
 
-/// Looks for values in each other's way. Zeroes count as one value only for the write with which
-/// the register began; other writes of zeroes were never seen, and are values of their own.
+/// Checks for conflicting zones. Reads of zero belong to the initial value. If there are other
+/// writes of zero, no read returned zero, and each such write counts as a distinct value.
 pub(super) fn check(register: &Register) -> Result<(), Reason> {
     let mut zones: Vec<Zone> = Vec::with_capacity(register.writes.len());
     let one_zero = register.writes.iter().filter(|write| write.value == Value::ZERO).count() == 1;
     for write in &register.writes {
-        let mut zone = Zone { value: write.value, first_end: write.end, last_start: write.asked };
+        let mut zone = Zone { value: write.value, first_end: write.end, last_start: write.start };
         if write.value != Value::ZERO || one_zero {
             for read in register.reads.iter().filter(|read| read.value == write.value) {
                 zone.first_end = zone.first_end.min(read.end);
-                zone.last_start = zone.last_start.max(read.asked);
+                zone.last_start = zone.last_start.max(read.start);
             }
         }
         zones.push(zone);
@@ -43,7 +43,7 @@ pub(super) fn check(register: &Register) -> Result<(), Reason> {
         }
     }
     for inner in &backward {
-        // The last forward zone to begin before it is the only one that can hold all of it.
+        // Only the last forward zone that starts before `inner` can contain it.
         let after = forward.partition_point(|zone| zone.first_end < inner.last_start);
         if let Some(outer) = after.checked_sub(1).map(|at| &forward[at])
             && inner.first_end < outer.last_start

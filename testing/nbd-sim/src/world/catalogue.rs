@@ -1,4 +1,4 @@
-//! Volumes that change their size, or go, while clients work on them.
+//! Resizes and deletes volumes while clients use them.
 //!
 //! The ledger reports each change when a serving leader has applied its entry, because clients see
 //! the change from then on. A command that is sent again can arrive late and shrink a volume once
@@ -7,10 +7,10 @@
 use nbd_store::{Labels, NewVolume, encode_delete_volume, encode_new_volume, encode_resize_volume};
 use rand::RngExt;
 
-use super::front::Purpose;
+use super::front::TaskKind;
 use super::{Volume, World};
 use crate::history::SECTOR_BYTES;
-use crate::ledger::Change;
+use crate::ledger::VolumeChange;
 use crate::profile::FaultKind;
 use crate::random::Draw;
 
@@ -23,23 +23,23 @@ impl Volume {
         Self { shard, name, id: None, busy, resized, deleted, successor: None }
     }
 
-    const fn is_at_rest(&self) -> bool {
+    const fn is_idle(&self) -> bool {
         self.id.is_some() && !self.busy && !self.deleted
     }
 }
 
 impl World {
     fn draw_volume(&mut self) -> Option<usize> {
-        let at_rest: Vec<usize> =
-            (0..self.volumes.len()).filter(|at| self.volumes[*at].is_at_rest()).collect();
-        let at = self.nemesis.rng.random_range(0..at_rest.len().max(1));
-        at_rest.get(at).copied()
+        let idle: Vec<usize> =
+            (0..self.volumes.len()).filter(|at| self.volumes[*at].is_idle()).collect();
+        let at = self.nemesis.rng.random_range(0..idle.len().max(1));
+        idle.get(at).copied()
     }
 
-    /// A volume becomes smaller. Once it is, it becomes as large as before.
+    /// Shrinks a random volume. The volume grows back once the shrink has completed.
     pub(super) fn resize_one(&mut self) {
         let Some(volume) = self.draw_volume() else { return };
-        self.struck(FaultKind::Resize, 0);
+        self.record_fault(FaultKind::Resize, 0);
         let size = self.profile.sectors;
         let rng = &mut self.nemesis.rng;
         let sectors = if rng.chance(500_000) {
@@ -48,35 +48,35 @@ impl World {
             rng.random_range(SECTORS_MIN..=size)
         };
         self.volumes[volume].resized = true;
-        self.resize(volume, sectors.max(SECTORS_MIN), Purpose::Shrink(volume));
+        self.resize(volume, sectors.max(SECTORS_MIN), TaskKind::Shrink(volume));
     }
 
     pub(super) fn grow(&mut self, volume: usize) {
-        self.resize(volume, self.profile.sectors, Purpose::Grow(volume));
+        self.resize(volume, self.profile.sectors, TaskKind::Grow(volume));
     }
 
-    fn resize(&mut self, volume: usize, sectors: u64, purpose: Purpose) {
+    fn resize(&mut self, volume: usize, sectors: u64, kind: TaskKind) {
         let at = &mut self.volumes[volume];
         let Some(id) = at.id else { return };
         at.busy = true;
         let command = encode_resize_volume(id, None, sectors * SECTOR_BYTES, true, 0);
         let (shard, front) = (at.shard, self.profile.nodes);
-        self.add_chore(front, shard, command, purpose);
+        self.add_task(front, shard, command, kind);
     }
 
-    /// A volume goes, whoever is attached to it.
+    /// Deletes a random volume by force. The volume is recreated once the deletion has completed.
     pub(super) fn recreate_one(&mut self) {
         let Some(volume) = self.draw_volume() else { return };
-        self.struck(FaultKind::Recreate, 0);
+        self.record_fault(FaultKind::Recreate, 0);
         let at = &mut self.volumes[volume];
         let Some(id) = at.id else { return };
         at.busy = true;
         let (shard, front) = (at.shard, self.profile.nodes);
         let command = encode_delete_volume(id, true);
-        self.add_chore(front, shard, command, Purpose::DeleteVolume(volume));
+        self.add_task(front, shard, command, TaskKind::DeleteVolume(volume));
     }
 
-    /// Creates a volume of the same name in the place of one that is gone.
+    /// Creates a new volume with the name of a deleted one.
     pub(super) fn create_successor(&mut self, volume: usize) {
         let (new, at) = (self.volumes.len(), &mut self.volumes[volume]);
         (at.busy, at.successor) = (false, Some(new));
@@ -91,31 +91,31 @@ impl World {
             unreachable!("the names of the world's volumes are short")
         };
         self.volumes.push(successor);
-        self.add_chore(front, shard, command, Purpose::CreateVolume(new));
+        self.add_task(front, shard, command, TaskKind::CreateVolume(new));
     }
 
-    /// Takes over what the log has done to volumes.
+    /// Copies the ledger's volume changes into the client history.
     pub(super) fn volumes_changed(&mut self) {
         for change in self.ledger.take_changes() {
             let id = match &change {
-                Change::Trimmed { session, seq, sectors } => {
+                VolumeChange::Trimmed { session, seq, sectors } => {
                     if let Some(trim) = self.trims.remove(&(*session, *seq)) {
                         self.history.trimmed(trim, sectors.clone());
                     }
                     continue;
                 }
-                Change::CutOff { volume, .. } | Change::Deleted(volume) => *volume,
+                VolumeChange::Shrunk { volume, .. } | VolumeChange::Deleted(volume) => *volume,
             };
             let Some(volume) = self.volumes.iter().position(|volume| volume.id == Some(id)) else {
                 continue;
             };
             match change {
-                Change::CutOff { sectors, .. } => {
+                VolumeChange::Shrunk { sectors, .. } => {
                     self.count("volumes shrunk");
-                    self.history.cut_off(volume, sectors);
+                    self.history.shrunk(volume, sectors);
                 }
-                Change::Trimmed { .. } => {}
-                Change::Deleted(_) => {
+                VolumeChange::Trimmed { .. } => {}
+                VolumeChange::Deleted(_) => {
                     self.count("volumes deleted");
                     self.volumes[volume].deleted = true;
                     self.history.deleted(volume);
@@ -124,42 +124,42 @@ impl World {
         }
     }
 
-    /// A client finds that its volume is gone: all that it waits for fails, and it turns to what
-    /// came in the volume's place.
+    /// Fails the in-flight requests of a client whose volume was deleted, and moves the client to
+    /// the recreated volume.
     pub(super) fn leave_deleted(&mut self, client: usize) {
-        self.hang_up(client);
+        self.close_attachment(client);
         let at = &mut self.clients[client];
         at.generation += 1;
         at.outstanding.clear();
         if let Some(mut link) = at.link.take() {
             let failed = link.session.abandon().len() as u64;
-            *self.tally.entry("requests failed with their volume").or_default() += failed;
+            *self.counts.entry("requests failed by volume deletion").or_default() += failed;
         }
         let at = &mut self.clients[client];
         while let Some(next) = self.volumes[at.volume].successor {
             at.volume = next;
         }
-        self.plan_reconnect(client);
+        self.schedule_reconnect(client);
     }
 
     pub(super) fn is_on_deleted(&self, client: usize) -> bool {
         self.volumes[self.clients[client].volume].deleted
     }
 
-    /// Whether every volume has its size. Those that have not get it.
-    pub(super) fn sizes_are_whole(&mut self) -> bool {
-        let mut whole = true;
+    /// Starts growing each shrunk volume. Returns whether all volumes already have their full size.
+    pub(super) fn restore_sizes(&mut self) -> bool {
+        let mut restored = true;
         for volume in 0..self.volumes.len() {
             let at = &self.volumes[volume];
             let Some(id) = at.id.filter(|_| !at.deleted) else { continue };
             let sectors = self.ledger.volumes(at.shard).get(&id).map(|(_, sectors)| *sectors);
             if sectors.is_some_and(|sectors| sectors != self.profile.sectors) {
-                whole = false;
+                restored = false;
                 if !at.busy {
                     self.grow(volume);
                 }
             }
         }
-        whole
+        restored
     }
 }

@@ -1,4 +1,4 @@
-//! Clients and what they ask for.
+//! The clients and their workload.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -11,27 +11,26 @@ use nbd_store::{Outcome, Rejection, SessionId, WriteBuilder, encode_trim, encode
 use rand::RngExt;
 use rand::rngs::StdRng;
 
-use super::front::Link;
+use super::front::FrontSession;
 use super::phases::Phase;
-use super::{Planned, Told, Volume, World};
+use super::{ScheduledEvent, TraceEvent, Volume, World};
 use crate::content;
-use crate::failure::Breach;
+use crate::failure::FailureKind;
 use crate::history::{self, Action, OperationId, SECTOR_BYTES};
 use crate::random::Draw;
 use crate::time::MILLISECOND;
 
-/// Sectors of one read when a volume is read from end to end.
+/// Sectors per request in the final read of a whole volume.
 const LAST_READ_SECTORS: u64 = 128;
 
-/// Sectors of a chunk.
 const CHUNK_SECTORS: u64 = CHUNK_BYTES / SECTOR_BYTES;
 
-/// What is left to be asked for.
+/// The state of the request generator.
 #[derive(Debug)]
 pub(super) struct Workload {
     pub(super) rng: StdRng,
     pub(super) left: u32,
-    /// Clients only read for a while: who was not heard from then misses nothing.
+    /// Clients only read for now, so that a follower that is cut off misses no entries.
     pub(super) quiet: bool,
     numbers: u64,
 }
@@ -41,25 +40,24 @@ impl Workload {
         Self { rng, left: operations, quiet: false, numbers: 0 }
     }
 
-    /// A number not used before.
+    /// Returns a unique number.
     pub(super) const fn number(&mut self) -> u64 {
         self.numbers += 1;
         self.numbers
     }
 }
 
-/// A client.
 #[derive(Debug)]
 pub(super) struct Client {
     pub(super) front: usize,
     pub(super) volume: usize,
-    /// Its session, unless it is between two.
-    pub(super) link: Option<Link>,
-    /// Rises with each session: events for an earlier one are void.
+    /// `None` between two sessions.
+    pub(super) link: Option<FrontSession>,
+    /// Incremented for each session, so that events for earlier sessions are ignored.
     pub(super) generation: u32,
-    /// What it waits for: of mutations with their sequence number.
+    /// In-flight operations. Mutations have a sequence number.
     pub(super) outstanding: BTreeMap<OperationId, Option<u64>>,
-    /// In the end: where in the volume it is reading.
+    /// The next sector of the final read.
     pub(super) reading_from: u64,
 }
 
@@ -85,7 +83,7 @@ impl World {
         }
     }
 
-    /// A client connects to a front end, whichever it finds up.
+    /// Connects a client to a random running front end.
     fn connect(&mut self, client: usize) {
         let up: Vec<usize> = (0..self.fronts.len()).filter(|at| self.fronts[*at].up).collect();
         let nodes = self.profile.nodes;
@@ -95,20 +93,20 @@ impl World {
         let among = if chosen.is_empty() { &up } else { &chosen };
         let rng = &mut self.workload.rng;
         if among.is_empty() {
-            self.plan_reconnect(client);
+            self.schedule_reconnect(client);
             return;
         }
         self.clients[client].front = among[rng.random_range(0..among.len())];
         self.begin_session(client);
     }
 
-    pub(super) fn plan_reconnect(&mut self, client: usize) {
+    pub(super) fn schedule_reconnect(&mut self, client: usize) {
         let generation = self.clients[client].generation;
         let wait = self.workload.rng.span(MILLISECOND, 100 * MILLISECOND);
-        self.schedule.after(wait, Planned::Think { client, generation });
+        self.schedule.after(wait, ScheduledEvent::ClientStep { client, generation });
     }
 
-    pub(super) fn on_think(&mut self, client: usize, generation: u32) {
+    pub(super) fn on_client_step(&mut self, client: usize, generation: u32) {
         let at = &self.clients[client];
         if at.generation != generation {
             return;
@@ -124,17 +122,17 @@ impl World {
             Phase::Busy if self.workload.left > 0 => {
                 if at.outstanding.len() < self.profile.depth {
                     self.workload.left -= 1;
-                    self.ask(client);
+                    self.start_request(client);
                 }
                 let wait = self.workload.rng.span(10_000, self.profile.think_max);
-                self.schedule.after(wait, Planned::Think { client, generation });
+                self.schedule.after(wait, ScheduledEvent::ClientStep { client, generation });
             }
-            Phase::Reading => self.read_on(client),
+            Phase::Reading => self.continue_final_read(client),
             _ => {}
         }
     }
 
-    /// Draws a range: mostly short, mostly in the same few places, so that requests meet.
+    /// Draws a range. Most ranges are short and in the hot sectors, so that requests conflict.
     fn draw_range(&mut self) -> Range<u64> {
         let rng = &mut self.workload.rng;
         let within =
@@ -150,21 +148,21 @@ impl World {
         start..(start + len).min(self.profile.sectors)
     }
 
-    fn ask(&mut self, client: usize) {
+    fn start_request(&mut self, client: usize) {
         let mut range = self.draw_range();
         let rng = &mut self.workload.rng;
         let only_reads = client < self.profile.readers || self.workload.quiet;
         if rng.chance(self.profile.reads_ppm) || only_reads {
-            self.ask_read(client, range);
+            self.start_read(client, range);
             return;
         }
-        let mut what = rng.random_range(0..10);
+        let mut choice = rng.random_range(0..10);
         if rng.chance(self.profile.chunk_trims_ppm) {
-            what = 8;
+            choice = 8;
             range.start -= range.start % CHUNK_SECTORS;
             range.end = (range.start + CHUNK_SECTORS).min(self.profile.sectors);
-        } else if what >= 8 && rng.chance(300_000) {
-            // A whole chunk's worth, so that chunks come and go.
+        } else if choice >= 8 && rng.chance(300_000) {
+            // More than a chunk, so that whole chunks are freed and allocated again.
             range = range.start..(range.start + 160).min(self.profile.sectors);
         }
         let at = &mut self.clients[client];
@@ -178,7 +176,7 @@ impl World {
             (link.session.id(), link.session.epoch(), link.session.reserve(1));
         let (offset, len) = (range.start * SECTOR_BYTES, (range.end - range.start) * SECTOR_BYTES);
         let name = u32::try_from(client).unwrap_or_default();
-        let (operation, command) = match what {
+        let (operation, command) = match choice {
             0..8 => {
                 let action = Action::Write(range.clone());
                 let operation = self.history.ask(name, volume, action);
@@ -201,13 +199,13 @@ impl World {
         };
         let now = link.session.submit(seq, command, operation);
         self.clients[client].outstanding.insert(operation, Some(seq));
-        self.tell(&Told::Ask { client, operation: operation.0 });
+        self.record(&TraceEvent::Request { client, operation: operation.0 });
         if let Some(command) = now {
             self.send_mutation(client, seq, command);
         }
     }
 
-    fn ask_read(&mut self, client: usize, range: Range<u64>) {
+    fn start_read(&mut self, client: usize, range: Range<u64>) {
         let name = u32::try_from(client).unwrap_or_default();
         let volume = self.clients[client].volume;
         let Some(link) = &mut self.clients[client].link else { return };
@@ -216,7 +214,7 @@ impl World {
         let query = Query::Read { offset, len, holes: false };
         let (id, now) = link.session.query(query, operation);
         self.clients[client].outstanding.insert(operation, None);
-        self.tell(&Told::Ask { client, operation: operation.0 });
+        self.record(&TraceEvent::Request { client, operation: operation.0 });
         if now {
             self.send_query(client, id, query);
         }
@@ -235,7 +233,7 @@ impl World {
             Outcome::Done if self.ledger.has_effect(shard, session, seq) => {
                 self.count("mutations answered");
                 self.history.answer(operation, Vec::new());
-                self.tell(&Told::Answer { operation: operation.0, what: 0 });
+                self.record(&TraceEvent::MutationAnswered { client, operation: operation.0 });
             }
             Outcome::Rejected(Rejection::PastEnd)
                 if self.volumes[self.clients[client].volume].resized =>
@@ -243,16 +241,16 @@ impl World {
                 self.history.refused(operation);
                 self.on_operation_failed(client, operation);
             }
-            Outcome::Rejected(rejection) => self.fail(Breach::Rejected(operation, *rejection)),
-            _ => self.fail(Breach::AnsweredWithoutEffect(operation)),
+            Outcome::Rejected(rejection) => self.fail(FailureKind::Rejected(operation, *rejection)),
+            _ => self.fail(FailureKind::AnsweredWithoutEffect(operation)),
         }
     }
 
-    /// The request failed; a mutation may have had an effect all the same.
+    /// Records a failed request. A failed mutation may still have taken effect.
     pub(super) fn on_operation_failed(&mut self, client: usize, operation: OperationId) {
         self.clients[client].outstanding.remove(&operation);
         self.count("requests failed");
-        self.tell(&Told::Answer { operation: operation.0, what: 1 });
+        self.record(&TraceEvent::RequestFailed { client, operation: operation.0 });
     }
 
     pub(super) fn on_read_answer(
@@ -275,39 +273,40 @@ impl World {
             }
             if self.phase == Phase::Reading {
                 let generation = self.clients[client].generation;
-                self.schedule.after(5 * MILLISECOND, Planned::Think { client, generation });
+                self.schedule
+                    .after(5 * MILLISECOND, ScheduledEvent::ClientStep { client, generation });
             }
             return;
         };
         match content::values(&bytes, id, range.start) {
             Ok(values) => {
-                let what = values
+                let checksum = values
                     .iter()
                     .fold(0, |sum: u64, value| sum.wrapping_mul(31).wrapping_add(value.0));
                 self.count("reads answered");
                 self.history.answer(operation, values);
                 self.clients[client].outstanding.remove(&operation);
-                self.tell(&Told::Answer { operation: operation.0, what });
+                self.record(&TraceEvent::ReadAnswered { client, operation: operation.0, checksum });
             }
-            Err(garbled) => {
-                let reason = garbled.to_string();
-                self.fail(Breach::Unreadable { node: self.nodes.len(), reason });
+            Err(error) => {
+                let reason = error.to_string();
+                self.fail(FailureKind::Unreadable { node: self.nodes.len(), reason });
                 return;
             }
         }
         if self.phase == Phase::Reading {
             let at = &mut self.clients[client];
             at.reading_from = at.reading_from.max(range.end);
-            self.read_on(client);
+            self.continue_final_read(client);
         }
     }
 
-    /// The next part of the last read, from one end of the volume to the other.
-    fn read_on(&mut self, client: usize) {
+    /// Sends the next request of the final read, which covers the whole volume.
+    fn continue_final_read(&mut self, client: usize) {
         let at = &self.clients[client];
         let (from, sectors) = (at.reading_from, self.profile.sectors);
         if from < sectors && at.outstanding.is_empty() {
-            self.ask_read(client, from..(from + LAST_READ_SECTORS).min(sectors));
+            self.start_read(client, from..(from + LAST_READ_SECTORS).min(sectors));
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Front ends: they hold clients' sessions and look for the leader.
+//! Front ends, which hold the sessions of clients and find the leader.
 
 use std::collections::BTreeMap;
 
@@ -12,83 +12,82 @@ use nbd_store::{
 use rand::RngExt;
 
 use super::server::rejection;
-use super::{Letter, Planned, Refusal, World};
-use crate::failure::Breach;
+use super::{Message, RefusalReason, ScheduledEvent, World};
+use crate::failure::FailureKind;
 use crate::history::{OperationId, SECTOR_BYTES};
-use crate::network::{ConnectionId, Host, Parcel, Side};
+use crate::network::{ConnectionId, Host, Packet, Side};
 use crate::random::Draw;
 use crate::time::{MILLISECOND, Nanos, SimTime};
 
 /// How long an attempt to attach may take.
 const ATTACH_TIMEOUT: Nanos = 400 * MILLISECOND;
 
-/// How often a front end looks whether its attachment still answers.
+/// Interval for checking whether an attachment still answers.
 const WATCH_INTERVAL: Nanos = 150 * MILLISECOND;
 
-/// How long an attachment with something pending may be silent.
+/// How long an attachment with in-flight requests may be silent.
 const SILENCE_MAX: Nanos = 500 * MILLISECOND;
 
 /// How long a single command may take.
-const CHORE_TIMEOUT: Nanos = 300 * MILLISECOND;
+const TASK_TIMEOUT: Nanos = 300 * MILLISECOND;
 
-/// A front end.
 #[derive(Debug)]
 pub(super) struct Front {
     pub(super) host: Host,
-    pub(super) life: u32,
+    pub(super) incarnation: u32,
     pub(super) up: bool,
-    /// Where it last found the leader of each shard.
-    guess: Vec<Host>,
-    pub(super) chores: BTreeMap<u64, Chore>,
+    /// The presumed leader of each shard.
+    presumed_leader: Vec<Host>,
+    pub(super) tasks: BTreeMap<u64, Task>,
 }
 
-/// A command that belongs to no session's attachment.
+/// A command that belongs to no attachment. It is retried until it has an outcome.
 #[derive(Debug)]
-pub(super) struct Chore {
+pub(super) struct Task {
     shard: ShardId,
     command: Bytes,
-    purpose: Purpose,
+    kind: TaskKind,
     connection: Option<ConnectionId>,
-    /// Rises with each try that is planned: earlier ones are void.
+    /// Incremented for each scheduled attempt, so that earlier attempts are ignored.
     attempt: u32,
 }
 
 #[derive(Debug)]
-pub(super) enum Purpose {
+pub(super) enum TaskKind {
     CreateVolume(usize),
-    /// It grows again afterwards.
+    /// The volume grows back afterwards.
     Shrink(usize),
     Grow(usize),
-    /// Another one takes its place.
+    /// The volume is recreated afterwards.
     DeleteVolume(usize),
     EndSessions,
-    /// With its end, these cannot take effect any more.
+    /// Closing the session fences these operations.
     CloseSession(Vec<OperationId>),
 }
 
 /// A client's session at its front end.
 #[derive(Debug)]
-pub(super) struct Link {
+pub(super) struct FrontSession {
     pub(super) session: ClientSession<OperationId>,
     connection: Option<ConnectionId>,
-    /// It was attached at least once.
+    /// The session has been attached at least once.
     pub(super) opened: bool,
-    /// When it last heard from its attachment.
-    heard: SimTime,
-    /// What is here of reads that are not answered yet.
-    gathered: BTreeMap<OperationId, Vec<u8>>,
-    /// Connections given up, and the epochs of their attachments. Only a front end that breaks the
-    /// rule cares about them.
-    given_up: Vec<(ConnectionId, Epoch)>,
+    /// When the last message from the attachment arrived.
+    last_received: SimTime,
+    /// The pieces received so far for each incomplete read.
+    partial_reads: BTreeMap<OperationId, Vec<u8>>,
+    /// Abandoned connections, with the epochs of their attachments. Used only by the planted fault
+    /// that forwards stale replies.
+    abandoned: Vec<(ConnectionId, Epoch)>,
 }
 
 impl World {
     pub(super) fn make_fronts(&mut self) {
         let hosts = self.profile.nodes + self.profile.balancers;
         for host in 0..hosts {
-            let guess = vec![0; self.profile.shards as usize];
-            let chores = BTreeMap::new();
-            self.fronts.push(Front { host, life: 1, up: true, guess, chores });
+            let presumed_leader = vec![0; self.profile.shards as usize];
+            let tasks = BTreeMap::new();
+            self.fronts.push(Front { host, incarnation: 1, up: true, presumed_leader, tasks });
         }
         for volume in 0..self.volumes.len() {
             let at = &self.volumes[volume];
@@ -97,33 +96,33 @@ impl World {
                 unreachable!("the names of the world's volumes are short")
             };
             let (shard, front) = (at.shard, self.profile.nodes);
-            self.add_chore(front, shard, command, Purpose::CreateVolume(volume));
+            self.add_task(front, shard, command, TaskKind::CreateVolume(volume));
         }
     }
 
     fn owner(&self, front: usize) -> Owner {
-        Owner { node: 1_000 + front as u64, incarnation: u64::from(self.fronts[front].life) }
+        Owner { node: 1_000 + front as u64, incarnation: u64::from(self.fronts[front].incarnation) }
     }
 
     /// Begins a session for a client, at its front end.
     pub(super) fn begin_session(&mut self, client: usize) {
         let id = SessionId(self.workload.rng.random());
         let session = ClientSession::new(id).with_fault(self.plant.session());
-        let heard = self.schedule.now();
-        let link = Link {
+        let last_received = self.schedule.now();
+        let link = FrontSession {
             session,
             connection: None,
             opened: false,
-            heard,
-            gathered: BTreeMap::new(),
-            given_up: Vec::new(),
+            last_received,
+            partial_reads: BTreeMap::new(),
+            abandoned: Vec::new(),
         };
         let at = &mut self.clients[client];
         at.generation += 1;
         at.link = Some(link);
         let generation = at.generation;
-        self.schedule.after(0, Planned::Attach { client, generation });
-        self.schedule.after(WATCH_INTERVAL, Planned::Watch { client, generation });
+        self.schedule.after(0, ScheduledEvent::Attach { client, generation });
+        self.schedule.after(WATCH_INTERVAL, ScheduledEvent::CheckAttachment { client, generation });
     }
 
     fn is_current(&self, client: usize, generation: u32) -> bool {
@@ -138,52 +137,52 @@ impl World {
         let (front, volume) = (self.clients[client].front, self.clients[client].volume);
         let (shard, id) = (self.volumes[volume].shard, self.volumes[volume].id);
         let Some(volume) = id else {
-            self.schedule.after(5 * MILLISECOND, Planned::Attach { client, generation });
+            self.schedule.after(5 * MILLISECOND, ScheduledEvent::Attach { client, generation });
             return;
         };
-        self.hang_up(client);
+        self.close_attachment(client);
         let (owner, host) = (self.owner(front), self.fronts[front].host);
-        let target = self.fronts[front].guess[shard.0 as usize];
+        let target = self.fronts[front].presumed_leader[shard.0 as usize];
         let connection = self.network.open(host, target);
         let Some(link) = &mut self.clients[client].link else { return };
         let epoch = link.session.begin_attach();
         link.connection = Some(connection);
         let session = link.session.id();
-        let hello = Letter::Hello { shard, session, epoch, volume, owner };
-        self.post(connection, Side::Server, Parcel::Message(hello));
-        let timeout = Planned::AttachTimeout { client, generation, epoch };
+        let hello = Message::Hello { shard, session, epoch, volume, owner };
+        self.send_packet(connection, Side::Server, Packet::Data(hello));
+        let timeout = ScheduledEvent::AttachTimeout { client, generation, epoch };
         self.schedule.after(ATTACH_TIMEOUT, timeout);
     }
 
-    /// Gives up a client's connection to the leader.
-    pub(super) fn hang_up(&mut self, client: usize) {
+    /// Closes a client's connection to the leader.
+    pub(super) fn close_attachment(&mut self, client: usize) {
         let forwards = self.plant.forwards_stale_replies();
         let Some(link) = &mut self.clients[client].link else { return };
         let Some(connection) = link.connection.take() else { return };
         if forwards {
-            link.given_up.push((connection, link.session.epoch()));
+            link.abandoned.push((connection, link.session.epoch()));
         }
-        self.post(connection, Side::Server, Parcel::Closed);
+        self.send_packet(connection, Side::Server, Packet::Closed);
         if self.rng.chance(300_000) {
-            // What is still on its way comes late, when the session may be attached anew.
+            // Delay the packets in transit, so that they can arrive after the session reattaches.
             let wait = self.rng.span(10 * MILLISECOND, 400 * MILLISECOND);
             self.network.hold(connection, self.schedule.now().0 + wait);
         }
         if !forwards {
-            self.network.leave(connection, Side::Client);
+            self.network.close(connection, Side::Client);
         }
     }
 
-    /// Tries again to attach, soon.
+    /// Schedules another attempt to attach after a short delay.
     fn attach_again(&mut self, client: usize, hint: Option<Host>) {
         let at = &self.clients[client];
         let (front, generation) = (at.front, at.generation);
         let shard = self.volumes[at.volume].shard;
         let nodes = self.nodes.len();
-        let guess = &mut self.fronts[front].guess[shard.0 as usize];
-        *guess = hint.unwrap_or_else(|| self.rng.random_range(0..nodes));
+        let presumed_leader = &mut self.fronts[front].presumed_leader[shard.0 as usize];
+        *presumed_leader = hint.unwrap_or_else(|| self.rng.random_range(0..nodes));
         let wait = self.rng.span(MILLISECOND, 20 * MILLISECOND);
-        self.schedule.after(wait, Planned::Attach { client, generation });
+        self.schedule.after(wait, ScheduledEvent::Attach { client, generation });
     }
 
     pub(super) fn on_attach_timeout(&mut self, client: usize, generation: u32, epoch: Epoch) {
@@ -197,58 +196,58 @@ impl World {
         }
     }
 
-    /// Gives up an attachment that owes answers and is silent.
-    pub(super) fn on_watch(&mut self, client: usize, generation: u32) {
+    /// Abandons an attachment that has in-flight requests and has been silent for too long.
+    pub(super) fn on_check_attachment(&mut self, client: usize, generation: u32) {
         if !self.is_current(client, generation) {
             return;
         }
         let now = self.schedule.now();
         let Some(link) = &mut self.clients[client].link else { return };
-        let silent = now.0 - link.heard.0 > SILENCE_MAX && !link.session.is_idle();
+        let silent = now.0 - link.last_received.0 > SILENCE_MAX && !link.session.is_idle();
         if let Attachment::Attached(epoch) = link.session.attachment()
             && silent
         {
             link.session.detached(epoch);
             self.attach_again(client, None);
         }
-        self.schedule.after(WATCH_INTERVAL, Planned::Watch { client, generation });
+        self.schedule.after(WATCH_INTERVAL, ScheduledEvent::CheckAttachment { client, generation });
     }
 
-    /// A connection between two hosts broke, for whatever reason.
+    /// Notifies one side that its connection broke.
     pub(super) fn on_broken(&mut self, connection: ConnectionId, side: Side) {
         match side {
-            Side::Client => self.on_reply(connection, Parcel::Closed),
-            Side::Server => self.on_request(connection, Parcel::Closed),
+            Side::Client => self.on_reply(connection, Packet::Closed),
+            Side::Server => self.on_request(connection, Packet::Closed),
         }
     }
 
-    pub(super) fn on_reply(&mut self, connection: ConnectionId, parcel: Parcel<Letter>) {
-        let holds = |link: &Link| link.connection == Some(connection);
+    pub(super) fn on_reply(&mut self, connection: ConnectionId, packet: Packet<Message>) {
+        let holds = |link: &FrontSession| link.connection == Some(connection);
         let found = (0..self.clients.len())
             .find(|client| self.clients[*client].link.as_ref().is_some_and(holds));
         match found {
-            Some(client) => self.on_attachment_reply(client, parcel),
-            None => self.on_other_reply(connection, parcel),
+            Some(client) => self.on_attachment_reply(client, packet),
+            None => self.on_other_reply(connection, packet),
         }
     }
 
-    fn on_attachment_reply(&mut self, client: usize, parcel: Parcel<Letter>) {
+    fn on_attachment_reply(&mut self, client: usize, packet: Packet<Message>) {
         let now = self.schedule.now();
         let Some(link) = &mut self.clients[client].link else { return };
         let epoch = link.session.epoch();
-        link.heard = now;
-        match parcel {
-            Parcel::Closed => {
+        link.last_received = now;
+        match packet {
+            Packet::Closed => {
                 link.session.detached(epoch);
                 link.session.attach_failed(epoch, None);
                 if link.session.attachment() == Attachment::Detached {
-                    self.hang_up(client);
+                    self.close_attachment(client);
                     self.attach_again(client, None);
                 }
             }
-            Parcel::Message(Letter::Attached) => self.on_attached(client, epoch),
-            Parcel::Message(Letter::Refused(refusal)) => self.on_refused(client, epoch, refusal),
-            Parcel::Message(letter) => self.on_session_answer(client, epoch, letter),
+            Packet::Data(Message::Attached) => self.on_attached(client, epoch),
+            Packet::Data(Message::Refused(refusal)) => self.on_refused(client, epoch, refusal),
+            Packet::Data(message) => self.on_session_answer(client, epoch, message),
         }
     }
 
@@ -257,85 +256,87 @@ impl World {
         let Some(resend) = link.session.attached(epoch) else { return };
         let first = !std::mem::replace(&mut link.opened, true);
         let (resent, continued) = (resend.mutations.len() as u64, resend.continued as u64);
-        *self.tally.entry("mutations sent again").or_default() += resent;
-        *self.tally.entry("reads continued").or_default() += continued;
+        *self.counts.entry("mutations sent again").or_default() += resent;
+        *self.counts.entry("reads continued").or_default() += continued;
         let Some(connection) = link.connection else { return };
         self.count("sessions attached");
         for (seq, command) in resend.mutations {
-            let letter = Letter::Mutation { seq, command };
-            self.post(connection, Side::Server, Parcel::Message(letter));
+            let message = Message::Mutation { seq, command };
+            self.send_packet(connection, Side::Server, Packet::Data(message));
         }
         for (id, query) in resend.queries {
-            self.post(connection, Side::Server, Parcel::Message(Letter::Query { id, query }));
+            self.send_packet(connection, Side::Server, Packet::Data(Message::Query { id, query }));
         }
         if first {
             let generation = self.clients[client].generation;
-            self.schedule.after(0, Planned::Think { client, generation });
+            self.schedule.after(0, ScheduledEvent::ClientStep { client, generation });
         }
     }
 
-    fn on_refused(&mut self, client: usize, epoch: Epoch, refusal: Refusal) {
-        let gone = Refusal::Rejected(Rejection::UnknownVolume as u8);
+    fn on_refused(&mut self, client: usize, epoch: Epoch, refusal: RefusalReason) {
+        let gone = RefusalReason::Rejected(Rejection::UnknownVolume as u8);
         if refusal == gone && self.is_on_deleted(client) {
             self.leave_deleted(client);
             return;
         }
         let Some(link) = &mut self.clients[client].link else { return };
         let (verdict, hint) = match refusal {
-            Refusal::NotLeader(hint) => (None, hint),
-            Refusal::Lost => (None, None),
-            Refusal::Rejected(code) => (Some(rejection(code)), None),
+            RefusalReason::NotLeader(hint) => (None, hint),
+            RefusalReason::Lost => (None, None),
+            RefusalReason::Rejected(code) => (Some(rejection(code)), None),
         };
         if link.session.attach_failed(epoch, verdict) {
-            self.on_gone(client);
+            self.on_unknown_session(client);
         } else {
-            self.hang_up(client);
+            self.close_attachment(client);
             self.attach_again(client, hint);
         }
     }
 
-    /// The log does not know the session. If it never did, nothing was sent and another takes its
-    /// place; else somebody ended it who must not.
-    fn on_gone(&mut self, client: usize) {
+    /// Handles a session that the log does not know. If the session never opened, it sent nothing
+    /// and a new one replaces it. Otherwise the session was wrongly ended, and the run fails.
+    fn on_unknown_session(&mut self, client: usize) {
         if self.is_on_deleted(client) {
             self.leave_deleted(client);
             return;
         }
-        self.hang_up(client);
+        self.close_attachment(client);
         let link = self.clients[client].link.take();
         if link.is_some_and(|link| link.opened) {
-            self.fail(Breach::SessionLost(u32::try_from(client).unwrap_or_default()));
+            self.fail(FailureKind::SessionLost(u32::try_from(client).unwrap_or_default()));
             return;
         }
         self.begin_session(client);
     }
 
-    fn on_session_answer(&mut self, client: usize, epoch: Epoch, letter: Letter) {
+    fn on_session_answer(&mut self, client: usize, epoch: Epoch, message: Message) {
         let Some(link) = &mut self.clients[client].link else { return };
-        match letter {
-            Letter::Answer { seq, outcome } => {
+        match message {
+            Message::MutationDone { seq, outcome } => {
                 let id = link.session.id();
                 match link.session.mutation_answered(epoch, seq, outcome) {
                     Verdict::Answered(operation, outcome) => {
                         self.on_mutation_done(client, operation, (id, seq), &outcome);
                     }
                     Verdict::Detached => {
-                        self.hang_up(client);
+                        self.close_attachment(client);
                         self.attach_again(client, None);
                     }
-                    Verdict::Gone => self.on_gone(client),
+                    Verdict::Gone => self.on_unknown_session(client),
                     Verdict::Ignored => {}
                 }
             }
-            Letter::NoSpace { seq } => {
+            Message::NoSpace { seq } => {
                 if let Some(operation) = link.session.mutation_refused(epoch, seq) {
                     self.on_operation_failed(client, operation);
                 }
             }
-            Letter::Found { id, bytes: Some(bytes) } => self.on_piece(client, epoch, id, &bytes),
-            Letter::Found { id, bytes: None } => {
+            Message::ReadPiece { id, bytes: Some(bytes) } => {
+                self.on_piece(client, epoch, id, &bytes)
+            }
+            Message::ReadPiece { id, bytes: None } => {
                 if let Some((operation, _)) = link.session.query_answered(epoch, id) {
-                    link.gathered.remove(&operation);
+                    link.partial_reads.remove(&operation);
                     self.on_read_answer(client, operation, None);
                 }
             }
@@ -349,42 +350,42 @@ impl World {
         let (at, operation, is_last) = match link.session.read_piece(epoch, id, len) {
             Piece::Ignored => return,
             Piece::Detached => {
-                self.hang_up(client);
+                self.close_attachment(client);
                 self.attach_again(client, None);
                 return;
             }
             Piece::Part { at, token } => (at, *token, false),
             Piece::Last { at, token } => (at, token, true),
         };
-        let gathered = link.gathered.entry(operation).or_default();
-        assert_eq!(gathered.len() as u64, at, "a piece in another place than the next");
-        gathered.extend_from_slice(bytes);
+        let received = link.partial_reads.entry(operation).or_default();
+        assert_eq!(received.len() as u64, at, "a read piece arrived out of order");
+        received.extend_from_slice(bytes);
         if is_last {
-            let whole = link.gathered.remove(&operation).unwrap_or_default();
+            let whole = link.partial_reads.remove(&operation).unwrap_or_default();
             self.on_read_answer(client, operation, Some(whole.into()));
         }
     }
 
-    /// Sends what the session takes at once.
+    /// Sends a mutation to the leader, if the client has a connection.
     pub(super) fn send_mutation(&mut self, client: usize, seq: u64, command: Bytes) {
         let link = self.clients[client].link.as_ref();
         if let Some(connection) = link.and_then(|link| link.connection) {
-            let letter = Letter::Mutation { seq, command };
-            self.post(connection, Side::Server, Parcel::Message(letter));
+            let message = Message::Mutation { seq, command };
+            self.send_packet(connection, Side::Server, Packet::Data(message));
         }
     }
 
-    /// As [`Self::send_mutation`].
+    /// Sends a query to the leader, if the client has a connection.
     pub(super) fn send_query(&mut self, client: usize, id: QueryId, query: Query) {
         let link = self.clients[client].link.as_ref();
         if let Some(connection) = link.and_then(|link| link.connection) {
-            self.post(connection, Side::Server, Parcel::Message(Letter::Query { id, query }));
+            self.send_packet(connection, Side::Server, Packet::Data(Message::Query { id, query }));
         }
     }
 
-    /// A client's connection to its front end is gone: the front end ends the session.
+    /// Disconnects a client. If its front end is alive, the front end closes the session.
     pub(super) fn drop_client(&mut self, client: usize, front_lives: bool) {
-        self.hang_up(client);
+        self.close_attachment(client);
         let at = &mut self.clients[client];
         at.generation += 1;
         at.outstanding.clear();
@@ -394,107 +395,107 @@ impl World {
         let pending = link.session.abandon();
         if front_lives && link.opened {
             let command = encode_close_session(id, epoch);
-            self.add_chore(front, shard, command, Purpose::CloseSession(pending));
+            self.add_task(front, shard, command, TaskKind::CloseSession(pending));
         } else {
-            let life = self.fronts[front].life;
-            self.unfenced.extend(pending.into_iter().map(|id| (front, life, shard, id)));
+            let incarnation = self.fronts[front].incarnation;
+            self.unfenced.extend(pending.into_iter().map(|id| (front, incarnation, shard, id)));
         }
     }
 
-    pub(super) fn add_chore(
+    pub(super) fn add_task(
         &mut self,
         front: usize,
         shard: ShardId,
         command: Bytes,
-        purpose: Purpose,
+        kind: TaskKind,
     ) {
         let id = self.workload.number();
-        let chore = Chore { shard, command, purpose, connection: None, attempt: 0 };
-        self.fronts[front].chores.insert(id, chore);
-        self.plan_chore(front, id, 0);
+        let task = Task { shard, command, kind, connection: None, attempt: 0 };
+        self.fronts[front].tasks.insert(id, task);
+        self.schedule_task(front, id, 0);
     }
 
-    /// Plans the next try, in place of any planned before.
-    fn plan_chore(&mut self, front: usize, id: u64, wait: Nanos) {
+    /// Schedules the next attempt of a task, and cancels any earlier attempt.
+    fn schedule_task(&mut self, front: usize, id: u64, wait: Nanos) {
         let at = &mut self.fronts[front];
-        let (life, Some(chore)) = (at.life, at.chores.get_mut(&id)) else { return };
-        chore.attempt += 1;
-        let attempt = chore.attempt;
-        self.schedule.after(wait, Planned::Chore { front, life, chore: id, attempt });
+        let (incarnation, Some(task)) = (at.incarnation, at.tasks.get_mut(&id)) else { return };
+        task.attempt += 1;
+        let attempt = task.attempt;
+        self.schedule.after(wait, ScheduledEvent::Task { front, incarnation, task: id, attempt });
     }
 
-    /// Sends a chore's command, again if it was sent before.
-    pub(super) fn on_chore(&mut self, front: usize, life: u32, id: u64, attempt: u32) {
-        if self.fronts[front].life != life {
+    /// Sends or resends the command of a task.
+    pub(super) fn on_task(&mut self, front: usize, incarnation: u32, id: u64, attempt: u32) {
+        if self.fronts[front].incarnation != incarnation {
             return;
         }
         let at = &self.fronts[front];
-        let (host, guess) = (at.host, &at.guess);
-        let Some(chore) = at.chores.get(&id).filter(|chore| chore.attempt == attempt) else {
+        let (host, presumed_leader) = (at.host, &at.presumed_leader);
+        let Some(task) = at.tasks.get(&id).filter(|task| task.attempt == attempt) else {
             return;
         };
-        let (shard, command) = (chore.shard, chore.command.clone());
-        let target = guess[shard.0 as usize];
-        self.forget_chore_connection(front, id);
+        let (shard, command) = (task.shard, task.command.clone());
+        let target = presumed_leader[shard.0 as usize];
+        self.close_task_connection(front, id);
         let connection = self.network.open(host, target);
-        if let Some(chore) = self.fronts[front].chores.get_mut(&id) {
-            chore.connection = Some(connection);
+        if let Some(task) = self.fronts[front].tasks.get_mut(&id) {
+            task.connection = Some(connection);
         }
-        let letter = Letter::Run { shard, command };
-        self.post(connection, Side::Server, Parcel::Message(letter));
-        self.plan_chore(front, id, CHORE_TIMEOUT);
-        // Should it time out, somebody else is asked.
+        let message = Message::Run { shard, command };
+        self.send_packet(connection, Side::Server, Packet::Data(message));
+        self.schedule_task(front, id, TASK_TIMEOUT);
+        // After a timeout, the next attempt goes to a random node.
         let other = self.rng.random_range(0..self.nodes.len());
-        self.fronts[front].guess[shard.0 as usize] = other;
+        self.fronts[front].presumed_leader[shard.0 as usize] = other;
     }
 
-    fn forget_chore_connection(&mut self, front: usize, id: u64) {
-        let chore = self.fronts[front].chores.get_mut(&id);
-        if let Some(connection) = chore.and_then(|chore| chore.connection.take()) {
-            self.post(connection, Side::Server, Parcel::Closed);
-            self.network.leave(connection, Side::Client);
+    fn close_task_connection(&mut self, front: usize, id: u64) {
+        let task = self.fronts[front].tasks.get_mut(&id);
+        if let Some(connection) = task.and_then(|task| task.connection.take()) {
+            self.send_packet(connection, Side::Server, Packet::Closed);
+            self.network.close(connection, Side::Client);
         }
     }
 
-    /// An answer to a chore, or to an attachment that was given up.
-    fn on_other_reply(&mut self, connection: ConnectionId, parcel: Parcel<Letter>) {
+    /// Handles a reply to a task, or a reply on an abandoned connection.
+    fn on_other_reply(&mut self, connection: ConnectionId, packet: Packet<Message>) {
         let found = self.fronts.iter().enumerate().find_map(|(front, at)| {
-            let mine = |chore: &Chore| chore.connection == Some(connection);
-            at.chores.iter().find(|(_, chore)| mine(chore)).map(|(id, _)| (front, *id))
+            let mine = |task: &Task| task.connection == Some(connection);
+            at.tasks.iter().find(|(_, task)| mine(task)).map(|(id, _)| (front, *id))
         });
         let Some((front, id)) = found else {
-            self.on_stale_reply(connection, parcel);
+            self.on_stale_reply(connection, packet);
             return;
         };
-        match parcel {
-            Parcel::Message(Letter::Ran(outcome)) => {
-                self.forget_chore_connection(front, id);
+        match packet {
+            Packet::Data(Message::CommandDone(outcome)) => {
+                self.close_task_connection(front, id);
                 let host = self.network.host(connection, Side::Server);
-                let Some(chore) = self.fronts[front].chores.remove(&id) else { return };
+                let Some(task) = self.fronts[front].tasks.remove(&id) else { return };
                 if let Some(host) = host {
-                    self.fronts[front].guess[chore.shard.0 as usize] = host;
+                    self.fronts[front].presumed_leader[task.shard.0 as usize] = host;
                 }
-                self.on_chore_done(front, chore, outcome);
+                self.on_task_done(front, task, outcome);
             }
-            Parcel::Message(Letter::Refused(Refusal::NotLeader(Some(hint)))) => {
-                let shard = self.fronts[front].chores[&id].shard;
-                self.fronts[front].guess[shard.0 as usize] = hint;
-                self.plan_chore_again(front, id);
+            Packet::Data(Message::Refused(RefusalReason::NotLeader(Some(hint)))) => {
+                let shard = self.fronts[front].tasks[&id].shard;
+                self.fronts[front].presumed_leader[shard.0 as usize] = hint;
+                self.retry_task(front, id);
             }
-            _ => self.plan_chore_again(front, id),
+            _ => self.retry_task(front, id),
         }
     }
 
-    fn plan_chore_again(&mut self, front: usize, id: u64) {
-        self.forget_chore_connection(front, id);
+    fn retry_task(&mut self, front: usize, id: u64) {
+        self.close_task_connection(front, id);
         let wait = self.rng.span(MILLISECOND, 50 * MILLISECOND);
-        self.plan_chore(front, id, wait);
+        self.schedule_task(front, id, wait);
     }
 
-    fn on_chore_done(&mut self, front: usize, chore: Chore, outcome: Outcome) {
-        match (chore.purpose, outcome) {
+    fn on_task_done(&mut self, front: usize, task: Task, outcome: Outcome) {
+        match (task.kind, outcome) {
             (
-                Purpose::CreateVolume(volume),
+                TaskKind::CreateVolume(volume),
                 Outcome::VolumeCreated(info)
                 | Outcome::VolumeExists(info)
                 | Outcome::VolumeRepeated(info),
@@ -502,70 +503,72 @@ impl World {
                 let at = &mut self.volumes[volume];
                 (at.id, at.busy) = (Some(info.id), false);
             }
-            (Purpose::Shrink(volume), Outcome::VolumeChanged(_)) => self.grow(volume),
-            (Purpose::Grow(volume), Outcome::VolumeChanged(_)) => self.volumes[volume].busy = false,
+            (TaskKind::Shrink(volume), Outcome::VolumeChanged(_)) => self.grow(volume),
+            (TaskKind::Grow(volume), Outcome::VolumeChanged(_)) => {
+                self.volumes[volume].busy = false
+            }
             (
-                Purpose::DeleteVolume(volume),
+                TaskKind::DeleteVolume(volume),
                 Outcome::VolumeDeleted { .. } | Outcome::Rejected(Rejection::UnknownVolume),
             ) => self.create_successor(volume),
             (
-                Purpose::CloseSession(operations),
+                TaskKind::CloseSession(operations),
                 Outcome::SessionClosed | Outcome::Rejected(Rejection::UnknownSession),
             ) => {
                 for operation in operations {
                     self.history.fence(operation);
                 }
             }
-            (Purpose::EndSessions, Outcome::SessionsEnded(count)) => {
-                *self.tally.entry("sessions ended by another life").or_default() +=
-                    u64::from(count);
-                let life = self.fronts[front].life;
+            (TaskKind::EndSessions, Outcome::SessionsEnded(count)) => {
+                *self.counts.entry("sessions ended by a restart").or_default() += u64::from(count);
+                let incarnation = self.fronts[front].incarnation;
                 let ended = |of: &(usize, u32, ShardId, OperationId)| {
-                    of.0 == front && of.1 < life && of.2 == chore.shard
+                    of.0 == front && of.1 < incarnation && of.2 == task.shard
                 };
                 for (.., operation) in self.unfenced.extract_if(.., |of| ended(of)) {
                     self.history.fence(operation);
                 }
             }
-            (purpose, outcome) => {
-                let what = format!("{purpose:?} came to {outcome:?}");
-                self.fail(Breach::Panicked(what));
+            (kind, outcome) => {
+                let message = format!("{kind:?} had the unexpected outcome {outcome:?}");
+                self.fail(FailureKind::Panicked(message));
             }
         }
     }
 
-    /// A front end that has given up a connection takes nothing more from it. One that breaks that
-    /// rule hands answers on to the session they are for.
-    fn on_stale_reply(&mut self, connection: ConnectionId, parcel: Parcel<Letter>) {
+    /// A correct front end ignores replies on an abandoned connection. The planted fault passes
+    /// them to the session.
+    fn on_stale_reply(&mut self, connection: ConnectionId, packet: Packet<Message>) {
         if !self.plant.forwards_stale_replies() {
             return;
         }
-        let Parcel::Message(letter @ (Letter::Answer { .. } | Letter::Found { .. })) = parcel
+        let Packet::Data(message @ (Message::MutationDone { .. } | Message::ReadPiece { .. })) =
+            packet
         else {
             return;
         };
         let found = self.clients.iter().enumerate().find_map(|(client, at)| {
-            let given_up = &at.link.as_ref()?.given_up;
-            let (_, epoch) = given_up.iter().find(|(id, _)| *id == connection)?;
+            let abandoned = &at.link.as_ref()?.abandoned;
+            let (_, epoch) = abandoned.iter().find(|(id, _)| *id == connection)?;
             Some((client, *epoch))
         });
         if let Some((client, epoch)) = found {
-            self.on_session_answer(client, epoch, letter);
+            self.on_session_answer(client, epoch, message);
         }
     }
 
-    /// A node's front end comes up with it.
-    pub(super) fn front_of_node_comes_up(&mut self, n: usize) {
+    /// Starts the front end that is part of a node.
+    pub(super) fn start_front_of_node(&mut self, n: usize) {
         if self.fronts.len() > n && !self.fronts[n].up {
             self.on_front_up(n);
         }
     }
 
-    pub(super) fn front_of_node_dies(&mut self, n: usize) {
+    pub(super) fn kill_front_of_node(&mut self, n: usize) {
         self.kill_front(n);
     }
 
-    /// A front end dies with its clients' connections.
+    /// Kills a front end, which disconnects its clients.
     pub(super) fn kill_front(&mut self, front: usize) {
         let Some(at) = self.fronts.get(front) else { return };
         if !at.up {
@@ -574,42 +577,42 @@ impl World {
         for client in 0..self.clients.len() {
             if self.clients[client].front == front && self.clients[client].link.is_some() {
                 self.drop_client(client, false);
-                self.plan_reconnect(client);
+                self.schedule_reconnect(client);
             }
         }
-        let ids: Vec<u64> = self.fronts[front].chores.keys().copied().collect();
-        let life = self.fronts[front].life;
+        let ids: Vec<u64> = self.fronts[front].tasks.keys().copied().collect();
+        let incarnation = self.fronts[front].incarnation;
         for id in ids {
-            self.forget_chore_connection(front, id);
-            let purpose = &self.fronts[front].chores[&id].purpose;
-            if !matches!(purpose, Purpose::EndSessions | Purpose::CloseSession(_)) {
+            self.close_task_connection(front, id);
+            let kind = &self.fronts[front].tasks[&id].kind;
+            if !matches!(kind, TaskKind::EndSessions | TaskKind::CloseSession(_)) {
                 continue;
             }
-            let Some(chore) = self.fronts[front].chores.remove(&id) else { continue };
-            if let Purpose::CloseSession(operations) = chore.purpose {
-                let lost = operations.into_iter().map(|id| (front, life, chore.shard, id));
+            let Some(task) = self.fronts[front].tasks.remove(&id) else { continue };
+            if let TaskKind::CloseSession(operations) = task.kind {
+                let lost = operations.into_iter().map(|id| (front, incarnation, task.shard, id));
                 self.unfenced.extend(lost);
             }
         }
         let at = &mut self.fronts[front];
         at.up = false;
-        at.life += 1;
+        at.incarnation += 1;
     }
 
-    /// A front end comes up in a new life, and ends the sessions of earlier ones.
+    /// Restarts a front end, which then ends the sessions of its earlier incarnations.
     pub(super) fn on_front_up(&mut self, front: usize) {
         if self.fronts[front].up {
             return;
         }
         self.fronts[front].up = true;
         let owner = self.owner(front);
-        let chores: Vec<u64> = self.fronts[front].chores.keys().copied().collect();
-        for chore in chores {
-            self.plan_chore(front, chore, 0);
+        let tasks: Vec<u64> = self.fronts[front].tasks.keys().copied().collect();
+        for task in tasks {
+            self.schedule_task(front, task, 0);
         }
         for shard in 0..self.profile.shards {
             let command = encode_end_sessions(owner);
-            self.add_chore(front, ShardId(shard), command, Purpose::EndSessions);
+            self.add_task(front, ShardId(shard), command, TaskKind::EndSessions);
         }
     }
 }

@@ -10,14 +10,14 @@ use nbd_shard::{Checkpointed, Event, FetchPlan, LogWrite, Persisted, raft_kind};
 use nbd_store::{CheckpointError, CheckpointReport, EntryLocation};
 use rand::RngExt;
 
-use super::{Planned, World};
+use super::{ScheduledEvent, World};
 use crate::random::Draw;
 use crate::time::{MILLISECOND, Nanos};
 
-/// Wait before another try when the log has no room.
+/// Retry delay when the log is full.
 const FULL_WAIT: Nanos = 5 * MILLISECOND;
 
-/// The log's records of a batch, in order.
+/// The log records of a batch, in order.
 fn records(batch: &[(ShardId, LogWrite)]) -> Vec<Record<'_>> {
     batch.iter().flat_map(|(shard, write)| write.records(*shard)).collect()
 }
@@ -32,9 +32,9 @@ impl World {
         self.start_log(n);
     }
 
-    /// The log thread takes everything that waits, unless it is writing.
+    /// Starts writing all queued log writes as one batch, unless a write is in progress.
     fn start_log(&mut self, n: usize) {
-        let life = self.nodes[n].life;
+        let incarnation = self.nodes[n].incarnation;
         let Some(running) = &mut self.nodes[n].running else { return };
         if !running.writing.is_empty() || running.queue.is_empty() {
             return;
@@ -42,10 +42,10 @@ impl World {
         running.writing = running.queue.drain(..).collect();
         let empty = running.writing.iter().all(|(_, write)| write.is_empty());
         let wait = if empty { 1_000 } else { self.write_delay() };
-        self.schedule.after(wait, Planned::LogDone { node: n, life });
+        self.schedule.after(wait, ScheduledEvent::LogDone { node: n, incarnation });
     }
 
-    /// For how much longer a node's disk stores nothing, if it hangs.
+    /// The remaining time for which a node's disk hangs, if any.
     fn hangs_for(&self, n: usize) -> Option<Nanos> {
         let left = self.nodes[n].hangs_until.0.saturating_sub(self.schedule.now().0);
         (left > 0).then_some(left)
@@ -64,32 +64,33 @@ impl World {
         self.rng.span(10_000, self.profile.disk.read_max)
     }
 
-    pub(super) fn on_log_done(&mut self, n: usize, life: u32) {
-        if self.nodes[n].life != life {
+    pub(super) fn on_log_done(&mut self, n: usize, incarnation: u32) {
+        if self.nodes[n].incarnation != incarnation {
             return;
         }
         if let Some(wait) = self.hangs_for(n) {
-            self.schedule.after(wait, Planned::LogDone { node: n, life });
+            self.schedule.after(wait, ScheduledEvent::LogDone { node: n, incarnation });
             return;
         }
-        self.note_cached(n);
+        self.cache_log_write(n);
         let Some(running) = &mut self.nodes[n].running else { return };
         let batch = std::mem::take(&mut running.writing);
-        match self.write_log(n, life, batch, LogWriter::append_ordinary) {
+        match self.write_log(n, incarnation, batch, LogWriter::append_ordinary) {
             None => {}
             Some((_, left)) if left.is_empty() => self.start_log(n),
-            Some((_, left)) => self.wait_for_room(n, life, left),
+            Some((_, left)) => self.wait_for_space(n, incarnation, left),
         }
     }
 
-    /// What the log thread does while there is no room for all of a batch.
-    fn wait_for_room(&mut self, n: usize, life: u32, mut batch: Vec<(ShardId, LogWrite)>) {
-        self.count("log writes without room");
+    /// Handles a batch that does not fit into the log: writes the urgent part, runs a checkpoint,
+    /// and schedules a retry.
+    fn wait_for_space(&mut self, n: usize, incarnation: u32, mut batch: Vec<(ShardId, LogWrite)>) {
+        self.count("log writes without space");
         let Some(running) = &mut self.nodes[n].running else { return };
         batch.extend(running.queue.drain(..));
         let urgent = take_urgent(&mut batch, &running.segments);
         running.writing = batch;
-        let Some((wrote, left)) = self.write_log(n, life, urgent, LogWriter::append) else {
+        let Some((wrote, left)) = self.write_log(n, incarnation, urgent, LogWriter::append) else {
             return;
         };
         let Some(running) = &mut self.nodes[n].running else { return };
@@ -99,15 +100,15 @@ impl World {
             self.step(n, shard, Event::Persisted(Persisted::given_up()));
         }
         self.checkpoint(n);
-        self.schedule.after(FULL_WAIT, Planned::LogDone { node: n, life });
+        self.schedule.after(FULL_WAIT, ScheduledEvent::LogDone { node: n, incarnation });
     }
 
-    /// Writes as much of the beginning of a batch as there is room for. Returns whether that was
-    /// anything, and the rest; `None` if the node has ended.
+    /// Writes the longest prefix of a batch that fits. Returns whether anything was written, and
+    /// the remainder. Returns `None` if the node has stopped.
     fn write_log(
         &mut self,
         n: usize,
-        life: u32,
+        incarnation: u32,
         mut batch: Vec<(ShardId, LogWrite)>,
         append: AppendTo,
     ) -> Option<(bool, Vec<(ShardId, LogWrite)>)> {
@@ -118,7 +119,7 @@ impl World {
         };
         let wrote = !written.is_empty();
         for ((shard, _), persisted) in written {
-            if self.nodes[n].life != life {
+            if self.nodes[n].incarnation != incarnation {
                 return None;
             }
             let running = self.nodes[n].running.as_mut()?;
@@ -129,12 +130,12 @@ impl World {
             }
             self.step(n, shard, Event::Persisted(persisted));
         }
-        (self.nodes[n].life == life).then_some((wrote, batch))
+        (self.nodes[n].incarnation == incarnation).then_some((wrote, batch))
     }
 
-    /// A disk that lies keeps log writes in a cache of its own for a while.
-    fn note_cached(&mut self, n: usize) {
-        if !self.plant.disk_lies() {
+    /// Planted fault: the disk acknowledges log writes that are still in its volatile cache.
+    fn cache_log_write(&mut self, n: usize) {
+        if !self.plant.has_volatile_cache() {
             return;
         }
         let node = &mut self.nodes[n];
@@ -144,8 +145,8 @@ impl World {
         }
     }
 
-    pub(super) fn on_checkpoint(&mut self, n: usize, life: u32) {
-        if self.nodes[n].life != life || self.nodes[n].running.is_none() {
+    pub(super) fn on_checkpoint(&mut self, n: usize, incarnation: u32) {
+        if self.nodes[n].incarnation != incarnation || self.nodes[n].running.is_none() {
             return;
         }
         if self.hangs_for(n).is_none() {
@@ -153,12 +154,11 @@ impl World {
         }
         let interval = self.profile.checkpoint_interval;
         let wait = self.rng.span(interval / 2, interval * 3 / 2);
-        self.schedule.after(wait, Planned::Checkpoint { node: n, life });
+        self.schedule.after(wait, ScheduledEvent::Checkpoint { node: n, incarnation });
     }
 
-    /// Runs a checkpoint.
     pub(super) fn checkpoint(&mut self, n: usize) {
-        // What a disk has cached is older than what a checkpoint syncs.
+        // A checkpoint's sync also flushes the earlier writes from the disk's cache.
         self.nodes[n].cached_since = None;
         let Some(running) = &mut self.nodes[n].running else { return };
         let _ = running.segments.prepare_spare();
@@ -169,7 +169,7 @@ impl World {
                 self.checkpointed(n, &report);
                 self.return_space(n);
             }
-            Err(CheckpointError::NoSpace) => self.count("checkpoints without room"),
+            Err(CheckpointError::NoSpace) => self.count("checkpoints without space"),
             Err(_) => {
                 self.finish_log_write(n);
                 self.fail_node(n);
@@ -177,7 +177,7 @@ impl World {
         }
     }
 
-    /// Gives disk space back that nobody has needed since the last checkpoint.
+    /// Returns the space of slots that stayed unused since the last checkpoint to the file system.
     fn return_space(&mut self, n: usize) {
         let Some(running) = &mut self.nodes[n].running else { return };
         let unused = running.checkpointer.unused_slots();
@@ -192,8 +192,8 @@ impl World {
         }
     }
 
-    /// The log thread ends what it is at before it hears that the node has failed. Nobody else
-    /// hears of that write any more.
+    /// Completes the current log write, as the log thread does before it notices that the node has
+    /// failed. No replica is notified of this write.
     fn finish_log_write(&mut self, n: usize) {
         let Some(running) = &mut self.nodes[n].running else { return };
         if !running.writing.is_empty() {
@@ -213,8 +213,14 @@ impl World {
         self.repair(n, &report.damaged);
     }
 
-    pub(super) fn on_fetched(&mut self, n: usize, life: u32, shard: ShardId, plan: &FetchPlan) {
-        if self.nodes[n].life != life {
+    pub(super) fn on_fetched(
+        &mut self,
+        n: usize,
+        incarnation: u32,
+        shard: ShardId,
+        plan: &FetchPlan,
+    ) {
+        if self.nodes[n].incarnation != incarnation {
             return;
         }
         self.damage_first(n, shard, plan);
@@ -226,36 +232,36 @@ impl World {
     pub(super) fn on_read_back(
         &mut self,
         n: usize,
-        life: u32,
+        incarnation: u32,
         shard: ShardId,
-        places: &[EntryLocation],
+        locations: &[EntryLocation],
     ) {
-        if self.nodes[n].life != life {
+        if self.nodes[n].incarnation != incarnation {
             return;
         }
-        let entries = self.read_entries(n, places);
+        let entries = self.read_entries(n, locations);
         self.count("entries moved to the end of the log");
         self.step(n, shard, Event::ReadBack(entries));
     }
 
-    /// The entries at these places, up to the first one that cannot be read.
-    fn read_entries(&self, n: usize, places: &[EntryLocation]) -> Vec<Entry> {
+    /// Reads the entries at these locations, up to the first unreadable one.
+    fn read_entries(&self, n: usize, locations: &[EntryLocation]) -> Vec<Entry> {
         let Some(running) = &self.nodes[n].running else { return Vec::new() };
-        let mut entries = Vec::with_capacity(places.len());
-        for place in places {
-            let mut data = BytesMut::zeroed(place.len);
-            let read = running.log_reader.read(place.position, &mut data);
-            let is_damaged = self.nodes[n].damaged.contains(&place.position);
-            if is_damaged || read.is_err() || crc32c(&data) != place.crc {
+        let mut entries = Vec::with_capacity(locations.len());
+        for location in locations {
+            let mut data = BytesMut::zeroed(location.len);
+            let read = running.log_reader.read(location.position, &mut data);
+            let is_damaged = self.nodes[n].damaged.contains(&location.position);
+            if is_damaged || read.is_err() || crc32c(&data) != location.crc {
                 break;
             }
-            let (index, term, kind) = (place.index, place.term, raft_kind(place.kind));
+            let (index, term, kind) = (location.index, location.term, raft_kind(location.kind));
             entries.push(Entry { index, term, kind, data: data.freeze() });
         }
         entries
     }
 
-    /// Power fails in the middle of what the log thread is doing.
+    /// Simulates a power failure, which may tear the current log write.
     pub(super) fn tear_log_write(&mut self, n: usize) {
         let torn = self.disks.random_bool(0.5);
         let node = &mut self.nodes[n];
@@ -263,7 +269,7 @@ impl World {
         if torn && !running.writing.is_empty() {
             let disk = &node.disk;
             disk.crash_at(disk.sync_points() + 1);
-            // It fails, as it must; what of it reached the disk is found after the restart.
+            // The append fails by design. Recovery finds whichever part reached the disk.
             let _ = running.log.append(&records(&running.writing));
         }
     }

@@ -1,4 +1,4 @@
-//! What goes wrong.
+//! Fault injection.
 
 use nbd_consensus::Timestamp;
 use nbd_log::io::{Disk, MemoryDisk, OpenMode};
@@ -9,70 +9,71 @@ use rand::rngs::StdRng;
 
 use super::node::DISK_BYTES;
 use super::phases::Phase;
-use super::{Planned, Told, World};
+use super::{ScheduledEvent, TraceEvent, World};
 use crate::network::{Host, Side};
 use crate::profile::FaultKind;
 use crate::random::Draw;
 use crate::time::{MILLISECOND, Nanos, SECOND};
 
-/// How often somebody looks whether a round has come to its end.
-const LOOK_INTERVAL: Nanos = MILLISECOND / 5;
+/// Interval for checking whether a heartbeat round has renewed the lease.
+const POLL_INTERVAL: Nanos = MILLISECOND / 5;
 
-/// How often at most: for longer than a leader that is heard waits from one round to the next.
-const LOOKS_MAX: u32 = 1_000;
+/// Polling lasts longer than the time between two heartbeat rounds of a healthy leader.
+const POLLS_MAX: u32 = 1_000;
 
-/// Draws faults.
+/// The state of the fault injector.
 #[derive(Debug)]
 pub(super) struct Nemesis {
     pub(super) rng: StdRng,
-    /// The one node whose data changes by itself: were there two, they might have the same block
-    /// damaged, and no good copy be left.
+    /// The only node that gets flipped bits. With two such nodes, the same block could be damaged
+    /// on both, and no good copy might remain.
     flipped: Option<usize>,
     /// The next entry that a follower needs from a leader's log is damaged.
     pub(super) damages_entry: bool,
 }
 
-/// The end of a fault.
-#[derive(Debug)]
-pub(super) enum Relief {
-    /// These hosts reach those again.
+/// A later step of a fault, or its end.
+#[derive(Debug, Hash)]
+pub(super) enum FaultStep {
+    /// Ends the partition of these directions.
     Unblock(Vec<(Host, Host)>),
-    /// One node, which has everything, hears a leader no more.
-    Deafen {
+    /// Blocks the leader's messages to one up-to-date follower.
+    BlockFollower {
         leader: usize,
-        deaf: usize,
+        blocked: usize,
     },
-    /// That node is about to stand for election: the leader is cut off altogether, and the others
-    /// forget when they heard from it.
-    Forget {
+    /// Runs just before the blocked follower starts an election. Isolates the leader, and restarts
+    /// the other followers so that they forget the last heartbeat.
+    RestartFollowers {
         leader: usize,
-        deaf: usize,
+        blocked: usize,
     },
-    /// Connections between these hosts are not refused any more.
+    /// Stops rejecting connections in these directions.
     Accept(Vec<(Host, Host)>),
-    /// A leader is cut off as soon as its lease lasts longer than this.
+    /// Isolates the leader as soon as its lease extends beyond `lease`.
     AwaitRound {
         leader: usize,
         lease: Timestamp,
-        looks: u32,
+        polls_left: u32,
     },
-    /// Leadership moves on to another node than this one, which has just come back, and then to it.
-    PassOn {
-        back: usize,
+    /// Transfers leadership to a node other than `returned`, and later to `returned`.
+    TransferElsewhere {
+        returned: usize,
     },
-    PassTo {
+    TransferTo {
         node: usize,
     },
-    /// The node's disk has room again.
-    Room(usize),
-    /// Writes must be answered although a disk hangs: more than that many, if that is known yet.
+    /// Restores the capacity of the node's disk.
+    RestoreSpace(usize),
+    /// Checks that writes complete although a disk hangs. `before` is the count at the previous
+    /// check.
     ExpectAnswers {
         before: Option<u64>,
     },
-    /// The leader loses its disk once this node has a voter again.
+    /// Wipes the leader's disk once `node` is a voter again.
     AwaitVoter {
         node: usize,
-        looks: u32,
+        polls_left: u32,
     },
 }
 
@@ -83,23 +84,23 @@ impl Nemesis {
 }
 
 impl World {
-    pub(super) fn plan_faults(&mut self) {
+    pub(super) fn schedule_faults(&mut self) {
         let faults: Vec<_> = self.profile.faults.clone().into_iter().collect();
         for (kind, mean) in faults {
             let wait = self.nemesis.rng.span(50 * MILLISECOND, 2 * mean);
-            self.schedule.after(wait, Planned::Strike(kind));
+            self.schedule.after(wait, ScheduledEvent::FaultDue(kind));
         }
     }
 
-    pub(super) fn on_strike(&mut self, kind: FaultKind) {
+    pub(super) fn on_fault_due(&mut self, kind: FaultKind) {
         if self.phase != Phase::Busy {
             return;
         }
         let Some(mean) = self.profile.faults.get(&kind).copied() else { return };
         let wait = self.nemesis.rng.span(mean / 4, 7 * mean / 4);
-        self.schedule.after(wait, Planned::Strike(kind));
+        self.schedule.after(wait, ScheduledEvent::FaultDue(kind));
         if self.volumes.iter().take(self.profile.volumes).any(|volume| volume.id.is_none()) {
-            // Nobody would notice yet.
+            // The workload has not started, so a fault would test nothing.
             return;
         }
         match kind {
@@ -131,12 +132,12 @@ impl World {
         }
     }
 
-    pub(super) fn struck(&mut self, kind: FaultKind, host: Host) {
+    pub(super) fn record_fault(&mut self, kind: FaultKind, host: Host) {
         self.count("faults");
-        self.tell(&Told::Strike { kind, host });
+        self.record(&TraceEvent::FaultInjected { kind, host });
     }
 
-    /// A running node; a leader more often than not.
+    /// Draws a running node, with a bias towards the leader.
     pub(super) fn draw_node(&mut self) -> Option<usize> {
         let running: Vec<usize> =
             (0..self.nodes.len()).filter(|n| self.nodes[*n].running.is_some()).collect();
@@ -149,48 +150,48 @@ impl World {
 
     fn partition(&mut self) {
         let hosts = self.paused.len();
-        let mut apart: Vec<Host> =
+        let mut isolated: Vec<Host> =
             (0..hosts).filter(|_| self.nemesis.rng.random_bool(0.4)).collect();
         if self.nemesis.rng.chance(400_000) {
-            apart = self.draw_node().into_iter().collect();
+            isolated = self.draw_node().into_iter().collect();
         }
-        let (out, back) = [(true, true), (true, true), (true, false), (false, true)]
+        let (outbound, inbound) = [(true, true), (true, true), (true, false), (false, true)]
             [self.nemesis.rng.random_range(0..4)];
         let mut pairs = Vec::new();
-        for &from in &apart {
-            for to in (0..hosts).filter(|to| !apart.contains(to)) {
-                pairs.extend(out.then_some((from, to)));
-                pairs.extend(back.then_some((to, from)));
+        for &from in &isolated {
+            for to in (0..hosts).filter(|to| !isolated.contains(to)) {
+                pairs.extend(outbound.then_some((from, to)));
+                pairs.extend(inbound.then_some((to, from)));
             }
         }
         for &(from, to) in &pairs {
             self.network.block(from, to, true);
         }
-        // A firewall that rejects looks like a death to both ends.
+        // If a firewall rejects packets, each end sees the other as crashed.
         if self.nemesis.rng.chance(300_000) {
             for &(from, to) in &pairs {
-                self.hint(from, to);
+                self.notify_connection_lost(from, to);
             }
         }
-        self.struck(FaultKind::Partition, apart.first().copied().unwrap_or(hosts));
+        self.record_fault(FaultKind::Partition, isolated.first().copied().unwrap_or(hosts));
         let wait = self.nemesis.rng.span(30 * MILLISECOND, 2 * SECOND);
-        self.schedule.after(wait, Planned::Relief(Relief::Unblock(pairs)));
+        self.schedule.after(wait, ScheduledEvent::FaultStep(FaultStep::Unblock(pairs)));
     }
 
-    /// Blocks both ways between a node and all hosts but itself, for a while.
+    /// Blocks both directions between a node and all other hosts for the time `wait`.
     fn isolate(&mut self, n: usize, wait: Nanos) -> Vec<(Host, Host)> {
         let others = (0..self.paused.len()).filter(|host| *host != n);
         let pairs: Vec<_> = others.flat_map(|host| [(n, host), (host, n)]).collect();
         for &(from, to) in &pairs {
             self.network.block(from, to, true);
         }
-        self.schedule.after(wait, Planned::Relief(Relief::Unblock(pairs.clone())));
+        self.schedule.after(wait, ScheduledEvent::FaultStep(FaultStep::Unblock(pairs.clone())));
         pairs
     }
 
     fn cut_leader(&mut self) {
         let Some(leader) = self.leader_of(ShardId(0)) else { return };
-        self.struck(FaultKind::CutLeader, leader);
+        self.record_fault(FaultKind::CutLeader, leader);
         let wait = self.nemesis.rng.span(200 * MILLISECOND, SECOND);
         self.isolate(leader, wait);
         if self.nemesis.rng.chance(600_000) {
@@ -198,10 +199,10 @@ impl World {
         }
     }
 
-    /// Everybody else sees a node's connections break, as if a firewall rejected them.
+    /// Breaks a host's connections at the remote ends, like a firewall that rejects packets.
     fn refuse_connections(&mut self, host: Host) {
         for n in 0..self.nodes.len() {
-            self.hint(n, host);
+            self.notify_connection_lost(n, host);
         }
         for (connection, side) in self.network.ends_at(host) {
             if self.network.host(connection, side.other()) != Some(host) {
@@ -214,27 +215,30 @@ impl World {
         let Some(leader) = self.leader_of(ShardId(0)).filter(|_| !self.workload.quiet) else {
             return;
         };
-        self.struck(FaultKind::CornerLeader, leader);
+        self.record_fault(FaultKind::CornerLeader, leader);
         let others = (0..self.nodes.len()).filter(|n| *n != leader);
         let soonest = others.min_by_key(|n| self.election_wait(*n));
-        let deaf = soonest.unwrap_or_default();
+        let blocked = soonest.unwrap_or_default();
         self.workload.quiet = true;
-        let next = Relief::Deafen { leader, deaf };
-        self.schedule.after(120 * MILLISECOND, Planned::Relief(next));
+        let next = FaultStep::BlockFollower { leader, blocked };
+        self.schedule.after(120 * MILLISECOND, ScheduledEvent::FaultStep(next));
     }
 
-    /// Lets one node hear nothing of the leader any more, and takes the others' memory just before
-    /// it stands for election.
-    fn deafen(&mut self, leader: usize, deaf: usize) {
-        self.network.block(leader, deaf, true);
+    /// Blocks the leader's messages to one follower. Schedules the restart of the other followers
+    /// for just before this follower starts an election.
+    fn block_follower(&mut self, leader: usize, blocked: usize) {
+        self.network.block(leader, blocked, true);
         let early = self.nemesis.rng.span(5 * MILLISECOND, 90 * MILLISECOND);
-        let wait = self.election_wait(deaf).saturating_sub(early);
-        self.schedule.after(wait, Planned::Relief(Relief::Forget { leader, deaf }));
+        let wait = self.election_wait(blocked).saturating_sub(early);
+        self.schedule.after(
+            wait,
+            ScheduledEvent::FaultStep(FaultStep::RestartFollowers { leader, blocked }),
+        );
     }
 
-    /// The last part of cornering a leader.
-    fn make_forget(&mut self, leader: usize, deaf: usize) {
-        self.network.block(leader, deaf, false);
+    /// The last step of [`FaultKind::CornerLeader`].
+    fn restart_followers(&mut self, leader: usize, blocked: usize) {
+        self.network.block(leader, blocked, false);
         self.workload.quiet = false;
         if self.phase != Phase::Busy || self.leader_of(ShardId(0)) != Some(leader) {
             return;
@@ -242,12 +246,12 @@ impl World {
         let wait = self.nemesis.rng.span(150 * MILLISECOND, 500 * MILLISECOND);
         self.isolate(leader, wait);
         self.refuse_connections(leader);
-        for n in (0..self.nodes.len()).filter(|n| *n != leader && *n != deaf) {
+        for n in (0..self.nodes.len()).filter(|n| *n != leader && *n != blocked) {
             if self.nodes[n].running.is_some() {
                 self.stop_node(n, false);
                 self.lose_power(n);
                 let wait = self.nemesis.rng.span(100_000, 3 * MILLISECOND);
-                self.schedule.after(wait, Planned::Restart { node: n });
+                self.schedule.after(wait, ScheduledEvent::Restart { node: n });
             }
         }
     }
@@ -255,7 +259,7 @@ impl World {
     fn cut_after_round(&mut self) {
         let Some(leader) = self.leader_of(ShardId(0)) else { return };
         if let Some(lease) = self.lease_of(leader) {
-            self.await_round(leader, lease, LOOKS_MAX);
+            self.await_round(leader, lease, POLLS_MAX);
         }
     }
 
@@ -264,78 +268,82 @@ impl World {
         running.groups.get(&ShardId(0))?.replica.read_lease()
     }
 
-    /// Cuts a leader off once its lease has become longer than `lease`.
-    fn await_round(&mut self, leader: usize, lease: Timestamp, looks: u32) {
-        if self.phase != Phase::Busy || looks == 0 {
+    /// Isolates a leader once its lease extends beyond `lease`.
+    fn await_round(&mut self, leader: usize, lease: Timestamp, polls_left: u32) {
+        if self.phase != Phase::Busy || polls_left == 0 {
             return;
         }
         if self.lease_of(leader).is_none_or(|until| until <= lease) {
-            let next = Relief::AwaitRound { leader, lease, looks: looks - 1 };
-            self.schedule.after(LOOK_INTERVAL, Planned::Relief(next));
+            let next = FaultStep::AwaitRound { leader, lease, polls_left: polls_left - 1 };
+            self.schedule.after(POLL_INTERVAL, ScheduledEvent::FaultStep(next));
             return;
         }
-        self.struck(FaultKind::CutAfterRound, leader);
+        self.record_fault(FaultKind::CutAfterRound, leader);
         let wait = self.nemesis.rng.span(300 * MILLISECOND, 600 * MILLISECOND);
         let pairs = self.isolate(leader, wait);
         for &(from, to) in &pairs {
             self.network.refuse(from, to, true);
         }
-        self.schedule.after(wait, Planned::Relief(Relief::Accept(pairs)));
+        self.schedule.after(wait, ScheduledEvent::FaultStep(FaultStep::Accept(pairs)));
         self.refuse_connections(leader);
     }
 
     fn pause_leader(&mut self) {
         let Some(leader) = self.leader_of(ShardId(0)) else { return };
-        self.struck(FaultKind::PauseLeader, leader);
+        self.record_fault(FaultKind::PauseLeader, leader);
         self.refuse_connections(leader);
         let wait = self.nemesis.rng.span(300 * MILLISECOND, 900 * MILLISECOND);
         self.paused[leader] = self.paused[leader].max(self.schedule.now().plus(wait));
     }
 
-    /// Tells a node that its connection to a peer broke.
-    fn hint(&mut self, node: Host, peer: Host) {
+    /// Notifies a node that its connection to a peer broke.
+    fn notify_connection_lost(&mut self, node: Host, peer: Host) {
         if node < self.nodes.len() && peer < self.nodes.len() && node != peer {
-            let life = self.nodes[node].life;
+            let incarnation = self.nodes[node].incarnation;
             let wait = self.nemesis.rng.span(10_000, 5 * MILLISECOND);
-            self.schedule.after(wait, Planned::ConnectionLost { node, life, peer });
+            self.schedule.after(wait, ScheduledEvent::ConnectionLost { node, incarnation, peer });
         }
     }
 
-    pub(super) fn on_relief(&mut self, relief: Relief) {
-        match relief {
-            Relief::Unblock(pairs) => {
+    pub(super) fn on_fault_step(&mut self, step: FaultStep) {
+        match step {
+            FaultStep::Unblock(pairs) => {
                 for (from, to) in pairs {
                     self.network.block(from, to, false);
                 }
             }
-            Relief::PassOn { back } => self.pass_on(back),
-            Relief::PassTo { node } => self.pass_to(|n| n == node),
-            Relief::Accept(pairs) => {
+            FaultStep::TransferElsewhere { returned } => self.transfer_elsewhere(returned),
+            FaultStep::TransferTo { node } => self.transfer_to(|n| n == node),
+            FaultStep::Accept(pairs) => {
                 for (from, to) in pairs {
                     self.network.refuse(from, to, false);
                 }
             }
-            Relief::AwaitRound { leader, lease, looks } => self.await_round(leader, lease, looks),
-            Relief::Deafen { leader, deaf } => self.deafen(leader, deaf),
-            Relief::Forget { leader, deaf } => self.make_forget(leader, deaf),
-            Relief::ExpectAnswers { before } => self.expect_answers(before),
-            Relief::AwaitVoter { node, looks } => self.await_voter(node, looks),
-            Relief::Room(n) => {
-                self.nodes[n].cramped = false;
+            FaultStep::AwaitRound { leader, lease, polls_left } => {
+                self.await_round(leader, lease, polls_left)
+            }
+            FaultStep::BlockFollower { leader, blocked } => self.block_follower(leader, blocked),
+            FaultStep::RestartFollowers { leader, blocked } => {
+                self.restart_followers(leader, blocked)
+            }
+            FaultStep::ExpectAnswers { before } => self.expect_answers(before),
+            FaultStep::AwaitVoter { node, polls_left } => self.await_voter(node, polls_left),
+            FaultStep::RestoreSpace(n) => {
+                self.nodes[n].disk_full = false;
                 self.nodes[n].disk.set_capacity(DISK_BYTES);
             }
         }
     }
 
     pub(super) fn crash(&mut self, n: usize) {
-        self.struck(FaultKind::Crash, n);
+        self.record_fault(FaultKind::Crash, n);
         self.tear_log_write(n);
         let noticed = self.nemesis.rng.random_bool(0.5);
         self.stop_node(n, noticed);
         self.lose_power(n);
         let longest = if self.nemesis.rng.random_bool(0.5) { 60 * MILLISECOND } else { 2 * SECOND };
         let wait = self.nemesis.rng.span(5 * MILLISECOND, longest);
-        self.schedule.after(wait, Planned::Restart { node: n });
+        self.schedule.after(wait, ScheduledEvent::Restart { node: n });
     }
 
     fn crash_one(&mut self) {
@@ -354,7 +362,7 @@ impl World {
 
     fn crash_in_checkpoint(&mut self) {
         let Some(n) = self.draw_node() else { return };
-        self.struck(FaultKind::CrashInCheckpoint, n);
+        self.record_fault(FaultKind::CrashInCheckpoint, n);
         let disk = &self.nodes[n].disk;
         disk.crash_at(disk.sync_points() + self.nemesis.rng.random_range(1..=14));
         self.checkpoint(n);
@@ -364,7 +372,7 @@ impl World {
         let balancer = self.nemesis.rng.random_range(0..self.paused.len());
         let node = self.draw_node();
         let host = node.filter(|_| self.nemesis.rng.chance(850_000)).unwrap_or(balancer);
-        self.struck(FaultKind::Pause, host);
+        self.record_fault(FaultKind::Pause, host);
         let longest =
             if self.nemesis.rng.random_bool(0.5) { 400 * MILLISECOND } else { 2 * SECOND };
         let wait = self.nemesis.rng.span(MILLISECOND, longest);
@@ -380,9 +388,9 @@ impl World {
         if a == b {
             return;
         }
-        self.struck(FaultKind::Reset, a);
-        self.hint(a, b);
-        self.hint(b, a);
+        self.record_fault(FaultKind::Reset, a);
+        self.notify_connection_lost(a, b);
+        self.notify_connection_lost(b, a);
         for (connection, side) in self.network.ends_at(a) {
             let peer = self.network.host(connection, side.other());
             if peer == Some(b) || self.nemesis.rng.chance(100_000) {
@@ -395,22 +403,22 @@ impl World {
     fn disconnect_one(&mut self) {
         let client = self.nemesis.rng.random_range(0..self.clients.len());
         if self.clients[client].link.is_some() {
-            self.struck(FaultKind::Disconnect, client);
+            self.record_fault(FaultKind::Disconnect, client);
             self.drop_client(client, true);
-            self.plan_reconnect(client);
+            self.schedule_reconnect(client);
         }
     }
 
     fn crash_front(&mut self) {
         let front = self.nemesis.rng.random_range(self.nodes.len()..self.fronts.len());
         if self.fronts[front].up {
-            self.struck(FaultKind::FrontCrash, front);
+            self.record_fault(FaultKind::FrontCrash, front);
             for (connection, side) in self.network.ends_at(front) {
-                self.post(connection, side.other(), crate::network::Parcel::Closed);
+                self.send_packet(connection, side.other(), crate::network::Packet::Closed);
             }
             self.kill_front(front);
             let wait = self.nemesis.rng.span(5 * MILLISECOND, SECOND);
-            self.schedule.after(wait, Planned::FrontUp { front });
+            self.schedule.after(wait, ScheduledEvent::FrontUp { front });
         }
     }
 
@@ -425,32 +433,36 @@ impl World {
             return;
         }
         let to = others[self.nemesis.rng.random_range(0..others.len())];
-        self.struck(FaultKind::Transfer, leader);
+        self.record_fault(FaultKind::Transfer, leader);
         self.step(leader, shard, Event::TransferLeader(to));
     }
 
-    /// Cuts a follower off, until the log may not reach it any more.
+    /// Isolates a follower for so long that it may need a resync.
     fn strand(&mut self) {
         let Some(leader) = self.leader_of(ShardId(0)) else { return };
         let others: Vec<usize> = (0..self.nodes.len()).filter(|n| *n != leader).collect();
-        let back = others[self.nemesis.rng.random_range(0..others.len())];
-        self.struck(FaultKind::Strand, back);
+        let returned = others[self.nemesis.rng.random_range(0..others.len())];
+        self.record_fault(FaultKind::Strand, returned);
         let wait = self.nemesis.rng.span(100 * MILLISECOND, 500 * MILLISECOND);
-        self.isolate(back, wait);
-        // In the middle of a transfer, if there is one: it takes some steps.
+        self.isolate(returned, wait);
+        // A resync takes several steps, so this delay tends to end in the middle of one.
         let step = self.profile.transfer_delay_max;
         let more = self.nemesis.rng.span(step / 2, 4 * step);
-        self.schedule.after(wait + more, Planned::Relief(Relief::PassOn { back }));
+        self.schedule.after(
+            wait + more,
+            ScheduledEvent::FaultStep(FaultStep::TransferElsewhere { returned }),
+        );
     }
 
-    fn pass_on(&mut self, back: usize) {
-        self.pass_to(|n| n != back);
+    fn transfer_elsewhere(&mut self, returned: usize) {
+        self.transfer_to(|n| n != returned);
         let wait = self.nemesis.rng.span(50 * MILLISECOND, 300 * MILLISECOND);
-        self.schedule.after(wait, Planned::Relief(Relief::PassTo { node: back }));
+        self.schedule
+            .after(wait, ScheduledEvent::FaultStep(FaultStep::TransferTo { node: returned }));
     }
 
-    /// Hands leadership over to a voter on one of these nodes.
-    fn pass_to(&mut self, fits: impl Fn(usize) -> bool) {
+    /// Transfers leadership to a voter on a node that matches `fits`.
+    fn transfer_to(&mut self, fits: impl Fn(usize) -> bool) {
         let shard = ShardId(0);
         let Some(leader) = self.leader_of(shard).filter(|_| self.phase == Phase::Busy) else {
             return;
@@ -459,8 +471,8 @@ impl World {
         let Some(group) = running.groups.get(&shard) else { return };
         let membership = group.replica.status().membership;
         let next = membership.voters().iter().copied().find(|id| {
-            let place = self.places.get(&(shard, *id));
-            place.is_some_and(|at| *at != leader && fits(*at))
+            let node = self.replica_nodes.get(&(shard, *id));
+            node.is_some_and(|at| *at != leader && fits(*at))
         });
         if let Some(next) = next {
             self.step(leader, shard, Event::TransferLeader(next));
@@ -469,7 +481,7 @@ impl World {
 
     fn fail_sync(&mut self) {
         let Some(n) = self.draw_node() else { return };
-        self.struck(FaultKind::FailedSync, n);
+        self.record_fault(FaultKind::FailedSync, n);
         let disk = &self.nodes[n].disk;
         disk.fail_sync_at(disk.sync_points() + self.nemesis.rng.random_range(1..=5));
         if self.nemesis.rng.random() {
@@ -479,22 +491,22 @@ impl World {
 
     fn fill_disk(&mut self) {
         let Some(n) = self.draw_node() else { return };
-        if self.nodes[n].cramped {
+        if self.nodes[n].disk_full {
             return;
         }
-        self.struck(FaultKind::FullDisk, n);
+        self.record_fault(FaultKind::FullDisk, n);
         let node = &mut self.nodes[n];
         let available = node.disk.space_available().unwrap_or(DISK_BYTES);
         let left = self.nemesis.rng.random_range(0..6 << 20);
         node.disk.set_capacity(DISK_BYTES - available + left);
-        node.cramped = true;
+        node.disk_full = true;
         let wait = self.nemesis.rng.span(50 * MILLISECOND, 3 * SECOND);
-        self.schedule.after(wait, Planned::Relief(Relief::Room(n)));
+        self.schedule.after(wait, ScheduledEvent::FaultStep(FaultStep::RestoreSpace(n)));
     }
 
     fn hang_disk(&mut self) {
         let Some(n) = self.draw_node() else { return };
-        self.struck(FaultKind::HungDisk, n);
+        self.record_fault(FaultKind::HungDisk, n);
         let wait = self.nemesis.rng.span(500 * MILLISECOND, 5 * SECOND);
         self.nodes[n].hangs_until = self.schedule.now().plus(wait);
     }
@@ -508,19 +520,20 @@ impl World {
         let likely = 4 * self.profile.volumes as u64 * self.profile.sectors * 512;
         if len > 0 {
             disk.flip_bit("data", self.nemesis.rng.random_range(0..likely.min(len)));
-            self.struck(FaultKind::BitFlip, n);
+            self.record_fault(FaultKind::BitFlip, n);
         }
     }
 
-    /// A node's disk is lost, if no other node is down or still being replaced.
+    /// Wipes a node's disk, unless another node is down or still being replaced.
     fn wipe_one(&mut self) {
-        let whole = (0..self.nodes.len()).all(|n| self.is_whole(n)) && self.all_know_members();
-        let Some(n) = self.draw_node().filter(|_| whole) else { return };
-        self.struck(FaultKind::Wipe, n);
+        let healthy =
+            (0..self.nodes.len()).all(|n| self.is_healthy_member(n)) && self.all_know_members();
+        let Some(n) = self.draw_node().filter(|_| healthy) else { return };
+        self.record_fault(FaultKind::Wipe, n);
         self.lose_disk(n);
     }
 
-    /// A node has an empty disk, and starts again.
+    /// Restarts a node with an empty disk.
     pub(super) fn lose_disk(&mut self, n: usize) {
         self.stop_node(n, true);
         let disk = MemoryDisk::new(self.nemesis.rng.random());
@@ -528,6 +541,6 @@ impl World {
         self.nodes[n].disk = disk;
         self.forget_log(n);
         let wait = self.nemesis.rng.span(5 * MILLISECOND, SECOND);
-        self.schedule.after(wait, Planned::Restart { node: n });
+        self.schedule.after(wait, ScheduledEvent::Restart { node: n });
     }
 }

@@ -1,4 +1,4 @@
-//! A node: its clock, its disk, and what runs on it between a start and a crash.
+//! A simulated node: its clock, its disk, and its in-memory state.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -18,85 +18,84 @@ use rand::RngExt;
 
 use super::resync::Resync;
 use super::server::Attachment;
-use super::{Planned, Reply, Told, World};
-use crate::failure::Breach;
-use crate::ledger::Mirror;
-use crate::network::{ConnectionId, Parcel, Side};
+use super::{ReplyTo, ScheduledEvent, TraceEvent, World};
+use crate::failure::FailureKind;
+use crate::ledger::LogMirror;
+use crate::network::{ConnectionId, Packet, Side};
 use crate::profile::{Drift, Profile};
 use crate::random::Draw;
 use crate::time::{DRIFT_PPM_MAX, MILLISECOND, Nanos, NodeClock, SECOND, SimTime};
 
-/// One unit of Raft's time.
+/// Length of a Raft tick.
 const TICK: Duration = Duration::from_millis(25);
 
-/// Ticks without a leader until a follower stands.
+/// Ticks without a leader before a follower starts an election.
 const ELECTION_TICKS: u32 = 12;
 
-/// Size of a node's disk. The store takes a few MiB of it in a world's life.
+/// Size of a node's disk. The store uses a few MiB in one run.
 pub(super) const DISK_BYTES: u64 = 24 << 20;
 
 const SEGMENT_BYTES: u64 = 1 << 20;
 
-/// A node.
 #[derive(Debug)]
 pub(super) struct Node {
     name: NodeName,
     pub(super) clock: NodeClock,
     pub(super) disk: MemoryDisk,
-    /// Rises with each start and each end.
-    pub(super) life: u32,
-    pub(super) running: Option<Box<Running>>,
-    /// Its disk is full for a while.
-    pub(super) cramped: bool,
-    /// Its disk stores nothing until then.
+    /// Incremented at each start and each stop.
+    pub(super) incarnation: u32,
+    pub(super) running: Option<Box<RunningNode>>,
+    /// A `FullDisk` fault is active.
+    pub(super) disk_full: bool,
+    /// The disk completes no writes before this time.
     pub(super) hangs_until: SimTime,
     /// Which read of the next start gets a flipped bit, and which bit.
     pub(super) misread: Option<(u64, u64)>,
-    /// Places of damaged entries in its log.
+    /// Positions of damaged entries in the log.
     pub(super) damaged: Vec<LogPosition>,
-    /// What its replicas had in their logs at the end of its last life.
-    mirrors: BTreeMap<ShardId, Mirror>,
-    /// Ticks that its replicas wait longer than others.
+    /// The logs of the node's replicas at its last stop.
+    mirrors: BTreeMap<ShardId, LogMirror>,
+    /// Added to the election timeout of the node's replicas.
     extra_ticks: u32,
-    /// Its disk as it was before log writes that have not left the disk's own cache; only of a disk
-    /// that lies about them.
+    /// The disk without the log writes that are still in its volatile cache. Used only by a planted
+    /// fault.
     pub(super) cached_since: Option<MemoryDisk>,
 }
 
-/// What a running node consists of.
+/// The in-memory state of a running node.
 #[derive(Debug)]
-pub(super) struct Running {
+pub(super) struct RunningNode {
     pub(super) log: LogWriter,
     pub(super) log_reader: LogReader,
     pub(super) segments: Arc<SegmentPool>,
     pub(super) checkpointer: Checkpointer,
     pub(super) space: Arc<SpaceGauge>,
     pub(super) directory: u128,
-    pub(super) groups: BTreeMap<ShardId, Hosted>,
+    pub(super) groups: BTreeMap<ShardId, HostedReplica>,
     /// Shards that are not formed here yet.
     pub(super) unformed: BTreeMap<ShardId, RecoveredShard>,
-    /// For the log thread.
+    /// Writes that wait for the log thread.
     pub(super) queue: VecDeque<(ShardId, LogWrite)>,
-    /// What the log thread is writing.
+    /// The batch that the log thread is writing.
     pub(super) writing: Vec<(ShardId, LogWrite)>,
     pub(super) attachments: BTreeMap<ConnectionId, Attachment>,
-    /// The clock as of the last tick: good enough for a first look at the lease.
+    /// The clock at the last tick. Precise enough for the first lease check of a read.
     pub(super) coarse: Timestamp,
     _lock: Box<dyn DiskLock>,
 }
 
-/// A replica and what surrounds it.
+/// A replica, with the state that its group task would hold.
 #[derive(Debug)]
-pub(super) struct Hosted {
+pub(super) struct HostedReplica {
     pub(super) id: ReplicaId,
-    pub(super) replica: ShardReplica<Reply>,
+    pub(super) replica: ShardReplica<ReplyTo>,
     pub(super) reader: ShardReader,
-    pub(super) mirror: Mirror,
-    /// Commands that wait to be taken in.
-    pub(super) mailbox: Vec<(Bytes, Reply)>,
-    pub(super) turn_planned: bool,
+    pub(super) mirror: LogMirror,
+    /// Commands that wait to be proposed.
+    pub(super) mailbox: Vec<(Bytes, ReplyTo)>,
+    pub(super) drain_scheduled: bool,
     pub(super) resync: Option<Resync>,
-    /// Number of resync steps that were begun. A result counts only if it is of the last step.
+    /// Number of resync steps started. Results of all but the latest step are ignored.
     pub(super) resync_steps: u64,
 }
 
@@ -107,7 +106,7 @@ impl Node {
 
     fn options(&self, profile: &Profile, fault: Option<nbd_store::StoreFault>) -> StoreOptions {
         let mut seed = [0; 32];
-        seed[..4].copy_from_slice(&self.life.to_le_bytes());
+        seed[..4].copy_from_slice(&self.incarnation.to_le_bytes());
         seed[4..4 + self.name.as_str().len()].copy_from_slice(self.name.as_str().as_bytes());
         StoreOptions {
             cluster: name::<ClusterName>("sim"),
@@ -149,7 +148,7 @@ pub(super) fn initial_id(node: usize) -> ReplicaId {
 impl World {
     pub(super) fn make_nodes(&mut self) {
         let slowest = match self.profile.drift {
-            Drift::Apart => self.rng.random_range(0..self.profile.nodes),
+            Drift::Opposed => self.rng.random_range(0..self.profile.nodes),
             Drift::None | Drift::Any => 0,
         };
         for n in 0..self.profile.nodes {
@@ -157,8 +156,8 @@ impl World {
             let rate_ppm = match self.profile.drift {
                 Drift::None => self.rng.random_range(0..=0),
                 Drift::Any => self.rng.random_range(-DRIFT_PPM_MAX..=DRIFT_PPM_MAX),
-                Drift::Apart if n == slowest => -DRIFT_PPM_MAX,
-                Drift::Apart => DRIFT_PPM_MAX,
+                Drift::Opposed if n == slowest => -DRIFT_PPM_MAX,
+                Drift::Opposed => DRIFT_PPM_MAX,
             };
             let clock = NodeClock::new(offset, rate_ppm);
             let disk = MemoryDisk::new(self.disks.random());
@@ -167,9 +166,9 @@ impl World {
                 name: name(&format!("n{n}")),
                 clock,
                 disk,
-                life: 0,
+                incarnation: 0,
                 running: None,
-                cramped: false,
+                disk_full: false,
                 hangs_until: SimTime::default(),
                 misread: None,
                 damaged: Vec::new(),
@@ -186,7 +185,7 @@ impl World {
         }
     }
 
-    /// What the formation of a new cluster comes to, once every member has answered.
+    /// Forms a shard of a new cluster, as if every initial member had answered.
     fn form(&mut self, node: usize, shard: ShardId) {
         let members = (0..self.profile.nodes).map(initial_id);
         let replicas =
@@ -217,7 +216,7 @@ impl World {
                 return;
             }
             Err(error) => {
-                self.fail(Breach::StartFailed { node, reason: format!("{error:?}") });
+                self.fail(FailureKind::StartFailed { node, reason: format!("{error:?}") });
                 return;
             }
         }
@@ -225,23 +224,23 @@ impl World {
         self.start_group(node, recovered, formation.replica, restarted);
     }
 
-    /// Opens a node's directory and starts what it finds there.
+    /// Opens a node's store, and starts the recovered replicas.
     pub(super) fn start_node(&mut self, n: usize) {
         let fault = self.plant.store();
-        // A wait of its own for each, so that no two stand at the same time for ever.
+        // Each node gets a different election timeout, so that split votes cannot repeat forever.
         let taken: Vec<u32> = self.nodes.iter().map(|node| node.extra_ticks).collect();
         let node = &mut self.nodes[n];
         if node.running.is_some() {
             return;
         }
-        node.life += 1;
+        node.incarnation += 1;
         node.extra_ticks = loop {
             let extra = self.rng.random_range(0..ELECTION_TICKS);
             if !taken.contains(&extra) {
                 break extra;
             }
         };
-        let life = node.life;
+        let incarnation = node.incarnation;
         if let Some((read, bit)) = node.misread.take() {
             node.disk.flip_bit_in_read(node.disk.reads() + read, bit);
         }
@@ -249,12 +248,12 @@ impl World {
             NodeStore::open(Arc::new(node.disk.clone()), node.options(&self.profile, fault));
         let store = match store {
             Ok(store) => store,
-            Err(_) if node.cramped => {
-                self.schedule.after(100 * MILLISECOND, Planned::Restart { node: n });
+            Err(_) if node.disk_full => {
+                self.schedule.after(100 * MILLISECOND, ScheduledEvent::Restart { node: n });
                 return;
             }
             Err(error) => {
-                self.fail(Breach::StartFailed { node: n, reason: format!("{error:?}") });
+                self.fail(FailureKind::StartFailed { node: n, reason: format!("{error:?}") });
                 return;
             }
         };
@@ -269,7 +268,7 @@ impl World {
             shards,
             ..
         } = store;
-        node.running = Some(Box::new(Running {
+        node.running = Some(Box::new(RunningNode {
             log,
             log_reader,
             segments,
@@ -285,13 +284,13 @@ impl World {
             _lock: lock,
         }));
         self.count("node starts");
-        self.tell(&Told::Life { node: n, life, up: true });
+        self.record(&TraceEvent::NodeStarted { node: n, incarnation });
         for recovered in shards {
             let shard = recovered.shard;
             if let Some(before) = self.nodes[n].mirrors.remove(&shard)
-                && let Err(breach) = before.check_kept(&recovered.raft)
+                && let Err(kind) = before.check_kept(&recovered.raft)
             {
-                self.fail(breach);
+                self.fail(kind);
                 return;
             }
             match recovered.formation.as_ref().map(|formation| formation.replica) {
@@ -304,11 +303,11 @@ impl World {
             }
         }
         let wait = self.tick_offset(n);
-        self.schedule.after(wait, Planned::Tick { node: n, life });
+        self.schedule.after(wait, ScheduledEvent::Tick { node: n, incarnation });
         let wait = self.rng.span(0, 2 * self.profile.checkpoint_interval);
-        self.schedule.after(wait, Planned::Checkpoint { node: n, life });
-        self.front_of_node_comes_up(n);
-        self.plan_join(n);
+        self.schedule.after(wait, ScheduledEvent::Checkpoint { node: n, incarnation });
+        self.start_front_of_node(n);
+        self.schedule_join(n);
     }
 
     fn tick_offset(&mut self, node: usize) -> u64 {
@@ -318,8 +317,9 @@ impl World {
 
     fn start_group(&mut self, n: usize, recovered: RecoveredShard, id: ReplicaId, restarted: bool) {
         let RecoveredShard { shard, writer, reader, raft, .. } = recovered;
-        // Here, because a replica can be formed although power failed before `form` returned.
-        self.places.insert((shard, id), n);
+        // Registered here, because formation can be durable even if power failed before `form`
+        // returned.
+        self.replica_nodes.insert((shard, id), n);
         let node = &mut self.nodes[n];
         let mut config = GroupConfig::new(shard, id);
         config.tick = TICK;
@@ -330,48 +330,48 @@ impl World {
         config.read_mode = modes[n % modes.len()];
         config.restarted = restarted;
         config.cache_bytes_max = self.profile.log_cache_bytes;
-        // Little beside the log, which cannot let go of what is not applied.
+        // Small compared with the log, which cannot free unapplied entries.
         config.uncommitted_bytes_max = 512 << 10;
         config.entry_bytes_max = 512 << 10;
         #[cfg(feature = "planted-faults")]
         if let crate::plant::Plant::Consensus(fault) = self.plant {
             config.fault = Some(fault);
         }
-        let mirror = Mirror::of(&raft);
+        let mirror = LogMirror::of(&raft);
         let retention = &self.profile.retention_bytes;
         let retention = retention[n % retention.len()];
         let replica = ShardReplica::new(config, writer, raft, retention);
         let replica = match replica {
             Ok(replica) => replica,
             Err(error) => {
-                self.fail(Breach::StartFailed { node: n, reason: format!("{error:?}") });
+                self.fail(FailureKind::StartFailed { node: n, reason: format!("{error:?}") });
                 return;
             }
         };
         let Some(running) = &mut node.running else { return };
-        let hosted = Hosted {
+        let hosted = HostedReplica {
             id,
             replica,
             reader,
             mirror,
             mailbox: Vec::new(),
-            turn_planned: false,
+            drain_scheduled: false,
             resync: None,
             resync_steps: 0,
         };
         running.groups.insert(shard, hosted);
     }
 
-    /// How long a node really waits between standing for election twice.
+    /// A node's election timeout in true time.
     pub(super) fn election_wait(&self, n: usize) -> Nanos {
         let node = &self.nodes[n];
         node.clock.true_span(TICK * (ELECTION_TICKS + node.extra_ticks))
     }
 
-    pub(super) fn on_tick(&mut self, n: usize, life: u32) {
+    pub(super) fn on_tick(&mut self, n: usize, incarnation: u32) {
         let now = self.schedule.now();
         let node = &mut self.nodes[n];
-        if node.life != life {
+        if node.incarnation != incarnation {
             return;
         }
         let (wait, coarse) = (node.clock.true_span(TICK), Timestamp(node.clock.read(now)));
@@ -383,23 +383,26 @@ impl World {
         if let Some(running) = &mut self.nodes[n].running {
             running.coarse = coarse;
         }
-        self.schedule.after(wait, Planned::Tick { node: n, life });
+        self.schedule.after(wait, ScheduledEvent::Tick { node: n, incarnation });
     }
 
-    /// The commands that have gathered are taken in, if the replica takes any.
-    pub(super) fn on_turn(&mut self, n: usize, life: u32, shard: ShardId) {
-        if self.nodes[n].life != life {
+    /// Proposes the commands in the mailbox, or retries later if the replica accepts none now.
+    pub(super) fn on_drain_mailbox(&mut self, n: usize, incarnation: u32, shard: ShardId) {
+        if self.nodes[n].incarnation != incarnation {
             return;
         }
         let Some(running) = &mut self.nodes[n].running else { return };
         let Some(group) = running.groups.get_mut(&shard) else { return };
-        group.turn_planned = false;
+        group.drain_scheduled = false;
         if group.mailbox.is_empty() {
             return;
         }
         if !group.replica.accepts_proposals() {
-            group.turn_planned = true;
-            self.schedule.after(MILLISECOND / 4, Planned::Turn { node: n, life, shard });
+            group.drain_scheduled = true;
+            self.schedule.after(
+                MILLISECOND / 4,
+                ScheduledEvent::DrainMailbox { node: n, incarnation, shard },
+            );
             return;
         }
         let commands = std::mem::take(&mut group.mailbox);
@@ -407,20 +410,20 @@ impl World {
     }
 
     /// Puts a command into a replica's mailbox.
-    pub(super) fn propose(&mut self, n: usize, shard: ShardId, command: Bytes, reply: Reply) {
-        let life = self.nodes[n].life;
+    pub(super) fn propose(&mut self, n: usize, shard: ShardId, command: Bytes, reply: ReplyTo) {
+        let incarnation = self.nodes[n].incarnation;
         let Some(running) = &mut self.nodes[n].running else { return };
         let Some(group) = running.groups.get_mut(&shard) else { return };
         group.mailbox.push((command, reply));
-        if !group.turn_planned {
-            group.turn_planned = true;
+        if !group.drain_scheduled {
+            group.drain_scheduled = true;
             let wait = self.rng.span(1_000, 50_000);
-            self.schedule.after(wait, Planned::Turn { node: n, life, shard });
+            self.schedule.after(wait, ScheduledEvent::DrainMailbox { node: n, incarnation, shard });
         }
     }
 
-    pub(super) fn on_connection_lost(&mut self, n: usize, life: u32, peer: usize) {
-        if self.nodes[n].life != life || peer >= self.nodes.len() {
+    pub(super) fn on_connection_lost(&mut self, n: usize, incarnation: u32, peer: usize) {
+        if self.nodes[n].incarnation != incarnation || peer >= self.nodes.len() {
             return;
         }
         let Some(running) = &self.nodes[n].running else { return };
@@ -430,10 +433,10 @@ impl World {
             .map(|(shard, group)| (*shard, group.replica.brief().leader))
             .collect();
         for (shard, leader) in shards {
-            let lost = |id: ReplicaId| self.places.get(&(shard, id)) == Some(&peer);
+            let lost = |id: ReplicaId| self.replica_nodes.get(&(shard, id)) == Some(&peer);
             let leader_lost = leader.is_some_and(lost);
             let ids: Vec<ReplicaId> = self
-                .places
+                .replica_nodes
                 .iter()
                 .filter(|((of, _), node)| *of == shard && **node == peer)
                 .map(|((_, id), _)| *id)
@@ -447,36 +450,39 @@ impl World {
         }
     }
 
-    /// Ends a node's life: everything in memory is gone. Its peers' connections break; whether they
-    /// notice depends on how it died.
+    /// Stops a node and discards its in-memory state. Its connections break, but peers are notified
+    /// only if `noticed` is true.
     pub(super) fn stop_node(&mut self, n: usize, noticed: bool) {
         let node = &mut self.nodes[n];
         let Some(running) = node.running.take() else { return };
-        node.life += 1;
-        let life = node.life;
+        node.incarnation += 1;
+        let incarnation = node.incarnation;
         for (shard, group) in running.groups {
             node.mirrors.insert(shard, group.mirror);
         }
-        self.tell(&Told::Life { node: n, life, up: false });
+        self.record(&TraceEvent::NodeStopped { node: n, incarnation });
         let peers: Vec<usize> = (0..self.nodes.len()).filter(|peer| *peer != n).collect();
         for peer in peers {
             if noticed && !self.network.is_blocked(n, peer) {
                 let wait = self.rng.span(50_000, 20 * MILLISECOND);
-                let life = self.nodes[peer].life;
-                self.schedule.after(wait, Planned::ConnectionLost { node: peer, life, peer: n });
+                let incarnation = self.nodes[peer].incarnation;
+                self.schedule.after(
+                    wait,
+                    ScheduledEvent::ConnectionLost { node: peer, incarnation, peer: n },
+                );
             }
         }
         for (connection, side) in self.network.ends_at(n) {
-            self.network.leave(connection, side);
+            self.network.close(connection, side);
             if noticed {
-                self.post(connection, side.other(), Parcel::Closed);
+                self.send_packet(connection, side.other(), Packet::Closed);
             }
             let _: Side = side;
         }
-        self.front_of_node_dies(n);
+        self.kill_front_of_node(n);
     }
 
-    /// The node's disk is as a loss of power leaves it.
+    /// Applies the effects of a power loss to the node's disk.
     pub(super) fn lose_power(&mut self, n: usize) {
         let node = &mut self.nodes[n];
         let disk = node.cached_since.take().unwrap_or_else(|| node.disk.clone());
@@ -484,15 +490,15 @@ impl World {
         node.disk.set_capacity(DISK_BYTES);
     }
 
-    /// Ends a node's life by a failure that it noticed itself.
+    /// Stops a node after a fatal error, and schedules its restart.
     pub(super) fn fail_node(&mut self, n: usize) {
         self.stop_node(n, true);
         self.lose_power(n);
         let wait = self.rng.span(20 * MILLISECOND, SECOND);
-        self.schedule.after(wait, Planned::Restart { node: n });
+        self.schedule.after(wait, ScheduledEvent::Restart { node: n });
     }
 
-    /// Forgets what was known of a node's log: it has another disk now.
+    /// Discards the records of a node's log after its disk was replaced.
     pub(super) fn forget_log(&mut self, n: usize) {
         self.nodes[n].mirrors.clear();
         self.nodes[n].cached_since = None;

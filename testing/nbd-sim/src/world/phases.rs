@@ -1,4 +1,4 @@
-//! How a world ends: everything heals, comes to rest, and is looked at once more.
+//! The phases of a run. After the workload, all faults are healed and the final checks run.
 
 use std::collections::BTreeMap;
 
@@ -6,60 +6,61 @@ use bytes::BytesMut;
 use nbd_model::{LogIndex, ShardId};
 use nbd_store::{RangeDigest, ReadError, ShardReader, VolumeId};
 
-use super::{Planned, World};
+use super::{ScheduledEvent, World};
 use crate::content;
-use crate::failure::Breach;
+use crate::failure::FailureKind;
 use crate::history::{SECTOR_BYTES, Value};
 use crate::linear::{self, Verdict};
 use crate::time::{MILLISECOND, Nanos, SECOND, SimTime};
 
-/// How often somebody looks whether the next phase can begin.
-pub(super) const LOOK: Nanos = 40 * MILLISECOND;
+/// Interval for checking whether the next phase can begin.
+pub(super) const PHASE_CHECK_INTERVAL: Nanos = 40 * MILLISECOND;
 
-/// How long clients are busy at most.
+/// Time limit of the workload phase.
 const BUSY_MAX: SimTime = SimTime(12 * SECOND);
 
 /// How long each later phase may take.
 const PHASE_MAX: Nanos = 25 * SECOND;
 
-/// Where a world is in its life.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Phase {
-    /// Clients ask, faults strike.
+    /// Clients send requests, and faults are injected.
     Busy,
-    /// No more faults; what is under way comes to its end.
+    /// Faults have stopped, and in-flight work completes.
     Healing { since: SimTime },
     /// Every volume is read from end to end.
     Reading,
     /// Replicas catch up.
     Converging { since: SimTime },
-    /// Everything was looked at.
+    /// The final checks have run.
     Over,
 }
 
 impl World {
-    pub(super) fn on_look(&mut self) {
+    pub(super) fn on_check_phase(&mut self) {
         let now = self.schedule.now();
         let late = |since: SimTime| now.0 - since.0 > PHASE_MAX;
         match self.phase {
             Phase::Busy if self.workload.left == 0 || now > BUSY_MAX => self.heal(),
-            Phase::Healing { .. } if self.is_at_rest() => self.begin_reading(),
-            Phase::Healing { since } if late(since) => self.fail(Breach::Stuck(self.unrest())),
+            Phase::Healing { .. } if self.is_quiescent() => self.begin_reading(),
+            Phase::Healing { since } if late(since) => {
+                self.fail(FailureKind::Stuck(self.describe_pending()))
+            }
             Phase::Reading if self.has_read_all() => {
                 self.phase = Phase::Converging { since: now };
             }
             Phase::Reading if now.0 > END_OF_READING.0 => {
-                self.fail(Breach::Stuck("the last reads are not answered".into()));
+                self.fail(FailureKind::Stuck("the last reads are not answered".into()));
             }
-            // A command sent again may have come this late.
-            Phase::Reading => _ = self.sizes_are_whole(),
-            Phase::Converging { .. } if self.has_converged() => self.judge(),
+            // A delayed retry of a resize may still shrink a volume.
+            Phase::Reading => _ = self.restore_sizes(),
+            Phase::Converging { .. } if self.has_converged() => self.check_all(),
             Phase::Converging { since } if late(since) => {
-                self.fail(Breach::Stuck(self.unrest()));
+                self.fail(FailureKind::Stuck(self.describe_pending()));
             }
             _ => {}
         }
-        self.schedule.after(LOOK, Planned::Look);
+        self.schedule.after(PHASE_CHECK_INTERVAL, ScheduledEvent::CheckPhase);
     }
 
     fn heal(&mut self) {
@@ -67,35 +68,35 @@ impl World {
         self.workload.left = 0;
         self.workload.quiet = false;
         self.phase = Phase::Healing { since: now };
-        self.network.calm();
+        self.network.heal();
         self.profile.disk.stall_ppm = 0;
         self.paused.fill(SimTime::default());
         for n in 0..self.nodes.len() {
             self.nodes[n].hangs_until = SimTime::default();
-            self.on_relief(super::nemesis::Relief::Room(n));
+            self.on_fault_step(super::nemesis::FaultStep::RestoreSpace(n));
         }
     }
 
-    /// Whether every node is whole and nobody waits for anything.
-    fn is_at_rest(&self) -> bool {
-        (0..self.nodes.len()).all(|n| self.is_whole(n))
-            && self.fronts.iter().all(|front| front.up && front.chores.is_empty())
+    /// Whether every node is a healthy member and nothing is in flight.
+    fn is_quiescent(&self) -> bool {
+        (0..self.nodes.len()).all(|n| self.is_healthy_member(n))
+            && self.fronts.iter().all(|front| front.up && front.tasks.is_empty())
             && self.clients.iter().all(|client| {
                 client.outstanding.is_empty() && client.link.as_ref().is_some_and(|l| l.opened)
             })
     }
 
-    /// What there is to wait for.
-    fn unrest(&self) -> String {
+    /// Describes the unfinished work, for the report of a stuck run.
+    fn describe_pending(&self) -> String {
         let mut waits = Vec::new();
         for n in 0..self.nodes.len() {
-            if !self.is_whole(n) {
-                waits.push(format!("node {n} is not whole"));
+            if !self.is_healthy_member(n) {
+                waits.push(format!("node {n} is not a healthy member"));
             }
         }
         for (at, front) in self.fronts.iter().enumerate() {
-            if !front.up || !front.chores.is_empty() {
-                waits.push(format!("front end {at} has {} commands to run", front.chores.len()));
+            if !front.up || !front.tasks.is_empty() {
+                waits.push(format!("front end {at} has {} commands to run", front.tasks.len()));
             }
         }
         for (at, client) in self.clients.iter().enumerate() {
@@ -118,9 +119,9 @@ impl World {
         waits.join("; ")
     }
 
-    /// Begins to read once every volume has its size again.
+    /// Starts the final reads once every volume has its full size again.
     fn begin_reading(&mut self) {
-        if !self.sizes_are_whole() {
+        if !self.restore_sizes() {
             return;
         }
         self.phase = Phase::Reading;
@@ -131,7 +132,7 @@ impl World {
                     let from = if Some(at) == reader { 0 } else { self.profile.sectors };
                     client.reading_from = from;
                     let generation = client.generation;
-                    self.schedule.after(0, Planned::Think { client: at, generation });
+                    self.schedule.after(0, ScheduledEvent::ClientStep { client: at, generation });
                 }
             }
         }
@@ -154,29 +155,29 @@ impl World {
         })
     }
 
-    /// Looks at everything there is.
-    fn judge(&mut self) {
+    /// Runs the final checks.
+    fn check_all(&mut self) {
         self.phase = Phase::Over;
-        let judgement = self
-            .judge_history()
-            .and_then(|()| self.judge_replicas())
-            .and_then(|()| self.judge_digests());
-        if let Err(breach) = judgement {
-            self.fail(breach);
+        let result = self
+            .check_history()
+            .and_then(|()| self.check_replicas())
+            .and_then(|()| self.check_digests());
+        if let Err(kind) = result {
+            self.fail(kind);
         }
     }
 
-    fn judge_history(&mut self) -> Result<(), Breach> {
+    fn check_history(&mut self) -> Result<(), FailureKind> {
         match linear::check(self.history.operations()) {
             Verdict::Linearizable => Ok(()),
-            Verdict::Violation(violation) => Err(Breach::NotLinearizable(Box::new(violation))),
-            Verdict::Undecided { volume, sector } => Err(Breach::Undecided { volume, sector }),
+            Verdict::Violation(violation) => Err(FailureKind::NotLinearizable(Box::new(violation))),
+            Verdict::Undecided { volume, sector } => Err(FailureKind::Undecided { volume, sector }),
         }
     }
 
-    /// Every replica holds what applying each committed mutation once comes to.
-    fn judge_replicas(&mut self) -> Result<(), Breach> {
-        // A good copy is one of the same version: all must have everything home.
+    /// Checks that every replica matches the reference model.
+    fn check_replicas(&mut self) -> Result<(), FailureKind> {
+        // Repair needs a copy of the same version, so all replicas must flush their data first.
         for n in 0..self.nodes.len() {
             self.checkpoint(n);
         }
@@ -185,36 +186,37 @@ impl World {
             for shard in (0..self.profile.shards).map(ShardId) {
                 let Some(reader) = self.reader(n, shard) else { continue };
                 let expected = self.ledger.volumes(shard);
-                Self::judge_catalogue(n, &reader, &expected)?;
+                Self::check_catalogue(n, &reader, &expected)?;
                 for (volume, (_, sectors)) in expected {
-                    self.judge_volume(n, &reader, volume, sectors)?;
+                    self.check_volume(n, &reader, volume, sectors)?;
                 }
             }
         }
         Ok(())
     }
 
-    /// A replica has the volumes that the log has made, and nothing is left of others.
-    fn judge_catalogue(
+    /// Checks that a replica has exactly the committed volumes, and no chunks of deleted ones.
+    fn check_catalogue(
         node: usize,
         reader: &ShardReader,
         expected: &BTreeMap<VolumeId, (String, u64)>,
-    ) -> Result<(), Breach> {
+    ) -> Result<(), FailureKind> {
         let found = reader.volumes().into_iter();
         let found = found.map(|of| (of.id, (of.name.to_string(), of.size / SECTOR_BYTES)));
         let found: BTreeMap<_, _> = found.collect();
         if found != *expected {
             let (expected, found) = (expected.clone().into_iter(), found.into_iter());
             let (expected, found) = (expected.collect(), found.collect());
-            return Err(Breach::CatalogueDiffers { node, expected, found });
+            return Err(FailureKind::CatalogueDiffers { node, expected, found });
         }
-        let unreadable = |error: ReadError| Breach::Unreadable { node, reason: error.to_string() };
+        let unreadable =
+            |error: ReadError| FailureKind::Unreadable { node, reason: error.to_string() };
         let mut after = None;
         loop {
             let page = reader.manifest(LogIndex::ZERO, after, 1 << 16).map_err(unreadable)?;
             let kept = page.present.iter().find(|run| !expected.contains_key(&run.volume));
             if let Some(run) = kept {
-                return Err(Breach::ChunksKept { node, volume: run.volume });
+                return Err(FailureKind::ChunksKept { node, volume: run.volume });
             }
             after = page.next;
             if after.is_none() {
@@ -223,14 +225,14 @@ impl World {
         }
     }
 
-    fn judge_volume(
+    fn check_volume(
         &self,
         n: usize,
         reader: &ShardReader,
         volume: VolumeId,
         sectors: u64,
-    ) -> Result<(), Breach> {
-        let unreadable = |reason| Breach::Unreadable { node: n, reason };
+    ) -> Result<(), FailureKind> {
+        let unreadable = |reason| FailureKind::Unreadable { node: n, reason };
         let len = sectors * SECTOR_BYTES;
         let mut buffer = BytesMut::zeroed(usize::try_from(len).unwrap_or_default());
         let plan = reader.resolve(volume, 0, len);
@@ -244,7 +246,7 @@ impl World {
         match (0..).zip(pairs).find(|(_, pair)| differs(pair)) {
             None => Ok(()),
             Some((sector, (found, expected))) => {
-                Err(Breach::ReplicaDiffers { node: n, volume, sector, expected, found })
+                Err(FailureKind::ReplicaDiffers { node: n, volume, sector, expected, found })
             }
         }
     }
@@ -254,7 +256,7 @@ impl World {
         running.groups.get(&shard).map(|group| group.reader.clone())
     }
 
-    /// Makes good what is damaged.
+    /// Finds and repairs a node's damaged chunks.
     fn scrub(&mut self, n: usize) {
         for shard in (0..self.profile.shards).map(ShardId) {
             let Some(reader) = self.reader(n, shard) else { continue };
@@ -264,8 +266,8 @@ impl World {
         }
     }
 
-    /// The books of all replicas agree.
-    fn judge_digests(&mut self) -> Result<(), Breach> {
+    /// Checks that all replicas have equal digests.
+    fn check_digests(&mut self) -> Result<(), FailureKind> {
         for shard in (0..self.profile.shards).map(ShardId) {
             let mut first: Option<(usize, Vec<RangeDigest>)> = None;
             for n in 0..self.nodes.len() {
@@ -274,7 +276,7 @@ impl World {
                 match &first {
                     None => first = Some((n, digests)),
                     Some((other, expected)) if *expected != digests => {
-                        return Err(Breach::DigestsDiffer { shard, nodes: [*other, n] });
+                        return Err(FailureKind::DigestsDiffer { shard, nodes: [*other, n] });
                     }
                     Some(_) => {}
                 }
@@ -284,5 +286,5 @@ impl World {
     }
 }
 
-/// When the last reads must be answered.
+/// Deadline for the final reads.
 const END_OF_READING: SimTime = SimTime(80 * SECOND);

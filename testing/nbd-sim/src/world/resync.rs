@@ -1,8 +1,8 @@
-//! Bringing replicas up to date: snapshots, chunks, members that come and go, repair.
+//! Brings replicas up to date: resync, rejoining and repair.
 //!
-//! The steps of a resync are the product's own; what carries them out does as its driver does. A
-//! question takes its time to the source, there, and back again, and the replica that asked goes on
-//! meanwhile: it hears leaders, applies, and runs checkpoints.
+//! The resync state machine is the production code, and this module imitates its driver. Each
+//! request takes time in the network and at the source. Meanwhile the requesting replica keeps
+//! receiving messages, applying entries and running checkpoints.
 
 use nbd_consensus::SnapshotOffer;
 use nbd_model::{LogIndex, Membership, MembershipChange, ReplicaId, ShardId};
@@ -15,44 +15,44 @@ use nbd_store::{
 };
 
 use super::node::initial_id;
-use super::{Planned, Reply, World};
-use crate::failure::Breach;
+use super::{ReplyTo, ScheduledEvent, World};
+use crate::failure::FailureKind;
 use crate::profile::FaultKind;
 use crate::random::Draw;
 use crate::time::{MILLISECOND, Nanos, SimTime};
 
-/// How often a node that joins looks how far it is.
+/// Interval at which a joining node checks its progress.
 const JOIN_INTERVAL: Nanos = 60 * MILLISECOND;
 
-/// Ranges in one page of digests: more than a world has.
+/// Ranges in one page of digests. More than any run has.
 const PAGE_RANGES: usize = 64;
 
-/// See [`resync::Resync::new`]: a small part of a world's log.
+/// A small fraction of the simulated log. See [`resync::Resync::new`].
 const PASS_BYTES_MAX: u64 = 256 << 10;
 
-/// After how long an answer that does not come is given up.
-const ANSWER_TIMEOUT: Nanos = 500 * MILLISECOND;
+/// Timeout of a request to the source.
+const REQUEST_TIMEOUT: Nanos = 500 * MILLISECOND;
 
-/// A resync under way.
+/// A resync in progress.
 #[derive(Debug)]
 pub(super) struct Resync {
     offer: SnapshotOffer,
     source: usize,
     plan: resync::Resync,
     began: SimTime,
-    /// Number of the step under way, see `Hosted::resync_steps`.
-    nth: u64,
-    /// That step.
+    /// Number of the current step. See `HostedReplica::resync_steps`.
+    step: u64,
+    /// The current step.
     want: Want,
-    /// Chunks that this step asked the source for.
-    asked: Vec<ChunkKey>,
-    /// Of a comparison: where its next page begins.
+    /// Chunks that this step requested from the source.
+    requested: Vec<ChunkKey>,
+    /// Cursor for the next page of a comparison.
     next: Option<ChunkKey>,
 }
 
-/// What is asked of a source.
+/// A request to the source of a resync.
 #[derive(Debug)]
-pub(super) enum Question {
+pub(super) enum SourceRequest {
     Snapshot {
         at_least: LogIndex,
         since: LogIndex,
@@ -65,14 +65,14 @@ pub(super) enum Question {
     Digests {
         after: Option<ChunkKey>,
     },
-    /// Of the ranges that begin with these.
+    /// Requests the chunk digests of the ranges that start at these keys.
     ChunkDigests(Vec<ChunkKey>),
 }
 
-/// What a source says.
+/// A reply from the source of a resync.
 #[derive(Debug)]
-pub(super) enum Finding {
-    /// With the bytes in chunks that changed.
+pub(super) enum SourceReply {
+    /// A snapshot, and the bytes of data in changed chunks.
     Snapshot(ShardSnapshot, u64),
     Page(ManifestPage),
     Images(Vec<ChunkImage>),
@@ -80,28 +80,28 @@ pub(super) enum Finding {
     ChunkDigests(Vec<(ChunkKey, Vec<ChunkDigest>)>),
 }
 
-/// Where a question comes from, and whom it is for.
+/// Sender and target of a request to a source.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Asker {
+pub(super) struct Requester {
     node: usize,
-    life: u32,
+    incarnation: u32,
     shard: ShardId,
     id: ReplicaId,
-    nth: u64,
-    /// The replica that is asked, and its node's life at the time: a connection lasts no longer.
+    step: u64,
+    /// The source replica and its node's incarnation. A restart breaks the connection.
     to: (ReplicaId, u32),
 }
 
-/// What happens in a resync.
+/// An event that advances a resync.
 #[derive(Debug)]
-pub(super) enum Progress {
-    /// The node comes to the step that it can carry out alone.
+pub(super) enum ResyncProgress {
+    /// The node runs a local step.
     Job,
-    /// The source has answered, or never will.
-    Answered(Option<Finding>),
+    /// The source's reply, or `None` after a failure or timeout.
+    Answered(Option<SourceReply>),
 }
 
-/// Why a step came to nothing.
+/// Why a step failed.
 enum StepError {
     Store(ReceiveError),
     Read,
@@ -121,14 +121,14 @@ impl From<ReadError> for StepError {
 
 #[cfg(test)]
 impl Resync {
-    pub(super) const fn nth(&self) -> u64 {
-        self.nth
+    pub(super) const fn step(&self) -> u64 {
+        self.step
     }
 }
 
 impl World {
     pub(super) fn on_snapshot_offered(&mut self, n: usize, shard: ShardId, offer: SnapshotOffer) {
-        let Some(&source) = self.places.get(&(shard, offer.from)) else { return };
+        let Some(&source) = self.replica_nodes.get(&(shard, offer.from)) else { return };
         let began = self.schedule.now();
         let Some(group) = self.hosted(n, shard) else { return };
         let want = match &mut group.resync {
@@ -146,9 +146,9 @@ impl World {
                     source,
                     plan,
                     began,
-                    nth: 0,
+                    step: 0,
                     want: want.clone(),
-                    asked: Vec::new(),
+                    requested: Vec::new(),
                     next: None,
                 });
                 want
@@ -157,18 +157,18 @@ impl World {
         self.begin_step(n, shard, want);
     }
 
-    fn hosted(&mut self, n: usize, shard: ShardId) -> Option<&mut super::node::Hosted> {
+    fn hosted(&mut self, n: usize, shard: ShardId) -> Option<&mut super::node::HostedReplica> {
         self.nodes[n].running.as_mut()?.groups.get_mut(&shard)
     }
 
-    /// The group does not need what it was told to be ready.
+    /// Drops a completed resync that the group no longer needs.
     pub(super) fn drop_resync(&mut self, n: usize, shard: ShardId) {
         if let Some(group) = self.hosted(n, shard) {
             group.resync.take_if(|resync| resync.plan.is_told());
         }
     }
 
-    /// Takes what came of a step, and begins the next one.
+    /// Passes the result of a step to the state machine, and starts the next step.
     fn end_step(&mut self, n: usize, shard: ShardId, got: Got) {
         let now = self.schedule.now();
         let Some(resync) = self.hosted(n, shard).and_then(|group| group.resync.as_mut()) else {
@@ -183,7 +183,7 @@ impl World {
         let Some(group) = self.hosted(n, shard) else { return };
         let Some(resync) = &mut group.resync else { return };
         if resync.plan.is_told() {
-            // The group speaks next.
+            // The resync is ready, and waits for the group to install or drop it.
             return;
         }
         if group.reader.applied() >= resync.offer.index {
@@ -192,24 +192,24 @@ impl World {
             return;
         }
         group.resync_steps += 1;
-        resync.nth = group.resync_steps;
+        resync.step = group.resync_steps;
         resync.want = want.clone();
         let at_least = resync.offer.index;
         let reader = group.reader.clone();
         match want {
             Want::Checkpoint | Want::Remove(_) | Want::Discard { .. } | Want::Ready(_) => {
                 let wait = self.transfer_delay();
-                self.plan_job(n, shard, wait);
+                self.schedule_job(n, shard, wait);
             }
             Want::Pause(pause) => {
                 let wait = Nanos::try_from(pause.as_nanos()).unwrap_or(Nanos::MAX);
-                self.plan_job(n, shard, wait);
+                self.schedule_job(n, shard, wait);
             }
             Want::Snapshot { since } => {
-                self.ask_source(n, shard, Question::Snapshot { at_least, since });
+                self.request_from_source(n, shard, SourceRequest::Snapshot { at_least, since });
             }
             Want::Page { since, after } => {
-                self.ask_source(n, shard, Question::Manifest { since, after });
+                self.request_from_source(n, shard, SourceRequest::Manifest { since, after });
             }
             Want::Fetch { chunks, .. } => {
                 let is_missing = |stamp: &nbd_store::ChunkStamp| {
@@ -220,14 +220,16 @@ impl World {
                 if missing.is_empty() {
                     self.end_step(n, shard, Got::Stored { gone: Vec::new() });
                 } else {
-                    self.ask_for_chunks(n, shard, missing);
+                    self.request_chunks(n, shard, missing);
                 }
             }
             Want::Refetch { chunks, .. } => {
                 self.count("chunks fetched again");
-                self.ask_for_chunks(n, shard, chunks);
+                self.request_chunks(n, shard, chunks);
             }
-            Want::Compare { after, .. } => self.ask_source(n, shard, Question::Digests { after }),
+            Want::Compare { after, .. } => {
+                self.request_from_source(n, shard, SourceRequest::Digests { after })
+            }
         }
     }
 
@@ -235,71 +237,103 @@ impl World {
         self.rng.span(10_000, self.profile.transfer_delay_max)
     }
 
-    fn plan_job(&mut self, n: usize, shard: ShardId, wait: Nanos) {
-        self.plan_progress(n, shard, wait, Progress::Job);
+    fn schedule_job(&mut self, n: usize, shard: ShardId, wait: Nanos) {
+        self.schedule_progress(n, shard, wait, ResyncProgress::Job);
     }
 
-    fn plan_progress(&mut self, n: usize, shard: ShardId, wait: Nanos, progress: Progress) {
-        let life = self.nodes[n].life;
-        let Some(nth) = self.hosted(n, shard).and_then(|g| g.resync.as_ref()).map(|r| r.nth) else {
-            return;
-        };
-        let planned = Planned::Resync { node: n, life, shard, nth, progress: Box::new(progress) };
-        self.schedule.after(wait, planned);
-    }
-
-    fn ask_for_chunks(&mut self, n: usize, shard: ShardId, chunks: Vec<ChunkKey>) {
-        if let Some(resync) = self.hosted(n, shard).and_then(|group| group.resync.as_mut()) {
-            resync.asked.clone_from(&chunks);
-        }
-        self.ask_source(n, shard, Question::Chunks(chunks));
-    }
-
-    fn ask_source(&mut self, n: usize, shard: ShardId, question: Question) {
-        let life = self.nodes[n].life;
-        let Some(group) = self.hosted(n, shard) else { return };
-        let id = group.id;
-        let Some((source, to, nth)) =
-            group.resync.as_ref().map(|resync| (resync.source, resync.offer.from, resync.nth))
+    fn schedule_progress(
+        &mut self,
+        n: usize,
+        shard: ShardId,
+        wait: Nanos,
+        progress: ResyncProgress,
+    ) {
+        let incarnation = self.nodes[n].incarnation;
+        let Some(step) = self.hosted(n, shard).and_then(|g| g.resync.as_ref()).map(|r| r.step)
         else {
             return;
         };
-        match self.network.way(n, source) {
+        let scheduled = ScheduledEvent::Resync {
+            node: n,
+            incarnation,
+            shard,
+            step,
+            progress: Box::new(progress),
+        };
+        self.schedule.after(wait, scheduled);
+    }
+
+    fn request_chunks(&mut self, n: usize, shard: ShardId, chunks: Vec<ChunkKey>) {
+        if let Some(resync) = self.hosted(n, shard).and_then(|group| group.resync.as_mut()) {
+            resync.requested.clone_from(&chunks);
+        }
+        self.request_from_source(n, shard, SourceRequest::Chunks(chunks));
+    }
+
+    fn request_from_source(&mut self, n: usize, shard: ShardId, request: SourceRequest) {
+        let incarnation = self.nodes[n].incarnation;
+        let Some(group) = self.hosted(n, shard) else { return };
+        let id = group.id;
+        let Some((source, to, step)) =
+            group.resync.as_ref().map(|resync| (resync.source, resync.offer.from, resync.step))
+        else {
+            return;
+        };
+        match self.network.one_way(n, source) {
             Some(wait) => {
-                let to = (to, self.nodes[source].life);
-                let asker = Asker { node: n, life, shard, id, nth, to };
-                let planned = Planned::Asked { node: source, asker, question: Box::new(question) };
-                self.schedule.after(wait, planned);
+                let to = (to, self.nodes[source].incarnation);
+                let requester = Requester { node: n, incarnation, shard, id, step, to };
+                let scheduled = ScheduledEvent::SourceRequest {
+                    node: source,
+                    requester,
+                    request: Box::new(request),
+                };
+                self.schedule.after(wait, scheduled);
             }
-            None => self.plan_progress(n, shard, ANSWER_TIMEOUT, Progress::Answered(None)),
+            None => {
+                self.schedule_progress(n, shard, REQUEST_TIMEOUT, ResyncProgress::Answered(None))
+            }
         }
     }
 
-    /// The source looks up what a replica asks it.
-    pub(super) fn on_asked(&mut self, source: usize, asker: Asker, question: &Question) {
-        let finding = self.look_up(source, asker, question);
+    /// Handles a request at the source, and schedules the reply.
+    pub(super) fn on_source_request(
+        &mut self,
+        source: usize,
+        requester: Requester,
+        request: &SourceRequest,
+    ) {
+        let reply = self.look_up(source, requester, request);
         let slow = self.transfer_delay();
-        let wait = match self.network.way(source, asker.node) {
-            Some(wait) => wait + if finding.is_some() { slow } else { 0 },
-            None => ANSWER_TIMEOUT,
+        let wait = match self.network.one_way(source, requester.node) {
+            Some(wait) => wait + if reply.is_some() { slow } else { 0 },
+            None => REQUEST_TIMEOUT,
         };
-        let reached = wait != ANSWER_TIMEOUT;
-        let Asker { node, life, shard, nth, .. } = asker;
-        let progress = Box::new(Progress::Answered(finding.filter(|_| reached)));
-        self.schedule.after(wait, Planned::Resync { node, life, shard, nth, progress });
+        let reached = wait != REQUEST_TIMEOUT;
+        let Requester { node, incarnation, shard, step, .. } = requester;
+        let progress = Box::new(ResyncProgress::Answered(reply.filter(|_| reached)));
+        self.schedule
+            .after(wait, ScheduledEvent::Resync { node, incarnation, shard, step, progress });
     }
 
-    fn look_up(&mut self, source: usize, asker: Asker, question: &Question) -> Option<Finding> {
-        let Asker { shard, id, to, .. } = asker;
-        if self.nodes[source].life != to.1 || self.nodes[source].replica_id(shard) != Some(to.0) {
+    fn look_up(
+        &mut self,
+        source: usize,
+        requester: Requester,
+        request: &SourceRequest,
+    ) -> Option<SourceReply> {
+        let Requester { shard, id, to, .. } = requester;
+        if self.nodes[source].incarnation != to.1
+            || self.nodes[source].replica_id(shard) != Some(to.0)
+        {
             return None;
         }
         let reader = self.reader_of(source, shard)?;
         if !reader.replicas().iter().any(|known| known.id == id) {
             return None;
         }
-        match question {
-            Question::Snapshot { at_least, since } => {
+        match request {
+            SourceRequest::Snapshot { at_least, since } => {
                 let fits = |snapshot: &ShardSnapshot| {
                     snapshot.applied >= *at_least && snapshot.membership.contains(id)
                 };
@@ -311,39 +345,40 @@ impl World {
                 let snapshot = found?;
                 let copying = Event::Copying { peer: id, upto: snapshot.applied };
                 self.step(source, shard, copying);
-                // More chunks than a world has.
+                // One page holds all chunks.
                 let changed = reader.manifest(*since, None, usize::MAX).ok()?.chunks;
                 let bytes = changed.iter().map(|chunk| chunk.bytes).sum();
-                Some(Finding::Snapshot(snapshot, bytes))
+                Some(SourceReply::Snapshot(snapshot, bytes))
             }
-            Question::Manifest { since, after } => {
-                reader.manifest(*since, *after, self.profile.page_chunks).ok().map(Finding::Page)
-            }
-            Question::Chunks(chunks) => {
+            SourceRequest::Manifest { since, after } => reader
+                .manifest(*since, *after, self.profile.page_chunks)
+                .ok()
+                .map(SourceReply::Page),
+            SourceRequest::Chunks(chunks) => {
                 let mut images = Vec::new();
                 for &(volume, chunk) in chunks {
                     match reader.read_chunk(volume, chunk) {
                         Ok(image) => images.extend(image),
                         Err(error) => {
-                            // It is repaired, and will be found whole next time.
-                            self.note_damage(source, &error);
+                            // Repair the chunk, so that the next attempt succeeds.
+                            self.check_damage_is_expected(source, &error);
                             self.repair_chunk(source, shard, volume, chunk);
                             return None;
                         }
                     }
                 }
-                Some(Finding::Images(images))
+                Some(SourceReply::Images(images))
             }
-            Question::Digests { after } => {
-                reader.digests(*after, PAGE_RANGES).ok().map(Finding::Digests)
+            SourceRequest::Digests { after } => {
+                reader.digests(*after, PAGE_RANGES).ok().map(SourceReply::Digests)
             }
-            Question::ChunkDigests(ranges) => {
+            SourceRequest::ChunkDigests(ranges) => {
                 let read = |&(volume, first): &ChunkKey| {
                     let digests = reader.chunk_digests(volume, digest_range_from(first));
                     digests.map(|digests| ((volume, first), digests))
                 };
                 let found: Result<Vec<_>, _> = ranges.iter().map(read).collect();
-                found.ok().map(Finding::ChunkDigests)
+                found.ok().map(SourceReply::ChunkDigests)
             }
         }
     }
@@ -356,24 +391,24 @@ impl World {
     pub(super) fn on_resync(
         &mut self,
         n: usize,
-        life: u32,
-        (shard, nth): (ShardId, u64),
-        progress: Progress,
+        incarnation: u32,
+        (shard, step): (ShardId, u64),
+        progress: ResyncProgress,
     ) {
-        if self.nodes[n].life != life {
+        if self.nodes[n].incarnation != incarnation {
             return;
         }
         let Some(resync) = self.hosted(n, shard).and_then(|group| group.resync.as_ref()) else {
             return;
         };
-        if resync.nth != nth {
+        if resync.step != step {
             return;
         }
         let want = resync.want.clone();
         let got = match progress {
-            Progress::Job => self.carry_out_job(n, shard, want),
-            Progress::Answered(Some(finding)) => self.take_finding(n, shard, want, finding),
-            Progress::Answered(None) => Ok(Some(Got::Failed)),
+            ResyncProgress::Job => self.run_local_step(n, shard, want),
+            ResyncProgress::Answered(Some(reply)) => self.on_source_reply(n, shard, want, reply),
+            ResyncProgress::Answered(None) => Ok(Some(Got::Failed)),
         };
         match got {
             Ok(Some(got)) => self.end_step(n, shard, got),
@@ -390,8 +425,8 @@ impl World {
         }
     }
 
-    /// What a node does alone. `None`: the group goes on.
-    fn carry_out_job(
+    /// Runs a local step. Returns `None` if the group takes over or the node has stopped.
+    fn run_local_step(
         &mut self,
         n: usize,
         shard: ShardId,
@@ -421,36 +456,39 @@ impl World {
                 Ok(None)
             }
             Want::Pause(_) => Ok(Some(Got::Paused)),
-            _ => unreachable!("it is asked of the source"),
+            _ => unreachable!("this step is a request to the source"),
         }
     }
 
-    /// Takes what the source says. `None`: there is more to ask.
-    fn take_finding(
+    /// Handles the source's reply. Returns `None` if the step needs another request.
+    fn on_source_reply(
         &mut self,
         n: usize,
         shard: ShardId,
         want: Want,
-        finding: Finding,
+        reply: SourceReply,
     ) -> Result<Option<Got>, StepError> {
         let Some(reader) = self.reader_of(n, shard) else { return Ok(None) };
-        match (want, finding) {
-            (Want::Snapshot { .. }, Finding::Snapshot(snapshot, bytes)) => {
+        match (want, reply) {
+            (Want::Snapshot { .. }, SourceReply::Snapshot(snapshot, bytes)) => {
                 Ok(Some(Got::Snapshot { snapshot: Box::new(snapshot), bytes }))
             }
-            (Want::Page { .. }, Finding::Page(page)) => {
+            (Want::Page { .. }, SourceReply::Page(page)) => {
                 let ManifestPage { chunks, present, next, .. } = page;
                 Ok(Some(Got::Page { chunks, present, next }))
             }
-            (Want::Fetch { upto, .. } | Want::Refetch { upto, .. }, Finding::Images(images)) => {
+            (
+                Want::Fetch { upto, .. } | Want::Refetch { upto, .. },
+                SourceReply::Images(images),
+            ) => {
                 let resync = self.hosted(n, shard).and_then(|group| group.resync.as_mut());
-                let mut gone = resync.map_or_else(Vec::new, |r| std::mem::take(&mut r.asked));
+                let mut gone = resync.map_or_else(Vec::new, |r| std::mem::take(&mut r.requested));
                 gone.retain(|key| images.iter().all(|image| (image.volume, image.chunk) != *key));
                 let Some(running) = &mut self.nodes[n].running else { return Ok(None) };
                 running.checkpointer.write_chunks(shard, upto, images)?;
                 Ok(Some(Got::Stored { gone }))
             }
-            (Want::Compare { after, .. }, Finding::Digests(theirs)) => {
+            (Want::Compare { after, .. }, SourceReply::Digests(theirs)) => {
                 let mine = reader.digests(after, PAGE_RANGES)?;
                 let (ranges, next) = unequal_ranges(&theirs, &mine);
                 if ranges.is_empty() {
@@ -459,10 +497,10 @@ impl World {
                 if let Some(resync) = self.hosted(n, shard).and_then(|g| g.resync.as_mut()) {
                     resync.next = next;
                 }
-                self.ask_source(n, shard, Question::ChunkDigests(ranges));
+                self.request_from_source(n, shard, SourceRequest::ChunkDigests(ranges));
                 Ok(None)
             }
-            (Want::Compare { upto, .. }, Finding::ChunkDigests(theirs)) => {
+            (Want::Compare { upto, .. }, SourceReply::ChunkDigests(theirs)) => {
                 let (mut differing, mut stale) = (Vec::new(), false);
                 for ((volume, first), theirs) in theirs {
                     let mine = reader.chunk_digests(volume, digest_range_from(first))?;
@@ -474,7 +512,7 @@ impl World {
                 let next = resync.and_then(|resync| resync.next);
                 Ok(self.end_comparison(n, shard, (differing, stale), next))
             }
-            (want, finding) => unreachable!("{finding:?} does not answer {want:?}"),
+            (want, reply) => unreachable!("{reply:?} does not answer {want:?}"),
         }
     }
 
@@ -486,9 +524,9 @@ impl World {
         next: Option<ChunkKey>,
     ) -> Option<Got> {
         let reader = self.reader_of(n, shard)?;
-        let at_home = reader.snapshot().ok().map(|snapshot| snapshot.applied);
-        if next.is_none() && at_home != Some(reader.applied()) {
-            // Something was applied here meanwhile, and is yet to come over what was fetched.
+        let checkpointed = reader.snapshot().ok().map(|snapshot| snapshot.applied);
+        if next.is_none() && checkpointed != Some(reader.applied()) {
+            // Entries were applied in the meantime, and their flush can overwrite fetched chunks.
             self.checkpoint(n);
             stale = true;
         }
@@ -498,29 +536,35 @@ impl World {
     fn on_receive_error(&mut self, n: usize, error: &ReceiveError) {
         match error {
             ReceiveError::Store(error) if error.is_fatal() => self.fail_node(n),
-            // Begun anew with the next offer.
+            // The next snapshot offer restarts the resync.
             ReceiveError::Store(_) => {}
             _ => {
                 let reason = format!("a transfer failed: {error}");
-                self.fail(Breach::Unreadable { node: n, reason });
+                self.fail(FailureKind::Unreadable { node: n, reason });
             }
         }
     }
 
-    /// The checkpoint thread is to switch to a snapshot. The group goes on hearing its peers until
-    /// that is done.
-    pub(super) fn plan_install(&mut self, n: usize, shard: ShardId, plan: InstallPlan) {
-        let life = self.nodes[n].life;
+    /// Schedules the installation of a snapshot on the checkpoint thread. The group keeps receiving
+    /// messages in the meantime.
+    pub(super) fn schedule_install(&mut self, n: usize, shard: ShardId, plan: InstallPlan) {
+        let incarnation = self.nodes[n].incarnation;
         if let Some(group) = self.hosted(n, shard) {
             group.resync = None;
         }
         let wait = self.transfer_delay();
         let plan = Box::new(plan);
-        self.schedule.after(wait, Planned::Install { node: n, life, shard, plan });
+        self.schedule.after(wait, ScheduledEvent::Install { node: n, incarnation, shard, plan });
     }
 
-    pub(super) fn on_install(&mut self, n: usize, life: u32, shard: ShardId, plan: &InstallPlan) {
-        if self.nodes[n].life != life {
+    pub(super) fn on_install(
+        &mut self,
+        n: usize,
+        incarnation: u32,
+        shard: ShardId,
+        plan: &InstallPlan,
+    ) {
+        if self.nodes[n].incarnation != incarnation {
             return;
         }
         let index = plan.snapshot.applied;
@@ -532,7 +576,7 @@ impl World {
             Ok(()) => {
                 self.count("snapshots installed");
                 if index.0.is_multiple_of(2) {
-                    // The checkpoint thread may get to one before the group hears of the snapshot.
+                    // A checkpoint can run before the group learns that the snapshot is installed.
                     self.checkpoint(n);
                 }
                 self.step(n, shard, Event::Installed);
@@ -543,20 +587,20 @@ impl World {
     }
 
     /// Whether a node runs, and all its replicas are voters that are not about to be replaced.
-    pub(super) fn is_whole(&self, n: usize) -> bool {
+    pub(super) fn is_healthy_member(&self, n: usize) -> bool {
         let Some(running) = &self.nodes[n].running else { return false };
         running.unformed.is_empty()
             && running.groups.iter().all(|(shard, group)| {
                 let membership = self.membership(*shard);
-                let mine = |id: &ReplicaId| self.places.get(&(*shard, *id)) == Some(&n);
+                let mine = |id: &ReplicaId| self.replica_nodes.get(&(*shard, *id)) == Some(&n);
                 membership.is_some_and(|membership| {
                     membership.is_voter(group.id) && membership.all().filter(mine).count() == 1
                 })
             })
     }
 
-    /// Whether every replica has applied the last change of its group's members. Losing a disk
-    /// before that can leave a group without a majority, by the members that the others know.
+    /// Whether every replica has applied the last membership change. Losing a disk earlier can
+    /// leave no majority in the membership that the other replicas know.
     pub(super) fn all_know_members(&self) -> bool {
         (0..self.profile.shards).map(ShardId).all(|shard| {
             let members = self.membership(shard);
@@ -567,28 +611,28 @@ impl World {
         })
     }
 
-    /// The members of a group, as its leader has them.
+    /// The membership of a group according to its leader.
     fn membership(&self, shard: ShardId) -> Option<Membership> {
         let leader = self.leader_of(shard)?;
         let group = self.nodes[leader].running.as_ref()?.groups.get(&shard)?;
         Some(group.replica.status().membership)
     }
 
-    /// Plans the first look of a node that may have to join.
-    pub(super) fn plan_join(&mut self, n: usize) {
-        let life = self.nodes[n].life;
-        self.schedule.after(JOIN_INTERVAL, Planned::Join { node: n, life });
+    /// Schedules the next check of whether a node must join.
+    pub(super) fn schedule_join(&mut self, n: usize) {
+        let incarnation = self.nodes[n].incarnation;
+        self.schedule.after(JOIN_INTERVAL, ScheduledEvent::Join { node: n, incarnation });
     }
 
     /// A node with a new disk takes the next step towards being a voter again.
-    pub(super) fn on_join(&mut self, n: usize, life: u32) {
-        if self.nodes[n].life != life || self.is_whole(n) {
+    pub(super) fn on_join(&mut self, n: usize, incarnation: u32) {
+        if self.nodes[n].incarnation != incarnation || self.is_healthy_member(n) {
             return;
         }
         for shard in (0..self.profile.shards).map(ShardId) {
             self.join(n, shard);
         }
-        self.plan_join(n);
+        self.schedule_join(n);
     }
 
     fn join(&mut self, n: usize, shard: ShardId) {
@@ -605,14 +649,14 @@ impl World {
             };
             let Some(next) = self.next_replica(leader, shard) else { return };
             let Ok(command) = encode_register_replica(&registration, next) else { return };
-            self.propose(leader, shard, command, Reply::Member { node: n });
+            self.propose(leader, shard, command, ReplyTo::Member { node: n });
             return;
         };
         let id = group.id;
         let Some(membership) = self.membership(shard) else { return };
         let old = membership
             .all()
-            .find(|other| *other != id && self.places.get(&(shard, *other)) == Some(&n));
+            .find(|other| *other != id && self.replica_nodes.get(&(shard, *other)) == Some(&n));
         let change = if !membership.contains(id) {
             MembershipChange::AddLearner(id)
         } else if let Some(old) = old {
@@ -625,10 +669,10 @@ impl World {
         } else {
             MembershipChange::AddVoter(id)
         };
-        self.step(leader, shard, Event::ChangeMembership(change, Reply::Member { node: n }));
+        self.step(leader, shard, Event::ChangeMembership(change, ReplyTo::Member { node: n }));
     }
 
-    /// The id that the leader would give.
+    /// The replica id that the leader would assign next.
     fn next_replica(&self, leader: usize, shard: ShardId) -> Option<ReplicaId> {
         let group = self.nodes[leader].running.as_ref()?.groups.get(&shard)?;
         ReplicaId::new(group.reader.formation()?.next_replica)
@@ -650,12 +694,12 @@ impl World {
             }
             _ => return,
         };
-        // Ids of one directory may differ between shards: take the one that gave this id.
+        // A directory can have a different id in each shard. Find the shard that assigned this id.
         let Some(shard) = shards.into_iter().find(|shard| self.knows(*shard, &info)) else {
             return;
         };
         let members = (0..self.profile.nodes).map(initial_id);
-        // As the leader's answer to a replica that joins has them.
+        // The real leader sends this list in its reply to a join request.
         let leader = self.leader_of(shard).and_then(|leader| self.reader_of(leader, shard));
         let replicas = leader.map_or_else(|| vec![info.clone()], |reader| reader.replicas());
         let formation = Formation {
@@ -675,20 +719,20 @@ impl World {
         group.is_some_and(|group| group.reader.replicas().contains(info))
     }
 
-    /// Replaces damaged chunks by good copies of peers that can be reached.
+    /// Replaces damaged chunks with good copies from reachable peers.
     pub(super) fn repair(&mut self, n: usize, damaged: &[DamagedChunk]) {
         for chunk in damaged {
-            self.note_damage(n, chunk);
+            self.check_damage_is_expected(n, chunk);
             let shard = chunk.volume.shard();
             self.repair_chunk(n, shard, chunk.volume, chunk.chunk);
         }
     }
 
-    /// Data is damaged by flipped bits and by nothing else.
-    pub(super) fn note_damage(&mut self, n: usize, what: &dyn std::fmt::Debug) {
+    /// Fails the run unless bit flips are enabled, because no other fault may damage data.
+    pub(super) fn check_damage_is_expected(&mut self, n: usize, what: &dyn std::fmt::Debug) {
         if !self.profile.faults.contains_key(&FaultKind::BitFlip) {
-            let reason = format!("damaged by a crash or by itself: {what:?}");
-            self.fail(Breach::Unreadable { node: n, reason });
+            let reason = format!("data is damaged although no bit was flipped: {what:?}");
+            self.fail(FailureKind::Unreadable { node: n, reason });
         }
     }
 

@@ -1,4 +1,4 @@
-//! What a node does for front ends: attachments, mutations, reads.
+//! Handles the requests of front ends at a node: attachments, mutations and reads.
 
 use std::ops::Range;
 
@@ -12,10 +12,10 @@ use nbd_store::{
     SessionId, SpaceReservation, VolumeId, encode_open_session,
 };
 
-use super::{Letter, MutationKey, Planned, ReadJob, Refusal, Reply, World, code};
-use crate::failure::Breach;
+use super::{Message, MutationKey, ReadJob, RefusalReason, ReplyTo, ScheduledEvent, World, code};
+use crate::failure::FailureKind;
 use crate::history::SECTOR_BYTES;
-use crate::network::{ConnectionId, Parcel, Side};
+use crate::network::{ConnectionId, Packet, Side};
 
 /// A session's connection to this node.
 #[derive(Debug)]
@@ -24,33 +24,33 @@ pub(super) struct Attachment {
     volume: VolumeId,
     session: SessionId,
     epoch: Epoch,
-    /// The log has opened it.
+    /// The command that opens the session has been applied.
     open: bool,
 }
 
 impl World {
-    pub(super) fn on_request(&mut self, connection: ConnectionId, parcel: Parcel<Letter>) {
+    pub(super) fn on_request(&mut self, connection: ConnectionId, packet: Packet<Message>) {
         let Some(n) = self.network.host(connection, Side::Server) else { return };
         if self.nodes.get(n).is_none_or(|node| node.running.is_none()) {
-            // Nobody listens on that port.
+            // The node is down, so the connection is refused.
             self.close_server_side(n, connection);
             return;
         }
-        let letter = match parcel {
-            Parcel::Message(letter) => letter,
-            Parcel::Closed => {
+        let message = match packet {
+            Packet::Data(message) => message,
+            Packet::Closed => {
                 self.close_server_side(n, connection);
                 return;
             }
         };
-        match letter {
-            Letter::Hello { shard, session, epoch, volume, owner } => {
+        match message {
+            Message::Hello { shard, session, epoch, volume, owner } => {
                 self.on_hello(n, connection, shard, (session, epoch), volume, owner);
             }
-            Letter::Mutation { seq, command } => self.on_mutation(n, connection, seq, command),
-            Letter::Query { id, query } => self.on_query(n, connection, id, query),
-            Letter::Run { shard, command } => {
-                self.propose(n, shard, command, Reply::Run(connection));
+            Message::Mutation { seq, command } => self.on_mutation(n, connection, seq, command),
+            Message::Query { id, query } => self.on_query(n, connection, id, query),
+            Message::Run { shard, command } => {
+                self.propose(n, shard, command, ReplyTo::Run(connection));
             }
             _ => unreachable!("front ends do not answer"),
         }
@@ -60,8 +60,8 @@ impl World {
         if let Some(running) = self.nodes.get_mut(n).and_then(|node| node.running.as_mut()) {
             running.attachments.remove(&connection);
         }
-        self.post(connection, Side::Client, Parcel::Closed);
-        self.network.leave(connection, Side::Server);
+        self.send_packet(connection, Side::Client, Packet::Closed);
+        self.network.close(connection, Side::Server);
     }
 
     fn on_hello(
@@ -78,9 +78,9 @@ impl World {
         running.attachments.insert(connection, attachment);
         let command = encode_open_session(session, epoch, volume, owner);
         if running.groups.contains_key(&shard) {
-            self.propose(n, shard, command, Reply::Open(connection));
+            self.propose(n, shard, command, ReplyTo::Open(connection));
         } else {
-            self.refuse(n, connection, Refusal::NotLeader(None));
+            self.refuse(n, connection, RefusalReason::NotLeader(None));
         }
     }
 
@@ -93,13 +93,13 @@ impl World {
                     return;
                 };
                 attachment.open = true;
-                self.post(connection, Side::Client, Parcel::Message(Letter::Attached));
+                self.send_packet(connection, Side::Client, Packet::Data(Message::Attached));
             }
             Answer::Outcome(Outcome::Rejected(rejection)) => {
-                self.refuse(n, connection, Refusal::Rejected(code(rejection)));
+                self.refuse(n, connection, RefusalReason::Rejected(code(rejection)));
             }
             Answer::NotLeader(leader) => self.refuse_not_leading(n, connection, leader),
-            _ => self.refuse(n, connection, Refusal::Lost),
+            _ => self.refuse(n, connection, RefusalReason::Lost),
         }
     }
 
@@ -111,14 +111,14 @@ impl World {
     ) {
         let running = self.nodes[n].running.as_ref();
         let shard = running.and_then(|r| r.attachments.get(&connection)).map(|a| a.shard);
-        // Of an attachment that is not there any more, the shard does not matter.
+        // If the attachment is gone, the shard does not matter.
         let shard = shard.unwrap_or(ShardId(0));
-        let host = leader.and_then(|id| self.places.get(&(shard, id)).copied());
-        self.refuse(n, connection, Refusal::NotLeader(host));
+        let host = leader.and_then(|id| self.replica_nodes.get(&(shard, id)).copied());
+        self.refuse(n, connection, RefusalReason::NotLeader(host));
     }
 
-    fn refuse(&mut self, n: usize, connection: ConnectionId, refusal: Refusal) {
-        self.post(connection, Side::Client, Parcel::Message(Letter::Refused(refusal)));
+    fn refuse(&mut self, n: usize, connection: ConnectionId, refusal: RefusalReason) {
+        self.send_packet(connection, Side::Client, Packet::Data(Message::Refused(refusal)));
         self.close_server_side(n, connection);
     }
 
@@ -129,20 +129,25 @@ impl World {
             return;
         }
         let Attachment { shard, session, epoch, .. } = *attachment;
-        match self.admit(n, shard, &command) {
-            Some(grant) => {
+        match self.reserve_space(n, shard, &command) {
+            Some(reservation) => {
                 let of = MutationKey { connection, shard, session, epoch, seq };
-                let reply = Reply::Mutation { of, _grant: Some(grant) };
+                let reply = ReplyTo::Mutation { of, _reservation: Some(reservation) };
                 self.propose(n, shard, command, reply);
             }
             None => {
-                self.post(connection, Side::Client, Parcel::Message(Letter::NoSpace { seq }));
+                self.send_packet(connection, Side::Client, Packet::Data(Message::NoSpace { seq }));
             }
         }
     }
 
-    /// Looks for room for a mutation.
-    fn admit(&mut self, n: usize, shard: ShardId, command: &Bytes) -> Option<SpaceReservation> {
+    /// Reserves space for a mutation, with one checkpoint if necessary.
+    fn reserve_space(
+        &mut self,
+        n: usize,
+        shard: ShardId,
+        command: &Bytes,
+    ) -> Option<SpaceReservation> {
         let Some(Ok(decoded)) = nbd_store::decode_all(command).next() else {
             unreachable!("front ends send commands")
         };
@@ -156,7 +161,7 @@ impl World {
             let running = self.nodes[n].running.as_ref()?;
             let reader = running.groups.get(&shard)?.reader.clone();
             match reader.admit(header.volume, header.offset, header.length, kind) {
-                Ok(ReservationResult::Reserved(grant)) => return Some(grant),
+                Ok(ReservationResult::Reserved(reservation)) => return Some(reservation),
                 Ok(ReservationResult::NeedCheckpoint) if !is_last => self.checkpoint(n),
                 Ok(_) | Err(_) => return None,
             }
@@ -169,15 +174,15 @@ impl World {
         if answer == Answer::Outcome(Outcome::Done)
             && !self.ledger.is_done(shard, session, epoch, seq)
         {
-            self.fail(Breach::WrongVerdict { session, epoch, seq });
+            self.fail(FailureKind::WronglyAccepted { session, epoch, seq });
             return;
         }
         match answer {
             Answer::Outcome(outcome) => {
-                let letter = Letter::Answer { seq, outcome };
-                self.post(connection, Side::Client, Parcel::Message(letter));
+                let message = Message::MutationDone { seq, outcome };
+                self.send_packet(connection, Side::Client, Packet::Data(message));
             }
-            // Whatever else it has under way has the same fate.
+            // The attachment's other in-flight requests would fail too.
             _ => self.close_server_side(n, connection),
         }
     }
@@ -187,7 +192,7 @@ impl World {
         self.read_piece(n, connection, id, offset..offset + len);
     }
 
-    /// Begins the first piece of a read, or of what is left of it.
+    /// Starts reading the first piece of the range `rest`.
     fn read_piece(&mut self, n: usize, connection: ConnectionId, id: QueryId, rest: Range<u64>) {
         let Some(running) = &self.nodes[n].running else { return };
         let Some(attachment) = running.attachments.get(&connection) else { return };
@@ -200,20 +205,20 @@ impl World {
         let piece = self.profile.piece_sectors * SECTOR_BYTES;
         let len = (piece - offset % piece).min(end - offset);
         let job = ReadJob { connection, id, shard, volume, offset, len, end, leased: true };
-        // The time of the last tick will do: the lease is looked at again at the end.
+        // The time of the last tick suffices, because the lease is checked again after the read.
         if group.replica.read_lease().is_some_and(|until| running.coarse < until) {
             self.count("reads under a lease");
             self.begin_read(n, job);
         } else {
             self.count("reads behind a barrier");
             let job = ReadJob { leased: false, ..job };
-            self.step(n, shard, Event::Barrier(Reply::Barrier(job)));
+            self.step(n, shard, Event::Barrier(ReplyTo::Barrier(job)));
         }
     }
 
     fn begin_read(&mut self, n: usize, job: ReadJob) {
-        let (life, wait) = (self.nodes[n].life, self.read_delay());
-        self.schedule.after(wait, Planned::Read { node: n, life, job });
+        let (incarnation, wait) = (self.nodes[n].incarnation, self.read_delay());
+        self.schedule.after(wait, ScheduledEvent::Read { node: n, incarnation, job });
     }
 
     pub(super) fn on_barrier(&mut self, n: usize, job: ReadJob, answer: Answer) {
@@ -223,8 +228,8 @@ impl World {
         }
     }
 
-    pub(super) fn on_read(&mut self, n: usize, life: u32, job: ReadJob) {
-        if self.nodes[n].life != life {
+    pub(super) fn on_read(&mut self, n: usize, incarnation: u32, job: ReadJob) {
+        if self.nodes[n].incarnation != incarnation {
             return;
         }
         let Some(running) = &self.nodes[n].running else { return };
@@ -235,19 +240,25 @@ impl World {
         let bytes = match read.and_then(|mut plan| plan.read_blocking(&mut buffer)) {
             Ok(()) => Some(buffer.freeze()),
             Err(error @ ReadError::Corrupt { volume, block, .. }) => {
-                self.note_damage(n, &error);
-                self.count("damaged blocks met");
+                self.check_damage_is_expected(n, &error);
+                self.count("damaged blocks found");
                 self.repair_block(n, job.shard, volume, block);
                 None
             }
             Err(_) => None,
         };
         let wait = self.read_delay();
-        self.schedule.after(wait, Planned::ReadDone { node: n, life, job, bytes });
+        self.schedule.after(wait, ScheduledEvent::ReadDone { node: n, incarnation, job, bytes });
     }
 
-    pub(super) fn on_read_done(&mut self, n: usize, life: u32, job: ReadJob, bytes: Option<Bytes>) {
-        if self.nodes[n].life != life {
+    pub(super) fn on_read_done(
+        &mut self,
+        n: usize,
+        incarnation: u32,
+        job: ReadJob,
+        bytes: Option<Bytes>,
+    ) {
+        if self.nodes[n].incarnation != incarnation {
             return;
         }
         let now = self.schedule.now();
@@ -255,42 +266,43 @@ impl World {
         let Some(running) = &self.nodes[n].running else { return };
         let Some(group) = running.groups.get(&job.shard) else { return };
         let lease = group.replica.read_lease();
-        let holds = lease.is_some_and(|until| local < until.0) || self.plant.skips_second_look();
+        let holds = lease.is_some_and(|until| local < until.0) || self.plant.skips_lease_recheck();
         if job.leased && !holds {
             self.count("leases lost during a read");
             let shard = job.shard;
             let job = ReadJob { leased: false, ..job };
-            self.step(n, shard, Event::Barrier(Reply::Barrier(job)));
+            self.step(n, shard, Event::Barrier(ReplyTo::Barrier(job)));
             return;
         }
         let ReadJob { connection, id, offset, len, end, .. } = job;
         let rest = offset + len..end;
         let more = bytes.is_some() && !rest.is_empty();
-        self.post(connection, Side::Client, Parcel::Message(Letter::Found { id, bytes }));
+        self.send_packet(connection, Side::Client, Packet::Data(Message::ReadPiece { id, bytes }));
         if more {
             self.read_piece(n, connection, id, rest);
         }
     }
 
-    pub(super) fn on_ran(&mut self, n: usize, connection: ConnectionId, answer: Answer) {
-        let letter = match answer {
-            Answer::Outcome(outcome) => Letter::Ran(outcome),
+    pub(super) fn on_command_done(&mut self, n: usize, connection: ConnectionId, answer: Answer) {
+        let message = match answer {
+            Answer::Outcome(outcome) => Message::CommandDone(outcome),
             Answer::NotLeader(leader) => {
-                let places = &self.places;
-                // One-shot connections do not tell their shard; any shard's answer is a hint.
+                let replica_nodes = &self.replica_nodes;
+                // One-shot connections do not record their shard. The result is only a hint, so any
+                // shard will do.
                 let host = leader.and_then(|id| {
-                    places.iter().find(|((_, of), _)| *of == id).map(|(_, node)| *node)
+                    replica_nodes.iter().find(|((_, of), _)| *of == id).map(|(_, node)| *node)
                 });
-                Letter::Refused(Refusal::NotLeader(host))
+                Message::Refused(RefusalReason::NotLeader(host))
             }
-            _ => Letter::Refused(Refusal::Lost),
+            _ => Message::Refused(RefusalReason::Lost),
         };
-        self.post(connection, Side::Client, Parcel::Message(letter));
+        self.send_packet(connection, Side::Client, Packet::Data(message));
         self.close_server_side(n, connection);
     }
 
-    /// The node that leads a shard and serves, if any does. An older leader may not know yet that
-    /// it was deposed.
+    /// The node of the serving leader with the highest term, if any. An older leader may not know
+    /// yet that it was deposed.
     pub(super) fn leader_of(&self, shard: ShardId) -> Option<usize> {
         let leads = |n: &usize| {
             let running = self.nodes[*n].running.as_ref()?;
@@ -301,7 +313,7 @@ impl World {
     }
 }
 
-/// The rejection with this code, for a report.
+/// Decodes a rejection from a message.
 pub(super) const fn rejection(code: u8) -> Rejection {
     match Rejection::from_u8(code) {
         Some(rejection) => rejection,
