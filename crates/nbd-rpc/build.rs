@@ -1,4 +1,4 @@
-//! Compiles `/proto` without a protoc on the machine.
+//! Compiles `/proto` without requiring `protoc`.
 
 use std::path::Path;
 

@@ -3,65 +3,65 @@
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-/// Whether something is well. Ordered from best to worst.
+/// The health of a shard or of the cluster, ordered from best to worst.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum HealthStatus {
-    /// All is there.
+    /// All replicas are healthy.
     Ok,
-    /// It serves, and a replica is missing, behind or full.
+    /// I/O is served, but a replica is missing, lagging or low on disk space.
     Degraded,
-    /// It does not serve: I/O waits.
+    /// I/O is not served. Requests wait.
     Down,
 }
 
 /// A summary of the cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Cluster {
-    /// Its name.
+    /// The cluster's name.
     pub name: String,
-    /// Version of the control API's program.
+    /// Software version of the control API.
     pub version: String,
-    /// The worst of its shards'.
+    /// The worst health of any shard.
     pub health: HealthStatus,
-    /// Shards it has.
+    /// Number of shards.
     pub shards: u32,
-    /// Nodes it has.
+    /// Number of nodes.
     pub nodes: u32,
-    /// Nodes that answer.
+    /// Number of reachable nodes.
     pub nodes_up: u32,
-    /// Volumes of the shards that answer.
+    /// Number of volumes in the reachable shards.
     pub volumes: u64,
-    /// Bytes of all of them together.
+    /// Total size of the volumes, in bytes.
     pub provisioned: u64,
-    /// Bytes that they take up, counting one replica of each.
+    /// Disk space used by the volumes, in bytes, counting one replica of each.
     pub allocated: u64,
-    /// Sessions of all of them together.
+    /// Total number of sessions.
     pub sessions: u64,
-    /// Shards that do not answer: their volumes and sessions are not counted.
+    /// Unreachable shards. Their volumes and sessions are not counted.
     #[serde(default)]
     pub missing_shards: Vec<u32>,
-    /// Nodes that are cordoned, as far as the shards that answer know.
+    /// Cordoned nodes, according to the reachable shards.
     #[serde(default)]
     pub cordoned: Vec<String>,
 }
 
-/// Whether the cluster is well.
+/// The health of the cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct ClusterHealth {
-    /// The worst of the shards'.
+    /// The worst health of any shard.
     pub status: HealthStatus,
-    /// Each shard's.
+    /// The health of each shard.
     pub shards: Vec<ShardHealth>,
 }
 
-/// Whether a shard is well.
+/// The health of one shard.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct ShardHealth {
-    /// The shard.
+    /// The shard's number.
     pub shard: u32,
-    /// Whether it serves, and how safely.
+    /// Whether the shard serves I/O with full redundancy.
     pub status: HealthStatus,
-    /// Why it is not well; absent if it is.
+    /// Why the shard is degraded or down. Absent if it is healthy.
     pub reason: Option<String>,
 }

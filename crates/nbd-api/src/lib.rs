@@ -1,17 +1,16 @@
-//! What the control API and its clients say to each other, as JSON over HTTP.
+//! The JSON request and response types of the control API.
 //!
-//! The service (`nbd-control`) makes its OpenAPI document from these types, and the command line
-//! (`nbdctl`) reads its answers into them, so that the three cannot drift apart.
+//! The service (`nbd-control`) generates its OpenAPI document from these types, and the CLI
+//! (`nbdctl`) parses responses into them. Service, document and CLI therefore cannot drift apart.
 //!
-//! - [`volume`], [`session`], [`shard`], [`node`], [`cluster`]: resources, and what is asked of
-//!   them.
-//! - [`operation`]: what takes long.
-//! - [`page`]: lists in pages.
-//! - [`problem`]: errors, as RFC 9457 has them.
-//! - [`time`]: moments, as RFC 3339 has them.
+//! - [`volume`], [`session`], [`shard`], [`node`], [`cluster`]: resources and requests.
+//! - [`operation`]: long-running operations.
+//! - [`page`]: pagination.
+//! - [`problem`]: errors as problem details (RFC 9457).
+//! - [`time`]: timestamps (RFC 3339).
 //!
-//! Sizes are bytes, as JSON numbers. Fields that a client does not know are to be ignored; requests
-//! with fields that the service does not know are refused.
+//! Sizes are JSON numbers, in bytes. Clients must ignore unknown fields in responses. The service
+//! rejects unknown fields in requests.
 
 pub mod cluster;
 pub mod node;
@@ -41,8 +40,8 @@ pub use volume::{
     VolumeDetails,
 };
 
-/// Where the resources of this version begin.
+/// The path prefix of all resources in this API version.
 pub const PREFIX: &str = "/api/v1";
 
-/// Header by which a client makes a creation repeatable: 1 to 255 visible characters.
+/// The header that makes a create request safe to retry. Its value has 1 to 255 visible characters.
 pub const IDEMPOTENCY_KEY: &str = "Idempotency-Key";

@@ -1,55 +1,55 @@
-//! Nodes: the processes that hold replicas.
+//! Nodes: the processes that host replicas.
 
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use crate::{MemberRole, Timestamp};
 
-/// Whether a node is there, and in use.
+/// Whether the control API can reach a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum NodeState {
-    /// It answers.
+    /// The node responds.
     Up,
-    /// It does not answer.
+    /// The node does not respond.
     Down,
 }
 
-/// A node.
+/// A process that hosts replicas of one or more shards.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct Node {
-    /// Its name.
+    /// The node's name.
     #[schema(example = "nbd-1-1")]
     pub node: String,
-    /// Whether it answers.
+    /// Whether the node is reachable.
     pub state: NodeState,
-    /// Why it does not; absent if it does.
+    /// Why the node is down. Absent if it is up.
     pub reason: Option<String>,
-    /// It leads a shard only if no other replica can, and no replica is added on it.
+    /// A cordoned node leads a shard only if no other node can, and gets no new replicas.
     pub cordoned: bool,
-    /// Version of its program. Absent if it does not answer, like what follows.
+    /// Software version. Absent if the node is down.
     pub version: Option<String>,
-    /// When its process was started.
+    /// Start time of the process. Absent if the node is down.
     pub started: Option<Timestamp>,
-    /// Bytes of the file system that holds its data.
+    /// Size of the file system with the node's data, in bytes. Absent if the node is down.
     pub disk: Option<u64>,
-    /// Bytes of it that are free.
+    /// Free space in the file system, in bytes. Absent if the node is down.
     pub disk_free: Option<u64>,
-    /// Bytes that can still be written to new places.
+    /// Space available for new data, in bytes. Absent if the node is down.
     pub writable: Option<u64>,
-    /// Its gRPC address.
+    /// The node's gRPC address.
     pub grpc: String,
-    /// The shards that it holds a replica of.
+    /// The replicas that the node hosts.
     pub shards: Vec<NodeShard>,
 }
 
 /// A node's replica of a shard.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct NodeShard {
-    /// The shard.
+    /// The shard's number.
     pub shard: u32,
     /// The replica's id.
     pub replica: u64,
-    /// What it is to the group.
+    /// The replica's role in its Raft group.
     pub role: MemberRole,
 }

@@ -1,102 +1,104 @@
-//! What takes long. An operation is nothing but a way to look at the cluster: its id says what to
-//! look for, so that any control API can tell how it stands, and none has to remember it.
+//! Long-running operations.
+//!
+//! Operations are not stored. The id describes the goal, so any control API process can derive an
+//! operation's state from the cluster.
 
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-/// What an operation does.
+/// The type of an operation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum OperationKind {
-    /// A replica is added to a shard.
+    /// Adds a replica to a shard.
     Add,
-    /// A replica takes the place of another.
+    /// Replaces a replica with a new one.
     Replace,
-    /// A replica that was away fetches what it lacks.
+    /// Copies missing data to a replica that fell behind.
     Resync,
-    /// Leadership is moved away from a node.
+    /// Moves leadership away from a node.
     Drain,
 }
 
-/// How an operation stands.
+/// The state of an operation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum OperationState {
-    /// It is under way.
+    /// The operation is in progress.
     Running,
-    /// It is done.
+    /// The operation succeeded.
     Done,
-    /// It was cancelled, or cannot succeed any more.
+    /// The operation was cancelled or can no longer succeed.
     Ended,
 }
 
-/// Something that takes long.
+/// A long-running operation.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct Operation {
-    /// What to ask for it by.
+    /// The id to use in `/operations/{id}`.
     #[schema(example = "replace-0-2-4")]
     pub id: String,
-    /// What it does.
+    /// The type of the operation.
     pub kind: OperationKind,
-    /// How it stands.
+    /// The current state.
     pub state: OperationState,
-    /// How it stands, in words.
+    /// A human-readable description of the state.
     pub message: String,
-    /// The shard it is about, if one.
+    /// The affected shard, if any.
     pub shard: Option<u32>,
-    /// The node it is about: the one that is added, or drained.
+    /// The node that hosts the affected replica, or the node being drained.
     pub node: Option<String>,
-    /// How far it is. Absent if that is not known.
+    /// Progress so far. Absent if unknown.
     pub progress: Option<Progress>,
-    /// Whether it can be cancelled as things stand.
+    /// Whether the operation can be cancelled in its current state.
     pub cancellable: bool,
 }
 
-/// How far something is.
+/// The progress of an operation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Progress {
-    /// What is done, in `unit`.
+    /// Completed work, in `unit`.
     pub done: u64,
-    /// What there is to do.
+    /// Total work, in `unit`.
     pub total: u64,
-    /// What is counted: `bytes` or `shards`.
+    /// The unit of `done` and `total`: `bytes` or `shards`.
     pub unit: ProgressUnit,
-    /// Estimated seconds until it is done. Absent if not known.
+    /// Estimated seconds remaining. Absent if unknown.
     pub seconds_left: Option<u64>,
 }
 
-/// What progress is counted in.
+/// The unit in which progress is measured.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum ProgressUnit {
-    /// Bytes.
+    /// Bytes copied to a replica.
     Bytes,
-    /// Shards.
+    /// Shards that a drained node no longer leads.
     Shards,
 }
 
-/// One of the server-sent events that follow an operation, as its fields are.
+/// A server-sent event in the stream of a watched operation.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct OperationEvent {
-    /// What `data` is.
+    /// The event type, which determines the content of `data`.
     pub event: OperationEventKind,
     /// JSON: an [`Operation`], or a [`Problem`](crate::Problem).
     #[schema(content_media_type = "application/json")]
     pub data: String,
 }
 
-/// What an event tells of.
+/// The type of a server-sent event.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum OperationEventKind {
-    /// How the operation stands, now or after a change.
+    /// The operation's initial state, or its state after a change.
     Operation,
-    /// Why it cannot be told at present, or any more.
+    /// The operation's state cannot be determined, temporarily or permanently.
     Problem,
 }
 
 impl OperationEventKind {
-    /// How it is written in a stream.
+    /// The value of the `event` field in the stream.
     #[must_use]
     pub const fn name(self) -> &'static str {
         match self {

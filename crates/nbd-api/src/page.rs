@@ -1,16 +1,16 @@
-//! Lists in pages.
+//! Pagination.
 
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-/// A part of a list.
+/// One page of a list.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Page<T> {
-    /// The part, in order.
+    /// The items of this page, in order.
     pub items: Vec<T>,
-    /// What to give as `cursor` for the next page. Absent at the end.
+    /// The `cursor` for the next page. Absent on the last page.
     pub next: Option<String>,
-    /// Shards that do not answer, and whose share of the list is left out.
+    /// Unreachable shards, whose items are missing from the list.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub missing_shards: Vec<u32>,
 }

@@ -1,4 +1,4 @@
-//! Errors, as RFC 9457 has them: media type `application/problem+json`.
+//! Errors as problem details (RFC 9457), with the media type `application/problem+json`.
 
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
@@ -6,85 +6,85 @@ use utoipa::ToSchema;
 /// Media type of a [`Problem`].
 pub const MEDIA_TYPE: &str = "application/problem+json";
 
-/// What kind of problem it is: to be told apart by programs.
+/// The machine-readable type of a problem.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub enum ProblemType {
-    /// 400: not what the API takes: bad JSON, an unknown field or parameter, a bad cursor.
+    /// 400: invalid JSON, an unknown field or parameter, or an invalid cursor.
     #[serde(rename = "/problems/malformed")]
     Malformed,
-    /// 401: no token, or none that is known.
+    /// 401: the token is missing or unknown.
     #[serde(rename = "/problems/unauthorized")]
     Unauthorized,
-    /// 403: the token does not allow it.
+    /// 403: the token, origin or host name does not permit the request.
     #[serde(rename = "/problems/forbidden")]
     Forbidden,
-    /// 404: there is no such thing.
+    /// 404: the resource does not exist.
     #[serde(rename = "/problems/not-found")]
     NotFound,
-    /// 405: it cannot be used in this way.
+    /// 405: the resource does not support the HTTP method.
     #[serde(rename = "/problems/method-not-allowed")]
     MethodNotAllowed,
-    /// 409: there is a volume of that name already.
+    /// 409: a volume with this name already exists.
     #[serde(rename = "/problems/volume-exists")]
     VolumeExists,
     /// 409: clients are attached.
     #[serde(rename = "/problems/volume-attached")]
     VolumeAttached,
-    /// 409: the volume would become smaller.
+    /// 409: the volume would shrink.
     #[serde(rename = "/problems/volume-shrinks")]
     VolumeShrinks,
-    /// 409: as many volumes as the shard may have.
+    /// 409: the shard has reached its volume limit.
     #[serde(rename = "/problems/limit-reached")]
     LimitReached,
-    /// 409: as things stand, it cannot be done.
+    /// 409: the current state does not allow the request.
     #[serde(rename = "/problems/conflict")]
     Conflict,
-    /// 413: more bytes than a request may have.
+    /// 413: the request body is too large.
     #[serde(rename = "/problems/too-large")]
     TooLarge,
-    /// 415: not JSON.
+    /// 415: the content type is not JSON.
     #[serde(rename = "/problems/unsupported-media-type")]
     UnsupportedMediaType,
-    /// 422: values out of bounds; `errors` names each.
+    /// 422: invalid values, which are listed in `errors`.
     #[serde(rename = "/problems/invalid")]
     Invalid,
-    /// 422: the key was used for another creation.
+    /// 422: the idempotency key was already used for a different request.
     #[serde(rename = "/problems/key-reused")]
     KeyReused,
-    /// 503: the shard has no majority, or none that answers. `Retry-After` says when to ask again.
+    /// 503: the shard has no reachable majority. Retry after the time in `Retry-After`.
     #[serde(rename = "/problems/unavailable")]
     Unavailable,
-    /// 500: a defect of the service.
+    /// 500: a bug in the service.
     #[serde(rename = "/problems/internal")]
     Internal,
-    /// One that this version does not know.
+    /// A problem type that this version does not know.
     #[serde(other, rename = "about:blank")]
     Other,
 }
 
-/// What went wrong.
+/// An error response (RFC 9457).
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Problem {
-    /// What kind of problem it is.
+    /// The machine-readable problem type.
     #[serde(rename = "type")]
     pub kind: ProblemType,
-    /// The kind in words.
+    /// A human-readable summary of the problem type.
     pub title: String,
     /// The HTTP status.
     pub status: u16,
-    /// What went wrong this time, and what to do about it.
+    /// What went wrong in this request, and how to fix it.
     pub detail: String,
-    /// What was wrong with the request, value by value.
+    /// One entry for each invalid field or parameter.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub errors: Vec<FieldProblem>,
 }
 
-/// A value that is wrong.
+/// An invalid field or parameter.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct FieldProblem {
-    /// Where it is: a JSON pointer into the body (`/labels/tier`), or the name of a parameter.
+    /// A JSON pointer into the body (`/labels/tier`), or the name of a parameter.
     #[schema(example = "/size")]
     pub field: String,
-    /// What is wrong with it, and what is allowed.
+    /// Why the value is invalid, and which values are allowed.
     pub detail: String,
 }

@@ -5,138 +5,139 @@ use utoipa::ToSchema;
 
 use crate::{HealthStatus, IoCounts};
 
-/// A shard: one of a fixed number of parts that the volumes are spread over by their names.
+/// One of a fixed number of partitions of the cluster. A volume's name determines its shard.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct Shard {
-    /// Its number, from 0.
+    /// The shard's number, starting at 0.
     pub shard: u32,
-    /// Whether it serves, and how safely.
+    /// Whether the shard serves I/O with full redundancy.
     pub health: HealthStatus,
-    /// Why it is not well; absent if it is.
+    /// Why the shard is unhealthy. Absent if it is healthy.
     pub reason: Option<String>,
-    /// The node that leads it, if one does.
+    /// The node that hosts the leader, if there is a leader.
     pub leader: Option<String>,
     /// Raft term.
     pub term: u64,
-    /// Last entry of the log that is committed.
+    /// Index of the last committed log entry.
     pub committed: u64,
-    /// Volumes it holds.
+    /// Number of volumes.
     pub volumes: u64,
-    /// Bytes of all its volumes together.
+    /// Total size of the volumes, in bytes.
     pub provisioned: u64,
-    /// Bytes that they take up on each replica.
+    /// Disk space used by the volumes on each replica, in bytes.
     pub allocated: u64,
-    /// Sessions of its volumes.
+    /// Number of sessions.
     pub sessions: u32,
-    /// Bytes that can still be written to new places: the least of its members'. Absent if none of
-    /// them answers.
+    /// Space available for new data on the fullest replica, in bytes. Absent if none of the nodes
+    /// is reachable.
     pub writable: Option<u64>,
-    /// Its replicas.
+    /// The shard's replicas.
     pub members: Vec<Member>,
 }
 
-/// What a replica is to its group.
+/// A replica's role in its Raft group.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum MemberRole {
-    /// It leads the group.
+    /// Leads the group.
     Leader,
-    /// It votes.
+    /// Follows the leader and votes.
     Voter,
-    /// It is catching up and does not vote yet.
+    /// Is catching up and does not vote yet.
     Learner,
 }
 
 /// A replica of a shard.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct Member {
-    /// Its id in the shard: never used for another replica.
+    /// The replica's id within the shard. Ids are never reused.
     pub replica: u64,
-    /// The node that it is on.
+    /// The node that hosts the replica.
     pub node: String,
-    /// What it is to the group.
+    /// The replica's role in the Raft group.
     pub role: MemberRole,
-    /// Whether the leader has heard from it lately.
+    /// Whether the leader recently received a message from the replica.
     pub alive: bool,
-    /// Committed entries that it is not known to have.
+    /// Number of committed entries that the replica has not acknowledged.
     pub lag: u64,
-    /// Bytes that can still be written to new places on its disk. Absent if it does not answer.
+    /// Space available for new data, in bytes. Absent if the node is down.
     pub writable: Option<u64>,
-    /// How far it is with fetching the shard's data. Absent if it is not.
+    /// Progress of the replica's resync. Absent if no resync is running.
     pub resync: Option<Resync>,
 }
 
-/// Data that is fetched from another replica.
+/// The progress of copying a shard's data from another replica.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Resync {
-    /// Bytes done.
+    /// Bytes completed.
     pub bytes_done: u64,
-    /// Bytes there are.
+    /// Total bytes.
     pub bytes_total: u64,
-    /// Estimated seconds until it is done. Absent if not known.
+    /// Estimated seconds remaining. Absent if unknown.
     pub seconds_left: Option<u64>,
 }
 
-/// Who is to lead.
+/// A request to transfer a shard's leadership.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct TransferLeadership {
-    /// The node. Default: the most advanced one that is not cordoned.
+    /// The target node. Default: the most up-to-date node that is not cordoned.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub node: Option<String>,
 }
 
-/// A node that is to hold a replica of the shard. It runs, its data directory is empty, and its
-/// configuration names it in the shard.
+/// A request to add a replica. The node must be running, have an empty data directory, and be
+/// listed for the shard in its own configuration.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct AddMember {
-    /// The node.
+    /// The node that will host the new replica.
     #[schema(example = "nbd-1-4")]
     pub node: String,
-    /// Where its gRPC is. Default: as the control API's configuration says, or port 7400 of the
-    /// host that is called like the node.
+    /// The node's gRPC address. Default: the address in the control API's configuration, or else
+    /// the node's name with port 7400.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(example = "10.0.0.4:7400")]
     pub grpc: Option<String>,
 }
 
-/// A node that is to take over from a replica; as for [`AddMember`].
+/// A request to replace a replica. The new node must meet the conditions of [`AddMember`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct ReplaceMember {
-    /// The node.
+    /// The node that will host the new replica.
     #[schema(example = "nbd-1-4")]
     pub node: String,
-    /// Where its gRPC is.
+    /// The node's gRPC address. Default: the address in the control API's configuration, or else
+    /// the node's name with port 7400.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(example = "10.0.0.4:7400")]
     pub grpc: Option<String>,
 }
 
-/// What a shard does just now. Counts only rise, until another replica or process leads: then
-/// `origin` is another, and they begin anew.
+/// The I/O activity of a shard. Counters only increase while `origin` stays the same. When another
+/// replica or process leads, `origin` changes and the counters restart.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Activity {
-    /// The shard.
+    /// The shard's number.
     pub shard: u32,
-    /// Where the counts are from: comparable as long as it stays.
+    /// Identifies the source of the counters. Compare only counters with the same origin.
     pub origin: String,
     /// Committed entries that the slowest live replica does not have.
     pub lag: u64,
-    /// Those of all volumes together.
+    /// Counters summed over all volumes.
     pub total: IoCounts,
-    /// By volume: those that are attached, or were lately.
+    /// Counters of each volume that is attached or was attached recently.
     pub volumes: Vec<VolumeActivity>,
 }
 
-/// What a volume does just now.
+/// The I/O activity of a volume.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct VolumeActivity {
     /// The volume's name.
     pub name: String,
-    /// What was read and written.
+    /// The volume's I/O counters.
     pub counts: IoCounts,
-    /// Sessions attached.
+    /// Number of attached sessions.
     pub sessions: u32,
 }

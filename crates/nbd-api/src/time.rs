@@ -1,10 +1,10 @@
-//! Moments.
+//! Timestamps.
 
-/// A moment, in JSON as RFC 3339 has it: `2026-01-31T12:00:00.123Z`.
+/// A point in time. JSON uses the format of RFC 3339: `2026-01-31T12:00:00.123Z`.
 pub type Timestamp = jiff::Timestamp;
 
-/// The moment so many milliseconds after 1970-01-01 00:00 UTC. `None`: 0, which stands for one that
-/// is not known, or more than can be.
+/// Converts milliseconds since the Unix epoch. Returns `None` for 0, which means unknown, and for
+/// values out of range.
 #[must_use]
 pub fn from_millis(millis: u64) -> Option<Timestamp> {
     let millis = i64::try_from(millis).ok().filter(|millis| *millis != 0)?;

@@ -7,73 +7,74 @@ use utoipa::ToSchema;
 
 use crate::Timestamp;
 
-/// Words attached to a volume, to find it by. At most 64; a name has 1 to 63 bytes, a value up to
-/// 255.
+/// Name-value pairs for finding volumes. A volume has at most 64 labels. A name has 1 to 63 bytes,
+/// and a value has up to 255.
 pub type Labels = BTreeMap<String, String>;
 
-/// A volume.
+/// A named block device.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Volume {
-    /// Its name: what clients attach to. 1 to 4096 bytes, permanent.
+    /// The export name that clients attach to: 1 to 4096 bytes. The name cannot be changed.
     #[schema(example = "vol1", min_length = 1, max_length = 4096)]
     pub name: String,
-    /// Its number, never used for another volume, as 16 hexadecimal digits.
+    /// The volume's id: 16 hexadecimal digits. Ids are never reused.
     #[schema(example = "0000000000000001")]
     pub id: String,
-    /// The shard that holds it.
+    /// The shard that holds the volume.
     pub shard: u32,
-    /// Bytes it has: a multiple of 512, 4 KiB to 64 TiB.
+    /// Size in bytes: a multiple of 512, from 4 KiB to 64 TiB.
     #[schema(example = 1_073_741_824_u64)]
     pub size: u64,
     /// Free text.
     pub description: String,
-    /// Words to find it by.
+    /// Name-value pairs for finding the volume.
     pub labels: Labels,
-    /// When it was created. Absent if it was by an older version.
+    /// Creation time. Absent if an older version created the volume.
     pub created: Option<Timestamp>,
-    /// When its size, description or labels changed last.
+    /// Time of the last change to the size, description or labels.
     pub modified: Option<Timestamp>,
 }
 
-/// A volume in a list, with what it takes up and how many clients use it.
+/// A volume in a list, with its disk usage and number of clients.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct ListedVolume {
     /// The volume.
     #[serde(flatten)]
     pub volume: Volume,
-    /// Bytes that it takes up on each replica: a multiple of 64 KiB. Null if its shard cannot tell.
+    /// Disk space used on each replica, in bytes: a multiple of 64 KiB. Null if the shard does not
+    /// report it.
     #[serde(default)]
     pub allocated: Option<u64>,
-    /// Connections of clients that are attached to it. Null if its shard cannot tell.
+    /// Number of attached client connections. Null if the shard does not report it.
     #[serde(default)]
     pub attached: Option<u32>,
 }
 
-/// A volume, with what it takes up and who uses it.
+/// A volume with its disk usage, sessions and leader.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct VolumeDetails {
     /// The volume.
     #[serde(flatten)]
     pub volume: Volume,
-    /// Bytes that it takes up on each replica: a multiple of 64 KiB.
+    /// Disk space used on each replica, in bytes: a multiple of 64 KiB.
     pub allocated: u64,
-    /// Sessions it has.
+    /// Number of sessions.
     pub sessions: u32,
-    /// Those of them whose clients are attached. Null if its shard cannot tell.
+    /// Number of attached sessions. Null if the shard does not report it.
     #[serde(default)]
     pub attached: Option<u32>,
-    /// Node that leads its shard, if one does.
+    /// The node that leads the volume's shard, if any.
     pub leader: Option<String>,
 }
 
-/// What a new volume is to be.
+/// A request to create a volume.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct CreateVolume {
-    /// Its name: 1 to 4096 bytes.
+    /// The volume's name: 1 to 4096 bytes.
     #[schema(example = "vol1", min_length = 1, max_length = 4096)]
     pub name: String,
-    /// Bytes it has: a multiple of 512, 4 KiB to 64 TiB. Default: as configured for the cluster.
+    /// Size in bytes: a multiple of 512, from 4 KiB to 64 TiB. Default: the cluster's default size.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(
         example = 1_073_741_824_u64,
@@ -86,50 +87,50 @@ pub struct CreateVolume {
     #[serde(default)]
     #[schema(max_length = 4096)]
     pub description: String,
-    /// Words to find it by.
+    /// Name-value pairs for finding the volume.
     #[serde(default)]
     pub labels: Labels,
 }
 
-/// What is to change of a volume's description and labels: a JSON merge patch (RFC 7396).
+/// Changes to a volume's description and labels, as a JSON merge patch (RFC 7396).
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct UpdateVolume {
-    /// Absent: stays as it is.
+    /// The new description. If absent, the description is unchanged.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(max_length = 4096)]
     pub description: Option<String>,
-    /// Labels to set, and those to take away: the ones that are null.
+    /// Labels to set. A null value removes the label.
     #[serde(default)]
     pub labels: BTreeMap<String, Option<String>>,
 }
 
-/// Asks for the next requests of a volume to be traced.
+/// A request to trace the next I/O requests of a volume.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct TraceVolume {
-    /// How many requests of each attached client.
+    /// Number of requests to trace for each attached client.
     #[schema(example = 10, minimum = 1, maximum = 1000)]
     pub requests: u32,
 }
 
-/// What came of asking for traces.
+/// The response to a trace request.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Traced {
-    /// How many requests of each attached client will be traced, if it asks as many.
+    /// Maximum number of requests that will be traced for each attached client.
     pub requests: u32,
-    /// Attached sessions that were asked; without any, nothing will be traced.
+    /// Number of attached sessions that will be traced. If 0, nothing is traced.
     pub sessions: u32,
-    /// Where Jaeger shows the volume's traces; null if it is not configured where that is.
+    /// A Jaeger search URL for the volume's traces. Null unless `--jaeger-ui` is set.
     #[schema(example = "http://localhost:16686/search?service=nbd-replica")]
     pub search: Option<String>,
 }
 
-/// A volume's new size.
+/// A request to resize a volume.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct ResizeVolume {
-    /// Bytes it is to have: a multiple of 512, 4 KiB to 64 TiB.
+    /// New size in bytes: a multiple of 512, from 4 KiB to 64 TiB.
     #[schema(
         example = 2_147_483_648_u64,
         minimum = 4096,
@@ -137,7 +138,7 @@ pub struct ResizeVolume {
         multiple_of = 512
     )]
     pub size: u64,
-    /// Allow it to become smaller, attached or not: what lies behind its new end is lost.
+    /// Allows shrinking, even while clients are attached. Data beyond the new size is lost.
     #[serde(default)]
     pub force: bool,
 }

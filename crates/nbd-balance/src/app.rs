@@ -2,14 +2,14 @@
 //!
 //! ```text
 //!  task          ends when
-//!  listener      accepting ends: a drain begins, or shutdown begins
-//!  connections   an end ends; or shutdown begins, and what was received is answered
-//!  looks         shutdown begins (two tasks for each load balancer: its name, its greeting)
-//!  HTTP server   shutdown begins; answers are out
+//!  listener      a drain or shutdown begins
+//!  connections   either side closes; or shutdown begins and in-flight requests are answered
+//!  health checks shutdown begins (one task for each backend)
+//!  HTTP server   shutdown begins and all responses are sent
 //! ```
 //!
-//! A stop has two steps: [`Balancer::drain`] lets clients go on until they leave, and
-//! [`Balancer::stop`] ends what is left.
+//! Stopping has two steps. [`Balancer::drain`] waits for clients to disconnect, and
+//! [`Balancer::stop`] closes the remaining connections.
 
 use std::io;
 use std::net::SocketAddr;
@@ -32,10 +32,10 @@ use crate::config::Config;
 use crate::metrics::{self, BalanceMetrics};
 use crate::race::Backends;
 
-/// Wait before accepting again after the system refused (out of file descriptors, say).
+/// Delay after a failed accept, for example when file descriptors run out.
 const ACCEPT_RETRY: Duration = Duration::from_millis(100);
 
-/// How long a stop waits for what was received to be answered.
+/// How long shutdown waits for in-flight requests.
 const STOP_DEADLINE: Duration = Duration::from_secs(5);
 
 /// A running balancer.
@@ -51,12 +51,12 @@ pub struct Balancer {
     drain_deadline: Duration,
 }
 
-/// What connections share.
+/// State shared by all connections.
 struct Shared {
     backends: Arc<Backends>,
     pipes: Pipes,
     metrics: BalanceMetrics,
-    /// A permit for each connection that may be carried.
+    /// One permit for each allowed connection.
     places: Arc<Semaphore>,
     connections_max: u32,
 }
@@ -78,8 +78,8 @@ pub enum StartError {
 }
 
 impl Balancer {
-    /// Binds the sockets and serves clients. Returns at once; `/readyz` tells when the first load
-    /// balancer has greeted. Who attaches before waits.
+    /// Binds the sockets, starts serving and returns immediately. `/readyz` succeeds once a backend
+    /// has sent the NBD greeting. Clients that connect earlier wait.
     ///
     /// # Errors
     /// See [`StartError`]. Nothing is left running.
@@ -127,20 +127,18 @@ impl Balancer {
         })
     }
 
-    /// Where clients attach.
     #[must_use]
     pub const fn nbd_address(&self) -> SocketAddr {
         self.nbd
     }
 
-    /// Where HTTP is served.
     #[must_use]
     pub const fn http_address(&self) -> SocketAddr {
         self.http
     }
 
-    /// Accepts no more clients, is not ready any more, and waits until those there are have left;
-    /// not longer than the drain deadline.
+    /// Stops accepting, fails `/readyz`, and waits until all clients disconnect or the drain
+    /// deadline passes.
     pub async fn drain(&self) {
         self.readiness.drain();
         self.accepting.cancel();
@@ -158,7 +156,7 @@ impl Balancer {
         }
     }
 
-    /// Stops: ends the connections that are left, once what was received is answered.
+    /// Closes the remaining connections after their in-flight requests are answered.
     pub async fn stop(self) {
         self.readiness.drain();
         match self.shutdown.drain(STOP_DEADLINE).await {
@@ -168,7 +166,6 @@ impl Balancer {
     }
 }
 
-/// There is nothing to see in pipes and permits.
 impl std::fmt::Debug for Shared {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Shared").field("backends", &self.backends).finish_non_exhaustive()
@@ -185,7 +182,7 @@ async fn listen(
     Ok((socket, address))
 }
 
-/// Keeps an eye on all load balancers. Ready once one has greeted.
+/// Starts a health check for each backend. The first successful check makes the balancer ready.
 fn look(backends: &Backends, shutdown: &Shutdown) -> Readiness {
     let (readiness, [latch]) = Readiness::new(["a load balancer to greet"]);
     let latch = Arc::new(Mutex::new(Some(latch)));
@@ -215,7 +212,7 @@ impl Shared {
                 }
             };
             let Ok(permit) = Arc::clone(&self.places).try_acquire_owned() else {
-                // Closing before the greeting is how NBD says no at this point.
+                // NBD has no error reply before the greeting, so just close the connection.
                 let limit = self.connections_max;
                 info!(%peer, limit, "too many connections: closed a new one");
                 self.metrics.refused();

@@ -1,4 +1,4 @@
-//! One load balancer: where it is, whether it greets, and how many clients it has.
+//! A backend is one load balancer. This module tracks its health and its connection count.
 
 use std::io;
 use std::net::SocketAddr;
@@ -18,7 +18,7 @@ use crate::choice::Candidate;
 use crate::limits::{GREETING_BYTES, GREETING_MAX, LOOK_INTERVAL};
 use crate::metrics::BackendMetrics;
 
-/// With what a greeting begins.
+/// The first bytes of the NBD greeting.
 const MAGIC: &[u8] = b"NBDMAGIC";
 
 /// One of the load balancers.
@@ -26,31 +26,31 @@ const MAGIC: &[u8] = b"NBDMAGIC";
 pub(crate) struct Backend {
     name: String,
     connector: Connector,
-    /// Whether it greeted when it was last asked.
+    /// Whether the latest connection attempt received a greeting.
     up: AtomicBool,
-    /// Clients that it has, and those that are just being given to it.
+    /// Number of client connections, including those still being established.
     connections: AtomicUsize,
-    /// Number of the choice that it was last the first of.
+    /// Sequence number of the latest selection that ranked this backend first.
     chosen: AtomicU64,
     pub(crate) metrics: BackendMetrics,
 }
 
-/// A connection to a load balancer that has greeted.
+/// A backend connection that has received the NBD greeting.
 #[derive(Debug)]
 pub(crate) struct Greeted {
     pub(crate) stream: TcpStream,
-    /// What it said, which the client is told.
+    /// The greeting, which must be forwarded to the client.
     pub(crate) greeting: [u8; GREETING_BYTES],
     pub(crate) place: Place,
 }
 
-/// A client's place at a load balancer; dropping it gives it back.
+/// Counts one connection of a backend until dropped.
 #[derive(Debug)]
 pub(crate) struct Place {
     backend: Arc<Backend>,
 }
 
-/// Why a load balancer takes no client.
+/// Why connecting to a backend failed.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum Unfit {
     #[error(transparent)]
@@ -63,7 +63,8 @@ pub(crate) enum Unfit {
 
 impl Backend {
     pub(crate) fn new(at: &HostPort) -> Arc<Self> {
-        // NBD does not tell which cluster answers, and an address of old may be another's.
+        // Do not fall back to cached addresses. A stale address may now belong to another cluster,
+        // and NBD cannot detect that.
         Self::through(Connector::without_memory(), at)
     }
 
@@ -80,17 +81,17 @@ impl Backend {
         })
     }
 
-    /// Where it is, as configured.
+    /// The configured `host:port`.
     pub(crate) fn name(&self) -> &str {
         &self.name
     }
 
-    /// Whether it greeted when it was last asked.
+    /// Whether the latest connection attempt received a greeting.
     pub(crate) fn is_up(&self) -> bool {
         self.up.load(Ordering::Relaxed)
     }
 
-    /// What it takes to choose.
+    /// A snapshot of the values that rank this backend.
     pub(crate) fn candidate(&self) -> Candidate {
         Candidate {
             up: self.is_up(),
@@ -99,12 +100,13 @@ impl Backend {
         }
     }
 
-    /// It is the first of this choice.
+    /// Records that selection `number` ranked this backend first.
     pub(crate) fn note_chosen(&self, number: u64) {
         self.chosen.store(number, Ordering::Relaxed);
     }
 
-    /// A place for a client. Taken before it greets, so that clients that come together spread.
+    /// Counts a new connection. Counting starts before the greeting, so that simultaneous clients
+    /// spread over the backends.
     pub(crate) fn enter(self: &Arc<Self>) -> Place {
         let connections = self.connections.fetch_add(1, Ordering::Relaxed) + 1;
         self.metrics.connections(connections);
@@ -136,8 +138,8 @@ impl Backend {
         }
     }
 
-    /// Looks again and again whether it greets, until `stop`. `greeted` is told of each time it
-    /// does.
+    /// Checks the backend periodically until `stop` is cancelled. Calls `greeted` after each
+    /// successful check.
     pub(crate) async fn look(self: Arc<Self>, stop: CancellationToken, greeted: impl Fn()) {
         let looking = async {
             loop {
@@ -151,8 +153,8 @@ impl Backend {
     }
 }
 
-/// Connects to one address, and waits for the greeting. A process that hangs accepts connections,
-/// too.
+/// Connects to one address and waits for the greeting. Connecting alone proves nothing, because the
+/// kernel also accepts connections for a frozen process.
 async fn greeting(address: SocketAddr) -> Result<(TcpStream, [u8; GREETING_BYTES]), Unfit> {
     let mut stream = TcpStream::connect(address).await?;
     set_options(&stream)?;
@@ -192,17 +194,17 @@ pub(crate) mod tests {
     pub(crate) enum Habit {
         /// Greets at once.
         Greets,
-        /// Greets after so many milliseconds.
+        /// Greets after this many milliseconds.
         Late(u64),
-        /// Accepts and says nothing, as one that is stopped does.
+        /// Accepts and sends nothing, like a frozen process.
         Silent,
-        /// Accepts and closes, as one that is full does.
+        /// Accepts and closes, like a server at its connection limit.
         Closes,
-        /// Speaks something else.
+        /// Speaks another protocol.
         Stranger,
     }
 
-    /// A server of that habit, known by its address. It ends with the test's runtime.
+    /// Starts a test server and returns its backend. The server ends with the test's runtime.
     pub(crate) async fn backend(habit: Habit) -> Arc<Backend> {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();

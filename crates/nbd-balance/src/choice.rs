@@ -1,21 +1,20 @@
-//! In which order load balancers are asked to take a client.
+//! Ranks the backends for a new client.
 
 use std::cmp::Reverse;
 
-/// What is known of one.
+/// The values that rank one backend.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Candidate {
-    /// Whether it greeted when it was last asked.
+    /// Whether the latest connection attempt received a greeting.
     pub(crate) up: bool,
-    /// Clients that it has, and those that are just being given to it.
+    /// Number of client connections, including those still being established.
     pub(crate) connections: usize,
-    /// When it was last chosen: the number of that choice.
+    /// Sequence number of the latest selection that ranked this backend first.
     pub(crate) chosen: u64,
 }
 
-/// Places of `candidates`, best first: those that greet before the others, and of these the one
-/// with the fewest clients; of several, the one not chosen for the longest time. All are in it:
-/// what was known may be old.
+/// Returns the indices of `candidates`, best first: healthy, then fewest connections, then least
+/// recently chosen. Unhealthy backends are included, because their state may be stale.
 pub(crate) fn order(candidates: &[Candidate]) -> Vec<usize> {
     let mut order: Vec<usize> = (0..candidates.len()).collect();
     order.sort_by_key(|&place| {
@@ -39,7 +38,7 @@ mod tests {
         assert_eq!(order(&candidates), [2, 1, 0]);
     }
 
-    // One that was killed has no clients: it must not be asked first for that.
+    // A killed backend has the fewest connections, but must not rank first.
     #[test]
     fn who_does_not_greet_comes_last_and_is_not_left_out() {
         let candidates = [candidate(false, 0, 0), candidate(true, 900, 7)];

@@ -1,4 +1,4 @@
-//! Settings: parsed, checked and frozen before any socket opens.
+//! Settings, which are parsed and validated before any socket opens.
 
 use std::fmt;
 use std::time::Duration;
@@ -7,10 +7,10 @@ use nbd_service::{HostPort, HumanDuration, LogFormat};
 
 use crate::limits::BACKENDS_MAX;
 
-/// Flags of `nbdctl balance`. Each can also be given by the environment variable named.
+/// Flags of `nbdctl balance`. Flags can also be set through the listed environment variables.
 #[derive(Debug, Clone, clap::Args)]
 pub struct Args {
-    /// The load balancers to give clients to, as HOST:PORT, separated by commas.
+    /// The load balancers to forward clients to, as a comma-separated list of HOST:PORT.
     #[arg(
         long,
         env = "NBD_BALANCE_BACKENDS",
@@ -20,20 +20,20 @@ pub struct Args {
     )]
     pub backends: Vec<HostPort>,
 
-    /// Where NBD clients attach.
+    /// Listen address for NBD clients.
     #[arg(long, env = "NBD_BALANCE_NBD", default_value = "0.0.0.0:10809", value_name = "ADDR")]
     pub nbd: HostPort,
 
-    /// Where health and metrics are served.
+    /// Listen address for health checks and metrics.
     #[arg(long, env = "NBD_BALANCE_HTTP", default_value = "0.0.0.0:8080", value_name = "ADDR")]
     pub http: HostPort,
 
-    /// Connections carried at the same time; each takes two sockets. Minimum 1.
+    /// Maximum number of client connections. Each uses two sockets. Minimum 1.
     #[arg(long, env = "NBD_BALANCE_CONNECTIONS_MAX", default_value_t = 4096, value_name = "N",
           value_parser = clap::value_parser!(u32).range(1..))]
     pub connections_max: u32,
 
-    /// How long clients are served on after SIGTERM. From 0s to 24h.
+    /// How long to keep serving connected clients after SIGTERM. From 0s to 24h.
     #[arg(long, env = "NBD_BALANCE_DRAIN_DEADLINE", default_value = "15s", value_name = "TIME")]
     pub drain_deadline: HumanDuration,
 
@@ -41,15 +41,14 @@ pub struct Args {
     #[arg(long, env = "NBD_LOG_FORMAT", default_value = "text", value_name = "text|json")]
     pub log_format: LogFormat,
 
-    /// Check the configuration, print what would be used, and exit.
+    /// Validate the configuration, print the effective settings, and exit.
     #[arg(long)]
     pub check_config: bool,
 }
 
-/// Longest that clients may be served on by a process that is to stop.
 const DRAIN_DEADLINE_MAX: Duration = Duration::from_secs(24 * 3600);
 
-/// Checked settings.
+/// Validated settings.
 #[derive(Debug, Clone)]
 pub struct Config {
     pub(crate) backends: Vec<HostPort>,
@@ -59,31 +58,25 @@ pub struct Config {
     pub(crate) drain_deadline: Duration,
 }
 
-/// A setting that cannot be used.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum InvalidConfig {
-    /// None, or too many.
     #[error("--backends names {0} load balancers: allowed are 1 to {BACKENDS_MAX}")]
     Backends(usize),
-    /// One that would count as two.
     #[error("--backends names {0} twice")]
     Repeated(HostPort),
-    /// Nobody can be reached there.
     #[error("--backends names {0}: port 0 is no port to connect to")]
     NoPort(HostPort),
-    /// One address for two listeners.
     #[error("--nbd and --http are both {0}: give them different addresses")]
     SameAddress(HostPort),
-    /// A time out of its range.
     #[error("--drain-deadline is {0}: allowed is at most 24h")]
     DrainDeadline(HumanDuration),
 }
 
 impl Config {
-    /// Checks the settings against each other.
+    /// Validates the settings.
     ///
     /// # Errors
-    /// The first rule that is broken.
+    /// The first invalid setting.
     pub fn new(args: Args) -> Result<Self, InvalidConfig> {
         let Args { backends, nbd, http, connections_max, drain_deadline, .. } = args;
         if !(1..=BACKENDS_MAX).contains(&backends.len()) {
@@ -108,7 +101,7 @@ impl Config {
     }
 }
 
-/// What would be used, for people.
+/// The output of `--check-config`.
 impl fmt::Display for Config {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { backends, nbd, http, connections_max, drain_deadline } = self;

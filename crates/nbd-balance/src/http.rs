@@ -1,6 +1,6 @@
-//! `/health`: whether there is a load balancer to give clients to.
+//! `/health`: whether at least one backend is up.
 //!
-//! Each is asked every second whether it greets; a 200 tells of the last few seconds.
+//! Backends are checked every second, so the result can be a few seconds old.
 
 use std::sync::Arc;
 
@@ -25,9 +25,9 @@ struct Report {
 
 #[derive(Debug, Serialize)]
 struct BackendHealth {
-    /// Where it is, as configured.
+    /// The configured `host:port`.
     backend: String,
-    /// Whether it greeted when it was last asked.
+    /// Whether the latest connection attempt received a greeting.
     up: bool,
     connections: usize,
 }

@@ -1,25 +1,25 @@
-//! One address in front of several load balancers, where the network has none to offer.
+//! A TCP proxy that gives several load balancers one address, for networks without such a service.
 //!
-//! It moves bytes and knows one thing about NBD: a server speaks first. Whoever greets can serve,
-//! and nobody else is given a client: not one that was killed, nor one that is frozen and whose
-//! kernel still accepts connections.
+//! The proxy knows one fact about NBD: the server speaks first. Clients go only to backends that
+//! sent the NBD greeting. This excludes dead backends, and frozen ones whose kernel still accepts
+//! connections.
 //!
 //! ```text
-//!  client ─▶ app ─▶ choice: who is asked, in which order
-//!                     │ race: one after the other, 250 ms apart; the first greeting wins
+//!  client ─▶ app ─▶ choice: ranks the backends
+//!                     │ race: connects in that order, 250 ms apart; the first greeting wins
 //!                     ▼
 //!                   backend ═══ nbd-splice ═══▶ nbd-lb
 //! ```
 //!
-//! Once a client is given away its bytes are moved until an end ends, and what is behind the
-//! handshake is a matter between it and its load balancer. Nothing is kept that could be sent to
-//! another one: when a load balancer dies its clients are disconnected, and attach anew.
+//! After the greeting, the proxy copies bytes until either side closes. It keeps no requests for
+//! replay. When a backend dies, its clients are disconnected and must reconnect.
 //!
-//! - [`config`]: settings, checked before any socket opens. [`limits`]: bounds and times.
-//! - `backend`: one load balancer: its addresses, whether it greets, how many clients it has.
-//! - `choice`, `race`: which one gets a client.
-//! - [`app`]: starts and stops everything. `http`: `/health`. `metrics`: what is counted.
-//! - [`program`]: the whole as a process.
+//! - [`config`], [`limits`]: settings, limits and timeouts.
+//! - `backend`: the health and connection count of one load balancer.
+//! - `choice`, `race`: backend selection.
+//! - [`app`]: startup and shutdown.
+//! - `http`, `metrics`: `/health` and Prometheus metrics.
+//! - [`program`]: the entry point and signal handling.
 
 pub mod app;
 mod backend;

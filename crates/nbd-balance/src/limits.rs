@@ -1,25 +1,25 @@
-//! What is bounded, and by how much.
+//! Limits and timeouts.
 
 use std::time::Duration;
 
-/// Time a load balancer has to greet before the next one is asked as well. One that is well greets
-/// within a millisecond or two.
+/// How long to wait for a backend's greeting before also trying the next backend. A healthy backend
+/// needs 1 to 2 ms.
 pub const STAGGER: Duration = Duration::from_millis(250);
 
-/// Time a load balancer has to accept and to greet; then it counts as one that does not.
+/// Timeout for connecting and receiving the greeting. A slower backend is marked as down.
 pub const GREETING_MAX: Duration = Duration::from_secs(2);
 
-/// Time to find a load balancer for a client, who is disconnected then.
+/// A client is disconnected if no backend is found within this time.
 pub const FIND_MAX: Duration = Duration::from_secs(5);
 
-/// Wait before all are asked again, when all have failed.
+/// Delay before the next round after all backends have failed.
 pub const RETRY: Duration = Duration::from_millis(100);
 
-/// Wait between two looks at whether a load balancer greets.
+/// Delay between the health checks of a backend.
 pub const LOOK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Load balancers that may be configured.
+/// Maximum number of configured backends.
 pub const BACKENDS_MAX: usize = 256;
 
-/// Bytes with which an NBD server begins: `NBDMAGIC`, `IHAVEOPT`, flags.
+/// Length of the NBD greeting: `NBDMAGIC`, `IHAVEOPT` and the flags.
 pub const GREETING_BYTES: usize = 18;

@@ -1,22 +1,21 @@
-//! The metrics of this process, in Prometheus's terms, always on.
+//! The Prometheus metrics of the balancer, which are always enabled.
 //!
 //! | name | labels | meaning |
 //! | --- | --- | --- |
-//! | `balance_connections` | `backend` | clients given to it, and those that are just being |
-//! | `balance_backend_up` | `backend` | 1 if it greeted when it was last asked, else 0 |
-//! | `balance_attached_total` | `backend` | clients given to it so far |
-//! | `balance_received_bytes_total` | `backend` | bytes moved from clients to it |
-//! | `balance_sent_bytes_total` | `backend` | bytes moved from it to clients |
-//! | `balance_attach_seconds` | | from a client's connection to the greeting |
-//! | `balance_unserved_total` | | clients for whom nobody was found in time |
-//! | `balance_refused_total` | | clients closed at the limit of connections |
+//! | `balance_connections` | `backend` | client connections, including pending ones |
+//! | `balance_backend_up` | `backend` | 1 if the latest attempt received a greeting, else 0 |
+//! | `balance_attached_total` | `backend` | clients forwarded to the backend |
+//! | `balance_received_bytes_total` | `backend` | bytes from clients to the backend |
+//! | `balance_sent_bytes_total` | `backend` | bytes from the backend to clients |
+//! | `balance_attach_seconds` | | time from accepting a client to the greeting |
+//! | `balance_unserved_total` | | clients for which no backend was found in time |
+//! | `balance_refused_total` | | clients rejected at the connection limit |
 
 use std::time::Duration;
 
 use metrics::{Counter, Gauge, Histogram, Unit, counter, gauge, histogram};
 use metrics::{describe_counter, describe_gauge, describe_histogram};
 
-/// Of one load balancer.
 pub(crate) struct BackendMetrics {
     connections: Gauge,
     up: Gauge,
@@ -25,14 +24,14 @@ pub(crate) struct BackendMetrics {
     sent: Counter,
 }
 
-/// Of all.
+/// The metrics without a `backend` label.
 pub(crate) struct BalanceMetrics {
     attach: Histogram,
     unserved: Counter,
     refused: Counter,
 }
 
-/// Says what each metric means.
+/// Registers the help texts.
 pub(crate) fn describe() {
     describe_gauge!("balance_connections", "Clients of a load balancer, arriving ones included.");
     describe_gauge!("balance_backend_up", "1 if a load balancer greeted when last asked, else 0.");
@@ -93,7 +92,6 @@ impl BackendMetrics {
     }
 }
 
-/// A handle on a metric has nothing to show.
 impl std::fmt::Debug for BackendMetrics {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("BackendMetrics").finish_non_exhaustive()

@@ -1,4 +1,4 @@
-//! The balancer as a process: `nbdctl balance`.
+//! The entry point of `nbdctl balance`.
 
 use anyhow::Context as _;
 use nbd_service::shutdown::StopSignals;
@@ -7,10 +7,10 @@ use nbd_service::{Failure, program};
 
 use crate::{Args, Balancer, Config};
 
-/// Runs until told to stop.
+/// Runs until SIGTERM or SIGINT.
 ///
 /// # Errors
-/// Settings that cannot be used; addresses that cannot be listened at.
+/// The settings are invalid, or an address cannot be bound.
 pub fn run(args: Args) -> Result<(), Failure> {
     let (log_format, check_config) = (args.log_format, args.check_config);
     let config = Config::new(args).map_err(Failure::usage)?;
@@ -21,12 +21,12 @@ pub fn run(args: Args) -> Result<(), Failure> {
     program::run(log_format, |metrics| serve(config, metrics))
 }
 
-/// The first signal lets clients go on for a while, the second does not.
+/// The first signal starts a drain. A second signal exits immediately.
 async fn serve(config: Config, metrics: PrometheusHandle) -> Result<(), Failure> {
     let mut signals = StopSignals::install().context("watch for signals")?;
     let balancer = tokio::select! {
         started = Balancer::start(config, metrics) => started?,
-        // It may wait long for its addresses.
+        // Binding can wait a long time for an address, so a signal must interrupt it.
         _ = signals.next() => return Ok(()),
     };
     let signal = signals.next().await;

@@ -1,4 +1,4 @@
-//! Finds a load balancer for a client: the first that greets.
+//! Selects a backend for a client. The first backend to send a greeting wins.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -14,7 +14,7 @@ use crate::limits::{FIND_MAX, RETRY, STAGGER};
 #[derive(Debug)]
 pub(crate) struct Backends {
     all: Vec<Arc<Backend>>,
-    /// Choices so far.
+    /// Number of selections so far.
     choices: AtomicU64,
 }
 
@@ -27,7 +27,7 @@ impl Backends {
         &self.all
     }
 
-    /// One that takes a client; `None` if none does in time.
+    /// Connects to a healthy backend. Returns `None` after [`FIND_MAX`].
     pub(crate) async fn find(&self) -> Option<Greeted> {
         let search = async {
             loop {
@@ -40,7 +40,7 @@ impl Backends {
         timeout(FIND_MAX, search).await.ok()
     }
 
-    /// All of them, the one to be asked first in front.
+    /// All backends, best first.
     fn in_order(&self) -> Vec<Arc<Backend>> {
         let candidates: Vec<_> = self.all.iter().map(|backend| backend.candidate()).collect();
         let in_order: Vec<_> =
@@ -52,8 +52,8 @@ impl Backends {
     }
 }
 
-/// Asks one after the other: the next when one has failed, or has said nothing for a moment and may
-/// still win. The first greeting wins; connections to the others are closed with it.
+/// Tries the backends in order. The next attempt starts after a failure or after [`STAGGER`], while
+/// slow attempts continue. The first greeting wins, and the other connections are closed.
 async fn race(backends: Vec<Arc<Backend>>) -> Option<Greeted> {
     let mut left = backends.into_iter();
     let mut asked = JoinSet::new();
@@ -68,7 +68,7 @@ async fn race(backends: Vec<Arc<Backend>>) -> Option<Greeted> {
         tokio::select! {
             ended = asked.join_next() => match ended {
                 Some(Ok(Ok(greeted))) => return Some(greeted),
-                // Why it failed was noted where it was asked.
+                // The backend has already logged the failure.
                 Some(_) => {}
                 None => return None,
             },
@@ -106,7 +106,7 @@ mod tests {
         assert_eq!(won(&backends, found.as_ref()), 2);
         let took = began.elapsed();
         assert!(took >= STAGGER && took < 4 * STAGGER, "{took:?}");
-        // What lost is given up, with its place.
+        // The losing attempts are aborted and no longer count as connections.
         let connections = |at: usize| backends.all()[at].candidate().connections;
         let losers = || connections(0) + connections(1);
         for _ in 0..100 {
@@ -117,7 +117,7 @@ mod tests {
         }
         assert_eq!(losers(), 0);
         assert_eq!(connections(2), 1);
-        // The next client goes there at once: it greeted, and the others did not.
+        // The next client goes straight to the only backend that is up.
         let began = Instant::now();
         assert_eq!(won(&backends, backends.find().await.as_ref()), 2);
         assert!(began.elapsed() < STAGGER);
@@ -132,7 +132,7 @@ mod tests {
     #[tokio::test]
     async fn clients_that_come_together_spread() {
         let backends = backends(&[Habit::Greets; 3]).await;
-        // Looked at, as they are at the start.
+        // Mark all backends as up, as the first health checks would.
         for backend in backends.all() {
             drop(backend.greet().await.unwrap());
         }

@@ -2,8 +2,8 @@
 //!
 //! ```text
 //!  task          ends when
-//!  HTTP server   shutdown begins; answers are out
-//!  changes       each when it is made or given up, whether its client waits or not
+//!  HTTP server   shutdown begins and all responses are sent
+//!  changes       the change completes or fails, even if its client has disconnected
 //!  event streams the client leaves, the operation ends, or shutdown begins
 //!  token file    shutdown begins
 //! ```
@@ -46,14 +46,13 @@ pub enum StartError {
         #[source]
         source: io::Error,
     },
-    /// The token file cannot be used.
     #[error(transparent)]
     Tokens(#[from] TokenFileError),
 }
 
 impl ControlApi {
-    /// Binds the socket and begins to answer. It needs no node to be there: what does not answer is
-    /// what it has to tell about.
+    /// Binds the socket and starts serving. No node needs to be up, because reporting outages is
+    /// part of the API's job.
     ///
     /// # Errors
     /// See [`StartError`]. Nothing is left running.
@@ -104,14 +103,13 @@ impl ControlApi {
         Ok(Self { http, readiness, shutdown, shutdown_deadline, tracer })
     }
 
-    /// Where HTTP is served.
     #[must_use]
     pub const fn http_address(&self) -> SocketAddr {
         self.http
     }
 
-    /// Stops: takes no more requests, answers those received, within the configured deadline, and
-    /// ends the streams of events.
+    /// Stops accepting requests, closes the event streams, and finishes in-flight requests within
+    /// the shutdown deadline.
     pub async fn stop(self) {
         self.readiness.drain();
         match self.shutdown.drain(self.shutdown_deadline).await {

@@ -1,9 +1,11 @@
-//! The cluster, as seen through the gRPC of its nodes.
+//! The gRPC client for the cluster's nodes.
 //!
-//! A call about a shard may go to any replica of it: followers pass it on to the leader. So there
-//! is no leader to look for here, only contacts to try. [`ask`] tries them until one answers, or
-//! until the deadline; [`calls`] are the calls there are; [`error`] is what comes of those that are
-//! refused.
+//! Followers forward calls to their leader, so any replica of a shard can be called. A *contact* is
+//! the gRPC address of such a replica.
+//!
+//! - [`retry`]: tries the contacts until one replies or the deadline passes.
+//! - [`calls`]: one method for each call.
+//! - [`error`]: classifies failed calls.
 
 pub(crate) mod ask;
 pub(crate) mod calls;
@@ -20,7 +22,7 @@ use parking_lot::Mutex;
 
 pub(crate) use self::error::{CallError, Conflict};
 
-/// A cluster, and what is known of where its shards are. Clones are the same.
+/// A client for all shards, with a cache of their addresses. Clones share their state.
 #[derive(Debug, Clone)]
 pub(crate) struct Cluster {
     inner: Arc<Inner>,
@@ -31,21 +33,21 @@ struct Inner {
     config: ClusterConfig,
     deadline: Duration,
     channels: Channels,
-    /// A leaf registry: locked for a look-up, never across I/O.
+    /// A leaf lock, never held across I/O.
     learnt: Mutex<HashMap<ShardId, Learnt>>,
 }
 
-/// What a shard itself said of where it is.
+/// The addresses discovered from a shard's replies.
 #[derive(Debug, Default)]
 struct Learnt {
     /// The contact to try first: the leader, or the one that answered last.
     first: Option<String>,
-    /// Addresses of its members.
+    /// Addresses of the shard's members.
     members: Vec<String>,
 }
 
 impl Cluster {
-    /// A cluster whose shards have `deadline` to answer.
+    /// `deadline` is how long a request may wait for a shard.
     pub(crate) fn new(config: ClusterConfig, deadline: Duration) -> Self {
         let (channels, learnt) = (Channels::default(), Mutex::default());
         Self { inner: Arc::new(Inner { config, deadline, channels, learnt }) }
@@ -69,7 +71,7 @@ impl Cluster {
         self.inner.config.shard_map().shard_of(volume.as_bytes())
     }
 
-    /// Where the shard may be asked, best first: what it said itself, then what is configured.
+    /// The shard's contacts, best first. Discovered addresses come before configured ones.
     fn contacts(&self, shard: ShardId) -> Vec<String> {
         let mut contacts = Vec::new();
         let mut add = |address: String| {
@@ -86,7 +88,7 @@ impl Cluster {
         contacts
     }
 
-    /// A contact has answered for the shard.
+    /// Makes `contact` the first choice for the shard, after it has replied.
     fn answered(&self, shard: ShardId, contact: &str) {
         let mut learnt = self.inner.learnt.lock();
         let learnt = learnt.entry(shard).or_default();
@@ -95,7 +97,7 @@ impl Cluster {
         }
     }
 
-    /// The shard has said who its members are.
+    /// Caches the addresses of the shard's members and prefers the leader.
     fn learn(&self, shard: ShardId, reply: &v1::MembersReply) {
         let address = |member: &v1::Member| {
             let replica = member.replica.as_ref()?;

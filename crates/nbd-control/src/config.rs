@@ -1,4 +1,4 @@
-//! Settings of one control API: parsed, checked and frozen before any socket opens.
+//! The control API's settings, which are parsed and validated before any socket opens.
 
 use std::fmt;
 use std::path::PathBuf;
@@ -13,13 +13,13 @@ use nbd_store::limits::{VOLUME_BYTES_MAX, VOLUME_BYTES_MIN, VOLUME_SIZE_MULTIPLE
 use crate::TokenFileError;
 use crate::tokens::Tokens;
 
-/// Where HTTP is served while no token is asked for: for this machine only.
+/// The default listen address without authentication: loopback only.
 const HTTP_OPEN: &str = "127.0.0.1:8080";
 
-/// The same with tokens.
+/// The default listen address with a token file.
 const HTTP_GUARDED: &str = "0.0.0.0:8080";
 
-/// Command line of `nbd-control`. Each flag can also be given by the environment variable named.
+/// Command line of `nbd-control`. Flags can also be set through the listed environment variables.
 #[derive(Debug, Clone, Parser)]
 #[command(
     name = "nbd-control",
@@ -30,24 +30,22 @@ const HTTP_GUARDED: &str = "0.0.0.0:8080";
                   at /openapi.json, for people at /docs."
 )]
 pub struct Args {
-    /// The cluster file. Without it the cluster is taken from NBD_SHARDS.
+    /// The cluster file. If omitted, the cluster is read from NBD_SHARDS.
     #[arg(long, env = "NBD_CLUSTER_FILE", value_name = "FILE")]
     pub cluster: Option<PathBuf>,
 
-    /// Where the API is served. Default: 127.0.0.1:8080, for this machine only; with --token-file
-    /// 0.0.0.0:8080.
+    /// Listen address of the API. Default: 127.0.0.1:8080, or 0.0.0.0:8080 with --token-file.
     #[arg(long, env = "NBD_CONTROL_HTTP", value_name = "ADDR")]
     pub http: Option<HostPort>,
 
-    /// File of those who may use the API, a line for each: `reader:NAME:TOKEN` or
-    /// `admin:NAME:TOKEN`. It is read again when it changes. Without it, everybody who reaches the
-    /// API may do everything.
+    /// File of access tokens, one per line: `reader:NAME:TOKEN` or `admin:NAME:TOKEN`. The file is
+    /// reloaded when it changes. If omitted, anyone who can reach the API has full access.
     #[arg(long, env = "NBD_CONTROL_TOKEN_FILE", value_name = "FILE")]
     pub token_file: Option<PathBuf>,
 
-    /// A host name by which clients may ask while no token is asked for; may be given several
-    /// times. Addresses and localhost always may. Others are refused: a page of another site could
-    /// have its name point here.
+    /// A host name that clients may use when there is no --token-file. Can be repeated. IP
+    /// addresses and localhost are always allowed. Other names are rejected to prevent DNS
+    /// rebinding.
     #[arg(
         long = "allowed-host",
         env = "NBD_CONTROL_ALLOWED_HOSTS",
@@ -56,16 +54,16 @@ pub struct Args {
     )]
     pub allowed_hosts: Vec<HostName>,
 
-    /// How long a shard is waited for before the answer is 503. From 100ms to 20s.
+    /// How long to wait for a shard before responding with 503. From 100ms to 20s.
     #[arg(long, env = "NBD_CONTROL_DEADLINE", default_value = "5s", value_name = "TIME")]
     pub deadline: HumanDuration,
 
-    /// Where people see traces: the address of Jaeger's user interface, as in
-    /// http://localhost:16686. With it, who asks for traces of a volume is told where they are.
+    /// Address of the Jaeger UI, such as http://localhost:16686. If set, the response to a trace
+    /// request links to the volume's traces.
     #[arg(long, env = "NBD_JAEGER_UI", value_name = "URL")]
     pub jaeger_ui: Option<String>,
 
-    /// How long a process that stops waits for answers under way. From 0s to 1h.
+    /// How long shutdown waits for in-flight requests. From 0s to 1h.
     #[arg(long, env = "NBD_SHUTDOWN_DEADLINE", default_value = "10s", value_name = "TIME")]
     pub shutdown_deadline: HumanDuration,
 
@@ -73,16 +71,15 @@ pub struct Args {
     #[arg(long, env = "NBD_LOG_FORMAT", default_value = "text", value_name = "text|json")]
     pub log_format: LogFormat,
 
-    /// Check the configuration, print what would be used, and exit.
+    /// Validate the configuration, print the effective settings, and exit.
     #[arg(long)]
     pub check_config: bool,
 }
 
-/// A host name as it stands in `Host`, without a port. Case does not matter.
+/// A case-insensitive host name from the `Host` header, without a port.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct HostName(String);
 
-/// A text that is no host name.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("it is no host name: 1 to 253 characters of A-Z a-z 0-9 . _ -, and no port")]
 pub struct InvalidHostName;
@@ -109,15 +106,14 @@ impl fmt::Display for HostName {
     }
 }
 
-/// What `--deadline` may be: below the silence at which connections are closed, with time left for
-/// the answer.
+/// The valid range of `--deadline`. The response must be sent before the HTTP idle timeout closes
+/// the connection.
 const DEADLINE: std::ops::RangeInclusive<Duration> =
     Duration::from_millis(100)..=Duration::from_secs(20);
 
-/// Longest that a stopping process may be told to wait.
 const SHUTDOWN_DEADLINE_MAX: Duration = Duration::from_secs(3600);
 
-/// Checked settings of one control API.
+/// Validated settings of one control API.
 #[derive(Debug, Clone)]
 pub struct Config {
     pub(crate) cluster: ClusterConfig,
@@ -126,31 +122,24 @@ pub struct Config {
     pub(crate) allowed_hosts: Vec<HostName>,
     pub(crate) deadline: Duration,
     pub(crate) shutdown_deadline: Duration,
-    /// Without a slash at its end.
+    /// Has no trailing slash.
     pub(crate) jaeger_ui: Option<String>,
     pub(crate) trace: trace::Settings,
 }
 
-/// A setting that cannot be used.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum InvalidConfig {
-    /// A time out of its range.
     #[error("{name} is {value}: allowed is {allowed}")]
     TimeOutOfRange {
         /// The flag.
         name: &'static str,
-        /// What was given.
         value: HumanDuration,
-        /// What may be given.
         allowed: &'static str,
     },
-    /// An address that no browser can go to.
     #[error("--jaeger-ui is {0:?}: allowed is http://HOST or https://HOST, with a port or a path")]
     JaegerUi(String),
-    /// A setting of traces that makes no sense.
     #[error(transparent)]
     Trace(#[from] InvalidTrace),
-    /// A size that no volume can have.
     #[error(
         "the cluster's default_size is {0}: allowed is a multiple of 512 bytes from 4KiB to 64TiB"
     )]
@@ -158,11 +147,11 @@ pub enum InvalidConfig {
 }
 
 impl Config {
-    /// Checks the settings. Where `args` say the cluster is has been looked at already: `cluster`
-    /// is what was found.
+    /// Validates the settings. The caller has already loaded `cluster`, so `args.cluster` is
+    /// ignored.
     ///
     /// # Errors
-    /// The first rule that is broken.
+    /// The first invalid setting.
     pub fn new(cluster: ClusterConfig, args: Args) -> Result<Self, InvalidConfig> {
         let Args { http, token_file, allowed_hosts, deadline, shutdown_deadline, .. } = args;
         let jaeger_ui = args.jaeger_ui.filter(|url| !url.is_empty()).map(page).transpose()?;
@@ -196,11 +185,10 @@ impl Config {
         })
     }
 
-    /// Whether the variables for traces make sense, for `--check-config`. A service starts all the
-    /// same.
+    /// Validates the trace variables, for `--check-config`. A normal start only warns about them.
     ///
     /// # Errors
-    /// The first one that does not.
+    /// The first invalid variable.
     pub fn check_traces(&self) -> Result<(), InvalidConfig> {
         Ok(self.trace.check()?)
     }
@@ -214,7 +202,7 @@ impl Config {
     }
 }
 
-/// The address of a page, without a slash at its end.
+/// Validates the URL of the Jaeger UI and removes trailing slashes.
 fn page(url: String) -> Result<String, InvalidConfig> {
     let rest = url.strip_prefix("http://").or_else(|| url.strip_prefix("https://"));
     let is_plain = |rest: &str| {
@@ -229,14 +217,13 @@ fn page(url: String) -> Result<String, InvalidConfig> {
     }
 }
 
-/// Whether a volume can have so many bytes.
+/// Whether `bytes` is a valid volume size.
 pub(crate) fn is_volume_size(bytes: u64) -> bool {
     (VOLUME_BYTES_MIN..=VOLUME_BYTES_MAX).contains(&bytes)
         && bytes.is_multiple_of(VOLUME_SIZE_MULTIPLE)
 }
 
-/// What would be used, for people: the cluster as a `cluster.toml`, then this process's own
-/// settings.
+/// The output of `--check-config`: the cluster as a `cluster.toml`, then this process's settings.
 impl fmt::Display for Config {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { cluster, http, token_file, allowed_hosts, deadline, shutdown_deadline, .. } =

@@ -1,8 +1,8 @@
-//! The HTTP side: routes, what they take and what they answer.
+//! The HTTP routes and their handlers.
 //!
-//! A handler checks what it was given, asks the cluster, and puts the answer into the types of
-//! [`nbd_api`]. What goes wrong on the way is a [`Failure`]. Who may ask, audit
-//! lines and counts are in [`guard`], for all of them alike.
+//! A handler validates its input, calls the cluster, and converts the reply into the types of
+//! [`nbd_api`]. Handlers fail with [`Failure`]. The [`guard`] middleware adds authorization, audit
+//! logging and metrics to all routes.
 
 mod document;
 mod examples;
@@ -41,19 +41,19 @@ use crate::config::HostName;
 use crate::limits::{BODY_BYTES_MAX, LIST_DEADLINE, STREAMS_MAX};
 use crate::tokens::Tokens;
 
-/// What every handler has at hand.
+/// State shared by all handlers.
 #[derive(Debug)]
 pub(crate) struct Api {
     cluster: Cluster,
-    /// `None`: everybody may do everything.
+    /// `None` if authentication is disabled.
     tokens: Option<Tokens>,
-    /// A permit for each stream of events.
+    /// One permit for each allowed event stream.
     streams: Arc<Semaphore>,
-    /// Host names by which clients may ask while no token is asked for.
+    /// Host names that clients may use when authentication is disabled.
     allowed_hosts: Vec<HostName>,
-    /// Where people see traces.
+    /// Base URL of the Jaeger UI.
     jaeger_ui: Option<String>,
-    /// Ends the streams of events, and waits for changes.
+    /// Closes the event streams and waits for in-flight changes.
     shutdown: Shutdown,
 }
 
@@ -69,12 +69,12 @@ impl Api {
         Self { cluster, tokens, streams, allowed_hosts, jaeger_ui, shutdown }
     }
 
-    /// Until when a request that is here now is to be answered.
+    /// The deadline for a request that starts now.
     fn deadline(&self) -> Deadline {
         Deadline(Instant::now() + self.cluster.deadline())
     }
 
-    /// How long one shard among several is waited for.
+    /// The timeout per shard in a request that covers several shards.
     fn list_deadline(&self) -> Duration {
         self.cluster.deadline().min(LIST_DEADLINE)
     }
@@ -84,19 +84,18 @@ impl Api {
     }
 }
 
-/// Until when a request is to be answered: one for all the calls that it takes.
+/// The deadline of an HTTP request, shared by all its gRPC calls.
 #[derive(Debug, Clone, Copy)]
 struct Deadline(Instant);
 
 impl Deadline {
-    /// The time that is left.
     fn left(self) -> Duration {
         self.0.saturating_duration_since(Instant::now())
     }
 }
 
-/// Refuses a list of which every shard that was asked is missing: an empty one would say that there
-/// is nothing.
+/// Fails if all queried shards are unreachable. An empty list would wrongly suggest that no items
+/// exist.
 fn some_answered(asked: usize, missing: &[u32]) -> Result<(), Failure> {
     if asked > 0 && missing.len() >= asked {
         return Err(Failure::unavailable("none of the shards that were asked answers"));
@@ -104,7 +103,7 @@ fn some_answered(asked: usize, missing: &[u32]) -> Result<(), Failure> {
     Ok(())
 }
 
-/// The resources, with what is known of them from the code.
+/// The resource routes with their OpenAPI descriptions.
 fn resources() -> OpenApiRouter<Arc<Api>> {
     OpenApiRouter::new()
         .routes(routes!(summary::cluster))
@@ -133,9 +132,9 @@ fn resources() -> OpenApiRouter<Arc<Api>> {
         .routes(routes!(operations::events))
 }
 
-/// Everything that is served.
+/// All routes: resources, probes and the API reference.
 pub(crate) fn router(api: Arc<Api>, readiness: Readiness, metrics: PrometheusHandle) -> Router {
-    // The outer router's document is the one whose title and licence count.
+    // The title and licence come from the outer router's document.
     let (resources, document) = OpenApiRouter::with_openapi(document::base())
         .nest(nbd_api::PREFIX, resources())
         .split_for_parts();
@@ -163,12 +162,13 @@ async fn other_method() -> Failure {
     Failure::new(ProblemType::MethodNotAllowed, detail)
 }
 
-/// An answer that says where else it, or what became of it, can be found.
+/// Builds a JSON response with a `Location` header.
 fn located<T: Serialize>(status: StatusCode, location: String, body: T) -> Response {
     (status, [(header::LOCATION, location)], Json(body)).into_response()
 }
 
-/// Percent-encodes one part of a path. `.` and `..` would be taken for steps in the path.
+/// Percent-encodes a path segment. `.` and `..` are encoded too, so that they are not resolved as
+/// relative paths.
 fn encoded(segment: &str) -> String {
     use std::fmt::Write as _;
     if matches!(segment, "." | "..") {
@@ -186,7 +186,7 @@ fn encoded(segment: &str) -> String {
     text
 }
 
-/// Now, as the replicas are told.
+/// The current time in milliseconds since the Unix epoch.
 fn now_ms() -> u64 {
     u64::try_from(jiff::Timestamp::now().as_millisecond()).unwrap_or(0)
 }

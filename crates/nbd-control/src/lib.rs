@@ -1,26 +1,27 @@
-//! The control API: volumes and the cluster, for people and programs.
+//! The control API: manages volumes and the cluster with JSON over HTTP.
 //!
-//! It keeps nothing and decides nothing: it turns HTTP and JSON into calls to the replicas, and
-//! their answers into resources. Any number of them run side by side and give the same answers. It
-//! knows no storage and no Raft; what it knows of the cluster is what the replicas' `Control` and
-//! `Admin` services say.
+//! The service is stateless, so any number of processes can run side by side. It translates HTTP
+//! requests into calls to the replicas' `Control` and `Admin` services. It contains no storage or
+//! Raft logic.
 //!
 //! ```text
 //!  HTTP ──▶ http::guard ──▶ a handler ──▶ cluster ──▶ any replica of the shard ──▶ its leader
-//!           who may, audit   checks input  asks on, waits out elections        (gRPC)
+//!           auth, audit     checks input  retries during elections        (gRPC)
 //!                              │
 //!                              ├─▶ paging: the lists of all shards, merged
-//!                              └─▶ overview ──▶ operations: what is under way, by looking
+//!                              └─▶ overview ──▶ operations: derived from the cluster's state
 //! ```
 //!
-//! - [`config`]: settings, checked before any socket opens.
-//! - `cluster`: shards and nodes as something to ask.
-//! - `overview`: what they say at one moment, and whether that is well. `operations`: what takes
-//!   long, derived from it. `paging`: lists over all shards. All three hold no state.
-//! - `tokens`: who may do what. `http`: routes, input, problems, the OpenAPI document.
-//! - [`app`]: starts and stops everything.
-//! - [`program`]: the whole as a process.
-//! - `metrics`: what is counted. [`limits`]: bounds and times.
+//! - [`config`], [`limits`]: settings, limits and timeouts.
+//! - `cluster`: the gRPC client for shards and nodes.
+//! - `overview`: a snapshot of shards and nodes, and their health.
+//! - `operations`: long-running operations, derived from an overview.
+//! - `paging`: pagination across shards.
+//! - `tokens`: bearer tokens and roles.
+//! - `http`: routes, input validation, error responses and the OpenAPI document.
+//! - [`app`]: startup and shutdown.
+//! - [`program`]: the entry point and signal handling.
+//! - `metrics`: Prometheus metrics.
 
 pub mod app;
 pub mod config;

@@ -1,70 +1,68 @@
-//! Bounds of the control API, and how long it waits.
+//! Limits and timeouts of the control API.
 
 use std::time::Duration;
 
-/// Longest body of a request, in bytes: many times the largest that means something (a volume with
-/// 64 labels of full length is 25 KiB).
+/// Maximum size of a request body, far above any useful request. A volume with 64 labels of maximum
+/// length needs 25 KiB.
 pub const BODY_BYTES_MAX: usize = 1 << 20;
 
-/// Items of a page if the client does not say, and at most.
+/// Default number of items per page.
 pub const PAGE_DEFAULT: u32 = 100;
-/// See [`PAGE_DEFAULT`]: what the replicas give at most, too.
+/// Maximum number of items per page. The replicas have the same limit.
 pub const PAGE_MAX: u32 = 1000;
 
-/// Shards that one request of a client asks at the same time. Lists over more shards take turns.
+/// Maximum number of shards that one request calls concurrently.
 pub const SHARDS_AT_ONCE: usize = 32;
 
-/// Time after which a contact that has not answered is no longer waited for alone: the next one is
-/// asked beside it. Above what a healthy shard needs for any call, also under load; below the
-/// second or so that a frozen leader takes to be replaced.
+/// Delay before a read-only call is also sent to the next contact. A healthy shard replies sooner,
+/// even under load. Replacing a frozen leader takes longer, about one second.
 pub const HEDGE: Duration = Duration::from_millis(250);
 
-/// Longest that one attempt may take: then its contact may be asked again. Covers replicas that
-/// froze with a call in hand.
+/// Timeout of one attempt, after which the contact can be retried. This handles replicas that
+/// freeze during a call.
 pub const ATTEMPT: Duration = Duration::from_millis(1500);
 
-/// Pause once every contact of a shard has said that it cannot answer: an election takes some
-/// hundred milliseconds.
+/// Delay before the next round after all contacts have failed. An election takes a few hundred
+/// milliseconds.
 pub const PAUSE: Duration = Duration::from_millis(50);
 
-/// Longest that a list waits for one shard, so that a shard without majority does not hold up what
-/// the others have to say. Longer than a failover takes.
+/// How long a list waits for one shard, so that a shard without a majority does not block the
+/// others' results. A failover takes less time.
 pub const LIST_DEADLINE: Duration = Duration::from_secs(2);
 
-/// Longest that a node is waited for when it is asked about itself.
+/// Timeout for fetching a node's status.
 pub const NODE_DEADLINE: Duration = Duration::from_secs(1);
 
-/// What `Retry-After` says, in seconds: a shard that has a majority elects within that.
+/// The value of `Retry-After`, in seconds. A shard with a majority elects a leader within this
+/// time.
 pub const RETRY_AFTER_S: u32 = 1;
 
-/// Streams of events at the same time; half of the connections there may be, so that the rest of
-/// the API stays reachable.
+/// Maximum concurrent event streams. Half of the connections stay available for other requests.
 pub const STREAMS_MAX: usize = nbd_service::http::HTTP_CONNECTIONS_MAX / 2;
 
-/// How often a watched operation is looked at.
+/// Poll interval of a watched operation.
 pub const WATCH_INTERVAL: Duration = Duration::from_millis(500);
 
-/// How often an event stream shows that it is alive; below the silence at which connections are
-/// closed.
+/// Keep-alive interval of an event stream. Must be below the HTTP idle timeout.
 pub const STREAM_KEEPALIVE: Duration = Duration::from_secs(10);
 
-/// How often the token file is looked at.
+/// How often the token file is checked for changes.
 pub const TOKENS_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Most tokens in a file: each request is compared with all of them.
+/// Maximum number of tokens. Each request's token is compared with all of them.
 pub const TOKENS_MAX: usize = 1000;
 
 /// Longest `Idempotency-Key`.
 pub const KEY_MAX: usize = 255;
 
-/// Committed entries that a replica may lack before its shard counts as degraded: more than is
-/// ever under way with a healthy one.
+/// A shard is degraded if a voter lags by more than this many committed entries. A healthy replica
+/// never has so many in flight.
 pub const LAG_MAX: u64 = 10_000;
 
-/// Bytes that can still be written below which a shard counts as degraded.
+/// A shard is degraded if a voter has fewer than this many bytes available for new data.
 pub const WRITABLE_MIN: u64 = 64 << 20;
 
-/// Most requests of a client that can be asked to be traced at once.
+/// Maximum value of `requests` in a trace request.
 pub const TRACED_MAX: u32 = 1000;
 
 const _: () = assert!(ATTEMPT.as_millis() > HEDGE.as_millis());

@@ -1,13 +1,13 @@
-//! The metrics of a control API, in Prometheus's terms, always on.
+//! The Prometheus metrics of the control API, which are always enabled.
 //!
 //! | name | labels | meaning |
 //! | --- | --- | --- |
 //! | `control_requests_total` | `method`, `route`, `status` | requests answered |
-//! | `control_request_seconds` | `method`, `route` | histogram: until the answer began |
+//! | `control_request_seconds` | `method`, `route` | histogram: time until the response starts |
 //! | `control_streams` | | event streams open now |
 //!
-//! `route` is the route's template (`/api/v1/volumes/{name}`), or `none` for a path that is no
-//! route: so there are as many series as routes, whatever is asked for.
+//! `route` is the route's template (`/api/v1/volumes/{name}`), or `none` for unknown paths. Clients
+//! therefore cannot create arbitrarily many series.
 
 use std::time::Duration;
 
@@ -15,7 +15,7 @@ use axum::http::{Method, StatusCode};
 use metrics::{Gauge, Unit, counter, gauge, histogram};
 use metrics::{describe_counter, describe_gauge, describe_histogram};
 
-/// The names of methods that have a series of their own.
+/// The `method` label. Uncommon methods share the value `other`.
 fn name(method: &Method) -> &'static str {
     const KNOWN: [Method; 5] =
         [Method::GET, Method::POST, Method::PATCH, Method::DELETE, Method::HEAD];
@@ -24,14 +24,14 @@ fn name(method: &Method) -> &'static str {
     known.map_or("other", |place| NAMES[place])
 }
 
-/// Says what each metric means.
+/// Registers the help texts.
 pub(crate) fn describe() {
     describe_histogram!("control_request_seconds", Unit::Seconds, "Time to answer a request.");
     describe_counter!("control_requests_total", "Requests answered, by status.");
     describe_gauge!("control_streams", "Event streams that are open.");
 }
 
-/// A request was answered.
+/// Records a completed request.
 pub(crate) fn answered(method: &Method, route: &str, status: StatusCode, took: Duration) {
     let (method, route) = (name(method), route.to_owned());
     histogram!("control_request_seconds", "method" => method, "route" => route.clone())
@@ -41,7 +41,7 @@ pub(crate) fn answered(method: &Method, route: &str, status: StatusCode, took: D
         .increment(1);
 }
 
-/// One event stream, as long as it lives.
+/// Counts one open event stream until dropped.
 #[derive(Debug)]
 pub(crate) struct OpenStream(Gauge);
 

@@ -1,5 +1,7 @@
-//! Operations: ways to look at the cluster, by an id that says what to look for. Nothing here is
-//! remembered, so that every control API gives the same answer.
+//! Derives the state of long-running operations from the cluster.
+//!
+//! An operation's id describes its goal. Nothing is stored, so all control API processes report the
+//! same state.
 
 use std::fmt;
 use std::str::FromStr;
@@ -12,7 +14,7 @@ use nbd_rpc::v1;
 use crate::cluster::CallError;
 use crate::overview::{Overview, leader, member, members, node_of};
 
-/// What an operation is called by.
+/// The parsed id of an operation.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum OperationId {
     /// `add-{shard}-{replica}`
@@ -36,7 +38,7 @@ impl fmt::Display for OperationId {
     }
 }
 
-/// An id that no operation has.
+/// The text is not a valid operation id.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct NoSuchId;
 
@@ -57,13 +59,13 @@ impl FromStr for OperationId {
             ("resync", &[at, replica]) => Self::Resync { shard: shard(at)?, replica },
             _ => return Err(NoSuchId),
         };
-        // `add-00-+1` is another spelling, and would be another resource.
+        // Reject spellings such as `add-00-+1`, so that each operation has only one URL.
         if parsed.to_string() == id { Ok(parsed) } else { Err(NoSuchId) }
     }
 }
 
 impl OperationId {
-    /// The shard it is about, if one.
+    /// The affected shard, if any.
     pub(crate) const fn shard(&self) -> Option<ShardId> {
         match self {
             Self::Add { shard, .. } | Self::Replace { shard, .. } | Self::Resync { shard, .. } => {
@@ -75,10 +77,10 @@ impl OperationId {
 }
 
 impl Overview {
-    /// How an operation stands. `None`: there is no such shard or node, and never was.
+    /// Derives an operation's state. Returns `None` if its shard or node does not exist.
     ///
     /// # Errors
-    /// The shard it is about does not answer.
+    /// The operation's shard is unreachable.
     pub(crate) fn operation(&self, id: &OperationId) -> Result<Option<Operation>, CallError> {
         if let OperationId::Drain { node } = id {
             return Ok(self.nodes.contains_key(node).then(|| self.drain(node)));
@@ -96,7 +98,7 @@ impl Overview {
         }))
     }
 
-    /// Those under way, of the shards that answer.
+    /// The running operations of the reachable shards.
     pub(crate) fn running(&self) -> Vec<Operation> {
         let mut ids = Vec::new();
         for (shard, reply) in self.answering() {
@@ -197,7 +199,7 @@ impl Overview {
 
     fn drain(&self, node: &str) -> Operation {
         let shards = self.shards_of(node);
-        // What a shard that does not answer will do is not known, so it is still to be done.
+        // An unreachable shard counts as not drained, because its state is unknown.
         let open: Vec<String> =
             shards.iter().filter_map(|shard| self.still_on(node, *shard)).collect();
         let cordoned_somewhere =
@@ -228,7 +230,7 @@ impl Overview {
         }
     }
 
-    /// Why the node is not drained of the shard yet; `None` if it is.
+    /// Why `shard` keeps the node's drain from completing, or `None` if it does not.
     fn still_on(&self, node: &str, shard: ShardId) -> Option<String> {
         match self.shards.get(&shard)? {
             Err(_) => Some(format!("shard {shard} does not answer")),

@@ -1,4 +1,4 @@
-//! What shards and nodes say at one moment, and what that makes of the cluster.
+//! Collects the status of shards and nodes, and converts it into API resources.
 
 mod health;
 
@@ -21,27 +21,28 @@ use tokio::task::JoinSet;
 use crate::cluster::{CallError, Cluster};
 use crate::limits::SHARDS_AT_ONCE;
 
-/// What shards and nodes say at one moment.
+/// A snapshot of the status of shards and nodes.
 #[derive(Debug, Default)]
 pub(crate) struct Overview {
-    /// Each shard that was asked.
+    /// The reply of each queried shard.
     pub(crate) shards: BTreeMap<ShardId, Result<v1::GetShardReply, CallError>>,
-    /// The nodes that hold them, or are to, by name.
+    /// The nodes that host the queried shards or are configured for them, by name.
     pub(crate) nodes: BTreeMap<String, NodeView>,
-    /// The nodes that each shard asked is configured to be on.
+    /// The configured nodes of each queried shard.
     pub(crate) configured: BTreeMap<ShardId, Vec<String>>,
 }
 
-/// What a node says of itself.
+/// The result of querying one node.
 #[derive(Debug, Clone)]
 pub(crate) struct NodeView {
-    /// Where it was asked.
+    /// The address that was queried.
     pub(crate) grpc: String,
-    /// What it said, or why it said nothing.
+    /// The node's status, or why it is unreachable.
     pub(crate) answer: Result<v1::GetNodeReply, String>,
 }
 
-/// Runs `call` for each item, some at a time; the results are in the order of the items.
+/// Runs `call` for each item, at most [`SHARDS_AT_ONCE`] at a time. Results keep the order of the
+/// items.
 pub(crate) async fn each<I, T, C>(
     items: impl IntoIterator<Item = I>,
     call: impl Fn(I) -> C,
@@ -57,7 +58,7 @@ where
         while under_way.len() < SHARDS_AT_ONCE
             && let Some((place, item)) = items.next()
         {
-            // The panic goes on in the request that asked.
+            // A panic is resumed below, in the task of the request.
             let call = contained(carried(call(item)));
             under_way.spawn(async move { (place, call.await) });
         }
@@ -74,7 +75,7 @@ where
 }
 
 impl Overview {
-    /// Asks the shards, each for `time` at most, and not the nodes.
+    /// Queries only the shards, with the timeout `time` for each.
     pub(crate) async fn of_shards(
         cluster: &Cluster,
         shards: impl IntoIterator<Item = ShardId>,
@@ -91,7 +92,7 @@ impl Overview {
         Self { shards, nodes: BTreeMap::new(), configured }
     }
 
-    /// Asks the shards, and then the nodes that they are on.
+    /// Queries the shards and then their nodes.
     pub(crate) async fn of(
         cluster: &Cluster,
         shards: impl IntoIterator<Item = ShardId>,
@@ -116,12 +117,12 @@ impl Overview {
         overview
     }
 
-    /// Everything.
+    /// Queries all shards and nodes.
     pub(crate) async fn of_all(cluster: &Cluster, time: Duration) -> Self {
         Self::of(cluster, cluster.shards(), time).await
     }
 
-    /// Where the nodes of the shards are: as their members say, else as is configured.
+    /// The gRPC address of each node of the queried shards.
     fn addresses(&self, cluster: &Cluster) -> BTreeMap<String, String> {
         let config = cluster.config();
         let mut addresses = BTreeMap::new();
@@ -130,7 +131,7 @@ impl Overview {
             addresses.extend(node.map(|node| (name.clone(), node.addresses.grpc.to_string())));
         }
         let mut known = BTreeSet::new();
-        // Last a member's own word, of the shards that answer.
+        // Addresses from a shard's membership override the configured ones.
         for reply in self.shards.values().flatten() {
             for replica in members(reply).filter_map(|member| member.replica.as_ref()) {
                 let Some(at) = &replica.addresses else { continue };
@@ -139,7 +140,7 @@ impl Overview {
                 }
             }
         }
-        // Nodes that hold nothing yet are nodes, too, if everything is asked for.
+        // An overview of all shards also includes the nodes without replicas.
         if self.shards.len() == config.shard_count().get() as usize {
             for node in config.nodes() {
                 let grpc = || node.addresses.grpc.to_string();
@@ -149,18 +150,18 @@ impl Overview {
         addresses
     }
 
-    /// The shards that do not answer.
+    /// The unreachable shards.
     pub(crate) fn missing(&self) -> Vec<u32> {
         let missing = self.shards.iter().filter(|(_, reply)| reply.is_err());
         missing.map(|(shard, _)| shard.0).collect()
     }
 
-    /// The shards that answer.
+    /// The reachable shards and their replies.
     pub(crate) fn answering(&self) -> impl Iterator<Item = (ShardId, &v1::GetShardReply)> {
         self.shards.iter().filter_map(|(shard, reply)| Some((*shard, reply.as_ref().ok()?)))
     }
 
-    /// The shards that the node is on, as they say, or as is configured of those that do not.
+    /// The shards that `node` hosts. For unreachable shards, the configuration decides.
     pub(crate) fn shards_of(&self, node: &str) -> Vec<ShardId> {
         let on_it = |(shard, reply): &(&ShardId, &Result<v1::GetShardReply, CallError>)| {
             let configured = || self.configured.get(shard).is_some_and(|names| has(names, node));
@@ -172,7 +173,7 @@ impl Overview {
         self.shards.iter().filter(on_it).map(|(shard, _)| *shard).collect()
     }
 
-    /// How far the node's replica of the shard is with fetching data.
+    /// The resync progress of the node's replica of `shard`.
     pub(crate) fn resync(&self, node: &str, shard: ShardId) -> Option<Resync> {
         let reply = self.nodes.get(node)?.answer.as_ref().ok()?;
         let status = reply.shards.iter().find(|on_it| on_it.shard == shard.0)?.status.as_ref()?;
@@ -181,7 +182,7 @@ impl Overview {
         Some(Resync { bytes_done, bytes_total, seconds_left })
     }
 
-    /// The shard, if it answers.
+    /// The shard as an API resource. Returns `None` if the shard was not queried.
     pub(crate) fn shard(&self, shard: ShardId) -> Option<Result<Shard, CallError>> {
         Some(self.shards.get(&shard)?.as_ref().map(|r| self.view(shard, r)).map_err(Clone::clone))
     }
@@ -225,7 +226,7 @@ impl Overview {
         Member { replica, node, role, alive, lag, writable, resync }
     }
 
-    /// Whether each shard that was asked is well.
+    /// The health of each queried shard.
     pub(crate) fn health(&self) -> ClusterHealth {
         let shards = self.shards.iter().map(|(shard, reply)| match reply {
             Ok(reply) => {
@@ -242,7 +243,7 @@ impl Overview {
         ClusterHealth { status, shards }
     }
 
-    /// Whether each shard that was asked has a leader, whatever else it lacks.
+    /// Like [`health`](Self::health), but only checks that each shard has a reachable leader.
     pub(crate) fn leaders(&self) -> ClusterHealth {
         let shards: Vec<_> = self
             .shards
@@ -258,8 +259,8 @@ impl Overview {
         ClusterHealth { status, shards }
     }
 
-    /// Whether the node is cordoned: for each of its shards that answers, or for all shards that
-    /// answer if it has none.
+    /// Whether all reachable shards of the node have cordoned it. For a node without replicas, all
+    /// reachable shards count.
     pub(crate) fn is_cordoned(&self, node: &str) -> bool {
         let of_it = self.shards_of(node);
         let mut verdicts = self
@@ -270,7 +271,7 @@ impl Overview {
         verdicts.peek().is_some() && verdicts.all(|cordoned| cordoned)
     }
 
-    /// The node, if there is one of that name.
+    /// The node as an API resource, if it exists.
     pub(crate) fn node(&self, name: &str) -> Option<Node> {
         let NodeView { grpc, answer } = self.nodes.get(name)?;
         let said = answer.as_ref().ok();
@@ -289,7 +290,7 @@ impl Overview {
         })
     }
 
-    /// What a node holds: as the shards' leaders say, and as it says itself of other shards.
+    /// The replicas on a node. A leader's view takes precedence over the node's own report.
     fn replicas_on(&self, node: &str, said: Option<&v1::GetNodeReply>) -> Vec<NodeShard> {
         let mut replicas = BTreeMap::new();
         for on_it in said.iter().flat_map(|reply| &reply.shards) {
@@ -315,18 +316,16 @@ impl Overview {
     }
 }
 
-/// The shard's members.
 pub(crate) fn members(reply: &v1::GetShardReply) -> impl Iterator<Item = &v1::Member> {
     reply.members.iter().flat_map(|members| &members.members)
 }
 
-/// The member of this id.
 pub(crate) fn member(reply: &v1::GetShardReply, replica: u64) -> Option<&v1::Member> {
     let is_it = |member: &&v1::Member| member.replica.as_ref().is_some_and(|r| r.id == replica);
     members(reply).find(is_it)
 }
 
-/// The node that a member is on.
+/// The name of the node that hosts `member`.
 pub(crate) fn node_of(member: &v1::Member) -> &str {
     member.replica.as_ref().map_or("", |replica| &replica.node)
 }

@@ -1,8 +1,7 @@
-//! Lists over all shards, page by page.
+//! Pagination across shards.
 //!
-//! Every shard sorts its own; here they are merged. A page ends at a place in the common order, so
-//! that place is all that the next page needs to know: it is what the cursor holds, for all shards
-//! alike, and nothing has to be remembered in between.
+//! Each shard sorts its own items, and this module merges them. The cursor holds the sort key of a
+//! page's last item. That key is valid for all shards, so the server keeps no state between pages.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::future::Future;
@@ -16,17 +15,17 @@ use serde::de::DeserializeOwned;
 use crate::cluster::CallError;
 use crate::overview::each;
 
-/// Longest cursor that is looked at: a volume's longest name, escaped, and some.
+/// Maximum cursor length: the longest volume name after escaping, plus a margin.
 const CURSOR_BYTES_MAX: usize = 40_000;
 
-/// Puts a place in a list into a form that clients hand back and do not look into.
+/// Encodes a list position as an opaque cursor.
 pub(crate) fn cursor<P: Serialize>(place: &P) -> String {
-    // Places are made of numbers and text, and always have a JSON form.
+    // Serialization cannot fail, because positions hold only numbers and strings.
     let json = serde_json::to_vec(place).unwrap_or_default();
     URL_SAFE_NO_PAD.encode(json)
 }
 
-/// The place that a cursor stands for; `None` if it stands for none of this kind.
+/// Decodes a cursor. Returns `None` if it does not hold a valid `P`.
 pub(crate) fn place<P: DeserializeOwned>(cursor: &str) -> Option<P> {
     if cursor.len() > CURSOR_BYTES_MAX {
         return None;
@@ -34,34 +33,33 @@ pub(crate) fn place<P: DeserializeOwned>(cursor: &str) -> Option<P> {
     serde_json::from_slice(&URL_SAFE_NO_PAD.decode(cursor).ok()?).ok()
 }
 
-/// A part of a merged list.
+/// One page of a merged list.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Merged<T> {
     pub(crate) items: Vec<T>,
-    /// There is more behind the last one.
+    /// Whether more items follow this page.
     pub(crate) more: bool,
-    /// Shards that did not answer, and whose share is left out.
+    /// Unreachable shards, whose items are missing.
     pub(crate) missing: Vec<u32>,
 }
 
-/// What one shard has given and not yet been taken.
+/// The items fetched from one shard that are not merged yet.
 #[derive(Debug)]
 struct Source<T, P> {
     shard: ShardId,
     items: VecDeque<T>,
-    /// The shard has more behind the last item.
+    /// Whether the shard has more items to fetch.
     more: bool,
-    /// Where what comes next begins.
+    /// The key after which the next fetch starts.
     after: Option<P>,
 }
 
-/// The first `limit` items of all shards together behind `after`, in the order of their places.
+/// Returns the first `limit` items after the key `after`, merged from all shards in key order.
 ///
-/// `fetch` gives a shard's items behind a place, in order and at most so many, and whether there
-/// are more.
+/// `fetch(shard, after, limit)` returns a shard's next items in order, and whether more follow.
 ///
 /// # Errors
-/// What a shard refuses. One that does not answer is left out.
+/// A shard rejects the request. Unreachable shards are only listed in `missing`.
 pub(crate) async fn merge<T, P, C>(
     shards: Vec<ShardId>,
     limit: usize,
@@ -74,7 +72,7 @@ where
     P: Ord + Clone + Send + 'static,
     C: Future<Output = Result<(Vec<T>, bool), CallError>> + Send + 'static,
 {
-    // Of many shards each is asked for its fair share and some, and again if that was not enough.
+    // Fetch somewhat more than an even share from each shard, and fetch again if that runs out.
     let share = (limit / shards.len().max(1)) * 2 + 16;
     let share = u32::try_from(share.min(limit)).unwrap_or(u32::MAX);
     let source = |shard| Source { shard, items: VecDeque::new(), more: true, after: after.clone() };
@@ -93,7 +91,7 @@ where
             let source = &mut sources[index];
             match answer {
                 Ok((found, more)) => {
-                    // A shard that has more and gives nothing would be asked for ever.
+                    // Treat an empty batch as the end, to avoid an endless loop.
                     source.more = more && !found.is_empty();
                     source.after = found.last().map(&place).or_else(|| source.after.take());
                     source.items = found.into();
@@ -121,12 +119,11 @@ where
 }
 
 impl<T, P> Source<T, P> {
-    /// What comes next is not known yet.
+    /// Whether the shard's next item must be fetched before merging can continue.
     fn is_dry(&self) -> bool {
         self.items.is_empty() && self.more
     }
 
-    /// Nothing comes next.
     fn is_spent(&self) -> bool {
         self.items.is_empty() && !self.more
     }
@@ -136,7 +133,8 @@ impl<T, P> Source<T, P> {
 mod tests {
     use super::*;
 
-    /// Shard `n` of `count` has the numbers below 200 that leave `n`, and gives at most 7 at once.
+    /// A fake shard with the numbers below 200 for which `number % count == shard`. Returns at most
+    /// 7 per call.
     async fn numbers(shard: u32, count: u32, after: Option<u32>, limit: u32) -> (Vec<u32>, bool) {
         let from = after.map_or(0, |after| after + 1);
         let own = |number: &u32| number % count == shard;

@@ -1,5 +1,4 @@
-//! The program `nbd-control`: the control API. Two binaries are it: that of
-//! this crate, and `nbdctl` when it is called by that name.
+//! The entry point of `nbd-control`. `nbdctl` also runs it when invoked under that name.
 
 use std::process::ExitCode;
 
@@ -11,7 +10,7 @@ use nbd_service::{ClusterConfig, Failure, program};
 
 use crate::{Args, Config, ControlApi, StartError};
 
-/// Runs the program: parses its command line, serves until told to stop, and gives the exit code.
+/// Parses the command line, serves until stopped, and returns the exit code.
 pub fn main() -> ExitCode {
     match parse_args::<Args>() {
         Ok(args) => report(run(args)),
@@ -32,12 +31,12 @@ fn run(args: Args) -> Result<(), Failure> {
     program::run(log_format, |metrics| serve(config, metrics))
 }
 
-/// Runs until told to stop; told so again while it does, it ends at once.
+/// The first signal starts a graceful shutdown. A second signal exits immediately.
 async fn serve(config: Config, metrics: PrometheusHandle) -> Result<(), Failure> {
     let mut signals = StopSignals::install().context("watch for signals")?;
     let started = tokio::select! {
         started = ControlApi::start(config, metrics) => started,
-        // It may wait long for its address.
+        // Binding can wait a long time for the address, so a signal must interrupt it.
         _ = signals.next() => return Ok(()),
     };
     let control = match started {

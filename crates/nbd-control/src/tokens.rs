@@ -1,4 +1,4 @@
-//! Who may use the API: bearer tokens, from a file that is read again when it changes.
+//! Bearer tokens, from a file that is reloaded when it changes.
 
 use std::fmt;
 use std::fs;
@@ -16,20 +16,20 @@ use crate::limits::{TOKENS_INTERVAL, TOKENS_MAX};
 /// What a token allows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Role {
-    /// To look at everything.
+    /// Read-only access.
     Reader,
-    /// To change it, too.
+    /// Full access.
     Admin,
 }
 
-/// Whose token it is.
+/// The owner of a token.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Identity {
     pub(crate) name: String,
     pub(crate) role: Role,
 }
 
-/// The tokens of a file. Clones are the same.
+/// The tokens loaded from a file. Clones share their state.
 #[derive(Debug, Clone)]
 pub(crate) struct Tokens {
     inner: Arc<Inner>,
@@ -38,14 +38,14 @@ pub(crate) struct Tokens {
 #[derive(Debug)]
 struct Inner {
     path: PathBuf,
-    /// Locked to look one up or to put others in place, never across I/O.
+    /// The lock is never held across I/O.
     current: RwLock<Current>,
 }
 
 #[derive(Debug)]
 struct Current {
     entries: Arc<[Entry]>,
-    /// What the file looked like when it was read.
+    /// The version of the file that was last read.
     stamp: Option<Stamp>,
 }
 
@@ -54,7 +54,7 @@ struct Entry {
     token: String,
 }
 
-/// Tells one content of a file from another: when it was written, how long it is, which file it is.
+/// File metadata that reveals whether the content has changed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Stamp {
     modified: SystemTime,
@@ -62,38 +62,28 @@ struct Stamp {
     inode: u64,
 }
 
-/// A token file that cannot be used. What it says never holds a token.
+/// Why a token file is unusable. The messages never contain a token.
 #[derive(Debug, thiserror::Error)]
 pub enum TokenFileError {
-    /// It cannot be read.
     #[error("cannot read the token file {path}")]
     Read {
-        /// The file.
         path: PathBuf,
-        /// What the system said.
         #[source]
         source: std::io::Error,
     },
-    /// A line that is none.
     #[error("{path}:{line}: {problem}; a line is reader:NAME:TOKEN or admin:NAME:TOKEN")]
     Line {
-        /// The file.
         path: PathBuf,
-        /// The line's number, from 1.
+        /// Starts at 1.
         line: usize,
-        /// What is wrong with it.
         problem: &'static str,
     },
-    /// More than are looked through for each request.
     #[error("the token file {path} has more than {TOKENS_MAX} tokens")]
-    TooMany {
-        /// The file.
-        path: PathBuf,
-    },
+    TooMany { path: PathBuf },
 }
 
 impl fmt::Debug for Entry {
-    /// Without the token.
+    /// Omits the token.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Entry").field("identity", &self.identity).finish_non_exhaustive()
     }
@@ -107,7 +97,7 @@ impl Tokens {
     pub(crate) fn load(path: &Path) -> Result<Self, TokenFileError> {
         let before = stamp(path);
         let entries = read(path)?.into();
-        // Of a file that is being written it may be half: it is looked at again soon.
+        // If the file changed during the read, the content may be partial. `None` forces a reload.
         let stamp = before.filter(|before| stamp(path) == Some(*before));
         let current = RwLock::new(Current { entries, stamp });
         let tokens = Self { inner: Arc::new(Inner { path: path.to_owned(), current }) };
@@ -115,8 +105,8 @@ impl Tokens {
         Ok(tokens)
     }
 
-    /// Whose token it is. Takes as long for a wrong token as for a right one of the same length,
-    /// and whichever it is.
+    /// Finds the owner of `token`. To prevent timing attacks, the time does not depend on whether
+    /// or where a token of this length matches.
     pub(crate) fn find(&self, token: &str) -> Option<Identity> {
         let entries = Arc::clone(&self.inner.current.read().entries);
         let mut found = None;
@@ -128,8 +118,8 @@ impl Tokens {
         found.cloned()
     }
 
-    /// Looks at the file now and then, and takes over what has changed. A file that cannot be used
-    /// changes nothing.
+    /// Polls the file and reloads it after a change. If the file is unusable, the previous tokens
+    /// stay valid.
     pub(crate) async fn follow(self, stop: CancellationToken) {
         loop {
             tokio::select! {
@@ -137,7 +127,8 @@ impl Tokens {
                 () = tokio::time::sleep(TOKENS_INTERVAL) => {}
             }
             let tokens = self.clone();
-            // A file may be on a disk that hangs; requests go on with what is known.
+            // The disk may hang, so read on the blocking pool. Requests keep using the loaded
+            // tokens.
             if tokio::task::spawn_blocking(move || tokens.refresh()).await.is_err() {
                 error!("following the token file failed");
             }
@@ -154,16 +145,15 @@ impl Tokens {
         self.take_over(stamp, entries);
     }
 
-    /// Takes over what was read of the file, which looked like `stamp` before. If it has changed
-    /// since, what was read may be half of one content and half of another: that is left alone, and
-    /// the file looked at again soon.
+    /// Installs `entries` if the file still matches `stamp`, which was taken before the read.
+    /// Otherwise the read may have mixed two versions, and the next poll tries again.
     fn take_over(&self, stamp: Option<Stamp>, entries: Result<Vec<Entry>, TokenFileError>) {
         let path = &self.inner.path;
         if self::stamp(path) != stamp {
             return;
         }
         let mut current = self.inner.current.write();
-        // Also after a failure: each content is complained about once.
+        // Record the version after a failure too, so that each bad version is logged only once.
         current.stamp = stamp;
         match entries {
             Ok(entries) => {
@@ -189,7 +179,7 @@ impl Tokens {
     }
 }
 
-/// `None` if the file is not there (any more).
+/// Returns `None` if the file is missing or inaccessible.
 fn stamp(path: &Path) -> Option<Stamp> {
     use std::os::unix::fs::MetadataExt as _;
     let data = fs::metadata(path).ok()?;
@@ -210,7 +200,7 @@ fn read(path: &Path) -> Result<Vec<Entry>, TokenFileError> {
     Ok(entries)
 }
 
-/// The entries of a token file; blank lines and those that begin with `#` are none.
+/// Parses a token file, skipping blank lines and `#` comments.
 fn parse(text: &str) -> Result<Vec<Entry>, (usize, &'static str)> {
     let lines = (1..).zip(text.lines().map(str::trim));
     let lines = lines.filter(|(_, line)| !line.is_empty() && !line.starts_with('#'));

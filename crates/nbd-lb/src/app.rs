@@ -2,19 +2,18 @@
 //!
 //! ```text
 //!  task          ends when
-//!  listener      accepting ends: a drain begins, or another process has taken over
-//!  serving       shutdown begins; it starts listener and HTTP server again if the process that has
-//!                taken over is lost
-//!  adoption      the process before this one has no more clients to hand over, or shutdown begins
-//!  connections   the client leaves or is handed over; or shutdown begins, and what was received is
+//!  listener      a drain begins, or another process has taken over
+//!  serving       shutdown begins; restarts the listener and HTTP server if the successor is lost
+//!  adoption      the predecessor has no more clients to hand over, or shutdown begins
+//!  connections   the client leaves or is handed over; or shutdown begins and in-flight requests are
 //!                answered
 //!  readiness     each shard's leader was reached, or 10 s have passed, or shutdown begins
-//!  HTTP server   another process has taken over, or shutdown begins; answers are out
+//!  HTTP server   another process has taken over, or shutdown begins; pending responses are sent
 //!  finder        all of the above have ended (a task for each shard, and its followers)
 //! ```
 //!
-//! A stop has two steps: [`LoadBalancer::drain`] lets clients go on until they leave, and
-//! [`LoadBalancer::stop`] ends what is left.
+//! Stopping has two steps. [`LoadBalancer::drain`] waits for clients to disconnect, and
+//! [`LoadBalancer::stop`] closes the remaining connections.
 
 use std::io;
 use std::net::SocketAddr;
@@ -44,17 +43,17 @@ pub struct LoadBalancer {
     finder: Finder,
     readiness: Readiness,
     connections: Connections,
-    /// Cancelled once no earlier process hands connections over any more.
+    /// Cancelled once the predecessor has finished handing off connections.
     adopted: CancellationToken,
     drain_deadline: Duration,
     shutdown: Shutdown,
     shutdown_deadline: Duration,
     tracer: Tracer,
-    /// Cancelled when this process is told to stop, and accepts no more connections.
+    /// Cancelled when a drain begins. The process then accepts no more connections.
     draining: CancellationToken,
-    /// Whether it is this process that accepts them.
+    /// Whether this process or a successor accepts connections.
     standing: Arc<watch::Sender<Standing>>,
-    /// Cancelled when nobody asks for a leader any more.
+    /// Stops the finder when dropped, after all its users have ended.
     finder_stop: DropGuard,
 }
 
@@ -72,19 +71,19 @@ pub enum StartError {
         #[source]
         source: io::Error,
     },
-    /// One runs already, and this one cannot take over.
+    /// Taking over from the running load balancer failed.
     #[error(transparent)]
     Takeover(#[from] TakeoverError),
 }
 
 impl LoadBalancer {
-    /// Binds the sockets, starts to look for leaders and to serve clients. Returns at once;
-    /// `/readyz` tells when each shard's leader has been reached, or was looked for long enough.
-    /// Clients that attach before wait.
+    /// Binds the sockets, starts leader discovery, starts serving and returns immediately.
+    /// `/readyz` succeeds once every shard's leader is reached or a timeout passes. Clients that
+    /// attach earlier wait.
     ///
-    /// If it takes over from a running process, it first waits for the leaders, for a few seconds
-    /// at most, and returns once it accepts connections in that one's place. That one's clients
-    /// follow.
+    /// In a takeover, this function first waits a few seconds at most for the leaders. It returns
+    /// once this process accepts connections. The predecessor's clients are handed off in the
+    /// background.
     ///
     /// # Errors
     /// See [`StartError`]. Nothing is left running.
@@ -159,13 +158,11 @@ impl LoadBalancer {
         })
     }
 
-    /// Where NBD is served.
     #[must_use]
     pub const fn nbd_address(&self) -> SocketAddr {
         self.nbd
     }
 
-    /// Where HTTP is served.
     #[must_use]
     pub const fn http_address(&self) -> SocketAddr {
         self.http
@@ -177,24 +174,23 @@ impl LoadBalancer {
         &self.finder
     }
 
-    /// Whether each shard's leader has been reached since the start, or was looked for long enough.
+    /// Whether startup has reached every shard's leader or timed out, and no drain has begun.
     #[must_use]
     pub fn is_ready(&self) -> bool {
         self.readiness.is_ready()
     }
 
-    /// Connections there are now, in handshake or attached.
+    /// Number of open connections, including those in the handshake.
     #[must_use]
     pub fn connections(&self) -> usize {
         self.connections.count()
     }
 
-    /// Waits until another process serves in place of this one, and the clients that are left have
-    /// been handed over or have left; not longer than the drain deadline. It goes on if the other
-    /// process is lost and this one serves again.
+    /// Waits until a successor has taken over, and then until all clients are gone or the drain
+    /// deadline passes. The wait restarts if the successor is lost and this process serves again.
     pub async fn replaced(&self) {
         let mut standing = self.standing.subscribe();
-        // The sender lives as long as `self` does: both waits end well.
+        // Neither wait can fail, because `self` owns the sender.
         while standing.wait_for(|now| *now != Standing::Serving).await.is_ok() {
             tokio::select! {
                 () = self.emptied() => return,
@@ -203,20 +199,20 @@ impl LoadBalancer {
         }
     }
 
-    /// Accepts no more clients, is not ready any more, and waits until those there are have left or
-    /// were handed over; not longer than the drain deadline.
+    /// Stops accepting and fails `/readyz`. Then waits until all clients have disconnected or were
+    /// handed off, or until the drain deadline passes.
     pub async fn drain(&self) {
         self.readiness.drain();
         self.draining.cancel();
         self.emptied().await;
     }
 
-    /// Waits until there are no clients, not longer than the drain deadline.
+    /// Waits until no clients remain or the drain deadline passes.
     async fn emptied(&self) {
         let (clients, within) = (self.connections.count(), self.drain_deadline);
         info!(clients, ?within, "draining");
         let emptied = async {
-            // What an earlier process still hands over is handed on.
+            // Connections that are still arriving from the predecessor must be passed on too.
             self.adopted.cancelled().await;
             self.connections.none_left().await;
         };
@@ -229,8 +225,8 @@ impl LoadBalancer {
         }
     }
 
-    /// Stops: takes no more clients and requests, answers those received, within the configured
-    /// deadline, and ends the sessions.
+    /// Stops accepting connections and requests, answers in-flight requests within the shutdown
+    /// deadline, and closes the sessions.
     pub async fn stop(self) {
         self.readiness.drain();
         match self.shutdown.drain(self.shutdown_deadline).await {
@@ -242,12 +238,12 @@ impl LoadBalancer {
     }
 }
 
-/// What serves the volumes of all shards.
+/// Builds the front end for all shards.
 fn front(config: &Config, finder: &Finder, shutdown: &Shutdown) -> Front {
     let access = Arc::new(Access {
         cluster: config.cluster.name().clone(),
-        // Nobody else's, so that nobody ends the sessions of this process: those it leaves behind
-        // when it is killed expire, and those it hands over become their new owner's.
+        // The owner is random so that no other process closes this process's sessions. After a
+        // crash they expire. After a takeover they belong to the successor.
         owner: Owner { node: rand::random(), incarnation: 0 },
         name: Arc::clone(&config.name),
         links: Links::default(),
@@ -283,9 +279,8 @@ async fn leaders_reached(finder: &Finder) {
     }
 }
 
-/// Time in which to reach the leader of a shard; then the load balancer is ready without it. A
-/// shard that is down must not keep the clients of all others away. 10 s are enough for an election
-/// on a machine under load.
+/// How long readiness waits for a shard's leader. One failed shard must not block the clients of
+/// all other shards. 10 s is enough for an election on a loaded machine.
 const REACH_MAX: Duration = Duration::from_secs(10);
 
 /// Ready once the leader of every shard has been reached, or [`REACH_MAX`] has passed.

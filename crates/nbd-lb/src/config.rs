@@ -1,4 +1,4 @@
-//! Settings of one load balancer: parsed, checked and frozen before any socket opens.
+//! The load balancer's settings, which are parsed and validated before any socket opens.
 
 use std::fmt;
 use std::path::PathBuf;
@@ -11,7 +11,7 @@ use nbd_front::{InvalidDefaultSize, VolumesConfig};
 use nbd_service::trace::{self, InvalidTrace};
 use nbd_service::{ByteSize, ClusterConfig, HostPort, HumanDuration, LogFormat};
 
-/// Command line of `nbd-lb`. Each flag can also be given by the environment variable named.
+/// Command line of `nbd-lb`. Flags can also be set through the listed environment variables.
 #[derive(Debug, Clone, Parser)]
 #[command(
     name = "nbd-lb",
@@ -23,55 +23,53 @@ use nbd_service::{ByteSize, ClusterConfig, HostPort, HumanDuration, LogFormat};
                   Any number of load balancers may run."
 )]
 pub struct Args {
-    /// The cluster file. Without it the cluster is taken from NBD_SHARDS.
+    /// The cluster file. If omitted, the cluster is read from NBD_SHARDS.
     #[arg(long, env = "NBD_CLUSTER_FILE", value_name = "FILE")]
     pub cluster: Option<PathBuf>,
 
-    /// Name of this load balancer, by which the control API says through whom a client is attached:
-    /// 1 to 255 bytes without control characters. Default: the host's name.
+    /// Name of this load balancer in the control API's session list: 1 to 255 bytes without control
+    /// characters. Default: the host name.
     #[arg(long, env = "NBD_LB_NAME", value_name = "NAME")]
     pub name: Option<String>,
 
-    /// Where NBD clients attach.
+    /// Listen address for NBD clients.
     #[arg(long, env = "NBD_LB_NBD", default_value = "0.0.0.0:10809", value_name = "ADDR")]
     pub nbd: HostPort,
 
-    /// Where health and metrics are served.
+    /// Listen address for health checks and metrics.
     #[arg(long, env = "NBD_LB_HTTP", default_value = "0.0.0.0:8080", value_name = "ADDR")]
     pub http: HostPort,
 
-    /// How connections are carried. With `replay` requests are kept until they are answered, and
-    /// sent again to the next leader: a client sees a pause when a replica is lost. With `splice`
-    /// bytes are moved between client and replica within the kernel, for less CPU: a client is
-    /// disconnected when its replica is lost, and has to attach anew by itself.
+    /// How to forward connections. `replay` keeps unanswered requests and resends them to the next
+    /// leader, so clients only pause when a replica fails. `splice` copies bytes in the kernel and
+    /// uses less CPU, but clients must reconnect when their replica fails.
     #[arg(long, env = "NBD_LB_MODE", default_value = "replay", value_name = "replay|splice")]
     pub mode: Mode,
 
-    /// Connections served at the same time. Minimum 1.
+    /// Maximum number of client connections. Minimum 1.
     #[arg(long, env = "NBD_CONNECTIONS_MAX", default_value_t = 4096, value_name = "N",
           value_parser = clap::value_parser!(u32).range(1..))]
     pub connections_max: u32,
 
-    /// Bytes of requests that all connections together may hold. Past it no further request is read
-    /// until others are answered. From 64MiB to 4GiB.
+    /// Memory limit for the in-flight requests of all connections. At the limit, no request is read
+    /// until others complete. From 64MiB to 4GiB.
     #[arg(long, env = "NBD_REQUEST_BYTES_MAX", default_value = "96MiB", value_name = "SIZE")]
     pub request_bytes_max: ByteSize,
 
-    /// Unix socket for taking over from a running load balancer: a new one that finds it there
-    /// gets its listening sockets and its clients, which notice nothing, and the other one ends.
-    /// Without it, none is found. Put it into a directory that only this user can write to.
+    /// Unix socket for takeovers. A new load balancer receives the listening sockets and clients of
+    /// the one running at this path, which then exits. Clients stay connected. If omitted,
+    /// takeovers are disabled. Use a directory that only this user can write to.
     #[arg(long, env = "NBD_LB_TAKEOVER", value_name = "PATH")]
     pub takeover: Option<PathBuf>,
 
-    /// How long attached clients are served on after SIGTERM, or after a takeover those that could
-    /// not be handed over. New ones are not accepted meanwhile, and /readyz says so. Together with
-    /// --shutdown-deadline it should be less than what a supervisor waits before it kills
-    /// (Kubernetes: 30s). From 0s to 24h.
+    /// How long to keep serving clients after SIGTERM, or clients that a takeover could not hand
+    /// off. While draining, the process accepts no connections and is not ready (/readyz). This
+    /// time plus --shutdown-deadline should be below the supervisor's grace period (Kubernetes:
+    /// 30s). From 0s to 24h.
     #[arg(long, env = "NBD_LB_DRAIN_DEADLINE", default_value = "15s", value_name = "TIME")]
     pub drain_deadline: HumanDuration,
 
-    /// How long a process that ends its clients' connections waits for what is under way to be
-    /// answered. From 0s to 1h.
+    /// How long shutdown waits for in-flight requests. From 0s to 1h.
     #[arg(long, env = "NBD_SHUTDOWN_DEADLINE", default_value = "10s", value_name = "TIME")]
     pub shutdown_deadline: HumanDuration,
 
@@ -79,17 +77,17 @@ pub struct Args {
     #[arg(long, env = "NBD_LOG_FORMAT", default_value = "text", value_name = "text|json")]
     pub log_format: LogFormat,
 
-    /// Check the configuration, print what would be used, and exit.
+    /// Validate the configuration, print the effective settings, and exit.
     #[arg(long)]
     pub check_config: bool,
 }
 
-/// How a client's connection is carried.
+/// How a client's connection is forwarded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 pub enum Mode {
-    /// Requests are kept until they are answered, and sent again to the next leader.
+    /// Keep unanswered requests and resend them to the next leader.
     Replay,
-    /// Bytes are moved within the kernel; the client reconnects by itself.
+    /// Copy bytes in the kernel; clients must reconnect after a replica fails.
     Splice,
 }
 
@@ -102,13 +100,11 @@ impl fmt::Display for Mode {
     }
 }
 
-/// What `--request-bytes-max` may be: the largest request must fit.
+/// The valid range of `--request-bytes-max`. The largest request must fit.
 const REQUEST_BYTES: std::ops::Range<u64> = 64 << 20..4 << 30;
 
-/// Longest that a stopping process may be told to wait.
 const SHUTDOWN_DEADLINE_MAX: Duration = Duration::from_secs(3600);
 
-/// Longest that clients may be served on by a process that is to stop.
 const DRAIN_DEADLINE_MAX: Duration = Duration::from_secs(24 * 3600);
 
 /// The name of the machine, or of the container.
@@ -117,7 +113,7 @@ fn host_name() -> String {
     if name.is_empty() { "nbd-lb".to_owned() } else { name }
 }
 
-/// Checked settings of one load balancer.
+/// Validated settings of one load balancer.
 #[derive(Debug, Clone)]
 pub struct Config {
     pub(crate) cluster: ClusterConfig,
@@ -134,42 +130,33 @@ pub struct Config {
     pub(crate) trace: trace::Settings,
 }
 
-/// A setting that cannot be used.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum InvalidConfig {
-    /// A name that cannot be shown.
     #[error("--name has {0} bytes, or a control character: allowed are 1 to 255 bytes without")]
     Name(usize),
-    /// One address for two listeners.
     #[error("--nbd and --http are both {0}: give them different addresses")]
     SameAddress(HostPort),
-    /// A bound of the bytes held that is out of its range.
     #[error("--request-bytes-max is {0}: allowed is 64MiB to below 4GiB")]
     RequestBytes(ByteSize),
-    /// A size that no volume can have.
     #[error(transparent)]
     DefaultSize(#[from] InvalidDefaultSize),
-    /// A setting of traces that makes no sense.
     #[error(transparent)]
     Trace(#[from] InvalidTrace),
-    /// A time out of its range.
     #[error("{name} is {value}: allowed is {allowed}")]
     TimeOutOfRange {
         /// The flag.
         name: &'static str,
-        /// What was given.
         value: HumanDuration,
-        /// What may be given.
         allowed: &'static str,
     },
 }
 
 impl Config {
-    /// Checks the settings against each other. Where `args` say the cluster is has been looked at
-    /// already: `cluster` is what was found.
+    /// Validates the settings. The caller has already loaded `cluster`, so `args.cluster` is
+    /// ignored.
     ///
     /// # Errors
-    /// The first rule that is broken.
+    /// The first invalid setting.
     pub fn new(cluster: ClusterConfig, args: Args) -> Result<Self, InvalidConfig> {
         let Args { name, nbd, http, mode, connections_max, request_bytes_max, .. } = args;
         let Args { takeover, drain_deadline, shutdown_deadline, .. } = args;
@@ -211,11 +198,10 @@ impl Config {
         })
     }
 
-    /// Whether the variables for traces make sense, for `--check-config`. A service starts all the
-    /// same.
+    /// Validates the trace variables, for `--check-config`. A normal start only warns about them.
     ///
     /// # Errors
-    /// The first one that does not.
+    /// The first invalid variable.
     pub fn check_traces(&self) -> Result<(), InvalidConfig> {
         Ok(self.trace.check()?)
     }
@@ -227,8 +213,7 @@ impl Config {
     }
 }
 
-/// What would be used, for people: the cluster as a `cluster.toml`, then this process's own
-/// settings.
+/// The output of `--check-config`: the cluster as a `cluster.toml`, then this process's settings.
 impl fmt::Display for Config {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { cluster, name, nbd, http, mode, shutdown_deadline, .. } = self;

@@ -1,9 +1,8 @@
 //! `/health`: whether the leader of each shard can be reached.
 //!
-//! A leader that is reached says so over a stream that lasts. A node that freezes or is cut off
-//! loses its stream within about two seconds, and a leader that loses its majority steps down
-//! within three election timeouts: so a 200 tells of the last seconds, and asking costs the nodes
-//! nothing.
+//! Leaders report their status over long-lived streams, so a health check puts no load on the
+//! nodes. The result can be a few seconds old. A frozen or partitioned node loses its stream within
+//! about two seconds. A leader without a majority steps down within three election timeouts.
 
 use std::sync::Arc;
 
@@ -25,18 +24,17 @@ struct Report {
     shards: Vec<ShardHealth>,
 }
 
-/// One shard's part of the answer.
 #[derive(Debug, Serialize)]
 struct ShardHealth {
     shard: u32,
     term: u64,
-    /// The node that leads, as far as is known.
+    /// The node of the last known leader.
     leader: Option<String>,
-    /// Where it is, as host:port.
+    /// The leader's gRPC address, as `host:port`.
     grpc: Option<String>,
-    /// Addresses at which nodes of the shard are looked for, ...
+    /// Number of known node addresses for the shard.
     contacts: usize,
-    /// ... and those of them that answer.
+    /// Number of contacts with an open stream.
     answering: usize,
     #[serde(skip_serializing_if = "Option::is_none")]
     error: Option<String>,
@@ -68,7 +66,7 @@ impl ShardHealth {
     }
 }
 
-/// What is known of why a leader is not reached.
+/// Explains why the leader is unreachable.
 fn why(status: &ShardStatus) -> String {
     match &status.route.leader {
         _ if status.streams == 0 => {

@@ -1,30 +1,31 @@
-//! The load balancer: one address for all volumes, whoever leads their shards.
+//! The load balancer: one address for all volumes, regardless of which nodes lead their shards.
 //!
-//! It keeps nothing on disk and decides nothing: any number of them run side by side, and all send
-//! a name to the same shard. What it serves NBD with is [`nbd_front`], as the replicas do; what is
-//! its own is to follow the leaders from outside, with a [`Finder`].
+//! Load balancers store nothing on disk. Any number can run side by side, and all map a volume name
+//! to the same shard. Like the replicas, they serve NBD with [`nbd_front`]. They track the leaders
+//! remotely with a [`Finder`].
 //!
 //! ```text
-//!  NBD client ──▶ nbd-front ═══ session (gRPC stream) ═══▶ nbd-replica that leads the shard
+//!  NBD client ──▶ nbd-front ═══════ relay (TCP) ════════▶ nbd-replica that leads the shard
 //!                     ▲
 //!                     │ Route (watch)
 //!                  Finder ◀══ShardView (gRPC stream)══ nbd-replica, each of them
 //! ```
 //!
-//! A client's requests are kept until they are answered. When the leader is lost or moves, its
-//! session is resumed at the next one: what was applied is answered, the rest is sent again, in
-//! order. With no majority the client waits. It sees neither an error nor a disconnect.
+//! In mode `replay`, the load balancer keeps each request until it is answered. After a leader
+//! change, it resumes the session at the new leader and resends the unanswered requests in order.
+//! None is applied twice. Without a majority, the client waits and sees neither an error nor a
+//! disconnect.
 //!
-//! That is mode `replay`. In mode `splice` the client's bytes are moved, within the kernel, to the
-//! NBD server of a replica, at best the leader's, and back: for clients that attach anew by
-//! themselves when their replica is lost.
+//! In mode `splice`, the kernel copies bytes between the client and the NBD server of a replica,
+//! preferably the leader. This mode suits clients that reconnect when their replica fails.
 //!
-//! - [`config`]: settings, checked before any socket opens.
-//! - [`app`]: starts and stops everything; who ends when is drawn there.
-//! - [`takeover`]: a new process in the place of a running one, clients and all. `sockets`: the
-//!   listening ones, bound or taken over. `serving`: whose turn it is.
-//! - `http`: `/health`. `metrics`: what is counted.
-//! - [`program`]: the whole as a process.
+//! - [`config`]: settings, validated before any socket opens.
+//! - [`app`]: startup and shutdown, with a table of task lifetimes.
+//! - [`takeover`]: replaces a running process without disconnecting clients.
+//! - `sockets`: binds or inherits the listening sockets.
+//! - `serving`: switches between accepting clients and handing them off.
+//! - `http`, `metrics`: `/health` and Prometheus metrics.
+//! - [`program`]: the entry point and signal handling.
 
 pub mod app;
 pub mod config;

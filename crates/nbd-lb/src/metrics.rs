@@ -1,19 +1,19 @@
-//! The metrics of a load balancer, in Prometheus's terms, always on.
+//! The Prometheus metrics of a load balancer, which are always enabled.
 //!
 //! | name | labels | meaning |
 //! | --- | --- | --- |
-//! | `lb_shard_reached` | `shard` | 1 while the shard's leader itself says that it can be asked, else 0 |
+//! | `lb_shard_reached` | `shard` | 1 while the leader reports that it is available, else 0 |
 //! | `lb_shard_term` | `shard` | term of the route |
-//! | `lb_shard_contacts` | `shard` | addresses at which nodes of the shard are looked for |
-//! | `lb_shard_streams` | `shard` | of them, those that a stream is open from |
-//! | `lb_route_changes_total` | `shard` | times that the route led to another leader |
+//! | `lb_shard_contacts` | `shard` | known node addresses for the shard |
+//! | `lb_shard_streams` | `shard` | contacts with an open stream |
+//! | `lb_route_changes_total` | `shard` | route changes to another leader |
 
 use metrics::{Counter, Gauge, counter, describe_counter, describe_gauge, gauge};
 use nbd_front::ShardStatus;
 use nbd_front::finder::Observer;
 use nbd_model::ShardId;
 
-/// Says what each metric means.
+/// Registers the help texts.
 pub(crate) fn describe() {
     for (name, help) in [
         ("lb_shard_reached", "1 while the shard's leader says that it can be asked, else 0."),
@@ -26,7 +26,6 @@ pub(crate) fn describe() {
     describe_counter!("lb_route_changes_total", "Times that the route led to another leader.");
 }
 
-/// Of one shard.
 pub(crate) struct ShardMetrics {
     reached: Gauge,
     term: Gauge,

@@ -1,5 +1,4 @@
-//! The program `nbd-lb`: the load balancer. Two binaries are it: that of
-//! this crate, and `nbdctl` when it is called by that name.
+//! The entry point of `nbd-lb`. `nbdctl` also runs it when invoked under that name.
 
 use std::process::ExitCode;
 
@@ -11,7 +10,7 @@ use nbd_service::{ClusterConfig, Failure, program};
 
 use crate::{Args, Config, LoadBalancer};
 
-/// Runs the program: parses its command line, serves until told to stop, and gives the exit code.
+/// Parses the command line, serves until stopped, and returns the exit code.
 pub fn main() -> ExitCode {
     match parse_args::<Args>() {
         Ok(args) => report(run(args)),
@@ -31,8 +30,8 @@ fn run(args: Args) -> Result<(), Failure> {
     program::run(log_format, |metrics| serve(config, metrics))
 }
 
-/// Runs until told to stop, or until another process has taken over. The first signal lets clients
-/// go on for a while, the second does not.
+/// Runs until a signal arrives or a successor has taken over. The first signal starts a drain. A
+/// second signal exits immediately.
 async fn serve(config: Config, metrics: PrometheusHandle) -> Result<(), Failure> {
     let mut signals = StopSignals::install().context("watch for signals")?;
     let balancer = tokio::select! {

@@ -1,18 +1,19 @@
-//! Who accepts clients, from one process to the next and back.
+//! Switches this process between accepting clients and handing them off to a successor.
 //!
 //! ```text
-//!            a successor says Take            clients are gone, or the drain deadline has passed
-//!  Serving ──────────────────────▶ Replaced ─────────────────────────────────────────▶ the end
+//!            a successor sends Take           clients are gone, or the drain deadline has passed
+//!  Serving ──────────────────────▶ Replaced ─────────────────────────────────────────▶ exit
 //!     ▲                              │   ▲
-//!     │ nobody serves: this process  │   │ another one serves: it gets the clients that are left
+//!     │ no other process serves      │   │ another process serves and gets the remaining clients
 //!     └────────────── the successor is lost
 //! ```
 //!
-//! A successor can die right after it has taken over, while this process still has clients. Then
-//! this one looks who is at the takeover socket. If nobody is, it takes its ports back and serves
-//! as before, so that the next successor finds it, and with it the clients. The ports decide if
-//! several processes try this at the same time: one gets them, and the others bring their clients
-//! there.
+//! A successor can die right after a takeover, while this process still has clients. This process
+//! then probes the takeover socket. If nothing listens there, it binds its ports again and resumes
+//! serving, so that the next successor finds it and its clients.
+//!
+//! If several processes try this at once, only one can bind the ports. The others hand off their
+//! clients to that process.
 
 use std::io;
 use std::net::SocketAddr;
@@ -31,41 +32,42 @@ use tracing::{info, warn};
 
 use crate::takeover::{self, Handed, Identity, Predecessor, Standing, Successor};
 
-/// Wait before a process that has clients left looks again who serves. Short beside the time that a
-/// supervisor takes to start the next one. It doubles each time, ...
+/// Initial delay between searches for a serving process, doubled after each attempt. It is short
+/// compared with the time that a supervisor needs to start a process.
 const LOOK_AGAIN: Duration = Duration::from_millis(100);
 
-/// ... up to this: another process may serve, and refuse clients for as long as it lives.
+/// Maximum delay between searches. The serving process may refuse the clients for its whole
+/// lifetime.
 const LOOK_AGAIN_MAX: Duration = Duration::from_secs(2);
 
-/// Sockets that listen.
+/// The listening sockets.
 #[derive(Debug)]
 pub(crate) struct Sockets {
     pub(crate) nbd: TcpListener,
     pub(crate) http: TcpListener,
-    /// Where the next process is awaited, if one may come.
+    /// The socket that successors connect to. `None` if takeovers are disabled.
     pub(crate) takeover: Option<UnixListener>,
 }
 
-/// Serves clients and HTTP, as long as it is this process's turn.
+/// Serves NBD and HTTP whenever this process owns the listening sockets.
 pub(crate) struct Serving {
     pub(crate) front: Arc<Front>,
     pub(crate) connections: Connections,
     pub(crate) adopter: Adopter,
     pub(crate) router: Router,
     pub(crate) identity: Identity,
-    /// Where processes find each other.
+    /// The path of the takeover socket.
     pub(crate) path: Option<PathBuf>,
     pub(crate) addresses: [SocketAddr; 2],
     pub(crate) readiness: Readiness,
     pub(crate) standing: Arc<watch::Sender<Standing>>,
-    /// Cancelled when this process is told to stop: it accepts no more clients.
+    /// Cancelled when a drain begins. The process then accepts no more connections.
     pub(crate) draining: CancellationToken,
     pub(crate) shutdown: Shutdown,
 }
 
 impl Serving {
-    /// Runs until the process stops, or nobody can take over from it.
+    /// Runs until shutdown. If takeovers are disabled, returns after starting the servers.
     pub(crate) async fn run(self, mut sockets: Sockets) {
         while let Some(successor) = self.serve(sockets).await {
             info!("another load balancer has taken over");
@@ -78,7 +80,8 @@ impl Serving {
         }
     }
 
-    /// Serves until another process has taken over. `None`: none will.
+    /// Starts the servers and waits for a successor. Returns `None` on shutdown or if no takeover
+    /// is possible.
     async fn serve(&self, sockets: Sockets) -> Option<Successor> {
         let Sockets { nbd, http, takeover } = sockets;
         let predecessor = takeover.map(|takeover| {
@@ -88,7 +91,7 @@ impl Serving {
             let sockets = (takeover, &nbd, &http);
             Predecessor::new(sockets, identity, adopter, standing, draining, shutdown)
         });
-        // The process before may have given its place away by now: somebody must serve.
+        // Serve despite an error, because the previous process may already have stopped accepting.
         let predecessor = predecessor.transpose().unwrap_or_else(|error| {
             warn!(%error, "no other load balancer can take over from this one");
             None
@@ -114,15 +117,16 @@ impl Serving {
         Some(successor)
     }
 
-    /// Hands clients over, to whoever serves. Gives the sockets if nobody does any more, and `None`
-    /// when the process stops.
+    /// Hands off clients to the serving process. Returns newly bound sockets if no other process
+    /// serves any more, or `None` on shutdown.
     async fn leave(&self, mut successor: Successor) -> Option<Sockets> {
         let handover = self.front.handover();
         loop {
             match successor.hand_over(&handover, &self.shutdown).await {
                 Handed::Stopped => return None,
                 Handed::Lost => {}
-                // Then so is this one, and the next process finds it all the same.
+                // The stop request applies to this process too. A later successor can still find
+                // it.
                 Handed::ToldToStop => {
                     self.readiness.drain();
                     self.draining.cancel();
@@ -138,7 +142,7 @@ impl Serving {
         }
     }
 
-    /// Looks who serves until that is known. `None`: this process stops.
+    /// Retries until a successor is found or the ports are bound again. Returns `None` on shutdown.
     async fn search(&self) -> Option<Found> {
         let mut wait = LOOK_AGAIN;
         loop {
@@ -148,7 +152,7 @@ impl Serving {
             };
             match found {
                 Ok(found) => return Some(found),
-                // Said once. Before, another process may be about to listen.
+                // Warn only once, and not early: another process may be about to listen.
                 Err(reason) if wait < LOOK_AGAIN_MAX && 2 * wait >= LOOK_AGAIN_MAX => {
                     let clients = self.connections.count();
                     warn!(clients, %reason, "no other load balancer takes the clients: they stay");
@@ -162,14 +166,14 @@ impl Serving {
         }
     }
 
-    /// Looks who serves. If it is nobody, this process listens.
+    /// Offers the clients to the serving process. If there is none, binds the ports again.
     async fn look(&self) -> anyhow::Result<Found> {
         let Some(path) = &self.path else { std::future::pending().await };
         if let Some(successor) = takeover::offer_clients(path, &self.identity).await? {
             return Ok(Found::Another(successor));
         }
         let [nbd, http] = self.addresses;
-        // In the order in which a new process does: who has the first gets the second.
+        // Bind in the same order as a new process, so that one process gets both ports.
         let http = listen("HTTP", http).await?;
         let nbd = listen("NBD", nbd).await?;
         let takeover = Some(takeover::listen(path)?);
@@ -177,10 +181,10 @@ impl Serving {
     }
 }
 
-/// Who serves when a successor is lost.
+/// The result of searching for a serving process after the successor was lost.
 enum Found {
     Another(Successor),
-    /// So this process does, with these sockets.
+    /// No other process serves, so this process has bound the sockets again.
     Nobody(Sockets),
 }
 

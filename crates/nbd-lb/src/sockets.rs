@@ -1,4 +1,4 @@
-//! The listening sockets: bound anew, or those of a process that runs already.
+//! Binds the listening sockets, or inherits them from a running load balancer.
 
 use std::future::Future;
 use std::io;
@@ -13,11 +13,11 @@ use crate::config::Config;
 use crate::takeover::channel::Channel;
 use crate::takeover::{self, Identity, Running, Succession, TakeoverError};
 
-/// Time for which ports may be taken although nobody is at the takeover socket. A process that
-/// takes them back, because its successor is lost, listens there a moment later.
+/// How long to retry if the ports are in use but nothing listens on the takeover socket. A process
+/// that lost its successor binds the ports first, and the takeover socket shortly after.
 const SETTLE_MAX: Duration = Duration::from_secs(2);
 
-/// Wait before the next look at them.
+/// Delay between attempts to bind the ports.
 const LOOK_AGAIN: Duration = Duration::from_millis(50);
 
 /// A socket that listens.
@@ -27,27 +27,27 @@ pub(crate) struct Bound {
     pub(crate) address: SocketAddr,
 }
 
-/// How this process comes by its sockets.
+/// Where this process gets its listening sockets from.
 #[derive(Debug)]
 pub(crate) enum Origin {
-    /// Nobody else has them.
+    /// This process bound the sockets.
     Own { nbd: Bound, http: Bound },
-    /// Another process does, and serves on until it is replaced.
+    /// Another process owns the sockets and serves until it is replaced.
     Another(Running),
 }
 
-/// The sockets of a process that accepts from them, and nobody else.
+/// Listening sockets from which only this process accepts connections.
 #[derive(Debug)]
 pub(crate) struct Found {
     pub(crate) nbd: Bound,
     pub(crate) http: Bound,
-    /// Where the next process is awaited, if one may come.
+    /// The socket that successors connect to. `None` if takeovers are disabled.
     pub(crate) takeover: Option<UnixListener>,
-    /// The process before this one, with clients to hand over.
+    /// The channel on which the predecessor hands off its clients.
     pub(crate) before: Option<Channel>,
 }
 
-/// Looks for a process that runs already, and binds the sockets if there is none.
+/// Connects to the running load balancer, or binds the sockets if there is none.
 pub(crate) async fn find(config: &Config, identity: &Identity) -> Result<Origin, StartError> {
     let began = Instant::now();
     loop {
@@ -78,8 +78,8 @@ async fn bind(config: &Config) -> Result<Origin, StartError> {
 }
 
 impl Origin {
-    /// Makes the sockets this process's own: at once if they are, else once it is `ready` and has
-    /// replaced the other.
+    /// Takes exclusive ownership of the sockets. If another process owns them, waits for `ready`
+    /// and then replaces that process.
     pub(crate) async fn settle(
         self,
         config: &Config,
@@ -103,7 +103,8 @@ impl Origin {
     }
 }
 
-/// Listens for the next process, the one before being gone; unless it is not.
+/// Binds the takeover socket after the predecessor disconnected. Fails if a process still listens
+/// there.
 async fn anew(config: &Config, identity: &Identity) -> Result<Option<UnixListener>, TakeoverError> {
     let Some(path) = &config.takeover else { return Ok(None) };
     match takeover::find(path, identity).await? {
@@ -119,8 +120,8 @@ impl Bound {
     }
 }
 
-/// Whether a running process listens where this one is to. (Hosts are not compared: one has many
-/// names.)
+/// Checks that the running process listens on the configured port. Hosts are not compared, because
+/// one host can have many names.
 fn same_port(
     what: &'static str,
     running: &TcpListener,

@@ -1,54 +1,54 @@
-//! A new load balancer in the place of a running one: no connection is refused, no client notices.
+//! Replaces a running load balancer without refusing connections or disconnecting clients.
 //!
-//! The running one listens at a Unix socket (`--takeover`). A new one that finds it there:
+//! The running process listens on a Unix socket (`--takeover`). A new process connects to it:
 //!
 //! ```text
 //!  new                                    running
-//!   │ ── Hello: cluster, shards ───────────▶ │   who it is: same user, version and cluster
+//!   │ ── Hello: cluster, shards ───────────▶ │   user, version and cluster must match
 //!   │ ◀─────────── Listeners: NBD, HTTP ──── │   both hold the listening sockets now
-//!   │ (reaches the leader of every shard)    │   serves on
-//!   │ ── Take: what it can take ───────────▶ │
-//!   │ ◀── Yours: the Unix socket itself ──── │   from here on the new one accepts; it does not
+//!   │ (reaches the leader of every shard)    │   keeps serving
+//!   │ ── Take: capabilities ───────────────▶ │
+//!   │ ◀── Yours: the Unix socket itself ──── │   from now on only the new process accepts
 //!   │                                        │
 //!   │ ◀─────────── Session: state, client ── │   for each attached client, between two requests
 //!   │ ── Taken, or Kept ───────────────────▶ │   (see nbd-front, handover)
-//!   │ ◀─ Spliced: state, client, replica ─── │   or, if its bytes are moved, between two moves
+//!   │ ◀─ Spliced: state, client, replica ─── │   for each spliced client, between two copies
 //!   │ ── Taken, or Kept ───────────────────▶ │
-//!   │ ◀──────────────────── end of stream ── │   it has no clients any more, or its time is up
+//!   │ ◀──────────────────── end of stream ── │   no clients remain, or the deadline has passed
 //! ```
 //!
-//! Listening sockets stay open throughout, and with them what waits in their backlogs. If the new
-//! one dies before `Take`, nothing has changed. If the running one dies before `Yours`, the new one
-//! holds the listening sockets alone, and begins.
+//! The listening sockets stay open throughout, so connections in their backlogs survive. If the new
+//! process dies before `Take`, nothing changes. If the old process dies before `Yours`, the new
+//! process owns the listening sockets and starts serving.
 //!
-//! If the new one dies after `Yours`, the running one may have clients left. It sees the end of the
-//! stream, and looks who is at the Unix socket now (`serving.rs`). If nobody is, it listens again,
-//! and the next process finds it. If somebody is, it brings its clients there:
+//! If the new process dies after `Yours`, the old process may still have clients. It sees the end
+//! of the stream and probes the Unix socket (`serving.rs`). If nothing listens there, the old
+//! process listens again. Otherwise it hands off its clients to the listening process:
 //!
 //! ```text
 //!  with clients left                     serving
 //!   │ ── Clients: cluster, shards ─────────▶ │
-//!   │ ◀─────────── Take: what it can take ── │
+//!   │ ◀─────────── Take: capabilities ────── │
 //!   │ ── Session, or Spliced ──────────────▶ │   and so on, as above
 //! ```
 //!
-//! **Versions.** The bytes of a message stay as they are. What is new travels where older versions
-//! do not look (the body of `Take`), or in messages that are sent only to those who know them. An
-//! older version closes the connection when `Clients` comes; it is then asked again.
+//! **Versions.** Existing messages never change. New data goes where older versions ignore it (the
+//! body of `Take`), or into messages sent only to peers that support them. An older version closes
+//! the connection on `Clients`, and the sender retries later.
 //!
-//! **Whose a client is** is decided by one thing: whether `Taken` has reached the running one's
-//! receive queue. The new one touches a client only after it has sent `Taken` with success. The
-//! running one, when no answer comes in time or the stream breaks, shuts its end down first, from
-//! which moment nothing more can arrive, and then looks at what has arrived: if there is no
-//! `Taken`, the client is its own, for good.
+//! **Ownership.** A client belongs to the new process once `Taken` is in the old process's receive
+//! queue. The new process touches a client only after sending `Taken` successfully. After a timeout
+//! or a stream error, the old process first shuts down its end, so that nothing more can arrive. It
+//! then reads the queued messages. Without a `Taken` among them, it keeps the client.
 //!
-//! The file of the Unix socket has mode 0600, and each side checks the other's user besides. It
-//! stays behind when a process ends; the next one finds that nobody answers, and replaces it. The
-//! directory it is in should be writable for that user only.
+//! **Permissions.** The socket file has mode 0600, and each side also checks the peer's user id.
+//! Only that user should be able to write to the directory. The file remains after a process exits,
+//! and the next process replaces the stale file.
 //!
 //! - [`channel`]: messages and descriptors over a Unix socket.
-//! - `successor`: what a new process does. `predecessor`: what the running one does.
-//! - `handing`: clients, from one to the other. `left`: a process whose successor is lost.
+//! - `successor`, `predecessor`: the handshake in the new and in the old process.
+//! - `hand_off`: sends and receives clients.
+//! - `recovery`: offers the remaining clients after a successor is lost.
 
 pub mod channel;
 mod handing;
@@ -70,14 +70,14 @@ pub(crate) use self::left::offer_clients;
 pub(crate) use self::predecessor::Predecessor;
 pub(crate) use self::successor::{Running, Succession, find};
 
-/// Time for an answer of the other process, which has nothing to wait for.
+/// Timeout for replies that the other process can send immediately.
 const ANSWER_MAX: Duration = Duration::from_secs(5);
 
-/// Time that a new process has to reach the leader of every shard. One without a leader must not
-/// keep an upgrade from happening: clients of that shard wait, whoever serves them.
+/// How long a new process waits to reach every shard's leader. A leaderless shard must not block an
+/// upgrade, because its clients wait in either process.
 const READY_MAX: Duration = Duration::from_secs(10);
 
-/// Time for which a running process waits to be told to stop accepting.
+/// How long the running process waits for `Take`.
 const TAKE_MAX: Duration = Duration::from_secs(60);
 
 const _: () = assert!(TAKE_MAX.as_secs() > READY_MAX.as_secs() + 2 * ANSWER_MAX.as_secs());
@@ -85,60 +85,48 @@ const _: () = assert!(TAKE_MAX.as_secs() > READY_MAX.as_secs() + 2 * ANSWER_MAX.
 /// Why one process cannot take over from another.
 #[derive(Debug, thiserror::Error)]
 pub enum TakeoverError {
-    /// The Unix socket cannot be used.
     #[error("cannot use {path} for takeovers")]
     Socket {
-        /// Where it is.
         path: PathBuf,
-        /// What the system said.
         #[source]
         source: io::Error,
     },
-    /// What is there is something else.
     #[error("{0} is not a socket: it is left alone")]
     NotASocket(PathBuf),
-    /// The running process cannot be talked to.
     #[error("cannot talk to the running load balancer")]
     Channel(#[from] ChannelError),
-    /// It has not answered.
     #[error("the running load balancer did not answer within {ANSWER_MAX:?}")]
     Silent,
-    /// It says no.
     #[error("the running load balancer refuses: {0}")]
     Refused(String),
-    /// It has said something out of turn.
     #[error("the running load balancer broke the protocol")]
     OutOfTurn,
-    /// It has given this process up, and serves on.
+    /// The running process closed the channel before `Yours`, but still serves.
     #[error("the running load balancer waits for this one no longer, and serves on")]
     GivenUp,
-    /// It listens where this one should not.
     #[error("the running load balancer serves {what} on port {running}, not on {configured}")]
     OtherPort {
-        /// What is served there.
+        /// The protocol: NBD or HTTP.
         what: &'static str,
-        /// Where it is served now.
         running: u16,
-        /// Where it should be.
         configured: u16,
     },
-    /// What came is no listening socket.
     #[error("the running load balancer handed over a socket that cannot be used")]
     Listener(#[source] io::Error),
 }
 
-/// Whether this process accepts clients, as far as others are concerned.
+/// Which process accepts new clients.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Standing {
-    /// It does.
+    /// This process accepts clients.
     Serving,
-    /// Another process does.
+    /// A successor accepts clients.
     Replaced,
-    /// Nobody does: this process was told to stop, and no other one serves.
+    /// This process is draining and has no successor, so no process accepts clients.
     Ending,
 }
 
-/// What both processes must have in common: its bytes are compared.
+/// The encoded shard count and cluster name, which must be equal in both processes.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Identity(Vec<u8>);
 
@@ -150,7 +138,7 @@ impl Identity {
     }
 }
 
-/// Listens for successors at `path`, in place of whatever socket is there.
+/// Listens for successors at `path`, replacing any existing socket file.
 pub(crate) fn listen(path: &Path) -> Result<UnixListener, TakeoverError> {
     let failed = |source| TakeoverError::Socket { path: path.to_owned(), source };
     match fs::symlink_metadata(path) {
@@ -160,7 +148,7 @@ pub(crate) fn listen(path: &Path) -> Result<UnixListener, TakeoverError> {
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(failed(error)),
         _ => {}
     }
-    // Under its name only once nobody else can connect.
+    // Bind to a temporary name, so that `path` never has permissions for other users.
     let mut name = path.file_name().unwrap_or_default().to_owned();
     name.push(format!(".{}", std::process::id()));
     let temporary = path.with_file_name(name);

@@ -1,4 +1,4 @@
-//! Connections that are kept for the next call.
+//! A cache of gRPC channels.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -8,20 +8,22 @@ use tonic::transport::Channel;
 
 use crate::connect::{InvalidAddress, channel};
 
-/// Connections that are kept. Many more than a cluster has nodes, unless addresses change for
-/// years: then they are all made anew.
+/// Capacity of the cache, far above the number of nodes in a cluster. Only years of address changes
+/// can fill it. A full cache is cleared.
 pub const CHANNELS_MAX: usize = 1024;
 
-/// Connections by address, for one kind of call: each kind has its own, so that none waits behind
-/// another's data. Clones are the same. A leaf registry: locked for a look-up, never across I/O.
+/// Cached channels by address. Each kind of call uses its own cache, so that calls do not queue
+/// behind unrelated data.
+///
+/// Clones share the cache. Its lock is a leaf lock and is never held across I/O.
 #[derive(Debug, Clone, Default)]
 pub struct Channels {
     by_address: Arc<Mutex<HashMap<String, Channel>>>,
 }
 
 impl Channels {
-    /// The connection to the gRPC server at `address`, a `host:port`. It is made when it is first
-    /// used, and again whenever it is found broken.
+    /// Returns the channel to the gRPC server at `address` (`host:port`). The channel connects on
+    /// first use and reconnects after a failure.
     ///
     /// # Errors
     /// [`InvalidAddress`].

@@ -1,24 +1,23 @@
-//! Calls of `Control` that are refused as things stand: what the details of their status say.
+//! Status details for `Control` calls that conflict with the current state.
 
 use prost::Message as _;
 use tonic::{Code, Status};
 
 use crate::v1::{Conflict, ConflictDetail};
 
-/// The status of a call that is refused, with a text for people. Its details are the bytes of
-/// `detail`.
+/// Builds the status of a conflicting call from `detail` and a human-readable `text`.
 #[must_use]
 pub fn conflict(detail: &ConflictDetail, text: impl Into<String>) -> Status {
     Status::with_details(Code::FailedPrecondition, text, detail.encode_to_vec().into())
 }
 
-/// Why a call was refused, if that is why it failed.
+/// Extracts the conflict from `status`. Returns `None` if the call failed for another reason.
 #[must_use]
 pub fn conflict_of(status: &Status) -> Option<ConflictDetail> {
     if status.code() != Code::FailedPrecondition || status.details().is_empty() {
         return None;
     }
-    // Calls that were not begun have details of another kind, in which there is no conflict.
+    // A `NotBegunDetail` also decodes successfully, but leaves the conflict unspecified.
     let detail = ConflictDetail::decode(status.details()).ok()?;
     (detail.conflict() != Conflict::Unspecified).then_some(detail)
 }

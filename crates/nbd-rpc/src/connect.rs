@@ -22,14 +22,12 @@ use crate::limits::{
 #[derive(Debug, thiserror::Error)]
 #[error("{address:?} is not an address of the form host:port")]
 pub struct InvalidAddress {
-    /// The address as given.
     pub address: String,
-    /// What tonic said.
     #[source]
     pub source: tonic::transport::Error,
 }
 
-/// How to reach a gRPC server.
+/// The address of a gRPC server and the settings for connecting to it.
 #[derive(Debug, Clone)]
 pub struct Endpoint {
     settings: tonic::transport::Endpoint,
@@ -37,34 +35,34 @@ pub struct Endpoint {
 }
 
 impl Endpoint {
-    /// The same with another deadline for the answer to an HTTP/2 ping.
+    /// Sets how long to wait for the reply to an HTTP/2 ping.
     #[must_use]
     pub fn keep_alive_timeout(self, timeout: Duration) -> Self {
         Self { settings: self.settings.keep_alive_timeout(timeout), ..self }
     }
 
-    /// The same by way of `connector`.
+    /// Uses `connector` to resolve the address and open TCP connections.
     #[must_use]
     pub fn through(self, connector: Connector) -> Self {
         Self { dial: Dial { connector, ..self.dial }, ..self }
     }
 
-    /// Connects.
+    /// Connects immediately.
     ///
     /// # Errors
-    /// No connection within [`CONNECT_TIMEOUT`].
+    /// Fails if no connection is established within [`CONNECT_TIMEOUT`].
     pub async fn connect(&self) -> Result<Channel, tonic::transport::Error> {
         self.settings.connect_with_connector(self.dial.clone()).await
     }
 
-    /// A channel that connects when it is first used, and again whenever it is found broken.
+    /// Returns a channel that connects on first use and reconnects after a failure.
     #[must_use]
     pub fn connect_lazy(&self) -> Channel {
         self.settings.connect_with_connector_lazy(self.dial.clone())
     }
 }
 
-/// Makes the TCP connections of a channel.
+/// Opens the TCP connections of a channel.
 #[derive(Debug, Clone)]
 struct Dial {
     /// `host:port`.
@@ -90,8 +88,8 @@ impl Service<Uri> for Dial {
     }
 }
 
-/// How to reach the gRPC server at `address`, a `host:port`. The caller connects, and gives the
-/// generated client [`MESSAGE_BYTES_MAX`](crate::MESSAGE_BYTES_MAX) as both of its limits.
+/// Returns the endpoint of the gRPC server at `address` (`host:port`). The caller must set the
+/// client's encoding and decoding limits to [`MESSAGE_BYTES_MAX`](crate::MESSAGE_BYTES_MAX).
 ///
 /// # Errors
 /// [`InvalidAddress`].
@@ -110,15 +108,15 @@ pub fn channel(address: &str) -> Result<Endpoint, InvalidAddress> {
     Ok(Endpoint { settings, dial })
 }
 
-/// A call with a deadline.
+/// Wraps `message` in a request with a timeout.
 pub fn within<T>(deadline: Duration, message: T) -> tonic::Request<T> {
     let mut request = tonic::Request::new(message);
     request.set_timeout(deadline);
     request
 }
 
-/// A server to add services to. Each gets [`MESSAGE_BYTES_MAX`](crate::MESSAGE_BYTES_MAX) as both
-/// of its limits; serve it with [`incoming`].
+/// Returns a server builder for use with [`incoming`]. The caller must set each service's encoding
+/// and decoding limits to [`MESSAGE_BYTES_MAX`](crate::MESSAGE_BYTES_MAX).
 #[must_use]
 pub fn server() -> Server {
     Server::builder()
@@ -130,8 +128,8 @@ pub fn server() -> Server {
         .http2_keepalive_timeout(Some(SERVER_KEEPALIVE_TIMEOUT))
 }
 
-/// The connections of a listener that is bound already, for `serve_with_incoming_shutdown`: tonic
-/// applies TCP settings only to listeners that it binds itself.
+/// Adapts a bound listener for `serve_with_incoming_shutdown` and sets `TCP_NODELAY`. tonic applies
+/// TCP settings only to listeners that it binds itself.
 #[must_use]
 pub fn incoming(listener: TcpListener) -> TcpIncoming {
     TcpIncoming::from(listener).with_nodelay(Some(true))

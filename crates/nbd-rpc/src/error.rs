@@ -1,4 +1,4 @@
-//! What a service tells a caller that it turns away, and why a call failed.
+//! Reasons for refusing a call, and helpers that classify and describe failed calls.
 
 use std::error::Error;
 
@@ -8,83 +8,54 @@ use tonic::{Code, Status};
 use crate::not_begun::not_begun;
 use crate::v1::NotBegun;
 
-/// Why a service turns a caller away. The texts reach the caller's log, so they name both sides.
+/// Why a service refuses a call. The messages appear in the caller's log, so they name both sides.
+///
+/// In all mismatches, `found` is the caller's value and `expected` is this node's value.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Refusal {
-    /// Another version of the protocol.
     #[error("protocol version {found} is spoken, and {expected} is expected here")]
-    Protocol {
-        /// The caller's.
-        found: u32,
-        /// Ours.
-        expected: u32,
-    },
-    /// Another cluster.
+    Protocol { found: u32, expected: u32 },
+    /// Earlier releases compare this message, so it must not change.
     #[error("the caller is of the cluster {found:?}, and this node is of {expected}")]
-    Cluster {
-        /// The caller's.
-        found: String,
-        /// Ours.
-        expected: ClusterName,
-    },
-    /// The caller wanted another node: an address leads to the wrong one.
+    Cluster { found: String, expected: ClusterName },
+    /// The caller's address for another node points to this node.
     #[error("the caller wants the node {found:?}, and this is {expected}")]
-    Node {
-        /// Whom the caller wants.
-        found: String,
-        /// Us.
-        expected: NodeName,
-    },
-    /// The caller speaks for itself to itself.
+    Node { found: String, expected: NodeName },
+    /// The caller uses this node's own name.
     #[error("the caller claims to be this very node, {0}")]
     Oneself(NodeName),
-    /// No such shard is hosted here.
+    /// Earlier releases compare this message, so it must not change.
     #[error("shard {0} is not hosted here")]
     Shard(ShardId),
     /// The shard's replica on this node has another id.
     #[error("shard {shard} has replica {expected} here, and not {found}")]
-    Replica {
-        /// The shard.
-        shard: ShardId,
-        /// Whom the caller wants.
-        found: u64,
-        /// Ours.
-        expected: ReplicaId,
-    },
-    /// A name that no cluster or node can have.
+    Replica { shard: ShardId, found: u64, expected: ReplicaId },
+    /// An invalid cluster or node name.
     #[error(transparent)]
     Name(#[from] InvalidName),
-    /// A message with a field that is missing or cannot be.
+    /// A message has a missing or invalid field.
     #[error("malformed message: {0}")]
     Malformed(&'static str),
-    /// Bytes that do not match their checksum.
+    /// Received bytes do not match their checksum.
     #[error("damaged on the way: {what} has CRC32C {found:08x}, and {expected:08x} was announced")]
     Checksum {
-        /// What was damaged.
         what: &'static str,
-        /// The checksum of what arrived.
+        /// The checksum computed from the received bytes.
         found: u32,
-        /// The checksum that came with it.
+        /// The checksum that the sender supplied.
         expected: u32,
     },
-    /// Bytes that are whole but hold damaged content.
+    /// The message arrived intact, but its content was already corrupt at the sender.
     #[error("damaged at the sender: {0} does not match the checksums inside it")]
     Content(&'static str),
-    /// Another call took this one's place.
     #[error("a newer connection of the same node took the place of this one")]
     Superseded,
-    /// A bound of this node is reached.
     #[error("this node has {limit} {what} already")]
-    TooMany {
-        /// What there are too many of.
-        what: &'static str,
-        /// How many there may be.
-        limit: usize,
-    },
+    TooMany { what: &'static str, limit: usize },
 }
 
 impl Refusal {
-    /// The gRPC code it goes out with.
+    /// The gRPC status code for this refusal.
     #[must_use]
     pub const fn code(&self) -> Code {
         match self {
@@ -113,8 +84,8 @@ impl From<Refusal> for Status {
     }
 }
 
-/// Whether `status` is the verdict of a service that is alive and turned the caller away, and no
-/// sign of a broken connection. Trying again helps only after something was put right.
+/// Whether `status` is a refusal by a live service, as opposed to a connection failure. A retry
+/// helps only after the cause is fixed.
 #[must_use]
 pub fn is_refusal(status: &Status) -> bool {
     matches!(
@@ -129,7 +100,7 @@ pub fn is_refusal(status: &Status) -> bool {
     )
 }
 
-/// Whether there was no connection to send a call over.
+/// Whether the call was never sent because connecting failed.
 #[must_use]
 pub fn never_sent(status: &Status) -> bool {
     let mut cause = status.source();
@@ -142,7 +113,7 @@ pub fn never_sent(status: &Status) -> bool {
     false
 }
 
-/// What libraries say around a cause. It tells nothing that the cause does not.
+/// Messages that libraries wrap around a cause without adding information.
 const WRAPPERS: [&str; 5] = [
     "transport error",
     "tcp connect error",
@@ -151,7 +122,7 @@ const WRAPPERS: [&str; 5] = [
     "error trying to connect",
 ];
 
-/// What the system says, without the number of the error.
+/// Removes ` (os error N)` from an error message.
 fn without_number(text: &str) -> String {
     match text.split_once(" (os error ") {
         Some((text, rest)) => {
@@ -161,7 +132,7 @@ fn without_number(text: &str) -> String {
     }
 }
 
-/// An error with its causes in one line, each once, without the numbers of the system's errors.
+/// Formats an error and its causes on one line, without duplicates or OS error numbers.
 #[must_use]
 pub fn reason(error: &(dyn Error + 'static)) -> String {
     let text = match error.downcast_ref::<Status>() {
@@ -209,7 +180,7 @@ mod tests {
         let mut status = Status::unavailable("connection lost");
         status.set_source(std::sync::Arc::new(cause));
         assert_eq!(reason(&status), "connection lost: refused");
-        // As tonic has it.
+        // The error chain that tonic builds for a failed connect.
         let mut status = Status::unavailable("transport error");
         let system = std::io::Error::from_raw_os_error(111);
         status.set_source(std::sync::Arc::new(tonic::ConnectError(Box::new(system))));

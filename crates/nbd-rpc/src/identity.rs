@@ -1,4 +1,4 @@
-//! The checks with which two nodes make sure that they belong together.
+//! Checks that a caller is compatible and has reached the intended cluster, node and replica.
 
 use bytes::Bytes;
 use nbd_model::{ClusterName, NodeName, ReplicaId, ShardId};
@@ -31,7 +31,7 @@ pub fn check_cluster(found: &str, expected: &ClusterName) -> Result<(), Refusal>
     Err(Refusal::Cluster { found: found.to_owned(), expected: expected.clone() })
 }
 
-/// Checks that the caller means this node.
+/// Checks that the call is addressed to this node.
 ///
 /// # Errors
 /// [`Refusal::Node`].
@@ -42,7 +42,7 @@ pub fn check_node(found: &str, expected: &NodeName) -> Result<(), Refusal> {
     Err(Refusal::Node { found: found.to_owned(), expected: expected.clone() })
 }
 
-/// Checks that the caller means this node's replica of the shard.
+/// Checks that the call is addressed to this node's replica of the shard.
 ///
 /// # Errors
 /// [`Refusal::Replica`].
@@ -53,13 +53,13 @@ pub const fn check_replica(shard: ShardId, found: u64, expected: ReplicaId) -> R
     Err(Refusal::Replica { shard, found, expected })
 }
 
-/// A directory id on the wire: 16 bytes, big-endian.
+/// Encodes a directory id as 16 big-endian bytes.
 #[must_use]
 pub fn directory_to_bytes(directory: u128) -> Bytes {
     Bytes::copy_from_slice(&directory.to_be_bytes())
 }
 
-/// A directory id from the wire.
+/// Decodes a directory id.
 ///
 /// # Errors
 /// [`Refusal::Malformed`] when it is not 16 bytes.
@@ -68,7 +68,7 @@ pub fn directory_from_bytes(bytes: &[u8]) -> Result<u128, Refusal> {
     Ok(u128::from_be_bytes(bytes))
 }
 
-/// A replica id from the wire.
+/// Validates a received replica id.
 ///
 /// # Errors
 /// [`Refusal::Malformed`] when it is 0.
@@ -76,7 +76,7 @@ pub fn replica_id(id: u64) -> Result<ReplicaId, Refusal> {
     ReplicaId::new(id).ok_or(Refusal::Malformed("a replica id is never 0"))
 }
 
-/// A node name from the wire.
+/// Validates a received node name.
 ///
 /// # Errors
 /// [`Refusal::Name`].

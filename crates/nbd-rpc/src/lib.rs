@@ -1,18 +1,16 @@
-//! gRPC between nodes: types, clients and services generated from `/proto`, and what all of them
-//! share.
+//! gRPC between nodes: the code generated from `/proto`, and shared helpers.
 //!
-//! It knows how nodes reach each other and how they tell that they belong together; what they say
-//! is up to the services.
+//! This crate covers how nodes connect to and identify each other. Other crates implement the
+//! services.
 //!
 //! - [`v1`]: the generated code.
 //! - [`connect`]: [`channel`], [`server`] and [`incoming`], with one set of HTTP/2 settings.
-//!   [`channels`]: connections that are kept.
-//! - [`identity`]: protocol version, cluster, node, directory and replica, checked alike.
-//! - [`error`]: [`Refusal`], what a service tells a caller that it turns away, and [`reason`], why
-//!   a call failed.
-//! - [`mod@conflict`]: why a call of `Control` is refused as things stand.
-//! - [`mod@not_begun`]: calls that a replica did not begin, so that they can be sent again.
-//! - [`limits`]: sizes and times.
+//! - [`channels`]: a cache of channels.
+//! - [`identity`]: checks of protocol version, cluster, node, directory and replica.
+//! - [`error`]: [`Refusal`] for refused calls, and [`reason`] to describe failed calls.
+//! - [`mod@conflict`]: `Control` calls that conflict with the current state.
+//! - [`mod@not_begun`]: calls that a replica did not begin, which are safe to retry.
+//! - [`limits`]: size limits and timeouts.
 
 pub mod channels;
 pub mod conflict;

@@ -1,38 +1,41 @@
-//! Sizes and times of every connection between nodes.
+//! Size limits and timeouts of connections between nodes.
 
 use std::time::Duration;
 
-/// Longest gRPC message that is sent or taken. 4 MiB: Raft's messages are cut at 256 KiB or at one
-/// entry of 2 MiB, chunks are 64 KiB, so a whole batch fits; a receiver never sets aside more than
-/// this on a peer's word.
+/// Maximum size of a sent or received gRPC message. It also caps the allocation that a peer can
+/// trigger.
+///
+/// A whole batch fits in 4 MiB. Raft messages are cut at 256 KiB or at one entry of 2 MiB, and
+/// chunks are 64 KiB.
 pub const MESSAGE_BYTES_MAX: usize = 4 << 20;
 
-/// HTTP/2 window of one stream. 8 MiB holds two messages of [`MESSAGE_BYTES_MAX`]; the usual 64 KiB
-/// would stop a sender after every sixteenth block of 4 KiB.
+/// HTTP/2 window of one stream. 8 MiB holds two messages of [`MESSAGE_BYTES_MAX`]. The default of
+/// 64 KiB would stall a sender after every 16 blocks.
 pub const STREAM_WINDOW_BYTES: u32 = 8 << 20;
 
-/// HTTP/2 window of one connection, over all its streams: two streams at full speed.
+/// HTTP/2 window of one connection, large enough for two streams at full speed.
 pub const CONNECTION_WINDOW_BYTES: u32 = 16 << 20;
 
-/// Largest HTTP/2 frame taken. 1 MiB instead of 16 KiB: a batch of entries is a few frames.
+/// Maximum HTTP/2 frame size. With 1 MiB instead of the default 16 KiB, a batch of entries needs
+/// only a few frames.
 pub const FRAME_BYTES_MAX: u32 = 1 << 20;
 
-/// Time for the TCP connection to come about. A host that is up answers within milliseconds; one
-/// that is down, or behind a firewall that drops, never.
+/// Timeout for establishing a TCP connection. A live host responds within milliseconds. A host that
+/// is down, or whose packets a firewall drops, never responds.
 pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Silence after which a caller asks its peer for a sign of life (an HTTP/2 ping).
+/// Idle time after which a client sends an HTTP/2 ping.
 pub const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Time the peer then has to give it before the connection is closed. Together with
-/// [`KEEPALIVE_INTERVAL`], nothing is sent for longer than 2 s into a cut network or to a frozen
-/// process.
+/// How long a client waits for the ping reply before closing the connection. Together with
+/// [`KEEPALIVE_INTERVAL`], this detects a network partition or a frozen peer within 2 s.
 pub const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The same for the serving side, which only has memory to free: callers watch their own side.
+/// Idle time after which a server sends an HTTP/2 ping. It can be long, because the server only
+/// needs to free memory. Clients detect failures themselves.
 pub const SERVER_KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
 
-/// As [`KEEPALIVE_TIMEOUT`], for the serving side.
+/// How long a server waits for the ping reply before closing the connection.
 pub const SERVER_KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(10);
 
 const _: () = assert!(STREAM_WINDOW_BYTES as usize >= 2 * MESSAGE_BYTES_MAX);

@@ -1,13 +1,13 @@
-//! Calls that a replica did not begin, and that can therefore be sent again.
+//! Calls that a replica did not begin, which are therefore safe to retry.
 //!
-//! The reason travels in the details of the status, so that texts can change.
+//! The reason is a typed status detail, so callers do not depend on the message text.
 
 use prost::Message as _;
 use tonic::{Code, Status};
 
 use crate::v1::{NotBegun, NotBegunDetail};
 
-/// The status of a call that was not begun, with a text for people.
+/// Builds the status of a call that was not begun. `text` is the human-readable message.
 #[must_use]
 pub fn not_begun(reason: NotBegun, text: impl Into<String>) -> Status {
     let code = match reason {
@@ -19,8 +19,7 @@ pub fn not_begun(reason: NotBegun, text: impl Into<String>) -> Status {
     Status::with_details(code, text, detail.encode_to_vec().into())
 }
 
-/// Why the call was not begun. `None`: the status does not say that, so the call may have had an
-/// effect.
+/// Returns why the call was not begun, or `None` if the call may have taken effect.
 #[must_use]
 pub fn why_not_begun(status: &Status) -> Option<NotBegun> {
     let codes = [Code::NotFound, Code::FailedPrecondition, Code::Unavailable];
@@ -34,7 +33,7 @@ pub fn why_not_begun(status: &Status) -> Option<NotBegun> {
     }
 }
 
-/// Replicas of earlier releases only write a sentence. A rolling upgrade needs to understand them.
+/// Parses the messages of earlier releases, which send no detail. Rolling upgrades depend on this.
 fn reason_of_earlier_release(text: &str) -> Option<NotBegun> {
     if text.starts_with("the caller is of the cluster ") {
         return Some(NotBegun::OtherCluster);

@@ -1,9 +1,9 @@
-//! What nodes of different versions say to each other stays understood: `/proto` may gain messages,
-//! fields, values and calls, and may lose none without reserving its number.
+//! Keeps the protocol compatible between versions. `/proto` may gain messages, fields, values and
+//! calls. A removed field or value must have its number reserved.
 //!
-//! The newest definition that was agreed on is stored as a descriptor set
-//! (`proto/cinderblock.v1.binpb`). `CINDERBLOCK_BLESS=1` stores what is there now, if it keeps to
-//! the rules; a change that cannot keep to them needs a package of its own, `cinderblock.v2`.
+//! The baseline is a descriptor set (`proto/cinderblock.v1.binpb`). `CINDERBLOCK_BLESS=1` updates
+//! the baseline if the change is compatible. An incompatible change needs a new package,
+//! `cinderblock.v2`.
 
 #![expect(clippy::unwrap_used, reason = "a helper of a test fails like the test")]
 
@@ -21,7 +21,7 @@ fn proto() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../../proto")
 }
 
-/// What `/proto` says now, without comments.
+/// Compiles the current `/proto`, without comments.
 fn now() -> FileDescriptorSet {
     let mut files: Vec<PathBuf> = fs::read_dir(proto().join("cinderblock/v1"))
         .unwrap()
@@ -34,16 +34,16 @@ fn now() -> FileDescriptorSet {
     set
 }
 
-/// All that is said in a set, by its full name: what must stay, and what may not be used again.
+/// The definitions and reserved numbers of a descriptor set, by fully qualified name.
 #[derive(Debug, Default)]
 struct Said {
     /// Messages and enumerations.
     types: BTreeMap<String, ()>,
     /// Fields by message and number; values by enumeration and number.
     members: BTreeMap<(String, i32), String>,
-    /// Numbers that were given up, from and to before, by type.
+    /// Reserved number ranges: type, start and exclusive end.
     reserved: Vec<(String, i32, i32)>,
-    /// Calls, with what goes in and comes out.
+    /// The signature of each call.
     calls: BTreeMap<String, String>,
 }
 
@@ -93,7 +93,7 @@ impl Said {
             self.members.insert((name.clone(), value.number()), value.name().to_owned());
         }
         for range in &values.reserved_range {
-            // Of enumerations the end is part of it.
+            // The reserved ranges of enums include their end.
             self.reserved.push((name.clone(), range.start(), range.end() + 1));
         }
     }
@@ -103,9 +103,9 @@ impl Said {
     }
 }
 
-/// All of a field that goes over the wire, and its name, which code is written against.
+/// Describes a field's wire format and its name, on which code depends.
 fn form(message: &DescriptorProto, field: &FieldDescriptorProto) -> String {
-    // A field that is optional is a choice of one, and is told by that.
+    // Protobuf represents an optional field as a oneof with a single member.
     let choice = field.oneof_index.and_then(|index| usize::try_from(index).ok());
     let choice = choice.map(|index| message.oneof_decl[index].name().to_owned());
     format!(
@@ -118,7 +118,7 @@ fn form(message: &DescriptorProto, field: &FieldDescriptorProto) -> String {
     )
 }
 
-/// What of `before` does not hold any more.
+/// Lists the incompatible changes from `before` to `now`.
 fn breaches(before: &Said, now: &Said) -> Vec<String> {
     let mut found = Vec::new();
     for name in before.types.keys().filter(|name| !now.types.contains_key(*name)) {
@@ -168,7 +168,7 @@ fn nothing_that_was_agreed_on_has_changed() {
     }
 }
 
-// Goal: the test above notices what would break old nodes.
+// Goal: the compatibility check detects changes that would break old nodes.
 #[test]
 fn every_kind_of_breach_is_found() {
     let agreed = now();
@@ -209,7 +209,7 @@ fn every_kind_of_breach_is_found() {
         control.method[0].server_streaming = Some(true);
     });
 
-    // What is added, and what is given up in good order, is no breach.
+    // Adding a field is compatible. So is removing a field and reserving its number.
     let mut changed = agreed.clone();
     let volume = message(&mut changed, "Volume");
     let gone = volume.field.remove(3).number();
@@ -221,6 +221,6 @@ fn every_kind_of_breach_is_found() {
     (new.name, new.number) = (Some("new".to_owned()), Some(99));
     volume.field.push(new);
     assert_eq!(breaches(&Said::of(&agreed), &Said::of(&changed)), [""; 0]);
-    // ... but its number is not used again.
+    // Reusing the reserved number is incompatible.
     assert!(!breaches(&Said::of(&changed), &Said::of(&agreed)).is_empty());
 }

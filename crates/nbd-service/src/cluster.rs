@@ -1,8 +1,8 @@
-//! Who is in the cluster and where: `cluster.toml`, or the environment.
+//! The cluster's nodes, addresses and shards, from `cluster.toml` or the environment.
 //!
-//! This is the bootstrap, the same for every process of a cluster; what a node alone decides (its
-//! data directory, its limits) is not here. Everything is checked when it is read, and each error
-//! names the file, the field, the value and what is allowed.
+//! All processes of a cluster share this bootstrap configuration. Per-node settings, such as the
+//! data directory, are not part of it. Loading validates everything. Each error names the file, the
+//! field, the value and the allowed values.
 //!
 //! ```toml
 //! name = "demo"
@@ -18,7 +18,8 @@
 //! default_size = "1GiB"
 //! ```
 //!
-//! The environment gives the same where host names do the addressing (compose, Kubernetes):
+//! Where nodes are addressed by host name (compose, Kubernetes), environment variables can replace
+//! the file:
 //!
 //! | variable | meaning | default |
 //! | --- | --- | --- |
@@ -55,8 +56,8 @@ pub const HTTP_PORT: u16 = 8080;
 
 /// Smallest volume, in bytes: one block.
 pub const VOLUME_BYTES_MIN: u64 = 4096;
-/// Largest volume, in bytes: NBD clients hold sizes in signed 64-bit numbers. A node's store may
-/// hold less, and says so itself.
+/// Largest volume, in bytes. NBD clients store sizes as signed 64-bit numbers. The store enforces
+/// its own lower limit.
 pub const VOLUME_BYTES_MAX: u64 = (1 << 63) - SECTOR_BYTES;
 /// A volume's size is a multiple of this, the smallest unit that kernels address.
 const SECTOR_BYTES: u64 = 512;
@@ -71,14 +72,13 @@ pub struct ClusterConfig {
     volumes: VolumePolicy,
 }
 
-/// One node: its name, where others reach it, where it listens.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NodeConfig {
     /// The node's name, unique in the cluster.
     pub name: NodeName,
-    /// Where others reach it.
+    /// The addresses that other processes connect to.
     pub addresses: NodeAddresses,
-    /// Where it listens: as [`HostPort::to_listen`] says of `addresses`.
+    /// The addresses to bind, derived from `addresses` by [`HostPort::to_listen`].
     pub listen: NodeAddresses,
 }
 
@@ -93,13 +93,13 @@ pub struct NodeAddresses {
     pub http: HostPort,
 }
 
-/// What happens when a client attaches to a name nobody created.
+/// What happens when a client attaches to a volume that does not exist.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct VolumePolicy {
-    /// Whether the first attach creates the volume. Default true; when false it is refused.
+    /// Whether the first attach creates the volume (the default). If false, the attach is refused.
     pub auto_create: bool,
-    /// Size of a volume created that way: a multiple of 512 bytes between [`VOLUME_BYTES_MIN`] and
-    /// [`VOLUME_BYTES_MAX`]. Default 1 GiB. Space is taken only for what is written.
+    /// Size of an auto-created volume: a multiple of 512 bytes between [`VOLUME_BYTES_MIN`] and
+    /// [`VOLUME_BYTES_MAX`]. Default 1 GiB. Only written data uses disk space.
     pub default_size: ByteSize,
 }
 
@@ -113,18 +113,17 @@ impl ClusterConfig {
     /// Reads a `cluster.toml`.
     ///
     /// # Errors
-    /// A file that cannot be read, is not TOML of this shape, or breaks a rule.
+    /// The file cannot be read, parsed or validated.
     pub fn load(path: &Path) -> Result<Self, ConfigError> {
         let text = std::fs::read_to_string(path)
             .map_err(|source| ConfigError::Read { path: path.to_owned(), source })?;
         Self::from_toml(&text, path)
     }
 
-    /// The cluster that a service is started for: from the file that it is given, else from its
-    /// environment.
+    /// Loads the cluster from `file` if one is given, and otherwise from the environment.
     ///
     /// # Errors
-    /// The operator's mistake: neither is there, or what is there cannot be used.
+    /// A usage error if the configuration is missing or invalid.
     pub fn given(file: Option<&Path>) -> Result<Self, Failure> {
         match file {
             Some(path) => Self::load(path).map_err(Failure::usage),
@@ -134,7 +133,7 @@ impl ClusterConfig {
         }
     }
 
-    /// Checks the text of a `cluster.toml`; `path` is for messages only.
+    /// Parses and validates the text of a `cluster.toml`. `path` is only used in error messages.
     ///
     /// # Errors
     /// As [`load`](Self::load).
@@ -142,7 +141,7 @@ impl ClusterConfig {
         raw::from_toml(text, &Origin::File(path.to_owned()))
     }
 
-    /// Takes the cluster from the process's environment; `None` when `NBD_SHARDS` is not set.
+    /// Loads the cluster from the environment. Returns `None` if `NBD_SHARDS` is not set.
     ///
     /// # Errors
     /// A variable that is not UTF-8, does not parse, or breaks a rule.
@@ -150,10 +149,10 @@ impl ClusterConfig {
         raw::from_env(|name| std::env::var_os(name))
     }
 
-    /// A cluster from typed parts, held to the same rules.
+    /// Builds a cluster from typed parts, with the same validation as for a file.
     ///
     /// # Errors
-    /// The first rule that is broken.
+    /// The first validation failure.
     pub fn new(
         name: ClusterName,
         nodes: Vec<NodeConfig>,
@@ -175,13 +174,12 @@ impl ClusterConfig {
         &self.nodes
     }
 
-    /// The node of this name.
     #[must_use]
     pub fn node(&self, name: &NodeName) -> Option<&NodeConfig> {
         self.nodes.iter().find(|node| node.name == *name)
     }
 
-    /// How many shards there are; fixed for the life of the cluster.
+    /// The number of shards, which is fixed when the cluster is created.
     #[must_use]
     pub const fn shard_count(&self) -> NonZeroU32 {
         self.shards.shard_count()
@@ -200,27 +198,25 @@ impl ClusterConfig {
         self.shards.nodes_of(shard).unwrap_or_default()
     }
 
-    /// The shards that `node` holds a replica of, rising.
+    /// The shards that have a replica on `node`, in ascending order.
     pub fn shards_of(&self, node: &NodeName) -> impl Iterator<Item = ShardId> {
         self.shards.shards_of(node)
     }
 
-    /// The bootstrap id of the replica of `shard` on `node`: its place in the shard's list, from 1.
-    /// The order of that list must therefore never change once the cluster has started.
+    /// The bootstrap id of the replica of `shard` on `node`: its position in the shard's list,
+    /// starting at 1. The list's order must therefore never change after the cluster has started.
     #[must_use]
     pub fn replica_id(&self, shard: ShardId, node: &NodeName) -> Option<ReplicaId> {
         let place = self.replicas(shard).iter().position(|replica| replica == node)?;
         ReplicaId::new(u64::try_from(place).ok()? + 1)
     }
 
-    /// What attaching to an unknown name does.
     #[must_use]
     pub const fn volumes(&self) -> VolumePolicy {
         self.volumes
     }
 
-    /// The text of a `cluster.toml` that reads as this cluster (listen addresses apart), for
-    /// `--check-config` and for writing one.
+    /// Serializes the cluster as a `cluster.toml`. Listen addresses are not included.
     #[must_use]
     pub fn to_toml(&self) -> String {
         raw::to_toml(self)

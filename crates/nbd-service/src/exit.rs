@@ -1,4 +1,4 @@
-//! How a process ends: exit codes, and errors as one line on standard error.
+//! Exit codes, command-line parsing and one-line error reports.
 
 use std::ffi::OsString;
 use std::fmt::Write as _;
@@ -6,32 +6,31 @@ use std::process::ExitCode;
 
 use clap::{FromArgMatches, Parser};
 
-/// Exit code for a mistake in flags, environment or configuration: `EX_USAGE` of `sysexits.h`.
-/// Restarting does not help, so supervisors may tell it from a failure at run time (1).
+/// Exit code for invalid flags, environment or configuration: `EX_USAGE` of `sysexits.h`. It
+/// differs from a runtime failure (1) so that supervisors know that a restart will not help.
 pub const USAGE: u8 = 64;
 
-/// Exit code of a process that has ended so that a supervisor starts it again: `EX_TEMPFAIL` of
-/// `sysexits.h`.
+/// Exit code that asks the supervisor for a restart: `EX_TEMPFAIL` of `sysexits.h`.
 pub const RESTART: u8 = 75;
 
-/// Why a process ends without success.
+/// Why a process exits with an error.
 #[derive(Debug)]
 pub enum Failure {
-    /// The operator's mistake: exit code [`USAGE`].
+    /// Invalid flags or configuration: exit code [`USAGE`].
     Usage(anyhow::Error),
     /// Anything that went wrong at run time: exit code 1.
     Runtime(anyhow::Error),
-    /// Nothing is broken, and a new process is what helps: exit code [`RESTART`].
+    /// Nothing is damaged, but the process needs a restart: exit code [`RESTART`].
     Restart(anyhow::Error),
 }
 
 impl Failure {
-    /// Marks `error` as the operator's mistake, for `map_err`.
+    /// Marks `error` as a usage error, for `map_err`.
     pub fn usage(error: impl Into<anyhow::Error>) -> Self {
         Self::Usage(error.into())
     }
 
-    /// Says that a new process is what helps.
+    /// Marks `error` as a request for a restart.
     pub fn restart(error: impl Into<anyhow::Error>) -> Self {
         Self::Restart(error.into())
     }
@@ -46,8 +45,7 @@ impl Failure {
         }
     }
 
-    /// The failure and its causes as one line without line breaks: `error: outer: inner:
-    /// innermost`.
+    /// Formats the failure and its causes on one line: `error: outer: inner: innermost`.
     #[must_use]
     pub fn line(&self) -> String {
         let (Self::Usage(error) | Self::Runtime(error) | Self::Restart(error)) = self;
@@ -55,7 +53,7 @@ impl Failure {
     }
 }
 
-/// So that `?` on any error in a service's `main` makes a failure at run time.
+/// Lets `?` convert any error into a runtime failure.
 impl<E: Into<anyhow::Error>> From<E> for Failure {
     fn from(error: E) -> Self {
         Self::Runtime(error.into())
@@ -88,8 +86,8 @@ pub fn report(result: Result<(), Failure>) -> ExitCode {
     }
 }
 
-/// Parses the command line. `--help` and `--version` print and give `Err(success)`; a mistake
-/// prints clap's explanation to standard error and gives `Err` with code [`USAGE`].
+/// Parses the command line. `--help` and `--version` print their text and return `Err(success)`.
+/// Invalid arguments print clap's message to standard error and return `Err` with code [`USAGE`].
 ///
 /// # Errors
 /// The exit code that `main` should return at once.
@@ -97,7 +95,7 @@ pub fn parse_args<T: Parser>() -> Result<T, ExitCode> {
     parse_command(T::command())
 }
 
-/// As [`parse_args`], by `command`: that of `T`, with changes.
+/// Like [`parse_args`], but uses `command`, a customized version of `T`'s command.
 ///
 /// # Errors
 /// As [`parse_args`].
@@ -105,7 +103,7 @@ pub fn parse_command<T: FromArgMatches>(command: clap::Command) -> Result<T, Exi
     parse_words(command, std::env::args_os().collect())
 }
 
-/// As [`parse_command`], of `words`: the program's name and its arguments.
+/// Like [`parse_command`], but parses `words`: the program name followed by its arguments.
 ///
 /// # Errors
 /// As [`parse_args`].
@@ -125,7 +123,7 @@ pub fn parse_words<T: FromArgMatches>(
     })
 }
 
-/// What the standard library and clap say of numbers, and what that means to a person.
+/// Plain replacements for the number-parsing errors of the standard library and clap.
 const NUMBERS: [(&str, &str); 8] = [
     ("invalid digit found in string", "it is not a whole number"),
     ("cannot parse integer from empty string", "it is not a whole number"),
@@ -137,7 +135,8 @@ const NUMBERS: [(&str, &str); 8] = [
     ("..=", " to "),
 ];
 
-/// The text of a wrong value without Rust's words; `None` if it has none.
+/// Rewrites an "invalid value" error without Rust jargon. Returns `None` if nothing needs to
+/// change.
 fn in_words(text: &str) -> Option<String> {
     let (first, rest) = text.split_once('\n')?;
     let mut plain = format!("{first}\n");

@@ -1,14 +1,16 @@
 //! Liveness and readiness, and their HTTP routes.
 //!
-//! Liveness says that the process runs; readiness says that it can serve. Readiness is a latch:
-//! each condition (store opened, listener bound, ...) is met once, and what is ready stays ready
-//! until the process drains. Whether a shard can commit right now is neither: that is `/health`,
-//! which each service adds itself.
+//! Liveness means that the process runs. Readiness means that it can serve. Readiness is a latch:
+//! each condition (store opened, listener bound, ...) is met once, and the process then stays ready
+//! until it drains.
+//!
+//! Neither probe shows whether a shard can currently commit. Each service adds its own `/health`
+//! route for that.
 //!
 //! | route | answer |
 //! | --- | --- |
 //! | `/livez` | 200 `ok` |
-//! | `/readyz` | 200 `ready`, or 503 with what it still waits for |
+//! | `/readyz` | 200 `ready`, or 503 with the unmet conditions |
 //! | `/metrics` | 200, Prometheus text format |
 
 use std::sync::Arc;
@@ -22,7 +24,7 @@ use axum::routing::get;
 
 use crate::telemetry::PrometheusHandle;
 
-/// Whether the process can serve; clones look at the same latch.
+/// Whether the process can serve. Clones share their state.
 #[derive(Debug, Clone)]
 pub struct Readiness {
     inner: Arc<Inner>,
@@ -40,8 +42,8 @@ struct Condition {
     met: AtomicBool,
 }
 
-/// One condition of a [`Readiness`], held by whoever brings it about. It is met once every clone
-/// has been released. If one is dropped instead, it is never met.
+/// One condition of a [`Readiness`], held by the tasks that fulfil it. The condition is met once
+/// every clone is released. If a clone is dropped instead, the condition is never met.
 #[derive(Debug, Clone)]
 #[must_use = "the condition of a latch that is dropped is never met"]
 pub struct ReadyLatch {
@@ -58,7 +60,8 @@ struct LatchGuard {
 }
 
 impl Readiness {
-    /// A readiness that waits for each of `conditions`, and one latch for each, in the same order.
+    /// Creates a readiness that waits for all `conditions`. Also returns their latches, in the same
+    /// order.
     pub fn new<const N: usize>(conditions: [&'static str; N]) -> (Self, [ReadyLatch; N]) {
         let conditions =
             conditions.map(|name| Condition { name, met: AtomicBool::new(false) }).into();
@@ -83,8 +86,8 @@ impl Readiness {
         self.inner.conditions.iter().filter(unmet).map(|condition| condition.name)
     }
 
-    /// From now on not ready, for good: called when the process begins to stop, so that load
-    /// balancers send it nothing new while it finishes what it holds.
+    /// Marks the process as permanently not ready. Call this when shutdown begins, so that load
+    /// balancers stop sending new work.
     pub fn drain(&self) {
         self.inner.draining.store(true, Ordering::Release);
     }
@@ -95,7 +98,7 @@ impl Readiness {
 }
 
 impl ReadyLatch {
-    /// Says that the condition is met, as far as this clone is concerned.
+    /// Releases this clone. The condition is met when all clones are released.
     pub fn release(mut self) {
         self.released = true;
     }

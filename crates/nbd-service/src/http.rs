@@ -1,4 +1,4 @@
-//! Serving HTTP with bounds: on connections, and on the time one may stay without an answer.
+//! An HTTP server with a connection limit and an idle timeout.
 
 use std::fmt;
 use std::future::Future;
@@ -21,25 +21,27 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tokio_util::task::task_tracker::TaskTrackerToken;
 
-/// Connections one HTTP server holds at a time; the next waits in the kernel's backlog. Probes,
-/// scrapers and consoles need a handful; each connection costs a descriptor and a few tens of KiB.
+/// Maximum concurrent connections of one HTTP server. Further connections wait in the kernel's
+/// backlog. Probes, scrapers and consoles need only a few. Each connection costs a descriptor and
+/// tens of KiB.
 pub const HTTP_CONNECTIONS_MAX: usize = 256;
 
-/// How long a connection may go without a byte of an answer: from its start, or from the last such
-/// byte. Covers silent connections, requests sent a byte at a time, and answers nobody reads.
-/// Longer than the deadline of any request that a service answers.
+/// The server closes a connection after writing no response byte to it for this long. This covers
+/// idle connections, slowly sent requests and unread responses. The value exceeds every request
+/// deadline of the services.
 pub const HTTP_SILENCE_MAX: Duration = Duration::from_secs(30);
 
-/// How long the end waits for the first byte of connections that were accepted before it.
+/// How long shutdown waits for the first byte on connections that are already accepted.
 pub const HTTP_FIRST_BYTE_MAX: Duration = Duration::from_millis(500);
 
-/// Answers requests on `listener` until `stop` is cancelled, then until the requests under way are
-/// answered. Who was accepted before that, and has sent nothing yet, may still ask within
-/// [`HTTP_FIRST_BYTE_MAX`]: a request that was on its way is answered, not reset.
+/// Serves requests on `listener` until `stop` is cancelled, then finishes the in-flight requests.
+///
+/// An accepted connection that has sent nothing yet gets [`HTTP_FIRST_BYTE_MAX`] to start a
+/// request. A request in transit therefore gets a response instead of a reset.
 ///
 /// # Errors
-/// None in practice: errors of a single connection end that connection only, and errors of
-/// accepting (descriptors running out) are retried.
+/// None in practice. A connection error closes only that connection, and accept errors (such as
+/// running out of descriptors) are retried.
 pub async fn serve_http(
     listener: TcpListener,
     router: Router,
@@ -65,7 +67,7 @@ async fn serve_bounded(
         unheard: unheard.clone(),
     };
     let service = router.into_make_service_with_connect_info::<ClientAddress>();
-    // Told of the end, hyper drops connections of which it does not know the protocol yet.
+    // Delay hyper's graceful shutdown, which drops connections whose protocol is still unknown.
     let end = async move {
         stop.cancelled().await;
         unheard.close();
@@ -74,7 +76,7 @@ async fn serve_bounded(
     axum::serve(listener, service).with_graceful_shutdown(end).await
 }
 
-/// Who is connected: what `axum::extract::ConnectInfo` gives to handlers.
+/// The peer's address, available to handlers through `axum::extract::ConnectInfo`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ClientAddress(pub SocketAddr);
 
@@ -96,7 +98,7 @@ struct BoundedListener {
     permits: Arc<Semaphore>,
     silence_max: Duration,
     stop: CancellationToken,
-    /// A token for each connection of which no byte was read yet.
+    /// Tracks the connections that have not sent a byte yet.
     unheard: TaskTracker,
 }
 
@@ -105,7 +107,7 @@ impl Listener for BoundedListener {
     type Addr = SocketAddr;
 
     async fn accept(&mut self) -> (BoundedStream, SocketAddr) {
-        // The semaphore is never closed; were it, there would be nobody left to accept for.
+        // The semaphore is never closed, so the `else` branch does not run.
         let Ok(permit) = Arc::clone(&self.permits).acquire_owned().await else {
             return std::future::pending().await;
         };
@@ -246,7 +248,7 @@ mod tests {
         let (readiness, [_store]) = Readiness::new(["store"]);
         let server = serve(readiness, 8, LONG).await;
         let mut early = TcpStream::connect(server.address).await.unwrap();
-        // Accepted behind the other.
+        // Connections are accepted in order, so this response proves that `early` was accepted.
         assert!(get(server.address, "/livez").await.starts_with("HTTP/1.1 200"));
         server.stop.cancel();
         tokio::time::sleep(Duration::from_millis(50)).await;
@@ -291,7 +293,7 @@ mod tests {
         let server = serve(readiness, 1, Duration::from_millis(50)).await;
         let mut silent = TcpStream::connect(server.address).await.unwrap();
         silent.write_all(b"GET /livez HTT").await.unwrap();
-        // The only place is taken, so this waits until the silent one has been closed.
+        // The idle connection holds the only permit, so this request waits until it is closed.
         assert!(get(server.address, "/livez").await.starts_with("HTTP/1.1 200"));
         let mut rest = Vec::new();
         let _ = silent.read_to_end(&mut rest).await;

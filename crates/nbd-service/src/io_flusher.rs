@@ -1,9 +1,8 @@
-//! Volumes that are mounted on the machine that serves them.
+//! Prevents a deadlock when a volume is mounted on the machine that serves it.
 //!
-//! When memory runs short, the kernel writes modified pages to their volumes, and whoever asks for
-//! memory may have to wait until that is done. A service that waits for a write to a volume which
-//! it serves itself would wait forever. Linux gives the `IO_FLUSHER` state to programs that handle
-//! such writes: their requests for memory start no writes, and so wait for none.
+//! Under memory pressure, an allocation may wait for the kernel to write back dirty pages. If the
+//! allocating service handles those writes itself, it waits forever. In Linux's `IO_FLUSHER` state,
+//! allocations neither start nor wait for writeback.
 
 use rustix::io::Errno;
 use rustix::process::configure_io_flusher_behavior;

@@ -1,22 +1,23 @@
-//! What every Cinderblock process does alike, so that it is done once and the same way.
+//! Infrastructure shared by all Cinderblock processes: configuration, logs, metrics, probes and
+//! signals.
 //!
-//! This crate knows no volume, no Raft and no NBD: it carries configuration, logs, metrics, probes
-//! and signals. Its modules are a closed list; what does not fit one of them belongs to a service.
+//! This crate knows nothing about volumes, Raft or NBD. Code that fits none of these modules
+//! belongs in a service.
 //!
-//! - [`cluster`]: [`ClusterConfig`], who is in the cluster and where, from `cluster.toml` or the
-//!   environment, validated before any socket opens.
+//! - [`cluster`]: [`ClusterConfig`], from `cluster.toml` or the environment, validated before any
+//!   socket opens.
 //! - [`units`]: [`ByteSize`] (`64MiB`) and [`HumanDuration`] (`250ms`), for configuration.
 //! - [`telemetry`]: logs to standard error and the Prometheus recorder.
 //! - [`trace`]: spans of sampled requests, sent to a collector.
 //! - [`health`]: the readiness latch and the `/livez`, `/readyz`, `/metrics` routes.
-//! - [`http`]: serving them with a bound on connections and on silent ones.
-//! - `process_metrics`: memory and descriptors, at each scrape.
-//! - [`open_files`]: as many sockets and files as the system allows.
-//! - [`io_flusher`]: progress while memory is short and a volume is mounted on this machine.
+//! - [`http`]: an HTTP server with a connection limit and an idle timeout.
+//! - `process_metrics`: memory and descriptor usage, sampled at each scrape.
+//! - [`open_files`]: raises the limit on open files.
+//! - [`io_flusher`]: prevents writeback deadlocks with locally mounted volumes.
 //! - [`shutdown`]: signals, the stop token, and draining tasks with a deadline.
 //! - [`panics`]: a panic anywhere ends the service.
-//! - [`program`]: what a process sets up once, and its runtime.
-//! - [`workers`]: threads for work that blocks, and what replaces them in a simulation.
+//! - [`program`]: process-wide setup and the runtime.
+//! - [`workers`]: threads for blocking work, and their replacement in simulations.
 //! - [`exit`]: exit codes and the one-line error report.
 //!
 //! The order in which a service's `main` uses them:

@@ -3,8 +3,10 @@
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tracing::{debug, warn};
 
-/// Raises the limit on open files as far as the system lets it. Shells and supervisors often start
-/// processes with 1024, and each connection is one: running out would refuse log segments, too.
+/// Raises the soft limit on open files to the hard limit.
+///
+/// Shells and supervisors often set 1024, and each connection uses one descriptor. A process
+/// without free descriptors could not open log segments either.
 pub fn raise_limit() {
     let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
     if current == maximum {

@@ -1,8 +1,7 @@
 //! A panic in any thread or task ends the whole service.
 //!
-//! tokio keeps a panic to its task, and Rust to its thread. The service would go on without that
-//! part: a replica without its transport, say, which nobody restarts because its process still
-//! runs.
+//! By default, a panic ends only its task or thread. A replica could then keep running without its
+//! transport, for example. No supervisor would restart it, because the process is still alive.
 //!
 //! ```text
 //!  panic ─▶ hook ─┬─ thread of a service with a PanicWatch ─▶ that service ends
@@ -23,12 +22,11 @@ use tokio::sync::watch;
 thread_local! {
     /// The service that the thread belongs to, if several share the process.
     static WATCH: RefCell<Option<PanicWatch>> = const { RefCell::new(None) };
-    /// Whether a panic of the thread is handled right now.
+    /// Whether the thread is currently inside [`contained`].
     static CONTAINED: Cell<bool> = const { Cell::new(false) };
 }
 
-/// Has every panic end its service from now on, once it was printed. Doing it again changes
-/// nothing.
+/// Installs a hook that prints each panic and then ends the affected service. Idempotent.
 pub fn install() {
     static INSTALLED: Once = Once::new();
     INSTALLED.call_once(|| {
@@ -57,8 +55,8 @@ fn end_service(info: &PanicHookInfo<'_>) {
     }
 }
 
-/// Learns of the panics of one service, where several services share a process. Clones are the
-/// same.
+/// Receives the panics of one service when several services share a process. Clones share their
+/// state.
 #[derive(Debug, Clone)]
 pub struct PanicWatch {
     reason: Arc<watch::Sender<Option<String>>>,
@@ -71,19 +69,19 @@ impl Default for PanicWatch {
 }
 
 impl PanicWatch {
-    /// The one that the calling thread has [entered](Self::enter).
+    /// The watch that the calling thread has [entered](Self::enter).
     #[must_use]
     pub fn current() -> Option<Self> {
-        // None while the thread ends.
+        // The thread-local is unavailable while the thread exits.
         WATCH.try_with(|watch| watch.borrow().clone()).ok().flatten()
     }
 
-    /// Makes the calling thread one of the service.
+    /// Routes the calling thread's panics to this watch.
     pub fn enter(&self) {
         WATCH.set(Some(self.clone()));
     }
 
-    /// Waits until a thread or task of the service has panicked, and says where.
+    /// Waits until a thread or task of the service panics. Returns a message with the location.
     pub async fn wait(&self) -> String {
         let mut reason = self.reason.subscribe();
         match reason.wait_for(Option::is_some).await {
@@ -92,7 +90,7 @@ impl PanicWatch {
         }
     }
 
-    /// The first reason stays.
+    /// Records a panic. Only the first reason is kept.
     fn tell(&self, reason: String) {
         self.reason.send_if_modified(|current| {
             let is_first = current.is_none();
@@ -102,7 +100,7 @@ impl PanicWatch {
     }
 }
 
-/// What a new thread is to run so that it belongs to the service of the calling thread.
+/// Wraps `work` so that the thread that runs it inherits the caller's [`PanicWatch`].
 pub fn inherited<T>(work: impl FnOnce() -> T) -> impl FnOnce() -> T {
     let watch = PanicWatch::current();
     move || {
@@ -111,8 +109,8 @@ pub fn inherited<T>(work: impl FnOnce() -> T) -> impl FnOnce() -> T {
     }
 }
 
-/// Runs `work`, whose panics the caller handles: as those of a request that is then answered with
-/// an error. What `work` spawns is not included.
+/// Runs `work` without letting its panics end the service. The caller must handle them, for example
+/// by failing one request. Tasks that `work` spawns are not covered.
 pub async fn contained<F: Future>(work: F) -> F::Output {
     let mut work = pin!(work);
     poll_fn(|context| {

@@ -1,8 +1,8 @@
-//! What the process takes of the machine, by the names that Prometheus's own clients use.
+//! The resource usage of the process, under the standard Prometheus metric names.
 //!
 //! | name | meaning |
 //! | --- | --- |
-//! | `process_open_fds`, `process_max_fds` | files and sockets open, and how many may be |
+//! | `process_open_fds`, `process_max_fds` | open file descriptors, and their limit |
 //! | `process_resident_memory_bytes` | memory in use |
 
 use std::fs;
@@ -10,16 +10,15 @@ use std::fs;
 use metrics::{Unit, describe_gauge, gauge};
 use rustix::process::{Resource, getrlimit};
 
-/// Looks, and sets the metrics of this thread's recorder. Called when somebody asks for them: files
-/// of `/proc` are made up by the kernel, so that this waits for no disk. What cannot be known is
-/// left out.
+/// Updates the metrics in this thread's recorder, skipping unavailable values. This runs at each
+/// scrape and never waits for a disk, because the kernel generates `/proc` in memory.
 #[expect(clippy::cast_precision_loss, reason = "gauges are floats; 2^53 is far away")]
 pub(crate) fn observe() {
     describe_gauge!("process_open_fds", "Files and sockets that the process has open.");
     describe_gauge!("process_max_fds", "Files and sockets that it may have open.");
     describe_gauge!("process_resident_memory_bytes", Unit::Bytes, "Memory of it that is resident.");
     if let Ok(open) = fs::read_dir("/proc/self/fd") {
-        // One is the directory itself.
+        // Exclude the descriptor that reads this directory.
         gauge!("process_open_fds").set(open.count().saturating_sub(1) as f64);
     }
     if let Some(max) = getrlimit(Resource::Nofile).current {
@@ -32,7 +31,7 @@ pub(crate) fn observe() {
     }
 }
 
-/// What `/proc/self/status` says of it.
+/// Parses the resident set size from the text of `/proc/self/status`.
 fn resident_bytes(status: &str) -> Option<u64> {
     let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"))?;
     let kibibytes: u64 = line.trim().strip_suffix(" kB")?.parse().ok()?;

@@ -1,4 +1,4 @@
-//! What a service does around its work: set up what a process has once, and run.
+//! Process-wide setup and the async runtime of a service.
 
 use std::future::Future;
 
@@ -6,13 +6,13 @@ use metrics_exporter_prometheus::PrometheusHandle;
 
 use crate::{Failure, LogFormat, io_flusher, open_files, panics, telemetry};
 
-/// Sets up logs, open files and metrics, and runs `serve` to its end. Any panic ends the process.
+/// Sets up logging, the open file limit and metrics, then runs `serve`. Any panic ends the process.
 ///
-/// Blocking work that is under way then is not waited for: a resolver that does not answer, or a
-/// read that a failed disk never finishes, holds up no end.
+/// When `serve` returns, blocking work is abandoned. A hung DNS lookup or disk read therefore
+/// cannot delay the exit.
 ///
 /// # Errors
-/// Those of `serve`; the process has logs or metrics already; no threads can be had.
+/// `serve` fails, logging or metrics are already set up, or threads cannot be started.
 pub fn run<S, W>(log_format: LogFormat, serve: S) -> Result<(), Failure>
 where
     S: FnOnce(PrometheusHandle) -> W,
@@ -21,7 +21,7 @@ where
     panics::install();
     telemetry::init_logging(log_format, None)?;
     open_files::raise_limit();
-    // Before any other thread starts.
+    // Must run before other threads start, so that they inherit the state.
     io_flusher::enable();
     nbd_heap::trim_when_idle()?;
     let metrics = telemetry::metrics_recorder()?;
@@ -33,7 +33,7 @@ where
 /// threads.
 const BLOCKING_THREADS_MAX: usize = 128;
 
-/// What every service's runtime is made with.
+/// The runtime builder that all services use.
 #[must_use]
 pub fn runtime() -> tokio::runtime::Builder {
     let mut runtime = tokio::runtime::Builder::new_multi_thread();

@@ -1,11 +1,11 @@
-//! Stopping: one token that every task watches, and one tracker that knows which still run.
+//! Graceful shutdown: a cancellation token that every task watches, and a tracker of running tasks.
 //!
 //! A service spawns every long-lived task through [`Shutdown::spawn`]. The owner (its `main`) waits
 //! for a signal, or for a task to start the shutdown, and then drains with a deadline:
 //!
 //! ```text
 //! signal, or a task's fatal error ─▶ start() ─▶ token cancelled
-//!     ─▶ tasks finish what they hold and return ─▶ drain(deadline) sees the last of them go
+//!     ─▶ tasks finish their work and return ─▶ drain(deadline) returns
 //! ```
 
 use std::future::Future;
@@ -17,7 +17,7 @@ use tokio::task::JoinHandle;
 use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 use tokio_util::task::TaskTracker;
 
-/// Handle on a process's shutdown; clones are the same shutdown.
+/// Coordinates the shutdown of a process. Clones share their state.
 #[derive(Debug, Clone, Default)]
 pub struct Shutdown {
     token: CancellationToken,
@@ -28,9 +28,7 @@ pub struct Shutdown {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("{still_running} tasks were still running {deadline:?} after shutdown began")]
 pub struct DrainTimeout {
-    /// How many had not returned.
     pub still_running: usize,
-    /// How long they had.
     pub deadline: Duration,
 }
 
@@ -44,7 +42,6 @@ pub enum StopSignal {
 }
 
 impl Shutdown {
-    /// A shutdown that has not begun.
     #[must_use]
     pub fn new() -> Self {
         Self::default()
@@ -67,7 +64,7 @@ impl Shutdown {
         self.token.clone()
     }
 
-    /// Begins the shutdown. Any task may; doing it again changes nothing.
+    /// Begins the shutdown. Any task may call this, any number of times.
     pub fn start(&self) {
         self.token.cancel();
     }
@@ -86,8 +83,7 @@ impl Shutdown {
     /// Begins the shutdown if it has not begun, and waits until every spawned task has returned.
     ///
     /// # Errors
-    /// [`DrainTimeout`] when some are still running after `deadline`; they go on until the process
-    /// ends.
+    /// [`DrainTimeout`] if tasks are still running after `deadline`. These tasks are not aborted.
     pub async fn drain(&self, deadline: Duration) -> Result<(), DrainTimeout> {
         self.start();
         self.tasks.close();
@@ -97,7 +93,7 @@ impl Shutdown {
     }
 }
 
-/// SIGTERM and SIGINT, one after the other as they come.
+/// A stream of SIGTERM and SIGINT signals.
 #[derive(Debug)]
 pub struct StopSignals {
     terminate: Signal,
@@ -105,7 +101,7 @@ pub struct StopSignals {
 }
 
 impl StopSignals {
-    /// Installs the handlers, which stay: from now on neither signal ends the process by itself.
+    /// Installs permanent handlers. Afterwards, neither signal terminates the process.
     ///
     /// # Errors
     /// When the operating system refuses a handler.
@@ -115,7 +111,7 @@ impl StopSignals {
         Ok(Self { terminate, interrupt })
     }
 
-    /// Waits for the next one. Signals of one kind that come in quick succession may count as one.
+    /// Waits for the next signal. Signals of the same kind in quick succession may be coalesced.
     pub async fn next(&mut self) -> StopSignal {
         tokio::select! {
             _ = self.terminate.recv() => StopSignal::Terminate,
@@ -124,8 +120,8 @@ impl StopSignals {
     }
 }
 
-/// Waits for SIGTERM or SIGINT. The handlers are installed at the first poll, and stay: from then
-/// on neither signal ends the process by itself.
+/// Waits for SIGTERM or SIGINT. The first poll installs permanent handlers, after which neither
+/// signal terminates the process.
 ///
 /// # Errors
 /// When the operating system refuses a handler.

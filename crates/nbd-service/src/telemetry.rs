@@ -1,10 +1,10 @@
 //! Logs to standard error, and the process's metrics recorder.
 //!
-//! Both are process-wide by nature of the `tracing` and `metrics` crates: each is set up once, by
-//! `main`, and a second attempt is an error. Libraries only emit.
+//! The `tracing` and `metrics` crates make both process-wide. `main` sets each up once, and a
+//! second attempt fails. Libraries only emit events and metrics.
 //!
-//! A process of several services gives each of them threads of its own: [`init_logging_by_thread`]
-//! then says which service speaks, and a [`ThreadRecorder`] counts for one service only.
+//! When several services share a process, each has its own threads. [`init_logging_by_thread`] then
+//! identifies the service in each line, and a [`ThreadRecorder`] keeps its metrics separate.
 
 use std::fmt;
 use std::str::FromStr;
@@ -18,29 +18,29 @@ use tracing_subscriber::util::{SubscriberInitExt as _, TryInitError};
 
 pub use metrics_exporter_prometheus::PrometheusHandle;
 
-/// Upper bounds of the buckets of histograms, in seconds: 20 us to 10 s, three to a decade and
-/// finer where a write to a fast disk falls (one durable 4 KiB write takes 120 to 300 us). A
-/// histogram that does not count seconds should not use this recorder's defaults.
+/// Default upper bounds of histogram buckets: 20 us to 10 s, about three per decade. They are finer
+/// around the latency of a durable 4 KiB write to a fast disk (120 to 300 us). Histograms in other
+/// units need other buckets.
 pub const HISTOGRAM_BUCKETS_SECONDS: [f64; 20] = [
     20e-6, 50e-6, 100e-6, 150e-6, 200e-6, 300e-6, 500e-6, 750e-6, 1e-3, 2e-3, 5e-3, 10e-3, 20e-3,
     50e-3, 0.1, 0.2, 0.5, 1.0, 3.0, 10.0,
 ];
 
-/// The same for histograms named `..._stall_seconds` (how long a client stood still), which are
-/// about failovers and lost majorities: 1 ms to 60 s, finest where failovers are promised to end
-/// (500 ms after the leader's death, 1.5 s after it falls silent).
+/// Buckets for `..._stall_seconds` histograms, which measure client stalls during failovers and
+/// lost majorities: 1 ms to 60 s. They are finest around the failover targets: 500 ms after a
+/// leader dies, and 1.5 s after it stops responding.
 pub const STALL_BUCKETS_SECONDS: [f64; 16] =
     [1e-3, 3e-3, 10e-3, 30e-3, 0.1, 0.2, 0.3, 0.4, 0.5, 0.75, 1.0, 1.5, 3.0, 10.0, 30.0, 60.0];
 
-/// The same for histograms of counts, whose names end in `_jobs`.
+/// Buckets for histograms of counts, whose names end in `_jobs`.
 const COUNT_BUCKETS: [f64; 13] =
     [1.0, 2.0, 4.0, 8.0, 16.0, 32.0, 64.0, 128.0, 256.0, 512.0, 1024.0, 2048.0, 4096.0];
 
-/// How often recorded samples are folded into their buckets. Until then each one is kept, 16 bytes
-/// apiece: at 100,000 requests a second and eight samples a request, 1 s holds 13 MB.
+/// How often recorded samples are folded into their buckets. Until then, each sample takes 16
+/// bytes. At 100,000 requests a second and eight samples per request, 1 s of samples takes 13 MB.
 const UPKEEP_INTERVAL: Duration = Duration::from_secs(1);
 
-/// What log lines look like.
+/// The format of log lines.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, clap::ValueEnum)]
 pub enum LogFormat {
     /// One readable line for each event, coloured when standard error is a terminal.
@@ -55,16 +55,10 @@ pub enum LogFormat {
 pub enum TelemetryError {
     /// The filter is not a list of `target=level`. Allowed: `info`, `nbd_replica=debug,info`.
     #[error("log filter {filter:?} is not valid (write \"info\" or \"nbd_replica=debug,info\")")]
-    Filter {
-        /// What was given.
-        filter: String,
-        /// What is wrong with it.
-        source: ParseError,
-    },
-    /// Somebody set the process's logger before.
+    Filter { filter: String, source: ParseError },
     #[error("logging is already set up in this process")]
     LoggerSet(#[source] TryInitError),
-    /// Somebody set the process's metrics recorder before, or it could not be built.
+    /// A metrics recorder is already installed, or building the recorder failed.
     #[error("install metrics recorder")]
     Recorder(#[source] BuildError),
     /// The thread that folds samples into histograms could not be started.
@@ -100,11 +94,11 @@ impl FromStr for LogFormat {
 
 /// Sends the process's log events to standard error.
 ///
-/// `filter` says which (`info`, `nbd_replica=debug,info`); `None` takes it from `RUST_LOG`, and
-/// `info` if that is unset or empty.
+/// `filter` selects the events (`info`, `nbd_replica=debug,info`). `None` uses `RUST_LOG`, or
+/// `info` if that variable is unset or empty.
 ///
 /// # Errors
-/// A filter that does not parse; a logger set before.
+/// The filter is invalid, or a logger is already installed.
 pub fn init_logging(format: LogFormat, filter: Option<&str>) -> Result<(), TelemetryError> {
     init(format, filter, false)
 }
@@ -148,11 +142,11 @@ fn effective_filter(
 
 /// Installs the process's metrics recorder and returns the handle that renders it for Prometheus.
 ///
-/// A thread named `metrics-upkeep` is started with it, for the life of the process: it bounds the
-/// samples kept in memory also when nobody scrapes.
+/// Also starts the permanent thread `metrics-upkeep`, which bounds the memory for samples even if
+/// the metrics are never scraped.
 ///
 /// # Errors
-/// A recorder installed before.
+/// A recorder is already installed.
 pub fn metrics_recorder() -> Result<PrometheusHandle, TelemetryError> {
     let handle = builder()
         .and_then(PrometheusBuilder::install_recorder)
@@ -161,19 +155,19 @@ pub fn metrics_recorder() -> Result<PrometheusHandle, TelemetryError> {
     Ok(handle)
 }
 
-/// A recorder that counts what certain threads register, for one of several services in a process.
-/// Copies are the same one.
+/// The metrics recorder of one service, when several services share a process. Copies refer to the
+/// same recorder.
 ///
-/// A metric stays with the recorder of the thread that registered it, whoever uses it afterwards.
-/// So a service counts here if it registers its metrics on threads of its own, each of which called
-/// [`enter`](Self::enter) when it began.
+/// A metric belongs to the recorder of the thread that registered it, even if other threads update
+/// it. Each thread of the service must therefore call [`enter`](Self::enter) before registering
+/// metrics.
 #[derive(Clone, Copy)]
 pub struct ThreadRecorder {
     recorder: &'static PrometheusRecorder,
 }
 
 impl ThreadRecorder {
-    /// A recorder for the rest of the process's life, with a thread as [`metrics_recorder`] starts.
+    /// Creates a recorder and its upkeep thread. Both live until the process exits.
     ///
     /// # Errors
     /// The thread cannot be started.
@@ -183,15 +177,15 @@ impl ThreadRecorder {
         Ok(Self { recorder: Box::leak(Box::new(recorder)) })
     }
 
-    /// Renders what was counted for Prometheus.
+    /// The handle that renders the metrics for Prometheus.
     #[must_use]
     pub fn handle(&self) -> PrometheusHandle {
         self.recorder.handle()
     }
 
-    /// Takes what the calling thread registers from now on, to its end.
+    /// Makes this the calling thread's recorder until the thread exits.
     pub fn enter(&self) {
-        // The guard would give the thread back to whichever recorder it had before.
+        // Dropping the guard would restore the previous recorder.
         std::mem::forget(metrics::set_default_local_recorder(self.recorder));
     }
 }
@@ -225,7 +219,7 @@ fn builder() -> Result<PrometheusBuilder, BuildError> {
         .set_buckets_for_metric(counts, &COUNT_BUCKETS)
 }
 
-/// A recorder's handle that belongs to no process, for tests of routes.
+/// The handle of a recorder that is not installed, for testing routes.
 #[cfg(test)]
 pub(crate) fn detached_handle() -> PrometheusHandle {
     builder().unwrap().build_recorder().handle()

@@ -1,10 +1,9 @@
-//! Traces: where one request out of many spends its time, across processes, sent to a collector
-//! (Jaeger, say) by OTLP over gRPC.
+//! Distributed tracing of sampled requests. Spans go to a collector such as Jaeger, by OTLP over
+//! gRPC.
 //!
-//! Spans are those of OpenTelemetry's SDK. They are made only for requests that are sampled: a
-//! request that is not costs one branch ([`Sampler::take`]), and whatever would be noted of it
-//! hangs on an `Option` that is `None`. There is no global tracer, so that several services in one
-//! process each have their own.
+//! The OpenTelemetry SDK creates spans only for sampled requests. An unsampled request costs one
+//! branch ([`Sampler::take`]), and its span is `None`. There is no global tracer, so each service
+//! in a process can have its own.
 //!
 //! ```text
 //!  Sampler::take ─▶ Tracer::root ─▶ Span ── child ─▶ Span ── dropped ─▶ queue ─▶ exporter ═▶ OTLP
@@ -13,13 +12,15 @@
 //!                                 Context ══ relay, Raft stream, header ══▶ Tracer::child_of
 //! ```
 //!
-//! An exporter that cannot be reached neither blocks nor grows: the queue holds [`QUEUE_SPANS_MAX`]
-//! spans, what does not fit or cannot be sent is counted (`trace_spans_dropped_total`) and
-//! forgotten, and the log has one line when that begins and one when it ends.
+//! An unreachable collector neither blocks requests nor increases memory use. The queue holds
+//! [`QUEUE_SPANS_MAX`] spans. Spans that do not fit or cannot be sent are dropped and counted in
+//! `trace_spans_dropped_total`. The exporter logs one line when exports start failing and one when
+//! they recover.
 //!
-//! - `settings`: [`Settings`], from the environment variables of OpenTelemetry.
-//! - `exporter`: the task that sends. `sampler`: [`Sampler`].
-//! - `headers`: contexts in headers of HTTP and gRPC.
+//! - `settings`: [`Settings`], from the OpenTelemetry environment variables.
+//! - `exporter`: the task that sends spans.
+//! - `sampler`: [`Sampler`].
+//! - `headers`: trace contexts in HTTP and gRPC headers.
 
 mod exporter;
 mod headers;
@@ -53,15 +54,14 @@ pub use self::settings::{InvalidTrace, RATIO_DEFAULT, Settings};
 pub use opentelemetry::Value;
 pub use opentelemetry::trace::SpanKind as Kind;
 
-/// Events that one span may have. A request that sees more of them is waiting for something that
-/// the first ones tell of.
+/// Maximum events per span. A request with more events is stuck, and the first events show why.
 const EVENTS_MAX: u32 = 32;
 
-/// Time that the last spans of a process have to be sent.
+/// How long shutdown waits for queued spans to be exported.
 const LAST_SPANS_MAX: Duration = Duration::from_secs(1);
 
-/// A span that others may be children of, here or in other processes. There are contexts of sampled
-/// requests only.
+/// Identifies a parent span, within a process or across processes. Only sampled requests have a
+/// context.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Context {
     /// High and low half of the trace's id, not both 0.
@@ -70,7 +70,7 @@ pub struct Context {
 }
 
 impl Context {
-    /// Of the span `span_id` of the trace `trace_id`; `None` if either is 0, which are no ids.
+    /// Returns `None` if either id is 0, which is invalid.
     #[must_use]
     pub fn new(trace_id: u128, span_id: u64) -> Option<Self> {
         let span = NonZeroU64::new(span_id)?;
@@ -96,17 +96,17 @@ impl Context {
     }
 }
 
-/// The upper and the lower half of a trace's id, as they go over the wire.
+/// Splits a trace id into its high and low halves, for the wire format.
 #[must_use]
 #[expect(clippy::cast_possible_truncation, reason = "the two halves of it")]
 pub const fn halves(trace_id: u128) -> [u64; 2] {
     [(trace_id >> 64) as u64, trace_id as u64]
 }
 
-/// Who makes the spans: attributes of the resource, by OpenTelemetry's semantic conventions.
+/// The resource attributes that identify a service, following OpenTelemetry's semantic conventions.
 #[derive(Debug, Clone, Copy)]
 pub struct Service<'a> {
-    /// `service.name`: `nbd-lb`, `nbd-replica` or `nbd-control`, unless the environment names it.
+    /// `service.name`: `nbd-lb`, `nbd-replica` or `nbd-control`. The environment can override it.
     pub name: &'static str,
     /// `service.instance.id`: the name of the node or of the process.
     pub instance: &'a str,
@@ -114,15 +114,15 @@ pub struct Service<'a> {
     pub version: &'static str,
 }
 
-/// Makes spans, or does not: see [`Tracer::off`]. Clones are cheap, and the same.
+/// Creates spans, unless tracing is [off](Tracer::off). Clones are cheap and share their state.
 #[derive(Clone, Default)]
 pub struct Tracer(Option<Arc<Shared>>);
 
 struct Shared {
     spans: SdkTracer,
-    /// Of 2^64 requests, so many are sampled; `u64::MAX`: all of them.
+    /// The sampling ratio, scaled so that `u64::MAX` samples every request.
     threshold: u64,
-    /// Cancelled when nothing more is to be waited for.
+    /// Cancelled to make the exporter flush its queue and exit.
     stop: CancellationToken,
     tasks: TaskTracker,
 }
@@ -134,14 +134,14 @@ impl fmt::Debug for Tracer {
 }
 
 impl Tracer {
-    /// Makes no spans.
+    /// A tracer that creates no spans.
     #[must_use]
     pub const fn off() -> Self {
         Self(None)
     }
 
-    /// Makes spans as `settings` say, and starts a task that sends them; off if they say so. The
-    /// metrics of it are registered on the calling thread.
+    /// Creates a tracer and starts its exporter task. The tracer is off if `settings` have no
+    /// endpoint. The exporter's metrics are registered on the calling thread.
     ///
     /// # Panics
     /// Outside a tokio runtime.
@@ -185,27 +185,25 @@ impl Tracer {
         Self(Some(Arc::new(Shared { spans, threshold, stop, tasks })))
     }
 
-    /// Whether spans are made at all.
     #[must_use]
     pub const fn is_on(&self) -> bool {
         self.0.is_some()
     }
 
-    /// Decides which requests of one session are traced.
+    /// Creates a sampler for the requests of one connection.
     #[must_use]
     pub fn sampler(&self) -> Sampler {
         Sampler::new(self.0.as_ref().map(|shared| shared.threshold))
     }
 
-    /// The root of a new trace. `None` if no spans are made.
+    /// Starts the root span of a new trace. Returns `None` if tracing is off.
     #[must_use]
     pub fn root(&self, name: impl Into<Cow<'static, str>>, kind: Kind) -> Option<Span> {
         let shared = self.0.as_ref()?;
         Some(Span::begin(&shared.spans, None, SpanBuilder::from_name(name).with_kind(kind)))
     }
 
-    /// A span below one of another process, or of another place in this one. `None` if no spans are
-    /// made.
+    /// Starts a child of a local or remote span. Returns `None` if tracing is off.
     #[must_use]
     pub fn child_of(
         &self,
@@ -216,7 +214,7 @@ impl Tracer {
         self.child_since(parent, name, kind, SystemTime::now())
     }
 
-    /// The same, begun at another time.
+    /// Like [`child_of`](Self::child_of), with an explicit start time.
     #[must_use]
     pub fn child_since(
         &self,
@@ -231,9 +229,8 @@ impl Tracer {
         Some(Span::begin(&shared.spans, parent, builder))
     }
 
-    /// A span for a request that came with headers: below the one they name, none if they say that
-    /// the request is not sampled, and if they say nothing the root of a new trace, provided that
-    /// `sampler` picks the request.
+    /// Starts the span of an incoming request, following the sampling decision in its headers.
+    /// Without trace headers, `sampler` decides whether to start a new trace.
     #[must_use]
     pub fn server_span(
         &self,
@@ -251,8 +248,8 @@ impl Tracer {
         }
     }
 
-    /// Sends what waits and takes nothing more; waits for that no longer than a second.
-    /// The other clones make spans for nobody then.
+    /// Flushes the queued spans, waiting at most one second. Later spans from other clones are
+    /// dropped.
     pub async fn shutdown(&self) {
         self.shutdown_within(LAST_SPANS_MAX).await;
     }
@@ -267,7 +264,7 @@ impl Tracer {
     }
 }
 
-/// Passes spans that have ended to the exporter's task, and never waits for it.
+/// Passes finished spans to the exporter task without blocking.
 #[derive(Debug)]
 struct Queue {
     spans: mpsc::Sender<SpanData>,
@@ -292,16 +289,16 @@ impl SpanProcessor for Queue {
     }
 }
 
-/// A part of a sampled request's way. It ends when it is dropped.
+/// One timed step of a sampled request. The span ends when it is dropped.
 pub struct Span(Box<Recording>);
 
 struct Recording {
     span: opentelemetry_sdk::trace::Span,
-    /// Makes the spans below.
+    /// Creates child spans.
     spans: SdkTracer,
     start: SystemTime,
     end: Option<SystemTime>,
-    /// Ends right behind this one.
+    /// The parent span, if it must end right after this span.
     encloses: Option<Span>,
 }
 
@@ -312,7 +309,7 @@ impl fmt::Debug for Span {
 }
 
 impl Span {
-    /// Below `parent`, which may be in another process.
+    /// Starts a span. The flag in `parent` is true if the parent is in another process.
     fn begin(spans: &SdkTracer, parent: Option<(Context, bool)>, mut builder: SpanBuilder) -> Self {
         let start = *builder.start_time.get_or_insert_with(SystemTime::now);
         let above = match parent {
@@ -325,7 +322,7 @@ impl Span {
         Self(Box::new(Recording { span, spans: spans.clone(), start, end: None, encloses: None }))
     }
 
-    /// What others are children of.
+    /// The context with which other tasks or processes create child spans.
     #[must_use]
     pub fn context(&self) -> Context {
         let context = self.0.span.span_context();
@@ -334,20 +331,20 @@ impl Span {
         Context::new(trace_id, span_id).expect("the SDK makes no ids that are 0")
     }
 
-    /// A part of this one that begins now.
+    /// Starts a child span now.
     #[must_use]
     pub fn child(&self, name: impl Into<Cow<'static, str>>) -> Self {
         self.child_since(name, SystemTime::now())
     }
 
-    /// A part of this one that began at another time.
+    /// Starts a child span with an explicit start time.
     #[must_use]
     pub fn child_since(&self, name: impl Into<Cow<'static, str>>, start: SystemTime) -> Self {
         let builder = SpanBuilder::from_name(name).with_kind(Kind::Internal).with_start_time(start);
         Self::begin(&self.0.spans, Some((self.context(), false)), builder)
     }
 
-    /// The last part of this one, which begins now: the two end together.
+    /// Starts a final child span. This span ends when the child ends.
     #[must_use]
     pub fn into_last_child(self, name: impl Into<Cow<'static, str>>) -> Self {
         let mut child = self.child(name);
@@ -355,43 +352,42 @@ impl Span {
         child
     }
 
-    /// The same span, ended already: when it is dropped does not matter then.
+    /// Sets an explicit end time, which is used instead of the time of the drop.
     #[must_use]
     pub fn until(mut self, end: SystemTime) -> Self {
         self.0.end = Some(end);
         self
     }
 
-    /// When it began.
     #[must_use]
     pub const fn start(&self) -> SystemTime {
         self.0.start
     }
 
-    /// The same span with something said of it.
+    /// Sets an attribute and returns the span.
     #[must_use]
     pub fn with(mut self, key: &'static str, value: impl Into<Value>) -> Self {
         self.set(key, value);
         self
     }
 
-    /// Calls it otherwise: what it is was not known when it began.
+    /// Renames a span whose operation was not yet known at its start.
     pub fn rename(&mut self, name: &'static str) {
         self.0.span.update_name(name);
     }
 
-    /// Says something of it. To be said once.
+    /// Sets an attribute. Set each key only once.
     pub fn set(&mut self, key: &'static str, value: impl Into<Value>) {
         self.0.span.set_attribute(KeyValue::new(key, value));
     }
 
-    /// Notes what happens now. No more than 32 events are kept.
+    /// Records an event at the current time. A span keeps at most 32 events.
     pub fn event<const N: usize>(&mut self, name: &'static str, about: [(&'static str, Value); N]) {
         let attributes = about.into_iter().map(|(key, value)| KeyValue::new(key, value)).collect();
         self.0.span.add_event(name, attributes);
     }
 
-    /// It has failed: the status says so.
+    /// Sets the span's status to error.
     pub fn error(&mut self, reason: impl Into<Cow<'static, str>>) {
         self.0.span.set_status(Status::error(reason));
     }
@@ -399,18 +395,18 @@ impl Span {
 
 impl Drop for Recording {
     fn drop(&mut self) {
-        // A clock that was set back must not make it end before it began.
+        // The span must not end before its start, even if the clock was set back.
         self.span.end_with_timestamp(self.end.unwrap_or_else(SystemTime::now).max(self.start));
     }
 }
 
-/// The time of day at an earlier instant.
+/// The wall-clock time of an earlier instant.
 #[must_use]
 pub fn time_of(instant: Instant) -> SystemTime {
     ago(instant.elapsed())
 }
 
-/// The time of day so long ago.
+/// The current wall-clock time minus `elapsed`.
 #[must_use]
 pub fn ago(elapsed: Duration) -> SystemTime {
     let now = SystemTime::now();

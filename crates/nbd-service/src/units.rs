@@ -11,7 +11,7 @@ use std::time::Duration;
 use serde::de::{Deserializer, Error as _, Visitor};
 use serde::{Deserialize, Serialize, Serializer};
 
-/// A number of bytes. Upper and lower case mean the same, and a blank before the unit is allowed.
+/// A number of bytes. Units are case-insensitive, and a space before the unit is allowed.
 ///
 /// | written | meaning | as in |
 /// | --- | --- | --- |
@@ -28,7 +28,7 @@ pub struct ByteSize(u64);
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct HumanDuration(Duration);
 
-/// Why a text is not a size or a duration. `text` is what was given.
+/// Why `text` is not a valid size or duration.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{text:?} is not a {}: {reason}; write {}", kind.noun(), kind.example())]
 pub struct UnitError {
@@ -118,7 +118,7 @@ fn scale(number: u64, unit: &str, units: Units) -> Result<u64, Reason> {
     number.checked_mul(*value).ok_or(Reason::TooLarge)
 }
 
-/// The bytes that a size stands for.
+/// Parses a size into bytes.
 fn size(text: &str) -> Result<u64, Reason> {
     let text = text.trim();
     if let Some(text) = text.strip_prefix("0x").or_else(|| text.strip_prefix("0X")) {
@@ -158,12 +158,12 @@ fn size(text: &str) -> Result<u64, Reason> {
     u64::try_from(bytes).map_err(|_| Reason::TooLarge)
 }
 
-/// The decimal digits that a text begins with, and the rest.
+/// Splits `text` into its leading decimal digits and the rest.
 fn digits(text: &str) -> (&str, &str) {
     text.split_at(text.bytes().take_while(u8::is_ascii_digit).count())
 }
 
-/// The exponent that a text begins with, and the rest. `E` without a number is a unit.
+/// Splits `text` into its leading exponent and the rest. `E` without a number is a unit.
 fn exponent(text: &str) -> Option<(i64, &str)> {
     let text = text.strip_prefix(['e', 'E'])?;
     let (sign, text) = match text.strip_prefix('-') {
@@ -171,12 +171,12 @@ fn exponent(text: &str) -> Option<(i64, &str)> {
         None => (1, text.strip_prefix('+').unwrap_or(text)),
     };
     let (number, rest) = digits(text);
-    // An exponent that does not fit has the same effect as the bound.
+    // Saturating an oversized exponent does not change the result.
     let value = i64::from(number.parse().unwrap_or(i32::MAX));
     (!number.is_empty()).then_some((sign * value, rest))
 }
 
-/// The bytes of a unit, in upper or lower case; of none, 1.
+/// The number of bytes in a case-insensitive unit. The empty unit is 1 byte.
 fn bytes_of(unit: &str) -> Result<u64, Reason> {
     let unit = unit.trim_start().to_ascii_uppercase();
     let (prefix, base) = match unit.as_bytes() {
@@ -201,13 +201,11 @@ fn write_exact(f: &mut fmt::Formatter<'_>, number: u64, units: Units) -> fmt::Re
 }
 
 impl ByteSize {
-    /// This many bytes.
     #[must_use]
     pub const fn new(bytes: u64) -> Self {
         Self(bytes)
     }
 
-    /// The number of bytes.
     #[must_use]
     pub const fn bytes(self) -> u64 {
         self.0
@@ -226,7 +224,7 @@ impl FromStr for ByteSize {
     }
 }
 
-/// The alternate form (`{:#}`) is for people: `1.5GiB` in place of `1536MiB`.
+/// The alternate form (`{:#}`) is easier to read: `1.5GiB` instead of `1536MiB`.
 impl fmt::Display for ByteSize {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let largest = BINARY.iter().find(|(_, value)| self.0 >= *value);
@@ -240,13 +238,11 @@ impl fmt::Display for ByteSize {
 }
 
 impl HumanDuration {
-    /// This length of time.
     #[must_use]
     pub const fn new(duration: Duration) -> Self {
         Self(duration)
     }
 
-    /// The length of time.
     #[must_use]
     pub const fn get(self) -> Duration {
         self.0
@@ -279,7 +275,7 @@ impl FromStr for HumanDuration {
 
 impl fmt::Display for HumanDuration {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        // Past 584 years only a value built in code can be; its nanoseconds are of no interest.
+        // Only durations built in code can exceed 584 years, so saturating is acceptable.
         let nanoseconds = u64::try_from(self.0.as_nanos()).unwrap_or(u64::MAX);
         write_exact(f, nanoseconds, NANOSECONDS)
     }
@@ -298,7 +294,7 @@ impl Serialize for HumanDuration {
 }
 
 impl<'de> Deserialize<'de> for ByteSize {
-    /// From a text with a unit, or from a plain number of bytes.
+    /// Accepts a string with a unit, or a plain number of bytes.
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         deserializer.deserialize_any(ByteSizeVisitor)
     }
@@ -375,13 +371,13 @@ mod tests {
             ("0x1000", 4096),
             ("0X10M", 16 << 20),
             ("1E", 1 << 60),
-            // lvcreate: the same, sectors, and units with more letters.
+            // lvcreate: also sectors and longer unit names.
             ("54m", 54 << 20),
             ("2048s", 1 << 20),
             ("3p", 3 << 50),
             ("10gib", 10 << 30),
             ("0.50t", 1 << 39),
-            // kubectl, but for its powers of 1000.
+            // kubectl, except for its powers of 1000.
             ("10Gi", 10 << 30),
             ("1.5Ti", 3 << 39),
             ("8Ei", 8 << 60),
@@ -389,7 +385,7 @@ mod tests {
             ("129e6", 129_000_000),
             ("1.29E+8", 129_000_000),
             ("4096000e-3", 4096),
-            // What was accepted before.
+            // Forms that earlier versions accepted.
             ("10GB", 10_000_000_000),
             ("10 gb", 10_000_000_000),
             ("0.0009765625MiB", 1024),

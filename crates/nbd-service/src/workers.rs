@@ -1,8 +1,8 @@
 //! Work that blocks a thread, such as disk access.
 //!
-//! A service gives such work to threads of its own, or to the runtime's pool. A simulation has no
-//! other threads, because their order would differ from run to run: after [`on_one_thread`], the
-//! same work runs on the thread of the caller's runtime.
+//! A service runs such work on dedicated threads or on the runtime's blocking pool. A simulation
+//! must be deterministic and cannot use other threads. After [`on_one_thread`], the work therefore
+//! runs as a task on the caller's runtime.
 
 use std::future::Future;
 use std::io;
@@ -44,7 +44,7 @@ async fn on_simulated_disk<T>(work: impl Future<Output = T>) -> T {
     .await
 }
 
-/// Runs `work`, which may block, on the runtime's pool of threads.
+/// Runs `work` on the runtime's blocking pool.
 pub fn spawn_blocking<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> JoinHandle<T> {
@@ -55,26 +55,26 @@ pub fn spawn_blocking<T: Send + 'static>(
     }
 }
 
-/// Runs `work`, which may block, on the runtime's pool of threads, and waits for its end. If `work`
-/// panics, so does the caller.
+/// Runs `work` on the runtime's blocking pool and waits for the result. Panics propagate to the
+/// caller.
 pub async fn run_blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
     joined(spawn_blocking(work)).await
 }
 
-/// Waits for the end of a task or of work on the pool. If it panics, so does the caller.
+/// Waits for the result of `task`. Panics propagate to the caller.
 pub async fn joined<T>(task: JoinHandle<T>) -> T {
     match task.await {
         Ok(done) => done,
         Err(ended) => match ended.try_into_panic() {
             Ok(panic) => std::panic::resume_unwind(panic),
-            // The runtime ends, and the caller with it.
+            // The runtime is shutting down and will drop the caller too.
             Err(_) => std::future::pending().await,
         },
     }
 }
 
-/// A loop with a thread of its own, which it may block. It uses no timers of the runtime, so that
-/// it can end after the runtime: see [`pause`] and [`Bell`].
+/// A loop on a dedicated thread, which it may block. A worker can outlive the runtime, so it must
+/// use [`pause`] and [`Bell`] instead of the runtime's timers.
 #[derive(Debug)]
 pub struct Worker(Running);
 
@@ -85,10 +85,10 @@ enum Running {
 }
 
 impl Worker {
-    /// Starts `work` on a thread of this name. The thread belongs to the service of the caller.
+    /// Starts `work` on a thread called `name`. A panic in the thread ends the caller's service.
     ///
     /// # Errors
-    /// The system refuses a thread.
+    /// The thread cannot be started.
     pub fn spawn(
         name: String,
         work: impl Future<Output = ()> + Send + 'static,
@@ -101,7 +101,7 @@ impl Worker {
         thread::Builder::new().name(name).spawn(run).map(|thread| Self(Running::Thread(thread)))
     }
 
-    /// Waits for its end. `false`: it has panicked.
+    /// Waits for the worker to finish. Returns `false` if it panicked.
     pub async fn join(self) -> bool {
         match self.0 {
             Running::Thread(thread) => {
@@ -112,7 +112,7 @@ impl Worker {
     }
 }
 
-/// Lets a [`Worker`] rest. More exact than the runtime's timers, which count milliseconds.
+/// Sleeps in a [`Worker`]. This is more precise than the runtime's millisecond timers.
 pub async fn pause(duration: Duration) {
     if is_on_one_thread() {
         tokio::time::sleep(duration).await;
@@ -130,17 +130,18 @@ pub struct Bell {
 }
 
 impl Bell {
-    /// Wakes the worker that waits, or the next one that does.
+    /// Wakes the waiting worker. If none is waiting, the next wait returns immediately.
     pub fn ring(&self) {
         *self.rung.lock() = true;
         self.thread.notify_one();
         self.task.notify_one();
     }
 
-    /// Waits until the bell has been rung since the last wait, or `longest` has passed.
+    /// Waits for a notification, at most for `longest`. Returns immediately if one arrived since
+    /// the last wait.
     pub async fn wait(&self, longest: Duration) {
         if is_on_one_thread() {
-            // Either end is a reason to look.
+            // The caller checks for work after both a notification and a timeout.
             let _ = tokio::time::timeout(longest, self.task.notified()).await;
             return;
         }
@@ -170,7 +171,7 @@ mod tests {
         });
         bell.ring();
         assert!(worker.unwrap().join().await);
-        // Rung before: no wait.
+        // The notification is already pending, so this returns immediately.
         woken.wait(Duration::from_secs(60)).await;
         assert!(began.elapsed() < Duration::from_secs(30));
     }

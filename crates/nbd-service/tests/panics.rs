@@ -1,6 +1,6 @@
 //! A panic anywhere in a service ends it.
 //!
-//! Each test starts itself again as a process of its own, since what is tested ends the process.
+//! Each test runs itself again in a child process, because the tested behaviour ends the process.
 
 #![allow(clippy::unwrap_used, reason = "a test may panic")]
 
@@ -11,16 +11,16 @@ use std::time::{Duration, Instant};
 use nbd_service::panics::{self, PanicWatch, contained, inherited};
 use nbd_service::{LogFormat, program};
 
-/// Set in the process that is to end.
+/// Set in the child process.
 const CHILD: &str = "CINDERBLOCK_TEST_CHILD";
 
-/// Time for the end of a process; none takes nearly as long.
+/// A generous timeout for the child to exit.
 const DEADLINE: Duration = Duration::from_secs(20);
 
 /// Exit code of a child that was not ended by a panic.
 const WENT_ON: i32 = 7;
 
-/// Runs `life` in another process, and gives its exit code. `test` is the test that calls this.
+/// Runs `life` in a child process and returns the exit code. `test` names the calling test.
 fn exit_code(test: &str, life: impl FnOnce()) -> i32 {
     if std::env::var_os(CHILD).is_some() {
         life();
@@ -43,7 +43,7 @@ fn exit_code(test: &str, life: impl FnOnce()) -> i32 {
     }
 }
 
-/// Runs a service that would go on for a while.
+/// Runs a service that calls `work` and then stays up for 2 s.
 fn serve(work: impl FnOnce()) {
     let served = program::run(LogFormat::Text, |_| async {
         work();
@@ -87,7 +87,7 @@ fn only_the_service_that_panicked_ends_of_several_in_a_process() {
             builder.worker_threads(1).enable_all().on_thread_start(move || watch.enter());
             builder.build().unwrap()
         });
-        // On a thread that a task of the service has started.
+        // Panic on a thread that a task of the service started.
         runtimes[0].spawn(async {
             drop(thread::spawn(inherited(|| panic!("as the test wants"))));
         });

@@ -1,4 +1,4 @@
-//! Asking a shard, through whichever of its replicas answers.
+//! Sends a call to a shard, with retries and hedging across its replicas.
 
 use std::future::Future;
 use std::time::Duration;
@@ -14,46 +14,44 @@ use super::Cluster;
 use super::error::CallError;
 use crate::limits::{ATTEMPT, HEDGE, PAUSE};
 
-/// How often a call may be sent.
+/// When a call may be sent again.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Sending {
-    /// Changes nothing: a contact that is slow is not waited for alone.
+    /// The call changes nothing. If a contact is slow, the next contact is called in parallel.
     Look,
-    /// Changes something, and comes to the same if it is made again at once. Contacts are asked one
-    /// at a time, the next one only once the attempt before has failed for good or has had its
-    /// time, so that none overtakes another.
+    /// The call changes state, but an immediate retry has the same result. The next attempt starts
+    /// only after the previous one has failed or timed out, so that attempts cannot overtake each
+    /// other.
     Change,
-    /// Must not be made again by anybody but who asked for it: it ends with the first attempt that
-    /// may have been carried out.
+    /// Only the API client may decide to retry. The call ends after the first attempt that may have
+    /// taken effect.
     Once,
 }
 
-/// A whole call: the attempts under way, and whom to ask next.
+/// The state of all attempts of one call.
 struct Attempts<T> {
     contacts: Vec<String>,
     under_way: JoinSet<(usize, Instant, Result<T, Status>)>,
-    /// Whether the contact at this place is being asked.
+    /// For each contact, whether an attempt is in flight.
     busy: Vec<bool>,
-    /// Place of the contact to ask next, if it is not busy.
+    /// Index of the next contact to try, unless it is busy.
     next: usize,
-    /// Attempts have failed that may have been carried out all the same.
+    /// Whether a failed attempt may have taken effect.
     uncertain: bool,
-    /// No further attempt is made before this.
+    /// The earliest start of the next attempt.
     not_before: Option<Instant>,
-    /// Contacts that could not answer since the last pause.
+    /// Number of failed attempts since the last pause.
     failed: usize,
-    /// What was last heard of each contact.
+    /// The latest error from each contact.
     heard: Vec<Option<String>>,
 }
 
 impl Cluster {
-    /// Asks the shard: its contacts one after the other until one answers, the next as soon as one
-    /// fails. What only looks is also asked of the next if the one before takes long; what changes
-    /// something is not (see [`Sending`]). So but for [`Sending::Once`] a call may reach the shard
-    /// more than once, and must be one that may. Waits out elections, for `within` at most.
+    /// Tries the shard's contacts in turn until one replies. Retries during elections, for at most
+    /// `within`. The call may reach the shard more than once, except with [`Sending::Once`].
     ///
-    /// Each attempt tells its contact the time that it has, and contacts drop what they have not
-    /// answered by then. What a contact had already handed to its shard's log may still be made.
+    /// Each attempt carries its timeout, and the contact abandons the call when the timeout
+    /// expires. A command that was already proposed to the log may still take effect.
     ///
     /// # Errors
     /// See [`CallError`].
@@ -89,7 +87,7 @@ impl Cluster {
                 Some(ended) = attempts.under_way.join_next() => {
                     let (place, limit, result) = match ended {
                         Ok(ended) => ended,
-                        // A defect: the panic has been reported where it happened.
+                        // The attempt panicked. The panic hook has already logged it.
                         Err(error) => return Err(unavailable(shard, error.to_string())),
                     };
                     attempts.busy[place] = false;
@@ -113,7 +111,7 @@ impl Cluster {
                         said.push_str(". It may have been done: look before asking again");
                         return Err(unavailable(shard, said));
                     }
-                    // It broke off: what is left of it has ended by then.
+                    // An interrupted attempt may still run at the contact until its timeout.
                     let broke_off = may_be_done && status.code() != Code::Unavailable;
                     attempts.not_before = (alone && broke_off).then_some(limit);
                 }
@@ -135,9 +133,9 @@ impl Cluster {
     }
 }
 
-/// Whether an attempt that ended like this may have been carried out, or may yet be.
+/// Whether an attempt that failed with `status` may have taken effect, or still may.
 fn may_be_done(status: &Status) -> bool {
-    // A contact that does not know the call has not begun it either.
+    // A contact that does not implement the call cannot have begun it.
     let is_unknown = status.code() == Code::Unimplemented;
     !is_unknown && !never_sent(status) && why_not_begun(status).is_none()
 }
@@ -162,8 +160,8 @@ impl<T: Send + 'static> Attempts<T> {
         self.busy.contains(&false)
     }
 
-    /// Asks the next contact that is not being asked, if there is one; `limit` is when `within` is
-    /// over.
+    /// Starts an attempt at the next idle contact, if any. `limit` is the instant at which the
+    /// timeout `within` expires.
     fn start_next<C>(
         &mut self,
         within: Duration,
@@ -188,13 +186,13 @@ impl<T: Send + 'static> Attempts<T> {
         }
     }
 
-    /// The contact at `place` could not answer.
+    /// Records a failed attempt of the contact at `place`.
     fn note(&mut self, place: usize, reason: String) {
         self.failed += 1;
         self.heard[place] = Some(reason);
     }
 
-    /// Nobody has answered in time.
+    /// Builds the error for an expired deadline.
     fn given_up(&self, shard: ShardId, sending: Sending) -> CallError {
         let mut said = self.describe();
         if sending != Sending::Look && (self.uncertain || self.has_busy()) {
@@ -203,7 +201,7 @@ impl<T: Send + 'static> Attempts<T> {
         unavailable(shard, said)
     }
 
-    /// What is known of why nobody answered. What several contacts say is said once.
+    /// Lists the contacts' errors, grouping contacts with the same error.
     fn describe(&self) -> String {
         let mut reasons: Vec<(&str, Vec<&str>)> = Vec::new();
         for (contact, heard) in self.contacts.iter().zip(&self.heard) {

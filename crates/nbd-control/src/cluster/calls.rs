@@ -1,4 +1,4 @@
-//! The calls there are, each to the shard that it is about.
+//! One method of [`Cluster`] for each gRPC call.
 
 use std::time::Duration;
 
@@ -27,7 +27,7 @@ fn admin(channel: Channel) -> AdminClient<Channel> {
         .max_encoding_message_size(MESSAGE_BYTES_MAX)
 }
 
-/// A call's part of the trace of the request that it is made for, if that is traced.
+/// The client span of a call, if the HTTP request is traced.
 struct Traced(Option<Span>);
 
 impl Traced {
@@ -36,7 +36,7 @@ impl Traced {
         Self(span.map(|span| span.with("cinderblock.shard", i64::from(shard.0))))
     }
 
-    /// One attempt, for which there is so much time.
+    /// Builds the request for one attempt, with the timeout `left` and the trace context.
     fn request<T>(&self, left: Duration, message: T) -> Request<T> {
         let mut request = within(left, message);
         let above = self.0.as_ref().map(|span| span.context().traceparent());
@@ -54,8 +54,8 @@ impl Traced {
     }
 }
 
-/// A method that sends `message`, addressed to the shard, to one of the two services, as often as
-/// [`Sending`] allows.
+/// Generates methods that send `message` to a shard through the `Control` or `Admin` service. Each
+/// entry starts with its [`Sending`].
 macro_rules! calls {
     ($service:ident, $client:ident, $field:ident, $address:ident: $(
         $(#[$doc:meta])* $sending:ident $name:ident($request:ident) -> $reply:ident;
@@ -108,8 +108,8 @@ calls! { Admin, admin, to, address:
 }
 
 impl Cluster {
-    /// [`resize_volume`](Self::resize_volume), for a volume that may become smaller: an attempt
-    /// that is late must not take away what was added meanwhile.
+    /// Like [`resize_volume`](Self::resize_volume), but sent at most once. A delayed duplicate
+    /// could destroy data after the volume has grown again.
     pub(crate) async fn shrink_volume(
         &self,
         shard: ShardId,
@@ -135,7 +135,7 @@ impl Cluster {
         v1::ShardAddress { cluster, shard: shard.0, forwarded: false }
     }
 
-    /// How the shard stands. What it says of its members is remembered.
+    /// Fetches the shard's status and caches the addresses of its members.
     pub(crate) async fn shard(
         &self,
         shard: ShardId,
@@ -152,10 +152,10 @@ impl Cluster {
         Ok(reply)
     }
 
-    /// Asks the node at `grpc` about itself, once.
+    /// Fetches the status of the node at `grpc`, without retries.
     ///
     /// # Errors
-    /// Why it does not answer.
+    /// A message that explains why the node is unreachable.
     pub(crate) async fn node(&self, grpc: &str) -> Result<v1::GetNodeReply, String> {
         let channel = self.inner.channels.to(grpc).map_err(|error| error.to_string())?;
         let request = v1::GetNodeRequest { cluster: self.config().name().to_string() };

@@ -1,21 +1,21 @@
-//! Why a call came to nothing.
+//! Classifies failed gRPC calls.
 
 use nbd_model::ShardId;
 use nbd_rpc::{v1, why_not_begun};
 use prost::Message as _;
 use tonic::{Code, Status};
 
-/// Why a call came to nothing.
+/// Why a call to a shard failed.
 #[derive(Debug, Clone, PartialEq, thiserror::Error)]
 pub(crate) enum CallError {
-    /// Nobody answered for the shard in time.
+    /// No contact gave a definite reply in time.
     #[error("shard {shard} does not answer: {reason}")]
     Unavailable { shard: ShardId, reason: String },
-    /// What the call names does not exist. `repeated`: another attempt of the same call
-    /// may have reached the shard, and may have been what removed it.
+    /// The resource does not exist. If `repeated` is true, an earlier attempt of the same call may
+    /// have removed it.
     #[error("{message}")]
     NotFound { message: String, repeated: bool },
-    /// As things stand, it cannot be done.
+    /// The current state does not allow the call.
     #[error("{message}")]
     Conflict { message: String, conflict: Conflict },
     /// A value is out of bounds.
@@ -23,24 +23,24 @@ pub(crate) enum CallError {
     Invalid { message: String },
 }
 
-/// Why a call was refused as things stand.
+/// How a call conflicts with the current state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Conflict {
     VolumeExists,
     KeyReused,
-    /// With the number of sessions.
+    /// Holds the number of sessions.
     Attached(u32),
-    /// With the volume's size.
+    /// Holds the volume's current size.
     Shrinks(u64),
     LimitReached,
-    /// The message says why.
+    /// Only the error message has the reason.
     Other,
 }
 
 impl CallError {
-    /// What the answer `status` says for good. `None`: nothing, ask again or somebody else.
+    /// Converts `status` into a final error. Returns `None` if another attempt may succeed.
     pub(crate) fn verdict(status: &Status, repeated: bool) -> Option<Self> {
-        // A contact that did not begin the call says nothing about what was asked for.
+        // If the call was not begun, the status is about the contact and not about the resource.
         if why_not_begun(status).is_some() {
             return None;
         }

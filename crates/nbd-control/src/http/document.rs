@@ -1,4 +1,5 @@
-//! The OpenAPI document: what the code says of itself, and what all operations have in common.
+//! Builds the OpenAPI document from the handlers' annotations and the parts that all operations
+//! share.
 
 use serde_json::{Map, Value, json};
 use utoipa::OpenApi as _;
@@ -30,14 +31,14 @@ use crate::limits::RETRY_AFTER_S;
 )]
 struct Base;
 
-/// What there is besides the operations.
+/// The document without operations.
 pub(super) fn base() -> utoipa::openapi::OpenApi {
     Base::openapi()
 }
 
-/// The document with errors, examples and the security scheme put in.
+/// Adds error responses, examples and the security scheme to the document.
 pub(super) fn finish(document: &utoipa::openapi::OpenApi) -> Value {
-    // The document is made of text and numbers, and has a JSON form.
+    // Serialization cannot fail, because the document holds only strings and numbers.
     let mut document = serde_json::to_value(document).unwrap_or_default();
     document["components"]["responses"] = responses();
     document["components"]["securitySchemes"] = json!({"token": {
@@ -61,7 +62,7 @@ pub(super) fn finish(document: &utoipa::openapi::OpenApi) -> Value {
     document
 }
 
-/// What JSON Schema can say of labels and utoipa's attributes cannot.
+/// Adds the label constraints that utoipa's attributes cannot express.
 fn say_what_labels_are(document: &mut Value) {
     for schema in ["CreateVolume", "UpdateVolume"] {
         let labels = &mut document["components"]["schemas"][schema]["properties"]["labels"];
@@ -72,13 +73,13 @@ fn say_what_labels_are(document: &mut Value) {
     }
 }
 
-/// Name of a type of problem among the examples: that of `/problems/key-reused` is `key-reused`.
+/// The example name of a problem type, such as `key-reused` for `/problems/key-reused`.
 fn name_of(kind: nbd_api::ProblemType) -> String {
     let kind = serde_json::to_value(kind).unwrap_or_default();
     kind.as_str().unwrap_or_default().trim_start_matches("/problems/").to_owned()
 }
 
-/// One response for each status of problems, with an example for each type.
+/// One response for each error status, with an example for each problem type.
 fn responses() -> Value {
     let mut responses = Map::new();
     for kind in problem::ALL {
@@ -103,11 +104,11 @@ fn responses() -> Value {
     Value::Object(responses)
 }
 
-/// Says what can go wrong with an operation.
+/// Adds the possible error responses to an operation.
 fn declare_problems(method: &str, operation: &mut Value) {
     let has_path = operation["parameters"].as_array().into_iter().flatten();
     let has_path = has_path.clone().any(|parameter| parameter["in"] == "path");
-    // A list of one volume's sessions needs the volume.
+    // Listing sessions returns 404 if the `volume` filter names an unknown volume.
     let finds = has_path || operation["operationId"] == "listSessions";
     let changes = method != "get";
     let body = operation.get("requestBody").is_some();
@@ -129,9 +130,9 @@ fn declare_problems(method: &str, operation: &mut Value) {
     }
 }
 
-/// Puts an example into an operation: its parameters, what is sent, what is answered.
+/// Adds example parameters, request and response to an operation.
 fn show(operation: &mut Value, example: &Example) {
-    // Looked up, not indexed: that would put what is not there in, as null.
+    // Use `get_mut`, because indexing would insert null for a missing key.
     let parameters = operation.get_mut("parameters").and_then(Value::as_array_mut);
     for parameter in parameters.into_iter().flatten() {
         let name = parameter["name"].as_str().unwrap_or_default();
@@ -151,7 +152,7 @@ fn show(operation: &mut Value, example: &Example) {
     }
 }
 
-/// Puts an example into each of the forms that something has, if any.
+/// Sets the example of every media type of a request body or response.
 fn put(said: &mut Value, example: &Value) {
     let content = said.get_mut("content").and_then(Value::as_object_mut);
     for (_, media) in content.into_iter().flatten() {

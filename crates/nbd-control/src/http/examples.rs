@@ -1,5 +1,5 @@
-//! The examples of the OpenAPI document, made of the types themselves: they cannot differ from what
-//! is sent.
+//! The examples of the OpenAPI document. They are built from the API types, so they match the real
+//! format.
 
 use nbd_api::operation::ProgressUnit;
 use nbd_api::*;
@@ -167,7 +167,7 @@ fn adding() -> Operation {
     }
 }
 
-/// What a stream says of it.
+/// A server-sent event for the example operation.
 fn event() -> OperationEvent {
     let data = serde_json::to_string(&adding()).unwrap_or_default();
     OperationEvent { event: OperationEventKind::Operation, data }
@@ -197,7 +197,7 @@ fn cancelled() -> Operation {
     }
 }
 
-/// One for each operation.
+/// Returns one example for each operation.
 pub(super) fn examples() -> Vec<Example> {
     let details = VolumeDetails {
         volume: volume(),

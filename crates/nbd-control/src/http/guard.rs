@@ -1,4 +1,4 @@
-//! What is done for every request alike: who asks and may they, the audit line, the counts.
+//! Middleware for all requests: authentication, authorization, audit logging and metrics.
 
 use std::net::{Ipv4Addr, Ipv6Addr};
 use std::sync::{Arc, OnceLock};
@@ -22,17 +22,17 @@ use crate::config::HostName;
 use crate::metrics;
 use crate::tokens::{Identity, Role};
 
-/// Who asks when no tokens are asked for.
+/// The user name in logs when authentication is disabled.
 const ANYBODY: &str = "anybody";
 
-/// The answer to a token that is not known, and to one that is for reading only (RFC 6750).
+/// The `WWW-Authenticate` values for an unknown token and for a read-only token (RFC 6750).
 const UNKNOWN_TOKEN: &str = "Bearer realm=\"cinderblock\", error=\"invalid_token\"";
 const WEAK_TOKEN: &str = "Bearer realm=\"cinderblock\", error=\"insufficient_scope\"";
 
-/// Longest part of a request's body that goes into its audit line, in characters.
+/// Maximum characters of a request body in an audit line.
 const NOTE_CHARS_MAX: usize = 1024;
 
-/// What a change asks for, for its audit line: put here by whoever reads the body.
+/// The request body for the audit line. The body extractor fills it in.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Note(Arc<OnceLock<String>>);
 
@@ -43,20 +43,20 @@ impl Note {
             Some((end, _)) => format!("{}...", &text[..end]),
             None => text,
         };
-        // A body is read once.
+        // This cannot fail, because a body is read only once.
         let _ = self.0.set(note);
     }
 }
 
-/// What needs neither a token nor a `Host` that is ours: probes and scrapers come by any name, and
-/// learn nothing that is of use to the page of another site.
+/// Paths that skip the token and `Host` checks. Probes and scrapers use arbitrary host names, and
+/// the responses are of no use to a malicious web page.
 const PROBES: [&str; 4] = ["/livez", "/readyz", "/health", "/metrics"];
 
-/// What the path is for. What is in no list is guarded.
+/// The access class of a path. Unlisted paths are guarded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Area {
     Probe,
-    /// The reference. It needs no token.
+    /// The API reference, which needs no token.
     Reference,
     Guarded,
 }
@@ -73,7 +73,7 @@ impl Area {
     }
 }
 
-/// What is logged and counted of a request.
+/// The request data for logs and metrics.
 #[derive(Debug)]
 struct Record {
     started: Instant,
@@ -107,8 +107,8 @@ impl Record {
     }
 }
 
-/// Lets a request through, or not; logs and counts it. A change goes on, and is logged, also if its
-/// client does not wait for the answer.
+/// Authorizes, runs, logs and counts a request. A change completes and is logged even if its client
+/// disconnects.
 pub(crate) async fn guard(
     State(api): State<Arc<Api>>,
     mut request: Request,
@@ -144,7 +144,7 @@ pub(crate) async fn guard(
     let record = Record { started, method, target, route, client, who, area, note };
     let response = match admitted {
         Ok(()) if is_change => return carry_out(&api, record, request, next).await,
-        // Only the connection ends, as far as the client can see.
+        // A panic in the handler closes only this connection.
         Ok(()) => contained(next.run(request)).await,
         Err(failure) => {
             let mut response = failure.into_response();
@@ -159,15 +159,15 @@ pub(crate) async fn guard(
     response
 }
 
-/// Carries out a change in a task of its own, which a client that leaves does not end.
+/// Runs a change in its own task, so that a client disconnect cannot cancel it.
 async fn carry_out(api: &Api, record: Record, request: Request, next: Next) -> Response {
     let defect = |error: JoinError| {
-        // The panic has been reported where it happened.
+        // The panic hook has already logged the panic.
         Failure::new(ProblemType::Internal, format!("it failed: {error}")).into_response()
     };
     let change = contained(carried(next.run(request)));
     let task = api.shutdown.spawn(async move {
-        // Another one, so that a panic is logged and counted as well.
+        // The nested task turns a panic into a response that is logged and counted.
         let response = tokio::spawn(change).await.unwrap_or_else(defect);
         record.write(&response);
         response
@@ -179,7 +179,7 @@ fn changes(method: &Method) -> bool {
     !matches!(*method, Method::GET | Method::HEAD | Method::OPTIONS | Method::TRACE)
 }
 
-/// Whether the request may be answered.
+/// Rejects changes that are cross-origin or use a read-only token.
 fn may(method: &Method, headers: &HeaderMap, who: Option<&Identity>) -> Result<(), Failure> {
     if !changes(method) {
         return Ok(());
@@ -197,7 +197,7 @@ fn may(method: &Method, headers: &HeaderMap, who: Option<&Identity>) -> Result<(
     }
 }
 
-/// What is wrong with the token of a request that is refused, if it has one and that is why.
+/// The `WWW-Authenticate` value for a request that was rejected because of its bearer token.
 fn challenge(headers: &HeaderMap, refusal: Option<&Failure>) -> Option<&'static str> {
     let sent = headers.get(header::AUTHORIZATION)?.to_str().unwrap_or_default();
     let (scheme, _) = sent.split_once(' ')?;
@@ -209,9 +209,10 @@ fn challenge(headers: &HeaderMap, refusal: Option<&Failure>) -> Option<&'static 
     }
 }
 
-/// Whether a browser sends the request for a page that is not from here. Without tokens, such a
-/// page could otherwise change what its visitor reaches, and requests without a body need nobody's
-/// leave.
+/// Whether a browser sent the request for a page of another origin.
+///
+/// Requests without a body need no CORS preflight. Without tokens, any web page could therefore
+/// change a cluster that its visitor can reach.
 fn is_foreign(headers: &HeaderMap) -> bool {
     let text = |name| headers.get(name).and_then(|value| value.to_str().ok());
     let Some(origin) = headers.get(header::ORIGIN) else { return false };
@@ -220,16 +221,16 @@ fn is_foreign(headers: &HeaderMap) -> bool {
     origin.is_none_or(|(_, authority)| host.is_none_or(|host| host != authority))
 }
 
-/// The hosts that the request names: there may be none, and there may be several.
+/// All hosts in the request's `Host` headers and URI. An item is `None` if the header is not valid
+/// text.
 fn hosts(request: &Request) -> impl Iterator<Item = Option<&str>> {
     let named = request.headers().get_all(header::HOST).iter().map(|host| host.to_str().ok());
     named.chain(request.uri().authority().map(|authority| Some(authority.as_str())))
 }
 
-/// Whether no page of another site can have this host: an address names this machine whatever a
-/// name server says, and so does `localhost`.
+/// Whether `host` is safe from DNS rebinding: an IP address, `localhost` or an allowed name.
 fn is_own(host: &str, allowed: &[HostName]) -> bool {
-    // The port is no part of it. An IPv6 address without one ends with a bracket.
+    // Strip the port. An IPv6 address without a port ends with a bracket and stays intact.
     let name = match host.rsplit_once(':') {
         Some((name, port)) if port.bytes().all(|byte| byte.is_ascii_digit()) => name,
         _ => host,
@@ -245,8 +246,8 @@ fn is_own(host: &str, allowed: &[HostName]) -> bool {
 }
 
 impl Api {
-    /// Refuses what a browser may have been led to send here by a page of another site whose name
-    /// was made to point here. Such a page has no token: with tokens, names do not matter.
+    /// Rejects unknown host names to prevent DNS rebinding. With authentication the check is
+    /// unnecessary, because a malicious page has no token.
     fn is_for_us(&self, area: Area, request: &Request) -> Result<(), Failure> {
         if self.tokens.is_some() || area == Area::Probe {
             return Ok(());
@@ -262,7 +263,7 @@ impl Api {
         Err(Failure::new(ProblemType::Forbidden, detail))
     }
 
-    /// Who asks; `None` if nobody needs to say so.
+    /// Identifies the caller by its token. Returns `None` if authentication is disabled.
     fn who(&self, headers: &HeaderMap) -> Result<Option<Identity>, Failure> {
         let Some(tokens) = &self.tokens else { return Ok(None) };
         let refuse = |detail: &str| Failure::new(ProblemType::Unauthorized, detail);

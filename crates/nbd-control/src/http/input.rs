@@ -1,5 +1,5 @@
-//! What requests say: parameters, parts of paths and bodies, checked at the edge, all mistakes of
-//! a body at once.
+//! Extracts and validates query parameters, path segments and bodies. All errors in a body are
+//! reported together.
 
 mod fields;
 
@@ -17,7 +17,7 @@ pub(crate) use self::fields::Fields;
 use super::guard::Note;
 use super::problem::Failure;
 
-/// Parts of the path, decoded. What cannot be decoded names nothing.
+/// Decoded path segments. A segment that cannot be decoded results in 404.
 #[derive(Debug)]
 pub(crate) struct Segments<T>(pub(crate) T);
 
@@ -32,9 +32,9 @@ impl<S: Send + Sync, T: DeserializeOwned + Send> FromRequestParts<S> for Segment
     }
 }
 
-/// The shard that a part of the path names.
+/// Parses a shard number from a path segment.
 pub(crate) fn shard(text: &str, count: u32) -> Result<ShardId, Failure> {
-    // `+1` and `01` would be other names of the same resource.
+    // Reject `+1` and `01`, so that each resource has only one URL.
     let number = text.parse().ok().filter(|number: &u32| number.to_string() == text);
     let shard = number.filter(|number| *number < count).map(ShardId);
     let message =
@@ -42,14 +42,14 @@ pub(crate) fn shard(text: &str, count: u32) -> Result<ShardId, Failure> {
     shard.ok_or_else(|| Failure::not_found(message()))
 }
 
-/// The replica that a part of the path names.
+/// Parses a replica id from a path segment.
 pub(crate) fn replica(text: &str) -> Result<u64, Failure> {
     let number = text.parse().ok().filter(|number: &u64| number.to_string() == text);
     let number = number.filter(|number| *number != 0);
     number.ok_or_else(|| Failure::not_found(format!("there is no replica {text:?}")))
 }
 
-/// The parameters of a query. A handler says which there may be, with [`only`](Self::only).
+/// Query parameters. A handler declares the allowed names with [`only`](Self::only).
 #[derive(Debug)]
 pub(crate) struct Params(Vec<(String, String)>);
 
@@ -65,7 +65,8 @@ impl<S: Send + Sync> FromRequestParts<S> for Params {
 }
 
 impl Params {
-    /// Refuses all other parameters, and each of these given twice, but for `repeatable`.
+    /// Rejects unknown parameters and duplicates. Only the names in `repeatable` may occur more
+    /// than once.
     pub(crate) fn only(&self, names: &[&str], repeatable: &[&str]) -> Result<(), Failure> {
         for (place, (name, _)) in self.0.iter().enumerate() {
             let name = name.as_str();
@@ -99,7 +100,7 @@ impl Params {
         self.0.iter().filter(move |(other, _)| other == name).map(|(_, value)| value.as_str())
     }
 
-    /// `true` or `false`; false if it is not given.
+    /// Parses a boolean parameter, which defaults to false.
     pub(crate) fn flag(&self, name: &str) -> Result<bool, Failure> {
         match self.one(name) {
             None | Some("false") => Ok(false),
@@ -108,7 +109,7 @@ impl Params {
         }
     }
 
-    /// How many items a page may have.
+    /// The page size from `limit`.
     pub(crate) fn limit(&self) -> Result<u32, Failure> {
         use crate::limits::{PAGE_DEFAULT, PAGE_MAX};
         let Some(text) = self.one("limit") else { return Ok(PAGE_DEFAULT) };
@@ -117,7 +118,7 @@ impl Params {
         limit.ok_or_else(|| Failure::malformed("limit", detail()))
     }
 
-    /// Where the page begins.
+    /// The decoded `cursor` parameter.
     pub(crate) fn cursor<P: DeserializeOwned>(&self) -> Result<Option<P>, Failure> {
         let Some(text) = self.one("cursor") else { return Ok(None) };
         let detail = "it is none that this list has given";
@@ -125,7 +126,7 @@ impl Params {
         place.map(Some).ok_or_else(|| Failure::malformed("cursor", detail))
     }
 
-    /// The shard that is asked for.
+    /// The validated `shard` parameter.
     pub(crate) fn shard(&self, count: u32) -> Result<Option<ShardId>, Failure> {
         let Some(text) = self.one("shard") else { return Ok(None) };
         let shard = text.parse().ok().filter(|number| *number < count).map(ShardId);
@@ -138,7 +139,7 @@ impl Params {
 #[derive(Debug)]
 pub(crate) struct Body(pub(crate) Fields);
 
-/// The same, of a request for which no body at all stands for an empty object.
+/// A JSON object body that may be omitted. An empty or `null` body counts as an empty object.
 #[derive(Debug)]
 pub(crate) struct OptionalBody(pub(crate) Fields);
 
@@ -176,7 +177,7 @@ async fn bytes<S: Send + Sync>(
     }
 }
 
-/// Why a body could not be read.
+/// Converts a failure to read the body into an error response.
 fn unread(rejection: &BytesRejection) -> Failure {
     if rejection.status() == axum::http::StatusCode::PAYLOAD_TOO_LARGE {
         let detail = format!("a body has at most {} bytes", crate::limits::BODY_BYTES_MAX);
@@ -186,7 +187,7 @@ fn unread(rejection: &BytesRejection) -> Failure {
     }
 }
 
-/// Whether the body is said to be JSON: `application/json`, or something that is JSON besides.
+/// Whether the content type is JSON or a JSON merge patch.
 fn is_json(headers: &HeaderMap) -> bool {
     let value = headers.get(header::CONTENT_TYPE).and_then(|value| value.to_str().ok());
     let kind = value.and_then(|value| value.split(';').next()).unwrap_or_default();

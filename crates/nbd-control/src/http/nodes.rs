@@ -1,4 +1,4 @@
-//! Nodes.
+//! Handlers for `/nodes`.
 
 use std::sync::Arc;
 
@@ -23,7 +23,7 @@ fn unknown(node: &str) -> Failure {
 
 /// List nodes
 ///
-/// Those that are configured, and those that hold replicas.
+/// Lists all configured nodes and all nodes that host replicas.
 #[utoipa::path(
     get, path = "/nodes", tag = "nodes", operation_id = "listNodes",
     responses((status = 200, description = "All nodes.", body = Page<Node>))
@@ -54,8 +54,7 @@ pub(super) async fn get(
     overview.node(&node).map(Json).ok_or_else(|| unknown(&node))
 }
 
-/// Cordons the node, or takes that back, for each shard that it is on; for all shards if it is on
-/// none.
+/// Sets or clears the node's cordon in each shard that it hosts, or in all shards if it hosts none.
 pub(super) async fn set_cordon(api: &Api, node: &str, cordoned: bool) -> Result<(), Failure> {
     let before = Overview::of_all(&api.cluster, api.list_deadline()).await;
     if !before.nodes.contains_key(node) {
@@ -95,8 +94,8 @@ pub(super) async fn set_cordon(api: &Api, node: &str, cordoned: bool) -> Result<
 
 /// Cordon a node
 ///
-/// It leads a shard only if no other replica can, and no replica is added on it. It need not be
-/// alive.
+/// A cordoned node leads a shard only if no other node can, and gets no new replicas. The node does
+/// not need to be up.
 #[utoipa::path(
     post, path = "/nodes/{node}/cordon", tag = "nodes", operation_id = "cordonNode",
     params(("node" = String, Path, description = "The node's name.")),
@@ -112,7 +111,7 @@ pub(super) async fn cordon(
     get(State(api), Segments(node), params).await
 }
 
-/// Take a node into use again
+/// Uncordon a node
 #[utoipa::path(
     post, path = "/nodes/{node}/uncordon", tag = "nodes", operation_id = "uncordonNode",
     params(("node" = String, Path, description = "The node's name.")),
@@ -130,8 +129,8 @@ pub(super) async fn uncordon(
 
 /// Drain a node
 ///
-/// Cordons it, and moves the leadership of its shards to other nodes. Its replicas stay: it may
-/// then be stopped without anybody noticing.
+/// Cordons the node and moves the leadership of its shards to other nodes. The node keeps its
+/// replicas. Afterwards it can be stopped without causing a failover.
 #[utoipa::path(
     post, path = "/nodes/{node}/drain", tag = "nodes", operation_id = "drainNode",
     params(("node" = String, Path, description = "The node's name.")),

@@ -1,4 +1,4 @@
-//! Operations.
+//! Handlers for `/operations`.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -21,7 +21,7 @@ use crate::metrics::OpenStream;
 use crate::operations::OperationId;
 use crate::overview::Overview;
 
-/// How an operation stands.
+/// Parses `id` and derives the operation's current state from the cluster.
 async fn look(api: &Api, id: &str) -> Result<(OperationId, Operation), Failure> {
     let unknown = || Failure::not_found(format!("there is no operation {id:?}"));
     let parsed: OperationId = id.parse().map_err(|_| unknown())?;
@@ -36,7 +36,7 @@ async fn look(api: &Api, id: &str) -> Result<(OperationId, Operation), Failure> 
 
 /// List operations
 ///
-/// Those under way.
+/// Lists the running operations.
 #[utoipa::path(
     get, path = "/operations", tag = "operations", operation_id = "listOperations",
     responses((status = 200, description = "What is under way.", body = Page<Operation>))
@@ -53,8 +53,8 @@ pub(super) async fn list(
 
 /// Show an operation
 ///
-/// How it stands, also after its end. An operation is a way to look at the cluster: nothing is kept
-/// of it.
+/// Operations are not stored. Their state is derived from the cluster, so finished operations can
+/// be shown too.
 #[utoipa::path(
     get, path = "/operations/{id}", tag = "operations", operation_id = "getOperation",
     params(("id" = String, Path, description = "The operation's id.")),
@@ -71,7 +71,7 @@ pub(super) async fn get(
 
 /// Cancel an operation
 ///
-/// A replica that is being added is removed again, a node that is drained taken into use.
+/// Cancelling an add or a replace removes the new replica. Cancelling a drain uncordons the node.
 #[utoipa::path(
     delete, path = "/operations/{id}", tag = "operations", operation_id = "cancelOperation",
     params(("id" = String, Path, description = "The operation's id.")),
@@ -100,9 +100,9 @@ pub(super) async fn cancel(
 
 /// Watch an operation
 ///
-/// Server-sent events: one of type `operation` now and with each change, until it is no longer
-/// running. While its shard does not answer, one of type `problem` says so; after any other problem
-/// the stream ends.
+/// Streams server-sent events. An `operation` event is sent immediately and after each change,
+/// until the operation stops running. If the shard becomes unreachable, one `problem` event is sent
+/// and the stream continues. Any other problem ends the stream.
 #[utoipa::path(
     get, path = "/operations/{id}/events", tag = "operations", operation_id = "watchOperation",
     params(("id" = String, Path, description = "The operation's id.")),
@@ -123,7 +123,7 @@ pub(super) async fn events(
     let (events, stream) = mpsc::channel(1);
     let stop = api.shutdown.token();
     tokio::spawn(async move {
-        // Both last as long as the stream.
+        // Hold the permit and the gauge until the stream ends.
         let _held = (permit, OpenStream::new());
         tokio::select! {
             () = watch(&api, &id, first, &events) => {}
@@ -137,7 +137,7 @@ pub(super) async fn events(
 
 type Events = mpsc::Sender<Result<Event, Infallible>>;
 
-/// Sends an event for each change, until there will be none any more or nobody listens.
+/// Sends an event for each change, until the operation finishes or the client disconnects.
 async fn watch(api: &Api, id: &str, mut operation: Operation, events: &Events) {
     let mut silent = false;
     if !send(events, OperationEventKind::Operation, &operation).await {
@@ -152,7 +152,7 @@ async fn watch(api: &Api, id: &str, mut operation: Operation, events: &Events) {
                 silent = false;
                 send(events, OperationEventKind::Operation, &operation).await
             }
-            // It is gone for good, or cannot be told any more.
+            // The error is permanent, so end the stream.
             Err(failure) if failure.problem().kind != ProblemType::Unavailable => {
                 send(events, OperationEventKind::Problem, failure.problem()).await;
                 return;
@@ -169,7 +169,7 @@ async fn watch(api: &Api, id: &str, mut operation: Operation, events: &Events) {
     }
 }
 
-/// Whether somebody still listens.
+/// Sends one event. Returns `false` if the stream must end.
 async fn send<T>(events: &Events, kind: OperationEventKind, data: &T) -> bool
 where
     T: serde::Serialize + Sync,

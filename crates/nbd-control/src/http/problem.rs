@@ -1,4 +1,4 @@
-//! Everything that goes wrong, as RFC 9457 has it.
+//! Error responses as problem details (RFC 9457).
 
 use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
@@ -9,7 +9,7 @@ use nbd_service::ByteSize;
 use crate::cluster::{CallError, Conflict};
 use crate::limits::RETRY_AFTER_S;
 
-/// Every type of problem that is sent.
+/// All problem types that the API sends.
 pub(crate) const ALL: [ProblemType; 16] = [
     ProblemType::Malformed,
     ProblemType::Unauthorized,
@@ -29,7 +29,7 @@ pub(crate) const ALL: [ProblemType; 16] = [
     ProblemType::Internal,
 ];
 
-/// Status and title of a type of problem.
+/// The HTTP status and title of a problem type.
 pub(crate) const fn words(kind: ProblemType) -> (StatusCode, &'static str) {
     match kind {
         ProblemType::Malformed => (StatusCode::BAD_REQUEST, "The request is malformed"),
@@ -61,14 +61,14 @@ pub(crate) const fn words(kind: ProblemType) -> (StatusCode, &'static str) {
     }
 }
 
-/// How clients can say who they are, as RFC 6750 has it.
+/// The `WWW-Authenticate` value that asks for a bearer token (RFC 6750).
 pub(crate) const CHALLENGE: &str = "Bearer realm=\"cinderblock\"";
 
-/// An answer that is a problem.
+/// An error response.
 #[derive(Debug, Clone)]
 pub(crate) struct Failure(Box<Problem>);
 
-/// Left in the extensions of a response, for the audit line.
+/// The error detail for the audit line, stored in the response's extensions.
 #[derive(Debug, Clone)]
 pub(crate) struct Outcome(pub(crate) String);
 
@@ -87,21 +87,21 @@ impl Failure {
         Self(Box::new(Problem { kind, title, status, detail, errors }))
     }
 
-    /// One value is wrong.
+    /// A 422 response for one invalid value.
     pub(crate) fn invalid(field: &str, detail: impl Into<String>) -> Self {
         let detail = detail.into();
         let errors = vec![FieldProblem { field: field.to_owned(), detail: detail.clone() }];
         Self::of_fields(ProblemType::Invalid, format!("{field}: {detail}"), errors)
     }
 
-    /// As things stand, it is refused, unless the value `field` is given. Its name is not in the
-    /// text, which is also read by people who use a program.
+    /// A conflict that the client can override by setting `field`. `detail` omits the field's name,
+    /// because programs such as the CLI show it to their own users.
     fn forcible(kind: ProblemType, detail: String, field: &str, effect: &str) -> Self {
         let errors = vec![FieldProblem { field: field.to_owned(), detail: effect.to_owned() }];
         Self::of_fields(kind, detail, errors)
     }
 
-    /// One parameter is wrong.
+    /// A 400 response for one malformed parameter.
     pub(crate) fn malformed(field: &str, detail: impl Into<String>) -> Self {
         let detail = detail.into();
         let errors = vec![FieldProblem { field: field.to_owned(), detail: detail.clone() }];

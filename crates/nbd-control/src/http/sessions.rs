@@ -1,4 +1,4 @@
-//! Sessions.
+//! Handlers for `/sessions`.
 
 use std::sync::Arc;
 
@@ -19,25 +19,25 @@ use crate::cluster::CallError;
 use crate::overview::each;
 use crate::paging::{cursor, merge};
 
-/// What a cursor holds: the id of the last session of the page before.
+/// The content of a cursor: the id of the last session on the previous page.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Cursor {
     session: String,
 }
 
-/// What was read and written, as clients see it.
+/// Converts I/O counters from gRPC to the API type.
 pub(super) const fn counts(counts: v1::IoCounts) -> IoCounts {
     let v1::IoCounts { reads, read_bytes, writes, write_bytes, read_us, write_us } = counts;
     IoCounts { reads, read_bytes, writes, write_bytes, read_us, write_us }
 }
 
 fn id_of_bytes(bytes: &[u8]) -> u128 {
-    // The service says 16 bytes; others are an id that nobody finds.
+    // Replicas send 16 bytes. Any other length maps to 0, which matches no session.
     bytes.try_into().map_or(0, u128::from_be_bytes)
 }
 
-/// The id that a text stands for: 32 hexadecimal digits, in small letters.
+/// Parses a session id: exactly 32 lowercase hexadecimal digits.
 fn parse_id(text: &str) -> Option<u128> {
     let id = u128::from_str_radix(text, 16).ok()?;
     (format!("{id:032x}") == text).then_some(id)
@@ -69,7 +69,7 @@ fn view(shard: ShardId, leader: &str, session: v1::SessionView) -> Session {
 
 /// List sessions
 ///
-/// The clients of volumes, attached or not, in pages, in the order of their ids.
+/// Lists attached and detached sessions in pages, sorted by id.
 #[utoipa::path(
     get, path = "/sessions", tag = "sessions", operation_id = "listSessions",
     params(
@@ -101,7 +101,7 @@ pub(super) async fn list(
     if let Some(wanted) = wanted {
         shards.retain(|shard| *shard == wanted);
     }
-    // About one shard alone, silence is an error and no gap in a list.
+    // If the request selects one shard, an unreachable shard is an error instead of a partial list.
     let alone = shards.len() == 1 && (wanted.is_some() || params.one("volume").is_some());
     let time = if alone { api.cluster.deadline() } else { api.list_deadline() };
     let page = merge(
@@ -137,7 +137,7 @@ pub(super) async fn list(
     Ok(Json(Page { items: items.collect(), next, missing_shards: page.missing }))
 }
 
-/// The nodes that lead the shards with attached sessions among these.
+/// Fetches the leader's node for each shard that has an attached session in `sessions`.
 async fn leaders(api: &Api, sessions: &[(ShardId, v1::SessionView)]) -> Vec<(ShardId, String)> {
     let attached = sessions.iter().filter(|(_, session)| session.attachment.is_some());
     let shards: std::collections::BTreeSet<_> = attached.map(|(shard, _)| *shard).collect();
@@ -154,8 +154,8 @@ async fn leaders(api: &Api, sessions: &[(ShardId, v1::SessionView)]) -> Vec<(Sha
 
 /// End a session
 ///
-/// Its client is disconnected, and cannot go on with the session. Nothing hinders it from attaching
-/// anew.
+/// Disconnects the client. The session cannot be resumed, but the client can attach again with a
+/// new session.
 #[utoipa::path(
     delete, path = "/sessions/{id}", tag = "sessions", operation_id = "endSession",
     params(
@@ -189,7 +189,7 @@ pub(super) async fn end(
     for answer in asked.await {
         match answer {
             Ok(_) => return Ok(StatusCode::NO_CONTENT),
-            // Nobody knows it there; if it was sent before, that may have been what ended it.
+            // After a retry, "not found" can mean that an earlier attempt ended the session.
             Err(CallError::NotFound { repeated, .. }) => maybe |= repeated,
             Err(error @ CallError::Unavailable { .. }) => silent = Some(error),
             Err(error) => return Err(error.into()),
@@ -197,7 +197,7 @@ pub(super) async fn end(
     }
     match silent {
         Some(error) => Err(error.into()),
-        // It is not there, which is what was asked for; whether it ever was cannot be told.
+        // The session is gone, as requested. Whether it ever existed is unknown.
         None if maybe => Ok(StatusCode::NO_CONTENT),
         None => Err(unknown()),
     }

@@ -1,4 +1,4 @@
-//! Shards and their replicas.
+//! Handlers for `/shards` and `/activity`.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,13 +24,13 @@ use crate::cluster::{CallError, Cluster};
 use crate::operations::OperationId;
 use crate::overview::{Overview, each, leader, members, node_of};
 
-/// How often a transfer of leadership is looked at.
+/// Poll interval while waiting for a leadership transfer.
 const TRANSFER_POLL: Duration = Duration::from_millis(50);
 
-/// Longest name of a node, in bytes; what characters it has is checked besides.
+/// Maximum length of a node name, in bytes. Its characters are validated separately.
 const NODE_NAME_MAX: usize = 64;
 
-/// The shard as it is, or why that is not known.
+/// Fetches the shard's current state.
 async fn view(api: &Api, shard: ShardId, deadline: Deadline) -> Result<Json<Shard>, Failure> {
     let overview = Overview::of(&api.cluster, [shard], deadline.left()).await;
     match overview.shard(shard) {
@@ -42,7 +42,7 @@ async fn view(api: &Api, shard: ShardId, deadline: Deadline) -> Result<Json<Shar
 
 /// List shards
 ///
-/// With their replicas.
+/// Lists the shards with their replicas.
 #[utoipa::path(
     get, path = "/shards", tag = "shards", operation_id = "listShards",
     responses((status = 200, description = "All shards.", body = Page<Shard>))
@@ -74,7 +74,7 @@ pub(super) async fn get(
     view(&api, input::shard(&shard, api.shard_count())?, api.deadline()).await
 }
 
-/// A node's name, from a body.
+/// Takes the optional `node` field from a request body.
 fn node_name(fields: &mut Fields) -> Option<NodeName> {
     let text = fields.text("node", 1..=NODE_NAME_MAX)?;
     match text.parse() {
@@ -86,10 +86,10 @@ fn node_name(fields: &mut Fields) -> Option<NodeName> {
     }
 }
 
-/// Move a shard's leadership
+/// Transfer a shard's leadership
 ///
-/// Clients notice a pause of some milliseconds. Without a body the most advanced replica that is
-/// not on a cordoned node takes over.
+/// Clients pause for a few milliseconds. Without a body, the target is the most up-to-date replica
+/// on a node that is not cordoned.
 #[utoipa::path(
     post, path = "/shards/{shard}/transfer", tag = "shards", operation_id = "transferLeadership",
     params(("shard" = u32, Path, description = "The shard's number.")),
@@ -108,7 +108,7 @@ pub(super) async fn transfer(
     fields.finish()?;
     let deadline = api.deadline();
     let at = api.cluster.shard(shard, deadline.left()).await?;
-    // Whom it goes to is settled before it is asked for: asked again, it goes to the same.
+    // Choose the target here, so that retries transfer to the same replica.
     let replica = match &node {
         None => successor(&at).ok_or_else(|| {
             Failure::conflict(format!("shard {shard} has no other replica that could lead"))
@@ -127,7 +127,7 @@ pub(super) async fn transfer(
     let request = v1::TransferLeadershipRequest { to: None, replica };
     let reply = api.cluster.transfer_leadership(shard, deadline.left(), request).await?;
     let to = reply.replica;
-    // Asked to take over is not yet done so.
+    // The call only starts the transfer. Wait until the target leads.
     while !deadline.left().is_zero() {
         let at = api.cluster.shard(shard, deadline.left()).await?;
         if at.members.is_some_and(|members| members.leader == to) {
@@ -139,8 +139,8 @@ pub(super) async fn transfer(
     Err(Failure::unavailable(detail))
 }
 
-/// The replica that is best suited to lead in place of the one that does: one that is not on a
-/// cordoned node if there is one, and of these the most advanced.
+/// Chooses a transfer target among the live voters. Prefers nodes that are not cordoned, and then
+/// the smallest lag.
 fn successor(at: &v1::GetShardReply) -> Option<u64> {
     let leader = at.members.as_ref()?.leader;
     let able = members(at).filter(|member| member.voter && member.active && !member.resyncing);
@@ -157,7 +157,7 @@ fn replica_on(at: &v1::GetShardReply, node: &NodeName) -> Option<u64> {
     members(at).find(on_it)?.replica.as_ref().map(|replica| replica.id)
 }
 
-/// The node that is to hold a replica, and where it is.
+/// Takes the name and gRPC address of the new replica's node from a request body.
 fn new_member(cluster: &Cluster, fields: &mut Fields) -> Option<(NodeName, String)> {
     let node = node_name(fields);
     let missing = node.is_none();
@@ -178,7 +178,7 @@ fn new_member(cluster: &Cluster, fields: &mut Fields) -> Option<(NodeName, Strin
     Some((node, grpc))
 }
 
-/// Refuses a node that holds a replica of the shard already, or is not to.
+/// Rejects a cordoned node as the host of a new replica.
 async fn may_join(
     api: &Api,
     shard: ShardId,
@@ -193,7 +193,7 @@ async fn may_join(
     Ok(())
 }
 
-/// The answer to what has begun.
+/// Builds the 202 response for an operation that has started.
 async fn begun(api: &Api, id: OperationId, deadline: Deadline) -> Result<Response, Failure> {
     let shards: Vec<_> = id.shard().into_iter().collect();
     let overview = Overview::of(&api.cluster, shards, deadline.left()).await;
@@ -204,8 +204,8 @@ async fn begun(api: &Api, id: OperationId, deadline: Deadline) -> Result<Respons
 
 /// Add a replica to a shard
 ///
-/// On a node that runs, has an empty data directory, and is configured to hold the shard. It
-/// fetches the shard's data, and then votes.
+/// The node must be running, have an empty data directory, and be configured for the shard. The new
+/// replica copies the shard's data and then becomes a voter.
 #[utoipa::path(
     post, path = "/shards/{shard}/members", tag = "shards", operation_id = "addMember",
     params(("shard" = u32, Path, description = "The shard's number.")),
@@ -248,7 +248,8 @@ async fn known_member(
 
 /// Remove a replica from a shard
 ///
-/// For good, dead or alive. Refused if the replicas that are left and alive would be no majority.
+/// Permanently removes a live or dead replica. Fails if the remaining live replicas would not form
+/// a majority.
 #[utoipa::path(
     delete, path = "/shards/{shard}/members/{replica}", tag = "shards",
     operation_id = "removeMember",
@@ -271,7 +272,7 @@ pub(super) async fn remove_member(
     Ok(StatusCode::NO_CONTENT)
 }
 
-/// Removes a replica that was there.
+/// Removes an existing replica. "Not found" after a retry counts as success.
 pub(super) async fn remove(
     cluster: &Cluster,
     shard: ShardId,
@@ -287,7 +288,8 @@ pub(super) async fn remove(
 
 /// Replace a replica
 ///
-/// Adds one on another node; once that votes, the old one is removed, dead or alive.
+/// Adds a replica on another node. Once the new replica is a voter, the old one is removed, whether
+/// it is up or not.
 #[utoipa::path(
     post, path = "/shards/{shard}/members/{replica}/replace", tag = "shards",
     operation_id = "replaceMember",
@@ -342,9 +344,10 @@ async fn activity_of(
     })
 }
 
-/// Show what a shard does just now
+/// Show a shard's I/O activity
 ///
-/// Counts since the start of the process that leads it; two answers of one `origin` give rates.
+/// The counters start with the leader's process. To get rates, compare two responses with the same
+/// `origin`.
 #[utoipa::path(
     get, path = "/shards/{shard}/activity", tag = "shards", operation_id = "getActivity",
     params(("shard" = u32, Path, description = "The shard's number.")),
@@ -360,7 +363,7 @@ pub(super) async fn activity(
     Ok(Json(activity_of(&api.cluster, shard, api.cluster.deadline()).await?))
 }
 
-/// Show what all shards do just now
+/// List the I/O activity of all shards
 #[utoipa::path(
     get, path = "/activity", tag = "shards", operation_id = "listActivity",
     responses((status = 200, description = "What they do.", body = Page<Activity>))

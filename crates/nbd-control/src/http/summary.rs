@@ -1,4 +1,4 @@
-//! The cluster as a whole.
+//! Handlers for `/cluster` and `/health`.
 
 use std::sync::Arc;
 
@@ -18,7 +18,7 @@ fn count(number: usize) -> u32 {
 
 /// Show the cluster
 ///
-/// A summary. What it counts is of the shards that answer.
+/// Returns a summary. The totals cover only the reachable shards.
 #[utoipa::path(
     get, path = "/cluster", tag = "cluster", operation_id = "getCluster",
     responses((status = 200, description = "The cluster.", body = Cluster))
@@ -58,9 +58,10 @@ pub(super) async fn cluster(
     Ok(Json(cluster))
 }
 
-/// Show whether the cluster is well
+/// Show the cluster's health
 ///
-/// Always 200, unless the control API itself is not well; `/health` has a status for machines.
+/// Returns 200 even if the cluster is unhealthy. For probes that check the status code, use
+/// `/health`.
 #[utoipa::path(
     get, path = "/cluster/health", tag = "cluster", operation_id = "getClusterHealth",
     responses((status = 200, description = "Whether it is well.", body = ClusterHealth))
@@ -74,8 +75,8 @@ pub(super) async fn cluster_health(
     Ok(Json(overview.health()))
 }
 
-/// 200 if every shard has a leader that answers, else 503; the body says which has none. Asks the
-/// shards and not the nodes: a replica that is away is no reason to take the cluster for dead.
+/// Returns 200 if every shard has a reachable leader, and otherwise 503 with details for each
+/// shard. Nodes are not checked, because one failed replica does not make the cluster unavailable.
 pub(super) async fn health(State(api): State<Arc<Api>>) -> (StatusCode, Json<ClusterHealth>) {
     let shards = api.cluster.shards();
     let overview = Overview::of_shards(&api.cluster, shards, api.list_deadline()).await;

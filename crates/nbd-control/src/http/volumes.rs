@@ -1,4 +1,4 @@
-//! Volumes.
+//! Handlers for `/volumes`.
 
 use std::cmp::Reverse;
 use std::collections::HashMap;
@@ -27,7 +27,7 @@ use crate::limits::{KEY_MAX, TRACED_MAX};
 use crate::overview::leader;
 use crate::paging::{cursor, merge};
 
-/// A volume as clients see it.
+/// Converts a volume from gRPC to the API type.
 pub(super) fn view(shard: ShardId, volume: v1::Volume) -> Volume {
     let v1::Volume { id, name, size, description, labels, created_ms, modified_ms } = volume;
     Volume {
@@ -42,10 +42,10 @@ pub(super) fn view(shard: ShardId, volume: v1::Volume) -> Volume {
     }
 }
 
-/// A volume of a shard's list, and its use if the shard tells.
+/// A listed volume, with its usage if the shard reports it.
 type Listed = (ShardId, v1::Volume, Option<v1::VolumeUse>);
 
-/// The volumes of a reply, each with its use.
+/// Pairs each volume in a reply with its usage.
 fn listed(shard: ShardId, reply: v1::ListVolumesReply) -> Vec<Listed> {
     let v1::ListVolumesReply { volumes, uses, .. } = reply;
     let uses = uses.into_iter().map(Some).chain(std::iter::repeat(None));
@@ -60,27 +60,27 @@ fn listed_view((shard, volume, used): Listed) -> ListedVolume {
     }
 }
 
-/// A shard's answer without what it is about.
+/// The error for a reply that lacks a required field.
 pub(super) fn incomplete(shard: ShardId) -> Failure {
     let reason = "it gives an answer that is not complete".to_owned();
     CallError::Unavailable { shard, reason }.into()
 }
 
-/// What a list is sorted by.
+/// The sort order of a volume list.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Sort {
     order: v1::VolumeOrder,
     descending: bool,
 }
 
-/// A place in a list of volumes.
+/// A volume's position in a sorted list. The name breaks ties.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 struct Place {
     value: u64,
     name: String,
 }
 
-/// What a cursor holds: a place, and in which list.
+/// The content of a cursor: the sort order and the last key of the previous page.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Cursor {
@@ -115,7 +115,7 @@ impl Sort {
     }
 }
 
-/// A place in one of the two directions.
+/// A sort key that compares in ascending or descending order.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 enum Directed {
     Up(Place),
@@ -133,7 +133,7 @@ impl Directed {
     }
 }
 
-/// The labels that a query asks for; `None` if no volume can have them all.
+/// Parses the label filters. Returns `None` if they contradict each other.
 fn labels_of(params: &Params) -> Result<Option<HashMap<String, String>>, Failure> {
     let mut labels = HashMap::<String, String>::new();
     let mut possible = true;
@@ -150,8 +150,8 @@ fn labels_of(params: &Params) -> Result<Option<HashMap<String, String>>, Failure
 
 /// List volumes
 ///
-/// Volumes of all shards, in pages, with what they take up and how many clients are attached.
-/// Volumes that are alike in what the list is sorted by are in the order of their names.
+/// Lists the volumes of all shards in pages, with their disk usage and number of attached clients.
+/// Ties in the sort order are broken by name.
 #[utoipa::path(
     get, path = "/volumes", tag = "volumes", operation_id = "listVolumes",
     params(
@@ -221,8 +221,8 @@ pub(super) async fn list(
     Ok(Json(Page { items, next, missing_shards: page.missing }))
 }
 
-/// The key that makes a creation repeatable: the client's, or one for this call alone, so that what
-/// is sent to the shard more than once is carried out once.
+/// Returns the client's idempotency key, or a random key if there is none. The key makes internal
+/// retries create the volume only once.
 fn key_of(headers: &HeaderMap) -> Result<String, Failure> {
     let Some(value) = headers.get(IDEMPOTENCY_KEY) else {
         return Ok(format!("{:032x}", rand::random::<u128>()));
@@ -236,8 +236,8 @@ fn key_of(headers: &HeaderMap) -> Result<String, Failure> {
 
 /// Create a volume
 ///
-/// Space is taken only for what is written. Sent again with the same `Idempotency-Key`, the answer
-/// is 200 and nothing is created.
+/// Only written data uses disk space. A retry with the same `Idempotency-Key` returns 200 and
+/// creates nothing.
 #[utoipa::path(
     post, path = "/volumes", tag = "volumes", operation_id = "createVolume",
     params(("Idempotency-Key" = Option<String>, Header, description =
@@ -281,7 +281,7 @@ pub(super) async fn create(
     let given = headers.contains_key(IDEMPOTENCY_KEY);
     let reply = api.cluster.create_volume(shard, api.cluster.deadline(), request).await?;
     let volume = view(shard, reply.volume.ok_or_else(|| incomplete(shard))?);
-    // A repetition of our own is not one to the client.
+    // With a generated key, a repeat is always an internal retry, so the client gets 201.
     let repeated = reply.repeated && given;
     let status = if repeated { StatusCode::OK } else { StatusCode::CREATED };
     Ok(located(status, format!("{PREFIX}/volumes/{}", encoded(&volume.name)), volume))
@@ -317,7 +317,7 @@ pub(super) async fn id_of(
 
 /// Show a volume
 ///
-/// With what it takes up, and how many clients it has.
+/// Includes the volume's disk usage and number of clients.
 #[utoipa::path(
     get, path = "/volumes/{name}", tag = "volumes", operation_id = "getVolume",
     params(("name" = String, Path, description = "The volume's name, percent-encoded.")),
@@ -330,7 +330,7 @@ pub(super) async fn get(
 ) -> Result<Json<VolumeDetails>, Failure> {
     params.none()?;
     let shard = api.cluster.shard_of(&name);
-    // Who leads is worth knowing, and not worth failing for.
+    // The leader is optional in the response, so a failed lookup is ignored.
     let at = api.cluster.shard(shard, api.list_deadline());
     let (found, at) = tokio::join!(find(&api, &name, api.deadline()), at);
     let (_, reply) = found?;
@@ -342,7 +342,8 @@ pub(super) async fn get(
 
 /// Change a volume's description and labels
 ///
-/// A JSON merge patch (RFC 7396): what is absent stays, labels that are null are taken away.
+/// The body is a JSON merge patch (RFC 7396). Absent fields are unchanged, and null removes a
+/// label.
 #[utoipa::path(
     patch, path = "/volumes/{name}", tag = "volumes", operation_id = "updateVolume",
     params(("name" = String, Path, description = "The volume's name, percent-encoded.")),
@@ -377,7 +378,7 @@ pub(super) async fn update(
     Ok(Json(view(shard, reply.volume.ok_or_else(|| incomplete(shard))?)))
 }
 
-/// What a volume's new size is to be.
+/// Validates the body of a resize request.
 fn new_size(mut fields: Fields) -> Result<ResizeVolume, Failure> {
     let size = fields.size();
     let size = fields.required("size", size);
@@ -388,10 +389,9 @@ fn new_size(mut fields: Fields) -> Result<ResizeVolume, Failure> {
 
 /// Change a volume's size
 ///
-/// New bytes read as zero. Clients that are attached see the new size when they attach next.
-/// Refused if the volume would become smaller, unless that is forced: what lies behind its new end
-/// is then lost. A forced one is never sent to the shard again by itself: after 503, look whether
-/// it was made.
+/// Added space reads as zeroes. Attached clients see the new size when they next attach. Shrinking
+/// requires `force` and destroys the data beyond the new size. The API never repeats a forced
+/// shrink that may have taken effect. After a 503, check the size before retrying.
 #[utoipa::path(
     post, path = "/volumes/{name}/resize", tag = "volumes", operation_id = "resizeVolume",
     params(("name" = String, Path, description = "The volume's name, percent-encoded.")),
@@ -418,14 +418,14 @@ pub(super) async fn resize(
         now_ms,
         from: now.size,
     };
-    // Only what has to be forced is: an attempt that comes late then takes nothing away from a
-    // volume that has grown meanwhile.
+    // Send `force` only if necessary. A delayed attempt then cannot shrink a volume that has grown
+    // in the meantime.
     let mut answer = None;
     if !force || size >= now.size {
         answer = Some(cluster.resize_volume(shard, deadline.left(), request(false)).await);
     }
     let reply = match answer {
-        // It has grown just now.
+        // The volume grew after its size was read.
         Some(Err(CallError::Conflict { conflict: Conflict::Shrinks(_), .. })) if force => {
             cluster.shrink_volume(shard, deadline.left(), request(true)).await?
         }
@@ -435,7 +435,7 @@ pub(super) async fn resize(
     Ok(Json(view(shard, reply.volume.ok_or_else(|| incomplete(shard))?)))
 }
 
-/// What is asked for of traces.
+/// Validates the body of a trace request.
 fn traced(mut fields: Fields) -> Result<TraceVolume, Failure> {
     let requests = fields.count("requests", 1..=TRACED_MAX);
     let requests = fields.required("requests", requests);
@@ -443,7 +443,7 @@ fn traced(mut fields: Fields) -> Result<TraceVolume, Failure> {
     Ok(TraceVolume { requests })
 }
 
-/// Where Jaeger shows the traces of a volume: each has a span of the leader, which names it.
+/// Builds the Jaeger search URL for a volume. Each trace has a leader span with the volume's id.
 fn search(jaeger_ui: &str, volume: u64) -> String {
     let tags = encoded(&format!(r#"{{"cinderblock.volume.id":"{volume}"}}"#));
     format!("{jaeger_ui}/search?service=nbd-replica&lookback=1h&limit=100&tags={tags}")
@@ -451,8 +451,8 @@ fn search(jaeger_ui: &str, volume: u64) -> String {
 
 /// Trace the next requests of a volume
 ///
-/// The next requests of each client that is attached are traced, from there to every replica, as
-/// soon as they come. Nothing comes of it where no collector of traces is configured.
+/// Traces the next requests of each attached client, from the front end to every replica. Has no
+/// effect unless a trace collector is configured.
 #[utoipa::path(
     post, path = "/volumes/{name}/trace", tag = "volumes", operation_id = "traceVolume",
     params(("name" = String, Path, description = "The volume's name, percent-encoded.")),
@@ -476,8 +476,8 @@ pub(super) async fn trace(
 
 /// Delete a volume
 ///
-/// Its data is gone for good. Refused while clients are attached, unless it is forced: then they
-/// are disconnected.
+/// Permanently deletes the volume's data. Fails while clients are attached, unless `force` is set.
+/// A forced delete disconnects the clients.
 #[utoipa::path(
     delete, path = "/volumes/{name}", tag = "volumes", operation_id = "deleteVolume",
     params(
@@ -497,7 +497,7 @@ pub(super) async fn delete(
     let (shard, volume) = id_of(&api, &name, deadline).await?;
     let request = v1::DeleteVolumeRequest { target: None, volume, force };
     match api.cluster.delete_volume(shard, deadline.left(), request).await {
-        // It is this volume's id: if it was sent before, that is what deleted it.
+        // Ids are never reused, so "not found" after a retry means that the volume was deleted.
         Ok(_) | Err(CallError::NotFound { repeated: true, .. }) => Ok(StatusCode::NO_CONTENT),
         Err(error) => Err(error.into()),
     }

@@ -17,7 +17,7 @@ fn shard(members: Vec<v1::Member>) -> v1::GetShardReply {
     v1::GetShardReply { members: Some(members), ..v1::GetShardReply::default() }
 }
 
-/// A cluster of these shards, whose nodes do not answer.
+/// An overview of `shards` in which all nodes are down.
 fn overview(shards: Vec<v1::GetShardReply>) -> Overview {
     let nodes = shards.iter().flat_map(members).map(|member| node_of(member).to_owned());
     let down = NodeView { grpc: "x:1".to_owned(), answer: Err("down".to_owned()) };

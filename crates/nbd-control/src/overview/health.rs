@@ -1,4 +1,4 @@
-//! What makes a shard less than well.
+//! The conditions that make a shard degraded.
 
 use nbd_api::{Member, MemberRole};
 use nbd_model::ShardId;
@@ -8,7 +8,7 @@ use super::Overview;
 use crate::limits::{LAG_MAX, WRITABLE_MIN};
 
 impl Overview {
-    /// Why a shard that serves is not well; `None` if it is.
+    /// Why a serving shard is degraded, or `None` if it is healthy.
     pub(super) fn complaint(&self, shard: ShardId, members: &[Member]) -> Option<String> {
         let voters = members.iter().filter(|member| member.role != MemberRole::Learner);
         let mut complaints: Vec<String> = voters.clone().filter_map(of_member).collect();

@@ -1,4 +1,4 @@
-//! A cluster with pieces missing.
+//! The API while nodes are down.
 
 use std::time::{Duration, Instant};
 
@@ -7,7 +7,7 @@ use serde_json::json;
 
 use crate::{cluster, create, get, name_on, wait_for};
 
-/// Place of the node of this name, in the order of the names.
+/// The node's index in the test cluster.
 fn place(node: &str) -> usize {
     let names = ["nbd-1-1", "nbd-1-2", "nbd-1-3", "nbd-2-1", "nbd-2-2", "nbd-2-3"];
     names.iter().position(|name| *name == node).unwrap()
@@ -49,7 +49,7 @@ fn calls_succeed_while_leaders_are_lost() {
     assert_eq!(page["items"].as_array().map(Vec::len), Some(12), "each was created once");
 }
 
-/// Every other kind of call, each carried out once.
+/// Makes each kind of volume and list request once.
 fn change(control: &ServerProcess, name: &str) {
     let path = format!("/api/v1/volumes/{name}");
     let patch = r#"{"description":"seen"}"#;
@@ -76,7 +76,7 @@ fn a_shard_without_majority_is_503_and_the_other_goes_on() {
     let control = crate::control_with(&cluster, &["--deadline=2s"]);
     let there = name_on(&control, 0, "a");
     let gone = name_on(&control, 1, "b");
-    // The leader is among those lost: left alone, it may answer for as long as its lease lasts.
+    // Kill the leader too, because it could keep answering until its lease expires.
     let leader = place(get(&control, "shards/1")["leader"].as_str().unwrap());
     let other = ["nbd-2-1", "nbd-2-2"].map(place).into_iter().find(|node| *node != leader).unwrap();
     for node in [leader, other] {

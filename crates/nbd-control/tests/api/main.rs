@@ -1,4 +1,4 @@
-//! The control API in front of real replicas: 2 shards of 3, whole and with pieces missing.
+//! Tests the control API against real replicas, with and without node failures.
 
 #![expect(clippy::unwrap_used, reason = "a helper of a test fails like the test")]
 
@@ -20,17 +20,17 @@ fn cluster() -> Cluster {
     cluster
 }
 
-/// A control API that may be asked by the name that [`nbd_testkit::http`] calls every host.
+/// Starts a control API that allows the `Host` header of [`nbd_testkit::http`].
 fn control(cluster: &Cluster) -> ServerProcess {
     control_with(cluster, &[])
 }
 
-/// The same, with more flags.
+/// Like [`control`], with additional flags.
 fn control_with(cluster: &Cluster, flags: &[&str]) -> ServerProcess {
     cluster.control_with(&[&["--allowed-host=test"], flags].concat())
 }
 
-/// A name on each shard: those of `prefix` and a number are spread over both.
+/// Creates numbered volumes until one lands on `shard`, and returns its name.
 fn name_on(control: &ServerProcess, shard: u64, prefix: &str) -> String {
     for number in 0..64 {
         let name = format!("{prefix}{number}");
@@ -50,7 +50,7 @@ fn create(control: &ServerProcess, name: &str) -> Value {
     answer.json()
 }
 
-/// Gets a resource that is there.
+/// Gets a resource and expects status 200.
 #[track_caller]
 fn get(control: &ServerProcess, path: &str) -> Value {
     let answer = control.get(&format!("/api/v1/{path}"));
@@ -58,7 +58,7 @@ fn get(control: &ServerProcess, path: &str) -> Value {
     answer.json()
 }
 
-/// Asks for a resource until it is as it should be.
+/// Polls a resource until it satisfies `is_so`.
 #[track_caller]
 fn wait_for(control: &ServerProcess, path: &str, is_so: impl Fn(&Value) -> bool) -> Value {
     let started = std::time::Instant::now();

@@ -1,4 +1,4 @@
-//! Replicas that are replaced and added, with what is told of it on the way.
+//! Replacing replicas, and the progress events of a replacement.
 
 use std::thread;
 
@@ -9,7 +9,7 @@ use crate::{control, get, wait_for};
 
 const MIB: u64 = 1 << 20;
 
-/// So small a log that a new replica has to fetch chunks.
+/// Makes the log so small that a new replica needs a resync.
 const FLAGS: [&str; 4] = [
     "--log-segment-bytes=4MiB",
     "--log-bytes-max=32MiB",
@@ -33,7 +33,7 @@ fn filled() -> (Cluster, ServerProcess) {
     (cluster, control)
 }
 
-/// Starts an empty node that fetches no faster than this, and waits until it has asked to join.
+/// Starts an empty node with the resync limit `rate`, and waits until it is a member.
 fn join(cluster: &mut Cluster, control: &ServerProcess, rate: &str) -> usize {
     let rate = format!("--resync-bytes-per-second={rate}");
     let place = cluster.join("nbd-1-4", &[&FLAGS[..], &[&rate]].concat());
@@ -52,7 +52,7 @@ fn replica_on(control: &ServerProcess, node: &str) -> Option<u64> {
     members.iter().find(|member| member["node"] == node)?["replica"].as_u64()
 }
 
-/// The operations that a stream of events told of.
+/// Parses the operations in an event stream.
 fn told(events: &str) -> Vec<Value> {
     let data = events.lines().filter_map(|line| line.strip_prefix("data: "));
     data.map(|json| serde_json::from_str(json).unwrap()).collect()
@@ -88,7 +88,7 @@ fn a_dead_replica_is_replaced_and_all_of_it_is_told() {
     assert_eq!(control.send("POST", &path, &[], &body).status, 404, "it is gone");
     let mut client = cluster.at(new).connect("v").unwrap();
     assert_eq!(client.read(23 * MIB, 4096).unwrap(), [3; 4096]);
-    // The new one counts: without another one of the three, there is a majority.
+    // The new replica votes, so the shard keeps a majority after losing a second original node.
     let other = (0..3).find(|place| *place != dead).unwrap();
     cluster.at_mut(other).kill_9();
     client.write(0, &[9; 4096]).unwrap();

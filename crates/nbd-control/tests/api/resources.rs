@@ -1,4 +1,4 @@
-//! Every resource of a cluster that is whole.
+//! All resources of a healthy cluster.
 
 use serde_json::json;
 
@@ -39,7 +39,7 @@ fn volumes_live_and_clients_are_seen() {
     let patched = control.send("PATCH", &format!("/api/v1/volumes/{second}"), &[], patch).json();
     assert_eq!((&patched["description"], &patched["labels"]["x"]), (&json!("d"), &json!("y")));
 
-    // Created again with the same key, and with another body.
+    // Reuse an idempotency key, first with the same body and then with a different one.
     let key = [("Idempotency-Key", "k")];
     let send = |body: &str| control.send("POST", "/api/v1/volumes", &key, body);
     let once = send(r#"{"name":"k","size":4096}"#);
@@ -49,7 +49,7 @@ fn volumes_live_and_clients_are_seen() {
     let other = send(r#"{"name":"k","size":8192}"#);
     assert_eq!(other.json()["type"], "/problems/key-reused", "{other:?}");
 
-    // Pages across both shards, sorted, and only some.
+    // Paginate a sorted and filtered list across both shards.
     let mut names = Vec::new();
     for number in 0..12 {
         names.push(format!("p{number:02}"));

@@ -1,4 +1,4 @@
-//! Who may do what.
+//! Authentication and authorization.
 
 use std::fs;
 use std::io::Read as _;
@@ -39,7 +39,7 @@ fn tokens_tell_who_may_do_what() {
     let named = "GET /api/v1/volumes HTTP/1.0\r\nHost: any.example\r\n\
                  Authorization: Bearer look\r\n\r\n";
     assert_eq!(status(&scene, named), "200", "with tokens, names do not matter");
-    // A change of the file counts without a restart.
+    // A changed token file takes effect without a restart.
     fs::write(&file, "admin:ops:touched\n").unwrap();
     wait_for("the new token", || send("GET", "touched", "").status == 200);
     assert_eq!(send("GET", "look", "").status, 401);
@@ -56,7 +56,7 @@ fn pages_of_other_sites_change_nothing() {
     assert_eq!(status(&scene, own), "200");
 }
 
-/// The status of the answer to a request.
+/// Sends a raw request and returns the status code.
 fn status(scene: &Scene, request: &str) -> String {
     let mut answer = String::new();
     scene.raw(request).read_to_string(&mut answer).unwrap();

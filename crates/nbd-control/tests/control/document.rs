@@ -1,4 +1,4 @@
-//! The OpenAPI document, held against the server.
+//! Checks the OpenAPI document against the server.
 
 use std::collections::BTreeSet;
 
@@ -6,7 +6,7 @@ use serde_json::Value;
 
 use crate::fake::Scene;
 
-/// Every operation there is to be. One that is missing here is missing in what was agreed on.
+/// The complete list of operations in the API's contract.
 const OPERATIONS: [&str; 28] = [
     "GET /api/v1/activity",
     "GET /api/v1/cluster",
@@ -38,7 +38,7 @@ const OPERATIONS: [&str; 28] = [
     "POST /api/v1/volumes/{name}/trace",
 ];
 
-/// Each operation: path, method, and what the document says of it.
+/// The path, method and definition of each operation.
 fn operations(document: &Value) -> Vec<(String, String, Value)> {
     let paths = document["paths"].as_object().unwrap();
     let of_path = |(path, methods): (&String, &Value)| {
@@ -121,7 +121,7 @@ fn the_document_says_all_that_a_client_needs() {
     }
 }
 
-/// Where the document says null, outside of examples.
+/// Collects the paths of all null values outside examples.
 fn nulls(at: &str, value: &Value, found: &mut Vec<String>) {
     match value {
         Value::Null => found.push(at.to_owned()),

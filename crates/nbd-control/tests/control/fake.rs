@@ -1,4 +1,4 @@
-//! A cluster that says what the test wants: gRPC servers in this process, catalogues in memory.
+//! A scriptable fake cluster with in-process gRPC servers and in-memory state.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -25,17 +25,17 @@ use tonic::{Code, Request, Response as Answer, Status};
 pub(crate) enum Mode {
     #[default]
     Serve,
-    /// UNAVAILABLE.
+    /// Fails with UNAVAILABLE.
     NoLeader,
-    /// No answer, ever.
+    /// Never replies.
     Hang,
-    /// Does what it is asked for, and says UNAVAILABLE the first time.
+    /// Executes the next call, but replies with UNAVAILABLE.
     LoseAnswer,
-    /// The same, the second time.
+    /// Serves one call normally, then switches to `LoseAnswer`.
     LoseSecond,
-    /// Hosts no such shard.
+    /// Replies that the shard is not hosted here.
     Stranger,
-    /// FAILED_PRECONDITION with this conflict.
+    /// Fails with FAILED_PRECONDITION and this conflict.
     Refuse(v1::Conflict),
 }
 
@@ -53,7 +53,7 @@ pub(crate) struct Shard {
     next_replica: u64,
 }
 
-/// What all nodes share.
+/// State shared by all fake nodes.
 #[derive(Debug, Default)]
 pub(crate) struct World {
     pub(crate) shards: BTreeMap<u32, Shard>,
@@ -109,7 +109,7 @@ impl Scene {
             world.lock().shards.insert(shard, shard_now);
         }
         let cluster = ClusterConfig::from_toml(&toml, Path::new("cluster.toml")).unwrap();
-        // As the helper that asks calls the host.
+        // The test HTTP client sends `Host: test`.
         let always = ["nbd-control", "--http=127.0.0.1:0", "--allowed-host=test"];
         let mut args = [&always, flags].concat();
         if !flags.iter().any(|flag| flag.starts_with("--deadline")) {
@@ -144,12 +144,12 @@ impl Scene {
         self.send("POST", path, &[], body)
     }
 
-    /// Calls that have arrived.
+    /// Number of shard calls that all nodes have received.
     pub(crate) fn calls(&self) -> usize {
         self.world.lock().calls.values().sum()
     }
 
-    /// Sends bytes as they are, over a connection of its own.
+    /// Sends `request` verbatim on a new connection.
     pub(crate) fn raw(&self, request: &str) -> std::net::TcpStream {
         use std::io::Write as _;
         let mut stream = std::net::TcpStream::connect(self.http).unwrap();
@@ -190,7 +190,7 @@ fn refused(conflict: v1::Conflict, volume: Option<v1::Volume>) -> Status {
 }
 
 impl Node {
-    /// Does something with the shard as a leader would, or what the mode says instead.
+    /// Runs `act` on the shard as a leader would, unless the mode injects a failure.
     async fn at<T>(
         &self,
         shard: u32,
@@ -500,7 +500,7 @@ impl Control for Node {
     }
 }
 
-/// What the control API does not ask for.
+/// The reply to calls that the control API never makes.
 fn not_here<T>() -> Result<Answer<T>, Status> {
     Err(Status::unimplemented("not in tests"))
 }
@@ -618,7 +618,7 @@ impl Admin for Node {
     }
 }
 
-/// Asks until it is so.
+/// Polls until `is_so` returns true.
 pub(crate) fn wait_for(what: &str, mut is_so: impl FnMut() -> bool) {
     let started = std::time::Instant::now();
     while !is_so() {

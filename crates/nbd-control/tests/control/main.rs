@@ -1,5 +1,5 @@
-//! The control API over HTTP, with replicas that do what the test says: no leader, no answer, a
-//! lost answer, every refusal. What real replicas do is tested in `tests/api`.
+//! Tests the control API against fake replicas, which inject missing leaders, hangs, lost replies
+//! and refusals. `tests/api` uses real replicas.
 
 #![expect(clippy::unwrap_used, reason = "a helper of a test fails like the test")]
 

@@ -1,4 +1,4 @@
-//! Shards, nodes, and what takes long.
+//! Shards, nodes and long-running operations.
 
 use serde_json::json;
 
@@ -107,7 +107,7 @@ fn stopping_ends_streams() {
     let watching = std::thread::spawn(move || {
         nbd_testkit::http::get(address, "/api/v1/operations/add-0-4/events")
     });
-    // An answer to another request does not tell that the stream is open; its calls do.
+    // Only the stream's polling calls prove that it is open.
     let calls = |scene: &Scene| scene.world.lock().calls.values().sum::<usize>();
     let before = calls(&scene);
     wait_for("the stream to look", || calls(&scene) > before + 1);

@@ -1,4 +1,4 @@
-//! What goes wrong, and what the client is told.
+//! Error responses.
 
 use std::time::{Duration, Instant};
 
@@ -122,15 +122,14 @@ fn a_shard_without_a_leader_is_503_and_lists_leave_it_out() {
 fn a_dead_or_frozen_node_costs_little() {
     let scene = Scene::new(1, &["--deadline=5s"]);
     for mode in [Mode::NoLeader, Mode::Hang] {
-        // The one that is asked first, because it leads.
+        // Node a leads, so it is tried first.
         scene.node_mode("a", mode);
         let started = Instant::now();
         for name in ["x", "y"] {
             let body = format!(r#"{{"name":"{name}-{mode:?}"}}"#);
             assert_eq!(scene.post("/api/v1/volumes", &body).status, 201);
         }
-        // A change waits for one that is frozen as long as that has for an attempt, 1.5 s, and once
-        // only.
+        // Only the first change waits for the frozen node, for one attempt timeout (1.5 s).
         assert!(started.elapsed() < Duration::from_secs(3), "{:?}", started.elapsed());
     }
     let nodes = scene.get("/api/v1/nodes").json();
@@ -148,7 +147,7 @@ fn a_change_is_not_sent_to_a_second_node_while_the_first_may_make_it() {
     assert_eq!(scene.calls(), 1);
     let may_happen = |answer: &Response| answer.body.contains("The change may still happen");
     assert!(may_happen(&change), "{change:?}");
-    // What only looks is asked of all.
+    // A read-only call is hedged to all three nodes.
     let look = scene.get("/api/v1/shards/0/activity");
     assert_problem(&look, 503, "unavailable");
     assert_eq!(scene.calls(), 4);
@@ -190,7 +189,7 @@ fn an_election_is_waited_out() {
     scene.shard_mode(0, Mode::NoLeader);
     std::thread::scope(|scope| {
         let answer = scope.spawn(|| scene.post("/api/v1/volumes", r#"{"name":"x"}"#));
-        // Until somebody has asked in vain, more than once.
+        // Wait until several attempts have failed.
         crate::fake::wait_for("calls", || scene.world.lock().calls.values().sum::<usize>() > 3);
         scene.shard_mode(0, Mode::Serve);
         assert_eq!(answer.join().unwrap().status, 201);

@@ -81,11 +81,11 @@ fn a_creation_can_be_repeated() {
 fn a_lost_answer_is_asked_for_again() {
     let scene = Scene::new(1, &[]);
     scene.shard_mode(0, Mode::LoseAnswer);
-    // Without a key of the client's own, it is still created once, and is not said to exist.
+    // Even without a client key, the internal retry must not fail with "volume exists".
     let created = scene.post("/api/v1/volumes", r#"{"name":"x"}"#);
     assert_eq!(created.status, 201, "{created:?}");
     assert_eq!(created.json()["size"], 1 << 30, "as configured");
-    // The volume is found first; the answer to its deletion is lost.
+    // The lookup succeeds, and the reply to the delete call is lost.
     scene.shard_mode(0, Mode::LoseSecond);
     let gone = scene.send("DELETE", "/api/v1/volumes/x?force=true", &[], "");
     assert_eq!(gone.status, 204, "{gone:?}");
@@ -98,7 +98,7 @@ fn a_volume_is_made_smaller_by_one_attempt_only() {
     scene.post("/api/v1/volumes", r#"{"name":"x","size":8192}"#);
     let size = || scene.world.lock().shards[&0].volumes["x"].size;
     let resize = |body: &str| scene.post("/api/v1/volumes/x/resize", body);
-    // Growing is repeated, forced or not.
+    // Growing is retried, even with `force`.
     scene.shard_mode(0, Mode::LoseSecond);
     assert_eq!(resize(r#"{"size":16384,"force":true}"#).status, 200);
     let before = scene.calls();

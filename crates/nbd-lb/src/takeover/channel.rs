@@ -1,4 +1,4 @@
-//! Messages between two processes on one machine, with descriptors beside them.
+//! Passes messages and file descriptors between two processes on one machine.
 //!
 //! ```text
 //! 0        4            6         7              8               12
@@ -20,50 +20,50 @@ use rustix::net::{
 use tokio::io::Interest;
 use tokio::net::UnixStream;
 
-/// Version of the messages and of what is in them.
+/// Version of the message format, including the bodies.
 const VERSION: u16 = 1;
 
 const MAGIC: [u8; 4] = *b"CBTO";
 
 const HEADER_BYTES: usize = 12;
 
-/// Bytes of the longest body: that of a client whose bytes are moved.
+/// Maximum body size. The state of a spliced connection is the largest body.
 const BODY_BYTES_MAX: usize = SPLICED_BYTES_MAX;
 
 const _: () = assert!(PARCEL_BYTES_MAX <= BODY_BYTES_MAX, "a session fits as well");
 
-/// Descriptors beside one message.
+/// Maximum file descriptors per message.
 const DESCRIPTORS_MAX: usize = 2;
 
-/// Bytes read at once.
+/// Maximum bytes per read.
 const READ_BYTES: usize = 64 << 10;
 
-/// What a message says.
+/// The type of a message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Kind {
-    /// A new process introduces itself. Body: what both must have in common.
+    /// Starts a takeover. Body: the shard count and cluster name.
     Hello = 1,
     /// The listening sockets, NBD first, then HTTP.
     Listeners = 2,
-    /// The new process is not served. Body: why, for people.
+    /// Rejects `Hello` or `Clients`. Body: a human-readable reason.
     Refused = 3,
-    /// The new process is ready. Body: a byte of flags that says what it can take (`handing.rs`).
+    /// The sender is ready for clients. Body: one byte of capability flags (`hand_off.rs`).
     Take = 4,
-    /// The running process accepts no more. With the Unix socket at which it is found.
+    /// The old process stops accepting. Carries the descriptor of the takeover socket.
     Yours = 5,
     /// A session: its state, and the client's socket.
     Session = 6,
-    /// The client offered is the new process's.
+    /// The new process now owns the offered client.
     Taken = 7,
-    /// The client offered cannot be served by the new process.
+    /// The new process cannot serve the offered client, so the old process keeps it.
     Kept = 8,
-    /// A client whose bytes are moved: its state, its socket, and the one to its replica. Only for
-    /// a process that has said that it takes them.
+    /// A spliced connection: its state, the client's socket and the replica's socket. Sent only if
+    /// the receiver announced this capability.
     Spliced = 9,
-    /// An earlier process, whose successor is lost, has clients to hand over. Body: as of `Hello`.
-    /// The answer is `Take`.
+    /// A process that lost its successor offers its remaining clients. Body: as in `Hello`. The
+    /// reply is `Take`.
     Clients = 10,
-    /// The process that takes clients over was told to stop.
+    /// The process that receives clients is shutting down.
     Ending = 11,
 }
 
@@ -76,59 +76,47 @@ impl Kind {
     }
 }
 
-/// A message that has arrived.
+/// A received message.
 #[derive(Debug)]
 pub struct Message {
-    /// What it says.
     pub kind: Kind,
-    /// What belongs to it.
     pub body: Vec<u8>,
-    /// What came beside it.
     pub descriptors: Vec<OwnedFd>,
 }
 
-/// Why nothing more can be sent or received.
+/// Why a channel failed.
 #[derive(Debug, thiserror::Error)]
 pub enum ChannelError {
-    /// The socket failed.
     #[error("the socket failed: {0}")]
     Io(#[from] io::Error),
-    /// The other end went in the middle of a message.
     #[error("the stream ended within a message")]
     CutShort,
-    /// Whatever it is, it is not a load balancer.
+    /// The message does not start with the magic bytes.
     #[error("what came is not a message of a load balancer")]
     Foreign,
-    /// Of another version of this program, which is not understood.
     #[error("it speaks version {0} of the takeover protocol, this one speaks {VERSION}")]
     Version(u16),
-    /// A length or a number of descriptors out of bounds, or others than announced.
+    /// The kind, length or number of descriptors is invalid.
     #[error("what came is malformed")]
     Malformed,
-    /// Another user's process.
     #[error("it runs as user {theirs}, this one as {ours}")]
-    OtherUser {
-        /// Who runs the other process.
-        theirs: u32,
-        /// Who runs this one.
-        ours: u32,
-    },
+    OtherUser { theirs: u32, ours: u32 },
 }
 
 /// One end of a connection between two processes.
 #[derive(Debug)]
 pub struct Channel {
     stream: UnixStream,
-    /// What has arrived of the next message.
+    /// The bytes of the next message received so far.
     inbox: Vec<u8>,
     descriptors: Vec<OwnedFd>,
 }
 
 impl Channel {
-    /// Over a stream whose other end is held by a process of the same user.
+    /// Wraps `stream` after checking the peer's user id.
     ///
     /// # Errors
-    /// It is not.
+    /// The peer runs as another user, or its credentials cannot be read.
     pub fn new(stream: UnixStream) -> Result<Self, ChannelError> {
         let theirs = stream.peer_cred()?.uid();
         let ours = rustix::process::geteuid().as_raw();
@@ -138,10 +126,10 @@ impl Channel {
         Ok(Self { stream, inbox: Vec::new(), descriptors: Vec::new() })
     }
 
-    /// Sends a message. If that is given up halfway, nothing more can be sent.
+    /// Sends a message. Not cancel-safe: after a partial send, the channel is unusable.
     ///
     /// # Errors
-    /// The other end is gone.
+    /// The peer has disconnected, or the message exceeds a limit.
     pub async fn send(
         &self,
         kind: Kind,
@@ -169,10 +157,10 @@ impl Channel {
         Ok(())
     }
 
-    /// The next message; `None` at the end. May be dropped at any time: what has arrived is kept.
+    /// Receives the next message, or `None` at the end of the stream. Cancel-safe.
     ///
     /// # Errors
-    /// What came is no message, or the other end is gone.
+    /// The message is invalid or truncated, or the socket failed.
     pub async fn receive(&mut self) -> Result<Option<Message>, ChannelError> {
         loop {
             let wanted = match self.inbox.first_chunk() {
@@ -187,7 +175,7 @@ impl Channel {
                 }
             };
             let Self { stream, inbox, descriptors } = self;
-            // Never past the end of this message: descriptors belong to the bytes they come with.
+            // Never read past this message, or the next message's descriptors would be mixed in.
             let room = (wanted - inbox.len()).min(READ_BYTES);
             let receive = || receive_some(stream, room, inbox, descriptors);
             let received = stream.async_io(Interest::READABLE, receive).await?;
@@ -199,7 +187,7 @@ impl Channel {
         }
     }
 
-    /// The message in the inbox, which is whole.
+    /// Removes the complete message from the inbox.
     fn take(&mut self, header: &[u8; HEADER_BYTES]) -> Result<Message, ChannelError> {
         let kind = Kind::from_code(header[6]).ok_or(ChannelError::Malformed)?;
         if self.descriptors.len() != usize::from(header[7]) {
@@ -210,10 +198,10 @@ impl Channel {
         Ok(Message { kind, body, descriptors })
     }
 
-    /// Ends both directions. Nothing that is sent from now on, by either end, arrives; what has
-    /// arrived here by now can still be received.
+    /// Shuts down both directions. Later sends fail at both ends. Messages that have already
+    /// arrived can still be received.
     pub fn close(&self) {
-        // It is an error only if the other end was first.
+        // This fails only if the peer has already closed the socket.
         let _ = rustix::net::shutdown(&self.stream, Shutdown::Both);
     }
 }
@@ -235,7 +223,7 @@ fn body_len(header: &[u8; HEADER_BYTES]) -> Result<usize, ChannelError> {
     Ok(len)
 }
 
-/// Sends as much as the socket takes now.
+/// Sends as many bytes as the socket accepts without blocking.
 fn send_some(stream: &UnixStream, bytes: &[u8], beside: &[BorrowedFd<'_>]) -> io::Result<usize> {
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(DESCRIPTORS_MAX))];
     let mut control = SendAncillaryBuffer::new(&mut space);
@@ -246,7 +234,7 @@ fn send_some(stream: &UnixStream, bytes: &[u8], beside: &[BorrowedFd<'_>]) -> io
     Ok(rustix::net::sendmsg(stream, &bytes, &mut control, SendFlags::NOSIGNAL)?)
 }
 
-/// Receives at most `room` bytes, and what comes beside them.
+/// Receives at most `room` bytes and their file descriptors.
 fn receive_some(
     stream: &UnixStream,
     room: usize,
@@ -317,7 +305,7 @@ mod tests {
         assert!(there.receive().await.unwrap().is_none());
     }
 
-    /// The rule by which two processes agree on whose a client is.
+    /// Both processes rely on this property to agree on the owner of a client.
     #[tokio::test]
     async fn once_closed_nothing_arrives_but_what_had_arrived() {
         let (mut here, there) = pair();

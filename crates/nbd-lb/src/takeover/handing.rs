@@ -1,4 +1,4 @@
-//! Clients on their way from one process to another, from either side.
+//! The sending and the receiving side of a client hand-off.
 
 use std::future::Future;
 
@@ -11,39 +11,39 @@ use tracing::{info, warn};
 use super::channel::{Channel, ChannelError, Kind, Message};
 use super::{ANSWER_MAX, Standing};
 
-/// What a process says of itself when it asks for clients (`Take`): a byte of flags. A process that
-/// says nothing takes sessions only.
+/// The capability flags that this process sends in `Take`. An empty body means that the sender
+/// accepts only sessions.
 pub(crate) const ABILITIES: [u8; 1] = [TAKES_SPLICED];
 
-/// It also takes clients whose bytes are moved.
+/// Capability flag: the sender also accepts spliced connections.
 const TAKES_SPLICED: u8 = 1;
 
-/// The process that takes the clients of this one.
+/// The process that receives this process's clients.
 #[derive(Debug)]
 pub(crate) struct Successor {
     channel: Channel,
     takes_spliced: bool,
 }
 
-/// Why no more clients are handed over.
+/// Why a hand-off ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Handed {
-    /// This process stops.
+    /// This process is shutting down.
     Stopped,
-    /// The other process cannot be talked to any more. It may have died.
+    /// The channel failed. The successor may have died.
     Lost,
-    /// The other process was told to stop, and there is none after it.
+    /// The successor is shutting down and has no successor of its own.
     ToldToStop,
 }
 
 impl Successor {
-    /// One that has asked for clients with this `Take`.
+    /// Reads the successor's capabilities from its `Take` message.
     pub(crate) fn new(channel: Channel, take: &Message) -> Self {
         let abilities = take.body.first().copied().unwrap_or_default();
         Self { channel, takes_spliced: abilities & TAKES_SPLICED != 0 }
     }
 
-    /// Hands clients over as they offer themselves, until this process stops or the other is lost.
+    /// Hands off each connection that offers itself, until shutdown or until the successor is lost.
     pub(crate) async fn hand_over(mut self, handover: &Handover, shutdown: &Shutdown) -> Handed {
         let mut offers = handover.begin();
         let mut handed = 0_u64;
@@ -57,7 +57,7 @@ impl Successor {
                 () = shutdown.started() => None,
             };
             let Some(offer) = offer else { break Handed::Stopped };
-            // Not to be broken off: whose the client is must be known.
+            // Do not cancel this exchange, or the client's owner would be unknown.
             let (became, last) = self.hand(&offer).await;
             match became {
                 Became::Taken => {
@@ -91,13 +91,12 @@ impl Successor {
         end
     }
 
-    /// Offers a client to the other process. Also says why this was the last, if there is nobody to
-    /// talk to any more.
+    /// Offers one client to the successor. The second value is set if the hand-off cannot continue.
     async fn hand(&mut self, offer: &Offer) -> (Became, Option<Handed>) {
         let kind = match offer.kind() {
             OfferKind::Session => Kind::Session,
             OfferKind::Spliced if self.takes_spliced => Kind::Spliced,
-            // An older version does not know what that is.
+            // Older versions do not understand `Spliced`.
             OfferKind::Spliced => return (Became::Kept, None),
         };
         let channel = &mut self.channel;
@@ -120,15 +119,15 @@ impl Successor {
     }
 }
 
-/// What has become of a client that was offered.
+/// Whether the successor accepted an offered client.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Became {
     Taken,
     Kept,
 }
 
-/// Ends the conversation, and with it any possibility that the client is taken later. What has
-/// arrived by then holds.
+/// Closes the channel, so that the successor can no longer take the client. The messages that have
+/// already arrived decide the result.
 async fn last_words(channel: &mut Channel) -> (Became, Handed) {
     channel.close();
     let (mut became, mut end) = (Became::Kept, Handed::Lost);
@@ -142,8 +141,8 @@ async fn last_words(channel: &mut Channel) -> (Became, Handed) {
     (became, end)
 }
 
-/// Takes in the clients of another process, until it has none or `stop`. The other process is told
-/// if nobody has replaced this one by then: it was told to stop.
+/// Receives clients from another process until the stream ends or `stop` completes. If this process
+/// stops without a successor, it sends `Ending`.
 pub(crate) async fn adopt(
     mut channel: Channel,
     adopter: Adopter,
@@ -157,7 +156,8 @@ pub(crate) async fn adopt(
             () = &mut stop => {
                 let is_last = *standing.borrow() != Standing::Replaced;
                 if is_last {
-                    // An older version takes this for the end of this process, which it is.
+                    // Older versions treat the unknown message as a lost successor, which is
+                    // accurate enough.
                     let _ = timeout(ANSWER_MAX, channel.send(Kind::Ending, &[], &[])).await;
                 }
                 break Ok(());
@@ -179,7 +179,7 @@ pub(crate) async fn adopt(
     }
 }
 
-/// Takes one client in. `false`: it stays where it is.
+/// Adopts one client. Returns `false` if the sender must keep it.
 async fn take_in(
     channel: &Channel,
     adopter: &Adopter,
@@ -192,7 +192,8 @@ async fn take_in(
     };
     match adopter.look(kind, &message.body, message.descriptors) {
         Ok(adopted) => {
-            // If this fails the client is not ours: dropping it closes our copies of its sockets.
+            // If the send fails, the old process keeps the client. Dropping `adopted` closes only
+            // this process's copies of the sockets.
             channel.send(Kind::Taken, &[], &[]).await?;
             adopted.serve();
             Ok(true)

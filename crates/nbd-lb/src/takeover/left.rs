@@ -1,4 +1,4 @@
-//! A process that has clients left, and has lost the one that was to take them.
+//! Recovery for a process that still has clients but has lost its successor.
 
 use std::path::Path;
 
@@ -7,7 +7,8 @@ use super::handing::Successor;
 use super::successor::{introduce, other_than_expected};
 use super::{Identity, TakeoverError};
 
-/// Offers the clients that are left to the process that serves now. `None`: there is none.
+/// Offers the remaining clients to the process that listens at `path`. Returns `None` if there is
+/// none.
 pub(crate) async fn offer_clients(
     path: &Path,
     identity: &Identity,

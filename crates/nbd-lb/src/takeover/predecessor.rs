@@ -1,5 +1,5 @@
-//! The running process, with others at its door: a new one that wants its place, or an old one that
-//! has clients left.
+//! The server side of the takeover socket. A peer is either a new process that wants to take over,
+//! or an old process with remaining clients.
 
 use std::io;
 use std::net::SocketAddr;
@@ -18,24 +18,25 @@ use super::channel::{Channel, ChannelError, Kind, Message};
 use super::handing::{ABILITIES, Successor, adopt};
 use super::{ANSWER_MAX, Identity, Standing, TAKE_MAX};
 
-/// What a running process keeps for the one that follows it.
+/// The sockets and state that a running process needs for a takeover.
 #[derive(Debug)]
 pub(crate) struct Predecessor {
-    /// Where the next one is awaited.
+    /// The socket that successors connect to.
     takeover: UnixListener,
-    /// `None`: connections are to be refused, so nobody may hold the socket open.
+    /// `None` while draining. The kernel refuses connections only after every copy of the socket is
+    /// closed.
     nbd: Mutex<Option<OwnedFd>>,
     nbd_address: SocketAddr,
     http: OwnedFd,
     identity: Identity,
     adopter: Adopter,
     standing: watch::Receiver<Standing>,
-    /// Cancelled when this process is told to stop.
+    /// Cancelled when a drain begins.
     draining: CancellationToken,
     shutdown: Shutdown,
 }
 
-/// Why another process was sent away.
+/// Why an exchange on the takeover socket failed.
 #[derive(Debug, thiserror::Error)]
 enum NotReplaced {
     #[error(transparent)]
@@ -55,7 +56,7 @@ enum NotReplaced {
 }
 
 impl Predecessor {
-    /// Waits at `takeover` for a process to leave these listening sockets to.
+    /// Duplicates the NBD and HTTP listeners for a successor that connects to `takeover`.
     pub(crate) fn new(
         (takeover, nbd, http): (UnixListener, &TcpListener, &TcpListener),
         identity: Identity,
@@ -80,8 +81,8 @@ impl Predecessor {
         })
     }
 
-    /// Serves other processes one after the other until one has taken this one's place: it accepts
-    /// from now on. The listening sockets are the other's alone once this is dropped.
+    /// Handles peers one at a time until one takes over and starts accepting. Drop `self`
+    /// afterwards to close its copies of the listening sockets.
     pub(crate) async fn successor(&self) -> Successor {
         let successor = self.wait_for_successor();
         tokio::pin!(successor);
@@ -89,7 +90,7 @@ impl Predecessor {
             successor = &mut successor => return successor,
             () = self.draining.cancelled() => {}
         }
-        // A process that stops refuses connections, and still has clients to hand over.
+        // A draining process refuses connections, but can still hand off its clients.
         drop(self.nbd.lock().take());
         successor.await
     }
@@ -116,7 +117,7 @@ impl Predecessor {
         }
     }
 
-    /// Does what another process has come for. `None`: this one stays in its place.
+    /// Handles one peer. Returns `None` if the peer offers clients instead of taking over.
     async fn answer(&self, mut channel: Channel) -> Result<Option<Successor>, NotReplaced> {
         let first = receive(&mut channel, ANSWER_MAX).await?;
         if !matches!(first.kind, Kind::Hello | Kind::Clients) {
@@ -141,7 +142,7 @@ impl Predecessor {
         Ok(None)
     }
 
-    /// Leaves the place to a new process, once that is ready.
+    /// Sends the listeners to a new process, and completes the takeover when that process is ready.
     async fn give_way(&self, mut channel: Channel) -> Result<Successor, NotReplaced> {
         info!("another load balancer prepares to take over");
         let nbd = self.nbd.lock().as_ref().map(OwnedFd::try_clone).transpose();
@@ -155,7 +156,7 @@ impl Predecessor {
             }
         };
         send(&channel, Kind::Listeners, &[], &[nbd.as_fd(), self.http.as_fd()]).await?;
-        // It has its own copy, and the port is its own to close.
+        // The successor has its own copy. This copy must not keep the port open.
         drop(nbd);
         let take = receive(&mut channel, TAKE_MAX).await?;
         if take.kind != Kind::Take {

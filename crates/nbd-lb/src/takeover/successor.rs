@@ -1,4 +1,4 @@
-//! A new process, in the place of a running one.
+//! The new process's side of a takeover.
 
 use std::future::Future;
 use std::io;
@@ -13,7 +13,7 @@ use super::channel::{Channel, ChannelError, Kind, Message};
 use super::handing::ABILITIES;
 use super::{ANSWER_MAX, Identity, READY_MAX, TakeoverError};
 
-/// A running process that has shown its listening sockets. It serves on.
+/// A running process that has shared its listening sockets and still serves.
 #[derive(Debug)]
 pub(crate) struct Running {
     channel: Channel,
@@ -21,16 +21,16 @@ pub(crate) struct Running {
     http: TcpListener,
 }
 
-/// What a new process has come into. The listening sockets are its own in either case.
+/// How the takeover handshake ended. The new process holds the listening sockets in both cases.
 #[derive(Debug)]
 pub(crate) enum Succession {
-    /// The running process accepts no more, and hands over its clients one by one.
+    /// The predecessor stopped accepting and will hand off its clients one by one.
     Orderly { channel: Channel, takeover: UnixListener },
-    /// It has died before it could.
+    /// The predecessor disconnected before `Yours`, usually because it died.
     Orphaned,
 }
 
-/// The process that runs already, if there is one that can be found at `path`.
+/// Connects to the load balancer that listens at `path`, if any, and receives its listeners.
 pub(crate) async fn find(
     path: &Path,
     identity: &Identity,
@@ -47,8 +47,8 @@ pub(crate) async fn find(
     Ok(Some(Running { channel, nbd: listener(nbd)?, http: listener(http)? }))
 }
 
-/// Says who this process is, in a message of this `kind`, to the one that listens at `path`. Gives
-/// what that answers. `None`: nobody listens.
+/// Sends `identity` in a message of type `kind` to the process at `path`. Returns the channel and
+/// the reply, or `None` if nothing listens there.
 pub(super) async fn introduce(
     path: &Path,
     identity: &Identity,
@@ -89,25 +89,23 @@ pub(super) fn other_than_expected(answer: Option<Message>) -> TakeoverError {
 }
 
 impl Running {
-    /// Where it serves NBD, ...
     pub(crate) const fn nbd(&self) -> &TcpListener {
         &self.nbd
     }
 
-    /// ... and HTTP.
     pub(crate) const fn http(&self) -> &TcpListener {
         &self.http
     }
 
-    /// Takes its place once `ready`, or when that takes too long. Gives the listening sockets, NBD
-    /// first, which nobody else accepts from any more.
+    /// Takes over when `ready` completes or [`READY_MAX`] passes. Returns the NBD and HTTP
+    /// listeners, from which only this process now accepts.
     pub(crate) async fn replace(
         self,
         ready: impl Future<Output = ()>,
     ) -> Result<(TcpListener, TcpListener, Succession), TakeoverError> {
         let Self { mut channel, nbd, http } = self;
         let answer = tokio::select! {
-            // It has nothing to say as long as it is not asked.
+            // The predecessor sends nothing before `Take`, so this branch detects a disconnect.
             early = channel.receive() => early,
             became_ready = timeout(READY_MAX, ready) => {
                 if became_ready.is_err() {
@@ -142,8 +140,8 @@ impl Running {
     }
 }
 
-/// Ends the conversation. Should the answer have come in the very last moment, it holds: the other
-/// process accepts no more.
+/// Closes the channel and returns a reply that arrived just before. A late `Yours` is binding,
+/// because the predecessor has stopped accepting.
 async fn last_word(channel: &mut Channel) -> Option<Message> {
     channel.close();
     channel.receive().await.ok().flatten()

@@ -6,8 +6,10 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-/// A host (name, IPv4 address, or IPv6 address in brackets) and a port. Names are not looked up
-/// here: in compose and Kubernetes a peer's name may appear only after this process has started.
+/// A host (name, IPv4 address, or IPv6 address in brackets) and a port.
+///
+/// Parsing does not resolve names. In compose and Kubernetes, a peer's name may only become
+/// resolvable after this process has started.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct HostPort {
     host: String,
@@ -17,13 +19,10 @@ pub struct HostPort {
 /// A text that is not `host:port`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum InvalidAddress {
-    /// There is no `:` before a port.
     #[error("it has no port; write host:port, as in 10.0.0.5:10809 or nbd-1-1:10809")]
     NoPort,
-    /// What follows the last `:` is not a port.
     #[error("its port is not a number from 0 to 65535")]
     BadPort,
-    /// What precedes it is neither an IP address nor a host name. An IPv6 address goes in brackets.
     #[error("its host is not a host name, an IPv4 address or an IPv6 address in brackets")]
     BadHost,
 }
@@ -32,21 +31,23 @@ pub enum InvalidAddress {
 const HOST_BYTES_MAX: usize = 253;
 
 impl HostPort {
-    /// An address of a node of this name, at `port`. Node names are host names by their alphabet.
+    /// Uses the node's name as the host. Every valid node name is a valid host name.
     #[must_use]
     pub fn of_node(node: &nbd_model::NodeName, port: u16) -> Self {
         Self { host: node.as_str().to_owned(), port }
     }
 
-    /// Every interface, with IPv6 and IPv4, at `port`: to listen on.
+    /// The wildcard address, which listens on all IPv6 and IPv4 interfaces.
     #[must_use]
     pub fn any(port: u16) -> Self {
         Self { host: format!("[{}]", Ipv6Addr::UNSPECIFIED), port }
     }
 
-    /// Where a process listens that others reach at this address. A host name says nothing about
-    /// interfaces: it can have several addresses, and Debian maps a machine's own name to
-    /// 127.0.1.1. Such a process listens on every interface, unless the name is `localhost`.
+    /// The address to bind so that other processes can connect to `self`.
+    ///
+    /// Host names other than `localhost` become the wildcard address, because a name does not
+    /// identify an interface. A name can have several addresses, and Debian maps a machine's own
+    /// name to 127.0.1.1.
     #[must_use]
     pub fn to_listen(&self) -> Self {
         let is_ip = self.host.starts_with('[') || self.host.parse::<Ipv4Addr>().is_ok();
@@ -54,7 +55,7 @@ impl HostPort {
         if is_ip || is_local { self.clone() } else { Self::any(self.port) }
     }
 
-    /// The host as written, brackets included. `to_string()` is what `bind` and `connect` take.
+    /// The host as written, including brackets. Use `to_string()` for `bind` and `connect`.
     #[must_use]
     pub fn host(&self) -> &str {
         &self.host
@@ -87,8 +88,8 @@ fn is_host(host: &str) -> bool {
     if let Some(inner) = host.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')) {
         return inner.parse::<Ipv6Addr>().is_ok();
     }
-    // Four numbers are meant as an IPv4 address. Taken for a name, a wrong one such as 10.0.0.256
-    // would be looked up for ever.
+    // Four numbers must form a valid IPv4 address. Otherwise a typo such as 10.0.0.256 would pass
+    // as a host name, and its lookup would be retried forever.
     let is_number = |part: &str| part.bytes().all(|b| b.is_ascii_digit());
     if host.split('.').count() == 4 && host.split('.').all(is_number) {
         return host.parse::<Ipv4Addr>().is_ok();

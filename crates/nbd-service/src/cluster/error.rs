@@ -1,4 +1,4 @@
-//! What can be wrong with a cluster description, and where.
+//! Errors in the cluster configuration.
 
 use std::fmt;
 use std::path::PathBuf;
@@ -9,39 +9,29 @@ use super::address::InvalidAddress;
 use super::{VOLUME_BYTES_MAX, VOLUME_BYTES_MIN};
 use crate::units::UnitError;
 
-/// Why a cluster description is refused. The text names the source, the field and value, and what
-/// is allowed.
+/// Why a cluster configuration is rejected. The message names the source, the field, the value and
+/// the allowed values.
 #[derive(Debug, thiserror::Error)]
 pub enum ConfigError {
-    /// The file cannot be read.
     #[error("read cluster file {}", path.display())]
-    Read {
-        /// The file.
-        path: PathBuf,
-        /// Why.
-        source: std::io::Error,
-    },
-    /// Not TOML (or JSON, for `NBD_SHARDS`) of the expected shape: syntax, an unknown or missing
-    /// field, a wrong type.
+    Read { path: PathBuf, source: std::io::Error },
+    /// The TOML (or the JSON in `NBD_SHARDS`) has a syntax error, an unknown or missing field, or a
+    /// wrong type.
     #[error("{origin}: {place}: {message}")]
     Shape {
-        /// Where the description came from.
         origin: Origin,
         /// Line number and text, or the variable.
         place: String,
-        /// The parser's words.
+        /// The parser's error message.
         message: String,
     },
     /// A field whose value breaks a rule.
     #[error("{origin}: {field} = {value}: {problem}")]
     Field {
-        /// Where the description came from.
         origin: Origin,
         /// Path of the field, as in `nodes[0].nbd`, or the variable.
         field: String,
-        /// The value as given.
         value: String,
-        /// The rule.
         problem: Problem,
     },
 }
@@ -55,28 +45,23 @@ pub enum Problem {
     /// Not `host:port`.
     #[error("{0}")]
     Address(InvalidAddress),
-    /// A port that says "any" where others must find it.
+    /// Port 0 in an address that other processes connect to.
     #[error("port 0 cannot be reached by others; use 1 to 65535")]
     PortZero,
-    /// The value stands at another place (named), and may stand only once.
+    /// The value must be unique, but also appears in the named field.
     #[error("the same value as {0}; each must be different")]
     Repeats(String),
-    /// A list of shards that no cluster can have.
     #[error(transparent)]
     Shards(ShardMapError),
-    /// A replica on a node that is not described.
+    /// A replica is on an undefined node. Holds the list of defined nodes.
     #[error("no such node; the nodes are {0}")]
     UnknownNode(String),
-    /// Not a size.
     #[error(transparent)]
     Size(UnitError),
-    /// A size that no volume may have.
     #[error("use a multiple of 512 bytes, from {VOLUME_BYTES_MIN} to {VOLUME_BYTES_MAX}")]
     VolumeSize,
-    /// Not a truth value.
     #[error("use true or false")]
     NotBool,
-    /// A variable that is not UTF-8.
     #[error("it is not UTF-8")]
     NotUtf8,
 }
@@ -86,9 +71,8 @@ pub enum Problem {
 pub enum Origin {
     /// A `cluster.toml`.
     File(PathBuf),
-    /// Environment variables.
     Environment,
-    /// The program itself.
+    /// Built in code.
     Program,
 }
 
@@ -125,7 +109,7 @@ impl Origin {
         self.field(field, format_args!("{value} entries"), Problem::Shards(error))
     }
 
-    /// How the operator knows the list of shards.
+    /// The name of the shard list in error messages.
     const fn shards_field(&self) -> &'static str {
         match self {
             Self::Environment => "NBD_SHARDS",
@@ -133,7 +117,7 @@ impl Origin {
         }
     }
 
-    /// How the operator knows the replicas of one shard.
+    /// The name of a shard's replica list in error messages.
     pub(super) fn replicas_field(&self, shard: ShardId) -> String {
         match self {
             Self::Environment => format!("NBD_SHARDS[{shard}]"),
@@ -141,7 +125,7 @@ impl Origin {
         }
     }
 
-    /// How the operator knows the size of a volume created by attaching to it.
+    /// The name of the default volume size in error messages.
     pub(super) const fn default_size_field(&self) -> &'static str {
         match self {
             Self::Environment => "NBD_DEFAULT_SIZE",

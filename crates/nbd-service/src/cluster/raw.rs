@@ -1,5 +1,4 @@
-//! The shapes as written, before their rules are checked, and the way from them to the typed
-//! cluster.
+//! The unvalidated form of the cluster configuration, and its conversion to [`ClusterConfig`].
 
 use std::collections::BTreeSet;
 use std::ffi::OsString;
@@ -20,7 +19,7 @@ const CLUSTER: &str = "NBD_CLUSTER";
 const AUTO_CREATE: &str = "NBD_AUTO_CREATE";
 const DEFAULT_SIZE: &str = "NBD_DEFAULT_SIZE";
 
-/// Name of a cluster that the environment does not name.
+/// The cluster's name if `NBD_CLUSTER` is not set.
 const CLUSTER_DEFAULT: &str = "cinderblock";
 
 #[derive(Debug, Deserialize, Serialize)]
@@ -77,7 +76,8 @@ pub(super) fn from_toml(text: &str, origin: &Origin) -> Result<ClusterConfig, Co
     ClusterConfig::checked(origin, name, nodes, shards, VolumePolicy { auto_create, default_size })
 }
 
-/// Line number and text of the line at byte `offset`: the line holds the field and the value.
+/// Returns the number and text of the line at byte `offset`, so that an error shows field and
+/// value.
 fn place_in(text: &str, offset: usize) -> String {
     let before = text.get(..offset).unwrap_or(text);
     let number = before.matches('\n').count() + 1;
@@ -128,7 +128,7 @@ pub(super) fn from_env(
     lookup: impl Fn(&str) -> Option<OsString>,
 ) -> Result<Option<ClusterConfig>, ConfigError> {
     let origin = Origin::Environment;
-    // An empty variable is how compose passes one that nobody set.
+    // Compose passes unset variables as empty strings.
     let variable = |name: &'static str| match lookup(name).map(OsString::into_string) {
         Some(Ok(text)) if text.trim().is_empty() => Ok(None),
         Some(Ok(text)) => Ok(Some(text)),
@@ -163,7 +163,8 @@ pub(super) fn from_env(
     ClusterConfig::checked(&origin, name, nodes, shards, volumes).map(Some)
 }
 
-/// Every node that the shards name, by name, reached at its host name and listening everywhere.
+/// Derives the nodes from `shards`, sorted by name. Each node uses its name as its host name and
+/// listens on all interfaces.
 fn nodes_by_host_name(shards: &[Vec<NodeName>]) -> Vec<NodeConfig> {
     let names: BTreeSet<&NodeName> = shards.iter().flatten().collect();
     let node = |name: &NodeName| NodeConfig {

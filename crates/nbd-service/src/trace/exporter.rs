@@ -1,4 +1,4 @@
-//! Sends spans that have ended, in batches.
+//! Exports finished spans in batches.
 
 use std::path::Path;
 use std::time::Duration;
@@ -18,16 +18,16 @@ use tracing::{info, warn};
 use super::Settings;
 use super::settings::TlsFiles;
 
-/// Spans that may wait to be sent, about 2 MiB. A write through a load balancer makes some 20.
+/// Capacity of the export queue, about 2 MiB. A write through a load balancer creates about 20
+/// spans.
 pub const QUEUE_SPANS_MAX: usize = 4096;
 
-/// Spans sent at once.
 const BATCH_SPANS_MAX: usize = 512;
 
 /// How long the first span of a batch waits for others.
 const GATHER_MAX: Duration = Duration::from_secs(1);
 
-/// Makes an exporter, which connects when it first sends, and again whenever that is necessary.
+/// Builds an exporter that connects on first use and reconnects when necessary.
 pub(super) fn connect(
     endpoint: &str,
     settings: &Settings,
@@ -56,7 +56,7 @@ fn tls(files: &TlsFiles) -> ClientTlsConfig {
     }
 }
 
-/// A file that the environment names. Without it, traces go on as if it was not named.
+/// Reads a TLS file. An unreadable file is logged and treated as not configured.
 fn read(file: &Path) -> Option<Vec<u8>> {
     let content = std::fs::read(file);
     if let Err(error) = &content {
@@ -65,21 +65,22 @@ fn read(file: &Path) -> Option<Vec<u8>> {
     content.ok()
 }
 
-/// The task that sends.
+/// The task that exports spans.
 pub(super) struct Task {
     pub(super) endpoint: String,
     pub(super) exporter: OtlpExporter,
-    /// Time that a batch has to be sent.
+    /// Timeout for exporting one batch.
     pub(super) timeout: Duration,
     pub(super) spans: mpsc::Receiver<SpanData>,
     pub(super) exported: Counter,
     pub(super) dropped: Counter,
-    /// Cancelled when what waits is to be sent, and nothing more.
+    /// Cancelled to flush the queue and exit.
     pub(super) stop: CancellationToken,
 }
 
 impl Task {
-    /// Runs until the last tracer is dropped, or nothing is left to be sent behind the stop.
+    /// Runs until the last tracer is dropped, or until `stop` is cancelled and the queue is
+    /// flushed.
     pub(super) async fn run(mut self) {
         let mut is_failing = false;
         while let Some(batch) = self.batch().await {
@@ -107,7 +108,7 @@ impl Task {
         }
     }
 
-    /// The next spans to be sent. `None` if no more will come.
+    /// Collects the next batch. Returns `None` when the queue is closed and empty.
     async fn batch(&mut self) -> Option<Vec<SpanData>> {
         let mut batch = Vec::new();
         tokio::select! {

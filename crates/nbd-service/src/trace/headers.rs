@@ -14,28 +14,28 @@ use super::{Context, Kind, Span, Tracer};
 /// Name of the header of W3C Trace Context.
 pub const TRACEPARENT: &str = "traceparent";
 
-/// Of the flags of both headers: the request is sampled.
+/// The "sampled" bit in the flags of both headers.
 const SAMPLED: u8 = 1;
 
-/// What a request says of the trace that it belongs to.
+/// The trace context in the headers of an incoming request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Incoming {
-    /// Nothing, or nothing that makes sense.
+    /// The request has no valid trace header.
     Nothing,
-    /// It is not sampled.
+    /// The caller did not sample the request.
     NotSampled,
-    /// It is sampled, and this is the span above.
+    /// The caller sampled the request. Holds the parent span.
     Sampled(Context),
 }
 
 impl Incoming {
-    /// What headers say; `traceparent` comes before `uber-trace-id`.
+    /// Parses HTTP headers. `traceparent` takes precedence over `uber-trace-id`.
     #[must_use]
     pub fn of(headers: &HeaderMap) -> Self {
         Self::read(|name| headers.get(name)?.to_str().ok())
     }
 
-    /// The same of headers or metadata of whatever kind, by name.
+    /// Parses any kind of headers or metadata. `text` looks up a value by name.
     #[must_use]
     pub fn read<'a>(text: impl Fn(&'static str) -> Option<&'a str>) -> Self {
         let parsed = text(TRACEPARENT).and_then(traceparent);
@@ -58,7 +58,7 @@ impl Context {
     }
 }
 
-/// `00-{trace: 32 digits}-{span: 16}-{flags: 2}`; later versions may have more behind.
+/// Parses `00-{trace: 32 digits}-{span: 16}-{flags: 2}`. Later versions may append fields.
 fn traceparent(header: &str) -> Option<Incoming> {
     let mut parts = header.trim().split('-');
     let (version, trace) = (parts.next()?, parts.next()?);
@@ -104,8 +104,8 @@ struct Current {
     context: Context,
 }
 
-/// A request to another process, made for the traced request that the calling task serves; `None`
-/// if it serves none.
+/// Starts a span for an outgoing call. Returns `None` unless the calling task serves a traced
+/// request.
 #[must_use]
 pub fn client_span(name: impl Into<Cow<'static, str>>) -> Option<Span> {
     let name: Cow<'static, str> = name.into();
@@ -113,7 +113,7 @@ pub fn client_span(name: impl Into<Cow<'static, str>>) -> Option<Span> {
     CURRENT.try_with(span).ok().flatten()
 }
 
-/// The same future, for another task: the request that this task serves is the one that it serves.
+/// Wraps `future` so that it keeps the current trace context when it runs in another task.
 pub fn carried<F: Future>(future: F) -> impl Future<Output = F::Output> {
     let current = CURRENT.try_with(Current::clone).ok();
     async move {
@@ -127,15 +127,14 @@ pub fn carried<F: Future>(future: F) -> impl Future<Output = F::Output> {
 /// How requests over HTTP are traced.
 #[derive(Debug, Clone)]
 pub struct HttpTraces {
-    /// Makes the spans.
     pub tracer: Tracer,
-    /// Whether some of the requests that come without a context are traced, too. Not for probes and
-    /// scrapes: they come by the second, and say nothing that metrics do not.
+    /// Whether to also sample requests that have no trace context. Leave this off for probes and
+    /// scrapes, which are frequent and already covered by metrics.
     pub by_chance: bool,
 }
 
-/// Middleware of axum that makes a span for each request that comes with a sampled context.
-/// [`client_span`] makes spans below it.
+/// An axum middleware that creates a span for each sampled request. [`client_span`] creates its
+/// child spans.
 pub async fn traced(State(traces): State<HttpTraces>, request: Request, next: Next) -> Response {
     let HttpTraces { tracer, by_chance } = traces;
     let incoming = if tracer.is_on() { Incoming::of(request.headers()) } else { Incoming::Nothing };

@@ -1,21 +1,20 @@
-//! Which requests are traced.
+//! Selects the requests to trace.
 
-/// Decides for each request of a session whether it is traced: by chance, and because somebody has
-/// asked for the next ones.
+/// Selects which requests of a connection are traced: at random, or on an operator's demand.
 #[derive(Debug, Clone)]
 pub struct Sampler {
     /// Whether any request can be picked.
     is_active: bool,
-    /// Of 2^64 draws, so many pick a request; `u64::MAX`: all of them.
+    /// The sampling ratio, scaled so that `u64::MAX` samples every request.
     threshold: u64,
-    /// Of the generator; never 0.
+    /// State of the random number generator. Never 0.
     state: u64,
-    /// Requests still to be picked because they were asked for.
+    /// Number of upcoming requests to trace on an operator's demand.
     wanted: u32,
     is_on: bool,
 }
 
-/// Of 2^64 draws, how many a ratio stands for.
+/// Scales a ratio from 0 to 1 to the range of `u64`.
 #[expect(
     clippy::cast_possible_truncation,
     clippy::cast_sign_loss,
@@ -27,7 +26,7 @@ pub(super) fn threshold(ratio: f64) -> u64 {
 }
 
 impl Sampler {
-    /// With the threshold of a tracer; `None` of one that makes no spans.
+    /// `threshold` is `None` if tracing is off.
     pub(super) fn new(threshold: Option<u64>) -> Self {
         let is_on = threshold.is_some();
         let threshold = threshold.unwrap_or(0);
@@ -46,14 +45,15 @@ impl Sampler {
             self.is_active = self.wanted > 0 || self.threshold > 0;
             return true;
         }
-        // xorshift64: a few instructions, and good enough to be in step with nothing.
+        // xorshift64 takes a few instructions and is random enough not to correlate with a
+        // workload.
         self.state ^= self.state << 13;
         self.state ^= self.state >> 7;
         self.state ^= self.state << 17;
         self.state <= self.threshold
     }
 
-    /// Traces the next `count` requests, whatever chance says; nothing if no spans are made.
+    /// Traces the next `count` requests regardless of the ratio. Does nothing if tracing is off.
     pub fn want(&mut self, count: u32) {
         if self.is_on && count > 0 {
             self.wanted = self.wanted.max(count);
@@ -87,7 +87,7 @@ mod tests {
         let mut sampler = Sampler::new(Some(threshold(0.0)));
         sampler.want(3);
         assert_eq!(picked(&mut sampler, 100), 3);
-        // Two people who ask for the same requests get the same.
+        // Overlapping demands do not add up.
         sampler.want(3);
         sampler.want(2);
         assert_eq!(picked(&mut sampler, 100), 3);

@@ -1,8 +1,7 @@
-//! Where traces go and how many are made, from the environment variables that OpenTelemetry has
-//! for it.
+//! Trace settings from the standard OpenTelemetry environment variables.
 //!
-//! Such variables are often set for all services of a platform, so none of them may keep one from
-//! starting. What makes no sense, or has no effect here, is a warning in the log.
+//! Platforms often set these variables for all services, so no value may prevent startup. Invalid
+//! and unsupported variables only cause a warning.
 
 mod environment;
 #[cfg(test)]
@@ -18,48 +17,48 @@ use opentelemetry_sdk::Resource;
 use self::environment::Environment;
 use super::Service;
 
-/// Share of requests that are traced unless told otherwise, once there is an endpoint: 1 in 1000,
-/// which costs less than can be measured.
+/// The default sampling ratio if an endpoint is set. The overhead of 1 in 1000 is too small to
+/// measure.
 pub const RATIO_DEFAULT: f64 = 0.001;
 
-/// Time that a batch has to be sent, unless told otherwise.
+/// The default timeout for exporting one batch.
 const TIMEOUT_DEFAULT: Duration = Duration::from_secs(5);
 
-/// Port at which collectors take OTLP over gRPC.
+/// The standard port of OTLP over gRPC.
 const OTLP_PORT: u16 = 4317;
 
-/// What is read from the environment. An empty variable is one that is not set.
+/// Trace settings from the environment. An empty variable counts as unset.
 ///
 /// | variable | meaning |
 /// | --- | --- |
-/// | `OTEL_EXPORTER_OTLP_ENDPOINT` | where to send traces, `http://host:4317` or `https://host:4317`; without it there are none |
+/// | `OTEL_EXPORTER_OTLP_ENDPOINT` | the collector, `http://host:4317` or `https://host:4317`; tracing is off without an endpoint |
 /// | `JAEGER_AGENT_HOST` | `jaeger` is short for the endpoint `http://jaeger:4317`, if none is given |
-/// | `OTEL_TRACES_SAMPLER` | `always_on`, `always_off`, `traceidratio`, or one of them behind `parentbased_` |
+/// | `OTEL_TRACES_SAMPLER` | `always_on`, `always_off` or `traceidratio`, optionally prefixed with `parentbased_` |
 /// | `OTEL_TRACES_SAMPLER_ARG` | the ratio, from 0 to 1; default 0.001 |
-/// | `OTEL_SERVICE_NAME` | in place of the program's name |
+/// | `OTEL_SERVICE_NAME` | overrides the program's name |
 /// | `OTEL_RESOURCE_ATTRIBUTES` | `key=value,key=value`, percent-encoded |
-/// | `OTEL_SDK_DISABLED` | `true`: none |
-/// | `OTEL_TRACES_EXPORTER` | `none`: none |
+/// | `OTEL_SDK_DISABLED` | `true` turns tracing off |
+/// | `OTEL_TRACES_EXPORTER` | `none` turns tracing off |
 /// | `OTEL_EXPORTER_OTLP_INSECURE` | `true`: an endpoint without `http://` or `https://` is reached without TLS |
-/// | `OTEL_EXPORTER_OTLP_TIMEOUT` | time that a batch has to be sent, in ms |
-/// | `OTEL_EXPORTER_OTLP_CERTIFICATE` | file with the certificates that are trusted, in place of the system's |
-/// | `OTEL_EXPORTER_OTLP_CLIENT_KEY`, `_CLIENT_CERTIFICATE` | files with what the collector knows this process by |
+/// | `OTEL_EXPORTER_OTLP_TIMEOUT` | timeout for exporting one batch, in ms |
+/// | `OTEL_EXPORTER_OTLP_CERTIFICATE` | file of CA certificates to trust instead of the system's |
+/// | `OTEL_EXPORTER_OTLP_CLIENT_KEY`, `_CLIENT_CERTIFICATE` | files for mutual TLS |
 /// | `OTEL_EXPORTER_OTLP_HEADERS`, `_COMPRESSION` | read by the exporter itself |
 ///
-/// Those of the exporter exist for traces alone, too: `OTEL_EXPORTER_OTLP_TRACES_...`. These win.
+/// Each exporter variable has a variant `OTEL_EXPORTER_OTLP_TRACES_...`, which takes precedence.
 ///
-/// A request that comes with a context is traced as that says, whatever the sampler, and so are
-/// requests of a volume that were asked for.
+/// An incoming trace context overrides the sampler. So does an operator's request to trace a
+/// volume.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Settings {
-    /// `None`: no traces.
+    /// `None` if tracing is off.
     endpoint: Option<String>,
     ratio: f64,
     service_name: Option<String>,
     attributes: Vec<(String, String)>,
     pub(super) timeout: Duration,
     pub(super) tls: TlsFiles,
-    /// Variables that make no sense: their defaults are used.
+    /// Invalid variables, for which the defaults are used.
     problems: Vec<InvalidTrace>,
     /// Variables that are set and have no effect here.
     ignored: Vec<&'static str>,
@@ -68,26 +67,24 @@ pub struct Settings {
 /// Files for connections by `https`.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct TlsFiles {
-    /// Certificates that are trusted, in place of the system's.
+    /// CA certificates to trust instead of the system's.
     pub(super) certificate: Option<PathBuf>,
-    /// The key and the certificate that the collector knows this process by.
+    /// The client key and certificate for mutual TLS.
     pub(super) client: Option<(PathBuf, PathBuf)>,
 }
 
-/// A variable that makes no sense.
+/// A trace variable with an invalid value.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{name} is {value:?}: allowed is {allowed}")]
 pub struct InvalidTrace {
-    /// The variable.
     pub name: &'static str,
-    /// What it is set to, without passwords.
+    /// The value, with credentials removed.
     pub value: String,
-    /// What may be given.
     pub allowed: &'static str,
 }
 
 impl Default for Settings {
-    /// No traces.
+    /// Tracing is off by default.
     fn default() -> Self {
         Self {
             endpoint: None,
@@ -103,8 +100,8 @@ impl Default for Settings {
 }
 
 impl Settings {
-    /// What the process's environment says. Variables that make no sense have their defaults: see
-    /// [`Settings::check`].
+    /// Reads the process's environment. Invalid variables fall back to their defaults, and
+    /// [`Settings::check`] reports them.
     #[must_use]
     pub fn from_env() -> Self {
         Self::read(|name| Some(std::env::var_os(name)?.to_string_lossy().into_owned()))
@@ -120,21 +117,21 @@ impl Settings {
         let attributes = environment.attributes();
         let service_name = environment.get("OTEL_SERVICE_NAME");
         let (timeout, tls) = (environment.timeout(), environment.tls_files());
-        // Without an endpoint nothing has an effect, and nobody expects one.
+        // With tracing off, unsupported variables are not worth a warning.
         let ignored = if endpoint.is_some() { environment.ignored() } else { Vec::new() };
         let problems = environment.problems;
         Self { endpoint, ratio, service_name, attributes, timeout, tls, problems, ignored }
     }
 
-    /// Whether all variables make sense.
+    /// Checks that all variables are valid.
     ///
     /// # Errors
-    /// The first one that does not.
+    /// The first invalid variable.
     pub fn check(&self) -> Result<(), InvalidTrace> {
         self.problems.first().map_or(Ok(()), |problem| Err(problem.clone()))
     }
 
-    /// Logs what of the environment is not followed.
+    /// Logs invalid and unsupported variables.
     pub(super) fn warn(&self) {
         for problem in &self.problems {
             tracing::warn!("{problem}; using the default");
@@ -147,19 +144,19 @@ impl Settings {
         }
     }
 
-    /// Traces to `endpoint`, of so many of the requests (0 to 1): for tests.
+    /// Settings for tests: sends the fraction `ratio` (0 to 1) of requests to `endpoint`.
     #[must_use]
     pub fn to(endpoint: &str, ratio: f64) -> Self {
         Self { endpoint: Some(endpoint.to_owned()), ratio, ..Self::default() }
     }
 
-    /// Where traces go, if anywhere.
+    /// The collector's address, or `None` if tracing is off.
     #[must_use]
     pub fn endpoint(&self) -> Option<&str> {
         self.endpoint.as_deref()
     }
 
-    /// Share of the requests that are traced without being asked for, from 0 to 1.
+    /// The fraction of requests that are sampled at random, from 0 to 1.
     #[must_use]
     pub const fn ratio(&self) -> f64 {
         self.ratio
@@ -174,8 +171,8 @@ impl Settings {
             KeyValue::new("host.name", host),
             KeyValue::new("process.pid", i64::from(std::process::id())),
         ];
-        // What the environment says of the instance or the host is meant to be said. Its variable
-        // for the name wins over the attribute.
+        // Later attributes win. `OTEL_RESOURCE_ATTRIBUTES` overrides the defaults, and
+        // `OTEL_SERVICE_NAME` overrides both.
         let given = self.attributes.iter().map(|(k, v)| KeyValue::new(k.clone(), v.clone()));
         let name = self.service_name.clone().map(|name| KeyValue::new("service.name", name));
         Resource::builder_empty()

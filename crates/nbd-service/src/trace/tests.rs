@@ -1,4 +1,4 @@
-//! Against a real OTLP receiver.
+//! Tests tracing against a real OTLP receiver.
 
 use std::time::Duration;
 
@@ -32,7 +32,7 @@ impl TraceService for Receiver {
     }
 }
 
-/// Serves at `listener`, and gives what arrives.
+/// Runs a collector on `listener` and returns a channel of the requests that it receives.
 fn receiver(listener: TcpListener) -> mpsc::Receiver<ExportTraceServiceRequest> {
     let (sender, received) = mpsc::channel(64);
     let server = tonic::transport::Server::builder()

@@ -1,4 +1,4 @@
-//! The fields of a JSON object, taken one by one, so that all that is wrong can be said at once.
+//! Validates a JSON object field by field, so that all errors can be reported together.
 
 use std::collections::BTreeMap;
 
@@ -14,10 +14,10 @@ use serde_json::{Map, Value};
 use crate::config::is_volume_size;
 use crate::http::problem::Failure;
 
-/// Largest number of which a float holds each whole one.
+/// 2^53. An `f64` represents every integer up to this value exactly.
 const FLOAT_EXACT: f64 = 9_007_199_254_740_992.0;
 
-/// The fields of an object that are not taken yet, and what was wrong with those that are.
+/// The unconsumed fields of an object, and the errors found in the consumed fields.
 #[derive(Debug)]
 pub(crate) struct Fields {
     left: Map<String, Value>,
@@ -29,13 +29,15 @@ impl Fields {
         Self { left, errors: Vec::new() }
     }
 
-    /// Something is wrong with what stands at `field`.
+    /// Records an error for the JSON pointer `field`.
     pub(crate) fn wrong(&mut self, field: &str, detail: impl Into<String>) {
         self.errors.push(FieldProblem { field: field.to_owned(), detail: detail.into() });
     }
 
+    /// Ends the validation.
+    ///
     /// # Errors
-    /// All that was wrong; fields that were not taken.
+    /// All recorded errors. Unconsumed fields are reported as unknown.
     pub(crate) fn finish(mut self) -> Result<(), Failure> {
         if !self.left.is_empty() {
             let names: Vec<String> = self.left.keys().map(|name| pointer(&[name])).collect();
@@ -53,7 +55,7 @@ impl Fields {
         Err(Failure::of_fields(ProblemType::Invalid, detail, self.errors))
     }
 
-    /// A field that must be there.
+    /// Unwraps a required field. If it is missing, records an error and returns a placeholder.
     pub(crate) fn required<T: Default>(&mut self, name: &str, value: Option<T>) -> T {
         let field = pointer(&[name]);
         if value.is_none() && self.errors.iter().all(|error| error.field != field) {
@@ -62,7 +64,7 @@ impl Fields {
         value.unwrap_or_default()
     }
 
-    /// Text of `bytes` bytes; absent, too, if it is null.
+    /// Takes a string whose length is in the range `bytes`. Null counts as absent.
     pub(crate) fn text(
         &mut self,
         name: &str,
@@ -84,14 +86,14 @@ impl Fields {
         None
     }
 
-    /// A description, if it is given. `null` takes it away.
+    /// Takes the optional description. Null becomes an empty description.
     pub(crate) fn description(&mut self) -> Option<String> {
         let null = self.left.get("description").is_some_and(Value::is_null);
         let text = self.text("description", 0..=DESCRIPTION_BYTES_MAX);
         if null { Some(String::new()) } else { text }
     }
 
-    /// The name of a volume.
+    /// Takes the required volume name.
     pub(crate) fn volume_name(&mut self) -> String {
         let name = self.text("name", 1..=VOLUME_NAME_BYTES_MAX);
         if name.as_ref().is_some_and(|name| name.contains('\0')) {
@@ -100,7 +102,7 @@ impl Fields {
         self.required("name", name)
     }
 
-    /// The size of a volume, if it is given.
+    /// Takes the optional volume size.
     pub(crate) fn size(&mut self) -> Option<u64> {
         let number = match self.left.remove("size")? {
             Value::Null => return None,
@@ -123,7 +125,7 @@ impl Fields {
         size
     }
 
-    /// A number within bounds, if it is given.
+    /// Takes an optional integer in the range `allowed`.
     pub(crate) fn count(
         &mut self,
         name: &str,
@@ -141,7 +143,7 @@ impl Fields {
         count
     }
 
-    /// A truth; false if it is not given.
+    /// Takes a boolean, which defaults to false.
     pub(crate) fn flag(&mut self, name: &str) -> bool {
         match self.left.remove(name) {
             None => false,
@@ -153,7 +155,7 @@ impl Fields {
         }
     }
 
-    /// Labels.
+    /// Takes the labels of a new volume. Null values are errors.
     pub(crate) fn labels(&mut self) -> Labels {
         let mut labels = Labels::new();
         for (name, value) in self.label_changes() {
@@ -165,7 +167,7 @@ impl Fields {
         labels
     }
 
-    /// Labels to set, and those to take away.
+    /// Takes the labels of a patch. A value of `None` removes the label.
     pub(crate) fn label_changes(&mut self) -> BTreeMap<String, Option<String>> {
         let mut changes = BTreeMap::new();
         let labels = match self.left.remove("labels") {
@@ -213,7 +215,7 @@ fn pointer(names: &[&str]) -> String {
     names.iter().map(|name| format!("/{}", name.replace('~', "~0").replace('/', "~1"))).collect()
 }
 
-/// The whole number that a float such as 4096.0 is.
+/// Converts a float such as 4096.0 to an integer, if the conversion is exact.
 #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "it is whole and fits")]
 fn whole(float: f64) -> Option<u64> {
     (float.fract() == 0.0 && (0.0..=FLOAT_EXACT).contains(&float)).then_some(float as u64)

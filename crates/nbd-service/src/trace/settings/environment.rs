@@ -1,5 +1,5 @@
-//! The values of the variables, as OpenTelemetry specifies them. One that makes no sense is noted
-//! and counts as not set.
+//! Parses the variables according to the OpenTelemetry specification. An invalid variable is
+//! recorded and treated as unset.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -8,7 +8,7 @@ use axum::http::uri::Authority;
 
 use super::{InvalidTrace, OTLP_PORT, RATIO_DEFAULT, TIMEOUT_DEFAULT, TlsFiles};
 
-/// Variables about traces that have no effect here: queue and limits are constants.
+/// Unsupported trace variables. The queue size and the span limits are constants here.
 const WITHOUT_EFFECT: [&str; 15] = [
     "OTEL_ATTRIBUTE_COUNT_LIMIT",
     "OTEL_ATTRIBUTE_VALUE_LENGTH_LIMIT",
@@ -27,10 +27,10 @@ const WITHOUT_EFFECT: [&str; 15] = [
     "OTEL_SPAN_LINK_COUNT_LIMIT",
 ];
 
-/// Headers by which requests bring their context.
+/// The values of `OTEL_PROPAGATORS` that cause no warning.
 const PROPAGATORS: [&str; 3] = ["tracecontext", "baggage", "jaeger"];
 
-/// A variable of the exporter, for traces alone and for everything. The first one wins.
+/// The trace-specific and the general name of an exporter variable, in order of precedence.
 type Pair = [&'static str; 2];
 
 const ENDPOINT: Pair = ["OTEL_EXPORTER_OTLP_TRACES_ENDPOINT", "OTEL_EXPORTER_OTLP_ENDPOINT"];
@@ -45,7 +45,7 @@ const CLIENT_KEY: Pair = ["OTEL_EXPORTER_OTLP_TRACES_CLIENT_KEY", "OTEL_EXPORTER
 const CLIENT_CERTIFICATE: Pair =
     ["OTEL_EXPORTER_OTLP_TRACES_CLIENT_CERTIFICATE", "OTEL_EXPORTER_OTLP_CLIENT_CERTIFICATE"];
 
-/// Reads variables.
+/// Reads variables and collects the invalid ones.
 pub(super) struct Environment<'a> {
     variable: &'a dyn Fn(&str) -> Option<String>,
     pub(super) problems: Vec<InvalidTrace>,
@@ -71,7 +71,7 @@ impl<'a> Environment<'a> {
         self.problems.push(InvalidTrace { name, value, allowed });
     }
 
-    /// The first of the values that `parse` understands.
+    /// Returns the first value among `names` that `parse` accepts.
     fn first<T>(
         &mut self,
         names: &[&'static str],
@@ -101,7 +101,7 @@ impl<'a> Environment<'a> {
         self.boolean(&[name])
     }
 
-    /// Whether traces are wanted at all.
+    /// Whether `OTEL_TRACES_EXPORTER` permits exporting traces.
     pub(super) fn exports_traces(&mut self) -> bool {
         let parse = |value: &str| {
             let value = value.to_ascii_lowercase();
@@ -114,7 +114,7 @@ impl<'a> Environment<'a> {
         self.first(&["OTEL_TRACES_EXPORTER"], "otlp or none", parse).unwrap_or(true)
     }
 
-    /// Where traces go, with a scheme and without a path.
+    /// The collector's address, with a scheme and without a path.
     pub(super) fn endpoint(&mut self) -> Option<String> {
         let default_scheme = if self.boolean(&INSECURE) { "http" } else { "https" };
         let allowed = "http://HOST:PORT or https://HOST:PORT";
@@ -132,7 +132,7 @@ impl<'a> Environment<'a> {
         Some(endpoint)
     }
 
-    /// Share of the requests that are traced.
+    /// The sampling ratio.
     pub(super) fn ratio(&mut self) -> f64 {
         let allowed = "always_on, always_off, traceidratio, or one of them behind parentbased_";
         let fixed = self.first(&["OTEL_TRACES_SAMPLER"], allowed, |value| {
@@ -144,7 +144,7 @@ impl<'a> Environment<'a> {
                 _ => None,
             }
         });
-        // The argument means something to a ratio only.
+        // `OTEL_TRACES_SAMPLER_ARG` applies only to the ratio sampler.
         if let Some(Some(fixed)) = fixed {
             return fixed;
         }
@@ -154,7 +154,8 @@ impl<'a> Environment<'a> {
         ratio.unwrap_or(RATIO_DEFAULT)
     }
 
-    /// What else is said of the service. All of it or nothing, as is specified.
+    /// Additional resource attributes. One invalid pair discards all of them, as the specification
+    /// requires.
     pub(super) fn attributes(&mut self) -> Vec<(String, String)> {
         let allowed = "key=value,key=value, percent-encoded";
         self.first(&["OTEL_RESOURCE_ATTRIBUTES"], allowed, pairs).unwrap_or_default()
@@ -187,7 +188,7 @@ impl<'a> Environment<'a> {
     }
 }
 
-/// The address as scheme, host and port. gRPC has paths of its own.
+/// Reduces an address to scheme, host and port, because gRPC defines its own paths.
 fn endpoint(value: &str, default_scheme: &str) -> Option<String> {
     let (scheme, rest) = value.split_once("://").unwrap_or((default_scheme, value));
     let scheme = scheme.to_ascii_lowercase();
@@ -207,7 +208,7 @@ fn pairs(list: &str) -> Option<Vec<(String, String)>> {
     list.split(',').filter(|part| !part.trim().is_empty()).map(pair).collect()
 }
 
-/// Text without its percent-encoding.
+/// Decodes percent-encoded text.
 fn decoded(text: &str) -> Option<String> {
     let mut parts = text.split('%');
     let mut bytes = parts.next()?.as_bytes().to_vec();
