@@ -7,9 +7,9 @@
 //! - [`calls`]: one method for each call.
 //! - [`error`]: classifies failed calls.
 
-pub(crate) mod ask;
 pub(crate) mod calls;
 pub(crate) mod error;
+pub(crate) mod retry;
 
 use std::collections::HashMap;
 use std::sync::Arc;

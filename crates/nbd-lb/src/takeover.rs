@@ -51,9 +51,9 @@
 //! - `recovery`: offers the remaining clients after a successor is lost.
 
 pub mod channel;
-mod handing;
-mod left;
+mod hand_off;
 mod predecessor;
+mod recovery;
 mod successor;
 
 use std::os::unix::fs::{FileTypeExt as _, PermissionsExt as _};
@@ -65,9 +65,9 @@ use nbd_service::ClusterConfig;
 use tokio::net::UnixListener;
 
 use self::channel::ChannelError;
-pub(crate) use self::handing::{Handed, Successor, adopt};
-pub(crate) use self::left::offer_clients;
+pub(crate) use self::hand_off::{Handed, Successor, adopt};
 pub(crate) use self::predecessor::Predecessor;
+pub(crate) use self::recovery::offer_clients;
 pub(crate) use self::successor::{Running, Succession, find};
 
 /// Timeout for replies that the other process can send immediately.

@@ -11,7 +11,7 @@ use tonic::Request;
 use tonic::metadata::AsciiMetadataValue;
 use tonic::transport::Channel;
 
-use super::ask::Sending;
+use super::retry::Sending;
 use super::{CallError, Cluster};
 use crate::limits::NODE_DEADLINE;
 

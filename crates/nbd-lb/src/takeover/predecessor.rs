@@ -15,7 +15,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
 use super::channel::{Channel, ChannelError, Kind, Message};
-use super::handing::{ABILITIES, Successor, adopt};
+use super::hand_off::{ABILITIES, Successor, adopt};
 use super::{ANSWER_MAX, Identity, Standing, TAKE_MAX};
 
 /// The sockets and state that a running process needs for a takeover.

@@ -10,7 +10,7 @@ use tokio::time::timeout;
 use tracing::warn;
 
 use super::channel::{Channel, ChannelError, Kind, Message};
-use super::handing::ABILITIES;
+use super::hand_off::ABILITIES;
 use super::{ANSWER_MAX, Identity, READY_MAX, TakeoverError};
 
 /// A running process that has shared its listening sockets and still serves.

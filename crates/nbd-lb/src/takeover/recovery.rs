@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use super::channel::{Kind, Message};
-use super::handing::Successor;
+use super::hand_off::Successor;
 use super::successor::{introduce, other_than_expected};
 use super::{Identity, TakeoverError};
 
