@@ -5,7 +5,7 @@
 //!
 //! - [`volume`], [`session`], [`shard`], [`node`], [`cluster`]: resources and requests.
 //! - [`operation`]: long-running operations.
-//! - [`page`]: pagination.
+//! - [`page`]: paginated lists.
 //! - [`problem`]: errors as problem details (RFC 9457).
 //! - [`time`]: timestamps (RFC 3339).
 //!

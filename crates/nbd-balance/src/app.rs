@@ -27,7 +27,7 @@ use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 use tracing::{Instrument as _, debug, info, info_span, warn};
 
-use crate::backend::{Backend, Greeted};
+use crate::backend::{Backend, BackendConnection};
 use crate::config::Config;
 use crate::metrics::{self, BalanceMetrics};
 use crate::race::Backends;
@@ -57,7 +57,7 @@ struct Shared {
     pipes: Pipes,
     metrics: BalanceMetrics,
     /// One permit for each allowed connection.
-    places: Arc<Semaphore>,
+    permits: Arc<Semaphore>,
     connections_max: u32,
 }
 
@@ -92,12 +92,12 @@ impl Balancer {
         let shutdown = Shutdown::new();
         let all = config.backends.iter().map(Backend::new).collect();
         let backends = Arc::new(Backends::new(all));
-        let readiness = look(&backends, &shutdown);
+        let readiness = start_health_checks(&backends, &shutdown);
         let shared = Arc::new(Shared {
             backends: Arc::clone(&backends),
             pipes: Pipes::default(),
             metrics: BalanceMetrics::new(),
-            places: Arc::new(Semaphore::new(config.connections_max as usize)),
+            permits: Arc::new(Semaphore::new(config.connections_max as usize)),
             connections_max: config.connections_max,
         });
         let accepting = shutdown.token().child_token();
@@ -142,13 +142,13 @@ impl Balancer {
     pub async fn drain(&self) {
         self.readiness.drain();
         self.accepting.cancel();
-        let Shared { places, connections_max, .. } = &*self.shared;
-        let clients = *connections_max as usize - places.available_permits();
+        let Shared { permits, connections_max, .. } = &*self.shared;
+        let clients = *connections_max as usize - permits.available_permits();
         info!(clients, within = ?self.drain_deadline, "draining");
         // All permits are back when all clients have gone.
-        let emptied = places.acquire_many(*connections_max);
+        let emptied = permits.acquire_many(*connections_max);
         if tokio::time::timeout(self.drain_deadline, emptied).await.is_err() {
-            let clients = *connections_max as usize - places.available_permits();
+            let clients = *connections_max as usize - permits.available_permits();
             info!(
                 clients,
                 "the drain deadline has passed: disconnecting the clients that are left"
@@ -183,7 +183,7 @@ async fn listen(
 }
 
 /// Starts a health check for each backend. The first successful check makes the balancer ready.
-fn look(backends: &Backends, shutdown: &Shutdown) -> Readiness {
+fn start_health_checks(backends: &Backends, shutdown: &Shutdown) -> Readiness {
     let (readiness, [latch]) = Readiness::new(["a load balancer to greet"]);
     let latch = Arc::new(Mutex::new(Some(latch)));
     for backend in backends.all() {
@@ -194,7 +194,7 @@ fn look(backends: &Backends, shutdown: &Shutdown) -> Readiness {
                 latch.release();
             }
         };
-        shutdown.spawn(Arc::clone(backend).look(shutdown.token(), greeted));
+        shutdown.spawn(Arc::clone(backend).run_health_checks(shutdown.token(), greeted));
     }
     readiness
 }
@@ -211,7 +211,7 @@ impl Shared {
                     continue;
                 }
             };
-            let Ok(permit) = Arc::clone(&self.places).try_acquire_owned() else {
+            let Ok(permit) = Arc::clone(&self.permits).try_acquire_owned() else {
                 // NBD has no error reply before the greeting, so just close the connection.
                 let limit = self.connections_max;
                 info!(%peer, limit, "too many connections: closed a new one");
@@ -235,12 +235,12 @@ impl Shared {
     async fn serve(&self, client: TcpStream, stop: CancellationToken) {
         let began = Instant::now();
         let Some(found) = stop.run_until_cancelled(self.backends.find()).await else { return };
-        let Some(Greeted { stream, greeting, place }) = found else {
+        let Some(BackendConnection { stream, greeting, guard }) = found else {
             info!(waited = ?began.elapsed(), "no load balancer greets: closed the connection");
             self.metrics.unserved();
             return;
         };
-        let backend = place.backend();
+        let backend = guard.backend();
         self.metrics.served(began.elapsed());
         backend.metrics.attached();
         info!(backend = backend.name(), "attached");

@@ -15,7 +15,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, warn};
 
 use crate::choice::Candidate;
-use crate::limits::{GREETING_BYTES, GREETING_MAX, LOOK_INTERVAL};
+use crate::limits::{GREETING_BYTES, GREETING_TIMEOUT, HEALTH_CHECK_INTERVAL};
 use crate::metrics::BackendMetrics;
 
 /// The first bytes of the NBD greeting.
@@ -37,28 +37,28 @@ pub(crate) struct Backend {
 
 /// A backend connection that has received the NBD greeting.
 #[derive(Debug)]
-pub(crate) struct Greeted {
+pub(crate) struct BackendConnection {
     pub(crate) stream: TcpStream,
     /// The greeting, which must be forwarded to the client.
     pub(crate) greeting: [u8; GREETING_BYTES],
-    pub(crate) place: Place,
+    pub(crate) guard: ConnectionGuard,
 }
 
 /// Counts one connection of a backend until dropped.
 #[derive(Debug)]
-pub(crate) struct Place {
+pub(crate) struct ConnectionGuard {
     backend: Arc<Backend>,
 }
 
 /// Why connecting to a backend failed.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum Unfit {
+pub(crate) enum BackendError {
     #[error(transparent)]
     Io(#[from] io::Error),
     #[error("it does not greet in time")]
-    Silent,
+    Timeout,
     #[error("what it says is no NBD server's greeting")]
-    Stranger,
+    NotNbd,
 }
 
 impl Backend {
@@ -101,36 +101,36 @@ impl Backend {
     }
 
     /// Records that selection `number` ranked this backend first.
-    pub(crate) fn note_chosen(&self, number: u64) {
+    pub(crate) fn mark_chosen(&self, number: u64) {
         self.chosen.store(number, Ordering::Relaxed);
     }
 
     /// Counts a new connection. Counting starts before the greeting, so that simultaneous clients
     /// spread over the backends.
-    pub(crate) fn enter(self: &Arc<Self>) -> Place {
+    pub(crate) fn count_connection(self: &Arc<Self>) -> ConnectionGuard {
         let connections = self.connections.fetch_add(1, Ordering::Relaxed) + 1;
         self.metrics.connections(connections);
-        Place { backend: Arc::clone(self) }
+        ConnectionGuard { backend: Arc::clone(self) }
     }
 
     /// Connects, and waits for the greeting.
-    pub(crate) async fn greet(self: &Arc<Self>) -> Result<Greeted, Unfit> {
-        let place = self.enter();
-        let (stream, greeting) = self.ask().await?;
-        Ok(Greeted { stream, greeting, place })
+    pub(crate) async fn connect(self: &Arc<Self>) -> Result<BackendConnection, BackendError> {
+        let guard = self.count_connection();
+        let (stream, greeting) = self.probe().await?;
+        Ok(BackendConnection { stream, greeting, guard })
     }
 
-    async fn ask(&self) -> Result<(TcpStream, [u8; GREETING_BYTES]), Unfit> {
-        let asked = timeout(GREETING_MAX, self.connector.reach(&self.name, greeting));
-        let asked = asked.await.map_err(|_| Unfit::Silent).and_then(|asked| asked);
-        self.note(&asked);
-        asked
+    async fn probe(&self) -> Result<(TcpStream, [u8; GREETING_BYTES]), BackendError> {
+        let result = timeout(GREETING_TIMEOUT, self.connector.reach(&self.name, greeting));
+        let result = result.await.map_err(|_| BackendError::Timeout).and_then(|result| result);
+        self.record_health(&result);
+        result
     }
 
-    fn note<T>(&self, asked: &Result<T, Unfit>) {
-        let up = asked.is_ok();
+    fn record_health<T>(&self, result: &Result<T, BackendError>) {
+        let up = result.is_ok();
         self.metrics.up(up);
-        match (self.up.swap(up, Ordering::Relaxed), asked) {
+        match (self.up.swap(up, Ordering::Relaxed), result) {
             (false, Ok(_)) => info!(backend = self.name, "it greets"),
             (true, Err(error)) => warn!(backend = self.name, %error, "it does not greet any more"),
             (false, Err(error)) => debug!(backend = self.name, %error, "it does not greet"),
@@ -140,36 +140,40 @@ impl Backend {
 
     /// Checks the backend periodically until `stop` is cancelled. Calls `greeted` after each
     /// successful check.
-    pub(crate) async fn look(self: Arc<Self>, stop: CancellationToken, greeted: impl Fn()) {
-        let looking = async {
+    pub(crate) async fn run_health_checks(
+        self: Arc<Self>,
+        stop: CancellationToken,
+        greeted: impl Fn(),
+    ) {
+        let checks = async {
             loop {
-                if self.ask().await.is_ok() {
+                if self.probe().await.is_ok() {
                     greeted();
                 }
-                tokio::time::sleep(LOOK_INTERVAL).await;
+                tokio::time::sleep(HEALTH_CHECK_INTERVAL).await;
             }
         };
-        stop.run_until_cancelled(looking).await;
+        stop.run_until_cancelled(checks).await;
     }
 }
 
 /// Connects to one address and waits for the greeting. Connecting alone proves nothing, because the
 /// kernel also accepts connections for a frozen process.
-async fn greeting(address: SocketAddr) -> Result<(TcpStream, [u8; GREETING_BYTES]), Unfit> {
+async fn greeting(address: SocketAddr) -> Result<(TcpStream, [u8; GREETING_BYTES]), BackendError> {
     let mut stream = TcpStream::connect(address).await?;
     set_options(&stream)?;
     let mut greeting = [0; GREETING_BYTES];
     stream.read_exact(&mut greeting).await?;
-    if greeting.starts_with(MAGIC) { Ok((stream, greeting)) } else { Err(Unfit::Stranger) }
+    if greeting.starts_with(MAGIC) { Ok((stream, greeting)) } else { Err(BackendError::NotNbd) }
 }
 
-impl Place {
+impl ConnectionGuard {
     pub(crate) fn backend(&self) -> &Backend {
         &self.backend
     }
 }
 
-impl Drop for Place {
+impl Drop for ConnectionGuard {
     fn drop(&mut self) {
         let connections = self.backend.connections.fetch_sub(1, Ordering::Relaxed) - 1;
         self.backend.metrics.connections(connections);
@@ -191,7 +195,7 @@ pub(crate) mod tests {
 
     /// What a server in a test does with a connection.
     #[derive(Debug, Clone, Copy)]
-    pub(crate) enum Habit {
+    pub(crate) enum Behaviour {
         /// Greets at once.
         Greets,
         /// Greets after this many milliseconds.
@@ -201,11 +205,11 @@ pub(crate) mod tests {
         /// Accepts and closes, like a server at its connection limit.
         Closes,
         /// Speaks another protocol.
-        Stranger,
+        NotNbd,
     }
 
     /// Starts a test server and returns its backend. The server ends with the test's runtime.
-    pub(crate) async fn backend(habit: Habit) -> Arc<Backend> {
+    pub(crate) async fn backend(behaviour: Behaviour) -> Arc<Backend> {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let backend = Backend::new(&address.to_string().parse().unwrap());
@@ -213,15 +217,15 @@ pub(crate) mod tests {
             loop {
                 let (mut stream, _) = listener.accept().await.unwrap();
                 tokio::spawn(async move {
-                    match habit {
-                        Habit::Greets => stream.write_all(GREETING).await.unwrap(),
-                        Habit::Late(ms) => {
+                    match behaviour {
+                        Behaviour::Greets => stream.write_all(GREETING).await.unwrap(),
+                        Behaviour::Late(ms) => {
                             tokio::time::sleep(Duration::from_millis(ms)).await;
                             let _ = stream.write_all(GREETING).await;
                         }
-                        Habit::Silent => {}
-                        Habit::Closes => return,
-                        Habit::Stranger => {
+                        Behaviour::Silent => {}
+                        Behaviour::Closes => return,
+                        Behaviour::NotNbd => {
                             stream.write_all(b"SSH-2.0-OpenSSH_9.2p1 Debian\r\n").await.unwrap();
                         }
                     }
@@ -235,33 +239,33 @@ pub(crate) mod tests {
 
     #[tokio::test]
     async fn only_a_greeting_counts() {
-        let greets = backend(Habit::Greets).await;
-        let greeted = greets.greet().await.unwrap();
+        let greets = backend(Behaviour::Greets).await;
+        let greeted = greets.connect().await.unwrap();
         assert_eq!(&greeted.greeting, GREETING);
         assert!(greets.is_up());
         assert_eq!(greets.candidate().connections, 1);
         drop(greeted);
         assert_eq!(greets.candidate().connections, 0);
-        let closes = backend(Habit::Closes).await;
-        assert!(matches!(closes.greet().await, Err(Unfit::Io(_))));
-        let stranger = backend(Habit::Stranger).await;
-        assert!(matches!(stranger.greet().await, Err(Unfit::Stranger)));
-        let silent = backend(Habit::Silent).await;
-        assert!(matches!(silent.greet().await, Err(Unfit::Silent)));
-        for unfit in [closes, stranger, silent] {
-            assert!(!unfit.is_up() && unfit.candidate().connections == 0);
+        let closes = backend(Behaviour::Closes).await;
+        assert!(matches!(closes.connect().await, Err(BackendError::Io(_))));
+        let stranger = backend(Behaviour::NotNbd).await;
+        assert!(matches!(stranger.connect().await, Err(BackendError::NotNbd)));
+        let silent = backend(Behaviour::Silent).await;
+        assert!(matches!(silent.connect().await, Err(BackendError::Timeout)));
+        for failed in [closes, stranger, silent] {
+            assert!(!failed.is_up() && failed.candidate().connections == 0);
         }
     }
 
     #[tokio::test]
-    async fn one_name_leads_to_several_of_which_some_are_down() {
-        let (hangs, greets) = (backend(Habit::Silent).await, backend(Habit::Greets).await);
+    async fn dead_addresses_of_a_host_name_are_skipped() {
+        let (hangs, greets) = (backend(Behaviour::Silent).await, backend(Behaviour::Greets).await);
         let drops = SilentAddress::new();
         let found = [hangs.name(), greets.name()].map(|name| name.parse().unwrap());
         let found = [&found[..1], &[drops.address], &found[1..]].concat();
         let connector = Connector::new(move |_| ready(Ok(found.clone())));
         let backend = Backend::through(connector, &"balancers.test:10809".parse().unwrap());
-        let greeted = backend.greet().await.unwrap();
+        let greeted = backend.connect().await.unwrap();
         assert_eq!(greeted.stream.peer_addr().unwrap().to_string(), greets.name());
     }
 }

@@ -17,8 +17,8 @@ pub(crate) struct Candidate {
 /// recently chosen. Unhealthy backends are included, because their state may be stale.
 pub(crate) fn order(candidates: &[Candidate]) -> Vec<usize> {
     let mut order: Vec<usize> = (0..candidates.len()).collect();
-    order.sort_by_key(|&place| {
-        let Candidate { up, connections, chosen } = candidates[place];
+    order.sort_by_key(|&index| {
+        let Candidate { up, connections, chosen } = candidates[index];
         (Reverse(up), connections, chosen)
     });
     order
@@ -40,7 +40,7 @@ mod tests {
 
     // A killed backend has the fewest connections, but must not rank first.
     #[test]
-    fn who_does_not_greet_comes_last_and_is_not_left_out() {
+    fn unhealthy_backends_rank_last() {
         let candidates = [candidate(false, 0, 0), candidate(true, 900, 7)];
         assert_eq!(order(&candidates), [1, 0]);
         assert_eq!(order(&[candidate(false, 3, 0), candidate(false, 1, 0)]), [1, 0]);

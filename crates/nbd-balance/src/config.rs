@@ -82,11 +82,11 @@ impl Config {
         if !(1..=BACKENDS_MAX).contains(&backends.len()) {
             return Err(InvalidConfig::Backends(backends.len()));
         }
-        for (place, backend) in backends.iter().enumerate() {
+        for (index, backend) in backends.iter().enumerate() {
             if backend.port() == 0 {
                 return Err(InvalidConfig::NoPort(backend.clone()));
             }
-            if backends[..place].contains(backend) {
+            if backends[..index].contains(backend) {
                 return Err(InvalidConfig::Repeated(backend.clone()));
             }
         }
@@ -133,7 +133,7 @@ mod tests {
     }
 
     #[test]
-    fn what_would_be_used_is_printed() {
+    fn effective_settings_are_printed() {
         let config = config(&["--backends=lb-1:10809,[::1]:7", "--nbd=127.0.0.1:0"]).unwrap();
         let text = config.to_string();
         for line in ["lb-1:10809\n", "[::1]:7\n", "127.0.0.1:0\n", "0.0.0.0:8080\n", "15s\n"] {
@@ -142,7 +142,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_used_is_refused_by_name() {
+    fn errors_name_the_invalid_flag() {
         let error = |flags: &[&str]| config(flags).unwrap_err().to_string();
         assert_eq!(error(&["--backends=a:1,b:1,a:1"]), "--backends names a:1 twice");
         assert!(error(&["--backends=a:0"]).contains("port 0"));

@@ -7,16 +7,16 @@ use std::time::Duration;
 pub const STAGGER: Duration = Duration::from_millis(250);
 
 /// Timeout for connecting and receiving the greeting. A slower backend is marked as down.
-pub const GREETING_MAX: Duration = Duration::from_secs(2);
+pub const GREETING_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A client is disconnected if no backend is found within this time.
-pub const FIND_MAX: Duration = Duration::from_secs(5);
+pub const SELECTION_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Delay before the next round after all backends have failed.
-pub const RETRY: Duration = Duration::from_millis(100);
+pub const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// Delay between the health checks of a backend.
-pub const LOOK_INTERVAL: Duration = Duration::from_secs(1);
+pub const HEALTH_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Maximum number of configured backends.
 pub const BACKENDS_MAX: usize = 256;

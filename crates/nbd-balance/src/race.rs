@@ -6,9 +6,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
-use crate::backend::{Backend, Greeted};
+use crate::backend::{Backend, BackendConnection};
 use crate::choice::order;
-use crate::limits::{FIND_MAX, RETRY, STAGGER};
+use crate::limits::{RETRY_DELAY, SELECTION_TIMEOUT, STAGGER};
 
 /// All load balancers.
 #[derive(Debug)]
@@ -27,26 +27,26 @@ impl Backends {
         &self.all
     }
 
-    /// Connects to a healthy backend. Returns `None` after [`FIND_MAX`].
-    pub(crate) async fn find(&self) -> Option<Greeted> {
+    /// Connects to a healthy backend. Returns `None` after [`SELECTION_TIMEOUT`].
+    pub(crate) async fn find(&self) -> Option<BackendConnection> {
         let search = async {
             loop {
                 if let Some(greeted) = race(self.in_order()).await {
                     return greeted;
                 }
-                sleep(RETRY).await;
+                sleep(RETRY_DELAY).await;
             }
         };
-        timeout(FIND_MAX, search).await.ok()
+        timeout(SELECTION_TIMEOUT, search).await.ok()
     }
 
     /// All backends, best first.
     fn in_order(&self) -> Vec<Arc<Backend>> {
         let candidates: Vec<_> = self.all.iter().map(|backend| backend.candidate()).collect();
         let in_order: Vec<_> =
-            order(&candidates).into_iter().map(|place| Arc::clone(&self.all[place])).collect();
+            order(&candidates).into_iter().map(|index| Arc::clone(&self.all[index])).collect();
         if let Some(first) = in_order.first() {
-            first.note_chosen(self.choices.fetch_add(1, Ordering::Relaxed) + 1);
+            first.mark_chosen(self.choices.fetch_add(1, Ordering::Relaxed) + 1);
         }
         in_order
     }
@@ -54,19 +54,19 @@ impl Backends {
 
 /// Tries the backends in order. The next attempt starts after a failure or after [`STAGGER`], while
 /// slow attempts continue. The first greeting wins, and the other connections are closed.
-async fn race(backends: Vec<Arc<Backend>>) -> Option<Greeted> {
+async fn race(backends: Vec<Arc<Backend>>) -> Option<BackendConnection> {
     let mut left = backends.into_iter();
-    let mut asked = JoinSet::new();
+    let mut attempts = JoinSet::new();
     loop {
         let more = match left.next() {
             Some(next) => {
-                asked.spawn(async move { next.greet().await });
+                attempts.spawn(async move { next.connect().await });
                 left.len() > 0
             }
             None => false,
         };
         tokio::select! {
-            ended = asked.join_next() => match ended {
+            ended = attempts.join_next() => match ended {
                 Some(Ok(Ok(greeted))) => return Some(greeted),
                 // The backend has already logged the failure.
                 Some(_) => {}
@@ -82,25 +82,25 @@ mod tests {
     use std::time::{Duration, Instant};
 
     use super::*;
-    use crate::backend::tests::{Habit, backend};
+    use crate::backend::tests::{Behaviour, backend};
 
-    async fn backends(habits: &[Habit]) -> Backends {
+    async fn backends(behaviours: &[Behaviour]) -> Backends {
         let mut all = Vec::new();
-        for &habit in habits {
-            all.push(backend(habit).await);
+        for &behaviour in behaviours {
+            all.push(backend(behaviour).await);
         }
         Backends::new(all)
     }
 
     #[track_caller]
-    fn won(backends: &Backends, found: Option<&Greeted>) -> usize {
-        let name = found.expect("one greets").place.backend().name();
+    fn won(backends: &Backends, found: Option<&BackendConnection>) -> usize {
+        let name = found.expect("one greets").guard.backend().name();
         backends.all().iter().position(|backend| backend.name() == name).unwrap()
     }
 
     #[tokio::test]
-    async fn one_that_fails_costs_nothing_and_one_that_is_silent_a_moment() {
-        let backends = backends(&[Habit::Closes, Habit::Silent, Habit::Greets]).await;
+    async fn only_a_silent_backend_delays_the_next_attempt() {
+        let backends = backends(&[Behaviour::Closes, Behaviour::Silent, Behaviour::Greets]).await;
         let began = Instant::now();
         let found = backends.find().await;
         assert_eq!(won(&backends, found.as_ref()), 2);
@@ -125,16 +125,16 @@ mod tests {
 
     #[tokio::test]
     async fn a_late_greeting_may_still_win() {
-        let backends = backends(&[Habit::Late(600), Habit::Silent]).await;
+        let backends = backends(&[Behaviour::Late(600), Behaviour::Silent]).await;
         assert_eq!(won(&backends, backends.find().await.as_ref()), 0);
     }
 
     #[tokio::test]
     async fn clients_that_come_together_spread() {
-        let backends = backends(&[Habit::Greets; 3]).await;
+        let backends = backends(&[Behaviour::Greets; 3]).await;
         // Mark all backends as up, as the first health checks would.
         for backend in backends.all() {
-            drop(backend.greet().await.unwrap());
+            drop(backend.connect().await.unwrap());
         }
         let mut found = Vec::new();
         for _ in 0..9 {
@@ -146,11 +146,11 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_search_has_an_end() {
-        let backends = backends(&[Habit::Closes, Habit::Stranger, Habit::Silent]).await;
+    async fn selection_times_out() {
+        let backends = backends(&[Behaviour::Closes, Behaviour::NotNbd, Behaviour::Silent]).await;
         let began = Instant::now();
         assert!(backends.find().await.is_none());
         let took = began.elapsed();
-        assert!(took >= FIND_MAX && took < 2 * FIND_MAX, "{took:?}");
+        assert!(took >= SELECTION_TIMEOUT && took < 2 * SELECTION_TIMEOUT, "{took:?}");
     }
 }

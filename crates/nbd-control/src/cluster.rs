@@ -34,12 +34,12 @@ struct Inner {
     deadline: Duration,
     channels: Channels,
     /// A leaf lock, never held across I/O.
-    learnt: Mutex<HashMap<ShardId, Learnt>>,
+    discovered: Mutex<HashMap<ShardId, ShardContacts>>,
 }
 
 /// The addresses discovered from a shard's replies.
 #[derive(Debug, Default)]
-struct Learnt {
+struct ShardContacts {
     /// The contact to try first: the leader, or the one that answered last.
     first: Option<String>,
     /// Addresses of the shard's members.
@@ -49,8 +49,8 @@ struct Learnt {
 impl Cluster {
     /// `deadline` is how long a request may wait for a shard.
     pub(crate) fn new(config: ClusterConfig, deadline: Duration) -> Self {
-        let (channels, learnt) = (Channels::default(), Mutex::default());
-        Self { inner: Arc::new(Inner { config, deadline, channels, learnt }) }
+        let (channels, discovered) = (Channels::default(), Mutex::default());
+        Self { inner: Arc::new(Inner { config, deadline, channels, discovered }) }
     }
 
     pub(crate) fn config(&self) -> &ClusterConfig {
@@ -79,8 +79,8 @@ impl Cluster {
                 contacts.push(address);
             }
         };
-        if let Some(learnt) = self.inner.learnt.lock().get(&shard) {
-            learnt.first.iter().chain(&learnt.members).cloned().for_each(&mut add);
+        if let Some(discovered) = self.inner.discovered.lock().get(&shard) {
+            discovered.first.iter().chain(&discovered.members).cloned().for_each(&mut add);
         }
         let config = &self.inner.config;
         let nodes = config.replicas(shard).iter().filter_map(|name| config.node(name));
@@ -89,27 +89,27 @@ impl Cluster {
     }
 
     /// Makes `contact` the first choice for the shard, after it has replied.
-    fn answered(&self, shard: ShardId, contact: &str) {
-        let mut learnt = self.inner.learnt.lock();
-        let learnt = learnt.entry(shard).or_default();
-        if learnt.first.as_deref() != Some(contact) {
-            learnt.first = Some(contact.to_owned());
+    fn prefer_contact(&self, shard: ShardId, contact: &str) {
+        let mut discovered = self.inner.discovered.lock();
+        let discovered = discovered.entry(shard).or_default();
+        if discovered.first.as_deref() != Some(contact) {
+            discovered.first = Some(contact.to_owned());
         }
     }
 
     /// Caches the addresses of the shard's members and prefers the leader.
-    fn learn(&self, shard: ShardId, reply: &v1::MembersReply) {
+    fn update_contacts(&self, shard: ShardId, reply: &v1::MembersReply) {
         let address = |member: &v1::Member| {
             let replica = member.replica.as_ref()?;
             Some((replica.id, replica.addresses.as_ref()?.grpc.clone()))
         };
         let members: Vec<_> = reply.members.iter().filter_map(address).collect();
         let leader = members.iter().find(|(id, _)| *id == reply.leader);
-        let mut learnt = self.inner.learnt.lock();
-        let learnt = learnt.entry(shard).or_default();
+        let mut discovered = self.inner.discovered.lock();
+        let discovered = discovered.entry(shard).or_default();
         if let Some((_, address)) = leader {
-            learnt.first = Some(address.clone());
+            discovered.first = Some(address.clone());
         }
-        learnt.members = members.into_iter().map(|(_, address)| address).collect();
+        discovered.members = members.into_iter().map(|(_, address)| address).collect();
     }
 }

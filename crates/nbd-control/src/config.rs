@@ -154,7 +154,8 @@ impl Config {
     /// The first invalid setting.
     pub fn new(cluster: ClusterConfig, args: Args) -> Result<Self, InvalidConfig> {
         let Args { http, token_file, allowed_hosts, deadline, shutdown_deadline, .. } = args;
-        let jaeger_ui = args.jaeger_ui.filter(|url| !url.is_empty()).map(page).transpose()?;
+        let jaeger_ui =
+            args.jaeger_ui.filter(|url| !url.is_empty()).map(parse_jaeger_url).transpose()?;
         if !DEADLINE.contains(&deadline.get()) {
             let (name, allowed) = ("--deadline", "100ms to 20s");
             return Err(InvalidConfig::TimeOutOfRange { name, value: deadline, allowed });
@@ -203,7 +204,7 @@ impl Config {
 }
 
 /// Validates the URL of the Jaeger UI and removes trailing slashes.
-fn page(url: String) -> Result<String, InvalidConfig> {
+fn parse_jaeger_url(url: String) -> Result<String, InvalidConfig> {
     let rest = url.strip_prefix("http://").or_else(|| url.strip_prefix("https://"));
     let is_plain = |rest: &str| {
         !rest.starts_with('/')
@@ -276,14 +277,14 @@ mod tests {
     }
 
     #[test]
-    fn without_tokens_it_is_for_this_machine_only_unless_told_otherwise() {
+    fn without_tokens_the_default_address_is_loopback() {
         assert_eq!(config(&[]).unwrap().http.to_string(), HTTP_OPEN);
         assert_eq!(config(&["--token-file=x"]).unwrap().http.to_string(), HTTP_GUARDED);
         assert_eq!(config(&["--http=0.0.0.0:1"]).unwrap().http.to_string(), "0.0.0.0:1");
     }
 
     #[test]
-    fn what_would_be_used_is_printed() {
+    fn effective_settings_are_printed() {
         let flags = ["--http=[::1]:8", "--token-file=/etc/tokens", "--allowed-host=a.b,c"];
         let text = config(&flags).unwrap().to_string();
         for line in [
@@ -298,7 +299,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_used_is_refused_by_name() {
+    fn errors_name_the_invalid_flag() {
         let error = |flags: &[&str]| config(flags).unwrap_err().to_string();
         for url in
             ["localhost:16686", "ftp://a", "http://", "http:///x", "http://a b", "http://a?b"]

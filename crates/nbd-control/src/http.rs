@@ -1,7 +1,7 @@
 //! The HTTP routes and their handlers.
 //!
 //! A handler validates its input, calls the cluster, and converts the reply into the types of
-//! [`nbd_api`]. Handlers fail with [`Failure`]. The [`guard`] middleware adds authorization, audit
+//! [`nbd_api`]. Handlers fail with [`ErrorResponse`]. The [`guard`] middleware adds authorization, audit
 //! logging and metrics to all routes.
 
 mod document;
@@ -35,7 +35,7 @@ use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 use utoipa_swagger_ui::SwaggerUi;
 
-use self::problem::Failure;
+use self::problem::ErrorResponse;
 use crate::cluster::Cluster;
 use crate::config::HostName;
 use crate::limits::{BODY_BYTES_MAX, LIST_DEADLINE, STREAMS_MAX};
@@ -96,9 +96,9 @@ impl Deadline {
 
 /// Fails if all queried shards are unreachable. An empty list would wrongly suggest that no items
 /// exist.
-fn some_answered(asked: usize, missing: &[u32]) -> Result<(), Failure> {
+fn require_any_shard(asked: usize, missing: &[u32]) -> Result<(), ErrorResponse> {
     if asked > 0 && missing.len() >= asked {
-        return Err(Failure::unavailable("none of the shards that were asked answers"));
+        return Err(ErrorResponse::unavailable("none of the shards that were asked answers"));
     }
     Ok(())
 }
@@ -153,23 +153,23 @@ pub(crate) fn router(api: Arc<Api>, readiness: Readiness, metrics: PrometheusHan
         .layer(DefaultBodyLimit::max(BODY_BYTES_MAX))
 }
 
-async fn unknown_path() -> Failure {
-    Failure::not_found("there is nothing here: see /docs for what there is")
+async fn unknown_path() -> ErrorResponse {
+    ErrorResponse::not_found("there is nothing here: see /docs for what there is")
 }
 
-async fn other_method() -> Failure {
+async fn other_method() -> ErrorResponse {
     let detail = "see the header Allow for what can be done with it, and /docs for what that does";
-    Failure::new(ProblemType::MethodNotAllowed, detail)
+    ErrorResponse::new(ProblemType::MethodNotAllowed, detail)
 }
 
 /// Builds a JSON response with a `Location` header.
-fn located<T: Serialize>(status: StatusCode, location: String, body: T) -> Response {
+fn with_location<T: Serialize>(status: StatusCode, location: String, body: T) -> Response {
     (status, [(header::LOCATION, location)], Json(body)).into_response()
 }
 
 /// Percent-encodes a path segment. `.` and `..` are encoded too, so that they are not resolved as
 /// relative paths.
-fn encoded(segment: &str) -> String {
+fn percent_encode(segment: &str) -> String {
     use std::fmt::Write as _;
     if matches!(segment, "." | "..") {
         return segment.replace('.', "%2E");
@@ -196,8 +196,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn parts_of_paths_stay_parts() {
-        assert_eq!(encoded("a/b .é"), "a%2Fb%20.%C3%A9");
-        assert_eq!((encoded(".").as_str(), encoded("..").as_str()), ("%2E", "%2E%2E"));
+    fn path_segments_are_escaped() {
+        assert_eq!(percent_encode("a/b .é"), "a%2Fb%20.%C3%A9");
+        assert_eq!(
+            (percent_encode(".").as_str(), percent_encode("..").as_str()),
+            ("%2E", "%2E%2E")
+        );
     }
 }

@@ -16,15 +16,15 @@ pub const SHARDS_AT_ONCE: usize = 32;
 
 /// Delay before a read-only call is also sent to the next contact. A healthy shard replies sooner,
 /// even under load. Replacing a frozen leader takes longer, about one second.
-pub const HEDGE: Duration = Duration::from_millis(250);
+pub const HEDGE_DELAY: Duration = Duration::from_millis(250);
 
 /// Timeout of one attempt, after which the contact can be retried. This handles replicas that
 /// freeze during a call.
-pub const ATTEMPT: Duration = Duration::from_millis(1500);
+pub const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(1500);
 
 /// Delay before the next round after all contacts have failed. An election takes a few hundred
 /// milliseconds.
-pub const PAUSE: Duration = Duration::from_millis(50);
+pub const RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// How long a list waits for one shard, so that a shard without a majority does not block the
 /// others' results. A failover takes less time.
@@ -65,5 +65,5 @@ pub const WRITABLE_MIN: u64 = 64 << 20;
 /// Maximum value of `requests` in a trace request.
 pub const TRACED_MAX: u32 = 1000;
 
-const _: () = assert!(ATTEMPT.as_millis() > HEDGE.as_millis());
-const _: () = assert!(STREAM_KEEPALIVE.as_secs() < nbd_service::http::HTTP_SILENCE_MAX.as_secs());
+const _: () = assert!(ATTEMPT_TIMEOUT.as_millis() > HEDGE_DELAY.as_millis());
+const _: () = assert!(STREAM_KEEPALIVE.as_secs() < nbd_service::http::HTTP_IDLE_TIMEOUT.as_secs());

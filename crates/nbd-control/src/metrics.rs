@@ -21,7 +21,7 @@ fn name(method: &Method) -> &'static str {
         [Method::GET, Method::POST, Method::PATCH, Method::DELETE, Method::HEAD];
     const NAMES: [&str; 5] = ["GET", "POST", "PATCH", "DELETE", "HEAD"];
     let known = KNOWN.iter().position(|known| known == method);
-    known.map_or("other", |place| NAMES[place])
+    known.map_or("other", |index| NAMES[index])
 }
 
 /// Registers the help texts.

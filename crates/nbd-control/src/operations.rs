@@ -40,27 +40,28 @@ impl fmt::Display for OperationId {
 
 /// The text is not a valid operation id.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct NoSuchId;
+pub(crate) struct InvalidOperationId;
 
 impl FromStr for OperationId {
-    type Err = NoSuchId;
+    type Err = InvalidOperationId;
 
-    fn from_str(id: &str) -> Result<Self, NoSuchId> {
-        let (kind, rest) = id.split_once('-').ok_or(NoSuchId)?;
+    fn from_str(id: &str) -> Result<Self, InvalidOperationId> {
+        let (kind, rest) = id.split_once('-').ok_or(InvalidOperationId)?;
         if kind == "drain" && !rest.is_empty() {
             return Ok(Self::Drain { node: rest.to_owned() });
         }
         let numbers: Result<Vec<u64>, _> = rest.split('-').map(str::parse).collect();
-        let numbers = numbers.map_err(|_| NoSuchId)?;
-        let shard = |number: u64| u32::try_from(number).map(ShardId).map_err(|_| NoSuchId);
+        let numbers = numbers.map_err(|_| InvalidOperationId)?;
+        let shard =
+            |number: u64| u32::try_from(number).map(ShardId).map_err(|_| InvalidOperationId);
         let parsed = match (kind, numbers.as_slice()) {
             ("add", &[at, replica]) => Self::Add { shard: shard(at)?, replica },
             ("replace", &[at, old, new]) => Self::Replace { shard: shard(at)?, old, new },
             ("resync", &[at, replica]) => Self::Resync { shard: shard(at)?, replica },
-            _ => return Err(NoSuchId),
+            _ => return Err(InvalidOperationId),
         };
         // Reject spellings such as `add-00-+1`, so that each operation has only one URL.
-        if parsed.to_string() == id { Ok(parsed) } else { Err(NoSuchId) }
+        if parsed.to_string() == id { Ok(parsed) } else { Err(InvalidOperationId) }
     }
 }
 
@@ -93,7 +94,7 @@ impl Overview {
         Ok(Some(match *id {
             OperationId::Add { replica, .. } => self.add(*shard, reply, replica),
             OperationId::Replace { old, new, .. } => self.replace(*shard, reply, old, new),
-            OperationId::Resync { replica, .. } => self.fetching(*shard, reply, replica),
+            OperationId::Resync { replica, .. } => self.resyncing(*shard, reply, replica),
             OperationId::Drain { .. } => return Ok(None),
         }))
     }
@@ -132,14 +133,14 @@ impl Overview {
             None => not_member(shard, replica),
         };
         let id = OperationId::Add { shard, replica };
-        self.about_replica(&id, OperationKind::Add, state, message, found)
+        self.replica_operation(&id, OperationKind::Add, state, message, found)
     }
 
     fn replace(&self, shard: ShardId, reply: &v1::GetShardReply, old: u64, new: u64) -> Operation {
         let found = member(reply, new);
-        let under_way = reply.replacements.iter().any(|is| is.old == old && is.new == new);
+        let in_progress = reply.replacements.iter().any(|is| is.old == old && is.new == new);
         let (state, message) = match found {
-            _ if under_way => {
+            _ if in_progress => {
                 let text = format!("replica {new} is catching up, to take the place of {old}");
                 (OperationState::Running, text)
             }
@@ -152,10 +153,10 @@ impl Overview {
             None => not_member(shard, new),
         };
         let id = OperationId::Replace { shard, old, new };
-        self.about_replica(&id, OperationKind::Replace, state, message, found)
+        self.replica_operation(&id, OperationKind::Replace, state, message, found)
     }
 
-    fn fetching(&self, shard: ShardId, reply: &v1::GetShardReply, replica: u64) -> Operation {
+    fn resyncing(&self, shard: ShardId, reply: &v1::GetShardReply, replica: u64) -> Operation {
         let found = member(reply, replica);
         let (state, message) = match found {
             Some(member) if member.resyncing || self.resync(node_of(member), shard).is_some() => {
@@ -165,10 +166,10 @@ impl Overview {
             None => not_member(shard, replica),
         };
         let id = OperationId::Resync { shard, replica };
-        self.about_replica(&id, OperationKind::Resync, state, message, found)
+        self.replica_operation(&id, OperationKind::Resync, state, message, found)
     }
 
-    fn about_replica(
+    fn replica_operation(
         &self,
         id: &OperationId,
         kind: OperationKind,
@@ -201,7 +202,7 @@ impl Overview {
         let shards = self.shards_of(node);
         // An unreachable shard counts as not drained, because its state is unknown.
         let open: Vec<String> =
-            shards.iter().filter_map(|shard| self.still_on(node, *shard)).collect();
+            shards.iter().filter_map(|shard| self.drain_blocker(node, *shard)).collect();
         let cordoned_somewhere =
             self.answering().any(|(_, reply)| reply.cordoned.iter().any(|name| name == node));
         let (state, message) = if !cordoned_somewhere {
@@ -231,7 +232,7 @@ impl Overview {
     }
 
     /// Why `shard` keeps the node's drain from completing, or `None` if it does not.
-    fn still_on(&self, node: &str, shard: ShardId) -> Option<String> {
+    fn drain_blocker(&self, node: &str, shard: ShardId) -> Option<String> {
         match self.shards.get(&shard)? {
             Err(_) => Some(format!("shard {shard} does not answer")),
             Ok(reply) if !reply.cordoned.iter().any(|name| name == node) => {

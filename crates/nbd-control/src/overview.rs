@@ -15,7 +15,7 @@ use nbd_model::ShardId;
 use nbd_rpc::v1;
 use nbd_rpc::v1::status_reply::Role;
 use nbd_service::panics::contained;
-use nbd_service::trace::carried;
+use nbd_service::trace::in_current_trace;
 use tokio::task::JoinSet;
 
 use crate::cluster::{CallError, Cluster};
@@ -43,7 +43,7 @@ pub(crate) struct NodeView {
 
 /// Runs `call` for each item, at most [`SHARDS_AT_ONCE`] at a time. Results keep the order of the
 /// items.
-pub(crate) async fn each<I, T, C>(
+pub(crate) async fn fan_out<I, T, C>(
     items: impl IntoIterator<Item = I>,
     call: impl Fn(I) -> C,
 ) -> Vec<T>
@@ -52,18 +52,18 @@ where
     C: Future<Output = T> + Send + 'static,
 {
     let mut items = items.into_iter().enumerate();
-    let mut under_way = JoinSet::new();
+    let mut in_flight = JoinSet::new();
     let mut done = BTreeMap::new();
     loop {
-        while under_way.len() < SHARDS_AT_ONCE
-            && let Some((place, item)) = items.next()
+        while in_flight.len() < SHARDS_AT_ONCE
+            && let Some((index, item)) = items.next()
         {
             // A panic is resumed below, in the task of the request.
-            let call = contained(carried(call(item)));
-            under_way.spawn(async move { (place, call.await) });
+            let call = contained(in_current_trace(call(item)));
+            in_flight.spawn(async move { (index, call.await) });
         }
-        match under_way.join_next().await {
-            Some(Ok((place, result))) => done.insert(place, result),
+        match in_flight.join_next().await {
+            Some(Ok((index, result))) => done.insert(index, result),
             Some(Err(error)) => match error.try_into_panic() {
                 Ok(panic) => std::panic::resume_unwind(panic),
                 // Only dropping the set aborts its tasks.
@@ -81,12 +81,12 @@ impl Overview {
         shards: impl IntoIterator<Item = ShardId>,
         time: Duration,
     ) -> Self {
-        let asked = each(shards, |shard| {
+        let replies = fan_out(shards, |shard| {
             let cluster = cluster.clone();
             async move { (shard, cluster.shard(shard, time).await) }
         })
         .await;
-        let shards: BTreeMap<_, _> = asked.into_iter().collect();
+        let shards: BTreeMap<_, _> = replies.into_iter().collect();
         let names = |shard| cluster.config().replicas(shard).iter().map(ToString::to_string);
         let configured = shards.keys().map(|shard| (*shard, names(*shard).collect())).collect();
         Self { shards, nodes: BTreeMap::new(), configured }
@@ -100,7 +100,7 @@ impl Overview {
     ) -> Self {
         let mut overview = Self::of_shards(cluster, shards, time).await;
         let nodes = overview.addresses(cluster);
-        let asked = each(nodes, |(name, grpc)| {
+        let replies = fan_out(nodes, |(name, grpc)| {
             let cluster = cluster.clone();
             async move {
                 let answer = cluster.node(&grpc).await.and_then(|reply| {
@@ -113,7 +113,7 @@ impl Overview {
                 (name, NodeView { grpc, answer })
             }
         });
-        overview.nodes = asked.await.into_iter().collect();
+        overview.nodes = replies.await.into_iter().collect();
         overview
     }
 
@@ -163,20 +163,20 @@ impl Overview {
 
     /// The shards that `node` hosts. For unreachable shards, the configuration decides.
     pub(crate) fn shards_of(&self, node: &str) -> Vec<ShardId> {
-        let on_it = |(shard, reply): &(&ShardId, &Result<v1::GetShardReply, CallError>)| {
+        let hosted = |(shard, reply): &(&ShardId, &Result<v1::GetShardReply, CallError>)| {
             let configured = || self.configured.get(shard).is_some_and(|names| has(names, node));
             match reply {
                 Ok(reply) => members(reply).any(|member| node_of(member) == node),
                 Err(_) => configured(),
             }
         };
-        self.shards.iter().filter(on_it).map(|(shard, _)| *shard).collect()
+        self.shards.iter().filter(hosted).map(|(shard, _)| *shard).collect()
     }
 
     /// The resync progress of the node's replica of `shard`.
     pub(crate) fn resync(&self, node: &str, shard: ShardId) -> Option<Resync> {
         let reply = self.nodes.get(node)?.answer.as_ref().ok()?;
-        let status = reply.shards.iter().find(|on_it| on_it.shard == shard.0)?.status.as_ref()?;
+        let status = reply.shards.iter().find(|hosted| hosted.shard == shard.0)?.status.as_ref()?;
         let v1::ResyncStatus { bytes_done, bytes_total, eta_ms } = *status.resync.as_ref()?;
         let seconds_left = (eta_ms != 0).then(|| eta_ms.div_ceil(1000));
         Some(Resync { bytes_done, bytes_total, seconds_left })
@@ -191,7 +191,7 @@ impl Overview {
         let at = reply.members.clone().unwrap_or_default();
         let members: Vec<_> =
             at.members.iter().map(|member| self.member(shard, at.leader, member)).collect();
-        let reason = self.complaint(shard, &members);
+        let reason = self.degraded_reason(shard, &members);
         Shard {
             shard: shard.0,
             health: if reason.is_some() { HealthStatus::Degraded } else { HealthStatus::Ok },
@@ -262,39 +262,39 @@ impl Overview {
     /// Whether all reachable shards of the node have cordoned it. For a node without replicas, all
     /// reachable shards count.
     pub(crate) fn is_cordoned(&self, node: &str) -> bool {
-        let of_it = self.shards_of(node);
-        let mut verdicts = self
+        let node_shards = self.shards_of(node);
+        let mut cordons = self
             .answering()
-            .filter(|(shard, _)| of_it.is_empty() || of_it.contains(shard))
+            .filter(|(shard, _)| node_shards.is_empty() || node_shards.contains(shard))
             .map(|(_, reply)| has(&reply.cordoned, node))
             .peekable();
-        verdicts.peek().is_some() && verdicts.all(|cordoned| cordoned)
+        cordons.peek().is_some() && cordons.all(|cordoned| cordoned)
     }
 
     /// The node as an API resource, if it exists.
     pub(crate) fn node(&self, name: &str) -> Option<Node> {
         let NodeView { grpc, answer } = self.nodes.get(name)?;
-        let said = answer.as_ref().ok();
+        let report = answer.as_ref().ok();
         Some(Node {
             node: name.to_owned(),
-            state: if said.is_some() { NodeState::Up } else { NodeState::Down },
+            state: if report.is_some() { NodeState::Up } else { NodeState::Down },
             reason: answer.as_ref().err().cloned(),
             cordoned: self.is_cordoned(name),
-            version: said.map(|reply| reply.version.clone()),
-            started: said.and_then(|reply| from_millis(reply.started_ms)),
-            disk: said.map(|reply| reply.disk_bytes),
-            disk_free: said.map(|reply| reply.disk_free_bytes),
-            writable: said.map(|reply| reply.writable_bytes),
+            version: report.map(|reply| reply.version.clone()),
+            started: report.and_then(|reply| from_millis(reply.started_ms)),
+            disk: report.map(|reply| reply.disk_bytes),
+            disk_free: report.map(|reply| reply.disk_free_bytes),
+            writable: report.map(|reply| reply.writable_bytes),
             grpc: grpc.clone(),
-            shards: self.replicas_on(name, said),
+            shards: self.replicas_on(name, report),
         })
     }
 
     /// The replicas on a node. A leader's view takes precedence over the node's own report.
-    fn replicas_on(&self, node: &str, said: Option<&v1::GetNodeReply>) -> Vec<NodeShard> {
+    fn replicas_on(&self, node: &str, report: Option<&v1::GetNodeReply>) -> Vec<NodeShard> {
         let mut replicas = BTreeMap::new();
-        for on_it in said.iter().flat_map(|reply| &reply.shards) {
-            let status = on_it.status.clone().unwrap_or_default();
+        for hosted in report.iter().flat_map(|reply| &reply.shards) {
+            let status = hosted.status.clone().unwrap_or_default();
             let role = match status.role() {
                 Role::Leader => MemberRole::Leader,
                 Role::Follower | Role::Candidate => MemberRole::Voter,
@@ -302,7 +302,7 @@ impl Overview {
                 Role::Forming | Role::Removed | Role::Unspecified => continue,
             };
             let replica = status.me.map_or(0, |me| me.id);
-            replicas.insert(on_it.shard, NodeShard { shard: on_it.shard, replica, role });
+            replicas.insert(hosted.shard, NodeShard { shard: hosted.shard, replica, role });
         }
         for (shard, reply) in self.answering() {
             replicas.remove(&shard.0);
@@ -321,8 +321,8 @@ pub(crate) fn members(reply: &v1::GetShardReply) -> impl Iterator<Item = &v1::Me
 }
 
 pub(crate) fn member(reply: &v1::GetShardReply, replica: u64) -> Option<&v1::Member> {
-    let is_it = |member: &&v1::Member| member.replica.as_ref().is_some_and(|r| r.id == replica);
-    members(reply).find(is_it)
+    let has_id = |member: &&v1::Member| member.replica.as_ref().is_some_and(|r| r.id == replica);
+    members(reply).find(has_id)
 }
 
 /// The name of the node that hosts `member`.

@@ -13,20 +13,20 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use crate::cluster::CallError;
-use crate::overview::each;
+use crate::overview::fan_out;
 
 /// Maximum cursor length: the longest volume name after escaping, plus a margin.
 const CURSOR_BYTES_MAX: usize = 40_000;
 
 /// Encodes a list position as an opaque cursor.
-pub(crate) fn cursor<P: Serialize>(place: &P) -> String {
+pub(crate) fn cursor<P: Serialize>(sort_key: &P) -> String {
     // Serialization cannot fail, because positions hold only numbers and strings.
-    let json = serde_json::to_vec(place).unwrap_or_default();
+    let json = serde_json::to_vec(sort_key).unwrap_or_default();
     URL_SAFE_NO_PAD.encode(json)
 }
 
 /// Decodes a cursor. Returns `None` if it does not hold a valid `P`.
-pub(crate) fn place<P: DeserializeOwned>(cursor: &str) -> Option<P> {
+pub(crate) fn parse_cursor<P: DeserializeOwned>(cursor: &str) -> Option<P> {
     if cursor.len() > CURSOR_BYTES_MAX {
         return None;
     }
@@ -45,7 +45,7 @@ pub(crate) struct Merged<T> {
 
 /// The items fetched from one shard that are not merged yet.
 #[derive(Debug)]
-struct Source<T, P> {
+struct ShardBuffer<T, P> {
     shard: ShardId,
     items: VecDeque<T>,
     /// Whether the shard has more items to fetch.
@@ -64,7 +64,7 @@ pub(crate) async fn merge<T, P, C>(
     shards: Vec<ShardId>,
     limit: usize,
     after: Option<P>,
-    place: impl Fn(&T) -> P,
+    sort_key: impl Fn(&T) -> P,
     fetch: impl Fn(ShardId, Option<P>, u32) -> C,
 ) -> Result<Merged<T>, CallError>
 where
@@ -75,15 +75,16 @@ where
     // Fetch somewhat more than an even share from each shard, and fetch again if that runs out.
     let share = (limit / shards.len().max(1)) * 2 + 16;
     let share = u32::try_from(share.min(limit)).unwrap_or(u32::MAX);
-    let source = |shard| Source { shard, items: VecDeque::new(), more: true, after: after.clone() };
-    let mut sources: Vec<Source<T, P>> = shards.into_iter().map(source).collect();
+    let source =
+        |shard| ShardBuffer { shard, items: VecDeque::new(), more: true, after: after.clone() };
+    let mut sources: Vec<ShardBuffer<T, P>> = shards.into_iter().map(source).collect();
     let mut missing = BTreeSet::new();
     let mut items = Vec::new();
     while items.len() < limit {
-        let dry = sources.iter().enumerate().filter(|(_, source)| source.is_dry());
-        let dry: Vec<_> =
-            dry.map(|(index, source)| (index, source.shard, source.after.clone())).collect();
-        let fetched = each(dry, |(index, shard, after)| {
+        let to_fetch = sources.iter().enumerate().filter(|(_, source)| source.needs_fetch());
+        let to_fetch: Vec<_> =
+            to_fetch.map(|(index, source)| (index, source.shard, source.after.clone())).collect();
+        let fetched = fan_out(to_fetch, |(index, shard, after)| {
             let answer = fetch(shard, after, share);
             async move { (index, answer.await) }
         });
@@ -93,7 +94,7 @@ where
                 Ok((found, more)) => {
                     // Treat an empty batch as the end, to avoid an endless loop.
                     source.more = more && !found.is_empty();
-                    source.after = found.last().map(&place).or_else(|| source.after.take());
+                    source.after = found.last().map(&sort_key).or_else(|| source.after.take());
                     source.items = found.into();
                 }
                 Err(CallError::Unavailable { shard, .. }) => {
@@ -103,28 +104,28 @@ where
                 Err(error) => return Err(error),
             }
         }
-        while items.len() < limit && !sources.iter().any(Source::is_dry) {
+        while items.len() < limit && !sources.iter().any(ShardBuffer::needs_fetch) {
             let heads = sources.iter().enumerate();
             let heads =
-                heads.filter_map(|(index, source)| Some((place(source.items.front()?), index)));
+                heads.filter_map(|(index, source)| Some((sort_key(source.items.front()?), index)));
             let Some((_, first)) = heads.min() else { break };
             items.extend(sources[first].items.pop_front());
         }
-        if sources.iter().all(Source::is_spent) {
+        if sources.iter().all(ShardBuffer::is_exhausted) {
             break;
         }
     }
-    let more = !sources.iter().all(Source::is_spent);
+    let more = !sources.iter().all(ShardBuffer::is_exhausted);
     Ok(Merged { items, more, missing: missing.into_iter().collect() })
 }
 
-impl<T, P> Source<T, P> {
+impl<T, P> ShardBuffer<T, P> {
     /// Whether the shard's next item must be fetched before merging can continue.
-    fn is_dry(&self) -> bool {
+    fn needs_fetch(&self) -> bool {
         self.items.is_empty() && self.more
     }
 
-    fn is_spent(&self) -> bool {
+    fn is_exhausted(&self) -> bool {
         self.items.is_empty() && !self.more
     }
 }
@@ -193,9 +194,9 @@ mod tests {
     fn cursors_are_opaque_and_checked() {
         let text = cursor(&("é/", 7));
         assert!(text.bytes().all(|b| b.is_ascii_alphanumeric() || b"-_".contains(&b)), "{text}");
-        assert_eq!(place::<(String, u64)>(&text), Some(("é/".to_owned(), 7)));
+        assert_eq!(parse_cursor::<(String, u64)>(&text), Some(("é/".to_owned(), 7)));
         for bad in ["", "!", "e30", &text[1..], &"A".repeat(CURSOR_BYTES_MAX + 1)] {
-            assert_eq!(place::<(String, u64)>(bad), None, "{bad}");
+            assert_eq!(parse_cursor::<(String, u64)>(bad), None, "{bad}");
         }
     }
 }

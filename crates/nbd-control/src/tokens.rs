@@ -24,7 +24,7 @@ pub(crate) enum Role {
 
 /// The owner of a token.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Identity {
+pub(crate) struct TokenOwner {
     pub(crate) name: String,
     pub(crate) role: Role,
 }
@@ -39,24 +39,24 @@ pub(crate) struct Tokens {
 struct Inner {
     path: PathBuf,
     /// The lock is never held across I/O.
-    current: RwLock<Current>,
+    current: RwLock<LoadedTokens>,
 }
 
 #[derive(Debug)]
-struct Current {
+struct LoadedTokens {
     entries: Arc<[Entry]>,
     /// The version of the file that was last read.
-    stamp: Option<Stamp>,
+    version: Option<FileVersion>,
 }
 
 struct Entry {
-    identity: Identity,
+    identity: TokenOwner,
     token: String,
 }
 
 /// File metadata that reveals whether the content has changed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct Stamp {
+struct FileVersion {
     modified: SystemTime,
     length: u64,
     inode: u64,
@@ -95,19 +95,19 @@ impl Tokens {
     /// # Errors
     /// See [`TokenFileError`].
     pub(crate) fn load(path: &Path) -> Result<Self, TokenFileError> {
-        let before = stamp(path);
+        let before = version(path);
         let entries = read(path)?.into();
         // If the file changed during the read, the content may be partial. `None` forces a reload.
-        let stamp = before.filter(|before| stamp(path) == Some(*before));
-        let current = RwLock::new(Current { entries, stamp });
+        let version = before.filter(|before| version(path) == Some(*before));
+        let current = RwLock::new(LoadedTokens { entries, version });
         let tokens = Self { inner: Arc::new(Inner { path: path.to_owned(), current }) };
-        tokens.warn_of_others(path);
+        tokens.warn_if_exposed_or_empty(path);
         Ok(tokens)
     }
 
     /// Finds the owner of `token`. To prevent timing attacks, the time does not depend on whether
     /// or where a token of this length matches.
-    pub(crate) fn find(&self, token: &str) -> Option<Identity> {
+    pub(crate) fn find(&self, token: &str) -> Option<TokenOwner> {
         let entries = Arc::clone(&self.inner.current.read().entries);
         let mut found = None;
         for entry in &*entries {
@@ -137,24 +137,24 @@ impl Tokens {
 
     fn refresh(&self) {
         let path = &self.inner.path;
-        let stamp = stamp(path);
-        if stamp == self.inner.current.read().stamp {
+        let version = version(path);
+        if version == self.inner.current.read().version {
             return;
         }
         let entries = read(path);
-        self.take_over(stamp, entries);
+        self.install(version, entries);
     }
 
-    /// Installs `entries` if the file still matches `stamp`, which was taken before the read.
+    /// Installs `entries` if the file still matches `version`, which was taken before the read.
     /// Otherwise the read may have mixed two versions, and the next poll tries again.
-    fn take_over(&self, stamp: Option<Stamp>, entries: Result<Vec<Entry>, TokenFileError>) {
+    fn install(&self, version: Option<FileVersion>, entries: Result<Vec<Entry>, TokenFileError>) {
         let path = &self.inner.path;
-        if self::stamp(path) != stamp {
+        if self::version(path) != version {
             return;
         }
         let mut current = self.inner.current.write();
         // Record the version after a failure too, so that each bad version is logged only once.
-        current.stamp = stamp;
+        current.version = version;
         match entries {
             Ok(entries) => {
                 info!(path = %path.display(), tokens = entries.len(), "token file read again");
@@ -167,7 +167,7 @@ impl Tokens {
         }
     }
 
-    fn warn_of_others(&self, path: &Path) {
+    fn warn_if_exposed_or_empty(&self, path: &Path) {
         use std::os::unix::fs::PermissionsExt as _;
         let others = fs::metadata(path).is_ok_and(|data| data.permissions().mode() & 0o077 != 0);
         if others {
@@ -180,10 +180,10 @@ impl Tokens {
 }
 
 /// Returns `None` if the file is missing or inaccessible.
-fn stamp(path: &Path) -> Option<Stamp> {
+fn version(path: &Path) -> Option<FileVersion> {
     use std::os::unix::fs::MetadataExt as _;
     let data = fs::metadata(path).ok()?;
-    Some(Stamp { modified: data.modified().ok()?, length: data.len(), inode: data.ino() })
+    Some(FileVersion { modified: data.modified().ok()?, length: data.len(), inode: data.ino() })
 }
 
 fn read(path: &Path) -> Result<Vec<Entry>, TokenFileError> {
@@ -227,7 +227,7 @@ fn entry(line: &str) -> Result<Entry, &'static str> {
     if !token.bytes().all(|byte| byte.is_ascii_graphic()) {
         return Err("its token has other characters than visible ASCII");
     }
-    let identity = Identity { name: name.to_owned(), role };
+    let identity = TokenOwner { name: name.to_owned(), role };
     Ok(Entry { identity, token: token.to_owned() })
 }
 
@@ -248,7 +248,7 @@ mod tests {
     fn tokens_have_a_name_and_a_role() {
         let (_directory, path) = file(FILE);
         let tokens = Tokens::load(&path).unwrap();
-        let ops = Identity { name: "ops".to_owned(), role: Role::Admin };
+        let ops = TokenOwner { name: "ops".to_owned(), role: Role::Admin };
         assert_eq!(tokens.find("s3:cret"), Some(ops));
         assert_eq!(tokens.find("abc").unwrap().role, Role::Reader);
         for wrong in ["", "ab", "abcd", "s3:cre7", "monitor"] {
@@ -291,14 +291,14 @@ mod tests {
     }
 
     #[test]
-    fn what_was_read_while_the_file_changed_is_left_alone() {
+    fn a_read_during_a_change_is_discarded() {
         let (_directory, path) = file(FILE);
         let tokens = Tokens::load(&path).unwrap();
         fs::write(&path, "admin:ops:half").unwrap();
-        let before = stamp(&path);
+        let before = version(&path);
         let half = read(&path);
         fs::write(&path, "admin:ops:half-and-half\n").unwrap();
-        tokens.take_over(before, half);
+        tokens.install(before, half);
         assert!(tokens.find("half").is_none() && tokens.find("abc").is_some());
         tokens.refresh();
         assert!(tokens.find("half-and-half").is_some());

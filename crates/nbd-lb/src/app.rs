@@ -32,8 +32,8 @@ use tracing::{info, warn};
 use crate::config::{Config, Mode};
 use crate::metrics::ShardMetrics;
 use crate::serving::{Serving, Sockets};
-use crate::sockets::{self, Found};
-use crate::takeover::{Identity, Standing, TakeoverError, adopt};
+use crate::sockets::{self, AcquiredSockets};
+use crate::takeover::{ClusterIdentity, ServingState, TakeoverError, adopt};
 
 /// A running load balancer.
 #[derive(Debug)]
@@ -52,7 +52,7 @@ pub struct LoadBalancer {
     /// Cancelled when a drain begins. The process then accepts no more connections.
     draining: CancellationToken,
     /// Whether this process or a successor accepts connections.
-    standing: Arc<watch::Sender<Standing>>,
+    state: Arc<watch::Sender<ServingState>>,
     /// Stops the finder when dropped, after all its users have ended.
     finder_stop: DropGuard,
 }
@@ -89,7 +89,7 @@ impl LoadBalancer {
     /// See [`StartError`]. Nothing is left running.
     pub async fn start(config: Config, metrics: PrometheusHandle) -> Result<Self, StartError> {
         crate::metrics::describe();
-        let identity = Identity::of(&config.cluster);
+        let identity = ClusterIdentity::of(&config.cluster);
         let found = sockets::find(&config, &identity).await?;
         let shutdown = Shutdown::new();
         let undo = shutdown.token().drop_guard();
@@ -97,8 +97,8 @@ impl LoadBalancer {
         let finder = Finder::start(&config.cluster, ShardMetrics::observer, &finder_stop);
         let finder_stop = finder_stop.drop_guard();
         let readiness = readiness(&finder, &shutdown);
-        let Found { nbd, http, takeover, before } =
-            found.settle(&config, &identity, leaders_reached(&finder)).await?;
+        let AcquiredSockets { nbd, http, takeover, predecessor } =
+            found.acquire(&config, &identity, leaders_reached(&finder)).await?;
 
         let draining = shutdown.token().child_token();
         let service =
@@ -107,14 +107,14 @@ impl LoadBalancer {
         let front = Arc::new(front(&config, &finder, &shutdown).traced(tracer.clone()));
         let connections = Connections::new(config.connections_max);
         let adopter = Adopter::new(Arc::clone(&front), connections.clone());
-        let standing = Arc::new(watch::Sender::new(Standing::Serving));
+        let state = Arc::new(watch::Sender::new(ServingState::Serving));
         let adopting = CancellationToken::new();
         let adopted = adopting.clone().drop_guard();
-        if let Some(before) = before {
+        if let Some(predecessor) = predecessor {
             let (adopter, stop) = (adopter.clone(), shutdown.started());
-            let standing = standing.subscribe();
+            let state = state.subscribe();
             shutdown.spawn(async move {
-                adopt(before, adopter, stop, standing).await;
+                adopt(predecessor, adopter, stop, state).await;
                 drop(adopted);
             });
         }
@@ -132,7 +132,7 @@ impl LoadBalancer {
             path: config.takeover,
             addresses: [nbd.address, http.address],
             readiness: readiness.clone(),
-            standing: Arc::clone(&standing),
+            state: Arc::clone(&state),
             draining: draining.clone(),
             shutdown: shutdown.clone(),
         };
@@ -153,7 +153,7 @@ impl LoadBalancer {
             tracer,
             shutdown_deadline: config.shutdown_deadline,
             draining,
-            standing,
+            state,
             finder_stop,
         })
     }
@@ -189,12 +189,12 @@ impl LoadBalancer {
     /// Waits until a successor has taken over, and then until all clients are gone or the drain
     /// deadline passes. The wait restarts if the successor is lost and this process serves again.
     pub async fn replaced(&self) {
-        let mut standing = self.standing.subscribe();
+        let mut state = self.state.subscribe();
         // Neither wait can fail, because `self` owns the sender.
-        while standing.wait_for(|now| *now != Standing::Serving).await.is_ok() {
+        while state.wait_for(|now| *now != ServingState::Serving).await.is_ok() {
             tokio::select! {
                 () = self.emptied() => return,
-                _ = standing.wait_for(|now| *now == Standing::Serving) => {}
+                _ = state.wait_for(|now| *now == ServingState::Serving) => {}
             }
         }
     }
@@ -281,24 +281,24 @@ async fn leaders_reached(finder: &Finder) {
 
 /// How long readiness waits for a shard's leader. One failed shard must not block the clients of
 /// all other shards. 10 s is enough for an election on a loaded machine.
-const REACH_MAX: Duration = Duration::from_secs(10);
+const LEADER_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Ready once the leader of every shard has been reached, or [`REACH_MAX`] has passed.
+/// Ready once the leader of every shard has been reached, or [`LEADER_TIMEOUT`] has passed.
 fn readiness(finder: &Finder, shutdown: &Shutdown) -> Readiness {
     let (readiness, [latch]) = Readiness::new(["the leader of every shard to be reached"]);
     for mut status in finder.statuses() {
         let (latch, stop) = (latch.clone(), shutdown.started());
         shutdown.spawn(async move {
             let shard = status.borrow().shard;
-            let looked = tokio::select! {
+            let is_ready = tokio::select! {
                 status = status.wait_for(|status| status.reached) => status.is_ok(),
-                () = tokio::time::sleep(REACH_MAX) => {
-                    warn!(%shard, within = ?REACH_MAX, "no leader found: ready without this shard");
+                () = tokio::time::sleep(LEADER_TIMEOUT) => {
+                    warn!(%shard, within = ?LEADER_TIMEOUT, "no leader found: ready without this shard");
                     true
                 }
                 () = stop => false,
             };
-            if looked {
+            if is_ready {
                 latch.release();
             }
         });
@@ -325,9 +325,9 @@ mod tests {
         let (stop, shutdown) = (CancellationToken::new(), Shutdown::new());
         let finder = Finder::start(&cluster, |_| Box::new(|_, _| ()), &stop);
         let readiness = readiness(&finder, &shutdown);
-        tokio::time::sleep(REACH_MAX / 2).await;
+        tokio::time::sleep(LEADER_TIMEOUT / 2).await;
         assert!(!readiness.is_ready());
-        tokio::time::sleep(REACH_MAX).await;
+        tokio::time::sleep(LEADER_TIMEOUT).await;
         assert!(readiness.is_ready());
         stop.cancel();
     }

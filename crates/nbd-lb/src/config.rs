@@ -267,7 +267,7 @@ mod tests {
     }
 
     #[test]
-    fn what_would_be_used_is_printed() {
+    fn effective_settings_are_printed() {
         let config = config(&["--name=lb-1", "--nbd=127.0.0.1:7", "--http=[::1]:8"]).unwrap();
         let text = config.to_string();
         for line in [
@@ -283,7 +283,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_used_is_refused_by_name() {
+    fn errors_name_the_invalid_flag() {
         let error = |flags: &[&str]| config(flags).unwrap_err().to_string();
         let same = error(&["--nbd=127.0.0.1:7", "--http=127.0.0.1:7"]);
         assert_eq!(same, "--nbd and --http are both 127.0.0.1:7: give them different addresses");

@@ -38,15 +38,15 @@ async fn serve(config: Config, metrics: PrometheusHandle) -> Result<(), Failure>
         started = LoadBalancer::start(config, metrics) => started?,
         _ = signals.next() => return Ok(()),
     };
-    let mut told = false;
+    let mut signalled = false;
     tokio::select! {
         signal = signals.next() => {
-            told = true;
+            signalled = true;
             tracing::info!(?signal, "stopping");
         }
         () = balancer.replaced() => {}
     }
-    let drains = told;
+    let drains = signalled;
     let end = async {
         if drains {
             balancer.drain().await;
@@ -58,11 +58,11 @@ async fn serve(config: Config, metrics: PrometheusHandle) -> Result<(), Failure>
         tokio::select! {
             () = &mut end => return Ok(()),
             signal = signals.next() => {
-                if told {
+                if signalled {
                     tracing::warn!(?signal, "ending at once");
                     return Ok(());
                 }
-                told = true;
+                signalled = true;
             }
         }
     }

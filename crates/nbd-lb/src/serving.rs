@@ -30,15 +30,15 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
-use crate::takeover::{self, Handed, Identity, Predecessor, Standing, Successor};
+use crate::takeover::{self, ClusterIdentity, HandOffEnd, Predecessor, ServingState, Successor};
 
 /// Initial delay between searches for a serving process, doubled after each attempt. It is short
 /// compared with the time that a supervisor needs to start a process.
-const LOOK_AGAIN: Duration = Duration::from_millis(100);
+const SEARCH_BACKOFF_MIN: Duration = Duration::from_millis(100);
 
 /// Maximum delay between searches. The serving process may refuse the clients for its whole
 /// lifetime.
-const LOOK_AGAIN_MAX: Duration = Duration::from_secs(2);
+const SEARCH_BACKOFF_MAX: Duration = Duration::from_secs(2);
 
 /// The listening sockets.
 #[derive(Debug)]
@@ -55,12 +55,12 @@ pub(crate) struct Serving {
     pub(crate) connections: Connections,
     pub(crate) adopter: Adopter,
     pub(crate) router: Router,
-    pub(crate) identity: Identity,
+    pub(crate) identity: ClusterIdentity,
     /// The path of the takeover socket.
     pub(crate) path: Option<PathBuf>,
     pub(crate) addresses: [SocketAddr; 2],
     pub(crate) readiness: Readiness,
-    pub(crate) standing: Arc<watch::Sender<Standing>>,
+    pub(crate) state: Arc<watch::Sender<ServingState>>,
     /// Cancelled when a drain begins. The process then accepts no more connections.
     pub(crate) draining: CancellationToken,
     pub(crate) shutdown: Shutdown,
@@ -71,12 +71,12 @@ impl Serving {
     pub(crate) async fn run(self, mut sockets: Sockets) {
         while let Some(successor) = self.serve(sockets).await {
             info!("another load balancer has taken over");
-            self.standing.send_replace(Standing::Replaced);
-            let Some(back) = self.leave(successor).await else { return };
+            self.state.send_replace(ServingState::Replaced);
+            let Some(back) = self.hand_off_clients(successor).await else { return };
             sockets = back;
             let is_ending = self.draining.is_cancelled();
-            let standing = if is_ending { Standing::Ending } else { Standing::Serving };
-            self.standing.send_replace(standing);
+            let state = if is_ending { ServingState::Ending } else { ServingState::Serving };
+            self.state.send_replace(state);
         }
     }
 
@@ -86,10 +86,10 @@ impl Serving {
         let Sockets { nbd, http, takeover } = sockets;
         let predecessor = takeover.map(|takeover| {
             let (identity, adopter) = (self.identity.clone(), self.adopter.clone());
-            let (standing, draining) = (self.standing.subscribe(), self.draining.clone());
+            let (state, draining) = (self.state.subscribe(), self.draining.clone());
             let shutdown = self.shutdown.clone();
             let sockets = (takeover, &nbd, &http);
-            Predecessor::new(sockets, identity, adopter, standing, draining, shutdown)
+            Predecessor::new(sockets, identity, adopter, state, draining, shutdown)
         });
         // Serve despite an error, because the previous process may already have stopped accepting.
         let predecessor = predecessor.transpose().unwrap_or_else(|error| {
@@ -119,22 +119,22 @@ impl Serving {
 
     /// Hands off clients to the serving process. Returns newly bound sockets if no other process
     /// serves any more, or `None` on shutdown.
-    async fn leave(&self, mut successor: Successor) -> Option<Sockets> {
+    async fn hand_off_clients(&self, mut successor: Successor) -> Option<Sockets> {
         let handover = self.front.handover();
         loop {
             match successor.hand_over(&handover, &self.shutdown).await {
-                Handed::Stopped => return None,
-                Handed::Lost => {}
+                HandOffEnd::Stopped => return None,
+                HandOffEnd::Lost => {}
                 // The stop request applies to this process too. A later successor can still find
                 // it.
-                Handed::ToldToStop => {
+                HandOffEnd::SuccessorStopping => {
                     self.readiness.drain();
                     self.draining.cancel();
                 }
             }
             match self.search().await? {
-                Found::Another(found) => successor = found,
-                Found::Nobody(sockets) => {
+                SearchResult::Successor(found) => successor = found,
+                SearchResult::Rebound(sockets) => {
                     info!("no other load balancer serves: this one does again");
                     return Some(sockets);
                 }
@@ -143,17 +143,17 @@ impl Serving {
     }
 
     /// Retries until a successor is found or the ports are bound again. Returns `None` on shutdown.
-    async fn search(&self) -> Option<Found> {
-        let mut wait = LOOK_AGAIN;
+    async fn search(&self) -> Option<SearchResult> {
+        let mut wait = SEARCH_BACKOFF_MIN;
         loop {
             let found = tokio::select! {
                 () = self.shutdown.started() => return None,
-                found = self.look() => found,
+                found = self.offer_or_rebind() => found,
             };
             match found {
                 Ok(found) => return Some(found),
                 // Warn only once, and not early: another process may be about to listen.
-                Err(reason) if wait < LOOK_AGAIN_MAX && 2 * wait >= LOOK_AGAIN_MAX => {
+                Err(reason) if wait < SEARCH_BACKOFF_MAX && 2 * wait >= SEARCH_BACKOFF_MAX => {
                     let clients = self.connections.count();
                     warn!(clients, %reason, "no other load balancer takes the clients: they stay");
                 }
@@ -161,31 +161,31 @@ impl Serving {
             }
             tokio::select! {
                 () = self.shutdown.started() => return None,
-                () = tokio::time::sleep(wait) => wait = (2 * wait).min(LOOK_AGAIN_MAX),
+                () = tokio::time::sleep(wait) => wait = (2 * wait).min(SEARCH_BACKOFF_MAX),
             }
         }
     }
 
     /// Offers the clients to the serving process. If there is none, binds the ports again.
-    async fn look(&self) -> anyhow::Result<Found> {
+    async fn offer_or_rebind(&self) -> anyhow::Result<SearchResult> {
         let Some(path) = &self.path else { std::future::pending().await };
         if let Some(successor) = takeover::offer_clients(path, &self.identity).await? {
-            return Ok(Found::Another(successor));
+            return Ok(SearchResult::Successor(successor));
         }
         let [nbd, http] = self.addresses;
         // Bind in the same order as a new process, so that one process gets both ports.
         let http = listen("HTTP", http).await?;
         let nbd = listen("NBD", nbd).await?;
         let takeover = Some(takeover::listen(path)?);
-        Ok(Found::Nobody(Sockets { nbd, http, takeover }))
+        Ok(SearchResult::Rebound(Sockets { nbd, http, takeover }))
     }
 }
 
 /// The result of searching for a serving process after the successor was lost.
-enum Found {
-    Another(Successor),
+enum SearchResult {
+    Successor(Successor),
     /// No other process serves, so this process has bound the sockets again.
-    Nobody(Sockets),
+    Rebound(Sockets),
 }
 
 async fn listen(what: &str, address: SocketAddr) -> io::Result<TcpListener> {

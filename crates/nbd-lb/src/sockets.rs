@@ -11,14 +11,14 @@ use tokio::net::{TcpListener, UnixListener};
 use crate::app::StartError;
 use crate::config::Config;
 use crate::takeover::channel::Channel;
-use crate::takeover::{self, Identity, Running, Succession, TakeoverError};
+use crate::takeover::{self, ClusterIdentity, RunningBalancer, TakeoverError, TakeoverResult};
 
 /// How long to retry if the ports are in use but nothing listens on the takeover socket. A process
 /// that lost its successor binds the ports first, and the takeover socket shortly after.
-const SETTLE_MAX: Duration = Duration::from_secs(2);
+const BIND_RETRY_MAX: Duration = Duration::from_secs(2);
 
 /// Delay between attempts to bind the ports.
-const LOOK_AGAIN: Duration = Duration::from_millis(50);
+const BIND_RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// A socket that listens.
 #[derive(Debug)]
@@ -29,86 +29,92 @@ pub(crate) struct Bound {
 
 /// Where this process gets its listening sockets from.
 #[derive(Debug)]
-pub(crate) enum Origin {
+pub(crate) enum SocketSource {
     /// This process bound the sockets.
     Own { nbd: Bound, http: Bound },
     /// Another process owns the sockets and serves until it is replaced.
-    Another(Running),
+    Inherited(RunningBalancer),
 }
 
 /// Listening sockets from which only this process accepts connections.
 #[derive(Debug)]
-pub(crate) struct Found {
+pub(crate) struct AcquiredSockets {
     pub(crate) nbd: Bound,
     pub(crate) http: Bound,
     /// The socket that successors connect to. `None` if takeovers are disabled.
     pub(crate) takeover: Option<UnixListener>,
     /// The channel on which the predecessor hands off its clients.
-    pub(crate) before: Option<Channel>,
+    pub(crate) predecessor: Option<Channel>,
 }
 
 /// Connects to the running load balancer, or binds the sockets if there is none.
-pub(crate) async fn find(config: &Config, identity: &Identity) -> Result<Origin, StartError> {
+pub(crate) async fn find(
+    config: &Config,
+    identity: &ClusterIdentity,
+) -> Result<SocketSource, StartError> {
     let began = Instant::now();
     loop {
         if let Some(path) = &config.takeover
             && let Some(running) = takeover::find(path, identity).await?
         {
-            same_port("NBD", running.nbd(), &config.nbd)?;
-            same_port("HTTP", running.http(), &config.http)?;
-            return Ok(Origin::Another(running));
+            check_port("NBD", running.nbd(), &config.nbd)?;
+            check_port("HTTP", running.http(), &config.http)?;
+            return Ok(SocketSource::Inherited(running));
         }
         match bind(config).await {
             Err(StartError::Listen { source, .. })
                 if config.takeover.is_some()
                     && source.kind() == io::ErrorKind::AddrInUse
-                    && began.elapsed() < SETTLE_MAX =>
+                    && began.elapsed() < BIND_RETRY_MAX =>
             {
-                tokio::time::sleep(LOOK_AGAIN).await;
+                tokio::time::sleep(BIND_RETRY_DELAY).await;
             }
             bound => return bound,
         }
     }
 }
 
-async fn bind(config: &Config) -> Result<Origin, StartError> {
+async fn bind(config: &Config) -> Result<SocketSource, StartError> {
     let http = listen("HTTP", &config.http).await?;
     let nbd = listen("NBD", &config.nbd).await?;
-    Ok(Origin::Own { nbd, http })
+    Ok(SocketSource::Own { nbd, http })
 }
 
-impl Origin {
+impl SocketSource {
     /// Takes exclusive ownership of the sockets. If another process owns them, waits for `ready`
     /// and then replaces that process.
-    pub(crate) async fn settle(
+    pub(crate) async fn acquire(
         self,
         config: &Config,
-        identity: &Identity,
+        identity: &ClusterIdentity,
         ready: impl Future<Output = ()>,
-    ) -> Result<Found, StartError> {
+    ) -> Result<AcquiredSockets, StartError> {
         let running = match self {
             Self::Own { nbd, http } => {
                 let takeover = config.takeover.as_deref().map(takeover::listen).transpose()?;
-                return Ok(Found { nbd, http, takeover, before: None });
+                return Ok(AcquiredSockets { nbd, http, takeover, predecessor: None });
             }
-            Self::Another(running) => running,
+            Self::Inherited(running) => running,
         };
         let (nbd, http, succession) = running.replace(ready).await?;
         let (nbd, http) = (Bound::of(nbd)?, Bound::of(http)?);
-        let (takeover, before) = match succession {
-            Succession::Orderly { channel, takeover } => (Some(takeover), Some(channel)),
-            Succession::Orphaned => (anew(config, identity).await?, None),
+        let (takeover, predecessor) = match succession {
+            TakeoverResult::Orderly { channel, takeover } => (Some(takeover), Some(channel)),
+            TakeoverResult::Orphaned => (rebind_takeover(config, identity).await?, None),
         };
-        Ok(Found { nbd, http, takeover, before })
+        Ok(AcquiredSockets { nbd, http, takeover, predecessor })
     }
 }
 
 /// Binds the takeover socket after the predecessor disconnected. Fails if a process still listens
 /// there.
-async fn anew(config: &Config, identity: &Identity) -> Result<Option<UnixListener>, TakeoverError> {
+async fn rebind_takeover(
+    config: &Config,
+    identity: &ClusterIdentity,
+) -> Result<Option<UnixListener>, TakeoverError> {
     let Some(path) = &config.takeover else { return Ok(None) };
     match takeover::find(path, identity).await? {
-        Some(_) => Err(TakeoverError::GivenUp),
+        Some(_) => Err(TakeoverError::Aborted),
         None => takeover::listen(path).map(Some),
     }
 }
@@ -122,7 +128,7 @@ impl Bound {
 
 /// Checks that the running process listens on the configured port. Hosts are not compared, because
 /// one host can have many names.
-fn same_port(
+fn check_port(
     what: &'static str,
     running: &TcpListener,
     configured: &HostPort,

@@ -65,22 +65,23 @@ use nbd_service::ClusterConfig;
 use tokio::net::UnixListener;
 
 use self::channel::ChannelError;
-pub(crate) use self::hand_off::{Handed, Successor, adopt};
+pub(crate) use self::hand_off::{HandOffEnd, Successor, adopt};
 pub(crate) use self::predecessor::Predecessor;
 pub(crate) use self::recovery::offer_clients;
-pub(crate) use self::successor::{Running, Succession, find};
+pub(crate) use self::successor::{RunningBalancer, TakeoverResult, find};
 
 /// Timeout for replies that the other process can send immediately.
-const ANSWER_MAX: Duration = Duration::from_secs(5);
+const REPLY_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How long a new process waits to reach every shard's leader. A leaderless shard must not block an
 /// upgrade, because its clients wait in either process.
-const READY_MAX: Duration = Duration::from_secs(10);
+const READY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How long the running process waits for `Take`.
-const TAKE_MAX: Duration = Duration::from_secs(60);
+const TAKE_TIMEOUT: Duration = Duration::from_secs(60);
 
-const _: () = assert!(TAKE_MAX.as_secs() > READY_MAX.as_secs() + 2 * ANSWER_MAX.as_secs());
+const _: () =
+    assert!(TAKE_TIMEOUT.as_secs() > READY_TIMEOUT.as_secs() + 2 * REPLY_TIMEOUT.as_secs());
 
 /// Why one process cannot take over from another.
 #[derive(Debug, thiserror::Error)]
@@ -95,15 +96,15 @@ pub enum TakeoverError {
     NotASocket(PathBuf),
     #[error("cannot talk to the running load balancer")]
     Channel(#[from] ChannelError),
-    #[error("the running load balancer did not answer within {ANSWER_MAX:?}")]
-    Silent,
+    #[error("the running load balancer did not answer within {REPLY_TIMEOUT:?}")]
+    Timeout,
     #[error("the running load balancer refuses: {0}")]
     Refused(String),
     #[error("the running load balancer broke the protocol")]
-    OutOfTurn,
+    UnexpectedMessage,
     /// The running process closed the channel before `Yours`, but still serves.
     #[error("the running load balancer waits for this one no longer, and serves on")]
-    GivenUp,
+    Aborted,
     #[error("the running load balancer serves {what} on port {running}, not on {configured}")]
     OtherPort {
         /// The protocol: NBD or HTTP.
@@ -117,7 +118,7 @@ pub enum TakeoverError {
 
 /// Which process accepts new clients.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Standing {
+pub(crate) enum ServingState {
     /// This process accepts clients.
     Serving,
     /// A successor accepts clients.
@@ -128,9 +129,9 @@ pub(crate) enum Standing {
 
 /// The encoded shard count and cluster name, which must be equal in both processes.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Identity(Vec<u8>);
+pub(crate) struct ClusterIdentity(Vec<u8>);
 
-impl Identity {
+impl ClusterIdentity {
     pub(crate) fn of(cluster: &ClusterConfig) -> Self {
         let mut bytes = cluster.shard_count().get().to_le_bytes().to_vec();
         bytes.extend_from_slice(cluster.name().as_str().as_bytes());

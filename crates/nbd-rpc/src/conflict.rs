@@ -27,7 +27,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_conflict_is_known_as_one() {
+    fn conflict_details_round_trip() {
         let kind = Conflict::Attached.into();
         let detail = ConflictDetail { conflict: kind, volume: None, sessions: 3 };
         let status = conflict(&detail, "attached by 3 clients");

@@ -31,7 +31,7 @@ pub struct InvalidAddress {
 #[derive(Debug, Clone)]
 pub struct Endpoint {
     settings: tonic::transport::Endpoint,
-    dial: Dial,
+    dialer: Dialer,
 }
 
 impl Endpoint {
@@ -44,7 +44,7 @@ impl Endpoint {
     /// Uses `connector` to resolve the address and open TCP connections.
     #[must_use]
     pub fn through(self, connector: Connector) -> Self {
-        Self { dial: Dial { connector, ..self.dial }, ..self }
+        Self { dialer: Dialer { connector, ..self.dialer }, ..self }
     }
 
     /// Connects immediately.
@@ -52,25 +52,25 @@ impl Endpoint {
     /// # Errors
     /// Fails if no connection is established within [`CONNECT_TIMEOUT`].
     pub async fn connect(&self) -> Result<Channel, tonic::transport::Error> {
-        self.settings.connect_with_connector(self.dial.clone()).await
+        self.settings.connect_with_connector(self.dialer.clone()).await
     }
 
     /// Returns a channel that connects on first use and reconnects after a failure.
     #[must_use]
     pub fn connect_lazy(&self) -> Channel {
-        self.settings.connect_with_connector_lazy(self.dial.clone())
+        self.settings.connect_with_connector_lazy(self.dialer.clone())
     }
 }
 
 /// Opens the TCP connections of a channel.
 #[derive(Debug, Clone)]
-struct Dial {
+struct Dialer {
     /// `host:port`.
     address: String,
     connector: Connector,
 }
 
-impl Service<Uri> for Dial {
+impl Service<Uri> for Dialer {
     type Response = TokioIo<OwnedConnection>;
     type Error = io::Error;
     type Future = Pin<Box<dyn Future<Output = io::Result<Self::Response>> + Send>>;
@@ -104,8 +104,8 @@ pub fn channel(address: &str) -> Result<Endpoint, InvalidAddress> {
         .http2_keep_alive_interval(KEEPALIVE_INTERVAL)
         .keep_alive_timeout(KEEPALIVE_TIMEOUT)
         .keep_alive_while_idle(true);
-    let dial = Dial { address: address.to_owned(), connector: Connector::default() };
-    Ok(Endpoint { settings, dial })
+    let dialer = Dialer { address: address.to_owned(), connector: Connector::default() };
+    Ok(Endpoint { settings, dialer })
 }
 
 /// Wraps `message` in a request with a timeout.

@@ -123,10 +123,10 @@ const WRAPPERS: [&str; 5] = [
 ];
 
 /// Removes ` (os error N)` from an error message.
-fn without_number(text: &str) -> String {
+fn strip_os_error_code(text: &str) -> String {
     match text.split_once(" (os error ") {
         Some((text, rest)) => {
-            text.to_owned() + rest.split_once(')').map_or("", |(_, behind)| behind)
+            text.to_owned() + rest.split_once(')').map_or("", |(_, suffix)| suffix)
         }
         None => text.to_owned(),
     }
@@ -139,20 +139,20 @@ pub fn reason(error: &(dyn Error + 'static)) -> String {
         Some(status) => status.message().to_owned(),
         None => error.to_string(),
     };
-    let mut said: Vec<String> = Vec::new();
+    let mut messages: Vec<String> = Vec::new();
     let (mut next, mut cause) = (Some(text), error.source());
     while let Some(text) = next {
-        let text = without_number(&text);
-        if said.last().is_some_and(|last| WRAPPERS.contains(&last.as_str())) {
-            said.pop();
+        let text = strip_os_error_code(&text);
+        if messages.last().is_some_and(|last| WRAPPERS.contains(&last.as_str())) {
+            messages.pop();
         }
-        if !said.iter().any(|before| before.ends_with(&text)) {
-            said.push(text);
+        if !messages.iter().any(|before| before.ends_with(&text)) {
+            messages.push(text);
         }
         next = cause.map(ToString::to_string);
         cause = cause.and_then(Error::source);
     }
-    said.join(": ")
+    messages.join(": ")
 }
 
 #[cfg(test)]
@@ -160,7 +160,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_refusal_names_both_sides_and_is_known_as_one() {
+    fn a_refusal_names_both_sides_and_is_recognized() {
         let expected = "here".parse::<NodeName>().unwrap();
         let refusal = Refusal::Node { found: "there".to_owned(), expected };
         let status = Status::from(refusal);

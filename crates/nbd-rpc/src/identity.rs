@@ -89,7 +89,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_does_not_fit_is_refused() {
+    fn mismatches_are_refused() {
         let cluster: ClusterName = "demo".parse().unwrap();
         let node: NodeName = "n1".parse().unwrap();
         assert_eq!(check_protocol(PROTOCOL_VERSION), Ok(()));

@@ -36,7 +36,7 @@ fn now() -> FileDescriptorSet {
 
 /// The definitions and reserved numbers of a descriptor set, by fully qualified name.
 #[derive(Debug, Default)]
-struct Said {
+struct Schema {
     /// Messages and enumerations.
     types: BTreeMap<String, ()>,
     /// Fields by message and number; values by enumeration and number.
@@ -47,11 +47,11 @@ struct Said {
     calls: BTreeMap<String, String>,
 }
 
-impl Said {
+impl Schema {
     fn of(set: &FileDescriptorSet) -> Self {
-        let mut said = Self::default();
-        set.file.iter().for_each(|file| said.file(file));
-        said
+        let mut schema = Self::default();
+        set.file.iter().for_each(|file| schema.file(file));
+        schema
     }
 
     fn file(&mut self, file: &FileDescriptorProto) {
@@ -61,14 +61,15 @@ impl Said {
         for service in &file.service {
             for call in &service.method {
                 let stream = |is: bool| if is { "stream " } else { "" };
-                let form = format!(
+                let signature = format!(
                     "{}{} -> {}{}",
                     stream(call.client_streaming()),
                     call.input_type(),
                     stream(call.server_streaming()),
                     call.output_type(),
                 );
-                self.calls.insert(format!("{package}.{}/{}", service.name(), call.name()), form);
+                self.calls
+                    .insert(format!("{package}.{}/{}", service.name(), call.name()), signature);
             }
         }
     }
@@ -77,7 +78,7 @@ impl Said {
         let name = format!("{within}.{}", message.name());
         self.types.insert(name.clone(), ());
         for field in &message.field {
-            self.members.insert((name.clone(), field.number()), form(message, field));
+            self.members.insert((name.clone(), field.number()), signature(message, field));
         }
         for range in &message.reserved_range {
             self.reserved.push((name.clone(), range.start(), range.end()));
@@ -104,32 +105,32 @@ impl Said {
 }
 
 /// Describes a field's wire format and its name, on which code depends.
-fn form(message: &DescriptorProto, field: &FieldDescriptorProto) -> String {
+fn signature(message: &DescriptorProto, field: &FieldDescriptorProto) -> String {
     // Protobuf represents an optional field as a oneof with a single member.
-    let choice = field.oneof_index.and_then(|index| usize::try_from(index).ok());
-    let choice = choice.map(|index| message.oneof_decl[index].name().to_owned());
+    let oneof = field.oneof_index.and_then(|index| usize::try_from(index).ok());
+    let oneof = oneof.map(|index| message.oneof_decl[index].name().to_owned());
     format!(
         "{} {:?} {:?} {} {}",
         field.name(),
         field.r#type(),
         field.label(),
         field.type_name(),
-        choice.unwrap_or_default(),
+        oneof.unwrap_or_default(),
     )
 }
 
 /// Lists the incompatible changes from `before` to `now`.
-fn breaches(before: &Said, now: &Said) -> Vec<String> {
+fn breaking_changes(before: &Schema, now: &Schema) -> Vec<String> {
     let mut found = Vec::new();
     for name in before.types.keys().filter(|name| !now.types.contains_key(*name)) {
         found.push(format!("{name} is gone"));
     }
-    for ((name, number), form) in &before.members {
+    for ((name, number), signature) in &before.members {
         match now.members.get(&(name.clone(), *number)) {
-            Some(now) if now == form => {}
-            Some(now) => found.push(format!("{name}, {number}: was {form}, is {now}")),
+            Some(now) if now == signature => {}
+            Some(now) => found.push(format!("{name}, {number}: was {signature}, is {now}")),
             None if now.is_reserved(name, *number) || !now.types.contains_key(name) => {}
-            None => found.push(format!("{name}, {number} ({form}) is gone and not reserved")),
+            None => found.push(format!("{name}, {number} ({signature}) is gone and not reserved")),
         }
     }
     for (name, number) in now.members.keys().filter(|(name, n)| before.is_reserved(name, *n)) {
@@ -143,10 +144,10 @@ fn breaches(before: &Said, now: &Said) -> Vec<String> {
             found.push(format!("{name}, {start} to {end}: no longer reserved"));
         }
     }
-    for (name, form) in &before.calls {
+    for (name, signature) in &before.calls {
         match now.calls.get(name) {
-            Some(now) if now == form => {}
-            Some(now) => found.push(format!("{name}: was {form}, is {now}")),
+            Some(now) if now == signature => {}
+            Some(now) => found.push(format!("{name}: was {signature}, is {now}")),
             None => found.push(format!("{name} is gone")),
         }
     }
@@ -154,12 +155,12 @@ fn breaches(before: &Said, now: &Said) -> Vec<String> {
 }
 
 #[test]
-fn nothing_that_was_agreed_on_has_changed() {
+fn proto_is_compatible_with_the_baseline() {
     let stored = proto().join("cinderblock.v1.binpb");
     let before = fs::read(&stored).unwrap_or_default();
     let before = FileDescriptorSet::decode(before.as_slice()).unwrap();
     let now = now();
-    let found = breaches(&Said::of(&before), &Said::of(&now));
+    let found = breaking_changes(&Schema::of(&before), &Schema::of(&now));
     assert!(found.is_empty(), "{}", found.join("\n"));
     if std::env::var_os("CINDERBLOCK_BLESS").is_some() {
         fs::write(&stored, now.encode_to_vec()).unwrap();
@@ -170,12 +171,12 @@ fn nothing_that_was_agreed_on_has_changed() {
 
 // Goal: the compatibility check detects changes that would break old nodes.
 #[test]
-fn every_kind_of_breach_is_found() {
-    let agreed = now();
+fn every_kind_of_breaking_change_is_detected() {
+    let baseline = now();
     let noticed = |what: &str, change: &dyn Fn(&mut FileDescriptorSet)| {
-        let mut changed = agreed.clone();
+        let mut changed = baseline.clone();
         change(&mut changed);
-        let found = breaches(&Said::of(&agreed), &Said::of(&changed));
+        let found = breaking_changes(&Schema::of(&baseline), &Schema::of(&changed));
         assert!(!found.is_empty(), "{what} is not noticed");
     };
     fn message<'a>(set: &'a mut FileDescriptorSet, name: &str) -> &'a mut DescriptorProto {
@@ -210,7 +211,7 @@ fn every_kind_of_breach_is_found() {
     });
 
     // Adding a field is compatible. So is removing a field and reserving its number.
-    let mut changed = agreed.clone();
+    let mut changed = baseline.clone();
     let volume = message(&mut changed, "Volume");
     let gone = volume.field.remove(3).number();
     volume.reserved_range.push(prost_types::descriptor_proto::ReservedRange {
@@ -220,7 +221,7 @@ fn every_kind_of_breach_is_found() {
     let mut new = volume.field[0].clone();
     (new.name, new.number) = (Some("new".to_owned()), Some(99));
     volume.field.push(new);
-    assert_eq!(breaches(&Said::of(&agreed), &Said::of(&changed)), [""; 0]);
+    assert_eq!(breaking_changes(&Schema::of(&baseline), &Schema::of(&changed)), [""; 0]);
     // Reusing the reserved number is incompatible.
-    assert!(!breaches(&Said::of(&changed), &Said::of(&agreed)).is_empty());
+    assert!(!breaking_changes(&Schema::of(&changed), &Schema::of(&baseline)).is_empty());
 }

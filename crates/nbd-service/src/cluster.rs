@@ -43,7 +43,7 @@ use std::path::Path;
 use nbd_model::{ClusterName, NodeName, ReplicaId, ShardId, ShardMap};
 
 pub use self::address::{HostPort, InvalidAddress};
-pub use self::error::{ConfigError, Origin, Problem};
+pub use self::error::{ConfigError, ConfigSource, InvalidValue};
 use crate::exit::Failure;
 use crate::units::ByteSize;
 
@@ -138,7 +138,7 @@ impl ClusterConfig {
     /// # Errors
     /// As [`load`](Self::load).
     pub fn from_toml(text: &str, path: &Path) -> Result<Self, ConfigError> {
-        raw::from_toml(text, &Origin::File(path.to_owned()))
+        raw::from_toml(text, &ConfigSource::File(path.to_owned()))
     }
 
     /// Loads the cluster from the environment. Returns `None` if `NBD_SHARDS` is not set.
@@ -159,7 +159,7 @@ impl ClusterConfig {
         shards: Vec<Vec<NodeName>>,
         volumes: VolumePolicy,
     ) -> Result<Self, ConfigError> {
-        Self::checked(&Origin::Program, name, nodes, shards, volumes)
+        Self::checked(&ConfigSource::Program, name, nodes, shards, volumes)
     }
 
     /// The cluster's name, the same in all its processes and data directories.
@@ -207,8 +207,8 @@ impl ClusterConfig {
     /// starting at 1. The list's order must therefore never change after the cluster has started.
     #[must_use]
     pub fn replica_id(&self, shard: ShardId, node: &NodeName) -> Option<ReplicaId> {
-        let place = self.replicas(shard).iter().position(|replica| replica == node)?;
-        ReplicaId::new(u64::try_from(place).ok()? + 1)
+        let index = self.replicas(shard).iter().position(|replica| replica == node)?;
+        ReplicaId::new(u64::try_from(index).ok()? + 1)
     }
 
     #[must_use]
@@ -223,7 +223,7 @@ impl ClusterConfig {
     }
 
     fn checked(
-        origin: &Origin,
+        origin: &ConfigSource,
         name: ClusterName,
         nodes: Vec<NodeConfig>,
         shards: Vec<Vec<NodeName>>,
@@ -237,23 +237,23 @@ impl ClusterConfig {
     }
 }
 
-fn check_nodes(origin: &Origin, nodes: &[NodeConfig]) -> Result<(), ConfigError> {
+fn check_nodes(origin: &ConfigSource, nodes: &[NodeConfig]) -> Result<(), ConfigError> {
     let mut names = HashMap::new();
     let mut addresses: HashMap<&HostPort, String> = HashMap::new();
     for (index, node) in nodes.iter().enumerate() {
         if let Some(earlier) = names.insert(&node.name, index) {
             let field = format!("nodes[{index}].name");
-            let problem = Problem::Repeats(format!("nodes[{earlier}].name"));
+            let problem = InvalidValue::Duplicate(format!("nodes[{earlier}].name"));
             return Err(origin.field(field, &node.name, problem));
         }
         let NodeAddresses { nbd, grpc, http } = &node.addresses;
         for (key, address) in [("nbd", nbd), ("grpc", grpc), ("http", http)] {
             let field = format!("nodes[{index}].{key}");
             if address.port() == 0 {
-                return Err(origin.field(field, address, Problem::PortZero));
+                return Err(origin.field(field, address, InvalidValue::PortZero));
             }
             if let Some(earlier) = addresses.insert(address, field.clone()) {
-                return Err(origin.field(field, address, Problem::Repeats(earlier)));
+                return Err(origin.field(field, address, InvalidValue::Duplicate(earlier)));
             }
         }
     }
@@ -261,7 +261,7 @@ fn check_nodes(origin: &Origin, nodes: &[NodeConfig]) -> Result<(), ConfigError>
 }
 
 fn check_replicas(
-    origin: &Origin,
+    origin: &ConfigSource,
     nodes: &[NodeConfig],
     shards: &ShardMap,
 ) -> Result<(), ConfigError> {
@@ -269,18 +269,18 @@ fn check_replicas(
         let unknown = |replica: &&NodeName| !nodes.iter().any(|node| node.name == **replica);
         if let Some(replica) = replicas.iter().find(unknown) {
             let known: Vec<&str> = nodes.iter().map(|node| node.name.as_str()).collect();
-            let problem = Problem::UnknownNode(known.join(", "));
+            let problem = InvalidValue::UnknownNode(known.join(", "));
             return Err(origin.field(origin.replicas_field(shard), replica, problem));
         }
     }
     Ok(())
 }
 
-fn check_volumes(origin: &Origin, volumes: VolumePolicy) -> Result<(), ConfigError> {
+fn check_volumes(origin: &ConfigSource, volumes: VolumePolicy) -> Result<(), ConfigError> {
     let bytes = volumes.default_size.bytes();
     let in_range = (VOLUME_BYTES_MIN..=VOLUME_BYTES_MAX).contains(&bytes);
     if in_range && bytes.is_multiple_of(SECTOR_BYTES) {
         return Ok(());
     }
-    Err(origin.field(origin.default_size_field(), volumes.default_size, Problem::VolumeSize))
+    Err(origin.field(origin.default_size_field(), volumes.default_size, InvalidValue::VolumeSize))
 }

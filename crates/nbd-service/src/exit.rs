@@ -115,7 +115,7 @@ pub fn parse_words<T: FromArgMatches>(
     let parsed = matches.and_then(|matches| T::from_arg_matches(&matches));
     parsed.map_err(|error| {
         let error = error.format(&mut command);
-        match in_words(&error.render().to_string()) {
+        match simplify_number_error(&error.render().to_string()) {
             Some(text) => eprint!("{text}"),
             None => _ = error.print(),
         }
@@ -124,7 +124,7 @@ pub fn parse_words<T: FromArgMatches>(
 }
 
 /// Plain replacements for the number-parsing errors of the standard library and clap.
-const NUMBERS: [(&str, &str); 8] = [
+const NUMBER_ERRORS: [(&str, &str); 8] = [
     ("invalid digit found in string", "it is not a whole number"),
     ("cannot parse integer from empty string", "it is not a whole number"),
     ("number too large to fit in target type", "it is too large"),
@@ -137,11 +137,11 @@ const NUMBERS: [(&str, &str); 8] = [
 
 /// Rewrites an "invalid value" error without Rust jargon. Returns `None` if nothing needs to
 /// change.
-fn in_words(text: &str) -> Option<String> {
+fn simplify_number_error(text: &str) -> Option<String> {
     let (first, rest) = text.split_once('\n')?;
     let mut plain = format!("{first}\n");
-    for (theirs, ours) in NUMBERS {
-        plain = plain.replace(theirs, ours);
+    for (jargon, replacement) in NUMBER_ERRORS {
+        plain = plain.replace(jargon, replacement);
     }
     let is_value = first.starts_with("error: invalid value");
     (is_value && plain.trim_end() != first).then(|| plain + rest)
@@ -164,21 +164,21 @@ mod tests {
     }
 
     #[test]
-    fn wrong_numbers_are_told_without_rust() {
-        let said = |reason: &str| {
+    fn number_errors_avoid_rust_jargon() {
+        let simplified = |reason: &str| {
             let text = format!("error: invalid value 'x' for '<N>': {reason}\n\nFor more, a..=b\n");
-            in_words(&text).map(|text| text.lines().next().unwrap().to_owned())
+            simplify_number_error(&text).map(|text| text.lines().next().unwrap().to_owned())
         };
-        for (theirs, ours) in [
+        for (jargon, replacement) in [
             ("invalid digit found in string", "it is not a whole number"),
             ("0 is not in 1..18446744073709551615", "0 is not in 1 and above"),
             ("1001 is not in 1..=1000", "1001 is not in 1 to 1000"),
             ("-1 is not in 0..=4294967295", "-1 is not a whole number up to 4294967295"),
         ] {
-            let expected = format!("error: invalid value 'x' for '<N>': {ours}");
-            assert_eq!(said(theirs), Some(expected));
+            let expected = format!("error: invalid value 'x' for '<N>': {replacement}");
+            assert_eq!(simplified(jargon), Some(expected));
         }
-        assert_eq!(said("write KEY=VALUE"), None);
+        assert_eq!(simplified("write KEY=VALUE"), None);
     }
 
     #[test]
@@ -189,7 +189,7 @@ mod tests {
     }
 
     #[test]
-    fn codes_tell_mistakes_from_failures() {
+    fn usage_and_runtime_errors_have_different_codes() {
         assert_eq!(Failure::usage(anyhow::anyhow!("no such flag")).code(), 64);
         let failed = || -> Result<(), Failure> { Err(std::io::Error::other("x"))? };
         assert_eq!(failed().unwrap_err().code(), 1);

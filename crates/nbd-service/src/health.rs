@@ -56,7 +56,7 @@ struct LatchGuard {
     inner: Arc<Inner>,
     condition: usize,
     /// A clone was dropped and not released.
-    given_up: AtomicBool,
+    abandoned: AtomicBool,
 }
 
 impl Readiness {
@@ -67,8 +67,8 @@ impl Readiness {
             conditions.map(|name| Condition { name, met: AtomicBool::new(false) }).into();
         let inner = Arc::new(Inner { conditions, draining: AtomicBool::new(false) });
         let latches = std::array::from_fn(|condition| {
-            let (inner, given_up) = (Arc::clone(&inner), AtomicBool::new(false));
-            let guard = Arc::new(LatchGuard { inner, condition, given_up });
+            let (inner, abandoned) = (Arc::clone(&inner), AtomicBool::new(false));
+            let guard = Arc::new(LatchGuard { inner, condition, abandoned });
             ReadyLatch { guard, released: false }
         });
         (Self { inner }, latches)
@@ -107,14 +107,14 @@ impl ReadyLatch {
 impl Drop for ReadyLatch {
     fn drop(&mut self) {
         if !self.released {
-            self.guard.given_up.store(true, Ordering::Release);
+            self.guard.abandoned.store(true, Ordering::Release);
         }
     }
 }
 
 impl Drop for LatchGuard {
     fn drop(&mut self) {
-        if !self.given_up.load(Ordering::Acquire) {
+        if !self.abandoned.load(Ordering::Acquire) {
             self.inner.conditions[self.condition].met.store(true, Ordering::Release);
         }
     }
@@ -175,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn a_panicking_holder_meets_nothing() {
+    fn a_panicking_holder_does_not_release_its_latch() {
         let (readiness, [store]) = Readiness::new(["store"]);
         let holder = std::thread::spawn(move || {
             let _store = store;

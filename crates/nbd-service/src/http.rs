@@ -29,7 +29,7 @@ pub const HTTP_CONNECTIONS_MAX: usize = 256;
 /// The server closes a connection after writing no response byte to it for this long. This covers
 /// idle connections, slowly sent requests and unread responses. The value exceeds every request
 /// deadline of the services.
-pub const HTTP_SILENCE_MAX: Duration = Duration::from_secs(30);
+pub const HTTP_IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// How long shutdown waits for the first byte on connections that are already accepted.
 pub const HTTP_FIRST_BYTE_MAX: Duration = Duration::from_millis(500);
@@ -47,7 +47,7 @@ pub async fn serve_http(
     router: Router,
     stop: CancellationToken,
 ) -> io::Result<()> {
-    serve_bounded(listener, router, stop, HTTP_CONNECTIONS_MAX, HTTP_SILENCE_MAX).await
+    serve_bounded(listener, router, stop, HTTP_CONNECTIONS_MAX, HTTP_IDLE_TIMEOUT).await
 }
 
 async fn serve_bounded(
@@ -55,23 +55,23 @@ async fn serve_bounded(
     router: Router,
     stop: CancellationToken,
     connections_max: usize,
-    silence_max: Duration,
+    idle_timeout: Duration,
 ) -> io::Result<()> {
     let permits = Arc::new(Semaphore::new(connections_max));
-    let unheard = TaskTracker::new();
+    let awaiting_first_byte = TaskTracker::new();
     let listener = BoundedListener {
         listener,
         permits,
-        silence_max,
+        idle_timeout,
         stop: stop.clone(),
-        unheard: unheard.clone(),
+        awaiting_first_byte: awaiting_first_byte.clone(),
     };
     let service = router.into_make_service_with_connect_info::<ClientAddress>();
     // Delay hyper's graceful shutdown, which drops connections whose protocol is still unknown.
     let end = async move {
         stop.cancelled().await;
-        unheard.close();
-        let _ = tokio::time::timeout(HTTP_FIRST_BYTE_MAX, unheard.wait()).await;
+        awaiting_first_byte.close();
+        let _ = tokio::time::timeout(HTTP_FIRST_BYTE_MAX, awaiting_first_byte.wait()).await;
     };
     axum::serve(listener, service).with_graceful_shutdown(end).await
 }
@@ -96,10 +96,10 @@ impl Connected<IncomingStream<'_, BoundedListener>> for ClientAddress {
 struct BoundedListener {
     listener: TcpListener,
     permits: Arc<Semaphore>,
-    silence_max: Duration,
+    idle_timeout: Duration,
     stop: CancellationToken,
     /// Tracks the connections that have not sent a byte yet.
-    unheard: TaskTracker,
+    awaiting_first_byte: TaskTracker,
 }
 
 impl Listener for BoundedListener {
@@ -118,10 +118,13 @@ impl Listener for BoundedListener {
             accepted = Listener::accept(&mut self.listener) => accepted,
         };
         let _ = stream.set_nodelay(true);
-        let deadline = Box::pin(tokio::time::sleep(self.silence_max));
-        let silence_max = self.silence_max;
-        let unheard = Some(self.unheard.token());
-        (BoundedStream { stream, deadline, silence_max, unheard, _permit: permit }, address)
+        let deadline = Box::pin(tokio::time::sleep(self.idle_timeout));
+        let idle_timeout = self.idle_timeout;
+        let awaiting_first_byte = Some(self.awaiting_first_byte.token());
+        (
+            BoundedStream { stream, deadline, idle_timeout, awaiting_first_byte, _permit: permit },
+            address,
+        )
     }
 
     fn local_addr(&self) -> io::Result<SocketAddr> {
@@ -129,13 +132,13 @@ impl Listener for BoundedListener {
     }
 }
 
-/// A connection that fails with `TimedOut` once nothing was written to it for `silence_max`.
+/// A connection that fails with `TimedOut` once nothing was written to it for `idle_timeout`.
 #[derive(Debug)]
 struct BoundedStream {
     stream: TcpStream,
     deadline: Pin<Box<Sleep>>,
-    silence_max: Duration,
-    unheard: Option<TaskTrackerToken>,
+    idle_timeout: Duration,
+    awaiting_first_byte: Option<TaskTrackerToken>,
     _permit: OwnedSemaphorePermit,
 }
 
@@ -149,7 +152,7 @@ impl BoundedStream {
 
     fn note_written(&mut self, written: usize) {
         if written > 0 {
-            self.deadline.as_mut().reset(Instant::now() + self.silence_max);
+            self.deadline.as_mut().reset(Instant::now() + self.idle_timeout);
         }
     }
 }
@@ -162,7 +165,7 @@ impl AsyncRead for BoundedStream {
     ) -> Poll<io::Result<()>> {
         self.check_deadline(context)?;
         ready!(Pin::new(&mut self.stream).poll_read(context, buffer))?;
-        self.unheard = None;
+        self.awaiting_first_byte = None;
         Poll::Ready(Ok(()))
     }
 }
@@ -217,7 +220,7 @@ mod tests {
         task: tokio::task::JoinHandle<io::Result<()>>,
     }
 
-    async fn serve(readiness: Readiness, connections_max: usize, silence_max: Duration) -> Server {
+    async fn serve(readiness: Readiness, connections_max: usize, idle_timeout: Duration) -> Server {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let stop = CancellationToken::new();
@@ -227,7 +230,7 @@ mod tests {
             router,
             stop.clone(),
             connections_max,
-            silence_max,
+            idle_timeout,
         ));
         Server { address, stop, task }
     }
@@ -244,7 +247,7 @@ mod tests {
     const LONG: Duration = Duration::from_secs(60);
 
     #[tokio::test]
-    async fn a_request_that_was_on_its_way_at_the_end_is_answered() {
+    async fn a_request_in_transit_at_shutdown_is_answered() {
         let (readiness, [_store]) = Readiness::new(["store"]);
         let server = serve(readiness, 8, LONG).await;
         let mut early = TcpStream::connect(server.address).await.unwrap();
@@ -260,7 +263,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn who_never_asks_does_not_hold_up_the_end() {
+    async fn a_silent_client_does_not_block_shutdown() {
         let (readiness, [_store]) = Readiness::new(["store"]);
         let server = serve(readiness, 8, LONG).await;
         let _silent = TcpStream::connect(server.address).await.unwrap();
@@ -270,7 +273,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn probes_tell_live_from_ready() {
+    async fn probes_distinguish_live_from_ready() {
         let (readiness, [store]) = Readiness::new(["store"]);
         let server = serve(readiness.clone(), 8, LONG).await;
         assert!(get(server.address, "/livez").await.starts_with("HTTP/1.1 200"));
@@ -288,7 +291,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_silent_connection_is_closed_and_gives_its_place_back() {
+    async fn an_idle_connection_is_closed_and_frees_its_permit() {
         let (readiness, []) = Readiness::new([]);
         let server = serve(readiness, 1, Duration::from_millis(50)).await;
         let mut silent = TcpStream::connect(server.address).await.unwrap();

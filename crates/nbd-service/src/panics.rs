@@ -43,11 +43,11 @@ fn end_service(info: &PanicHookInfo<'_>) {
         return;
     }
     let thread = thread::current();
-    let (thread, place) = (thread.name().unwrap_or("unnamed"), info.location());
-    let place = place.map(|place| format!(" at {place}")).unwrap_or_default();
-    let reason = format!("thread {thread} panicked{place}");
+    let (thread, location) = (thread.name().unwrap_or("unnamed"), info.location());
+    let location = location.map(|location| format!(" at {location}")).unwrap_or_default();
+    let reason = format!("thread {thread} panicked{location}");
     match PanicWatch::current() {
-        Some(watch) => watch.tell(reason),
+        Some(watch) => watch.report(reason),
         None => {
             eprintln!("error: {reason}: ending the process");
             process::exit(1);
@@ -91,7 +91,7 @@ impl PanicWatch {
     }
 
     /// Records a panic. Only the first reason is kept.
-    fn tell(&self, reason: String) {
+    fn report(&self, reason: String) {
         self.reason.send_if_modified(|current| {
             let is_first = current.is_none();
             current.get_or_insert(reason);

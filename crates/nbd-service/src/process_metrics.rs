@@ -43,7 +43,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn resident_memory_is_read_where_it_stands() {
+    fn resident_memory_is_parsed_from_proc_status() {
         let status = "Name:\tnbd-lb\nVmHWM:\t  999 kB\nVmRSS:\t   12345 kB\nThreads:\t4\n";
         assert_eq!(resident_bytes(status), Some(12345 * 1024));
         assert_eq!(resident_bytes("Name:\tnbd-lb\n"), None);

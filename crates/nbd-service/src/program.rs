@@ -57,7 +57,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_thread_that_is_stuck_holds_up_no_end() {
+    fn a_stuck_thread_does_not_block_exit() {
         let (release, stuck) = channel::<()>();
         let (ended, end) = channel();
         let running = thread::spawn(move || {

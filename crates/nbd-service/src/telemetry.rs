@@ -151,7 +151,7 @@ pub fn metrics_recorder() -> Result<PrometheusHandle, TelemetryError> {
     let handle = builder()
         .and_then(PrometheusBuilder::install_recorder)
         .map_err(TelemetryError::Recorder)?;
-    keep_up(handle.clone())?;
+    spawn_upkeep(handle.clone())?;
     Ok(handle)
 }
 
@@ -173,7 +173,7 @@ impl ThreadRecorder {
     /// The thread cannot be started.
     pub fn new() -> Result<Self, TelemetryError> {
         let recorder = builder().map_err(TelemetryError::Recorder)?.build_recorder();
-        keep_up(recorder.handle())?;
+        spawn_upkeep(recorder.handle())?;
         Ok(Self { recorder: Box::leak(Box::new(recorder)) })
     }
 
@@ -197,7 +197,7 @@ impl fmt::Debug for ThreadRecorder {
 }
 
 /// Starts the thread that folds samples into their buckets.
-fn keep_up(upkeep: PrometheusHandle) -> Result<(), TelemetryError> {
+fn spawn_upkeep(upkeep: PrometheusHandle) -> Result<(), TelemetryError> {
     thread::Builder::new()
         .name("metrics-upkeep".to_owned())
         .spawn(move || {
@@ -241,7 +241,7 @@ mod tests {
     }
 
     #[test]
-    fn each_is_set_up_once() {
+    fn logger_and_recorder_are_installed_only_once() {
         init_logging(LogFormat::Text, Some("off")).unwrap();
         let again = init_logging(LogFormat::Json, Some("off"));
         assert!(matches!(again, Err(TelemetryError::LoggerSet(_))), "{again:?}");
@@ -258,7 +258,7 @@ mod tests {
     }
 
     #[test]
-    fn a_thread_counts_where_it_entered() {
+    fn metrics_go_to_the_recorder_of_the_registering_thread() {
         let [one, other] = [(); 2].map(|()| ThreadRecorder::new().unwrap());
         let count = |recorder: ThreadRecorder, times| {
             let register = move || {

@@ -48,7 +48,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 pub use self::exporter::QUEUE_SPANS_MAX;
-pub use self::headers::{HttpTraces, Incoming, TRACEPARENT, carried, client_span, traced};
+pub use self::headers::{HttpTraces, Incoming, TRACEPARENT, client_span, in_current_trace, traced};
 pub use self::sampler::Sampler;
 pub use self::settings::{InvalidTrace, RATIO_DEFAULT, Settings};
 pub use opentelemetry::Value;
@@ -58,7 +58,7 @@ pub use opentelemetry::trace::SpanKind as Kind;
 const EVENTS_MAX: u32 = 32;
 
 /// How long shutdown waits for queued spans to be exported.
-const LAST_SPANS_MAX: Duration = Duration::from_secs(1);
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Identifies a parent span, within a process or across processes. Only sampled requests have a
 /// context.
@@ -167,7 +167,7 @@ impl Tracer {
             .with_span_limits(limits)
             .build();
         let (stop, tasks) = (CancellationToken::new(), TaskTracker::new());
-        let task = exporter::Task {
+        let task = exporter::ExportTask {
             endpoint: endpoint.to_owned(),
             exporter,
             timeout: settings.timeout,
@@ -241,7 +241,7 @@ impl Tracer {
         match incoming {
             Incoming::Sampled(parent) => self.child_of(parent, name, Kind::Server),
             Incoming::NotSampled => None,
-            Incoming::Nothing => {
+            Incoming::Absent => {
                 let picked = sampler.is_some_and(Sampler::take);
                 picked.then(|| self.root(name, Kind::Server)).flatten()
             }
@@ -251,7 +251,7 @@ impl Tracer {
     /// Flushes the queued spans, waiting at most one second. Later spans from other clones are
     /// dropped.
     pub async fn shutdown(&self) {
-        self.shutdown_within(LAST_SPANS_MAX).await;
+        self.shutdown_within(FLUSH_TIMEOUT).await;
     }
 
     async fn shutdown_within(&self, within: Duration) {
@@ -299,7 +299,7 @@ struct Recording {
     start: SystemTime,
     end: Option<SystemTime>,
     /// The parent span, if it must end right after this span.
-    encloses: Option<Span>,
+    enclosing: Option<Span>,
 }
 
 impl fmt::Debug for Span {
@@ -312,14 +312,14 @@ impl Span {
     /// Starts a span. The flag in `parent` is true if the parent is in another process.
     fn begin(spans: &SdkTracer, parent: Option<(Context, bool)>, mut builder: SpanBuilder) -> Self {
         let start = *builder.start_time.get_or_insert_with(SystemTime::now);
-        let above = match parent {
+        let parent_context = match parent {
             Some((parent, is_remote)) => {
                 opentelemetry::Context::new().with_remote_span_context(parent.for_sdk(is_remote))
             }
             None => opentelemetry::Context::new(),
         };
-        let span = spans.build_with_context(builder, &above);
-        Self(Box::new(Recording { span, spans: spans.clone(), start, end: None, encloses: None }))
+        let span = spans.build_with_context(builder, &parent_context);
+        Self(Box::new(Recording { span, spans: spans.clone(), start, end: None, enclosing: None }))
     }
 
     /// The context with which other tasks or processes create child spans.
@@ -348,7 +348,7 @@ impl Span {
     #[must_use]
     pub fn into_last_child(self, name: impl Into<Cow<'static, str>>) -> Self {
         let mut child = self.child(name);
-        child.0.encloses = Some(self);
+        child.0.enclosing = Some(self);
         child
     }
 

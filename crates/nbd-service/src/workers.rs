@@ -124,7 +124,7 @@ pub async fn pause(duration: Duration) {
 /// Wakes a [`Worker`].
 #[derive(Debug, Default)]
 pub struct Bell {
-    rung: Mutex<bool>,
+    notified: Mutex<bool>,
     thread: Condvar,
     task: Notify,
 }
@@ -132,7 +132,7 @@ pub struct Bell {
 impl Bell {
     /// Wakes the waiting worker. If none is waiting, the next wait returns immediately.
     pub fn ring(&self) {
-        *self.rung.lock() = true;
+        *self.notified.lock() = true;
         self.thread.notify_one();
         self.task.notify_one();
     }
@@ -145,11 +145,11 @@ impl Bell {
             let _ = tokio::time::timeout(longest, self.task.notified()).await;
             return;
         }
-        let mut rung = self.rung.lock();
-        if !*rung {
-            self.thread.wait_for(&mut rung, longest);
+        let mut notified = self.notified.lock();
+        if !*notified {
+            self.thread.wait_for(&mut notified, longest);
         }
-        *rung = false;
+        *notified = false;
     }
 }
 
@@ -161,15 +161,15 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_worker_may_block_and_is_woken_by_its_bell() {
-        let (bell, woken) = (Arc::new(Bell::default()), Arc::new(Bell::default()));
-        let (ours, tell) = (Arc::clone(&bell), Arc::clone(&woken));
+    async fn a_blocked_worker_is_woken_by_a_notification() {
+        let (wakeup, woken) = (Arc::new(Bell::default()), Arc::new(Bell::default()));
+        let (ours, done_signal) = (Arc::clone(&wakeup), Arc::clone(&woken));
         let began = Instant::now();
         let worker = Worker::spawn("worker".into(), async move {
             ours.wait(Duration::from_secs(60)).await;
-            tell.ring();
+            done_signal.ring();
         });
-        bell.ring();
+        wakeup.ring();
         assert!(worker.unwrap().join().await);
         // The notification is already pending, so this returns immediately.
         woken.wait(Duration::from_secs(60)).await;
@@ -177,7 +177,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_bell_that_nobody_rings_ends_the_wait_in_time() {
+    async fn a_wait_without_a_notification_times_out() {
         let worker = Worker::spawn("worker".into(), async {
             Bell::default().wait(Duration::from_millis(5)).await;
             pause(Duration::from_micros(10)).await;

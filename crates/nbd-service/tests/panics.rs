@@ -18,13 +18,13 @@ const CHILD: &str = "CINDERBLOCK_TEST_CHILD";
 const DEADLINE: Duration = Duration::from_secs(20);
 
 /// Exit code of a child that was not ended by a panic.
-const WENT_ON: i32 = 7;
+const SURVIVED: i32 = 7;
 
-/// Runs `life` in a child process and returns the exit code. `test` names the calling test.
-fn exit_code(test: &str, life: impl FnOnce()) -> i32 {
+/// Runs `body` in a child process and returns the exit code. `test` names the calling test.
+fn exit_code(test: &str, body: impl FnOnce()) -> i32 {
     if std::env::var_os(CHILD).is_some() {
-        life();
-        std::process::exit(WENT_ON);
+        body();
+        std::process::exit(SURVIVED);
     }
     let mut command = Command::new(std::env::current_exe().unwrap());
     command.args(["--exact", test, "--nocapture"]).env(CHILD, "1");
@@ -74,7 +74,7 @@ fn a_panic_that_is_handled_ends_nothing() {
     let code = exit_code("a_panic_that_is_handled_ends_nothing", || {
         serve(|| drop(tokio::spawn(contained(async { panic!("as the test wants") }))));
     });
-    assert_eq!(code, WENT_ON);
+    assert_eq!(code, SURVIVED);
 }
 
 #[test]
@@ -99,5 +99,5 @@ fn only_the_service_that_panicked_ends_of_several_in_a_process() {
             std::process::exit(2);
         }
     });
-    assert_eq!(code, WENT_ON);
+    assert_eq!(code, SURVIVED);
 }

@@ -11,7 +11,7 @@ use tonic::Request;
 use tonic::metadata::AsciiMetadataValue;
 use tonic::transport::Channel;
 
-use super::retry::Sending;
+use super::retry::RetryPolicy;
 use super::{CallError, Cluster};
 use crate::limits::NODE_DEADLINE;
 
@@ -28,9 +28,9 @@ fn admin(channel: Channel) -> AdminClient<Channel> {
 }
 
 /// The client span of a call, if the HTTP request is traced.
-struct Traced(Option<Span>);
+struct CallSpan(Option<Span>);
 
-impl Traced {
+impl CallSpan {
     fn begin(name: &'static str, shard: ShardId) -> Self {
         let span = client_span(name);
         Self(span.map(|span| span.with("cinderblock.shard", i64::from(shard.0))))
@@ -39,9 +39,9 @@ impl Traced {
     /// Builds the request for one attempt, with the timeout `left` and the trace context.
     fn request<T>(&self, left: Duration, message: T) -> Request<T> {
         let mut request = within(left, message);
-        let above = self.0.as_ref().map(|span| span.context().traceparent());
-        if let Some(Ok(above)) = above.as_deref().map(str::parse::<AsciiMetadataValue>) {
-            request.metadata_mut().insert(TRACEPARENT, above);
+        let parent = self.0.as_ref().map(|span| span.context().traceparent());
+        if let Some(Ok(parent)) = parent.as_deref().map(str::parse::<AsciiMetadataValue>) {
+            request.metadata_mut().insert(TRACEPARENT, parent);
         }
         request
     }
@@ -55,10 +55,10 @@ impl Traced {
 }
 
 /// Generates methods that send `message` to a shard through the `Control` or `Admin` service. Each
-/// entry starts with its [`Sending`].
+/// entry starts with its [`RetryPolicy`].
 macro_rules! calls {
     ($service:ident, $client:ident, $field:ident, $address:ident: $(
-        $(#[$doc:meta])* $sending:ident $name:ident($request:ident) -> $reply:ident;
+        $(#[$doc:meta])* $policy:ident $name:ident($request:ident) -> $reply:ident;
     )*) => {
         impl Cluster {$(
             $(#[$doc])*
@@ -70,8 +70,8 @@ macro_rules! calls {
             ) -> Result<v1::$reply, CallError> {
                 message.$field = Some(self.$address(shard));
                 let name = concat!(stringify!($service), "/", stringify!($name));
-                let traced = Traced::begin(name, shard);
-                let answer = self.ask(Sending::$sending, shard, time, |channel, left| {
+                let traced = CallSpan::begin(name, shard);
+                let answer = self.call_shard(RetryPolicy::$policy, shard, time, |channel, left| {
                     let request = traced.request(left, message.clone());
                     async move {
                         let reply = $client(channel).$name(request).await?;
@@ -86,25 +86,25 @@ macro_rules! calls {
 }
 
 calls! { Control, control, target, target:
-    Change create_volume(CreateVolumeRequest) -> CreateVolumeReply;
-    Look get_volume(GetVolumeRequest) -> GetVolumeReply;
-    Look list_volumes(ListVolumesRequest) -> ListVolumesReply;
-    Change update_volume(UpdateVolumeRequest) -> UpdateVolumeReply;
-    Change resize_volume(ResizeVolumeRequest) -> ResizeVolumeReply;
-    Change delete_volume(DeleteVolumeRequest) -> DeleteVolumeReply;
-    Look list_sessions(ListSessionsRequest) -> ListSessionsReply;
-    Change end_session(EndSessionRequest) -> EndSessionReply;
-    Change trace_volume(TraceVolumeRequest) -> TraceVolumeReply;
-    Look activity(ActivityRequest) -> ActivityReply;
-    Look get_shard(GetShardRequest) -> GetShardReply;
-    Change cordon_node(CordonNodeRequest) -> CordonNodeReply;
+    Idempotent create_volume(CreateVolumeRequest) -> CreateVolumeReply;
+    ReadOnly get_volume(GetVolumeRequest) -> GetVolumeReply;
+    ReadOnly list_volumes(ListVolumesRequest) -> ListVolumesReply;
+    Idempotent update_volume(UpdateVolumeRequest) -> UpdateVolumeReply;
+    Idempotent resize_volume(ResizeVolumeRequest) -> ResizeVolumeReply;
+    Idempotent delete_volume(DeleteVolumeRequest) -> DeleteVolumeReply;
+    ReadOnly list_sessions(ListSessionsRequest) -> ListSessionsReply;
+    Idempotent end_session(EndSessionRequest) -> EndSessionReply;
+    Idempotent trace_volume(TraceVolumeRequest) -> TraceVolumeReply;
+    ReadOnly activity(ActivityRequest) -> ActivityReply;
+    ReadOnly get_shard(GetShardRequest) -> GetShardReply;
+    Idempotent cordon_node(CordonNodeRequest) -> CordonNodeReply;
 }
 
 calls! { Admin, admin, to, address:
-    Change add_replica(AddReplicaRequest) -> AddReplicaReply;
-    Change remove_replica(RemoveReplicaRequest) -> RemoveReplicaReply;
-    Change replace_replica(ReplaceReplicaRequest) -> ReplaceReplicaReply;
-    Change transfer_leadership(TransferLeadershipRequest) -> TransferLeadershipReply;
+    Idempotent add_replica(AddReplicaRequest) -> AddReplicaReply;
+    Idempotent remove_replica(RemoveReplicaRequest) -> RemoveReplicaReply;
+    Idempotent replace_replica(ReplaceReplicaRequest) -> ReplaceReplicaReply;
+    Idempotent transfer_leadership(TransferLeadershipRequest) -> TransferLeadershipReply;
 }
 
 impl Cluster {
@@ -117,8 +117,8 @@ impl Cluster {
         mut message: v1::ResizeVolumeRequest,
     ) -> Result<v1::ResizeVolumeReply, CallError> {
         message.target = Some(self.target(shard));
-        let traced = Traced::begin("Control/resize_volume", shard);
-        let answer = self.ask(Sending::Once, shard, time, |channel, left| {
+        let traced = CallSpan::begin("Control/resize_volume", shard);
+        let answer = self.call_shard(RetryPolicy::AtMostOnce, shard, time, |channel, left| {
             let request = traced.request(left, message.clone());
             async move { Ok(control(channel).resize_volume(request).await?.into_inner()) }
         });
@@ -143,7 +143,7 @@ impl Cluster {
     ) -> Result<v1::GetShardReply, CallError> {
         let reply = self.get_shard(shard, time, v1::GetShardRequest { target: None }).await?;
         match &reply.members {
-            Some(members) => self.learn(shard, members),
+            Some(members) => self.update_contacts(shard, members),
             None => {
                 let reason = "it does not say who its members are".to_owned();
                 return Err(CallError::Unavailable { shard, reason });

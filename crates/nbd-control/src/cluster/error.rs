@@ -39,7 +39,7 @@ pub(crate) enum Conflict {
 
 impl CallError {
     /// Converts `status` into a final error. Returns `None` if another attempt may succeed.
-    pub(crate) fn verdict(status: &Status, repeated: bool) -> Option<Self> {
+    pub(crate) fn from_status(status: &Status, repeated: bool) -> Option<Self> {
         // If the call was not begun, the status is about the contact and not about the resource.
         if why_not_begun(status).is_some() {
             return None;
@@ -79,31 +79,31 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_verdict_is_told_from_a_wrong_contact() {
-        let verdict = |status: Status| CallError::verdict(&status, false);
+    fn a_wrong_contact_is_not_a_final_error() {
+        let from_status = |status: Status| CallError::from_status(&status, false);
         let cluster = "here".parse().unwrap();
-        let stranger = Refusal::Cluster { found: "there".to_owned(), expected: cluster };
-        assert_eq!(verdict(stranger.into()), None);
-        assert_eq!(verdict(Refusal::Shard(ShardId(1)).into()), None);
-        assert_eq!(verdict(not_begun(NotBegun::NotLeader, "any text")), None);
-        assert!(matches!(verdict(Status::not_found("no")), Some(CallError::NotFound { .. })));
-        let refused = verdict(Status::failed_precondition("no majority would be left"));
+        let other_cluster = Refusal::Cluster { found: "there".to_owned(), expected: cluster };
+        assert_eq!(from_status(other_cluster.into()), None);
+        assert_eq!(from_status(Refusal::Shard(ShardId(1)).into()), None);
+        assert_eq!(from_status(not_begun(NotBegun::NotLeader, "any text")), None);
+        assert!(matches!(from_status(Status::not_found("no")), Some(CallError::NotFound { .. })));
+        let refused = from_status(Status::failed_precondition("no majority would be left"));
         assert!(matches!(refused, Some(CallError::Conflict { conflict: Conflict::Other, .. })));
         for again in [Code::Unavailable, Code::Unknown, Code::DeadlineExceeded, Code::Unimplemented]
         {
-            assert_eq!(verdict(Status::new(again, "")), None, "{again}");
+            assert_eq!(from_status(Status::new(again, "")), None, "{again}");
         }
     }
 
     #[test]
-    fn the_details_say_what_is_in_the_way() {
+    fn status_details_identify_the_conflict() {
         let volume = v1::Volume { size: 4096, ..v1::Volume::default() };
         let detail = |conflict: v1::Conflict| {
             let (volume, sessions) = (Some(volume.clone()), 3);
             let detail = v1::ConflictDetail { conflict: conflict.into(), volume, sessions };
             let details = detail.encode_to_vec().into();
             let status = Status::with_details(Code::FailedPrecondition, "no", details);
-            match CallError::verdict(&status, false) {
+            match CallError::from_status(&status, false) {
                 Some(CallError::Conflict { conflict, .. }) => conflict,
                 other => panic!("{other:?}"),
             }

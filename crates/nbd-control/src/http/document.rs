@@ -47,7 +47,7 @@ pub(super) fn finish(document: &utoipa::openapi::OpenApi) -> Value {
                         everything. Without such a file, none is needed.",
     }});
     document["security"] = json!([{"token": []}, {}]);
-    say_what_labels_are(&mut document);
+    add_label_constraints(&mut document);
     let examples = examples();
     let paths = document["paths"].as_object_mut().into_iter().flatten();
     for (_, methods) in paths {
@@ -55,7 +55,7 @@ pub(super) fn finish(document: &utoipa::openapi::OpenApi) -> Value {
             declare_problems(method, operation);
             let id = operation["operationId"].as_str().unwrap_or_default();
             if let Some(example) = examples.iter().find(|example| example.operation == id) {
-                show(operation, example);
+                add_example(operation, example);
             }
         }
     }
@@ -63,7 +63,7 @@ pub(super) fn finish(document: &utoipa::openapi::OpenApi) -> Value {
 }
 
 /// Adds the label constraints that utoipa's attributes cannot express.
-fn say_what_labels_are(document: &mut Value) {
+fn add_label_constraints(document: &mut Value) {
     for schema in ["CreateVolume", "UpdateVolume"] {
         let labels = &mut document["components"]["schemas"][schema]["properties"]["labels"];
         labels["propertyNames"] = json!({"pattern": "^[A-Za-z0-9._/-]{1,63}$"});
@@ -83,7 +83,7 @@ fn name_of(kind: nbd_api::ProblemType) -> String {
 fn responses() -> Value {
     let mut responses = Map::new();
     for kind in problem::ALL {
-        let (status, title) = problem::words(kind);
+        let (status, title) = problem::status_and_title(kind);
         let response =
             responses.entry(format!("problem{}", status.as_u16())).or_insert_with(|| {
                 let schema = json!({"$ref": "#/components/schemas/Problem"});
@@ -109,14 +109,14 @@ fn declare_problems(method: &str, operation: &mut Value) {
     let has_path = operation["parameters"].as_array().into_iter().flatten();
     let has_path = has_path.clone().any(|parameter| parameter["in"] == "path");
     // Listing sessions returns 404 if the `volume` filter names an unknown volume.
-    let finds = has_path || operation["operationId"] == "listSessions";
+    let may_be_missing = has_path || operation["operationId"] == "listSessions";
     let changes = method != "get";
     let body = operation.get("requestBody").is_some();
     let statuses = [
         (400, true),
         (401, true),
         (403, true),
-        (404, finds),
+        (404, may_be_missing),
         (409, changes),
         (413, body),
         (415, body),
@@ -131,7 +131,7 @@ fn declare_problems(method: &str, operation: &mut Value) {
 }
 
 /// Adds example parameters, request and response to an operation.
-fn show(operation: &mut Value, example: &Example) {
+fn add_example(operation: &mut Value, example: &Example) {
     // Use `get_mut`, because indexing would insert null for a missing key.
     let parameters = operation.get_mut("parameters").and_then(Value::as_array_mut);
     for parameter in parameters.into_iter().flatten() {
@@ -141,20 +141,20 @@ fn show(operation: &mut Value, example: &Example) {
         }
     }
     if let (Some(request), Some(body)) = (&example.request, operation.get_mut("requestBody")) {
-        put(body, request);
+        set_media_examples(body, request);
     }
     if let Some(response) = &example.response {
         for (status, answer) in operation["responses"].as_object_mut().into_iter().flatten() {
             if status.starts_with('2') {
-                put(answer, response);
+                set_media_examples(answer, response);
             }
         }
     }
 }
 
 /// Sets the example of every media type of a request body or response.
-fn put(said: &mut Value, example: &Value) {
-    let content = said.get_mut("content").and_then(Value::as_object_mut);
+fn set_media_examples(body: &mut Value, example: &Value) {
+    let content = body.get_mut("content").and_then(Value::as_object_mut);
     for (_, media) in content.into_iter().flatten() {
         media["example"] = example.clone();
     }

@@ -36,7 +36,7 @@ impl Example {
 }
 
 /// 2026-01-31T12:00:00.123Z.
-fn moment() -> Option<Timestamp> {
+fn timestamp() -> Option<Timestamp> {
     time::from_millis(1_769_860_800_123)
 }
 
@@ -56,8 +56,8 @@ fn volume() -> Volume {
         size: 1 << 30,
         description: "Scratch space".to_owned(),
         labels: labels(),
-        created: moment(),
-        modified: moment(),
+        created: timestamp(),
+        modified: timestamp(),
     }
 }
 
@@ -73,7 +73,7 @@ const fn counts() -> IoCounts {
 }
 
 fn session() -> Session {
-    let moment = moment().unwrap_or_default();
+    let timestamp = timestamp().unwrap_or_default();
     Session {
         id: "00000000000000000000000000000abc".to_owned(),
         volume: "vol1".to_owned(),
@@ -83,8 +83,8 @@ fn session() -> Session {
             client: "10.0.0.9:50312".to_owned(),
             via: "lb-1".to_owned(),
             leader: "nbd-1-1".to_owned(),
-            since: moment,
-            attached: moment,
+            since: timestamp,
+            attached: timestamp,
             counts: counts(),
             pending: 2,
         }),
@@ -129,7 +129,7 @@ fn node() -> Node {
         reason: None,
         cordoned: false,
         version: Some("0.1.0".to_owned()),
-        started: moment(),
+        started: timestamp(),
         disk: Some(256 << 30),
         disk_free: Some(64 << 30),
         writable: Some(64 << 30),
@@ -242,8 +242,8 @@ pub(super) fn examples() -> Vec<Example> {
         missing_shards: Vec::new(),
         cordoned: Vec::new(),
     };
-    let well = ShardHealth { shard: 0, status: HealthStatus::Ok, reason: None };
-    let health = ClusterHealth { status: HealthStatus::Ok, shards: vec![well] };
+    let healthy = ShardHealth { shard: 0, status: HealthStatus::Ok, reason: None };
+    let health = ClusterHealth { status: HealthStatus::Ok, shards: vec![healthy] };
     let transfer = TransferLeadership { node: Some("nbd-1-2".to_owned()) };
     let volumes = |operation| example(operation).with("name", "vol1");
     let shards = |operation| example(operation).with("shard", 0);

@@ -12,39 +12,39 @@ use axum::response::{IntoResponse, Response};
 use nbd_api::{FieldProblem, ProblemType};
 use nbd_service::http::ClientAddress;
 use nbd_service::panics::contained;
-use nbd_service::trace::carried;
+use nbd_service::trace::in_current_trace;
 use serde_json::Value;
 use tokio::task::JoinError;
 
 use super::Api;
-use super::problem::{Failure, Outcome};
+use super::problem::{AuditOutcome, ErrorResponse};
 use crate::config::HostName;
 use crate::metrics;
-use crate::tokens::{Identity, Role};
+use crate::tokens::{Role, TokenOwner};
 
 /// The user name in logs when authentication is disabled.
 const ANYBODY: &str = "anybody";
 
 /// The `WWW-Authenticate` values for an unknown token and for a read-only token (RFC 6750).
 const UNKNOWN_TOKEN: &str = "Bearer realm=\"cinderblock\", error=\"invalid_token\"";
-const WEAK_TOKEN: &str = "Bearer realm=\"cinderblock\", error=\"insufficient_scope\"";
+const READ_ONLY_TOKEN: &str = "Bearer realm=\"cinderblock\", error=\"insufficient_scope\"";
 
 /// Maximum characters of a request body in an audit line.
-const NOTE_CHARS_MAX: usize = 1024;
+const AUDIT_BODY_CHARS_MAX: usize = 1024;
 
 /// The request body for the audit line. The body extractor fills it in.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Note(Arc<OnceLock<String>>);
+pub(crate) struct AuditBody(Arc<OnceLock<String>>);
 
-impl Note {
+impl AuditBody {
     pub(crate) fn set(&self, body: &Value) {
         let text = body.to_string();
-        let note = match text.char_indices().nth(NOTE_CHARS_MAX) {
+        let audit_body = match text.char_indices().nth(AUDIT_BODY_CHARS_MAX) {
             Some((end, _)) => format!("{}...", &text[..end]),
             None => text,
         };
         // This cannot fail, because a body is read only once.
-        let _ = self.0.set(note);
+        let _ = self.0.set(audit_body);
     }
 }
 
@@ -54,14 +54,14 @@ const PROBES: [&str; 4] = ["/livez", "/readyz", "/health", "/metrics"];
 
 /// The access class of a path. Unlisted paths are guarded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Area {
+enum PathClass {
     Probe,
     /// The API reference, which needs no token.
     Reference,
     Guarded,
 }
 
-impl Area {
+impl PathClass {
     fn of(path: &str) -> Self {
         if PROBES.contains(&path) {
             Self::Probe
@@ -75,7 +75,7 @@ impl Area {
 
 /// The request data for logs and metrics.
 #[derive(Debug)]
-struct Record {
+struct RequestRecord {
     started: Instant,
     method: Method,
     /// Path and query.
@@ -83,11 +83,11 @@ struct Record {
     route: String,
     client: String,
     who: String,
-    area: Area,
-    note: Note,
+    class: PathClass,
+    audit_body: AuditBody,
 }
 
-impl Record {
+impl RequestRecord {
     fn write(&self, response: &Response) {
         let Self { method, target, client, who, .. } = self;
         let status = response.status();
@@ -95,10 +95,10 @@ impl Record {
         metrics::answered(method, &self.route, status, took);
         let code = status.as_u16();
         tracing::debug!(%client, who, %method, path = target, status = code, ?took, "answered");
-        if self.area == Area::Guarded && changes(method) {
-            let outcome = response.extensions().get::<Outcome>();
+        if self.class == PathClass::Guarded && is_mutating(method) {
+            let outcome = response.extensions().get::<AuditOutcome>();
             let outcome = outcome.map_or("done", |outcome| outcome.0.as_str());
-            let request = self.note.0.get().map_or("", String::as_str);
+            let request = self.audit_body.0.get().map_or("", String::as_str);
             tracing::info!(
                 target: "audit", who, %client, %method, path = target, request, status = code,
                 outcome,
@@ -117,20 +117,21 @@ pub(crate) async fn guard(
     let started = Instant::now();
     let method = request.method().clone();
     let uri = request.uri();
-    let area = Area::of(uri.path());
+    let class = PathClass::of(uri.path());
     let target = uri.path_and_query().map_or_else(|| uri.path(), PathAndQuery::as_str).to_owned();
     let route = request.extensions().get::<MatchedPath>().map(|route| route.as_str().to_owned());
     let route = route.unwrap_or_else(|| "none".to_owned());
     let client = request.extensions().get::<ConnectInfo<ClientAddress>>();
     let client = client.map_or_else(|| "unknown".to_owned(), |client| client.0.to_string());
-    let note = Note::default();
-    request.extensions_mut().insert(note.clone());
+    let audit_body = AuditBody::default();
+    request.extensions_mut().insert(audit_body.clone());
 
-    let who = if area == Area::Guarded { api.who(request.headers()) } else { Ok(None) };
+    let who =
+        if class == PathClass::Guarded { api.authenticate(request.headers()) } else { Ok(None) };
     let admitted = match &who {
         Ok(who) => api
-            .is_for_us(area, &request)
-            .and_then(|()| may(&method, request.headers(), who.as_ref())),
+            .check_host(class, &request)
+            .and_then(|()| authorize(&method, request.headers(), who.as_ref())),
         Err(failure) => Err(failure.clone()),
     };
     let who = match who {
@@ -138,12 +139,12 @@ pub(crate) async fn guard(
         Ok(None) => ANYBODY.to_owned(),
         Err(_) => "unknown".to_owned(),
     };
-    let is_change = changes(&method);
+    let is_change = is_mutating(&method);
     let refusal = admitted.as_ref().err().filter(|_| api.tokens.is_some());
     let challenge = challenge(request.headers(), refusal);
-    let record = Record { started, method, target, route, client, who, area, note };
+    let record = RequestRecord { started, method, target, route, client, who, class, audit_body };
     let response = match admitted {
-        Ok(()) if is_change => return carry_out(&api, record, request, next).await,
+        Ok(()) if is_change => return run_detached(&api, record, request, next).await,
         // A panic in the handler closes only this connection.
         Ok(()) => contained(next.run(request)).await,
         Err(failure) => {
@@ -160,51 +161,55 @@ pub(crate) async fn guard(
 }
 
 /// Runs a change in its own task, so that a client disconnect cannot cancel it.
-async fn carry_out(api: &Api, record: Record, request: Request, next: Next) -> Response {
-    let defect = |error: JoinError| {
+async fn run_detached(api: &Api, record: RequestRecord, request: Request, next: Next) -> Response {
+    let internal_error = |error: JoinError| {
         // The panic hook has already logged the panic.
-        Failure::new(ProblemType::Internal, format!("it failed: {error}")).into_response()
+        ErrorResponse::new(ProblemType::Internal, format!("it failed: {error}")).into_response()
     };
-    let change = contained(carried(next.run(request)));
+    let change = contained(in_current_trace(next.run(request)));
     let task = api.shutdown.spawn(async move {
         // The nested task turns a panic into a response that is logged and counted.
-        let response = tokio::spawn(change).await.unwrap_or_else(defect);
+        let response = tokio::spawn(change).await.unwrap_or_else(internal_error);
         record.write(&response);
         response
     });
-    task.await.unwrap_or_else(defect)
+    task.await.unwrap_or_else(internal_error)
 }
 
-fn changes(method: &Method) -> bool {
+fn is_mutating(method: &Method) -> bool {
     !matches!(*method, Method::GET | Method::HEAD | Method::OPTIONS | Method::TRACE)
 }
 
 /// Rejects changes that are cross-origin or use a read-only token.
-fn may(method: &Method, headers: &HeaderMap, who: Option<&Identity>) -> Result<(), Failure> {
-    if !changes(method) {
+fn authorize(
+    method: &Method,
+    headers: &HeaderMap,
+    who: Option<&TokenOwner>,
+) -> Result<(), ErrorResponse> {
+    if !is_mutating(method) {
         return Ok(());
     }
-    if is_foreign(headers) {
+    if is_cross_origin(headers) {
         let detail = "a page of another site cannot change anything here";
-        return Err(Failure::new(ProblemType::Forbidden, detail));
+        return Err(ErrorResponse::new(ProblemType::Forbidden, detail));
     }
     match who {
-        Some(Identity { name, role: Role::Reader }) => {
+        Some(TokenOwner { name, role: Role::Reader }) => {
             let detail = format!("the token of {name} is for reading only: use an admin's");
-            Err(Failure::new(ProblemType::Forbidden, detail))
+            Err(ErrorResponse::new(ProblemType::Forbidden, detail))
         }
         _ => Ok(()),
     }
 }
 
 /// The `WWW-Authenticate` value for a request that was rejected because of its bearer token.
-fn challenge(headers: &HeaderMap, refusal: Option<&Failure>) -> Option<&'static str> {
+fn challenge(headers: &HeaderMap, refusal: Option<&ErrorResponse>) -> Option<&'static str> {
     let sent = headers.get(header::AUTHORIZATION)?.to_str().unwrap_or_default();
     let (scheme, _) = sent.split_once(' ')?;
     match refusal?.problem().kind {
         _ if !scheme.eq_ignore_ascii_case("bearer") => None,
         ProblemType::Unauthorized => Some(UNKNOWN_TOKEN),
-        ProblemType::Forbidden if !is_foreign(headers) => Some(WEAK_TOKEN),
+        ProblemType::Forbidden if !is_cross_origin(headers) => Some(READ_ONLY_TOKEN),
         _ => None,
     }
 }
@@ -213,7 +218,7 @@ fn challenge(headers: &HeaderMap, refusal: Option<&Failure>) -> Option<&'static 
 ///
 /// Requests without a body need no CORS preflight. Without tokens, any web page could therefore
 /// change a cluster that its visitor can reach.
-fn is_foreign(headers: &HeaderMap) -> bool {
+fn is_cross_origin(headers: &HeaderMap) -> bool {
     let text = |name| headers.get(name).and_then(|value| value.to_str().ok());
     let Some(origin) = headers.get(header::ORIGIN) else { return false };
     let origin = origin.to_str().ok().and_then(|origin| origin.split_once("://"));
@@ -229,7 +234,7 @@ fn hosts(request: &Request) -> impl Iterator<Item = Option<&str>> {
 }
 
 /// Whether `host` is safe from DNS rebinding: an IP address, `localhost` or an allowed name.
-fn is_own(host: &str, allowed: &[HostName]) -> bool {
+fn is_trusted_host(host: &str, allowed: &[HostName]) -> bool {
     // Strip the port. An IPv6 address without a port ends with a bracket and stays intact.
     let name = match host.rsplit_once(':') {
         Some((name, port)) if port.bytes().all(|byte| byte.is_ascii_digit()) => name,
@@ -248,30 +253,31 @@ fn is_own(host: &str, allowed: &[HostName]) -> bool {
 impl Api {
     /// Rejects unknown host names to prevent DNS rebinding. With authentication the check is
     /// unnecessary, because a malicious page has no token.
-    fn is_for_us(&self, area: Area, request: &Request) -> Result<(), Failure> {
-        if self.tokens.is_some() || area == Area::Probe {
+    fn check_host(&self, class: PathClass, request: &Request) -> Result<(), ErrorResponse> {
+        if self.tokens.is_some() || class == PathClass::Probe {
             return Ok(());
         }
-        let foreign =
-            |host: &Option<&str>| host.is_none_or(|host| !is_own(host, &self.allowed_hosts));
+        let foreign = |host: &Option<&str>| {
+            host.is_none_or(|host| !is_trusted_host(host, &self.allowed_hosts))
+        };
         let Some(host) = hosts(request).find(foreign) else { return Ok(()) };
         let host = host.unwrap_or("that is no text");
         let detail = format!(
             "without tokens, nothing is answered to the host name {host}: ask by address or as \
              localhost, or let the name through with --allowed-host"
         );
-        Err(Failure::new(ProblemType::Forbidden, detail))
+        Err(ErrorResponse::new(ProblemType::Forbidden, detail))
     }
 
     /// Identifies the caller by its token. Returns `None` if authentication is disabled.
-    fn who(&self, headers: &HeaderMap) -> Result<Option<Identity>, Failure> {
+    fn authenticate(&self, headers: &HeaderMap) -> Result<Option<TokenOwner>, ErrorResponse> {
         let Some(tokens) = &self.tokens else { return Ok(None) };
-        let refuse = |detail: &str| Failure::new(ProblemType::Unauthorized, detail);
+        let refuse = |detail: &str| ErrorResponse::new(ProblemType::Unauthorized, detail);
         let Some(value) = headers.get(header::AUTHORIZATION) else {
             let (field, detail) = (header::AUTHORIZATION.to_string(), "Bearer TOKEN".to_owned());
             let errors = vec![FieldProblem { field, detail }];
             let detail = "a token is needed";
-            return Err(Failure::of_fields(ProblemType::Unauthorized, detail, errors));
+            return Err(ErrorResponse::of_fields(ProblemType::Unauthorized, detail, errors));
         };
         let value = value.to_str().unwrap_or_default();
         let token =
@@ -295,15 +301,15 @@ mod tests {
         let own = headers(&[host.clone(), (header::ORIGIN, "http://127.0.0.1:8090")]);
         let foreign = headers(&[host.clone(), (header::ORIGIN, "http://evil.example")]);
         let opaque = headers(&[host.clone(), (header::ORIGIN, "null")]);
-        assert!(may(&Method::POST, &own, None).is_ok());
-        assert!(may(&Method::POST, &headers(&[host]), None).is_ok(), "not a browser");
-        assert!(may(&Method::POST, &foreign, None).is_err());
-        assert!(may(&Method::DELETE, &opaque, None).is_err());
-        assert!(may(&Method::GET, &foreign, None).is_ok());
+        assert!(authorize(&Method::POST, &own, None).is_ok());
+        assert!(authorize(&Method::POST, &headers(&[host]), None).is_ok(), "not a browser");
+        assert!(authorize(&Method::POST, &foreign, None).is_err());
+        assert!(authorize(&Method::DELETE, &opaque, None).is_err());
+        assert!(authorize(&Method::GET, &foreign, None).is_ok());
     }
 
     #[test]
-    fn names_that_others_can_have_are_told_from_our_own() {
+    fn only_addresses_and_allowed_names_are_trusted() {
         let allowed = ["control.lan".parse().unwrap()];
         for own in [
             "127.0.0.1",
@@ -315,40 +321,40 @@ mod tests {
             "control.lan:1",
             "Control.LAN",
         ] {
-            assert!(is_own(own, &allowed), "{own}");
+            assert!(is_trusted_host(own, &allowed), "{own}");
         }
         for foreign in
             ["", "evil.example", "localhost.evil.example", "127.0.0.1.evil.example:80", "control"]
         {
-            assert!(!is_own(foreign, &allowed), "{foreign}");
+            assert!(!is_trusted_host(foreign, &allowed), "{foreign}");
         }
     }
 
     #[test]
-    fn what_is_in_no_list_is_guarded() {
-        assert_eq!(Area::of("/health"), Area::Probe);
-        assert_eq!(Area::of("/docs/swagger-ui.css"), Area::Reference);
-        assert_eq!(Area::of("/"), Area::Reference, "leads there");
+    fn unlisted_paths_are_guarded() {
+        assert_eq!(PathClass::of("/health"), PathClass::Probe);
+        assert_eq!(PathClass::of("/docs/swagger-ui.css"), PathClass::Reference);
+        assert_eq!(PathClass::of("/"), PathClass::Reference, "leads there");
         for path in ["/api/v1/volumes", "/healthy", "/docsx", "/metrics/", "/new"] {
-            assert_eq!(Area::of(path), Area::Guarded, "{path}");
+            assert_eq!(PathClass::of(path), PathClass::Guarded, "{path}");
         }
     }
 
     #[test]
     fn readers_read() {
-        let reader = Identity { name: "r".to_owned(), role: Role::Reader };
-        let admin = Identity { role: Role::Admin, ..reader.clone() };
-        assert!(may(&Method::GET, &HeaderMap::new(), Some(&reader)).is_ok());
+        let reader = TokenOwner { name: "r".to_owned(), role: Role::Reader };
+        let admin = TokenOwner { role: Role::Admin, ..reader.clone() };
+        assert!(authorize(&Method::GET, &HeaderMap::new(), Some(&reader)).is_ok());
         for change in [Method::POST, Method::PATCH, Method::DELETE, Method::PUT] {
-            assert!(may(&change, &HeaderMap::new(), Some(&reader)).is_err(), "{change}");
-            assert!(may(&change, &HeaderMap::new(), Some(&admin)).is_ok(), "{change}");
+            assert!(authorize(&change, &HeaderMap::new(), Some(&reader)).is_err(), "{change}");
+            assert!(authorize(&change, &HeaderMap::new(), Some(&admin)).is_ok(), "{change}");
         }
     }
 
     #[test]
-    fn a_note_is_bounded() {
-        let note = Note::default();
-        note.set(&Value::String("é".repeat(5000)));
-        assert_eq!(note.0.get().unwrap().chars().count(), NOTE_CHARS_MAX + 3);
+    fn the_audit_body_is_truncated() {
+        let audit_body = AuditBody::default();
+        audit_body.set(&Value::String("é".repeat(5000)));
+        assert_eq!(audit_body.0.get().unwrap().chars().count(), AUDIT_BODY_CHARS_MAX + 3);
     }
 }

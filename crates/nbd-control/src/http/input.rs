@@ -14,39 +14,39 @@ use serde::de::DeserializeOwned;
 use serde_json::{Map, Value};
 
 pub(crate) use self::fields::Fields;
-use super::guard::Note;
-use super::problem::Failure;
+use super::guard::AuditBody;
+use super::problem::ErrorResponse;
 
 /// Decoded path segments. A segment that cannot be decoded results in 404.
 #[derive(Debug)]
 pub(crate) struct Segments<T>(pub(crate) T);
 
 impl<S: Send + Sync, T: DeserializeOwned + Send> FromRequestParts<S> for Segments<T> {
-    type Rejection = Failure;
+    type Rejection = ErrorResponse;
 
-    async fn from_request_parts(parts: &mut Parts, state: &S) -> Result<Self, Failure> {
+    async fn from_request_parts(parts: &mut Parts, state: &S) -> Result<Self, ErrorResponse> {
         match Path::<T>::from_request_parts(parts, state).await {
             Ok(Path(segments)) => Ok(Self(segments)),
-            Err(rejection) => Err(Failure::not_found(rejection.body_text())),
+            Err(rejection) => Err(ErrorResponse::not_found(rejection.body_text())),
         }
     }
 }
 
 /// Parses a shard number from a path segment.
-pub(crate) fn shard(text: &str, count: u32) -> Result<ShardId, Failure> {
+pub(crate) fn shard(text: &str, count: u32) -> Result<ShardId, ErrorResponse> {
     // Reject `+1` and `01`, so that each resource has only one URL.
     let number = text.parse().ok().filter(|number: &u32| number.to_string() == text);
     let shard = number.filter(|number| *number < count).map(ShardId);
     let message =
         || format!("there is no shard {text:?}: they have the numbers 0 to {}", count - 1);
-    shard.ok_or_else(|| Failure::not_found(message()))
+    shard.ok_or_else(|| ErrorResponse::not_found(message()))
 }
 
 /// Parses a replica id from a path segment.
-pub(crate) fn replica(text: &str) -> Result<u64, Failure> {
+pub(crate) fn replica(text: &str) -> Result<u64, ErrorResponse> {
     let number = text.parse().ok().filter(|number: &u64| number.to_string() == text);
     let number = number.filter(|number| *number != 0);
-    number.ok_or_else(|| Failure::not_found(format!("there is no replica {text:?}")))
+    number.ok_or_else(|| ErrorResponse::not_found(format!("there is no replica {text:?}")))
 }
 
 /// Query parameters. A handler declares the allowed names with [`only`](Self::only).
@@ -54,12 +54,14 @@ pub(crate) fn replica(text: &str) -> Result<u64, Failure> {
 pub(crate) struct Params(Vec<(String, String)>);
 
 impl<S: Send + Sync> FromRequestParts<S> for Params {
-    type Rejection = Failure;
+    type Rejection = ErrorResponse;
 
-    async fn from_request_parts(parts: &mut Parts, state: &S) -> Result<Self, Failure> {
+    async fn from_request_parts(parts: &mut Parts, state: &S) -> Result<Self, ErrorResponse> {
         match Query::from_request_parts(parts, state).await {
             Ok(Query(pairs)) => Ok(Self(pairs)),
-            Err(rejection) => Err(Failure::new(ProblemType::Malformed, rejection.body_text())),
+            Err(rejection) => {
+                Err(ErrorResponse::new(ProblemType::Malformed, rejection.body_text()))
+            }
         }
     }
 }
@@ -67,8 +69,8 @@ impl<S: Send + Sync> FromRequestParts<S> for Params {
 impl Params {
     /// Rejects unknown parameters and duplicates. Only the names in `repeatable` may occur more
     /// than once.
-    pub(crate) fn only(&self, names: &[&str], repeatable: &[&str]) -> Result<(), Failure> {
-        for (place, (name, _)) in self.0.iter().enumerate() {
+    pub(crate) fn only(&self, names: &[&str], repeatable: &[&str]) -> Result<(), ErrorResponse> {
+        for (index, (name, _)) in self.0.iter().enumerate() {
             let name = name.as_str();
             if repeatable.contains(&name) {
                 continue;
@@ -77,17 +79,17 @@ impl Params {
                 let known = [names, repeatable].concat();
                 let known = if known.is_empty() { "none".to_owned() } else { known.join(", ") };
                 let detail = format!("there is no such parameter; known here: {known}");
-                return Err(Failure::malformed(name, detail));
+                return Err(ErrorResponse::malformed(name, detail));
             }
-            if self.0[..place].iter().any(|(other, _)| other == name) {
-                return Err(Failure::malformed(name, "it is given twice"));
+            if self.0[..index].iter().any(|(other, _)| other == name) {
+                return Err(ErrorResponse::malformed(name, "it is given twice"));
             }
         }
         Ok(())
     }
 
     /// Refuses all parameters.
-    pub(crate) fn none(&self) -> Result<(), Failure> {
+    pub(crate) fn none(&self) -> Result<(), ErrorResponse> {
         self.only(&[], &[])
     }
 
@@ -101,37 +103,37 @@ impl Params {
     }
 
     /// Parses a boolean parameter, which defaults to false.
-    pub(crate) fn flag(&self, name: &str) -> Result<bool, Failure> {
+    pub(crate) fn flag(&self, name: &str) -> Result<bool, ErrorResponse> {
         match self.one(name) {
             None | Some("false") => Ok(false),
             Some("true") => Ok(true),
-            Some(_) => Err(Failure::malformed(name, "it is true or false")),
+            Some(_) => Err(ErrorResponse::malformed(name, "it is true or false")),
         }
     }
 
     /// The page size from `limit`.
-    pub(crate) fn limit(&self) -> Result<u32, Failure> {
+    pub(crate) fn limit(&self) -> Result<u32, ErrorResponse> {
         use crate::limits::{PAGE_DEFAULT, PAGE_MAX};
         let Some(text) = self.one("limit") else { return Ok(PAGE_DEFAULT) };
         let limit = text.parse().ok().filter(|limit| (1..=PAGE_MAX).contains(limit));
         let detail = || format!("it is a number from 1 to {PAGE_MAX}");
-        limit.ok_or_else(|| Failure::malformed("limit", detail()))
+        limit.ok_or_else(|| ErrorResponse::malformed("limit", detail()))
     }
 
     /// The decoded `cursor` parameter.
-    pub(crate) fn cursor<P: DeserializeOwned>(&self) -> Result<Option<P>, Failure> {
+    pub(crate) fn cursor<P: DeserializeOwned>(&self) -> Result<Option<P>, ErrorResponse> {
         let Some(text) = self.one("cursor") else { return Ok(None) };
         let detail = "it is none that this list has given";
-        let place = crate::paging::place(text);
-        place.map(Some).ok_or_else(|| Failure::malformed("cursor", detail))
+        let cursor = crate::paging::parse_cursor(text);
+        cursor.map(Some).ok_or_else(|| ErrorResponse::malformed("cursor", detail))
     }
 
     /// The validated `shard` parameter.
-    pub(crate) fn shard(&self, count: u32) -> Result<Option<ShardId>, Failure> {
+    pub(crate) fn shard(&self, count: u32) -> Result<Option<ShardId>, ErrorResponse> {
         let Some(text) = self.one("shard") else { return Ok(None) };
         let shard = text.parse().ok().filter(|number| *number < count).map(ShardId);
         let detail = || format!("it is a number from 0 to {}", count - 1);
-        shard.map(Some).ok_or_else(|| Failure::malformed("shard", detail()))
+        shard.map(Some).ok_or_else(|| ErrorResponse::malformed("shard", detail()))
     }
 }
 
@@ -144,46 +146,46 @@ pub(crate) struct Body(pub(crate) Fields);
 pub(crate) struct OptionalBody(pub(crate) Fields);
 
 impl<S: Send + Sync> FromRequest<S> for Body {
-    type Rejection = Failure;
+    type Rejection = ErrorResponse;
 
-    async fn from_request(request: Request, state: &S) -> Result<Self, Failure> {
+    async fn from_request(request: Request, state: &S) -> Result<Self, ErrorResponse> {
         let is_json = is_json(request.headers());
-        let (bytes, note) = bytes(request, state).await?;
-        object(is_json, &bytes, note.as_ref()).map(Self)
+        let (bytes, audit_body) = bytes(request, state).await?;
+        object(is_json, &bytes, audit_body.as_ref()).map(Self)
     }
 }
 
 impl<S: Send + Sync> FromRequest<S> for OptionalBody {
-    type Rejection = Failure;
+    type Rejection = ErrorResponse;
 
-    async fn from_request(request: Request, state: &S) -> Result<Self, Failure> {
+    async fn from_request(request: Request, state: &S) -> Result<Self, ErrorResponse> {
         let is_json = is_json(request.headers());
-        let (bytes, note) = bytes(request, state).await?;
+        let (bytes, audit_body) = bytes(request, state).await?;
         if bytes.is_empty() || bytes.trim_ascii() == b"null" {
             return Ok(Self(Fields::new(Map::new())));
         }
-        object(is_json, &bytes, note.as_ref()).map(Self)
+        object(is_json, &bytes, audit_body.as_ref()).map(Self)
     }
 }
 
 async fn bytes<S: Send + Sync>(
     request: Request,
     state: &S,
-) -> Result<(Bytes, Option<Note>), Failure> {
-    let note = request.extensions().get::<Note>().cloned();
+) -> Result<(Bytes, Option<AuditBody>), ErrorResponse> {
+    let audit_body = request.extensions().get::<AuditBody>().cloned();
     match Bytes::from_request(request, state).await {
-        Ok(bytes) => Ok((bytes, note)),
-        Err(rejection) => Err(unread(&rejection)),
+        Ok(bytes) => Ok((bytes, audit_body)),
+        Err(rejection) => Err(body_read_error(&rejection)),
     }
 }
 
 /// Converts a failure to read the body into an error response.
-fn unread(rejection: &BytesRejection) -> Failure {
+fn body_read_error(rejection: &BytesRejection) -> ErrorResponse {
     if rejection.status() == axum::http::StatusCode::PAYLOAD_TOO_LARGE {
         let detail = format!("a body has at most {} bytes", crate::limits::BODY_BYTES_MAX);
-        Failure::new(ProblemType::TooLarge, detail)
+        ErrorResponse::new(ProblemType::TooLarge, detail)
     } else {
-        Failure::new(ProblemType::Malformed, rejection.body_text())
+        ErrorResponse::new(ProblemType::Malformed, rejection.body_text())
     }
 }
 
@@ -195,19 +197,23 @@ fn is_json(headers: &HeaderMap) -> bool {
     kind == "application/json" || kind == "application/merge-patch+json"
 }
 
-fn object(is_json: bool, bytes: &[u8], note: Option<&Note>) -> Result<Fields, Failure> {
+fn object(
+    is_json: bool,
+    bytes: &[u8],
+    audit_body: Option<&AuditBody>,
+) -> Result<Fields, ErrorResponse> {
     if !is_json {
         let detail = "send JSON, and say so: Content-Type: application/json";
-        return Err(Failure::new(ProblemType::UnsupportedMediaType, detail));
+        return Err(ErrorResponse::new(ProblemType::UnsupportedMediaType, detail));
     }
     let value: Value = serde_json::from_slice(bytes).map_err(|error| {
-        Failure::new(ProblemType::Malformed, format!("the body is not JSON: {error}"))
+        ErrorResponse::new(ProblemType::Malformed, format!("the body is not JSON: {error}"))
     })?;
-    if let Some(note) = note {
-        note.set(&value);
+    if let Some(audit_body) = audit_body {
+        audit_body.set(&value);
     }
     match value {
         Value::Object(map) => Ok(Fields::new(map)),
-        _ => Err(Failure::malformed("", "the body is a JSON object")),
+        _ => Err(ErrorResponse::malformed("", "the body is a JSON object")),
     }
 }

@@ -11,14 +11,14 @@ use nbd_model::ShardId;
 use nbd_rpc::v1;
 
 use super::input::{Params, Segments};
-use super::problem::Failure;
-use super::{Api, encoded, located};
+use super::problem::ErrorResponse;
+use super::{Api, percent_encode, with_location};
 use crate::cluster::CallError;
 use crate::operations::OperationId;
-use crate::overview::{Overview, each};
+use crate::overview::{Overview, fan_out};
 
-fn unknown(node: &str) -> Failure {
-    Failure::not_found(format!("there is no node {node:?}"))
+fn unknown(node: &str) -> ErrorResponse {
+    ErrorResponse::not_found(format!("there is no node {node:?}"))
 }
 
 /// List nodes
@@ -31,7 +31,7 @@ fn unknown(node: &str) -> Failure {
 pub(super) async fn list(
     State(api): State<Arc<Api>>,
     params: Params,
-) -> Result<Json<Page<Node>>, Failure> {
+) -> Result<Json<Page<Node>>, ErrorResponse> {
     params.none()?;
     let overview = Overview::of_all(&api.cluster, api.list_deadline()).await;
     let items = overview.nodes.keys().filter_map(|name| overview.node(name)).collect();
@@ -48,14 +48,14 @@ pub(super) async fn get(
     State(api): State<Arc<Api>>,
     Segments(node): Segments<String>,
     params: Params,
-) -> Result<Json<Node>, Failure> {
+) -> Result<Json<Node>, ErrorResponse> {
     params.none()?;
     let overview = Overview::of_all(&api.cluster, api.list_deadline()).await;
     overview.node(&node).map(Json).ok_or_else(|| unknown(&node))
 }
 
 /// Sets or clears the node's cordon in each shard that it hosts, or in all shards if it hosts none.
-pub(super) async fn set_cordon(api: &Api, node: &str, cordoned: bool) -> Result<(), Failure> {
+pub(super) async fn set_cordon(api: &Api, node: &str, cordoned: bool) -> Result<(), ErrorResponse> {
     let before = Overview::of_all(&api.cluster, api.list_deadline()).await;
     if !before.nodes.contains_key(node) {
         return Err(unknown(node));
@@ -65,7 +65,7 @@ pub(super) async fn set_cordon(api: &Api, node: &str, cordoned: bool) -> Result<
         shards = api.cluster.shards().collect();
     }
     let time = api.cluster.deadline();
-    let asked = each(shards, |shard: ShardId| {
+    let replies = fan_out(shards, |shard: ShardId| {
         let node = node.to_owned();
         let request = v1::CordonNodeRequest { target: None, node, cordoned };
         let cluster = api.cluster.clone();
@@ -73,7 +73,7 @@ pub(super) async fn set_cordon(api: &Api, node: &str, cordoned: bool) -> Result<
     });
     let mut done = Vec::new();
     let mut failed = None;
-    for (shard, answer) in asked.await {
+    for (shard, answer) in replies.await {
         match answer {
             Ok(_) => done.push(shard.to_string()),
             Err(error) => failed = failed.or(Some(error)),
@@ -86,7 +86,7 @@ pub(super) async fn set_cordon(api: &Api, node: &str, cordoned: bool) -> Result<
             let detail = format!(
                 "shard {shard} does not answer: {reason}. Done for shards: {done}. Ask again"
             );
-            Err(Failure::unavailable(detail))
+            Err(ErrorResponse::unavailable(detail))
         }
         Some(error) => Err(error.into()),
     }
@@ -105,7 +105,7 @@ pub(super) async fn cordon(
     State(api): State<Arc<Api>>,
     Segments(node): Segments<String>,
     params: Params,
-) -> Result<Json<Node>, Failure> {
+) -> Result<Json<Node>, ErrorResponse> {
     params.none()?;
     set_cordon(&api, &node, true).await?;
     get(State(api), Segments(node), params).await
@@ -121,7 +121,7 @@ pub(super) async fn uncordon(
     State(api): State<Arc<Api>>,
     Segments(node): Segments<String>,
     params: Params,
-) -> Result<Json<Node>, Failure> {
+) -> Result<Json<Node>, ErrorResponse> {
     params.none()?;
     set_cordon(&api, &node, false).await?;
     get(State(api), Segments(node), params).await
@@ -141,12 +141,12 @@ pub(super) async fn drain(
     State(api): State<Arc<Api>>,
     Segments(node): Segments<String>,
     params: Params,
-) -> Result<Response, Failure> {
+) -> Result<Response, ErrorResponse> {
     params.none()?;
     set_cordon(&api, &node, true).await?;
     let overview = Overview::of_all(&api.cluster, api.list_deadline()).await;
     let id = OperationId::Drain { node: node.clone() };
     let operation = overview.operation(&id)?.ok_or_else(|| unknown(&node))?;
-    let location = format!("{PREFIX}/operations/{}", encoded(&operation.id));
-    Ok(located(StatusCode::ACCEPTED, location, operation))
+    let location = format!("{PREFIX}/operations/{}", percent_encode(&operation.id));
+    Ok(with_location(StatusCode::ACCEPTED, location, operation))
 }

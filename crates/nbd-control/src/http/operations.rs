@@ -14,7 +14,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use super::Api;
 use super::input::{Params, Segments};
 use super::nodes::set_cordon;
-use super::problem::Failure;
+use super::problem::ErrorResponse;
 use super::shards::remove;
 use crate::limits::{STREAM_KEEPALIVE, STREAMS_MAX, WATCH_INTERVAL};
 use crate::metrics::OpenStream;
@@ -22,8 +22,8 @@ use crate::operations::OperationId;
 use crate::overview::Overview;
 
 /// Parses `id` and derives the operation's current state from the cluster.
-async fn look(api: &Api, id: &str) -> Result<(OperationId, Operation), Failure> {
-    let unknown = || Failure::not_found(format!("there is no operation {id:?}"));
+async fn fetch_operation(api: &Api, id: &str) -> Result<(OperationId, Operation), ErrorResponse> {
+    let unknown = || ErrorResponse::not_found(format!("there is no operation {id:?}"));
     let parsed: OperationId = id.parse().map_err(|_| unknown())?;
     let overview = match parsed.shard() {
         Some(shard) if shard.0 >= api.shard_count() => return Err(unknown()),
@@ -44,7 +44,7 @@ async fn look(api: &Api, id: &str) -> Result<(OperationId, Operation), Failure> 
 pub(super) async fn list(
     State(api): State<Arc<Api>>,
     params: Params,
-) -> Result<Json<Page<Operation>>, Failure> {
+) -> Result<Json<Page<Operation>>, ErrorResponse> {
     params.none()?;
     let overview = Overview::of_all(&api.cluster, api.list_deadline()).await;
     let (items, missing_shards) = (overview.running(), overview.missing());
@@ -64,9 +64,9 @@ pub(super) async fn get(
     State(api): State<Arc<Api>>,
     Segments(id): Segments<String>,
     params: Params,
-) -> Result<Json<Operation>, Failure> {
+) -> Result<Json<Operation>, ErrorResponse> {
     params.none()?;
-    Ok(Json(look(&api, &id).await?.1))
+    Ok(Json(fetch_operation(&api, &id).await?.1))
 }
 
 /// Cancel an operation
@@ -81,21 +81,23 @@ pub(super) async fn cancel(
     State(api): State<Arc<Api>>,
     Segments(text): Segments<String>,
     params: Params,
-) -> Result<Json<Operation>, Failure> {
+) -> Result<Json<Operation>, ErrorResponse> {
     params.none()?;
-    let (id, operation) = look(&api, &text).await?;
+    let (id, operation) = fetch_operation(&api, &text).await?;
     if !operation.cancellable {
         let detail = format!("it cannot be cancelled: {}", operation.message);
-        return Err(Failure::conflict(detail));
+        return Err(ErrorResponse::conflict(detail));
     }
     let time = api.cluster.deadline();
     match &id {
         OperationId::Add { shard, replica } => remove(&api.cluster, *shard, *replica, time).await?,
         OperationId::Replace { shard, new, .. } => remove(&api.cluster, *shard, *new, time).await?,
         OperationId::Drain { node } => set_cordon(&api, node, false).await?,
-        OperationId::Resync { .. } => return Err(Failure::conflict("it cannot be cancelled")),
+        OperationId::Resync { .. } => {
+            return Err(ErrorResponse::conflict("it cannot be cancelled"));
+        }
     }
-    Ok(Json(look(&api, &text).await?.1))
+    Ok(Json(fetch_operation(&api, &text).await?.1))
 }
 
 /// Watch an operation
@@ -113,13 +115,13 @@ pub(super) async fn events(
     State(api): State<Arc<Api>>,
     Segments(id): Segments<String>,
     params: Params,
-) -> Result<impl IntoResponse, Failure> {
+) -> Result<impl IntoResponse, ErrorResponse> {
     params.none()?;
     let Ok(permit) = Arc::clone(&api.streams).try_acquire_owned() else {
         let detail = format!("{STREAMS_MAX} operations are being watched already");
-        return Err(Failure::unavailable(detail));
+        return Err(ErrorResponse::unavailable(detail));
     };
-    let (_, first) = look(&api, &id).await?;
+    let (_, first) = fetch_operation(&api, &id).await?;
     let (events, stream) = mpsc::channel(1);
     let stop = api.shutdown.token();
     tokio::spawn(async move {
@@ -139,17 +141,17 @@ type Events = mpsc::Sender<Result<Event, Infallible>>;
 
 /// Sends an event for each change, until the operation finishes or the client disconnects.
 async fn watch(api: &Api, id: &str, mut operation: Operation, events: &Events) {
-    let mut silent = false;
+    let mut unreachable = false;
     if !send(events, OperationEventKind::Operation, &operation).await {
         return;
     }
     while operation.state == OperationState::Running {
         tokio::time::sleep(WATCH_INTERVAL).await;
-        let heard = match look(api, id).await {
-            Ok((_, now)) if now == operation && !silent => true,
+        let is_open = match fetch_operation(api, id).await {
+            Ok((_, now)) if now == operation && !unreachable => true,
             Ok((_, now)) => {
                 operation = now;
-                silent = false;
+                unreachable = false;
                 send(events, OperationEventKind::Operation, &operation).await
             }
             // The error is permanent, so end the stream.
@@ -157,13 +159,13 @@ async fn watch(api: &Api, id: &str, mut operation: Operation, events: &Events) {
                 send(events, OperationEventKind::Problem, failure.problem()).await;
                 return;
             }
-            Err(_) if silent => true,
+            Err(_) if unreachable => true,
             Err(failure) => {
-                silent = true;
+                unreachable = true;
                 send(events, OperationEventKind::Problem, failure.problem()).await
             }
         };
-        if !heard {
+        if !is_open {
             return;
         }
     }

@@ -30,7 +30,7 @@ pub(crate) const ALL: [ProblemType; 16] = [
 ];
 
 /// The HTTP status and title of a problem type.
-pub(crate) const fn words(kind: ProblemType) -> (StatusCode, &'static str) {
+pub(crate) const fn status_and_title(kind: ProblemType) -> (StatusCode, &'static str) {
     match kind {
         ProblemType::Malformed => (StatusCode::BAD_REQUEST, "The request is malformed"),
         ProblemType::Unauthorized => (StatusCode::UNAUTHORIZED, "A token is needed"),
@@ -66,13 +66,13 @@ pub(crate) const CHALLENGE: &str = "Bearer realm=\"cinderblock\"";
 
 /// An error response.
 #[derive(Debug, Clone)]
-pub(crate) struct Failure(Box<Problem>);
+pub(crate) struct ErrorResponse(Box<Problem>);
 
 /// The error detail for the audit line, stored in the response's extensions.
 #[derive(Debug, Clone)]
-pub(crate) struct Outcome(pub(crate) String);
+pub(crate) struct AuditOutcome(pub(crate) String);
 
-impl Failure {
+impl ErrorResponse {
     pub(crate) fn new(kind: ProblemType, detail: impl Into<String>) -> Self {
         Self::of_fields(kind, detail, Vec::new())
     }
@@ -82,7 +82,7 @@ impl Failure {
         detail: impl Into<String>,
         errors: Vec<FieldProblem>,
     ) -> Self {
-        let (status, title) = words(kind);
+        let (status, title) = status_and_title(kind);
         let (title, status, detail) = (title.to_owned(), status.as_u16(), detail.into());
         Self(Box::new(Problem { kind, title, status, detail, errors }))
     }
@@ -125,7 +125,7 @@ impl Failure {
     }
 }
 
-impl From<CallError> for Failure {
+impl From<CallError> for ErrorResponse {
     fn from(error: CallError) -> Self {
         let detail = error.to_string();
         let kind = match error {
@@ -155,10 +155,10 @@ impl From<CallError> for Failure {
     }
 }
 
-impl IntoResponse for Failure {
+impl IntoResponse for ErrorResponse {
     fn into_response(self) -> Response {
-        let (status, _) = words(self.0.kind);
-        let outcome = Outcome(self.0.detail.clone());
+        let (status, _) = status_and_title(self.0.kind);
+        let outcome = AuditOutcome(self.0.detail.clone());
         let body = serde_json::to_vec(&self.0).unwrap_or_default();
         let mut response = (status, [(header::CONTENT_TYPE, MEDIA_TYPE)], body).into_response();
         let headers = response.headers_mut();

@@ -12,11 +12,11 @@ use nbd_rpc::v1;
 use serde::{Deserialize, Serialize};
 
 use super::input::{Params, Segments};
-use super::problem::Failure;
+use super::problem::ErrorResponse;
 use super::volumes::id_of;
-use super::{Api, some_answered};
+use super::{Api, require_any_shard};
 use crate::cluster::CallError;
-use crate::overview::each;
+use crate::overview::fan_out;
 use crate::paging::{cursor, merge};
 
 /// The content of a cursor: the id of the last session on the previous page.
@@ -43,7 +43,7 @@ fn parse_id(text: &str) -> Option<u128> {
     (format!("{id:032x}") == text).then_some(id)
 }
 
-fn moment(millis: u64) -> Timestamp {
+fn timestamp(millis: u64) -> Timestamp {
     from_millis(millis).unwrap_or(Timestamp::UNIX_EPOCH)
 }
 
@@ -52,8 +52,8 @@ fn view(shard: ShardId, leader: &str, session: v1::SessionView) -> Session {
         client: at.client,
         via: at.via,
         leader: leader.to_owned(),
-        since: moment(at.since_ms),
-        attached: moment(at.attached_ms),
+        since: timestamp(at.since_ms),
+        attached: timestamp(at.attached_ms),
         counts: counts(at.counts.unwrap_or_default()),
         pending: at.pending,
     });
@@ -84,13 +84,14 @@ fn view(shard: ShardId, leader: &str, session: v1::SessionView) -> Session {
 pub(super) async fn list(
     State(api): State<Arc<Api>>,
     params: Params,
-) -> Result<Json<Page<Session>>, Failure> {
+) -> Result<Json<Page<Session>>, ErrorResponse> {
     params.only(&["volume", "shard", "limit", "cursor"], &[])?;
     let limit = params.limit()?;
     let wanted = params.shard(api.shard_count())?;
     let after = params.cursor::<Cursor>()?.map(|cursor| {
-        parse_id(&cursor.session)
-            .ok_or_else(|| Failure::malformed("cursor", "it is none that this list has given"))
+        parse_id(&cursor.session).ok_or_else(|| {
+            ErrorResponse::malformed("cursor", "it is none that this list has given")
+        })
     });
     let after = after.transpose()?;
     let (mut shards, mut volume) = (api.cluster.shards().collect::<Vec<_>>(), 0);
@@ -102,8 +103,8 @@ pub(super) async fn list(
         shards.retain(|shard| *shard == wanted);
     }
     // If the request selects one shard, an unreachable shard is an error instead of a partial list.
-    let alone = shards.len() == 1 && (wanted.is_some() || params.one("volume").is_some());
-    let time = if alone { api.cluster.deadline() } else { api.list_deadline() };
+    let single_shard = shards.len() == 1 && (wanted.is_some() || params.one("volume").is_some());
+    let time = if single_shard { api.cluster.deadline() } else { api.list_deadline() };
     let page = merge(
         shards.clone(),
         limit as usize,
@@ -122,10 +123,10 @@ pub(super) async fn list(
         },
     )
     .await?;
-    if alone && let Some(shard) = page.missing.first() {
-        return Err(Failure::unavailable(format!("shard {shard} does not answer")));
+    if single_shard && let Some(shard) = page.missing.first() {
+        return Err(ErrorResponse::unavailable(format!("shard {shard} does not answer")));
     }
-    some_answered(shards.len(), &page.missing)?;
+    require_any_shard(shards.len(), &page.missing)?;
     let leaders = leaders(&api, &page.items).await;
     let last = page.items.last().filter(|_| page.more);
     let next = last
@@ -142,14 +143,14 @@ async fn leaders(api: &Api, sessions: &[(ShardId, v1::SessionView)]) -> Vec<(Sha
     let attached = sessions.iter().filter(|(_, session)| session.attachment.is_some());
     let shards: std::collections::BTreeSet<_> = attached.map(|(shard, _)| *shard).collect();
     let time = api.list_deadline();
-    let asked = each(shards, |shard| {
+    let replies = fan_out(shards, |shard| {
         let cluster = api.cluster.clone();
         async move {
             let reply = cluster.shard(shard, time).await.ok()?;
             Some((shard, crate::overview::leader(&reply)?))
         }
     });
-    asked.await.into_iter().flatten().collect()
+    replies.await.into_iter().flatten().collect()
 }
 
 /// End a session
@@ -169,36 +170,36 @@ pub(super) async fn end(
     State(api): State<Arc<Api>>,
     Segments(id): Segments<String>,
     params: Params,
-) -> Result<StatusCode, Failure> {
+) -> Result<StatusCode, ErrorResponse> {
     params.only(&["shard"], &[])?;
-    let unknown = || Failure::not_found(format!("there is no session {id:?}"));
+    let unknown = || ErrorResponse::not_found(format!("there is no session {id:?}"));
     let shards = match params.shard(api.shard_count())? {
         Some(shard) => vec![shard],
         None => api.cluster.shards().collect(),
     };
     let session = parse_id(&id).ok_or_else(unknown)?;
     let time = api.cluster.deadline();
-    let asked = each(shards, |shard| {
+    let replies = fan_out(shards, |shard| {
         let session = session.to_be_bytes().to_vec().into();
         let request = v1::EndSessionRequest { target: None, session };
         let cluster = api.cluster.clone();
         async move { cluster.end_session(shard, time, request).await }
     });
-    let mut silent = None;
-    let mut maybe = false;
-    for answer in asked.await {
+    let mut unavailable = None;
+    let mut maybe_ended = false;
+    for answer in replies.await {
         match answer {
             Ok(_) => return Ok(StatusCode::NO_CONTENT),
             // After a retry, "not found" can mean that an earlier attempt ended the session.
-            Err(CallError::NotFound { repeated, .. }) => maybe |= repeated,
-            Err(error @ CallError::Unavailable { .. }) => silent = Some(error),
+            Err(CallError::NotFound { repeated, .. }) => maybe_ended |= repeated,
+            Err(error @ CallError::Unavailable { .. }) => unavailable = Some(error),
             Err(error) => return Err(error.into()),
         }
     }
-    match silent {
+    match unavailable {
         Some(error) => Err(error.into()),
         // The session is gone, as requested. Whether it ever existed is unknown.
-        None if maybe => Ok(StatusCode::NO_CONTENT),
+        None if maybe_ended => Ok(StatusCode::NO_CONTENT),
         None => Err(unknown()),
     }
 }

@@ -17,12 +17,12 @@ use nbd_service::HostPort;
 use nbd_service::cluster::GRPC_PORT;
 
 use super::input::{self, Body, Fields, OptionalBody, Params, Segments};
-use super::problem::Failure;
+use super::problem::ErrorResponse;
 use super::sessions::counts;
-use super::{Api, Deadline, located, some_answered};
+use super::{Api, Deadline, require_any_shard, with_location};
 use crate::cluster::{CallError, Cluster};
 use crate::operations::OperationId;
-use crate::overview::{Overview, each, leader, members, node_of};
+use crate::overview::{Overview, fan_out, leader, members, node_of};
 
 /// Poll interval while waiting for a leadership transfer.
 const TRANSFER_POLL: Duration = Duration::from_millis(50);
@@ -31,12 +31,12 @@ const TRANSFER_POLL: Duration = Duration::from_millis(50);
 const NODE_NAME_MAX: usize = 64;
 
 /// Fetches the shard's current state.
-async fn view(api: &Api, shard: ShardId, deadline: Deadline) -> Result<Json<Shard>, Failure> {
+async fn view(api: &Api, shard: ShardId, deadline: Deadline) -> Result<Json<Shard>, ErrorResponse> {
     let overview = Overview::of(&api.cluster, [shard], deadline.left()).await;
     match overview.shard(shard) {
         Some(Ok(view)) => Ok(Json(view)),
         Some(Err(error)) => Err(error.into()),
-        None => Err(Failure::not_found(format!("there is no shard {shard}"))),
+        None => Err(ErrorResponse::not_found(format!("there is no shard {shard}"))),
     }
 }
 
@@ -50,12 +50,12 @@ async fn view(api: &Api, shard: ShardId, deadline: Deadline) -> Result<Json<Shar
 pub(super) async fn list(
     State(api): State<Arc<Api>>,
     params: Params,
-) -> Result<Json<Page<Shard>>, Failure> {
+) -> Result<Json<Page<Shard>>, ErrorResponse> {
     params.none()?;
     let overview = Overview::of_all(&api.cluster, api.list_deadline()).await;
     let shards = overview.shards.keys().filter_map(|shard| overview.shard(*shard)?.ok());
     let missing_shards = overview.missing();
-    some_answered(overview.shards.len(), &missing_shards)?;
+    require_any_shard(overview.shards.len(), &missing_shards)?;
     Ok(Json(Page { items: shards.collect(), next: None, missing_shards }))
 }
 
@@ -69,7 +69,7 @@ pub(super) async fn get(
     State(api): State<Arc<Api>>,
     Segments(shard): Segments<String>,
     params: Params,
-) -> Result<Json<Shard>, Failure> {
+) -> Result<Json<Shard>, ErrorResponse> {
     params.none()?;
     view(&api, input::shard(&shard, api.shard_count())?, api.deadline()).await
 }
@@ -80,7 +80,7 @@ fn node_name(fields: &mut Fields) -> Option<NodeName> {
     match text.parse() {
         Ok(name) => Some(name),
         Err(error) => {
-            fields.wrong("/node", error.to_string());
+            fields.reject("/node", error.to_string());
             None
         }
     }
@@ -101,24 +101,24 @@ pub(super) async fn transfer(
     Segments(shard): Segments<String>,
     params: Params,
     OptionalBody(mut fields): OptionalBody,
-) -> Result<Json<Shard>, Failure> {
+) -> Result<Json<Shard>, ErrorResponse> {
     params.none()?;
     let shard = input::shard(&shard, api.shard_count())?;
     let node = node_name(&mut fields);
     fields.finish()?;
     let deadline = api.deadline();
-    let at = api.cluster.shard(shard, deadline.left()).await?;
+    let status = api.cluster.shard(shard, deadline.left()).await?;
     // Choose the target here, so that retries transfer to the same replica.
     let replica = match &node {
-        None => successor(&at).ok_or_else(|| {
-            Failure::conflict(format!("shard {shard} has no other replica that could lead"))
+        None => best_transfer_target(&status).ok_or_else(|| {
+            ErrorResponse::conflict(format!("shard {shard} has no other replica that could lead"))
         })?,
         Some(node) => {
-            let Some(replica) = replica_on(&at, node) else {
+            let Some(replica) = replica_on(&status, node) else {
                 let detail = format!("shard {shard} has no replica on node {node}");
-                return Err(Failure::invalid("/node", detail));
+                return Err(ErrorResponse::invalid("/node", detail));
             };
-            if leader(&at).as_deref() == Some(node.as_str()) {
+            if leader(&status).as_deref() == Some(node.as_str()) {
                 return view(&api, shard, deadline).await;
             }
             replica
@@ -129,32 +129,33 @@ pub(super) async fn transfer(
     let to = reply.replica;
     // The call only starts the transfer. Wait until the target leads.
     while !deadline.left().is_zero() {
-        let at = api.cluster.shard(shard, deadline.left()).await?;
-        if at.members.is_some_and(|members| members.leader == to) {
+        let status = api.cluster.shard(shard, deadline.left()).await?;
+        if status.members.is_some_and(|members| members.leader == to) {
             return view(&api, shard, deadline).await;
         }
         tokio::time::sleep(TRANSFER_POLL).await;
     }
     let detail = format!("replica {to} was asked to lead, and has not taken over yet");
-    Err(Failure::unavailable(detail))
+    Err(ErrorResponse::unavailable(detail))
 }
 
 /// Chooses a transfer target among the live voters. Prefers nodes that are not cordoned, and then
 /// the smallest lag.
-fn successor(at: &v1::GetShardReply) -> Option<u64> {
-    let leader = at.members.as_ref()?.leader;
-    let able = members(at).filter(|member| member.voter && member.active && !member.resyncing);
-    let able = able.filter_map(|member| {
+fn best_transfer_target(status: &v1::GetShardReply) -> Option<u64> {
+    let leader = status.members.as_ref()?.leader;
+    let eligible =
+        members(status).filter(|member| member.voter && member.active && !member.resyncing);
+    let eligible = eligible.filter_map(|member| {
         let id = member.replica.as_ref()?.id;
-        let cordoned = at.cordoned.iter().any(|node| node == node_of(member));
+        let cordoned = status.cordoned.iter().any(|node| node == node_of(member));
         (id != leader).then_some((cordoned, member.lag, id))
     });
-    able.min().map(|(_, _, id)| id)
+    eligible.min().map(|(_, _, id)| id)
 }
 
-fn replica_on(at: &v1::GetShardReply, node: &NodeName) -> Option<u64> {
+fn replica_on(status: &v1::GetShardReply, node: &NodeName) -> Option<u64> {
     let on_it = |member: &&v1::Member| node_of(member) == node.as_str();
-    members(at).find(on_it)?.replica.as_ref().map(|replica| replica.id)
+    members(status).find(on_it)?.replica.as_ref().map(|replica| replica.id)
 }
 
 /// Takes the name and gRPC address of the new replica's node from a request body.
@@ -165,7 +166,7 @@ fn new_member(cluster: &Cluster, fields: &mut Fields) -> Option<(NodeName, Strin
     let grpc = fields.text("grpc", 1..=300).and_then(|text| match text.parse::<HostPort>() {
         Ok(address) => Some(address.to_string()),
         Err(error) => {
-            fields.wrong("/grpc", error.to_string());
+            fields.reject("/grpc", error.to_string());
             None
         }
     });
@@ -179,27 +180,31 @@ fn new_member(cluster: &Cluster, fields: &mut Fields) -> Option<(NodeName, Strin
 }
 
 /// Rejects a cordoned node as the host of a new replica.
-async fn may_join(
+async fn check_not_cordoned(
     api: &Api,
     shard: ShardId,
     node: &NodeName,
     deadline: Deadline,
-) -> Result<(), Failure> {
-    let at = api.cluster.shard(shard, deadline.left()).await?;
-    if at.cordoned.iter().any(|cordoned| cordoned == node.as_str()) {
+) -> Result<(), ErrorResponse> {
+    let status = api.cluster.shard(shard, deadline.left()).await?;
+    if status.cordoned.iter().any(|cordoned| cordoned == node.as_str()) {
         let detail = format!("node {node} is cordoned: uncordon it first");
-        return Err(Failure::conflict(detail));
+        return Err(ErrorResponse::conflict(detail));
     }
     Ok(())
 }
 
 /// Builds the 202 response for an operation that has started.
-async fn begun(api: &Api, id: OperationId, deadline: Deadline) -> Result<Response, Failure> {
+async fn accepted(
+    api: &Api,
+    id: OperationId,
+    deadline: Deadline,
+) -> Result<Response, ErrorResponse> {
     let shards: Vec<_> = id.shard().into_iter().collect();
     let overview = Overview::of(&api.cluster, shards, deadline.left()).await;
     let operation = overview.operation(&id)?;
-    let operation = operation.ok_or_else(|| Failure::not_found("the shard is gone"))?;
-    Ok(located(StatusCode::ACCEPTED, format!("{PREFIX}/operations/{id}"), operation))
+    let operation = operation.ok_or_else(|| ErrorResponse::not_found("the shard is gone"))?;
+    Ok(with_location(StatusCode::ACCEPTED, format!("{PREFIX}/operations/{id}"), operation))
 }
 
 /// Add a replica to a shard
@@ -218,17 +223,19 @@ pub(super) async fn add_member(
     Segments(shard): Segments<String>,
     params: Params,
     Body(mut fields): Body,
-) -> Result<Response, Failure> {
+) -> Result<Response, ErrorResponse> {
     params.none()?;
     let shard = input::shard(&shard, api.shard_count())?;
     let new = new_member(&api.cluster, &mut fields);
     fields.finish()?;
-    let Some((node, grpc)) = new else { return Err(Failure::invalid("/node", "it is missing")) };
+    let Some((node, grpc)) = new else {
+        return Err(ErrorResponse::invalid("/node", "it is missing"));
+    };
     let deadline = api.deadline();
-    may_join(&api, shard, &node, deadline).await?;
+    check_not_cordoned(&api, shard, &node, deadline).await?;
     let request = v1::AddReplicaRequest { to: None, node: node.to_string(), grpc };
     let reply = api.cluster.add_replica(shard, deadline.left(), request).await?;
-    begun(&api, OperationId::Add { shard, replica: reply.replica }, deadline).await
+    accepted(&api, OperationId::Add { shard, replica: reply.replica }, deadline).await
 }
 
 /// Finds a member of the shard by the id in the path.
@@ -237,11 +244,11 @@ async fn known_member(
     shard: ShardId,
     replica: &str,
     deadline: Deadline,
-) -> Result<u64, Failure> {
+) -> Result<u64, ErrorResponse> {
     let replica = input::replica(replica)?;
-    let at = api.cluster.shard(shard, deadline.left()).await?;
-    if crate::overview::member(&at, replica).is_none() {
-        return Err(Failure::not_found(format!("shard {shard} has no replica {replica}")));
+    let status = api.cluster.shard(shard, deadline.left()).await?;
+    if crate::overview::member(&status, replica).is_none() {
+        return Err(ErrorResponse::not_found(format!("shard {shard} has no replica {replica}")));
     }
     Ok(replica)
 }
@@ -263,7 +270,7 @@ pub(super) async fn remove_member(
     State(api): State<Arc<Api>>,
     Segments((shard, replica)): Segments<(String, String)>,
     params: Params,
-) -> Result<StatusCode, Failure> {
+) -> Result<StatusCode, ErrorResponse> {
     params.none()?;
     let shard = input::shard(&shard, api.shard_count())?;
     let deadline = api.deadline();
@@ -306,19 +313,21 @@ pub(super) async fn replace_member(
     Segments((shard, replica)): Segments<(String, String)>,
     params: Params,
     Body(mut fields): Body,
-) -> Result<Response, Failure> {
+) -> Result<Response, ErrorResponse> {
     params.none()?;
     let shard = input::shard(&shard, api.shard_count())?;
     let new = new_member(&api.cluster, &mut fields);
     fields.finish()?;
-    let Some((node, grpc)) = new else { return Err(Failure::invalid("/node", "it is missing")) };
+    let Some((node, grpc)) = new else {
+        return Err(ErrorResponse::invalid("/node", "it is missing"));
+    };
     let deadline = api.deadline();
     let old = known_member(&api, shard, &replica, deadline).await?;
-    may_join(&api, shard, &node, deadline).await?;
+    check_not_cordoned(&api, shard, &node, deadline).await?;
     let request =
         v1::ReplaceReplicaRequest { to: None, replica: old, node: node.to_string(), grpc };
     let reply = api.cluster.replace_replica(shard, deadline.left(), request).await?;
-    begun(&api, OperationId::Replace { shard, old, new: reply.replica }, deadline).await
+    accepted(&api, OperationId::Replace { shard, old, new: reply.replica }, deadline).await
 }
 
 async fn activity_of(
@@ -328,8 +337,8 @@ async fn activity_of(
 ) -> Result<Activity, CallError> {
     let request = v1::ActivityRequest { target: None };
     let reply = cluster.activity(shard, time, request).await?;
-    let at = cluster.shard(shard, time).await?;
-    let live = members(&at).filter(|member| member.active);
+    let status = cluster.shard(shard, time).await?;
+    let live = members(&status).filter(|member| member.active);
     let volumes = reply.volumes.into_iter().map(|volume| VolumeActivity {
         name: volume.name,
         counts: counts(volume.counts.unwrap_or_default()),
@@ -357,7 +366,7 @@ pub(super) async fn activity(
     State(api): State<Arc<Api>>,
     Segments(shard): Segments<String>,
     params: Params,
-) -> Result<Json<Activity>, Failure> {
+) -> Result<Json<Activity>, ErrorResponse> {
     params.none()?;
     let shard = input::shard(&shard, api.shard_count())?;
     Ok(Json(activity_of(&api.cluster, shard, api.cluster.deadline()).await?))
@@ -371,21 +380,21 @@ pub(super) async fn activity(
 pub(super) async fn all_activity(
     State(api): State<Arc<Api>>,
     params: Params,
-) -> Result<Json<Page<Activity>>, Failure> {
+) -> Result<Json<Page<Activity>>, ErrorResponse> {
     params.none()?;
     let time = api.list_deadline();
-    let asked = each(api.cluster.shards(), |shard| {
+    let replies = fan_out(api.cluster.shards(), |shard| {
         let cluster = api.cluster.clone();
         async move { (shard, activity_of(&cluster, shard, time).await) }
     });
     let (mut items, mut missing_shards) = (Vec::new(), Vec::new());
-    for (shard, answer) in asked.await {
+    for (shard, answer) in replies.await {
         match answer {
             Ok(activity) => items.push(activity),
             Err(CallError::Unavailable { .. }) => missing_shards.push(shard.0),
             Err(error) => return Err(error.into()),
         }
     }
-    some_answered(api.cluster.shards().count(), &missing_shards)?;
+    require_any_shard(api.cluster.shards().count(), &missing_shards)?;
     Ok(Json(Page { items, next: None, missing_shards }))
 }

@@ -9,7 +9,7 @@ use nbd_api::{Cluster, ClusterHealth, HealthStatus};
 
 use super::Api;
 use super::input::Params;
-use super::problem::Failure;
+use super::problem::ErrorResponse;
 use crate::overview::Overview;
 
 fn count(number: usize) -> u32 {
@@ -26,7 +26,7 @@ fn count(number: usize) -> u32 {
 pub(super) async fn cluster(
     State(api): State<Arc<Api>>,
     params: Params,
-) -> Result<Json<Cluster>, Failure> {
+) -> Result<Json<Cluster>, ErrorResponse> {
     params.none()?;
     let overview = Overview::of_all(&api.cluster, api.list_deadline()).await;
     let up = overview.nodes.values().filter(|node| node.answer.is_ok()).count();
@@ -69,7 +69,7 @@ pub(super) async fn cluster(
 pub(super) async fn cluster_health(
     State(api): State<Arc<Api>>,
     params: Params,
-) -> Result<Json<ClusterHealth>, Failure> {
+) -> Result<Json<ClusterHealth>, ErrorResponse> {
     params.none()?;
     let overview = Overview::of_all(&api.cluster, api.list_deadline()).await;
     Ok(Json(overview.health()))

@@ -20,8 +20,8 @@ use nbd_store::limits::{DESCRIPTION_BYTES_MAX, VOLUME_NAME_BYTES_MAX};
 use serde::{Deserialize, Serialize};
 
 use super::input::{Body, Fields, Params, Segments};
-use super::problem::Failure;
-use super::{Api, Deadline, encoded, located, now_ms, some_answered};
+use super::problem::ErrorResponse;
+use super::{Api, Deadline, now_ms, percent_encode, require_any_shard, with_location};
 use crate::cluster::{CallError, Conflict};
 use crate::limits::{KEY_MAX, TRACED_MAX};
 use crate::overview::leader;
@@ -61,7 +61,7 @@ fn listed_view((shard, volume, used): Listed) -> ListedVolume {
 }
 
 /// The error for a reply that lacks a required field.
-pub(super) fn incomplete(shard: ShardId) -> Failure {
+pub(super) fn incomplete(shard: ShardId) -> ErrorResponse {
     let reason = "it gives an answer that is not complete".to_owned();
     CallError::Unavailable { shard, reason }.into()
 }
@@ -75,7 +75,7 @@ struct Sort {
 
 /// A volume's position in a sorted list. The name breaks ties.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-struct Place {
+struct SortKey {
     value: u64,
     name: String,
 }
@@ -85,7 +85,7 @@ struct Place {
 #[serde(deny_unknown_fields)]
 struct Cursor {
     sort: String,
-    after: Place,
+    after: SortKey,
 }
 
 impl Sort {
@@ -104,43 +104,43 @@ impl Sort {
         Some(Self { order, descending })
     }
 
-    fn place(self, volume: &v1::Volume) -> Place {
+    fn sort_key(self, volume: &v1::Volume) -> SortKey {
         let value = match self.order {
             v1::VolumeOrder::Name | v1::VolumeOrder::Unspecified => 0,
             v1::VolumeOrder::Size => volume.size,
             v1::VolumeOrder::Created => volume.created_ms,
             v1::VolumeOrder::Modified => volume.modified_ms,
         };
-        Place { value, name: volume.name.clone() }
+        SortKey { value, name: volume.name.clone() }
     }
 }
 
 /// A sort key that compares in ascending or descending order.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-enum Directed {
-    Up(Place),
-    Down(Reverse<Place>),
+enum DirectedKey {
+    Ascending(SortKey),
+    Descending(Reverse<SortKey>),
 }
 
-impl Directed {
-    fn new(place: Place, descending: bool) -> Self {
-        if descending { Self::Down(Reverse(place)) } else { Self::Up(place) }
+impl DirectedKey {
+    fn new(sort_key: SortKey, descending: bool) -> Self {
+        if descending { Self::Descending(Reverse(sort_key)) } else { Self::Ascending(sort_key) }
     }
 
     fn position(self) -> v1::VolumePosition {
-        let (Self::Up(place) | Self::Down(Reverse(place))) = self;
-        v1::VolumePosition { name: place.name, value: place.value }
+        let (Self::Ascending(sort_key) | Self::Descending(Reverse(sort_key))) = self;
+        v1::VolumePosition { name: sort_key.name, value: sort_key.value }
     }
 }
 
 /// Parses the label filters. Returns `None` if they contradict each other.
-fn labels_of(params: &Params) -> Result<Option<HashMap<String, String>>, Failure> {
+fn labels_of(params: &Params) -> Result<Option<HashMap<String, String>>, ErrorResponse> {
     let mut labels = HashMap::<String, String>::new();
     let mut possible = true;
     for text in params.all("label") {
         let pair = text.split_once('=').filter(|(name, _)| is_label_name(name));
         let Some((name, value)) = pair else {
-            return Err(Failure::malformed("label", format!("{text:?} is not NAME=VALUE")));
+            return Err(ErrorResponse::malformed("label", format!("{text:?} is not NAME=VALUE")));
         };
         let before = labels.insert(name.to_owned(), value.to_owned());
         possible &= before.is_none_or(|before| before == value);
@@ -171,20 +171,20 @@ fn labels_of(params: &Params) -> Result<Option<HashMap<String, String>>, Failure
 pub(super) async fn list(
     State(api): State<Arc<Api>>,
     params: Params,
-) -> Result<Json<Page<ListedVolume>>, Failure> {
+) -> Result<Json<Page<ListedVolume>>, ErrorResponse> {
     params.only(&["prefix", "sort", "limit", "cursor"], &["label"])?;
     let text = params.one("sort").unwrap_or("name");
     let allowed = "it is name, size, created or modified, with - before it for the other way round";
-    let sort = Sort::parse(text).ok_or_else(|| Failure::malformed("sort", allowed))?;
+    let sort = Sort::parse(text).ok_or_else(|| ErrorResponse::malformed("sort", allowed))?;
     let after = params.cursor::<Cursor>()?;
     if after.as_ref().is_some_and(|cursor| cursor.sort != text) {
-        return Err(Failure::malformed("cursor", "it is of a list that is sorted otherwise"));
+        return Err(ErrorResponse::malformed("cursor", "it is of a list that is sorted otherwise"));
     }
     let limit = params.limit()?;
     let prefix = params.one("prefix").unwrap_or_default();
     if prefix.len() > VOLUME_NAME_BYTES_MAX {
         let detail = format!("a name has at most {VOLUME_NAME_BYTES_MAX} bytes");
-        return Err(Failure::malformed("prefix", detail));
+        return Err(ErrorResponse::malformed("prefix", detail));
     }
     let Some(labels) = labels_of(&params)? else {
         return Ok(Json(Page { items: Vec::new(), next: None, missing_shards: Vec::new() }));
@@ -199,11 +199,11 @@ pub(super) async fn list(
     let page = merge(
         api.cluster.shards().collect(),
         limit as usize,
-        after.map(|cursor| Directed::new(cursor.after, sort.descending)),
-        |(_, volume, _)| Directed::new(sort.place(volume), sort.descending),
-        |shard, after: Option<Directed>, limit| {
+        after.map(|cursor| DirectedKey::new(cursor.after, sort.descending)),
+        |(_, volume, _)| DirectedKey::new(sort.sort_key(volume), sort.descending),
+        |shard, after: Option<DirectedKey>, limit| {
             let (cluster, time) = (api.cluster.clone(), api.list_deadline());
-            let after = after.map(Directed::position);
+            let after = after.map(DirectedKey::position);
             let request = v1::ListVolumesRequest { after, limit, ..request.clone() };
             async move {
                 let reply = cluster.list_volumes(shard, time, request).await?;
@@ -213,17 +213,17 @@ pub(super) async fn list(
         },
     )
     .await?;
-    some_answered(api.cluster.shards().count(), &page.missing)?;
+    require_any_shard(api.cluster.shards().count(), &page.missing)?;
     let last = page.items.last().filter(|_| page.more);
-    let next =
-        last.map(|(_, last, _)| cursor(&Cursor { sort: text.to_owned(), after: sort.place(last) }));
+    let next = last
+        .map(|(_, last, _)| cursor(&Cursor { sort: text.to_owned(), after: sort.sort_key(last) }));
     let items = page.items.into_iter().map(listed_view).collect();
     Ok(Json(Page { items, next, missing_shards: page.missing }))
 }
 
 /// Returns the client's idempotency key, or a random key if there is none. The key makes internal
 /// retries create the volume only once.
-fn key_of(headers: &HeaderMap) -> Result<String, Failure> {
+fn idempotency_key(headers: &HeaderMap) -> Result<String, ErrorResponse> {
     let Some(value) = headers.get(IDEMPOTENCY_KEY) else {
         return Ok(format!("{:032x}", rand::random::<u128>()));
     };
@@ -231,7 +231,7 @@ fn key_of(headers: &HeaderMap) -> Result<String, Failure> {
     if (1..=KEY_MAX).contains(&key.len()) && key.bytes().all(|byte| byte.is_ascii_graphic()) {
         return Ok(key.to_owned());
     }
-    Err(Failure::invalid(IDEMPOTENCY_KEY, "it is 1 to 255 visible ASCII characters"))
+    Err(ErrorResponse::invalid(IDEMPOTENCY_KEY, "it is 1 to 255 visible ASCII characters"))
 }
 
 /// Create a volume
@@ -256,9 +256,9 @@ pub(super) async fn create(
     params: Params,
     headers: HeaderMap,
     Body(mut fields): Body,
-) -> Result<Response, Failure> {
+) -> Result<Response, ErrorResponse> {
     params.none()?;
-    let key = key_of(&headers)?;
+    let key = idempotency_key(&headers)?;
     let CreateVolume { name, size, description, labels } = {
         let name = fields.volume_name();
         let size = fields.size();
@@ -284,7 +284,7 @@ pub(super) async fn create(
     // With a generated key, a repeat is always an internal retry, so the client gets 201.
     let repeated = reply.repeated && given;
     let status = if repeated { StatusCode::OK } else { StatusCode::CREATED };
-    Ok(located(status, format!("{PREFIX}/volumes/{}", encoded(&volume.name)), volume))
+    Ok(with_location(status, format!("{PREFIX}/volumes/{}", percent_encode(&volume.name)), volume))
 }
 
 /// Finds a volume by its name.
@@ -292,13 +292,13 @@ async fn find(
     api: &Api,
     name: &str,
     deadline: Deadline,
-) -> Result<(ShardId, v1::GetVolumeReply), Failure> {
+) -> Result<(ShardId, v1::GetVolumeReply), ErrorResponse> {
     let shard = api.cluster.shard_of(name);
     let request = v1::GetVolumeRequest { target: None, name: name.to_owned() };
     match api.cluster.get_volume(shard, deadline.left(), request).await {
         Ok(reply) => Ok((shard, reply)),
         Err(CallError::NotFound { .. } | CallError::Invalid { .. }) => {
-            Err(Failure::not_found(format!("there is no volume {name:?}")))
+            Err(ErrorResponse::not_found(format!("there is no volume {name:?}")))
         }
         Err(error) => Err(error.into()),
     }
@@ -309,7 +309,7 @@ pub(super) async fn id_of(
     api: &Api,
     name: &str,
     deadline: Deadline,
-) -> Result<(ShardId, u64), Failure> {
+) -> Result<(ShardId, u64), ErrorResponse> {
     let (shard, reply) = find(api, name, deadline).await?;
     let volume = reply.volume.ok_or_else(|| incomplete(shard))?;
     Ok((shard, volume.id))
@@ -327,16 +327,16 @@ pub(super) async fn get(
     State(api): State<Arc<Api>>,
     Segments(name): Segments<String>,
     params: Params,
-) -> Result<Json<VolumeDetails>, Failure> {
+) -> Result<Json<VolumeDetails>, ErrorResponse> {
     params.none()?;
     let shard = api.cluster.shard_of(&name);
     // The leader is optional in the response, so a failed lookup is ignored.
-    let at = api.cluster.shard(shard, api.list_deadline());
-    let (found, at) = tokio::join!(find(&api, &name, api.deadline()), at);
+    let status = api.cluster.shard(shard, api.list_deadline());
+    let (found, status) = tokio::join!(find(&api, &name, api.deadline()), status);
     let (_, reply) = found?;
     let volume = view(shard, reply.volume.ok_or_else(|| incomplete(shard))?);
     let (allocated, sessions, attached) = (reply.allocated, reply.sessions, reply.attached);
-    let leader = at.ok().as_ref().and_then(leader);
+    let leader = status.ok().as_ref().and_then(leader);
     Ok(Json(VolumeDetails { volume, allocated, sessions, attached, leader }))
 }
 
@@ -356,7 +356,7 @@ pub(super) async fn update(
     Segments(name): Segments<String>,
     params: Params,
     Body(mut fields): Body,
-) -> Result<Json<Volume>, Failure> {
+) -> Result<Json<Volume>, ErrorResponse> {
     params.none()?;
     let (description, labels) = (fields.description(), fields.label_changes());
     fields.finish()?;
@@ -379,7 +379,7 @@ pub(super) async fn update(
 }
 
 /// Validates the body of a resize request.
-fn new_size(mut fields: Fields) -> Result<ResizeVolume, Failure> {
+fn parse_resize(mut fields: Fields) -> Result<ResizeVolume, ErrorResponse> {
     let size = fields.size();
     let size = fields.required("size", size);
     let force = fields.flag("force");
@@ -403,9 +403,9 @@ pub(super) async fn resize(
     Segments(name): Segments<String>,
     params: Params,
     Body(fields): Body,
-) -> Result<Json<Volume>, Failure> {
+) -> Result<Json<Volume>, ErrorResponse> {
     params.none()?;
-    let ResizeVolume { size, force } = new_size(fields)?;
+    let ResizeVolume { size, force } = parse_resize(fields)?;
     let deadline = api.deadline();
     let (shard, reply) = find(&api, &name, deadline).await?;
     let now = reply.volume.ok_or_else(|| incomplete(shard))?;
@@ -436,7 +436,7 @@ pub(super) async fn resize(
 }
 
 /// Validates the body of a trace request.
-fn traced(mut fields: Fields) -> Result<TraceVolume, Failure> {
+fn parse_trace(mut fields: Fields) -> Result<TraceVolume, ErrorResponse> {
     let requests = fields.count("requests", 1..=TRACED_MAX);
     let requests = fields.required("requests", requests);
     fields.finish()?;
@@ -445,7 +445,7 @@ fn traced(mut fields: Fields) -> Result<TraceVolume, Failure> {
 
 /// Builds the Jaeger search URL for a volume. Each trace has a leader span with the volume's id.
 fn search(jaeger_ui: &str, volume: u64) -> String {
-    let tags = encoded(&format!(r#"{{"cinderblock.volume.id":"{volume}"}}"#));
+    let tags = percent_encode(&format!(r#"{{"cinderblock.volume.id":"{volume}"}}"#));
     format!("{jaeger_ui}/search?service=nbd-replica&lookback=1h&limit=100&tags={tags}")
 }
 
@@ -464,9 +464,9 @@ pub(super) async fn trace(
     Segments(name): Segments<String>,
     params: Params,
     Body(fields): Body,
-) -> Result<Json<Traced>, Failure> {
+) -> Result<Json<Traced>, ErrorResponse> {
     params.none()?;
-    let TraceVolume { requests } = traced(fields)?;
+    let TraceVolume { requests } = parse_trace(fields)?;
     let shard = api.cluster.shard_of(&name);
     let request = v1::TraceVolumeRequest { target: None, name, requests };
     let reply = api.cluster.trace_volume(shard, api.cluster.deadline(), request).await?;
@@ -490,7 +490,7 @@ pub(super) async fn delete(
     State(api): State<Arc<Api>>,
     Segments(name): Segments<String>,
     params: Params,
-) -> Result<StatusCode, Failure> {
+) -> Result<StatusCode, ErrorResponse> {
     params.only(&["force"], &[])?;
     let force = params.flag("force")?;
     let deadline = api.deadline();
@@ -508,7 +508,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn leaders_of_earlier_versions_do_not_tell_the_use() {
+    fn older_leaders_report_no_usage() {
         let volumes = vec![v1::Volume::default(); 2];
         let used = v1::VolumeUse { allocated: Some(65536), attached: 3 };
         for (uses, expected) in [(vec![], None), (vec![used; 2], Some((65536, 3)))] {
@@ -531,10 +531,10 @@ mod tests {
     }
 
     #[test]
-    fn places_turn_round_with_the_order() {
-        let place = |value, name: &str| Place { value, name: name.to_owned() };
-        let up = |value, name| Directed::new(place(value, name), false);
-        let down = |value, name| Directed::new(place(value, name), true);
+    fn descending_order_reverses_keys() {
+        let sort_key = |value, name: &str| SortKey { value, name: name.to_owned() };
+        let up = |value, name| DirectedKey::new(sort_key(value, name), false);
+        let down = |value, name| DirectedKey::new(sort_key(value, name), true);
         assert!(up(1, "b") < up(2, "a") && up(2, "a") < up(2, "b"));
         assert!(down(2, "b") < down(2, "a") && down(2, "a") < down(1, "b"));
     }

@@ -49,7 +49,7 @@ fn ids_parse_in_one_spelling_only() {
         "add-4294967296-1",
         "replace-0-1",
     ] {
-        assert_eq!(id.parse::<OperationId>(), Err(NoSuchId), "{id}");
+        assert_eq!(id.parse::<OperationId>(), Err(InvalidOperationId), "{id}");
     }
 }
 
@@ -66,9 +66,9 @@ fn a_replica_is_added_until_it_votes_or_is_gone() {
 
 #[test]
 fn a_replacement_is_one_operation() {
-    let mut under_way = shard(vec![replica(1), replica(2), learner(3)]);
-    under_way.replacements.push(v1::Replacement { old: 2, new: 3 });
-    let cluster = overview(vec![under_way]);
+    let mut in_progress = shard(vec![replica(1), replica(2), learner(3)]);
+    in_progress.replacements.push(v1::Replacement { old: 2, new: 3 });
+    let cluster = overview(vec![in_progress]);
     assert_eq!(state(&cluster, "replace-0-2-3"), OperationState::Running);
     let running: Vec<_> = cluster.running().into_iter().map(|running| running.id).collect();
     assert_eq!(running, ["replace-0-2-3"], "and not also one that adds");
@@ -80,8 +80,8 @@ fn a_replacement_is_one_operation() {
 
 #[test]
 fn a_resync_cannot_be_cancelled() {
-    let fetching = v1::Member { resyncing: true, ..replica(2) };
-    let cluster = overview(vec![shard(vec![replica(1), fetching])]);
+    let resyncing = v1::Member { resyncing: true, ..replica(2) };
+    let cluster = overview(vec![shard(vec![replica(1), resyncing])]);
     let [resync] = cluster.running().try_into().unwrap();
     assert_eq!((resync.id.as_str(), resync.cancellable), ("resync-0-2", false));
     assert_eq!(state(&cluster, "resync-0-1"), OperationState::Done);

@@ -9,18 +9,18 @@ use crate::limits::{LAG_MAX, WRITABLE_MIN};
 
 impl Overview {
     /// Why a serving shard is degraded, or `None` if it is healthy.
-    pub(super) fn complaint(&self, shard: ShardId, members: &[Member]) -> Option<String> {
+    pub(super) fn degraded_reason(&self, shard: ShardId, members: &[Member]) -> Option<String> {
         let voters = members.iter().filter(|member| member.role != MemberRole::Learner);
-        let mut complaints: Vec<String> = voters.clone().filter_map(of_member).collect();
+        let mut reasons: Vec<String> = voters.clone().filter_map(member_problem).collect();
         let (voters, wanted) = (voters.count(), self.configured.get(&shard).map_or(0, Vec::len));
         if voters < wanted {
-            complaints.push(format!("{voters} replicas vote, and {wanted} are configured"));
+            reasons.push(format!("{voters} replicas vote, and {wanted} are configured"));
         }
-        (!complaints.is_empty()).then(|| complaints.join("; "))
+        (!reasons.is_empty()).then(|| reasons.join("; "))
     }
 }
 
-fn of_member(member: &Member) -> Option<String> {
+fn member_problem(member: &Member) -> Option<String> {
     let Member { replica, node, alive, lag, writable, resync, .. } = member;
     let who = format!("replica {replica} on {node}");
     if !alive {
@@ -62,22 +62,22 @@ mod tests {
     }
 
     #[test]
-    fn complaints_name_who_and_what() {
+    fn reasons_name_the_replica_and_the_problem() {
         let overview = Overview {
             configured: [(ShardId(0), vec!["n2".to_owned(), "n3".to_owned()])].into(),
             ..Overview::default()
         };
-        let complaint = |members: &[Member]| overview.complaint(ShardId(0), members);
-        assert_eq!(complaint(&[voter(), voter()]), None);
+        let degraded_reason = |members: &[Member]| overview.degraded_reason(ShardId(0), members);
+        assert_eq!(degraded_reason(&[voter(), voter()]), None);
         let learner = Member { role: MemberRole::Learner, alive: false, ..voter() };
-        assert_eq!(complaint(&[voter(), voter(), learner]), None, "learners are extra");
-        let few = complaint(&[voter()]).unwrap();
+        assert_eq!(degraded_reason(&[voter(), voter(), learner]), None, "learners are extra");
+        let few = degraded_reason(&[voter()]).unwrap();
         assert_eq!(few, "1 replicas vote, and 2 are configured");
-        let gone = complaint(&[voter(), Member { alive: false, ..voter() }]).unwrap();
+        let gone = degraded_reason(&[voter(), Member { alive: false, ..voter() }]).unwrap();
         assert_eq!(gone, "replica 2 on n2 is not heard of");
-        let full = complaint(&[voter(), Member { writable: Some(4096), ..voter() }]).unwrap();
+        let full = degraded_reason(&[voter(), Member { writable: Some(4096), ..voter() }]).unwrap();
         assert_eq!(full, "replica 2 on n2 has 4KiB left to write to");
-        let full = complaint(&[voter(), Member { writable: Some(0), ..voter() }]).unwrap();
+        let full = degraded_reason(&[voter(), Member { writable: Some(0), ..voter() }]).unwrap();
         assert!(full.starts_with("the disk of replica 2 on n2 is full: "), "{full}");
     }
 }

@@ -8,7 +8,7 @@ use serde_json::json;
 use crate::{cluster, create, get, name_on, wait_for};
 
 /// The node's index in the test cluster.
-fn place(node: &str) -> usize {
+fn index(node: &str) -> usize {
     let names = ["nbd-1-1", "nbd-1-2", "nbd-1-3", "nbd-2-1", "nbd-2-2", "nbd-2-3"];
     names.iter().position(|name| *name == node).unwrap()
 }
@@ -19,7 +19,7 @@ fn calls_succeed_while_leaders_are_lost() {
     let control = crate::control(&cluster);
     for (round, frozen) in [(0, false), (1, true)] {
         let leader = get(&control, "shards/0")["leader"].as_str().unwrap().to_owned();
-        let leader = place(&leader);
+        let leader = index(&leader);
         if frozen {
             cluster.at_mut(leader).pause();
         } else {
@@ -77,8 +77,8 @@ fn a_shard_without_majority_is_503_and_the_other_goes_on() {
     let there = name_on(&control, 0, "a");
     let gone = name_on(&control, 1, "b");
     // Kill the leader too, because it could keep answering until its lease expires.
-    let leader = place(get(&control, "shards/1")["leader"].as_str().unwrap());
-    let other = ["nbd-2-1", "nbd-2-2"].map(place).into_iter().find(|node| *node != leader).unwrap();
+    let leader = index(get(&control, "shards/1")["leader"].as_str().unwrap());
+    let other = ["nbd-2-1", "nbd-2-2"].map(index).into_iter().find(|node| *node != leader).unwrap();
     for node in [leader, other] {
         cluster.at_mut(node).kill_9();
     }

@@ -58,13 +58,13 @@ fn get(control: &ServerProcess, path: &str) -> Value {
     answer.json()
 }
 
-/// Polls a resource until it satisfies `is_so`.
+/// Polls a resource until it satisfies `condition`.
 #[track_caller]
-fn wait_for(control: &ServerProcess, path: &str, is_so: impl Fn(&Value) -> bool) -> Value {
+fn wait_for(control: &ServerProcess, path: &str, condition: impl Fn(&Value) -> bool) -> Value {
     let started = std::time::Instant::now();
     loop {
         let answer = control.get(&format!("/api/v1/{path}"));
-        if answer.status == 200 && is_so(&answer.json()) {
+        if answer.status == 200 && condition(&answer.json()) {
             return answer.json();
         }
         assert!(started.elapsed().as_secs() < 60, "{path} stays {answer:?}");

@@ -36,14 +36,14 @@ fn filled() -> (Cluster, ServerProcess) {
 /// Starts an empty node with the resync limit `rate`, and waits until it is a member.
 fn join(cluster: &mut Cluster, control: &ServerProcess, rate: &str) -> usize {
     let rate = format!("--resync-bytes-per-second={rate}");
-    let place = cluster.join("nbd-1-4", &[&FLAGS[..], &[&rate]].concat());
+    let index = cluster.join("nbd-1-4", &[&FLAGS[..], &[&rate]].concat());
     let joins = |shard: &Value| {
         shard["members"]
             .as_array()
             .is_some_and(|members| members.iter().any(|m| m["node"] == "nbd-1-4"))
     };
     wait_for(control, "shards/0", joins);
-    place
+    index
 }
 
 fn replica_on(control: &ServerProcess, node: &str) -> Option<u64> {
@@ -53,13 +53,13 @@ fn replica_on(control: &ServerProcess, node: &str) -> Option<u64> {
 }
 
 /// Parses the operations in an event stream.
-fn told(events: &str) -> Vec<Value> {
+fn parse_events(events: &str) -> Vec<Value> {
     let data = events.lines().filter_map(|line| line.strip_prefix("data: "));
     data.map(|json| serde_json::from_str(json).unwrap()).collect()
 }
 
 #[test]
-fn a_dead_replica_is_replaced_and_all_of_it_is_told() {
+fn replacing_a_dead_replica_reports_progress() {
     let (mut cluster, control) = filled();
     let dead = cluster.followers()[0];
     let old = replica_on(&control, cluster.at(dead).name()).unwrap();
@@ -71,7 +71,7 @@ fn a_dead_replica_is_replaced_and_all_of_it_is_told() {
     let begun = control.send("POST", &path, &[], &body);
     assert_eq!(begun.status, 202, "{begun:?}");
     let location = begun.header("location").unwrap().to_owned();
-    let events = told(&control.get(&format!("{location}/events")).body);
+    let events = parse_events(&control.get(&format!("{location}/events")).body);
     let done: Vec<_> =
         events.iter().filter_map(|event| event["progress"]["done"].as_u64()).collect();
     assert!(
@@ -89,7 +89,7 @@ fn a_dead_replica_is_replaced_and_all_of_it_is_told() {
     let mut client = cluster.at(new).connect("v").unwrap();
     assert_eq!(client.read(23 * MIB, 4096).unwrap(), [3; 4096]);
     // The new replica votes, so the shard keeps a majority after losing a second original node.
-    let other = (0..3).find(|place| *place != dead).unwrap();
+    let other = (0..3).find(|index| *index != dead).unwrap();
     cluster.at_mut(other).kill_9();
     client.write(0, &[9; 4096]).unwrap();
 }
@@ -112,7 +112,7 @@ fn a_replacement_that_is_cancelled_changes_nothing() {
         items.iter().any(|operation| operation["id"] == id)
     });
     thread::scope(|scope| {
-        let events = scope.spawn(|| told(&control.get(&format!("{location}/events")).body));
+        let events = scope.spawn(|| parse_events(&control.get(&format!("{location}/events")).body));
         let cancelled = control.send("DELETE", &location, &[], "");
         assert_eq!((cancelled.status, &cancelled.json()["state"]), (200, &json!("ended")));
         let events = events.join().unwrap();

@@ -10,16 +10,16 @@ fn changes_leave_an_audit_line_and_stopping_is_clean() {
     let file = cluster.directory().join("tokens");
     std::fs::write(&file, "admin:ops:sesame\nreader:eye:look\n").unwrap();
     let mut control = cluster.control_with(&[&format!("--token-file={}", file.display())]);
-    let as_whom = |token: &str| format!("Bearer {token}");
+    let bearer = |token: &str| format!("Bearer {token}");
     let send = |token: &str| {
-        let header = as_whom(token);
+        let header = bearer(token);
         let headers = [("Authorization", header.as_str())];
         control.send("POST", "/api/v1/volumes", &headers, r#"{"name":"x","size":4096}"#)
     };
     assert_eq!(send("sesame").status, 201);
     assert_eq!(send("sesame").status, 409);
     assert_eq!(send("look").status, 403);
-    let header = as_whom("sesame");
+    let header = bearer("sesame");
     let headers = [("Authorization", header.as_str())];
     assert_eq!(control.send("DELETE", "/api/v1/volumes/x?force=true", &headers, "").status, 204);
     let log = control.stderr();
@@ -43,7 +43,7 @@ fn changes_leave_an_audit_line_and_stopping_is_clean() {
 }
 
 #[test]
-fn an_open_api_says_so_and_mistakes_exit_with_64() {
+fn an_open_api_is_logged_and_usage_errors_exit_with_64() {
     let cluster = Cluster::start();
     let control = cluster.control();
     assert!(control.stderr().contains("everybody on this machine may do everything"));

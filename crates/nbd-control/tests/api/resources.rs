@@ -5,7 +5,7 @@ use serde_json::json;
 use crate::{cluster, create, get, name_on, wait_for};
 
 #[test]
-fn volumes_live_and_clients_are_seen() {
+fn volume_lifecycle_and_sessions() {
     let cluster = cluster();
     let control = crate::control(&cluster);
     let first = name_on(&control, 0, "a");

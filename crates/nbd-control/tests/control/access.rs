@@ -4,41 +4,41 @@ use std::fs;
 use std::io::Read as _;
 use std::time::Duration;
 
-use crate::fake::{Mode, Scene, wait_for};
+use crate::fake::{Fixture, Mode, wait_for};
 
 #[test]
-fn tokens_tell_who_may_do_what() {
+fn tokens_control_access() {
     let directory = tempfile::tempdir().unwrap();
     let file = directory.path().join("tokens");
     fs::write(&file, "reader:monitor:look\nadmin:ops:touch\n").unwrap();
-    let scene = Scene::new(1, &[&format!("--token-file={}", file.display())]);
+    let fixture = Fixture::new(1, &[&format!("--token-file={}", file.display())]);
     let send = |method: &str, token: &str, body: &str| {
         let header = format!("Bearer {token}");
-        scene.send(method, "/api/v1/volumes", &[("Authorization", &header)], body)
+        fixture.send(method, "/api/v1/volumes", &[("Authorization", &header)], body)
     };
     let body = r#"{"name":"x"}"#;
-    let without = scene.get("/api/v1/volumes");
+    let without = fixture.get("/api/v1/volumes");
     assert_eq!(without.status, 401);
     assert_eq!(without.header("www-authenticate"), Some("Bearer realm=\"cinderblock\""));
     assert_eq!(without.json()["type"], "/problems/unauthorized");
     let unknown = send("GET", "loo", "");
     let challenge = |error: &str| format!("Bearer realm=\"cinderblock\", error=\"{error}\"");
-    let told = unknown.header("www-authenticate").map(str::to_owned);
-    assert_eq!((unknown.status, told), (401, Some(challenge("invalid_token"))));
+    let header = unknown.header("www-authenticate").map(str::to_owned);
+    assert_eq!((unknown.status, header), (401, Some(challenge("invalid_token"))));
     assert_eq!(send("GET", "look", "").status, 200);
     let reader = send("POST", "look", body);
     assert_eq!(reader.json()["type"], "/problems/forbidden");
-    let told = reader.header("www-authenticate").map(str::to_owned);
-    assert_eq!((reader.status, told), (403, Some(challenge("insufficient_scope"))));
+    let header = reader.header("www-authenticate").map(str::to_owned);
+    assert_eq!((reader.status, header), (403, Some(challenge("insufficient_scope"))));
     assert_eq!(send("POST", "touch", body).status, 201);
     for open in ["/livez", "/readyz", "/health", "/metrics", "/openapi.json", "/docs/"] {
-        assert_eq!(scene.get(open).status, 200, "{open}");
+        assert_eq!(fixture.get(open).status, 200, "{open}");
     }
-    assert_eq!(scene.get("/").status, 307, "it leads to /docs");
-    assert_eq!(scene.get("/nowhere").status, 401, "what is not known to be open is guarded");
+    assert_eq!(fixture.get("/").status, 307, "it leads to /docs");
+    assert_eq!(fixture.get("/nowhere").status, 401, "what is not known to be open is guarded");
     let named = "GET /api/v1/volumes HTTP/1.0\r\nHost: any.example\r\n\
                  Authorization: Bearer look\r\n\r\n";
-    assert_eq!(status(&scene, named), "200", "with tokens, names do not matter");
+    assert_eq!(status(&fixture, named), "200", "with tokens, names do not matter");
     // A changed token file takes effect without a restart.
     fs::write(&file, "admin:ops:touched\n").unwrap();
     wait_for("the new token", || send("GET", "touched", "").status == 200);
@@ -47,27 +47,27 @@ fn tokens_tell_who_may_do_what() {
 
 #[test]
 fn pages_of_other_sites_change_nothing() {
-    let scene = Scene::new(1, &[]);
+    let fixture = Fixture::new(1, &[]);
     let foreign = [("Origin", "http://evil.example")];
-    let answer = scene.send("POST", "/api/v1/nodes/a/cordon", &foreign, "");
+    let answer = fixture.send("POST", "/api/v1/nodes/a/cordon", &foreign, "");
     assert_eq!((answer.status, &answer.json()["type"]), (403, &"/problems/forbidden".into()));
     let own = "POST /api/v1/nodes/a/cordon HTTP/1.0\r\nHost: localhost:1\r\n\
                Origin: http://localhost:1\r\n\r\n";
-    assert_eq!(status(&scene, own), "200");
+    assert_eq!(status(&fixture, own), "200");
 }
 
 /// Sends a raw request and returns the status code.
-fn status(scene: &Scene, request: &str) -> String {
+fn status(fixture: &Fixture, request: &str) -> String {
     let mut answer = String::new();
-    scene.raw(request).read_to_string(&mut answer).unwrap();
+    fixture.raw(request).read_to_string(&mut answer).unwrap();
     answer.split(' ').nth(1).unwrap().to_owned()
 }
 
 #[test]
-fn without_tokens_names_of_others_are_not_answered() {
-    let scene = Scene::new(1, &["--allowed-host=control.lan"]);
+fn without_tokens_unknown_hosts_are_rejected() {
+    let fixture = Fixture::new(1, &["--allowed-host=control.lan"]);
     let get =
-        |path: &str, host: &str| status(&scene, &format!("GET {path} HTTP/1.0\r\n{host}\r\n"));
+        |path: &str, host: &str| status(&fixture, &format!("GET {path} HTTP/1.0\r\n{host}\r\n"));
     for own in ["", "Host: 10.0.0.9:80\r\n", "Host: LocalHost\r\n", "Host: control.lan:80\r\n"] {
         assert_eq!(get("/api/v1/volumes", own), "200", "{own}");
     }
@@ -83,19 +83,19 @@ fn without_tokens_names_of_others_are_not_answered() {
 }
 
 #[test]
-fn a_change_goes_on_although_its_client_has_left() {
-    let scene = Scene::new(1, &["--deadline=10s"]);
-    scene.shard_mode(0, Mode::NoLeader);
+fn a_change_completes_after_its_client_disconnects() {
+    let fixture = Fixture::new(1, &["--deadline=10s"]);
+    fixture.shard_mode(0, Mode::NoLeader);
     let body = r#"{"name":"x"}"#;
-    let client = scene.raw(&format!(
+    let client = fixture.raw(&format!(
         "POST /api/v1/volumes HTTP/1.1\r\nHost: localhost\r\nContent-Type: application/json\r\n\
          Content-Length: {}\r\n\r\n{body}",
         body.len()
     ));
-    wait_for("the first calls", || scene.calls() > 3);
+    wait_for("the first calls", || fixture.calls() > 3);
     drop(client);
     // Time for the server to notice.
     std::thread::sleep(Duration::from_millis(300));
-    scene.shard_mode(0, Mode::Serve);
-    wait_for("the volume", || scene.world.lock().shards[&0].volumes.contains_key("x"));
+    fixture.shard_mode(0, Mode::Serve);
+    wait_for("the volume", || fixture.world.lock().shards[&0].volumes.contains_key("x"));
 }

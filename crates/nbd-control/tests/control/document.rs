@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use serde_json::Value;
 
-use crate::fake::Scene;
+use crate::fake::Fixture;
 
 /// The complete list of operations in the API's contract.
 const OPERATIONS: [&str; 28] = [
@@ -44,26 +44,26 @@ fn operations(document: &Value) -> Vec<(String, String, Value)> {
     let of_path = |(path, methods): (&String, &Value)| {
         let methods = methods.as_object().unwrap().clone();
         let path = path.clone();
-        methods.into_iter().map(move |(method, said)| (path.clone(), method.to_uppercase(), said))
+        methods.into_iter().map(move |(method, spec)| (path.clone(), method.to_uppercase(), spec))
     };
     paths.iter().flat_map(of_path).collect()
 }
 
 #[test]
 fn the_document_has_every_route_and_the_server_every_operation() {
-    let scene = Scene::new(1, &[]);
-    let document = scene.get("/openapi.json").json();
-    let mut said = BTreeSet::new();
+    let fixture = Fixture::new(1, &[]);
+    let document = fixture.get("/openapi.json").json();
+    let mut spec = BTreeSet::new();
     let mut methods = std::collections::BTreeMap::<String, BTreeSet<String>>::new();
     for (path, method, _) in operations(&document) {
-        said.insert(format!("{method} {path}"));
+        spec.insert(format!("{method} {path}"));
         methods.entry(path).or_default().insert(method);
     }
-    assert_eq!(said, OPERATIONS.map(str::to_owned).into());
+    assert_eq!(spec, OPERATIONS.map(str::to_owned).into());
     for (path, mut methods) in methods {
         let concrete = path.replace("{shard}", "0").replace("{replica}", "1");
         let concrete = concrete.replace("{name}", "x").replace("{node}", "a").replace("{id}", "x");
-        let answer = scene.send("PUT", &concrete, &[], "");
+        let answer = fixture.send("PUT", &concrete, &[], "");
         assert_eq!(answer.status, 405, "{path}: {answer:?}");
         if methods.contains("GET") {
             methods.insert("HEAD".to_owned());
@@ -74,9 +74,9 @@ fn the_document_has_every_route_and_the_server_every_operation() {
 }
 
 #[test]
-fn the_document_says_all_that_a_client_needs() {
-    let scene = Scene::new(1, &[]);
-    let document = scene.get("/openapi.json").json();
+fn the_document_is_complete() {
+    let fixture = Fixture::new(1, &[]);
+    let document = fixture.get("/openapi.json").json();
     assert!(document["openapi"].as_str().unwrap().starts_with("3.1."), "{}", document["openapi"]);
     let info = &document["info"];
     assert_eq!(info["title"], "Cinderblock control API");
@@ -87,22 +87,22 @@ fn the_document_says_all_that_a_client_needs() {
     assert!(tags.iter().all(|tag| tag["description"].is_string()), "{tags:?}");
     assert_eq!(document["components"]["securitySchemes"]["token"]["scheme"], "bearer");
     let mut ids = BTreeSet::new();
-    for (path, method, said) in operations(&document) {
-        let id = said["operationId"].as_str().unwrap_or_else(|| panic!("{method} {path}: no id"));
+    for (path, method, spec) in operations(&document) {
+        let id = spec["operationId"].as_str().unwrap_or_else(|| panic!("{method} {path}: no id"));
         assert!(ids.insert(id.to_owned()), "{id} is there twice");
-        assert!(said["summary"].as_str().is_some_and(|text| !text.is_empty()), "{id}: no summary");
-        assert_eq!(said["tags"].as_array().map(Vec::len), Some(1), "{id}");
-        for parameter in said["parameters"].as_array().into_iter().flatten() {
+        assert!(spec["summary"].as_str().is_some_and(|text| !text.is_empty()), "{id}: no summary");
+        assert_eq!(spec["tags"].as_array().map(Vec::len), Some(1), "{id}");
+        for parameter in spec["parameters"].as_array().into_iter().flatten() {
             assert!(parameter["description"].is_string(), "{id}: {parameter}");
             if parameter["in"] == "path" {
                 assert!(!parameter["example"].is_null(), "{id}: {parameter}");
             }
         }
-        let bodies = said["requestBody"]["content"].as_object().into_iter().flatten();
+        let bodies = spec["requestBody"]["content"].as_object().into_iter().flatten();
         for (kind, body) in bodies {
             assert!(!body["example"].is_null(), "{id}: no example of a request as {kind}");
         }
-        let responses = said["responses"].as_object().unwrap();
+        let responses = spec["responses"].as_object().unwrap();
         for status in ["400", "401", "500", "503"] {
             assert!(responses.contains_key(status), "{id}: {status} is not declared");
         }
@@ -129,43 +129,43 @@ fn nulls(at: &str, value: &Value, found: &mut Vec<String>) {
             items.iter().enumerate().for_each(|(i, item)| nulls(&format!("{at}/{i}"), item, found));
         }
         Value::Object(fields) => {
-            let said =
+            let spec =
                 fields.iter().filter(|(name, _)| !matches!(&***name, "example" | "examples"));
-            said.for_each(|(name, field)| nulls(&format!("{at}/{name}"), field, found));
+            spec.for_each(|(name, field)| nulls(&format!("{at}/{name}"), field, found));
         }
         _ => {}
     }
 }
 
 #[test]
-fn the_document_says_nothing_of_what_is_not_there() {
-    let scene = Scene::new(1, &[]);
+fn the_document_has_no_nulls() {
+    let fixture = Fixture::new(1, &[]);
     let mut found = Vec::new();
-    nulls("", &scene.get("/openapi.json").json(), &mut found);
+    nulls("", &fixture.get("/openapi.json").json(), &mut found);
     assert!(found.is_empty(), "null is nothing that OpenAPI allows there: {found:?}");
 }
 
 #[test]
-fn the_address_alone_leads_to_the_reference() {
-    let scene = Scene::new(1, &[]);
+fn the_root_redirects_to_the_reference() {
+    let fixture = Fixture::new(1, &[]);
     for method in ["GET", "HEAD"] {
-        let answer = scene.send(method, "/", &[], "");
+        let answer = fixture.send(method, "/", &[], "");
         assert_eq!((answer.status, answer.header("location")), (307, Some("/docs/")), "{method}");
     }
-    assert_eq!(scene.get("/nowhere").status, 404);
+    assert_eq!(fixture.get("/nowhere").status, 404);
 }
 
 #[test]
-fn the_reference_needs_nothing_from_elsewhere() {
-    let scene = Scene::new(1, &[]);
-    let page = scene.get("/docs/");
+fn the_reference_uses_no_external_assets() {
+    let fixture = Fixture::new(1, &[]);
+    let page = fixture.get("/docs/");
     assert_eq!(page.status, 200, "{page:?}");
     assert!(!page.body.contains("https://") && !page.body.contains("http://"), "{}", page.body);
     for asset in ["swagger-ui-bundle.js", "swagger-ui.css"] {
         assert!(page.body.contains(asset), "{}", page.body);
-        let head = scene.send("HEAD", &format!("/docs/{asset}"), &[], "");
+        let head = fixture.send("HEAD", &format!("/docs/{asset}"), &[], "");
         assert_eq!(head.status, 200, "{asset}");
     }
-    let start = scene.get("/docs/swagger-initializer.js");
+    let start = fixture.get("/docs/swagger-initializer.js");
     assert!(start.body.contains("/openapi.json"), "{}", start.body);
 }

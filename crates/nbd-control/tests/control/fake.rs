@@ -18,7 +18,7 @@ use parking_lot::Mutex;
 use prost::Message as _;
 use tokio::net::TcpListener;
 use tokio::runtime::Runtime;
-use tonic::{Code, Request, Response as Answer, Status};
+use tonic::{Code, Request, Response as GrpcResponse, Status};
 
 /// How a node, or a shard, behaves.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -34,7 +34,7 @@ pub(crate) enum Mode {
     /// Serves one call normally, then switches to `LoseAnswer`.
     LoseSecond,
     /// Replies that the shard is not hosted here.
-    Stranger,
+    NotHosted,
     /// Fails with FAILED_PRECONDITION and this conflict.
     Refuse(v1::Conflict),
 }
@@ -55,7 +55,7 @@ pub(crate) struct Shard {
 
 /// State shared by all fake nodes.
 #[derive(Debug, Default)]
-pub(crate) struct World {
+pub(crate) struct ClusterState {
     pub(crate) shards: BTreeMap<u32, Shard>,
     pub(crate) nodes: BTreeMap<String, Mode>,
     /// Calls that arrived, by node.
@@ -65,28 +65,28 @@ pub(crate) struct World {
 #[derive(Debug, Clone)]
 struct Node {
     name: String,
-    world: Arc<Mutex<World>>,
+    world: Arc<Mutex<ClusterState>>,
 }
 
 /// A fake cluster and a real control API for it.
-pub(crate) struct Scene {
-    pub(crate) world: Arc<Mutex<World>>,
+pub(crate) struct Fixture {
+    pub(crate) world: Arc<Mutex<ClusterState>>,
     pub(crate) runtime: Runtime,
     control: Option<ControlApi>,
     pub(crate) http: std::net::SocketAddr,
 }
 
-impl Scene {
+impl Fixture {
     /// `shards` shards on the nodes a, b and c.
     pub(crate) fn new(shards: u32, flags: &[&str]) -> Self {
         let runtime = Runtime::new().unwrap();
-        let world = Arc::new(Mutex::new(World::default()));
+        let world = Arc::new(Mutex::new(ClusterState::default()));
         let mut toml = "name = \"test\"\n".to_owned();
         let mut addresses = Vec::new();
-        for (place, name) in ["a", "b", "c"].into_iter().enumerate() {
+        for (index, name) in ["a", "b", "c"].into_iter().enumerate() {
             let listener = runtime.block_on(TcpListener::bind("127.0.0.1:0")).unwrap();
             let grpc = listener.local_addr().unwrap();
-            let (nbd, http) = (1 + place, 11 + place);
+            let (nbd, http) = (1 + index, 11 + index);
             toml += &format!(
                 "[[nodes]]\nname = \"{name}\"\nnbd = \"127.0.0.1:{nbd}\"\ngrpc = \"{grpc}\"\n\
                  http = \"127.0.0.1:{http}\"\n"
@@ -195,7 +195,7 @@ impl Node {
         &self,
         shard: u32,
         act: impl FnOnce(&mut Shard) -> Result<T, Status>,
-    ) -> Result<Answer<T>, Status> {
+    ) -> Result<GrpcResponse<T>, Status> {
         let mode = {
             let mut world = self.world.lock();
             *world.calls.entry(self.name.clone()).or_default() += 1;
@@ -204,10 +204,10 @@ impl Node {
                 return Err(Refusal::Shard(ShardId(shard)).into());
             };
             match (node, shard_now.mode) {
-                (Mode::Serve, Mode::Serve) => return act(shard_now).map(Answer::new),
+                (Mode::Serve, Mode::Serve) => return act(shard_now).map(GrpcResponse::new),
                 (Mode::Serve, Mode::LoseSecond) => {
                     shard_now.mode = Mode::LoseAnswer;
-                    return act(shard_now).map(Answer::new);
+                    return act(shard_now).map(GrpcResponse::new);
                 }
                 (Mode::Serve, Mode::LoseAnswer) => {
                     shard_now.mode = Mode::Serve;
@@ -220,7 +220,7 @@ impl Node {
         match mode {
             Mode::Hang => std::future::pending().await,
             Mode::Refuse(conflict) => Err(refused(conflict, None)),
-            Mode::Stranger => Err(Refusal::Shard(ShardId(shard)).into()),
+            Mode::NotHosted => Err(Refusal::Shard(ShardId(shard)).into()),
             _ => Err(Status::unavailable("no leader that can commit")),
         }
     }
@@ -246,7 +246,7 @@ impl Control for Node {
     async fn create_volume(
         &self,
         request: Request<v1::CreateVolumeRequest>,
-    ) -> Result<Answer<v1::CreateVolumeReply>, Status> {
+    ) -> Result<GrpcResponse<v1::CreateVolumeReply>, Status> {
         let v1::CreateVolumeRequest { target: to, name, size, description, labels, key, now_ms } =
             request.into_inner();
         self.at(target(to)?, |shard| {
@@ -277,7 +277,7 @@ impl Control for Node {
     async fn get_volume(
         &self,
         request: Request<v1::GetVolumeRequest>,
-    ) -> Result<Answer<v1::GetVolumeReply>, Status> {
+    ) -> Result<GrpcResponse<v1::GetVolumeReply>, Status> {
         let v1::GetVolumeRequest { target: to, name } = request.into_inner();
         self.at(target(to)?, |shard| {
             let volume = shard.volumes.get(&name).cloned();
@@ -290,7 +290,7 @@ impl Control for Node {
     async fn list_volumes(
         &self,
         request: Request<v1::ListVolumesRequest>,
-    ) -> Result<Answer<v1::ListVolumesReply>, Status> {
+    ) -> Result<GrpcResponse<v1::ListVolumesReply>, Status> {
         let request = request.into_inner();
         let (order, limit) = (request.order(), request.limit as usize);
         let value = |volume: &v1::Volume| match order {
@@ -306,16 +306,16 @@ impl Control for Node {
                 volume.name.starts_with(&prefix)
                     && labels.iter().all(|(name, value)| volume.labels.get(name) == Some(value))
             };
-            let place = |volume: &v1::Volume| (value(volume), volume.name.clone());
+            let sort_key = |volume: &v1::Volume| (value(volume), volume.name.clone());
             let mut volumes: Vec<_> = shard.volumes.values().filter(wanted).cloned().collect();
-            volumes.sort_by_key(place);
+            volumes.sort_by_key(sort_key);
             if descending {
                 volumes.reverse();
             }
             if let Some(after) = after {
                 let after = (after.value, after.name);
                 volumes.retain(|volume| {
-                    (place(volume) < after) == descending && place(volume) != after
+                    (sort_key(volume) < after) == descending && sort_key(volume) != after
                 });
             }
             let more = volumes.len() > limit;
@@ -339,7 +339,7 @@ impl Control for Node {
     async fn update_volume(
         &self,
         request: Request<v1::UpdateVolumeRequest>,
-    ) -> Result<Answer<v1::UpdateVolumeReply>, Status> {
+    ) -> Result<GrpcResponse<v1::UpdateVolumeReply>, Status> {
         let request = request.into_inner();
         self.at(target(request.target)?, |shard| {
             let volume = by_id(shard, request.volume)?;
@@ -354,7 +354,7 @@ impl Control for Node {
     async fn resize_volume(
         &self,
         request: Request<v1::ResizeVolumeRequest>,
-    ) -> Result<Answer<v1::ResizeVolumeReply>, Status> {
+    ) -> Result<GrpcResponse<v1::ResizeVolumeReply>, Status> {
         let request = request.into_inner();
         self.at(target(request.target)?, |shard| {
             let volume = by_id(shard, request.volume)?;
@@ -370,7 +370,7 @@ impl Control for Node {
     async fn trace_volume(
         &self,
         request: Request<v1::TraceVolumeRequest>,
-    ) -> Result<Answer<v1::TraceVolumeReply>, Status> {
+    ) -> Result<GrpcResponse<v1::TraceVolumeReply>, Status> {
         let request = request.into_inner();
         self.at(target(request.target)?, |shard| {
             let volume = shard.volumes.get(&request.name).map(|volume| volume.id);
@@ -385,7 +385,7 @@ impl Control for Node {
     async fn delete_volume(
         &self,
         request: Request<v1::DeleteVolumeRequest>,
-    ) -> Result<Answer<v1::DeleteVolumeReply>, Status> {
+    ) -> Result<GrpcResponse<v1::DeleteVolumeReply>, Status> {
         let request = request.into_inner();
         self.at(target(request.target)?, |shard| {
             let name = by_id(shard, request.volume)?.name.clone();
@@ -402,7 +402,7 @@ impl Control for Node {
     async fn list_sessions(
         &self,
         request: Request<v1::ListSessionsRequest>,
-    ) -> Result<Answer<v1::ListSessionsReply>, Status> {
+    ) -> Result<GrpcResponse<v1::ListSessionsReply>, Status> {
         let request = request.into_inner();
         self.at(target(request.target)?, |shard| {
             let after = request.after.as_ref().try_into().map(u128::from_be_bytes).ok();
@@ -422,7 +422,7 @@ impl Control for Node {
     async fn end_session(
         &self,
         request: Request<v1::EndSessionRequest>,
-    ) -> Result<Answer<v1::EndSessionReply>, Status> {
+    ) -> Result<GrpcResponse<v1::EndSessionReply>, Status> {
         let request = request.into_inner();
         self.at(target(request.target)?, |shard| {
             let id = u128::from_be_bytes(request.session.as_ref().try_into().unwrap());
@@ -436,7 +436,7 @@ impl Control for Node {
     async fn activity(
         &self,
         request: Request<v1::ActivityRequest>,
-    ) -> Result<Answer<v1::ActivityReply>, Status> {
+    ) -> Result<GrpcResponse<v1::ActivityReply>, Status> {
         self.at(target(request.into_inner().target)?, |_| {
             Ok(v1::ActivityReply { incarnation: 7, ..v1::ActivityReply::default() })
         })
@@ -446,7 +446,7 @@ impl Control for Node {
     async fn get_shard(
         &self,
         request: Request<v1::GetShardRequest>,
-    ) -> Result<Answer<v1::GetShardReply>, Status> {
+    ) -> Result<GrpcResponse<v1::GetShardReply>, Status> {
         self.at(target(request.into_inner().target)?, |shard| {
             let (members, leader) = (shard.members.clone(), shard.leader);
             let members = v1::MembersReply { members, leader, term: 3, committed: 9 };
@@ -466,7 +466,7 @@ impl Control for Node {
     async fn cordon_node(
         &self,
         request: Request<v1::CordonNodeRequest>,
-    ) -> Result<Answer<v1::CordonNodeReply>, Status> {
+    ) -> Result<GrpcResponse<v1::CordonNodeReply>, Status> {
         let request = request.into_inner();
         self.at(target(request.target)?, |shard| {
             if request.cordoned {
@@ -482,10 +482,10 @@ impl Control for Node {
     async fn get_node(
         &self,
         _: Request<v1::GetNodeRequest>,
-    ) -> Result<Answer<v1::GetNodeReply>, Status> {
+    ) -> Result<GrpcResponse<v1::GetNodeReply>, Status> {
         let mode = self.world.lock().nodes.get(&self.name).copied().unwrap_or_default();
         match mode {
-            Mode::Serve => Ok(Answer::new(v1::GetNodeReply {
+            Mode::Serve => Ok(GrpcResponse::new(v1::GetNodeReply {
                 node: self.name.clone(),
                 version: "0.1.0".to_owned(),
                 started_ms: 1,
@@ -501,7 +501,7 @@ impl Control for Node {
 }
 
 /// The reply to calls that the control API never makes.
-fn not_here<T>() -> Result<Answer<T>, Status> {
+fn unimplemented<T>() -> Result<GrpcResponse<T>, Status> {
     Err(Status::unimplemented("not in tests"))
 }
 
@@ -527,25 +527,25 @@ impl Admin for Node {
     async fn add_replica(
         &self,
         request: Request<v1::AddReplicaRequest>,
-    ) -> Result<Answer<v1::AddReplicaReply>, Status> {
+    ) -> Result<GrpcResponse<v1::AddReplicaReply>, Status> {
         let request = request.into_inner();
         let replica = self.add(address(request.to)?, request.node, None).await?;
-        Ok(Answer::new(v1::AddReplicaReply { replica }))
+        Ok(GrpcResponse::new(v1::AddReplicaReply { replica }))
     }
 
     async fn replace_replica(
         &self,
         request: Request<v1::ReplaceReplicaRequest>,
-    ) -> Result<Answer<v1::ReplaceReplicaReply>, Status> {
+    ) -> Result<GrpcResponse<v1::ReplaceReplicaReply>, Status> {
         let request = request.into_inner();
         let replica = self.add(address(request.to)?, request.node, Some(request.replica)).await?;
-        Ok(Answer::new(v1::ReplaceReplicaReply { replica }))
+        Ok(GrpcResponse::new(v1::ReplaceReplicaReply { replica }))
     }
 
     async fn remove_replica(
         &self,
         request: Request<v1::RemoveReplicaRequest>,
-    ) -> Result<Answer<v1::RemoveReplicaReply>, Status> {
+    ) -> Result<GrpcResponse<v1::RemoveReplicaReply>, Status> {
         let request = request.into_inner();
         self.at(address(request.to)?, |shard| {
             let id = |member: &v1::Member| member.replica.as_ref().unwrap().id;
@@ -566,7 +566,7 @@ impl Admin for Node {
     async fn transfer_leadership(
         &self,
         request: Request<v1::TransferLeadershipRequest>,
-    ) -> Result<Answer<v1::TransferLeadershipReply>, Status> {
+    ) -> Result<GrpcResponse<v1::TransferLeadershipReply>, Status> {
         let request = request.into_inner();
         self.at(address(request.to)?, |shard| {
             let id = |member: &v1::Member| member.replica.as_ref().unwrap().id;
@@ -581,47 +581,50 @@ impl Admin for Node {
     async fn formation(
         &self,
         _: Request<v1::FormationRequest>,
-    ) -> Result<Answer<v1::FormationReply>, Status> {
-        not_here()
+    ) -> Result<GrpcResponse<v1::FormationReply>, Status> {
+        unimplemented()
     }
 
-    async fn join(&self, _: Request<v1::JoinRequest>) -> Result<Answer<v1::JoinReply>, Status> {
-        not_here()
+    async fn join(
+        &self,
+        _: Request<v1::JoinRequest>,
+    ) -> Result<GrpcResponse<v1::JoinReply>, Status> {
+        unimplemented()
     }
 
     async fn promote(
         &self,
         _: Request<v1::PromoteRequest>,
-    ) -> Result<Answer<v1::PromoteReply>, Status> {
-        not_here()
+    ) -> Result<GrpcResponse<v1::PromoteReply>, Status> {
+        unimplemented()
     }
 
     async fn members(
         &self,
         _: Request<v1::MembersRequest>,
-    ) -> Result<Answer<v1::MembersReply>, Status> {
-        not_here()
+    ) -> Result<GrpcResponse<v1::MembersReply>, Status> {
+        unimplemented()
     }
 
     async fn status(
         &self,
         _: Request<v1::StatusRequest>,
-    ) -> Result<Answer<v1::StatusReply>, Status> {
-        not_here()
+    ) -> Result<GrpcResponse<v1::StatusReply>, Status> {
+        unimplemented()
     }
 
     async fn may_restart(
         &self,
         _: Request<v1::MayRestartRequest>,
-    ) -> Result<Answer<v1::MayRestartReply>, Status> {
-        not_here()
+    ) -> Result<GrpcResponse<v1::MayRestartReply>, Status> {
+        unimplemented()
     }
 }
 
-/// Polls until `is_so` returns true.
-pub(crate) fn wait_for(what: &str, mut is_so: impl FnMut() -> bool) {
+/// Polls until `condition` returns true.
+pub(crate) fn wait_for(what: &str, mut condition: impl FnMut() -> bool) {
     let started = std::time::Instant::now();
-    while !is_so() {
+    while !condition() {
         assert!(started.elapsed() < Duration::from_secs(30), "waited for {what}");
         std::thread::sleep(Duration::from_millis(20));
     }

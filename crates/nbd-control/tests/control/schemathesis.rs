@@ -3,14 +3,14 @@
 
 use nbd_testkit::schemathesis;
 
-use crate::fake::Scene;
+use crate::fake::Fixture;
 
 #[test]
 fn schemathesis_finds_nothing() {
-    let scene = Scene::new(2, &[]);
+    let fixture = Fixture::new(2, &[]);
     let arguments = ["--exclude-operation-id=watchOperation", "--max-examples=12"];
-    schemathesis::run(scene.http, &[&arguments[..], &["--request-timeout=20"]].concat());
+    schemathesis::run(fixture.http, &[&arguments[..], &["--request-timeout=20"]].concat());
     // Operations on fake replicas never finish, so a short timeout ends each stream.
     let arguments = ["--include-operation-id=watchOperation", "--max-examples=2"];
-    schemathesis::run(scene.http, &[&arguments[..], &["--request-timeout=1"]].concat());
+    schemathesis::run(fixture.http, &[&arguments[..], &["--request-timeout=1"]].concat());
 }

@@ -90,10 +90,10 @@ pub enum ChannelError {
     #[error("the socket failed: {0}")]
     Io(#[from] io::Error),
     #[error("the stream ended within a message")]
-    CutShort,
+    Truncated,
     /// The message does not start with the magic bytes.
     #[error("what came is not a message of a load balancer")]
-    Foreign,
+    BadMagic,
     #[error("it speaks version {0} of the takeover protocol, this one speaks {VERSION}")]
     Version(u16),
     /// The kind, length or number of descriptors is invalid.
@@ -149,9 +149,9 @@ impl Channel {
         bytes.extend(body);
         let mut sent = 0;
         while sent < bytes.len() {
-            let beside = if sent == 0 { descriptors } else { &[] };
+            let fds = if sent == 0 { descriptors } else { &[] };
             let rest = &bytes[sent..];
-            let send = || send_some(&self.stream, rest, beside);
+            let send = || send_some(&self.stream, rest, fds);
             sent += self.stream.async_io(Interest::WRITABLE, send).await?;
         }
         Ok(())
@@ -176,12 +176,12 @@ impl Channel {
             };
             let Self { stream, inbox, descriptors } = self;
             // Never read past this message, or the next message's descriptors would be mixed in.
-            let room = (wanted - inbox.len()).min(READ_BYTES);
-            let receive = || receive_some(stream, room, inbox, descriptors);
+            let max_bytes = (wanted - inbox.len()).min(READ_BYTES);
+            let receive = || receive_some(stream, max_bytes, inbox, descriptors);
             let received = stream.async_io(Interest::READABLE, receive).await?;
             match received {
                 0 if self.inbox.is_empty() => return Ok(None),
-                0 => return Err(ChannelError::CutShort),
+                0 => return Err(ChannelError::Truncated),
                 _ => {}
             }
         }
@@ -210,7 +210,7 @@ impl Channel {
 fn body_len(header: &[u8; HEADER_BYTES]) -> Result<usize, ChannelError> {
     let [m0, m1, m2, m3, v0, v1, _, descriptors, len @ ..] = *header;
     if [m0, m1, m2, m3] != MAGIC {
-        return Err(ChannelError::Foreign);
+        return Err(ChannelError::BadMagic);
     }
     let version = u16::from_le_bytes([v0, v1]);
     if version != VERSION {
@@ -224,26 +224,26 @@ fn body_len(header: &[u8; HEADER_BYTES]) -> Result<usize, ChannelError> {
 }
 
 /// Sends as many bytes as the socket accepts without blocking.
-fn send_some(stream: &UnixStream, bytes: &[u8], beside: &[BorrowedFd<'_>]) -> io::Result<usize> {
+fn send_some(stream: &UnixStream, bytes: &[u8], fds: &[BorrowedFd<'_>]) -> io::Result<usize> {
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(DESCRIPTORS_MAX))];
     let mut control = SendAncillaryBuffer::new(&mut space);
-    if !beside.is_empty() && !control.push(SendAncillaryMessage::ScmRights(beside)) {
+    if !fds.is_empty() && !control.push(SendAncillaryMessage::ScmRights(fds)) {
         return Err(io::ErrorKind::InvalidInput.into());
     }
     let bytes = [IoSlice::new(bytes)];
     Ok(rustix::net::sendmsg(stream, &bytes, &mut control, SendFlags::NOSIGNAL)?)
 }
 
-/// Receives at most `room` bytes and their file descriptors.
+/// Receives at most `max_bytes` bytes and their file descriptors.
 fn receive_some(
     stream: &UnixStream,
-    room: usize,
+    max_bytes: usize,
     inbox: &mut Vec<u8>,
     descriptors: &mut Vec<OwnedFd>,
 ) -> io::Result<usize> {
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(DESCRIPTORS_MAX))];
     let mut control = RecvAncillaryBuffer::new(&mut space);
-    let mut bytes = vec![0; room];
+    let mut bytes = vec![0; max_bytes];
     let received = {
         let mut into = [IoSliceMut::new(&mut bytes)];
         rustix::net::recvmsg(stream, &mut into, &mut control, RecvFlags::CMSG_CLOEXEC)?
@@ -307,7 +307,7 @@ mod tests {
 
     /// Both processes rely on this property to agree on the owner of a client.
     #[tokio::test]
-    async fn once_closed_nothing_arrives_but_what_had_arrived() {
+    async fn close_keeps_queued_messages_and_rejects_new_ones() {
         let (mut here, there) = pair();
         there.send(Kind::Taken, &[], &[]).await.unwrap();
         here.close();
@@ -321,33 +321,33 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_is_no_message_is_told_from_one() {
+    async fn invalid_messages_are_rejected() {
         let header = |version: u8, kind: u8, descriptors: u8, len: u32| {
             let mut bytes = b"CBTO".to_vec();
             bytes.extend([version, 0, kind, descriptors]);
             bytes.extend(len.to_le_bytes());
             bytes
         };
-        let told = |bytes: Vec<u8>| async move {
+        let decode = |bytes: Vec<u8>| async move {
             let (mut writer, reader) = UnixStream::pair().unwrap();
             writer.write_all(&bytes).await.unwrap();
             drop(writer);
             Channel::new(reader).unwrap().receive().await
         };
-        assert!(told(header(1, 4, 0, 0)).await.unwrap().is_some());
+        assert!(decode(header(1, 4, 0, 0)).await.unwrap().is_some());
         let too_long = u32::try_from(BODY_BYTES_MAX + 1).unwrap();
         for malformed in [header(1, 12, 0, 0), header(1, 4, 1, 0), header(1, 6, 0, too_long)] {
-            assert!(matches!(told(malformed).await, Err(ChannelError::Malformed)));
+            assert!(matches!(decode(malformed).await, Err(ChannelError::Malformed)));
         }
-        assert!(matches!(told(header(2, 4, 0, 0)).await, Err(ChannelError::Version(2))));
-        assert!(matches!(told(b"GET / HTTP/1.1".to_vec()).await, Err(ChannelError::Foreign)));
-        assert!(matches!(told(header(1, 1, 0, 9)).await, Err(ChannelError::CutShort)));
-        assert!(matches!(told(b"CBTO".to_vec()).await, Err(ChannelError::CutShort)));
-        assert!(told(Vec::new()).await.unwrap().is_none());
+        assert!(matches!(decode(header(2, 4, 0, 0)).await, Err(ChannelError::Version(2))));
+        assert!(matches!(decode(b"GET / HTTP/1.1".to_vec()).await, Err(ChannelError::BadMagic)));
+        assert!(matches!(decode(header(1, 1, 0, 9)).await, Err(ChannelError::Truncated)));
+        assert!(matches!(decode(b"CBTO".to_vec()).await, Err(ChannelError::Truncated)));
+        assert!(decode(Vec::new()).await.unwrap().is_none());
     }
 
     #[tokio::test]
-    async fn waiting_may_be_given_up_halfway() {
+    async fn receive_is_cancel_safe() {
         let (mut writer, reader) = UnixStream::pair().unwrap();
         let mut channel = Channel::new(reader).unwrap();
         let message = b"CBTO\x01\x00\x01\x00\x02\x00\x00\x00hi";

@@ -9,11 +9,11 @@ use tokio::time::timeout;
 use tracing::{info, warn};
 
 use super::channel::{Channel, ChannelError, Kind, Message};
-use super::{ANSWER_MAX, Standing};
+use super::{REPLY_TIMEOUT, ServingState};
 
 /// The capability flags that this process sends in `Take`. An empty body means that the sender
 /// accepts only sessions.
-pub(crate) const ABILITIES: [u8; 1] = [TAKES_SPLICED];
+pub(crate) const CAPABILITIES: [u8; 1] = [TAKES_SPLICED];
 
 /// Capability flag: the sender also accepts spliced connections.
 const TAKES_SPLICED: u8 = 1;
@@ -27,44 +27,48 @@ pub(crate) struct Successor {
 
 /// Why a hand-off ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Handed {
+pub(crate) enum HandOffEnd {
     /// This process is shutting down.
     Stopped,
     /// The channel failed. The successor may have died.
     Lost,
     /// The successor is shutting down and has no successor of its own.
-    ToldToStop,
+    SuccessorStopping,
 }
 
 impl Successor {
     /// Reads the successor's capabilities from its `Take` message.
     pub(crate) fn new(channel: Channel, take: &Message) -> Self {
-        let abilities = take.body.first().copied().unwrap_or_default();
-        Self { channel, takes_spliced: abilities & TAKES_SPLICED != 0 }
+        let capabilities = take.body.first().copied().unwrap_or_default();
+        Self { channel, takes_spliced: capabilities & TAKES_SPLICED != 0 }
     }
 
     /// Hands off each connection that offers itself, until shutdown or until the successor is lost.
-    pub(crate) async fn hand_over(mut self, handover: &Handover, shutdown: &Shutdown) -> Handed {
+    pub(crate) async fn hand_over(
+        mut self,
+        handover: &Handover,
+        shutdown: &Shutdown,
+    ) -> HandOffEnd {
         let mut offers = handover.begin();
         let mut handed = 0_u64;
         let end = loop {
             let offer = tokio::select! {
                 offer = offers.recv() => offer,
-                news = self.channel.receive() => match news {
-                    Ok(Some(Message { kind: Kind::Ending, .. })) => break Handed::ToldToStop,
-                    _ => break Handed::Lost,
+                message = self.channel.receive() => match message {
+                    Ok(Some(Message { kind: Kind::Ending, .. })) => break HandOffEnd::SuccessorStopping,
+                    _ => break HandOffEnd::Lost,
                 },
                 () = shutdown.started() => None,
             };
-            let Some(offer) = offer else { break Handed::Stopped };
+            let Some(offer) = offer else { break HandOffEnd::Stopped };
             // Do not cancel this exchange, or the client's owner would be unknown.
-            let (became, last) = self.hand(&offer).await;
-            match became {
-                Became::Taken => {
+            let (result, last) = self.offer_client(&offer).await;
+            match result {
+                OfferResult::Taken => {
                     handed += 1;
                     offer.taken();
                 }
-                Became::Kept => offer.kept(),
+                OfferResult::Kept => offer.kept(),
             }
             if let Some(end) = last {
                 break end;
@@ -77,11 +81,11 @@ impl Successor {
             offer.kept();
         }
         match end {
-            Handed::Stopped => info!(handed, "handed over what could be"),
-            Handed::Lost => {
+            HandOffEnd::Stopped => info!(handed, "handed over what could be"),
+            HandOffEnd::Lost => {
                 warn!(handed, "the other load balancer is lost: the clients that are left stay");
             }
-            Handed::ToldToStop => {
+            HandOffEnd::SuccessorStopping => {
                 warn!(
                     handed,
                     "the other load balancer was told to stop: the clients that are left stay"
@@ -92,28 +96,28 @@ impl Successor {
     }
 
     /// Offers one client to the successor. The second value is set if the hand-off cannot continue.
-    async fn hand(&mut self, offer: &Offer) -> (Became, Option<Handed>) {
+    async fn offer_client(&mut self, offer: &Offer) -> (OfferResult, Option<HandOffEnd>) {
         let kind = match offer.kind() {
             OfferKind::Session => Kind::Session,
             OfferKind::Spliced if self.takes_spliced => Kind::Spliced,
             // Older versions do not understand `Spliced`.
-            OfferKind::Spliced => return (Became::Kept, None),
+            OfferKind::Spliced => return (OfferResult::Kept, None),
         };
         let channel = &mut self.channel;
         let exchange = async {
             channel.send(kind, offer.parcel(), &offer.sockets()).await?;
             channel.receive().await
         };
-        match timeout(ANSWER_MAX, exchange).await {
-            Ok(Ok(Some(Message { kind: Kind::Taken, .. }))) => (Became::Taken, None),
-            Ok(Ok(Some(Message { kind: Kind::Kept, .. }))) => (Became::Kept, None),
+        match timeout(REPLY_TIMEOUT, exchange).await {
+            Ok(Ok(Some(Message { kind: Kind::Taken, .. }))) => (OfferResult::Taken, None),
+            Ok(Ok(Some(Message { kind: Kind::Kept, .. }))) => (OfferResult::Kept, None),
             Ok(Ok(Some(Message { kind: Kind::Ending, .. }))) => {
-                let (became, _) = last_words(channel).await;
-                (became, Some(Handed::ToldToStop))
+                let (result, _) = close_and_drain(channel).await;
+                (result, Some(HandOffEnd::SuccessorStopping))
             }
             _ => {
-                let (became, end) = last_words(channel).await;
-                (became, Some(end))
+                let (result, end) = close_and_drain(channel).await;
+                (result, Some(end))
             }
         }
     }
@@ -121,24 +125,24 @@ impl Successor {
 
 /// Whether the successor accepted an offered client.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Became {
+enum OfferResult {
     Taken,
     Kept,
 }
 
 /// Closes the channel, so that the successor can no longer take the client. The messages that have
 /// already arrived decide the result.
-async fn last_words(channel: &mut Channel) -> (Became, Handed) {
+async fn close_and_drain(channel: &mut Channel) -> (OfferResult, HandOffEnd) {
     channel.close();
-    let (mut became, mut end) = (Became::Kept, Handed::Lost);
+    let (mut result, mut end) = (OfferResult::Kept, HandOffEnd::Lost);
     while let Ok(Some(message)) = channel.receive().await {
         match message.kind {
-            Kind::Taken => became = Became::Taken,
-            Kind::Ending => end = Handed::ToldToStop,
+            Kind::Taken => result = OfferResult::Taken,
+            Kind::Ending => end = HandOffEnd::SuccessorStopping,
             _ => {}
         }
     }
-    (became, end)
+    (result, end)
 }
 
 /// Receives clients from another process until the stream ends or `stop` completes. If this process
@@ -147,25 +151,25 @@ pub(crate) async fn adopt(
     mut channel: Channel,
     adopter: Adopter,
     stop: impl Future<Output = ()>,
-    standing: watch::Receiver<Standing>,
+    state: watch::Receiver<ServingState>,
 ) {
     tokio::pin!(stop);
     let mut adopted = 0_u64;
     let end = loop {
         let message = tokio::select! {
             () = &mut stop => {
-                let is_last = *standing.borrow() != Standing::Replaced;
+                let is_last = *state.borrow() != ServingState::Replaced;
                 if is_last {
                     // Older versions treat the unknown message as a lost successor, which is
                     // accurate enough.
-                    let _ = timeout(ANSWER_MAX, channel.send(Kind::Ending, &[], &[])).await;
+                    let _ = timeout(REPLY_TIMEOUT, channel.send(Kind::Ending, &[], &[])).await;
                 }
                 break Ok(());
             }
             message = channel.receive() => message,
         };
         match message {
-            Ok(Some(message)) => match take_in(&channel, &adopter, message).await {
+            Ok(Some(message)) => match adopt_client(&channel, &adopter, message).await {
                 Ok(taken) => adopted += u64::from(taken),
                 Err(error) => break Err(error),
             },
@@ -180,7 +184,7 @@ pub(crate) async fn adopt(
 }
 
 /// Adopts one client. Returns `false` if the sender must keep it.
-async fn take_in(
+async fn adopt_client(
     channel: &Channel,
     adopter: &Adopter,
     message: Message,

@@ -15,8 +15,8 @@ use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
 use super::channel::{Channel, ChannelError, Kind, Message};
-use super::hand_off::{ABILITIES, Successor, adopt};
-use super::{ANSWER_MAX, Identity, Standing, TAKE_MAX};
+use super::hand_off::{CAPABILITIES, Successor, adopt};
+use super::{ClusterIdentity, REPLY_TIMEOUT, ServingState, TAKE_TIMEOUT};
 
 /// The sockets and state that a running process needs for a takeover.
 #[derive(Debug)]
@@ -28,9 +28,9 @@ pub(crate) struct Predecessor {
     nbd: Mutex<Option<OwnedFd>>,
     nbd_address: SocketAddr,
     http: OwnedFd,
-    identity: Identity,
+    identity: ClusterIdentity,
     adopter: Adopter,
-    standing: watch::Receiver<Standing>,
+    state: watch::Receiver<ServingState>,
     /// Cancelled when a drain begins.
     draining: CancellationToken,
     shutdown: Shutdown,
@@ -38,17 +38,17 @@ pub(crate) struct Predecessor {
 
 /// Why an exchange on the takeover socket failed.
 #[derive(Debug, thiserror::Error)]
-enum NotReplaced {
+enum HandshakeError {
     #[error(transparent)]
     Channel(#[from] ChannelError),
     #[error("it is of another cluster")]
     OtherCluster,
     #[error("it said something out of turn")]
-    OutOfTurn,
+    UnexpectedMessage,
     #[error("it left before it was ready")]
-    Left,
+    Disconnected,
     #[error("it was not heard from in time")]
-    Silent,
+    Timeout,
     #[error("it has clients to hand over, and this process is told to stop")]
     Stopping,
     #[error("cannot listen for NBD on its behalf: {0}")]
@@ -59,26 +59,16 @@ impl Predecessor {
     /// Duplicates the NBD and HTTP listeners for a successor that connects to `takeover`.
     pub(crate) fn new(
         (takeover, nbd, http): (UnixListener, &TcpListener, &TcpListener),
-        identity: Identity,
+        identity: ClusterIdentity,
         adopter: Adopter,
-        standing: watch::Receiver<Standing>,
+        state: watch::Receiver<ServingState>,
         draining: CancellationToken,
         shutdown: Shutdown,
     ) -> io::Result<Self> {
         let nbd_address = nbd.local_addr()?;
         let copy = |listener: &TcpListener| listener.as_fd().try_clone_to_owned();
         let (nbd, http) = (Mutex::new(Some(copy(nbd)?)), copy(http)?);
-        Ok(Self {
-            takeover,
-            nbd,
-            nbd_address,
-            http,
-            identity,
-            adopter,
-            standing,
-            draining,
-            shutdown,
-        })
+        Ok(Self { takeover, nbd, nbd_address, http, identity, adopter, state, draining, shutdown })
     }
 
     /// Handles peers one at a time until one takes over and starts accepting. Drop `self`
@@ -101,12 +91,12 @@ impl Predecessor {
                 Ok((stream, _)) => stream,
                 Err(error) => {
                     warn!(%error, "cannot accept a successor");
-                    tokio::time::sleep(ANSWER_MAX).await;
+                    tokio::time::sleep(REPLY_TIMEOUT).await;
                     continue;
                 }
             };
             let answered = match Channel::new(stream) {
-                Ok(channel) => self.answer(channel).await,
+                Ok(channel) => self.handle_peer(channel).await,
                 Err(error) => Err(error.into()),
             };
             match answered {
@@ -118,49 +108,49 @@ impl Predecessor {
     }
 
     /// Handles one peer. Returns `None` if the peer offers clients instead of taking over.
-    async fn answer(&self, mut channel: Channel) -> Result<Option<Successor>, NotReplaced> {
-        let first = receive(&mut channel, ANSWER_MAX).await?;
+    async fn handle_peer(&self, mut channel: Channel) -> Result<Option<Successor>, HandshakeError> {
+        let first = receive(&mut channel, REPLY_TIMEOUT).await?;
         if !matches!(first.kind, Kind::Hello | Kind::Clients) {
-            return Err(NotReplaced::OutOfTurn);
+            return Err(HandshakeError::UnexpectedMessage);
         }
         if first.body != self.identity.0 {
             let why = "it serves another cluster, or one with another number of shards";
             refuse(&channel, why).await?;
-            return Err(NotReplaced::OtherCluster);
+            return Err(HandshakeError::OtherCluster);
         }
         if first.kind == Kind::Hello {
-            return self.give_way(channel).await.map(Some);
+            return self.transfer_listeners(channel).await.map(Some);
         }
         if self.draining.is_cancelled() {
             refuse(&channel, "it is told to stop").await?;
-            return Err(NotReplaced::Stopping);
+            return Err(HandshakeError::Stopping);
         }
         info!("another load balancer has clients that are left: taking them over");
-        send(&channel, Kind::Take, &ABILITIES, &[]).await?;
-        let (stop, standing) = (self.shutdown.started(), self.standing.clone());
-        self.shutdown.spawn(adopt(channel, self.adopter.clone(), stop, standing));
+        send(&channel, Kind::Take, &CAPABILITIES, &[]).await?;
+        let (stop, state) = (self.shutdown.started(), self.state.clone());
+        self.shutdown.spawn(adopt(channel, self.adopter.clone(), stop, state));
         Ok(None)
     }
 
     /// Sends the listeners to a new process, and completes the takeover when that process is ready.
-    async fn give_way(&self, mut channel: Channel) -> Result<Successor, NotReplaced> {
+    async fn transfer_listeners(&self, mut channel: Channel) -> Result<Successor, HandshakeError> {
         info!("another load balancer prepares to take over");
         let nbd = self.nbd.lock().as_ref().map(OwnedFd::try_clone).transpose();
-        let nbd = match nbd.map_err(NotReplaced::Listen)? {
+        let nbd = match nbd.map_err(HandshakeError::Listen)? {
             Some(nbd) => nbd,
             None => {
                 let address = self.nbd_address.to_string();
                 let listener = nbd_net::listen("NBD", &address).await;
                 let listener = listener.and_then(|listener| listener.as_fd().try_clone_to_owned());
-                listener.map_err(NotReplaced::Listen)?
+                listener.map_err(HandshakeError::Listen)?
             }
         };
         send(&channel, Kind::Listeners, &[], &[nbd.as_fd(), self.http.as_fd()]).await?;
         // The successor has its own copy. This copy must not keep the port open.
         drop(nbd);
-        let take = receive(&mut channel, TAKE_MAX).await?;
+        let take = receive(&mut channel, TAKE_TIMEOUT).await?;
         if take.kind != Kind::Take {
-            return Err(NotReplaced::OutOfTurn);
+            return Err(HandshakeError::UnexpectedMessage);
         }
         send(&channel, Kind::Yours, &[], &[self.takeover.as_fd()]).await?;
         Ok(Successor::new(channel, &take))
@@ -170,12 +160,12 @@ impl Predecessor {
 async fn receive(
     channel: &mut Channel,
     within: std::time::Duration,
-) -> Result<Message, NotReplaced> {
+) -> Result<Message, HandshakeError> {
     match timeout(within, channel.receive()).await {
         Ok(Ok(Some(message))) => Ok(message),
-        Ok(Ok(None)) => Err(NotReplaced::Left),
+        Ok(Ok(None)) => Err(HandshakeError::Disconnected),
         Ok(Err(error)) => Err(error.into()),
-        Err(_) => Err(NotReplaced::Silent),
+        Err(_) => Err(HandshakeError::Timeout),
     }
 }
 
@@ -183,12 +173,12 @@ async fn send(
     channel: &Channel,
     kind: Kind,
     body: &[u8],
-    beside: &[BorrowedFd<'_>],
-) -> Result<(), NotReplaced> {
-    let sent = timeout(ANSWER_MAX, channel.send(kind, body, beside)).await;
-    Ok(sent.map_err(|_| NotReplaced::Silent)??)
+    fds: &[BorrowedFd<'_>],
+) -> Result<(), HandshakeError> {
+    let sent = timeout(REPLY_TIMEOUT, channel.send(kind, body, fds)).await;
+    Ok(sent.map_err(|_| HandshakeError::Timeout)??)
 }
 
-async fn refuse(channel: &Channel, why: &str) -> Result<(), NotReplaced> {
+async fn refuse(channel: &Channel, why: &str) -> Result<(), HandshakeError> {
     send(channel, Kind::Refused, why.as_bytes(), &[]).await
 }

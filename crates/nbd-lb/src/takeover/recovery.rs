@@ -4,20 +4,20 @@ use std::path::Path;
 
 use super::channel::{Kind, Message};
 use super::hand_off::Successor;
-use super::successor::{introduce, other_than_expected};
-use super::{Identity, TakeoverError};
+use super::successor::{introduce, unexpected_reply};
+use super::{ClusterIdentity, TakeoverError};
 
 /// Offers the remaining clients to the process that listens at `path`. Returns `None` if there is
 /// none.
 pub(crate) async fn offer_clients(
     path: &Path,
-    identity: &Identity,
+    identity: &ClusterIdentity,
 ) -> Result<Option<Successor>, TakeoverError> {
     let Some((channel, answer)) = introduce(path, identity, Kind::Clients).await? else {
         return Ok(None);
     };
     match answer {
         Some(take @ Message { kind: Kind::Take, .. }) => Ok(Some(Successor::new(channel, &take))),
-        answer => Err(other_than_expected(answer)),
+        answer => Err(unexpected_reply(answer)),
     }
 }

@@ -10,12 +10,12 @@ use tokio::time::timeout;
 use tracing::warn;
 
 use super::channel::{Channel, ChannelError, Kind, Message};
-use super::hand_off::ABILITIES;
-use super::{ANSWER_MAX, Identity, READY_MAX, TakeoverError};
+use super::hand_off::CAPABILITIES;
+use super::{ClusterIdentity, READY_TIMEOUT, REPLY_TIMEOUT, TakeoverError};
 
 /// A running process that has shared its listening sockets and still serves.
 #[derive(Debug)]
-pub(crate) struct Running {
+pub(crate) struct RunningBalancer {
     channel: Channel,
     nbd: TcpListener,
     http: TcpListener,
@@ -23,7 +23,7 @@ pub(crate) struct Running {
 
 /// How the takeover handshake ended. The new process holds the listening sockets in both cases.
 #[derive(Debug)]
-pub(crate) enum Succession {
+pub(crate) enum TakeoverResult {
     /// The predecessor stopped accepting and will hand off its clients one by one.
     Orderly { channel: Channel, takeover: UnixListener },
     /// The predecessor disconnected before `Yours`, usually because it died.
@@ -33,30 +33,30 @@ pub(crate) enum Succession {
 /// Connects to the load balancer that listens at `path`, if any, and receives its listeners.
 pub(crate) async fn find(
     path: &Path,
-    identity: &Identity,
-) -> Result<Option<Running>, TakeoverError> {
+    identity: &ClusterIdentity,
+) -> Result<Option<RunningBalancer>, TakeoverError> {
     let Some((channel, answer)) = introduce(path, identity, Kind::Hello).await? else {
         return Ok(None);
     };
     let [nbd, http] = match answer {
         Some(Message { kind: Kind::Listeners, descriptors, .. }) => {
-            descriptors.try_into().map_err(|_| TakeoverError::OutOfTurn)?
+            descriptors.try_into().map_err(|_| TakeoverError::UnexpectedMessage)?
         }
-        answer => return Err(other_than_expected(answer)),
+        answer => return Err(unexpected_reply(answer)),
     };
-    Ok(Some(Running { channel, nbd: listener(nbd)?, http: listener(http)? }))
+    Ok(Some(RunningBalancer { channel, nbd: listener(nbd)?, http: listener(http)? }))
 }
 
 /// Sends `identity` in a message of type `kind` to the process at `path`. Returns the channel and
 /// the reply, or `None` if nothing listens there.
 pub(super) async fn introduce(
     path: &Path,
-    identity: &Identity,
+    identity: &ClusterIdentity,
     kind: Kind,
 ) -> Result<Option<(Channel, Option<Message>)>, TakeoverError> {
     let stream = match UnixStream::connect(path).await {
         Ok(stream) => stream,
-        Err(error) if is_nobody(&error) => return Ok(None),
+        Err(error) if is_no_listener(&error) => return Ok(None),
         Err(source) => return Err(TakeoverError::Socket { path: path.to_owned(), source }),
     };
     let mut channel = Channel::new(stream)?;
@@ -64,11 +64,11 @@ pub(super) async fn introduce(
         channel.send(kind, &identity.0, &[]).await?;
         channel.receive().await
     };
-    let answer = timeout(ANSWER_MAX, introduced).await.map_err(|_| TakeoverError::Silent)??;
+    let answer = timeout(REPLY_TIMEOUT, introduced).await.map_err(|_| TakeoverError::Timeout)??;
     Ok(Some((channel, answer)))
 }
 
-fn is_nobody(error: &io::Error) -> bool {
+fn is_no_listener(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::ConnectionRefused)
 }
 
@@ -78,17 +78,17 @@ fn listener(socket: OwnedFd) -> Result<TcpListener, TakeoverError> {
     usable.map_err(TakeoverError::Listener)
 }
 
-pub(super) fn other_than_expected(answer: Option<Message>) -> TakeoverError {
+pub(super) fn unexpected_reply(answer: Option<Message>) -> TakeoverError {
     match answer {
         Some(Message { kind: Kind::Refused, body, .. }) => {
             TakeoverError::Refused(String::from_utf8_lossy(&body).into_owned())
         }
-        Some(_) => TakeoverError::OutOfTurn,
-        None => TakeoverError::Channel(ChannelError::CutShort),
+        Some(_) => TakeoverError::UnexpectedMessage,
+        None => TakeoverError::Channel(ChannelError::Truncated),
     }
 }
 
-impl Running {
+impl RunningBalancer {
     pub(crate) const fn nbd(&self) -> &TcpListener {
         &self.nbd
     }
@@ -97,43 +97,46 @@ impl Running {
         &self.http
     }
 
-    /// Takes over when `ready` completes or [`READY_MAX`] passes. Returns the NBD and HTTP
+    /// Takes over when `ready` completes or [`READY_TIMEOUT`] passes. Returns the NBD and HTTP
     /// listeners, from which only this process now accepts.
     pub(crate) async fn replace(
         self,
         ready: impl Future<Output = ()>,
-    ) -> Result<(TcpListener, TcpListener, Succession), TakeoverError> {
+    ) -> Result<(TcpListener, TcpListener, TakeoverResult), TakeoverError> {
         let Self { mut channel, nbd, http } = self;
         let answer = tokio::select! {
             // The predecessor sends nothing before `Take`, so this branch detects a disconnect.
             early = channel.receive() => early,
-            became_ready = timeout(READY_MAX, ready) => {
+            became_ready = timeout(READY_TIMEOUT, ready) => {
                 if became_ready.is_err() {
-                    warn!(within = ?READY_MAX, "not every leader is reached: taking over anyway");
+                    warn!(within = ?READY_TIMEOUT, "not every leader is reached: taking over anyway");
                 }
                 let asked = async {
-                    channel.send(Kind::Take, &ABILITIES, &[]).await?;
+                    channel.send(Kind::Take, &CAPABILITIES, &[]).await?;
                     channel.receive().await
                 };
-                match timeout(ANSWER_MAX, asked).await {
+                match timeout(REPLY_TIMEOUT, asked).await {
                     Ok(answer) => answer,
-                    Err(_) => Ok(Some(last_word(&mut channel).await.ok_or(TakeoverError::Silent)?)),
+                    Err(_) => Ok(Some(close_and_receive(&mut channel).await.ok_or(TakeoverError::Timeout)?)),
                 }
             }
         };
         let succession = match answer {
             Ok(Some(Message { kind: Kind::Yours, descriptors, .. })) => {
-                let [socket] = descriptors.try_into().map_err(|_| TakeoverError::OutOfTurn)?;
+                let [socket] =
+                    descriptors.try_into().map_err(|_| TakeoverError::UnexpectedMessage)?;
                 let takeover = std::os::unix::net::UnixListener::from(socket);
                 let usable = takeover.set_nonblocking(true);
                 let takeover = usable.and_then(|()| UnixListener::from_std(takeover));
-                Succession::Orderly {
+                TakeoverResult::Orderly {
                     channel,
                     takeover: takeover.map_err(TakeoverError::Listener)?,
                 }
             }
-            Ok(Some(message)) => return Err(other_than_expected(Some(message))),
-            Ok(None) | Err(ChannelError::Io(_) | ChannelError::CutShort) => Succession::Orphaned,
+            Ok(Some(message)) => return Err(unexpected_reply(Some(message))),
+            Ok(None) | Err(ChannelError::Io(_) | ChannelError::Truncated) => {
+                TakeoverResult::Orphaned
+            }
             Err(error) => return Err(error.into()),
         };
         Ok((nbd, http, succession))
@@ -142,7 +145,7 @@ impl Running {
 
 /// Closes the channel and returns a reply that arrived just before. A late `Yours` is binding,
 /// because the predecessor has stopped accepting.
-async fn last_word(channel: &mut Channel) -> Option<Message> {
+async fn close_and_receive(channel: &mut Channel) -> Option<Message> {
     channel.close();
     channel.receive().await.ok().flatten()
 }

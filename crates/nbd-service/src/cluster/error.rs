@@ -17,28 +17,28 @@ pub enum ConfigError {
     Read { path: PathBuf, source: std::io::Error },
     /// The TOML (or the JSON in `NBD_SHARDS`) has a syntax error, an unknown or missing field, or a
     /// wrong type.
-    #[error("{origin}: {place}: {message}")]
-    Shape {
-        origin: Origin,
+    #[error("{origin}: {location}: {message}")]
+    Parse {
+        origin: ConfigSource,
         /// Line number and text, or the variable.
-        place: String,
+        location: String,
         /// The parser's error message.
         message: String,
     },
     /// A field whose value breaks a rule.
     #[error("{origin}: {field} = {value}: {problem}")]
     Field {
-        origin: Origin,
+        origin: ConfigSource,
         /// Path of the field, as in `nodes[0].nbd`, or the variable.
         field: String,
         value: String,
-        problem: Problem,
+        problem: InvalidValue,
     },
 }
 
 /// The rule that a value breaks.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum Problem {
+pub enum InvalidValue {
     /// Not a cluster or node name.
     #[error(transparent)]
     Name(InvalidName),
@@ -50,7 +50,7 @@ pub enum Problem {
     PortZero,
     /// The value must be unique, but also appears in the named field.
     #[error("the same value as {0}; each must be different")]
-    Repeats(String),
+    Duplicate(String),
     #[error(transparent)]
     Shards(ShardMapError),
     /// A replica is on an undefined node. Holds the list of defined nodes.
@@ -68,7 +68,7 @@ pub enum Problem {
 
 /// Where a cluster description came from.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Origin {
+pub enum ConfigSource {
     /// A `cluster.toml`.
     File(PathBuf),
     Environment,
@@ -76,7 +76,7 @@ pub enum Origin {
     Program,
 }
 
-impl fmt::Display for Origin {
+impl fmt::Display for ConfigSource {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::File(path) => path.display().fmt(f),
@@ -86,12 +86,12 @@ impl fmt::Display for Origin {
     }
 }
 
-impl Origin {
+impl ConfigSource {
     pub(super) fn field(
         &self,
         field: impl Into<String>,
         value: impl fmt::Display,
-        problem: Problem,
+        problem: InvalidValue,
     ) -> ConfigError {
         let (origin, value) = (self.clone(), value.to_string());
         ConfigError::Field { origin, field: field.into(), value, problem }
@@ -103,10 +103,10 @@ impl Origin {
             ShardMapError::Replicas { shard, replicas } => (self.replicas_field(*shard), *replicas),
             ShardMapError::Repeated { shard, node } => {
                 let field = self.replicas_field(*shard);
-                return self.field(field, node.clone(), Problem::Shards(error));
+                return self.field(field, node.clone(), InvalidValue::Shards(error));
             }
         };
-        self.field(field, format_args!("{value} entries"), Problem::Shards(error))
+        self.field(field, format_args!("{value} entries"), InvalidValue::Shards(error))
     }
 
     /// The name of the shard list in error messages.

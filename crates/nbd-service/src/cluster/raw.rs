@@ -8,7 +8,7 @@ use nbd_model::{NodeName, ShardId};
 use serde::{Deserialize, Serialize};
 
 use super::address::HostPort;
-use super::error::{ConfigError, Origin, Problem};
+use super::error::{ConfigError, ConfigSource, InvalidValue};
 use super::{
     ClusterConfig, GRPC_PORT, HTTP_PORT, NBD_PORT, NodeAddresses, NodeConfig, VolumePolicy,
 };
@@ -61,10 +61,10 @@ impl Default for RawVolumes {
     }
 }
 
-pub(super) fn from_toml(text: &str, origin: &Origin) -> Result<ClusterConfig, ConfigError> {
-    let raw: RawCluster = toml::from_str(text).map_err(|error| ConfigError::Shape {
+pub(super) fn from_toml(text: &str, origin: &ConfigSource) -> Result<ClusterConfig, ConfigError> {
+    let raw: RawCluster = toml::from_str(text).map_err(|error| ConfigError::Parse {
         origin: origin.clone(),
-        place: place_in(text, error.span().map_or(0, |span| span.start)),
+        location: describe_line(text, error.span().map_or(0, |span| span.start)),
         message: error.message().to_owned(),
     })?;
     let name = parse_name(origin, "name", &raw.name)?;
@@ -78,18 +78,22 @@ pub(super) fn from_toml(text: &str, origin: &Origin) -> Result<ClusterConfig, Co
 
 /// Returns the number and text of the line at byte `offset`, so that an error shows field and
 /// value.
-fn place_in(text: &str, offset: usize) -> String {
+fn describe_line(text: &str, offset: usize) -> String {
     let before = text.get(..offset).unwrap_or(text);
     let number = before.matches('\n').count() + 1;
     let line = text.lines().nth(number - 1).unwrap_or_default().trim();
     format!("line {number}: {line}")
 }
 
-fn parse_node(origin: &Origin, index: usize, raw: &RawNode) -> Result<NodeConfig, ConfigError> {
+fn parse_node(
+    origin: &ConfigSource,
+    index: usize,
+    raw: &RawNode,
+) -> Result<NodeConfig, ConfigError> {
     let field = |key: &str| format!("nodes[{index}].{key}");
     let address = |key: &str, text: &str| {
         text.parse::<HostPort>()
-            .map_err(|error| origin.field(field(key), text, Problem::Address(error)))
+            .map_err(|error| origin.field(field(key), text, InvalidValue::Address(error)))
     };
     let name = parse_name(origin, &field("name"), &raw.name)?;
     let addresses = NodeAddresses {
@@ -106,7 +110,7 @@ fn parse_node(origin: &Origin, index: usize, raw: &RawNode) -> Result<NodeConfig
 }
 
 fn parse_shards(
-    origin: &Origin,
+    origin: &ConfigSource,
     shards: &[Vec<String>],
 ) -> Result<Vec<Vec<NodeName>>, ConfigError> {
     let names = |(shard, replicas): (ShardId, &Vec<String>)| {
@@ -116,30 +120,30 @@ fn parse_shards(
     (0..).map(ShardId).zip(shards).map(names).collect()
 }
 
-fn parse_name<N>(origin: &Origin, field: &str, text: &str) -> Result<N, ConfigError>
+fn parse_name<N>(origin: &ConfigSource, field: &str, text: &str) -> Result<N, ConfigError>
 where
     N: FromStr<Err = nbd_model::InvalidName>,
 {
     text.parse()
-        .map_err(|error| origin.field(field, format_args!("{text:?}"), Problem::Name(error)))
+        .map_err(|error| origin.field(field, format_args!("{text:?}"), InvalidValue::Name(error)))
 }
 
 pub(super) fn from_env(
     lookup: impl Fn(&str) -> Option<OsString>,
 ) -> Result<Option<ClusterConfig>, ConfigError> {
-    let origin = Origin::Environment;
+    let origin = ConfigSource::Environment;
     // Compose passes unset variables as empty strings.
     let variable = |name: &'static str| match lookup(name).map(OsString::into_string) {
         Some(Ok(text)) if text.trim().is_empty() => Ok(None),
         Some(Ok(text)) => Ok(Some(text)),
-        Some(Err(bytes)) => Err(origin.field(name, bytes.display(), Problem::NotUtf8)),
+        Some(Err(bytes)) => Err(origin.field(name, bytes.display(), InvalidValue::NotUtf8)),
         None => Ok(None),
     };
     let Some(text) = variable(SHARDS)? else { return Ok(None) };
     let shards: Vec<Vec<String>> =
-        serde_json::from_str(&text).map_err(|error| ConfigError::Shape {
+        serde_json::from_str(&text).map_err(|error| ConfigError::Parse {
             origin: origin.clone(),
-            place: format!("{SHARDS} = {text}"),
+            location: format!("{SHARDS} = {text}"),
             message: format!("{error}; write JSON as in [[\"nbd-1-1\"]]"),
         })?;
     let shards = parse_shards(&origin, &shards)?;
@@ -152,13 +156,13 @@ pub(super) fn from_env(
         volumes.auto_create = match text.trim() {
             "true" | "1" => true,
             "false" | "0" => false,
-            _ => return Err(origin.field(AUTO_CREATE, text, Problem::NotBool)),
+            _ => return Err(origin.field(AUTO_CREATE, text, InvalidValue::NotBool)),
         };
     }
     if let Some(text) = variable(DEFAULT_SIZE)? {
         let size = text.parse();
         volumes.default_size =
-            size.map_err(|error| origin.field(DEFAULT_SIZE, &text, Problem::Size(error)))?;
+            size.map_err(|error| origin.field(DEFAULT_SIZE, &text, InvalidValue::Size(error)))?;
     }
     ClusterConfig::checked(&origin, name, nodes, shards, volumes).map(Some)
 }

@@ -81,7 +81,7 @@ fn volumes_may_be_left_out() {
 }
 
 #[test]
-fn what_is_written_reads_the_same() {
+fn toml_round_trips() {
     let cluster = parse(DEMO).unwrap();
     assert_eq!(parse(&cluster.to_toml()).unwrap(), cluster);
 }
@@ -136,7 +136,7 @@ fn an_unreadable_file_is_named() {
 }
 
 #[test]
-fn the_environment_gives_the_same() {
+fn the_environment_gives_a_typed_cluster() {
     assert_eq!(environment(&[]).unwrap(), None);
     assert_eq!(environment(&[("NBD_SHARDS", "")]).unwrap(), None);
     let cluster = environment(&[("NBD_SHARDS", r#"[["nbd-1-1"]]"#)]).unwrap().unwrap();

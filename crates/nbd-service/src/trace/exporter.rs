@@ -25,7 +25,7 @@ pub const QUEUE_SPANS_MAX: usize = 4096;
 const BATCH_SPANS_MAX: usize = 512;
 
 /// How long the first span of a batch waits for others.
-const GATHER_MAX: Duration = Duration::from_secs(1);
+const BATCH_DELAY_MAX: Duration = Duration::from_secs(1);
 
 /// Builds an exporter that connects on first use and reconnects when necessary.
 pub(super) fn connect(
@@ -66,7 +66,7 @@ fn read(file: &Path) -> Option<Vec<u8>> {
 }
 
 /// The task that exports spans.
-pub(super) struct Task {
+pub(super) struct ExportTask {
     pub(super) endpoint: String,
     pub(super) exporter: OtlpExporter,
     /// Timeout for exporting one batch.
@@ -78,7 +78,7 @@ pub(super) struct Task {
     pub(super) stop: CancellationToken,
 }
 
-impl Task {
+impl ExportTask {
     /// Runs until the last tracer is dropped, or until `stop` is cancelled and the queue is
     /// flushed.
     pub(super) async fn run(mut self) {
@@ -121,11 +121,11 @@ impl Task {
                 return (count > 0).then_some(batch);
             }
         }
-        let until = Instant::now() + GATHER_MAX;
+        let until = Instant::now() + BATCH_DELAY_MAX;
         while batch.len() < BATCH_SPANS_MAX {
-            let room = BATCH_SPANS_MAX - batch.len();
+            let remaining = BATCH_SPANS_MAX - batch.len();
             tokio::select! {
-                more = timeout_at(until, self.spans.recv_many(&mut batch, room)) => match more {
+                more = timeout_at(until, self.spans.recv_many(&mut batch, remaining)) => match more {
                     Ok(1..) => {}
                     Ok(0) | Err(_) => break,
                 },

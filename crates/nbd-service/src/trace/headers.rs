@@ -21,7 +21,7 @@ const SAMPLED: u8 = 1;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Incoming {
     /// The request has no valid trace header.
-    Nothing,
+    Absent,
     /// The caller did not sample the request.
     NotSampled,
     /// The caller sampled the request. Holds the parent span.
@@ -39,7 +39,7 @@ impl Incoming {
     #[must_use]
     pub fn read<'a>(text: impl Fn(&'static str) -> Option<&'a str>) -> Self {
         let parsed = text(TRACEPARENT).and_then(traceparent);
-        parsed.or_else(|| uber_trace_id(text("uber-trace-id")?)).unwrap_or(Self::Nothing)
+        parsed.or_else(|| uber_trace_id(text("uber-trace-id")?)).unwrap_or(Self::Absent)
     }
 
     fn new(trace_id: u128, span_id: u64, flags: u8) -> Option<Self> {
@@ -65,11 +65,11 @@ fn traceparent(header: &str) -> Option<Incoming> {
     let (span, flags) = (parts.next()?, parts.next()?);
     let is_lower = |text: &str| text.bytes().all(|b| matches!(b, b'0'..=b'9' | b'a'..=b'f'));
     let lengths = [version, trace, span, flags].map(str::len);
-    let is_sound = lengths == [2, 32, 16, 2]
+    let is_valid = lengths == [2, 32, 16, 2]
         && [version, trace, span, flags].into_iter().all(is_lower)
         && version != "ff"
         && (version != "00" || parts.next().is_none());
-    if !is_sound {
+    if !is_valid {
         return None;
     }
     let trace = u128::from_str_radix(trace, 16).ok()?;
@@ -94,12 +94,12 @@ fn uber_trace_id(header: &str) -> Option<Incoming> {
 
 tokio::task_local! {
     /// The request that the task serves.
-    static CURRENT: Current;
+    static CURRENT: CurrentTrace;
 }
 
 /// A request that is being served, and is traced.
 #[derive(Debug, Clone)]
-struct Current {
+struct CurrentTrace {
     tracer: Tracer,
     context: Context,
 }
@@ -109,13 +109,14 @@ struct Current {
 #[must_use]
 pub fn client_span(name: impl Into<Cow<'static, str>>) -> Option<Span> {
     let name: Cow<'static, str> = name.into();
-    let span = |current: &Current| current.tracer.child_of(current.context, name, Kind::Client);
+    let span =
+        |current: &CurrentTrace| current.tracer.child_of(current.context, name, Kind::Client);
     CURRENT.try_with(span).ok().flatten()
 }
 
 /// Wraps `future` so that it keeps the current trace context when it runs in another task.
-pub fn carried<F: Future>(future: F) -> impl Future<Output = F::Output> {
-    let current = CURRENT.try_with(Current::clone).ok();
+pub fn in_current_trace<F: Future>(future: F) -> impl Future<Output = F::Output> {
+    let current = CURRENT.try_with(CurrentTrace::clone).ok();
     async move {
         match current {
             Some(current) => CURRENT.scope(current, future).await,
@@ -137,7 +138,7 @@ pub struct HttpTraces {
 /// child spans.
 pub async fn traced(State(traces): State<HttpTraces>, request: Request, next: Next) -> Response {
     let HttpTraces { tracer, by_chance } = traces;
-    let incoming = if tracer.is_on() { Incoming::of(request.headers()) } else { Incoming::Nothing };
+    let incoming = if tracer.is_on() { Incoming::of(request.headers()) } else { Incoming::Absent };
     let route = request.extensions().get::<MatchedPath>().map(|path| path.as_str().to_owned());
     let method = request.method().to_string();
     let name = match &route {
@@ -153,7 +154,7 @@ pub async fn traced(State(traces): State<HttpTraces>, request: Request, next: Ne
     if let Some(route) = route {
         span.set("http.route", route);
     }
-    let current = Current { tracer, context: span.context() };
+    let current = CurrentTrace { tracer, context: span.context() };
     let response = CURRENT.scope(current, next.run(request)).await;
     span.set("http.response.status_code", i64::from(response.status().as_u16()));
     if response.status().is_server_error() {
@@ -194,7 +195,7 @@ mod tests {
             "00-4bf92f3577b34da6a3ce929d0e0e473-00f067aa0ba902b7-01",
             "",
         ] {
-            assert_eq!(of("traceparent", wrong), Incoming::Nothing, "{wrong}");
+            assert_eq!(of("traceparent", wrong), Incoming::Absent, "{wrong}");
         }
     }
 
@@ -210,7 +211,7 @@ mod tests {
         assert_eq!(of("uber-trace-id", "abc:d:0:1"), short);
         assert_eq!(of("uber-trace-id", "abc:d:0:0"), Incoming::NotSampled);
         for wrong in ["abc:d:0", "abc:d:0:1:2", "0:d:0:1", "abc:0:0:1", "+abc:d:0:1", "", "::::"] {
-            assert_eq!(of("uber-trace-id", wrong), Incoming::Nothing, "{wrong}");
+            assert_eq!(of("uber-trace-id", wrong), Incoming::Absent, "{wrong}");
         }
     }
 

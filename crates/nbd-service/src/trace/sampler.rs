@@ -10,7 +10,7 @@ pub struct Sampler {
     /// State of the random number generator. Never 0.
     state: u64,
     /// Number of upcoming requests to trace on an operator's demand.
-    wanted: u32,
+    forced: u32,
     is_on: bool,
 }
 
@@ -31,7 +31,7 @@ impl Sampler {
         let is_on = threshold.is_some();
         let threshold = threshold.unwrap_or(0);
         let state = rand::random::<u64>() | 1;
-        Self { is_active: threshold > 0, threshold, state, wanted: 0, is_on }
+        Self { is_active: threshold > 0, threshold, state, forced: 0, is_on }
     }
 
     /// Whether the next request is traced.
@@ -40,9 +40,9 @@ impl Sampler {
     }
 
     const fn draw(&mut self) -> bool {
-        if self.wanted > 0 {
-            self.wanted -= 1;
-            self.is_active = self.wanted > 0 || self.threshold > 0;
+        if self.forced > 0 {
+            self.forced -= 1;
+            self.is_active = self.forced > 0 || self.threshold > 0;
             return true;
         }
         // xorshift64 takes a few instructions and is random enough not to correlate with a
@@ -56,7 +56,7 @@ impl Sampler {
     /// Traces the next `count` requests regardless of the ratio. Does nothing if tracing is off.
     pub fn want(&mut self, count: u32) {
         if self.is_on && count > 0 {
-            self.wanted = self.wanted.max(count);
+            self.forced = self.forced.max(count);
             self.is_active = true;
         }
     }
@@ -71,7 +71,7 @@ mod tests {
     }
 
     #[test]
-    fn chance_picks_the_share_asked_for() {
+    fn random_sampling_follows_the_ratio() {
         let mut all = Sampler::new(Some(threshold(1.0)));
         assert_eq!(picked(&mut all, 1000), 1000);
         let mut none = Sampler::new(Some(threshold(0.0)));
@@ -83,7 +83,7 @@ mod tests {
     }
 
     #[test]
-    fn requests_that_are_asked_for_are_picked_once() {
+    fn forced_samples_do_not_accumulate() {
         let mut sampler = Sampler::new(Some(threshold(0.0)));
         sampler.want(3);
         assert_eq!(picked(&mut sampler, 100), 3);

@@ -54,7 +54,7 @@ fn tracer(endpoint: &str) -> Tracer {
 }
 
 #[tokio::test]
-async fn a_tree_arrives_as_it_was_made() {
+async fn a_span_tree_is_exported_intact() {
     let (listener, endpoint) = listen().await;
     let mut received = receiver(listener);
     let tracer = tracer(&endpoint);
@@ -115,7 +115,7 @@ async fn an_exporter_that_cannot_be_reached_neither_blocks_nor_grows() {
 }
 
 #[tokio::test]
-async fn spans_arrive_again_once_the_receiver_does() {
+async fn export_resumes_when_the_collector_returns() {
     let (listener, endpoint) = listen().await;
     let address = listener.local_addr().unwrap();
     drop(listener);
@@ -157,7 +157,7 @@ async fn requests_over_http_are_traced_when_they_ask_for_it() {
     let traces = HttpTraces { tracer: tracer.clone(), by_chance: false };
     let layer = axum::middleware::from_fn_with_state(traces, traced);
     let asking = || async {
-        let call = carried(async { drop(client_span("Control.get_volume")) });
+        let call = in_current_trace(async { drop(client_span("Control.get_volume")) });
         tokio::spawn(call).await.unwrap();
         "there"
     };
@@ -196,7 +196,7 @@ fn contexts_keep_their_ids() {
 }
 
 #[tokio::test]
-async fn its_metrics_are_counted_where_it_started_and_say_what_they_are() {
+async fn exporter_metrics_are_registered_and_described() {
     let recorder = PrometheusBuilder::new().build_recorder();
     let tracer = metrics::with_local_recorder(&recorder, || tracer("http://127.0.0.1:1"));
     let page = recorder.handle().render();

@@ -12,7 +12,7 @@ use nbd_store::limits::{
 use serde_json::{Map, Value};
 
 use crate::config::is_volume_size;
-use crate::http::problem::Failure;
+use crate::http::problem::ErrorResponse;
 
 /// 2^53. An `f64` represents every integer up to this value exactly.
 const FLOAT_EXACT: f64 = 9_007_199_254_740_992.0;
@@ -30,7 +30,7 @@ impl Fields {
     }
 
     /// Records an error for the JSON pointer `field`.
-    pub(crate) fn wrong(&mut self, field: &str, detail: impl Into<String>) {
+    pub(crate) fn reject(&mut self, field: &str, detail: impl Into<String>) {
         self.errors.push(FieldProblem { field: field.to_owned(), detail: detail.into() });
     }
 
@@ -38,28 +38,28 @@ impl Fields {
     ///
     /// # Errors
     /// All recorded errors. Unconsumed fields are reported as unknown.
-    pub(crate) fn finish(mut self) -> Result<(), Failure> {
+    pub(crate) fn finish(mut self) -> Result<(), ErrorResponse> {
         if !self.left.is_empty() {
             let names: Vec<String> = self.left.keys().map(|name| pointer(&[name])).collect();
             for name in &names {
-                self.wrong(name, "there is no such field");
+                self.reject(name, "there is no such field");
             }
             let detail = format!("fields that there are not: {}", names.join(", "));
-            return Err(Failure::of_fields(ProblemType::Malformed, detail, self.errors));
+            return Err(ErrorResponse::of_fields(ProblemType::Malformed, detail, self.errors));
         }
         if self.errors.is_empty() {
             return Ok(());
         }
         let each = self.errors.iter().map(|error| format!("{}: {}", error.field, error.detail));
         let detail = each.collect::<Vec<_>>().join("; ");
-        Err(Failure::of_fields(ProblemType::Invalid, detail, self.errors))
+        Err(ErrorResponse::of_fields(ProblemType::Invalid, detail, self.errors))
     }
 
     /// Unwraps a required field. If it is missing, records an error and returns a placeholder.
     pub(crate) fn required<T: Default>(&mut self, name: &str, value: Option<T>) -> T {
         let field = pointer(&[name]);
         if value.is_none() && self.errors.iter().all(|error| error.field != field) {
-            self.wrong(&field, "it is missing");
+            self.reject(&field, "it is missing");
         }
         value.unwrap_or_default()
     }
@@ -76,12 +76,12 @@ impl Fields {
             Value::String(text) if bytes.contains(&text.len()) => return Some(text),
             Value::String(text) => {
                 let (from, to) = (bytes.start(), bytes.end());
-                self.wrong(
+                self.reject(
                     &field,
                     format!("it has {} bytes: allowed is {from} to {to}", text.len()),
                 );
             }
-            _ => self.wrong(&field, "it is text"),
+            _ => self.reject(&field, "it is text"),
         }
         None
     }
@@ -97,7 +97,7 @@ impl Fields {
     pub(crate) fn volume_name(&mut self) -> String {
         let name = self.text("name", 1..=VOLUME_NAME_BYTES_MAX);
         if name.as_ref().is_some_and(|name| name.contains('\0')) {
-            self.wrong("/name", "it has a NUL character: it could not be attached to");
+            self.reject("/name", "it has a NUL character: it could not be attached to");
         }
         self.required("name", name)
     }
@@ -108,7 +108,7 @@ impl Fields {
             Value::Null => return None,
             Value::Number(number) => number,
             _ => {
-                self.wrong("/size", "it is a number of bytes");
+                self.reject("/size", "it is a number of bytes");
                 return None;
             }
         };
@@ -120,7 +120,7 @@ impl Fields {
                 None => format!("{number} bytes"),
             };
             let allowed = "a multiple of 512 bytes from 4KiB to 64TiB";
-            self.wrong("/size", format!("it is {given}: allowed is {allowed}"));
+            self.reject("/size", format!("it is {given}: allowed is {allowed}"));
         }
         size
     }
@@ -138,7 +138,7 @@ impl Fields {
         if count.is_none() {
             let (from, to) = (allowed.start(), allowed.end());
             let detail = format!("it is {value}: allowed is a number from {from} to {to}");
-            self.wrong(&pointer(&[name]), detail);
+            self.reject(&pointer(&[name]), detail);
         }
         count
     }
@@ -149,7 +149,7 @@ impl Fields {
             None => false,
             Some(Value::Bool(flag)) => flag,
             Some(_) => {
-                self.wrong(&pointer(&[name]), "it is true or false");
+                self.reject(&pointer(&[name]), "it is true or false");
                 false
             }
         }
@@ -161,7 +161,7 @@ impl Fields {
         for (name, value) in self.label_changes() {
             match value {
                 Some(value) => _ = labels.insert(name, value),
-                None => self.wrong(&pointer(&["labels", &name]), "it is text"),
+                None => self.reject(&pointer(&["labels", &name]), "it is text"),
             }
         }
         labels
@@ -174,13 +174,13 @@ impl Fields {
             None => return changes,
             Some(Value::Object(labels)) => labels,
             Some(_) => {
-                self.wrong("/labels", "it is an object");
+                self.reject("/labels", "it is an object");
                 return changes;
             }
         };
         if labels.len() > LABELS_MAX {
             let detail = format!("there are {}: allowed are {LABELS_MAX}", labels.len());
-            self.wrong("/labels", detail);
+            self.reject("/labels", detail);
             return changes;
         }
         for (name, value) in labels {
@@ -190,7 +190,7 @@ impl Fields {
                     "a label's name has 1 to {LABEL_NAME_BYTES_MAX} characters of A-Z a-z 0-9 \
                      . _ / -"
                 );
-                self.wrong(&field, detail);
+                self.reject(&field, detail);
             }
             match value {
                 Value::Null => _ = changes.insert(name, None),
@@ -201,9 +201,9 @@ impl Fields {
                     let bytes = value.len();
                     let detail =
                         format!("it has {bytes} bytes: allowed are {LABEL_VALUE_BYTES_MAX}");
-                    self.wrong(&field, detail);
+                    self.reject(&field, detail);
                 }
-                _ => self.wrong(&field, "it is text"),
+                _ => self.reject(&field, "it is text"),
             }
         }
         changes
@@ -240,15 +240,15 @@ mod tests {
     }
 
     #[test]
-    fn everything_that_is_wrong_is_named_at_once() {
+    fn all_invalid_fields_are_reported_together() {
         let labels = json!({"a b": "x", "ok": "y", "c/d": "z".repeat(256), "e": 1});
         let mut fields = fields(json!({"size": 4097, "labels": labels, "force": "yes"}));
         assert_eq!(fields.volume_name(), "");
         assert_eq!(fields.size(), None);
         assert!(!fields.flag("force"));
         fields.labels();
-        let wrong = ["/name", "/size", "/force", "/labels/a b", "/labels/c~1d", "/labels/e"];
-        assert_eq!(errors(fields), wrong);
+        let expected = ["/name", "/size", "/force", "/labels/a b", "/labels/c~1d", "/labels/e"];
+        assert_eq!(errors(fields), expected);
     }
 
     #[test]

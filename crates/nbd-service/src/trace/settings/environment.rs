@@ -9,7 +9,7 @@ use axum::http::uri::Authority;
 use super::{InvalidTrace, OTLP_PORT, RATIO_DEFAULT, TIMEOUT_DEFAULT, TlsFiles};
 
 /// Unsupported trace variables. The queue size and the span limits are constants here.
-const WITHOUT_EFFECT: [&str; 15] = [
+const UNSUPPORTED: [&str; 15] = [
     "OTEL_ATTRIBUTE_COUNT_LIMIT",
     "OTEL_ATTRIBUTE_VALUE_LENGTH_LIMIT",
     "OTEL_BSP_EXPORT_TIMEOUT",
@@ -176,7 +176,7 @@ impl<'a> Environment<'a> {
     /// Variables that are set and have no effect.
     pub(super) fn ignored(&self) -> Vec<&'static str> {
         let mut ignored: Vec<_> =
-            WITHOUT_EFFECT.into_iter().filter(|name| self.get(name).is_some()).collect();
+            UNSUPPORTED.into_iter().filter(|name| self.get(name).is_some()).collect();
         let others = self.get("OTEL_PROPAGATORS").is_some_and(|value| {
             let value = value.to_ascii_lowercase();
             value.split(',').any(|propagator| !PROPAGATORS.contains(&propagator.trim()))
@@ -193,10 +193,10 @@ fn endpoint(value: &str, default_scheme: &str) -> Option<String> {
     let (scheme, rest) = value.split_once("://").unwrap_or((default_scheme, value));
     let scheme = scheme.to_ascii_lowercase();
     let authority = rest.split(['/', '?', '#']).next()?;
-    let is_sound = matches!(scheme.as_str(), "http" | "https")
+    let is_valid = matches!(scheme.as_str(), "http" | "https")
         && !authority.contains('@')
         && authority.parse::<Authority>().is_ok_and(|authority| !authority.host().is_empty());
-    is_sound.then(|| format!("{scheme}://{authority}"))
+    is_valid.then(|| format!("{scheme}://{authority}"))
 }
 
 fn pairs(list: &str) -> Option<Vec<(String, String)>> {

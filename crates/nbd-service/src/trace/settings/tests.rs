@@ -29,7 +29,7 @@ fn without_an_endpoint_there_are_no_traces() {
 }
 
 #[test]
-fn the_endpoint_comes_from_whichever_variable_says_most() {
+fn the_most_specific_endpoint_variable_wins() {
     let host = ("JAEGER_AGENT_HOST", "jaeger");
     assert_eq!(endpoint(&[host]).unwrap(), "http://jaeger:4317");
     assert_eq!(read(&[host]).ratio(), RATIO_DEFAULT);
@@ -74,7 +74,7 @@ fn the_sampler_is_what_the_standard_says() {
 }
 
 #[test]
-fn what_makes_no_sense_is_named_and_has_its_default() {
+fn invalid_variables_are_reported_and_use_defaults() {
     for (name, value) in [
         ("OTEL_EXPORTER_OTLP_ENDPOINT", "ftp://collector"),
         ("OTEL_EXPORTER_OTLP_ENDPOINT", "http://"),
@@ -128,7 +128,7 @@ fn the_exporter_has_settings_of_its_own() {
 }
 
 #[test]
-fn the_resource_says_who_it_is() {
+fn the_resource_identifies_the_service() {
     let attributes = "deployment.environment.name=test, host.name=here,service.name=a%20b%2C";
     let given = ("OTEL_RESOURCE_ATTRIBUTES", attributes);
     let settings = read(&[COLLECTOR, given]);
