@@ -11,7 +11,6 @@
 //! Stopping has two steps. [`Balancer::drain`] waits for clients to disconnect, and
 //! [`Balancer::stop`] closes the remaining connections.
 
-use std::io;
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
@@ -19,8 +18,9 @@ use std::time::{Duration, Instant};
 use bytes::BytesMut;
 use nbd_net::canonical;
 use nbd_service::http::serve_http;
+use nbd_service::listen::{BoundListener, ListenError, bind};
 use nbd_service::telemetry::PrometheusHandle;
-use nbd_service::{HostPort, Readiness, Shutdown, health};
+use nbd_service::{Readiness, Shutdown, health};
 use nbd_splice::{Moved, Pipes, carry, send, set_options};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Semaphore;
@@ -61,34 +61,16 @@ struct Shared {
     connections_max: u32,
 }
 
-/// Why a balancer did not start.
-#[derive(Debug, thiserror::Error)]
-pub enum StartError {
-    /// An address is taken or not ours.
-    #[error("cannot listen on {address} for {what}")]
-    Listen {
-        /// What would be served there.
-        what: &'static str,
-        /// The address as configured.
-        address: HostPort,
-        /// What the system said.
-        #[source]
-        source: io::Error,
-    },
-}
-
 impl Balancer {
     /// Binds the sockets, starts serving and returns immediately. `/readyz` succeeds once a backend
     /// has sent the NBD greeting. Clients that connect earlier wait.
     ///
     /// # Errors
-    /// See [`StartError`]. Nothing is left running.
-    pub async fn start(config: Config, metrics: PrometheusHandle) -> Result<Self, StartError> {
-        let nbd = listen("NBD", &config.nbd).await?;
-        let http = listen("HTTP", &config.http).await?;
+    /// See [`ListenError`]. Nothing is left running.
+    pub async fn start(config: Config, metrics: PrometheusHandle) -> Result<Self, ListenError> {
+        let BoundListener { socket: nbd, address: nbd_at } = bind("NBD", &config.nbd).await?;
+        let BoundListener { socket: http, address: http_at } = bind("HTTP", &config.http).await?;
         metrics::describe();
-        let (nbd, nbd_at) = nbd;
-        let (http, http_at) = http;
         let shutdown = Shutdown::new();
         let all = config.backends.iter().map(Backend::new).collect();
         let backends = Arc::new(Backends::new(all));
@@ -170,16 +152,6 @@ impl std::fmt::Debug for Shared {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Shared").field("backends", &self.backends).finish_non_exhaustive()
     }
-}
-
-async fn listen(
-    what: &'static str,
-    address: &HostPort,
-) -> Result<(TcpListener, SocketAddr), StartError> {
-    let refused = |source| StartError::Listen { what, address: address.clone(), source };
-    let socket = nbd_net::listen(what, &address.to_string()).await.map_err(refused)?;
-    let address = socket.local_addr().map_err(refused)?;
-    Ok((socket, address))
 }
 
 /// Starts a health check for each backend. The first successful check makes the balancer ready.

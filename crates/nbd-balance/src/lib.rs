@@ -31,5 +31,5 @@ mod metrics;
 pub mod program;
 mod race;
 
-pub use app::{Balancer, StartError};
+pub use app::Balancer;
 pub use config::{Args, Config, InvalidConfig};

@@ -8,15 +8,15 @@
 //!  token file    shutdown begins
 //! ```
 
-use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
 use nbd_service::http::{HTTP_CONNECTIONS_MAX, serve_http};
+use nbd_service::listen::{BoundListener, ListenError, bind};
 use nbd_service::telemetry::PrometheusHandle;
 use nbd_service::trace::{HttpTraces, Service, Tracer, traced};
-use nbd_service::{HostPort, Readiness, Shutdown};
+use nbd_service::{Readiness, Shutdown};
 use tracing::{info, warn};
 
 use crate::cluster::Cluster;
@@ -37,15 +37,8 @@ pub struct ControlApi {
 /// Why a control API did not start.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
-    /// An address is taken or not ours.
-    #[error("cannot listen on {address} for HTTP")]
-    Listen {
-        /// The address as configured.
-        address: HostPort,
-        /// What the system said.
-        #[source]
-        source: io::Error,
-    },
+    #[error(transparent)]
+    Listen(#[from] ListenError),
     #[error(transparent)]
     Tokens(#[from] TokenFileError),
 }
@@ -59,9 +52,7 @@ impl ControlApi {
     pub async fn start(config: Config, metrics: PrometheusHandle) -> Result<Self, StartError> {
         crate::metrics::describe();
         let tokens = config.token_file.as_deref().map(Tokens::load).transpose()?;
-        let failed = |source| StartError::Listen { address: config.http.clone(), source };
-        let listener = nbd_net::listen("HTTP", &config.http.to_string()).await.map_err(failed)?;
-        let http = listener.local_addr().map_err(failed)?;
+        let BoundListener { socket: listener, address: http } = bind("HTTP", &config.http).await?;
         match &tokens {
             Some(_) => info!(%http, "a token is asked for"),
             None if http.ip().is_loopback() => {

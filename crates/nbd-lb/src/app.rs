@@ -15,15 +15,15 @@
 //! Stopping has two steps. [`LoadBalancer::drain`] waits for clients to disconnect, and
 //! [`LoadBalancer::stop`] closes the remaining connections.
 
-use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
 use nbd_front::{Access, Adopter, Connections, Finder, Front, Links, ShardClient};
+use nbd_service::listen::ListenError;
 use nbd_service::telemetry::PrometheusHandle;
 use nbd_service::trace::{HttpTraces, Service, Tracer};
-use nbd_service::{HostPort, Readiness, Shutdown, health, trace};
+use nbd_service::{Readiness, Shutdown, health, trace};
 use nbd_store::Owner;
 use tokio::sync::watch;
 use tokio_util::sync::{CancellationToken, DropGuard};
@@ -60,17 +60,8 @@ pub struct LoadBalancer {
 /// Why a load balancer did not start.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
-    /// An address is taken or not ours.
-    #[error("cannot listen on {address} for {what}")]
-    Listen {
-        /// What would be served there.
-        what: &'static str,
-        /// The address as configured.
-        address: HostPort,
-        /// What the system said.
-        #[source]
-        source: io::Error,
-    },
+    #[error(transparent)]
+    Listen(#[from] ListenError),
     /// Taking over from the running load balancer failed.
     #[error(transparent)]
     Takeover(#[from] TakeoverError),

@@ -1,11 +1,10 @@
 //! Binds the listening sockets, or inherits them from a running load balancer.
 
 use std::future::Future;
-use std::io;
-use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use nbd_service::HostPort;
+use nbd_service::listen::{BoundListener, bind};
 use tokio::net::{TcpListener, UnixListener};
 
 use crate::app::StartError;
@@ -20,18 +19,11 @@ const BIND_RETRY_MAX: Duration = Duration::from_secs(2);
 /// Delay between attempts to bind the ports.
 const BIND_RETRY_DELAY: Duration = Duration::from_millis(50);
 
-/// A socket that listens.
-#[derive(Debug)]
-pub(crate) struct Bound {
-    pub(crate) socket: TcpListener,
-    pub(crate) address: SocketAddr,
-}
-
 /// Where this process gets its listening sockets from.
 #[derive(Debug)]
 pub(crate) enum SocketSource {
     /// This process bound the sockets.
-    Own { nbd: Bound, http: Bound },
+    Own { nbd: BoundListener, http: BoundListener },
     /// Another process owns the sockets and serves until it is replaced.
     Inherited(RunningBalancer),
 }
@@ -39,8 +31,8 @@ pub(crate) enum SocketSource {
 /// Listening sockets from which only this process accepts connections.
 #[derive(Debug)]
 pub(crate) struct AcquiredSockets {
-    pub(crate) nbd: Bound,
-    pub(crate) http: Bound,
+    pub(crate) nbd: BoundListener,
+    pub(crate) http: BoundListener,
     /// The socket that successors connect to. `None` if takeovers are disabled.
     pub(crate) takeover: Option<UnixListener>,
     /// The channel on which the predecessor hands off its clients.
@@ -61,10 +53,10 @@ pub(crate) async fn find(
             check_port("HTTP", running.http(), &config.http)?;
             return Ok(SocketSource::Inherited(running));
         }
-        match bind(config).await {
-            Err(StartError::Listen { source, .. })
+        match bind_all(config).await {
+            Err(StartError::Listen(error))
                 if config.takeover.is_some()
-                    && source.kind() == io::ErrorKind::AddrInUse
+                    && error.is_address_in_use()
                     && began.elapsed() < BIND_RETRY_MAX =>
             {
                 tokio::time::sleep(BIND_RETRY_DELAY).await;
@@ -74,9 +66,9 @@ pub(crate) async fn find(
     }
 }
 
-async fn bind(config: &Config) -> Result<SocketSource, StartError> {
-    let http = listen("HTTP", &config.http).await?;
-    let nbd = listen("NBD", &config.nbd).await?;
+async fn bind_all(config: &Config) -> Result<SocketSource, StartError> {
+    let http = bind("HTTP", &config.http).await?;
+    let nbd = bind("NBD", &config.nbd).await?;
     Ok(SocketSource::Own { nbd, http })
 }
 
@@ -97,7 +89,7 @@ impl SocketSource {
             Self::Inherited(running) => running,
         };
         let (nbd, http, succession) = running.replace(ready).await?;
-        let (nbd, http) = (Bound::of(nbd)?, Bound::of(http)?);
+        let (nbd, http) = (with_address(nbd)?, with_address(http)?);
         let (takeover, predecessor) = match succession {
             TakeoverResult::Orderly { channel, takeover } => (Some(takeover), Some(channel)),
             TakeoverResult::Orphaned => (rebind_takeover(config, identity).await?, None),
@@ -119,11 +111,9 @@ async fn rebind_takeover(
     }
 }
 
-impl Bound {
-    fn of(socket: TcpListener) -> Result<Self, TakeoverError> {
-        let address = socket.local_addr().map_err(TakeoverError::Listener)?;
-        Ok(Self { socket, address })
-    }
+fn with_address(socket: TcpListener) -> Result<BoundListener, TakeoverError> {
+    let address = socket.local_addr().map_err(TakeoverError::Listener)?;
+    Ok(BoundListener { socket, address })
 }
 
 /// Checks that the running process listens on the configured port. Hosts are not compared, because
@@ -139,11 +129,4 @@ fn check_port(
         return Err(TakeoverError::OtherPort { what, running, configured });
     }
     Ok(())
-}
-
-async fn listen(what: &'static str, address: &HostPort) -> Result<Bound, StartError> {
-    let refused = |source| StartError::Listen { what, address: address.clone(), source };
-    let socket = nbd_net::listen(what, &address.to_string()).await.map_err(refused)?;
-    let address = socket.local_addr().map_err(refused)?;
-    Ok(Bound { socket, address })
 }

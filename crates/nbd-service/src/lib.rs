@@ -10,6 +10,7 @@
 //! - [`telemetry`]: logs to standard error and the Prometheus recorder.
 //! - [`trace`]: spans of sampled requests, sent to a collector.
 //! - [`health`]: the readiness latch and the `/livez`, `/readyz`, `/metrics` routes.
+//! - [`listen`]: binds listening sockets.
 //! - [`http`]: an HTTP server with a connection limit and an idle timeout.
 //! - `process_metrics`: memory and descriptor usage, sampled at each scrape.
 //! - [`open_files`]: raises the limit on open files.
@@ -35,6 +36,7 @@ pub mod exit;
 pub mod health;
 pub mod http;
 pub mod io_flusher;
+pub mod listen;
 pub mod open_files;
 pub mod panics;
 mod process_metrics;
