@@ -93,7 +93,7 @@ impl Balancer {
         let stop = shutdown.token();
         shutdown.spawn(async move {
             if let Err(error) = serve_http(http, router, stop).await {
-                warn!(%error, "the HTTP server ended");
+                warn!(%error, "HTTP server failed");
             }
         });
         info!(nbd = %nbd_at, http = %http_at, "started");
@@ -131,10 +131,7 @@ impl Balancer {
         let emptied = permits.acquire_many(*connections_max);
         if tokio::time::timeout(self.drain_deadline, emptied).await.is_err() {
             let clients = *connections_max as usize - permits.available_permits();
-            info!(
-                clients,
-                "the drain deadline has passed: disconnecting the clients that are left"
-            );
+            info!(clients, "drain deadline passed: disconnecting remaining clients");
         }
     }
 
@@ -143,7 +140,7 @@ impl Balancer {
         self.readiness.drain();
         match self.shutdown.drain(STOP_DEADLINE).await {
             Ok(()) => info!("stopped"),
-            Err(late) => warn!(%late, "stopping without waiting any longer"),
+            Err(late) => warn!(%late, "shutdown deadline passed"),
         }
     }
 }
@@ -156,7 +153,7 @@ impl std::fmt::Debug for Shared {
 
 /// Starts a health check for each backend. The first successful check makes the balancer ready.
 fn start_health_checks(backends: &Backends, shutdown: &Shutdown) -> Readiness {
-    let (readiness, [latch]) = Readiness::new(["a load balancer to greet"]);
+    let (readiness, [latch]) = Readiness::new(["a healthy backend"]);
     let latch = Arc::new(Mutex::new(Some(latch)));
     for backend in backends.all() {
         let latch = Arc::clone(&latch);
@@ -208,7 +205,7 @@ impl Shared {
         let began = Instant::now();
         let Some(found) = stop.run_until_cancelled(self.backends.find()).await else { return };
         let Some(BackendConnection { stream, greeting, guard }) = found else {
-            info!(waited = ?began.elapsed(), "no load balancer greets: closed the connection");
+            info!(waited = ?began.elapsed(), "no backend available: connection closed");
             self.metrics.unserved();
             return;
         };

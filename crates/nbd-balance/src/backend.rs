@@ -55,9 +55,9 @@ pub(crate) struct ConnectionGuard {
 pub(crate) enum BackendError {
     #[error(transparent)]
     Io(#[from] io::Error),
-    #[error("it does not greet in time")]
+    #[error("timed out waiting for the NBD greeting")]
     Timeout,
-    #[error("what it says is no NBD server's greeting")]
+    #[error("the backend sent an invalid NBD greeting")]
     NotNbd,
 }
 
@@ -131,9 +131,9 @@ impl Backend {
         let up = result.is_ok();
         self.metrics.up(up);
         match (self.up.swap(up, Ordering::Relaxed), result) {
-            (false, Ok(_)) => info!(backend = self.name, "it greets"),
-            (true, Err(error)) => warn!(backend = self.name, %error, "it does not greet any more"),
-            (false, Err(error)) => debug!(backend = self.name, %error, "it does not greet"),
+            (false, Ok(_)) => info!(backend = self.name, "backend is up"),
+            (true, Err(error)) => warn!(backend = self.name, %error, "backend is down"),
+            (false, Err(error)) => debug!(backend = self.name, %error, "backend is still down"),
             (true, Ok(_)) => {}
         }
     }

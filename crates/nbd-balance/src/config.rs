@@ -60,15 +60,15 @@ pub struct Config {
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum InvalidConfig {
-    #[error("--backends names {0} load balancers: allowed are 1 to {BACKENDS_MAX}")]
+    #[error("--backends names {0} load balancers: expected 1 to {BACKENDS_MAX}")]
     Backends(usize),
     #[error("--backends names {0} twice")]
     Repeated(HostPort),
-    #[error("--backends names {0}: port 0 is no port to connect to")]
+    #[error("--backends names {0}: cannot connect to port 0")]
     NoPort(HostPort),
     #[error("--nbd and --http are both {0}: give them different addresses")]
     SameAddress(HostPort),
-    #[error("--drain-deadline is {0}: allowed is at most 24h")]
+    #[error("--drain-deadline is {0}: expected at most 24h")]
     DrainDeadline(HumanDuration),
 }
 
@@ -149,8 +149,8 @@ mod tests {
         let same = error(&["--backends=a:1", "--nbd=127.0.0.1:7", "--http=127.0.0.1:7"]);
         assert_eq!(same, "--nbd and --http are both 127.0.0.1:7: give them different addresses");
         let long = error(&["--backends=a:1", "--drain-deadline=25h"]);
-        assert_eq!(long, "--drain-deadline is 25h: allowed is at most 24h");
-        assert!(Command::try_parse_from(["balance"]).is_err(), "somebody to give clients to");
+        assert_eq!(long, "--drain-deadline is 25h: expected at most 24h");
+        assert!(Command::try_parse_from(["balance"]).is_err(), "--backends is required");
         assert!(Command::try_parse_from(["balance", "--backends=somewhere"]).is_err());
     }
 }

@@ -33,9 +33,9 @@ pub(crate) struct BalanceMetrics {
 
 /// Registers the help texts.
 pub(crate) fn describe() {
-    describe_gauge!("balance_connections", "Clients of a load balancer, arriving ones included.");
-    describe_gauge!("balance_backend_up", "1 if a load balancer greeted when last asked, else 0.");
-    describe_counter!("balance_attached_total", "Clients given to a load balancer.");
+    describe_gauge!("balance_connections", "Connections to a backend, including pending ones.");
+    describe_gauge!("balance_backend_up", "1 if the backend passed its latest check, else 0.");
+    describe_counter!("balance_attached_total", "Clients forwarded to a backend.");
     describe_counter!(
         "balance_received_bytes_total",
         Unit::Bytes,
@@ -52,7 +52,7 @@ pub(crate) fn describe() {
         "Time from a client's connection to its greeting."
     );
     describe_counter!("balance_unserved_total", "Clients for whom no load balancer was found.");
-    describe_counter!("balance_refused_total", "Clients closed at the limit of connections.");
+    describe_counter!("balance_refused_total", "Clients rejected at the connection limit.");
 }
 
 impl BackendMetrics {

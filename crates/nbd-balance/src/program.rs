@@ -37,7 +37,7 @@ async fn serve(config: Config, metrics: PrometheusHandle) -> Result<(), Failure>
     };
     tokio::select! {
         () = end => {}
-        signal = signals.next() => tracing::warn!(?signal, "ending at once"),
+        signal = signals.next() => tracing::warn!(?signal, "second signal: exiting immediately"),
     }
     Ok(())
 }

@@ -54,14 +54,14 @@ impl ControlApi {
         let tokens = config.token_file.as_deref().map(Tokens::load).transpose()?;
         let BoundListener { socket: listener, address: http } = bind("HTTP", &config.http).await?;
         match &tokens {
-            Some(_) => info!(%http, "a token is asked for"),
+            Some(_) => info!(%http, "token authentication enabled"),
             None if http.ip().is_loopback() => {
-                info!(%http, "no token is asked for: everybody on this machine may do everything");
+                info!(%http, "authentication disabled: all local users have full access");
             }
             None => warn!(
                 %http,
-                "NO TOKEN IS ASKED FOR: everybody who reaches this address may do everything; give \
-                 --token-file, or --http with an address of this machine alone"
+                "AUTHENTICATION DISABLED: anyone who can reach this address has full access; set \
+                 --token-file, or set --http to a loopback address"
             ),
         }
         let shutdown = Shutdown::new();
@@ -86,7 +86,7 @@ impl ControlApi {
         let stop = shutdown.token();
         shutdown.spawn(async move {
             if let Err(error) = serve_http(listener, router, stop).await {
-                warn!(%error, "the HTTP server ended");
+                warn!(%error, "HTTP server failed");
             }
         });
         info!(cluster = %name, %http, connections_max = HTTP_CONNECTIONS_MAX, "started");
@@ -105,7 +105,7 @@ impl ControlApi {
         self.readiness.drain();
         match self.shutdown.drain(self.shutdown_deadline).await {
             Ok(()) => info!("stopped"),
-            Err(late) => warn!(%late, "stopping without waiting any longer"),
+            Err(late) => warn!(%late, "shutdown deadline passed"),
         }
         self.tracer.shutdown().await;
     }

@@ -26,8 +26,8 @@ const HTTP_GUARDED: &str = "0.0.0.0:8080";
     version,
     about = "The control API: volumes and the cluster, as JSON over HTTP",
     long_about = "The control API: volumes, sessions, shards and nodes of a cluster, as JSON over \
-                  HTTP. It keeps nothing: any number of them may run. What it serves is described \
-                  at /openapi.json, for people at /docs."
+                  HTTP. The service is stateless, so any number of processes can run. The API \
+                  reference is at /docs, and the OpenAPI document at /openapi.json."
 )]
 pub struct Args {
     /// The cluster file. If omitted, the cluster is read from NBD_SHARDS.
@@ -81,7 +81,7 @@ pub struct Args {
 pub struct HostName(String);
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("it is no host name: 1 to 253 characters of A-Z a-z 0-9 . _ -, and no port")]
+#[error("invalid host name: use 1 to 253 characters of A-Z a-z 0-9 . _ -, without a port")]
 pub struct InvalidHostName;
 
 impl HostName {
@@ -129,19 +129,19 @@ pub struct Config {
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum InvalidConfig {
-    #[error("{name} is {value}: allowed is {allowed}")]
+    #[error("{name} is {value}: expected {allowed}")]
     TimeOutOfRange {
         /// The flag.
         name: &'static str,
         value: HumanDuration,
         allowed: &'static str,
     },
-    #[error("--jaeger-ui is {0:?}: allowed is http://HOST or https://HOST, with a port or a path")]
+    #[error("--jaeger-ui is {0:?}: expected http://HOST or https://HOST, with a port or a path")]
     JaegerUi(String),
     #[error(transparent)]
     Trace(#[from] InvalidTrace),
     #[error(
-        "the cluster's default_size is {0}: allowed is a multiple of 512 bytes from 4KiB to 64TiB"
+        "the cluster's default_size is {0}: expected a multiple of 512 bytes from 4KiB to 64TiB"
     )]
     DefaultSize(ByteSize),
 }
@@ -310,13 +310,13 @@ mod tests {
         let ui = config(&["--jaeger-ui=https://traces/jaeger/"]).unwrap().jaeger_ui;
         assert_eq!(ui.as_deref(), Some("https://traces/jaeger"));
         assert_eq!(config(&["--jaeger-ui="]).unwrap().jaeger_ui, None);
-        assert_eq!(error(&["--deadline=1ms"]), "--deadline is 1ms: allowed is 100ms to 20s");
+        assert_eq!(error(&["--deadline=1ms"]), "--deadline is 1ms: expected 100ms to 20s");
         for bad in ["--allowed-host=", "--allowed-host=a:1", "--allowed-host=http://a"] {
             assert!(Args::try_parse_from(["nbd-control", bad]).is_err(), "{bad}");
         }
         assert_eq!(
             error(&["--shutdown-deadline=2h"]),
-            "--shutdown-deadline is 2h: allowed is at most 1h"
+            "--shutdown-deadline is 2h: expected at most 1h"
         );
     }
 }

@@ -1,8 +1,8 @@
 //! The HTTP routes and their handlers.
 //!
 //! A handler validates its input, calls the cluster, and converts the reply into the types of
-//! [`nbd_api`]. Handlers fail with [`ErrorResponse`]. The [`guard`] middleware adds authorization, audit
-//! logging and metrics to all routes.
+//! [`nbd_api`]. Handlers fail with [`ErrorResponse`]. The [`guard`] middleware adds authorization,
+//! audit logging and metrics to all routes.
 
 mod document;
 mod examples;
@@ -98,7 +98,7 @@ impl Deadline {
 /// exist.
 fn require_any_shard(asked: usize, missing: &[u32]) -> Result<(), ErrorResponse> {
     if asked > 0 && missing.len() >= asked {
-        return Err(ErrorResponse::unavailable("none of the shards that were asked answers"));
+        return Err(ErrorResponse::unavailable("none of the queried shards answers"));
     }
     Ok(())
 }
@@ -154,11 +154,11 @@ pub(crate) fn router(api: Arc<Api>, readiness: Readiness, metrics: PrometheusHan
 }
 
 async fn unknown_path() -> ErrorResponse {
-    ErrorResponse::not_found("there is nothing here: see /docs for what there is")
+    ErrorResponse::not_found("unknown path: see /docs for the API reference")
 }
 
 async fn other_method() -> ErrorResponse {
-    let detail = "see the header Allow for what can be done with it, and /docs for what that does";
+    let detail = "unsupported method: see the Allow header, and /docs for the API reference";
     ErrorResponse::new(ProblemType::MethodNotAllowed, detail)
 }
 
@@ -180,7 +180,7 @@ fn percent_encode(segment: &str) -> String {
             text.push(char::from(byte));
         } else {
             let infallible = write!(text, "%{byte:02X}");
-            debug_assert!(infallible.is_ok(), "a String takes everything");
+            debug_assert!(infallible.is_ok(), "writing to a String cannot fail");
         }
     }
     text

@@ -141,11 +141,11 @@ impl Overview {
         let in_progress = reply.replacements.iter().any(|is| is.old == old && is.new == new);
         let (state, message) = match found {
             _ if in_progress => {
-                let text = format!("replica {new} is catching up, to take the place of {old}");
+                let text = format!("replica {new} is catching up to replace replica {old}");
                 (OperationState::Running, text)
             }
             Some(member) if member.voter && self::member(reply, old).is_none() => {
-                (OperationState::Done, format!("replica {new} has taken the place of {old}"))
+                (OperationState::Done, format!("replica {new} has replaced replica {old}"))
             }
             Some(_) => {
                 (OperationState::Ended, format!("replica {old} is not being replaced by {new}"))
@@ -160,9 +160,9 @@ impl Overview {
         let found = member(reply, replica);
         let (state, message) = match found {
             Some(member) if member.resyncing || self.resync(node_of(member), shard).is_some() => {
-                (OperationState::Running, format!("replica {replica} fetches what it lacks"))
+                (OperationState::Running, format!("replica {replica} is resyncing"))
             }
-            Some(_) => (OperationState::Done, format!("replica {replica} has what it lacked")),
+            Some(_) => (OperationState::Done, format!("replica {replica} needs no resync")),
             None => not_member(shard, replica),
         };
         let id = OperationId::Resync { shard, replica };
@@ -247,7 +247,7 @@ impl Overview {
 }
 
 fn not_member(shard: ShardId, replica: u64) -> (OperationState, String) {
-    (OperationState::Ended, format!("replica {replica} is no member of shard {shard}"))
+    (OperationState::Ended, format!("replica {replica} is not a member of shard {shard}"))
 }
 
 #[cfg(test)]

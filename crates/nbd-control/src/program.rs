@@ -48,7 +48,7 @@ async fn serve(config: Config, metrics: PrometheusHandle) -> Result<(), Failure>
     tracing::info!(?signal, "stopping");
     tokio::select! {
         () = control.stop() => {}
-        signal = signals.next() => tracing::warn!(?signal, "ending at once"),
+        signal = signals.next() => tracing::warn!(?signal, "second signal: exiting immediately"),
     }
     Ok(())
 }

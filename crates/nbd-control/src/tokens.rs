@@ -130,7 +130,7 @@ impl Tokens {
             // The disk may hang, so read on the blocking pool. Requests keep using the loaded
             // tokens.
             if tokio::task::spawn_blocking(move || tokens.refresh()).await.is_err() {
-                error!("following the token file failed");
+                error!("token file check failed");
             }
         }
     }
@@ -157,12 +157,12 @@ impl Tokens {
         current.version = version;
         match entries {
             Ok(entries) => {
-                info!(path = %path.display(), tokens = entries.len(), "token file read again");
+                info!(path = %path.display(), tokens = entries.len(), "token file reloaded");
                 current.entries = entries.into();
             }
             Err(error) => {
                 let error = anyhow::Error::from(error);
-                error!("the tokens from before stay in force: {error:#}");
+                error!("token file reload failed, keeping the previous tokens: {error:#}");
             }
         }
     }
@@ -171,7 +171,7 @@ impl Tokens {
         use std::os::unix::fs::PermissionsExt as _;
         let others = fs::metadata(path).is_ok_and(|data| data.permissions().mode() & 0o077 != 0);
         if others {
-            warn!(path = %path.display(), "the token file can be read by others than its owner");
+            warn!(path = %path.display(), "the token file is accessible to other users");
         }
         if self.inner.current.read().entries.is_empty() {
             warn!(path = %path.display(), "the token file has no token: nobody may use the API");
@@ -208,7 +208,7 @@ fn parse(text: &str) -> Result<Vec<Entry>, (usize, &'static str)> {
     for (number, line) in lines {
         let entry = entry(line).map_err(|problem| (number, problem))?;
         if entries.iter().any(|other| other.token == entry.token) {
-            return Err((number, "the same token stands in an earlier line"));
+            return Err((number, "the same token appears in an earlier line"));
         }
         entries.push(entry);
     }
@@ -220,12 +220,12 @@ fn entry(line: &str) -> Result<Entry, &'static str> {
     let role = match parts.next() {
         Some("reader") => Role::Reader,
         Some("admin") => Role::Admin,
-        _ => return Err("it begins with no role"),
+        _ => return Err("the line has no role"),
     };
-    let name = parts.next().filter(|name| !name.is_empty()).ok_or("it has no name")?;
-    let token = parts.next().filter(|token| !token.is_empty()).ok_or("it has no token")?;
+    let name = parts.next().filter(|name| !name.is_empty()).ok_or("the line has no name")?;
+    let token = parts.next().filter(|token| !token.is_empty()).ok_or("the line has no token")?;
     if !token.bytes().all(|byte| byte.is_ascii_graphic()) {
-        return Err("its token has other characters than visible ASCII");
+        return Err("the token must be visible ASCII");
     }
     let identity = TokenOwner { name: name.to_owned(), role };
     Ok(Entry { identity, token: token.to_owned() })

@@ -5,7 +5,7 @@
 //!  listener      a drain begins, or another process has taken over
 //!  serving       shutdown begins; restarts the listener and HTTP server if the successor is lost
 //!  adoption      the predecessor has no more clients to hand over, or shutdown begins
-//!  connections   the client leaves or is handed over; or shutdown begins and in-flight requests are
+//!  connections   the client leaves or is handed off; or shutdown begins and in-flight requests are
 //!                answered
 //!  readiness     each shard's leader was reached, or 10 s have passed, or shutdown begins
 //!  HTTP server   another process has taken over, or shutdown begins; pending responses are sent
@@ -209,10 +209,7 @@ impl LoadBalancer {
         };
         if tokio::time::timeout(within, emptied).await.is_err() {
             let clients = self.connections.count();
-            info!(
-                clients,
-                "the drain deadline has passed: disconnecting the clients that are left"
-            );
+            info!(clients, "drain deadline passed: disconnecting remaining clients");
         }
     }
 
@@ -222,7 +219,7 @@ impl LoadBalancer {
         self.readiness.drain();
         match self.shutdown.drain(self.shutdown_deadline).await {
             Ok(()) => info!("stopped"),
-            Err(late) => warn!(%late, "stopping without waiting any longer"),
+            Err(late) => warn!(%late, "shutdown deadline passed"),
         }
         drop(self.finder_stop);
         self.tracer.shutdown().await;
@@ -284,7 +281,8 @@ fn readiness(finder: &Finder, shutdown: &Shutdown) -> Readiness {
             let is_ready = tokio::select! {
                 status = status.wait_for(|status| status.reached) => status.is_ok(),
                 () = tokio::time::sleep(LEADER_TIMEOUT) => {
-                    warn!(%shard, within = ?LEADER_TIMEOUT, "no leader found: ready without this shard");
+                    let within = LEADER_TIMEOUT;
+                    warn!(%shard, ?within, "no leader found: ready without this shard");
                     true
                 }
                 () = stop => false,

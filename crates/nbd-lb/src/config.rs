@@ -17,10 +17,10 @@ use nbd_service::{ByteSize, ClusterConfig, HostPort, HumanDuration, LogFormat};
     name = "nbd-lb",
     version,
     about = "One address for all volumes of a cluster",
-    long_about = "One address for all volumes of a cluster. Clients attach here by the name of a \
-                  volume; their requests go to the leader of its shard, and when that is lost or \
-                  moves, to the next one: a client sees a pause, never an error or a disconnect. \
-                  Any number of load balancers may run."
+    long_about = "One address for all volumes of a cluster. Clients attach by volume name, and \
+                  their requests go to the leader of the volume's shard. In replay mode, a leader \
+                  change causes only a pause, never an error or a disconnect. Any number of load \
+                  balancers can run side by side."
 )]
 pub struct Args {
     /// The cluster file. If omitted, the cluster is read from NBD_SHARDS.
@@ -132,17 +132,17 @@ pub struct Config {
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum InvalidConfig {
-    #[error("--name has {0} bytes, or a control character: allowed are 1 to 255 bytes without")]
+    #[error("--name has {0} bytes: expected 1 to 255 bytes without control characters")]
     Name(usize),
     #[error("--nbd and --http are both {0}: give them different addresses")]
     SameAddress(HostPort),
-    #[error("--request-bytes-max is {0}: allowed is 64MiB to below 4GiB")]
+    #[error("--request-bytes-max is {0}: expected 64MiB to below 4GiB")]
     RequestBytes(ByteSize),
     #[error(transparent)]
     DefaultSize(#[from] InvalidDefaultSize),
     #[error(transparent)]
     Trace(#[from] InvalidTrace),
-    #[error("{name} is {value}: allowed is {allowed}")]
+    #[error("{name} is {value}: expected {allowed}")]
     TimeOutOfRange {
         /// The flag.
         name: &'static str,
@@ -292,13 +292,13 @@ mod tests {
         assert!(unnamed.starts_with("--name has 0 bytes"), "{unnamed}");
         assert!(!config(&[]).unwrap().name.is_empty(), "the host's name");
         let long = format!("--name={}", "x".repeat(256));
-        assert!(error(&[&long]).contains("allowed are 1 to 255 bytes"));
+        assert!(error(&[&long]).contains("expected 1 to 255 bytes"));
         let small = error(&["--request-bytes-max=1MiB"]);
-        assert_eq!(small, "--request-bytes-max is 1MiB: allowed is 64MiB to below 4GiB");
+        assert_eq!(small, "--request-bytes-max is 1MiB: expected 64MiB to below 4GiB");
         let long = error(&["--shutdown-deadline=2h"]);
-        assert_eq!(long, "--shutdown-deadline is 2h: allowed is at most 1h");
+        assert_eq!(long, "--shutdown-deadline is 2h: expected at most 1h");
         let long = error(&["--drain-deadline=25h"]);
-        assert_eq!(long, "--drain-deadline is 25h: allowed is at most 24h");
+        assert_eq!(long, "--drain-deadline is 25h: expected at most 24h");
         assert!(Args::try_parse_from(["nbd-lb", "--mode=fast"]).is_err());
         assert!(Args::try_parse_from(["nbd-lb", "--nbd=somewhere"]).is_err());
     }

@@ -16,14 +16,14 @@ use nbd_model::ShardId;
 /// Registers the help texts.
 pub(crate) fn describe() {
     for (name, help) in [
-        ("lb_shard_reached", "1 while the shard's leader says that it can be asked, else 0."),
+        ("lb_shard_reached", "1 while the shard's leader reports that it is available, else 0."),
         ("lb_shard_term", "Raft term of the route to the shard's leader."),
-        ("lb_shard_contacts", "Addresses at which nodes of the shard are looked for."),
-        ("lb_shard_streams", "Nodes of the shard that a stream is open from."),
+        ("lb_shard_contacts", "Known node addresses for the shard."),
+        ("lb_shard_streams", "Nodes of the shard with an open status stream."),
     ] {
         describe_gauge!(name, help);
     }
-    describe_counter!("lb_route_changes_total", "Times that the route led to another leader.");
+    describe_counter!("lb_route_changes_total", "Route changes to another leader.");
 }
 
 pub(crate) struct ShardMetrics {

@@ -59,7 +59,7 @@ async fn serve(config: Config, metrics: PrometheusHandle) -> Result<(), Failure>
             () = &mut end => return Ok(()),
             signal = signals.next() => {
                 if signalled {
-                    tracing::warn!(?signal, "ending at once");
+                    tracing::warn!(?signal, "second signal: exiting immediately");
                     return Ok(());
                 }
                 signalled = true;

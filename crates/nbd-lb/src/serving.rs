@@ -93,7 +93,7 @@ impl Serving {
         });
         // Serve despite an error, because the previous process may already have stopped accepting.
         let predecessor = predecessor.transpose().unwrap_or_else(|error| {
-            warn!(%error, "no other load balancer can take over from this one");
+            warn!(%error, "cannot duplicate listeners: takeovers are disabled");
             None
         });
         let accepting = self.draining.child_token();
@@ -103,7 +103,7 @@ impl Serving {
         let served = serve_http(http, self.router.clone(), answering.clone());
         self.shutdown.spawn(async move {
             if let Err(error) = served.await {
-                warn!(%error, "the HTTP server ended");
+                warn!(%error, "HTTP server failed");
             }
         });
         let predecessor = predecessor?;
@@ -135,7 +135,7 @@ impl Serving {
             match self.search().await? {
                 SearchResult::Successor(found) => successor = found,
                 SearchResult::Rebound(sockets) => {
-                    info!("no other load balancer serves: this one does again");
+                    info!("no successor found: serving again");
                     return Some(sockets);
                 }
             }
@@ -155,7 +155,7 @@ impl Serving {
                 // Warn only once, and not early: another process may be about to listen.
                 Err(reason) if wait < SEARCH_BACKOFF_MAX && 2 * wait >= SEARCH_BACKOFF_MAX => {
                     let clients = self.connections.count();
-                    warn!(clients, %reason, "no other load balancer takes the clients: they stay");
+                    warn!(clients, %reason, "hand-off failed: keeping remaining clients");
                 }
                 Err(_) => {}
             }

@@ -92,7 +92,7 @@ pub enum TakeoverError {
         #[source]
         source: io::Error,
     },
-    #[error("{0} is not a socket: it is left alone")]
+    #[error("{0} is not a socket: remove the file or change --takeover")]
     NotASocket(PathBuf),
     #[error("cannot talk to the running load balancer")]
     Channel(#[from] ChannelError),
@@ -103,7 +103,7 @@ pub enum TakeoverError {
     #[error("the running load balancer broke the protocol")]
     UnexpectedMessage,
     /// The running process closed the channel before `Yours`, but still serves.
-    #[error("the running load balancer waits for this one no longer, and serves on")]
+    #[error("the running load balancer aborted the takeover and is still serving")]
     Aborted,
     #[error("the running load balancer serves {what} on port {running}, not on {configured}")]
     OtherPort {

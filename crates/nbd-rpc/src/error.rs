@@ -13,7 +13,7 @@ use crate::v1::NotBegun;
 /// In all mismatches, `found` is the caller's value and `expected` is this node's value.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Refusal {
-    #[error("protocol version {found} is spoken, and {expected} is expected here")]
+    #[error("the caller uses protocol version {found}, but this node uses {expected}")]
     Protocol { found: u32, expected: u32 },
     /// Earlier releases compare this message, so it must not change.
     #[error("the caller is of the cluster {found:?}, and this node is of {expected}")]
@@ -22,7 +22,7 @@ pub enum Refusal {
     #[error("the caller wants the node {found:?}, and this is {expected}")]
     Node { found: String, expected: NodeName },
     /// The caller uses this node's own name.
-    #[error("the caller claims to be this very node, {0}")]
+    #[error("the caller uses this node's own name, {0}")]
     Oneself(NodeName),
     /// Earlier releases compare this message, so it must not change.
     #[error("shard {0} is not hosted here")]
@@ -37,7 +37,7 @@ pub enum Refusal {
     #[error("malformed message: {0}")]
     Malformed(&'static str),
     /// Received bytes do not match their checksum.
-    #[error("damaged on the way: {what} has CRC32C {found:08x}, and {expected:08x} was announced")]
+    #[error("damaged in transit: {what} has CRC32C {found:08x}, expected {expected:08x}")]
     Checksum {
         what: &'static str,
         /// The checksum computed from the received bytes.
@@ -48,7 +48,7 @@ pub enum Refusal {
     /// The message arrived intact, but its content was already corrupt at the sender.
     #[error("damaged at the sender: {0} does not match the checksums inside it")]
     Content(&'static str),
-    #[error("a newer connection of the same node took the place of this one")]
+    #[error("a newer connection from the same node replaced this one")]
     Superseded,
     #[error("this node has {limit} {what} already")]
     TooMany { what: &'static str, limit: usize },

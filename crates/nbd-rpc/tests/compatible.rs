@@ -165,7 +165,10 @@ fn proto_is_compatible_with_the_baseline() {
     if std::env::var_os("CINDERBLOCK_BLESS").is_some() {
         fs::write(&stored, now.encode_to_vec()).unwrap();
     } else {
-        assert!(before == now, "/proto says more than is stored: CINDERBLOCK_BLESS=1 stores it");
+        assert!(
+            before == now,
+            "/proto has additions: update the baseline with CINDERBLOCK_BLESS=1"
+        );
     }
 }
 

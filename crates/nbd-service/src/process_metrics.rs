@@ -15,8 +15,8 @@ use rustix::process::{Resource, getrlimit};
 #[expect(clippy::cast_precision_loss, reason = "gauges are floats; 2^53 is far away")]
 pub(crate) fn observe() {
     describe_gauge!("process_open_fds", "Files and sockets that the process has open.");
-    describe_gauge!("process_max_fds", "Files and sockets that it may have open.");
-    describe_gauge!("process_resident_memory_bytes", Unit::Bytes, "Memory of it that is resident.");
+    describe_gauge!("process_max_fds", "Limit on open files and sockets.");
+    describe_gauge!("process_resident_memory_bytes", Unit::Bytes, "Resident memory size.");
     if let Ok(open) = fs::read_dir("/proc/self/fd") {
         // Exclude the descriptor that reads this directory.
         gauge!("process_open_fds").set(open.count().saturating_sub(1) as f64);

@@ -98,7 +98,7 @@ impl Context {
 
 /// Splits a trace id into its high and low halves, for the wire format.
 #[must_use]
-#[expect(clippy::cast_possible_truncation, reason = "the two halves of it")]
+#[expect(clippy::cast_possible_truncation, reason = "splits the id into halves")]
 pub const fn halves(trace_id: u128) -> [u64; 2] {
     [(trace_id >> 64) as u64, trace_id as u64]
 }
@@ -152,13 +152,13 @@ impl Tracer {
         let exporter = match exporter::connect(endpoint, settings, settings.resource(service)) {
             Ok(exporter) => exporter,
             Err(error) => {
-                tracing::warn!(endpoint, %error, "no traces: the exporter cannot be made");
+                tracing::warn!(endpoint, %error, "cannot create trace exporter: tracing is off");
                 return Self::off();
             }
         };
         let (queue, spans) = mpsc::channel(QUEUE_SPANS_MAX);
         describe_counter!("trace_spans_exported_total", "Spans sent to the collector.");
-        describe_counter!("trace_spans_dropped_total", "Spans that the collector did not take.");
+        describe_counter!("trace_spans_dropped_total", "Spans dropped before or during export.");
         let dropped = counter!("trace_spans_dropped_total");
         let limits = SpanLimits { max_events_per_span: EVENTS_MAX, ..SpanLimits::default() };
         let provider = SdkTracerProvider::builder()
@@ -177,7 +177,7 @@ impl Tracer {
             stop: stop.clone(),
         };
         tasks.spawn(task.run());
-        tracing::info!(endpoint, ratio = settings.ratio(), "traces");
+        tracing::info!(endpoint, ratio = settings.ratio(), "tracing enabled");
         let threshold = sampler::threshold(settings.ratio());
         let scope =
             InstrumentationScope::builder("cinderblock").with_version(service.version).build();
@@ -259,7 +259,7 @@ impl Tracer {
         shared.stop.cancel();
         shared.tasks.close();
         if tokio::time::timeout(within, shared.tasks.wait()).await.is_err() {
-            tracing::debug!("the last traces were not sent in time");
+            tracing::debug!("trace flush timed out");
         }
     }
 }

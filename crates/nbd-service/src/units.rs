@@ -49,7 +49,7 @@ enum Reason {
     NoNumber,
     #[error("fractions are not accepted")]
     Fraction,
-    #[error("it is no whole number of bytes")]
+    #[error("it is not a whole number of bytes")]
     PartOfByte,
     #[error("its unit is unknown")]
     UnknownUnit,
@@ -424,7 +424,7 @@ mod tests {
     #[test]
     fn an_error_names_the_value_and_what_is_allowed() {
         let message = "1.1TiB".parse::<ByteSize>().unwrap_err().to_string();
-        assert!(message.starts_with("\"1.1TiB\" is not a size: it is no whole"), "{message}");
+        assert!(message.starts_with("\"1.1TiB\" is not a size: it is not a whole"), "{message}");
         assert!(message.contains("64MiB"), "{message}");
         let message = "5".parse::<HumanDuration>().unwrap_err().to_string();
         assert!(message.starts_with("\"5\" is not a duration: it has no unit"), "{message}");

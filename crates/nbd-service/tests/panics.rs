@@ -56,7 +56,7 @@ fn serve(work: impl FnOnce()) {
 #[test]
 fn a_panic_in_a_helper_task_ends_the_process() {
     let code = exit_code("a_panic_in_a_helper_task_ends_the_process", || {
-        serve(|| drop(tokio::spawn(async { panic!("as the test wants") })));
+        serve(|| drop(tokio::spawn(async { panic!("deliberate panic") })));
     });
     assert_eq!(code, 1);
 }
@@ -64,7 +64,7 @@ fn a_panic_in_a_helper_task_ends_the_process() {
 #[test]
 fn a_panic_in_a_thread_ends_the_process() {
     let code = exit_code("a_panic_in_a_thread_ends_the_process", || {
-        serve(|| drop(thread::spawn(|| panic!("as the test wants"))));
+        serve(|| drop(thread::spawn(|| panic!("deliberate panic"))));
     });
     assert_eq!(code, 1);
 }
@@ -72,7 +72,7 @@ fn a_panic_in_a_thread_ends_the_process() {
 #[test]
 fn a_panic_that_is_handled_ends_nothing() {
     let code = exit_code("a_panic_that_is_handled_ends_nothing", || {
-        serve(|| drop(tokio::spawn(contained(async { panic!("as the test wants") }))));
+        serve(|| drop(tokio::spawn(contained(async { panic!("deliberate panic") }))));
     });
     assert_eq!(code, SURVIVED);
 }
@@ -89,7 +89,7 @@ fn only_the_service_that_panicked_ends_of_several_in_a_process() {
         });
         // Panic on a thread that a task of the service started.
         runtimes[0].spawn(async {
-            drop(thread::spawn(inherited(|| panic!("as the test wants"))));
+            drop(thread::spawn(inherited(|| panic!("deliberate panic"))));
         });
         let has_panicked = |at: usize| {
             let wait = async { tokio::time::timeout(DEADLINE / 20, services[at].wait()).await };

@@ -145,7 +145,7 @@ impl Cluster {
         match &reply.members {
             Some(members) => self.update_contacts(shard, members),
             None => {
-                let reason = "it does not say who its members are".to_owned();
+                let reason = "the reply has no member list".to_owned();
                 return Err(CallError::Unavailable { shard, reason });
             }
         }
@@ -163,7 +163,7 @@ impl Cluster {
             let reply = control(channel).get_node(within(NODE_DEADLINE, request)).await;
             reply.map(tonic::Response::into_inner).map_err(|status| reason(&status))
         };
-        let late = |_| Err(format!("it does not answer within {} s", NODE_DEADLINE.as_secs()));
+        let late = |_| Err(format!("no answer within {} s", NODE_DEADLINE.as_secs()));
         tokio::time::timeout(NODE_DEADLINE, call).await.unwrap_or_else(late)
     }
 }

@@ -48,7 +48,8 @@ struct Attempts<T> {
 
 impl Cluster {
     /// Tries the shard's contacts in turn until one replies. Retries during elections, for at most
-    /// `within`. The call may reach the shard more than once, except with [`RetryPolicy::AtMostOnce`].
+    /// `within`. The call may reach the shard more than once, except with
+    /// [`RetryPolicy::AtMostOnce`].
     ///
     /// Each attempt carries its timeout, and the contact abandons the call when the timeout
     /// expires. A command that was already proposed to the log may still take effect.
@@ -108,7 +109,7 @@ impl Cluster {
                     attempts.uncertain |= may_have_applied;
                     if may_have_applied && policy == RetryPolicy::AtMostOnce {
                         let mut message = attempts.describe();
-                        message.push_str(". It may have been done: look before asking again");
+                        message.push_str(". The change may have been done: check before retrying");
                         return Err(unavailable(shard, message));
                     }
                     // An interrupted attempt may still run at the contact until its timeout.
@@ -178,7 +179,7 @@ impl<T: Send + 'static> Attempts<T> {
             Ok(call) => {
                 self.busy[index] = true;
                 self.in_flight.spawn(async move {
-                    let late = |_| Err(Status::deadline_exceeded("it does not answer in time"));
+                    let late = |_| Err(Status::deadline_exceeded("the call timed out"));
                     (index, limit, timeout(within, call).await.unwrap_or_else(late))
                 });
             }

@@ -13,10 +13,10 @@ use crate::limits::RETRY_AFTER_S;
     info(
         title = "Cinderblock control API",
         description = "Volumes, sessions, shards and nodes of a Cinderblock cluster.\n\nErrors are \
-                       problem details (RFC 9457). Lists come in pages: give `next` as `cursor` to \
-                       go on. A shard that does not answer is named in `missing_shards`, and its \
-                       share is left out; a request about that shard alone is answered 503 with \
-                       `Retry-After`.",
+                       problem details (RFC 9457). Lists are paginated: pass `next` as `cursor` to \
+                       get the next page. Lists omit the items of unreachable shards and name \
+                       these shards in `missing_shards`. A request for a single unreachable shard \
+                       returns 503 with `Retry-After`.",
         license(name = "Apache-2.0", identifier = "Apache-2.0"),
     ),
     components(schemas(nbd_api::Problem)),
@@ -26,7 +26,7 @@ use crate::limits::RETRY_AFTER_S;
         (name = "sessions", description = "The clients of volumes."),
         (name = "shards", description = "Parts of the cluster, and their replicas."),
         (name = "nodes", description = "The processes that hold replicas."),
-        (name = "operations", description = "What takes long."),
+        (name = "operations", description = "Long-running operations."),
     ),
 )]
 struct Base;
@@ -43,8 +43,8 @@ pub(super) fn finish(document: &utoipa::openapi::OpenApi) -> Value {
     document["components"]["responses"] = responses();
     document["components"]["securitySchemes"] = json!({"token": {
         "type": "http", "scheme": "bearer",
-        "description": "A token of the file given with --token-file. Readers may GET, admins do \
-                        everything. Without such a file, none is needed.",
+        "description": "A token from the --token-file. Readers may only GET, and admins have full \
+                        access. Without a token file, no token is needed.",
     }});
     document["security"] = json!([{"token": []}, {}]);
     add_label_constraints(&mut document);
@@ -97,7 +97,7 @@ fn responses() -> Value {
         content["examples"][name_of(kind)] = json!({"value": example});
         if status.as_u16() == 503 {
             let schema = json!({"type": "integer", "example": RETRY_AFTER_S});
-            let text = "Seconds after which to ask again.";
+            let text = "Seconds to wait before retrying.";
             response["headers"]["Retry-After"] = json!({"description": text, "schema": schema});
         }
     }

@@ -189,7 +189,7 @@ fn draining() -> Operation {
 fn cancelled() -> Operation {
     Operation {
         state: OperationState::Ended,
-        message: "replica 4 is no member of shard 0".to_owned(),
+        message: "replica 4 is not a member of shard 0".to_owned(),
         node: None,
         progress: None,
         cancellable: false,
@@ -225,7 +225,7 @@ pub(super) fn examples() -> Vec<Example> {
     let replacing = Operation {
         id: "replace-0-2-4".to_owned(),
         kind: OperationKind::Replace,
-        message: "replica 4 is catching up, to take the place of 2".to_owned(),
+        message: "replica 4 is catching up to replace replica 2".to_owned(),
         ..adding()
     };
     let summary = Cluster {

@@ -164,7 +164,8 @@ pub(crate) async fn guard(
 async fn run_detached(api: &Api, record: RequestRecord, request: Request, next: Next) -> Response {
     let internal_error = |error: JoinError| {
         // The panic hook has already logged the panic.
-        ErrorResponse::new(ProblemType::Internal, format!("it failed: {error}")).into_response()
+        ErrorResponse::new(ProblemType::Internal, format!("the handler failed: {error}"))
+            .into_response()
     };
     let change = contained(in_current_trace(next.run(request)));
     let task = api.shutdown.spawn(async move {
@@ -190,12 +191,12 @@ fn authorize(
         return Ok(());
     }
     if is_cross_origin(headers) {
-        let detail = "a page of another site cannot change anything here";
+        let detail = "cross-origin requests cannot make changes";
         return Err(ErrorResponse::new(ProblemType::Forbidden, detail));
     }
     match who {
         Some(TokenOwner { name, role: Role::Reader }) => {
-            let detail = format!("the token of {name} is for reading only: use an admin's");
+            let detail = format!("the token of {name} is for reading only: use an admin token");
             Err(ErrorResponse::new(ProblemType::Forbidden, detail))
         }
         _ => Ok(()),
@@ -261,10 +262,10 @@ impl Api {
             host.is_none_or(|host| !is_trusted_host(host, &self.allowed_hosts))
         };
         let Some(host) = hosts(request).find(foreign) else { return Ok(()) };
-        let host = host.unwrap_or("that is no text");
+        let host = host.unwrap_or("(invalid text)");
         let detail = format!(
-            "without tokens, nothing is answered to the host name {host}: ask by address or as \
-             localhost, or let the name through with --allowed-host"
+            "the host name {host} is not allowed without tokens: use an IP address or localhost, \
+             or allow the name with --allowed-host"
         );
         Err(ErrorResponse::new(ProblemType::Forbidden, detail))
     }

@@ -37,8 +37,7 @@ pub(crate) fn shard(text: &str, count: u32) -> Result<ShardId, ErrorResponse> {
     // Reject `+1` and `01`, so that each resource has only one URL.
     let number = text.parse().ok().filter(|number: &u32| number.to_string() == text);
     let shard = number.filter(|number| *number < count).map(ShardId);
-    let message =
-        || format!("there is no shard {text:?}: they have the numbers 0 to {}", count - 1);
+    let message = || format!("there is no shard {text:?}: shards are numbered 0 to {}", count - 1);
     shard.ok_or_else(|| ErrorResponse::not_found(message()))
 }
 
@@ -78,11 +77,11 @@ impl Params {
             if !names.contains(&name) {
                 let known = [names, repeatable].concat();
                 let known = if known.is_empty() { "none".to_owned() } else { known.join(", ") };
-                let detail = format!("there is no such parameter; known here: {known}");
+                let detail = format!("unknown parameter; supported: {known}");
                 return Err(ErrorResponse::malformed(name, detail));
             }
             if self.0[..index].iter().any(|(other, _)| other == name) {
-                return Err(ErrorResponse::malformed(name, "it is given twice"));
+                return Err(ErrorResponse::malformed(name, "must not be repeated"));
             }
         }
         Ok(())
@@ -107,7 +106,7 @@ impl Params {
         match self.one(name) {
             None | Some("false") => Ok(false),
             Some("true") => Ok(true),
-            Some(_) => Err(ErrorResponse::malformed(name, "it is true or false")),
+            Some(_) => Err(ErrorResponse::malformed(name, "must be true or false")),
         }
     }
 
@@ -116,14 +115,14 @@ impl Params {
         use crate::limits::{PAGE_DEFAULT, PAGE_MAX};
         let Some(text) = self.one("limit") else { return Ok(PAGE_DEFAULT) };
         let limit = text.parse().ok().filter(|limit| (1..=PAGE_MAX).contains(limit));
-        let detail = || format!("it is a number from 1 to {PAGE_MAX}");
+        let detail = || format!("must be a number from 1 to {PAGE_MAX}");
         limit.ok_or_else(|| ErrorResponse::malformed("limit", detail()))
     }
 
     /// The decoded `cursor` parameter.
     pub(crate) fn cursor<P: DeserializeOwned>(&self) -> Result<Option<P>, ErrorResponse> {
         let Some(text) = self.one("cursor") else { return Ok(None) };
-        let detail = "it is none that this list has given";
+        let detail = "is not a valid cursor for this list";
         let cursor = crate::paging::parse_cursor(text);
         cursor.map(Some).ok_or_else(|| ErrorResponse::malformed("cursor", detail))
     }
@@ -132,7 +131,7 @@ impl Params {
     pub(crate) fn shard(&self, count: u32) -> Result<Option<ShardId>, ErrorResponse> {
         let Some(text) = self.one("shard") else { return Ok(None) };
         let shard = text.parse().ok().filter(|number| *number < count).map(ShardId);
-        let detail = || format!("it is a number from 0 to {}", count - 1);
+        let detail = || format!("must be a number from 0 to {}", count - 1);
         shard.map(Some).ok_or_else(|| ErrorResponse::malformed("shard", detail()))
     }
 }
@@ -182,7 +181,7 @@ async fn bytes<S: Send + Sync>(
 /// Converts a failure to read the body into an error response.
 fn body_read_error(rejection: &BytesRejection) -> ErrorResponse {
     if rejection.status() == axum::http::StatusCode::PAYLOAD_TOO_LARGE {
-        let detail = format!("a body has at most {} bytes", crate::limits::BODY_BYTES_MAX);
+        let detail = format!("the body must not exceed {} bytes", crate::limits::BODY_BYTES_MAX);
         ErrorResponse::new(ProblemType::TooLarge, detail)
     } else {
         ErrorResponse::new(ProblemType::Malformed, rejection.body_text())
@@ -203,7 +202,7 @@ fn object(
     audit_body: Option<&AuditBody>,
 ) -> Result<Fields, ErrorResponse> {
     if !is_json {
-        let detail = "send JSON, and say so: Content-Type: application/json";
+        let detail = "send JSON with Content-Type: application/json";
         return Err(ErrorResponse::new(ProblemType::UnsupportedMediaType, detail));
     }
     let value: Value = serde_json::from_slice(bytes).map_err(|error| {
@@ -214,6 +213,6 @@ fn object(
     }
     match value {
         Value::Object(map) => Ok(Fields::new(map)),
-        _ => Err(ErrorResponse::malformed("", "the body is a JSON object")),
+        _ => Err(ErrorResponse::malformed("", "the body must be a JSON object")),
     }
 }

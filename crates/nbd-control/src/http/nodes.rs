@@ -134,8 +134,8 @@ pub(super) async fn uncordon(
 #[utoipa::path(
     post, path = "/nodes/{node}/drain", tag = "nodes", operation_id = "drainNode",
     params(("node" = String, Path, description = "The node's name.")),
-    responses((status = 202, description = "It has begun.", body = Operation,
-        headers(("Location" = String, description = "Where the operation is."))))
+    responses((status = 202, description = "The operation has started.", body = Operation,
+        headers(("Location" = String, description = "The operation's URL."))))
 )]
 pub(super) async fn drain(
     State(api): State<Arc<Api>>,

@@ -39,7 +39,7 @@ async fn fetch_operation(api: &Api, id: &str) -> Result<(OperationId, Operation)
 /// Lists the running operations.
 #[utoipa::path(
     get, path = "/operations", tag = "operations", operation_id = "listOperations",
-    responses((status = 200, description = "What is under way.", body = Page<Operation>))
+    responses((status = 200, description = "The running operations.", body = Page<Operation>))
 )]
 pub(super) async fn list(
     State(api): State<Arc<Api>>,
@@ -58,7 +58,7 @@ pub(super) async fn list(
 #[utoipa::path(
     get, path = "/operations/{id}", tag = "operations", operation_id = "getOperation",
     params(("id" = String, Path, description = "The operation's id.")),
-    responses((status = 200, description = "How it stands.", body = Operation))
+    responses((status = 200, description = "The operation.", body = Operation))
 )]
 pub(super) async fn get(
     State(api): State<Arc<Api>>,
@@ -75,7 +75,7 @@ pub(super) async fn get(
 #[utoipa::path(
     delete, path = "/operations/{id}", tag = "operations", operation_id = "cancelOperation",
     params(("id" = String, Path, description = "The operation's id.")),
-    responses((status = 200, description = "It is cancelled.", body = Operation))
+    responses((status = 200, description = "The cancelled operation.", body = Operation))
 )]
 pub(super) async fn cancel(
     State(api): State<Arc<Api>>,
@@ -85,7 +85,7 @@ pub(super) async fn cancel(
     params.none()?;
     let (id, operation) = fetch_operation(&api, &text).await?;
     if !operation.cancellable {
-        let detail = format!("it cannot be cancelled: {}", operation.message);
+        let detail = format!("the operation cannot be cancelled: {}", operation.message);
         return Err(ErrorResponse::conflict(detail));
     }
     let time = api.cluster.deadline();
@@ -94,7 +94,7 @@ pub(super) async fn cancel(
         OperationId::Replace { shard, new, .. } => remove(&api.cluster, *shard, *new, time).await?,
         OperationId::Drain { node } => set_cordon(&api, node, false).await?,
         OperationId::Resync { .. } => {
-            return Err(ErrorResponse::conflict("it cannot be cancelled"));
+            return Err(ErrorResponse::conflict("a resync cannot be cancelled"));
         }
     }
     Ok(Json(fetch_operation(&api, &text).await?.1))
@@ -108,7 +108,7 @@ pub(super) async fn cancel(
 #[utoipa::path(
     get, path = "/operations/{id}/events", tag = "operations", operation_id = "watchOperation",
     params(("id" = String, Path, description = "The operation's id.")),
-    responses((status = 200, description = "How it goes on.", body = OperationEvent,
+    responses((status = 200, description = "The event stream.", body = OperationEvent,
         content_type = "text/event-stream"))
 )]
 pub(super) async fn events(
@@ -179,7 +179,7 @@ where
     match Event::default().event(kind.name()).json_data(data) {
         Ok(event) => events.send(Ok(event)).await.is_ok(),
         Err(error) => {
-            tracing::error!(%error, "an event has no JSON form");
+            tracing::error!(%error, "cannot serialize event");
             false
         }
     }

@@ -35,28 +35,26 @@ pub(crate) const fn status_and_title(kind: ProblemType) -> (StatusCode, &'static
         ProblemType::Malformed => (StatusCode::BAD_REQUEST, "The request is malformed"),
         ProblemType::Unauthorized => (StatusCode::UNAUTHORIZED, "A token is needed"),
         ProblemType::Forbidden => (StatusCode::FORBIDDEN, "This is not allowed"),
-        ProblemType::NotFound => (StatusCode::NOT_FOUND, "There is no such thing"),
-        ProblemType::MethodNotAllowed => {
-            (StatusCode::METHOD_NOT_ALLOWED, "It cannot be used in this way")
-        }
+        ProblemType::NotFound => (StatusCode::NOT_FOUND, "Not found"),
+        ProblemType::MethodNotAllowed => (StatusCode::METHOD_NOT_ALLOWED, "Method not allowed"),
         ProblemType::VolumeExists => (StatusCode::CONFLICT, "The volume exists already"),
         ProblemType::VolumeAttached => (StatusCode::CONFLICT, "The volume is attached"),
         ProblemType::VolumeShrinks => (StatusCode::CONFLICT, "The volume would become smaller"),
         ProblemType::LimitReached => (StatusCode::CONFLICT, "A limit is reached"),
-        ProblemType::Conflict => (StatusCode::CONFLICT, "As things stand, it cannot be done"),
+        ProblemType::Conflict => (StatusCode::CONFLICT, "The current state does not allow this"),
         ProblemType::TooLarge => (StatusCode::PAYLOAD_TOO_LARGE, "The request is too large"),
         ProblemType::UnsupportedMediaType => {
             (StatusCode::UNSUPPORTED_MEDIA_TYPE, "The request is not JSON")
         }
         ProblemType::Invalid => (StatusCode::UNPROCESSABLE_ENTITY, "Values are out of bounds"),
         ProblemType::KeyReused => {
-            (StatusCode::UNPROCESSABLE_ENTITY, "The key was used for another creation")
+            (StatusCode::UNPROCESSABLE_ENTITY, "The idempotency key was already used")
         }
         ProblemType::Unavailable => {
             (StatusCode::SERVICE_UNAVAILABLE, "A part of the cluster does not answer")
         }
         ProblemType::Internal | ProblemType::Other => {
-            (StatusCode::INTERNAL_SERVER_ERROR, "The control API is defective")
+            (StatusCode::INTERNAL_SERVER_ERROR, "Internal error in the control API")
         }
     }
 }
@@ -144,7 +142,7 @@ impl From<CallError> for ErrorResponse {
                 Conflict::Shrinks(size) => {
                     let size = ByteSize::new(size);
                     let detail = format!("the volume has {size:#} and would become smaller");
-                    let force = "true makes it smaller; what lies behind its new end is lost";
+                    let force = "true shrinks the volume; data beyond the new size is lost";
                     return Self::forcible(ProblemType::VolumeShrinks, detail, "/force", force);
                 }
                 Conflict::LimitReached => ProblemType::LimitReached,

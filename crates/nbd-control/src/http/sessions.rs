@@ -73,11 +73,11 @@ fn view(shard: ShardId, leader: &str, session: v1::SessionView) -> Session {
 #[utoipa::path(
     get, path = "/sessions", tag = "sessions", operation_id = "listSessions",
     params(
-        ("volume" = Option<String>, Query, description = "Only those of this volume."),
-        ("shard" = Option<u32>, Query, description = "Only those of this shard."),
-        ("limit" = Option<u32>, Query, description = "Sessions in the page at most.",
+        ("volume" = Option<String>, Query, description = "Only sessions of this volume."),
+        ("shard" = Option<u32>, Query, description = "Only sessions of this shard."),
+        ("limit" = Option<u32>, Query, description = "Maximum sessions per page.",
             minimum = 1, maximum = 1000),
-        ("cursor" = Option<String>, Query, description = "`next` of the page before."),
+        ("cursor" = Option<String>, Query, description = "`next` of the previous page."),
     ),
     responses((status = 200, description = "A page of sessions.", body = Page<Session>))
 )]
@@ -90,7 +90,7 @@ pub(super) async fn list(
     let wanted = params.shard(api.shard_count())?;
     let after = params.cursor::<Cursor>()?.map(|cursor| {
         parse_id(&cursor.session).ok_or_else(|| {
-            ErrorResponse::malformed("cursor", "it is none that this list has given")
+            ErrorResponse::malformed("cursor", "is not a valid cursor for this list")
         })
     });
     let after = after.transpose()?;
@@ -162,9 +162,9 @@ async fn leaders(api: &Api, sessions: &[(ShardId, v1::SessionView)]) -> Vec<(Sha
     params(
         ("id" = String, Path, description = "The session's id: 32 hexadecimal digits."),
         ("shard" = Option<u32>, Query, description =
-            "The shard of its volume: spares asking all shards."),
+            "The session's shard. If omitted, all shards are searched."),
     ),
-    responses((status = 204, description = "It is ended."))
+    responses((status = 204, description = "The session was ended."))
 )]
 pub(super) async fn end(
     State(api): State<Arc<Api>>,

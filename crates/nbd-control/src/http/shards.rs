@@ -93,7 +93,7 @@ fn node_name(fields: &mut Fields) -> Option<NodeName> {
 #[utoipa::path(
     post, path = "/shards/{shard}/transfer", tag = "shards", operation_id = "transferLeadership",
     params(("shard" = u32, Path, description = "The shard's number.")),
-    request_body(content = Option<TransferLeadership>, description = "Who is to lead."),
+    request_body(content = Option<TransferLeadership>, description = "The transfer target."),
     responses((status = 200, description = "The shard, led by another node.", body = Shard))
 )]
 pub(super) async fn transfer(
@@ -215,8 +215,8 @@ async fn accepted(
     post, path = "/shards/{shard}/members", tag = "shards", operation_id = "addMember",
     params(("shard" = u32, Path, description = "The shard's number.")),
     request_body(content = AddMember, description = "The node."),
-    responses((status = 202, description = "It has begun.", body = Operation,
-        headers(("Location" = String, description = "Where the operation is."))))
+    responses((status = 202, description = "The operation has started.", body = Operation,
+        headers(("Location" = String, description = "The operation's URL."))))
 )]
 pub(super) async fn add_member(
     State(api): State<Arc<Api>>,
@@ -229,7 +229,7 @@ pub(super) async fn add_member(
     let new = new_member(&api.cluster, &mut fields);
     fields.finish()?;
     let Some((node, grpc)) = new else {
-        return Err(ErrorResponse::invalid("/node", "it is missing"));
+        return Err(ErrorResponse::invalid("/node", "is required"));
     };
     let deadline = api.deadline();
     check_not_cordoned(&api, shard, &node, deadline).await?;
@@ -264,7 +264,7 @@ async fn known_member(
         ("shard" = u32, Path, description = "The shard's number."),
         ("replica" = u64, Path, description = "The replica's id."),
     ),
-    responses((status = 204, description = "It is removed."))
+    responses((status = 204, description = "The replica was removed."))
 )]
 pub(super) async fn remove_member(
     State(api): State<Arc<Api>>,
@@ -302,11 +302,11 @@ pub(super) async fn remove(
     operation_id = "replaceMember",
     params(
         ("shard" = u32, Path, description = "The shard's number."),
-        ("replica" = u64, Path, description = "The id of the replica that is to go."),
+        ("replica" = u64, Path, description = "The id of the replica to replace."),
     ),
     request_body(content = ReplaceMember, description = "The node that takes over."),
-    responses((status = 202, description = "It has begun.", body = Operation,
-        headers(("Location" = String, description = "Where the operation is."))))
+    responses((status = 202, description = "The operation has started.", body = Operation,
+        headers(("Location" = String, description = "The operation's URL."))))
 )]
 pub(super) async fn replace_member(
     State(api): State<Arc<Api>>,
@@ -319,7 +319,7 @@ pub(super) async fn replace_member(
     let new = new_member(&api.cluster, &mut fields);
     fields.finish()?;
     let Some((node, grpc)) = new else {
-        return Err(ErrorResponse::invalid("/node", "it is missing"));
+        return Err(ErrorResponse::invalid("/node", "is required"));
     };
     let deadline = api.deadline();
     let old = known_member(&api, shard, &replica, deadline).await?;
@@ -360,7 +360,7 @@ async fn activity_of(
 #[utoipa::path(
     get, path = "/shards/{shard}/activity", tag = "shards", operation_id = "getActivity",
     params(("shard" = u32, Path, description = "The shard's number.")),
-    responses((status = 200, description = "What it does.", body = Activity))
+    responses((status = 200, description = "The shard's activity.", body = Activity))
 )]
 pub(super) async fn activity(
     State(api): State<Arc<Api>>,
@@ -375,7 +375,7 @@ pub(super) async fn activity(
 /// List the I/O activity of all shards
 #[utoipa::path(
     get, path = "/activity", tag = "shards", operation_id = "listActivity",
-    responses((status = 200, description = "What they do.", body = Page<Activity>))
+    responses((status = 200, description = "The activity of each shard.", body = Page<Activity>))
 )]
 pub(super) async fn all_activity(
     State(api): State<Arc<Api>>,

@@ -64,7 +64,7 @@ pub(super) async fn cluster(
 /// `/health`.
 #[utoipa::path(
     get, path = "/cluster/health", tag = "cluster", operation_id = "getClusterHealth",
-    responses((status = 200, description = "Whether it is well.", body = ClusterHealth))
+    responses((status = 200, description = "The cluster's health.", body = ClusterHealth))
 )]
 pub(super) async fn cluster_health(
     State(api): State<Arc<Api>>,

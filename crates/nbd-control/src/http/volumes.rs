@@ -62,7 +62,7 @@ fn listed_view((shard, volume, used): Listed) -> ListedVolume {
 
 /// The error for a reply that lacks a required field.
 pub(super) fn incomplete(shard: ShardId) -> ErrorResponse {
-    let reason = "it gives an answer that is not complete".to_owned();
+    let reason = "the reply is incomplete".to_owned();
     CallError::Unavailable { shard, reason }.into()
 }
 
@@ -157,14 +157,14 @@ fn labels_of(params: &Params) -> Result<Option<HashMap<String, String>>, ErrorRe
     params(
         ("prefix" = Option<String>, Query, description = "Only names that begin with this."),
         ("label" = Option<Vec<String>>, Query, description =
-            "Only volumes with this label, as `name=value`. Several times: with all of them."),
+            "Only volumes with this label, as `name=value`. Repeat to require several labels."),
         ("sort" = Option<String>, Query, description =
-            "`name` (the default), `size`, `created` or `modified`; with a leading `-` the other \
-             way round."),
-        ("limit" = Option<u32>, Query, description = "Volumes in the page at most.",
+            "`name` (the default), `size`, `created` or `modified`. Prefix `-` for descending \
+             order."),
+        ("limit" = Option<u32>, Query, description = "Maximum volumes per page.",
             minimum = 1, maximum = 1000),
         ("cursor" = Option<String>, Query, description =
-            "`next` of the page before, for the same `sort`."),
+            "`next` of the previous page, for the same `sort`."),
     ),
     responses((status = 200, description = "A page of volumes.", body = Page<ListedVolume>))
 )]
@@ -174,11 +174,11 @@ pub(super) async fn list(
 ) -> Result<Json<Page<ListedVolume>>, ErrorResponse> {
     params.only(&["prefix", "sort", "limit", "cursor"], &["label"])?;
     let text = params.one("sort").unwrap_or("name");
-    let allowed = "it is name, size, created or modified, with - before it for the other way round";
+    let allowed = "must be name, size, created or modified; prefix - for descending order";
     let sort = Sort::parse(text).ok_or_else(|| ErrorResponse::malformed("sort", allowed))?;
     let after = params.cursor::<Cursor>()?;
     if after.as_ref().is_some_and(|cursor| cursor.sort != text) {
-        return Err(ErrorResponse::malformed("cursor", "it is of a list that is sorted otherwise"));
+        return Err(ErrorResponse::malformed("cursor", "belongs to a different sort order"));
     }
     let limit = params.limit()?;
     let prefix = params.one("prefix").unwrap_or_default();
@@ -231,7 +231,7 @@ fn idempotency_key(headers: &HeaderMap) -> Result<String, ErrorResponse> {
     if (1..=KEY_MAX).contains(&key.len()) && key.bytes().all(|byte| byte.is_ascii_graphic()) {
         return Ok(key.to_owned());
     }
-    Err(ErrorResponse::invalid(IDEMPOTENCY_KEY, "it is 1 to 255 visible ASCII characters"))
+    Err(ErrorResponse::invalid(IDEMPOTENCY_KEY, "must be 1 to 255 visible ASCII characters"))
 }
 
 /// Create a volume
@@ -241,14 +241,14 @@ fn idempotency_key(headers: &HeaderMap) -> Result<String, ErrorResponse> {
 #[utoipa::path(
     post, path = "/volumes", tag = "volumes", operation_id = "createVolume",
     params(("Idempotency-Key" = Option<String>, Header, description =
-        "Tells a creation that is sent again from another one: 1 to 255 visible characters.",
+        "A unique key that makes the request safe to retry: 1 to 255 visible characters.",
         max_length = 255, pattern = "^[!-~]+$")),
-    request_body(content = CreateVolume, description = "What the volume is to be."),
+    request_body(content = CreateVolume, description = "The new volume."),
     responses(
-        (status = 201, description = "It was created.", body = Volume,
-            headers(("Location" = String, description = "Where the volume is."))),
-        (status = 200, description = "It was created by an earlier request with the same key.",
-            body = Volume, headers(("Location" = String, description = "Where the volume is."))),
+        (status = 201, description = "The volume was created.", body = Volume,
+            headers(("Location" = String, description = "The volume's URL."))),
+        (status = 200, description = "An earlier request with the same key created the volume.",
+            body = Volume, headers(("Location" = String, description = "The volume's URL."))),
     )
 )]
 pub(super) async fn create(
@@ -349,7 +349,7 @@ pub(super) async fn get(
     params(("name" = String, Path, description = "The volume's name, percent-encoded.")),
     request_body(content(
         (UpdateVolume = "application/merge-patch+json"), (UpdateVolume = "application/json"))),
-    responses((status = 200, description = "The volume as it is now.", body = Volume))
+    responses((status = 200, description = "The updated volume.", body = Volume))
 )]
 pub(super) async fn update(
     State(api): State<Arc<Api>>,
@@ -396,7 +396,7 @@ fn parse_resize(mut fields: Fields) -> Result<ResizeVolume, ErrorResponse> {
     post, path = "/volumes/{name}/resize", tag = "volumes", operation_id = "resizeVolume",
     params(("name" = String, Path, description = "The volume's name, percent-encoded.")),
     request_body(content = ResizeVolume, description = "The new size."),
-    responses((status = 200, description = "The volume as it is now.", body = Volume))
+    responses((status = 200, description = "The updated volume.", body = Volume))
 )]
 pub(super) async fn resize(
     State(api): State<Arc<Api>>,
@@ -457,7 +457,7 @@ fn search(jaeger_ui: &str, volume: u64) -> String {
     post, path = "/volumes/{name}/trace", tag = "volumes", operation_id = "traceVolume",
     params(("name" = String, Path, description = "The volume's name, percent-encoded.")),
     request_body(content = TraceVolume, description = "How many requests."),
-    responses((status = 200, description = "Who was asked.", body = Traced))
+    responses((status = 200, description = "Tracing was requested.", body = Traced))
 )]
 pub(super) async fn trace(
     State(api): State<Arc<Api>>,
@@ -482,9 +482,9 @@ pub(super) async fn trace(
     delete, path = "/volumes/{name}", tag = "volumes", operation_id = "deleteVolume",
     params(
         ("name" = String, Path, description = "The volume's name, percent-encoded."),
-        ("force" = Option<bool>, Query, description = "Delete it although it is attached."),
+        ("force" = Option<bool>, Query, description = "Delete even if clients are attached."),
     ),
-    responses((status = 204, description = "It is deleted."))
+    responses((status = 204, description = "The volume was deleted."))
 )]
 pub(super) async fn delete(
     State(api): State<Arc<Api>>,

@@ -105,7 +105,7 @@ fn a_drain_ends_when_the_node_leads_nothing() {
     cluster.shards.insert(ShardId(1), Err(silent));
     cluster.configured.insert(ShardId(1), vec!["n1".to_owned()]);
     let drain = cluster.operation(&"drain-n1".parse().unwrap()).unwrap().unwrap();
-    assert_eq!(drain.state, OperationState::Running, "what is not known is not done");
+    assert_eq!(drain.state, OperationState::Running, "an unreachable shard is not drained");
     assert_eq!(drain.progress.map(|progress| (progress.done, progress.total)), Some((1, 2)));
     assert_eq!(drain.message, "shard 1 does not answer");
 }

@@ -24,10 +24,10 @@ fn member_problem(member: &Member) -> Option<String> {
     let Member { replica, node, alive, lag, writable, resync, .. } = member;
     let who = format!("replica {replica} on {node}");
     if !alive {
-        return Some(format!("{who} is not heard of"));
+        return Some(format!("{who} is not responding"));
     }
     if resync.is_some() {
-        return Some(format!("{who} fetches data from the others"));
+        return Some(format!("{who} is resyncing"));
     }
     if *lag > LAG_MAX {
         return Some(format!("{who} is {lag} entries behind"));
@@ -74,7 +74,7 @@ mod tests {
         let few = degraded_reason(&[voter()]).unwrap();
         assert_eq!(few, "1 replicas vote, and 2 are configured");
         let gone = degraded_reason(&[voter(), Member { alive: false, ..voter() }]).unwrap();
-        assert_eq!(gone, "replica 2 on n2 is not heard of");
+        assert_eq!(gone, "replica 2 on n2 is not responding");
         let full = degraded_reason(&[voter(), Member { writable: Some(4096), ..voter() }]).unwrap();
         assert_eq!(full, "replica 2 on n2 has 4KiB left to write to");
         let full = degraded_reason(&[voter(), Member { writable: Some(0), ..voter() }]).unwrap();

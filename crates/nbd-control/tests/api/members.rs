@@ -76,7 +76,7 @@ fn replacing_a_dead_replica_reports_progress() {
         events.iter().filter_map(|event| event["progress"]["done"].as_u64()).collect();
     assert!(
         done.len() > 2 && done.is_sorted(),
-        "progress is told, and never goes back: {events:?}"
+        "progress is reported and never decreases: {events:?}"
     );
     let (last, earlier) = events.split_last().unwrap();
     assert_eq!(last["state"], "done", "{events:?}");

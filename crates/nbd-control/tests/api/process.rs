@@ -46,7 +46,7 @@ fn changes_leave_an_audit_line_and_stopping_is_clean() {
 fn an_open_api_is_logged_and_usage_errors_exit_with_64() {
     let cluster = Cluster::start();
     let control = cluster.control();
-    assert!(control.stderr().contains("everybody on this machine may do everything"));
+    assert!(control.stderr().contains("all local users have full access"));
     let run = |flags: &[&str]| {
         let file = format!("--cluster={}", cluster.cluster_file().display());
         let output = Command::new(binary("nbd-control")).arg(file).args(flags).output().unwrap();

@@ -35,7 +35,7 @@ fn tokens_control_access() {
         assert_eq!(fixture.get(open).status, 200, "{open}");
     }
     assert_eq!(fixture.get("/").status, 307, "it leads to /docs");
-    assert_eq!(fixture.get("/nowhere").status, 401, "what is not known to be open is guarded");
+    assert_eq!(fixture.get("/nowhere").status, 401, "unknown paths need a token");
     let named = "GET /api/v1/volumes HTTP/1.0\r\nHost: any.example\r\n\
                  Authorization: Bearer look\r\n\r\n";
     assert_eq!(status(&fixture, named), "200", "with tokens, names do not matter");

@@ -142,7 +142,7 @@ fn the_document_has_no_nulls() {
     let fixture = Fixture::new(1, &[]);
     let mut found = Vec::new();
     nulls("", &fixture.get("/openapi.json").json(), &mut found);
-    assert!(found.is_empty(), "null is nothing that OpenAPI allows there: {found:?}");
+    assert!(found.is_empty(), "OpenAPI does not allow null at: {found:?}");
 }
 
 #[test]

@@ -110,7 +110,7 @@ fn stopping_ends_streams() {
     // Only the stream's polling calls prove that it is open.
     let calls = |fixture: &Fixture| fixture.world.lock().calls.values().sum::<usize>();
     let before = calls(&fixture);
-    wait_for("the stream to look", || calls(&fixture) > before + 1);
+    wait_for("the stream to poll", || calls(&fixture) > before + 1);
     let started = std::time::Instant::now();
     fixture.stop();
     assert!(started.elapsed() < std::time::Duration::from_secs(5), "{:?}", started.elapsed());

@@ -92,14 +92,14 @@ pub enum ChannelError {
     #[error("the stream ended within a message")]
     Truncated,
     /// The message does not start with the magic bytes.
-    #[error("what came is not a message of a load balancer")]
+    #[error("the peer does not speak the takeover protocol")]
     BadMagic,
-    #[error("it speaks version {0} of the takeover protocol, this one speaks {VERSION}")]
+    #[error("the peer speaks version {0} of the takeover protocol, this process speaks {VERSION}")]
     Version(u16),
     /// The kind, length or number of descriptors is invalid.
-    #[error("what came is malformed")]
+    #[error("malformed takeover message")]
     Malformed,
-    #[error("it runs as user {theirs}, this one as {ours}")]
+    #[error("the peer runs as user {theirs}, this process as {ours}")]
     OtherUser { theirs: u32, ours: u32 },
 }
 
@@ -254,7 +254,7 @@ fn receive_some(
         }
     }
     if received.flags.contains(ReturnFlags::CTRUNC) {
-        return Err(io::Error::other("more descriptors came than are expected"));
+        return Err(io::Error::other("received too many file descriptors"));
     }
     inbox.extend_from_slice(&bytes[..received.bytes]);
     Ok(received.bytes)

@@ -55,7 +55,9 @@ impl Successor {
             let offer = tokio::select! {
                 offer = offers.recv() => offer,
                 message = self.channel.receive() => match message {
-                    Ok(Some(Message { kind: Kind::Ending, .. })) => break HandOffEnd::SuccessorStopping,
+                    Ok(Some(Message { kind: Kind::Ending, .. })) => {
+                        break HandOffEnd::SuccessorStopping;
+                    }
                     _ => break HandOffEnd::Lost,
                 },
                 () = shutdown.started() => None,
@@ -81,15 +83,12 @@ impl Successor {
             offer.kept();
         }
         match end {
-            HandOffEnd::Stopped => info!(handed, "handed over what could be"),
+            HandOffEnd::Stopped => info!(handed, "hand-off finished"),
             HandOffEnd::Lost => {
-                warn!(handed, "the other load balancer is lost: the clients that are left stay");
+                warn!(handed, "successor lost: keeping remaining clients");
             }
             HandOffEnd::SuccessorStopping => {
-                warn!(
-                    handed,
-                    "the other load balancer was told to stop: the clients that are left stay"
-                );
+                warn!(handed, "successor is stopping: keeping remaining clients");
             }
         }
         end
@@ -178,8 +177,8 @@ pub(crate) async fn adopt(
         }
     };
     match end {
-        Ok(()) => info!(adopted, "took over all the clients there were to take"),
-        Err(error) => warn!(adopted, %error, "the load balancer before this one was lost"),
+        Ok(()) => info!(adopted, "client takeover finished"),
+        Err(error) => warn!(adopted, %error, "predecessor lost"),
     }
 }
 
@@ -203,7 +202,7 @@ async fn adopt_client(
             Ok(true)
         }
         Err(reason) => {
-            warn!(%reason, "a client stays with the load balancer before this one");
+            warn!(%reason, "cannot adopt client: the predecessor keeps it");
             channel.send(Kind::Kept, &[], &[]).await?;
             Ok(false)
         }

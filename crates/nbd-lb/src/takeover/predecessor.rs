@@ -41,17 +41,17 @@ pub(crate) struct Predecessor {
 enum HandshakeError {
     #[error(transparent)]
     Channel(#[from] ChannelError),
-    #[error("it is of another cluster")]
+    #[error("the peer belongs to another cluster")]
     OtherCluster,
-    #[error("it said something out of turn")]
+    #[error("the peer sent an unexpected message")]
     UnexpectedMessage,
-    #[error("it left before it was ready")]
+    #[error("the peer disconnected before it was ready")]
     Disconnected,
-    #[error("it was not heard from in time")]
+    #[error("the peer timed out")]
     Timeout,
-    #[error("it has clients to hand over, and this process is told to stop")]
+    #[error("cannot accept the peer's clients while stopping")]
     Stopping,
-    #[error("cannot listen for NBD on its behalf: {0}")]
+    #[error("cannot provide an NBD listener to the peer: {0}")]
     Listen(#[source] io::Error),
 }
 
@@ -102,7 +102,7 @@ impl Predecessor {
             match answered {
                 Ok(Some(successor)) => return successor,
                 Ok(None) => {}
-                Err(reason) => warn!(%reason, "a load balancer has not taken over"),
+                Err(reason) => warn!(%reason, "takeover failed"),
             }
         }
     }
@@ -125,7 +125,7 @@ impl Predecessor {
             refuse(&channel, "it is told to stop").await?;
             return Err(HandshakeError::Stopping);
         }
-        info!("another load balancer has clients that are left: taking them over");
+        info!("adopting remaining clients of another load balancer");
         send(&channel, Kind::Take, &CAPABILITIES, &[]).await?;
         let (stop, state) = (self.shutdown.started(), self.state.clone());
         self.shutdown.spawn(adopt(channel, self.adopter.clone(), stop, state));

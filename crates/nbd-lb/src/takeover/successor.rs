@@ -109,7 +109,8 @@ impl RunningBalancer {
             early = channel.receive() => early,
             became_ready = timeout(READY_TIMEOUT, ready) => {
                 if became_ready.is_err() {
-                    warn!(within = ?READY_TIMEOUT, "not every leader is reached: taking over anyway");
+                    let within = READY_TIMEOUT;
+                    warn!(?within, "not every leader is reached: taking over anyway");
                 }
                 let asked = async {
                     channel.send(Kind::Take, &CAPABILITIES, &[]).await?;
@@ -117,7 +118,10 @@ impl RunningBalancer {
                 };
                 match timeout(REPLY_TIMEOUT, asked).await {
                     Ok(answer) => answer,
-                    Err(_) => Ok(Some(close_and_receive(&mut channel).await.ok_or(TakeoverError::Timeout)?)),
+                    Err(_) => {
+                        let late = close_and_receive(&mut channel).await;
+                        Ok(Some(late.ok_or(TakeoverError::Timeout)?))
+                    }
                 }
             }
         };

@@ -206,5 +206,5 @@ pub(super) fn to_toml(cluster: &ClusterConfig) -> String {
             default_size: cluster.volumes.default_size,
         },
     };
-    toml::to_string(&raw).expect("strings, lists and a truth value are always TOML")
+    toml::to_string(&raw).expect("strings, lists and booleans always serialize")
 }

@@ -60,7 +60,7 @@ fn tls(files: &TlsFiles) -> ClientTlsConfig {
 fn read(file: &Path) -> Option<Vec<u8>> {
     let content = std::fs::read(file);
     if let Err(error) = &content {
-        warn!(file = %file.display(), %error, "cannot read a file for traces: going on without it");
+        warn!(file = %file.display(), %error, "ignoring unreadable TLS file for traces");
     }
     content.ok()
 }
@@ -90,7 +90,7 @@ impl ExportTask {
                 Ok(Ok(())) => {
                     self.exported.increment(count);
                     if std::mem::take(&mut is_failing) {
-                        info!(endpoint = self.endpoint, "traces are sent again");
+                        info!(endpoint = self.endpoint, "trace export recovered");
                     }
                     continue;
                 }
@@ -100,7 +100,7 @@ impl ExportTask {
             self.dropped.increment(count);
             if !std::mem::replace(&mut is_failing, true) {
                 let endpoint = &self.endpoint;
-                warn!(endpoint, error, "traces cannot be sent: dropping them until they can");
+                warn!(endpoint, error, "trace export failed: dropping spans");
             }
             if self.stop.is_cancelled() {
                 return;
@@ -123,9 +123,9 @@ impl ExportTask {
         }
         let until = Instant::now() + BATCH_DELAY_MAX;
         while batch.len() < BATCH_SPANS_MAX {
-            let remaining = BATCH_SPANS_MAX - batch.len();
+            let limit = BATCH_SPANS_MAX - batch.len();
             tokio::select! {
-                more = timeout_at(until, self.spans.recv_many(&mut batch, remaining)) => match more {
+                more = timeout_at(until, self.spans.recv_many(&mut batch, limit)) => match more {
                     Ok(1..) => {}
                     Ok(0) | Err(_) => break,
                 },

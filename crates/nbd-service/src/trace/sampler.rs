@@ -19,7 +19,7 @@ pub struct Sampler {
     clippy::cast_possible_truncation,
     clippy::cast_sign_loss,
     clippy::cast_precision_loss,
-    reason = "a ratio from 0 to 1, and chance needs no last digit"
+    reason = "the ratio is from 0 to 1, and rounding does not affect sampling"
 )]
 pub(super) fn threshold(ratio: f64) -> u64 {
     (ratio * u64::MAX as f64) as u64

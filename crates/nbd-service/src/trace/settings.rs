@@ -75,7 +75,7 @@ pub(super) struct TlsFiles {
 
 /// A trace variable with an invalid value.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{name} is {value:?}: allowed is {allowed}")]
+#[error("{name} is {value:?}: expected {allowed}")]
 pub struct InvalidTrace {
     pub name: &'static str,
     /// The value, with credentials removed.
@@ -139,7 +139,7 @@ impl Settings {
         if !self.ignored.is_empty() {
             tracing::warn!(
                 variables = self.ignored.join(", "),
-                "variables without effect on traces"
+                "ignoring unsupported trace variables"
             );
         }
     }

@@ -42,9 +42,9 @@ impl Fields {
         if !self.left.is_empty() {
             let names: Vec<String> = self.left.keys().map(|name| pointer(&[name])).collect();
             for name in &names {
-                self.reject(name, "there is no such field");
+                self.reject(name, "unknown field");
             }
-            let detail = format!("fields that there are not: {}", names.join(", "));
+            let detail = format!("unknown fields: {}", names.join(", "));
             return Err(ErrorResponse::of_fields(ProblemType::Malformed, detail, self.errors));
         }
         if self.errors.is_empty() {
@@ -59,7 +59,7 @@ impl Fields {
     pub(crate) fn required<T: Default>(&mut self, name: &str, value: Option<T>) -> T {
         let field = pointer(&[name]);
         if value.is_none() && self.errors.iter().all(|error| error.field != field) {
-            self.reject(&field, "it is missing");
+            self.reject(&field, "is required");
         }
         value.unwrap_or_default()
     }
@@ -76,12 +76,9 @@ impl Fields {
             Value::String(text) if bytes.contains(&text.len()) => return Some(text),
             Value::String(text) => {
                 let (from, to) = (bytes.start(), bytes.end());
-                self.reject(
-                    &field,
-                    format!("it has {} bytes: allowed is {from} to {to}", text.len()),
-                );
+                self.reject(&field, format!("has {} bytes: expected {from} to {to}", text.len()));
             }
-            _ => self.reject(&field, "it is text"),
+            _ => self.reject(&field, "must be a string"),
         }
         None
     }
@@ -97,7 +94,7 @@ impl Fields {
     pub(crate) fn volume_name(&mut self) -> String {
         let name = self.text("name", 1..=VOLUME_NAME_BYTES_MAX);
         if name.as_ref().is_some_and(|name| name.contains('\0')) {
-            self.reject("/name", "it has a NUL character: it could not be attached to");
+            self.reject("/name", "must not contain NUL, which NBD export names do not allow");
         }
         self.required("name", name)
     }
@@ -108,7 +105,7 @@ impl Fields {
             Value::Null => return None,
             Value::Number(number) => number,
             _ => {
-                self.reject("/size", "it is a number of bytes");
+                self.reject("/size", "must be a number of bytes");
                 return None;
             }
         };
@@ -120,7 +117,7 @@ impl Fields {
                 None => format!("{number} bytes"),
             };
             let allowed = "a multiple of 512 bytes from 4KiB to 64TiB";
-            self.reject("/size", format!("it is {given}: allowed is {allowed}"));
+            self.reject("/size", format!("got {given}: expected {allowed}"));
         }
         size
     }
@@ -137,7 +134,7 @@ impl Fields {
         let count = count.filter(|count| allowed.contains(count));
         if count.is_none() {
             let (from, to) = (allowed.start(), allowed.end());
-            let detail = format!("it is {value}: allowed is a number from {from} to {to}");
+            let detail = format!("got {value}: expected a number from {from} to {to}");
             self.reject(&pointer(&[name]), detail);
         }
         count
@@ -149,7 +146,7 @@ impl Fields {
             None => false,
             Some(Value::Bool(flag)) => flag,
             Some(_) => {
-                self.reject(&pointer(&[name]), "it is true or false");
+                self.reject(&pointer(&[name]), "must be true or false");
                 false
             }
         }
@@ -161,7 +158,7 @@ impl Fields {
         for (name, value) in self.label_changes() {
             match value {
                 Some(value) => _ = labels.insert(name, value),
-                None => self.reject(&pointer(&["labels", &name]), "it is text"),
+                None => self.reject(&pointer(&["labels", &name]), "must be a string"),
             }
         }
         labels
@@ -174,12 +171,12 @@ impl Fields {
             None => return changes,
             Some(Value::Object(labels)) => labels,
             Some(_) => {
-                self.reject("/labels", "it is an object");
+                self.reject("/labels", "must be an object");
                 return changes;
             }
         };
         if labels.len() > LABELS_MAX {
-            let detail = format!("there are {}: allowed are {LABELS_MAX}", labels.len());
+            let detail = format!("has {} labels: expected at most {LABELS_MAX}", labels.len());
             self.reject("/labels", detail);
             return changes;
         }
@@ -200,10 +197,10 @@ impl Fields {
                 Value::String(value) => {
                     let bytes = value.len();
                     let detail =
-                        format!("it has {bytes} bytes: allowed are {LABEL_VALUE_BYTES_MAX}");
+                        format!("has {bytes} bytes: expected at most {LABEL_VALUE_BYTES_MAX}");
                     self.reject(&field, detail);
                 }
-                _ => self.reject(&field, "it is text"),
+                _ => self.reject(&field, "must be a string"),
             }
         }
         changes

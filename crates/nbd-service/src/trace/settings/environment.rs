@@ -134,7 +134,7 @@ impl<'a> Environment<'a> {
 
     /// The sampling ratio.
     pub(super) fn ratio(&mut self) -> f64 {
-        let allowed = "always_on, always_off, traceidratio, or one of them behind parentbased_";
+        let allowed = "always_on, always_off or traceidratio, with optional prefix parentbased_";
         let fixed = self.first(&["OTEL_TRACES_SAMPLER"], allowed, |value| {
             let value = value.to_ascii_lowercase();
             match value.strip_prefix("parentbased_").unwrap_or(&value) {

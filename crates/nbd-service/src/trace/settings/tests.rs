@@ -91,7 +91,7 @@ fn invalid_variables_are_reported_and_use_defaults() {
     ] {
         let settings = read(&[(name, value), COLLECTOR, ("JAEGER_AGENT_HOST", "jaeger")]);
         let text = settings.check().unwrap_err().to_string();
-        assert!(text.starts_with(&format!("{name} is {value:?}: allowed is ")), "{text}");
+        assert!(text.starts_with(&format!("{name} is {value:?}: expected ")), "{text}");
         assert!(settings.endpoint().is_some(), "{name}={value} leaves the others in force");
         assert_eq!((settings.ratio(), settings.timeout), (RATIO_DEFAULT, TIMEOUT_DEFAULT));
         assert!(settings.attributes.is_empty());
