@@ -45,6 +45,6 @@ pub use ids::{
 pub use members::{Formation, ReplicaAddresses, ReplicaInfo, ReplicaRegistration};
 pub use membership::{Membership, MembershipChange};
 pub use outcome::{Labels, Outcome, Rejection, SessionInfo, VolumeInfo};
-pub use placement::{DEFAULT_VOLUME_NAME, shard_of};
+pub use placement::{DEFAULT_VOLUME_NAME, shard_of, volume_name};
 pub use range::ByteRange;
 pub use shard_map::{ShardMap, ShardMapError};

@@ -9,12 +9,18 @@ use crate::ids::ShardId;
 /// The volume that the empty export name stands for.
 pub const DEFAULT_VOLUME_NAME: &str = "default";
 
+/// The volume that an export name refers to: [`DEFAULT_VOLUME_NAME`] if the name is empty.
+#[must_use]
+pub const fn volume_name(export_name: &str) -> &str {
+    if export_name.is_empty() { DEFAULT_VOLUME_NAME } else { export_name }
+}
+
 /// The shard that holds the volume of this name: XXH3-64 (seed 0) of the name, modulo the shard
 /// count. The empty name means [`DEFAULT_VOLUME_NAME`]. Changing this function would make existing
 /// volumes unreachable.
 #[must_use]
 pub fn shard_of(export_name: &[u8], shard_count: NonZeroU32) -> ShardId {
-    let name = if export_name.is_empty() { DEFAULT_VOLUME_NAME.as_bytes() } else { export_name };
+    let name = str::from_utf8(export_name).map_or(export_name, |name| volume_name(name).as_bytes());
     let Ok(shard) = u32::try_from(xxh3_64(name) % u64::from(shard_count.get())) else {
         unreachable!("a remainder is less than its divisor");
     };

@@ -9,7 +9,6 @@ use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
 use nbd_api::{CreateVolume, Volume};
-use nbd_model::DEFAULT_VOLUME_NAME;
 use nbd_proto::ExportName;
 use nbd_service::HostPort;
 
@@ -54,7 +53,7 @@ pub(crate) enum ConfirmError {
 
 /// The name of the volume that an export name stands for.
 pub(crate) fn volume_name(export: &ExportName) -> &str {
-    if export.is_empty() { DEFAULT_VOLUME_NAME } else { export.as_str() }
+    nbd_model::volume_name(export.as_str())
 }
 
 impl VolumeRef {

@@ -1,6 +1,6 @@
 //! Lists, finds and creates the volumes that clients name in the handshake.
 
-use nbd_model::{DEFAULT_VOLUME_NAME, shard_of};
+use nbd_model::{shard_of, volume_name};
 use nbd_proto::{ExportInfo, ExportName, ExportRefusal};
 use nbd_store::{Labels, NewVolume, Outcome, VolumeInfo, command};
 use tokio::task::JoinSet;
@@ -45,7 +45,7 @@ pub(super) async fn describe(
     front: &Front,
     name: &ExportName,
 ) -> Result<ExportInfo, ExportRefusal> {
-    let name = volume_name(name);
+    let name = volume_name(name.as_str());
     let shard = shard_client(front, name).ok_or(ExportRefusal::Unknown)?;
     let found = shard.describe(name).await.map_err(|GroupStopped| ExportRefusal::Shutdown)?;
     if let Some(volume) = found {
@@ -64,7 +64,7 @@ pub(super) async fn find_or_create<'a>(
     front: &'a Front,
     name: &ExportName,
 ) -> Result<(&'a ShardClient, VolumeInfo), ExportRefusal> {
-    let name = volume_name(name);
+    let name = volume_name(name.as_str());
     let shard = shard_client(front, name).ok_or(ExportRefusal::Unknown)?;
     match shard.describe(name).await.map_err(|GroupStopped| ExportRefusal::Shutdown)? {
         Some(volume) => Ok((shard, volume)),
@@ -78,11 +78,6 @@ pub(super) fn export_info(volume: &VolumeInfo) -> Result<ExportInfo, ExportRefus
         ExportName::from_bytes(volume.name.as_bytes()).map_err(|_| ExportRefusal::Unknown)?;
     let description = volume.description.to_string();
     Ok(ExportInfo { name, description, size: volume.size, read_only: false })
-}
-
-/// The volume name an export name stands for: the empty name is the default volume.
-fn volume_name(name: &ExportName) -> &str {
-    if name.as_str().is_empty() { DEFAULT_VOLUME_NAME } else { name.as_str() }
 }
 
 fn shard_client<'a>(front: &'a Front, name: &str) -> Option<&'a ShardClient> {

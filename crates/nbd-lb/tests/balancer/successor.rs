@@ -88,8 +88,8 @@ fn an_offered_session_continues_if_the_successor_dies() {
     let socket = successor.session();
     drop((socket, successor));
     write_and_read(&mut client, 2);
-    balancer.wait_log("the other load balancer is lost");
-    balancer.wait_log("this one does again");
+    balancer.wait_log("successor lost");
+    balancer.wait_log("no successor found: serving again");
     write_and_read(&mut client, 3);
     assert_eq!(endpoint.get("/readyz").unwrap().status, 200);
     let mut new_client = endpoint.connect("w");
@@ -112,9 +112,9 @@ fn clients_of_a_successor_that_died_go_to_the_next() {
         let mut clients = [endpoint.connect("v"), endpoint.connect("w")];
         for round in 1..=2 {
             drop(FakeSuccessor::take(&endpoint));
-            balancer.wait_log("the other load balancer is lost");
+            balancer.wait_log("successor lost");
             wait_until("the first to serve again", || {
-                balancer.log().matches("this one does again").count() == round
+                balancer.log().matches("no successor found: serving again").count() == round
             });
         }
         thread::sleep(Duration::from_secs(6));
@@ -141,7 +141,7 @@ fn remaining_clients_move_to_a_freshly_started_process() {
         write_and_read(&mut client, 1);
         drop(successor);
         balancer.wait_success();
-        after.wait_log("taking them over");
+        after.wait_log("adopting remaining clients");
         write_and_read(&mut client, 2);
     }
 }
@@ -203,7 +203,7 @@ fn a_delayed_hand_off_reaches_the_newest_process() {
     first.wait_log("another load balancer has taken over");
     let mut third = endpoint.spawn(&cluster, &[LONG_DRAIN]);
     second.wait_success();
-    third.wait_log("taking them over");
+    third.wait_log("adopting remaining clients");
     finish_partial_write(&mut client, &rest);
     first.wait_success();
     write_and_read(&mut client, 1);
@@ -221,7 +221,7 @@ fn the_old_process_does_not_resume_when_its_successor_is_stopped() {
     second.wait_log("started");
     second.signal(Signal::TERM);
     second.wait_success();
-    first.wait_log("was told to stop");
+    first.wait_log("successor is stopping");
     wait_draining(&endpoint);
     let _third = endpoint.spawn(&cluster, &[LONG_DRAIN]);
     finish_partial_write(&mut client, &rest);
@@ -279,7 +279,7 @@ fn buffered_requests_are_processed_after_a_failed_hand_off() {
     wait_until("more bursts", || bursts.rounds() > kept + 3);
     let socket = successor.session();
     drop((socket, successor));
-    balancer.wait_log("the other load balancer is lost");
+    balancer.wait_log("successor lost");
     // Wait past the next offer, which follows after a delay and finds no successor.
     thread::sleep(Duration::from_secs(5));
     let lost = bursts.rounds();
@@ -306,7 +306,7 @@ fn a_session_that_is_taken_too_late_stays_where_it_is() {
         write_and_read(&mut client, 2);
         client
     });
-    balancer.wait_log("the other load balancer is lost");
+    balancer.wait_log("successor lost");
     assert!(sent_at.elapsed() >= Duration::from_secs(4), "{:?}", sent_at.elapsed());
     successor.send(Kind::Taken, &[]).unwrap_err();
     let mut client = writer.join().unwrap();
@@ -368,7 +368,7 @@ fn incompatible_successors_are_refused() {
     let successor = FakeSuccessor::connect(&endpoint);
     successor.send(Kind::Take, &[]).unwrap();
     drop(successor);
-    balancer.wait_log("it said something out of turn");
+    balancer.wait_log("the peer sent an unexpected message");
     write_and_read(&mut client, 1);
 
     // A process that cannot take over logs the reason and exits. The running process is unaffected.

@@ -142,7 +142,7 @@ fn takeovers_are_invisible_to_clients() {
         fio.wait_attached(&endpoint);
         let after = replace(&endpoint, &cluster, &mut balancer);
         let log = balancer.log();
-        assert!(log.contains("handed over what could be"), "{log}");
+        assert!(log.contains("hand-off finished"), "{log}");
         balancer = after;
         load.wait_for_answers(100).unwrap_or_else(|failure| panic!("{failure}"));
         send_to_qemu(&format!("read -P {takeover} {takeover}M 1M\n")).unwrap();
@@ -205,7 +205,7 @@ fn a_successor_that_dies_midway_does_not_affect_the_running_process() {
             balancer.log().matches("prepares to take over").count() == round
         });
         successor.kill_9();
-        balancer.wait_log("it left before it was ready");
+        balancer.wait_log("the peer disconnected before it was ready");
         client.write(4096, &[2; 4096]).unwrap();
         endpoint.connect("v").write(8192, &[3; 4096]).unwrap();
         assert_eq!(endpoint.get("/readyz").unwrap().status, 200);

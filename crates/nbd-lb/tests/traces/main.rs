@@ -222,7 +222,7 @@ fn an_unreachable_collector_blocks_nothing() {
     assert!(cluster.front_mut().terminate().success());
     assert!(stopping.elapsed() < Duration::from_secs(10), "{:?}", stopping.elapsed());
     let log = cluster.front().stderr();
-    assert_eq!(log.matches("traces cannot be sent").count(), 1, "{log}");
+    assert_eq!(log.matches("trace export failed").count(), 1, "{log}");
 }
 
 #[test]

@@ -5,10 +5,9 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
-use std::time::SystemTime;
 
 use nbd_consensus::Timestamp;
-use nbd_front::{Answered, Attaching};
+use nbd_front::{Answered, Attaching, unix_time_ms};
 use nbd_relay::Caller;
 use nbd_store::{Epoch, SessionId, VolumeId};
 use tokio::sync::mpsc;
@@ -104,8 +103,7 @@ impl Attachment {
     /// Notifications for the front end go to `answers`.
     pub(crate) fn new(attaching: Attaching, answers: mpsc::Sender<Answered>) -> Self {
         let Attaching { session, epoch, volume, caller } = attaching;
-        let since = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH);
-        let attached_ms = since.map_or(0, |since| u64::try_from(since.as_millis()).unwrap_or(0));
+        let attached_ms = unix_time_ms();
         Self {
             session,
             epoch,

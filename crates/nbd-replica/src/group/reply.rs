@@ -3,10 +3,10 @@
 use std::time::Instant;
 
 use nbd_consensus::Timestamp;
-use nbd_front::{Answered, Share};
+use nbd_front::{Answered, Share, SpaceGuard};
 use nbd_service::trace::Span;
 use nbd_shard::Answer;
-use nbd_store::{Outcome, SpaceReservation};
+use nbd_store::Outcome;
 use tokio::sync::{mpsc, oneshot};
 
 use crate::group::attachment::InFlightRequest;
@@ -16,7 +16,7 @@ use crate::group::attachment::InFlightRequest;
 #[derive(Debug)]
 pub(crate) struct MutationReservation {
     pub(crate) _share: Share,
-    pub(crate) _space: SpaceReservation,
+    pub(crate) _space: SpaceGuard,
     pub(crate) in_flight: InFlightRequest,
     /// Payload size of the mutation.
     pub(crate) bytes: u64,

@@ -249,7 +249,7 @@ fn errors_name_the_invalid_field() {
     }
     let request = v1::ListVolumesRequest { target: target(), limit: 1001, ..Default::default() };
     let refused = caller.once(|mut client| async move { client.list_volumes(request).await });
-    assert!(refused.unwrap_err().message().contains("limit is 1001: allowed is 1 to 1000"));
+    assert!(refused.unwrap_err().message().contains("limit is 1001: must be 1 to 1000"));
     let short = caller.end(&[1; 15]).unwrap_err();
     assert!(short.message().contains("session has 15 bytes"), "{short:?}");
     let elsewhere = v1::ShardTarget { cluster: "other".to_owned(), shard: 0 };

@@ -111,7 +111,7 @@ fn invalid_flags_are_usage_errors() {
         ("--request-bytes-max", "1MiB"),
     ];
     for (flag, value) in out_of_range {
-        setup.run(&[&format!("{flag}={value}")]).assert_fails(64, &[flag, "allowed"]);
+        setup.run(&[&format!("{flag}={value}")]).assert_fails(64, &[flag, "must be"]);
     }
     let unparsable = [
         "--log-bytes-max=lots",

@@ -23,10 +23,10 @@ pub(crate) const SMALL_LOG: [&str; 3] =
 const LAST_LINE: &str = "Stop with Ctrl-C";
 
 /// The warning of a replica that was starved of CPU time.
-const STOOD_STILL: &str = "stood still: the processors are overrun";
+const STOOD_STILL: &str = "group task stalled: the CPUs are overloaded";
 
 /// The warning of a leader that lost contact with its followers, which CPU starvation can cause.
-const NO_MAJORITY: &str = "no majority was heard from, so the leader steps down";
+const NO_MAJORITY: &str = "leader lost contact with the majority and stepped down";
 
 /// A running `nbdctl up`. Killed on drop.
 pub(crate) struct Up {

@@ -599,7 +599,7 @@ async fn a_snapshot_that_is_not_as_announced_is_refused() {
     let long = [&whole[..1], &[piece(body.slice(..=PIECE_BYTES_MAX))]].concat();
     assert!(refusal(long).await.contains("1 byte to 1 MiB"));
     let damaged = [&whole[..3], &[piece("damaged !")]].concat();
-    assert!(refusal(damaged).await.contains("damaged on the way"));
+    assert!(refusal(damaged).await.contains("damaged in transit"));
     let both = with_head(|head| head.learners = vec![1]);
     assert!(refusal(both).await.contains("voter and learner"));
 }

@@ -90,8 +90,14 @@ impl HostedAttachment {
         let is_throttled = bytes > 0 && self.shard.group.copies().limits_writes();
         let grant = if is_throttled { None } else { reservations.try_reserve(space, header) };
         if let Some(grant) = grant {
-            let reserved =
-                ReservedMutation { seq: header.seq, command, share, grant, arrived_ns, trace };
+            let reserved = ReservedMutation {
+                seq: header.seq,
+                command,
+                share,
+                grant: Box::new(grant),
+                arrived_ns,
+                trace,
+            };
             return self.propose_reserved(bytes, reserved).await;
         }
         let (reservations, space) = (reservations.clone(), Arc::clone(space));
@@ -112,8 +118,14 @@ impl HostedAttachment {
             };
             let answered = match grant {
                 Ok(grant) => {
-                    let reserved =
-                        ReservedMutation { seq, command, share, grant, arrived_ns, trace };
+                    let reserved = ReservedMutation {
+                        seq,
+                        command,
+                        share,
+                        grant: Box::new(grant),
+                        arrived_ns,
+                        trace,
+                    };
                     Answered::Reserved(reserved)
                 }
                 Err(failed) => {

@@ -3,14 +3,13 @@
 
 use std::fmt;
 use std::future::Future;
-use std::ops::Range;
 use std::pin::Pin;
 use std::time::Duration;
 
 use bytes::Bytes;
 use nbd_consensus::Timestamp;
 use nbd_front::{QueryData, ReadBuffer, ReadData, RunError};
-use nbd_relay::Failed;
+use nbd_relay::{Failed, Run};
 use nbd_service::trace::{Context, Kind, Span};
 use nbd_service::workers::run_blocking;
 use nbd_session::Query;
@@ -76,7 +75,7 @@ struct PartialRead {
     /// Offset of the first byte in the volume.
     offset: u64,
     bytes: Vec<u8>,
-    runs: Vec<(Range<usize>, bool)>,
+    runs: Vec<Run>,
     damaged: Vec<DamagedBlock>,
 }
 
@@ -257,12 +256,14 @@ fn read_blocking(
     Ok(LocalResult::Damaged(PartialRead { offset, bytes, runs, damaged }))
 }
 
-/// Splits a finished read into runs, where `true` marks zeroes. Without `holes`, there is one run.
-fn runs(plan: &ReadPlan, holes: bool) -> Vec<(Range<usize>, bool)> {
+/// Splits a finished read into runs of data and of zeroes. Without `holes`, there is one run.
+fn runs(plan: &ReadPlan, holes: bool) -> Vec<Run> {
     if holes {
-        plan.segments().map(|(run, segment)| (run, segment == Segment::Zero)).collect()
+        plan.segments()
+            .map(|(range, segment)| Run { range, is_zero: segment == Segment::Zero })
+            .collect()
     } else {
-        vec![(0..plan.len(), false)]
+        vec![Run::data(0..plan.len())]
     }
 }
 

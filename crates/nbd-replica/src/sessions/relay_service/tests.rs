@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use nbd_front::limits::SHORT_STALL_MAX;
 use nbd_front::{Answered, Attaching, Event, Links, LocalReplica as _, SessionEnd};
-use nbd_relay::{ALIVE_INTERVAL, FromLeader};
+use nbd_relay::{ALIVE_INTERVAL, FromLeader, Run};
 use nbd_session::Query;
 use nbd_store::{
     BlockStatus, Epoch, Extent, Outcome, Rejection, SessionId, encode_close_session, encode_trim,
@@ -36,7 +36,7 @@ async fn requests_of_all_sizes_are_forwarded() {
         assert_eq!(client.done(mutations).await, vec![9; mutations]);
         let read = client.read(offset, len as u64, false).await;
         assert!(read.bytes == bytes, "{len} bytes at {offset}");
-        assert_eq!(read.runs, [(0..len, false)], "one run when holes are not wanted");
+        assert_eq!(read.runs, [Run::data(0..len)], "one run when holes are not wanted");
         assert!(leader.read(offset, len as u64).await == bytes);
     }
     client.trim(5, 8 << 20, 8 << 20).await;
@@ -47,7 +47,10 @@ async fn requests_of_all_sizes_are_forwarded() {
     assert_eq!(extents, [run(1 << 20, data), run(8 << 20, hole), run(1 << 20, data)]);
     let read = client.read(7 << 20, 10 << 20, true).await;
     let mib = 1 << 20;
-    assert_eq!(read.runs, [(0..mib, false), (mib..9 * mib, true), (9 * mib..10 * mib, false)]);
+    assert_eq!(
+        read.runs,
+        [Run::data(0..mib), Run::zeroes(mib..9 * mib), Run::data(9 * mib..10 * mib)]
+    );
     client.session.close();
     drop(follower);
     leader.stop().await;

@@ -101,7 +101,7 @@ async fn an_invalid_hello_is_refused() {
         ("protocol", |h| h.protocol = 2, Code::FailedPrecondition, "protocol version 2"),
         ("cluster", |h| h.cluster = "other".into(), Code::FailedPrecondition, "cluster \"other\""),
         ("node", |h| h.to_node = "n9".into(), Code::FailedPrecondition, "wants the node \"n9\""),
-        ("oneself", |h| h.from_node = "n1".into(), Code::FailedPrecondition, "this very node"),
+        ("oneself", |h| h.from_node = "n1".into(), Code::FailedPrecondition, "own name"),
         ("name", |h| h.from_node = "a b".into(), Code::InvalidArgument, "not a valid name"),
         ("short id", |h| h.directory = "x".into(), Code::InvalidArgument, "16 bytes"),
         ("lane", |h| h.lane = 0, Code::InvalidArgument, "lane"),
