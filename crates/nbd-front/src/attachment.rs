@@ -6,10 +6,10 @@ use std::sync::atomic::AtomicU32;
 use std::time::Instant;
 
 use bytes::Bytes;
+use nbd_model::{Extent, Outcome, Rejection};
 use nbd_relay::{Failed, Run};
 use nbd_service::trace::Span;
 use nbd_session::QueryId;
-use nbd_store::{Extent, Outcome, Rejection};
 
 use crate::budget::BytePermit;
 

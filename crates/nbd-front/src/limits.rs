@@ -82,5 +82,5 @@ pub fn is_slow(bytes: u64, elapsed: Duration) -> bool {
         && u128::from(bytes) * 1000 < u128::from(SLOW_CLIENT_RATE_MIN) * elapsed.as_millis()
 }
 
-const _: () = assert!(MUTATIONS_IN_FLIGHT_MAX as u64 == nbd_store::limits::SESSION_WINDOW);
+const _: () = assert!(MUTATIONS_IN_FLIGHT_MAX as u64 == nbd_model::limits::SESSION_WINDOW);
 const _: () = assert!(MUTATIONS_IN_FLIGHT_MAX > 33, "one maximal write must fit the window");

@@ -9,10 +9,10 @@ use std::pin::Pin;
 use std::time::Instant;
 
 use bytes::Bytes;
+use nbd_model::{Epoch, Outcome, SessionId, VolumeId, VolumeInfo};
 use nbd_relay::Caller;
 use nbd_service::trace::Context;
 use nbd_session::{Query, QueryId};
-use nbd_store::{Epoch, Outcome, SessionId, VolumeId, VolumeInfo};
 use tokio::sync::mpsc;
 
 use crate::attachment::{Answered, ReadBuffer, ReservedMutation, Share};

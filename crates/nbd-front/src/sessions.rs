@@ -12,8 +12,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Instant;
 
-use nbd_model::{NodeName, ShardId};
-use nbd_store::{SessionId, VolumeId};
+use nbd_model::{NodeName, SessionId, ShardId, VolumeId};
 use parking_lot::Mutex;
 
 use crate::metrics::{ShardMetrics, float};

@@ -27,10 +27,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use nbd_model::{ClusterName, ShardId};
+use nbd_model::{ClusterName, Outcome, Owner, ShardId, VolumeId, VolumeInfo, command};
 use nbd_relay::Caller;
 use nbd_service::Shutdown;
-use nbd_store::{Outcome, Owner, VolumeId, VolumeInfo, command};
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 use tracing::info;

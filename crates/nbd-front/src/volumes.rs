@@ -1,7 +1,7 @@
 //! Automatic creation of volumes.
 
+use nbd_model::limits::{VOLUME_BYTES_MAX, VOLUME_BYTES_MIN, VOLUME_SIZE_MULTIPLE};
 use nbd_service::{ByteSize, VolumePolicy};
-use nbd_store::limits::{VOLUME_BYTES_MAX, VOLUME_BYTES_MIN, VOLUME_SIZE_MULTIPLE};
 
 /// The policy for clients that attach to a volume that does not exist.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -20,11 +20,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use nbd_front::{Access, Adopter, Connections, Finder, Front, Links, ShardClient};
+use nbd_model::Owner;
 use nbd_service::listen::ListenError;
 use nbd_service::telemetry::PrometheusHandle;
 use nbd_service::trace::{HttpTraces, Service, Tracer};
 use nbd_service::{Readiness, Shutdown, health, trace};
-use nbd_store::Owner;
 use tokio::sync::watch;
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tracing::{info, warn};

@@ -15,12 +15,10 @@
 //!   unsynced writes on demand.
 //! - [`log`]: [`log::Log::open`] recovers the log and returns the writer, the reader and the pool
 //!   of segment files. [`log::format`] describes the on-disk format.
-//! - [`checksum`]: CRC32C, which protects all stored data.
 //! - [`limits`]: the limits of this crate and their reasons.
 
 #![warn(missing_docs)]
 
-pub mod checksum;
 pub mod io;
 pub mod limits;
 pub mod log;

@@ -1,7 +1,7 @@
 //! The framing of the relay protocol.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
-use nbd_log::checksum::crc32c;
+use nbd_model::checksum::crc32c;
 
 /// The first bytes of a relay. The last byte is the protocol version. The first byte distinguishes
 /// a relay from HTTP/2.

@@ -31,7 +31,7 @@
 //! | 4 Status | | query | offset u64, length u64, maximum extents u32 |
 //! | 5 Trace | | seq or query | id of the trace u128, id of the parent span u64 |
 //! | 16 `AttachReply` | see [`Verdict`] | | |
-//! | 17 Applied | 0, or the [rejection](nbd_store::Rejection) | seq | |
+//! | 17 Applied | 0, or the [rejection](nbd_model::Rejection) | seq | |
 //! | 18 Refused | [`Failed`] | seq | |
 //! | 19 Bytes | 1: in runs | query | bytes; in runs: count u32, that many u32 (top bit: zeroes, not sent), bytes |
 //! | 20 Extents | | query | per extent: length u64, status u32 (1: hole, 2: zero) |

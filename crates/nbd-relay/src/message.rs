@@ -4,13 +4,13 @@ use std::ops::Range;
 use std::time::Duration;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
-use nbd_log::checksum::crc32c;
-use nbd_session::{Query, QueryId};
-use nbd_store::limits::READ_BYTES_MAX;
-use nbd_store::{
+use nbd_model::checksum::crc32c;
+use nbd_model::limits::READ_BYTES_MAX;
+use nbd_model::{
     BlockStatus, CommandHeader, CommandKind, Epoch, Extent, Owner, Rejection, SessionId, VolumeId,
     decode_all, is_sound,
 };
+use nbd_session::{Query, QueryId};
 
 use crate::frame::{BODY_BYTES_MAX, Frame, Kind, put, put_header};
 
@@ -137,7 +137,7 @@ impl Run {
 pub enum FromCaller {
     /// The first message of a relay.
     Hello(Hello),
-    /// A write, trim or write-zeroes. At most [`SESSION_WINDOW`](nbd_store::limits::SESSION_WINDOW)
+    /// A write, trim or write-zeroes. At most [`SESSION_WINDOW`](nbd_model::limits::SESSION_WINDOW)
     /// may be unanswered.
     Mutation {
         /// The decoded header of `command`.
@@ -633,7 +633,7 @@ fn extents(mut body: Bytes) -> Vec<Extent> {
 
 #[cfg(test)]
 mod tests {
-    use nbd_store::{encode_add_counter, encode_trim, encode_write};
+    use nbd_model::{encode_add_counter, encode_trim, encode_write};
     use proptest::prelude::*;
 
     use super::*;

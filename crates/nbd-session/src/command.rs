@@ -3,8 +3,8 @@
 use std::ops::Range;
 
 use bytes::{Bytes, BytesMut};
-use nbd_store::Epoch;
-use nbd_store::command::COMMAND_HEADER_BYTES;
+use nbd_model::Epoch;
+use nbd_model::command::COMMAND_HEADER_BYTES;
 
 /// Where the epoch lies in a command's header: four bytes, little-endian.
 const EPOCH_AT: Range<usize> = 24..28;
@@ -21,7 +21,7 @@ pub fn with_epoch(command: Bytes, epoch: Epoch) -> Bytes {
 
 /// Replaces the session and sequence number of `command`. Only planted faults use this.
 #[cfg(feature = "planted-faults")]
-pub(crate) fn with_identity(command: Bytes, session: nbd_store::SessionId, seq: u64) -> Bytes {
+pub(crate) fn with_identity(command: Bytes, session: nbd_model::SessionId, seq: u64) -> Bytes {
     let command = patched(command, 8..24, &session.0.to_le_bytes());
     patched(command, 32..40, &seq.to_le_bytes())
 }
@@ -38,7 +38,7 @@ fn patched(command: Bytes, range: Range<usize>, with: &[u8]) -> Bytes {
 
 #[cfg(test)]
 mod tests {
-    use nbd_store::{SessionId, VolumeId, decode_all, encode_trim, encode_write};
+    use nbd_model::{SessionId, VolumeId, decode_all, encode_trim, encode_write};
 
     use super::*;
 

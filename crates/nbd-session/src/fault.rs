@@ -4,7 +4,7 @@
 //! `Faults` always returns `false`, so the safety rules that consult them always apply.
 
 use bytes::Bytes;
-use nbd_store::SessionId;
+use nbd_model::SessionId;
 
 /// A deliberately broken session rule. Has no variants without the feature `planted-faults`.
 ///

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 
 use bytes::Bytes;
-use nbd_store::limits::{SESSION_WINDOW, VOLUME_SIZE_MULTIPLE};
-use nbd_store::{Epoch, Outcome, Rejection, SessionId};
+use nbd_model::limits::{SESSION_WINDOW, VOLUME_SIZE_MULTIPLE};
+use nbd_model::{Epoch, Outcome, Rejection, SessionId};
 
 use crate::command::with_epoch;
 use crate::fault::{Fault, Faults};

@@ -5,8 +5,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use nbd_consensus::{Entry, OutMessage, ReadyNumber, SnapshotOffer};
 use nbd_log::log::{HardState, LogPosition};
-use nbd_model::{LogIndex, MembershipChange, ReplicaId, Term};
-use nbd_store::{EntryLocation, Outcome, ShardSnapshot};
+use nbd_model::{LogIndex, MembershipChange, Outcome, ReplicaId, Term};
+use nbd_store::{EntryLocation, ShardSnapshot};
 
 use crate::log_write::LogWrite;
 

@@ -7,9 +7,9 @@
 use std::collections::BTreeSet;
 
 use nbd_consensus::{Append, Entry, HardState, ReadyNumber};
-use nbd_log::checksum::crc32c;
 use nbd_log::log::{AppendError, EntryRecord, LogPosition, LogWriter, Record, SegmentPool};
 use nbd_model::ShardId;
+use nbd_model::checksum::crc32c;
 use nbd_store::EntryLocation;
 
 use crate::event::Persisted;

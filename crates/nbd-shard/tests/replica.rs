@@ -12,9 +12,11 @@ use std::ops::RangeInclusive;
 use bytes::Bytes;
 use common::Cluster;
 use nbd_consensus::{HardState, RejectReason};
-use nbd_model::{LogIndex, MembershipChange, ReplicaId};
+use nbd_model::{
+    Epoch, LogIndex, MembershipChange, Outcome, Owner, ReplicaId, SessionId, VolumeId, command,
+};
 use nbd_shard::{Answer, Event, LogWrite};
-use nbd_store::{Epoch, Outcome, Owner, SessionId, ShardSnapshot, VolumeId, command};
+use nbd_store::ShardSnapshot;
 
 fn counter(addend: i64) -> Bytes {
     command::encode_add_counter(addend)

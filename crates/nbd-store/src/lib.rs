@@ -72,15 +72,3 @@ pub use transfer::{
     ChunkDigest, ChunkImage, ChunkRun, ChunkStamp, DamagedChunk, ManifestPage, RangeDigest,
     ScrubPage, ShardSnapshot,
 };
-
-// Temporary re-exports, until all crates import these items from `nbd-model`.
-pub use nbd_model::{
-    BlockStatus, ChunkIndex, CommandError, CommandHeader, CommandKind, DecodedCommand, Epoch,
-    Extent, Formation, Labels, NewVolume, Outcome, Owner, Rejection, ReplicaAddresses, ReplicaInfo,
-    ReplicaRegistration, SessionId, SessionInfo, VolumeId, VolumeInfo, VolumeUpdate, WriteBuilder,
-    command, decode_all, encode_add_counter, encode_close_session, encode_cordon_node,
-    encode_create_volume, encode_delete_volume, encode_end_sessions, encode_new_volume,
-    encode_open_session, encode_register_replica, encode_resize_volume, encode_set_replacement,
-    encode_trim, encode_update_volume, encode_write, encode_write_zeroes, ids, is_sound, labels,
-    outcome, write_command_prefix_len,
-};

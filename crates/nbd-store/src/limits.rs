@@ -1,7 +1,6 @@
 //! Sizes and limits of the storage engine. [`nbd_model::limits`] has the limits of the format.
 
-// Temporary re-exports, until all crates import these items from `nbd-model`.
-pub use nbd_model::limits::*;
+use nbd_model::limits::CHUNK_BYTES;
 
 /// Volumes that a listing scans before it briefly releases the lock.
 pub(crate) const SCANNED_PER_LOCK: usize = 512;

@@ -14,13 +14,13 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use common::{BLOCK, CHUNK, Failure, MIB, Model, Node, OWNER, SHARD};
 use nbd_log::io::{CrashStyle, MemoryDisk};
-use nbd_model::{LogIndex, ReplicaId};
-use nbd_store::{
-    CheckpointError, Epoch, Labels, ListPosition, ListQuery, NewVolume, Outcome, ReadError,
-    Rejection, SessionId, VolumeId, VolumeInfo, VolumeOrder, VolumeUpdate, encode_cordon_node,
-    encode_delete_volume, encode_new_volume, encode_open_session, encode_resize_volume,
-    encode_set_replacement, encode_update_volume, encode_write, encode_write_zeroes,
+use nbd_model::{
+    Epoch, Labels, LogIndex, NewVolume, Outcome, Rejection, ReplicaId, SessionId, VolumeId,
+    VolumeInfo, VolumeUpdate, encode_cordon_node, encode_delete_volume, encode_new_volume,
+    encode_open_session, encode_resize_volume, encode_set_replacement, encode_update_volume,
+    encode_write, encode_write_zeroes,
 };
+use nbd_store::{CheckpointError, ListPosition, ListQuery, ReadError, VolumeOrder};
 use proptest::prelude::*;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
@@ -243,7 +243,7 @@ fn a_truncated_range_reads_as_zero_after_growing() {
             assert_eq!(propose(&mut node, write), Outcome::Done);
             let mut model = Model::new(SIZE as usize);
             model.bytes.fill(0xab);
-            model.status.fill(nbd_store::BlockStatus::DATA);
+            model.status.fill(nbd_model::BlockStatus::DATA);
             let maybe = |node: &mut Node, bit: u8| {
                 if checkpoint & 1 << bit != 0 {
                     node.checkpoint().unwrap();
@@ -458,7 +458,7 @@ impl Catalogue {
                 let (from, to) = (offset as usize, (offset + len) as usize);
                 model.bytes[from..to].fill(fill);
                 let blocks = from / BLOCK..to.div_ceil(BLOCK);
-                model.status[blocks].fill(nbd_store::BlockStatus::DATA);
+                model.status[blocks].fill(nbd_model::BlockStatus::DATA);
                 let bytes = vec![fill; len as usize];
                 let id = info.id;
                 Some(encode_write(session_of(id), Epoch(1), *seq, id, offset, &bytes))
@@ -503,7 +503,7 @@ impl Catalogue {
         }
         let mut total = 0;
         for (info, model) in self.volumes.values() {
-            let hole = nbd_store::BlockStatus::HOLE;
+            let hole = nbd_model::BlockStatus::HOLE;
             let used = |blocks: &[_]| blocks.iter().any(|status| *status != hole);
             let expected = model.status.chunks(16).filter(|blocks| used(blocks)).count() as u64;
             assert_eq!(counted.remove(&info.id).unwrap_or(0), expected);

@@ -15,8 +15,8 @@ use std::time::{Duration, Instant};
 
 use common::{BLOCK, MIB, Node, Op, SESSION, options, pattern};
 use nbd_log::io::FileDisk;
-use nbd_model::LogIndex;
-use nbd_store::{Applied, Epoch, Outcome, ReadError, StoreOptions, encode_trim, encode_write};
+use nbd_model::{Epoch, LogIndex, Outcome, encode_trim, encode_write};
+use nbd_store::{Applied, ReadError, StoreOptions};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 

@@ -14,8 +14,8 @@ use bytes::Bytes;
 use common::{Node, Op, SHARD};
 use nbd_log::io::{CrashStyle, MemoryDisk};
 use nbd_log::log::{EntryKind, EntryRecord, HardState, Record};
-use nbd_model::{LogIndex, Term};
-use nbd_store::{Applied, VolumeId, encode_create_volume};
+use nbd_model::{LogIndex, Term, VolumeId, encode_create_volume};
+use nbd_store::Applied;
 
 const TERM: Term = Term(9);
 const VOLUME: VolumeId = VolumeId(((SHARD.0 as u64) << 32) | 1);

@@ -11,8 +11,8 @@ mod common;
 use common::{BLOCK, CHUNK, Failure, Model, Node, Op, SESSION};
 use nbd_log::io::{CrashStyle, MemoryDisk};
 use nbd_log::log::AppendError;
-use nbd_model::Term;
-use nbd_store::{CheckpointError, ChunkIndex, OpenError, Outcome, VolumeId};
+use nbd_model::{ChunkIndex, Outcome, Term, VolumeId};
+use nbd_store::{CheckpointError, OpenError};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 

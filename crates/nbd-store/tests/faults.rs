@@ -10,7 +10,8 @@ mod common;
 
 use common::{BLOCK, CHUNK, Model, Node, OWNER, Op, SESSION, options};
 use nbd_log::io::{CrashStyle, MemoryDisk};
-use nbd_store::{Epoch, Outcome, StoreFault, StoreOptions, encode_open_session, encode_write};
+use nbd_model::{Epoch, Outcome, encode_open_session, encode_write};
+use nbd_store::{StoreFault, StoreOptions};
 
 const SIZE: usize = 40 * CHUNK;
 

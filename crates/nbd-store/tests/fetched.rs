@@ -12,8 +12,8 @@ use bytes::Bytes;
 use common::{CHUNK, Model, Node, Op, SHARD, random_op};
 use nbd_log::io::MemoryDisk;
 use nbd_log::log::{EntryKind, EntryRecord, HardState, Record};
-use nbd_model::{LogIndex, Term};
-use nbd_store::{Applied, ShardSnapshot, VolumeId, encode_create_volume};
+use nbd_model::{LogIndex, Term, VolumeId, encode_create_volume};
+use nbd_store::{Applied, ShardSnapshot};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 

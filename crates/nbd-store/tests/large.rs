@@ -12,7 +12,7 @@ use std::time::Instant;
 
 use common::{BLOCK, Node, Op, pattern};
 use nbd_log::io::MemoryDisk;
-use nbd_store::{BlockStatus, Outcome, VolumeId};
+use nbd_model::{BlockStatus, Outcome, VolumeId};
 
 const TIB: u64 = 1 << 40;
 const SIZE: u64 = 64 * TIB;

@@ -13,8 +13,8 @@ use bytes::Bytes;
 use common::{Node, Op, SHARD};
 use nbd_log::io::{CrashStyle, MemoryDisk};
 use nbd_log::log::{AppendError, EntryKind, EntryRecord, HardState, LogPosition, Record};
-use nbd_model::{LogIndex, Term};
-use nbd_store::{Applied, VolumeId, encode_create_volume};
+use nbd_model::{LogIndex, Term, VolumeId, encode_create_volume};
+use nbd_store::Applied;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 

@@ -10,7 +10,7 @@ mod common;
 
 use common::{BLOCK, CHUNK, Model, Node, Op};
 use nbd_log::io::MemoryDisk;
-use nbd_store::Outcome;
+use nbd_model::Outcome;
 use proptest::prelude::*;
 
 /// Seven chunks plus a partial block.

@@ -12,15 +12,18 @@ use bytes::Bytes;
 use common::{
     BLOCK, CHUNK, MIB, Model, Node, OWNER, Op, SESSION, SHARD, encode_change, options, random_op,
 };
-use nbd_log::checksum::crc32c;
 use nbd_log::io::{CrashStyle, MemoryDisk};
 use nbd_log::log::{EntryKind, EntryRecord, Record};
-use nbd_model::{LogIndex, Membership, MembershipChange, ReplicaId, Term};
+use nbd_model::checksum::crc32c;
+use nbd_model::{
+    ChunkIndex, Epoch, Formation, LogIndex, Membership, MembershipChange, Outcome, Owner,
+    Rejection, ReplicaAddresses, ReplicaId, ReplicaInfo, ReplicaRegistration, SessionId, Term,
+    VolumeId, encode_close_session, encode_end_sessions, encode_open_session,
+    encode_register_replica, encode_write,
+};
 use nbd_store::{
-    Applied, CheckpointError, ChunkIndex, ChunkKey, ChunkRun, DamagedChunk, Epoch, FormError,
-    Formation, Outcome, Owner, PartlyDamaged, ReadError, Rejection, ReplicaAddresses, ReplicaInfo,
-    ReplicaRegistration, SessionId, StoreOptions, VolumeId, encode_close_session,
-    encode_end_sessions, encode_open_session, encode_register_replica, encode_write,
+    Applied, CheckpointError, ChunkKey, ChunkRun, DamagedChunk, FormError, PartlyDamaged,
+    ReadError, StoreOptions,
 };
 use proptest::prelude::*;
 use rand::SeedableRng;

@@ -14,11 +14,11 @@ use bytes::Bytes;
 use common::{CHUNK, OWNER, Op, SESSION, options};
 use nbd_log::io::{CrashStyle, MemoryDisk};
 use nbd_log::log::{EntryKind, EntryRecord, HardState, Record};
-use nbd_model::{LogIndex, Membership, ReplicaId, ShardId, Term};
-use nbd_store::{
-    Applied, Epoch, FormError, Formation, NodeStore, Outcome, RecoveredShard, ReplicaAddresses,
-    ReplicaInfo, StoreOptions, VolumeId, encode_create_volume, encode_open_session,
+use nbd_model::{
+    Epoch, Formation, LogIndex, Membership, Outcome, ReplicaAddresses, ReplicaId, ReplicaInfo,
+    ShardId, Term, VolumeId, encode_create_volume, encode_open_session,
 };
+use nbd_store::{Applied, FormError, NodeStore, RecoveredShard, StoreOptions};
 
 const SHARDS: [ShardId; 2] = [ShardId(3), ShardId(9)];
 const SIZE: u64 = 8 * CHUNK as u64;

@@ -14,13 +14,13 @@ use bytes::Bytes;
 use common::{CHUNK, Failure, Model, Node, Op, SESSION, SHARD, random_op};
 use nbd_log::io::{CrashStyle, MemoryDisk};
 use nbd_log::log::{EntryKind, EntryRecord, HardState, Record};
-use nbd_model::{LogIndex, Term};
-use nbd_shard::resync::{Absent, Got, Resync, Want};
-use nbd_store::{
-    Applied, ChunkIndex, ChunkKey, ChunkStamp, Epoch, OpenError, Outcome, ReceiveError, SessionId,
-    ShardSnapshot, VolumeId, encode_add_counter, encode_create_volume, encode_delete_volume,
-    encode_open_session, encode_resize_volume, encode_write,
+use nbd_model::{
+    ChunkIndex, Epoch, LogIndex, Outcome, SessionId, Term, VolumeId, encode_add_counter,
+    encode_create_volume, encode_delete_volume, encode_open_session, encode_resize_volume,
+    encode_write,
 };
+use nbd_shard::resync::{Absent, Got, Resync, Want};
+use nbd_store::{Applied, ChunkKey, ChunkStamp, OpenError, ReceiveError, ShardSnapshot};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 

@@ -10,9 +10,8 @@ mod common;
 
 use common::{CHUNK, MIB, Model, Node, Op};
 use nbd_log::io::{CrashStyle, Disk as _, MemoryDisk};
-use nbd_store::{
-    CheckpointError, ReservationKind, ReservationResult, VolumeId, encode_delete_volume,
-};
+use nbd_model::{VolumeId, encode_delete_volume};
+use nbd_store::{CheckpointError, ReservationKind, ReservationResult};
 
 const CHUNKS: usize = 500;
 const SIZE: usize = CHUNKS * CHUNK;

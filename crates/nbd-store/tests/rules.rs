@@ -14,12 +14,11 @@ use bytes::Bytes;
 use common::{BLOCK, CHUNK, MIB, Model, Node, OWNER, Op, SESSION, SHARD, options, pattern};
 use nbd_log::io::{CrashStyle, MemoryDisk};
 use nbd_log::log::{EntryKind, EntryRecord, HardState, LogPosition, Record};
-use nbd_model::{LogIndex, ShardId, Term};
-use nbd_store::{
-    Applied, Epoch, OpenError, Outcome, PartlyDamaged, Place, ReadError, Rejection, SessionId,
-    StoreOptions, VolumeId, encode_add_counter, encode_close_session, encode_create_volume,
-    encode_open_session, encode_trim, encode_write,
+use nbd_model::{
+    Epoch, LogIndex, Outcome, Rejection, SessionId, ShardId, Term, VolumeId, encode_add_counter,
+    encode_close_session, encode_create_volume, encode_open_session, encode_trim, encode_write,
 };
+use nbd_store::{Applied, OpenError, PartlyDamaged, Place, ReadError, StoreOptions};
 
 const SIZE: usize = 8 * CHUNK;
 

@@ -15,11 +15,10 @@ use bytes::Bytes;
 use common::{CHUNK, OWNER, Op, SESSION, options};
 use nbd_log::io::MemoryDisk;
 use nbd_log::log::{EntryKind, EntryRecord, HardState, LogWriter, Record};
-use nbd_model::{LogIndex, ShardId, Term};
-use nbd_store::{
-    Applied, Epoch, NodeStore, OpenError, Outcome, RecoveredShard, StoreOptions, VolumeId,
-    encode_create_volume, encode_open_session, stored_shards,
+use nbd_model::{
+    Epoch, LogIndex, Outcome, ShardId, Term, VolumeId, encode_create_volume, encode_open_session,
 };
+use nbd_store::{Applied, NodeStore, OpenError, RecoveredShard, StoreOptions, stored_shards};
 
 const SHARDS: [ShardId; 2] = [ShardId(3), ShardId(9)];
 

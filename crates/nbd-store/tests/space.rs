@@ -12,10 +12,10 @@ use std::sync::Arc;
 
 use common::{BLOCK, CHUNK, MIB, Model, Node, Op, SESSION};
 use nbd_log::io::{Disk as _, MemoryDisk};
+use nbd_model::{Epoch, Outcome, VolumeId, encode_write};
 use nbd_store::limits::SPARE_SLOTS;
 use nbd_store::{
-    CheckpointError, Epoch, Outcome, ReservationKind, ReservationResult, ReservationTally,
-    SpaceReservation, VolumeId, encode_write,
+    CheckpointError, ReservationKind, ReservationResult, ReservationTally, SpaceReservation,
 };
 
 const SIZE: usize = 400 * CHUNK;

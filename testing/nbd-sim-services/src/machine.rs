@@ -73,7 +73,7 @@ impl Machine {
         host::enter(&process.host);
         {
             let mut host = process.host.borrow_mut();
-            host.pauses.look(local_time / MILLISECOND);
+            host.pauses.tick(local_time / MILLISECOND);
             host.resolver = self.resolver;
             host.set_disk_ready(now.0.is_multiple_of(self.disk_period));
         }

@@ -1,6 +1,6 @@
 //! Sector content that identifies the operation that wrote it, the volume and the sector number.
 
-use nbd_store::VolumeId;
+use nbd_model::VolumeId;
 
 use crate::history::Value;
 

@@ -3,8 +3,7 @@
 use std::fmt;
 
 use nbd_consensus::HardState;
-use nbd_model::{LogIndex, ReplicaId, ShardId, Term};
-use nbd_store::VolumeId;
+use nbd_model::{LogIndex, ReplicaId, ShardId, Term, VolumeId};
 
 use crate::history::{OperationId, Value};
 use crate::linear::Violation;
@@ -47,14 +46,14 @@ pub enum FailureKind {
     /// A replica accepted a mutation that the reference model rejects.
     #[error("mutation {seq} of session {session} was wrongly accepted in epoch {epoch}")]
     WronglyAccepted {
-        session: nbd_store::SessionId,
+        session: nbd_model::SessionId,
         /// The epoch of the attachment that sent the mutation.
-        epoch: nbd_store::Epoch,
+        epoch: nbd_model::Epoch,
         seq: u64,
     },
     /// The log rejected a valid mutation.
     #[error("operation {0:?} was rejected: {1}")]
-    Rejected(OperationId, nbd_store::Rejection),
+    Rejected(OperationId, nbd_model::Rejection),
     /// A session disappeared although it was never closed.
     #[error("the session of client {0} is gone")]
     SessionLost(u32),

@@ -8,10 +8,13 @@ use std::ops::Range;
 
 use bytes::Bytes;
 use nbd_consensus::{EntryKind, HardState, Role};
-use nbd_model::{LogIndex, ReplicaId, ShardId, Term};
+use nbd_model::command::CreateVolumeBody;
+use nbd_model::{
+    CommandHeader, CommandKind, Epoch, LogIndex, Owner, ReplicaId, SessionId, ShardId, Term,
+    VolumeId,
+};
 use nbd_shard::{LogWrite, ShardReplica};
-use nbd_store::command::CreateVolumeBody;
-use nbd_store::{CommandHeader, CommandKind, Epoch, Owner, RaftRecovered, SessionId, VolumeId};
+use nbd_store::RaftRecovered;
 
 use crate::content;
 use crate::failure::FailureKind;
@@ -313,7 +316,7 @@ impl Shard {
 
 impl Model {
     fn apply(&mut self, shard: ShardId, index: LogIndex, data: &Bytes) {
-        for command in nbd_store::decode_all(data) {
+        for command in nbd_model::decode_all(data) {
             let Ok(command) = command else { return };
             let header = command.header;
             let owner = Owner { node: header.offset, incarnation: header.length };
@@ -433,7 +436,7 @@ impl Model {
 
 #[cfg(test)]
 mod tests {
-    use nbd_store::{encode_create_volume, encode_open_session, encode_resize_volume, encode_trim};
+    use nbd_model::{encode_create_volume, encode_open_session, encode_resize_volume, encode_trim};
 
     use super::*;
 

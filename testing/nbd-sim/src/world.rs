@@ -31,10 +31,10 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use nbd_consensus::{Role, Timestamp};
-use nbd_model::{ReplicaId, ShardId};
+use nbd_model::{Epoch, Outcome, Owner, Rejection, ReplicaId, SessionId, ShardId, VolumeId};
 use nbd_session::{Query, QueryId};
 use nbd_shard::{Actions, Answer, Event, LogTail};
-use nbd_store::{Epoch, Outcome, Owner, Rejection, SessionId, SpaceReservation, VolumeId};
+use nbd_store::SpaceReservation;
 use rand::rngs::StdRng;
 
 use self::clients::{Client, Workload};
@@ -497,8 +497,7 @@ const fn code(rejection: Rejection) -> u8 {
 mod tests {
     use nbd_consensus::SnapshotOffer;
     use nbd_log::io::MemoryDisk;
-    use nbd_model::{LogIndex, Membership, Term};
-    use nbd_store::Formation;
+    use nbd_model::{Formation, LogIndex, Membership, Term};
 
     use super::*;
 

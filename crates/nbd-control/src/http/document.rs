@@ -67,9 +67,9 @@ fn add_label_constraints(document: &mut Value) {
     for schema in ["CreateVolume", "UpdateVolume"] {
         let labels = &mut document["components"]["schemas"][schema]["properties"]["labels"];
         labels["propertyNames"] = json!({"pattern": "^[A-Za-z0-9._/-]{1,63}$"});
-        labels["maxProperties"] = json!(nbd_store::limits::LABELS_MAX);
+        labels["maxProperties"] = json!(nbd_model::limits::LABELS_MAX);
         labels["additionalProperties"]["maxLength"] =
-            json!(nbd_store::limits::LABEL_VALUE_BYTES_MAX);
+            json!(nbd_model::limits::LABEL_VALUE_BYTES_MAX);
     }
 }
 

@@ -14,9 +14,9 @@ use nbd_api::{
     UpdateVolume, Volume, VolumeDetails,
 };
 use nbd_model::ShardId;
+use nbd_model::labels::is_label_name;
+use nbd_model::limits::{DESCRIPTION_BYTES_MAX, VOLUME_NAME_BYTES_MAX};
 use nbd_rpc::v1;
-use nbd_store::labels::is_label_name;
-use nbd_store::limits::{DESCRIPTION_BYTES_MAX, VOLUME_NAME_BYTES_MAX};
 use serde::{Deserialize, Serialize};
 
 use super::input::{Body, Fields, Params, Segments};

@@ -46,6 +46,8 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use bytes::BytesMut;
+use nbd_model::CommandKind as LogKind;
+use nbd_model::limits::{BLOCK_BYTES, MUTATION_BYTES_MAX};
 use nbd_proto::limits::BLOCK_STATUS_EXTENTS_MAX;
 use nbd_proto::{
     Command, CommandKind, Decoded, NbdError, Negotiated, Refused, ReplyEncoder, ReplyTo, Request,
@@ -54,8 +56,6 @@ use nbd_proto::{
 use nbd_relay::Failed;
 use nbd_service::trace::Span;
 use nbd_splice::{PeerWatch, SILENCE_MAX};
-use nbd_store::CommandKind as LogKind;
-use nbd_store::limits::{BLOCK_BYTES, MUTATION_BYTES_MAX};
 use socket2::SockRef;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;

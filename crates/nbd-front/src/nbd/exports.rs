@@ -1,8 +1,7 @@
 //! Lists, finds and creates the volumes that clients name in the handshake.
 
-use nbd_model::{shard_of, volume_name};
+use nbd_model::{Labels, NewVolume, Outcome, VolumeInfo, command, shard_of, volume_name};
 use nbd_proto::{ExportInfo, ExportName, ExportRefusal};
-use nbd_store::{Labels, NewVolume, Outcome, VolumeInfo, command};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 use tracing::{info, warn};

@@ -21,10 +21,9 @@ use std::collections::HashMap;
 use std::net::Shutdown;
 use std::sync::Arc;
 
-use nbd_model::ShardId;
+use nbd_model::{ShardId, VolumeId};
 use nbd_proto::{ExportInfo, ExportName, ExportRefusal, ReplyStyle};
 use nbd_splice::{Moved, Unsent, carry_until};
-use nbd_store::VolumeId;
 use socket2::SockRef;
 use tokio::net::TcpStream;
 use tokio::sync::watch;

@@ -8,10 +8,9 @@
 
 use std::time::Instant;
 
-use nbd_model::ShardId;
+use nbd_model::{ShardId, VolumeId};
 use nbd_proto::{Command, CommandKind};
 use nbd_service::trace::{Context, Kind, Sampler, Span, Tracer, time_of};
-use nbd_store::VolumeId;
 
 use super::in_flight::InFlight;
 use crate::limits::TRACED_MAX;

@@ -4,6 +4,7 @@ use std::io;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU32;
 
+use nbd_model::Outcome;
 use nbd_net::Connector;
 use nbd_relay::{
     ALIVE_INTERVAL, FrameError, FromCaller, FromLeader, Hello, MalformedMessage, PREAMBLE, Verdict,
@@ -12,7 +13,6 @@ use nbd_relay::{
 use nbd_rpc::CONNECT_TIMEOUT;
 use nbd_service::trace::Context;
 use nbd_session::{Query, QueryId};
-use nbd_store::Outcome;
 use tokio::io::{AsyncWriteExt as _, Ready};
 use tokio::time::{Interval, MissedTickBehavior};
 use tracing::debug;

@@ -12,10 +12,10 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
+use nbd_model::{Epoch, Extent, Outcome, Rejection, SessionId, VolumeId, encode_close_session};
 use nbd_relay::{Failed, Run};
 use nbd_service::trace::Context;
 use nbd_session::{Attachment, ClientSession, Piece, Query, QueryId, Resend, Verdict};
-use nbd_store::{Epoch, Extent, Outcome, Rejection, SessionId, VolumeId, encode_close_session};
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 use tracing::{debug, info};
@@ -697,7 +697,7 @@ async fn attach_local(
     attaching: Attaching,
 ) -> Result<NewAttachment, AttachError> {
     let Attaching { session, epoch, volume, .. } = attaching;
-    let command = nbd_store::encode_open_session(session, epoch, volume, shard.access.owner);
+    let command = nbd_model::encode_open_session(session, epoch, volume, shard.access.owner);
     match replica.run(command).await {
         Ok(Outcome::SessionOpened) => {
             let (sender, answers) = mpsc::channel(LOCAL_ANSWERS_MAX);

@@ -1,9 +1,8 @@
 //! The gRPC calls that need no session, and the conversion of their replies.
 
 use bytes::Bytes;
-use nbd_model::ShardId;
+use nbd_model::{Outcome, Rejection, ShardId, VolumeId, VolumeInfo};
 use nbd_rpc::{reason, v1};
-use nbd_store::{Outcome, Rejection, VolumeId, VolumeInfo};
 use tracing::debug;
 
 use super::Access;

@@ -55,10 +55,10 @@
 //! overwrites a file only after a durable batch or header has excluded it in this way. If none has,
 //! the writer first appends an empty closing batch, for which the last block is reserved.
 
+use nbd_model::checksum::crc32c;
 use nbd_model::{LogIndex, ShardId, Term};
 
 use super::record::{EntryKind, HardState, Record, ScannedEntry, ScannedRecord};
-use crate::checksum::crc32c;
 use crate::io::AlignedBuf;
 use crate::limits::{BATCH_BYTES_MAX, BLOCK_BYTES};
 

@@ -3,12 +3,12 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use nbd_model::checksum::crc32c;
 
 use super::cache::EntryCache;
 use super::error::LogReadError;
 use super::pool::{FileLocation, LogPin, SegmentPool};
 use super::record::LogPosition;
-use crate::checksum::crc32c;
 
 /// Reads entry data from the cache or the segment files. Clones are cheap and work on any thread.
 #[derive(Debug, Clone)]

@@ -6,6 +6,7 @@ use std::io;
 use std::ops::Range;
 use std::sync::Arc;
 
+use nbd_model::checksum::crc32c;
 use rand::Rng;
 
 use super::cache::EntryCache;
@@ -13,7 +14,6 @@ use super::error::AppendError;
 use super::format::{BATCH_HEADER_BYTES, BatchHeader, SegmentHeader, batch_bytes};
 use super::pool::{IndexRanges, Segment, SegmentPool, SpareSegment, TakeError, include};
 use super::record::{LogIdentity, LogPosition, Record};
-use crate::checksum::crc32c;
 use crate::io::{AlignedBuf, DiskFile, is_out_of_space};
 use crate::limits::{BATCH_BYTES_MAX, BLOCK_BYTES};
 

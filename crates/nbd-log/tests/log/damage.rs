@@ -3,10 +3,10 @@
 use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
-use nbd_log::checksum::crc32c;
 use nbd_log::io::{CrashStyle, Disk, MemoryDisk, OpenMode};
 use nbd_log::log::format::BatchHeader;
 use nbd_log::log::{LogIdentity, LogOpenError, LogOptions, LogPosition, RecoveryFinding};
+use nbd_model::checksum::crc32c;
 
 use crate::support::{
     BLOCK, CountingRng, IDENTITY, OPTIONS, OwnedRecord, SEGMENT, entry, open, open_with, payload,

@@ -10,10 +10,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use nbd_front::Route;
-use nbd_model::LogIndex;
+use nbd_model::{Formation, LogIndex};
 use nbd_rpc::{v1, within};
 use nbd_service::{Readiness, ReadyLatch, Shutdown};
-use nbd_store::Formation;
 
 use crate::group::handle::GroupHandle;
 use crate::group::peers::Addresses;

@@ -6,12 +6,12 @@ use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
 
-use nbd_model::ShardId;
+use nbd_model::{Formation, ShardId};
 use nbd_rpc::MESSAGE_BYTES_MAX;
 use nbd_rpc::v1::admin_server::AdminServer;
 use nbd_rpc::v1::chunks_server::ChunksServer;
 use nbd_rpc::v1::session_server::SessionServer;
-use nbd_store::{ChunkKey, FormError, Formation, GivenUp, RecoveredShard, ShardReader};
+use nbd_store::{ChunkKey, FormError, GivenUp, RecoveredShard, ShardReader};
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;

@@ -5,11 +5,11 @@ use std::time::Duration;
 
 use nbd_consensus::{GroupConfig, limits};
 use nbd_log::log::LogReader;
-use nbd_model::{LogIndex, ShardId};
+use nbd_model::{Formation, LogIndex, ShardId};
 use nbd_service::Shutdown;
 use nbd_service::trace::Tracer;
 use nbd_shard::ShardReplica;
-use nbd_store::{CheckpointError, FormError, Formation, RecoveredShard};
+use nbd_store::{CheckpointError, FormError, RecoveredShard};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tracing::{debug, error, info, warn};
@@ -160,7 +160,7 @@ impl ShardStarter {
         let sole_voter = voters.len() == 1 && voters.contains(&replica_id);
         let mut settings = GroupConfig::new(shard, replica_id);
         settings.read_mode = self.config.tuning.read_mode.into();
-        settings.is_sound = nbd_store::command::is_sound;
+        settings.is_sound = nbd_model::command::is_sound;
         settings.tick = RAFT_TICK;
         settings.restarted = was_formed;
         let log_bytes_max = self.config.tuning.log_bytes_max.bytes();

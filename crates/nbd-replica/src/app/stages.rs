@@ -7,13 +7,13 @@ use std::sync::Arc;
 
 use nbd_front::{Access, Front, Links, Listener, ShardClient, end_earlier_sessions};
 use nbd_log::io::{Disk, DiskLock, FileDisk};
-use nbd_model::ShardId;
+use nbd_model::{Owner, ShardId};
 use nbd_service::http::serve_http;
 use nbd_service::telemetry::PrometheusHandle;
 use nbd_service::trace::{HttpTraces, Service, Tracer};
 use nbd_service::workers::{Worker, run_blocking};
 use nbd_service::{HostPort, Readiness, Shutdown, health, trace};
-use nbd_store::{ChunkKey, NodeStore, Owner, SpaceGauge, StoreOptions};
+use nbd_store::{ChunkKey, NodeStore, SpaceGauge, StoreOptions};
 use tokio::net::TcpListener;
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;

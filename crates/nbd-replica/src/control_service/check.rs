@@ -3,13 +3,13 @@
 use std::collections::HashMap;
 
 use nbd_front::limits::TRACED_MAX;
-use nbd_proto::ExportName;
-use nbd_store::labels::is_label_name;
-use nbd_store::limits::{
+use nbd_model::labels::is_label_name;
+use nbd_model::limits::{
     DESCRIPTION_BYTES_MAX, LABEL_NAME_BYTES_MAX, LABEL_VALUE_BYTES_MAX, LABELS_MAX,
     VOLUME_BYTES_MAX, VOLUME_BYTES_MIN, VOLUME_NAME_BYTES_MAX, VOLUME_SIZE_MULTIPLE,
 };
-use nbd_store::{Labels, SessionId, VolumeId};
+use nbd_model::{Labels, SessionId, VolumeId};
+use nbd_proto::ExportName;
 use tonic::Status;
 
 /// Maximum length of an idempotency key.

@@ -2,14 +2,13 @@
 
 use bytes::Bytes;
 use nbd_front::RunError;
-use nbd_model::NodeName;
+use nbd_model::command::{self, NewVolume, VolumeUpdate};
+use nbd_model::{
+    CommandError, Epoch, NodeName, Outcome, Rejection, SessionId, SessionInfo, VolumeId, VolumeInfo,
+};
 use nbd_rpc::{conflict, v1};
 use nbd_service::workers::run_blocking;
-use nbd_store::command::{self, NewVolume, VolumeUpdate};
-use nbd_store::{
-    CommandError, Epoch, ListQuery, Outcome, ReadError, Rejection, ReservationKind, SessionId,
-    SessionInfo, ShardReader, VolumeId, VolumeInfo,
-};
+use nbd_store::{ListQuery, ReadError, ReservationKind, ShardReader};
 use tonic::Status;
 use tracing::info;
 use xxhash_rust::xxh3::xxh3_128;
@@ -445,7 +444,7 @@ impl ControlLeader<'_> {
                 Ok(())
             }
             Outcome::Rejected(Rejection::LimitReached) => {
-                let max = nbd_store::limits::CORDONED_MAX;
+                let max = nbd_model::limits::CORDONED_MAX;
                 Err(Status::resource_exhausted(format!("{max} nodes are cordoned already")))
             }
             other => Err(unexpected(&other)),

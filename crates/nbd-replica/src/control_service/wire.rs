@@ -3,8 +3,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use nbd_model::{SessionInfo, VolumeInfo};
 use nbd_rpc::v1;
-use nbd_store::{ListPosition, SessionInfo, VolumeInfo, VolumeOrder};
+use nbd_store::{ListPosition, VolumeOrder};
 
 use super::check::InvalidArgument;
 use crate::group::attachment::{Attachment, IoTotals};

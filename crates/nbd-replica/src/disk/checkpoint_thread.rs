@@ -18,13 +18,13 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use nbd_log::log::SegmentPool;
-use nbd_model::{LogIndex, NodeName, ShardId};
+use nbd_model::{Formation, LogIndex, NodeName, ShardId};
 use nbd_service::workers::{Bell, Worker, pause};
 use nbd_shard::resync::Absent;
 use nbd_shard::{Checkpointed, InstallPlan};
 use nbd_store::{
     CheckpointError, CheckpointReport, Checkpointer, ChunkImage, ChunkKey, DamagedChunk, FormError,
-    Formation, PartlyDamaged, ReceiveError, RecoveredShard, SpaceGauge,
+    PartlyDamaged, ReceiveError, RecoveredShard, SpaceGauge,
 };
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot, watch};

@@ -8,8 +8,8 @@ use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 
 use nbd_consensus::Timestamp;
 use nbd_front::{Answered, Attaching, unix_time_ms};
+use nbd_model::{Epoch, SessionId, VolumeId};
 use nbd_relay::Caller;
-use nbd_store::{Epoch, SessionId, VolumeId};
 use tokio::sync::mpsc;
 
 /// Cumulative I/O statistics.

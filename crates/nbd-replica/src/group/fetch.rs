@@ -4,8 +4,8 @@
 use bytes::BytesMut;
 use nbd_consensus::Entry;
 use nbd_front::GroupStopped;
-use nbd_log::checksum::crc32c;
 use nbd_log::log::{LogReadError, LogReader};
+use nbd_model::checksum::crc32c;
 use nbd_service::workers::spawn_blocking;
 use nbd_shard::{FetchPlan, raft_kind};
 use nbd_store::EntryLocation;

@@ -9,10 +9,12 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use bytes::Bytes;
 use nbd_consensus::{Role, Status, Timestamp};
 use nbd_front::{GroupStopped, Route, RunError};
-use nbd_model::{LogIndex, MembershipChange, NodeName, ReplicaId, ShardId, Term};
+use nbd_model::{
+    Formation, LogIndex, MembershipChange, NodeName, Outcome, ReplicaId, ShardId, Term,
+};
 use nbd_rpc::v1::{SpaceReport, TraceNote};
 use nbd_shard::{Answer, Checkpointed};
-use nbd_store::{Formation, Outcome, ShardReader, ShardSnapshot};
+use nbd_store::{ShardReader, ShardSnapshot};
 use tokio::sync::{Notify, mpsc, oneshot, watch};
 
 use crate::disk::space::shard::{Recount, ShardSpace};

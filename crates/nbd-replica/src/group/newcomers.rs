@@ -4,8 +4,7 @@
 //! may be the leader, or may need this replica's vote. So this replica answers a newcomer from its
 //! first message, if the newcomer's address is known.
 
-use nbd_model::ReplicaId;
-use nbd_store::ReplicaInfo;
+use nbd_model::{ReplicaId, ReplicaInfo};
 
 /// Maximum number of newcomers that one group tracks.
 const NEWCOMERS_MAX: usize = 16;
@@ -48,7 +47,7 @@ impl Newcomers {
 
 #[cfg(test)]
 mod tests {
-    use nbd_store::ReplicaAddresses;
+    use nbd_model::ReplicaAddresses;
 
     use super::*;
 

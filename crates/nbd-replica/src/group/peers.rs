@@ -4,10 +4,9 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use nbd_model::{NodeName, ReplicaId, ShardId};
+use nbd_model::{NodeName, ReplicaAddresses, ReplicaId, ReplicaInfo, ShardId};
 use nbd_rpc::v1::{NodeAddresses, SpaceReport, TraceNote};
 use nbd_service::{ClusterConfig, HostPort};
-use nbd_store::{ReplicaAddresses, ReplicaInfo};
 use parking_lot::RwLock;
 use tracing::info;
 

@@ -4,9 +4,9 @@ use std::time::Instant;
 
 use nbd_consensus::Timestamp;
 use nbd_front::{Answered, Share, SpaceGuard};
+use nbd_model::Outcome;
 use nbd_service::trace::Span;
 use nbd_shard::Answer;
-use nbd_store::Outcome;
 use tokio::sync::{mpsc, oneshot};
 
 use crate::group::attachment::InFlightRequest;

@@ -23,11 +23,10 @@ use std::time::{Duration, Instant, SystemTime};
 
 use bytes::Bytes;
 use nbd_consensus::{Brief, EntryKind, PeerStatus, Role};
-use nbd_model::{LogIndex, NodeName, ReplicaId, Term};
+use nbd_model::{LogIndex, NodeName, ReplicaId, SessionId, Term, decode_all};
 use nbd_rpc::v1::TraceNote;
 use nbd_service::trace::{Context, Kind, Span, Tracer, ago, halves, time_of};
 use nbd_shard::LogWrite;
-use nbd_store::{SessionId, decode_all};
 
 use crate::group::attachment::InFlightRequest;
 use crate::group::clock;

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use nbd_consensus::Role;
-use nbd_model::{ReplicaId, ShardId};
+use nbd_model::{ReplicaId, ReplicaRegistration, ShardId};
 use nbd_rpc::error::Refusal;
 use nbd_rpc::identity::{check_cluster, node_name, replica_id};
 use nbd_rpc::v1::NotBegun;
@@ -19,7 +19,6 @@ use nbd_rpc::v1::admin_client::AdminClient;
 use nbd_rpc::v1::admin_server::Admin;
 use nbd_rpc::v1::status_reply::Role as WireRole;
 use nbd_rpc::{not_begun, v1, within};
-use nbd_store::ReplicaRegistration;
 use tokio::sync::watch;
 use tonic::transport::Channel;
 use tonic::{Request, Response, Status};

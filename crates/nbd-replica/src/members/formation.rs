@@ -18,14 +18,15 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use nbd_model::{ClusterName, Membership, NodeName, ReplicaId, ShardId};
+use nbd_model::{
+    ClusterName, Formation, Membership, NodeName, ReplicaAddresses, ReplicaId, ReplicaInfo,
+    ReplicaRegistration, ShardId,
+};
 use nbd_rpc::error::Refusal;
 use nbd_rpc::identity::{directory_from_bytes, directory_to_bytes, node_name, replica_id};
 use nbd_rpc::v1::admin_client::AdminClient;
 use nbd_rpc::{Channels, MESSAGE_BYTES_MAX, v1, within};
-use nbd_store::{
-    FormError, Formation, ReplicaAddresses, ReplicaInfo, ReplicaRegistration, ShardReader,
-};
+use nbd_store::{FormError, ShardReader};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 use tonic::Status;

@@ -7,11 +7,10 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use nbd_model::{LogIndex, ReplicaId, ShardId};
+use nbd_model::{Formation, LogIndex, ReplicaId, ShardId};
 use nbd_rpc::error::Refusal;
 use nbd_rpc::identity::{directory_to_bytes, replica_id};
 use nbd_rpc::{v1, within};
-use nbd_store::Formation;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;

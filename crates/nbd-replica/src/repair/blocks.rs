@@ -10,12 +10,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use metrics::{Counter, counter};
-use nbd_model::{LogIndex, ShardId};
+use nbd_model::limits::BLOCKS_PER_CHUNK;
+use nbd_model::{ChunkIndex, LogIndex, ReplicaInfo, ShardId, VolumeId};
 use nbd_service::workers::spawn_blocking;
-use nbd_store::limits::BLOCKS_PER_CHUNK;
-use nbd_store::{
-    ChunkImage, ChunkIndex, ChunkKey, DamagedBlock, ReplicaInfo, ShardReader, VolumeId,
-};
+use nbd_store::{ChunkImage, ChunkKey, DamagedBlock, ShardReader};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;

@@ -11,13 +11,13 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use nbd_model::{ClusterName, LogIndex, ReplicaId, ShardId};
+use nbd_model::{ChunkIndex, ClusterName, LogIndex, ReplicaId, ShardId, VolumeId};
 use nbd_rpc::error::Refusal;
 use nbd_rpc::identity::{check_cluster, check_replica, replica_id};
 use nbd_rpc::v1;
 use nbd_rpc::v1::chunks_server::Chunks;
 use nbd_service::workers::{run_blocking, spawn_blocking};
-use nbd_store::{ChunkIndex, ChunkKey, ReadError, ShardReader, VolumeId};
+use nbd_store::{ChunkKey, ReadError, ShardReader};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};

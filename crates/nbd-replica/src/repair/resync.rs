@@ -27,8 +27,9 @@ use std::sync::Arc;
 
 use nbd_consensus::SnapshotOffer;
 use nbd_front::GroupStopped;
+use nbd_model::ReplicaInfo;
 use nbd_shard::InstallPlan;
-use nbd_store::{ReplicaInfo, ShardReader, ShardSnapshot};
+use nbd_store::{ShardReader, ShardSnapshot};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 

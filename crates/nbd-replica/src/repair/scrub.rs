@@ -11,11 +11,11 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use metrics::{Counter, counter};
-use nbd_model::{LogIndex, ReplicaId, ShardId};
+use nbd_model::{ChunkIndex, LogIndex, ReplicaId, ShardId, VolumeId};
 use nbd_rpc::v1;
 use nbd_service::workers::run_blocking;
 use nbd_shard::resync::{digest_range_from, unequal_ranges};
-use nbd_store::{ChunkImage, ChunkIndex, ChunkKey, ReadError, ReceiveError, ShardReader, VolumeId};
+use nbd_store::{ChunkImage, ChunkKey, ReadError, ReceiveError, ShardReader};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tonic::Code;
@@ -451,7 +451,7 @@ mod tests {
     use super::*;
 
     fn intact(last_index: u64, byte: u8) -> ChunkCopy {
-        let mut crcs = [0; nbd_store::limits::BLOCKS_PER_CHUNK];
+        let mut crcs = [0; nbd_model::limits::BLOCKS_PER_CHUNK];
         crcs[0] = u32::from(byte);
         ChunkCopy::Intact(Box::new(ChunkImage {
             volume: VolumeId(1),

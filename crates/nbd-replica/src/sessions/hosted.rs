@@ -22,9 +22,9 @@ use metrics::{Counter, counter};
 use nbd_front::{
     Access, Answered, Attaching, Boxed, LocalAttachment, LocalReplica, RunError, ShardClient,
 };
+use nbd_model::{Outcome, VolumeInfo};
 use nbd_service::Shutdown;
 use nbd_service::trace::Tracer;
-use nbd_store::{Outcome, VolumeInfo};
 use tokio::sync::mpsc;
 
 use crate::group::handle::GroupHandle;

@@ -20,9 +20,8 @@ use std::time::Duration;
 
 use nbd_front::finder::{ConfiguredNode, send_changed};
 use nbd_front::{Links, Route, ShardFinder};
-use nbd_model::NodeName;
+use nbd_model::{NodeName, ReplicaAddresses};
 use nbd_service::ClusterConfig;
-use nbd_store::ReplicaAddresses;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tracing::info;

@@ -12,11 +12,10 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use nbd_front::RunError;
-use nbd_model::{ClusterName, ShardId};
+use nbd_model::{ClusterName, CommandKind, ShardId, VolumeId, VolumeInfo, decode_all};
 use nbd_rpc::identity::check_cluster;
 use nbd_rpc::v1::session_server::{Session, SessionServer};
 use nbd_rpc::{MESSAGE_BYTES_MAX, Refusal, v1};
-use nbd_store::{CommandKind, VolumeId, VolumeInfo, decode_all};
 use tokio::sync::{Semaphore, mpsc};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use bytes::Bytes;
-use nbd_log::checksum::crc32c;
+use nbd_model::checksum::crc32c;
 use nbd_model::{NodeName, ShardId};
 use nbd_rpc::identity::{
     check_cluster, check_node, check_protocol, directory_from_bytes, node_name, replica_id,

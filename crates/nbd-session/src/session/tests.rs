@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Range;
 
-use nbd_store::{VolumeId, encode_trim};
+use nbd_model::{VolumeId, encode_trim};
 use proptest::prelude::*;
 
 use super::*;
@@ -19,7 +19,7 @@ fn trim(epoch: Epoch, seq: u64) -> Bytes {
 }
 
 fn epoch_of(command: &Bytes) -> Epoch {
-    nbd_store::decode_all(command).next().unwrap().unwrap().header.epoch
+    nbd_model::decode_all(command).next().unwrap().unwrap().header.epoch
 }
 
 fn attach<T>(session: &mut ClientSession<T>) -> (Epoch, Resend) {
@@ -237,7 +237,7 @@ impl Shard {
         else {
             return;
         };
-        let header = nbd_store::decode_all(&command).next().unwrap().unwrap().header;
+        let header = nbd_model::decode_all(&command).next().unwrap().unwrap().header;
         assert_eq!((header.epoch, header.seq), (epoch, seq));
         let known = self.sessions.get_mut(&header.session).unwrap();
         let outcome = if header.epoch < known.epoch {

@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-use nbd_model::LogIndex;
+use nbd_model::{ChunkIndex, LogIndex, VolumeId};
 use nbd_store::limits::DIGEST_CHUNKS;
-use nbd_store::{ChunkDigest, ChunkIndex, ChunkKey, RangeDigest, VolumeId};
+use nbd_store::{ChunkDigest, ChunkKey, RangeDigest};
 
 /// The chunk indexes of the digest range that starts at `first`.
 #[must_use]

@@ -1,6 +1,5 @@
 use bytes::Bytes;
-use nbd_model::{Membership, Term};
-use nbd_store::{ChunkIndex, VolumeId};
+use nbd_model::{ChunkIndex, Membership, Term, VolumeId};
 
 use super::passes::STAGNANT_PASSES_MAX;
 use super::*;

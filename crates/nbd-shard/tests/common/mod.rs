@@ -7,17 +7,19 @@ use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
 use nbd_consensus::{Entry, GroupConfig, OutMessage, Role, SnapshotOffer, Timestamp};
-use nbd_log::checksum::crc32c;
 use nbd_log::io::{CrashStyle, MemoryDisk};
 use nbd_log::log::{LogReader, LogWriter, SegmentPool};
-use nbd_model::{LogIndex, Membership, ReplicaId, ShardId};
+use nbd_model::checksum::crc32c;
+use nbd_model::{
+    Formation, LogIndex, Membership, ReplicaAddresses, ReplicaId, ReplicaInfo, ShardId,
+};
 use nbd_shard::{
     Actions, Answer, Checkpointed, Event, FetchPlan, InstallPlan, LogTail, LogWrite, Persisted,
     ShardReplica, raft_kind,
 };
 use nbd_store::{
-    Checkpointer, EntryLocation, Formation, NodeStore, RaftRecovered, RecoveredShard,
-    ReplicaAddresses, ReplicaInfo, ShardReader, ShardSnapshot, StoreOptions,
+    Checkpointer, EntryLocation, NodeStore, RaftRecovered, RecoveredShard, ShardReader,
+    ShardSnapshot, StoreOptions,
 };
 
 pub(crate) const SHARD: ShardId = ShardId(0);

@@ -12,13 +12,15 @@ use nbd_log::log::{
     AppendError, EntryKind, EntryRecord, HardState, LogPosition, LogReader, LogWriter, Record,
     SegmentPool,
 };
-use nbd_model::{LogIndex, MembershipChange, ReplicaId, ShardId, Term};
-use nbd_store::limits::{BLOCK_BYTES, MUTATION_BYTES_MAX};
+use nbd_model::limits::{BLOCK_BYTES, MUTATION_BYTES_MAX};
+use nbd_model::{
+    BlockStatus, Epoch, LogIndex, MembershipChange, Outcome, Owner, ReplicaId, SessionId, ShardId,
+    Term, VolumeId, encode_create_volume, encode_open_session, encode_trim, encode_write,
+    encode_write_zeroes,
+};
 use nbd_store::{
-    Applied, BlockStatus, CheckpointError, Checkpointer, Epoch, NodeStore, OpenError, Outcome,
-    Owner, RaftRecovered, ReadError, RecoveredShard, Segment, SessionId, ShardReader, ShardWriter,
-    SpaceGauge, StoreOptions, VolumeId, encode_create_volume, encode_open_session, encode_trim,
-    encode_write, encode_write_zeroes,
+    Applied, CheckpointError, Checkpointer, NodeStore, OpenError, RaftRecovered, ReadError,
+    RecoveredShard, Segment, ShardReader, ShardWriter, SpaceGauge, StoreOptions,
 };
 use rand::RngExt;
 use rand::rngs::StdRng;

@@ -4,7 +4,7 @@
 //! the change from then on. A command that is sent again can arrive late and shrink a volume once
 //! more; the end of the run restores the size.
 
-use nbd_store::{Labels, NewVolume, encode_delete_volume, encode_new_volume, encode_resize_volume};
+use nbd_model::{Labels, NewVolume, encode_delete_volume, encode_new_volume, encode_resize_volume};
 use rand::RngExt;
 
 use super::front::TaskKind;

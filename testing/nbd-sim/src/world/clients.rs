@@ -4,10 +4,11 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 
 use bytes::Bytes;
-use nbd_model::ShardId;
+use nbd_model::limits::CHUNK_BYTES;
+use nbd_model::{
+    Outcome, Rejection, SessionId, ShardId, WriteBuilder, encode_trim, encode_write_zeroes,
+};
 use nbd_session::Query;
-use nbd_store::limits::CHUNK_BYTES;
-use nbd_store::{Outcome, Rejection, SessionId, WriteBuilder, encode_trim, encode_write_zeroes};
 use rand::RngExt;
 use rand::rngs::StdRng;
 

@@ -5,9 +5,9 @@ use std::hash::{Hash, Hasher};
 
 use bytes::Bytes;
 use nbd_consensus::Role;
-use nbd_model::{ReplicaId, ShardId};
+use nbd_model::{Epoch, ReplicaId, ShardId};
 use nbd_shard::{FetchPlan, InstallPlan};
-use nbd_store::{EntryLocation, Epoch};
+use nbd_store::EntryLocation;
 
 use super::{ReadJob, nemesis, resync};
 use crate::network::{ConnectionId, Host, Side};

@@ -3,12 +3,11 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use nbd_model::ShardId;
-use nbd_session::{Attachment, ClientSession, Piece, Query, QueryId, Verdict};
-use nbd_store::{
-    Epoch, Outcome, Owner, Rejection, SessionId, encode_close_session, encode_create_volume,
-    encode_end_sessions,
+use nbd_model::{
+    Epoch, Outcome, Owner, Rejection, SessionId, ShardId, encode_close_session,
+    encode_create_volume, encode_end_sessions,
 };
+use nbd_session::{Attachment, ClientSession, Piece, Query, QueryId, Verdict};
 use rand::RngExt;
 
 use super::server::rejection;

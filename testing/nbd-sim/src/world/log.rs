@@ -2,9 +2,9 @@
 
 use bytes::BytesMut;
 use nbd_consensus::Entry;
-use nbd_log::checksum::crc32c;
 use nbd_log::log::{LogWriter, Record};
 use nbd_model::ShardId;
+use nbd_model::checksum::crc32c;
 use nbd_shard::log_write::{AppendTo, take_copies, take_urgent, write_first};
 use nbd_shard::{Checkpointed, Event, FetchPlan, LogWrite, Persisted, raft_kind};
 use nbd_store::{CheckpointError, CheckpointReport, EntryLocation};

@@ -8,11 +8,12 @@ use bytes::Bytes;
 use nbd_consensus::{GroupConfig, Timestamp, decode_change};
 use nbd_log::io::{DiskLock, MemoryDisk};
 use nbd_log::log::{LogPosition, LogReader, LogWriter, SegmentPool};
-use nbd_model::{ClusterName, Membership, NodeName, ReplicaId, ShardId};
+use nbd_model::{
+    ClusterName, Formation, Membership, NodeName, ReplicaAddresses, ReplicaId, ReplicaInfo, ShardId,
+};
 use nbd_shard::{Event, LogWrite, ShardReplica};
 use nbd_store::{
-    Checkpointer, FormError, Formation, NodeStore, RecoveredShard, ReplicaAddresses, ReplicaInfo,
-    ShardReader, SpaceGauge, StoreOptions,
+    Checkpointer, FormError, NodeStore, RecoveredShard, ShardReader, SpaceGauge, StoreOptions,
 };
 use rand::RngExt;
 

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 use bytes::BytesMut;
-use nbd_model::{LogIndex, ShardId};
-use nbd_store::{RangeDigest, ReadError, ShardReader, VolumeId};
+use nbd_model::{LogIndex, ShardId, VolumeId};
+use nbd_store::{RangeDigest, ReadError, ShardReader};
 
 use super::{ScheduledEvent, World};
 use crate::content;

@@ -5,13 +5,15 @@
 //! receiving messages, applying entries and running checkpoints.
 
 use nbd_consensus::SnapshotOffer;
-use nbd_model::{LogIndex, Membership, MembershipChange, ReplicaId, ShardId};
+use nbd_model::{
+    ChunkIndex, Formation, LogIndex, Membership, MembershipChange, Outcome, ReplicaAddresses,
+    ReplicaId, ReplicaInfo, ReplicaRegistration, ShardId, VolumeId, encode_register_replica,
+};
 use nbd_shard::resync::{self, Got, Want, digest_range_from, unequal_ranges, unfinished};
 use nbd_shard::{Answer, Event, InstallPlan};
 use nbd_store::{
-    ChunkDigest, ChunkImage, ChunkIndex, ChunkKey, DamagedChunk, Formation, ManifestPage, Outcome,
-    RangeDigest, ReadError, ReceiveError, ReplicaAddresses, ReplicaInfo, ReplicaRegistration,
-    ShardReader, ShardSnapshot, VolumeId, encode_register_replica,
+    ChunkDigest, ChunkImage, ChunkKey, DamagedChunk, ManifestPage, RangeDigest, ReadError,
+    ReceiveError, ShardReader, ShardSnapshot,
 };
 
 use super::node::initial_id;

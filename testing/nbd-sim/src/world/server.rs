@@ -4,13 +4,13 @@ use std::ops::Range;
 
 use bytes::{Bytes, BytesMut};
 use nbd_consensus::Role;
-use nbd_model::{ReplicaId, ShardId};
+use nbd_model::{
+    CommandKind, Epoch, Outcome, Owner, Rejection, ReplicaId, SessionId, ShardId, VolumeId,
+    encode_open_session,
+};
 use nbd_session::{Query, QueryId};
 use nbd_shard::{Answer, Event};
-use nbd_store::{
-    CommandKind, Epoch, Outcome, Owner, ReadError, Rejection, ReservationKind, ReservationResult,
-    SessionId, SpaceReservation, VolumeId, encode_open_session,
-};
+use nbd_store::{ReadError, ReservationKind, ReservationResult, SpaceReservation};
 
 use super::{Message, MutationKey, ReadJob, RefusalReason, ReplyTo, ScheduledEvent, World, code};
 use crate::failure::FailureKind;
@@ -148,7 +148,7 @@ impl World {
         shard: ShardId,
         command: &Bytes,
     ) -> Option<SpaceReservation> {
-        let Some(Ok(decoded)) = nbd_store::decode_all(command).next() else {
+        let Some(Ok(decoded)) = nbd_model::decode_all(command).next() else {
             unreachable!("front ends send commands")
         };
         let header = decoded.header;

@@ -3,12 +3,12 @@
 use std::collections::BTreeMap;
 
 use nbd_api::{FieldProblem, Labels, ProblemType};
-use nbd_service::ByteSize;
-use nbd_store::labels::is_label_name;
-use nbd_store::limits::{
+use nbd_model::labels::is_label_name;
+use nbd_model::limits::{
     DESCRIPTION_BYTES_MAX, LABEL_NAME_BYTES_MAX, LABEL_VALUE_BYTES_MAX, LABELS_MAX,
     VOLUME_NAME_BYTES_MAX,
 };
+use nbd_service::ByteSize;
 use serde_json::{Map, Value};
 
 use crate::config::is_volume_size;

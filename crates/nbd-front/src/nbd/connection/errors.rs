@@ -1,8 +1,8 @@
 //! Maps failures and rejections to NBD errors.
 
+use nbd_model::{Outcome, Rejection};
 use nbd_proto::NbdError;
 use nbd_relay::Failed;
-use nbd_store::{Outcome, Rejection};
 
 /// The NBD error for a request that failed outside the log.
 pub(super) const fn failure_error(failed: Failed) -> NbdError {

@@ -145,6 +145,6 @@ impl Connection {
     }
 }
 
-pub(super) const fn extent(extent: nbd_store::Extent) -> Extent {
+pub(super) const fn extent(extent: nbd_model::Extent) -> Extent {
     Extent { len: extent.len, hole: extent.status.hole, zero: extent.status.zero }
 }

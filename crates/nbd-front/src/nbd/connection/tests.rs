@@ -6,12 +6,13 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use nbd_model::{ReplicaId, ShardId, Term};
+use nbd_model::{
+    CommandHeader, Outcome, Owner, ReplicaId, ShardId, Term, VolumeId, VolumeInfo, decode_all,
+};
 use nbd_proto::{ExportInfo, ReplyStyle, encode_request};
 use nbd_service::trace::Context;
 use nbd_service::{ByteSize, Shutdown, VolumePolicy};
 use nbd_session::{Query, QueryId};
-use nbd_store::{CommandHeader, Outcome, Owner, VolumeId, VolumeInfo, decode_all};
 use parking_lot::Mutex;
 use socket2::{SockFilter, SockRef};
 use tokio::net::TcpListener;

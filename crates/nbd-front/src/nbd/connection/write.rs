@@ -4,11 +4,11 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use bytes::Bytes;
+use nbd_model::command::{self, WriteBuilder};
+use nbd_model::limits::MUTATION_BYTES_MAX;
+use nbd_model::{CommandKind as LogKind, Epoch, SessionId, VolumeId};
 use nbd_proto::{CommandKind, ReplyTo};
 use nbd_service::trace::Span;
-use nbd_store::command::{self, WriteBuilder};
-use nbd_store::limits::MUTATION_BYTES_MAX;
-use nbd_store::{CommandKind as LogKind, Epoch, SessionId, VolumeId};
 
 use super::super::in_flight::PendingRequest;
 use super::super::trace;

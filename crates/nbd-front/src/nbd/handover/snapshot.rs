@@ -13,9 +13,9 @@
 //! Little-endian. `replies` is 0 for simple ones, 1 for structured, 2 for extended.
 
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut, TryGetError};
+use nbd_model::{Epoch, SessionId, VolumeId};
 use nbd_proto::limits::{EXPORT_BYTES_MAX, EXPORT_NAME_BYTES_MAX};
 use nbd_proto::{ExportInfo, ExportName, Negotiated, ReplyStyle};
-use nbd_store::{Epoch, SessionId, VolumeId};
 
 /// Maximum undecoded input in a snapshot, enough for several socket reads. A connection with more
 /// must decode some input before its hand-off.

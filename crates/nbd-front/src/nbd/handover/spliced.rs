@@ -15,11 +15,10 @@
 //! process first sends `up` to the replica and `down` to the client.
 
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
-use nbd_model::NodeName;
+use nbd_model::{NodeName, VolumeId};
 use nbd_proto::ExportName;
 use nbd_proto::limits::EXPORT_NAME_BYTES_MAX;
 use nbd_splice::{UNSENT_BYTES_MAX, Unsent};
-use nbd_store::VolumeId;
 
 use super::snapshot::MalformedSnapshot;
 use crate::limits::INPUT_READ_BYTES;

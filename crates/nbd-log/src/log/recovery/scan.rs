@@ -6,9 +6,9 @@
 
 use std::io;
 
+use nbd_model::checksum::crc32c;
 use nbd_planted::{Fault, is_planted};
 
-use crate::checksum::crc32c;
 use crate::io::DiskFile;
 use crate::limits::{BATCH_BYTES_MAX, BLOCK_BYTES, SCAN_BYTES};
 use crate::log::error::LogOpenError;

@@ -3,7 +3,7 @@
 
 use std::time::{Duration, Instant};
 
-use nbd_store::limits::CHUNK_BYTES;
+use nbd_model::limits::CHUNK_BYTES;
 use tracing::info;
 
 /// Free slots to keep (64 MiB), so that new data rarely waits for an allocation. Equals one growth

@@ -5,14 +5,13 @@ use std::time::Duration;
 
 use nbd_consensus::{RejectReason, Role, Status};
 use nbd_front::{LeaderAt, Route, RunError};
-use nbd_model::{LogIndex, MembershipChange, NodeName, ReplicaId};
+use nbd_model::{
+    Formation, LogIndex, MembershipChange, NodeName, Outcome, Rejection, ReplicaId, ReplicaInfo,
+    ReplicaRegistration, encode_register_replica, encode_set_replacement,
+};
 use nbd_rpc::not_begun;
 use nbd_rpc::v1::{self, NotBegun};
 use nbd_shard::Answer;
-use nbd_store::{
-    Formation, Outcome, Rejection, ReplicaInfo, ReplicaRegistration, encode_register_replica,
-    encode_set_replacement,
-};
 use tonic::Status as RpcStatus;
 use tracing::info;
 

@@ -5,8 +5,7 @@
 use std::collections::BTreeSet;
 
 use nbd_consensus::{PeerStatus, RejectReason, Status};
-use nbd_model::{NodeName, ReplicaId};
-use nbd_store::{ReplicaInfo, ReplicaRegistration};
+use nbd_model::{NodeName, ReplicaId, ReplicaInfo, ReplicaRegistration};
 
 /// Maximum lag of the target of an optional leadership transfer, in committed entries. Nothing
 /// commits until the target has caught up.
@@ -290,8 +289,7 @@ impl MembershipError {
 #[cfg(test)]
 pub(crate) mod tests {
     use nbd_consensus::Role;
-    use nbd_model::{LogIndex, Membership, Term};
-    use nbd_store::ReplicaAddresses;
+    use nbd_model::{LogIndex, Membership, ReplicaAddresses, Term};
 
     use super::*;
 

@@ -3,14 +3,13 @@
 
 use std::ops::Range;
 
-use nbd_log::checksum::crc32c;
-use nbd_model::LogIndex;
+use nbd_model::checksum::crc32c;
+use nbd_model::limits::{BLOCK_BYTES, BLOCKS_PER_CHUNK};
+use nbd_model::{ChunkIndex, LogIndex, VolumeId};
 use nbd_rpc::error::Refusal;
 use nbd_rpc::v1;
-use nbd_store::limits::{BLOCK_BYTES, BLOCKS_PER_CHUNK, DIGEST_CHUNKS};
-use nbd_store::{
-    ChunkDigest, ChunkImage, ChunkIndex, ChunkKey, ChunkRun, ChunkStamp, RangeDigest, VolumeId,
-};
+use nbd_store::limits::DIGEST_CHUNKS;
+use nbd_store::{ChunkDigest, ChunkImage, ChunkKey, ChunkRun, ChunkStamp, RangeDigest};
 
 pub(crate) const fn key_to_wire(key: ChunkKey) -> v1::ChunkKey {
     v1::ChunkKey { volume: key.0.0, chunk: key.1.0 }

@@ -6,19 +6,19 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use nbd_log::checksum::crc32c;
+use nbd_model::checksum::crc32c;
 use nbd_model::ids::NAME_BYTES_MAX;
+use nbd_model::limits::{
+    ADDRESS_BYTES_MAX, CORDONED_MAX, DESCRIPTION_BYTES_MAX, LABEL_NAME_BYTES_MAX,
+    LABEL_VALUE_BYTES_MAX, LABELS_MAX, REPLICAS_KNOWN_MAX, SESSION_WINDOW, SESSIONS_MAX,
+    VOLUME_NAME_BYTES_MAX, VOLUMES_MAX,
+};
 use nbd_model::{LogIndex, Membership, ReplicaId, Term};
 use nbd_rpc::error::Refusal;
 use nbd_rpc::identity::replica_id;
 use nbd_rpc::v1;
 use nbd_rpc::v1::snapshot_reply::Part;
 use nbd_store::ShardSnapshot;
-use nbd_store::limits::{
-    ADDRESS_BYTES_MAX, CORDONED_MAX, DESCRIPTION_BYTES_MAX, LABEL_NAME_BYTES_MAX,
-    LABEL_VALUE_BYTES_MAX, LABELS_MAX, REPLICAS_KNOWN_MAX, SESSION_WINDOW, SESSIONS_MAX,
-    VOLUME_NAME_BYTES_MAX, VOLUMES_MAX,
-};
 use tokio::sync::OwnedSemaphorePermit;
 use tonic::Status;
 

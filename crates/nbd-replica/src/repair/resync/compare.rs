@@ -2,7 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use nbd_store::{ChunkDigest, ChunkIndex};
+use nbd_model::ChunkIndex;
+use nbd_store::ChunkDigest;
 
 use crate::repair::chunk_service::DigestsAt;
 

@@ -4,13 +4,11 @@ use std::ops::Range;
 use std::time::Duration;
 
 use bytes::Bytes;
-use nbd_model::{ClusterName, LogIndex, ReplicaId, ShardId};
+use nbd_model::{ChunkIndex, ClusterName, LogIndex, ReplicaId, ShardId, VolumeId};
 use nbd_rpc::error::Refusal;
 use nbd_rpc::v1::chunks_client::ChunksClient;
 use nbd_rpc::{Channels, MESSAGE_BYTES_MAX, v1, within};
-use nbd_store::{
-    ChunkImage, ChunkIndex, ChunkKey, ManifestPage, RangeDigest, ShardSnapshot, VolumeId,
-};
+use nbd_store::{ChunkImage, ChunkKey, ManifestPage, RangeDigest, ShardSnapshot};
 use tokio_stream::{Stream, StreamExt};
 use tonic::transport::Channel;
 use tonic::{Status, Streaming};

@@ -9,17 +9,17 @@ use std::time::Duration;
 use bytes::Bytes;
 use nbd_log::io::MemoryDisk;
 use nbd_log::log::{EntryKind, EntryRecord, HardState, LogPosition, LogWriter, Record};
-use nbd_model::{LogIndex, Membership, ReplicaId, ShardId, Term};
+use nbd_model::{
+    Epoch, Formation, LogIndex, Membership, Outcome, Owner, ReplicaAddresses, ReplicaId, SessionId,
+    ShardId, Term, VolumeId, encode_create_volume, encode_open_session, encode_trim, encode_write,
+    encode_write_zeroes,
+};
 use nbd_rpc::v1;
 use nbd_rpc::v1::chunks_server::ChunksServer;
 use nbd_rpc::v1::snapshot_reply::Part;
 use nbd_service::workers::Worker;
 use nbd_shard::resync::{Got, Resync, Want};
-use nbd_store::{
-    Applied, Epoch, Formation, NodeStore, Outcome, Owner, ReplicaAddresses, SessionId, ShardWriter,
-    StoreOptions, VolumeId, encode_create_volume, encode_open_session, encode_trim, encode_write,
-    encode_write_zeroes,
-};
+use nbd_store::{Applied, NodeStore, ShardWriter, StoreOptions};
 use tokio::sync::mpsc;
 use tokio_stream::StreamExt;
 use tokio_util::sync::CancellationToken;
@@ -388,7 +388,7 @@ async fn a_chunk_that_the_source_lost_after_it_was_listed_is_removed() {
     let (address, _stop) = source.serve().await;
     let offer = source.offer(1, address).await;
     let (driver, _) = receiver.driver(0);
-    let key = |chunk| (volume, nbd_store::ChunkIndex(chunk));
+    let key = |chunk| (volume, nbd_model::ChunkIndex(chunk));
     let upto = offer.snapshot.index;
     let fetch = Want::Refetch { chunks: vec![key(0), key(1)], upto };
     let got = driver.execute(&offer, fetch, false).await.unwrap();
@@ -445,7 +445,7 @@ async fn a_snapshot_that_the_store_refuses_takes_another_pass() {
     let (address, _stop) = source.serve().await;
     let offer = source.offer(1, address).await;
     let (driver, _) = receiver.driver(0);
-    let (chunks, upto) = (vec![(volume, nbd_store::ChunkIndex(0))], offer.snapshot.index);
+    let (chunks, upto) = (vec![(volume, nbd_model::ChunkIndex(0))], offer.snapshot.index);
     driver.execute(&offer, Want::Refetch { chunks, upto }, false).await.unwrap();
     let huge = 17 << 30;
     let created = receiver.apply(&encode_create_volume("huge", huge, "").unwrap());
@@ -469,7 +469,7 @@ async fn a_snapshot_that_the_store_refuses_takes_another_pass() {
 /// Encodes a volume with the largest possible record.
 fn largest_volume(n: u64) -> Bytes {
     let label = |at: usize| (format!("{at:0>63}"), "v".repeat(255));
-    let volume = nbd_store::NewVolume {
+    let volume = nbd_model::NewVolume {
         name: &format!("{n:0>4096}"),
         size: CHUNK,
         description: &"d".repeat(4096),
@@ -477,7 +477,7 @@ fn largest_volume(n: u64) -> Bytes {
         key: Some(1 + u128::from(n)),
         now_ms: 5,
     };
-    nbd_store::encode_new_volume(&volume).unwrap()
+    nbd_model::encode_new_volume(&volume).unwrap()
 }
 
 // Goal: the body of a snapshot may be larger than any message between nodes.

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use nbd_front::{Answered, Attaching};
-use nbd_store::{SessionId, VolumeId};
+use nbd_model::{SessionId, VolumeId};
 use parking_lot::Mutex;
 use tokio::sync::mpsc;
 use tracing::info;
@@ -213,8 +213,8 @@ pub(crate) async fn end_attachments(shard: HostedShard) {
 #[cfg(test)]
 mod tests {
     use nbd_consensus::Timestamp;
+    use nbd_model::Epoch;
     use nbd_relay::Caller;
-    use nbd_store::Epoch;
 
     use super::*;
     use crate::group::attachment::InFlightRequest;

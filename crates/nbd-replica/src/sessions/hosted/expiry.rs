@@ -13,7 +13,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use metrics::{counter, gauge};
-use nbd_store::{Epoch, Outcome, SessionId, SessionInfo, encode_close_session};
+use nbd_model::{Epoch, Outcome, SessionId, SessionInfo, encode_close_session};
 use parking_lot::Mutex;
 use tokio::time::{Instant, MissedTickBehavior};
 use tracing::info;
@@ -151,7 +151,7 @@ pub(crate) async fn expire_sessions(shard: HostedShard) {
 
 #[cfg(test)]
 mod tests {
-    use nbd_store::{Owner, VolumeId};
+    use nbd_model::{Owner, VolumeId};
 
     use super::*;
 

@@ -8,11 +8,11 @@ use nbd_consensus::Timestamp;
 use nbd_front::{
     Answered, Attaching, Boxed, GroupStopped, LocalAttachment, ReadBuffer, ReservedMutation, Share,
 };
+use nbd_model::{CommandHeader, CommandKind, VolumeId, decode_all};
 use nbd_relay::Failed;
 use nbd_service::trace::{Context, Kind, Span};
 use nbd_service::workers::spawn_blocking;
 use nbd_session::{Query, QueryId};
-use nbd_store::{CommandHeader, CommandKind, VolumeId, decode_all};
 use tokio::sync::mpsc;
 
 use super::HostedShard;
@@ -303,7 +303,7 @@ impl Drop for QueryReply {
 
 #[cfg(test)]
 mod tests {
-    use nbd_store::{Epoch, SessionId};
+    use nbd_model::{Epoch, SessionId};
 
     use super::super::attachments::Attachments;
     use super::*;

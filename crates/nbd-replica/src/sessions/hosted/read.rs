@@ -9,12 +9,13 @@ use std::time::Duration;
 use bytes::Bytes;
 use nbd_consensus::Timestamp;
 use nbd_front::{QueryData, ReadBuffer, ReadData, RunError};
+use nbd_model::VolumeId;
+use nbd_model::limits::BLOCK_BYTES;
 use nbd_relay::{Failed, Run};
 use nbd_service::trace::{Context, Kind, Span};
 use nbd_service::workers::run_blocking;
 use nbd_session::Query;
-use nbd_store::limits::BLOCK_BYTES;
-use nbd_store::{DamagedBlock, ReadError, ReadPlan, Segment, ShardReader, VolumeId};
+use nbd_store::{DamagedBlock, ReadError, ReadPlan, Segment, ShardReader};
 use tokio::time::Instant;
 use tracing::{error, warn};
 

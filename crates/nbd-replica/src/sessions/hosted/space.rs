@@ -4,11 +4,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use nbd_model::{CommandHeader, CommandKind, VolumeId};
 use nbd_relay::Failed;
 use nbd_service::workers::run_blocking;
 use nbd_store::{
-    CommandHeader, CommandKind, ReadError, ReservationKind, ReservationResult, ShardReader,
-    SpaceGauge, SpaceReservation, VolumeId,
+    ReadError, ReservationKind, ReservationResult, ShardReader, SpaceGauge, SpaceReservation,
 };
 use tracing::error;
 

@@ -17,15 +17,14 @@ use nbd_front::{
     Answered, Attaching, BytePermit, GroupStopped, LocalAttachment as _, ReadBuffer, Received,
     RelayStream, RunError,
 };
-use nbd_model::ShardId;
+use nbd_model::command::COMMAND_HEADER_BYTES;
+use nbd_model::{CommandHeader, Epoch, Outcome, SessionId, ShardId, encode_open_session};
 use nbd_proto::limits::BLOCK_STATUS_EXTENTS_MAX;
 use nbd_relay::{ALIVE_INTERVAL, FromCaller, FromLeader, Hello, Verdict, put_bytes};
 use nbd_rpc::Refusal;
 use nbd_rpc::identity::check_cluster;
 use nbd_service::trace::{Context, Kind, Span};
 use nbd_session::{Query, QueryId};
-use nbd_store::command::COMMAND_HEADER_BYTES;
-use nbd_store::{CommandHeader, Epoch, Outcome, SessionId, encode_open_session};
 use tokio::io::Ready;
 use tokio::sync::{Semaphore, mpsc};
 use tokio::time::{Instant, Interval, MissedTickBehavior};

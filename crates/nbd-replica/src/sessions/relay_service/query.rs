@@ -4,10 +4,10 @@ use std::sync::Arc;
 
 use nbd_front::limits::INLINE_READ_BYTES_MAX;
 use nbd_front::{Answered, ByteBudget, BytePermit, QueryData, ReadBuffer};
+use nbd_model::VolumeId;
 use nbd_relay::{Failed, FromLeader, PIECE_BYTES_MAX};
 use nbd_service::trace::Span;
 use nbd_session::{Query, QueryId};
-use nbd_store::VolumeId;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio_util::task::AbortOnDropHandle;
 

@@ -6,12 +6,12 @@ use std::time::Duration;
 
 use nbd_front::limits::SHORT_STALL_MAX;
 use nbd_front::{Answered, Attaching, Event, Links, LocalReplica as _, SessionEnd};
-use nbd_relay::{ALIVE_INTERVAL, FromLeader, Run};
-use nbd_session::Query;
-use nbd_store::{
+use nbd_model::{
     BlockStatus, Epoch, Extent, Outcome, Rejection, SessionId, encode_close_session, encode_trim,
     encode_write,
 };
+use nbd_relay::{ALIVE_INTERVAL, FromLeader, Run};
+use nbd_session::Query;
 
 use self::support::{
     Client, DEADLINE, Follower, Leader, Proxy, RawRelay, route_to, without_replica,
@@ -250,7 +250,7 @@ async fn volumes_and_commands_are_reached_through_the_leader() {
     let leader = Leader::start().await;
     let follower = Follower::of(&leader);
     let shard = follower.shard.clone();
-    let add = nbd_store::encode_add_counter(5);
+    let add = nbd_model::encode_add_counter(5);
     // A call made without a leader is answered once there is one.
     let asked = tokio::spawn(async move { shard.describe("vol").await });
     tokio::time::sleep(Duration::from_millis(50)).await;
@@ -261,7 +261,7 @@ async fn volumes_and_commands_are_reached_through_the_leader() {
     let long = "d".repeat(4000);
     for number in 0..400 {
         let name = format!("vol{number}");
-        let create = nbd_store::encode_create_volume(&name, 4096, &long).unwrap();
+        let create = nbd_model::encode_create_volume(&name, 4096, &long).unwrap();
         let created = follower.shard.run(&create).await.unwrap();
         assert!(matches!(created, Outcome::VolumeCreated(_)), "{created:?}");
     }

@@ -15,9 +15,8 @@ mod tests;
 use std::time::Duration;
 
 use nbd_front::Route;
-use nbd_model::Membership;
+use nbd_model::{Membership, ReplicaInfo};
 use nbd_rpc::v1;
-use nbd_store::ReplicaInfo;
 use tokio::sync::mpsc;
 use tokio::time::MissedTickBehavior;
 use tokio_util::sync::CancellationToken;

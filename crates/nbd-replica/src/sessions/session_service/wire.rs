@@ -1,7 +1,7 @@
 //! Converts volumes and outcomes to the replies of the session service.
 
+use nbd_model::{Outcome, Rejection, VolumeInfo};
 use nbd_rpc::v1;
-use nbd_store::{Outcome, Rejection, VolumeInfo};
 
 pub(super) fn volume_to_wire(volume: &VolumeInfo) -> v1::VolumeDescription {
     v1::VolumeDescription {

@@ -1,4 +1,4 @@
-use nbd_log::checksum::crc32c;
+use nbd_model::checksum::crc32c;
 use nbd_rpc::identity::{PROTOCOL_VERSION, directory_to_bytes};
 use nbd_rpc::v1::deliver_frame::Frame;
 use nbd_rpc::v1::raft_transport_client::RaftTransportClient;

@@ -1,6 +1,7 @@
 //! Repair of one node's damaged data from another node.
 
-use nbd_store::{ChunkIndex, DamagedBlock, ReplicaRegistration, encode_register_replica};
+use nbd_model::{ChunkIndex, ReplicaRegistration, encode_register_replica};
+use nbd_store::DamagedBlock;
 
 use super::*;
 use crate::repair::blocks::{RepairParts, Repairer};

@@ -10,14 +10,14 @@ use nbd_front::{
     Access, BytePermit, ClientAt, Event, LeaderAt, Links, QueryData, ReadData, Route,
     SessionClient, ShardClient,
 };
-use nbd_model::{ReplicaId, Term};
+use nbd_model::{
+    Epoch, Extent, Outcome, Owner, ReplicaId, SessionId, Term, VolumeId, command, encode_trim,
+    encode_write,
+};
 use nbd_relay::{Caller, Decoder, FromCaller, FromLeader, Hello, PREAMBLE, Verdict, put_mutation};
 use nbd_service::telemetry::{PrometheusHandle, metrics_recorder};
 use nbd_service::{ClusterConfig, Shutdown};
 use nbd_session::{Query, QueryId};
-use nbd_store::{
-    Epoch, Extent, Outcome, Owner, SessionId, VolumeId, command, encode_trim, encode_write,
-};
 use tempfile::TempDir;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
