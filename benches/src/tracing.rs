@@ -115,6 +115,6 @@ pub(crate) fn run(args: &Args, paths: &Paths) -> Result<()> {
             ratios(cpu_us, &first.1),
         );
     }
-    println!("{} spans were collected", collector.seen().len());
+    println!("{} spans were collected", collector.received().len());
     Ok(())
 }

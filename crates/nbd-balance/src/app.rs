@@ -21,7 +21,7 @@ use nbd_service::http::serve_http;
 use nbd_service::listen::{BoundListener, ListenError, bind};
 use nbd_service::telemetry::PrometheusHandle;
 use nbd_service::{Readiness, Shutdown, health};
-use nbd_splice::{Moved, Pipes, carry, send, set_options};
+use nbd_splice::{ByteCounters, Pipes, forward, send, set_options};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
@@ -216,8 +216,8 @@ impl Shared {
         let sent = |bytes| backend.metrics.sent(bytes);
         let carried = async {
             send(&client, BytesMut::from(&greeting[..]), sent).await?;
-            let moved = Moved { up: |bytes| backend.metrics.received(bytes), down: sent };
-            carry(&client, &stream, BytesMut::new(), &self.pipes, &stop, moved).await
+            let moved = ByteCounters { up: |bytes| backend.metrics.received(bytes), down: sent };
+            forward(&client, &stream, BytesMut::new(), &self.pipes, &stop, moved).await
         };
         match carried.await {
             Ok(()) => info!("detached"),

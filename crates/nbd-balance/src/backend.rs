@@ -65,7 +65,7 @@ impl Backend {
     pub(crate) fn new(at: &HostPort) -> Arc<Self> {
         // Do not fall back to cached addresses. A stale address may now belong to another cluster,
         // and NBD cannot detect that.
-        Self::through(Connector::without_memory(), at)
+        Self::through(Connector::fresh_only(), at)
     }
 
     fn through(connector: Connector, at: &HostPort) -> Arc<Self> {

@@ -10,8 +10,8 @@ use nbd_net::Connector;
 use nbd_proto::constants::TransmissionFlags;
 use nbd_proto::option::InfoRequests;
 use nbd_proto::{
-    Answer, Attached, ClientEvent, ClientGoal, ClientHandshake, ClientWish, Command, Exchange,
-    ExportName, Extent, Received, ReplyStyle, encode_disconnect,
+    Attached, ClientEvent, ClientGoal, ClientHandshake, ClientOptions, Command, Exchange,
+    ExchangeEvent, ExportName, Extent, ReplyStyle, SuccessReply, encode_disconnect,
 };
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::UnixStream;
@@ -28,10 +28,10 @@ pub struct Options {
     /// The reply style to request. The server may grant a simpler one. Default: extended.
     pub replies: ReplyStyle,
     /// Timeout for connecting and attaching the export. Default: [`CONNECT_TIMEOUT`].
-    pub connect_max: Duration,
+    pub connect_timeout: Duration,
     /// The connection fails if no in-flight request makes progress for this long. The default of 30
     /// s exceeds a leader election, even under load.
-    pub silence_max: Duration,
+    pub stall_timeout: Duration,
 }
 
 /// A connection to an export. Clones share the connection, which closes once the last clone is
@@ -51,14 +51,14 @@ struct Request {
     answer: Waiter,
 }
 
-type Waiter = oneshot::Sender<Result<Answer, Error>>;
+type Waiter = oneshot::Sender<Result<SuccessReply, Error>>;
 
 impl Default for Options {
     fn default() -> Self {
         Self {
             replies: ReplyStyle::Extended,
-            connect_max: CONNECT_TIMEOUT,
-            silence_max: Duration::from_secs(30),
+            connect_timeout: CONNECT_TIMEOUT,
+            stall_timeout: Duration::from_secs(30),
         }
     }
 }
@@ -78,7 +78,7 @@ impl Connection {
                 Address::Tcp(address) => {
                     // A cached IP address may now belong to another cluster, and NBD cannot detect
                     // that.
-                    let stream = Connector::without_memory().connect(address).await?;
+                    let stream = Connector::fresh_only().connect(address).await?;
                     stream.set_nodelay(true)?;
                     let (reader, writer) = stream.into_split();
                     Self::attach(reader, writer, export, options).await
@@ -89,8 +89,8 @@ impl Connection {
                 }
             }
         };
-        let timed_out = |_| ConnectError::TimedOut(options.connect_max);
-        timeout(options.connect_max, open).await.map_err(timed_out)?
+        let timed_out = |_| ConnectError::TimedOut(options.connect_timeout);
+        timeout(options.connect_timeout, open).await.map_err(timed_out)?
     }
 
     async fn attach(
@@ -108,7 +108,7 @@ impl Connection {
             exchange: Exchange::new(&attached),
             replies: attached.replies,
             incoming,
-            stall_timeout: options.silence_max,
+            stall_timeout: options.stall_timeout,
             input,
             outgoing: VecDeque::new(),
             waiters: HashMap::new(),
@@ -148,12 +148,12 @@ impl Connection {
     ///
     /// # Errors
     /// The server replies with an error, or the connection is lost.
-    pub async fn ask(
+    pub async fn request(
         &self,
         command: Command,
         payload: Bytes,
         buffer: Vec<u8>,
-    ) -> Result<Answer, Error> {
+    ) -> Result<SuccessReply, Error> {
         let (answer, answered) = oneshot::channel();
         let request = Request { command, payload, buffer, answer };
         if self.requests.send(request).await.is_err() {
@@ -165,51 +165,55 @@ impl Connection {
     /// Reads `len` bytes at `offset`.
     ///
     /// # Errors
-    /// As [`ask`](Self::ask).
+    /// As [`request`](Self::request).
     pub async fn read(&self, offset: u64, len: u64) -> Result<Vec<u8>, Error> {
         let command = Command::Read { offset, len, dont_fragment: false };
-        match self.ask(command, Bytes::new(), Vec::new()).await? {
-            Answer::Data(data) => Ok(data),
-            Answer::Done | Answer::Extents(_) => unreachable!("a read is answered with content"),
+        match self.request(command, Bytes::new(), Vec::new()).await? {
+            SuccessReply::Data(data) => Ok(data),
+            SuccessReply::Done | SuccessReply::Extents(_) => {
+                unreachable!("a read is answered with content")
+            }
         }
     }
 
     /// Writes `data` at `offset`.
     ///
     /// # Errors
-    /// As [`ask`](Self::ask).
+    /// As [`request`](Self::request).
     pub async fn write(&self, offset: u64, data: Bytes) -> Result<(), Error> {
         let command = Command::Write { offset, len: data.len() as u64 };
-        self.ask(command, data, Vec::new()).await.map(drop)
+        self.request(command, data, Vec::new()).await.map(drop)
     }
 
     /// Zeroes a range. The server may deallocate it.
     ///
     /// # Errors
-    /// As [`ask`](Self::ask).
+    /// As [`request`](Self::request).
     pub async fn write_zeroes(&self, offset: u64, len: u64) -> Result<(), Error> {
         let command = Command::WriteZeroes { offset, len, no_hole: false };
-        self.ask(command, Bytes::new(), Vec::new()).await.map(drop)
+        self.request(command, Bytes::new(), Vec::new()).await.map(drop)
     }
 
     /// Makes every answered write durable.
     ///
     /// # Errors
-    /// As [`ask`](Self::ask).
+    /// As [`request`](Self::request).
     pub async fn flush(&self) -> Result<(), Error> {
-        self.ask(Command::Flush, Bytes::new(), Vec::new()).await.map(drop)
+        self.request(Command::Flush, Bytes::new(), Vec::new()).await.map(drop)
     }
 
     /// Returns the extents from `offset` on: at least one, covering at most `len` bytes. Requires
     /// an [`Attached::allocation_context`].
     ///
     /// # Errors
-    /// As [`ask`](Self::ask).
+    /// As [`request`](Self::request).
     pub async fn block_status(&self, offset: u64, len: u64) -> Result<Vec<Extent>, Error> {
         let command = Command::BlockStatus { offset, len, req_one: false };
-        match self.ask(command, Bytes::new(), Vec::new()).await? {
-            Answer::Extents(extents) => Ok(extents),
-            Answer::Done | Answer::Data(_) => unreachable!("status is answered with extents"),
+        match self.request(command, Bytes::new(), Vec::new()).await? {
+            SuccessReply::Extents(extents) => Ok(extents),
+            SuccessReply::Done | SuccessReply::Data(_) => {
+                unreachable!("status is answered with extents")
+            }
         }
     }
 
@@ -228,7 +232,7 @@ async fn handshake(
     export: &ExportName,
     replies: ReplyStyle,
 ) -> Result<Attached, ConnectError> {
-    let mut handshake = ClientHandshake::new(ClientWish {
+    let mut handshake = ClientHandshake::new(ClientOptions {
         export: export.clone(),
         goal: ClientGoal::Go,
         replies,
@@ -369,9 +373,9 @@ impl ConnectionTask {
         let mut progressed = false;
         while self.exchange.content().is_empty() {
             match self.exchange.receive(&mut self.input)? {
-                Received::NeedMore => return Ok(progressed),
-                Received::Content => progressed = true,
-                Received::Answered { cookie, outcome } => {
+                ExchangeEvent::NeedMore => return Ok(progressed),
+                ExchangeEvent::Content => progressed = true,
+                ExchangeEvent::Answered { cookie, outcome } => {
                     progressed = true;
                     if let Some(waiter) = self.waiters.remove(&cookie) {
                         // The caller may have stopped waiting.

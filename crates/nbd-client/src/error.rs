@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use nbd_proto::constants::option_reply;
-use nbd_proto::{ClientHandshakeError, ExchangeError, NbdError, Refusal, RequestTooLong};
+use nbd_proto::{ClientHandshakeError, ErrorReply, ExchangeError, NbdError, RequestTooLong};
 
 /// Why a connection could not be opened.
 #[derive(Debug, thiserror::Error)]
@@ -39,7 +39,7 @@ pub enum ConnectError {
 pub enum Error {
     /// The server replied with an error. The connection stays usable.
     #[error(transparent)]
-    Refused(#[from] Refusal),
+    Refused(#[from] ErrorReply),
     /// The connection was lost before the reply. The request may have taken effect.
     #[error(transparent)]
     Lost(#[from] Arc<ConnectionLost>),

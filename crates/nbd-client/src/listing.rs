@@ -6,7 +6,7 @@ use bytes::BytesMut;
 use nbd_net::Connector;
 use nbd_proto::constants::option_reply;
 use nbd_proto::option::InfoRequests;
-use nbd_proto::{ClientEvent, ClientGoal, ClientHandshake, ClientWish, ExportName, ReplyStyle};
+use nbd_proto::{ClientEvent, ClientGoal, ClientHandshake, ClientOptions, ExportName, ReplyStyle};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::time::timeout;
 
@@ -29,9 +29,9 @@ pub async fn lacks_export(
 }
 
 async fn query(address: &str, export: &ExportName) -> Result<bool, ConnectError> {
-    let mut stream = Connector::without_memory().connect(address).await?;
+    let mut stream = Connector::fresh_only().connect(address).await?;
     let mut input = BytesMut::with_capacity(INPUT_BYTES);
-    let mut handshake = ClientHandshake::new(ClientWish {
+    let mut handshake = ClientHandshake::new(ClientOptions {
         export: export.clone(),
         // The list omits shards without a leader. Send `NBD_OPT_INFO` first, because a cluster
         // answers it only once the export's shard has a leader.

@@ -276,7 +276,7 @@ async fn requests_without_progress_time_out() {
     for answer in [silent, chatter] {
         let address = faulty_server(answer).await;
         let silence_max = Duration::from_millis(300);
-        let options = Options { silence_max, ..Options::default() };
+        let options = Options { stall_timeout: silence_max, ..Options::default() };
         let connection =
             Connection::open(&address, &ExportName::default(), &options).await.unwrap();
         let error = connection.read(0, 512).await.unwrap_err();
@@ -292,7 +292,7 @@ async fn requests_without_progress_time_out() {
 async fn a_handshake_has_a_deadline() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = Address::Tcp(listener.local_addr().unwrap().to_string());
-    let options = Options { connect_max: Duration::from_millis(200), ..Options::default() };
+    let options = Options { connect_timeout: Duration::from_millis(200), ..Options::default() };
     let error = Connection::open(&address, &ExportName::default(), &options).await.unwrap_err();
     assert!(matches!(error, ConnectError::TimedOut(_)) && error.is_transient(), "{error}");
 }

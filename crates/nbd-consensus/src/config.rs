@@ -61,7 +61,7 @@ pub struct GroupConfig {
     pub entry_bytes_max: usize,
     /// Verifies the checksums inside a command entry. A message with a damaged entry is rejected
     /// before any part of it takes effect. Default: accepts everything.
-    pub is_sound: fn(&[u8]) -> bool,
+    pub verify_payload: fn(&[u8]) -> bool,
     /// Maximum uncommitted bytes in a leader's log. Further proposals are rejected as
     /// [`Full`](crate::RejectReason::Full), but one proposal is always allowed. Default: 64 MiB. A
     /// higher limit uses more memory while the majority stalls; a lower one slows large sequential
@@ -90,7 +90,7 @@ impl GroupConfig {
             election_ticks_jitter: true,
             election_ticks_extra: 0,
             entry_bytes_max: ENTRY_BYTES_MAX,
-            is_sound: |_| true,
+            verify_payload: |_| true,
             uncommitted_bytes_max: UNCOMMITTED_BYTES_MAX,
             cache_bytes_max: CACHE_BYTES_MAX,
             #[cfg(feature = "planted-faults")]
@@ -154,7 +154,7 @@ impl GroupConfig {
 
 /// A group's state from the log and the last checkpoint. The default describes a new group.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct Recovered {
+pub struct RecoveredGroup {
     /// The last hard state on stable storage.
     pub hard_state: HardState,
     /// The members as of `applied`: 1 to [`VOTERS_MAX`] voters, at most [`LEARNERS_MAX`] learners.
@@ -173,7 +173,7 @@ pub struct Recovered {
     pub tail: Vec<Entry>,
 }
 
-impl Recovered {
+impl RecoveredGroup {
     /// The last entry's index, or the compacted one.
     pub(crate) fn last(&self) -> LogIndex {
         LogIndex(self.compacted.0.0 + self.terms.len() as u64)

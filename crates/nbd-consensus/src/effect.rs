@@ -62,7 +62,7 @@ pub struct OutMessage {
 
 /// A committed entry, to be applied.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Committed {
+pub struct CommittedEntry {
     /// The entry, which is already durable on this replica.
     pub entry: Entry,
     /// The entry's ticket, if this replica proposed the entry since its last restart.
@@ -182,7 +182,7 @@ pub struct Effects {
     pub send_now: Vec<OutMessage>,
     /// Committed entries that are also durable on this replica. A `Group` emits each entry exactly
     /// once, in index order. Only an installed snapshot causes a gap.
-    pub apply: Vec<Committed>,
+    pub apply: Vec<CommittedEntry>,
     /// Proposals and reads that failed.
     pub rejected: Vec<(Ticket, RejectReason)>,
     /// Reads that may be served as soon as everything up to the index is applied.
@@ -220,9 +220,9 @@ pub struct PeerStatus {
     pub snapshot: bool,
 }
 
-/// The part of [`Status`] that is cheap enough to read after every step.
+/// The part of [`RaftStatus`] that is cheap enough to read after every step.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Brief {
+pub struct RaftSummary {
     /// This replica's role.
     pub role: Role,
     /// The current term.
@@ -242,7 +242,7 @@ pub struct Brief {
 /// The full status of a group. `applied <= min(committed, persisted)`, `committed <= last`,
 /// `persisted <= last`.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Status {
+pub struct RaftStatus {
     /// This replica's role.
     pub role: Role,
     /// The current term.
@@ -267,7 +267,7 @@ pub struct Status {
     /// Appends not yet reported as persisted.
     pub appends_outstanding: usize,
     /// Local proposals whose outcome is not yet known.
-    pub proposals_open: usize,
+    pub proposals_pending: usize,
     /// Reads waiting for a barrier.
     pub reads_waiting: usize,
     /// Bytes of proposals logged by this leader and not yet committed.

@@ -24,7 +24,7 @@ pub(crate) struct MessageGuard {
     pub(crate) last: u64,
     pub(crate) entry_bytes_max: usize,
     /// Verifies the checksums inside a command entry.
-    pub(crate) is_sound: fn(&[u8]) -> bool,
+    pub(crate) verify_payload: fn(&[u8]) -> bool,
 }
 
 impl MessageGuard {
@@ -89,7 +89,7 @@ impl MessageGuard {
             if bytes > self.entry_bytes_max {
                 return Err(MessageError::EntryTooLarge { index, bytes });
             }
-            if entry.entry_type == EntryType::EntryNormal && !(self.is_sound)(&entry.data) {
+            if entry.entry_type == EntryType::EntryNormal && !(self.verify_payload)(&entry.data) {
                 return Err(MessageError::Damaged { index });
             }
         }

@@ -49,7 +49,7 @@
 //!
 //! Start at [`Group::step`]. `Group::check_invariants` lists the invariants.
 //!
-//! - [`config`]: [`GroupConfig`] and [`Recovered`], the initial state.
+//! - [`config`]: [`GroupConfig`] and [`RecoveredGroup`], the initial state.
 //! - [`input`], [`effect`]: the input and output of a step.
 //! - [`group`]: owns the state and drives the asynchronous ready cycle of raft-rs.
 //! - `log_cache`: the log storage for raft-rs.
@@ -83,10 +83,10 @@ mod pending_appends;
 mod proposals;
 mod reads;
 
-pub use config::{GroupConfig, ReadMode, Recovered};
+pub use config::{GroupConfig, ReadMode, RecoveredGroup};
 pub use effect::{
-    Append, Brief, Committed, Effects, Fetch, HardState, Leadership, OutMessage, PeerStatus,
-    RejectReason, Role, SnapshotOffer, Status,
+    Append, CommittedEntry, Effects, Fetch, HardState, Leadership, OutMessage, PeerStatus,
+    RaftStatus, RaftSummary, RejectReason, Role, SnapshotOffer,
 };
 pub use error::{GroupError, MessageError};
 #[cfg(feature = "planted-faults")]

@@ -19,7 +19,7 @@ use raft::eraftpb::{Entry, HardState, Snapshot};
 use raft::{GetEntriesContext, RaftState, Storage, StorageError};
 
 use crate::codec;
-use crate::config::Recovered;
+use crate::config::RecoveredGroup;
 use crate::effect::Fetch;
 use crate::limits::{ENTRY_OVERHEAD_BYTES, FETCHES_MAX};
 use crate::membership::to_conf_state;
@@ -66,7 +66,7 @@ pub(crate) struct LogCache {
 
 impl LogCache {
     /// Builds the cache from a validated recovered state.
-    pub(crate) fn new(recovered: &Recovered, bytes_max: usize) -> Self {
+    pub(crate) fn new(recovered: &RecoveredGroup, bytes_max: usize) -> Self {
         let hard = recovered.hard_state;
         let hard_state = HardState {
             term: hard.term.0,

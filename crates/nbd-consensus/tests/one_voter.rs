@@ -4,8 +4,8 @@ use std::collections::VecDeque;
 
 use bytes::Bytes;
 use nbd_consensus::{
-    Append, Committed, Effects, Entry, Group, GroupConfig, HardState, Input, Proposal, Recovered,
-    RejectReason, Ticket, Timestamp,
+    Append, CommittedEntry, Effects, Entry, Group, GroupConfig, HardState, Input, Proposal,
+    RecoveredGroup, RejectReason, Ticket, Timestamp,
 };
 use nbd_model::{LogIndex, Membership, ReplicaId, ShardId, Term};
 use proptest::prelude::*;
@@ -44,7 +44,7 @@ struct Driver {
     /// Durable entries; the first has index 1.
     log: Vec<Entry>,
     durable: HardState,
-    to_apply: VecDeque<Committed>,
+    to_apply: VecDeque<CommittedEntry>,
     /// Proposals accepted since the last restart and not yet committed, in order.
     accepted: VecDeque<(Ticket, Bytes)>,
     reads: Vec<(Ticket, LogIndex)>,
@@ -61,8 +61,11 @@ fn config() -> GroupConfig {
     config
 }
 
-fn fresh() -> Recovered {
-    Recovered { membership: Membership::of_voters(ReplicaId::new(1)), ..Recovered::default() }
+fn fresh() -> RecoveredGroup {
+    RecoveredGroup {
+        membership: Membership::of_voters(ReplicaId::new(1)),
+        ..RecoveredGroup::default()
+    }
 }
 
 impl Driver {
@@ -151,7 +154,7 @@ impl Driver {
         let checkpoint = self.group.hard_state();
         assert!(self.applied <= checkpoint.commit);
         let applied = usize::try_from(self.applied.0).expect("small");
-        let recovered = Recovered {
+        let recovered = RecoveredGroup {
             hard_state: HardState { commit: checkpoint.commit, ..self.durable },
             membership: fresh().membership,
             applied: self.applied,
@@ -210,7 +213,7 @@ proptest! {
         prop_assert_eq!(driver.applied.0, driver.log.len() as u64);
         let status = driver.group.status();
         prop_assert!(status.serving);
-        prop_assert_eq!((status.proposals_open, status.appends_outstanding), (0, 0));
+        prop_assert_eq!((status.proposals_pending, status.appends_outstanding), (0, 0));
         prop_assert_eq!(status.uncommitted_bytes, 0);
     }
 }

@@ -80,7 +80,7 @@ impl ControlApi {
         let name = cluster.config().name().clone();
         let (hosts, ui) = (config.allowed_hosts, config.jaeger_ui);
         let api = Arc::new(Api::new(cluster, tokens, hosts, ui, shutdown.clone()));
-        let traces = HttpTraces { tracer: tracer.clone(), by_chance: true };
+        let traces = HttpTraces { tracer: tracer.clone(), sample_randomly: true };
         let router = router(api, readiness.clone(), metrics)
             .layer(axum::middleware::from_fn_with_state(traces, traced));
         let stop = shutdown.token();

@@ -7,14 +7,14 @@ use std::time::Instant;
 
 use bytes::Bytes;
 use nbd_model::{Extent, Outcome, Rejection};
-use nbd_relay::{Failed, Run};
+use nbd_relay::{RequestFailure, Run};
 use nbd_service::trace::Span;
 use nbd_session::QueryId;
 
 use crate::budget::BytePermit;
 
 /// A mutation's share of the byte budget, held until the mutation is applied.
-pub type Share = Option<Arc<BytePermit>>;
+pub type BudgetShare = Option<Arc<BytePermit>>;
 
 /// A space reservation on the leader's disk, released on drop. The type is opaque, so that the
 /// front end does not depend on the store.
@@ -30,8 +30,8 @@ pub struct ReservedMutation {
     pub seq: u64,
     /// The mutation as it will be logged.
     pub command: Bytes,
-    pub share: Share,
-    pub grant: SpaceGuard,
+    pub share: BudgetShare,
+    pub reservation: SpaceGuard,
     /// Arrival time on the replica's clock, which this crate does not read.
     pub arrived_ns: u64,
     /// The leader's span, if the mutation is traced.
@@ -77,7 +77,7 @@ pub enum QueryData {
 
 /// An event that an attachment sends to its session.
 #[derive(Debug)]
-pub enum Answered {
+pub enum AttachmentEvent {
     /// The log has applied or rejected a mutation.
     Mutation {
         seq: u64,
@@ -85,14 +85,14 @@ pub enum Answered {
         /// A local leader's `reply` span, which ends when this event is dropped.
         trace: Option<Span>,
         /// When a local leader sent the event.
-        given: Option<Instant>,
+        sent_at: Option<Instant>,
     },
     /// A local leader has reserved space for a mutation, which the session may now propose.
     Reserved(ReservedMutation),
     /// A mutation was not proposed.
-    Refused { seq: u64, failed: Failed },
+    Refused { seq: u64, failed: RequestFailure },
     /// A query has finished.
-    Query { id: QueryId, result: Result<QueryData, Failed> },
+    Query { id: QueryId, result: Result<QueryData, RequestFailure> },
     /// The next piece of a read.
     Piece { id: QueryId, piece: ReadData },
     /// Asks to trace this many upcoming requests. The receiver resets the counter to zero.
@@ -105,7 +105,7 @@ pub enum Answered {
     Lost,
 }
 
-impl Answered {
+impl AttachmentEvent {
     /// Whether the event shows that the attached replica really leads.
     pub(crate) const fn is_from_leader(&self) -> bool {
         match self {

@@ -37,7 +37,7 @@ impl BytePermit {
     /// Whether other requests wait for this permit's quota. A stalled connection that holds such a
     /// permit blocks them.
     #[must_use]
-    pub fn is_wanted(&self) -> bool {
+    pub fn is_contended(&self) -> bool {
         self.waiting.as_ref().is_some_and(|waiting| waiting.load(Ordering::Relaxed) > 0)
     }
 
@@ -213,13 +213,13 @@ mod tests {
             let budget = budget.clone();
             async move { drop(budget.acquire(1 << 20).await) }
         });
-        while !all.is_wanted() {
+        while !all.is_contended() {
             tokio::task::yield_now().await;
         }
-        assert!(!small.is_wanted(), "small requests have a budget of their own");
+        assert!(!small.is_contended(), "small requests have a budget of their own");
         drop(all);
         waiter.await.unwrap();
-        assert!(!budget.acquire(1 << 20).await.is_wanted());
+        assert!(!budget.acquire(1 << 20).await.is_contended());
     }
 
     #[tokio::test]
@@ -256,12 +256,12 @@ mod tests {
         assert_eq!(large_bytes, 32 << 20, "24 MiB and 24/3");
         for bytes in [4096, 1 << 20, 32 << 20] {
             let permit = healthy.try_acquire(bytes).expect("a guaranteed part");
-            assert!(!permit.is_wanted());
+            assert!(!permit.is_contended());
         }
         let waiting = tokio::spawn(async move { stuck.acquire(4096).await });
         tokio::task::yield_now().await;
-        assert!(held[0].is_wanted());
-        assert!(!held[held.len() - 1].is_wanted(), "the common part is not waited for");
+        assert!(held[0].is_contended());
+        assert!(!held[held.len() - 1].is_contended(), "the common part is not waited for");
         drop(held);
         waiting.await.unwrap();
     }

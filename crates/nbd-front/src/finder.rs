@@ -22,7 +22,7 @@ use std::time::Duration;
 
 use nbd_model::{ClusterName, ShardId, Term};
 use nbd_rpc::identity::{node_name, replica_id};
-use nbd_rpc::{InvalidAddress, Refusal, is_refusal, reason, v1};
+use nbd_rpc::{CallRefusal, InvalidAddress, is_refusal, reason, v1};
 use nbd_service::ClusterConfig;
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
@@ -31,7 +31,7 @@ use tonic::Status;
 use tracing::{debug, info, warn};
 
 use crate::route::{NbdAddress, Route};
-use crate::shard_client::Links;
+use crate::shard_client::NodeChannels;
 use crate::time::Backoff;
 
 pub use routes::{ConfiguredNode, MemberAddress, Routes, View};
@@ -75,7 +75,7 @@ pub struct ShardStatus {
     /// The published route. Its leader may have been unreachable for a while.
     pub route: Route,
     /// The leader itself reports over an open stream that it serves requests.
-    pub reached: bool,
+    pub is_confirmed: bool,
     /// Number of node addresses that are watched.
     pub contacts: usize,
     /// Number of contacts with an open stream.
@@ -91,7 +91,7 @@ impl Finder {
         stop: &CancellationToken,
     ) -> Self {
         // Use separate connections, so that leader changes never queue behind session traffic.
-        let links = Links::default();
+        let links = NodeChannels::default();
         let shards = cluster.shard_map().shards();
         let shards = shards.map(|(shard, nodes)| {
             let nodes = nodes.iter().filter_map(|name| cluster.node(name));
@@ -141,7 +141,7 @@ impl ShardFinder {
         cluster: &ClusterName,
         shard: ShardId,
         nodes: Vec<ConfiguredNode>,
-        links: Links,
+        links: NodeChannels,
         observer: Observer,
         stop: &CancellationToken,
     ) -> Self {
@@ -170,7 +170,7 @@ struct ShardTask {
     shard: ShardId,
     configured: Vec<ConfiguredNode>,
     routes: Routes,
-    links: Links,
+    links: NodeChannels,
     /// One watcher for each contact in `routes`, keyed by address.
     watchers: HashMap<String, AbortOnDropHandle<()>>,
     events_tx: mpsc::Sender<(String, WatchEvent)>,
@@ -186,7 +186,7 @@ impl ShardTask {
         cluster: &ClusterName,
         shard: ShardId,
         configured: Vec<ConfiguredNode>,
-        links: Links,
+        links: NodeChannels,
         observer: Observer,
     ) -> (Self, ShardFinder) {
         let (events_tx, events) = mpsc::channel(EVENTS_MAX);
@@ -292,7 +292,7 @@ fn status(shard: ShardId, routes: &Routes) -> ShardStatus {
     ShardStatus {
         shard,
         route: routes.route().clone(),
-        reached: routes.is_confirmed(),
+        is_confirmed: routes.is_confirmed(),
         contacts: routes.contacts().count(),
         streams: routes.open_count(),
     }
@@ -303,7 +303,7 @@ struct Watcher {
     cluster: ClusterName,
     shard: ShardId,
     address: String,
-    links: Links,
+    links: NodeChannels,
     events: mpsc::Sender<(String, WatchEvent)>,
 }
 
@@ -315,7 +315,7 @@ enum WatchError {
     #[error("{}", reason(.0))]
     Status(#[from] Status),
     #[error(transparent)]
-    Malformed(#[from] Refusal),
+    Malformed(#[from] CallRefusal),
     #[error("no view received within {FIRST_VIEW_MAX:?}")]
     Silent,
     #[error("the node closed the stream")]
@@ -388,7 +388,7 @@ impl Watcher {
 }
 
 /// Validates and converts a view received from a node.
-fn view_from(view: v1::ShardView) -> Result<View, Refusal> {
+fn view_from(view: v1::ShardView) -> Result<View, CallRefusal> {
     let replica = match view.replica {
         0 => None,
         id => Some(replica_id(id)?),
@@ -396,21 +396,21 @@ fn view_from(view: v1::ShardView) -> Result<View, Refusal> {
     let leader = view.leader.map(address_from).transpose()?;
     let itself = leader.as_ref().is_some_and(|leader| Some(leader.replica) == replica);
     if view.serving && !itself {
-        return Err(Refusal::Malformed("a node is serving but is not the leader"));
+        return Err(CallRefusal::Malformed("a node is serving but is not the leader"));
     }
     let member = |member: v1::ShardMember| {
-        address_from(member.at.ok_or(Refusal::Malformed("a member without an address"))?)
+        address_from(member.at.ok_or(CallRefusal::Malformed("a member without an address"))?)
     };
     let members = view.members.into_iter().map(member).collect::<Result<_, _>>()?;
     Ok(View { replica, term: Term(view.term), leader, serving: view.serving, members })
 }
 
-fn address_from(at: v1::ReplicaAddress) -> Result<MemberAddress, Refusal> {
+fn address_from(at: v1::ReplicaAddress) -> Result<MemberAddress, CallRefusal> {
     let (replica, node) = (replica_id(at.replica)?, node_name(&at.node)?);
     let nbd = Some(at.nbd).filter(|nbd| !nbd.is_empty());
     for address in [Some(&at.grpc), nbd.as_ref()].into_iter().flatten() {
         if address.parse::<nbd_service::HostPort>().is_err() {
-            return Err(Refusal::Malformed("an address that is not host:port"));
+            return Err(CallRefusal::Malformed("an address that is not host:port"));
         }
     }
     Ok(MemberAddress { replica, node, grpc: at.grpc, nbd })

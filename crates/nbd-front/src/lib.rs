@@ -13,7 +13,7 @@
 //!  group task or Finder ──────────────────── Route (watch) ─┘
 //! ```
 //!
-//! To serve NBD, create one [`Access`] and a [`ShardClient`] per shard, build a [`Front`], and run
+//! To serve NBD, create one [`ClusterAccess`] and a [`ShardClient`] per shard, build a [`Front`], and run
 //! a [`Listener`]. The caller supplies each shard's leader over a watch channel of [`Route`]s. A
 //! node gets routes from the shard's group, a load balancer from a [`Finder`]. A load balancer may
 //! instead [splice](Front::splicing) clients to the NBD servers of replicas.
@@ -44,22 +44,23 @@ mod time;
 mod volumes;
 
 pub use attachment::{
-    Answered, QueryData, ReadBuffer, ReadData, ReservedMutation, Share, SpaceGuard,
+    AttachmentEvent, BudgetShare, QueryData, ReadBuffer, ReadData, ReservedMutation, SpaceGuard,
 };
 pub use budget::{ByteBudget, BytePermit};
 pub use finder::{Finder, ShardFinder, ShardStatus};
-pub use local::{Attaching, Boxed, LocalAttachment, LocalReplica};
+pub use local::{AttachRequest, BoxFuture, LocalAttachment, LocalReplica};
 pub use nbd::{
-    Adopter, Connections, Front, Handover, Listener, MalformedSnapshot, Offer, OfferError,
-    OfferKind, PARCEL_BYTES_MAX, PreparedConnection, SPLICED_BYTES_MAX,
+    ConnectionLimit, Front, HandOffController, Listener, MalformedSnapshot, Offer, OfferError,
+    OfferKind, PreparedConnection, SESSION_SNAPSHOT_BYTES_MAX, SPLICED_SNAPSHOT_BYTES_MAX,
+    Takeover,
 };
 pub use output::Output;
-pub use relay_stream::{Received, RelayStream};
-pub use route::{GroupStopped, LeaderAt, NbdAddress, Route, RunError};
+pub use relay_stream::{ReceiveStatus, RelayStream};
+pub use route::{GroupStopped, LeaderAddress, NbdAddress, Route, RunError};
 pub use sessions::Sessions;
 pub use shard_client::{
-    Access, ClientAt, Event, Links, SessionClient, SessionEnd, ShardClient, Signal,
-    end_earlier_sessions,
+    ClientInfo, ClusterAccess, NodeChannels, SessionClient, SessionError, SessionEvent,
+    ShardClient, Signal, end_earlier_sessions,
 };
 pub use time::unix_time_ms;
 pub use volumes::{InvalidDefaultSize, VolumesConfig};

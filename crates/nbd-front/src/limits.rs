@@ -48,7 +48,7 @@ pub const LIST_MAX: Duration = Duration::from_secs(3);
 /// A client that holds memory which other requests wait for is disconnected after staying below
 /// [`SLOW_CLIENT_RATE_MIN`] for this long. 5 s allows for retransmissions and keeps the wait
 /// tolerable.
-pub const SHORT_STALL_MAX: Duration = Duration::from_secs(5);
+pub const SLOW_CLIENT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Minimum rate of payloads and replies while the byte budget is contended, in bytes per second. A
 /// network slower than 1 MiB/s is unsuitable for a block device under load.
@@ -78,7 +78,7 @@ pub const LINGER: Duration = Duration::from_secs(1);
 /// Whether `bytes` in `elapsed` is too slow for a connection that others wait for.
 #[must_use]
 pub fn is_slow(bytes: u64, elapsed: Duration) -> bool {
-    elapsed >= SHORT_STALL_MAX
+    elapsed >= SLOW_CLIENT_TIMEOUT
         && u128::from(bytes) * 1000 < u128::from(SLOW_CLIENT_RATE_MIN) * elapsed.as_millis()
 }
 

@@ -15,15 +15,15 @@ use nbd_service::trace::Context;
 use nbd_session::{Query, QueryId};
 use tokio::sync::mpsc;
 
-use crate::attachment::{Answered, ReadBuffer, ReservedMutation, Share};
+use crate::attachment::{AttachmentEvent, BudgetShare, ReadBuffer, ReservedMutation};
 use crate::route::{GroupStopped, RunError};
 
 /// A boxed future, for methods of trait objects.
-pub type Boxed<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
+pub type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 
 /// Identifies the session that is being attached.
 #[derive(Debug, Clone)]
-pub struct Attaching {
+pub struct AttachRequest {
     pub session: SessionId,
     /// The epoch with which the log opens or resumes the session.
     pub epoch: Epoch,
@@ -38,20 +38,21 @@ pub struct Attaching {
 /// leader. The replica returns an error if it has lost leadership since.
 pub trait LocalReplica: fmt::Debug + Send + Sync {
     /// Proposes a command and waits for its outcome.
-    fn run(&self, command: Bytes) -> Boxed<'_, Result<Outcome, RunError>>;
+    fn run(&self, command: Bytes) -> BoxFuture<'_, Result<Outcome, RunError>>;
 
     /// Looks up the current state of a volume by name.
-    fn describe<'a>(&'a self, name: &'a str) -> Boxed<'a, Result<Option<VolumeInfo>, RunError>>;
+    fn describe<'a>(&'a self, name: &'a str)
+    -> BoxFuture<'a, Result<Option<VolumeInfo>, RunError>>;
 
     /// Lists the shard's current volumes, oldest first.
-    fn volumes(&self) -> Boxed<'_, Result<Vec<VolumeInfo>, RunError>>;
+    fn volumes(&self) -> BoxFuture<'_, Result<Vec<VolumeInfo>, RunError>>;
 
     /// Attaches a session that the log has opened. Results go to `answers`. The channel has
-    /// capacity for all in-flight requests and for [`Answered::Ended`], so sending never waits.
+    /// capacity for all in-flight requests and for [`AttachmentEvent::Ended`], so sending never waits.
     fn attach(
         &self,
-        session: Attaching,
-        answers: mpsc::Sender<Answered>,
+        session: AttachRequest,
+        answers: mpsc::Sender<AttachmentEvent>,
     ) -> Box<dyn LocalAttachment>;
 }
 
@@ -59,17 +60,17 @@ pub trait LocalReplica: fmt::Debug + Send + Sync {
 /// already proposed.
 pub trait LocalAttachment: fmt::Debug + Send + Sync {
     /// Reserves disk space for a mutation and proposes it. If the reservation must wait, sends
-    /// [`Answered::Reserved`] later instead of proposing. Waits while the group's mailbox is full.
+    /// [`AttachmentEvent::Reserved`] later instead of proposing. Waits while the group's mailbox is full.
     /// `trace` is the parent span.
     fn mutate(
         &self,
         command: Bytes,
-        share: Share,
+        share: BudgetShare,
         trace: Option<Context>,
-    ) -> Boxed<'_, Result<(), GroupStopped>>;
+    ) -> BoxFuture<'_, Result<(), GroupStopped>>;
 
-    /// Proposes a mutation that came back in [`Answered::Reserved`].
-    fn propose(&self, reserved: ReservedMutation) -> Boxed<'_, Result<(), GroupStopped>>;
+    /// Proposes a mutation that came back in [`AttachmentEvent::Reserved`].
+    fn propose(&self, reserved: ReservedMutation) -> BoxFuture<'_, Result<(), GroupStopped>>;
 
     /// Starts a query in the background. `trace` is the parent span.
     fn query(&self, id: QueryId, query: Query, trace: Option<Context>);
@@ -78,6 +79,6 @@ pub trait LocalAttachment: fmt::Debug + Send + Sync {
     /// is unspecified and the caller falls back to [`Self::query`].
     fn try_read(&self, offset: u64, len: u64, holes: bool, data: &mut ReadBuffer) -> bool;
 
-    /// Records that the session has received an [`Answered::Mutation`] sent at `sent_at`.
-    fn got(&self, sent_at: Instant);
+    /// Records that the session has received an [`AttachmentEvent::Mutation`] sent at `sent_at`.
+    fn record_delivery(&self, sent_at: Instant);
 }

@@ -38,12 +38,13 @@ use crate::sessions::Sessions;
 use crate::shard_client::ShardClient;
 use crate::volumes::VolumesConfig;
 
-pub use connection_limit::Connections;
+pub use connection_limit::ConnectionLimit;
 pub use handover::{
-    Handover, MalformedSnapshot, Offer, OfferKind, PARCEL_BYTES_MAX, SPLICED_BYTES_MAX,
+    HandOffController, MalformedSnapshot, Offer, OfferKind, SESSION_SNAPSHOT_BYTES_MAX,
+    SPLICED_SNAPSHOT_BYTES_MAX,
 };
 pub use listener::Listener;
-pub use takeover::{Adopter, OfferError, PreparedConnection};
+pub use takeover::{OfferError, PreparedConnection, Takeover};
 
 /// State shared by all connections of a process.
 #[derive(Debug)]
@@ -55,7 +56,7 @@ pub struct Front {
     /// The memory budget for each shard's requests.
     pub(crate) budgets: HashMap<ShardId, ByteBudget>,
     pub(crate) shutdown: Shutdown,
-    pub(crate) handover: Handover,
+    pub(crate) handover: HandOffController,
     pub(crate) metrics: NbdMetrics,
     pub(crate) sessions: Sessions,
     pub(crate) tracer: Tracer,
@@ -79,7 +80,7 @@ impl Front {
     ) -> Self {
         let budgets = ByteBudget::shared(request_bytes_max, shards.len());
         let budgets = shards.keys().copied().zip(budgets).collect();
-        let handover = Handover::new(&shutdown);
+        let handover = HandOffController::new(&shutdown);
         Self {
             shard_count,
             shards,
@@ -117,7 +118,7 @@ impl Front {
 
     /// The handle for handing connections off to another process.
     #[must_use]
-    pub fn handover(&self) -> Handover {
+    pub fn handover(&self) -> HandOffController {
         self.handover.clone()
     }
 }

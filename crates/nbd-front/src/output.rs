@@ -50,8 +50,8 @@ impl Output {
     }
 
     /// Whether other requests wait for memory that this queue holds.
-    pub fn is_wanted(&self) -> bool {
-        self.permits.iter().any(|(_, permit)| permit.is_wanted())
+    pub fn is_contended(&self) -> bool {
+        self.permits.iter().any(|(_, permit)| permit.is_contended())
     }
 
     /// Bytes sent so far.

@@ -39,7 +39,7 @@ pub struct RelayStream {
 
 /// The result of a non-blocking read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Received {
+pub enum ReceiveStatus {
     /// Bytes arrived, so frames may be available.
     Some,
     /// Nothing yet.
@@ -105,7 +105,7 @@ impl RelayStream {
     ///
     /// # Errors
     /// The connection is broken.
-    pub fn receive(&mut self) -> io::Result<Received> {
+    pub fn receive(&mut self) -> io::Result<ReceiveStatus> {
         let wanted = self.decoder.bytes_needed();
         let missing = wanted.saturating_sub(self.input.len());
         // Bytes of a long frame that are read before its length is known must be copied when the
@@ -119,9 +119,9 @@ impl RelayStream {
         };
         self.input.reserve(limit);
         match self.stream.try_read_buf(&mut (&mut self.input).limit(limit)) {
-            Ok(0) => Ok(Received::End),
-            Ok(_) => Ok(Received::Some),
-            Err(error) if error.kind() == io::ErrorKind::WouldBlock => Ok(Received::Nothing),
+            Ok(0) => Ok(ReceiveStatus::End),
+            Ok(_) => Ok(ReceiveStatus::Some),
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => Ok(ReceiveStatus::Nothing),
             Err(error) => Err(error),
         }
     }
@@ -184,7 +184,7 @@ mod tests {
                 return frame;
             }
             relay.ready(true).await.unwrap();
-            assert_ne!(relay.receive().unwrap(), Received::End);
+            assert_ne!(relay.receive().unwrap(), ReceiveStatus::End);
         }
     }
 
@@ -262,7 +262,7 @@ mod tests {
                     }
                     let begun = relay.decoder.is_mid_frame();
                     relay.ready(true).await.unwrap();
-                    assert_ne!(relay.receive().unwrap(), Received::End);
+                    assert_ne!(relay.receive().unwrap(), ReceiveStatus::End);
                     let have = relay.input.len();
                     assert!(count == 1 || begun || have <= HEADER_BYTES, "{have} bytes");
                 };

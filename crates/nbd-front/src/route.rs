@@ -11,7 +11,7 @@ pub struct Route {
     /// The leader's term.
     pub term: Term,
     /// The leader, if one is known.
-    pub leader: Option<LeaderAt>,
+    pub leader: Option<LeaderAddress>,
     /// The replica in this process leads and has applied an entry of its own term, so its store
     /// holds all acknowledged writes. Always false in a process without replicas.
     pub serving: bool,
@@ -19,7 +19,7 @@ pub struct Route {
 
 /// A leader and how to reach it.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct LeaderAt {
+pub struct LeaderAddress {
     pub replica: ReplicaId,
     pub node: NodeName,
     /// `host:port` of the node's gRPC server.
@@ -39,12 +39,12 @@ pub struct NbdAddress {
 impl Route {
     /// The leader, unless it is local and not serving yet.
     #[must_use]
-    pub fn usable(&self) -> Option<&LeaderAt> {
+    pub fn usable(&self) -> Option<&LeaderAddress> {
         self.leader.as_ref().filter(|leader| !leader.local || self.serving)
     }
 
     /// Whether the route names a leader other than `current`.
-    pub(crate) fn has_other_leader(&self, current: &LeaderAt) -> bool {
+    pub(crate) fn has_other_leader(&self, current: &LeaderAddress) -> bool {
         self.leader.as_ref().is_some_and(|leader| leader != current)
     }
 }

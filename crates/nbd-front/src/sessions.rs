@@ -16,7 +16,7 @@ use nbd_model::{NodeName, SessionId, ShardId, VolumeId};
 use parking_lot::Mutex;
 
 use crate::metrics::{ShardMetrics, float};
-use crate::route::LeaderAt;
+use crate::route::LeaderAddress;
 
 /// The sessions attached through this process. Clones share the list.
 #[derive(Debug, Clone, Default)]
@@ -57,8 +57,8 @@ pub(crate) struct BackendAddress {
     pub(crate) address: String,
 }
 
-impl From<&LeaderAt> for BackendAddress {
-    fn from(leader: &LeaderAt) -> Self {
+impl From<&LeaderAddress> for BackendAddress {
+    fn from(leader: &LeaderAddress) -> Self {
         Self { node: leader.node.clone(), address: leader.grpc.clone() }
     }
 }

@@ -36,11 +36,11 @@ use tracing::info;
 
 use crate::local::LocalReplica;
 use crate::metrics::ShardMetrics;
-use crate::route::{GroupStopped, LeaderAt, Route, RunError};
+use crate::route::{GroupStopped, LeaderAddress, Route, RunError};
 use crate::time::{Backoff, unix_time_ms};
 
-pub use links::Links;
-pub use session::{Event, SessionClient, SessionEnd, Signal};
+pub use links::NodeChannels;
+pub use session::{SessionClient, SessionError, SessionEvent, Signal};
 
 /// Timeout for one attempt to reach a leader. A healthy leader answers within milliseconds, and a
 /// leader without a majority steps down well before the timeout.
@@ -58,7 +58,7 @@ const CLOSE_STOPPING_MAX: Duration = Duration::from_millis(500);
 
 /// State shared by all shard clients of a process.
 #[derive(Debug)]
-pub struct Access {
+pub struct ClusterAccess {
     /// Sent with every call, so that nodes of other clusters reject the call.
     pub cluster: ClusterName,
     /// This incarnation of the process, recorded as the owner of its sessions.
@@ -66,20 +66,20 @@ pub struct Access {
     /// The name of this node or load balancer. Shows operators which process serves a client.
     pub name: Arc<str>,
     /// Connections to the nodes.
-    pub links: Links,
+    pub links: NodeChannels,
     pub shutdown: Shutdown,
 }
 
 /// Describes a session's client for operators. Informational only.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct ClientAt {
+pub struct ClientInfo {
     /// The client's `host:port`, as seen by this process.
     pub address: String,
     /// When the client connected, in milliseconds since 1970.
     pub since_ms: u64,
 }
 
-impl ClientAt {
+impl ClientInfo {
     /// A client that has connected just now.
     #[must_use]
     pub fn now(address: &impl ToString) -> Self {
@@ -94,7 +94,7 @@ pub struct ShardClient {
     route: watch::Receiver<Route>,
     /// The replica in this process, if there is one.
     replica: Option<Arc<dyn LocalReplica>>,
-    access: Arc<Access>,
+    access: Arc<ClusterAccess>,
     metrics: Arc<ShardMetrics>,
 }
 
@@ -106,7 +106,7 @@ impl ShardClient {
         shard: ShardId,
         route: watch::Receiver<Route>,
         replica: Option<Arc<dyn LocalReplica>>,
-        access: Arc<Access>,
+        access: Arc<ClusterAccess>,
     ) -> Self {
         Self { shard, route, replica, access, metrics: Arc::new(ShardMetrics::new(shard)) }
     }
@@ -177,21 +177,21 @@ impl ShardClient {
     }
 
     /// The description of `client` that is sent to the leader.
-    fn caller(&self, client: &ClientAt) -> Caller {
-        let ClientAt { address, since_ms } = client;
+    fn caller(&self, client: &ClientInfo) -> Caller {
+        let ClientInfo { address, since_ms } = client;
         let (client, via) = (address.clone(), self.access.name.to_string());
         Caller { client, via, since_ms: *since_ms }.bounded()
     }
 
     /// The replica in this process, if it is the leader.
-    fn replica_at(&self, leader: &LeaderAt) -> Option<&dyn LocalReplica> {
+    fn replica_at(&self, leader: &LeaderAddress) -> Option<&dyn LocalReplica> {
         self.replica.as_deref().filter(|_| leader.local)
     }
 
     /// Retries `call` at the current leader until it succeeds.
     async fn at_leader<T, F, Fut>(&self, call: F) -> Result<T, GroupStopped>
     where
-        F: Fn(LeaderAt) -> Fut,
+        F: Fn(LeaderAddress) -> Fut,
         Fut: Future<Output = Result<T, RunError>>,
     {
         let mut route = self.route.clone();
@@ -225,7 +225,7 @@ impl ShardClient {
 /// Waits until the route names a leader other than `current`.
 async fn leader_changed(
     route: &mut watch::Receiver<Route>,
-    current: &LeaderAt,
+    current: &LeaderAddress,
 ) -> Result<(), GroupStopped> {
     route.wait_for(|now| now.has_other_leader(current)).await.map(|_| ()).map_err(|_| GroupStopped)
 }

@@ -19,7 +19,9 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use nbd_front::{Access, Adopter, Connections, Finder, Front, Links, ShardClient};
+use nbd_front::{
+    ClusterAccess, ConnectionLimit, Finder, Front, NodeChannels, ShardClient, Takeover,
+};
 use nbd_model::Owner;
 use nbd_service::listen::ListenError;
 use nbd_service::telemetry::PrometheusHandle;
@@ -42,7 +44,7 @@ pub struct LoadBalancer {
     http: SocketAddr,
     finder: Finder,
     readiness: Readiness,
-    connections: Connections,
+    connections: ConnectionLimit,
     /// Cancelled once the predecessor has finished handing off connections.
     adopted: CancellationToken,
     drain_deadline: Duration,
@@ -96,8 +98,8 @@ impl LoadBalancer {
             Service { name: "nbd-lb", instance: &config.name, version: env!("CARGO_PKG_VERSION") };
         let tracer = Tracer::start(&config.trace, service);
         let front = Arc::new(front(&config, &finder, &shutdown).traced(tracer.clone()));
-        let connections = Connections::new(config.connections_max);
-        let adopter = Adopter::new(Arc::clone(&front), connections.clone());
+        let connections = ConnectionLimit::new(config.connections_max);
+        let adopter = Takeover::new(Arc::clone(&front), connections.clone());
         let state = Arc::new(watch::Sender::new(ServingState::Serving));
         let adopting = CancellationToken::new();
         let adopted = adopting.clone().drop_guard();
@@ -109,7 +111,7 @@ impl LoadBalancer {
                 drop(adopted);
             });
         }
-        let traces = HttpTraces { tracer: tracer.clone(), by_chance: false };
+        let traces = HttpTraces { tracer: tracer.clone(), sample_randomly: false };
         let router = health::probes(readiness.clone(), metrics)
             .merge(crate::http::router(finder.clone()))
             .merge(front.sessions().router())
@@ -205,7 +207,7 @@ impl LoadBalancer {
         let emptied = async {
             // Connections that are still arriving from the predecessor must be passed on too.
             self.adopted.cancelled().await;
-            self.connections.none_left().await;
+            self.connections.drained().await;
         };
         if tokio::time::timeout(within, emptied).await.is_err() {
             let clients = self.connections.count();
@@ -228,13 +230,13 @@ impl LoadBalancer {
 
 /// Builds the front end for all shards.
 fn front(config: &Config, finder: &Finder, shutdown: &Shutdown) -> Front {
-    let access = Arc::new(Access {
+    let access = Arc::new(ClusterAccess {
         cluster: config.cluster.name().clone(),
         // The owner is random so that no other process closes this process's sessions. After a
         // crash they expire. After a takeover they belong to the successor.
         owner: Owner { node: rand::random(), incarnation: 0 },
         name: Arc::clone(&config.name),
-        links: Links::default(),
+        links: NodeChannels::default(),
         shutdown: shutdown.clone(),
     });
     let shards = config.cluster.shard_map().shards().filter_map(|(shard, _)| {
@@ -261,7 +263,7 @@ fn front(config: &Config, finder: &Finder, shutdown: &Shutdown) -> Front {
 /// Waits until the leader of every shard has been reached.
 async fn leaders_reached(finder: &Finder) {
     for mut status in finder.statuses() {
-        if status.wait_for(|status| status.reached).await.is_err() {
+        if status.wait_for(|status| status.is_confirmed).await.is_err() {
             return;
         }
     }
@@ -279,7 +281,7 @@ fn readiness(finder: &Finder, shutdown: &Shutdown) -> Readiness {
         shutdown.spawn(async move {
             let shard = status.borrow().shard;
             let is_ready = tokio::select! {
-                status = status.wait_for(|status| status.reached) => status.is_ok(),
+                status = status.wait_for(|status| status.is_confirmed) => status.is_ok(),
                 () = tokio::time::sleep(LEADER_TIMEOUT) => {
                     let within = LEADER_TIMEOUT;
                     warn!(%shard, ?within, "no leader found: ready without this shard");

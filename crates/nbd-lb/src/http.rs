@@ -52,7 +52,7 @@ async fn health(State(finder): State<Arc<Finder>>) -> (StatusCode, Json<Report>)
 
 impl ShardHealth {
     fn of(status: &ShardStatus) -> Self {
-        let ShardStatus { shard, route, reached, contacts, streams } = status;
+        let ShardStatus { shard, route, is_confirmed: reached, contacts, streams } = status;
         let leader = route.leader.as_ref();
         Self {
             shard: shard.0,
@@ -81,20 +81,20 @@ fn why(status: &ShardStatus) -> String {
 
 #[cfg(test)]
 mod tests {
-    use nbd_front::{LeaderAt, Route};
+    use nbd_front::{LeaderAddress, Route};
     use nbd_model::{ReplicaId, ShardId, Term};
 
     use super::*;
 
     fn status(led: bool, reached: bool, streams: usize) -> ShardStatus {
-        let leader = LeaderAt {
+        let leader = LeaderAddress {
             replica: ReplicaId::new(2).unwrap(),
             node: "n2".parse().unwrap(),
             grpc: "n2:7400".to_owned(),
             local: false,
         };
         let route = Route { term: Term(4), leader: led.then_some(leader), serving: false };
-        ShardStatus { shard: ShardId(1), route, reached, contacts: 3, streams }
+        ShardStatus { shard: ShardId(1), route, is_confirmed: reached, contacts: 3, streams }
     }
 
     #[test]

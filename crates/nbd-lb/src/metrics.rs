@@ -58,7 +58,7 @@ impl ShardMetrics {
     }
 
     fn update(&self, status: &ShardStatus, moved: bool) {
-        self.reached.set(f64::from(u8::from(status.reached)));
+        self.reached.set(f64::from(u8::from(status.is_confirmed)));
         self.term.set(float(status.route.term.0));
         self.contacts.set(float(status.contacts as u64));
         self.streams.set(float(status.streams as u64));

@@ -19,7 +19,7 @@ pub fn main() -> ExitCode {
 }
 
 fn run(args: Args) -> Result<(), Failure> {
-    let cluster = ClusterConfig::given(args.cluster.as_deref())?;
+    let cluster = ClusterConfig::from_file_or_env(args.cluster.as_deref())?;
     let (log_format, check_config) = (args.log_format, args.check_config);
     let config = Config::new(cluster, args).map_err(Failure::usage)?;
     if check_config {

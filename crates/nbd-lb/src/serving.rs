@@ -22,7 +22,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::Router;
-use nbd_front::{Adopter, Connections, Front, Listener};
+use nbd_front::{ConnectionLimit, Front, Listener, Takeover};
 use nbd_service::http::serve_http;
 use nbd_service::{Readiness, Shutdown};
 use tokio::net::{TcpListener, UnixListener};
@@ -52,8 +52,8 @@ pub(crate) struct Sockets {
 /// Serves NBD and HTTP whenever this process owns the listening sockets.
 pub(crate) struct Serving {
     pub(crate) front: Arc<Front>,
-    pub(crate) connections: Connections,
-    pub(crate) adopter: Adopter,
+    pub(crate) connections: ConnectionLimit,
+    pub(crate) adopter: Takeover,
     pub(crate) router: Router,
     pub(crate) identity: ClusterIdentity,
     /// The path of the takeover socket.
@@ -98,7 +98,7 @@ impl Serving {
         });
         let accepting = self.draining.child_token();
         let answering = self.shutdown.token().child_token();
-        let listener = Listener::beside(self.connections.clone(), nbd, Arc::clone(&self.front));
+        let listener = Listener::with_limit(self.connections.clone(), nbd, Arc::clone(&self.front));
         self.shutdown.spawn(listener.run_until(accepting.clone().cancelled_owned()));
         let served = serve_http(http, self.router.clone(), answering.clone());
         self.shutdown.spawn(async move {

@@ -253,7 +253,7 @@ impl Iterator for CommandIter<'_> {
 /// Whether all command headers of an entry are valid and all payloads match their checksums. Reads
 /// every payload byte.
 #[must_use]
-pub fn is_sound(data: &[u8]) -> bool {
+pub fn is_intact(data: &[u8]) -> bool {
     decode_all(data).all(|command| command.is_ok_and(|command| checksums_match(data, &command)))
 }
 

@@ -35,7 +35,7 @@ pub use command::{
     encode_close_session, encode_cordon_node, encode_create_volume, encode_delete_volume,
     encode_end_sessions, encode_new_volume, encode_open_session, encode_register_replica,
     encode_resize_volume, encode_set_replacement, encode_trim, encode_update_volume, encode_write,
-    encode_write_zeroes, is_sound, write_command_prefix_len,
+    encode_write_zeroes, is_intact, write_command_prefix_len,
 };
 pub use extent::{BlockStatus, Extent};
 pub use ids::{

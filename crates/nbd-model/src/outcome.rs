@@ -146,7 +146,7 @@ pub enum Rejection {
     Shrinks = 9,
     /// The volume does not have the size that the resize expects.
     #[error("the volume does not have the expected size")]
-    Changed = 10,
+    SizeMismatch = 10,
 }
 
 impl Rejection {
@@ -163,7 +163,7 @@ impl Rejection {
             7 => Self::KeyReused,
             8 => Self::Attached,
             9 => Self::Shrinks,
-            10 => Self::Changed,
+            10 => Self::SizeMismatch,
             _ => return None,
         })
     }

@@ -5,9 +5,9 @@
 //!   wins (Happy Eyeballs, RFC 8305).
 //! - The resolver can be on the machine that has just failed. The last successful lookup is
 //!   therefore cached, and used when the resolver is slow or fails. Callers that do not verify
-//!   their peer must opt out with [`Connector::without_memory`].
+//!   their peer must opt out with [`Connector::fresh_only`].
 //! - A restarted container can get another container's address, so a cached address may lead to the
-//!   wrong server. [`Connector::connect_to_owner`] ends such a connection once the resolver
+//!   wrong server. [`Connector::connect_revalidating`] ends such a connection once the resolver
 //!   answers.
 //! - A lookup can block a thread for half a minute. All connections to a name therefore share one
 //!   lookup, which continues even if they give up.
@@ -28,7 +28,7 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until};
 
-pub use self::owned::OwnedConnection;
+pub use self::owned::RevalidatingConnection;
 
 /// Time between the attempts at two addresses of one name. RFC 8305 recommends 250 ms.
 pub const ATTEMPT_DELAY: Duration = Duration::from_millis(250);
@@ -135,7 +135,7 @@ impl Connector {
     /// protocol does not verify the peer, because a stale address may belong to another server.
     /// Shares lookups with [`Connector::default`].
     #[must_use]
-    pub fn without_memory() -> Self {
+    pub fn fresh_only() -> Self {
         Self { allows_stale: false, ..Self::default() }
     }
 
@@ -152,7 +152,7 @@ impl Connector {
     ///
     /// # Errors
     /// The error of the last failed address, or of the resolver.
-    pub async fn connect_to_owner(&self, name: &str) -> io::Result<OwnedConnection> {
+    pub async fn connect_revalidating(&self, name: &str) -> io::Result<RevalidatingConnection> {
         let candidates = self.candidates(name, Duration::ZERO);
         let reached = self.race(name, candidates, TcpStream::connect::<SocketAddr>).await?;
         reached.result.set_nodelay(true)?;
@@ -160,7 +160,7 @@ impl Connector {
             let (connector, name) = (self.clone(), name.to_owned());
             Box::pin(async move { connector.has_moved(&name, address).await }) as _
         });
-        Ok(OwnedConnection::new(reached.result, moved))
+        Ok(RevalidatingConnection::new(reached.result, moved))
     }
 
     /// Runs `attempt` on the addresses of `name`, a `host:port`, until one succeeds. Useful when

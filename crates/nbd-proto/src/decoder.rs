@@ -6,7 +6,7 @@ use crate::constants::command;
 use crate::error::{NbdError, TransmissionError};
 use crate::export::Negotiated;
 use crate::limits::WRITE_DRAIN_BYTES_MAX;
-use crate::request::{Command, CommandKind, Refused, Request, RequestHeader};
+use crate::request::{Command, CommandKind, RefusedRequest, Request, RequestHeader};
 use crate::validate::{RequestValidator, ValidationError};
 
 /// Decodes a client's byte stream into validated requests.
@@ -31,7 +31,7 @@ enum State {
     /// `remaining > 0` bytes of this write's payload are still to come.
     Payload { request: Request, remaining: u64 },
     /// `remaining` payload bytes must be discarded before the refusal is returned.
-    Drain { refused: Refused, remaining: u64 },
+    Drain { refused: RefusedRequest, remaining: u64 },
     /// The client sent `NBD_CMD_DISC`.
     Disconnected,
 }
@@ -44,7 +44,7 @@ pub enum Decoded {
     /// A valid request. The payload of a [`Command::Write`] follows in the stream.
     Request(Request),
     /// A request that only needs an error reply. Its payload is already discarded.
-    Refused(Refused),
+    Refused(RefusedRequest),
     /// `NBD_CMD_DISC`: finish the in-flight requests, then close. Further input is ignored.
     Disconnect,
 }
@@ -144,7 +144,7 @@ impl RequestDecoder {
             panic!("refuse_write called with no payload outstanding");
         };
         let Request { cookie, offset, command } = request;
-        let refused = Refused { cookie, offset, command: command.kind(), error, message };
+        let refused = RefusedRequest { cookie, offset, command: command.kind(), error, message };
         self.state = State::Drain { refused, remaining };
     }
 
@@ -176,7 +176,7 @@ impl RequestDecoder {
             }
             Err(ValidationError(error, message)) => {
                 let command = CommandKind::from_code(header.command);
-                let refused = Refused { cookie, offset, command, error, message };
+                let refused = RefusedRequest { cookie, offset, command, error, message };
                 self.state = State::Drain { refused, remaining: payload };
                 Ok(self.drain(input))
             }

@@ -38,7 +38,7 @@ pub struct Exchange {
 
 /// The result of [`Exchange::receive`].
 #[derive(Debug, PartialEq, Eq)]
-pub enum Received {
+pub enum ExchangeEvent {
     /// More input is needed.
     NeedMore,
     /// Read data follows in the stream. Store it in [`Exchange::content`].
@@ -48,13 +48,13 @@ pub enum Received {
         /// The cookie that [`Exchange::begin`] returned.
         cookie: u64,
         /// The result of the request.
-        outcome: Result<Answer, Refusal>,
+        outcome: Result<SuccessReply, ErrorReply>,
     },
 }
 
 /// The answer to a request that succeeded.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Answer {
+pub enum SuccessReply {
     /// Success without data.
     Done,
     /// All requested bytes of a read. Holes are filled with zeroes.
@@ -67,7 +67,7 @@ pub enum Answer {
 /// A request that the server answered with an error.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("the server answered {command} at {offset}: {error}{}", in_parentheses(.message))]
-pub struct Refusal {
+pub struct ErrorReply {
     /// The NBD error code.
     pub error: NbdError,
     /// The server's text; empty in simple replies.
@@ -91,7 +91,7 @@ struct InFlightRequest {
     /// The received ranges of `data`, as a map from start to end. Adjacent ranges are merged.
     covered: BTreeMap<usize, usize>,
     extents: Option<Vec<Extent>>,
-    refusal: Option<Refusal>,
+    refusal: Option<ErrorReply>,
 }
 
 /// The part of a read buffer that the current content chunk has yet to fill.
@@ -146,7 +146,7 @@ impl Exchange {
     ///
     /// # Panics
     /// If content is still outstanding.
-    pub fn receive(&mut self, input: &mut BytesMut) -> Result<Received, ExchangeError> {
+    pub fn receive(&mut self, input: &mut BytesMut) -> Result<ExchangeEvent, ExchangeError> {
         assert!(self.content().is_empty(), "receive called with content outstanding");
         if let Some(ContentCursor { cookie, last: true, .. }) = self.cursor.take() {
             return self.finish(cookie);
@@ -155,12 +155,12 @@ impl Exchange {
             let pending = &self.pending;
             let read = |cookie| pending.get(&cookie).and_then(InFlightRequest::read);
             let (cookie, last) = match self.decoder.decode(input, read)? {
-                ReplyEvent::NeedMore => return Ok(Received::NeedMore),
+                ReplyEvent::NeedMore => return Ok(ExchangeEvent::NeedMore),
                 ReplyEvent::Data { cookie, offset, len, last } => {
                     let (start, end) = self.find(cookie)?.claim_range(offset, len)?;
                     self.cursor = Some(ContentCursor { cookie, start, end, last });
                     self.take_content(input);
-                    return Ok(Received::Content);
+                    return Ok(ExchangeEvent::Content);
                 }
                 ReplyEvent::Hole { cookie, offset, len, last } => {
                     let pending = self.find(cookie)?;
@@ -216,10 +216,10 @@ impl Exchange {
         self.pending.get_mut(&cookie).ok_or(ExchangeError::UnknownCookie { cookie })
     }
 
-    fn finish(&mut self, cookie: u64) -> Result<Received, ExchangeError> {
+    fn finish(&mut self, cookie: u64) -> Result<ExchangeEvent, ExchangeError> {
         let pending = self.pending.remove(&cookie);
         let outcome = pending.ok_or(ExchangeError::UnknownCookie { cookie })?.finish(cookie)?;
-        Ok(Received::Answered { cookie, outcome })
+        Ok(ExchangeEvent::Answered { cookie, outcome })
     }
 }
 
@@ -295,10 +295,10 @@ impl InFlightRequest {
     fn refuse(&mut self, error: NbdError, message: String, offset: Option<u64>) {
         let command = self.command.kind().name();
         let offset = offset.unwrap_or_else(|| self.command.range().0);
-        self.refusal.get_or_insert(Refusal { error, message, command, offset });
+        self.refusal.get_or_insert(ErrorReply { error, message, command, offset });
     }
 
-    fn finish(self, cookie: u64) -> Result<Result<Answer, Refusal>, ExchangeError> {
+    fn finish(self, cookie: u64) -> Result<Result<SuccessReply, ErrorReply>, ExchangeError> {
         if let Some(refusal) = self.refusal {
             return Ok(Err(refusal));
         }
@@ -310,12 +310,12 @@ impl InFlightRequest {
                 if received != len {
                     return Err(ExchangeError::Incomplete { len, received });
                 }
-                Answer::Data(self.data)
+                SuccessReply::Data(self.data)
             }
             Command::BlockStatus { .. } => {
-                Answer::Extents(self.extents.ok_or(ExchangeError::OtherKind { cookie })?)
+                SuccessReply::Extents(self.extents.ok_or(ExchangeError::OtherKind { cookie })?)
             }
-            _ => Answer::Done,
+            _ => SuccessReply::Done,
         }))
     }
 }
@@ -358,7 +358,7 @@ mod tests {
     const STATUS: Command = Command::BlockStatus { offset: 100, len: 8192, req_one: false };
 
     /// Feeds `bytes` one at a time and returns the result.
-    fn outcome(exchange: &mut Exchange, bytes: &[u8]) -> Result<Received, ExchangeError> {
+    fn outcome(exchange: &mut Exchange, bytes: &[u8]) -> Result<ExchangeEvent, ExchangeError> {
         let mut input = BytesMut::new();
         for byte in bytes {
             if let Some(target) = exchange.content().first_mut() {
@@ -369,12 +369,12 @@ mod tests {
             }
             if exchange.content().is_empty() {
                 match exchange.receive(&mut input)? {
-                    Received::NeedMore | Received::Content => {}
-                    answered @ Received::Answered { .. } => return Ok(answered),
+                    ExchangeEvent::NeedMore | ExchangeEvent::Content => {}
+                    answered @ ExchangeEvent::Answered { .. } => return Ok(answered),
                 }
             }
         }
-        Ok(Received::NeedMore)
+        Ok(ExchangeEvent::NeedMore)
     }
 
     fn piece(encoder: &ReplyEncoder, out: &mut BytesMut, offset: u64, data: &[u8], last: bool) {
@@ -389,8 +389,8 @@ mod tests {
         piece(&encoder, &mut bytes, 104, b"ever", false);
         encoder.read_hole(&mut bytes, &TO, 102, 2, false);
         piece(&encoder, &mut bytes, 100, b"ho", true);
-        let whole = Ok(Answer::Data(b"ho\0\0ever".to_vec()));
-        let answered = Received::Answered { cookie: 0, outcome: whole };
+        let whole = Ok(SuccessReply::Data(b"ho\0\0ever".to_vec()));
+        let answered = ExchangeEvent::Answered { cookie: 0, outcome: whole };
         assert_eq!(outcome(&mut exchange, &bytes), Ok(answered));
         assert_eq!(exchange.in_flight(), 0);
     }
@@ -401,12 +401,12 @@ mod tests {
         let mut input = BytesMut::new();
         piece(&encoder, &mut input, 100, b"wherever", true);
         let rest = input.split_off(input.len() - 3);
-        assert_eq!(exchange.receive(&mut input), Ok(Received::Content));
+        assert_eq!(exchange.receive(&mut input), Ok(ExchangeEvent::Content));
         assert!(input.is_empty());
         exchange.content().copy_from_slice(&rest);
         exchange.content_received(3);
-        let whole = Ok(Answer::Data(b"wherever".to_vec()));
-        let answered = Received::Answered { cookie: 0, outcome: whole };
+        let whole = Ok(SuccessReply::Data(b"wherever".to_vec()));
+        let answered = ExchangeEvent::Answered { cookie: 0, outcome: whole };
         assert_eq!(exchange.receive(&mut input), Ok(answered));
     }
 
@@ -482,14 +482,14 @@ mod tests {
             let mut bytes = BytesMut::new();
             encoder.block_status(&mut bytes, &TO, CONTEXT, extents, true);
             match outcome(&mut exchange, &bytes)? {
-                Received::Answered { outcome, .. } => Ok(outcome.unwrap()),
+                ExchangeEvent::Answered { outcome, .. } => Ok(outcome.unwrap()),
                 other => panic!("{other:?}"),
             }
         };
         let whole = [extent(4096), extent(4096)];
-        assert_eq!(answer(&whole), Ok(Answer::Extents(whole.to_vec())));
+        assert_eq!(answer(&whole), Ok(SuccessReply::Extents(whole.to_vec())));
         let longer = [extent(4096), extent(1 << 40)];
-        assert_eq!(answer(&longer), Ok(Answer::Extents(whole.to_vec())));
+        assert_eq!(answer(&longer), Ok(SuccessReply::Extents(whole.to_vec())));
         let beyond = Err(ExchangeError::StatusBeyondRequest);
         assert_eq!(answer(&[extent(1 << 40), extent(1)]), beyond);
         assert_eq!(answer(&[extent(4096), extent(4096), extent(1)]), beyond);
@@ -501,7 +501,8 @@ mod tests {
         let mut bytes = BytesMut::new();
         piece(&encoder, &mut bytes, 100, b"some", false);
         encoder.read_error_after_data(&mut bytes, &TO, 104, NbdError::Io, "bad sector");
-        let Ok(Received::Answered { outcome: Err(refusal), .. }) = outcome(&mut exchange, &bytes)
+        let Ok(ExchangeEvent::Answered { outcome: Err(refusal), .. }) =
+            outcome(&mut exchange, &bytes)
         else {
             panic!("no answer");
         };
@@ -517,8 +518,8 @@ mod tests {
         exchange.begin(&mut out, READ, Vec::new()).unwrap();
         let mut bytes = BytesMut::new();
         piece(&encoder, &mut bytes, 100, b"8 bytes!", true);
-        let whole = Ok(Answer::Data(b"8 bytes!".to_vec()));
-        let answered = Received::Answered { cookie: 0, outcome: whole };
+        let whole = Ok(SuccessReply::Data(b"8 bytes!".to_vec()));
+        let answered = ExchangeEvent::Answered { cookie: 0, outcome: whole };
         assert_eq!(outcome(&mut exchange, &bytes), Ok(answered));
     }
 }

@@ -15,9 +15,9 @@ use crate::limits::{
 use crate::option::InfoRequests;
 use crate::request::RequestHeader;
 use crate::{
-    ClientEvent, ClientGoal, ClientHandshake, ClientWish, Command, Decoded, ExportInfo, ExportName,
-    ExportRefusal, Extent, HandshakeEvent, Negotiated, PendingRead, ReplyDecoder, ReplyEncoder,
-    ReplyEvent, ReplyStyle, Request, RequestDecoder, ServerHandshake,
+    ClientEvent, ClientGoal, ClientHandshake, ClientOptions, Command, Decoded, ExportInfo,
+    ExportName, ExportRefusal, Extent, HandshakeEvent, Negotiated, PendingRead, ReplyDecoder,
+    ReplyEncoder, ReplyEvent, ReplyStyle, Request, RequestDecoder, ServerHandshake,
 };
 
 /// Upper bound on the output for one option, given the exports that [`answer`] returns.
@@ -67,7 +67,7 @@ pub fn client(data: &[u8]) {
     let Some((&settings, stream)) = data.split_first() else { return };
     let asked = settings & 32 != 0;
     let goals = [ClientGoal::Go, ClientGoal::Info, ClientGoal::List, ClientGoal::ExportName];
-    let options = ClientWish {
+    let options = ClientOptions {
         export: ExportName::default(),
         goal: goals[usize::from(settings >> 2 & 3)],
         replies: style(settings),
@@ -336,7 +336,7 @@ struct ClientTrace {
     consumed: usize,
 }
 
-fn drive_client(options: &ClientWish, stream: &[u8], piece: usize) -> ClientTrace {
+fn drive_client(options: &ClientOptions, stream: &[u8], piece: usize) -> ClientTrace {
     let mut feed = Feed::new(stream, piece);
     let mut handshake = ClientHandshake::new(options.clone());
     let mut trace = ClientTrace {

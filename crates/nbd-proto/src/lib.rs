@@ -54,15 +54,15 @@ pub use decoder::{Decoded, RequestDecoder};
 pub use error::{
     ClientHandshakeError, ExchangeError, HandshakeError, NbdError, ReplyError, TransmissionError,
 };
-pub use exchange::{Answer, Exchange, Received, Refusal};
+pub use exchange::{ErrorReply, Exchange, ExchangeEvent, SuccessReply};
 pub use export::{ExportInfo, ExportName, ExportNameError, ExportRefusal, Negotiated, ReplyStyle};
 pub use handshake::client::{
-    Attached, BlockSize, ClientEvent, ClientGoal, ClientHandshake, ClientWish, RemoteExport,
+    Attached, BlockSize, ClientEvent, ClientGoal, ClientHandshake, ClientOptions, RemoteExport,
 };
-pub use handshake::server::{HandshakeEvent, Purpose, ServerHandshake};
+pub use handshake::server::{HandshakeEvent, ResolvePurpose, ServerHandshake};
 pub use reply::{Extent, ReplyEncoder};
 pub use reply_decoder::{PendingRead, ReplyDecoder, ReplyEvent};
 pub use request::{
-    Command, CommandKind, Refused, ReplyTo, Request, RequestHeader, RequestTooLong,
+    Command, CommandKind, RefusedRequest, ReplyTo, Request, RequestHeader, RequestTooLong,
     encode_disconnect, encode_request,
 };

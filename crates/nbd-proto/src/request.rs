@@ -180,7 +180,7 @@ impl CommandKind {
 /// A request that the decoder refused. Its payload is already consumed, so the connection remains
 /// usable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Refused {
+pub struct RefusedRequest {
     /// The client's id for the request.
     pub cookie: u64,
     /// Offset exactly as sent.
@@ -193,7 +193,7 @@ pub struct Refused {
     pub message: &'static str,
 }
 
-impl Refused {
+impl RefusedRequest {
     /// The fields that the reply must echo.
     pub const fn reply_to(&self) -> ReplyTo {
         ReplyTo { cookie: self.cookie, offset: self.offset }

@@ -10,8 +10,8 @@ use nbd_proto::option::{
 };
 use nbd_proto::{
     Command, Decoded, ExportInfo, ExportName, Extent, HandshakeEvent, NbdError, Negotiated,
-    PendingRead, Purpose, ReplyDecoder, ReplyEncoder, ReplyEvent, ReplyStyle, ReplyTo,
-    RequestDecoder, ServerHandshake, encode_disconnect, encode_request,
+    PendingRead, ReplyDecoder, ReplyEncoder, ReplyEvent, ReplyStyle, ReplyTo, RequestDecoder,
+    ResolvePurpose, ServerHandshake, encode_disconnect, encode_request,
 };
 
 /// Parses hex digits and ignores whitespace.
@@ -71,7 +71,8 @@ fn export_name_with_and_without_padding() {
     for (client_flags, padding) in [("00000001", 124), ("00000003", 0), ("00000000", 124)] {
         let mut handshake = after_client_flags(client_flags);
         let event = receive(&mut handshake, option).unwrap();
-        let expected = HandshakeEvent::Resolve { name: name("disk"), purpose: Purpose::Attach };
+        let expected =
+            HandshakeEvent::Resolve { name: name("disk"), purpose: ResolvePurpose::Attach };
         assert_eq!(event, expected);
         let attached = handshake.answer_export(Ok(export(false))).unwrap();
         assert_eq!(attached.replies, ReplyStyle::Simple);
@@ -88,7 +89,7 @@ fn go_with_all_info_requests() {
               00000004 6469736b 0003 0001 0002 0003";
     let mut handshake = after_client_flags("00000003");
     let event = receive(&mut handshake, go).unwrap();
-    let expected = HandshakeEvent::Resolve { name: name("disk"), purpose: Purpose::Attach };
+    let expected = HandshakeEvent::Resolve { name: name("disk"), purpose: ResolvePurpose::Attach };
     assert_eq!(event, expected);
     assert!(handshake.answer_export(Ok(export(true))).is_some());
     // Read-only: HAS_FLAGS, READ_ONLY, FLUSH, FUA, CAN_MULTI_CONN, CACHE = 0x050f.
@@ -109,7 +110,8 @@ fn info_under_structured_replies_offers_df() {
         handshake.take_output();
         let info = "49484156454f5054 00000006 00000006 00000000 0000";
         let event = receive(&mut handshake, info).unwrap();
-        let expected = HandshakeEvent::Resolve { name: name(""), purpose: Purpose::Describe };
+        let expected =
+            HandshakeEvent::Resolve { name: name(""), purpose: ResolvePurpose::Describe };
         assert_eq!(event, expected);
         assert_eq!(handshake.answer_export(Ok(export(false))), None);
         let answer = hex("0003e889045565a9 00000006 00000003 0000000c 0000 0000000012345000 0ded
@@ -182,7 +184,8 @@ fn metadata_contexts() {
         handshake.take_output();
         let option = format!("49484156454f5054 {code} 0000001f {query}");
         let event = receive(&mut handshake, &option).unwrap();
-        let expected = HandshakeEvent::Resolve { name: name("disk"), purpose: Purpose::Describe };
+        let expected =
+            HandshakeEvent::Resolve { name: name("disk"), purpose: ResolvePurpose::Describe };
         assert_eq!(event, expected);
         assert_eq!(handshake.answer_export(Ok(export(false))), None);
         let answer = hex(&format!(

@@ -11,9 +11,9 @@ use nbd_proto::limits::{
 };
 use nbd_proto::option::{InfoOption, InfoRequests, MetaContextOption, encode_option};
 use nbd_proto::{
-    Attached, ClientEvent, ClientGoal, ClientHandshake, ClientHandshakeError, ClientWish,
+    Attached, ClientEvent, ClientGoal, ClientHandshake, ClientHandshakeError, ClientOptions,
     ExportInfo, ExportName, ExportNameError, ExportRefusal, HandshakeError, HandshakeEvent,
-    Negotiated, Purpose, ReplyStyle, ServerHandshake,
+    Negotiated, ReplyStyle, ResolvePurpose, ServerHandshake,
 };
 use proptest::prelude::*;
 
@@ -40,7 +40,7 @@ fn lookup(asked: &ExportName) -> Result<ExportInfo, ExportRefusal> {
 fn answer_event(server: &mut ServerHandshake, event: HandshakeEvent) -> Option<Negotiated> {
     match event {
         HandshakeEvent::Resolve { name, purpose } => {
-            let agreement = (purpose == Purpose::Attach).then(|| server.agreement());
+            let agreement = (purpose == ResolvePurpose::Attach).then(|| server.agreement());
             let negotiated = server.answer_export(lookup(&name));
             if let Some(Negotiated { replies, allocation_context, .. }) = &negotiated {
                 assert_eq!(agreement, Some((*replies, *allocation_context)), "preview differs");
@@ -173,7 +173,7 @@ fn client_and_server_agree() {
         {
             for (export, piece) in [("disk", 1), ("disk", 1000), ("", 3), ("nothing", 1000)] {
                 let options =
-                    ClientWish { export: name(export), goal, replies, allocation_context, info };
+                    ClientOptions { export: name(export), goal, replies, allocation_context, info };
                 let mut client = ClientHandshake::new(options.clone());
                 let mut server = ServerHandshake::new();
                 let (event, negotiated) = run_handshake(&mut client, &mut server, piece);
@@ -184,7 +184,7 @@ fn client_and_server_agree() {
 }
 
 fn check_agreement(
-    options: &ClientWish,
+    options: &ClientOptions,
     event: Result<Option<ClientEvent>, HandshakeError>,
     negotiated: Option<Negotiated>,
 ) {
@@ -239,7 +239,7 @@ fn check_agreement(
 fn a_client_lists_describes_and_attaches() {
     // Goal: the handshake continues after each reply, and INFO and GO return the same information.
     for piece in [1, 5, 10_000] {
-        let mut client = ClientHandshake::new(ClientWish {
+        let mut client = ClientHandshake::new(ClientOptions {
             export: name(""),
             goal: ClientGoal::List,
             replies: ReplyStyle::Extended,
@@ -266,7 +266,7 @@ fn a_client_lists_describes_and_attaches() {
 
 #[test]
 fn a_client_aborts() {
-    let mut client = ClientHandshake::new(ClientWish {
+    let mut client = ClientHandshake::new(ClientOptions {
         export: name(""),
         goal: ClientGoal::Info,
         replies: ReplyStyle::Simple,
@@ -585,7 +585,8 @@ fn bytes_after_the_handshake_stay_in_the_input() {
         encode_option(&mut input, option, &data);
         input.put_slice(b"requests");
         let event = server.receive(&mut input).unwrap().unwrap();
-        let expected = HandshakeEvent::Resolve { name: name("disk"), purpose: Purpose::Attach };
+        let expected =
+            HandshakeEvent::Resolve { name: name("disk"), purpose: ResolvePurpose::Attach };
         assert_eq!(event, expected);
         assert!(answer_event(&mut server, event).is_some());
         assert_eq!(&input[..], b"requests");
@@ -712,7 +713,7 @@ fn receive_panics_with_an_unanswered_event() {
 
 /// Returns a client that has received a greeting and the replies in `script`.
 fn scripted(goal: ClientGoal, script: &[(u32, u32, &[u8])]) -> ClientHandshake {
-    let mut client = ClientHandshake::new(ClientWish {
+    let mut client = ClientHandshake::new(ClientOptions {
         export: name("disk"),
         goal,
         replies: ReplyStyle::Extended,
@@ -790,7 +791,7 @@ fn hostile_servers_are_errors() {
     let mut client = scripted(ClientGoal::Go, &[]);
     let result = client.receive(&mut BytesMut::from(&[0; 20][..]));
     assert_eq!(result, Err(ClientHandshakeError::BadReplyMagic { found: 0 }));
-    let mut client = ClientHandshake::new(ClientWish {
+    let mut client = ClientHandshake::new(ClientOptions {
         export: name(""),
         goal: ClientGoal::List,
         replies: ReplyStyle::Simple,
@@ -799,7 +800,7 @@ fn hostile_servers_are_errors() {
     });
     let mut other = client.receive(&mut BytesMut::from("SSH-2.0-OpenSSH_9.2\r\n"));
     assert_eq!(other, Err(ClientHandshakeError::BadGreeting));
-    client = ClientHandshake::new(ClientWish {
+    client = ClientHandshake::new(ClientOptions {
         export: name(""),
         goal: ClientGoal::List,
         replies: ReplyStyle::Simple,

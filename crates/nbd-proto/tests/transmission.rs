@@ -10,8 +10,8 @@ use nbd_proto::limits::{
 };
 use nbd_proto::{
     Command, CommandKind, Decoded, ExportInfo, ExportName, Extent, NbdError, Negotiated,
-    PendingRead, Refused, ReplyDecoder, ReplyEncoder, ReplyError, ReplyEvent, ReplyStyle, ReplyTo,
-    RequestDecoder, RequestHeader, TransmissionError, encode_disconnect, encode_request,
+    PendingRead, RefusedRequest, ReplyDecoder, ReplyEncoder, ReplyError, ReplyEvent, ReplyStyle,
+    ReplyTo, RequestDecoder, RequestHeader, TransmissionError, encode_disconnect, encode_request,
 };
 use proptest::prelude::*;
 
@@ -49,7 +49,7 @@ fn decide(negotiated: &Negotiated, header: RequestHeader) -> Result<Command, Nbd
             assert_eq!(request.cookie, 9);
             Ok(request.command)
         }
-        Decoded::Refused(Refused { cookie, offset, error, message, command }) => {
+        Decoded::Refused(RefusedRequest { cookie, offset, error, message, command }) => {
             assert_eq!((cookie, offset), (header.cookie, header.offset));
             assert!(!message.is_empty() && message.len() < 100);
             if header.command <= command::WRITE {
@@ -389,7 +389,7 @@ fn a_write_can_be_refused_mid_payload() {
     assert_eq!(decoder.payload_remaining(), 0);
     assert_eq!(decoder.decode(&mut stream), Ok(Decoded::NeedMore));
     stream.put_slice(b"56789");
-    let refused = Refused {
+    let refused = RefusedRequest {
         cookie: 1,
         offset: 512,
         command: CommandKind::Write,

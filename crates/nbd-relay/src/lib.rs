@@ -30,12 +30,12 @@
 //! | 3 Read | 1: holes allowed | query | offset u64, length u64 |
 //! | 4 Status | | query | offset u64, length u64, maximum extents u32 |
 //! | 5 Trace | | seq or query | id of the trace u128, id of the parent span u64 |
-//! | 16 `AttachReply` | see [`Verdict`] | | |
+//! | 16 `AttachReply` | see [`AttachReply`] | | |
 //! | 17 Applied | 0, or the [rejection](nbd_model::Rejection) | seq | |
-//! | 18 Refused | [`Failed`] | seq | |
+//! | 18 Refused | [`RequestFailure`] | seq | |
 //! | 19 Bytes | 1: in runs | query | bytes; in runs: count u32, that many u32 (top bit: zeroes, not sent), bytes |
 //! | 20 Extents | | query | per extent: length u64, status u32 (1: hole, 2: zero) |
-//! | 21 Failed | [`Failed`] | query | |
+//! | 21 Failed | [`RequestFailure`] | query | |
 //! | 22 End | | | reason, as text |
 //! | 23 Alive | | | |
 //! | 24 Ended | | | |
@@ -68,6 +68,7 @@ pub mod message;
 
 pub use frame::{BODY_BYTES_MAX, Decoder, Frame, FrameError, HEADER_BYTES, Kind, PREAMBLE};
 pub use message::{
-    ALIVE_INTERVAL, Caller, Failed, FromCaller, FromLeader, HELLO_TEXT_BYTES_MAX, Hello,
-    MalformedMessage, PIECE_BYTES_MAX, REASON_BYTES_MAX, Run, Verdict, put_bytes, put_mutation,
+    ALIVE_INTERVAL, AttachReply, Caller, FromCaller, FromLeader, HELLO_TEXT_BYTES_MAX, Hello,
+    MalformedMessage, PIECE_BYTES_MAX, REASON_BYTES_MAX, RequestFailure, Run, put_bytes,
+    put_mutation,
 };

@@ -8,7 +8,7 @@ use nbd_model::checksum::crc32c;
 use nbd_model::limits::READ_BYTES_MAX;
 use nbd_model::{
     BlockStatus, CommandHeader, CommandKind, Epoch, Extent, Owner, Rejection, SessionId, VolumeId,
-    decode_all, is_sound,
+    decode_all, is_intact,
 };
 use nbd_session::{Query, QueryId};
 
@@ -84,7 +84,7 @@ pub struct Caller {
 
 /// The leader's reply to a [`Hello`]. After a failure, only `End` follows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Verdict {
+pub enum AttachReply {
     /// The log has opened or resumed the session with the requested epoch.
     Attached,
     /// This replica does not lead.
@@ -98,7 +98,7 @@ pub enum Verdict {
 /// Why a request failed outside the log. A mutation that fails this way was not proposed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
-pub enum Failed {
+pub enum RequestFailure {
     /// A replica's disk is full.
     NoSpace = 1,
     /// The disk failed, or the data is damaged and no good copy is available.
@@ -167,20 +167,20 @@ pub enum FromCaller {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum FromLeader {
     /// The first message, which answers the hello.
-    Verdict(Verdict),
+    AttachReply(AttachReply),
     /// The log has applied a mutation, now or on an earlier attempt, or has rejected it.
     Applied {
         /// The mutation's sequence number.
         seq: u64,
         /// `Ok` if the mutation took effect.
-        verdict: Result<(), Rejection>,
+        result: Result<(), Rejection>,
     },
     /// A mutation was not proposed.
     Refused {
         /// The mutation's sequence number.
         seq: u64,
         /// The reason for the refusal.
-        failed: Failed,
+        failed: RequestFailure,
     },
     /// The next piece of a read, with 1 to [`PIECE_BYTES_MAX`] bytes.
     Bytes {
@@ -203,7 +203,7 @@ pub enum FromLeader {
         /// The query that failed.
         id: QueryId,
         /// The reason for the failure.
-        failed: Failed,
+        failed: RequestFailure,
     },
     /// A heartbeat, sent every [`ALIVE_INTERVAL`] while requests are outstanding.
     Alive,
@@ -242,7 +242,7 @@ const fn broken<T>(what: &'static str) -> Decoded<T> {
     Err(MalformedMessage::Broken(what))
 }
 
-impl Failed {
+impl RequestFailure {
     /// Describes the failure for logs and traces.
     #[must_use]
     pub const fn reason(self) -> &'static str {
@@ -265,7 +265,7 @@ impl Failed {
     }
 }
 
-impl Verdict {
+impl AttachReply {
     const fn code(self) -> u8 {
         match self {
             Self::Attached => ATTACHED,
@@ -409,7 +409,7 @@ fn mutation(frame: Frame) -> Decoded<FromCaller> {
     if !mutates || commands.next().is_some() || header.seq != id {
         return broken("a mutation must be one write, trim or write-zeroes");
     }
-    if !is_sound(body) {
+    if !is_intact(body) {
         return Err(MalformedMessage::Payload);
     }
     Ok(FromCaller::Mutation { header, command: frame.body })
@@ -494,13 +494,13 @@ impl FromLeader {
                 Ok(requests) => Self::Sample { requests },
                 Err(_) => return broken("the sample count is out of range"),
             },
-            (Kind::AttachReply, 0) => Self::Verdict(Verdict::from_code(code)?),
+            (Kind::AttachReply, 0) => Self::AttachReply(AttachReply::from_code(code)?),
             (Kind::Applied, 0) => {
                 let verdict = if code == 0 { Ok(()) } else { Err(rejection(code)?) };
-                Self::Applied { seq, verdict }
+                Self::Applied { seq, result: verdict }
             }
-            (Kind::Refused, 0) => Self::Refused { seq, failed: Failed::from_code(code)? },
-            (Kind::Failed, 0) => Self::Failed { id, failed: Failed::from_code(code)? },
+            (Kind::Refused, 0) => Self::Refused { seq, failed: RequestFailure::from_code(code)? },
+            (Kind::Failed, 0) => Self::Failed { id, failed: RequestFailure::from_code(code)? },
             (Kind::Bytes, 1..=PIECE_BYTES_MAX) if code == 0 => {
                 let whole = 0..body.len();
                 Self::Bytes { id, bytes: body, runs: vec![Run::data(whole)] }
@@ -524,8 +524,8 @@ impl FromLeader {
             Self::Alive => put(out, Kind::Alive, 0, 0, &[]),
             Self::Ended => put(out, Kind::Ended, 0, 0, &[]),
             Self::Sample { requests } => put(out, Kind::Sample, 0, u64::from(requests), &[]),
-            Self::Verdict(verdict) => put(out, Kind::AttachReply, verdict.code(), 0, &[]),
-            Self::Applied { seq, verdict } => {
+            Self::AttachReply(verdict) => put(out, Kind::AttachReply, verdict.code(), 0, &[]),
+            Self::Applied { seq, result: verdict } => {
                 let code = verdict.map_or_else(|rejection| rejection as u8, |()| 0);
                 put(out, Kind::Applied, code, seq, &[]);
             }
@@ -771,7 +771,7 @@ mod tests {
             let wire = wire(|out| FromCaller::Trace { id: 1, trace_id, span_id }.put(out));
             assert!(FromCaller::decode(frame(&wire)).is_err(), "{trace_id} {span_id}");
         }
-        let answer = wire(|out| FromLeader::Verdict(Verdict::Attached).put(out));
+        let answer = wire(|out| FromLeader::AttachReply(AttachReply::Attached).put(out));
         assert!(FromCaller::decode(frame(&answer)).is_err(), "only leaders send this message");
     }
 
@@ -780,14 +780,14 @@ mod tests {
         let status = BlockStatus { hole: true, zero: true };
         let bytes = |len: usize| Bytes::from(vec![7; len]);
         for message in [
-            FromLeader::Verdict(Verdict::Attached),
-            FromLeader::Verdict(Verdict::NotLeader),
-            FromLeader::Verdict(Verdict::Lost),
-            FromLeader::Verdict(Verdict::Rejected(Rejection::StaleEpoch)),
-            FromLeader::Applied { seq: 1, verdict: Ok(()) },
-            FromLeader::Applied { seq: 2, verdict: Err(Rejection::PastEnd) },
-            FromLeader::Refused { seq: 3, failed: Failed::NoSpace },
-            FromLeader::Failed { id: QueryId(4), failed: Failed::Io },
+            FromLeader::AttachReply(AttachReply::Attached),
+            FromLeader::AttachReply(AttachReply::NotLeader),
+            FromLeader::AttachReply(AttachReply::Lost),
+            FromLeader::AttachReply(AttachReply::Rejected(Rejection::StaleEpoch)),
+            FromLeader::Applied { seq: 1, result: Ok(()) },
+            FromLeader::Applied { seq: 2, result: Err(Rejection::PastEnd) },
+            FromLeader::Refused { seq: 3, failed: RequestFailure::NoSpace },
+            FromLeader::Failed { id: QueryId(4), failed: RequestFailure::Io },
             FromLeader::Bytes { id: QueryId(5), bytes: bytes(1), runs: vec![Run::data(0..1)] },
             FromLeader::Bytes {
                 id: QueryId(6),

@@ -243,7 +243,7 @@ impl Replica {
             abandon.cancel();
         });
         self.checkpoints.begin_shutdown();
-        self.handles.iter().for_each(|group| group.reader().hurry());
+        self.handles.iter().for_each(|group| group.reader().stop_waiting_for_space());
         let (log, checkpoint) = (self.log_thread, self.checkpoint_thread);
         let checkpoints = self.checkpoints;
         let log_ended = log.join().await;

@@ -20,7 +20,7 @@ use nbd_rpc::identity::{check_cluster, node_name};
 use nbd_rpc::v1::NotBegun;
 use nbd_rpc::v1::control_client::ControlClient;
 use nbd_rpc::v1::control_server::{Control, ControlServer};
-use nbd_rpc::{Channels, MESSAGE_BYTES_MAX, Refusal, not_begun, v1, within};
+use nbd_rpc::{CallRefusal, Channels, MESSAGE_BYTES_MAX, not_begun, v1, with_timeout};
 use nbd_service::trace::{Incoming, Span, TRACEPARENT, Tracer};
 use nbd_service::workers::spawn_blocking;
 use tonic::metadata::{AsciiMetadataValue, MetadataMap};
@@ -94,10 +94,10 @@ impl ControlService {
         target: Option<&v1::ShardTarget>,
         metadata: &MetadataMap,
     ) -> Result<ControlCallTarget<'_>, Status> {
-        let target = target.ok_or(Refusal::Malformed("no shard is named"))?;
+        let target = target.ok_or(CallRefusal::Malformed("no shard is named"))?;
         check_cluster(&target.cluster, &self.parts.identity.cluster)?;
         let id = ShardId(target.shard);
-        let shard = self.parts.shards.get(&id).ok_or(Refusal::Shard(id))?;
+        let shard = self.parts.shards.get(&id).ok_or(CallRefusal::Shard(id))?;
         let leader = find_leader(&shard.hosted.group).await?;
         if leader.local {
             return Ok(ControlCallTarget::Local(shard));
@@ -133,7 +133,7 @@ impl ControlService {
 
 /// Builds the request that forwards a call to the leader.
 fn forwarded_request<T>(message: T, span: Option<&Span>) -> Request<T> {
-    let mut request = within(REPLY_TIMEOUT, message);
+    let mut request = with_timeout(REPLY_TIMEOUT, message);
     request.metadata_mut().insert(FORWARDED_KEY, AsciiMetadataValue::from_static("1"));
     if let Some(Ok(parent)) =
         span.map(|span| span.context().traceparent().parse::<AsciiMetadataValue>())

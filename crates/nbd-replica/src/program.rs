@@ -19,7 +19,7 @@ pub fn main() -> ExitCode {
 }
 
 fn run(args: Args) -> Result<(), Failure> {
-    let cluster = ClusterConfig::given(args.cluster.as_deref())?;
+    let cluster = ClusterConfig::from_file_or_env(args.cluster.as_deref())?;
     let config = Config::new(cluster, args.node, args.data_dir, args.tuning)
         .and_then(|config| config.with_isolation_exit(args.isolation_exit))
         .map_err(Failure::usage)?;

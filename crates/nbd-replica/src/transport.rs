@@ -73,7 +73,7 @@ pub trait PeerEvents: Send + Sync {
 
     /// Reports a sender in this cluster that is missing from the address book. The replica may have
     /// joined while this node was down. Called just before [`PeerEvents::message`].
-    fn newcomer(&self, shard: ShardId, peer: ReplicaId, node: &NodeName, directory: u128);
+    fn unknown_sender(&self, shard: ShardId, peer: ReplicaId, node: &NodeName, directory: u128);
 
     /// Reports a broken connection to or from `node`. The node's process may have died, but this is
     /// only a hint. One crash can cause several calls.
@@ -132,7 +132,7 @@ impl Transport {
 
     /// Sets the addresses that this node announces to its peers.
     #[must_use]
-    pub fn reached_at(self, addresses: NodeAddresses) -> Self {
+    pub fn with_addresses(self, addresses: NodeAddresses) -> Self {
         Self { addresses, ..self }
     }
 
@@ -202,7 +202,7 @@ impl Lane {
 
 /// Metadata to piggyback on messages, by recipient. Items are removed as they are attached.
 #[derive(Debug)]
-pub struct Beside<'a> {
+pub struct Piggyback<'a> {
     /// Notes on traced entries. They are attached only to messages with entries.
     pub traces: &'a mut Vec<(ReplicaId, TraceNote)>,
     pub space: &'a mut Vec<(ReplicaId, SpaceReport)>,
@@ -242,7 +242,7 @@ impl TransportHandle {
     /// Sends a group's messages without blocking. Messages that cannot be queued are dropped and
     /// reported to [`PeerEvents::unreachable`]. Order is preserved for each peer and lane.
     pub fn send(&self, shard: ShardId, from: ReplicaId, messages: Vec<OutMessage>) {
-        let piggyback = Beside { traces: &mut Vec::new(), space: &mut Vec::new() };
+        let piggyback = Piggyback { traces: &mut Vec::new(), space: &mut Vec::new() };
         self.send_with(shard, from, messages, piggyback);
     }
 
@@ -252,9 +252,9 @@ impl TransportHandle {
         shard: ShardId,
         from: ReplicaId,
         messages: Vec<OutMessage>,
-        piggyback: Beside<'_>,
+        piggyback: Piggyback<'_>,
     ) {
-        let Beside { traces: notes, space: reports } = piggyback;
+        let Piggyback { traces: notes, space: reports } = piggyback;
         let mut wakers: Vec<Waker> = Vec::new();
         let mut unreachable: Vec<ReplicaId> = Vec::new();
         {

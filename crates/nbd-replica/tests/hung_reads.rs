@@ -109,8 +109,8 @@ impl DiskFile for HangingFile {
         self.file.try_read_cached_at(buf, offset)
     }
 
-    fn forget_cached(&self, offset: u64, len: u64) {
-        self.file.forget_cached(offset, len);
+    fn evict_cached(&self, offset: u64, len: u64) {
+        self.file.evict_cached(offset, len);
     }
 
     fn write_durable_at(&self, buf: &[u8], offset: u64) -> io::Result<()> {

@@ -7,7 +7,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use hyper_util::rt::TokioIo;
-use nbd_net::{Connector, OwnedConnection};
+use nbd_net::{Connector, RevalidatingConnection};
 use tokio::net::TcpListener;
 use tonic::codegen::Service;
 use tonic::transport::server::TcpIncoming;
@@ -71,7 +71,7 @@ struct Dialer {
 }
 
 impl Service<Uri> for Dialer {
-    type Response = TokioIo<OwnedConnection>;
+    type Response = TokioIo<RevalidatingConnection>;
     type Error = io::Error;
     type Future = Pin<Box<dyn Future<Output = io::Result<Self::Response>> + Send>>;
 
@@ -82,7 +82,7 @@ impl Service<Uri> for Dialer {
     fn call(&mut self, _: Uri) -> Self::Future {
         let Self { address, connector } = self.clone();
         Box::pin(async move {
-            let stream = connector.connect_to_owner(&address).await?;
+            let stream = connector.connect_revalidating(&address).await?;
             Ok(TokioIo::new(stream))
         })
     }
@@ -109,7 +109,7 @@ pub fn channel(address: &str) -> Result<Endpoint, InvalidAddress> {
 }
 
 /// Wraps `message` in a request with a timeout.
-pub fn within<T>(deadline: Duration, message: T) -> tonic::Request<T> {
+pub fn with_timeout<T>(deadline: Duration, message: T) -> tonic::Request<T> {
     let mut request = tonic::Request::new(message);
     request.set_timeout(deadline);
     request

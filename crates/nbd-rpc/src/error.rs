@@ -12,7 +12,7 @@ use crate::v1::NotBegun;
 ///
 /// In all mismatches, `found` is the caller's value and `expected` is this node's value.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum Refusal {
+pub enum CallRefusal {
     #[error("the caller uses protocol version {found}, but this node uses {expected}")]
     Protocol { found: u32, expected: u32 },
     /// Earlier releases compare this message, so it must not change.
@@ -23,7 +23,7 @@ pub enum Refusal {
     Node { found: String, expected: NodeName },
     /// The caller uses this node's own name.
     #[error("the caller uses this node's own name, {0}")]
-    Oneself(NodeName),
+    SameNode(NodeName),
     /// Earlier releases compare this message, so it must not change.
     #[error("shard {0} is not hosted here")]
     Shard(ShardId),
@@ -54,7 +54,7 @@ pub enum Refusal {
     TooMany { what: &'static str, limit: usize },
 }
 
-impl Refusal {
+impl CallRefusal {
     /// The gRPC status code for this refusal.
     #[must_use]
     pub const fn code(&self) -> Code {
@@ -62,7 +62,7 @@ impl Refusal {
             Self::Protocol { .. }
             | Self::Cluster { .. }
             | Self::Node { .. }
-            | Self::Oneself(_)
+            | Self::SameNode(_)
             | Self::Replica { .. } => Code::FailedPrecondition,
             Self::Shard(_) => Code::NotFound,
             Self::Name(_) | Self::Malformed(_) => Code::InvalidArgument,
@@ -73,12 +73,12 @@ impl Refusal {
     }
 }
 
-impl From<Refusal> for Status {
-    fn from(refusal: Refusal) -> Self {
+impl From<CallRefusal> for Status {
+    fn from(refusal: CallRefusal) -> Self {
         let text = refusal.to_string();
         match refusal {
-            Refusal::Shard(_) => not_begun(NotBegun::ShardNotHosted, text),
-            Refusal::Cluster { .. } => not_begun(NotBegun::OtherCluster, text),
+            CallRefusal::Shard(_) => not_begun(NotBegun::ShardNotHosted, text),
+            CallRefusal::Cluster { .. } => not_begun(NotBegun::OtherCluster, text),
             _ => Self::new(refusal.code(), text),
         }
     }
@@ -162,7 +162,7 @@ mod tests {
     #[test]
     fn a_refusal_names_both_sides_and_is_recognized() {
         let expected = "here".parse::<NodeName>().unwrap();
-        let refusal = Refusal::Node { found: "there".to_owned(), expected };
+        let refusal = CallRefusal::Node { found: "there".to_owned(), expected };
         let status = Status::from(refusal);
         assert_eq!(status.message(), "the caller wants the node \"there\", and this is here");
         assert!(is_refusal(&status));
@@ -175,7 +175,7 @@ mod tests {
     #[test]
     fn a_reason_has_all_causes() {
         let cause = std::io::Error::new(std::io::ErrorKind::ConnectionRefused, "refused");
-        let error = Refusal::Superseded;
+        let error = CallRefusal::Superseded;
         assert_eq!(reason(&error), error.to_string());
         let mut status = Status::unavailable("connection lost");
         status.set_source(std::sync::Arc::new(cause));

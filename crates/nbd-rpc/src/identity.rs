@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use nbd_model::{ClusterName, NodeName, ReplicaId, ShardId};
 
-use crate::error::Refusal;
+use crate::error::CallRefusal;
 
 /// Version of the protocol between nodes. Raised with every change that an older node would
 /// misunderstand; new fields and services do not count.
@@ -12,45 +12,49 @@ pub const PROTOCOL_VERSION: u32 = 1;
 /// Checks the caller's protocol version.
 ///
 /// # Errors
-/// [`Refusal::Protocol`].
-pub const fn check_protocol(found: u32) -> Result<(), Refusal> {
+/// [`CallRefusal::Protocol`].
+pub const fn check_protocol(found: u32) -> Result<(), CallRefusal> {
     if found == PROTOCOL_VERSION {
         return Ok(());
     }
-    Err(Refusal::Protocol { found, expected: PROTOCOL_VERSION })
+    Err(CallRefusal::Protocol { found, expected: PROTOCOL_VERSION })
 }
 
 /// Checks the caller's cluster.
 ///
 /// # Errors
-/// [`Refusal::Cluster`].
-pub fn check_cluster(found: &str, expected: &ClusterName) -> Result<(), Refusal> {
+/// [`CallRefusal::Cluster`].
+pub fn check_cluster(found: &str, expected: &ClusterName) -> Result<(), CallRefusal> {
     if found == expected.as_str() {
         return Ok(());
     }
-    Err(Refusal::Cluster { found: found.to_owned(), expected: expected.clone() })
+    Err(CallRefusal::Cluster { found: found.to_owned(), expected: expected.clone() })
 }
 
 /// Checks that the call is addressed to this node.
 ///
 /// # Errors
-/// [`Refusal::Node`].
-pub fn check_node(found: &str, expected: &NodeName) -> Result<(), Refusal> {
+/// [`CallRefusal::Node`].
+pub fn check_node(found: &str, expected: &NodeName) -> Result<(), CallRefusal> {
     if found == expected.as_str() {
         return Ok(());
     }
-    Err(Refusal::Node { found: found.to_owned(), expected: expected.clone() })
+    Err(CallRefusal::Node { found: found.to_owned(), expected: expected.clone() })
 }
 
 /// Checks that the call is addressed to this node's replica of the shard.
 ///
 /// # Errors
-/// [`Refusal::Replica`].
-pub const fn check_replica(shard: ShardId, found: u64, expected: ReplicaId) -> Result<(), Refusal> {
+/// [`CallRefusal::Replica`].
+pub const fn check_replica(
+    shard: ShardId,
+    found: u64,
+    expected: ReplicaId,
+) -> Result<(), CallRefusal> {
     if found == expected.get() {
         return Ok(());
     }
-    Err(Refusal::Replica { shard, found, expected })
+    Err(CallRefusal::Replica { shard, found, expected })
 }
 
 /// Encodes a directory id as 16 big-endian bytes.
@@ -62,25 +66,26 @@ pub fn directory_to_bytes(directory: u128) -> Bytes {
 /// Decodes a directory id.
 ///
 /// # Errors
-/// [`Refusal::Malformed`] when it is not 16 bytes.
-pub fn directory_from_bytes(bytes: &[u8]) -> Result<u128, Refusal> {
-    let bytes = bytes.try_into().map_err(|_| Refusal::Malformed("a directory id is 16 bytes"))?;
+/// [`CallRefusal::Malformed`] when it is not 16 bytes.
+pub fn directory_from_bytes(bytes: &[u8]) -> Result<u128, CallRefusal> {
+    let bytes =
+        bytes.try_into().map_err(|_| CallRefusal::Malformed("a directory id is 16 bytes"))?;
     Ok(u128::from_be_bytes(bytes))
 }
 
 /// Validates a received replica id.
 ///
 /// # Errors
-/// [`Refusal::Malformed`] when it is 0.
-pub fn replica_id(id: u64) -> Result<ReplicaId, Refusal> {
-    ReplicaId::new(id).ok_or(Refusal::Malformed("a replica id is never 0"))
+/// [`CallRefusal::Malformed`] when it is 0.
+pub fn replica_id(id: u64) -> Result<ReplicaId, CallRefusal> {
+    ReplicaId::new(id).ok_or(CallRefusal::Malformed("a replica id is never 0"))
 }
 
 /// Validates a received node name.
 ///
 /// # Errors
-/// [`Refusal::Name`].
-pub fn node_name(name: &str) -> Result<NodeName, Refusal> {
+/// [`CallRefusal::Name`].
+pub fn node_name(name: &str) -> Result<NodeName, CallRefusal> {
     Ok(name.parse()?)
 }
 
@@ -95,14 +100,14 @@ mod tests {
         assert_eq!(check_protocol(PROTOCOL_VERSION), Ok(()));
         assert_eq!(check_cluster("demo", &cluster), Ok(()));
         assert_eq!(check_node("n1", &node), Ok(()));
-        assert!(matches!(check_protocol(2), Err(Refusal::Protocol { found: 2, expected: 1 })));
-        assert!(matches!(check_cluster("other", &cluster), Err(Refusal::Cluster { .. })));
-        assert!(matches!(check_node("n2", &node), Err(Refusal::Node { .. })));
-        assert!(matches!(replica_id(0), Err(Refusal::Malformed(_))));
-        assert!(matches!(node_name("a b"), Err(Refusal::Name(_))));
+        assert!(matches!(check_protocol(2), Err(CallRefusal::Protocol { found: 2, expected: 1 })));
+        assert!(matches!(check_cluster("other", &cluster), Err(CallRefusal::Cluster { .. })));
+        assert!(matches!(check_node("n2", &node), Err(CallRefusal::Node { .. })));
+        assert!(matches!(replica_id(0), Err(CallRefusal::Malformed(_))));
+        assert!(matches!(node_name("a b"), Err(CallRefusal::Name(_))));
         let mine = ReplicaId::new(3).unwrap();
         assert_eq!(check_replica(ShardId(0), 3, mine), Ok(()));
-        assert!(matches!(check_replica(ShardId(0), 1, mine), Err(Refusal::Replica { .. })));
+        assert!(matches!(check_replica(ShardId(0), 1, mine), Err(CallRefusal::Replica { .. })));
     }
 
     #[test]

@@ -7,7 +7,7 @@
 //! - [`connect`]: [`channel`], [`server`] and [`incoming`], with one set of HTTP/2 settings.
 //! - [`channels`]: a cache of channels.
 //! - [`identity`]: checks of protocol version, cluster, node, directory and replica.
-//! - [`error`]: [`Refusal`] for refused calls, and [`reason`] to describe failed calls.
+//! - [`error`]: [`CallRefusal`] for refused calls, and [`reason`] to describe failed calls.
 //! - [`mod@conflict`]: `Control` calls that conflict with the current state.
 //! - [`mod@not_begun`]: calls that a replica did not begin, which are safe to retry.
 //! - [`limits`]: size limits and timeouts.
@@ -22,8 +22,8 @@ pub mod not_begun;
 
 pub use channels::Channels;
 pub use conflict::{conflict, conflict_of};
-pub use connect::{InvalidAddress, channel, incoming, server, within};
-pub use error::{Refusal, is_refusal, never_sent, reason};
+pub use connect::{InvalidAddress, channel, incoming, server, with_timeout};
+pub use error::{CallRefusal, is_refusal, never_sent, reason};
 pub use limits::{CONNECT_TIMEOUT, MESSAGE_BYTES_MAX};
 pub use not_begun::{not_begun, why_not_begun};
 

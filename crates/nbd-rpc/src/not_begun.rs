@@ -56,7 +56,7 @@ mod tests {
     use nbd_model::ShardId;
 
     use super::*;
-    use crate::{Refusal, conflict_of};
+    use crate::{CallRefusal, conflict_of};
 
     #[test]
     fn the_reason_survives_any_text() {
@@ -71,7 +71,7 @@ mod tests {
             assert_eq!(why_not_begun(&status), Some(reason));
             assert_eq!(conflict_of(&status), None);
         }
-        assert_eq!(why_not_begun(&Refusal::Shard(ShardId(3)).into()), Some(reasons[0]));
+        assert_eq!(why_not_begun(&CallRefusal::Shard(ShardId(3)).into()), Some(reasons[0]));
     }
 
     #[test]

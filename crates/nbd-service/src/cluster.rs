@@ -124,7 +124,7 @@ impl ClusterConfig {
     ///
     /// # Errors
     /// A usage error if the configuration is missing or invalid.
-    pub fn given(file: Option<&Path>) -> Result<Self, Failure> {
+    pub fn from_file_or_env(file: Option<&Path>) -> Result<Self, Failure> {
         match file {
             Some(path) => Self::load(path).map_err(Failure::usage),
             None => Self::from_env().map_err(Failure::usage)?.ok_or_else(|| {

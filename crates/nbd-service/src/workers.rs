@@ -74,7 +74,7 @@ pub async fn joined<T>(task: JoinHandle<T>) -> T {
 }
 
 /// A loop on a dedicated thread, which it may block. A worker can outlive the runtime, so it must
-/// use [`pause`] and [`Bell`] instead of the runtime's timers.
+/// use [`pause`] and [`Wakeup`] instead of the runtime's timers.
 #[derive(Debug)]
 pub struct Worker(Running);
 
@@ -123,15 +123,15 @@ pub async fn pause(duration: Duration) {
 
 /// Wakes a [`Worker`].
 #[derive(Debug, Default)]
-pub struct Bell {
+pub struct Wakeup {
     notified: Mutex<bool>,
     thread: Condvar,
     task: Notify,
 }
 
-impl Bell {
+impl Wakeup {
     /// Wakes the waiting worker. If none is waiting, the next wait returns immediately.
-    pub fn ring(&self) {
+    pub fn notify(&self) {
         *self.notified.lock() = true;
         self.thread.notify_one();
         self.task.notify_one();
@@ -162,14 +162,14 @@ mod tests {
 
     #[tokio::test]
     async fn a_blocked_worker_is_woken_by_a_notification() {
-        let (wakeup, woken) = (Arc::new(Bell::default()), Arc::new(Bell::default()));
+        let (wakeup, woken) = (Arc::new(Wakeup::default()), Arc::new(Wakeup::default()));
         let (ours, done_signal) = (Arc::clone(&wakeup), Arc::clone(&woken));
         let began = Instant::now();
         let worker = Worker::spawn("worker".into(), async move {
             ours.wait(Duration::from_secs(60)).await;
-            done_signal.ring();
+            done_signal.notify();
         });
-        wakeup.ring();
+        wakeup.notify();
         assert!(worker.unwrap().join().await);
         // The notification is already pending, so this returns immediately.
         woken.wait(Duration::from_secs(60)).await;
@@ -179,7 +179,7 @@ mod tests {
     #[tokio::test]
     async fn a_wait_without_a_notification_times_out() {
         let worker = Worker::spawn("worker".into(), async {
-            Bell::default().wait(Duration::from_millis(5)).await;
+            Wakeup::default().wait(Duration::from_millis(5)).await;
             pause(Duration::from_micros(10)).await;
         });
         assert!(worker.unwrap().join().await);

@@ -29,4 +29,6 @@ pub mod session;
 
 pub use command::with_epoch;
 pub use fault::Fault;
-pub use session::{Attachment, ClientSession, Piece, Query, QueryId, Resend, Verdict};
+pub use session::{
+    AttachmentState, ClientSession, MutationResult, PieceResult, Query, QueryId, Resend,
+};

@@ -15,7 +15,7 @@ const SECTOR_BYTES: u64 = VOLUME_SIZE_MULTIPLE;
 
 /// The state of a session's attachment, as the client sees it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Attachment {
+pub enum AttachmentState {
     /// There is no attachment. Pending requests wait for the next attempt.
     Detached,
     /// An attempt with this epoch is in progress.
@@ -68,7 +68,7 @@ pub struct QueryId(pub u64);
 
 /// The effect of a mutation's reply on the session.
 #[derive(Debug, PartialEq, Eq)]
-pub enum Verdict<T> {
+pub enum MutationResult<T> {
     /// The reply is a duplicate or comes from an abandoned attachment.
     Ignored,
     /// The mutation is complete. Holds its token and outcome.
@@ -76,13 +76,13 @@ pub enum Verdict<T> {
     /// The attachment's epoch is stale. The session is now detached, and the mutation stays
     /// pending.
     Detached,
-    /// The log has ended the session, which is now [`Attachment::Gone`].
+    /// The log has ended the session, which is now [`AttachmentState::Gone`].
     Gone,
 }
 
 /// The effect of a piece of a read on the session.
 #[derive(Debug, PartialEq, Eq)]
-pub enum Piece<'a, T> {
+pub enum PieceResult<'a, T> {
     /// The piece comes from an abandoned attachment, or its read is not pending.
     Ignored,
     /// The piece does not fit the query. The session is now detached, and the query stays pending.
@@ -157,7 +157,7 @@ impl<T> PendingQuery<T> {
 /// - Epochs only increase, and each sequence number is reserved once.
 /// - Pending sequence numbers differ by less than [`SESSION_WINDOW`], so that the log can always
 ///   detect duplicates.
-/// - Each token is returned exactly once, unless the session is [`Attachment::Gone`].
+/// - Each token is returned exactly once, unless the session is [`AttachmentState::Gone`].
 ///
 /// # Reads in pieces
 ///
@@ -172,7 +172,7 @@ impl<T> PendingQuery<T> {
 #[derive(Debug)]
 pub struct ClientSession<T> {
     id: SessionId,
-    attachment: Attachment,
+    attachment: AttachmentState,
     /// The epoch of the latest attempt, or 0 before the first.
     epoch: Epoch,
     next_seq: u64,
@@ -188,7 +188,7 @@ impl<T> ClientSession<T> {
     pub const fn new(id: SessionId) -> Self {
         Self {
             id,
-            attachment: Attachment::Detached,
+            attachment: AttachmentState::Detached,
             epoch: Epoch(0),
             next_seq: 1,
             mutations: BTreeMap::new(),
@@ -224,7 +224,7 @@ impl<T> ClientSession<T> {
 
     /// The current state of the attachment.
     #[must_use]
-    pub const fn attachment(&self) -> Attachment {
+    pub const fn attachment(&self) -> AttachmentState {
         self.attachment
     }
 
@@ -246,22 +246,22 @@ impl<T> ClientSession<T> {
     /// # Panics
     /// If the session is gone, or was resumed 2^32 times.
     pub fn begin_attach(&mut self) -> Epoch {
-        assert!(self.attachment != Attachment::Gone, "an ended session cannot attach");
+        assert!(self.attachment != AttachmentState::Gone, "an ended session cannot attach");
         if self.faults.skips_resume() && self.epoch != Epoch(0) {
             (self.id, self.epoch) = (SessionId(self.id.0.wrapping_add(1)), Epoch(0));
         }
         self.epoch = Epoch(self.epoch.0.checked_add(1).expect("epochs last for decades"));
-        self.attachment = Attachment::Attaching(self.epoch);
+        self.attachment = AttachmentState::Attaching(self.epoch);
         self.epoch
     }
 
     /// Records that the log has opened the session with `epoch`. Returns the requests to send now,
     /// or `None` if that attempt was abandoned.
     pub fn attached(&mut self, epoch: Epoch) -> Option<Resend> {
-        if self.attachment != Attachment::Attaching(epoch) {
+        if self.attachment != AttachmentState::Attaching(epoch) {
             return None;
         }
-        self.attachment = Attachment::Attached(epoch);
+        self.attachment = AttachmentState::Attached(epoch);
         if self.faults.reorders_replay() {
             let seqs: Vec<u64> = self.mutations.keys().copied().collect();
             let pending = std::mem::take(&mut self.mutations).into_values();
@@ -286,33 +286,33 @@ impl<T> ClientSession<T> {
     /// Records that the attempt with `epoch` failed: it reached no leader, timed out, or got a
     /// `rejection` from the log. Returns whether the session is gone.
     pub fn attach_failed(&mut self, epoch: Epoch, rejection: Option<Rejection>) -> bool {
-        if self.attachment == Attachment::Attaching(epoch) {
+        if self.attachment == AttachmentState::Attaching(epoch) {
             let gone = rejection == Some(Rejection::UnknownSession);
-            self.attachment = if gone { Attachment::Gone } else { Attachment::Detached };
+            self.attachment = if gone { AttachmentState::Gone } else { AttachmentState::Detached };
         }
-        self.attachment == Attachment::Gone
+        self.attachment == AttachmentState::Gone
     }
 
     /// Records that the attachment with `epoch` has lost its leader or its connection.
     pub fn detached(&mut self, epoch: Epoch) {
-        if self.attachment == Attachment::Attached(epoch) {
-            self.attachment = Attachment::Detached;
+        if self.attachment == AttachmentState::Attached(epoch) {
+            self.attachment = AttachmentState::Detached;
         }
     }
 
     /// Handles a report from the attachment with `epoch` that the log has ended the session.
     /// Returns whether the session is gone.
     pub fn ended(&mut self, epoch: Epoch) -> bool {
-        if self.attachment == Attachment::Attached(epoch) {
-            self.attachment = Attachment::Gone;
+        if self.attachment == AttachmentState::Attached(epoch) {
+            self.attachment = AttachmentState::Gone;
         }
-        self.attachment == Attachment::Gone
+        self.attachment == AttachmentState::Gone
     }
 
     /// Whether `count` more mutations fit the result window. `oldest` is the lowest sequence number
     /// that is reserved and unanswered.
     #[must_use]
-    pub const fn has_room(&self, oldest: Option<u64>, count: u64) -> bool {
+    pub const fn fits_window(&self, oldest: Option<u64>, count: u64) -> bool {
         let oldest = match oldest {
             Some(oldest) => oldest,
             None => self.next_seq,
@@ -327,7 +327,7 @@ impl<T> ClientSession<T> {
     }
 
     /// Reserves `count` sequence numbers and returns the first. Unused numbers leave a harmless
-    /// gap. The caller must respect [`Self::has_room`].
+    /// gap. The caller must respect [`Self::fits_window`].
     pub const fn reserve(&mut self, count: u64) -> u64 {
         let first = self.next_seq;
         self.next_seq += count;
@@ -348,7 +348,7 @@ impl<T> ClientSession<T> {
             assert!(last - first < SESSION_WINDOW, "{first} and {last} are not in one window");
         }
         let (command, now) = match self.attachment {
-            Attachment::Attached(epoch) => {
+            AttachmentState::Attached(epoch) => {
                 let command = self.faults.stamped(with_epoch(command, epoch), self.id, seq);
                 (command.clone(), Some(command))
             }
@@ -378,25 +378,30 @@ impl<T> ClientSession<T> {
     }
 
     /// Handles a mutation's outcome from the attachment with `epoch`.
-    pub fn mutation_answered(&mut self, epoch: Epoch, seq: u64, outcome: Outcome) -> Verdict<T> {
+    pub fn mutation_answered(
+        &mut self,
+        epoch: Epoch,
+        seq: u64,
+        outcome: Outcome,
+    ) -> MutationResult<T> {
         if !self.is_current(epoch) {
-            return Verdict::Ignored;
+            return MutationResult::Ignored;
         }
-        let current = self.attachment == Attachment::Attached(epoch);
+        let current = self.attachment == AttachmentState::Attached(epoch);
         match outcome {
             Outcome::Rejected(Rejection::StaleEpoch) if current => {
-                self.attachment = Attachment::Detached;
-                return Verdict::Detached;
+                self.attachment = AttachmentState::Detached;
+                return MutationResult::Detached;
             }
             Outcome::Rejected(Rejection::UnknownSession) if current => {
-                self.attachment = Attachment::Gone;
-                return Verdict::Gone;
+                self.attachment = AttachmentState::Gone;
+                return MutationResult::Gone;
             }
             _ => {}
         }
         match self.mutations.remove(&seq) {
-            Some(mutation) => Verdict::Answered(mutation.token, outcome),
-            None => Verdict::Ignored,
+            Some(mutation) => MutationResult::Answered(mutation.token, outcome),
+            None => MutationResult::Ignored,
         }
     }
 
@@ -415,27 +420,29 @@ impl<T> ClientSession<T> {
         let id = QueryId(self.next_query);
         self.next_query += 1;
         self.queries.insert(id, PendingQuery { query, done: 0, token });
-        (id, matches!(self.attachment, Attachment::Attached(_)))
+        (id, matches!(self.attachment, AttachmentState::Attached(_)))
     }
 
     /// Handles the next `len` bytes of a read from the attachment with `epoch`. A piece must be
     /// non-empty, stay within the read, and end at a sector boundary or at the read's end. An
     /// invalid piece detaches the session.
-    pub fn read_piece(&mut self, epoch: Epoch, id: QueryId, len: u64) -> Piece<'_, T> {
+    pub fn read_piece(&mut self, epoch: Epoch, id: QueryId, len: u64) -> PieceResult<'_, T> {
         if !self.is_current(epoch) {
-            return Piece::Ignored;
+            return PieceResult::Ignored;
         }
-        let Entry::Occupied(mut pending) = self.queries.entry(id) else { return Piece::Ignored };
+        let Entry::Occupied(mut pending) = self.queries.entry(id) else {
+            return PieceResult::Ignored;
+        };
         if !pending.get().accepts_piece(len) {
-            self.attachment = Attachment::Detached;
-            return Piece::Detached;
+            self.attachment = AttachmentState::Detached;
+            return PieceResult::Detached;
         }
         let at = pending.get().done;
         pending.get_mut().done += len;
         if pending.get().rest() == 0 {
-            return Piece::Last { at, token: pending.remove().token };
+            return PieceResult::Last { at, token: pending.remove().token };
         }
-        Piece::Part { at, token: &pending.into_mut().token }
+        PieceResult::Part { at, token: &pending.into_mut().token }
     }
 
     /// Completes a block status or a failed query. Returns its token and the bytes read so far, or
@@ -456,7 +463,7 @@ impl<T> ClientSession<T> {
 
     fn is_current(&self, epoch: Epoch) -> bool {
         let stale = epoch < self.epoch && self.faults.forwards_stale_replies();
-        stale || self.attachment == Attachment::Attached(epoch)
+        stale || self.attachment == AttachmentState::Attached(epoch)
     }
 }
 

@@ -12,11 +12,11 @@ use crate::log_write::LogWrite;
 
 /// An input of a replica. `R` identifies the caller that gets the reply.
 #[derive(Debug)]
-pub enum Event<R> {
+pub enum ReplicaEvent<R> {
     /// One tick interval has passed. After a pause, step one tick and skip the missed ones.
     Tick,
     /// Client reads are waiting for this replica's disk, and none completed since the last tick.
-    ReadsStandStill,
+    ReadsStalled,
     /// A complete message from a peer. The group rejects the message if a payload is damaged.
     Message(Bytes),
     /// Proposes these commands in order. Each command gets a reply.
@@ -74,7 +74,7 @@ pub struct Checkpointed {
     pub first_kept: LogIndex,
     /// Whether this group's entries keep a half-full log from freeing its oldest segment; see
     /// [`nbd_log::log::SegmentPool::is_held_up_by`].
-    pub holds_up_log: bool,
+    pub blocks_log: bool,
 }
 
 /// A [`LogWrite`] of the group is on stable storage, together with all earlier ones.
@@ -83,20 +83,20 @@ pub struct Persisted {
     /// The number of the Raft append, or `None` for relocated copies.
     pub ready: Option<ReadyNumber>,
     /// The location of each written entry, in index order.
-    pub places: Vec<EntryLocation>,
+    pub locations: Vec<EntryLocation>,
 }
 
 impl Persisted {
     /// The result for relocated copies that were dropped because the log had no space.
     #[must_use]
-    pub const fn given_up() -> Self {
-        Self { ready: None, places: Vec::new() }
+    pub const fn relocation_dropped() -> Self {
+        Self { ready: None, locations: Vec::new() }
     }
 }
 
 /// The reply to a command, a read barrier or a membership change.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Answer {
+pub enum ReplicaReply {
     /// The command was applied.
     Outcome(Outcome),
     /// A read that starts now sees all writes acknowledged before the barrier was requested.
@@ -117,7 +117,7 @@ pub struct FetchPlan {
     /// The first requested entry.
     pub first: LogIndex,
     /// The locations of the entries; empty if the log no longer has them.
-    pub places: Vec<EntryLocation>,
+    pub locations: Vec<EntryLocation>,
 }
 
 /// Where a group's unapplied entries start in the node's log. Earlier copies are no longer needed.
@@ -146,7 +146,7 @@ pub struct Actions<R> {
     /// Messages to send immediately.
     pub send: Vec<OutMessage>,
     /// Replies, each with its recipient.
-    pub answers: Vec<(R, Answer)>,
+    pub answers: Vec<(R, ReplicaReply)>,
     /// Entries to read for lagging followers.
     pub fetch: Vec<FetchPlan>,
     /// Entries to read for relocation to the end of the log.
@@ -155,10 +155,10 @@ pub struct Actions<R> {
     pub log_tail: Option<LogTail>,
     /// The leader has compacted entries that this replica needs, so a resync is required.
     pub snapshot_offered: Option<SnapshotOffer>,
-    /// The last step of a resync. The replica accepts no entries until [`Event::Installed`] or
-    /// [`Event::InstallRefused`].
+    /// The last step of a resync. The replica accepts no entries until [`ReplicaEvent::Installed`] or
+    /// [`ReplicaEvent::InstallRefused`].
     pub install: Option<InstallPlan>,
-    /// The last [`Event::ResyncReady`] was dropped, for example because the log covers its
+    /// The last [`ReplicaEvent::ResyncReady`] was dropped, for example because the log covers its
     /// snapshot.
     pub resync_dropped: bool,
     /// Members were added, removed or promoted.

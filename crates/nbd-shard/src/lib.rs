@@ -41,7 +41,9 @@ mod locations;
 mod packer;
 mod recovered;
 
-pub use event::{Actions, Answer, Checkpointed, Event, FetchPlan, InstallPlan, LogTail, Persisted};
+pub use event::{
+    Actions, Checkpointed, FetchPlan, InstallPlan, LogTail, Persisted, ReplicaEvent, ReplicaReply,
+};
 pub use log_write::LogWrite;
 pub use recovered::{log_kind, raft_kind};
 pub use replica::ShardReplica;

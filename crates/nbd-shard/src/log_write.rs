@@ -1,7 +1,7 @@
 //! A replica's log writes, and their order when the log is nearly full.
 //!
 //! Writes of one group always keep their order. Writes of different groups may be reordered. All
-//! writes of a group that blocks the log ([`SegmentPool::is_held_up_by`]) go first, and may use the
+//! writes of a group that blocks the log ([`SegmentPool::is_blocked_by`]) go first, and may use the
 //! log's reserve.
 
 use std::collections::BTreeSet;
@@ -77,12 +77,12 @@ impl LogWrite {
             len: entry.data.len(),
             crc: crc32c(&entry.data),
         };
-        Persisted { ready: self.ready, places: self.entries.iter().map(location).collect() }
+        Persisted { ready: self.ready, locations: self.entries.iter().map(location).collect() }
     }
 }
 
 /// A queued log write, together with any context of the caller.
-pub trait Queued {
+pub trait QueuedWrite {
     /// The shard that issued the write.
     fn shard(&self) -> ShardId;
 
@@ -90,7 +90,7 @@ pub trait Queued {
     fn write(&self) -> &LogWrite;
 }
 
-impl Queued for (ShardId, LogWrite) {
+impl QueuedWrite for (ShardId, LogWrite) {
     fn shard(&self) -> ShardId {
         self.0
     }
@@ -101,16 +101,16 @@ impl Queued for (ShardId, LogWrite) {
 }
 
 /// The append method: [`LogWriter::append_ordinary`], or [`LogWriter::append`] for urgent writes.
-pub type AppendTo = fn(&mut LogWriter, &[Record<'_>]) -> Result<Vec<LogPosition>, AppendError>;
+pub type AppendFn = fn(&mut LogWriter, &[Record<'_>]) -> Result<Vec<LogPosition>, AppendError>;
 
 /// Durably writes a prefix of `jobs`. Tries all jobs, and halves the count until they fit. Removes
 /// and returns the written jobs with their results; returns none if even the first does not fit.
 ///
 /// # Errors
 /// Any append error except lack of space. The caller must then report no write as durable.
-pub fn write_first<T: Queued>(
+pub fn write_prefix<T: QueuedWrite>(
     log: &mut LogWriter,
-    append: AppendTo,
+    append: AppendFn,
     jobs: &mut Vec<T>,
 ) -> Result<Vec<(T, Persisted)>, AppendError> {
     let mut count = jobs.len();
@@ -136,16 +136,16 @@ pub fn write_first<T: Queued>(
 }
 
 /// Removes and returns all jobs of the groups that block the log.
-pub fn take_urgent<T: Queued>(jobs: &mut Vec<T>, segments: &SegmentPool) -> Vec<T> {
+pub fn take_urgent<T: QueuedWrite>(jobs: &mut Vec<T>, segments: &SegmentPool) -> Vec<T> {
     // Check each group only once. The result can change concurrently, which would reorder the
     // group's writes.
     let mut shards: BTreeSet<ShardId> = jobs.iter().map(T::shard).collect();
-    shards.retain(|shard| segments.is_held_up_by(*shard));
+    shards.retain(|shard| segments.is_blocked_by(*shard));
     jobs.extract_if(.., |job| shards.contains(&job.shard())).collect()
 }
 
 /// Removes and returns the relocation jobs, which would block other writes if they do not fit. The
 /// caller reports [`Persisted::given_up`] to their groups.
-pub fn take_copies<T: Queued>(jobs: &mut Vec<T>) -> Vec<T> {
+pub fn take_copies<T: QueuedWrite>(jobs: &mut Vec<T>) -> Vec<T> {
     jobs.extract_if(.., |job| job.write().ready.is_none()).collect()
 }

@@ -1,6 +1,6 @@
 //! Converts between the stored Raft state and the types of `nbd_consensus`.
 
-use nbd_consensus::{Entry, EntryKind as RaftKind, HardState, Recovered};
+use nbd_consensus::{Entry, EntryKind as RaftKind, HardState, RecoveredGroup};
 use nbd_log::log::EntryKind;
 use nbd_model::ReplicaId;
 use nbd_store::{RaftRecovered, TailEntry};
@@ -32,14 +32,14 @@ pub(crate) fn log_hard_state(state: HardState) -> nbd_log::log::HardState {
 }
 
 /// Moves the recovered Raft state out of `raft`, except for the entry locations.
-pub(crate) fn recovered(raft: &mut RaftRecovered) -> Recovered {
+pub(crate) fn recovered(raft: &mut RaftRecovered) -> RecoveredGroup {
     let entry = |entry: TailEntry| Entry {
         index: entry.index,
         term: entry.term,
         kind: raft_kind(entry.kind),
         data: entry.data,
     };
-    Recovered {
+    RecoveredGroup {
         hard_state: HardState {
             term: raft.hard_state.term,
             vote: ReplicaId::new(raft.hard_state.vote),

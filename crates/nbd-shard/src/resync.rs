@@ -26,9 +26,9 @@ mod passes;
 use std::time::Duration;
 
 use nbd_model::LogIndex;
-use nbd_store::{ChunkKey, ChunkRun, ChunkStamp, ShardSnapshot};
+use nbd_store::{ChunkKey, ChunkRun, ChunkVersion, ShardSnapshot};
 
-pub use self::compare::{ChunkDifferences, digest_range_from, unequal_ranges, unfinished};
+pub use self::compare::{ChunkDifferences, compare_chunks, digest_range_from, unequal_ranges};
 use self::passes::PassTracker;
 pub use self::passes::is_shorter;
 
@@ -52,7 +52,7 @@ const PAUSE_MAX: Duration = Duration::from_secs(5);
 
 /// The next step that the caller must perform.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Want {
+pub enum ResyncStep {
     /// Run a local checkpoint and report its applied index.
     Checkpoint,
     /// Request the source's snapshot.
@@ -70,7 +70,7 @@ pub enum Want {
     /// Fetch and store these chunks, skipping those that are already stored in the same version.
     Fetch {
         /// The chunks and their versions.
-        chunks: Vec<ChunkStamp>,
+        chunks: Vec<ChunkVersion>,
         /// The last entry that the source's snapshot covers.
         upto: LogIndex,
     },
@@ -82,7 +82,7 @@ pub enum Want {
         upto: LogIndex,
     },
     /// Remove local chunks that the source does not have.
-    Remove(Absent),
+    Remove(SourceChunks),
     /// Remove these chunks: the source had them in its manifest, and no longer has them.
     Discard {
         /// The chunks that were requested but did not arrive.
@@ -106,7 +106,7 @@ pub enum Want {
 
 /// The result of a resync step.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Got {
+pub enum ResyncStepResult {
     /// The local checkpoint is complete.
     Checkpoint {
         /// The last entry that the checkpoint covers.
@@ -122,7 +122,7 @@ pub enum Got {
     /// A page of the manifest.
     Page {
         /// Chunks that changed.
-        chunks: Vec<ChunkStamp>,
+        chunks: Vec<ChunkVersion>,
         /// All chunks that the source has in the page's key range.
         present: Vec<ChunkRun>,
         /// The last chunk of the page, or `None` on the last page.
@@ -145,7 +145,7 @@ pub enum Got {
         next: Option<ChunkKey>,
     },
     /// The group was notified that the snapshot is ready.
-    Told,
+    Notified,
     /// The pause has ended.
     Paused,
     /// The step failed, but a retry may succeed.
@@ -155,7 +155,7 @@ pub enum Got {
 /// The chunks that the source has in the key range `(after, next]`. The receiver removes the
 /// others.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Absent {
+pub struct SourceChunks {
     /// The last entry that the source's snapshot covers.
     pub upto: LogIndex,
     /// The exclusive start of the range, or `None` if unbounded.
@@ -193,7 +193,7 @@ struct CopyPass {
     since: LogIndex,
     after: Option<ChunkKey>,
     /// The current page: the chunks still to fetch, and the range to prune afterwards.
-    page: Option<(Vec<ChunkStamp>, Absent)>,
+    page: Option<(Vec<ChunkVersion>, SourceChunks)>,
 }
 
 /// A pass over the digests.
@@ -232,7 +232,7 @@ impl Resync {
 
     /// Whether the group was notified. The group then decides whether to install the snapshot.
     #[must_use]
-    pub const fn is_told(&self) -> bool {
+    pub const fn is_notified(&self) -> bool {
         matches!(self.state, Phase::Notified)
     }
 
@@ -243,17 +243,17 @@ impl Resync {
 
     /// Returns the first step.
     #[must_use]
-    pub fn begin(&self) -> Want {
+    pub fn begin(&self) -> ResyncStep {
         self.next_step()
     }
 
     /// Takes the result of the last step and returns the next step. `now` may have any fixed
     /// origin.
-    pub fn step(&mut self, now: Duration, result: Got) -> Want {
+    pub fn step(&mut self, now: Duration, result: ResyncStepResult) -> ResyncStep {
         match result {
-            Got::Failed => return self.failed(),
-            Got::Paused => return self.next_step(),
-            Got::Removed if !self.gone.is_empty() => {
+            ResyncStepResult::Failed => return self.failed(),
+            ResyncStepResult::Paused => return self.next_step(),
+            ResyncStepResult::Removed if !self.gone.is_empty() => {
                 (self.failures, self.gone) = (0, Vec::new());
                 return self.next_step();
             }
@@ -261,38 +261,43 @@ impl Resync {
         }
         let state = std::mem::replace(&mut self.state, Phase::Start);
         self.state = match (state, result) {
-            (Phase::Start, Got::Checkpoint { applied }) => {
+            (Phase::Start, ResyncStepResult::Checkpoint { applied }) => {
                 Phase::AwaitingSnapshot { since: applied }
             }
-            (Phase::AwaitingSnapshot { since }, Got::Snapshot { snapshot, bytes }) => {
+            (Phase::AwaitingSnapshot { since }, ResyncStepResult::Snapshot { snapshot, bytes }) => {
                 self.passes.begin(now, bytes);
                 Phase::Copying(CopyPass { snapshot, since, after: None, page: None })
             }
             (Phase::Copying(copy_pass), result) => self.copy_pass(now, copy_pass, result),
             (Phase::Comparing(comparison), result) => self.compare(comparison, result),
-            (_, Got::Told) => Phase::Notified,
+            (_, ResyncStepResult::Notified) => Phase::Notified,
             // Ignore the result of an abandoned step.
             (state, _) => state,
         };
         self.next_step()
     }
 
-    fn copy_pass(&mut self, now: Duration, mut copy_pass: CopyPass, result: Got) -> Phase {
+    fn copy_pass(
+        &mut self,
+        now: Duration,
+        mut copy_pass: CopyPass,
+        result: ResyncStepResult,
+    ) -> Phase {
         match result {
-            Got::Page { chunks, present, next } => {
+            ResyncStepResult::Page { chunks, present, next } => {
                 let upto = copy_pass.snapshot.applied;
-                let absent = Absent { upto, after: copy_pass.after, next, present };
+                let absent = SourceChunks { upto, after: copy_pass.after, next, present };
                 copy_pass.page = Some((chunks, absent));
                 Phase::Copying(copy_pass)
             }
-            Got::Stored { gone } => {
+            ResyncStepResult::Stored { gone } => {
                 self.gone = gone;
                 if let Some((chunks, _)) = &mut copy_pass.page {
                     chunks.drain(..chunks.len().min(FETCH_CHUNKS_MAX));
                 }
                 Phase::Copying(copy_pass)
             }
-            Got::Removed => {
+            ResyncStepResult::Removed => {
                 let next = copy_pass.page.take().and_then(|(_, absent)| absent.next);
                 copy_pass.after = next;
                 if next.is_some() {
@@ -307,9 +312,9 @@ impl Resync {
         }
     }
 
-    fn compare(&mut self, mut comparison: Comparison, result: Got) -> Phase {
+    fn compare(&mut self, mut comparison: Comparison, result: ResyncStepResult) -> Phase {
         match result {
-            Got::Compared { differing, stale, next } => {
+            ResyncStepResult::Compared { differing, stale, next } => {
                 comparison.differing.extend(differing);
                 comparison.stale |= stale;
                 comparison.after = next;
@@ -318,12 +323,12 @@ impl Resync {
                 }
                 self.finish_comparison(comparison)
             }
-            Got::Stored { gone } => {
+            ResyncStepResult::Stored { gone } => {
                 self.gone = gone;
                 comparison.refetch.drain(..comparison.refetch.len().min(FETCH_CHUNKS_MAX));
                 Phase::Comparing(comparison)
             }
-            Got::Told => Phase::Notified,
+            ResyncStepResult::Notified => Phase::Notified,
             _ => Phase::Comparing(comparison),
         }
     }
@@ -349,7 +354,7 @@ impl Resync {
         })
     }
 
-    fn failed(&mut self) -> Want {
+    fn failed(&mut self) -> ResyncStep {
         self.failures += 1;
         if self.failures.is_multiple_of(FAILURES_MAX) {
             // Repeat the checkpoint too, because the replica may have applied entries meanwhile.
@@ -357,7 +362,7 @@ impl Resync {
             *self = Self { failures, ..Self::new(self.passes.bytes_max()) };
         }
         let doublings = (self.failures - 1).min(16);
-        Want::Pause((PAUSE_MIN * 2_u32.pow(doublings)).min(PAUSE_MAX))
+        ResyncStep::Pause((PAUSE_MIN * 2_u32.pow(doublings)).min(PAUSE_MAX))
     }
 
     /// The last entry that the source's snapshot covers, once the snapshot is known.
@@ -369,33 +374,33 @@ impl Resync {
         }
     }
 
-    fn next_step(&self) -> Want {
+    fn next_step(&self) -> ResyncStep {
         if let (false, Some(upto)) = (self.gone.is_empty(), self.upto()) {
-            return Want::Discard { chunks: self.gone.clone(), upto };
+            return ResyncStep::Discard { chunks: self.gone.clone(), upto };
         }
         match &self.state {
-            Phase::Start => Want::Checkpoint,
-            Phase::AwaitingSnapshot { since } => Want::Snapshot { since: *since },
+            Phase::Start => ResyncStep::Checkpoint,
+            Phase::AwaitingSnapshot { since } => ResyncStep::Snapshot { since: *since },
             Phase::Copying(copy_pass) => match &copy_pass.page {
-                None => Want::Page { since: copy_pass.since, after: copy_pass.after },
-                Some((chunks, absent)) if chunks.is_empty() => Want::Remove(absent.clone()),
+                None => ResyncStep::Page { since: copy_pass.since, after: copy_pass.after },
+                Some((chunks, absent)) if chunks.is_empty() => ResyncStep::Remove(absent.clone()),
                 Some((chunks, _)) => {
                     let chunks = chunks[..chunks.len().min(FETCH_CHUNKS_MAX)].to_vec();
-                    Want::Fetch { chunks, upto: copy_pass.snapshot.applied }
+                    ResyncStep::Fetch { chunks, upto: copy_pass.snapshot.applied }
                 }
             },
             Phase::Comparing(comparison) if comparison.verified => {
-                Want::Ready(comparison.snapshot.clone())
+                ResyncStep::Ready(comparison.snapshot.clone())
             }
             Phase::Comparing(comparison) if !comparison.refetch.is_empty() => {
                 let chunks =
                     comparison.refetch[..comparison.refetch.len().min(FETCH_CHUNKS_MAX)].to_vec();
-                Want::Refetch { chunks, upto: comparison.snapshot.applied }
+                ResyncStep::Refetch { chunks, upto: comparison.snapshot.applied }
             }
             Phase::Comparing(comparison) => {
-                Want::Compare { after: comparison.after, upto: comparison.snapshot.applied }
+                ResyncStep::Compare { after: comparison.after, upto: comparison.snapshot.applied }
             }
-            Phase::Notified => Want::Pause(PAUSE_MAX),
+            Phase::Notified => ResyncStep::Pause(PAUSE_MAX),
         }
     }
 }

@@ -15,15 +15,15 @@ use nbd_consensus::{HardState, RejectReason};
 use nbd_model::{
     Epoch, LogIndex, MembershipChange, Outcome, Owner, ReplicaId, SessionId, VolumeId, command,
 };
-use nbd_shard::{Answer, Event, LogWrite};
+use nbd_shard::{LogWrite, ReplicaEvent, ReplicaReply};
 use nbd_store::ShardSnapshot;
 
 fn counter(addend: i64) -> Bytes {
     command::encode_add_counter(addend)
 }
 
-fn counted(value: i64) -> Answer {
-    Answer::Outcome(Outcome::Counter(value))
+fn counted(value: i64) -> ReplicaReply {
+    ReplicaReply::Outcome(Outcome::Counter(value))
 }
 
 #[test]
@@ -36,7 +36,7 @@ fn the_leader_answers_in_order_and_followers_name_the_leader() {
     }
     cluster.propose(1, vec![(counter(1), 9)]);
     let leader = ReplicaId::new(1);
-    assert_eq!(cluster.nodes[1].answers[&9], Answer::NotLeader(leader));
+    assert_eq!(cluster.nodes[1].answers[&9], ReplicaReply::NotLeader(leader));
     cluster.run(4);
     for node in &cluster.nodes {
         assert_eq!(node.reader.counter(), 5, "every replica applies every command once");
@@ -65,16 +65,16 @@ fn a_deposed_leader_gives_everybody_an_answer() {
     cluster.propose(0, vec![(counter(1), 1)]);
     cluster.propose(0, vec![(counter(1), 2)]);
     cluster.propose(0, vec![(counter(1), 3)]);
-    cluster.step(0, Event::Barrier(4));
+    cluster.step(0, ReplicaEvent::Barrier(4));
     cluster.run(60);
     let new = cluster.leader().unwrap();
     assert_ne!(new, 0);
     let answers = &cluster.nodes[0].answers;
     assert_eq!(answers.len(), 4, "{answers:?}");
-    assert_eq!(answers[&1], Answer::Lost);
-    assert_eq!(answers[&2], Answer::Lost);
-    assert!(matches!(answers[&3], Answer::Lost | Answer::NotLeader(_)), "{answers:?}");
-    assert!(matches!(answers[&4], Answer::NotLeader(_)));
+    assert_eq!(answers[&1], ReplicaReply::Lost);
+    assert_eq!(answers[&2], ReplicaReply::Lost);
+    assert!(matches!(answers[&3], ReplicaReply::Lost | ReplicaReply::NotLeader(_)), "{answers:?}");
+    assert!(matches!(answers[&4], ReplicaReply::NotLeader(_)));
     cluster.propose(new, vec![(counter(10), 5)]);
     cluster.settle();
     assert_eq!(cluster.nodes[new].answers[&5], counted(10));
@@ -94,7 +94,7 @@ fn a_membership_change_is_answered_once_it_is_settled() {
         // Replicas 1 and 3 commit the change, after which replicas 1 and 2 remain.
         cluster.cut.insert(1);
         let change = MembershipChange::Remove(ReplicaId::new(3).unwrap());
-        cluster.step(0, Event::ChangeMembership(change, 1));
+        cluster.step(0, ReplicaEvent::ChangeMembership(change, 1));
         cluster.settle();
         let status = cluster.nodes[0].replica.status();
         assert_eq!((status.membership.voters().len(), status.membership_settled), (2, false));
@@ -103,7 +103,7 @@ fn a_membership_change_is_answered_once_it_is_settled() {
             cluster.cut.clear();
         }
         cluster.run(60);
-        let expected = if returns { Answer::Changed } else { Answer::Lost };
+        let expected = if returns { ReplicaReply::Changed } else { ReplicaReply::Lost };
         assert_eq!(cluster.nodes[0].answers[&1], expected);
     }
 }
@@ -111,12 +111,12 @@ fn a_membership_change_is_answered_once_it_is_settled() {
 #[test]
 fn a_barrier_waits_for_a_majority() {
     let mut cluster = Cluster::with_leader(3, 1 << 20);
-    cluster.step(0, Event::Barrier(1));
-    cluster.step(1, Event::Barrier(2));
+    cluster.step(0, ReplicaEvent::Barrier(1));
+    cluster.step(1, ReplicaEvent::Barrier(2));
     assert!(!cluster.nodes[0].answers.contains_key(&1));
-    assert!(matches!(cluster.nodes[1].answers[&2], Answer::NotLeader(Some(_))));
+    assert!(matches!(cluster.nodes[1].answers[&2], ReplicaReply::NotLeader(Some(_))));
     cluster.run(3);
-    assert_eq!(cluster.nodes[0].answers[&1], Answer::Ready);
+    assert_eq!(cluster.nodes[0].answers[&1], ReplicaReply::Ready);
 }
 
 #[test]
@@ -142,7 +142,8 @@ fn volume(cluster: &mut Cluster) -> VolumeId {
     let create = command::encode_create_volume("v", 1 << 20, "").expect("a good name");
     cluster.propose(0, vec![(create, 1000)]);
     cluster.settle();
-    let Answer::Outcome(Outcome::VolumeCreated(info)) = cluster.nodes[0].answers[&1000].clone()
+    let ReplicaReply::Outcome(Outcome::VolumeCreated(info)) =
+        cluster.nodes[0].answers[&1000].clone()
     else {
         panic!("{:?}", cluster.nodes[0].answers)
     };
@@ -150,7 +151,7 @@ fn volume(cluster: &mut Cluster) -> VolumeId {
     let open = command::encode_open_session(SessionId(7), Epoch(1), info.id, owner);
     cluster.propose(0, vec![(open, 1001)]);
     cluster.settle();
-    assert_eq!(cluster.nodes[0].answers[&1001], Answer::Outcome(Outcome::SessionOpened));
+    assert_eq!(cluster.nodes[0].answers[&1001], ReplicaReply::Outcome(Outcome::SessionOpened));
     info.id
 }
 
@@ -180,7 +181,7 @@ fn lagging(cluster: &mut Cluster) -> VolumeId {
 
 /// Switches the store of replica 2 to a snapshot. The replica is not notified yet.
 fn install(cluster: &mut Cluster, snapshot: ShardSnapshot) {
-    cluster.step(2, Event::ResyncReady(snapshot));
+    cluster.step(2, ReplicaEvent::ResyncReady(snapshot));
     let node = &mut cluster.nodes[2];
     let plan = node.install.take().expect("no entries are in flight");
     let installed = node.checkpointer.install(common::SHARD, &plan.snapshot, plan.hard_state);
@@ -225,7 +226,7 @@ fn a_follower_beyond_the_log_switches_to_a_snapshot() {
     let snapshot = cluster.copy_chunks(0, 2);
     write_blocks(&mut cluster, id, 2, 101..=110);
     install(&mut cluster, snapshot);
-    cluster.step(2, Event::Installed);
+    cluster.step(2, ReplicaEvent::Installed);
     cluster.run(60);
     assert_eq!(cluster.nodes[2].replica.applied(), cluster.nodes[0].replica.applied());
     for at in [0, 2] {
@@ -247,7 +248,7 @@ fn a_follower_catches_up_under_steady_writes() {
         cluster.checkpoint(0);
         cluster.run(50);
         install(&mut cluster, snapshot);
-        cluster.step(2, Event::Installed);
+        cluster.step(2, ReplicaEvent::Installed);
         cluster.run(60);
         assert_eq!(cluster.nodes[2].replica.applied(), cluster.nodes[0].replica.applied());
         // All followers have caught up, so the leader can compact.
@@ -264,9 +265,9 @@ fn a_voter_that_needs_a_snapshot_does_not_count_when_another_is_removed() {
     let mut cluster = Cluster::with_leader(3, 0);
     lagging(&mut cluster);
     let change = MembershipChange::Remove(ReplicaId::new(2).unwrap());
-    cluster.step(0, Event::ChangeMembership(change, 2000));
+    cluster.step(0, ReplicaEvent::ChangeMembership(change, 2000));
     cluster.run(4);
-    let refused = Answer::Refused(RejectReason::QuorumAtRisk);
+    let refused = ReplicaReply::Refused(RejectReason::QuorumAtRisk);
     assert_eq!(cluster.nodes[0].answers[&2000], refused);
 }
 
@@ -315,7 +316,7 @@ fn entries_that_cannot_be_committed_do_not_hold_up_the_log() {
     fill_log(&mut cluster, 0, 9);
     cluster.checkpoint(0);
     cluster.settle();
-    assert!(!cluster.nodes[0].segments.is_held_up_by(common::SHARD));
+    assert!(!cluster.nodes[0].segments.is_blocked_by(common::SHARD));
     cluster.checkpoint(0);
     let live = cluster.nodes[0].segments.live_bytes();
     assert!(live < 2 << 20, "{live} bytes");

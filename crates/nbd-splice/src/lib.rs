@@ -14,8 +14,8 @@
 //! half-closes still gets its replies, if the server accepts its last bytes within
 //! [`UNDELIVERED_MAX`].
 //!
-//! - [`carry`]: forwards both directions until they end.
-//! - [`carry_until`]: can also be interrupted, for a takeover.
+//! - [`forward`]: forwards both directions until they end.
+//! - [`forward_until`]: can also be interrupted, for a takeover.
 //! - `pump`: forwards one direction. `pipe`: the pool of kernel pipes.
 //! - [`set_options`]: socket options for client traffic.
 //! - [`PeerWatch`]: detects that the peer's machine is dead.
@@ -57,7 +57,7 @@ pub const UNDELIVERED_MAX: Duration = Duration::from_secs(1);
 
 /// Callbacks that count forwarded bytes.
 #[derive(Debug)]
-pub struct Moved<Up, Down> {
+pub struct ByteCounters<Up, Down> {
     /// Called with the size of each write to the server.
     pub up: Up,
     /// Called with the size of each write to the client.
@@ -86,33 +86,33 @@ pub const UNSENT_BYTES_MAX: usize = PIPE_BYTES;
 ///
 /// # Errors
 /// A connection fails, no pipe can be created, or either peer stops responding.
-pub async fn carry<Up: Fn(u64), Down: Fn(u64)>(
+pub async fn forward<Up: Fn(u64), Down: Fn(u64)>(
     client: &TcpStream,
     server: &TcpStream,
     input: BytesMut,
     pipes: &Pipes,
     stop: &CancellationToken,
-    moved: Moved<Up, Down>,
+    moved: ByteCounters<Up, Down>,
 ) -> io::Result<()> {
     let unsent = Unsent { up: input, ..Unsent::default() };
     let never = std::future::pending();
-    carry_until(client, server, unsent, pipes, stop, moved, never).await.map(|_| ())
+    forward_until(client, server, unsent, pipes, stop, moved, never).await.map(|_| ())
 }
 
-/// Like [`carry`], but stops using the sockets on `interrupt` and returns the state to resume from.
+/// Like [`forward`], but stops using the sockets on `interrupt` and returns the state to resume from.
 /// Returns `None` if both directions ended. Dropping the sockets ends the connection, unless copies
 /// of them exist.
 ///
 /// # Errors
 /// A connection fails, no pipe can be created, either peer stops responding, or the client left
 /// while forwarding was interrupted.
-pub async fn carry_until<Up: Fn(u64), Down: Fn(u64)>(
+pub async fn forward_until<Up: Fn(u64), Down: Fn(u64)>(
     client: &TcpStream,
     server: &TcpStream,
     unsent: Unsent,
     pipes: &Pipes,
     stop: &CancellationToken,
-    moved: Moved<Up, Down>,
+    moved: ByteCounters<Up, Down>,
     interrupt: impl Future<Output = ()>,
 ) -> io::Result<Option<Unsent>> {
     SockRef::from(server).set_linger(Some(Duration::ZERO))?;
@@ -258,11 +258,11 @@ mod tests {
         let ((mut client, near), (far, mut server)) = (pair().await, pair().await);
         let (pipes, stop) = (Pipes::default(), CancellationToken::new());
         let (up, down) = (Cell::new(0), Cell::new(0));
-        let moved = Moved {
+        let moved = ByteCounters {
             up: |bytes| up.set(up.get() + bytes),
             down: |bytes| down.set(down.get() + bytes),
         };
-        let forwarded = carry(&near, &far, BytesMut::from("first "), &pipes, &stop, moved);
+        let forwarded = forward(&near, &far, BytesMut::from("first "), &pipes, &stop, moved);
         let talk = async {
             client.write_all(b"second").await.unwrap();
             client.shutdown().await.unwrap();
@@ -297,8 +297,8 @@ mod tests {
             let ((mut client, near), (far, mut server)) = (pair().await, pair().await);
             let forwarding = tokio::spawn(async move {
                 let (pipes, stop) = (Pipes::default(), CancellationToken::new());
-                let moved = Moved { up: |_| {}, down: |_| {} };
-                carry(&near, &far, BytesMut::new(), &pipes, &stop, moved).await
+                let moved = ByteCounters { up: |_| {}, down: |_| {} };
+                forward(&near, &far, BytesMut::new(), &pipes, &stop, moved).await
             });
             if is_full {
                 fill(&client).await;
@@ -324,8 +324,8 @@ mod tests {
         client.write_all(b"late").await.unwrap();
         drop(client);
         let (pipes, stop) = (Pipes::default(), CancellationToken::new());
-        let moved = Moved { up: |_| {}, down: |_| {} };
-        let forwarded = carry(&near, &far, BytesMut::new(), &pipes, &stop, moved);
+        let moved = ByteCounters { up: |_| {}, down: |_| {} };
+        let forwarded = forward(&near, &far, BytesMut::new(), &pipes, &stop, moved);
         let ended = tokio::time::timeout(10 * UNDELIVERED_MAX, forwarded).await;
         ended.expect("the server is not waited for").unwrap_err();
         drop(far);
@@ -339,14 +339,14 @@ mod tests {
         let (pipes, stop) = (Pipes::default(), CancellationToken::new());
         // Count idle polls instead of time, so that all other tasks have run in between.
         let idle_polls = Cell::new(0);
-        let moved = Moved { up: |_| idle_polls.set(0), down: |_| idle_polls.set(0) };
+        let moved = ByteCounters { up: |_| idle_polls.set(0), down: |_| idle_polls.set(0) };
         let interrupt = async {
             while idle_polls.get() < 20 {
                 tokio::time::sleep(Duration::from_millis(5)).await;
                 idle_polls.set(idle_polls.get() + 1);
             }
         };
-        let left = carry_until(near, far, unsent, &pipes, &stop, moved, interrupt).await;
+        let left = forward_until(near, far, unsent, &pipes, &stop, moved, interrupt).await;
         left.unwrap().expect("forwarding was interrupted")
     }
 
@@ -385,9 +385,9 @@ mod tests {
         }
         let forwarding = tokio::spawn(async move {
             let (pipes, stop) = (Pipes::default(), CancellationToken::new());
-            let moved = Moved { up: |_| {}, down: |_| {} };
+            let moved = ByteCounters { up: |_| {}, down: |_| {} };
             let never = std::future::pending();
-            carry_until(&near, &far, unsent, &pipes, &stop, moved, never).await
+            forward_until(&near, &far, unsent, &pipes, &stop, moved, never).await
         });
         let (mut requests, mut answered) = (vec![0; bytes.len()], vec![0; bytes.len()]);
         let (up, down) = tokio::join!(
@@ -417,10 +417,11 @@ mod tests {
                 unsent.since_ms += 3_600_000;
             }
             let (pipes, stop) = (Pipes::default(), CancellationToken::new());
-            let moved = Moved { up: |_| {}, down: |_| {} };
+            let moved = ByteCounters { up: |_| {}, down: |_| {} };
             let forwarding = async {
                 let never = std::future::pending();
-                let forwarded = carry_until(&near, &far, unsent, &pipes, &stop, moved, never).await;
+                let forwarded =
+                    forward_until(&near, &far, unsent, &pipes, &stop, moved, never).await;
                 drop((near, far));
                 forwarded
             };
@@ -446,8 +447,8 @@ mod tests {
         let ((mut client, near), (far, server)) = (pair().await, pair().await);
         let (pipes, stop) = (Pipes::default(), CancellationToken::new());
         drop(server);
-        let moved = Moved { up: |_| {}, down: |_| {} };
-        let forwarded = carry(&near, &far, BytesMut::new(), &pipes, &stop, moved);
+        let moved = ByteCounters { up: |_| {}, down: |_| {} };
+        let forwarded = forward(&near, &far, BytesMut::new(), &pipes, &stop, moved);
         let ended = tokio::time::timeout(10 * LINGER, forwarded).await;
         assert!(ended.is_ok(), "forwarding did not end");
         assert_eq!(client.read(&mut [0; 8]).await.unwrap(), 0);

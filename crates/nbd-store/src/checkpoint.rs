@@ -63,9 +63,7 @@ use crate::chunk::record::ShardRecord;
 use crate::chunk::slots::SlotMap;
 use crate::dirty::DirtyLog;
 use crate::fault::Faults;
-use crate::limits::{
-    CHANGES_PER_TRANSACTION_MAX, META_BYTES_PER_CHANGE, META_HEADROOM_LEAST_BYTES,
-};
+use crate::limits::{CHANGES_PER_TRANSACTION_MAX, META_BYTES_PER_CHANGE, META_HEADROOM_BYTES_MIN};
 use crate::members::Members;
 use crate::recovery::newer_vote;
 use crate::shard::Shard;
@@ -95,10 +93,10 @@ pub struct CheckpointReport {
 
 /// What a checkpoint does with a damaged block that was overwritten in part.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum PartlyDamaged {
+pub enum PartialDamagePolicy {
     /// Fail with [`CheckpointError::Damaged`]. The new bytes stay in the log until the chunk is
     /// restored from another replica. A shard with a single member cannot be repaired, so there
-    /// this acts like [`PartlyDamaged::Accept`].
+    /// this acts like [`PartialDamagePolicy::Accept`].
     Refuse,
     /// The block becomes unreadable as a whole, and the log is freed.
     Accept,
@@ -281,16 +279,16 @@ impl Checkpointer {
         &mut self,
         pace: &mut dyn FnMut(u64),
     ) -> Result<CheckpointReport, CheckpointError> {
-        self.run_as(PartlyDamaged::Accept, pace)
+        self.run_with_policy(PartialDamagePolicy::Accept, pace)
     }
 
     /// Like [`Checkpointer::run_paced`], with a policy for partly overwritten damaged blocks.
     ///
     /// # Errors
     /// The errors of [`Checkpointer::run`], and [`CheckpointError::Damaged`], which is not fatal.
-    pub fn run_as(
+    pub fn run_with_policy(
         &mut self,
-        partly_damaged: PartlyDamaged,
+        partly_damaged: PartialDamagePolicy,
         pace: &mut dyn FnMut(u64),
     ) -> Result<CheckpointReport, CheckpointError> {
         let covered = self.gauge.dirty.covered();
@@ -331,7 +329,7 @@ impl Checkpointer {
 
     fn try_run(
         &mut self,
-        partly_damaged: PartlyDamaged,
+        partly_damaged: PartialDamagePolicy,
         pace: &mut dyn FnMut(u64),
     ) -> Result<CheckpointReport, CheckpointError> {
         let (freeze, retired) = self.freeze();
@@ -394,7 +392,7 @@ impl Checkpointer {
     /// The number of chunks that the next transaction can change without filling the disk.
     fn changes_max(&self) -> Result<usize, CheckpointError> {
         let available = self.disk.space_available().map_err(data_error)?;
-        if available < META_HEADROOM_LEAST_BYTES {
+        if available < META_HEADROOM_BYTES_MIN {
             return Err(CheckpointError::NoSpace);
         }
         let max = usize::try_from(available / META_BYTES_PER_CHANGE).unwrap_or(usize::MAX);
@@ -421,7 +419,7 @@ impl Checkpointer {
     fn flush(
         &mut self,
         freeze: &Freeze,
-        partly_damaged: PartlyDamaged,
+        partly_damaged: PartialDamagePolicy,
         pace: &mut dyn FnMut(u64),
         report: &mut CheckpointReport,
     ) -> Result<HardStates, CheckpointError> {
@@ -439,7 +437,7 @@ impl Checkpointer {
             // If no other replica can restore the chunk, keeping the log would only fill it.
             let restorable =
                 progress.partly_damaged_shards.iter().any(|id| freeze.has_other_members(*id));
-            if restorable && partly_damaged == PartlyDamaged::Refuse {
+            if restorable && partly_damaged == PartialDamagePolicy::Refuse {
                 return Err(CheckpointError::Damaged {
                     chunks: std::mem::take(&mut report.damaged),
                 });

@@ -167,7 +167,7 @@ impl Base {
     /// Reads the data file without the page cache. Used after a checksum mismatch, because only the
     /// cached copy may be corrupt.
     pub(crate) fn read_data_uncached(&self, buf: &mut [u8], offset: u64) -> io::Result<()> {
-        self.data.forget_cached(offset, buf.len() as u64);
+        self.data.evict_cached(offset, buf.len() as u64);
         self.read_data(buf, offset)
     }
 }

@@ -26,7 +26,7 @@ const FILE_BYTES: usize = 16;
 
 /// The rejoin markers of a data directory. All methods may block. Clones use the same files.
 #[derive(Debug, Clone)]
-pub struct GivenUp {
+pub struct RejoinMarkers {
     disk: Arc<dyn Disk>,
 }
 
@@ -45,7 +45,7 @@ fn encode(shard: ShardId, replica: ReplicaId) -> [u8; FILE_BYTES] {
     bytes
 }
 
-impl GivenUp {
+impl RejoinMarkers {
     pub(crate) const fn new(disk: Arc<dyn Disk>) -> Self {
         Self { disk }
     }
@@ -54,7 +54,7 @@ impl GivenUp {
     ///
     /// # Errors
     /// An I/O error.
-    pub fn note(&self, shard: ShardId, replica: ReplicaId) -> io::Result<()> {
+    pub fn record(&self, shard: ShardId, replica: ReplicaId) -> io::Result<()> {
         let file = self.disk.open(&file_name(shard), OpenMode::CreateOrOpen)?;
         file.write_at(&encode(shard, replica), 0)?;
         file.sync()?;
@@ -84,7 +84,7 @@ impl GivenUp {
     ///
     /// # Errors
     /// An I/O error.
-    pub fn forget(&self, shard: ShardId) -> io::Result<()> {
+    pub fn remove(&self, shard: ShardId) -> io::Result<()> {
         self.disk.remove(&file_name(shard))?;
         self.disk.sync_dir("")
     }
@@ -108,17 +108,17 @@ mod tests {
         let disk = MemoryDisk::new(1);
         let found = |disk: &MemoryDisk, shard| {
             let after = disk.after_crash_as(CrashStyle::Clean, 0);
-            GivenUp::new(Arc::new(after)).replica(ShardId(shard)).unwrap().map(ReplicaId::get)
+            RejoinMarkers::new(Arc::new(after)).replica(ShardId(shard)).unwrap().map(ReplicaId::get)
         };
-        let markers = GivenUp::new(Arc::new(disk.clone()));
+        let markers = RejoinMarkers::new(Arc::new(disk.clone()));
         assert_eq!(found(&disk, 3), None);
         for id in [7, 9] {
-            markers.note(ShardId(3), ReplicaId::new(id).unwrap()).unwrap();
+            markers.record(ShardId(3), ReplicaId::new(id).unwrap()).unwrap();
             assert_eq!((found(&disk, 3), found(&disk, 4)), (Some(id), None));
         }
         disk.flip_bit("given-up-3", 0);
         assert_eq!(found(&disk, 3), None, "a damaged marker is ignored");
-        markers.forget(ShardId(3)).unwrap();
+        markers.remove(ShardId(3)).unwrap();
         assert!(!disk.after_crash_as(CrashStyle::Clean, 0).exists("given-up-3").unwrap());
     }
 }

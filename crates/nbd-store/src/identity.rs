@@ -140,7 +140,7 @@ impl Identity {
         file.read_exact_at(&mut bytes, 0)?;
         if let Err(IdentityError::Damaged) = Self::decode(&bytes) {
             // Only the cached copy may be corrupt, so read again from the disk.
-            file.forget_cached(0, IDENTITY_BYTES as u64);
+            file.evict_cached(0, IDENTITY_BYTES as u64);
             file.read_exact_at(&mut bytes, 0)?;
         }
         Self::decode(&bytes)

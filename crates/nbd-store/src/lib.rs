@@ -51,24 +51,24 @@ mod tables;
 pub mod transfer;
 
 pub use checkpoint::{
-    CheckpointError, CheckpointGauge, CheckpointReport, Checkpointer, FormError, PartlyDamaged,
-    ReceiveError,
+    CheckpointError, CheckpointGauge, CheckpointReport, Checkpointer, FormError,
+    PartialDamagePolicy, ReceiveError,
 };
 pub use chunk::database::MetadataError;
 pub use chunk::meta::ChunkKey;
 pub use fault::StoreFault;
-pub use given_up::GivenUp;
+pub use given_up::RejoinMarkers;
 pub use identity::{Identity, IdentityError};
 pub use node::{NodeStore, OpenError, StoreOptions, stored_shards};
 pub use recovery::{EntryLocation, MissingEntries, RaftRecovered, RecoveredShard, TailEntry};
 pub use shard::list::{ListPosition, ListQuery, VolumeOrder};
-pub use shard::plan::{DamagedBlock, Place, ReadError, ReadPlan, Segment};
+pub use shard::plan::{BlockLocation, DamagedBlock, ReadError, ReadPlan, RunKind};
 pub use shard::reader::ShardReader;
-pub use shard::{Applied, ShardWriter};
+pub use shard::{EntryContent, ShardWriter};
 pub use space::{
     ReservationKind, ReservationResult, ReservationTally, SpaceGauge, SpaceReservation, SpaceStatus,
 };
 pub use transfer::{
-    ChunkDigest, ChunkImage, ChunkRun, ChunkStamp, DamagedChunk, ManifestPage, RangeDigest,
+    ChunkDigest, ChunkImage, ChunkRun, ChunkVersion, DamagedChunk, ManifestPage, RangeDigest,
     ScrubPage, ShardSnapshot,
 };

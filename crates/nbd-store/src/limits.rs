@@ -40,7 +40,7 @@ pub const SPARE_SLOTS: u64 = 64;
 pub const META_HEADROOM_BYTES: u64 = 4 * 1024 * 1024;
 
 /// Disk space below which no checkpoint begins, in bytes.
-pub const META_HEADROOM_LEAST_BYTES: u64 = META_HEADROOM_BYTES / 4;
+pub const META_HEADROOM_BYTES_MIN: u64 = META_HEADROOM_BYTES / 4;
 
 /// Bytes that one changed chunk may need in the database while two transactions are kept: two leaf
 /// pages, plus a share of the other pages.

@@ -32,7 +32,7 @@ use crate::chunk::record::ShardRecord;
 use crate::chunk::slots::SlotMap;
 use crate::dirty::DirtyLog;
 use crate::fault::{Faults, StoreFault};
-use crate::given_up::GivenUp;
+use crate::given_up::RejoinMarkers;
 use crate::identity::{Identity, IdentityError, LOCK_FILE};
 use crate::overlay::Overlay;
 use crate::recovery::{MissingEntries, RecoveredShard, ReplayError, ShardScan};
@@ -93,7 +93,7 @@ pub struct NodeStore {
     /// The owner of the directory.
     pub identity: Identity,
     /// Markers for replicas that must rejoin under a new id.
-    pub given_up: GivenUp,
+    pub rejoin_markers: RejoinMarkers,
     /// Keeps other processes out. Hold the lock while any other field is in use.
     pub lock: Box<dyn DiskLock>,
 }
@@ -222,7 +222,7 @@ impl NodeStore {
             shards.push(RecoveredShard { shard: id, formation, writer, reader, raft });
             shared.push(shard);
         }
-        let given_up = GivenUp::new(Arc::clone(&disk));
+        let given_up = RejoinMarkers::new(Arc::clone(&disk));
         let checkpointer = Checkpointer::new(CheckpointerParts {
             disk,
             base,
@@ -246,7 +246,7 @@ impl NodeStore {
             shards,
             space,
             identity,
-            given_up,
+            rejoin_markers: given_up,
             lock,
         })
     }
@@ -388,9 +388,13 @@ fn open_log(
         Some(shard) => Err(OpenError::ForeignShard { shard }),
         None => {
             for (shard, record) in records {
-                log.segments.void(*shard, record.log_floor, after_floor.get(shard).copied());
+                log.segments.discard_before(
+                    *shard,
+                    record.log_floor,
+                    after_floor.get(shard).copied(),
+                );
                 let first = scans.get(shard).and_then(ShardScan::tail_begins);
-                log.segments.tail_begins(*shard, record.applied, first.unwrap_or(end));
+                log.segments.set_tail_start(*shard, record.applied, first.unwrap_or(end));
             }
             Ok((log, scans, end))
         }

@@ -23,7 +23,7 @@ use nbd_model::{Formation, LogIndex, Membership, MembershipChange, ShardId, Term
 
 use crate::chunk::record::ShardRecord;
 use crate::shard::reader::ShardReader;
-use crate::shard::{Applied, ShardWriter};
+use crate::shard::{EntryContent, ShardWriter};
 
 /// A shard after recovery, ready to start its Raft group.
 #[derive(Debug)]
@@ -259,10 +259,10 @@ impl ShardScan {
                 continue;
             }
             let applied = match kind {
-                EntryKind::Command if data.is_empty() => Applied::Empty,
-                EntryKind::Command => Applied::Command(&data),
+                EntryKind::Command if data.is_empty() => EntryContent::Empty,
+                EntryKind::Command => EntryContent::Command(&data),
                 EntryKind::ConfChange | EntryKind::ConfChangeV2 => {
-                    decode_change(&data).map_or(Applied::Empty, Applied::Membership)
+                    decode_change(&data).map_or(EntryContent::Empty, EntryContent::Membership)
                 }
             };
             // Clients already have these outcomes, or will repeat their requests.

@@ -56,7 +56,7 @@ pub(crate) struct Shard {
 
 /// The content of a committed entry.
 #[derive(Debug, Clone, Copy)]
-pub enum Applied<'a> {
+pub enum EntryContent<'a> {
     /// One or more encoded commands.
     Command(&'a Bytes),
     /// A change of the group's membership.
@@ -65,7 +65,7 @@ pub enum Applied<'a> {
     Empty,
 }
 
-impl Applied<'_> {
+impl EntryContent<'_> {
     /// The length of the commands in bytes, or 0 for other entries.
     const fn data_len(self) -> u64 {
         match self {
@@ -97,7 +97,7 @@ impl ShardWriter {
         &mut self,
         index: LogIndex,
         term: Term,
-        entry: Applied<'_>,
+        entry: EntryContent<'_>,
         data_position: LogPosition,
     ) -> Vec<Outcome> {
         let mut state = self.shard.state.write();

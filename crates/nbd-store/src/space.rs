@@ -48,7 +48,7 @@ pub enum ReservationResult {
     NeedCheckpoint,
     /// Retry later. The mutation needs no new space, but checkpoints fail on a full disk, and the
     /// rest of the log is kept for trims.
-    Later,
+    RetryLater,
     /// The disk is full.
     NoSpace,
 }
@@ -154,13 +154,13 @@ impl SpaceReservation {
 impl ReservationTally {
     /// The total number of slots ever reserved.
     #[must_use]
-    pub fn granted(&self) -> u64 {
+    pub fn reserved(&self) -> u64 {
         self.reserved.load(Ordering::Relaxed)
     }
 
     /// The total number of slots released, because their mutations were applied or abandoned.
     #[must_use]
-    pub fn ended(&self) -> u64 {
+    pub fn released(&self) -> u64 {
         self.released.load(Ordering::Relaxed)
     }
 }
@@ -169,7 +169,7 @@ impl ReservationKind {
     /// Whether the mutation can free slots. Such mutations may use the rest of the log on a full
     /// disk.
     #[must_use]
-    pub const fn makes_room(self) -> bool {
+    pub const fn frees_space(self) -> bool {
         matches!(self, Self::Trim | Self::WriteZeroes { no_hole: false })
     }
 
@@ -249,7 +249,7 @@ impl SpaceGauge {
     /// Reserves space without blocking if there is clearly enough. After `None`, call
     /// [`crate::ShardReader::admit`] on a thread that may block.
     #[must_use]
-    pub fn admit_fast(
+    pub fn try_reserve(
         self: &Arc<Self>,
         offset: u64,
         len: u64,
@@ -265,7 +265,7 @@ impl SpaceGauge {
     /// Whether `kind` is barred from the log. The log fills while checkpoints lack space. Its
     /// second half is kept for trims, because a full log could not accept them.
     pub(crate) fn log_is_for_trims_only(&self, kind: ReservationKind) -> bool {
-        !kind.makes_room() && self.keeps_log_for_trims()
+        !kind.frees_space() && self.keeps_log_for_trims()
     }
 
     /// Whether checkpoints lack space and only the half of the log that is kept for trims remains.
@@ -278,7 +278,7 @@ impl SpaceGauge {
     /// The space report for other nodes. `allocated` is the number of pending chunks that already
     /// have a slot; see [`crate::ShardReader::pending_at_home`].
     #[must_use]
-    pub fn standing(&self, allocated: u64) -> SpaceStatus {
+    pub fn status(&self, allocated: u64) -> SpaceStatus {
         SpaceStatus {
             file: self.free_slots.load(Ordering::Relaxed),
             disk: self.disk_slots.load(Ordering::Relaxed),

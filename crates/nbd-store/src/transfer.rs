@@ -40,7 +40,7 @@ pub struct ShardSnapshot {
 
 /// The version of one chunk in a manifest.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct ChunkStamp {
+pub struct ChunkVersion {
     /// The volume that contains the chunk.
     pub volume: VolumeId,
     /// The index of the chunk in its volume.
@@ -68,7 +68,7 @@ pub struct ManifestPage {
     /// Last entry that the list covers.
     pub applied: LogIndex,
     /// The chunks that changed after the requested index.
-    pub chunks: Vec<ChunkStamp>,
+    pub chunks: Vec<ChunkVersion>,
     /// All allocated chunks in the page's key range.
     pub present: Vec<ChunkRun>,
     /// The last key of this page, after which the next page starts. `None` on the last page.
@@ -155,7 +155,7 @@ impl ChunkImage {
 
     /// Whether the fields are consistent and every block matches its checksum.
     #[must_use]
-    pub fn is_sound(&self) -> bool {
+    pub fn is_intact(&self) -> bool {
         let block = to_usize(BLOCK_BYTES);
         let is_present = |at: usize| self.present & (1 << at) != 0;
         let others_are_zero = (0..BLOCKS_PER_CHUNK).all(|at| is_present(at) || self.crcs[at] == 0);

@@ -222,7 +222,7 @@ fn a_resize_with_a_stale_expected_size_is_rejected() {
     assert_eq!(size(propose(&mut node, shrink())), 4096);
     assert_eq!(size(propose(&mut node, shrink())), 4096, "a repeat is idempotent");
     assert_eq!(size(propose(&mut node, grow())), 2 * SIZE);
-    assert_eq!(propose(&mut node, shrink()), rejected(Rejection::Changed));
+    assert_eq!(propose(&mut node, shrink()), rejected(Rejection::SizeMismatch));
     assert_eq!(size(propose(&mut node, grow())), 2 * SIZE);
 }
 

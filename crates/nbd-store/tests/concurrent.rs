@@ -16,7 +16,7 @@ use std::time::{Duration, Instant};
 use common::{BLOCK, MIB, Node, Op, SESSION, options, pattern};
 use nbd_log::io::FileDisk;
 use nbd_model::{Epoch, LogIndex, Outcome, encode_trim, encode_write};
-use nbd_store::{Applied, ReadError, StoreOptions};
+use nbd_store::{EntryContent, ReadError, StoreOptions};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
@@ -102,7 +102,7 @@ fn readers_see_old_or_new_but_never_a_mixture() {
                 for stamp in reader.manifest(LogIndex::ZERO, None, 1000).unwrap().chunks {
                     let image = reader.read_chunk(stamp.volume, stamp.chunk).unwrap();
                     if let Some(image) = image {
-                        assert!(image.is_sound() && image.last_index >= stamp.last_index);
+                        assert!(image.is_intact() && image.last_index >= stamp.last_index);
                         images += 1;
                     }
                 }
@@ -150,7 +150,7 @@ fn readers_see_old_or_new_but_never_a_mixture() {
         };
         index = index.next();
         let position = append(&mut log, index, node.term, &data);
-        let outcomes = writer.apply(index, node.term, Applied::Command(&data), position);
+        let outcomes = writer.apply(index, node.term, EntryContent::Command(&data), position);
         assert!(outcomes.iter().all(|outcome| *outcome == Outcome::Done));
         numbers[register][0].store(number, Ordering::SeqCst);
     }

@@ -15,7 +15,7 @@ use common::{Node, Op, SHARD};
 use nbd_log::io::{CrashStyle, MemoryDisk};
 use nbd_log::log::{EntryKind, EntryRecord, HardState, Record};
 use nbd_model::{LogIndex, Term, VolumeId, encode_create_volume};
-use nbd_store::Applied;
+use nbd_store::EntryContent;
 
 const TERM: Term = Term(9);
 const VOLUME: VolumeId = VolumeId(((SHARD.0 as u64) << 32) | 1);
@@ -55,7 +55,7 @@ fn entries_survive_a_crash_between_their_copies() {
             assert_eq!(tail(&node), [1, 2, 3, 4, 5, 6, 7, 8]);
         }
         for (index, data) in (1..=4).map(LogIndex).zip(&entries) {
-            node.writer.apply(index, TERM, Applied::Command(data), node.positions[&index]);
+            node.writer.apply(index, TERM, EntryContent::Command(data), node.positions[&index]);
         }
         node.checkpoint().unwrap();
         let hard_state = HardState { term: TERM, vote: 1, commit: LogIndex(4) };

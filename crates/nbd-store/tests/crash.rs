@@ -219,7 +219,7 @@ fn an_interrupted_checkpoint_leaves_nothing_damaged() {
         let page = node.reader.scrub(None, 100).unwrap();
         assert_eq!(page.damaged, [], "seed {seed}");
         let image = node.reader.read_chunk(volume, ChunkIndex(0)).unwrap().unwrap();
-        assert!(image.is_sound());
+        assert!(image.is_intact());
         let is = |fill| image.data == common::pattern(fill, 0, CHUNK as u64);
         assert!(is(1) || is(2), "the chunk is neither old nor new");
         torn += u32::from(is(2));

@@ -13,7 +13,7 @@ use common::{CHUNK, Model, Node, Op, SHARD, random_op};
 use nbd_log::io::MemoryDisk;
 use nbd_log::log::{EntryKind, EntryRecord, HardState, Record};
 use nbd_model::{LogIndex, Term, VolumeId, encode_create_volume};
-use nbd_store::{Applied, ShardSnapshot};
+use nbd_store::{EntryContent, ShardSnapshot};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
@@ -58,7 +58,7 @@ fn apply(node: &mut Node, history: &History, through: usize) {
     while (node.writer.applied().0 as usize) < through {
         let index = node.writer.applied().next();
         let data = &history.entries[index.0 as usize - 1];
-        node.writer.apply(index, TERM, Applied::Command(data), node.positions[&index]);
+        node.writer.apply(index, TERM, EntryContent::Command(data), node.positions[&index]);
     }
 }
 

@@ -14,7 +14,7 @@ use common::{Node, Op, SHARD};
 use nbd_log::io::{CrashStyle, MemoryDisk};
 use nbd_log::log::{AppendError, EntryKind, EntryRecord, HardState, LogPosition, Record};
 use nbd_model::{LogIndex, Term, VolumeId, encode_create_volume};
-use nbd_store::Applied;
+use nbd_store::EntryContent;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
@@ -91,7 +91,7 @@ impl Replica {
         for index in self.committed + 1..=through {
             let (term, data) = &self.entries[index as usize - 1];
             let (index, position) = (LogIndex(index), self.node.positions[&LogIndex(index)]);
-            self.node.writer.apply(index, *term, Applied::Command(data), position);
+            self.node.writer.apply(index, *term, EntryContent::Command(data), position);
         }
         self.committed = through;
     }
@@ -107,7 +107,7 @@ impl Replica {
         let positions = &self.node.positions;
         let above = positions.range(LogIndex(self.committed + 1)..).map(|(_, position)| *position);
         let from = above.min().unwrap_or(self.written);
-        self.node.segments.tail_begins(SHARD, LogIndex(self.committed), from);
+        self.node.segments.set_tail_start(SHARD, LogIndex(self.committed), from);
     }
 
     fn restart(self, step: usize) -> Self {

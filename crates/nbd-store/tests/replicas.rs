@@ -22,8 +22,8 @@ use nbd_model::{
     encode_register_replica, encode_write,
 };
 use nbd_store::{
-    Applied, CheckpointError, ChunkKey, ChunkRun, DamagedChunk, FormError, PartlyDamaged,
-    ReadError, StoreOptions,
+    CheckpointError, ChunkKey, ChunkRun, DamagedChunk, EntryContent, FormError,
+    PartialDamagePolicy, ReadError, StoreOptions,
 };
 use proptest::prelude::*;
 use rand::SeedableRng;
@@ -83,7 +83,7 @@ fn change(node: &mut Node, change: MembershipChange) {
     let data = encode_change(change);
     let entry = EntryRecord { shard: SHARD, index, term, kind, data: &data };
     let positions = node.log.append(&[Record::Entry(entry)]).unwrap();
-    node.writer.apply(index, term, Applied::Membership(change), positions[0]);
+    node.writer.apply(index, term, EntryContent::Membership(change), positions[0]);
     node.index = index;
 }
 
@@ -474,7 +474,10 @@ fn a_partly_overwritten_damaged_block_keeps_the_log() {
     model.apply(op);
     let upto = peer.reader.manifest(LogIndex::ZERO, None, 1).unwrap().applied;
     for _ in 0..2 {
-        let refused = node.checkpointer.run_as(PartlyDamaged::Refuse, &mut |_| ()).unwrap_err();
+        let refused = node
+            .checkpointer
+            .run_with_policy(PartialDamagePolicy::Refuse, &mut |_| ())
+            .unwrap_err();
         assert!(!refused.is_fatal());
         let CheckpointError::Damaged { chunks } = refused else { panic!("{refused}") };
         assert_eq!(chunks.iter().map(|c| c.chunk).collect::<Vec<_>>(), [ChunkIndex(0)]);
@@ -482,7 +485,8 @@ fn a_partly_overwritten_damaged_block_keeps_the_log() {
     // The peer's checkpoint lacks the partial write, but the local log still has it.
     let image = peer.reader.read_chunk(volume, ChunkIndex(0)).unwrap().unwrap();
     assert!(node.checkpointer.restore_chunk(SHARD, upto, &image).unwrap());
-    let report = node.checkpointer.run_as(PartlyDamaged::Refuse, &mut |_| ()).unwrap();
+    let report =
+        node.checkpointer.run_with_policy(PartialDamagePolicy::Refuse, &mut |_| ()).unwrap();
     assert_eq!(report.corrupt_blocks, 0);
     model.check(&node, volume).unwrap();
 }

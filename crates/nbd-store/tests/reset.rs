@@ -18,7 +18,7 @@ use nbd_model::{
     Epoch, Formation, LogIndex, Membership, Outcome, ReplicaAddresses, ReplicaId, ReplicaInfo,
     ShardId, Term, VolumeId, encode_create_volume, encode_open_session,
 };
-use nbd_store::{Applied, FormError, NodeStore, RecoveredShard, StoreOptions};
+use nbd_store::{EntryContent, FormError, NodeStore, RecoveredShard, StoreOptions};
 
 const SHARDS: [ShardId; 2] = [ShardId(3), ShardId(9)];
 const SIZE: u64 = 8 * CHUNK as u64;
@@ -45,7 +45,7 @@ fn open(disk: &MemoryDisk) -> NodeStore {
     let mut store = NodeStore::open(Arc::new(disk.clone()), options).unwrap();
     for shard in &mut store.shards {
         for entry in std::mem::take(&mut shard.raft.tail) {
-            let applied = Applied::Command(&entry.data);
+            let applied = EntryContent::Command(&entry.data);
             shard.writer.apply(entry.index, entry.term, applied, entry.position);
         }
     }
@@ -65,7 +65,7 @@ fn propose(store: &mut NodeStore, at: usize, data: &Bytes) -> Vec<Outcome> {
             store.log.append(&records).unwrap()
         }
     };
-    shard.writer.apply(index, term, Applied::Command(data), positions[1])
+    shard.writer.apply(index, term, EntryContent::Command(data), positions[1])
 }
 
 fn prepare(store: &mut NodeStore, at: usize) -> VolumeId {

@@ -19,8 +19,8 @@ use nbd_model::{
     encode_create_volume, encode_delete_volume, encode_open_session, encode_resize_volume,
     encode_write,
 };
-use nbd_shard::resync::{Absent, Got, Resync, Want};
-use nbd_store::{Applied, ChunkKey, ChunkStamp, OpenError, ReceiveError, ShardSnapshot};
+use nbd_shard::resync::{Resync, ResyncStep, ResyncStepResult, SourceChunks};
+use nbd_store::{ChunkKey, ChunkVersion, EntryContent, OpenError, ReceiveError, ShardSnapshot};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
@@ -108,7 +108,7 @@ fn apply(node: &mut Node, history: &History, apply_to: usize) {
     while (node.writer.applied().0 as usize) < apply_to {
         let index = node.writer.applied().next();
         let data = &history.entries[index.0 as usize - 1];
-        node.writer.apply(index, TERM, Applied::Command(data), node.positions[&index]);
+        node.writer.apply(index, TERM, EntryContent::Command(data), node.positions[&index]);
     }
 }
 
@@ -198,36 +198,40 @@ impl<'a> ResyncPass<'a> {
         loop {
             let got = match want {
                 // Skip the checkpoint, as if there were no space for one.
-                Want::Checkpoint => {
+                ResyncStep::Checkpoint => {
                     let applied = node.reader.manifest(LogIndex::ZERO, None, 1).unwrap().applied;
-                    Got::Checkpoint { applied }
+                    ResyncStepResult::Checkpoint { applied }
                 }
-                Want::Snapshot { .. } => {
+                ResyncStep::Snapshot { .. } => {
                     let snapshot = self.source.reader.snapshot().unwrap();
                     taken = Some(snapshot.clone());
-                    Got::Snapshot { snapshot: Box::new(snapshot), bytes: 0 }
+                    ResyncStepResult::Snapshot { snapshot: Box::new(snapshot), bytes: 0 }
                 }
-                Want::Page { since, after } => {
+                ResyncStep::Page { since, after } => {
                     let page = self.source.reader.manifest(since, after, 3).unwrap();
-                    Got::Page { chunks: page.chunks, present: page.present, next: page.next }
+                    ResyncStepResult::Page {
+                        chunks: page.chunks,
+                        present: page.present,
+                        next: page.next,
+                    }
                 }
-                Want::Fetch { chunks, upto } => {
-                    Got::Stored { gone: self.fetch(node, &chunks, upto)? }
+                ResyncStep::Fetch { chunks, upto } => {
+                    ResyncStepResult::Stored { gone: self.fetch(node, &chunks, upto)? }
                 }
-                Want::Discard { chunks, upto } => {
+                ResyncStep::Discard { chunks, upto } => {
                     self.discarded += chunks.len();
                     node.checkpointer.discard_chunks(SHARD, upto, &chunks)?;
-                    Got::Removed
+                    ResyncStepResult::Removed
                 }
-                Want::Remove(Absent { upto, after, next, present }) => {
+                ResyncStep::Remove(SourceChunks { upto, after, next, present }) => {
                     node.checkpointer.remove_absent(SHARD, upto, after, next, &present)?;
                     // Meanwhile, the old log is applied and checkpointed over the fetched chunks.
                     let to = (node.writer.applied().0 as usize + 2).min(appended);
                     apply(node, self.history, to);
                     node.checkpointer.run().map_err(ReceiveError::Store)?;
-                    Got::Removed
+                    ResyncStepResult::Removed
                 }
-                Want::Compare { .. } => return Ok(taken.unwrap()),
+                ResyncStep::Compare { .. } => return Ok(taken.unwrap()),
                 other => panic!("{other:?}"),
             };
             want = plan.step(Duration::ZERO, got);
@@ -238,11 +242,11 @@ impl<'a> ResyncPass<'a> {
     fn fetch(
         &mut self,
         node: &mut Node,
-        chunks: &[ChunkStamp],
+        chunks: &[ChunkVersion],
         upto: LogIndex,
     ) -> Result<Vec<ChunkKey>, ReceiveError> {
         let (mut images, mut gone) = (Vec::new(), Vec::new());
-        for &ChunkStamp { volume, chunk, last_index, .. } in chunks {
+        for &ChunkVersion { volume, chunk, last_index, .. } in chunks {
             self.advance_source();
             if node.reader.has_chunk(volume, chunk, last_index).unwrap() {
                 self.skipped += 1;

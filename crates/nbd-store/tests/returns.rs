@@ -118,7 +118,7 @@ fn new_data_is_refused_if_the_returned_space_is_gone() {
     store.trim(0..300);
     let mutation = |node: &Node, chunks: usize| {
         let len = (chunks * CHUNK) as u64;
-        node.reader.admit(store.volume, 0, len, ReservationKind::Write).unwrap()
+        node.reader.reserve(store.volume, 0, len, ReservationKind::Write).unwrap()
     };
     return_unused_space(&mut store.node);
     assert!(matches!(mutation(&store.node, 250), ReservationResult::Reserved(_)));
@@ -167,7 +167,7 @@ fn a_disk_too_full_for_metadata_is_left_alone() {
 #[test]
 fn a_file_system_without_holes_keeps_the_space_for_new_data() {
     let mut store = WrittenVolume::new();
-    store.disk.refuse_holes();
+    store.disk.disable_hole_punching();
     store.trim(0..300);
     let (disk, available) =
         (store.disk.space_available().unwrap(), store.node.space.available_bytes());
@@ -197,7 +197,7 @@ fn holes_are_punched_only_after_the_metadata_commit() {
         let used = CAPACITY - disk.space_available().unwrap();
         disk.set_capacity(used + 8 * MIB);
         let mut node = Node::open(&disk).unwrap();
-        let result = node.reader.admit(store.volume, 0, SIZE as u64, ReservationKind::Write);
+        let result = node.reader.reserve(store.volume, 0, SIZE as u64, ReservationKind::Write);
         if let ReservationResult::Reserved(_) = result.unwrap() {
             reserved += 1;
             for (seq, chunk) in (store.seq + 1..).zip(0..CHUNKS) {

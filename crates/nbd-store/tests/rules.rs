@@ -18,7 +18,9 @@ use nbd_model::{
     Epoch, LogIndex, Outcome, Rejection, SessionId, ShardId, Term, VolumeId, encode_add_counter,
     encode_close_session, encode_create_volume, encode_open_session, encode_trim, encode_write,
 };
-use nbd_store::{Applied, OpenError, PartlyDamaged, Place, ReadError, StoreOptions};
+use nbd_store::{
+    BlockLocation, EntryContent, OpenError, PartialDamagePolicy, ReadError, StoreOptions,
+};
 
 const SIZE: usize = 8 * CHUNK;
 
@@ -125,7 +127,7 @@ fn a_checkpoint_waits_for_older_readers() {
     assert!(buf == pattern(2, 0, CHUNK as u64));
 }
 
-fn corrupt_block(node: &Node, volume: VolumeId, offset: u64) -> (u64, Place) {
+fn corrupt_block(node: &Node, volume: VolumeId, offset: u64) -> (u64, BlockLocation) {
     for cached in [true, false] {
         let mut plan = node.reader.resolve(volume, offset, 10).unwrap();
         let mut buf = [0; 10];
@@ -154,7 +156,7 @@ fn a_flipped_bit_in_the_data_file_is_never_served() {
     let (mut node, volume, mut model) = prepared(&disk, &[whole_chunk(0, 1)], &[whole_chunk(2, 1)]);
     disk.flip_bit("data", 2 * BLOCK as u64 + 77);
     let at = 2 * BLOCK as u64 + 4000;
-    let place = Place::Data(2 * BLOCK as u64);
+    let place = BlockLocation::Data(2 * BLOCK as u64);
     assert_eq!(corrupt_block(&node, volume, at), (2, place));
     assert_eq!(node.read(volume, 0, 2 * BLOCK).unwrap(), model.bytes[..2 * BLOCK]);
     // Neither moving the chunk nor partly overwriting the block repairs the damage.
@@ -248,8 +250,11 @@ fn damaged_blocks(node: &Node, volume: VolumeId, model: &Model, len: usize) -> V
 fn an_unreadable_sector_is_a_damaged_block() {
     let disk = MemoryDisk::new(3);
     let (mut node, volume, mut model) = prepared(&disk, &[whole_chunk(0, 1)], &[whole_chunk(2, 1)]);
-    disk.refuse_reads("data", 2 * BLOCK as u64 + 512..2 * BLOCK as u64 + 1024);
-    assert_eq!(corrupt_block(&node, volume, 2 * BLOCK as u64), (2, Place::Data(2 * BLOCK as u64)));
+    disk.fail_reads("data", 2 * BLOCK as u64 + 512..2 * BLOCK as u64 + 1024);
+    assert_eq!(
+        corrupt_block(&node, volume, 2 * BLOCK as u64),
+        (2, BlockLocation::Data(2 * BLOCK as u64))
+    );
     assert_eq!(damaged_blocks(&node, volume, &model, SIZE), [2], "one read covers them all");
     // The scrub and a chunk transfer report the damage without failing the shard.
     let page = node.reader.scrub(None, 100).unwrap();
@@ -261,7 +266,8 @@ fn an_unreadable_sector_is_a_damaged_block() {
     let neighbour = Op::Write { offset: 10, len: 20, fill: 3 };
     node.propose(neighbour.encode(50, volume)).unwrap();
     model.apply(neighbour);
-    let report = node.checkpointer.run_as(PartlyDamaged::Refuse, &mut |_| ()).unwrap();
+    let report =
+        node.checkpointer.run_with_policy(PartialDamagePolicy::Refuse, &mut |_| ()).unwrap();
     assert_eq!(report.corrupt_blocks, 1);
     assert_eq!(damaged_blocks(&node, volume, &model, SIZE), [2]);
     // Overwriting the whole block repairs it.
@@ -276,7 +282,7 @@ fn an_unreadable_sector_is_a_damaged_block() {
 fn writing_an_unreadable_sector_heals_it() {
     let disk = MemoryDisk::new(3);
     let (mut node, volume, mut model) = prepared(&disk, &[whole_chunk(0, 1)], &[whole_chunk(2, 1)]);
-    disk.refuse_reads("data", 2 * BLOCK as u64..3 * BLOCK as u64);
+    disk.fail_reads("data", 2 * BLOCK as u64..3 * BLOCK as u64);
     let whole = Op::Write { offset: 2 * BLOCK as u64, len: BLOCK as u64, fill: 4 };
     node.propose(whole.encode(50, volume)).unwrap();
     model.apply(whole);
@@ -289,12 +295,13 @@ fn writing_an_unreadable_sector_heals_it() {
 fn a_partly_written_block_on_an_unreadable_sector_stops_no_node() {
     let disk = MemoryDisk::new(3);
     let (mut node, volume, model) = prepared(&disk, &[whole_chunk(0, 1)], &[whole_chunk(2, 1)]);
-    disk.refuse_reads("data", 2 * BLOCK as u64..3 * BLOCK as u64);
+    disk.fail_reads("data", 2 * BLOCK as u64..3 * BLOCK as u64);
     let part = Op::Write { offset: 2 * BLOCK as u64 + 10, len: 20, fill: 3 };
     node.propose(part.encode(50, volume)).unwrap();
     assert_eq!(damaged_blocks(&node, volume, &model, SIZE), [2]);
     // No other replica could restore the block, so the checkpoint does not wait for that.
-    let report = node.checkpointer.run_as(PartlyDamaged::Refuse, &mut |_| ()).unwrap();
+    let report =
+        node.checkpointer.run_with_policy(PartialDamagePolicy::Refuse, &mut |_| ()).unwrap();
     assert_eq!(report.corrupt_blocks, 1);
     assert_eq!(damaged_blocks(&node, volume, &model, SIZE), [2]);
 }
@@ -313,7 +320,7 @@ fn an_unreadable_sector_of_the_log_is_a_damaged_block() {
     let payload = node.last_position.plus(64 + 4 * 4).0 % MIB;
     // Make the payloads of partial block 0 and of block 2 unreadable.
     for at in [payload + 10, payload + 96 + 4096 + 7] {
-        disk.refuse_reads("log/000000.seg", at..at + 1);
+        disk.fail_reads("log/000000.seg", at..at + 1);
     }
     assert_eq!(damaged_blocks(&node, volume, &model, SIZE), [0, 2]);
     assert_eq!(node.checkpointer.run().unwrap().corrupt_blocks, 2);
@@ -540,7 +547,7 @@ fn a_full_log_of_checkpointed_entries_is_freed_on_open() {
         let data = whole_chunk(seq as usize % 8, seq).encode(seq, volume);
         let entry = EntryRecord { shard: SHARD, index, term, kind, data: &data };
         let Ok(positions) = node.log.append(&[Record::Entry(entry)]) else { break };
-        node.writer.apply(index, term, Applied::Command(&data), positions[0]);
+        node.writer.apply(index, term, EntryContent::Command(&data), positions[0]);
         node.index = index;
     }
     node.checkpoint().unwrap();

@@ -18,7 +18,7 @@ use nbd_log::log::{EntryKind, EntryRecord, HardState, LogWriter, Record};
 use nbd_model::{
     Epoch, LogIndex, Outcome, ShardId, Term, VolumeId, encode_create_volume, encode_open_session,
 };
-use nbd_store::{Applied, NodeStore, OpenError, RecoveredShard, StoreOptions, stored_shards};
+use nbd_store::{EntryContent, NodeStore, OpenError, RecoveredShard, StoreOptions, stored_shards};
 
 const SHARDS: [ShardId; 2] = [ShardId(3), ShardId(9)];
 
@@ -32,7 +32,7 @@ fn propose(log: &mut LogWriter, shard: &mut RecoveredShard, data: &Bytes) -> Vec
     let kind = EntryKind::Command;
     let entry = EntryRecord { shard: shard.shard, index, term, kind, data };
     let positions = log.append(&[Record::Entry(entry)]).unwrap();
-    shard.writer.apply(index, term, Applied::Command(data), positions[0])
+    shard.writer.apply(index, term, EntryContent::Command(data), positions[0])
 }
 
 fn prepare(log: &mut LogWriter, shard: &mut RecoveredShard) -> VolumeId {
@@ -93,7 +93,7 @@ fn shards_share_a_node_and_nothing_else() {
             // The log has no commit index for the last entries, so apply them here.
             for shard in &mut store.shards {
                 for entry in std::mem::take(&mut shard.raft.tail) {
-                    let applied = Applied::Command(&entry.data);
+                    let applied = EntryContent::Command(&entry.data);
                     shard.writer.apply(entry.index, entry.term, applied, entry.position);
                 }
             }

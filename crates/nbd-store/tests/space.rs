@@ -33,9 +33,9 @@ fn reserve(
     kind: ReservationKind,
 ) -> Option<SpaceReservation> {
     for _ in 0..3 {
-        match node.reader.admit(volume, offset, len, kind).unwrap() {
+        match node.reader.reserve(volume, offset, len, kind).unwrap() {
             ReservationResult::Reserved(reservation) => return Some(reservation),
-            ReservationResult::Later | ReservationResult::NoSpace => return None,
+            ReservationResult::RetryLater | ReservationResult::NoSpace => return None,
             ReservationResult::NeedCheckpoint => node.checkpoint().unwrap(),
         }
     }
@@ -149,9 +149,9 @@ fn trims_free_space() {
 #[test]
 fn reservations_are_counted_until_they_are_dropped() {
     let store = filled();
-    let fast = |len| store.node.space.admit_fast(0, len, WRITE);
+    let fast = |len| store.node.space.try_reserve(0, len, WRITE);
     assert!(fast(64 * MIB).is_none());
-    assert!(store.node.space.admit_fast(0, u64::MAX, ReservationKind::Trim).is_some());
+    assert!(store.node.space.try_reserve(0, u64::MAX, ReservationKind::Trim).is_some());
     store.disk.set_capacity(200 * MIB);
     store.node.space.refresh().unwrap();
     let first = fast(64 * MIB).unwrap();
@@ -167,17 +167,17 @@ fn reservations_are_counted_until_they_are_dropped() {
 #[test]
 fn a_tally_counts_reservations_up_to_its_limit() {
     let node = Node::open(&MemoryDisk::new(4)).unwrap();
-    let reservation = |chunks| node.space.admit_fast(0, chunks * CHUNK as u64, WRITE).unwrap();
+    let reservation = |chunks| node.space.try_reserve(0, chunks * CHUNK as u64, WRITE).unwrap();
     let tally = Arc::new(ReservationTally::default());
     let (mut first, mut second) = (reservation(3), reservation(3));
     assert!(first.count_in(&tally, 5));
     assert!(!second.count_in(&tally, 5), "only two are left");
-    assert_eq!((tally.granted(), tally.ended()), (3, 0));
+    assert_eq!((tally.reserved(), tally.released()), (3, 0));
     second.shrink_to(2);
     assert!(second.count_in(&tally, 5));
     drop((first, second));
-    assert_eq!((tally.granted(), tally.ended()), (5, 5));
-    assert_eq!(node.space.standing(0).claimed, SPARE_SLOTS);
+    assert_eq!((tally.reserved(), tally.released()), (5, 5));
+    assert_eq!(node.space.status(0).claimed, SPARE_SLOTS);
 }
 
 #[test]
@@ -266,7 +266,7 @@ fn a_checkpoint_without_space_leaves_log_space_for_trims() {
     store.disk.set_capacity(28 * MIB - whole_disk + taken);
     let request_space = |node: &Node, op: Op| {
         let (offset, len) = op.range();
-        node.reader.admit(volume, offset, len, WRITE).unwrap()
+        node.reader.reserve(volume, offset, len, WRITE).unwrap()
     };
     let mut overwrites = 0;
     let (refused, result) = loop {
@@ -280,9 +280,9 @@ fn a_checkpoint_without_space_leaves_log_space_for_trims() {
         assert!(overwrites < 1000, "the log never became full");
     };
     assert!(refused, "refused although the checkpoint succeeded");
-    assert!(matches!(result, ReservationResult::Later), "{result:?}");
+    assert!(matches!(result, ReservationResult::RetryLater), "{result:?}");
     let in_log_only = request_space(&store.node, write(chunks, 4));
-    assert!(matches!(in_log_only, ReservationResult::Later), "{in_log_only:?}");
+    assert!(matches!(in_log_only, ReservationResult::RetryLater), "{in_log_only:?}");
     let new = request_space(&store.node, write(chunks + 1, 4));
     assert!(matches!(new, ReservationResult::NoSpace), "{new:?}");
     assert_eq!(store.node.space.available_bytes(), 0, "operators see that the disk is full");
@@ -292,7 +292,7 @@ fn a_checkpoint_without_space_leaves_log_space_for_trims() {
         store
             .node
             .space
-            .admit_fast(trim.range().0, trim.range().1, ReservationKind::Trim)
+            .try_reserve(trim.range().0, trim.range().1, ReservationKind::Trim)
             .is_some()
     );
     store.change(trim);

@@ -104,7 +104,7 @@ impl Cluster {
         let http = http.collect();
         let nbd = [FRONT].into_iter().chain(BALANCERS).map(|service| {
             let port = published(nbd_variable(service));
-            (service, Target::lasting(service, port), port)
+            (service, Target::external(service, port), port)
         });
         let nbd = nbd.collect();
         Self { engine, root, project: project.to_owned(), environment, http, nbd }

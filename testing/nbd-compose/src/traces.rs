@@ -1,7 +1,7 @@
 //! Checks the distributed traces of one write and of one request to the control API.
 
 use anyhow::{Context as _, bail};
-use nbd_testkit::{SeenSpan, SpanCollector, http, write_tree};
+use nbd_testkit::{ReceivedSpan, SpanCollector, http, write_tree};
 
 use crate::cluster::{CONTROL, Cluster};
 use crate::poll::wait_for;
@@ -42,7 +42,7 @@ pub(crate) fn check_write(
         bail!("the trace request failed: {answer:?}");
     }
     let region = offset..offset + REGION_BYTES;
-    let is_root = |span: &SeenSpan| {
+    let is_root = |span: &ReceivedSpan| {
         let at = span.attributes.get("nbd.offset").and_then(|at| at.parse().ok());
         let here = at.is_some_and(|at: u64| region.contains(&at));
         span.parent.is_none() && span.name == "NBD write" && here
@@ -52,7 +52,7 @@ pub(crate) fn check_write(
     let balancer = wait_for("the root of a write", || {
         let offset = offsets.next().context("the traced region is exhausted")?;
         client.write(offset, &[7; 4096]).context("write to the traced volume")?;
-        let seen = collector.seen();
+        let seen = collector.received();
         let root = seen.iter().find(|span| is_root(span)).context("no root span yet")?;
         Ok(root.instance().to_owned())
     })?;
@@ -84,7 +84,7 @@ pub(crate) fn check_control(cluster: &Cluster, collector: &SpanCollector) -> any
         bail!("listing volumes failed: {answer:?}");
     }
     wait_for("the spans of a request to the control API", || {
-        let mut seen = collector.seen();
+        let mut seen = collector.received();
         seen.retain(|span| span.trace == TRACE);
         if is_complete(&seen) { Ok(seen.len()) } else { bail!("received so far: {seen:#?}") }
     })
@@ -92,15 +92,15 @@ pub(crate) fn check_control(cluster: &Cluster, collector: &SpanCollector) -> any
 
 /// Whether the control API's span is a child of the caller's, and each of its calls has a child
 /// span from a replica.
-fn is_complete(seen: &[SeenSpan]) -> bool {
-    let of_control = |span: &&SeenSpan| {
+fn is_complete(seen: &[ReceivedSpan]) -> bool {
+    let of_control = |span: &&ReceivedSpan| {
         span.parent == Some(PARENT_SPAN) && span.service() == CONTROL && span.kind == SERVER
     };
     let Some(root) = seen.iter().find(of_control) else { return false };
-    let called = |span: &&SeenSpan| span.parent == Some(root.id) && span.kind == CLIENT;
-    let answered = |call: &SeenSpan| {
+    let called = |span: &&ReceivedSpan| span.parent == Some(root.id) && span.kind == CLIENT;
+    let answered = |call: &ReceivedSpan| {
         let below =
-            |span: &SeenSpan| span.parent == Some(call.id) && span.service() == "nbd-replica";
+            |span: &ReceivedSpan| span.parent == Some(call.id) && span.service() == "nbd-replica";
         seen.iter().any(below)
     };
     let mut calls = seen.iter().filter(called).peekable();

@@ -8,7 +8,7 @@ use std::thread;
 use std::time::{Duration, Instant, SystemTime};
 
 use anyhow::{Context as _, anyhow, bail};
-use nbd_testkit::load::{Finished, Load, LoadOptions};
+use nbd_testkit::load::{FinishedLoad, Load, LoadOptions};
 
 use crate::cluster::{BALANCERS, CONTROL, Cluster, FRONT, ISOLATION_EXIT, REPLICAS, services};
 use crate::engine::exit_codes;
@@ -348,7 +348,7 @@ impl<'a> Trial<'a> {
             verified.loads.push(load);
         }
         verified.verify(self.cluster)?;
-        let sum = |of: fn(&Finished) -> u64| verified.loads.iter().map(of).sum::<u64>();
+        let sum = |of: fn(&FinishedLoad) -> u64| verified.loads.iter().map(of).sum::<u64>();
         self.steps.done(&format!(
             "{} faults, {} requests answered, no wrong byte, no error; {} lost with their \
              connection, {} reconnects; {histories} operations linearizable",
@@ -366,7 +366,7 @@ impl<'a> Trial<'a> {
 pub(crate) struct TrialResult {
     /// Number of injected faults.
     pub(crate) faults: usize,
-    loads: Vec<Finished>,
+    loads: Vec<FinishedLoad>,
 }
 
 impl TrialResult {

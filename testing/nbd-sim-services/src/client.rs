@@ -62,8 +62,8 @@ pub(crate) async fn attach(
         let address = Address::Tcp(endpoint(server, NBD).to_string());
         let options = Options {
             replies: styles[rng.random_range(0..styles.len())],
-            connect_max: Duration::from_secs(5),
-            silence_max: timeout,
+            connect_timeout: Duration::from_secs(5),
+            stall_timeout: timeout,
         };
         match Connection::open(&address, &volume.parse()?, &options).await {
             Ok(connection) => return Ok((server, connection)),
@@ -169,7 +169,7 @@ impl Client {
             12 => return connection.flush().await,
             13 => {
                 let command = Command::Cache { offset, len };
-                return connection.ask(command, Bytes::new(), Vec::new()).await.map(drop);
+                return connection.request(command, Bytes::new(), Vec::new()).await.map(drop);
             }
             14 if connection.attached().allocation_context.is_some() => {
                 return connection.block_status(offset, len).await.map(drop);
@@ -182,9 +182,9 @@ impl Client {
             payload.resize(usize::try_from(len).unwrap_or_default(), 0);
             content::fill(&mut payload, operation.value(), self.stamp(), sectors.start);
         }
-        let result = connection.ask(command, payload.freeze(), Vec::new()).await;
+        let result = connection.request(command, payload.freeze(), Vec::new()).await;
         match &result {
-            Ok(_) => self.records.history.lock().answer(operation, Vec::new()),
+            Ok(_) => self.records.history.lock().complete(operation, Vec::new()),
             Err(Error::Lost(_)) => {
                 let records = Arc::clone(&self.records);
                 tokio::spawn(async move {
@@ -216,7 +216,7 @@ impl Client {
         let (offset, len) = byte_range(&sectors);
         let bytes = connection.read(offset, len).await?;
         match content::values(&bytes, self.stamp(), sectors.start) {
-            Ok(values) => self.records.history.lock().answer(operation, values),
+            Ok(values) => self.records.history.lock().complete(operation, values),
             Err(garbled) => self.records.fail(anyhow!("{garbled}")),
         }
         Ok(())
@@ -235,7 +235,7 @@ impl Client {
 
     fn begin(&self, action: Action) -> OperationId {
         let client = u32::try_from(self.number).unwrap_or_default();
-        self.records.history.lock().ask(client, self.shard, action)
+        self.records.history.lock().invoke(client, self.shard, action)
     }
 
     /// Marks written sectors, so that a read detects data of another volume.

@@ -189,7 +189,7 @@ impl World {
             match fault {
                 Fault::BitFlip => disk.flip_bit("data", byte),
                 Fault::Misread => disk.flip_bit_once("data", byte),
-                _ => disk.refuse_reads("data", start..start + BLOCK_BYTES),
+                _ => disk.fail_reads("data", start..start + BLOCK_BYTES),
             }
         }
     }

@@ -8,7 +8,7 @@ use anyhow::{anyhow, bail};
 use metrics_exporter_prometheus::PrometheusBuilder;
 use nbd_log::io::MemoryDisk;
 use nbd_service::telemetry::PrometheusHandle;
-use nbd_sim::linear::{self, Verdict};
+use nbd_sim::linear::{self, Linearizability};
 use nbd_sim::random::{Draw as _, Purpose, Streams};
 use nbd_sim::time::{DRIFT_PPM_MAX, MILLISECOND, NodeClock, SECOND, SimTime};
 use rand::rngs::StdRng;
@@ -249,9 +249,9 @@ impl World {
 
         let operations = self.records.history.lock().operations().to_vec();
         match linear::check(&operations) {
-            Verdict::Linearizable => {}
-            Verdict::Violation(violation) => bail!("not linearizable: {violation}"),
-            Verdict::Undecided { volume, sector } => {
+            Linearizability::Linearizable => {}
+            Linearizability::Violation(violation) => bail!("not linearizable: {violation}"),
+            Linearizability::Undecided { volume, sector } => {
                 bail!("the history of sector {sector} of volume {volume} is too complex to check");
             }
         }

@@ -100,7 +100,7 @@ impl History {
     }
 
     /// Records the start of an operation.
-    pub fn ask(&mut self, client: u32, volume: usize, action: Action) -> OperationId {
+    pub fn invoke(&mut self, client: u32, volume: usize, action: Action) -> OperationId {
         let asked = self.moment();
         let end = End::Unknown(Moment::END);
         self.operations.push(Operation { volume, client, action, asked, end });
@@ -111,7 +111,7 @@ impl History {
     ///
     /// # Panics
     /// If the operation was already answered.
-    pub fn answer(&mut self, id: OperationId, found: Vec<Value>) {
+    pub fn complete(&mut self, id: OperationId, found: Vec<Value>) {
         let now = self.moment();
         let operation = &mut self.operations[id.0];
         assert!(matches!(operation.end, End::Unknown(_)), "{id:?} is answered twice");

@@ -206,7 +206,7 @@ impl Ledger {
         replica: &ShardReplica<R>,
         mirror: &mut LogMirror,
     ) -> Result<(), FailureKind> {
-        let brief = replica.brief();
+        let brief = replica.summary();
         let number = replica.shard();
         let shard = self.shards.entry(number).or_default();
         if brief.role == Role::Leader {

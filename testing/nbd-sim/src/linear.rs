@@ -43,7 +43,7 @@ struct Register {
 
 /// The result of the linearizability check.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Verdict {
+pub enum Linearizability {
     Linearizable,
     Violation(Violation),
     /// The search exceeded its limits, so the result for this sector is unknown.
@@ -107,21 +107,26 @@ impl fmt::Display for Violation {
 
 /// Checks every sector of every volume.
 #[must_use]
-pub fn check(operations: &[Operation]) -> Verdict {
+pub fn check(operations: &[Operation]) -> Linearizability {
     let mut undecided = None;
     for ((volume, sector), register) in registers(operations) {
         match register.check() {
             Ok(true) => {}
             Ok(false) => {
-                undecided.get_or_insert(Verdict::Undecided { volume, sector });
+                undecided.get_or_insert(Linearizability::Undecided { volume, sector });
             }
             Err(reason) => {
                 let operations = of_sector(operations, volume, sector);
-                return Verdict::Violation(Violation { volume, sector, reason, operations });
+                return Linearizability::Violation(Violation {
+                    volume,
+                    sector,
+                    reason,
+                    operations,
+                });
             }
         }
     }
-    undecided.unwrap_or(Verdict::Linearizable)
+    undecided.unwrap_or(Linearizability::Linearizable)
 }
 
 fn registers(operations: &[Operation]) -> BTreeMap<(usize, u64), Register> {

@@ -33,7 +33,7 @@ use bytes::Bytes;
 use nbd_consensus::{Role, Timestamp};
 use nbd_model::{Epoch, Outcome, Owner, Rejection, ReplicaId, SessionId, ShardId, VolumeId};
 use nbd_session::{Query, QueryId};
-use nbd_shard::{Actions, Answer, Event, LogTail};
+use nbd_shard::{Actions, LogTail, ReplicaEvent, ReplicaReply};
 use nbd_store::SpaceReservation;
 use rand::rngs::StdRng;
 
@@ -322,7 +322,7 @@ impl World {
             ScheduledEvent::Restart { node } => self.start_node(node),
             ScheduledEvent::Raft { node, shard, to, bytes } => {
                 if self.nodes[node].replica_id(shard) == Some(to) {
-                    self.step(node, shard, Event::Message(bytes));
+                    self.step(node, shard, ReplicaEvent::Message(bytes));
                 }
             }
             ScheduledEvent::ConnectionLost { node, incarnation, peer } => {
@@ -370,19 +370,19 @@ impl World {
     }
 
     /// Steps a replica and executes the resulting actions.
-    fn step(&mut self, node: usize, shard: ShardId, event: Event<ReplyTo>) {
+    fn step(&mut self, node: usize, shard: ShardId, event: ReplicaEvent<ReplyTo>) {
         let now = self.schedule.now();
         let at = &mut self.nodes[node];
         let local = Timestamp(at.clock.read(now));
         let Some(running) = &mut at.running else { return };
         let Some(group) = running.groups.get_mut(&shard) else { return };
-        let before = group.replica.brief();
+        let before = group.replica.summary();
         let mut actions = Actions::default();
         group.replica.step(local, event, &mut actions);
         for write in &actions.log_writes {
             group.mirror.write(write);
         }
-        let after = group.replica.brief();
+        let after = group.replica.summary();
         let seen = self.ledger.observe(group.id, &group.replica, &mut group.mirror);
         if let Err(kind) = seen {
             self.fail(kind);
@@ -421,7 +421,7 @@ impl World {
         if let Some(LogTail { applied, from }) = actions.log_tail
             && let Some(running) = &self.nodes[node].running
         {
-            running.segments.tail_begins(shard, applied, from);
+            running.segments.set_tail_start(shard, applied, from);
         }
         if let Some(above) = actions.keep_above
             && let Some(running) = &self.nodes[node].running
@@ -450,7 +450,7 @@ impl World {
         }
     }
 
-    fn answer(&mut self, node: usize, reply: ReplyTo, answer: Answer) {
+    fn answer(&mut self, node: usize, reply: ReplyTo, answer: ReplicaReply) {
         match reply {
             ReplyTo::Open(connection) => self.on_opened(node, connection, answer),
             ReplyTo::Mutation { of, .. } => self.on_mutated(node, of, answer),

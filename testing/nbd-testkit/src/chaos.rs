@@ -261,7 +261,7 @@ fn cluster(options: &ChaosOptions, disks: Option<&Disks>) -> Cluster {
     let mut cluster = builder.prepare();
     for (index, node) in cluster.nodes().iter_mut().enumerate() {
         if let Some(disks) = disks {
-            node.put_data_in(&disks.path(index).join("data"));
+            node.set_data_directory(&disks.path(index).join("data"));
         }
         node.spawn();
     }

@@ -11,7 +11,7 @@ use std::time::Duration;
 use bytes::BytesMut;
 use nbd_proto::option::InfoRequests;
 use nbd_proto::{
-    Attached, ClientEvent, ClientGoal, ClientHandshake, ClientWish, Command, ExportName, Extent,
+    Attached, ClientEvent, ClientGoal, ClientHandshake, ClientOptions, Command, ExportName, Extent,
     PendingRead, ReplyDecoder, ReplyEvent, ReplyStyle, RequestHeader, encode_disconnect,
     encode_request,
 };
@@ -127,7 +127,7 @@ fn begin(
     stream.set_nodelay(true)?;
     stream.set_read_timeout(Some(options.timeout))?;
     stream.set_write_timeout(Some(options.timeout))?;
-    let requested = ClientWish {
+    let requested = ClientOptions {
         export: ExportName::from_bytes(options.export.as_bytes())?,
         goal: options.goal,
         replies: options.replies,

@@ -62,5 +62,5 @@ pub use self::seed::seed;
 pub use self::server::{ServerProcess, Target};
 pub use self::silent::SilentAddress;
 #[cfg(feature = "spans")]
-pub use self::spans::{SeenSpan, SpanCollector, write_tree};
+pub use self::spans::{ReceivedSpan, SpanCollector, write_tree};
 pub use self::started::StartedProcess;

@@ -142,7 +142,7 @@ struct WorkerResult {
 
 /// A load that ended without a failure, with the expected content of the volume.
 #[derive(Debug)]
-pub struct Finished {
+pub struct FinishedLoad {
     /// Requests answered.
     pub operations: u64,
     /// Requests that were never answered, since their connection was lost.
@@ -225,7 +225,7 @@ impl Load {
     ///
     /// # Panics
     /// If a thread panicked.
-    pub fn stop(self) -> Result<Finished, String> {
+    pub fn stop(self) -> Result<FinishedLoad, String> {
         self.shared.stop.store(true, Ordering::Relaxed);
         let outcomes: Vec<WorkerResult> = self
             .threads
@@ -237,7 +237,7 @@ impl Load {
         }
         let answers = self.shared.answers.iter().map(|count| count.load(Ordering::Relaxed));
         let options = self.shared.options.clone();
-        let mut finished = Finished {
+        let mut finished = FinishedLoad {
             operations: answers.sum(),
             lost: 0,
             reconnects: 0,
@@ -260,7 +260,7 @@ impl Load {
     }
 }
 
-impl Finished {
+impl FinishedLoad {
     /// Reads all regions through one server, and compares them with the expected content.
     ///
     /// # Errors

@@ -57,7 +57,7 @@ impl NodeProcess {
     }
 
     /// Sets the data directory, for example to use a separate disk. Call before the first start.
-    pub fn put_data_in(&mut self, directory: &Path) {
+    pub fn set_data_directory(&mut self, directory: &Path) {
         directory.clone_into(&mut self.data_directory);
         self.set_argument(&format!("--data-dir={}", directory.display()));
     }

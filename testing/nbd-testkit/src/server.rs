@@ -70,7 +70,7 @@ pub struct Target {
 impl Target {
     /// A target for an NBD server on 127.0.0.1 that is not a [`ServerProcess`]. Any lost connection
     /// is a failure, unless [`expect_stop`](Self::expect_stop) was called first.
-    pub fn lasting(name: &str, port: u16) -> Self {
+    pub fn external(name: &str, port: u16) -> Self {
         Self { name: name.to_owned(), port, stop_count: Arc::default() }
     }
 

@@ -25,7 +25,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// A span that the collector received.
 #[derive(Debug, Clone, PartialEq)]
-pub struct SeenSpan {
+pub struct ReceivedSpan {
     /// Attributes of the process, such as `service.name` and `service.instance.id`.
     pub resource: BTreeMap<String, String>,
     pub trace: u128,
@@ -46,7 +46,7 @@ pub struct SeenSpan {
     pub error: Option<String>,
 }
 
-impl SeenSpan {
+impl ReceivedSpan {
     /// `service.name`.
     pub fn service(&self) -> &str {
         self.resource.get("service.name").map_or("", String::as_str)
@@ -62,11 +62,11 @@ impl SeenSpan {
 #[derive(Debug)]
 pub struct SpanCollector {
     address: SocketAddrV4,
-    seen: Arc<Mutex<Vec<SeenSpan>>>,
+    seen: Arc<Mutex<Vec<ReceivedSpan>>>,
     _stop: DropGuard,
 }
 
-struct Receiver(Arc<Mutex<Vec<SeenSpan>>>);
+struct Receiver(Arc<Mutex<Vec<ReceivedSpan>>>);
 
 #[tonic::async_trait]
 impl TraceService for Receiver {
@@ -94,7 +94,7 @@ impl SpanCollector {
     /// # Panics
     /// If the collector cannot start, for example because the address is not local.
     pub fn start_at(address: Ipv4Addr) -> Self {
-        let seen = Arc::<Mutex<Vec<SeenSpan>>>::default();
+        let seen = Arc::<Mutex<Vec<ReceivedSpan>>>::default();
         let stop = CancellationToken::new();
         let (service, stopped) = (Receiver(Arc::clone(&seen)), stop.clone().cancelled_owned());
         let (port_sender, port_receiver) = mpsc::sync_channel(1);
@@ -125,7 +125,7 @@ impl SpanCollector {
     }
 
     /// All spans that have arrived so far.
-    pub fn seen(&self) -> Vec<SeenSpan> {
+    pub fn received(&self) -> Vec<ReceivedSpan> {
         self.seen.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
@@ -133,10 +133,10 @@ impl SpanCollector {
     ///
     /// # Panics
     /// On timeout. The message lists all received spans.
-    pub fn wait_for<T>(&self, what: &str, found: impl Fn(&[SeenSpan]) -> Option<T>) -> T {
+    pub fn wait_for<T>(&self, what: &str, found: impl Fn(&[ReceivedSpan]) -> Option<T>) -> T {
         let started = Instant::now();
         loop {
-            let seen = self.seen();
+            let seen = self.received();
             if let Some(found) = found(&seen) {
                 return found;
             }
@@ -162,8 +162,8 @@ impl SpanCollector {
 
     /// Renders the trace whose root is the first span that matches `is_root`. Each span is one
     /// line, `service instance: name`, indented below its parent. Siblings are sorted by name.
-    pub fn tree_of(&self, is_root: impl Fn(&SeenSpan) -> bool) -> Option<Vec<String>> {
-        tree_in(&self.seen(), is_root)
+    pub fn tree_of(&self, is_root: impl Fn(&ReceivedSpan) -> bool) -> Option<Vec<String>> {
+        tree_in(&self.received(), is_root)
     }
 }
 
@@ -196,23 +196,24 @@ pub fn write_tree(balancer: &str, leader: &str, mut followers: [&str; 2]) -> Vec
     tree
 }
 
-fn tree_in(seen: &[SeenSpan], is_root: impl Fn(&SeenSpan) -> bool) -> Option<Vec<String>> {
+fn tree_in(seen: &[ReceivedSpan], is_root: impl Fn(&ReceivedSpan) -> bool) -> Option<Vec<String>> {
     let root = seen.iter().find(|span| is_root(span))?;
     let trace: Vec<_> = seen.iter().filter(|span| span.trace == root.trace).collect();
     let mut lines = Vec::new();
     draw(root, &trace, 0, &mut lines);
     // Also list the spans whose parent is missing.
     let known: Vec<u64> = trace.iter().map(|span| span.id).collect();
-    let is_lost = |span: &&&SeenSpan| span.parent.is_some_and(|parent| !known.contains(&parent));
+    let is_lost =
+        |span: &&&ReceivedSpan| span.parent.is_some_and(|parent| !known.contains(&parent));
     lines.extend(trace.iter().filter(is_lost).map(|span| format!("lost: {}", line(span))));
     Some(lines)
 }
 
-fn line(span: &SeenSpan) -> String {
+fn line(span: &ReceivedSpan) -> String {
     format!("{} {}: {}", span.service(), span.instance(), span.name)
 }
 
-fn draw(span: &SeenSpan, trace: &[&SeenSpan], depth: usize, lines: &mut Vec<String>) {
+fn draw(span: &ReceivedSpan, trace: &[&ReceivedSpan], depth: usize, lines: &mut Vec<String>) {
     lines.push(format!("{}{}", "  ".repeat(depth), line(span)));
     let mut children: Vec<_> = trace.iter().filter(|child| child.parent == Some(span.id)).collect();
     children.sort_by_key(|child| child.name.clone());
@@ -221,7 +222,7 @@ fn draw(span: &SeenSpan, trace: &[&SeenSpan], depth: usize, lines: &mut Vec<Stri
     }
 }
 
-fn spans(request: ExportTraceServiceRequest) -> Vec<SeenSpan> {
+fn spans(request: ExportTraceServiceRequest) -> Vec<ReceivedSpan> {
     let mut seen = Vec::new();
     for of_resource in request.resource_spans {
         let resource = attributes(of_resource.resource.map(|r| r.attributes).unwrap_or_default());
@@ -231,7 +232,7 @@ fn spans(request: ExportTraceServiceRequest) -> Vec<SeenSpan> {
             let event = |event: opentelemetry_proto::tonic::trace::v1::span::Event| {
                 (event.name, attributes(event.attributes))
             };
-            seen.push(SeenSpan {
+            seen.push(ReceivedSpan {
                 resource: resource.clone(),
                 trace: number(&span.trace_id),
                 id: u64::try_from(number(&span.span_id)).expect("8 bytes"),

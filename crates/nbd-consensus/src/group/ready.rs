@@ -5,7 +5,7 @@ use raft::eraftpb::{self, EntryType, MessageType};
 
 use super::Group;
 use crate::codec;
-use crate::effect::{Append, Committed, Effects, RejectReason};
+use crate::effect::{Append, CommittedEntry, Effects, RejectReason};
 use crate::fault::Fault;
 use crate::message_flags;
 
@@ -116,7 +116,7 @@ impl Group {
             });
             let (change, membership) = self.change_membership(entry).unzip();
             let entry = codec::from_raft_entry(entry);
-            effects.apply.push(Committed { entry, ticket, change, membership });
+            effects.apply.push(CommittedEntry { entry, ticket, change, membership });
         }
     }
 

@@ -9,7 +9,7 @@ use raft::eraftpb::{Message, MessageType};
 use raft::{ProgressState, SnapshotStatus, StateRole, Storage as _};
 
 use super::{Group, raw_node};
-use crate::config::Recovered;
+use crate::config::RecoveredGroup;
 use crate::effect::{Effects, HardState, SnapshotOffer};
 use crate::membership::MembershipHistory;
 
@@ -117,7 +117,7 @@ impl Group {
         assert_eq!(raft.raft_log.applied, self.handed_out, "not everything is applied");
         assert!(self.is_log_persisted(), "entries are not yet durable");
         let (leader, elapsed) = (raft.leader_id, raft.election_elapsed);
-        let recovered = Recovered {
+        let recovered = RecoveredGroup {
             hard_state: HardState { commit: index, ..self.current_hard_state() },
             membership,
             applied: index,

@@ -3,7 +3,7 @@
 use nbd_model::LogIndex;
 
 use super::Group;
-use crate::effect::{Brief, Leadership, Role};
+use crate::effect::{Leadership, RaftSummary, Role};
 
 impl Group {
     /// Role, term and leader as of the last step.
@@ -14,10 +14,10 @@ impl Group {
 
     /// The cheap part of [`Group::status`].
     #[must_use]
-    pub fn brief(&self) -> Brief {
+    pub fn summary(&self) -> RaftSummary {
         let raft = &self.raw.raft;
         let Leadership { role, term, leader } = self.leadership;
-        Brief {
+        RaftSummary {
             role,
             term,
             leader,

@@ -2,7 +2,7 @@
 //! Tests with several replicas are in `tests/cluster/`.
 
 use super::*;
-use crate::effect::{Append, Committed, OutMessage, Role};
+use crate::effect::{Append, CommittedEntry, OutMessage, Role};
 use crate::error::MessageError;
 use crate::input::{EntryKind, Proposal, ReadyNumber};
 use crate::limits::{ENTRY_OVERHEAD_BYTES, READS_WAITING_MAX};
@@ -24,8 +24,8 @@ fn config() -> GroupConfig {
 }
 
 /// A group of one voter that never ran.
-fn fresh() -> Recovered {
-    Recovered { membership: Membership::of_voters([ONE]), ..Recovered::default() }
+fn fresh() -> RecoveredGroup {
+    RecoveredGroup { membership: Membership::of_voters([ONE]), ..RecoveredGroup::default() }
 }
 
 fn three() -> Membership {
@@ -46,9 +46,9 @@ fn append(ready: u64, entries: Vec<Entry>, hard_state: Option<HardState>) -> App
     Append { ready, entries, hard_state, must_sync: true, send_after_persist: vec![] }
 }
 
-fn committed(index: u64, term: u64, data: &'static str, ticket: Option<u64>) -> Committed {
+fn committed(index: u64, term: u64, data: &'static str, ticket: Option<u64>) -> CommittedEntry {
     let ticket = ticket.map(Ticket);
-    Committed { entry: entry(index, term, data), ticket, change: None, membership: None }
+    CommittedEntry { entry: entry(index, term, data), ticket, change: None, membership: None }
 }
 
 fn propose(proposals: &[(u64, &'static str)]) -> Input {
@@ -78,10 +78,10 @@ fn leader(config: GroupConfig) -> Group {
 }
 
 /// `last` entries of term 1 with their index as data, `applied` and `commit` as given.
-fn recovered(applied: u64, commit: u64, last: u64) -> Recovered {
+fn recovered(applied: u64, commit: u64, last: u64) -> RecoveredGroup {
     let tail = (applied + 1..=last)
         .map(|index| Entry { data: Bytes::from(index.to_string()), ..entry(index, 1, "") });
-    Recovered {
+    RecoveredGroup {
         hard_state: hard_state(1, Some(ONE), commit),
         membership: Membership::of_voters([ONE]),
         applied: LogIndex(applied),
@@ -137,7 +137,7 @@ fn a_batch_of_proposals_costs_one_append() {
     );
     assert!(group.step(NOW, applied(3)).is_empty());
     let status = group.status();
-    assert_eq!((status.proposals_open, status.uncommitted_bytes), (0, 0));
+    assert_eq!((status.proposals_pending, status.uncommitted_bytes), (0, 0));
 }
 
 #[test]
@@ -227,7 +227,7 @@ fn a_restart_with_everything_committed_applies_before_leading() {
 
 #[test]
 fn a_restart_from_a_compacted_log() {
-    let from = Recovered {
+    let from = RecoveredGroup {
         hard_state: hard_state(3, None, 10),
         membership: Membership::of_voters([ONE]),
         applied: LogIndex(10),
@@ -400,7 +400,7 @@ fn settings_are_validated() {
 
 #[test]
 fn recovered_state_is_validated() {
-    let error = |change: &dyn Fn(&mut Recovered)| {
+    let error = |change: &dyn Fn(&mut RecoveredGroup)| {
         let mut from = recovered(2, 3, 5);
         change(&mut from);
         Group::new(config(), from).unwrap_err()
@@ -437,7 +437,7 @@ fn recovered_state_is_validated() {
 
 #[test]
 fn a_voter_alone_in_three_cannot_lead() {
-    let from = Recovered { membership: three(), ..Recovered::default() };
+    let from = RecoveredGroup { membership: three(), ..RecoveredGroup::default() };
     let mut group = Group::new(GroupConfig { restarted: false, ..config() }, from).unwrap();
     let effects = group.step(NOW, Input::Campaign);
     let asks = Leadership { role: Role::PreCandidate, term: Term(0), leader: None };
@@ -455,7 +455,7 @@ fn a_voter_alone_in_three_cannot_lead() {
 #[test]
 fn a_million_entries_of_one_term_stay_small() {
     let last = 1_000_000;
-    let from = Recovered {
+    let from = RecoveredGroup {
         hard_state: hard_state(9, None, last),
         membership: Membership::of_voters([ONE]),
         applied: LogIndex(last),
@@ -473,7 +473,7 @@ fn a_million_entries_of_one_term_stay_small() {
 /// A group whose only log entry is a committed membership change with this data.
 fn with_membership_change(data: Vec<u8>) -> Group {
     let change = Entry { kind: EntryKind::ConfChange, data: data.into(), ..entry(1, 1, "") };
-    let from = Recovered { tail: vec![change], ..recovered(0, 1, 1) };
+    let from = RecoveredGroup { tail: vec![change], ..recovered(0, 1, 1) };
     Group::new(config(), from).unwrap()
 }
 

@@ -12,7 +12,7 @@ fn entry(index: u64, term: u64) -> Entry {
 
 /// An empty cache with capacity for `entries` applied entries.
 fn cache(entries: usize) -> LogCache {
-    LogCache::new(&Recovered::default(), entries * ENTRY_BYTES)
+    LogCache::new(&RecoveredGroup::default(), entries * ENTRY_BYTES)
 }
 
 /// Entries 1..=10 of the terms 1 1 1 2 2 2 2 5 5 5.
@@ -177,7 +177,7 @@ fn recovery_keeps_terms_and_tail() {
             data: vec![1].into(),
         })
         .collect();
-    let recovered = Recovered {
+    let recovered = RecoveredGroup {
         hard_state: OurHardState { term: Term(3), vote: ReplicaId::new(2), commit: LogIndex(4) },
         membership: Membership::of_voters(ReplicaId::new(2)),
         applied: LogIndex(3),

@@ -8,8 +8,8 @@ use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 
 use bytes::Bytes;
 use nbd_consensus::{
-    Append, Committed, Effects, Entry, EntryKind, Fetch, Group, GroupConfig, HardState, Input,
-    Leadership, MessageError, OutMessage, Proposal, ReadMode, Recovered, RejectReason, Role,
+    Append, CommittedEntry, Effects, Entry, EntryKind, Fetch, Group, GroupConfig, HardState, Input,
+    Leadership, MessageError, OutMessage, Proposal, ReadMode, RecoveredGroup, RejectReason, Role,
     Ticket, Timestamp, decode_change,
 };
 use nbd_model::{LogIndex, Membership, MembershipChange, ReplicaId, ShardId, Term};
@@ -72,7 +72,7 @@ pub(crate) struct Node {
     /// Appends handed out and not durable.
     appends: VecDeque<Append>,
     /// Entries handed out and not applied.
-    to_apply: VecDeque<Committed>,
+    to_apply: VecDeque<CommittedEntry>,
     applied: LogIndex,
     applied_term: Term,
     /// As of `applied`.
@@ -177,7 +177,7 @@ impl Cluster {
         config.election_ticks_jitter = false;
         config.election_ticks_extra = 4 * position;
         (self.change)(&mut config);
-        let recovered = Recovered { membership: members.clone(), ..Recovered::default() };
+        let recovered = RecoveredGroup { membership: members.clone(), ..RecoveredGroup::default() };
         let checkpoint = Checkpoint {
             index: LogIndex::ZERO,
             term: Term::ZERO,
@@ -424,7 +424,7 @@ impl Cluster {
             (hard_state.term, hard_state.vote) = (checkpointed.term, checkpointed.vote);
         }
         hard_state.commit = hard_state.commit.max(checkpointed.commit);
-        let recovered = Recovered {
+        let recovered = RecoveredGroup {
             hard_state,
             membership: members.clone(),
             applied,
@@ -688,7 +688,7 @@ impl Cluster {
     }
 
     /// Committed entries agree everywhere, come in order, and are durable where they are applied.
-    fn check_committed(&mut self, at: usize, committed: &Committed) {
+    fn check_committed(&mut self, at: usize, committed: &CommittedEntry) {
         let Entry { index, term, data, .. } = &committed.entry;
         let node = &self.nodes[at];
         let before = node.to_apply.back().map_or(node.applied, |before| before.entry.index);

@@ -5,7 +5,7 @@ use std::time::Duration;
 use nbd_model::ShardId;
 use nbd_rpc::v1::admin_client::AdminClient;
 use nbd_rpc::v1::control_client::ControlClient;
-use nbd_rpc::{MESSAGE_BYTES_MAX, reason, v1, within};
+use nbd_rpc::{MESSAGE_BYTES_MAX, reason, v1, with_timeout};
 use nbd_service::trace::{Span, TRACEPARENT, client_span};
 use tonic::Request;
 use tonic::metadata::AsciiMetadataValue;
@@ -38,7 +38,7 @@ impl CallSpan {
 
     /// Builds the request for one attempt, with the timeout `left` and the trace context.
     fn request<T>(&self, left: Duration, message: T) -> Request<T> {
-        let mut request = within(left, message);
+        let mut request = with_timeout(left, message);
         let parent = self.0.as_ref().map(|span| span.context().traceparent());
         if let Some(Ok(parent)) = parent.as_deref().map(str::parse::<AsciiMetadataValue>) {
             request.metadata_mut().insert(TRACEPARENT, parent);
@@ -160,7 +160,7 @@ impl Cluster {
         let channel = self.inner.channels.to(grpc).map_err(|error| error.to_string())?;
         let request = v1::GetNodeRequest { cluster: self.config().name().to_string() };
         let call = async {
-            let reply = control(channel).get_node(within(NODE_DEADLINE, request)).await;
+            let reply = control(channel).get_node(with_timeout(NODE_DEADLINE, request)).await;
             reply.map(tonic::Response::into_inner).map_err(|status| reason(&status))
         };
         let late = |_| Err(format!("no answer within {} s", NODE_DEADLINE.as_secs()));

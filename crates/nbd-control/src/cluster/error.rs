@@ -74,7 +74,7 @@ fn conflict(status: &Status) -> Conflict {
 #[cfg(test)]
 mod tests {
     use nbd_rpc::v1::NotBegun;
-    use nbd_rpc::{Refusal, not_begun};
+    use nbd_rpc::{CallRefusal, not_begun};
 
     use super::*;
 
@@ -82,9 +82,9 @@ mod tests {
     fn a_wrong_contact_is_not_a_final_error() {
         let from_status = |status: Status| CallError::from_status(&status, false);
         let cluster = "here".parse().unwrap();
-        let other_cluster = Refusal::Cluster { found: "there".to_owned(), expected: cluster };
+        let other_cluster = CallRefusal::Cluster { found: "there".to_owned(), expected: cluster };
         assert_eq!(from_status(other_cluster.into()), None);
-        assert_eq!(from_status(Refusal::Shard(ShardId(1)).into()), None);
+        assert_eq!(from_status(CallRefusal::Shard(ShardId(1)).into()), None);
         assert_eq!(from_status(not_begun(NotBegun::NotLeader, "any text")), None);
         assert!(matches!(from_status(Status::not_found("no")), Some(CallError::NotFound { .. })));
         let refused = from_status(Status::failed_precondition("no majority would be left"));

@@ -221,14 +221,14 @@ impl<T: Send + 'static> Attempts<T> {
 #[cfg(test)]
 mod tests {
     use nbd_rpc::v1::NotBegun;
-    use nbd_rpc::{Refusal, not_begun};
+    use nbd_rpc::{CallRefusal, not_begun};
 
     use super::*;
 
     #[test]
     fn only_begun_calls_may_have_applied() {
         assert!(!may_have_applied(&not_begun(NotBegun::NoLeader, "any text")));
-        assert!(!may_have_applied(&Refusal::Shard(ShardId(1)).into()));
+        assert!(!may_have_applied(&CallRefusal::Shard(ShardId(1)).into()));
         assert!(!may_have_applied(&Status::unimplemented("")));
         assert!(may_have_applied(&Status::unavailable("leadership was lost meanwhile: ask again")));
         for code in [Code::DeadlineExceeded, Code::Unknown, Code::Internal, Code::Cancelled] {

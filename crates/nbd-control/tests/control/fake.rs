@@ -11,7 +11,7 @@ use nbd_control::{Args, Config, ControlApi};
 use nbd_model::ShardId;
 use nbd_rpc::v1::admin_server::{Admin, AdminServer};
 use nbd_rpc::v1::control_server::{Control, ControlServer};
-use nbd_rpc::{Refusal, incoming, server, v1};
+use nbd_rpc::{CallRefusal, incoming, server, v1};
 use nbd_service::ClusterConfig;
 use nbd_testkit::http::{self, Response};
 use parking_lot::Mutex;
@@ -201,7 +201,7 @@ impl Node {
             *world.calls.entry(self.name.clone()).or_default() += 1;
             let node = world.nodes.get(&self.name).copied().unwrap_or_default();
             let Some(shard_now) = world.shards.get_mut(&shard) else {
-                return Err(Refusal::Shard(ShardId(shard)).into());
+                return Err(CallRefusal::Shard(ShardId(shard)).into());
             };
             match (node, shard_now.mode) {
                 (Mode::Serve, Mode::Serve) => return act(shard_now).map(GrpcResponse::new),
@@ -220,7 +220,7 @@ impl Node {
         match mode {
             Mode::Hang => std::future::pending().await,
             Mode::Refuse(conflict) => Err(refused(conflict, None)),
-            Mode::NotHosted => Err(Refusal::Shard(ShardId(shard)).into()),
+            Mode::NotHosted => Err(CallRefusal::Shard(ShardId(shard)).into()),
             _ => Err(Status::unavailable("no leader that can commit")),
         }
     }

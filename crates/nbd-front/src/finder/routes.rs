@@ -21,7 +21,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use nbd_model::{NodeName, ReplicaId, Term};
 
-use crate::route::{LeaderAt, Route};
+use crate::route::{LeaderAddress, Route};
 
 pub use servers::ConfiguredNode;
 
@@ -76,7 +76,7 @@ struct LeaderClaim {
     term: Term,
     /// The report comes from the leader itself.
     own: bool,
-    leader: LeaderAt,
+    leader: LeaderAddress,
 }
 
 impl Routes {
@@ -202,7 +202,7 @@ impl Routes {
             } else {
                 return None;
             };
-            let leader = LeaderAt { replica, node, grpc, local: false };
+            let leader = LeaderAddress { replica, node, grpc, local: false };
             Some(LeaderClaim { term: view.term, own: view.serving, leader })
         })
     }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use bytes::BytesMut;
 use nbd_proto::{
-    ExportInfo, ExportName, ExportRefusal, HandshakeEvent, Negotiated, Purpose, ReplyStyle,
+    ExportInfo, ExportName, ExportRefusal, HandshakeEvent, Negotiated, ReplyStyle, ResolvePurpose,
     ServerHandshake,
 };
 use nbd_splice::Unsent;
@@ -22,12 +22,12 @@ use super::splice::{self, Backend};
 use crate::limits::{HANDSHAKE_DEADLINE, HANDSHAKE_MAX, INPUT_READ_BYTES, RESOLVE_MAX};
 use crate::route::GroupStopped;
 use crate::sessions::{BackendAddress, ForwardingMode, Meter, SessionDetails};
-use crate::shard_client::{ClientAt, SessionClient, SessionEnd};
+use crate::shard_client::{ClientInfo, SessionClient, SessionError};
 
 /// Serves one connection from its first byte to its last.
 pub(super) async fn serve(mut stream: TcpStream, origin: ConnectionOrigin, front: &Arc<Front>) {
     let mut input = BytesMut::with_capacity(INPUT_READ_BYTES);
-    let client = ClientAt::now(&origin.peer);
+    let client = ClientInfo::now(&origin.peer);
     let mut opened = HandshakeState { origin, client, session: None, backend: None };
     let negotiated = match negotiate(&mut stream, &mut input, front, &mut opened).await {
         Ok(negotiated) => negotiated,
@@ -68,7 +68,7 @@ pub(super) async fn serve(mut stream: TcpStream, origin: ConnectionOrigin, front
 #[derive(Debug)]
 struct HandshakeState {
     origin: ConnectionOrigin,
-    client: ClientAt,
+    client: ClientInfo,
     /// Set as soon as the session may exist in the log, because it must then be closed on all
     /// paths.
     session: Option<SessionClient>,
@@ -179,7 +179,7 @@ async fn negotiate(
                 send(stream, deadline, &mut handshake).await?;
             }
             Some(HandshakeEvent::Resolve { name, purpose }) => {
-                let agreement = (purpose == Purpose::Attach).then(|| handshake.agreement());
+                let agreement = (purpose == ResolvePurpose::Attach).then(|| handshake.agreement());
                 let resolving = timeout(RESOLVE_MAX, resolve(front, &name, agreement, opened));
                 let answer = tokio::select! {
                     answer = resolving => answer.unwrap_or(Err(ExportRefusal::Platform(
@@ -246,8 +246,8 @@ async fn attach(
     let client = opened.session.insert(client);
     match client.open().await {
         Ok(()) => Ok(info),
-        Err(SessionEnd::Stopped(GroupStopped)) => Err(ExportRefusal::Shutdown),
-        Err(SessionEnd::Ended(rejection)) => {
+        Err(SessionError::Stopped(GroupStopped)) => Err(ExportRefusal::Shutdown),
+        Err(SessionError::Ended(rejection)) => {
             opened.session = None;
             warn!(%rejection, "cannot open a session");
             Err(ExportRefusal::Policy)

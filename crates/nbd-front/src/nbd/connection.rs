@@ -50,10 +50,10 @@ use nbd_model::CommandKind as LogKind;
 use nbd_model::limits::{BLOCK_BYTES, MUTATION_BYTES_MAX};
 use nbd_proto::limits::BLOCK_STATUS_EXTENTS_MAX;
 use nbd_proto::{
-    Command, CommandKind, Decoded, NbdError, Negotiated, Refused, ReplyEncoder, ReplyTo, Request,
-    RequestDecoder, TransmissionError,
+    Command, CommandKind, Decoded, NbdError, Negotiated, RefusedRequest, ReplyEncoder, ReplyTo,
+    Request, RequestDecoder, TransmissionError,
 };
-use nbd_relay::Failed;
+use nbd_relay::RequestFailure;
 use nbd_service::trace::Span;
 use nbd_splice::{PeerWatch, SILENCE_MAX};
 use socket2::SockRef;
@@ -78,7 +78,7 @@ use crate::limits::{INPUT_READ_BYTES, LINGER, OUTPUT_BYTES_MAX, SLOW_CLIENT_RATE
 use crate::output::Output;
 use crate::route::GroupStopped;
 use crate::sessions::{BackendAddress, Meter};
-use crate::shard_client::{Event, SessionClient, SessionEnd, Signal};
+use crate::shard_client::{SessionClient, SessionError, SessionEvent, Signal};
 
 /// Bytes that one extent of a block status takes, in memory and in the widest reply.
 const STATUS_EXTENT_BYTES: u64 = 40;
@@ -111,7 +111,7 @@ pub(super) async fn run(attached: Attached) -> Option<SessionClient> {
             return None;
         }
         // The client's in-flight requests have an unknown outcome, so log the reason as an error.
-        Err(ConnectionError::Client(end @ SessionEnd::Ended(_)))
+        Err(ConnectionError::Client(end @ SessionError::Ended(_)))
             if !connection.in_flight.is_empty() =>
         {
             error!(reason = %end, in_flight = connection.in_flight.len(), "connection ended");
@@ -151,7 +151,7 @@ enum ConnectionError {
     )]
     TooSlow,
     #[error("{0}")]
-    Client(#[from] SessionEnd),
+    Client(#[from] SessionError),
 }
 
 impl From<GroupStopped> for ConnectionError {
@@ -514,7 +514,7 @@ impl Connection {
         Ok(true)
     }
 
-    fn refuse(&mut self, refused: &Refused) {
+    fn refuse(&mut self, refused: &RefusedRequest) {
         debug!(command = ?refused.command, error = ?refused.error, refused.message,
                "request refused");
         self.front.metrics.refused.increment(1);
@@ -604,31 +604,33 @@ impl Connection {
 
     async fn handle_signal(&mut self, signal: Signal) -> Result<(), ConnectionError> {
         self.confirm_presence_before(&signal).await?;
-        if let Some(event) = self.client.take(signal).await? {
+        if let Some(event) = self.client.handle(signal).await? {
             self.complete(event);
         }
         Ok(())
     }
 
-    fn complete(&mut self, event: Event) {
+    fn complete(&mut self, event: SessionEvent) {
         match event {
-            Event::Mutation { token, outcome } => {
+            SessionEvent::Mutation { token, outcome } => {
                 let error = outcome_error(&outcome, self.in_flight.past_end_error(token));
                 self.finish(token, error);
             }
-            Event::Refused { token, failed: Failed::PastEnd } => {
+            SessionEvent::Refused { token, failed: RequestFailure::PastEnd } => {
                 self.finish(token, Some(self.in_flight.past_end_error(token)));
             }
-            Event::Refused { token, failed } => self.finish(token, Some(failure_error(failed))),
-            Event::Sample { requests } => self.traces.trace_next(requests),
-            Event::Piece { token, at, data } => self.send_piece(token, at, data),
-            Event::Read { token, at, result } => {
+            SessionEvent::Refused { token, failed } => {
+                self.finish(token, Some(failure_error(failed)))
+            }
+            SessionEvent::Sample { requests } => self.traces.trace_next(requests),
+            SessionEvent::Piece { token, at, data } => self.send_piece(token, at, data),
+            SessionEvent::Read { token, at, result } => {
                 if let Some((pending, data)) = self.finish_query(token, at, result) {
                     self.send_read(pending.to, at, data, true);
                     self.query_replied(pending);
                 }
             }
-            Event::Status { token, result } => {
+            SessionEvent::Status { token, result } => {
                 let Some((pending, extents)) = self.finish_query(token, 0, result) else { return };
                 let Some(context) = self.context else {
                     return self.fail(pending.to, NbdError::Io, pending.trace);
@@ -654,7 +656,7 @@ impl Connection {
         &mut self,
         token: usize,
         at: u64,
-        result: Result<T, Failed>,
+        result: Result<T, RequestFailure>,
     ) -> Option<(PendingRequest, T)> {
         let error = result.as_ref().err().map(|failed| failure_error(*failed));
         let pending = self.in_flight.finish_part(token, error)?;

@@ -8,7 +8,7 @@ use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 
 /// The limit on connections, whether accepted or taken over. Clones share the limit.
 #[derive(Debug, Clone)]
-pub struct Connections {
+pub struct ConnectionLimit {
     permits: Arc<Semaphore>,
     max: u32,
     /// Notified whenever a permit is released.
@@ -42,7 +42,7 @@ impl Drop for ConnectionPermit {
     }
 }
 
-impl Connections {
+impl ConnectionLimit {
     /// Allows `max` concurrent connections.
     #[must_use]
     pub fn new(max: u32) -> Self {
@@ -72,7 +72,7 @@ impl Connections {
     }
 
     /// Waits until no connection is open. Takeovers may still add connections in the meantime.
-    pub async fn none_left(&self) {
+    pub async fn drained(&self) {
         loop {
             // Subscribe before checking, so that no release is missed.
             let released = self.released.notified();
@@ -92,13 +92,13 @@ mod tests {
 
     #[tokio::test]
     async fn connections_are_limited_and_the_last_close_is_noticed() {
-        let connections = Connections::new(2);
+        let connections = ConnectionLimit::new(2);
         let (one, other) = (connections.try_acquire().unwrap(), connections.try_acquire().unwrap());
         assert!(connections.try_acquire().is_none());
         assert_ne!(one.number, other.number);
         assert_eq!(connections.count(), 2);
         drop(one);
-        let none_left = connections.none_left();
+        let none_left = connections.drained();
         tokio::pin!(none_left);
         tokio::time::timeout(Duration::from_millis(10), &mut none_left).await.unwrap_err();
         // A draining process may still take over connections that it will pass on.

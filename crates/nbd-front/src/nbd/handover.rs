@@ -28,7 +28,7 @@
 //! has not taken the client and never will. Until then, the connection waits. If an offer is
 //! dropped, the connection ends here silently, because the new process may own the client.
 //!
-//! - [`Handover`]: starts and stops the hand-off of all connections.
+//! - [`HandOffController`]: starts and stops the hand-off of all connections.
 //! - [`hand_off`]: the old process's side. [`super::takeover`]: the new process's side.
 //! - [`snapshot`], [`spliced`]: the state sent for a session and for a spliced connection.
 
@@ -45,9 +45,9 @@ use parking_lot::Mutex;
 use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
 
-pub use snapshot::{MalformedSnapshot, PARCEL_BYTES_MAX};
+pub use snapshot::{MalformedSnapshot, SESSION_SNAPSHOT_BYTES_MAX};
 pub(super) use snapshot::{SessionSnapshot, UNREAD_BYTES_MAX};
-pub use spliced::SPLICED_BYTES_MAX;
+pub use spliced::SPLICED_SNAPSHOT_BYTES_MAX;
 
 /// Maximum number of connections that quiesce at the same time. A hand-off pauses a client for a
 /// few milliseconds, mostly to resume the session. Without a limit, the last of thousands of
@@ -56,7 +56,7 @@ const CONCURRENT_HAND_OFFS_MAX: usize = 32;
 
 /// Controls the hand-off of all connections of a process. Clones share the state.
 #[derive(Debug, Clone)]
-pub struct Handover {
+pub struct HandOffController {
     round: Arc<Mutex<Round>>,
     permits: Arc<Semaphore>,
     stop: CancellationToken,
@@ -98,7 +98,7 @@ enum OfferReply {
     Kept,
 }
 
-impl Handover {
+impl HandOffController {
     pub(super) fn new(shutdown: &Shutdown) -> Self {
         let stop = shutdown.token();
         let round = Round { wakeup: stop.child_token(), offers: None };
@@ -143,7 +143,7 @@ impl Offer {
 
     /// The encoded state for the other process.
     #[must_use]
-    pub fn parcel(&self) -> &[u8] {
+    pub fn snapshot(&self) -> &[u8] {
         &self.snapshot
     }
 

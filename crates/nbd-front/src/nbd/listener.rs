@@ -12,7 +12,7 @@ use tracing::{Instrument, Span, debug, info, info_span, warn};
 
 use super::Front;
 use super::attach;
-use super::connection_limit::{ConnectionOrigin, ConnectionPermit, Connections};
+use super::connection_limit::{ConnectionLimit, ConnectionOrigin, ConnectionPermit};
 
 /// Delay after a failed accept, for example when file descriptors run out.
 const ACCEPT_RETRY: Duration = Duration::from_millis(100);
@@ -22,7 +22,7 @@ const ACCEPT_RETRY: Duration = Duration::from_millis(100);
 pub struct Listener {
     socket: TcpListener,
     front: Arc<Front>,
-    connections: Connections,
+    connections: ConnectionLimit,
 }
 
 impl Listener {
@@ -30,12 +30,16 @@ impl Listener {
     #[must_use]
     pub fn new(socket: TcpListener, front: Arc<Front>, connections_max: usize) -> Self {
         let connections_max = u32::try_from(connections_max).unwrap_or(u32::MAX);
-        Self::beside(Connections::new(connections_max), socket, front)
+        Self::with_limit(ConnectionLimit::new(connections_max), socket, front)
     }
 
     /// Accepts connections on `socket` and counts them against an existing limit.
     #[must_use]
-    pub const fn beside(connections: Connections, socket: TcpListener, front: Arc<Front>) -> Self {
+    pub const fn with_limit(
+        connections: ConnectionLimit,
+        socket: TcpListener,
+        front: Arc<Front>,
+    ) -> Self {
         Self { socket, front, connections }
     }
 

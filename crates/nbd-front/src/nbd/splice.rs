@@ -23,7 +23,7 @@ use std::sync::Arc;
 
 use nbd_model::{ShardId, VolumeId};
 use nbd_proto::{ExportInfo, ExportName, ExportRefusal, ReplyStyle};
-use nbd_splice::{Moved, Unsent, carry_until};
+use nbd_splice::{ByteCounters, Unsent, forward_until};
 use socket2::SockRef;
 use tokio::net::TcpStream;
 use tokio::sync::watch;
@@ -116,10 +116,10 @@ impl Backend {
         let (mut hand_off, stop) = (HandOff::new(front), front.shutdown.token());
         loop {
             let moved =
-                Moved { up: |bytes| meter.received(bytes), down: |bytes| meter.sent(bytes) };
+                ByteCounters { up: |bytes| meter.received(bytes), down: |bytes| meter.sent(bytes) };
             let due = hand_off.due();
             let (server, pipes) = (&self.stream, &front.pipes);
-            unsent = match carry_until(&client, server, unsent, pipes, &stop, moved, due).await {
+            unsent = match forward_until(&client, server, unsent, pipes, &stop, moved, due).await {
                 Ok(None) => return info!("detached"),
                 Ok(Some(unsent)) => unsent,
                 Err(error) => {

@@ -15,18 +15,18 @@ use tracing::{Instrument as _, info_span};
 use super::Front;
 use super::attach::{self, session_meter};
 use super::connection::Attached;
-use super::connection_limit::{ConnectionOrigin, ConnectionPermit, Connections};
+use super::connection_limit::{ConnectionLimit, ConnectionOrigin, ConnectionPermit};
 use super::handover::spliced::SplicedSnapshot;
 use super::handover::{MalformedSnapshot, OfferKind, SessionSnapshot};
 use super::listener::spawn_connection;
 use super::splice::Backend;
-use crate::shard_client::{ClientAt, SessionClient};
+use crate::shard_client::{ClientInfo, SessionClient};
 
 /// Takes over the connections that another process offers. Clones share the state.
 #[derive(Debug, Clone)]
-pub struct Adopter {
+pub struct Takeover {
     front: Arc<Front>,
-    connections: Connections,
+    connections: ConnectionLimit,
 }
 
 /// A validated offer. Neither the socket nor the shard's log is touched before [`Self::serve`].
@@ -69,10 +69,10 @@ fn into_stream(socket: OwnedFd) -> io::Result<TcpStream> {
     TcpStream::from_std(stream)
 }
 
-impl Adopter {
+impl Takeover {
     /// Connections that are taken over count against the limit of `connections`.
     #[must_use]
-    pub const fn new(front: Arc<Front>, connections: Connections) -> Self {
+    pub const fn new(front: Arc<Front>, connections: ConnectionLimit) -> Self {
         Self { front, connections }
     }
 
@@ -80,7 +80,7 @@ impl Adopter {
     ///
     /// # Errors
     /// This process cannot serve the client.
-    pub fn look(
+    pub fn prepare(
         &self,
         kind: OfferKind,
         snapshot: &[u8],
@@ -104,7 +104,7 @@ impl Adopter {
         let stream = into_stream(socket)?;
         let peer = canonical(stream.peer_addr()?);
         // The snapshot does not record when the client connected.
-        let at = ClientAt::now(&peer);
+        let at = ClientInfo::now(&peer);
         let session = (id, epoch, next_seq);
         let client = Box::new(SessionClient::resumed(shard.clone(), volume, at, session));
         let input = BytesMut::from(&input[..]);

@@ -32,7 +32,7 @@ impl RequestTraces {
 
     /// Traces the next `requests` requests on an operator's demand, up to [`TRACED_MAX`].
     pub(super) fn trace_next(&mut self, requests: u32) {
-        self.sampler.want(requests.min(TRACED_MAX));
+        self.sampler.force_next(requests.min(TRACED_MAX));
     }
 
     /// Starts a root span if the sampler selects the request that was just decoded.

@@ -6,11 +6,11 @@ use tonic::transport::Channel;
 
 /// A cache of gRPC connections, keyed by address.
 #[derive(Debug, Clone, Default)]
-pub struct Links {
+pub struct NodeChannels {
     channels: Channels,
 }
 
-impl Links {
+impl NodeChannels {
     /// Returns a client for the node at `address`. It connects lazily and reconnects after
     /// failures.
     ///

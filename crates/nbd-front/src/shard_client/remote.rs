@@ -7,8 +7,8 @@ use std::sync::atomic::AtomicU32;
 use nbd_model::Outcome;
 use nbd_net::Connector;
 use nbd_relay::{
-    ALIVE_INTERVAL, FrameError, FromCaller, FromLeader, Hello, MalformedMessage, PREAMBLE, Verdict,
-    put_mutation,
+    ALIVE_INTERVAL, AttachReply, FrameError, FromCaller, FromLeader, Hello, MalformedMessage,
+    PREAMBLE, put_mutation,
 };
 use nbd_rpc::CONNECT_TIMEOUT;
 use nbd_service::trace::Context;
@@ -18,10 +18,10 @@ use tokio::time::{Interval, MissedTickBehavior};
 use tracing::debug;
 
 use super::ShardClient;
-use crate::attachment::{Answered, AttachError, QueryData, ReadData};
-use crate::local::Attaching;
-use crate::relay_stream::{Received, RelayStream};
-use crate::route::LeaderAt;
+use crate::attachment::{AttachError, AttachmentEvent, QueryData, ReadData};
+use crate::local::AttachRequest;
+use crate::relay_stream::{ReceiveStatus, RelayStream};
+use crate::route::LeaderAddress;
 
 /// Silent [`ALIVE_INTERVAL`]s tolerated while replies are outstanding. After that, the leader
 /// counts as partitioned or frozen. More than two, to allow for a machine under load.
@@ -31,7 +31,7 @@ const SILENT_INTERVALS_MAX: u32 = 3;
 #[derive(Debug)]
 pub(super) struct RemoteAttachment {
     relay: RelayStream,
-    leader: LeaderAt,
+    leader: LeaderAddress,
     /// Ticks every [`ALIVE_INTERVAL`]. Polled only while replies are outstanding.
     clock: Interval,
     /// Ticks since the last activity on the socket.
@@ -62,10 +62,10 @@ enum RelayError {
 /// Opens or resumes a session at `leader`.
 pub(super) async fn attach(
     shard: ShardClient,
-    leader: LeaderAt,
-    attaching: Attaching,
+    leader: LeaderAddress,
+    attaching: AttachRequest,
 ) -> Result<RemoteAttachment, AttachError> {
-    let Attaching { session, epoch, volume, caller } = attaching;
+    let AttachRequest { session, epoch, volume, caller } = attaching;
     let hello = Hello {
         cluster: shard.access.cluster.to_string(),
         shard: shard.shard.0,
@@ -85,12 +85,12 @@ pub(super) async fn attach(
         AttachError::Unavailable
     };
     match attached.await.map_err(failed)? {
-        (FromLeader::Verdict(Verdict::Attached), relay) => {
+        (FromLeader::AttachReply(AttachReply::Attached), relay) => {
             let mut clock = tokio::time::interval(ALIVE_INTERVAL);
             clock.set_missed_tick_behavior(MissedTickBehavior::Delay);
             Ok(RemoteAttachment { relay, leader, clock, silent: 0, is_lost: false })
         }
-        (FromLeader::Verdict(Verdict::Rejected(rejection)), _) => {
+        (FromLeader::AttachReply(AttachReply::Rejected(rejection)), _) => {
             Err(AttachError::Rejected(rejection))
         }
         (FromLeader::End { reason }, _) => Err(failed(RelayError::Ended(reason))),
@@ -126,14 +126,14 @@ async fn next(relay: &mut RelayStream) -> Result<FromLeader, RelayError> {
 
 fn receive(relay: &mut RelayStream, ready: Ready) -> Result<(), RelayError> {
     let readable = ready.is_readable() || ready.is_read_closed();
-    if readable && relay.receive()? == Received::End {
+    if readable && relay.receive()? == ReceiveStatus::End {
         return Err(RelayError::Closed);
     }
     Ok(())
 }
 
 impl RemoteAttachment {
-    pub(super) const fn leader(&self) -> &LeaderAt {
+    pub(super) const fn leader(&self) -> &LeaderAddress {
         &self.leader
     }
 
@@ -160,7 +160,7 @@ impl RemoteAttachment {
     }
 
     /// Returns the next buffered event without waiting.
-    pub(super) fn try_next(&mut self) -> Option<Answered> {
+    pub(super) fn try_next(&mut self) -> Option<AttachmentEvent> {
         while !self.is_lost {
             let message = match self.relay.next_frame() {
                 Ok(None) => return None,
@@ -178,10 +178,10 @@ impl RemoteAttachment {
 
     /// Sends queued requests and waits for the next event. With `expects_reply`, a silent leader
     /// counts as lost. Cancel safe.
-    pub(super) async fn wait(&mut self, expects_reply: bool) -> Answered {
+    pub(super) async fn wait(&mut self, expects_reply: bool) -> AttachmentEvent {
         loop {
             if self.is_lost {
-                return Answered::Lost;
+                return AttachmentEvent::Lost;
             }
             if let Some(event) = self.try_next() {
                 return event;
@@ -207,33 +207,35 @@ impl RemoteAttachment {
         }
     }
 
-    fn lost(&mut self, error: &RelayError) -> Answered {
+    fn lost(&mut self, error: &RelayError) -> AttachmentEvent {
         debug!(node = %self.leader.node, %error, "attachment lost");
         self.is_lost = true;
-        Answered::Lost
+        AttachmentEvent::Lost
     }
 }
 
 /// Converts a message to an event. Heartbeats yield `None`.
-fn event_from(message: FromLeader) -> Result<Option<Answered>, RelayError> {
+fn event_from(message: FromLeader) -> Result<Option<AttachmentEvent>, RelayError> {
     Ok(Some(match message {
-        FromLeader::Applied { seq, verdict } => {
+        FromLeader::Applied { seq, result: verdict } => {
             let outcome = verdict.map_or_else(Outcome::Rejected, |()| Outcome::Done);
-            Answered::Mutation { seq, outcome, trace: None, given: None }
+            AttachmentEvent::Mutation { seq, outcome, trace: None, sent_at: None }
         }
-        FromLeader::Refused { seq, failed } => Answered::Refused { seq, failed },
+        FromLeader::Refused { seq, failed } => AttachmentEvent::Refused { seq, failed },
         FromLeader::Bytes { id, bytes, runs } => {
-            Answered::Piece { id, piece: ReadData { bytes, runs } }
+            AttachmentEvent::Piece { id, piece: ReadData { bytes, runs } }
         }
         FromLeader::Extents { id, extents } => {
-            Answered::Query { id, result: Ok(QueryData::Extents(extents)) }
+            AttachmentEvent::Query { id, result: Ok(QueryData::Extents(extents)) }
         }
-        FromLeader::Failed { id, failed } => Answered::Query { id, result: Err(failed) },
-        FromLeader::Sample { requests } => Answered::Sample(Arc::new(AtomicU32::new(requests))),
+        FromLeader::Failed { id, failed } => AttachmentEvent::Query { id, result: Err(failed) },
+        FromLeader::Sample { requests } => {
+            AttachmentEvent::Sample(Arc::new(AtomicU32::new(requests)))
+        }
         FromLeader::Alive => return Ok(None),
-        FromLeader::Ended => Answered::Ended,
+        FromLeader::Ended => AttachmentEvent::Ended,
         FromLeader::End { reason } => return Err(RelayError::Ended(reason)),
-        FromLeader::Verdict(_) => return Err(RelayError::UnexpectedAttachReply),
+        FromLeader::AttachReply(_) => return Err(RelayError::UnexpectedAttachReply),
     }))
 }
 

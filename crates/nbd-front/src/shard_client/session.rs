@@ -2,7 +2,7 @@
 //! otherwise over a relay.
 //!
 //! A session has no task of its own. Its owner selects on [`SessionClient::wait`] and passes the
-//! result to [`SessionClient::take`]. With a local leader, a mutation's only task switch is thus to
+//! result to [`SessionClient::handle`]. With a local leader, a mutation's only task switch is thus to
 //! the group task.
 
 use std::collections::HashMap;
@@ -13,9 +13,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use nbd_model::{Epoch, Extent, Outcome, Rejection, SessionId, VolumeId, encode_close_session};
-use nbd_relay::{Failed, Run};
+use nbd_relay::{RequestFailure, Run};
 use nbd_service::trace::Context;
-use nbd_session::{Attachment, ClientSession, Piece, Query, QueryId, Resend, Verdict};
+use nbd_session::{
+    AttachmentState, ClientSession, MutationResult, PieceResult, Query, QueryId, Resend,
+};
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 use tracing::{debug, info};
@@ -23,12 +25,14 @@ use tracing::{debug, info};
 use super::remote::{self, RemoteAttachment};
 use super::status::AttachmentStatus;
 use super::{
-    ATTEMPT_MAX, BACKOFF_MAX, BACKOFF_MIN, CLOSE_STOPPING_MAX, ClientAt, ShardClient, sleep_until,
+    ATTEMPT_MAX, BACKOFF_MAX, BACKOFF_MIN, CLOSE_STOPPING_MAX, ClientInfo, ShardClient, sleep_until,
 };
-use crate::attachment::{Answered, AttachError, QueryData, ReadBuffer, ReadData, Share};
+use crate::attachment::{
+    AttachError, AttachmentEvent, BudgetShare, QueryData, ReadBuffer, ReadData,
+};
 use crate::limits::{MUTATIONS_IN_FLIGHT_MAX, REQUESTS_IN_FLIGHT_MAX};
-use crate::local::{Attaching, LocalAttachment, LocalReplica};
-use crate::route::{GroupStopped, LeaderAt, Route, RunError};
+use crate::local::{AttachRequest, LocalAttachment, LocalReplica};
+use crate::route::{GroupStopped, LeaderAddress, Route, RunError};
 use crate::time::Backoff;
 
 /// Channel capacity of a local attachment: one event per in-flight mutation or query, plus `Ended`
@@ -37,11 +41,11 @@ const LOCAL_ANSWERS_MAX: usize = MUTATIONS_IN_FLIGHT_MAX + REQUESTS_IN_FLIGHT_MA
 
 /// An event for the session's owner. `token` is the value that was submitted with the request.
 #[derive(Debug)]
-pub enum Event {
+pub enum SessionEvent {
     /// The log has applied or rejected a mutation.
     Mutation { token: usize, outcome: Outcome },
     /// The current leader did not propose a mutation. An earlier leader may have applied it.
-    Refused { token: usize, failed: Failed },
+    Refused { token: usize, failed: RequestFailure },
     /// A non-final piece of a read from [`SessionClient::read_in_pieces`].
     Piece {
         token: usize,
@@ -54,17 +58,17 @@ pub enum Event {
         token: usize,
         /// Bytes already delivered in earlier pieces.
         at: u64,
-        result: Result<ReadData, Failed>,
+        result: Result<ReadData, RequestFailure>,
     },
     /// An operator wants the next requests to be traced.
     Sample { requests: u32 },
     /// A block status.
-    Status { token: usize, result: Result<Vec<Extent>, Failed> },
+    Status { token: usize, result: Result<Vec<Extent>, RequestFailure> },
 }
 
 /// Why a session cannot continue. Its in-flight requests have an unknown outcome.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub enum SessionEnd {
+pub enum SessionError {
     /// The log has ended the session or refuses to open it.
     #[error("the session was ended in the log: {0}")]
     Ended(Rejection),
@@ -73,13 +77,13 @@ pub enum SessionEnd {
     Stopped(#[from] GroupStopped),
 }
 
-/// An opaque wake-up reason, to be passed to [`SessionClient::take`].
+/// An opaque wake-up reason, to be passed to [`SessionClient::handle`].
 #[derive(Debug)]
 pub struct Signal(SignalKind);
 
 #[derive(Debug)]
 enum SignalKind {
-    Event(Answered),
+    Event(AttachmentEvent),
     /// An attempt to attach has finished.
     Attempt(Box<Result<NewAttachment, AttachError>>),
     /// The route changed (`true`), or its sender was dropped (`false`).
@@ -91,7 +95,7 @@ enum SignalKind {
 /// The result of a successful attempt to attach.
 #[derive(Debug)]
 enum NewAttachment {
-    Local(Box<dyn LocalAttachment>, mpsc::Receiver<Answered>),
+    Local(Box<dyn LocalAttachment>, mpsc::Receiver<AttachmentEvent>),
     Remote(Box<RemoteAttachment>),
 }
 
@@ -100,7 +104,7 @@ enum NewAttachment {
 struct RequestContext {
     token: usize,
     /// A mutation holds its share of the byte budget while it is pending.
-    share: Share,
+    share: BudgetShare,
     /// Deliver the read piece by piece.
     in_pieces: bool,
     /// The parent of the leader's spans, if the request is traced.
@@ -115,12 +119,12 @@ enum State {
         until: Option<Instant>,
     },
     Attaching {
-        leader: LeaderAt,
+        leader: LeaderAddress,
         attempt: Attempt,
     },
     Local {
         local: Box<dyn LocalAttachment>,
-        answers: mpsc::Receiver<Answered>,
+        answers: mpsc::Receiver<AttachmentEvent>,
     },
     Remote(Box<RemoteAttachment>),
 }
@@ -141,7 +145,7 @@ impl std::fmt::Debug for State {
 pub struct SessionClient {
     shard: ShardClient,
     volume: VolumeId,
-    client: ClientAt,
+    client: ClientInfo,
     session: ClientSession<RequestContext>,
     route: watch::Receiver<Route>,
     state: State,
@@ -159,7 +163,7 @@ pub struct SessionClient {
 impl SessionClient {
     /// A session that is not open yet. Nothing happens before [`SessionClient::open`].
     #[must_use]
-    pub fn new(shard: ShardClient, volume: VolumeId, client: ClientAt) -> Self {
+    pub fn new(shard: ShardClient, volume: VolumeId, client: ClientInfo) -> Self {
         let route = shard.route.clone();
         Self {
             shard,
@@ -181,7 +185,7 @@ impl SessionClient {
     pub(crate) fn resumed(
         shard: ShardClient,
         volume: VolumeId,
-        client: ClientAt,
+        client: ClientInfo,
         (id, epoch, next_seq): (SessionId, Epoch, u64),
     ) -> Self {
         Self {
@@ -197,11 +201,11 @@ impl SessionClient {
     ///
     /// # Errors
     /// The log rejects the session, or the process is stopping.
-    pub async fn open(&mut self) -> Result<(), SessionEnd> {
+    pub async fn open(&mut self) -> Result<(), SessionError> {
         self.attempt();
         while !self.was_attached {
             let signal = self.wait().await;
-            self.take(signal).await?;
+            self.handle(signal).await?;
         }
         Ok(())
     }
@@ -238,7 +242,7 @@ impl SessionClient {
     }
 
     pub(crate) const fn is_attached(&self) -> bool {
-        matches!(self.session.attachment(), Attachment::Attached(_))
+        matches!(self.session.attachment(), AttachmentState::Attached(_))
     }
 
     /// The current leader, for the session list and for traces.
@@ -274,7 +278,7 @@ impl SessionClient {
         seq: u64,
         command: Bytes,
         token: usize,
-        share: Share,
+        share: BudgetShare,
         trace: Option<Context>,
     ) -> Result<(), GroupStopped> {
         self.note_request();
@@ -347,7 +351,7 @@ impl SessionClient {
             },
             State::Local { answers, .. } => tokio::select! {
                 event = answers.recv() => {
-                    SignalKind::Event(event.unwrap_or(Answered::Lost))
+                    SignalKind::Event(event.unwrap_or(AttachmentEvent::Lost))
                 }
                 changed = route.changed() => SignalKind::Route(changed.is_ok()),
             },
@@ -362,7 +366,7 @@ impl SessionClient {
     ///
     /// # Errors
     /// The session cannot continue.
-    pub async fn take(&mut self, signal: Signal) -> Result<Option<Event>, SessionEnd> {
+    pub async fn handle(&mut self, signal: Signal) -> Result<Option<SessionEvent>, SessionError> {
         match signal.0 {
             SignalKind::Event(event) => return self.handle_event(event).await,
             SignalKind::Attempt(result) => self.attempted(*result).await?,
@@ -378,7 +382,7 @@ impl SessionClient {
     /// its volume. The close follows the last mutation, because the leader takes commands in order.
     pub fn close(self) {
         let epoch = self.session.epoch();
-        if epoch == Epoch(0) || self.session.attachment() == Attachment::Gone {
+        if epoch == Epoch(0) || self.session.attachment() == AttachmentState::Gone {
             return;
         }
         let command = encode_close_session(self.session.id(), epoch);
@@ -413,7 +417,7 @@ impl SessionClient {
         let shard = self.shard.clone();
         let (session, volume, to) = (self.session.id(), self.volume, leader.clone());
         let caller = self.shard.caller(&self.client);
-        let attaching = Attaching { session, epoch, volume, caller };
+        let attaching = AttachRequest { session, epoch, volume, caller };
         let attempt = async move {
             let attach = async move {
                 if let Some(replica) = shard.replica_at(&to) {
@@ -431,7 +435,7 @@ impl SessionClient {
     async fn attempted(
         &mut self,
         result: Result<NewAttachment, AttachError>,
-    ) -> Result<(), SessionEnd> {
+    ) -> Result<(), SessionError> {
         let epoch = self.session.epoch();
         let rejection = match result {
             Ok(opened) => return Ok(self.opened(epoch, opened).await?),
@@ -453,7 +457,7 @@ impl SessionClient {
                 self.attempt();
                 Ok(())
             }
-            Some(rejection) => Err(SessionEnd::Ended(rejection)),
+            Some(rejection) => Err(SessionError::Ended(rejection)),
         }
     }
 
@@ -495,7 +499,7 @@ impl SessionClient {
         &mut self,
         seq: u64,
         command: Bytes,
-        share: Share,
+        share: BudgetShare,
         trace: Option<Context>,
     ) -> Result<(), GroupStopped> {
         match &mut self.state {
@@ -544,38 +548,45 @@ impl SessionClient {
         }
     }
 
-    async fn handle_event(&mut self, event: Answered) -> Result<Option<Event>, SessionEnd> {
-        let Attachment::Attached(epoch) = self.session.attachment() else { return Ok(None) };
+    async fn handle_event(
+        &mut self,
+        event: AttachmentEvent,
+    ) -> Result<Option<SessionEvent>, SessionError> {
+        let AttachmentState::Attached(epoch) = self.session.attachment() else { return Ok(None) };
         if event.is_from_leader() {
             self.has_answered = true;
             self.note_answered();
         }
         match event {
-            Answered::Mutation { seq, outcome, given, .. } => {
+            AttachmentEvent::Mutation { seq, outcome, sent_at: given, .. } => {
                 if let (State::Local { local, .. }, Some(given)) = (&self.state, given) {
-                    local.got(given);
+                    local.record_delivery(given);
                 }
                 return self.mutation_answered(epoch, seq, outcome);
             }
-            Answered::Lost => self.lost(),
-            Answered::Sample(wanted) => {
-                return Ok(Some(Event::Sample { requests: wanted.swap(0, Ordering::Relaxed) }));
+            AttachmentEvent::Lost => self.lost(),
+            AttachmentEvent::Sample(wanted) => {
+                return Ok(Some(SessionEvent::Sample {
+                    requests: wanted.swap(0, Ordering::Relaxed),
+                }));
             }
-            Answered::Ended => {
+            AttachmentEvent::Ended => {
                 self.session.ended(epoch);
-                return Err(SessionEnd::Ended(Rejection::UnknownSession));
+                return Err(SessionError::Ended(Rejection::UnknownSession));
             }
-            Answered::Reserved(reserved) => {
+            AttachmentEvent::Reserved(reserved) => {
                 if let State::Local { local, .. } = &self.state {
                     local.propose(reserved).await?;
                 }
             }
-            Answered::Refused { seq, failed } => return Ok(self.refused(epoch, seq, failed)),
-            Answered::Query { id, result: Ok(QueryData::Bytes(rest)) } => {
+            AttachmentEvent::Refused { seq, failed } => return Ok(self.refused(epoch, seq, failed)),
+            AttachmentEvent::Query { id, result: Ok(QueryData::Bytes(rest)) } => {
                 return Ok(self.piece(epoch, id, rest));
             }
-            Answered::Query { id, result } => return Ok(self.query_answered(epoch, id, result)),
-            Answered::Piece { id, piece } => return Ok(self.piece(epoch, id, piece)),
+            AttachmentEvent::Query { id, result } => {
+                return Ok(self.query_answered(epoch, id, result));
+            }
+            AttachmentEvent::Piece { id, piece } => return Ok(self.piece(epoch, id, piece)),
         }
         Ok(None)
     }
@@ -593,23 +604,23 @@ impl SessionClient {
         epoch: Epoch,
         seq: u64,
         outcome: Outcome,
-    ) -> Result<Option<Event>, SessionEnd> {
+    ) -> Result<Option<SessionEvent>, SessionError> {
         match self.session.mutation_answered(epoch, seq, outcome) {
-            Verdict::Ignored => Ok(None),
-            Verdict::Answered(RequestContext { token, .. }, outcome) => {
-                Ok(Some(Event::Mutation { token, outcome }))
+            MutationResult::Ignored => Ok(None),
+            MutationResult::Answered(RequestContext { token, .. }, outcome) => {
+                Ok(Some(SessionEvent::Mutation { token, outcome }))
             }
-            Verdict::Detached => {
+            MutationResult::Detached => {
                 self.attempt();
                 Ok(None)
             }
-            Verdict::Gone => Err(SessionEnd::Ended(Rejection::UnknownSession)),
+            MutationResult::Gone => Err(SessionError::Ended(Rejection::UnknownSession)),
         }
     }
 
-    fn refused(&mut self, epoch: Epoch, seq: u64, failed: Failed) -> Option<Event> {
+    fn refused(&mut self, epoch: Epoch, seq: u64, failed: RequestFailure) -> Option<SessionEvent> {
         let RequestContext { token, .. } = self.session.mutation_refused(epoch, seq)?;
-        Some(Event::Refused { token, failed })
+        Some(SessionEvent::Refused { token, failed })
     }
 
     /// Finishes a block status or a failed read.
@@ -617,50 +628,50 @@ impl SessionClient {
         &mut self,
         epoch: Epoch,
         id: QueryId,
-        result: Result<QueryData, Failed>,
-    ) -> Option<Event> {
+        result: Result<QueryData, RequestFailure>,
+    ) -> Option<SessionEvent> {
         self.partial_reads.remove(&id);
         let query = self.session.pending_query(id)?;
         let (RequestContext { token, in_pieces, .. }, done) =
             self.session.query_answered(epoch, id)?;
-        let failed = |result: Result<_, _>| result.err().unwrap_or(Failed::Io);
+        let failed = |result: Result<_, _>| result.err().unwrap_or(RequestFailure::Io);
         Some(match (query, result) {
             (Query::Read { .. }, result) => {
                 let at = if in_pieces { done } else { 0 };
-                Event::Read { token, at, result: Err(failed(result)) }
+                SessionEvent::Read { token, at, result: Err(failed(result)) }
             }
             (Query::BlockStatus { .. }, Ok(QueryData::Extents(extents))) => {
-                Event::Status { token, result: Ok(extents) }
+                SessionEvent::Status { token, result: Ok(extents) }
             }
             (Query::BlockStatus { .. }, result) => {
-                Event::Status { token, result: Err(failed(result)) }
+                SessionEvent::Status { token, result: Err(failed(result)) }
             }
         })
     }
 
     /// Handles the next piece of a read, which may be the whole read.
-    fn piece(&mut self, epoch: Epoch, id: QueryId, piece: ReadData) -> Option<Event> {
+    fn piece(&mut self, epoch: Epoch, id: QueryId, piece: ReadData) -> Option<SessionEvent> {
         let (len, holes) = match self.session.pending_query(id) {
             Some(Query::Read { len, holes, .. }) => (len, holes),
             _ => (0, false),
         };
         match self.session.read_piece(epoch, id, piece.bytes.len() as u64) {
-            Piece::Ignored => None,
-            Piece::Detached => {
+            PieceResult::Ignored => None,
+            PieceResult::Detached => {
                 self.lost();
                 None
             }
-            Piece::Part { at, token: &RequestContext { token, in_pieces: true, .. } } => {
-                Some(Event::Piece { token, at, data: piece })
+            PieceResult::Part { at, token: &RequestContext { token, in_pieces: true, .. } } => {
+                Some(SessionEvent::Piece { token, at, data: piece })
             }
-            Piece::Part { .. } => {
+            PieceResult::Part { .. } => {
                 let data = self.partial_reads.entry(id).or_default();
                 let len = usize::try_from(len).unwrap_or(usize::MAX);
                 data.bytes.reserve_exact(len - data.bytes.len());
                 append(data, &piece, holes);
                 None
             }
-            Piece::Last { at, token: RequestContext { token, .. } } => {
+            PieceResult::Last { at, token: RequestContext { token, .. } } => {
                 let (at, data) = match self.partial_reads.remove(&id) {
                     Some(mut data) => {
                         append(&mut data, &piece, holes);
@@ -668,7 +679,7 @@ impl SessionClient {
                     }
                     None => (at, piece),
                 };
-                Some(Event::Read { token, at, result: Ok(data) })
+                Some(SessionEvent::Read { token, at, result: Ok(data) })
             }
         }
     }
@@ -694,9 +705,9 @@ fn append(data: &mut ReadBuffer, piece: &ReadData, holes: bool) {
 async fn attach_local(
     shard: &ShardClient,
     replica: &dyn LocalReplica,
-    attaching: Attaching,
+    attaching: AttachRequest,
 ) -> Result<NewAttachment, AttachError> {
-    let Attaching { session, epoch, volume, .. } = attaching;
+    let AttachRequest { session, epoch, volume, .. } = attaching;
     let command = nbd_model::encode_open_session(session, epoch, volume, shard.access.owner);
     match replica.run(command).await {
         Ok(Outcome::SessionOpened) => {

@@ -9,13 +9,13 @@ use std::time::Duration;
 use nbd_model::ReplicaId;
 use tokio::time::Instant;
 
-use crate::route::LeaderAt;
+use crate::route::LeaderAddress;
 
 /// A session's leader and current stall. The caller reports events and records the returned
 /// metrics.
 #[derive(Debug, Default)]
 pub(crate) struct AttachmentStatus {
-    leader: Option<LeaderAt>,
+    leader: Option<LeaderAddress>,
     /// The most recent leader, kept after the attachment ends.
     last: Option<ReplicaId>,
     /// When the current stall began.
@@ -26,7 +26,7 @@ pub(crate) struct AttachmentStatus {
 
 impl AttachmentStatus {
     /// The attached leader, or `None` while the session waits for one.
-    pub(crate) const fn leader(&self) -> Option<&LeaderAt> {
+    pub(crate) const fn leader(&self) -> Option<&LeaderAddress> {
         self.leader.as_ref()
     }
 
@@ -53,7 +53,7 @@ impl AttachmentStatus {
     }
 
     /// Records a new attachment. Returns `true` for a failover, that is, a different leader.
-    pub(super) fn attached(&mut self, leader: &LeaderAt) -> bool {
+    pub(super) fn attached(&mut self, leader: &LeaderAddress) -> bool {
         let before = self.last.replace(leader.replica);
         self.leader = Some(leader.clone());
         self.changes += 1;
@@ -81,8 +81,8 @@ impl AttachmentStatus {
 mod tests {
     use super::*;
 
-    fn leader(replica: u64) -> LeaderAt {
-        LeaderAt {
+    fn leader(replica: u64) -> LeaderAddress {
+        LeaderAddress {
             replica: ReplicaId::new(replica).unwrap(),
             node: format!("n{replica}").parse().unwrap(),
             grpc: format!("n{replica}:7400"),

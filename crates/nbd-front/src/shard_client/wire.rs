@@ -5,23 +5,23 @@ use nbd_model::{Outcome, Rejection, ShardId, VolumeId, VolumeInfo};
 use nbd_rpc::{reason, v1};
 use tracing::debug;
 
-use super::Access;
-use crate::route::{LeaderAt, RunError};
+use super::ClusterAccess;
+use crate::route::{LeaderAddress, RunError};
 
-fn target(access: &Access, shard: ShardId) -> v1::ShardTarget {
+fn target(access: &ClusterAccess, shard: ShardId) -> v1::ShardTarget {
     v1::ShardTarget { cluster: access.cluster.to_string(), shard: shard.0 }
 }
 
 /// Logs a failed call, whose outcome is unknown.
-fn failed_call(leader: &LeaderAt, status: &tonic::Status) -> RunError {
+fn failed_call(leader: &LeaderAddress, status: &tonic::Status) -> RunError {
     debug!(node = %leader.node, reason = %reason(status), "call to leader failed");
     RunError::Lost
 }
 
 pub(super) async fn run(
-    access: &Access,
+    access: &ClusterAccess,
     shard: ShardId,
-    leader: &LeaderAt,
+    leader: &LeaderAddress,
     command: Bytes,
 ) -> Result<Outcome, RunError> {
     use v1::run_reply::Result as Reply;
@@ -36,9 +36,9 @@ pub(super) async fn run(
 }
 
 pub(super) async fn describe(
-    access: &Access,
+    access: &ClusterAccess,
     shard: ShardId,
-    leader: &LeaderAt,
+    leader: &LeaderAddress,
     name: &str,
 ) -> Result<Option<VolumeInfo>, RunError> {
     use v1::describe_reply::Result as Reply;
@@ -55,9 +55,9 @@ pub(super) async fn describe(
 }
 
 pub(super) async fn list(
-    access: &Access,
+    access: &ClusterAccess,
     shard: ShardId,
-    leader: &LeaderAt,
+    leader: &LeaderAddress,
     after: VolumeId,
 ) -> Result<Vec<VolumeInfo>, RunError> {
     use v1::list_reply::Result as Reply;
@@ -91,7 +91,7 @@ fn rejection_from(rejection: i32) -> Option<Rejection> {
         v1::CommandRejection::KeyReused => Rejection::KeyReused,
         v1::CommandRejection::Attached => Rejection::Attached,
         v1::CommandRejection::Shrinks => Rejection::Shrinks,
-        v1::CommandRejection::Changed => Rejection::Changed,
+        v1::CommandRejection::Changed => Rejection::SizeMismatch,
     })
 }
 

@@ -12,7 +12,7 @@ use std::io::{self, IoSlice, IoSliceMut};
 use std::mem::MaybeUninit;
 use std::os::fd::{BorrowedFd, OwnedFd};
 
-use nbd_front::{PARCEL_BYTES_MAX, SPLICED_BYTES_MAX};
+use nbd_front::{SESSION_SNAPSHOT_BYTES_MAX, SPLICED_SNAPSHOT_BYTES_MAX};
 use rustix::net::{
     RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, ReturnFlags, SendAncillaryBuffer,
     SendAncillaryMessage, SendFlags, Shutdown,
@@ -28,9 +28,9 @@ const MAGIC: [u8; 4] = *b"CBTO";
 const HEADER_BYTES: usize = 12;
 
 /// Maximum body size. The state of a spliced connection is the largest body.
-const BODY_BYTES_MAX: usize = SPLICED_BYTES_MAX;
+const BODY_BYTES_MAX: usize = SPLICED_SNAPSHOT_BYTES_MAX;
 
-const _: () = assert!(PARCEL_BYTES_MAX <= BODY_BYTES_MAX, "a session fits as well");
+const _: () = assert!(SESSION_SNAPSHOT_BYTES_MAX <= BODY_BYTES_MAX, "a session fits as well");
 
 /// Maximum file descriptors per message.
 const DESCRIPTORS_MAX: usize = 2;

@@ -2,7 +2,7 @@
 
 use std::future::Future;
 
-use nbd_front::{Adopter, Handover, Offer, OfferKind};
+use nbd_front::{HandOffController, Offer, OfferKind, Takeover};
 use nbd_service::Shutdown;
 use tokio::sync::watch;
 use tokio::time::timeout;
@@ -46,7 +46,7 @@ impl Successor {
     /// Hands off each connection that offers itself, until shutdown or until the successor is lost.
     pub(crate) async fn hand_over(
         mut self,
-        handover: &Handover,
+        handover: &HandOffController,
         shutdown: &Shutdown,
     ) -> HandOffEnd {
         let mut offers = handover.begin();
@@ -104,7 +104,7 @@ impl Successor {
         };
         let channel = &mut self.channel;
         let exchange = async {
-            channel.send(kind, offer.parcel(), &offer.sockets()).await?;
+            channel.send(kind, offer.snapshot(), &offer.sockets()).await?;
             channel.receive().await
         };
         match timeout(REPLY_TIMEOUT, exchange).await {
@@ -148,7 +148,7 @@ async fn close_and_drain(channel: &mut Channel) -> (OfferResult, HandOffEnd) {
 /// stops without a successor, it sends `Ending`.
 pub(crate) async fn adopt(
     mut channel: Channel,
-    adopter: Adopter,
+    adopter: Takeover,
     stop: impl Future<Output = ()>,
     state: watch::Receiver<ServingState>,
 ) {
@@ -185,7 +185,7 @@ pub(crate) async fn adopt(
 /// Adopts one client. Returns `false` if the sender must keep it.
 async fn adopt_client(
     channel: &Channel,
-    adopter: &Adopter,
+    adopter: &Takeover,
     message: Message,
 ) -> Result<bool, ChannelError> {
     let kind = match message.kind {
@@ -193,7 +193,7 @@ async fn adopt_client(
         Kind::Spliced => OfferKind::Spliced,
         _ => return Err(ChannelError::Malformed),
     };
-    match adopter.look(kind, &message.body, message.descriptors) {
+    match adopter.prepare(kind, &message.body, message.descriptors) {
         Ok(adopted) => {
             // If the send fails, the old process keeps the client. Dropping `adopted` closes only
             // this process's copies of the sockets.

@@ -5,7 +5,7 @@ use std::io;
 use std::net::SocketAddr;
 use std::os::fd::{AsFd as _, BorrowedFd, OwnedFd};
 
-use nbd_front::Adopter;
+use nbd_front::Takeover;
 use nbd_service::Shutdown;
 use parking_lot::Mutex;
 use tokio::net::{TcpListener, UnixListener};
@@ -29,7 +29,7 @@ pub(crate) struct Predecessor {
     nbd_address: SocketAddr,
     http: OwnedFd,
     identity: ClusterIdentity,
-    adopter: Adopter,
+    adopter: Takeover,
     state: watch::Receiver<ServingState>,
     /// Cancelled when a drain begins.
     draining: CancellationToken,
@@ -60,7 +60,7 @@ impl Predecessor {
     pub(crate) fn new(
         (takeover, nbd, http): (UnixListener, &TcpListener, &TcpListener),
         identity: ClusterIdentity,
-        adopter: Adopter,
+        adopter: Takeover,
         state: watch::Receiver<ServingState>,
         draining: CancellationToken,
         shutdown: Shutdown,

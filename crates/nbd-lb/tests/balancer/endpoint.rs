@@ -87,7 +87,7 @@ impl Endpoint {
 
     /// The NBD address for clients.
     pub(crate) fn target(&self) -> Target {
-        Target::lasting("lb", self.nbd)
+        Target::external("lb", self.nbd)
     }
 
     pub(crate) fn connect(&self, export: &str) -> NbdClient {

@@ -4,7 +4,7 @@ use std::process::Command;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use nbd_testkit::load::{Finished, Load, LoadOptions, Stall};
+use nbd_testkit::load::{FinishedLoad, Load, LoadOptions, Stall};
 use nbd_testkit::{
     Cluster, NbdClient, Target, list_exports, list_known_exports, require_tools, seed,
 };
@@ -26,12 +26,12 @@ fn wait_for(load: &Load, answers: u64) {
 }
 
 /// Stops the load and verifies its data through the load balancer and every replica.
-fn finish(load: Load, cluster: &mut Cluster, balancer: &Balancer) -> Finished {
+fn finish(load: Load, cluster: &mut Cluster, balancer: &Balancer) -> FinishedLoad {
     finish_at(load, cluster, &balancer.target())
 }
 
 /// Like [`finish`], for a load balancer given by its address.
-pub(crate) fn finish_at(load: Load, cluster: &mut Cluster, balancer: &Target) -> Finished {
+pub(crate) fn finish_at(load: Load, cluster: &mut Cluster, balancer: &Target) -> FinishedLoad {
     cluster.wait_until_serving();
     let mut finished = load.stop().unwrap_or_else(|failure| panic!("{failure}"));
     for target in cluster.targets().into_iter().chain([balancer.clone()]) {
@@ -54,7 +54,7 @@ pub(crate) fn term(cluster: &Cluster) -> f64 {
 /// `leaders` is the number of failovers, each of which needs one term. All additional terms
 /// may fall into the longest stall.
 #[track_caller]
-pub(crate) fn assert_unharmed(finished: &Finished, leaders: u32, elapsed_terms: f64) {
+pub(crate) fn assert_unharmed(finished: &FinishedLoad, leaders: u32, elapsed_terms: f64) {
     assert_eq!((finished.reconnects, finished.lost), (0, 0));
     let longest = finished.stalls.iter().map(Stall::length).max().unwrap_or_default();
     let terms = (1.0 + elapsed_terms - f64::from(leaders)).max(1.0);

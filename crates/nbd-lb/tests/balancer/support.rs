@@ -92,7 +92,7 @@ impl Balancer {
         let reached = self.runtime.block_on(async {
             let elsewhere = status.wait_for(|status| {
                 let leader = status.route.leader.as_ref();
-                status.reached && leader.is_some_and(|leader| leader.node.as_str() != node)
+                status.is_confirmed && leader.is_some_and(|leader| leader.node.as_str() != node)
             });
             let reached = tokio::time::timeout(DEADLINE, elsewhere).await;
             reached.map(|status| status.unwrap().route.clone())
@@ -114,7 +114,7 @@ impl Balancer {
 
     /// The NBD address for clients.
     pub(crate) fn target(&self) -> Target {
-        Target::lasting("lb", self.balancer().nbd_address().port())
+        Target::external("lb", self.balancer().nbd_address().port())
     }
 
     pub(crate) fn connect(&self, export: &str) -> NbdClient {

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use nbd_rpc::v1;
 use nbd_rpc::v1::control_client::ControlClient;
 use nbd_testkit::{
-    Cluster, NbdClient, SeenSpan, ServerProcess, SpanCollector, free_port, write_tree,
+    Cluster, NbdClient, ReceivedSpan, ServerProcess, SpanCollector, free_port, write_tree,
 };
 use tokio::runtime::Runtime;
 
@@ -62,7 +62,7 @@ fn a_write_and_a_read_are_each_one_tree_across_all_processes() {
     ];
     assert_read_tree(&collector, read, &expected);
 
-    let seen = collector.seen();
+    let seen = collector.received();
     let write = seen.iter().find(|span| span.name == "NBD write").unwrap();
     assert_eq!((write.attributes["nbd.offset"].as_str(), write.kind), ("4096", 2));
     assert_eq!(write.attributes["nbd.length"], "4096");
@@ -90,9 +90,9 @@ fn a_write_and_a_read_are_each_one_tree_across_all_processes() {
 /// busy machine the lease may expire, and the quorum check then adds spans.
 fn assert_read_tree(collector: &SpanCollector, mut read: impl FnMut(), expected: &[String]) {
     for _ in 0..READS_MAX {
-        let earlier: Vec<u128> = collector.seen().iter().map(|span| span.trace).collect();
+        let earlier: Vec<u128> = collector.received().iter().map(|span| span.trace).collect();
         read();
-        let is_root = |span: &SeenSpan| {
+        let is_root = |span: &ReceivedSpan| {
             span.parent.is_none() && span.name == "NBD read" && !earlier.contains(&span.trace)
         };
         let tree = collector.wait_for(&format!("the trace {expected:#?}"), |_| {
@@ -108,7 +108,7 @@ fn assert_read_tree(collector: &SpanCollector, mut read: impl FnMut(), expected:
 }
 
 fn lb_instance(collector: &SpanCollector) -> String {
-    let of_balancer = |seen: &[SeenSpan]| {
+    let of_balancer = |seen: &[ReceivedSpan]| {
         Some(seen.iter().find(|span| span.service() == "nbd-lb")?.instance().to_owned())
     };
     collector.wait_for("a span of the load balancer", of_balancer)
@@ -141,8 +141,8 @@ fn requests_delayed_by_a_failover_record_an_event() {
     cluster.at_mut(leader).kill_9();
     client.write(0, &[2; 4096]).unwrap();
     let next = name(&cluster, cluster.wait_leader());
-    let held_up = |seen: &[SeenSpan]| {
-        let resumed = |span: &SeenSpan| {
+    let held_up = |seen: &[ReceivedSpan]| {
+        let resumed = |span: &ReceivedSpan| {
             let event = span.events.iter().find(|(name, _)| name == "resumed")?;
             Some((span.name.clone(), event.1["cinderblock.node"].clone(), span.error.clone()))
         };
@@ -176,13 +176,13 @@ fn requests_of_a_volume_are_traced_when_asked_for() {
     for _ in 0..10 {
         client.write(0, &[1; 4096]).unwrap();
     }
-    let roots = |seen: &[SeenSpan]| seen.iter().filter(|span| span.name == "NBD write").count();
+    let roots = |seen: &[ReceivedSpan]| seen.iter().filter(|span| span.name == "NBD write").count();
     collector.wait_for("three writes", |seen| (roots(seen) >= 3).then_some(()));
     // The call has spans at the follower and at the leader to which it was forwarded.
     let (follower, leader) = (name(&cluster, follower), name(&cluster, leader));
     let call = |node: &str| {
         collector.wait_for("a span of the call", |seen| {
-            let of_call = |span: &&SeenSpan| span.instance() == node && span.trace == 0xabc;
+            let of_call = |span: &&ReceivedSpan| span.instance() == node && span.trace == 0xabc;
             seen.iter().find(of_call).cloned()
         })
     };
@@ -191,7 +191,7 @@ fn requests_of_a_volume_are_traced_when_asked_for() {
     assert_eq!((answered.parent, answered.name), (Some(forwarded.id), forwarded.name));
     // Any further spans would be exported within a second.
     thread::sleep(Duration::from_secs(2));
-    assert_eq!(roots(&collector.seen()), 3);
+    assert_eq!(roots(&collector.received()), 3);
 }
 
 #[test]
@@ -204,7 +204,7 @@ fn without_sampling_nothing_is_sent() {
     }
     // Any spans would be exported within a second.
     thread::sleep(Duration::from_secs(3));
-    assert_eq!(collector.seen(), []);
+    assert_eq!(collector.received(), []);
 }
 
 #[test]
@@ -241,8 +241,8 @@ fn http_endpoints_continue_incoming_traces() {
     for (trace, service) in
         [trace, trace + 1].into_iter().flat_map(|t| [(t, "nbd-lb"), (t, "nbd-replica")])
     {
-        let found = |seen: &[SeenSpan]| {
-            let is_wanted = |span: &&SeenSpan| span.trace == trace && span.service() == service;
+        let found = |seen: &[ReceivedSpan]| {
+            let is_wanted = |span: &&ReceivedSpan| span.trace == trace && span.service() == service;
             seen.iter().find(is_wanted).cloned()
         };
         let span = collector.wait_for(&format!("a span of {service}"), found);
@@ -252,7 +252,7 @@ fn http_endpoints_continue_incoming_traces() {
         assert_eq!(span.attributes["http.request.method"], "GET");
         assert_eq!(span.attributes["http.response.status_code"], "200");
     }
-    assert_eq!(collector.seen().len(), 4, "an unsampled request must have no spans");
+    assert_eq!(collector.received().len(), 4, "an unsampled request must have no spans");
 }
 
 /// Sends an HTTP GET with an extra header.

@@ -68,7 +68,7 @@ pub trait DiskFile: Send + Sync + Debug {
     ///
     /// Use this after a checksum mismatch, because only the cached copy may be damaged. Dirty pages
     /// stay cached. Eviction is best effort: the next read may return the same bytes.
-    fn forget_cached(&self, offset: u64, len: u64);
+    fn evict_cached(&self, offset: u64, len: u64);
 
     /// Writes `buf` to stable storage. Panics unless the buffer's address, its length and `offset`
     /// are multiples of [`BLOCK_BYTES`] (see [`super::AlignedBuf`]).

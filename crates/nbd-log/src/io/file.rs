@@ -249,7 +249,7 @@ impl DiskFile for OpenFile {
         }
     }
 
-    fn forget_cached(&self, offset: u64, len: u64) {
+    fn evict_cached(&self, offset: u64, len: u64) {
         let start = offset / FOLIO_BYTES_MAX * FOLIO_BYTES_MAX;
         let end = offset.saturating_add(len).div_ceil(FOLIO_BYTES_MAX) * FOLIO_BYTES_MAX;
         let len = NonZeroU64::new(end.saturating_sub(start));

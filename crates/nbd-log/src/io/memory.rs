@@ -153,7 +153,7 @@ impl MemoryDisk {
     }
 
     /// Disables hole punching, as on some network file systems.
-    pub fn refuse_holes(&self) {
+    pub fn disable_hole_punching(&self) {
         self.shared.lock().punches_holes = false;
     }
 
@@ -197,7 +197,7 @@ impl MemoryDisk {
 
     /// Simulates bad sectors: reads that overlap the range fail with EIO, even after a crash.
     /// Writing part of the range makes that part readable again.
-    pub fn refuse_reads(&self, name: &str, range: Range<u64>) {
+    pub fn fail_reads(&self, name: &str, range: Range<u64>) {
         let mut state = self.shared.lock();
         let id = state.names.file(name).expect("the file exists");
         state.read_faults.refuse(id, range);
@@ -452,8 +452,8 @@ impl DiskFile for MemoryFile {
         })
     }
 
-    fn forget_cached(&self, offset: u64, len: u64) {
-        self.disk.shared.lock().read_faults.forget_cached(self.id, offset, len);
+    fn evict_cached(&self, offset: u64, len: u64) {
+        self.disk.shared.lock().read_faults.evict_cached(self.id, offset, len);
     }
 
     fn write_durable_at(&self, buf: &[u8], offset: u64) -> io::Result<()> {

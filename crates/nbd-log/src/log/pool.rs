@@ -258,7 +258,7 @@ impl SegmentPool {
     ///
     /// `remaining` is the index range of the shard's entries after the position in the same
     /// segment. The shard must have no append in flight.
-    pub fn void(
+    pub fn discard_before(
         &self,
         shard: ShardId,
         before: LogPosition,
@@ -277,7 +277,7 @@ impl SegmentPool {
 
     /// Discards all entries of the shard, whose log then restarts at the first index. The shard
     /// must have no append in flight.
-    pub fn forget(&self, shard: ShardId) {
+    pub fn discard_shard(&self, shard: ShardId) {
         let mut state = self.state.lock();
         // Otherwise new entries up to the old index would count as covered and be freed too early.
         state.covered.remove(&shard);
@@ -290,7 +290,7 @@ impl SegmentPool {
     /// Whether the log is at least half full and this shard's uncovered entries prevent freeing the
     /// oldest segment. Copying these entries to the end of the log would release the segment.
     #[must_use]
-    pub fn is_held_up_by(&self, shard: ShardId) -> bool {
+    pub fn is_blocked_by(&self, shard: ShardId) -> bool {
         let state = self.state.lock();
         let is_half_full = 2 * state.live.len() as u64 >= self.files_max();
         let covered = state.covered.get(&shard).copied().unwrap_or_default();
@@ -303,7 +303,7 @@ impl SegmentPool {
 
     /// Records that the shard's current entries above `applied` are at or after `from`. In earlier
     /// segments, entries above `applied` were superseded or copied and no longer prevent freeing.
-    pub fn tail_begins(&self, shard: ShardId, applied: LogIndex, from: LogPosition) {
+    pub fn set_tail_start(&self, shard: ShardId, applied: LogIndex, from: LogPosition) {
         let first = from.0 / self.options.segment_bytes;
         let mut state = self.state.lock();
         for segment in state.live.iter_mut().filter(|segment| segment.seq < first) {

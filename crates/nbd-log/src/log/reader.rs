@@ -46,9 +46,9 @@ impl LogReader {
 
     /// Like [`LogReader::read`], but bypasses all caches. Use this after a checksum mismatch,
     /// because only the cached copy may be damaged.
-    pub fn read_anew(&self, position: LogPosition, buf: &mut [u8]) -> Result<(), LogReadError> {
+    pub fn read_uncached(&self, position: LogPosition, buf: &mut [u8]) -> Result<(), LogReadError> {
         let location = self.pool.locate(position, buf.len())?;
-        location.file.forget_cached(location.offset, buf.len() as u64);
+        location.file.evict_cached(location.offset, buf.len() as u64);
         location.file.read_exact_at(buf, location.offset).map_err(|e| io_error(&location, e))?;
         self.recheck(position, buf.len())
     }
@@ -67,7 +67,7 @@ impl LogReader {
         if crc32c(buf) == crc {
             return Ok(());
         }
-        self.read_anew(position, buf)?;
+        self.read_uncached(position, buf)?;
         if crc32c(buf) == crc {
             return Ok(());
         }

@@ -166,7 +166,7 @@ fn open_segment(
     if SegmentHeader::parse(&start) == ParsedSegmentHeader::Invalid {
         // A file without a header is usually unused. Read again, because a transient bit flip could
         // hide a live segment.
-        file.forget_cached(0, 2 * BLOCK);
+        file.evict_cached(0, 2 * BLOCK);
         start = read_start(&*file, &name, len)?;
     }
     let header = match SegmentHeader::parse(&start) {
@@ -428,7 +428,7 @@ fn verify_on_disk(segment: &LiveSegment, bytes: &[u8], offset: u64) -> Result<()
     let (name, file) = (&*segment.name, &segment.file);
     tracing::warn!(file = name, "the disk is full, even for overwrites: free some space on it");
     file.sync().map_err(|e| io_error("sync", name, e))?;
-    file.forget_cached(offset, bytes.len() as u64);
+    file.evict_cached(offset, bytes.len() as u64);
     let mut found = vec![0; bytes.len()];
     file.read_exact_at(&mut found, offset).map_err(|e| io_error("read", name, e))?;
     if found != bytes {

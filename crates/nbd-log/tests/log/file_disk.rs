@@ -89,8 +89,8 @@ fn cache_eviction_loses_no_data() {
         file.write_at(b"not durable yet", 5 * BLOCK).unwrap();
         let mut found = vec![0; 3 * 4096];
         file.read_exact_at(&mut found, 400 * BLOCK).unwrap();
-        file.forget_cached(400 * BLOCK, BLOCK);
-        file.forget_cached(0, 600 * BLOCK);
+        file.evict_cached(400 * BLOCK, BLOCK);
+        file.evict_cached(0, 600 * BLOCK);
         file.read_exact_at(&mut found, 4 * BLOCK).unwrap();
         let expected = &aligned(1, 600)[4 * 4096..7 * 4096];
         assert_eq!(&found[4096..4096 + 15], b"not durable yet");

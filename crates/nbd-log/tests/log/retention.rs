@@ -119,7 +119,7 @@ fn discarded_entries_hold_no_segment() {
     // Entry 5 shares a segment with the entries after the snapshot.
     append(&mut log, 1..=5);
     let floor = segments.next_position();
-    segments.void(SHARD, floor, None);
+    segments.discard_before(SHARD, floor, None);
     assert_eq!(segments.first_kept(SHARD), None);
     let first = try_append(&mut log, 0, 4).unwrap();
     assert!(first > floor);
@@ -130,7 +130,7 @@ fn discarded_entries_hold_no_segment() {
     // Discarding is not persistent, so the caller repeats it after recovery.
     let log = open(&disk, 2);
     let remaining = Some((LogIndex(4), LogIndex(4)));
-    log.log.segments.void(SHARD, floor, remaining);
+    log.log.segments.discard_before(SHARD, floor, remaining);
     assert_eq!(log.log.segments.first_kept(SHARD), Some(LogIndex(4)));
 }
 
@@ -153,16 +153,16 @@ fn entries_that_hold_up_the_log_can_be_copied_to_its_end() {
     let all = BTreeMap::from([(SHARD, LogIndex(full - 1)), (STUCK, LogIndex(0))]);
     assert_eq!(free(&segments, &all), 0, "the oldest segment stays");
     assert!(matches!(ordinary(&mut log, full), Err(AppendError::Full)));
-    assert!(segments.is_held_up_by(STUCK) && !segments.is_held_up_by(SHARD));
+    assert!(segments.is_blocked_by(STUCK) && !segments.is_blocked_by(SHARD));
 
     // One of the stuck shard's two entries has been applied.
     let copy = try_append(&mut log, STUCK.0, 2).unwrap();
-    segments.tail_begins(STUCK, LogIndex(1), copy);
-    assert!(!segments.is_held_up_by(SHARD));
+    segments.set_tail_start(STUCK, LogIndex(1), copy);
+    assert!(!segments.is_blocked_by(SHARD));
     assert_eq!(free(&segments, &all), 0, "entry 1 is applied, but not covered");
     let all = BTreeMap::from([(SHARD, LogIndex(full - 1)), (STUCK, LogIndex(1))]);
     assert!(free(&segments, &all) >= 4);
-    assert!(!segments.is_held_up_by(STUCK));
+    assert!(!segments.is_blocked_by(STUCK));
     assert_eq!(segments.first_kept(STUCK), Some(LogIndex(2)));
     ordinary(&mut log, full).unwrap();
 }

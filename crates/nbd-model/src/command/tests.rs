@@ -245,14 +245,14 @@ fn a_flipped_bit_in_a_payload_is_detected() {
     let write = encode_write(SessionId(1), Epoch(1), 1, VolumeId(1), 4000, &[7; 9000]);
     let trim = encode_trim(SessionId(1), Epoch(1), 2, VolumeId(1), 0, 8192);
     let entry = [&write[..], &trim[..]].concat();
-    assert!(is_sound(&entry) && is_sound(&[]));
+    assert!(is_intact(&entry) && is_intact(&[]));
     let payload = write.len() - 9000;
     for at in [payload, payload + 95, payload + 96, payload + 4192, write.len() - 1] {
         let mut bad = entry.clone();
         bad[at] ^= 1;
-        assert!(!is_sound(&bad), "byte {at}");
+        assert!(!is_intact(&bad), "byte {at}");
     }
-    assert!(!is_sound(&entry[..entry.len() - 1]));
+    assert!(!is_intact(&entry[..entry.len() - 1]));
 }
 
 fn parse_all(entry: &[u8]) -> Vec<Option<Command<'_>>> {
@@ -322,7 +322,7 @@ fn an_invalid_body_or_replica_id_does_not_affect_later_commands() {
         encode_header_only(&metadata_header(CommandKind::SetReplacement, 0)),
     ] {
         let entry = [invalid, encode_add_counter(1)].concat();
-        assert!(is_sound(&entry));
+        assert!(is_intact(&entry));
         assert_eq!(parse_all(&entry), [None, Some(Command::AddCounter { addend: 1 })]);
     }
 }

@@ -13,25 +13,25 @@ type StaleCheck = Pin<Box<dyn Future<Output = bool> + Send>>;
 
 /// A TCP connection to the server that a name belongs to. Reading fails when the address turns out
 /// to belong to another server.
-pub struct OwnedConnection {
+pub struct RevalidatingConnection {
     stream: TcpStream,
     /// `None` once the address is confirmed.
     moved: Option<StaleCheck>,
 }
 
-impl OwnedConnection {
+impl RevalidatingConnection {
     pub(super) const fn new(stream: TcpStream, moved: Option<StaleCheck>) -> Self {
         Self { stream, moved }
     }
 }
 
-impl std::fmt::Debug for OwnedConnection {
+impl std::fmt::Debug for RevalidatingConnection {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("OwnedConnection").field("stream", &self.stream).finish_non_exhaustive()
     }
 }
 
-impl AsyncRead for OwnedConnection {
+impl AsyncRead for RevalidatingConnection {
     fn poll_read(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -50,7 +50,7 @@ impl AsyncRead for OwnedConnection {
     }
 }
 
-impl AsyncWrite for OwnedConnection {
+impl AsyncWrite for RevalidatingConnection {
     fn poll_write(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,

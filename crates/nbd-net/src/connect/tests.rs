@@ -156,9 +156,9 @@ async fn a_connection_to_a_reassigned_address_is_reset() {
             let answer = *answers.lock();
             ready(answer.map(|address| vec![address]).ok_or_else(|| io::ErrorKind::NotFound.into()))
         });
-        drop(connector.connect_to_owner(NAME).await.unwrap());
+        drop(connector.connect_revalidating(NAME).await.unwrap());
         *leads_to.lock() = None;
-        let mut connection = connector.connect_to_owner(NAME).await.unwrap();
+        let mut connection = connector.connect_revalidating(NAME).await.unwrap();
         // Wait longer than the lookup interval, to show that lookups are retried.
         let mut read = Box::pin(connection.read_u8());
         timeout(FRESH_MAX * 2, &mut read).await.expect_err("nothing is known yet");

@@ -23,7 +23,7 @@ use crate::wire::Reader;
 
 /// The export and features that a client requests in a handshake.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ClientWish {
+pub struct ClientOptions {
     /// The export name. Ignored for [`ClientGoal::List`].
     pub export: ExportName,
     /// The final option of the handshake.
@@ -130,7 +130,7 @@ pub struct BlockSize {
 /// Memory: `input` never needs to hold more than a reply of [`OPTION_REPLY_BYTES_MAX`].
 #[derive(Debug)]
 pub struct ClientHandshake {
-    options: ClientWish,
+    options: ClientOptions,
     state: State,
     output: BytesMut,
     /// What the server offered in its greeting.
@@ -169,7 +169,7 @@ enum Step {
 
 impl ClientHandshake {
     /// Creates a handshake that waits for the server's greeting.
-    pub fn new(options: ClientWish) -> Self {
+    pub fn new(options: ClientOptions) -> Self {
         Self {
             options,
             state: State::Greeting,

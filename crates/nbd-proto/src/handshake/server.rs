@@ -76,7 +76,7 @@ pub enum HandshakeEvent {
         /// The name the client used; empty for the default export.
         name: ExportName,
         /// Whether the client describes or attaches the export.
-        purpose: Purpose,
+        purpose: ResolvePurpose,
     },
     /// Call [`ServerHandshake::answer_list`] or [`ServerHandshake::refuse_list`].
     List,
@@ -86,7 +86,7 @@ pub enum HandshakeEvent {
 
 /// Why a client looks up an export.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub enum Purpose {
+pub enum ResolvePurpose {
     /// `NBD_OPT_INFO` or a metadata option. The handshake continues.
     Describe,
     /// `NBD_OPT_GO` or `NBD_OPT_EXPORT_NAME`. Success ends the handshake.
@@ -199,7 +199,7 @@ impl ServerHandshake {
     ///
     /// # Panics
     ///
-    /// If no [`HandshakeEvent::Resolve`] with [`Purpose::Attach`] is pending.
+    /// If no [`HandshakeEvent::Resolve`] with [`ResolvePurpose::Attach`] is pending.
     pub fn agreement(&self) -> (ReplyStyle, Option<u32>) {
         let selected = match &self.state {
             State::AwaitingAnswer(PendingOption::ExportName) => self.selection.is_some(),
@@ -414,14 +414,17 @@ impl ServerHandshake {
                     ExportName::from_bytes(data).map_err(HandshakeError::InvalidExportName)?;
                 self.state = State::AwaitingAnswer(PendingOption::ExportName);
                 self.drop_selection_for_other(&name);
-                Ok(resolve(name, Purpose::Attach))
+                Ok(resolve(name, ResolvePurpose::Attach))
             }
             option::INFO | option::GO => match InfoOption::decode(data) {
                 Ok(InfoOption { name, requests }) => {
                     let pending = PendingOption::Info { option, name: name.clone(), requests };
                     self.state = State::AwaitingAnswer(pending);
                     let attach = option == option::GO;
-                    Ok(resolve(name, if attach { Purpose::Attach } else { Purpose::Describe }))
+                    Ok(resolve(
+                        name,
+                        if attach { ResolvePurpose::Attach } else { ResolvePurpose::Describe },
+                    ))
                 }
                 Err(error) => Ok(self.finish_option(option, error.into())),
             },
@@ -467,7 +470,7 @@ impl ServerHandshake {
             });
         let pending = PendingOption::MetaContext { option, name: name.clone(), matched };
         self.state = State::AwaitingAnswer(pending);
-        resolve(name, Purpose::Describe)
+        resolve(name, ResolvePurpose::Describe)
     }
 
     fn answer_export_name(
@@ -594,7 +597,7 @@ impl ServerHandshake {
     }
 }
 
-fn resolve(name: ExportName, purpose: Purpose) -> Step {
+fn resolve(name: ExportName, purpose: ResolvePurpose) -> Step {
     Step::Event(HandshakeEvent::Resolve { name, purpose })
 }
 

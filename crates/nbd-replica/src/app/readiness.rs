@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use nbd_front::Route;
 use nbd_model::{Formation, LogIndex};
-use nbd_rpc::{v1, within};
+use nbd_rpc::{v1, with_timeout};
 use nbd_service::{Readiness, ReadyLatch, Shutdown};
 
 use crate::group::handle::GroupHandle;
@@ -105,7 +105,7 @@ impl CatchUp {
         for grpc in leader.into_iter().chain(others.map(|member| member.addresses.grpc)) {
             let Ok(mut client) = self.peers.client(&grpc) else { continue };
             let request = v1::MembersRequest { to: self.identity.address(self.group.shard()) };
-            let asked = client.members(within(CALL_TIMEOUT, request));
+            let asked = client.members(with_timeout(CALL_TIMEOUT, request));
             if let Ok(Ok(reply)) = tokio::time::timeout(CALL_TIMEOUT, asked).await {
                 return Some(reply.into_inner());
             }

@@ -11,7 +11,7 @@ use nbd_rpc::MESSAGE_BYTES_MAX;
 use nbd_rpc::v1::admin_server::AdminServer;
 use nbd_rpc::v1::chunks_server::ChunksServer;
 use nbd_rpc::v1::session_server::SessionServer;
-use nbd_store::{ChunkKey, FormError, GivenUp, RecoveredShard, ShardReader};
+use nbd_store::{ChunkKey, FormError, RecoveredShard, RejoinMarkers, ShardReader};
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -63,7 +63,7 @@ pub(super) struct GrpcParts {
 /// The facts about this node's data directory that membership depends on.
 pub(super) struct DirectoryIdentity {
     pub(super) id: u128,
-    pub(super) given_up: GivenUp,
+    pub(super) given_up: RejoinMarkers,
 }
 
 /// Services that all shards of a node use, apart from the log and the store. Clones share state.
@@ -81,7 +81,7 @@ pub(super) struct Services {
     comparer: Comparer,
     repairer: Repairer,
     removed: RemovedShards,
-    given_up: GivenUp,
+    given_up: RejoinMarkers,
     throttle: Arc<Throttle>,
     /// Size limit of the final pass of a resync.
     pass_bytes_max: u64,
@@ -114,7 +114,7 @@ impl Services {
         let own = addresses.of(&node).unwrap_or_default();
         let DirectoryIdentity { id: directory, given_up } = directory;
         let transport = Transport::new(cluster.clone(), node.clone(), directory, rand::random())
-            .reached_at(addresses_to_wire(&own));
+            .with_addresses(addresses_to_wire(&own));
         let events = Arc::new(GroupEvents { groups: by_shard, addresses: addresses.clone() });
         let transport = transport.spawn(events, stop.clone());
         let chunk_peers = Arc::new(ChunkPeers::new(cluster.clone()));

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::Arc;
 
-use nbd_front::{Access, Front, Links, Listener, ShardClient, end_earlier_sessions};
+use nbd_front::{ClusterAccess, Front, Listener, NodeChannels, ShardClient, end_earlier_sessions};
 use nbd_log::io::{Disk, DiskLock, FileDisk};
 use nbd_model::{Owner, ShardId};
 use nbd_service::http::serve_http;
@@ -133,7 +133,7 @@ struct HostedShards {
     hosted: HashMap<ShardId, HostedShard>,
     /// For the node's own front end.
     clients: HashMap<ShardId, ShardClient>,
-    access: Arc<Access>,
+    access: Arc<ClusterAccess>,
 }
 
 impl<'a> NodeContext<'a> {
@@ -165,7 +165,7 @@ impl<'a> NodeContext<'a> {
             shards,
             space,
             identity,
-            given_up,
+            rejoin_markers: given_up,
             lock,
         } = store;
         let (log_handle, log_thread) = log_thread::spawn(
@@ -247,14 +247,14 @@ impl<'a> NodeContext<'a> {
     fn host_shards(&self, running: &RunningGroups) -> HostedShards {
         let Self { config, shutdown, checkpoints, tracer, .. } = self;
         let RunningGroups { handles, services, space, .. } = running;
-        let access = Arc::new(Access {
+        let access = Arc::new(ClusterAccess {
             cluster: config.cluster.name().clone(),
             owner: Owner {
                 node: xxh3_64(config.node.as_str().as_bytes()),
                 incarnation: incarnation(),
             },
             name: config.node.as_str().into(),
-            links: Links::default(),
+            links: NodeChannels::default(),
             shutdown: shutdown.clone(),
         });
         let hosting = Arc::new(HostingContext {
@@ -339,7 +339,7 @@ impl<'a> NodeContext<'a> {
             shutdown.clone(),
         )
         .traced(tracer.clone());
-        let traces = HttpTraces { tracer: tracer.clone(), by_chance: false };
+        let traces = HttpTraces { tracer: tracer.clone(), sample_randomly: false };
         let traced = axum::middleware::from_fn_with_state(traces, trace::traced);
         let router = health::probes(readiness.clone(), metrics)
             .merge(crate::http::router(Arc::new(health)))

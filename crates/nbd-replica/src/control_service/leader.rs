@@ -267,7 +267,7 @@ impl ControlLeader<'_> {
                 Ok(v1::ResizeVolumeReply { volume: Some(wire::volume(&info)) })
             }
             Outcome::Rejected(Rejection::UnknownVolume) => Err(unknown_volume()),
-            Outcome::Rejected(Rejection::Changed) => {
+            Outcome::Rejected(Rejection::SizeMismatch) => {
                 let info = self.reader().volume(volume);
                 let text = "the volume's size has changed: check the current size and try again";
                 Err(refused(v1::Conflict::Changed, info.as_ref(), 0, text))

@@ -19,12 +19,12 @@ use std::time::{Duration, Instant};
 
 use nbd_log::log::SegmentPool;
 use nbd_model::{Formation, LogIndex, NodeName, ShardId};
-use nbd_service::workers::{Bell, Worker, pause};
-use nbd_shard::resync::Absent;
+use nbd_service::workers::{Wakeup, Worker, pause};
+use nbd_shard::resync::SourceChunks;
 use nbd_shard::{Checkpointed, InstallPlan};
 use nbd_store::{
     CheckpointError, CheckpointReport, Checkpointer, ChunkImage, ChunkKey, DamagedChunk, FormError,
-    PartlyDamaged, ReceiveError, RecoveredShard, SpaceGauge,
+    PartialDamagePolicy, ReceiveError, RecoveredShard, SpaceGauge,
 };
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot, watch};
@@ -79,7 +79,7 @@ enum StoreOperation {
     Form(ShardId, Box<Formation>, JobReply<(), FormError>),
     Reset(ShardId, Box<Formation>, JobReply<Box<RecoveredShard>, FormError>),
     WriteChunks(ShardId, LogIndex, Vec<ChunkImage>, JobReply<(), ReceiveError>),
-    RemoveAbsent(ShardId, Absent, JobReply<u64, ReceiveError>),
+    RemoveAbsent(ShardId, SourceChunks, JobReply<u64, ReceiveError>),
     Discard(ShardId, LogIndex, Vec<ChunkKey>, JobReply<(), ReceiveError>),
     Install(ShardId, Box<InstallPlan>, JobReply<(), ReceiveError>),
     Restore(ShardId, LogIndex, Box<ChunkImage>, JobReply<bool, ReceiveError>),
@@ -103,7 +103,7 @@ struct PendingWork {
 
 struct Shared {
     pending: Mutex<PendingWork>,
-    wake: Bell,
+    wake: Wakeup,
     /// The latest request that a finished attempt covers, even if the attempt failed.
     done: watch::Sender<u64>,
     /// A checkpoint waits until damaged chunks are restored: see [`BlockedCheckpoint`].
@@ -130,7 +130,7 @@ impl CheckpointHandle {
     pub(crate) fn new() -> Self {
         let shared = Shared {
             pending: Mutex::default(),
-            wake: Bell::default(),
+            wake: Wakeup::default(),
             done: watch::Sender::new(0),
             is_blocked: AtomicBool::new(false),
             is_stopping: AtomicBool::new(false),
@@ -149,7 +149,7 @@ impl CheckpointHandle {
         let mut pending = self.shared.pending.lock();
         if pending.requested == *self.shared.done.borrow() {
             pending.requested += 1;
-            self.shared.wake.ring();
+            self.shared.wake.notify();
         }
     }
 
@@ -160,7 +160,7 @@ impl CheckpointHandle {
         let target = {
             let mut pending = self.shared.pending.lock();
             pending.requested += 1;
-            self.shared.wake.ring();
+            self.shared.wake.notify();
             pending.requested
         };
         let _ = done.wait_for(|done| *done >= target).await;
@@ -184,7 +184,7 @@ impl CheckpointHandle {
     /// Stops the thread after a final checkpoint.
     pub(crate) fn stop(&self) {
         self.shared.pending.lock().stop = true;
-        self.shared.wake.ring();
+        self.shared.wake.notify();
     }
 
     /// Durably stores the formation of an unformed shard.
@@ -221,7 +221,7 @@ impl CheckpointHandle {
     pub(crate) async fn remove_absent(
         &self,
         shard: ShardId,
-        absent: Absent,
+        absent: SourceChunks,
     ) -> Result<u64, JobError<ReceiveError>> {
         self.run(|reply| StoreOperation::RemoveAbsent(shard, absent, reply)).await
     }
@@ -270,7 +270,7 @@ impl CheckpointHandle {
                 return Err(JobError::Stopped);
             }
             pending.jobs.push_back(Job { work: work(reply), _permit: permit });
-            self.shared.wake.ring();
+            self.shared.wake.notify();
         }
         answer.await.map_err(|_| JobError::Stopped)?.map_err(JobError::Refused)
     }
@@ -458,7 +458,11 @@ impl CheckpointThread {
                 let done = store.write_chunks(shard, upto, images);
                 self.send_result(done, reply, "storing chunks from a peer");
             }
-            StoreOperation::RemoveAbsent(shard, Absent { upto, after, next, present }, reply) => {
+            StoreOperation::RemoveAbsent(
+                shard,
+                SourceChunks { upto, after, next, present },
+                reply,
+            ) => {
                 let done = store.remove_absent(shard, upto, after, next, &present);
                 self.send_result(done, reply, "removing chunks");
             }
@@ -514,10 +518,11 @@ impl CheckpointThread {
         // If no replica has an intact copy, the block is lost. Waiting would only fill the log.
         let is_late =
             since.is_some_and(|since| since.elapsed() >= RESTORE_MAX) || self.log_needs_space();
-        let partly = if is_late { PartlyDamaged::Accept } else { PartlyDamaged::Refuse };
+        let partly =
+            if is_late { PartialDamagePolicy::Accept } else { PartialDamagePolicy::Refuse };
         // The log keeps growing during the checkpoint, and must not wait for a segment.
         let mut pace = |_| prepare_segment(&segments);
-        match self.checkpointer.run_as(partly, &mut pace) {
+        match self.checkpointer.run_with_policy(partly, &mut pace) {
             Ok(report) => {
                 metrics.finished(started.elapsed(), &report);
                 debug!(?report, elapsed = ?started.elapsed(), "checkpoint finished");
@@ -579,7 +584,7 @@ impl CheckpointThread {
                         applied: at.applied,
                         term: at.applied_term,
                         first_kept: first_kept.unwrap_or_else(|| at.applied.next()),
-                        holds_up_log: self.segments.is_held_up_by(shard),
+                        blocks_log: self.segments.is_blocked_by(shard),
                     });
                 }
                 // The next checkpoint notifies the group again.

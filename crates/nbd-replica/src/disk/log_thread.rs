@@ -11,7 +11,7 @@ use nbd_log::log::{LogWriter, SegmentPool};
 use nbd_model::{LogIndex, NodeName, ShardId};
 use nbd_service::trace::Span;
 use nbd_service::workers::{Worker, pause};
-use nbd_shard::log_write::{AppendTo, Queued, take_copies, take_urgent, write_first};
+use nbd_shard::log_write::{AppendFn, QueuedWrite, take_copies, take_urgent, write_prefix};
 use nbd_shard::{LogTail, LogWrite, Persisted};
 use tokio::sync::mpsc::error::TrySendError;
 use tokio::sync::mpsc::{self, Receiver, Sender};
@@ -45,7 +45,7 @@ pub(crate) struct LogJob {
     pub(crate) traced: Vec<Span>,
 }
 
-impl Queued for LogJob {
+impl QueuedWrite for LogJob {
     fn shard(&self) -> ShardId {
         self.shard
     }
@@ -85,7 +85,7 @@ impl LogHandle {
 
     /// Records where the unapplied tail of `shard` begins, so that older log space can be freed.
     pub(crate) fn tail_begins(&self, shard: ShardId, tail: LogTail) {
-        self.segments.tail_begins(shard, tail.applied, tail.from);
+        self.segments.set_tail_start(shard, tail.applied, tail.from);
     }
 }
 
@@ -171,7 +171,7 @@ impl LogThread {
         batch.splice(..0, urgent);
         if !wrote {
             for job in take_copies(batch) {
-                let _ = job.persisted.send(Persisted::given_up()).await;
+                let _ = job.persisted.send(Persisted::relocation_dropped()).await;
             }
             pause(FULL_POLL).await;
         }
@@ -180,9 +180,9 @@ impl LogThread {
 
     /// Writes as many leading jobs as fit, and notifies their groups. Returns whether any job fit.
     /// After a disk error, fails the node and returns `None`.
-    async fn write(&mut self, jobs: &mut Vec<LogJob>, append: AppendTo) -> Option<bool> {
+    async fn write(&mut self, jobs: &mut Vec<LogJob>, append: AppendFn) -> Option<bool> {
         let started = jobs.iter().any(|job| !job.traced.is_empty()).then(Instant::now);
-        let written = match write_first(&mut self.writer, append, jobs) {
+        let written = match write_prefix(&mut self.writer, append, jobs) {
             Ok(written) => written,
             Err(error) => {
                 self.failure.set(format!("cannot write the log: {error}"));

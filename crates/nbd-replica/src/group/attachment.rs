@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 
 use nbd_consensus::Timestamp;
-use nbd_front::{Answered, Attaching, unix_time_ms};
+use nbd_front::{AttachRequest, AttachmentEvent, unix_time_ms};
 use nbd_model::{Epoch, SessionId, VolumeId};
 use nbd_relay::Caller;
 use tokio::sync::mpsc;
@@ -96,13 +96,13 @@ pub(crate) struct Attachment {
     is_ended: AtomicBool,
     /// Number of requests to trace. The front end resets it when it receives the notification.
     wanted: Arc<AtomicU32>,
-    answers: mpsc::Sender<Answered>,
+    answers: mpsc::Sender<AttachmentEvent>,
 }
 
 impl Attachment {
     /// Notifications for the front end go to `answers`.
-    pub(crate) fn new(attaching: Attaching, answers: mpsc::Sender<Answered>) -> Self {
-        let Attaching { session, epoch, volume, caller } = attaching;
+    pub(crate) fn new(attaching: AttachRequest, answers: mpsc::Sender<AttachmentEvent>) -> Self {
+        let AttachRequest { session, epoch, volume, caller } = attaching;
         let attached_ms = unix_time_ms();
         Self {
             session,
@@ -136,7 +136,7 @@ impl Attachment {
     pub(crate) fn sample(&self, requests: u32) {
         if self.wanted.fetch_max(requests, Ordering::Relaxed) == 0 {
             // The channel has capacity for one such message, and at most one is ever queued.
-            let _ = self.answers.try_send(Answered::Sample(Arc::clone(&self.wanted)));
+            let _ = self.answers.try_send(AttachmentEvent::Sample(Arc::clone(&self.wanted)));
         }
     }
 
@@ -146,7 +146,7 @@ impl Attachment {
         let is_first = !self.is_ended.swap(true, Ordering::Relaxed);
         if is_first {
             // The channel has capacity for this message.
-            let _ = self.answers.try_send(Answered::Ended);
+            let _ = self.answers.try_send(AttachmentEvent::Ended);
         }
         is_first
     }

@@ -27,7 +27,7 @@ impl LogFetcher {
     /// Starts to read entries for a follower. The group always gets a reply, which is empty if the
     /// first entry is unreadable.
     pub(crate) fn fetch(&self, plan: FetchPlan, group: GroupHandle) {
-        let FetchPlan { first, places } = plan;
+        let FetchPlan { first, locations: places } = plan;
         self.begin(places, move |entries| async move { group.fetched(first, entries).await });
     }
 

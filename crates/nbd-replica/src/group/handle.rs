@@ -7,13 +7,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
-use nbd_consensus::{Role, Status, Timestamp};
+use nbd_consensus::{RaftStatus, Role, Timestamp};
 use nbd_front::{GroupStopped, Route, RunError};
 use nbd_model::{
     Formation, LogIndex, MembershipChange, NodeName, Outcome, ReplicaId, ShardId, Term,
 };
 use nbd_rpc::v1::{SpaceReport, TraceNote};
-use nbd_shard::{Answer, Checkpointed};
+use nbd_shard::{Checkpointed, ReplicaReply};
 use nbd_store::{ShardReader, ShardSnapshot};
 use tokio::sync::{Notify, mpsc, oneshot, watch};
 
@@ -52,7 +52,7 @@ pub(super) enum ControlEvent {
     InstallRefused,
     Copying { peer: ReplicaId, upto: LogIndex },
     Renew(Box<Formation>),
-    Status(oneshot::Sender<Status>),
+    Status(oneshot::Sender<RaftStatus>),
 }
 
 /// The replica's state, as the group task publishes it.
@@ -191,11 +191,12 @@ impl GroupHandle {
         let (reply, answer) = oneshot::channel();
         self.propose(command, Reply::Once(reply)).await?;
         match answer.await.map_err(|_| GroupStopped)? {
-            Answer::Outcome(outcome) => Ok(outcome),
-            Answer::NotLeader(_) => Err(RunError::NotLeader),
-            Answer::Lost | Answer::Ready | Answer::Changed | Answer::Refused(_) => {
-                Err(RunError::Lost)
-            }
+            ReplicaReply::Outcome(outcome) => Ok(outcome),
+            ReplicaReply::NotLeader(_) => Err(RunError::NotLeader),
+            ReplicaReply::Lost
+            | ReplicaReply::Ready
+            | ReplicaReply::Changed
+            | ReplicaReply::Refused(_) => Err(RunError::Lost),
         }
     }
 
@@ -211,25 +212,25 @@ impl GroupHandle {
         let (reply, answer) = oneshot::channel();
         self.send_request(GroupRequest::Barrier(Reply::Once(reply))).await?;
         match answer.await.map_err(|_| GroupStopped)? {
-            Answer::Ready => Ok(()),
+            ReplicaReply::Ready => Ok(()),
             _ => Err(RunError::NotLeader),
         }
     }
 
-    /// Changes the membership. [`Answer::Changed`] means that a majority of the voters knows that
+    /// Changes the membership. [`ReplicaReply::Changed`] means that a majority of the voters knows that
     /// the change is committed. After that, any one replica may be shut down permanently, even the
     /// leader.
     pub(crate) async fn change_membership(
         &self,
         change: MembershipChange,
-    ) -> Result<Answer, GroupStopped> {
+    ) -> Result<ReplicaReply, GroupStopped> {
         let (reply, answer) = oneshot::channel();
         self.send_request(GroupRequest::Change(change, Reply::Once(reply))).await?;
         answer.await.map_err(|_| GroupStopped)
     }
 
     /// Asks the group task for the full Raft status.
-    pub(crate) async fn details(&self) -> Result<Status, GroupStopped> {
+    pub(crate) async fn details(&self) -> Result<RaftStatus, GroupStopped> {
         let (reply, answer) = oneshot::channel();
         self.notify(ControlEvent::Status(reply)).await?;
         answer.await.map_err(|_| GroupStopped)

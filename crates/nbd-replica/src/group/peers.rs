@@ -145,7 +145,7 @@ impl PeerEvents for GroupEvents {
         }
     }
 
-    fn newcomer(&self, shard: ShardId, peer: ReplicaId, node: &NodeName, directory: u128) {
+    fn unknown_sender(&self, shard: ShardId, peer: ReplicaId, node: &NodeName, directory: u128) {
         if let Some(group) = self.groups.get(&shard) {
             group.newcomer(peer, node, directory);
         }

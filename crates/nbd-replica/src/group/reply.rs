@@ -3,10 +3,10 @@
 use std::time::Instant;
 
 use nbd_consensus::Timestamp;
-use nbd_front::{Answered, Share, SpaceGuard};
+use nbd_front::{AttachmentEvent, BudgetShare, SpaceGuard};
 use nbd_model::Outcome;
 use nbd_service::trace::Span;
-use nbd_shard::Answer;
+use nbd_shard::ReplicaReply;
 use tokio::sync::{mpsc, oneshot};
 
 use crate::group::attachment::InFlightRequest;
@@ -15,7 +15,7 @@ use crate::group::attachment::InFlightRequest;
 /// count. They are held until the mutation is applied or abandoned, even if the client has left.
 #[derive(Debug)]
 pub(crate) struct MutationReservation {
-    pub(crate) _share: Share,
+    pub(crate) _share: BudgetShare,
     pub(crate) _space: SpaceGuard,
     pub(crate) in_flight: InFlightRequest,
     /// Payload size of the mutation.
@@ -29,9 +29,9 @@ pub(crate) struct MutationReservation {
 pub(crate) enum Reply {
     /// The attachment that sent mutation `seq`. The channel has capacity for all in-flight requests
     /// of the attachment.
-    Session { answers: mpsc::Sender<Answered>, seq: u64, reservation: MutationReservation },
+    Session { answers: mpsc::Sender<AttachmentEvent>, seq: u64, reservation: MutationReservation },
     /// One waiting caller.
-    Once(oneshot::Sender<Answer>),
+    Once(oneshot::Sender<ReplicaReply>),
 }
 
 /// Starts the leader's last span, which covers the delivery of the reply.
@@ -65,24 +65,24 @@ impl Reply {
 
     /// Sends the answer, unless the recipient has gone. `now` and `given` are the time of the
     /// answer on the lease clock and the monotonic clock.
-    pub(crate) fn send(self, answer: Answer, (now, given): (Timestamp, Instant)) {
+    pub(crate) fn send(self, answer: ReplicaReply, (now, given): (Timestamp, Instant)) {
         match self {
             Self::Session { answers, seq, reservation } => {
                 let MutationReservation { in_flight, bytes, trace, .. } = reservation;
-                if matches!(answer, Answer::Outcome(Outcome::Done)) {
+                if matches!(answer, ReplicaReply::Outcome(Outcome::Done)) {
                     in_flight.written(bytes, now);
                 }
                 let answered = match answer {
-                    Answer::Outcome(outcome) => {
+                    ReplicaReply::Outcome(outcome) => {
                         let trace = trace.map(|span| reply_span(span, &outcome));
-                        Answered::Mutation { seq, outcome, trace, given: Some(given) }
+                        AttachmentEvent::Mutation { seq, outcome, trace, sent_at: Some(given) }
                     }
                     // The front end must resend the mutation to the next leader.
                     _ => {
                         if let Some(mut span) = trace {
                             span.error("leadership was lost");
                         }
-                        Answered::Lost
+                        AttachmentEvent::Lost
                     }
                 };
                 let _ = answers.try_send(answered);

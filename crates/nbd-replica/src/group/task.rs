@@ -22,10 +22,10 @@ use std::time::{Duration, Instant, SystemTime};
 
 use nbd_consensus::{SnapshotOffer, Timestamp};
 use nbd_front::finder::send_changed;
-use nbd_front::{LeaderAt, Route};
+use nbd_front::{LeaderAddress, Route};
 use nbd_model::{Formation, NodeName, ReplicaId, ReplicaInfo, ShardId, Term};
 use nbd_service::trace::{Span, Tracer};
-use nbd_shard::{Actions, Answer, Event, LogWrite, Persisted, ShardReplica};
+use nbd_shard::{Actions, LogWrite, Persisted, ReplicaEvent, ReplicaReply, ShardReplica};
 use nbd_store::ShardReader;
 use tokio::sync::mpsc;
 use tokio::time::MissedTickBehavior;
@@ -46,7 +46,7 @@ use crate::group::reply::Reply;
 use crate::group::trace::{Follower, GroupTrace};
 use crate::metrics::{GroupMetrics, ReplicationTimer};
 use crate::repair::resync::ResyncHandle;
-use crate::transport::{Beside, TransportHandle};
+use crate::transport::{Piggyback, TransportHandle};
 
 /// Maximum number of requests in one iteration of the loop.
 const BATCH_REQUESTS_MAX: usize = 256;
@@ -150,7 +150,7 @@ impl GroupTask {
         let mut batch = Vec::with_capacity(BATCH_REQUESTS_MAX);
         let mut events = Vec::with_capacity(BATCH_EVENTS_MAX);
         if self.parts.sole_voter {
-            self.step(Event::Campaign);
+            self.step(ReplicaEvent::Campaign);
         }
         let renews = loop {
             // A snapshot installation must report back to the replica that requested it.
@@ -166,16 +166,16 @@ impl GroupTask {
                 due = clock.tick() => {
                     self.log_late_tick(due.elapsed());
                     if self.disk_reads.is_stalled(self.handle.disk_reads()) {
-                        self.step(Event::ReadsStandStill);
+                        self.step(ReplicaEvent::ReadsStalled);
                     }
-                    self.step(Event::Tick);
+                    self.step(ReplicaEvent::Tick);
                     self.space.tick(|| self.parts.replica.status(), &self.handle);
                     self.handle.copies().review(Instant::now(), || self.parts.replica.status());
                     if self.trace.is_active() {
                         self.trace.expire();
                     }
                 }
-                Some(persisted) = self.persisted.recv() => self.step(Event::Persisted(persisted)),
+                Some(persisted) = self.persisted.recv() => self.step(ReplicaEvent::Persisted(persisted)),
                 count = self.mailbox.control.recv_many(&mut events, BATCH_EVENTS_MAX) => {
                     if count == 0 {
                         break false;
@@ -203,7 +203,7 @@ impl GroupTask {
         let Self { parts, mailbox, persisted_tx, mut persisted, renewal, .. } = self;
         let now = (clock::now(), Instant::now());
         for reply in parts.replica.close() {
-            reply.send(Answer::Lost, now);
+            reply.send(ReplicaReply::Lost, now);
         }
         parts.resync.dropped();
         // Each pending log write holds a sender.
@@ -230,7 +230,7 @@ impl GroupTask {
 
     fn on_control(&mut self, control: ControlEvent) {
         match control {
-            ControlEvent::Message(bytes) => self.step(Event::Message(bytes)),
+            ControlEvent::Message(bytes) => self.step(ReplicaEvent::Message(bytes)),
             ControlEvent::Traces(notes) => self.trace.on_notes(notes),
             ControlEvent::Space { from, report } => {
                 self.space.on_report(from, *report, &self.handle)
@@ -240,18 +240,20 @@ impl GroupTask {
             ControlEvent::Newcomer { peer, node, directory } => {
                 self.on_newcomer(peer, node, directory)
             }
-            ControlEvent::Unreachable(peer) => self.step(Event::PeerUnreachable(peer)),
+            ControlEvent::Unreachable(peer) => self.step(ReplicaEvent::PeerUnreachable(peer)),
             ControlEvent::PeerMoved => self.reload_members(),
-            ControlEvent::Checkpointed(checkpoint) => self.step(Event::Checkpointed(checkpoint)),
-            ControlEvent::ReadBack(entries) => self.step(Event::ReadBack(entries)),
-            ControlEvent::Fetched { first, entries } => {
-                self.step(Event::Fetched { first, entries })
+            ControlEvent::Checkpointed(checkpoint) => {
+                self.step(ReplicaEvent::Checkpointed(checkpoint))
             }
-            ControlEvent::Transfer(to) => self.step(Event::TransferLeader(to)),
-            ControlEvent::ResyncReady(snapshot) => self.step(Event::ResyncReady(*snapshot)),
-            ControlEvent::Installed => self.step(Event::Installed),
-            ControlEvent::InstallRefused => self.step(Event::InstallRefused),
-            ControlEvent::Copying { peer, upto } => self.step(Event::Copying { peer, upto }),
+            ControlEvent::ReadBack(entries) => self.step(ReplicaEvent::ReadBack(entries)),
+            ControlEvent::Fetched { first, entries } => {
+                self.step(ReplicaEvent::Fetched { first, entries })
+            }
+            ControlEvent::Transfer(to) => self.step(ReplicaEvent::TransferLeader(to)),
+            ControlEvent::ResyncReady(snapshot) => self.step(ReplicaEvent::ResyncReady(*snapshot)),
+            ControlEvent::Installed => self.step(ReplicaEvent::Installed),
+            ControlEvent::InstallRefused => self.step(ReplicaEvent::InstallRefused),
+            ControlEvent::Copying { peer, upto } => self.step(ReplicaEvent::Copying { peer, upto }),
             ControlEvent::Renew(formation) => {
                 if formation.replica > self.parts.replica_id {
                     self.renewal = Some(*formation);
@@ -264,13 +266,13 @@ impl GroupTask {
     }
 
     fn on_connection_lost(&mut self, node: &NodeName) {
-        let leader = self.parts.replica.brief().leader;
+        let leader = self.parts.replica.summary().leader;
         let replicas: Vec<_> =
             self.members.iter().filter(|member| member.node == *node).map(|m| m.id).collect();
         for replica in replicas {
-            self.step(Event::PeerUnreachable(replica));
+            self.step(ReplicaEvent::PeerUnreachable(replica));
             if leader == Some(replica) {
-                self.step(Event::LeaderLost);
+                self.step(ReplicaEvent::LeaderLost);
             }
         }
     }
@@ -310,19 +312,19 @@ impl GroupTask {
                     }
                     commands.push((command, reply));
                 }
-                GroupRequest::Barrier(reply) => self.step(Event::Barrier(reply)),
+                GroupRequest::Barrier(reply) => self.step(ReplicaEvent::Barrier(reply)),
                 GroupRequest::Change(change, reply) => {
-                    self.step(Event::ChangeMembership(change, reply));
+                    self.step(ReplicaEvent::ChangeMembership(change, reply));
                 }
             }
         }
         if !commands.is_empty() {
-            self.step(Event::Propose(commands));
+            self.step(ReplicaEvent::Propose(commands));
         }
     }
 
     /// Steps the replica and executes the resulting actions.
-    fn step(&mut self, event: Event<Reply>) {
+    fn step(&mut self, event: ReplicaEvent<Reply>) {
         let now = clock::now();
         let traced = self.trace.is_active().then(SystemTime::now);
         self.parts.replica.step(now, event, &mut self.actions);
@@ -346,8 +348,8 @@ impl GroupTask {
             None => Vec::new(),
         }
         .into_iter();
-        let mut space = self.space.reports(&actions.send, self.parts.replica.brief().applied);
-        let beside = Beside { traces: self.trace.notes(), space: &mut space };
+        let mut space = self.space.reports(&actions.send, self.parts.replica.summary().applied);
+        let beside = Piggyback { traces: self.trace.notes(), space: &mut space };
         let from = self.parts.replica_id;
         self.parts.transport.send_with(self.shard, from, actions.send, beside);
         for write in actions.log_writes {
@@ -361,7 +363,7 @@ impl GroupTask {
         }
         if let Some(times) = traced {
             let replica = &self.parts.replica;
-            self.trace.stepped(replica.brief(), || replica.status().peers, times);
+            self.trace.stepped(replica.summary(), || replica.status().peers, times);
         }
         if !actions.answers.is_empty() {
             let given = Instant::now();
@@ -457,7 +459,7 @@ impl GroupTask {
 
     /// Publishes the replica's status and route.
     fn publish(&mut self) {
-        let brief = self.parts.replica.brief();
+        let brief = self.parts.replica.summary();
         self.space.set_role(brief.role, || self.parts.replica.status());
         let now = GroupStatus {
             role: brief.role,
@@ -490,9 +492,9 @@ impl GroupTask {
         }
     }
 
-    fn leader_at(&self, id: ReplicaId) -> Option<LeaderAt> {
+    fn leader_at(&self, id: ReplicaId) -> Option<LeaderAddress> {
         let member = self.members.iter().find(|member| member.id == id)?;
-        Some(LeaderAt {
+        Some(LeaderAddress {
             replica: id,
             node: member.node.clone(),
             grpc: member.addresses.grpc.clone(),

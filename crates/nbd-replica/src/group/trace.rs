@@ -22,7 +22,7 @@
 use std::time::{Duration, Instant, SystemTime};
 
 use bytes::Bytes;
-use nbd_consensus::{Brief, EntryKind, PeerStatus, Role};
+use nbd_consensus::{EntryKind, PeerStatus, RaftSummary, Role};
 use nbd_model::{LogIndex, NodeName, ReplicaId, SessionId, Term, decode_all};
 use nbd_rpc::v1::TraceNote;
 use nbd_service::trace::{Context, Kind, Span, Tracer, ago, halves, time_of};
@@ -218,7 +218,7 @@ impl GroupTrace {
     #[cold]
     pub(crate) fn stepped(
         &mut self,
-        now: Brief,
+        now: RaftSummary,
         peers: impl FnOnce() -> Vec<PeerStatus>,
         (began, ended): (SystemTime, SystemTime),
     ) {

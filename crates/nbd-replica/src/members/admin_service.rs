@@ -12,13 +12,13 @@ use std::time::{Duration, Instant};
 
 use nbd_consensus::Role;
 use nbd_model::{ReplicaId, ReplicaRegistration, ShardId};
-use nbd_rpc::error::Refusal;
+use nbd_rpc::error::CallRefusal;
 use nbd_rpc::identity::{check_cluster, node_name, replica_id};
 use nbd_rpc::v1::NotBegun;
 use nbd_rpc::v1::admin_client::AdminClient;
 use nbd_rpc::v1::admin_server::Admin;
 use nbd_rpc::v1::status_reply::Role as WireRole;
-use nbd_rpc::{not_begun, v1, within};
+use nbd_rpc::{not_begun, v1, with_timeout};
 use tokio::sync::watch;
 use tonic::transport::Channel;
 use tonic::{Request, Response, Status};
@@ -96,7 +96,7 @@ impl AdminService {
     fn shard(&self, to: &v1::ShardAddress) -> Result<&AdminShard, Status> {
         check_cluster(&to.cluster, &self.parts.identity.cluster)?;
         let shard = ShardId(to.shard);
-        Ok(self.parts.shards.get(&shard).ok_or(Refusal::Shard(shard))?)
+        Ok(self.parts.shards.get(&shard).ok_or(CallRefusal::Shard(shard))?)
     }
 
     /// Wakes the shard's membership controller.
@@ -108,7 +108,7 @@ impl AdminService {
 
     /// Finds the leader of the addressed shard.
     async fn call_target(&self, to: Option<v1::ShardAddress>) -> Result<AdminCallTarget, Status> {
-        let to = to.ok_or(Refusal::Malformed("no address"))?;
+        let to = to.ok_or(CallRefusal::Malformed("no address"))?;
         let group = self.shard(&to)?.group.clone();
         let leader = find_leader(&group).await?;
         let shard = to.shard;
@@ -141,10 +141,11 @@ impl AdminService {
             // An empty list skips the founder check, because a new node may have another list.
             nodes: Vec::new(),
         };
-        let reply = client.formation(within(CALL_TIMEOUT, request)).await.map_err(|status| {
-            let reason = nbd_rpc::reason(&status);
-            Status::failed_precondition(format!("cannot reach node {name} at {grpc}: {reason}"))
-        })?;
+        let reply =
+            client.formation(with_timeout(CALL_TIMEOUT, request)).await.map_err(|status| {
+                let reason = nbd_rpc::reason(&status);
+                Status::failed_precondition(format!("cannot reach node {name} at {grpc}: {reason}"))
+            })?;
         let reply = reply.into_inner();
         match &reply.me {
             Some(me) if me.node == name.as_str() => Ok(reply),
@@ -154,7 +155,7 @@ impl AdminService {
                     "the node at {grpc} is {found}, not {name}"
                 )))
             }
-            None => Err(Refusal::Malformed("a node's reply lacks its identity").into()),
+            None => Err(CallRefusal::Malformed("a node's reply lacks its identity").into()),
         }
     }
 
@@ -164,7 +165,7 @@ impl AdminService {
         let started = Instant::now();
         loop {
             let reply = self.identify(leader.group.shard(), node, grpc).await?;
-            let me = reply.me.ok_or(Refusal::Malformed("a node's reply lacks its identity"))?;
+            let me = reply.me.ok_or(CallRefusal::Malformed("a node's reply lacks its identity"))?;
             if reply.formed.is_none() || reply.rejoins {
                 return Ok(leader.join(registration_from_wire(me)?).await?.replica);
             }
@@ -237,7 +238,7 @@ macro_rules! at_leader {
             AdminCallTarget::Local($leader) => Ok(Response::new($here)),
             AdminCallTarget::Remote(mut client, to) => {
                 $message.to = Some(to);
-                client.$method(within(FORWARD_DEADLINE, $message)).await
+                client.$method(with_timeout(FORWARD_DEADLINE, $message)).await
             }
         }
     }};
@@ -250,7 +251,7 @@ impl Admin for AdminService {
         request: Request<v1::FormationRequest>,
     ) -> Result<Response<v1::FormationReply>, Status> {
         let v1::FormationRequest { to, nodes, .. } = request.into_inner();
-        let to = to.ok_or(Refusal::Malformed("no address"))?;
+        let to = to.ok_or(CallRefusal::Malformed("no address"))?;
         let shard = self.shard(&to)?;
         let formation = shard.group.reader().formation();
         if formation.is_none() && !nodes.is_empty() {
@@ -265,8 +266,9 @@ impl Admin for AdminService {
         request: Request<v1::JoinRequest>,
     ) -> Result<Response<v1::JoinReply>, Status> {
         at_leader!(self, request, join, |leader, message| {
-            let new =
-                message.replica.ok_or(Refusal::Malformed("the join request names no replica"))?;
+            let new = message
+                .replica
+                .ok_or(CallRefusal::Malformed("the join request names no replica"))?;
             let outdated = optional_id(new.id);
             let new: ReplicaRegistration = registration_from_wire(new)?;
             let formation = match outdated {
@@ -349,7 +351,7 @@ impl Admin for AdminService {
         &self,
         request: Request<v1::StatusRequest>,
     ) -> Result<Response<v1::StatusReply>, Status> {
-        let to = request.into_inner().to.ok_or(Refusal::Malformed("no address"))?;
+        let to = request.into_inner().to.ok_or(CallRefusal::Malformed("no address"))?;
         Ok(Response::new(self.status_of(self.shard(&to)?)))
     }
 
@@ -359,7 +361,7 @@ impl Admin for AdminService {
     ) -> Result<Response<v1::MayRestartReply>, Status> {
         at_leader!(self, request, may_restart, |leader, message| {
             let (shard, node) = (leader.group.shard(), node_name(&message.node)?);
-            let turns = &self.parts.shards.get(&shard).ok_or(Refusal::Shard(shard))?.turns;
+            let turns = &self.parts.shards.get(&shard).ok_or(CallRefusal::Shard(shard))?.turns;
             let wait = leader.may_restart(turns, &node, message.incarnation).await?.err();
             info!(%shard, %node, granted = wait.is_none(), "isolated node requested a restart");
             let wait_ms =

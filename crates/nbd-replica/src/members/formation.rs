@@ -22,10 +22,10 @@ use nbd_model::{
     ClusterName, Formation, Membership, NodeName, ReplicaAddresses, ReplicaId, ReplicaInfo,
     ReplicaRegistration, ShardId,
 };
-use nbd_rpc::error::Refusal;
+use nbd_rpc::error::CallRefusal;
 use nbd_rpc::identity::{directory_from_bytes, directory_to_bytes, node_name, replica_id};
 use nbd_rpc::v1::admin_client::AdminClient;
-use nbd_rpc::{Channels, MESSAGE_BYTES_MAX, v1, within};
+use nbd_rpc::{Channels, MESSAGE_BYTES_MAX, v1, with_timeout};
 use nbd_store::{FormError, ShardReader};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
@@ -125,18 +125,18 @@ pub(crate) fn info_to_wire(info: &ReplicaInfo) -> v1::ReplicaInfo {
 /// Parses the description of a replica, and ignores its id.
 pub(crate) fn registration_from_wire(
     info: v1::ReplicaInfo,
-) -> Result<ReplicaRegistration, Refusal> {
+) -> Result<ReplicaRegistration, CallRefusal> {
     let v1::NodeAddresses { nbd, grpc, http } =
-        info.addresses.ok_or(Refusal::Malformed("a replica has no addresses"))?;
+        info.addresses.ok_or(CallRefusal::Malformed("a replica has no addresses"))?;
     let addresses = ReplicaAddresses { nbd, grpc, http };
     if !addresses.is_bounded() {
-        return Err(Refusal::Malformed("an address is too long"));
+        return Err(CallRefusal::Malformed("an address is too long"));
     }
     let (node, directory) = (node_name(&info.node)?, directory_from_bytes(&info.directory)?);
     Ok(ReplicaRegistration { node, directory, addresses })
 }
 
-pub(crate) fn info_from_wire(info: v1::ReplicaInfo) -> Result<ReplicaInfo, Refusal> {
+pub(crate) fn info_from_wire(info: v1::ReplicaInfo) -> Result<ReplicaInfo, CallRefusal> {
     let id = replica_id(info.id)?;
     let ReplicaRegistration { node, directory, addresses } = registration_from_wire(info)?;
     Ok(ReplicaInfo { id, node, directory, addresses })
@@ -155,11 +155,11 @@ pub(crate) fn record_to_wire(formation: &Formation) -> v1::FormationRecord {
 pub(crate) fn record_from_wire(
     record: v1::FormationRecord,
     replica: ReplicaId,
-) -> Result<Formation, Refusal> {
+) -> Result<Formation, CallRefusal> {
     let ids = |ids: Vec<u64>| ids.into_iter().map(replica_id).collect::<Result<Vec<_>, _>>();
     let replicas = record.replicas.into_iter().map(info_from_wire);
     let membership = Membership::new(ids(record.voters)?, ids(record.learners)?)
-        .ok_or(Refusal::Malformed("a replica is voter and learner"))?;
+        .ok_or(CallRefusal::Malformed("a replica is voter and learner"))?;
     Ok(Formation {
         replica,
         membership,
@@ -339,7 +339,7 @@ impl ShardFormer {
                 let answer = async {
                     let mut client =
                         client.map_err(|error| Status::invalid_argument(error.to_string()))?;
-                    let reply = client.formation(within(CALL_TIMEOUT, request)).await?;
+                    let reply = client.formation(with_timeout(CALL_TIMEOUT, request)).await?;
                     Ok::<_, Status>(parse_reply(&node, reply.into_inner())?)
                 };
                 (id, answer.await)
@@ -365,10 +365,10 @@ impl ShardFormer {
 }
 
 /// Parses a founder's reply, and checks that it comes from `node`.
-fn parse_reply(node: &NodeName, reply: v1::FormationReply) -> Result<FounderState, Refusal> {
-    let me = reply.me.ok_or(Refusal::Malformed("a node's reply lacks its identity"))?;
+fn parse_reply(node: &NodeName, reply: v1::FormationReply) -> Result<FounderState, CallRefusal> {
+    let me = reply.me.ok_or(CallRefusal::Malformed("a node's reply lacks its identity"))?;
     if me.node != node.as_str() {
-        return Err(Refusal::Node { found: node.to_string(), expected: node_name(&me.node)? });
+        return Err(CallRefusal::Node { found: node.to_string(), expected: node_name(&me.node)? });
     }
     match reply.formed {
         None => Ok(FounderState::Fresh(registration_from_wire(me)?)),

@@ -22,7 +22,7 @@ use std::time::Duration;
 
 use nbd_consensus::Role;
 use nbd_model::{ReplicaId, ShardId};
-use nbd_rpc::{v1, within};
+use nbd_rpc::{v1, with_timeout};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, MissedTickBehavior};
@@ -238,7 +238,7 @@ impl IsolationWatch {
                 continue;
             }
             let Ok(mut client) = self.peers.client(&member.addresses.grpc) else { continue };
-            let asked = client.may_restart(within(CALL_TIMEOUT, request.clone()));
+            let asked = client.may_restart(with_timeout(CALL_TIMEOUT, request.clone()));
             let Ok(Ok(reply)) = tokio::time::timeout(CALL_TIMEOUT, asked).await else { continue };
             let v1::MayRestartReply { granted, wait_ms } = reply.into_inner();
             if granted {
@@ -293,7 +293,7 @@ impl IsolationWatch {
             let request = v1::MembersRequest { to: self.identity.address(group.shard()) };
             asking.spawn(async move {
                 // Enforce the deadline locally too, because the request may never leave this node.
-                let asked = client.members(within(CALL_TIMEOUT, request));
+                let asked = client.members(with_timeout(CALL_TIMEOUT, request));
                 let asked = tokio::time::timeout(CALL_TIMEOUT, asked).await;
                 asked.ok()?.ok().map(tonic::Response::into_inner)
             });

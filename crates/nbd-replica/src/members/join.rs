@@ -8,9 +8,9 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use nbd_model::{Formation, LogIndex, ReplicaId, ShardId};
-use nbd_rpc::error::Refusal;
+use nbd_rpc::error::CallRefusal;
 use nbd_rpc::identity::{directory_to_bytes, replica_id};
-use nbd_rpc::{v1, within};
+use nbd_rpc::{v1, with_timeout};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -93,13 +93,13 @@ async fn join_through(
     let mut client = client_of(peers, grpc)?;
     let replica = Some(identity.to_wire(outdated));
     let request = v1::JoinRequest { to: identity.address(shard), replica };
-    let reply = client.join(within(COMMIT_DEADLINE, request)).await?.into_inner();
+    let reply = client.join(with_timeout(COMMIT_DEADLINE, request)).await?.into_inner();
     let id = replica_id(reply.replica)?;
     if outdated.is_some_and(|outdated| id <= outdated) {
         let text = "the leader's release cannot assign a new id to a known directory: upgrade it";
         return Err(tonic::Status::unimplemented(text));
     }
-    let record = reply.formation.ok_or(Refusal::Malformed("a group without members"))?;
+    let record = reply.formation.ok_or(CallRefusal::Malformed("a group without members"))?;
     info!(%shard, replica = %id, "joining under a new id");
     Ok(record_from_wire(record, id)?)
 }
@@ -303,7 +303,7 @@ impl MemberWatch {
         let (to, applied) = (self.identity.address(shard), self.group.reader().applied().0);
         let request = v1::PromoteRequest { to, replica: id.get(), applied };
         let mut client = client_of(&self.peers, &leader.grpc).map_err(text)?;
-        client.promote(within(COMMIT_DEADLINE, request)).await.map_err(text)?;
+        client.promote(with_timeout(COMMIT_DEADLINE, request)).await.map_err(text)?;
         info!(%shard, replica = %id, "promoted to voter");
         Ok(())
     }
@@ -347,7 +347,10 @@ impl MemberWatch {
         let mut failure = tonic::Status::unavailable("no other node of the shard is known");
         for grpc in self.others() {
             let request = v1::MembersRequest { to: self.identity.address(self.group.shard()) };
-            match client_of(&self.peers, &grpc)?.members(within(COMMIT_DEADLINE, request)).await {
+            match client_of(&self.peers, &grpc)?
+                .members(with_timeout(COMMIT_DEADLINE, request))
+                .await
+            {
                 Ok(reply) => return Ok(reply.into_inner()),
                 Err(status) => failure = status,
             }

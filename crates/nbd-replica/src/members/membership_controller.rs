@@ -11,7 +11,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use nbd_consensus::Status;
+use nbd_consensus::RaftStatus;
 use nbd_front::Route;
 use nbd_model::{NodeName, ReplicaId};
 use tokio::time::{Instant, MissedTickBehavior};
@@ -246,7 +246,7 @@ impl Backoff {
 /// Chooses a voter that has caught up, and is neither `avoided` nor about to be removed. `avoided`
 /// has the replicas that are cordoned or have full disks. Returns `None` during a transfer.
 fn transfer_target(
-    status: &Status,
+    status: &RaftStatus,
     why: TransferReason,
     avoided: &BTreeSet<ReplicaId>,
     replaced: &BTreeSet<ReplicaId>,
@@ -272,7 +272,7 @@ mod tests {
     }
 
     /// Replica 1 leads, with 1000 entries committed; each peer is (id, matched).
-    fn status(peers: &[(u64, u64)]) -> Status {
+    fn status(peers: &[(u64, u64)]) -> RaftStatus {
         let peers = peers.iter().map(|&(peer, matched)| (peer, matched, true, false));
         status_at(1000, &peers.collect::<Vec<_>>())
     }
@@ -313,7 +313,7 @@ mod tests {
     #[test]
     fn there_is_no_target_during_a_transfer() {
         let nobody = BTreeSet::new();
-        let status = Status { transferring: Some(id(3)), ..status(&[(2, 1000), (3, 990)]) };
+        let status = RaftStatus { transferring: Some(id(3)), ..status(&[(2, 1000), (3, 990)]) };
         for why in [TransferReason::Cordoned, TransferReason::Replaced] {
             assert_eq!(transfer_target(&status, why, &nobody, &nobody), None);
         }

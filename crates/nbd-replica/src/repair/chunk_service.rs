@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use nbd_model::{ChunkIndex, ClusterName, LogIndex, ReplicaId, ShardId, VolumeId};
-use nbd_rpc::error::Refusal;
+use nbd_rpc::error::CallRefusal;
 use nbd_rpc::identity::{check_cluster, check_replica, replica_id};
 use nbd_rpc::v1;
 use nbd_rpc::v1::chunks_server::Chunks;
@@ -89,10 +89,10 @@ impl ChunkService {
 
     /// Checks the caller, the addressed replica and the limit on concurrent calls.
     fn admit(&self, to: Option<v1::ChunksAddress>) -> Result<AdmittedCall, Status> {
-        let to = to.ok_or(Refusal::Malformed("no address"))?;
+        let to = to.ok_or(CallRefusal::Malformed("no address"))?;
         check_cluster(&to.cluster, &self.parts.cluster)?;
         let shard = ShardId(to.shard);
-        let reader = self.parts.readers.get(&shard).ok_or(Refusal::Shard(shard))?.clone();
+        let reader = self.parts.readers.get(&shard).ok_or(CallRefusal::Shard(shard))?.clone();
         let from = replica_id(to.from)?;
         let Some(formation) = reader.formation() else {
             return Err(Status::unavailable(format!("shard {shard} is not formed here yet")));
@@ -104,9 +104,8 @@ impl ChunkService {
             let text = format!("shard {shard} knows no replica {from}");
             return Err(Status::failed_precondition(text));
         }
-        let permit = Arc::clone(&self.calls).try_acquire_owned().map_err(|_| Refusal::TooMany {
-            what: "concurrent calls for chunks",
-            limit: CALLS_MAX,
+        let permit = Arc::clone(&self.calls).try_acquire_owned().map_err(|_| {
+            CallRefusal::TooMany { what: "concurrent calls for chunks", limit: CALLS_MAX }
         })?;
         let group = self.parts.groups.get(&shard).cloned();
         if let Some(group) = &group {
@@ -238,7 +237,7 @@ impl Chunks for ChunkService {
         let v1::FetchRequest { to, chunks } = request.into_inner();
         let call = self.admit(to)?;
         if chunks.len() > FETCH_CHUNKS_MAX {
-            return Err(Refusal::Malformed("too many chunks at a time").into());
+            return Err(CallRefusal::Malformed("too many chunks at a time").into());
         }
         let (messages, stream) = mpsc::channel(MESSAGES_AHEAD);
         let damaged = self.parts.damaged.clone();
@@ -290,7 +289,7 @@ impl Chunks for ChunkService {
         let v1::BlocksRequest { to, blocks } = request.into_inner();
         let AdmittedCall { reader, permit, .. } = self.admit(to)?;
         if blocks.len() > BLOCKS_MAX {
-            return Err(Refusal::Malformed("too many blocks at a time").into());
+            return Err(CallRefusal::Malformed("too many blocks at a time").into());
         }
         let blocks = read_store(move || {
             let _permit = permit;

@@ -20,7 +20,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 use metrics::{Counter, counter};
 use nbd_front::{
-    Access, Answered, Attaching, Boxed, LocalAttachment, LocalReplica, RunError, ShardClient,
+    AttachRequest, AttachmentEvent, BoxFuture, ClusterAccess, LocalAttachment, LocalReplica,
+    RunError, ShardClient,
 };
 use nbd_model::{Outcome, VolumeInfo};
 use nbd_service::Shutdown;
@@ -80,7 +81,7 @@ pub(crate) struct HostedShard {
 
 impl HostedShard {
     /// Creates a client that follows the shard's leader.
-    pub(crate) fn client(&self, access: Arc<Access>) -> ShardClient {
+    pub(crate) fn client(&self, access: Arc<ClusterAccess>) -> ShardClient {
         let (shard, route) = (self.group.shard(), self.group.client_route());
         ShardClient::new(shard, route, Some(Arc::new(self.clone())), access)
     }
@@ -109,22 +110,25 @@ impl HostedShard {
 }
 
 impl LocalReplica for HostedShard {
-    fn run(&self, command: Bytes) -> Boxed<'_, Result<Outcome, RunError>> {
+    fn run(&self, command: Bytes) -> BoxFuture<'_, Result<Outcome, RunError>> {
         Box::pin(self.group.run(command))
     }
 
-    fn describe<'a>(&'a self, name: &'a str) -> Boxed<'a, Result<Option<VolumeInfo>, RunError>> {
+    fn describe<'a>(
+        &'a self,
+        name: &'a str,
+    ) -> BoxFuture<'a, Result<Option<VolumeInfo>, RunError>> {
         Box::pin(self.describe(name))
     }
 
-    fn volumes(&self) -> Boxed<'_, Result<Vec<VolumeInfo>, RunError>> {
+    fn volumes(&self) -> BoxFuture<'_, Result<Vec<VolumeInfo>, RunError>> {
         Box::pin(self.volumes())
     }
 
     fn attach(
         &self,
-        session: Attaching,
-        answers: mpsc::Sender<Answered>,
+        session: AttachRequest,
+        answers: mpsc::Sender<AttachmentEvent>,
     ) -> Box<dyn LocalAttachment> {
         Box::new(HostedAttachment::new(self.clone(), session, answers))
     }

@@ -19,7 +19,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use nbd_front::finder::{ConfiguredNode, send_changed};
-use nbd_front::{Links, Route, ShardFinder};
+use nbd_front::{NodeChannels, Route, ShardFinder};
 use nbd_model::{NodeName, ReplicaAddresses};
 use nbd_service::ClusterConfig;
 use tokio::sync::watch;
@@ -93,7 +93,7 @@ impl LeaderSearch {
         info!(%shard, nodes = nodes.len(), "no leader is known here: asking the other nodes");
         let stop = CancellationToken::new();
         let _stopped = stop.clone().drop_guard();
-        let (cluster, links) = (self.cluster.name(), Links::default());
+        let (cluster, links) = (self.cluster.name(), NodeChannels::default());
         let finder = ShardFinder::start(cluster, shard, nodes, links, Box::new(|_, _| ()), &stop);
         let mut found = finder.route();
         loop {

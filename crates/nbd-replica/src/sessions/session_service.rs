@@ -15,7 +15,7 @@ use nbd_front::RunError;
 use nbd_model::{ClusterName, CommandKind, ShardId, VolumeId, VolumeInfo, decode_all};
 use nbd_rpc::identity::check_cluster;
 use nbd_rpc::v1::session_server::{Session, SessionServer};
-use nbd_rpc::{MESSAGE_BYTES_MAX, Refusal, v1};
+use nbd_rpc::{CallRefusal, MESSAGE_BYTES_MAX, v1};
 use tokio::sync::{Semaphore, mpsc};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
@@ -66,12 +66,12 @@ pub(crate) fn service(
 
 impl Shared {
     /// Finds the addressed shard.
-    fn shard(&self, target: Option<&v1::ShardTarget>) -> Result<&HostedShard, Refusal> {
-        let target = target.ok_or(Refusal::Malformed("no shard is named"))?;
+    fn shard(&self, target: Option<&v1::ShardTarget>) -> Result<&HostedShard, CallRefusal> {
+        let target = target.ok_or(CallRefusal::Malformed("no shard is named"))?;
         // Check the cluster first, because a wrong cluster also explains an unknown shard.
         check_cluster(&target.cluster, &self.cluster)?;
         let shard = ShardId(target.shard);
-        self.shards.get(&shard).ok_or(Refusal::Shard(shard))
+        self.shards.get(&shard).ok_or(CallRefusal::Shard(shard))
     }
 }
 
@@ -101,10 +101,10 @@ fn redirect(shard: &HostedShard, error: &RunError) -> Result<v1::NotLeader, Stat
 }
 
 /// Rejects malformed commands, and commands that front ends may not run through this service.
-fn check_run(command: &[u8]) -> Result<(), Refusal> {
+fn check_run(command: &[u8]) -> Result<(), CallRefusal> {
     let mut commands = decode_all(command);
     let Some(Ok(decoded)) = commands.next() else {
-        return Err(Refusal::Malformed("the command is malformed"));
+        return Err(CallRefusal::Malformed("the command is malformed"));
     };
     // All other commands go through services that check their preconditions.
     let may_run = matches!(
@@ -116,7 +116,7 @@ fn check_run(command: &[u8]) -> Result<(), Refusal> {
             | CommandKind::AddCounter
     );
     if !may_run || commands.next().is_some() {
-        return Err(Refusal::Malformed("expected one command that needs no attachment"));
+        return Err(CallRefusal::Malformed("expected one command that needs no attachment"));
     }
     Ok(())
 }
@@ -197,7 +197,7 @@ impl Session for SessionService {
         let shard = self.shared.shard(request.into_inner().target.as_ref())?;
         let Ok(permit) = Arc::clone(&self.shared.watchers).try_acquire_owned() else {
             let what = "watchers of its shards";
-            return Err(Refusal::TooMany { what, limit: WATCHERS_MAX }.into());
+            return Err(CallRefusal::TooMany { what, limit: WATCHERS_MAX }.into());
         };
         let (views, outgoing) = mpsc::channel(VIEWS_MAX);
         let shutdown = &shard.hosting.shutdown;

@@ -16,7 +16,7 @@ use nbd_rpc::v1::raft_transport_server::RaftTransport;
 use nbd_rpc::v1::{
     DeliverAck, DeliverFrame, DeliverHello, NodeAddresses, RaftMessage, TraceNote, TraceNotes,
 };
-use nbd_rpc::{Refusal, reason};
+use nbd_rpc::{CallRefusal, reason};
 use prost::Message as _;
 use tokio::sync::oneshot;
 use tokio_stream::Stream;
@@ -61,7 +61,7 @@ enum StreamEnd {
     /// The connection broke.
     Broken(Status),
     /// This node closes the stream with an error.
-    Refused(Refusal),
+    Refused(CallRefusal),
     /// This node is shutting down.
     Stopping,
 }
@@ -80,18 +80,18 @@ impl TransportService {
     }
 
     /// Validates the protocol version, both identities and the lane in a hello frame.
-    fn check(&self, hello: &DeliverHello) -> Result<Caller, Refusal> {
+    fn check(&self, hello: &DeliverHello) -> Result<Caller, CallRefusal> {
         let identity = &self.shared.identity;
         check_protocol(hello.protocol)?;
         check_cluster(&hello.cluster, &identity.cluster)?;
         check_node(&hello.to_node, &identity.node)?;
         let node = node_name(&hello.from_node)?;
         if node == identity.node {
-            return Err(Refusal::Oneself(node));
+            return Err(CallRefusal::SameNode(node));
         }
         let directory = directory_from_bytes(&hello.directory)?;
         let lane =
-            Lane::from_wire(hello.lane()).ok_or(Refusal::Malformed("a stream has a lane"))?;
+            Lane::from_wire(hello.lane()).ok_or(CallRefusal::Malformed("a stream has a lane"))?;
         Ok(Caller { node, directory, incarnation: hello.incarnation, lane })
     }
 
@@ -105,7 +105,7 @@ impl TransportService {
 
     /// Registers a caller's stream. It supersedes an older stream of the same lane, and all streams
     /// of the caller's previous process.
-    fn register(&self, caller: &Caller) -> Result<(u64, CancellationToken), Refusal> {
+    fn register(&self, caller: &Caller) -> Result<(u64, CancellationToken), CallRefusal> {
         let mut restarted = false;
         let registered = {
             let mut incoming = self.shared.incoming.lock();
@@ -121,7 +121,7 @@ impl TransportService {
             });
             let limit = INCOMING_STREAMS_MAX;
             if incoming.streams.len() >= limit {
-                return Err(Refusal::TooMany { what: "streams of peers", limit });
+                return Err(CallRefusal::TooMany { what: "streams of peers", limit });
             }
             let number = incoming.next_number;
             incoming.next_number += 1;
@@ -160,7 +160,7 @@ impl RaftTransport for TransportService {
             Ok(Ok(Some(Frame::Hello(hello)))) => hello,
             Ok(Err(status)) => return Err(status),
             Ok(Ok(_)) | Err(_) => {
-                return Err(Refusal::Malformed("a stream begins with its hello").into());
+                return Err(CallRefusal::Malformed("a stream begins with its hello").into());
             }
         };
         let registered = self.check(&hello).and_then(|caller| {
@@ -232,7 +232,7 @@ impl StreamReceiver {
                 info!(%peer, lane, why = %reason(&status), "incoming peer stream lost");
                 None
             }
-            StreamEnd::Refused(Refusal::Superseded) => Some(Refusal::Superseded.into()),
+            StreamEnd::Refused(CallRefusal::Superseded) => Some(CallRefusal::Superseded.into()),
             StreamEnd::Refused(refusal) => {
                 warn!(%peer, lane, why = %refusal, "incoming peer stream aborted");
                 Some(refusal.into())
@@ -251,14 +251,16 @@ impl StreamReceiver {
         loop {
             let frame = tokio::select! {
                 biased;
-                () = &mut superseded => return StreamEnd::Refused(Refusal::Superseded),
+                () = &mut superseded => return StreamEnd::Refused(CallRefusal::Superseded),
                 () = &mut stop => return StreamEnd::Stopping,
                 frame = frames.message() => frame,
             };
             let messages = match frame.map(|frame| frame.map(|frame| frame.frame)) {
                 Ok(Some(Some(Frame::Batch(batch)))) => batch.messages,
                 Ok(Some(_)) => {
-                    return StreamEnd::Refused(Refusal::Malformed("only batches follow the hello"));
+                    return StreamEnd::Refused(CallRefusal::Malformed(
+                        "only batches follow the hello",
+                    ));
                 }
                 Ok(None) => return StreamEnd::Finished,
                 Err(status) => return StreamEnd::Broken(status),
@@ -273,12 +275,12 @@ impl StreamReceiver {
 
     /// Verifies and delivers one message. Drops it if it contradicts the address book. Messages
     /// from unknown senders are delivered, because these may be new members.
-    fn message(&self, message: RaftMessage) -> Result<(), Refusal> {
+    fn message(&self, message: RaftMessage) -> Result<(), CallRefusal> {
         let RaftMessage { shard, from_replica, to_replica, message: bytes, .. } = message;
         let (expected, traces, space) = (message.crc32c, message.traces, message.space);
         let found = crc32c(&bytes);
         if found != expected {
-            return Err(Refusal::Checksum { what: "a Raft message", found, expected });
+            return Err(CallRefusal::Checksum { what: "a Raft message", found, expected });
         }
         let (shard, from, to) =
             (ShardId(shard), replica_id(from_replica)?, replica_id(to_replica)?);
@@ -291,7 +293,7 @@ impl StreamReceiver {
                 AddressMismatch::Receiver => drops.ignored_receiver.increment(1),
                 AddressMismatch::Sender => drops.ignored_sender.increment(1),
                 AddressMismatch::UnknownSender => {
-                    self.shared.events.newcomer(shard, from, node, *directory);
+                    self.shared.events.unknown_sender(shard, from, node, *directory);
                 }
             }
             if mismatch != AddressMismatch::UnknownSender {

@@ -56,7 +56,7 @@ impl PeerEvents for Recorder {
         self.record(Event::Space(from, report));
     }
 
-    fn newcomer(&self, shard: ShardId, peer: ReplicaId, node: &NodeName, directory: u128) {
+    fn unknown_sender(&self, shard: ShardId, peer: ReplicaId, node: &NodeName, directory: u128) {
         assert_eq!(shard, SHARD);
         self.record(Event::Newcomer { peer, node: node.clone(), directory });
     }
@@ -100,7 +100,7 @@ impl Node {
         let stop = CancellationToken::new();
         let identity = Transport::new("demo".parse().unwrap(), node_name(id), id.into(), 100 + id);
         let grpc = address.to_string();
-        let identity = identity.reached_at(NodeAddresses { grpc, ..Default::default() });
+        let identity = identity.with_addresses(NodeAddresses { grpc, ..Default::default() });
         let handle = change(identity).spawn(Arc::new(Recorder(sender)), stop.clone());
         let serving = nbd_rpc::server().add_service(handle.service()).serve_with_incoming_shutdown(
             nbd_rpc::incoming(listener),

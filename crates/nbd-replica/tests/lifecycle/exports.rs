@@ -9,7 +9,7 @@ use bytes::BytesMut;
 use nbd_proto::constants::option_reply;
 use nbd_proto::option::InfoRequests;
 use nbd_proto::{
-    ClientEvent, ClientGoal, ClientHandshake, ClientWish, ExportName, RemoteExport, ReplyStyle,
+    ClientEvent, ClientGoal, ClientHandshake, ClientOptions, ExportName, RemoteExport, ReplyStyle,
 };
 use nbd_testkit::{
     ClientError, Cluster, ConnectOptions, NbdClient, NodeProcess, list_exports, read_some,
@@ -21,7 +21,7 @@ use crate::{MIB, connect_with_simple_replies};
 fn describe(node: &NodeProcess, export: &str) -> Result<RemoteExport, u32> {
     let mut stream = TcpStream::connect(node.nbd_address()).unwrap();
     stream.set_read_timeout(Some(Duration::from_secs(10))).unwrap();
-    let mut handshake = ClientHandshake::new(ClientWish {
+    let mut handshake = ClientHandshake::new(ClientOptions {
         export: ExportName::from_bytes(export.as_bytes()).unwrap(),
         goal: ClientGoal::Info,
         replies: ReplyStyle::Simple,

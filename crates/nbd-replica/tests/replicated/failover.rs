@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use nbd_testkit::load::{Finished, Load};
+use nbd_testkit::load::{FinishedLoad, Load};
 use nbd_testkit::{Cluster, Target};
 
 use crate::{cluster, finish, load};
@@ -32,7 +32,7 @@ fn assert_bounded(stall: Duration, terms: f64) {
 
 /// Asserts that no client reconnected or lost a request, and that all stalls were bounded.
 #[track_caller]
-fn assert_unharmed(finished: &Finished, terms: f64) {
+fn assert_unharmed(finished: &FinishedLoad, terms: f64) {
     assert_eq!((finished.reconnects, finished.lost), (0, 0));
     let longest = finished.stalls.iter().map(nbd_testkit::load::Stall::length).max();
     assert_bounded(longest.unwrap_or_default(), terms);

@@ -80,7 +80,7 @@ fn load(targets: &[Target]) -> Load {
 }
 
 /// Stops the load, verifies its data through every node, and checks that all replicas are equal.
-fn finish(load: Load, cluster: &mut Cluster) -> nbd_testkit::load::Finished {
+fn finish(load: Load, cluster: &mut Cluster) -> nbd_testkit::load::FinishedLoad {
     cluster.wait_until_serving();
     let mut finished = load.stop().unwrap_or_else(|failure| panic!("{failure}"));
     for target in cluster.targets() {

@@ -131,13 +131,13 @@ pub struct HttpTraces {
     pub tracer: Tracer,
     /// Whether to also sample requests that have no trace context. Leave this off for probes and
     /// scrapes, which are frequent and already covered by metrics.
-    pub by_chance: bool,
+    pub sample_randomly: bool,
 }
 
 /// An axum middleware that creates a span for each sampled request. [`client_span`] creates its
 /// child spans.
 pub async fn traced(State(traces): State<HttpTraces>, request: Request, next: Next) -> Response {
-    let HttpTraces { tracer, by_chance } = traces;
+    let HttpTraces { tracer, sample_randomly: by_chance } = traces;
     let incoming = if tracer.is_on() { Incoming::of(request.headers()) } else { Incoming::Absent };
     let route = request.extensions().get::<MatchedPath>().map(|path| path.as_str().to_owned());
     let method = request.method().to_string();

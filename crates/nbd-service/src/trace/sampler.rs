@@ -54,7 +54,7 @@ impl Sampler {
     }
 
     /// Traces the next `count` requests regardless of the ratio. Does nothing if tracing is off.
-    pub fn want(&mut self, count: u32) {
+    pub fn force_next(&mut self, count: u32) {
         if self.is_on && count > 0 {
             self.forced = self.forced.max(count);
             self.is_active = true;
@@ -85,14 +85,14 @@ mod tests {
     #[test]
     fn forced_samples_do_not_accumulate() {
         let mut sampler = Sampler::new(Some(threshold(0.0)));
-        sampler.want(3);
+        sampler.force_next(3);
         assert_eq!(picked(&mut sampler, 100), 3);
         // Overlapping demands do not add up.
-        sampler.want(3);
-        sampler.want(2);
+        sampler.force_next(3);
+        sampler.force_next(2);
         assert_eq!(picked(&mut sampler, 100), 3);
         let mut off = Sampler::new(None);
-        off.want(3);
+        off.force_next(3);
         assert_eq!(picked(&mut off, 100), 0);
     }
 }

@@ -154,7 +154,7 @@ async fn requests_over_http_are_traced_when_they_ask_for_it() {
     let (listener, endpoint) = listen().await;
     let mut received = receiver(listener);
     let tracer = tracer(&endpoint);
-    let traces = HttpTraces { tracer: tracer.clone(), by_chance: false };
+    let traces = HttpTraces { tracer: tracer.clone(), sample_randomly: false };
     let layer = axum::middleware::from_fn_with_state(traces, traced);
     let asking = || async {
         let call = in_current_trace(async { drop(client_span("Control.get_volume")) });

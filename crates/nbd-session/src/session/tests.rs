@@ -58,10 +58,10 @@ fn unanswered_mutations_are_resent_with_the_new_epoch() {
     let (b, _) = submit(&mut session, 'b');
     assert_eq!(
         session.mutation_answered(first, a, Outcome::Done),
-        Verdict::Answered('a', Outcome::Done)
+        MutationResult::Answered('a', Outcome::Done)
     );
     session.detached(first);
-    assert_eq!(session.attachment(), Attachment::Detached);
+    assert_eq!(session.attachment(), AttachmentState::Detached);
     let (second, resend) = attach(&mut session);
     assert!(second > first);
     let [(seq, command)] = &resend.mutations[..] else { panic!("{resend:?}") };
@@ -77,15 +77,15 @@ fn answers_count_only_from_the_present_attachment_and_once() {
     assert!(now);
     let second = session.begin_attach();
     for epoch in [first, second] {
-        assert_eq!(session.mutation_answered(epoch, seq, Outcome::Done), Verdict::Ignored);
+        assert_eq!(session.mutation_answered(epoch, seq, Outcome::Done), MutationResult::Ignored);
         assert_eq!(session.query_answered(epoch, id), None);
         assert_eq!(session.mutation_refused(epoch, seq), None);
     }
     session.attached(second).unwrap();
-    assert_eq!(session.mutation_answered(first, seq, Outcome::Done), Verdict::Ignored);
-    let answered = Verdict::Answered('a', Outcome::Done);
+    assert_eq!(session.mutation_answered(first, seq, Outcome::Done), MutationResult::Ignored);
+    let answered = MutationResult::Answered('a', Outcome::Done);
     assert_eq!(session.mutation_answered(second, seq, Outcome::Done), answered);
-    assert_eq!(session.mutation_answered(second, seq, Outcome::Done), Verdict::Ignored);
+    assert_eq!(session.mutation_answered(second, seq, Outcome::Done), MutationResult::Ignored);
     assert_eq!(session.query_answered(second, id), Some(('q', 0)));
     assert_eq!(session.query_answered(second, id), None);
     assert!(session.is_idle());
@@ -98,20 +98,20 @@ fn a_partial_read_continues_on_the_next_attachment() {
     let (first, _) = attach(&mut session);
     let (id, _) = session.query(read(1000, 5000), 'r');
     let (other, _) = session.query(READ, 'o');
-    assert_eq!(session.read_piece(first, id, 24), Piece::Part { at: 0, token: &'r' });
-    assert_eq!(session.read_piece(first, id, 3072), Piece::Part { at: 24, token: &'r' });
+    assert_eq!(session.read_piece(first, id, 24), PieceResult::Part { at: 0, token: &'r' });
+    assert_eq!(session.read_piece(first, id, 3072), PieceResult::Part { at: 24, token: &'r' });
     let second = session.begin_attach();
-    assert_eq!(session.read_piece(first, id, 1024), Piece::Ignored, "it comes late");
-    assert_eq!(session.read_piece(second, id, 1024), Piece::Ignored, "it comes early");
+    assert_eq!(session.read_piece(first, id, 1024), PieceResult::Ignored, "it comes late");
+    assert_eq!(session.read_piece(second, id, 1024), PieceResult::Ignored, "it comes early");
     let resend = session.attached(second).unwrap();
     assert_eq!(resend.queries, [(id, read(4096, 1904)), (other, READ)]);
     assert_eq!(resend.continued, 1);
     assert_eq!(session.pending_query(id), Some(read(1000, 5000)));
-    assert_eq!(session.read_piece(first, id, 1024), Piece::Ignored);
-    assert_eq!(session.read_piece(second, id, 1904), Piece::Last { at: 3096, token: 'r' });
-    assert_eq!(session.read_piece(second, id, 512), Piece::Ignored);
+    assert_eq!(session.read_piece(first, id, 1024), PieceResult::Ignored);
+    assert_eq!(session.read_piece(second, id, 1904), PieceResult::Last { at: 3096, token: 'r' });
+    assert_eq!(session.read_piece(second, id, 512), PieceResult::Ignored);
     // A failed read reports how many bytes had arrived.
-    assert_eq!(session.read_piece(second, other, 512), Piece::Part { at: 0, token: &'o' });
+    assert_eq!(session.read_piece(second, other, 512), PieceResult::Part { at: 0, token: &'o' });
     assert_eq!(session.query_answered(second, other), Some(('o', 512)));
     assert!(session.is_idle());
 }
@@ -123,18 +123,18 @@ fn an_invalid_piece_detaches_and_keeps_the_query() {
         let mut session = ClientSession::new(ID);
         let (epoch, _) = attach(&mut session);
         let (id, _) = session.query(READ, 'r');
-        assert_eq!(session.read_piece(epoch, id, len), Piece::Detached, "{len}");
-        assert_eq!(session.attachment(), Attachment::Detached);
-        assert_eq!(session.read_piece(epoch, id, 4096), Piece::Ignored);
+        assert_eq!(session.read_piece(epoch, id, len), PieceResult::Detached, "{len}");
+        assert_eq!(session.attachment(), AttachmentState::Detached);
+        assert_eq!(session.read_piece(epoch, id, 4096), PieceResult::Ignored);
         let (epoch, resend) = attach(&mut session);
         assert_eq!(resend.queries, [(id, READ)]);
-        assert_eq!(session.read_piece(epoch, id, 4096), Piece::Last { at: 0, token: 'r' });
+        assert_eq!(session.read_piece(epoch, id, 4096), PieceResult::Last { at: 0, token: 'r' });
     }
     let mut session = ClientSession::new(ID);
     let (epoch, _) = attach(&mut session);
     let status = Query::BlockStatus { offset: 0, len: 4096, extents_max: 1 };
     let (id, _) = session.query(status, 's');
-    assert_eq!(session.read_piece(epoch, id, 4096), Piece::Detached);
+    assert_eq!(session.read_piece(epoch, id, 4096), PieceResult::Detached);
     assert_eq!(session.pending_query(id), Some(status));
 }
 
@@ -145,9 +145,9 @@ fn an_attempt_that_was_given_up_attaches_nothing() {
     let second = session.begin_attach();
     assert!(session.attached(first).is_none());
     assert!(!session.attach_failed(first, Some(Rejection::UnknownSession)));
-    assert_eq!(session.attachment(), Attachment::Attaching(second));
+    assert_eq!(session.attachment(), AttachmentState::Attaching(second));
     assert!(!session.attach_failed(second, None));
-    assert_eq!(session.attachment(), Attachment::Detached);
+    assert_eq!(session.attachment(), AttachmentState::Detached);
 }
 
 #[test]
@@ -155,7 +155,7 @@ fn a_stale_epoch_detaches_and_keeps_the_mutation() {
     let mut session = ClientSession::new(ID);
     let (epoch, _) = attach(&mut session);
     let (seq, _) = submit(&mut session, 'a');
-    assert_eq!(session.mutation_answered(epoch, seq, STALE), Verdict::Detached);
+    assert_eq!(session.mutation_answered(epoch, seq, STALE), MutationResult::Detached);
     let (_, resend) = attach(&mut session);
     assert_eq!(resend.mutations.len(), 1);
 }
@@ -166,8 +166,11 @@ fn a_session_that_the_log_does_not_know_is_gone() {
     let mut session = ClientSession::new(ID);
     let (epoch, _) = attach(&mut session);
     let (seq, _) = submit(&mut session, 'a');
-    assert_eq!(session.mutation_answered(epoch, seq, Outcome::Rejected(unknown)), Verdict::Gone);
-    assert_eq!(session.attachment(), Attachment::Gone);
+    assert_eq!(
+        session.mutation_answered(epoch, seq, Outcome::Rejected(unknown)),
+        MutationResult::Gone
+    );
+    assert_eq!(session.attachment(), AttachmentState::Gone);
     assert_eq!(session.abandon(), ['a'], "its outcome is unknown");
 
     let mut session = ClientSession::<char>::new(ID);
@@ -189,12 +192,12 @@ fn a_refused_mutation_is_not_sent_again() {
 #[test]
 fn the_window_starts_at_the_oldest_pending_mutation() {
     let mut session = ClientSession::<char>::new(ID);
-    assert!(session.has_room(None, SESSION_WINDOW));
-    assert!(!session.has_room(None, SESSION_WINDOW + 1));
+    assert!(session.fits_window(None, SESSION_WINDOW));
+    assert!(!session.fits_window(None, SESSION_WINDOW + 1));
     let oldest = session.reserve(SESSION_WINDOW - 1);
-    assert!(session.has_room(Some(oldest), 1));
-    assert!(!session.has_room(Some(oldest), 2));
-    assert!(session.has_room(Some(oldest + 1), 2));
+    assert!(session.fits_window(Some(oldest), 1));
+    assert!(!session.fits_window(Some(oldest), 2));
+    assert!(session.fits_window(Some(oldest + 1), 2));
 }
 
 /// The log's record of a session.
@@ -358,7 +361,7 @@ impl World {
         match step {
             Step::Submit => {
                 let oldest = self.session.mutations.first_key_value().map(|(seq, _)| *seq);
-                if !self.session.has_room(oldest, 1) {
+                if !self.session.fits_window(oldest, 1) {
                     return;
                 }
                 let seq = self.session.reserve(1);
@@ -436,9 +439,9 @@ impl World {
             self.shard.outgoing.remove(at);
         }
         match self.session.mutation_answered(epoch, seq, outcome) {
-            Verdict::Answered(token, outcome) => self.answered.push((token, outcome)),
-            Verdict::Ignored | Verdict::Detached => {}
-            Verdict::Gone => panic!("nobody ended the session"),
+            MutationResult::Answered(token, outcome) => self.answered.push((token, outcome)),
+            MutationResult::Ignored | MutationResult::Detached => {}
+            MutationResult::Gone => panic!("nobody ended the session"),
         }
     }
 
@@ -447,13 +450,13 @@ impl World {
         let next = self.shard.pieces.get_mut(&epoch).and_then(VecDeque::pop_front);
         let Some((id, bytes)) = next else { return };
         let (at, token, last) = match self.session.read_piece(epoch, id, bytes.end - bytes.start) {
-            Piece::Ignored => return,
-            Piece::Detached => {
+            PieceResult::Ignored => return,
+            PieceResult::Detached => {
                 self.wrong = Some(format!("bytes {bytes:?} do not fit"));
                 return;
             }
-            Piece::Part { at, token } => (at, *token, false),
-            Piece::Last { at, token } => (at, token, true),
+            PieceResult::Part { at, token } => (at, *token, false),
+            PieceResult::Last { at, token } => (at, token, true),
         };
         let read = &mut self.reads[usize::try_from(token).unwrap()];
         let position = read.range.start + at;
@@ -565,7 +568,7 @@ fn a_new_owner_continues_sequence_numbers_and_epochs() {
     // An unfinished attempt counts, because it may still reach the log.
     let newest = left.begin_attach();
     let mut session = ClientSession::resumed(left.id(), left.epoch(), left.next_seq());
-    assert_eq!(session.attachment(), Attachment::Detached);
+    assert_eq!(session.attachment(), AttachmentState::Detached);
     let (b, sent) = submit(&mut session, 'b');
     assert_eq!((b, sent), (a + 1, None), "requests wait for the attachment");
     let (epoch, resend) = attach(&mut session);

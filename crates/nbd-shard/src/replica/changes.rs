@@ -1,6 +1,6 @@
 //! Replies to membership changes.
 
-use crate::event::{Actions, Answer};
+use crate::event::{Actions, ReplicaReply};
 use crate::replica::ShardReplica;
 
 impl<R> ShardReplica<R> {
@@ -11,9 +11,9 @@ impl<R> ShardReplica<R> {
             return;
         }
         let answer = if !self.leads() {
-            Answer::Lost
+            ReplicaReply::Lost
         } else if self.group.is_membership_settled() {
-            Answer::Changed
+            ReplicaReply::Changed
         } else {
             return;
         };

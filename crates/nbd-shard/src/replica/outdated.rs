@@ -71,7 +71,7 @@ impl<R> ShardReplica<R> {
         log_ends: u64,
         only_other_voter: Option<ReplicaId>,
     ) {
-        let is_voter = self.group.brief().voter;
+        let is_voter = self.group.summary().voter;
         let remembers_two = self.group.status().membership.voters().len() == 2;
         // With two voters, every majority includes the intact one, so this replica may keep its id.
         // It also has to, because the group cannot remove it without its vote. A leader that

@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 
-use nbd_consensus::{Input, PeerStatus, Status, Timestamp};
+use nbd_consensus::{Input, PeerStatus, RaftStatus, Timestamp};
 use nbd_model::{LogIndex, ReplicaId};
 
 use super::ShardReplica;
@@ -32,7 +32,7 @@ impl ResyncingFollowers {
 
     /// The index above which an active follower lacks entries, or will lack them once its snapshot
     /// is installed.
-    fn needed_above(&mut self, now: Timestamp, leader: &Status) -> Option<LogIndex> {
+    fn needed_above(&mut self, now: Timestamp, leader: &RaftStatus) -> Option<LogIndex> {
         self.0.retain(|id, copy| {
             let Some(peer) = leader.peers.iter().find(|peer| peer.replica == *id) else {
                 return false;

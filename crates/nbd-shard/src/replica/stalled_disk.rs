@@ -302,7 +302,7 @@ impl<R> ShardReplica<R> {
             self.disk.tick_idle();
             return;
         }
-        match self.disk.tick(self.group.brief().committed) {
+        match self.disk.tick(self.group.summary().committed) {
             None => {}
             // A single member has no other disks to probe.
             Some(DiskAction::ProbePeers) if self.group.status().membership.is_alone() => {}

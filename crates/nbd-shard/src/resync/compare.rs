@@ -55,7 +55,7 @@ pub struct ChunkDifferences {
 /// Compares the fetched chunks with the source. Ignores chunks that changed after `upto`, because
 /// the later log entries overwrite those changes on both sides.
 #[must_use]
-pub fn unfinished(
+pub fn compare_chunks(
     volume: VolumeId,
     theirs: &[ChunkDigest],
     mine: &[ChunkDigest],
@@ -108,7 +108,7 @@ mod tests {
     fn only_chunks_up_to_the_snapshot_must_match() {
         let upto = LogIndex(10);
         let theirs = [digest(0, 3, 1), digest(1, 10, 2), digest(2, 11, 3)];
-        let same = unfinished(VOLUME, &theirs, &theirs[..2], upto);
+        let same = compare_chunks(VOLUME, &theirs, &theirs[..2], upto);
         assert_eq!(
             same,
             ChunkDifferences::default(),
@@ -116,16 +116,17 @@ mod tests {
         );
         // This chunk came from a source that was further ahead. Replaying the log reconciles it.
         let ahead = [digest(0, 3, 1), digest(1, 15, 9)];
-        assert_eq!(unfinished(VOLUME, &theirs, &ahead, upto), ChunkDifferences::default());
-        let missing = unfinished(VOLUME, &theirs, &[digest(1, 10, 2)], upto);
+        assert_eq!(compare_chunks(VOLUME, &theirs, &ahead, upto), ChunkDifferences::default());
+        let missing = compare_chunks(VOLUME, &theirs, &[digest(1, 10, 2)], upto);
         assert_eq!(missing.differing, [key(0)]);
         for wrong in [digest(1, 9, 2), digest(1, 10, 7)] {
-            let found = unfinished(VOLUME, &theirs, &[digest(0, 3, 1), wrong], upto);
+            let found = compare_chunks(VOLUME, &theirs, &[digest(0, 3, 1), wrong], upto);
             assert_eq!((found.differing, found.stale), (vec![key(1)], false));
         }
-        let stale = unfinished(VOLUME, &theirs[..1], &[digest(0, 3, 1), digest(7, 4, 1)], upto);
+        let stale = compare_chunks(VOLUME, &theirs[..1], &[digest(0, 3, 1), digest(7, 4, 1)], upto);
         assert_eq!((stale.differing, stale.stale), (vec![], true));
-        let newer = unfinished(VOLUME, &theirs[..1], &[digest(0, 3, 1), digest(7, 12, 1)], upto);
+        let newer =
+            compare_chunks(VOLUME, &theirs[..1], &[digest(0, 3, 1), digest(7, 12, 1)], upto);
         assert!(!newer.stale);
     }
 }

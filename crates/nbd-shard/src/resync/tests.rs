@@ -21,8 +21,8 @@ fn key(chunk: u64) -> ChunkKey {
     (VOLUME, ChunkIndex(chunk))
 }
 
-fn stamps(chunks: &[u64]) -> Vec<ChunkStamp> {
-    let stamp = |&chunk: &u64| ChunkStamp {
+fn stamps(chunks: &[u64]) -> Vec<ChunkVersion> {
+    let stamp = |&chunk: &u64| ChunkVersion {
         volume: VOLUME,
         chunk: ChunkIndex(chunk),
         last_index: LogIndex(7),
@@ -31,50 +31,51 @@ fn stamps(chunks: &[u64]) -> Vec<ChunkStamp> {
     chunks.iter().map(stamp).collect()
 }
 
-fn page(chunks: &[u64], next: Option<u64>) -> Got {
-    Got::Page { chunks: stamps(chunks), present: Vec::new(), next: next.map(key) }
+fn page(chunks: &[u64], next: Option<u64>) -> ResyncStepResult {
+    ResyncStepResult::Page { chunks: stamps(chunks), present: Vec::new(), next: next.map(key) }
 }
 
 /// All requested chunks arrived, except those in `gone`.
-fn stored(gone: &[u64]) -> Got {
-    Got::Stored { gone: gone.iter().copied().map(key).collect() }
+fn stored(gone: &[u64]) -> ResyncStepResult {
+    ResyncStepResult::Stored { gone: gone.iter().copied().map(key).collect() }
 }
 
-fn compared(differing: &[u64], stale: bool, next: Option<u64>) -> Got {
+fn compared(differing: &[u64], stale: bool, next: Option<u64>) -> ResyncStepResult {
     let differing = differing.iter().copied().map(key).collect();
-    Got::Compared { differing, stale, next: next.map(key) }
+    ResyncStepResult::Compared { differing, stale, next: next.map(key) }
 }
 
 /// A resync from index 40 that has received a snapshot at index 100.
 fn after_snapshot() -> Resync {
     let mut resync = Resync::new(MIB);
-    assert_eq!(resync.begin(), Want::Checkpoint);
-    let next_step = resync.step(Duration::ZERO, Got::Checkpoint { applied: LogIndex(40) });
-    assert_eq!(next_step, Want::Snapshot { since: LogIndex(40) });
+    assert_eq!(resync.begin(), ResyncStep::Checkpoint);
     let next_step =
-        resync.step(Duration::ZERO, Got::Snapshot { snapshot: snapshot(100), bytes: 0 });
-    assert_eq!(next_step, Want::Page { since: LogIndex(40), after: None });
+        resync.step(Duration::ZERO, ResyncStepResult::Checkpoint { applied: LogIndex(40) });
+    assert_eq!(next_step, ResyncStep::Snapshot { since: LogIndex(40) });
+    let next_step = resync
+        .step(Duration::ZERO, ResyncStepResult::Snapshot { snapshot: snapshot(100), bytes: 0 });
+    assert_eq!(next_step, ResyncStep::Page { since: LogIndex(40), after: None });
     resync
 }
 
 /// A fetch step for the snapshot at index 100.
-fn fetch(chunks: &[u64]) -> Want {
-    Want::Fetch { chunks: stamps(chunks), upto: LogIndex(100) }
+fn fetch(chunks: &[u64]) -> ResyncStep {
+    ResyncStep::Fetch { chunks: stamps(chunks), upto: LogIndex(100) }
 }
 
 /// A key range in which the source has no chunks.
-fn absent(after: Option<u64>, next: Option<u64>) -> Absent {
+fn absent(after: Option<u64>, next: Option<u64>) -> SourceChunks {
     let (after, next) = (after.map(key), next.map(key));
-    Absent { upto: LogIndex(100), after, next, present: Vec::new() }
+    SourceChunks { upto: LogIndex(100), after, next, present: Vec::new() }
 }
 
 /// Like `after_snapshot`, after processing a one-page manifest.
 fn after_copy_pass() -> Resync {
     let mut resync = after_snapshot();
     let next_step = resync.step(SECOND, page(&[], None));
-    assert!(matches!(next_step, Want::Remove(_)), "{next_step:?}");
-    let next_step = resync.step(SECOND, Got::Removed);
-    assert_eq!(next_step, Want::Compare { after: None, upto: LogIndex(100) });
+    assert!(matches!(next_step, ResyncStep::Remove(_)), "{next_step:?}");
+    let next_step = resync.step(SECOND, ResyncStepResult::Removed);
+    assert_eq!(next_step, ResyncStep::Compare { after: None, upto: LogIndex(100) });
     resync
 }
 
@@ -84,27 +85,27 @@ fn page_by_page_chunks_are_fetched_and_what_is_absent_is_removed() {
     let next_step = resync.step(SECOND, page(&[1, 5], Some(9)));
     assert_eq!(next_step, fetch(&[1, 5]));
     let next_step = resync.step(SECOND, stored(&[]));
-    assert_eq!(next_step, Want::Remove(absent(None, Some(9))));
-    let next_step = resync.step(SECOND, Got::Removed);
-    assert_eq!(next_step, Want::Page { since: LogIndex(40), after: Some(key(9)) });
+    assert_eq!(next_step, ResyncStep::Remove(absent(None, Some(9))));
+    let next_step = resync.step(SECOND, ResyncStepResult::Removed);
+    assert_eq!(next_step, ResyncStep::Page { since: LogIndex(40), after: Some(key(9)) });
     let next_step = resync.step(SECOND, page(&[], None));
-    assert_eq!(next_step, Want::Remove(absent(Some(9), None)));
-    let next_step = resync.step(SECOND, Got::Removed);
-    assert_eq!(next_step, Want::Compare { after: None, upto: LogIndex(100) });
+    assert_eq!(next_step, ResyncStep::Remove(absent(Some(9), None)));
+    let next_step = resync.step(SECOND, ResyncStepResult::Removed);
+    assert_eq!(next_step, ResyncStep::Compare { after: None, upto: LogIndex(100) });
     let next_step = resync.step(SECOND, compared(&[], false, Some(2048)));
-    assert_eq!(next_step, Want::Compare { after: Some(key(2048)), upto: LogIndex(100) });
+    assert_eq!(next_step, ResyncStep::Compare { after: Some(key(2048)), upto: LogIndex(100) });
     let next_step = resync.step(SECOND, compared(&[], false, None));
-    assert_eq!(next_step, Want::Ready(snapshot(100)));
-    assert!(!resync.is_told());
-    resync.step(SECOND, Got::Told);
-    assert!(resync.is_told());
+    assert_eq!(next_step, ResyncStep::Ready(snapshot(100)));
+    assert!(!resync.is_notified());
+    resync.step(SECOND, ResyncStepResult::Notified);
+    assert!(resync.is_notified());
 }
 
 #[test]
 fn a_large_page_is_fetched_in_parts() {
     let mut resync = after_snapshot();
     let all: Vec<u64> = (0..FETCH_CHUNKS_MAX as u64 + 10).collect();
-    let Want::Fetch { chunks, .. } = resync.step(SECOND, page(&all, None)) else { panic!() };
+    let ResyncStep::Fetch { chunks, .. } = resync.step(SECOND, page(&all, None)) else { panic!() };
     assert_eq!(chunks.len(), FETCH_CHUNKS_MAX);
     let next_step = resync.step(SECOND, stored(&[]));
     assert_eq!(next_step, fetch(&all[FETCH_CHUNKS_MAX..]));
@@ -114,24 +115,31 @@ fn a_large_page_is_fetched_in_parts() {
 fn a_chunk_that_is_asked_for_and_does_not_arrive_is_removed() {
     let mut resync = after_snapshot();
     resync.step(SECOND, page(&[1, 5, 7], None));
-    let discard = Want::Discard { chunks: vec![key(1), key(7)], upto: LogIndex(100) };
+    let discard = ResyncStep::Discard { chunks: vec![key(1), key(7)], upto: LogIndex(100) };
     assert_eq!(resync.step(SECOND, stored(&[1, 7])), discard);
-    assert!(matches!(resync.step(SECOND, Got::Failed), Want::Pause(_)));
-    assert_eq!(resync.step(SECOND, Got::Paused), discard, "the discard is retried first");
-    assert_eq!(resync.step(SECOND, Got::Removed), Want::Remove(absent(None, None)));
-    let compare = Want::Compare { after: None, upto: LogIndex(100) };
-    assert_eq!(resync.step(SECOND, Got::Removed), compare);
+    assert!(matches!(resync.step(SECOND, ResyncStepResult::Failed), ResyncStep::Pause(_)));
+    assert_eq!(
+        resync.step(SECOND, ResyncStepResult::Paused),
+        discard,
+        "the discard is retried first"
+    );
+    assert_eq!(
+        resync.step(SECOND, ResyncStepResult::Removed),
+        ResyncStep::Remove(absent(None, None))
+    );
+    let compare = ResyncStep::Compare { after: None, upto: LogIndex(100) };
+    assert_eq!(resync.step(SECOND, ResyncStepResult::Removed), compare);
 
     // Missing chunks are also discarded during a refetch.
     resync.step(SECOND, compared(&[3], false, None));
-    let discard = Want::Discard { chunks: vec![key(3)], upto: LogIndex(100) };
+    let discard = ResyncStep::Discard { chunks: vec![key(3)], upto: LogIndex(100) };
     assert_eq!(resync.step(SECOND, stored(&[3])), discard);
-    assert_eq!(resync.step(SECOND, Got::Removed), compare);
+    assert_eq!(resync.step(SECOND, ResyncStepResult::Removed), compare);
     // A restart cancels the discard, because another source may have the chunks.
     resync.step(SECOND, compared(&[3], false, None));
     resync.step(SECOND, stored(&[3]));
     resync.start_over();
-    assert_eq!(resync.begin(), Want::Checkpoint);
+    assert_eq!(resync.begin(), ResyncStep::Checkpoint);
 }
 
 #[test]
@@ -140,15 +148,19 @@ fn a_failed_step_is_retried_with_backoff() {
     let fetch = resync.step(SECOND, page(&[1, 5], Some(9)));
     let pauses = [PAUSE_MIN, 2 * PAUSE_MIN, 4 * PAUSE_MIN];
     for pause in pauses {
-        assert_eq!(resync.step(SECOND, Got::Failed), Want::Pause(pause));
-        assert_eq!(resync.step(SECOND, Got::Paused), fetch, "nothing fetched is asked for again");
+        assert_eq!(resync.step(SECOND, ResyncStepResult::Failed), ResyncStep::Pause(pause));
+        assert_eq!(
+            resync.step(SECOND, ResyncStepResult::Paused),
+            fetch,
+            "nothing fetched is asked for again"
+        );
     }
     // The source may be another one by now, with another checkpoint.
-    assert!(matches!(resync.step(SECOND, Got::Failed), Want::Pause(_)));
-    assert_eq!(resync.step(SECOND, Got::Paused), Want::Checkpoint);
+    assert!(matches!(resync.step(SECOND, ResyncStepResult::Failed), ResyncStep::Pause(_)));
+    assert_eq!(resync.step(SECOND, ResyncStepResult::Paused), ResyncStep::Checkpoint);
     // A success resets the backoff.
-    resync.step(SECOND, Got::Checkpoint { applied: LogIndex(40) });
-    assert_eq!(resync.step(SECOND, Got::Failed), Want::Pause(PAUSE_MIN));
+    resync.step(SECOND, ResyncStepResult::Checkpoint { applied: LogIndex(40) });
+    assert_eq!(resync.step(SECOND, ResyncStepResult::Failed), ResyncStep::Pause(PAUSE_MIN));
 }
 
 #[test]
@@ -156,11 +168,11 @@ fn another_leader_is_asked_from_the_start() {
     let mut resync = after_snapshot();
     resync.step(SECOND, page(&[1, 5], Some(9)));
     resync.start_over();
-    assert_eq!(resync.begin(), Want::Checkpoint);
+    assert_eq!(resync.begin(), ResyncStep::Checkpoint);
     // A late result from the old source is ignored.
-    assert_eq!(resync.step(SECOND, stored(&[])), Want::Checkpoint);
-    let next_step = resync.step(SECOND, Got::Checkpoint { applied: LogIndex(40) });
-    assert_eq!(next_step, Want::Snapshot { since: LogIndex(40) });
+    assert_eq!(resync.step(SECOND, stored(&[])), ResyncStep::Checkpoint);
+    let next_step = resync.step(SECOND, ResyncStepResult::Checkpoint { applied: LogIndex(40) });
+    assert_eq!(next_step, ResyncStep::Snapshot { since: LogIndex(40) });
 }
 
 #[test]
@@ -168,10 +180,13 @@ fn mismatched_chunks_are_refetched_and_compared_again() {
     let mut resync = after_copy_pass();
     resync.step(SECOND, compared(&[3], false, Some(1024)));
     let next_step = resync.step(SECOND, compared(&[2000], false, None));
-    assert_eq!(next_step, Want::Refetch { chunks: vec![key(3), key(2000)], upto: LogIndex(100) });
+    assert_eq!(
+        next_step,
+        ResyncStep::Refetch { chunks: vec![key(3), key(2000)], upto: LogIndex(100) }
+    );
     let next_step = resync.step(SECOND, stored(&[]));
-    assert_eq!(next_step, Want::Compare { after: None, upto: LogIndex(100) });
-    assert_eq!(resync.step(SECOND, compared(&[], false, None)), Want::Ready(snapshot(100)));
+    assert_eq!(next_step, ResyncStep::Compare { after: None, upto: LogIndex(100) });
+    assert_eq!(resync.step(SECOND, compared(&[], false, None)), ResyncStep::Ready(snapshot(100)));
 }
 
 #[test]
@@ -179,49 +194,52 @@ fn a_persistent_mismatch_restarts_the_resync() {
     let mut resync = after_copy_pass();
     for _ in 0..ROUNDS_MAX {
         let next_step = resync.step(SECOND, compared(&[3], false, None));
-        assert_eq!(next_step, Want::Refetch { chunks: vec![key(3)], upto: LogIndex(100) });
+        assert_eq!(next_step, ResyncStep::Refetch { chunks: vec![key(3)], upto: LogIndex(100) });
         resync.step(SECOND, stored(&[]));
     }
     let next_step = resync.step(SECOND, compared(&[3], false, None));
-    assert_eq!(next_step, Want::Snapshot { since: LogIndex::ZERO });
+    assert_eq!(next_step, ResyncStep::Snapshot { since: LogIndex::ZERO });
 }
 
 #[test]
 fn chunks_that_the_source_does_not_have_are_removed_by_another_pass() {
     let mut resync = after_copy_pass();
     let next_step = resync.step(SECOND, compared(&[3], true, None));
-    assert_eq!(next_step, Want::Snapshot { since: LogIndex(100) });
-    let next_step = resync.step(SECOND, Got::Snapshot { snapshot: snapshot(120), bytes: 0 });
-    assert_eq!(next_step, Want::Page { since: LogIndex(100), after: None });
+    assert_eq!(next_step, ResyncStep::Snapshot { since: LogIndex(100) });
+    let next_step =
+        resync.step(SECOND, ResyncStepResult::Snapshot { snapshot: snapshot(120), bytes: 0 });
+    assert_eq!(next_step, ResyncStep::Page { since: LogIndex(100), after: None });
 }
 
 #[test]
 fn a_long_pass_is_followed_by_one_over_what_changed_meanwhile() {
     let mut resync = after_snapshot();
     resync.step(60 * SECOND, page(&[], None));
-    let next_step = resync.step(60 * SECOND, Got::Removed);
-    assert_eq!(next_step, Want::Snapshot { since: LogIndex(100) });
-    let next_step = resync.step(60 * SECOND, Got::Snapshot { snapshot: snapshot(900), bytes: 0 });
-    assert_eq!(next_step, Want::Page { since: LogIndex(100), after: None });
+    let next_step = resync.step(60 * SECOND, ResyncStepResult::Removed);
+    assert_eq!(next_step, ResyncStep::Snapshot { since: LogIndex(100) });
+    let next_step =
+        resync.step(60 * SECOND, ResyncStepResult::Snapshot { snapshot: snapshot(900), bytes: 0 });
+    assert_eq!(next_step, ResyncStep::Page { since: LogIndex(100), after: None });
     resync.step(61 * SECOND, page(&[], None));
-    let next_step = resync.step(61 * SECOND, Got::Removed);
-    assert_eq!(next_step, Want::Compare { after: None, upto: LogIndex(900) });
+    let next_step = resync.step(61 * SECOND, ResyncStepResult::Removed);
+    assert_eq!(next_step, ResyncStep::Compare { after: None, upto: LogIndex(900) });
 }
 
 /// Runs passes of these sizes, each lasting `took`. Returns the number of passes before the
 /// comparison starts.
 fn passes(took: Duration, bytes: impl IntoIterator<Item = u64>) -> usize {
     let mut resync = Resync::new(MIB);
-    resync.step(Duration::ZERO, Got::Checkpoint { applied: LogIndex::ZERO });
+    resync.step(Duration::ZERO, ResyncStepResult::Checkpoint { applied: LogIndex::ZERO });
     let mut now = Duration::ZERO;
     for (pass, bytes) in bytes.into_iter().enumerate() {
-        resync.step(now, Got::Snapshot { snapshot: snapshot(100 + pass as u64), bytes });
+        resync
+            .step(now, ResyncStepResult::Snapshot { snapshot: snapshot(100 + pass as u64), bytes });
         now += took;
         resync.step(now, page(&[], None));
-        match resync.step(now, Got::Removed) {
-            Want::Compare { .. } => return pass + 1,
+        match resync.step(now, ResyncStepResult::Removed) {
+            ResyncStep::Compare { .. } => return pass + 1,
             next_step => {
-                assert_eq!(next_step, Want::Snapshot { since: LogIndex(100 + pass as u64) })
+                assert_eq!(next_step, ResyncStep::Snapshot { since: LogIndex(100 + pass as u64) })
             }
         }
     }

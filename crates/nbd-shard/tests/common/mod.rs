@@ -14,8 +14,8 @@ use nbd_model::{
     Formation, LogIndex, Membership, ReplicaAddresses, ReplicaId, ReplicaInfo, ShardId,
 };
 use nbd_shard::{
-    Actions, Answer, Checkpointed, Event, FetchPlan, InstallPlan, LogTail, LogWrite, Persisted,
-    ShardReplica, raft_kind,
+    Actions, Checkpointed, FetchPlan, InstallPlan, LogTail, LogWrite, Persisted, ReplicaEvent,
+    ReplicaReply, ShardReplica, raft_kind,
 };
 use nbd_store::{
     Checkpointer, EntryLocation, NodeStore, RaftRecovered, RecoveredShard, ShardReader,
@@ -45,7 +45,7 @@ pub(crate) struct Node {
     checkpoint_wanted: bool,
     fetches: VecDeque<FetchPlan>,
     read_backs: VecDeque<Vec<EntryLocation>>,
-    pub(crate) answers: BTreeMap<Tag, Answer>,
+    pub(crate) answers: BTreeMap<Tag, ReplicaReply>,
     pub(crate) offered: Option<SnapshotOffer>,
     pub(crate) install: Option<InstallPlan>,
 }
@@ -209,11 +209,11 @@ impl Cluster {
     }
 
     pub(crate) fn leader(&self) -> Option<usize> {
-        let leads = |at: &usize| self.nodes[*at].replica.brief().role == Role::Leader;
-        (0..self.nodes.len()).filter(leads).max_by_key(|at| self.nodes[*at].replica.brief().term)
+        let leads = |at: &usize| self.nodes[*at].replica.summary().role == Role::Leader;
+        (0..self.nodes.len()).filter(leads).max_by_key(|at| self.nodes[*at].replica.summary().term)
     }
 
-    pub(crate) fn step(&mut self, at: usize, event: Event<Tag>) {
+    pub(crate) fn step(&mut self, at: usize, event: ReplicaEvent<Tag>) {
         let mut actions = Actions::default();
         let node = &mut self.nodes[at];
         node.replica.step(Timestamp(self.now), event, &mut actions);
@@ -222,7 +222,7 @@ impl Cluster {
         node.checkpoint_wanted |= actions.checkpoint_wanted;
         node.read_backs.extend(actions.read_back);
         if let Some(LogTail { applied, from }) = actions.log_tail {
-            node.segments.tail_begins(SHARD, applied, from);
+            node.segments.set_tail_start(SHARD, applied, from);
         }
         node.fetches.extend(actions.fetch);
         for (tag, answer) in actions.answers {
@@ -244,7 +244,7 @@ impl Cluster {
     }
 
     pub(crate) fn propose(&mut self, at: usize, commands: Vec<(Bytes, Tag)>) {
-        self.step(at, Event::Propose(commands));
+        self.step(at, ReplicaEvent::Propose(commands));
     }
 
     /// Makes the oldest append of a replica durable.
@@ -257,7 +257,7 @@ impl Cluster {
             return false;
         };
         let persisted = node.write(&write);
-        self.step(at, Event::Persisted(persisted));
+        self.step(at, ReplicaEvent::Persisted(persisted));
         true
     }
 
@@ -270,20 +270,20 @@ impl Cluster {
                 let to = usize::try_from(message.to.get()).unwrap() - 1;
                 if !self.cut.contains(&to) {
                     self.delivered.entry(to).or_default().push(message.bytes.clone());
-                    self.step(to, Event::Message(message.bytes));
+                    self.step(to, ReplicaEvent::Message(message.bytes));
                 }
             }
             for at in 0..self.nodes.len() {
                 busy |= self.persist(at);
                 if let Some(plan) = self.nodes[at].fetches.pop_front() {
-                    let entries = self.nodes[at].read_intact(&plan.places);
+                    let entries = self.nodes[at].read_intact(&plan.locations);
                     self.fetches += usize::from(!entries.is_empty());
-                    self.step(at, Event::Fetched { first: plan.first, entries });
+                    self.step(at, ReplicaEvent::Fetched { first: plan.first, entries });
                     busy = true;
                 }
                 if let Some(places) = self.nodes[at].read_backs.pop_front() {
                     let entries = self.nodes[at].read(&places);
-                    self.step(at, Event::ReadBack(entries));
+                    self.step(at, ReplicaEvent::ReadBack(entries));
                     busy = true;
                 }
                 if std::mem::take(&mut self.nodes[at].checkpoint_wanted) {
@@ -301,7 +301,7 @@ impl Cluster {
         for _ in 0..ticks {
             self.now += TICK_NANOS;
             for at in 0..self.nodes.len() {
-                self.step(at, Event::Tick);
+                self.step(at, ReplicaEvent::Tick);
             }
             self.settle();
         }
@@ -310,7 +310,7 @@ impl Cluster {
     /// Takes a checkpoint of a replica and notifies the replica.
     pub(crate) fn checkpoint(&mut self, at: usize) {
         let checkpoint = self.take_checkpoint(at);
-        self.step(at, Event::Checkpointed(checkpoint));
+        self.step(at, ReplicaEvent::Checkpointed(checkpoint));
     }
 
     /// Takes a checkpoint of a replica.
@@ -320,8 +320,8 @@ impl Cluster {
         let snapshot = node.reader.snapshot().unwrap();
         let (applied, term) = (snapshot.applied, snapshot.applied_term);
         let first_kept = node.segments.first_kept(SHARD).unwrap_or_else(|| applied.next());
-        let holds_up_log = node.segments.is_held_up_by(SHARD);
-        Checkpointed { applied, term, first_kept, holds_up_log }
+        let holds_up_log = node.segments.is_blocked_by(SHARD);
+        Checkpointed { applied, term, first_kept, blocks_log: holds_up_log }
     }
 
     /// Copies the checkpointed chunks of `from` that `to` lacks, and returns the matching snapshot.
@@ -330,9 +330,9 @@ impl Cluster {
         self.nodes[to].checkpointer.run().unwrap();
         let source = self.nodes[from].reader.clone();
         let snapshot = source.snapshot().unwrap();
-        self.step(from, Event::Copying { peer: id(to), upto: snapshot.applied });
+        self.step(from, ReplicaEvent::Copying { peer: id(to), upto: snapshot.applied });
         let page = source.manifest(since, None, 1000).unwrap();
-        let image = |stamp: &nbd_store::ChunkStamp| {
+        let image = |stamp: &nbd_store::ChunkVersion| {
             source.read_chunk(stamp.volume, stamp.chunk).unwrap().unwrap()
         };
         let images: Vec<_> = page.chunks.iter().map(image).collect();

@@ -4,7 +4,7 @@
 
 use nbd_model::{LogIndex, ReplicaId};
 use nbd_shard::limits::APPENDS_OUTSTANDING_MAX;
-use nbd_shard::{Answer, Event};
+use nbd_shard::{ReplicaEvent, ReplicaReply};
 
 use crate::common::{Cluster, Tag};
 use crate::{counted, counter, install, lagging, volume, write_blocks};
@@ -38,7 +38,7 @@ fn a_checkpoint_may_be_reported_before_the_installation() {
     copy_and_install(&mut cluster);
     cluster.checkpoint(2);
     cluster.run(50);
-    cluster.step(2, Event::Installed);
+    cluster.step(2, ReplicaEvent::Installed);
     cluster.run(60);
     assert_caught_up(&cluster, 2, 0);
 }
@@ -48,8 +48,8 @@ fn a_checkpoint_from_before_the_installation_may_be_reported_after_it() {
     let mut cluster = with_snapshot_offered();
     let old = cluster.take_checkpoint(2);
     copy_and_install(&mut cluster);
-    cluster.step(2, Event::Installed);
-    cluster.step(2, Event::Checkpointed(old));
+    cluster.step(2, ReplicaEvent::Installed);
+    cluster.step(2, ReplicaEvent::Checkpointed(old));
     cluster.run(60);
     assert_caught_up(&cluster, 2, 0);
     cluster.checkpoint(2);
@@ -62,15 +62,15 @@ fn a_snapshot_that_the_store_refuses_changes_nothing() {
     let mut cluster = with_snapshot_offered();
     let applied = cluster.nodes[2].replica.applied();
     let snapshot = cluster.copy_chunks(0, 2);
-    cluster.step(2, Event::ResyncReady(snapshot));
+    cluster.step(2, ReplicaEvent::ResyncReady(snapshot));
     assert!(cluster.nodes[2].install.take().is_some(), "no entries are in flight");
     assert!(cluster.nodes[2].replica.is_installing());
-    cluster.step(2, Event::InstallRefused);
+    cluster.step(2, ReplicaEvent::InstallRefused);
     assert!(!cluster.nodes[2].replica.is_installing());
     cluster.run(SECOND);
     assert_eq!(cluster.nodes[2].replica.applied(), applied);
     copy_and_install(&mut cluster);
-    cluster.step(2, Event::Installed);
+    cluster.step(2, ReplicaEvent::Installed);
     cluster.run(60);
     assert_caught_up(&cluster, 2, 0);
 }
@@ -82,11 +82,11 @@ fn an_installation_begins_though_the_log_is_never_idle() {
     let snapshot = cluster.copy_chunks(0, 2);
     cluster.disk_ticks.insert(2, 5);
     // The transfer leaves a vote in flight to the log.
-    cluster.step(0, Event::TransferLeader(ReplicaId::new(2).unwrap()));
+    cluster.step(0, ReplicaEvent::TransferLeader(ReplicaId::new(2).unwrap()));
     cluster.settle();
     assert_eq!(cluster.leader(), Some(1));
     cluster.run(1);
-    cluster.step(2, Event::ResyncReady(snapshot));
+    cluster.step(2, ReplicaEvent::ResyncReady(snapshot));
     cluster.run(SECOND);
     assert!(cluster.nodes[2].install.is_some(), "the installation does not begin");
 }
@@ -110,14 +110,14 @@ fn a_leader_whose_disk_hangs_does_not_stop_the_shard() {
     // Clients of the old leader know that they must ask the new one.
     let answers = &cluster.nodes[0].answers;
     assert_eq!(answers.len(), 3, "{answers:?}");
-    assert!(matches!(answers[&3], Answer::NotLeader(_)), "{answers:?}");
+    assert!(matches!(answers[&3], ReplicaReply::NotLeader(_)), "{answers:?}");
 
-    let term = cluster.nodes[leader].replica.brief().term;
+    let term = cluster.nodes[leader].replica.summary().term;
     cluster.run(60 * SECOND);
     cluster.hung.clear();
     cluster.run(2 * SECOND);
     assert_eq!(cluster.leader(), Some(leader));
-    assert_eq!(cluster.nodes[leader].replica.brief().term, term, "no further election");
+    assert_eq!(cluster.nodes[leader].replica.summary().term, term, "no further election");
     assert_caught_up(&cluster, 0, leader);
 }
 
@@ -130,7 +130,7 @@ fn a_leader_whose_reads_hang_transfers_leadership() {
         // Only leaders read for clients.
         let leader = cluster.leader().unwrap();
         if leader == 0 {
-            cluster.step(0, Event::ReadsStandStill);
+            cluster.step(0, ReplicaEvent::ReadsStalled);
         }
         cluster.run(1);
     }
@@ -146,16 +146,16 @@ fn a_leader_whose_reads_hang_transfers_leadership() {
 fn a_leader_serves_reads_while_the_disks_of_all_followers_hang() {
     let mut cluster = Cluster::with_leader(3, 1 << 20);
     cluster.run(4);
-    let term = cluster.nodes[0].replica.brief().term;
+    let term = cluster.nodes[0].replica.summary().term;
     cluster.hung.extend([1, 2]);
     cluster.propose(0, vec![(counter(1), 1)]);
     cluster.run(3 * SECOND);
     let status = cluster.nodes[0].replica.status();
     assert_eq!((cluster.leader(), status.term), (Some(0), term));
     assert!(status.lease_until.is_some());
-    cluster.step(0, Event::Barrier(2));
+    cluster.step(0, ReplicaEvent::Barrier(2));
     cluster.run(4);
-    assert_eq!(cluster.nodes[0].answers.get(&2), Some(&Answer::Ready));
+    assert_eq!(cluster.nodes[0].answers.get(&2), Some(&ReplicaReply::Ready));
     // These followers count as inactive for membership changes.
     assert!(status.peers.iter().all(|peer| !peer.active), "{:?}", status.peers);
     cluster.hung.clear();
@@ -168,7 +168,7 @@ fn a_leader_serves_reads_while_the_disks_of_all_followers_hang() {
 /// meanwhile.
 fn terms_under_load(cluster: &mut Cluster, mut tag: Tag, seconds: usize) -> u64 {
     let term = |cluster: &Cluster| {
-        cluster.nodes.iter().map(|node| node.replica.brief().term.0).max().unwrap()
+        cluster.nodes.iter().map(|node| node.replica.summary().term.0).max().unwrap()
     };
     let before = term(cluster);
     for _ in 0..seconds * SECOND {
@@ -230,7 +230,7 @@ fn log_writes_that_wait_for_a_disk_are_bounded() {
             cluster.cut.insert(2);
         }
         for _ in 0..100 {
-            cluster.step(2, Event::LeaderLost);
+            cluster.step(2, ReplicaEvent::LeaderLost);
             cluster.run(SECOND);
         }
         let waiting = cluster.nodes[2].log_writes.len();

@@ -2,7 +2,7 @@
 
 use nbd_consensus::Role;
 use nbd_model::{MembershipChange, ReplicaId};
-use nbd_shard::{Answer, Event};
+use nbd_shard::{ReplicaEvent, ReplicaReply};
 
 use crate::common::Cluster;
 use crate::{counted, counter};
@@ -31,7 +31,7 @@ fn an_outdated_replica_takes_no_part_in_its_group() {
     assert!(!active(0) && active(1), "{peers:?}");
     // The replica grants no vote to any candidate.
     cluster.cut.insert(0);
-    cluster.step(2, Event::LeaderLost);
+    cluster.step(2, ReplicaEvent::LeaderLost);
     cluster.run(100);
     for at in [1, 2] {
         assert_ne!(cluster.nodes[at].replica.status().role, Role::Leader);
@@ -82,9 +82,9 @@ fn one_of_two_voters_may_remember_a_third_one() {
         // The third replica never learns of its removal.
         cluster.cut.insert(2);
         let removal = MembershipChange::Remove(ReplicaId::new(3).unwrap());
-        cluster.step(0, Event::ChangeMembership(removal, 1));
+        cluster.step(0, ReplicaEvent::ChangeMembership(removal, 1));
         cluster.run(10);
-        assert_eq!(cluster.nodes[0].answers.get(&1), Some(&Answer::Changed));
+        assert_eq!(cluster.nodes[0].answers.get(&1), Some(&ReplicaReply::Changed));
         cluster.propose(0, vec![(counter(1), 2)]);
         cluster.run(4);
         assert_eq!(cluster.nodes[0].answers[&2], counted(1));
@@ -117,7 +117,7 @@ fn a_vote_that_waits_for_the_disk_is_dropped_when_entries_are_missing() {
     cluster.hung.insert(1);
     // The requests of the first election arrive once more.
     for message in cluster.delivered.remove(&1).unwrap() {
-        cluster.step(1, Event::Message(message));
+        cluster.step(1, ReplicaEvent::Message(message));
         if !cluster.nodes[1].log_writes.is_empty() {
             break;
         }

@@ -121,7 +121,7 @@ impl Batch {
                     true
                 }
                 BlockOrigin::Log(source) => {
-                    let reread = |out: &mut [u8]| Ok(log.read_anew(source.position, out)?);
+                    let reread = |out: &mut [u8]| Ok(log.read_uncached(source.position, out)?);
                     verify_or_reread(block, source.crc, reread)?
                 }
                 BlockOrigin::Data { offset, crc } => {
@@ -256,7 +256,7 @@ fn apply_fragments(
             FragmentSource::Log { position, crc } => {
                 let read = log.read(position, out).map_err(CheckpointError::from);
                 was_read(read, out)?;
-                let reread = |out: &mut [u8]| Ok(log.read_anew(position, out)?);
+                let reread = |out: &mut [u8]| Ok(log.read_uncached(position, out)?);
                 is_intact &= verify_or_reread(out, crc, reread)?;
             }
         }

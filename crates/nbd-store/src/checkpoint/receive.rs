@@ -304,7 +304,7 @@ impl Checkpointer {
             this.try_install(&target, record, metadata, &stray)
         })?;
         self.receiving.remove(&shard);
-        self.segments.void(shard, log_floor, None);
+        self.segments.discard_before(shard, log_floor, None);
         Ok(())
     }
 
@@ -505,6 +505,6 @@ fn put_chunk_row(
 /// Rejects an image that is damaged or belongs to another shard. Data from peers is untrusted.
 pub(super) fn check_image(shard: ShardId, image: &ChunkImage) -> Result<(), ReceiveError> {
     let ChunkImage { volume, chunk, .. } = *image;
-    let is_valid = volume.shard() == shard && image.is_sound();
+    let is_valid = volume.shard() == shard && image.is_intact();
     is_valid.then_some(()).ok_or(ReceiveError::BadChunk { volume, chunk })
 }

@@ -90,7 +90,7 @@ impl Checkpointer {
         })?;
         target.state.write().replica = Some(replica);
         self.receiving.remove(&shard);
-        self.segments.forget(shard);
+        self.segments.discard_shard(shard);
         Ok(())
     }
 }

@@ -86,7 +86,7 @@ impl StorageBackend for Backend {
         let mut again = vec![0; out.len()];
         for _ in 1..READS_MAX {
             // The second read must not come from the page cache that the first read filled.
-            self.file.forget_cached(offset, out.len() as u64);
+            self.file.evict_cached(offset, out.len() as u64);
             self.file.read_exact_at(&mut again, offset)?;
             if again == out {
                 return Ok(());

@@ -19,14 +19,14 @@ const BLOCK: usize = to_usize(BLOCK_BYTES);
 
 /// The location of a stored block or fragment.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Place {
+pub enum BlockLocation {
     /// In the log, at this position.
     Log(LogPosition),
     /// In the data file, at this byte offset.
     Data(u64),
 }
 
-impl fmt::Display for Place {
+impl fmt::Display for BlockLocation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Log(position) => write!(f, "log position {position}"),
@@ -41,7 +41,7 @@ pub struct DamagedBlock {
     /// The block: byte offset / 4096.
     pub block: u64,
     /// The location of the damaged copy.
-    pub place: Place,
+    pub place: BlockLocation,
     /// The checksum of the whole block, by which another replica can find a good copy. `None` if
     /// the block was partly overwritten since the last checkpoint, because no such checksum exists
     /// yet.
@@ -68,7 +68,7 @@ pub enum ReadError {
         /// The block: byte offset / 4096.
         block: u64,
         /// The location of the damaged copy.
-        place: Place,
+        place: BlockLocation,
         /// See [`DamagedBlock::crc`].
         crc: Option<u32>,
     },
@@ -157,10 +157,10 @@ impl BlockSource {
     }
 
     /// Where the source is stored, and its checksum. `None` for zeroes.
-    const fn stored(&self) -> Option<(Place, u32)> {
+    const fn stored(&self) -> Option<(BlockLocation, u32)> {
         match self {
-            Self::Log(LogBlock { position, crc }) => Some((Place::Log(*position), *crc)),
-            Self::Slot { offset, crc } => Some((Place::Data(*offset), *crc)),
+            Self::Log(LogBlock { position, crc }) => Some((BlockLocation::Log(*position), *crc)),
+            Self::Slot { offset, crc } => Some((BlockLocation::Data(*offset), *crc)),
             Self::Hole | Self::Zero | Self::Unresolved | Self::Split(_) => None,
         }
     }
@@ -189,7 +189,7 @@ pub(super) enum BlockKind {
 
 /// The kind of a run within a read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Segment {
+pub enum RunKind {
     /// Zeroes without stored data. A structured reply can send them as a hole.
     Zero,
     /// Stored data.
@@ -302,14 +302,14 @@ impl ReadPlan {
 
     /// Splits the buffer into runs of zeroes and runs of data. Exact after a successful read.
     /// Before that, unresolved blocks count as data.
-    pub fn segments(&self) -> impl Iterator<Item = (Range<usize>, Segment)> {
+    pub fn runs(&self) -> impl Iterator<Item = (Range<usize>, RunKind)> {
         let mut at = 0;
         std::iter::from_fn(move || {
             let first = self.sources.get(at)?.is_zero();
             let run = self.sources[at..].iter().take_while(|s| s.is_zero() == first).count();
             let (start, end) = (self.span(at).start, self.span(at + run - 1).end);
             at += run;
-            Some((start..end, if first { Segment::Zero } else { Segment::Data }))
+            Some((start..end, if first { RunKind::Zero } else { RunKind::Data }))
         })
     }
 
@@ -419,7 +419,7 @@ impl ReadPlan {
         let fragments = split.fragments.iter().map(|fragment| {
             let stored = match fragment.source {
                 FragmentSource::Zero => None,
-                FragmentSource::Log { position, crc } => Some((Place::Log(position), crc)),
+                FragmentSource::Log { position, crc } => Some((BlockLocation::Log(position), crc)),
             };
             (usize::from(fragment.start)..usize::from(fragment.end), stored)
         });
@@ -483,7 +483,7 @@ impl ReadPlan {
     /// Fills `out` from `place`, and verifies it against `crc`.
     fn fetch_verified(
         &self,
-        place: Place,
+        place: BlockLocation,
         crc: u32,
         out: &mut [u8],
         mode: FetchMode,
@@ -504,28 +504,28 @@ impl ReadPlan {
     /// Fills `out` from `place` without verifying it.
     fn fetch(
         &self,
-        place: Place,
+        place: BlockLocation,
         out: &mut [u8],
         mode: FetchMode,
     ) -> Result<FetchResult, ReadError> {
         let (log, base) = (&self.shard.log, &self.shard.base);
         let read = match (place, mode) {
-            (Place::Log(position), FetchMode::Cached) => {
+            (BlockLocation::Log(position), FetchMode::Cached) => {
                 log.try_read(position, out).map_err(ReadError::Log)
             }
-            (Place::Log(position), FetchMode::Blocking) => {
+            (BlockLocation::Log(position), FetchMode::Blocking) => {
                 log.read(position, out).map(|()| true).map_err(ReadError::Log)
             }
-            (Place::Log(position), FetchMode::Uncached) => {
-                log.read_anew(position, out).map(|()| true).map_err(ReadError::Log)
+            (BlockLocation::Log(position), FetchMode::Uncached) => {
+                log.read_uncached(position, out).map(|()| true).map_err(ReadError::Log)
             }
-            (Place::Data(offset), FetchMode::Cached) => {
+            (BlockLocation::Data(offset), FetchMode::Cached) => {
                 base.data().try_read_cached_at(out, offset).map_err(ReadError::Io)
             }
-            (Place::Data(offset), FetchMode::Blocking) => {
+            (BlockLocation::Data(offset), FetchMode::Blocking) => {
                 base.read_data(out, offset).map(|()| true).map_err(ReadError::Io)
             }
-            (Place::Data(offset), FetchMode::Uncached) => {
+            (BlockLocation::Data(offset), FetchMode::Uncached) => {
                 base.read_data_uncached(out, offset).map(|()| true).map_err(ReadError::Io)
             }
         };

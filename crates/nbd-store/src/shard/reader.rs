@@ -146,7 +146,7 @@ impl ShardReader {
     }
 
     /// Makes metadata writes fail on a full disk instead of waiting, so that the node can stop.
-    pub fn hurry(&self) {
+    pub fn stop_waiting_for_space(&self) {
         self.shard.base.database().stop_waiting_for_space();
     }
 
@@ -421,25 +421,25 @@ impl ShardReader {
     ///
     /// # Errors
     /// As [`ShardReader::resolve`], or a failure of the disk or the database.
-    pub fn admit(
+    pub fn reserve(
         &self,
         volume: VolumeId,
         offset: u64,
         len: u64,
         kind: ReservationKind,
     ) -> Result<ReservationResult, ReadError> {
-        if let Some(reservation) = self.shard.space.admit_fast(offset, len, kind) {
+        if let Some(reservation) = self.shard.space.try_reserve(offset, len, kind) {
             return Ok(ReservationResult::Reserved(reservation));
         }
         let unallocated = self.slots_needed(volume, offset, len, kind)?;
         if self.shard.space.log_is_for_trims_only(kind) {
             return Ok(if unallocated == 0 {
-                ReservationResult::Later
+                ReservationResult::RetryLater
             } else {
                 ReservationResult::NoSpace
             });
         }
-        let allocated = self.pending_at_home()?;
+        let allocated = self.pending_allocated()?;
         self.shard.space.reserve_exact(unallocated, allocated).map_err(ReadError::Io)
     }
 
@@ -447,7 +447,7 @@ impl ShardReader {
     /// whose space is already claimed. **Blocks** on the metadata database.
     ///
     /// # Errors
-    /// As [`ShardReader::admit`].
+    /// As [`ShardReader::reserve`].
     pub fn slots_needed(
         &self,
         volume: VolumeId,
@@ -492,7 +492,7 @@ impl ShardReader {
     ///
     /// # Errors
     /// A failure of the database.
-    pub fn pending_at_home(&self) -> Result<u64, ReadError> {
+    pub fn pending_allocated(&self) -> Result<u64, ReadError> {
         let mut changed: Vec<(VolumeId, Vec<ChunkIndex>)> = Vec::new();
         {
             let state = self.shard.state.read();

@@ -29,7 +29,7 @@ use crate::chunk::meta::{ChunkKey, ChunkMeta};
 use crate::limits::{DIGEST_CHUNKS, PAGE_CHUNKS_MAX};
 use crate::overlay::{Layer, OverlayChunk};
 use crate::transfer::{
-    ChunkDigest, ChunkImage, ChunkRun, ChunkStamp, DamagedChunk, ManifestPage, RangeDigest,
+    ChunkDigest, ChunkImage, ChunkRun, ChunkVersion, DamagedChunk, ManifestPage, RangeDigest,
     ScrubPage, ShardSnapshot,
 };
 
@@ -100,7 +100,7 @@ impl ShardReader {
             let ChunkMeta { last_index, present, .. } = meta;
             if last_index > since {
                 let bytes = u64::from(present.count_ones()) * BLOCK_BYTES;
-                page.chunks.push(ChunkStamp { volume, chunk, last_index, bytes });
+                page.chunks.push(ChunkVersion { volume, chunk, last_index, bytes });
             }
             match page.present.last_mut() {
                 Some(run) if run.volume == volume && run.end == chunk => run.end = chunk.next(),

@@ -14,7 +14,7 @@ use nbd_model::{
     ReplicaId, SessionId, ShardId, Term, VolumeId, VolumeInfo, VolumeResize, decode_all,
 };
 
-use super::Applied;
+use super::EntryContent;
 use super::pins::Pin;
 use crate::chunk::database::{DatabaseContents, MetadataError};
 use crate::chunk::record::ShardRecord;
@@ -96,13 +96,13 @@ impl ShardState {
         &mut self,
         index: LogIndex,
         term: Term,
-        entry: Applied<'_>,
+        entry: EntryContent<'_>,
         position: LogPosition,
     ) -> Vec<Outcome> {
         assert_eq!(index, self.metadata.applied.next(), "entries are applied in order");
         let mut outcomes = Vec::new();
         match entry {
-            Applied::Command(data) => {
+            EntryContent::Command(data) => {
                 outcomes.extend(decode_all(data).map(|decoded| {
                     match decoded.ok().and_then(|decoded| decoded.parse(data)) {
                         Some(command) => self.execute(index, command, position),
@@ -110,8 +110,10 @@ impl ShardState {
                     }
                 }));
             }
-            Applied::Membership(change) => Arc::make_mut(&mut self.metadata.members).change(change),
-            Applied::Empty => {}
+            EntryContent::Membership(change) => {
+                Arc::make_mut(&mut self.metadata.members).change(change)
+            }
+            EntryContent::Empty => {}
         }
         self.metadata.applied = index;
         self.metadata.applied_term = term;
@@ -201,7 +203,7 @@ impl ShardState {
             return Outcome::Rejected(Rejection::BadCommand);
         }
         if expected_size.is_some_and(|expected| expected != old) && size != old {
-            return Outcome::Rejected(Rejection::Changed);
+            return Outcome::Rejected(Rejection::SizeMismatch);
         }
         if size < old && !force {
             return Outcome::Rejected(Rejection::Shrinks);

@@ -19,8 +19,8 @@ use nbd_model::{
     encode_write_zeroes,
 };
 use nbd_store::{
-    Applied, CheckpointError, Checkpointer, NodeStore, OpenError, RaftRecovered, ReadError,
-    RecoveredShard, Segment, ShardReader, ShardWriter, SpaceGauge, StoreOptions,
+    CheckpointError, Checkpointer, EntryContent, NodeStore, OpenError, RaftRecovered, ReadError,
+    RecoveredShard, RunKind, ShardReader, ShardWriter, SpaceGauge, StoreOptions,
 };
 use rand::RngExt;
 use rand::rngs::StdRng;
@@ -108,7 +108,7 @@ impl Node {
         node.index = node.raft.applied;
         for entry in std::mem::take(&mut node.raft.tail) {
             assert_eq!(entry.index, node.index.next());
-            let applied = Applied::Command(&entry.data);
+            let applied = EntryContent::Command(&entry.data);
             node.writer.apply(entry.index, entry.term, applied, entry.position);
             node.index = entry.index;
         }
@@ -166,7 +166,7 @@ impl Node {
                     return Ok(self.writer.apply(
                         index,
                         self.term,
-                        Applied::Command(&data),
+                        EntryContent::Command(&data),
                         positions[1],
                     ));
                 }
@@ -206,8 +206,8 @@ impl Node {
         if !plan.try_read_cached(&mut buf)? {
             plan.read_blocking(&mut buf)?;
         }
-        for (range, segment) in plan.segments() {
-            if segment == Segment::Zero {
+        for (range, segment) in plan.runs() {
+            if segment == RunKind::Zero {
                 assert!(buf[range].iter().all(|byte| *byte == 0));
             }
         }

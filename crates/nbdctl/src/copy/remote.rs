@@ -11,7 +11,7 @@ use anyhow::{Result, bail};
 use bytes::Bytes;
 use nbd_client::{Address, ConnectError, Connection, ConnectionLost, Error, Options};
 use nbd_proto::constants::TransmissionFlags;
-use nbd_proto::{Answer, Command, ExportName, NbdError};
+use nbd_proto::{Command, ExportName, NbdError, SuccessReply};
 use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep};
 
@@ -187,18 +187,22 @@ impl Remote {
         let len = len.min(STATUS_BYTES_MAX);
         let command = Command::BlockStatus { offset, len, req_one: false };
         match self.request(command, Bytes::new(), Vec::new()).await? {
-            Answer::Extents(extents) => {
+            SuccessReply::Extents(extents) => {
                 Ok(extents.iter().map(|it| Region { len: it.len, zero: it.zero }).collect())
             }
-            Answer::Done | Answer::Data(_) => unreachable!("status is answered with extents"),
+            SuccessReply::Done | SuccessReply::Data(_) => {
+                unreachable!("status is answered with extents")
+            }
         }
     }
 
     pub(super) async fn read(&self, offset: u64, buffer: Vec<u8>) -> Result<Vec<u8>> {
         let command = Command::Read { offset, len: buffer.len() as u64, dont_fragment: false };
         match self.request(command, Bytes::new(), buffer).await? {
-            Answer::Data(data) => Ok(data),
-            Answer::Done | Answer::Extents(_) => unreachable!("a read is answered with content"),
+            SuccessReply::Data(data) => Ok(data),
+            SuccessReply::Done | SuccessReply::Extents(_) => {
+                unreachable!("a read is answered with content")
+            }
         }
     }
 
@@ -250,13 +254,13 @@ impl Remote {
         command: Command,
         payload: Bytes,
         mut buffer: Vec<u8>,
-    ) -> Result<Answer> {
+    ) -> Result<SuccessReply> {
         let slot = self.next.fetch_add(1, Ordering::Relaxed) % self.connections.len();
         loop {
             let connection = self.connection(slot).await?;
             // The buffer is lost with the connection. A retry allocates a new one.
             let buffer = std::mem::take(&mut buffer);
-            match connection.ask(command, payload.clone(), buffer).await {
+            match connection.request(command, payload.clone(), buffer).await {
                 Ok(answer) => {
                     *self.down_since() = None;
                     return Ok(answer);
@@ -357,8 +361,8 @@ impl Remote {
 
 fn options(config: &RemoteConfig) -> Options {
     let silence_max = config.retry_for.clamp(Duration::from_secs(1), STALL_TIMEOUT_MAX);
-    let connect_max = silence_max.min(Options::default().connect_max);
-    Options { silence_max, connect_max, ..Options::default() }
+    let connect_max = silence_max.min(Options::default().connect_timeout);
+    Options { stall_timeout: silence_max, connect_timeout: connect_max, ..Options::default() }
 }
 
 fn attach_error(config: &RemoteConfig, error: ConnectError) -> anyhow::Error {

@@ -132,7 +132,7 @@ impl Up {
     }
 
     pub(crate) fn target(&self) -> Target {
-        Target::lasting("nbd-lb", self.nbd)
+        Target::external("nbd-lb", self.nbd)
     }
 
     pub(crate) fn uri(&self, export: &str) -> String {

@@ -37,12 +37,12 @@ impl HistoryBuilder {
     }
 
     fn good(self) {
-        assert_eq!(check(&self.0), Verdict::Linearizable);
+        assert_eq!(check(&self.0), Linearizability::Linearizable);
         self.search_agrees(true);
     }
 
     fn bad(self) {
-        assert!(matches!(check(&self.0), Verdict::Violation(_)), "{:?}", check(&self.0));
+        assert!(matches!(check(&self.0), Linearizability::Violation(_)), "{:?}", check(&self.0));
         self.search_agrees(false);
     }
 
@@ -145,9 +145,9 @@ fn a_range_is_checked_sector_by_sector() {
     let found = [1, 1, 2, 1].map(Value).to_vec();
     let read = |found| Operation { action: Action::Read(0..4, found), ..write(0..0, 5, 6) };
     operations.push(read(found));
-    assert_eq!(check(&operations), Verdict::Linearizable);
+    assert_eq!(check(&operations), Linearizability::Linearizable);
     operations[2] = read([1, 1, 1, 1].map(Value).to_vec());
-    let Verdict::Violation(violation) = check(&operations) else { panic!("a lost write") };
+    let Linearizability::Violation(violation) = check(&operations) else { panic!("a lost write") };
     assert_eq!((violation.volume, violation.sector), (0, 2));
     assert_eq!(violation.operations.len(), 3);
 }
@@ -175,7 +175,7 @@ fn zones_and_search_agree() {
             };
         }
         match check(&history.0) {
-            Verdict::Linearizable => {
+            Linearizability::Linearizable => {
                 good += 1;
                 history.search_agrees(true);
             }

@@ -170,7 +170,7 @@ impl World {
         let volume = at.volume;
         let oldest = at.outstanding.values().flatten().min().copied();
         let (Some(link), Some(id)) = (&mut at.link, self.volumes[volume].id) else { return };
-        if !link.session.has_room(oldest, 1) {
+        if !link.session.fits_window(oldest, 1) {
             return;
         }
         let (session, epoch, seq) =
@@ -180,20 +180,20 @@ impl World {
         let (operation, command) = match choice {
             0..8 => {
                 let action = Action::Write(range.clone());
-                let operation = self.history.ask(name, volume, action);
+                let operation = self.history.invoke(name, volume, action);
                 let mut write = WriteBuilder::new(session, epoch, seq, id, offset, len);
                 content::fill(write.payload_mut(), operation.value(), id, range.start);
                 (operation, write.finish())
             }
             8 => {
                 let whole = history::trimmed(&range, self.profile.sectors);
-                let operation = self.history.ask(name, volume, Action::Zero(whole));
+                let operation = self.history.invoke(name, volume, Action::Zero(whole));
                 self.trims.insert((session, seq), operation);
                 (operation, encode_trim(session, epoch, seq, id, offset, len))
             }
             _ => {
                 let no_hole = seq % 2 == 0;
-                let operation = self.history.ask(name, volume, Action::Zero(range));
+                let operation = self.history.invoke(name, volume, Action::Zero(range));
                 let command = encode_write_zeroes(session, epoch, seq, id, offset, len, no_hole);
                 (operation, command)
             }
@@ -211,7 +211,7 @@ impl World {
         let volume = self.clients[client].volume;
         let Some(link) = &mut self.clients[client].link else { return };
         let (offset, len) = (range.start * SECTOR_BYTES, (range.end - range.start) * SECTOR_BYTES);
-        let operation = self.history.ask(name, volume, Action::Read(range, Vec::new()));
+        let operation = self.history.invoke(name, volume, Action::Read(range, Vec::new()));
         let query = Query::Read { offset, len, holes: false };
         let (id, now) = link.session.query(query, operation);
         self.clients[client].outstanding.insert(operation, None);
@@ -233,7 +233,7 @@ impl World {
         match outcome {
             Outcome::Done if self.ledger.has_effect(shard, session, seq) => {
                 self.count("mutations answered");
-                self.history.answer(operation, Vec::new());
+                self.history.complete(operation, Vec::new());
                 self.record(&TraceEvent::MutationAnswered { client, operation: operation.0 });
             }
             Outcome::Rejected(Rejection::PastEnd)
@@ -285,7 +285,7 @@ impl World {
                     .iter()
                     .fold(0, |sum: u64, value| sum.wrapping_mul(31).wrapping_add(value.0));
                 self.count("reads answered");
-                self.history.answer(operation, values);
+                self.history.complete(operation, values);
                 self.clients[client].outstanding.remove(&operation);
                 self.record(&TraceEvent::ReadAnswered { client, operation: operation.0, checksum });
             }

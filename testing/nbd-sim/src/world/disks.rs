@@ -71,7 +71,7 @@ impl World {
 
     /// Damages the first entry that a follower needs, if `damage_log` has requested this.
     pub(super) fn damage_first(&mut self, n: usize, shard: ShardId, plan: &FetchPlan) {
-        let Some(first) = plan.places.first() else { return };
+        let Some(first) = plan.locations.first() else { return };
         if self.leader_of(shard) == Some(n) && std::mem::take(&mut self.nemesis.damages_entry) {
             self.record_fault(FaultKind::DamagedLog, n);
             self.nodes[n].damaged.push(first.position);

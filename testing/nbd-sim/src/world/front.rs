@@ -7,7 +7,7 @@ use nbd_model::{
     Epoch, Outcome, Owner, Rejection, SessionId, ShardId, encode_close_session,
     encode_create_volume, encode_end_sessions,
 };
-use nbd_session::{Attachment, ClientSession, Piece, Query, QueryId, Verdict};
+use nbd_session::{AttachmentState, ClientSession, MutationResult, PieceResult, Query, QueryId};
 use rand::RngExt;
 
 use super::server::rejection;
@@ -189,7 +189,7 @@ impl World {
             return;
         }
         let Some(link) = &mut self.clients[client].link else { return };
-        if link.session.attachment() == Attachment::Attaching(epoch) {
+        if link.session.attachment() == AttachmentState::Attaching(epoch) {
             link.session.attach_failed(epoch, None);
             self.attach_again(client, None);
         }
@@ -203,7 +203,7 @@ impl World {
         let now = self.schedule.now();
         let Some(link) = &mut self.clients[client].link else { return };
         let silent = now.0 - link.last_received.0 > SILENCE_MAX && !link.session.is_idle();
-        if let Attachment::Attached(epoch) = link.session.attachment()
+        if let AttachmentState::Attached(epoch) = link.session.attachment()
             && silent
         {
             link.session.detached(epoch);
@@ -239,7 +239,7 @@ impl World {
             Packet::Closed => {
                 link.session.detached(epoch);
                 link.session.attach_failed(epoch, None);
-                if link.session.attachment() == Attachment::Detached {
+                if link.session.attachment() == AttachmentState::Detached {
                     self.close_attachment(client);
                     self.attach_again(client, None);
                 }
@@ -314,15 +314,15 @@ impl World {
             Message::MutationDone { seq, outcome } => {
                 let id = link.session.id();
                 match link.session.mutation_answered(epoch, seq, outcome) {
-                    Verdict::Answered(operation, outcome) => {
+                    MutationResult::Answered(operation, outcome) => {
                         self.on_mutation_done(client, operation, (id, seq), &outcome);
                     }
-                    Verdict::Detached => {
+                    MutationResult::Detached => {
                         self.close_attachment(client);
                         self.attach_again(client, None);
                     }
-                    Verdict::Gone => self.on_unknown_session(client),
-                    Verdict::Ignored => {}
+                    MutationResult::Gone => self.on_unknown_session(client),
+                    MutationResult::Ignored => {}
                 }
             }
             Message::NoSpace { seq } => {
@@ -347,14 +347,14 @@ impl World {
         let Some(link) = &mut self.clients[client].link else { return };
         let len = bytes.len() as u64;
         let (at, operation, is_last) = match link.session.read_piece(epoch, id, len) {
-            Piece::Ignored => return,
-            Piece::Detached => {
+            PieceResult::Ignored => return,
+            PieceResult::Detached => {
                 self.close_attachment(client);
                 self.attach_again(client, None);
                 return;
             }
-            Piece::Part { at, token } => (at, *token, false),
-            Piece::Last { at, token } => (at, token, true),
+            PieceResult::Part { at, token } => (at, *token, false),
+            PieceResult::Last { at, token } => (at, token, true),
         };
         let received = link.partial_reads.entry(operation).or_default();
         assert_eq!(received.len() as u64, at, "a read piece arrived out of order");

@@ -5,8 +5,8 @@ use nbd_consensus::Entry;
 use nbd_log::log::{LogWriter, Record};
 use nbd_model::ShardId;
 use nbd_model::checksum::crc32c;
-use nbd_shard::log_write::{AppendTo, take_copies, take_urgent, write_first};
-use nbd_shard::{Checkpointed, Event, FetchPlan, LogWrite, Persisted, raft_kind};
+use nbd_shard::log_write::{AppendFn, take_copies, take_urgent, write_prefix};
+use nbd_shard::{Checkpointed, FetchPlan, LogWrite, Persisted, ReplicaEvent, raft_kind};
 use nbd_store::{CheckpointError, CheckpointReport, EntryLocation};
 use rand::RngExt;
 
@@ -97,7 +97,7 @@ impl World {
         running.writing.splice(..0, left);
         let copies = if wrote { Vec::new() } else { take_copies(&mut running.writing) };
         for (shard, _) in copies {
-            self.step(n, shard, Event::Persisted(Persisted::given_up()));
+            self.step(n, shard, ReplicaEvent::Persisted(Persisted::relocation_dropped()));
         }
         self.checkpoint(n);
         self.schedule.after(FULL_WAIT, ScheduledEvent::LogDone { node: n, incarnation });
@@ -110,10 +110,10 @@ impl World {
         n: usize,
         incarnation: u32,
         mut batch: Vec<(ShardId, LogWrite)>,
-        append: AppendTo,
+        append: AppendFn,
     ) -> Option<(bool, Vec<(ShardId, LogWrite)>)> {
         let running = self.nodes[n].running.as_mut()?;
-        let Ok(written) = write_first(&mut running.log, append, &mut batch) else {
+        let Ok(written) = write_prefix(&mut running.log, append, &mut batch) else {
             self.fail_node(n);
             return None;
         };
@@ -128,7 +128,7 @@ impl World {
             {
                 group.mirror.persisted(ready.0);
             }
-            self.step(n, shard, Event::Persisted(persisted));
+            self.step(n, shard, ReplicaEvent::Persisted(persisted));
         }
         (self.nodes[n].incarnation == incarnation).then_some((wrote, batch))
     }
@@ -205,10 +205,10 @@ impl World {
         for (&shard, &applied) in &report.applied {
             let Some(running) = &self.nodes[n].running else { return };
             let first_kept = running.segments.first_kept(shard).unwrap_or_else(|| applied.next());
-            let holds_up_log = running.segments.is_held_up_by(shard);
+            let holds_up_log = running.segments.is_blocked_by(shard);
             let term = self.ledger.term(shard, applied);
-            let checkpoint = Checkpointed { applied, term, first_kept, holds_up_log };
-            self.step(n, shard, Event::Checkpointed(checkpoint));
+            let checkpoint = Checkpointed { applied, term, first_kept, blocks_log: holds_up_log };
+            self.step(n, shard, ReplicaEvent::Checkpointed(checkpoint));
         }
         self.repair(n, &report.damaged);
     }
@@ -224,9 +224,9 @@ impl World {
             return;
         }
         self.damage_first(n, shard, plan);
-        let entries = self.read_entries(n, &plan.places);
+        let entries = self.read_entries(n, &plan.locations);
         self.count("entries fetched from the log");
-        self.step(n, shard, Event::Fetched { first: plan.first, entries });
+        self.step(n, shard, ReplicaEvent::Fetched { first: plan.first, entries });
     }
 
     pub(super) fn on_read_back(
@@ -241,7 +241,7 @@ impl World {
         }
         let entries = self.read_entries(n, locations);
         self.count("entries moved to the end of the log");
-        self.step(n, shard, Event::ReadBack(entries));
+        self.step(n, shard, ReplicaEvent::ReadBack(entries));
     }
 
     /// Reads the entries at these locations, up to the first unreadable one.

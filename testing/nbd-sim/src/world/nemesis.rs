@@ -3,7 +3,7 @@
 use nbd_consensus::Timestamp;
 use nbd_log::io::{Disk, MemoryDisk, OpenMode};
 use nbd_model::ShardId;
-use nbd_shard::Event;
+use nbd_shard::ReplicaEvent;
 use rand::RngExt;
 use rand::rngs::StdRng;
 
@@ -434,7 +434,7 @@ impl World {
         }
         let to = others[self.nemesis.rng.random_range(0..others.len())];
         self.record_fault(FaultKind::Transfer, leader);
-        self.step(leader, shard, Event::TransferLeader(to));
+        self.step(leader, shard, ReplicaEvent::TransferLeader(to));
     }
 
     /// Isolates a follower for so long that it may need a resync.
@@ -475,7 +475,7 @@ impl World {
             node.is_some_and(|at| *at != leader && fits(*at))
         });
         if let Some(next) = next {
-            self.step(leader, shard, Event::TransferLeader(next));
+            self.step(leader, shard, ReplicaEvent::TransferLeader(next));
         }
     }
 

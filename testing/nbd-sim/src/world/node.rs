@@ -11,7 +11,7 @@ use nbd_log::log::{LogPosition, LogReader, LogWriter, SegmentPool};
 use nbd_model::{
     ClusterName, Formation, Membership, NodeName, ReplicaAddresses, ReplicaId, ReplicaInfo, ShardId,
 };
-use nbd_shard::{Event, LogWrite, ShardReplica};
+use nbd_shard::{LogWrite, ReplicaEvent, ShardReplica};
 use nbd_store::{
     Checkpointer, FormError, NodeStore, RecoveredShard, ShardReader, SpaceGauge, StoreOptions,
 };
@@ -379,7 +379,7 @@ impl World {
         let Some(running) = &mut node.running else { return };
         let shards: Vec<ShardId> = running.groups.keys().copied().collect();
         for shard in shards {
-            self.step(n, shard, Event::Tick);
+            self.step(n, shard, ReplicaEvent::Tick);
         }
         if let Some(running) = &mut self.nodes[n].running {
             running.coarse = coarse;
@@ -407,7 +407,7 @@ impl World {
             return;
         }
         let commands = std::mem::take(&mut group.mailbox);
-        self.step(n, shard, Event::Propose(commands));
+        self.step(n, shard, ReplicaEvent::Propose(commands));
     }
 
     /// Puts a command into a replica's mailbox.
@@ -431,7 +431,7 @@ impl World {
         let shards: Vec<(ShardId, Option<ReplicaId>)> = running
             .groups
             .iter()
-            .map(|(shard, group)| (*shard, group.replica.brief().leader))
+            .map(|(shard, group)| (*shard, group.replica.summary().leader))
             .collect();
         for (shard, leader) in shards {
             let lost = |id: ReplicaId| self.replica_nodes.get(&(shard, id)) == Some(&peer);
@@ -443,10 +443,10 @@ impl World {
                 .map(|((_, id), _)| *id)
                 .collect();
             for id in ids {
-                self.step(n, shard, Event::PeerUnreachable(id));
+                self.step(n, shard, ReplicaEvent::PeerUnreachable(id));
             }
             if leader_lost {
-                self.step(n, shard, Event::LeaderLost);
+                self.step(n, shard, ReplicaEvent::LeaderLost);
             }
         }
     }

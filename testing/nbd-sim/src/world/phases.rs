@@ -10,7 +10,7 @@ use super::{ScheduledEvent, World};
 use crate::content;
 use crate::failure::FailureKind;
 use crate::history::{SECTOR_BYTES, Value};
-use crate::linear::{self, Verdict};
+use crate::linear::{self, Linearizability};
 use crate::time::{MILLISECOND, Nanos, SECOND, SimTime};
 
 /// Interval for checking whether the next phase can begin.
@@ -112,7 +112,7 @@ impl World {
             waits.push(format!("shard {shard}: leader {leader:?}, {last} entries committed"));
             for (n, node) in self.nodes.iter().enumerate() {
                 let group = node.running.as_ref().and_then(|r| r.groups.get(&shard));
-                let brief = group.map(|group| group.replica.brief());
+                let brief = group.map(|group| group.replica.summary());
                 waits.push(format!("node {n}: {brief:?}"));
             }
         }
@@ -169,9 +169,13 @@ impl World {
 
     fn check_history(&mut self) -> Result<(), FailureKind> {
         match linear::check(self.history.operations()) {
-            Verdict::Linearizable => Ok(()),
-            Verdict::Violation(violation) => Err(FailureKind::NotLinearizable(Box::new(violation))),
-            Verdict::Undecided { volume, sector } => Err(FailureKind::Undecided { volume, sector }),
+            Linearizability::Linearizable => Ok(()),
+            Linearizability::Violation(violation) => {
+                Err(FailureKind::NotLinearizable(Box::new(violation)))
+            }
+            Linearizability::Undecided { volume, sector } => {
+                Err(FailureKind::Undecided { volume, sector })
+            }
         }
     }
 

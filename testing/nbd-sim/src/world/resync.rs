@@ -9,8 +9,10 @@ use nbd_model::{
     ChunkIndex, Formation, LogIndex, Membership, MembershipChange, Outcome, ReplicaAddresses,
     ReplicaId, ReplicaInfo, ReplicaRegistration, ShardId, VolumeId, encode_register_replica,
 };
-use nbd_shard::resync::{self, Got, Want, digest_range_from, unequal_ranges, unfinished};
-use nbd_shard::{Answer, Event, InstallPlan};
+use nbd_shard::resync::{
+    self, ResyncStep, ResyncStepResult, compare_chunks, digest_range_from, unequal_ranges,
+};
+use nbd_shard::{InstallPlan, ReplicaEvent, ReplicaReply};
 use nbd_store::{
     ChunkDigest, ChunkImage, ChunkKey, DamagedChunk, ManifestPage, RangeDigest, ReadError,
     ReceiveError, ShardReader, ShardSnapshot,
@@ -45,7 +47,7 @@ pub(super) struct Resync {
     /// Number of the current step. See `HostedReplica::resync_steps`.
     step: u64,
     /// The current step.
-    want: Want,
+    want: ResyncStep,
     /// Chunks that this step requested from the source.
     requested: Vec<ChunkKey>,
     /// Cursor for the next page of a comparison.
@@ -134,7 +136,7 @@ impl World {
         let began = self.schedule.now();
         let Some(group) = self.hosted(n, shard) else { return };
         let want = match &mut group.resync {
-            Some(resync) if resync.plan.is_told() || resync.offer.from == offer.from => return,
+            Some(resync) if resync.plan.is_notified() || resync.offer.from == offer.from => return,
             Some(resync) => {
                 (resync.offer, resync.source) = (offer, source);
                 resync.plan.start_over();
@@ -166,12 +168,12 @@ impl World {
     /// Drops a completed resync that the group no longer needs.
     pub(super) fn drop_resync(&mut self, n: usize, shard: ShardId) {
         if let Some(group) = self.hosted(n, shard) {
-            group.resync.take_if(|resync| resync.plan.is_told());
+            group.resync.take_if(|resync| resync.plan.is_notified());
         }
     }
 
     /// Passes the result of a step to the state machine, and starts the next step.
-    fn end_step(&mut self, n: usize, shard: ShardId, got: Got) {
+    fn end_step(&mut self, n: usize, shard: ShardId, got: ResyncStepResult) {
         let now = self.schedule.now();
         let Some(resync) = self.hosted(n, shard).and_then(|group| group.resync.as_mut()) else {
             return;
@@ -181,10 +183,10 @@ impl World {
         self.begin_step(n, shard, want);
     }
 
-    fn begin_step(&mut self, n: usize, shard: ShardId, want: Want) {
+    fn begin_step(&mut self, n: usize, shard: ShardId, want: ResyncStep) {
         let Some(group) = self.hosted(n, shard) else { return };
         let Some(resync) = &mut group.resync else { return };
-        if resync.plan.is_told() {
+        if resync.plan.is_notified() {
             // The resync is ready, and waits for the group to install or drop it.
             return;
         }
@@ -199,37 +201,40 @@ impl World {
         let at_least = resync.offer.index;
         let reader = group.reader.clone();
         match want {
-            Want::Checkpoint | Want::Remove(_) | Want::Discard { .. } | Want::Ready(_) => {
+            ResyncStep::Checkpoint
+            | ResyncStep::Remove(_)
+            | ResyncStep::Discard { .. }
+            | ResyncStep::Ready(_) => {
                 let wait = self.transfer_delay();
                 self.schedule_job(n, shard, wait);
             }
-            Want::Pause(pause) => {
+            ResyncStep::Pause(pause) => {
                 let wait = Nanos::try_from(pause.as_nanos()).unwrap_or(Nanos::MAX);
                 self.schedule_job(n, shard, wait);
             }
-            Want::Snapshot { since } => {
+            ResyncStep::Snapshot { since } => {
                 self.request_from_source(n, shard, SourceRequest::Snapshot { at_least, since });
             }
-            Want::Page { since, after } => {
+            ResyncStep::Page { since, after } => {
                 self.request_from_source(n, shard, SourceRequest::Manifest { since, after });
             }
-            Want::Fetch { chunks, .. } => {
-                let is_missing = |stamp: &nbd_store::ChunkStamp| {
+            ResyncStep::Fetch { chunks, .. } => {
+                let is_missing = |stamp: &nbd_store::ChunkVersion| {
                     !reader.has_chunk(stamp.volume, stamp.chunk, stamp.last_index).unwrap_or(false)
                 };
                 let missing = chunks.into_iter().filter(is_missing);
                 let missing: Vec<_> = missing.map(|stamp| (stamp.volume, stamp.chunk)).collect();
                 if missing.is_empty() {
-                    self.end_step(n, shard, Got::Stored { gone: Vec::new() });
+                    self.end_step(n, shard, ResyncStepResult::Stored { gone: Vec::new() });
                 } else {
                     self.request_chunks(n, shard, missing);
                 }
             }
-            Want::Refetch { chunks, .. } => {
+            ResyncStep::Refetch { chunks, .. } => {
                 self.count("chunks fetched again");
                 self.request_chunks(n, shard, chunks);
             }
-            Want::Compare { after, .. } => {
+            ResyncStep::Compare { after, .. } => {
                 self.request_from_source(n, shard, SourceRequest::Digests { after })
             }
         }
@@ -345,7 +350,7 @@ impl World {
                 }
                 let found = found.or_else(|| reader.snapshot().ok().filter(fits));
                 let snapshot = found?;
-                let copying = Event::Copying { peer: id, upto: snapshot.applied };
+                let copying = ReplicaEvent::Copying { peer: id, upto: snapshot.applied };
                 self.step(source, shard, copying);
                 // One page holds all chunks.
                 let changed = reader.manifest(*since, None, usize::MAX).ok()?.chunks;
@@ -410,19 +415,19 @@ impl World {
         let got = match progress {
             ResyncProgress::Job => self.run_local_step(n, shard, want),
             ResyncProgress::Answered(Some(reply)) => self.on_source_reply(n, shard, want, reply),
-            ResyncProgress::Answered(None) => Ok(Some(Got::Failed)),
+            ResyncProgress::Answered(None) => Ok(Some(ResyncStepResult::Failed)),
         };
         match got {
             Ok(Some(got)) => self.end_step(n, shard, got),
             Ok(None) => {}
-            Err(StepError::Read) => self.end_step(n, shard, Got::Failed),
+            Err(StepError::Read) => self.end_step(n, shard, ResyncStepResult::Failed),
             Err(StepError::Store(error)) => {
                 if matches!(error, ReceiveError::Stale { .. }) {
                     self.count("transfers refused as overtaken");
                 } else {
                     self.on_receive_error(n, &error);
                 }
-                self.end_step(n, shard, Got::Failed);
+                self.end_step(n, shard, ResyncStepResult::Failed);
             }
         }
     }
@@ -432,32 +437,32 @@ impl World {
         &mut self,
         n: usize,
         shard: ShardId,
-        want: Want,
-    ) -> Result<Option<Got>, StepError> {
+        want: ResyncStep,
+    ) -> Result<Option<ResyncStepResult>, StepError> {
         match want {
-            Want::Checkpoint => {
+            ResyncStep::Checkpoint => {
                 self.checkpoint(n);
                 let Some(reader) = self.reader_of(n, shard) else { return Ok(None) };
-                Ok(Some(Got::Checkpoint { applied: reader.snapshot()?.applied }))
+                Ok(Some(ResyncStepResult::Checkpoint { applied: reader.snapshot()?.applied }))
             }
-            Want::Remove(absent) => {
-                let resync::Absent { upto, after, next, present } = absent;
+            ResyncStep::Remove(absent) => {
+                let resync::SourceChunks { upto, after, next, present } = absent;
                 let Some(running) = &mut self.nodes[n].running else { return Ok(None) };
                 running.checkpointer.remove_absent(shard, upto, after, next, &present)?;
-                Ok(Some(Got::Removed))
+                Ok(Some(ResyncStepResult::Removed))
             }
-            Want::Discard { chunks, upto } => {
+            ResyncStep::Discard { chunks, upto } => {
                 let Some(running) = &mut self.nodes[n].running else { return Ok(None) };
                 running.checkpointer.discard_chunks(shard, upto, &chunks)?;
                 self.count("chunks that the source lost while they were copied");
-                Ok(Some(Got::Removed))
+                Ok(Some(ResyncStepResult::Removed))
             }
-            Want::Ready(snapshot) => {
-                self.end_step(n, shard, Got::Told);
-                self.step(n, shard, Event::ResyncReady(*snapshot));
+            ResyncStep::Ready(snapshot) => {
+                self.end_step(n, shard, ResyncStepResult::Notified);
+                self.step(n, shard, ReplicaEvent::ResyncReady(*snapshot));
                 Ok(None)
             }
-            Want::Pause(_) => Ok(Some(Got::Paused)),
+            ResyncStep::Pause(_) => Ok(Some(ResyncStepResult::Paused)),
             _ => unreachable!("this step is a request to the source"),
         }
     }
@@ -467,20 +472,20 @@ impl World {
         &mut self,
         n: usize,
         shard: ShardId,
-        want: Want,
+        want: ResyncStep,
         reply: SourceReply,
-    ) -> Result<Option<Got>, StepError> {
+    ) -> Result<Option<ResyncStepResult>, StepError> {
         let Some(reader) = self.reader_of(n, shard) else { return Ok(None) };
         match (want, reply) {
-            (Want::Snapshot { .. }, SourceReply::Snapshot(snapshot, bytes)) => {
-                Ok(Some(Got::Snapshot { snapshot: Box::new(snapshot), bytes }))
+            (ResyncStep::Snapshot { .. }, SourceReply::Snapshot(snapshot, bytes)) => {
+                Ok(Some(ResyncStepResult::Snapshot { snapshot: Box::new(snapshot), bytes }))
             }
-            (Want::Page { .. }, SourceReply::Page(page)) => {
+            (ResyncStep::Page { .. }, SourceReply::Page(page)) => {
                 let ManifestPage { chunks, present, next, .. } = page;
-                Ok(Some(Got::Page { chunks, present, next }))
+                Ok(Some(ResyncStepResult::Page { chunks, present, next }))
             }
             (
-                Want::Fetch { upto, .. } | Want::Refetch { upto, .. },
+                ResyncStep::Fetch { upto, .. } | ResyncStep::Refetch { upto, .. },
                 SourceReply::Images(images),
             ) => {
                 let resync = self.hosted(n, shard).and_then(|group| group.resync.as_mut());
@@ -488,9 +493,9 @@ impl World {
                 gone.retain(|key| images.iter().all(|image| (image.volume, image.chunk) != *key));
                 let Some(running) = &mut self.nodes[n].running else { return Ok(None) };
                 running.checkpointer.write_chunks(shard, upto, images)?;
-                Ok(Some(Got::Stored { gone }))
+                Ok(Some(ResyncStepResult::Stored { gone }))
             }
-            (Want::Compare { after, .. }, SourceReply::Digests(theirs)) => {
+            (ResyncStep::Compare { after, .. }, SourceReply::Digests(theirs)) => {
                 let mine = reader.digests(after, PAGE_RANGES)?;
                 let (ranges, next) = unequal_ranges(&theirs, &mine);
                 if ranges.is_empty() {
@@ -502,11 +507,11 @@ impl World {
                 self.request_from_source(n, shard, SourceRequest::ChunkDigests(ranges));
                 Ok(None)
             }
-            (Want::Compare { upto, .. }, SourceReply::ChunkDigests(theirs)) => {
+            (ResyncStep::Compare { upto, .. }, SourceReply::ChunkDigests(theirs)) => {
                 let (mut differing, mut stale) = (Vec::new(), false);
                 for ((volume, first), theirs) in theirs {
                     let mine = reader.chunk_digests(volume, digest_range_from(first))?;
-                    let found = unfinished(volume, &theirs, &mine, upto);
+                    let found = compare_chunks(volume, &theirs, &mine, upto);
                     differing.extend(found.differing);
                     stale |= found.stale;
                 }
@@ -524,7 +529,7 @@ impl World {
         shard: ShardId,
         (differing, mut stale): (Vec<ChunkKey>, bool),
         next: Option<ChunkKey>,
-    ) -> Option<Got> {
+    ) -> Option<ResyncStepResult> {
         let reader = self.reader_of(n, shard)?;
         let checkpointed = reader.snapshot().ok().map(|snapshot| snapshot.applied);
         if next.is_none() && checkpointed != Some(reader.applied()) {
@@ -532,7 +537,7 @@ impl World {
             self.checkpoint(n);
             stale = true;
         }
-        Some(Got::Compared { differing, stale, next })
+        Some(ResyncStepResult::Compared { differing, stale, next })
     }
 
     fn on_receive_error(&mut self, n: usize, error: &ReceiveError) {
@@ -581,7 +586,7 @@ impl World {
                     // A checkpoint can run before the group learns that the snapshot is installed.
                     self.checkpoint(n);
                 }
-                self.step(n, shard, Event::Installed);
+                self.step(n, shard, ReplicaEvent::Installed);
             }
             Err(ReceiveError::Store(_)) => self.fail_node(n),
             Err(error) => self.on_receive_error(n, &error),
@@ -671,7 +676,11 @@ impl World {
         } else {
             MembershipChange::AddVoter(id)
         };
-        self.step(leader, shard, Event::ChangeMembership(change, ReplyTo::Member { node: n }));
+        self.step(
+            leader,
+            shard,
+            ReplicaEvent::ChangeMembership(change, ReplyTo::Member { node: n }),
+        );
     }
 
     /// The replica id that the leader would assign next.
@@ -688,8 +697,8 @@ impl World {
         peer.is_some_and(|peer| peer.active && peer.matched.0 + 20 >= status.committed.0)
     }
 
-    pub(super) fn on_member_answer(&mut self, n: usize, answer: Answer) {
-        let Answer::Outcome(Outcome::ReplicaRegistered(info)) = answer else { return };
+    pub(super) fn on_member_answer(&mut self, n: usize, answer: ReplicaReply) {
+        let ReplicaReply::Outcome(Outcome::ReplicaRegistered(info)) = answer else { return };
         let shards: Vec<ShardId> = match &self.nodes[n].running {
             Some(running) if running.directory == info.directory => {
                 running.unformed.keys().copied().collect()

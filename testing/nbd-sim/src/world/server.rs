@@ -9,7 +9,7 @@ use nbd_model::{
     encode_open_session,
 };
 use nbd_session::{Query, QueryId};
-use nbd_shard::{Answer, Event};
+use nbd_shard::{ReplicaEvent, ReplicaReply};
 use nbd_store::{ReadError, ReservationKind, ReservationResult, SpaceReservation};
 
 use super::{Message, MutationKey, ReadJob, RefusalReason, ReplyTo, ScheduledEvent, World, code};
@@ -84,9 +84,9 @@ impl World {
         }
     }
 
-    pub(super) fn on_opened(&mut self, n: usize, connection: ConnectionId, answer: Answer) {
+    pub(super) fn on_opened(&mut self, n: usize, connection: ConnectionId, answer: ReplicaReply) {
         match answer {
-            Answer::Outcome(Outcome::SessionOpened) => {
+            ReplicaReply::Outcome(Outcome::SessionOpened) => {
                 let running = self.nodes[n].running.as_mut();
                 let Some(attachment) = running.and_then(|r| r.attachments.get_mut(&connection))
                 else {
@@ -95,10 +95,10 @@ impl World {
                 attachment.open = true;
                 self.send_packet(connection, Side::Client, Packet::Data(Message::Attached));
             }
-            Answer::Outcome(Outcome::Rejected(rejection)) => {
+            ReplicaReply::Outcome(Outcome::Rejected(rejection)) => {
                 self.refuse(n, connection, RefusalReason::Rejected(code(rejection)));
             }
-            Answer::NotLeader(leader) => self.refuse_not_leading(n, connection, leader),
+            ReplicaReply::NotLeader(leader) => self.refuse_not_leading(n, connection, leader),
             _ => self.refuse(n, connection, RefusalReason::Lost),
         }
     }
@@ -160,7 +160,7 @@ impl World {
         for is_last in [false, true] {
             let running = self.nodes[n].running.as_ref()?;
             let reader = running.groups.get(&shard)?.reader.clone();
-            match reader.admit(header.volume, header.offset, header.length, kind) {
+            match reader.reserve(header.volume, header.offset, header.length, kind) {
                 Ok(ReservationResult::Reserved(reservation)) => return Some(reservation),
                 Ok(ReservationResult::NeedCheckpoint) if !is_last => self.checkpoint(n),
                 Ok(_) | Err(_) => return None,
@@ -169,16 +169,16 @@ impl World {
         None
     }
 
-    pub(super) fn on_mutated(&mut self, n: usize, of: MutationKey, answer: Answer) {
+    pub(super) fn on_mutated(&mut self, n: usize, of: MutationKey, answer: ReplicaReply) {
         let MutationKey { connection, shard, session, epoch, seq } = of;
-        if answer == Answer::Outcome(Outcome::Done)
+        if answer == ReplicaReply::Outcome(Outcome::Done)
             && !self.ledger.is_done(shard, session, epoch, seq)
         {
             self.fail(FailureKind::WronglyAccepted { session, epoch, seq });
             return;
         }
         match answer {
-            Answer::Outcome(outcome) => {
+            ReplicaReply::Outcome(outcome) => {
                 let message = Message::MutationDone { seq, outcome };
                 self.send_packet(connection, Side::Client, Packet::Data(message));
             }
@@ -212,7 +212,7 @@ impl World {
         } else {
             self.count("reads behind a barrier");
             let job = ReadJob { leased: false, ..job };
-            self.step(n, shard, Event::Barrier(ReplyTo::Barrier(job)));
+            self.step(n, shard, ReplicaEvent::Barrier(ReplyTo::Barrier(job)));
         }
     }
 
@@ -221,9 +221,9 @@ impl World {
         self.schedule.after(wait, ScheduledEvent::Read { node: n, incarnation, job });
     }
 
-    pub(super) fn on_barrier(&mut self, n: usize, job: ReadJob, answer: Answer) {
+    pub(super) fn on_barrier(&mut self, n: usize, job: ReadJob, answer: ReplicaReply) {
         match answer {
-            Answer::Ready => self.begin_read(n, job),
+            ReplicaReply::Ready => self.begin_read(n, job),
             _ => self.close_server_side(n, job.connection),
         }
     }
@@ -271,7 +271,7 @@ impl World {
             self.count("leases lost during a read");
             let shard = job.shard;
             let job = ReadJob { leased: false, ..job };
-            self.step(n, shard, Event::Barrier(ReplyTo::Barrier(job)));
+            self.step(n, shard, ReplicaEvent::Barrier(ReplyTo::Barrier(job)));
             return;
         }
         let ReadJob { connection, id, offset, len, end, .. } = job;
@@ -283,10 +283,15 @@ impl World {
         }
     }
 
-    pub(super) fn on_command_done(&mut self, n: usize, connection: ConnectionId, answer: Answer) {
+    pub(super) fn on_command_done(
+        &mut self,
+        n: usize,
+        connection: ConnectionId,
+        answer: ReplicaReply,
+    ) {
         let message = match answer {
-            Answer::Outcome(outcome) => Message::CommandDone(outcome),
-            Answer::NotLeader(leader) => {
+            ReplicaReply::Outcome(outcome) => Message::CommandDone(outcome),
+            ReplicaReply::NotLeader(leader) => {
                 let replica_nodes = &self.replica_nodes;
                 // One-shot connections do not record their shard. The result is only a hint, so any
                 // shard will do.
@@ -306,7 +311,7 @@ impl World {
     pub(super) fn leader_of(&self, shard: ShardId) -> Option<usize> {
         let leads = |n: &usize| {
             let running = self.nodes[*n].running.as_ref()?;
-            let brief = running.groups.get(&shard)?.replica.brief();
+            let brief = running.groups.get(&shard)?.replica.summary();
             (brief.role == Role::Leader && brief.serving).then_some(brief.term)
         };
         (0..self.nodes.len()).filter(|n| leads(n).is_some()).max_by_key(leads)

@@ -5,7 +5,7 @@ use std::num::NonZeroU32;
 use nbd_model::{ShardId, shard_of};
 
 use super::SHARDS;
-use crate::load::{Finished, Load, LoadOptions};
+use crate::load::{FinishedLoad, Load, LoadOptions};
 use crate::server::Target;
 
 /// Indexed by shard number.
@@ -59,7 +59,7 @@ impl Loads {
     ///
     /// # Errors
     /// As [`Load::stop`].
-    pub(super) fn stop(self) -> Result<Vec<Finished>, String> {
+    pub(super) fn stop(self) -> Result<Vec<FinishedLoad>, String> {
         self.0.into_iter().map(Load::stop).collect()
     }
 }

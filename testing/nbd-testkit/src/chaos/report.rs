@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::time::Duration;
 
-use crate::load::{Finished, Stall};
+use crate::load::{FinishedLoad, Stall};
 
 use super::FaultRecord;
 use super::kind::FaultKind;
@@ -37,7 +37,7 @@ struct Row {
 impl Report {
     pub(super) fn new(
         events: &[FaultRecord],
-        finished: &[Finished],
+        finished: &[FinishedLoad],
         checked: usize,
         leaderless: Duration,
     ) -> Self {
@@ -59,7 +59,7 @@ impl Report {
             row.stalls.sort_unstable();
             row.recoveries.sort_unstable();
         }
-        let sum = |count: fn(&Finished) -> u64| finished.iter().map(count).sum();
+        let sum = |count: fn(&FinishedLoad) -> u64| finished.iter().map(count).sum();
         Self {
             operations: sum(|load| load.operations),
             lost: sum(|load| load.lost),

@@ -13,7 +13,7 @@ fn replica(change: impl Fn(&mut GroupConfig)) -> Group {
     let mut config = GroupConfig { restarted: false, ..config() };
     change(&mut config);
     let hard_state = hard_state(1, None, 0);
-    let from = Recovered { membership: three(), hard_state, ..Recovered::default() };
+    let from = RecoveredGroup { membership: three(), hard_state, ..RecoveredGroup::default() };
     Group::new(config, from).unwrap()
 }
 
@@ -138,14 +138,14 @@ fn leader_lost_is_ignored_without_a_leader() {
 }
 
 /// A log with one committed entry, followed by these changes, which are not known to be committed.
-fn with_changes(changes: &[MembershipChange]) -> Recovered {
+fn with_changes(changes: &[MembershipChange]) -> RecoveredGroup {
     let change = |(index, change): (u64, &MembershipChange)| Entry {
         kind: EntryKind::ConfChange,
         data: encode_change(*change).into(),
         ..entry(index, 1, "")
     };
     let tail: Vec<_> = (2..).zip(changes).map(change).collect();
-    Recovered {
+    RecoveredGroup {
         terms: vec![Term(1); 1 + tail.len()],
         tail,
         membership: three(),
@@ -186,7 +186,7 @@ fn a_leader_of_one_adds_a_learner() {
     let effects = group.step(NOW, persisted(3));
     let membership = Membership::new([ONE], [TWO]);
     let ticket = Some(Ticket(1));
-    let expected = Committed { entry, ticket, change: Some(change), membership };
+    let expected = CommittedEntry { entry, ticket, change: Some(change), membership };
     assert_eq!(effects.apply, [expected]);
     // The change is in effect, but the next change must wait until the caller has applied it.
     assert_eq!(group.status().peers.len(), 1);
@@ -198,7 +198,7 @@ fn a_leader_of_one_adds_a_learner() {
 
 #[test]
 fn a_new_leader_changes_no_members_before_it_serves() {
-    let from = Recovered { membership: three(), ..recovered(5, 5, 5) };
+    let from = RecoveredGroup { membership: three(), ..recovered(5, 5, 5) };
     let mut group = Group::new(GroupConfig { restarted: false, ..config() }, from).unwrap();
     group.step(NOW, Input::Campaign);
     let campaign = deliver(&mut group, &message(MessageType::MsgRequestPreVoteResponse, 2, 2));

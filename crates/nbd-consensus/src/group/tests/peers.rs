@@ -6,7 +6,7 @@ use super::*;
 use crate::message_flags;
 
 fn of_three() -> Group {
-    let from = Recovered { membership: three(), ..recovered(2, 3, 5) };
+    let from = RecoveredGroup { membership: three(), ..recovered(2, 3, 5) };
     Group::new(GroupConfig { restarted: false, ..config() }, from).unwrap()
 }
 
@@ -153,9 +153,9 @@ fn a_vote_that_arrives_before_the_disk_counts_as_lost() {
 // Goal: the intact entries before the damaged one are not stored either.
 #[test]
 fn an_append_with_a_damaged_payload_has_no_effect() {
-    let from = Recovered { membership: three(), ..recovered(2, 3, 5) };
+    let from = RecoveredGroup { membership: three(), ..recovered(2, 3, 5) };
     let is_sound = |data: &[u8]| data != b"x";
-    let settings = GroupConfig { restarted: false, is_sound, ..config() };
+    let settings = GroupConfig { restarted: false, verify_payload: is_sound, ..config() };
     let mut group = Group::new(settings, from).unwrap();
     group.step(NOW, Input::Tick);
     let before = group.status();
@@ -225,9 +225,9 @@ fn broken_peers_are_refused() {
 // Goal: a returning replica with a higher term than its peers can rejoin the group.
 #[test]
 fn stale_leaders_and_candidates_learn_the_current_term() {
-    let from = Recovered { membership: three(), ..recovered(2, 3, 5) };
+    let from = RecoveredGroup { membership: three(), ..recovered(2, 3, 5) };
     let hard_state = hard_state(9, None, 3);
-    let from = Recovered { hard_state, ..from };
+    let from = RecoveredGroup { hard_state, ..from };
     let mut group = Group::new(GroupConfig { restarted: false, ..config() }, from).unwrap();
     let offer = || {
         let mut snapshot = eraftpb::Snapshot::default();

@@ -8,7 +8,7 @@ use crate::membership::to_conf_state;
 
 /// Entries 1 to 3 are applied, and 4 and 5 are uncommitted. All have term 1.
 fn follower() -> Group {
-    let from = Recovered { membership: three(), ..recovered(2, 3, 5) };
+    let from = RecoveredGroup { membership: three(), ..recovered(2, 3, 5) };
     let mut group = Group::new(GroupConfig { restarted: false, ..config() }, from).unwrap();
     group.step(NOW, Input::Tick);
     group.step(NOW, applied(3));
@@ -180,7 +180,7 @@ fn a_checkpoint_cannot_exceed_the_applied_index() {
 // Goal: a deposed leader reports an unknown outcome for proposals that a snapshot covers.
 #[test]
 fn proposals_that_a_snapshot_covers_have_an_unknown_outcome() {
-    let from = Recovered { membership: three(), ..recovered(3, 3, 5) };
+    let from = RecoveredGroup { membership: three(), ..recovered(3, 3, 5) };
     let mut group = Group::new(GroupConfig { restarted: false, ..config() }, from).unwrap();
     let answer =
         |kind, term| Message { msg_type: kind, from: 2, to: 1, term, ..Message::default() };
@@ -200,5 +200,5 @@ fn proposals_that_a_snapshot_covers_have_an_unknown_outcome() {
     let rejected = group.step(NOW, installed(8, 3)).rejected;
     let unknown = |ticket| (Ticket(ticket), RejectReason::Unknown);
     assert_eq!(rejected, [unknown(1), unknown(2), (Ticket(3), RejectReason::Superseded)]);
-    assert_eq!(group.status().proposals_open, 0);
+    assert_eq!(group.status().proposals_pending, 0);
 }

@@ -42,7 +42,7 @@ fn routes() -> Routes {
 /// A route to replica `n` at `grpc`.
 fn to(term: u64, n: u64, grpc: &str) -> Route {
     let MemberAddress { replica, node, grpc, .. } = member_at(n, grpc);
-    let leader = Some(LeaderAt { replica, node, grpc, local: false });
+    let leader = Some(LeaderAddress { replica, node, grpc, local: false });
     Route { term: Term(term), leader, serving: false }
 }
 

@@ -2,16 +2,16 @@
 
 use nbd_model::{Outcome, Rejection};
 use nbd_proto::NbdError;
-use nbd_relay::Failed;
+use nbd_relay::RequestFailure;
 
 /// The NBD error for a request that failed outside the log.
-pub(super) const fn failure_error(failed: Failed) -> NbdError {
+pub(super) const fn failure_error(failed: RequestFailure) -> NbdError {
     match failed {
-        Failed::NoSpace => NbdError::NoSpc,
-        Failed::Io => NbdError::Io,
+        RequestFailure::NoSpace => NbdError::NoSpc,
+        RequestFailure::Io => NbdError::Io,
         // The volume was made smaller since the client attached.
-        Failed::PastEnd => NbdError::Inval,
-        Failed::Gone => NbdError::Shutdown,
+        RequestFailure::PastEnd => NbdError::Inval,
+        RequestFailure::Gone => NbdError::Shutdown,
     }
 }
 

@@ -5,11 +5,11 @@
 //! the leader refuses requests beyond the new end.
 
 use super::{Connection, ConnectionError, Stage};
-use crate::local::Boxed;
+use crate::local::BoxFuture;
 use crate::route::GroupStopped;
 
 /// A lookup of the volume's size. Yields `None` if the volume no longer exists.
-pub(super) type SizeLookup = Boxed<'static, Result<Option<u64>, GroupStopped>>;
+pub(super) type SizeLookup = BoxFuture<'static, Result<Option<u64>, GroupStopped>>;
 
 impl Connection {
     /// Asks the leader for the volume's size. Waits indefinitely for a leader.

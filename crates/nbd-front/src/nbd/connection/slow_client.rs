@@ -28,7 +28,7 @@ impl ReplyProgress {
 
     fn blocks_others(&self, output: &Output) -> bool {
         let Some((since, before)) = self.start else { return false };
-        output.is_wanted() && is_slow(output.sent() - before, since.elapsed())
+        output.is_contended() && is_slow(output.sent() - before, since.elapsed())
     }
 }
 
@@ -45,7 +45,7 @@ impl Connection {
         }
         if let Stage::Payload(payload) = &self.stage {
             let received = payload.len - self.decoder.payload_remaining();
-            if payload.permit.is_wanted() && is_slow(received, payload.since.elapsed()) {
+            if payload.permit.is_contended() && is_slow(received, payload.since.elapsed()) {
                 return Err(ConnectionError::TooSlow);
             }
         }

@@ -22,10 +22,10 @@ use tokio::task::JoinHandle;
 use super::super::attach::session_meter;
 use super::super::connection_limit::ConnectionOrigin;
 use super::*;
-use crate::attachment::{Answered, ReservedMutation, Share};
-use crate::local::{Attaching, Boxed, LocalAttachment, LocalReplica};
-use crate::route::{LeaderAt, Route, RunError};
-use crate::shard_client::{Access, ClientAt, Links, ShardClient};
+use crate::attachment::{AttachmentEvent, BudgetShare, ReservedMutation};
+use crate::local::{AttachRequest, BoxFuture, LocalAttachment, LocalReplica};
+use crate::route::{LeaderAddress, Route, RunError};
+use crate::shard_client::{ClientInfo, ClusterAccess, NodeChannels, ShardClient};
 use crate::volumes::VolumesConfig;
 
 const SHARD: ShardId = ShardId(0);
@@ -43,13 +43,13 @@ const REQUESTS_MAX: usize = crate::limits::REQUESTS_IN_FLIGHT_MAX;
 const NOTICED_MAX: Duration = Duration::from_secs(1);
 
 /// A mutation's header, and where its answer goes.
-type Mutation = (CommandHeader, mpsc::Sender<Answered>);
+type Mutation = (CommandHeader, mpsc::Sender<AttachmentEvent>);
 
 /// A fake leader that answers mutations only on demand.
 #[derive(Debug, Clone, Default)]
 struct Leader {
     mutations: Arc<Mutex<Vec<Mutation>>>,
-    answers: Option<mpsc::Sender<Answered>>,
+    answers: Option<mpsc::Sender<AttachmentEvent>>,
     attachments: Arc<AtomicUsize>,
     /// The size that lookups return. With 0, lookups find no volume.
     size: Arc<AtomicU64>,
@@ -64,14 +64,14 @@ impl Leader {
     fn resign(&self) {
         // One event per session suffices, and some sessions may be gone.
         for (_, answers) in self.mutations.lock().drain(..) {
-            let _ = answers.try_send(Answered::Lost);
+            let _ = answers.try_send(AttachmentEvent::Lost);
         }
     }
 
     fn answer_all(&self) {
         for (header, answers) in self.mutations.lock().drain(..) {
             let (seq, outcome) = (header.seq, Outcome::Done);
-            let answered = Answered::Mutation { seq, outcome, trace: None, given: None };
+            let answered = AttachmentEvent::Mutation { seq, outcome, trace: None, sent_at: None };
             // The session may be gone.
             let _ = answers.try_send(answered);
         }
@@ -79,21 +79,28 @@ impl Leader {
 }
 
 impl LocalReplica for Leader {
-    fn run(&self, _: Bytes) -> Boxed<'_, Result<Outcome, RunError>> {
+    fn run(&self, _: Bytes) -> BoxFuture<'_, Result<Outcome, RunError>> {
         Box::pin(async { Ok(Outcome::SessionOpened) })
     }
 
-    fn describe<'a>(&'a self, name: &'a str) -> Boxed<'a, Result<Option<VolumeInfo>, RunError>> {
+    fn describe<'a>(
+        &'a self,
+        name: &'a str,
+    ) -> BoxFuture<'a, Result<Option<VolumeInfo>, RunError>> {
         let size = self.size.load(Ordering::Relaxed);
         let volume = VolumeInfo::new(VOLUME, name, size, "");
         Box::pin(async move { Ok((size > 0).then_some(volume)) })
     }
 
-    fn volumes(&self) -> Boxed<'_, Result<Vec<VolumeInfo>, RunError>> {
+    fn volumes(&self) -> BoxFuture<'_, Result<Vec<VolumeInfo>, RunError>> {
         Box::pin(async { Ok(Vec::new()) })
     }
 
-    fn attach(&self, _: Attaching, answers: mpsc::Sender<Answered>) -> Box<dyn LocalAttachment> {
+    fn attach(
+        &self,
+        _: AttachRequest,
+        answers: mpsc::Sender<AttachmentEvent>,
+    ) -> Box<dyn LocalAttachment> {
         self.attachments.fetch_add(1, Ordering::Relaxed);
         Box::new(Self { answers: Some(answers), ..self.clone() })
     }
@@ -103,16 +110,16 @@ impl LocalAttachment for Leader {
     fn mutate(
         &self,
         command: Bytes,
-        _: Share,
+        _: BudgetShare,
         _: Option<Context>,
-    ) -> Boxed<'_, Result<(), GroupStopped>> {
+    ) -> BoxFuture<'_, Result<(), GroupStopped>> {
         let header = decode_all(&command).next().unwrap().unwrap().header;
         let answers = self.answers.clone().unwrap();
         self.mutations.lock().push((header, answers));
         Box::pin(async { Ok(()) })
     }
 
-    fn propose(&self, _: ReservedMutation) -> Boxed<'_, Result<(), GroupStopped>> {
+    fn propose(&self, _: ReservedMutation) -> BoxFuture<'_, Result<(), GroupStopped>> {
         Box::pin(async { Ok(()) })
     }
 
@@ -122,7 +129,7 @@ impl LocalAttachment for Leader {
         false
     }
 
-    fn got(&self, _: Instant) {}
+    fn record_delivery(&self, _: Instant) {}
 }
 
 /// A process that serves two shards, and a client of the first.
@@ -162,7 +169,7 @@ async fn serve(
 ) -> JoinHandle<Option<SessionClient>> {
     let peer = stream.peer_addr().unwrap();
     let shard = front.shards[&shard].clone();
-    let mut session = SessionClient::new(shard, VOLUME, ClientAt::now(&peer));
+    let mut session = SessionClient::new(shard, VOLUME, ClientInfo::now(&peer));
     session.open().await.unwrap();
     let meter = session_meter(&session, ConnectionOrigin { number: 1, peer }, "v", front);
     let export = ExportInfo {
@@ -187,7 +194,7 @@ async fn send(client: &mut TcpStream, command: Command) {
 }
 
 fn route(term: u64) -> Route {
-    let leader = LeaderAt {
+    let leader = LeaderAddress {
         replica: ReplicaId::new(1).unwrap(),
         node: "n1".parse().unwrap(),
         grpc: "127.0.0.1:1".to_owned(),
@@ -201,11 +208,11 @@ impl Fixture {
         let (leader, other_leader) = (Leader::default(), Leader::default());
         let (route, other_route) = (watch::Sender::new(route(1)), watch::Sender::new(route(1)));
         let shutdown = Shutdown::new();
-        let access = Arc::new(Access {
+        let access = Arc::new(ClusterAccess {
             cluster: "demo".parse().unwrap(),
             owner: Owner { node: 1, incarnation: 1 },
             name: "n1".into(),
-            links: Links::default(),
+            links: NodeChannels::default(),
             shutdown: shutdown.clone(),
         });
         let shard = |id, route: &watch::Sender<Route>, leader: &Leader| {

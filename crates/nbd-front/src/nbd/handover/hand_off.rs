@@ -13,7 +13,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::{debug, warn};
 
 use super::super::Front;
-use super::{Handover, Offer, OfferKind, OfferReply, SessionSnapshot};
+use super::{HandOffController, Offer, OfferKind, OfferReply, SessionSnapshot};
 
 /// Time for a connection to send all outstanding replies once it has a permit. Longer than a
 /// failover; a shard without a majority would never answer.
@@ -27,7 +27,7 @@ type PermitFuture = Pin<Box<dyn Future<Output = Option<OwnedSemaphorePermit>> + 
 
 /// The hand-off state of one connection.
 pub(in super::super) struct HandOff {
-    handover: Handover,
+    handover: HandOffController,
     state: State,
 }
 

@@ -117,7 +117,7 @@ const fn flag(byte: u8) -> Result<bool, MalformedSnapshot> {
 }
 
 /// Maximum size of an encoded session snapshot.
-pub const PARCEL_BYTES_MAX: usize = 53 + EXPORT_NAME_BYTES_MAX + UNREAD_BYTES_MAX;
+pub const SESSION_SNAPSHOT_BYTES_MAX: usize = 53 + EXPORT_NAME_BYTES_MAX + UNREAD_BYTES_MAX;
 
 #[cfg(test)]
 mod tests {
@@ -167,7 +167,7 @@ mod tests {
         sent.negotiated.export.name = "n".repeat(EXPORT_NAME_BYTES_MAX).parse().unwrap();
         sent.input = vec![1; UNREAD_BYTES_MAX].into();
         let bytes = sent.encode();
-        assert_eq!(bytes.len(), PARCEL_BYTES_MAX);
+        assert_eq!(bytes.len(), SESSION_SNAPSHOT_BYTES_MAX);
         assert_eq!(SessionSnapshot::decode(&bytes), Ok(sent));
     }
 

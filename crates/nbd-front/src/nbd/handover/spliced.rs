@@ -33,7 +33,7 @@ const _: () = assert!(BUFFERED_BYTES_MAX >= 2 * INPUT_READ_BYTES, "handshake inp
 const ADDRESS_BYTES_MAX: usize = 1 << 10;
 
 /// Maximum size of the encoded snapshot of a spliced connection.
-pub const SPLICED_BYTES_MAX: usize =
+pub const SPLICED_SNAPSHOT_BYTES_MAX: usize =
     26 + EXPORT_NAME_BYTES_MAX + 2 * ADDRESS_BYTES_MAX + 2 * BUFFERED_BYTES_MAX;
 
 /// A spliced connection whose forwarding is interrupted.
@@ -138,7 +138,7 @@ mod tests {
         let most = BytesMut::zeroed(BUFFERED_BYTES_MAX);
         let unsent = Unsent { up: most.clone(), down: most, since_ms: 0 };
         let bytes = encode(&unsent).unwrap();
-        assert!(bytes.len() <= SPLICED_BYTES_MAX);
+        assert!(bytes.len() <= SPLICED_SNAPSHOT_BYTES_MAX);
         SplicedSnapshot::decode(&bytes).unwrap();
         SplicedSnapshot::decode(&[&bytes[..], b"!"].concat()).unwrap_err();
         let more = Unsent { up: BytesMut::zeroed(BUFFERED_BYTES_MAX + 1), ..Unsent::default() };

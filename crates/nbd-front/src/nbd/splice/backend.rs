@@ -9,7 +9,7 @@ use nbd_proto::limits::{BLOCK_BYTES_MIN, BLOCK_BYTES_PREFERRED, REQUEST_PAYLOAD_
 use nbd_proto::option::InfoRequests;
 use nbd_proto::{
     Attached, BlockSize, ClientEvent, ClientGoal, ClientHandshake, ClientHandshakeError,
-    ClientWish, ExportInfo, ReplyStyle,
+    ClientOptions, ExportInfo, ReplyStyle,
 };
 use nbd_splice::set_options;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -72,7 +72,7 @@ pub(super) async fn find(
     wanted: &ExportParameters<'_>,
 ) -> Option<(TcpStream, NbdAddress)> {
     // NBD does not identify the peer, and a stale address may belong to another cluster's node.
-    let connector = Connector::without_memory();
+    let connector = Connector::fresh_only();
     let search = async {
         loop {
             let known = servers.borrow_and_update().clone();
@@ -117,7 +117,7 @@ async fn negotiate(
     stream: &mut TcpStream,
     wanted: &ExportParameters<'_>,
 ) -> Result<Attached, BackendError> {
-    let mut handshake = ClientHandshake::new(ClientWish {
+    let mut handshake = ClientHandshake::new(ClientOptions {
         export: wanted.export.name.clone(),
         goal: ClientGoal::Go,
         replies: wanted.replies,

@@ -70,14 +70,14 @@ impl ReadFaults {
     }
 
     /// Discards the flips that the page cache holds for the range.
-    pub(super) fn forget_cached(&mut self, file: u64, offset: u64, len: u64) {
+    pub(super) fn evict_cached(&mut self, file: u64, offset: u64, len: u64) {
         let range = offset..offset.saturating_add(len);
         self.cached_flips.retain(|(id, at, _)| *id != file || !range.contains(at));
     }
 
     /// Records a write, which clears cached flips and repairs bad sectors in its range.
     pub(super) fn written(&mut self, file: u64, offset: u64, len: usize) {
-        self.forget_cached(file, offset, len as u64);
+        self.evict_cached(file, offset, len as u64);
         let end = offset + len as u64;
         let heal = |(id, bad): (u64, Range<u64>)| {
             let parts = if id == file {

@@ -195,7 +195,7 @@ fn opening_locking_and_reading_follow_the_contract() {
 #[test]
 fn a_bad_sector_is_unreadable_until_it_is_written() {
     let (disk, file) = disk_with_file(4);
-    disk.refuse_reads("f", BLOCK..3 * BLOCK);
+    disk.fail_reads("f", BLOCK..3 * BLOCK);
     let mut buf = [0; 10];
     let refused = |disk: &MemoryDisk, offset| {
         let file = disk.open("f", OpenMode::Existing).unwrap();
@@ -222,9 +222,9 @@ fn one_bit_of_one_read_is_flipped_until_the_cache_is_dropped() {
     disk.flip_bit_in_read(disk.reads() + 2, 8 + 32);
     let mut read = || file.read_exact_at(&mut buf, 0).map(|()| buf).unwrap();
     assert_eq!([read(), read(), read()], [[1; 4], [1, 0, 1, 1], [1, 0, 1, 1]]);
-    file.forget_cached(0, 1);
+    file.evict_cached(0, 1);
     assert_eq!(read(), [1, 0, 1, 1]);
-    file.forget_cached(0, BLOCK);
+    file.evict_cached(0, BLOCK);
     assert_eq!(read(), [1; 4]);
 }
 
@@ -238,7 +238,7 @@ fn a_punched_range_reads_as_zeroes_and_takes_no_space() {
     assert!(read(&disk, "f") == expected);
     assert_eq!(disk.space_available().unwrap(), 2 * BLOCK);
     assert!(read(&disk.after_crash_as(CrashStyle::Clean, 0), "f").iter().all(|byte| *byte == 1));
-    disk.refuse_holes();
+    disk.disable_hole_punching();
     assert!(!file.punch_hole(0, BLOCK).unwrap());
     assert!(read(&disk, "f") == expected);
 }

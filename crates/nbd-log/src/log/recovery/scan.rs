@@ -86,7 +86,7 @@ impl<'a> SegmentScan<'a> {
             return Ok(found);
         }
         self.window.clear();
-        self.file.forget_cached(offset, BATCH_BYTES_MAX as u64);
+        self.file.evict_cached(offset, BATCH_BYTES_MAX as u64);
         check(self)
     }
 

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use nbd_consensus::{OutMessage, Role, Status};
+use nbd_consensus::{OutMessage, RaftStatus, Role};
 use nbd_model::{LogIndex, ReplicaId, ShardId};
 use nbd_rpc::v1::SpaceReport;
 use nbd_service::workers::spawn_blocking;
@@ -155,7 +155,7 @@ impl SpaceKeeper {
     }
 
     /// Advances by one Raft tick. Calls `status` only if necessary.
-    pub(crate) fn tick(&mut self, status: impl FnOnce() -> Status, group: &GroupHandle) {
+    pub(crate) fn tick(&mut self, status: impl FnOnce() -> RaftStatus, group: &GroupHandle) {
         self.ticks += 1;
         let requested = self.space.requested.load(Ordering::Relaxed);
         let is_requested = requested > *self.space.completed.borrow();
@@ -174,7 +174,7 @@ impl SpaceKeeper {
         }
         if self.ticks.is_multiple_of(SAMPLE_TICKS) {
             // Read the tally first, so that the applied index covers all ended reservations.
-            let ended = self.space.tally.ended();
+            let ended = self.space.tally.released();
             self.ledger.sample(group.reader().applied(), ended);
         }
         if self.question.is_some() || self.ticks.is_multiple_of(REPORT_TICKS) {
@@ -183,7 +183,7 @@ impl SpaceKeeper {
     }
 
     /// Updates the state if the replica has gained or lost leadership.
-    pub(crate) fn set_role(&mut self, role: Role, status: impl FnOnce() -> Status) {
+    pub(crate) fn set_role(&mut self, role: Role, status: impl FnOnce() -> RaftStatus) {
         let leads = role == Role::Leader;
         if leads == self.leads {
             return;
@@ -192,7 +192,7 @@ impl SpaceKeeper {
         self.question = None;
         if leads {
             let status = status();
-            self.ledger.lead(status.last, self.space.tally.ended());
+            self.ledger.lead(status.last, self.space.tally.released());
             self.update_limit(&status);
         } else {
             // Release waiting mutations. Their proposals will report the leader change.
@@ -203,7 +203,7 @@ impl SpaceKeeper {
     }
 
     /// Recalculates the limit, and finishes the recount once all answers have arrived.
-    fn update_limit(&mut self, status: &Status) {
+    fn update_limit(&mut self, status: &RaftStatus) {
         let others = status.peers.iter().map(|peer| MemberProgress {
             replica: peer.replica,
             voter: !peer.learner,
@@ -217,7 +217,7 @@ impl SpaceKeeper {
             matched: status.last,
         };
         let members: Vec<MemberProgress> = others.chain([local]).collect();
-        let reserved = self.space.tally.granted();
+        let reserved = self.space.tally.reserved();
         if self.question.is_none() || self.ticks.is_multiple_of(REPORT_TICKS) {
             self.ledger.on_own_report(self.replica, self.node.report(status.applied, 0), reserved);
         }
@@ -287,7 +287,7 @@ impl NodeSpace {
     /// Builds a report that covers the entries up to `applied`. `allocated` is the number of
     /// changed chunks that need no new slot.
     fn report(&self, applied: LogIndex, allocated: u64) -> SpaceReport {
-        let SpaceStatus { file, disk, claimed, trims_only } = self.gauge.standing(allocated);
+        let SpaceStatus { file, disk, claimed, trims_only } = self.gauge.status(allocated);
         SpaceReport {
             applied: applied.0,
             disk: self.disk,
@@ -308,10 +308,10 @@ impl NodeSpace {
         space: &ShardSpace,
         reader: &ShardReader,
     ) -> Option<(SpaceReport, u64)> {
-        let (reserved, applied) = (space.tally.granted(), reader.applied());
+        let (reserved, applied) = (space.tally.reserved(), reader.applied());
         let (node, reader) = (self.clone(), reader.clone());
         let count = move || {
-            let allocated = reader.pending_at_home()?;
+            let allocated = reader.pending_allocated()?;
             node.gauge.refresh().map_err(ReadError::Io)?;
             Ok::<_, ReadError>(node.report(applied, allocated))
         };

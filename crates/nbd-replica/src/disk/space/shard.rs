@@ -48,7 +48,7 @@ impl ShardSpace {
         reservation: &mut SpaceReservation,
         kind: ReservationKind,
     ) -> bool {
-        if self.trims_only.load(Ordering::Relaxed) && !kind.makes_room() {
+        if self.trims_only.load(Ordering::Relaxed) && !kind.frees_space() {
             return false;
         }
         reservation.slots() == 0

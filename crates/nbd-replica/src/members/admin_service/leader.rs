@@ -3,15 +3,15 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use nbd_consensus::{RejectReason, Role, Status};
-use nbd_front::{LeaderAt, Route, RunError};
+use nbd_consensus::{RaftStatus, RejectReason, Role};
+use nbd_front::{LeaderAddress, Route, RunError};
 use nbd_model::{
     Formation, LogIndex, MembershipChange, NodeName, Outcome, Rejection, ReplicaId, ReplicaInfo,
     ReplicaRegistration, encode_register_replica, encode_set_replacement,
 };
 use nbd_rpc::not_begun;
 use nbd_rpc::v1::{self, NotBegun};
-use nbd_shard::Answer;
+use nbd_shard::ReplicaReply;
 use tonic::Status as RpcStatus;
 use tracing::info;
 
@@ -75,7 +75,7 @@ impl AdminLeader {
 
     /// Returns the Raft status once the last membership change has settled. A caller that sees a
     /// new voter may then safely shut down another replica.
-    async fn status(&self) -> Result<Status, RpcStatus> {
+    async fn status(&self) -> Result<RaftStatus, RpcStatus> {
         for _ in 0..BUSY_ATTEMPTS {
             let status = self.group.details().await.map_err(|_| stopped())?;
             if status.role != Role::Leader || status.membership_settled {
@@ -94,20 +94,22 @@ impl AdminLeader {
         for _ in 0..BUSY_ATTEMPTS {
             let answer = self.group.change_membership(change).await.map_err(|_| stopped())?;
             match answer {
-                Answer::Changed => {
+                ReplicaReply::Changed => {
                     info!(%shard, %change, "membership changed");
                     return Ok(());
                 }
                 // The change is already in effect.
-                Answer::Refused(RejectReason::NoEffect) => return Ok(()),
-                Answer::Refused(RejectReason::MembershipBusy | RejectReason::Transferring) => {
+                ReplicaReply::Refused(RejectReason::NoEffect) => return Ok(()),
+                ReplicaReply::Refused(
+                    RejectReason::MembershipBusy | RejectReason::Transferring,
+                ) => {
                     tokio::time::sleep(BUSY_WAIT).await;
                 }
-                Answer::Refused(reason) => {
+                ReplicaReply::Refused(reason) => {
                     return Err(MembershipError::Rejected(reason).into_status());
                 }
-                Answer::NotLeader(_) => return Err(not_leader()),
-                Answer::Lost | Answer::Outcome(_) | Answer::Ready => {
+                ReplicaReply::NotLeader(_) => return Err(not_leader()),
+                ReplicaReply::Lost | ReplicaReply::Outcome(_) | ReplicaReply::Ready => {
                     return Err(RpcStatus::unavailable("leadership was lost meanwhile: ask again"));
                 }
             }
@@ -308,7 +310,7 @@ impl AdminLeader {
 
 /// Returns the shard's leader. Waits up to [`LEADER_WAIT`] if no leader is known, or if this
 /// replica leads but does not serve yet.
-pub(crate) async fn find_leader(group: &GroupHandle) -> Result<LeaderAt, RpcStatus> {
+pub(crate) async fn find_leader(group: &GroupHandle) -> Result<LeaderAddress, RpcStatus> {
     let mut route = group.client_route();
     let known = |route: &Route| route.usable().is_some();
     match tokio::time::timeout(LEADER_WAIT, route.wait_for(known)).await {
@@ -327,7 +329,7 @@ pub(crate) fn not_leader() -> RpcStatus {
 }
 
 /// The members as their leader sees them.
-fn members_reply(status: &Status, replicas: &[ReplicaInfo], me: ReplicaId) -> v1::MembersReply {
+fn members_reply(status: &RaftStatus, replicas: &[ReplicaInfo], me: ReplicaId) -> v1::MembersReply {
     let member = |info: &ReplicaInfo| {
         let peer = status.peers.iter().find(|peer| peer.replica == info.id);
         let own = (info.id == me).then_some(status.persisted);

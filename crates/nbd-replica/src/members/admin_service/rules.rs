@@ -4,7 +4,7 @@
 
 use std::collections::BTreeSet;
 
-use nbd_consensus::{PeerStatus, RejectReason, Status};
+use nbd_consensus::{PeerStatus, RaftStatus, RejectReason};
 use nbd_model::{NodeName, ReplicaId, ReplicaInfo, ReplicaRegistration};
 
 /// Maximum lag of the target of an optional leadership transfer, in committed entries. Nothing
@@ -47,14 +47,14 @@ pub(crate) enum MembershipError {
 }
 
 /// Whether `replica` is the leader, or has responded to the leader recently.
-fn is_alive(status: &Status, me: ReplicaId, replica: ReplicaId) -> bool {
+fn is_alive(status: &RaftStatus, me: ReplicaId, replica: ReplicaId) -> bool {
     let is_active = |peer: &&PeerStatus| peer.replica == replica && peer.active;
     replica == me || status.peers.iter().any(|peer| is_active(&peer))
 }
 
 /// Members on the same node, but with another directory.
 fn predecessors<'a>(
-    status: &'a Status,
+    status: &'a RaftStatus,
     replicas: &'a [ReplicaInfo],
     node: &'a NodeName,
     directory: u128,
@@ -66,7 +66,7 @@ fn predecessors<'a>(
 
 /// Whether a node may become a replica with this directory.
 pub(crate) fn may_join(
-    status: &Status,
+    status: &RaftStatus,
     replicas: &[ReplicaInfo],
     me: ReplicaId,
     new: &ReplicaRegistration,
@@ -87,7 +87,7 @@ pub(crate) fn may_join(
 /// Whether a node may exchange its replica `outdated` for a new one. An outdated replica sends
 /// nothing. If the replica is active, the request comes from a copy that runs beside the original.
 pub(crate) fn may_rejoin(
-    status: &Status,
+    status: &RaftStatus,
     me: ReplicaId,
     outdated: ReplicaId,
     node: &NodeName,
@@ -115,7 +115,7 @@ pub(crate) fn may_rejoin(
 /// Returns the dead learners from earlier data directories of the node. They must be removed,
 /// because a group allows only a few learners.
 pub(crate) fn leftovers(
-    status: &Status,
+    status: &RaftStatus,
     replicas: &[ReplicaInfo],
     me: ReplicaId,
     new: &ReplicaInfo,
@@ -138,7 +138,7 @@ pub(crate) enum PromotionStep {
 
 /// Decides the next step for a learner that has caught up.
 pub(crate) fn promotion(
-    status: &Status,
+    status: &RaftStatus,
     replicas: &[ReplicaInfo],
     me: ReplicaId,
     replica: ReplicaId,
@@ -161,7 +161,7 @@ pub(crate) fn promotion(
 
 /// Whether the live voters outside `node` form a majority.
 pub(crate) fn is_dispensable(
-    status: &Status,
+    status: &RaftStatus,
     replicas: &[ReplicaInfo],
     me: ReplicaId,
     node: &NodeName,
@@ -185,7 +185,7 @@ pub(crate) enum RemovalStep {
 
 /// Decides the next step in removing `replica`.
 pub(crate) fn removal(
-    status: &Status,
+    status: &RaftStatus,
     me: ReplicaId,
     replica: ReplicaId,
     next_replica: u64,
@@ -207,14 +207,14 @@ pub(crate) fn removal(
 }
 
 /// The other voters that are alive and need no snapshot.
-fn live_voters(status: &Status) -> impl Iterator<Item = &PeerStatus> {
+fn live_voters(status: &RaftStatus) -> impl Iterator<Item = &PeerStatus> {
     status.peers.iter().filter(|peer| peer.active && !peer.learner && !peer.snapshot)
 }
 
 /// Chooses the live voter with the longest log, excluding the leader. An avoided voter is the last
 /// resort.
 pub(crate) fn successor(
-    status: &Status,
+    status: &RaftStatus,
     avoided: &BTreeSet<ReplicaId>,
 ) -> Result<ReplicaId, MembershipError> {
     // The lowest id breaks ties, so that the choice is deterministic.
@@ -227,7 +227,7 @@ pub(crate) fn successor(
 /// Chooses the target of an optional leadership transfer: a voter that has caught up and is not
 /// avoided.
 pub(crate) fn best_transfer_target(
-    status: &Status,
+    status: &RaftStatus,
     avoided: &BTreeSet<ReplicaId>,
 ) -> Option<ReplicaId> {
     let best = successor(status, avoided).ok()?;
@@ -248,7 +248,7 @@ pub(crate) fn avoided(
 
 /// Whether leadership may be transferred to `to`.
 pub(crate) fn may_lead(
-    status: &Status,
+    status: &RaftStatus,
     replicas: &[ReplicaInfo],
     avoided: &BTreeSet<ReplicaId>,
     to: ReplicaId,
@@ -310,19 +310,19 @@ pub(crate) mod tests {
         ReplicaRegistration { node, directory, addresses }
     }
 
-    fn status(peers: &[(u64, u64, bool, bool)]) -> Status {
+    fn status(peers: &[(u64, u64, bool, bool)]) -> RaftStatus {
         status_at(100, peers)
     }
 
     /// The status of leader 1 with `committed` entries. Each peer is (id, matched, active,
     /// learner).
-    pub(crate) fn status_at(committed: u64, peers: &[(u64, u64, bool, bool)]) -> Status {
+    pub(crate) fn status_at(committed: u64, peers: &[(u64, u64, bool, bool)]) -> RaftStatus {
         let of = |learner: bool| {
             peers.iter().filter(move |peer| peer.3 == learner).map(|peer| id(peer.0))
         };
         let membership = Membership::new([id(1)].into_iter().chain(of(false)), of(true)).unwrap();
         let index = LogIndex(committed);
-        Status {
+        RaftStatus {
             role: Role::Leader,
             term: Term(3),
             leader: Some(id(1)),
@@ -334,7 +334,7 @@ pub(crate) mod tests {
             persisted: index,
             last: index,
             appends_outstanding: 0,
-            proposals_open: 0,
+            proposals_pending: 0,
             reads_waiting: 0,
             uncommitted_bytes: 0,
             membership,

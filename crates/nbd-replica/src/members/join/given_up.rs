@@ -5,22 +5,22 @@ use std::io;
 use nbd_log::io::is_out_of_space;
 use nbd_model::{ReplicaId, ShardId};
 use nbd_service::workers::spawn_blocking;
-use nbd_store::GivenUp;
+use nbd_store::RejoinMarkers;
 use tracing::warn;
 
 use crate::disk::failure::Failure;
 
-/// The record of one shard. See [`GivenUp`].
+/// The record of one shard. See [`RejoinMarkers`].
 #[derive(Debug)]
 pub(crate) struct GivenUpRecord {
     shard: ShardId,
-    disk: GivenUp,
+    disk: RejoinMarkers,
     failure: Failure,
     recorded: Option<ReplicaId>,
 }
 
 impl GivenUpRecord {
-    pub(crate) const fn new(shard: ShardId, disk: GivenUp, failure: Failure) -> Self {
+    pub(crate) const fn new(shard: ShardId, disk: RejoinMarkers, failure: Failure) -> Self {
         Self { shard, disk, failure, recorded: None }
     }
 
@@ -38,7 +38,7 @@ impl GivenUpRecord {
     /// Records that `replica` gives up its id.
     pub(super) async fn note(&mut self, replica: ReplicaId) {
         let shard = self.shard;
-        if !self.has(replica) && self.run(move |disk| disk.note(shard, replica)).await.is_some() {
+        if !self.has(replica) && self.run(move |disk| disk.record(shard, replica)).await.is_some() {
             self.recorded = Some(replica);
         }
     }
@@ -47,7 +47,7 @@ impl GivenUpRecord {
     pub(super) async fn forget(&mut self) {
         let shard = self.shard;
         if self.recorded.take().is_some() {
-            self.run(move |disk| disk.forget(shard)).await;
+            self.run(move |disk| disk.remove(shard)).await;
         }
     }
 
@@ -55,7 +55,7 @@ impl GivenUpRecord {
     /// node. A missing record only means that an ill-timed restart needs an operator.
     async fn run<T: Send + 'static>(
         &self,
-        work: impl FnOnce(&GivenUp) -> io::Result<T> + Send + 'static,
+        work: impl FnOnce(&RejoinMarkers) -> io::Result<T> + Send + 'static,
     ) -> Option<T> {
         let (shard, disk) = (self.shard, self.disk.clone());
         match spawn_blocking(move || work(&disk)).await.ok()? {

@@ -6,10 +6,10 @@ use std::ops::Range;
 use nbd_model::checksum::crc32c;
 use nbd_model::limits::{BLOCK_BYTES, BLOCKS_PER_CHUNK};
 use nbd_model::{ChunkIndex, LogIndex, VolumeId};
-use nbd_rpc::error::Refusal;
+use nbd_rpc::error::CallRefusal;
 use nbd_rpc::v1;
 use nbd_store::limits::DIGEST_CHUNKS;
-use nbd_store::{ChunkDigest, ChunkImage, ChunkKey, ChunkRun, ChunkStamp, RangeDigest};
+use nbd_store::{ChunkDigest, ChunkImage, ChunkKey, ChunkRun, ChunkVersion, RangeDigest};
 
 pub(crate) const fn key_to_wire(key: ChunkKey) -> v1::ChunkKey {
     v1::ChunkKey { volume: key.0.0, chunk: key.1.0 }
@@ -19,7 +19,7 @@ pub(crate) const fn key_from_wire(key: v1::ChunkKey) -> ChunkKey {
     (VolumeId(key.volume), ChunkIndex(key.chunk))
 }
 
-pub(crate) fn stamp_to_wire(stamp: &ChunkStamp) -> v1::ChunkStamp {
+pub(crate) fn stamp_to_wire(stamp: &ChunkVersion) -> v1::ChunkStamp {
     v1::ChunkStamp {
         volume: stamp.volume.0,
         chunk: stamp.chunk.0,
@@ -28,8 +28,8 @@ pub(crate) fn stamp_to_wire(stamp: &ChunkStamp) -> v1::ChunkStamp {
     }
 }
 
-pub(crate) fn stamp_from_wire(stamp: v1::ChunkStamp) -> ChunkStamp {
-    ChunkStamp {
+pub(crate) fn stamp_from_wire(stamp: v1::ChunkStamp) -> ChunkVersion {
+    ChunkVersion {
         volume: VolumeId(stamp.volume),
         chunk: ChunkIndex(stamp.chunk),
         last_index: LogIndex(stamp.last_index),
@@ -41,9 +41,9 @@ pub(crate) const fn run_to_wire(run: &ChunkRun) -> v1::ChunkRun {
     v1::ChunkRun { volume: run.volume.0, start: run.start.0, end: run.end.0 }
 }
 
-pub(crate) const fn run_from_wire(run: v1::ChunkRun) -> Result<ChunkRun, Refusal> {
+pub(crate) const fn run_from_wire(run: v1::ChunkRun) -> Result<ChunkRun, CallRefusal> {
     if run.start >= run.end {
-        return Err(Refusal::Malformed("a run of chunks is empty"));
+        return Err(CallRefusal::Malformed("a run of chunks is empty"));
     }
     let (start, end) = (ChunkIndex(run.start), ChunkIndex(run.end));
     Ok(ChunkRun { volume: VolumeId(run.volume), start, end })
@@ -63,12 +63,13 @@ pub(crate) fn image_to_wire(image: ChunkImage) -> v1::ChunkImage {
 }
 
 /// Parses a chunk image and verifies its checksums.
-pub(crate) fn image_from_wire(image: v1::ChunkImage) -> Result<ChunkImage, Refusal> {
-    let bits =
-        |bits: u32| u16::try_from(bits).map_err(|_| Refusal::Malformed("a chunk has 16 blocks"));
+pub(crate) fn image_from_wire(image: v1::ChunkImage) -> Result<ChunkImage, CallRefusal> {
+    let bits = |bits: u32| {
+        u16::try_from(bits).map_err(|_| CallRefusal::Malformed("a chunk has 16 blocks"))
+    };
     let (present, zero) = (bits(image.present)?, bits(image.zero)?);
     if image.crcs.len() != present.count_ones() as usize {
-        return Err(Refusal::Malformed("a chunk needs one checksum for each block with data"));
+        return Err(CallRefusal::Malformed("a chunk needs one checksum for each block with data"));
     }
     let mut crcs = [0; BLOCKS_PER_CHUNK];
     let positions = (0..BLOCKS_PER_CHUNK).filter(|at| present & (1 << at) != 0);
@@ -84,8 +85,8 @@ pub(crate) fn image_from_wire(image: v1::ChunkImage) -> Result<ChunkImage, Refus
         crcs,
         data: image.data,
     };
-    if !image.is_sound() {
-        return Err(Refusal::Content("a chunk"));
+    if !image.is_intact() {
+        return Err(CallRefusal::Content("a chunk"));
     }
     Ok(image)
 }
@@ -119,9 +120,9 @@ pub(crate) const fn digest_from_wire(digest: v1::ChunkDigest) -> ChunkDigest {
 }
 
 /// Validates the chunk range of a digest request.
-pub(crate) fn digest_range(start: u64, end: u64) -> Result<Range<ChunkIndex>, Refusal> {
+pub(crate) fn digest_range(start: u64, end: u64) -> Result<Range<ChunkIndex>, CallRefusal> {
     if start > end || end - start > DIGEST_CHUNKS {
-        return Err(Refusal::Malformed("a digest request may cover at most 1024 chunks"));
+        return Err(CallRefusal::Malformed("a digest request may cover at most 1024 chunks"));
     }
     Ok(ChunkIndex(start)..ChunkIndex(end))
 }
@@ -166,10 +167,13 @@ mod tests {
             change(&mut wire);
             image_from_wire(wire).unwrap_err()
         };
-        assert_eq!(broken(|wire| wire.crcs[1] ^= 1), Refusal::Content("a chunk"));
-        assert_eq!(broken(|wire| wire.data = wire.data.slice(1..)), Refusal::Content("a chunk"));
-        assert_eq!(broken(|wire| wire.zero |= 2), Refusal::Content("a chunk"));
-        assert!(matches!(broken(|wire| wire.present |= 4), Refusal::Malformed(_)));
-        assert!(matches!(broken(|wire| wire.zero = 1 << 16), Refusal::Malformed(_)));
+        assert_eq!(broken(|wire| wire.crcs[1] ^= 1), CallRefusal::Content("a chunk"));
+        assert_eq!(
+            broken(|wire| wire.data = wire.data.slice(1..)),
+            CallRefusal::Content("a chunk")
+        );
+        assert_eq!(broken(|wire| wire.zero |= 2), CallRefusal::Content("a chunk"));
+        assert!(matches!(broken(|wire| wire.present |= 4), CallRefusal::Malformed(_)));
+        assert!(matches!(broken(|wire| wire.zero = 1 << 16), CallRefusal::Malformed(_)));
     }
 }

@@ -11,7 +11,7 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use nbd_consensus::{Role, Status};
+use nbd_consensus::{RaftStatus, Role};
 use nbd_front::finder::send_changed;
 use nbd_model::{LogIndex, ReplicaId, ShardId};
 use nbd_shard::resync::is_shorter;
@@ -98,7 +98,12 @@ impl Copier {
     }
 
     /// Why clients need not wait for this copy any more.
-    fn is_over(&mut self, now: Instant, peer: ReplicaId, leader: &Status) -> Option<&'static str> {
+    fn is_over(
+        &mut self,
+        now: Instant,
+        peer: ReplicaId,
+        leader: &RaftStatus,
+    ) -> Option<&'static str> {
         let Some(peer) = leader.peers.iter().find(|member| member.replica == peer) else {
             return Some("this replica does not lead, or the other is no member");
         };
@@ -171,7 +176,7 @@ impl Copies {
     }
 
     /// Ends limits that have no reason any more. Meant to be called often.
-    pub(crate) fn review(&self, now: Instant, leader: impl FnOnce() -> Status) {
+    pub(crate) fn review(&self, now: Instant, leader: impl FnOnce() -> RaftStatus) {
         let mut copies = self.copies.lock();
         if copies.is_empty() {
             return;

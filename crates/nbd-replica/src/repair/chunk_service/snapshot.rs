@@ -14,7 +14,7 @@ use nbd_model::limits::{
     VOLUME_NAME_BYTES_MAX, VOLUMES_MAX,
 };
 use nbd_model::{LogIndex, Membership, ReplicaId, Term};
-use nbd_rpc::error::Refusal;
+use nbd_rpc::error::CallRefusal;
 use nbd_rpc::identity::replica_id;
 use nbd_rpc::v1;
 use nbd_rpc::v1::snapshot_reply::Part;
@@ -115,46 +115,46 @@ pub(crate) struct ArrivingSnapshot {
 
 impl ArrivingSnapshot {
     /// Parses the first message, which must be the head.
-    pub(crate) fn begin(first: v1::SnapshotReply) -> Result<Self, Refusal> {
+    pub(crate) fn begin(first: v1::SnapshotReply) -> Result<Self, CallRefusal> {
         let Some(Part::Head(head)) = first.part else {
-            return Err(Refusal::Malformed("a snapshot does not begin with its head"));
+            return Err(CallRefusal::Malformed("a snapshot does not begin with its head"));
         };
         let body_bytes = usize::try_from(head.body_bytes).unwrap_or(usize::MAX);
         if body_bytes > BODY_BYTES_MAX {
-            return Err(Refusal::Malformed("a snapshot is larger than any shard's"));
+            return Err(CallRefusal::Malformed("a snapshot is larger than any shard's"));
         }
         Ok(Self { head, body_bytes, body: Vec::new() })
     }
 
     /// Appends the next piece of the body.
-    pub(crate) fn take(&mut self, message: v1::SnapshotReply) -> Result<(), Refusal> {
+    pub(crate) fn take(&mut self, message: v1::SnapshotReply) -> Result<(), CallRefusal> {
         let Some(Part::Piece(piece)) = message.part else {
-            return Err(Refusal::Malformed("a snapshot has no piece where one is due"));
+            return Err(CallRefusal::Malformed("a snapshot has no piece where one is due"));
         };
         // Empty pieces could keep the stream open forever.
         if piece.is_empty() || piece.len() > PIECE_BYTES_MAX {
-            return Err(Refusal::Malformed("a piece of a snapshot must have 1 byte to 1 MiB"));
+            return Err(CallRefusal::Malformed("a piece of a snapshot must have 1 byte to 1 MiB"));
         }
         if piece.len() > self.body_bytes - self.body.len() {
-            return Err(Refusal::Malformed("a snapshot is longer than announced"));
+            return Err(CallRefusal::Malformed("a snapshot is longer than announced"));
         }
         self.body.extend_from_slice(&piece);
         Ok(())
     }
 
     /// Verifies the complete body. Returns the snapshot and the size of the changed chunks.
-    pub(crate) fn finish(self) -> Result<(ShardSnapshot, u64), Refusal> {
+    pub(crate) fn finish(self) -> Result<(ShardSnapshot, u64), CallRefusal> {
         let Self { head, body_bytes, body } = self;
         if body.len() != body_bytes {
-            return Err(Refusal::Malformed("a snapshot is shorter than announced"));
+            return Err(CallRefusal::Malformed("a snapshot is shorter than announced"));
         }
         let (found, expected) = (crc32c(&body), head.body_crc);
         if found != expected {
-            return Err(Refusal::Checksum { what: "a snapshot", found, expected });
+            return Err(CallRefusal::Checksum { what: "a snapshot", found, expected });
         }
         let ids = |ids: Vec<u64>| ids.into_iter().map(replica_id).collect::<Result<Vec<_>, _>>();
         let membership = Membership::new(ids(head.voters)?, ids(head.learners)?)
-            .ok_or(Refusal::Malformed("a replica is voter and learner"))?;
+            .ok_or(CallRefusal::Malformed("a replica is voter and learner"))?;
         let snapshot = ShardSnapshot {
             applied: LogIndex(head.applied),
             applied_term: Term(head.applied_term),

@@ -9,9 +9,11 @@ use std::time::{Duration, Instant};
 use nbd_model::{LogIndex, ShardId};
 use nbd_service::workers::{joined, run_blocking};
 use nbd_shard::InstallPlan;
-use nbd_shard::resync::{Got, Resync, Want, digest_range_from, unequal_ranges, unfinished};
+use nbd_shard::resync::{
+    Resync, ResyncStep, ResyncStepResult, compare_chunks, digest_range_from, unequal_ranges,
+};
 use nbd_store::{
-    CheckpointError, ChunkImage, ChunkKey, ChunkStamp, ReadError, ReceiveError, ShardReader,
+    CheckpointError, ChunkImage, ChunkKey, ChunkVersion, ReadError, ReceiveError, ShardReader,
     ShardSnapshot,
 };
 use tokio::sync::watch;
@@ -84,7 +86,7 @@ pub(super) enum ResyncResult {
 
 /// The result of a step, or the event that interrupted the step.
 enum StepResult {
-    Got(Got),
+    Got(ResyncStepResult),
     Failed(StepError),
     Install(InstallPlan),
     SourceChanged(Offer),
@@ -157,10 +159,10 @@ impl<G: ResyncGroup> ResyncDriver<G> {
         };
         log_start(&offer);
         loop {
-            if self.is_outdated(&offer) && !plan.is_told() {
+            if self.is_outdated(&offer) && !plan.is_notified() {
                 return ResyncResult::NotNeeded;
             }
-            let got = match self.run_interruptible(&offer, want, plan.is_told()).await {
+            let got = match self.run_interruptible(&offer, want, plan.is_notified()).await {
                 StepResult::Got(got) => Ok(got),
                 StepResult::Failed(error) => Err(error),
                 StepResult::Ended(ended) => return ended,
@@ -196,14 +198,19 @@ impl<G: ResyncGroup> ResyncDriver<G> {
                         }
                         logged = reason;
                     }
-                    plan.step(began.elapsed(), Got::Failed)
+                    plan.step(began.elapsed(), ResyncStepResult::Failed)
                 }
             };
         }
     }
 
     /// Runs one step. Messages from the group and shutdown can interrupt the step.
-    async fn run_interruptible(&self, offer: &Offer, want: Want, is_ready: bool) -> StepResult {
+    async fn run_interruptible(
+        &self,
+        offer: &Offer,
+        want: ResyncStep,
+        is_ready: bool,
+    ) -> StepResult {
         let step = self.execute(offer, want, is_ready);
         tokio::pin!(step);
         loop {
@@ -275,68 +282,68 @@ impl<G: ResyncGroup> ResyncDriver<G> {
     pub(super) async fn execute(
         &self,
         offer: &Offer,
-        want: Want,
+        want: ResyncStep,
         is_ready: bool,
-    ) -> Result<Got, StepError> {
+    ) -> Result<ResyncStepResult, StepError> {
         if is_ready {
             // The snapshot is ready, so wait for the group's decision.
             std::future::pending::<()>().await;
         }
         let source = self.source(offer)?;
         match want {
-            Want::Checkpoint => {
+            ResyncStep::Checkpoint => {
                 self.parts.checkpoints.attempt().await;
-                Ok(Got::Checkpoint { applied: self.checkpointed().await? })
+                Ok(ResyncStepResult::Checkpoint { applied: self.checkpointed().await? })
             }
-            Want::Snapshot { since } => {
+            ResyncStep::Snapshot { since } => {
                 let (snapshot, bytes) = source.snapshot(offer.snapshot.index, since, true).await?;
                 self.meter.begin_pass(bytes);
-                Ok(Got::Snapshot { snapshot: Box::new(snapshot), bytes })
+                Ok(ResyncStepResult::Snapshot { snapshot: Box::new(snapshot), bytes })
             }
-            Want::Page { since, after } => {
+            ResyncStep::Page { since, after } => {
                 let page = source.manifest(since, after).await?;
                 let (chunks, present, next) = (page.chunks, page.present, page.next);
-                Ok(Got::Page { chunks, present, next })
+                Ok(ResyncStepResult::Page { chunks, present, next })
             }
-            Want::Fetch { chunks, upto } => {
+            ResyncStep::Fetch { chunks, upto } => {
                 let bytes = chunks.iter().map(|stamp| stamp.bytes).sum();
                 self.meter.begin_step();
                 let missing = self.missing(chunks).await?;
                 let gone = self.fetch(&source, upto, missing).await?;
                 self.meter.finish_step(bytes);
-                Ok(Got::Stored { gone })
+                Ok(ResyncStepResult::Stored { gone })
             }
-            Want::Refetch { chunks, upto } => {
+            ResyncStep::Refetch { chunks, upto } => {
                 warn!(shard = %self.shard, chunks = chunks.len(), "refetching differing chunks");
                 // The pass has already counted these chunks.
                 self.meter.begin_step();
                 let gone = self.fetch(&source, upto, chunks).await?;
                 self.meter.finish_step(0);
-                Ok(Got::Stored { gone })
+                Ok(ResyncStepResult::Stored { gone })
             }
-            Want::Remove(absent) => {
+            ResyncStep::Remove(absent) => {
                 let removed = self.parts.checkpoints.remove_absent(self.shard, absent).await?;
                 debug!(shard = %self.shard, removed, "removed chunks that the source lacks");
-                Ok(Got::Removed)
+                Ok(ResyncStepResult::Removed)
             }
-            Want::Discard { chunks, upto } => {
+            ResyncStep::Discard { chunks, upto } => {
                 let (shard, count) = (self.shard, chunks.len());
                 debug!(%shard, count, "discarding chunks that the source has removed");
                 self.parts.checkpoints.discard_chunks(self.shard, upto, chunks).await?;
-                Ok(Got::Removed)
+                Ok(ResyncStepResult::Removed)
             }
-            Want::Compare { after, upto } => self.compare(&source, after, upto).await,
-            Want::Ready(snapshot) => self.ready(*snapshot).await,
-            Want::Pause(pause) => {
+            ResyncStep::Compare { after, upto } => self.compare(&source, after, upto).await,
+            ResyncStep::Ready(snapshot) => self.ready(*snapshot).await,
+            ResyncStep::Pause(pause) => {
                 tokio::time::sleep(pause).await;
-                Ok(Got::Paused)
+                Ok(ResyncStepResult::Paused)
             }
         }
     }
 
-    async fn ready(&self, snapshot: ShardSnapshot) -> Result<Got, StepError> {
+    async fn ready(&self, snapshot: ShardSnapshot) -> Result<ResyncStepResult, StepError> {
         match self.parts.group.resync_ready(snapshot).await {
-            Ok(()) => Ok(Got::Told),
+            Ok(()) => Ok(ResyncStepResult::Notified),
             Err(_) => Err(JobError::Stopped.into()),
         }
     }
@@ -348,12 +355,12 @@ impl<G: ResyncGroup> ResyncDriver<G> {
     }
 
     /// Returns the chunks that the local store lacks in the listed version.
-    async fn missing(&self, chunks: Vec<ChunkStamp>) -> Result<Vec<ChunkKey>, StepError> {
+    async fn missing(&self, chunks: Vec<ChunkVersion>) -> Result<Vec<ChunkKey>, StepError> {
         let reader = self.reader.clone();
         let (missing, found) = run_blocking(move || {
             let (mut missing, mut found) = (Vec::new(), 0);
             for stamp in chunks {
-                let ChunkStamp { volume, chunk, last_index, bytes } = stamp;
+                let ChunkVersion { volume, chunk, last_index, bytes } = stamp;
                 if reader.has_chunk(volume, chunk, last_index)? {
                     found += bytes;
                 } else {
@@ -419,7 +426,7 @@ impl<G: ResyncGroup> ResyncDriver<G> {
         source: &ChunkSource,
         after: Option<ChunkKey>,
         upto: LogIndex,
-    ) -> Result<Got, StepError> {
+    ) -> Result<ResyncStepResult, StepError> {
         let theirs = source.digests(after).await?;
         let reader = self.reader.clone();
         let mine = run_blocking(move || reader.digests(after, DIGEST_RANGES_MAX)).await?;
@@ -430,7 +437,7 @@ impl<G: ResyncGroup> ResyncDriver<G> {
             let theirs = source.chunk_digests(volume, range.clone()).await?;
             let reader = self.reader.clone();
             let mine = run_blocking(move || DigestsAt::read(&reader, volume, range)).await?;
-            let found = unfinished(volume, &theirs.chunks, &mine.chunks, upto);
+            let found = compare_chunks(volume, &theirs.chunks, &mine.chunks, upto);
             differing.extend(found.differing);
             stale |= found.stale;
         }
@@ -440,7 +447,7 @@ impl<G: ResyncGroup> ResyncDriver<G> {
             self.parts.checkpoints.attempt().await;
             stale = true;
         }
-        Ok(Got::Compared { differing, stale, next })
+        Ok(ResyncStepResult::Compared { differing, stale, next })
     }
 }
 

@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use nbd_model::{ChunkIndex, ClusterName, LogIndex, ReplicaId, ShardId, VolumeId};
-use nbd_rpc::error::Refusal;
+use nbd_rpc::error::CallRefusal;
 use nbd_rpc::v1::chunks_client::ChunksClient;
-use nbd_rpc::{Channels, MESSAGE_BYTES_MAX, v1, within};
+use nbd_rpc::{Channels, MESSAGE_BYTES_MAX, v1, with_timeout};
 use nbd_store::{ChunkImage, ChunkKey, ManifestPage, RangeDigest, ShardSnapshot};
 use tokio_stream::{Stream, StreamExt};
 use tonic::transport::Channel;
@@ -45,7 +45,7 @@ pub(crate) enum SourceError {
     Call(#[from] Status),
     /// The reply is malformed or damaged.
     #[error(transparent)]
-    BadReply(#[from] Refusal),
+    BadReply(#[from] CallRefusal),
     #[error(transparent)]
     Address(#[from] nbd_rpc::InvalidAddress),
 }
@@ -99,7 +99,7 @@ impl ChunkSource {
     ) -> Result<(ShardSnapshot, u64), SourceError> {
         let (at_least, since) = (at_least.0, since.0);
         let request = v1::SnapshotRequest { to: self.address(), at_least, since, fresh };
-        let request = within(SNAPSHOT_DEADLINE, request);
+        let request = with_timeout(SNAPSHOT_DEADLINE, request);
         // The deadline covers only the start of the stream, because a large body takes longer.
         let messages = self.client.clone().snapshot(request).await?.into_inner();
         receive_snapshot(messages, FETCH_STALL).await
@@ -110,11 +110,11 @@ impl ChunkSource {
         // No chunk changed after the highest possible index, so the source skips measuring.
         let (at_least, since) = (applied.0, u64::MAX);
         let request = v1::SnapshotRequest { to: self.address(), at_least, since, fresh: false };
-        let request = within(SNAPSHOT_DEADLINE, request);
+        let request = with_timeout(SNAPSHOT_DEADLINE, request);
         // The first message proves that the checkpoint exists. The body is not needed.
         let mut messages = self.client.clone().snapshot(request).await?.into_inner();
         let first = messages.message().await?;
-        first.map(drop).ok_or_else(|| Refusal::Malformed("a snapshot without a head").into())
+        first.map(drop).ok_or_else(|| CallRefusal::Malformed("a snapshot without a head").into())
     }
 
     /// Fetches one page of the list of chunks that changed after `since`.
@@ -129,11 +129,11 @@ impl ChunkSource {
             after: after.map(key_to_wire),
             chunks_max: u32::try_from(MANIFEST_CHUNKS_MAX).unwrap_or(u32::MAX),
         };
-        let request = within(CALL_DEADLINE, request);
+        let request = with_timeout(CALL_DEADLINE, request);
         let reply = self.client.clone().manifest(request).await?.into_inner();
         let next = reply.next.map(key_from_wire);
         if next.is_some() && next <= after {
-            return Err(Refusal::Malformed("the manifest cursor does not advance").into());
+            return Err(CallRefusal::Malformed("the manifest cursor does not advance").into());
         }
         let present = reply.present.into_iter().map(run_from_wire).collect::<Result<_, _>>()?;
         let chunks = reply.chunks.into_iter().map(stamp_from_wire).collect();
@@ -174,7 +174,7 @@ impl ChunkSource {
             after: after.map(key_to_wire),
             ranges_max: u32::try_from(DIGEST_RANGES_MAX).unwrap_or(u32::MAX),
         };
-        let request = within(CALL_DEADLINE, request);
+        let request = with_timeout(CALL_DEADLINE, request);
         let reply = self.client.clone().digests(request).await?.into_inner();
         Ok(reply.ranges.into_iter().map(range_from_wire).collect())
     }
@@ -187,7 +187,7 @@ impl ChunkSource {
         let (start, end) = (range.start.0, range.end.0);
         let volume = volume.0;
         let request = v1::ChunkDigestsRequest { to: self.address(), volume, start, end };
-        let request = within(CALL_DEADLINE, request);
+        let request = with_timeout(CALL_DEADLINE, request);
         let reply = self.client.clone().chunk_digests(request).await?.into_inner();
         Ok(DigestsAt {
             before: LogIndex(reply.applied_before),
@@ -210,10 +210,12 @@ impl ChunkSource {
                 crc,
             });
             let request = v1::BlocksRequest { to: self.address(), blocks: blocks.collect() };
-            let request = within(CALL_DEADLINE, request);
+            let request = with_timeout(CALL_DEADLINE, request);
             let reply = self.client.clone().blocks(request).await?.into_inner();
             if reply.blocks.len() != wanted.len() {
-                return Err(Refusal::Malformed("the reply has the wrong number of blocks").into());
+                return Err(
+                    CallRefusal::Malformed("the reply has the wrong number of blocks").into()
+                );
             }
             let blocks = reply.blocks.into_iter().map(|block| block.data);
             found.extend(
@@ -237,7 +239,7 @@ pub(super) async fn receive_snapshot(
         let message = tokio::time::timeout(stall, messages.next()).await;
         message.map_err(|_| stalled())?.transpose()
     };
-    let first = next().await?.ok_or(Refusal::Malformed("a snapshot without a head"))?;
+    let first = next().await?.ok_or(CallRefusal::Malformed("a snapshot without a head"))?;
     let mut arriving = ArrivingSnapshot::begin(first)?;
     while let Some(message) = next().await? {
         arriving.take(message)?;

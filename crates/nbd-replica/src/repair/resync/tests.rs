@@ -18,8 +18,8 @@ use nbd_rpc::v1;
 use nbd_rpc::v1::chunks_server::ChunksServer;
 use nbd_rpc::v1::snapshot_reply::Part;
 use nbd_service::workers::Worker;
-use nbd_shard::resync::{Got, Resync, Want};
-use nbd_store::{Applied, NodeStore, ShardWriter, StoreOptions};
+use nbd_shard::resync::{Resync, ResyncStep, ResyncStepResult};
+use nbd_store::{EntryContent, NodeStore, ShardWriter, StoreOptions};
 use tokio::sync::mpsc;
 use tokio_stream::StreamExt;
 use tokio_util::sync::CancellationToken;
@@ -131,7 +131,7 @@ impl Node {
         let records = [Record::HardState(SHARD, state), Record::Entry(entry)];
         let positions = self.log.append(&records).unwrap();
         self.end = positions[1].plus(data.len() as u64);
-        self.writer.apply(index, TERM, Applied::Command(data), positions[1])
+        self.writer.apply(index, TERM, EntryContent::Command(data), positions[1])
     }
 
     fn create_volume(&mut self) -> VolumeId {
@@ -163,8 +163,8 @@ impl Node {
         let mut plan = self.reader.resolve(volume, 0, VOLUME_BYTES).unwrap();
         let mut bytes = vec![0; usize::try_from(VOLUME_BYTES).unwrap()];
         plan.read_blocking(&mut bytes).unwrap();
-        for (range, segment) in plan.segments() {
-            if segment == nbd_store::Segment::Zero {
+        for (range, segment) in plan.runs() {
+            if segment == nbd_store::RunKind::Zero {
                 bytes[range].fill(0);
             }
         }
@@ -345,7 +345,7 @@ async fn a_resync_that_starts_over_counts_each_chunk_once() {
     let mut plan = Resync::new(u64::MAX);
     for _ in 0..2 {
         let mut want = plan.begin();
-        while !matches!(want, Want::Compare { .. }) {
+        while !matches!(want, ResyncStep::Compare { .. }) {
             let got = driver.execute(&offer, want, false).await.unwrap();
             want = plan.step(Duration::ZERO, got);
         }
@@ -390,11 +390,11 @@ async fn a_chunk_that_the_source_lost_after_it_was_listed_is_removed() {
     let (driver, _) = receiver.driver(0);
     let key = |chunk| (volume, nbd_model::ChunkIndex(chunk));
     let upto = offer.snapshot.index;
-    let fetch = Want::Refetch { chunks: vec![key(0), key(1)], upto };
+    let fetch = ResyncStep::Refetch { chunks: vec![key(0), key(1)], upto };
     let got = driver.execute(&offer, fetch, false).await.unwrap();
-    assert_eq!(got, Got::Stored { gone: vec![key(1)] });
-    let discard = Want::Discard { chunks: vec![key(1)], upto };
-    assert_eq!(driver.execute(&offer, discard, false).await.unwrap(), Got::Removed);
+    assert_eq!(got, ResyncStepResult::Stored { gone: vec![key(1)] });
+    let discard = ResyncStep::Discard { chunks: vec![key(1)], upto };
+    assert_eq!(driver.execute(&offer, discard, false).await.unwrap(), ResyncStepResult::Removed);
     let left = receiver.reader.chunk_digests(volume, key(0).1..key(9).1).unwrap();
     assert_eq!(left.iter().map(|digest| digest.chunk.0).collect::<Vec<_>>(), [0, 2]);
 }
@@ -446,7 +446,7 @@ async fn a_snapshot_that_the_store_refuses_takes_another_pass() {
     let offer = source.offer(1, address).await;
     let (driver, _) = receiver.driver(0);
     let (chunks, upto) = (vec![(volume, nbd_model::ChunkIndex(0))], offer.snapshot.index);
-    driver.execute(&offer, Want::Refetch { chunks, upto }, false).await.unwrap();
+    driver.execute(&offer, ResyncStep::Refetch { chunks, upto }, false).await.unwrap();
     let huge = 17 << 30;
     let created = receiver.apply(&encode_create_volume("huge", huge, "").unwrap());
     let [Outcome::VolumeCreated(own)] = &created[..] else { panic!("{created:?}") };

@@ -7,7 +7,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use nbd_front::{Answered, Attaching};
+use nbd_front::{AttachRequest, AttachmentEvent};
 use nbd_model::{SessionId, VolumeId};
 use parking_lot::Mutex;
 use tokio::sync::mpsc;
@@ -80,8 +80,8 @@ impl Attachments {
     /// Registers an attachment until the returned guard is dropped. Notifications go to `answers`.
     pub(super) fn register(
         &self,
-        attaching: Attaching,
-        answers: mpsc::Sender<Answered>,
+        attaching: AttachRequest,
+        answers: mpsc::Sender<AttachmentEvent>,
     ) -> AttachmentGuard {
         let session = attaching.session;
         let attachment = Arc::new(Attachment::new(attaching, answers));
@@ -219,10 +219,10 @@ mod tests {
     use super::*;
     use crate::group::attachment::InFlightRequest;
 
-    fn attaching(session: u128, epoch: u32, volume: u64) -> Attaching {
+    fn attaching(session: u128, epoch: u32, volume: u64) -> AttachRequest {
         let caller = Caller::default();
         let (session, epoch, volume) = (SessionId(session), Epoch(epoch), VolumeId(volume));
-        Attaching { session, epoch, volume, caller }
+        AttachRequest { session, epoch, volume, caller }
     }
 
     fn register(attachments: &Attachments, session: u128, volume: u64) -> AttachmentGuard {
@@ -295,7 +295,7 @@ mod tests {
         assert!(received.try_recv().is_err());
         guard.end_if_closed(false);
         guard.end_if_closed(false);
-        assert!(matches!(received.try_recv(), Ok(Answered::Ended)));
+        assert!(matches!(received.try_recv(), Ok(AttachmentEvent::Ended)));
         assert!(received.try_recv().is_err());
     }
 }

@@ -6,10 +6,11 @@ use std::time::Instant;
 use bytes::Bytes;
 use nbd_consensus::Timestamp;
 use nbd_front::{
-    Answered, Attaching, Boxed, GroupStopped, LocalAttachment, ReadBuffer, ReservedMutation, Share,
+    AttachRequest, AttachmentEvent, BoxFuture, BudgetShare, GroupStopped, LocalAttachment,
+    ReadBuffer, ReservedMutation,
 };
 use nbd_model::{CommandHeader, CommandKind, VolumeId, decode_all};
-use nbd_relay::Failed;
+use nbd_relay::RequestFailure;
 use nbd_service::trace::{Context, Kind, Span};
 use nbd_service::workers::spawn_blocking;
 use nbd_session::{Query, QueryId};
@@ -29,7 +30,7 @@ use crate::group::reply::{MutationReservation, Reply};
 pub(crate) struct HostedAttachment {
     pub(crate) shard: HostedShard,
     pub(crate) volume: VolumeId,
-    pub(crate) answers: mpsc::Sender<Answered>,
+    pub(crate) answers: mpsc::Sender<AttachmentEvent>,
     /// Keeps the session from expiring, and counts its I/O.
     guard: AttachmentGuard,
 }
@@ -38,8 +39,8 @@ impl HostedAttachment {
     /// Attaches a session that the log has opened.
     pub(crate) fn new(
         shard: HostedShard,
-        attaching: Attaching,
-        answers: mpsc::Sender<Answered>,
+        attaching: AttachRequest,
+        answers: mpsc::Sender<AttachmentEvent>,
     ) -> Self {
         let (session, volume) = (attaching.session, attaching.volume);
         let guard = shard.attached.register(attaching, answers.clone());
@@ -76,12 +77,12 @@ impl HostedAttachment {
     /// Reserves disk space for a mutation and proposes it. `trace` is the leader's span.
     ///
     /// If space is short or writes are throttled, a task waits and then sends
-    /// [`Answered::Reserved`]. The caller must pass that mutation to [`Self::propose`].
+    /// [`AttachmentEvent::Reserved`]. The caller must pass that mutation to [`Self::propose`].
     pub(crate) async fn mutate(
         &self,
         header: &CommandHeader,
         command: Bytes,
-        share: Share,
+        share: BudgetShare,
         mut trace: Option<Span>,
     ) -> Result<(), GroupStopped> {
         let (reservations, space) = (&self.shard.hosting.reservations, self.shard.group.space());
@@ -94,7 +95,7 @@ impl HostedAttachment {
                 seq: header.seq,
                 command,
                 share,
-                grant: Box::new(grant),
+                reservation: Box::new(grant),
                 arrived_ns,
                 trace,
             };
@@ -122,17 +123,17 @@ impl HostedAttachment {
                         seq,
                         command,
                         share,
-                        grant: Box::new(grant),
+                        reservation: Box::new(grant),
                         arrived_ns,
                         trace,
                     };
-                    Answered::Reserved(reserved)
+                    AttachmentEvent::Reserved(reserved)
                 }
                 Err(failed) => {
                     if let Some(span) = &mut trace {
                         span.error(failed.reason());
                     }
-                    Answered::Refused { seq, failed }
+                    AttachmentEvent::Refused { seq, failed }
                 }
             };
             // A dropped attachment needs no reply.
@@ -152,7 +153,8 @@ impl HostedAttachment {
         bytes: u64,
         reserved: ReservedMutation,
     ) -> Result<(), GroupStopped> {
-        let ReservedMutation { seq, command, share, grant, arrived_ns, trace } = reserved;
+        let ReservedMutation { seq, command, share, reservation: grant, arrived_ns, trace } =
+            reserved;
         let in_flight = InFlightRequest::begin(self.attachment(), Timestamp(arrived_ns));
         let reservation =
             MutationReservation { _share: share, _space: grant, in_flight, bytes, trace };
@@ -165,15 +167,15 @@ impl LocalAttachment for HostedAttachment {
     fn mutate(
         &self,
         command: Bytes,
-        share: Share,
+        share: BudgetShare,
         trace: Option<Context>,
-    ) -> Boxed<'_, Result<(), GroupStopped>> {
+    ) -> BoxFuture<'_, Result<(), GroupStopped>> {
         let header = header_of(&command);
         let trace = trace.and_then(|parent| self.mutation_span(parent, Kind::Internal));
         Box::pin(async move { self.mutate(&header, command, share, trace).await })
     }
 
-    fn propose(&self, reserved: ReservedMutation) -> Boxed<'_, Result<(), GroupStopped>> {
+    fn propose(&self, reserved: ReservedMutation) -> BoxFuture<'_, Result<(), GroupStopped>> {
         Box::pin(self.propose(reserved))
     }
 
@@ -193,7 +195,7 @@ impl LocalAttachment for HostedAttachment {
         };
         let runtime = tokio::runtime::Handle::current();
         spawn_blocking(move || match local_query.answer_blocking(&permit) {
-            Some(data) => answer.send(Answered::Query { id, result: Ok(data) }),
+            Some(data) => answer.send(AttachmentEvent::Query { id, result: Ok(data) }),
             None => drop(runtime.spawn(answer.run(local_query))),
         });
     }
@@ -206,7 +208,7 @@ impl LocalAttachment for HostedAttachment {
         read.is_some()
     }
 
-    fn got(&self, given: Instant) {
+    fn record_delivery(&self, given: Instant) {
         self.shard.hosting.replies.delivered(given.elapsed());
     }
 }
@@ -238,8 +240,8 @@ fn header_of(command: &Bytes) -> CommandHeader {
 /// Sends the reply to a query when dropped. The default reply is an I/O error, so that the query is
 /// answered even after a panic.
 struct QueryReply {
-    answers: mpsc::Sender<Answered>,
-    answered: Option<Answered>,
+    answers: mpsc::Sender<AttachmentEvent>,
+    answered: Option<AttachmentEvent>,
     id: QueryId,
     in_flight: Option<InFlightRequest>,
     /// The length of a read. `None` for other queries, which are not counted.
@@ -250,12 +252,12 @@ struct QueryReply {
 
 impl QueryReply {
     fn new(
-        answers: mpsc::Sender<Answered>,
+        answers: mpsc::Sender<AttachmentEvent>,
         id: QueryId,
         in_flight: InFlightRequest,
         query: Query,
     ) -> Self {
-        let failed = Answered::Query { id, result: Err(Failed::Io) };
+        let failed = AttachmentEvent::Query { id, result: Err(RequestFailure::Io) };
         let read_bytes = match query {
             Query::Read { len, .. } => Some(len),
             Query::BlockStatus { .. } => None,
@@ -264,18 +266,18 @@ impl QueryReply {
         Self { answers, answered, id, in_flight, read_bytes, trace: None }
     }
 
-    fn send(mut self, answered: Answered) {
+    fn send(mut self, answered: AttachmentEvent) {
         self.answered = Some(answered);
     }
 
     async fn run(self, local_query: LocalQuery) {
         let id = self.id;
         match local_query.answer().await {
-            Ok(data) => self.send(Answered::Query { id, result: Ok(data) }),
+            Ok(data) => self.send(AttachmentEvent::Query { id, result: Ok(data) }),
             Err(QueryError::Failed(failed)) => {
-                self.send(Answered::Query { id, result: Err(failed) });
+                self.send(AttachmentEvent::Query { id, result: Err(failed) });
             }
-            Err(QueryError::Lost) => self.send(Answered::Lost),
+            Err(QueryError::Lost) => self.send(AttachmentEvent::Lost),
         }
     }
 }
@@ -283,12 +285,12 @@ impl QueryReply {
 impl Drop for QueryReply {
     fn drop(&mut self) {
         if let Some(answered) = self.answered.take() {
-            if let (Some(span), Answered::Query { result: Err(failed), .. }) =
+            if let (Some(span), AttachmentEvent::Query { result: Err(failed), .. }) =
                 (&mut self.trace, &answered)
             {
                 span.error(failed.reason());
             }
-            let is_read = matches!(answered, Answered::Query { result: Ok(_), .. });
+            let is_read = matches!(answered, AttachmentEvent::Query { result: Ok(_), .. });
             if let (Some(in_flight), Some(bytes), true) =
                 (self.in_flight.take(), self.read_bytes, is_read)
             {
@@ -314,7 +316,7 @@ mod tests {
         let (answers, mut answered) = mpsc::channel(1);
         let caller = nbd_relay::Caller::default();
         let (session, epoch, volume) = (SessionId(1), Epoch(1), VolumeId(1));
-        let attaching = Attaching { session, epoch, volume, caller };
+        let attaching = AttachRequest { session, epoch, volume, caller };
         let guard = Attachments::default().register(attaching, answers.clone());
         let in_flight = InFlightRequest::begin(&guard.attachment, clock::now());
         let query = Query::Read { offset: 0, len: 4096, holes: false };
@@ -325,7 +327,10 @@ mod tests {
         });
         assert!(work.await.is_err());
         let answered = answered.recv().await.unwrap();
-        assert!(matches!(answered, Answered::Query { id: QueryId(3), result: Err(Failed::Io) }));
+        assert!(matches!(
+            answered,
+            AttachmentEvent::Query { id: QueryId(3), result: Err(RequestFailure::Io) }
+        ));
         assert_eq!(guard.attachment.totals(), IoTotals::default(), "it was not answered");
         assert_eq!(guard.attachment.pending(), 0);
     }

@@ -11,11 +11,11 @@ use nbd_consensus::Timestamp;
 use nbd_front::{QueryData, ReadBuffer, ReadData, RunError};
 use nbd_model::VolumeId;
 use nbd_model::limits::BLOCK_BYTES;
-use nbd_relay::{Failed, Run};
+use nbd_relay::{RequestFailure, Run};
 use nbd_service::trace::{Context, Kind, Span};
 use nbd_service::workers::run_blocking;
 use nbd_session::Query;
-use nbd_store::{DamagedBlock, ReadError, ReadPlan, Segment, ShardReader};
+use nbd_store::{DamagedBlock, ReadError, ReadPlan, RunKind, ShardReader};
 use tokio::time::Instant;
 use tracing::{error, warn};
 
@@ -54,7 +54,7 @@ pub(crate) trait BlockRepair: fmt::Debug + Send + Sync {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum QueryError {
     /// The query has failed permanently.
-    Failed(Failed),
+    Failed(RequestFailure),
     /// This replica has lost leadership.
     Lost,
 }
@@ -166,7 +166,7 @@ impl LocalQuery {
             Err(reason) => {
                 error!(query = ?self.query, ?blocks, %reason,
                        "read failed: no replica delivers good copies");
-                Err(QueryError::Failed(Failed::Io))
+                Err(QueryError::Failed(RequestFailure::Io))
             }
         }
     }
@@ -174,11 +174,11 @@ impl LocalQuery {
     fn failed(&self, error: &ReadError) -> QueryError {
         QueryError::Failed(match error {
             // These are no disk errors: the volume was shrunk or deleted after the client attached.
-            ReadError::PastEnd => Failed::PastEnd,
-            ReadError::UnknownVolume => Failed::Gone,
+            ReadError::PastEnd => RequestFailure::PastEnd,
+            ReadError::UnknownVolume => RequestFailure::Gone,
             _ => {
                 error!(%error, query = ?self.query, "read failed");
-                Failed::Io
+                RequestFailure::Io
             }
         })
     }
@@ -260,8 +260,8 @@ fn read_blocking(
 /// Splits a finished read into runs of data and of zeroes. Without `holes`, there is one run.
 fn runs(plan: &ReadPlan, holes: bool) -> Vec<Run> {
     if holes {
-        plan.segments()
-            .map(|(range, segment)| Run { range, is_zero: segment == Segment::Zero })
+        plan.runs()
+            .map(|(range, segment)| Run { range, is_zero: segment == RunKind::Zero })
             .collect()
     } else {
         vec![Run::data(0..plan.len())]

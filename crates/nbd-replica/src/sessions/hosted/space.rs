@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use nbd_model::{CommandHeader, CommandKind, VolumeId};
-use nbd_relay::Failed;
+use nbd_relay::RequestFailure;
 use nbd_service::workers::run_blocking;
 use nbd_store::{
     ReadError, ReservationKind, ReservationResult, ShardReader, SpaceGauge, SpaceReservation,
@@ -35,14 +35,14 @@ const fn reservation_kind(header: &CommandHeader) -> ReservationKind {
     }
 }
 
-fn failed(error: &ReadError) -> Failed {
+fn failed(error: &ReadError) -> RequestFailure {
     match error {
         // Applying the mutation would give the same error.
-        ReadError::PastEnd => Failed::PastEnd,
-        ReadError::UnknownVolume => Failed::Gone,
+        ReadError::PastEnd => RequestFailure::PastEnd,
+        ReadError::UnknownVolume => RequestFailure::Gone,
         error => {
             error!(%error, "cannot reserve disk space");
-            Failed::Io
+            RequestFailure::Io
         }
     }
 }
@@ -55,7 +55,7 @@ impl SpaceReservations {
         header: &CommandHeader,
     ) -> Option<SpaceReservation> {
         let kind = reservation_kind(header);
-        let mut reservation = self.space.admit_fast(header.offset, header.length, kind)?;
+        let mut reservation = self.space.try_reserve(header.offset, header.length, kind)?;
         shard.try_count(&mut reservation, kind).then_some(reservation)
     }
 
@@ -72,7 +72,7 @@ impl SpaceReservations {
         shard: &ShardSpace,
         reader: &ShardReader,
         header: &CommandHeader,
-    ) -> Result<SpaceReservation, Failed> {
+    ) -> Result<SpaceReservation, RequestFailure> {
         let (volume, offset, len) = (header.volume, header.offset, header.length);
         self.reserve_range(shard, reader, volume, (offset, len), reservation_kind(header)).await
     }
@@ -85,7 +85,7 @@ impl SpaceReservations {
         volume: VolumeId,
         (offset, len): (u64, u64),
         kind: ReservationKind,
-    ) -> Result<SpaceReservation, Failed> {
+    ) -> Result<SpaceReservation, RequestFailure> {
         let mut recounts = 0;
         loop {
             let mut reservation = self.reserve_locally(reader, volume, (offset, len), kind).await?;
@@ -105,7 +105,7 @@ impl SpaceReservations {
             if slots == 0 {
                 tokio::time::sleep(BLOCKED_POLL).await;
             } else if recounts == SPACE_RECOUNTS_MAX {
-                return Err(Failed::NoSpace);
+                return Err(RequestFailure::NoSpace);
             } else {
                 recounts += 1;
             }
@@ -120,17 +120,17 @@ impl SpaceReservations {
         volume: VolumeId,
         (offset, len): (u64, u64),
         kind: ReservationKind,
-    ) -> Result<SpaceReservation, Failed> {
+    ) -> Result<SpaceReservation, RequestFailure> {
         let mut attempts = 0;
         loop {
             let reader = reader.clone();
-            let reserve = move || reader.admit(volume, offset, len, kind);
+            let reserve = move || reader.reserve(volume, offset, len, kind);
             match run_blocking(reserve).await.map_err(|error| failed(&error))? {
                 ReservationResult::Reserved(reservation) => return Ok(reservation),
-                ReservationResult::Later => tokio::time::sleep(BLOCKED_POLL).await,
-                ReservationResult::NoSpace if attempts > 0 => return Err(Failed::NoSpace),
+                ReservationResult::RetryLater => tokio::time::sleep(BLOCKED_POLL).await,
+                ReservationResult::NoSpace if attempts > 0 => return Err(RequestFailure::NoSpace),
                 ReservationResult::NeedCheckpoint if attempts == SPACE_ATTEMPTS_MAX => {
-                    return Err(Failed::NoSpace);
+                    return Err(RequestFailure::NoSpace);
                 }
                 ReservationResult::NoSpace | ReservationResult::NeedCheckpoint => attempts += 1,
             }

@@ -11,17 +11,17 @@ use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 use nbd_front::limits::{
-    INLINE_READ_BYTES_MAX, MUTATIONS_IN_FLIGHT_MAX, OUTPUT_BYTES_MAX, SHORT_STALL_MAX, is_slow,
+    INLINE_READ_BYTES_MAX, MUTATIONS_IN_FLIGHT_MAX, OUTPUT_BYTES_MAX, SLOW_CLIENT_TIMEOUT, is_slow,
 };
 use nbd_front::{
-    Answered, Attaching, BytePermit, GroupStopped, LocalAttachment as _, ReadBuffer, Received,
-    RelayStream, RunError,
+    AttachRequest, AttachmentEvent, BytePermit, GroupStopped, LocalAttachment as _, ReadBuffer,
+    ReceiveStatus, RelayStream, RunError,
 };
 use nbd_model::command::COMMAND_HEADER_BYTES;
 use nbd_model::{CommandHeader, Epoch, Outcome, SessionId, ShardId, encode_open_session};
 use nbd_proto::limits::BLOCK_STATUS_EXTENTS_MAX;
-use nbd_relay::{ALIVE_INTERVAL, FromCaller, FromLeader, Hello, Verdict, put_bytes};
-use nbd_rpc::Refusal;
+use nbd_relay::{ALIVE_INTERVAL, AttachReply, FromCaller, FromLeader, Hello, put_bytes};
+use nbd_rpc::CallRefusal;
 use nbd_rpc::identity::check_cluster;
 use nbd_service::trace::{Context, Kind, Span};
 use nbd_session::{Query, QueryId};
@@ -79,9 +79,9 @@ pub(super) async fn serve(shared: &Shared, relay: &mut RelayStream) -> Result<()
         begun = begin => begun?,
         () = shared.shutdown.started() => return Err(stopping()),
     };
-    send(relay, FromLeader::Verdict(verdict));
+    send(relay, FromLeader::AttachReply(verdict));
     relay.try_send()?;
-    if verdict != Verdict::Attached {
+    if verdict != AttachReply::Attached {
         return Err(RelayEnd::closed("not attached"));
     }
     RelayAttachment::new(shared, shard, &hello, relay).run().await
@@ -108,32 +108,32 @@ fn next(relay: &mut RelayStream) -> Result<Option<FromCaller>, RelayEnd> {
 
 fn receive(relay: &mut RelayStream, ready: Ready) -> Result<(), RelayEnd> {
     let readable = ready.is_readable() || ready.is_read_closed();
-    if readable && relay.receive()? == Received::End {
+    if readable && relay.receive()? == ReceiveStatus::End {
         return Err(RelayEnd::Disconnected);
     }
     Ok(())
 }
 
 /// Finds the addressed shard.
-fn shard<'a>(shared: &'a Shared, hello: &Hello) -> Result<&'a HostedShard, Refusal> {
+fn shard<'a>(shared: &'a Shared, hello: &Hello) -> Result<&'a HostedShard, CallRefusal> {
     // Check the cluster first, because a wrong cluster also explains an unknown shard.
     check_cluster(&hello.cluster, &shared.cluster)?;
     let shard = ShardId(hello.shard);
-    shared.shards.get(&shard).ok_or(Refusal::Shard(shard))
+    shared.shards.get(&shard).ok_or(CallRefusal::Shard(shard))
 }
 
 /// Opens or resumes the session in the log.
-async fn open(shard: &HostedShard, hello: &Hello) -> Result<Verdict, RelayEnd> {
+async fn open(shard: &HostedShard, hello: &Hello) -> Result<AttachReply, RelayEnd> {
     if !shard.group.route().borrow().serving {
-        return Ok(Verdict::NotLeader);
+        return Ok(AttachReply::NotLeader);
     }
     let Hello { session, epoch, volume, owner, .. } = *hello;
     match shard.group.run(encode_open_session(session, epoch, volume, owner)).await {
-        Ok(Outcome::SessionOpened) => Ok(Verdict::Attached),
-        Ok(Outcome::Rejected(rejection)) => Ok(Verdict::Rejected(rejection)),
+        Ok(Outcome::SessionOpened) => Ok(AttachReply::Attached),
+        Ok(Outcome::Rejected(rejection)) => Ok(AttachReply::Rejected(rejection)),
         Ok(other) => unreachable!("{other:?} is not an outcome of opening a session"),
-        Err(RunError::NotLeader) => Ok(Verdict::NotLeader),
-        Err(RunError::Lost) => Ok(Verdict::Lost),
+        Err(RunError::NotLeader) => Ok(AttachReply::NotLeader),
+        Err(RunError::Lost) => Ok(AttachReply::Lost),
         Err(RunError::Stopped(stopped)) => Err(stopped.into()),
     }
 }
@@ -157,7 +157,7 @@ struct RelayAttachment<'a> {
     session: SessionId,
     epoch: Epoch,
     local: HostedAttachment,
-    answers: mpsc::Receiver<Answered>,
+    answers: mpsc::Receiver<AttachmentEvent>,
     pieces: mpsc::Receiver<ReplyPiece>,
     pieces_sender: mpsc::Sender<ReplyPiece>,
     input: InputState,
@@ -187,7 +187,7 @@ impl<'a> RelayAttachment<'a> {
     ) -> Self {
         let Hello { session, epoch, volume, .. } = *hello;
         let caller = hello.caller.clone();
-        let attaching = Attaching { session, epoch, volume, caller };
+        let attaching = AttachRequest { session, epoch, volume, caller };
         let (sender, answers) = mpsc::channel(ANSWERS_MAX);
         let (pieces_sender, pieces) = mpsc::channel(PIECES_MAX);
         let mut clock = tokio::time::interval(ALIVE_INTERVAL);
@@ -262,8 +262,8 @@ impl<'a> RelayAttachment<'a> {
         match self.pace {
             _ if self.relay.unsent() == 0 => self.pace = None,
             None => self.pace = Some((Instant::now(), sent)),
-            Some((since, before)) if since.elapsed() >= SHORT_STALL_MAX => {
-                if self.relay.output().is_wanted() && is_slow(sent - before, since.elapsed()) {
+            Some((since, before)) if since.elapsed() >= SLOW_CLIENT_TIMEOUT => {
+                if self.relay.output().is_contended() && is_slow(sent - before, since.elapsed()) {
                     return Err(RelayEnd::closed("the session reads its replies too slowly"));
                 }
                 self.pace = Some((Instant::now(), sent));
@@ -317,7 +317,7 @@ impl<'a> RelayAttachment<'a> {
         }
         if self.unanswered >= MUTATIONS_IN_FLIGHT_MAX {
             let (what, limit) = ("unanswered mutations of a session", MUTATIONS_IN_FLIGHT_MAX);
-            return Err(RelayEnd::closed(Refusal::TooMany { what, limit }));
+            return Err(RelayEnd::closed(CallRefusal::TooMany { what, limit }));
         }
         self.unanswered += 1;
         let trace = self.trace(header.seq);
@@ -373,7 +373,7 @@ impl<'a> RelayAttachment<'a> {
         };
         let Ok(permit) = Arc::clone(&self.query_permits).try_acquire_owned() else {
             let (what, limit) = ("unanswered queries of a session", QUERIES_MAX);
-            return Err(RelayEnd::closed(Refusal::TooMany { what, limit }));
+            return Err(RelayEnd::closed(CallRefusal::TooMany { what, limit }));
         };
         let task = QueryTask {
             id,
@@ -408,32 +408,32 @@ impl<'a> RelayAttachment<'a> {
     }
 
     /// Forwards an outcome or a notification to the caller.
-    async fn answer(&mut self, answered: Answered) -> Result<(), RelayEnd> {
+    async fn answer(&mut self, answered: AttachmentEvent) -> Result<(), RelayEnd> {
         let mut reply = None;
         let message = match answered {
-            Answered::Mutation { seq, outcome, trace, given } => {
+            AttachmentEvent::Mutation { seq, outcome, trace, sent_at: given } => {
                 reply = trace;
                 if let Some(given) = given {
-                    self.local.got(given);
+                    self.local.record_delivery(given);
                 }
                 let verdict = match outcome {
                     Outcome::Done => Ok(()),
                     Outcome::Rejected(rejection) => Err(rejection),
                     other => unreachable!("{other:?} is not an outcome of a mutation"),
                 };
-                FromLeader::Applied { seq, verdict }
+                FromLeader::Applied { seq, result: verdict }
             }
-            Answered::Refused { seq, failed } => FromLeader::Refused { seq, failed },
-            Answered::Reserved(reserved) => return Ok(self.local.propose(reserved).await?),
-            Answered::Lost => return Err(lost()),
-            Answered::Ended => return Err(RelayEnd::Ended),
-            Answered::Sample(wanted) => {
+            AttachmentEvent::Refused { seq, failed } => FromLeader::Refused { seq, failed },
+            AttachmentEvent::Reserved(reserved) => return Ok(self.local.propose(reserved).await?),
+            AttachmentEvent::Lost => return Err(lost()),
+            AttachmentEvent::Ended => return Err(RelayEnd::Ended),
+            AttachmentEvent::Sample(wanted) => {
                 let requests = wanted.swap(0, Ordering::Relaxed);
                 send(self.relay, FromLeader::Sample { requests });
                 return Ok(());
             }
             // Query tasks send their replies through another channel.
-            Answered::Query { .. } | Answered::Piece { .. } => return Ok(()),
+            AttachmentEvent::Query { .. } | AttachmentEvent::Piece { .. } => return Ok(()),
         };
         self.unanswered -= 1;
         send(self.relay, message);

@@ -3,9 +3,9 @@
 use std::sync::Arc;
 
 use nbd_front::limits::INLINE_READ_BYTES_MAX;
-use nbd_front::{Answered, ByteBudget, BytePermit, QueryData, ReadBuffer};
+use nbd_front::{AttachmentEvent, ByteBudget, BytePermit, QueryData, ReadBuffer};
 use nbd_model::VolumeId;
-use nbd_relay::{Failed, FromLeader, PIECE_BYTES_MAX};
+use nbd_relay::{FromLeader, PIECE_BYTES_MAX, RequestFailure};
 use nbd_service::trace::Span;
 use nbd_session::{Query, QueryId};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
@@ -36,7 +36,7 @@ pub(super) struct QueryTask {
     /// Closed when the relay has ended.
     pub(super) pieces: mpsc::Sender<ReplyPiece>,
     /// Notified if this replica has lost leadership.
-    pub(super) answers: mpsc::Sender<Answered>,
+    pub(super) answers: mpsc::Sender<AttachmentEvent>,
     /// Limits how many queries of the relay run concurrently.
     pub(super) run_permits: Arc<Semaphore>,
     pub(super) in_flight: InFlightRequest,
@@ -53,7 +53,7 @@ impl QueryTask {
             if let Some(mut span) = self.trace {
                 span.error("leadership was lost");
             }
-            let _ = self.answers.try_send(Answered::Lost);
+            let _ = self.answers.try_send(AttachmentEvent::Lost);
         }
     }
 
@@ -115,7 +115,7 @@ impl QueryTask {
         // Use a separate task, so that a panic fails only this query.
         let answer = AbortOnDropHandle::new(tokio::spawn(local_query.answer())).await;
         let id = self.id;
-        let message = match answer.unwrap_or(Err(QueryError::Failed(Failed::Io))) {
+        let message = match answer.unwrap_or(Err(QueryError::Failed(RequestFailure::Io))) {
             Ok(QueryData::Bytes(data)) => {
                 FromLeader::Bytes { id, bytes: data.bytes, runs: data.runs }
             }

@@ -4,8 +4,10 @@ mod support;
 
 use std::time::Duration;
 
-use nbd_front::limits::SHORT_STALL_MAX;
-use nbd_front::{Answered, Attaching, Event, Links, LocalReplica as _, SessionEnd};
+use nbd_front::limits::SLOW_CLIENT_TIMEOUT;
+use nbd_front::{
+    AttachRequest, AttachmentEvent, LocalReplica as _, NodeChannels, SessionError, SessionEvent,
+};
 use nbd_model::{
     BlockStatus, Epoch, Extent, Outcome, Rejection, SessionId, encode_close_session, encode_trim,
     encode_write,
@@ -99,8 +101,8 @@ async fn in_flight_requests_survive_a_failover_and_are_answered_once() {
     let mut tokens = Vec::new();
     for _ in 0..5 {
         match client.event().await {
-            Event::Mutation { token, outcome: Outcome::Done } => tokens.push(token),
-            Event::Read { token, result: Ok(data), .. } => {
+            SessionEvent::Mutation { token, outcome: Outcome::Done } => tokens.push(token),
+            SessionEvent::Read { token, result: Ok(data), .. } => {
                 assert!(data.bytes.iter().all(|byte| *byte == 0));
                 tokens.push(token);
             }
@@ -143,13 +145,13 @@ async fn read_across_leaders(in_pieces: bool) -> (Vec<u8>, u64) {
     first.cut();
     client.idle(Duration::from_millis(100)).await;
     follower.route.send_replace(route_to(&second.address, 2));
-    while !matches!(events.last(), Some(Event::Read { .. })) {
+    while !matches!(events.last(), Some(SessionEvent::Read { .. })) {
         events.push(client.event().await);
     }
     let mut bytes = Vec::new();
     for event in events {
-        let (Event::Piece { token: 5, at, data } | Event::Read { token: 5, at, result: Ok(data) }) =
-            event
+        let (SessionEvent::Piece { token: 5, at, data }
+        | SessionEvent::Read { token: 5, at, result: Ok(data) }) = event
         else {
             panic!("{event:?}")
         };
@@ -237,7 +239,7 @@ async fn a_slow_reader_does_not_block_other_clients() {
     assert!(read.bytes == bytes[..4096]);
     for _ in 0..8 {
         match slow.event().await {
-            Event::Read { result: Ok(data), .. } => assert!(data.bytes == bytes),
+            SessionEvent::Read { result: Ok(data), .. } => assert!(data.bytes == bytes),
             other => panic!("{other:?}"),
         }
     }
@@ -279,7 +281,7 @@ async fn another_cluster_or_shard_is_refused_and_damage_is_found() {
     use nbd_rpc::v1;
     use tonic::Code;
     let leader = Leader::start().await;
-    let links = Links::default();
+    let links = NodeChannels::default();
     let mut client = links.client(&leader.address).unwrap();
     let describe = |cluster: &str, shard| v1::DescribeRequest {
         target: Some(v1::ShardTarget { cluster: cluster.to_owned(), shard }),
@@ -340,7 +342,7 @@ async fn a_leader_sends_keep_alives_while_requests_are_in_flight() {
     assert_eq!(relay.next().await, FromLeader::Alive);
     assert_eq!(relay.next().await, FromLeader::Alive);
     drop(held);
-    assert_eq!(relay.answer().await, FromLeader::Applied { seq: 1, verdict: Ok(()) });
+    assert_eq!(relay.answer().await, FromLeader::Applied { seq: 1, result: Ok(()) });
     leader.stop().await;
 }
 
@@ -365,22 +367,22 @@ async fn frozen_callers_are_disconnected_when_others_need_memory() {
     let write = encode_write(SessionId(77), Epoch(1), 1, leader.volume, 0, &bytes);
     let frame = quick.frame_of(write);
     quick.send(&frame).await;
-    assert_eq!(quick.answer().await, FromLeader::Applied { seq: 1, verdict: Ok(()) });
-    assert!(began.elapsed() < SHORT_STALL_MAX, "{:?}", began.elapsed());
+    assert_eq!(quick.answer().await, FromLeader::Applied { seq: 1, result: Ok(()) });
+    assert!(began.elapsed() < SLOW_CLIENT_TIMEOUT, "{:?}", began.elapsed());
     // A read waits until the frozen relays are closed.
     quick.send_read(1, 0, 1 << 20).await;
     assert_eq!(quick.read_answer(bytes.len()).await, bytes);
-    assert!(began.elapsed() < SHORT_STALL_MAX * 4, "{:?}", began.elapsed());
+    assert!(began.elapsed() < SLOW_CLIENT_TIMEOUT * 4, "{:?}", began.elapsed());
     drop((frozen, quick));
     leader.stop().await;
 }
 
 /// Waits until an idle session ends.
-async fn end_of(client: &mut Client) -> SessionEnd {
+async fn end_of(client: &mut Client) -> SessionError {
     let end = async {
         loop {
             let signal = client.session.wait().await;
-            if let Err(end) = client.session.take(signal).await {
+            if let Err(end) = client.session.handle(signal).await {
                 return end;
             }
         }
@@ -403,7 +405,7 @@ async fn closing_a_session_ends_local_and_relayed_attachments() {
         let close = encode_close_session(id, Epoch(u32::MAX));
         let closed = leader.hosted.group.run(close).await.unwrap();
         assert_eq!(closed, Outcome::SessionClosed);
-        let ended = SessionEnd::Ended(Rejection::UnknownSession);
+        let ended = SessionError::Ended(Rejection::UnknownSession);
         assert_eq!(end_of(&mut client).await, ended);
         assert!(leader.hosted.group.reader().session(id).is_none());
         let mutations = other.write(1, 0, &[1; 512]).await;
@@ -421,10 +423,10 @@ async fn closing_a_session_ends_local_and_relayed_attachments() {
     // A session that was closed between opening and attaching is detected too.
     let caller = nbd_relay::Caller::default();
     let (session, epoch, volume) = (SessionId(78), Epoch(1), leader.volume);
-    let attaching = Attaching { session, epoch, volume, caller };
+    let attaching = AttachRequest { session, epoch, volume, caller };
     let (answers, mut received) = tokio::sync::mpsc::channel(1);
     let _attached = leader.hosted.attach(attaching, answers);
-    assert!(matches!(received.recv().await, Some(Answered::Ended)));
+    assert!(matches!(received.recv().await, Some(AttachmentEvent::Ended)));
     drop((follower, relay));
     leader.stop().await;
 }

@@ -23,7 +23,7 @@ const fn rejection_to_wire(rejection: Rejection) -> v1::CommandRejection {
         Rejection::KeyReused => v1::CommandRejection::KeyReused,
         Rejection::Attached => v1::CommandRejection::Attached,
         Rejection::Shrinks => v1::CommandRejection::Shrinks,
-        Rejection::Changed => v1::CommandRejection::Changed,
+        Rejection::SizeMismatch => v1::CommandRejection::Changed,
     }
 }
 

@@ -11,10 +11,10 @@ fn id(id: u64) -> ReplicaId {
 }
 
 /// A leader with a log from 100 to 900, and a follower that has its log up to `matched`.
-fn leader(matched: u64, active: bool) -> Status {
+fn leader(matched: u64, active: bool) -> RaftStatus {
     let (replica, matched) = (id(2), LogIndex(matched));
     let peer = PeerStatus { replica, matched, active, learner: true, snapshot: false };
-    Status {
+    RaftStatus {
         role: Role::Leader,
         term: Term(2),
         leader: ReplicaId::new(1),
@@ -26,7 +26,7 @@ fn leader(matched: u64, active: bool) -> Status {
         persisted: LogIndex(900),
         last: LogIndex(900),
         appends_outstanding: 0,
-        proposals_open: 0,
+        proposals_pending: 0,
         reads_waiting: 0,
         uncommitted_bytes: 0,
         membership: Membership::new([id(1)], [id(2)]).unwrap(),
@@ -80,7 +80,7 @@ fn the_limit_ends_with_the_copy() {
     assert!(copies.limits_writes(), "it copies");
     copies.review(now, || leader(200, true));
     assert!(copies.limits_writes(), "it lacks the log behind the snapshot");
-    copies.review(now, || Status { last: LogIndex(950), ..leader(900, true) });
+    copies.review(now, || RaftStatus { last: LogIndex(950), ..leader(900, true) });
     assert!(!copies.limits_writes(), "it has all that there was when the copy ended");
     assert!(copies.copies.lock().is_empty());
 }
@@ -100,7 +100,7 @@ fn a_silent_replica_slows_nobody_down() {
     copies.review(now + SILENT_MAX, || leader(0, true));
     assert!(!copies.limits_writes(), "it asks for nothing");
     let copies = copying(now, 64 * MIB, &[900 * MIB; 2]);
-    copies.review(now, || Status { peers: Vec::new(), ..leader(0, true) });
+    copies.review(now, || RaftStatus { peers: Vec::new(), ..leader(0, true) });
     assert!(!copies.limits_writes(), "this replica does not lead");
 }
 

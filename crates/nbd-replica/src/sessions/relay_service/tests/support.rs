@@ -7,14 +7,16 @@ use std::time::Duration;
 
 use bytes::BytesMut;
 use nbd_front::{
-    Access, BytePermit, ClientAt, Event, LeaderAt, Links, QueryData, ReadData, Route,
-    SessionClient, ShardClient,
+    BytePermit, ClientInfo, ClusterAccess, LeaderAddress, NodeChannels, QueryData, ReadData, Route,
+    SessionClient, SessionEvent, ShardClient,
 };
 use nbd_model::{
     Epoch, Extent, Outcome, Owner, ReplicaId, SessionId, Term, VolumeId, command, encode_trim,
     encode_write,
 };
-use nbd_relay::{Caller, Decoder, FromCaller, FromLeader, Hello, PREAMBLE, Verdict, put_mutation};
+use nbd_relay::{
+    AttachReply, Caller, Decoder, FromCaller, FromLeader, Hello, PREAMBLE, put_mutation,
+};
 use nbd_service::telemetry::{PrometheusHandle, metrics_recorder};
 use nbd_service::{ClusterConfig, Shutdown};
 use nbd_session::{Query, QueryId};
@@ -51,12 +53,12 @@ fn recorder() -> PrometheusHandle {
     RECORDER.get_or_init(|| metrics_recorder().unwrap()).clone()
 }
 
-fn access() -> Arc<Access> {
-    Arc::new(Access {
+fn access() -> Arc<ClusterAccess> {
+    Arc::new(ClusterAccess {
         cluster: "demo".parse().unwrap(),
         owner: Owner { node: 1, incarnation: 1 },
         name: "follows".into(),
-        links: Links::default(),
+        links: NodeChannels::default(),
         shutdown: Shutdown::new(),
     })
 }
@@ -145,7 +147,7 @@ pub(super) struct Follower {
 }
 
 pub(super) fn route_to(address: &str, term: u64) -> Route {
-    let leader = LeaderAt {
+    let leader = LeaderAddress {
         replica: ReplicaId::new(term).unwrap(),
         node: "leads".parse().unwrap(),
         grpc: address.to_owned(),
@@ -171,8 +173,8 @@ pub(super) fn without_replica(leader: &Leader) -> (ShardClient, watch::Sender<Ro
     (ShardClient::new(id, route.subscribe(), None, access()), route)
 }
 
-fn client() -> ClientAt {
-    ClientAt { address: "10.0.0.9:4711".to_owned(), since_ms: 1_700_000_000_000 }
+fn client() -> ClientInfo {
+    ClientInfo { address: "10.0.0.9:4711".to_owned(), since_ms: 1_700_000_000_000 }
 }
 
 /// A session and the requests made over it.
@@ -209,11 +211,11 @@ impl Client {
         self.session.submit(seq, command, token, None, None).await.unwrap();
     }
 
-    pub(super) async fn event(&mut self) -> Event {
+    pub(super) async fn event(&mut self) -> SessionEvent {
         let event = async {
             loop {
                 let signal = self.session.wait().await;
-                if let Some(event) = self.session.take(signal).await.unwrap() {
+                if let Some(event) = self.session.handle(signal).await.unwrap() {
                     return event;
                 }
             }
@@ -228,12 +230,12 @@ impl Client {
     }
 
     /// Collects the session's events for `time`.
-    pub(super) async fn events_within(&mut self, time: Duration) -> Vec<Event> {
+    pub(super) async fn events_within(&mut self, time: Duration) -> Vec<SessionEvent> {
         let mut events = Vec::new();
         let gathering = async {
             loop {
                 let signal = self.session.wait().await;
-                events.extend(self.session.take(signal).await.unwrap());
+                events.extend(self.session.handle(signal).await.unwrap());
             }
         };
         let _ = tokio::time::timeout(time, gathering).await;
@@ -245,7 +247,7 @@ impl Client {
         let mut tokens = Vec::new();
         while tokens.len() < mutations {
             match self.event().await {
-                Event::Mutation { token, outcome: Outcome::Done } => tokens.push(token),
+                SessionEvent::Mutation { token, outcome: Outcome::Done } => tokens.push(token),
                 other => panic!("{other:?}"),
             }
         }
@@ -255,7 +257,7 @@ impl Client {
     pub(super) async fn read(&mut self, offset: u64, len: u64, holes: bool) -> ReadData {
         self.session.query(Query::Read { offset, len, holes }, 0, None);
         match self.event().await {
-            Event::Read { result: Ok(data), .. } => data,
+            SessionEvent::Read { result: Ok(data), .. } => data,
             other => panic!("{other:?}"),
         }
     }
@@ -263,7 +265,7 @@ impl Client {
     pub(super) async fn status(&mut self, offset: u64, len: u64) -> Vec<Extent> {
         self.session.query(Query::BlockStatus { offset, len, extents_max: 100 }, 0, None);
         match self.event().await {
-            Event::Status { result: Ok(extents), .. } => extents,
+            SessionEvent::Status { result: Ok(extents), .. } => extents,
             other => panic!("{other:?}"),
         }
     }
@@ -293,7 +295,7 @@ impl RawRelay {
     pub(super) async fn attach(leader: &Leader, session: u128, epoch: u32) -> Self {
         let mut relay = Self::connect(leader).await;
         relay.hello("demo", 0, session, epoch, leader.volume).await;
-        assert_eq!(relay.next().await, FromLeader::Verdict(Verdict::Attached));
+        assert_eq!(relay.next().await, FromLeader::AttachReply(AttachReply::Attached));
         relay
     }
 

@@ -4,7 +4,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use metrics_exporter_prometheus::PrometheusBuilder;
-use nbd_front::{LeaderAt, Route};
+use nbd_front::{LeaderAddress, Route};
 use nbd_model::{ReplicaId, Term};
 use nbd_rpc::v1::session_client::SessionClient as RpcClient;
 use nbd_service::{ByteSize, ClusterConfig, HostPort};
@@ -120,7 +120,7 @@ async fn next(views: &mut Streaming<v1::ShardView>) -> v1::ShardView {
 }
 
 fn route(term: u64, leader: u64, serving: bool) -> Route {
-    let leader = LeaderAt {
+    let leader = LeaderAddress {
         replica: ReplicaId::new(leader).unwrap(),
         node: format!("n{leader}").parse().unwrap(),
         grpc: format!("n{leader}:7400"),
