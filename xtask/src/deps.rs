@@ -59,6 +59,12 @@ const STRANGERS: [(&str, &str); 4] = [
     ("nbd-front", "nbd-shard"),
 ];
 
+/// Members that store nothing. They get commands, ids and limits from `nbd-model`.
+const DISKLESS: [&str; 5] = ["nbd-session", "nbd-relay", "nbd-front", "nbd-lb", "nbd-control"];
+
+/// The disk engine, which [`DISKLESS`] members must not link, not even through another crate.
+const DISK_ENGINE: [&str; 2] = ["nbd-store", "nbd-log"];
+
 /// A feature for the tests of simulations: with it, defects can be switched on.
 const FAULTS: &str = "planted-faults";
 
@@ -132,6 +138,12 @@ fn broken_rules(graph: &Graph) -> Vec<String> {
         for (impure, path) in graph.reach(pure, &IMPURE) {
             let reason = "this crate has no runtime, transport or command line";
             broken.push(format!("{pure} reaches {impure} ({}): {reason}", path.join(" -> ")));
+        }
+    }
+    for member in DISKLESS {
+        for (engine, path) in graph.reach(member, &DISK_ENGINE) {
+            let path = path.join(" -> ");
+            broken.push(format!("{member} links {engine} ({path}): use the types of nbd-model"));
         }
     }
     for member in graph.with_feature(FAULTS) {
@@ -266,6 +278,14 @@ mod tests {
         assert!(found[0].contains("errors of its own"));
         let below = [("nbd-proto", &[("x", None)][..]), ("x", &[("anyhow", None)])];
         assert_eq!(broken(1, &[&below[..], &[("anyhow", &[])]].concat()), [""; 0]);
+    }
+
+    #[test]
+    fn the_load_balancer_must_not_link_the_store() {
+        let packages: [Package<'_>; 3] =
+            [("nbd-store", &[]), ("x", &[("nbd-store", None)]), ("nbd-lb", &[("x", None)])];
+        let rule = "nbd-lb links nbd-store (nbd-lb -> x -> nbd-store): use the types of nbd-model";
+        assert_eq!(broken(3, &packages), [rule]);
     }
 
     #[test]

@@ -1,6 +1,8 @@
 //! `cargo xtask tidy`: what neither the compiler, clippy nor rustfmt checks. Each rule says why it
 //! is there when it is broken.
 
+mod wraps;
+
 use std::fmt;
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -91,6 +93,9 @@ fn check_file(file: &Path, text: &str) -> Vec<Finding> {
     let mut findings = Vec::new();
     for (number, line) in (1..).zip(text.lines()) {
         findings.extend(check_line(line).into_iter().map(|message| finding(number, message)));
+    }
+    for number in wraps::broken_lines(text) {
+        findings.push(finding(number, "broken comment wrap: wrap the paragraph again".to_owned()));
     }
     let lines = production_lines(text);
     if lines > FILE_LINES_MAX && !is_test_file(file) {
