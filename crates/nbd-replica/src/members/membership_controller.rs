@@ -36,6 +36,10 @@ const RETRY_MIN: Duration = Duration::from_secs(2);
 
 const RETRY_MAX: Duration = Duration::from_secs(60);
 
+/// How long a replica leads if it was elected although it should not lead. The previous leader may
+/// have stepped down in order to be removed, and the repeated removal must reach this leader first.
+const TERM_MIN: Duration = Duration::from_secs(2);
+
 /// How long a replacement may be blocked before a warning is logged. A new leader needs time to
 /// learn which replicas are alive.
 const WARN_AFTER: Duration = Duration::from_secs(10);
@@ -107,11 +111,15 @@ impl MembershipController {
         let mut route = self.group.route();
         let mut ticks = tokio::time::interval(CHECK_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut last_term = None;
         loop {
             let Ok(term) = route.wait_for(|now| now.serving).await.map(|route| route.term) else {
                 return;
             };
             self.turns.leads(term);
+            if last_term.replace(term) != Some(term) {
+                self.backoff.due = Instant::now() + TERM_MIN;
+            }
             let replaced = self.finish_replacements().await;
             if replaced.is_empty() {
                 self.blocked_since = None;

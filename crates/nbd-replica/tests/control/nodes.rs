@@ -126,6 +126,28 @@ fn a_replacement_survives_the_loss_of_the_leader() {
 }
 
 #[test]
+fn the_leader_can_be_removed_while_all_other_nodes_are_cordoned() {
+    let cluster = cluster();
+    let followers = cluster.followers();
+    let caller = Caller::of(cluster.at(followers[0]));
+    followers.iter().for_each(|&at| caller.cordon(cluster.at(at).name(), true));
+    let request = v1::RemoveReplicaRequest {
+        to: Some(v1::ShardAddress { cluster: "test".to_owned(), ..Default::default() }),
+        replica: caller.shard().members.unwrap().leader,
+    };
+    let removed = caller.admin(|mut client| {
+        let request = request.clone();
+        async move {
+            // A new leader that returns leadership at once has done so by now.
+            tokio::time::sleep(Duration::from_millis(700)).await;
+            client.remove_replica(request).await
+        }
+    });
+    removed.unwrap();
+    assert_eq!(caller.shard().members.unwrap().members.len(), 2);
+}
+
+#[test]
 fn no_replica_joins_on_a_cordoned_node() {
     let mut cluster = cluster();
     let caller = Caller::of(cluster.at(0));
