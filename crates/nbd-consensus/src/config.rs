@@ -16,8 +16,8 @@ use crate::limits::{
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum ReadMode {
     /// The leader holds a lease, during which no other leader can be elected. Followers grant no
-    /// vote for an election timeout after a message from the leader. Requires clock rates within 10
-    /// % of each other for the length of a lease.
+    /// vote for an election timeout after a message from the leader. During a lease, the clock
+    /// rates of the replicas must differ by at most 10 %.
     #[default]
     Lease,
     /// The leader asks a majority for each read, and relies on no clock. Followers may vote as soon
@@ -39,8 +39,8 @@ pub struct GroupConfig {
     /// at 25 ms per tick).
     ///
     /// Must be well above the slowest flush. Must be equal on all replicas, because leases depend
-    /// on it. A leader without a majority steps down after
-    /// [`STEP_DOWN_ELECTIONS`](crate::limits::STEP_DOWN_ELECTIONS) timeouts, or at most one more.
+    /// on it. After [`STEP_DOWN_ELECTIONS`](crate::limits::STEP_DOWN_ELECTIONS) timeouts without a
+    /// majority, a leader steps down within one further timeout.
     pub election_ticks: u32,
     /// Ticks from one heartbeat to the next. Default: 2.
     pub heartbeat_ticks: u32,

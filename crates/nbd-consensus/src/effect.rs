@@ -31,8 +31,8 @@ pub struct Append {
     pub entries: Vec<Entry>,
     /// The hard state, if it changed since the last append.
     pub hard_state: Option<HardState>,
-    /// Whether this append needs its own flush. False only for an append that has only messages,
-    /// which counts as durable once all earlier appends are.
+    /// Whether this append needs its own flush. An append that carries only messages does not: it
+    /// counts as durable once all earlier appends are.
     pub must_sync: bool,
     /// Messages to send only after stepping `Persisted` for this append. Votes and append responses
     /// promise that the append is durable. Heartbeat responses promise this only for the term.

@@ -132,8 +132,8 @@ pub enum MessageError {
         /// The size of the entry's data.
         bytes: usize,
     },
-    /// An entry failed the checksum test of [`GroupConfig`](crate::GroupConfig), so it was damaged
-    /// at the sender.
+    /// An entry failed [`GroupConfig::verify_payload`](crate::GroupConfig::verify_payload), so it
+    /// was damaged at the sender.
     #[error("checksum mismatch in entry {index}")]
     Damaged {
         /// The entry's index.

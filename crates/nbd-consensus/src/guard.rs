@@ -99,8 +99,9 @@ impl MessageGuard {
         Ok(())
     }
 
-    /// A heartbeat's commit index never exceeds what this replica acknowledged. In heartbeats of
-    /// earlier terms, raft-rs ignores the index, and its answer ends the old leader's term.
+    /// Rejects a commit index beyond the log, because a leader sends at most the index that this
+    /// replica acknowledged. Heartbeats of earlier terms pass: raft-rs ignores their index, and its
+    /// response makes the old leader step down.
     fn check_heartbeat(&self, message: &Message) -> Result<(), MessageError> {
         if message.term >= self.term && message.commit > self.last {
             let other = ReplicaId::new(message.from);
@@ -113,7 +114,8 @@ impl MessageGuard {
         Ok(())
     }
 
-    /// Answers from an earlier term may name entries that were lost since; raft-rs ignores them.
+    /// Rejects a response that refers to an index beyond the leader's log. Responses of earlier
+    /// terms may refer to truncated entries, but they pass because raft-rs ignores them.
     fn check_append_response(&self, message: &Message) -> Result<(), MessageError> {
         if message.request_snapshot != 0 {
             return Err(MessageError::Kind { kind: MessageType::MsgSnapshot.value() });

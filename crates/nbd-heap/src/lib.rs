@@ -11,13 +11,13 @@ use std::{io, thread};
 
 use rustix::time::{ClockId, clock_gettime};
 
-/// Time between two checks whether the process is idle.
+/// The interval between idle checks.
 const INTERVAL: Duration = Duration::from_secs(2);
 
-/// CPU time in one interval up to which the process counts as idle. Heartbeats need far less.
+/// Maximum CPU time per interval for the process to count as idle. Heartbeats need far less.
 const IDLE_CPU_MAX: Duration = Duration::from_millis(200);
 
-/// CPU time between two trims. A process that did less work has freed little memory.
+/// Minimum CPU time between two trims. A process that did less work has freed little memory.
 const WORK_MIN: Duration = Duration::from_millis(50);
 
 /// Starts the thread that trims the heap. Call this once per process.

@@ -33,7 +33,7 @@
 //! | 8 EndSessions | 0 | 0 | owner: node, incarnation | |
 //! | 9 RegisterReplica | 0 | 0 | length = id | u128 directory, node name, addresses |
 //! | 10 UpdateVolume | 0 | yes | offset = now in ms | see `catalogue` |
-//! | 11 ResizeVolume (flag 2: FORCE) | seq = expected size, or 0 | yes | offset = now in ms, length = size | |
+//! | 11 ResizeVolume (flag 2: FORCE) | seq = expected size or 0 | yes | now in ms, new size | |
 //! | 12 DeleteVolume (flag 2: FORCE) | 0 | yes | 0 | |
 //! | 13 CordonNode | 0 | 0 | length = 1, or 0 to uncordon | name of the node |
 //! | 14 SetReplacement | 0 | 0 | old replica, new replica or 0 | |
@@ -203,7 +203,7 @@ pub enum CommandError {
     /// Fragment count, payload length and range disagree.
     #[error("command length does not fit its range")]
     BadLength,
-    /// A name or description that is empty, too long or not UTF-8.
+    /// A name, description or address is too long or not UTF-8, or a volume name is empty.
     #[error("bad volume name or description")]
     BadName,
     /// The labels break the rules in [`crate::labels`].

@@ -1,25 +1,25 @@
-//! Defects of earlier versions that a simulation can switch on, to show that it sees them.
+//! Planted faults: bugs of earlier versions that a simulation enables to prove that it finds them.
 //!
-//! The code of the product asks [`is_planted`] where a defect was:
+//! Production code calls [`is_planted`] at the location of each former bug:
 //!
 //! ```
 //! use nbd_planted::{Fault, is_planted};
 //!
-//! let hands_over = !is_planted(Fault::HungLeaderStays);
-//! assert!(hands_over);
+//! let transfers_leadership = !is_planted(Fault::HungLeaderStays);
+//! assert!(transfers_leadership);
 //! ```
 //!
-//! Without the cargo feature `planted-faults`, the answer is a constant, and the compiler removes
-//! the defect. `cargo xtask deps` checks that a normal build does not have the feature. With the
-//! feature, the answer is that of the thread: a simulated world has one thread, and other threads
-//! have worlds of their own.
+//! Without the cargo feature `planted-faults`, [`is_planted`] always returns `false`, and the
+//! compiler removes the faulty code. `cargo xtask deps` checks that a normal build lacks the
+//! feature. With the feature, the enabled fault is thread-local, because each simulation runs on
+//! its own thread.
 
 #[cfg(feature = "planted-faults")]
 use std::cell::Cell;
 
 macro_rules! faults {
     ($($(#[$doc:meta])* $fault:ident = $name:literal,)*) => {
-        /// A defect that an earlier version had.
+        /// A bug of an earlier version that a simulation can enable.
         #[derive(Debug, Clone, Copy, PartialEq, Eq)]
         pub enum Fault {$(
             $(#[$doc])*
@@ -28,24 +28,24 @@ macro_rules! faults {
 
         #[cfg(feature = "planted-faults")]
         impl Fault {
-            /// All of them, by name.
+            /// All faults with their names.
             pub const ALL: &[(&str, Self)] = &[$(($name, Self::$fault)),*];
         }
     };
 }
 
 faults! {
-    /// A bit that is flipped in one read at the start ends the log there.
+    /// Recovery truncates the log at a transient bit flip instead of reading the bytes again.
     MisreadLogCut = "misread-log-cut",
-    /// A replica that asks a majority for each read ignores the leases of others.
+    /// A follower in the read mode `quorum` ignores the leader's lease.
     ForeignLeaseIgnored = "foreign-lease-ignored",
-    /// A leader whose disk hangs goes on leading.
+    /// A leader with a hung disk does not transfer leadership.
     HungLeaderStays = "hung-leader-stays",
-    /// A checkpoint counts although a snapshot is being installed.
+    /// A replica reports a checkpoint to its Raft group while a snapshot is being installed.
     CheckpointWhileInstalling = "checkpoint-while-installing",
-    /// A follower that needs a damaged entry of the log is offered no snapshot.
+    /// The leader offers no snapshot to a follower that needs a damaged log entry.
     DamagedEntryNeeded = "damaged-entry-needed",
-    /// A change of members is reported as done when only the leader knows of it.
+    /// A membership change is reported as complete before a majority knows that it is committed.
     ChangeReportedEarly = "change-reported-early",
 }
 
@@ -54,24 +54,24 @@ thread_local! {
     static PLANTED: Cell<Option<Fault>> = const { Cell::new(None) };
 }
 
-/// Switches a defect on for this thread, and any other one off. Without the feature, nothing is.
+/// Enables `fault` on this thread, replacing any earlier fault. `None` disables all faults.
 #[cfg(feature = "planted-faults")]
 pub fn plant(fault: Option<Fault>) {
     PLANTED.set(fault);
 }
 
-/// Switches nothing on: this build has no defects to offer.
+/// Does nothing, because this build has no planted faults.
 #[cfg(not(feature = "planted-faults"))]
 pub const fn plant(_fault: Option<Fault>) {}
 
-/// Whether the defect is switched on.
+/// Whether `fault` is enabled on this thread.
 #[cfg(feature = "planted-faults")]
 #[must_use]
 pub fn is_planted(fault: Fault) -> bool {
     PLANTED.get() == Some(fault)
 }
 
-/// Whether the defect is switched on: never.
+/// Always `false`, because this build has no planted faults.
 #[cfg(not(feature = "planted-faults"))]
 #[must_use]
 pub const fn is_planted(_fault: Fault) -> bool {

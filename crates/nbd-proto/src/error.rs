@@ -79,9 +79,8 @@ pub enum HandshakeError {
         /// The 8 bytes as sent.
         found: u64,
     },
-    /// An option's length exceeds
-    /// [`limits::OPTION_SKIP_BYTES_MAX`](crate::limits::OPTION_SKIP_BYTES_MAX). For
-    /// `NBD_OPT_EXPORT_NAME`, which has no error reply, the limit is the maximum name length.
+    /// An option is longer than [`OPTION_SKIP_BYTES_MAX`](crate::limits::OPTION_SKIP_BYTES_MAX).
+    /// For `NBD_OPT_EXPORT_NAME`, which has no error reply, the limit is the maximum name length.
     #[error("option {option} announced {length} bytes of data; the limit is {max}")]
     OptionTooLong {
         /// The option's code.
@@ -125,8 +124,8 @@ pub enum TransmissionError {
         /// The 4 bytes as sent.
         found: u32,
     },
-    /// The payload is too long even to discard: it exceeds
-    /// [`limits::WRITE_DRAIN_BYTES_MAX`](crate::limits::WRITE_DRAIN_BYTES_MAX).
+    /// The payload exceeds [`WRITE_DRAIN_BYTES_MAX`](crate::limits::WRITE_DRAIN_BYTES_MAX), so it
+    /// is too long even to discard.
     #[error("a request announced {length} bytes of payload; the limit is {max}")]
     PayloadTooLong {
         /// The announced length.

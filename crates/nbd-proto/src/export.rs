@@ -5,9 +5,9 @@ use std::fmt;
 use crate::constants::TransmissionFlags;
 use crate::limits::{EXPORT_BYTES_MAX, EXPORT_NAME_BYTES_MAX};
 
-/// An export's name: UTF-8 without NUL, at most
-/// [`EXPORT_NAME_BYTES_MAX`] bytes, possibly empty (the default export). Compared byte by byte;
-/// never a path and never a C string.
+/// An export's name: at most [`EXPORT_NAME_BYTES_MAX`] bytes of UTF-8 without NUL. The empty name
+/// selects the default export. Names are compared byte by byte, and are never used as paths or C
+/// strings.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct ExportName(String);
 

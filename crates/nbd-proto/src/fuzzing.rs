@@ -25,7 +25,8 @@ const OPTION_OUTPUT_BYTES_MAX: usize = 512;
 
 /// Feeds client bytes to [`ServerHandshake`], and to the request decoder if the handshake succeeds.
 ///
-/// Bit i of `data[0]` refuses event i (modulo 8). The remaining bytes are the stream.
+/// If bit `i % 8` of `data[0]` is set, the server refuses event `i`. The remaining bytes are the
+/// client's stream.
 pub fn handshake(data: &[u8]) {
     let Some((&refusals, stream)) = data.split_first() else { return };
     let at_once = drive_server(refusals, stream, stream.len().max(1));

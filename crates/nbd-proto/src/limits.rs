@@ -97,8 +97,8 @@ const _: () = {
     assert!(OPTION_REPLY_BYTES_MAX <= LIST_REPLY_BYTES_MAX);
     assert!(BLOCK_STATUS_EXTENTS_MAX <= REPLY_EXTENTS_MAX);
     assert!(ERROR_TEXT_BYTES_MAX <= u16::MAX as usize);
-    // "Size constraints": preferred is a power of two, at least 512 and the minimum; the payload
-    // bound is at least the preferred size.
+    // "Size constraints": the preferred size is a power of two, at least 512, and at least the
+    // minimum size. The maximum payload is at least the preferred size.
     assert!(BLOCK_BYTES_MIN.is_power_of_two() && BLOCK_BYTES_MIN <= 65_536);
     assert!(BLOCK_BYTES_PREFERRED.is_power_of_two() && BLOCK_BYTES_PREFERRED >= 512);
     assert!(BLOCK_BYTES_MIN <= BLOCK_BYTES_PREFERRED);

@@ -103,8 +103,8 @@ impl InfoOption {
 pub struct MetaContextOption<'a> {
     /// The export whose contexts are queried.
     pub name: ExportName,
-    /// The queries, each `namespace:leaf` by convention, at most
-    /// [`META_QUERIES_MAX`]. Not checked to be UTF-8: they are only compared.
+    /// At most [`META_QUERIES_MAX`] queries, each `namespace:leaf` by convention. Queries are only
+    /// compared, so they need not be valid UTF-8.
     pub queries: Vec<&'a [u8]>,
 }
 

@@ -35,8 +35,8 @@ impl Request {
 /// reply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Command {
-    /// `NBD_CMD_READ`, at most
-    /// [`limits::REQUEST_PAYLOAD_BYTES_MAX`](crate::limits::REQUEST_PAYLOAD_BYTES_MAX) bytes.
+    /// `NBD_CMD_READ`. The requested length never exceeds the maximum payload,
+    /// [`REQUEST_PAYLOAD_BYTES_MAX`](crate::limits::REQUEST_PAYLOAD_BYTES_MAX).
     Read {
         /// Byte offset in the export.
         offset: u64,

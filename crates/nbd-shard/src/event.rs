@@ -73,7 +73,7 @@ pub struct Checkpointed {
     /// The group's first entry in the node's log, or the next index if the log has none.
     pub first_kept: LogIndex,
     /// Whether this group's entries keep a half-full log from freeing its oldest segment; see
-    /// [`nbd_log::log::SegmentPool::is_held_up_by`].
+    /// [`nbd_log::log::SegmentPool::is_blocked_by`].
     pub blocks_log: bool,
 }
 
@@ -155,8 +155,8 @@ pub struct Actions<R> {
     pub log_tail: Option<LogTail>,
     /// The leader has compacted entries that this replica needs, so a resync is required.
     pub snapshot_offered: Option<SnapshotOffer>,
-    /// The last step of a resync. The replica accepts no entries until [`ReplicaEvent::Installed`] or
-    /// [`ReplicaEvent::InstallRefused`].
+    /// The last step of a resync. The replica accepts no entries until [`ReplicaEvent::Installed`]
+    /// or [`ReplicaEvent::InstallRefused`].
     pub install: Option<InstallPlan>,
     /// The last [`ReplicaEvent::ResyncReady`] was dropped, for example because the log covers its
     /// snapshot.

@@ -36,7 +36,7 @@ pub const STALL_TICKS: u32 = 80;
 /// The maximum stall timeout: 64 s. Each transfer because of a stall doubles the timeout.
 pub const STALL_TICKS_MAX: u32 = STALL_TICKS << 5;
 
-/// Ticks without a transfer because of a stall, after which the stall timeout resets: 1 hour.
+/// The stall timeout resets after this many ticks without a stall-related transfer: 1 hour.
 pub const STALL_RESET_TICKS: u32 = 144_000;
 
 /// How long before the stall timeout the leader probes the other disks: 1 s.
@@ -57,17 +57,17 @@ pub const WINDOW_TICKS: u32 = 400;
 /// The minimum number of log writes in a measurement window.
 pub const WINDOW_WRITES_MIN: u32 = 16;
 
-/// The initial cooldown between a replica's transfers because of a slow disk: 10 minutes. Each such
+/// The initial cooldown after a leadership transfer caused by a slow disk: 10 minutes. Each such
 /// transfer doubles the cooldown.
 pub const COOLDOWN_TICKS_MIN: u32 = 24_000;
 
-/// The maximum cooldown between transfers because of a slow disk: about a day.
+/// The maximum cooldown after a leadership transfer caused by a slow disk: about a day.
 pub const COOLDOWN_TICKS_MAX: u32 = COOLDOWN_TICKS_MIN << 7;
 
-/// Ticks for which one of two voters is silent after it has lost entries: four default election
-/// timeouts. A leader without a majority steps down after two to three.
+/// How long a voter in a group of two stays silent after it has lost entries: four default election
+/// timeouts. A leader without a majority steps down after two to three timeouts.
 pub const SILENT_TICKS: u32 = 48;
 
-/// Maximum silent periods of such a voter. Each period doubles, for a total of 8.4 s. A leader that
-/// survives all periods has a majority without this replica.
+/// Maximum number of silent periods; see [`SILENT_TICKS`]. Each period doubles, for a total of 8.4
+/// s. A leader that survives all periods has a majority without this replica.
 pub const SILENCES_MAX: u32 = 3;

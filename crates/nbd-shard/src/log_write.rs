@@ -145,7 +145,7 @@ pub fn take_urgent<T: QueuedWrite>(jobs: &mut Vec<T>, segments: &SegmentPool) ->
 }
 
 /// Removes and returns the relocation jobs, which would block other writes if they do not fit. The
-/// caller reports [`Persisted::given_up`] to their groups.
+/// caller reports [`Persisted::relocation_dropped`] to their groups.
 pub fn take_copies<T: QueuedWrite>(jobs: &mut Vec<T>) -> Vec<T> {
     jobs.extract_if(.., |job| job.write().ready.is_none()).collect()
 }

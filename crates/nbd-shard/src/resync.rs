@@ -286,8 +286,8 @@ impl Resync {
         match result {
             ResyncStepResult::Page { chunks, present, next } => {
                 let upto = copy_pass.snapshot.applied;
-                let absent = SourceChunks { upto, after: copy_pass.after, next, present };
-                copy_pass.page = Some((chunks, absent));
+                let source_chunks = SourceChunks { upto, after: copy_pass.after, next, present };
+                copy_pass.page = Some((chunks, source_chunks));
                 Phase::Copying(copy_pass)
             }
             ResyncStepResult::Stored { gone } => {
@@ -298,7 +298,7 @@ impl Resync {
                 Phase::Copying(copy_pass)
             }
             ResyncStepResult::Removed => {
-                let next = copy_pass.page.take().and_then(|(_, absent)| absent.next);
+                let next = copy_pass.page.take().and_then(|(_, source_chunks)| source_chunks.next);
                 copy_pass.after = next;
                 if next.is_some() {
                     return Phase::Copying(copy_pass);
@@ -383,7 +383,9 @@ impl Resync {
             Phase::AwaitingSnapshot { since } => ResyncStep::Snapshot { since: *since },
             Phase::Copying(copy_pass) => match &copy_pass.page {
                 None => ResyncStep::Page { since: copy_pass.since, after: copy_pass.after },
-                Some((chunks, absent)) if chunks.is_empty() => ResyncStep::Remove(absent.clone()),
+                Some((chunks, source_chunks)) if chunks.is_empty() => {
+                    ResyncStep::Remove(source_chunks.clone())
+                }
                 Some((chunks, _)) => {
                     let chunks = chunks[..chunks.len().min(FETCH_CHUNKS_MAX)].to_vec();
                     ResyncStep::Fetch { chunks, upto: copy_pass.snapshot.applied }

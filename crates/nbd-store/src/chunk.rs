@@ -164,8 +164,8 @@ impl Base {
         self.data.read_exact_at(buf, offset)
     }
 
-    /// Reads the data file without the page cache. Used after a checksum mismatch, because only the
-    /// cached copy may be corrupt.
+    /// Reads the data file without the page cache. Used after a checksum mismatch, because the copy
+    /// on disk may be intact.
     pub(crate) fn read_data_uncached(&self, buf: &mut [u8], offset: u64) -> io::Result<()> {
         self.data.evict_cached(offset, buf.len() as u64);
         self.read_data(buf, offset)

@@ -139,7 +139,7 @@ impl Identity {
         }
         file.read_exact_at(&mut bytes, 0)?;
         if let Err(IdentityError::Damaged) = Self::decode(&bytes) {
-            // Only the cached copy may be corrupt, so read again from the disk.
+            // The copy on disk may be intact, so read again without the page cache.
             file.evict_cached(0, IDENTITY_BYTES as u64);
             file.read_exact_at(&mut bytes, 0)?;
         }

@@ -4,8 +4,8 @@
 //!   lock        held while the node runs
 //!   identity    whose directory this is (see `identity`)
 //!   log/        the node log (see nbd-log)
-//!   meta.redb   homes of chunks, volumes, sessions (see `chunk::database`)
-//!   data        chunks at checkpoint, in slots of 64 KiB
+//!   meta.redb   chunk locations, volumes, sessions (see `chunk::database`)
+//!   data        checkpointed chunks, in slots of 64 KiB
 //!   given-up-N  a replica of shard N that joins under a new id (see `given_up`)
 //! ```
 
@@ -222,7 +222,7 @@ impl NodeStore {
             shards.push(RecoveredShard { shard: id, formation, writer, reader, raft });
             shared.push(shard);
         }
-        let given_up = RejoinMarkers::new(Arc::clone(&disk));
+        let rejoin_markers = RejoinMarkers::new(Arc::clone(&disk));
         let checkpointer = Checkpointer::new(CheckpointerParts {
             disk,
             base,
@@ -246,7 +246,7 @@ impl NodeStore {
             shards,
             space,
             identity,
-            rejoin_markers: given_up,
+            rejoin_markers,
             lock,
         })
     }
@@ -349,7 +349,8 @@ fn open_log(
     let mut scans: BTreeMap<_, _> =
         records.iter().map(|(id, record)| (*id, ShardScan::new(*id, *record))).collect();
     let mut foreign = None;
-    // For each shard, the index range of the entries after its log floor, in the same segment.
+    // For each shard, the index range of the entries that follow its log floor within the floor's
+    // segment.
     let mut after_floor: BTreeMap<ShardId, (LogIndex, LogIndex)> = BTreeMap::new();
     let segment_of = |position: LogPosition| position.0 / options.segment_bytes;
     // The first segment has the sequence number 1.

@@ -432,8 +432,8 @@ impl Overlay {
     }
 }
 
-/// The exclusive index of the last whole block before byte `end`. Rounds up at the end of the
-/// volume, because later bytes cannot be read.
+/// Converts the exclusive byte offset `end` to an exclusive block index, rounding down. Rounds up
+/// at the end of the volume, because later bytes cannot be read.
 const fn whole_end(end: u64, volume_size: u64) -> u64 {
     if end == volume_size { end.div_ceil(BLOCK_BYTES) } else { end / BLOCK_BYTES }
 }

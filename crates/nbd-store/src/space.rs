@@ -247,7 +247,7 @@ impl SpaceGauge {
     }
 
     /// Reserves space without blocking if there is clearly enough. After `None`, call
-    /// [`crate::ShardReader::admit`] on a thread that may block.
+    /// [`crate::ShardReader::reserve`] on a thread that may block.
     #[must_use]
     pub fn try_reserve(
         self: &Arc<Self>,
@@ -276,7 +276,7 @@ impl SpaceGauge {
     }
 
     /// The space report for other nodes. `allocated` is the number of pending chunks that already
-    /// have a slot; see [`crate::ShardReader::pending_at_home`].
+    /// have a slot; see [`crate::ShardReader::pending_allocated`].
     #[must_use]
     pub fn status(&self, allocated: u64) -> SpaceStatus {
         SpaceStatus {
@@ -331,7 +331,7 @@ impl SpaceGauge {
         slots.saturating_sub(SPARE_SLOTS)
     }
 
-    /// The number of chunks in a shard's overlays has changed.
+    /// Records that the number of chunks in a shard's overlays has changed.
     pub(crate) fn pending_changed(&self, before: u64, after: u64) {
         if after >= before {
             self.pending.fetch_add(after - before, Ordering::Relaxed);
@@ -361,7 +361,7 @@ impl SpaceGauge {
         Ok(())
     }
 
-    /// The data file has this many free slots.
+    /// Records the number of free slots in the data file.
     pub(crate) fn set_free_slots(&self, free: u64) {
         self.free_slots.store(free, Ordering::Relaxed);
     }

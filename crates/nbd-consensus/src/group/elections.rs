@@ -40,8 +40,8 @@ impl Group {
     }
 
     /// Extends the quorum check of raft-rs to [`STEP_DOWN_ELECTIONS`] election timeouts. Just
-    /// before the check, marks peers as active if their last message, or this leader's election, is
-    /// that recent.
+    /// before the check, marks each peer as active that sent a message within this period. For a
+    /// peer that has sent nothing, the period starts at this leader's election.
     fn mark_recent_peers_active(&mut self) {
         let raft = &mut self.raw.raft;
         if raft.election_elapsed + 1 < raft.election_timeout() {

@@ -83,8 +83,8 @@ impl Group {
                 Some("too soon after the restart to campaign")
             }
             MessageType::MsgTimeoutNow if self.log_frozen => Some("a snapshot is being installed"),
-            // raft-rs panics if it wins an election while entries are not durable. This cannot
-            // happen if the vote request waited for the entries. Otherwise treat the vote as lost.
+            // raft-rs panics if it wins an election while entries are not durable. Vote requests
+            // normally wait for the entries. If a vote still arrives early, treat it as lost.
             MessageType::MsgRequestVoteResponse if !self.is_log_persisted() => {
                 Some("vote arrived before the log was durable")
             }

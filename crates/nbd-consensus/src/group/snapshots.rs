@@ -55,7 +55,7 @@ impl Group {
         }
     }
 
-    /// As leader, resumes log replication for a peer that has all compacted entries after all. The
+    /// As leader, resumes log replication for a peer that no longer needs the offered snapshot. The
     /// peer may have installed an earlier snapshot, or received the entries from another leader.
     pub(super) fn resume_from_log(&mut self, peer: u64) {
         let compacted = self.raw.store().compacted();
@@ -93,13 +93,13 @@ impl Group {
         Some(SnapshotOffer { from, index, term })
     }
 
-    pub(super) fn freeze_log(&mut self, held: bool) {
+    pub(super) fn freeze_log(&mut self, frozen: bool) {
         if self.is_leader() {
             return;
         }
-        self.log_frozen = held;
+        self.log_frozen = frozen;
         let raft = &mut self.raw.raft;
-        if held && raft.state != StateRole::Follower {
+        if frozen && raft.state != StateRole::Follower {
             // Abort the campaign, because a replica with a frozen log must not become leader.
             raft.become_follower(raft.term, raft::INVALID_ID);
         }

@@ -66,8 +66,8 @@ pub trait DiskFile: Send + Sync + Debug {
 
     /// Evicts the range from the page cache, so that the next read goes to the disk.
     ///
-    /// Use this after a checksum mismatch, because only the cached copy may be damaged. Dirty pages
-    /// stay cached. Eviction is best effort: the next read may return the same bytes.
+    /// Use this after a checksum mismatch, because the copy on disk may be intact. Dirty pages stay
+    /// cached. Eviction is best effort: the next read may return the same bytes.
     fn evict_cached(&self, offset: u64, len: u64);
 
     /// Writes `buf` to stable storage. Panics unless the buffer's address, its length and `offset`

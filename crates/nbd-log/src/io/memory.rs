@@ -189,7 +189,7 @@ impl MemoryDisk {
     }
 
     /// Schedules a bit flip in the buffer of the `n`-th read, without changing the file. The page
-    /// cache keeps the flip until an overwrite or [`DiskFile::forget_cached`]. `bit` is an index
+    /// cache keeps the flip until an overwrite or [`DiskFile::evict_cached`]. `bit` is an index
     /// into the buffer, modulo its length in bits.
     pub fn flip_bit_in_read(&self, n: u64, bit: u64) {
         self.shared.lock().read_faults.flip_in_read(n, bit);

@@ -669,8 +669,8 @@ impl PoolState {
     }
 }
 
-/// Ensures that all segments with older records of the `rewritten` entries, or of later entries,
-/// are freed together.
+/// Ensures that the segments with a shard's older records are freed together. This applies to all
+/// records at or above the shard's lowest index in `rewritten`.
 ///
 /// Relocating entries takes several batches, and power may fail between them. Entries without a
 /// copy are then still valid. If the originals of the copied entries were freed, recovery would

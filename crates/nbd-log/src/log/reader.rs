@@ -45,7 +45,7 @@ impl LogReader {
     }
 
     /// Like [`LogReader::read`], but bypasses all caches. Use this after a checksum mismatch,
-    /// because only the cached copy may be damaged.
+    /// because the copy on disk may be intact.
     pub fn read_uncached(&self, position: LogPosition, buf: &mut [u8]) -> Result<(), LogReadError> {
         let location = self.pool.locate(position, buf.len())?;
         location.file.evict_cached(location.offset, buf.len() as u64);

@@ -98,7 +98,7 @@ impl LogWriter {
     }
 
     /// Like [`LogWriter::append`], but does not use the log's reserve. A shard that blocks the log
-    /// ([`SegmentPool::is_held_up_by`]) needs the reserve to relocate its entries.
+    /// ([`SegmentPool::is_blocked_by`]) needs the reserve to relocate its entries.
     pub fn append_ordinary(
         &mut self,
         records: &[Record<'_>],

@@ -47,9 +47,8 @@ use crate::wire::Reader;
 /// The handshake ends when `answer_export` returns [`Negotiated`], or when `receive` returns
 /// [`HandshakeEvent::Aborted`] or an error. Send the remaining output before closing.
 ///
-/// Memory: `input` never needs to hold more than an option of
-/// [`OPTION_BYTES_MAX`]; the output between two events stays within
-/// [`LIST_REPLY_BYTES_MAX`] and some tens of kilobytes.
+/// Memory use is bounded. `input` never needs to hold more than one option of [`OPTION_BYTES_MAX`].
+/// The output between two events is at most [`LIST_REPLY_BYTES_MAX`] plus a few tens of kilobytes.
 #[derive(Debug)]
 pub struct ServerHandshake {
     state: State,
@@ -58,7 +57,7 @@ pub struct ServerHandshake {
     fixed: bool,
     /// The client wants no padding after `NBD_OPT_EXPORT_NAME`.
     no_zeroes: bool,
-    /// Never downgraded. `selection` requires at least structured replies.
+    /// The negotiated style, which is never downgraded. With simple replies, `selection` is `None`.
     replies: ReplyStyle,
     /// Export for which `base:allocation` is selected, by the name the client used.
     selection: Option<ExportName>,
@@ -75,7 +74,7 @@ pub enum HandshakeEvent {
     Resolve {
         /// The name the client used; empty for the default export.
         name: ExportName,
-        /// Whether the client describes or attaches the export.
+        /// Whether the client only queries the export or attaches it.
         purpose: ResolvePurpose,
     },
     /// Call [`ServerHandshake::answer_list`] or [`ServerHandshake::refuse_list`].
@@ -460,8 +459,8 @@ impl ServerHandshake {
             let text = "structured replies must be agreed on first";
             return self.finish_option(option, FinalReply(option_reply::ERR_INVALID, text));
         }
-        // The only context matches by name. A listing also matches it by the namespace wildcard or
-        // an empty query list. Several matches yield one reply.
+        // A query matches `base:allocation` by its full name. In a listing, the namespace wildcard
+        // and an empty query list match too. Several matches yield one reply.
         let listing = option == option::LIST_META_CONTEXT;
         let matched = (listing && queries.is_empty())
             || queries.iter().any(|query| {

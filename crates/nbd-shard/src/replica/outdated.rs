@@ -74,8 +74,8 @@ impl<R> ShardReplica<R> {
         let is_voter = self.group.summary().voter;
         let remembers_two = self.group.status().membership.voters().len() == 2;
         // With two voters, every majority includes the intact one, so this replica may keep its id.
-        // It also has to, because the group cannot remove it without its vote. A leader that
-        // survives all silences has more voters than this replica knows.
+        // Rejoining is impossible anyway, because the removal would need this replica's vote. If
+        // the leader survives all silent periods, the group has more than two voters.
         let silences = match self.data_state {
             DataState::Intact => 0,
             DataState::SilentFor { silences, .. } => silences,

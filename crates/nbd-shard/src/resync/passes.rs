@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-/// A pass that takes longer is followed by another one, if it copied less than all earlier passes.
+/// A pass that takes longer than this is repeated if it copied less than all earlier passes.
 const PASS_SHORT: Duration = Duration::from_secs(5);
 
 /// Maximum consecutive large passes that do not shrink. At this point clients write faster than the
@@ -22,7 +22,7 @@ pub const fn is_shorter(bytes: u64, before: u64) -> bool {
 /// Tracks whether the passes of one resync converge.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct PassTracker {
-    /// A pass over more bytes is followed by another one.
+    /// A pass that copies more bytes than this is followed by another pass.
     bytes_max: u64,
     /// When the current pass began.
     began: Duration,

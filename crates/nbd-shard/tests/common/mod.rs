@@ -320,8 +320,8 @@ impl Cluster {
         let snapshot = node.reader.snapshot().unwrap();
         let (applied, term) = (snapshot.applied, snapshot.applied_term);
         let first_kept = node.segments.first_kept(SHARD).unwrap_or_else(|| applied.next());
-        let holds_up_log = node.segments.is_blocked_by(SHARD);
-        Checkpointed { applied, term, first_kept, blocks_log: holds_up_log }
+        let blocks_log = node.segments.is_blocked_by(SHARD);
+        Checkpointed { applied, term, first_kept, blocks_log }
     }
 
     /// Copies the checkpointed chunks of `from` that `to` lacks, and returns the matching snapshot.

@@ -177,7 +177,7 @@ impl Batch {
                 BlockOrigin::Data { offset, .. } => base.read_data(out, offset).map_err(data_error),
                 BlockOrigin::Zeroes => Ok(()),
             };
-            // One unreadable block fails the run. `verify_or_reread` retries each block alone.
+            // One bad sector fails the whole read. `verify_or_reread` later retries each block.
             was_read(read, out)?;
         }
         Ok(())
@@ -212,8 +212,8 @@ pub(super) fn write_with_fallback(file: &dyn DiskFile, writes: &[(u64, &[u8])]) 
     Ok(())
 }
 
-/// Whether `bytes` match `crc`. After a mismatch, reads them again without the cache, because only
-/// the copy in memory may be corrupt.
+/// Whether `bytes` match `crc`. After a mismatch, reads them again without the cache, because the
+/// copy on disk may be intact.
 fn verify_or_reread(
     bytes: &mut [u8],
     crc: u32,

@@ -36,7 +36,7 @@ use crate::transfer::{ChunkImage, ChunkRun, ShardSnapshot};
 const BLOCK: usize = to_usize(BLOCK_BYTES);
 
 /// Maximum number of created chunks that are tracked during one pass over a manifest. These chunks
-/// come from the old log, and 1 GiB of log holds half as many writes.
+/// come from the old log, and 1 GiB of log holds fewer 4 KiB writes than this limit.
 const CREATED_MAX: usize = 262_144;
 
 /// The state of a running or abandoned resync.

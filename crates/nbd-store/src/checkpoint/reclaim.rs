@@ -40,7 +40,7 @@ impl Checkpointer {
         self.attempt(|this| {
             for _ in 0..RETURNED_RUNS_MAX {
                 let Some(slots) = this.slots.next_unpunched(RETURNED_SLOTS_MAX) else { break };
-                // Without hole support, continue: all these slots still have space and become free.
+                // If hole punching is unsupported, continue so that `punch` marks each run as free.
                 if !this.punch(slots)? && !this.cannot_punch {
                     break;
                 }

@@ -12,7 +12,7 @@ impl Checkpointer {
     /// Replaces a damaged, diverged or missing chunk with another replica's copy. Durable on
     /// return.
     ///
-    /// `upto` is an entry that the source's checkpoint covered before the chunk was requested. The
+    /// The source's checkpoint must have covered entry `upto` before the chunk was requested. The
     /// copy may be newer than the local checkpoint. This is safe because the overlays take
     /// precedence, and checkpoints skip changes that the chunk already contains.
     ///
@@ -31,8 +31,8 @@ impl Checkpointer {
     ) -> Result<bool, ReceiveError> {
         check_image(shard, image)?;
         let target = self.find(shard).ok_or(ReceiveError::UnknownShard)?;
-        // Otherwise a reader could see new data, then older data from an entry that is applied
-        // later.
+        // Reject a copy that is ahead of this replica. A reader could see the copy's new data, and
+        // then older data when the missing entries are applied.
         if image.last_index > target.state.read().metadata.applied {
             return Ok(false);
         }
@@ -49,7 +49,7 @@ impl Checkpointer {
             })
         })?;
         if restored > 0 && was_missing.get() {
-            // The source of a running resync may have removed the chunk already.
+            // A running resync must remove this chunk again if its source no longer has the chunk.
             self.track_created((image.volume, image.chunk));
         }
         Ok(restored > 0)

@@ -25,7 +25,7 @@
 //! 56            64                  72
 //! +-------------+-------------------+
 //! | replica u64 | log floor u64     |   replica: own id, 0 before the shard is formed; floor: log
-//! +-------------+-------------------+   position, entries not behind it are void
+//! +-------------+-------------------+   position, entries at or before it are obsolete
 //! ```
 
 use nbd_log::log::{HardState, LogPosition};

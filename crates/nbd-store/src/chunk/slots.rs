@@ -101,7 +101,7 @@ impl SlotMap {
         self.min_free = self.free;
     }
 
-    /// The data file has grown to `len` slots.
+    /// Records that the data file has grown to `len` slots.
     pub(crate) fn grow(&mut self, len: u64) {
         assert!(len >= self.len, "a data file does not shrink");
         self.words.resize(to_usize(len.div_ceil(64)), 0);
@@ -132,7 +132,7 @@ impl SlotMap {
         self.allocated
     }
 
-    /// The data file was synced.
+    /// Records that the data file was synced.
     pub(crate) const fn synced(&mut self) {
         self.allocated = false;
     }
@@ -195,7 +195,7 @@ impl SlotMap {
         self.free
     }
 
-    /// Whether `slot` is in use or taken.
+    /// Whether `slot` is in use, taken or retired.
     pub(crate) fn is_used(&self, slot: Slot) -> bool {
         self.is_set(slot) && !self.unbacked.contains(slot.0)
     }

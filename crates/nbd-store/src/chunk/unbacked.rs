@@ -22,7 +22,7 @@ pub(super) struct Unbacked {
     /// No slot below this one is unbacked.
     hint: u64,
     dirty: BTreeSet<u32>,
-    /// Unbacked slots from this one on may still occupy space. `None` if all holes are punched.
+    /// The slot at which hole punching resumes, or `None` if all holes are punched.
     unpunched_from: Option<u64>,
 }
 
@@ -101,7 +101,7 @@ impl Unbacked {
         );
     }
 
-    /// The bits of one word of the allocator.
+    /// The bitmap word at index `at`, or 0 beyond the end of the bitmap.
     pub(super) fn word(&self, at: usize) -> u64 {
         self.words.get(at).copied().unwrap_or_default()
     }
@@ -119,7 +119,7 @@ impl Unbacked {
         self.dirty.iter().map(bitmap).collect()
     }
 
-    /// The bitmaps are durable.
+    /// Records that the changed bitmaps are durable.
     pub(super) fn committed(&mut self) {
         self.dirty.clear();
     }

@@ -495,7 +495,7 @@ impl ReadPlan {
         if mode == FetchMode::Cached {
             return Ok(FetchResult::WouldBlock);
         }
-        // Only the cached copy may be corrupt, so read again from the disk.
+        // The copy on disk may be intact, so read again without the caches.
         let fetched = self.fetch(place, out, FetchMode::Uncached)?;
         let is_good = fetched == FetchResult::Bytes && crc32c(out) == crc;
         Ok(if is_good { FetchResult::Bytes } else { FetchResult::Damaged })

@@ -154,8 +154,8 @@ fn a_vote_that_arrives_before_the_disk_counts_as_lost() {
 #[test]
 fn an_append_with_a_damaged_payload_has_no_effect() {
     let from = RecoveredGroup { membership: three(), ..recovered(2, 3, 5) };
-    let is_sound = |data: &[u8]| data != b"x";
-    let settings = GroupConfig { restarted: false, verify_payload: is_sound, ..config() };
+    let verify_payload = |data: &[u8]| data != b"x";
+    let settings = GroupConfig { restarted: false, verify_payload, ..config() };
     let mut group = Group::new(settings, from).unwrap();
     group.step(NOW, Input::Tick);
     let before = group.status();
