@@ -22,8 +22,9 @@ pub type SpaceGuard = Box<dyn fmt::Debug + Send + Sync>;
 
 /// A mutation that has its space reservation and is ready to be proposed.
 ///
-/// After a wait, the replica returns the mutation to the session instead of proposing it. This is a
-/// safety rule: the client may have left in the meantime and written newer data elsewhere.
+/// If the reservation had to wait, the replica returns the mutation to the session instead of
+/// proposing it. This is a safety rule: the client may have left in the meantime and written newer
+/// data over another connection.
 #[derive(Debug)]
 pub struct ReservedMutation {
     /// Sequence number within the session.

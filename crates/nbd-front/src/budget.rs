@@ -5,7 +5,7 @@
 //! large payloads cannot starve small requests.
 //!
 //! The shards of a process share the budget ([`ByteBudget::shared`]). Requests keep their permits
-//! until they are answered, which can take indefinitely in a shard without a majority. Half of the
+//! until they are answered, which may never happen in a shard without a majority. Half of the
 //! budget is therefore divided into one guaranteed quota per shard. The other half is first come,
 //! first served, but only for shards that have a leader:
 //!
@@ -150,7 +150,7 @@ impl ByteBudget {
     pub fn try_acquire(&self, bytes: u64) -> Option<BytePermit> {
         let pool = self.pool(bytes);
         if bytes > u64::from(pool.own.bytes_max) {
-            // The request would take the whole guaranteed quota, and still be undercounted.
+            // Prefer the common half: this request would use up the guaranteed quota and exceed it.
             self.try_acquire_common(bytes).or_else(|| self.try_acquire_own(bytes))
         } else {
             self.try_acquire_own(bytes).or_else(|| self.try_acquire_common(bytes))

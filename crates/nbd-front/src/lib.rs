@@ -13,10 +13,10 @@
 //!  group task or Finder ──────────────────── Route (watch) ─┘
 //! ```
 //!
-//! To serve NBD, create one [`ClusterAccess`] and a [`ShardClient`] per shard, build a [`Front`], and run
-//! a [`Listener`]. The caller supplies each shard's leader over a watch channel of [`Route`]s. A
-//! node gets routes from the shard's group, a load balancer from a [`Finder`]. A load balancer may
-//! instead [splice](Front::splicing) clients to the NBD servers of replicas.
+//! To serve NBD, create one [`ClusterAccess`] and a [`ShardClient`] per shard, build a [`Front`],
+//! and run a [`Listener`]. The caller supplies each shard's leader over a watch channel of
+//! [`Route`]s. A node gets routes from the shard's group, a load balancer from a [`Finder`]. A load
+//! balancer may instead [splice](Front::splicing) clients to the NBD servers of replicas.
 //!
 //! - `nbd`: connections, handshake, requests and replies.
 //! - `shard_client`: sends requests to a shard's leader. `route`: the leader's location.

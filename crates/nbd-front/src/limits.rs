@@ -45,8 +45,8 @@ pub const RESOLVE_MAX: Duration = Duration::from_secs(8);
 /// [`HANDSHAKE_DEADLINE`].
 pub const LIST_MAX: Duration = Duration::from_secs(3);
 
-/// A client that holds memory which other requests wait for is disconnected after staying below
-/// [`SLOW_CLIENT_RATE_MIN`] for this long. 5 s allows for retransmissions and keeps the wait
+/// How long a client may stay below [`SLOW_CLIENT_RATE_MIN`] while other requests wait for its
+/// memory. The client is then disconnected. 5 s allows for retransmissions and keeps the wait
 /// tolerable.
 pub const SLOW_CLIENT_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -61,7 +61,7 @@ pub const OUTPUT_PROGRESS_BYTES: u64 = 256 << 10;
 pub const STALL_POLL: Duration = Duration::from_millis(500);
 
 /// After this long without a leader, or without reading from the client, the connection probes the
-/// client before sending its requests. Equals the threshold for a process pause.
+/// client before forwarding requests to a leader. Equals the threshold for a process pause.
 pub const ABSENCE_MIN: Duration = nbd_splice::PAUSE_MIN;
 
 /// If a write's payload took this long to arrive, the connection probes the client, which may have

@@ -48,7 +48,8 @@ pub trait LocalReplica: fmt::Debug + Send + Sync {
     fn volumes(&self) -> BoxFuture<'_, Result<Vec<VolumeInfo>, RunError>>;
 
     /// Attaches a session that the log has opened. Results go to `answers`. The channel has
-    /// capacity for all in-flight requests and for [`AttachmentEvent::Ended`], so sending never waits.
+    /// capacity for all in-flight requests and for [`AttachmentEvent::Ended`], so sending never
+    /// waits.
     fn attach(
         &self,
         session: AttachRequest,
@@ -60,8 +61,8 @@ pub trait LocalReplica: fmt::Debug + Send + Sync {
 /// already proposed.
 pub trait LocalAttachment: fmt::Debug + Send + Sync {
     /// Reserves disk space for a mutation and proposes it. If the reservation must wait, sends
-    /// [`AttachmentEvent::Reserved`] later instead of proposing. Waits while the group's mailbox is full.
-    /// `trace` is the parent span.
+    /// [`AttachmentEvent::Reserved`] later instead of proposing. Waits while the group's mailbox is
+    /// full. `trace` is the parent span.
     fn mutate(
         &self,
         command: Bytes,

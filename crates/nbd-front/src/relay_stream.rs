@@ -100,7 +100,7 @@ impl RelayStream {
         self.output.try_send(&self.stream)
     }
 
-    /// Reads without blocking: at limit [`INPUT_READ_BYTES`], or the rest of a long frame plus the
+    /// Reads without blocking: at most [`INPUT_READ_BYTES`], or the rest of a long frame plus the
     /// next header.
     ///
     /// # Errors
@@ -108,8 +108,9 @@ impl RelayStream {
     pub fn receive(&mut self) -> io::Result<ReceiveStatus> {
         let wanted = self.decoder.bytes_needed();
         let missing = wanted.saturating_sub(self.input.len());
-        // Bytes of a long frame that are read before its length is known must be copied when the
-        // buffer grows. So expect another long frame after a long frame, and stop at its header.
+        // Body bytes that are read together with a long frame's header must be copied when the
+        // buffer grows. Long frames tend to come in series, so after one, read only the next
+        // header.
         let limit = if wanted > INPUT_READ_BYTES {
             missing + HEADER_BYTES
         } else if self.after_long && !self.decoder.is_mid_frame() && missing > 0 {

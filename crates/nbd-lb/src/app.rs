@@ -9,7 +9,7 @@
 //!                answered
 //!  readiness     each shard's leader was reached, or 10 s have passed, or shutdown begins
 //!  HTTP server   another process has taken over, or shutdown begins; pending responses are sent
-//!  finder        all of the above have ended (a task for each shard, and its followers)
+//!  finder        all of the above have ended (a task for each shard, and its watchers)
 //! ```
 //!
 //! Stopping has two steps. [`LoadBalancer::drain`] waits for clients to disconnect, and

@@ -52,7 +52,7 @@ async fn health(State(finder): State<Arc<Finder>>) -> (StatusCode, Json<Report>)
 
 impl ShardHealth {
     fn of(status: &ShardStatus) -> Self {
-        let ShardStatus { shard, route, is_confirmed: reached, contacts, streams } = status;
+        let ShardStatus { shard, route, is_confirmed, contacts, streams } = status;
         let leader = route.leader.as_ref();
         Self {
             shard: shard.0,
@@ -61,7 +61,7 @@ impl ShardHealth {
             grpc: leader.map(|leader| leader.grpc.clone()),
             contacts: *contacts,
             answering: *streams,
-            error: (!reached).then(|| why(status)),
+            error: (!is_confirmed).then(|| why(status)),
         }
     }
 }
@@ -86,7 +86,7 @@ mod tests {
 
     use super::*;
 
-    fn status(led: bool, reached: bool, streams: usize) -> ShardStatus {
+    fn status(led: bool, is_confirmed: bool, streams: usize) -> ShardStatus {
         let leader = LeaderAddress {
             replica: ReplicaId::new(2).unwrap(),
             node: "n2".parse().unwrap(),
@@ -94,7 +94,7 @@ mod tests {
             local: false,
         };
         let route = Route { term: Term(4), leader: led.then_some(leader), serving: false };
-        ShardStatus { shard: ShardId(1), route, is_confirmed: reached, contacts: 3, streams }
+        ShardStatus { shard: ShardId(1), route, is_confirmed, contacts: 3, streams }
     }
 
     #[test]

@@ -8,7 +8,7 @@
 //!  NBD client ──▶ nbd-front ═══════ relay (TCP) ════════▶ nbd-replica that leads the shard
 //!                     ▲
 //!                     │ Route (watch)
-//!                  Finder ◀══ShardView (gRPC stream)══ nbd-replica, each of them
+//!                  Finder ◀══ShardView (gRPC stream)══ every nbd-replica
 //! ```
 //!
 //! In mode `replay`, the load balancer keeps each request until it is answered. After a leader

@@ -6,7 +6,7 @@
 //! | `lb_shard_term` | `shard` | term of the route |
 //! | `lb_shard_contacts` | `shard` | known node addresses for the shard |
 //! | `lb_shard_streams` | `shard` | contacts with an open stream |
-//! | `lb_route_changes_total` | `shard` | route changes to another leader |
+//! | `lb_route_changes_total` | `shard` | changes of the route's leader, address or term |
 
 use metrics::{Counter, Gauge, counter, describe_counter, describe_gauge, gauge};
 use nbd_front::ShardStatus;

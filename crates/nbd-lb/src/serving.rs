@@ -36,8 +36,8 @@ use crate::takeover::{self, ClusterIdentity, HandOffEnd, Predecessor, ServingSta
 /// compared with the time that a supervisor needs to start a process.
 const SEARCH_BACKOFF_MIN: Duration = Duration::from_millis(100);
 
-/// Maximum delay between searches. The serving process may refuse the clients for its whole
-/// lifetime.
+/// Maximum delay between searches. Searching can go on indefinitely, because the serving process
+/// may never accept the clients.
 const SEARCH_BACKOFF_MAX: Duration = Duration::from_secs(2);
 
 /// The listening sockets.
@@ -125,8 +125,8 @@ impl Serving {
             match successor.hand_over(&handover, &self.shutdown).await {
                 HandOffEnd::Stopped => return None,
                 HandOffEnd::Lost => {}
-                // The stop request applies to this process too. A later successor can still find
-                // it.
+                // The service is being stopped, so this process drains too. A new process can still
+                // take over the remaining clients.
                 HandOffEnd::SuccessorStopping => {
                     self.readiness.drain();
                     self.draining.cancel();

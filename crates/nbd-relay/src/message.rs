@@ -496,8 +496,8 @@ impl FromLeader {
             },
             (Kind::AttachReply, 0) => Self::AttachReply(AttachReply::from_code(code)?),
             (Kind::Applied, 0) => {
-                let verdict = if code == 0 { Ok(()) } else { Err(rejection(code)?) };
-                Self::Applied { seq, result: verdict }
+                let result = if code == 0 { Ok(()) } else { Err(rejection(code)?) };
+                Self::Applied { seq, result }
             }
             (Kind::Refused, 0) => Self::Refused { seq, failed: RequestFailure::from_code(code)? },
             (Kind::Failed, 0) => Self::Failed { id, failed: RequestFailure::from_code(code)? },
@@ -524,9 +524,9 @@ impl FromLeader {
             Self::Alive => put(out, Kind::Alive, 0, 0, &[]),
             Self::Ended => put(out, Kind::Ended, 0, 0, &[]),
             Self::Sample { requests } => put(out, Kind::Sample, 0, u64::from(requests), &[]),
-            Self::AttachReply(verdict) => put(out, Kind::AttachReply, verdict.code(), 0, &[]),
-            Self::Applied { seq, result: verdict } => {
-                let code = verdict.map_or_else(|rejection| rejection as u8, |()| 0);
+            Self::AttachReply(reply) => put(out, Kind::AttachReply, reply.code(), 0, &[]),
+            Self::Applied { seq, result } => {
+                let code = result.map_or_else(|rejection| rejection as u8, |()| 0);
                 put(out, Kind::Applied, code, seq, &[]);
             }
             Self::Refused { seq, failed } => put(out, Kind::Refused, failed as u8, seq, &[]),

@@ -57,7 +57,7 @@ pub const HTTP_PORT: u16 = 8080;
 /// Smallest volume, in bytes: one block.
 pub const VOLUME_BYTES_MIN: u64 = 4096;
 /// Largest volume, in bytes. NBD clients store sizes as signed 64-bit numbers. The store enforces
-/// its own lower limit.
+/// a smaller maximum.
 pub const VOLUME_BYTES_MAX: u64 = (1 << 63) - SECTOR_BYTES;
 /// A volume's size is a multiple of this, the smallest unit that kernels address.
 const SECTOR_BYTES: u64 = 512;

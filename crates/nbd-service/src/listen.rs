@@ -15,7 +15,7 @@ pub struct BoundListener {
     pub address: SocketAddr,
 }
 
-/// Binding failed, usually because the address is in use or does not belong to this machine.
+/// Binding failed, usually because the address is in use or permission is denied.
 #[derive(Debug, thiserror::Error)]
 #[error("cannot listen on {address} for {protocol}")]
 pub struct ListenError {

@@ -73,8 +73,8 @@ pub async fn joined<T>(task: JoinHandle<T>) -> T {
     }
 }
 
-/// A loop on a dedicated thread, which it may block. A worker can outlive the runtime, so it must
-/// use [`pause`] and [`Wakeup`] instead of the runtime's timers.
+/// A loop that runs on a dedicated thread and may block. A worker can outlive the runtime, so it
+/// must use [`pause`] and [`Wakeup`] instead of the runtime's timers.
 #[derive(Debug)]
 pub struct Worker(Running);
 

@@ -99,9 +99,9 @@ pub async fn forward<Up: Fn(u64), Down: Fn(u64)>(
     forward_until(client, server, unsent, pipes, stop, moved, never).await.map(|_| ())
 }
 
-/// Like [`forward`], but stops using the sockets on `interrupt` and returns the state to resume from.
-/// Returns `None` if both directions ended. Dropping the sockets ends the connection, unless copies
-/// of them exist.
+/// Like [`forward`], but stops using the sockets on `interrupt` and returns the state to resume
+/// from. Returns `None` if both directions ended. Dropping the sockets ends the connection, unless
+/// copies of them exist.
 ///
 /// # Errors
 /// A connection fails, no pipe can be created, either peer stops responding, or the client left
@@ -148,7 +148,7 @@ pub async fn forward_until<Up: Fn(u64), Down: Fn(u64)>(
             left = client_left(client, server) => return Err(left?),
             () = client_watch.until_gone(client) => return Err(gone("client")),
             () = server_watch.until_gone(server) => return Err(gone("server")),
-            // Poll this first, so that a busy connection cannot starve the interrupt.
+            // Poll this before `both`, so that a busy connection cannot starve the interrupt.
             () = interrupt => false,
             ended = both => {
                 ended?;
@@ -189,8 +189,8 @@ fn has_left_old_bytes(client: &TcpStream, unsent: &Unsent) -> io::Result<bool> {
 /// Waits until the client has closed the connection, whether or not its bytes are read.
 ///
 /// The kernel reports EOF first, and a reset only after data is sent to the closed socket. Right
-/// after a pause of this process, EOF alone counts as a close. The server could not know that the
-/// remaining bytes are stale.
+/// after a pause of this process, EOF alone counts as a close, because the server cannot tell that
+/// the remaining bytes are stale.
 async fn client_left(client: &TcpStream, server: &TcpStream) -> io::Result<io::Error> {
     // `PRIORITY` only serves to report the client's EOF.
     let ready = client.ready(Interest::PRIORITY | Interest::ERROR).await?;

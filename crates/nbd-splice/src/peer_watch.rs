@@ -42,8 +42,8 @@ const UNANSWERED_MIN: u8 = 2;
 /// exponentially.
 const FULL_UNANSWERED_MIN: u8 = 3;
 
-/// `TCP_USER_TIMEOUT` for systems without socket diagnostics. The time can elapse twice: before and
-/// after the last reply is sent.
+/// `TCP_USER_TIMEOUT` for systems without socket diagnostics. Detection can take twice this long,
+/// because sending a reply on an idle connection restarts the timeout.
 const FALLBACK_USER_TIMEOUT: Duration = Duration::from_secs(12);
 
 /// Enables TCP keepalive.
@@ -72,8 +72,9 @@ impl PeerWatch {
     pub fn new(stream: &TcpStream) -> Self {
         let known = set_keepalive(stream).and_then(|()| peer_state(stream));
         if known.is_err() {
-            // With a user timeout, the kernel ignores the retry count. One unanswered probe then
-            // suffices to end an idle connection at the timeout, so fit in several probes before.
+            // With a user timeout, the kernel ignores the retry count and ends an idle connection
+            // even if only one probe was lost. Probe more often, so that several probes fit into
+            // the timeout.
             let keepalive = TcpKeepalive::new().with_time(KEEPALIVE_INTERVAL);
             let socket = SockRef::from(stream);
             // A socket that rejects options is broken, and its next I/O reports the error.

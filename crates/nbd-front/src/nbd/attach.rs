@@ -31,7 +31,7 @@ pub(super) async fn serve(mut stream: TcpStream, origin: ConnectionOrigin, front
     let mut opened = HandshakeState { origin, client, session: None, backend: None };
     let negotiated = match negotiate(&mut stream, &mut input, front, &mut opened).await {
         Ok(negotiated) => negotiated,
-        // Port checks reset their connections.
+        // Log at debug level only, because TCP health checks routinely reset their connections.
         Err(NegotiationError::Io(error)) => {
             debug!(%error, "connection lost during the handshake");
             None

@@ -118,7 +118,7 @@ pub(super) async fn run(attached: Attached) -> Option<SessionClient> {
         }
         Err(end) => info!(reason = %end, "connection ended"),
     }
-    // The client must see the end even if a frozen process has a copy of the socket.
+    // Shut down explicitly: a close sends no FIN while a frozen process holds a copy of the socket.
     let _ = SockRef::from(&connection.stream).shutdown(Shutdown::Both);
     Some(connection.client)
 }

@@ -1,4 +1,4 @@
-//! Numbers, counts and limits the connections of a process.
+//! Limits the connections of a process, and gives each one a number.
 
 use std::net::SocketAddr;
 use std::sync::Arc;

@@ -111,7 +111,7 @@ impl InFlight {
         (pending.to, share)
     }
 
-    /// The error for a mutation past the end of the volume. Only writes can get `ENOSPC`.
+    /// The error for a mutation past the end of the volume: `EINVAL` for a trim, else `ENOSPC`.
     pub(crate) fn past_end_error(&self, token: usize) -> NbdError {
         match &self.slots[token] {
             Some(PendingRequest { kind: CommandKind::Trim, .. }) => NbdError::Inval,

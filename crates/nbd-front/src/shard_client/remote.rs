@@ -217,8 +217,8 @@ impl RemoteAttachment {
 /// Converts a message to an event. Heartbeats yield `None`.
 fn event_from(message: FromLeader) -> Result<Option<AttachmentEvent>, RelayError> {
     Ok(Some(match message {
-        FromLeader::Applied { seq, result: verdict } => {
-            let outcome = verdict.map_or_else(Outcome::Rejected, |()| Outcome::Done);
+        FromLeader::Applied { seq, result } => {
+            let outcome = result.map_or_else(Outcome::Rejected, |()| Outcome::Done);
             AttachmentEvent::Mutation { seq, outcome, trace: None, sent_at: None }
         }
         FromLeader::Refused { seq, failed } => AttachmentEvent::Refused { seq, failed },

@@ -2,8 +2,8 @@
 //! otherwise over a relay.
 //!
 //! A session has no task of its own. Its owner selects on [`SessionClient::wait`] and passes the
-//! result to [`SessionClient::handle`]. With a local leader, a mutation's only task switch is thus to
-//! the group task.
+//! result to [`SessionClient::handle`]. With a local leader, a mutation's only task switch is thus
+//! to the group task.
 
 use std::collections::HashMap;
 use std::future::Future;
@@ -154,8 +154,9 @@ pub struct SessionClient {
     partial_reads: HashMap<QueryId, ReadBuffer>,
     /// The session has been attached before, so requests may have taken effect.
     was_attached: bool,
-    /// The current attachment has delivered a reply. Losing it earlier counts as a failed attempt,
-    /// because a stopping node accepts attachments and then drops them.
+    /// Whether the current attachment has delivered a reply. An attachment that is lost before its
+    /// first reply counts as a failed attempt, because a stopping node accepts attachments and then
+    /// drops them.
     has_answered: bool,
     status: AttachmentStatus,
 }
@@ -181,7 +182,7 @@ impl SessionClient {
     }
 
     /// Continues a session taken over from another process ([`ClientSession::resumed`]). Attaching
-    /// starts with the first [`Self::wait`]. Earlier requests are queued.
+    /// starts with the first [`Self::wait`]. Requests submitted before then are queued.
     pub(crate) fn resumed(
         shard: ShardClient,
         volume: VolumeId,
@@ -319,7 +320,7 @@ impl SessionClient {
         }
     }
 
-    /// If [handling](Self::take) `signal` will resend pending requests, returns how long they
+    /// If [handling](Self::handle) `signal` will resend pending requests, returns how long they
     /// waited.
     pub(crate) fn resends_after(&self, signal: &Signal) -> Option<Duration> {
         let SignalKind::Attempt(result) = &signal.0 else { return None };
@@ -558,9 +559,9 @@ impl SessionClient {
             self.note_answered();
         }
         match event {
-            AttachmentEvent::Mutation { seq, outcome, sent_at: given, .. } => {
-                if let (State::Local { local, .. }, Some(given)) = (&self.state, given) {
-                    local.record_delivery(given);
+            AttachmentEvent::Mutation { seq, outcome, sent_at, .. } => {
+                if let (State::Local { local, .. }, Some(sent_at)) = (&self.state, sent_at) {
+                    local.record_delivery(sent_at);
                 }
                 return self.mutation_answered(epoch, seq, outcome);
             }

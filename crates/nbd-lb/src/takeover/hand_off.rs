@@ -11,8 +11,8 @@ use tracing::{info, warn};
 use super::channel::{Channel, ChannelError, Kind, Message};
 use super::{REPLY_TIMEOUT, ServingState};
 
-/// The capability flags that this process sends in `Take`. An empty body means that the sender
-/// accepts only sessions.
+/// The capability flags that this process sends as the body of `Take`. A process that sends an
+/// empty body accepts sessions, but no spliced connections.
 pub(crate) const CAPABILITIES: [u8; 1] = [TAKES_SPLICED];
 
 /// Capability flag: the sender also accepts spliced connections.
@@ -43,7 +43,7 @@ impl Successor {
         Self { channel, takes_spliced: capabilities & TAKES_SPLICED != 0 }
     }
 
-    /// Hands off each connection that offers itself, until shutdown or until the successor is lost.
+    /// Hands off connections as they become ready, until shutdown or until the successor is lost.
     pub(crate) async fn hand_over(
         mut self,
         handover: &HandOffController,
@@ -182,7 +182,7 @@ pub(crate) async fn adopt(
     }
 }
 
-/// Adopts one client. Returns `false` if the sender must keep it.
+/// Adopts one client. Returns `false` if the old process must keep the client.
 async fn adopt_client(
     channel: &Channel,
     adopter: &Takeover,

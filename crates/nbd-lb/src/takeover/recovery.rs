@@ -7,8 +7,8 @@ use super::hand_off::Successor;
 use super::successor::{introduce, unexpected_reply};
 use super::{ClusterIdentity, TakeoverError};
 
-/// Offers the remaining clients to the process that listens at `path`. Returns `None` if there is
-/// none.
+/// Offers the remaining clients to the process that listens at `path`. Returns `None` if nothing
+/// listens there.
 pub(crate) async fn offer_clients(
     path: &Path,
     identity: &ClusterIdentity,

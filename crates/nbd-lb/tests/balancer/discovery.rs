@@ -8,8 +8,8 @@ use nbd_testkit::Cluster;
 
 use crate::support::{Balancer, SHARD, cluster, start, toml, toml_with_stale_addresses};
 
-/// Maximum failover time per election; a split vote needs another election. This is far above the
-/// time in release builds, because tests run debug builds on busy machines.
+/// Time allowed for each election of a failover, since a split vote needs another election. The
+/// limit is generous, because tests run debug builds on busy machines.
 const FAILOVER_MAX: Duration = Duration::from_secs(5);
 
 /// Asserts that the route moved to a newer term in time.

@@ -21,8 +21,8 @@ fn other() -> SocketAddr {
     at("10.0.0.2:7400")
 }
 
-/// A connector whose resolver returns one of `answers` per lookup. The lookup hangs for `None` and
-/// after the last answer.
+/// A connector whose resolver returns the next of `answers` for each lookup. A lookup hangs if its
+/// answer is `None` or no answers are left.
 fn resolver(answers: Vec<Option<Vec<SocketAddr>>>) -> (Connector, Arc<AtomicUsize>) {
     let lookups = Arc::new(AtomicUsize::new(0));
     let count = Arc::clone(&lookups);

@@ -137,7 +137,7 @@ pub struct HttpTraces {
 /// An axum middleware that creates a span for each sampled request. [`client_span`] creates its
 /// child spans.
 pub async fn traced(State(traces): State<HttpTraces>, request: Request, next: Next) -> Response {
-    let HttpTraces { tracer, sample_randomly: by_chance } = traces;
+    let HttpTraces { tracer, sample_randomly } = traces;
     let incoming = if tracer.is_on() { Incoming::of(request.headers()) } else { Incoming::Absent };
     let route = request.extensions().get::<MatchedPath>().map(|path| path.as_str().to_owned());
     let method = request.method().to_string();
@@ -145,7 +145,7 @@ pub async fn traced(State(traces): State<HttpTraces>, request: Request, next: Ne
         Some(route) => format!("{method} {route}"),
         None => method.clone(),
     };
-    let mut sampler = by_chance.then(|| tracer.sampler());
+    let mut sampler = sample_randomly.then(|| tracer.sampler());
     let Some(mut span) = tracer.server_span(incoming, sampler.as_mut(), name) else {
         return next.run(request).await;
     };

@@ -14,13 +14,15 @@
 //! | did either, after filling the receive buffer | nothing: the FIN has not arrived |
 //! | closed the socket, and was then sent a byte | always a reset (`ERROR`) |
 //!
-//! The connection therefore sends one byte as a *probe*. All its replies begin with the same four
-//! bytes, so each of these can be sent early while a reply is owed (`Output::send_ahead`). A client
-//! that accepts the probe gets all its replies. A client that responds with a reset has left.
+//! The connection therefore sends one byte as a *probe*. All replies begin with the same four magic
+//! bytes. While a reply is owed, these bytes can be sent early, one per probe
+//! (`Output::send_ahead`). A client that accepts the probe gets all its replies. A client that
+//! responds with a reset has left.
 //!
 //! The connection probes on EOF, and before it proposes or resends mutations that may be stale:
 //!
-//! - For [`ABSENCE_MIN`], there was no leader, the socket was not read, or this process was paused.
+//! - The session had no leader, the socket was not read, or this process was paused, for at least
+//!   [`ABSENCE_MIN`].
 //! - The payload took [`OLD_PAYLOAD_MIN`] to arrive.
 //!
 //! While reading is paused, the connection also probes every [`STALL_POLL`], but reserves the last
@@ -173,8 +175,8 @@ impl Connection {
         Ok(())
     }
 
-    /// Probes the client if it may have left, and fails if it has. Call this while a reply is owed,
-    /// before sending anything to a leader.
+    /// Probes a client that may have left, and fails if the client is gone. Call this while a reply
+    /// is owed, before sending anything to a leader.
     pub(super) async fn confirm_presence(&mut self) -> Result<(), ConnectionError> {
         if !self.presence.take_doubt() {
             return Ok(());

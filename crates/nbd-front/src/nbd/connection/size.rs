@@ -1,4 +1,4 @@
-//! Volumes that have grown since their client attached.
+//! Handles volumes that have grown since their client attached.
 //!
 //! A connection knows the volume's size from the handshake. A request beyond that size waits until
 //! the leader reports the current size. Other requests need no lookup: if the volume has shrunk,

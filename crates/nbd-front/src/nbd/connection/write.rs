@@ -1,4 +1,4 @@
-//! Mutations: payloads in, commands out.
+//! Receives write payloads, and turns mutating requests into commands.
 
 use std::sync::Arc;
 use std::time::Instant;

@@ -15,8 +15,8 @@ use tracing::{debug, warn};
 use super::super::Front;
 use super::{HandOffController, Offer, OfferKind, OfferReply, SessionSnapshot};
 
-/// Time for a connection to send all outstanding replies once it has a permit. Longer than a
-/// failover; a shard without a majority would never answer.
+/// Time for a connection to send all outstanding replies once it has a permit. The limit outlasts a
+/// failover. It is needed because a shard without a majority would never answer.
 const QUIESCE_MAX: Duration = Duration::from_secs(2);
 
 /// How long a connection serves its client after a failed hand-off before retrying. Short compared

@@ -10,7 +10,7 @@
 //! | has a context u8 | context's id u32   | n u16        | export name | unread input
 //! +------------------+--------------------+--------------+-------------+---------------
 //! ```
-//! Little-endian. `replies` is 0 for simple ones, 1 for structured, 2 for extended.
+//! Little-endian. `replies` is the reply style: 0 for simple, 1 for structured, 2 for extended.
 
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut, TryGetError};
 use nbd_model::{Epoch, SessionId, VolumeId};
