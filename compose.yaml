@@ -1,4 +1,4 @@
-# The whole of Cinderblock on one machine:
+# Runs all Cinderblock services on one machine:
 #
 #   docker compose up -d            # docker-compose 1.29 works as well
 #   nbdctl attach vol1 --create     # as root; any other NBD client works, too
@@ -8,17 +8,17 @@
 #  client ─▶ nbd :10809 ┼▶ nbd-lb-2 :10811 ┼──▶──┤
 #                       └▶ nbd-lb-3 :10812 ┘     └ nbd-2-1  nbd-2-2  nbd-2-3   shard 1
 #
-# One port for three load balancers. A published port leads to one container, so one stands in front:
-# `nbd`, which moves bytes and knows no more of NBD than that a server speaks first. It gives a client
-# to the load balancer with the fewest connections that greets it in time: one that is dead, frozen or
-# stopping is passed over, attaching just goes on with the next. A client that is attached when its load
-# balancer dies has to attach again, as with any of them; when `nbd` itself dies all have to, and it is
-# back within a second or two. Who wants neither that nor its hop attaches to a load balancer directly:
-# each is published as well.
+# Docker forwards a published port to only one container, so the service `nbd` is a proxy for the
+# three load balancers. It selects the one with the fewest connections. If no NBD greeting arrives
+# in time, it tries the next one. New clients thus avoid dead, frozen and stopping load balancers.
 #
-# Works with compose v2 and with docker-compose 1.29: no `name`, no `include`, no `start_interval`, and
-# limits beside the service, since 1.29 knows none for processes under `deploy`, and v2 wants both in one
-# place. docs/DEPLOYMENT.md says more.
+# If a load balancer dies, its clients must attach again. If `nbd` dies, all its clients must attach
+# again; it restarts within about two seconds. To avoid this risk and the extra hop, attach directly
+# to the published port of a load balancer.
+#
+# This file supports compose v2 and docker-compose 1.29, so it avoids `name`, `include` and
+# `start_interval`. Limits are set on the service: 1.29 has no process limit under `deploy`, and v2
+# needs all limits in one place. See docs/DEPLOYMENT.md.
 
 x-image: &image
   image: "${CINDERBLOCK_IMAGE:-cinderblock:dev}"
@@ -36,8 +36,8 @@ x-hardened: &hardened
     driver: json-file
     options: {max-size: 10m, max-file: "3"}
 
-# Asks the process in its own container. Docker asks for the first time after one interval, and who
-# waits for whom adds them up; each time costs a process in the container.
+# Probes the service from inside its container. Docker waits one interval before the first probe,
+# and these waits add up along dependencies. Each probe starts a process.
 x-healthcheck: &healthcheck
   test: [CMD, nbdctl, probe, "http://127.0.0.1:8080/health"]
   interval: 3s
@@ -45,8 +45,8 @@ x-healthcheck: &healthcheck
   retries: 3
   start_period: 20s
 
-# The cluster as every process must see it, and where spans go. `JAEGER_AGENT_HOST=` (empty) turns
-# tracing off; OTEL_EXPORTER_OTLP_ENDPOINT leads to another collector.
+# The cluster and trace settings that all processes share. An empty `JAEGER_AGENT_HOST=` disables
+# tracing. OTEL_EXPORTER_OTLP_ENDPOINT selects another collector.
 x-environment: &environment
   NBD_SHARDS: '${NBD_SHARDS:-[["nbd-1-1","nbd-1-2","nbd-1-3"],["nbd-2-1","nbd-2-2","nbd-2-3"]]}'
   NBD_AUTO_CREATE: "${NBD_AUTO_CREATE:-true}"
@@ -56,14 +56,14 @@ x-environment: &environment
   OTEL_TRACES_SAMPLER: "${OTEL_TRACES_SAMPLER:-parentbased_traceidratio}"
   OTEL_TRACES_SAMPLER_ARG: "${OTEL_TRACES_SAMPLER_ARG:-0.001}"
   RUST_LOG: "${RUST_LOG:-info}"
-  # A replica that its peers have done without for so long ends itself, and Docker starts it again.
+  # A replica exits after being isolated from its peers for this time, and Docker restarts it.
   NBD_ISOLATION_EXIT: "${NBD_ISOLATION_EXIT:-60s}"
   # For `docker compose exec SERVICE nbdctl ...`. Replicas and load balancers serve NBD themselves.
   NBDCTL_SERVER: &nbdctl-server http://nbd-control:8080
   NBDCTL_NBD: 127.0.0.1:10809
 
-# Replicas are reached by load balancers and each other only; of theirs, nothing but HTTP (health,
-# metrics) is published. Stopping hands leadership over and writes a checkpoint.
+# Replicas publish only their HTTP port, for health and metrics. A stopping replica transfers
+# leadership and writes a checkpoint.
 x-replica: &replica
   <<: [*image, *hardened]
   command: [nbd-replica]
@@ -73,7 +73,7 @@ x-replica: &replica
   pids_limit: 512
   mem_limit: 1g
 
-# After SIGTERM, clients are served on for 5 s, and what is under way for 10 s more.
+# After SIGTERM, a load balancer serves clients for 5 s. In-flight requests get another 10 s.
 x-balancer: &balancer
   <<: [*image, *hardened]
   command: [nbd-lb]
@@ -110,7 +110,7 @@ services:
       - "${NBD_BIND:-127.0.0.1}:${NBD_PORT:-10809}:10809"
       - "${NBD_BIND:-127.0.0.1}:${NBD_HTTP_PORT:-8080}:8080"
     healthcheck: *healthcheck
-    # Started, not healthy: it finds them by itself, and waiting would cost another interval.
+    # `nbd` finds ready load balancers itself. Waiting for their health would cost an interval.
     depends_on:
       nbd-lb-1: {condition: service_started}
       nbd-lb-2: {condition: service_started}
@@ -169,7 +169,7 @@ services:
     volumes: ["nbd-2-3:/data"]
     ports: ["${NBD_BIND:-127.0.0.1}:${NBD_2_3_HTTP_PORT:-8123}:8080"]
 
-  # Without tokens, so published to this machine only, whatever NBD_BIND says.
+  # The API has no tokens here, so it ignores NBD_BIND and is published only to this machine.
   nbd-control:
     <<: [*image, *hardened]
     command: [nbd-control]
@@ -177,7 +177,7 @@ services:
       <<: *environment
       NBD_CONTROL_HTTP: 0.0.0.0:8080
       NBDCTL_NBD: nbd:10809
-      # Its name among the containers; from outside it is localhost.
+      # The host name that other containers use. Clients on the host use localhost.
       NBD_CONTROL_ALLOWED_HOSTS: "${NBD_CONTROL_ALLOWED_HOSTS:-nbd-control}"
       NBD_JAEGER_UI: "${NBD_JAEGER_UI-http://localhost:16686}"
     networks: [front, back]
@@ -188,7 +188,7 @@ services:
     pids_limit: 256
     mem_limit: 512m
 
-  # Spans: http://localhost:16686. Kept in memory, gone with the container. Nothing waits for it.
+  # Traces: http://localhost:16686. Jaeger keeps them only in memory. No service waits for Jaeger.
   jaeger:
     image: jaegertracing/jaeger:2.21.0
     restart: unless-stopped
@@ -227,7 +227,7 @@ services:
     security_opt: ["no-new-privileges:true"]
     logging: *logging
     environment:
-      # Whoever reaches it may look, nobody may change anything: it is published to this machine only.
+      # Anonymous users have read-only access. The port is published only to this machine.
       GF_AUTH_ANONYMOUS_ENABLED: "true"
       GF_AUTH_ANONYMOUS_ORG_ROLE: Viewer
       GF_AUTH_DISABLE_LOGIN_FORM: "true"
@@ -244,8 +244,8 @@ services:
       prometheus: {condition: service_started}
     mem_limit: 512m
 
-# Clients, people and what they look at; and what replicas tell each other, which nobody else should
-# hear: it carries no authentication. (`internal: true` would also keep their HTTP from being published.)
+# One network is for clients and monitoring. The other isolates the traffic of replicas, which has
+# no authentication. `internal: true` is not set, because it would block their published HTTP ports.
 networks:
   front:
   back:

@@ -1,25 +1,25 @@
-# The image of all of Cinderblock's programs: nothing in it but they.
+# Builds an image that contains only Cinderblock's programs.
 #
 #   docker build -f deploy/Dockerfile -t cinderblock:dev .
-#       compiles them, in a container that comes from a registry
+#       compiles the programs in a build image from a registry
 #   docker build -f deploy/Dockerfile --target prebuilt -t cinderblock:dev .
-#       takes them from deploy/dist/, where statically linked ones must lie; needs no registry
+#       copies statically linked programs from deploy/dist/; needs no registry
 #
-# BuildKit and the classic builder both build it. The classic one builds every stage above its target:
-# so what needs no registry stands first.
+# Works with BuildKit and the classic builder. The classic builder builds every stage above its
+# target, so the stages that need no registry come first.
 #
-# One program is in the image; the others' names are links to it, and it does what it is called by.
+# The image has one binary. The other programs are links to it, and the name selects the program.
 
 FROM scratch AS base
 LABEL org.opencontainers.image.title="Cinderblock" \
       org.opencontainers.image.description="Replicated block storage over NBD" \
       org.opencontainers.image.licenses="Apache-2.0"
-# Owned by the user below, and so is a new named volume that is mounted there. (No VOLUME: it would
-# make an unnamed one for each container that has no use for it.) The directory is empty in the build
-# context, see .dockerignore.
+# The user below owns this directory, and thus any new named volume mounted there. A VOLUME
+# instruction would create an anonymous volume even for containers that store nothing. The directory
+# is empty in the build context; see .dockerignore.
 COPY --chown=10001:10001 deploy/empty/ /data/
 ENV PATH=/bin NBD_DATA_DIR=/data
-# A number, since there is no /etc/passwd; and so Kubernetes can tell that it is not root.
+# The id is numeric because there is no /etc/passwd. Kubernetes can then verify that it is not root.
 USER 10001:10001
 WORKDIR /
 EXPOSE 10809 7400 8080
@@ -35,8 +35,8 @@ COPY deploy/dist/ /bin/
 FROM rust:1.95-bookworm AS build
 WORKDIR /src
 COPY . .
-# Static, so that the image needs no libc; the target is named because a flag without it would also
-# reach build scripts and procedural macros, which must be dynamic.
+# Link statically, so that the image needs no libc. Without an explicit target, the flag would also
+# apply to build scripts and procedural macros, which must be linked dynamically.
 ENV RUSTFLAGS="-C target-feature=+crt-static"
 RUN target="$(rustc -vV | sed -n 's/^host: //p')" \
  && cargo build --locked --profile dist --package nbdctl --target "$target" \

@@ -1,10 +1,10 @@
-# For machines without an image registry: what cannot be built here is left out.
+# For machines without an image registry: omits the services that cannot be built locally.
 #
 #   COMPOSE_FILE=compose.yaml:deploy/compose.offline.yaml CINDERBLOCK_TARGET=prebuilt \
 #     JAEGER_AGENT_HOST= docker-compose up -d --build
 #
-# Statically linked programs must lie in deploy/dist first (docs/DEPLOYMENT.md). A service that is in a
-# profile nobody asks for does not exist for `up`. Paths are relative to the first file's directory.
+# First put statically linked programs into deploy/dist (docs/DEPLOYMENT.md). `up` ignores services
+# whose profile is not selected. Paths are relative to the directory of the first compose file.
 services:
   jaeger:
     profiles: [registry]

@@ -1,6 +1,6 @@
-# The cluster as every process sees it. NBD_SHARDS names the replicas of each shard by a host name that
-# the namespace resolves: POD.SERVICE, which are the node names too. Neither the number of shards nor the
-# order of a shard's replicas may ever change.
+# The settings that all processes share. NBD_SHARDS lists the replicas of each shard as POD.SERVICE,
+# which is both the host name and the node name. Never change the number of shards or the order of a
+# shard's replicas.
 apiVersion: v1
 kind: ConfigMap
 metadata:
@@ -12,7 +12,7 @@ data:
   NBD_AUTO_CREATE: "false"
   NBD_DEFAULT_SIZE: 1GiB
   NBD_LOG_FORMAT: json
-  # Where spans go: the OTLP/gRPC port of a Jaeger or a collector. Empty: nowhere.
+  # The OTLP/gRPC endpoint of Jaeger or another collector. An empty value disables tracing.
   OTEL_EXPORTER_OTLP_ENDPOINT: ""
   OTEL_TRACES_SAMPLER: parentbased_traceidratio
   OTEL_TRACES_SAMPLER_ARG: "0.001"

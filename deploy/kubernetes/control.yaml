@@ -1,5 +1,5 @@
-# The control API keeps nothing either. Tokens come from a Secret, a line each: `role:name:token`, with
-# role `reader` or `admin`; what changes there is read while it runs.
+# The control API is stateless. It reads tokens from a Secret, and reloads them when they change.
+# Each line is `role:name:token`, with the role `reader` or `admin`.
 #
 #   kubectl -n cinderblock create secret generic nbd-control-tokens \
 #     --from-literal=tokens="admin:me:$(openssl rand -hex 32)"

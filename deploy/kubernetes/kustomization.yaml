@@ -7,7 +7,7 @@ kind: Kustomization
 metadata:
   name: cinderblock
   annotations:
-    # Needs the Prometheus operator: apply it by itself.
+    # Apply this file separately, because it needs the Prometheus operator.
     cinderblock/not-applied: podmonitor.yaml
 namespace: cinderblock
 resources:

@@ -1,5 +1,4 @@
-# Load balancers keep nothing: any number of them, and the Service gives each client to one that is
-# ready.
+# Load balancers are stateless, so any number may run. The Service sends clients to the ready ones.
 apiVersion: v1
 kind: Service
 metadata:
@@ -8,8 +7,8 @@ metadata:
     app.kubernetes.io/name: nbd-lb
     app.kubernetes.io/part-of: cinderblock
 spec:
-  # NBD asks nobody for a password: reachable within the Kubernetes cluster only. For machines outside,
-  # make this `type: LoadBalancer` with `loadBalancerSourceRanges`.
+  # NBD has no authentication, so the Service is internal to the Kubernetes cluster. For external
+  # clients, use `type: LoadBalancer` with `loadBalancerSourceRanges`.
   type: ClusterIP
   selector: *labels
   ports:
@@ -39,7 +38,7 @@ spec:
   replicas: 3
   selector:
     matchLabels: *labels
-  # Attached clients have to attach again when their load balancer goes: one at a time.
+  # Replace one pod at a time, because its clients must attach again.
   strategy:
     type: RollingUpdate
     rollingUpdate: {maxUnavailable: 0, maxSurge: 1}
@@ -50,8 +49,8 @@ spec:
     spec:
       automountServiceAccountToken: false
       enableServiceLinks: false
-      # preStop, --drain-deadline and --shutdown-deadline, and some. A longer drain disturbs fewer
-      # clients.
+      # The sum of preStop, --drain-deadline, --shutdown-deadline and a margin. A longer drain
+      # disconnects fewer clients.
       terminationGracePeriodSeconds: 90
       securityContext:
         runAsNonRoot: true
@@ -91,7 +90,7 @@ spec:
             periodSeconds: 10
             timeoutSeconds: 5
             failureThreshold: 6
-          # Fails from SIGTERM on, so that no new client comes while the others are served.
+          # Fails after SIGTERM, so that a draining pod gets no new clients.
           readinessProbe:
             httpGet: {path: /readyz, port: http}
             periodSeconds: 2

@@ -3,5 +3,5 @@ kind: Namespace
 metadata:
   name: cinderblock
   labels:
-    # Nothing here needs more than this allows.
+    # All Cinderblock pods meet this security standard.
     pod-security.kubernetes.io/enforce: restricted

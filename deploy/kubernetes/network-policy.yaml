@@ -1,5 +1,5 @@
-# What replicas tell each other carries no authentication: only Cinderblock's own pods may reach their
-# gRPC. Their HTTP stays open, to probes and scrapers; NBD goes through the load balancers.
+# The gRPC port of replicas has no authentication, so only Cinderblock's pods may reach it. The HTTP
+# port stays open for probes and scrapers. NBD clients must use the load balancers.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:

@@ -1,4 +1,4 @@
-# For the Prometheus operator. The jobs and the label `node` are named as rules and dashboard know them.
+# For the Prometheus operator. Alerts and the dashboard rely on the job names and the label `node`.
 apiVersion: monitoring.coreos.com/v1
 kind: PodMonitor
 metadata:

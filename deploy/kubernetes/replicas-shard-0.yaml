@@ -1,5 +1,5 @@
-# Shard 0. Its pods are nbd-1-1 to nbd-1-3, each with a volume of its own that outlives it. They start
-# all at once: a new shard forms when all its replicas are up together.
+# Shard 0: the pods nbd-1-1 to nbd-1-3, each with a persistent volume. The pods start in parallel,
+# because a new shard forms only when all its replicas are up.
 apiVersion: v1
 kind: Service
 metadata:
@@ -9,7 +9,7 @@ metadata:
     app.kubernetes.io/part-of: cinderblock
     cinderblock/shard: "0"
 spec:
-  # An address for each pod, also for one that is not ready: it becomes so by talking to the others.
+  # Unready pods need addresses too, because a replica must reach its peers to become ready.
   clusterIP: None
   publishNotReadyAddresses: true
   selector: *labels
@@ -18,7 +18,7 @@ spec:
     - {name: nbd, port: 10809, targetPort: nbd}
     - {name: http, port: 8080, targetPort: http}
 ---
-# One voluntary loss at a time: a second one would take the shard's majority.
+# Evict one pod at a time. A second eviction would cost the shard its majority.
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:
@@ -45,10 +45,10 @@ spec:
   replicas: 3
   ordinals: {start: 1}
   podManagementPolicy: Parallel
-  # One pod after the other, the next one once the last is ready.
+  # Update one pod at a time, and wait until it is ready.
   updateStrategy: {type: RollingUpdate}
   minReadySeconds: 10
-  # Data goes only when somebody deletes it by name.
+  # Keep the data until an operator deletes the claim.
   persistentVolumeClaimRetentionPolicy: {whenDeleted: Retain, whenScaled: Retain}
   selector:
     matchLabels: *labels
@@ -58,7 +58,7 @@ spec:
     spec:
       automountServiceAccountToken: false
       enableServiceLinks: false
-      # Hands leadership over and writes a checkpoint, within --shutdown-deadline (10 s).
+      # The node transfers leadership and writes a checkpoint within --shutdown-deadline (10 s).
       terminationGracePeriodSeconds: 60
       securityContext:
         runAsNonRoot: true
@@ -67,7 +67,7 @@ spec:
         fsGroup: 10001
         fsGroupChangePolicy: OnRootMismatch
         seccompProfile: {type: RuntimeDefault}
-      # Never two replicas of a shard on one machine, and not in one zone where there are several.
+      # The replicas of a shard need different machines, and prefer different zones.
       affinity:
         podAntiAffinity:
           requiredDuringSchedulingIgnoredDuringExecution:
@@ -97,7 +97,7 @@ spec:
             - {name: nbd, containerPort: 10809}
             - {name: grpc, containerPort: 7400}
             - {name: http, containerPort: 8080}
-          # Answered while the replica still opens its store, which can take minutes on a slow disk.
+          # Succeeds even while the replica opens its store, which can take minutes on a slow disk.
           startupProbe:
             httpGet: {path: /livez, port: http}
             periodSeconds: 2
@@ -107,8 +107,8 @@ spec:
             periodSeconds: 10
             timeoutSeconds: 5
             failureThreshold: 6
-          # Not ready while it copies its data: no other replica may be stopped then. Not /health:
-          # without a majority all would become unready at once, which helps nobody.
+          # Fails while the replica copies its data, so that no other replica is stopped. /health is
+          # unsuitable: without a majority, all pods would become unready at once.
           readinessProbe:
             httpGet: {path: /readyz, port: http}
             periodSeconds: 5

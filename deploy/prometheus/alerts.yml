@@ -1,8 +1,8 @@
-# What somebody should be told. `critical`: clients wait, or data is at risk, now. `warning`: one more
-# fault could make it so, or it will get there by itself.
+# `critical`: clients are blocked, or data is at risk now. `warning`: the state becomes critical
+# over time, or after one more fault.
 #
-# Members of a shard are judged by what its leader says. A former leader keeps its last words, so they
-# count only together with raft_role == 1.
+# Alerts about a shard's members use the metrics of its leader. A former leader still exports its
+# last values, so the rules also require raft_role == 1.
 groups:
   - name: cinderblock-availability
     rules:
@@ -12,16 +12,16 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.node }} ({{ $labels.job }}) does not answer"
-          description: Prometheus has had no answer from its /metrics for 30 s.
+          description: Scrapes of its /metrics have failed for 30 s.
 
-      # A pod that is gone is no target, and has no `up`. Other processes get new names.
+      # A deleted pod has no `up` series. Only replicas keep their names when they are recreated.
       - alert: CinderblockReplicaMissing
         expr: max by (node) (up{job="nbd-replica"} offset 15m) unless max by (node) (up{job="nbd-replica"})
         for: 1m
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.node }} is gone"
-          description: Prometheus had this replica as a target 15 minutes ago, and has it no longer.
+          description: This replica was a Prometheus target 15 minutes ago, but is missing now.
 
       - alert: CinderblockJobMissing
         expr: absent(up{job="nbd-replica"}) or absent(up{job="nbd-lb"})
@@ -29,7 +29,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "Prometheus has no target of {{ $labels.job }}"
-          description: All of them are gone, or Prometheus does not find them.
+          description: All processes of this job are gone, or service discovery does not find them.
 
       - alert: CinderblockShardUnavailable
         expr: max by (shard) (lb_shard_reached) == 0
@@ -38,8 +38,8 @@ groups:
         annotations:
           summary: "Shard {{ $labels.shard }} has no leader that a load balancer can reach"
           description: >-
-            I/O to its volumes waits. /health of its replicas says why: as a rule, a majority of them is
-            not there.
+            I/O to the shard's volumes is blocked. Usually a majority of its replicas is down.
+            /health of each replica reports the reason.
 
       - alert: CinderblockShardUnderReplicated
         expr: >-
@@ -48,8 +48,8 @@ groups:
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: "Shard {{ $labels.shard }} does without one of its replicas"
-          description: Only {{ $value }} of them are heard by the leader. It goes on as long as a majority is.
+          summary: "Shard {{ $labels.shard }} is missing a replica"
+          description: The leader reaches only {{ $value }} replicas. The shard needs a majority.
 
       - alert: CinderblockLeaderUnstable
         expr: max by (shard) (changes(raft_term[10m])) > 5
@@ -57,8 +57,8 @@ groups:
         annotations:
           summary: "Shard {{ $labels.shard }} had {{ $value }} elections within 10 minutes"
           description: >-
-            Each is a pause for its clients. A slow disk, a starved processor or a network that loses
-            packets make a leader miss its heartbeats.
+            Each election pauses clients. Check for a slow disk, CPU overload or packet loss,
+            which make a leader miss its heartbeats.
 
       - alert: CinderblockFewLoadBalancers
         expr: (count(up{job="nbd-lb"} == 1) or vector(0)) < 2 and count(up{job="nbd-lb"}) > 1
@@ -66,7 +66,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $value }} load balancers are left"
-          description: Without one, no client can attach but to a replica.
+          description: Without a load balancer, clients can only attach directly to replicas.
 
       - alert: CinderblockClientsStalled
         expr: >-
@@ -74,8 +74,8 @@ groups:
           - sum by (shard) (increase(nbd_stall_seconds_bucket{le="1.5"}[5m])) >= 0.5
         labels: {severity: warning}
         annotations:
-          summary: "Clients of shard {{ $labels.shard }} stood still for longer than 1.5 s"
-          description: A failover should be shorter. Look at elections and at the log's write times.
+          summary: "Clients of shard {{ $labels.shard }} stalled for longer than 1.5 s"
+          description: A failover should be shorter. Check elections and log write latency.
 
   - name: cinderblock-replication
     rules:
@@ -85,7 +85,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.member }} is {{ $value }} entries behind in shard {{ $labels.shard }}"
-          description: Its disk or its network cannot keep up, or it is catching up after having been away.
+          description: Its disk or network is too slow, or it is catching up after an outage.
 
       - alert: CinderblockPeerUnreachable
         expr: min by (node, peer) (raft_connected) == 0
@@ -93,7 +93,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.node }} cannot reach {{ $labels.peer }}"
-          description: No connection from the one to the other for 1 minute.
+          description: The connection has been down for 1 minute.
 
       - alert: CinderblockResyncStuck
         expr: >-
@@ -102,7 +102,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.node }} has stopped catching up in shard {{ $labels.shard }}"
-          description: It fetches data from another replica, and nothing came for 10 minutes.
+          description: The resync has received no data for 10 minutes.
 
   - name: cinderblock-space
     rules:
@@ -112,14 +112,14 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.node }} has {{ $value | humanizePercentage }} of its disk left"
-          description: When nothing is left on any replica of a shard, writes to new places get ENOSPC.
+          description: If any replica of a shard is full, writes that need new space get ENOSPC.
 
       - alert: CinderblockSpaceOut
         expr: store_available_bytes == 0
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.node }} has no room left"
-          description: Writes to new places get ENOSPC; overwrites and trims go on.
+          summary: "{{ $labels.node }} has no disk space left"
+          description: Writes that need new space get ENOSPC. Overwrites and trims continue.
 
       - alert: CinderblockSpaceRunsOut
         expr: >-
@@ -128,8 +128,8 @@ groups:
         for: 15m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.node }} will have no room left within a day"
-          description: At the pace of the last hour.
+          summary: "{{ $labels.node }} will run out of disk space within a day"
+          description: The estimate is based on the growth in the last hour.
 
       - alert: CinderblockLogFull
         expr: log_live_bytes / log_max_bytes > 0.8
@@ -138,8 +138,8 @@ groups:
         annotations:
           summary: "The log of {{ $labels.node }} is {{ $value | humanizePercentage }} full"
           description: >-
-            From 60 % on writers are slowed to the pace of checkpoints. The disk is too slow for what is
-            written, or a shard without a majority holds the log up.
+            Above 60 %, writes are throttled to the pace of checkpoints. Either the disk is too
+            slow, or a shard without a majority keeps the log from being freed.
 
   - name: cinderblock-integrity
     rules:
@@ -147,15 +147,15 @@ groups:
         expr: increase(integrity_unrepairable_total[1h]) > 0
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.node }} holds a block that no replica has whole"
-          description: Reads of it fail. Restore it from a backup by writing it anew.
+          summary: "{{ $labels.node }} has a damaged block with no intact copy"
+          description: Reads of the block fail. Overwrite it with data from a backup.
 
       - alert: CinderblockDataDamaged
         expr: increase(store_corrupt_reads_total[1h]) > 0 or increase(scrub_mismatches_total[1h]) > 0
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.node }} found damaged data"
-          description: It was repaired from another replica, but a disk that does this should be replaced.
+          description: The data was repaired from another replica. Replace the disk.
 
   - name: cinderblock-clients
     rules:
@@ -165,14 +165,14 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.node }} answers requests with errors"
-          description: Valid requests get an error; as a rule ENOSPC. The log of the process has the reason.
+          description: Valid requests fail, usually with ENOSPC. The process log has the reason.
 
       - alert: CinderblockConnectionsRefused
         expr: increase(nbd_connections_refused_total[5m]) > 0
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.node }} turns clients away"
-          description: It has as many connections as --connections-max allows.
+          summary: "{{ $labels.node }} refuses connections"
+          description: The process has reached --connections-max.
 
       - alert: CinderblockWritesSlow
         expr: >-
@@ -182,12 +182,12 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "One write in a hundred takes longer than {{ $value | humanizeDuration }}"
-          description: The dashboard's row "What is slow" shows in which stage the time goes.
+          description: The dashboard's row "What is slow" shows the slow stage.
 
       - alert: CinderblockFileDescriptorsLow
         expr: process_open_fds{job=~"nbd-.+"} / process_max_fds > 0.8
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.node }} has opened {{ $value | humanizePercentage }} of the files it may"
-          description: Without free ones, it can neither accept connections nor open files.
+          summary: "{{ $labels.node }} uses {{ $value | humanizePercentage }} of its file limit"
+          description: At the limit, the process can neither accept connections nor open files.

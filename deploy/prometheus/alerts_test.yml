@@ -1,7 +1,7 @@
 # promtool test rules alerts_test.yml
 #
-# For each rule: it fires when it should, and not before; where another reading is easy to get wrong,
-# that it stays silent then. Series are at 5 s a value.
+# Checks that each rule fires on time and not earlier. Some cases check that a rule stays silent in
+# a similar but harmless state. Series have one value every 5 s.
 rule_files: [alerts.yml]
 evaluation_interval: 5s
 
@@ -20,7 +20,7 @@ tests:
           - exp_labels: {severity: warning, job: nbd-replica, node: nbd-1-1}
             exp_annotations:
               summary: nbd-1-1 (nbd-replica) does not answer
-              description: Prometheus has had no answer from its /metrics for 30 s.
+              description: Scrapes of its /metrics have failed for 30 s.
 
   - name: a replica without a target, and a job without any
     interval: 5s
@@ -36,7 +36,7 @@ tests:
           - labels: ALERTS{alertname="CinderblockReplicaMissing", alertstate="firing", node="nbd-1-1", severity="warning"}
             value: 1
 
-  - name: a shard that no load balancer reaches, and one that one of them reaches
+  - name: a shard that no load balancer reaches, and a shard that only one reaches
     interval: 5s
     input_series:
       - {series: 'lb_shard_reached{node="nbd-lb-1",shard="0"}', values: '0x10'}
@@ -50,7 +50,7 @@ tests:
           - labels: ALERTS{alertname="CinderblockShardUnavailable", alertstate="firing", severity="critical", shard="0"}
             value: 1
 
-  - name: two of three replicas; what a former leader said last does not count
+  - name: two of three replicas; stale metrics of a former leader are ignored
     interval: 5s
     input_series:
       - {series: 'raft_role{node="a",shard="0"}', values: '1x30'}
@@ -96,14 +96,14 @@ tests:
           - labels: ALERTS{alertname="CinderblockFewLoadBalancers", alertstate="firing", severity="warning"}
             value: 1
 
-  - name: a set-up with one load balancer misses nothing
+  - name: a set-up with one load balancer raises no alert
     interval: 5s
     input_series:
       - {series: 'up{job="nbd-lb",node="nbd-lb-1"}', values: '1x40'}
     promql_expr_test:
       - {expr: 'ALERTS{alertname="CinderblockFewLoadBalancers"}', eval_time: 2m, exp_samples: []}
 
-  - name: a stall of seconds, and one as a failover makes it
+  - name: a stall of seconds, and a normal failover
     interval: 5s
     input_series:
       - {series: 'nbd_stall_seconds_count{node="nbd-lb-1",shard="0"}', values: '0x5 2x30'}
@@ -117,7 +117,7 @@ tests:
           - labels: ALERTS{alertname="CinderblockClientsStalled", alertstate="firing", severity="warning", shard="0"}
             value: 1
 
-  - name: a replica that lags, as its leader sees it, and as a former leader last did
+  - name: a replica that lags, reported by the current leader and by a former one
     interval: 5s
     input_series:
       - {series: 'raft_role{node="a",shard="0"}', values: '1x40'}
@@ -132,7 +132,7 @@ tests:
           - exp_labels: {severity: warning, node: a, shard: "0", member: c}
             exp_annotations:
               summary: c is 20000 entries behind in shard 0
-              description: Its disk or its network cannot keep up, or it is catching up after having been away.
+              description: Its disk or network is too slow, or it is catching up after an outage.
 
   - name: a peer without a connection
     interval: 5s
@@ -147,7 +147,7 @@ tests:
           - labels: ALERTS{alertname="CinderblockPeerUnreachable", alertstate="firing", severity="warning", node="a", peer="b"}
             value: 1
 
-  - name: a resync that stands still, one that moves, one that is done
+  - name: a stalled, a running and a finished resync
     interval: 1m
     input_series:
       - {series: 'resync_size_bytes{node="a",shard="0"}', values: '100x40'}
@@ -213,8 +213,8 @@ tests:
             exp_annotations:
               summary: The log of a is 90% full
               description: >-
-                From 60 % on writers are slowed to the pace of checkpoints. The disk is too slow for what is
-                written, or a shard without a majority holds the log up.
+                Above 60 %, writes are throttled to the pace of checkpoints. Either the disk is too
+                slow, or a shard without a majority keeps the log from being freed.
 
   - name: damaged data, repaired and not
     interval: 5s
@@ -234,7 +234,7 @@ tests:
           - labels: ALERTS{alertname="CinderblockDataDamaged", alertstate="firing", severity="warning", node="c"}
             value: 1
 
-  - name: requests that fail, clients turned away, files running out
+  - name: requests that fail, refused connections, file descriptors running out
     interval: 5s
     input_series:
       - {series: 'nbd_requests_failed_total{job="nbd-lb",node="a"}', values: '0+1x60'}

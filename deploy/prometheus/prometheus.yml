@@ -1,5 +1,5 @@
-# What is scraped in the cluster of compose.yaml. Elsewhere the addresses are others; keep the names of
-# the jobs and the label `node`: rules and dashboard know them.
+# Scrapes the cluster of compose.yaml. For other clusters, change the addresses. Keep the job names
+# and the label `node`, because the alerts and the dashboard rely on them.
 global:
   scrape_interval: 5s
   evaluation_interval: 5s

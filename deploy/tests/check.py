@@ -1,18 +1,18 @@
 #!/usr/bin/env python3
 """Checks the files under deploy/ with the tools that know their formats.
 
-    python3 deploy/tests/check.py                       # what the machine has tools for
+    python3 deploy/tests/check.py                       # all checks whose tools are installed
     python3 deploy/tests/check.py monitoring compose    # only these
-    python3 deploy/tests/check.py --metrics SCRAPE...   # names from answers of /metrics, not from source
+    python3 deploy/tests/check.py --metrics SCRAPE...   # take metric names from saved scrapes
 
-The last line is "N passed, N failed, N skipped"; the exit code is 0 if nothing failed. A tool that is
-missing makes a check skipped, and the line says what to install.
+The last line is "N passed, N failed, N skipped"; the exit code is 0 if nothing failed. If a tool is
+missing, the script skips the check and prints what to install.
 
 | check | needs | what it shows |
 | --- | --- | --- |
 | monitoring | promtool (Debian: prometheus) | the scrape configuration, the alert rules and their tests; each expression of the dashboard parses; rules and dashboard name only metrics that exist |
 | compose | docker-compose 1.29 or compose v2 | each compose file is accepted, with and without its profiles |
-| kubernetes | Python packages kubernetes-validate and PyYAML | each manifest fits the schema of each Kubernetes version named here, strictly; what belongs together does: labels, ports, names, shards |
+| kubernetes | Python packages kubernetes-validate and PyYAML | each manifest fits the schema of each Kubernetes version named here, strictly; labels, ports, names and shards are consistent |
 | systemd | systemd-analyze (Debian: systemd) | the units are valid |
 """
 
@@ -28,12 +28,12 @@ import tempfile
 ROOT = pathlib.Path(__file__).resolve().parents[2]
 DEPLOY = ROOT / "deploy"
 
-# The oldest version with what the manifests use (StatefulSet ordinals), and newer ones.
+# The oldest version that supports StatefulSet ordinals, and a newer one.
 KUBERNETES_VERSIONS = ["1.31", "1.33"]
 
 
 class Skip(Exception):
-    """The check cannot be made on this machine."""
+    """The check cannot run on this machine."""
 
 
 def tool(name, package):
@@ -53,10 +53,10 @@ def run(*command, cwd=ROOT, env=None):
 
 # --- monitoring ---------------------------------------------------------------------------------
 
-# Words of PromQL that are no metric. Functions and aggregations are told by their parenthesis.
-PROMQL_WORDS = {"by", "without", "on", "ignoring", "group_left", "group_right", "and", "or", "unless",
+# PromQL keywords. Functions and aggregations are recognized by their parentheses instead.
+PROMQL_KEYWORDS = {"by", "without", "on", "ignoring", "group_left", "group_right", "and", "or", "unless",
                 "bool", "offset", "inf", "nan"}
-# What Prometheus makes itself.
+# Metrics that Prometheus itself generates.
 PROMETHEUS_METRICS = {"up", "ALERTS"}
 
 
@@ -66,7 +66,7 @@ def metrics_in(expression):
     text = re.sub(r"\{[^}]*\}|\[[^\]]*\]", "", text)
     text = re.sub(r"\b(by|without|on|ignoring|group_left|group_right)\s*\([^)]*\)", "", text)
     names = re.findall(r"(?<![\w.:$])([A-Za-z_:][\w:]*)\b(?!\s*\()", text)
-    return {name for name in names if name.lower() not in PROMQL_WORDS}
+    return {name for name in names if name.lower() not in PROMQL_KEYWORDS}
 
 
 def metrics_in_source():
@@ -91,7 +91,7 @@ def metrics_in_scrapes(files):
 
 
 def dashboard_expressions(dashboard):
-    """Where each expression stands, and the expression with Grafana's variables filled in."""
+    """Yields the location and the text of each expression."""
     for panel in dashboard["panels"]:
         for target in panel.get("targets", []):
             yield panel["title"], target["expr"]
@@ -104,7 +104,7 @@ def dashboard_expressions(dashboard):
             yield f"variable {variable['name']}", f"group by ({match.group(2)}) ({match.group(1)})"
 
 
-def filled_in(expression):
+def expand_variables(expression):
     expression = expression.replace("$__rate_interval", "1m")
     expression = re.sub(r"\$(shard|node)\b", ".*", expression)
     assert "$" not in expression, f"unknown variable: {expression}"
@@ -132,25 +132,25 @@ def check_monitoring(arguments):
     for file in sorted((DEPLOY / "grafana/dashboards").glob("*.json")):
         dashboard = json.loads(file.read_text())
         identifiers = [panel["id"] for panel in dashboard["panels"]]
-        assert len(identifiers) == len(set(identifiers)), f"{file.name}: a panel's id repeats"
-        uses += [(f"{file.name}: {place}", filled_in(expression))
-                 for place, expression in dashboard_expressions(dashboard)]
-    with tempfile.NamedTemporaryFile("w", suffix=".yml") as made:
+        assert len(identifiers) == len(set(identifiers)), f"{file.name}: duplicate panel id"
+        uses += [(f"{file.name}: {location}", expand_variables(expression))
+                 for location, expression in dashboard_expressions(dashboard)]
+    with tempfile.NamedTemporaryFile("w", suffix=".yml") as temporary:
         recorded = [{"record": f"dashboard:{number}", "expr": expression}
                     for number, (_, expression) in enumerate(uses)]
-        json.dump({"groups": [{"name": "dashboard", "rules": recorded}]}, made)
-        made.flush()
-        run(promtool, "check", "rules", "--lint=none", made.name)
+        json.dump({"groups": [{"name": "dashboard", "rules": recorded}]}, temporary)
+        temporary.flush()
+        run(promtool, "check", "rules", "--lint=none", temporary.name)
 
     exported = metrics_in_scrapes(arguments.metrics) if arguments.metrics else metrics_in_source()
     wanted = set(re.findall(r"^(\w+)", (DEPLOY / "tests/wanted_metrics.txt").read_text(), re.M))
-    assert not wanted & exported, f"exported, so no longer wanted: {sorted(wanted & exported)}"
+    assert not wanted & exported, f"remove from wanted_metrics.txt: {sorted(wanted & exported)}"
     histograms = {name + suffix for name in wanted for suffix in ("_bucket", "_sum", "_count")}
     known = exported | wanted | histograms | PROMETHEUS_METRICS
-    for place, expression in uses:
+    for location, expression in uses:
         unknown = metrics_in(expression) - known
-        assert not unknown, f"{place} names {sorted(unknown)}, which nobody exports"
-    print(f"{len(alerts)} alerts, {len(uses)} expressions; wanted still: {len(wanted)} metrics")
+        assert not unknown, f"{location} names {sorted(unknown)}, which no process exports"
+    print(f"{len(alerts)} alerts, {len(uses)} expressions; not exported: {len(wanted)} metrics")
 
 
 # --- compose ------------------------------------------------------------------------------------
@@ -235,11 +235,11 @@ def check_kubernetes(_arguments):
         if service["spec"].get("clusterIP") == "None":
             continue  # Clients choose a pod by name.
         for workload in behind:
-            # Without it, clients that the service still sends to a stopping pod are refused.
+            # Without the hook, a stopping pod refuses clients that the service still sends to it.
             hook = template(workload)["spec"]["containers"][0].get("lifecycle", {}).get("preStop", {})
             assert hook.get("sleep", {}).get("seconds", 0) >= 5, f"{name_of(workload)}: no preStop.sleep"
 
-    # Each name in NBD_SHARDS is that of a pod, with the service that gives it an address.
+    # Each name in NBD_SHARDS must consist of a pod and its headless service.
     config = next(o for o in of_kind("ConfigMap") if name_of(o) == "cinderblock")["data"]
     shards = json.loads(config["NBD_SHARDS"])
     pods = []
@@ -264,22 +264,22 @@ def check_systemd(_arguments):
     analyze = tool("systemd-analyze", "systemd")
     units = sorted((DEPLOY / "systemd").glob("*.service"))
     assert units, "no units"
-    with tempfile.TemporaryDirectory() as made:
-        # It wants the programs to be there, and instances of templates to have a name.
+    with tempfile.TemporaryDirectory() as temporary:
+        # systemd-analyze needs existing programs, and an instance name for each template.
         for unit in units:
-            text = unit.read_text().replace("/usr/bin/nbd", f"{made}/nbd")
+            text = unit.read_text().replace("/usr/bin/nbd", f"{temporary}/nbd")
             if "AmbientCapabilities=CAP_" in text:
                 assert "PrivateUsers=yes" not in text, f"{unit.name}: its capabilities have no effect"
             name = unit.name.replace("@.", "@nbd-1-1.")
-            (pathlib.Path(made) / name).write_text(text)
+            (pathlib.Path(temporary) / name).write_text(text)
         for program in ("nbd-replica", "nbd-lb", "nbd-control"):
-            path = pathlib.Path(made) / program
+            path = pathlib.Path(temporary) / program
             path.write_text("#!/bin/sh\n")
             path.chmod(0o755)
         names = [unit.name.replace("@.", "@nbd-1-1.") for unit in units]
-        result = subprocess.run([analyze, "verify", "--man=no", *names], cwd=made,
+        result = subprocess.run([analyze, "verify", "--man=no", *names], cwd=temporary,
                                 capture_output=True, text=True, timeout=120, check=False)
-        # Other units of the machine have faults of their own.
+        # Ignore errors in the machine's other units.
         ours = [line for line in (result.stdout + result.stderr).splitlines() if "nbd-" in line]
         assert not ours, "\n".join(ours)
     print(f"{len(units)} units are valid")
@@ -296,7 +296,7 @@ CHECKS = {
 def main():
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("checks", nargs="*", metavar="CHECK", help=", ".join(CHECKS))
-    parser.add_argument("--metrics", nargs="+", metavar="SCRAPE", help="answers of /metrics")
+    parser.add_argument("--metrics", nargs="+", metavar="SCRAPE", help="saved output of /metrics")
     arguments = parser.parse_args()
     if unknown := set(arguments.checks) - CHECKS.keys():
         parser.error(f"no such check: {', '.join(sorted(unknown))}")
@@ -309,10 +309,10 @@ def main():
         except Skip as reason:
             print(f"SKIPPED: {reason}")
             counts["skipped"] += 1
-        except Exception as error:  # whatever is wrong with a file is a failure of its check
+        except Exception as error:  # any error fails only this check
             print(f"FAILED: {type(error).__name__}: {error}")
             counts["failed"] += 1
-    print(", ".join(f"{count} {verdict}" for verdict, count in counts.items()))
+    print(", ".join(f"{count} {result}" for result, count in counts.items()))
     return 1 if counts["failed"] else 0
 
 

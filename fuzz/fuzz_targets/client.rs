@@ -1,4 +1,4 @@
-//! A hostile server against the client's handshake and reply decoder.
+//! Fuzzes the client's handshake and reply decoder with input from a hostile server.
 
 #![no_main]
 

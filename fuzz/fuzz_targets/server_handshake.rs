@@ -1,4 +1,4 @@
-//! A hostile client against the server's handshake.
+//! Fuzzes the server's handshake with input from a hostile client.
 
 #![no_main]
 

@@ -1,4 +1,4 @@
-//! A hostile client against the server's transmission phase.
+//! Fuzzes the server's transmission phase with input from a hostile client.
 
 #![no_main]
 

@@ -1,4 +1,4 @@
-//! `cargo xtask bench`: the benchmark program and the servers it measures, in release.
+//! `cargo xtask bench`: runs the benchmarks against release builds of the servers.
 
 use std::path::Path;
 use std::process::Command;
@@ -8,7 +8,7 @@ use crate::test::{BIN_DIR, target_directory};
 
 const PROGRAM: &str = "cinderblock-benches";
 
-/// Builds the benchmarks, the replica and the load balancer, and runs the former with `args`.
+/// Builds the benchmarks and the servers, and runs the benchmarks with `args`.
 pub(crate) fn run(root: &Path, args: &[String]) -> anyhow::Result<()> {
     let mut build = process::cargo(root);
     build.args(["build", "--locked", "--release", "--workspace"]);

@@ -1,5 +1,4 @@
-//! `cargo xtask chaos`: the test kit's chaos, with release builds of the replica and the load
-//! balancer.
+//! `cargo xtask chaos`: runs the chaos test against release builds of the servers.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -11,31 +10,30 @@ use nbd_testkit::load::LoadOptions;
 use crate::process;
 use crate::test::target_directory;
 
-/// What is to run.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// How long.
+    /// Duration of the run.
     #[arg(long, default_value_t = 5.0)]
     minutes: f64,
-    /// Repeats the schedule of an earlier run. Default: a random one, which is printed.
+    /// Repeat the fault schedule of an earlier run. Default: a random seed, which is printed.
     #[arg(long)]
     seed: Option<u64>,
-    /// Load balancers that clients attach through, which are killed, stopped and paused as well.
-    /// With 0 clients attach to the replicas.
+    /// Number of load balancers, which are also killed, stopped and paused. With 0, clients attach
+    /// directly to the replicas.
     #[arg(long, default_value_t = 0)]
     balancers: usize,
-    /// Where the nodes keep their data. Default: the system's directory for temporary files.
+    /// Data directory of the nodes. Default: the system's temporary directory.
     #[arg(long)]
     dir: Option<PathBuf>,
-    /// The `nbd-replica` to run, with `nbd-lb` beside it. Default: both are built in release.
+    /// Path of `nbd-replica`, with `nbd-lb` in the same directory. Default: new release builds.
     #[arg(long)]
     replica: Option<PathBuf>,
 }
 
-/// Builds the servers and runs chaos for so long. `false`: something was wrong, and is printed.
+/// Runs the chaos test and prints its report. Returns whether the test passed.
 pub(crate) fn run(root: &Path, args: Args) -> anyhow::Result<bool> {
     let Args { minutes, seed, balancers, dir: directory, replica } = args;
-    let duration = Duration::try_from_secs_f64(minutes * 60.0).context("use --minutes")?;
+    let duration = Duration::try_from_secs_f64(minutes * 60.0).context("invalid --minutes")?;
     let program = match replica {
         Some(replica) => replica,
         None => build(root)?,
@@ -65,7 +63,7 @@ pub(crate) fn run(root: &Path, args: Args) -> anyhow::Result<bool> {
     }
 }
 
-/// Builds the servers in release, and gives the path of the replica.
+/// Builds the servers in release mode, and returns the path of `nbd-replica`.
 fn build(root: &Path) -> anyhow::Result<PathBuf> {
     let mut build = process::cargo(root);
     build.args(["build", "--locked", "--release", "--workspace"]);

@@ -1,4 +1,4 @@
-//! `cargo xtask ci`: everything that must pass before a change goes in.
+//! `cargo xtask ci`: the checks and tests that must pass before a merge.
 
 use std::path::{Path, PathBuf};
 use std::time::Instant;
@@ -7,8 +7,7 @@ use crate::process::{cargo, run as run_command};
 use crate::test::Totals;
 use crate::{deps, drawings, test, tidy, tools};
 
-/// Runs every check, also past a failed one, and then the tests. Each check counts as one passed or
-/// failed test in the totals.
+/// Runs all checks and then the tests, even after a failure. Each check counts as one test.
 pub(crate) fn run(root: &Path, no_install: bool) -> Totals {
     let mut totals = Totals::default();
     totals += check("format", || format(root));
@@ -40,13 +39,13 @@ fn start(name: &str) -> Instant {
 }
 
 fn end(name: &str, succeeded: bool, started: Instant) {
-    let verdict = if succeeded { "ok" } else { "FAILED" };
-    println!("<== {name}: {verdict} in {:.1} s", started.elapsed().as_secs_f64());
+    let status = if succeeded { "ok" } else { "FAILED" };
+    println!("<== {name}: {status} in {:.1} s", started.elapsed().as_secs_f64());
 }
 
 fn format(root: &Path) -> anyhow::Result<()> {
     let workspace = run_command(cargo(root).args(["fmt", "--all", "--", "--check"]));
-    // The fuzz package stands outside the workspace, so that its toolchain needs reach no further.
+    // `cargo fmt` misses the fuzz package, which needs nightly and is outside the workspace.
     let fuzz: Vec<PathBuf> = tidy::rust_files(&root.join("fuzz"))?;
     if !fuzz.is_empty() {
         let mut rustfmt = std::process::Command::new("rustfmt");

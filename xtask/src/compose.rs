@@ -1,6 +1,6 @@
-//! `cargo xtask compose-test`: the cluster of `compose.yaml` in containers, under faults.
+//! `cargo xtask compose-test`: injects faults into the cluster of `compose.yaml`.
 //!
-//! The test itself is the program `nbd-compose`; here is what it needs: an `nbdctl` for the image.
+//! The program `nbd-compose` contains the test. This module provides the `nbdctl` for the image.
 
 use std::fs::File;
 use std::path::{Path, PathBuf};
@@ -13,28 +13,27 @@ use crate::test::{SKIP_LOG, Totals, target_directory};
 
 const PROGRAM: &str = "nbd-compose";
 
-/// What is to be tested.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// An `nbdctl` that is built already, statically linked. Default: it is built as it ships.
+    /// Path of a statically linked `nbdctl`. Default: a new build with the profile `dist`.
     #[arg(long)]
     program: Option<PathBuf>,
 }
 
-/// Tests what ships: the static program of the profile `dist`, in an image as small as is promised.
+/// Tests the static binary of the profile `dist`, and checks the size of its image.
 pub(crate) fn run(root: &Path, args: Args) -> anyhow::Result<()> {
     let target = target_directory(root)?;
     let program = match args.program {
         Some(program) => program,
         None => build_shipped(root, &target)?,
     };
-    // The whole workspace, so that dependencies have the features that they have in tests.
+    // With `--workspace`, dependencies get the same features as in tests, which avoids a rebuild.
     let mut build = process::cargo(root);
     process::run(build.args(["build", "--locked", "--workspace", "--bin", PROGRAM]))?;
     process::run(test(root, &target, &program).arg("--shipped"))
 }
 
-/// As docs/DEPLOYMENT.md has it, "Without a registry".
+/// Follows the section "Without a registry" of docs/DEPLOYMENT.md.
 fn build_shipped(root: &Path, target: &Path) -> anyhow::Result<PathBuf> {
     let host = process::host()?;
     let mut build = process::cargo(root);
@@ -44,8 +43,8 @@ fn build_shipped(root: &Path, target: &Path) -> anyhow::Result<PathBuf> {
     Ok(target.join(host).join("dist/nbdctl"))
 }
 
-/// The same as one of the tests, with the `nbdctl` that they use: nothing is built. Returns what
-/// the test printed, since other tests print meanwhile.
+/// Runs as part of `cargo xtask test`, with the existing debug build of `nbdctl`. Captures and
+/// returns the output, because other tests print at the same time.
 pub(crate) fn as_one_test(root: &Path, target: &Path, skip_log: &Path) -> (Totals, String) {
     let log = target.join("compose-test.log");
     let run = || {

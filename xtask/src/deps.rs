@@ -1,7 +1,7 @@
-//! `cargo xtask deps`: who may depend on whom.
+//! `cargo xtask deps`: checks the dependency rules.
 //!
-//! The order of members in the root manifest is the layer diagram; this holds it, and the fences
-//! around dependencies that must stay in one place or out of the tree.
+//! The order of the members in the root manifest defines the layers. Some third-party crates are
+//! also restricted to one member, or banned.
 
 mod graph;
 
@@ -12,7 +12,7 @@ use anyhow::{Context as _, bail};
 use self::graph::{Graph, Kind};
 use crate::process;
 
-/// Crates for development: no program that ships may contain them.
+/// No shipped program may contain these crates.
 const DEVELOPMENT_ONLY: [&str; 7] = [
     "nbd-testkit",
     "nbd-compose",
@@ -23,9 +23,8 @@ const DEVELOPMENT_ONLY: [&str; 7] = [
     "xtask",
 ];
 
-/// Crates that take bytes and events and give bytes and effects: no runtime, no transport, no
-/// command line, so that every test and simulation can run them unchanged. Nor untyped errors:
-/// their callers tell one failure from another.
+/// Crates without a runtime, transport or command line, so that tests and simulations can run them
+/// unchanged. Their errors are typed, because callers must distinguish failures.
 const PURE: [&str; 8] = [
     "nbd-proto",
     "nbd-model",
@@ -37,22 +36,22 @@ const PURE: [&str; 8] = [
     "nbd-relay",
 ];
 
-/// What [`PURE`] crates must not reach, by whatever way.
+/// [`PURE`] crates must not depend on these crates, not even indirectly.
 const IMPURE: [&str; 4] = ["tokio", "tonic", "axum", "clap"];
 
-/// What [`PURE`] crates must not name themselves; others may use it below them (slog does).
-const UNTYPED: &str = "anyhow";
+/// [`PURE`] crates must not depend on this crate directly. Their dependencies may, as slog does.
+const UNTYPED_ERRORS: &str = "anyhow";
 
-/// Crates that only one member may name, and why.
-const FENCED: [(&str, &str, &str); 3] = [
-    ("raft", "nbd-consensus", "raft-rs's traps are handled in one place"),
+/// Crates that only one member may depend on: (crate, member, reason).
+const RESTRICTED: [(&str, &str, &str); 3] = [
+    ("raft", "nbd-consensus", "one crate handles the pitfalls of raft-rs"),
     ("slog", "nbd-consensus", "only raft logs through it; everything else uses tracing"),
     ("protobuf", "nbd-consensus", "version 2 has RUSTSEC-2024-0437 and stays behind raft"),
 ];
 
-/// Pairs of members that must not know each other although the order would allow it: the log is
-/// (index, term, bytes) between them, and a front end has no replica of its own.
-const STRANGERS: [(&str, &str); 4] = [
+/// Pairs of members that must not depend on each other, although the layers would allow it.
+/// Consensus and storage share only (index, term, bytes), and a front end contains no replica.
+const INDEPENDENT_PAIRS: [(&str, &str); 4] = [
     ("nbd-consensus", "nbd-store"),
     ("nbd-consensus", "nbd-log"),
     ("nbd-front", "nbd-consensus"),
@@ -65,10 +64,10 @@ const DISKLESS: [&str; 5] = ["nbd-session", "nbd-relay", "nbd-front", "nbd-lb", 
 /// The disk engine, which [`DISKLESS`] members must not link, not even through another crate.
 const DISK_ENGINE: [&str; 2] = ["nbd-store", "nbd-log"];
 
-/// A feature for the tests of simulations: with it, defects can be switched on.
-const FAULTS: &str = "planted-faults";
+/// The feature that lets simulation tests enable planted faults.
+const FAULTS_FEATURE: &str = "planted-faults";
 
-/// Crates that must be nowhere, not even in a build script, and why.
+/// Crates that not even a build script may use, with the reason.
 const BANNED: [(&str, &str); 2] = [
     ("aws-lc-sys", "it needs cmake and a C compiler: give rustls the `ring` feature"),
     ("openssl-sys", "it needs a system library: use rustls"),
@@ -77,7 +76,7 @@ const BANNED: [(&str, &str); 2] = [
 /// Checks the workspace under `root`.
 ///
 /// # Errors
-/// Broken rules, all of them; cargo failing.
+/// A rule is broken, or cargo fails. All broken rules are printed.
 pub(crate) fn check(root: &Path) -> anyhow::Result<()> {
     let graph = Graph::parse(&metadata(root)?).context("read cargo metadata")?;
     let broken = broken_rules(&graph);
@@ -94,7 +93,7 @@ pub(crate) fn check(root: &Path) -> anyhow::Result<()> {
 fn metadata(root: &Path) -> anyhow::Result<serde_json::Value> {
     let mut command = process::cargo(root);
     command.args(["metadata", "--format-version", "1", "--locked"]);
-    // Without it, cargo downloads what only other platforms need.
+    // Without the filter, cargo also downloads the dependencies of other platforms.
     command.arg("--filter-platform").arg(process::host()?);
     let mut metadata = serde_json::from_slice(&process::output(&mut command)?)?;
     let manifest = std::fs::read_to_string(root.join("Cargo.toml")).context("read Cargo.toml")?;
@@ -102,10 +101,10 @@ fn metadata(root: &Path) -> anyhow::Result<serde_json::Value> {
     Ok(metadata)
 }
 
-/// Puts members in the order of the root manifest. cargo lists a member's dependencies before the
-/// next member, those of its tests included.
+/// Sorts the members as in the root manifest. cargo's order differs: it lists the dependencies and
+/// dev-dependencies of a member before the next member.
 fn order_members(metadata: &mut serde_json::Value, manifest: &str) {
-    let place = |id: &serde_json::Value| {
+    let position = |id: &serde_json::Value| {
         let path = id.as_str()?.split('#').next()?;
         let directory = path.rsplit('/').next()?;
         manifest
@@ -113,27 +112,27 @@ fn order_members(metadata: &mut serde_json::Value, manifest: &str) {
             .or_else(|| manifest.find(&format!("\"{directory}\"")))
     };
     if let Some(members) = metadata["workspace_members"].as_array_mut() {
-        members.sort_by_key(place);
+        members.sort_by_key(position);
     }
 }
 
 fn broken_rules(graph: &Graph) -> Vec<String> {
     let mut broken = Vec::new();
-    for (place, member) in graph.members.iter().enumerate() {
+    for (position, member) in graph.members.iter().enumerate() {
         for (name, kind) in graph.direct(member) {
-            if let Some(rule) = member_rule(graph, place, name, kind) {
+            if let Some(rule) = member_rule(graph, position, name, kind) {
                 broken.push(format!("{member} depends on {name}: {rule}"));
             }
-            for (fenced, owner, reason) in FENCED {
-                if name == fenced && member != owner {
+            for (restricted, owner, reason) in RESTRICTED {
+                if name == restricted && member != owner {
                     broken.push(format!("{member} depends on {name}: only {owner} may; {reason}"));
                 }
             }
         }
     }
     for pure in PURE {
-        if graph.direct(pure).any(|(name, kind)| name == UNTYPED && kind == Kind::Normal) {
-            broken.push(format!("{pure} depends on {UNTYPED}: give it errors of its own"));
+        if graph.direct(pure).any(|(name, kind)| name == UNTYPED_ERRORS && kind == Kind::Normal) {
+            broken.push(format!("{pure} depends on {UNTYPED_ERRORS}: use typed errors"));
         }
         for (impure, path) in graph.reach(pure, &IMPURE) {
             let reason = "this crate has no runtime, transport or command line";
@@ -146,31 +145,31 @@ fn broken_rules(graph: &Graph) -> Vec<String> {
             broken.push(format!("{member} links {engine} ({path}): use the types of nbd-model"));
         }
     }
-    for member in graph.with_feature(FAULTS) {
-        broken.push(format!("{member} has the feature {FAULTS}: only tests may switch it on"));
+    for member in graph.with_feature(FAULTS_FEATURE) {
+        broken.push(format!("{member} has the feature {FAULTS_FEATURE}: only tests may enable it"));
     }
     for (banned, reason) in BANNED {
         if graph.contains(banned) {
-            broken.push(format!("{banned} is in the tree: {reason}"));
+            broken.push(format!("{banned} is a banned dependency: {reason}"));
         }
     }
     broken
 }
 
-/// The rule that a dependency of the member at `place` on a crate named `name` breaks.
-fn member_rule(graph: &Graph, place: usize, name: &str, kind: Kind) -> Option<&'static str> {
-    let member = graph.members[place].as_str();
-    if STRANGERS.contains(&(member, name)) || STRANGERS.contains(&(name, member)) {
-        return Some("these two do not know each other, not even in tests");
+/// Returns the rule, if any, that forbids the member at `position` to depend on `name`.
+fn member_rule(graph: &Graph, position: usize, name: &str, kind: Kind) -> Option<&'static str> {
+    let member = graph.members[position].as_str();
+    if INDEPENDENT_PAIRS.contains(&(member, name)) || INDEPENDENT_PAIRS.contains(&(name, member)) {
+        return Some("these crates must stay independent, even in tests");
     }
-    // A crate's tests may use anything, above or below it.
+    // Dev-dependencies are exempt from the layer order.
     if kind == Kind::Development {
         return None;
     }
     if DEVELOPMENT_ONLY.contains(&name) && !DEVELOPMENT_ONLY.contains(&member) {
         return Some("it is for development only; make it a dev-dependency");
     }
-    let below = graph.members[place..].iter().any(|other| other == name);
+    let below = graph.members[position..].iter().any(|other| other == name);
     below.then_some("a crate depends only on members listed above it in the root Cargo.toml")
 }
 
@@ -180,7 +179,7 @@ mod tests {
 
     use super::*;
 
-    /// A package's name, and the names and kinds of what it depends on.
+    /// A package's name, and the names and kinds of its dependencies.
     type Package<'a> = (&'a str, &'a [(&'a str, Option<&'a str>)]);
 
     #[test]
@@ -192,8 +191,7 @@ mod tests {
         assert_eq!(metadata["workspace_members"], serde_json::json!([ids[1], ids[2], ids[0]]));
     }
 
-    /// Metadata of packages; the first `members` of them are
-    /// workspace members.
+    /// Builds cargo metadata in which the first `members` packages are workspace members.
     fn metadata(members: usize, packages: &[Package<'_>]) -> Value {
         let id = |name: &str| format!("registry+x#{name}@1.0.0");
         let ids: Vec<String> = packages.iter().map(|(name, _)| id(name)).collect();
@@ -220,7 +218,7 @@ mod tests {
     }
 
     #[test]
-    fn an_orderly_workspace_passes() {
+    fn a_valid_workspace_passes() {
         let found = broken(
             3,
             &[
@@ -256,17 +254,17 @@ mod tests {
     }
 
     #[test]
-    fn fences_hold() {
+    fn restricted_dependencies_are_rejected() {
         let found = broken(1, &[("nbd-replica", &[("raft", Some("dev"))]), ("raft", &[])]);
         assert_eq!(found.len(), 1, "{found:?}");
         assert!(found[0].contains("only nbd-consensus may"));
-        let strangers = [("nbd-store", &[][..]), ("nbd-consensus", &[("nbd-store", None)])];
-        let found = broken(2, &strangers);
-        assert!(found[0].contains("do not know each other"), "{found:?}");
+        let pair = [("nbd-store", &[][..]), ("nbd-consensus", &[("nbd-store", None)])];
+        let found = broken(2, &pair);
+        assert!(found[0].contains("must stay independent"), "{found:?}");
     }
 
     #[test]
-    fn pure_crates_are_pure_all_the_way_down() {
+    fn purity_includes_indirect_dependencies() {
         let found = broken(
             1,
             &[("nbd-proto", &[("middle", None)]), ("middle", &[("tokio", None)]), ("tokio", &[])],
@@ -275,7 +273,7 @@ mod tests {
         assert!(found[0].starts_with("nbd-proto reaches tokio (nbd-proto -> middle -> tokio)"));
         let found = broken(1, &[("nbd-store", &[("anyhow", None)]), ("anyhow", &[])]);
         assert_eq!(found.len(), 1, "{found:?}");
-        assert!(found[0].contains("errors of its own"));
+        assert!(found[0].contains("use typed errors"));
         let below = [("nbd-proto", &[("x", None)][..]), ("x", &[("anyhow", None)])];
         assert_eq!(broken(1, &[&below[..], &[("anyhow", &[])]].concat()), [""; 0]);
     }
@@ -293,11 +291,11 @@ mod tests {
         let mut metadata = metadata(2, &[("nbd-store", &[]), ("nbd-log", &[])]);
         metadata["resolve"]["nodes"][1]["features"] = json!(["default", "planted-faults"]);
         let found = broken_rules(&Graph::parse(&metadata).unwrap());
-        assert_eq!(found, ["nbd-log has the feature planted-faults: only tests may switch it on"]);
+        assert_eq!(found, ["nbd-log has the feature planted-faults: only tests may enable it"]);
     }
 
     #[test]
-    fn banned_crates_are_nowhere() {
+    fn banned_crates_are_rejected() {
         let found =
             broken(1, &[("xtask", &[("openssl-sys", Some("build"))]), ("openssl-sys", &[])]);
         assert_eq!(found.len(), 1, "{found:?}");

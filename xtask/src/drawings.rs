@@ -1,8 +1,7 @@
-//! Drawings that stand both in a document and in the module that they describe: one of the two is
-//! bound to be forgotten, so they are compared.
+//! Checks that each drawing in a document equals its copy in a module, so that neither gets stale.
 //!
-//! In the document a drawing is preceded by `<!-- drawn in PATH -->`, and its lines stand in the
-//! module's documentation just as they are.
+//! In the document, `<!-- drawn in PATH -->` precedes the drawing. The module documentation in
+//! `PATH` must contain the same lines.
 
 use std::fs;
 use std::path::Path;
@@ -17,7 +16,7 @@ const MARK: &str = "<!-- drawn in ";
 /// Compares every marked drawing with its module.
 ///
 /// # Errors
-/// A drawing that differs, a module without it, files that cannot be read.
+/// A drawing differs or is missing in its module, or a file cannot be read.
 pub(crate) fn check(root: &Path) -> anyhow::Result<()> {
     let mut drawings = 0;
     for document in DOCUMENTS {
@@ -27,16 +26,16 @@ pub(crate) fn check(root: &Path) -> anyhow::Result<()> {
             let source = fs::read_to_string(root.join(module))
                 .with_context(|| format!("read {module}, named in {document}"))?;
             if !module_docs(&source).contains(&drawing) {
-                bail!("the drawing in {document} is not the one in the docs of {module}");
+                bail!("the drawing in {document} differs from its copy in {module}");
             }
             drawings += 1;
         }
     }
-    println!("tidy: {drawings} drawings stand in their modules");
+    println!("tidy: {drawings} drawings match their modules");
     Ok(())
 }
 
-/// The modules named and the drawings behind their marks.
+/// Returns each marked drawing with the path of its module.
 fn marked(text: &str) -> Vec<(&str, String)> {
     let mut found = Vec::new();
     let mut lines = text.lines();

@@ -1,18 +1,16 @@
-//! The one door for developers: `cargo xtask <command>`.
+//! Developer commands: `cargo xtask <command>`.
 //!
-//! CI runs exactly `cargo xtask ci`; whatever passes here passes there. Commands are plain child
-//! processes and each says what it runs.
+//! CI runs only `cargo xtask ci`, so a local run makes the same checks. Each command prints the
+//! child processes that it runs.
 //!
-//! - [`mod@test`]: install missing test tools, run every test, print the totals.
-//! - [`ci`]: the static checks, then the same tests.
-//! - [`deps`]: who may depend on whom.
-//! - [`tidy`]: what neither the compiler, clippy nor rustfmt checks; [`drawings`]: that documents
-//!   and modules draw the same.
-//! - [`mod@bench`]: paired measurements, in release.
-//! - [`chaos`]: a cluster under load with faults all the time, in release, for as long as one
-//!   likes.
-//! - [`compose`]: the cluster of `compose.yaml` in containers, under faults.
-//! - [`sim`]: a whole cluster in one thread, over as many seeds as one likes, in release.
+//! - [`mod@test`] installs missing test tools, runs all tests and prints the totals.
+//! - [`ci`] runs the static checks, then the tests.
+//! - [`deps`] checks the dependency rules.
+//! - [`tidy`] checks style rules, and [`drawings`] compares drawings in documents and modules.
+//! - [`mod@bench`] runs the benchmarks.
+//! - [`chaos`] injects random faults into a cluster under load.
+//! - [`compose`] injects faults into the containers of `compose.yaml`.
+//! - [`sim`] simulates a cluster in one thread, for any number of seeds.
 
 mod bench;
 mod chaos;
@@ -42,39 +40,39 @@ struct Arguments {
 enum Command {
     /// Run every test; the last line is `N passed, N failed, N skipped`.
     Test {
-        /// Leave missing test tools missing; the tests that need them are skipped.
+        /// Do not install missing test tools; skip the tests that need them.
         #[arg(long)]
         no_install: bool,
         /// Passed on to `cargo test`, as in `-- placement`.
         #[arg(last = true)]
         args: Vec<String>,
     },
-    /// Format, lints, docs, deps, tidy, then every test. Each check counts as one test.
+    /// Check format, lints, docs, deps and tidy, then run all tests. Each check counts as one test.
     Ci {
-        /// Leave missing test tools missing; the tests that need them are skipped.
+        /// Do not install missing test tools; skip the tests that need them.
         #[arg(long)]
         no_install: bool,
     },
-    /// Check the direction of dependencies and the fences around them.
+    /// Check the layer order, and restricted and banned dependencies.
     Deps,
-    /// Check file sizes, leftovers and crate docs.
+    /// Check file sizes, line widths, comment wraps, leftover markers, crate docs and drawings.
     Tidy,
-    /// Build in release and run the benchmarks.
+    /// Run the benchmarks in release mode.
     Bench {
         /// Passed on to the benchmark program: `--rounds 3`, or `failover --kills 50`.
         #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
         args: Vec<String>,
     },
-    /// Build in release, and have replicas, disks, the network and load balancers fail under a
-    /// verified load.
+    /// Inject faults into replicas, disks, the network and load balancers under a verified load.
+    /// Uses release builds.
     Chaos(chaos::Args),
-    /// Build the image as it ships, and test the cluster of compose.yaml under faults. Needs Docker
-    /// and compose, and no image registry.
+    /// Build the production image, and inject faults into the cluster of compose.yaml. Needs Docker
+    /// and compose, but no image registry.
     ComposeTest(compose::Args),
-    /// Build in release and run the simulation.
+    /// Run the simulation in release mode.
     Sim {
-        /// Passed on to the simulation: `--seeds 10000`, or `--seed 4711` to see one again. With
-        /// `--services` first, it runs the real services.
+        /// Passed on to the simulation: `--seeds 10000`, or `--seed 4711` to repeat one run. Put
+        /// `--services` first to simulate the real services.
         #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
         args: Vec<String>,
     },
@@ -91,7 +89,7 @@ fn main() -> ExitCode {
     }
 }
 
-/// Whether everything that was asked for succeeded.
+/// Returns whether the command succeeded.
 fn run(command: Command) -> anyhow::Result<bool> {
     let root = process::workspace_root();
     match command {

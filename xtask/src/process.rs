@@ -11,37 +11,37 @@ pub(crate) fn workspace_root() -> PathBuf {
     manifest.parent().unwrap_or(manifest).to_owned()
 }
 
-/// `cargo` in `root`, the same one that runs this program.
+/// Returns a command that runs in `root`, with the same `cargo` that started this program.
 pub(crate) fn cargo(root: &Path) -> Command {
     let mut command = Command::new(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
-    // A protoc named here would be used in place of the one bundled with raft's build.
+    // `PROTOC` would override the protoc that raft's build bundles.
     command.current_dir(root).env_remove("PROTOC");
-    // `cargo xtask` describes this program in variables that the build script of `ring` watches. It
-    // would run again, and everything that needs `ring` would be compiled again.
+    // cargo sets these variables for xtask, and the build script of `ring` watches them. Passing
+    // them on would rebuild `ring` and all its dependents.
     for (name, _) in std::env::vars_os() {
-        let described = ["CARGO_PKG_", "CARGO_MANIFEST_"];
-        if name.to_str().is_some_and(|name| described.iter().any(|part| name.starts_with(part))) {
+        let prefixes = ["CARGO_PKG_", "CARGO_MANIFEST_"];
+        if name.to_str().is_some_and(|name| prefixes.iter().any(|part| name.starts_with(part))) {
             command.env_remove(name);
         }
     }
     command
 }
 
-/// The name of the platform that this machine compiles for by itself.
+/// Returns the target triple of this machine.
 ///
 /// # Errors
-/// rustc fails, or does not say.
+/// rustc fails, or prints no host.
 pub(crate) fn host() -> anyhow::Result<String> {
-    let said = output(Command::new("rustc").arg("-vV"))?;
-    let said = String::from_utf8_lossy(&said);
-    let host = said.lines().find_map(|line| line.strip_prefix("host: "));
+    let version = output(Command::new("rustc").arg("-vV"))?;
+    let version = String::from_utf8_lossy(&version);
+    let host = version.lines().find_map(|line| line.strip_prefix("host: "));
     host.map(str::to_owned).context("rustc -vV names no host")
 }
 
-/// Runs `command` with its output going where ours goes.
+/// Runs `command` with inherited standard output and standard error.
 ///
 /// # Errors
-/// It cannot be started, or it fails.
+/// The command cannot start, or fails.
 pub(crate) fn run(command: &mut Command) -> anyhow::Result<()> {
     let shown = show(command);
     println!("$ {shown}");
@@ -52,10 +52,10 @@ pub(crate) fn run(command: &mut Command) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Runs `command` and returns what it wrote to standard output.
+/// Runs `command` and returns its standard output.
 ///
 /// # Errors
-/// It cannot be started, or it fails: then what it wrote to standard error is in the error.
+/// The command cannot start, or fails. The error includes its standard error.
 pub(crate) fn output(command: &mut Command) -> anyhow::Result<Vec<u8>> {
     let shown = show(command);
     let output = command.output().with_context(|| format!("start {shown}"))?;
@@ -66,7 +66,7 @@ pub(crate) fn output(command: &mut Command) -> anyhow::Result<Vec<u8>> {
     Ok(output.stdout)
 }
 
-/// The command as one would type it.
+/// Formats the command line for display.
 pub(crate) fn show(command: &Command) -> String {
     let program = Path::new(command.get_program());
     let program = program.file_name().unwrap_or(program.as_os_str());

@@ -1,4 +1,4 @@
-//! `cargo xtask sim`: the simulation in release, over many seeds or one again.
+//! `cargo xtask sim`: runs a simulation in release mode.
 
 use std::path::Path;
 use std::process::Command;

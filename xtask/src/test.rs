@@ -1,10 +1,11 @@
-//! `cargo xtask test`: every test of the workspace, and honest totals.
+//! `cargo xtask test`: runs all tests of the workspace and prints the totals.
 //!
-//! cargo prints one summary per test binary and none over all; this adds them up. A binary that
-//! dies without a summary counts as a failure, and so does a workspace that does not compile. A
-//! test that finds a tool missing at run time writes its name to the file named by [`SKIP_LOG`]
-//! (`nbd_testkit::require_tools!`); the harness calls it passed, here it counts as skipped. So does
-//! the cluster in containers ([`compose`]), which is one test more.
+//! cargo prints one summary for each test binary, and this module adds them up. A binary that dies
+//! without a summary counts as a failure, and so does a compile error.
+//!
+//! A test that lacks a tool writes its name to the file in [`SKIP_LOG`]
+//! (`nbd_testkit::require_tools!`). The harness reports such a test as passed, but the totals count
+//! it as skipped. The container test ([`compose`]) counts as one test, and skips in the same way.
 
 mod summary;
 
@@ -18,13 +19,13 @@ use anyhow::Context as _;
 use self::summary::Summary;
 use crate::{compose, process};
 
-/// Names the file to which tests append the reason why they skip themselves, one line each.
+/// The variable with the path of the skip log. Each skipped test appends a line with the reason.
 pub(crate) const SKIP_LOG: &str = "CINDERBLOCK_SKIP_LOG";
 
-/// Names the directory of freshly built binaries, so that tests need not build them again.
+/// The variable with the directory of the built binaries, so that tests need not rebuild them.
 pub(crate) const BIN_DIR: &str = "CINDERBLOCK_BIN_DIR";
 
-/// How many tests did what.
+/// Numbers of tests, by result.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(crate) struct Totals {
     pub(crate) passed: u64,
@@ -35,7 +36,7 @@ pub(crate) struct Totals {
 impl Totals {
     const ONE_FAILED: Self = Self { passed: 0, failed: 1, skipped: 0 };
 
-    /// Whether something ran and nothing failed.
+    /// Whether at least one test ran and none failed.
     pub(crate) const fn is_success(self) -> bool {
         self.failed == 0 && self.passed > 0
     }
@@ -56,7 +57,7 @@ impl AddAssign for Totals {
     }
 }
 
-/// Builds and runs every test; `args` go on to `cargo test`.
+/// Builds and runs the tests. Passes `args` to `cargo test`.
 pub(crate) fn run(root: &Path, args: &[String]) -> Totals {
     try_run(root, args).unwrap_or_else(|error| {
         println!("error: {error:#}");
@@ -65,7 +66,7 @@ pub(crate) fn run(root: &Path, args: &[String]) -> Totals {
 }
 
 fn try_run(root: &Path, args: &[String]) -> anyhow::Result<Totals> {
-    // All targets in one go, with one set of features: the tests then find the programs they start.
+    // Build all targets with one feature set, so that the tests find the programs that they start.
     process::run(process::cargo(root).args(["build", "--locked", "--workspace", "--all-targets"]))?;
     let target = target_directory(root)?;
     let skip_log = target.join(format!("skipped-tests-{}.log", std::process::id()));
@@ -90,7 +91,7 @@ fn run_all(root: &Path, target: &Path, skip_log: &Path, args: &[String]) -> anyh
     if !args.is_empty() {
         return run_cargo_test(tests);
     }
-    // The containers wait most of the time, and so do many tests: together they take less time.
+    // The container test and many other tests mostly wait, so running them in parallel saves time.
     let mut totals = std::thread::scope(|scope| {
         let containers = scope.spawn(|| compose::as_one_test(root, target, skip_log));
         let mut totals = run_cargo_test(tests)?;
@@ -100,8 +101,8 @@ fn run_all(root: &Path, target: &Path, skip_log: &Path, args: &[String]) -> anyh
         totals += one;
         anyhow::Ok(totals)
     })?;
-    // Mistakes made on purpose are not built into what the other tests start. Thousands of seeds
-    // need fast code; the dependencies are the same, so only a few crates are compiled again.
+    // A separate build keeps planted faults out of the programs that other tests start. Thousands
+    // of seeds need optimized code. The dependencies stay the same, so few crates are rebuilt.
     let mut planted = process::cargo(root);
     planted.args(["test", "--locked", "--workspace", "--test", "planted"]);
     planted.args(["--features", "nbd-sim/planted-faults", "--config", "profile.dev.opt-level=3"]);
@@ -118,7 +119,7 @@ fn run_cargo_test(mut command: Command) -> anyhow::Result<Totals> {
     let mut lines = BufReader::new(stdout);
     let mut line = Vec::new();
     while lines.read_until(b'\n', &mut line).context("read from cargo test")? > 0 {
-        // Nobody may be reading what we print; the totals count all the same.
+        // Keep counting even if standard output is closed.
         let _ = std::io::stdout().write_all(&line);
         summary.read_line(String::from_utf8_lossy(&line).trim_end());
         line.clear();
@@ -135,14 +136,13 @@ fn skipped(log: &str) -> Vec<&str> {
     lines
 }
 
-/// Moves tests that skipped themselves from passed, where the harness put them, to skipped.
+/// Counts tests that skipped themselves as skipped. The harness reported them as passed.
 fn account_for_skips(totals: &mut Totals, skips: usize) {
     let skips = u64::try_from(skips).unwrap_or(u64::MAX).min(totals.passed);
     totals.passed -= skips;
     totals.skipped += skips;
 }
 
-/// Where cargo puts what it builds.
 pub(crate) fn target_directory(root: &Path) -> anyhow::Result<PathBuf> {
     let mut command = process::cargo(root);
     command.args(["metadata", "--format-version", "1", "--locked", "--no-deps"]);

@@ -1,5 +1,4 @@
-//! `cargo xtask tidy`: what neither the compiler, clippy nor rustfmt checks. Each rule says why it
-//! is there when it is broken.
+//! `cargo xtask tidy`: checks style rules that the compiler, clippy and rustfmt do not cover.
 
 mod wraps;
 
@@ -9,19 +8,18 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, bail};
 
-/// Lines of production code a file may have: what stands before its first test module.
+/// The limit for production code, which is all lines before the first test module.
 const FILE_LINES_MAX: usize = 800;
 
-/// Columns a line may have; rustfmt's `max_width`.
+/// Equals rustfmt's `max_width`.
 const COLUMNS_MAX: usize = 100;
 
-/// Words that must not stay in the tree, and why. Put together here so that this file passes
-/// itself.
+/// Forbidden markers, with the reason. `concat!` keeps this file from failing its own check.
 const LEFTOVERS: [(&str, &str); 4] = [
-    (concat!("todo", "!"), "an unfinished path panics in front of a user: finish it or refuse"),
+    (concat!("todo", "!"), "it panics in production: finish the code or return an error"),
     (concat!("dbg", "!"), "it prints to standard error in production: use tracing"),
-    (concat!("FIX", "ME"), "nobody will: mend it now or open an issue and say what is"),
-    (concat!("XX", "X"), "it marks a doubt without naming it: say what is and why"),
+    (concat!("FIX", "ME"), "markers get forgotten: fix the problem or open an issue"),
+    (concat!("XX", "X"), "the marker explains nothing: describe the problem"),
 ];
 
 /// A broken rule.
@@ -41,7 +39,7 @@ impl fmt::Display for Finding {
 /// Checks every Rust file of the workspace and of `fuzz`.
 ///
 /// # Errors
-/// Broken rules, all of them; files that cannot be read.
+/// A rule is broken, or a file cannot be read. All findings are printed.
 pub(crate) fn check(root: &Path) -> anyhow::Result<()> {
     let mut findings = Vec::new();
     let mut files = 0;
@@ -64,7 +62,7 @@ pub(crate) fn check(root: &Path) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Every `.rs` file under `directory`, sorted; none if it does not exist. Build output is left out.
+/// Returns the sorted `.rs` files under `directory`, if it exists. Skips build output.
 pub(crate) fn rust_files(directory: &Path) -> anyhow::Result<Vec<PathBuf>> {
     let mut found = Vec::new();
     let mut open = vec![directory.to_owned()];
@@ -102,15 +100,15 @@ fn check_file(file: &Path, text: &str) -> Vec<Finding> {
         findings.push(finding(
             FILE_LINES_MAX + 1,
             format!(
-                "{lines} lines of production code, over {FILE_LINES_MAX}: nobody holds such \
-                     a file in the head; split it by what owns what"
+                "{lines} lines of production code, over {FILE_LINES_MAX}: split the file \
+                     by responsibility"
             ),
         ));
     }
     if is_crate_root(file) && !has_crate_doc(text) {
         findings.push(finding(
             1,
-            "no crate doc: start with `//!` lines that say what this is, what it refuses to know, \
+            "no crate doc: start with `//!` lines that state the crate's purpose, its boundaries, \
              and where to start reading"
                 .to_owned(),
         ));
@@ -126,24 +124,22 @@ fn check_line(line: &str) -> Vec<String> {
         }
     }
     if line.contains('\t') {
-        messages.push("a tab: it has a different width for every reader; use blanks".to_owned());
+        messages.push("a tab: its width depends on the editor; use spaces".to_owned());
     }
     let columns = line.chars().count();
     if columns > COLUMNS_MAX && !may_be_wide(line) {
-        messages.push(format!(
-            "{columns} columns, over {COLUMNS_MAX}: two files no longer fit side by side"
-        ));
+        messages.push(format!("{columns} columns, over {COLUMNS_MAX}: wrap the line"));
     }
     messages
 }
 
-/// A row of a table and an address cannot be broken.
+/// Table rows and URLs cannot be wrapped.
 fn may_be_wide(line: &str) -> bool {
     let comment = line.trim_start().trim_start_matches(['/', '!']).trim_start();
     comment.starts_with('|') || line.contains("://")
 }
 
-/// Whether `word` stands in `line` by itself, not as part of a longer word.
+/// Whether `line` contains `word` as a whole word.
 fn contains_word(line: &str, word: &str) -> bool {
     let is_part = |c: char| c.is_alphanumeric() || c == '_';
     line.match_indices(word).any(|(start, _)| {
@@ -192,7 +188,7 @@ mod tests {
     }
 
     #[test]
-    fn wide_lines_and_tabs_are_found_but_not_tables_and_addresses() {
+    fn wide_lines_and_tabs_are_found_but_not_tables_and_urls() {
         let wide = "x".repeat(COLUMNS_MAX + 1);
         let found = messages("a/src/x.rs", &format!("let {wide} = 1;\n\tlet y = 2;\n"));
         assert_eq!(found.len(), 2, "{found:?}");

@@ -1,4 +1,4 @@
-//! The programs that interoperability tests drive, and installing those that are missing.
+//! Finds and installs the third-party programs that tests run.
 
 use std::collections::BTreeSet;
 use std::os::unix::fs::MetadataExt as _;
@@ -32,30 +32,29 @@ const TOOLS: [Tool; 17] = [
     tool("qemu-io", "qemu-utils"),
     tool("qemu-nbd", "qemu-utils"),
     tool("fio", "fio"),
-    // For the tools in Python.
+    // For the Python tools.
     tool("python3", "python3-venv"),
     tool("mke2fs", "e2fsprogs"),
     tool("e2fsck", "e2fsprogs"),
     tool("debugfs", "e2fsprogs"),
-    // A terminal for `nbdctl top` and its like.
+    // Provides a terminal for interactive commands such as `nbdctl top`.
     tool("tmux", "tmux"),
     tool("promtool", "prometheus"),
     tool("systemd-analyze", "systemd"),
 ];
 
-/// Sees to it that the test tools are there: programs of the system, and those in Python, which go
-/// into the target directory. Never fails: tests that need a missing tool are skipped and counted
-/// as such.
+/// Installs missing system programs and Python tools. Never fails, because tests skip themselves if
+/// a tool is missing.
 pub(crate) fn ensure(root: &Path, may_install: bool) {
     ensure_programs(may_install);
     match test::target_directory(root) {
         Ok(target) => python::ensure(&target, may_install),
-        Err(error) => println!("no directory for tools in Python: {error:#}"),
+        Err(error) => println!("no directory for Python tools: {error:#}"),
     }
 }
 
-/// Sees to it that the system's programs are there: as root on a Debian-like system by installing
-/// what is missing, elsewhere by saying how.
+/// Installs missing system programs when run as root on a Debian-like system. Otherwise prints the
+/// install command.
 fn ensure_programs(may_install: bool) {
     let missing = missing();
     if missing.is_empty() {
@@ -71,7 +70,7 @@ fn ensure_programs(may_install: bool) {
     }
     println!("installing {}", packages.join(" "));
     if let Err(error) = install(&packages) {
-        println!("could not install them, so tests that need them are skipped: {error:#}");
+        println!("installation failed, so tests that need these tools are skipped: {error:#}");
     }
 }
 
@@ -99,7 +98,7 @@ fn is_root() -> bool {
     std::fs::metadata("/proc/self").is_ok_and(|metadata| metadata.uid() == 0)
 }
 
-/// Looks along `PATH`, and where Debian keeps what only root's `PATH` has.
+/// Searches `PATH` and the `sbin` directories, which Debian puts only into root's `PATH`.
 fn find(binary: &str) -> Option<PathBuf> {
     let path = std::env::var_os("PATH").unwrap_or_default();
     let system = ["/usr/sbin", "/sbin"].map(PathBuf::from);
@@ -116,7 +115,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn finds_what_is_there_only() {
+    fn finds_only_installed_programs() {
         assert!(find("sh").is_some());
         assert!(find("no-such-program-anywhere").is_none());
     }

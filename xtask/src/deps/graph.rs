@@ -1,11 +1,11 @@
-//! The dependency graph, out of the JSON of `cargo metadata`.
+//! The dependency graph, parsed from the output of `cargo metadata`.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use anyhow::{Context as _, bail};
 use serde_json::Value;
 
-/// Packages by id, and what each depends on.
+/// Packages and their dependencies, by package id.
 #[derive(Debug)]
 pub(super) struct Graph {
     /// Names of the workspace's members, in the order of the root manifest.
@@ -23,7 +23,7 @@ struct Edge {
     kind: Kind,
 }
 
-/// What a dependency is for.
+/// The section of the manifest that declares a dependency.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Kind {
     Normal,
@@ -53,13 +53,14 @@ impl Graph {
         Ok(Self { members, names, edges, features, member_ids })
     }
 
-    /// What the member of this name depends on directly, of every kind.
+    /// Returns the direct dependencies of `member`, of all kinds.
     pub(super) fn direct(&self, member: &str) -> impl Iterator<Item = (&str, Kind)> {
         let edges = self.member_id(member).and_then(|id| self.edges.get(id));
         edges.into_iter().flatten().map(|edge| (self.name(&edge.to), edge.kind))
     }
 
-    /// Which of `targets` the member reaches through normal dependencies, each with a shortest way.
+    /// Returns the `targets` that `member` reaches through normal dependencies, with shortest
+    /// paths.
     pub(super) fn reach<'a>(
         &'a self,
         member: &str,
@@ -67,9 +68,9 @@ impl Graph {
     ) -> Vec<(&'a str, Vec<&'a str>)> {
         let Some(start) = self.member_id(member) else { return Vec::new() };
         let mut seen = BTreeSet::from([start]);
-        let mut open = VecDeque::from([(start, vec![self.name(start)])]);
+        let mut queue = VecDeque::from([(start, vec![self.name(start)])]);
         let mut found = Vec::new();
-        while let Some((id, path)) = open.pop_front() {
+        while let Some((id, path)) = queue.pop_front() {
             if targets.contains(&self.name(id)) {
                 found.push((self.name(id), path.clone()));
             }
@@ -77,7 +78,7 @@ impl Graph {
                 if edge.kind == Kind::Normal && seen.insert(&edge.to) {
                     let mut path = path.clone();
                     path.push(self.name(&edge.to));
-                    open.push_back((&edge.to, path));
+                    queue.push_back((&edge.to, path));
                 }
             }
         }
@@ -104,12 +105,12 @@ impl Graph {
     }
 
     fn member_id(&self, name: &str) -> Option<&str> {
-        let place = self.members.iter().position(|member| member == name)?;
-        self.member_ids.get(place).map(String::as_str)
+        let position = self.members.iter().position(|member| member == name)?;
+        self.member_ids.get(position).map(String::as_str)
     }
 }
 
-/// One edge for each kind in which a package depends on another.
+/// Returns one edge for each pair of dependency and kind.
 fn parse_edges(node: &Value) -> anyhow::Result<Vec<Edge>> {
     let mut edges = Vec::new();
     for dependency in array(&node["deps"], "deps")? {
@@ -132,5 +133,5 @@ fn array<'a>(value: &'a Value, field: &str) -> anyhow::Result<&'a Vec<Value>> {
 }
 
 fn string(value: &Value) -> anyhow::Result<String> {
-    Ok(value.as_str().with_context(|| format!("{value} is not a text"))?.to_owned())
+    Ok(value.as_str().with_context(|| format!("{value} is not a string"))?.to_owned())
 }

@@ -1,65 +1,65 @@
-//! Adding up the summaries in the output of `cargo test`.
+//! Adds up the summaries in the output of `cargo test`.
 
 use super::Totals;
 
-/// What the lines read so far amount to.
+/// The totals of the lines read so far.
 ///
-/// A test binary prints `running N tests`, then a line a test, then `test result: ...`. One that
-/// aborts, is killed or exits on its own never prints the last.
+/// A test binary prints `running N tests`, one line for each test, and `test result: ...`. The last
+/// line is missing if the binary aborts, is killed or exits early.
 #[derive(Debug, Default)]
 pub(super) struct Summary {
     totals: Totals,
-    /// Outcomes seen since the last `running N tests` that had no `test result:` yet.
-    open: Option<Totals>,
+    /// The results of the current binary, until it prints `test result:`.
+    current: Option<Totals>,
 }
 
 impl Summary {
     pub(super) fn read_line(&mut self, line: &str) {
         if is_running(line) {
             self.close_without_result();
-            self.open = Some(Totals::default());
+            self.current = Some(Totals::default());
         } else if let Some(counted) = parse_result(line) {
             self.totals += counted;
-            self.open = None;
-        } else if let Some(open) = &mut self.open {
-            *open += parse_test(line);
+            self.current = None;
+        } else if let Some(current) = &mut self.current {
+            *current += parse_test(line);
         }
     }
 
-    /// The totals, given whether cargo called the whole run a success.
+    /// Returns the totals. `succeeded` is the exit status of cargo.
     pub(super) fn finish(mut self, succeeded: bool) -> Totals {
         self.close_without_result();
         if !succeeded && self.totals.failed == 0 {
-            // Something failed that is no test: a doc test that does not build, cargo itself.
+            // The failure was outside the tests: in cargo itself, or in the build of a doc test.
             self.totals.failed = 1;
         }
         self.totals
     }
 
-    /// The binary died: what it had reported counts, and its death is one failure more.
+    /// If a binary died, counts its reported results and one more failure.
     fn close_without_result(&mut self) {
-        if let Some(open) = self.open.take() {
-            self.totals += open;
+        if let Some(current) = self.current.take() {
+            self.totals += current;
             self.totals.failed += 1;
         }
     }
 }
 
-/// `running 12 tests`, `running 1 test`.
+/// Matches `running 12 tests` and `running 1 test`.
 fn is_running(line: &str) -> bool {
     let rest = line.strip_prefix("running ");
     let count = rest.and_then(|r| r.strip_suffix(" tests").or_else(|| r.strip_suffix(" test")));
     count.is_some_and(|count| count.parse::<u64>().is_ok())
 }
 
-/// `test result: ok. 3 passed; 1 failed; 2 ignored; 0 measured; 0 filtered out; finished in 0.20s`.
-/// An ignored test counts as skipped; one filtered out was not asked for.
+/// Parses `test result: ok. 3 passed; 1 failed; 2 ignored; ...`. Ignored tests count as skipped.
+/// Filtered tests do not count.
 fn parse_result(line: &str) -> Option<Totals> {
     let (_, counts) = line.strip_prefix("test result: ")?.split_once(". ")?;
     let mut totals = Totals::default();
     for count in counts.split("; ") {
-        if let Some((number, what)) = count.split_once(' ') {
-            match what {
+        if let Some((number, label)) = count.split_once(' ') {
+            match label {
                 "passed" => totals.passed = number.parse().ok()?,
                 "failed" => totals.failed = number.parse().ok()?,
                 "ignored" => totals.skipped = number.parse().ok()?,
@@ -70,7 +70,7 @@ fn parse_result(line: &str) -> Option<Totals> {
     Some(totals)
 }
 
-/// `test some::path ... ok`.
+/// Parses `test some::path ... ok`.
 fn parse_test(line: &str) -> Totals {
     let mut totals = Totals::default();
     let outcome = line.strip_prefix("test ").and_then(|rest| rest.rsplit_once(" ... "));
@@ -131,7 +131,7 @@ test q ...
     }
 
     #[test]
-    fn a_binary_that_dies_is_a_failure_wherever_it_stands() {
+    fn a_binary_that_dies_is_a_failure_in_any_position() {
         assert_eq!(totals(DIED, false), (1, 1, 0));
         assert_eq!(totals(&format!("{DIED}{GOOD}"), false), (3, 1, 1));
         assert_eq!(totals(&format!("{GOOD}{DIED}"), false), (3, 1, 1));
