@@ -294,7 +294,7 @@ async fn transfer_all(groups: &[GroupHandle]) {
 }
 
 /// Tries the voters in turn, because a restarted voter refuses at first. The most up-to-date voter
-/// comes first, and cordoned ones come last. Returns `false` if this replica still leads.
+/// comes first, and cordoned ones come last. Returns `false` on timeout.
 async fn transfer_leadership(group: &GroupHandle) -> bool {
     for attempt in 0..TRANSFER_ATTEMPTS {
         // Check the role first, because the group task answers only once the shard is formed.

@@ -154,8 +154,8 @@ impl ShardStarter {
         if !was_formed {
             raft.membership = formation.membership.clone();
         }
-        // These are the voters of the last checkpoint. The log may hold later changes, but then the
-        // group does not campaign as a sole voter anyway.
+        // These are the voters of the last checkpoint. If the log holds later membership changes,
+        // the group does not campaign as a sole voter, whatever this flag says.
         let voters = raft.membership.voters();
         let sole_voter = voters.len() == 1 && voters.contains(&replica_id);
         let mut settings = GroupConfig::new(shard, replica_id);

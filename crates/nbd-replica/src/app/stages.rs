@@ -165,7 +165,7 @@ impl<'a> NodeContext<'a> {
             shards,
             space,
             identity,
-            rejoin_markers: given_up,
+            rejoin_markers,
             lock,
         } = store;
         let (log_handle, log_thread) = log_thread::spawn(
@@ -206,7 +206,7 @@ impl<'a> NodeContext<'a> {
         let services = Services::new(
             config,
             addresses,
-            DirectoryIdentity { id: identity.directory, given_up },
+            DirectoryIdentity { id: identity.directory, given_up: rejoin_markers },
             &handles,
             checkpoints.clone(),
             failure.clone(),

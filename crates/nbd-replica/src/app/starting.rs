@@ -24,8 +24,8 @@ pub(crate) struct StartupServer {
 }
 
 impl StartupServer {
-    /// Serves on the socket of `listener`. After the drop, pending connections go to the next user
-    /// of `listener`.
+    /// Serves on a duplicate of `listener`. Once this server is dropped, the node's real HTTP
+    /// server accepts the pending connections.
     ///
     /// # Errors
     /// Fails if the socket's descriptor cannot be duplicated.

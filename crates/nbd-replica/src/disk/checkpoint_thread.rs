@@ -59,7 +59,7 @@ const JOBS_MAX: usize = 8;
 /// Jobs to run before the thread checks whether a checkpoint is due.
 const JOBS_PER_BATCH: usize = 4;
 
-/// Capacity of the repair queue. The scrub finds damaged chunks that do not fit.
+/// Capacity of the repair queue. If the queue overflows, the scrub finds the dropped chunks later.
 pub(crate) const REPAIR_QUEUE_MAX: usize = 1024;
 
 #[derive(Debug, thiserror::Error)]
@@ -413,8 +413,7 @@ impl CheckpointThread {
         }
     }
 
-    /// Returns the space of at most `max` free slots to the file system. The result is their
-    /// number.
+    /// Returns the space of at most `max` free slots to the file system, and counts those slots.
     fn return_space(&mut self, max: u64) -> u64 {
         match self.checkpointer.return_space(max) {
             Ok(slots) => slots,
@@ -518,11 +517,11 @@ impl CheckpointThread {
         // If no replica has an intact copy, the block is lost. Waiting would only fill the log.
         let is_late =
             since.is_some_and(|since| since.elapsed() >= RESTORE_MAX) || self.log_needs_space();
-        let partly =
+        let policy =
             if is_late { PartialDamagePolicy::Accept } else { PartialDamagePolicy::Refuse };
         // The log keeps growing during the checkpoint, and must not wait for a segment.
         let mut pace = |_| prepare_segment(&segments);
-        match self.checkpointer.run_with_policy(partly, &mut pace) {
+        match self.checkpointer.run_with_policy(policy, &mut pace) {
             Ok(report) => {
                 metrics.finished(started.elapsed(), &report);
                 debug!(?report, elapsed = ?started.elapsed(), "checkpoint finished");

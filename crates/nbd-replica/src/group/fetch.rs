@@ -27,23 +27,23 @@ impl LogFetcher {
     /// Starts to read entries for a follower. The group always gets a reply, which is empty if the
     /// first entry is unreadable.
     pub(crate) fn fetch(&self, plan: FetchPlan, group: GroupHandle) {
-        let FetchPlan { first, locations: places } = plan;
-        self.begin(places, move |entries| async move { group.fetched(first, entries).await });
+        let FetchPlan { first, locations } = plan;
+        self.begin(locations, move |entries| async move { group.fetched(first, entries).await });
     }
 
     /// Like [`Self::fetch`], but for entries to relocate.
-    pub(crate) fn read_back(&self, places: Vec<EntryLocation>, group: GroupHandle) {
-        self.begin(places, move |entries| async move { group.read_back(entries).await });
+    pub(crate) fn read_back(&self, locations: Vec<EntryLocation>, group: GroupHandle) {
+        self.begin(locations, move |entries| async move { group.read_back(entries).await });
     }
 
-    fn begin<T, F>(&self, places: Vec<EntryLocation>, deliver: T)
+    fn begin<T, F>(&self, locations: Vec<EntryLocation>, deliver: T)
     where
         T: FnOnce(Vec<Entry>) -> F + Send + 'static,
         F: Future<Output = Result<(), GroupStopped>> + Send,
     {
         let log = self.log.clone();
         tokio::spawn(async move {
-            let entries = spawn_blocking(move || read(&log, &places)).await;
+            let entries = spawn_blocking(move || read(&log, &locations)).await;
             // A group that has stopped needs no entries.
             let _ = deliver(entries.unwrap_or_default()).await;
         });
@@ -51,11 +51,11 @@ impl LogFetcher {
 }
 
 /// Reads entries in order, and stops at the first unreadable one.
-fn read(log: &LogReader, places: &[EntryLocation]) -> Vec<Entry> {
+fn read(log: &LogReader, locations: &[EntryLocation]) -> Vec<Entry> {
     // The pin keeps the segments from being freed or reused during the read.
     let _pin = log.pin();
-    let mut entries = Vec::with_capacity(places.len());
-    for location in places {
+    let mut entries = Vec::with_capacity(locations.len());
+    for location in locations {
         let mut data = BytesMut::zeroed(location.len);
         let (index, position) = (location.index, location.position);
         match log.read(position, &mut data) {

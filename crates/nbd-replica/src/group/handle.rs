@@ -217,9 +217,9 @@ impl GroupHandle {
         }
     }
 
-    /// Changes the membership. [`ReplicaReply::Changed`] means that a majority of the voters knows that
-    /// the change is committed. After that, any one replica may be shut down permanently, even the
-    /// leader.
+    /// Changes the membership. [`ReplicaReply::Changed`] means that a majority of the voters knows
+    /// that the change is committed. After that, any one replica may be shut down permanently, even
+    /// the leader.
     pub(crate) async fn change_membership(
         &self,
         change: MembershipChange,

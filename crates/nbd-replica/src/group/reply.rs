@@ -63,9 +63,9 @@ impl Reply {
         }
     }
 
-    /// Sends the answer, unless the recipient has gone. `now` and `given` are the time of the
-    /// answer on the lease clock and the monotonic clock.
-    pub(crate) fn send(self, answer: ReplicaReply, (now, given): (Timestamp, Instant)) {
+    /// Sends the answer, unless the recipient has gone. `now` is the current time on the lease
+    /// clock, and `sent_at` is the same time on the monotonic clock.
+    pub(crate) fn send(self, answer: ReplicaReply, (now, sent_at): (Timestamp, Instant)) {
         match self {
             Self::Session { answers, seq, reservation } => {
                 let MutationReservation { in_flight, bytes, trace, .. } = reservation;
@@ -75,7 +75,7 @@ impl Reply {
                 let answered = match answer {
                     ReplicaReply::Outcome(outcome) => {
                         let trace = trace.map(|span| reply_span(span, &outcome));
-                        AttachmentEvent::Mutation { seq, outcome, trace, sent_at: Some(given) }
+                        AttachmentEvent::Mutation { seq, outcome, trace, sent_at: Some(sent_at) }
                     }
                     // The front end must resend the mutation to the next leader.
                     _ => {

@@ -2,10 +2,10 @@
 //! resulting actions.
 //!
 //! ```text
-//!  sessions, health ──Request──▶ ┌──────────────┐ ──LogJob──▶ log thread
-//!  peers, checkpoints ─Control─▶ │  group task  │ ◀──Persisted──     │
+//!  sessions, health ──request──▶ ┌──────────────┐ ──LogJob──▶ log thread
+//!  peers, checkpoints ──event──▶ │  group task  │ ◀──Persisted──     │
 //!  clock ─────────────Tick─────▶ │ ShardReplica │ ──OutMessage─▶ transport
-//!                                │              │ ──Answer─────▶ caller
+//!                                │              │ ──reply──────▶ caller
 //!                                └──────────────┘ ──Route──────▶ sessions, health (watch)
 //! ```
 //!
@@ -175,7 +175,9 @@ impl GroupTask {
                         self.trace.expire();
                     }
                 }
-                Some(persisted) = self.persisted.recv() => self.step(ReplicaEvent::Persisted(persisted)),
+                Some(persisted) = self.persisted.recv() => {
+                    self.step(ReplicaEvent::Persisted(persisted));
+                }
                 count = self.mailbox.control.recv_many(&mut events, BATCH_EVENTS_MAX) => {
                     if count == 0 {
                         break false;
@@ -235,7 +237,7 @@ impl GroupTask {
             ControlEvent::Space { from, report } => {
                 self.space.on_report(from, *report, &self.handle)
             }
-            ControlEvent::SpaceRecounted(looked) => self.space.on_recount(*looked),
+            ControlEvent::SpaceRecounted(recount) => self.space.on_recount(*recount),
             ControlEvent::ConnectionLost(node) => self.on_connection_lost(&node),
             ControlEvent::Newcomer { peer, node, directory } => {
                 self.on_newcomer(peer, node, directory)
@@ -349,9 +351,9 @@ impl GroupTask {
         }
         .into_iter();
         let mut space = self.space.reports(&actions.send, self.parts.replica.summary().applied);
-        let beside = Piggyback { traces: self.trace.notes(), space: &mut space };
+        let piggyback = Piggyback { traces: self.trace.notes(), space: &mut space };
         let from = self.parts.replica_id;
-        self.parts.transport.send_with(self.shard, from, actions.send, beside);
+        self.parts.transport.send_with(self.shard, from, actions.send, piggyback);
         for write in actions.log_writes {
             self.parts.log.submit(LogJob {
                 shard: self.shard,
@@ -366,9 +368,9 @@ impl GroupTask {
             self.trace.stepped(replica.summary(), || replica.status().peers, times);
         }
         if !actions.answers.is_empty() {
-            let given = Instant::now();
+            let sent_at = Instant::now();
             for (reply, answer) in actions.answers {
-                reply.send(answer, (now, given));
+                reply.send(answer, (now, sent_at));
             }
         }
         for elapsed in actions.commit_times {
@@ -459,14 +461,14 @@ impl GroupTask {
 
     /// Publishes the replica's status and route.
     fn publish(&mut self) {
-        let brief = self.parts.replica.summary();
-        self.space.set_role(brief.role, || self.parts.replica.status());
+        let summary = self.parts.replica.summary();
+        self.space.set_role(summary.role, || self.parts.replica.status());
         let now = GroupStatus {
-            role: brief.role,
-            term: brief.term,
-            committed: brief.committed,
-            applied: brief.applied,
-            voter: brief.voter,
+            role: summary.role,
+            term: summary.term,
+            committed: summary.committed,
+            applied: summary.applied,
+            voter: summary.voter,
             outdated: self.parts.replica.is_outdated().then_some(self.parts.replica_id),
         };
         let changed = self.mailbox.status.send_if_modified(|status| {
@@ -482,12 +484,12 @@ impl GroupTask {
         }
         // A paused replica would miss a leader change. Publishing no leader makes front ends ask
         // other nodes.
-        let leader = brief.leader.filter(|_| !self.parts.replica.is_paused());
-        let routed = (brief.term, leader, brief.serving);
+        let leader = summary.leader.filter(|_| !self.parts.replica.is_paused());
+        let routed = (summary.term, leader, summary.serving);
         if self.routed != Some(routed) {
             self.routed = Some(routed);
             let leader = leader.and_then(|id| self.leader_at(id));
-            let route = Route { term: brief.term, serving: brief.serving, leader };
+            let route = Route { term: summary.term, serving: summary.serving, leader };
             send_changed(&self.mailbox.route, route);
         }
     }

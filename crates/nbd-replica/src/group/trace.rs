@@ -2,9 +2,9 @@
 //!
 //! ```text
 //!  lead write                    from arrival at the leader to the reply (`hosted`, `reply`)
-//!  ├─ decode                     over a relay: until the whole command is here
+//!  ├─ decode                     over a relay: until the whole command has arrived
 //!  ├─ queue                      until the group task takes it
-//!  ├─ propose                    until its entry goes to log and peers
+//!  ├─ propose                    until its entry is sent to the log and the peers
 //!  ├─ append                     until the entry is durable here
 //!  │  └─ fsync                   the durable write of the whole batch
 //!  ├─ replicate NODE             for each follower: until it acknowledges the entry
@@ -145,7 +145,7 @@ impl GroupTrace {
         followers: impl Fn() -> Vec<Follower>,
     ) -> Vec<Span> {
         let mut appends = Vec::new();
-        // No request waits for relocated entries.
+        // This write only moves old entries to the end of the log, so no request waits for it.
         if write.ready.is_none() {
             return appends;
         }

@@ -47,8 +47,8 @@ const FORWARD_DEADLINE: Duration = Duration::from_secs(10);
 /// Timeout for asking a node for its identity.
 const CALL_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Time for a node to notice that its replica was removed. Slightly longer than a leaderless
-/// replica waits before it checks its membership. Shorter than [`FORWARD_DEADLINE`], so that the
+/// How long to wait for a node to notice that its replica was removed. Must exceed `DOUBT_AFTER`,
+/// after which the replica checks its membership. Must stay below [`FORWARD_DEADLINE`], so that the
 /// error reaches the caller.
 const REMOVAL_NOTICED_MAX: Duration = Duration::from_secs(8);
 

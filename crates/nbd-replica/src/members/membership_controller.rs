@@ -36,8 +36,8 @@ const RETRY_MIN: Duration = Duration::from_secs(2);
 
 const RETRY_MAX: Duration = Duration::from_secs(60);
 
-/// How long a replica leads if it was elected although it should not lead. The previous leader may
-/// have stepped down in order to be removed, and the repeated removal must reach this leader first.
+/// How long a new leader waits before it transfers leadership. The previous leader may have stepped
+/// down in order to be removed, and the retried removal must reach the new leader first.
 const TERM_MIN: Duration = Duration::from_secs(2);
 
 /// How long a replacement may be blocked before a warning is logged. A new leader needs time to
@@ -228,7 +228,7 @@ impl MembershipController {
             self.backoff = Backoff::new();
         } else {
             let wait = self.backoff.failed(Instant::now());
-            // The first failure is no warning, because a restarted replica refuses at first.
+            // The first failure is expected if the target has just restarted, so do not warn.
             if wait > RETRY_MIN {
                 warn!(%shard, %to, ?wait, "leadership transfer timed out again");
             } else {

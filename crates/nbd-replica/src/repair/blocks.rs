@@ -28,8 +28,8 @@ use crate::sessions::hosted::{BlockFetch, BlockFetchError, BlockRepair};
 /// Attempts to restore a chunk while another replica may still deliver a good copy.
 const ATTEMPTS_MAX: u32 = 6;
 
-/// Initial retry delay. Doubles after each attempt, for 3.1 s in total. Chunks that are still
-/// damaged then are left to the scrub.
+/// Initial retry delay. Doubles after each attempt, for 3.1 s in total. After the last attempt, the
+/// chunk is left to the scrub.
 const PAUSE_MIN: Duration = Duration::from_millis(100);
 
 /// Timeout for fetching blocks from one replica, so that a hung replica does not block the read.

@@ -2,11 +2,14 @@
 //!
 //! | name | labels | meaning |
 //! | --- | --- | --- |
-//! | `raft_connected` | `peer`, `lane` | 1 while this node's stream to the peer is accepted, else 0 |
+//! | `raft_connected` | `peer`, `lane` | 1 while the outgoing stream is established, else 0 |
 //! | `raft_sent_messages_total` | `peer`, `lane` | messages handed to the connection |
 //! | `raft_sent_bytes_total` | `peer`, `lane` | bytes of sent messages, excluding framing |
-//! | `raft_dropped_messages_total` | `peer` | messages that were not sent: no connection, or a queue was full; `unknown` when no address is known |
-//! | `raft_ignored_messages_total` | `reason` | received messages that were discarded: the `shard` is not hosted here, or the `receiver` or `sender` does not match the address book |
+//! | `raft_dropped_messages_total` | `peer` | messages not sent: no connection, or a full queue |
+//! | `raft_ignored_messages_total` | `reason` | received messages that were discarded |
+//!
+//! `peer` is `unknown` if the recipient has no known address. `reason` is `shard` if this node does
+//! not host the shard, and `receiver` or `sender` if that replica contradicts the address book.
 
 use metrics::{Counter, Gauge, counter, gauge};
 use nbd_model::NodeName;

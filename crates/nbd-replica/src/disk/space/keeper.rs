@@ -173,9 +173,9 @@ impl SpaceKeeper {
             self.start_recount(self.replica, number, group);
         }
         if self.ticks.is_multiple_of(SAMPLE_TICKS) {
-            // Read the tally first, so that the applied index covers all ended reservations.
-            let ended = self.space.tally.released();
-            self.ledger.sample(group.reader().applied(), ended);
+            // Read the tally first, so that the applied index covers all released reservations.
+            let released = self.space.tally.released();
+            self.ledger.sample(group.reader().applied(), released);
         }
         if self.question.is_some() || self.ticks.is_multiple_of(REPORT_TICKS) {
             self.update_limit(&status());
@@ -301,8 +301,9 @@ impl NodeSpace {
         }
     }
 
-    /// Builds an exact report by checking each changed chunk. Also returns the total of the slots
-    /// reserved before. Returns `None` on disk or database errors, which are reported elsewhere.
+    /// Builds an exact report by checking each changed chunk. Also returns the reservation tally
+    /// from before the count. Returns `None` on disk or database errors, which are reported
+    /// elsewhere.
     async fn recount(
         &self,
         space: &ShardSpace,

@@ -34,7 +34,7 @@ const PREVIOUS_LEADER_SLOTS: u64 = 16_384;
 /// The leader's view of the disk space of all replicas.
 #[derive(Debug, Default)]
 pub(super) struct Ledger {
-    /// Each sample is an applied index, with the slots of all reservations that had ended before.
+    /// Each sample pairs an applied index with the total of reserved slots released by then.
     samples: VecDeque<(LogIndex, u64)>,
     reports: BTreeMap<ReplicaId, ReplicaReports>,
 }
@@ -99,38 +99,38 @@ impl ReservationLimit {
 
 impl Ledger {
     /// Resets the ledger for a new leader. The entries up to `last` come from previous leaders.
-    /// `ended` is the current total of ended reservations.
-    pub(super) fn lead(&mut self, last: LogIndex, ended: u64) {
+    /// `released` is the total of reserved slots released so far.
+    pub(super) fn lead(&mut self, last: LogIndex, released: u64) {
         self.samples.clear();
-        self.samples.push_back((last, ended));
+        self.samples.push_back((last, released));
         for reports in self.reports.values_mut() {
             reports.newest.base = None;
             reports.answer = None;
         }
     }
 
-    /// Records that reservations of `ended` slots had ended before `applied` was read.
-    pub(super) fn sample(&mut self, applied: LogIndex, ended: u64) {
+    /// Records a sample. The caller must read the `released` total before `applied`.
+    pub(super) fn sample(&mut self, applied: LogIndex, released: u64) {
         if let Some((newest, known)) = self.samples.back_mut()
             && *newest >= applied
         {
-            // A reservation ends shortly after its entry is applied.
+            // A reservation is released shortly after its entry is applied.
             if *newest == applied {
-                *known = ended;
+                *known = released;
             }
             return;
         }
         if self.samples.len() == SAMPLES_MAX {
             self.samples.pop_front();
         }
-        self.samples.push_back((applied, ended));
+        self.samples.push_back((applied, released));
     }
 
     /// Records the report of another replica.
     pub(super) fn on_report(&mut self, from: ReplicaId, report: SpaceReport) {
         let applied = LogIndex(report.applied);
         let covered = self.samples.iter().rev().find(|(index, _)| *index <= applied);
-        let base = covered.map(|(_, ended)| *ended);
+        let base = covered.map(|(_, released)| *released);
         self.record(from, BasedReport { report, base });
     }
 
@@ -247,7 +247,7 @@ impl Ledger {
             match based.base {
                 Some(base) => base.saturating_add(free),
                 None => {
-                    let base = self.samples.front().map_or(0, |(_, ended)| *ended);
+                    let base = self.samples.front().map_or(0, |(_, released)| *released);
                     base.saturating_add(free.saturating_sub(PREVIOUS_LEADER_SLOTS))
                 }
             }
@@ -308,7 +308,7 @@ mod tests {
         assert_eq!(ledger.allowance(&members()).limit, 100);
         ledger.on_report(id(3), report(30, 60));
         assert_eq!(ledger.allowance(&members()).limit, 130);
-        // More reservations have ended, but no further entry was applied.
+        // More reservations were released, but no further entry was applied.
         ledger.sample(LogIndex(30), 75);
         ledger.on_report(id(3), report(30, 60));
         assert_eq!(ledger.allowance(&members()).limit, 135);

@@ -44,7 +44,7 @@ impl SpaceReturns {
         self.due
     }
 
-    /// Records that `slots` were returned. Zero cancels the remainder.
+    /// Records that `slots` were returned. Zero means no progress, and cancels the slots still due.
     pub(crate) const fn returned(&mut self, slots: u64) {
         self.due = if slots == 0 { 0 } else { self.due.saturating_sub(slots) };
     }

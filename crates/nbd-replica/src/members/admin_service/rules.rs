@@ -52,7 +52,7 @@ fn is_alive(status: &RaftStatus, me: ReplicaId, replica: ReplicaId) -> bool {
     replica == me || status.peers.iter().any(|peer| is_active(&peer))
 }
 
-/// Members on the same node, but with another directory.
+/// Returns the members on `node` whose data directory is not `directory`.
 fn predecessors<'a>(
     status: &'a RaftStatus,
     replicas: &'a [ReplicaInfo],
@@ -84,8 +84,8 @@ pub(crate) fn may_join(
     }
 }
 
-/// Whether a node may exchange its replica `outdated` for a new one. An outdated replica sends
-/// nothing. If the replica is active, the request comes from a copy that runs beside the original.
+/// Whether a node may exchange its replica `outdated` for a new one. An outdated replica sends no
+/// Raft messages. So if the replica is active, the caller runs on a copy of its data directory.
 pub(crate) fn may_rejoin(
     status: &RaftStatus,
     me: ReplicaId,
@@ -105,7 +105,7 @@ pub(crate) fn may_rejoin(
     if voters.len() == 2 && voters.contains(&outdated) {
         return Err(MembershipError::Rejected(RejectReason::QuorumAtRisk));
     }
-    // The new replica would be refused once the old one is gone.
+    // Check the cordon before the removal. Otherwise the node would be left without a replica.
     if cordoned.contains(node) {
         return Err(MembershipError::Cordoned { node: node.to_string() });
     }

@@ -52,7 +52,8 @@ impl GivenUpRecord {
     }
 
     /// Runs a disk operation, and returns `None` on errors. Any error except a full disk fails the
-    /// node. A missing record only means that an ill-timed restart needs an operator.
+    /// node. Without the record, a node that restarts while rejoining needs an operator to add it
+    /// again.
     async fn run<T: Send + 'static>(
         &self,
         work: impl FnOnce(&RejoinMarkers) -> io::Result<T> + Send + 'static,

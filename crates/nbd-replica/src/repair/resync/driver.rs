@@ -149,7 +149,7 @@ impl<G: ResyncGroup> ResyncDriver<G> {
     pub(super) async fn resync(&self, mut offer: Offer) -> ResyncResult {
         let began = Instant::now();
         let mut plan = Resync::new(self.parts.pass_bytes_max);
-        let mut want = plan.begin();
+        let mut next_step = plan.begin();
         // The last logged error, to avoid repeated log lines.
         let mut logged = String::new();
         let log_start = |offer: &Offer| {
@@ -162,14 +162,14 @@ impl<G: ResyncGroup> ResyncDriver<G> {
             if self.is_outdated(&offer) && !plan.is_notified() {
                 return ResyncResult::NotNeeded;
             }
-            let got = match self.run_interruptible(&offer, want, plan.is_notified()).await {
-                StepResult::Got(got) => Ok(got),
+            let result = match self.run_interruptible(&offer, next_step, plan.is_notified()).await {
+                StepResult::Got(result) => Ok(result),
                 StepResult::Failed(error) => Err(error),
                 StepResult::Ended(ended) => return ended,
                 StepResult::Install(install) => match self.install(install).await {
                     ResyncResult::Refused => {
                         plan.start_over();
-                        want = plan.begin();
+                        next_step = plan.begin();
                         continue;
                     }
                     ended => return ended,
@@ -179,12 +179,12 @@ impl<G: ResyncGroup> ResyncDriver<G> {
                     log_start(&newer);
                     offer = newer;
                     plan.start_over();
-                    want = plan.begin();
+                    next_step = plan.begin();
                     continue;
                 }
             };
-            want = match got {
-                Ok(got) => plan.step(began.elapsed(), got),
+            next_step = match result {
+                Ok(result) => plan.step(began.elapsed(), result),
                 Err(StepError::Store(JobError::Stopped)) => return ResyncResult::Stopped,
                 Err(error) => {
                     let from = &offer.source.node;
@@ -208,10 +208,10 @@ impl<G: ResyncGroup> ResyncDriver<G> {
     async fn run_interruptible(
         &self,
         offer: &Offer,
-        want: ResyncStep,
+        next_step: ResyncStep,
         is_ready: bool,
     ) -> StepResult {
-        let step = self.execute(offer, want, is_ready);
+        let step = self.execute(offer, next_step, is_ready);
         tokio::pin!(step);
         loop {
             tokio::select! {
@@ -229,7 +229,7 @@ impl<G: ResyncGroup> ResyncDriver<G> {
                     }
                     GroupMessage::Dropped | GroupMessage::Offered(_) => {}
                 },
-                got = &mut step => return got.map_or_else(StepResult::Failed, StepResult::Got),
+                result = &mut step => return result.map_or_else(StepResult::Failed, StepResult::Got),
             }
         }
     }
@@ -282,7 +282,7 @@ impl<G: ResyncGroup> ResyncDriver<G> {
     pub(super) async fn execute(
         &self,
         offer: &Offer,
-        want: ResyncStep,
+        next_step: ResyncStep,
         is_ready: bool,
     ) -> Result<ResyncStepResult, StepError> {
         if is_ready {
@@ -290,7 +290,7 @@ impl<G: ResyncGroup> ResyncDriver<G> {
             std::future::pending::<()>().await;
         }
         let source = self.source(offer)?;
-        match want {
+        match next_step {
             ResyncStep::Checkpoint => {
                 self.parts.checkpoints.attempt().await;
                 Ok(ResyncStepResult::Checkpoint { applied: self.checkpointed().await? })
@@ -306,7 +306,7 @@ impl<G: ResyncGroup> ResyncDriver<G> {
                 Ok(ResyncStepResult::Page { chunks, present, next })
             }
             ResyncStep::Fetch { chunks, upto } => {
-                let bytes = chunks.iter().map(|stamp| stamp.bytes).sum();
+                let bytes = chunks.iter().map(|version| version.bytes).sum();
                 self.meter.begin_step();
                 let missing = self.missing(chunks).await?;
                 let gone = self.fetch(&source, upto, missing).await?;
@@ -359,8 +359,8 @@ impl<G: ResyncGroup> ResyncDriver<G> {
         let reader = self.reader.clone();
         let (missing, found) = run_blocking(move || {
             let (mut missing, mut found) = (Vec::new(), 0);
-            for stamp in chunks {
-                let ChunkVersion { volume, chunk, last_index, bytes } = stamp;
+            for version in chunks {
+                let ChunkVersion { volume, chunk, last_index, bytes } = version;
                 if reader.has_chunk(volume, chunk, last_index)? {
                     found += bytes;
                 } else {

@@ -16,7 +16,7 @@ pub(crate) struct Throttle {
 #[derive(Debug)]
 struct Bucket {
     bytes_per_second: u64,
-    /// When the rate will have covered all bytes taken so far.
+    /// The earliest start of the next transfer, given the bytes taken so far.
     paid_until: Option<Instant>,
 }
 
@@ -27,8 +27,8 @@ impl Throttle {
         Self { bucket: Mutex::new(bucket) }
     }
 
-    /// Takes `bytes`, after waiting until the rate covers earlier calls. A large amount thus delays
-    /// the next caller, not this one.
+    /// Waits until the bytes of earlier calls fit the rate, then takes `bytes`. A large amount thus
+    /// delays the next caller, not this one.
     pub(crate) async fn take(&self, bytes: u64) {
         let now = Instant::now();
         let from = self.bucket.lock().take(now, bytes);

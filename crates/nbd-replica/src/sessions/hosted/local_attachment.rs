@@ -89,13 +89,13 @@ impl HostedAttachment {
         let arrived_ns = clock::now().0;
         let bytes = written_bytes(header);
         let is_throttled = bytes > 0 && self.shard.group.copies().limits_writes();
-        let grant = if is_throttled { None } else { reservations.try_reserve(space, header) };
-        if let Some(grant) = grant {
+        let reservation = if is_throttled { None } else { reservations.try_reserve(space, header) };
+        if let Some(reservation) = reservation {
             let reserved = ReservedMutation {
                 seq: header.seq,
                 command,
                 share,
-                reservation: Box::new(grant),
+                reservation: Box::new(reservation),
                 arrived_ns,
                 trace,
             };
@@ -109,21 +109,21 @@ impl HostedAttachment {
                 group.copies().turn(bytes).await;
             }
             let seq = header.seq;
-            let grant = match reservations.try_reserve(&space, &header) {
-                Some(grant) => Ok(grant),
+            let reservation = match reservations.try_reserve(&space, &header) {
+                Some(reservation) => Ok(reservation),
                 None => tokio::select! {
-                    grant = reservations.reserve(&space, group.reader(), &header) => grant,
+                    reservation = reservations.reserve(&space, group.reader(), &header) => reservation,
                     // This wait can last as long as a disk is full. The next leader reserves again.
                     () = answers.closed() => return,
                 },
             };
-            let answered = match grant {
-                Ok(grant) => {
+            let answered = match reservation {
+                Ok(reservation) => {
                     let reserved = ReservedMutation {
                         seq,
                         command,
                         share,
-                        reservation: Box::new(grant),
+                        reservation: Box::new(reservation),
                         arrived_ns,
                         trace,
                     };
@@ -153,11 +153,10 @@ impl HostedAttachment {
         bytes: u64,
         reserved: ReservedMutation,
     ) -> Result<(), GroupStopped> {
-        let ReservedMutation { seq, command, share, reservation: grant, arrived_ns, trace } =
-            reserved;
+        let ReservedMutation { seq, command, share, reservation, arrived_ns, trace } = reserved;
         let in_flight = InFlightRequest::begin(self.attachment(), Timestamp(arrived_ns));
         let reservation =
-            MutationReservation { _share: share, _space: grant, in_flight, bytes, trace };
+            MutationReservation { _share: share, _space: reservation, in_flight, bytes, trace };
         let reply = Reply::Session { answers: self.answers.clone(), seq, reservation };
         self.shard.group.propose(command, reply).await
     }
@@ -208,8 +207,8 @@ impl LocalAttachment for HostedAttachment {
         read.is_some()
     }
 
-    fn record_delivery(&self, given: Instant) {
-        self.shard.hosting.replies.delivered(given.elapsed());
+    fn record_delivery(&self, sent_at: Instant) {
+        self.shard.hosting.replies.delivered(sent_at.elapsed());
     }
 }
 

@@ -173,7 +173,7 @@ impl LocalQuery {
 
     fn failed(&self, error: &ReadError) -> QueryError {
         QueryError::Failed(match error {
-            // These are no disk errors: the volume was shrunk or deleted after the client attached.
+            // Not disk errors: the volume was shrunk or deleted after the client attached.
             ReadError::PastEnd => RequestFailure::PastEnd,
             ReadError::UnknownVolume => RequestFailure::Gone,
             _ => {
@@ -260,9 +260,7 @@ fn read_blocking(
 /// Splits a finished read into runs of data and of zeroes. Without `holes`, there is one run.
 fn runs(plan: &ReadPlan, holes: bool) -> Vec<Run> {
     if holes {
-        plan.runs()
-            .map(|(range, segment)| Run { range, is_zero: segment == RunKind::Zero })
-            .collect()
+        plan.runs().map(|(range, kind)| Run { range, is_zero: kind == RunKind::Zero }).collect()
     } else {
         vec![Run::data(0..plan.len())]
     }

@@ -72,16 +72,16 @@ pub(super) async fn serve(shared: &Shared, relay: &mut RelayStream) -> Result<()
         let hello = tokio::time::timeout(HELLO_TIMEOUT, hello(relay)).await;
         let hello = hello.map_err(|_| RelayEnd::closed("timed out waiting for the hello"))??;
         let shard = shard(shared, &hello).map_err(RelayEnd::closed)?;
-        let verdict = open(shard, &hello).await?;
-        Ok::<_, RelayEnd>((hello, shard, verdict))
+        let reply = open(shard, &hello).await?;
+        Ok::<_, RelayEnd>((hello, shard, reply))
     };
-    let (hello, shard, verdict) = tokio::select! {
+    let (hello, shard, reply) = tokio::select! {
         begun = begin => begun?,
         () = shared.shutdown.started() => return Err(stopping()),
     };
-    send(relay, FromLeader::AttachReply(verdict));
+    send(relay, FromLeader::AttachReply(reply));
     relay.try_send()?;
-    if verdict != AttachReply::Attached {
+    if reply != AttachReply::Attached {
         return Err(RelayEnd::closed("not attached"));
     }
     RelayAttachment::new(shared, shard, &hello, relay).run().await
@@ -255,8 +255,9 @@ impl<'a> RelayAttachment<'a> {
         self.relay.unsent() < OUTPUT_BYTES_MAX
     }
 
-    /// Ends the relay if the caller reads slowly while other requests wait for its memory. This is
-    /// the rule for NBD clients (`SHORT_STALL_MAX`), which a healthy front end easily meets.
+    /// Ends the relay if the caller reads slowly while other requests wait for its memory. NBD
+    /// clients have the same limit ([`SLOW_CLIENT_TIMEOUT`]), which a healthy front end easily
+    /// meets.
     fn check_pace(&mut self) -> Result<(), RelayEnd> {
         let sent = self.relay.output().sent();
         match self.pace {
@@ -411,17 +412,17 @@ impl<'a> RelayAttachment<'a> {
     async fn answer(&mut self, answered: AttachmentEvent) -> Result<(), RelayEnd> {
         let mut reply = None;
         let message = match answered {
-            AttachmentEvent::Mutation { seq, outcome, trace, sent_at: given } => {
+            AttachmentEvent::Mutation { seq, outcome, trace, sent_at } => {
                 reply = trace;
-                if let Some(given) = given {
-                    self.local.record_delivery(given);
+                if let Some(sent_at) = sent_at {
+                    self.local.record_delivery(sent_at);
                 }
-                let verdict = match outcome {
+                let result = match outcome {
                     Outcome::Done => Ok(()),
                     Outcome::Rejected(rejection) => Err(rejection),
                     other => unreachable!("{other:?} is not an outcome of a mutation"),
                 };
-                FromLeader::Applied { seq, result: verdict }
+                FromLeader::Applied { seq, result }
             }
             AttachmentEvent::Refused { seq, failed } => FromLeader::Refused { seq, failed },
             AttachmentEvent::Reserved(reserved) => return Ok(self.local.propose(reserved).await?),
