@@ -22,7 +22,7 @@ use crate::group::clock;
 use crate::group::disk_reads::DiskReads;
 use crate::group::reply::Reply;
 use crate::limits::{GROUP_CONTROL_MAX, GROUP_MAILBOX_MAX};
-use crate::repair::chunk_service::copies::Copies;
+use crate::repair::chunk_service::write_throttle::Copies;
 
 /// A request to the group. Waits in the mailbox while the replica accepts no proposals.
 #[derive(Debug)]

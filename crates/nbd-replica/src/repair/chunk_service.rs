@@ -4,8 +4,8 @@
 //! separate TCP connection for this service, so that chunks never delay heartbeats.
 
 pub(crate) mod convert;
-pub(crate) mod copies;
 pub(crate) mod snapshot;
+pub(crate) mod write_throttle;
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -26,8 +26,8 @@ use self::convert::{
     digest_range, digest_to_wire, image_to_wire, key_from_wire, key_to_wire, range_to_wire,
     run_to_wire, stamp_to_wire,
 };
-use self::copies::Pass;
 use self::snapshot::SnapshotMessages;
+use self::write_throttle::Pass;
 use crate::disk::checkpoint_thread::CheckpointHandle;
 use crate::group::handle::GroupHandle;
 
