@@ -22,7 +22,7 @@ use crate::group::clock;
 use crate::group::disk_reads::DiskReads;
 use crate::group::reply::Reply;
 use crate::limits::{GROUP_CONTROL_MAX, GROUP_MAILBOX_MAX};
-use crate::repair::chunk_service::write_throttle::Copies;
+use crate::repair::chunk_service::write_throttle::WriteThrottle;
 
 /// A request to the group. Waits in the mailbox while the replica accepts no proposals.
 #[derive(Debug)]
@@ -111,7 +111,7 @@ pub(crate) struct GroupHandle {
     client_route: watch::Receiver<Route>,
     lease: Arc<LeaseCell>,
     space: Arc<ShardSpace>,
-    copies: Arc<Copies>,
+    write_throttle: Arc<WriteThrottle>,
     disk_reads: Arc<DiskReads>,
     /// Notified when an applied entry ends sessions.
     pub(super) ended: Arc<Notify>,
@@ -134,9 +134,9 @@ impl GroupHandle {
         &self.reader
     }
 
-    /// The replicas that copy the shard from this one.
-    pub(crate) fn copies(&self) -> &Copies {
-        &self.copies
+    /// Limits client writes while other replicas resync from this one.
+    pub(crate) fn write_throttle(&self) -> &WriteThrottle {
+        &self.write_throttle
     }
 
     /// Counts the client reads that wait for this replica's disk.
@@ -396,7 +396,7 @@ pub(crate) fn mailbox(
         client_route: route.subscribe(),
         lease: Arc::clone(&lease),
         space: Arc::clone(&space),
-        copies: Arc::new(Copies::new(reader.shard(), pass_bytes_max)),
+        write_throttle: Arc::new(WriteThrottle::new(reader.shard(), pass_bytes_max)),
         disk_reads: Arc::default(),
         ended: Arc::default(),
         reader,

@@ -170,7 +170,8 @@ impl GroupTask {
                     }
                     self.step(ReplicaEvent::Tick);
                     self.space.tick(|| self.parts.replica.status(), &self.handle);
-                    self.handle.copies().review(Instant::now(), || self.parts.replica.status());
+                    let throttle = self.handle.write_throttle();
+                    throttle.tick(Instant::now(), || self.parts.replica.status());
                     if self.trace.is_active() {
                         self.trace.expire();
                     }
@@ -196,7 +197,7 @@ impl GroupTask {
             }
         };
         self.mailbox.lease.0.store(0, Ordering::Release);
-        self.handle.copies().end();
+        self.handle.write_throttle().clear();
         if renews { self.end_replica().await } else { None }
     }
 

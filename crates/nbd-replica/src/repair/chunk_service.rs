@@ -109,7 +109,7 @@ impl ChunkService {
         })?;
         let group = self.parts.groups.get(&shard).cloned();
         if let Some(group) = &group {
-            group.copies().heard(Instant::now(), from);
+            group.write_throttle().record_call(Instant::now(), from);
         }
         Ok(AdmittedCall { reader, group, from, permit })
     }
@@ -194,8 +194,8 @@ impl Chunks for ChunkService {
             // The group must keep the entries after the snapshot until the copy finishes.
             let notified = group.copying(from, snapshot.applied).await;
             notified.map_err(|_| Status::unavailable("the node is stopping"))?;
-            // The replica waits while this node measures, and does not count as silent.
-            group.copies().heard(Instant::now() + MEASURE_MAX, from);
+            // The replica waits while this node measures, and must not count as idle.
+            group.write_throttle().record_call(Instant::now() + MEASURE_MAX, from);
         }
         let messages = read_store(move || {
             // Measuring scans all chunks, so skip it if the caller needs none.
@@ -203,7 +203,7 @@ impl Chunks for ChunkService {
             let delta = if since < snapshot.applied { measure(&reader, since)? } else { (0, 0) };
             if let Some(group) = copied_to {
                 let pass = Pass { since, upto: snapshot.applied, bytes: delta.1 };
-                group.copies().begin_pass(Instant::now(), from, pass);
+                group.write_throttle().begin_pass(Instant::now(), from, pass);
             }
             Ok(SnapshotMessages::new(snapshot, delta, Some(permit)))
         })
@@ -352,7 +352,7 @@ async fn send_chunks(
             return;
         }
         if let Some(group) = &call.group {
-            group.copies().sent(Instant::now(), call.from, bytes);
+            group.write_throttle().record_sent(Instant::now(), call.from, bytes);
         }
         if disk_failed {
             break;

@@ -1,12 +1,12 @@
-//! Replicas that copy a shard from this one, and how fast clients may write meanwhile.
+//! Throttles client writes on the leader, so that the resync of another replica can finish.
 //!
-//! A copy takes several passes, each over what clients changed during the one before. If passes get
-//! no shorter, clients change more than the replica copies, and the copy would never end. They then
-//! write at most half as fast as the replica copies. Each pass that is no shorter halves that
-//! again: small writes change few bytes of chunks that are copied whole.
+//! Each pass of a resync copies the chunks that changed during the previous pass. If the passes do
+//! not shrink, clients change data faster than the replica copies it. Writes are then limited to
+//! half the copy rate. Each further pass that does not shrink halves the limit again, because even
+//! a small write forces the copy of a whole chunk.
 //!
-//! The limit ends with the copy, or when the replica falls silent. Only writes wait for it, each in
-//! a task of its own, so that reads pass them.
+//! The limit is lifted when the replica has caught up or stops responding. Each throttled write
+//! waits in its own task, so that reads are not delayed.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -19,101 +19,103 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 use tracing::info;
 
-/// The slowest that clients write, in bytes a second.
+/// The lowest write limit, in bytes per second.
 const LIMIT_MIN: u64 = 1 << 20;
 
-/// Silence after which a replica is taken to copy no more. It may spend a while with its own disk.
-const SILENT_MAX: Duration = Duration::from_secs(10);
+/// Time without chunk calls after which the limit is lifted. A replica may be busy with its own
+/// disk for a while.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Time without heartbeats after which clients need not wait for a replica. A busy machine answers
-/// late now and then; if the limit ended each time, the copy could never catch up.
-const ABSENT_MAX: Duration = Duration::from_secs(3);
+/// Time without heartbeat responses after which the limit is lifted. A busy machine sometimes
+/// responds late. If each delay lifted the limit, the resync would never finish.
+const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Silence after which a copy is forgotten: the next one begins with a first pass.
+/// Time without chunk calls after which a resync is forgotten. The next pass then counts as the
+/// first.
 const FORGOTTEN_AFTER: Duration = Duration::from_secs(60);
 
-/// A pass that begins.
+/// One pass of a resync.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Pass {
-    /// It covers what changed behind this entry, ...
+    /// The pass covers the changes after this entry.
     pub(crate) since: LogIndex,
-    /// ... up to this one.
+    /// The last entry that the pass covers.
     pub(crate) upto: LogIndex,
-    /// Bytes in the chunks that it covers.
+    /// Total size of the changed chunks.
     pub(crate) bytes: u64,
 }
 
-/// The replicas that copy one shard.
+/// Tracks the resyncs that copy from this replica, and limits the shard's write rate for them.
 #[derive(Debug)]
-pub(crate) struct Copies {
+pub(crate) struct WriteThrottle {
     shard: ShardId,
-    /// After a pass over no more than this, the log holds what clients write meanwhile.
+    /// A pass up to this size causes no throttling, because the log can hold all writes during it.
     pass_bytes_max: u64,
-    copies: Mutex<BTreeMap<ReplicaId, Copier>>,
-    /// Bytes a second that clients may write, if there is a limit.
+    resyncs: Mutex<BTreeMap<ReplicaId, PeerResync>>,
+    /// The lowest write limit of all resyncs, in bytes per second.
     limit: watch::Sender<Option<u64>>,
-    /// From when on the next write may go. Writes wait here one behind the other.
-    turn: tokio::sync::Mutex<Instant>,
+    /// The earliest start of the next write. Throttled writes queue on this lock.
+    next_write: tokio::sync::Mutex<Instant>,
 }
 
-/// A replica that copies the shard.
+/// The resync of one peer, as its source sees it.
 #[derive(Debug)]
-struct Copier {
+struct PeerResync {
     pass: Pass,
     began: Instant,
     /// Bytes sent in this pass.
     sent: u64,
-    /// Bytes a second of the fastest pass before. Those that copy little say little.
+    /// Bytes per second of the fastest finished pass. Small passes underestimate the copy rate.
     rate: u64,
-    heard: Instant,
-    /// When it last answered heartbeats.
-    active: Instant,
+    last_call: Instant,
+    /// When the peer last responded to heartbeats.
+    last_active: Instant,
     limit: Option<u64>,
-    /// Once the snapshot is installed: the end of the log at that time.
+    /// The leader's last index when the peer installed the snapshot. `None` until then.
     log_end: Option<LogIndex>,
 }
 
-impl Copier {
+impl PeerResync {
     const fn new(now: Instant, pass: Pass) -> Self {
         let (sent, rate, limit, log_end) = (0, 0, None, None);
-        Self { pass, began: now, sent, rate, heard: now, active: now, limit, log_end }
+        Self { pass, began: now, sent, rate, last_call: now, last_active: now, limit, log_end }
     }
 
-    /// Another pass begins.
+    /// Updates the copy rate from the finished pass, and starts to measure `pass`.
     fn begin(&mut self, now: Instant, pass: Pass) {
         let millis = now.duration_since(self.began).as_millis().max(1);
         let rate = u128::from(self.sent) * 1000 / millis;
         self.rate = self.rate.max(u64::try_from(rate).unwrap_or(u64::MAX));
         (self.pass, self.began, self.sent) = (pass, now, 0);
-        (self.heard, self.active, self.log_end) = (now, now, None);
+        (self.last_call, self.last_active, self.log_end) = (now, now, None);
     }
 
-    /// Clients are to write half as fast as the replica copies, or as they did.
+    /// Sets the limit to half the copy rate or half the current limit, whichever is lower.
     fn slow_down(&mut self) {
         if self.rate == 0 {
             return;
         }
-        let most = self.limit.map_or(self.rate, |limit| limit.min(self.rate));
-        self.limit = Some((most / 2).max(LIMIT_MIN));
+        let current = self.limit.map_or(self.rate, |limit| limit.min(self.rate));
+        self.limit = Some((current / 2).max(LIMIT_MIN));
     }
 
-    /// Why clients need not wait for this copy any more.
-    fn is_over(
+    /// Updates the peer's state from `leader`, and returns the reason to lift its limit, if any.
+    fn reason_to_lift(
         &mut self,
         now: Instant,
         peer: ReplicaId,
         leader: &RaftStatus,
     ) -> Option<&'static str> {
         let Some(peer) = leader.peers.iter().find(|member| member.replica == peer) else {
-            return Some("this replica does not lead, or the other is no member");
+            return Some("leadership was lost, or the replica was removed");
         };
         if peer.active {
-            self.active = now;
+            self.last_active = now;
         }
-        if now.duration_since(self.active) >= ABSENT_MAX
-            || now.duration_since(self.heard) >= SILENT_MAX
+        if now.duration_since(self.last_active) >= HEARTBEAT_TIMEOUT
+            || now.duration_since(self.last_call) >= IDLE_TIMEOUT
         {
-            return Some("the replica is silent");
+            return Some("the replica stopped responding");
         }
         if peer.matched < self.pass.upto || peer.matched < leader.compacted {
             return None;
@@ -123,107 +125,108 @@ impl Copier {
     }
 }
 
-impl Copies {
+impl WriteThrottle {
     pub(crate) fn new(shard: ShardId, pass_bytes_max: u64) -> Self {
         Self {
             shard,
             pass_bytes_max,
-            copies: Mutex::default(),
+            resyncs: Mutex::default(),
             limit: watch::Sender::new(None),
-            turn: tokio::sync::Mutex::new(Instant::now()),
+            next_write: tokio::sync::Mutex::new(Instant::now()),
         }
     }
 
-    /// A replica begins a pass.
+    /// Records the start of a pass. Lowers the write limit if the passes do not shrink.
     pub(crate) fn begin_pass(&self, now: Instant, peer: ReplicaId, pass: Pass) {
-        let mut copies = self.copies.lock();
-        match copies.get_mut(&peer) {
-            Some(copy) => {
-                // A copy that was begun anew finds again what it has stored.
-                let in_vain = pass.since >= copy.pass.upto
+        let mut resyncs = self.resyncs.lock();
+        match resyncs.get_mut(&peer) {
+            Some(resync) => {
+                // A pass that overlaps the previous one is a restart. It skips stored chunks, so
+                // its size says nothing about progress.
+                let is_stagnant = pass.since >= resync.pass.upto
                     && pass.bytes > self.pass_bytes_max
-                    && !is_shorter(pass.bytes, copy.pass.bytes);
-                let before = copy.limit;
-                copy.begin(now, pass);
-                if in_vain {
-                    copy.slow_down();
+                    && !is_shorter(pass.bytes, resync.pass.bytes);
+                let before = resync.limit;
+                resync.begin(now, pass);
+                if is_stagnant {
+                    resync.slow_down();
                 }
-                if let Some(bytes_per_second) = copy.limit.filter(|_| copy.limit != before) {
+                if let Some(bytes_per_second) = resync.limit.filter(|_| resync.limit != before) {
                     info!(
                         shard = %self.shard, replica = %peer, bytes_per_second,
-                        "clients write slower until the replica has copied the shard"
+                        "writes throttled for a resync"
                     );
                 }
             }
-            None => _ = copies.insert(peer, Copier::new(now, pass)),
+            None => _ = resyncs.insert(peer, PeerResync::new(now, pass)),
         }
-        self.apply(&copies);
+        self.publish_limit(&resyncs);
     }
 
-    /// A replica asks something.
-    pub(crate) fn heard(&self, now: Instant, peer: ReplicaId) {
-        if let Some(copy) = self.copies.lock().get_mut(&peer) {
-            copy.heard = copy.heard.max(now);
-        }
-    }
-
-    /// A replica has taken so many bytes.
-    pub(crate) fn sent(&self, now: Instant, peer: ReplicaId, bytes: u64) {
-        if let Some(copy) = self.copies.lock().get_mut(&peer) {
-            copy.heard = now;
-            copy.sent += bytes;
+    /// Records a chunk call from `peer`. A future `now` postpones [`IDLE_TIMEOUT`].
+    pub(crate) fn record_call(&self, now: Instant, peer: ReplicaId) {
+        if let Some(resync) = self.resyncs.lock().get_mut(&peer) {
+            resync.last_call = resync.last_call.max(now);
         }
     }
 
-    /// Ends limits that have no reason any more. Meant to be called often.
-    pub(crate) fn review(&self, now: Instant, leader: impl FnOnce() -> RaftStatus) {
-        let mut copies = self.copies.lock();
-        if copies.is_empty() {
+    /// Records that `bytes` of chunks were sent to `peer`.
+    pub(crate) fn record_sent(&self, now: Instant, peer: ReplicaId, bytes: u64) {
+        if let Some(resync) = self.resyncs.lock().get_mut(&peer) {
+            resync.last_call = now;
+            resync.sent += bytes;
+        }
+    }
+
+    /// Lifts the limits that are no longer needed. The group task calls this at every tick.
+    pub(crate) fn tick(&self, now: Instant, leader: impl FnOnce() -> RaftStatus) {
+        let mut resyncs = self.resyncs.lock();
+        if resyncs.is_empty() {
             return;
         }
         let leader = leader();
-        copies.retain(|&peer, copy| {
-            let Some(reason) = copy.is_over(now, peer, &leader) else { return true };
-            if copy.limit.take().is_some() {
-                info!(shard = %self.shard, replica = %peer, reason, "clients write at full speed");
+        resyncs.retain(|&peer, resync| {
+            let Some(reason) = resync.reason_to_lift(now, peer, &leader) else { return true };
+            if resync.limit.take().is_some() {
+                info!(shard = %self.shard, replica = %peer, reason, "write throttle lifted");
             }
-            let is_silent = leader.role == Role::Leader && copy.log_end.is_none();
-            is_silent && now.duration_since(copy.heard) < FORGOTTEN_AFTER
+            let may_resume = leader.role == Role::Leader && resync.log_end.is_none();
+            may_resume && now.duration_since(resync.last_call) < FORGOTTEN_AFTER
         });
-        self.apply(&copies);
+        self.publish_limit(&resyncs);
     }
 
-    /// The group has ended.
-    pub(crate) fn end(&self) {
-        let mut copies = self.copies.lock();
-        copies.clear();
-        self.apply(&copies);
+    /// Lifts all limits. Call this when the group stops.
+    pub(crate) fn clear(&self) {
+        let mut resyncs = self.resyncs.lock();
+        resyncs.clear();
+        self.publish_limit(&resyncs);
     }
 
-    fn apply(&self, copies: &BTreeMap<ReplicaId, Copier>) {
-        let limit = copies.values().filter_map(|copy| copy.limit).min();
+    fn publish_limit(&self, resyncs: &BTreeMap<ReplicaId, PeerResync>) {
+        let limit = resyncs.values().filter_map(|resync| resync.limit).min();
         send_changed(&self.limit, limit);
     }
 
-    /// Whether writes have to wait for their turn.
+    /// Whether writes must call [`Self::acquire`].
     pub(crate) fn limits_writes(&self) -> bool {
         self.limit.borrow().is_some()
     }
 
-    /// Waits until a write of so many bytes may go. The next one pays for it.
-    pub(crate) async fn turn(&self, bytes: u64) {
+    /// Waits until a write may start. Its `bytes` delay the next write, not this one.
+    pub(crate) async fn acquire(&self, bytes: u64) {
         let mut limit = self.limit.subscribe();
-        let mut turn = self.turn.lock().await;
+        let mut next_write = self.next_write.lock().await;
         loop {
             let Some(bytes_per_second) = *limit.borrow_and_update() else { return };
             tokio::select! {
-                () = tokio::time::sleep_until((*turn).into()) => {
+                () = tokio::time::sleep_until((*next_write).into()) => {
                     let nanos = u128::from(bytes) * 1_000_000_000 / u128::from(bytes_per_second);
                     let cost = Duration::from_nanos(u64::try_from(nanos).unwrap_or(u64::MAX));
-                    *turn = Instant::now().max(*turn) + cost;
+                    *next_write = Instant::now().max(*next_write) + cost;
                     return;
                 }
-                // The sender is here.
+                // Cannot fail, because `self` owns the sender.
                 _ = limit.changed() => {}
             }
         }

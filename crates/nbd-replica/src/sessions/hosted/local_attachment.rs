@@ -88,7 +88,7 @@ impl HostedAttachment {
         let (reservations, space) = (&self.shard.hosting.reservations, self.shard.group.space());
         let arrived_ns = clock::now().0;
         let bytes = written_bytes(header);
-        let is_throttled = bytes > 0 && self.shard.group.copies().limits_writes();
+        let is_throttled = bytes > 0 && self.shard.group.write_throttle().limits_writes();
         let reservation = if is_throttled { None } else { reservations.try_reserve(space, header) };
         if let Some(reservation) = reservation {
             let reserved = ReservedMutation {
@@ -106,7 +106,7 @@ impl HostedAttachment {
         let group = self.shard.group.clone();
         self.shard.hosting.shutdown.spawn(async move {
             if is_throttled {
-                group.copies().turn(bytes).await;
+                group.write_throttle().acquire(bytes).await;
             }
             let seq = header.seq;
             let reservation = match reservations.try_reserve(&space, &header) {

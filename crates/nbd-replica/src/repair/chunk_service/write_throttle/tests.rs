@@ -37,82 +37,82 @@ fn leader(matched: u64, active: bool) -> RaftStatus {
     }
 }
 
-/// A replica that copies `rate` bytes a second makes these passes, by their bytes, a second each.
-/// The last one begins now. Each ends 100 entries further.
-fn copying(now: Instant, rate: u64, passes: &[u64]) -> Copies {
-    let copies = Copies::new(ShardId(0), MIB / 2);
+/// Simulates a resync at `rate` bytes per second, with passes of the given sizes. Each pass takes
+/// one second and covers 100 entries. The last pass begins at `now`.
+fn throttle_after(now: Instant, rate: u64, passes: &[u64]) -> WriteThrottle {
+    let throttle = WriteThrottle::new(ShardId(0), MIB / 2);
     for (nth, &bytes) in passes.iter().enumerate() {
         let now = now - SECOND * u32::try_from(passes.len() - 1 - nth).unwrap();
         let since = LogIndex(100 * nth as u64);
         let pass = Pass { since, upto: LogIndex(since.0 + 100), bytes };
-        copies.begin_pass(now, id(2), pass);
-        copies.sent(now, id(2), rate);
+        throttle.begin_pass(now, id(2), pass);
+        throttle.record_sent(now, id(2), rate);
     }
-    copies
+    throttle
 }
 
-fn limit(copies: &Copies) -> Option<u64> {
-    *copies.limit.borrow()
+fn limit(throttle: &WriteThrottle) -> Option<u64> {
+    *throttle.limit.borrow()
 }
 
 #[test]
-fn clients_are_slowed_down_if_passes_get_no_shorter() {
+fn writes_are_throttled_if_passes_do_not_shrink() {
     let now = Instant::now();
-    let limit_after = |passes: &[u64]| limit(&copying(now, 64 * MIB, passes));
+    let limit_after = |passes: &[u64]| limit(&throttle_after(now, 64 * MIB, passes));
     assert_eq!(limit_after(&[900 * MIB]), None);
     assert_eq!(limit_after(&[900 * MIB, 600 * MIB, 300 * MIB, MIB, 0, 0]), None);
     assert_eq!(limit_after(&[900 * MIB, 900 * MIB]), Some(32 * MIB));
-    // It stays to the end of the copy, and is halved by each pass that is no shorter all the same.
+    // The limit stays until the resync ends. Each pass that does not shrink halves it.
     assert_eq!(limit_after(&[900 * MIB, 900 * MIB, 450 * MIB]), Some(32 * MIB));
     assert_eq!(limit_after(&[900 * MIB, 900 * MIB, 800 * MIB]), Some(16 * MIB));
-    // While all is in place already, nobody knows how fast the replica copies.
-    assert_eq!(limit(&copying(now, 0, &[MIB; 2])), None);
+    // The copy rate is unknown if the replica already had all chunks.
+    assert_eq!(limit(&throttle_after(now, 0, &[MIB; 2])), None);
     assert_eq!(limit_after(&[MIB; 40]), Some(LIMIT_MIN));
-    // The log can hold what little changes meanwhile.
+    // The log can hold the writes during such small passes.
     assert_eq!(limit_after(&[MIB / 2; 8]), None);
 }
 
 #[test]
-fn the_limit_ends_with_the_copy() {
+fn the_limit_is_lifted_when_the_replica_has_caught_up() {
     let now = Instant::now();
-    let copies = copying(now, 64 * MIB, &[900 * MIB; 2]);
-    copies.review(now, || leader(0, true));
-    assert!(copies.limits_writes(), "it copies");
-    copies.review(now, || leader(200, true));
-    assert!(copies.limits_writes(), "it lacks the log behind the snapshot");
-    copies.review(now, || RaftStatus { last: LogIndex(950), ..leader(900, true) });
-    assert!(!copies.limits_writes(), "it has all that there was when the copy ended");
-    assert!(copies.copies.lock().is_empty());
+    let throttle = throttle_after(now, 64 * MIB, &[900 * MIB; 2]);
+    throttle.tick(now, || leader(0, true));
+    assert!(throttle.limits_writes(), "the resync is running");
+    throttle.tick(now, || leader(200, true));
+    assert!(throttle.limits_writes(), "the replica lacks the entries after the snapshot");
+    throttle.tick(now, || RaftStatus { last: LogIndex(950), ..leader(900, true) });
+    assert!(!throttle.limits_writes(), "the replica has reached the earlier end of the log");
+    assert!(throttle.resyncs.lock().is_empty());
 }
 
 #[test]
-fn a_silent_replica_slows_nobody_down() {
+fn an_unresponsive_replica_does_not_throttle_writes() {
     let now = Instant::now();
-    let copies = copying(now, 64 * MIB, &[900 * MIB; 2]);
-    copies.review(now + ABSENT_MAX / 2, || leader(0, false));
-    assert!(copies.limits_writes(), "it may be busy");
-    copies.review(now + ABSENT_MAX, || leader(0, false));
-    assert!(!copies.limits_writes(), "it misses heartbeats");
-    // It was only busy, and goes on.
+    let throttle = throttle_after(now, 64 * MIB, &[900 * MIB; 2]);
+    throttle.tick(now + HEARTBEAT_TIMEOUT / 2, || leader(0, false));
+    assert!(throttle.limits_writes(), "the replica may be busy");
+    throttle.tick(now + HEARTBEAT_TIMEOUT, || leader(0, false));
+    assert!(!throttle.limits_writes(), "the replica misses heartbeats");
+    // The replica was only busy, and resumes its resync.
     let pass = Pass { since: LogIndex(200), upto: LogIndex(300), bytes: 900 * MIB };
-    copies.begin_pass(now, id(2), pass);
-    assert!(copies.limits_writes());
-    copies.review(now + SILENT_MAX, || leader(0, true));
-    assert!(!copies.limits_writes(), "it asks for nothing");
-    let copies = copying(now, 64 * MIB, &[900 * MIB; 2]);
-    copies.review(now, || RaftStatus { peers: Vec::new(), ..leader(0, true) });
-    assert!(!copies.limits_writes(), "this replica does not lead");
+    throttle.begin_pass(now, id(2), pass);
+    assert!(throttle.limits_writes());
+    throttle.tick(now + IDLE_TIMEOUT, || leader(0, true));
+    assert!(!throttle.limits_writes(), "the replica requests no chunks");
+    let throttle = throttle_after(now, 64 * MIB, &[900 * MIB; 2]);
+    throttle.tick(now, || RaftStatus { peers: Vec::new(), ..leader(0, true) });
+    assert!(!throttle.limits_writes(), "this replica does not lead");
 }
 
 #[tokio::test]
-async fn writes_that_wait_go_on_at_once_when_the_limit_ends() {
-    let copies = copying(Instant::now(), 2 * MIB, &[900 * MIB; 2]);
-    assert_eq!(limit(&copies), Some(MIB));
-    copies.turn(3600 * MIB).await;
-    let next = copies.turn(1);
+async fn waiting_writes_resume_when_the_limit_is_lifted() {
+    let throttle = throttle_after(Instant::now(), 2 * MIB, &[900 * MIB; 2]);
+    assert_eq!(limit(&throttle), Some(MIB));
+    throttle.acquire(3600 * MIB).await;
+    let next = throttle.acquire(1);
     tokio::pin!(next);
     let early = tokio::time::timeout(Duration::from_millis(50), &mut next).await;
-    assert!(early.is_err(), "the write before takes an hour");
-    copies.end();
+    assert!(early.is_err(), "the previous write used up an hour of the rate");
+    throttle.clear();
     next.await;
 }
