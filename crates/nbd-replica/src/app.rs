@@ -46,10 +46,11 @@ use nbd_consensus::{GroupError, Role};
 use nbd_front::Route;
 use nbd_log::io::{Disk, DiskLock};
 use nbd_model::{NodeName, ShardId};
+use nbd_service::listen::ListenError;
 use nbd_service::telemetry::PrometheusHandle;
 use nbd_service::trace::Tracer;
 use nbd_service::workers::Worker;
-use nbd_service::{HostPort, Readiness, Shutdown};
+use nbd_service::{Readiness, Shutdown};
 use nbd_store::OpenError;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -98,16 +99,11 @@ pub struct Replica {
 /// Why a node did not start.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
-    /// An address is in use, or does not belong to this machine.
-    #[error("cannot listen on {address} for {what}")]
-    Listen {
-        /// The protocol of the listener.
-        what: &'static str,
-        /// The address as configured.
-        address: HostPort,
-        #[source]
-        source: io::Error,
-    },
+    #[error(transparent)]
+    Listen(#[from] ListenError),
+    /// The HTTP socket cannot be duplicated for the probes that run while the store opens.
+    #[error("cannot serve HTTP during startup")]
+    StartupServer(#[source] io::Error),
     /// The data directory cannot be created or accessed.
     #[error("cannot use the data directory {path}")]
     DataDir {

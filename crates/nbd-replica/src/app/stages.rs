@@ -1,7 +1,6 @@
 //! Starts a node. [`start`] shows the order of the stages.
 
 use std::collections::HashMap;
-use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -9,10 +8,11 @@ use nbd_front::{ClusterAccess, Front, Listener, NodeChannels, ShardClient, end_e
 use nbd_log::io::{Disk, DiskLock, FileDisk};
 use nbd_model::{Owner, ShardId};
 use nbd_service::http::serve_http;
+use nbd_service::listen::bind;
 use nbd_service::telemetry::PrometheusHandle;
 use nbd_service::trace::{HttpTraces, Service, Tracer};
 use nbd_service::workers::{Worker, run_blocking};
-use nbd_service::{HostPort, Readiness, Shutdown, health, trace};
+use nbd_service::{Readiness, Shutdown, health, trace};
 use nbd_store::{ChunkKey, NodeStore, SpaceGauge, StoreOptions};
 use tokio::net::TcpListener;
 use tokio::sync::mpsc;
@@ -49,42 +49,36 @@ pub(super) async fn start(
     metrics: PrometheusHandle,
 ) -> Result<Replica, StartError> {
     crate::metrics::describe();
-    let listener = bind("NBD", &config.listen.nbd).await?;
+    let nbd = bind("NBD", &config.listen.nbd).await?;
     let grpc = bind("gRPC", &config.listen.grpc).await?;
     let http = bind("HTTP", &config.listen.http).await?;
-    let (nbd_address, grpc_address, http_address) = (
-        local_address("NBD", &listener, &config.listen.nbd)?,
-        local_address("gRPC", &grpc, &config.listen.grpc)?,
-        local_address("HTTP", &http, &config.listen.http)?,
-    );
 
     let report = HealthReport::opening(&config.node, &config.shards);
-    let starting = StartupServer::serve(&http, report, metrics.clone()).map_err(|source| {
-        StartError::Listen { what: "HTTP", address: config.listen.http.clone(), source }
-    })?;
+    let starting = StartupServer::serve(&http.socket, report, metrics.clone())
+        .map_err(StartError::StartupServer)?;
     let store = open_store(&config, disk).await?;
 
     let node = NodeContext::new(&config);
     let (damaged_tx, damaged) = mpsc::channel(REPAIR_QUEUE_MAX);
     let running = node.start_groups(store, damaged_tx)?;
     let shards = node.host_shards(&running);
-    node.serve_peers(grpc, &running, &shards, damaged);
+    node.serve_peers(grpc.socket, &running, &shards, damaged);
     let isolated = running.services.watch_isolation(&config, &running.resync);
     let readiness = readiness::serve(running.services.catch_ups(), &node.shutdown);
     let (front, router) = node.build_servers(&running, shards.clients, &readiness, metrics);
 
     let NodeContext { failure, shutdown, abandon, checkpoints, tracer, .. } = node;
     drop(starting);
-    serve_router(http, router, &shutdown);
+    serve_router(http.socket, router, &shutdown);
     let connections_max = config.tuning.connections_max as usize;
-    shutdown.spawn(Listener::new(listener, Arc::new(front), connections_max).run());
-    info!(node = %config.node, nbd = %nbd_address, grpc = %grpc_address, http = %http_address,
+    shutdown.spawn(Listener::new(nbd.socket, Arc::new(front), connections_max).run());
+    info!(node = %config.node, nbd = %nbd.address, grpc = %grpc.address, http = %http.address,
           "started");
     Ok(Replica {
         node: config.node,
-        nbd: nbd_address,
-        grpc: grpc_address,
-        http: http_address,
+        nbd: nbd.address,
+        grpc: grpc.address,
+        http: http.address,
         failure,
         isolated,
         readiness,
@@ -347,26 +341,6 @@ impl<'a> NodeContext<'a> {
             .layer(traced);
         (front, router)
     }
-}
-
-async fn bind(what: &'static str, address: &HostPort) -> Result<TcpListener, StartError> {
-    nbd_net::listen(what, &address.to_string()).await.map_err(|source| StartError::Listen {
-        what,
-        address: address.clone(),
-        source,
-    })
-}
-
-fn local_address(
-    what: &'static str,
-    listener: &TcpListener,
-    address: &HostPort,
-) -> Result<SocketAddr, StartError> {
-    listener.local_addr().map_err(|source| StartError::Listen {
-        what,
-        address: address.clone(),
-        source,
-    })
 }
 
 async fn open_store(config: &Config, disk: Option<Arc<dyn Disk>>) -> Result<NodeStore, StartError> {
