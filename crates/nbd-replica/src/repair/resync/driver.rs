@@ -229,7 +229,7 @@ impl<G: ResyncGroup> ResyncDriver<G> {
                     }
                     GroupMessage::Dropped | GroupMessage::Offered(_) => {}
                 },
-                result = &mut step => return result.map_or_else(StepResult::Failed, StepResult::Got),
+                done = &mut step => return done.map_or_else(StepResult::Failed, StepResult::Got),
             }
         }
     }

@@ -112,7 +112,7 @@ impl HostedAttachment {
             let reservation = match reservations.try_reserve(&space, &header) {
                 Some(reservation) => Ok(reservation),
                 None => tokio::select! {
-                    reservation = reservations.reserve(&space, group.reader(), &header) => reservation,
+                    result = reservations.reserve(&space, group.reader(), &header) => result,
                     // This wait can last as long as a disk is full. The next leader reserves again.
                     () = answers.closed() => return,
                 },
