@@ -172,7 +172,7 @@ mod tests {
             assert!(text.contains("512 from 4096 to 70368744177664"), "{text}");
         }
         let text = |refused: Result<Labels, InvalidArgument>| refused.unwrap_err().to_string();
-        assert!(text(labels("labels", one("", ""))).contains("allowed are 1 to 63"));
+        assert!(text(labels("labels", one("", ""))).contains("must have 1 to 63"));
         assert!(text(labels("labels", one(&long(64), ""))).contains("64 bytes"));
         assert!(text(labels("labels", one("n", &long(256)))).contains("the value of a label"));
         let bad = text(labels("set_labels", one("a b", "")));
