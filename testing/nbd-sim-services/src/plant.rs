@@ -1,6 +1,6 @@
-//! Planted faults of the simulated machines.
+//! What the simulation does wrong on purpose.
 
-/// A deliberate defect that the simulation must detect.
+/// Something wrong on purpose, to show that the simulation notices.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 pub(crate) enum Plant {
     /// Power losses take up to a second of durable data from disks.
