@@ -10,7 +10,6 @@ mod command;
 mod discovery;
 mod draining;
 mod endpoint;
-mod freed_memory;
 mod health;
 mod idle;
 mod limits;
