@@ -12,7 +12,16 @@ const PROGRAM: &str = "cinderblock-benches";
 pub(crate) fn run(root: &Path, args: &[String]) -> anyhow::Result<()> {
     let mut build = process::cargo(root);
     build.args(["build", "--locked", "--release", "--workspace"]);
-    build.args(["--bin", PROGRAM, "--bin", "nbd-replica", "--bin", "nbd-lb"]);
+    build.args([
+        "--bin",
+        PROGRAM,
+        "--bin",
+        "nbd-replica",
+        "--bin",
+        "nbd-lb",
+        "--bin",
+        "nbd-control",
+    ]);
     process::run(&mut build)?;
     let binaries = target_directory(root)?.join("release");
     let mut program = Command::new(binaries.join(PROGRAM));
