@@ -28,6 +28,8 @@ fn exit_code(test: &str, body: impl FnOnce()) -> i32 {
     }
     let mut command = Command::new(std::env::current_exe().unwrap());
     command.args(["--exact", test, "--nocapture"]).env(CHILD, "1");
+    // On a busy machine, resolving a backtrace takes longer than the child stays up.
+    command.env("RUST_BACKTRACE", "0");
     let mut child = command.stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap();
     let started = Instant::now();
     loop {
