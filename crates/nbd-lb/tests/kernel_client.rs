@@ -1,0 +1,127 @@
+//! The NBD driver of a real Linux kernel, attached to a load balancer in front of three replicas.
+//!
+//! The `kernel-nbd` rig boots a small guest and runs one scenario in it. The rig is not part of
+//! this repository, so the tests are skipped without it: see `docs/TESTING.md`.
+
+#![expect(clippy::unwrap_used, reason = "a helper of a test fails like the test")]
+
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::sync::LazyLock;
+use std::time::Duration;
+use std::{env, fs, thread};
+
+use nbd_testkit::{Cluster, ServerProcess, tools};
+
+const VOLUME: &str = "kernel";
+
+/// The points at which scenarios wait for an action of the host.
+const MARKS: [&str; 4] = ["resize", "idle-restart", "busy-restart", "fs-restart"];
+
+/// The rig's program, after it has built its guest image.
+static RIG: LazyLock<Option<PathBuf>> = LazyLock::new(|| {
+    let beside_checkout = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../../shared/kernel-nbd");
+    let directory = env::var_os("CINDERBLOCK_KERNEL_NBD").map_or(beside_checkout, PathBuf::from);
+    let program = Some(directory.join("kernel-nbd")).filter(|program| program.exists())?;
+    let output = Command::new("python3").arg(&program).arg("prepare").output().unwrap();
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    Some(program)
+});
+
+/// Runs a scenario, and calls `on_mark` whenever the guest waits at one of [`MARKS`].
+///
+/// Returns the guest's output, or `None` if the test is skipped.
+fn run_with(
+    scenario: &str,
+    settings: &[&str],
+    on_mark: fn(&mut Cluster, &mut ServerProcess),
+) -> Option<String> {
+    let Some(rig) = &*RIG else {
+        tools::skip(file!(), "needs the kernel-nbd rig");
+        return None;
+    };
+    let mut cluster = Cluster::builder().replicas(3).default_size("512MiB").start();
+    let mut balancer = cluster.balancer();
+    let (mark, log) = (cluster.directory().join("mark"), cluster.directory().join("guest.log"));
+    let output = fs::File::create(&log).unwrap();
+    let wait_for_test = r#"touch "$MARK_FILE"; while [ -e "$MARK_FILE" ]; do sleep 0.1; done"#;
+    let mut guest = Command::new("python3")
+        .arg(rig)
+        .args(["run", scenario, "--export", VOLUME, "--timeout=600"])
+        .arg(format!("--port={}", balancer.nbd_address().1))
+        .args(settings.iter().map(|setting| format!("--set={setting}")))
+        .args(MARKS.map(|name| format!("--on-mark={name}={wait_for_test}")))
+        .env("MARK_FILE", &mark)
+        .stdout(output.try_clone().unwrap())
+        .stderr(output)
+        .spawn()
+        .unwrap();
+    while guest.try_wait().unwrap().is_none() {
+        if mark.exists() {
+            on_mark(&mut cluster, &mut balancer);
+            fs::remove_file(&mark).unwrap();
+        }
+        thread::sleep(Duration::from_millis(50));
+    }
+    let status = guest.wait().unwrap();
+    let output = String::from_utf8_lossy(&fs::read(log).unwrap()).into_owned();
+    assert!(status.success(), "{status}:\n{output}");
+    Some(output)
+}
+
+fn run(scenario: &str, settings: &[&str]) -> Option<String> {
+    run_with(scenario, settings, |_, _| panic!("the scenario has no marks"))
+}
+
+#[test]
+fn ext4_survives_a_reattach() {
+    run("basic", &["RAW_MB=8", "TREE_FILES=30", "TREE_MB=6"]);
+}
+
+#[test]
+fn xfs_survives_a_reattach() {
+    run("xfs", &["TREE_FILES=30", "TREE_MB=6"]);
+}
+
+/// The driver selects a connection by CPU, so a guest with one CPU uses only one of the four.
+#[test]
+fn one_device_attaches_with_several_connections() {
+    let Some(output) = run("multi", &["MULTI_MB=16"]) else { return };
+    assert!(output.contains("attach with 4 connection(s)"), "{output}");
+}
+
+#[test]
+fn trims_keep_the_data_around_them() {
+    run("discard", &["REQUIRE_TRIM=1", "TREE_FILES=30", "TREE_MB=6"]);
+}
+
+#[test]
+fn fio_runs_with_direct_io() {
+    run("fio", &["FIO_S=1", "FIO_SIZE=32M"]);
+}
+
+#[test]
+fn postgresql_runs_pgbench() {
+    run("seedbench", &["PG_TX=20", "DD_COUNT=4096"]);
+}
+
+#[test]
+fn ext4_grows_with_its_volume() {
+    run_with("resize", &["TREE_FILES=30", "TREE_MB=6"], |cluster, _| {
+        let path = format!("/api/v1/volumes/{VOLUME}/resize");
+        let json = [("Content-Type", "application/json")];
+        let body = format!(r#"{{"size": {}}}"#, 576 << 20);
+        assert_eq!(cluster.control().send("POST", &path, &json, &body).status, 200);
+    });
+}
+
+#[test]
+fn synced_writes_survive_the_loss_of_leader_and_load_balancer() {
+    run_with("persist", &["BEFORE=1", "AFTER=1", "PERSIST_WAIT=2"], |cluster, balancer| {
+        let leader = cluster.wait_leader();
+        cluster.at_mut(leader).kill_9();
+        balancer.kill_9();
+        cluster.at_mut(leader).start();
+        balancer.start();
+    });
+}
