@@ -89,6 +89,7 @@ pub(crate) fn run(args: Args) -> Result<(), Failure> {
     nbd_service::open_files::raise_limit();
     // Must run before any other thread or process starts.
     nbd_service::io_flusher::enable();
+    nbd_heap::trim_when_idle()?;
     let (processes, restart) = (args.processes, args.restart);
     if processes {
         processes::programs()?;

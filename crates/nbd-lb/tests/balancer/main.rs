@@ -10,6 +10,7 @@ mod command;
 mod discovery;
 mod draining;
 mod endpoint;
+mod freed_memory;
 mod health;
 mod idle;
 mod limits;
