@@ -203,9 +203,7 @@ impl Overview {
         // An unreachable shard counts as not drained, because its state is unknown.
         let open: Vec<String> =
             shards.iter().filter_map(|shard| self.drain_blocker(node, *shard)).collect();
-        let cordoned_somewhere =
-            self.answering().any(|(_, reply)| reply.cordoned.iter().any(|name| name == node));
-        let (state, message) = if !cordoned_somewhere {
+        let (state, message) = if !self.is_cordoned_somewhere(node) {
             (OperationState::Ended, format!("node {node} is not cordoned"))
         } else if open.is_empty() {
             (OperationState::Done, format!("node {node} leads no shard"))

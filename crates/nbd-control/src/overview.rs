@@ -271,6 +271,11 @@ impl Overview {
         cordons.peek().is_some() && cordons.all(|cordoned| cordoned)
     }
 
+    /// Whether any reachable shard has cordoned the node.
+    pub(crate) fn is_cordoned_somewhere(&self, node: &str) -> bool {
+        self.answering().any(|(_, reply)| has(&reply.cordoned, node))
+    }
+
     /// The node as an API resource, if it exists.
     pub(crate) fn node(&self, name: &str) -> Option<Node> {
         let NodeView { grpc, answer } = self.nodes.get(name)?;

@@ -6,8 +6,8 @@ use axum::Json;
 use axum::extract::State;
 use axum::http::StatusCode;
 use axum::response::Response;
-use nbd_api::{Node, Operation, PREFIX, Page};
-use nbd_model::ShardId;
+use nbd_api::{Node, NodeState, Operation, PREFIX, Page};
+use nbd_model::{NodeName, ShardId};
 use nbd_rpc::v1;
 
 use super::input::{Params, Segments};
@@ -54,8 +54,8 @@ pub(super) async fn get(
     overview.node(&node).map(Json).ok_or_else(|| unknown(&node))
 }
 
-/// Sets or clears the node's cordon in each shard that it hosts, or in all shards if it hosts none.
-pub(super) async fn set_cordon(api: &Api, node: &str, cordoned: bool) -> Result<(), ErrorResponse> {
+/// Cordons the node in each shard that it hosts, or in all shards if it hosts none.
+async fn set_cordon(api: &Api, node: &str) -> Result<(), ErrorResponse> {
     let before = Overview::of_all(&api.cluster, api.list_deadline()).await;
     if !before.nodes.contains_key(node) {
         return Err(unknown(node));
@@ -64,6 +64,28 @@ pub(super) async fn set_cordon(api: &Api, node: &str, cordoned: bool) -> Result<
     if shards.is_empty() {
         shards = api.cluster.shards().collect();
     }
+    record_cordon(api, shards, node, true).await
+}
+
+/// Uncordons the node in all shards, because a shard keeps the cordon of a node that has left it.
+pub(super) async fn clear_cordon(api: &Api, node: &str) -> Result<(), ErrorResponse> {
+    let before = Overview::of_all(&api.cluster, api.list_deadline()).await;
+    // A cordon may be all that remains of a node, and an unreachable shard may have one.
+    let may_be_cordoned = before.is_cordoned_somewhere(node)
+        || (!before.missing().is_empty() && node.parse::<NodeName>().is_ok());
+    if !before.nodes.contains_key(node) && !may_be_cordoned {
+        return Err(unknown(node));
+    }
+    record_cordon(api, api.cluster.shards().collect(), node, false).await
+}
+
+/// Records in the log of each of the `shards` whether the node is cordoned.
+async fn record_cordon(
+    api: &Api,
+    shards: Vec<ShardId>,
+    node: &str,
+    cordoned: bool,
+) -> Result<(), ErrorResponse> {
     let time = api.cluster.deadline();
     let replies = fan_out(shards, |shard: ShardId| {
         let node = node.to_owned();
@@ -107,11 +129,13 @@ pub(super) async fn cordon(
     params: Params,
 ) -> Result<Json<Node>, ErrorResponse> {
     params.none()?;
-    set_cordon(&api, &node, true).await?;
+    set_cordon(&api, &node).await?;
     get(State(api), Segments(node), params).await
 }
 
 /// Uncordon a node
+///
+/// Clears the cordon in all shards, including those that the node has left.
 #[utoipa::path(
     post, path = "/nodes/{node}/uncordon", tag = "nodes", operation_id = "uncordonNode",
     params(("node" = String, Path, description = "The node's name.")),
@@ -123,8 +147,26 @@ pub(super) async fn uncordon(
     params: Params,
 ) -> Result<Json<Node>, ErrorResponse> {
     params.none()?;
-    set_cordon(&api, &node, false).await?;
-    get(State(api), Segments(node), params).await
+    clear_cordon(&api, &node).await?;
+    let overview = Overview::of_all(&api.cluster, api.list_deadline()).await;
+    Ok(Json(overview.node(&node).unwrap_or_else(|| former_node(node))))
+}
+
+/// Describes a node whose address the cluster no longer knows.
+fn former_node(node: String) -> Node {
+    Node {
+        node,
+        state: NodeState::Down,
+        reason: Some("the node is not configured and hosts no replica".to_owned()),
+        cordoned: false,
+        version: None,
+        started: None,
+        disk: None,
+        disk_free: None,
+        writable: None,
+        grpc: String::new(),
+        shards: Vec::new(),
+    }
 }
 
 /// Drain a node
@@ -143,7 +185,7 @@ pub(super) async fn drain(
     params: Params,
 ) -> Result<Response, ErrorResponse> {
     params.none()?;
-    set_cordon(&api, &node, true).await?;
+    set_cordon(&api, &node).await?;
     let overview = Overview::of_all(&api.cluster, api.list_deadline()).await;
     let id = OperationId::Drain { node: node.clone() };
     let operation = overview.operation(&id)?.ok_or_else(|| unknown(&node))?;

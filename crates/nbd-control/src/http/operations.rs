@@ -13,7 +13,7 @@ use tokio_stream::wrappers::ReceiverStream;
 
 use super::Api;
 use super::input::{Params, Segments};
-use super::nodes::set_cordon;
+use super::nodes::clear_cordon;
 use super::problem::ErrorResponse;
 use super::shards::remove;
 use crate::limits::{STREAM_KEEPALIVE, STREAMS_MAX, WATCH_INTERVAL};
@@ -92,7 +92,7 @@ pub(super) async fn cancel(
     match &id {
         OperationId::Add { shard, replica } => remove(&api.cluster, *shard, *replica, time).await?,
         OperationId::Replace { shard, new, .. } => remove(&api.cluster, *shard, *new, time).await?,
-        OperationId::Drain { node } => set_cordon(&api, node, false).await?,
+        OperationId::Drain { node } => clear_cordon(&api, node).await?,
         OperationId::Resync { .. } => {
             return Err(ErrorResponse::conflict("a resync cannot be cancelled"));
         }

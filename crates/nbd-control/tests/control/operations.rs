@@ -2,7 +2,7 @@
 
 use serde_json::json;
 
-use crate::fake::{Fixture, wait_for};
+use crate::fake::{Fixture, Mode, wait_for};
 
 #[test]
 fn leadership_moves_to_the_requested_node() {
@@ -97,6 +97,48 @@ fn a_node_is_drained_and_uncordoned() {
     assert_eq!(fixture.post("/api/v1/nodes/a/uncordon", "").json()["cordoned"], false);
     assert_eq!(fixture.get("/api/v1/operations/drain-a").json()["state"], "ended");
     assert_eq!(fixture.post("/api/v1/nodes/zz/cordon", "").status, 404);
+}
+
+/// Drains `node`, and removes its replica from `shard`.
+fn drain_and_remove(fixture: &Fixture, node: &str, shard: u32) {
+    assert_eq!(fixture.post(&format!("/api/v1/nodes/{node}/drain"), "").status, 202);
+    let mut world = fixture.world.lock();
+    let shard = world.shards.get_mut(&shard).unwrap();
+    assert!(shard.cordoned.contains(node));
+    shard.members.retain(|member| member.replica.as_ref().unwrap().node != node);
+    shard.leader = 2;
+}
+
+fn cordon_count(fixture: &Fixture) -> usize {
+    fixture.world.lock().shards.values().map(|shard| shard.cordoned.len()).sum()
+}
+
+#[test]
+fn uncordon_reaches_shards_that_the_node_has_left() {
+    for (method, path) in [("POST", "nodes/a/uncordon"), ("DELETE", "operations/drain-a")] {
+        let fixture = Fixture::new(2, &[]);
+        drain_and_remove(&fixture, "a", 1);
+        let answer = fixture.send(method, &format!("/api/v1/{path}"), &[], "");
+        assert!(answer.status < 300, "{answer:?}");
+        assert_eq!(cordon_count(&fixture), 0, "{path}");
+    }
+}
+
+#[test]
+fn uncordon_accepts_a_node_of_which_only_the_cordon_remains() {
+    let fixture = Fixture::new(2, &[]);
+    let add = || fixture.post("/api/v1/shards/1/members", r#"{"node":"n4"}"#).status;
+    let uncordon = || fixture.post("/api/v1/nodes/n4/uncordon", "");
+    assert_eq!(uncordon().status, 404);
+    assert_eq!(add(), 202);
+    drain_and_remove(&fixture, "n4", 1);
+    assert_eq!(add(), 409);
+
+    fixture.shard_mode(1, Mode::NoLeader);
+    assert_eq!(uncordon().status, 503, "the unreachable shard keeps the cordon");
+    fixture.shard_mode(1, Mode::Serve);
+    assert_eq!(uncordon().json()["cordoned"], false);
+    assert_eq!(add(), 202);
 }
 
 #[test]
