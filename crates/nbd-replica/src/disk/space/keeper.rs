@@ -265,7 +265,9 @@ impl SpaceKeeper {
         let (node, space, group) = (self.node.clone(), Arc::clone(&self.space), group.clone());
         tokio::spawn(async move {
             let mut recount = node.recount(&space, group.reader()).await;
-            if !recount.as_ref().is_some_and(|(report, _)| has_plenty(report)) {
+            let members = group.reader().membership();
+            let replicas = (members.voters().len() + members.learners().len()) as u64;
+            if !recount.as_ref().is_some_and(|(report, _)| has_plenty(report, replicas)) {
                 node.checkpoints.attempt().await;
                 recount = node.recount(&space, group.reader()).await;
             }
@@ -276,8 +278,10 @@ impl SpaceKeeper {
     }
 }
 
-fn has_plenty(report: &SpaceReport) -> bool {
-    let free = report.file_slots.saturating_add(report.disk_slots);
+/// Whether the space suffices even if all `replicas` share the file system. Only the leader knows
+/// which of them do, and it adds up their claims.
+fn has_plenty(report: &SpaceReport, replicas: u64) -> bool {
+    let free = report.file_slots.saturating_add(report.disk_slots / replicas.max(1));
     let free = free.saturating_sub(report.claimed_slots) / u64::from(report.shards.max(1));
     // Only a successful checkpoint clears `trims_only`.
     !report.trims_only && free >= PLENTY_SLOTS
@@ -318,5 +322,36 @@ impl NodeSpace {
         };
         let report = spawn_blocking(count).await.ok()?.ok()?;
         Some((report, reserved))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The leader's limit if three replicas send the same report.
+    fn limit_of_three(report: SpaceReport) -> u64 {
+        let mut ledger = Ledger::default();
+        ledger.lead(LogIndex::ZERO, 0);
+        let members = [1, 2, 3].map(|id| {
+            let replica = ReplicaId::new(id).unwrap();
+            ledger.on_report(replica, report);
+            MemberProgress { replica, voter: true, active: true, matched: LogIndex::ZERO }
+        });
+        ledger.allowance(&members).limit
+    }
+
+    // Goal: overwrites in another shard claim slots until a checkpoint, but cause no ENOSPC.
+    #[test]
+    fn a_recount_skips_the_checkpoint_only_if_the_leader_finds_space() {
+        let idle = SpaceReport { disk: 7, disk_slots: 9000, shards: 2, ..SpaceReport::default() };
+        assert!(has_plenty(&idle, 3));
+        for claimed_slots in [3000, 2000, 1000, 500] {
+            for file_slots in [0, 1000, 6000] {
+                let report = SpaceReport { file_slots, claimed_slots, ..idle };
+                let limit = limit_of_three(report);
+                assert_eq!(has_plenty(&report, 3), limit >= PLENTY_SLOTS, "{limit}: {report:?}");
+            }
+        }
     }
 }

@@ -168,7 +168,7 @@ impl Ledger {
             return ReservationLimit::ALL;
         }
         let first = self.samples.front().map_or(LogIndex::ZERO, |(index, _)| *index);
-        let (newest, answers) = (self.limits(false), self.limits(true));
+        let (newest, answers) = (self.limits(members, false), self.limits(members, true));
         let mut states: Vec<(VoterState, u64, Option<ReplicaId>)> = Vec::new();
         for voter in voters.filter(|voter| voter.active) {
             let id = voter.replica;
@@ -217,15 +217,18 @@ impl Ledger {
         FullLogs { replicas, majority_has_space: with_space >= majority }
     }
 
-    /// Calculates each replica's limit from its latest report. With `answers`, prefers its recount
-    /// result.
-    fn limits(&self, answers: bool) -> BTreeMap<ReplicaId, u64> {
+    /// Calculates each active replica's limit from its latest report. With `answers`, prefers its
+    /// recount result.
+    fn limits(&self, members: &[MemberProgress], answers: bool) -> BTreeMap<ReplicaId, u64> {
         let choose = |reports: &ReplicaReports| match &reports.answer {
             Some((answer, _)) if answers => *answer,
             _ => reports.newest,
         };
-        let chosen: BTreeMap<_, _> =
-            self.reports.iter().map(|(replica, reports)| (*replica, choose(reports))).collect();
+        // A silent replica never corrects its last report, so a shared disk could stay "full".
+        let active = members.iter().filter(|member| member.active);
+        let chosen: BTreeMap<_, _> = active
+            .filter_map(|member| Some((member.replica, choose(self.reports.get(&member.replica)?))))
+            .collect();
         let limit = |based: &BasedReport| {
             let SpaceReport { disk, file_slots, disk_slots, claimed_slots, shards, .. } =
                 based.report;
@@ -239,7 +242,9 @@ impl Ledger {
             } else {
                 let left = others().map(|report| report.disk_slots).min().unwrap_or_default();
                 let needed = others().map(beyond).fold(0, u64::saturating_add);
-                (left, needed, others().count() as u64)
+                // A silent replica keeps its share, because it may only be slow.
+                let sharing = self.reports.values().filter(|all| all.newest.report.disk == disk);
+                (left, needed, sharing.count() as u64)
             };
             let shared = left.saturating_sub(needed) / sharing.max(1);
             let free = file_slots.saturating_sub(claimed_slots).saturating_add(shared);
@@ -332,6 +337,25 @@ mod tests {
             ledger.on_report(id(replica), on(0, 10));
         }
         assert_eq!(ledger.allowance(&members()).limit, 320);
+    }
+
+    #[test]
+    fn the_last_report_of_a_silent_replica_does_not_keep_a_shared_disk_full() {
+        let shared = |free| SpaceReport { disk: 7, ..report(10, free) };
+        let recounted = SpaceReport { answered: 9, ..shared(0) };
+        let overwriting = SpaceReport { claimed_slots: 900, ..shared(900) };
+        for last in [shared(0), recounted, overwriting] {
+            for voter in [true, false] {
+                let (mut ledger, mut members) = (leader([0, 0]), members());
+                members[2].voter = voter;
+                ledger.on_report(id(3), last);
+                ledger.on_own_report(id(1), shared(900), 0);
+                ledger.on_report(id(2), shared(900));
+                assert_eq!(ledger.allowance(&members).limit, 0, "{last:?}");
+                members[2].active = false;
+                assert_eq!(ledger.allowance(&members).limit, 300, "{last:?}");
+            }
+        }
     }
 
     #[test]
