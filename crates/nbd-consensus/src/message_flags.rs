@@ -5,8 +5,8 @@
 //!   regardless of their own mode. Earlier versions set no flags.
 //! - `RESPECTS_LEASES`: set by followers. Earlier versions voted at any time in the mode `quorum`,
 //!   so their responses confirm leadership but grant no lease.
-//! - `LEADS_TWO_VOTERS`: set by the leader of two voters. A follower that has lost entries needs
-//!   this information to recover.
+//! - `LEADS_TWO_VOTERS`: set by the leader of two voters, for the other voter. A follower that has
+//!   lost entries needs this information to recover. Earlier versions set it for learners too.
 //! - `AHEAD_OF_DISK`: set on a response that did not wait for the disk. The response proves that
 //!   the follower is alive, but not that its disk works.
 //!

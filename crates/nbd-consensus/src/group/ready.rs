@@ -51,10 +51,10 @@ impl Group {
         // single voter wins without any write, and could lead the same term again after a crash.
         let waits_for_vote = vote || self.pending_appends.vote_outstanding();
         let mut send_after_persist = Vec::new();
-        let two_voters = self.members.current().voters().len() == 2;
+        let voters = self.members.current().voters();
         for mut message in immediate {
             message_flags::set_lease_flags(&mut message, self.config.read_mode);
-            if two_voters {
+            if voters.len() == 2 && voters.iter().any(|voter| voter.get() == message.to) {
                 message_flags::set_two_voters(&mut message);
             }
             let out = if waits_for_vote { &mut send_after_persist } else { &mut effects.send_now };

@@ -81,7 +81,8 @@ impl<R> ShardReplica<R> {
             DataState::SilentFor { silences, .. } => silences,
             DataState::Outdated => SILENCES_MAX,
         };
-        let is_one_of_two = is_voter && (remembers_two || only_other_voter.is_some());
+        // The leader's report comes first, because the copy may be from before the promotion.
+        let is_one_of_two = only_other_voter.is_some() || (is_voter && remembers_two);
         self.trusted_voter =
             only_other_voter.map(|replica| TrustedVoter { replica, until: acknowledged });
         self.data_state = if is_one_of_two && silences < SILENCES_MAX {

@@ -208,6 +208,23 @@ impl Cluster {
         cluster
     }
 
+    /// A cluster whose first replica leads, and whose last replica is a learner.
+    pub(crate) fn with_learner(voters: usize) -> Self {
+        let mut cluster = Self::new(voters + 1, MIB);
+        let membership = Membership::new((0..voters).map(id), [id(voters)]).unwrap();
+        for at in 0..=voters {
+            let disk = MemoryDisk::new(at as u64);
+            let mut store = NodeStore::open(Arc::new(disk.clone()), options(at)).unwrap();
+            let formed = Formation { membership: membership.clone(), ..formation(at, voters + 1) };
+            store.checkpointer.form(SHARD, &formed).unwrap();
+            drop(store);
+            cluster.restore(at, disk);
+        }
+        cluster.run(40);
+        assert_eq!(cluster.leader(), Some(0));
+        cluster
+    }
+
     pub(crate) fn leader(&self) -> Option<usize> {
         let leads = |at: &usize| self.nodes[*at].replica.summary().role == Role::Leader;
         (0..self.nodes.len()).filter(leads).max_by_key(|at| self.nodes[*at].replica.summary().term)

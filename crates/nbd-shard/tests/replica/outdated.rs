@@ -103,6 +103,46 @@ fn one_of_two_voters_may_remember_a_third_one() {
     }
 }
 
+#[test]
+fn one_of_two_voters_may_remember_being_a_learner() {
+    // With two voters at first, the learner replaces the second one.
+    for learner in [1, 2] {
+        let mut cluster = Cluster::with_learner(learner);
+        let copy = cluster.copy_of(learner);
+        let promotion = MembershipChange::AddVoter(ReplicaId::new(learner as u64 + 1).unwrap());
+        let removal = MembershipChange::Remove(ReplicaId::new(2).unwrap());
+        for (change, tag) in [(promotion, 10), (removal, 11)].into_iter().take(learner) {
+            cluster.step(0, ReplicaEvent::ChangeMembership(change, tag));
+            cluster.run(10);
+            assert_eq!(cluster.nodes[0].answers.get(&tag), Some(&ReplicaReply::Changed));
+        }
+        cluster.propose(0, vec![(counter(1), 1)]);
+        cluster.run(4);
+
+        cluster.restore(learner, copy);
+        assert!(!cluster.nodes[learner].replica.summary().voter);
+        cluster.run(400);
+        assert_eq!(cluster.leader(), Some(0), "only the first has all entries");
+        cluster.propose(0, vec![(counter(1), 2)]);
+        cluster.run(4);
+        assert_eq!(cluster.nodes[0].answers.get(&2), Some(&counted(2)));
+        assert_eq!(cluster.nodes[learner].reader.counter(), 2);
+        assert!(cluster.nodes[learner].replica.summary().voter);
+    }
+}
+
+// Goal: a learner does not wait for the leader to step down, because the voters can remove it.
+#[test]
+fn a_learner_beside_two_voters_is_outdated_at_once() {
+    let mut cluster = Cluster::with_learner(2);
+    let copy = cluster.copy_of(2);
+    cluster.propose(0, vec![(counter(1), 1)]);
+    cluster.run(4);
+    cluster.restore(2, copy);
+    cluster.run(4);
+    assert!(cluster.nodes[2].replica.is_outdated());
+}
+
 // Goal: a vote given before the loss is noticed may be the second one in its term.
 #[test]
 fn a_vote_that_waits_for_the_disk_is_dropped_when_entries_are_missing() {
