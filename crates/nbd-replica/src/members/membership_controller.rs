@@ -54,13 +54,17 @@ enum TransferReason {
     Cordoned,
     /// The leader is being replaced. Even a cordoned voter may take over.
     Replaced,
-    /// The leader's full log blocks writes, although a majority has space.
+    /// The leader's full log blocks writes, although a majority has space. Even a cordoned voter
+    /// may take over.
     DiskFull,
 }
 
 /// Limits the rate of leadership transfers.
 #[derive(Debug)]
 struct Backoff {
+    /// When the leader has led for [`TERM_MIN`].
+    term_min_ends: Instant,
+    /// When a failed attempt may be repeated.
     due: Instant,
     /// The delay after the next failed attempt.
     wait: Duration,
@@ -118,7 +122,7 @@ impl MembershipController {
             };
             self.turns.leads(term);
             if last_term.replace(term) != Some(term) {
-                self.backoff.due = Instant::now() + TERM_MIN;
+                self.backoff.begin_term(Instant::now());
             }
             let replaced = self.finish_replacements().await;
             if replaced.is_empty() {
@@ -188,30 +192,23 @@ impl MembershipController {
     ) -> Option<TransferReason> {
         let reader = self.group.reader();
         let me = reader.formation()?.replica;
-        if replaced.contains(&me) {
-            Some(TransferReason::Replaced)
-        } else if reader.is_cordoned(&self.node) {
-            Some(TransferReason::Cordoned)
-        } else {
-            (full.majority_has_space && full.replicas.contains(&me))
-                .then_some(TransferReason::DiskFull)
-        }
+        TransferReason::most_urgent(me, reader.is_cordoned(&self.node), replaced, full)
     }
 
     /// Transfers leadership if this replica should not lead and another one can.
     async fn transfer_if_needed(&mut self, replaced: &BTreeSet<ReplicaId>) {
         let full = self.group.space().full_logs();
         let Some(why) = self.transfer_reason(replaced, &full) else {
-            self.backoff = Backoff::new();
+            self.backoff.forget_failures(Instant::now());
             return;
         };
-        if Instant::now() < self.backoff.due {
+        if !self.backoff.is_due(Instant::now()) {
             return;
         }
         let Ok(status) = self.group.details().await else { return };
-        let avoided = &AdminLeader::new(&self.group).avoided() | &full.replicas;
+        let cordoned = AdminLeader::new(&self.group).avoided();
         let (shard, mut route) = (self.group.shard(), self.group.route());
-        let Some(to) = transfer_target(&status, why, &avoided, replaced) else {
+        let Some(to) = transfer_target(&status, why, &cordoned, &full.replicas, replaced) else {
             // Warn only about replacements. A cordoned leader may have to stay indefinitely.
             let stuck = why == TransferReason::Replaced && status.transferring.is_none();
             if stuck && self.should_warn() {
@@ -225,7 +222,7 @@ impl MembershipController {
         }
         let elsewhere = |route: &Route| !route.serving;
         if tokio::time::timeout(TRANSFER_TIMEOUT, route.wait_for(elsewhere)).await.is_ok() {
-            self.backoff = Backoff::new();
+            self.backoff.forget_failures(Instant::now());
         } else {
             let wait = self.backoff.failed(Instant::now());
             // The first failure is expected if the target has just restarted, so do not warn.
@@ -238,9 +235,40 @@ impl MembershipController {
     }
 }
 
+impl TransferReason {
+    /// Among the reasons that apply to the leader `me`, returns the one that allows most targets.
+    fn most_urgent(
+        me: ReplicaId,
+        is_cordoned: bool,
+        replaced: &BTreeSet<ReplicaId>,
+        full: &FullLogs,
+    ) -> Option<Self> {
+        if replaced.contains(&me) {
+            Some(Self::Replaced)
+        } else if full.majority_has_space && full.replicas.contains(&me) {
+            Some(Self::DiskFull)
+        } else {
+            is_cordoned.then_some(Self::Cordoned)
+        }
+    }
+}
+
 impl Backoff {
     fn new() -> Self {
-        Self { due: Instant::now(), wait: RETRY_MIN }
+        let now = Instant::now();
+        Self { term_min_ends: now, due: now, wait: RETRY_MIN }
+    }
+
+    fn begin_term(&mut self, now: Instant) {
+        (self.term_min_ends, self.due) = (now + TERM_MIN, now);
+    }
+
+    fn is_due(&self, now: Instant) -> bool {
+        now >= self.due.max(self.term_min_ends)
+    }
+
+    const fn forget_failures(&mut self, now: Instant) {
+        (self.due, self.wait) = (now, RETRY_MIN);
     }
 
     /// Records a failed attempt, and returns the delay until the next one.
@@ -251,22 +279,26 @@ impl Backoff {
     }
 }
 
-/// Chooses a voter that has caught up, and is neither `avoided` nor about to be removed. `avoided`
-/// has the replicas that are cordoned or have full disks. Returns `None` during a transfer.
+/// Chooses a voter that has caught up and is not about to be removed. Prefers voters that are
+/// neither `cordoned` nor have a `full` log. Returns `None` during a transfer.
 fn transfer_target(
     status: &RaftStatus,
     why: TransferReason,
-    avoided: &BTreeSet<ReplicaId>,
+    cordoned: &BTreeSet<ReplicaId>,
+    full: &BTreeSet<ReplicaId>,
     replaced: &BTreeSet<ReplicaId>,
 ) -> Option<ReplicaId> {
     if status.transferring.is_some() {
         return None;
     }
-    let best = best_transfer_target(status, &(avoided | replaced));
+    let unfit = full | replaced;
+    let best = best_transfer_target(status, &(cordoned | &unfit));
+    let with_space = best.or_else(|| best_transfer_target(status, &unfit));
     match why {
-        TransferReason::Cordoned | TransferReason::DiskFull => best,
-        // A cordoned leader can finish the removal too.
-        TransferReason::Replaced => best.or_else(|| best_transfer_target(status, replaced)),
+        TransferReason::Cordoned => best,
+        TransferReason::DiskFull => with_space,
+        // A leader with a full log can finish the removal too.
+        TransferReason::Replaced => with_space.or_else(|| best_transfer_target(status, replaced)),
     }
 }
 
@@ -289,8 +321,8 @@ mod tests {
     fn the_transfer_target_must_have_caught_up() {
         let (nobody, two) = (BTreeSet::new(), BTreeSet::from([id(2)]));
         for why in [TransferReason::Cordoned, TransferReason::Replaced, TransferReason::DiskFull] {
-            let asked = |peers: &[(u64, u64)], avoided| {
-                transfer_target(&status(peers), why, avoided, &nobody)
+            let asked = |peers: &[(u64, u64)], cordoned| {
+                transfer_target(&status(peers), why, cordoned, &nobody, &nobody)
             };
             assert_eq!(asked(&[(2, 1000), (3, 990)], &nobody), Some(id(2)));
             assert_eq!(asked(&[(2, 1000), (3, 990)], &two), Some(id(3)));
@@ -299,22 +331,40 @@ mod tests {
     }
 
     #[test]
-    fn only_a_replaced_leader_transfers_to_a_cordoned_node() {
-        let (avoided, replaced) = (BTreeSet::from([id(2), id(3)]), BTreeSet::from([id(1)]));
+    fn a_replaced_leader_transfers_to_a_cordoned_node_but_a_cordoned_one_stays() {
+        let (cordoned, replaced) = (BTreeSet::from([id(2), id(3)]), BTreeSet::from([id(1)]));
         let status = status(&[(2, 1000), (3, 990)]);
-        assert_eq!(transfer_target(&status, TransferReason::Cordoned, &avoided, &replaced), None);
         assert_eq!(
-            transfer_target(&status, TransferReason::Replaced, &avoided, &replaced),
+            transfer_target(
+                &status,
+                TransferReason::Cordoned,
+                &cordoned,
+                &BTreeSet::new(),
+                &replaced
+            ),
+            None
+        );
+        assert_eq!(
+            transfer_target(
+                &status,
+                TransferReason::Replaced,
+                &cordoned,
+                &BTreeSet::new(),
+                &replaced
+            ),
             Some(id(2))
         );
     }
 
     #[test]
     fn a_replaced_replica_is_no_transfer_target() {
-        let (avoided, replaced) = (BTreeSet::new(), BTreeSet::from([id(1), id(2)]));
+        let (cordoned, replaced) = (BTreeSet::new(), BTreeSet::from([id(1), id(2)]));
         let status = status(&[(2, 1000), (3, 990)]);
         for why in [TransferReason::Cordoned, TransferReason::Replaced] {
-            assert_eq!(transfer_target(&status, why, &avoided, &replaced), Some(id(3)));
+            assert_eq!(
+                transfer_target(&status, why, &cordoned, &BTreeSet::new(), &replaced),
+                Some(id(3))
+            );
         }
     }
 
@@ -323,7 +373,7 @@ mod tests {
         let nobody = BTreeSet::new();
         let status = RaftStatus { transferring: Some(id(3)), ..status(&[(2, 1000), (3, 990)]) };
         for why in [TransferReason::Cordoned, TransferReason::Replaced] {
-            assert_eq!(transfer_target(&status, why, &nobody, &nobody), None);
+            assert_eq!(transfer_target(&status, why, &nobody, &nobody, &nobody), None);
         }
     }
 
@@ -338,5 +388,44 @@ mod tests {
             now += wait;
             assert_eq!(backoff.due, now);
         }
+    }
+
+    #[test]
+    fn a_cordoned_node_takes_over_from_a_full_log() {
+        let status = status(&[(2, 1000), (3, 990)]);
+        let set = |ids: &[u64]| ids.iter().copied().map(id).collect();
+        let target = |why, cordoned: &[u64], full: &[u64]| {
+            transfer_target(&status, why, &set(cordoned), &set(full), &set(&[]))
+        };
+        for why in [TransferReason::DiskFull, TransferReason::Replaced] {
+            assert_eq!(target(why, &[2, 3], &[1]), Some(id(2)));
+            assert_eq!(target(why, &[3], &[1, 2]), Some(id(3)));
+        }
+        assert_eq!(target(TransferReason::DiskFull, &[], &[1, 2, 3]), None);
+        assert_eq!(target(TransferReason::Cordoned, &[1, 3], &[2]), None, "it is not handed back");
+    }
+
+    #[test]
+    fn a_full_log_is_more_urgent_than_a_cordon() {
+        let reason = |majority_has_space| {
+            let full = FullLogs { replicas: [id(1)].into(), majority_has_space };
+            TransferReason::most_urgent(id(1), true, &BTreeSet::new(), &full)
+        };
+        assert_eq!(reason(true), Some(TransferReason::DiskFull));
+        assert_eq!(reason(false), Some(TransferReason::Cordoned));
+    }
+
+    #[test]
+    fn a_new_leader_waits_even_if_it_had_no_reason_to_transfer_at_first() {
+        let (mut backoff, elected) = (Backoff::new(), Instant::now());
+        backoff.begin_term(elected);
+        backoff.forget_failures(elected);
+        assert!(!backoff.is_due(elected + TERM_MIN / 2));
+        let later = elected + TERM_MIN;
+        assert!(backoff.is_due(later));
+        backoff.failed(later);
+        assert!(!backoff.is_due(later));
+        backoff.forget_failures(later);
+        assert!(backoff.is_due(later));
     }
 }
