@@ -50,7 +50,9 @@ fn block_on(work: impl Future<Output = Result<(), Failure>>) -> Result<(), Failu
 
 #[cfg(test)]
 mod tests {
+    use std::sync::atomic::{AtomicUsize, Ordering};
     use std::sync::mpsc::channel;
+    use std::sync::{Arc, OnceLock};
     use std::thread;
     use std::time::Duration;
 
@@ -72,5 +74,22 @@ mod tests {
         drop(release);
         assert_eq!(seen, Ok(true));
         running.join().unwrap();
+    }
+
+    #[test]
+    fn blocking_work_takes_a_limited_number_of_threads() {
+        let (threads, released) = (Arc::new(AtomicUsize::new(0)), Arc::new(OnceLock::<()>::new()));
+        let started = Arc::clone(&threads);
+        let count = move || _ = started.fetch_add(1, Ordering::Relaxed);
+        let runtime = runtime().worker_threads(1).on_thread_start(count).build().unwrap();
+        for _ in 0..2 * BLOCKING_THREADS_MAX {
+            let released = Arc::clone(&released);
+            drop(runtime.spawn_blocking(move || *released.wait()));
+        }
+        released.set(()).unwrap();
+        // Dropping the runtime joins its threads, so the count is complete.
+        drop(runtime);
+        let blocking = threads.load(Ordering::Relaxed) - 1;
+        assert!(blocking <= BLOCKING_THREADS_MAX, "{blocking} threads");
     }
 }

@@ -118,6 +118,20 @@ fn a_shard_without_a_leader_is_503_and_lists_leave_it_out() {
     assert_eq!(fixture.get("/health").status, 200);
 }
 
+// Goal: clients can tell an empty cluster from one whose volumes are unknown.
+#[test]
+fn the_summary_names_missing_shards_and_cordoned_nodes() {
+    let fixture = Fixture::new(2, &[]);
+    let summary = || fixture.get("/api/v1/cluster").json();
+    assert_eq!(fixture.post("/api/v1/nodes/b/cordon", "").status, 200);
+    fixture.shard_mode(1, Mode::NoLeader);
+    let partial = summary();
+    assert_eq!(partial["missing_shards"], serde_json::json!([1]));
+    assert_eq!(partial["cordoned"], serde_json::json!(["b"]));
+    fixture.shard_mode(0, Mode::NoLeader);
+    assert_eq!(summary()["missing_shards"], serde_json::json!([0, 1]));
+}
+
 #[test]
 fn a_dead_or_frozen_node_costs_little() {
     let fixture = Fixture::new(1, &["--deadline=5s"]);

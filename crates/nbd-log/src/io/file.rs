@@ -141,21 +141,26 @@ impl Disk for FileDisk {
 
 /// Creates a directory and its missing ancestors so that they survive a power failure.
 pub fn create_dir_durably(dir: &Path) -> io::Result<()> {
+    create_dir_with(dir, |parent| File::open(parent)?.sync_all())
+}
+
+/// Creates a directory and its missing ancestors, and calls `sync` for the parent of each.
+fn create_dir_with(dir: &Path, mut sync: impl FnMut(&Path) -> io::Result<()>) -> io::Result<()> {
     let missing: Vec<_> = dir.ancestors().take_while(|dir| !dir.exists()).collect();
     fs::create_dir_all(dir)?;
     let created = missing.iter().filter(|dir| !dir.as_os_str().is_empty());
-    created.clone().try_for_each(|created| sync_parent(created))?;
+    created.clone().try_for_each(|created| sync(parent_of(created)))?;
     if created.count() == 0 && fs::read_dir(dir)?.next().is_none() {
         // An empty directory is probably new, perhaps from an interrupted start. Ignore errors: if
         // the parent is not readable, the directory's creator is responsible for the sync.
-        _ = sync_parent(dir);
+        _ = sync(parent_of(dir));
     }
     Ok(())
 }
 
-fn sync_parent(dir: &Path) -> io::Result<()> {
+fn parent_of(dir: &Path) -> &Path {
     let parent = dir.parent().filter(|parent| !parent.as_os_str().is_empty());
-    File::open(parent.unwrap_or_else(|| Path::new(".")))?.sync_all()
+    parent.unwrap_or_else(|| Path::new("."))
 }
 
 /// An exclusive `flock`, released when the file is closed.
@@ -468,5 +473,27 @@ mod tests {
         assert_eq!(answers.len(), 0);
         let failed = file.allocate_with(0, 4096, || Err(Errno::IO)).unwrap_err();
         assert_eq!(Errno::from_io_error(&failed), Some(Errno::IO));
+    }
+
+    #[test]
+    fn the_parent_of_each_new_directory_is_synced() {
+        let root = tempfile::tempdir().unwrap();
+        let (node, data) = (root.path().join("node"), root.path().join("node/data"));
+        let synced = || {
+            let mut synced = Vec::new();
+            let sync = |parent: &Path| {
+                assert!(data.is_dir(), "the sync must follow the creation");
+                synced.push(parent.to_owned());
+                Ok(())
+            };
+            create_dir_with(&data, sync).unwrap();
+            synced
+        };
+        assert_eq!(synced(), [node.as_path(), root.path()]);
+        assert_eq!(synced(), [node], "the creator of an empty directory may have skipped the sync");
+        fs::write(data.join("file"), "").unwrap();
+        assert!(synced().is_empty());
+        assert_eq!(parent_of(Path::new("data")), Path::new("."));
+        assert!(create_dir_with(&root.path().join("other"), |_| Err(Errno::IO.into())).is_err());
     }
 }
