@@ -201,14 +201,14 @@ impl GroupTask {
         if renews { self.end_replica().await } else { None }
     }
 
-    /// Closes the replica, and waits for its pending log writes.
+    /// Closes the replica, ends its resync, and waits for its pending log writes.
     async fn end_replica(self) -> Option<Renewal> {
         let Self { parts, mailbox, persisted_tx, mut persisted, renewal, .. } = self;
         let now = (clock::now(), Instant::now());
         for reply in parts.replica.close() {
             reply.send(ReplicaReply::Lost, now);
         }
-        parts.resync.dropped();
+        parts.resync.abandon().await;
         // Each pending log write holds a sender.
         drop(persisted_tx);
         let written = async { while persisted.recv().await.is_some() {} };

@@ -79,7 +79,33 @@ struct AdmittedCall {
     reader: ShardReader,
     group: Option<GroupHandle>,
     from: ReplicaId,
+    /// The local replica at the time of admission.
+    replica: ReplicaId,
     permit: OwnedSemaphorePermit,
+}
+
+impl AdmittedCall {
+    /// Reads from the store of the replica that admitted the call.
+    async fn read<T: Send + 'static>(
+        self,
+        read: impl FnOnce(&ShardReader) -> Result<T, ReadError> + Send + 'static,
+    ) -> Result<T, Status> {
+        run_blocking(move || {
+            let found = read(&self.reader).map_err(|error| read_error(&error))?;
+            self.check_not_emptied().map(|()| found)
+        })
+        .await
+    }
+
+    /// Call this after each read. The peer would take the chunks that an emptied shard lacks for
+    /// trimmed, and remove its own copies. The store changes the id before it removes any chunk.
+    fn check_not_emptied(&self) -> Result<(), Status> {
+        if self.reader.formation().is_some_and(|now| now.replica == self.replica) {
+            return Ok(());
+        }
+        let shard = self.reader.shard();
+        Err(Status::unavailable(format!("shard {shard} was emptied here during the call")))
+    }
 }
 
 impl ChunkService {
@@ -111,7 +137,7 @@ impl ChunkService {
         if let Some(group) = &group {
             group.write_throttle().record_call(Instant::now(), from);
         }
-        Ok(AdmittedCall { reader, group, from, permit })
+        Ok(AdmittedCall { reader, group, from, replica: formation.replica, permit })
     }
 
     /// Returns the snapshot of a checkpoint that covers `at_least` and lists the caller as a
@@ -187,7 +213,7 @@ impl Chunks for ChunkService {
         let v1::SnapshotRequest { to, at_least, since, fresh } = request.into_inner();
         let call = self.admit(to)?;
         let snapshot = self.recent_snapshot(&call, LogIndex(at_least), fresh).await?;
-        let AdmittedCall { reader, group, from, permit } = call;
+        let AdmittedCall { reader, group, from, permit, .. } = call;
         // With `since` at its maximum, the caller only waits for a checkpoint and copies nothing.
         let copied_to = group.filter(|_| since != u64::MAX);
         if let Some(group) = &copied_to {
@@ -216,13 +242,11 @@ impl Chunks for ChunkService {
         request: Request<v1::ManifestRequest>,
     ) -> Result<Response<v1::ManifestReply>, Status> {
         let v1::ManifestRequest { to, since, after, chunks_max } = request.into_inner();
-        let AdmittedCall { reader, permit, .. } = self.admit(to)?;
+        let call = self.admit(to)?;
         let max = page_size(chunks_max, MANIFEST_CHUNKS_MAX);
-        let page = read_store(move || {
-            let _permit = permit;
-            reader.manifest(LogIndex(since), after.map(key_from_wire), max)
-        })
-        .await?;
+        let page = call
+            .read(move |reader| reader.manifest(LogIndex(since), after.map(key_from_wire), max))
+            .await?;
         Ok(Response::new(v1::ManifestReply {
             chunks: page.chunks.iter().map(stamp_to_wire).collect(),
             present: page.present.iter().map(run_to_wire).collect(),
@@ -251,13 +275,9 @@ impl Chunks for ChunkService {
         request: Request<v1::DigestsRequest>,
     ) -> Result<Response<v1::DigestsReply>, Status> {
         let v1::DigestsRequest { to, after, ranges_max } = request.into_inner();
-        let AdmittedCall { reader, permit, .. } = self.admit(to)?;
+        let call = self.admit(to)?;
         let max = page_size(ranges_max, DIGEST_RANGES_MAX);
-        let ranges = read_store(move || {
-            let _permit = permit;
-            reader.digests(after.map(key_from_wire), max)
-        })
-        .await?;
+        let ranges = call.read(move |reader| reader.digests(after.map(key_from_wire), max)).await?;
         let next = ranges.last().map(|range| key_to_wire((range.volume, range.first)));
         let ranges = ranges.iter().map(range_to_wire).collect();
         Ok(Response::new(v1::DigestsReply { ranges, next }))
@@ -268,13 +288,10 @@ impl Chunks for ChunkService {
         request: Request<v1::ChunkDigestsRequest>,
     ) -> Result<Response<v1::ChunkDigestsReply>, Status> {
         let v1::ChunkDigestsRequest { to, volume, start, end } = request.into_inner();
-        let AdmittedCall { reader, permit, .. } = self.admit(to)?;
+        let call = self.admit(to)?;
         let range = digest_range(start, end)?;
-        let found = read_store(move || {
-            let _permit = permit;
-            DigestsAt::read(&reader, VolumeId(volume), range)
-        })
-        .await?;
+        let found =
+            call.read(move |reader| DigestsAt::read(reader, VolumeId(volume), range)).await?;
         Ok(Response::new(v1::ChunkDigestsReply {
             chunks: found.chunks.iter().map(digest_to_wire).collect(),
             applied_before: found.before.0,
@@ -287,19 +304,20 @@ impl Chunks for ChunkService {
         request: Request<v1::BlocksRequest>,
     ) -> Result<Response<v1::BlocksReply>, Status> {
         let v1::BlocksRequest { to, blocks } = request.into_inner();
-        let AdmittedCall { reader, permit, .. } = self.admit(to)?;
+        let call = self.admit(to)?;
         if blocks.len() > BLOCKS_MAX {
             return Err(CallRefusal::Malformed("too many blocks at a time").into());
         }
-        let blocks = read_store(move || {
-            let _permit = permit;
-            let found = blocks.into_iter().map(|wanted| {
-                let data = reader.read_block(VolumeId(wanted.volume), wanted.block, wanted.crc)?;
-                Ok(v1::BlockFound { data: data.unwrap_or_default() })
-            });
-            found.collect::<Result<Vec<_>, ReadError>>()
-        })
-        .await?;
+        let blocks = call
+            .read(move |reader| {
+                let found = blocks.into_iter().map(|wanted| {
+                    let data =
+                        reader.read_block(VolumeId(wanted.volume), wanted.block, wanted.crc)?;
+                    Ok(v1::BlockFound { data: data.unwrap_or_default() })
+                });
+                found.collect::<Result<Vec<_>, ReadError>>()
+            })
+            .await?;
         Ok(Response::new(v1::BlocksReply { blocks }))
     }
 }
@@ -346,6 +364,10 @@ async fn send_chunks(
             failed = Some(Status::internal("reading chunks panicked"));
             break;
         };
+        if let Err(status) = call.check_not_emptied() {
+            failed = Some(status);
+            break;
+        }
         failed = error.or(failed);
         let bytes = chunks.iter().map(|chunk| chunk.data.len() as u64).sum();
         if messages.send(Ok(v1::FetchReply { chunks })).await.is_err() {

@@ -31,7 +31,7 @@ use nbd_model::ReplicaInfo;
 use nbd_shard::InstallPlan;
 use nbd_store::{ShardReader, ShardSnapshot};
 use parking_lot::Mutex;
-use tokio::sync::Notify;
+use tokio::sync::{Notify, mpsc, oneshot};
 
 pub(crate) use self::driver::{ResyncDriver, ResyncParts};
 pub(crate) use self::progress::ResyncProgress;
@@ -97,16 +97,18 @@ struct Shared {
     filled: Notify,
 }
 
-/// Sends messages from the group to the driver. Never blocks.
+/// Sends messages from the group to the driver. Only [`Self::abandon`] waits.
 #[derive(Debug, Clone)]
 pub(crate) struct ResyncHandle {
     shared: Arc<Shared>,
+    abandon: mpsc::Sender<oneshot::Sender<()>>,
 }
 
 /// Receives the group's messages in the driver.
 #[derive(Debug)]
 pub(crate) struct ResyncInbox {
     shared: Arc<Shared>,
+    abandon: tokio::sync::Mutex<mpsc::Receiver<oneshot::Sender<()>>>,
 }
 
 /// A message from the group to the driver.
@@ -120,7 +122,9 @@ pub(crate) enum GroupMessage {
 /// Creates the channel from a group to its driver.
 pub(crate) fn inbox() -> (ResyncHandle, ResyncInbox) {
     let shared = Arc::new(Shared::default());
-    (ResyncHandle { shared: Arc::clone(&shared) }, ResyncInbox { shared })
+    let (abandon, requests) = mpsc::channel(1);
+    let handle = ResyncHandle { shared: Arc::clone(&shared), abandon };
+    (handle, ResyncInbox { shared, abandon: requests.into() })
 }
 
 impl ResyncHandle {
@@ -139,6 +143,18 @@ impl ResyncHandle {
         self.send(|pending| pending.dropped = true);
     }
 
+    /// Ends the running resync, and discards pending messages. On return, the driver sends nothing
+    /// more to the store or the group until the next offer. No installation may be in progress.
+    ///
+    /// Call this before the shard is emptied. A resync that continued would skip the chunks that it
+    /// has already copied, and install a snapshot without them.
+    pub(crate) async fn abandon(&self) {
+        let (reply, abandoned) = oneshot::channel();
+        // Both calls fail only if the driver has stopped, which also ends its resync.
+        let _ = self.abandon.send(reply).await;
+        let _ = abandoned.await;
+    }
+
     fn send(&self, what: impl FnOnce(&mut PendingMessages)) {
         what(&mut self.shared.pending.lock());
         self.shared.filled.notify_one();
@@ -154,6 +170,13 @@ impl ResyncInbox {
             }
             self.shared.filled.notified().await;
         }
+    }
+
+    /// Waits for [`ResyncHandle::abandon`], and discards the messages before it. Cancel safe.
+    async fn abandon_requested(&self) -> Option<oneshot::Sender<()>> {
+        let reply = self.abandon.lock().await.recv().await?;
+        *self.shared.pending.lock() = PendingMessages::default();
+        Some(reply)
     }
 
     fn take(&self) -> Option<GroupMessage> {

@@ -20,7 +20,7 @@ impl Checkpointer {
     /// idempotent until an entry is applied.
     ///
     /// The old [`ShardWriter`] must be dropped, and no append for the shard may be in flight.
-    /// Readers see the empty shard at once.
+    /// A resync of the old replica must not continue. Readers see the empty shard at once.
     ///
     /// A crash may leave chunks of the old replica behind. They hold committed data, like the
     /// chunks of an abandoned resync; see `receive.rs`.

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use nbd_model::{LogIndex, ShardId};
-use nbd_service::workers::{joined, run_blocking};
+use nbd_service::workers::run_blocking;
 use nbd_shard::InstallPlan;
 use nbd_shard::resync::{
     Resync, ResyncStep, ResyncStepResult, compare_chunks, digest_range_from, unequal_ranges,
@@ -17,12 +17,11 @@ use nbd_store::{
     ShardSnapshot,
 };
 use tokio::sync::watch;
-use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, warn};
 
 use super::progress::{ProgressMeter, ResyncProgress, ResyncTotals};
-use super::source::{ChunkPeers, ChunkSource, SourceError};
+use super::source::{ChunkPeers, ChunkSource, ChunkStream, SourceError};
 use super::throttle::Throttle;
 use super::{GroupMessage, Offer, ResyncGroup, ResyncInbox};
 use crate::disk::checkpoint_thread::{CheckpointHandle, JobError};
@@ -107,6 +106,21 @@ impl<G: ResyncGroup> ResyncDriver<G> {
 
     /// Runs until the node stops.
     pub(crate) async fn run(self) {
+        loop {
+            tokio::select! {
+                biased;
+                Some(reply) = self.inbox.abandon_requested() => {
+                    self.meter.end();
+                    let _ = reply.send(());
+                }
+                () = self.serve_replica() => return,
+            }
+        }
+    }
+
+    /// Runs the resyncs of one replica id. This future holds all their state, and spawns no task
+    /// that changes the store. Dropping it therefore ends a resync completely.
+    async fn serve_replica(&self) {
         loop {
             let message = tokio::select! {
                 () = self.parts.stop.cancelled() => return,
@@ -387,37 +401,47 @@ impl<G: ResyncGroup> ResyncDriver<G> {
         }
         let mut fetching = source.fetch(&chunks).await?;
         let mut wanted: HashSet<ChunkKey> = chunks.into_iter().collect();
-        let (mut batch, mut batch_bytes) = (Vec::new(), 0);
-        let mut storing = None;
-        while let Some(images) = fetching.next().await? {
-            for image in images {
-                // Ignore unrequested and duplicate chunks.
-                if wanted.remove(&(image.volume, image.chunk)) {
-                    batch_bytes += image.data.len();
-                    batch.push(image);
-                }
-            }
-            if batch_bytes >= STORE_BYTES {
-                finish(storing.take()).await?;
-                storing = Some(self.store(upto, std::mem::take(&mut batch)));
-                self.parts.throttle.take(batch_bytes as u64).await;
-                batch_bytes = 0;
-            }
-        }
-        finish(storing).await?;
-        if !batch.is_empty() {
-            self.parts.throttle.take(batch_bytes as u64).await;
-            finish(Some(self.store(upto, batch))).await?;
+        let mut batch = self.receive_batch(&mut fetching, &mut wanted).await?;
+        while !batch.is_empty() {
+            let (stored, next) = tokio::join!(
+                self.store(upto, batch),
+                self.receive_batch(&mut fetching, &mut wanted)
+            );
+            stored?;
+            batch = next?;
         }
         Ok(wanted.into_iter().collect())
     }
 
-    /// Starts to store a batch.
-    fn store(&self, upto: LogIndex, batch: Vec<ChunkImage>) -> Storing {
+    /// Receives chunks within the rate limit, and removes them from `wanted`. An empty batch marks
+    /// the end of the stream.
+    async fn receive_batch(
+        &self,
+        fetching: &mut ChunkStream,
+        wanted: &mut HashSet<ChunkKey>,
+    ) -> Result<Vec<ChunkImage>, SourceError> {
+        let (mut batch, mut bytes) = (Vec::new(), 0);
+        while bytes < STORE_BYTES
+            && let Some(images) = fetching.next().await?
+        {
+            for image in images {
+                // Ignore unrequested and duplicate chunks.
+                if wanted.remove(&(image.volume, image.chunk)) {
+                    bytes += image.data.len();
+                    batch.push(image);
+                }
+            }
+        }
+        if !batch.is_empty() {
+            self.parts.throttle.take(bytes as u64).await;
+        }
+        Ok(batch)
+    }
+
+    async fn store(&self, upto: LogIndex, batch: Vec<ChunkImage>) -> Result<(), StepError> {
         let bytes = batch.iter().map(|image| image.data.len() as u64).sum();
         self.meter.stored(batch.len(), bytes);
-        let (checkpoints, shard) = (self.parts.checkpoints.clone(), self.shard);
-        tokio::spawn(async move { checkpoints.write_chunks(shard, upto, batch).await })
+        Ok(self.parts.checkpoints.write_chunks(self.shard, upto, batch).await?)
     }
 
     /// Compares one page of digests.
@@ -448,14 +472,5 @@ impl<G: ResyncGroup> ResyncDriver<G> {
             stale = true;
         }
         Ok(ResyncStepResult::Compared { differing, stale, next })
-    }
-}
-
-type Storing = JoinHandle<Result<(), JobError<ReceiveError>>>;
-
-async fn finish(storing: Option<Storing>) -> Result<(), StepError> {
-    match storing {
-        Some(storing) => Ok(joined(storing).await?),
-        None => Ok(()),
     }
 }

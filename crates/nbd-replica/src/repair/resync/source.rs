@@ -9,6 +9,7 @@ use nbd_rpc::error::CallRefusal;
 use nbd_rpc::v1::chunks_client::ChunksClient;
 use nbd_rpc::{Channels, MESSAGE_BYTES_MAX, v1, with_timeout};
 use nbd_store::{ChunkImage, ChunkKey, ManifestPage, RangeDigest, ShardSnapshot};
+use tokio_stream::adapters::Fuse;
 use tokio_stream::{Stream, StreamExt};
 use tonic::transport::Channel;
 use tonic::{Status, Streaming};
@@ -148,7 +149,7 @@ impl ChunkSource {
         let request = v1::FetchRequest { to: self.address(), chunks };
         let mut client = self.client.clone();
         let call = tokio::time::timeout(FETCH_STALL, client.fetch(request));
-        let stream = call.await.map_err(|_| stalled())??.into_inner();
+        let stream = call.await.map_err(|_| stalled())??.into_inner().fuse();
         Ok(ChunkStream { stream, messages_left })
     }
 
@@ -249,7 +250,7 @@ pub(super) async fn receive_snapshot(
 
 /// A stream of fetched chunks.
 #[derive(Debug)]
-pub(crate) struct ChunkStream<S = Streaming<v1::FetchReply>> {
+pub(crate) struct ChunkStream<S = Fuse<Streaming<v1::FetchReply>>> {
     pub(super) stream: S,
     /// Messages still expected. A stopping source ends the stream early without an error, and the
     /// remaining chunks must not be mistaken for removed ones.

@@ -1,5 +1,6 @@
 //! Resync between two stores on in-memory disks. The source serves its chunks over loopback.
 
+mod rejoin;
 mod repair;
 
 use std::collections::HashMap;
@@ -171,17 +172,21 @@ impl Node {
         bytes
     }
 
-    /// Serves the node's chunks until the token is cancelled.
-    async fn serve(&self) -> (SocketAddr, CancellationToken) {
-        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let (address, stop) = (listener.local_addr().unwrap(), CancellationToken::new());
-        let service = ChunkService::new(ChunkServiceParts {
+    fn chunk_service(&self) -> ChunkService {
+        ChunkService::new(ChunkServiceParts {
             cluster: "test".parse().unwrap(),
             readers: HashMap::from([(SHARD, self.reader.clone())]),
             groups: HashMap::new(),
             checkpoints: self.checkpoints.clone(),
             damaged: self.damaged.0.clone(),
-        });
+        })
+    }
+
+    /// Serves the node's chunks until the token is cancelled.
+    async fn serve(&self) -> (SocketAddr, CancellationToken) {
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let (address, stop) = (listener.local_addr().unwrap(), CancellationToken::new());
+        let service = self.chunk_service();
         let server =
             nbd_rpc::server().add_service(ChunksServer::new(service)).serve_with_incoming_shutdown(
                 nbd_rpc::incoming(listener),
