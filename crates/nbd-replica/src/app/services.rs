@@ -123,6 +123,7 @@ impl Services {
         let repairer = Repairer::new(RepairParts {
             readers,
             peers: Arc::clone(&chunk_peers),
+            addresses: addresses.clone(),
             checkpoints: checkpoints.clone(),
             damaged: damaged.clone(),
         });

@@ -21,6 +21,7 @@ use tonic::{Code, Status};
 use tracing::{debug, error, info, warn};
 
 use crate::disk::checkpoint_thread::{CheckpointHandle, REPAIR_QUEUE_MAX};
+use crate::group::peers::Addresses;
 use crate::repair::resync::ChunkPeers;
 use crate::repair::resync::source::{ChunkSource, SourceError};
 use crate::sessions::hosted::{BlockFetch, BlockFetchError, BlockRepair};
@@ -65,6 +66,7 @@ impl std::fmt::Debug for RepairMetrics {
 pub(crate) struct RepairParts {
     pub(crate) readers: HashMap<ShardId, ShardReader>,
     pub(crate) peers: Arc<ChunkPeers>,
+    pub(crate) addresses: Addresses,
     pub(crate) checkpoints: CheckpointHandle,
     /// The queue that [`Repairer::run`] consumes.
     pub(crate) damaged: mpsc::Sender<ChunkKey>,
@@ -289,12 +291,14 @@ impl Repairer {
         matches!(result, Ok(Ok(true)))
     }
 
-    /// The other members of the shard, voters first.
+    /// The other members of the shard at their current addresses, voters first.
     pub(crate) fn sources(&self, shard: ShardId) -> Vec<(ReplicaInfo, ChunkSource)> {
         let reader = self.parts.readers.get(&shard);
         let Some(me) = reader.and_then(ShardReader::formation) else { return Vec::new() };
-        let mut members: Vec<_> = me
-            .replicas
+        let mut members: Vec<_> = self
+            .parts
+            .addresses
+            .resolve(me.replicas)
             .into_iter()
             .filter(|info| info.id != me.replica && me.membership.contains(info.id))
             .collect();

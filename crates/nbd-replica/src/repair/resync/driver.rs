@@ -88,6 +88,7 @@ enum StepResult {
     Got(ResyncStepResult),
     Failed(StepError),
     Install(InstallPlan),
+    /// Another replica leads, or the source has moved to another address.
     SourceChanged(Offer),
     Ended(ResyncResult),
 }
@@ -237,7 +238,7 @@ impl<G: ResyncGroup> ResyncDriver<G> {
                         return StepResult::Ended(ResyncResult::NotNeeded);
                     }
                     GroupMessage::Offered(newer)
-                        if !is_ready && newer.source.id != offer.source.id =>
+                        if !is_ready && newer.source != offer.source =>
                     {
                         return StepResult::SourceChanged(newer);
                     }

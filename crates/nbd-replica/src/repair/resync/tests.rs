@@ -382,6 +382,16 @@ async fn a_new_offer_of_another_leader_takes_over_at_once() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_resync_follows_a_source_that_has_moved() {
+    let (_source, receiver, _, offer) = offered().await;
+    let stranger = Node::new(3);
+    let old = Offer { source: info(1, &stranger.serve().await.0.to_string()), ..offer };
+    let (driver, handle) = receiver.driver(0);
+    handle.offered(offer.snapshot, offer.source);
+    assert_eq!(resync(&driver, old).await, 80 * CHUNK);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_chunk_that_the_source_lost_after_it_was_listed_is_removed() {
     let (mut source, mut receiver) = (Node::new(1), Node::new(2));
     let volume = source.create_volume();

@@ -1,9 +1,11 @@
 //! Repair of one node's damaged data from another node.
 
 use nbd_model::{ChunkIndex, ReplicaRegistration, encode_register_replica};
+use nbd_service::ClusterConfig;
 use nbd_store::DamagedBlock;
 
 use super::*;
+use crate::group::peers::Addresses;
 use crate::repair::blocks::{RepairParts, Repairer};
 use crate::sessions::hosted::BlockFetchError;
 
@@ -21,10 +23,20 @@ struct Pair {
 impl Pair {
     /// Two nodes with these chunks in their data files.
     async fn new(chunks: u64) -> Self {
+        Self::registered_at(chunks, None).await
+    }
+
+    /// With `old_address`, the peer has moved, and only the configuration has its current address.
+    async fn registered_at(chunks: u64, old_address: Option<SocketAddr>) -> Self {
         let (mut peer, mut node) = (Node::new(1), Node::new(2));
         let (address, stop) = peer.serve().await;
-        // The registration provides the peer's address.
-        let addresses = info(1, &address.to_string()).addresses;
+        let name = if old_address.is_some() { "n1" } else { "other" };
+        let text = format!(
+            "name = 'test'\n[[nodes]]\nname = '{name}'\nnbd = '127.0.0.1:1'\ngrpc = '{address}'\n\
+             http = '127.0.0.1:2'\n[[shards]]\nreplicas = ['{name}']"
+        );
+        let cluster = ClusterConfig::from_toml(&text, "cluster.toml".as_ref()).unwrap();
+        let addresses = info(1, &old_address.unwrap_or(address).to_string()).addresses;
         let node_name = "n1".parse().unwrap();
         let registration = ReplicaRegistration { node: node_name, directory: 1, addresses };
         for node in [&mut peer, &mut node] {
@@ -36,6 +48,7 @@ impl Pair {
         let repairer = Repairer::new(RepairParts {
             readers: HashMap::from([(SHARD, node.reader.clone())]),
             peers: peers(),
+            addresses: Addresses::new(Arc::new(cluster)),
             checkpoints: node.checkpoints.clone(),
             damaged: node.damaged.0.clone(),
         });
@@ -149,4 +162,14 @@ async fn a_checkpoint_waits_until_a_partly_overwritten_block_is_restored() {
     stop.cancel();
     let (damaged, bytes) = pair.read(BLOCK, BLOCK);
     assert_eq!((damaged.len(), &bytes[100..105]), (0, &b"newer"[..]));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_chunk_is_repaired_from_a_peer_that_has_moved() {
+    let stranger = Node::new(3);
+    let pair = Pair::registered_at(2, Some(stranger.serve().await.0)).await;
+    pair.damage_all(16);
+    let (damaged, _) = pair.read(0, BLOCK);
+    assert_eq!(pair.repairer.fetch(pair.volume, &damaged).await.unwrap(), [vec![1; 4096]]);
+    assert!(pair.repairer.repair((pair.volume, ChunkIndex(0))).await);
 }
