@@ -135,6 +135,9 @@ pub enum ResyncStepResult {
     },
     /// The chunks were removed.
     Removed,
+    /// Replaces `Removed` after the last page, if the source's log has all entries after the
+    /// snapshot. Replaying small writes costs less than copying their chunks in another pass.
+    LogSuffices,
     /// A page was compared.
     Compared {
         /// Chunks that differ from the source.
@@ -297,13 +300,13 @@ impl Resync {
                 }
                 Phase::Copying(copy_pass)
             }
-            ResyncStepResult::Removed => {
+            ResyncStepResult::Removed | ResyncStepResult::LogSuffices => {
                 let next = copy_pass.page.take().and_then(|(_, source_chunks)| source_chunks.next);
                 copy_pass.after = next;
                 if next.is_some() {
                     return Phase::Copying(copy_pass);
                 }
-                if self.passes.need_another(now) {
+                if result != ResyncStepResult::LogSuffices && self.passes.need_another(now) {
                     return Phase::AwaitingSnapshot { since: copy_pass.snapshot.applied };
                 }
                 Phase::Comparing(Comparison::new(copy_pass.snapshot))

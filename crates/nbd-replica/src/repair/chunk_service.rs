@@ -270,6 +270,17 @@ impl Chunks for ChunkService {
         Ok(Response::new(ReceiverStream::new(stream)))
     }
 
+    async fn end_pass(
+        &self,
+        request: Request<v1::EndPassRequest>,
+    ) -> Result<Response<v1::EndPassReply>, Status> {
+        let v1::EndPassRequest { to, upto } = request.into_inner();
+        let AdmittedCall { group, from, .. } = self.admit(to)?;
+        let log_suffices =
+            group.is_some_and(|group| group.write_throttle().end_pass(from, LogIndex(upto)));
+        Ok(Response::new(v1::EndPassReply { log_suffices }))
+    }
+
     async fn digests(
         &self,
         request: Request<v1::DigestsRequest>,

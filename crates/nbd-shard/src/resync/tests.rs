@@ -263,3 +263,18 @@ fn passes_that_do_not_shrink_are_limited() {
     // Scanning all chunks may take longer than copying the changed ones.
     assert_eq!(passes(60 * SECOND, [0; 40]), 2);
 }
+
+#[test]
+fn no_pass_follows_if_the_log_of_the_source_suffices() {
+    let step_after = |result| {
+        let mut resync = after_snapshot();
+        resync.step(SECOND, page(&[], None));
+        resync.step(60 * SECOND, result)
+    };
+    let upto = LogIndex(100);
+    assert_eq!(step_after(ResyncStepResult::Removed), ResyncStep::Snapshot { since: upto });
+    assert_eq!(
+        step_after(ResyncStepResult::LogSuffices),
+        ResyncStep::Compare { after: None, upto }
+    );
+}

@@ -5,19 +5,34 @@
 //! half the copy rate. Each further pass that does not shrink halves the limit again, because even
 //! a small write forces the copy of a whole chunk.
 //!
+//! Scattered small writes would cause several full passes before this limit is low enough. Each
+//! large pass therefore also has a budget for them; see [`budget`].
+//!
 //! The limit is lifted when the replica has caught up or stops responding. Each throttled write
 //! waits in its own task, so that reads are not delayed.
+
+mod budget;
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use nbd_consensus::{RaftStatus, Role};
 use nbd_front::finder::send_changed;
-use nbd_model::{LogIndex, ReplicaId, ShardId};
+use nbd_model::{LogIndex, ReplicaId, ShardId, VolumeId};
 use nbd_shard::resync::is_shorter;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tracing::info;
+
+use self::budget::PassBudget;
+
+/// Delay of each write while a budget is exceeded. Timers add about 1 ms, so writes of 4 KiB
+/// continue at about [`LIMIT_MIN`], even if the copy stalls.
+const OVER_BUDGET_PAUSE: Duration = Duration::from_millis(3);
+
+/// Writes that a replica may replay, as a multiple of the final pass's limit: half of the log. The
+/// other half takes the writes that arrive while the replica compares and replays.
+const REPLAY_FACTOR: u64 = 8;
 
 /// The lowest write limit, in bytes per second.
 const LIMIT_MIN: u64 = 1 << 20;
@@ -73,12 +88,37 @@ struct PeerResync {
     limit: Option<u64>,
     /// The leader's last index when the peer installed the snapshot. `None` until then.
     log_end: Option<LogIndex>,
+    budget: Option<PassBudget>,
+    /// A write has exceeded a budget, and this was logged.
+    was_over_budget: bool,
+    /// The leader's log had no entries up to this one at the last tick.
+    compacted: LogIndex,
+    /// A pass whose writes should fit the log has ended. If another pass follows, the log did not
+    /// suffice. Relying on it again could repeat the resync without end.
+    has_tried_log: bool,
 }
 
 impl PeerResync {
     const fn new(now: Instant, pass: Pass) -> Self {
         let (sent, rate, limit, log_end) = (0, 0, None, None);
-        Self { pass, began: now, sent, rate, last_call: now, last_active: now, limit, log_end }
+        Self {
+            pass,
+            began: now,
+            sent,
+            rate,
+            last_call: now,
+            last_active: now,
+            limit,
+            log_end,
+            budget: None,
+            was_over_budget: false,
+            compacted: LogIndex::ZERO,
+            has_tried_log: false,
+        }
+    }
+
+    fn is_over_budget(&self) -> bool {
+        self.budget.as_ref().is_some_and(|budget| budget.is_exceeded(self.sent))
     }
 
     /// Updates the copy rate from the finished pass, and starts to measure `pass`.
@@ -142,8 +182,11 @@ impl WriteThrottle {
         match resyncs.get_mut(&peer) {
             Some(resync) => {
                 // A pass that overlaps the previous one is a restart. It skips stored chunks, so
-                // its size says nothing about progress.
-                let is_stagnant = pass.since >= resync.pass.upto
+                // its size says nothing about progress. It gets no budget either, because a replica
+                // with a full disk restarts again and again.
+                let is_restart = pass.since < resync.pass.upto;
+                resync.budget = self.budget_for(pass, resync.has_tried_log).filter(|_| !is_restart);
+                let is_stagnant = !is_restart
                     && pass.bytes > self.pass_bytes_max
                     && !is_shorter(pass.bytes, resync.pass.bytes);
                 let before = resync.limit;
@@ -158,9 +201,51 @@ impl WriteThrottle {
                     );
                 }
             }
-            None => _ = resyncs.insert(peer, PeerResync::new(now, pass)),
+            None => {
+                let budget = self.budget_for(pass, false);
+                resyncs.insert(peer, PeerResync { budget, ..PeerResync::new(now, pass) });
+            }
         }
         self.publish_limit(&resyncs);
+    }
+
+    fn budget_for(&self, pass: Pass, has_tried_log: bool) -> Option<PassBudget> {
+        let factor = if has_tried_log { 0 } else { REPLAY_FACTOR };
+        let replay_bytes_max = self.pass_bytes_max.saturating_mul(factor);
+        (pass.bytes > self.pass_bytes_max).then(|| PassBudget::new(pass.bytes, replay_bytes_max))
+    }
+
+    /// Records the end of the pass for the snapshot at `upto`. Returns whether `peer` should replay
+    /// the log instead of copying more chunks. A wrong answer only leads to another pass.
+    pub(crate) fn end_pass(&self, peer: ReplicaId, upto: LogIndex) -> bool {
+        let mut resyncs = self.resyncs.lock();
+        let Some(resync) = resyncs.get_mut(&peer) else { return false };
+        if resync.pass.upto != upto || !resync.budget.as_ref().is_some_and(PassBudget::fits_log) {
+            return false;
+        }
+        resync.has_tried_log = true;
+        // Other shards share the log, and may have displaced the entries.
+        let log_suffices = resync.compacted <= upto;
+        if log_suffices {
+            resync.budget = None;
+        }
+        log_suffices
+    }
+
+    /// Charges a write to the budgets. Returns whether the write must call [`Self::acquire`].
+    pub(crate) fn record_write(&self, volume: VolumeId, offset: u64, bytes: u64) -> bool {
+        let mut must_wait = self.limits_writes();
+        for (peer, resync) in &mut *self.resyncs.lock() {
+            let Some(budget) = &mut resync.budget else { continue };
+            budget.record_write(volume, offset, bytes);
+            if resync.is_over_budget() {
+                must_wait = true;
+                if !std::mem::replace(&mut resync.was_over_budget, true) {
+                    info!(shard = %self.shard, replica = %peer, "writes throttled for a resync");
+                }
+            }
+        }
+        must_wait
     }
 
     /// Records a chunk call from `peer`. A future `now` postpones [`IDLE_TIMEOUT`].
@@ -186,8 +271,11 @@ impl WriteThrottle {
         }
         let leader = leader();
         resyncs.retain(|&peer, resync| {
+            resync.compacted = leader.compacted;
             let Some(reason) = resync.reason_to_lift(now, peer, &leader) else { return true };
-            if resync.limit.take().is_some() {
+            resync.budget = None;
+            let was_over_budget = std::mem::take(&mut resync.was_over_budget);
+            if resync.limit.take().is_some() || was_over_budget {
                 info!(shard = %self.shard, replica = %peer, reason, "write throttle lifted");
             }
             let may_resume = leader.role == Role::Leader && resync.log_end.is_none();
@@ -208,8 +296,7 @@ impl WriteThrottle {
         send_changed(&self.limit, limit);
     }
 
-    /// Whether writes must call [`Self::acquire`].
-    pub(crate) fn limits_writes(&self) -> bool {
+    fn limits_writes(&self) -> bool {
         self.limit.borrow().is_some()
     }
 
@@ -217,6 +304,10 @@ impl WriteThrottle {
     pub(crate) async fn acquire(&self, bytes: u64) {
         let mut limit = self.limit.subscribe();
         let mut next_write = self.next_write.lock().await;
+        let is_over_budget = self.resyncs.lock().values().any(PeerResync::is_over_budget);
+        if is_over_budget {
+            tokio::time::sleep(OVER_BUDGET_PAUSE).await;
+        }
         loop {
             let Some(bytes_per_second) = *limit.borrow_and_update() else { return };
             tokio::select! {

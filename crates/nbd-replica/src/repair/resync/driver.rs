@@ -337,8 +337,13 @@ impl<G: ResyncGroup> ResyncDriver<G> {
                 Ok(ResyncStepResult::Stored { gone })
             }
             ResyncStep::Remove(absent) => {
+                let (upto, ends_pass) = (absent.upto, absent.next.is_none());
                 let removed = self.parts.checkpoints.remove_absent(self.shard, absent).await?;
                 debug!(shard = %self.shard, removed, "removed chunks that the source lacks");
+                // An older source lacks this call. Without an answer, the size of the pass decides.
+                if ends_pass && source.end_pass(upto).await.unwrap_or(false) {
+                    return Ok(ResyncStepResult::LogSuffices);
+                }
                 Ok(ResyncStepResult::Removed)
             }
             ResyncStep::Discard { chunks, upto } => {

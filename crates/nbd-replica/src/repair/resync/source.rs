@@ -153,6 +153,14 @@ impl ChunkSource {
         Ok(ChunkStream { stream, messages_left })
     }
 
+    /// Ends the pass for the snapshot at `upto`. Returns whether the source's log can replace
+    /// further passes.
+    pub(crate) async fn end_pass(&self, upto: LogIndex) -> Result<bool, SourceError> {
+        let request = v1::EndPassRequest { to: self.address(), upto: upto.0 };
+        let request = with_timeout(CALL_DEADLINE, request);
+        Ok(self.client.clone().end_pass(request).await?.into_inner().log_suffices)
+    }
+
     /// Fetches one chunk. Returns `None` if the source does not have it.
     pub(crate) async fn fetch_one(&self, key: ChunkKey) -> Result<Option<ChunkImage>, SourceError> {
         let mut fetching = self.fetch(&[key]).await?;

@@ -88,7 +88,8 @@ impl HostedAttachment {
         let (reservations, space) = (&self.shard.hosting.reservations, self.shard.group.space());
         let arrived_ns = clock::now().0;
         let bytes = written_bytes(header);
-        let is_throttled = bytes > 0 && self.shard.group.write_throttle().limits_writes();
+        let throttle = self.shard.group.write_throttle();
+        let is_throttled = bytes > 0 && throttle.record_write(header.volume, header.offset, bytes);
         let reservation = if is_throttled { None } else { reservations.try_reserve(space, header) };
         if let Some(reservation) = reservation {
             let reserved = ReservedMutation {

@@ -116,3 +116,75 @@ async fn waiting_writes_resume_when_the_limit_is_lifted() {
     throttle.clear();
     next.await;
 }
+
+const VOLUME: VolumeId = VolumeId(1);
+const CHUNK: u64 = 65_536;
+
+/// Resyncs `data` bytes from a source with a log of 8 MiB. Clients write 4 KiB to one chunk after
+/// the other, as fast as the budget allows. Returns the copied and the written bytes.
+fn resync_with_scattered_writes(data: u64) -> (u64, u64) {
+    let (now, throttle) = (Instant::now(), WriteThrottle::new(ShardId(0), MIB / 2));
+    let (mut bytes, mut copied, mut written) = (data, 0, 0);
+    for nth in 0..20 {
+        let pass = Pass { since: LogIndex(nth), upto: LogIndex(nth + 1), bytes };
+        throttle.begin_pass(now, id(2), pass);
+        throttle.record_sent(now, id(2), bytes);
+        copied += bytes;
+        if bytes <= MIB / 2 {
+            return (copied, written);
+        }
+        let must_wait = |nth: &u64| throttle.record_write(VOLUME, nth * CHUNK % data, 4096);
+        let writes = 1 + (0..100_000).find(must_wait).expect("the budget must limit the writes");
+        written += writes * 4096;
+        if throttle.end_pass(id(2), pass.upto) {
+            return (copied, written);
+        }
+        bytes = data.min(writes * CHUNK);
+    }
+    panic!("the resync does not end")
+}
+
+#[test]
+fn scattered_writes_cause_few_repeated_copies() {
+    assert_eq!(resync_with_scattered_writes(16 * MIB).0, 16 * MIB, "the log holds the writes");
+    for data in [200 * MIB, 1000 * MIB, 20_000 * MIB] {
+        let (copied, written) = resync_with_scattered_writes(data);
+        assert!(copied <= (data + written) / 3 * 4, "{copied} for {data} + {written}");
+    }
+}
+
+#[test]
+fn sequential_repeated_and_large_writes_are_within_the_budget() {
+    for (stride, bytes) in [(4096, 4096), (0, 4096), (7 * MIB, CHUNK)] {
+        let throttle = throttle_after(Instant::now(), MIB, &[900 * MIB]);
+        assert!((0..5000).all(|nth| !throttle.record_write(VOLUME, nth * stride, bytes)));
+        assert!(!throttle.end_pass(id(2), LogIndex(100)), "the log cannot hold these writes");
+    }
+}
+
+#[test]
+fn the_log_replaces_a_pass_once_and_only_if_it_has_the_entries() {
+    let now = Instant::now();
+    for (compacted, suffices) in [(LogIndex(100), true), (LogIndex(101), false)] {
+        let throttle = throttle_after(now, MIB, &[900 * MIB]);
+        throttle.tick(now, || RaftStatus { compacted, ..leader(0, true) });
+        assert!(!throttle.end_pass(id(2), LogIndex(150)), "this pass is unknown");
+        assert_eq!(throttle.end_pass(id(2), LogIndex(100)), suffices);
+        let pass = Pass { since: LogIndex(100), upto: LogIndex(200), bytes: 100 * MIB };
+        throttle.begin_pass(now, id(2), pass);
+        assert!(!throttle.end_pass(id(2), pass.upto));
+    }
+}
+
+#[tokio::test]
+async fn a_replica_that_makes_no_progress_does_not_stop_writes() {
+    let now = Instant::now();
+    let [silent, restarting] = [(); 2].map(|()| throttle_after(now, 0, &[900 * MIB]));
+    assert!(silent.record_write(VOLUME, 0, 4096));
+    tokio::time::timeout(60 * SECOND, silent.acquire(4096)).await.unwrap();
+    silent.tick(now + HEARTBEAT_TIMEOUT, || leader(0, false));
+    assert!(!silent.record_write(VOLUME, 0, 4096));
+    let again = Pass { since: LogIndex::ZERO, upto: LogIndex(200), bytes: 900 * MIB };
+    restarting.begin_pass(now, id(2), again);
+    assert!(!restarting.record_write(VOLUME, 0, 4096));
+}

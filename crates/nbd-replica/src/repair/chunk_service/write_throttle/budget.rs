@@ -1,0 +1,59 @@
+//! How much clients may write during one pass of a resync.
+//!
+//! A write of 4 KiB makes the next pass copy a chunk of 64 KiB. The difference is the *excess*.
+//! Writes are within the budget while one of two conditions holds:
+//!
+//! - At their pace, the log can hold all writes of the pass. No further pass is then needed.
+//! - Their excess is at most a quarter of what the pass has sent. All passes together then copy at
+//!   most 4/3 of the data plus the writes.
+
+use std::collections::HashSet;
+
+use nbd_model::VolumeId;
+use nbd_model::limits::CHUNK_BYTES;
+
+/// Changed chunks to remember, in about 2 MiB of memory. A forgotten chunk is counted again.
+const REMEMBERED_CHUNKS_MAX: usize = 65_536;
+
+/// The writes during one pass.
+#[derive(Debug, Default)]
+pub(super) struct PassBudget {
+    pass_bytes: u64,
+    /// Bytes of writes that the replica may replay from the log after this pass.
+    replay_bytes_max: u64,
+    written_bytes: u64,
+    /// Total size of the chunks that the writes have changed.
+    changed_bytes: u64,
+    changed: HashSet<(VolumeId, u64)>,
+}
+
+impl PassBudget {
+    pub(super) fn new(pass_bytes: u64, replay_bytes_max: u64) -> Self {
+        Self { pass_bytes, replay_bytes_max, ..Self::default() }
+    }
+
+    pub(super) fn record_write(&mut self, volume: VolumeId, offset: u64, bytes: u64) {
+        self.written_bytes += bytes;
+        for chunk in offset / CHUNK_BYTES..offset.saturating_add(bytes).div_ceil(CHUNK_BYTES) {
+            if self.changed.len() == REMEMBERED_CHUNKS_MAX {
+                self.changed.clear();
+            }
+            if self.changed.insert((volume, chunk)) {
+                self.changed_bytes += CHUNK_BYTES;
+            }
+        }
+    }
+
+    /// Whether the writes are ahead of a pass that has sent `sent` bytes.
+    pub(super) fn is_exceeded(&self, sent: u64) -> bool {
+        // The last quarter is a margin, because writes beyond the budget are only slowed down.
+        let planned = self.replay_bytes_max / 4 * 3;
+        let outruns_log = u128::from(self.written_bytes) * u128::from(self.pass_bytes)
+            > u128::from(planned) * u128::from(sent.min(self.pass_bytes));
+        outruns_log && self.changed_bytes.saturating_sub(self.written_bytes) > sent / 4
+    }
+
+    pub(super) const fn fits_log(&self) -> bool {
+        self.written_bytes < self.replay_bytes_max
+    }
+}
