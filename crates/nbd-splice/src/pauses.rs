@@ -3,7 +3,7 @@
 //! Clients do not wait for a paused process, and may continue through another one. The requests
 //! left in their sockets are then stale.
 
-use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{LazyLock, OnceLock};
 use std::thread;
 use std::time::Duration;
@@ -15,6 +15,11 @@ pub const PAUSE_MIN: Duration = Duration::from_secs(1);
 
 /// Interval at which the background thread reads the clock.
 const INTERVAL: Duration = Duration::from_millis(200);
+
+/// Bits for the time of a tick, which suffice for 557 years.
+const TICK_BITS: u32 = 44;
+
+const TICK_MS_MAX: u64 = (1 << TICK_BITS) - 1;
 
 /// Counts the pauses of this process, which are the same for all services in it.
 static PAUSES: LazyLock<Pauses> = LazyLock::new(|| {
@@ -66,10 +71,9 @@ pub(crate) fn is_pause(from_ms: u64, to_ms: u64) -> bool {
 /// The pause detector of one process.
 #[derive(Debug)]
 pub struct Pauses {
-    /// Time of the background thread's last tick.
-    last_tick_ms: AtomicU64,
-    /// The number of pauses that the thread has recorded.
-    recorded: AtomicU32,
+    /// The number of recorded pauses, above the time of the background thread's last tick. With two
+    /// atomics, a reader could miss a pause or count it twice during a tick.
+    state: AtomicU64,
     /// When the last recorded pause ended, or 0.
     ended_ms: AtomicU64,
 }
@@ -77,8 +81,7 @@ pub struct Pauses {
 impl Pauses {
     #[must_use]
     pub const fn new(now_ms: u64) -> Self {
-        let (last_tick_ms, ended_ms) = (AtomicU64::new(now_ms), AtomicU64::new(0));
-        Self { last_tick_ms, recorded: AtomicU32::new(0), ended_ms }
+        Self { state: AtomicU64::new(pack(0, now_ms)), ended_ms: AtomicU64::new(0) }
     }
 
     /// Replaces the process's detector by `of_machine`, so that one process can simulate several
@@ -89,28 +92,38 @@ impl Pauses {
     }
 
     /// Records a tick, and a pause if the previous tick is at least [`PAUSE_MIN`] old.
+    ///
+    /// Only one thread may tick.
     pub fn tick(&self, now_ms: u64) {
-        if is_pause(self.last_tick_ms.load(Ordering::Acquire), now_ms) {
+        if self.has_unrecorded(now_ms) {
             self.ended_ms.store(now_ms, Ordering::Release);
-            self.recorded.fetch_add(1, Ordering::AcqRel);
         }
-        self.last_tick_ms.store(now_ms, Ordering::Release);
+        self.state.store(pack(self.count(now_ms), now_ms), Ordering::Release);
     }
 
     /// Whether a pause has ended that the background thread has not recorded yet.
     fn has_unrecorded(&self, now_ms: u64) -> bool {
-        is_pause(self.last_tick_ms.load(Ordering::Acquire), now_ms)
+        is_pause(self.state.load(Ordering::Acquire) & TICK_MS_MAX, now_ms)
     }
 
     fn count(&self, now_ms: u64) -> u32 {
-        let recorded = self.recorded.load(Ordering::Acquire);
-        recorded.wrapping_add(u32::from(self.has_unrecorded(now_ms)))
+        let state = self.state.load(Ordering::Acquire);
+        let recorded = u32::try_from(state >> TICK_BITS).unwrap_or_default();
+        recorded + u32::from(is_pause(state & TICK_MS_MAX, now_ms))
     }
 
     fn is_recent(&self, now_ms: u64) -> bool {
+        // This load comes first, because a tick stores `ended_ms` before it records the pause.
+        let has_unrecorded = self.has_unrecorded(now_ms);
         let ended_ms = self.ended_ms.load(Ordering::Acquire);
-        self.has_unrecorded(now_ms) || ended_ms > 0 && !is_pause(ended_ms, now_ms)
+        has_unrecorded || ended_ms > 0 && !is_pause(ended_ms, now_ms)
     }
+}
+
+/// Builds the state of [`Pauses`]. The count wraps around, and the time saturates.
+const fn pack(recorded: u32, tick_ms: u64) -> u64 {
+    let tick_ms = if tick_ms < TICK_MS_MAX { tick_ms } else { TICK_MS_MAX };
+    ((recorded as u64) << TICK_BITS) | tick_ms
 }
 
 #[cfg(test)]
@@ -128,5 +141,26 @@ mod tests {
         (12..20).for_each(|tenths| pauses.tick(10_000 + tenths * 100));
         pauses.tick(12_500);
         assert_eq!((pauses.count(12_600), pauses.is_recent(12_600)), (1, false));
+    }
+
+    // Bug: a reader missed a pause, or counted it twice, while the thread recorded it.
+    #[test]
+    fn a_pause_counts_once_while_it_is_recorded() {
+        let (pauses, seconds) = (Pauses::new(0), AtomicU64::new(1));
+        thread::scope(|scope| {
+            let recording = scope.spawn(|| {
+                for second in 1..1_000_000 {
+                    seconds.store(second, Ordering::SeqCst);
+                    pauses.tick(second * 1000);
+                }
+            });
+            while !recording.is_finished() {
+                let before = seconds.load(Ordering::SeqCst);
+                let count = u64::from(pauses.count(before * 1000));
+                let after = seconds.load(Ordering::SeqCst);
+                assert!((before..=after).contains(&count), "{count} of {before}..={after}");
+                assert!(pauses.is_recent(after * 1000));
+            }
+        });
     }
 }
