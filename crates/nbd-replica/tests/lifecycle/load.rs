@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::{self, JoinHandle};
 
-use nbd_proto::{Command, NbdError};
+use nbd_proto::Command;
 use nbd_testkit::{ClientError, NbdClient, NodeProcess};
 
 /// In-flight writes per client.
@@ -106,11 +106,6 @@ impl WriteHistory {
                         let block = in_flight.remove(&cookie).expect("an in-flight write");
                         self.rounds[block].0 = self.rounds[block].1;
                     }
-                    // A stopping node may return ESHUTDOWN. The outcome of the write is then
-                    // unknown.
-                    Ok((cookie, Err(refused))) if refused.error == NbdError::Shutdown => {
-                        in_flight.remove(&cookie);
-                    }
                     Ok((_, Err(refused))) => panic!("a write was answered with {refused}"),
                     Err(error) => break error,
                 }
@@ -125,10 +120,9 @@ impl WriteHistory {
     /// Reads the remaining replies, which may still be buffered after a send fails.
     fn drain_replies(&mut self, client: &mut NbdClient, in_flight: &HashMap<u64, usize>) {
         while let Ok((cookie, outcome)) = client.receive() {
-            if outcome.is_ok() {
-                let block = in_flight[&cookie];
-                self.rounds[block].0 = self.rounds[block].1;
-            }
+            outcome.unwrap_or_else(|refused| panic!("a write was answered with {refused}"));
+            let block = in_flight[&cookie];
+            self.rounds[block].0 = self.rounds[block].1;
         }
     }
 

@@ -8,7 +8,7 @@ use std::sync::atomic::Ordering;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use nbd_proto::{Command, NbdError};
+use nbd_proto::Command;
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 
@@ -329,7 +329,7 @@ impl Worker {
         self.reconnected = false;
     }
 
-    /// Recovers from an expected error, by reconnecting if necessary.
+    /// Recovers from an expected error, by reconnecting.
     ///
     /// # Errors
     /// If the error was not expected.
@@ -341,8 +341,6 @@ impl Worker {
         let left = self.shared.connections[self.number].is_closed();
         let ended = left || self.connection.target.stop_count() != self.connection.stop_count;
         match error {
-            // A stopping node may reply with `ESHUTDOWN` before it closes the connection.
-            ClientError::Error(reply) if reply.error == NbdError::Shutdown && ended => Ok(()),
             ClientError::Io(io)
                 if matches!(io.kind(), ErrorKind::WouldBlock | ErrorKind::TimedOut) =>
             {
