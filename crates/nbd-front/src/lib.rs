@@ -23,6 +23,7 @@
 //! - `local`: the interface to a replica in this process.
 //! - `attachment`: the events and data that attachments deliver.
 //! - `relay_stream`: the socket of a relay, for both ends. `output`: a socket's send queue.
+//! - `socket_end`: tells whether the peer of a socket has closed it.
 //! - [`finder`]: leader discovery.
 //! - `sessions`: the list of attached clients.
 //! - `volumes`: automatic creation of volumes.
@@ -40,6 +41,7 @@ mod relay_stream;
 mod route;
 mod sessions;
 mod shard_client;
+mod socket_end;
 mod time;
 mod volumes;
 

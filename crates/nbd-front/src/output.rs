@@ -4,6 +4,7 @@ use std::collections::VecDeque;
 use std::io::{self, IoSlice};
 
 use bytes::{Buf, Bytes, BytesMut};
+use socket2::SockRef;
 use tokio::net::TcpStream;
 
 use crate::budget::BytePermit;
@@ -71,19 +72,20 @@ impl Output {
     }
 
     /// Sends one byte of the next reply early, as a probe. The reply must begin with `start`.
-    /// Returns `false` if all four bytes are used up or the socket would block.
+    /// Sends nothing if all four bytes are used up, or if unsent bytes fill the socket.
     ///
     /// # Panics
     /// If the queue is not empty.
-    pub(crate) fn send_ahead(&mut self, start: [u8; 4], stream: &TcpStream) -> io::Result<bool> {
+    pub(crate) fn send_ahead(&mut self, start: [u8; 4], stream: &TcpStream) -> io::Result<()> {
         assert!(self.is_empty(), "a probe must not overtake queued output");
-        let Some(next) = start.get(self.ahead..=self.ahead) else { return Ok(false) };
-        match stream.try_write(next) {
+        let Some(next) = start.get(self.ahead..=self.ahead) else { return Ok(()) };
+        // The runtime would refuse to write before it has seen the first event of a new socket.
+        match SockRef::from(stream).send(next) {
             Ok(sent) => self.ahead += sent,
-            Err(error) if error.kind() == io::ErrorKind::WouldBlock => return Ok(false),
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
             Err(error) => return Err(error),
         }
-        Ok(true)
+        Ok(())
     }
 
     /// Leading bytes of the next reply that were sent early as probes.

@@ -5,20 +5,23 @@ use std::time::Duration;
 
 use bytes::{BufMut as _, BytesMut};
 use nbd_relay::{Decoder, Frame, FrameError, HEADER_BYTES};
+use nbd_splice::SILENCE_MAX;
 use socket2::{SockRef, TcpKeepalive};
 use tokio::io::{Interest, Ready};
 use tokio::net::TcpStream;
 
 use crate::limits::INPUT_READ_BYTES;
 use crate::output::Output;
+use crate::socket_end;
 
 /// Idle time before and between TCP keepalive probes. The kernel drops the connection after
-/// [`UNACKNOWLEDGED_MAX`] without a response. Busy relays use [`nbd_relay::ALIVE_INTERVAL`].
+/// `TCP_USER_TIMEOUT` without a response. Busy relays use [`nbd_relay::ALIVE_INTERVAL`].
 const KEEPALIVE: Duration = Duration::from_secs(3);
 
-/// `TCP_USER_TIMEOUT`: how long data may stay unacknowledged, or blocked by a zero window. A leader
-/// that waits for disk or memory may not read for many seconds, and a new relay would only resend
-/// the same requests. With this option, the kernel ignores the keepalive retry count.
+/// A front end's `TCP_USER_TIMEOUT`: how long data may stay unacknowledged, or blocked by a zero
+/// window. A leader that waits for disk or memory may not read for many seconds, and a new relay
+/// would only resend the same requests. With this option, the kernel ignores the keepalive retry
+/// count.
 const UNACKNOWLEDGED_MAX: Duration = Duration::from_secs(60);
 
 /// Sends and receives frames. Only [`RelayStream::ready`] waits.
@@ -49,16 +52,32 @@ pub enum ReceiveStatus {
 }
 
 impl RelayStream {
-    /// Wraps a connection whose preamble was already sent or consumed.
+    /// Wraps a front end's connection, whose preamble was already sent.
     ///
     /// # Errors
     /// The socket is broken.
     pub fn new(stream: TcpStream) -> io::Result<Self> {
+        Self::with_timeout(stream, UNACKNOWLEDGED_MAX)
+    }
+
+    /// Wraps a leader's connection, whose preamble was already consumed.
+    ///
+    /// The relay fails when the front end's machine is silent for [`SILENCE_MAX`]. Its waiting
+    /// writes thus end before their client repeats them elsewhere. A front end that only stopped
+    /// reading for so long resumes its session.
+    ///
+    /// # Errors
+    /// The socket is broken.
+    pub fn accepted(stream: TcpStream) -> io::Result<Self> {
+        Self::with_timeout(stream, SILENCE_MAX)
+    }
+
+    fn with_timeout(stream: TcpStream, unacknowledged_max: Duration) -> io::Result<Self> {
         stream.set_nodelay(true)?;
         let socket = SockRef::from(&stream);
         let keepalive = TcpKeepalive::new().with_time(KEEPALIVE).with_interval(KEEPALIVE);
         socket.set_tcp_keepalive(&keepalive)?;
-        socket.set_tcp_user_timeout(Some(UNACKNOWLEDGED_MAX))?;
+        socket.set_tcp_user_timeout(Some(unacknowledged_max))?;
         socket.set_linger(Some(Duration::ZERO))?;
         Ok(Self {
             stream,
@@ -79,6 +98,13 @@ impl RelayStream {
             self.after_long = frame.body.len() > INPUT_READ_BYTES;
         }
         Ok(frame)
+    }
+
+    /// Whether the connection is known to have ended, even if frames are unread. Makes no system
+    /// call.
+    #[must_use]
+    pub fn has_ended(&self) -> bool {
+        socket_end::is_reported(&self.stream)
     }
 
     /// The queue for outgoing frames.

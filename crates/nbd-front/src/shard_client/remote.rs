@@ -13,6 +13,7 @@ use nbd_relay::{
 use nbd_rpc::CONNECT_TIMEOUT;
 use nbd_service::trace::Context;
 use nbd_session::{Query, QueryId};
+use nbd_splice::pauses;
 use tokio::io::{AsyncWriteExt as _, Ready};
 use tokio::time::{Interval, MissedTickBehavior};
 use tracing::debug;
@@ -38,6 +39,10 @@ pub(super) struct RemoteAttachment {
     silent: u32,
     /// The relay has failed and delivers no more replies.
     is_lost: bool,
+    /// The position in the relay's output at which the last mutation ends.
+    mutations_end: u64,
+    /// The process's pause count at the last check.
+    pauses: u32,
 }
 
 /// Why a relay failed.
@@ -88,7 +93,15 @@ pub(super) async fn attach(
         (FromLeader::AttachReply(AttachReply::Attached), relay) => {
             let mut clock = tokio::time::interval(ALIVE_INTERVAL);
             clock.set_missed_tick_behavior(MissedTickBehavior::Delay);
-            Ok(RemoteAttachment { relay, leader, clock, silent: 0, is_lost: false })
+            Ok(RemoteAttachment {
+                relay,
+                leader,
+                clock,
+                silent: 0,
+                is_lost: false,
+                mutations_end: 0,
+                pauses: pauses(),
+            })
         }
         (FromLeader::AttachReply(AttachReply::Rejected(rejection)), _) => {
             Err(AttachError::Rejected(rejection))
@@ -143,6 +156,7 @@ impl RemoteAttachment {
         if let Some(body) = put_mutation(self.relay.output().buffer(), command) {
             self.relay.output().push(body);
         }
+        self.mutations_end = self.relay.output().sent() + self.relay.unsent() as u64;
     }
 
     /// Queues a query, which the next [`Self::wait`] sends.
@@ -178,18 +192,30 @@ impl RemoteAttachment {
 
     /// Sends queued requests and waits for the next event. With `expects_reply`, a silent leader
     /// counts as lost. Cancel safe.
-    pub(super) async fn wait(&mut self, expects_reply: bool) -> AttachmentEvent {
+    ///
+    /// After a pause of this process, returns `None` once before it sends mutations. Their client
+    /// may have left during the pause.
+    pub(super) async fn wait(&mut self, expects_reply: bool) -> Option<AttachmentEvent> {
         loop {
             if self.is_lost {
-                return AttachmentEvent::Lost;
+                return Some(AttachmentEvent::Lost);
             }
             if let Some(event) = self.try_next() {
-                return event;
+                return Some(event);
+            }
+            if self.relay.output().sent() < self.mutations_end && self.take_pause() {
+                return None;
             }
             if let Err(error) = self.exchange(expects_reply).await {
-                return self.lost(&error);
+                return Some(self.lost(&error));
             }
         }
+    }
+
+    /// Whether this process was paused since the last call.
+    fn take_pause(&mut self) -> bool {
+        let pauses = pauses();
+        std::mem::replace(&mut self.pauses, pauses) != pauses
     }
 
     /// Sends and receives once.

@@ -81,6 +81,13 @@ pub enum SessionError {
 #[derive(Debug)]
 pub struct Signal(SignalKind);
 
+impl Signal {
+    /// Whether mutations that waited in the current attachment go on after this signal.
+    pub(crate) const fn releases_mutations(&self) -> bool {
+        matches!(self.0, SignalKind::Paused | SignalKind::Event(AttachmentEvent::Reserved(_)))
+    }
+}
+
 #[derive(Debug)]
 enum SignalKind {
     Event(AttachmentEvent),
@@ -90,6 +97,8 @@ enum SignalKind {
     Route(bool),
     /// It is time for another attempt.
     RetryDue,
+    /// This process was paused, and the next wait sends the mutations in the relay's queue.
+    Paused,
 }
 
 /// The result of a successful attempt to attach.
@@ -357,7 +366,9 @@ impl SessionClient {
                 changed = route.changed() => SignalKind::Route(changed.is_ok()),
             },
             State::Remote(remote) => tokio::select! {
-                event = remote.wait(!self.session.is_idle()) => SignalKind::Event(event),
+                event = remote.wait(!self.session.is_idle()) => {
+                    event.map_or(SignalKind::Paused, SignalKind::Event)
+                }
                 changed = route.changed() => SignalKind::Route(changed.is_ok()),
             },
         })
@@ -374,6 +385,7 @@ impl SessionClient {
             SignalKind::Route(true) => self.rerouted(),
             SignalKind::Route(false) => return Err(GroupStopped.into()),
             SignalKind::RetryDue => self.attempt(),
+            SignalKind::Paused => {}
         }
         Ok(None)
     }

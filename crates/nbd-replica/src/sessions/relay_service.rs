@@ -107,7 +107,7 @@ impl RelayService {
             debug!("connection closed: invalid relay preamble");
             return;
         }
-        let Ok(mut relay) = RelayStream::new(stream) else { return };
+        let Ok(mut relay) = RelayStream::accepted(stream) else { return };
         let reason = match attachment::serve(&self.shared, &mut relay).await {
             Ok(()) | Err(RelayEnd::Disconnected) => return,
             Err(RelayEnd::Closed(reason)) => reason,

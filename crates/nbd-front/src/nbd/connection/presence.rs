@@ -19,20 +19,21 @@
 //! (`Output::send_ahead`). A client that accepts the probe gets all its replies. A client that
 //! responds with a reset has left.
 //!
-//! The connection probes on EOF, and before it proposes or resends mutations that may be stale:
+//! The connection probes on EOF, and before it proposes, relays or resends mutations that may be stale:
 //!
 //! - The session had no leader, the socket was not read, or this process was paused, for at least
 //!   [`ABSENCE_MIN`].
 //! - The payload took [`OLD_PAYLOAD_MIN`] to arrive.
 //!
 //! While reading is paused, the connection also probes every [`STALL_POLL`], but reserves the last
-//! two bytes for the cases above. Once all four bytes are used, the client counts as present.
+//! two bytes for the cases above. Once all four bytes are used, EOF alone counts as a close, and a
+//! client without EOF counts as present.
 //!
 //! [`OLD_PAYLOAD_MIN`]: crate::limits::OLD_PAYLOAD_MIN
 //! [`STALL_POLL`]: crate::limits::STALL_POLL
 
 use std::io;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use nbd_proto::ReplyStyle;
 use nbd_proto::constants::{EXTENDED_REPLY_MAGIC, SIMPLE_REPLY_MAGIC, STRUCTURED_REPLY_MAGIC};
@@ -42,12 +43,10 @@ use tokio::io::{Interest, Ready};
 use super::{Connection, ConnectionError, Stage};
 use crate::limits::{ABSENCE_MIN, RESET_MAX};
 use crate::shard_client::Signal;
+use crate::socket_end;
 
 /// Probe bytes reserved for the check before requests go to a leader.
 const RESERVED_PROBE_BYTES: usize = 2;
-
-/// Time for the runtime to report socket events. 1 ms is the timer's resolution.
-const REPORT_MAX: Duration = Duration::from_millis(1);
 
 /// Tracks whether the client may have left.
 #[derive(Debug)]
@@ -178,31 +177,53 @@ impl Connection {
     /// Probes a client that may have left, and fails if the client is gone. Call this while a reply
     /// is owed, before sending anything to a leader.
     pub(super) async fn confirm_presence(&mut self) -> Result<(), ConnectionError> {
-        if !self.presence.take_doubt() {
+        if socket_end::is_reported(&self.stream) {
+            self.presence.ended();
+        }
+        // EOF or a pause during a probe makes its result stale.
+        while self.presence.take_doubt() {
+            self.probe_and_wait().await?;
+        }
+        Ok(())
+    }
+
+    /// Sends one probe, and waits for the reset of a client that has left.
+    async fn probe_and_wait(&mut self) -> Result<(), ConnectionError> {
+        self.check_socket()?;
+        // This probe also covers an EOF that the check has just found.
+        self.presence.is_doubtful = false;
+        if !self.output.is_empty() {
+            self.output.try_send(&self.stream)?;
+        } else if self.output.ahead() < self.presence.magic.len() {
+            self.output.send_ahead(self.presence.magic, &self.stream)?;
+        } else if self.presence.has_ended {
+            // A half-closed client loses its replies here, which is better than a stale write.
+            return Err(ConnectionError::Left);
+        } else {
             return Ok(());
         }
-        if self.output.is_empty() && !self.output.send_ahead(self.presence.magic, &self.stream)? {
-            return Ok(());
-        }
-        self.output.try_send(&self.stream)?;
         match tokio::time::timeout(RESET_MAX, self.stream.ready(Interest::ERROR)).await {
             Ok(_) => Err(ConnectionError::Left),
-            Err(_) => Ok(()),
+            Err(_) => self.check_socket(),
         }
     }
 
-    /// Confirms the client's presence if `signal` causes pending requests to be resent.
+    /// Handles a reset or EOF that the runtime may not have seen yet. Costs a system call.
+    fn check_socket(&mut self) -> Result<(), ConnectionError> {
+        self.note_ready(socket_end::ask_kernel(&self.stream)?)
+    }
+
+    /// Confirms the client's presence if `signal` causes waiting requests to be sent.
     pub(super) async fn confirm_presence_before(
         &mut self,
         signal: &Signal,
     ) -> Result<(), ConnectionError> {
-        let Some(waited) = self.client.resends_after(signal) else { return Ok(()) };
-        // Let the runtime poll the kernel for pending socket events.
-        let reported = self.stream.ready(Interest::ERROR | Interest::PRIORITY);
-        if let Ok(ready) = tokio::time::timeout(REPORT_MAX, reported).await {
-            self.note_ready(ready?)?;
+        if let Some(waited) = self.client.resends_after(signal) {
+            self.check_socket()?;
+            self.presence.is_doubtful |= waited >= ABSENCE_MIN;
+        } else if !signal.releases_mutations() {
+            return Ok(());
         }
-        self.presence.is_doubtful |= waited >= ABSENCE_MIN;
         self.confirm_presence().await
     }
 }

@@ -1,5 +1,7 @@
 //! Tests of clients that leave or stay while their requests wait.
 
+mod stale_writes;
+
 use std::collections::HashMap;
 use std::num::NonZeroU32;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
@@ -42,6 +44,9 @@ const REQUESTS_MAX: usize = crate::limits::REQUESTS_IN_FLIGHT_MAX;
 /// Time within which a connection must notice that its client has left.
 const NOTICED_MAX: Duration = Duration::from_secs(1);
 
+/// Long enough for any step, even on a loaded machine.
+const DEADLINE: Duration = Duration::from_secs(60);
+
 /// A mutation's header, and where its answer goes.
 type Mutation = (CommandHeader, mpsc::Sender<AttachmentEvent>);
 
@@ -53,6 +58,8 @@ struct Leader {
     attachments: Arc<AtomicUsize>,
     /// The size that lookups return. With 0, lookups find no volume.
     size: Arc<AtomicU64>,
+    /// While a test holds this lock, proposals wait as for a full mailbox.
+    mailbox: Arc<tokio::sync::Mutex<()>>,
 }
 
 impl Leader {
@@ -116,11 +123,14 @@ impl LocalAttachment for Leader {
         let header = decode_all(&command).next().unwrap().unwrap().header;
         let answers = self.answers.clone().unwrap();
         self.mutations.lock().push((header, answers));
-        Box::pin(async { Ok(()) })
+        Box::pin(async {
+            drop(self.mailbox.lock().await);
+            Ok(())
+        })
     }
 
-    fn propose(&self, _: ReservedMutation) -> BoxFuture<'_, Result<(), GroupStopped>> {
-        Box::pin(async { Ok(()) })
+    fn propose(&self, reserved: ReservedMutation) -> BoxFuture<'_, Result<(), GroupStopped>> {
+        self.mutate(reserved.command, None, None)
     }
 
     fn query(&self, _: QueryId, _: Query, _: Option<Context>) {}
@@ -140,7 +150,7 @@ struct Fixture {
     front: Arc<Front>,
     connection: JoinHandle<Option<SessionClient>>,
     other_leader: Leader,
-    _other_route: watch::Sender<Route>,
+    other_route: watch::Sender<Route>,
 }
 
 /// A client, and the server's socket for it.
@@ -193,6 +203,19 @@ async fn send(client: &mut TcpStream, command: Command) {
     client.write_all(&out).await.unwrap();
 }
 
+async fn in_time<T>(step: impl Future<Output = T>) -> T {
+    tokio::time::timeout(DEADLINE, step).await.expect("the step ends in time")
+}
+
+async fn until(condition: impl Fn() -> bool) {
+    in_time(async {
+        while !condition() {
+            tokio::time::sleep(Duration::from_millis(1)).await;
+        }
+    })
+    .await;
+}
+
 fn route(term: u64) -> Route {
     let leader = LeaderAddress {
         replica: ReplicaId::new(1).unwrap(),
@@ -230,7 +253,7 @@ impl Fixture {
             shutdown,
         ));
         let (client, connection) = attach(&front, SHARD, replies).await;
-        Self { client, leader, route, front, connection, other_leader, _other_route: other_route }
+        Self { client, leader, route, front, connection, other_leader, other_route }
     }
 
     async fn send(&mut self, command: Command) {
@@ -448,6 +471,36 @@ async fn requests_that_wait_when_the_server_stops_get_no_answer() {
         assert_eq!(found[4..8], if len == 16 { [0; 4] } else { [0, 1, 0, 0] }, "{found:?}");
         drop(memory);
         stopping.await.unwrap().unwrap();
+    }
+}
+
+#[tokio::test]
+async fn a_handshake_that_waits_when_the_server_stops_gets_the_reason() {
+    use nbd_proto::constants::{option, option_reply};
+
+    for option in [option::GO, option::INFO] {
+        let Fixture { front, route, other_route, client: _client, .. } =
+            Fixture::new(ReplyStyle::Simple).await;
+        route.send_replace(Route::default());
+        other_route.send_replace(Route::default());
+        let watchers = || route.receiver_count() + other_route.receiver_count();
+        let before = watchers();
+        let (mut client, stream) = connect().await;
+        let origin = ConnectionOrigin { number: 2, peer: stream.peer_addr().unwrap() };
+        let shutdown = front.shutdown.clone();
+        tokio::spawn(async move { crate::nbd::attach::serve(stream, origin, &front).await });
+        in_time(client.read_exact(&mut [0; 18])).await.unwrap();
+        // The client's flags, then the option with 7 bytes: the name "v" and no info requests.
+        let request: [&[u8]; 3] =
+            [b"\0\0\0\x03IHAVEOPT", &option.to_be_bytes(), b"\0\0\0\x07\0\0\0\x01v\0\0"];
+        client.write_all(&request.concat()).await.unwrap();
+        // The lookup watches the route while it waits for a leader.
+        until(|| watchers() > before).await;
+        shutdown.drain(DEADLINE).await.unwrap();
+        let mut reply = Vec::new();
+        in_time(client.read_to_end(&mut reply)).await.unwrap();
+        assert_eq!(reply[12..16], option_reply::ERR_SHUTDOWN.to_be_bytes());
+        assert_eq!(&reply[20..], b"the server is being shut down");
     }
 }
 

@@ -309,6 +309,12 @@ impl<'a> RelayAttachment<'a> {
         (of == id).then_some(span)
     }
 
+    /// Fails if the caller has abandoned the relay. Call this before each proposal, because the
+    /// client may have written newer data through another process.
+    fn check_caller(&self) -> Result<(), RelayEnd> {
+        if self.relay.has_ended() { Err(RelayEnd::Disconnected) } else { Ok(()) }
+    }
+
     /// Proposes a mutation once it has its share of the byte budget.
     async fn mutate(&mut self, header: CommandHeader, command: Bytes) -> Result<(), RelayEnd> {
         let mine = (header.session, header.epoch, header.volume)
@@ -320,6 +326,7 @@ impl<'a> RelayAttachment<'a> {
             let (what, limit) = ("unanswered mutations of a session", MUTATIONS_IN_FLIGHT_MAX);
             return Err(RelayEnd::closed(CallRefusal::TooMany { what, limit }));
         }
+        self.check_caller()?;
         self.unanswered += 1;
         let trace = self.trace(header.seq);
         let command = match command.len() {
@@ -344,6 +351,7 @@ impl<'a> RelayAttachment<'a> {
 
     /// Proposes the mutation that now has its share of the budget.
     async fn propose(&mut self, share: BytePermit) -> Result<(), RelayEnd> {
+        self.check_caller()?;
         let before = std::mem::replace(&mut self.input, InputState::Ready);
         if let InputState::Budget { header, command, trace, .. } = before {
             self.local.mutate(&header, command, Some(Arc::new(share)), trace).await?;
@@ -425,7 +433,10 @@ impl<'a> RelayAttachment<'a> {
                 FromLeader::Applied { seq, result }
             }
             AttachmentEvent::Refused { seq, failed } => FromLeader::Refused { seq, failed },
-            AttachmentEvent::Reserved(reserved) => return Ok(self.local.propose(reserved).await?),
+            AttachmentEvent::Reserved(reserved) => {
+                self.check_caller()?;
+                return Ok(self.local.propose(reserved).await?);
+            }
             AttachmentEvent::Lost => return Err(lost()),
             AttachmentEvent::Ended => return Err(RelayEnd::Ended),
             AttachmentEvent::Sample(wanted) => {

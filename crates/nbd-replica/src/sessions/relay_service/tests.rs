@@ -346,6 +346,50 @@ async fn a_leader_sends_keep_alives_while_requests_are_in_flight() {
     leader.stop().await;
 }
 
+/// Waits until the leader has dropped the attachment of [`RawRelay::open`].
+async fn detached(leader: &Leader) {
+    while leader.hosted.attached.of(SessionId(77)).is_some() {
+        tokio::time::sleep(Duration::from_millis(10)).await;
+    }
+}
+
+/// Asserts that nothing was written to the first block.
+async fn assert_unwritten(leader: &Leader) {
+    // The log opens this session after all earlier proposals.
+    RawRelay::attach(leader, 78, 1).await;
+    assert!(leader.read(0, 4096).await == [0; 4096], "a stale write took effect");
+}
+
+// Bug: the leader kept such writes for 60 s, but their client repeats them elsewhere after 30 s.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn waiting_writes_of_a_dead_machine_are_dropped() {
+    let leader = Leader::start().await;
+    let mut relay = RawRelay::open(&leader, 1).await;
+    let held = leader.hold_budget();
+    let write = encode_write(SessionId(77), Epoch(1), 1, leader.volume, 0, &[1; 4096]);
+    relay.send(&relay.frame_of(write)).await;
+    assert_eq!(relay.next().await, FromLeader::Alive);
+    relay.cut_off();
+    let ended = tokio::time::timeout(Duration::from_secs(30), detached(&leader)).await;
+    ended.expect("the relay ends before the client repeats its write");
+    drop(held);
+    assert_unwritten(&leader).await;
+    leader.stop().await;
+}
+
+// Method: with one thread, the leader runs only after both the write and the close have arrived.
+#[tokio::test]
+async fn unread_writes_of_an_abandoned_relay_are_dropped() {
+    let leader = Leader::start().await;
+    let mut relay = RawRelay::open(&leader, 1).await;
+    let write = encode_write(SessionId(77), Epoch(1), 1, leader.volume, 0, &[1; 4096]);
+    relay.send(&relay.frame_of(write)).await;
+    drop(relay);
+    tokio::time::timeout(DEADLINE, detached(&leader)).await.unwrap();
+    assert_unwritten(&leader).await;
+    leader.stop().await;
+}
+
 // Bug: a frozen or partitioned front end held the memory of its large reads for a minute, which
 // blocked all other reads.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

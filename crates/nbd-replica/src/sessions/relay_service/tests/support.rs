@@ -20,6 +20,7 @@ use nbd_relay::{
 use nbd_service::telemetry::{PrometheusHandle, metrics_recorder};
 use nbd_service::{ClusterConfig, Shutdown};
 use nbd_session::{Query, QueryId};
+use socket2::{SockFilter, SockRef};
 use tempfile::TempDir;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
@@ -338,6 +339,12 @@ impl RawRelay {
 
     pub(super) async fn send(&mut self, bytes: &[u8]) {
         self.stream.write_all(bytes).await.unwrap();
+    }
+
+    /// Drops all packets from the leader, as if the caller's machine had died.
+    pub(super) fn cut_off(&self) {
+        // BPF_RET | BPF_K: keep 0 bytes.
+        SockRef::from(&self.stream).attach_filter(&[SockFilter::new(6, 0, 0, 0)]).unwrap();
     }
 
     /// The next message of the leader.
