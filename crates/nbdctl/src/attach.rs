@@ -20,6 +20,7 @@ use self::device::{Device, SYS_BLOCK};
 use self::nbd_client::NameForm;
 use crate::api::ApiFlags;
 use crate::failure::Failure;
+use crate::human;
 use crate::shell::{self, find_program};
 use crate::volume_ref::{self, Existence, VolumeRef};
 
@@ -140,7 +141,8 @@ fn check_size(args: &AttachArgs, size: Option<u64>) -> Result<(), Failure> {
     let AttachArgs { volume, block_size, .. } = args;
     match size {
         Some(size) if size % block_size != 0 => Err(Failure::usage(format!(
-            "volume {volume} has {size} bytes, which is not a multiple of --block-size {block_size}"
+            "volume {volume} has {}, which is not a multiple of --block-size {block_size}",
+            human::exact_size(size)
         ))),
         _ => Ok(()),
     }

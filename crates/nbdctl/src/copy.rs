@@ -203,8 +203,9 @@ fn summary(done: &str, size: u64, from: u64, progress: &Progress, started_at: In
         from => format!(" (resumed at {})", bytes(from)),
     };
     format!(
-        "{done}: {}, {transferred} bytes of data transferred{resumed} in {}, {}/s",
+        "{done}: {}, {} of data transferred{resumed} in {}, {}/s",
         human::size(size),
+        bytes(transferred),
         time(passed.as_secs()),
         bytes(rate)
     )

@@ -17,6 +17,13 @@ pub(crate) fn size(bytes: u64) -> String {
     if digits <= EXACT_DIGITS_MAX { exact } else { amount(bytes) }
 }
 
+/// Like [`size`], but adds the exact value to a rounded one. Errors need this, because two sizes
+/// that they compare may round to the same text.
+pub(crate) fn exact_size(bytes: u64) -> String {
+    let (short, exact) = (size(bytes), format!("{:#}", ByteSize::new(bytes)));
+    if short == exact { short } else { format!("{short} ({exact})") }
+}
+
 /// Formats a measured byte count with at most one decimal place.
 pub(crate) fn amount(bytes: u64) -> String {
     if bytes == 0 {

@@ -22,6 +22,7 @@ use super::{
 };
 use crate::api::ApiFlags;
 use crate::failure::{CONFLICT, Failure};
+use crate::human;
 
 /// Flags of `nbdctl export`.
 #[derive(Debug, clap::Args)]
@@ -229,7 +230,8 @@ async fn open(
     }
     let (server, target) = open_with_qemu(part, format, false, Arc::clone(progress)).await?;
     if target.size() < size {
-        bail!("the {format} image holds only {} bytes, but {size} are needed", target.size());
+        let (held, size) = (human::exact_size(target.size()), human::exact_size(size));
+        bail!("the {format} image holds only {held}, but the volume has {size}");
     }
     Ok((target, Some(server)))
 }

@@ -26,6 +26,7 @@ use super::{
 };
 use crate::api::ApiFlags;
 use crate::failure::{CONFLICT, Failure};
+use crate::human;
 use crate::volume_ref::{self, VolumeRef};
 
 /// Flags of `nbdctl import`.
@@ -275,8 +276,9 @@ async fn create(
 
 fn too_small(args: &Args, image_size: u64, size: u64) -> anyhow::Error {
     let Args { file, volume, .. } = args;
+    let (image_size, size) = (human::exact_size(image_size), human::exact_size(size));
     let message = format!(
-        "{} has {image_size} bytes, but volume {volume} has only {size}; use --create without \
+        "{} has {image_size}, but volume {volume} has only {size}; use --create without \
          --size for a new volume that fits",
         file.display()
     );

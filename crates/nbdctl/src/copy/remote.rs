@@ -18,6 +18,7 @@ use tokio::time::{Instant, sleep};
 use super::endpoint::Region;
 use super::progress::Progress;
 use crate::failure::{FAILED, Failure, NOT_FOUND, UNAVAILABLE};
+use crate::human;
 use crate::volume_ref::{ConfirmError, VolumeRef};
 
 /// Number of connections to a server that supports multi-conn.
@@ -287,10 +288,10 @@ impl Remote {
                     return Ok(connection);
                 }
                 Ok(connection) => bail!(
-                    "{} has changed its size from {} to {} bytes",
+                    "{} has changed its size from {} to {}",
                     self.config.name,
-                    self.size,
-                    connection.size()
+                    human::exact_size(self.size),
+                    human::exact_size(connection.size())
                 ),
                 Err(AttachFailure::ConfirmError(ConfirmError::Gone(failure))) => {
                     return Err(failure.into());

@@ -11,6 +11,7 @@ use tokio::task::{JoinHandle, JoinSet};
 use super::endpoint::Endpoint;
 use super::engine::{CopyState, PIECE, Piece, Planner};
 use super::format::{self, ImageKind, TAIL};
+use crate::human;
 
 /// Number of pieces that an export reads ahead.
 const READ_AHEAD: usize = 16;
@@ -41,7 +42,8 @@ pub(super) async fn import(
         let InputPiece { offset, data, permit } = part;
         let len = data.len() as u64;
         if offset + len > size {
-            bail!("standard input is larger than volume {name}, which has {size} bytes");
+            let size = human::exact_size(size);
+            bail!("standard input is larger than volume {name}, which has {size}");
         }
         while let Some(result) = tasks.try_join_next() {
             result.context("copy")??;

@@ -10,6 +10,7 @@ use xxhash_rust::xxh3::xxh3_64;
 use super::endpoint::Endpoint;
 use super::engine::{Checksum, CopyState, PIECE, Piece, Planner, lock};
 use super::journal::Sample;
+use crate::human;
 
 /// The expected content of a range of the target.
 #[derive(Debug, Clone, Copy)]
@@ -230,7 +231,8 @@ async fn recopy_piece(copy_state: &CopyState, source: &Endpoint, piece: Piece) -
 }
 
 fn differs(offset: u64, len: u64) -> Result<()> {
-    bail!("verification failed: the {len} bytes at offset {offset} differ from the source")
+    let (len, offset) = (human::size(len), human::exact_size(offset));
+    bail!("verification failed: the {len} at offset {offset} differ from the source")
 }
 
 /// Whether the endpoint's data still matches all samples.

@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use nbd_api::{ResizeVolume, Volume};
+use nbd_service::ByteSize;
 use xxhash_rust::xxh3::xxh3_128;
 
 use super::{size_line, url};
@@ -88,9 +89,9 @@ pub(super) fn by(mut context: CommandContext, name: &str, more: u64) -> Result<(
     }
     let response = response.map_err(|failure| match outcome_unknown && !is_stored {
         true => failure.hint(format!(
-            "to retry safely, use the absolute size: nbdctl volume grow {} {}",
+            "to retry safely, use the absolute size: nbdctl volume grow {} {:#}",
             shell::word(name),
-            growth.to
+            ByteSize::new(growth.to)
         )),
         false => failure,
     })?;

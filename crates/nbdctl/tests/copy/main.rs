@@ -275,9 +275,11 @@ fn an_image_that_does_not_fit_is_refused() {
     let file = fixture.path("image");
     fs::File::create(&file).unwrap().set_len((2 << 20) + 1).unwrap();
     let reason = fixture.fails(&["import", file.to_str().unwrap(), "vol1"]);
-    for word in ["2097153 bytes", "only 1048576", "--create"] {
+    for word in ["has 2MiB (2097153B),", "only 1MiB", "--create"] {
         assert!(reason.contains(word), "{word:?} is not in {reason}");
     }
+    let reason = fixture.feeds(&["import", "-", "vol1"], &vec![0; 2 << 20], 1);
+    assert!(reason.contains("which has 1MiB"), "{reason}");
 }
 
 #[test]

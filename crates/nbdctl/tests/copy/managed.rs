@@ -51,7 +51,7 @@ fn volumes_are_created_only_on_request() {
     let held = fixture.refuses(&["import", file, "vm1", "--create"], 3);
     assert!(held.contains("--overwrite"), "{held}");
     let small = fixture.refuses(&["import", file, "vm8", "--create", "--size=1MiB"], 3);
-    assert!(small.contains("only 1048576"), "{small}");
+    assert!(small.contains("only 1MiB"), "{small}");
     let listed = fixture.run_api_command(&["volume", "list", "--output=json"]);
     assert!(listed.matches("\"name\"").count() == 7, "{listed}");
     assert!(!listed.contains("vm8"), "a rejected import creates no volume: {listed}");
@@ -196,4 +196,16 @@ fn two_imports_do_not_share_a_volume() {
     drop(input);
     assert!(fails(first).contains("another import"));
     assert!(fixture.read_volume("late") == fs::read(&images[0]).unwrap());
+}
+
+#[test]
+fn attach_uses_a_block_size_that_divides_the_volume() {
+    let fixture = Fixture::managed("8MiB");
+    fixture.run_api_command(&["volume", "create", "even"]);
+    let output = fixture.nbdctl(&["attach", "even", "--block-size=4KiB", "--print"]).output();
+    let line = String::from_utf8(output.unwrap().stdout).unwrap();
+    assert!(line.contains(" -block-size 4096 "), "{line}");
+    fixture.run_api_command(&["volume", "create", "odd", "--size=1025KiB"]);
+    let messages = fixture.refuses(&["attach", "odd", "--block-size=4096", "--print"], 64);
+    assert!(messages.contains("has 1025KiB, which is not a multiple"), "{messages}");
 }

@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
 use std::time::{Duration, Instant};
 
+use nbd_service::ByteSize;
 use nbd_testkit::{Cluster, NodeProcess, ServerProcess, tools};
 use rand::{Rng as _, RngExt as _, SeedableRng as _};
 use rustix::process::Signal;
@@ -71,10 +72,16 @@ impl Fixture {
     /// Runs a command that must exit with `code`, and returns its standard error.
     #[track_caller]
     pub(crate) fn refuses(&self, arguments: &[&str], code: i32) -> String {
-        let Output { status, stderr, .. } = self.nbdctl(arguments).output().unwrap();
-        let messages = String::from_utf8(stderr).unwrap();
-        assert_eq!(status.code(), Some(code), "{arguments:?}\n{messages}");
-        messages
+        exits(&mut self.nbdctl(arguments), code)
+    }
+
+    /// Runs a command with `input` as its standard input. The command must exit with `code`.
+    /// Returns its standard error.
+    #[track_caller]
+    pub(crate) fn feeds(&self, arguments: &[&str], input: &[u8], code: i32) -> String {
+        let path = self.path("input");
+        std::fs::write(&path, input).unwrap();
+        exits(self.nbdctl(arguments).stdin(File::open(path).unwrap()), code)
     }
 
     /// Runs a command that must succeed, and returns its standard error.
@@ -163,6 +170,15 @@ impl Fixture {
     }
 }
 
+/// Runs a command that must exit with `code`, and returns its standard error.
+#[track_caller]
+pub(crate) fn exits(command: &mut Command, code: i32) -> String {
+    let Output { status, stderr, .. } = command.output().unwrap();
+    let messages = String::from_utf8(stderr).unwrap();
+    assert_eq!(status.code(), Some(code), "{command:?}\n{messages}");
+    messages
+}
+
 /// The URL of an unused port. The default URL might reach a real cluster.
 pub(crate) fn unused_api_url() -> String {
     format!("http://127.0.0.1:{}", nbd_testkit::free_port())
@@ -192,11 +208,13 @@ fn done(journals: &Path) -> Option<u64> {
 /// Parses the number of transferred bytes from the summary of a copy.
 #[track_caller]
 pub(crate) fn transferred(messages: &str) -> u64 {
-    let number = messages
-        .split(" bytes of data transferred")
-        .next()
-        .and_then(|text| text.rsplit(' ').next());
-    number.and_then(|number| number.parse().ok()).unwrap_or_else(|| panic!("{messages}"))
+    let parse = || {
+        let amount = messages.split_once(" of data transferred")?.0.rsplit(' ').next()?;
+        // A rounded amount such as 1.1MiB is not a whole number of bytes, but ten times it is.
+        let divisor = if amount.contains('.') { 10 } else { 1 };
+        Some(amount.replace('.', "").parse::<ByteSize>().ok()?.bytes() / divisor)
+    };
+    parse().unwrap_or_else(|| panic!("{messages}"))
 }
 
 /// A file of random bytes.
