@@ -49,6 +49,8 @@ enum Reason {
     NoNumber,
     #[error("fractions are not accepted")]
     Fraction,
+    #[error("it has a comma (use a point for fractions, and no separator for thousands)")]
+    Comma,
     #[error("it is not a whole number of bytes")]
     PartOfByte,
     #[error("its unit is unknown")]
@@ -136,7 +138,7 @@ fn size(text: &str) -> Result<u64, Reason> {
         return Err(Reason::NoNumber);
     }
     if rest.starts_with(',') {
-        return Err(Reason::Fraction);
+        return Err(Reason::Comma);
     }
     let (exponent, unit) = exponent(rest).unwrap_or((0, rest));
     let part = part.trim_end_matches('0');
@@ -410,7 +412,8 @@ mod tests {
             ("1e-999999999999999999999", Reason::PartOfByte),
             ("1e999999999999999999999", Reason::TooLarge),
             ("1e20", Reason::TooLarge),
-            ("1,5TiB", Reason::Fraction),
+            ("1,5TiB", Reason::Comma),
+            ("1,000,000", Reason::Comma),
             ("1.5.5G", Reason::UnknownUnit),
             ("1Gig", Reason::UnknownUnit),
             ("1 GiB x", Reason::UnknownUnit),

@@ -143,6 +143,7 @@ fn an_endless_list_ends() {
 fn mistakes_in_flags_are_usage_errors() {
     for (command, word) in [
         ("volume create x --size 1.1GiB", "not a whole number of bytes"),
+        ("volume create x --size 1,5G", "use a point"),
         ("volume create x --label nonsense", "KEY=VALUE"),
         ("volume create x --key ä", "visible ASCII"),
         ("volume list --limit 0", "0 is not in 1 and above"),
