@@ -122,14 +122,12 @@ const WRAPPERS: [&str; 5] = [
     "error trying to connect",
 ];
 
-/// Removes ` (os error N)` from an error message.
-fn strip_os_error_code(text: &str) -> String {
-    match text.split_once(" (os error ") {
-        Some((text, rest)) => {
-            text.to_owned() + rest.split_once(')').map_or("", |(_, suffix)| suffix)
-        }
-        None => text.to_owned(),
-    }
+/// Removes every ` (os error N)` from an error message.
+#[must_use]
+pub fn strip_os_error_codes(text: &str) -> String {
+    let mut parts = text.split(" (os error ");
+    let first = parts.next().unwrap_or_default().to_owned();
+    parts.fold(first, |text, part| text + part.split_once(')').map_or("", |(_, rest)| rest))
 }
 
 /// Formats an error and its causes on one line, without duplicates or OS error numbers.
@@ -142,7 +140,7 @@ pub fn reason(error: &(dyn Error + 'static)) -> String {
     let mut messages: Vec<String> = Vec::new();
     let (mut next, mut cause) = (Some(text), error.source());
     while let Some(text) = next {
-        let text = strip_os_error_code(&text);
+        let text = strip_os_error_codes(&text);
         if messages.last().is_some_and(|last| WRAPPERS.contains(&last.as_str())) {
             messages.pop();
         }

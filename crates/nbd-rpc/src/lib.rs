@@ -23,7 +23,7 @@ pub mod not_begun;
 pub use channels::Channels;
 pub use conflict::{conflict, conflict_of};
 pub use connect::{InvalidAddress, channel, incoming, server, with_timeout};
-pub use error::{CallRefusal, is_refusal, never_sent, reason};
+pub use error::{CallRefusal, is_refusal, never_sent, reason, strip_os_error_codes};
 pub use limits::{CONNECT_TIMEOUT, MESSAGE_BYTES_MAX};
 pub use not_begun::{not_begun, why_not_begun};
 

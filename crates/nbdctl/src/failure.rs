@@ -160,6 +160,14 @@ impl From<anyhow::Error> for Failure {
     }
 }
 
+/// Keeps the exit code of a command that is built like a service.
+impl From<nbd_service::Failure> for Failure {
+    fn from(failure: nbd_service::Failure) -> Self {
+        let line = failure.line();
+        Self::new(failure.code(), line.strip_prefix("error: ").unwrap_or(&line))
+    }
+}
+
 /// Converts an error from writing the output. A closed pipe, as with `| head`, counts as success.
 impl From<io::Error> for Failure {
     fn from(error: io::Error) -> Self {
@@ -170,10 +178,11 @@ impl From<io::Error> for Failure {
     }
 }
 
-/// Replaces line breaks and other control characters with spaces. Keeps the indentation.
+/// Replaces line breaks and other control characters with spaces, and removes OS error numbers.
+/// Keeps the indentation.
 fn one_line(text: &str) -> String {
     let visible = |c: char| if c.is_control() { ' ' } else { c };
-    text.trim_end().chars().map(visible).collect()
+    nbd_rpc::strip_os_error_codes(text.trim_end()).chars().map(visible).collect()
 }
 
 #[cfg(test)]

@@ -46,7 +46,7 @@ mod volume_ref;
 use std::process::ExitCode;
 
 use clap::{CommandFactory as _, Parser, Subcommand};
-use nbd_service::exit::{parse_words, report};
+use nbd_service::exit::parse_words;
 
 use self::api::ApiFlags;
 use self::failure::{EXIT_CODES, Failure};
@@ -155,17 +155,21 @@ fn main() -> ExitCode {
         Err(code) => return code,
     };
     let done = match command {
-        Command::Up(args) => return without_api(&api_flags, || report(up::run(*args))),
-        Command::Replica(args) => return without_api(&api_flags, || report(replica::run(*args))),
+        Command::Up(args) => return without_api(&api_flags, || exit_code(up::run(*args))),
+        Command::Replica(args) => {
+            return without_api(&api_flags, || exit_code(replica::run(*args)));
+        }
         Command::Attach(args) => return exit_code(attach::attach(&args, &api_flags)),
-        Command::Detach(args) => return without_api(&api_flags, || report(attach::detach(&args))),
+        Command::Detach(args) => {
+            return without_api(&api_flags, || exit_code(attach::detach(&args)));
+        }
         Command::Import(args) => return exit_code(copy::import(*args, &api_flags)),
         Command::Export(args) => return exit_code(copy::export(*args, &api_flags)),
         Command::Balance(args) => {
-            return without_api(&api_flags, || report(nbd_balance::program::run(*args)));
+            return without_api(&api_flags, || exit_code(nbd_balance::program::run(*args)));
         }
         Command::Probe(args) => return without_api(&api_flags, || exit_code(probe::run(&args))),
-        Command::RunChild(args) => return report(child::run(args)),
+        Command::RunChild(args) => return exit_code(child::run(args)),
         Command::Completions(args) => {
             return without_api(&api_flags, || exit_code(completions::run(&args)));
         }
@@ -184,10 +188,10 @@ fn main() -> ExitCode {
     exit_code(done)
 }
 
-fn exit_code(done: Result<(), Failure>) -> ExitCode {
+fn exit_code(done: Result<(), impl Into<Failure>>) -> ExitCode {
     match done {
         Ok(()) => ExitCode::SUCCESS,
-        Err(failure) => failure.report(),
+        Err(failure) => failure.into().report(),
     }
 }
 

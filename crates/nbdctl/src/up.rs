@@ -183,7 +183,7 @@ fn print_out(text: &str) {
 
 /// Prints a line to standard error and ignores errors.
 fn print_err(line: &str) {
-    let _ = writeln!(std::io::stderr(), "{line}");
+    let _ = writeln!(std::io::stderr(), "{}", nbd_rpc::strip_os_error_codes(line));
 }
 
 /// Whether volumes are usable, and either no service is still starting or the grace period is over.

@@ -142,6 +142,7 @@ impl Progress {
 
     /// Prints a message on its own line, even with `--quiet`.
     pub(super) fn warn(&self, text: &str) {
+        let text = nbd_rpc::strip_os_error_codes(text);
         let mut screen = self.screen();
         let clear = if std::mem::take(&mut screen.drawn) { "\r\x1b[K" } else { "" };
         let _ = writeln!(std::io::stderr(), "{clear}{text}");

@@ -59,7 +59,7 @@ fn volumes_are_created_only_on_request() {
     // The backup disk is not mounted.
     let missing = fixture.path("backup/vm1.img");
     let messages = fixture.refuses(&["export", "vm1", missing.to_str().unwrap()], 1);
-    assert!(messages.contains("No such file or directory"), "{messages}");
+    assert!(messages.contains("No such file or directory\n"), "{messages}");
     assert!(!fixture.path("backup").exists());
 
     // The file extension does not match the format.

@@ -297,6 +297,7 @@ pub(crate) fn fails(command: &mut Command) -> (i32, String) {
     child.stderr.unwrap().read_to_string(&mut err).unwrap();
     assert_eq!(out, "", "{err}");
     assert!(err.starts_with("error: "), "{err}");
+    assert!(!err.contains("os error"), "{err}");
     (status.code().unwrap(), err)
 }
 
