@@ -19,6 +19,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::plan::Plan;
 use super::supervisor::{Phase, READY_POLL, ServiceEvent, ServiceHandle, Supervisor};
+use crate::shell;
 
 /// The running executable, even if its file has been replaced.
 const CURRENT_EXE: &str = "/proc/self/exe";
@@ -202,20 +203,10 @@ impl ProcessConfig {
             format!("{reason}. Restarting in {} s", wait.as_secs())
         } else {
             let words = [self.program.display().to_string()];
-            let words = words.iter().chain(&self.flags).map(|word| quoted(word));
+            let words = words.iter().chain(&self.flags).map(|word| shell::word(word));
             let command = words.collect::<Vec<_>>().join(" ");
             format!("{reason}. To restart it, run this in another terminal:\n  {command}")
         }
-    }
-}
-
-/// Quotes a word for a shell, if necessary.
-fn quoted(word: &str) -> String {
-    let plain = |c: char| c.is_ascii_alphanumeric() || "-_=./:[],@+%".contains(c);
-    if word.chars().all(plain) {
-        word.to_owned()
-    } else {
-        format!("'{}'", word.replace('\'', r"'\''"))
     }
 }
 
@@ -260,12 +251,5 @@ mod tests {
         let json = named(r#"{"level":"WARN"}"#, "nbd-1-2", LogFormat::Json);
         assert_eq!(json, r#"{"threadName":"nbd-1-2","level":"WARN"}"#);
         assert_eq!(named("error: no", "nbd-lb", LogFormat::Json), "nbd-lb: error: no");
-    }
-
-    #[test]
-    fn words_are_quoted_where_a_shell_needs_it() {
-        assert_eq!(quoted("--data-dir=/a/b-1.x"), "--data-dir=/a/b-1.x");
-        assert_eq!(quoted("my dir"), "'my dir'");
-        assert_eq!(quoted("it's"), r"'it'\''s'");
     }
 }

@@ -46,7 +46,7 @@ pub(super) async fn volumes(plan: &Plan) -> Option<u64> {
 
 /// Builds the message. `volumes` is the number of volumes, if known.
 pub(super) fn text(plan: &Plan, supervisor: &Supervisor, volumes: Option<u64>) -> String {
-    let (nbd, http, api) = (local(&plan.nbd), local(&plan.http), &plan.api);
+    let (nbd, http, api) = (local(&plan.nbd), local(&plan.http), local(&plan.api));
     // IPv6 addresses need brackets only in URIs.
     let (host, port) = (nbd.host().trim_matches(['[', ']']), nbd.port());
     let (shape, data_dir) = (shape(plan), plan.data_dir.display());
@@ -67,7 +67,7 @@ pub(super) fn text(plan: &Plan, supervisor: &Supervisor, volumes: Option<u64>) -
     // Omit `--server` for the default address.
     let server = match api.to_string().as_str() {
         "127.0.0.1:8090" => String::new(),
-        _ => format!("--server {} ", shell::word(&format!("http://{}", local(api)))),
+        _ => format!("--server {} ", shell::word(&format!("http://{api}"))),
     };
     let watch = if supervisor.pid(BALANCER).is_some() {
         "Try failover:  kill -9 a replica (or -STOP and -CONT): clients see a pause, no error\n"

@@ -4,6 +4,7 @@
 
 mod managed;
 mod one_process;
+mod printed_commands;
 mod processes;
 mod shape;
 mod start_errors;

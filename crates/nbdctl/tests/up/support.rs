@@ -79,8 +79,13 @@ impl Up {
 
     pub(crate) fn start_as_is(data: &Path, arguments: &[&str]) -> Self {
         let (nbd, http) = (free_port(), free_port());
+        Self::spawn(command(data, nbd, http).args(arguments), nbd, http)
+    }
+
+    /// Runs an `nbdctl up` command whose load balancer has the ports `nbd` and `http`.
+    pub(crate) fn spawn(command: &mut Command, nbd: u16, http: u16) -> Self {
         // Use a new process group, as a shell does, so that the test can imitate Ctrl-C.
-        let mut child = command(data, nbd, http).args(arguments).process_group(0).spawn().unwrap();
+        let mut child = command.process_group(0).spawn().unwrap();
         let stdout = BufReader::new(child.stdout.take().unwrap());
         let (sender, lines) = mpsc::channel();
         thread::spawn(move || {
