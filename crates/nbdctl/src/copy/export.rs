@@ -46,7 +46,7 @@ pub(crate) struct Args {
     pub(super) file: PathBuf,
 
     /// The image format: raw, or any format that qemu-img can write, such as qcow2.
-    #[arg(long, default_value = RAW)]
+    #[arg(long, default_value = RAW, value_parser = format::writable)]
     format: String,
 
     /// Replace an existing file.

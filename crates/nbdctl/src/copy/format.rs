@@ -11,6 +11,17 @@ use crate::shell;
 pub(super) const HEAD: usize = 1024;
 pub(super) const TAIL: usize = 512;
 
+/// The image formats that qemu reads and writes.
+const WRITABLE: [&str; 9] =
+    [RAW, "qcow2", "qcow", "qed", "vdi", "vhdx", "vmdk", "vpc", "parallels"];
+
+/// The image formats that qemu only reads.
+const READ_ONLY: [&str; 3] = ["bochs", "cloop", "dmg"];
+
+/// Drivers that qemu accepts in place of a format. They pass the bytes through.
+const DRIVERS: [&str; 6] =
+    ["file", "host_device", "host_cdrom", "compress", "copy-on-read", "preallocate"];
+
 /// The detected format of an image that is not raw.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum ImageKind {
@@ -55,6 +66,25 @@ const MAGICS: [(&[u8], ImageKind); 28] = [
     (b"BZh?1AY&SY", ImageKind::Packed("bzip2", &["bzip2", "-dc"])),
     (b"BZh?\x17rE8P\x90", ImageKind::Packed("bzip2", &["bzip2", "-dc"])),
 ];
+
+/// Parses `--format` of an import.
+pub(super) fn readable(text: &str) -> Result<String, String> {
+    one_of(text, &[&WRITABLE[..], &READ_ONLY].concat())
+}
+
+/// Parses `--format` of an export.
+pub(super) fn writable(text: &str) -> Result<String, String> {
+    one_of(text, &WRITABLE)
+}
+
+/// Returns qemu's name for the format `text`, which must be one of `formats`.
+fn one_of(text: &str, formats: &[&str]) -> Result<String, String> {
+    match text.to_ascii_lowercase().as_str() {
+        "vhd" => Ok("vpc".to_owned()),
+        name if formats.contains(&name) || DRIVERS.contains(&name) => Ok(name.to_owned()),
+        _ => Err(format!("use one of these image formats: {}", formats.join(", "))),
+    }
+}
 
 /// Detects the format from the first and last bytes. Returns `None` for a raw image.
 pub(super) fn recognise(head: &[u8], tail: &[u8]) -> Option<ImageKind> {
@@ -179,6 +209,13 @@ pub(super) fn refuse_stream(kind: ImageKind) -> Failure {
         .hint(format!("to copy it unchanged: | {raw}"))
 }
 
+/// The error for an empty image. A failed download or pipeline leaves one, and importing it would
+/// erase the volume.
+pub(super) fn refuse_empty(image: &str) -> Failure {
+    Failure::new(FAILED, format!("{image} is empty; nothing was imported"))
+        .hint("to fill the volume with zeroes, add --format raw")
+}
+
 /// The current command line, with `file` replaced by `other` and with `more` appended.
 fn amended_command(file: &Path, other: &OsStr, more: &[&str]) -> String {
     let mut replaced = false;
@@ -245,8 +282,10 @@ pub(super) fn extension_warning(file: &Path, format: &str) -> Option<String> {
     let is_packer = PACKERS.contains(&implied_format.split(' ').next().unwrap_or_default());
     let instead = if is_packer {
         format!("to pack it: `nbdctl export VOLUME - | {implied_format}`")
-    } else {
+    } else if WRITABLE.contains(&implied_format) {
         format!("use --format {implied_format} to match the name")
+    } else {
+        format!("nbdctl cannot write {implied_format} images")
     };
     Some(format!("warning: {shown} will be a {format} image despite its extension; {instead}"))
 }
@@ -274,6 +313,7 @@ mod tests {
             ("Über uns.VHD", "raw", "--format vpc"),
             ("copy.vmdk", "qcow2", "--format vmdk"),
             ("copy.raw", "qcow2", "--format raw"),
+            ("copy.dmg", "raw", "cannot write dmg"),
             ("copy.img.gz", "raw", "| gzip`"),
         ] {
             let warning = extension_warning(Path::new(name), format).unwrap();

@@ -52,7 +52,7 @@ pub(crate) struct Args {
 
     /// The image format: raw, or any format that qemu-img can read. With raw, the file is copied
     /// unchanged. Default: detected from the content.
-    #[arg(long)]
+    #[arg(long, value_parser = format::readable)]
     format: Option<String>,
 
     /// Create the volume through the control API, with the size of the image.
@@ -173,6 +173,9 @@ async fn from_stream(args: &Args, api_flags: &ApiFlags, progress: Arc<Progress>)
     let mut head = Vec::new();
     (&mut input).take(HEAD as u64).read_to_end(&mut head).await.context("read standard input")?;
     let has_format = args.format.is_some();
+    if head.is_empty() && !has_format {
+        return Err(format::refuse_empty("standard input").into());
+    }
     if let Some(kind) = format::recognise(&head, &[]).filter(|_| !has_format) {
         return Err(format::refuse_stream(kind).into());
     }
@@ -226,6 +229,9 @@ async fn open(
     let raw = LocalFile::open(file)?;
     let format = match &args.format {
         Some(format) => format.clone(),
+        None if raw.size() == 0 => {
+            return Err(format::refuse_empty(&file.display().to_string()).into());
+        }
         None => {
             let (head, tail) = raw.head_and_tail()?;
             match format::recognise(&head, &tail) {

@@ -126,3 +126,34 @@ fn packed_images_are_refused_with_a_command_that_works() {
     let listed = fixture.run_api_command(&["volume", "list", "--output=json"]);
     assert!(!listed.contains("stream"), "nothing was created: {listed}");
 }
+
+#[test]
+fn an_empty_image_needs_the_format_raw() {
+    let fixture = Fixture::new("1MiB", 1);
+    let file = fixture.path("empty");
+    fs::write(&file, b"").unwrap();
+    let mut client = fixture.node().connect("vol1").unwrap();
+    for image in [file.to_str().unwrap(), "-"] {
+        client.write(0, b"data").unwrap();
+        let messages = fixture.refuses(&["import", image, "vol1", "--overwrite"], 1);
+        assert!(messages.contains("is empty") && messages.contains("--format raw"), "{messages}");
+        assert_eq!(client.read(0, 4).unwrap(), b"data");
+        fixture.runs(&["import", image, "vol1", "--overwrite", "--format=raw"]);
+        assert_eq!(client.read(0, 4).unwrap(), [0; 4]);
+    }
+}
+
+#[test]
+fn an_unknown_format_is_a_usage_error() {
+    let fixture = Fixture::new("1MiB", 1);
+    let file = fixture.path("image");
+    let file = file.to_str().unwrap();
+    for arguments in [
+        ["import", file, "vol1", "--format=qcow3"],
+        ["export", "vol1", file, "--format=json"],
+        ["export", "vol1", file, "--format=dmg"],
+    ] {
+        let messages = fixture.refuses(&arguments, 64);
+        assert!(messages.contains("raw, qcow2"), "{messages}");
+    }
+}
