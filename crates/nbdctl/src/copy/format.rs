@@ -158,13 +158,16 @@ fn by_short_magic(head: &[u8]) -> Option<ImageKind> {
 /// Detects formats that have a footer but no header.
 pub(super) fn by_tail(tail: &[u8]) -> Option<ImageKind> {
     let footer = &tail[tail.len().saturating_sub(TAIL)..];
-    // Early versions of VHD have a footer of 511 bytes.
-    let is_vhd =
-        [0, 1].iter().any(|at| footer.get(*at..).is_some_and(|f| f.starts_with(b"conectix")));
-    if is_vhd && footer.len() == TAIL {
+    if vhd_footer_len(tail).is_some() {
         return Some(ImageKind::Disk("vpc"));
     }
     (footer.len() == TAIL && footer.starts_with(b"koly")).then_some(ImageKind::Disk("dmg"))
+}
+
+/// The length of the VHD footer with which `tail` ends, if any. Early versions have 511 bytes.
+pub(super) fn vhd_footer_len(tail: &[u8]) -> Option<usize> {
+    let footer = tail.last_chunk::<TAIL>()?;
+    [TAIL, TAIL - 1].into_iter().find(|len| footer[TAIL - len..].starts_with(b"conectix"))
 }
 
 /// The error for a file that cannot be imported directly, with a command that works.

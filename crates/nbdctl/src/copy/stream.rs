@@ -73,8 +73,14 @@ pub(super) async fn import(
         if have == 0 {
             break;
         }
-        let part = InputPiece { offset: at, data, permit };
+        let mut part = InputPiece { offset: at, data, permit };
         at += have as u64;
+        if let Some(previous) = held.as_mut().filter(|_| have < TAIL) {
+            // A footer would begin in the previous piece, so move the end of that piece here.
+            let moved = previous.data.split_off(previous.data.len().saturating_sub(TAIL));
+            part.offset -= moved.len() as u64;
+            part.data = [moved, part.data].concat();
+        }
         if let Some(part) = held.replace(part) {
             begin(part)?;
         }
@@ -84,7 +90,8 @@ pub(super) async fn import(
             None => {}
             // A fixed VHD is a raw image followed by a footer.
             Some(ImageKind::Disk("vpc")) => {
-                last.data.truncate(last.data.len().saturating_sub(TAIL));
+                let footer = format::vhd_footer_len(&last.data).unwrap_or(TAIL);
+                last.data.truncate(last.data.len() - footer);
                 at = last.offset + last.data.len() as u64;
                 copy_state.progress.info("reading standard input as a VHD image");
             }

@@ -157,3 +157,24 @@ fn an_unknown_format_is_a_usage_error() {
         assert!(messages.contains("raw, qcow2"), "{messages}");
     }
 }
+
+// Goal: a footer is found wherever it lies among the pieces of 1 MiB in which a stream is read.
+#[test]
+fn a_footer_is_found_across_pieces_of_a_stream() {
+    const MIB: usize = 1 << 20;
+    let fixture = Fixture::new("2MiB", 1);
+    let image = |data: usize, magic: &[u8], footer: usize| {
+        [&vec![7; data], magic, &vec![1; footer - magic.len()]].concat()
+    };
+    for (data, footer) in [(MIB - 511, 512), (MIB - 4, 512), (MIB, 512), (MIB, 511), (4096, 511)] {
+        let volume = format!("vhd-{data}-{footer}");
+        fixture.feeds(&["import", "-", &volume, "--verify"], &image(data, b"conectix", footer), 0);
+        let end = fixture.node().connect(&volume).unwrap().read(data as u64 - 1024, 2048).unwrap();
+        assert!(end == [[7; 1024], [0; 1024]].concat(), "{volume}");
+    }
+    let messages = fixture.feeds(&["import", "-", "dmg"], &image(MIB - 100, b"koly", 512), 1);
+    assert!(messages.contains("a dmg image"), "{messages}");
+    let raw = image(MIB - 100, b"none", 512);
+    fixture.feeds(&["import", "-", "raw", "--verify"], &raw, 0);
+    assert!(fixture.node().connect("raw").unwrap().read(0, raw.len()).unwrap() == raw);
+}
