@@ -12,7 +12,7 @@ pub(super) const HEAD: usize = 1024;
 pub(super) const TAIL: usize = 512;
 
 /// The image formats that qemu reads and writes.
-const WRITABLE: [&str; 9] =
+pub(super) const WRITABLE: [&str; 9] =
     [RAW, "qcow2", "qcow", "qed", "vdi", "vhdx", "vmdk", "vpc", "parallels"];
 
 /// The image formats that qemu only reads.

@@ -15,6 +15,9 @@ use tokio::time::sleep;
 /// Timeout for `qemu-nbd` to start, and to flush and exit.
 const QEMU_TIMEOUT: Duration = Duration::from_secs(60);
 
+/// The exit code of `qemu-img check` for a format that has no check, such as VHD.
+const CHECK_UNSUPPORTED: i32 = 63;
+
 /// A `qemu-nbd` process that serves one image. Killed on drop.
 #[derive(Debug)]
 pub(super) struct QemuNbd {
@@ -111,19 +114,19 @@ pub(super) fn create(path: &Path, format: &str, size: u64) -> Result<()> {
     let arguments = ["create", "-q", "-f", format];
     let mut command = Command::new(program("qemu-img")?);
     command.args(arguments).arg(absolute(path)?).arg(size.to_string());
-    run(command, &format!("create the image {}", path.display()))
+    run(command, &[0], &format!("create the image {}", path.display()))
 }
 
 /// Frees clusters that an interrupted run leaked.
 pub(super) fn repair_leaks(path: &Path, format: &str) -> Result<()> {
     let mut command = Command::new(program("qemu-img")?);
     command.args(["check", "-q", "-r", "leaks", "-f", format]).arg(absolute(path)?);
-    run(command, &format!("check {}", path.display()))
+    run(command, &[0, CHECK_UNSUPPORTED], &format!("check {}", path.display()))
 }
 
-fn run(mut command: Command, what: &str) -> Result<()> {
+fn run(mut command: Command, good_codes: &[i32], what: &str) -> Result<()> {
     let output = command.stdin(Stdio::null()).output().with_context(|| what.to_owned())?;
-    if output.status.success() {
+    if output.status.code().is_some_and(|code| good_codes.contains(&code)) {
         return Ok(());
     }
     let text = String::from_utf8_lossy(&output.stderr);
@@ -142,4 +145,24 @@ fn program(name: &str) -> Result<PathBuf> {
              `apt install qemu-utils` (Debian, Ubuntu), `dnf install qemu-img` (Fedora)"
         )
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use nbd_testkit::require_tools;
+
+    use super::super::format::WRITABLE;
+    use super::*;
+
+    #[test]
+    fn the_repair_accepts_intact_images_of_every_format() {
+        require_tools!["qemu-img"];
+        let directory = tempfile::tempdir().unwrap();
+        for format in WRITABLE {
+            let path = directory.path().join(format);
+            create(&path, format, 1 << 20).unwrap();
+            repair_leaks(&path, format).unwrap();
+        }
+        assert!(repair_leaks(&directory.path().join("raw"), "qcow2").is_err());
+    }
 }
