@@ -94,8 +94,11 @@ enum Command {
         #[arg(conflicts_with = "size")]
         new_size: Option<NewSize>,
         /// Allow a smaller size. All data past the new end is lost.
-        #[arg(long, alias = "allow-shrink")]
+        #[arg(long)]
         shrink_and_lose_data: bool,
+        /// The name that rbd has for --shrink-and-lose-data.
+        #[arg(long, hide = true)]
+        allow_shrink: bool,
     },
     /// Change the description and the labels of a volume.
     #[command(after_help = SET_HELP, alias = "update")]
@@ -229,6 +232,8 @@ impl FromStr for Label {
 #[derive(Debug, Clone, Copy)]
 enum NewSize {
     To(u64),
+    /// An absolute size that was written without a unit.
+    ToBare(u64),
     By(u64),
 }
 
@@ -240,6 +245,7 @@ impl FromStr for NewSize {
             |text: &str| text.parse().map(ByteSize::bytes).map_err(|error| error.to_string());
         match text.strip_prefix('+') {
             Some(more) => size(more).map(Self::By),
+            None if text.trim().parse::<u64>().is_ok() => size(text).map(Self::ToBare),
             None => size(text).map(Self::To),
         }
     }
@@ -279,9 +285,17 @@ pub(crate) fn run(args: Args, api_flags: &ApiFlags) -> Result<(), Failure> {
         }
         Command::Show { name } | Command::Get { name: Some(name) } => show(context, &name),
         Command::Get { name: None } => list(context, &Url::new("/volumes"), None),
-        Command::Grow { name, size, new_size, shrink_and_lose_data: force } => {
+        Command::Grow { name, size, new_size, shrink_and_lose_data, allow_shrink } => {
+            let force = shrink_and_lose_data || allow_shrink;
             match size.or(new_size) {
-                Some(NewSize::To(size)) => resize(context, &name, size, force),
+                Some(NewSize::ToBare(size)) if allow_shrink => {
+                    let volume: Volume = context.client.fetch(&url(&name))?;
+                    refuse_likely_mib(size, volume.size)?;
+                    resize(context, &name, size, force)
+                }
+                Some(NewSize::To(size) | NewSize::ToBare(size)) => {
+                    resize(context, &name, size, force)
+                }
                 Some(NewSize::By(more)) => grow::by(context, &name, more),
                 None => Err(Failure::usage("specify the new size, for example 20GiB")),
             }
@@ -387,6 +401,21 @@ fn details_of(out: &Output, details: &VolumeDetails) -> String {
 fn resize(mut context: CommandContext, name: &str, size: u64, force: bool) -> Result<(), Failure> {
     let response = context.client.post(&url(name).then("resize"), &ResizeVolume { size, force })?;
     context.out.print_response(&response, |_, volume: &Volume| size_line(volume))
+}
+
+/// Refuses to shrink a volume of `size` bytes to `number` bytes if the user probably means MiB, as
+/// rbd does. Scripts pass real byte counts, so all other numbers stay valid.
+fn refuse_likely_mib(number: u64, size: u64) -> Result<(), Failure> {
+    const MIB: u64 = 1 << 20;
+    /// A resize rarely multiplies the size by more than this.
+    const GROWTH_MAX: u64 = 4;
+    let is_likely_mib = number < MIB || number <= size / MIB * GROWTH_MAX;
+    if number >= size || !is_likely_mib {
+        return Ok(());
+    }
+    let (from, to) = (human::size(size), human::size(number));
+    let message = format!("{number} has no unit, and would shrink the volume from {from} to {to}");
+    Err(Failure::usage(message).hint(format!("write {number}MiB, or {number}B for bytes")))
 }
 
 fn size_line(volume: &Volume) -> String {

@@ -94,6 +94,29 @@ fn volumes_grow_and_shrink_on_purpose_only() {
         .fails(1, &["exceeds the maximum volume size"]);
 }
 
+// Goal: a number that means MiB in rbd does not erase a volume, and real byte counts work.
+#[test]
+fn a_shrink_needs_a_unit_if_the_number_looks_like_mib() {
+    let fake = FakeApi::start();
+    let resize = |from: u64, to: &str, flag: &str| {
+        fake.set_size("vol1", from);
+        run_against(&fake, &["resize", "vol1", "--size", to, flag])
+    };
+    for (from, to) in [(10 << 30, "4096"), (1 << 30, "20480"), (1 << 40, "2097152")] {
+        resize(from, to, "--allow-shrink").fails(64, &[&format!("{to}MiB"), &format!("{to}B")]);
+        assert_eq!(only_request(&fake).line, "GET /volumes/vol1");
+    }
+    for (from, to, flag, size) in [
+        (10 << 30, "1048576", "--allow-shrink", "1MiB"),
+        (64 << 40, "1073741824", "--allow-shrink", "1GiB"),
+        (10 << 30, "4096B", "--allow-shrink", "4KiB"),
+        (4096, "8192", "--allow-shrink", "8KiB"),
+        (10 << 30, "4096", "--shrink-and-lose-data", "4KiB"),
+    ] {
+        assert_eq!(resize(from, to, flag).succeeds(), format!("vol1 has {size}\n"));
+    }
+}
+
 // Goal: repeating a command after a lost response applies the change only once.
 #[test]
 fn a_repeated_command_makes_its_change_once() {
