@@ -9,11 +9,19 @@ use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
 use nbd_api::{CreateVolume, Volume};
+use nbd_net::Connector;
 use nbd_proto::ExportName;
 use nbd_service::HostPort;
+use tokio::io::AsyncReadExt as _;
 
 use crate::api::{ApiFlags, Client, Settings, Url, VolumeLookup};
-use crate::failure::{CONFLICT, Failure, NOT_FOUND};
+use crate::failure::{CONFLICT, Failure, NOT_FOUND, UNAVAILABLE};
+
+/// The hint for an NBD server that cannot be used.
+pub(crate) const NBD_HINT: &str = "set the NBD address of the cluster with --nbd or NBDCTL_NBD";
+
+/// Timeout for connecting to an NBD server and receiving its first bytes.
+const GREETING_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Timeout for listing the exports of an NBD server.
 const LIST_TIMEOUT: Duration = Duration::from_secs(10);
@@ -58,16 +66,21 @@ pub(crate) fn volume_name(export: &ExportName) -> &str {
 
 impl VolumeRef {
     /// Creates the volume. Repeating the call with the same `key` returns the same volume.
+    /// Creates nothing unless the server `nbd` answers, because the caller could not attach.
     ///
     /// # Errors
-    /// The settings are invalid, or the control API is unreachable or refuses, for example because
-    /// the name is in use.
+    /// The settings are invalid, a server is unreachable, or the control API refuses, for example
+    /// because the name is in use.
     pub(crate) async fn create(
         api_flags: &ApiFlags,
+        nbd: &HostPort,
         volume: CreateVolume,
         key: Option<String>,
     ) -> Result<Self, Failure> {
         let client = Arc::new(Client::new(Settings::load(api_flags)?));
+        receive_greeting(nbd).await.map_err(|error| {
+            Failure::new(UNAVAILABLE, format!("no NBD server at {nbd}: {error}")).hint(NBD_HINT)
+        })?;
         let asked = Arc::clone(&client);
         let created = tokio::task::spawn_blocking(move || {
             asked.create(&Url::new("/volumes"), &volume, key.as_deref())?.parse::<Volume>()
@@ -173,6 +186,20 @@ async fn check_export_list(
         Ok(true) => Existence::Unlisted(why, missing(name)),
         _ => Existence::Unknown(why),
     }
+}
+
+/// Fails unless an NBD server listens at `nbd`.
+async fn receive_greeting(nbd: &HostPort) -> anyhow::Result<()> {
+    let mut magic = [0; 8];
+    let receive = async {
+        let mut stream = Connector::fresh_only().connect(&nbd.to_string()).await?;
+        stream.read_exact(&mut magic).await.context("the server closed the connection")
+    };
+    tokio::time::timeout(GREETING_TIMEOUT, receive)
+        .await
+        .context("the server did not answer")??;
+    anyhow::ensure!(magic == *b"NBDMAGIC", "the server speaks another protocol");
+    Ok(())
 }
 
 fn missing(name: &str) -> Failure {

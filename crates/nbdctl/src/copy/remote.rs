@@ -19,7 +19,7 @@ use super::endpoint::Region;
 use super::progress::Progress;
 use crate::failure::{FAILED, Failure, NOT_FOUND, UNAVAILABLE};
 use crate::human;
-use crate::volume_ref::{ConfirmError, VolumeRef};
+use crate::volume_ref::{ConfirmError, NBD_HINT, VolumeRef};
 
 /// Number of connections to a server that supports multi-conn.
 const CONNECTIONS: usize = 4;
@@ -55,6 +55,28 @@ impl RemoteConfig {
             Some(known) => known.confirm().await,
             None => Ok(()),
         }
+    }
+
+    /// Whether the server's list of exports lacks the volume. A private `qemu-nbd` always has its
+    /// image.
+    async fn is_unlisted(&self) -> Result<bool, ConnectError> {
+        match (&self.address, ExportName::from_bytes(self.name.as_bytes())) {
+            (Address::Tcp(address), Ok(name)) => {
+                nbd_client::lacks_export(address, &name, options(self).connect_timeout).await
+            }
+            _ => Ok(false),
+        }
+    }
+
+    /// Fails if the control API knows the volume, but the NBD server does not. Attaching would
+    /// create an empty volume in the wrong cluster.
+    async fn check_cluster(&self) -> Result<(), Failure> {
+        let Self { address, name, known: Some(known), .. } = self else { return Ok(()) };
+        if matches!(self.is_unlisted().await, Ok(true)) && known.confirm().await.is_ok() {
+            let message = format!("volume {name:?} exists, but {address} serves another cluster");
+            return Err(Failure::new(NOT_FOUND, message).hint(NBD_HINT));
+        }
+        Ok(())
     }
 
     /// Attaches, and confirms the identity of the volume before and afterwards.
@@ -115,6 +137,7 @@ impl Remote {
     /// reached.
     pub(super) async fn open(config: RemoteConfig, progress: Arc<Progress>) -> Result<Self> {
         let started_at = Instant::now();
+        config.check_cluster().await?;
         let mut wait = BACKOFF.0;
         let connection = loop {
             match config.attach().await {
@@ -137,7 +160,12 @@ impl Remote {
                     sleep(wait).await;
                     wait = (2 * wait).min(BACKOFF.1);
                 }
-                Err(AttachFailure::Refused(error)) => return Err(attach_error(&config, error)),
+                Err(AttachFailure::Refused(error)) => {
+                    let may_be_wrong_address = matches!(config.address, Address::Tcp(_))
+                        && !matches!(error, ConnectError::Refused { .. });
+                    let failure = Failure::from(attach_error(&config, error));
+                    bail!(if may_be_wrong_address { failure.hint(NBD_HINT) } else { failure });
+                }
             }
         };
         let many = connection.supports(TransmissionFlags::CAN_MULTI_CONN);

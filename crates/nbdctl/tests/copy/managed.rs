@@ -6,7 +6,7 @@ use std::process::{Child, Command, Output, Stdio};
 
 use nbd_testkit::{require_tools, tools};
 
-use crate::support::{Fixture, random_file, transferred};
+use crate::support::{Fixture, exits, random_file, transferred};
 
 /// Waits for a copy that must fail, and returns its standard error.
 #[track_caller]
@@ -208,4 +208,28 @@ fn attach_uses_a_block_size_that_divides_the_volume() {
     fixture.run_api_command(&["volume", "create", "odd", "--size=1025KiB"]);
     let messages = fixture.refuses(&["attach", "odd", "--block-size=4096", "--print"], 64);
     assert!(messages.contains("has 1025KiB, which is not a multiple"), "{messages}");
+}
+
+#[test]
+fn a_wrong_nbd_address_creates_no_volume() {
+    let fixture = Fixture::managed("8MiB");
+    let file = fixture.path("image");
+    random_file(&file, 1);
+    for image in [file.to_str().unwrap(), "-"] {
+        let mut import = Command::new(env!("CARGO_BIN_EXE_nbdctl"));
+        import.args(["import", image, "vol1", "--create", "--size=1MiB", "--server", &fixture.api]);
+        import.arg(format!("--nbd=127.0.0.1:{}", nbd_testkit::free_port()));
+        import.env("XDG_STATE_HOME", fixture.path("state")).stdin(fs::File::open(&file).unwrap());
+        let messages = exits(&mut import, 4);
+        assert_eq!(fixture.run_api_command(&["volume", "list", "--output=json"]).trim(), "[]");
+        assert!(messages.contains("--nbd"), "{messages}");
+    }
+}
+
+#[test]
+fn the_nbd_address_of_another_cluster_gives_no_empty_backup() {
+    let (fixture, other) = (Fixture::managed("1MiB"), Fixture::new("1MiB", 1));
+    fixture.run_api_command(&["volume", "create", "vol1"]);
+    let messages = other.refuses(&["export", "vol1", "-", "--server", &fixture.api], 2);
+    assert!(messages.contains("another cluster") && messages.contains("--nbd"), "{messages}");
 }
