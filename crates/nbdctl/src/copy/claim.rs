@@ -17,6 +17,7 @@ use bytes::Bytes;
 use tokio::time::sleep;
 
 use super::endpoint::Endpoint;
+use super::remote::KnownData;
 use crate::failure::{CONFLICT, Failure};
 
 const SECTOR: u64 = 512;
@@ -92,14 +93,22 @@ impl Claim {
 
     /// Runs `work`, and aborts it if another import takes over the claim.
     pub(super) async fn during<T>(&self, work: impl Future<Output = Result<T>>) -> Result<T> {
-        tokio::select! {
-            done = work => {
-                let done = done?;
-                self.check().await?;
-                Ok(done)
-            }
-            lost = self.watch() => Err(lost),
-        }
+        self.expect_marker(true);
+        let done = tokio::select! {
+            done = work => done?,
+            lost = self.watch() => return Err(lost),
+        };
+        self.check().await?;
+        // The last write of the import replaces the marker.
+        self.expect_marker(false);
+        Ok(done)
+    }
+
+    /// Sets whether new connections must find a marker. A replacement of the volume has none.
+    fn expect_marker(&self, is_expected: bool) {
+        let Endpoint::Remote(remote) = &self.target else { return };
+        let marker = KnownData { offset: offset(remote.size()), data: Bytes::from_static(MAGIC) };
+        remote.expect_data((is_expected && marker.offset < remote.size()).then_some(marker));
     }
 
     /// Waits until the claim is lost, and returns the reason. Cancel safe, because it only reads.

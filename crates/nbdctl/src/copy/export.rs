@@ -11,12 +11,12 @@ use rustix::fs::{CWD, RenameFlags, renameat_with};
 use rustix::io::Errno;
 
 use super::endpoint::Endpoint;
-use super::engine::{self, CopyState};
+use super::engine::{self, CopyState, Planner};
 use super::file::{Identity, LocalFile};
 use super::journal::{self, CopyParameters, Journal, JournalRecord, with_suffix};
 use super::progress::{Progress, bytes};
 use super::qemu::{self, QemuNbd};
-use super::remote::Remote;
+use super::remote::{KnownData, Remote};
 use super::{
     CopyFlags, MissingVolume, RAW, format, is_stream, open_with_qemu, stream, summary, verify,
 };
@@ -175,7 +175,29 @@ async fn source(
     };
     let id = known.as_ref().map(|known| known.id().to_owned());
     let remote = Remote::open(common.remote_config(volume, known), Arc::clone(progress)).await?;
-    Ok((Endpoint::Remote(Arc::new(remote)), id))
+    let remote = Arc::new(remote);
+    let source = Endpoint::Remote(Arc::clone(&remote));
+    if id.is_none() {
+        remote.expect_data(first_data(&source).await?);
+    }
+    Ok((source, id))
+}
+
+/// The first sector that is not all zeroes, if any.
+async fn first_data(source: &Endpoint) -> Result<Option<KnownData>> {
+    const SECTOR: usize = 512;
+    let mut planner = Planner::new(source.clone(), 0, source.size());
+    while let Some(piece) = planner.next().await? {
+        if piece.zero {
+            continue;
+        }
+        let data = source.read(piece.offset, vec![0; usize::try_from(piece.len)?]).await?;
+        let mut sectors = (piece.offset..).step_by(SECTOR).zip(data.chunks(SECTOR));
+        if let Some((offset, data)) = sectors.find(|(_, data)| data.iter().any(|byte| *byte != 0)) {
+            return Ok(Some(KnownData { offset, data: data.to_vec().into() }));
+        }
+    }
+    Ok(None)
 }
 
 fn directory_of(file: &Path) -> &Path {

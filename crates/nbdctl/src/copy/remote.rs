@@ -17,7 +17,7 @@ use tokio::time::{Instant, sleep};
 
 use super::endpoint::Region;
 use super::progress::Progress;
-use crate::failure::{FAILED, Failure, NOT_FOUND, UNAVAILABLE};
+use crate::failure::{CONFLICT, FAILED, Failure, NOT_FOUND, UNAVAILABLE};
 use crate::human;
 use crate::volume_ref::{ConfirmError, NBD_HINT, VolumeRef};
 
@@ -117,6 +117,14 @@ impl From<ConnectError> for AttachFailure {
     }
 }
 
+/// Bytes that the volume is known to hold. NBD has no volume ids, so without a control API only the
+/// content distinguishes a volume from its replacement.
+#[derive(Debug, Clone)]
+pub(super) struct KnownData {
+    pub(super) offset: u64,
+    pub(super) data: Bytes,
+}
+
 /// An export that is reattached whenever a connection is lost.
 #[derive(Debug)]
 pub(super) struct Remote {
@@ -129,6 +137,10 @@ pub(super) struct Remote {
     next: AtomicUsize,
     /// The start of the current outage, if any.
     down_since: std::sync::Mutex<Option<Instant>>,
+    /// Whether the list of exports stands in for the control API. Some servers do not list all
+    /// their exports, so the list must have had the volume at the start.
+    checks_list: bool,
+    known_data: std::sync::Mutex<Option<KnownData>>,
     progress: Arc<Progress>,
 }
 
@@ -174,7 +186,25 @@ impl Remote {
         let mut connections = vec![Mutex::new(Some(connection))];
         connections.resize_with(if many { CONNECTIONS } else { 1 }, || Mutex::new(None));
         let (next, down_since) = (AtomicUsize::new(0), std::sync::Mutex::new(None));
-        Ok(Self { config, size, has_status, flags, connections, next, down_since, progress })
+        let checks_list = config.known.is_none() && matches!(config.is_unlisted().await, Ok(false));
+        Ok(Self {
+            config,
+            size,
+            has_status,
+            flags,
+            connections,
+            next,
+            down_since,
+            checks_list,
+            known_data: std::sync::Mutex::new(None),
+            progress,
+        })
+    }
+
+    /// Sets the data that every new connection must find, unless a control API identifies the
+    /// volume.
+    pub(super) fn expect_data(&self, known_data: Option<KnownData>) {
+        *self.known_data() = known_data.filter(|_| self.config.known.is_none());
     }
 
     /// Fails if the volume was deleted or replaced during the copy.
@@ -310,7 +340,7 @@ impl Remote {
         }
         let mut wait = BACKOFF.0;
         loop {
-            match self.config.attach().await {
+            match self.reattach().await {
                 Ok(connection) if connection.size() == self.size => {
                     *held = Some(connection.clone());
                     return Ok(connection);
@@ -337,6 +367,39 @@ impl Remote {
             sleep(wait).await;
             wait = (2 * wait).min(BACKOFF.1);
         }
+    }
+
+    /// Opens another connection, unless the volume was deleted or replaced.
+    async fn reattach(&self) -> Result<Connection, AttachFailure> {
+        let gone = |code, what: &str| {
+            let message = format!("volume {:?} {what}", self.config.name);
+            AttachFailure::from(ConfirmError::Gone(Failure::new(code, message)))
+        };
+        if self.checks_list {
+            match self.config.is_unlisted().await {
+                Ok(true) => return Err(gone(NOT_FOUND, "was deleted")),
+                // The outage of another shard spoils the list, but must not stop the copy.
+                Ok(false) | Err(ConnectError::Refused { .. } | ConnectError::TimedOut(_)) => {}
+                Err(error) => return Err(error.into()),
+            }
+        }
+        let connection = self.config.attach().await?;
+        // The caller reports a changed size.
+        let known_data = self.known_data().clone().filter(|_| connection.size() == self.size);
+        let Some(KnownData { offset, data }) = known_data else { return Ok(connection) };
+        let read = Command::Read { offset, len: data.len() as u64, dont_fragment: false };
+        match connection.request(read, Bytes::new(), Vec::new()).await {
+            Ok(SuccessReply::Data(found)) if found == data => Ok(connection),
+            Ok(_) => Err(gone(CONFLICT, "was deleted and recreated, or another client changed it")),
+            Err(error) => {
+                let failure = Failure::with_code(UNAVAILABLE, &error.into());
+                Err(ConfirmError::Unavailable(failure).into())
+            }
+        }
+    }
+
+    fn known_data(&self) -> std::sync::MutexGuard<'_, Option<KnownData>> {
+        self.known_data.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
     }
 
     async fn lost(&self, connection: &Connection, slot: usize, error: Error) -> Result<()> {

@@ -4,9 +4,10 @@ use std::fs;
 use std::io::{Read as _, Write as _};
 use std::process::{Child, Command, Output, Stdio};
 
+use nbd_testkit::process::{Signal, send_signal};
 use nbd_testkit::{require_tools, tools};
 
-use crate::support::{Fixture, exits, random_file, transferred};
+use crate::support::{Fixture, exits, random_file, transferred, unused_api_url};
 
 /// Waits for a copy that must fail, and returns its standard error.
 #[track_caller]
@@ -128,6 +129,60 @@ fn a_copy_fails_when_its_volume_is_deleted() {
     }
     let left = fixture.run_api_command(&["volume", "list", "--output=json"]);
     assert!(!left.contains("vol2"), "reconnecting must not recreate the volume: {left}");
+}
+
+/// Deletes or replaces `vol1` during a copy. The copy must fail once `resume` lets it continue,
+/// and must neither create nor change a volume.
+fn delete_during(fixture: &Fixture, copy: Child, is_replaced: bool, resume: impl FnOnce()) {
+    // The copy must not reconnect between the deletion and the creation.
+    send_signal(copy.id(), Signal::STOP);
+    if is_replaced {
+        replace(fixture, "vol1");
+    } else {
+        fixture.run_api_command(&["volume", "rm", "vol1", "--force", "--yes"]);
+    }
+    send_signal(copy.id(), Signal::CONT);
+    resume();
+    let messages = fails(copy);
+    assert!(messages.contains("was deleted"), "{messages}");
+    let listed = fixture.run_api_command(&["volume", "list", "--output=json"]);
+    let listed: Vec<serde_json::Value> = serde_json::from_str(&listed).unwrap();
+    assert_eq!(listed.len(), usize::from(is_replaced), "{listed:?}");
+    assert!(listed.iter().all(|volume| volume["allocated"] == 0), "{listed:?}");
+}
+
+#[test]
+fn an_export_without_a_control_api_notices_a_deletion() {
+    let fixture = Fixture::managed("64MiB");
+    for is_replaced in [false, true] {
+        // The volume has more pieces than an export reads ahead.
+        let mut client = fixture.cluster.front().connect("vol1").unwrap();
+        for mib in 1..40 {
+            client.write(mib << 20, &[7; 4096]).unwrap();
+        }
+        let mut export = fixture.nbdctl(&["export", "vol1", "-", "--server", &unused_api_url()]);
+        let mut export = export.spawn().unwrap();
+        let mut output = export.stdout.take().unwrap();
+        // After this many reads, the export has opened all its connections.
+        output.read_exact(&mut vec![0; 12 << 20]).unwrap();
+        delete_during(&fixture, export, is_replaced, || {
+            output.read_to_end(&mut Vec::new()).unwrap();
+        });
+    }
+}
+
+#[test]
+fn an_import_without_a_control_api_notices_a_deletion() {
+    let fixture = Fixture::managed("64MiB");
+    for is_replaced in [false, true] {
+        fixture.run_api_command(&["volume", "create", "vol1"]);
+        let mut import = fixture.nbdctl(&["import", "-", "vol1", "--server", &unused_api_url()]);
+        let mut import = import.stdin(Stdio::piped()).spawn().unwrap();
+        let mut input = import.stdin.take().unwrap();
+        input.write_all(&vec![7; 2 << 20]).unwrap();
+        fixture.wait_data("vol1");
+        delete_during(&fixture, import, is_replaced, || drop(input));
+    }
 }
 
 // Goal: after a resumed import, the volume equals the image, despite writes in the meantime.
