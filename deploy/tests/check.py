@@ -13,6 +13,7 @@ missing, the script skips the check and prints what to install.
 | monitoring | promtool (Debian: prometheus) | the scrape configuration, the alert rules and their tests; each expression of the dashboard parses; rules and dashboard name only metrics that exist |
 | compose | docker-compose 1.29 or compose v2 | each compose file is accepted, with and without its profiles |
 | kubernetes | Python packages kubernetes-validate and PyYAML | each manifest fits the schema of each Kubernetes version named here, strictly; labels, ports, names and shards are consistent |
+| nbdctl | Python package PyYAML | in each container, the variables of nbdctl name the control API and an NBD server |
 | systemd | systemd-analyze (Debian: systemd) | the units are valid |
 """
 
@@ -257,6 +258,46 @@ def check_kubernetes(_arguments):
     print(f"{len(objects)} objects fit Kubernetes {', '.join(KUBERNETES_VERSIONS)}")
 
 
+# --- nbdctl ---------------------------------------------------------------------------------------
+
+
+def check_nbdctl(_arguments):
+    try:
+        import yaml
+    except ImportError as missing:
+        raise Skip(f"needs the Python package {missing.name}") from missing
+    check_nbdctl_in_compose(yaml.safe_load((ROOT / "compose.yaml").read_text())["services"])
+    files = (DEPLOY / "kubernetes").glob("*.yaml")
+    check_nbdctl_in_kubernetes([o for file in files for o in yaml.safe_load_all(file.read_text())])
+    print("all containers name the control API and an NBD server")
+
+
+def check_nbdctl_in_compose(services):
+    control = services["nbd-control"]
+    api_port = control["environment"]["NBD_CONTROL_HTTP"].split(":")[1]
+    assert "nbd-control" in control["environment"]["NBD_CONTROL_ALLOWED_HOSTS"]
+    ours = {name: s for name, s in services.items() if s["image"] == control["image"]}
+    for name, service in ours.items():
+        assert service["environment"].get("NBDCTL_SERVER") == f"http://nbd-control:{api_port}", name
+        host, port = service["environment"]["NBDCTL_NBD"].split(":")
+        nbd = service if host == "127.0.0.1" else ours[host]
+        assert nbd is not control and port == "10809", f"{name}: NBDCTL_NBD is no NBD server"
+        for server in (control, nbd):
+            assert set(service["networks"]) & set(server["networks"]), f"{name}: no common network"
+
+
+def check_nbdctl_in_kubernetes(objects):
+    of_kind = lambda *kinds: {o["metadata"]["name"]: o for o in objects if o["kind"] in kinds}
+    ports = lambda name: {p["name"]: p["port"] for p in of_kind("Service")[name]["spec"]["ports"]}
+    config = of_kind("ConfigMap")["cinderblock"]["data"]
+    api = f"http://nbd-control:{ports('nbd-control')['http']}"
+    assert config["NBDCTL_SERVER"] == api.removesuffix(":80"), "NBDCTL_SERVER"
+    assert config["NBDCTL_NBD"] == f"nbd:{ports('nbd')['nbd']}", "NBDCTL_NBD"
+    for name, workload in of_kind("StatefulSet", "Deployment").items():
+        for container in workload["spec"]["template"]["spec"]["containers"]:
+            assert {"configMapRef": {"name": "cinderblock"}} in container["envFrom"], name
+
+
 # --- systemd ------------------------------------------------------------------------------------
 
 
@@ -289,6 +330,7 @@ CHECKS = {
     "monitoring": check_monitoring,
     "compose": check_compose,
     "kubernetes": check_kubernetes,
+    "nbdctl": check_nbdctl,
     "systemd": check_systemd,
 }
 

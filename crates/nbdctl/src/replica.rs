@@ -108,9 +108,18 @@ async fn call(args: &Args) -> Result<String, Failure> {
     let client = AdminClient::new(nbd_rpc::channel(&grpc)?.connect_lazy());
     let cluster = args.cluster.to_string();
     let to = Some(v1::ShardAddress { cluster, shard: args.shard, forwarded: false });
+    let done = with_retries(|| send_request(client.clone(), &args.command, to.clone())).await;
+    done.map_err(|status| failure(&grpc, args.command.changes(), &status))
+}
+
+/// Repeats a request while the shard elects a leader or changes its members.
+async fn with_retries<F>(mut send: impl FnMut() -> F) -> Result<String, Status>
+where
+    F: Future<Output = Result<String, Status>>,
+{
     let mut attempt = 1;
     loop {
-        match send_request(client.clone(), &args.command, to.clone()).await {
+        match send().await {
             // Retry only if a replica sent the status. A transport error has a source.
             Err(status)
                 if status.code() == Code::Unavailable
@@ -120,7 +129,7 @@ async fn call(args: &Args) -> Result<String, Failure> {
                 attempt += 1;
                 tokio::time::sleep(RETRY_DELAY).await;
             }
-            done => return done.map_err(|status| failure(&grpc, args.command.changes(), &status)),
+            done => return done,
         }
     }
 }
@@ -294,5 +303,24 @@ mod tests {
             "replica 4 on n2: learner, term 7, leader none known, applied 5 of 9\n\
              resync: 10B of 40B, about 3s left\n"
         );
+    }
+
+    #[tokio::test]
+    async fn a_refused_connection_is_not_retried() {
+        let closed = format!("127.0.0.1:{}", nbd_testkit::free_port());
+        let client = AdminClient::new(nbd_rpc::channel(&closed).unwrap().connect_lazy());
+        let (command, mut attempts) = (Command::List, 0);
+        let done = with_retries(|| {
+            attempts += 1;
+            send_request(client.clone(), &command, None)
+        });
+        assert!(nbd_rpc::never_sent(&done.await.unwrap_err()));
+        assert_eq!(attempts, 1);
+    }
+
+    #[tokio::test]
+    async fn a_shard_without_a_leader_is_asked_again() {
+        let mut replies = [Err(Status::unavailable("no leader")), Ok(String::new())].into_iter();
+        with_retries(|| std::future::ready(replies.next().unwrap())).await.unwrap();
     }
 }

@@ -56,3 +56,9 @@ fn units_are_valid() {
     require_tools!["python3"];
     check("systemd");
 }
+
+#[test]
+fn nbdctl_has_its_addresses_in_every_container() {
+    require_tools!["python3"];
+    check("nbdctl");
+}

@@ -96,6 +96,9 @@ fn status_commands_show_the_cluster() {
     let now = json(&up, "shard show 0");
     assert_ne!(now["leader"], old.as_str(), "{now}");
     client.write(4096, &[2; 4096]).unwrap();
+    wait_until("health to name the cordoned node", || {
+        String::from_utf8_lossy(&run(&up, "health").stdout).contains(&format!("cordoned: {old}\n"))
+    });
     succeeds(&up, &format!("node uncordon {old}"));
 }
 

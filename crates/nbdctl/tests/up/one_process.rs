@@ -243,3 +243,14 @@ fn stops_cleanly_with_closed_output() {
     send_signal(child.id(), Signal::INT);
     assert_eq!(wait(&mut child).code(), Some(0));
 }
+
+// Goal: a volume that is mounted on this machine cannot block the cluster.
+// Method: the state needs a capability, so check the log, which reports every outcome.
+#[test]
+fn the_io_flusher_state_is_requested() {
+    let (directory, nbd, http) = (TempDir::new().unwrap(), free_port(), free_port());
+    let mut command = command(directory.path(), nbd, http);
+    command.args(SMALL_LOG).args(["--replicas=1", &format!("--ports={}", replica_ports())]);
+    command.env("RUST_LOG", "nbd_service::io_flusher=debug");
+    Up::spawn(&mut command, nbd, http).wait_error("IO_FLUSHER state");
+}
