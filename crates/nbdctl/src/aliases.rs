@@ -20,7 +20,35 @@ const LISTING: [&str; 3] = ["list", "ls", "get"];
 
 /// Moves the kind before the verb, and rewrites `--format` to `--output`. `words` starts with the
 /// program name.
-pub(crate) fn normalize(command: &clap::Command, words: Vec<OsString>) -> Vec<OsString> {
+pub(crate) fn normalize(command: &clap::Command, mut words: Vec<OsString>) -> Vec<OsString> {
+    let start = words.len().min(1);
+    let end = start + global_option_words(command, &words[start..]);
+    let options: Vec<OsString> = words.drain(start..end).collect();
+    let mut words = normalize_command(command, words);
+    words.splice(start..start, options);
+    words
+}
+
+/// The number of words at the start of `words` that are global options or their values.
+fn global_option_words(command: &clap::Command, words: &[OsString]) -> usize {
+    let mut count = 0;
+    while let Some(word) = words.get(count).and_then(|word| word.to_str()) {
+        let name = word.split_once('=').map_or(word, |(name, _)| name);
+        let is_named = |option: &&clap::Arg| {
+            option.get_long().is_some_and(|long| name == format!("--{long}"))
+                || option.get_short().is_some_and(|short| name == format!("-{short}"))
+        };
+        let Some(option) = command.get_arguments().find(is_named) else { break };
+        count += if option.get_action().takes_values() && name == word { 2 } else { 1 };
+    }
+    count.min(words.len())
+}
+
+/// Like [`normalize`], for a line without global options before the command.
+fn normalize_command(command: &clap::Command, mut words: Vec<OsString>) -> Vec<OsString> {
+    if let Some(word) = words.get_mut(1).filter(|word| *word == "version") {
+        *word = "--version".into();
+    }
     let mut words = kind_first(command, words);
     // For `import` and `export`, `--format` is the image format. Before the command, it always
     // means the output format.
@@ -89,6 +117,11 @@ mod tests {
             ("volume rm -- --format", "volume rm -- --format"),
             ("export vol1 vol1.img --format qcow2", "export vol1 vol1.img --format qcow2"),
             ("--format=json export a b --format raw", "--output=json export a b --format raw"),
+            ("-o json get nodes", "-o json nodes get"),
+            ("--server=a:1 --json ls", "--server=a:1 --json volume ls"),
+            ("--config ls volume ls --format json", "--config ls volume ls --output json"),
+            ("--server", "--server"),
+            ("version", "--version"),
             ("--help", "--help"),
             ("", ""),
         ] {

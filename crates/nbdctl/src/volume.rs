@@ -40,7 +40,7 @@ enum Command {
         #[arg(long, default_value = "", hide_default_value = true, value_name = "TEXT")]
         description: String,
         /// A label of the volume. Repeat the option for several labels.
-        #[arg(long = "label", value_name = "KEY=VALUE")]
+        #[arg(long = "label", short = 'l', value_name = "KEY=VALUE")]
         labels: Vec<Label>,
         /// An idempotency key, unique to this volume. Repeating the command with the same key
         /// creates the volume only once.
@@ -111,7 +111,7 @@ enum Command {
         #[arg(long, value_name = "TEXT")]
         description: Option<String>,
         /// A label to set. Repeat the option for several labels.
-        #[arg(long = "label", value_name = "KEY=VALUE")]
+        #[arg(long = "label", short = 'l', value_name = "KEY=VALUE")]
         labels: Vec<Label>,
         /// A label to remove. Repeat the option for several labels.
         #[arg(long, value_name = "KEY")]
@@ -134,7 +134,7 @@ enum Command {
         #[arg(required = true, value_name = "NAME")]
         names: Vec<String>,
         /// Disconnect attached clients, and delete the volumes.
-        #[arg(long)]
+        #[arg(long, short)]
         force: bool,
         /// Do not ask for confirmation.
         #[arg(long, short)]
@@ -293,9 +293,9 @@ pub(crate) fn run(args: Args, api_flags: &ApiFlags) -> Result<(), Failure> {
                     refuse_likely_mib(size, volume.size)?;
                     resize(context, &name, size, force)
                 }
-                Some(NewSize::To(size) | NewSize::ToBare(size)) => {
-                    resize(context, &name, size, force)
-                }
+                Some(NewSize::ToBare(size)) => resize(context, &name, size, force)
+                    .map_err(|failure| explain_bare(failure, size)),
+                Some(NewSize::To(size)) => resize(context, &name, size, force),
                 Some(NewSize::By(more)) => grow::by(context, &name, more),
                 None => Err(Failure::usage("specify the new size, for example 20GiB")),
             }
@@ -401,6 +401,16 @@ fn details_of(out: &Output, details: &VolumeDetails) -> String {
 fn resize(mut context: CommandContext, name: &str, size: u64, force: bool) -> Result<(), Failure> {
     let response = context.client.post(&url(name).then("resize"), &ResizeVolume { size, force })?;
     context.out.print_response(&response, |_, volume: &Volume| size_line(volume))
+}
+
+/// Adds the meaning of a number without a unit to a refusal. A user who means MiB would otherwise
+/// follow the hint that allows the shrink.
+fn explain_bare(failure: Failure, number: u64) -> Failure {
+    if failure.code() != CONFLICT {
+        return failure;
+    }
+    let size = human::size(number);
+    failure.note(format!("warning: {number} has no unit, so it means bytes: {size}"))
 }
 
 /// Refuses to shrink a volume of `size` bytes to `number` bytes if the user probably means MiB, as

@@ -106,6 +106,7 @@ fn a_shrink_needs_a_unit_if_the_number_looks_like_mib() {
         resize(from, to, "--allow-shrink").fails(64, &[&format!("{to}MiB"), &format!("{to}B")]);
         assert_eq!(only_request(&fake).line, "GET /volumes/vol1");
     }
+    run_against(&fake, &["resize", "vol1", "20480"]).fails(3, &["means bytes: 20KiB"]);
     for (from, to, flag, size) in [
         (10 << 30, "1048576", "--allow-shrink", "1MiB"),
         (64 << 40, "1073741824", "--allow-shrink", "1GiB"),
@@ -175,6 +176,9 @@ fn words_of_other_tools_are_understood() {
         ("resize --size 20G a", "POST /volumes/a/resize"),
         ("volume resize a 1G --allow-shrink", "POST /volumes/a/resize"),
         ("volume delete a", "DELETE /volumes/a"),
+        ("--no-headers get nodes", "GET /nodes"),
+        ("create b -l team=a", "POST /volumes"),
+        ("volume rm -f b", "DELETE /volumes/b?force=true"),
         ("rm vol1", "DELETE /volumes/vol1"),
     ] {
         fake.seen();
