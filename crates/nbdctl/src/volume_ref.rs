@@ -203,8 +203,12 @@ async fn receive_greeting(nbd: &HostPort) -> anyhow::Result<()> {
 }
 
 fn missing(name: &str) -> Failure {
-    Failure::new(NOT_FOUND, format!("there is no volume {name:?}"))
-        .hint("`nbdctl volume list` shows all volumes")
+    let hint = if name.starts_with("nbd://") {
+        "give only the name of the volume, and set the server with --nbd"
+    } else {
+        "`nbdctl volume list` shows all volumes"
+    };
+    Failure::new(NOT_FOUND, format!("there is no volume {name:?}")).hint(hint)
 }
 
 async fn look_up(client: &Arc<Client>, name: &str) -> VolumeLookup {

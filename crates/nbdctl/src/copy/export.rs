@@ -21,7 +21,7 @@ use super::{
     CopyFlags, MissingVolume, RAW, format, is_stream, open_with_qemu, stream, summary, verify,
 };
 use crate::api::ApiFlags;
-use crate::failure::{CONFLICT, Failure};
+use crate::failure::{CONFLICT, FAILED, Failure};
 use crate::human;
 
 /// Flags of `nbdctl export`.
@@ -80,7 +80,13 @@ async fn to_file(args: &Args, api_flags: &ApiFlags, progress: Arc<Progress>) -> 
     let started_at = Instant::now();
     let Args { volume, file, format, overwrite, common } = args;
     match file.symlink_metadata() {
-        Ok(data) if !data.is_file() => bail!("{} exists and is not a regular file", file.display()),
+        Ok(data) if !data.is_file() => {
+            let message = format!("{} exists and is not a regular file", file.display());
+            bail!(Failure::new(FAILED, message).hint("name a file, or - for standard output"));
+        }
+        Err(_) if file.as_os_str().as_encoded_bytes().ends_with(b"/") => {
+            bail!("{} names a directory; name the image file", file.display());
+        }
         Ok(_) if !overwrite => {
             return Err(already_exists(file));
         }

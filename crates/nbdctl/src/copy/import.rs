@@ -94,6 +94,8 @@ pub(super) async fn run(
 async fn from_file(args: &Args, api_flags: &ApiFlags, progress: Arc<Progress>) -> Result<()> {
     let started_at = Instant::now();
     let Args { file, volume, common, .. } = args;
+    // Check the file first. With swapped arguments, the lookup would recommend `--create`.
+    LocalFile::open(file)?;
     let known = find(args, api_flags, &progress).await?;
     // Record the identity before the first read, to detect any change during the copy.
     let identity = Identity::of(file)?;

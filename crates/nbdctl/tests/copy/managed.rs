@@ -288,3 +288,21 @@ fn the_nbd_address_of_another_cluster_gives_no_empty_backup() {
     let messages = other.refuses(&["export", "vol1", "-", "--server", &fixture.api], 2);
     assert!(messages.contains("another cluster") && messages.contains("--nbd"), "{messages}");
 }
+
+#[test]
+fn mistakes_in_arguments_are_named() {
+    let fixture = Fixture::managed("1MiB");
+    fixture.run_api_command(&["volume", "create", "vol1"]);
+    let uri = fixture.cluster.front().uri("vol1");
+    for (arguments, code, text) in [
+        (["import", "vol1", "disk.img"], 1, "open vol1: No such file"),
+        (["import", "/dev/stdin", "vol1"], 1, "use - for standard input"),
+        (["export", "vol1", "."], 1, "- for standard output"),
+        (["export", "vol1", "backup/"], 1, "backup/ names a directory"),
+        (["export", &uri, "-"], 2, "only the name of the volume"),
+    ] {
+        let mut command = fixture.nbdctl(&arguments);
+        let messages = exits(command.current_dir(&fixture.directory).stdin(Stdio::piped()), code);
+        assert!(messages.contains(text), "{arguments:?}: {messages}");
+    }
+}
