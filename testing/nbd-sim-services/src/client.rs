@@ -1,245 +1,250 @@
-//! Clients that read and write volumes over NBD, and record what they see.
+//! Clients that read and write volumes over NBD, and record what they observe.
 
+use std::ops::{Range, RangeInclusive};
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::BytesMut;
+use anyhow::{anyhow, ensure};
+use bytes::{Bytes, BytesMut};
 use nbd_client::{Address, Connection, Error, Options};
 use nbd_model::VolumeId;
-use nbd_proto::ExportName;
+use nbd_proto::{Command, NbdError, ReplyStyle};
 use nbd_sim::content;
-use nbd_sim::history::{Action, History, OperationId, SECTOR_BYTES, trimmed};
-use nbd_sim::random::Draw as _;
-use parking_lot::Mutex;
+use nbd_sim::history::{Action, OperationId, SECTOR_BYTES, trimmed};
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
-use tokio::time::sleep;
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep};
 use tracing::{debug, info};
 
-/// Sectors of one read when a volume is read from end to end.
-const LAST_READ_SECTORS: u64 = 512;
+use crate::network::{NBD, endpoint};
+use crate::records::Records;
+use crate::scenario::{Profile, Scenario};
 
-/// What all clients of a simulation share.
-pub(crate) struct Records {
-    /// What they asked for and were told.
-    pub(crate) history: Mutex<History>,
-    /// Requests that are still to be made.
-    pub(crate) left: Mutex<u32>,
-    /// What no client may see.
-    pub(crate) breach: Mutex<Option<String>>,
+pub(crate) const VOLUME_SECTORS: u64 = 4096;
+
+/// Most requests go to this many sectors at the start of a volume, so that requests overlap.
+const HOT_SECTORS: u64 = 96;
+
+/// In-flight requests of one client.
+const DEPTH: usize = 4;
+
+/// Longest pause between two requests.
+const THINK_TIME_MAX: Duration = Duration::from_millis(100);
+
+/// A request must have no effect this long after its connection was lost. The Linux kernel repeats
+/// requests after 30 s, and then writes newer data.
+const LATE_EFFECT_MAX: Duration = Duration::from_secs(30);
+
+/// Longest latency while a shard has a healthy majority. A leader needs 2 s to detect a hung disk.
+const LATENCY_MAX: Duration = Duration::from_secs(4);
+
+/// The name of a volume that hashes to the shard.
+pub(crate) fn volume_name(scenario: &Scenario, shard: usize) -> String {
+    let shards = u32::try_from(scenario.shards).ok().and_then(std::num::NonZero::new);
+    let shards = shards.expect("a scenario has 1 to 3 shards");
+    let mut names = (0..).map(|number| format!("volume-{number}"));
+    names
+        .find(|name| nbd_model::shard_of(name.as_bytes(), shards).0 as usize == shard)
+        .unwrap_or_default()
 }
 
-/// Time after which a request whose client has lost its connection takes no effect any more.
-/// Kernels repeat requests after 30 s, and then write newer data.
-const LATE_MAX: Duration = Duration::from_secs(30);
-
-/// Records that requests without an answer have no effect from some time on.
-async fn give_up(unanswered: Vec<OperationId>, records: Arc<Records>) {
-    sleep(LATE_MAX).await;
-    let mut history = records.history.lock();
-    unanswered.into_iter().for_each(|operation| history.fence(operation));
+/// Attaches a volume at random servers until one accepts. Returns that server's machine too.
+pub(crate) async fn attach(
+    servers: RangeInclusive<usize>,
+    volume: &str,
+    timeout: Duration,
+    rng: &mut StdRng,
+) -> anyhow::Result<(usize, Connection)> {
+    let styles = [ReplyStyle::Simple, ReplyStyle::Structured, ReplyStyle::Extended];
+    loop {
+        let server = rng.random_range(servers.clone());
+        let address = Address::Tcp(endpoint(server, NBD).to_string());
+        let options = Options {
+            replies: styles[rng.random_range(0..styles.len())],
+            connect_timeout: Duration::from_secs(5),
+            stall_timeout: timeout,
+        };
+        match Connection::open(&address, &volume.parse()?, &options).await {
+            Ok(connection) => return Ok((server, connection)),
+            Err(error) => debug!(volume, server, %error, "attach failed"),
+        }
+        sleep(Duration::from_millis(rng.random_range(1..100))).await;
+    }
 }
 
-/// What a client does.
+/// Whether the faults of the scenario can explain a failed request.
+pub(crate) fn is_excused(scenario: &Scenario, error: &Error) -> bool {
+    matches!(error, Error::Lost(_))
+        || scenario.profile == Profile::FullDisks && error.nbd_error() == Some(NbdError::NoSpc)
+}
+
+/// A client of the one long-lived volume of a shard.
 #[derive(Clone)]
-pub(crate) struct Habits {
-    /// Its number.
-    pub(crate) client: u32,
-    /// The volume, counted from 0.
-    pub(crate) volume: usize,
-    /// Sectors of the volume.
-    pub(crate) sectors: u64,
-    /// Sectors at the beginning of the volume that most requests meet in.
-    pub(crate) hot_sectors: u64,
-    /// Requests at the same time.
-    pub(crate) depth: usize,
-    /// Longest pause between two requests.
-    pub(crate) think_max: Duration,
-    /// Time without an answer after which it attaches anew, perhaps through another server.
-    pub(crate) patience: Duration,
-    /// Servers that it may attach to, `host:port`.
-    pub(crate) servers: Vec<String>,
+pub(crate) struct Client {
+    number: usize,
+    shard: usize,
+    records: Arc<Records>,
 }
 
-impl Habits {
-    fn export(&self) -> ExportName {
-        let name = format!("volume-{}", self.volume);
-        name.parse().unwrap_or_else(|_| unreachable!("{name} is a valid name"))
+impl Client {
+    pub(crate) fn new(number: usize, records: Arc<Records>) -> Self {
+        Self { number, shard: number % records.scenario.shards, records }
     }
 
-    /// Names the volume within written sectors.
-    const fn stamp(&self) -> VolumeId {
-        VolumeId(self.volume as u64 + 1)
+    /// Half of the clients give up after 2 s, and continue through another server.
+    fn gives_up(&self) -> bool {
+        self.number.is_multiple_of(2) && self.records.scenario.profile != Profile::Outage
     }
 
-    /// Attaches to any of the servers, and tries again until one lets it.
-    async fn attach(&self, rng: &mut StdRng) -> Connection {
-        loop {
-            let server = &self.servers[rng.random_range(0..self.servers.len())];
-            let options = Options {
-                connect_timeout: Duration::from_secs(5),
-                stall_timeout: self.patience,
-                ..Options::default()
-            };
-            match Connection::open(&Address::Tcp(server.clone()), &self.export(), &options).await {
-                Ok(connection) => {
-                    debug!(client = self.client, server, "attached");
-                    return connection;
-                }
-                Err(error) => debug!(client = self.client, server, %error, "cannot attach"),
+    async fn attach(&self, rng: &mut StdRng) -> anyhow::Result<(usize, Connection)> {
+        let scenario = &self.records.scenario;
+        // A node with a fault cannot keep the latency bound for its own clients.
+        let use_nodes = scenario.profile != Profile::Outage && rng.random();
+        let servers = if use_nodes { 1..=scenario.servers() } else { scenario.balancer_machines() };
+        let timeout = Duration::from_secs(if self.gives_up() { 2 } else { 3_600 });
+        attach(servers, &volume_name(scenario, self.shard), timeout, rng).await
+    }
+
+    /// Sends random requests until the work ends.
+    pub(crate) async fn work(self, mut rng: StdRng) -> anyhow::Result<()> {
+        while !self.records.work_ended.is_cancelled() {
+            let (server, connection) = self.attach(&mut rng).await?;
+            let mut senders = JoinSet::new();
+            for _ in 0..DEPTH {
+                let rng = StdRng::from_rng(&mut rng);
+                senders.spawn(self.clone().send_requests(server, connection.clone(), rng));
             }
-            sleep(Duration::from_millis(rng.random_range(1..100))).await;
-        }
-    }
-
-    /// Reads and writes until no requests are left.
-    pub(crate) async fn work(self, records: Arc<Records>, mut rng: StdRng) {
-        while *records.left.lock() > 0 {
-            let connection = self.attach(&mut rng).await;
-            let mut hands = tokio::task::JoinSet::new();
-            for _ in 0..self.depth {
-                let (habits, records) = (self.clone(), Arc::clone(&records));
-                let (connection, rng) = (connection.clone(), StdRng::from_rng(&mut rng));
-                hands.spawn(habits.ask_on(connection, records, rng));
+            while let Some(result) = senders.join_next().await {
+                result??;
             }
-            let unanswered = hands.join_all().await.into_iter().flatten().collect();
-            tokio::spawn(give_up(unanswered, Arc::clone(&records)));
         }
+        Ok(())
     }
 
-    /// One request after the other, until none is left or the connection is lost. Returns the one
-    /// that was not answered then.
-    async fn ask_on(
+    /// Sends one request after the other, until the work ends or the connection is lost.
+    async fn send_requests(
         self,
+        server: usize,
         connection: Connection,
-        records: Arc<Records>,
         mut rng: StdRng,
-    ) -> Option<OperationId> {
-        loop {
-            {
-                let mut left = records.left.lock();
-                if *left == 0 {
-                    return None;
+    ) -> anyhow::Result<()> {
+        let (client, records) = (self.number, &self.records);
+        while !records.work_ended.is_cancelled() {
+            let start = Instant::now();
+            match self.random_request(&connection, &mut rng).await {
+                Ok(()) => {}
+                Err(Error::Lost(reason)) => {
+                    info!(client, server, %reason, "connection lost");
+                    let is_expected = self.gives_up()
+                        || records.scenario.splice && server > records.scenario.nodes
+                        || records.disrupted_servers.lock().contains(&server);
+                    ensure!(is_expected, "server {server} disconnected client {client}: {reason}");
+                    break;
                 }
-                *left -= 1;
+                Err(error) => {
+                    ensure!(is_excused(&records.scenario, &error), "client {client}: {error}");
+                }
             }
-            let range = self.draw_range(&mut rng);
-            let done = match rng.random_range(0..10) {
-                0..4 => self.read(&connection, &records, range).await,
-                4..9 => self.write(&connection, &records, range).await,
-                _ => self.clear(&connection, &records, range, rng.random()).await,
-            };
-            if let Err((operation, error)) = done {
-                self.failed(&records, &error);
-                return Some(operation);
-            }
-            sleep(self.think_max.mul_f64(rng.random())).await;
+            let latency = start.elapsed();
+            ensure!(
+                latency <= LATENCY_MAX || records.unavailable_shards.lock().contains(&self.shard),
+                "client {client} waited {latency:?} although its shard has a healthy majority"
+            );
+            sleep(THINK_TIME_MAX.mul_f64(rng.random())).await;
         }
+        Ok(())
     }
 
-    /// Only the loss of a connection may fail a request.
-    fn failed(&self, records: &Records, error: &Error) {
-        match error {
-            Error::Lost(lost) => info!(client = self.client, %lost, "lost the connection"),
-            error => {
-                let text = format!("client {} was told: {error}", self.client);
-                records.breach.lock().get_or_insert(text);
+    async fn random_request(&self, connection: &Connection, rng: &mut StdRng) -> Result<(), Error> {
+        let sectors = self.draw_sectors(rng);
+        let (offset, len) = byte_range(&sectors);
+        let (command, action) = match rng.random_range(0..24) {
+            0..10 => (Command::Write { offset, len }, Action::Write(sectors.clone())),
+            10 => (Command::Trim { offset, len }, Action::Zero(trimmed(&sectors, VOLUME_SECTORS))),
+            11 => {
+                let command = Command::WriteZeroes { offset, len, no_hole: rng.random() };
+                (command, Action::Zero(sectors.clone()))
             }
+            12 => return connection.flush().await,
+            13 => {
+                let command = Command::Cache { offset, len };
+                return connection.request(command, Bytes::new(), Vec::new()).await.map(drop);
+            }
+            14 if connection.attached().allocation_context.is_some() => {
+                return connection.block_status(offset, len).await.map(drop);
+            }
+            _ => return self.read(connection, sectors).await,
+        };
+        let operation = self.begin(action);
+        let mut payload = BytesMut::new();
+        if matches!(command, Command::Write { .. }) {
+            payload.resize(usize::try_from(len).unwrap_or_default(), 0);
+            content::fill(&mut payload, operation.value(), self.stamp(), sectors.start);
         }
+        let result = connection.request(command, payload.freeze(), Vec::new()).await;
+        match &result {
+            Ok(_) => self.records.history.lock().complete(operation, Vec::new()),
+            Err(Error::Lost(_)) => {
+                let records = Arc::clone(&self.records);
+                tokio::spawn(async move {
+                    sleep(LATE_EFFECT_MAX).await;
+                    records.history.lock().fence(operation);
+                });
+            }
+            // A part of a failed write may have taken effect, but nothing may follow the reply.
+            Err(_) => self.records.history.lock().fence(operation),
+        }
+        result.map(drop)
     }
 
-    /// Mostly short, and mostly in the same few places, so that requests meet.
-    fn draw_range(&self, rng: &mut StdRng) -> std::ops::Range<u64> {
-        let within = if rng.chance(850_000) { self.hot_sectors } else { self.sectors };
+    fn draw_sectors(&self, rng: &mut StdRng) -> Range<u64> {
+        let within = if rng.random_bool(0.85) { HOT_SECTORS } else { VOLUME_SECTORS };
         let start = rng.random_range(0..within);
         let longest = match rng.random_range(0..20) {
+            0 if self.records.scenario.large_requests => 2_600,
             0 => 400,
             1..=4 => 24,
             5..=9 => 8,
             _ => 3,
         };
-        start..(start + rng.random_range(1..=longest)).min(self.sectors)
+        start..(start + rng.random_range(1..=longest)).min(VOLUME_SECTORS)
     }
 
-    async fn read(
-        &self,
-        connection: &Connection,
-        records: &Records,
-        range: std::ops::Range<u64>,
-    ) -> Result<(), (OperationId, Error)> {
-        let action = Action::Read(range.clone(), Vec::new());
-        let operation = self.ask(records, action);
-        let len = (range.end - range.start) * SECTOR_BYTES;
-        let bytes = connection.read(range.start * SECTOR_BYTES, len).await;
-        let bytes = bytes.map_err(|error| (operation, error))?;
-        match content::values(&bytes, self.stamp(), range.start) {
-            Ok(values) => records.history.lock().complete(operation, values),
-            Err(garbled) => {
-                records.breach.lock().get_or_insert(garbled.to_string());
-            }
+    async fn read(&self, connection: &Connection, sectors: Range<u64>) -> Result<(), Error> {
+        let operation = self.begin(Action::Read(sectors.clone(), Vec::new()));
+        let (offset, len) = byte_range(&sectors);
+        let bytes = connection.read(offset, len).await?;
+        match content::values(&bytes, self.stamp(), sectors.start) {
+            Ok(values) => self.records.history.lock().complete(operation, values),
+            Err(garbled) => self.records.fail(anyhow!("{garbled}")),
         }
         Ok(())
     }
 
-    async fn write(
-        &self,
-        connection: &Connection,
-        records: &Records,
-        range: std::ops::Range<u64>,
-    ) -> Result<(), (OperationId, Error)> {
-        let operation = self.ask(records, Action::Write(range.clone()));
-        let len = usize::try_from((range.end - range.start) * SECTOR_BYTES).unwrap_or_default();
-        let mut data = BytesMut::zeroed(len);
-        content::fill(&mut data, operation.value(), self.stamp(), range.start);
-        let written = connection.write(range.start * SECTOR_BYTES, data.freeze()).await;
-        written.map_err(|error| (operation, error))?;
-        records.history.lock().complete(operation, Vec::new());
-        Ok(())
-    }
-
-    /// Trims or writes zeroes.
-    async fn clear(
-        &self,
-        connection: &Connection,
-        records: &Records,
-        range: std::ops::Range<u64>,
-        trims: bool,
-    ) -> Result<(), (OperationId, Error)> {
-        let (offset, len) = (range.start * SECTOR_BYTES, (range.end - range.start) * SECTOR_BYTES);
-        let cleared = if trims { trimmed(&range, self.sectors) } else { range };
-        let operation = self.ask(records, Action::Zero(cleared));
-        let done = if trims {
-            let command = nbd_proto::Command::Trim { offset, len };
-            connection.request(command, bytes::Bytes::new(), Vec::new()).await.map(drop)
-        } else {
-            connection.write_zeroes(offset, len).await
-        };
-        done.map_err(|error| (operation, error))?;
-        records.history.lock().complete(operation, Vec::new());
-        Ok(())
-    }
-
-    fn ask(&self, records: &Records, action: Action) -> OperationId {
-        records.history.lock().invoke(self.client, self.volume, action)
-    }
-
-    /// Reads the whole volume.
-    pub(crate) async fn read_all(self, records: Arc<Records>, mut rng: StdRng) {
-        let mut from = 0;
-        while from < self.sectors {
-            let connection = self.attach(&mut rng).await;
-            while from < self.sectors {
-                let end = (from + LAST_READ_SECTORS).min(self.sectors);
-                let done = self.read(&connection, &records, from..end).await;
-                if let Err((_, error)) = done {
-                    self.failed(&records, &error);
-                    break;
-                }
-                from = end;
-            }
-            if records.breach.lock().is_some() {
-                return;
+    /// Reads the whole volume, so that the history shows every lost write.
+    pub(crate) async fn read_all(self, mut rng: StdRng) -> anyhow::Result<()> {
+        loop {
+            let (_, connection) = self.attach(&mut rng).await?;
+            match self.read(&connection, 0..VOLUME_SECTORS).await {
+                Err(Error::Lost(reason)) => info!(%reason, "connection lost in the final read"),
+                result => return Ok(result?),
             }
         }
     }
+
+    fn begin(&self, action: Action) -> OperationId {
+        let client = u32::try_from(self.number).unwrap_or_default();
+        self.records.history.lock().invoke(client, self.shard, action)
+    }
+
+    /// Marks written sectors, so that a read detects data of another volume.
+    const fn stamp(&self) -> VolumeId {
+        VolumeId(self.shard as u64 + 1)
+    }
+}
+
+/// The offset and the length of the sectors, in bytes.
+const fn byte_range(sectors: &Range<u64>) -> (u64, u64) {
+    (sectors.start * SECTOR_BYTES, (sectors.end - sectors.start) * SECTOR_BYTES)
 }

@@ -1,186 +1,266 @@
-//! What goes wrong on machines and between them.
+//! Injects faults into machines, disks and the network, and ends the faults later.
 
 use nbd_log::io::{Disk as _, MemoryDisk, OpenMode};
 use nbd_sim::random::Draw as _;
 use nbd_sim::time::{MILLISECOND, SECOND, SimTime};
 use rand::RngExt as _;
-use rand::rngs::StdRng;
 use rand::seq::IndexedRandom as _;
 use tracing::info;
 
+use crate::host::Resolver;
+use crate::plant::Plant;
+use crate::scenario::{OUTAGE, Profile};
 use crate::world::World;
 
-/// Time for a service to stop. It is killed then.
+/// Time for a service to stop before the simulation kills it.
 const STOP_MAX: u64 = 3 * SECOND;
 
-/// Bytes of a part of a disk that cannot be read.
-const BAD_BYTES: u64 = 4096;
+const BLOCK_BYTES: u64 = 4096;
 
-/// A fault.
-#[derive(Debug, Clone, Copy)]
+/// The size of a disk that no other program fills.
+const DISK_BYTES: u64 = 1 << 40;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Fault {
     /// A process is killed.
     Kill,
     /// A machine loses power.
     PowerLoss,
+    /// Two nodes of one shard lose power.
+    LostMajority,
     /// All nodes lose power.
     Blackout,
-    /// A service is told to stop, and starts again.
+    /// A service stops gracefully, and starts again with other settings.
     Restart,
-    /// A node's disk is replaced by an empty one.
-    NewDisk,
-    /// A bit of a node's data changes.
-    BitFlip,
-    /// A part of a node's disk cannot be read any more.
-    BadSector,
-    /// A machine stands still.
+    /// A new load balancer takes over from a running one.
+    Takeover,
+    /// A machine is frozen.
     Pause,
-    /// Bytes between a machine and some others wait.
-    Hold,
-    /// All connections between two machines break.
+    /// Bytes between a machine and some others are held, and arrive late.
+    Partition,
+    /// All connections between two machines are reset.
     Reset,
+    /// A machine resolves names late, to a dead address first, or not at all.
+    BadResolver,
+    HungDisk,
+    SlowDisk,
+    /// Another program uses most or all of a disk.
+    FullDisk,
+    /// A node gets an empty disk.
+    NewDisk,
+    /// A node starts from an old copy of its disk.
+    OldDisk,
+    /// Bits in a data file flip for good.
+    BitFlip,
+    /// Reads of a data file return a wrong bit once.
+    Misread,
+    /// Blocks of a data file become unreadable.
+    BadSector,
 }
 
 impl Fault {
-    /// Draws a fault. Those that clients should hardly notice come more often.
-    fn draw(rng: &mut StdRng) -> Self {
-        const ALL: [Fault; 16] = [
-            Fault::Kill,
-            Fault::Kill,
-            Fault::PowerLoss,
-            Fault::PowerLoss,
-            Fault::Blackout,
-            Fault::Restart,
-            Fault::Restart,
-            Fault::NewDisk,
-            Fault::BitFlip,
-            Fault::BadSector,
-            Fault::Pause,
-            Fault::Pause,
-            Fault::Hold,
-            Fault::Hold,
-            Fault::Hold,
-            Fault::Reset,
-        ];
-        ALL[rng.random_range(0..ALL.len())]
+    /// Faults that may overlap in any way without losing data. Repetitions are weights.
+    pub(crate) const COMMON: [Self; 15] = [
+        Self::Kill,
+        Self::PowerLoss,
+        Self::PowerLoss,
+        Self::LostMajority,
+        Self::Blackout,
+        Self::Restart,
+        Self::Restart,
+        Self::Takeover,
+        Self::Pause,
+        Self::Partition,
+        Self::Partition,
+        Self::Reset,
+        Self::BadResolver,
+        Self::HungDisk,
+        Self::SlowDisk,
+    ];
+
+    /// The faults that every world of a profile draws from.
+    pub(crate) const fn specific_to(profile: Profile) -> &'static [Self] {
+        match profile {
+            Profile::Mixed => &[Self::Partition, Self::Takeover],
+            Profile::Membership => &[Self::Kill],
+            Profile::Damage => &[Self::NewDisk, Self::BitFlip, Self::Misread, Self::BadSector],
+            Profile::FullDisks => &[Self::FullDisk; 4],
+            Profile::Outage => &[
+                Self::Kill,
+                Self::PowerLoss,
+                Self::LostMajority,
+                Self::Pause,
+                Self::HungDisk,
+                Self::SlowDisk,
+                Self::OldDisk,
+            ],
+        }
     }
 }
 
-/// The end of a fault.
+/// The end of a fault, with the numbers of the affected machines.
 #[derive(Debug, Clone)]
-pub(crate) enum Relief {
-    /// The service of a machine starts, or starts again.
+pub(crate) enum Recovery {
     Start(usize),
-    /// Bytes between these machines arrive again.
     Release(Vec<(usize, usize)>),
+    Resolver(usize),
+    DiskSpeed(usize),
+    DiskSpace(usize),
 }
 
 impl World {
-    /// Lets something go wrong.
-    pub(crate) fn strike(&mut self) {
-        // Disks that forget matter only if no replica remembers.
-        let fault =
-            if self.older.is_some() { Fault::Blackout } else { Fault::draw(&mut self.faults) };
-        let servers: Vec<usize> = (1..=self.size.servers()).collect();
-        let Some(&machine) = servers.choose(&mut self.faults) else { return };
-        let until = self.now.plus(self.faults.span(50 * MILLISECOND, 4 * SECOND));
-        let spoils = matches!(fault, Fault::NewDisk | Fault::BitFlip | Fault::BadSector);
-        if spoils && !self.may_spoil(machine) {
-            return;
-        }
-        info!(?fault, machine, "something goes wrong");
-        self.struck += 1;
+    /// Injects one random fault of the scenario.
+    pub(crate) fn inject_fault(&mut self) -> anyhow::Result<()> {
+        let Some(&fault) = self.scenario.faults.choose(&mut self.fault_rng) else { return Ok(()) };
+        let machine = self.draw_target(fault);
+        let until = self.now.plus(match self.scenario.profile {
+            Profile::Outage => OUTAGE,
+            _ => self.fault_rng.span(50 * MILLISECOND, 4 * SECOND),
+        });
+        info!(?fault, machine, now = %self.now, %until, "fault injected");
+        self.fault_count += 1;
         match fault {
             Fault::Kill => {
-                self.machines[machine - 1].kill();
                 self.network.set_state(machine, true, false);
-                self.reliefs.push((until, Relief::Start(machine)));
+                self.machines[machine - 1].kill();
+                self.restart_at(machine, until);
             }
-            Fault::PowerLoss => {
-                self.cut_power(machine);
-                self.reliefs.push((until, Relief::Start(machine)));
-            }
-            Fault::Blackout => {
-                for node in 1..=self.size.nodes {
-                    self.cut_power(node);
-                    self.reliefs.push((until, Relief::Start(node)));
-                }
-            }
+            Fault::PowerLoss => self.cut_power(machine, until),
+            Fault::LostMajority => self.lose_majority(until),
+            Fault::Blackout => (1..=self.scenario.nodes).for_each(|n| self.cut_power(n, until)),
             Fault::Restart => {
                 self.stops[machine - 1].cancel();
-                self.reliefs.push((until.plus(STOP_MAX), Relief::Start(machine)));
+                self.restart_at(machine, until.plus(STOP_MAX));
+            }
+            Fault::Takeover => self.start_successor(machine)?,
+            Fault::Pause => self.machines[machine - 1].paused_until = until,
+            Fault::Partition => self.partition(machine, until),
+            Fault::Reset => self.reset(machine),
+            Fault::BadResolver => {
+                let kinds = [Resolver::Slow, Resolver::Failing, Resolver::DeadAddressFirst];
+                self.machines[machine - 1].resolver = kinds[self.fault_rng.random_range(0..3)];
+                self.recoveries.push((until, Recovery::Resolver(machine)));
+            }
+            Fault::HungDisk | Fault::SlowDisk => {
+                let slow = self.fault_rng.random_range(20..400) * MILLISECOND;
+                let period = if fault == Fault::HungDisk { u64::MAX } else { slow };
+                self.machines[machine - 1].disk_period = period;
+                self.recoveries.push((until, Recovery::DiskSpeed(machine)));
+            }
+            Fault::FullDisk => {
+                self.disks[machine - 1].set_capacity(self.fault_rng.random_range(0..64 << 20));
+                self.recoveries.push((until, Recovery::DiskSpace(machine)));
             }
             Fault::NewDisk => {
-                self.cut_power(machine);
-                self.disks[machine - 1] = MemoryDisk::new(self.faults.random());
-                self.reliefs.push((until, Relief::Start(machine)));
+                self.cut_power(machine, until);
+                self.disks[machine - 1] = MemoryDisk::new(self.fault_rng.random());
             }
-            Fault::BitFlip | Fault::BadSector => self.spoil_data(machine, fault),
-            Fault::Pause => self.machines[machine - 1].pause(until),
-            Fault::Hold => self.hold(machine, until),
-            Fault::Reset => {
-                let other = self.faults.random_range(1..=self.machines.len());
-                self.network.reset(machine, other);
+            Fault::OldDisk => {
+                self.cut_power(machine, until);
+                self.disks[machine - 1] = self.old_disks[machine - 1].after_crash(0);
             }
+            Fault::BitFlip | Fault::Misread | Fault::BadSector => self.damage_data(machine, fault),
         }
+        Ok(())
     }
 
-    /// Only one node may lose data by itself: else no good copy might be left.
-    fn may_spoil(&mut self, machine: usize) -> bool {
-        machine <= self.size.nodes && *self.spoiled.get_or_insert(machine) == machine
+    fn draw_target(&mut self, fault: Fault) -> usize {
+        let nodes = 1..=self.scenario.nodes;
+        self.fault_rng.random_range(match fault {
+            // Damage on several nodes could destroy all copies of a block.
+            Fault::NewDisk | Fault::BitFlip | Fault::Misread | Fault::BadSector => {
+                return self.fragile_node;
+            }
+            Fault::Takeover => self.scenario.balancer_machines(),
+            Fault::HungDisk | Fault::SlowDisk | Fault::FullDisk => nodes,
+            _ if self.scenario.profile == Profile::Outage => nodes,
+            _ => 1..=self.scenario.servers(),
+        })
     }
 
-    fn spoil_data(&mut self, machine: usize, fault: Fault) {
+    fn damage_data(&mut self, machine: usize, fault: Fault) {
         let disk = &self.disks[machine - 1];
         let len = disk.open("data", OpenMode::Existing).and_then(|file| file.len()).unwrap_or(0);
-        if len < 2 * BAD_BYTES {
-            return;
-        }
-        let at = self.faults.random_range(0..len - BAD_BYTES);
-        if matches!(fault, Fault::BitFlip) {
-            disk.flip_bit("data", at);
-        } else {
-            let start = at - at % BAD_BYTES;
-            disk.fail_reads("data", start..start + BAD_BYTES);
-        }
-    }
-
-    /// Holds what a machine and some others send each other, sometimes in one direction only.
-    fn hold(&mut self, machine: usize, until: SimTime) {
-        let mut ways = Vec::new();
-        for other in 1..=self.machines.len() {
-            if other != machine && self.faults.chance(700_000) {
-                ways.extend([(machine, other), (other, machine)]);
+        // The data file grows in large steps, and only its first slots are in use.
+        let blocks = len.min(4 << 20) / BLOCK_BYTES;
+        for _ in 0..blocks.min(self.fault_rng.random_range(1..200)) {
+            let start = self.fault_rng.random_range(0..blocks) * BLOCK_BYTES;
+            let byte = start + self.fault_rng.random_range(0..BLOCK_BYTES);
+            match fault {
+                Fault::BitFlip => disk.flip_bit("data", byte),
+                Fault::Misread => disk.flip_bit_once("data", byte),
+                _ => disk.fail_reads("data", start..start + BLOCK_BYTES),
             }
         }
-        if self.faults.chance(300_000) {
-            ways.retain(|(from, _)| *from == machine);
-        }
-        ways.iter().for_each(|(from, to)| self.network.hold(*from, *to, true));
-        self.reliefs.push((until, Relief::Release(ways)));
     }
 
-    fn cut_power(&mut self, machine: usize) {
+    /// Holds the bytes between a machine and some others, sometimes in one direction only.
+    fn partition(&mut self, machine: usize, until: SimTime) {
+        let mut links = Vec::new();
+        for other in 1..=self.machines.len() {
+            if other != machine && self.fault_rng.random_bool(0.7) {
+                links.extend([(machine, other), (other, machine)]);
+            }
+        }
+        if self.fault_rng.random_bool(0.3) {
+            links.retain(|(from, _)| *from == machine);
+        }
+        links.iter().for_each(|(from, to)| self.network.hold(*from, *to, true));
+        self.recoveries.push((until, Recovery::Release(links)));
+    }
+
+    fn reset(&mut self, machine: usize) {
+        let other = self.fault_rng.random_range(1..=self.machines.len());
+        if other == self.scenario.client_machine() {
+            self.records.disrupted_servers.lock().insert(machine);
+        }
+        self.network.reset(machine, other);
+    }
+
+    fn lose_majority(&mut self, until: SimTime) {
+        let shards = 0..self.scenario.shards;
+        let [one, other, _] = self.scenario.nodes_of(self.fault_rng.random_range(shards.clone()));
+        self.cut_power(one, until);
+        self.cut_power(other, until);
+        self.records.unavailable_shards.lock().extend(shards.filter(|&shard| {
+            let nodes = self.scenario.nodes_of(shard);
+            nodes.contains(&one) && nodes.contains(&other)
+        }));
+    }
+
+    fn cut_power(&mut self, machine: usize, until: SimTime) {
         self.network.set_state(machine, false, false);
         self.machines[machine - 1].kill();
         if let Some(disk) = self.disks.get_mut(machine - 1) {
-            let older = self.older.as_ref().and_then(|older| older.get(machine - 1));
-            *disk = older.unwrap_or(disk).after_crash(self.faults.random());
+            let forgets = self.plant == Some(Plant::ForgetfulDisks);
+            let source = if forgets { &self.old_disks[machine - 1] } else { &*disk };
+            *disk = source.after_crash(self.fault_rng.random());
         }
+        self.restart_at(machine, until);
     }
 
-    /// Ends a fault.
-    pub(crate) fn relieve(&mut self, relief: Relief) -> anyhow::Result<()> {
-        info!(?relief, "ending a fault");
-        match relief {
-            Relief::Start(machine) => {
-                self.machines[machine - 1].kill();
-                self.start(machine)
-            }
-            Relief::Release(ways) => {
-                ways.iter().for_each(|(from, to)| self.network.hold(*from, *to, false));
-                Ok(())
+    fn restart_at(&mut self, machine: usize, time: SimTime) {
+        self.records.disrupted_servers.lock().insert(machine);
+        self.recoveries.push((time, Recovery::Start(machine)));
+    }
+
+    /// Ends the faults that are due by `time`.
+    pub(crate) fn recover(&mut self, time: SimTime) -> anyhow::Result<()> {
+        let due: Vec<_> = self.recoveries.extract_if(.., |(due, _)| *due <= time).collect();
+        for (_, recovery) in due {
+            info!(?recovery, now = %self.now, "fault ended");
+            match recovery {
+                Recovery::Start(machine) => self.restart(machine)?,
+                Recovery::Release(links) => {
+                    links.iter().for_each(|(from, to)| self.network.hold(*from, *to, false));
+                }
+                Recovery::Resolver(machine) => {
+                    self.machines[machine - 1].resolver = Resolver::Healthy;
+                }
+                Recovery::DiskSpeed(machine) => self.machines[machine - 1].disk_period = 1,
+                Recovery::DiskSpace(machine) => self.disks[machine - 1].set_capacity(DISK_BYTES),
             }
         }
+        Ok(())
     }
 }

@@ -1,67 +1,90 @@
-//! A simulated machine: a clock, and the runtime of the programs on it.
+//! A simulated machine: a clock, and the runtime of its process.
 
+use std::cell::RefCell;
 use std::io;
+use std::rc::Rc;
 
-use nbd_sim::time::{NodeClock, SimTime};
+use nbd_sim::time::{MILLISECOND, NodeClock, SimTime};
 use tokio::runtime::{Builder, Runtime};
 
-/// Looks at sockets and timers within one step. Two let an answer leave in the step in which its
-/// question came.
-const TURNS: usize = 2;
+use crate::host::{self, Host, Resolver};
 
-/// A machine, on which a service may run.
+/// Polls of sockets and timers in one step. With two, a reply leaves in the step of its request.
+const POLLS_PER_STEP: usize = 2;
+
 pub(crate) struct Machine {
     number: usize,
     clock: NodeClock,
-    runtime: Option<Runtime>,
-    /// The machine stands still until then.
-    paused_until: SimTime,
+    process: Option<Process>,
+    /// Nothing runs before this time, but the clock advances.
+    pub(crate) paused_until: SimTime,
+    /// Disk threads run only when the time is a multiple of this period, in nanoseconds.
+    pub(crate) disk_period: u64,
+    pub(crate) resolver: Resolver,
+}
+
+struct Process {
+    runtime: Runtime,
+    host: Rc<RefCell<Host>>,
 }
 
 impl Machine {
-    /// A machine on which nothing runs.
     pub(crate) const fn new(number: usize, clock: NodeClock) -> Self {
-        Self { number, clock, runtime: None, paused_until: SimTime(0) }
+        let (paused_until, resolver) = (SimTime(0), Resolver::Healthy);
+        Self { number, clock, process: None, paused_until, disk_period: 1, resolver }
     }
 
-    /// Starts a program.
-    pub(crate) fn start(
+    pub(crate) const fn is_running(&self) -> bool {
+        self.process.is_some()
+    }
+
+    /// Starts a program, beside the programs that already run on the machine.
+    pub(crate) fn spawn(
         &mut self,
         now: SimTime,
         program: impl Future<Output = ()> + Send + 'static,
     ) -> io::Result<()> {
-        // The runtime counts time from here.
-        nbd_sim_os::enter(self.number, self.clock.read(now));
-        let runtime = Builder::new_current_thread().enable_all().build()?;
-        runtime.spawn(program);
-        self.runtime = Some(runtime);
+        // A new runtime reads the clock.
+        let local_time = self.clock.read(now);
+        nbd_sim_os::enter(self.number, local_time);
+        let process = match self.process.take() {
+            Some(process) => process,
+            None => Process {
+                runtime: Builder::new_current_thread().enable_all().build()?,
+                host: Rc::new(RefCell::new(Host::new(local_time / MILLISECOND))),
+            },
+        };
+        self.process.insert(process).runtime.spawn(program);
         Ok(())
     }
 
-    /// Ends its programs at once.
+    /// Ends all programs of the machine at once.
     pub(crate) fn kill(&mut self) {
-        self.runtime = None;
+        self.process = None;
     }
 
-    /// The machine stands still until then, as a paused virtual machine does.
-    pub(crate) const fn pause(&mut self, until: SimTime) {
-        self.paused_until = until;
-    }
-
-    /// Lets the machine's programs run for a moment.
-    pub(crate) fn turn(&self, now: SimTime) {
-        if let Some(runtime) = &self.runtime
-            && now >= self.paused_until
+    /// Runs the programs for one step.
+    pub(crate) fn step(&self, now: SimTime) {
+        let Some(process) = self.process.as_ref().filter(|_| now >= self.paused_until) else {
+            return;
+        };
+        let local_time = self.clock.read(now);
+        nbd_sim_os::enter(self.number, local_time);
+        host::enter(&process.host);
         {
-            nbd_sim_os::enter(self.number, self.clock.read(now));
-            runtime.block_on(turns());
+            let mut host = process.host.borrow_mut();
+            host.pauses.tick(local_time / MILLISECOND);
+            host.resolver = self.resolver;
+            host.set_disk_ready(now.0.is_multiple_of(self.disk_period));
         }
+        let _span = tracing::info_span!("machine", number = self.number, %now).entered();
+        process.runtime.block_on(run_ready_tasks());
     }
 }
 
-/// Ends once all tasks that can run have run.
-pub(crate) async fn turns() {
-    for _ in 0..TURNS {
+/// Yields to the other tasks of the current runtime.
+pub(crate) async fn run_ready_tasks() {
+    for _ in 0..POLLS_PER_STEP {
         tokio::task::yield_now().await;
     }
 }

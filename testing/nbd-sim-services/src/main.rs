@@ -1,18 +1,27 @@
 //! Simulates clusters of the real services: each seed in a process of its own.
 //!
 //! ```text
-//!  world ─▶ machine: clock and runtime ─▶ service: nbd-replica or nbd-lb, as they are
+//!  world ─▶ machine: clock and runtime ─▶ service: the real nbd-replica, nbd-lb or nbd-control
 //!    │         ▲ time, random numbers, addresses: nbd-sim-os
 //!    └─▶ network: delays, holds and breaks what machines send each other
 //! ```
+//!
+//! `scenario` draws the shape of a world, and `faults` injects its faults. `client`, `volumes` and
+//! `operator` use the cluster and check its answers. `convergence` checks the replicas at the end.
 
 mod client;
-mod digest;
+mod convergence;
 mod faults;
+mod host;
+mod http;
 mod machine;
 mod network;
+mod operator;
 mod plant;
+mod records;
+mod scenario;
 mod service;
+mod volumes;
 mod world;
 
 use std::process::{Command, ExitCode, Stdio};
@@ -24,6 +33,7 @@ use nbd_sim::seeds;
 use tracing_subscriber::EnvFilter;
 
 use self::plant::Plant;
+use self::scenario::Profile;
 use self::world::World;
 
 /// Runs the real services on simulated machines.
@@ -33,16 +43,19 @@ struct Arguments {
     /// How many seeds to run.
     #[arg(long, default_value_t = 20, conflicts_with = "seed")]
     seeds: u64,
-    /// The first of them.
+    /// The first seed.
     #[arg(long, default_value_t = 1, conflicts_with = "seed")]
     from: u64,
     /// Run this seed alone. Its log goes to standard error, as `RUST_LOG` says.
     #[arg(long)]
     seed: Option<u64>,
-    /// Do something wrong on purpose, to see that the simulation notices.
+    /// Use this profile instead of the one that each seed selects.
+    #[arg(long)]
+    profile: Option<Profile>,
+    /// Enable a planted fault, which the simulation must detect.
     #[arg(long)]
     plant: Option<Plant>,
-    /// Processes at the same time.
+    /// How many seeds to run in parallel.
     #[arg(long, default_value_t = 2)]
     jobs: u64,
 }
@@ -50,24 +63,25 @@ struct Arguments {
 fn main() -> ExitCode {
     let arguments = Arguments::parse();
     let is_clean = match arguments.seed {
-        Some(seed) => one(seed, arguments.plant),
-        None => many(&arguments),
+        Some(seed) => run_seed(seed, &arguments),
+        None => run_seeds(&arguments),
     };
     if is_clean { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
-fn one(seed: u64, plant: Option<Plant>) -> bool {
+fn run_seed(seed: u64, arguments: &Arguments) -> bool {
     tracing_subscriber::fmt()
         .with_env_filter(EnvFilter::from_default_env())
+        .without_time()
         .with_writer(std::io::stderr)
         .init();
     // As in the programs: a task that has panicked must not go unnoticed.
     nbd_service::panics::install();
-    match World::run(seed, plant) {
+    match World::run(seed, arguments.profile, arguments.plant) {
         Ok(report) => {
             println!(
-                "seed {seed}: {} requests, {} faults, {} s, course {:016x}",
-                report.operations, report.faults, report.lasted, report.course
+                "seed {seed}: {} requests, {} faults, {} s, history {:016x}",
+                report.requests, report.faults, report.duration, report.history_hash
             );
             true
         }
@@ -78,13 +92,13 @@ fn one(seed: u64, plant: Option<Plant>) -> bool {
     }
 }
 
-fn many(arguments: &Arguments) -> bool {
+fn run_seeds(arguments: &Arguments) -> bool {
     let failed = AtomicU64::new(0);
     let end = arguments.from.saturating_add(arguments.seeds);
     println!("seeds {} to {}", arguments.from, end.saturating_sub(1));
     let began = Instant::now();
     seeds::for_each(arguments.from..end, arguments.jobs, |seed| {
-        if !in_process(seed, arguments.plant) {
+        if !in_process(seed, arguments) {
             failed.fetch_add(1, Ordering::Relaxed);
         }
     });
@@ -94,18 +108,20 @@ fn many(arguments: &Arguments) -> bool {
 }
 
 /// Runs a seed in a process of its own: the clock and the random numbers are those of a process.
-fn in_process(seed: u64, plant: Option<Plant>) -> bool {
+fn in_process(seed: u64, arguments: &Arguments) -> bool {
     let Ok(program) = std::env::current_exe() else { return false };
-    let mut command = Command::new(program);
-    command.arg(format!("--seed={seed}")).stdin(Stdio::null()).stderr(Stdio::null());
-    if let Some(value) = plant.and_then(|plant| plant.to_possible_value()) {
-        command.arg(format!("--plant={}", value.get_name()));
+    let mut flags = vec![format!("--seed={seed}")];
+    if let Some(value) = arguments.profile.and_then(|profile| profile.to_possible_value()) {
+        flags.push(format!("--profile={}", value.get_name()));
     }
-    match command.output() {
+    if let Some(value) = arguments.plant.and_then(|plant| plant.to_possible_value()) {
+        flags.push(format!("--plant={}", value.get_name()));
+    }
+    match Command::new(program).args(&flags).stdin(Stdio::null()).stderr(Stdio::null()).output() {
         Ok(output) if output.status.success() => true,
         Ok(output) => {
             let text = String::from_utf8_lossy(&output.stdout);
-            println!("{text}repeat with: cargo xtask sim --services --seed {seed}");
+            println!("{text}repeat with: cargo xtask sim --services {}", flags.join(" "));
             false
         }
         Err(error) => {

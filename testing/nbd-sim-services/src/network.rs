@@ -1,8 +1,8 @@
 //! Carries the bytes of TCP connections between machines, and delays, holds or breaks them.
 //!
-//! A program on a simulated machine connects to the carrier instead of the server that it names
-//! (see `nbd-sim-os`). The carrier connects to the server, and passes bytes on after a delay. As in
-//! a real network, bytes that cannot be delivered wait, and arrive once the way is free again.
+//! A program on a simulated machine connects to the proxy instead of the server that it names
+//! (see `nbd-sim-os`). The proxy connects to the server, and passes bytes on after a delay. As in
+//! a real network, bytes that cannot be delivered wait, and arrive once the link is released.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::BytesMut;
-use nbd_sim_os::{MACHINES_MAX, SILENT, UNUSED_PORT, Way, address, address_between, set_way};
+use nbd_sim_os::{Link, MACHINES_MAX, SILENT, UNUSED_PORT, address, address_between, set_link};
 use parking_lot::Mutex;
 use rand::RngExt as _;
 use rand::rngs::StdRng;
@@ -22,65 +22,65 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, sleep_until};
 use tokio_util::sync::CancellationToken;
 
-/// Pieces of a connection that are on their way, in one direction. Their sender waits beyond.
+use crate::scenario::Scenario;
+
+pub(crate) const NBD: u16 = 10809;
+pub(crate) const GRPC: u16 = 7400;
+pub(crate) const HTTP: u16 = 8080;
+
+/// Pieces in transit in one direction of a connection. At this limit, the sender waits.
 const PIECES_MAX: usize = 64;
 
 /// Bytes of one piece.
 const PIECE_BYTES: usize = 64 << 10;
 
-/// Time between looks at whether a way is free again.
-const LOOK_AGAIN: Duration = Duration::from_millis(1);
+/// Time between two checks whether a link is released.
+const POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 /// The network of one simulation.
 pub(crate) struct Network {
     runtime: Runtime,
     shared: Arc<Shared>,
-    /// The address without answers, see [`Way::Silent`].
+    /// The address without answers, see [`Link::Silent`].
     _silent: (StdListener, StdStream),
 }
 
 struct Shared {
-    number: u8,
-    ways: Mutex<Ways>,
+    links: Mutex<Links>,
 }
 
-struct Ways {
+struct Links {
     rng: StdRng,
     delay_max: Duration,
     /// Whether bytes from one machine to another one wait.
     held: [[bool; MACHINES_MAX]; MACHINES_MAX],
-    /// Machines without power. Nobody learns from them that their connections have ended.
-    dark: [bool; MACHINES_MAX],
+    /// Machines without power. Their peers do not learn that the connections have ended.
+    unpowered: [bool; MACHINES_MAX],
     /// Machines whose service runs.
     serving: [bool; MACHINES_MAX],
-    /// To break connections, by the numbers of both machines.
+    /// Cancelling a token resets all connections between that pair of machines.
     connections: BTreeMap<(usize, usize), CancellationToken>,
 }
 
 impl Network {
-    /// A network on which `servers` are reached, each at its ports, by all `machines`.
-    pub(crate) fn new(
-        machines: usize,
-        servers: &[(usize, &[u16])],
-        delay_max: Duration,
-        rng: StdRng,
-    ) -> io::Result<Self> {
-        let (number, silent) = free_network()?;
+    /// Connects every machine of the scenario to every service.
+    pub(crate) fn new(scenario: &Scenario, rng: StdRng) -> io::Result<Self> {
+        let silent = claim_subnet()?;
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-        let ways = Ways {
+        let links = Links {
             rng,
-            delay_max,
+            delay_max: scenario.network_delay_max,
             held: [[false; MACHINES_MAX]; MACHINES_MAX],
-            dark: [false; MACHINES_MAX],
+            unpowered: [false; MACHINES_MAX],
             serving: [true; MACHINES_MAX],
             connections: BTreeMap::new(),
         };
-        let shared = Arc::new(Shared { number, ways: Mutex::new(ways) });
+        let shared = Arc::new(Shared { links: Mutex::new(links) });
         let entered = runtime.enter();
-        for from in 1..=machines {
-            for &(to, ports) in servers {
-                for &port in ports {
-                    let at = address_between(number, byte(from), byte(to));
+        for from in 1..=scenario.client_machine() {
+            for to in 1..=scenario.control_machine() {
+                for port in [NBD, GRPC, HTTP] {
+                    let at = address_between(byte(from), byte(to));
                     let listener = StdListener::bind((at, port))?;
                     listener.set_nonblocking(true)?;
                     let listener = TcpListener::from_std(listener)?;
@@ -92,20 +92,15 @@ impl Network {
         Ok(Self { runtime, shared, _silent: silent })
     }
 
-    /// Lets the carrier work for a moment.
-    pub(crate) fn turn(&self) {
-        self.runtime.block_on(crate::machine::turns());
+    /// Runs the proxy for one step.
+    pub(crate) fn step(&self) {
+        self.runtime.block_on(crate::machine::run_ready_tasks());
     }
 
-    /// The number that keeps this network apart from others on the same computer.
-    pub(crate) fn number(&self) -> u8 {
-        self.shared.number
-    }
-
-    /// Whether bytes from one machine to the other one wait from now on.
+    /// Holds or releases the bytes from one machine to another.
     pub(crate) fn hold(&self, from: usize, to: usize, held: bool) {
         if from != to {
-            self.shared.ways.lock().held[from][to] = held;
+            self.shared.links.lock().held[from][to] = held;
             // Connections need both directions.
             self.route(from, to);
             self.route(to, from);
@@ -114,50 +109,56 @@ impl Network {
 
     /// Breaks all connections between two machines.
     pub(crate) fn reset(&self, one: usize, other: usize) {
-        let mut ways = self.shared.ways.lock();
+        let mut links = self.shared.links.lock();
         for pair in [(one, other), (other, one)] {
-            if let Some(connections) = ways.connections.remove(&pair) {
+            if let Some(connections) = links.connections.remove(&pair) {
                 connections.cancel();
             }
         }
     }
 
-    /// Says whether the machine has power, and whether its service runs.
+    /// Sets whether the machine has power, and whether its service runs.
     pub(crate) fn set_state(&self, machine: usize, has_power: bool, serves: bool) {
-        let mut ways = self.shared.ways.lock();
-        (ways.dark[machine], ways.serving[machine]) = (!has_power, serves);
-        drop(ways);
+        let mut links = self.shared.links.lock();
+        (links.unpowered[machine], links.serving[machine]) = (!has_power, serves);
+        drop(links);
         (1..MACHINES_MAX).for_each(|from| self.route(from, machine));
     }
 
-    /// What becomes of new connections.
+    /// Updates what happens to new connections from one machine to another.
     fn route(&self, from: usize, to: usize) {
-        let ways = self.shared.ways.lock();
-        let is_silent = ways.dark[to] || ways.held[from][to] || ways.held[to][from];
-        let way = match ways.serving[to] {
-            _ if is_silent => Way::Silent,
-            true => Way::Open,
-            false => Way::Refused,
+        let links = self.shared.links.lock();
+        let is_silent = links.unpowered[to] || links.held[from][to] || links.held[to][from];
+        let link = match links.serving[to] {
+            _ if is_silent => Link::Silent,
+            true => Link::Open,
+            false => Link::Refused,
         };
-        set_way(from, to, way);
+        set_link(from, to, link);
     }
+}
+
+/// The address of a port on a simulated machine.
+pub(crate) fn endpoint(machine: usize, port: u16) -> SocketAddr {
+    (address(byte(machine)), port).into()
 }
 
 fn byte(machine: usize) -> u8 {
     u8::try_from(machine).unwrap_or(u8::MAX)
 }
 
-/// Takes a part of the loopback network that no other simulation uses, with an address that lets
-/// connections wait for ever.
-fn free_network() -> io::Result<(u8, (StdListener, StdStream))> {
-    for number in 1..=250 {
-        let at = SocketAddrV4::new(address(number, SILENT), UNUSED_PORT);
+/// Claims a loopback subnet that no other simulation uses. Returns the sockets of the subnet's
+/// silent address, which accepts no connection and refuses none.
+fn claim_subnet() -> io::Result<(StdListener, StdStream)> {
+    for subnet in 1..=250 {
+        nbd_sim_os::set_subnet(subnet);
+        let at = SocketAddrV4::new(address(SILENT), UNUSED_PORT);
         let listener = socket(AddressFamily::INET, SocketType::STREAM, None)?;
         if bind(&listener, &at).is_ok() {
             listen(&listener, 0)?;
-            // Fills the queue: the kernel drops what comes after it.
+            // This connection fills the backlog, so the kernel drops all further SYN packets.
             let first = StdStream::connect(at)?;
-            return Ok((number, (StdListener::from(listener), first)));
+            return Ok((StdListener::from(listener), first));
         }
     }
     Err(io::Error::from(io::ErrorKind::AddrInUse))
@@ -166,7 +167,7 @@ fn free_network() -> io::Result<(u8, (StdListener, StdStream))> {
 impl Shared {
     async fn accept(self: Arc<Self>, listener: TcpListener, pair: (usize, usize), port: u16) {
         while let Ok((near, _)) = listener.accept().await {
-            let token = self.ways.lock().connections.entry(pair).or_default().clone();
+            let token = self.links.lock().connections.entry(pair).or_default().clone();
             tokio::spawn(Arc::clone(&self).carry(near, pair, port, token));
         }
     }
@@ -178,7 +179,7 @@ impl Shared {
         port: u16,
         broken: CancellationToken,
     ) {
-        let server = SocketAddr::from((address(self.number, byte(to)), port));
+        let server = endpoint(to, port);
         let Ok(far) = TcpStream::connect(server).await else {
             abort(&near);
             return;
@@ -187,11 +188,11 @@ impl Shared {
         let (near, far) = (Arc::new(near), Arc::new(far));
         let there = self.pass((Arc::clone(&near), Arc::clone(&far)), (from, to));
         let back = self.pass((Arc::clone(&far), Arc::clone(&near)), (to, from));
-        let is_sound = tokio::select! {
+        let closed_cleanly = tokio::select! {
             passed = async { tokio::try_join!(there, back) } => passed.is_ok(),
             () = broken.cancelled() => false,
         };
-        if !is_sound {
+        if !closed_cleanly {
             abort(&near);
             abort(&far);
         }
@@ -213,12 +214,12 @@ impl Shared {
                     Ok(count) => count == 0,
                     Err(error) if error.kind() == io::ErrorKind::WouldBlock => continue,
                     Err(error) => {
-                        self.power_of(from).await?;
+                        self.wait_for_power(from).await?;
                         return Err(error);
                     }
                 };
                 if ended {
-                    self.power_of(from).await?;
+                    self.wait_for_power(from).await?;
                 }
                 // Later pieces never overtake earlier ones.
                 due = due.max(Instant::now() + self.delay(from, to));
@@ -231,7 +232,7 @@ impl Shared {
             while let Some((due, piece)) = pieces.recv().await {
                 sleep_until(due).await;
                 while self.is_held(from, to) {
-                    sleep(LOOK_AGAIN).await;
+                    sleep(POLL_INTERVAL).await;
                 }
                 if piece.is_empty() {
                     return Ok(shutdown(&writer, Shutdown::Write)?);
@@ -244,24 +245,24 @@ impl Shared {
     }
 
     fn delay(&self, from: usize, to: usize) -> Duration {
-        let mut ways = self.ways.lock();
-        let longest = if from == to { Duration::ZERO } else { ways.delay_max };
-        longest.mul_f64(ways.rng.random())
+        let mut links = self.links.lock();
+        let longest = if from == to { Duration::ZERO } else { links.delay_max };
+        longest.mul_f64(links.rng.random())
     }
 
     fn is_held(&self, from: usize, to: usize) -> bool {
-        let ways = self.ways.lock();
-        ways.held[from][to] || ways.dark[to]
+        let links = self.links.lock();
+        links.held[from][to] || links.unpowered[to]
     }
 
-    /// A machine that has lost power does not end its connections. Others learn of it when it has
-    /// power again: then this is an error.
-    async fn power_of(&self, machine: usize) -> io::Result<()> {
-        if !self.ways.lock().dark[machine] {
+    /// Delays the end of a connection while its machine has no power. The peer gets a reset when
+    /// the machine is back.
+    async fn wait_for_power(&self, machine: usize) -> io::Result<()> {
+        if !self.links.lock().unpowered[machine] {
             return Ok(());
         }
-        while self.ways.lock().dark[machine] {
-            sleep(LOOK_AGAIN).await;
+        while self.links.lock().unpowered[machine] {
+            sleep(POLL_INTERVAL).await;
         }
         Err(io::ErrorKind::ConnectionReset.into())
     }
@@ -279,8 +280,8 @@ async fn write_all(stream: &TcpStream, mut bytes: &[u8]) -> io::Result<()> {
     Ok(())
 }
 
-/// Has a connection end with a reset.
+/// Makes the socket send a reset when it closes.
 fn abort(stream: &TcpStream) {
-    // Otherwise it ends without one, which is as good.
+    // If this call fails, the connection still ends.
     let _ = stream.set_zero_linger();
 }

@@ -1,6 +1,6 @@
-//! What the simulation does wrong on purpose.
+//! Planted faults of the simulated machines.
 
-/// Something wrong on purpose, to show that the simulation notices.
+/// A deliberate defect that the simulation must detect.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 pub(crate) enum Plant {
     /// Power losses take up to a second of durable data from disks.

@@ -1,137 +1,146 @@
-//! The services of a simulated cluster, each as its program runs it.
+//! Configures and runs the real services of a simulated cluster.
 
 use std::fmt::Write as _;
 use std::path::Path;
 use std::sync::Arc;
 
-use anyhow::Context as _;
 use clap::Parser as _;
+use nbd_control::ControlApi;
 use nbd_lb::LoadBalancer;
 use nbd_log::io::MemoryDisk;
 use nbd_replica::{Replica, Tuning};
-use nbd_service::ClusterConfig;
 use nbd_service::telemetry::PrometheusHandle;
-use nbd_sim_os::address;
+use nbd_service::{ClusterConfig, trace};
+use nbd_sim::history::SECTOR_BYTES;
+use rand::RngExt as _;
+use rand::rngs::StdRng;
+use tempfile::TempDir;
 use tokio_util::sync::CancellationToken;
-use tracing::warn;
 
-/// Port for NBD clients.
-pub(crate) const NBD: u16 = 10809;
-/// Port for other nodes.
-pub(crate) const GRPC: u16 = 7400;
-/// Port for probes.
-pub(crate) const HTTP: u16 = 8080;
+use crate::client::VOLUME_SECTORS;
+use crate::network::{GRPC, HTTP, NBD, endpoint};
+use crate::scenario::Scenario;
 
-/// Nodes and load balancers of a cluster. Machines have the numbers from 1 on, nodes first.
+/// No collector listens on this port, so services must also cope with failed exports.
+const OTLP: u16 = 4317;
+
+/// The settings that all services of a world share.
 #[derive(Clone)]
-pub(crate) struct Cluster {
-    config: ClusterConfig,
-    network: u8,
-    /// Of no recorder: nobody looks at metrics here.
+pub(crate) struct Services {
+    cluster: ClusterConfig,
+    traces: trace::Settings,
+    splice: bool,
+    /// Holds the Unix sockets for takeovers.
+    sockets: Arc<TempDir>,
     metrics: PrometheusHandle,
 }
 
-impl Cluster {
-    /// A cluster of at least three nodes. Each shard has three replicas, on nodes that follow each
-    /// other.
-    pub(crate) fn new(
-        network: u8,
-        nodes: usize,
-        shards: usize,
-        metrics: PrometheusHandle,
-    ) -> anyhow::Result<Self> {
-        let (mut text, mut names) = (String::from("name = 'simulated'\n"), Vec::new());
-        for machine in 1..=nodes {
-            let at = address(network, u8::try_from(machine)?);
-            writeln!(
-                text,
-                "[[nodes]]\nname = 'n{machine}'\nnbd = '{at}:{NBD}'\ngrpc = '{at}:{GRPC}'\n\
-                 http = '{at}:{HTTP}'"
-            )?;
-            names.push(format!("'n{machine}'"));
+/// Draws the settings for one start of a node. Operators change settings node by node, so nodes
+/// differ.
+pub(crate) fn draw_tuning(rng: &mut StdRng) -> Result<Tuning, clap::Error> {
+    let mut one_of = |flags: &[&'static str]| flags[rng.random_range(0..flags.len())];
+    Tuning::try_parse_from([
+        "nbd-replica",
+        one_of(&["--read-mode=lease", "--read-mode=lease", "--read-mode=quorum"]),
+        one_of(&["--log-bytes-max=32MiB", "--log-bytes-max=48MiB"]),
+        one_of(&["--log-retention-bytes=0", "--log-retention-bytes=1MiB"]),
+        one_of(&["--resync-bytes-per-second=4MiB", "--resync-bytes-per-second=128MiB"]),
+        "--log-segment-bytes=4MiB",
+        "--log-cache-bytes=8MiB",
+        "--checkpoint-log-bytes=4MiB",
+        "--space-reserve=0",
+        "--scrub-interval=5s",
+        "--session-expiry=30s",
+    ])
+}
+
+impl Services {
+    pub(crate) fn new(scenario: &Scenario, metrics: PrometheusHandle) -> anyhow::Result<Self> {
+        let mut text = String::from("name = 'simulated'\n");
+        for machine in 1..=scenario.nodes {
+            writeln!(text, "[[nodes]]\nname = 'n{machine}'")?;
+            for (key, port) in [("nbd", NBD), ("grpc", GRPC), ("http", HTTP)] {
+                if scenario.host_names {
+                    writeln!(text, "{key} = 'n{machine}:{port}'")?;
+                } else {
+                    writeln!(text, "{key} = '{}'", endpoint(machine, port))?;
+                }
+            }
         }
-        for shard in 0..shards {
-            let replicas: Vec<_> = (shard..shard + 3).map(|at| &*names[at % nodes]).collect();
-            writeln!(text, "[[shards]]\nreplicas = [{}]", replicas.join(", "))?;
+        for shard in 0..scenario.shards {
+            let replicas = scenario.nodes_of(shard).map(|machine| format!("n{machine}"));
+            writeln!(text, "[[shards]]\nreplicas = {replicas:?}")?;
         }
-        writeln!(text, "[volumes]\ndefault_size = '2MiB'")?;
-        let config = ClusterConfig::from_toml(&text, Path::new("cluster.toml"))?;
-        Ok(Self { config, network, metrics })
+        writeln!(text, "[volumes]\ndefault_size = '{}'", VOLUME_SECTORS * SECTOR_BYTES)?;
+        let traces = if scenario.traces {
+            let collector = endpoint(scenario.control_machine(), OTLP);
+            trace::Settings::to(&format!("http://{collector}"), 0.2)
+        } else {
+            trace::Settings::default()
+        };
+        Ok(Self {
+            cluster: ClusterConfig::from_toml(&text, Path::new("cluster.toml"))?,
+            traces,
+            splice: scenario.splice,
+            sockets: Arc::new(TempDir::new()?),
+            metrics,
+        })
     }
 
-    /// Where a machine serves NBD.
-    pub(crate) fn nbd(&self, machine: usize) -> String {
-        format!("{}:{NBD}", address(self.network, u8::try_from(machine).unwrap_or(u8::MAX)))
-    }
-
-    /// Where a machine serves HTTP.
-    pub(crate) fn http(&self, machine: usize) -> String {
-        format!("{}:{HTTP}", address(self.network, u8::try_from(machine).unwrap_or(u8::MAX)))
-    }
-
-    /// Runs a node on `disk` until it is told to stop, or the disk has failed. The process then
-    /// ends.
-    pub(crate) async fn run_replica(
+    /// Runs a node until `stop` is cancelled or the node fails.
+    pub(crate) async fn replica(
         self,
         machine: usize,
         disk: MemoryDisk,
-        read_mode: &'static str,
-        stop: CancellationToken,
-    ) {
-        if let Err(error) = self.replica(machine, disk, read_mode, stop).await {
-            warn!(machine, error = format!("{error:#}"), "the node has ended");
-        }
-    }
-
-    async fn replica(
-        self,
-        machine: usize,
-        disk: MemoryDisk,
-        read_mode: &str,
+        tuning: Tuning,
         stop: CancellationToken,
     ) -> anyhow::Result<()> {
-        let tuning = Tuning::try_parse_from([
-            "nbd-replica",
-            &format!("--read-mode={read_mode}"),
-            "--log-segment-bytes=4MiB",
-            "--log-bytes-max=32MiB",
-            "--log-cache-bytes=8MiB",
-            "--checkpoint-log-bytes=4MiB",
-            "--log-retention-bytes=1MiB",
-            "--space-reserve=0",
-            "--scrub-interval=5s",
-            "--session-expiry=30s",
-        ])?;
         let node = format!("n{machine}").parse()?;
-        let config = nbd_replica::Config::new(self.config, node, "/".into(), tuning)?;
+        let config = nbd_replica::Config::new(self.cluster, node, "/".into(), tuning)?;
+        let config = config.with_traces(self.traces);
         let replica = Replica::start_on(Some(Arc::new(disk)), config, self.metrics).await?;
         let reason = tokio::select! {
             reason = replica.failed() => reason,
             () = stop.cancelled() => return replica.stop().await.map_err(anyhow::Error::msg),
         };
         replica.abandon();
-        Err(anyhow::Error::msg(reason).context("the disk has failed"))
+        Err(anyhow::Error::msg(reason))
     }
 
-    /// Runs a load balancer.
-    pub(crate) async fn run_balancer(self, machine: usize, stop: CancellationToken) {
-        if let Err(error) = self.balancer(machine, stop).await {
-            warn!(machine, error = format!("{error:#}"), "the load balancer has ended");
-        }
-    }
-
-    async fn balancer(self, machine: usize, stop: CancellationToken) -> anyhow::Result<()> {
-        let at = address(self.network, u8::try_from(machine)?);
+    /// Runs a load balancer until `stop` is cancelled or a successor has taken over.
+    pub(crate) async fn balancer(
+        self,
+        machine: usize,
+        stop: CancellationToken,
+    ) -> anyhow::Result<()> {
         let args = nbd_lb::Args::try_parse_from([
-            "nbd-lb".to_owned(),
-            format!("--name=lb{machine}"),
-            format!("--nbd={at}:{NBD}"),
-            format!("--http={at}:{HTTP}"),
+            "nbd-lb",
+            &format!("--name=lb{machine}"),
+            &format!("--nbd={}", endpoint(machine, NBD)),
+            &format!("--http={}", endpoint(machine, HTTP)),
+            &format!("--takeover={}/{machine}", self.sockets.path().display()),
+            "--drain-deadline=10m",
+            if self.splice { "--mode=splice" } else { "--mode=replay" },
         ])?;
-        let config = nbd_lb::Config::new(self.config, args)?;
-        let balancer = LoadBalancer::start(config, self.metrics).await.context("cannot start")?;
-        stop.cancelled().await;
+        let config = nbd_lb::Config::new(self.cluster, args)?.with_traces(self.traces);
+        let balancer = LoadBalancer::start(config, self.metrics).await?;
+        stop.run_until_cancelled(balancer.replaced()).await;
         balancer.stop().await;
+        Ok(())
+    }
+
+    /// Runs the control API until `stop` is cancelled.
+    pub(crate) async fn control(
+        self,
+        machine: usize,
+        stop: CancellationToken,
+    ) -> anyhow::Result<()> {
+        let http = format!("--http={}", endpoint(machine, HTTP));
+        let args = nbd_control::Args::try_parse_from(["nbd-control", &http])?;
+        let config = nbd_control::Config::new(self.cluster, args)?;
+        let control = ControlApi::start(config, self.metrics).await?;
+        stop.cancelled().await;
+        control.stop().await;
         Ok(())
     }
 }

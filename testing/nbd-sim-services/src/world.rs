@@ -1,331 +1,280 @@
-//! A cluster, its clients and what befalls them.
+//! Runs one world: starts the cluster, lets clients work under faults, and checks the result.
 
+use std::pin::Pin;
 use std::sync::Arc;
 use std::thread;
-use std::time::Duration;
 
-use anyhow::bail;
+use anyhow::{anyhow, bail};
 use metrics_exporter_prometheus::PrometheusBuilder;
 use nbd_log::io::MemoryDisk;
 use nbd_service::telemetry::PrometheusHandle;
-use nbd_sim::history::History;
 use nbd_sim::linear::{self, Linearizability};
 use nbd_sim::random::{Draw as _, Purpose, Streams};
 use nbd_sim::time::{DRIFT_PPM_MAX, MILLISECOND, NodeClock, SECOND, SimTime};
-use parking_lot::Mutex;
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom as _;
 use rand::{RngExt as _, SeedableRng as _};
 use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
 use tracing::info;
 use xxhash_rust::xxh3::xxh3_64;
 
-use crate::client::{Habits, Records};
-use crate::digest;
-use crate::faults::Relief;
+use crate::client::Client;
+use crate::faults::{Fault, Recovery};
 use crate::machine::Machine;
 use crate::network::Network;
 use crate::plant::Plant;
-use crate::service::{Cluster, GRPC, HTTP, NBD};
+use crate::records::Records;
+use crate::scenario::{Profile, Scenario};
+use crate::service::{Services, draw_tuning};
+use crate::{convergence, host, operator, volumes};
 
-/// Time between two turns of a machine. tokio's timers are no finer.
+/// Simulated time per step: the resolution of tokio's timers.
 const STEP: u64 = MILLISECOND;
 
-/// Sectors of a volume.
-const SECTORS: u64 = 4096;
+/// Longest time for the cluster to recover after the last fault has ended.
+const RECOVERY_MAX: u64 = 120 * SECOND;
 
-/// Most requests of all clients.
-const REQUESTS_MAX: u32 = 10_000;
+/// Shortest time between two takeovers on one machine: operators wait until a process is ready.
+const TAKEOVER_INTERVAL: u64 = 2 * SECOND;
 
-/// Longest time until all is well once nothing is wrong any more.
-const HEAL_MAX: u64 = 120 * SECOND;
+/// A service or a client. An error is a broken promise.
+type Program = Pin<Box<dyn Future<Output = anyhow::Result<()>> + Send>>;
 
-/// How large a simulation is.
-#[derive(Debug, Clone)]
-pub(crate) struct Size {
-    pub(crate) nodes: usize,
-    pub(crate) balancers: usize,
-    pub(crate) shards: usize,
-    pub(crate) clients: usize,
-    /// Time in which clients work while faults happen.
-    pub(crate) work: u64,
-    pub(crate) delay_max: Duration,
-    /// Mean time between two faults.
-    pub(crate) fault_interval: u64,
-}
-
-impl Size {
-    fn draw(rng: &mut StdRng) -> Self {
-        let shards = rng.random_range(1..=3);
-        Self {
-            // Each has a replica of some shard.
-            nodes: rng.random_range(3..=shards + 2),
-            balancers: rng.random_range(1..=2),
-            shards,
-            clients: rng.random_range(1..=4),
-            work: rng.random_range(3..15) * SECOND,
-            delay_max: Duration::from_millis([0, 2, 10][rng.random_range(0..3)]),
-            fault_interval: [300, 1_000, 4_000][rng.random_range(0..3)] * MILLISECOND,
-        }
-    }
-
-    pub(crate) const fn servers(&self) -> usize {
-        self.nodes + self.balancers
-    }
-}
-
-/// What came of a simulation.
+/// The summary of a world that kept all promises.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Report {
-    /// Requests of clients.
-    pub(crate) operations: usize,
-    /// How long it lasted, in simulated time.
-    pub(crate) lasted: SimTime,
-    /// Faults.
+    pub(crate) requests: usize,
+    pub(crate) duration: SimTime,
     pub(crate) faults: u32,
-    /// Stands for all that clients saw: the same seed gives the same.
-    pub(crate) course: u64,
+    /// A hash of everything that clients saw, to compare two runs of one seed.
+    pub(crate) history_hash: u64,
 }
 
-/// The cluster.
+/// The cluster and its clients. Vectors are indexed by machine number minus 1.
 pub(crate) struct World {
-    pub(crate) size: Size,
+    pub(crate) scenario: Scenario,
+    pub(crate) plant: Option<Plant>,
     pub(crate) now: SimTime,
     pub(crate) network: Network,
-    pub(crate) cluster: Cluster,
-    /// Those of the servers, and that of all clients. A machine's number is its place plus 1.
     pub(crate) machines: Vec<Machine>,
-    /// Tells the service of each machine to stop.
+    /// The equivalent of SIGTERM for each service.
     pub(crate) stops: Vec<CancellationToken>,
+    started: Vec<SimTime>,
     pub(crate) disks: Vec<MemoryDisk>,
-    /// Copies of the disks as they were up to a second ago, if disks forget: see [`Plant`].
-    pub(crate) older: Option<Vec<MemoryDisk>>,
-    /// The node that has lost its disk, or has data that changes by itself. Another one must not:
-    /// then no good copy might be left.
-    pub(crate) spoiled: Option<usize>,
+    /// Copies of the disks that are up to a second old. Only kept if a fault needs them.
+    pub(crate) old_disks: Vec<MemoryDisk>,
+    /// The only node whose data may be damaged or lost.
+    pub(crate) fragile_node: usize,
     pub(crate) records: Arc<Records>,
-    pub(crate) rng: StdRng,
-    pub(crate) faults: StdRng,
-    pub(crate) struck: u32,
-    /// What ends a fault, and when.
-    pub(crate) reliefs: Vec<(SimTime, Relief)>,
+    pub(crate) fault_rng: StdRng,
+    pub(crate) fault_count: u32,
+    pub(crate) recoveries: Vec<(SimTime, Recovery)>,
+    services: Services,
+    rng: StdRng,
 }
 
 impl World {
-    /// Simulates the world of a seed to its end. A process can do this once.
-    pub(crate) fn run(seed: u64, plant: Option<Plant>) -> anyhow::Result<Report> {
-        // First, because this measures the clock, which must move meanwhile.
-        let metrics = PrometheusBuilder::new().build_recorder().handle();
-        // The standard library draws a number for each thread that uses hash maps. This thread may
-        // have drawn its own already.
-        let run = move || Self::run_on_this_thread(seed, plant, metrics);
-        match thread::Builder::new().name("world".into()).spawn(run)?.join() {
-            Ok(ended) => ended,
-            Err(_) => bail!("panicked"),
-        }
-    }
-
-    fn run_on_this_thread(
+    /// Simulates the world of a seed. A process can run only one world.
+    pub(crate) fn run(
         seed: u64,
+        profile: Option<Profile>,
         plant: Option<Plant>,
-        metrics: PrometheusHandle,
     ) -> anyhow::Result<Report> {
-        nbd_sim_os::begin(seed);
-        nbd_service::workers::on_one_thread(|_| std::task::Poll::Ready(()));
-        let streams = Streams::new(seed);
-        let size = Size::draw(&mut streams.of(Purpose::Profile));
-        info!(?size, "a new world");
-        let mut world = Self::new(size, plant, &streams, metrics)?;
-        world.work()?;
-        world.heal()?;
-        let history = std::mem::take(&mut *world.records.history.lock());
-        match linear::check(history.operations()) {
-            Linearizability::Linearizable => {}
-            Linearizability::Violation(violation) => bail!("not linearizable: {violation}"),
-            Linearizability::Undecided { volume, sector } => {
-                bail!(
-                    "the history of sector {sector} of volume {volume} is too tangled to be judged"
-                );
-            }
-        }
-        let operations = history.operations().len();
-        let course = xxh3_64(format!("{:?} {}", history.operations(), world.now).as_bytes());
-        Ok(Report { operations, lasted: world.now, faults: world.struck, course })
+        // The recorder calibrates itself against the clock, so the clock must still be real.
+        let metrics = PrometheusBuilder::new().build_recorder().handle();
+        let run = move || {
+            nbd_sim_os::begin(seed);
+            host::install();
+            let mut world = Self::new(&Streams::new(seed), profile, plant, metrics)?;
+            world.work()?;
+            world.verify()
+        };
+        // Each thread draws the keys of its hash maps once. A new thread draws them from the seed.
+        let world = thread::Builder::new().name("world".into()).spawn(run)?;
+        world.join().map_err(|_| anyhow!("the simulation panicked"))?
     }
 
     fn new(
-        size: Size,
-        plant: Option<Plant>,
         streams: &Streams,
+        profile: Option<Profile>,
+        plant: Option<Plant>,
         metrics: PrometheusHandle,
     ) -> anyhow::Result<Self> {
+        let mut scenario = Scenario::draw(&mut streams.of(Purpose::Profile), profile);
+        if plant == Some(Plant::ForgetfulDisks) {
+            // Data is lost only if all replicas forget it.
+            (scenario.profile, scenario.faults) = (Profile::Mixed, vec![Fault::Blackout]);
+        }
+        info!(?scenario, "world created");
         let mut rng = streams.of(Purpose::Nodes);
-        let nodes: Vec<_> = (1..=size.nodes).map(|at| (at, &[NBD, GRPC, HTTP][..])).collect();
-        let balancers = (size.nodes + 1..=size.servers()).map(|at| (at, &[NBD, HTTP][..]));
-        let servers: Vec<_> = nodes.into_iter().chain(balancers).collect();
-        let delays = streams.of(Purpose::Network);
-        let network = Network::new(size.servers() + 1, &servers, size.delay_max, delays)?;
-        let cluster = Cluster::new(network.number(), size.nodes, size.shards, metrics)?;
-        let machines = (1..=size.servers() + 1).map(|number| {
+        let machines = (1..=scenario.client_machine()).map(|number| {
             let drift = rng.random_range(-DRIFT_PPM_MAX..=DRIFT_PPM_MAX);
             Machine::new(number, NodeClock::new(rng.random_range(1..1_000) * SECOND, drift))
         });
-        let machines = machines.collect();
-        let disks = (0..size.nodes).map(|_| MemoryDisk::new(rng.random())).collect();
-        let stops = vec![CancellationToken::new(); size.servers()];
-        let left = Mutex::new(REQUESTS_MAX);
-        let history = Mutex::new(History::default());
-        let records = Arc::new(Records { history, left, breach: Mutex::new(None) });
-        let faults = streams.of(Purpose::Nemesis);
-        let (now, reliefs) = (SimTime(SECOND), Vec::new());
         let mut world = Self {
-            size,
-            now,
-            network,
-            cluster,
-            machines,
-            stops,
-            disks,
-            older: (plant == Some(Plant::ForgetfulDisks)).then(Vec::new),
-            spoiled: None,
-            records,
+            plant,
+            now: SimTime(SECOND),
+            network: Network::new(&scenario, streams.of(Purpose::Network))?,
+            machines: machines.collect(),
+            stops: vec![CancellationToken::new(); scenario.control_machine()],
+            started: vec![SimTime(0); scenario.control_machine()],
+            disks: (0..scenario.nodes).map(|_| MemoryDisk::new(rng.random())).collect(),
+            old_disks: Vec::new(),
+            fragile_node: rng.random_range(1..=scenario.nodes),
+            records: Arc::new(Records::new(scenario.clone())),
+            fault_rng: streams.of(Purpose::Nemesis),
+            fault_count: 0,
+            recoveries: Vec::new(),
+            services: Services::new(&scenario, metrics)?,
+            scenario,
             rng,
-            faults,
-            struck: 0,
-            reliefs,
         };
-        (1..=world.size.servers()).try_for_each(|machine| world.start(machine))?;
+        (1..=world.scenario.control_machine()).try_for_each(|machine| world.restart(machine))?;
         Ok(world)
     }
 
-    /// Starts the service of a machine.
-    pub(crate) fn start(&mut self, machine: usize) -> anyhow::Result<()> {
+    /// Starts the service of a machine, after killing a process that still runs there.
+    pub(crate) fn restart(&mut self, machine: usize) -> anyhow::Result<()> {
+        self.machines[machine - 1].kill();
         self.network.set_state(machine, true, true);
-        let cluster = self.cluster.clone();
-        let stop = CancellationToken::new();
-        self.stops[machine - 1] = stop.clone();
-        let at = &mut self.machines[machine - 1];
-        match self.disks.get(machine - 1) {
-            Some(disk) => {
-                // Nodes are changed one by one.
-                let read_mode = if self.rng.chance(800_000) { "lease" } else { "quorum" };
-                let run = cluster.run_replica(machine, disk.clone(), read_mode, stop);
-                at.start(self.now, run)?;
-            }
-            None => at.start(self.now, cluster.run_balancer(machine, stop))?,
+        self.stops[machine - 1] = CancellationToken::new();
+        self.start_service(machine)
+    }
+
+    /// Starts another load balancer beside a running one.
+    pub(crate) fn start_successor(&mut self, machine: usize) -> anyhow::Result<()> {
+        let host = &self.machines[machine - 1];
+        let since = self.started[machine - 1].max(host.paused_until);
+        let is_serving = host.is_running() && !self.stops[machine - 1].is_cancelled();
+        if is_serving && self.now >= since.plus(TAKEOVER_INTERVAL) {
+            self.start_service(machine)?;
         }
         Ok(())
     }
 
-    fn clients(&self) -> impl Iterator<Item = Habits> {
-        let balancers = self.size.nodes + 1..=self.size.servers();
-        let servers: Vec<_> = balancers.map(|machine| self.cluster.nbd(machine)).collect();
-        let volumes = self.size.shards;
-        (0..self.size.clients).map(move |client| Habits {
-            client: u32::try_from(client).unwrap_or_default(),
-            volume: client % volumes,
-            sectors: SECTORS,
-            hot_sectors: 96,
-            depth: 4,
-            think_max: Duration::from_millis(100),
-            patience: Duration::from_secs([2, 30][client % 2]),
-            servers: servers.clone(),
-        })
+    fn start_service(&mut self, machine: usize) -> anyhow::Result<()> {
+        self.started[machine - 1] = self.now;
+        let (services, stop) = (self.services.clone(), self.stops[machine - 1].clone());
+        let service: Program = if let Some(disk) = self.disks.get(machine - 1) {
+            disk.set_cached_reads(self.rng.random());
+            Box::pin(services.replica(machine, disk.clone(), draw_tuning(&mut self.rng)?, stop))
+        } else if machine == self.scenario.control_machine() {
+            Box::pin(services.control(machine, stop))
+        } else {
+            Box::pin(services.balancer(machine, stop))
+        };
+        self.spawn(machine, service)
     }
 
-    /// Has each client do something, and waits until all have.
-    fn with_clients<F: Future<Output = ()> + Send + 'static>(
-        &mut self,
-        what: &str,
-        longest: u64,
-        act: impl Fn(Habits, Arc<Records>, StdRng) -> F,
-        mut each_step: impl FnMut(&mut Self) -> anyhow::Result<()>,
-    ) -> anyhow::Result<()> {
-        let (done, ended) = std::sync::mpsc::channel();
-        let habits: Vec<_> = self.clients().collect();
-        let act = |habits| {
-            let (records, rng) = (Arc::clone(&self.records), StdRng::from_rng(&mut self.rng));
-            act(habits, records, rng)
-        };
-        let all: Vec<_> = habits.into_iter().map(act).collect();
-        let run = async move {
-            let mut tasks = tokio::task::JoinSet::new();
-            all.into_iter().for_each(|client| drop(tasks.spawn(client)));
-            tasks.join_all().await;
-            let _ = done.send(());
-        };
-        let machine = self.machines.len() - 1;
-        self.machines[machine].start(self.now, run)?;
-        let until = self.now.plus(longest);
-        while ended.try_recv().is_err() {
-            if self.now >= until {
-                bail!("{what} does not end within {} s", longest / SECOND);
+    fn spawn(&mut self, machine: usize, program: Program) -> anyhow::Result<()> {
+        let records = Arc::clone(&self.records);
+        Ok(self.machines[machine - 1].spawn(self.now, async move {
+            if let Err(error) = program.await {
+                records.fail(error.context(format!("machine {machine}")));
             }
-            each_step(self)?;
+        })?)
+    }
+
+    /// Builds a program with random numbers of its own.
+    fn program<F>(&mut self, run: impl FnOnce(Arc<Records>, StdRng) -> F) -> Program
+    where
+        F: Future<Output = anyhow::Result<()>> + Send + 'static,
+    {
+        Box::pin(run(Arc::clone(&self.records), StdRng::from_rng(&mut self.rng)))
+    }
+
+    /// Starts programs on the machine of the clients.
+    fn start_clients(&mut self, programs: Vec<Program>) -> anyhow::Result<TaskTracker> {
+        let running = TaskTracker::new();
+        for program in programs {
+            self.spawn(self.scenario.client_machine(), Box::pin(running.track_future(program)))?;
+        }
+        Ok(running)
+    }
+
+    fn wait_for(&mut self, phase: &str, running: &TaskTracker) -> anyhow::Result<()> {
+        let deadline = self.now.plus(RECOVERY_MAX);
+        while !running.is_empty() {
+            if self.now >= deadline {
+                let reason = self.records.waiting_for.lock();
+                bail!("{phase} did not end within {} s: {reason}", RECOVERY_MAX / SECOND);
+            }
             self.step()?;
         }
-        self.machines[machine].kill();
         Ok(())
     }
 
-    /// Clients read and write while faults happen. Then all faults end, and each request must get
-    /// its answer.
+    /// Lets clients work under faults. Then all faults end, and every request must be answered.
     fn work(&mut self) -> anyhow::Result<()> {
-        let end = self.now.plus(self.size.work);
-        let mut next = self.now.plus(SECOND);
-        self.with_clients("work", self.size.work + HEAL_MAX, Habits::work, move |world| {
-            if world.now >= end {
-                *world.records.left.lock() = 0;
-                return world.end_faults();
+        let is_outage = self.scenario.profile == Profile::Outage;
+        let mut programs = vec![self.program(volumes::run)];
+        for number in 0..self.scenario.clients {
+            programs.push(self.program(|records, rng| Client::new(number, records).work(rng)));
+        }
+        if is_outage {
+            self.records.unavailable_shards.lock().clear();
+        } else {
+            programs.push(self.program(operator::run));
+        }
+        let running = self.start_clients(programs)?;
+
+        let end = self.now.plus(self.scenario.duration);
+        let mut next_fault = self.now.plus(if is_outage { 2_900 * MILLISECOND } else { SECOND });
+        while self.now < end {
+            if self.now >= next_fault {
+                let mean = self.scenario.fault_interval;
+                let interval = self.fault_rng.span(mean / 4, mean * 7 / 4);
+                next_fault = if is_outage { end } else { self.now.plus(interval) };
+                self.inject_fault()?;
             }
-            if world.now >= next {
-                let mean = world.size.fault_interval;
-                next = world.now.plus(world.faults.span(mean / 4, mean * 7 / 4));
-                world.strike();
+            self.step()?;
+            let needs_copies = self.plant.is_some() || is_outage && self.fault_count == 0;
+            if needs_copies && self.now.0.is_multiple_of(SECOND) {
+                self.old_disks = self.disks.iter().map(|disk| disk.after_crash(0)).collect();
             }
-            Ok(())
+        }
+        self.records.work_ended.cancel();
+        self.recover(SimTime(u64::MAX))?;
+        self.wait_for("the work", &running)
+    }
+
+    /// Checks that all data is readable, the history is linearizable, and the replicas are equal.
+    fn verify(&mut self) -> anyhow::Result<Report> {
+        let readers = (0..self.scenario.clients.min(self.scenario.shards))
+            .map(|number| self.program(|records, rng| Client::new(number, records).read_all(rng)));
+        let readers = readers.collect();
+        let running = self.start_clients(readers)?;
+        self.wait_for("the final read", &running)?;
+
+        let operations = self.records.history.lock().operations().to_vec();
+        match linear::check(&operations) {
+            Linearizability::Linearizable => {}
+            Linearizability::Violation(violation) => bail!("not linearizable: {violation}"),
+            Linearizability::Undecided { volume, sector } => {
+                bail!("the history of sector {sector} of volume {volume} is too complex to check");
+            }
+        }
+
+        let comparison = self.program(|records, _| convergence::wait(records));
+        let running = self.start_clients(vec![comparison])?;
+        self.wait_for("the recovery of the replicas", &running)?;
+        Ok(Report {
+            requests: operations.len(),
+            duration: self.now,
+            faults: self.fault_count,
+            history_hash: xxh3_64(format!("{operations:?} {}", self.now).as_bytes()),
         })
     }
 
-    fn end_faults(&mut self) -> anyhow::Result<()> {
-        for (_, relief) in std::mem::take(&mut self.reliefs) {
-            self.relieve(relief)?;
-        }
-        Ok(())
-    }
-
-    /// Without faults, clients can read everything, and all replicas become equal.
-    fn heal(&mut self) -> anyhow::Result<()> {
-        self.end_faults()?;
-        self.with_clients("the last read", HEAL_MAX, Habits::read_all, |_| Ok(()))?;
-        let nodes: Vec<_> = (1..=self.size.nodes).map(|at| self.cluster.http(at)).collect();
-        let act = move |habits: Habits, _, _| {
-            let nodes = if habits.client == 0 { nodes.clone() } else { Vec::new() };
-            digest::become_equal(nodes)
-        };
-        self.with_clients("the comparison of replicas", HEAL_MAX, act, |_| Ok(()))
-    }
-
-    /// Lets a millisecond pass.
     fn step(&mut self) -> anyhow::Result<()> {
         self.now = self.now.plus(STEP);
         nbd_sim_os::enter(0, self.now.0);
-        self.network.turn();
-        if let Some(older) = &mut self.older
-            && self.now.0.is_multiple_of(SECOND)
-        {
-            *older = self.disks.iter().map(|disk| disk.after_crash(0)).collect();
-        }
-        let mut order: Vec<usize> = (0..self.machines.len()).collect();
+        self.network.step();
+        let mut order: Vec<&Machine> = self.machines.iter().collect();
         order.shuffle(&mut self.rng);
-        order.into_iter().for_each(|at| self.machines[at].turn(self.now));
-        let due = self.reliefs.extract_if(.., |(at, _)| *at <= self.now);
-        for (_, relief) in due.collect::<Vec<_>>() {
-            self.relieve(relief)?;
-        }
-        match self.records.breach.lock().take() {
-            Some(breach) => bail!(breach),
-            None => Ok(()),
-        }
+        order.into_iter().for_each(|machine| machine.step(self.now));
+        self.recover(self.now)?;
+        self.records.check()
     }
 }

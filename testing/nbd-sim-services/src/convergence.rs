@@ -1,0 +1,70 @@
+//! Waits until every shard has three voters with equal data again.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context as _, ensure};
+use nbd_api::MemberRole;
+use serde::Deserialize;
+use serde_json::Value;
+
+use crate::http::{Api, request};
+use crate::operator;
+use crate::records::Records;
+use crate::scenario::{Profile, Scenario};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(300);
+
+/// The reply of a node to `/debug/digest`.
+#[derive(Deserialize)]
+struct Digests {
+    shards: Vec<ShardDigest>,
+}
+
+#[derive(Deserialize)]
+struct ShardDigest {
+    shard: u32,
+    applied: u64,
+    digest: String,
+}
+
+pub(crate) async fn wait(records: Arc<Records>) -> anyhow::Result<()> {
+    // A cordoned node gets no new replica.
+    for node in 1..=records.scenario.nodes {
+        let path = format!("/nodes/n{node}/uncordon");
+        Api::new(&records.scenario).call("POST", &path, Value::Null).await?;
+    }
+    while let Err(reason) = check(&records.scenario).await {
+        *records.waiting_for.lock() = format!("{reason:#}");
+        // In all other profiles, replicas must return without an operator.
+        if records.scenario.profile == Profile::Membership {
+            operator::add_missing_replicas(&records.scenario).await?;
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+    Ok(())
+}
+
+async fn check(scenario: &Scenario) -> anyhow::Result<()> {
+    for shard in 0..scenario.shards {
+        let members = Api::new(scenario).members(shard).await?;
+        let all_vote = members.iter().all(|one| one.alive && one.role != MemberRole::Learner);
+        ensure!(members.len() == 3 && all_vote, "shard {shard} has the members {members:?}");
+    }
+    for machine in 1..=scenario.servers() {
+        let ready = request(machine, "GET", "/readyz", &Value::Null).await?;
+        ensure!(ready.status == 200, "machine {machine} is not ready");
+    }
+    let mut states = BTreeMap::<u32, BTreeSet<_>>::new();
+    for node in 1..=scenario.nodes {
+        let response = request(node, "GET", "/debug/digest", &Value::Null).await?;
+        let digests = Digests::deserialize(&response.body)
+            .with_context(|| format!("node {node} has no digest: {response:?}"))?;
+        for ShardDigest { shard, applied, digest } in digests.shards {
+            states.entry(shard).or_default().insert((applied, digest));
+        }
+    }
+    ensure!(states.values().all(|states| states.len() == 1), "replicas differ: {states:?}");
+    Ok(())
+}

@@ -1,0 +1,89 @@
+//! An operator who inspects the cluster, moves leaders and changes members while clients work.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use rand::RngExt as _;
+use rand::rngs::StdRng;
+use rand::seq::IndexedRandom as _;
+use serde_json::{Value, json};
+use tokio::time::{sleep, timeout};
+
+use crate::client::volume_name;
+use crate::http::{Api, request};
+use crate::records::Records;
+use crate::scenario::{Profile, Scenario};
+
+const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
+
+pub(crate) async fn run(records: Arc<Records>, mut rng: StdRng) -> anyhow::Result<()> {
+    let scenario = &records.scenario;
+    while !records.work_ended.is_cancelled() {
+        sleep(Duration::from_millis(rng.random_range(0..600))).await;
+        if scenario.profile == Profile::Membership && rng.random() {
+            change_members(scenario, &mut rng).await?;
+        } else {
+            routine_task(scenario, &mut rng).await?;
+        }
+    }
+    Ok(())
+}
+
+async fn routine_task(scenario: &Scenario, rng: &mut StdRng) -> anyhow::Result<()> {
+    let shard = rng.random_range(0..scenario.shards);
+    let node = rng.random_range(1..=scenario.nodes);
+    let (path, body) = match rng.random_range(0..8) {
+        0 => (format!("/shards/{shard}/transfer"), json!({})),
+        1 => (format!("/nodes/n{node}/drain"), Value::Null),
+        2 => (format!("/nodes/n{node}/uncordon"), Value::Null),
+        3 => (format!("/volumes/{}/trace", volume_name(scenario, shard)), json!({"requests": 5})),
+        4 | 5 => {
+            let lists = ["/cluster", "/nodes", "/volumes", "/sessions", "/activity", "/operations"];
+            return Api::new(scenario).get(lists[rng.random_range(0..lists.len())]).await.map(drop);
+        }
+        _ => {
+            let server = rng.random_range(1..=scenario.servers());
+            let path = ["/health", "/sessions", "/sessions?limit=1"][rng.random_range(0..3)];
+            // The server may be down. A probe only has to leave the clients unharmed.
+            let _ = timeout(PROBE_TIMEOUT, request(server, "GET", path, &Value::Null)).await;
+            return Ok(());
+        }
+    };
+    Api::new(scenario).call("POST", &path, body).await.map(drop)
+}
+
+/// Removes a replica from a complete shard. An incomplete shard gets a new replica, sometimes as
+/// the replacement of another one.
+async fn change_members(scenario: &Scenario, rng: &mut StdRng) -> anyhow::Result<()> {
+    let (api, shard) = (Api::new(scenario), rng.random_range(0..scenario.shards));
+    let members = api.members(shard).await?;
+    let Some(member) = members.choose(rng) else { return Ok(()) };
+    let path = format!("/shards/{shard}/members/{}", member.replica);
+    match node_without_replica(scenario, shard, &members) {
+        None => api.call("DELETE", &path, Value::Null).await.map(drop),
+        Some(node) if rng.random() => {
+            api.call("POST", &format!("{path}/replace"), json!({"node": node})).await.map(drop)
+        }
+        Some(_) => add_missing_replicas(scenario).await,
+    }
+}
+
+/// Adds one replica to each shard that lacks one of its configured nodes.
+pub(crate) async fn add_missing_replicas(scenario: &Scenario) -> anyhow::Result<()> {
+    let api = Api::new(scenario);
+    for shard in 0..scenario.shards {
+        if let Some(node) = node_without_replica(scenario, shard, &api.members(shard).await?) {
+            api.call("POST", &format!("/shards/{shard}/members"), json!({"node": node})).await?;
+        }
+    }
+    Ok(())
+}
+
+fn node_without_replica(
+    scenario: &Scenario,
+    shard: usize,
+    members: &[nbd_api::Member],
+) -> Option<String> {
+    let mut nodes = scenario.nodes_of(shard).into_iter().map(|machine| format!("n{machine}"));
+    nodes.find(|node| members.iter().all(|member| member.node != *node))
+}

@@ -1,0 +1,48 @@
+//! The state that clients, the operator and the fault injector share.
+
+use std::collections::BTreeSet;
+
+use nbd_sim::history::History;
+use parking_lot::Mutex;
+use tokio_util::sync::CancellationToken;
+
+use crate::scenario::Scenario;
+
+/// What clients observed, and which failures the injected faults excuse.
+pub(crate) struct Records {
+    pub(crate) scenario: Scenario,
+    pub(crate) history: Mutex<History>,
+    /// Cancelled when clients must send no further requests.
+    pub(crate) work_ended: CancellationToken,
+    /// Servers whose clients may have lost their connections.
+    pub(crate) disrupted_servers: Mutex<BTreeSet<usize>>,
+    /// Shards whose requests may wait for as long as the faults last.
+    pub(crate) unavailable_shards: Mutex<BTreeSet<usize>>,
+    /// What the world waits for, as an explanation if the wait times out.
+    pub(crate) waiting_for: Mutex<String>,
+    violation: Mutex<Option<anyhow::Error>>,
+}
+
+impl Records {
+    pub(crate) fn new(scenario: Scenario) -> Self {
+        Self {
+            history: Mutex::default(),
+            work_ended: CancellationToken::new(),
+            disrupted_servers: Mutex::default(),
+            unavailable_shards: Mutex::new((0..scenario.shards).collect()),
+            waiting_for: Mutex::new("requests are in flight".into()),
+            violation: Mutex::default(),
+            scenario,
+        }
+    }
+
+    /// Records a broken promise. The first one ends the world.
+    pub(crate) fn fail(&self, violation: anyhow::Error) {
+        self.violation.lock().get_or_insert(violation);
+    }
+
+    /// Returns the first broken promise as an error.
+    pub(crate) fn check(&self) -> anyhow::Result<()> {
+        self.violation.lock().take().map_or(Ok(()), Err)
+    }
+}

@@ -1,0 +1,108 @@
+//! The shape of one simulated world, drawn from its seed.
+
+use std::ops::RangeInclusive;
+use std::time::Duration;
+
+use nbd_sim::time::{MILLISECOND, SECOND};
+use rand::RngExt as _;
+use rand::rngs::StdRng;
+
+use crate::faults::Fault;
+
+/// Duration of the single fault in [`Profile::Outage`]. Longer than any pause that clients accept.
+pub(crate) const OUTAGE: u64 = 9 * SECOND;
+
+/// The kind of trouble that a world has.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
+pub(crate) enum Profile {
+    /// Overlapping faults of processes, disks and the network. No data is damaged.
+    Mixed,
+    /// Overlapping faults, and one node loses its disk or has damaged data.
+    Damage,
+    /// Overlapping faults, and an operator removes, replaces and adds replicas.
+    Membership,
+    /// Overlapping faults, and other programs fill the disks.
+    FullDisks,
+    /// One long fault. Shards that keep a majority must keep answering.
+    Outage,
+}
+
+/// The cluster, its load and its faults. Machines are numbered from 1: nodes, load balancers, the
+/// control API, and last the machine of all clients.
+#[derive(Debug, Clone)]
+pub(crate) struct Scenario {
+    pub(crate) profile: Profile,
+    pub(crate) nodes: usize,
+    pub(crate) balancers: usize,
+    pub(crate) shards: usize,
+    pub(crate) clients: usize,
+    /// How long clients work while faults happen, in nanoseconds.
+    pub(crate) duration: u64,
+    pub(crate) network_delay_max: Duration,
+    /// Mean time between two faults, in nanoseconds.
+    pub(crate) fault_interval: u64,
+    /// A random subset of the profile's faults. Rare combinations then dominate some worlds.
+    pub(crate) faults: Vec<Fault>,
+    /// Nodes are configured by host name instead of address.
+    pub(crate) host_names: bool,
+    /// Load balancers run with `--mode splice`.
+    pub(crate) splice: bool,
+    /// Services sample requests for traces.
+    pub(crate) traces: bool,
+    /// Clients also send large requests, which cause checkpoints and resyncs.
+    pub(crate) large_requests: bool,
+}
+
+impl Scenario {
+    /// Draws a scenario. A given `profile` replaces the one that the seed selects.
+    pub(crate) fn draw(rng: &mut StdRng, profile: Option<Profile>) -> Self {
+        use Profile::{Damage, FullDisks, Membership, Mixed, Outage};
+        let weighted = [Mixed, Mixed, Damage, Damage, Membership, FullDisks, Outage];
+        let drawn = weighted[rng.random_range(0..weighted.len())];
+        let profile = profile.unwrap_or(drawn);
+        let mut faults = Fault::specific_to(profile).to_vec();
+        if profile != Outage {
+            faults.extend(Fault::COMMON.into_iter().filter(|_| rng.random()));
+        }
+        let shards = rng.random_range(1..=3);
+        let duration = rng.random_range(3..15) * SECOND;
+        Self {
+            profile,
+            // With more nodes, one node would host no replica.
+            nodes: rng.random_range(3..=shards + 2),
+            balancers: rng.random_range(1..=2),
+            shards,
+            clients: rng.random_range(1..=4),
+            duration: if profile == Outage { OUTAGE + 4 * SECOND } else { duration },
+            network_delay_max: Duration::from_millis([0, 2, 10][rng.random_range(0..3)]),
+            fault_interval: [300, 1_000, 3_000][rng.random_range(0..3)] * MILLISECOND,
+            faults,
+            host_names: rng.random_bool(0.4),
+            splice: rng.random_bool(0.2) && profile != Outage,
+            traces: rng.random_bool(0.2),
+            large_requests: rng.random_bool(0.3),
+        }
+    }
+
+    /// The number of machines that serve NBD: nodes and load balancers.
+    pub(crate) const fn servers(&self) -> usize {
+        self.nodes + self.balancers
+    }
+
+    pub(crate) const fn balancer_machines(&self) -> RangeInclusive<usize> {
+        self.nodes + 1..=self.servers()
+    }
+
+    pub(crate) const fn control_machine(&self) -> usize {
+        self.servers() + 1
+    }
+
+    pub(crate) const fn client_machine(&self) -> usize {
+        self.servers() + 2
+    }
+
+    /// The machines that host the replicas of a shard.
+    pub(crate) fn nodes_of(&self, shard: usize) -> [usize; 3] {
+        [0, 1, 2].map(|rank| (shard + rank) % self.nodes + 1)
+    }
+}
