@@ -30,13 +30,11 @@ struct ShardDigest {
 }
 
 pub(crate) async fn wait(records: Arc<Records>) -> anyhow::Result<()> {
-    // A cordoned node gets no new replica.
-    for node in 1..=records.scenario.nodes {
-        let path = format!("/nodes/n{node}/uncordon");
-        Api::new(&records.scenario).call("POST", &path, Value::Null).await?;
-    }
     while let Err(reason) = check(&records.scenario).await {
         *records.waiting_for.lock() = format!("{reason:#}");
+        // A cordoned node gets no new replica. One round is not enough, because a cordon that was
+        // answered with 503 can take effect late.
+        operator::uncordon_all(&records.scenario).await?;
         // In all other profiles, replicas must return without an operator.
         if records.scenario.profile == Profile::Membership {
             operator::add_missing_replicas(&records.scenario).await?;

@@ -68,6 +68,13 @@ async fn change_members(scenario: &Scenario, rng: &mut StdRng) -> anyhow::Result
     }
 }
 
+pub(crate) async fn uncordon_all(scenario: &Scenario) -> anyhow::Result<()> {
+    for node in 1..=scenario.nodes {
+        Api::new(scenario).call("POST", &format!("/nodes/n{node}/uncordon"), Value::Null).await?;
+    }
+    Ok(())
+}
+
 /// Adds one replica to each shard that lacks one of its configured nodes.
 pub(crate) async fn add_missing_replicas(scenario: &Scenario) -> anyhow::Result<()> {
     let api = Api::new(scenario);
