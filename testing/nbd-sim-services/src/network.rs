@@ -18,8 +18,8 @@ use rand::rngs::StdRng;
 use rustix::net::{AddressFamily, Shutdown, SocketType, bind, listen, shutdown, socket};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::runtime::Runtime;
-use tokio::sync::mpsc;
-use tokio::time::{Instant, sleep, sleep_until};
+use tokio::sync::{Notify, mpsc};
+use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
 
 use crate::scenario::Scenario;
@@ -34,9 +34,6 @@ const PIECES_MAX: usize = 64;
 /// Bytes of one piece.
 const PIECE_BYTES: usize = 64 << 10;
 
-/// Time between two checks whether a link is released.
-const POLL_INTERVAL: Duration = Duration::from_millis(1);
-
 /// The network of one simulation.
 pub(crate) struct Network {
     runtime: Runtime,
@@ -47,6 +44,8 @@ pub(crate) struct Network {
 
 struct Shared {
     links: Mutex<Links>,
+    /// Wakes the connections that wait for a link or for power.
+    changed: Notify,
 }
 
 struct Links {
@@ -75,7 +74,7 @@ impl Network {
             serving: [true; MACHINES_MAX],
             connections: BTreeMap::new(),
         };
-        let shared = Arc::new(Shared { links: Mutex::new(links) });
+        let shared = Arc::new(Shared { links: Mutex::new(links), changed: Notify::new() });
         let entered = runtime.enter();
         for from in 1..=scenario.client_machine() {
             for to in 1..=scenario.control_machine() {
@@ -135,6 +134,7 @@ impl Network {
             false => Link::Refused,
         };
         set_link(from, to, link);
+        self.shared.changed.notify_waiters();
     }
 }
 
@@ -231,9 +231,7 @@ impl Shared {
         let write = async {
             while let Some((due, piece)) = pieces.recv().await {
                 sleep_until(due).await;
-                while self.is_held(from, to) {
-                    sleep(POLL_INTERVAL).await;
-                }
+                self.wait_while(|links| links.held[from][to] || links.unpowered[to]).await;
                 if piece.is_empty() {
                     return Ok(shutdown(&writer, Shutdown::Write)?);
                 }
@@ -250,9 +248,11 @@ impl Shared {
         longest.mul_f64(links.rng.random())
     }
 
-    fn is_held(&self, from: usize, to: usize) -> bool {
-        let links = self.links.lock();
-        links.held[from][to] || links.unpowered[to]
+    async fn wait_while(&self, is_blocked: impl Fn(&Links) -> bool) {
+        // The simulation has one thread, so nothing changes between the check and the wait.
+        while is_blocked(&self.links.lock()) {
+            self.changed.notified().await;
+        }
     }
 
     /// Delays the end of a connection while its machine has no power. The peer gets a reset when
@@ -261,9 +261,7 @@ impl Shared {
         if !self.links.lock().unpowered[machine] {
             return Ok(());
         }
-        while self.links.lock().unpowered[machine] {
-            sleep(POLL_INTERVAL).await;
-        }
+        self.wait_while(|links| links.unpowered[machine]).await;
         Err(io::ErrorKind::ConnectionReset.into())
     }
 }
