@@ -148,6 +148,9 @@ impl World {
                 self.recoveries.push((until, Recovery::DiskSpeed(machine)));
             }
             Fault::FullDisk => {
+                // The metadata database waits for space by blocking its thread, and a world has
+                // only one thread.
+                self.disks[machine - 1].exempt_from_capacity("meta.redb");
                 self.disks[machine - 1].set_capacity(self.fault_rng.random_range(0..64 << 20));
                 self.recoveries.push((until, Recovery::DiskSpace(machine)));
             }

@@ -49,6 +49,8 @@ struct DiskState {
     /// Once true, every operation fails.
     crashed: bool,
     capacity: Option<u64>,
+    /// Names of the files that may grow beyond the capacity.
+    exempt_files: BTreeSet<String>,
     copies_on_write: bool,
     punches_holes: bool,
     locks: BTreeSet<String>,
@@ -95,6 +97,7 @@ impl MemoryDisk {
             fail_sync_at: None,
             crashed: false,
             capacity,
+            exempt_files: BTreeSet::new(),
             copies_on_write,
             punches_holes: true,
             locks: BTreeSet::new(),
@@ -144,6 +147,11 @@ impl MemoryDisk {
     /// `StorageFull`.
     pub fn set_capacity(&self, bytes: u64) {
         self.shared.lock().capacity = Some(bytes);
+    }
+
+    /// Lets the file `name` grow even if the disk is full. The file need not exist yet.
+    pub fn exempt_from_capacity(&self, name: &str) {
+        self.shared.lock().exempt_files.insert(name.to_owned());
     }
 
     /// Makes every write need new space before the old space is freed, as on btrfs. With a limited
@@ -233,6 +241,7 @@ impl MemoryDisk {
         {
             let mut found = found.shared.lock();
             (found.punches_holes, found.on_wait) = (state.punches_holes, state.on_wait);
+            found.exempt_files.clone_from(&state.exempt_files);
         }
         found
     }
@@ -289,16 +298,22 @@ impl DiskState {
         self.names.files().map(|id| self.files[&id].allocated_bytes()).sum()
     }
 
+    /// The capacity that limits the growth of a file.
+    fn capacity_for(&self, id: u64) -> Option<u64> {
+        let is_exempt = self.exempt_files.iter().any(|name| self.names.file(name) == Some(id));
+        self.capacity.filter(|_| !is_exempt)
+    }
+
     /// Fails if the disk lacks the space to allocate the range.
     fn check_space(&mut self, id: u64, offset: u64, len: u64) -> io::Result<()> {
-        let Some(capacity) = self.capacity else { return Ok(()) };
+        let Some(capacity) = self.capacity_for(id) else { return Ok(()) };
         let wanted = self.file(id).unallocated_bytes(offset, len);
         self.check_capacity(capacity, wanted)
     }
 
     /// Fails if the disk lacks the space to write the range.
     fn check_write(&mut self, id: u64, offset: u64, len: u64) -> io::Result<()> {
-        match self.capacity {
+        match self.capacity_for(id) {
             Some(capacity) if self.copies_on_write => self.check_capacity(capacity, len),
             _ => self.check_space(id, offset, len),
         }

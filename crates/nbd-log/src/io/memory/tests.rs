@@ -153,6 +153,18 @@ fn capacity_is_enforced_and_space_is_reclaimed() {
 }
 
 #[test]
+fn only_an_exempt_file_grows_on_a_full_disk() {
+    let disk = MemoryDisk::new(1);
+    disk.set_capacity(0);
+    disk.exempt_from_capacity("exempt");
+    for disk in [disk.after_crash(0), disk] {
+        let write = |name| disk.open(name, OpenMode::CreateNew).unwrap().write_at(&[1], 0);
+        write("exempt").unwrap();
+        assert_eq!(write("other").unwrap_err().kind(), io::ErrorKind::StorageFull);
+    }
+}
+
+#[test]
 fn truncated_bytes_do_not_reappear() {
     let (disk, file) = disk_with_file(2);
     file.set_len(BLOCK + 10).unwrap();
