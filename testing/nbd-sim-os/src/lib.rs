@@ -14,7 +14,6 @@ use std::ffi::{c_int, c_long, c_uint, c_void};
 use std::mem::offset_of;
 use std::net::Ipv4Addr;
 use std::sync::atomic::{AtomicBool, AtomicPtr, AtomicU8, AtomicU64, Ordering::Relaxed};
-use std::time::Duration;
 
 static BEGUN: AtomicBool = AtomicBool::new(false);
 /// What all clocks show, in nanoseconds.
@@ -91,15 +90,6 @@ pub const SILENT: u8 = 255;
 
 /// A port at which no machine serves.
 pub const UNUSED_PORT: u16 = 1;
-
-/// The time that really passes.
-#[must_use]
-pub fn real_time() -> Duration {
-    let mut time = libc::timespec { tv_sec: 0, tv_nsec: 0 };
-    // SAFETY: the system writes to `time`, which is of the type that it expects.
-    unsafe { system()(libc::SYS_clock_gettime, libc::CLOCK_MONOTONIC, &raw mut time) };
-    Duration::new(time.tv_sec.unsigned_abs(), u32::try_from(time.tv_nsec).unwrap_or_default())
-}
 
 /// Replaces the function of the C library.
 ///

@@ -22,6 +22,7 @@ mod records;
 mod scenario;
 mod service;
 mod volumes;
+mod watchdog;
 mod world;
 
 use std::process::{Command, ExitCode, Stdio};
@@ -117,11 +118,15 @@ fn in_process(seed: u64, arguments: &Arguments) -> bool {
     if let Some(value) = arguments.plant.and_then(|plant| plant.to_possible_value()) {
         flags.push(format!("--plant={}", value.get_name()));
     }
-    match Command::new(program).args(&flags).stdin(Stdio::null()).stderr(Stdio::null()).output() {
+    match Command::new(program).args(&flags).stdin(Stdio::null()).output() {
         Ok(output) if output.status.success() => true,
         Ok(output) => {
             let text = String::from_utf8_lossy(&output.stdout);
-            println!("{text}repeat with: cargo xtask sim --services {}", flags.join(" "));
+            let (status, flags) = (output.status, flags.join(" "));
+            // A panic appears only in the log.
+            let log = String::from_utf8_lossy(&output.stderr);
+            let panic = log.find("panicked at").map_or("", |start| &log[start..]);
+            println!("{text}{panic}{status}; repeat with: cargo xtask sim --services {flags}");
             false
         }
         Err(error) => {

@@ -27,7 +27,7 @@ use crate::plant::Plant;
 use crate::records::Records;
 use crate::scenario::{Profile, Scenario};
 use crate::service::{Services, draw_tuning};
-use crate::{convergence, host, operator, volumes};
+use crate::{convergence, host, operator, volumes, watchdog};
 
 /// Simulated time per step: the resolution of tokio's timers.
 const STEP: u64 = MILLISECOND;
@@ -83,6 +83,7 @@ impl World {
     ) -> anyhow::Result<Report> {
         // The recorder calibrates itself against the clock, so the clock must still be real.
         let metrics = PrometheusBuilder::new().build_recorder().handle();
+        watchdog::start(seed)?;
         let run = move || {
             nbd_sim_os::begin(seed);
             host::install();
@@ -268,6 +269,7 @@ impl World {
     }
 
     fn step(&mut self) -> anyhow::Result<()> {
+        watchdog::record_step();
         self.now = self.now.plus(STEP);
         nbd_sim_os::enter(0, self.now.0);
         self.network.step();
