@@ -88,8 +88,8 @@ pub fn address_between(from: u8, to: u8) -> Ipv4Addr {
 /// [`UNUSED_PORT`].
 pub const SILENT: u8 = 255;
 
-/// A port at which no machine serves.
-pub const UNUSED_PORT: u16 = 1;
+/// A port on which no machine listens. Binding it needs no privileges.
+pub const UNUSED_PORT: u16 = 1790;
 
 /// Replaces the function of the C library.
 ///

@@ -78,6 +78,8 @@ fn run_seed(seed: u64, arguments: &Arguments) -> bool {
         .init();
     // As in the programs: a task that has panicked must not go unnoticed.
     nbd_service::panics::install();
+    // This process holds the sockets of all machines and of the proxy.
+    nbd_service::open_files::raise_limit();
     match World::run(seed, arguments.profile, arguments.plant) {
         Ok(report) => {
             println!(

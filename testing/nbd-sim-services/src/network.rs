@@ -24,9 +24,11 @@ use tokio_util::sync::CancellationToken;
 
 use crate::scenario::Scenario;
 
-pub(crate) const NBD: u16 = 10809;
-pub(crate) const GRPC: u16 = 7400;
-pub(crate) const HTTP: u16 = 8080;
+// A real server that listens on all interfaces occupies its port in every loopback subnet. The
+// simulation therefore avoids the default ports.
+pub(crate) const NBD: u16 = UNUSED_PORT + 1;
+pub(crate) const GRPC: u16 = UNUSED_PORT + 2;
+pub(crate) const HTTP: u16 = UNUSED_PORT + 3;
 
 /// Pieces in transit in one direction of a connection. At this limit, the sender waits.
 const PIECES_MAX: usize = 64;
@@ -63,8 +65,8 @@ struct Links {
 
 impl Network {
     /// Connects every machine of the scenario to every service.
-    pub(crate) fn new(scenario: &Scenario, rng: StdRng) -> io::Result<Self> {
-        let silent = claim_subnet()?;
+    pub(crate) fn new(scenario: &Scenario, mut rng: StdRng) -> io::Result<Self> {
+        let silent = claim_subnet(&mut rng)?;
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         let links = Links {
             rng,
@@ -149,8 +151,10 @@ fn byte(machine: usize) -> u8 {
 
 /// Claims a loopback subnet that no other simulation uses. Returns the sockets of the subnet's
 /// silent address, which accepts no connection and refuses none.
-fn claim_subnet() -> io::Result<(StdListener, StdStream)> {
-    for subnet in 1..=250 {
+fn claim_subnet(rng: &mut StdRng) -> io::Result<(StdListener, StdStream)> {
+    // A random start gives a seed the same addresses in each run, whatever runs beside it.
+    let start = rng.random_range(1..=250);
+    for subnet in (start..=250).chain(1..start) {
         nbd_sim_os::set_subnet(subnet);
         let at = SocketAddrV4::new(address(SILENT), UNUSED_PORT);
         let listener = socket(AddressFamily::INET, SocketType::STREAM, None)?;

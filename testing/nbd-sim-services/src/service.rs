@@ -21,9 +21,6 @@ use crate::client::VOLUME_SECTORS;
 use crate::network::{GRPC, HTTP, NBD, endpoint};
 use crate::scenario::Scenario;
 
-/// No collector listens on this port, so services must also cope with failed exports.
-const OTLP: u16 = 4317;
-
 /// The settings that all services of a world share.
 #[derive(Clone)]
 pub(crate) struct Services {
@@ -73,7 +70,8 @@ impl Services {
         }
         writeln!(text, "[volumes]\ndefault_size = '{}'", VOLUME_SECTORS * SECTOR_BYTES)?;
         let traces = if scenario.traces {
-            let collector = endpoint(scenario.control_machine(), OTLP);
+            // No collector listens there, so services must also cope with failed exports.
+            let collector = endpoint(scenario.control_machine(), nbd_sim_os::UNUSED_PORT);
             trace::Settings::to(&format!("http://{collector}"), 0.2)
         } else {
             trace::Settings::default()

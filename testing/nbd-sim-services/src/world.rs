@@ -56,8 +56,9 @@ pub(crate) struct World {
     pub(crate) scenario: Scenario,
     pub(crate) plant: Option<Plant>,
     pub(crate) now: SimTime,
-    pub(crate) network: Network,
     pub(crate) machines: Vec<Machine>,
+    /// Dropped after the machines, so that their ports are free when the subnet is released.
+    pub(crate) network: Network,
     /// The equivalent of SIGTERM for each service.
     pub(crate) stops: Vec<CancellationToken>,
     started: Vec<SimTime>,
