@@ -105,10 +105,12 @@ impl Services {
         Err(anyhow::Error::msg(reason))
     }
 
-    /// Runs a load balancer until `stop` is cancelled or a successor has taken over.
+    /// Runs a load balancer until `stop` is cancelled or a successor has taken over. Cancels
+    /// `started` when the load balancer accepts connections.
     pub(crate) async fn balancer(
         self,
         machine: usize,
+        started: CancellationToken,
         stop: CancellationToken,
     ) -> anyhow::Result<()> {
         let args = nbd_lb::Args::try_parse_from([
@@ -121,7 +123,12 @@ impl Services {
             if self.splice { "--mode=splice" } else { "--mode=replay" },
         ])?;
         let config = nbd_lb::Config::new(self.cluster, args)?.with_traces(self.traces);
-        let balancer = LoadBalancer::start(config, self.metrics).await?;
+        let balancer = tokio::select! {
+            biased;
+            () = stop.cancelled() => return Ok(()),
+            balancer = LoadBalancer::start(config, self.metrics) => balancer?,
+        };
+        started.cancel();
         stop.run_until_cancelled(balancer.replaced()).await;
         balancer.stop().await;
         Ok(())

@@ -35,9 +35,6 @@ const STEP: u64 = MILLISECOND;
 /// Longest time for the cluster to recover after the last fault has ended.
 const RECOVERY_MAX: u64 = 120 * SECOND;
 
-/// Shortest time between two takeovers on one machine: operators wait until a process is ready.
-const TAKEOVER_INTERVAL: u64 = 2 * SECOND;
-
 /// A service or a client. An error is a broken promise.
 type Program = Pin<Box<dyn Future<Output = anyhow::Result<()>> + Send>>;
 
@@ -61,7 +58,8 @@ pub(crate) struct World {
     pub(crate) network: Network,
     /// The equivalent of SIGTERM for each service.
     pub(crate) stops: Vec<CancellationToken>,
-    started: Vec<SimTime>,
+    /// Cancelled when the newest load balancer of a machine accepts connections.
+    started: Vec<CancellationToken>,
     pub(crate) disks: Vec<MemoryDisk>,
     /// Copies of the disks that are up to a second old. Only kept if a fault needs them.
     pub(crate) old_disks: Vec<MemoryDisk>,
@@ -120,7 +118,7 @@ impl World {
             network: Network::new(&scenario, streams.of(Purpose::Network))?,
             machines: machines.collect(),
             stops: vec![CancellationToken::new(); scenario.control_machine()],
-            started: vec![SimTime(0); scenario.control_machine()],
+            started: vec![CancellationToken::new(); scenario.control_machine()],
             disks: (0..scenario.nodes).map(|_| MemoryDisk::new(rng.random())).collect(),
             old_disks: Vec::new(),
             fragile_node: rng.random_range(1..=scenario.nodes),
@@ -144,19 +142,18 @@ impl World {
         self.start_service(machine)
     }
 
-    /// Starts another load balancer beside a running one.
+    /// Starts another load balancer beside a running one, unless a start is in progress there.
+    /// A load balancer answers one successor at a time, so a second one could time out.
     pub(crate) fn start_successor(&mut self, machine: usize) -> anyhow::Result<()> {
         let host = &self.machines[machine - 1];
-        let since = self.started[machine - 1].max(host.paused_until);
         let is_serving = host.is_running() && !self.stops[machine - 1].is_cancelled();
-        if is_serving && self.now >= since.plus(TAKEOVER_INTERVAL) {
+        if is_serving && self.now >= host.paused_until && self.started[machine - 1].is_cancelled() {
             self.start_service(machine)?;
         }
         Ok(())
     }
 
     fn start_service(&mut self, machine: usize) -> anyhow::Result<()> {
-        self.started[machine - 1] = self.now;
         let (services, stop) = (self.services.clone(), self.stops[machine - 1].clone());
         let service: Program = if let Some(disk) = self.disks.get(machine - 1) {
             disk.set_cached_reads(self.rng.random());
@@ -164,7 +161,8 @@ impl World {
         } else if machine == self.scenario.control_machine() {
             Box::pin(services.control(machine, stop))
         } else {
-            Box::pin(services.balancer(machine, stop))
+            self.started[machine - 1] = CancellationToken::new();
+            Box::pin(services.balancer(machine, self.started[machine - 1].clone(), stop))
         };
         self.spawn(machine, service)
     }
