@@ -84,12 +84,13 @@ pub(crate) fn is_excused(scenario: &Scenario, error: &Error) -> bool {
 pub(crate) struct Client {
     number: usize,
     shard: usize,
+    only_writes: bool,
     records: Arc<Records>,
 }
 
 impl Client {
     pub(crate) fn new(number: usize, records: Arc<Records>) -> Self {
-        Self { number, shard: number % records.scenario.shards, records }
+        Self { number, shard: number % records.scenario.shards, only_writes: false, records }
     }
 
     /// Half of the clients give up after 2 s, and continue through another server.
@@ -111,9 +112,16 @@ impl Client {
         while !self.records.work_ended.is_cancelled() {
             let (server, connection) = self.attach(&mut rng).await?;
             let mut senders = JoinSet::new();
-            for _ in 0..DEPTH {
+            for sender in 0..DEPTH {
                 let rng = StdRng::from_rng(&mut rng);
-                senders.spawn(self.clone().send_requests(server, connection.clone(), rng));
+                // A hung simulated disk holds a read before the leader starts to time it. The
+                // leader therefore needs a write to detect the fault.
+                let only_writes = sender == 0 && self.records.scenario.profile == Profile::Outage;
+                senders.spawn(Self { only_writes, ..self.clone() }.send_requests(
+                    server,
+                    connection.clone(),
+                    rng,
+                ));
             }
             while let Some(result) = senders.join_next().await {
                 result??;
@@ -159,7 +167,8 @@ impl Client {
     async fn random_request(&self, connection: &Connection, rng: &mut StdRng) -> Result<(), Error> {
         let sectors = self.draw_sectors(rng);
         let (offset, len) = byte_range(&sectors);
-        let (command, action) = match rng.random_range(0..24) {
+        let kind = if self.only_writes { 0 } else { rng.random_range(0..24) };
+        let (command, action) = match kind {
             0..10 => (Command::Write { offset, len }, Action::Write(sectors.clone())),
             10 => (Command::Trim { offset, len }, Action::Zero(trimmed(&sectors, VOLUME_SECTORS))),
             11 => {
