@@ -233,12 +233,13 @@ impl World {
 
     fn cut_power(&mut self, machine: usize, until: SimTime) {
         self.network.set_state(machine, false, false);
-        self.machines[machine - 1].kill();
         if let Some(disk) = self.disks.get_mut(machine - 1) {
             let forgets = self.plant == Some(Plant::ForgetfulDisks);
             let source = if forgets { &self.old_disks[machine - 1] } else { &*disk };
             *disk = source.after_crash(self.fault_rng.random());
         }
+        // The disk is copied first, because destructors can still write and sync.
+        self.machines[machine - 1].kill();
         self.restart_at(machine, until);
     }
 
