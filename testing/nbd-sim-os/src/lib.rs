@@ -1,11 +1,11 @@
 //! Replaces the clock, the random numbers and the routing for programs on simulated machines.
 //!
-//! Services, tokio and the standard library ask the C library for these. A program that contains
-//! this crate asks the functions here instead, because the linker prefers a program's own
-//! definitions. They pass calls on to the system until [`begin`] is called.
+//! Services, tokio and the standard library get all three from the C library. A program that links
+//! this crate calls the replacements instead, because the linker prefers a program's own
+//! definitions. The replacements forward calls to the kernel until [`begin`] is called.
 //!
-//! A simulation runs on one thread, and on one machine at a time: see [`enter`]. All numbers then
-//! follow from the seed, and the clock moves only when the simulation moves it.
+//! A simulation runs on one thread, and on one machine at a time: see [`enter`]. The seed then
+//! determines all random numbers, and only the simulation advances the clock.
 //!
 //! The package of the program needs a build script that exports `getrandom`
 //! (`-Wl,--export-dynamic-symbol=getrandom`), because the crate `getrandom` looks it up by name.
@@ -15,10 +15,10 @@ use std::mem::offset_of;
 use std::net::Ipv4Addr;
 use std::sync::atomic::{AtomicBool, AtomicPtr, AtomicU8, AtomicU64, Ordering::Relaxed};
 
-static BEGUN: AtomicBool = AtomicBool::new(false);
-/// What all clocks show, in nanoseconds.
+static IS_SIMULATED: AtomicBool = AtomicBool::new(false);
+/// The time of the current machine, in nanoseconds.
 static NOW: AtomicU64 = AtomicU64::new(0);
-/// The state of the random numbers.
+/// The state of the random number generator.
 static RANDOM: AtomicU64 = AtomicU64::new(0);
 /// The second byte of all simulated addresses.
 static SUBNET: AtomicU8 = AtomicU8::new(0);
@@ -34,24 +34,24 @@ pub const MACHINES_MAX: usize = 32;
 pub enum Link {
     /// The connection goes through the proxy.
     Open,
-    /// The machine answers that nobody listens there.
+    /// The machine refuses the connection.
     Refused,
-    /// No answer.
+    /// The connection attempt gets no answer.
     Silent,
 }
 
 static LINKS: [[AtomicU8; MACHINES_MAX]; MACHINES_MAX] =
     [const { [const { AtomicU8::new(Link::Open as u8) }; MACHINES_MAX] }; MACHINES_MAX];
 
-/// Switches the process to simulated time and random numbers, for good.
+/// Permanently switches the process to simulated time and random numbers.
 pub fn begin(seed: u64) {
     RANDOM.store(seed, Relaxed);
-    // A day after the machines have started. Nothing of this moment is special.
+    // The initial time is arbitrary: one day after boot.
     NOW.store(86_400_000_000_000, Relaxed);
-    BEGUN.store(true, Relaxed);
+    IS_SIMULATED.store(true, Relaxed);
 }
 
-/// From now on, programs of this machine run, and its clock shows `now` in nanoseconds.
+/// Selects the machine whose programs run next, and sets the clock to `now` nanoseconds.
 ///
 /// # Panics
 /// If `machine` is not below [`MACHINES_MAX`].
@@ -72,7 +72,7 @@ pub fn set_subnet(subnet: u8) {
     SUBNET.store(subnet, Relaxed);
 }
 
-/// The address under which other machines know a machine.
+/// The address at which other machines reach a machine.
 #[must_use]
 pub fn address(machine: u8) -> Ipv4Addr {
     address_between(0, machine)
@@ -84,49 +84,48 @@ pub fn address_between(from: u8, to: u8) -> Ipv4Addr {
     Ipv4Addr::new(127, SUBNET.load(Relaxed), from, to)
 }
 
-/// The last part of an address at which the proxy lets connections wait for ever, at port
-/// [`UNUSED_PORT`].
+/// The last byte of the address that never answers connection attempts.
 pub const SILENT: u8 = 255;
 
 /// A port on which no machine listens. Binding it needs no privileges.
 pub const UNUSED_PORT: u16 = 1790;
 
-/// Replaces the function of the C library.
+/// Returns the time of the current machine.
 ///
 /// # Safety
-/// As in the C library: `time` can be written to.
+/// `time` must be valid for writes.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn clock_gettime(clock: libc::clockid_t, time: *mut libc::timespec) -> c_int {
-    if !BEGUN.load(Relaxed) {
+    if !IS_SIMULATED.load(Relaxed) {
         // SAFETY: the arguments are forwarded unchanged.
-        return result(unsafe { system()(libc::SYS_clock_gettime, clock, time) });
+        return to_c_int(unsafe { real_syscall()(libc::SYS_clock_gettime, clock, time) });
     }
     let now = NOW.load(Relaxed);
     let (seconds, nanos) = (now / 1_000_000_000, now % 1_000_000_000);
     let start = if clock == libc::CLOCK_REALTIME { 1_800_000_000 } else { 0 };
-    let shown = libc::timespec {
+    let simulated = libc::timespec {
         tv_sec: start + i64::try_from(seconds).unwrap_or(i64::MAX - start),
         tv_nsec: i64::try_from(nanos).unwrap_or_default(),
     };
-    // SAFETY: the caller's promise.
-    unsafe { time.write(shown) };
+    // SAFETY: the caller guarantees that the pointer is valid.
+    unsafe { time.write(simulated) };
     0
 }
 
-/// Replaces the function of the C library.
+/// Fills `buffer` with random bytes that the seed determines.
 ///
 /// # Safety
-/// As in the C library: `len` bytes at `buffer` can be written to.
+/// `buffer` must be valid for writes of `len` bytes.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn getrandom(buffer: *mut c_void, len: usize, flags: c_uint) -> isize {
-    if !BEGUN.load(Relaxed) {
+    if !IS_SIMULATED.load(Relaxed) {
         // SAFETY: the arguments are forwarded unchanged.
-        let written = unsafe { system()(libc::SYS_getrandom, buffer, len, flags) };
+        let written = unsafe { real_syscall()(libc::SYS_getrandom, buffer, len, flags) };
         return isize::try_from(written).unwrap_or(-1);
     }
     for at in 0..len {
         let byte = next_random().to_le_bytes()[0];
-        // SAFETY: within the bytes that the caller promises.
+        // SAFETY: `at` is below `len`, and the caller guarantees `len` writable bytes.
         unsafe { buffer.cast::<u8>().add(at).write(byte) };
     }
     isize::try_from(len).unwrap_or(-1)
@@ -141,11 +140,10 @@ fn next_random() -> u64 {
     mixed ^ (mixed >> 31)
 }
 
-/// Replaces the function of the C library. A connection to the address of a simulated machine goes
-/// to the proxy.
+/// Connects a socket. A connection to a simulated machine goes to the proxy instead.
 ///
 /// # Safety
-/// As in the C library: `len` bytes at `address` can be read.
+/// `address` must be valid for reads of `len` bytes.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn connect(
     socket: c_int,
@@ -154,43 +152,43 @@ pub unsafe extern "C" fn connect(
 ) -> c_int {
     let from = MACHINE.load(Relaxed);
     let is_inet = len as usize >= size_of::<libc::sockaddr_in>()
-        // SAFETY: there are enough bytes for an address of the Internet.
+        // SAFETY: `len` covers an IPv4 address, which includes the family.
         && i32::from(unsafe { (*address).sa_family }) == libc::AF_INET;
     if from == 0 || !is_inet {
         // SAFETY: the arguments are forwarded unchanged.
-        return result(unsafe { system()(libc::SYS_connect, socket, address, len) });
+        return to_c_int(unsafe { real_syscall()(libc::SYS_connect, socket, address, len) });
     }
-    // SAFETY: its family says that it is such an address. It need not be aligned.
-    let mut there = unsafe { address.cast::<libc::sockaddr_in>().read_unaligned() };
-    let [local, network, between, to] = there.sin_addr.s_addr.to_ne_bytes();
-    if local == 127 && between == 0 {
+    // SAFETY: the length and the family prove that this is an IPv4 address.
+    let mut target = unsafe { address.cast::<libc::sockaddr_in>().read_unaligned() };
+    let [loopback, subnet, source, to] = target.sin_addr.s_addr.to_ne_bytes();
+    if loopback == 127 && source == 0 {
         let link = LINKS[usize::from(from)][usize::from(to) % MACHINES_MAX].load(Relaxed);
         let (from, to, port) = match link {
             _ if to == SILENT => (0, SILENT, UNUSED_PORT.to_be()),
-            link if link == Link::Open as u8 => (from, to, there.sin_port),
+            link if link == Link::Open as u8 => (from, to, target.sin_port),
             link if link == Link::Refused as u8 => (from, to, UNUSED_PORT.to_be()),
             _ => (0, SILENT, UNUSED_PORT.to_be()),
         };
-        there.sin_addr.s_addr = u32::from_ne_bytes([local, network, from, to]);
-        there.sin_port = port;
+        target.sin_addr.s_addr = u32::from_ne_bytes([loopback, subnet, from, to]);
+        target.sin_port = port;
     }
     let len = size_of::<libc::sockaddr_in>();
-    // SAFETY: an address of this length, which lives long enough.
-    result(unsafe { system()(libc::SYS_connect, socket, &raw const there, len) })
+    // SAFETY: `target` has `len` bytes and outlives the call.
+    to_c_int(unsafe { real_syscall()(libc::SYS_connect, socket, &raw const target, len) })
 }
 
-/// Replaces the function of the C library. A socket for all interfaces gets the address of its
-/// simulated machine, because all machines share one kernel.
+/// Binds a socket. A socket for all interfaces gets the address of its simulated machine, because
+/// all machines share one kernel.
 ///
 /// # Safety
-/// As in the C library: `len` bytes at `requested` can be read.
+/// `requested` must be valid for reads of `len` bytes.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn bind(
     socket: c_int,
     requested: *const libc::sockaddr,
     len: libc::socklen_t,
 ) -> c_int {
-    // SAFETY: the caller's promise.
+    // SAFETY: the caller guarantees that the pointer is valid.
     let mut bytes = unsafe { std::slice::from_raw_parts(requested.cast(), len as usize) }.to_vec();
     let machine = MACHINE.load(Relaxed);
     let (offset, own) = match bytes.first_chunk().map(|family| u16::from_ne_bytes(*family).into()) {
@@ -210,13 +208,13 @@ pub unsafe extern "C" fn bind(
         ip.copy_from_slice(&own);
     }
     // SAFETY: `bytes` has `len` bytes.
-    result(unsafe { system()(libc::SYS_bind, socket, bytes.as_ptr(), len) })
+    to_c_int(unsafe { real_syscall()(libc::SYS_bind, socket, bytes.as_ptr(), len) })
 }
 
-/// Replaces the function of the C library, by which older crates get random numbers.
+/// Makes a system call. Intercepts `getrandom`, because older crates call it this way.
 ///
 /// # Safety
-/// As in the C library: the arguments are what the call `number` expects.
+/// The arguments must be valid for the system call `number`.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn syscall(
     number: c_long,
@@ -227,31 +225,31 @@ pub unsafe extern "C" fn syscall(
     five: c_long,
     six: c_long,
 ) -> c_long {
-    if number == libc::SYS_getrandom && BEGUN.load(Relaxed) {
+    if number == libc::SYS_getrandom && IS_SIMULATED.load(Relaxed) {
         let (buffer, len) = (one as *mut c_void, two.cast_unsigned());
-        // SAFETY: the arguments of this call.
+        // SAFETY: the caller guarantees valid arguments for `getrandom`.
         return unsafe { getrandom(buffer, usize::try_from(len).unwrap_or(0), 0) } as c_long;
     }
     // SAFETY: the arguments are forwarded unchanged.
-    unsafe { system()(number, one, two, three, four, five, six) }
+    unsafe { real_syscall()(number, one, two, three, four, five, six) }
 }
 
 type SystemCall = unsafe extern "C" fn(c_long, ...) -> c_long;
 
 /// The real `syscall` function of the C library.
-fn system() -> SystemCall {
+fn real_syscall() -> SystemCall {
     static FOUND: AtomicPtr<c_void> = AtomicPtr::new(std::ptr::null_mut());
     let mut found = FOUND.load(Relaxed);
     if found.is_null() {
-        // SAFETY: the name ends with a zero.
+        // SAFETY: the name is a null-terminated string.
         found = unsafe { libc::dlsym(libc::RTLD_NEXT, c"syscall".as_ptr()) };
         assert!(!found.is_null(), "the C library has no function `syscall`");
         FOUND.store(found, Relaxed);
     }
-    // SAFETY: the C library declares it like this.
+    // SAFETY: the C library declares `syscall` with this signature.
     unsafe { std::mem::transmute::<*mut c_void, SystemCall>(found) }
 }
 
-fn result(value: c_long) -> c_int {
+fn to_c_int(value: c_long) -> c_int {
     c_int::try_from(value).unwrap_or(-1)
 }

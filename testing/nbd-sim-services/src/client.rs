@@ -74,7 +74,7 @@ pub(crate) async fn attach(
 }
 
 /// Whether the faults of the scenario can explain a failed request.
-pub(crate) fn is_excused(scenario: &Scenario, error: &Error) -> bool {
+pub(crate) fn is_expected_error(scenario: &Scenario, error: &Error) -> bool {
     matches!(error, Error::Lost(_))
         || scenario.profile == Profile::FullDisks && error.nbd_error() == Some(NbdError::NoSpc)
 }
@@ -151,7 +151,10 @@ impl Client {
                     break;
                 }
                 Err(error) => {
-                    ensure!(is_excused(&records.scenario, &error), "client {client}: {error}");
+                    ensure!(
+                        is_expected_error(&records.scenario, &error),
+                        "client {client}: {error}"
+                    );
                 }
             }
             let latency = start.elapsed();

@@ -50,7 +50,7 @@ pub(crate) enum Fault {
     NewDisk,
     /// A node starts from an old copy of its disk.
     OldDisk,
-    /// Bits in a data file flip for good.
+    /// Bits in a data file flip permanently.
     BitFlip,
     /// Reads of a data file return a wrong bit once.
     Misread,
@@ -172,7 +172,7 @@ impl World {
         self.fault_rng.random_range(match fault {
             // Damage on several nodes could destroy all copies of a block.
             Fault::NewDisk | Fault::BitFlip | Fault::Misread | Fault::BadSector => {
-                return self.fragile_node;
+                return self.damaged_node;
             }
             Fault::Takeover => self.scenario.balancer_machines(),
             Fault::HungDisk | Fault::SlowDisk | Fault::FullDisk => nodes,

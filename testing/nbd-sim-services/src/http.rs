@@ -53,7 +53,7 @@ impl Api {
     /// Sends a request, and repeats it after each 503, as the manual advises.
     ///
     /// # Errors
-    /// A status other than success, "not found" and "conflict". No fault excuses such a status.
+    /// A status other than success, "not found" and "conflict". No fault explains such a status.
     pub(crate) async fn call(
         self,
         method: &str,

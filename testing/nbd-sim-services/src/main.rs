@@ -1,9 +1,9 @@
-//! Simulates clusters of the real services: each seed in a process of its own.
+//! Simulates clusters of the real services. Each seed runs in its own process.
 //!
 //! ```text
 //!  world ─▶ machine: clock and runtime ─▶ service: the real nbd-replica, nbd-lb or nbd-control
 //!    │         ▲ time, random numbers, addresses: nbd-sim-os
-//!    └─▶ network: delays, holds and breaks what machines send each other
+//!    └─▶ network: delays, holds and resets the connections between machines
 //! ```
 //!
 //! `scenario` draws the shape of a world, and `faults` injects its faults. `client`, `volumes` and
@@ -47,7 +47,7 @@ struct Arguments {
     /// The first seed.
     #[arg(long, default_value_t = 1, conflicts_with = "seed")]
     from: u64,
-    /// Run this seed alone. Its log goes to standard error, as `RUST_LOG` says.
+    /// Run only this seed. Its log goes to standard error, filtered by `RUST_LOG`.
     #[arg(long)]
     seed: Option<u64>,
     /// Use this profile instead of the one that each seed selects.
@@ -76,7 +76,7 @@ fn run_seed(seed: u64, arguments: &Arguments) -> bool {
         .without_time()
         .with_writer(std::io::stderr)
         .init();
-    // As in the programs: a task that has panicked must not go unnoticed.
+    // A panic in any task must end the process, as it does in the real programs.
     nbd_service::panics::install();
     // This process holds the sockets of all machines and of the proxy.
     nbd_service::open_files::raise_limit();
@@ -101,7 +101,7 @@ fn run_seeds(arguments: &Arguments) -> bool {
     println!("seeds {} to {}", arguments.from, end.saturating_sub(1));
     let began = Instant::now();
     seeds::for_each(arguments.from..end, arguments.jobs, |seed| {
-        if !in_process(seed, arguments) {
+        if !run_in_child(seed, arguments) {
             failed.fetch_add(1, Ordering::Relaxed);
         }
     });
@@ -110,8 +110,8 @@ fn run_seeds(arguments: &Arguments) -> bool {
     failed == 0
 }
 
-/// Runs a seed in a process of its own: the clock and the random numbers are those of a process.
-fn in_process(seed: u64, arguments: &Arguments) -> bool {
+/// Runs a seed in a child process, because the simulated clock and random numbers are global.
+fn run_in_child(seed: u64, arguments: &Arguments) -> bool {
     let Ok(program) = std::env::current_exe() else { return false };
     let mut flags = vec![format!("--seed={seed}")];
     if let Some(value) = arguments.profile.and_then(|profile| profile.to_possible_value()) {

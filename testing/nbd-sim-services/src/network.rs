@@ -1,7 +1,7 @@
-//! Carries the bytes of TCP connections between machines, and delays, holds or breaks them.
+//! A proxy that forwards TCP connections between machines, and delays, holds or resets them.
 //!
 //! A program on a simulated machine connects to the proxy instead of the server that it names
-//! (see `nbd-sim-os`). The proxy connects to the server, and passes bytes on after a delay. As in
+//! (see `nbd-sim-os`). The proxy connects to the server, and forwards bytes after a delay. As in
 //! a real network, bytes that cannot be delivered wait, and arrive once the link is released.
 
 use std::collections::BTreeMap;
@@ -40,7 +40,7 @@ const PIECE_BYTES: usize = 64 << 10;
 pub(crate) struct Network {
     runtime: Runtime,
     shared: Arc<Shared>,
-    /// The address without answers, see [`Link::Silent`].
+    /// The sockets that reserve the subnet and implement [`Link::Silent`].
     _silent: (StdListener, StdStream),
 }
 
@@ -81,7 +81,7 @@ impl Network {
         for from in 1..=scenario.client_machine() {
             for to in 1..=scenario.control_machine() {
                 for port in [NBD, GRPC, HTTP] {
-                    let at = address_between(byte(from), byte(to));
+                    let at = address_between(octet(from), octet(to));
                     let listener = StdListener::bind((at, port))?;
                     listener.set_nonblocking(true)?;
                     let listener = TcpListener::from_std(listener)?;
@@ -108,7 +108,7 @@ impl Network {
         }
     }
 
-    /// Breaks all connections between two machines.
+    /// Resets all connections between two machines.
     pub(crate) fn reset(&self, one: usize, other: usize) {
         let mut links = self.shared.links.lock();
         for pair in [(one, other), (other, one)] {
@@ -142,10 +142,10 @@ impl Network {
 
 /// The address of a port on a simulated machine.
 pub(crate) fn endpoint(machine: usize, port: u16) -> SocketAddr {
-    (address(byte(machine)), port).into()
+    (address(octet(machine)), port).into()
 }
 
-fn byte(machine: usize) -> u8 {
+fn octet(machine: usize) -> u8 {
     u8::try_from(machine).unwrap_or(u8::MAX)
 }
 
@@ -170,40 +170,39 @@ fn claim_subnet(rng: &mut StdRng) -> io::Result<(StdListener, StdStream)> {
 
 impl Shared {
     async fn accept(self: Arc<Self>, listener: TcpListener, pair: (usize, usize), port: u16) {
-        while let Ok((near, _)) = listener.accept().await {
+        while let Ok((client, _)) = listener.accept().await {
             let token = self.links.lock().connections.entry(pair).or_default().clone();
-            tokio::spawn(Arc::clone(&self).carry(near, pair, port, token));
+            tokio::spawn(Arc::clone(&self).proxy_connection(client, pair, port, token));
         }
     }
 
-    async fn carry(
+    async fn proxy_connection(
         self: Arc<Self>,
-        near: TcpStream,
+        client: TcpStream,
         (from, to): (usize, usize),
         port: u16,
-        broken: CancellationToken,
+        reset: CancellationToken,
     ) {
-        let server = endpoint(to, port);
-        let Ok(far) = TcpStream::connect(server).await else {
-            abort(&near);
+        let Ok(server) = TcpStream::connect(endpoint(to, port)).await else {
+            abort(&client);
             return;
         };
-        let _ = (near.set_nodelay(true), far.set_nodelay(true));
-        let (near, far) = (Arc::new(near), Arc::new(far));
-        let there = self.pass((Arc::clone(&near), Arc::clone(&far)), (from, to));
-        let back = self.pass((Arc::clone(&far), Arc::clone(&near)), (to, from));
+        let _ = (client.set_nodelay(true), server.set_nodelay(true));
+        let (client, server) = (Arc::new(client), Arc::new(server));
+        let outbound = self.forward((Arc::clone(&client), Arc::clone(&server)), (from, to));
+        let inbound = self.forward((Arc::clone(&server), Arc::clone(&client)), (to, from));
         let closed_cleanly = tokio::select! {
-            passed = async { tokio::try_join!(there, back) } => passed.is_ok(),
-            () = broken.cancelled() => false,
+            result = async { tokio::try_join!(outbound, inbound) } => result.is_ok(),
+            () = reset.cancelled() => false,
         };
         if !closed_cleanly {
-            abort(&near);
-            abort(&far);
+            abort(&client);
+            abort(&server);
         }
     }
 
-    /// Passes bytes on in one direction, until there are no more or one end is lost.
-    async fn pass(
+    /// Forwards bytes in one direction, until the stream ends or a socket fails.
+    async fn forward(
         &self,
         (reader, writer): (Arc<TcpStream>, Arc<TcpStream>),
         (from, to): (usize, usize),

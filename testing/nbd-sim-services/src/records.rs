@@ -8,7 +8,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::scenario::Scenario;
 
-/// What clients observed, and which failures the injected faults excuse.
+/// What clients observed, and which failures the injected faults explain.
 pub(crate) struct Records {
     pub(crate) scenario: Scenario,
     pub(crate) history: Mutex<History>,
@@ -18,7 +18,7 @@ pub(crate) struct Records {
     pub(crate) disrupted_servers: Mutex<BTreeSet<usize>>,
     /// Shards whose requests may wait for as long as the faults last.
     pub(crate) unavailable_shards: Mutex<BTreeSet<usize>>,
-    /// What the world waits for, as an explanation if the wait times out.
+    /// The condition that the world waits for. The error of a timeout includes this text.
     pub(crate) waiting_for: Mutex<String>,
     violation: Mutex<Option<anyhow::Error>>,
 }
@@ -36,12 +36,12 @@ impl Records {
         }
     }
 
-    /// Records a broken promise. The first one ends the world.
+    /// Records a failed check. The first failure ends the world.
     pub(crate) fn fail(&self, violation: anyhow::Error) {
         self.violation.lock().get_or_insert(violation);
     }
 
-    /// Returns the first broken promise as an error.
+    /// Returns the first failed check as an error.
     pub(crate) fn check(&self) -> anyhow::Result<()> {
         self.violation.lock().take().map_or(Ok(()), Err)
     }

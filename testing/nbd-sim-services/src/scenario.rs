@@ -12,7 +12,7 @@ use crate::faults::Fault;
 /// Duration of the single fault in [`Profile::Outage`]. Longer than any pause that clients accept.
 pub(crate) const OUTAGE: u64 = 9 * SECOND;
 
-/// The kind of trouble that a world has.
+/// Selects the faults of a world.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 pub(crate) enum Profile {
     /// Overlapping faults of processes, disks and the network. No data is damaged.

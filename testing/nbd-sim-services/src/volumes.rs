@@ -10,7 +10,7 @@ use rand::RngExt as _;
 use rand::rngs::StdRng;
 use serde_json::{Value, json};
 
-use crate::client::{attach, is_excused};
+use crate::client::{attach, is_expected_error};
 use crate::http::Api;
 use crate::network::{NBD, endpoint};
 use crate::records::Records;
@@ -70,7 +70,7 @@ async fn expect_bytes(
 ) -> anyhow::Result<()> {
     match connection.read(offset, SIZE).await {
         Ok(data) => ensure!(data.iter().all(|byte| *byte == expected), "wrong bytes"),
-        Err(error) => ensure!(is_excused(&records.scenario, &error), error),
+        Err(error) => ensure!(is_expected_error(&records.scenario, &error), error),
     }
     Ok(())
 }

@@ -35,16 +35,16 @@ const STEP: u64 = MILLISECOND;
 /// Longest time for the cluster to recover after the last fault has ended.
 const RECOVERY_MAX: u64 = 120 * SECOND;
 
-/// A service or a client. An error is a broken promise.
+/// A service or a client. An error fails the world.
 type Program = Pin<Box<dyn Future<Output = anyhow::Result<()>> + Send>>;
 
-/// The summary of a world that kept all promises.
+/// The summary of a world that passed all checks.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Report {
     pub(crate) requests: usize,
     pub(crate) duration: SimTime,
     pub(crate) faults: u32,
-    /// A hash of everything that clients saw, to compare two runs of one seed.
+    /// A hash of the history, to compare two runs of one seed.
     pub(crate) history_hash: u64,
 }
 
@@ -64,7 +64,7 @@ pub(crate) struct World {
     /// Copies of the disks that are up to a second old. Only kept if a fault needs them.
     pub(crate) old_disks: Vec<MemoryDisk>,
     /// The only node whose data may be damaged or lost.
-    pub(crate) fragile_node: usize,
+    pub(crate) damaged_node: usize,
     pub(crate) records: Arc<Records>,
     pub(crate) fault_rng: StdRng,
     pub(crate) fault_count: u32,
@@ -121,7 +121,7 @@ impl World {
             started: vec![CancellationToken::new(); scenario.control_machine()],
             disks: (0..scenario.nodes).map(|_| MemoryDisk::new(rng.random())).collect(),
             old_disks: Vec::new(),
-            fragile_node: rng.random_range(1..=scenario.nodes),
+            damaged_node: rng.random_range(1..=scenario.nodes),
             records: Arc::new(Records::new(scenario.clone())),
             fault_rng: streams.of(Purpose::Nemesis),
             fault_count: 0,
@@ -176,7 +176,7 @@ impl World {
         })?)
     }
 
-    /// Builds a program with random numbers of its own.
+    /// Builds a program with its own random number generator.
     fn program<F>(&mut self, run: impl FnOnce(Arc<Records>, StdRng) -> F) -> Program
     where
         F: Future<Output = anyhow::Result<()>> + Send + 'static,

@@ -1,8 +1,8 @@
-//! Clusters of the real services on simulated machines: new seeds in each run.
+//! Runs the real services on simulated machines, with new seeds in each run.
 
 use std::process::{Command, Output};
 
-/// As many as half a minute allows; `cargo xtask sim --services --seeds N` runs more.
+/// Few seeds keep the suite fast. `cargo xtask sim --services --seeds N` runs more.
 const SEEDS: u64 = 16;
 
 fn simulate(arguments: &[&str]) -> Output {
@@ -13,16 +13,16 @@ fn simulate(arguments: &[&str]) -> Output {
 }
 
 #[test]
-fn no_new_seed_breaks_a_promise() {
+fn new_seeds_pass() {
     let from = nbd_testkit::seed() >> 1;
     let output = simulate(&[&format!("--seeds={SEEDS}"), &format!("--from={from}")]);
     assert!(output.status.success());
 }
 
 #[test]
-fn data_that_disks_lose_is_missed() {
+fn the_loss_of_durable_data_is_detected() {
     let output = simulate(&["--seeds=6", "--plant=forgetful-disks"]);
     assert!(!output.status.success());
     let text = String::from_utf8_lossy(&output.stdout);
-    assert!(text.contains("not linearizable"), "no read has found old data");
+    assert!(text.contains("not linearizable"), "no read returned old data");
 }
