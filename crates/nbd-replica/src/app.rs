@@ -187,8 +187,10 @@ impl Replica {
     /// returns unless `--isolation-exit` is set.
     pub async fn isolated(&self) -> String {
         let mut isolated = self.isolated.clone();
-        match isolated.wait_for(Option::is_some).await {
-            Ok(reason) => reason.clone().unwrap_or_default(),
+        // Release the channel's lock before the next wait, so that this future is `Send`.
+        let reason = isolated.wait_for(Option::is_some).await.map(|reason| reason.clone());
+        match reason {
+            Ok(reason) => reason.unwrap_or_default(),
             // The isolation watch has stopped, or is disabled.
             Err(_) => std::future::pending().await,
         }

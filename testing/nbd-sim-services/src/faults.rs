@@ -9,7 +9,7 @@ use tracing::info;
 
 use crate::host::Resolver;
 use crate::plant::Plant;
-use crate::scenario::{OUTAGE, Profile};
+use crate::scenario::Profile;
 use crate::world::World;
 
 /// Time for a service to stop before the simulation kills it.
@@ -38,6 +38,8 @@ pub(crate) enum Fault {
     Pause,
     /// Bytes between a machine and some others are held, and arrive late.
     Partition,
+    /// Two nodes cannot reach each other. If one of them leads, the other one is isolated.
+    BrokenLink,
     /// All connections between two machines are reset.
     Reset,
     /// A machine resolves names late, to a dead address first, or not at all.
@@ -93,6 +95,8 @@ impl Fault {
                 Self::HungDisk,
                 Self::SlowDisk,
                 Self::OldDisk,
+                Self::BrokenLink,
+                Self::BrokenLink,
             ],
         }
     }
@@ -114,7 +118,7 @@ impl World {
         let Some(&fault) = self.scenario.faults.choose(&mut self.fault_rng) else { return Ok(()) };
         let machine = self.draw_target(fault);
         let until = self.now.plus(match self.scenario.profile {
-            Profile::Outage => OUTAGE,
+            Profile::Outage => self.scenario.outage,
             _ => self.fault_rng.span(50 * MILLISECOND, 4 * SECOND),
         });
         info!(?fault, machine, now = %self.now, %until, "fault injected");
@@ -135,6 +139,10 @@ impl World {
             Fault::Takeover => self.start_successor(machine)?,
             Fault::Pause => self.machines[machine - 1].paused_until = until,
             Fault::Partition => self.partition(machine, until),
+            Fault::BrokenLink => {
+                let other = machine % self.scenario.nodes + 1;
+                self.hold(vec![(machine, other), (other, machine)], until);
+            }
             Fault::Reset => self.reset(machine),
             Fault::BadResolver => {
                 let kinds = [Resolver::Slow, Resolver::Failing, Resolver::DeadAddressFirst];
@@ -208,6 +216,10 @@ impl World {
         if self.fault_rng.random_bool(0.3) {
             links.retain(|(from, _)| *from == machine);
         }
+        self.hold(links, until);
+    }
+
+    fn hold(&mut self, links: Vec<(usize, usize)>, until: SimTime) {
         links.iter().for_each(|(from, to)| self.network.hold(*from, *to, true));
         self.recoveries.push((until, Recovery::Release(links)));
     }

@@ -18,6 +18,8 @@ pub(crate) struct Records {
     pub(crate) disrupted_servers: Mutex<BTreeSet<usize>>,
     /// Shards whose requests may wait for as long as the faults last.
     pub(crate) unavailable_shards: Mutex<BTreeSet<usize>>,
+    /// Isolated nodes that have exited and wait for their restart.
+    pub(crate) exited_nodes: Mutex<Vec<usize>>,
     /// The condition that the world waits for. The error of a timeout includes this text.
     pub(crate) waiting_for: Mutex<String>,
     violation: Mutex<Option<anyhow::Error>>,
@@ -31,6 +33,7 @@ impl Records {
             disrupted_servers: Mutex::default(),
             unavailable_shards: Mutex::new((0..scenario.shards).collect()),
             waiting_for: Mutex::new("requests are in flight".into()),
+            exited_nodes: Mutex::default(),
             violation: Mutex::default(),
             scenario,
         }

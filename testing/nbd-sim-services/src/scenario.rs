@@ -9,8 +9,11 @@ use rand::rngs::StdRng;
 
 use crate::faults::Fault;
 
-/// Duration of the single fault in [`Profile::Outage`]. Longer than any pause that clients accept.
-pub(crate) const OUTAGE: u64 = 9 * SECOND;
+/// Usual duration of the fault in [`Profile::Outage`]. Longer than any pause that clients accept.
+const OUTAGE: u64 = 9 * SECOND;
+
+/// Duration of [`Fault::BrokenLink`]. A leader permits no exit in its first 35 s.
+const ISOLATION: u64 = 36 * SECOND;
 
 /// Selects the faults of a world.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
@@ -39,6 +42,8 @@ pub(crate) struct Scenario {
     /// How long clients work while faults happen, in nanoseconds.
     pub(crate) duration: u64,
     pub(crate) network_delay_max: Duration,
+    /// Duration of the single fault in [`Profile::Outage`], in nanoseconds.
+    pub(crate) outage: u64,
     /// Mean time between two faults, in nanoseconds.
     pub(crate) fault_interval: u64,
     /// A random subset of the profile's faults. Rare combinations then dominate some worlds.
@@ -61,10 +66,15 @@ impl Scenario {
         let drawn = weighted[rng.random_range(0..weighted.len())];
         let profile = profile.unwrap_or(drawn);
         let mut faults = Fault::specific_to(profile).to_vec();
-        if profile != Outage {
+        if profile == Outage {
+            faults = vec![faults[rng.random_range(0..faults.len())]];
+        } else {
             faults.extend(Fault::COMMON.into_iter().filter(|_| rng.random()));
         }
-        let shards = rng.random_range(1..=3);
+        let isolates = faults == [Fault::BrokenLink];
+        let outage = if isolates { ISOLATION } else { OUTAGE };
+        // An isolated node stays up while it leads another shard.
+        let shards = if isolates { 1 } else { rng.random_range(1..=3) };
         let duration = rng.random_range(3..15) * SECOND;
         Self {
             profile,
@@ -72,8 +82,9 @@ impl Scenario {
             nodes: rng.random_range(3..=shards + 2),
             balancers: rng.random_range(1..=2),
             shards,
-            clients: rng.random_range(1..=4),
-            duration: if profile == Outage { OUTAGE + 4 * SECOND } else { duration },
+            clients: if isolates { 1 } else { rng.random_range(1..=4) },
+            outage,
+            duration: if profile == Outage { outage + 4 * SECOND } else { duration },
             network_delay_max: Duration::from_millis([0, 2, 10][rng.random_range(0..3)]),
             fault_interval: [300, 1_000, 3_000][rng.random_range(0..3)] * MILLISECOND,
             faults,

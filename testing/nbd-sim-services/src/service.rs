@@ -4,6 +4,7 @@ use std::fmt::Write as _;
 use std::path::Path;
 use std::sync::Arc;
 
+use anyhow::ensure;
 use clap::Parser as _;
 use nbd_control::ControlApi;
 use nbd_lb::LoadBalancer;
@@ -18,7 +19,9 @@ use tempfile::TempDir;
 use tokio_util::sync::CancellationToken;
 
 use crate::client::VOLUME_SECTORS;
+use crate::faults::Fault;
 use crate::network::{GRPC, HTTP, NBD, endpoint};
+use crate::records::Records;
 use crate::scenario::Scenario;
 
 /// The settings that all services of a world share.
@@ -85,20 +88,28 @@ impl Services {
         })
     }
 
-    /// Runs a node until `stop` is cancelled or the node fails.
+    /// Runs a node until `stop` is cancelled, or the node fails or is isolated.
     pub(crate) async fn replica(
         self,
         machine: usize,
         disk: MemoryDisk,
         tuning: Tuning,
+        records: Arc<Records>,
         stop: CancellationToken,
     ) -> anyhow::Result<()> {
         let node = format!("n{machine}").parse()?;
         let config = nbd_replica::Config::new(self.cluster, node, "/".into(), tuning)?;
-        let config = config.with_traces(self.traces);
+        let config = config.with_traces(self.traces).with_isolation_exit("5s".parse()?)?;
         let replica = Replica::start_on(Some(Arc::new(disk)), config, self.metrics).await?;
         let reason = tokio::select! {
             reason = replica.failed() => reason,
+            reason = replica.isolated() => {
+                // All other faults end long before a leader permits an exit.
+                ensure!(records.scenario.faults.contains(&Fault::BrokenLink), reason);
+                replica.stop().await.map_err(anyhow::Error::msg)?;
+                records.exited_nodes.lock().push(machine);
+                return Ok(());
+            }
             () = stop.cancelled() => return replica.stop().await.map_err(anyhow::Error::msg),
         };
         replica.abandon();

@@ -157,7 +157,8 @@ impl World {
         let (services, stop) = (self.services.clone(), self.stops[machine - 1].clone());
         let service: Program = if let Some(disk) = self.disks.get(machine - 1) {
             disk.set_cached_reads(self.rng.random());
-            Box::pin(services.replica(machine, disk.clone(), draw_tuning(&mut self.rng)?, stop))
+            let (tuning, records) = (draw_tuning(&mut self.rng)?, Arc::clone(&self.records));
+            Box::pin(services.replica(machine, disk.clone(), tuning, records, stop))
         } else if machine == self.scenario.control_machine() {
             Box::pin(services.control(machine, stop))
         } else {
@@ -275,6 +276,8 @@ impl World {
         let mut order: Vec<&Machine> = self.machines.iter().collect();
         order.shuffle(&mut self.rng);
         order.into_iter().for_each(|machine| machine.step(self.now));
+        let exited = std::mem::take(&mut *self.records.exited_nodes.lock());
+        exited.into_iter().try_for_each(|node| self.restart(node))?;
         self.recover(self.now)?;
         self.records.check()
     }
