@@ -91,7 +91,8 @@ impl Scenario {
             host_names: rng.random_bool(0.4),
             splice: rng.random_bool(0.2) && profile != Outage,
             traces: rng.random_bool(0.2),
-            large_requests: rng.random_bool(0.3),
+            // Damage needs data that a checkpoint has flushed.
+            large_requests: rng.random_bool(if profile == Damage { 0.6 } else { 0.3 }),
         }
     }
 

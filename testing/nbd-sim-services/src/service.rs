@@ -45,11 +45,11 @@ pub(crate) fn draw_tuning(rng: &mut StdRng) -> Result<Tuning, clap::Error> {
         one_of(&["--log-bytes-max=32MiB", "--log-bytes-max=48MiB"]),
         one_of(&["--log-retention-bytes=0", "--log-retention-bytes=1MiB"]),
         one_of(&["--resync-bytes-per-second=4MiB", "--resync-bytes-per-second=128MiB"]),
+        one_of(&["--checkpoint-log-bytes=1MiB", "--checkpoint-log-bytes=4MiB"]),
+        one_of(&["--scrub-interval=1s", "--scrub-interval=5s"]),
         "--log-segment-bytes=4MiB",
         "--log-cache-bytes=8MiB",
-        "--checkpoint-log-bytes=4MiB",
         "--space-reserve=0",
-        "--scrub-interval=5s",
         "--session-expiry=30s",
     ])
 }
