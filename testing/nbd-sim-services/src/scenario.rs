@@ -62,7 +62,7 @@ impl Scenario {
     /// Draws a scenario. A given `profile` replaces the one that the seed selects.
     pub(crate) fn draw(rng: &mut StdRng, profile: Option<Profile>) -> Self {
         use Profile::{Damage, FullDisks, Membership, Mixed, Outage};
-        let weighted = [Mixed, Mixed, Damage, Damage, Membership, FullDisks, Outage];
+        let weighted = [Mixed, Mixed, Damage, Damage, Membership, FullDisks, Outage, Outage];
         let drawn = weighted[rng.random_range(0..weighted.len())];
         let profile = profile.unwrap_or(drawn);
         let mut faults = Fault::specific_to(profile).to_vec();
