@@ -1,11 +1,12 @@
-//! A user who creates, grows and deletes volumes while a client is attached to them.
+//! A user who creates, resizes and deletes volumes while a client is attached to them.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
 use bytes::Bytes;
-use nbd_client::Connection;
+use nbd_client::{Connection, Error};
+use nbd_proto::NbdError;
 use rand::RngExt as _;
 use rand::rngs::StdRng;
 use serde_json::{Value, json};
@@ -50,6 +51,22 @@ async fn life_cycle(records: &Records, name: &str, rng: &mut StdRng) -> anyhow::
         expect_bytes(records, &second, 0, 0xa5).await.context("growing must keep the data")?;
     }
 
+    expect_bytes(records, &first, SIZE, 0).await.context("old clients must see the new part")?;
+    if rng.random() {
+        api.call("POST", &format!("{path}/resize"), json!({"size": SIZE, "force": true})).await?;
+        // A delayed request can grow the volume again, so these requests may succeed.
+        if let Err(error) = second.read(SIZE, SIZE).await {
+            expect_error(&error, NbdError::Inval)?;
+        }
+        if let Err(error) = second.write(SIZE, data.clone()).await {
+            expect_error(&error, NbdError::NoSpc)?;
+        }
+    }
+    let error = first.read(2 * SIZE, SIZE).await.err();
+    expect_error(&error.context("a read past the end succeeded")?, NbdError::Inval)?;
+    let error = first.write(2 * SIZE, data.clone()).await.err();
+    expect_error(&error.context("a write past the end succeeded")?, NbdError::NoSpc)?;
+
     if rng.random() {
         let sessions = api.get(&format!("/sessions?volume={name}")).await?;
         if let Some(id) = sessions["items"][0]["id"].as_str() {
@@ -59,6 +76,12 @@ async fn life_cycle(records: &Records, name: &str, rng: &mut StdRng) -> anyhow::
     api.call("DELETE", &format!("{path}?force=true"), Value::Null).await?;
     ensure!(first.write(0, data).await.is_err(), "a write to the deleted volume succeeded");
     ensure!(second.read(0, SIZE).await.is_err(), "a read of the deleted volume succeeded");
+    Ok(())
+}
+
+fn expect_error(error: &Error, expected: NbdError) -> anyhow::Result<()> {
+    let is_expected = matches!(error, Error::Lost(_)) || error.nbd_error() == Some(expected);
+    ensure!(is_expected, "a request past the end must fail with {expected:?}: {error}");
     Ok(())
 }
 
