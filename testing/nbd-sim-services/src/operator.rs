@@ -53,9 +53,12 @@ async fn routine_task(scenario: &Scenario, rng: &mut StdRng) -> anyhow::Result<(
 }
 
 /// Removes a replica from a complete shard. An incomplete shard gets a new replica, sometimes as
-/// the replacement of another one.
+/// the replacement of another one. Sometimes cancels an operation instead.
 async fn change_members(scenario: &Scenario, rng: &mut StdRng) -> anyhow::Result<()> {
     let (api, shard) = (Api::new(scenario), rng.random_range(0..scenario.shards));
+    if rng.random_bool(0.2) {
+        return cancel_operation(api).await;
+    }
     let members = api.members(shard).await?;
     let Some(member) = members.choose(rng) else { return Ok(()) };
     let path = format!("/shards/{shard}/members/{}", member.replica);
@@ -66,6 +69,14 @@ async fn change_members(scenario: &Scenario, rng: &mut StdRng) -> anyhow::Result
         }
         Some(_) => add_missing_replicas(scenario).await,
     }
+}
+
+async fn cancel_operation(api: Api) -> anyhow::Result<()> {
+    let operations = api.get("/operations").await?;
+    if let Some(id) = operations["items"][0]["id"].as_str() {
+        api.call("DELETE", &format!("/operations/{id}"), Value::Null).await?;
+    }
+    Ok(())
 }
 
 pub(crate) async fn uncordon_all(scenario: &Scenario) -> anyhow::Result<()> {
