@@ -139,11 +139,9 @@ impl Direction {
 
     /// Blocks for as long as the fault requires. Returns `false` if the connection must close.
     fn pass(&self) -> bool {
-        let mut fault = lock(&self.fault);
-        while *fault == Fault::Hold {
-            fault = self.changed.wait(fault).unwrap_or_else(PoisonError::into_inner);
-        }
-        let fault = *fault;
+        let released = self.changed.wait_while(lock(&self.fault), |fault| *fault == Fault::Hold);
+        // This statement drops the lock, so that a delay blocks no other connection.
+        let fault = *released.unwrap_or_else(PoisonError::into_inner);
         if let Fault::Delay(time) = fault {
             thread::sleep(time);
         }
@@ -398,6 +396,22 @@ mod tests {
         let started = Instant::now();
         round_trip(&stream, b"x").unwrap();
         assert!(started.elapsed() >= Duration::from_millis(40));
+    }
+
+    #[test]
+    fn delayed_data_does_not_block_a_change_of_the_fault() {
+        let network = network();
+        let mut stream = dial(&network, 0, 1);
+        round_trip(&stream, b"x").unwrap();
+        network.set(0, 1, Fault::Delay(Duration::from_secs(3600)));
+        stream.write_all(b"late").unwrap();
+        assert!(silent(&stream));
+        let (sender, healed) = std::sync::mpsc::sync_channel(1);
+        thread::spawn(move || {
+            network.heal();
+            sender.send(())
+        });
+        healed.recv_timeout(Duration::from_secs(20)).unwrap();
     }
 
     #[test]
