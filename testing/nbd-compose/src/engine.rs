@@ -97,6 +97,7 @@ pub(crate) fn ids(listing: &[&str], project: &str) -> anyhow::Result<Vec<String>
 
 /// A snapshot of a container's state.
 #[derive(Debug, Clone, PartialEq, Eq)]
+#[cfg_attr(test, derive(Default))]
 pub(crate) struct Container {
     pub(crate) id: String,
     /// The service name in the compose file.

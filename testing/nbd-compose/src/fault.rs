@@ -206,7 +206,7 @@ impl HostAccess {
 
     /// Runs a host program in the network namespace of a container.
     fn enter(&self, container: &Container, args: &[&str]) -> anyhow::Result<()> {
-        let pid = container.pid.to_string();
+        let pid = running_pid(container)?;
         self.run(&[&["nsenter", "--target", &pid, "--net", "--"], args].concat())
     }
 
@@ -224,6 +224,30 @@ impl HostAccess {
     }
 
     fn crash(&self, container: &Container) -> anyhow::Result<()> {
-        self.run(&["kill", "-KILL", &container.pid.to_string()])
+        self.run(&["kill", "-KILL", &running_pid(container)?])
+    }
+}
+
+/// Refuses a stopped container. Its pid is 0, for which `kill` signals the caller's process group.
+fn running_pid(container: &Container) -> anyhow::Result<String> {
+    if container.pid == 0 {
+        bail!("{} is not running", container.service);
+    }
+    Ok(container.pid.to_string())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_stopped_container_is_neither_signalled_nor_entered() {
+        // `true` ignores its arguments, so no signal is sent.
+        let host = HostAccess { prefix: &["true"] };
+        for (pid, is_running) in [(4711, true), (0, false)] {
+            let container = Container { pid, ..Container::default() };
+            assert_eq!(host.crash(&container).is_ok(), is_running);
+            assert_eq!(host.enter(&container, &[]).is_ok(), is_running);
+        }
     }
 }
