@@ -67,7 +67,14 @@ impl Arguments {
 
     fn replay(&self, seed: u64) -> String {
         let profile = self.profile.as_ref().map(|name| format!(" --profile {name}"));
-        format!("cargo xtask sim --seed {seed}{} --trace", profile.unwrap_or_default())
+        let flags = format!("--seed {seed}{} --trace", profile.unwrap_or_default());
+        #[cfg(feature = "planted-faults")]
+        if let Some(plant) = &self.plant {
+            // `cargo xtask sim` builds without planted faults.
+            let command = "cargo run --release -p nbd-sim --features planted-faults";
+            return format!("{command} -- {flags} --plant {plant}");
+        }
+        format!("cargo xtask sim {flags}")
     }
 }
 
