@@ -544,6 +544,16 @@ mod tests {
     }
 
     #[test]
+    fn a_failed_read_is_damage_only_if_the_disk_has_power() {
+        let mut world = world();
+        world.nodes[0].disk.crash();
+        world.check_damage_is_expected(0, &"unreadable block");
+        assert_eq!(world.failure, None);
+        world.check_damage_is_expected(1, &"unreadable block");
+        assert!(world.failure.is_some());
+    }
+
+    #[test]
     fn steps_of_two_resyncs_have_different_numbers() {
         let mut world = world();
         let offer = SnapshotOffer { from: id(2), index: LogIndex(100), term: Term(1) };

@@ -741,7 +741,9 @@ impl World {
 
     /// Fails the run unless bit flips are enabled, because no other fault may damage data.
     pub(super) fn check_damage_is_expected(&mut self, n: usize, what: &dyn std::fmt::Debug) {
-        if !self.profile.faults.contains_key(&FaultKind::BitFlip) {
+        // A node keeps running until it notices a power loss, and all its reads fail meanwhile.
+        let has_power = !self.nodes[n].disk.crashed();
+        if has_power && !self.profile.faults.contains_key(&FaultKind::BitFlip) {
             let reason = format!("data is damaged although no bit was flipped: {what:?}");
             self.fail(FailureKind::Unreadable { node: n, reason });
         }
