@@ -3,6 +3,6 @@
 /// A deliberate defect that the simulation must detect.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 pub(crate) enum Plant {
-    /// Power losses take up to a second of durable data from disks.
+    /// All nodes lose power after the work, and their disks lose the latest durable writes.
     ForgetfulDisks,
 }

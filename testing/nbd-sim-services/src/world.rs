@@ -61,7 +61,7 @@ pub(crate) struct World {
     /// Cancelled when the newest load balancer of a machine accepts connections.
     started: Vec<CancellationToken>,
     pub(crate) disks: Vec<MemoryDisk>,
-    /// Copies of the disks that are up to a second old. Only kept if a fault needs them.
+    /// Copies of the disks, renewed each second of the work. Only kept if a fault needs them.
     pub(crate) old_disks: Vec<MemoryDisk>,
     /// The only node whose data may be damaged or lost.
     pub(crate) damaged_node: usize,
@@ -105,6 +105,8 @@ impl World {
         if plant == Some(Plant::ForgetfulDisks) {
             // Data is lost only if all replicas forget it.
             (scenario.profile, scenario.faults) = (Profile::Mixed, vec![Fault::Blackout]);
+            // The work ends 900 ms after the last copy of the disks.
+            scenario.duration = 1_900 * MILLISECOND;
         }
         info!(?scenario, "world created");
         let mut rng = streams.of(Purpose::Nodes);
@@ -223,7 +225,7 @@ impl World {
         let end = self.now.plus(self.scenario.duration);
         let mut next_fault = self.now.plus(if is_outage { 2_900 * MILLISECOND } else { SECOND });
         while self.now < end {
-            if self.now >= next_fault {
+            if self.now >= next_fault && self.plant.is_none() {
                 let mean = self.scenario.fault_interval;
                 let interval = self.fault_rng.span(mean / 4, mean * 7 / 4);
                 next_fault = if is_outage { end } else { self.now.plus(interval) };
@@ -237,7 +239,13 @@ impl World {
         }
         self.records.work_ended.cancel();
         self.recover(SimTime(u64::MAX))?;
-        self.wait_for("the work", &running)
+        self.wait_for("the work", &running)?;
+        if self.plant.is_some() {
+            // During the work, other checks could fail before the history is checked.
+            self.inject_fault()?;
+            self.recover(SimTime(u64::MAX))?;
+        }
+        Ok(())
     }
 
     /// Checks that all data is readable, the history is linearizable, and the replicas are equal.
