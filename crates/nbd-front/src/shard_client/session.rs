@@ -549,7 +549,8 @@ impl SessionClient {
         }
     }
 
-    /// Handles the loss of the attachment.
+    /// Attaches again after the attachment was lost, for example because the leader died.
+    /// Unanswered requests stay in the session until [`Self::opened`] resends them.
     fn lost(&mut self) {
         self.session.detached(self.session.epoch());
         self.status.detached(Instant::now(), !self.session.is_idle());

@@ -1,4 +1,4 @@
-//! Assigns slots to the chunks of a checkpoint.
+//! Assigns slots to the chunks of a checkpoint, and frees the slots of trimmed chunks.
 
 use nbd_log::io::is_out_of_space;
 use nbd_model::limits::{BLOCKS_PER_CHUNK, CHUNK_BYTES};
@@ -36,6 +36,8 @@ impl Checkpointer {
         report: &mut CheckpointReport,
     ) -> Result<PlacementResult<'a>, CheckpointError> {
         match work {
+            // A trim frees its whole chunks here. The trim of a whole volume can take several
+            // transactions.
             WorkItem::Remove { volume, chunks, index } => {
                 let max = progress.changes_max.saturating_sub(progress.changes).max(1);
                 let mut removed = 0;

@@ -10,8 +10,9 @@ use crate::shard::state::FrozenState;
 /// One work item of a checkpoint.
 #[derive(Debug, Clone)]
 pub(super) enum WorkItem<'a> {
-    /// These chunks are removed from the data file, except those that entry `index` or a later one
-    /// changed: such chunks were fetched from another replica.
+    /// Frees the chunks of a trim, a write-zeroes that allows holes, or a shrunk or deleted volume.
+    /// Keeps chunks that already contain entry `index` or a later one, such as chunks fetched from
+    /// another replica.
     Remove { volume: VolumeId, chunks: Range<ChunkIndex>, index: LogIndex },
     /// The whole chunk becomes allocated zeroes.
     Zero { volume: VolumeId, chunk: ChunkIndex, index: LogIndex },
@@ -60,6 +61,7 @@ pub(super) fn all<'a, 'f>(
     freeing.chain(changes).chain(zeroes)
 }
 
+/// The work items for chunks that have become holes, for example through a trim.
 fn freeing(frozen: &FrozenState) -> impl Iterator<Item = WorkItem<'_>> {
     frozen.overlay.volumes().flat_map(|(volume, changes)| {
         let ranges = changes.cleared().filter(|(_, range)| range.kind == ZeroKind::Hole);

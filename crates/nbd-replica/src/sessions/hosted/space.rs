@@ -1,5 +1,5 @@
 //! Reserves disk space on the leader and the other replicas before a mutation is proposed. This is
-//! where a write is refused when a disk is full.
+//! where a write is refused when a disk is full. The client gets `ENOSPC`.
 
 use std::sync::Arc;
 use std::time::Duration;
