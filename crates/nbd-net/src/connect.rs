@@ -163,8 +163,9 @@ impl Connector {
         Ok(RevalidatingConnection::new(reached.result, moved))
     }
 
-    /// Runs `attempt` on the addresses of `name`, a `host:port`, until one succeeds. Useful when
-    /// only a first reply shows that a server works. Has no deadline of its own.
+    /// Runs `attempt` on the addresses of `name`, a `host:port`, until one succeeds. Use it when a
+    /// server must also reply, not just accept the connection, to count as working. Has no deadline
+    /// of its own.
     ///
     /// # Errors
     /// The error of the last failed attempt, or of the resolver.
@@ -297,8 +298,7 @@ impl Connector {
             known.addresses.clone_from(found);
             known.resolved_at = Some(Instant::now());
         }
-        // Publish under the lock, so that a caller that sees the lookup as finished sees its
-        // result.
+        // Publish under the lock, so that callers always find the result of a finished lookup.
         answer.send_replace(Some(found.map_err(Arc::new)));
         drop(answer);
     }

@@ -5,7 +5,8 @@
 //! a silent connection must end sooner.
 //!
 //! The machine of a paused program still responds. Its connections must stay open indefinitely,
-//! even with a full receive buffer. `TCP_USER_TIMEOUT` is unsuitable, because it also ends those.
+//! even with a full receive buffer. `TCP_USER_TIMEOUT` is unsuitable, because it ends these
+//! connections too.
 
 use std::future::pending;
 use std::io;
@@ -125,14 +126,14 @@ mod tests {
         SockRef::from(stream).attach_filter(&[SockFilter::new(6, 0, 0, 0)]).unwrap();
     }
 
-    /// Whether the other machine counts as gone, and after which time.
+    /// How long it takes until the peer counts as dead. `None` if `time` passes first.
     async fn gone(stream: &TcpStream, time: Duration) -> Option<Duration> {
         let (began, mut watch) = (Instant::now(), PeerWatch::new(stream));
         timeout(time, watch.until_gone(stream)).await.ok().map(|()| began.elapsed())
     }
 
-    // Bug: a connection was kept for 60 s without an answer, and a client repeats its writes over
-    // another one after 30 s.
+    // A silent connection must end within 30 s, before the client repeats its writes over another
+    // connection.
     #[tokio::test]
     async fn only_machines_that_do_not_answer_are_gone() {
         let time = SILENCE_MAX + Duration::from_secs(8);

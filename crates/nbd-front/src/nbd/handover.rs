@@ -14,8 +14,9 @@
 //! ```
 //!
 //! A connection cannot quiesce if its shard has no majority, or if its client leaves replies
-//! unread. Such a connection stays and retries until this process ends it. A connection with
-//! pending requests and no leader releases its permit early, for connections of other shards.
+//! unread. Such a connection stays and retries until this process ends it. Permits limit how many
+//! connections quiesce at the same time. A connection with pending requests and no leader releases
+//! its permit early, so that connections of other shards can proceed.
 //!
 //! A [spliced](super::splice) connection need not quiesce. Both sockets are sent with the bytes
 //! that this process has buffered. All other bytes stay in the kernel.
@@ -25,7 +26,7 @@
 //! One process owns a client at any time, and ownership passes with the reply to the offer. The old
 //! process does not use the socket after making the offer. The new process does not use it before
 //! accepting. The caller that transports offers may reply "kept" only if the new process certainly
-//! has not taken the client and never will. Until then, the connection waits. If an offer is
+//! has not taken the client and never will. The connection waits for the reply. If an offer is
 //! dropped, the connection ends here silently, because the new process may own the client.
 //!
 //! - [`HandOffController`]: starts and stops the hand-off of all connections.
@@ -65,8 +66,8 @@ pub struct HandOffController {
 /// The state of the hand-off to one successor.
 #[derive(Debug)]
 struct Round {
-    /// Cancelled when a successor appears or the process shuts down, so that connections watch only
-    /// one token.
+    /// Cancelled when a successor appears or the process shuts down. Connections thus watch one
+    /// token for both events.
     wakeup: CancellationToken,
     /// The channel to the successor, if there is one.
     offers: Option<mpsc::Sender<Offer>>,

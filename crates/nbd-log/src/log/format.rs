@@ -11,8 +11,8 @@
 //!  0  u64  magic "CBLOGSEG"
 //!  8  u32  format version, 1
 //! 12  u32  0
-//! 16  u64  sequence number: 1 for the first segment, one more at each use of a file
-//! 24  u64  nonce, drawn at random for this use
+//! 16  u64  sequence number: counts segments from 1; a recycled file gets a new number
+//! 24  u64  nonce: a random number; a recycled file gets a new one
 //! 32  u64  number of the first batch in this segment
 //! 40  u64  sequence number of the oldest live segment when this one was begun
 //! 48  u64  identity of the data directory
@@ -32,7 +32,7 @@
 //! 60  u32  checksum of all records
 //! 64  u32  checksum of bytes 0..64
 //!
-//! Record: header, and for an entry its data, without padding
+//! Record: header, then data (entries only); no padding
 //!  0  u8   type: 1 hard state, 2 entry
 //!  1  u8   entry: kind (0 command, 1 and 2 membership change); hard state: 0
 //!  2  u16  0
@@ -52,8 +52,9 @@
 //! # Reusing files
 //!
 //! Recovery ignores files with a sequence number below the oldest live segment. The writer
-//! overwrites a file only after a durable batch or header has excluded it in this way. If none has,
-//! the writer first appends an empty closing batch, for which the last block is reserved.
+//! overwrites a file only after a durable batch or header has recorded that the file is no longer
+//! live. If necessary, the writer first appends an empty closing batch to record this. The reserved
+//! last block guarantees space for that batch.
 
 use nbd_model::checksum::crc32c;
 use nbd_model::{LogIndex, ShardId, Term};

@@ -2,7 +2,8 @@
 //!
 //! Each read plan holds the pin that was current when the plan was resolved. The checkpointer
 //! replaces the current pin, and waits until the old one is dropped. All remaining readers then use
-//! the current block maps, so locations that only older maps refer to may be overwritten.
+//! the current block maps. The checkpointer may therefore overwrite any location that these maps no
+//! longer contain.
 
 use std::sync::{Arc, Weak};
 

@@ -140,7 +140,7 @@ impl BlockSource {
         Ok(())
     }
 
-    /// Whether the block may turn out to have this checksum.
+    /// Whether the block's checksum is `expected`, or is unknown until the block is read.
     pub(super) fn may_have(&self, expected: u32) -> bool {
         match self {
             Self::Log(LogBlock { crc, .. }) | Self::Slot { crc, .. } => *crc == expected,
@@ -433,7 +433,8 @@ impl ReadPlan {
                 FetchResult::Bytes => {}
                 FetchResult::WouldBlock => return Ok(false),
                 FetchResult::Damaged => {
-                    // This checksum cannot identify a copy of the assembled block.
+                    // `crc` covers only the base or one fragment, so other replicas cannot use it
+                    // to find the assembled block.
                     let block = self.first_block() + at as u64;
                     damaged.push(DamagedBlock { block, place, crc: None });
                     break;

@@ -52,7 +52,8 @@ pub(super) struct CopyState {
     /// journal only after all earlier pieces have finished.
     first_data: OnceLock<u64>,
     budget: Arc<Semaphore>,
-    /// The end of the target, which is written last: until then, it holds the import's claim.
+    /// Data for the end of the target. It is written last because it overwrites the claim, the
+    /// marker that excludes other imports.
     end: Option<DeferredTail>,
     /// A pool of buffers, because a new buffer costs one page fault per page.
     buffers: Mutex<Vec<Vec<u8>>>,
@@ -94,7 +95,7 @@ pub(super) struct Planner {
     at: u64,
     /// The offset at which to stop. Bytes past the end of the source count as zeroes.
     end: u64,
-    /// The regions from `at` on that the source has already reported.
+    /// Regions that the source has already reported. The first one starts at `at`.
     pending: VecDeque<Region>,
 }
 
@@ -186,8 +187,8 @@ impl CopyState {
         self.target.sync().await
     }
 
-    /// Returns how many bytes of a range can be written now. `keep` must store the rest in the
-    /// slice that it receives.
+    /// Returns how many bytes of a range lie before the deferred tail and can be written now.
+    /// `keep` receives a slice of the tail's buffer, and must fill it with the remaining bytes.
     fn split(&self, offset: u64, len: u64, keep: impl FnOnce(&mut [u8])) -> Result<u64> {
         let Some(DeferredTail { at, content }) = &self.end else { return Ok(len) };
         let now = at.saturating_sub(offset).min(len);
@@ -326,7 +327,7 @@ pub(super) async fn run(
                 _ = ticks.tick() => writer.save(watermark.done).await?,
             }
         };
-        // Otherwise a copy that never waits for the budget might not collect finished tasks.
+        // Collect finished tasks here too. The loop above may skip them while the budget has space.
         while let Some(result) = tasks.try_join_next() {
             watermark.finish(&result.context("copy")??);
         }

@@ -32,7 +32,8 @@ pub(super) async fn run(copy_state: &Arc<CopyState>, source: Option<&Endpoint>) 
     let mut at = 0;
     while at < end {
         let (to, expected) = next(&sums, at, end);
-        // Split zero ranges by the target's allocation, and other ranges as they were copied.
+        // Split ranges of earlier runs at the source's holes, and zero ranges at the target's
+        // holes. A range with a checksum stays whole.
         let (layout, expected) = match (expected, source) {
             (Expected::Source, Some(source)) => (source.clone(), expected),
             (Expected::Source, None) => bail!("cannot verify: the source cannot be read again"),
