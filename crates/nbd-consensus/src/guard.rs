@@ -20,6 +20,8 @@ pub(crate) struct MessageGuard {
     pub(crate) term: u64,
     /// Whether this replica leads in `term`.
     pub(crate) leader: bool,
+    /// Whether the local membership lists this replica as a voter.
+    pub(crate) voter: bool,
     /// Highest index in the log.
     pub(crate) last: u64,
     pub(crate) entry_bytes_max: usize,
@@ -108,7 +110,8 @@ impl MessageGuard {
             return Err(MessageError::CommitBeyondLog {
                 commit: message.commit,
                 last: self.last,
-                only_other_voter: other.filter(|_| message_flags::leads_two_voters(message)),
+                only_other_voter: other
+                    .filter(|_| message_flags::is_one_of_two_voters(message, self.voter)),
             });
         }
         Ok(())

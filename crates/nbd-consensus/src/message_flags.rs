@@ -7,6 +7,8 @@
 //!   so their responses confirm leadership but grant no lease.
 //! - `LEADS_TWO_VOTERS`: set by the leader of two voters, for the other voter. A follower that has
 //!   lost entries needs this information to recover. Earlier versions set it for learners too.
+//! - `TO_OTHER_VOTER`: set together with `LEADS_TWO_VOTERS`, but never by earlier versions. A voter
+//!   needs this flag if its old data directory shows it as a learner.
 //! - `AHEAD_OF_DISK`: set on a response that did not wait for the disk. The response proves that
 //!   the follower is alive, but not that its disk works.
 //!
@@ -29,6 +31,9 @@ const AHEAD_OF_DISK: u64 = 4;
 /// The sender leads, and the group has two voters.
 const LEADS_TWO_VOTERS: u64 = 8;
 
+/// The recipient is one of the two voters.
+const TO_OTHER_VOTER: u64 = 16;
+
 /// Sets the lease flags of an outgoing message.
 pub(crate) const fn set_lease_flags(message: &mut Message, read_mode: ReadMode) {
     match (message.msg_type, read_mode) {
@@ -41,16 +46,19 @@ pub(crate) const fn set_lease_flags(message: &mut Message, read_mode: ReadMode) 
     }
 }
 
-/// Flags a heartbeat as coming from a group with two voters.
+/// Flags a heartbeat as going to the second of two voters.
 pub(crate) fn set_two_voters(message: &mut Message) {
     if message.msg_type == MessageType::MsgHeartbeat {
-        message.deprecated_priority |= LEADS_TWO_VOTERS;
+        message.deprecated_priority |= LEADS_TWO_VOTERS | TO_OTHER_VOTER;
     }
 }
 
-/// Whether the heartbeat's sender reports that the group has two voters.
-pub(crate) const fn leads_two_voters(heartbeat: &Message) -> bool {
-    heartbeat.deprecated_priority & LEADS_TWO_VOTERS != 0
+/// Whether the heartbeat's sender reports that the recipient is one of two voters.
+///
+/// `is_voter` is the recipient's own view, which may be outdated.
+pub(crate) const fn is_one_of_two_voters(heartbeat: &Message, is_voter: bool) -> bool {
+    let flag = if is_voter { LEADS_TWO_VOTERS } else { TO_OTHER_VOTER };
+    heartbeat.deprecated_priority & flag != 0
 }
 
 /// Flags a heartbeat response as not having waited for the disk.
@@ -72,4 +80,22 @@ pub(crate) const fn respects_leases(answer: &Message) -> bool {
 /// Whether the leader that sent this message may hold a lease.
 pub(crate) const fn may_hold_lease(message: &Message) -> bool {
     message.deprecated_priority & HOLDS_NO_LEASE == 0
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_learner_ignores_the_report_of_two_voters_from_an_earlier_version() {
+        let mut heartbeat = Message {
+            msg_type: MessageType::MsgHeartbeat,
+            deprecated_priority: LEADS_TWO_VOTERS,
+            ..Message::default()
+        };
+        assert!(is_one_of_two_voters(&heartbeat, true));
+        assert!(!is_one_of_two_voters(&heartbeat, false));
+        set_two_voters(&mut heartbeat);
+        assert!(is_one_of_two_voters(&heartbeat, false));
+    }
 }

@@ -26,6 +26,7 @@ impl Group {
             replica: self.config.replica.get(),
             term: raft.term,
             leader: self.is_leader(),
+            voter: raft.promotable(),
             last: raft.raft_log.last_index(),
             entry_bytes_max: self.config.entry_bytes_max,
             verify_payload: self.config.verify_payload,
