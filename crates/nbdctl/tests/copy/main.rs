@@ -309,10 +309,13 @@ fn a_terminal_gets_a_bar_and_others_get_lines() {
     let fixture = Fixture::new("64MiB", 1);
     let file = fixture.path("image");
     random_file(&file, 64);
+    let started_at = Instant::now();
     let messages = fixture.runs(&["import", file.to_str().unwrap(), "vol1"]);
+    let progress_lines_max = started_at.elapsed().as_secs() / 5;
     let lines: Vec<&str> = messages.lines().collect();
-    assert!(!messages.contains('\r') && lines.len() == 2, "{messages}");
-    assert!(lines[0].contains("no control API") && lines[1].starts_with("imported"), "{messages}");
+    let [first, progress @ .., last] = &lines[..] else { panic!("{messages}") };
+    assert!(!messages.contains('\r') && progress.len() as u64 <= progress_lines_max, "{messages}");
+    assert!(first.contains("no control API") && last.starts_with("imported"), "{messages}");
     let command = fixture.nbdctl(&["import", file.to_str().unwrap(), "vol2"]);
     let words = std::iter::once(command.get_program()).chain(command.get_args());
     let line: Vec<_> = words.map(|word| word.to_string_lossy()).collect();
