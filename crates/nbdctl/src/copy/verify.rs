@@ -43,7 +43,10 @@ pub(super) async fn run(copy_state: &Arc<CopyState>, source: Option<&Endpoint>) 
         while at < to {
             let piece = match expected {
                 Expected::Checksum(_) => Piece { offset: at, len: to - at, zero: false },
-                _ => planner.next().await?.context("the planner ended before the range did")?,
+                _ => planner
+                    .next()
+                    .await?
+                    .context("cannot verify: the extents end before the end of the range")?,
             };
             at += piece.len;
             let expected = match expected {
