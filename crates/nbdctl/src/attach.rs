@@ -166,7 +166,7 @@ async fn find(
                 description: String::new(),
                 labels: Labels::default(),
             };
-            return VolumeRef::create(api_flags, nbd, volume, None)
+            return VolumeRef::create(api_flags, nbd, Duration::ZERO, volume, None)
                 .await
                 .map(|known| Some(known.size()));
         }

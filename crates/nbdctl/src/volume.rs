@@ -288,7 +288,7 @@ pub(crate) fn run(args: Args, api_flags: &ApiFlags) -> Result<(), Failure> {
         Command::Grow { name, size, new_size, shrink_and_lose_data, allow_shrink } => {
             let force = shrink_and_lose_data || allow_shrink;
             match size.or(new_size) {
-                Some(NewSize::ToBare(size)) if allow_shrink => {
+                Some(NewSize::ToBare(size)) if allow_shrink && !shrink_and_lose_data => {
                     let volume: Volume = context.client.fetch(&url(&name))?;
                     refuse_likely_mib(size, volume.size)?;
                     resize(context, &name, size, force)

@@ -3,6 +3,7 @@
 //! NBD cannot check either. Attaching may create a missing volume, and a replacement has the same
 //! name and often the same size. So commands ask the control API first.
 
+use std::io;
 use std::net::{IpAddr, UdpSocket};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -26,7 +27,7 @@ const GREETING_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout for listing the exports of an NBD server.
 const LIST_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Delay between lookups while the shard is unavailable.
+/// Delay between attempts while a shard or an NBD server is unavailable.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// A reference to a volume by name and id, obtained from the control API.
@@ -74,11 +75,12 @@ impl VolumeRef {
     pub(crate) async fn create(
         api_flags: &ApiFlags,
         nbd: &HostPort,
+        retry_for: Duration,
         volume: CreateVolume,
         key: Option<String>,
     ) -> Result<Self, Failure> {
         let client = Arc::new(Client::new(Settings::load(api_flags)?));
-        receive_greeting(nbd).await.map_err(|error| {
+        wait_for_greeting(nbd, retry_for).await.map_err(|error| {
             Failure::new(UNAVAILABLE, format!("no NBD server at {nbd}: {error}")).hint(NBD_HINT)
         })?;
         let asked = Arc::clone(&client);
@@ -188,6 +190,23 @@ async fn check_export_list(
     }
 }
 
+/// Retries for `retry_for` while `nbd` accepts connections but sends no greeting, as a proxy does
+/// while its back end restarts. A refused connection fails at once.
+async fn wait_for_greeting(nbd: &HostPort, retry_for: Duration) -> anyhow::Result<()> {
+    let started_at = Instant::now();
+    while let Err(error) = receive_greeting(nbd).await {
+        let kind = error.downcast_ref::<io::Error>().map(io::Error::kind);
+        let is_closed =
+            matches!(kind, Some(io::ErrorKind::UnexpectedEof | io::ErrorKind::ConnectionReset));
+        let is_transient = is_closed || error.is::<tokio::time::error::Elapsed>();
+        if !is_transient || started_at.elapsed() >= retry_for {
+            return Err(error);
+        }
+        tokio::time::sleep(RETRY_DELAY).await;
+    }
+    Ok(())
+}
+
 /// Fails unless an NBD server listens at `nbd`.
 async fn receive_greeting(nbd: &HostPort) -> anyhow::Result<()> {
     let mut magic = [0; 8];
@@ -228,7 +247,24 @@ fn is_local(host: &str) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use std::io::Write as _;
+    use std::net::TcpListener;
+
     use super::*;
+
+    #[tokio::test]
+    async fn a_server_that_closes_connections_is_retried_until_the_limit() {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let nbd: HostPort = listener.local_addr().unwrap().to_string().parse().unwrap();
+        let server = std::thread::spawn(move || {
+            for greeting in ["", "", "NBDMAGIC"] {
+                listener.accept().unwrap().0.write_all(greeting.as_bytes()).unwrap();
+            }
+        });
+        assert!(wait_for_greeting(&nbd, Duration::ZERO).await.is_err());
+        wait_for_greeting(&nbd, Duration::from_secs(60)).await.unwrap();
+        server.join().unwrap();
+    }
 
     #[test]
     fn local_addresses_are_detected() {

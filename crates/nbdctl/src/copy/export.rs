@@ -189,14 +189,20 @@ async fn source(
     Ok((source, id))
 }
 
-/// The first sector that is not all zeroes, if any.
+/// The first sector that is not all zeroes, if the first pieces of data have one.
 async fn first_data(source: &Endpoint) -> Result<Option<KnownData>> {
     const SECTOR: usize = 512;
+    /// Without a limit, a volume full of written zeroes would be read twice.
+    const READS_MAX: usize = 64;
     let mut planner = Planner::new(source.clone(), 0, source.size());
-    while let Some(piece) = planner.next().await? {
+    let mut reads = 0;
+    while reads < READS_MAX
+        && let Some(piece) = planner.next().await?
+    {
         if piece.zero {
             continue;
         }
+        reads += 1;
         let data = source.read(piece.offset, vec![0; usize::try_from(piece.len)?]).await?;
         let mut sectors = (piece.offset..).step_by(SECTOR).zip(data.chunks(SECTOR));
         if let Some((offset, data)) = sectors.find(|(_, data)| data.iter().any(|byte| *byte != 0)) {

@@ -279,7 +279,8 @@ async fn create(
         description: String::new(),
         labels: Labels::default(),
     };
-    Ok(VolumeRef::create(api_flags, &args.common.nbd, volume, key).await?)
+    Ok(VolumeRef::create(api_flags, &args.common.nbd, args.common.retry_for.get(), volume, key)
+        .await?)
 }
 
 fn too_small(args: &Args, image_size: u64, size: u64) -> anyhow::Error {

@@ -74,7 +74,8 @@ impl RemoteConfig {
         let Self { address, name, known: Some(known), .. } = self else { return Ok(()) };
         if matches!(self.is_unlisted().await, Ok(true)) && known.confirm().await.is_ok() {
             let message = format!("volume {name:?} exists, but {address} serves another cluster");
-            return Err(Failure::new(NOT_FOUND, message).hint(NBD_HINT));
+            let hint = "--nbd and --server must name the same cluster";
+            return Err(Failure::new(NOT_FOUND, message).hint(hint));
         }
         Ok(())
     }

@@ -19,7 +19,8 @@
 //! (`Output::send_ahead`). A client that accepts the probe gets all its replies. A client that
 //! responds with a reset has left.
 //!
-//! The connection probes on EOF, and before it proposes, relays or resends mutations that may be stale:
+//! The connection probes on EOF, and before it proposes, relays or resends mutations that may be
+//! stale:
 //!
 //! - The session had no leader, the socket was not read, or this process was paused, for at least
 //!   [`ABSENCE_MIN`].
