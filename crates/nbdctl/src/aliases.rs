@@ -74,7 +74,7 @@ fn kind_first(command: &clap::Command, mut words: Vec<OsString>) -> Vec<OsString
     let Some(kind) = own.or_else(|| volume_verb().map(|_| "volume")) else {
         return words;
     };
-    // In `rm vol`, `vol` is the name of a volume.
+    // `vol` is an alias of the kind `volume`. In `rm vol`, no name follows, so `vol` is the name.
     let names_kind = is_kind(command, word(2)) && (words.len() > 3 || LISTING.contains(&verb));
     match names_kind {
         true => words.swap(1, 2),

@@ -40,8 +40,8 @@ impl Group {
     }
 
     /// Extends the quorum check of raft-rs to [`STEP_DOWN_ELECTIONS`] election timeouts. Just
-    /// before the check, marks each peer as active that sent a message within this period. For a
-    /// peer that has sent nothing, the period starts at this leader's election.
+    /// before the check, this function marks a peer as active if the peer sent a message within
+    /// this period. If a peer has sent nothing, this leader's election counts as the last contact.
     fn mark_recent_peers_active(&mut self) {
         let raft = &mut self.raw.raft;
         if raft.election_elapsed + 1 < raft.election_timeout() {

@@ -10,8 +10,9 @@
 //!  other nodes ═ShardView═▶ └────────┘
 //! ```
 //!
-//! Other nodes get only the replica's own knowledge (`session_service::watch`). Otherwise two nodes
-//! could keep reporting a dead leader to each other.
+//! This node tells other nodes only what its replica knows from Raft, never a search result
+//! (`session_service::watch`). Otherwise two nodes could keep reporting a dead leader to each
+//! other.
 //!
 //! The task exits when the shard's group stops permanently.
 

@@ -68,8 +68,8 @@ impl Extents {
 
 /// See [`super::reader::ShardReader::block_status`].
 ///
-/// Each run is looked up in the overlays first, then in the base. A checkpoint between these
-/// lookups can only flush changes that the overlays already showed.
+/// This function looks up each run in the overlays first, then in the base layer. A checkpoint
+/// between the two lookups is harmless: it flushes only changes that the first lookup has seen.
 pub(super) fn block_status(
     shard: &Shard,
     volume: VolumeId,
@@ -85,7 +85,7 @@ pub(super) fn block_status(
     };
     let mut chunk = ChunkIndex(offset / CHUNK_BYTES);
     let end = ChunkIndex((offset + len).div_ceil(CHUNK_BYTES));
-    // A run costs one unit of the budget, because its length does not affect the time.
+    // Each run costs one unit of the budget, because long and short runs take the same time.
     let mut budget = STATUS_CHUNKS_MAX;
     while chunk < end && budget > 0 {
         let run = {

@@ -29,7 +29,7 @@ fn by_long<'a>(command: &'a Command, long: &str) -> Option<&'a Arg> {
     command.get_arguments().find(is_named).filter(|arg| takes_value(arg))
 }
 
-/// The flag at the end of `-Jo` whose value is the next word.
+/// Finds the short flag that takes the next word as its value, such as `-o` in `-Jo json`.
 fn by_letters<'a>(command: &'a Command, letters: &str) -> Option<&'a Arg> {
     let named = |letter| command.get_arguments().find(|arg| arg.get_short() == Some(letter));
     let mut flags = letters.char_indices().map(|(at, letter)| (at + letter.len_utf8(), letter));

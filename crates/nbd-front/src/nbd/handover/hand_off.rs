@@ -19,8 +19,9 @@ use super::{HandOffController, Offer, OfferKind, OfferReply, SessionSnapshot};
 /// failover. It is needed because a shard without a majority would never answer.
 const QUIESCE_MAX: Duration = Duration::from_secs(2);
 
-/// How long a connection serves its client after a failed hand-off before retrying. Short compared
-/// to any useful drain deadline, but longer than the pause of up to [`QUIESCE_MAX`].
+/// The delay between a failed hand-off and the next attempt. The connection serves its client in
+/// this time. The delay is much shorter than any useful drain deadline. It is longer than
+/// [`QUIESCE_MAX`], the longest time for which an attempt waits for replies.
 const RETRY_DELAY: Duration = Duration::from_secs(3);
 
 type PermitFuture = Pin<Box<dyn Future<Output = Option<OwnedSemaphorePermit>> + Send>>;
@@ -64,8 +65,9 @@ impl HandOff {
         Self { handover, state }
     }
 
-    /// Whether [`advance`](Self::advance) also returns on shutdown. The caller then saves the cost
-    /// of polling a second token, which most connections never need.
+    /// Whether [`advance`](Self::advance) also returns on shutdown. If so, the caller need not poll
+    /// the shutdown token as well. Most connections are never handed off, so they poll only one
+    /// token.
     pub(in super::super) const fn watches_shutdown(&self) -> bool {
         matches!(self.state, State::Idle { .. })
     }

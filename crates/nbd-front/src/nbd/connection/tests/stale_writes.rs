@@ -76,7 +76,8 @@ async fn a_client_that_accepts_a_probe_and_then_leaves_is_noticed() {
     pause();
     fixture.write().await;
     in_time(fixture.client.read_u8()).await.unwrap();
-    // On a slow machine, the probe may be over while the client is still there.
+    // On a slow machine, the probe may time out before the client leaves. The connection then
+    // proposes the second write, so read the count instead of assuming 1.
     let proposed = fixture.leader.mutations();
     drop(fixture.client);
     assert_ends(fixture.connection, &fixture.leader, proposed).await;
@@ -138,7 +139,8 @@ async fn relay(fixture: &Fixture) -> tokio::net::tcp::OwnedReadHalf {
     requests
 }
 
-// Method: the client half-closes first. Its close then causes no event that could win a race.
+// The client half-closes first, so its later close causes no socket event. Such an event could end
+// the connection before the check that follows the pause.
 #[tokio::test]
 async fn after_a_pause_the_relay_queue_is_sent_only_for_a_client_that_stayed() {
     /// More than the relay's sockets hold.
