@@ -1,0 +1,209 @@
+use nbd_model::{encode_add_counter, encode_trim, encode_write};
+use proptest::prelude::*;
+
+use super::*;
+use crate::frame::Decoder;
+
+fn frame(wire: &[u8]) -> Frame {
+    Decoder::default().decode(&mut BytesMut::from(wire)).unwrap().unwrap()
+}
+
+/// Returns all encoded bytes of a message.
+fn wire(put: impl FnOnce(&mut BytesMut) -> Option<Bytes>) -> Vec<u8> {
+    let mut out = BytesMut::new();
+    let tail = put(&mut out);
+    [&out[..], tail.as_deref().unwrap_or_default()].concat()
+}
+
+fn owner() -> Owner {
+    Owner { node: 5, incarnation: 6 }
+}
+
+#[test]
+fn front_end_messages_round_trip() {
+    let hello = Hello {
+        cluster: "demo".to_owned(),
+        shard: 3,
+        session: SessionId(u128::MAX - 7),
+        epoch: Epoch(2),
+        volume: VolumeId(9),
+        owner: owner(),
+        caller: Caller {
+            client: "10.0.0.9:4711".to_owned(),
+            via: "lb-1".to_owned(),
+            since_ms: 1_700_000_000_123,
+        },
+    };
+    let read = Query::Read { offset: 7, len: 64 << 20, holes: true };
+    let status = Query::BlockStatus { offset: 1, len: 1 << 40, extents_max: 4 };
+    for message in [
+        FromCaller::Hello(hello),
+        FromCaller::Query { id: QueryId(8), query: read },
+        FromCaller::Query { id: QueryId(u64::MAX), query: status },
+        FromCaller::Trace { id: 7, trace_id: u128::MAX - 1, span_id: 1 << 63 },
+    ] {
+        let wire = wire(|out| message.clone().put(out));
+        assert_eq!(FromCaller::decode(frame(&wire)), Ok(message));
+    }
+    let (id, epoch, volume) = (SessionId(9), Epoch(1), VolumeId(1));
+    for len in [1, 5000, 1 << 20] {
+        let command = encode_write(id, epoch, 4, volume, 4095, &vec![3; len]);
+        let wire = wire(|out| put_mutation(out, command.clone()));
+        let Ok(FromCaller::Mutation { header, command: found }) = FromCaller::decode(frame(&wire))
+        else {
+            panic!("{len} bytes")
+        };
+        assert_eq!((header.seq, header.length), (4, len as u64));
+        assert!(found == command);
+    }
+}
+
+// Operators see the strings of a hello, so only short, printable text may pass.
+#[test]
+fn a_hello_with_texts_out_of_bounds_is_refused() {
+    let hello = |cluster: &str, via: &str, client: &str| {
+        let caller = Caller { client: client.to_owned(), via: via.to_owned(), since_ms: 1 };
+        let (session, epoch, volume) = (SessionId(1), Epoch(1), VolumeId(1));
+        let cluster = cluster.to_owned();
+        Hello { cluster, shard: 0, session, epoch, volume, owner: owner(), caller }
+    };
+    let decoded = |hello: Hello| {
+        let wire = wire(|out| FromCaller::Hello(hello).put(out));
+        FromCaller::decode(frame(&wire))
+    };
+    let (fits, long) = ("x".repeat(255), "x".repeat(256));
+    assert!(decoded(hello(&fits, &fits, &fits)).is_ok());
+    assert!(decoded(hello("", "", "")).is_ok());
+    let texts = [(&long[..], "", ""), ("", &long, ""), ("", "", &long), ("", "a\nb", "")];
+    for (cluster, via, client) in texts {
+        let hello = hello(cluster, via, client);
+        assert!(decoded(hello.clone()).is_err(), "{hello:?}");
+        let bounded = Hello { caller: hello.caller.bounded(), ..hello };
+        assert_eq!(decoded(bounded).is_ok(), cluster.is_empty());
+    }
+    // The body is truncated or has trailing bytes.
+    let whole = hello("demo", "n1", "c").body();
+    for body in [&whole[..whole.len() - 1], &[&whole[..], b"x"].concat(), &whole[..60]] {
+        let wire = wire(|out| {
+            put(out, Kind::Hello, 0, 0, body);
+            None
+        });
+        assert!(FromCaller::decode(frame(&wire)).is_err(), "{} bytes", body.len());
+    }
+}
+
+#[test]
+fn only_whole_and_undamaged_mutations_pass() {
+    let (id, epoch, volume) = (SessionId(9), Epoch(1), VolumeId(1));
+    let write = encode_write(id, epoch, 1, volume, 5000, &[3; 10_000]);
+    let good = wire(|out| put_mutation(out, write.clone()));
+    for at in 24..good.len() {
+        if at > 200 && at % 997 != 0 {
+            continue;
+        }
+        let mut damaged = good.clone();
+        damaged[at] ^= 1;
+        assert!(FromCaller::decode(frame(&damaged)).is_err(), "byte {at}");
+    }
+    let trim = encode_trim(id, epoch, 2, volume, 0, 4096);
+    let as_mutation = |seq, body: &[u8]| {
+        wire(|out| {
+            put(out, Kind::Mutation, 0, seq, body);
+            None
+        })
+    };
+    assert!(FromCaller::decode(frame(&as_mutation(2, &trim))).is_ok());
+    let two = [&trim[..], &trim[..]].concat();
+    for (seq, bad) in
+        [(2, &two[..]), (3, &trim), (0, &encode_add_counter(1)), (1, &write[..100]), (0, b"")]
+    {
+        assert!(FromCaller::decode(frame(&as_mutation(seq, bad))).is_err());
+    }
+}
+
+#[test]
+fn invalid_requests_are_refused() {
+    let read = |offset: u64, len: u64| [offset.to_le_bytes(), len.to_le_bytes()].concat();
+    for bad in [read(0, 0), read(0, READ_BYTES_MAX + 1), read(u64::MAX, 1), vec![1; 15]] {
+        let wire = wire(|out| {
+            put(out, Kind::Read, 0, 1, &bad);
+            None
+        });
+        assert!(FromCaller::decode(frame(&wire)).is_err(), "{bad:?}");
+    }
+    for (trace_id, span_id) in [(0, 1), (1, 0)] {
+        let wire = wire(|out| FromCaller::Trace { id: 1, trace_id, span_id }.put(out));
+        assert!(FromCaller::decode(frame(&wire)).is_err(), "{trace_id} {span_id}");
+    }
+    let answer = wire(|out| FromLeader::AttachReply(AttachReply::Attached).put(out));
+    assert!(FromCaller::decode(frame(&answer)).is_err(), "only leaders send this message");
+}
+
+#[test]
+fn leader_messages_round_trip() {
+    let status = BlockStatus { hole: true, zero: true };
+    let bytes = |len: usize| Bytes::from(vec![7; len]);
+    for message in [
+        FromLeader::AttachReply(AttachReply::Attached),
+        FromLeader::AttachReply(AttachReply::NotLeader),
+        FromLeader::AttachReply(AttachReply::Lost),
+        FromLeader::AttachReply(AttachReply::Rejected(Rejection::StaleEpoch)),
+        FromLeader::Applied { seq: 1, result: Ok(()) },
+        FromLeader::Applied { seq: 2, result: Err(Rejection::PastEnd) },
+        FromLeader::Refused { seq: 3, failed: RequestFailure::NoSpace },
+        FromLeader::Failed { id: QueryId(4), failed: RequestFailure::Io },
+        FromLeader::Bytes { id: QueryId(5), bytes: bytes(1), runs: vec![Run::data(0..1)] },
+        FromLeader::Bytes {
+            id: QueryId(6),
+            bytes: bytes(1 << 20),
+            runs: vec![Run::data(0..1 << 20)],
+        },
+        FromLeader::Extents { id: QueryId(7), extents: vec![Extent { len: 9, status }] },
+        FromLeader::End { reason: "why not".to_owned() },
+        FromLeader::Alive,
+        FromLeader::Ended,
+        FromLeader::Sample { requests: u32::MAX },
+    ] {
+        let wire = wire(|out| message.clone().put(out));
+        assert!(FromLeader::decode(frame(&wire)) == Ok(message));
+    }
+    let long = FromLeader::End { reason: "\u{e4}".repeat(REASON_BYTES_MAX) };
+    let wire = wire(|out| long.put(out));
+    assert!(matches!(FromLeader::decode(frame(&wire)), Ok(FromLeader::End { .. })));
+}
+
+#[test]
+fn zero_runs_are_omitted_and_restored() {
+    let mut bytes = vec![7; 3000];
+    bytes[1000..2000].fill(0);
+    let runs = vec![Run::data(0..1000), Run::zeroes(1000..2000), Run::data(2000..3000)];
+    let message = FromLeader::Bytes { id: QueryId(5), bytes: bytes.into(), runs };
+    let sent = wire(|out| message.clone().put(out));
+    assert!(sent.len() < 2100, "{} bytes", sent.len());
+    assert!(FromLeader::decode(frame(&sent)) == Ok(message));
+    let zeroes = vec![Run::zeroes(0..1 << 20)];
+    let hole = FromLeader::Bytes { id: QueryId(1), bytes: vec![0; 1 << 20].into(), runs: zeroes };
+    let sent = wire(|out| hole.clone().put(out));
+    assert!(sent.len() < 100);
+    assert!(FromLeader::decode(frame(&sent)) == Ok(hole));
+}
+
+proptest! {
+    #[test]
+    fn pieces_of_any_form_are_taken_without_panic(
+        code in 0..3_u8,
+        body in proptest::collection::vec(any::<u8>(), 0..64),
+        count in 0..5_u32,
+    ) {
+        let body = [&count.to_le_bytes()[..], &body[..]].concat();
+        let wire = wire(|out| {
+            put(out, Kind::Bytes, code, 1, &body);
+            None
+        });
+        if let Ok(FromLeader::Bytes { bytes, runs, .. }) = FromLeader::decode(frame(&wire)) {
+            prop_assert!(!bytes.is_empty() && bytes.len() <= PIECE_BYTES_MAX);
+            let covered: usize = runs.iter().map(|run| run.range.len()).sum();
+            prop_assert_eq!(covered, bytes.len());
+        }
+    }
+}
