@@ -248,7 +248,7 @@ impl RequestFailure {
     pub const fn reason(self) -> &'static str {
         match self {
             Self::NoSpace => "no space on a replica's disk",
-            Self::Io => "the disk failed",
+            Self::Io => "the disk failed, or the data is damaged and no good copy is available",
             Self::PastEnd => "past the end of the volume",
             Self::Gone => "the volume was deleted",
         }
