@@ -121,7 +121,7 @@ impl ArrivingSnapshot {
         };
         let body_bytes = usize::try_from(head.body_bytes).unwrap_or(usize::MAX);
         if body_bytes > BODY_BYTES_MAX {
-            return Err(CallRefusal::Malformed("a snapshot is larger than any shard's"));
+            return Err(CallRefusal::Malformed("a snapshot's announced size exceeds the limit"));
         }
         Ok(Self { head, body_bytes, body: Vec::new() })
     }
@@ -129,7 +129,7 @@ impl ArrivingSnapshot {
     /// Appends the next piece of the body.
     pub(crate) fn take(&mut self, message: v1::SnapshotReply) -> Result<(), CallRefusal> {
         let Some(Part::Piece(piece)) = message.part else {
-            return Err(CallRefusal::Malformed("a snapshot has no piece where one is due"));
+            return Err(CallRefusal::Malformed("expected the next piece of a snapshot's body"));
         };
         // Empty pieces could keep the stream open forever.
         if piece.is_empty() || piece.len() > PIECE_BYTES_MAX {

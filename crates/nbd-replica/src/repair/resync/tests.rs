@@ -595,7 +595,7 @@ async fn a_snapshot_that_is_not_as_announced_is_refused() {
     };
 
     let huge = with_head(|head| head.body_bytes = BODY_BYTES_MAX as u64 + 1);
-    assert!(refusal(huge).await.contains("larger than any shard's"));
+    assert!(refusal(huge).await.contains("announced size exceeds the limit"));
     // The announced size alone must not allocate memory.
     let overstated = with_head(|head| head.body_bytes = BODY_BYTES_MAX as u64);
     assert!(refusal(overstated).await.contains("shorter than announced"));
@@ -608,7 +608,7 @@ async fn a_snapshot_that_is_not_as_announced_is_refused() {
     assert!(refusal(Vec::new()).await.contains("without a head"));
     assert!(refusal(whole[1..].to_vec()).await.contains("does not begin"));
     let twice = [&whole[..1], &whole[..1]].concat();
-    assert!(refusal(twice).await.contains("no piece"));
+    assert!(refusal(twice).await.contains("expected the next piece"));
     let nothing = [&whole[..1], &[piece("")]].concat();
     assert!(refusal(nothing).await.contains("1 byte to 1 MiB"));
     let long = [&whole[..1], &[piece(body.slice(..=PIECE_BYTES_MAX))]].concat();
