@@ -23,8 +23,8 @@ const LOCK_FILE: &str = "up.lock";
 
 /// The comment at the top of [`CLUSTER_FILE`].
 const HEADER: &str = "\
-# Written by `nbdctl up`, and read by it at each start. Addresses may be changed while the cluster
-# is down; names, the number of shards and the order of their replicas never.
+# `nbdctl up` writes this file, and reads it at each start. You may change addresses while the
+# cluster is down. Never change names, the number of shards or the order of a shard's replicas.
 ";
 
 /// A cluster's directory, locked against other instances of `nbdctl up` until dropped.
