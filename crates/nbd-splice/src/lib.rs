@@ -50,9 +50,9 @@ use self::pump::{Direction, pump};
 /// How long a closing connection waits for the client to read its last bytes and close.
 pub const LINGER: Duration = Duration::from_secs(1);
 
-/// After a client half-closes, how long the server may go without accepting its remaining bytes.
-/// The connection is then reset, because the client may have left. 1 s allows for a few lost
-/// packets.
+/// Timeout for delivering a half-closed client's remaining bytes. If the server accepts no bytes
+/// for this long, the connection is reset, because the client may have left. 1 s allows for a few
+/// lost packets.
 pub const UNDELIVERED_MAX: Duration = Duration::from_secs(1);
 
 /// Callbacks that count forwarded bytes.
@@ -169,8 +169,9 @@ fn gone(which: &str) -> io::Error {
     io::Error::new(io::ErrorKind::TimedOut, text)
 }
 
-/// Whether the client has closed and left bytes that were not forwarded for [`PAUSE_MIN`]. The
-/// client may have continued over another connection since.
+/// Whether the client has closed the connection, and its unforwarded bytes are stale. They count as
+/// stale if forwarding stopped at least [`PAUSE_MIN`] ago. The client may have continued over
+/// another connection since.
 fn has_left_old_bytes(client: &TcpStream, unsent: &Unsent) -> io::Result<bool> {
     if unsent.since_ms == 0 || !is_pause(unsent.since_ms, now_ms()) {
         return Ok(false);
@@ -188,9 +189,11 @@ fn has_left_old_bytes(client: &TcpStream, unsent: &Unsent) -> io::Result<bool> {
 
 /// Waits until the client has closed the connection, whether or not its bytes are read.
 ///
-/// The kernel reports EOF first, and a reset only after data is sent to the closed socket. Right
-/// after a pause of this process, EOF alone counts as a close, because the server cannot tell that
-/// the remaining bytes are stale.
+/// A close and a half-close both cause EOF, so this function also waits for a reset. The kernel
+/// reports a reset only after data is sent to the closed socket.
+///
+/// Right after a pause of this process, EOF alone counts as a close. The client's remaining bytes
+/// may then be stale, and the server cannot detect that.
 async fn client_left(client: &TcpStream, server: &TcpStream) -> io::Result<io::Error> {
     // `PRIORITY` only serves to report the client's EOF.
     let ready = client.ready(Interest::PRIORITY | Interest::ERROR).await?;

@@ -89,7 +89,8 @@ impl ShardWriter {
     /// Applies the entry at `index`, whose data begins at `data_position` in the log, and returns
     /// one outcome for each of its commands. No I/O, about a microsecond for a 4 KiB write.
     ///
-    /// A malformed header ends the entry: its rejection is the last outcome.
+    /// If a command has a malformed header, this function rejects the command and skips the rest of
+    /// the entry. The rejection is then the last outcome.
     ///
     /// # Panics
     /// If `index` does not follow the last one applied: consensus hands out entries in order.

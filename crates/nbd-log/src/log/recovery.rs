@@ -72,7 +72,7 @@ struct SegmentFile {
 
 /// The end of the part of the log that was scanned so far.
 struct ScanEnd {
-    /// Number of the next batch. All before it were found, from the oldest live segment on.
+    /// Number of the next batch. The scan has found all earlier batches of the live segments.
     next_batch: u64,
     /// The offset of the last valid batch in the newest segment, or 0 if there is only the header.
     last_start: u64,
@@ -106,8 +106,8 @@ impl Log {
         disk.sync_dir(LOG_DIR).map_err(|e| io_error("sync", LOG_DIR, e))?;
 
         let active_end = tail.active.as_ref().map_or(0, |active| active.end);
-        // `classify_segments` took the oldest live segment from durable headers, as the pool
-        // assumes.
+        // The pool assumes that a durable header records the first segment in `live` as the oldest
+        // live one. This holds, because `classify_segments` read that number from durable headers.
         let found = RecoveredSegments { live, active_end, spares, next_file };
         let pool = SegmentPool::new(disk, options, found);
         let segments = Arc::new(pool);

@@ -111,7 +111,8 @@ impl<'de> Deserialize<'de> for Secret {
 #[derive(Debug)]
 pub(crate) struct Settings {
     pub(crate) server: Server,
-    /// The user chose the server. The default server may belong to another cluster.
+    /// Whether the user chose the server. If not, `server` is the default, which may manage a
+    /// different cluster than the NBD server's.
     pub(crate) is_explicit: bool,
     pub(crate) token: Option<Token>,
     pub(crate) format: Format,

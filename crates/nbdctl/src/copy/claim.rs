@@ -104,7 +104,8 @@ impl Claim {
         Ok(done)
     }
 
-    /// Sets whether new connections must find a marker. A replacement of the volume has none.
+    /// Sets whether new connections must find a marker. A missing marker reveals that the volume
+    /// was deleted and recreated under the same name.
     fn expect_marker(&self, is_expected: bool) {
         let Endpoint::Remote(remote) = &self.target else { return };
         let marker = KnownData { offset: offset(remote.size()), data: Bytes::from_static(MAGIC) };
