@@ -132,10 +132,12 @@ impl StallTimer {
 struct TimedWrite {
     /// The last entry of the write.
     last: LogIndex,
-    /// Started when the write was submitted to the log.
+    /// Started when the write was submitted to the log, unless `is_timed_late` is set.
     timer: StallTimer,
     /// Ticks until a majority had stored the write without this disk.
     majority_ticks: Option<u32>,
+    /// Whether the timer started after the write. The two times are then not comparable.
+    is_timed_late: bool,
 }
 
 impl TimedWrite {
@@ -169,6 +171,8 @@ struct WriteStats {
 pub(super) struct DiskMonitor {
     /// Only one write is timed at a time.
     write: Option<TimedWrite>,
+    /// The last entry of the newest write that began behind the timed one, until it is stored.
+    untimed: Option<LogIndex>,
     /// The time since a read last completed, while reads are waiting.
     reads: Option<StallTimer>,
     /// Whether reads are waiting and none has completed since the last tick.
@@ -188,6 +192,7 @@ impl DiskMonitor {
     pub(super) fn new() -> Self {
         Self {
             write: None,
+            untimed: None,
             reads: None,
             reads_stalled: false,
             window: WriteStats::default(),
@@ -204,12 +209,22 @@ impl DiskMonitor {
         if let Some(reads) = &mut self.reads {
             reads.logged(last);
         }
+        // A late timer gives way to this write, so that a slow disk is still measured. It stays
+        // during a probe, because this write may be the probe.
+        self.write.take_if(|write| write.is_timed_late && write.timer.probe.is_none());
         if let Some(write) = &mut self.write {
             write.timer.logged(last);
+            self.untimed = Some(last);
         } else {
-            let timer = self.start_timer();
-            self.write = Some(TimedWrite { last, timer, majority_ticks: None });
+            self.time_write(last, false);
         }
+    }
+
+    /// Times the write of the entries up to `last`. This covers all earlier writes, too.
+    const fn time_write(&mut self, last: LogIndex, is_timed_late: bool) {
+        let timer = self.start_timer();
+        self.write = Some(TimedWrite { last, timer, majority_ticks: None, is_timed_late });
+        self.untimed = None;
     }
 
     /// Records that client reads are waiting and none has completed since the last tick.
@@ -226,9 +241,12 @@ impl DiskMonitor {
 
     /// Records that the disk stored entries up to `last`.
     pub(super) fn write_completed(&mut self, last: LogIndex) {
+        self.untimed.take_if(|untimed| *untimed <= last);
         if let Some(write) = self.write.take_if(|write| write.last <= last) {
-            self.window.writes += 1;
-            self.window.slow += u32::from(write.is_slow());
+            if !write.is_timed_late {
+                self.window.writes += 1;
+                self.window.slow += u32::from(write.is_slow());
+            }
             self.finish_timer(&write.timer);
         }
     }
@@ -250,6 +268,7 @@ impl DiskMonitor {
     fn tick_idle(&mut self) {
         self.advance_counters();
         self.reads_stalled = false;
+        self.untimed = None;
         let (write, reads) = (self.write.take().map(|write| write.timer), self.reads.take());
         // Both timers may stem from the same stall, so double the timeout only once.
         if let Some(timer) =
@@ -264,6 +283,10 @@ impl DiskMonitor {
     fn tick(&mut self, committed: LogIndex) -> Option<DiskAction> {
         self.advance_counters();
         self.window.ticks = self.window.ticks.saturating_add(1);
+        if let (None, Some(last)) = (&self.write, self.untimed) {
+            // If all clients wait for this write, no later one starts a timer.
+            self.time_write(last, true);
+        }
         if let Some(action) = self.write.as_mut().and_then(|write| write.tick(committed)) {
             return Some(action);
         }

@@ -121,6 +121,22 @@ fn a_leader_whose_disk_hangs_does_not_stop_the_shard() {
     assert_caught_up(&cluster, 0, leader);
 }
 
+// Goal: the client may wait for the hung write, so that no further write reveals the hang.
+#[test]
+fn a_disk_that_hangs_between_two_log_writes_does_not_stop_the_shard() {
+    let mut cluster = Cluster::with_leader(3, 1 << 20);
+    cluster.run(4);
+    for tag in 1..=2 {
+        cluster.propose(0, vec![(counter(1), tag)]);
+    }
+    assert!(cluster.persist(0));
+    cluster.hung.insert(0);
+    cluster.run(3 * SECOND);
+    assert_eq!(cluster.nodes[0].answers.get(&1), Some(&counted(1)));
+    assert_eq!(cluster.nodes[0].answers.get(&2), Some(&ReplicaReply::Lost), "the client waits");
+    assert_ne!(cluster.leader(), Some(0));
+}
+
 // Goal: clients that only read are served as well.
 #[test]
 fn a_leader_whose_reads_hang_transfers_leadership() {
