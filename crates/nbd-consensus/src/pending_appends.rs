@@ -16,6 +16,8 @@ pub(crate) struct PendingAppends {
     base: u64,
     /// The last outstanding append with a new term or vote.
     vote: Option<u64>,
+    /// The last outstanding append that may store the commit of the last change of voters.
+    change: Option<u64>,
 }
 
 impl PendingAppends {
@@ -33,6 +35,12 @@ impl PendingAppends {
             self.vote = Some(self.issued);
         }
         ReadyNumber(self.issued)
+    }
+
+    /// Records that a change of voters was applied. Its commit index is durable once all appends
+    /// so far are.
+    pub(crate) fn record_change(&mut self) {
+        self.change = self.outstanding.back().copied();
     }
 
     /// Continues the numbering for a new raft-rs node, which has nothing to persist.
@@ -54,6 +62,7 @@ impl PendingAppends {
         };
         self.outstanding.drain(..=position);
         self.vote = self.vote.filter(|vote| *vote > number.0);
+        self.change = self.change.filter(|change| *change > number.0);
         let through = self.outstanding.front().map_or(self.issued, |next| next - 1);
         through.saturating_sub(self.base)
     }
@@ -71,6 +80,11 @@ impl PendingAppends {
     /// Whether a new term or vote is not yet durable.
     pub(crate) const fn vote_outstanding(&self) -> bool {
         self.vote.is_some()
+    }
+
+    /// Whether a crash could make this replica forget the last change of voters.
+    pub(crate) const fn change_outstanding(&self) -> bool {
+        self.change.is_some()
     }
 
     pub(crate) fn is_ordered(&self) -> bool {

@@ -108,6 +108,31 @@ fn a_membership_change_is_answered_once_it_is_settled() {
     }
 }
 
+// Goal: once the removal is answered, the removed replica is never needed again.
+#[test]
+fn the_last_voter_stores_a_removal_before_it_answers() {
+    for is_stored in [false, true] {
+        let mut cluster = Cluster::with_leader(2, 1 << 20);
+        cluster.run(4);
+        let change = MembershipChange::Remove(ReplicaId::new(2).unwrap());
+        cluster.step(0, ReplicaEvent::ChangeMembership(change, 1));
+        // The disk stores the entry. The commit index follows in a later write.
+        assert!(cluster.persist(0));
+        if !is_stored {
+            cluster.hung.insert(0);
+        }
+        cluster.run(4);
+        let is_answered = cluster.nodes[0].answers.get(&1) == Some(&ReplicaReply::Changed);
+
+        cluster.cut.insert(1);
+        cluster.restore(0, cluster.copy_of(0));
+        cluster.hung.clear();
+        cluster.run(100);
+        assert!(!is_answered || cluster.leader() == Some(0), "the removed replica is needed");
+        assert_eq!(is_answered, is_stored);
+    }
+}
+
 #[test]
 fn a_barrier_waits_for_a_majority() {
     let mut cluster = Cluster::with_leader(3, 1 << 20);

@@ -32,15 +32,19 @@ impl Group {
     /// committed.
     ///
     /// A membership change is complete only then. If the leader were lost earlier, the other voters
-    /// might still use the old membership and be unable to elect a leader.
+    /// might still use the old membership and be unable to elect a leader. The leader itself counts
+    /// once it has stored the commit index. Otherwise it could need a removed voter after a crash.
     #[must_use]
     pub fn is_membership_settled(&self) -> bool {
         let (members, since) = (self.members.current(), self.members.since());
         let knows = |voter: &&ReplicaId| {
-            let progress = self.raw.raft.prs().get(voter.get());
-            **voter == self.config.replica
-                || progress.is_some_and(|progress| progress.committed_index >= since)
-                || is_planted(Fault::ChangeReportedEarly)
+            let has_stored = if **voter == self.config.replica {
+                !self.pending_appends.change_outstanding()
+            } else {
+                let progress = self.raw.raft.prs().get(voter.get());
+                progress.is_some_and(|progress| progress.committed_index >= since)
+            };
+            has_stored || is_planted(Fault::ChangeReportedEarly)
         };
         self.is_leader() && members.voters().iter().filter(knows).count() >= members.majority()
     }
@@ -143,6 +147,7 @@ impl Group {
         assert_eq!(members.as_ref(), Some(&after), "raft-rs has other members after {change}");
         if after.voters() != self.members.current().voters() {
             self.lease.invalidate(self.reads.last());
+            self.pending_appends.record_change();
         }
         self.members.change(index, after.clone());
         self.raw.mut_store().set_bytes_max(self.config.cache_bytes(&after));
