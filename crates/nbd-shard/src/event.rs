@@ -161,7 +161,7 @@ pub struct Actions<R> {
     /// The last [`ReplicaEvent::ResyncReady`] was dropped, for example because the log covers its
     /// snapshot.
     pub resync_dropped: bool,
-    /// Members were added, removed or promoted.
+    /// Members were added, removed or promoted, or a replica was registered.
     pub membership_changed: bool,
     /// Applied entries closed sessions, or removed them with their owner or volume.
     pub sessions_ended: bool,

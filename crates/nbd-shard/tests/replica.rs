@@ -13,7 +13,8 @@ use bytes::Bytes;
 use common::Cluster;
 use nbd_consensus::{HardState, RejectReason};
 use nbd_model::{
-    Epoch, LogIndex, MembershipChange, Outcome, Owner, ReplicaId, SessionId, VolumeId, command,
+    Epoch, LogIndex, MembershipChange, Outcome, Owner, ReplicaAddresses, ReplicaId,
+    ReplicaRegistration, SessionId, VolumeId, command,
 };
 use nbd_shard::{LogWrite, ReplicaEvent, ReplicaReply};
 use nbd_store::ShardSnapshot;
@@ -142,6 +143,20 @@ fn a_barrier_waits_for_a_majority() {
     assert!(matches!(cluster.nodes[1].answers[&2], ReplicaReply::NotLeader(Some(_))));
     cluster.run(3);
     assert_eq!(cluster.nodes[0].answers[&1], ReplicaReply::Ready);
+}
+
+// Goal: a follower that misses the following membership changes can still answer the new replica.
+#[test]
+fn a_registered_replica_becomes_a_peer_before_it_is_a_member() {
+    let mut cluster = Cluster::with_leader(3, 1 << 20);
+    let id = ReplicaId::new(4).unwrap();
+    let (node, addresses) = ("node-3".parse().unwrap(), ReplicaAddresses::default());
+    let new = ReplicaRegistration { node, directory: 4, addresses };
+    cluster.propose(0, vec![(command::encode_register_replica(&new, id).unwrap(), 1)]);
+    cluster.run(4);
+    let follower = &cluster.nodes[2];
+    assert_eq!(follower.reader.formation().unwrap().next_replica, 5);
+    assert!(follower.peers.iter().any(|peer| peer.id == id));
 }
 
 #[test]

@@ -48,6 +48,8 @@ pub(crate) struct Node {
     pub(crate) answers: BTreeMap<Tag, ReplicaReply>,
     pub(crate) offered: Option<SnapshotOffer>,
     pub(crate) install: Option<InstallPlan>,
+    /// The replicas that the caller can send to. It reloads them when the replica reports a change.
+    pub(crate) peers: Vec<ReplicaInfo>,
 }
 
 pub(crate) struct Cluster {
@@ -121,6 +123,7 @@ impl Node {
         config.cache_bytes_max = 2000;
         let replica = ShardReplica::new(config, writer, raft, retention_bytes).unwrap();
         Self {
+            peers: reader.replicas(),
             disk,
             replica,
             reader,
@@ -250,6 +253,9 @@ impl Cluster {
         }
         if actions.install.is_some() {
             node.install = actions.install;
+        }
+        if actions.membership_changed {
+            node.peers = node.reader.replicas();
         }
         if let Some(above) = actions.keep_above {
             node.segments.retain(SHARD, above);
