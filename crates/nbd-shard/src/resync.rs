@@ -12,7 +12,7 @@
 //!
 //! A requested chunk that does not arrive no longer exists at the source. `Discard` removes the
 //! receiver's copy before the next step, because an older version must not survive the
-//! installation.
+//! installation. It also removes the chunks that a comparison finds only at the receiver.
 //!
 //! A resync keeps no state outside the store. After an interruption, the next resync reads the
 //! manifest again and skips the chunks that the store already has.
@@ -83,9 +83,9 @@ pub enum ResyncStep {
     },
     /// Remove local chunks that the source does not have.
     Remove(SourceChunks),
-    /// Remove these chunks: the source had them in its manifest, and no longer has them.
+    /// Remove these chunks, because the source no longer has them.
     Discard {
-        /// The chunks that were requested but did not arrive.
+        /// The chunks that a fetch or a comparison did not find at the source.
         chunks: Vec<ChunkKey>,
         /// The last entry that the source's snapshot covers.
         upto: LogIndex,
@@ -142,7 +142,9 @@ pub enum ResyncStepResult {
     Compared {
         /// Chunks that differ from the source.
         differing: Vec<ChunkKey>,
-        /// Whether the receiver has chunks that the source does not have.
+        /// The receiver's chunks that the source does not have.
+        gone: Vec<ChunkKey>,
+        /// Whether the receiver has flushed entries that may have overwritten fetched chunks.
         stale: bool,
         /// The cursor for the next page, or `None` after the last page.
         next: Option<ChunkKey>,
@@ -317,14 +319,22 @@ impl Resync {
 
     fn compare(&mut self, mut comparison: Comparison, result: ResyncStepResult) -> Phase {
         match result {
-            ResyncStepResult::Compared { differing, stale, next } => {
+            ResyncStepResult::Compared { differing, gone, stale, next } => {
                 comparison.differing.extend(differing);
                 comparison.stale |= stale;
                 comparison.after = next;
-                if next.is_some() && comparison.differing.len() <= DIFFERING_MAX {
-                    return Phase::Comparing(comparison);
+                let phase = if next.is_some() && comparison.differing.len() <= DIFFERING_MAX {
+                    Phase::Comparing(comparison)
+                } else {
+                    self.finish_comparison(comparison)
+                };
+                // A chunk that is gone is no mismatch. Clients may trim chunks after every pass, so
+                // waiting for a comparison without such chunks could take forever. If another pass
+                // follows anyway, it removes them.
+                if matches!(phase, Phase::Comparing(_)) {
+                    self.gone = gone;
                 }
-                self.finish_comparison(comparison)
+                phase
             }
             ResyncStepResult::Stored { gone } => {
                 self.gone = gone;
@@ -348,7 +358,7 @@ impl Resync {
             return Phase::AwaitingSnapshot { since: LogIndex::ZERO };
         }
         if comparison.stale {
-            // Another pass removes the extra chunks. The next comparison finds any other mismatch.
+            // Another pass removes recreated chunks. The next comparison finds any other mismatch.
             return Phase::AwaitingSnapshot { since: comparison.snapshot.applied };
         }
         Phase::Comparing(Comparison {

@@ -48,8 +48,8 @@ pub fn unequal_ranges(
 pub struct ChunkDifferences {
     /// Chunks that are missing or differ from the source.
     pub differing: Vec<ChunkKey>,
-    /// Whether the receiver has chunks that the source does not have.
-    pub stale: bool,
+    /// The receiver's chunks that the source does not have.
+    pub gone: Vec<ChunkKey>,
 }
 
 /// Compares the fetched chunks with the source. Ignores chunks that changed after `upto`, because
@@ -71,8 +71,9 @@ pub fn compare_chunks(
     };
     let differing = theirs.values().filter(|their| !is_consistent(their));
     let differing = differing.map(|their| (volume, their.chunk)).collect();
-    let stale = mine.values().any(|my| my.last_index <= upto && !theirs.contains_key(&my.chunk));
-    ChunkDifferences { differing, stale }
+    let gone = mine.values().filter(|my| my.last_index <= upto && !theirs.contains_key(&my.chunk));
+    let gone = gone.map(|my| (volume, my.chunk)).collect();
+    ChunkDifferences { differing, gone }
 }
 
 #[cfg(test)]
@@ -121,12 +122,12 @@ mod tests {
         assert_eq!(missing.differing, [key(0)]);
         for wrong in [digest(1, 9, 2), digest(1, 10, 7)] {
             let found = compare_chunks(VOLUME, &theirs, &[digest(0, 3, 1), wrong], upto);
-            assert_eq!((found.differing, found.stale), (vec![key(1)], false));
+            assert_eq!((found.differing, found.gone), (vec![key(1)], vec![]));
         }
         let stale = compare_chunks(VOLUME, &theirs[..1], &[digest(0, 3, 1), digest(7, 4, 1)], upto);
-        assert_eq!((stale.differing, stale.stale), (vec![], true));
+        assert_eq!((stale.differing, stale.gone), (vec![], vec![key(7)]));
         let newer =
             compare_chunks(VOLUME, &theirs[..1], &[digest(0, 3, 1), digest(7, 12, 1)], upto);
-        assert!(!newer.stale);
+        assert_eq!(newer.gone, []);
     }
 }

@@ -1,5 +1,6 @@
 use bytes::Bytes;
 use nbd_model::{ChunkIndex, Membership, Term, VolumeId};
+use nbd_store::ChunkDigest;
 
 use super::passes::STAGNANT_PASSES_MAX;
 use super::*;
@@ -42,7 +43,7 @@ fn stored(gone: &[u64]) -> ResyncStepResult {
 
 fn compared(differing: &[u64], stale: bool, next: Option<u64>) -> ResyncStepResult {
     let differing = differing.iter().copied().map(key).collect();
-    ResyncStepResult::Compared { differing, stale, next: next.map(key) }
+    ResyncStepResult::Compared { differing, gone: Vec::new(), stale, next: next.map(key) }
 }
 
 /// A resync from index 40 that has received a snapshot at index 100.
@@ -202,7 +203,7 @@ fn a_persistent_mismatch_restarts_the_resync() {
 }
 
 #[test]
-fn chunks_that_the_source_does_not_have_are_removed_by_another_pass() {
+fn entries_flushed_during_a_comparison_cause_another_pass() {
     let mut resync = after_copy_pass();
     let next_step = resync.step(SECOND, compared(&[3], true, None));
     assert_eq!(next_step, ResyncStep::Snapshot { since: LogIndex(100) });
@@ -277,4 +278,44 @@ fn no_pass_follows_if_the_log_of_the_source_suffices() {
         step_after(ResyncStepResult::LogSuffices),
         ResyncStep::Compare { after: None, upto }
     );
+}
+
+// Bug: each chunk that the source trimmed between a pass and the comparison caused another pass.
+// With steady trims, the resync never finished.
+#[test]
+fn a_resync_finishes_while_clients_trim() {
+    let digest =
+        |chunk| ChunkDigest { chunk: ChunkIndex(chunk), last_index: LogIndex(7), digest: 1 };
+    let mut theirs: Vec<_> = (0..1000).map(digest).collect();
+    let mut mine = theirs.clone();
+    let mut resync = Resync::new(MIB);
+    let mut next_step = resync.begin();
+    for applied in 100..1000 {
+        let result = match next_step {
+            ResyncStep::Checkpoint => ResyncStepResult::Checkpoint { applied: LogIndex(40) },
+            ResyncStep::Snapshot { .. } => {
+                ResyncStepResult::Snapshot { snapshot: snapshot(applied), bytes: 0 }
+            }
+            ResyncStep::Page { .. } => page(&[], None),
+            ResyncStep::Remove(_) => {
+                mine.clone_from(&theirs);
+                ResyncStepResult::Removed
+            }
+            ResyncStep::Discard { chunks, .. } => {
+                mine.retain(|my| !chunks.contains(&(VOLUME, my.chunk)));
+                ResyncStepResult::Removed
+            }
+            ResyncStep::Compare { upto, .. } => {
+                // A checkpoint at the source has removed a trimmed chunk since the pass.
+                theirs.pop();
+                let ChunkDifferences { differing, gone } =
+                    compare_chunks(VOLUME, &theirs, &mine, upto);
+                ResyncStepResult::Compared { differing, gone, stale: false, next: None }
+            }
+            ResyncStep::Ready(_) => return assert_eq!(mine, theirs),
+            other => panic!("unexpected step {other:?}"),
+        };
+        next_step = resync.step(SECOND, result);
+    }
+    panic!("the resync does not finish");
 }

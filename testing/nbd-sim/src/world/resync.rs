@@ -499,7 +499,7 @@ impl World {
                 let mine = reader.digests(after, PAGE_RANGES)?;
                 let (ranges, next) = unequal_ranges(&theirs, &mine);
                 if ranges.is_empty() {
-                    return Ok(self.end_comparison(n, shard, (Vec::new(), false), next));
+                    return Ok(self.end_comparison(n, shard, (Vec::new(), Vec::new()), next));
                 }
                 if let Some(resync) = self.hosted(n, shard).and_then(|g| g.resync.as_mut()) {
                     resync.next = next;
@@ -508,16 +508,16 @@ impl World {
                 Ok(None)
             }
             (ResyncStep::Compare { upto, .. }, SourceReply::ChunkDigests(theirs)) => {
-                let (mut differing, mut stale) = (Vec::new(), false);
+                let (mut differing, mut gone) = (Vec::new(), Vec::new());
                 for ((volume, first), theirs) in theirs {
                     let mine = reader.chunk_digests(volume, digest_range_from(first))?;
                     let found = compare_chunks(volume, &theirs, &mine, upto);
                     differing.extend(found.differing);
-                    stale |= found.stale;
+                    gone.extend(found.gone);
                 }
                 let resync = self.hosted(n, shard).and_then(|group| group.resync.as_ref());
                 let next = resync.and_then(|resync| resync.next);
-                Ok(self.end_comparison(n, shard, (differing, stale), next))
+                Ok(self.end_comparison(n, shard, (differing, gone), next))
             }
             (want, reply) => unreachable!("{reply:?} does not answer {want:?}"),
         }
@@ -527,17 +527,17 @@ impl World {
         &mut self,
         n: usize,
         shard: ShardId,
-        (differing, mut stale): (Vec<ChunkKey>, bool),
+        (differing, gone): (Vec<ChunkKey>, Vec<ChunkKey>),
         next: Option<ChunkKey>,
     ) -> Option<ResyncStepResult> {
         let reader = self.reader_of(n, shard)?;
         let checkpointed = reader.snapshot().ok().map(|snapshot| snapshot.applied);
-        if next.is_none() && checkpointed != Some(reader.applied()) {
+        let stale = next.is_none() && checkpointed != Some(reader.applied());
+        if stale {
             // Entries were applied in the meantime, and their flush can overwrite fetched chunks.
             self.checkpoint(n);
-            stale = true;
         }
-        Some(ResyncStepResult::Compared { differing, stale, next })
+        Some(ResyncStepResult::Compared { differing, gone, stale, next })
     }
 
     fn on_receive_error(&mut self, n: usize, error: &ReceiveError) {

@@ -461,7 +461,7 @@ impl<G: ResyncGroup> ResyncDriver<G> {
         let reader = self.reader.clone();
         let mine = run_blocking(move || reader.digests(after, DIGEST_RANGES_MAX)).await?;
         let (ranges, next) = unequal_ranges(&theirs, &mine);
-        let (mut differing, mut stale) = (Vec::new(), false);
+        let (mut differing, mut gone) = (Vec::new(), Vec::new());
         for (volume, first) in ranges {
             let range = digest_range_from(first);
             let theirs = source.chunk_digests(volume, range.clone()).await?;
@@ -469,14 +469,14 @@ impl<G: ResyncGroup> ResyncDriver<G> {
             let mine = run_blocking(move || DigestsAt::read(&reader, volume, range)).await?;
             let found = compare_chunks(volume, &theirs.chunks, &mine.chunks, upto);
             differing.extend(found.differing);
-            stale |= found.stale;
+            gone.extend(found.gone);
         }
-        if next.is_none() && self.checkpointed().await? != self.reader.applied() {
+        let stale = next.is_none() && self.checkpointed().await? != self.reader.applied();
+        if stale {
             // This replica has applied entries meanwhile. Flushing them may overwrite fetched
             // chunks.
             self.parts.checkpoints.attempt().await;
-            stale = true;
         }
-        Ok(ResyncStepResult::Compared { differing, stale, next })
+        Ok(ResyncStepResult::Compared { differing, gone, stale, next })
     }
 }
