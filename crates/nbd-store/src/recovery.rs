@@ -14,6 +14,8 @@
 //!   nothing.
 //! - Segments before such copies may have been freed, so gaps are checked only after the scan.
 //! - Entries at or before the shard's log floor are ignored, because a snapshot replaced them.
+//! - An append that fails on a full disk may store some of its records. They are all written again,
+//!   so older records can follow newer ones. A crash may interrupt this repetition.
 
 use bytes::{Bytes, BytesMut};
 use nbd_log::log::{EntryKind, HardState, LogPosition, LogReadError, LogReader, ScannedEntry};
@@ -138,9 +140,11 @@ impl ShardScan {
         self.entries.last().map_or(applied, |entry| entry.index.max(applied))
     }
 
-    /// Records a hard state. The last one wins.
-    pub(crate) const fn record_hard_state(&mut self, hard_state: HardState) {
-        self.hard_state = Some(hard_state);
+    /// Records a hard state. The last one wins, but term and vote never go back, because a repeated
+    /// write leaves the entries of later terms in the log.
+    pub(crate) fn record_hard_state(&mut self, hard_state: HardState) {
+        let vote = self.hard_state.map_or(hard_state, |older| newer_vote(older, hard_state));
+        self.hard_state = Some(HardState { commit: hard_state.commit, ..vote });
     }
 
     /// Records an entry. Unless it is a copy, it supersedes all entries from its index on.
@@ -158,6 +162,13 @@ impl ShardScan {
                     *known = location;
                     self.has_copies = true;
                     return;
+                }
+                if to_usize(nth) < self.entries.len()
+                    && let Some(hard_state) = &mut self.hard_state
+                {
+                    // A repeated write can replace a committed entry with one that lost its
+                    // election. The commit index must not cover that one.
+                    hard_state.commit = hard_state.commit.min(LogIndex(index.0.saturating_sub(1)));
                 }
                 self.entries.truncate(to_usize(nth));
             }

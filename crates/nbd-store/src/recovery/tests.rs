@@ -54,6 +54,33 @@ fn copies_supersede_nothing() {
     assert_eq!(scan(10, 10, &[(9, 3), (10, 3)]).tail_begins(), None);
 }
 
+fn add_entry(scan: &mut ShardScan, index: u64, term: u64) {
+    let (index, term, kind) = (LogIndex(index), Term(term), EntryKind::Command);
+    let entry = ScannedEntry { shard: SHARD, index, term, kind, data: &[] };
+    scan.record_entry(&entry, LogPosition(100));
+}
+
+#[test]
+fn a_repeated_write_does_not_commit_superseded_entries() {
+    // A full disk refused the end of an append. Only the first of its writes was repeated.
+    let mut seen = scan(10, 10, &[(11, 4), (12, 4), (12, 5)]);
+    seen.record_hard_state(HardState { term: Term(5), vote: 0, commit: LogIndex(12) });
+    add_entry(&mut seen, 11, 4);
+    assert_eq!(seen.hard_state().unwrap().commit, LogIndex(12), "a copy changes nothing");
+    add_entry(&mut seen, 12, 4);
+    assert_eq!(seen.hard_state().unwrap().commit, LogIndex(11), "12 of term 4 lost its election");
+}
+
+#[test]
+fn a_repeated_write_does_not_lower_the_term_below_that_of_an_entry() {
+    let mut seen = scan(10, 10, &[(11, 4)]);
+    seen.record_hard_state(HardState { term: Term(5), vote: 3, commit: LogIndex(11) });
+    add_entry(&mut seen, 12, 5);
+    // The repeated write has the hard state of term 4, and leaves entry 12 in the log.
+    let found = with(seen, 4, 2, 10);
+    assert_eq!(found, HardState { term: Term(5), vote: 3, commit: LogIndex(10) });
+}
+
 fn kept(mut scan: ShardScan) -> (u64, u64, Vec<u64>) {
     let RetainedLog { compacted: (index, term), entries } = scan.kept();
     (index.0, term.0, entries.iter().map(|entry| entry.index.0).collect())
