@@ -32,6 +32,9 @@ pub struct LogWriter {
     /// Writing the first spare's header failed on a full disk, but the header may be stored anyway.
     /// The active segment must get no more batches, because recovery would miss them.
     rotating: bool,
+    /// Writing the last batch failed on a full disk, but the batch may be stored anyway. Another
+    /// batch must replace it before a rotation, or recovery would find its number twice.
+    has_refused_batch: bool,
     /// Number of the next batch. All batches below it are durable.
     next_batch: u64,
     /// The buffer for encoding a batch, reused across calls.
@@ -79,6 +82,7 @@ impl LogWriter {
             active,
             spares: VecDeque::new(),
             rotating: false,
+            has_refused_batch: false,
             next_batch,
             staging: AlignedBuf::new(),
             failed: false,
@@ -191,9 +195,9 @@ impl LogWriter {
         let is_recorded_free = |this: &Self| {
             this.spares.front().is_some_and(|spare| this.pool.is_recorded_free(spare))
         };
-        if !is_recorded_free(self) {
+        if !is_recorded_free(self) || self.has_refused_batch {
             // Record on disk that this file was freed. Otherwise a crash during the overwrite would
-            // look like the loss of a live segment.
+            // look like the loss of a live segment. This batch also replaces a refused one.
             self.write_batch(&[], &mut Vec::new())?;
             assert!(is_recorded_free(self), "the closing batch records the spare as freed");
         }
@@ -276,8 +280,10 @@ impl LogWriter {
         assert!(end <= self.pool.segment_bytes(), "a batch stays inside its segment");
         if let Err(source) = active.file.write_durable_at(&self.staging, active.end) {
             let name = Arc::clone(&active.name);
+            self.has_refused_batch = true;
             return Err(self.fail(&name, source));
         }
+        self.has_refused_batch = false;
         active.end = end;
         self.next_batch += 1;
         self.pool.record_batch(&indexes_of(records), end, header.oldest_live);

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use nbd_log::io::{Disk, MemoryDisk};
+use nbd_log::io::{Disk, MemoryDisk, OpenMode};
 use nbd_log::log::{AppendError, LogOptions, LogPosition, LogReadError, OptionsError};
 use nbd_model::{LogIndex, ShardId};
 
@@ -317,6 +317,31 @@ fn a_failed_rotation_is_retried_with_the_same_file() {
     let expected: Vec<_> = before.into_iter().chain(small).chain(large).collect();
     assert_eq!(open(&disk, 3).records(), expected);
     assert_eq!(disk.list("log").unwrap().len(), 2);
+}
+
+#[test]
+fn a_refused_batch_that_was_stored_anyway_does_not_prevent_recovery() {
+    let (disk, twin) = (MemoryDisk::new(1), MemoryDisk::new(1));
+    disk.copy_on_write();
+    let (mut log, mut twin_log) = (open(&disk, 1), open(&twin, 1));
+    let (next, _) = fill_segments(&mut log, 1, 1);
+    fill_segments(&mut twin_log, 1, 1);
+    let before = open(&disk, 2).records();
+    let end = log.log.segments.next_position().0 % SEGMENT;
+    let small = [entry(0, next, payload(next, 100))];
+    disk.set_capacity(0);
+    assert!(matches!(log.append(&small), Err(AppendError::NoSpace)));
+    disk.set_capacity(1 << 30);
+    // If only the sync failed, the batch is in the file. The twin supplies its bytes.
+    twin_log.append(&small).unwrap();
+    let batch = read_file(&twin, "log/000000.seg", end, usize::try_from(BLOCK).unwrap());
+    disk.open("log/000000.seg", OpenMode::Existing).unwrap().write_at(&batch, end).unwrap();
+    // Another shard goes first, with an entry that needs a new segment.
+    let large = [entry(1, 1, payload(1, 200_000))];
+    log.append(&large).unwrap();
+    log.append(&small).unwrap();
+    let expected: Vec<_> = before.into_iter().chain(large).chain(small).collect();
+    assert_eq!(open(&disk, 3).records(), expected);
 }
 
 #[test]
