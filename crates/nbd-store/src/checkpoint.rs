@@ -332,12 +332,12 @@ impl Checkpointer {
         partly_damaged: PartialDamagePolicy,
         pace: &mut dyn FnMut(u64),
     ) -> Result<CheckpointReport, CheckpointError> {
-        let (freeze, retired) = self.freeze();
+        let freeze = self.freeze();
         let mut report = CheckpointReport::default();
         // Even without changes, a checkpoint may free segments. They may hold only hard states, or
         // entries that are no longer retained.
         if !freeze.shards.is_empty() || self.segments.could_free(&self.covered()) {
-            self.gate.wait(retired);
+            self.gate.wait(self.replace_pins());
             self.changes_max()?;
             self.store_commit_index(&freeze)?;
             let stored = self.flush(&freeze, partly_damaged, pace, &mut report)?;
@@ -353,7 +353,7 @@ impl Checkpointer {
     }
 
     /// Step 1. Merges newer changes into the frozen state that a failed checkpoint left behind.
-    fn freeze(&self) -> (Freeze, Vec<RetiredPin>) {
+    fn freeze(&self) -> Freeze {
         let space = &self.gauge.space;
         let mut shards = Vec::new();
         self.gauge.dirty.start(self.gauge.dirty.newest());
@@ -382,9 +382,10 @@ impl Checkpointer {
             state.frozen = Some(Arc::clone(&frozen));
             shards.push((Arc::clone(shard), frozen));
         }
-        (Freeze { shards }, self.replace_pins())
+        Freeze { shards }
     }
 
+    /// The caller must wait for the returned pins, because no later checkpoint knows them.
     fn replace_pins(&self) -> Vec<RetiredPin> {
         self.shards.iter().map(|shard| Pin::replace(&mut shard.state.write().pin)).collect()
     }

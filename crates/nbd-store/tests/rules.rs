@@ -127,6 +127,25 @@ fn a_checkpoint_waits_for_older_readers() {
     assert!(buf == pattern(2, 0, CHUNK as u64));
 }
 
+#[test]
+fn a_checkpoint_without_changes_does_not_forget_older_readers() {
+    let disk = MemoryDisk::new(2);
+    let (mut node, volume, _) = prepared(&disk, &[whole_chunk(0, 1)], &[whole_chunk(1, 7)]);
+    node.checkpointer.run().unwrap();
+    let mut plan = node.reader.resolve(volume, 0, CHUNK as u64).unwrap();
+    let checkpoints = std::thread::spawn(move || {
+        node.checkpointer.run().unwrap();
+        node.propose(whole_chunk(0, 2).encode(100, volume)).unwrap();
+        node.checkpointer.run().unwrap();
+    });
+    std::thread::sleep(Duration::from_millis(500));
+    let mut buf = vec![0; CHUNK];
+    plan.read_blocking(&mut buf).unwrap();
+    assert!(buf == pattern(1, 0, CHUNK as u64), "the plan must read the old data");
+    drop(plan);
+    checkpoints.join().unwrap();
+}
+
 fn corrupt_block(node: &Node, volume: VolumeId, offset: u64) -> (u64, BlockLocation) {
     for cached in [true, false] {
         let mut plan = node.reader.resolve(volume, offset, 10).unwrap();
