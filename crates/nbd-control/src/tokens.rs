@@ -200,8 +200,9 @@ fn read(path: &Path) -> Result<Vec<Entry>, TokenFileError> {
     Ok(entries)
 }
 
-/// Parses a token file, skipping blank lines and `#` comments.
+/// Parses a token file, skipping a byte order mark, blank lines and `#` comments.
 fn parse(text: &str) -> Result<Vec<Entry>, (usize, &'static str)> {
+    let text = text.strip_prefix('\u{feff}').unwrap_or(text);
     let lines = (1..).zip(text.lines().map(str::trim));
     let lines = lines.filter(|(_, line)| !line.is_empty() && !line.starts_with('#'));
     let mut entries: Vec<Entry> = Vec::new();
@@ -253,6 +254,14 @@ mod tests {
         assert_eq!(tokens.find("abc").unwrap().role, Role::Reader);
         for wrong in ["", "ab", "abcd", "s3:cre7", "monitor"] {
             assert_eq!(tokens.find(wrong), None, "{wrong}");
+        }
+    }
+
+    #[test]
+    fn a_byte_order_mark_and_crlf_are_accepted() {
+        for text in ["\u{feff}admin:ops:abc\r\n", "\u{feff}# ours\r\n\r\nadmin:ops:abc\r\n"] {
+            let (_directory, path) = file(text);
+            assert!(Tokens::load(&path).unwrap().find("abc").is_some(), "{text:?}");
         }
     }
 

@@ -141,6 +141,8 @@ impl Token {
     }
 
     fn new(text: &str, from: &str) -> Result<Self, Failure> {
+        // Editors on Windows start a file with a byte order mark.
+        let text = text.strip_prefix('\u{feff}').unwrap_or(text);
         let token = text.lines().next().unwrap_or_default().trim();
         if token.is_empty() {
             return Err(Failure::usage(format!("{from} has no token")));

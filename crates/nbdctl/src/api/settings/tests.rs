@@ -102,6 +102,15 @@ fn a_token_file_is_found_beside_the_file_that_names_it() {
 }
 
 #[test]
+fn files_may_have_a_byte_order_mark_and_crlf() {
+    let world = World::new("\u{feff}token_file = '../t'\r\noutput = 'json'\r\n");
+    world.file("t", "\u{feff}abc\r\n");
+    let settings = world.settings();
+    assert_eq!(header(&settings).as_deref(), Some("Bearer abc"));
+    assert_eq!(settings.format, Format::Json);
+}
+
+#[test]
 fn mistakes_in_the_file_are_named_and_no_token_is_shown() {
     World::new("sever = 'http://x'").is_refused(&["nbdctl.toml, line 1", "`sever`", "`server`"]);
     World::new("\noutput = 'yaml'").is_refused(&["nbdctl.toml, line 2", "`yaml`"]);
