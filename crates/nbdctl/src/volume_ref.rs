@@ -16,7 +16,7 @@ use nbd_service::HostPort;
 use tokio::io::AsyncReadExt as _;
 
 use crate::api::{ApiFlags, Client, Settings, Url, VolumeLookup};
-use crate::failure::{CONFLICT, Failure, NOT_FOUND, UNAVAILABLE};
+use crate::failure::{CONFLICT, Failure, NOT_ALLOWED, NOT_FOUND, UNAVAILABLE};
 
 /// The hint for an NBD server that cannot be used.
 pub(crate) const NBD_HINT: &str = "set the NBD address of the cluster with --nbd or NBDCTL_NBD";
@@ -165,7 +165,12 @@ pub(crate) async fn find(
             }
             VolumeLookup::Unavailable(failure) => Err(failure),
             VolumeLookup::Unknown(failure) => {
-                Ok(check_export_list(nbd, name, leader_timeout, failure.to_string()).await)
+                // A control API that refuses the token exists, so `--create` can create volumes.
+                let has_api = failure.code() == NOT_ALLOWED;
+                Ok(match check_export_list(nbd, name, leader_timeout, failure.to_string()).await {
+                    Existence::Unlisted(_, missing) if has_api => Existence::Missing(missing),
+                    other => other,
+                })
             }
         };
     }

@@ -86,6 +86,26 @@ fn volumes_are_created_only_on_request() {
     }
 }
 
+#[test]
+fn an_import_without_a_token_creates_no_volume() {
+    let fixture = Fixture::managed("1MiB");
+    fixture.run_api_command(&["volume", "create", "vm1"]);
+    let (tokens, file) = (fixture.path("tokens"), fixture.path("image"));
+    fs::write(&tokens, "admin:ops:s3cret\n").unwrap();
+    random_file(&file, 1);
+    let file = file.to_str().unwrap();
+    let token_flag = format!("--token-file={}", tokens.display());
+    let guarded = fixture.cluster.control_with(&[token_flag.as_str()]);
+    let (host, port) = guarded.http_address();
+    let server = format!("--server=http://{host}:{port}");
+    let messages = fixture.refuses(&["import", file, "vm-1", &server], 2);
+    assert!(messages.contains("there is no volume \"vm-1\""), "{messages}");
+    let listed = fixture.run_api_command(&["volume", "list", "--output=json"]);
+    assert!(!listed.contains("vm-1"), "{listed}");
+    // NBD needs no token, so an existing volume is still accepted.
+    fixture.runs(&["import", file, "vm1", &server]);
+}
+
 // Goal: a copy whose volume is replaced by an empty one of the same name and size fails.
 #[test]
 fn a_copy_fails_when_its_volume_is_deleted() {
