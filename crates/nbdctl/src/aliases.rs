@@ -18,8 +18,8 @@ const KINDS: [&str; 5] = ["volume", "session", "shard", "node", "operation"];
 /// Verbs that need no name after the kind.
 const LISTING: [&str; 3] = ["list", "ls", "get"];
 
-/// Moves the kind before the verb, and rewrites `--format` to `--output`. `words` starts with the
-/// program name.
+/// Moves the kind before the verb, and rewrites `--format` and the `--quiet` of lists to
+/// `--output`. `words` starts with the program name.
 pub(crate) fn normalize(command: &clap::Command, mut words: Vec<OsString>) -> Vec<OsString> {
     let start = words.len().min(1);
     let end = start + global_option_words(command, &words[start..]);
@@ -55,8 +55,13 @@ fn normalize_command(command: &clap::Command, mut words: Vec<OsString>) -> Vec<O
     let first = words.get(1).and_then(|word| word.to_str()).unwrap_or_default();
     let prints = is_kind(command, first) || is_one_of(command, first, &["health", "top"]);
     let count = if prints { words.len() } else { 2 };
+    let verb = words.get(2).and_then(|word| word.to_str()).unwrap_or_default();
+    let lists = prints && LISTING.contains(&verb);
     // Words after `--` are not options.
     for word in words.iter_mut().take(count).take_while(|word| *word != "--") {
+        if lists && matches!(word.to_str(), Some("-q" | "--quiet")) {
+            *word = "--output=name".into();
+        }
         match word.to_str().and_then(|word| word.strip_prefix("--format")) {
             Some("") => *word = "--output".into(),
             Some(value) if value.starts_with('=') => *word = format!("--output{value}").into(),
@@ -112,6 +117,10 @@ mod tests {
             ("cancel add-0-4", "operation cancel add-0-4"),
             ("health", "health"),
             ("ls --format json", "volume ls --output json"),
+            ("ls -q", "volume ls --output=name"),
+            ("session list --quiet", "session list --output=name"),
+            ("rm -q vol1", "volume rm -q vol1"),
+            ("import get vol1 -q", "import get vol1 -q"),
             ("--format=json health", "--output=json health"),
             ("status --format json", "status --output json"),
             ("volume rm -- --format", "volume rm -- --format"),

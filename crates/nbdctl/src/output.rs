@@ -77,6 +77,14 @@ impl CommandContext {
                     Ok(out.stdout.write_all(table.block(rows).as_bytes())?)
                 })?
             }
+            Format::Name => client.pages::<T>(url, scope, |items| {
+                for item in &items {
+                    // The first column of every list identifies the item.
+                    let name = row(out, item).into_iter().next().unwrap_or_default();
+                    writeln!(out.stdout, "{}", name.text)?;
+                }
+                Ok(())
+            })?,
             Format::Json => {
                 let mut first = true;
                 let missing = client.pages::<Box<RawValue>>(url, scope, |items| {
@@ -129,7 +137,7 @@ impl Output {
     ) -> Result<(), Failure> {
         let text = match self.format {
             Format::Json => response.text.trim_end().to_owned() + "\n",
-            Format::Table => text(self, &response.parse()?),
+            Format::Table | Format::Name => text(self, &response.parse()?),
         };
         self.print(&text)
     }
@@ -138,7 +146,7 @@ impl Output {
     pub(crate) fn print_message(&mut self, line: &str) -> Result<(), Failure> {
         match self.format {
             Format::Json => Ok(()),
-            Format::Table => self.print(&format!("{line}\n")),
+            Format::Table | Format::Name => self.print(&format!("{line}\n")),
         }
     }
 

@@ -29,6 +29,8 @@ pub(crate) enum Format {
     Table,
     /// The response of the control API. A list is one array.
     Json,
+    /// Like `Table`, but a list has only names or ids, one per line.
+    Name,
 }
 
 /// Flags of all commands that use the control API.
@@ -50,12 +52,13 @@ pub(crate) struct ApiFlags {
     #[arg(long, global = true, value_name = "FILE")]
     config: Option<PathBuf>,
 
-    /// The output format. Default: `output` of the configuration file, else table.
+    /// The output format. With name, lists show only names or ids. Default: `output` of the
+    /// configuration file, else table.
     #[arg(
         long,
         short = 'o',
         global = true,
-        value_name = "table|json",
+        value_name = "table|json|name",
         hide_possible_values = true
     )]
     output: Option<Format>,

@@ -192,6 +192,20 @@ fn words_of_other_tools_are_understood() {
 }
 
 #[test]
+fn lists_can_show_only_names() {
+    let fake = FakeApi::start();
+    for (words, names) in [
+        ("volume ls -q", "db/main\ngröße\nvol1\n"),
+        ("volume list --prefix=none --quiet", ""),
+        ("get nodes -o name", "nbd-1-1\nnbd-1-2\n"),
+        ("shard list --output=name", "0\n1\n"),
+    ] {
+        let text = run_against(&fake, &words.split(' ').collect::<Vec<_>>()).succeeds();
+        assert_eq!(text, names, "{words}");
+    }
+}
+
+#[test]
 fn labels_are_set_and_removed() {
     let fake = FakeApi::start();
     let words = ["volume", "set", "db/main", "--label", "tier=silver", "--unlabel", "team"];
