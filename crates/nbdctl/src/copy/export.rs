@@ -1,6 +1,7 @@
 //! `nbdctl export`: copies a volume into an image.
 
 use std::fs::{self, File};
+use std::io::IsTerminal as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Instant;
@@ -72,6 +73,11 @@ pub(super) async fn run(
     if args.common.verify {
         let message = "--verify needs a file, because standard output cannot be read back";
         return Err(Failure::usage(message));
+    }
+    // A terminal changes line ends, so an image that passes through `ssh -t` would be damaged.
+    if std::io::stdout().is_terminal() {
+        let hint = "name a file or redirect the output; with ssh or docker, request no terminal";
+        return Err(Failure::usage("cannot write an image to a terminal").hint(hint));
     }
     Ok(to_stream(args, api_flags, progress).await?)
 }

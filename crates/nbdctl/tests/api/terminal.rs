@@ -232,3 +232,14 @@ fn progress_is_one_line_and_colours_are_for_terminals_that_want_them() {
     terminal.wait("nbd-2-3 does not answer");
     assert!(!colours().contains("\x1b[33mdegraded"), "{}", colours());
 }
+
+#[test]
+fn an_image_is_not_written_to_a_terminal() {
+    require_tools!["tmux"];
+    let fake = FakeApi::start();
+    let terminal = Terminal::start(&fake, 200, 24);
+    terminal.nbdctl(&format!("export vol1 - --nbd 127.0.0.1:{}", nbd_testkit::free_port()));
+    terminal.wait("cannot write an image to a terminal");
+    terminal.wait_prompt();
+    assert_eq!(terminal.code(), "64");
+}
