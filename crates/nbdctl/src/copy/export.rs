@@ -125,7 +125,7 @@ async fn to_file(args: &Args, api_flags: &ApiFlags, progress: Arc<Progress>) -> 
         let done = bytes(keep);
         progress.info(&format!("resuming the interrupted export at {done}"));
     }
-    let (target, server) = open(&part, format, source.size(), keep, &progress).await?;
+    let (target, server) = open(&part, file, format, source.size(), keep, &progress).await?;
     // The inode is known only after the file is created.
     let record = match record {
         Some(record) => record,
@@ -255,8 +255,10 @@ async fn start(
     Ok((Some(record), None))
 }
 
+/// Opens the partial image `part`, which later gets the name `file`.
 async fn open(
     part: &Path,
+    file: &Path,
     format: &str,
     size: u64,
     keep: u64,
@@ -265,7 +267,9 @@ async fn open(
     if format == RAW {
         return Ok((Endpoint::File(Arc::new(LocalFile::create(part, size, keep)?)), None));
     }
-    if keep == 0 {
+    if keep == 0 && format == "vmdk" {
+        create_vmdk(part, file, size)?;
+    } else if keep == 0 {
         qemu::create(part, format, size)?;
     }
     let (server, target) = open_with_qemu(part, format, false, Arc::clone(progress)).await?;
@@ -274,6 +278,16 @@ async fn open(
         bail!("the {format} image holds only {held}, but the volume has {size}");
     }
     Ok((target, Some(server)))
+}
+
+/// Makes an empty VMDK image at `part`. The image records the name under which it is created, so
+/// it is created with the name of `file` in a temporary directory.
+fn create_vmdk(part: &Path, file: &Path, size: u64) -> Result<()> {
+    let about = || format!("create the image {}", part.display());
+    let directory = tempfile::tempdir_in(directory_of(part)).with_context(about)?;
+    let created = directory.path().join(file.file_name().with_context(about)?);
+    qemu::create(&created, "vmdk", size)?;
+    fs::rename(&created, part).with_context(about)
 }
 
 fn already_exists(file: &Path) -> anyhow::Error {

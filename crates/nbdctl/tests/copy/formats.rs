@@ -128,6 +128,17 @@ fn packed_images_are_refused_with_a_command_that_works() {
 }
 
 #[test]
+fn an_exported_vmdk_refers_to_its_final_name() {
+    require_tools!["qemu-img", "qemu-nbd"];
+    let fixture = Fixture::new("1MiB", 1);
+    fixture.node().connect("vol1").unwrap().write(0, b"data").unwrap();
+    let image = fixture.path("disk.vmdk");
+    fixture.runs(&["export", "vol1", image.to_str().unwrap(), "--format=vmdk", "--verify"]);
+    let content = fs::read(&image).unwrap();
+    assert!(String::from_utf8_lossy(&content).contains("SPARSE \"disk.vmdk\""));
+}
+
+#[test]
 fn an_empty_image_needs_the_format_raw() {
     let fixture = Fixture::new("1MiB", 1);
     let file = fixture.path("empty");
