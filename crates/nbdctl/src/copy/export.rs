@@ -24,6 +24,7 @@ use super::{
 use crate::api::ApiFlags;
 use crate::failure::{CONFLICT, FAILED, Failure};
 use crate::human;
+use crate::volume_ref::volume_name;
 
 /// Flags of `nbdctl export`.
 #[derive(Debug, clap::Args)]
@@ -156,7 +157,7 @@ async fn to_file(args: &Args, api_flags: &ApiFlags, progress: Arc<Progress>) -> 
         Ok(journal) => journal.remove()?,
         Err(_) => bail!("the journal is still being written"),
     }
-    let done = format!("exported {volume} to {}", file.display());
+    let done = format!("exported {} to {}", volume_name(volume), file.display());
     progress.info(&summary(&done, source.size(), keep, &progress, started_at));
     Ok(())
 }
@@ -167,7 +168,7 @@ async fn to_stream(args: &Args, api_flags: &ApiFlags, progress: Arc<Progress>) -
     // A stream is not an endpoint, so the source stands in for the unused target.
     let copy_state = Arc::new(CopyState::new(source.clone(), Arc::clone(&progress), false));
     stream::export(&copy_state, &source, tokio::io::stdout()).await?;
-    let done = format!("exported {}", args.volume);
+    let done = format!("exported {}", volume_name(&args.volume));
     progress.info(&summary(&done, source.size(), 0, &progress, started_at));
     Ok(())
 }

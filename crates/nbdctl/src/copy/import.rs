@@ -162,7 +162,7 @@ async fn from_file(args: &Args, api_flags: &ApiFlags, progress: Arc<Progress>) -
     }
     confirm(&copy_state.target).await?;
     finish(journal)?;
-    let done = format!("imported {} into {name}", file.display());
+    let done = format!("imported {} into {}", file.display(), volume_ref::volume_name(volume));
     progress.info(&summary(&done, source.size(), from, &progress, started_at));
     Ok(())
 }
@@ -198,7 +198,7 @@ async fn from_stream(args: &Args, api_flags: &ApiFlags, progress: Arc<Progress>)
         verify::run(&copy_state, None).await?;
     }
     confirm(&copy_state.target).await?;
-    let done = format!("imported standard input into {name}");
+    let done = format!("imported standard input into {}", volume_ref::volume_name(&args.volume));
     progress.info(&summary(&done, size, 0, &progress, started_at));
     Ok(())
 }

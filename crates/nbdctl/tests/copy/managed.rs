@@ -326,3 +326,16 @@ fn mistakes_in_arguments_are_named() {
         assert!(messages.contains(text), "{arguments:?}: {messages}");
     }
 }
+
+// Goal: a script with an unset variable shows which volume it has copied.
+#[test]
+fn the_summary_names_the_volume_behind_an_empty_name() {
+    let fixture = Fixture::managed("1MiB");
+    let file = fixture.path("image");
+    random_file(&file, 1);
+    let file = file.to_str().unwrap();
+    let messages = fixture.runs(&["import", file, "", "--create"]);
+    assert!(messages.contains(" into default: "), "{messages}");
+    let messages = fixture.runs(&["export", "", file, "--overwrite"]);
+    assert!(messages.contains("exported default to "), "{messages}");
+}
