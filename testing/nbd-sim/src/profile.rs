@@ -301,7 +301,7 @@ impl Profile {
 
 impl Profile {
     /// The names that [`Self::named`] accepts.
-    pub const NAMES: [&'static str; 17] = [
+    pub const NAMES: [&'static str; 18] = [
         "calm",
         "elections",
         "cut",
@@ -312,6 +312,7 @@ impl Profile {
         "checkpoints",
         "log",
         "transfers",
+        "trims",
         "volumes",
         "disks",
         "modes",
@@ -335,6 +336,7 @@ impl Profile {
     /// | `checkpoints` | power loss during checkpoints |
     /// | `log` | recycling of log segments |
     /// | `transfers` | resyncs that the log overtakes |
+    /// | `trims` | a few chunks are trimmed and written again while a replica copies them |
     /// | `volumes` | resizing and deleting volumes, also while a replica is away |
     /// | `disks` | hung disks |
     /// | `modes` | nodes with different read modes |
@@ -404,6 +406,17 @@ impl Profile {
             "transfers" => {
                 profile.stress_resyncs(&mut rng);
                 &[(FaultKind::Strand, 500 * MILLISECOND)]
+            }
+            "trims" => {
+                profile.stress_resyncs(&mut rng);
+                (profile.sectors, profile.hot_sectors) = (512, 500);
+                (profile.clients, profile.depth, profile.operations) = (2, 1, 250);
+                (profile.reads_ppm, profile.chunk_trims_ppm) = (50_000, 400_000);
+                profile.think_max = 60 * MILLISECOND;
+                profile.retention_bytes = vec![0];
+                profile.checkpoint_interval = rng.span(40 * MILLISECOND, 100 * MILLISECOND);
+                profile.transfer_delay_max = rng.span(40 * MILLISECOND, 120 * MILLISECOND);
+                &[(FaultKind::Strand, 1_500 * MILLISECOND)]
             }
             "volumes" => {
                 profile.stress_resyncs(&mut rng);
