@@ -20,6 +20,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
+use nbd_planted::{Fault, is_planted};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, TryAcquireError};
 
 /// Requests up to this size use the budget for small requests.
@@ -138,7 +139,8 @@ impl ByteBudget {
         let count = u32::try_from(count).unwrap_or(u32::MAX);
         let (small, large) = split(bytes_max);
         let pools = Pool::shared(small, count).zip(Pool::shared(large, count));
-        pools.map(|(small, large)| Self { small, large })
+        let undivided = is_planted(Fault::ShardsShareMemory).then(|| Self::new(bytes_max));
+        pools.map(move |(small, large)| undivided.clone().unwrap_or(Self { small, large }))
     }
 
     const fn pool(&self, bytes: u64) -> &Pool {

@@ -4,6 +4,7 @@ use std::collections::VecDeque;
 use std::io::{self, IoSlice};
 
 use bytes::{Buf, Bytes, BytesMut};
+use nbd_planted::{Fault, is_planted};
 use socket2::SockRef;
 use tokio::net::TcpStream;
 
@@ -78,6 +79,9 @@ impl Output {
     /// If the queue is not empty.
     pub(crate) fn send_ahead(&mut self, start: [u8; 4], stream: &TcpStream) -> io::Result<()> {
         assert!(self.is_empty(), "a probe must not overtake queued output");
+        if is_planted(Fault::LeftClientUnnoticed) {
+            return Ok(());
+        }
         let Some(next) = start.get(self.ahead..=self.ahead) else { return Ok(()) };
         // The runtime would refuse to write before it has seen the first event of a new socket.
         match SockRef::from(stream).send(next) {

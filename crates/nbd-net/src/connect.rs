@@ -22,6 +22,7 @@ use std::pin::Pin;
 use std::sync::{Arc, LazyLock, OnceLock};
 use std::time::Duration;
 
+use nbd_planted::{Fault, is_planted};
 use parking_lot::Mutex;
 use tokio::net::TcpStream;
 use tokio::sync::watch;
@@ -274,7 +275,8 @@ impl Connector {
         if known.resolved_at.is_some_and(|at| at.elapsed() < fresh_max) {
             return (known.addresses.clone(), None);
         }
-        let cached = if self.allows_stale { known.addresses.clone() } else { Vec::new() };
+        let allows_stale = self.allows_stale && !is_planted(Fault::FailoverWaitsForResolver);
+        let cached = if allows_stale { known.addresses.clone() } else { Vec::new() };
         let in_progress = known.lookup.clone().filter(|it| it.answer.has_changed().is_ok());
         let lookup = in_progress.unwrap_or_else(|| {
             let (sender, answer) = watch::channel(None);
@@ -367,7 +369,7 @@ fn interleave_families(found: Vec<SocketAddr>) -> Vec<SocketAddr> {
             }
         }
     }
-    addresses.truncate(ADDRESSES_MAX);
+    addresses.truncate(if is_planted(Fault::FirstAddressOnly) { 1 } else { ADDRESSES_MAX });
     addresses
 }
 

@@ -18,35 +18,63 @@
 use std::cell::Cell;
 
 macro_rules! faults {
-    ($($(#[$doc:meta])* $fault:ident = $name:literal,)*) => {
+    ($(
+        $(#[$list_doc:meta])*
+        $list:ident { $($(#[$doc:meta])* $fault:ident = $name:literal,)* }
+    )*) => {
         /// A bug of an earlier version that a simulation can enable.
         #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-        pub enum Fault {$(
+        pub enum Fault {$($(
             $(#[$doc])*
             $fault,
-        )*}
+        )*)*}
 
         #[cfg(feature = "planted-faults")]
-        impl Fault {
-            /// All faults with their names.
-            pub const ALL: &[(&str, Self)] = &[$(($name, Self::$fault)),*];
-        }
+        impl Fault {$(
+            $(#[$list_doc])*
+            pub const $list: &[(&str, Self)] = &[$(($name, Self::$fault)),*];
+        )*}
     };
 }
 
 faults! {
-    /// Recovery truncates the log at a transient bit flip instead of reading the bytes again.
-    MisreadLogCut = "misread-log-cut",
-    /// A follower in the read mode `quorum` ignores the leader's lease.
-    ForeignLeaseIgnored = "foreign-lease-ignored",
-    /// A leader with a hung disk does not transfer leadership.
-    HungLeaderStays = "hung-leader-stays",
-    /// A replica reports a checkpoint to its Raft group while a snapshot is being installed.
-    CheckpointWhileInstalling = "checkpoint-while-installing",
-    /// The leader offers no snapshot to a follower that needs a damaged log entry.
-    DamagedEntryNeeded = "damaged-entry-needed",
-    /// A membership change is reported as complete before a majority knows that it is committed.
-    ChangeReportedEarly = "change-reported-early",
+    /// The faults that `nbd-sim` finds, with their names.
+    OF_STATE_MACHINES {
+        /// Recovery truncates the log at a transient bit flip instead of reading the bytes again.
+        MisreadLogCut = "misread-log-cut",
+        /// A follower in the read mode `quorum` ignores the leader's lease.
+        ForeignLeaseIgnored = "foreign-lease-ignored",
+        /// A leader with a hung disk does not transfer leadership.
+        HungLeaderStays = "hung-leader-stays",
+        /// A replica reports a checkpoint to its Raft group while a snapshot is being installed.
+        CheckpointWhileInstalling = "checkpoint-while-installing",
+        /// The leader offers no snapshot to a follower that needs a damaged log entry.
+        DamagedEntryNeeded = "damaged-entry-needed",
+        /// A membership change is reported as complete before a majority knows of its commit.
+        ChangeReportedEarly = "change-reported-early",
+    }
+
+    /// The faults that `nbd-sim-services` finds, with their names.
+    OF_SERVICES {
+        /// A front end does not notice that a client has left, and sends its old writes later.
+        LeftClientUnnoticed = "left-client-unnoticed",
+        /// The waiting requests of one shard can use up the memory of all shards.
+        ShardsShareMemory = "shards-share-memory",
+        /// A read fails if a damaged block was partly overwritten since the last checkpoint.
+        PartialBlockUnrepaired = "partial-block-unrepaired",
+        /// An unreadable sector counts as a failed disk instead of a damaged block.
+        BadSectorIsFatal = "bad-sector-is-fatal",
+        /// A read fails if it covers more than 16 damaged blocks.
+        FewBlocksRepaired = "few-blocks-repaired",
+        /// A node whose replica was removed does not look for the leader on behalf of its clients.
+        RemovedReplicaStrandsClients = "removed-replica-strands-clients",
+        /// A node never gets back a replica that was removed.
+        RemovedReplicaStaysOut = "removed-replica-stays-out",
+        /// A connection waits for the resolver, although the address is known.
+        FailoverWaitsForResolver = "failover-waits-for-resolver",
+        /// A connection tries only the first address of a host name.
+        FirstAddressOnly = "first-address-only",
+    }
 }
 
 #[cfg(feature = "planted-faults")]

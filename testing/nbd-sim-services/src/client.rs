@@ -17,6 +17,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 use tracing::{debug, info};
 
+use crate::faults::Fault;
 use crate::network::{NBD, endpoint};
 use crate::records::Records;
 use crate::scenario::{Profile, Scenario};
@@ -39,11 +40,16 @@ const LATE_EFFECT_MAX: Duration = Duration::from_secs(30);
 /// Longest latency while a shard has a healthy majority. A leader needs 2 s to detect a hung disk.
 const LATENCY_MAX: Duration = Duration::from_secs(4);
 
-/// The name of a volume that hashes to the shard.
+/// The name of the shard's long-lived volume.
 pub(crate) fn volume_name(scenario: &Scenario, shard: usize) -> String {
+    name_in_shard("volume", scenario, shard)
+}
+
+/// A name with this prefix that hashes to the shard.
+pub(crate) fn name_in_shard(prefix: &str, scenario: &Scenario, shard: usize) -> String {
     let shards = u32::try_from(scenario.shards).ok().and_then(std::num::NonZero::new);
     let shards = shards.expect("a scenario has 1 to 3 shards");
-    let mut names = (0..).map(|number| format!("volume-{number}"));
+    let mut names = (0..).map(|number| format!("{prefix}-{number}"));
     names
         .find(|name| nbd_model::shard_of(name.as_bytes(), shards).0 as usize == shard)
         .unwrap_or_default()
@@ -93,15 +99,20 @@ impl Client {
         Self { number, shard: number % records.scenario.shards, only_writes: false, records }
     }
 
-    /// Half of the clients give up after 2 s, and continue through another server.
+    /// Whether the client gives up after 2 s, and continues through another server.
     fn gives_up(&self) -> bool {
-        self.number.is_multiple_of(2) && self.records.scenario.profile != Profile::Outage
+        let scenario = &self.records.scenario;
+        match scenario.profile {
+            Profile::Outage => scenario.faults == [Fault::CutOffBalancer],
+            _ => self.number.is_multiple_of(2),
+        }
     }
 
     async fn attach(&self, rng: &mut StdRng) -> anyhow::Result<(usize, Connection)> {
         let scenario = &self.records.scenario;
         // A node with a fault cannot keep the latency bound for its own clients.
-        let use_nodes = scenario.profile != Profile::Outage && rng.random();
+        let use_nodes = scenario.faults == [Fault::RemovedNode]
+            || scenario.profile != Profile::Outage && rng.random();
         let servers = if use_nodes { 1..=scenario.servers() } else { scenario.balancer_machines() };
         let timeout = Duration::from_secs(if self.gives_up() { 2 } else { 3_600 });
         attach(servers, &volume_name(scenario, self.shard), timeout, rng).await
@@ -169,6 +180,9 @@ impl Client {
 
     async fn random_request(&self, connection: &Connection, rng: &mut StdRng) -> Result<(), Error> {
         let sectors = self.draw_sectors(rng);
+        if self.records.writes_ended.is_cancelled() {
+            return self.read(connection, sectors).await;
+        }
         let (offset, len) = byte_range(&sectors);
         let kind = if self.only_writes { 0 } else { rng.random_range(0..24) };
         let (command, action) = match kind {

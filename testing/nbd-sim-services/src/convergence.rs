@@ -9,6 +9,7 @@ use nbd_api::MemberRole;
 use serde::Deserialize;
 use serde_json::Value;
 
+use crate::faults::Fault;
 use crate::http::{Api, request};
 use crate::operator;
 use crate::records::Records;
@@ -35,8 +36,10 @@ pub(crate) async fn wait(records: Arc<Records>) -> anyhow::Result<()> {
         // A cordoned node gets no new replica. One round is not enough, because a cordon that was
         // answered with 503 can take effect late.
         operator::uncordon_all(&records.scenario).await?;
-        // In all other profiles, replicas must return without an operator.
-        if records.scenario.profile == Profile::Membership {
+        // In all other worlds, replicas must return without an operator.
+        if records.scenario.profile == Profile::Membership
+            || records.scenario.faults == [Fault::RemovedNode]
+        {
             operator::add_missing_replicas(&records.scenario).await?;
         }
         tokio::time::sleep(POLL_INTERVAL).await;

@@ -1,5 +1,7 @@
 //! Injects faults into machines, disks and the network, and ends the faults later.
 
+use std::sync::Arc;
+
 use nbd_log::io::{Disk as _, MemoryDisk, OpenMode};
 use nbd_sim::random::Draw as _;
 use nbd_sim::time::{MILLISECOND, SECOND, SimTime};
@@ -8,7 +10,7 @@ use rand::seq::IndexedRandom as _;
 use tracing::info;
 
 use crate::host::Resolver;
-use crate::plant::Plant;
+use crate::operator;
 use crate::scenario::Profile;
 use crate::world::World;
 
@@ -20,7 +22,7 @@ const BLOCK_BYTES: u64 = 4096;
 /// The size of a disk that no other program fills.
 const DISK_BYTES: u64 = 1 << 40;
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 pub(crate) enum Fault {
     /// A process is killed.
     Kill,
@@ -40,10 +42,16 @@ pub(crate) enum Fault {
     Partition,
     /// Two nodes cannot reach each other. If one of them leads, the other one is isolated.
     BrokenLink,
+    /// A load balancer reaches no node. Its clients continue through the other load balancer.
+    CutOffBalancer,
     /// All connections between two machines are reset.
     Reset,
     /// A machine resolves names late, to a dead address first, or not at all.
     BadResolver,
+    /// A node loses power, and the DNS server of all machines was on that machine.
+    LostResolver,
+    /// An operator removes the replicas of a node, whose clients stay attached.
+    RemovedNode,
     HungDisk,
     SlowDisk,
     /// Another program uses most or all of a disk.
@@ -58,6 +66,8 @@ pub(crate) enum Fault {
     Misread,
     /// Blocks of a data file become unreadable.
     BadSector,
+    /// Up to 1 MiB of consecutive blocks in a data file are damaged.
+    DamagedRange,
 }
 
 impl Fault {
@@ -85,7 +95,9 @@ impl Fault {
         match profile {
             Profile::Mixed => &[Self::Partition, Self::Takeover],
             Profile::Membership => &[Self::Kill],
-            Profile::Damage => &[Self::NewDisk, Self::BitFlip, Self::Misread, Self::BadSector],
+            Profile::Damage => {
+                &[Self::NewDisk, Self::BitFlip, Self::Misread, Self::BadSector, Self::DamagedRange]
+            }
             Profile::FullDisks => &[Self::FullDisk; 4],
             Profile::Outage => &[
                 Self::Kill,
@@ -100,6 +112,9 @@ impl Fault {
                 Self::OldDisk,
                 Self::BrokenLink,
                 Self::BrokenLink,
+                Self::CutOffBalancer,
+                Self::LostResolver,
+                Self::RemovedNode,
             ],
         }
     }
@@ -113,6 +128,7 @@ pub(crate) enum Recovery {
     Resolver(usize),
     DiskSpeed(usize),
     DiskSpace(usize),
+    EndWrites,
 }
 
 impl World {
@@ -146,11 +162,26 @@ impl World {
                 let other = machine % self.scenario.nodes + 1;
                 self.hold(vec![(machine, other), (other, machine)], until);
             }
+            Fault::CutOffBalancer => {
+                let nodes = 1..=self.scenario.nodes;
+                self.hold(nodes.flat_map(|n| [(machine, n), (n, machine)]).collect(), until);
+                self.recoveries.push((until, Recovery::EndWrites));
+            }
             Fault::Reset => self.reset(machine),
             Fault::BadResolver => {
                 let kinds = [Resolver::Slow, Resolver::Failing, Resolver::DeadAddressFirst];
-                self.machines[machine - 1].resolver = kinds[self.fault_rng.random_range(0..3)];
-                self.recoveries.push((until, Recovery::Resolver(machine)));
+                let resolver = kinds[self.fault_rng.random_range(0..3)];
+                self.break_resolver(machine, resolver, until);
+            }
+            Fault::LostResolver => {
+                for other in 1..=self.machines.len() {
+                    self.break_resolver(other, Resolver::Failing, until);
+                }
+                self.cut_power(machine, until);
+            }
+            Fault::RemovedNode => {
+                let removal = operator::remove_node(Arc::clone(&self.records), machine);
+                self.spawn(self.scenario.client_machine(), Box::pin(removal))?;
             }
             Fault::HungDisk | Fault::SlowDisk => {
                 let slow = self.fault_rng.random_range(20..400) * MILLISECOND;
@@ -174,6 +205,7 @@ impl World {
                 self.disks[machine - 1] = self.old_disks[machine - 1].after_crash(0);
             }
             Fault::BitFlip | Fault::Misread | Fault::BadSector => self.damage_data(machine, fault),
+            Fault::DamagedRange => self.damage_range(machine),
         }
         Ok(())
     }
@@ -182,21 +214,34 @@ impl World {
         let nodes = 1..=self.scenario.nodes;
         self.fault_rng.random_range(match fault {
             // Damage on several nodes could destroy all copies of a block.
-            Fault::NewDisk | Fault::BitFlip | Fault::Misread | Fault::BadSector => {
-                return self.damaged_node;
-            }
-            Fault::Takeover => self.scenario.balancer_machines(),
+            _ if Fault::specific_to(Profile::Damage).contains(&fault) => return self.damaged_node,
+            Fault::Takeover | Fault::CutOffBalancer => self.scenario.balancer_machines(),
             Fault::HungDisk | Fault::SlowDisk | Fault::FullDisk => nodes,
             _ if self.scenario.profile == Profile::Outage => nodes,
             _ => 1..=self.scenario.servers(),
         })
     }
 
+    fn break_resolver(&mut self, machine: usize, resolver: Resolver, until: SimTime) {
+        self.machines[machine - 1].resolver = resolver;
+        self.recoveries.push((until, Recovery::Resolver(machine)));
+    }
+
+    fn damage_range(&mut self, machine: usize) {
+        let disk = &self.disks[machine - 1];
+        let blocks = used_blocks(disk);
+        let start = self.fault_rng.random_range(0..=blocks / 2);
+        for block in start..blocks.min(start + self.fault_rng.random_range(16..=256)) {
+            disk.flip_bit(
+                "data",
+                block * BLOCK_BYTES + self.fault_rng.random_range(0..BLOCK_BYTES),
+            );
+        }
+    }
+
     fn damage_data(&mut self, machine: usize, fault: Fault) {
         let disk = &self.disks[machine - 1];
-        let len = disk.open("data", OpenMode::Existing).and_then(|file| file.len()).unwrap_or(0);
-        // The data file grows in large steps, and only its first slots are in use.
-        let blocks = len.min(4 << 20) / BLOCK_BYTES;
+        let blocks = used_blocks(disk);
         for _ in 0..blocks.min(self.fault_rng.random_range(1..200)) {
             let start = self.fault_rng.random_range(0..blocks) * BLOCK_BYTES;
             let byte = start + self.fault_rng.random_range(0..BLOCK_BYTES);
@@ -249,8 +294,7 @@ impl World {
     fn cut_power(&mut self, machine: usize, until: SimTime) {
         self.network.set_state(machine, false, false);
         if let Some(disk) = self.disks.get_mut(machine - 1) {
-            let forgets = self.plant == Some(Plant::ForgetfulDisks);
-            let source = if forgets { &self.old_disks[machine - 1] } else { &*disk };
+            let source = if self.disks_forget { &self.old_disks[machine - 1] } else { &*disk };
             *disk = source.after_crash(self.fault_rng.random());
         }
         // The disk is copied first, because destructors can still write and sync.
@@ -274,12 +318,20 @@ impl World {
                     links.iter().for_each(|(from, to)| self.network.hold(*from, *to, false));
                 }
                 Recovery::Resolver(machine) => {
-                    self.machines[machine - 1].resolver = Resolver::Healthy;
+                    self.machines[machine - 1].resolver = self.scenario.resolver;
                 }
                 Recovery::DiskSpeed(machine) => self.machines[machine - 1].disk_period = 1,
                 Recovery::DiskSpace(machine) => self.disks[machine - 1].set_capacity(DISK_BYTES),
+                Recovery::EndWrites => self.records.writes_ended.cancel(),
             }
         }
         Ok(())
     }
+}
+
+/// The number of blocks at the start of the data file that are likely to hold data. The file grows
+/// in large steps, and only its first slots are in use.
+fn used_blocks(disk: &MemoryDisk) -> u64 {
+    let len = disk.open("data", OpenMode::Existing).and_then(|file| file.len()).unwrap_or(0);
+    len.min(4 << 20) / BLOCK_BYTES
 }

@@ -29,9 +29,8 @@ struct Process {
 }
 
 impl Machine {
-    pub(crate) const fn new(number: usize, clock: NodeClock) -> Self {
-        let (paused_until, resolver) = (SimTime(0), Resolver::Healthy);
-        Self { number, clock, process: None, paused_until, disk_period: 1, resolver }
+    pub(crate) const fn new(number: usize, clock: NodeClock, resolver: Resolver) -> Self {
+        Self { number, clock, process: None, paused_until: SimTime(0), disk_period: 1, resolver }
     }
 
     pub(crate) const fn is_running(&self) -> bool {

@@ -6,9 +6,11 @@
 //!    └─▶ network: delays, holds and resets the connections between machines
 //! ```
 //!
-//! `scenario` draws the shape of a world, and `faults` injects its faults. `client`, `volumes` and
-//! `operator` use the cluster and check its answers. `convergence` checks the replicas at the end.
+//! `scenario` draws the shape of a world, and `faults` injects its faults. `client`, `bursts`,
+//! `volumes` and `operator` use the cluster and check its answers. `convergence` checks the
+//! replicas at the end.
 
+mod bursts;
 mod client;
 mod convergence;
 mod faults;
@@ -17,6 +19,7 @@ mod http;
 mod machine;
 mod network;
 mod operator;
+mod options;
 mod plant;
 mod records;
 mod scenario;
@@ -29,12 +32,13 @@ use std::process::{Command, ExitCode, Stdio};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
 
-use clap::{Parser, ValueEnum as _};
+use clap::error::ErrorKind;
+use clap::{CommandFactory as _, Parser};
 use nbd_sim::seeds;
 use tracing_subscriber::EnvFilter;
 
+use self::options::WorldOptions;
 use self::plant::Plant;
-use self::scenario::Profile;
 use self::world::World;
 
 /// Runs the real services on simulated machines.
@@ -50,12 +54,8 @@ struct Arguments {
     /// Run only this seed. Its log goes to standard error, filtered by `RUST_LOG`.
     #[arg(long)]
     seed: Option<u64>,
-    /// Use this profile instead of the one that each seed selects.
-    #[arg(long)]
-    profile: Option<Profile>,
-    /// Enable a planted fault, which the simulation must detect.
-    #[arg(long)]
-    plant: Option<Plant>,
+    #[command(flatten)]
+    world: WorldOptions,
     /// How many seeds to run in parallel.
     #[arg(long, default_value_t = 2)]
     jobs: u64,
@@ -63,6 +63,9 @@ struct Arguments {
 
 fn main() -> ExitCode {
     let arguments = Arguments::parse();
+    if let Err(reason) = arguments.world.check() {
+        Arguments::command().error(ErrorKind::ArgumentConflict, reason).exit();
+    }
     let is_clean = match arguments.seed {
         Some(seed) => run_seed(seed, &arguments),
         None => run_seeds(&arguments),
@@ -80,7 +83,7 @@ fn run_seed(seed: u64, arguments: &Arguments) -> bool {
     nbd_service::panics::install();
     // This process holds the sockets of all machines and of the proxy.
     nbd_service::open_files::raise_limit();
-    match World::run(seed, arguments.profile, arguments.plant) {
+    match World::run(seed, arguments.world) {
         Ok(report) => {
             println!(
                 "seed {seed}: {} requests, {} faults, {} s, history {:016x}",
@@ -114,12 +117,7 @@ fn run_seeds(arguments: &Arguments) -> bool {
 fn run_in_child(seed: u64, arguments: &Arguments) -> bool {
     let Ok(program) = std::env::current_exe() else { return false };
     let mut flags = vec![format!("--seed={seed}")];
-    if let Some(value) = arguments.profile.and_then(|profile| profile.to_possible_value()) {
-        flags.push(format!("--profile={}", value.get_name()));
-    }
-    if let Some(value) = arguments.plant.and_then(|plant| plant.to_possible_value()) {
-        flags.push(format!("--plant={}", value.get_name()));
-    }
+    flags.extend(arguments.world.flags());
     match Command::new(program).args(&flags).stdin(Stdio::null()).output() {
         Ok(output) if output.status.success() => true,
         Ok(output) => {
@@ -128,7 +126,12 @@ fn run_in_child(seed: u64, arguments: &Arguments) -> bool {
             // A panic appears only in the log.
             let log = String::from_utf8_lossy(&output.stderr);
             let panic = log.find("panicked at").map_or("", |start| &log[start..]);
-            println!("{text}{panic}{status}; repeat with: cargo xtask sim --services {flags}");
+            // `cargo xtask sim` builds without the planted faults of the services.
+            let command = match arguments.world.plant.and_then(Plant::in_services) {
+                Some(_) => "cargo run --release -p nbd-sim-services --features planted-faults --",
+                None => "cargo xtask sim --services",
+            };
+            println!("{text}{panic}{status}; repeat with: {command} {flags}");
             false
         }
         Err(error) => {

@@ -71,6 +71,23 @@ async fn change_members(scenario: &Scenario, rng: &mut StdRng) -> anyhow::Result
     }
 }
 
+/// Removes the replicas of a node from all shards. Then moves the leaders, which the clients of
+/// that node must find without its replicas.
+pub(crate) async fn remove_node(records: Arc<Records>, machine: usize) -> anyhow::Result<()> {
+    let (api, node) = (Api::new(&records.scenario), format!("n{machine}"));
+    for shard in 0..records.scenario.shards {
+        for member in api.members(shard).await?.iter().filter(|member| member.node == node) {
+            let path = format!("/shards/{shard}/members/{}", member.replica);
+            api.call("DELETE", &path, Value::Null).await?;
+        }
+    }
+    sleep(Duration::from_secs(1)).await;
+    for shard in 0..records.scenario.shards {
+        api.call("POST", &format!("/shards/{shard}/transfer"), json!({})).await?;
+    }
+    Ok(())
+}
+
 async fn cancel_operation(api: Api) -> anyhow::Result<()> {
     let operations = api.get("/operations").await?;
     if let Some(id) = operations["items"][0]["id"].as_str() {

@@ -14,6 +14,8 @@ pub(crate) struct Records {
     pub(crate) history: Mutex<History>,
     /// Cancelled when clients must send no further requests.
     pub(crate) work_ended: CancellationToken,
+    /// Cancelled when clients must only read, so that no new write hides a late one.
+    pub(crate) writes_ended: CancellationToken,
     /// Servers whose clients may have lost their connections.
     pub(crate) disrupted_servers: Mutex<BTreeSet<usize>>,
     /// Shards whose requests may wait for as long as the faults last.
@@ -30,6 +32,7 @@ impl Records {
         Self {
             history: Mutex::default(),
             work_ended: CancellationToken::new(),
+            writes_ended: CancellationToken::new(),
             disrupted_servers: Mutex::default(),
             unavailable_shards: Mutex::new((0..scenario.shards).collect()),
             waiting_for: Mutex::new("requests are in flight".into()),

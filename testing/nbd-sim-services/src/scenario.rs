@@ -8,11 +8,14 @@ use rand::RngExt as _;
 use rand::rngs::StdRng;
 
 use crate::faults::Fault;
+use crate::host::Resolver;
+use crate::options::WorldOptions;
 
 /// Usual duration of the fault in [`Profile::Outage`]. Longer than any pause that clients accept.
 const OUTAGE: u64 = 9 * SECOND;
 
-/// Duration of [`Fault::BrokenLink`]. A leader permits no exit in its first 35 s.
+/// Duration of [`Fault::BrokenLink`] and [`Fault::CutOffBalancer`]. A leader permits no exit in its
+/// first 35 s, and the request of a lost connection may take effect for 30 s.
 const ISOLATION: u64 = 36 * SECOND;
 
 /// Selects the faults of a world.
@@ -50,37 +53,48 @@ pub(crate) struct Scenario {
     pub(crate) faults: Vec<Fault>,
     /// Nodes are configured by host name instead of address.
     pub(crate) host_names: bool,
+    /// How the resolvers of all machines behave without a fault.
+    pub(crate) resolver: Resolver,
     /// Load balancers run with `--mode splice`.
     pub(crate) splice: bool,
     /// Services sample requests for traces.
     pub(crate) traces: bool,
     /// Clients also send large requests, which cause checkpoints and resyncs.
     pub(crate) large_requests: bool,
+    /// A further client writes more at once than a load balancer has memory for.
+    pub(crate) bursts: bool,
 }
 
 impl Scenario {
-    /// Draws a scenario. A given `profile` replaces the one that the seed selects.
-    pub(crate) fn draw(rng: &mut StdRng, profile: Option<Profile>) -> Self {
+    /// Draws a scenario. The options replace what the seed selects.
+    pub(crate) fn draw(rng: &mut StdRng, options: WorldOptions) -> Self {
         use Profile::{Damage, FullDisks, Membership, Mixed, Outage};
         let weighted = [Mixed, Mixed, Damage, Damage, Membership, FullDisks, Outage, Outage];
         let drawn = weighted[rng.random_range(0..weighted.len())];
-        let profile = profile.unwrap_or(drawn);
+        let profile = options.profile.unwrap_or(drawn);
         let mut faults = Fault::specific_to(profile).to_vec();
-        if profile == Outage {
+        if let Some(fault) = options.fault {
+            faults = vec![fault];
+        } else if profile == Outage {
             faults = vec![faults[rng.random_range(0..faults.len())]];
         } else {
             faults.extend(Fault::COMMON.into_iter().filter(|_| rng.random()));
         }
         let isolates = faults == [Fault::BrokenLink];
-        let outage = if isolates { ISOLATION } else { OUTAGE };
+        let cuts_off = faults == [Fault::CutOffBalancer];
+        let outage = if isolates || cuts_off { ISOLATION } else { OUTAGE };
         // An isolated node stays up while it leads another shard.
-        let shards = if isolates { 1 } else { rng.random_range(1..=3) };
+        let shards = if isolates || cuts_off { 1 } else { rng.random_range(1..=3) };
+        let host_names = rng.random_bool(0.4) || faults == [Fault::LostResolver];
+        let has_dead_address = rng.random_bool(0.3);
+        // The waiting requests of a shard without a majority must not delay other shards.
+        let bursts = faults == [Fault::LostMajority] || rng.random_bool(0.1) && outage == OUTAGE;
         let duration = rng.random_range(3..15) * SECOND;
         Self {
             profile,
             // With more nodes, one node would host no replica.
             nodes: rng.random_range(3..=shards + 2),
-            balancers: rng.random_range(1..=2),
+            balancers: if cuts_off { 2 } else { rng.random_range(1..=2) },
             shards,
             clients: if isolates { 1 } else { rng.random_range(1..=4) },
             outage,
@@ -88,11 +102,13 @@ impl Scenario {
             network_delay_max: Duration::from_millis([0, 2, 10][rng.random_range(0..3)]),
             fault_interval: [300, 1_000, 3_000][rng.random_range(0..3)] * MILLISECOND,
             faults,
-            host_names: rng.random_bool(0.4),
+            host_names,
+            resolver: if has_dead_address { Resolver::DeadAddressFirst } else { Resolver::Healthy },
             splice: rng.random_bool(0.2) && profile != Outage,
             traces: rng.random_bool(0.2),
             // Damage needs data that a checkpoint has flushed.
             large_requests: rng.random_bool(if profile == Damage { 0.6 } else { 0.3 }),
+            bursts,
         }
     }
 

@@ -47,10 +47,10 @@ pub(crate) fn draw_tuning(rng: &mut StdRng) -> Result<Tuning, clap::Error> {
         one_of(&["--resync-bytes-per-second=4MiB", "--resync-bytes-per-second=128MiB"]),
         one_of(&["--checkpoint-log-bytes=1MiB", "--checkpoint-log-bytes=4MiB"]),
         one_of(&["--scrub-interval=1s", "--scrub-interval=5s"]),
+        one_of(&["--session-expiry=30s", "--session-expiry=1h"]),
         "--log-segment-bytes=4MiB",
         "--log-cache-bytes=8MiB",
         "--space-reserve=0",
-        "--session-expiry=30s",
     ])
 }
 
@@ -131,6 +131,7 @@ impl Services {
             &format!("--http={}", endpoint(machine, HTTP)),
             &format!("--takeover={}/{machine}", self.sockets.path().display()),
             "--drain-deadline=10m",
+            "--request-bytes-max=64MiB",
             if self.splice { "--mode=splice" } else { "--mode=replay" },
         ])?;
         let config = nbd_lb::Config::new(self.cluster, args)?.with_traces(self.traces);

@@ -23,11 +23,12 @@ use crate::client::Client;
 use crate::faults::{Fault, Recovery};
 use crate::machine::Machine;
 use crate::network::Network;
+use crate::options::WorldOptions;
 use crate::plant::Plant;
 use crate::records::Records;
 use crate::scenario::{Profile, Scenario};
 use crate::service::{Services, draw_tuning};
-use crate::{convergence, host, operator, volumes, watchdog};
+use crate::{bursts, convergence, host, operator, volumes, watchdog};
 
 /// Simulated time per step: the resolution of tokio's timers.
 const STEP: u64 = MILLISECOND;
@@ -51,7 +52,8 @@ pub(crate) struct Report {
 /// The cluster and its clients. Vectors are indexed by machine number minus 1.
 pub(crate) struct World {
     pub(crate) scenario: Scenario,
-    pub(crate) plant: Option<Plant>,
+    /// Whether [`Plant::ForgetfulDisks`] is enabled.
+    pub(crate) disks_forget: bool,
     pub(crate) now: SimTime,
     pub(crate) machines: Vec<Machine>,
     /// Dropped after the machines, so that their ports are free when the subnet is released.
@@ -75,18 +77,15 @@ pub(crate) struct World {
 
 impl World {
     /// Simulates the world of a seed. A process can run only one world.
-    pub(crate) fn run(
-        seed: u64,
-        profile: Option<Profile>,
-        plant: Option<Plant>,
-    ) -> anyhow::Result<Report> {
+    pub(crate) fn run(seed: u64, options: WorldOptions) -> anyhow::Result<Report> {
         // The recorder calibrates itself against the clock, so the clock must still be real.
         let metrics = PrometheusBuilder::new().build_recorder().handle();
         watchdog::start(seed)?;
         let run = move || {
             nbd_sim_os::begin(seed);
             host::install();
-            let mut world = Self::new(&Streams::new(seed), profile, plant, metrics)?;
+            nbd_planted::plant(options.plant.and_then(Plant::in_services));
+            let mut world = Self::new(&Streams::new(seed), options, metrics)?;
             world.work()?;
             world.verify()
         };
@@ -97,12 +96,12 @@ impl World {
 
     fn new(
         streams: &Streams,
-        profile: Option<Profile>,
-        plant: Option<Plant>,
+        options: WorldOptions,
         metrics: PrometheusHandle,
     ) -> anyhow::Result<Self> {
-        let mut scenario = Scenario::draw(&mut streams.of(Purpose::Profile), profile);
-        if plant == Some(Plant::ForgetfulDisks) {
+        let mut scenario = Scenario::draw(&mut streams.of(Purpose::Profile), options);
+        let disks_forget = options.plant == Some(Plant::ForgetfulDisks);
+        if disks_forget {
             // Data is lost only if all replicas forget it.
             (scenario.profile, scenario.faults) = (Profile::Mixed, vec![Fault::Blackout]);
             // The work ends 900 ms after the last copy of the disks.
@@ -112,10 +111,11 @@ impl World {
         let mut rng = streams.of(Purpose::Nodes);
         let machines = (1..=scenario.client_machine()).map(|number| {
             let drift = rng.random_range(-DRIFT_PPM_MAX..=DRIFT_PPM_MAX);
-            Machine::new(number, NodeClock::new(rng.random_range(1..1_000) * SECOND, drift))
+            let clock = NodeClock::new(rng.random_range(1..1_000) * SECOND, drift);
+            Machine::new(number, clock, scenario.resolver)
         });
         let mut world = Self {
-            plant,
+            disks_forget,
             now: SimTime(SECOND),
             network: Network::new(&scenario, streams.of(Purpose::Network))?,
             machines: machines.collect(),
@@ -170,7 +170,7 @@ impl World {
         self.spawn(machine, service)
     }
 
-    fn spawn(&mut self, machine: usize, program: Program) -> anyhow::Result<()> {
+    pub(crate) fn spawn(&mut self, machine: usize, program: Program) -> anyhow::Result<()> {
         let records = Arc::clone(&self.records);
         Ok(self.machines[machine - 1].spawn(self.now, async move {
             if let Err(error) = program.await {
@@ -215,6 +215,9 @@ impl World {
         for number in 0..self.scenario.clients {
             programs.push(self.program(|records, rng| Client::new(number, records).work(rng)));
         }
+        if self.scenario.bursts {
+            programs.push(self.program(bursts::run));
+        }
         if is_outage {
             self.records.unavailable_shards.lock().clear();
         } else {
@@ -225,14 +228,15 @@ impl World {
         let end = self.now.plus(self.scenario.duration);
         let mut next_fault = self.now.plus(if is_outage { 2_900 * MILLISECOND } else { SECOND });
         while self.now < end {
-            if self.now >= next_fault && self.plant.is_none() {
+            if self.now >= next_fault && !self.disks_forget {
                 let mean = self.scenario.fault_interval;
                 let interval = self.fault_rng.span(mean / 4, mean * 7 / 4);
                 next_fault = if is_outage { end } else { self.now.plus(interval) };
                 self.inject_fault()?;
             }
             self.step()?;
-            let needs_copies = self.plant.is_some() || is_outage && self.fault_count == 0;
+            let needs_copies = self.disks_forget
+                || self.scenario.faults == [Fault::OldDisk] && self.fault_count == 0;
             if needs_copies && self.now.0.is_multiple_of(SECOND) {
                 self.old_disks = self.disks.iter().map(|disk| disk.after_crash(0)).collect();
             }
@@ -240,7 +244,7 @@ impl World {
         self.records.work_ended.cancel();
         self.recover(SimTime(u64::MAX))?;
         self.wait_for("the work", &running)?;
-        if self.plant.is_some() {
+        if self.disks_forget {
             // During the work, other checks could fail before the history is checked.
             self.inject_fault()?;
             self.recover(SimTime(u64::MAX))?;

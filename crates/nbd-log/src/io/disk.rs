@@ -3,6 +3,8 @@ use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use nbd_planted::{Fault, is_planted};
+
 use crate::limits::BLOCK_BYTES;
 
 /// Whether [`Disk::open`] expects an existing file or creates one.
@@ -113,6 +115,7 @@ pub trait DiskLock: Send + Sync + Debug {}
 #[must_use]
 pub fn is_unreadable(error: &io::Error) -> bool {
     rustix::io::Errno::from_io_error(error) == Some(rustix::io::Errno::IO)
+        && !is_planted(Fault::BadSectorIsFatal)
 }
 
 /// Whether an operation failed because the disk is full. Even an overwrite can fail this way,

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use nbd_model::{Formation, LogIndex, ReplicaId, ShardId};
+use nbd_planted::{Fault, is_planted};
 use nbd_rpc::error::CallRefusal;
 use nbd_rpc::identity::{directory_to_bytes, replica_id};
 use nbd_rpc::{v1, with_timeout};
@@ -244,6 +245,7 @@ impl MemberWatch {
                     if let Ok(reply) = self.members().await {
                         match listed(&reply, id, self.identity.directory) {
                             Listing::Member => self.removed.remove(shard),
+                            Listing::Readmitted if is_planted(Fault::RemovedReplicaStaysOut) => {}
                             Listing::Readmitted => {
                                 if let Err(reasons) = self.rejoin(None).await {
                                     info!(%shard, ?reasons, "cannot rejoin the group yet");

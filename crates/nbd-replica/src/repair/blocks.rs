@@ -12,6 +12,7 @@ use bytes::Bytes;
 use metrics::{Counter, counter};
 use nbd_model::limits::BLOCKS_PER_CHUNK;
 use nbd_model::{ChunkIndex, LogIndex, ReplicaInfo, ShardId, VolumeId};
+use nbd_planted::{Fault, is_planted};
 use nbd_service::workers::spawn_blocking;
 use nbd_store::{ChunkImage, ChunkKey, DamagedBlock, ShardReader};
 use tokio::sync::mpsc;
@@ -136,7 +137,7 @@ impl Repairer {
         let mut may_retry = false;
         for (peer, source) in &sources {
             let missing = missing(damaged, &found);
-            if missing.is_empty() {
+            if missing.is_empty() || is_planted(Fault::PartialBlockUnrepaired) {
                 break;
             }
             let fetching = fetch_as_of(reader, source, volume, applied, &missing, &mut found);

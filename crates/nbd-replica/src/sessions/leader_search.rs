@@ -22,6 +22,7 @@ use std::time::Duration;
 use nbd_front::finder::{ConfiguredNode, send_changed};
 use nbd_front::{NodeChannels, Route, ShardFinder};
 use nbd_model::{NodeName, ReplicaAddresses};
+use nbd_planted::{Fault, is_planted};
 use nbd_service::ClusterConfig;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -87,7 +88,7 @@ impl LeaderSearch {
             return known.map(|_| ()).map_err(|_| RouteClosed);
         }
         let nodes = self.other_nodes();
-        if nodes.is_empty() {
+        if nodes.is_empty() || is_planted(Fault::RemovedReplicaStrandsClients) {
             return own.wait_for(led).await.map(|_| ()).map_err(|_| RouteClosed);
         }
         let shard = self.group.shard();

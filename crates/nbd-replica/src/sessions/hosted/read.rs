@@ -11,6 +11,7 @@ use nbd_consensus::Timestamp;
 use nbd_front::{QueryData, ReadBuffer, ReadData, RunError};
 use nbd_model::VolumeId;
 use nbd_model::limits::BLOCK_BYTES;
+use nbd_planted::{Fault, is_planted};
 use nbd_relay::{RequestFailure, Run};
 use nbd_service::trace::{Context, Kind, Span};
 use nbd_service::workers::run_blocking;
@@ -154,6 +155,9 @@ impl LocalQuery {
         since: Instant,
     ) -> Result<Option<QueryData>, QueryError> {
         let PartialRead { offset, mut bytes, runs, damaged } = partial;
+        if is_planted(Fault::FewBlocksRepaired) && damaged.len() > 16 {
+            return Err(QueryError::Failed(RequestFailure::Io));
+        }
         let blocks: Vec<u64> = damaged.iter().map(|damaged| damaged.block).collect();
         match self.shard.hosting.repair.fetch(self.volume, damaged).await {
             Ok(good) => {

@@ -1,0 +1,45 @@
+//! The options that change the world of a seed.
+
+use clap::ValueEnum;
+
+use crate::faults::Fault;
+use crate::plant::Plant;
+use crate::scenario::Profile;
+
+#[derive(Debug, Clone, Copy, clap::Args)]
+pub(crate) struct WorldOptions {
+    /// Use this profile instead of the one that each seed selects.
+    #[arg(long)]
+    pub(crate) profile: Option<Profile>,
+    /// Inject only this kind of fault. It must be one of the profile's own kinds.
+    #[arg(long, requires = "profile")]
+    pub(crate) fault: Option<Fault>,
+    /// Enable a planted fault, which the simulation must detect.
+    #[arg(long)]
+    pub(crate) plant: Option<Plant>,
+}
+
+impl WorldOptions {
+    /// Refuses a fault whose effects the checks of the profile do not allow for.
+    pub(crate) fn check(self) -> Result<(), String> {
+        let (Some(profile), Some(fault)) = (self.profile, self.fault) else { return Ok(()) };
+        if Fault::specific_to(profile).contains(&fault) {
+            return Ok(());
+        }
+        Err(format!("the profile {} has no fault {}", name(&profile), name(&fault)))
+    }
+
+    /// The command line flags that select these options.
+    pub(crate) fn flags(self) -> impl Iterator<Item = String> {
+        let flags = [
+            self.profile.map(|profile| format!("--profile={}", name(&profile))),
+            self.fault.map(|fault| format!("--fault={}", name(&fault))),
+            self.plant.map(|plant| format!("--plant={}", plant.name())),
+        ];
+        flags.into_iter().flatten()
+    }
+}
+
+fn name(value: &impl ValueEnum) -> String {
+    value.to_possible_value().map(|value| value.get_name().to_owned()).unwrap_or_default()
+}
