@@ -25,6 +25,15 @@ pub(crate) const SKIP_LOG: &str = "CINDERBLOCK_SKIP_LOG";
 /// The variable with the directory of the built binaries, so that tests need not rebuild them.
 pub(crate) const BIN_DIR: &str = "CINDERBLOCK_BIN_DIR";
 
+/// Selects all crates with their planted faults. Only simulations can enable such a fault, so the
+/// programs that other tests start behave as in a normal build.
+const WORKSPACE: [&str; 4] = [
+    "--locked",
+    "--workspace",
+    "--features",
+    "nbd-sim/planted-faults,nbd-sim-services/planted-faults",
+];
+
 /// Numbers of tests, by result.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(crate) struct Totals {
@@ -67,7 +76,7 @@ pub(crate) fn run(root: &Path, args: &[String]) -> Totals {
 
 fn try_run(root: &Path, args: &[String]) -> anyhow::Result<Totals> {
     // Build all targets with one feature set, so that the tests find the programs that they start.
-    process::run(process::cargo(root).args(["build", "--locked", "--workspace", "--all-targets"]))?;
+    process::run(process::cargo(root).args(["build", "--all-targets"]).args(WORKSPACE))?;
     let target = target_directory(root)?;
     let skip_log = target.join(format!("skipped-tests-{}.log", std::process::id()));
     std::fs::write(&skip_log, "").with_context(|| format!("create {}", skip_log.display()))?;
@@ -86,28 +95,21 @@ fn try_run(root: &Path, args: &[String]) -> anyhow::Result<Totals> {
 
 fn run_all(root: &Path, target: &Path, skip_log: &Path, args: &[String]) -> anyhow::Result<Totals> {
     let mut tests = process::cargo(root);
-    tests.args(["test", "--locked", "--workspace", "--no-fail-fast"]).args(args);
+    tests.args(["test", "--no-fail-fast"]).args(WORKSPACE).args(args);
     tests.env(SKIP_LOG, skip_log).env(BIN_DIR, target.join("debug"));
     if !args.is_empty() {
         return run_cargo_test(tests);
     }
     // The container test and many other tests mostly wait, so running them in parallel saves time.
-    let mut totals = std::thread::scope(|scope| {
+    std::thread::scope(|scope| {
         let containers = scope.spawn(|| compose::as_one_test(root, target, skip_log));
         let mut totals = run_cargo_test(tests)?;
         let (one, printed) =
             containers.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
         print!("{printed}");
         totals += one;
-        anyhow::Ok(totals)
-    })?;
-    // A separate build keeps planted faults out of the programs that other tests start. Thousands
-    // of seeds need optimized code. The dependencies stay the same, so few crates are rebuilt.
-    let mut planted = process::cargo(root);
-    planted.args(["test", "--locked", "--workspace", "--test", "planted"]);
-    planted.args(["--features", "nbd-sim/planted-faults", "--config", "profile.dev.opt-level=3"]);
-    totals += run_cargo_test(planted)?;
-    Ok(totals)
+        Ok(totals)
+    })
 }
 
 fn run_cargo_test(mut command: Command) -> anyhow::Result<Totals> {
