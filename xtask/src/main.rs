@@ -11,11 +11,13 @@
 //! - [`chaos`] injects random faults into a cluster under load.
 //! - [`compose`] injects faults into the containers of `compose.yaml`.
 //! - [`sim`] simulates a cluster in one thread, for any number of seeds.
+//! - [`coverage`] measures which lines the simulated services execute.
 
 mod bench;
 mod chaos;
 mod ci;
 mod compose;
+mod coverage;
 mod deps;
 mod drawings;
 mod process;
@@ -76,10 +78,16 @@ enum Command {
         #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
         args: Vec<String>,
     },
+    /// Simulate the real services, and print the share of lines that they execute.
+    Coverage {
+        /// Passed on to the simulation: `--seeds 2000 --from 4711`.
+        #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
+        args: Vec<String>,
+    },
 }
 
 fn main() -> ExitCode {
-    match run(Arguments::parse().command) {
+    match coverage::wrap_rustc().and_then(|()| run(Arguments::parse().command)) {
         Ok(true) => ExitCode::SUCCESS,
         Ok(false) => ExitCode::FAILURE,
         Err(error) => {
@@ -102,6 +110,7 @@ fn run(command: Command) -> anyhow::Result<bool> {
         Command::Tidy => tidy::check(&root).and_then(|()| drawings::check(&root)).map(|()| true),
         Command::Bench { args } => bench::run(&root, &args).map(|()| true),
         Command::Sim { args } => sim::run(&root, &args).map(|()| true),
+        Command::Coverage { args } => coverage::run(&root, &args),
         Command::ComposeTest(args) => compose::run(&root, args).map(|()| true),
         Command::Chaos(args) => chaos::run(&root, args),
     }
