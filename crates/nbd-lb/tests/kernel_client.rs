@@ -115,9 +115,28 @@ fn ext4_grows_with_its_volume() {
     });
 }
 
+/// Makes the scenario `persist` wait for the guest's reconnect monitor before each kill, instead of
+/// only sleeping for `$BEFORE`. A monitor that starts after the kill never reconnects.
+const WAIT_FOR_MONITOR: &str = r#"
+BEFORE=monitor
+sleep() {
+    if [ "$1" = monitor ]; then
+        until grep -qs monitoring /tmp/monitor.log; do command sleep 0.1; done
+        set -- 1
+    fi
+    command sleep "$@"
+}
+"#;
+
 #[test]
 fn synced_writes_survive_the_loss_of_leader_and_load_balancer() {
-    run_with("persist", &["BEFORE=1", "AFTER=1", "PERSIST_WAIT=2"], |cluster, balancer| {
+    let script = tempfile::NamedTempFile::new().unwrap();
+    if let Some(rig) = &*RIG {
+        let scenario = fs::read_to_string(rig.with_file_name("scenarios/persist")).unwrap();
+        fs::write(&script, format!("{WAIT_FOR_MONITOR}{scenario}")).unwrap();
+    }
+    let script = script.path().to_str().unwrap();
+    run_with(script, &["AFTER=1", "PERSIST_WAIT=2"], |cluster, balancer| {
         let leader = cluster.wait_leader();
         cluster.at_mut(leader).kill_9();
         balancer.kill_9();
