@@ -5,6 +5,7 @@
 //!
 //! - [`volume`], [`session`], [`shard`], [`node`], [`cluster`]: resources and requests.
 //! - [`operation`]: long-running operations.
+//! - [`upgrade`]: format levels.
 //! - [`page`]: paginated lists.
 //! - [`problem`]: errors as problem details (RFC 9457).
 //! - [`time`]: timestamps (RFC 3339).
@@ -20,6 +21,7 @@ pub mod problem;
 pub mod session;
 pub mod shard;
 pub mod time;
+pub mod upgrade;
 pub mod volume;
 
 pub use cluster::{Cluster, ClusterHealth, HealthStatus, ShardHealth};
@@ -35,6 +37,7 @@ pub use shard::{
     VolumeActivity,
 };
 pub use time::Timestamp;
+pub use upgrade::{ShardLevel, Upgrade, UpgradeBlocker};
 pub use volume::{
     CreateVolume, Labels, ListedVolume, ResizeVolume, TraceVolume, Traced, UpdateVolume, Volume,
     VolumeDetails,

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use nbd_model::{LogIndex, Membership, ReplicaId, ShardId, Term};
+use nbd_model::{EntryDefect, LogIndex, Membership, ReplicaId, ShardId, Term};
 
 use crate::effect::HardState;
 use crate::error::GroupError;
@@ -59,9 +59,9 @@ pub struct GroupConfig {
     pub election_ticks_extra: u32,
     /// Maximum data size of an entry, whether proposed here or sent by a peer. Default: 2 MiB.
     pub entry_bytes_max: usize,
-    /// Verifies the checksums inside a command entry. A message with a damaged entry is rejected
+    /// Verifies the commands of an entry. A message with a damaged or unknown command is rejected
     /// before any part of it takes effect. Default: accepts everything.
-    pub verify_payload: fn(&[u8]) -> bool,
+    pub verify_payload: fn(&[u8]) -> Result<(), EntryDefect>,
     /// Maximum uncommitted bytes in a leader's log. Further proposals are rejected as
     /// [`Full`](crate::RejectReason::Full), but one proposal is always allowed. Default: 64 MiB. A
     /// higher limit uses more memory while the majority stalls; a lower one slows large sequential
@@ -90,7 +90,7 @@ impl GroupConfig {
             election_ticks_jitter: true,
             election_ticks_extra: 0,
             entry_bytes_max: ENTRY_BYTES_MAX,
-            verify_payload: |_| true,
+            verify_payload: |_| Ok(()),
             uncommitted_bytes_max: UNCOMMITTED_BYTES_MAX,
             cache_bytes_max: CACHE_BYTES_MAX,
             #[cfg(feature = "planted-faults")]

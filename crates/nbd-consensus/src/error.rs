@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use nbd_model::{LogIndex, ReplicaId, Term};
+use nbd_model::{CommandError, LogIndex, ReplicaId, Term};
 
 use crate::limits::{LEARNERS_MAX, TICK_MAX, VOTERS_MAX};
 
@@ -138,6 +138,14 @@ pub enum MessageError {
     Damaged {
         /// The entry's index.
         index: u64,
+    },
+    /// An entry has a command that only a later release understands.
+    #[error("entry {index} needs a newer release ({command}): upgrade this node")]
+    Unknown {
+        /// The entry's index.
+        index: u64,
+        /// What this program does not understand.
+        command: CommandError,
     },
     /// This replica has acknowledged a committed entry that it no longer has. Its data directory
     /// was replaced by an old copy under its old id, or its disk has lost writes.

@@ -4,7 +4,7 @@
 //! event, and increments received numbers unchecked. This module rejects such messages. It cannot
 //! detect plausible lies, such as a false acknowledgement.
 
-use nbd_model::ReplicaId;
+use nbd_model::{EntryDefect, ReplicaId};
 use protobuf::ProtobufEnum as _;
 use raft::eraftpb::{EntryType, Message, MessageType};
 
@@ -25,8 +25,8 @@ pub(crate) struct MessageGuard {
     /// Highest index in the log.
     pub(crate) last: u64,
     pub(crate) entry_bytes_max: usize,
-    /// Verifies the checksums inside a command entry.
-    pub(crate) verify_payload: fn(&[u8]) -> bool,
+    /// Verifies the commands of an entry.
+    pub(crate) verify_payload: fn(&[u8]) -> Result<(), EntryDefect>,
 }
 
 impl MessageGuard {
@@ -91,8 +91,11 @@ impl MessageGuard {
             if bytes > self.entry_bytes_max {
                 return Err(MessageError::EntryTooLarge { index, bytes });
             }
-            if entry.entry_type == EntryType::EntryNormal && !(self.verify_payload)(&entry.data) {
-                return Err(MessageError::Damaged { index });
+            if entry.entry_type == EntryType::EntryNormal {
+                (self.verify_payload)(&entry.data).map_err(|defect| match defect {
+                    EntryDefect::Damaged => MessageError::Damaged { index },
+                    EntryDefect::Unknown(command) => MessageError::Unknown { index, command },
+                })?;
             }
         }
         if term > message.term {

@@ -14,6 +14,7 @@ mod problem;
 mod sessions;
 mod shards;
 mod summary;
+mod upgrade;
 mod volumes;
 
 use std::sync::Arc;
@@ -108,6 +109,7 @@ fn resources() -> OpenApiRouter<Arc<Api>> {
     OpenApiRouter::new()
         .routes(routes!(summary::cluster))
         .routes(routes!(summary::cluster_health))
+        .routes(routes!(upgrade::get, upgrade::raise))
         .routes(routes!(volumes::list, volumes::create))
         .routes(routes!(volumes::get, volumes::update, volumes::delete))
         .routes(routes!(volumes::resize))

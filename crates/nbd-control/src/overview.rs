@@ -1,6 +1,7 @@
 //! Collects the status of shards and nodes, and converts it into API resources.
 
 mod health;
+mod upgrade;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::Future;

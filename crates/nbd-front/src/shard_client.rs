@@ -27,7 +27,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use nbd_model::{ClusterName, Outcome, Owner, ShardId, VolumeId, VolumeInfo, command};
+use nbd_model::{ClusterName, FormatLevel, Outcome, Owner, ShardId, VolumeId, VolumeInfo, command};
 use nbd_relay::Caller;
 use nbd_service::Shutdown;
 use tokio::sync::watch;
@@ -65,6 +65,9 @@ pub struct ClusterAccess {
     pub owner: Owner,
     /// The name of this node or load balancer. Shows operators which process serves a client.
     pub name: Arc<str>,
+    /// The highest format level that this process supports. Leaders raise no shard above it while
+    /// the process has clients.
+    pub level_max: FormatLevel,
     /// Connections to the nodes.
     pub links: NodeChannels,
     pub shutdown: Shutdown,
@@ -180,7 +183,7 @@ impl ShardClient {
     fn caller(&self, client: &ClientInfo) -> Caller {
         let ClientInfo { address, since_ms } = client;
         let (client, via) = (address.clone(), self.access.name.to_string());
-        Caller { client, via, since_ms: *since_ms }.bounded()
+        Caller { client, via, since_ms: *since_ms, level_max: self.access.level_max }.bounded()
     }
 
     /// The replica in this process, if it is the leader.

@@ -236,6 +236,7 @@ fn front(config: &Config, finder: &Finder, shutdown: &Shutdown) -> Front {
         // crash they expire. After a takeover they belong to the successor.
         owner: Owner { node: rand::random(), incarnation: 0 },
         name: Arc::clone(&config.name),
+        level_max: config.level_max,
         links: NodeChannels::default(),
         shutdown: shutdown.clone(),
     });

@@ -8,6 +8,7 @@ use std::time::Duration;
 use clap::Parser;
 use nbd_front::limits::PROCESS_NAME_BYTES_MAX;
 use nbd_front::{InvalidDefaultSize, VolumesConfig};
+use nbd_model::FormatLevel;
 use nbd_service::trace::{self, InvalidTrace};
 use nbd_service::{ByteSize, ClusterConfig, HostPort, HumanDuration, LogFormat};
 
@@ -128,6 +129,8 @@ pub struct Config {
     pub(crate) drain_deadline: Duration,
     pub(crate) shutdown_deadline: Duration,
     pub(crate) trace: trace::Settings,
+    /// The highest format level that the service supports.
+    pub(crate) level_max: FormatLevel,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -195,6 +198,7 @@ impl Config {
             drain_deadline,
             shutdown_deadline,
             trace: trace::Settings::from_env(),
+            level_max: nbd_service::format_level_max(),
         })
     }
 
@@ -210,6 +214,14 @@ impl Config {
     #[must_use]
     pub fn with_traces(self, trace: trace::Settings) -> Self {
         Self { trace, ..self }
+    }
+
+    /// Makes the service act like a release whose highest format level is `level_max`. Only for
+    /// simulations.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_level_max(self, level_max: FormatLevel) -> Self {
+        Self { level_max, ..self }
     }
 }
 

@@ -38,8 +38,13 @@
 //! | 13 CordonNode | 0 | 0 | length = 1, or 0 to uncordon | name of the node |
 //! | 14 SetReplacement | 0 | 0 | old replica, new replica or 0 | |
 //! | 15 NewVolume | 0 | 0 | length = size | see `catalogue` |
+//! | 16 SetFormatLevel | 0 | 0 | length = level | see `level` |
+//!
+//! An unknown kind, an unknown flag and a reserved field that is not 0 belong to a later format
+//! level. A replica must not apply such a command; see [`CommandError::is_unknown`].
 
 mod catalogue;
+mod level;
 mod typed;
 
 use std::ops::Range;
@@ -51,6 +56,7 @@ pub use self::catalogue::{
     encode_create_volume, encode_delete_volume, encode_new_volume, encode_resize_volume,
     encode_set_replacement, encode_update_volume,
 };
+pub use self::level::encode_set_format_level;
 pub use self::typed::{Command, Mutation, MutationKind, VolumeResize};
 use crate::checksum::crc32c;
 use crate::ids::{Epoch, Owner, ReplicaId, SessionId, VolumeId};
@@ -102,8 +108,10 @@ pub enum CommandKind {
     /// one.
     ///
     /// This is a separate kind, not a longer body of [`Self::CreateVolume`]. An older replica must
-    /// reject the entry instead of applying it differently from the others.
+    /// refuse the entry instead of applying it differently from the others.
     NewVolume = 15,
+    /// Raises the shard's format level.
+    SetFormatLevel = 16,
 }
 
 impl CommandKind {
@@ -124,6 +132,7 @@ impl CommandKind {
             13 => Self::CordonNode,
             14 => Self::SetReplacement,
             15 => Self::NewVolume,
+            16 => Self::SetFormatLevel,
             _ => return None,
         })
     }
@@ -146,6 +155,7 @@ impl CommandKind {
                 | Self::RegisterReplica
                 | Self::UpdateVolume
                 | Self::CordonNode
+                | Self::SetFormatLevel
         )
     }
 }
@@ -194,8 +204,8 @@ pub enum CommandError {
     /// A kind that this version does not know.
     #[error("unknown command kind {0}")]
     UnknownKind(u8),
-    /// An invalid flag or a reserved field is set.
-    #[error("reserved bits are set")]
+    /// A flag that this version does not know is set, or a reserved field.
+    #[error("unknown flag or reserved field")]
     ReservedBits,
     /// The range is empty, too long, or wraps.
     #[error("bad range")]
@@ -209,6 +219,24 @@ pub enum CommandError {
     /// The labels break the rules in [`crate::labels`].
     #[error("bad labels")]
     BadLabels,
+}
+
+impl CommandError {
+    /// Whether a later release may understand the command. Rejecting such a command would make this
+    /// replica differ from newer ones. All releases agree on the other errors.
+    #[must_use]
+    pub const fn is_unknown(self) -> bool {
+        matches!(self, Self::UnknownKind(_) | Self::ReservedBits)
+    }
+}
+
+/// Why a replica must not store an entry.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum EntryDefect {
+    /// A header is malformed, or a payload does not match its checksums.
+    Damaged,
+    /// A command belongs to a later format level.
+    Unknown(CommandError),
 }
 
 /// The number of blocks that `[offset, offset + len)` touches.
@@ -250,11 +278,23 @@ impl Iterator for CommandIter<'_> {
     }
 }
 
-/// Whether all command headers of an entry are valid and all payloads match their checksums. Reads
-/// every payload byte.
+/// Checks all command headers of an entry, and the checksums of all payloads. Reads every payload
+/// byte.
+///
+/// # Errors
+/// The defect of the first invalid command.
+pub fn verify_entry(data: &[u8]) -> Result<(), EntryDefect> {
+    decode_all(data).try_for_each(|command| match command {
+        Ok(command) if checksums_match(data, &command) => Ok(()),
+        Err(error) if error.is_unknown() => Err(EntryDefect::Unknown(error)),
+        Ok(_) | Err(_) => Err(EntryDefect::Damaged),
+    })
+}
+
+/// Whether [`verify_entry`] finds no defect.
 #[must_use]
 pub fn is_intact(data: &[u8]) -> bool {
-    decode_all(data).all(|command| command.is_ok_and(|command| checksums_match(data, &command)))
+    verify_entry(data).is_ok()
 }
 
 fn checksums_match(data: &[u8], command: &DecodedCommand) -> bool {

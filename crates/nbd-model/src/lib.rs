@@ -8,8 +8,8 @@
 //! - [`labels`], [`range`], [`extent`]: labels, byte ranges and block status of volumes.
 //! - [`membership`]: the voters and learners of a group; [`members`]: their addresses.
 //! - [`placement`][]: maps a volume name to its shard; [`shard_map`]: the nodes of each shard.
-//! - [`limits`]: the sizes and limits of the format.
-//! - [`checksum`], [`input`]: helpers for encoding and decoding.
+//! - [`level`]: which formats a shard may use; [`limits`]: the sizes and limits of the format.
+//! - [`checksum`], [`input`], [`tail`]: helpers for encoding and decoding.
 
 #![warn(missing_docs)]
 
@@ -21,6 +21,7 @@ mod golden;
 pub mod ids;
 pub mod input;
 pub mod labels;
+pub mod level;
 pub mod limits;
 pub mod members;
 pub mod membership;
@@ -28,20 +29,23 @@ pub mod outcome;
 pub mod placement;
 pub mod range;
 pub mod shard_map;
+pub mod tail;
 
 pub use command::{
-    Command, CommandError, CommandHeader, CommandKind, DecodedCommand, Mutation, MutationKind,
-    NewVolume, VolumeResize, VolumeUpdate, WriteBuilder, decode_all, encode_add_counter,
-    encode_close_session, encode_cordon_node, encode_create_volume, encode_delete_volume,
-    encode_end_sessions, encode_new_volume, encode_open_session, encode_register_replica,
-    encode_resize_volume, encode_set_replacement, encode_trim, encode_update_volume, encode_write,
-    encode_write_zeroes, is_intact, write_command_prefix_len,
+    Command, CommandError, CommandHeader, CommandKind, DecodedCommand, EntryDefect, Mutation,
+    MutationKind, NewVolume, VolumeResize, VolumeUpdate, WriteBuilder, decode_all,
+    encode_add_counter, encode_close_session, encode_cordon_node, encode_create_volume,
+    encode_delete_volume, encode_end_sessions, encode_new_volume, encode_open_session,
+    encode_register_replica, encode_resize_volume, encode_set_format_level, encode_set_replacement,
+    encode_trim, encode_update_volume, encode_write, encode_write_zeroes, is_intact, verify_entry,
+    write_command_prefix_len,
 };
 pub use extent::{BlockStatus, Extent};
 pub use ids::{
     ChunkIndex, ClusterName, Epoch, InvalidName, LogIndex, NodeName, Owner, ReplicaId, SessionId,
     ShardId, Term, VolumeId,
 };
+pub use level::{FormatLevel, UnsupportedLevel};
 pub use members::{Formation, ReplicaAddresses, ReplicaInfo, ReplicaRegistration};
 pub use membership::{Membership, MembershipChange};
 pub use outcome::{Labels, Outcome, Rejection, SessionInfo, VolumeInfo};

@@ -2,6 +2,7 @@
 
 use crate::ids::{NodeName, ReplicaId};
 use crate::input::Input;
+use crate::level::FormatLevel;
 use crate::limits::ADDRESS_BYTES_MAX;
 use crate::membership::Membership;
 
@@ -51,6 +52,8 @@ pub struct Formation {
     pub replicas: Vec<ReplicaInfo>,
     /// The id for the next registration. Higher than all assigned ids.
     pub next_replica: u64,
+    /// The shard's format level.
+    pub level: FormatLevel,
 }
 
 impl ReplicaAddresses {

@@ -78,8 +78,8 @@ pub struct SessionInfo {
 /// The result of one command. It depends only on the log, so all replicas get the same result.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Outcome {
-    /// A mutation, cordon or replacement command took effect. A repeated mutation took effect when
-    /// its sequence number was first applied.
+    /// A mutation, cordon, replacement or format level took effect. A repeated mutation took effect
+    /// when its sequence number was first applied.
     Done,
     /// The volume was created.
     VolumeCreated(VolumeInfo),
@@ -128,11 +128,12 @@ pub enum Rejection {
     #[error("too many volumes, labels, sessions, replicas or cordoned nodes")]
     LimitReached = 5,
     /// The command is invalid. The causes include:
-    /// - an unknown or malformed command, or a size or name out of bounds,
+    /// - a malformed command, or a size or name out of bounds,
     /// - a mutation of a volume other than the session's,
     /// - a sequence number older than the session's window,
     /// - a replica id that was assigned before,
-    /// - a replacement that names an unknown replica.
+    /// - a replacement that names an unknown replica,
+    /// - a format level that skips a level, or for which a member is not prepared.
     #[error("malformed command")]
     BadCommand = 6,
     /// The idempotency key was already used with another name or other properties.

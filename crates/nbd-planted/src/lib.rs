@@ -13,9 +13,14 @@
 //! compiler removes the faulty code. `cargo xtask deps` checks that a normal build lacks the
 //! feature. With the feature, the enabled fault is thread-local, because each simulation runs on
 //! its own thread.
+//!
+//! The feature `trial-level` is the other hook that only tests get; see [`HAS_TRIAL_LEVEL`].
 
 #[cfg(feature = "planted-faults")]
 use std::cell::Cell;
+
+/// Whether this build can act like the next release, which supports one more format level.
+pub const HAS_TRIAL_LEVEL: bool = cfg!(feature = "trial-level");
 
 macro_rules! faults {
     ($(
@@ -74,6 +79,14 @@ faults! {
         FailoverWaitsForResolver = "failover-waits-for-resolver",
         /// A connection tries only the first address of a host name.
         FirstAddressOnly = "first-address-only",
+        /// The leader admits writes by the free space of its own disk alone.
+        OwnDiskOnly = "own-disk-only",
+        /// A replica rejects a command of a later format level, and continues.
+        UnknownRejected = "unknown-rejected",
+        /// A program writes its own format version as soon as it opens a data directory.
+        FormatEarly = "format-early",
+        /// The leader raises the format level without preparing the members.
+        RaiseUnprepared = "raise-unprepared",
     }
 }
 

@@ -25,7 +25,7 @@
 //!
 //! | kind | code | id | body |
 //! | --- | --- | --- | --- |
-//! | 1 Hello | | | shard u32, epoch u32, session u128, volume u64, owner: node u64, incarnation u64, client connected since (ms) u64, lengths of three texts u16 each: name of the cluster, name of the calling process, address of the client |
+//! | 1 Hello | | highest format level of the caller; 0 means 1 | shard u32, epoch u32, session u128, volume u64, owner: node u64, incarnation u64, client connected since (ms) u64, lengths of three texts u16 each: name of the cluster, name of the calling process, address of the client |
 //! | 2 Mutation | | seq | the command, as it is logged |
 //! | 3 Read | 1: holes allowed | query | offset u64, length u64 |
 //! | 4 Status | | query | offset u64, length u64, maximum extents u32 |
@@ -53,7 +53,8 @@
 //! requests. Neither has a reply, and only traces depend on them.
 //!
 //! Version 2 added `Ended` and the client details in `Hello`. Version 3 added `Trace` and `Sample`.
-//! A node accepts only its own version.
+//! Every release speaks version 3, which belongs to format level 1. A release that adds a version
+//! must keep accepting version 3, and fall back to it when a node closes the connection.
 //!
 //! The decoder does not trust lengths from the peer. It validates each header before waiting for
 //! the body, which is limited to [`BODY_BYTES_MAX`].

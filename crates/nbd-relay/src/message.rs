@@ -7,8 +7,8 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 use nbd_model::checksum::crc32c;
 use nbd_model::limits::READ_BYTES_MAX;
 use nbd_model::{
-    BlockStatus, CommandHeader, CommandKind, Epoch, Extent, Owner, Rejection, SessionId, VolumeId,
-    decode_all, is_intact,
+    BlockStatus, CommandHeader, CommandKind, Epoch, Extent, FormatLevel, Owner, Rejection,
+    SessionId, VolumeId, decode_all, is_intact,
 };
 use nbd_session::{Query, QueryId};
 
@@ -70,7 +70,7 @@ pub struct Hello {
     pub caller: Caller,
 }
 
-/// Describes a session's client and its front end for operators. Informational only.
+/// Describes a session's client and its front end.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Caller {
     /// The client's `host:port`, as seen by the front end. At most [`HELLO_TEXT_BYTES_MAX`] bytes,
@@ -80,6 +80,8 @@ pub struct Caller {
     pub via: String,
     /// When the client connected, in milliseconds since 1970 on the front end's clock.
     pub since_ms: u64,
+    /// The highest format level that the front end supports.
+    pub level_max: FormatLevel,
 }
 
 /// The leader's reply to a [`Hello`]. After a failure, only `End` follows.
@@ -304,7 +306,7 @@ impl FromCaller {
         let id = QueryId(frame.id);
         let mut body = frame.body;
         let query = match (frame.kind, body.len()) {
-            (Kind::Hello, HELLO_FIXED_BYTES..) => return hello(body),
+            (Kind::Hello, HELLO_FIXED_BYTES..) => return hello(frame.id, body),
             (Kind::Read, 16) => {
                 let (offset, len) = (body.get_u64_le(), body.get_u64_le());
                 if len == 0 || len > READ_BYTES_MAX || offset.checked_add(len).is_none() {
@@ -338,7 +340,7 @@ impl FromCaller {
     pub fn put(self, out: &mut BytesMut) -> Option<Bytes> {
         match self {
             Self::Hello(hello) => {
-                put(out, Kind::Hello, 0, 0, &hello.body());
+                put(out, Kind::Hello, 0, hello.caller.level_max.get().into(), &hello.body());
                 None
             }
             Self::Mutation { command, .. } => put_mutation(out, command),
@@ -430,7 +432,7 @@ impl Caller {
 
 impl Hello {
     fn body(&self) -> Vec<u8> {
-        let Caller { client, via, since_ms } = &self.caller;
+        let Caller { client, via, since_ms, .. } = &self.caller;
         let texts = [&self.cluster, via, client];
         let mut body = Vec::with_capacity(HELLO_FIXED_BYTES + 64);
         body.put_u32_le(self.shard);
@@ -451,7 +453,10 @@ impl Hello {
 }
 
 /// Decodes a hello. `body` must have at least [`HELLO_FIXED_BYTES`].
-fn hello(mut body: Bytes) -> Decoded<FromCaller> {
+fn hello(level_max: u64, mut body: Bytes) -> Decoded<FromCaller> {
+    let Ok(level_max) = level_max.try_into().map(FormatLevel::reported) else {
+        return broken("the format level in a hello must fit into 32 bits");
+    };
     let (shard, epoch) = (body.get_u32_le(), Epoch(body.get_u32_le()));
     let session = SessionId(body.get_u128_le());
     let volume = VolumeId(body.get_u64_le());
@@ -472,7 +477,7 @@ fn hello(mut body: Bytes) -> Decoded<FromCaller> {
     if epoch == Epoch(0) {
         return broken("a session's epoch must be at least 1");
     }
-    let caller = Caller { client, via, since_ms };
+    let caller = Caller { client, via, since_ms, level_max };
     Ok(FromCaller::Hello(Hello { cluster, shard, session, epoch, volume, owner, caller }))
 }
 

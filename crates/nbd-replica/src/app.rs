@@ -45,7 +45,7 @@ use std::time::Duration;
 use nbd_consensus::{GroupError, Role};
 use nbd_front::Route;
 use nbd_log::io::{Disk, DiskLock};
-use nbd_model::{NodeName, ShardId};
+use nbd_model::{FormatLevel, LogIndex, NodeName, ShardId};
 use nbd_service::listen::ListenError;
 use nbd_service::telemetry::PrometheusHandle;
 use nbd_service::trace::Tracer;
@@ -170,6 +170,13 @@ impl Replica {
     #[must_use]
     pub const fn http_address(&self) -> SocketAddr {
         self.http
+    }
+
+    /// The applied index and the format level of each replica on this node.
+    #[must_use]
+    pub fn format_levels(&self) -> Vec<(ShardId, LogIndex, FormatLevel)> {
+        let readers = self.handles.iter().map(GroupHandle::reader);
+        readers.map(|reader| (reader.shard(), reader.applied(), reader.format_level())).collect()
     }
 
     /// Whether every shard can be read and written.

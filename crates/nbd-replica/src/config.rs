@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use clap::{CommandFactory as _, Parser};
 use nbd_front::{InvalidDefaultSize, VolumesConfig};
-use nbd_model::{NodeName, ShardId};
+use nbd_model::{FormatLevel, NodeName, ShardId};
 use nbd_service::trace::{self, InvalidTrace};
 use nbd_service::{ByteSize, ClusterConfig, HumanDuration, LogFormat, NodeAddresses};
 
@@ -205,6 +205,8 @@ pub struct Config {
     pub(crate) volumes: VolumesConfig,
     pub(crate) tuning: Tuning,
     pub(crate) trace: trace::Settings,
+    /// The highest format level that the service supports.
+    pub(crate) level_max: FormatLevel,
     /// How long the node may be isolated before it exits. `None` disables the exit.
     pub(crate) isolation_exit: Option<Duration>,
 }
@@ -276,6 +278,7 @@ impl Config {
             volumes,
             tuning,
             trace: trace::Settings::from_env(),
+            level_max: nbd_service::format_level_max(),
             isolation_exit: None,
         })
     }
@@ -292,6 +295,14 @@ impl Config {
     #[must_use]
     pub fn with_traces(self, trace: trace::Settings) -> Self {
         Self { trace, ..self }
+    }
+
+    /// Makes the service act like a release whose highest format level is `level_max`. Only for
+    /// simulations.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_level_max(self, level_max: FormatLevel) -> Self {
+        Self { level_max, ..self }
     }
 
     /// Makes the node exit after being isolated for `after`. Zero disables the exit.

@@ -281,7 +281,9 @@ impl Control for ControlService {
         &self,
         request: Request<v1::GetShardRequest>,
     ) -> Result<Response<v1::GetShardReply>, Status> {
-        at_leader!(self, request, get_shard, |leader, message, _shard| leader.shard().await?)
+        at_leader!(self, request, get_shard, |leader, message, _shard| leader
+            .shard(self.parts.identity.level_max)
+            .await?)
     }
 
     async fn cordon_node(
@@ -327,6 +329,7 @@ impl Control for ControlService {
             disk_free_bytes: disk.f_bavail.saturating_mul(disk.f_frsize),
             writable_bytes: space.map_or(0, |space| space.available_bytes()),
             shards: shards.iter().map(shard).collect(),
+            level_max: parts.identity.level_max.get(),
         }))
     }
 }

@@ -5,5 +5,6 @@ pub(crate) mod formation;
 pub(crate) mod isolation;
 pub(crate) mod join;
 pub(crate) mod membership_controller;
+mod new_shard;
 pub(crate) mod restart_turns;
 pub(crate) mod waker;

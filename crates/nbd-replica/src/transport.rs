@@ -42,7 +42,7 @@ use std::task::Waker;
 
 use bytes::Bytes;
 use nbd_consensus::OutMessage;
-use nbd_model::{ClusterName, NodeName, ReplicaId, ShardId};
+use nbd_model::{ClusterName, FormatLevel, NodeName, ReplicaId, ShardId};
 use nbd_rpc::MESSAGE_BYTES_MAX;
 use nbd_rpc::v1::raft_transport_server::RaftTransportServer;
 use nbd_rpc::v1::{DeliverLane, NodeAddresses, SpaceReport, TraceNote};
@@ -89,6 +89,9 @@ pub trait PeerEvents: Send + Sync {
     /// Reports that messages to `peer` were dropped. The report is not repeated until messages to
     /// the peer's node have flowed again.
     fn unreachable(&self, shard: ShardId, peer: ReplicaId);
+
+    /// Returns the format level of a shard. Called only for peers that run an older release.
+    fn format_level(&self, shard: ShardId) -> FormatLevel;
 }
 
 /// The location of a replica.
@@ -114,6 +117,8 @@ pub struct Transport {
     pub incarnation: u64,
     /// This node's addresses, announced to the peer on every new connection.
     pub addresses: NodeAddresses,
+    /// The highest format level that this node supports.
+    pub level_max: FormatLevel,
 }
 
 impl fmt::Debug for Transport {
@@ -127,13 +132,20 @@ impl Transport {
     /// the payloads inside.
     #[must_use]
     pub fn new(cluster: ClusterName, node: NodeName, directory: u128, incarnation: u64) -> Self {
-        Self { cluster, node, directory, incarnation, addresses: NodeAddresses::default() }
+        let (addresses, level_max) = (NodeAddresses::default(), FormatLevel::LATEST);
+        Self { cluster, node, directory, incarnation, addresses, level_max }
     }
 
     /// Sets the addresses that this node announces to its peers.
     #[must_use]
     pub fn with_addresses(self, addresses: NodeAddresses) -> Self {
         Self { addresses, ..self }
+    }
+
+    /// Sets the highest format level that this node announces to its peers.
+    #[must_use]
+    pub fn with_level_max(self, level_max: FormatLevel) -> Self {
+        Self { level_max, ..self }
     }
 
     /// Starts the transport without peers. All tasks end soon after `stop` is cancelled, so cancel

@@ -2,7 +2,7 @@
 
 use std::error::Error;
 
-use nbd_model::{ClusterName, InvalidName, NodeName, ReplicaId, ShardId};
+use nbd_model::{ClusterName, FormatLevel, InvalidName, NodeName, ReplicaId, ShardId};
 use tonic::{Code, Status};
 
 use crate::not_begun::not_begun;
@@ -30,6 +30,12 @@ pub enum CallRefusal {
     /// The shard's replica on this node has another id.
     #[error("shard {shard} has replica {expected} here, and not {found}")]
     Replica { shard: ShardId, found: u64, expected: ReplicaId },
+    /// A node's program is too old for a shard.
+    #[error(
+        "shard {shard} has format level {level}, but node {node} supports only levels up to \
+         {level_max}: install a newer release on {node}"
+    )]
+    Level { shard: ShardId, level: FormatLevel, node: NodeName, level_max: FormatLevel },
     /// An invalid cluster or node name.
     #[error(transparent)]
     Name(#[from] InvalidName),
@@ -63,6 +69,7 @@ impl CallRefusal {
             | Self::Cluster { .. }
             | Self::Node { .. }
             | Self::SameNode(_)
+            | Self::Level { .. }
             | Self::Replica { .. } => Code::FailedPrecondition,
             Self::Shard(_) => Code::NotFound,
             Self::Name(_) | Self::Malformed(_) => Code::InvalidArgument,

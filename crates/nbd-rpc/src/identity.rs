@@ -1,7 +1,7 @@
 //! Checks that a caller is compatible and has reached the intended cluster, node and replica.
 
 use bytes::Bytes;
-use nbd_model::{ClusterName, NodeName, ReplicaId, ShardId};
+use nbd_model::{ClusterName, FormatLevel, NodeName, ReplicaId, ShardId};
 
 use crate::error::CallRefusal;
 
@@ -87,6 +87,20 @@ pub fn replica_id(id: u64) -> Result<ReplicaId, CallRefusal> {
 /// [`CallRefusal::Name`].
 pub fn node_name(name: &str) -> Result<NodeName, CallRefusal> {
     Ok(name.parse()?)
+}
+
+/// Checks that a node with the maximum `level_max` supports the format level of a shard.
+///
+/// # Errors
+/// [`CallRefusal::Level`].
+pub fn check_level(
+    shard: ShardId,
+    level: FormatLevel,
+    node: &NodeName,
+    level_max: FormatLevel,
+) -> Result<(), CallRefusal> {
+    let refusal = |_| CallRefusal::Level { shard, level, node: node.clone(), level_max };
+    level.check(level_max).map_err(refusal)
 }
 
 #[cfg(test)]

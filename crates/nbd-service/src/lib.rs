@@ -7,6 +7,7 @@
 //! - [`cluster`]: [`ClusterConfig`], from `cluster.toml` or the environment, validated before any
 //!   socket opens.
 //! - [`units`]: [`ByteSize`] (`64MiB`) and [`HumanDuration`] (`250ms`), for configuration.
+//! - [`format_level`]: the highest format level that this process supports.
 //! - [`telemetry`]: logs to standard error and the Prometheus recorder.
 //! - [`trace`]: spans of sampled requests, sent to a collector.
 //! - [`health`]: the readiness latch and the `/livez`, `/readyz`, `/metrics` routes.
@@ -33,6 +34,7 @@
 
 pub mod cluster;
 pub mod exit;
+pub mod format_level;
 pub mod health;
 pub mod http;
 pub mod io_flusher;
@@ -51,6 +53,7 @@ pub use cluster::{
     ClusterConfig, ConfigError, HostPort, InvalidAddress, NodeAddresses, NodeConfig, VolumePolicy,
 };
 pub use exit::Failure;
+pub use format_level::format_level_max;
 pub use health::{Readiness, ReadyLatch};
 pub use shutdown::Shutdown;
 pub use telemetry::LogFormat;

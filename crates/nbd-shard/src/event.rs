@@ -6,7 +6,7 @@ use bytes::Bytes;
 use nbd_consensus::{Entry, OutMessage, ReadyNumber, SnapshotOffer};
 use nbd_log::log::{HardState, LogPosition};
 use nbd_model::{LogIndex, MembershipChange, Outcome, ReplicaId, Term};
-use nbd_store::{EntryLocation, ShardSnapshot};
+use nbd_store::{EntryLocation, ShardSnapshot, UnknownEntry};
 
 use crate::log_write::LogWrite;
 
@@ -171,6 +171,8 @@ pub struct Actions<R> {
     pub keep_above: Option<LogIndex>,
     /// A checkpoint is needed soon, even if nothing has changed since the last one.
     pub checkpoint_wanted: bool,
+    /// A committed entry needs a later release. The replica has stopped, and so must its node.
+    pub unknown_entry: Option<UnknownEntry>,
 }
 
 impl<R> Default for Actions<R> {
@@ -190,6 +192,7 @@ impl<R> Default for Actions<R> {
             commit_times: Vec::new(),
             keep_above: None,
             checkpoint_wanted: false,
+            unknown_entry: None,
         }
     }
 }

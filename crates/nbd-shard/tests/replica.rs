@@ -56,6 +56,24 @@ fn nothing_is_answered_before_a_majority_has_it_on_disk() {
     assert_eq!(cluster.nodes[0].answers[&1], counted(1));
 }
 
+#[test]
+fn a_replica_applies_nothing_from_an_unknown_command_on() {
+    let mut cluster = Cluster::with_leader(3, 1 << 20);
+    let mut unknown = counter(1).to_vec();
+    unknown[4] = 99;
+    let applied = cluster.nodes[0].replica.applied();
+    cluster.propose(0, vec![(unknown.into(), 1)]);
+    cluster.propose(0, vec![(counter(2), 2)]);
+    cluster.run(100);
+    for node in &cluster.nodes {
+        assert_eq!(node.replica.applied(), applied);
+        assert_eq!((node.replica.read_lease(), node.answers.len()), (None, 0));
+    }
+    let stopped: Vec<_> =
+        cluster.nodes[0].unknown_entries.iter().map(|entry| entry.index).collect();
+    assert_eq!(stopped, [applied.next()]);
+}
+
 // Goal: a deposed leader replies exactly once to each pending request. Logged requests have an
 // unknown outcome, and unlogged requests are rejected.
 #[test]

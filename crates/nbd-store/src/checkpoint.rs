@@ -35,6 +35,7 @@
 mod allocate;
 mod batch;
 mod error;
+mod prepare;
 mod receive;
 mod reclaim;
 mod reset;
@@ -47,7 +48,7 @@ use std::sync::Arc;
 use nbd_log::io::Disk;
 use nbd_log::log::{HardStates, LogReader, SegmentPool};
 use nbd_model::limits::BLOCK_BYTES;
-use nbd_model::{LogIndex, ShardId};
+use nbd_model::{FormatLevel, LogIndex, ShardId};
 use redb::WriteTransaction;
 
 use self::allocate::PlacementResult;
@@ -147,6 +148,8 @@ pub struct Checkpointer {
     receiving: BTreeMap<ShardId, ResyncState>,
     /// The file system cannot punch holes.
     cannot_punch: bool,
+    /// The highest format level that this program supports.
+    level_max: FormatLevel,
     faults: Faults,
     failed: bool,
 }
@@ -165,6 +168,7 @@ pub(crate) struct CheckpointerParts {
     pub(crate) dirty: Arc<DirtyLog>,
     pub(crate) space: Arc<SpaceGauge>,
     pub(crate) log_bytes: u64,
+    pub(crate) level_max: FormatLevel,
     pub(crate) faults: Faults,
 }
 
@@ -238,6 +242,7 @@ impl Checkpointer {
             counts,
             receiving,
             cannot_punch: false,
+            level_max: parts.level_max,
             faults,
             failed,
         }

@@ -189,7 +189,9 @@ mod tests {
     #[test]
     fn metadata_read_before_a_commit_is_not_cached_after_it() {
         let disk = MemoryDisk::new(1);
-        let database = Database::open(&disk, std::iter::once(ShardId(0))).unwrap();
+        let database =
+            Database::open(&disk, std::iter::once(ShardId(0)), nbd_model::FormatLevel::LATEST)
+                .unwrap();
         let data = disk.open("data", OpenMode::CreateNew).unwrap();
         let base = Base::new(database, data, 1 << 16).unwrap();
         let (mut old, mut new) = (ChunkMeta::new(Slot(3)), ChunkMeta::new(Slot(4)));

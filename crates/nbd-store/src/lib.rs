@@ -64,6 +64,7 @@ pub use recovery::{EntryLocation, MissingEntries, RaftRecovered, RecoveredShard,
 pub use shard::list::{ListPosition, ListQuery, VolumeOrder};
 pub use shard::plan::{BlockLocation, DamagedBlock, ReadError, ReadPlan, RunKind};
 pub use shard::reader::ShardReader;
+pub use shard::unknown::{UnknownCommand, UnknownEntry};
 pub use shard::{EntryContent, ShardWriter};
 pub use space::{
     ReservationKind, ReservationResult, ReservationTally, SpaceGauge, SpaceReservation, SpaceStatus,

@@ -1,4 +1,5 @@
-//! The replicated state about a shard's replicas: membership, addresses, cordons and replacements.
+//! The replicated state about a shard's replicas: membership, addresses, cordons, replacements and
+//! the format level that all members support.
 //!
 //! The database record is little-endian, and sealed as in `chunk::record`. Snapshots contain the
 //! same body:
@@ -12,8 +13,9 @@
 //! +--------+----------------+----------------+-----------+-----------+-----------+-----------+
 //! | id u64 | directory u128 | lengths 4 x u16| node name | NBD addr. | gRPC addr.| HTTP addr.|
 //! +--------+----------------+----------------+-----------+-----------+-----------+-----------+
-//! then, unless both are none: cordoned u32, replacements u32,
+//! then, unless nothing follows: cordoned u32, replacements u32,
 //!     each cordoned node: | length u16 | name |   each replacement: | old u64 | new u64 |
+//! then the tagged tail: 1 format level u32, unless it is 1
 //! ```
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -21,10 +23,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use nbd_model::input::Input;
 use nbd_model::limits::{CORDONED_MAX, REPLICAS_KNOWN_MAX};
 use nbd_model::members::{decode_node, put_node_and_addresses, take_node_and_addresses};
+use nbd_model::tail::{put_field, take_field};
 use nbd_model::{
-    Formation, Membership, MembershipChange, NodeName, Rejection, ReplicaId, ReplicaInfo,
-    ReplicaRegistration,
+    FormatLevel, Formation, Membership, MembershipChange, NodeName, Rejection, ReplicaId,
+    ReplicaInfo, ReplicaRegistration,
 };
+
+const TAG_LEVEL: u8 = 1;
 
 /// The part of a shard's state that describes its replicas.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -37,6 +42,8 @@ pub(crate) struct Members {
     pub(crate) cordoned: BTreeSet<NodeName>,
     /// Maps a member to its planned replacement.
     pub(crate) replacements: BTreeMap<ReplicaId, ReplicaId>,
+    /// Never falls.
+    pub(crate) level: FormatLevel,
 }
 
 impl Default for Members {
@@ -48,6 +55,7 @@ impl Default for Members {
             next_replica: 1,
             cordoned: BTreeSet::new(),
             replacements: BTreeMap::new(),
+            level: FormatLevel::FIRST,
         }
     }
 }
@@ -62,6 +70,7 @@ impl Members {
             membership: formation.membership.clone(),
             replicas,
             next_replica: formation.next_replica,
+            level: formation.level,
             ..Self::default()
         };
         let own_id_is_assigned = formation.replica.get() < formation.next_replica;
@@ -75,6 +84,7 @@ impl Members {
             membership: self.membership.clone(),
             replicas: self.replicas.values().cloned().collect(),
             next_replica: self.next_replica,
+            level: self.level,
         }
     }
 
@@ -134,6 +144,27 @@ impl Members {
         Ok(())
     }
 
+    /// Whether `prepared` lists all members.
+    pub(crate) fn are_prepared(&self, prepared: &[ReplicaId]) -> bool {
+        self.membership.all().all(|member| prepared.contains(&member))
+    }
+
+    /// Raises the format level by one. A level that is already reached changes nothing.
+    pub(crate) fn raise_level(
+        &mut self,
+        level: FormatLevel,
+        prepared: &[ReplicaId],
+    ) -> Result<(), Rejection> {
+        if level <= self.level {
+            return Ok(());
+        }
+        if level != self.level.next() || !self.are_prepared(prepared) {
+            return Err(Rejection::BadCommand);
+        }
+        self.level = level;
+        Ok(())
+    }
+
     /// Registers a replica under `id`. A directory that is already registered keeps its id and gets
     /// the new node name and addresses. Otherwise, an id that was assigned before is rejected.
     pub(crate) fn register(
@@ -183,7 +214,8 @@ impl Members {
             out.extend(directory.to_le_bytes());
             put_node_and_addresses(&mut out, node, addresses);
         }
-        if self.cordoned.is_empty() && self.replacements.is_empty() {
+        let has_tail = self.level != FormatLevel::FIRST;
+        if self.cordoned.is_empty() && self.replacements.is_empty() && !has_tail {
             return out;
         }
         out.extend(count(self.cordoned.len()));
@@ -196,6 +228,9 @@ impl Members {
         for (old, new) in &self.replacements {
             out.extend(old.get().to_le_bytes());
             out.extend(new.get().to_le_bytes());
+        }
+        if has_tail {
+            put_field(&mut out, TAG_LEVEL, &self.level.get().to_le_bytes());
         }
         out
     }
@@ -228,7 +263,12 @@ impl Members {
         } else {
             take_cordons_and_replacements(&mut rest)?
         };
-        let members = Self { membership, replicas: infos, next_replica, cordoned, replacements };
+        let level = match take_field(&mut rest, TAG_LEVEL) {
+            None => FormatLevel::FIRST,
+            Some(value) => FormatLevel::new(u32::from_le_bytes(value.try_into().ok()?))?,
+        };
+        let members =
+            Self { membership, replicas: infos, next_replica, cordoned, replacements, level };
         // Encoding the result again detects duplicates and a wrong order.
         (rest.0.is_empty() && members.is_valid() && members.encode() == body).then_some(members)
     }

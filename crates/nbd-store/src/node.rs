@@ -20,7 +20,9 @@ use nbd_log::log::{
     ScannedRecord, SegmentPool,
 };
 use nbd_model::limits::CHUNK_BYTES;
-use nbd_model::{ClusterName, LogIndex, MembershipChange, NodeName, ShardId};
+use nbd_model::{
+    ClusterName, FormatLevel, LogIndex, MembershipChange, NodeName, ShardId, UnsupportedLevel,
+};
 use parking_lot::RwLock;
 use rand::SeedableRng;
 use rand::rngs::StdRng;
@@ -39,6 +41,7 @@ use crate::recovery::{MissingEntries, RecoveredShard, ReplayError, ShardScan};
 use crate::shard::pins::{Pin, PinGate};
 use crate::shard::reader::ShardReader;
 use crate::shard::state::{Metadata, ShardState};
+use crate::shard::unknown::UnknownEntry;
 use crate::shard::{Shard, ShardWriter};
 use crate::space::SpaceGauge;
 
@@ -66,6 +69,8 @@ pub struct StoreOptions {
     pub meta_cache_bytes: usize,
     /// Bytes of disk space that new chunks never use. Values below 4 MiB count as 4 MiB.
     pub space_reserve_bytes: u64,
+    /// The highest format level that the program supports.
+    pub level_max: FormatLevel,
     /// Decodes a membership entry during replay. Returns `None` if the entry changes nothing.
     pub decode_change: fn(&[u8]) -> Option<MembershipChange>,
     /// A planted fault. Always `None` without the feature `planted-faults`.
@@ -139,6 +144,17 @@ pub enum OpenError {
     /// Entries are missing.
     #[error(transparent)]
     Missing(#[from] MissingEntries),
+    /// The log has a committed entry that only a later release understands.
+    #[error(transparent)]
+    UnknownEntry(#[from] UnknownEntry),
+    /// The last checkpoint of a shard has a format level that only a later release supports.
+    #[error("cannot open shard {shard}")]
+    Level {
+        /// The affected shard.
+        shard: ShardId,
+        /// The level of the shard, and the highest level of this program.
+        source: UnsupportedLevel,
+    },
     /// The disk failed.
     #[error("cannot {action}")]
     Io {
@@ -154,6 +170,7 @@ impl From<ReplayError> for OpenError {
         match error {
             ReplayError::Missing(missing) => Self::Missing(missing),
             ReplayError::Log(error) => Self::LogRead(error),
+            ReplayError::Unknown(entry) => Self::UnknownEntry(entry),
         }
     }
 }
@@ -179,7 +196,7 @@ impl NodeStore {
         let mut rng = StdRng::from_seed(options.rng_seed);
         let StoreOptions { cluster, node, segment_bytes, .. } = &options;
         let identity = Identity::open(&*disk, cluster, node, *segment_bytes, &mut rng)?;
-        let mut checkpoint = LastCheckpoint::open(&disk, &wanted, options.meta_cache_bytes)?;
+        let mut checkpoint = LastCheckpoint::open(&disk, &wanted, &options)?;
         let (log, mut scans, end) = open_log(&disk, &options, &identity, rng, &checkpoint.records)?;
         checkpoint.reconcile_with_log(&scans, &log.segments)?;
 
@@ -204,6 +221,7 @@ impl NodeStore {
                 active: Overlay::default(),
                 frozen: None,
                 pin: Pin::new(&gate),
+                level_max: options.level_max,
                 faults: Faults(options.fault),
             };
             let shard = Arc::new(Shard {
@@ -236,6 +254,7 @@ impl NodeStore {
             dirty,
             space: Arc::clone(&space),
             log_bytes: options.checkpoint_log_bytes,
+            level_max: options.level_max,
             faults: Faults(options.fault),
         });
         Ok(Self {
@@ -262,6 +281,17 @@ pub fn stored_shards(disk: &dyn Disk) -> Result<Option<BTreeSet<ShardId>>, OpenE
     Ok(Database::shards(disk)?)
 }
 
+/// Lets programs of format level 1 open a stopped node's directory again, as a careless operator
+/// might. Only for tests, which show that such a program still applies no unknown command.
+///
+/// # Errors
+/// The metadata database cannot be opened or written.
+#[doc(hidden)]
+pub fn undo_preparation(disk: &dyn Disk) -> Result<(), MetadataError> {
+    let database = Database::open(disk, std::iter::empty(), FormatLevel::TRIAL)?;
+    database.overwrite_version(FormatLevel::FIRST)
+}
+
 fn take_lock(disk: &dyn Disk) -> Result<Box<dyn DiskLock>, OpenError> {
     disk.lock(LOCK_FILE).map_err(|error| match error.kind() {
         io::ErrorKind::WouldBlock => OpenError::Locked { path: disk.path(LOCK_FILE) },
@@ -281,9 +311,9 @@ impl LastCheckpoint {
     fn open(
         disk: &Arc<dyn Disk>,
         wanted: &BTreeSet<ShardId>,
-        cache_bytes: usize,
+        options: &StoreOptions,
     ) -> Result<Self, OpenError> {
-        let database = Database::open(&**disk, wanted.iter().copied())?;
+        let database = Database::open(&**disk, wanted.iter().copied(), options.level_max)?;
         let open_data = || {
             let data = disk.open(DATA_FILE, OpenMode::CreateOrOpen)?;
             disk.sync_dir("")?;
@@ -299,7 +329,11 @@ impl LastCheckpoint {
             let (expected, found) = (expected.copied().collect(), found.copied().collect());
             return Err(OpenError::Shards { expected, found });
         }
-        let base = Arc::new(Base::new(database, data, cache_bytes)?);
+        for &(shard, ref members) in &contents.members {
+            let supported = members.level.check(options.level_max);
+            supported.map_err(|source| OpenError::Level { shard, source })?;
+        }
+        let base = Arc::new(Base::new(database, data, options.meta_cache_bytes)?);
         base.database().started();
         let records = contents.shards.iter().copied().collect();
         Ok(Self { base, records, metadata: Metadata::by_shard(contents)?, slots })

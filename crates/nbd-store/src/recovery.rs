@@ -25,6 +25,7 @@ use nbd_model::{Formation, LogIndex, Membership, MembershipChange, ShardId, Term
 
 use crate::chunk::record::ShardRecord;
 use crate::shard::reader::ShardReader;
+use crate::shard::unknown::UnknownEntry;
 use crate::shard::{EntryContent, ShardWriter};
 
 /// A shard after recovery, ready to start its Raft group.
@@ -277,7 +278,7 @@ impl ShardScan {
                 }
             };
             // Clients already have these outcomes, or will repeat their requests.
-            let _outcomes = writer.apply(index, term, applied, position);
+            let _outcomes = writer.apply(index, term, applied, position)?;
         }
         let (applied, membership) = (hard_state.commit, writer.membership());
         let terms = kept.iter().map(|entry| entry.term).collect();
@@ -295,6 +296,8 @@ pub(crate) enum ReplayError {
     Missing(#[from] MissingEntries),
     #[error(transparent)]
     Log(#[from] LogReadError),
+    #[error(transparent)]
+    Unknown(#[from] UnknownEntry),
 }
 
 /// Returns the hard state whose term and vote are in force. `newest` was written after `older`.

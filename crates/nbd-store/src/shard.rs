@@ -12,6 +12,7 @@
 //! ```
 //!
 //! - [`state`]: applies commands. Each outcome depends only on the log.
+//! - [`unknown`]: finds commands of later releases, which must not be applied.
 //! - [`reader`]: lookups and [`reader::ShardReader::resolve`].
 //! - [`plan`]: [`plan::ReadPlan`], which fetches and verifies without the lock.
 //! - [`list`]: volumes, page by page.
@@ -30,6 +31,7 @@ pub(crate) mod snapshot;
 mod source;
 pub(crate) mod state;
 pub(crate) mod status;
+pub(crate) mod unknown;
 
 use std::sync::Arc;
 
@@ -39,6 +41,7 @@ use nbd_model::{LogIndex, Membership, MembershipChange, Outcome, ShardId, Term};
 use parking_lot::RwLock;
 
 use self::state::ShardState;
+use self::unknown::UnknownEntry;
 use crate::chunk::Base;
 use crate::dirty::DirtyLog;
 use crate::space::SpaceGauge;
@@ -92,6 +95,9 @@ impl ShardWriter {
     /// If a command has a malformed header, this function rejects the command and skips the rest of
     /// the entry. The rejection is then the last outcome.
     ///
+    /// # Errors
+    /// The entry has a command of a later release. Nothing is applied, and the replica must stop.
+    ///
     /// # Panics
     /// If `index` does not follow the last one applied: consensus hands out entries in order.
     pub fn apply(
@@ -100,8 +106,11 @@ impl ShardWriter {
         term: Term,
         entry: EntryContent<'_>,
         data_position: LogPosition,
-    ) -> Vec<Outcome> {
+    ) -> Result<Vec<Outcome>, UnknownEntry> {
         let mut state = self.shard.state.write();
+        if let EntryContent::Command(data) = entry {
+            unknown::check(&state, index, data)?;
+        }
         let pending_before = state.active.pending_chunks();
         let outcomes = state.apply(index, term, entry, data_position);
         let pending = state.active.pending_chunks();
@@ -113,7 +122,7 @@ impl ShardWriter {
         }
         drop(state);
         self.shard.dirty.advance(data_position.plus(entry.data_len()));
-        outcomes
+        Ok(outcomes)
     }
 
     /// The group's members as of the last entry applied.

@@ -150,7 +150,8 @@ fn readers_see_old_or_new_but_never_a_mixture() {
         };
         index = index.next();
         let position = append(&mut log, index, node.term, &data);
-        let outcomes = writer.apply(index, node.term, EntryContent::Command(&data), position);
+        let outcomes =
+            writer.apply(index, node.term, EntryContent::Command(&data), position).unwrap();
         assert!(outcomes.iter().all(|outcome| *outcome == Outcome::Done));
         numbers[register][0].store(number, Ordering::SeqCst);
     }

@@ -55,7 +55,9 @@ fn entries_survive_a_crash_between_their_copies() {
             assert_eq!(tail(&node), [1, 2, 3, 4, 5, 6, 7, 8]);
         }
         for (index, data) in (1..=4).map(LogIndex).zip(&entries) {
-            node.writer.apply(index, TERM, EntryContent::Command(data), node.positions[&index]);
+            node.writer
+                .apply(index, TERM, EntryContent::Command(data), node.positions[&index])
+                .unwrap();
         }
         node.checkpoint().unwrap();
         let hard_state = HardState { term: TERM, vote: 1, commit: LogIndex(4) };

@@ -58,7 +58,9 @@ fn apply(node: &mut Node, history: &History, through: usize) {
     while (node.writer.applied().0 as usize) < through {
         let index = node.writer.applied().next();
         let data = &history.entries[index.0 as usize - 1];
-        node.writer.apply(index, TERM, EntryContent::Command(data), node.positions[&index]);
+        node.writer
+            .apply(index, TERM, EntryContent::Command(data), node.positions[&index])
+            .unwrap();
     }
 }
 

@@ -91,7 +91,7 @@ impl Replica {
         for index in self.committed + 1..=through {
             let (term, data) = &self.entries[index as usize - 1];
             let (index, position) = (LogIndex(index), self.node.positions[&LogIndex(index)]);
-            self.node.writer.apply(index, *term, EntryContent::Command(data), position);
+            self.node.writer.apply(index, *term, EntryContent::Command(data), position).unwrap();
         }
         self.committed = through;
     }

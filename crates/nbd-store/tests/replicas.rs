@@ -7,6 +7,8 @@
 )]
 
 mod common;
+#[path = "replicas/levels.rs"]
+mod levels;
 
 use bytes::Bytes;
 use common::{
@@ -16,9 +18,9 @@ use nbd_log::io::{CrashStyle, MemoryDisk};
 use nbd_log::log::{EntryKind, EntryRecord, Record};
 use nbd_model::checksum::crc32c;
 use nbd_model::{
-    ChunkIndex, Epoch, Formation, LogIndex, Membership, MembershipChange, Outcome, Owner,
-    Rejection, ReplicaAddresses, ReplicaId, ReplicaInfo, ReplicaRegistration, SessionId, Term,
-    VolumeId, encode_close_session, encode_end_sessions, encode_open_session,
+    ChunkIndex, Epoch, FormatLevel, Formation, LogIndex, Membership, MembershipChange, Outcome,
+    Owner, Rejection, ReplicaAddresses, ReplicaId, ReplicaInfo, ReplicaRegistration, SessionId,
+    Term, VolumeId, encode_close_session, encode_end_sessions, encode_open_session,
     encode_register_replica, encode_write,
 };
 use nbd_store::{
@@ -51,6 +53,7 @@ fn formation(replica: u64) -> Formation {
         membership: Membership::of_voters([id(1), id(2), id(3)]),
         replicas: (1..=3).map(info).collect(),
         next_replica: 4,
+        level: FormatLevel::FIRST,
     }
 }
 
@@ -83,7 +86,7 @@ fn change(node: &mut Node, change: MembershipChange) {
     let data = encode_change(change);
     let entry = EntryRecord { shard: SHARD, index, term, kind, data: &data };
     let positions = node.log.append(&[Record::Entry(entry)]).unwrap();
-    node.writer.apply(index, term, EntryContent::Membership(change), positions[0]);
+    node.writer.apply(index, term, EntryContent::Membership(change), positions[0]).unwrap();
     node.index = index;
 }
 

@@ -15,8 +15,8 @@ use common::{CHUNK, OWNER, Op, SESSION, options};
 use nbd_log::io::{CrashStyle, MemoryDisk};
 use nbd_log::log::{EntryKind, EntryRecord, HardState, Record};
 use nbd_model::{
-    Epoch, Formation, LogIndex, Membership, Outcome, ReplicaAddresses, ReplicaId, ReplicaInfo,
-    ShardId, Term, VolumeId, encode_create_volume, encode_open_session,
+    Epoch, FormatLevel, Formation, LogIndex, Membership, Outcome, ReplicaAddresses, ReplicaId,
+    ReplicaInfo, ShardId, Term, VolumeId, encode_create_volume, encode_open_session,
 };
 use nbd_store::{EntryContent, FormError, NodeStore, RecoveredShard, StoreOptions};
 
@@ -37,7 +37,13 @@ fn formation(replica: u64) -> Formation {
     };
     let replicas: Vec<_> = [1, 2, replica].map(info).into();
     let membership = Membership::of_voters(replicas.iter().map(|replica| replica.id));
-    Formation { replica: id(replica), membership, replicas, next_replica: replica + 1 }
+    Formation {
+        replica: id(replica),
+        membership,
+        replicas,
+        next_replica: replica + 1,
+        level: FormatLevel::FIRST,
+    }
 }
 
 fn open(disk: &MemoryDisk) -> NodeStore {
@@ -46,7 +52,7 @@ fn open(disk: &MemoryDisk) -> NodeStore {
     for shard in &mut store.shards {
         for entry in std::mem::take(&mut shard.raft.tail) {
             let applied = EntryContent::Command(&entry.data);
-            shard.writer.apply(entry.index, entry.term, applied, entry.position);
+            shard.writer.apply(entry.index, entry.term, applied, entry.position).unwrap();
         }
     }
     store
@@ -65,7 +71,7 @@ fn propose(store: &mut NodeStore, at: usize, data: &Bytes) -> Vec<Outcome> {
             store.log.append(&records).unwrap()
         }
     };
-    shard.writer.apply(index, term, EntryContent::Command(data), positions[1])
+    shard.writer.apply(index, term, EntryContent::Command(data), positions[1]).unwrap()
 }
 
 fn prepare(store: &mut NodeStore, at: usize) -> VolumeId {

@@ -566,7 +566,7 @@ fn a_full_log_of_checkpointed_entries_is_freed_on_open() {
         let data = whole_chunk(seq as usize % 8, seq).encode(seq, volume);
         let entry = EntryRecord { shard: SHARD, index, term, kind, data: &data };
         let Ok(positions) = node.log.append(&[Record::Entry(entry)]) else { break };
-        node.writer.apply(index, term, EntryContent::Command(&data), positions[0]);
+        node.writer.apply(index, term, EntryContent::Command(&data), positions[0]).unwrap();
         node.index = index;
     }
     node.checkpoint().unwrap();

@@ -32,7 +32,7 @@ fn propose(log: &mut LogWriter, shard: &mut RecoveredShard, data: &Bytes) -> Vec
     let kind = EntryKind::Command;
     let entry = EntryRecord { shard: shard.shard, index, term, kind, data };
     let positions = log.append(&[Record::Entry(entry)]).unwrap();
-    shard.writer.apply(index, term, EntryContent::Command(data), positions[0])
+    shard.writer.apply(index, term, EntryContent::Command(data), positions[0]).unwrap()
 }
 
 fn prepare(log: &mut LogWriter, shard: &mut RecoveredShard) -> VolumeId {
@@ -94,7 +94,7 @@ fn shards_share_a_node_and_nothing_else() {
             for shard in &mut store.shards {
                 for entry in std::mem::take(&mut shard.raft.tail) {
                     let applied = EntryContent::Command(&entry.data);
-                    shard.writer.apply(entry.index, entry.term, applied, entry.position);
+                    shard.writer.apply(entry.index, entry.term, applied, entry.position).unwrap();
                 }
             }
         }

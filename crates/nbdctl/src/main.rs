@@ -2,7 +2,8 @@
 //!
 //! Commands:
 //! - `up` runs a whole cluster on this machine.
-//! - `volume`, `session`, `shard`, `node`, `operation`, `health` and `top` use the control API.
+//! - `volume`, `session`, `shard`, `node`, `cluster`, `operation`, `health` and `top` use the
+//!   control API.
 //! - `copy` (import and export) and `attach` access volumes over NBD.
 //! - `replica` calls one replica directly, without a control API.
 //! - `probe` sends one HTTP request.
@@ -23,6 +24,7 @@ mod aliases;
 mod api;
 mod attach;
 mod child;
+mod cluster;
 mod completions;
 mod copy;
 mod failure;
@@ -78,6 +80,9 @@ enum Command {
     /// Show the nodes, and take nodes out of use for maintenance.
     #[command(after_help = node::HELP, alias = "nodes")]
     Node(node::Args),
+    /// Complete an upgrade of the cluster.
+    #[command(after_help = cluster::HELP)]
+    Cluster(cluster::Args),
     /// Show, watch and cancel long operations, such as copying a replica.
     #[command(after_help = operation::HELP, alias = "operations")]
     Operation(operation::Args),
@@ -181,6 +186,7 @@ fn main() -> ExitCode {
         Command::Session(args) => session::run(args, &api_flags),
         Command::Shard(args) => shard::run(args, &api_flags),
         Command::Node(args) => node::run(args, &api_flags),
+        Command::Cluster(args) => cluster::run(args, &api_flags),
         Command::Operation(args) => operation::run(args, &api_flags),
         Command::Health => health::run(&api_flags),
         Command::Top(args) => top::run(&args, &api_flags),

@@ -81,8 +81,8 @@ pub(crate) async fn attach(
 
 /// Whether the faults of the scenario can explain a failed request.
 pub(crate) fn is_expected_error(scenario: &Scenario, error: &Error) -> bool {
-    matches!(error, Error::Lost(_))
-        || scenario.profile == Profile::FullDisks && error.nbd_error() == Some(NbdError::NoSpc)
+    let lacks_space = scenario.profile == Profile::FullDisks || scenario.has_small_disk();
+    matches!(error, Error::Lost(_)) || lacks_space && error.nbd_error() == Some(NbdError::NoSpc)
 }
 
 /// A client of the one long-lived volume of a shard.

@@ -11,9 +11,9 @@ use serde_json::Value;
 
 use crate::faults::Fault;
 use crate::http::{Api, request};
-use crate::operator;
 use crate::records::Records;
 use crate::scenario::{Profile, Scenario};
+use crate::{operator, releases};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(300);
 
@@ -52,6 +52,9 @@ async fn check(scenario: &Scenario) -> anyhow::Result<()> {
         let members = Api::new(scenario).members(shard).await?;
         let all_vote = members.iter().all(|one| one.alive && one.role != MemberRole::Learner);
         ensure!(members.len() == 3 && all_vote, "shard {shard} has the members {members:?}");
+    }
+    if scenario.profile == Profile::Upgrade {
+        releases::check_raised(scenario).await?;
     }
     for machine in 1..=scenario.servers() {
         let ready = request(machine, "GET", "/readyz", &Value::Null).await?;

@@ -22,6 +22,8 @@ const BLOCK_BYTES: u64 = 4096;
 /// The size of a disk that no other program fills.
 const DISK_BYTES: u64 = 1 << 40;
 
+const SMALL_DISK_BYTES: u64 = 60 << 20;
+
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 pub(crate) enum Fault {
     /// A process is killed.
@@ -56,6 +58,8 @@ pub(crate) enum Fault {
     SlowDisk,
     /// Another program uses most or all of a disk.
     FullDisk,
+    /// One node has a disk that is too small for the volumes, from the start and for good.
+    SmallDisk,
     /// A node gets an empty disk.
     NewDisk,
     /// A node starts from an old copy of its disk.
@@ -68,6 +72,10 @@ pub(crate) enum Fault {
     BadSector,
     /// Up to 1 MiB of consecutive blocks in a data file are damaged.
     DamagedRange,
+    /// A server returns to the old release for a while.
+    Downgrade,
+    /// Like `downgrade`, but an operator first undoes the lock-out in the data directory.
+    ForcedDowngrade,
 }
 
 impl Fault {
@@ -98,6 +106,9 @@ impl Fault {
             Profile::Damage => {
                 &[Self::NewDisk, Self::BitFlip, Self::Misread, Self::BadSector, Self::DamagedRange]
             }
+            Profile::Upgrade => {
+                &[Self::Downgrade, Self::Downgrade, Self::ForcedDowngrade, Self::NewDisk]
+            }
             Profile::FullDisks => &[Self::FullDisk; 4],
             Profile::Outage => &[
                 Self::Kill,
@@ -115,6 +126,7 @@ impl Fault {
                 Self::CutOffBalancer,
                 Self::LostResolver,
                 Self::RemovedNode,
+                Self::SmallDisk,
             ],
         }
     }
@@ -129,6 +141,7 @@ pub(crate) enum Recovery {
     DiskSpeed(usize),
     DiskSpace(usize),
     EndWrites,
+    Upgrade(usize),
 }
 
 impl World {
@@ -196,7 +209,13 @@ impl World {
                 self.disks[machine - 1].set_capacity(self.fault_rng.random_range(0..64 << 20));
                 self.recoveries.push((until, Recovery::DiskSpace(machine)));
             }
+            // The world starts with this fault.
+            Fault::SmallDisk => {}
+            Fault::Downgrade | Fault::ForcedDowngrade => {
+                self.downgrade(machine, fault == Fault::ForcedDowngrade, until)?;
+            }
             Fault::NewDisk => {
+                self.records.releases.lock().wiped.insert(machine);
                 self.cut_power(machine, until);
                 self.disks[machine - 1] = MemoryDisk::new(self.fault_rng.random());
             }
@@ -208,6 +227,12 @@ impl World {
             Fault::DamagedRange => self.damage_range(machine),
         }
         Ok(())
+    }
+
+    /// Gives a node a disk that holds its log, but not all data of a burst.
+    pub(crate) fn shrink_disk(&self, machine: usize) {
+        self.disks[machine - 1].exempt_from_capacity("meta.redb");
+        self.disks[machine - 1].set_capacity(SMALL_DISK_BYTES);
     }
 
     fn draw_target(&mut self, fault: Fault) -> usize {
@@ -291,7 +316,7 @@ impl World {
         }));
     }
 
-    fn cut_power(&mut self, machine: usize, until: SimTime) {
+    pub(crate) fn cut_power(&mut self, machine: usize, until: SimTime) {
         self.network.set_state(machine, false, false);
         if let Some(disk) = self.disks.get_mut(machine - 1) {
             let source = if self.disks_forget { &self.old_disks[machine - 1] } else { &*disk };
@@ -322,6 +347,7 @@ impl World {
                 }
                 Recovery::DiskSpeed(machine) => self.machines[machine - 1].disk_period = 1,
                 Recovery::DiskSpace(machine) => self.disks[machine - 1].set_capacity(DISK_BYTES),
+                Recovery::Upgrade(machine) => self.upgrade(machine)?,
                 Recovery::EndWrites => self.records.writes_ended.cancel(),
             }
         }

@@ -8,7 +8,7 @@
 //!
 //! `scenario` draws the shape of a world, and `faults` injects its faults. `client`, `bursts`,
 //! `volumes` and `operator` use the cluster and check its answers. `convergence` checks the
-//! replicas at the end.
+//! replicas at the end. `releases` mixes programs of two format levels.
 
 mod bursts;
 mod client;
@@ -22,6 +22,7 @@ mod operator;
 mod options;
 mod plant;
 mod records;
+mod releases;
 mod scenario;
 mod service;
 mod volumes;

@@ -6,6 +6,7 @@ use nbd_sim::history::History;
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
+use crate::releases::Releases;
 use crate::scenario::Scenario;
 
 /// What clients observed, and which failures the injected faults explain.
@@ -24,6 +25,7 @@ pub(crate) struct Records {
     pub(crate) exited_nodes: Mutex<Vec<usize>>,
     /// The condition that the world waits for. The error of a timeout includes this text.
     pub(crate) waiting_for: Mutex<String>,
+    pub(crate) releases: Mutex<Releases>,
     violation: Mutex<Option<anyhow::Error>>,
 }
 
@@ -37,6 +39,7 @@ impl Records {
             unavailable_shards: Mutex::new((0..scenario.shards).collect()),
             waiting_for: Mutex::new("requests are in flight".into()),
             exited_nodes: Mutex::default(),
+            releases: Mutex::default(),
             violation: Mutex::default(),
             scenario,
         }

@@ -31,6 +31,8 @@ pub(crate) enum Profile {
     FullDisks,
     /// One long fault. Shards that keep a majority must keep answering.
     Outage,
+    /// Overlapping faults, and servers move between two releases while the format level rises.
+    Upgrade,
 }
 
 /// The cluster, its load and its faults. Machines are numbered from 1: nodes, load balancers, the
@@ -68,8 +70,9 @@ pub(crate) struct Scenario {
 impl Scenario {
     /// Draws a scenario. The options replace what the seed selects.
     pub(crate) fn draw(rng: &mut StdRng, options: WorldOptions) -> Self {
-        use Profile::{Damage, FullDisks, Membership, Mixed, Outage};
-        let weighted = [Mixed, Mixed, Damage, Damage, Membership, FullDisks, Outage, Outage];
+        use Profile::{Damage, FullDisks, Membership, Mixed, Outage, Upgrade};
+        let weighted =
+            [Mixed, Mixed, Damage, Damage, Membership, FullDisks, Outage, Outage, Upgrade];
         let drawn = weighted[rng.random_range(0..weighted.len())];
         let profile = options.profile.unwrap_or(drawn);
         let mut faults = Fault::specific_to(profile).to_vec();
@@ -88,8 +91,9 @@ impl Scenario {
         let host_names = rng.random_bool(0.4) || faults == [Fault::LostResolver];
         let has_dead_address = rng.random_bool(0.3);
         // The waiting requests of a shard without a majority must not delay other shards.
-        let bursts = faults == [Fault::LostMajority] || rng.random_bool(0.1) && outage == OUTAGE;
-        let duration = rng.random_range(3..15) * SECOND;
+        let bursts = matches!(faults[..], [Fault::LostMajority | Fault::SmallDisk])
+            || rng.random_bool(0.1) && outage == OUTAGE;
+        let duration = rng.random_range(if profile == Upgrade { 8..15 } else { 3..15 }) * SECOND;
         Self {
             profile,
             // With more nodes, one node would host no replica.
@@ -110,6 +114,10 @@ impl Scenario {
             large_requests: rng.random_bool(if profile == Damage { 0.6 } else { 0.3 }),
             bursts,
         }
+    }
+
+    pub(crate) fn has_small_disk(&self) -> bool {
+        self.faults.contains(&Fault::SmallDisk)
     }
 
     /// The number of machines that serve NBD: nodes and load balancers.

@@ -9,6 +9,7 @@ use clap::Parser as _;
 use nbd_control::ControlApi;
 use nbd_lb::LoadBalancer;
 use nbd_log::io::MemoryDisk;
+use nbd_model::FormatLevel;
 use nbd_replica::{Replica, Tuning};
 use nbd_service::telemetry::PrometheusHandle;
 use nbd_service::{ClusterConfig, trace};
@@ -22,6 +23,7 @@ use crate::client::VOLUME_SECTORS;
 use crate::faults::Fault;
 use crate::network::{GRPC, HTTP, NBD, endpoint};
 use crate::records::Records;
+use crate::releases::watch_levels;
 use crate::scenario::Scenario;
 
 /// The settings that all services of a world share.
@@ -100,8 +102,13 @@ impl Services {
         let node = format!("n{machine}").parse()?;
         let config = nbd_replica::Config::new(self.cluster, node, "/".into(), tuning)?;
         let config = config.with_traces(self.traces).with_isolation_exit("5s".parse()?)?;
-        let replica = Replica::start_on(Some(Arc::new(disk)), config, self.metrics).await?;
+        let config = config.with_level_max(records.releases.lock().level_max(machine));
+        let replica = match Replica::start_on(Some(Arc::new(disk)), config, self.metrics).await {
+            Ok(replica) => replica,
+            Err(error) => return records.releases.lock().excuse(machine, error.into()),
+        };
         let reason = tokio::select! {
+            diverged = watch_levels(&replica, machine, &records) => diverged.to_string(),
             reason = replica.failed() => reason,
             reason = replica.isolated() => {
                 // All other faults end long before a leader permits an exit.
@@ -113,7 +120,7 @@ impl Services {
             () = stop.cancelled() => return replica.stop().await.map_err(anyhow::Error::msg),
         };
         replica.abandon();
-        Err(anyhow::Error::msg(reason))
+        records.releases.lock().excuse(machine, anyhow::Error::msg(reason))
     }
 
     /// Runs a load balancer until `stop` is cancelled or a successor has taken over. Cancels
@@ -121,6 +128,7 @@ impl Services {
     pub(crate) async fn balancer(
         self,
         machine: usize,
+        level_max: FormatLevel,
         started: CancellationToken,
         stop: CancellationToken,
     ) -> anyhow::Result<()> {
@@ -135,6 +143,7 @@ impl Services {
             if self.splice { "--mode=splice" } else { "--mode=replay" },
         ])?;
         let config = nbd_lb::Config::new(self.cluster, args)?.with_traces(self.traces);
+        let config = config.with_level_max(level_max);
         let balancer = tokio::select! {
             biased;
             () = stop.cancelled() => return Ok(()),

@@ -28,7 +28,7 @@ use crate::plant::Plant;
 use crate::records::Records;
 use crate::scenario::{Profile, Scenario};
 use crate::service::{Services, draw_tuning};
-use crate::{bursts, convergence, host, operator, volumes, watchdog};
+use crate::{bursts, convergence, host, operator, releases, volumes, watchdog};
 
 /// Simulated time per step: the resolution of tokio's timers.
 const STEP: u64 = MILLISECOND;
@@ -132,6 +132,9 @@ impl World {
             scenario,
             rng,
         };
+        if world.scenario.has_small_disk() {
+            world.shrink_disk(world.damaged_node);
+        }
         (1..=world.scenario.control_machine()).try_for_each(|machine| world.restart(machine))?;
         Ok(world)
     }
@@ -165,7 +168,8 @@ impl World {
             Box::pin(services.control(machine, stop))
         } else {
             self.started[machine - 1] = CancellationToken::new();
-            Box::pin(services.balancer(machine, self.started[machine - 1].clone(), stop))
+            let level_max = self.records.releases.lock().level_max(machine);
+            Box::pin(services.balancer(machine, level_max, self.started[machine - 1].clone(), stop))
         };
         self.spawn(machine, service)
     }
@@ -222,6 +226,10 @@ impl World {
             self.records.unavailable_shards.lock().clear();
         } else {
             programs.push(self.program(operator::run));
+        }
+        if self.scenario.profile == Profile::Upgrade {
+            self.plan_upgrades();
+            programs.push(self.program(releases::raise_level));
         }
         let running = self.start_clients(programs)?;
 

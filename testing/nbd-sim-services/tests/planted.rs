@@ -22,16 +22,20 @@ const fn case(
     Case { plant, profile, fault, symptom }
 }
 
-const CASES: [Case; 9] = [
+const CASES: [Case; 13] = [
     case("bad-sector-is-fatal", ("damage", "bad-sector"), "input/output error"),
     case("failover-waits-for-resolver", ("outage", "lost-resolver"), "has a healthy majority"),
     case("few-blocks-repaired", ("damage", "damaged-range"), "input/output error"),
     case("first-address-only", ("outage", "lost-resolver"), "the work did not end"),
+    case("format-early", ("upgrade", "downgrade"), "locked out before"),
     case("left-client-unnoticed", ("outage", "cut-off-balancer"), "not linearizable"),
+    case("own-disk-only", ("outage", "small-disk"), "replicas differ"),
     case("partial-block-unrepaired", ("damage", "damaged-range"), "input/output error"),
+    case("raise-unprepared", ("upgrade", "downgrade"), "not locked out"),
     case("removed-replica-stays-out", ("membership", "kill"), "has the members"),
     case("removed-replica-strands-clients", ("outage", "removed-node"), "the work did not end"),
     case("shards-share-memory", ("outage", "lost-majority"), "has a healthy majority"),
+    case("unknown-rejected", ("upgrade", "forced-downgrade"), "has diverged"),
 ];
 
 /// At least one of this many seeds must fail. Most faults need fewer than ten.

@@ -344,7 +344,8 @@ impl Model {
                 | CommandKind::RegisterReplica
                 | CommandKind::UpdateVolume
                 | CommandKind::CordonNode
-                | CommandKind::SetReplacement => {}
+                | CommandKind::SetReplacement
+                | CommandKind::SetFormatLevel => {}
             }
         }
     }

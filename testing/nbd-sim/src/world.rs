@@ -527,6 +527,7 @@ mod tests {
                 membership: Membership::of_voters((1..new.get()).map(id)),
                 replicas: Vec::new(),
                 next_replica: new.get() + 1,
+                level: nbd_model::FormatLevel::FIRST,
             };
             let disk = &world.nodes[0].disk;
             disk.crash_at(disk.sync_points() + syncs);

@@ -105,6 +105,7 @@ calls! { Admin, admin, to, address:
     Idempotent remove_replica(RemoveReplicaRequest) -> RemoveReplicaReply;
     Idempotent replace_replica(ReplaceReplicaRequest) -> ReplaceReplicaReply;
     Idempotent transfer_leadership(TransferLeadershipRequest) -> TransferLeadershipReply;
+    Idempotent raise_format_level(RaiseFormatLevelRequest) -> RaiseFormatLevelReply;
 }
 
 impl Cluster {

@@ -44,6 +44,16 @@ fn page<T>(item: T) -> Page<T> {
     Page { items: vec![item], next: None, missing_shards: Vec::new() }
 }
 
+fn upgrade(level: u32, blockers: Vec<UpgradeBlocker>) -> Upgrade {
+    let shards = vec![ShardLevel { shard: 0, level: Some(level) }];
+    Upgrade { level, target_level: 2, shards, blockers }
+}
+
+fn blocked_upgrade() -> Upgrade {
+    let reason = "the node supports only format levels up to 1: upgrade it".to_owned();
+    upgrade(1, vec![UpgradeBlocker { shard: 0, process: Some("nbd-1-3".to_owned()), reason }])
+}
+
 fn labels() -> Labels {
     [("tier".to_owned(), "gold".to_owned())].into()
 }
@@ -252,6 +262,8 @@ pub(super) fn examples() -> Vec<Example> {
     vec![
         example("getCluster").gets(&summary),
         example("getClusterHealth").gets(&health),
+        example("getUpgrade").gets(&blocked_upgrade()),
+        example("raiseFormatLevel").gets(&upgrade(2, Vec::new())),
         example("listVolumes").with("sort", "-size").with("limit", 100).gets(&page(listed)),
         example("createVolume").with("Idempotency-Key", "7f2c1f0e").sends(&create).gets(&volume()),
         volumes("getVolume").gets(&details),

@@ -451,6 +451,8 @@ impl Control for Node {
             let (members, leader) = (shard.members.clone(), shard.leader);
             let members = v1::MembersReply { members, leader, term: 3, committed: 9 };
             Ok(v1::GetShardReply {
+                format_level: 1,
+                older_front_ends: Vec::new(),
                 members: Some(members),
                 volumes: shard.volumes.len() as u64,
                 provisioned: shard.volumes.values().map(|volume| volume.size).sum(),
@@ -488,6 +490,7 @@ impl Control for Node {
             Mode::Serve => Ok(GrpcResponse::new(v1::GetNodeReply {
                 node: self.name.clone(),
                 version: "0.1.0".to_owned(),
+                level_max: 1,
                 started_ms: 1,
                 disk_bytes: 1 << 40,
                 disk_free_bytes: 1 << 39,
@@ -524,6 +527,20 @@ impl Node {
 
 #[tonic::async_trait]
 impl Admin for Node {
+    async fn raise_format_level(
+        &self,
+        _: Request<v1::RaiseFormatLevelRequest>,
+    ) -> Result<GrpcResponse<v1::RaiseFormatLevelReply>, Status> {
+        Err(Status::unimplemented("the fake has only the first format level"))
+    }
+
+    async fn prepare_format_level(
+        &self,
+        _: Request<v1::PrepareFormatLevelRequest>,
+    ) -> Result<GrpcResponse<v1::PrepareFormatLevelReply>, Status> {
+        Err(Status::unimplemented("only replicas call this"))
+    }
+
     async fn add_replica(
         &self,
         request: Request<v1::AddReplicaRequest>,

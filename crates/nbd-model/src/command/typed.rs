@@ -1,7 +1,9 @@
 //! Commands with named fields, as the state machine applies them.
 
+use super::level::decode_prepared;
 use super::{CommandHeader, CommandKind, CreateVolumeBody, DecodedCommand, UpdateVolumeBody};
 use crate::ids::{Epoch, NodeName, Owner, ReplicaId, SessionId, VolumeId};
+use crate::level::FormatLevel;
 use crate::members::{ReplicaRegistration, decode_node, decode_registration};
 use crate::range::ByteRange;
 
@@ -84,6 +86,13 @@ pub enum Command<'a> {
         old: ReplicaId,
         /// The replacement. `None` cancels the plan.
         new: Option<ReplicaId>,
+    },
+    /// Raises the shard's format level by one.
+    SetFormatLevel {
+        /// The new level.
+        level: FormatLevel,
+        /// The replicas whose data directories earlier programs refuse.
+        prepared: Vec<ReplicaId>,
     },
 }
 
@@ -196,6 +205,10 @@ impl DecodedCommand {
             CommandKind::SetReplacement => Command::SetReplacement {
                 old: ReplicaId::new(offset)?,
                 new: ReplicaId::new(length),
+            },
+            CommandKind::SetFormatLevel => Command::SetFormatLevel {
+                level: FormatLevel::new(length.try_into().ok()?)?,
+                prepared: decode_prepared(body)?,
             },
         })
     }

@@ -29,6 +29,7 @@ fn front_end_messages_round_trip() {
         volume: VolumeId(9),
         owner: owner(),
         caller: Caller {
+            level_max: FormatLevel::TRIAL,
             client: "10.0.0.9:4711".to_owned(),
             via: "lb-1".to_owned(),
             since_ms: 1_700_000_000_123,
@@ -62,7 +63,12 @@ fn front_end_messages_round_trip() {
 #[test]
 fn a_hello_with_texts_out_of_bounds_is_refused() {
     let hello = |cluster: &str, via: &str, client: &str| {
-        let caller = Caller { client: client.to_owned(), via: via.to_owned(), since_ms: 1 };
+        let caller = Caller {
+            client: client.to_owned(),
+            via: via.to_owned(),
+            since_ms: 1,
+            ..Caller::default()
+        };
         let (session, epoch, volume) = (SessionId(1), Epoch(1), VolumeId(1));
         let cluster = cluster.to_owned();
         Hello { cluster, shard: 0, session, epoch, volume, owner: owner(), caller }
@@ -90,6 +96,20 @@ fn a_hello_with_texts_out_of_bounds_is_refused() {
         });
         assert!(FromCaller::decode(frame(&wire)).is_err(), "{} bytes", body.len());
     }
+}
+
+#[test]
+fn a_hello_of_an_earlier_release_has_the_first_format_level() {
+    let body = hello("demo", "n1", "c").body();
+    let decode = |level_max| {
+        FromCaller::decode(frame(&wire(|out| {
+            put(out, Kind::Hello, 0, level_max, &body);
+            None
+        })))
+    };
+    let Ok(FromCaller::Hello(earlier)) = decode(0) else { panic!("the hello is refused") };
+    assert_eq!(earlier.caller.level_max, FormatLevel::FIRST);
+    assert!(decode(1 << 32).is_err());
 }
 
 #[test]

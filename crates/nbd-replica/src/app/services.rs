@@ -114,7 +114,8 @@ impl Services {
         let own = addresses.of(&node).unwrap_or_default();
         let DirectoryIdentity { id: directory, given_up } = directory;
         let transport = Transport::new(cluster.clone(), node.clone(), directory, rand::random())
-            .with_addresses(addresses_to_wire(&own));
+            .with_addresses(addresses_to_wire(&own))
+            .with_level_max(config.level_max);
         let events = Arc::new(GroupEvents { groups: by_shard, addresses: addresses.clone() });
         let transport = transport.spawn(events, stop.clone());
         let chunk_peers = Arc::new(ChunkPeers::new(cluster.clone()));
@@ -138,7 +139,13 @@ impl Services {
         let founders =
             groups.iter().map(|group| (group.shard(), founders(group.shard()))).collect();
         Self {
-            identity: Arc::new(NodeIdentity { cluster, node, directory, addresses: own }),
+            identity: Arc::new(NodeIdentity {
+                cluster,
+                node,
+                directory,
+                addresses: own,
+                level_max: config.level_max,
+            }),
             founders: Arc::new(founders),
             groups: groups.to_vec(),
             transport,
@@ -305,7 +312,8 @@ impl Services {
             let founders = self.founders[&id].clone();
             let (group, resync) = (group.clone(), resync[&id].clone());
             let (controller, turns) = (controllers[&id].clone(), turns[&id].clone());
-            (id, AdminShard { group, founders, resync, controller, turns })
+            let attached = parts.hosted[&id].attached.clone();
+            (id, AdminShard { group, founders, resync, controller, turns, attached })
         };
         let admin = AdminService::new(AdminParts {
             identity: Arc::clone(&self.identity),
@@ -313,6 +321,8 @@ impl Services {
             peers: Arc::clone(&self.admin_peers),
             removed: self.removed.clone(),
             scrub: scrub.clone(),
+            addresses: self.addresses.clone(),
+            checkpoints: self.checkpoints.clone(),
         });
         let hosted = |(id, hosted): (ShardId, HostedShard)| {
             (id, ControlShard { hosted, controller: controllers[&id].clone() })

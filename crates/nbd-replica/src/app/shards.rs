@@ -160,7 +160,7 @@ impl ShardStarter {
         let sole_voter = voters.len() == 1 && voters.contains(&replica_id);
         let mut settings = GroupConfig::new(shard, replica_id);
         settings.read_mode = self.config.tuning.read_mode.into();
-        settings.verify_payload = nbd_model::command::is_intact;
+        settings.verify_payload = nbd_model::verify_entry;
         settings.tick = RAFT_TICK;
         settings.restarted = was_formed;
         let log_bytes_max = self.config.tuning.log_bytes_max.bytes();

@@ -248,6 +248,7 @@ impl<'a> NodeContext<'a> {
                 incarnation: incarnation(),
             },
             name: config.node.as_str().into(),
+            level_max: config.level_max,
             links: NodeChannels::default(),
             shutdown: shutdown.clone(),
         });
@@ -355,6 +356,7 @@ async fn open_store(config: &Config, disk: Option<Arc<dyn Disk>>) -> Result<Node
         checkpoint_log_bytes: config.tuning.checkpoint_log_bytes.bytes(),
         meta_cache_bytes: META_CACHE_BYTES,
         space_reserve_bytes: config.tuning.space_reserve.bytes(),
+        level_max: config.level_max,
         decode_change: nbd_consensus::decode_change,
         fault: None,
         rng_seed: rand::random(),

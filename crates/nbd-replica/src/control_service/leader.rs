@@ -4,7 +4,8 @@ use bytes::Bytes;
 use nbd_front::RunError;
 use nbd_model::command::{self, NewVolume, VolumeUpdate};
 use nbd_model::{
-    CommandError, Epoch, NodeName, Outcome, Rejection, SessionId, SessionInfo, VolumeId, VolumeInfo,
+    CommandError, Epoch, FormatLevel, NodeName, Outcome, Rejection, SessionId, SessionInfo,
+    VolumeId, VolumeInfo,
 };
 use nbd_rpc::{conflict, v1};
 use nbd_service::workers::run_blocking;
@@ -418,7 +419,8 @@ impl ControlLeader<'_> {
         Ok(v1::ActivityReply { incarnation, total, volumes: activity })
     }
 
-    pub(super) async fn shard(&self) -> Result<v1::GetShardReply, Status> {
+    /// `level_max` is the highest format level of this node.
+    pub(super) async fn shard(&self, level_max: FormatLevel) -> Result<v1::GetShardReply, Status> {
         let members = members(&self.shard.group).await?;
         let allocated = self.allocated(ShardReader::allocated_total).await?;
         let reader = self.reader();
@@ -426,7 +428,12 @@ impl ControlLeader<'_> {
         let replacement = |(old, new): (nbd_model::ReplicaId, nbd_model::ReplicaId)| {
             v1::Replacement { old: old.get(), new: new.get() }
         };
+        let front_end =
+            |(name, level_max): (_, FormatLevel)| v1::FrontEnd { name, level_max: level_max.get() };
+        let older_front_ends = self.shard.attached.front_ends_below(level_max);
         Ok(v1::GetShardReply {
+            format_level: reader.format_level().get(),
+            older_front_ends: older_front_ends.into_iter().map(front_end).collect(),
             members: Some(members),
             volumes: reader.volume_count() as u64,
             provisioned: reader.provisioned_bytes(),

@@ -18,7 +18,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use nbd_log::log::SegmentPool;
-use nbd_model::{Formation, LogIndex, NodeName, ShardId};
+use nbd_model::{FormatLevel, Formation, LogIndex, NodeName, ShardId};
 use nbd_service::workers::{Wakeup, Worker, pause};
 use nbd_shard::resync::SourceChunks;
 use nbd_shard::{Checkpointed, InstallPlan};
@@ -78,6 +78,7 @@ type JobReply<T, E> = oneshot::Sender<Result<T, E>>;
 enum StoreOperation {
     Form(ShardId, Box<Formation>, JobReply<(), FormError>),
     Reset(ShardId, Box<Formation>, JobReply<Box<RecoveredShard>, FormError>),
+    Prepare(FormatLevel, JobReply<(), FormError>),
     WriteChunks(ShardId, LogIndex, Vec<ChunkImage>, JobReply<(), ReceiveError>),
     RemoveAbsent(ShardId, SourceChunks, JobReply<u64, ReceiveError>),
     Discard(ShardId, LogIndex, Vec<ChunkKey>, JobReply<(), ReceiveError>),
@@ -205,6 +206,11 @@ impl CheckpointHandle {
         self.run(|reply| StoreOperation::Reset(shard, Box::new(formation), reply))
             .await
             .map(|shard| *shard)
+    }
+
+    /// Durably makes programs that lack `level` refuse the data directory.
+    pub(crate) async fn prepare(&self, level: FormatLevel) -> Result<(), JobError<FormError>> {
+        self.run(|reply| StoreOperation::Prepare(level, reply)).await
     }
 
     /// Durably stores chunks from a peer whose checkpoint covers the entries up to `upto`.
@@ -452,6 +458,13 @@ impl CheckpointThread {
                     self.fail_if_fatal(error, "emptying a shard");
                 }
                 let _ = reply.send(done.map(Box::new));
+            }
+            StoreOperation::Prepare(level, reply) => {
+                let done = store.prepare(level);
+                if let Err(FormError::Store(error)) = &done {
+                    self.fail_if_fatal(error, "preparing a format level");
+                }
+                let _ = reply.send(done);
             }
             StoreOperation::WriteChunks(shard, upto, images, reply) => {
                 let done = store.write_chunks(shard, upto, images);

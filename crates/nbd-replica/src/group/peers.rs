@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use nbd_model::{NodeName, ReplicaAddresses, ReplicaId, ReplicaInfo, ShardId};
+use nbd_model::{FormatLevel, NodeName, ReplicaAddresses, ReplicaId, ReplicaInfo, ShardId};
 use nbd_rpc::v1::{NodeAddresses, SpaceReport, TraceNote};
 use nbd_service::{ClusterConfig, HostPort};
 use parking_lot::RwLock;
@@ -176,6 +176,10 @@ impl PeerEvents for GroupEvents {
         if let Some(group) = self.groups.get(&shard) {
             group.unreachable(peer);
         }
+    }
+
+    fn format_level(&self, shard: ShardId) -> FormatLevel {
+        self.groups.get(&shard).map_or(FormatLevel::FIRST, |group| group.reader().format_level())
     }
 }
 

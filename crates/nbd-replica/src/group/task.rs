@@ -333,6 +333,9 @@ impl GroupTask {
         self.parts.replica.step(now, event, &mut self.actions);
         let traced = traced.map(|began| (began, SystemTime::now()));
         let actions = std::mem::take(&mut self.actions);
+        if let Some(unknown) = actions.unknown_entry {
+            self.parts.failure.set(unknown.to_string());
+        }
         // Update the lease before sending messages. A message may transfer leadership, and lease
         // reads must stop before that.
         let lease = self.parts.replica.read_lease().map_or(0, |until| until.0);

@@ -3,6 +3,7 @@
 //! A replica that does not lead forwards a call to the leader, at most once. If the recipient does
 //! not lead either, its error names the leader.
 
+mod format_level;
 mod leader;
 mod rules;
 
@@ -11,9 +12,9 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use nbd_consensus::Role;
-use nbd_model::{ReplicaId, ReplicaRegistration, ShardId};
+use nbd_model::{FormatLevel, ReplicaId, ReplicaRegistration, ShardId};
 use nbd_rpc::error::CallRefusal;
-use nbd_rpc::identity::{check_cluster, node_name, replica_id};
+use nbd_rpc::identity::{check_cluster, check_level, node_name, replica_id};
 use nbd_rpc::v1::NotBegun;
 use nbd_rpc::v1::admin_client::AdminClient;
 use nbd_rpc::v1::admin_server::Admin;
@@ -24,8 +25,11 @@ use tonic::transport::Channel;
 use tonic::{Request, Response, Status};
 use tracing::info;
 
+use self::format_level::parse_level;
 use self::leader::ReplaceResult;
+use crate::disk::checkpoint_thread::CheckpointHandle;
 use crate::group::handle::GroupHandle;
+use crate::group::peers::Addresses;
 use crate::members::formation::{
     AdminPeers, Founders, NodeIdentity, check_founders, formation_reply, record_to_wire,
     registration_from_wire,
@@ -35,6 +39,7 @@ use crate::members::restart_turns::RestartTurns;
 use crate::members::waker::ControllerWaker;
 use crate::repair::resync::ResyncProgress;
 use crate::repair::scrub::ScrubState;
+use crate::sessions::hosted::Attachments;
 
 pub(crate) use self::leader::{AdminLeader, find_leader, not_leader};
 #[cfg(test)]
@@ -64,6 +69,8 @@ pub(crate) struct AdminShard {
     pub(crate) controller: ControllerWaker,
     /// Decides which isolated node may exit.
     pub(crate) turns: RestartTurns,
+    /// The front ends of these attachments must support a new format level.
+    pub(crate) attached: Attachments,
 }
 
 #[derive(Debug)]
@@ -73,6 +80,8 @@ pub(crate) struct AdminParts {
     pub(crate) peers: Arc<AdminPeers>,
     pub(crate) removed: RemovedShards,
     pub(crate) scrub: ScrubState,
+    pub(crate) addresses: Addresses,
+    pub(crate) checkpoints: CheckpointHandle,
 }
 
 /// Serves [`Admin`].
@@ -167,7 +176,7 @@ impl AdminService {
             let reply = self.identify(leader.group.shard(), node, grpc).await?;
             let me = reply.me.ok_or(CallRefusal::Malformed("a node's reply lacks its identity"))?;
             if reply.formed.is_none() || reply.rejoins {
-                return Ok(leader.join(registration_from_wire(me)?).await?.replica);
+                return Ok(leader.join(admit(leader, me)?).await?.replica);
             }
             let id = replica_id(me.id)?;
             if leader.group.reader().membership().contains(id) {
@@ -226,6 +235,14 @@ pub(crate) async fn members(group: &GroupHandle) -> Result<v1::MembersReply, Sta
     AdminLeader::new(group).members().await
 }
 
+/// Parses the description of a joining node, and checks that it supports the shard's format level.
+fn admit(leader: &AdminLeader, new: v1::ReplicaInfo) -> Result<ReplicaRegistration, CallRefusal> {
+    let level_max = FormatLevel::reported(new.level_max);
+    let new = registration_from_wire(new)?;
+    check_level(leader.group.shard(), leader.group.reader().format_level(), &new.node, level_max)?;
+    Ok(new)
+}
+
 fn optional_id(id: u64) -> Option<ReplicaId> {
     ReplicaId::new(id)
 }
@@ -270,11 +287,15 @@ impl Admin for AdminService {
                 .replica
                 .ok_or(CallRefusal::Malformed("the join request names no replica"))?;
             let outdated = optional_id(new.id);
-            let new: ReplicaRegistration = registration_from_wire(new)?;
+            let level_max = FormatLevel::reported(new.level_max);
+            let new = admit(&leader, new)?;
+            let node = new.node.clone();
             let formation = match outdated {
                 Some(outdated) => leader.rejoin(outdated, new).await?,
                 None => leader.join(new).await?,
             };
+            // The level may have risen during the join.
+            check_level(leader.group.shard(), formation.level, &node, level_max)?;
             let replica = formation.replica.get();
             v1::JoinReply { replica, formation: Some(record_to_wire(&formation)) }
         })
@@ -368,5 +389,25 @@ impl Admin for AdminService {
                 wait.map_or(0, |wait| u64::try_from(wait.as_millis()).unwrap_or(u64::MAX));
             v1::MayRestartReply { granted: wait.is_none(), wait_ms }
         })
+    }
+
+    async fn raise_format_level(
+        &self,
+        request: Request<v1::RaiseFormatLevelRequest>,
+    ) -> Result<Response<v1::RaiseFormatLevelReply>, Status> {
+        at_leader!(self, request, raise_format_level, |leader, message| {
+            self.raise(&leader, parse_level(message.level)?).await?;
+            v1::RaiseFormatLevelReply {}
+        })
+    }
+
+    async fn prepare_format_level(
+        &self,
+        request: Request<v1::PrepareFormatLevelRequest>,
+    ) -> Result<Response<v1::PrepareFormatLevelReply>, Status> {
+        let v1::PrepareFormatLevelRequest { to, replica, level } = request.into_inner();
+        let to = to.ok_or(CallRefusal::Malformed("no address"))?;
+        self.prepare(self.shard(&to)?, replica_id(replica)?, parse_level(level)?).await?;
+        Ok(Response::new(v1::PrepareFormatLevelReply {}))
     }
 }

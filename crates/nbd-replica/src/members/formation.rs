@@ -19,8 +19,8 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use nbd_model::{
-    ClusterName, Formation, Membership, NodeName, ReplicaAddresses, ReplicaId, ReplicaInfo,
-    ReplicaRegistration, ShardId,
+    ClusterName, FormatLevel, Formation, Membership, NodeName, ReplicaAddresses, ReplicaId,
+    ReplicaInfo, ReplicaRegistration, ShardId,
 };
 use nbd_rpc::error::CallRefusal;
 use nbd_rpc::identity::{directory_from_bytes, directory_to_bytes, node_name, replica_id};
@@ -55,6 +55,8 @@ pub(crate) struct NodeIdentity {
     pub(crate) directory: u128,
     /// The addresses that the node advertises.
     pub(crate) addresses: ReplicaAddresses,
+    /// The highest format level that the node supports.
+    pub(crate) level_max: FormatLevel,
 }
 
 /// The nodes configured for a shard, in order.
@@ -104,6 +106,7 @@ impl NodeIdentity {
             node: self.node.to_string(),
             directory: directory_to_bytes(self.directory),
             addresses: Some(addresses_to_wire(&self.addresses)),
+            level_max: self.level_max.get(),
         }
     }
 }
@@ -119,6 +122,7 @@ pub(crate) fn info_to_wire(info: &ReplicaInfo) -> v1::ReplicaInfo {
         node: info.node.to_string(),
         directory: directory_to_bytes(info.directory),
         addresses: Some(addresses_to_wire(&info.addresses)),
+        level_max: 0,
     }
 }
 
@@ -148,6 +152,7 @@ pub(crate) fn record_to_wire(formation: &Formation) -> v1::FormationRecord {
         learners: formation.membership.learners().iter().map(|id| id.get()).collect(),
         replicas: formation.replicas.iter().map(info_to_wire).collect(),
         next_replica: formation.next_replica,
+        format_level: formation.level.get(),
     }
 }
 
@@ -165,6 +170,7 @@ pub(crate) fn record_from_wire(
         membership,
         replicas: replicas.collect::<Result<_, _>>()?,
         next_replica: record.next_replica,
+        level: FormatLevel::reported(record.format_level),
     })
 }
 
@@ -219,7 +225,9 @@ fn decide(
     replicas.sort_by_key(|replica| replica.id);
     let next_replica = replicas.len() as u64 + 1;
     let membership = Membership::of_voters(replicas.iter().map(|replica| replica.id));
-    FormationDecision::Form(Formation { replica: my_id, membership, replicas, next_replica })
+    // Founders decide independently, so only the log can agree on a higher level.
+    let level = FormatLevel::FIRST;
+    FormationDecision::Form(Formation { replica: my_id, membership, replicas, next_replica, level })
 }
 
 fn with_id(id: ReplicaId, registration: ReplicaRegistration) -> ReplicaInfo {
@@ -293,7 +301,12 @@ impl ShardFormer {
         loop {
             let now = self.ask_all(shard, founders, &others, &mut refusals).await;
             match decide(my_id, &me, &ids, &last, &now) {
-                FormationDecision::Form(formation) => return Ok(formation),
+                FormationDecision::Form(formation) => {
+                    if now.values().all(|state| matches!(state, FounderState::Fresh(_))) {
+                        self.raise_new_shard(shard, founders);
+                    }
+                    return Ok(formation);
+                }
                 FormationDecision::Join => {
                     info!(%shard, "the group has formed without this directory: joining it");
                     let contacts: Vec<String> = others.into_iter().map(|(.., at)| at).collect();

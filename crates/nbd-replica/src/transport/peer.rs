@@ -217,6 +217,7 @@ impl LaneTask {
             incarnation: identity.incarnation,
             lane: self.lane.to_wire().into(),
             addresses: Some(identity.addresses.clone()),
+            level_max: identity.level_max.get(),
         }
     }
 

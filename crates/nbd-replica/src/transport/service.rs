@@ -7,9 +7,10 @@ use std::task::{Context, Poll};
 
 use bytes::Bytes;
 use nbd_model::checksum::crc32c;
-use nbd_model::{NodeName, ShardId};
+use nbd_model::{FormatLevel, NodeName, ShardId};
 use nbd_rpc::identity::{
-    check_cluster, check_node, check_protocol, directory_from_bytes, node_name, replica_id,
+    check_cluster, check_level, check_node, check_protocol, directory_from_bytes, node_name,
+    replica_id,
 };
 use nbd_rpc::v1::deliver_frame::Frame;
 use nbd_rpc::v1::raft_transport_server::RaftTransport;
@@ -52,6 +53,7 @@ struct Caller {
     directory: u128,
     incarnation: u64,
     lane: Lane,
+    level_max: FormatLevel,
 }
 
 /// How a stream ended.
@@ -92,7 +94,8 @@ impl TransportService {
         let directory = directory_from_bytes(&hello.directory)?;
         let lane =
             Lane::from_wire(hello.lane()).ok_or(CallRefusal::Malformed("a stream has a lane"))?;
-        Ok(Caller { node, directory, incarnation: hello.incarnation, lane })
+        let level_max = FormatLevel::reported(hello.level_max);
+        Ok(Caller { node, directory, incarnation: hello.incarnation, lane, level_max })
     }
 
     /// Records the caller's announced gRPC address, if the announcement is accepted.
@@ -284,7 +287,11 @@ impl StreamReceiver {
         }
         let (shard, from, to) =
             (ShardId(shard), replica_id(from_replica)?, replica_id(to_replica)?);
-        let Caller { node, directory, .. } = &self.caller;
+        let Caller { node, directory, level_max, .. } = &self.caller;
+        // The hello cannot decide this, because the shards of two nodes can have different levels.
+        if *level_max < self.shared.identity.level_max {
+            check_level(shard, self.shared.events.format_level(shard), node, *level_max)?;
+        }
         let admitted = self.shared.book.read().admit((shard, from), to, node, *directory);
         if let Err(mismatch) = admitted {
             let drops = &self.shared.drops;

@@ -6,6 +6,7 @@ mod sending;
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use nbd_model::FormatLevel;
 use tokio::net::TcpListener;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
@@ -76,6 +77,10 @@ impl PeerEvents for Recorder {
     fn unreachable(&self, shard: ShardId, peer: ReplicaId) {
         assert_eq!(shard, SHARD);
         self.record(Event::Unreachable(peer));
+    }
+
+    fn format_level(&self, _: ShardId) -> FormatLevel {
+        FormatLevel::TRIAL
     }
 }
 

@@ -11,7 +11,7 @@ use nbd_log::io::{CrashStyle, MemoryDisk};
 use nbd_log::log::{LogReader, LogWriter, SegmentPool};
 use nbd_model::checksum::crc32c;
 use nbd_model::{
-    Formation, LogIndex, Membership, ReplicaAddresses, ReplicaId, ReplicaInfo, ShardId,
+    FormatLevel, Formation, LogIndex, Membership, ReplicaAddresses, ReplicaId, ReplicaInfo, ShardId,
 };
 use nbd_shard::{
     Actions, Checkpointed, FetchPlan, InstallPlan, LogTail, LogWrite, Persisted, ReplicaEvent,
@@ -43,6 +43,7 @@ pub(crate) struct Node {
     pub(crate) damaged: Option<LogIndex>,
     pub(crate) damaged_reads: usize,
     checkpoint_wanted: bool,
+    pub(crate) unknown_entries: Vec<nbd_store::UnknownEntry>,
     fetches: VecDeque<FetchPlan>,
     read_backs: VecDeque<Vec<EntryLocation>>,
     pub(crate) answers: BTreeMap<Tag, ReplicaReply>,
@@ -86,6 +87,7 @@ fn formation(at: usize, replicas: usize) -> Formation {
         membership: Membership::of_voters((0..replicas).map(id)),
         replicas: (0..replicas).map(info).collect(),
         next_replica: replicas as u64 + 1,
+        level: FormatLevel::FIRST,
     }
 }
 
@@ -100,6 +102,7 @@ fn options(at: usize) -> StoreOptions {
         checkpoint_log_bytes: 2 * MIB,
         meta_cache_bytes: 1 << 16,
         space_reserve_bytes: 0,
+        level_max: FormatLevel::LATEST,
         decode_change: nbd_consensus::decode_change,
         fault: None,
         rng_seed: [7; 32],
@@ -135,6 +138,7 @@ impl Node {
             damaged: None,
             damaged_reads: 0,
             checkpoint_wanted: false,
+            unknown_entries: Vec::new(),
             read_backs: VecDeque::new(),
             fetches: VecDeque::new(),
             answers: BTreeMap::new(),
@@ -240,6 +244,7 @@ impl Cluster {
         let due = self.now / TICK_NANOS + self.disk_ticks.get(&at).copied().unwrap_or(0);
         node.log_writes.extend(actions.log_writes.into_iter().map(|write| (due, write)));
         node.checkpoint_wanted |= actions.checkpoint_wanted;
+        node.unknown_entries.extend(actions.unknown_entry);
         node.read_backs.extend(actions.read_back);
         if let Some(LogTail { applied, from }) = actions.log_tail {
             node.segments.set_tail_start(SHARD, applied, from);

@@ -4,7 +4,7 @@ use std::io;
 
 use nbd_log::io::is_out_of_space;
 use nbd_log::log::LogReadError;
-use nbd_model::{ChunkIndex, LogIndex, VolumeId};
+use nbd_model::{ChunkIndex, LogIndex, UnsupportedLevel, VolumeId};
 
 use crate::chunk::database::MetadataError;
 use crate::transfer::DamagedChunk;
@@ -62,7 +62,10 @@ pub enum ReceiveError {
         /// The index of the invalid chunk.
         chunk: ChunkIndex,
     },
-    /// The snapshot is damaged, belongs to another shard, or has an unknown format.
+    /// The snapshot has a format level that this program does not support.
+    #[error(transparent)]
+    Level(#[from] UnsupportedLevel),
+    /// The snapshot is damaged, or belongs to another shard.
     #[error("the snapshot is damaged or belongs to another shard")]
     BadSnapshot,
     /// The snapshot or its chunks are older than the local state.
@@ -82,7 +85,7 @@ pub enum ReceiveError {
     Store(#[from] CheckpointError),
 }
 
-/// Why a shard was not formed.
+/// Why a shard was not formed, or not prepared for a format level.
 #[derive(Debug, thiserror::Error)]
 pub enum FormError {
     /// No such shard on this node.
@@ -94,6 +97,9 @@ pub enum FormError {
     /// The shard is already formed with another replica id or other members.
     #[error("the shard is already formed with a different configuration")]
     AlreadyFormed,
+    /// This program does not support the format level.
+    #[error(transparent)]
+    Level(#[from] UnsupportedLevel),
     /// The store failed.
     #[error(transparent)]
     Store(#[from] CheckpointError),

@@ -122,6 +122,7 @@ impl Checkpointer {
                 return Err(FormError::AlreadyFormed);
             }
         }
+        self.prepare(formation.level)?;
         let record = ShardRecord { replica: Some(formation.replica), ..self.records[&shard] };
         self.attempt(|this| {
             let txn = this.base.database().write()?;
@@ -273,8 +274,8 @@ impl Checkpointer {
     /// obsolete. No append for the shard may be in flight.
     ///
     /// # Errors
-    /// [`ReceiveError::BadSnapshot`], [`ReceiveError::Stale`] or [`ReceiveError::Overtaken`], or
-    /// [`ReceiveError::Store`].
+    /// [`ReceiveError::BadSnapshot`], [`ReceiveError::Level`], [`ReceiveError::Stale`],
+    /// [`ReceiveError::Overtaken`] or [`ReceiveError::Store`].
     pub fn install(
         &mut self,
         shard: ShardId,
@@ -282,6 +283,8 @@ impl Checkpointer {
         hard_state: HardState,
     ) -> Result<(), ReceiveError> {
         let target = self.find(shard).ok_or(ReceiveError::UnknownShard)?;
+        let level = snapshot::level_of(snapshot).ok_or(ReceiveError::BadSnapshot)?;
+        level.check(self.level_max)?;
         let metadata = snapshot::decode(shard, snapshot).ok_or(ReceiveError::BadSnapshot)?;
         let applied = target.state.read().metadata.applied;
         if metadata.applied < applied {
@@ -292,6 +295,7 @@ impl Checkpointer {
             self.receiving.insert(shard, ResyncState::default());
             return Err(ReceiveError::Overtaken);
         }
+        self.require_level::<ReceiveError>(level)?;
         let log_floor = self.segments.next_position();
         // The final transaction removes the stray chunks. First remove those that would not fit.
         let mut stray: Vec<ChunkKey> = stray.unwrap_or_default().into_iter().collect();

@@ -43,6 +43,7 @@ impl Checkpointer {
             if old > Some(formation.replica) {
                 return Err(FormError::AlreadyFormed);
             }
+            self.prepare(formation.level)?;
             self.install_empty_state(&target, formation.replica, members)?;
         } else if applied != LogIndex::ZERO {
             return Err(FormError::AlreadyFormed);

@@ -2,7 +2,7 @@
 //!
 //! | table | key | value |
 //! | --- | --- | --- |
-//! | `format` | "version" | u64, 3 |
+//! | `format` | "version" | see [`format`] |
 //! | `shards` | shard u32 | see [`super::record`] |
 //! | `members` | shard u32 | see [`crate::members`] |
 //! | `volumes` | volume u64 | see [`super::record`] |
@@ -12,11 +12,10 @@
 //! | `slots` | region u32 | see [`super::slots`] |
 //! | `unbacked` | region u32 | see [`super::unbacked`]; created when space is first returned |
 //!
-//! Version 2 has no `counts`, and its volumes have no labels or timestamps. It is upgraded when it
-//! is opened.
-//!
 //! Commits have two phases and include redb's allocator state ("quick repair"). This costs one more
 //! sync per commit, but avoids a scan of the whole file after a crash.
+
+pub(crate) mod format;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -24,7 +23,9 @@ use std::ops::{Bound, Range, RangeInclusive};
 use std::sync::Arc;
 
 use nbd_log::io::{Disk, DiskFile, OpenMode};
-use nbd_model::{ChunkIndex, LogIndex, SessionId, ShardId, VolumeId, VolumeInfo};
+use nbd_model::{
+    ChunkIndex, FormatLevel, LogIndex, SessionId, ShardId, UnsupportedLevel, VolumeId, VolumeInfo,
+};
 use redb::{
     Builder, ReadOnlyTable, ReadTransaction, ReadableDatabase, ReadableTable, Table,
     TableDefinition, WriteTransaction,
@@ -44,11 +45,6 @@ const DATABASE_FILE: &str = "meta.redb";
 /// The temporary name of the database while it is being created.
 const UNFINISHED_FILE: &str = "meta.new";
 
-const FORMAT_VERSION: u64 = 3;
-/// The previous version, which is upgraded on open.
-const FORMAT_WITHOUT_COUNTS: u64 = 2;
-
-const FORMAT: TableDefinition<&str, u64> = TableDefinition::new("format");
 const SHARDS: TableDefinition<u32, &[u8]> = TableDefinition::new("shards");
 const MEMBERS: TableDefinition<u32, &[u8]> = TableDefinition::new("members");
 const VOLUMES: TableDefinition<u64, &[u8]> = TableDefinition::new("volumes");
@@ -90,13 +86,19 @@ pub enum MetadataError {
         /// The name of the table.
         table: &'static str,
     },
-    /// Written by another version of this program.
-    #[error(
-        "the metadata database has format version {found}, this program reads {FORMAT_VERSION}"
-    )]
+    /// The version is missing, or is from before the first release.
+    #[error("the metadata database has the unknown format version {found}")]
     Version {
         /// The version in the file.
         found: u64,
+    },
+    /// A later release has prepared the data directory for a higher format level.
+    #[error("the metadata database has format version {found}")]
+    Newer {
+        /// The version in the file.
+        found: u64,
+        /// The format level of that version, and the highest level of this program.
+        source: UnsupportedLevel,
     },
 }
 
@@ -166,10 +168,12 @@ fn session_key(shard: ShardId, session: SessionId) -> Vec<u8> {
 }
 
 impl Database {
-    /// Opens the database, or creates an empty one for these shards.
+    /// Opens the database, or creates an empty one for these shards. Refuses a database that is
+    /// prepared for a level above `level_max`.
     pub(crate) fn open(
         disk: &dyn Disk,
         shards: impl Iterator<Item = ShardId>,
+        level_max: FormatLevel,
     ) -> Result<Self, MetadataError> {
         if !disk.exists(DATABASE_FILE)? {
             // Create the file under a temporary name. A crash during redb's initialisation would
@@ -184,29 +188,8 @@ impl Database {
             disk.sync_dir("")?;
         }
         let this = Self::open_file(disk.open(DATABASE_FILE, OpenMode::Existing)?)?;
-        let txn = this.0.begin_read()?;
-        let version = txn.open_table(FORMAT)?.get("version")?.map(|value| value.value());
-        drop(txn);
-        match version {
-            Some(FORMAT_VERSION) => {}
-            Some(FORMAT_WITHOUT_COUNTS) => this.add_counts()?,
-            found => return Err(MetadataError::Version { found: found.unwrap_or(0) }),
-        }
+        this.check_format(level_max)?;
         Ok(this)
-    }
-
-    /// Upgrades a version 2 database. Scans all chunks.
-    fn add_counts(&self) -> Result<(), MetadataError> {
-        let txn = self.write()?;
-        let mut counts: BTreeMap<VolumeId, u64> = BTreeMap::new();
-        for row in txn.open_table(CHUNKS)?.iter()? {
-            let (key, _) = row?;
-            *counts.entry(VolumeId(key.value().0)).or_default() += 1;
-        }
-        put_counts(&txn, counts)?;
-        txn.open_table(FORMAT)?.insert("version", FORMAT_VERSION)?;
-        txn.commit()?;
-        Ok(())
     }
 
     /// Lists the shards without changing the database. Returns `None` if there is no database.
@@ -239,7 +222,7 @@ impl Database {
 
     fn initialise(&self, shards: impl Iterator<Item = ShardId>) -> Result<(), MetadataError> {
         let txn = self.write()?;
-        txn.open_table(FORMAT)?.insert("version", FORMAT_VERSION)?;
+        format::put_level(&txn, FormatLevel::FIRST)?;
         txn.open_table(VOLUMES)?;
         txn.open_table(SESSIONS)?;
         txn.open_table(CHUNKS)?;
@@ -675,7 +658,7 @@ mod tests {
     }
 
     fn open(disk: &MemoryDisk) -> Result<Database, MetadataError> {
-        Database::open(disk, std::iter::once(SHARD))
+        Database::open(disk, std::iter::once(SHARD), FormatLevel::LATEST)
     }
 
     #[test]
@@ -729,26 +712,17 @@ mod tests {
             }
             table.close();
             txn.delete_table(COUNTS).unwrap();
-            txn.open_table(FORMAT).unwrap().insert("version", FORMAT_WITHOUT_COUNTS).unwrap();
+            format::put_version(&txn, 2).unwrap();
             txn.commit().unwrap();
         }
         for _ in 0..2 {
             assert_eq!(open(&disk).unwrap().counts().unwrap(), [(volume, 3)].into());
         }
-        for unknown in [1, FORMAT_VERSION + 1] {
-            {
-                let database = open(&disk).unwrap();
-                let txn = database.write().unwrap();
-                txn.open_table(FORMAT).unwrap().insert("version", unknown).unwrap();
-                txn.commit().unwrap();
-            }
-            let refused = open(&disk).map(|_| ());
-            assert!(matches!(refused, Err(MetadataError::Version { found }) if found == unknown));
-            let file = disk.open(DATABASE_FILE, OpenMode::Existing).unwrap();
-            let database = Database::open_file(file).unwrap();
-            let txn = database.write().unwrap();
-            txn.open_table(FORMAT).unwrap().insert("version", FORMAT_VERSION).unwrap();
-            txn.commit().unwrap();
-        }
+        let database = open(&disk).unwrap();
+        let txn = database.write().unwrap();
+        format::put_version(&txn, 1).unwrap();
+        txn.commit().unwrap();
+        drop(database);
+        assert!(matches!(open(&disk).map(drop), Err(MetadataError::Version { found: 1 })));
     }
 }

@@ -6,8 +6,8 @@ use std::sync::Arc;
 
 use nbd_model::limits::{BLOCK_BYTES, BLOCKS_PER_CHUNK, CHUNK_BYTES, READ_BYTES_MAX, to_usize};
 use nbd_model::{
-    ChunkIndex, Extent, Formation, LogIndex, Membership, NodeName, ReplicaId, ReplicaInfo,
-    SessionId, SessionInfo, ShardId, VolumeId, VolumeInfo,
+    ChunkIndex, Extent, FormatLevel, Formation, LogIndex, Membership, NodeName, ReplicaId,
+    ReplicaInfo, SessionId, SessionInfo, ShardId, VolumeId, VolumeInfo,
 };
 
 use super::Shard;
@@ -349,6 +349,12 @@ impl ShardReader {
     #[must_use]
     pub fn cordoned(&self) -> BTreeSet<NodeName> {
         self.shard.state.read().metadata.members.cordoned.clone()
+    }
+
+    /// The shard's format level, as of the last entry applied.
+    #[must_use]
+    pub fn format_level(&self) -> FormatLevel {
+        self.shard.state.read().metadata.members.level
     }
 
     /// Whether `node` is cordoned.

@@ -19,7 +19,7 @@ use bytes::Bytes;
 use nbd_model::checksum::crc32c;
 use nbd_model::input::Input;
 use nbd_model::limits::{SESSIONS_MAX, VOLUMES_MAX};
-use nbd_model::{LogIndex, SessionId, ShardId, Term, VolumeId, VolumeInfo};
+use nbd_model::{FormatLevel, LogIndex, SessionId, ShardId, Term, VolumeId, VolumeInfo};
 
 use super::state::{Metadata, is_volume_size};
 use crate::chunk::database::DatabaseContents;
@@ -28,9 +28,20 @@ use crate::members::Members;
 use crate::tables::session::Session;
 use crate::transfer::ShardSnapshot;
 
-const VERSION: u32 = 2;
-/// The previous version, whose volumes have no labels or timestamps. The same decoder reads it.
-const PREVIOUS_VERSION: u32 = 1;
+/// Version 2 belongs to format level 1, and each further level adds one.
+const fn version_of(level: FormatLevel) -> u32 {
+    level.next().get()
+}
+
+/// The format level that a snapshot needs. Returns `None` if the snapshot is damaged.
+///
+/// Version 1 counts as level 1. Its volumes have no labels or timestamps, and the same decoder
+/// reads it.
+pub(crate) fn level_of(snapshot: &ShardSnapshot) -> Option<FormatLevel> {
+    let (body, crc) = snapshot.body.split_last_chunk::<4>()?;
+    let level = Input(body).u32()?.checked_sub(1)?;
+    (crc32c(body) == u32::from_le_bytes(*crc)).then(|| FormatLevel::reported(level))
+}
 
 /// Encodes a snapshot. Returns `None` unless `contents` has exactly one shard.
 pub(crate) fn encode(contents: &DatabaseContents) -> Option<ShardSnapshot> {
@@ -39,7 +50,7 @@ pub(crate) fn encode(contents: &DatabaseContents) -> Option<ShardSnapshot> {
     let count = |count: usize| u32::try_from(count).expect("bounded when applied").to_le_bytes();
     let encoded_members = members.encode();
     let mut out = Vec::new();
-    out.extend(VERSION.to_le_bytes());
+    out.extend(version_of(members.level).to_le_bytes());
     out.extend(shard.0.to_le_bytes());
     out.extend(record.applied.0.to_le_bytes());
     out.extend(record.applied_term.0.to_le_bytes());
@@ -73,13 +84,9 @@ pub(crate) fn encode(contents: &DatabaseContents) -> Option<ShardSnapshot> {
 
 /// Decodes an untrusted snapshot. Returns `None` if it is invalid or belongs to another shard.
 pub(crate) fn decode(shard: ShardId, snapshot: &ShardSnapshot) -> Option<Metadata> {
-    let (body, crc) = snapshot.body.split_last_chunk::<4>()?;
-    if crc32c(body) != u32::from_le_bytes(*crc) {
-        return None;
-    }
-    let mut rest = Input(body);
-    let is_known = [VERSION, PREVIOUS_VERSION].contains(&rest.u32()?);
-    if !is_known || rest.u32()? != shard.0 {
+    let level = level_of(snapshot)?;
+    let mut rest = Input(snapshot.body.get(4..snapshot.body.len() - 4)?);
+    if rest.u32()? != shard.0 {
         return None;
     }
     let record = ShardRecord {
@@ -115,6 +122,7 @@ pub(crate) fn decode(shard: ShardId, snapshot: &ShardSnapshot) -> Option<Metadat
     let is_consistent = metadata.applied == snapshot.applied
         && metadata.applied_term == snapshot.applied_term
         && metadata.members.membership == snapshot.membership
+        && metadata.members.level == level
         && metadata.sessions.len() == sessions;
     (rest.0.is_empty() && is_consistent).then_some(metadata)
 }

@@ -10,8 +10,9 @@ use nbd_model::limits::{
 };
 use nbd_model::outcome::shared_labels;
 use nbd_model::{
-    ByteRange, Command, Epoch, Labels, LogIndex, Mutation, MutationKind, Outcome, Owner, Rejection,
-    ReplicaId, SessionId, ShardId, Term, VolumeId, VolumeInfo, VolumeResize, decode_all,
+    ByteRange, Command, Epoch, FormatLevel, Labels, LogIndex, Mutation, MutationKind, Outcome,
+    Owner, Rejection, ReplicaId, SessionId, ShardId, Term, VolumeId, VolumeInfo, VolumeResize,
+    decode_all,
 };
 
 use super::EntryContent;
@@ -75,6 +76,8 @@ pub(crate) struct ShardState {
     pub(crate) frozen: Option<Arc<FrozenState>>,
     /// The pin that new read plans take.
     pub(crate) pin: Arc<Pin>,
+    /// The highest format level that this program supports.
+    pub(crate) level_max: FormatLevel,
     pub(crate) faults: Faults,
 }
 
@@ -147,6 +150,12 @@ impl ShardState {
             }
             Command::SetReplacement { old, new } => {
                 done_or_rejected(Arc::make_mut(&mut metadata.members).replace(old, new))
+            }
+            Command::SetFormatLevel { level, .. } if level > self.level_max => {
+                Outcome::Rejected(Rejection::BadCommand)
+            }
+            Command::SetFormatLevel { level, prepared } => {
+                done_or_rejected(Arc::make_mut(&mut metadata.members).raise_level(level, &prepared))
             }
         }
     }

@@ -14,9 +14,9 @@ use nbd_log::log::{
 };
 use nbd_model::limits::{BLOCK_BYTES, MUTATION_BYTES_MAX};
 use nbd_model::{
-    BlockStatus, Epoch, LogIndex, MembershipChange, Outcome, Owner, ReplicaId, SessionId, ShardId,
-    Term, VolumeId, encode_create_volume, encode_open_session, encode_trim, encode_write,
-    encode_write_zeroes,
+    BlockStatus, Epoch, FormatLevel, LogIndex, MembershipChange, Outcome, Owner, ReplicaId,
+    SessionId, ShardId, Term, VolumeId, encode_create_volume, encode_open_session, encode_trim,
+    encode_write, encode_write_zeroes,
 };
 use nbd_store::{
     CheckpointError, Checkpointer, EntryContent, NodeStore, OpenError, RaftRecovered, ReadError,
@@ -43,6 +43,7 @@ pub(crate) fn options() -> StoreOptions {
         checkpoint_log_bytes: 2 * MIB,
         meta_cache_bytes: 1 << 16,
         space_reserve_bytes: 0,
+        level_max: FormatLevel::LATEST,
         decode_change,
         fault: None,
         rng_seed: [7; 32],
@@ -109,7 +110,7 @@ impl Node {
         for entry in std::mem::take(&mut node.raft.tail) {
             assert_eq!(entry.index, node.index.next());
             let applied = EntryContent::Command(&entry.data);
-            node.writer.apply(entry.index, entry.term, applied, entry.position);
+            node.writer.apply(entry.index, entry.term, applied, entry.position).unwrap();
             node.index = entry.index;
         }
         Ok(node)
@@ -163,12 +164,10 @@ impl Node {
                 Ok(positions) => {
                     self.index = index;
                     self.last_position = positions[1];
-                    return Ok(self.writer.apply(
-                        index,
-                        self.term,
-                        EntryContent::Command(&data),
-                        positions[1],
-                    ));
+                    return Ok(self
+                        .writer
+                        .apply(index, self.term, EntryContent::Command(&data), positions[1])
+                        .unwrap());
                 }
                 Err(AppendError::Full) => {
                     self.checkpointer.run().map_err(Failure::Checkpoint)?;

@@ -5,11 +5,14 @@ use std::net::TcpStream;
 use std::process::Output;
 use std::time::{Duration, Instant};
 
+use nbd_testkit::free_port;
 use nbd_testkit::process::Signal;
 use serde_json::Value;
 use tempfile::TempDir;
 
-use crate::support::{Up, nbdctl, port_after, wait_until};
+use crate::support::{
+    SMALL_LOG, Up, command, fails as exits, nbdctl, port_after, replica_ports, wait_until,
+};
 
 fn run(up: &Up, command: &str) -> Output {
     up.nbdctl(&command.split(' ').collect::<Vec<_>>()).output().unwrap()
@@ -165,4 +168,49 @@ fn an_image_is_imported_into_a_volume_made_for_it() {
     std::fs::write(&file, b"another").unwrap();
     let (_, printed) = fails(&up, &import);
     assert!(printed.contains("already") || printed.contains("exists"), "{printed}");
+}
+
+/// `nbdctl up` with two shards. With `is_next_release`, the services support one more format level.
+fn up_command(data: &TempDir, is_next_release: bool) -> (std::process::Command, u16, u16) {
+    let (nbd, http) = (free_port(), free_port());
+    let mut command = command(data.path(), nbd, http);
+    command.args(SMALL_LOG).env("NBD_TRIAL_FORMAT_LEVEL", is_next_release.to_string());
+    if !data.path().join("cluster.toml").exists() {
+        command.args(["--shards=2", &format!("--ports={}", replica_ports())]);
+    }
+    (command, nbd, http)
+}
+
+fn start_release(data: &TempDir, is_next_release: bool) -> Up {
+    let (mut command, nbd, http) = up_command(data, is_next_release);
+    Up::spawn(&mut command, nbd, http)
+}
+
+#[test]
+fn a_new_cluster_begins_at_the_highest_format_level() {
+    let directory = TempDir::new().unwrap();
+    let up = start_release(&directory, true);
+    wait_until("all shards have level 2", || json(&up, "cluster upgrade --check")["level"] == 2);
+    up.stop(Signal::TERM);
+}
+
+#[test]
+fn only_the_operator_raises_the_format_level_of_an_existing_cluster() {
+    let directory = TempDir::new().unwrap();
+    let up = start_release(&directory, false);
+    let highest = "The format level is 1. No node supports a higher level.\n";
+    assert_eq!(succeeds(&up, "cluster upgrade"), highest);
+    up.stop(Signal::TERM);
+
+    let up = start_release(&directory, true);
+    let ready = "The format level is 1. Run `nbdctl cluster upgrade` to raise it to 2.\n";
+    assert_eq!(succeeds(&up, "cluster upgrade --check"), ready);
+    assert_eq!(succeeds(&up, "cluster upgrade"), "Raised the format level from 1 to 2.\n");
+    let shards = &json(&up, "cluster upgrade")["shards"];
+    assert_eq!([&shards[0]["level"], &shards[1]["level"]], [2, 2]);
+    up.stop(Signal::TERM);
+
+    let (_, printed) = exits(&mut up_command(&directory, false).0);
+    let reason = "format level 2 is needed, but the program supports only levels up to 1";
+    assert!(printed.contains(reason), "{printed}");
 }

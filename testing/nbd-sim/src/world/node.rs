@@ -9,7 +9,8 @@ use nbd_consensus::{GroupConfig, Timestamp, decode_change};
 use nbd_log::io::{DiskLock, MemoryDisk};
 use nbd_log::log::{LogPosition, LogReader, LogWriter, SegmentPool};
 use nbd_model::{
-    ClusterName, Formation, Membership, NodeName, ReplicaAddresses, ReplicaId, ReplicaInfo, ShardId,
+    ClusterName, FormatLevel, Formation, Membership, NodeName, ReplicaAddresses, ReplicaId,
+    ReplicaInfo, ShardId,
 };
 use nbd_shard::{LogWrite, ReplicaEvent, ShardReplica};
 use nbd_store::{
@@ -119,6 +120,7 @@ impl Node {
             checkpoint_log_bytes: SEGMENT_BYTES,
             meta_cache_bytes: 1 << 20,
             space_reserve_bytes: 0,
+            level_max: FormatLevel::LATEST,
             decode_change,
             fault,
             rng_seed: seed,
@@ -196,6 +198,7 @@ impl World {
             membership: Membership::of_voters(members),
             replicas: replicas.collect(),
             next_replica: self.profile.nodes as u64 + 1,
+            level: FormatLevel::FIRST,
         };
         self.form_as(node, shard, &formation, false);
     }

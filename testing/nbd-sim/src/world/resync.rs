@@ -6,8 +6,9 @@
 
 use nbd_consensus::SnapshotOffer;
 use nbd_model::{
-    ChunkIndex, Formation, LogIndex, Membership, MembershipChange, Outcome, ReplicaAddresses,
-    ReplicaId, ReplicaInfo, ReplicaRegistration, ShardId, VolumeId, encode_register_replica,
+    ChunkIndex, FormatLevel, Formation, LogIndex, Membership, MembershipChange, Outcome,
+    ReplicaAddresses, ReplicaId, ReplicaInfo, ReplicaRegistration, ShardId, VolumeId,
+    encode_register_replica,
 };
 use nbd_shard::resync::{
     self, ResyncStep, ResyncStepResult, compare_chunks, digest_range_from, unequal_ranges,
@@ -718,6 +719,7 @@ impl World {
             membership: Membership::of_voters(members),
             replicas,
             next_replica: info.id.get() + 1,
+            level: FormatLevel::FIRST,
         };
         self.count("replicas joined");
         self.form_as(n, shard, &formation, false);

@@ -1,5 +1,7 @@
 //! How one replica of three handles valid and invalid peer messages.
 
+use nbd_model::{CommandError, EntryDefect};
+
 use raft::eraftpb::{Entry as RaftEntry, Message, MessageType};
 
 use super::*;
@@ -152,9 +154,14 @@ fn a_vote_that_arrives_before_the_disk_counts_as_lost() {
 
 // Goal: the intact entries before the damaged one are not stored either.
 #[test]
-fn an_append_with_a_damaged_payload_has_no_effect() {
+fn an_append_with_a_damaged_or_unknown_command_has_no_effect() {
     let from = RecoveredGroup { membership: three(), ..recovered(2, 3, 5) };
-    let verify_payload = |data: &[u8]| data != b"x";
+    const NEWER: CommandError = CommandError::UnknownKind(99);
+    let verify_payload = |data: &[u8]| match data {
+        b"x" => Err(EntryDefect::Damaged),
+        b"newer" => Err(EntryDefect::Unknown(NEWER)),
+        _ => Ok(()),
+    };
     let settings = GroupConfig { restarted: false, verify_payload, ..config() };
     let mut group = Group::new(settings, from).unwrap();
     group.step(NOW, Input::Tick);
@@ -162,6 +169,9 @@ fn an_append_with_a_damaged_payload_has_no_effect() {
     let mut append = append_of(2, 5, 1, &[(6, 2), (7, 2)], 0);
     append.mut_entries()[0].data = "sound".into();
     let refused = Some(MessageError::Damaged { index: 7 });
+    assert_eq!(deliver(&mut group, &append), Effects { refused, ..Effects::default() });
+    append.mut_entries()[1].data = "newer".into();
+    let refused = Some(MessageError::Unknown { index: 7, command: NEWER });
     assert_eq!(deliver(&mut group, &append), Effects { refused, ..Effects::default() });
     assert_eq!(group.status(), before);
 }

@@ -235,6 +235,7 @@ impl Fixture {
             cluster: "demo".parse().unwrap(),
             owner: Owner { node: 1, incarnation: 1 },
             name: "n1".into(),
+            level_max: nbd_model::FormatLevel::LATEST,
             links: NodeChannels::default(),
             shutdown: shutdown.clone(),
         });

@@ -18,6 +18,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use nbd_model::{LogIndex, ReplicaId};
+use nbd_planted::{Fault, is_planted};
 use nbd_rpc::v1::SpaceReport;
 
 /// Number of samples to keep. At one sample every 100 ms, they cover a follower that is 25 s
@@ -163,7 +164,7 @@ impl Ledger {
     pub(super) fn allowance(&self, members: &[MemberProgress]) -> ReservationLimit {
         let voters = members.iter().filter(|member| member.voter);
         let majority = voters.clone().count() / 2 + 1;
-        if majority == 1 {
+        if majority == 1 || is_planted(Fault::OwnDiskOnly) {
             // For a sole voter, the local space check is enough.
             return ReservationLimit::ALL;
         }

@@ -18,7 +18,13 @@ fn formed(replica: u64, directories: &[(u64, u128)]) -> Formation {
         directories.iter().map(|&(n, directory)| with_id(id(n), node(n, directory))).collect();
     let membership = Membership::of_voters(replicas.iter().map(|replica| replica.id));
     let next_replica = replicas.iter().map(|replica| replica.id.get()).max().unwrap() + 1;
-    Formation { replica: id(replica), membership, replicas, next_replica }
+    Formation {
+        replica: id(replica),
+        membership,
+        replicas,
+        next_replica,
+        level: FormatLevel::FIRST,
+    }
 }
 
 fn fresh(n: u64, directory: u128) -> (ReplicaId, FounderState) {
@@ -94,6 +100,7 @@ fn a_single_node_forms_at_once() {
 #[test]
 fn a_formation_reply_round_trips() {
     let identity = NodeIdentity {
+        level_max: FormatLevel::LATEST,
         cluster: "demo".parse().unwrap(),
         node: "n2".parse().unwrap(),
         directory: 200,
@@ -166,6 +173,7 @@ mod loopback {
                 checkpoint_log_bytes: 2 << 20,
                 meta_cache_bytes: 1 << 16,
                 space_reserve_bytes: 0,
+                level_max: FormatLevel::LATEST,
                 decode_change: nbd_consensus::decode_change,
                 fault: None,
                 rng_seed: rand::random(),
@@ -189,6 +197,7 @@ mod loopback {
             checkpointing.spawn(&"node".parse().unwrap()).unwrap();
             let (peers, stop) = (Arc::new(AdminPeers::default()), CancellationToken::new());
             let identity = Arc::new(NodeIdentity {
+                level_max: FormatLevel::LATEST,
                 cluster: stored.cluster.clone(),
                 node: stored.node.clone(),
                 directory: stored.directory,
@@ -197,13 +206,19 @@ mod loopback {
             let resync = tokio::sync::watch::channel(None).1;
             let (founders, controller) = (founders.clone(), ControllerWaker::default());
             let turns = RestartTurns::default();
-            let shard = AdminShard { group, founders, resync, controller, turns };
+            let attached = crate::sessions::hosted::Attachments::default();
+            let shard = AdminShard { group, founders, resync, controller, turns, attached };
+            let text = "name = 'demo'\n[[nodes]]\nname = 'n1'\nnbd = 'n1:1'\ngrpc = 'n1:2'\n\
+                        http = 'n1:3'\n[[shards]]\nreplicas = ['n1']";
+            let cluster = nbd_service::ClusterConfig::from_toml(text, "cluster.toml".as_ref());
             let service = AdminService::new(AdminParts {
                 identity: Arc::clone(&identity),
                 shards: HashMap::from([(SHARD, shard)]),
                 peers: Arc::clone(&peers),
                 removed: RemovedShards::default(),
                 scrub: ScrubState::default(),
+                addresses: crate::group::peers::Addresses::new(Arc::new(cluster.unwrap())),
+                checkpoints: checkpoints.clone(),
             });
             let server = nbd_rpc::server().add_service(AdminServer::new(service));
             tokio::spawn(server.serve_with_incoming(nbd_rpc::incoming(listener)));

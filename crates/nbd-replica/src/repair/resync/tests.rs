@@ -11,9 +11,9 @@ use bytes::Bytes;
 use nbd_log::io::MemoryDisk;
 use nbd_log::log::{EntryKind, EntryRecord, HardState, LogPosition, LogWriter, Record};
 use nbd_model::{
-    Epoch, Formation, LogIndex, Membership, Outcome, Owner, ReplicaAddresses, ReplicaId, SessionId,
-    ShardId, Term, VolumeId, encode_create_volume, encode_open_session, encode_trim, encode_write,
-    encode_write_zeroes,
+    Epoch, FormatLevel, Formation, LogIndex, Membership, Outcome, Owner, ReplicaAddresses,
+    ReplicaId, SessionId, ShardId, Term, VolumeId, encode_create_volume, encode_open_session,
+    encode_trim, encode_write, encode_write_zeroes,
 };
 use nbd_rpc::v1;
 use nbd_rpc::v1::chunks_server::ChunksServer;
@@ -86,6 +86,7 @@ impl Node {
             checkpoint_log_bytes: 128 * MIB,
             meta_cache_bytes: 1 << 20,
             space_reserve_bytes: 0,
+            level_max: FormatLevel::LATEST,
             decode_change: nbd_consensus::decode_change,
             fault: None,
             rng_seed: [n.to_le_bytes()[0]; 32],
@@ -95,7 +96,13 @@ impl Node {
         let shard = shards.remove(0);
         let replicas: Vec<_> = (1..=3).map(|n| info(n, "")).collect();
         let membership = Membership::of_voters(replicas.iter().map(|replica| replica.id));
-        let formation = Formation { replica: id(n), membership, replicas, next_replica: 4 };
+        let formation = Formation {
+            replica: id(n),
+            membership,
+            replicas,
+            next_replica: 4,
+            level: FormatLevel::FIRST,
+        };
         checkpointer.form(SHARD, &formation).unwrap();
         let (checkpoints, failure) = (CheckpointHandle::new(), Failure::default());
         let (sender, receiver) = mpsc::channel(REPAIR_QUEUE_MAX);
@@ -132,7 +139,7 @@ impl Node {
         let records = [Record::HardState(SHARD, state), Record::Entry(entry)];
         let positions = self.log.append(&records).unwrap();
         self.end = positions[1].plus(data.len() as u64);
-        self.writer.apply(index, TERM, EntryContent::Command(data), positions[1])
+        self.writer.apply(index, TERM, EntryContent::Command(data), positions[1]).unwrap()
     }
 
     fn create_volume(&mut self) -> VolumeId {

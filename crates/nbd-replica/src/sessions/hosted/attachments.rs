@@ -3,12 +3,12 @@
 //! Requests never take the registry's lock, because each attachment has its own atomic counters.
 //! When an attachment is dropped, its counters are added to the totals of its volume.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
 use nbd_front::{AttachRequest, AttachmentEvent};
-use nbd_model::{SessionId, VolumeId};
+use nbd_model::{FormatLevel, SessionId, VolumeId};
 use parking_lot::Mutex;
 use tokio::sync::mpsc;
 use tracing::info;
@@ -129,6 +129,14 @@ impl Attachments {
     pub(crate) fn count_of(&self, volume: VolumeId) -> u32 {
         let attached = self.registry.lock().volumes().filter(|of| *of == volume).count();
         u32::try_from(attached).unwrap_or(u32::MAX)
+    }
+
+    /// The name and the highest format level of each attached front end that lacks `level`.
+    pub(crate) fn front_ends_below(&self, level: FormatLevel) -> BTreeMap<String, FormatLevel> {
+        let registry = self.registry.lock();
+        let callers = registry.live.values().flatten().map(|attachment| &attachment.caller);
+        let older = callers.filter(|caller| caller.level_max < level);
+        older.map(|caller| (caller.via.clone(), caller.level_max)).collect()
     }
 
     fn all(&self) -> Vec<Arc<Attachment>> {

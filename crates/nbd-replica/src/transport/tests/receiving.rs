@@ -25,6 +25,7 @@ fn hello() -> DeliverHello {
         incarnation: 102,
         lane: DeliverLane::Control.into(),
         addresses: None,
+        level_max: 0,
     }
 }
 
@@ -121,6 +122,25 @@ async fn an_invalid_hello_is_refused() {
         panic!("a stream without a hello was accepted");
     };
     assert_eq!(status.code(), Code::InvalidArgument);
+}
+
+#[tokio::test]
+async fn a_peer_below_the_format_level_of_the_shard_is_refused() {
+    let level = FormatLevel::TRIAL;
+    let mut one = Node::start_with(1, |transport| transport.with_level_max(level)).await;
+    one.set_peers([(2, "127.0.0.1:1".parse().unwrap())]);
+    let old = Call::begin(&one, frame(Frame::Hello(hello()))).await.unwrap();
+    old.send(vec![message("old")]).await;
+    let refusal = old.end().await;
+    assert_eq!(refusal.code(), Code::FailedPrecondition);
+    let reason = "shard 3 has format level 2, but node n2 supports only levels up to 1";
+    assert!(refusal.message().contains(reason), "{refusal}");
+
+    let upgraded = DeliverHello { level_max: level.get(), ..hello() };
+    let new = Call::begin(&one, frame(Frame::Hello(upgraded))).await.unwrap();
+    new.send(vec![message("new")]).await;
+    let first = Event::Message { to: replica(1), from: replica(2), bytes: "new".into() };
+    assert_eq!(one.event().await, first);
 }
 
 #[tokio::test]

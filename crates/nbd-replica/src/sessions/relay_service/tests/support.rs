@@ -59,6 +59,7 @@ fn access() -> Arc<ClusterAccess> {
         cluster: "demo".parse().unwrap(),
         owner: Owner { node: 1, incarnation: 1 },
         name: "follows".into(),
+        level_max: nbd_model::FormatLevel::LATEST,
         links: NodeChannels::default(),
         shutdown: Shutdown::new(),
     })

@@ -1,0 +1,24 @@
+//! The command that raises the format level of a shard.
+//!
+//! The body lists the replicas that have locked earlier programs out of their data directories,
+//! each as a u64. The command is rejected if a member is missing, because a replica can join while
+//! the leader prepares the others.
+
+use bytes::Bytes;
+
+use super::{CommandKind, encode_with_body, metadata_header};
+use crate::ids::ReplicaId;
+use crate::level::FormatLevel;
+
+/// Raises the shard's level to `level`, if `prepared` lists all members.
+#[must_use]
+pub fn encode_set_format_level(level: FormatLevel, prepared: &[ReplicaId]) -> Bytes {
+    let body: Vec<u8> = prepared.iter().flat_map(|id| id.get().to_le_bytes()).collect();
+    encode_with_body(&metadata_header(CommandKind::SetFormatLevel, level.get().into()), &body)
+}
+
+/// Returns `None` if the body is malformed.
+pub(super) fn decode_prepared(body: &[u8]) -> Option<Vec<ReplicaId>> {
+    let (ids, []) = body.as_chunks::<8>() else { return None };
+    ids.iter().map(|id| ReplicaId::new(u64::from_le_bytes(*id))).collect()
+}

@@ -1,0 +1,61 @@
+//! Raises a new shard to the highest format level of its founders.
+//!
+//! A shard forms at the first level. A founder that has just seen all others fresh then asks for
+//! the same raise as an operator. No other level is ever raised automatically.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use nbd_model::{FormatLevel, ShardId};
+use nbd_rpc::{v1, with_timeout};
+use tonic::Status;
+use tracing::info;
+
+use crate::members::formation::{AdminPeers, Founders, NodeIdentity, ShardFormer};
+
+/// How long a founder tries. After that, an operator may rely on the shard keeping its level.
+const RAISE_MAX: Duration = Duration::from_secs(30);
+
+const RETRY_WAIT: Duration = Duration::from_millis(200);
+
+impl ShardFormer {
+    /// Starts the raise in the background.
+    pub(super) fn raise_new_shard(&self, shard: ShardId, founders: &Founders) {
+        let (identity, peers) = (Arc::clone(&self.identity), Arc::clone(&self.peers));
+        // Every replica forwards the call to the leader.
+        let Some((_, grpc)) = founders.nodes.first().cloned() else { return };
+        if identity.level_max == FormatLevel::FIRST {
+            return;
+        }
+        tokio::spawn(self.stop.clone().run_until_cancelled_owned(async move {
+            let raised = tokio::time::timeout(RAISE_MAX, raise(&identity, &peers, shard, &grpc));
+            let reason = match raised.await {
+                Ok(Ok(())) => return,
+                Ok(Err(refusal)) => nbd_rpc::reason(&refusal),
+                Err(_) => "a member does not answer".to_owned(),
+            };
+            info!(%shard, reason, "new shard keeps its format level: run `nbdctl cluster upgrade`");
+        }));
+    }
+}
+
+/// Retries until the shard has the node's highest level, or the leader refuses.
+async fn raise(
+    identity: &NodeIdentity,
+    peers: &AdminPeers,
+    shard: ShardId,
+    grpc: &str,
+) -> Result<(), Status> {
+    let mut client = peers.client(grpc).map_err(|error| Status::internal(error.to_string()))?;
+    let mut level = FormatLevel::FIRST;
+    while level < identity.level_max {
+        let (to, next) = (identity.address(shard), level.next());
+        let request = v1::RaiseFormatLevelRequest { to, level: next.get() };
+        match client.raise_format_level(with_timeout(RAISE_MAX, request)).await {
+            Ok(_) => level = next,
+            Err(status) if nbd_rpc::is_refusal(&status) => return Err(status),
+            Err(_) => tokio::time::sleep(RETRY_WAIT).await,
+        }
+    }
+    Ok(())
+}
