@@ -13,8 +13,9 @@ use self::graph::{Graph, Kind};
 use crate::process;
 
 /// No shipped program may contain these crates.
-const DEVELOPMENT_ONLY: [&str; 7] = [
+const DEVELOPMENT_ONLY: [&str; 8] = [
     "nbd-testkit",
+    "nbd-codegen",
     "nbd-compose",
     "nbd-sim",
     "nbd-sim-os",

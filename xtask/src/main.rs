@@ -7,6 +7,7 @@
 //! - [`ci`] runs the static checks, then the tests.
 //! - [`deps`] checks the dependency rules.
 //! - [`tidy`] checks style rules, and [`drawings`] compares drawings in documents and modules.
+//! - [`proto`] generates the gRPC code.
 //! - [`mod@bench`] runs the benchmarks.
 //! - [`chaos`] injects random faults into a cluster under load.
 //! - [`compose`] injects faults into the containers of `compose.yaml`.
@@ -21,6 +22,7 @@ mod coverage;
 mod deps;
 mod drawings;
 mod process;
+mod proto;
 mod sim;
 mod test;
 mod tidy;
@@ -59,6 +61,8 @@ enum Command {
     Deps,
     /// Check file sizes, line widths, comment wraps, leftover markers, crate docs and drawings.
     Tidy,
+    /// Generate the code of nbd-rpc after a change in proto/.
+    Proto,
     /// Run the benchmarks in release mode.
     Bench {
         /// Passed on to the benchmark program: `--rounds 3`, or `failover --kills 50`.
@@ -108,6 +112,7 @@ fn run(command: Command) -> anyhow::Result<bool> {
         Command::Ci { no_install } => Ok(ci::run(&root, no_install).report()),
         Command::Deps => deps::check(&root).map(|()| true),
         Command::Tidy => tidy::check(&root).and_then(|()| drawings::check(&root)).map(|()| true),
+        Command::Proto => proto::run(&root).map(|()| true),
         Command::Bench { args } => bench::run(&root, &args).map(|()| true),
         Command::Sim { args } => sim::run(&root, &args).map(|()| true),
         Command::Coverage { args } => coverage::run(&root, &args),

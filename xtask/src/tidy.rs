@@ -62,7 +62,8 @@ pub(crate) fn check(root: &Path) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Returns the sorted `.rs` files under `directory`, if it exists. Skips build output.
+/// Returns the sorted `.rs` files under `directory`, if it exists. Skips build output and
+/// generated code.
 pub(crate) fn rust_files(directory: &Path) -> anyhow::Result<Vec<PathBuf>> {
     let mut found = Vec::new();
     let mut open = vec![directory.to_owned()];
@@ -74,7 +75,7 @@ pub(crate) fn rust_files(directory: &Path) -> anyhow::Result<Vec<PathBuf>> {
         for entry in fs::read_dir(&directory).with_context(list)? {
             let path = entry.with_context(list)?.path();
             if path.is_dir() {
-                if !path.ends_with("target") {
+                if !path.ends_with("target") && !path.ends_with("generated") {
                     open.push(path);
                 }
             } else if path.extension().is_some_and(|extension| extension == "rs") {
@@ -222,7 +223,7 @@ mod tests {
     fn walks_into_folders_but_not_into_build_output() {
         let directory = tempfile::tempdir().unwrap();
         let root = directory.path();
-        for file in ["src/b/c.rs", "src/a.rs", "src/a.txt", "target/debug/x.rs"] {
+        for file in ["src/b/c.rs", "src/a.rs", "src/a.txt", "target/debug/x.rs", "generated/x.rs"] {
             let path = root.join(file);
             fs::create_dir_all(path.parent().unwrap()).unwrap();
             fs::write(path, "").unwrap();

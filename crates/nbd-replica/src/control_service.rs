@@ -74,7 +74,7 @@ enum ControlCallTarget<'a> {
 }
 
 /// Creates the service for the node's gRPC server.
-pub(crate) fn service(parts: ControlParts) -> ControlServer<ControlService> {
+pub(crate) fn service(parts: ControlParts) -> ControlServer {
     let (parts, channels) = (Arc::new(parts), Channels::default());
     let tracer = parts.shards.values().next().map(|shard| shard.hosted.hosting.tracer.clone());
     let tracer = tracer.unwrap_or_default();

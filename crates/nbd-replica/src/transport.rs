@@ -56,7 +56,7 @@ use self::metrics::{DropMetrics, PeerMetrics};
 use self::outbox::{PushResult, QueuedMessage};
 use self::peer::{LaneTask, Peer};
 use self::service::IncomingStreams;
-pub use self::service::{Acks, TransportService};
+pub use self::service::TransportService;
 
 /// Callbacks from the transport to the groups of this node. They run on the transport's tasks and
 /// in [`TransportHandle::send`], so they must not block.
@@ -331,7 +331,7 @@ impl TransportHandle {
 
     /// The receiving side, for [`nbd_rpc::server`].
     #[must_use]
-    pub fn service(&self) -> RaftTransportServer<TransportService> {
+    pub fn service(&self) -> RaftTransportServer {
         RaftTransportServer::new(TransportService::new(Arc::clone(&self.shared)))
             .max_decoding_message_size(MESSAGE_BYTES_MAX)
             .max_encoding_message_size(MESSAGE_BYTES_MAX)

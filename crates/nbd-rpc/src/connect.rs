@@ -8,8 +8,9 @@ use std::time::Duration;
 
 use hyper_util::rt::TokioIo;
 use nbd_net::{Connector, RevalidatingConnection};
-use tokio::net::TcpListener;
+use tokio::net::{TcpListener, TcpStream};
 use tonic::codegen::Service;
+use tonic::service::Routes;
 use tonic::transport::server::TcpIncoming;
 use tonic::transport::{Channel, Server, Uri};
 
@@ -17,6 +18,7 @@ use crate::limits::{
     CONNECT_TIMEOUT, CONNECTION_WINDOW_BYTES, FRAME_BYTES_MAX, KEEPALIVE_INTERVAL,
     KEEPALIVE_TIMEOUT, SERVER_KEEPALIVE_INTERVAL, SERVER_KEEPALIVE_TIMEOUT, STREAM_WINDOW_BYTES,
 };
+use crate::{BoxFuture, BoxStream};
 
 /// An address that is not `host:port`.
 #[derive(Debug, thiserror::Error)]
@@ -51,8 +53,9 @@ impl Endpoint {
     ///
     /// # Errors
     /// Fails if no connection is established within [`CONNECT_TIMEOUT`].
-    pub async fn connect(&self) -> Result<Channel, tonic::transport::Error> {
-        self.settings.connect_with_connector(self.dialer.clone()).await
+    #[must_use]
+    pub fn connect(&self) -> BoxFuture<'_, Result<Channel, tonic::transport::Error>> {
+        Box::pin(self.settings.connect_with_connector(self.dialer.clone()))
     }
 
     /// Returns a channel that connects on first use and reconnects after a failure.
@@ -128,6 +131,17 @@ pub fn server() -> Server {
         .http2_keepalive_timeout(Some(SERVER_KEEPALIVE_TIMEOUT))
 }
 
+/// Serves `services` on `connections` with the settings of [`server`]. When `stop` completes, it
+/// waits for the open connections to close.
+#[must_use]
+pub fn serve(
+    services: Routes,
+    connections: BoxStream<io::Result<TcpStream>>,
+    stop: BoxFuture<'static, ()>,
+) -> BoxFuture<'static, Result<(), tonic::transport::Error>> {
+    Box::pin(server().add_routes(services).serve_with_incoming_shutdown(connections, stop))
+}
+
 /// Adapts a bound listener for `serve_with_incoming_shutdown` and sets `TCP_NODELAY`. tonic applies
 /// TCP settings only to listeners that it binds itself.
 #[must_use]
@@ -149,7 +163,7 @@ mod tests {
         let found = vec![silent.address, good];
         let connector = Connector::new(move |_| std::future::ready(Ok(found.clone())));
         tokio::spawn(async move {
-            let serve = server().add_routes(tonic::service::Routes::default());
+            let serve = server().add_routes(Routes::default());
             serve.serve_with_incoming(incoming(listener)).await
         });
         channel("node.test:7400").unwrap().through(connector).connect().await.unwrap();

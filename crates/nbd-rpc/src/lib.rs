@@ -3,7 +3,9 @@
 //! This crate covers how nodes connect to and identify each other. Other crates implement the
 //! services.
 //!
-//! - [`v1`]: the generated code.
+//! - [`v1`]: the generated code. `cargo xtask proto` regenerates it.
+//! - `client`, `server` and `codec`: what the generated clients and servers do. Their users compile
+//!   almost none of tonic's generic code.
 //! - [`connect`]: [`channel`], [`server`] and [`incoming`], with one set of HTTP/2 settings.
 //! - [`channels`]: a cache of channels.
 //! - [`identity`]: checks of protocol version, cluster, node, directory and replica.
@@ -13,19 +15,35 @@
 //! - [`limits`]: size limits and timeouts.
 
 pub mod channels;
+mod client;
+mod codec;
 pub mod conflict;
 pub mod connect;
 pub mod error;
 pub mod identity;
 pub mod limits;
 pub mod not_begun;
+mod server;
+
+use std::pin::Pin;
+
+use tonic::codegen::tokio_stream::Stream;
 
 pub use channels::Channels;
 pub use conflict::{conflict, conflict_of};
-pub use connect::{InvalidAddress, channel, incoming, server, with_timeout};
+pub use connect::{InvalidAddress, channel, incoming, serve, server, with_timeout};
 pub use error::{CallRefusal, is_refusal, never_sent, reason, strip_os_error_codes};
 pub use limits::{CONNECT_TIMEOUT, MESSAGE_BYTES_MAX};
 pub use not_begun::{not_begun, why_not_begun};
+
+/// A future behind a pointer. Unlike an `async fn`, it is not compiled again by its callers.
+pub type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
+
+/// A stream behind a pointer.
+pub type BoxStream<T> = Pin<Box<dyn Stream<Item = T> + Send>>;
+
+/// The replies of a streaming call, as a service returns them.
+pub type Replies<T> = BoxStream<Result<T, tonic::Status>>;
 
 /// Version 1 of the protocol between nodes, as generated.
 #[allow(
@@ -38,5 +56,5 @@ pub use not_begun::{not_begun, why_not_begun};
     reason = "generated"
 )]
 pub mod v1 {
-    tonic::include_proto!("cinderblock.v1");
+    include!("../generated/cinderblock.v1.rs");
 }

@@ -15,6 +15,7 @@ use nbd_store::{ChunkKey, FormError, RecoveredShard, RejoinMarkers, ShardReader}
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
+use tonic::service::Routes;
 use tracing::{info, warn};
 
 use crate::app::readiness::CatchUp;
@@ -40,7 +41,6 @@ use crate::repair::resync::{ChunkPeers, ResyncParts, ResyncProgress, Throttle};
 use crate::repair::scrub::{Comparer, ScrubParts, ScrubState, Scrubber};
 use crate::sessions::hosted::{BlockRepair, HostedShard};
 use crate::sessions::node_port::{GrpcConnections, NodePort};
-use crate::sessions::session_service::SessionService;
 use crate::transport::{Transport, TransportHandle};
 
 /// Time for peers to close their gRPC connections during shutdown. A partitioned peer never closes
@@ -54,7 +54,7 @@ pub(super) type ResyncProgresses = HashMap<ShardId, watch::Receiver<Option<Resyn
 pub(super) struct GrpcParts {
     /// Incoming connections.
     pub(super) connections: GrpcConnections,
-    pub(super) sessions: SessionServer<SessionService>,
+    pub(super) sessions: SessionServer,
     pub(super) hosted: HashMap<ShardId, HostedShard>,
     /// Identifies this run of the process: its start time in nanoseconds since 1970.
     pub(super) incarnation: u64,
@@ -343,8 +343,7 @@ impl Services {
             checkpoints: self.checkpoints.clone(),
             damaged: self.damaged.clone(),
         });
-        let server = nbd_rpc::server()
-            .add_service(self.transport.service())
+        let services = Routes::new(self.transport.service())
             .add_service(parts.sessions)
             .add_service(control)
             .add_service(
@@ -361,7 +360,7 @@ impl Services {
         let stop = self.stop.clone();
         self.spawn(async move {
             let stopped = stop.clone().cancelled_owned();
-            let served = server.serve_with_incoming_shutdown(parts.connections, stopped);
+            let served = nbd_rpc::serve(services, Box::pin(parts.connections), Box::pin(stopped));
             let late = async {
                 stop.cancelled().await;
                 tokio::time::sleep(CLOSE_TIMEOUT).await;

@@ -203,13 +203,10 @@ fn page_size(asked: u32, max: usize) -> usize {
 
 #[tonic::async_trait]
 impl Chunks for ChunkService {
-    type SnapshotStream = tokio_stream::Iter<SnapshotMessages>;
-    type FetchStream = ReceiverStream<Result<v1::FetchReply, Status>>;
-
     async fn snapshot(
         &self,
         request: Request<v1::SnapshotRequest>,
-    ) -> Result<Response<Self::SnapshotStream>, Status> {
+    ) -> Result<Response<nbd_rpc::Replies<v1::SnapshotReply>>, Status> {
         let v1::SnapshotRequest { to, at_least, since, fresh } = request.into_inner();
         let call = self.admit(to)?;
         let snapshot = self.recent_snapshot(&call, LogIndex(at_least), fresh).await?;
@@ -234,7 +231,7 @@ impl Chunks for ChunkService {
             Ok(SnapshotMessages::new(snapshot, delta, Some(permit)))
         })
         .await?;
-        Ok(Response::new(tokio_stream::iter(messages)))
+        Ok(Response::new(Box::pin(tokio_stream::iter(messages))))
     }
 
     async fn manifest(
@@ -257,7 +254,7 @@ impl Chunks for ChunkService {
     async fn fetch(
         &self,
         request: Request<v1::FetchRequest>,
-    ) -> Result<Response<Self::FetchStream>, Status> {
+    ) -> Result<Response<nbd_rpc::Replies<v1::FetchReply>>, Status> {
         let v1::FetchRequest { to, chunks } = request.into_inner();
         let call = self.admit(to)?;
         if chunks.len() > FETCH_CHUNKS_MAX {
@@ -267,7 +264,7 @@ impl Chunks for ChunkService {
         let damaged = self.parts.damaged.clone();
         let keys = chunks.into_iter().map(key_from_wire).collect();
         tokio::spawn(send_chunks(call, keys, messages, damaged));
-        Ok(Response::new(ReceiverStream::new(stream)))
+        Ok(Response::new(Box::pin(ReceiverStream::new(stream))))
     }
 
     async fn end_pass(

@@ -56,7 +56,7 @@ pub(crate) fn service(
     cluster: ClusterName,
     shards: HashMap<ShardId, HostedShard>,
     addresses: Option<Addresses>,
-) -> SessionServer<SessionService> {
+) -> SessionServer {
     let watchers = Arc::new(Semaphore::new(WATCHERS_MAX));
     let shared = Arc::new(Shared { cluster, shards, watchers, addresses });
     SessionServer::new(SessionService { shared })
@@ -188,12 +188,10 @@ impl Session for SessionService {
         Ok(Response::new(v1::ListReply { result: Some(result) }))
     }
 
-    type WatchStream = ReceiverStream<Result<v1::ShardView, Status>>;
-
     async fn watch(
         &self,
         request: Request<v1::WatchRequest>,
-    ) -> Result<Response<Self::WatchStream>, Status> {
+    ) -> Result<Response<nbd_rpc::Replies<v1::ShardView>>, Status> {
         let shard = self.shared.shard(request.into_inner().target.as_ref())?;
         let Ok(permit) = Arc::clone(&self.shared.watchers).try_acquire_owned() else {
             let what = "watchers of its shards";
@@ -210,6 +208,6 @@ impl Session for SessionService {
             watcher.run(views).await;
             drop(permit);
         });
-        Ok(Response::new(ReceiverStream::new(outgoing)))
+        Ok(Response::new(Box::pin(ReceiverStream::new(outgoing))))
     }
 }

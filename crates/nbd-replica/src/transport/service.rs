@@ -151,12 +151,10 @@ impl TransportService {
 
 #[tonic::async_trait]
 impl RaftTransport for TransportService {
-    type DeliverStream = Acks;
-
     async fn deliver(
         &self,
         request: Request<Streaming<DeliverFrame>>,
-    ) -> Result<Response<Acks>, Status> {
+    ) -> Result<Response<nbd_rpc::Replies<DeliverAck>>, Status> {
         let mut frames = request.into_inner();
         let first = tokio::time::timeout(HELLO_TIMEOUT, frames.message());
         let hello = match first.await.map(|first| first.map(|frame| frame.and_then(|f| f.frame))) {
@@ -186,13 +184,13 @@ impl RaftTransport for TransportService {
                 let _ = end.send(status);
             }
         });
-        Ok(Response::new(Acks { accepted: false, ended }))
+        Ok(Response::new(Box::pin(Acks { accepted: false, ended })))
     }
 }
 
 /// The response stream: one acknowledgement that accepts the caller, then the final status.
 #[derive(Debug)]
-pub struct Acks {
+struct Acks {
     accepted: bool,
     ended: oneshot::Receiver<Status>,
 }
