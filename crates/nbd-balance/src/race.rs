@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use tokio::task::JoinSet;
+use nbd_service::tasks::TaskSet;
 use tokio::time::{sleep, timeout};
 
 use crate::backend::{Backend, BackendConnection};
@@ -56,7 +56,7 @@ impl Backends {
 /// slow attempts continue. The first greeting wins, and the other connections are closed.
 async fn race(backends: Vec<Arc<Backend>>) -> Option<BackendConnection> {
     let mut left = backends.into_iter();
-    let mut attempts = JoinSet::new();
+    let mut attempts = TaskSet::new();
     loop {
         let more = match left.next() {
             Some(next) => {

@@ -14,6 +14,7 @@ use std::time::Duration;
 
 use nbd_service::http::{HTTP_CONNECTIONS_MAX, serve_http};
 use nbd_service::listen::{BoundListener, ListenError, bind};
+use nbd_service::tasks::BoxFuture;
 use nbd_service::telemetry::PrometheusHandle;
 use nbd_service::trace::{HttpTraces, Service, Tracer, traced};
 use nbd_service::{Readiness, Shutdown};
@@ -49,7 +50,15 @@ impl ControlApi {
     ///
     /// # Errors
     /// See [`StartError`]. Nothing is left running.
-    pub async fn start(config: Config, metrics: PrometheusHandle) -> Result<Self, StartError> {
+    #[must_use]
+    pub fn start(
+        config: Config,
+        metrics: PrometheusHandle,
+    ) -> BoxFuture<'static, Result<Self, StartError>> {
+        Box::pin(Self::start_parts(config, metrics))
+    }
+
+    async fn start_parts(config: Config, metrics: PrometheusHandle) -> Result<Self, StartError> {
         crate::metrics::describe();
         let tokens = config.token_file.as_deref().map(Tokens::load).transpose()?;
         let BoundListener { socket: listener, address: http } = bind("HTTP", &config.http).await?;

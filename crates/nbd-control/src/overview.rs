@@ -16,8 +16,8 @@ use nbd_model::ShardId;
 use nbd_rpc::v1;
 use nbd_rpc::v1::status_reply::Role;
 use nbd_service::panics::contained;
+use nbd_service::tasks::TaskSet;
 use nbd_service::trace::in_current_trace;
-use tokio::task::JoinSet;
 
 use crate::cluster::{CallError, Cluster};
 use crate::limits::SHARDS_AT_ONCE;
@@ -53,7 +53,7 @@ where
     C: Future<Output = T> + Send + 'static,
 {
     let mut items = items.into_iter().enumerate();
-    let mut in_flight = JoinSet::new();
+    let mut in_flight = TaskSet::new();
     let mut done = BTreeMap::new();
     loop {
         while in_flight.len() < SHARDS_AT_ONCE

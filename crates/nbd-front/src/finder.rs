@@ -24,6 +24,7 @@ use nbd_model::{ClusterName, ShardId, Term};
 use nbd_rpc::identity::{node_name, replica_id};
 use nbd_rpc::{CallRefusal, InvalidAddress, is_refusal, reason, v1};
 use nbd_service::ClusterConfig;
+use nbd_service::tasks;
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
@@ -146,7 +147,7 @@ impl ShardFinder {
         stop: &CancellationToken,
     ) -> Self {
         let (task, finder) = ShardTask::new(cluster, shard, nodes, links, observer);
-        tokio::spawn(task.run(stop.clone()));
+        tasks::spawn(task.run(stop.clone()));
         finder
     }
 

@@ -24,6 +24,7 @@ use nbd_front::{
 };
 use nbd_model::Owner;
 use nbd_service::listen::ListenError;
+use nbd_service::tasks::BoxFuture;
 use nbd_service::telemetry::PrometheusHandle;
 use nbd_service::trace::{HttpTraces, Service, Tracer};
 use nbd_service::{Readiness, Shutdown, health, trace};
@@ -80,7 +81,15 @@ impl LoadBalancer {
     ///
     /// # Errors
     /// See [`StartError`]. Nothing is left running.
-    pub async fn start(config: Config, metrics: PrometheusHandle) -> Result<Self, StartError> {
+    #[must_use]
+    pub fn start(
+        config: Config,
+        metrics: PrometheusHandle,
+    ) -> BoxFuture<'static, Result<Self, StartError>> {
+        Box::pin(Self::start_parts(config, metrics))
+    }
+
+    async fn start_parts(config: Config, metrics: PrometheusHandle) -> Result<Self, StartError> {
         crate::metrics::describe();
         let identity = ClusterIdentity::of(&config.cluster);
         let found = sockets::find(&config, &identity).await?;

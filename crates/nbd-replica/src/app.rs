@@ -47,6 +47,7 @@ use nbd_front::Route;
 use nbd_log::io::{Disk, DiskLock};
 use nbd_model::{FormatLevel, LogIndex, NodeName, ShardId};
 use nbd_service::listen::ListenError;
+use nbd_service::tasks::{self, BoxFuture};
 use nbd_service::telemetry::PrometheusHandle;
 use nbd_service::trace::Tracer;
 use nbd_service::workers::Worker;
@@ -136,20 +137,25 @@ impl Replica {
     ///
     /// # Errors
     /// See [`StartError`]. Nothing is left running.
-    pub async fn start(config: Config, metrics: PrometheusHandle) -> Result<Self, StartError> {
-        Self::start_on(None, config, metrics).await
+    #[must_use]
+    pub fn start(
+        config: Config,
+        metrics: PrometheusHandle,
+    ) -> BoxFuture<'static, Result<Self, StartError>> {
+        Self::start_on(None, config, metrics)
     }
 
     /// Like [`start`](Self::start), on a disk other than the data directory. For simulations.
     ///
     /// # Errors
     /// See [`StartError`]. Nothing is left running.
-    pub async fn start_on(
+    #[must_use]
+    pub fn start_on(
         disk: Option<Arc<dyn Disk>>,
         config: Config,
         metrics: PrometheusHandle,
-    ) -> Result<Self, StartError> {
-        stages::start(disk, config, metrics).await
+    ) -> BoxFuture<'static, Result<Self, StartError>> {
+        Box::pin(stages::start(disk, config, metrics))
     }
 
     #[must_use]
@@ -243,7 +249,7 @@ impl Replica {
         self.services.stop().await;
         // On a full disk, the remaining writes of the log and the store may never succeed.
         let abandon = self.abandon.clone();
-        let late = tokio::spawn(async move {
+        let late = tasks::spawn(async move {
             tokio::time::sleep(ABANDON_AFTER).await;
             abandon.cancel();
         });
@@ -285,7 +291,7 @@ const TRANSFER_TIMEOUT: Duration = RAFT_TICK.saturating_mul(14);
 /// Transfers the leadership of each group that this node leads, so that clients of other nodes need
 /// not wait for an election.
 async fn transfer_all(groups: &[GroupHandle]) {
-    let mut transfers = tokio::task::JoinSet::new();
+    let mut transfers = tasks::TaskSet::new();
     for group in groups {
         let group = group.clone();
         transfers.spawn(async move {

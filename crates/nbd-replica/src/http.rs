@@ -16,11 +16,11 @@ use axum::routing::get;
 use nbd_consensus::Role;
 use nbd_front::ShardClient;
 use nbd_model::{NodeName, Outcome, ShardId, command};
+use nbd_service::tasks::TaskSet;
 use nbd_service::workers::spawn_blocking;
 use nbd_store::{ReadError, ShardReader};
 use serde::Serialize;
 use tokio::sync::{Mutex, watch};
-use tokio::task::JoinSet;
 use xxhash_rust::xxh3::Xxh3;
 
 use crate::disk::checkpoint_thread::CheckpointHandle;
@@ -101,7 +101,7 @@ struct ResyncHealth {
 
 async fn health_handler(State(health): State<Arc<Health>>) -> (StatusCode, Json<HealthReport>) {
     // Probe concurrently, so that the response takes at most one deadline.
-    let mut probes = JoinSet::new();
+    let mut probes = TaskSet::new();
     for probe in &health.shards {
         let (probe, deadline) = (Arc::clone(probe), health.deadline);
         probes.spawn(async move { probe.result(deadline).await });

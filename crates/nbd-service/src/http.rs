@@ -21,6 +21,8 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tokio_util::task::task_tracker::TaskTrackerToken;
 
+use crate::tasks::BoxFuture;
+
 /// Maximum concurrent connections of one HTTP server. Further connections wait in the kernel's
 /// backlog. Probes, scrapers and consoles need only a few. Each connection costs a descriptor and
 /// tens of KiB.
@@ -42,12 +44,13 @@ pub const HTTP_FIRST_BYTE_MAX: Duration = Duration::from_millis(500);
 /// # Errors
 /// None in practice. A connection error closes only that connection, and accept errors (such as
 /// running out of descriptors) are retried.
-pub async fn serve_http(
+#[must_use]
+pub fn serve_http(
     listener: TcpListener,
     router: Router,
     stop: CancellationToken,
-) -> io::Result<()> {
-    serve_bounded(listener, router, stop, HTTP_CONNECTIONS_MAX, HTTP_IDLE_TIMEOUT).await
+) -> BoxFuture<'static, io::Result<()>> {
+    Box::pin(serve_bounded(listener, router, stop, HTTP_CONNECTIONS_MAX, HTTP_IDLE_TIMEOUT))
 }
 
 async fn serve_bounded(

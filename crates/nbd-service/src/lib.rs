@@ -19,6 +19,7 @@
 //! - [`shutdown`]: signals, the stop token, and draining tasks with a deadline.
 //! - [`panics`]: a panic anywhere ends the service.
 //! - [`program`]: process-wide setup and the runtime.
+//! - [`tasks`]: starts tasks, and compiles the runtime's code for them only once.
 //! - [`workers`]: threads for blocking work, and their replacement in simulations.
 //! - [`exit`]: exit codes and the one-line error report.
 //!
@@ -44,6 +45,7 @@ pub mod panics;
 mod process_metrics;
 pub mod program;
 pub mod shutdown;
+pub mod tasks;
 pub mod telemetry;
 pub mod trace;
 pub mod units;

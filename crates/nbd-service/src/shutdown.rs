@@ -13,9 +13,10 @@ use std::io;
 use std::time::Duration;
 
 use tokio::signal::unix::{Signal, SignalKind, signal};
-use tokio::task::JoinHandle;
 use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 use tokio_util::task::TaskTracker;
+
+use crate::tasks::{self, Task};
 
 /// Coordinates the shutdown of a process. Clones share their state.
 #[derive(Debug, Clone, Default)]
@@ -49,12 +50,12 @@ impl Shutdown {
 
     /// Runs `task` until it returns; [`drain`](Self::drain) waits for it. The task itself watches
     /// [`token`](Self::token) and returns soon after it is cancelled.
-    pub fn spawn<F>(&self, task: F) -> JoinHandle<F::Output>
+    pub fn spawn<F>(&self, task: F) -> Task<F::Output>
     where
         F: Future + Send + 'static,
         F::Output: Send + 'static,
     {
-        self.tasks.spawn(task)
+        tasks::spawn(self.tasks.track_future(task))
     }
 
     /// The token that is cancelled when shutdown begins. Its child tokens stop parts of the

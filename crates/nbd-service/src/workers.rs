@@ -14,9 +14,9 @@ use std::time::Duration;
 use parking_lot::{Condvar, Mutex};
 use tokio::runtime::Handle;
 use tokio::sync::Notify;
-use tokio::task::JoinHandle;
 
 use crate::panics::inherited;
+use crate::tasks::{self, BoxFuture, Task};
 
 /// Returns `Pending` while the disk of the current simulated machine is busy.
 pub type PollDisk = fn(&Context<'_>) -> Poll<()>;
@@ -45,13 +45,15 @@ async fn on_simulated_disk<T>(work: impl Future<Output = T>) -> T {
 }
 
 /// Runs `work` on the runtime's blocking pool.
-pub fn spawn_blocking<T: Send + 'static>(
-    work: impl FnOnce() -> T + Send + 'static,
-) -> JoinHandle<T> {
+pub fn spawn_blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Task<T> {
+    spawn_boxed(Box::new(work))
+}
+
+fn spawn_boxed<T: Send + 'static>(work: Box<dyn FnOnce() -> T + Send>) -> Task<T> {
     if is_on_one_thread() {
-        tokio::spawn(on_simulated_disk(async move { work() }))
+        tasks::spawn(on_simulated_disk(async move { work() }))
     } else {
-        tokio::task::spawn_blocking(work)
+        tasks::spawn_on_pool(work)
     }
 }
 
@@ -62,7 +64,7 @@ pub async fn run_blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + '
 }
 
 /// Waits for the result of `task`. Panics propagate to the caller.
-pub async fn joined<T>(task: JoinHandle<T>) -> T {
+pub async fn joined<T: 'static>(task: Task<T>) -> T {
     match task.await {
         Ok(done) => done,
         Err(ended) => match ended.try_into_panic() {
@@ -81,7 +83,7 @@ pub struct Worker(Running);
 #[derive(Debug)]
 enum Running {
     Thread(thread::JoinHandle<()>),
-    Task(JoinHandle<()>),
+    Task(Task<()>),
 }
 
 impl Worker {
@@ -93,8 +95,12 @@ impl Worker {
         name: String,
         work: impl Future<Output = ()> + Send + 'static,
     ) -> io::Result<Self> {
+        Self::spawn_boxed(name, Box::pin(work))
+    }
+
+    fn spawn_boxed(name: String, work: BoxFuture<'static, ()>) -> io::Result<Self> {
         if is_on_one_thread() {
-            return Ok(Self(Running::Task(tokio::spawn(on_simulated_disk(work)))));
+            return Ok(Self(Running::Task(tasks::spawn(on_simulated_disk(work)))));
         }
         let runtime = Handle::current();
         let run = inherited(move || runtime.block_on(work));
@@ -105,7 +111,7 @@ impl Worker {
     pub async fn join(self) -> bool {
         match self.0 {
             Running::Thread(thread) => {
-                matches!(tokio::task::spawn_blocking(move || thread.join()).await, Ok(Ok(())))
+                matches!(tasks::spawn_on_pool(Box::new(|| thread.join())).await, Ok(Ok(())))
             }
             Running::Task(task) => task.await.is_ok(),
         }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use nbd_model::ShardId;
 use nbd_rpc::{never_sent, reason, why_not_begun};
-use tokio::task::JoinSet;
+use nbd_service::tasks::TaskSet;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tonic::transport::Channel;
 use tonic::{Code, Status};
@@ -31,7 +31,7 @@ pub(crate) enum RetryPolicy {
 /// The state of all attempts of one call.
 struct Attempts<T> {
     contacts: Vec<String>,
-    in_flight: JoinSet<(usize, Instant, Result<T, Status>)>,
+    in_flight: TaskSet<(usize, Instant, Result<T, Status>)>,
     /// For each contact, whether an attempt is in flight.
     busy: Vec<bool>,
     /// Index of the next contact to try, unless it is busy.
@@ -148,7 +148,7 @@ fn unavailable(shard: ShardId, reason: String) -> CallError {
 impl<T: Send + 'static> Attempts<T> {
     fn new(contacts: Vec<String>) -> Self {
         let (busy, last_errors) = (vec![false; contacts.len()], vec![None; contacts.len()]);
-        let in_flight = JoinSet::new();
+        let in_flight = TaskSet::new();
         let (uncertain, not_before) = (false, None);
         Self { contacts, in_flight, busy, next: 0, uncertain, not_before, failed: 0, last_errors }
     }

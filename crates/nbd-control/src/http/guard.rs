@@ -12,6 +12,7 @@ use axum::response::{IntoResponse, Response};
 use nbd_api::{FieldProblem, ProblemType};
 use nbd_service::http::ClientAddress;
 use nbd_service::panics::contained;
+use nbd_service::tasks;
 use nbd_service::trace::in_current_trace;
 use serde_json::Value;
 use tokio::task::JoinError;
@@ -170,7 +171,7 @@ async fn run_detached(api: &Api, record: RequestRecord, request: Request, next: 
     let change = contained(in_current_trace(next.run(request)));
     let task = api.shutdown.spawn(async move {
         // The nested task turns a panic into a response that is logged and counted.
-        let response = tokio::spawn(change).await.unwrap_or_else(internal_error);
+        let response = tasks::spawn(change).await.unwrap_or_else(internal_error);
         record.write(&response);
         response
     });

@@ -8,6 +8,7 @@ use axum::extract::State;
 use axum::response::IntoResponse;
 use axum::response::sse::{Event, KeepAlive, Sse};
 use nbd_api::{Operation, OperationEvent, OperationEventKind, OperationState, Page, ProblemType};
+use nbd_service::tasks;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 
@@ -124,7 +125,7 @@ pub(super) async fn events(
     let (_, first) = fetch_operation(&api, &id).await?;
     let (events, stream) = mpsc::channel(1);
     let stop = api.shutdown.token();
-    tokio::spawn(async move {
+    tasks::spawn(async move {
         // Hold the permit and the gauge until the stream ends.
         let _held = (permit, OpenStream::new());
         tokio::select! {

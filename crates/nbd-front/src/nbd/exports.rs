@@ -2,7 +2,7 @@
 
 use nbd_model::{Labels, NewVolume, Outcome, VolumeInfo, command, shard_of, volume_name};
 use nbd_proto::{ExportInfo, ExportName, ExportRefusal};
-use tokio::task::JoinSet;
+use nbd_service::tasks::TaskSet;
 use tokio::time::timeout;
 use tracing::{info, warn};
 
@@ -18,7 +18,7 @@ const CREATED_NAME_BYTES_MAX: usize = 256;
 
 /// Lists the exports of all shards that answer in time. The flag is true if the list is complete.
 pub(super) async fn list(front: &Front) -> (Vec<(ExportName, String)>, bool) {
-    let mut requests = JoinSet::new();
+    let mut requests = TaskSet::new();
     for (&id, shard) in &front.shards {
         let shard = shard.clone();
         requests.spawn(async move { (id, timeout(LIST_MAX, shard.volumes()).await) });

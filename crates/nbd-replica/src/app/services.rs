@@ -11,6 +11,7 @@ use nbd_rpc::MESSAGE_BYTES_MAX;
 use nbd_rpc::v1::admin_server::AdminServer;
 use nbd_rpc::v1::chunks_server::ChunksServer;
 use nbd_rpc::v1::session_server::SessionServer;
+use nbd_service::tasks;
 use nbd_store::{ChunkKey, FormError, RecoveredShard, RejoinMarkers, ShardReader};
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
@@ -196,7 +197,7 @@ impl Services {
 
     /// Spawns a background task. The task itself must exit when `stop` is cancelled.
     pub(super) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
-        self.tasks.spawn(task);
+        tasks::spawn(self.tasks.track_future(task));
     }
 
     /// Waits until the shard is formed, and returns the initial state of its group.

@@ -7,6 +7,7 @@ use nbd_consensus::{GroupConfig, limits};
 use nbd_log::log::LogReader;
 use nbd_model::{Formation, LogIndex, ShardId};
 use nbd_service::Shutdown;
+use nbd_service::tasks;
 use nbd_service::trace::Tracer;
 use nbd_shard::ShardReplica;
 use nbd_store::{CheckpointError, FormError, RecoveredShard};
@@ -58,7 +59,7 @@ impl ShardStarter {
             progresses.insert(shard.shard, driver.progress());
             self.services.spawn(driver.run());
             self.services.watch_membership(&handle, &progresses[&shard.shard]);
-            groups.spawn(self.clone().run(shard, handle, mailbox, resync));
+            tasks::spawn(groups.track_future(self.clone().run(shard, handle, mailbox, resync)));
         }
         progresses
     }

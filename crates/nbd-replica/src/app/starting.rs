@@ -8,6 +8,7 @@ use axum::Json;
 use axum::http::StatusCode;
 use axum::routing::get;
 use nbd_service::http::serve_http;
+use nbd_service::tasks;
 use nbd_service::telemetry::PrometheusHandle;
 use nbd_service::{Readiness, ReadyLatch, health};
 use tokio::net::TcpListener;
@@ -43,7 +44,7 @@ impl StartupServer {
             .fallback(async || (StatusCode::SERVICE_UNAVAILABLE, "the node is starting\n"));
         let stop = CancellationToken::new();
         let stopped = stop.clone();
-        tokio::spawn(async move {
+        tasks::spawn(async move {
             if let Err(error) = serve_http(listener, router, stopped).await {
                 warn!(%error, "HTTP server failed");
             }

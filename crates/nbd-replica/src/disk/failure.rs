@@ -9,6 +9,7 @@
 use std::sync::Arc;
 
 use nbd_service::panics::PanicWatch;
+use nbd_service::tasks;
 use tokio::sync::watch;
 use tracing::error;
 
@@ -42,7 +43,7 @@ impl Failure {
     pub(crate) fn include_panics(&self) {
         if let Some(panics) = PanicWatch::current() {
             let failure = self.clone();
-            tokio::spawn(async move { failure.set(panics.wait().await) });
+            tasks::spawn(async move { failure.set(panics.wait().await) });
         }
     }
 

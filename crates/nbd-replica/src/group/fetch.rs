@@ -6,6 +6,7 @@ use nbd_consensus::Entry;
 use nbd_front::GroupStopped;
 use nbd_log::log::{LogReadError, LogReader};
 use nbd_model::checksum::crc32c;
+use nbd_service::tasks;
 use nbd_service::workers::spawn_blocking;
 use nbd_shard::{FetchPlan, raft_kind};
 use nbd_store::EntryLocation;
@@ -42,7 +43,7 @@ impl LogFetcher {
         F: Future<Output = Result<(), GroupStopped>> + Send,
     {
         let log = self.log.clone();
-        tokio::spawn(async move {
+        tasks::spawn(async move {
             let entries = spawn_blocking(move || read(&log, &locations)).await;
             // A group that has stopped needs no entries.
             let _ = deliver(entries.unwrap_or_default()).await;

@@ -26,8 +26,8 @@ use nbd_rpc::error::CallRefusal;
 use nbd_rpc::identity::{directory_from_bytes, directory_to_bytes, node_name, replica_id};
 use nbd_rpc::v1::admin_client::AdminClient;
 use nbd_rpc::{Channels, MESSAGE_BYTES_MAX, v1, with_timeout};
+use nbd_service::tasks::TaskSet;
 use nbd_store::{FormError, ShardReader};
-use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 use tonic::transport::Channel;
@@ -340,7 +340,7 @@ impl ShardFormer {
         refusals: &mut BTreeMap<ReplicaId, String>,
     ) -> FounderStates {
         let nodes: Vec<String> = founders.nodes.iter().map(|(node, _)| node.to_string()).collect();
-        let mut asked = JoinSet::new();
+        let mut asked = TaskSet::new();
         for (id, node, grpc) in others.iter().cloned() {
             let request = v1::FormationRequest {
                 to: self.identity.address(shard),

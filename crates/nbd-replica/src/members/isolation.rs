@@ -23,8 +23,8 @@ use std::time::Duration;
 use nbd_consensus::Role;
 use nbd_model::{ReplicaId, ShardId};
 use nbd_rpc::{v1, with_timeout};
+use nbd_service::tasks::TaskSet;
 use tokio::sync::watch;
-use tokio::task::JoinSet;
 use tokio::time::{Instant, MissedTickBehavior};
 use tokio_util::sync::CancellationToken;
 use tracing::{error, info, warn};
@@ -252,7 +252,7 @@ impl IsolationWatch {
 
     /// Checks the node's state in all shards concurrently.
     async fn check(self: &Arc<Self>) -> Vec<(ShardId, IsolationState)> {
-        let mut checks = JoinSet::new();
+        let mut checks = TaskSet::new();
         for index in 0..self.shards.len() {
             let watch = Arc::clone(self);
             checks.spawn(async move {
@@ -287,7 +287,7 @@ impl IsolationWatch {
     /// Requests the leader's member list through each of the other members.
     async fn fetch_members(&self, group: &GroupHandle) -> Vec<v1::MembersReply> {
         let members = self.addresses.resolve(group.reader().replicas());
-        let mut asking = JoinSet::new();
+        let mut asking = TaskSet::new();
         for member in members.into_iter().filter(|member| member.node != self.identity.node) {
             let Ok(mut client) = self.peers.client(&member.addresses.grpc) else { continue };
             let request = v1::MembersRequest { to: self.identity.address(group.shard()) };

@@ -16,6 +16,7 @@ use nbd_rpc::error::CallRefusal;
 use nbd_rpc::identity::{check_cluster, check_replica, replica_id};
 use nbd_rpc::v1;
 use nbd_rpc::v1::chunks_server::Chunks;
+use nbd_service::tasks;
 use nbd_service::workers::{run_blocking, spawn_blocking};
 use nbd_store::{ChunkKey, ReadError, ShardReader};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
@@ -263,7 +264,7 @@ impl Chunks for ChunkService {
         let (messages, stream) = mpsc::channel(MESSAGES_AHEAD);
         let damaged = self.parts.damaged.clone();
         let keys = chunks.into_iter().map(key_from_wire).collect();
-        tokio::spawn(send_chunks(call, keys, messages, damaged));
+        tasks::spawn(send_chunks(call, keys, messages, damaged));
         Ok(Response::new(Box::pin(ReceiverStream::new(stream))))
     }
 

@@ -24,6 +24,7 @@ use nbd_front::{NodeChannels, Route, ShardFinder};
 use nbd_model::{NodeName, ReplicaAddresses};
 use nbd_planted::{Fault, is_planted};
 use nbd_service::ClusterConfig;
+use nbd_service::tasks;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tracing::info;
@@ -60,7 +61,7 @@ pub(crate) fn start(
         addresses: addresses.clone(),
         node: node.clone(),
     };
-    tokio::spawn(search.run(sender));
+    tasks::spawn(search.run(sender));
     group.with_client_route(client_route)
 }
 

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use nbd_relay::PREAMBLE;
+use nbd_service::tasks;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Semaphore, mpsc};
 use tokio_stream::wrappers::ReceiverStream;
@@ -71,7 +72,7 @@ impl NodePort {
             return;
         };
         let (relays, grpc_connections) = (self.relays.clone(), self.grpc_connections.clone());
-        tokio::spawn(async move {
+        tasks::spawn(async move {
             let is_relay = match tokio::time::timeout(FIRST_BYTE_MAX, first_byte(&stream)).await {
                 Ok(Ok(Some(first))) => first == PREAMBLE[0],
                 _ => return,

@@ -7,6 +7,7 @@ use std::sync::atomic::Ordering;
 use nbd_consensus::{OutMessage, RaftStatus, Role};
 use nbd_model::{LogIndex, ReplicaId, ShardId};
 use nbd_rpc::v1::SpaceReport;
+use nbd_service::tasks;
 use nbd_service::workers::spawn_blocking;
 use nbd_store::{ReadError, ShardReader, SpaceStatus};
 use tracing::{info, warn};
@@ -263,7 +264,7 @@ impl SpaceKeeper {
     /// Starts a local recount. If space is short, runs a checkpoint and counts again.
     fn start_recount(&self, from: ReplicaId, question: u64, group: &GroupHandle) {
         let (node, space, group) = (self.node.clone(), Arc::clone(&self.space), group.clone());
-        tokio::spawn(async move {
+        tasks::spawn(async move {
             let mut recount = node.recount(&space, group.reader()).await;
             let members = group.reader().membership();
             let replicas = (members.voters().len() + members.learners().len()) as u64;
