@@ -2,6 +2,7 @@
 
 use std::collections::{HashMap, VecDeque};
 use std::io::{self, IoSlice};
+use std::pin::Pin;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -68,7 +69,17 @@ impl Connection {
     ///
     /// # Errors
     /// The connection fails or times out, or the server refuses or violates the protocol.
-    pub async fn open(
+    #[must_use]
+    pub fn open<'a>(
+        address: &'a Address,
+        export: &'a ExportName,
+        options: &'a Options,
+    ) -> Pin<Box<dyn Future<Output = Result<Self, ConnectError>> + Send + 'a>> {
+        // The box makes this crate compile the connection's task. The caller may be unoptimized.
+        Box::pin(Self::connect(address, export, options))
+    }
+
+    async fn connect(
         address: &Address,
         export: &ExportName,
         options: &Options,

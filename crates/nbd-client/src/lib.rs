@@ -15,6 +15,7 @@
 
 mod address;
 mod connection;
+pub mod content;
 mod error;
 pub mod limits;
 mod listing;

@@ -10,9 +10,9 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use bytes::Bytes;
+use nbd_client::content::{checksum, is_zero, resize};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::task::{JoinHandle, JoinSet};
-use xxhash_rust::xxh3::xxh3_64;
 
 use super::endpoint::{Endpoint, Region};
 use super::journal::{Journal, JournalRecord, Sample};
@@ -179,7 +179,7 @@ impl CopyState {
     pub(super) async fn write_end(&self) -> Result<()> {
         let Some(DeferredTail { at, content }) = &self.end else { return Ok(()) };
         let content = std::mem::take(&mut *lock(content));
-        if content.iter().all(|byte| *byte == 0) {
+        if is_zero(&content) {
             self.target.zero(*at, content.len() as u64).await?;
         } else {
             self.target.write(*at, content.into()).await?;
@@ -221,7 +221,7 @@ impl CopyState {
 
     pub(super) fn buffer(&self, len: u64) -> Vec<u8> {
         let mut buffer = lock(&self.buffers).pop().unwrap_or_default();
-        buffer.resize(usize::try_from(len).expect("pieces are small"), 0);
+        resize(&mut buffer, usize::try_from(len).expect("pieces are small"));
         buffer
     }
 
@@ -261,7 +261,7 @@ impl CopyState {
             && (self.first_data.get() == Some(&offset)
                 || (offset / PIECE).is_multiple_of(SAMPLE_EVERY));
         if sample || self.sums.is_some() {
-            let sum = xxh3_64(&data);
+            let sum = checksum(&data);
             if sample {
                 lock(&self.samples).push(Sample { offset, len, sum });
             }
@@ -288,10 +288,9 @@ impl CopyState {
 
 /// Splits `data` at multiples of [`ZERO_GRAIN`] into runs of `(length, is_zero)`.
 fn runs(data: &[u8]) -> Vec<(usize, bool)> {
-    static ZEROES: [u8; ZERO_GRAIN] = [0; ZERO_GRAIN];
     let mut runs: Vec<(usize, bool)> = Vec::new();
     for grain in data.chunks(ZERO_GRAIN) {
-        let zero = *grain == ZEROES[..grain.len()];
+        let zero = is_zero(grain);
         match runs.last_mut() {
             Some((len, of_zeroes)) if *of_zeroes == zero => *len += grain.len(),
             _ => runs.push((grain.len(), zero)),

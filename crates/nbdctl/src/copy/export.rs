@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use anyhow::{Context as _, Result, bail};
+use nbd_client::content::is_zero;
 use nbd_proto::{ExportName, NbdError};
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 use rustix::io::Errno;
@@ -212,7 +213,7 @@ async fn first_data(source: &Endpoint) -> Result<Option<KnownData>> {
         reads += 1;
         let data = source.read(piece.offset, vec![0; usize::try_from(piece.len)?]).await?;
         let mut sectors = (piece.offset..).step_by(SECTOR).zip(data.chunks(SECTOR));
-        if let Some((offset, data)) = sectors.find(|(_, data)| data.iter().any(|byte| *byte != 0)) {
+        if let Some((offset, data)) = sectors.find(|(_, data)| !is_zero(data)) {
             return Ok(Some(KnownData { offset, data: data.to_vec().into() }));
         }
     }

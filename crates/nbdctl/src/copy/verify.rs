@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use anyhow::{Context as _, Result, bail};
+use nbd_client::content;
 use tokio::task::JoinSet;
-use xxhash_rust::xxh3::xxh3_64;
 
 use super::endpoint::Endpoint;
 use super::engine::{Checksum, CopyState, PIECE, Piece, Planner, lock};
@@ -109,7 +109,7 @@ async fn check(
         _ if zero => bail!("verification failed: expected data at offset {offset}, found zeroes"),
         Expected::Checksum(sum) => {
             let data = copy_state.target.read(offset, copy_state.buffer(len)).await?;
-            let found = xxh3_64(&data);
+            let found = content::checksum(&data);
             copy_state.recycle(data);
             if found != sum { differs(offset, len) } else { Ok(()) }
         }
@@ -130,7 +130,7 @@ async fn check_zeroes(copy_state: &CopyState, offset: u64, len: u64) -> Result<(
     while at < offset + len {
         let part = (offset + len - at).min(PIECE);
         let data = copy_state.target.read(at, copy_state.buffer(part)).await?;
-        let zero = data.iter().all(|byte| *byte == 0);
+        let zero = content::is_zero(&data);
         copy_state.recycle(data);
         if !zero {
             return differs(at, part);
@@ -167,10 +167,10 @@ async fn nonzero_ranges(target: &Endpoint, range: Piece) -> Result<Vec<(u64, u64
         for region in target.regions(at, end - at).await? {
             let region_end = at + region.len;
             while !region.zero && at < region_end {
-                buffer.resize(usize::try_from((region_end - at).min(PIECE))?, 0);
+                content::resize(&mut buffer, usize::try_from((region_end - at).min(PIECE))?);
                 buffer = target.read(at, buffer).await?;
                 let len = buffer.len() as u64;
-                if buffer.iter().any(|byte| *byte != 0) {
+                if !content::is_zero(&buffer) {
                     found.push((at, len));
                 }
                 at += len;
@@ -245,7 +245,7 @@ pub(super) async fn samples_match(endpoint: &Endpoint, samples: &[Sample]) -> Re
         let size = usize::try_from(*len).ok().filter(|len| *len as u64 <= PIECE);
         let end = offset.checked_add(*len).is_some_and(|end| end <= endpoint.size());
         let (Some(size), true) = (size, end) else { return Ok(false) };
-        if xxh3_64(&endpoint.read(*offset, vec![0; size]).await?) != *sum {
+        if content::checksum(&endpoint.read(*offset, vec![0; size]).await?) != *sum {
             return Ok(false);
         }
     }
