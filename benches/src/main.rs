@@ -22,6 +22,8 @@
 //! These benchmarks have no reference server: [`failover`], [`idle`], [`memory`], [`elections`],
 //! [`away`], [`wiped`], [`control`] and [`tracing`]. [`carrying`] compares the two modes of the
 //! load balancer. [`apart`] measures a load balancer that does not compete for CPU time.
+//!
+//! [`versus`] compares the I/O of two programs, and [`first_build`] the build time of two commits.
 
 mod apart;
 mod away;
@@ -30,10 +32,12 @@ mod control;
 mod elections;
 mod failover;
 mod fio;
+mod first_build;
 mod idle;
 mod memory;
 mod server;
 mod tracing;
+mod versus;
 mod wiped;
 
 use std::path::PathBuf;
@@ -109,6 +113,10 @@ enum Measurement {
     Apart(apart::Args),
     /// Overhead of tracing on small writes.
     Tracing(tracing::Args),
+    /// I/O rates and CPU use of two `nbdctl` programs, side by side.
+    Versus(versus::Args),
+    /// Wall time and CPU time of the first build of two commits.
+    FirstBuild(first_build::Args),
 }
 
 /// A job, the two servers that run it, and the target ratio.
@@ -177,6 +185,8 @@ fn main() -> Result<()> {
         Some(Measurement::Control(args)) => control::run(&args, &paths),
         Some(Measurement::Apart(args)) => apart::run(&args, &paths),
         Some(Measurement::Tracing(args)) => tracing::run(&args, &paths),
+        Some(Measurement::Versus(args)) => versus::run(&args, &paths),
+        Some(Measurement::FirstBuild(args)) => first_build::run(&args, &paths),
     }
 }
 
