@@ -34,6 +34,10 @@ pub struct ReplicaInfo {
     pub directory: ::prost::bytes::Bytes,
     #[prost(message, optional, tag = "4")]
     pub addresses: ::core::option::Option<NodeAddresses>,
+    /// The highest format level of the node's program. Set only where a node describes itself. Earlier
+    /// releases send 0, which means 1.
+    #[prost(uint32, tag = "5")]
+    pub level_max: u32,
 }
 /// The membership of a group, as of the last entry that the replying node has applied.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -48,6 +52,9 @@ pub struct FormationRecord {
     pub next_replica: u64,
     #[prost(uint64, repeated, tag = "4")]
     pub learners: ::prost::alloc::vec::Vec<u64>,
+    /// The shard's format level. Earlier releases send 0, which means 1.
+    #[prost(uint32, tag = "5")]
+    pub format_level: u32,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct FormationRequest {
@@ -323,6 +330,28 @@ pub struct MayRestartReply {
     #[prost(uint64, tag = "2")]
     pub wait_ms: u64,
 }
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RaiseFormatLevelRequest {
+    #[prost(message, optional, tag = "1")]
+    pub to: ::core::option::Option<ShardAddress>,
+    /// The new level, at most one above the shard's level.
+    #[prost(uint32, tag = "2")]
+    pub level: u32,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RaiseFormatLevelReply {}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PrepareFormatLevelRequest {
+    #[prost(message, optional, tag = "1")]
+    pub to: ::core::option::Option<ShardAddress>,
+    /// The replica that the caller expects on this node.
+    #[prost(uint64, tag = "2")]
+    pub replica: u64,
+    #[prost(uint32, tag = "3")]
+    pub level: u32,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PrepareFormatLevelReply {}
 pub mod admin_client {
     use tonic::transport::Channel;
     use tonic::{Request, Response, Status};
@@ -362,7 +391,7 @@ pub mod admin_client {
         }
         /// A node with an empty directory requests a replica id and a copy of the shard's data. A retry
         /// with the same directory gets the same reply. Fails with FAILED_PRECONDITION while the node has
-        /// a live replica in another directory.
+        /// a live replica in another directory, or lacks the shard's format level.
         pub fn join(
             &mut self,
             request: impl tonic::IntoRequest<super::JoinRequest>,
@@ -485,6 +514,35 @@ pub mod admin_client {
         ) -> BoxFuture<'_, Result<Response<super::MayRestartReply>, Status>> {
             self.0.unary("/cinderblock.v1.Admin/MayRestart", request)
         }
+        /// Raises the shard's format level by one, after preparing every member. A level that is already
+        /// reached changes nothing. Fails with FAILED_PRECONDITION if a member or an attached front end
+        /// lacks the level, and with UNAVAILABLE if a member does not answer.
+        pub fn raise_format_level(
+            &mut self,
+            request: impl tonic::IntoRequest<super::RaiseFormatLevelRequest>,
+        ) -> BoxFuture<'_, Result<Response<super::RaiseFormatLevelReply>, Status>> {
+            self.call_raise_format_level(request.into_request())
+        }
+        fn call_raise_format_level(
+            &mut self,
+            request: Request<super::RaiseFormatLevelRequest>,
+        ) -> BoxFuture<'_, Result<Response<super::RaiseFormatLevelReply>, Status>> {
+            self.0.unary("/cinderblock.v1.Admin/RaiseFormatLevel", request)
+        }
+        /// Makes programs that lack a format level refuse this node's data directory. This cannot be
+        /// undone. Never forwarded.
+        pub fn prepare_format_level(
+            &mut self,
+            request: impl tonic::IntoRequest<super::PrepareFormatLevelRequest>,
+        ) -> BoxFuture<'_, Result<Response<super::PrepareFormatLevelReply>, Status>> {
+            self.call_prepare_format_level(request.into_request())
+        }
+        fn call_prepare_format_level(
+            &mut self,
+            request: Request<super::PrepareFormatLevelRequest>,
+        ) -> BoxFuture<'_, Result<Response<super::PrepareFormatLevelReply>, Status>> {
+            self.0.unary("/cinderblock.v1.Admin/PrepareFormatLevel", request)
+        }
     }
 }
 pub mod admin_server {
@@ -505,7 +563,7 @@ pub mod admin_server {
         ) -> Result<Response<super::FormationReply>, Status>;
         /// A node with an empty directory requests a replica id and a copy of the shard's data. A retry
         /// with the same directory gets the same reply. Fails with FAILED_PRECONDITION while the node has
-        /// a live replica in another directory.
+        /// a live replica in another directory, or lacks the shard's format level.
         async fn join(
             &self,
             request: Request<super::JoinRequest>,
@@ -556,6 +614,19 @@ pub mod admin_server {
             &self,
             request: Request<super::MayRestartRequest>,
         ) -> Result<Response<super::MayRestartReply>, Status>;
+        /// Raises the shard's format level by one, after preparing every member. A level that is already
+        /// reached changes nothing. Fails with FAILED_PRECONDITION if a member or an attached front end
+        /// lacks the level, and with UNAVAILABLE if a member does not answer.
+        async fn raise_format_level(
+            &self,
+            request: Request<super::RaiseFormatLevelRequest>,
+        ) -> Result<Response<super::RaiseFormatLevelReply>, Status>;
+        /// Makes programs that lack a format level refuse this node's data directory. This cannot be
+        /// undone. Never forwarded.
+        async fn prepare_format_level(
+            &self,
+            request: Request<super::PrepareFormatLevelRequest>,
+        ) -> Result<Response<super::PrepareFormatLevelReply>, Status>;
     }
     #[derive(Debug, Clone)]
     pub struct AdminServer(Server<dyn Admin>);
@@ -629,6 +700,20 @@ pub mod admin_server {
                 "/cinderblock.v1.Admin/MayRestart" => {
                     self.0
                         .unary(request, |service, request| service.may_restart(request))
+                }
+                "/cinderblock.v1.Admin/RaiseFormatLevel" => {
+                    self.0
+                        .unary(
+                            request,
+                            |service, request| service.raise_format_level(request),
+                        )
+                }
+                "/cinderblock.v1.Admin/PrepareFormatLevel" => {
+                    self.0
+                        .unary(
+                            request,
+                            |service, request| service.prepare_format_level(request),
+                        )
                 }
                 _ => unimplemented(),
             }
@@ -1982,6 +2067,21 @@ pub struct GetShardReply {
     /// Replacements in progress.
     #[prost(message, repeated, tag = "7")]
     pub replacements: ::prost::alloc::vec::Vec<Replacement>,
+    /// The shard's format level. Earlier releases send 0, which means 1.
+    #[prost(uint32, tag = "8")]
+    pub format_level: u32,
+    /// The front ends with attached clients whose highest format level is below the leader's.
+    #[prost(message, repeated, tag = "9")]
+    pub older_front_ends: ::prost::alloc::vec::Vec<FrontEnd>,
+}
+/// A load balancer or node that serves clients of a shard.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct FrontEnd {
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// The highest format level of the program.
+    #[prost(uint32, tag = "2")]
+    pub level_max: u32,
 }
 /// A replica that will be removed once another one votes.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -2028,6 +2128,9 @@ pub struct GetNodeReply {
     pub writable_bytes: u64,
     #[prost(message, repeated, tag = "7")]
     pub shards: ::prost::alloc::vec::Vec<NodeShard>,
+    /// The highest format level of the program. Earlier releases send 0, which means 1.
+    #[prost(uint32, tag = "8")]
+    pub level_max: u32,
 }
 /// A shard that a node hosts.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -2569,6 +2672,9 @@ pub struct DeliverHello {
     /// addresses fail. Earlier releases do not send this.
     #[prost(message, optional, tag = "8")]
     pub addresses: ::core::option::Option<NodeAddresses>,
+    /// The highest format level of the sender's program. Earlier releases send 0, which means 1.
+    #[prost(uint32, tag = "9")]
+    pub level_max: u32,
 }
 /// Messages in the order in which they were sent. At most 4 MiB encoded.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -2730,7 +2836,8 @@ pub mod raft_transport_client {
         /// `DeliverAck` and sends nothing else, because Raft acknowledges its own messages.
         ///
         /// The stream ends with OK when the sender closes it, or with an error from the receiver:
-        ///    FAILED_PRECONDITION  the protocol version, cluster or node does not match
+        ///    FAILED_PRECONDITION  the protocol version, cluster or node does not match, or the sender
+        ///                         lacks the format level of a shard
         ///    INVALID_ARGUMENT     a frame is malformed or out of order
         ///    DATA_LOSS            a checksum does not match
         ///    RESOURCE_EXHAUSTED   the receiver has too many such streams
@@ -2773,7 +2880,8 @@ pub mod raft_transport_server {
         /// `DeliverAck` and sends nothing else, because Raft acknowledges its own messages.
         ///
         /// The stream ends with OK when the sender closes it, or with an error from the receiver:
-        ///    FAILED_PRECONDITION  the protocol version, cluster or node does not match
+        ///    FAILED_PRECONDITION  the protocol version, cluster or node does not match, or the sender
+        ///                         lacks the format level of a shard
         ///    INVALID_ARGUMENT     a frame is malformed or out of order
         ///    DATA_LOSS            a checksum does not match
         ///    RESOURCE_EXHAUSTED   the receiver has too many such streams

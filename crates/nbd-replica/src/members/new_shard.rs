@@ -27,7 +27,7 @@ impl ShardFormer {
         if identity.level_max == FormatLevel::FIRST {
             return;
         }
-        tokio::spawn(self.stop.clone().run_until_cancelled_owned(async move {
+        nbd_service::tasks::spawn(self.stop.clone().run_until_cancelled_owned(async move {
             let raised = tokio::time::timeout(RAISE_MAX, raise(&identity, &peers, shard, &grpc));
             let reason = match raised.await {
                 Ok(Ok(())) => return,
