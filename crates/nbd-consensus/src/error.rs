@@ -140,7 +140,9 @@ pub enum MessageError {
         index: u64,
     },
     /// An entry has a command that only a later release understands.
-    #[error("entry {index} needs a newer release ({command}): upgrade this node")]
+    #[error(
+        "entry {index} needs a newer release ({command}): install a newer release on this node"
+    )]
     Unknown {
         /// The entry's index.
         index: u64,

@@ -56,7 +56,7 @@ pub use self::catalogue::{
     encode_create_volume, encode_delete_volume, encode_new_volume, encode_resize_volume,
     encode_set_replacement, encode_update_volume,
 };
-pub use self::level::encode_set_format_level;
+pub use self::level::{encode_set_format_level, needs_own_entry};
 pub use self::typed::{Command, Mutation, MutationKind, VolumeResize};
 use crate::checksum::crc32c;
 use crate::ids::{Epoch, Owner, ReplicaId, SessionId, VolumeId};

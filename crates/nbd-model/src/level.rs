@@ -1,8 +1,8 @@
 //! Format levels: which records and commands the replicas of a shard may write.
 //!
-//! Each shard has a level, which only an operator's request raises. A program reads all levels up
-//! to its own maximum, and writes nothing that the shard's level does not allow. So every node can
-//! return to an earlier program until the level is raised.
+//! Each shard has a level. A program reads all levels up to its own maximum, and writes nothing
+//! that the shard's level does not allow. So every node can return to an earlier program until an
+//! operator asks for a higher level.
 
 use std::fmt;
 

@@ -53,8 +53,8 @@
 //! requests. Neither has a reply, and only traces depend on them.
 //!
 //! Version 2 added `Ended` and the client details in `Hello`. Version 3 added `Trace` and `Sample`.
-//! Every release speaks version 3, which belongs to format level 1. A release that adds a version
-//! must keep accepting version 3, and fall back to it when a node closes the connection.
+//! Version 3 belongs to format level 1. A release that adds a version must keep accepting version
+//! 3, and fall back to it when a node closes the connection.
 //!
 //! The decoder does not trust lengths from the peer. It validates each header before waiting for
 //! the body, which is limited to [`BODY_BYTES_MAX`].

@@ -229,6 +229,9 @@ pub struct StatusReply {
     pub resync: ::core::option::Option<ResyncStatus>,
     #[prost(message, optional, tag = "8")]
     pub scrub: ::core::option::Option<ScrubStatus>,
+    /// The node had no formed shard when its process started.
+    #[prost(bool, tag = "9")]
+    pub is_new_node: bool,
 }
 /// Nested message and enum types in `StatusReply`.
 pub mod status_reply {
@@ -337,6 +340,10 @@ pub struct RaiseFormatLevelRequest {
     /// The new level, at most one above the shard's level.
     #[prost(uint32, tag = "2")]
     pub level: u32,
+    /// Fails unless every member is on a new node. Set by the founders of a shard, which must not lock
+    /// earlier releases out of the data of other shards.
+    #[prost(bool, tag = "3")]
+    pub only_new_nodes: bool,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RaiseFormatLevelReply {}
@@ -2672,7 +2679,8 @@ pub struct DeliverHello {
     /// addresses fail. Earlier releases do not send this.
     #[prost(message, optional, tag = "8")]
     pub addresses: ::core::option::Option<NodeAddresses>,
-    /// The highest format level of the sender's program. Earlier releases send 0, which means 1.
+    /// The highest format level of the sender's program. Earlier releases send 0, which means 1. The
+    /// receiver drops the messages for shards with a higher level.
     #[prost(uint32, tag = "9")]
     pub level_max: u32,
 }
@@ -2836,8 +2844,7 @@ pub mod raft_transport_client {
         /// `DeliverAck` and sends nothing else, because Raft acknowledges its own messages.
         ///
         /// The stream ends with OK when the sender closes it, or with an error from the receiver:
-        ///    FAILED_PRECONDITION  the protocol version, cluster or node does not match, or the sender
-        ///                         lacks the format level of a shard
+        ///    FAILED_PRECONDITION  the protocol version, cluster or node does not match
         ///    INVALID_ARGUMENT     a frame is malformed or out of order
         ///    DATA_LOSS            a checksum does not match
         ///    RESOURCE_EXHAUSTED   the receiver has too many such streams
@@ -2880,8 +2887,7 @@ pub mod raft_transport_server {
         /// `DeliverAck` and sends nothing else, because Raft acknowledges its own messages.
         ///
         /// The stream ends with OK when the sender closes it, or with an error from the receiver:
-        ///    FAILED_PRECONDITION  the protocol version, cluster or node does not match, or the sender
-        ///                         lacks the format level of a shard
+        ///    FAILED_PRECONDITION  the protocol version, cluster or node does not match
         ///    INVALID_ARGUMENT     a frame is malformed or out of order
         ///    DATA_LOSS            a checksum does not match
         ///    RESOURCE_EXHAUSTED   the receiver has too many such streams

@@ -2,6 +2,7 @@
 
 use bytes::{Bytes, BytesMut};
 use nbd_consensus::Timestamp;
+use nbd_model::command::needs_own_entry;
 
 use crate::limits::ENTRY_PACK_BYTES_MAX;
 
@@ -29,12 +30,16 @@ impl<R> Packer<R> {
     }
 
     pub(crate) fn add(&mut self, command: Bytes, reply: R) {
-        if self.bytes + command.len() > ENTRY_PACK_BYTES_MAX {
+        let is_alone = needs_own_entry(&command);
+        if is_alone || self.bytes + command.len() > ENTRY_PACK_BYTES_MAX {
             self.seal();
         }
         self.bytes += command.len();
         self.commands.push(command);
         self.replies.push(reply);
+        if is_alone {
+            self.seal();
+        }
     }
 
     fn seal(&mut self) {
@@ -75,5 +80,17 @@ mod tests {
         let lens: Vec<_> = packed.iter().map(|p| (p.data.len(), p.replies.clone())).collect();
         let large = ENTRY_PACK_BYTES_MAX + 1;
         assert_eq!(lens, [(30, vec![10, 20]), (large, vec![large]), (30, vec![30])]);
+    }
+
+    #[test]
+    fn a_raise_of_the_format_level_has_its_own_entry() {
+        let raise = nbd_model::encode_set_format_level(nbd_model::FormatLevel::TRIAL, &[]);
+        let other = || nbd_model::encode_add_counter(1);
+        let mut packer = Packer::new(Timestamp(0));
+        for (reply, command) in [other(), raise, other(), other()].into_iter().enumerate() {
+            packer.add(command, reply);
+        }
+        let entries: Vec<_> = packer.finish().into_iter().map(|entry| entry.replies).collect();
+        assert_eq!(entries, [vec![0], vec![1], vec![2, 3]]);
     }
 }

@@ -344,6 +344,10 @@ impl Checkpointer {
         if !freeze.shards.is_empty() || self.segments.could_free(&self.covered()) {
             self.gate.wait(self.replace_pins());
             self.changes_max()?;
+            for (_, frozen) in &freeze.shards {
+                // The old copy of a directory can learn a raise that it was never prepared for.
+                self.base.database().prepare(frozen.metadata.members.level)?;
+            }
             self.store_commit_index(&freeze)?;
             let stored = self.flush(&freeze, partly_damaged, pace, &mut report)?;
             report.segments_freed = self.segments.free_through(&self.covered(), &stored);

@@ -42,7 +42,8 @@ pub(crate) struct Members {
     pub(crate) cordoned: BTreeSet<NodeName>,
     /// Maps a member to its planned replacement.
     pub(crate) replacements: BTreeMap<ReplicaId, ReplicaId>,
-    /// Never falls.
+    /// A replica that joined late starts with the level of its formation, ahead of its log. So the
+    /// effect of other commands must not depend on the level.
     pub(crate) level: FormatLevel,
 }
 

@@ -63,8 +63,10 @@ pub(super) async fn raise(
             })
             .collect();
         let replies = fan_out(behind, |shard| {
-            let (cluster, request) =
-                (api.cluster.clone(), v1::RaiseFormatLevelRequest { to: None, level });
+            let (cluster, request) = (
+                api.cluster.clone(),
+                v1::RaiseFormatLevelRequest { to: None, level, only_new_nodes: false },
+            );
             async move { cluster.raise_format_level(shard, deadline.left(), request).await }
         });
         replies.await.into_iter().try_for_each(|reply| reply.map(drop))?;

@@ -10,11 +10,23 @@ use super::{CommandKind, encode_with_body, metadata_header};
 use crate::ids::ReplicaId;
 use crate::level::FormatLevel;
 
+/// The position of the kind in the header of a command.
+const KIND_OFFSET: usize = 4;
+
 /// Raises the shard's level to `level`, if `prepared` lists all members.
 #[must_use]
 pub fn encode_set_format_level(level: FormatLevel, prepared: &[ReplicaId]) -> Bytes {
     let body: Vec<u8> = prepared.iter().flat_map(|id| id.get().to_le_bytes()).collect();
     encode_with_body(&metadata_header(CommandKind::SetFormatLevel, level.get().into()), &body)
+}
+
+/// Whether `command` must not share a log entry with other commands.
+///
+/// A rejected raise stays in the log of a shard at level 1. Releases without format levels skip the
+/// rest of an entry after a command that they do not know.
+#[must_use]
+pub fn needs_own_entry(command: &[u8]) -> bool {
+    command.get(KIND_OFFSET) == Some(&(CommandKind::SetFormatLevel as u8))
 }
 
 /// Returns `None` if the body is malformed.

@@ -83,6 +83,8 @@ pub(super) struct Services {
     repairer: Repairer,
     removed: RemovedShards,
     given_up: RejoinMarkers,
+    /// No shard was formed when the process started.
+    is_new_node: bool,
     throttle: Arc<Throttle>,
     /// Size limit of the final pass of a resync.
     pass_bytes_max: u64,
@@ -159,6 +161,7 @@ impl Services {
             repairer,
             removed: RemovedShards::default(),
             given_up,
+            is_new_node: groups.iter().all(|group| group.reader().formation().is_none()),
             throttle: Arc::new(Throttle::new(config.tuning.resync_bytes_per_second.bytes())),
             pass_bytes_max: config.tuning.pass_bytes_max(),
             damaged,
@@ -322,6 +325,7 @@ impl Services {
             peers: Arc::clone(&self.admin_peers),
             removed: self.removed.clone(),
             scrub: scrub.clone(),
+            is_new_node: self.is_new_node,
             addresses: self.addresses.clone(),
             checkpoints: self.checkpoints.clone(),
         });

@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use nbd_consensus::Role;
-use nbd_model::{FormatLevel, ReplicaId, ReplicaRegistration, ShardId};
+use nbd_model::{FormatLevel, Formation, ReplicaId, ShardId};
 use nbd_rpc::error::CallRefusal;
 use nbd_rpc::identity::{check_cluster, check_level, node_name, replica_id};
 use nbd_rpc::v1::NotBegun;
@@ -82,6 +82,8 @@ pub(crate) struct AdminParts {
     pub(crate) scrub: ScrubState,
     pub(crate) addresses: Addresses,
     pub(crate) checkpoints: CheckpointHandle,
+    /// The node had no formed shard when its process started.
+    pub(crate) is_new_node: bool,
 }
 
 /// Serves [`Admin`].
@@ -176,7 +178,7 @@ impl AdminService {
             let reply = self.identify(leader.group.shard(), node, grpc).await?;
             let me = reply.me.ok_or(CallRefusal::Malformed("a node's reply lacks its identity"))?;
             if reply.formed.is_none() || reply.rejoins {
-                return Ok(leader.join(admit(leader, me)?).await?.replica);
+                return Ok(admit(leader, me, None).await?.replica);
             }
             let id = replica_id(me.id)?;
             if leader.group.reader().membership().contains(id) {
@@ -226,6 +228,7 @@ impl AdminService {
             committed: status.committed.0,
             resync,
             scrub: Some(self.parts.scrub.to_wire()),
+            is_new_node: self.parts.is_new_node,
         }
     }
 }
@@ -235,12 +238,24 @@ pub(crate) async fn members(group: &GroupHandle) -> Result<v1::MembersReply, Sta
     AdminLeader::new(group).members().await
 }
 
-/// Parses the description of a joining node, and checks that it supports the shard's format level.
-fn admit(leader: &AdminLeader, new: v1::ReplicaInfo) -> Result<ReplicaRegistration, CallRefusal> {
-    let level_max = FormatLevel::reported(new.level_max);
+/// Adds a node that supports the shard's format level. `outdated` is a replica that the node gives
+/// up.
+async fn admit(
+    leader: &AdminLeader,
+    new: v1::ReplicaInfo,
+    outdated: Option<ReplicaId>,
+) -> Result<Formation, Status> {
+    let (shard, level_max) = (leader.group.shard(), FormatLevel::reported(new.level_max));
     let new = registration_from_wire(new)?;
-    check_level(leader.group.shard(), leader.group.reader().format_level(), &new.node, level_max)?;
-    Ok(new)
+    let node = new.node.clone();
+    check_level(shard, leader.group.reader().format_level(), &node, level_max)?;
+    let formation = match outdated {
+        Some(outdated) => leader.rejoin(outdated, new).await?,
+        None => leader.join(new).await?,
+    };
+    // The level may have risen during the join.
+    check_level(shard, formation.level, &node, level_max)?;
+    Ok(formation)
 }
 
 fn optional_id(id: u64) -> Option<ReplicaId> {
@@ -287,15 +302,7 @@ impl Admin for AdminService {
                 .replica
                 .ok_or(CallRefusal::Malformed("the join request names no replica"))?;
             let outdated = optional_id(new.id);
-            let level_max = FormatLevel::reported(new.level_max);
-            let new = admit(&leader, new)?;
-            let node = new.node.clone();
-            let formation = match outdated {
-                Some(outdated) => leader.rejoin(outdated, new).await?,
-                None => leader.join(new).await?,
-            };
-            // The level may have risen during the join.
-            check_level(leader.group.shard(), formation.level, &node, level_max)?;
+            let formation = admit(&leader, new, outdated).await?;
             let replica = formation.replica.get();
             v1::JoinReply { replica, formation: Some(record_to_wire(&formation)) }
         })
@@ -396,7 +403,7 @@ impl Admin for AdminService {
         request: Request<v1::RaiseFormatLevelRequest>,
     ) -> Result<Response<v1::RaiseFormatLevelReply>, Status> {
         at_leader!(self, request, raise_format_level, |leader, message| {
-            self.raise(&leader, parse_level(message.level)?).await?;
+            self.raise(&leader, parse_level(message.level)?, message.only_new_nodes).await?;
             v1::RaiseFormatLevelReply {}
         })
     }

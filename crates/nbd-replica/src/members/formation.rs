@@ -6,7 +6,7 @@
 //!
 //! | answers | decision |
 //! | --- | --- |
-//! | a formed node lists this node's founder id and directory | adopt that node's formation |
+//! | a formed node lists this founder id and directory as a member | adopt that node's formation |
 //! | a formed node does not list them | [`join`](crate::members::join) under a new id |
 //! | all are fresh, twice in a row, with the same directories | form a new group |
 //! | anything else | ask again |
@@ -204,7 +204,8 @@ fn decide(
     for state in now.values() {
         if let FounderState::Formed(formation) = state {
             let is_me = |known: &ReplicaInfo| known.id == my_id && known.directory == me.directory;
-            if !formation.replicas.iter().any(is_me) {
+            // A raise of the format level prepares only members, so a mere registration is too little.
+            if !formation.replicas.iter().any(is_me) || !formation.membership.contains(my_id) {
                 return FormationDecision::Join;
             }
             found = Some(Formation { replica: my_id, ..formation.clone() });

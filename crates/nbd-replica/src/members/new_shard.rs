@@ -1,7 +1,8 @@
 //! Raises a new shard to the highest format level of its founders.
 //!
 //! A shard forms at the first level. A founder that has just seen all others fresh then asks for
-//! the same raise as an operator. No other level is ever raised automatically.
+//! the same raise as an operator. The leader refuses if a member's node had data before, because
+//! the raise would end that node's way back. No other level is ever raised automatically.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -50,7 +51,7 @@ async fn raise(
     let mut level = FormatLevel::FIRST;
     while level < identity.level_max {
         let (to, next) = (identity.address(shard), level.next());
-        let request = v1::RaiseFormatLevelRequest { to, level: next.get() };
+        let request = v1::RaiseFormatLevelRequest { to, level: next.get(), only_new_nodes: true };
         match client.raise_format_level(with_timeout(RAISE_MAX, request)).await {
             Ok(_) => level = next,
             Err(status) if nbd_rpc::is_refusal(&status) => return Err(status),

@@ -49,12 +49,13 @@ impl PeerMetrics {
     }
 }
 
-/// Counters of messages that do not match the address book.
+/// Counters of messages that do not match the address book or the format level.
 pub(super) struct DropMetrics {
     pub(super) unknown_peer: Counter,
     pub(super) ignored_shard: Counter,
     pub(super) ignored_receiver: Counter,
     pub(super) ignored_sender: Counter,
+    pub(super) ignored_level: Counter,
 }
 
 impl DropMetrics {
@@ -65,6 +66,7 @@ impl DropMetrics {
             ignored_shard: ignored("shard"),
             ignored_receiver: ignored("receiver"),
             ignored_sender: ignored("sender"),
+            ignored_level: ignored("format_level"),
         }
     }
 }

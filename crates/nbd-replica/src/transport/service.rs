@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 use std::pin::{Pin, pin};
-use std::sync::Arc;
+use std::sync::{Arc, Once};
 use std::task::{Context, Poll};
 
 use bytes::Bytes;
@@ -176,7 +176,12 @@ impl RaftTransport for TransportService {
             warn!(peer = %hello.from_node, why = %refusal, "incoming peer stream refused");
         })?;
         let (end, ended) = oneshot::channel();
-        let receiver = StreamReceiver { shared: Arc::clone(&self.shared), caller, number };
+        let receiver = StreamReceiver {
+            shared: Arc::clone(&self.shared),
+            caller,
+            number,
+            warned: Once::new(),
+        };
         let tasks = &self.shared.tasks;
         tasks.spawn(async move {
             if let Some(status) = receiver.run(frames, superseded).await {
@@ -214,6 +219,8 @@ struct StreamReceiver {
     shared: Arc<Shared>,
     caller: Caller,
     number: u64,
+    /// A caller that is too old is logged once for each stream.
+    warned: Once,
 }
 
 impl StreamReceiver {
@@ -285,11 +292,10 @@ impl StreamReceiver {
         }
         let (shard, from, to) =
             (ShardId(shard), replica_id(from_replica)?, replica_id(to_replica)?);
-        let Caller { node, directory, level_max, .. } = &self.caller;
-        // The hello cannot decide this, because the shards of two nodes can have different levels.
-        if *level_max < self.shared.identity.level_max {
-            check_level(shard, self.shared.events.format_level(shard), node, *level_max)?;
+        if self.is_too_old_for(shard) {
+            return Ok(());
         }
+        let Caller { node, directory, .. } = &self.caller;
         let admitted = self.shared.book.read().admit((shard, from), to, node, *directory);
         if let Err(mismatch) = admitted {
             let drops = &self.shared.drops;
@@ -314,6 +320,20 @@ impl StreamReceiver {
         }
         self.shared.events.message(shard, to, from, detach_if_small(bytes));
         Ok(())
+    }
+
+    /// Whether the caller lacks the format level of a shard. The stream stays open, because the
+    /// caller may serve other shards with a lower level.
+    fn is_too_old_for(&self, shard: ShardId) -> bool {
+        let Caller { node, level_max, .. } = &self.caller;
+        if *level_max >= self.shared.identity.level_max {
+            return false;
+        }
+        let level = self.shared.events.format_level(shard);
+        let Err(refusal) = check_level(shard, level, node, *level_max) else { return false };
+        self.shared.drops.ignored_level.increment(1);
+        self.warned.call_once(|| warn!(peer = %node, why = %refusal, "peer messages ignored"));
+        true
     }
 
     /// Unregisters the stream, unless a newer stream has replaced it.

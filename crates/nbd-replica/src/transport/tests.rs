@@ -79,7 +79,7 @@ impl PeerEvents for Recorder {
         self.record(Event::Unreachable(peer));
     }
 
-    fn format_level(&self, _: ShardId) -> FormatLevel {
+    fn format_level(&self, _shard: ShardId) -> FormatLevel {
         FormatLevel::TRIAL
     }
 }

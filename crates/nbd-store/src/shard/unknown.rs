@@ -56,8 +56,8 @@ pub(super) fn check(state: &ShardState, index: LogIndex, data: &[u8]) -> Result<
     }
 }
 
-/// Returns the level of a raise that this program cannot follow. All releases reject a raise that
-/// omits a member, so such a raise stops no replica.
+/// Returns the level of a raise that this program cannot follow. A raise that omits a member has no
+/// effect in any release, so such a raise does not count.
 fn unsupported_level(
     state: &ShardState,
     command: &DecodedCommand,

@@ -120,6 +120,8 @@ fn a_level_rises_by_one_and_survives_restarts() {
         node.checkpoint().unwrap();
     }
     drop(node);
+    assert!(locks_out(&disk), "a checkpoint makes up for a missing preparation");
+    nbd_store::node::undo_preparation(&disk).unwrap();
     assert!(matches!(open(&disk, OLD).map(drop), Err(OpenError::Level { shard: SHARD, .. })));
 }
 

@@ -39,11 +39,13 @@ fn not_ready(member: &ReplicaInfo, status: &Status) -> Status {
 }
 
 impl AdminService {
-    /// Raises the level of a shard that this node leads.
+    /// Raises the level of a shard that this node leads. With `only_new_nodes`, fails if the node of
+    /// a member had data when it started.
     pub(super) async fn raise(
         &self,
         leader: &AdminLeader,
         level: FormatLevel,
+        only_new_nodes: bool,
     ) -> Result<(), Status> {
         // Confirms leadership, so that the state below is not stale.
         leader.members().await?;
@@ -66,7 +68,12 @@ impl AdminService {
             return Err(too_old(&format!("front end {name}"), level, level_max));
         }
         for member in &members {
-            self.check_member(shard, member, level).await?;
+            let is_new_node = self.check_member(shard, member, level).await?;
+            if only_new_nodes && !is_new_node {
+                let text =
+                    format!("node {} has data that an earlier release may need", member.node);
+                return Err(Status::failed_precondition(text));
+            }
         }
         if !is_planted(Fault::RaiseUnprepared) {
             for member in &members {
@@ -117,16 +124,17 @@ impl AdminService {
         client.map_err(|error| Status::internal(error.to_string()))
     }
 
+    /// Checks that a member is ready for `level`, and returns whether its node is new.
     async fn check_member(
         &self,
         shard: ShardId,
         member: &ReplicaInfo,
         level: FormatLevel,
-    ) -> Result<(), Status> {
+    ) -> Result<bool, Status> {
         let request = v1::StatusRequest { to: self.parts.identity.address(shard) };
         let reply = self.client_of(member)?.status(with_timeout(CALL_TIMEOUT, request)).await;
-        let me = reply.map_err(|status| not_ready(member, &status))?.into_inner().me;
-        let me = me.ok_or(CallRefusal::Malformed("a node's reply lacks its identity"))?;
+        let reply = reply.map_err(|status| not_ready(member, &status))?.into_inner();
+        let me = reply.me.ok_or(CallRefusal::Malformed("a node's reply lacks its identity"))?;
         let level_max = FormatLevel::reported(me.level_max);
         if level_max < level {
             return Err(too_old(&format!("node {}", member.node), level, level_max));
@@ -135,7 +143,7 @@ impl AdminService {
             let reason = format!("the node does not hold replica {}", member.id);
             return Err(not_ready(member, &Status::unavailable(reason)));
         }
-        Ok(())
+        Ok(reply.is_new_node)
     }
 
     async fn prepare_member(

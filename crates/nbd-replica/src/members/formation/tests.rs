@@ -47,6 +47,15 @@ fn decide_first(
 const ALL: [(u64, u128); 3] = [(1, 100), (2, 200), (3, 300)];
 
 #[test]
+fn a_registered_node_that_is_no_member_joins() {
+    let mut formation = formed(1, &[(1, 10), (2, 20), (3, 30), (4, 40)]);
+    formation.membership = Membership::of_voters([id(1), id(2), id(3)]);
+    let answers = [(id(1), FounderState::Formed(formation))].into();
+    let decision = decide(id(4), &node(4, 40), &[id(1), id(2), id(3)], &answers, &answers);
+    assert_eq!(decision, FormationDecision::Join);
+}
+
+#[test]
 fn two_fresh_rounds_form_the_same_group_on_all_nodes() {
     let round = [fresh(2, 200), fresh(3, 300)];
     assert_eq!(decide_first(&[], &round), FormationDecision::AskAgain);
@@ -217,6 +226,7 @@ mod loopback {
                 peers: Arc::clone(&peers),
                 removed: RemovedShards::default(),
                 scrub: ScrubState::default(),
+                is_new_node: true,
                 addresses: crate::group::peers::Addresses::new(Arc::new(cluster.unwrap())),
                 checkpoints: checkpoints.clone(),
             });

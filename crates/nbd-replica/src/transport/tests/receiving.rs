@@ -125,16 +125,14 @@ async fn an_invalid_hello_is_refused() {
 }
 
 #[tokio::test]
-async fn a_peer_below_the_format_level_of_the_shard_is_refused() {
+async fn messages_of_a_peer_below_the_format_level_of_the_shard_are_dropped() {
     let level = FormatLevel::TRIAL;
     let mut one = Node::start_with(1, |transport| transport.with_level_max(level)).await;
     one.set_peers([(2, "127.0.0.1:1".parse().unwrap())]);
     let old = Call::begin(&one, frame(Frame::Hello(hello()))).await.unwrap();
-    old.send(vec![message("old")]).await;
-    let refusal = old.end().await;
-    assert_eq!(refusal.code(), Code::FailedPrecondition);
-    let reason = "shard 3 has format level 2, but node n2 supports only levels up to 1";
-    assert!(refusal.message().contains(reason), "{refusal}");
+    // Only the second message ends the stream, which other shards may need.
+    old.send(vec![message("old"), RaftMessage { crc32c: 0, ..message("damaged") }]).await;
+    assert_eq!(old.end().await.code(), Code::DataLoss);
 
     let upgraded = DeliverHello { level_max: level.get(), ..hello() };
     let new = Call::begin(&one, frame(Frame::Hello(upgraded))).await.unwrap();
