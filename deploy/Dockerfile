@@ -38,6 +38,9 @@ COPY . .
 # Link statically, so that the image needs no libc. Without an explicit target, the flag would also
 # apply to build scripts and procedural macros, which must be linked dynamically.
 ENV RUSTFLAGS="-C target-feature=+crt-static"
+# The build context has no .git, so `nbdctl --version` gets the commit from this argument.
+ARG REVISION=
+ENV CINDERBLOCK_COMMIT="${REVISION}"
 RUN target="$(rustc -vV | sed -n 's/^host: //p')" \
  && cargo build --locked --profile dist --package nbdctl --target "$target" \
  && mkdir /dist && cp "target/$target/dist/nbdctl" /dist/ \

@@ -18,7 +18,11 @@ pub fn main() -> ExitCode {
     }
 }
 
-fn run(args: Args) -> Result<(), Failure> {
+/// Serves until stopped.
+///
+/// # Errors
+/// The settings are invalid, or the service fails.
+pub fn run(args: Args) -> Result<(), Failure> {
     let cluster = ClusterConfig::from_file_or_env(args.cluster.as_deref())?;
     let config = Config::new(cluster, args.node, args.data_dir, args.tuning)
         .and_then(|config| config.with_isolation_exit(args.isolation_exit))

@@ -49,6 +49,10 @@ fn normalize_command(command: &clap::Command, mut words: Vec<OsString>) -> Vec<O
     if let Some(word) = words.get_mut(1).filter(|word| *word == "version") {
         *word = "--version".into();
     }
+    if words.get(1).is_some_and(|word| word == "service") {
+        crate::program::separate_flags(&mut words);
+        return words;
+    }
     let mut words = kind_first(command, words);
     // For `import` and `export`, `--format` is the image format. Before the command, it always
     // means the output format.
@@ -129,6 +133,9 @@ mod tests {
             ("-o json get nodes", "-o json nodes get"),
             ("--server=a:1 --json ls", "--server=a:1 --json volume ls"),
             ("--config ls volume ls --format json", "--config ls volume ls --output json"),
+            ("service nbd-lb --name nbd-lb -h", "service -- nbd-lb --name nbd-lb -h"),
+            ("service -- nbd-lb -h", "service -- nbd-lb -h"),
+            ("service --help", "service --help"),
             ("--server", "--server"),
             ("version", "--version"),
             ("--help", "--help"),

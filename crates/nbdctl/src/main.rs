@@ -2,6 +2,7 @@
 //!
 //! Commands:
 //! - `up` runs a whole cluster on this machine.
+//! - `service` (in `program`) runs one service, as does a link with the name of the service.
 //! - `volume`, `session`, `shard`, `node`, `cluster`, `operation`, `health` and `top` use the
 //!   control API.
 //! - `copy` (import and export) and `attach` access volumes over NBD.
@@ -18,7 +19,7 @@
 //! - `volume_ref` checks that a volume exists and has not been replaced.
 //! - `aliases` accepts the argument order of other tools.
 //! - `nbd_address` parses `--nbd`.
-//! - `program` runs a service if the binary is invoked under that service's name.
+//! - `describe` prints the command lines for the man pages.
 
 mod aliases;
 mod api;
@@ -27,6 +28,7 @@ mod child;
 mod cluster;
 mod completions;
 mod copy;
+mod describe;
 mod failure;
 mod health;
 mod human;
@@ -52,10 +54,15 @@ use nbd_service::exit::parse_words;
 
 use self::api::ApiFlags;
 use self::failure::{EXIT_CODES, Failure};
+use self::program::Service;
+
+/// The text of `--version`, from the build script. `-V` omits the commit.
+const LONG_VERSION: &str = env!("LONG_VERSION");
 
 /// Manage Cinderblock, a replicated block store served over NBD.
 #[derive(Debug, Parser)]
 #[command(name = "nbdctl", version, arg_required_else_help = true, after_help = EXIT_CODES)]
+#[command(long_version = LONG_VERSION)]
 struct Args {
     #[command(flatten)]
     api_flags: ApiFlags,
@@ -68,6 +75,9 @@ struct Args {
 enum Command {
     /// Start a whole cluster on this machine.
     Up(Box<up::Args>),
+    /// Run one service: nbd-replica, nbd-lb or nbd-control.
+    #[command(after_help = program::HELP)]
+    Service(program::Args),
     /// Create, show, grow and delete volumes.
     #[command(after_help = volume::HELP, aliases = ["volumes", "vol", "vols"])]
     Volume(volume::Args),
@@ -118,11 +128,23 @@ enum Command {
     /// Execute a program that is killed when its parent exits.
     #[command(hide = true)]
     RunChild(child::Args),
+    /// Print all command lines as JSON, for the man pages.
+    #[command(hide = true)]
+    DescribeCommands,
 }
 
 /// Commands that do not use the control API.
-const WITHOUT_API: [&str; 8] =
-    ["up", "detach", "replica", "balance", "probe", "completions", "complete-names", "run-child"];
+const WITHOUT_API: [&str; 9] = [
+    "up",
+    "service",
+    "detach",
+    "replica",
+    "balance",
+    "probe",
+    "completions",
+    "complete-names",
+    "run-child",
+];
 
 /// Builds the command line. The help shows the API flags only for commands that use the API.
 fn command() -> clap::Command {
@@ -150,17 +172,19 @@ fn override_flags(mut command: clap::Command, hidden: &[clap::Arg]) -> clap::Com
 }
 
 fn main() -> ExitCode {
-    if let Some(main) = program::named(std::env::args_os().next().as_deref()) {
-        return main();
+    let words: Vec<_> = std::env::args_os().collect();
+    if let Some(service) = words.first().and_then(|called| Service::of_link(called)) {
+        return service.main(words);
     }
     let line = command();
-    let words = aliases::normalize(&line, std::env::args_os().collect());
+    let words = aliases::normalize(&line, words);
     let Args { api_flags, command } = match parse_words::<Args>(line, words) {
         Ok(args) => args,
         Err(code) => return code,
     };
     let done = match command {
         Command::Up(args) => return without_api(&api_flags, || exit_code(up::run(*args))),
+        Command::Service(args) => return without_api(&api_flags, || program::run(args)),
         Command::Replica(args) => {
             return without_api(&api_flags, || exit_code(replica::run(*args)));
         }
@@ -182,6 +206,7 @@ fn main() -> ExitCode {
             completions::complete_names(&args);
             return ExitCode::SUCCESS;
         }
+        Command::DescribeCommands => describe::run(),
         Command::Volume(args) => volume::run(args, &api_flags),
         Command::Session(args) => session::run(args, &api_flags),
         Command::Shard(args) => shard::run(args, &api_flags),

@@ -91,9 +91,6 @@ pub(crate) fn run(args: Args) -> Result<(), Failure> {
     nbd_service::io_flusher::enable();
     nbd_heap::trim_when_idle()?;
     let (processes, restart) = (args.processes, args.restart);
-    if processes {
-        processes::programs()?;
-    }
     let (plan, _directory) = plan::make(args)?;
     // One thread is enough, because this runtime only supervises the services.
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;

@@ -9,7 +9,7 @@ use std::path::PathBuf;
 use std::process::{ExitStatus, Stdio};
 use std::time::Duration;
 
-use anyhow::{Context as _, bail};
+use anyhow::Context as _;
 use nbd_service::{Failure, LogFormat};
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
@@ -43,7 +43,10 @@ const OUTPUT_TIMEOUT: Duration = Duration::from_secs(1);
 #[derive(Debug)]
 struct ProcessConfig {
     name: String,
-    program: PathBuf,
+    /// The path of `nbdctl`, for the command that a user runs to restart the service.
+    nbdctl: PathBuf,
+    /// The argument of `nbdctl service`.
+    service: &'static str,
     flags: Vec<String>,
     /// The address that serves `/readyz`, as host:port.
     http: String,
@@ -59,15 +62,16 @@ struct ProcessConfig {
 /// thread exits.
 ///
 /// # Errors
-/// The executable of a service is missing.
+/// The path of `nbdctl` is unknown.
 pub(super) fn start(plan: &Plan, restart: bool) -> Result<Supervisor, Failure> {
-    let directory = programs()?;
+    let nbdctl = env::current_exe().context("locate the nbdctl executable")?;
     let nodes = plan.cluster.nodes().iter().map(|node| &node.listen.http);
     let http = [&plan.http, &plan.api].into_iter().chain(nodes);
     let setups =
-        plan.commands().into_iter().zip(http).map(|((name, program, flags), http)| ProcessConfig {
+        plan.commands().into_iter().zip(http).map(|((name, service, flags), http)| ProcessConfig {
             name,
-            program: directory.join(program),
+            nbdctl: nbdctl.clone(),
+            service,
             flags,
             http: http.to_string(),
             log_format: plan.log_format,
@@ -80,23 +84,6 @@ pub(super) fn start(plan: &Plan, restart: bool) -> Result<Supervisor, Failure> {
         tokio::spawn(supervise(setup, handle));
     }
     Ok(supervisor)
-}
-
-/// Returns the directory of `nbdctl`, after checking that it contains the services' executables.
-pub(super) fn programs() -> anyhow::Result<PathBuf> {
-    let executable = env::current_exe().context("locate the nbdctl executable")?;
-    let directory = executable.parent().context("the path of nbdctl has no directory")?;
-    for program in ["nbd-lb", "nbd-control", "nbd-replica"] {
-        if !directory.join(program).is_file() {
-            let (there, release) = (directory.display(), directory.ends_with("release"));
-            let release = if release { " --release" } else { "" };
-            bail!(
-                "--processes needs {program} next to nbdctl, in {there}: build it with `cargo build\
-                 {release} --bin nbd-lb --bin nbd-control --bin nbd-replica`"
-            );
-        }
-    }
-    Ok(directory.to_owned())
 }
 
 /// Runs a service, and restarts it if configured, until the supervisor stops it.
@@ -179,8 +166,8 @@ async fn terminate(child: &mut Child, finish: Duration) -> std::io::Result<ExitS
 impl ProcessConfig {
     fn command(&self) -> Command {
         let mut command = Command::new(CURRENT_EXE);
-        command.arg("run-child").arg(format!("--parent={}", std::process::id()));
-        command.arg("--").arg(&self.program).args(&self.flags);
+        command.arg0("nbdctl").arg("service").arg(format!("--parent={}", std::process::id()));
+        command.arg(self.service).args(&self.flags);
         // The flags already include the settings from these variables.
         for (name, _) in env::vars_os() {
             if name.as_encoded_bytes().starts_with(b"NBD_") {
@@ -202,7 +189,7 @@ impl ProcessConfig {
         } else if self.restart {
             format!("{reason}. Restarting in {} s", wait.as_secs())
         } else {
-            let words = [self.program.display().to_string()];
+            let words = [self.nbdctl.display().to_string(), "service".into(), self.service.into()];
             let words = words.iter().chain(&self.flags).map(|word| shell::word(word));
             let command = words.collect::<Vec<_>>().join(" ");
             format!("{reason}. To restart it, run this in another terminal:\n  {command}")

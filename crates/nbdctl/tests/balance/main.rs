@@ -7,3 +7,4 @@ mod attaching;
 mod forwarding;
 mod process;
 mod programs;
+mod version;

@@ -40,3 +40,53 @@ fn links_run_the_named_service() {
     let output = nbdctl().arg("--version").output().unwrap();
     assert!(String::from_utf8_lossy(&output.stdout).starts_with("nbdctl "));
 }
+
+// Goal: `nbdctl service NAME` differs from a link in nothing. Flags that `nbdctl` also has, such as
+// `--help` and `--token-file`, go to the service.
+#[test]
+fn the_service_command_behaves_like_a_link() {
+    let directory = tempfile::tempdir().unwrap();
+    let variables =
+        [("NBD_SHARDS", r#"[["localhost"]]"#), ("NBD_NODE", "localhost"), ("NBD_DATA_DIR", "d")];
+    for name in ["nbd-replica", "nbd-lb", "nbd-control"] {
+        let link = directory.path().join(name);
+        symlink(env!("CARGO_BIN_EXE_nbdctl"), &link).unwrap();
+        for (flags, code) in [
+            (&["--help"][..], 0),
+            (&["-h"], 0),
+            (&["--version"], 0),
+            (&["--check-config"], 0),
+            (&["--check-config", "--token-file", "missing"], 64),
+            (&["--cluster", "missing"], 64),
+            (&["--json"], 64),
+            (&["--", "--help"], 64),
+        ] {
+            let run = |command: &mut Command| {
+                command.current_dir(&directory).env_clear().envs(variables);
+                command.args(flags).output().unwrap()
+            };
+            let output = run(nbdctl().args(["service", name]));
+            assert_eq!(output.status.code(), Some(code), "{name} {flags:?}: {output:?}");
+            assert_eq!(output, run(&mut Command::new(&link)), "{name} {flags:?}");
+        }
+    }
+}
+
+#[test]
+fn the_service_command_lists_the_services() {
+    for (word, code) in [("--help", 0), ("nbd-server", 64)] {
+        let output = nbdctl().args(["service", word]).output().unwrap();
+        assert_eq!(output.status.code(), Some(code), "{output:?}");
+        let printed = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
+        assert!(printed.contains("nbd-replica") && printed.contains("nbd-control"), "{printed}");
+    }
+}
+
+// Goal: scripts find the version in the second word, and `-V` prints nothing after it.
+#[test]
+fn the_version_is_the_second_word() {
+    let print = |flag| String::from_utf8(nbdctl().arg(flag).output().unwrap().stdout).unwrap();
+    let version = env!("CARGO_PKG_VERSION");
+    assert_eq!(print("-V"), format!("nbdctl {version}\n"));
+    assert_eq!(print("--version").split_whitespace().nth(1), Some(version));
+}

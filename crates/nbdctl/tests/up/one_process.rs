@@ -82,7 +82,6 @@ fn each_service_has_metrics_of_its_own() {
     assert!(balancer.contains("nbd_requests_seconds_count{op=\"write\"} 1"), "{balancer}");
     assert!(!balancer.contains("raft_role"), "{balancer}");
 
-    crate::support::build_services();
     let alone = nbd_testkit::Cluster::builder().replicas(3).start();
     alone.node().connect("vol1").unwrap().write(0, &[7; 4096]).unwrap();
     let alone = alone.node().get("/metrics").body;

@@ -9,7 +9,7 @@ use nbd_testkit::process::{Signal, send_signal};
 use nbd_testkit::{free_port, require_tools, tools};
 use tempfile::TempDir;
 
-use crate::support::{SMALL_LOG, Up, build_services, nbdctl, replica_ports, wait, wait_until};
+use crate::support::{SMALL_LOG, Up, nbdctl, replica_ports, wait, wait_until};
 
 /// Replaces the programs that need a kernel device or a virtual machine. Each replacement passes
 /// the printed address to a program with the same parser.
@@ -83,7 +83,6 @@ fn the_disk_of_the_qemu_command_survives_a_restart() {
 #[test]
 fn the_restart_command_quotes_brackets() {
     require_tools!["bash"];
-    build_services();
     let directory = TempDir::new().unwrap();
     let up = start(&directory.path().join("disk[1]"), "127.0.0.1", free_port(), &["--processes"]);
     send_signal(up.pid("nbd-1-1"), Signal::KILL);

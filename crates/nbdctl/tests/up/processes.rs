@@ -5,10 +5,10 @@ use std::process::{Command, Stdio};
 
 use nbd_testkit::load::{Load, LoadOptions};
 use nbd_testkit::process::{Signal, send_signal};
-use nbd_testkit::seed;
+use nbd_testkit::{free_port, seed};
 use tempfile::TempDir;
 
-use crate::support::{Up, build_services, fails_in_one_line, is_alive, wait, wait_until};
+use crate::support::{SMALL_LOG, Up, command, is_alive, replica_ports, wait, wait_until};
 
 fn load(up: &Up) -> Load {
     let options =
@@ -28,7 +28,6 @@ fn is_ready(http: u16) -> bool {
 // and the data is intact.
 #[test]
 fn the_leader_is_killed_while_clients_write() {
-    build_services();
     let directory = TempDir::new().unwrap();
     let up = Up::start(directory.path(), &["--processes"]);
     let mut pids = up.pids();
@@ -76,7 +75,6 @@ fn the_leader_is_killed_while_clients_write() {
 // restarted replicas were serving.
 #[test]
 fn keeps_running_after_all_replicas_exit() {
-    build_services();
     let directory = TempDir::new().unwrap();
     let mut up = Up::start(directory.path(), &["--processes"]);
     for service in ["nbd-1-1", "nbd-1-2", "nbd-1-3"] {
@@ -94,7 +92,6 @@ fn keeps_running_after_all_replicas_exit() {
 
 #[test]
 fn the_restart_flag_restarts_exited_processes() {
-    build_services();
     let directory = TempDir::new().unwrap();
     let mut up = Up::start(directory.path(), &["--processes", "--restart"]);
     for service in ["nbd-1-2", "load balancer"] {
@@ -116,7 +113,6 @@ fn the_restart_flag_restarts_exited_processes() {
 // Goal: no process outlives `nbdctl`, not even a frozen one.
 #[test]
 fn sigkill_leaves_no_process_behind() {
-    build_services();
     let directory = TempDir::new().unwrap();
     let up = Up::start(directory.path(), &["--processes"]);
     let mut client = up.connect("vol1");
@@ -134,7 +130,6 @@ fn sigkill_leaves_no_process_behind() {
 // process does not block the shutdown.
 #[test]
 fn ctrl_c_stops_cleanly() {
-    build_services();
     let directory = TempDir::new().unwrap();
     let up = Up::start(directory.path(), &["--processes"]);
     let (mut client, pids) = (up.connect("vol1"), up.pids());
@@ -151,19 +146,25 @@ fn ctrl_c_stops_cleanly() {
     assert_eq!(up.connect("vol1").read(0, 4).unwrap(), b"kept");
 }
 
+// Goal: `cargo install` installs only `nbdctl`, and an upgrade may replace the file at any time.
 #[test]
-fn missing_executables_print_the_build_command() {
-    let directory = TempDir::new().unwrap();
-    let release = directory.path().join("release");
-    fs::create_dir(&release).unwrap();
-    let alone = release.join("nbdctl");
-    fs::copy(env!("CARGO_BIN_EXE_nbdctl"), &alone).unwrap();
-    let data = directory.path().join("data");
-    let mut command = Command::new(&alone);
-    command.args(["up", "--processes"]).arg(format!("--data-dir={}", data.display()));
-    command.stdout(Stdio::piped()).stderr(Stdio::piped());
-    let build = "cargo build --release --bin nbd-lb --bin nbd-control --bin nbd-replica";
-    let expected = ["nbd-lb", build];
-    fails_in_one_line(&mut command, 1, &expected);
-    assert!(!data.exists());
+fn nbdctl_needs_no_other_file_not_even_its_own() {
+    let directory = TempDir::new_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
+    let alone = directory.path().join("nbdctl");
+    fs::hard_link(env!("CARGO_BIN_EXE_nbdctl"), &alone).unwrap();
+    let (nbd, http) = (free_port(), free_port());
+    let mut start = Command::new(&alone);
+    start.args(command(&directory.path().join("data"), nbd, http).get_args()).args(SMALL_LOG);
+    start.args(["--processes", "--restart", "--replicas=1"]);
+    start.arg(format!("--ports={}", replica_ports())).env_clear();
+    let mut up = Up::spawn(start.stdout(Stdio::piped()).stderr(Stdio::piped()), nbd, http);
+    up.connect("vol1").write(0, b"kept").unwrap();
+    let name = fs::read_to_string(format!("/proc/{}/comm", up.pid("nbd-1-1"))).unwrap();
+    assert_eq!(name, "nbd-replica\n");
+
+    fs::remove_file(&alone).unwrap();
+    send_signal(up.pid("nbd-1-1"), Signal::KILL);
+    up.wait_line("runs as process");
+    wait_until("the replica", || is_ready(up.http_of("nbd-1-1")));
+    assert_eq!(up.connect("vol1").read(0, 4).unwrap(), b"kept");
 }

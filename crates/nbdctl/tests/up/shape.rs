@@ -8,7 +8,7 @@ use nbd_testkit::process::Signal;
 use tempfile::TempDir;
 
 use crate::support::{
-    Up, build_services, command, fails_in_one_line, nbdctl, port_after, replica_ports, wait_until,
+    Up, command, fails_in_one_line, nbdctl, port_after, replica_ports, wait_until,
 };
 use nbd_testkit::free_port;
 
@@ -92,7 +92,6 @@ fn members(up: &Up, node: &str) -> String {
 // Method: delete `cluster.toml` to get the old layout. After growing, kill the first replica.
 #[test]
 fn one_replica_grows_to_three() {
-    build_services();
     let directory = TempDir::new().unwrap();
     let data = directory.path();
     let up = Up::start(data, &["--replicas=1", "--size=8MiB"]);

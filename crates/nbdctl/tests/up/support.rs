@@ -2,7 +2,7 @@
 
 use std::io::{BufRead as _, BufReader, Read as _};
 use std::os::unix::process::CommandExt as _;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::sync::{Arc, Mutex, mpsc};
 use std::thread;
@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use nbd_testkit::http::{self, Response};
 use nbd_testkit::process::{Signal, send_signal};
-use nbd_testkit::{NbdClient, Target, binary, free_port, free_ports_at};
+use nbd_testkit::{NbdClient, Target, free_port, free_ports_at};
 
 /// Timeout for every wait, long enough for a busy machine.
 pub(crate) const DEADLINE: Duration = Duration::from_secs(60);
@@ -315,11 +315,4 @@ pub(crate) fn fails_in_one_line(command: &mut Command, code: i32, words: &[&str]
     for word in words {
         assert!(err.contains(word), "{word:?} is not in {err}");
     }
-}
-
-/// Ensures that the services' executables exist next to `nbdctl`.
-pub(crate) fn build_services() -> PathBuf {
-    binary("nbd-lb");
-    binary("nbd-control");
-    binary("nbd-replica")
 }
