@@ -8,8 +8,8 @@ use std::process::Command;
 
 use anyhow::Context as _;
 
-use crate::process;
 use crate::test::{SKIP_LOG, Totals, target_directory};
+use crate::{dist, process};
 
 const PROGRAM: &str = "nbd-compose";
 
@@ -25,22 +25,12 @@ pub(crate) fn run(root: &Path, args: Args) -> anyhow::Result<()> {
     let target = target_directory(root)?;
     let program = match args.program {
         Some(program) => program,
-        None => build_shipped(root, &target)?,
+        None => dist::build_static(root, &process::host()?)?,
     };
     // With `--workspace`, dependencies get the same features as in tests, which avoids a rebuild.
     let mut build = process::cargo(root);
     process::run(build.args(["build", "--locked", "--workspace", "--bin", PROGRAM]))?;
     process::run(test(root, &target, &program).arg("--shipped"))
-}
-
-/// Follows the section "Without a registry" of docs/DEPLOYMENT.md.
-fn build_shipped(root: &Path, target: &Path) -> anyhow::Result<PathBuf> {
-    let host = process::host()?;
-    let mut build = process::cargo(root);
-    build.env("RUSTFLAGS", "-C target-feature=+crt-static");
-    build.args(["build", "--locked", "--profile", "dist", "--package", "nbdctl"]);
-    process::run(build.args(["--target", &host]))?;
-    Ok(target.join(host).join("dist/nbdctl"))
 }
 
 /// Runs as part of `cargo xtask test`, with the existing debug build of `nbdctl`. Captures and

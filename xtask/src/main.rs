@@ -8,6 +8,7 @@
 //! - [`deps`] checks the dependency rules.
 //! - [`tidy`] checks style rules, and [`drawings`] compares drawings in documents and modules.
 //! - [`proto`] generates the gRPC code.
+//! - [`dist`] makes the packages, and [`install_test`] installs and tests them.
 //! - [`mod@bench`] runs the benchmarks.
 //! - [`chaos`] injects random faults into a cluster under load.
 //! - [`compose`] injects faults into the containers of `compose.yaml`.
@@ -20,7 +21,9 @@ mod ci;
 mod compose;
 mod coverage;
 mod deps;
+mod dist;
 mod drawings;
+mod install_test;
 mod process;
 mod proto;
 mod sim;
@@ -63,6 +66,10 @@ enum Command {
     Tidy,
     /// Generate the code of nbd-rpc after a change in proto/.
     Proto,
+    /// Make the archive, the deb and the container image in target/dist.
+    Dist(dist::Args),
+    /// Install each package and `cargo install`, and test them away from the checkout.
+    InstallTest(install_test::Args),
     /// Run the benchmarks in release mode.
     Bench {
         /// Passed on to the benchmark program: `--rounds 3`, or `failover --kills 50`.
@@ -113,6 +120,8 @@ fn run(command: Command) -> anyhow::Result<bool> {
         Command::Deps => deps::check(&root).map(|()| true),
         Command::Tidy => tidy::check(&root).and_then(|()| drawings::check(&root)).map(|()| true),
         Command::Proto => proto::run(&root).map(|()| true),
+        Command::Dist(args) => dist::run(&root, &args).map(|()| true),
+        Command::InstallTest(args) => install_test::run(&root, &args).map(test::Totals::report),
         Command::Bench { args } => bench::run(&root, &args).map(|()| true),
         Command::Sim { args } => sim::run(&root, &args).map(|()| true),
         Command::Coverage { args } => coverage::run(&root, &args),

@@ -11,12 +11,12 @@ mod python;
 
 /// A program that tests run, and the Debian package that has it.
 #[derive(Debug, Clone, Copy)]
-struct Tool {
+pub(crate) struct Tool {
     binary: &'static str,
     package: &'static str,
 }
 
-const fn tool(binary: &'static str, package: &'static str) -> Tool {
+pub(crate) const fn tool(binary: &'static str, package: &'static str) -> Tool {
     Tool { binary, package }
 }
 
@@ -46,7 +46,7 @@ const TOOLS: [Tool; 17] = [
 /// Installs missing system programs and Python tools. Never fails, because tests skip themselves if
 /// a tool is missing.
 pub(crate) fn ensure(root: &Path, may_install: bool) {
-    ensure_programs(may_install);
+    ensure_programs(&TOOLS, may_install);
     match test::target_directory(root) {
         Ok(target) => python::ensure(&target, may_install),
         Err(error) => println!("no directory for Python tools: {error:#}"),
@@ -55,8 +55,8 @@ pub(crate) fn ensure(root: &Path, may_install: bool) {
 
 /// Installs missing system programs when run as root on a Debian-like system. Otherwise prints the
 /// install command.
-fn ensure_programs(may_install: bool) {
-    let missing = missing();
+pub(crate) fn ensure_programs(tools: &[Tool], may_install: bool) {
+    let missing = missing(tools);
     if missing.is_empty() {
         return;
     }
@@ -86,15 +86,15 @@ fn install(packages: &[&str]) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn missing() -> Vec<Tool> {
-    TOOLS.into_iter().filter(|tool| find(tool.binary).is_none()).collect()
+fn missing(tools: &[Tool]) -> Vec<Tool> {
+    tools.iter().copied().filter(|tool| find(tool.binary).is_none()).collect()
 }
 
 fn packages(tools: &[Tool]) -> Vec<&'static str> {
     tools.iter().map(|tool| tool.package).collect::<BTreeSet<_>>().into_iter().collect()
 }
 
-fn is_root() -> bool {
+pub(crate) fn is_root() -> bool {
     std::fs::metadata("/proc/self").is_ok_and(|metadata| metadata.uid() == 0)
 }
 

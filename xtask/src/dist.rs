@@ -1,0 +1,164 @@
+//! `cargo xtask dist`: makes the packages of a release.
+//!
+//! - `program` builds the static program, or inspects a given one.
+//! - `manual` and `licences` generate man pages, completions and the list of licences.
+//! - `tree` lays out the files that the archive and the deb share.
+//! - `archive`, `deb` and `image` each make one package.
+
+mod archive;
+mod deb;
+mod image;
+mod licences;
+mod manual;
+mod program;
+#[cfg(test)]
+mod tests;
+mod tree;
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::time::UNIX_EPOCH;
+
+use anyhow::{Context as _, ensure};
+
+pub(crate) use self::image::{TAG, has_docker};
+use self::manual::Manual;
+use self::program::Program;
+pub(crate) use self::program::{build_static, commit};
+use crate::{process, test};
+
+const VERSION: &str = env!("CARGO_PKG_VERSION");
+
+/// The links to `nbdctl`.
+const SERVICES: [&str; 3] = ["nbd-replica", "nbd-lb", "nbd-control"];
+
+/// The limit for the installed size of a release's deb.
+const INSTALLED_BYTES_MAX: u64 = 45_000_000;
+
+/// The file with the checksums of all packages.
+pub(crate) const CHECKSUMS: &str = "SHA256SUMS";
+
+#[derive(Debug, clap::Args)]
+#[group(skip)]
+pub(crate) struct Args {
+    /// Package this `nbdctl`, which was built from this checkout and runs on this machine. Default:
+    /// a new static build with the profile `dist`.
+    #[arg(long, value_name = "FILE")]
+    pub(crate) program: Option<PathBuf>,
+}
+
+/// The packages for this machine. A package is `None` if it was skipped.
+#[derive(Debug)]
+pub(crate) struct Packages {
+    pub(crate) archive: PathBuf,
+    pub(crate) deb: Option<PathBuf>,
+    pub(crate) image: Option<PathBuf>,
+}
+
+/// What a package is made from.
+#[derive(Debug)]
+struct Release<'a> {
+    /// The checkout.
+    root: &'a Path,
+    program: &'a Program,
+    manual: &'a Manual,
+    /// The text of `THIRD-PARTY-LICENSES.txt`.
+    licences: String,
+    /// The time of all files, in seconds since 1970. The same inputs thus give the same package.
+    time: u64,
+}
+
+pub(crate) fn run(root: &Path, args: &Args) -> anyhow::Result<()> {
+    make(root, args, &test::target_directory(root)?.join("dist")).map(drop)
+}
+
+/// Writes all packages and their checksums to `output`.
+pub(crate) fn make(root: &Path, args: &Args, output: &Path) -> anyhow::Result<Packages> {
+    let program = match &args.program {
+        Some(path) => Program::inspect(path)?,
+        None => Program::build(root, &process::host()?)?,
+    };
+    let manual = Manual::generate(&program.path)?;
+    let release = Release::new(root, &program, &manual)?;
+    remove_old_packages(output)?;
+
+    let archive = archive::make(&release, output)?;
+    let deb = if nbd_testkit::tools::tool("dpkg-deb").is_some() {
+        let (deb, bytes) = deb::make(&release, output)?;
+        println!("installed size of the deb: {}", megabytes(bytes));
+        // A given program may be a debug build.
+        let fits = args.program.is_some() || bytes <= INSTALLED_BYTES_MAX;
+        ensure!(fits, "the deb installs more than {}", megabytes(INSTALLED_BYTES_MAX));
+        Some(deb)
+    } else {
+        skip("the deb", "dpkg-deb is not installed")
+    };
+    let image = match (program.is_static, has_docker()) {
+        (false, _) => skip("the image", "the program is not statically linked"),
+        (true, false) => skip("the image", "Docker does not answer"),
+        (true, true) => Some(image::make(&release, output)?),
+    };
+    let arm = match args.program {
+        Some(_) => None,
+        None => arm_archive(&release, output)?,
+    };
+    let files = [Some(&archive), deb.as_ref(), image.as_ref(), arm.as_ref()];
+    write_checksums(output, &files.into_iter().flatten().collect::<Vec<_>>())?;
+    Ok(Packages { archive, deb, image })
+}
+
+impl<'a> Release<'a> {
+    fn new(root: &'a Path, program: &'a Program, manual: &'a Manual) -> anyhow::Result<Self> {
+        let licences = licences::collect(root, program)?;
+        let time = match program::git(root, &["log", "-1", "--format=%ct"]) {
+            Some(time) => time.parse().context("read the time of the commit")?,
+            None => fs::metadata(&program.path)?.modified()?.duration_since(UNIX_EPOCH)?.as_secs(),
+        };
+        Ok(Self { root, program, manual, licences, time })
+    }
+}
+
+/// Cross-compiles for aarch64. Man pages and completions are the same for all processors.
+fn arm_archive(host: &Release<'_>, output: &Path) -> anyhow::Result<Option<PathBuf>> {
+    if host.program.target() == program::ARM {
+        return Ok(None);
+    }
+    if let Some(reason) = program::missing_for_arm() {
+        return Ok(skip("the archive for aarch64", &reason));
+    }
+    let program = Program::build(host.root, program::ARM)?;
+    archive::make(&Release::new(host.root, &program, host.manual)?, output).map(Some)
+}
+
+fn skip(package: &str, reason: &str) -> Option<PathBuf> {
+    println!("SKIPPED {package}: {reason}");
+    None
+}
+
+/// Keeps all other files, because cargo uses `target/dist` for the macros of the profile `dist`.
+fn remove_old_packages(output: &Path) -> anyhow::Result<()> {
+    fs::create_dir_all(output).with_context(|| format!("create {}", output.display()))?;
+    for entry in fs::read_dir(output)? {
+        let entry = entry?;
+        let name = entry.file_name().to_string_lossy().into_owned();
+        if name.starts_with("cinderblock") || name == CHECKSUMS {
+            fs::remove_file(entry.path()).with_context(|| format!("remove the old {name}"))?;
+        }
+    }
+    Ok(())
+}
+
+fn write_checksums(output: &Path, packages: &[&PathBuf]) -> anyhow::Result<()> {
+    let names = packages.iter().filter_map(|package| package.file_name());
+    let sums = process::output(Command::new("sha256sum").current_dir(output).args(names))?;
+    fs::write(output.join(CHECKSUMS), sums).context("write the checksums")?;
+    for package in packages {
+        println!("{:>9}  {}", megabytes(fs::metadata(package)?.len()), package.display());
+    }
+    Ok(())
+}
+
+fn megabytes(bytes: u64) -> String {
+    format!("{:.1} MB", bytes as f64 / 1e6)
+}

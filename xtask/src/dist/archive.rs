@@ -1,0 +1,21 @@
+//! The archive: one directory with the layout of `/usr/local`.
+
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use super::tree::{Prefix, Tree};
+use super::{Release, VERSION};
+use crate::process;
+
+pub(super) fn make(release: &Release<'_>, output: &Path) -> anyhow::Result<PathBuf> {
+    let top = format!("cinderblock-{VERSION}-{}-linux", release.program.processor);
+    let tree = Tree::new()?;
+    tree.install(release, &top, Prefix::Local)?;
+    tree.copy(&release.root.join("LICENSE"), &format!("{top}/share/doc/cinderblock/LICENSE"))?;
+    let archive = output.join(format!("{top}.tar.gz"));
+    let mut tar = Command::new("tar");
+    tar.args(["--create", "--gzip", "--sort=name", "--owner=0", "--group=0", "--numeric-owner"]);
+    tar.arg(format!("--mtime=@{}", release.time)).arg("--file").arg(&archive);
+    process::run(tar.arg("--directory").arg(tree.path()).arg(top))?;
+    Ok(archive)
+}

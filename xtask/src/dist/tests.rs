@@ -1,0 +1,80 @@
+//! Checks the content of the packages. `cargo xtask install-test` installs them.
+
+use std::os::unix::fs::PermissionsExt as _;
+
+use super::*;
+
+// Method: the manual comes from the real program. A small program takes its place in the packages,
+// because compressing a debug build takes minutes.
+#[test]
+fn the_archive_and_the_deb_have_all_files() {
+    nbd_testkit::require_tools!["dpkg-deb", "tar", "gzip"];
+    let (root, nbdctl) = (process::workspace_root(), nbd_testkit::binary("nbdctl"));
+    let manual = Manual::generate(&nbdctl).unwrap();
+    let program = Program::inspect(Path::new("/bin/sh")).unwrap();
+    let release = Release::new(&root, &program, &manual).unwrap();
+    let directory = tempfile::tempdir().unwrap();
+    let at = directory.path();
+    let run = |command: &mut Command| process::output(command.current_dir(at)).unwrap();
+    let archive = archive::make(&release, at).unwrap();
+    let (deb, _) = deb::make(&release, at).unwrap();
+    fs::create_dir(at.join("local")).unwrap();
+    run(Command::new("tar").args(["-C", "local", "--strip-components=1", "-xpf"]).arg(archive));
+    run(Command::new("dpkg-deb").arg("--raw-extract").arg(deb).arg("deb"));
+    run(Command::new("gzip").args(["--decompress", "--recursive", "deb/usr/share/man"]));
+
+    for (top, prefix, zsh) in
+        [("local", "/usr/local", "site-functions"), ("deb/usr", "/usr", "vendor-completions")]
+    {
+        let top = at.join(top);
+        let has = |file: &str, parts: &[&str]| {
+            let text = fs::read_to_string(top.join(file)).expect(file);
+            for part in parts {
+                assert!(text.contains(part), "{file} lacks {part:?}:\n{text}");
+            }
+            assert!(!text.contains(nbdctl.to_str().unwrap()), "{file} has a path of this machine");
+            text
+        };
+        let mode = fs::metadata(top.join("bin/nbdctl")).unwrap().permissions().mode();
+        assert_eq!(mode & 0o7777, 0o755);
+        for (service, unit) in SERVICES.into_iter().zip(["nbd-replica@", "nbd-lb", "nbd-control"]) {
+            assert_eq!(fs::read_link(top.join("bin").join(service)).unwrap(), Path::new("nbdctl"));
+            let start = format!("\nExecStart={prefix}/bin/{service}\n");
+            has(&format!("lib/systemd/system/{unit}.service"), &[&start]);
+            has(&format!("share/man/man8/{service}.8"), &["NBD_CLUSTER_FILE", "nbdctl(1)"]);
+            has(&format!("share/bash-completion/completions/{service}"), &["--check-config"]);
+        }
+        let page = has("share/man/man1/nbdctl.1", &[r"nbdctl\-service(1)", "EXIT CODES"]);
+        assert!(!page.contains(r"run\-child"), "hidden commands have no page");
+        has("share/man/man1/nbdctl-volume-create.1", &[r"\-\-size", r"\-\-server", "EXAMPLES"]);
+        has("share/bash-completion/completions/nbdctl", &["complete-names"]);
+        has(&format!("share/zsh/{zsh}/_nbdctl"), &["complete-names"]);
+        has("share/fish/vendor_completions.d/nbdctl.fish", &["complete-names"]);
+        has("lib/sysusers.d/cinderblock.conf", &["u cinderblock"]);
+        has("lib/tmpfiles.d/cinderblock.conf", &["/etc/cinderblock"]);
+        has("share/cinderblock/alerts.yml", &["alert:"]);
+        let licences = "share/doc/cinderblock/THIRD-PARTY-LICENSES.txt";
+        let licences =
+            has(licences, &["\ntokio v1.", "\nraft v0.", "Permission is hereby granted"]);
+        assert!(!licences.contains("\nproptest v"), "crates of tests are not shipped");
+    }
+}
+
+#[test]
+fn the_services_accept_the_example_cluster() {
+    let example = process::workspace_root().join("deploy/systemd/cluster.toml");
+    let mut check = Command::new(nbd_testkit::binary("nbdctl"));
+    check.env_clear().args(["service", "nbd-replica", "--node=nbd-1-3", "--data-dir=unused"]);
+    process::output(check.args(["--check-config", "--cluster"]).arg(example)).unwrap();
+}
+
+#[test]
+fn only_old_packages_are_removed() {
+    let directory = tempfile::tempdir().unwrap();
+    for name in ["cinderblock_0.0.1_amd64.deb", CHECKSUMS, ".cargo-lock"] {
+        fs::write(directory.path().join(name), "").unwrap();
+    }
+    remove_old_packages(directory.path()).unwrap();
+    let left = tree::files_below(directory.path()).unwrap();
+    assert_eq!(left, [directory.path().join(".cargo-lock")]);
+}
