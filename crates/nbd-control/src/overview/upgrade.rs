@@ -21,7 +21,7 @@ impl Overview {
             match reply {
                 Err(error) => blockers.push(blocker((None, error.to_string()))),
                 Ok(reply) if level_of(reply) < target => {
-                    let not_ready = self.not_ready(reply, target);
+                    let not_ready = self.not_ready(shard, reply, target);
                     blockers.extend(not_ready.map(|(name, reason)| blocker((Some(name), reason))));
                 }
                 Ok(_) => {}
@@ -33,12 +33,15 @@ impl Overview {
     /// The name of each process of a shard that is not ready for `target`, with the reason.
     fn not_ready(
         &self,
+        shard: u32,
         reply: &v1::GetShardReply,
         target: FormatLevel,
     ) -> impl Iterator<Item = (String, String)> {
-        let nodes = members(reply).map(node_of).filter_map(move |name| {
+        let nodes = members(reply).filter_map(move |member| {
+            let name = node_of(member);
             let reason = match &self.nodes.get(name)?.answer {
-                Ok(node) => too_old("the node", node.level_max, target)?,
+                Ok(node) => too_old("the node", node.level_max, target)
+                    .or_else(|| lost_replica(node, shard, member))?,
                 Err(error) => {
                     format!("the node does not answer ({error}): start it, or remove its replica")
                 }
@@ -57,6 +60,18 @@ impl Overview {
 
 const fn level_of(reply: &v1::GetShardReply) -> FormatLevel {
     FormatLevel::reported(reply.format_level)
+}
+
+/// A node with a new disk cannot prepare the directory of its former replica.
+fn lost_replica(node: &v1::GetNodeReply, shard: u32, member: &v1::Member) -> Option<String> {
+    let replica = member.replica.as_ref()?.id;
+    let hosted = node.shards.iter().find(|hosted| hosted.shard == shard);
+    let held = hosted.and_then(|hosted| Some(hosted.status.as_ref()?.me.as_ref()?.id));
+    (held != Some(replica)).then(|| {
+        format!(
+            "the node does not hold replica {replica}: let the node join, or remove the replica"
+        )
+    })
 }
 
 fn too_old(subject: &str, level_max: u32, target: FormatLevel) -> Option<String> {
