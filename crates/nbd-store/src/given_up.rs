@@ -30,7 +30,7 @@ pub struct RejoinMarkers {
     disk: Arc<dyn Disk>,
 }
 
-fn file_name(shard: ShardId) -> String {
+pub(crate) fn file_name(shard: ShardId) -> String {
     format!("given-up-{}", shard.0)
 }
 

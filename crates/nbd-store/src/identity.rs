@@ -29,6 +29,11 @@ use rand::{Rng, RngExt};
 pub(crate) const IDENTITY_FILE: &str = "identity";
 /// The temporary name of the identity file while it is being written.
 const UNFINISHED_FILE: &str = "identity.new";
+/// The name of the identity file while all contents are discarded; see `damaged`.
+pub(crate) const DISCARD_ALL_FILE: &str = "discard-all";
+/// The name of the identity file while the log is discarded; see `damaged`.
+pub(crate) const DISCARD_LOG_FILE: &str = "discard-log";
+const IDENTITY_NAMES: [&str; 3] = [IDENTITY_FILE, DISCARD_ALL_FILE, DISCARD_LOG_FILE];
 pub(crate) const LOCK_FILE: &str = "lock";
 /// The files allowed in a directory without an identity. The store or the file system creates them
 /// before the identity exists.
@@ -108,8 +113,10 @@ impl Identity {
 
     /// Rejects a directory that has unrelated files and no identity. Changes nothing.
     pub(crate) fn refuse_foreign(disk: &dyn Disk) -> Result<(), IdentityError> {
-        if disk.exists(IDENTITY_FILE)? {
-            return Ok(());
+        for name in IDENTITY_NAMES {
+            if disk.exists(name)? {
+                return Ok(());
+            }
         }
         let mut files = disk.list("")?.into_iter();
         match files.find(|name| !HARMLESS_FILES.contains(&name.as_str())) {
@@ -124,15 +131,17 @@ impl Identity {
     /// The directory holds unrelated files, the identity is damaged or has another version, or I/O
     /// fails.
     pub fn peek(disk: &dyn Disk) -> Result<Option<Self>, IdentityError> {
-        if disk.exists(IDENTITY_FILE)? {
-            return Self::read(disk).map(Some);
+        for name in IDENTITY_NAMES {
+            if disk.exists(name)? {
+                return Self::read(disk, name).map(Some);
+            }
         }
         Self::refuse_foreign(disk)?;
         Ok(None)
     }
 
-    fn read(disk: &dyn Disk) -> Result<Self, IdentityError> {
-        let file = disk.open(IDENTITY_FILE, OpenMode::Existing)?;
+    pub(crate) fn read(disk: &dyn Disk, name: &str) -> Result<Self, IdentityError> {
+        let file = disk.open(name, OpenMode::Existing)?;
         let mut bytes = [0; IDENTITY_BYTES];
         if file.len()? != IDENTITY_BYTES as u64 {
             return Err(IdentityError::Damaged);
@@ -160,20 +169,30 @@ impl Identity {
             new.create(disk)?;
             return Ok(new);
         };
-        if found.cluster != *cluster {
-            return Err(IdentityError::Cluster { expected: cluster.clone(), found: found.cluster });
-        }
-        if found.node != *node {
-            return Err(IdentityError::Node { expected: node.clone(), found: found.node });
-        }
-        if found.segment_bytes != segment_bytes {
-            let (expected, found) = (segment_bytes, found.segment_bytes);
-            return Err(IdentityError::SegmentBytes { expected, found });
-        }
-        Ok(found)
+        found.check(cluster, node, segment_bytes)
     }
 
-    fn create(&self, disk: &dyn Disk) -> io::Result<()> {
+    /// Fails unless the directory belongs to this node, and has this segment size.
+    pub(crate) fn check(
+        self,
+        cluster: &ClusterName,
+        node: &NodeName,
+        segment_bytes: u64,
+    ) -> Result<Self, IdentityError> {
+        if self.cluster != *cluster {
+            return Err(IdentityError::Cluster { expected: cluster.clone(), found: self.cluster });
+        }
+        if self.node != *node {
+            return Err(IdentityError::Node { expected: node.clone(), found: self.node });
+        }
+        if self.segment_bytes != segment_bytes {
+            let (expected, found) = (segment_bytes, self.segment_bytes);
+            return Err(IdentityError::SegmentBytes { expected, found });
+        }
+        Ok(self)
+    }
+
+    pub(crate) fn create(&self, disk: &dyn Disk) -> io::Result<()> {
         let file = disk.open(UNFINISHED_FILE, OpenMode::CreateOrOpen)?;
         file.set_len(0)?;
         file.write_at(&self.encode(), 0)?;

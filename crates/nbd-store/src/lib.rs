@@ -15,6 +15,7 @@
 //! ```
 //!
 //! - [`node`]: [`NodeStore::open`], which checks the [`identity`] and runs [`recovery`].
+//! - `damaged`: [`DamagedStore`] and [`discard_log`], for a directory that does not open.
 //! - `overlay`: the blocks that changed since the last checkpoint.
 //! - `shard`: the state machine, with [`ShardWriter`], [`ShardReader`] and [`ReadPlan`].
 //! - `tables`, `members`: the volumes, sessions and replicas of a shard.
@@ -34,6 +35,7 @@
 
 pub mod checkpoint;
 mod chunk;
+mod damaged;
 mod dirty;
 mod fault;
 mod given_up;
@@ -56,6 +58,7 @@ pub use checkpoint::{
 };
 pub use chunk::database::MetadataError;
 pub use chunk::meta::ChunkKey;
+pub use damaged::{Damage, DamagedStore, DiscardLogError, ShardRollback, discard_log};
 pub use fault::StoreFault;
 pub use given_up::RejoinMarkers;
 pub use identity::{Identity, IdentityError};

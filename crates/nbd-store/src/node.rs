@@ -45,7 +45,7 @@ use crate::shard::unknown::UnknownEntry;
 use crate::shard::{Shard, ShardWriter};
 use crate::space::SpaceGauge;
 
-const DATA_FILE: &str = "data";
+pub(crate) const DATA_FILE: &str = "data";
 
 /// The settings of a node's store.
 #[derive(Debug, Clone)]
@@ -129,6 +129,9 @@ pub enum OpenError {
     /// The metadata database failed or is damaged.
     #[error(transparent)]
     Metadata(#[from] MetadataError),
+    /// The directory was in use, but has no metadata database.
+    #[error("the metadata database meta.redb is missing")]
+    MetadataLost,
     /// The log failed or is damaged.
     #[error(transparent)]
     Log(#[from] LogOpenError),
@@ -175,7 +178,7 @@ impl From<ReplayError> for OpenError {
     }
 }
 
-fn io_error(action: &'static str) -> impl FnOnce(io::Error) -> OpenError {
+pub(crate) fn io_error(action: &'static str) -> impl FnOnce(io::Error) -> OpenError {
     move |source| OpenError::Io { action, source }
 }
 
@@ -194,6 +197,7 @@ impl NodeStore {
         Identity::refuse_foreign(&*disk)?;
         let lock = take_lock(&*disk)?;
         let mut rng = StdRng::from_seed(options.rng_seed);
+        crate::damaged::finish_discarding(&*disk, &options, &mut rng)?;
         let StoreOptions { cluster, node, segment_bytes, .. } = &options;
         let identity = Identity::open(&*disk, cluster, node, *segment_bytes, &mut rng)?;
         let mut checkpoint = LastCheckpoint::open(&disk, &wanted, &options)?;
@@ -292,7 +296,7 @@ pub fn undo_preparation(disk: &dyn Disk) -> Result<(), MetadataError> {
     database.overwrite_version(FormatLevel::FIRST)
 }
 
-fn take_lock(disk: &dyn Disk) -> Result<Box<dyn DiskLock>, OpenError> {
+pub(crate) fn take_lock(disk: &dyn Disk) -> Result<Box<dyn DiskLock>, OpenError> {
     disk.lock(LOCK_FILE).map_err(|error| match error.kind() {
         io::ErrorKind::WouldBlock => OpenError::Locked { path: disk.path(LOCK_FILE) },
         _ => OpenError::Io { action: "lock the data directory", source: error },
@@ -313,6 +317,11 @@ impl LastCheckpoint {
         wanted: &BTreeSet<ShardId>,
         options: &StoreOptions,
     ) -> Result<Self, OpenError> {
+        // The database is created before the data file.
+        let exists = |name| disk.exists(name).map_err(io_error("list the data directory"));
+        if exists(DATA_FILE)? && !exists(database::DATABASE_FILE)? {
+            return Err(OpenError::MetadataLost);
+        }
         let database = Database::open(&**disk, wanted.iter().copied(), options.level_max)?;
         let open_data = || {
             let data = disk.open(DATA_FILE, OpenMode::CreateOrOpen)?;

@@ -7,6 +7,8 @@
 )]
 
 mod common;
+#[path = "reset/damaged.rs"]
+mod damaged;
 
 use std::sync::Arc;
 

@@ -40,7 +40,7 @@ use crate::io::{AlignedBuf, Disk, DiskFile, OpenMode, is_out_of_space};
 use crate::limits::SCAN_BYTES;
 
 /// Directory of the segment files.
-pub(super) const LOG_DIR: &str = "log";
+pub const LOG_DIR: &str = "log";
 
 /// The segment files of a log, shared by the writer, the readers and the checkpoint thread. The
 /// state has a leaf lock that is never held during I/O.

@@ -14,7 +14,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::Duration;
 
-use nbd_log::io::{DiskFile, is_out_of_space};
+use nbd_log::io::{DiskFile, is_out_of_space, is_unreadable};
 use redb::StorageBackend;
 
 /// Maximum number of reads of a range to get two consecutive equal results.
@@ -67,6 +67,15 @@ impl Backend {
         }
     }
 
+    /// Reports an unreadable sector as invalid data. redb returns the errors of reads and writes
+    /// alike, but only a failed read shows that the file is damaged.
+    fn read_once(&self, out: &mut [u8], offset: u64) -> io::Result<()> {
+        self.file.read_exact_at(out, offset).map_err(|error| match is_unreadable(&error) {
+            true => io::Error::new(io::ErrorKind::InvalidData, error),
+            false => error,
+        })
+    }
+
     /// Ends the double reads of startup.
     pub(super) fn started(&self) {
         self.reads_twice.store(false, Ordering::Relaxed);
@@ -79,7 +88,7 @@ impl StorageBackend for Backend {
     }
 
     fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
-        self.file.read_exact_at(out, offset)?;
+        self.read_once(out, offset)?;
         if !self.reads_twice.load(Ordering::Relaxed) {
             return Ok(());
         }
@@ -87,7 +96,7 @@ impl StorageBackend for Backend {
         for _ in 1..READS_MAX {
             // The second read must not come from the page cache that the first read filled.
             self.file.evict_cached(offset, out.len() as u64);
-            self.file.read_exact_at(&mut again, offset)?;
+            self.read_once(&mut again, offset)?;
             if again == out {
                 return Ok(());
             }

@@ -41,7 +41,7 @@ use crate::tables::session::Session;
 use crate::tables::sessions::{SessionChanges, Sessions};
 use crate::tables::volumes::{VolumeChanges, Volumes};
 
-const DATABASE_FILE: &str = "meta.redb";
+pub(crate) const DATABASE_FILE: &str = "meta.redb";
 /// The temporary name of the database while it is being created.
 const UNFINISHED_FILE: &str = "meta.new";
 
