@@ -157,6 +157,15 @@ groups:
           summary: "{{ $labels.node }} found damaged data"
           description: The data was repaired from another replica. Replace the disk.
 
+      - alert: CinderblockStoreDamaged
+        expr: store_damaged == 1 or time() - store_discarded_timestamp_seconds < 3600
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.node }} started with a damaged data directory"
+          description: >-
+            The node rejoins by itself once a majority holds its data. Its /readyz says what it
+            waits for. Replace the disk.
+
   - name: cinderblock-clients
     rules:
       - alert: CinderblockRequestsFail

@@ -234,6 +234,22 @@ tests:
           - labels: ALERTS{alertname="CinderblockDataDamaged", alertstate="firing", severity="warning", node="c"}
             value: 1
 
+  - name: a damaged store, kept and discarded
+    interval: 5s
+    input_series:
+      - {series: 'store_damaged{node="a"}', values: '1x25'}
+      - {series: 'store_damaged{node="b"}', values: '0x25'}
+      - {series: 'store_discarded_timestamp_seconds{node="b"}', values: '0x25'}
+      - {series: 'store_discarded_timestamp_seconds{node="c"}', values: '-4000x25'}
+    promql_expr_test:
+      - expr: ALERTS{alertname="CinderblockStoreDamaged", alertstate="firing"}
+        eval_time: 60s
+        exp_samples:
+          - labels: ALERTS{alertname="CinderblockStoreDamaged", alertstate="firing", severity="warning", node="a"}
+            value: 1
+          - labels: ALERTS{alertname="CinderblockStoreDamaged", alertstate="firing", severity="warning", node="b"}
+            value: 1
+
   - name: requests that fail, refused connections, file descriptors running out
     interval: 5s
     input_series:

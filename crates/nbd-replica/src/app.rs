@@ -24,11 +24,13 @@
 //!
 //! - `stages`: starts a node, stage by stage.
 //! - `starting`: HTTP probes while the store opens.
+//! - `rebuild`: replaces a damaged data directory with an empty one.
 //! - `shards`: turns recovered shards into running groups.
 //! - `services`: the gRPC server and the background tasks.
 //! - `readiness`: decides when the node is ready.
 
 pub(crate) mod readiness;
+pub(crate) mod rebuild;
 mod services;
 mod shards;
 mod stages;
@@ -119,6 +121,15 @@ pub enum StartError {
         #[source]
         source: OpenError,
     },
+    /// The store is damaged, and the node cannot rebuild it from other replicas.
+    #[error("cannot open the data directory {path}: {damage}. {advice}")]
+    Damaged {
+        path: PathBuf,
+        /// What is damaged.
+        damage: String,
+        /// Why the node cannot rebuild the store, and what an operator can do.
+        advice: String,
+    },
     /// Raft rejects the recovered state of a shard.
     #[error("cannot start the group of shard {shard}")]
     Group {
@@ -133,7 +144,7 @@ pub enum StartError {
 impl Replica {
     /// Binds the sockets, recovers the data directory and starts all tasks. `/readyz` reports when
     /// the shards accept writes. `/livez` answers from the start, because opening a large store
-    /// takes minutes.
+    /// takes minutes. If the store is damaged, waits until other replicas can replace its data.
     ///
     /// # Errors
     /// See [`StartError`]. Nothing is left running.

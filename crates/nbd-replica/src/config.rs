@@ -42,6 +42,12 @@ pub struct Args {
     /// Check the configuration, print the effective settings, and exit.
     #[arg(long)]
     pub check_config: bool,
+
+    /// Delete the damaged log of a stopped node, and exit. The node returns to its last checkpoint,
+    /// and later writes are lost unless another replica has them. An intact log is kept. Needs only
+    /// --node and --data-dir.
+    #[arg(long, conflicts_with = "check_config")]
+    pub discard_damaged_log: bool,
 }
 
 /// Tuning flags, shared by `nbd-replica` and the nodes of `nbdctl up`.

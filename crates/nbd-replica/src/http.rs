@@ -120,8 +120,7 @@ async fn health_handler(State(health): State<Arc<Health>>) -> (StatusCode, Json<
 
 impl HealthReport {
     /// The response of a node that is still opening its store.
-    pub(crate) fn opening(node: &NodeName, shards: &[ShardId]) -> Self {
-        let reason = "the data directory is being opened";
+    pub(crate) fn opening(node: &NodeName, shards: &[ShardId], reason: &str) -> Self {
         let shard = |shard: &ShardId| ShardHealth {
             shard: shard.0,
             replica: None,

@@ -4,6 +4,7 @@ pub(crate) mod admin_service;
 pub(crate) mod formation;
 pub(crate) mod isolation;
 pub(crate) mod join;
+pub(crate) mod majority_check;
 pub(crate) mod membership_controller;
 mod new_shard;
 pub(crate) mod restart_turns;

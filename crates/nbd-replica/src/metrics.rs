@@ -4,6 +4,8 @@
 //! | name | labels | meaning |
 //! | --- | --- | --- |
 //! | `store_corrupt_reads_total` | | reads that found a block with a wrong checksum |
+//! | `store_damaged` | | 1 while a node with a damaged store waits for other replicas |
+//! | `store_discarded_timestamp_seconds` | | when this process discarded its damaged store |
 //! | `log_append_seconds` | | from submitting a log write until it is durable |
 //! | `log_write_seconds` | | one durable write of the log, for all groups |
 //! | `log_write_bytes_total` | | entry data written to the log |
@@ -101,6 +103,8 @@ pub(crate) fn describe() {
         ("raft_member_alive", "On leaders: 1 if the member responded recently, else 0."),
         ("raft_member_lag_entries", "On leaders: committed entries that the member may lack."),
         ("store_available_bytes", "Disk space available for new data."),
+        ("store_damaged", "1 while a node with a damaged store waits for other replicas."),
+        ("store_discarded_timestamp_seconds", "When this process discarded its damaged store."),
         ("store_disk_bytes", "Size of the file system of the data directory."),
         ("shard_provisioned_bytes", "Total size of the shard's volumes."),
         ("shard_allocated_bytes", "Disk space allocated to the shard's volumes."),

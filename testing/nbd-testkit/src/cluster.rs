@@ -27,6 +27,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// path.
 const KEEP: &str = "CINDERBLOCK_KEEP";
 
+/// What a node logs when it finds its data directory damaged.
+pub const DAMAGE_LOGGED: &str = "data directory is damaged";
+
 /// `nbd-replica` processes that serve one cluster. Dropping it kills them and removes their data.
 #[derive(Debug)]
 pub struct Cluster {
@@ -37,6 +40,8 @@ pub struct Cluster {
     /// Overrides the `nbd-replica` of this workspace.
     program: Option<PathBuf>,
     environment: Vec<(String, String)>,
+    /// Whether nodes may discard their data as damaged.
+    expects_damage: bool,
     cluster_file: PathBuf,
     directory: TempDir,
 }
@@ -323,6 +328,12 @@ impl Cluster {
         self.nodes.len() - 1
     }
 
+    /// Declares that the test damages files. In all other tests, a node that finds its data
+    /// directory damaged fails the test. Otherwise its rebuild would hide a defect in recovery.
+    pub const fn expect_damage(&mut self) {
+        self.expects_damage = true;
+    }
+
     /// A directory for the test's own files. It is removed with the cluster.
     pub fn directory(&self) -> &Path {
         self.directory.path()
@@ -331,10 +342,15 @@ impl Cluster {
 
 impl Drop for Cluster {
     fn drop(&mut self) {
-        if thread::panicking() && env::var_os(KEEP).is_some() {
+        let damage = |node: &NodeProcess| {
+            node.stderr().lines().find(|line| line.contains(DAMAGE_LOGGED)).map(str::to_owned)
+        };
+        let damage = self.nodes.iter().find_map(damage).filter(|_| !self.expects_damage);
+        if (thread::panicking() || damage.is_some()) && env::var_os(KEEP).is_some() {
             self.directory.disable_cleanup(true);
             eprintln!("kept {}", self.directory.path().display());
         }
+        assert!(thread::panicking() || damage.is_none(), "the test damaged no file: {damage:?}");
     }
 }
 

@@ -51,7 +51,7 @@ pub use self::client::{
     ClientError, ConnectOptions, ErrorReply, NbdClient, Reply, RequestResult, list_exports,
     list_known_exports,
 };
-pub use self::cluster::{Cluster, ClusterBuilder};
+pub use self::cluster::{Cluster, ClusterBuilder, DAMAGE_LOGGED};
 pub use self::ext4::Ext4Image;
 pub use self::health::{Health, ShardDigest, ShardHealth};
 pub use self::network::{Fault, Network};

@@ -24,7 +24,7 @@ use xxhash_rust::xxh3::xxh3_64;
 use super::services::{DirectoryIdentity, GrpcParts, ResyncProgresses, Services};
 use super::shards::ShardStarter;
 use super::starting::StartupServer;
-use super::{Replica, StartError, readiness};
+use super::{Replica, StartError, readiness, rebuild};
 use crate::config::Config;
 use crate::disk::checkpoint_thread::{CheckpointHandle, CheckpointThread, REPAIR_QUEUE_MAX};
 use crate::disk::failure::Failure;
@@ -32,7 +32,7 @@ use crate::disk::log_thread;
 use crate::disk::space::{NodeSpace, disk_id};
 use crate::group::handle::{self, GroupHandle, GroupKeeper};
 use crate::group::peers::Addresses;
-use crate::http::{Health, HealthReport, ShardProbe};
+use crate::http::{Health, ShardProbe};
 use crate::metrics::ReplyMetrics;
 use crate::sessions::hosted::{
     Attachments, CorruptReads, DetachedSessions, HostedShard, HostingContext, SpaceReservations,
@@ -49,14 +49,24 @@ pub(super) async fn start(
     metrics: PrometheusHandle,
 ) -> Result<Replica, StartError> {
     crate::metrics::describe();
-    let nbd = bind("NBD", &config.listen.nbd).await?;
-    let grpc = bind("gRPC", &config.listen.grpc).await?;
+    let mut nbd = bind("NBD", &config.listen.nbd).await?;
+    let mut grpc = bind("gRPC", &config.listen.grpc).await?;
     let http = bind("HTTP", &config.listen.http).await?;
 
-    let report = HealthReport::opening(&config.node, &config.shards);
-    let starting = StartupServer::serve(&http.socket, report, metrics.clone())
+    let (name, hosted) = (config.node.clone(), config.shards.clone());
+    let starting = StartupServer::serve(&http.socket, name, hosted, metrics.clone())
         .map_err(StartError::StartupServer)?;
-    let store = open_store(&config, disk).await?;
+    let store = match open_store(&config, disk.clone()).await {
+        Err(StartError::Open { source, .. }) if source.damage().is_some() => {
+            // The wait can be long. Clients and peers must be refused, and not left waiting.
+            drop((nbd, grpc));
+            rebuild::discard_when_safe(&config, disk.clone(), &source, &starting).await?;
+            nbd = bind("NBD", &config.listen.nbd).await?;
+            grpc = bind("gRPC", &config.listen.grpc).await?;
+            open_store(&config, disk).await?
+        }
+        opened => opened?,
+    };
 
     let node = NodeContext::new(&config);
     let (damaged_tx, damaged) = mpsc::channel(REPAIR_QUEUE_MAX);

@@ -3,14 +3,17 @@
 
 use std::io;
 use std::os::fd::AsFd as _;
+use std::sync::Arc;
 
-use axum::Json;
 use axum::http::StatusCode;
 use axum::routing::get;
+use axum::{Json, Router};
+use nbd_model::{NodeName, ShardId};
 use nbd_service::http::serve_http;
 use nbd_service::tasks;
 use nbd_service::telemetry::PrometheusHandle;
-use nbd_service::{Readiness, ReadyLatch, health};
+use nbd_service::{Readiness, health};
+use parking_lot::Mutex;
 use tokio::net::TcpListener;
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tracing::warn;
@@ -21,7 +24,8 @@ use crate::http::HealthReport;
 #[derive(Debug)]
 pub(crate) struct StartupServer {
     _stop: DropGuard,
-    _opened: ReadyLatch,
+    /// Why the data directory cannot be opened yet. `None` while it is being opened.
+    obstacle: Arc<Mutex<Option<String>>>,
 }
 
 impl StartupServer {
@@ -32,16 +36,31 @@ impl StartupServer {
     /// Fails if the socket's descriptor cannot be duplicated.
     pub(crate) fn serve(
         listener: &TcpListener,
-        report: HealthReport,
+        node: NodeName,
+        shards: Vec<ShardId>,
         metrics: PrometheusHandle,
     ) -> io::Result<Self> {
         let socket = std::net::TcpListener::from(listener.as_fd().try_clone_to_owned()?);
         let listener = TcpListener::from_std(socket)?;
-        let (readiness, [opened]) = Readiness::new(["the data directory to be opened"]);
-        let report = (StatusCode::SERVICE_UNAVAILABLE, Json(report));
-        let router = health::probes(readiness, metrics)
-            .route("/health", get(async move || report))
+        let obstacle = Arc::new(Mutex::new(None::<String>));
+        let (for_ready, for_health) = (Arc::clone(&obstacle), Arc::clone(&obstacle));
+        let ready = async move || {
+            let reason = for_ready.lock().clone();
+            let reason =
+                reason.as_deref().unwrap_or("waiting for: the data directory to be opened");
+            (StatusCode::SERVICE_UNAVAILABLE, format!("{reason}\n"))
+        };
+        let report = async move || {
+            let reason = for_health.lock().clone();
+            let reason = reason.as_deref().unwrap_or("the data directory is being opened");
+            (StatusCode::SERVICE_UNAVAILABLE, Json(HealthReport::opening(&node, &shards, reason)))
+        };
+        // The outer router answers `/readyz`, so this readiness is never consulted.
+        let (unused, []) = Readiness::new([]);
+        let probes = health::probes(unused, metrics)
+            .route("/health", get(report))
             .fallback(async || (StatusCode::SERVICE_UNAVAILABLE, "the node is starting\n"));
+        let router = Router::new().route("/readyz", get(ready)).fallback_service(probes);
         let stop = CancellationToken::new();
         let stopped = stop.clone();
         tasks::spawn(async move {
@@ -49,7 +68,12 @@ impl StartupServer {
                 warn!(%error, "HTTP server failed");
             }
         });
-        Ok(Self { _stop: stop.drop_guard(), _opened: opened })
+        Ok(Self { _stop: stop.drop_guard(), obstacle })
+    }
+
+    /// Sets the reason that `/readyz` and `/health` give. `None` restores the usual one.
+    pub(crate) fn report_obstacle(&self, obstacle: Option<String>) {
+        *self.obstacle.lock() = obstacle;
     }
 }
 
@@ -57,7 +81,6 @@ impl StartupServer {
 mod tests {
     use std::net::SocketAddr;
 
-    use axum::Router;
     use metrics_exporter_prometheus::PrometheusBuilder;
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
     use tokio::net::TcpStream;
@@ -77,9 +100,9 @@ mod tests {
     async fn a_starting_node_is_live_but_not_ready() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
-        let report = HealthReport::opening(&"n1".parse().unwrap(), &[nbd_model::ShardId(3)]);
+        let (node, shards) = ("n1".parse().unwrap(), vec![ShardId(3)]);
         let metrics = PrometheusBuilder::new().build_recorder().handle();
-        let starting = StartupServer::serve(&listener, report, metrics).unwrap();
+        let starting = StartupServer::serve(&listener, node, shards, metrics).unwrap();
         assert!(get(address, "/livez").await.starts_with("HTTP/1.0 200"));
         let ready = get(address, "/readyz").await;
         assert!(ready.starts_with("HTTP/1.0 503") && ready.contains("data directory"), "{ready}");

@@ -3,6 +3,7 @@
 //! - [`formation`]: a new cluster forms.
 //! - [`failover`]: the leader is lost under load.
 //! - [`catch_up`]: a replica returns with old or missing data.
+//! - [`damaged`]: a node starts with a damaged log or damaged metadata.
 //! - [`majority`]: the majority is lost.
 //! - [`identity`]: data directories are swapped.
 //! - [`full_disk`]: followers have less space than the leader.
@@ -17,6 +18,7 @@
 #![expect(clippy::unwrap_used, reason = "test helpers may panic")]
 
 mod catch_up;
+mod damaged;
 mod failover;
 mod formation;
 mod full_disk;

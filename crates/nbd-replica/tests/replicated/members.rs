@@ -16,14 +16,14 @@ use crate::catch_up::restore_old_copy;
 use crate::{DEADLINE, MIB, builder, cluster, fill, wait_until};
 
 /// A blocking client for the membership calls of one shard.
-struct MembershipClient {
+pub(crate) struct MembershipClient {
     runtime: Runtime,
     client: AdminClient<Channel>,
     shard: u32,
 }
 
 impl MembershipClient {
-    fn at(node: &NodeProcess, shard: u32) -> Self {
+    pub(crate) fn at(node: &NodeProcess, shard: u32) -> Self {
         let runtime = Runtime::new().unwrap();
         let (host, port) = node.grpc_address();
         let channel = runtime.block_on(async {
@@ -56,7 +56,7 @@ impl MembershipClient {
         }
     }
 
-    fn list(&self) -> Vec<v1::Member> {
+    pub(crate) fn list(&self) -> Vec<v1::Member> {
         let request = v1::MembersRequest { to: self.to() };
         let members = self.call(|mut client| {
             let request = request.clone();
@@ -66,13 +66,13 @@ impl MembershipClient {
     }
 
     /// The id of a node's replica.
-    fn id_of(&self, node: &str) -> Option<u64> {
+    pub(crate) fn id_of(&self, node: &str) -> Option<u64> {
         let replicas = self.list().into_iter().filter_map(|member| member.replica);
         replicas.filter(|replica| replica.node == node).map(|replica| replica.id).next()
     }
 
     #[track_caller]
-    fn remove(&self, node: &str) -> u64 {
+    pub(crate) fn remove(&self, node: &str) -> u64 {
         let replica = self.id_of(node).unwrap();
         self.remove_id(replica);
         replica
@@ -202,13 +202,13 @@ fn a_replica_rejoins_after_a_crash_between_removal_and_join() {
 /// Volumes enough for each of two shards to have some.
 const VOLUMES: [&str; 6] = ["a", "b", "c", "d", "e", "f"];
 
-fn write_all(node: &NodeProcess, fill: u8) {
+pub(crate) fn write_all(node: &NodeProcess, fill: u8) {
     for name in VOLUMES {
         node.connect(name).unwrap().write(0, &[fill; 8192]).unwrap();
     }
 }
 
-fn expect_all(node: &NodeProcess, fill: u8) {
+pub(crate) fn expect_all(node: &NodeProcess, fill: u8) {
     for name in VOLUMES {
         assert_eq!(node.connect(name).unwrap().read(0, 8192).unwrap(), [fill; 8192], "{name}");
     }

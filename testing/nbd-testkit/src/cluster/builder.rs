@@ -174,6 +174,7 @@ impl ClusterBuilder {
             network,
             program,
             environment,
+            expects_damage: false,
             cluster_file,
             directory,
         }

@@ -1,0 +1,273 @@
+//! Asks the other nodes whether a shard can do without the data of this node.
+//!
+//! The node that asks runs no replica, so the answers cannot change through its own votes or
+//! acknowledgements. It asks only the nodes that are configured for the shard. An empty directory
+//! finds its group through these nodes, and would form a second group if none of them had one.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use nbd_model::{NodeName, ShardId};
+use nbd_rpc::identity::directory_to_bytes;
+use nbd_rpc::{v1, with_timeout};
+use nbd_service::ClusterConfig;
+use nbd_service::tasks::TaskSet;
+use tokio::time::timeout;
+use tonic::transport::Channel;
+
+use crate::members::formation::AdminPeers;
+
+/// Timeout of one call. Longer than a node waits for a leader, so that its reason arrives.
+const CALL_TIMEOUT: Duration = Duration::from_secs(4);
+
+/// Whether a shard can do without the data of this node.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum Verdict {
+    /// A majority of the voters, all on other nodes, has every committed entry. `is_member` tells
+    /// whether the group lists this data directory.
+    Held { is_member: bool },
+    /// No node has formed the shard, so it has no data.
+    Unformed,
+    /// No majority has confirmed that it has the data, for this reason. One may do so later.
+    Unconfirmed(String),
+    /// The other nodes can never form a majority.
+    Needed,
+}
+
+/// A node that asks about its shards.
+#[derive(Debug)]
+pub(crate) struct MajorityCheck<'a> {
+    pub(crate) cluster: &'a ClusterConfig,
+    pub(crate) node: &'a NodeName,
+    /// The id of the node's data directory.
+    pub(crate) directory: u128,
+    /// The node's shards, and whether each is known to be unformed on this node.
+    pub(crate) shards: BTreeMap<ShardId, bool>,
+    pub(crate) peers: AdminPeers,
+}
+
+/// What another node knows about a shard.
+#[derive(Debug, Clone)]
+enum Answer {
+    /// The node did not answer, for this reason.
+    Silent(String),
+    Unformed,
+    /// The node's own view of the group, and the view of a leader that has confirmed its majority.
+    Formed(v1::FormationRecord, Result<v1::MembersReply, String>),
+}
+
+impl MajorityCheck<'_> {
+    /// Asks about all shards at the same time, so that no verdict is older than a few seconds.
+    pub(crate) async fn run(&self) -> Vec<(ShardId, Verdict)> {
+        let mut calls = TaskSet::new();
+        for &shard in self.shards.keys() {
+            let others = self.cluster.replicas(shard).iter().filter(|node| *node != self.node);
+            for other in others.filter_map(|node| self.cluster.node(node)) {
+                let client = self.peers.client(&other.addresses.grpc.to_string());
+                let (name, caller) = (other.name.clone(), self.node.to_string());
+                let cluster = self.cluster.name().to_string();
+                let to = v1::ShardAddress { cluster, shard: shard.0, forwarded: false };
+                calls.spawn(async move {
+                    let answer = match client {
+                        Ok(client) => ask(client, &name, to, caller).await,
+                        Err(error) => Err(error.to_string()),
+                    };
+                    ((shard, name), answer.unwrap_or_else(Answer::Silent))
+                });
+            }
+        }
+        let answers: BTreeMap<_, _> = calls.join_all().await.into_iter().collect();
+        let verdict = |(&shard, &is_unformed): (&ShardId, &bool)| {
+            let of_shard = answers.iter().filter(|((asked, _), _)| *asked == shard);
+            let of_shard: Vec<_> = of_shard.map(|((_, node), answer)| (node, answer)).collect();
+            (shard, judge(self.node, self.directory, is_unformed, &of_shard))
+        };
+        self.shards.iter().map(verdict).collect()
+    }
+}
+
+async fn ask(
+    mut client: v1::admin_client::AdminClient<Channel>,
+    node: &NodeName,
+    to: v1::ShardAddress,
+    caller: String,
+) -> Result<Answer, String> {
+    let late = |_| "no answer in time".to_owned();
+    let refused = |status: tonic::Status| nbd_rpc::reason(&status);
+    let request = v1::FormationRequest { to: Some(to.clone()), node: caller, nodes: Vec::new() };
+    let reply = timeout(CALL_TIMEOUT, client.formation(with_timeout(CALL_TIMEOUT, request))).await;
+    let reply = reply.map_err(late)?.map_err(refused)?.into_inner();
+    if reply.me.is_none_or(|me| me.node != node.as_str()) {
+        return Err("another node answers at its address".to_owned());
+    }
+    let Some(group) = reply.formed else { return Ok(Answer::Unformed) };
+    let request = v1::MembersRequest { to: Some(to) };
+    let reply = timeout(CALL_TIMEOUT, client.members(with_timeout(CALL_TIMEOUT, request))).await;
+    let members = reply.map_err(late).and_then(|reply| reply.map_err(refused));
+    Ok(Answer::Formed(group, members.map(tonic::Response::into_inner)))
+}
+
+/// Combines the answers of all other nodes that are configured for a shard.
+fn judge(
+    me: &NodeName,
+    directory: u128,
+    is_unformed: bool,
+    answers: &[(&NodeName, &Answer)],
+) -> Verdict {
+    let (mut reasons, mut can_help) = (Vec::new(), false);
+    for (node, answer) in answers {
+        let (reason, may_help) = match answer {
+            Answer::Silent(reason) => (reason.as_str(), true),
+            Answer::Unformed => ("it has no replica of the shard", false),
+            Answer::Formed(group, Err(reason)) => (reason.as_str(), !needs(group, me)),
+            Answer::Formed(_, Ok(reply)) => match check_leader_view(reply, me) {
+                Ok(()) => {
+                    let directory = directory_to_bytes(directory);
+                    let mut replicas = reply.members.iter().filter_map(|it| it.replica.as_ref());
+                    return Verdict::Held {
+                        is_member: replicas.any(|it| it.directory == directory),
+                    };
+                }
+                Err(reason) => (reason, true),
+            },
+        };
+        reasons.push(format!("{node}: {reason}"));
+        can_help |= may_help;
+    }
+    let all_unformed = answers.iter().all(|(_, answer)| matches!(answer, Answer::Unformed));
+    if is_unformed && all_unformed && !answers.is_empty() {
+        Verdict::Unformed
+    } else if can_help {
+        Verdict::Unconfirmed(reasons.join("; "))
+    } else {
+        Verdict::Needed
+    }
+}
+
+/// Checks that live voters on other nodes are a majority, and have all acknowledged entries.
+fn check_leader_view(reply: &v1::MembersReply, me: &NodeName) -> Result<(), &'static str> {
+    let is_mine = |member: &&v1::Member| {
+        member.replica.as_ref().is_none_or(|replica| replica.node == me.as_str())
+    };
+    let mine = reply.members.iter().filter(is_mine);
+    // The leader's lease may rest on this replica, or a copy of its directory runs elsewhere.
+    if mine.clone().any(|member| member.active) {
+        return Err("the leader has just heard from a replica of this node");
+    }
+    // Old acknowledgements of this node can still commit entries.
+    let needed = mine.map(|member| member.matched).fold(reply.committed, u64::max);
+    let voters = reply.members.iter().filter(|member| member.voter);
+    let holds = |member: &&v1::Member| {
+        !is_mine(member) && member.active && !member.resyncing && member.matched >= needed
+    };
+    if voters.clone().filter(holds).count() * 2 > voters.count() {
+        Ok(())
+    } else {
+        Err("too few other voters have all committed entries")
+    }
+}
+
+/// Whether every majority of the group includes a voter on this node.
+fn needs(group: &v1::FormationRecord, me: &NodeName) -> bool {
+    let is_mine = |id: u64| group.replicas.iter().any(|it| it.id == id && it.node == me.as_str());
+    let others = group.voters.iter().filter(|id| !is_mine(**id));
+    others.count() * 2 <= group.voters.len()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const HELD: Verdict = Verdict::Held { is_member: true };
+
+    /// Replica `id` is on the node `n{id}`, in the directory `id`. The asking node is `n1`.
+    fn replica(id: u64) -> v1::ReplicaInfo {
+        let directory = directory_to_bytes(id.into());
+        v1::ReplicaInfo { id, node: format!("n{id}"), directory, ..Default::default() }
+    }
+
+    /// A leader that has committed 100 entries. Each voter has an id, `active` and `matched`.
+    fn led(voters: &[(u64, bool, u64)]) -> Answer {
+        let member = |&(id, active, matched): &(u64, bool, u64)| {
+            let replica = Some(replica(id));
+            v1::Member { replica, voter: true, active, matched, ..Default::default() }
+        };
+        let members = voters.iter().map(member).collect();
+        let reply = v1::MembersReply { committed: 100, members, ..Default::default() };
+        Answer::Formed(v1::FormationRecord::default(), Ok(reply))
+    }
+
+    fn leaderless(voters: &[u64]) -> Answer {
+        let (voters, replicas) = (voters.to_vec(), voters.iter().copied().map(replica).collect());
+        let group = v1::FormationRecord { voters, replicas, ..Default::default() };
+        Answer::Formed(group, Err("no leader".to_owned()))
+    }
+
+    fn verdict(is_unformed: bool, answers: &[Answer]) -> Verdict {
+        let other = "other".parse().unwrap();
+        let answers: Vec<_> = answers.iter().map(|answer| (&other, answer)).collect();
+        judge(&"n1".parse().unwrap(), 1, is_unformed, &answers)
+    }
+
+    fn is_unconfirmed(answers: &[Answer]) -> bool {
+        matches!(verdict(false, answers), Verdict::Unconfirmed(_))
+    }
+
+    #[test]
+    fn a_majority_on_other_nodes_must_be_alive_and_have_all_entries() {
+        let silent = Answer::Silent("refused".to_owned());
+        let three = led(&[(1, false, 90), (2, true, 100), (3, true, 100)]);
+        assert_eq!(verdict(false, &[silent, three]), HELD);
+        let five = [(1, false, 0), (2, false, 0), (3, true, 100), (4, true, 100), (5, true, 101)];
+        assert_eq!(verdict(false, &[led(&five)]), HELD);
+        for voters in [
+            // Only the leader and this node have entry 100.
+            &[(1, false, 100), (2, true, 100), (3, true, 99)][..],
+            // This node's acknowledgement can still commit entry 101.
+            &[(1, false, 101), (2, true, 101), (3, true, 100)],
+            &[(1, false, 90), (2, true, 100), (3, false, 100)],
+            &[(1, true, 90), (2, true, 100), (3, true, 100)],
+            &[(1, false, 100), (2, true, 100)],
+            &[(1, false, 100), (2, true, 100), (3, true, 100), (4, false, 100)],
+        ] {
+            assert!(is_unconfirmed(&[led(voters)]), "{voters:?}");
+        }
+    }
+
+    #[test]
+    fn learners_and_resyncing_voters_do_not_count() {
+        let changes: [fn(&mut v1::Member); 2] = [|it| it.voter = false, |it| it.resyncing = true];
+        for change in changes {
+            let mut answer = led(&[(1, false, 90), (2, true, 100), (3, true, 100)]);
+            let Answer::Formed(_, Ok(reply)) = &mut answer else { unreachable!() };
+            change(&mut reply.members[2]);
+            assert!(is_unconfirmed(&[answer]));
+        }
+    }
+
+    #[test]
+    fn a_removed_replica_is_not_a_member() {
+        let others = led(&[(2, true, 100), (3, true, 100)]);
+        assert_eq!(verdict(false, &[others]), Verdict::Held { is_member: false });
+    }
+
+    #[test]
+    fn a_node_is_needed_if_no_other_node_can_ever_help() {
+        assert_eq!(verdict(false, &[]), Verdict::Needed);
+        assert_eq!(verdict(false, &[leaderless(&[1])]), Verdict::Needed);
+        assert_eq!(verdict(false, &[leaderless(&[1, 2])]), Verdict::Needed);
+        assert!(is_unconfirmed(&[leaderless(&[1, 2, 3])]));
+        assert!(is_unconfirmed(&[leaderless(&[2, 3])]));
+        assert!(is_unconfirmed(&[leaderless(&[1, 2]), Answer::Silent(String::new())]));
+    }
+
+    #[test]
+    fn empty_peers_prove_nothing_about_a_formed_replica() {
+        let empty = [Answer::Unformed, Answer::Unformed];
+        assert_eq!(verdict(false, &empty), Verdict::Needed);
+        assert_eq!(verdict(true, &empty), Verdict::Unformed);
+        assert_eq!(verdict(true, &[]), Verdict::Needed);
+        let one_formed = [Answer::Unformed, leaderless(&[1, 2, 3])];
+        assert!(matches!(verdict(true, &one_formed), Verdict::Unconfirmed(_)));
+    }
+}
