@@ -9,6 +9,7 @@ use rand::RngExt as _;
 use rand::seq::IndexedRandom as _;
 use tracing::info;
 
+use crate::damaged_log;
 use crate::host::Resolver;
 use crate::operator;
 use crate::scenario::Profile;
@@ -72,6 +73,8 @@ pub(crate) enum Fault {
     BadSector,
     /// Up to 1 MiB of consecutive blocks in a data file are damaged.
     DamagedRange,
+    /// A node loses power, and its log has a flipped bit or a bad sector.
+    DamagedLog,
     /// A server returns to the old release for a while.
     Downgrade,
     /// Like `downgrade`, but an operator first undoes the lock-out in the data directory.
@@ -103,9 +106,14 @@ impl Fault {
         match profile {
             Profile::Mixed => &[Self::Partition, Self::Takeover],
             Profile::Membership => &[Self::Kill],
-            Profile::Damage => {
-                &[Self::NewDisk, Self::BitFlip, Self::Misread, Self::BadSector, Self::DamagedRange]
-            }
+            Profile::Damage => &[
+                Self::NewDisk,
+                Self::BitFlip,
+                Self::Misread,
+                Self::BadSector,
+                Self::DamagedRange,
+                Self::DamagedLog,
+            ],
             Profile::Upgrade => {
                 &[Self::Downgrade, Self::Downgrade, Self::ForcedDowngrade, Self::NewDisk]
             }
@@ -225,6 +233,10 @@ impl World {
             }
             Fault::BitFlip | Fault::Misread | Fault::BadSector => self.damage_data(machine, fault),
             Fault::DamagedRange => self.damage_range(machine),
+            Fault::DamagedLog => {
+                self.cut_power(machine, until);
+                damaged_log::damage(&self.disks[machine - 1], &mut self.fault_rng);
+            }
         }
         Ok(())
     }

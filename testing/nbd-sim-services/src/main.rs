@@ -13,6 +13,7 @@
 mod bursts;
 mod client;
 mod convergence;
+mod damaged_log;
 mod faults;
 mod host;
 mod http;

@@ -20,6 +20,7 @@ use tempfile::TempDir;
 use tokio_util::sync::CancellationToken;
 
 use crate::client::VOLUME_SECTORS;
+use crate::damaged_log;
 use crate::faults::Fault;
 use crate::network::{GRPC, HTTP, NBD, endpoint};
 use crate::records::Records;
@@ -103,10 +104,16 @@ impl Services {
         let config = nbd_replica::Config::new(self.cluster, node, "/".into(), tuning)?;
         let config = config.with_traces(self.traces).with_isolation_exit("5s".parse()?)?;
         let config = config.with_level_max(records.releases.lock().level_max(machine));
-        let replica = match Replica::start_on(Some(Arc::new(disk)), config, self.metrics).await {
+        let before = damaged_log::identity(&disk);
+        let started = Replica::start_on(Some(Arc::new(disk.clone())), config, self.metrics).await;
+        let replica = match started {
             Ok(replica) => replica,
             Err(error) => return records.releases.lock().excuse(machine, error.into()),
         };
+        // A rebuild would otherwise hide a defect in recovery.
+        let is_kept = before.is_none() || before == damaged_log::identity(&disk);
+        let may_discard = records.scenario.faults.contains(&Fault::DamagedLog);
+        ensure!(is_kept || may_discard, "the node discarded its data, but no log was damaged");
         let reason = tokio::select! {
             diverged = watch_levels(&replica, machine, &records) => diverged.to_string(),
             reason = replica.failed() => reason,
