@@ -4,7 +4,7 @@
 //!
 //! ```text
 //!  new                                    running
-//!   │ ── Hello: cluster, shards ───────────▶ │   user, version and cluster must match
+//!   │ ── Hello: cluster, shards ───────────▶ │   checks user, version and cluster
 //!   │ ◀─────────── Listeners: NBD, HTTP ──── │   both hold the listening sockets now
 //!   │ (reaches the leader of every shard)    │   keeps serving
 //!   │ ── Take: capabilities ───────────────▶ │
@@ -34,7 +34,9 @@
 //!
 //! **Versions.** Existing messages never change. New data goes where older versions ignore it (the
 //! body of `Take`), or into messages sent only to peers that support them. An older version closes
-//! the connection on `Clients`, and the sender retries later.
+//! the connection on `Clients`, and the sender retries later. Each message names the version of its
+//! format. A process accepts a range of versions ([`channel`]), and answers a first message outside
+//! this range with `Refused`.
 //!
 //! **Ownership.** A client belongs to the new process once `Taken` is in the old process's receive
 //! queue. The new process touches a client only after sending `Taken` successfully. After a timeout

@@ -10,6 +10,7 @@
 
 use std::io::{self, IoSlice, IoSliceMut};
 use std::mem::MaybeUninit;
+use std::ops::RangeInclusive;
 use std::os::fd::{BorrowedFd, OwnedFd};
 
 use nbd_front::{SESSION_SNAPSHOT_BYTES_MAX, SPLICED_SNAPSHOT_BYTES_MAX};
@@ -20,8 +21,12 @@ use rustix::net::{
 use tokio::io::Interest;
 use tokio::net::UnixStream;
 
-/// Version of the message format, including the bodies.
+/// The version of the messages that this process sends, including their bodies.
 const VERSION: u16 = 1;
+
+/// The versions that this process understands. The range must include the version of every release
+/// that a rolling upgrade can start from or return to.
+const VERSIONS: RangeInclusive<u16> = 1..=VERSION;
 
 const MAGIC: [u8; 4] = *b"CBTO";
 
@@ -94,7 +99,13 @@ pub enum ChannelError {
     /// The message does not start with the magic bytes.
     #[error("the peer does not speak the takeover protocol")]
     BadMagic,
-    #[error("the peer speaks version {0} of the takeover protocol, this process speaks {VERSION}")]
+    /// The message has a version that this process does not understand.
+    #[error(
+        "version {0} of the takeover protocol is outside the supported versions {min} to {max}: \
+         stop the running load balancer first, or upgrade through a release in between",
+        min = VERSIONS.start(),
+        max = VERSIONS.end()
+    )]
     Version(u16),
     /// The kind, length or number of descriptors is invalid.
     #[error("malformed takeover message")]
@@ -213,7 +224,7 @@ fn body_len(header: &[u8; HEADER_BYTES]) -> Result<usize, ChannelError> {
         return Err(ChannelError::BadMagic);
     }
     let version = u16::from_le_bytes([v0, v1]);
-    if version != VERSION {
+    if !VERSIONS.contains(&version) {
         return Err(ChannelError::Version(version));
     }
     let len = u32::from_le_bytes(len) as usize;
@@ -265,7 +276,7 @@ mod tests {
     use std::io::{Read as _, Write as _};
     use std::os::fd::AsFd as _;
 
-    use tokio::io::AsyncWriteExt as _;
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
     use super::*;
 
@@ -305,6 +316,41 @@ mod tests {
         assert!(there.receive().await.unwrap().is_none());
     }
 
+    // These bytes must not change, because earlier releases send and expect them.
+    #[tokio::test]
+    async fn golden_bytes_of_version_1() {
+        use Kind::*;
+        let golden: [(Kind, &[u8], usize, &[u8]); 11] = [
+            (Hello, b"\x01\0\0\0c", 0, b"CBTO\x01\0\x01\0\x05\0\0\0\x01\0\0\0c"),
+            (Listeners, b"", 2, b"CBTO\x01\0\x02\x02\0\0\0\0"),
+            (Refused, b"no", 0, b"CBTO\x01\0\x03\0\x02\0\0\0no"),
+            (Take, b"\x01", 0, b"CBTO\x01\0\x04\0\x01\0\0\0\x01"),
+            (Yours, b"", 1, b"CBTO\x01\0\x05\x01\0\0\0\0"),
+            (Session, b"s", 1, b"CBTO\x01\0\x06\x01\x01\0\0\0s"),
+            (Taken, b"", 0, b"CBTO\x01\0\x07\0\0\0\0\0"),
+            (Kept, b"", 0, b"CBTO\x01\0\x08\0\0\0\0\0"),
+            (Spliced, b"s", 2, b"CBTO\x01\0\x09\x02\x01\0\0\0s"),
+            (Clients, b"\x01\0\0\0c", 0, b"CBTO\x01\0\x0a\0\x05\0\0\0\x01\0\0\0c"),
+            (Ending, b"", 0, b"CBTO\x01\0\x0b\0\0\0\0\0"),
+        ];
+        let (socket, _) = UnixStream::pair().unwrap();
+        for (kind, body, count, bytes) in golden {
+            let descriptors = vec![socket.as_fd(); count];
+            let (here, mut there) = pair();
+            here.send(kind, body, &descriptors).await.unwrap();
+            drop(here);
+            let mut sent = Vec::new();
+            there.stream.read_to_end(&mut sent).await.unwrap();
+            assert_eq!(sent, bytes, "{kind:?}");
+
+            let (here, mut there) = pair();
+            assert_eq!(send_some(&here.stream, bytes, &descriptors).unwrap(), bytes.len());
+            let received = there.receive().await.unwrap().unwrap();
+            assert_eq!((received.kind, &received.body[..]), (kind, body));
+            assert_eq!(received.descriptors.len(), count);
+        }
+    }
+
     /// Both processes rely on this property to agree on the owner of a client.
     #[tokio::test]
     async fn close_keeps_queued_messages_and_rejects_new_ones() {
@@ -339,6 +385,7 @@ mod tests {
         for malformed in [header(1, 12, 0, 0), header(1, 4, 1, 0), header(1, 6, 0, too_long)] {
             assert!(matches!(decode(malformed).await, Err(ChannelError::Malformed)));
         }
+        assert!(matches!(decode(header(0, 4, 0, 0)).await, Err(ChannelError::Version(0))));
         assert!(matches!(decode(header(2, 4, 0, 0)).await, Err(ChannelError::Version(2))));
         assert!(matches!(decode(b"GET / HTTP/1.1".to_vec()).await, Err(ChannelError::BadMagic)));
         assert!(matches!(decode(header(1, 1, 0, 9)).await, Err(ChannelError::Truncated)));

@@ -109,7 +109,12 @@ impl Predecessor {
 
     /// Handles one peer. Returns `None` if the peer offers clients instead of taking over.
     async fn handle_peer(&self, mut channel: Channel) -> Result<Option<Successor>, HandshakeError> {
-        let first = receive(&mut channel, REPLY_TIMEOUT).await?;
+        let first = receive(&mut channel, REPLY_TIMEOUT).await;
+        if let Err(HandshakeError::Channel(error @ ChannelError::Version(_))) = &first {
+            // Without a reply, the peer could report only a closed connection.
+            refuse(&channel, &error.to_string()).await?;
+        }
+        let first = first?;
         if !matches!(first.kind, Kind::Hello | Kind::Clients) {
             return Err(HandshakeError::UnexpectedMessage);
         }

@@ -246,6 +246,30 @@ fn an_older_successor_is_offered_sessions_only() {
     balancer.wait_success();
 }
 
+// Goal: a successor with an unknown protocol version learns the reason, and changes nothing.
+#[test]
+fn a_successor_of_an_unknown_version_is_refused_with_the_supported_range() {
+    let cluster = cluster();
+    let endpoint = Endpoint::new();
+    let mut balancer = endpoint.start(&cluster, &[LONG_DRAIN]);
+    let mut client = endpoint.connect("v");
+    let mut stream = std::os::unix::net::UnixStream::connect(endpoint.takeover()).unwrap();
+    // `Hello` in version 2.
+    stream.write_all(b"CBTO\x02\0\x01\0\x08\0\0\0\x01\0\0\0test").unwrap();
+    stream.set_nonblocking(true).unwrap();
+    let refusal = Runtime::new().unwrap().block_on(async {
+        Channel::new(UnixStream::from_std(stream).unwrap()).unwrap().receive().await
+    });
+    let Message { kind, body, descriptors } = refusal.unwrap().unwrap();
+    assert_eq!((kind, descriptors.len()), (Kind::Refused, 0));
+    let reason = String::from_utf8(body).unwrap();
+    assert!(reason.starts_with("version 2 ") && reason.contains("versions 1 to 1"), "{reason}");
+    write_and_read(&mut client, 1);
+    let _after = endpoint.spawn(&cluster, &[LONG_DRAIN]);
+    balancer.wait_success();
+    write_and_read(&mut client, 2);
+}
+
 // Goal: requests that were buffered during a failed hand-off are still processed.
 // Method: send bursts above the in-flight limit, with no later bytes that could wake the
 // connection. The successor first declines the offer and then dies.
