@@ -12,6 +12,7 @@
 //! - [`mod@bench`] runs the benchmarks.
 //! - [`chaos`] injects random faults into a cluster under load.
 //! - [`compose`] injects faults into the containers of `compose.yaml`.
+//! - [`upgrade`] upgrades a cluster of each earlier release under load.
 //! - [`sim`] simulates a cluster in one thread, for any number of seeds.
 //! - [`coverage`] measures which lines the simulated services execute.
 
@@ -30,6 +31,7 @@ mod sim;
 mod test;
 mod tidy;
 mod tools;
+mod upgrade;
 
 use std::process::ExitCode;
 
@@ -82,6 +84,8 @@ enum Command {
     /// Build the production image, and inject faults into the cluster of compose.yaml. Needs Docker
     /// and compose, but no image registry.
     ComposeTest(compose::Args),
+    /// Upgrade a cluster of each earlier release under a verified load, one process at a time.
+    UpgradeTest(upgrade::Args),
     /// Run the simulation in release mode.
     Sim {
         /// Passed on to the simulation: `--seeds 10000`, or `--seed 4711` to repeat one run. Put
@@ -126,6 +130,7 @@ fn run(command: Command) -> anyhow::Result<bool> {
         Command::Sim { args } => sim::run(&root, &args).map(|()| true),
         Command::Coverage { args } => coverage::run(&root, &args),
         Command::ComposeTest(args) => compose::run(&root, args).map(|()| true),
+        Command::UpgradeTest(args) => upgrade::run(&root, args).map(|()| true),
         Command::Chaos(args) => chaos::run(&root, args),
     }
 }

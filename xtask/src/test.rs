@@ -74,10 +74,15 @@ pub(crate) fn run(root: &Path, args: &[String]) -> Totals {
     })
 }
 
-fn try_run(root: &Path, args: &[String]) -> anyhow::Result<Totals> {
+/// Builds the tests and the programs that they start. Returns the target directory.
+pub(crate) fn build(root: &Path) -> anyhow::Result<PathBuf> {
     // Build all targets with one feature set, so that the tests find the programs that they start.
     process::run(process::cargo(root).args(["build", "--all-targets"]).args(WORKSPACE))?;
-    let target = target_directory(root)?;
+    target_directory(root)
+}
+
+fn try_run(root: &Path, args: &[String]) -> anyhow::Result<Totals> {
+    let target = build(root)?;
     let skip_log = target.join(format!("skipped-tests-{}.log", std::process::id()));
     std::fs::write(&skip_log, "").with_context(|| format!("create {}", skip_log.display()))?;
     let result = run_all(root, &target, &skip_log, args);

@@ -20,7 +20,7 @@ pub(crate) const fn tool(binary: &'static str, package: &'static str) -> Tool {
     Tool { binary, package }
 }
 
-const TOOLS: [Tool; 17] = [
+const TOOLS: [Tool; 18] = [
     tool("nbdinfo", "libnbd-bin"),
     tool("nbdcopy", "libnbd-bin"),
     // Part of libnbd-bin on bookworm and later; it mounts through fusermount3.
@@ -39,6 +39,8 @@ const TOOLS: [Tool; 17] = [
     tool("debugfs", "e2fsprogs"),
     // Provides a terminal for interactive commands such as `nbdctl top`.
     tool("tmux", "tmux"),
+    // Unpacks earlier releases for the upgrade tests.
+    tool("zstd", "zstd"),
     tool("promtool", "prometheus"),
     tool("systemd-analyze", "systemd"),
 ];

@@ -25,7 +25,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// If this environment variable is set, a failed test keeps the cluster's files and prints their
 /// path.
-const KEEP: &str = "CINDERBLOCK_KEEP";
+pub(crate) const KEEP: &str = "CINDERBLOCK_KEEP";
 
 /// What a node logs when it finds its data directory damaged.
 pub const DAMAGE_LOGGED: &str = "data directory is damaged";
@@ -369,7 +369,7 @@ fn with_node(known: &str, name: &str, ports: &Ports) -> String {
 ///
 /// # Panics
 /// On timeout, with the last error.
-fn wait_for<T>(what: &str, mut poll: impl FnMut() -> Result<T, String>) -> T {
+pub(crate) fn wait_for<T>(what: &str, mut poll: impl FnMut() -> Result<T, String>) -> T {
     let started = Instant::now();
     loop {
         match poll() {

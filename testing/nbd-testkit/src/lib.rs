@@ -11,6 +11,7 @@
 //! - [`Network`]: proxies between the nodes, which cut, hold or delay traffic in either direction.
 //! - [`load`]: concurrent clients that verify every reply. [`history`]: a linearizability checker.
 //! - [`chaos`]: a cluster under load, with a seeded schedule of faults.
+//! - [`upgrade`]: a cluster under load, whose processes change between two versions.
 //! - [`NbdClient`]: an NBD client built on `nbd-proto`, with pipelining and raw socket access.
 //! - [`read_some()`]: a socket read that retries after signals.
 //! - [`http`]: a client for probes, metrics and the control API.
@@ -29,6 +30,7 @@ pub mod load;
 pub mod process;
 pub mod schemathesis;
 pub mod tools;
+pub mod upgrade;
 
 mod binary;
 mod client;

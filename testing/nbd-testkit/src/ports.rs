@@ -2,13 +2,23 @@
 
 use std::collections::HashMap;
 use std::net::{Ipv4Addr, SocketAddrV4};
+use std::ops::Range;
 use std::os::linux::net::SocketAddrExt as _;
 use std::os::unix::net::{SocketAddr, UnixListener};
 use std::sync::{LazyLock, Mutex, PoisonError};
+use std::thread;
+use std::time::{Duration, Instant};
 
 use rand::RngExt as _;
 use rustix::net::sockopt::set_socket_reuseaddr;
 use rustix::net::{AddressFamily, SocketFlags, SocketType, bind, socket_with};
+
+/// The ports in the data of earlier releases. Replicas store the addresses of their peers, so that
+/// data cannot use other ports. [`free_port`] never returns one of these.
+const RELEASE_PORTS: Range<u16> = 25_000..25_100;
+
+/// How long a test waits for [`RELEASE_PORTS`]. Longer than a run of `cargo xtask upgrade-test`.
+const RELEASE_PORTS_WAIT_MAX: Duration = Duration::from_secs(20 * 60);
 
 /// The ports of one node on 127.0.0.1. They stay the same across restarts.
 #[derive(Debug, Clone, Copy)]
@@ -41,6 +51,9 @@ pub fn free_ports_at(offsets: &[u16]) -> u16 {
     for _ in 0..1000 {
         let first = random.random_range(12_000..31_000);
         let ports = offsets.iter().map(|offset| first + offset);
+        if ports.clone().any(|port| RELEASE_PORTS.contains(&port)) {
+            continue;
+        }
         // Claiming fails for a port that was reserved before.
         let claims: Option<Vec<_>> = ports.map(|port| Some((port, claim(port)?))).collect();
         if let Some(claims) = claims {
@@ -51,12 +64,44 @@ pub fn free_ports_at(offsets: &[u16]) -> u16 {
     panic!("no free port on 127.0.0.1 between 12000 and 32000")
 }
 
-/// Claims an unused port by binding an abstract Unix socket that is named after the port. Only one
-/// socket can have the name, and the kernel releases it even if the process is killed.
+/// The exclusive use of the ports in the data of earlier releases, until this value is dropped.
+#[derive(Debug)]
+pub(crate) struct ReleasePorts {
+    _lock: UnixListener,
+}
+
+impl ReleasePorts {
+    /// Waits until no other test uses the ports, in this process or in another one.
+    pub(crate) fn claim() -> Self {
+        let started = Instant::now();
+        loop {
+            if let Some(lock) = lock("cinderblock-test-release-ports") {
+                return Self { _lock: lock };
+            }
+            let is_late = started.elapsed() > RELEASE_PORTS_WAIT_MAX;
+            assert!(!is_late, "another upgrade test still uses the ports {RELEASE_PORTS:?}");
+            thread::sleep(Duration::from_millis(50));
+        }
+    }
+
+    /// Panics unless a node's ports are among the claimed ones, and no other program uses them.
+    pub(crate) fn check(&self, Ports { nbd, grpc, http }: Ports) {
+        for port in [nbd, grpc, http] {
+            assert!(RELEASE_PORTS.contains(&port), "port {port} is outside {RELEASE_PORTS:?}");
+            assert!(is_free(port), "the upgrade test needs port {port}: stop the program on it");
+        }
+    }
+}
+
+/// Claims an unused port with a lock that is named after the port.
 fn claim(port: u16) -> Option<UnixListener> {
-    let name = format!("cinderblock-test-port-{port}");
-    let claim = UnixListener::bind_addr(&SocketAddr::from_abstract_name(name).ok()?).ok()?;
-    is_free(port).then_some(claim)
+    lock(&format!("cinderblock-test-port-{port}")).filter(|_| is_free(port))
+}
+
+/// Takes a lock by binding an abstract Unix socket. Only one socket can have the name, and the
+/// kernel releases it even if the process is killed.
+fn lock(name: &str) -> Option<UnixListener> {
+    UnixListener::bind_addr(&SocketAddr::from_abstract_name(name).ok()?).ok()
 }
 
 /// Whether no socket listens on a port.

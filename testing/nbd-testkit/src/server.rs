@@ -110,6 +110,11 @@ impl ServerProcess {
         (self.nbd, self.http) = (nbd, http);
     }
 
+    /// Changes the program for the next start.
+    pub(crate) fn set_program(&mut self, program: PathBuf) {
+        self.program = program;
+    }
+
     /// Starts the process and waits until `/readyz` succeeds.
     ///
     /// # Panics

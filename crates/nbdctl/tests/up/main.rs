@@ -9,3 +9,4 @@ mod processes;
 mod shape;
 mod start_errors;
 mod support;
+mod upgrade;

@@ -1,0 +1,45 @@
+//! Tests of the current program against an earlier release: its program and its data.
+//!
+//! - [`open_data`]: the current program serves the data that the release wrote.
+//! - [`roll`]: a cluster under load changes between the two versions, one process at a time.
+//!
+//! Both panic if a check fails. `docs/TESTING.md` describes the files of a [`Release`].
+
+mod clients;
+mod cluster;
+mod commands;
+mod data;
+mod holes;
+mod release;
+mod report;
+mod rolling;
+
+pub use self::data::open_data;
+pub use self::release::{Release, TOOLS, releases_directory};
+pub use self::report::Report;
+pub use self::rolling::{RollOptions, roll};
+
+/// Which program a process runs.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Version {
+    /// The earlier release.
+    Old,
+    /// The program under test.
+    New,
+}
+
+impl Version {
+    const fn name(self) -> &'static str {
+        match self {
+            Self::Old => "old",
+            Self::New => "new",
+        }
+    }
+
+    const fn other(self) -> Self {
+        match self {
+            Self::Old => Self::New,
+            Self::New => Self::Old,
+        }
+    }
+}
