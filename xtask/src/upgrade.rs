@@ -12,10 +12,14 @@ pub(crate) struct Args {
     /// Number of random steps between the return to the release and the final upgrade.
     #[arg(long, default_value_t = 40)]
     steps: usize,
+    /// Run the short version of the test suite, without random steps.
+    #[arg(long, conflicts_with = "steps")]
+    short: bool,
     /// Repeat the random steps of an earlier run. Default: a random seed, which is printed.
     #[arg(long)]
     seed: Option<u64>,
-    /// Path of the `nbdctl` to upgrade to. Default: the build of `cargo xtask test`.
+    /// Path of the `nbdctl` to upgrade to, built with the feature `trial-level`. Default: the build
+    /// of `cargo xtask test`.
     #[arg(long)]
     program: Option<PathBuf>,
 }
@@ -34,9 +38,11 @@ pub(crate) fn run(root: &Path, args: Args) -> anyhow::Result<()> {
         Some(program) => program,
         None => test::build(root)?.join("debug/nbdctl"),
     };
-    let options = RollOptions::long(args.seed.unwrap_or_else(nbd_testkit::seed), args.steps);
+    let seed = args.seed.unwrap_or_else(nbd_testkit::seed);
+    let options =
+        if args.short { RollOptions::short(seed) } else { RollOptions::long(seed, args.steps) };
     for release in &releases {
-        println!("upgrade from {}, seed {}", release.name(), options.seed);
+        println!("upgrade from {}, seed {seed}", release.name());
         upgrade::open_data(release, &program);
         println!("each replica serves the data of {}", release.name());
         println!("{}", upgrade::roll(release, &program, &options));

@@ -10,6 +10,7 @@ mod cluster;
 mod commands;
 mod data;
 mod holes;
+mod level;
 mod release;
 mod report;
 mod rolling;

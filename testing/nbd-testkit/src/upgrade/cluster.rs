@@ -8,6 +8,7 @@ use std::{env, fs, thread};
 use serde_json::Value;
 use tempfile::TempDir;
 
+use super::level::TRIAL_VARIABLE;
 use super::{Release, Version};
 use crate::cluster::{KEEP, wait_for};
 use crate::node::{NodeProcess, NodeSetup};
@@ -169,6 +170,10 @@ impl MixedCluster {
 
     pub(super) fn balancer_version(&self, index: usize) -> Version {
         self.balancers[index].version
+    }
+
+    pub(super) fn control(&self) -> &ServerProcess {
+        &self.control.server
     }
 
     pub(super) fn control_version(&self) -> Version {
@@ -337,8 +342,9 @@ impl Drop for MixedCluster {
     }
 }
 
+/// The variables of replicas and load balancers. The release ignores them.
 fn environment() -> Vec<(String, String)> {
-    Vec::new()
+    vec![(TRIAL_VARIABLE.to_owned(), "true".to_owned())]
 }
 
 fn stop(server: &mut ServerProcess) {

@@ -11,7 +11,7 @@ use super::Version::{self, New, Old};
 use super::clients::Clients;
 use super::cluster::{BALANCERS, End, MixedCluster, REPLICAS};
 use super::data::catalogue;
-use super::{Release, Report, commands, holes};
+use super::{Release, Report, commands, holes, level};
 use crate::load::LoadOptions;
 
 /// Settings of [`roll`].
@@ -42,7 +42,8 @@ impl RollOptions {
 }
 
 /// Starts `release` on its own data, and upgrades it to the `nbdctl` at `program` under a verified
-/// load. Half-way, the cluster returns to the release. Prints each step as it begins.
+/// load. Half-way, the cluster returns to the release. At the end, the format level rises.
+/// Prints each step as it begins.
 ///
 /// # Panics
 /// If a client gets an error, a wrong byte or a disconnect, or if a step fails.
@@ -60,6 +61,7 @@ pub fn roll(release: &Release, program: &Path, options: &RollOptions) -> Report 
     run.go_back();
     run.take_random_steps();
     run.go_forward();
+    run.raise_level();
 
     let Run { clients, cluster, steps, .. } = run;
     let load = clients.finish(&cluster);
@@ -144,14 +146,42 @@ impl Run<'_> {
         }
     }
 
-    /// Replaces all processes with the new version.
+    /// Replaces all processes with the new version. The last old process must prevent a raise.
     fn go_forward(&mut self) {
         self.replace_control(New);
         self.replace_replica(0, End::Kill, New);
         self.replace_replica(1, End::Stop, New);
         self.replace_balancer(0, New);
         self.replace_balancer(1, New);
+        // Random steps may have upgraded this replica.
+        if self.cluster.replica_version(2) == New {
+            self.replace_replica(2, End::Stop, Old);
+        }
+        for leader in [2, 0] {
+            self.make_leader(leader);
+            self.check_refused(self.cluster.replica(2).name().to_owned());
+        }
         self.replace_replica(2, End::Stop, New);
+        self.replace_balancer(1, Old);
+        self.check_refused(self.cluster.balancer(1).name().to_owned());
+        // The refused attempts must not have locked the old version out.
+        self.replace_replica(0, End::Kill, Old);
+        self.replace_replica(0, End::Stop, New);
+        self.replace_balancer(1, New);
+    }
+
+    fn check_refused(&mut self, process: String) {
+        let name = format!("old {process} prevents a higher format level");
+        self.step(&name, move |cluster| level::check_refused(cluster, &process));
+    }
+
+    fn raise_level(&mut self) {
+        self.step("raise the format level", |cluster| level::raise(cluster));
+        for (index, end) in [(0, End::Kill), (1, End::Stop), (2, End::Kill)] {
+            let replica = self.cluster.replica(index).name();
+            let name = format!("the old version refuses the data of {replica}");
+            self.step(&name, |cluster| level::check_locked_out(cluster, index, end));
+        }
     }
 
     fn replace_replica(&mut self, index: usize, end: End, version: Version) {

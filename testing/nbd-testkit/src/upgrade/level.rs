@@ -1,0 +1,72 @@
+//! Raises the format level with `nbdctl cluster upgrade`.
+//!
+//! The new version supports one level more than the release, because it runs with
+//! [`TRIAL_VARIABLE`]. Only test builds read this variable.
+
+use serde_json::{Value, json};
+
+use super::Version::{New, Old};
+use super::cluster::{End, MixedCluster};
+
+/// Makes a test build support the level after its latest one.
+pub(super) const TRIAL_VARIABLE: &str = "NBD_TRIAL_FORMAT_LEVEL";
+
+/// The format level of the release's data.
+const LEVEL: u64 = 1;
+
+const TARGET_LEVEL: u64 = 2;
+
+/// The version of the metadata database at [`TARGET_LEVEL`], which the release does not know.
+const LOCKED_FORMAT: &str = "format version 4";
+
+/// The exit code of `nbdctl` for a conflict.
+const CONFLICT: i32 = 3;
+
+const CHECK: [&str; 3] = ["cluster", "upgrade", "--check"];
+
+const RAISE: [&str; 2] = ["cluster", "upgrade"];
+
+/// Checks that `process` alone prevents the raise, and that the attempt changes nothing.
+pub(super) fn check_refused(cluster: &MixedCluster, process: &str) {
+    for arguments in [&RAISE[..], &CHECK] {
+        let output = cluster.try_nbdctl(New, arguments);
+        assert_eq!(output.status.code(), Some(CONFLICT), "{arguments:?}: {output:?}");
+        let report: Value = serde_json::from_slice(&output.stdout).unwrap_or_default();
+        check_level(&report, LEVEL);
+        let blockers = report["blockers"].as_array().into_iter().flatten();
+        let named: Vec<&Value> = blockers.map(|blocker| &blocker["process"]).collect();
+        assert_eq!(named, [process], "{report}");
+    }
+    // `nbdctl` asks first, so only a direct request shows that the control API refuses too.
+    let response = cluster.control().send("POST", "/api/v1/cluster/upgrade", &[], "");
+    assert!(response.status == 409 && response.body.contains(process), "{response:?}");
+}
+
+/// Raises the level of a cluster in which all processes run the new version.
+pub(super) fn raise(cluster: &MixedCluster) {
+    for (arguments, level) in [(&CHECK[..], LEVEL), (&CHECK, LEVEL), (&RAISE, TARGET_LEVEL)] {
+        let report = cluster.nbdctl(New, arguments);
+        check_level(&report, level);
+        assert_eq!(report["blockers"], json!([]));
+    }
+}
+
+/// Checks that the release refuses a replica's data directory, and that the new version still
+/// starts on it.
+pub(super) fn check_locked_out(cluster: &mut MixedCluster, replica: usize, end: End) {
+    let id = cluster.replica_id(replica);
+    cluster.end_replica(replica, end);
+    let logged = cluster.replica(replica).stderr().len();
+    let status = cluster.spawn_replica(replica, Old).wait_exit();
+    let message = cluster.replica(replica).stderr().split_off(logged);
+    assert!(status.code() > Some(0) && message.contains(LOCKED_FORMAT), "{status}: {message}");
+    cluster.spawn_replica(replica, New).wait_ready();
+    cluster.wait_healthy();
+    assert_eq!(cluster.replica_id(replica), id, "the replica has rejoined");
+    check_level(&cluster.nbdctl(New, &CHECK), TARGET_LEVEL);
+}
+
+fn check_level(report: &Value, level: u64) {
+    let found = json!([report["level"], report["target_level"], report["shards"]]);
+    assert_eq!(found, json!([level, TARGET_LEVEL, [{"shard": 0, "level": level}]]), "{report}");
+}
