@@ -29,7 +29,7 @@ const CASES: [Case; 13] = [
     case("first-address-only", ("outage", "lost-resolver"), "the work did not end"),
     case("format-early", ("upgrade", "downgrade"), "locked out before"),
     case("left-client-unnoticed", ("outage", "cut-off-balancer"), "not linearizable"),
-    case("own-disk-only", ("outage", "small-disk"), "replicas differ"),
+    case("own-disk-only", ("outage", "small-disk"), "has the members"),
     case("partial-block-unrepaired", ("damage", "damaged-range"), "input/output error"),
     case("raise-unprepared", ("upgrade", "downgrade"), "not locked out"),
     case("removed-replica-stays-out", ("membership", "kill"), "has the members"),
