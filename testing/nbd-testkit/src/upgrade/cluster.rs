@@ -2,7 +2,8 @@
 
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Output};
+use std::process::{Command, Output, Stdio};
+use std::time::{Duration, Instant};
 use std::{env, fs, thread};
 
 use serde_json::Value;
@@ -19,6 +20,9 @@ use crate::server::{ServerProcess, ServerSetup};
 pub(super) const REPLICAS: usize = 3;
 
 pub(super) const BALANCERS: usize = 2;
+
+/// How long one request for a leadership transfer may take before it is repeated.
+const TRANSFER_MAX: Duration = Duration::from_secs(1);
 
 /// The log options with which the data of a release was written.
 const LOG_OPTIONS: [&str; 5] = [
@@ -253,8 +257,10 @@ impl MixedCluster {
             if self.is_leader(index) {
                 return Ok(());
             }
-            // On a busy machine, a transfer can time out, or an election can follow it.
-            let output = self.try_nbdctl(self.control.version, &transfer);
+            // A replica ignores a transfer within an election timeout of its start, and the command
+            // would then wait for the whole deadline of the control API.
+            let mut command = self.command(self.control.version);
+            let output = output_within(TRANSFER_MAX, command.args(transfer));
             if self.is_leader(index) { Ok(()) } else { Err(format!("{output:?}")) }
         });
     }
@@ -345,6 +351,16 @@ impl Drop for MixedCluster {
 /// The variables of replicas and load balancers. The release ignores them.
 fn environment() -> Vec<(String, String)> {
     vec![(TRIAL_VARIABLE.to_owned(), "true".to_owned())]
+}
+
+/// Runs a command that prints little, and kills it after `limit`.
+fn output_within(limit: Duration, command: &mut Command) -> Output {
+    let mut child = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().expect("start");
+    let started = Instant::now();
+    while child.try_wait().expect("wait for a child").is_none() && started.elapsed() < limit {
+        thread::sleep(Duration::from_millis(5));
+    }
+    child.kill().and_then(|()| child.wait_with_output()).expect("end a child")
 }
 
 fn stop(server: &mut ServerProcess) {

@@ -79,7 +79,9 @@ impl Release {
     /// Writes the release's `nbdctl` to `path`.
     pub(super) fn unpack_program(&self, path: &Path) {
         let packed = self.directory.join("nbdctl.zst");
-        run(Command::new("zstd").args(["--decompress", "--quiet", "-o"]).arg(path).arg(packed));
+        // Without `--force`, zstd ignores a symbolic link.
+        let flags = ["--decompress", "--force", "--quiet", "-o"];
+        run(Command::new("zstd").args(flags).arg(path).arg(packed));
         fs::set_permissions(path, fs::Permissions::from_mode(0o755)).expect("make it executable");
     }
 
