@@ -163,8 +163,8 @@ groups:
         annotations:
           summary: "{{ $labels.node }} started with a damaged data directory"
           description: >-
-            The node rejoins by itself once a majority holds its data. Its /readyz says what it
-            waits for. Replace the disk.
+            The node discards its data once a majority holds it, and rejoins unless it is cordoned.
+            Its log says what it waits for, or what an operator must do. Replace the disk.
 
   - name: cinderblock-clients
     rules:

@@ -29,8 +29,9 @@
 //! - `services`: the gRPC server and the background tasks.
 //! - `readiness`: decides when the node is ready.
 
+pub(crate) mod last_resort;
 pub(crate) mod readiness;
-pub(crate) mod rebuild;
+mod rebuild;
 mod services;
 mod shards;
 mod stages;

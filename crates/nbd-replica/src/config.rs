@@ -44,7 +44,7 @@ pub struct Args {
     pub check_config: bool,
 
     /// Delete the damaged log of a stopped node, and exit. The node returns to its last checkpoint,
-    /// and later writes are lost unless another replica has them. An intact log is kept. Needs only
+    /// and later writes are lost unless the next leader has them. An intact log is kept. Needs only
     /// --node and --data-dir.
     #[arg(long, conflicts_with = "check_config")]
     pub discard_damaged_log: bool,

@@ -8,7 +8,7 @@ use nbd_service::exit::{parse_args, report};
 use nbd_service::telemetry::PrometheusHandle;
 use nbd_service::{ClusterConfig, Failure, program, shutdown};
 
-use crate::app::rebuild;
+use crate::app::last_resort;
 use crate::{Args, Config, Replica};
 
 /// Parses the command line, serves until shutdown, and returns the exit code.
@@ -25,7 +25,7 @@ pub fn main() -> ExitCode {
 /// The settings are invalid, or the service fails.
 pub fn run(args: Args) -> Result<(), Failure> {
     if args.discard_damaged_log {
-        print!("{}", rebuild::discard_log(&args.data_dir, &args.node)?);
+        print!("{}", last_resort::discard_log(&args.data_dir, &args.node)?);
         return Ok(());
     }
     let cluster = ClusterConfig::from_file_or_env(args.cluster.as_deref())?;

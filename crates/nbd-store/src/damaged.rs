@@ -15,7 +15,7 @@ use std::sync::Arc;
 use nbd_log::io::{Disk, DiskLock, is_unreadable};
 use nbd_log::log::pool::LOG_DIR;
 use nbd_log::log::{HardState, LogOpenError, LogPosition, LogReadError, RecoveryFinding};
-use nbd_model::{FormatLevel, LogIndex, MembershipChange, NodeName, ShardId, Term};
+use nbd_model::{FormatLevel, LogIndex, MembershipChange, NodeName, ReplicaId, ShardId, Term};
 use rand::{Rng, RngExt};
 
 use crate::chunk::database::{self, DATABASE_FILE, Database, DatabaseContents, MetadataError};
@@ -23,6 +23,7 @@ use crate::given_up::RejoinMarkers;
 use crate::identity::{DISCARD_ALL_FILE, DISCARD_LOG_FILE, IDENTITY_FILE, Identity, IdentityError};
 use crate::limits::TERMS_SKIPPED;
 use crate::node::{DATA_FILE, NodeStore, OpenError, StoreOptions, io_error, take_lock};
+use crate::shard_list::{self, SHARDS_FILE};
 
 /// The damaged part of a data directory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -39,18 +40,19 @@ pub struct DamagedStore {
     disk: Arc<dyn Disk>,
     identity: Identity,
     unformed: BTreeSet<ShardId>,
+    checkpoints: Vec<ShardRollback>,
     _lock: Box<dyn DiskLock>,
 }
 
-/// The state to which [`discard_log`] has reset a shard.
+/// The last checkpoint of a shard, to which [`discard_log`] resets it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ShardRollback {
     /// The shard.
     pub shard: ShardId,
     /// The last entry that the replica still has.
     pub applied: LogIndex,
-    /// The nodes of the voters, as of this entry.
-    pub voters: Vec<NodeName>,
+    /// The voters and their nodes, as of this entry.
+    pub voters: Vec<(ReplicaId, NodeName)>,
     /// An unfinished checkpoint may have overwritten blocks. These blocks fail their checksums.
     pub has_unfinished_checkpoint: bool,
 }
@@ -87,13 +89,28 @@ impl OpenError {
         };
         is_damaged.then_some(part)
     }
+
+    /// Whether a read failed with EIO. The bytes may be intact, and readable later.
+    #[must_use]
+    pub fn is_unreadable(&self) -> bool {
+        match self {
+            Self::Log(LogOpenError::Io { action: "read", source, .. }) => is_unreadable(source),
+            Self::LogRead(error) => error.is_unreadable(),
+            Self::Metadata(MetadataError::Database(error)) => {
+                let redb::Error::Io(source) = &**error else { return false };
+                // `chunk::backend` wraps the error of a read.
+                source.get_ref().and_then(|it| it.downcast_ref()).is_some_and(is_unreadable)
+            }
+            _ => false,
+        }
+    }
 }
 
 impl DamagedStore {
     /// Locks a directory in which [`NodeStore::open`] has found `damage`. Changes no stored data.
     ///
     /// # Errors
-    /// The directory is in use, holds other shards than `shards`, or cannot be read.
+    /// The directory is in use, may hold other shards than `shards`, or cannot be read.
     pub fn lock(
         disk: Arc<dyn Disk>,
         shards: &[ShardId],
@@ -103,19 +120,29 @@ impl DamagedStore {
         let lock = take_lock(&*disk)?;
         let identity = Identity::read(&*disk, IDENTITY_FILE)?;
         // Damage can end the opening before it compares the shards.
-        if let Ok(Some(found)) = Database::shards(&*disk)
-            && found != shards.iter().copied().collect()
-        {
-            let (expected, found) = (shards.to_vec(), found.into_iter().collect());
-            return Err(OpenError::Shards { expected, found });
+        let wanted = shards.iter().copied().collect();
+        match Database::shards(&*disk) {
+            Ok(Some(found)) if found == wanted => {}
+            Ok(Some(found)) => {
+                let (expected, found) = (shards.to_vec(), found.into_iter().collect());
+                return Err(OpenError::Shards { expected, found });
+            }
+            _ if shard_list::is_recorded(&*disk, &identity, &wanted) => {}
+            _ => return Err(OpenError::ShardsUnknown),
         }
-        let records = match damage {
-            Damage::Log => open_database(&*disk, level_max)?.contents(None)?.shards,
-            Damage::Metadata => Vec::new(),
+        let contents = match damage {
+            Damage::Log => open_database(&*disk, level_max)?.contents(None)?,
+            Damage::Metadata => DatabaseContents::default(),
         };
-        let unformed = records.into_iter().filter(|(_, record)| record.replica.is_none());
-        let unformed = unformed.map(|(shard, _)| shard).collect();
-        Ok(Self { disk, identity, unformed, _lock: lock })
+        let unformed = contents.shards.iter().filter(|(_, record)| record.replica.is_none());
+        let unformed = unformed.map(|(shard, _)| *shard).collect();
+        Ok(Self { disk, identity, unformed, checkpoints: checkpoints(&contents), _lock: lock })
+    }
+
+    /// The last checkpoint of each shard. Empty if the metadata is damaged.
+    #[must_use]
+    pub fn checkpoints(&self) -> &[ShardRollback] {
+        &self.checkpoints
     }
 
     /// The id of the data directory.
@@ -160,6 +187,7 @@ pub fn discard_log(
     let exists = |name| disk.exists(name).map_err(io_error("list the data directory"));
     if exists(DISCARD_LOG_FILE)? {
         let _lock = take_lock(&**disk)?;
+        prepare_resuming(&**disk)?;
         return Ok(finish_discarding_log(&**disk, level_max)?);
     }
     if !exists(IDENTITY_FILE)? {
@@ -205,8 +233,10 @@ pub(crate) fn finish_discarding(
     };
     if exists(DISCARD_LOG_FILE)? {
         old_identity(DISCARD_LOG_FILE)?;
+        prepare_resuming(disk)?;
         finish_discarding_log(disk, options.level_max)?;
     } else if exists(DISCARD_ALL_FILE)? {
+        prepare_resuming(disk)?;
         // An identity beside this file is the new one, so the old contents are already gone.
         if !exists(IDENTITY_FILE)? {
             let old = old_identity(DISCARD_ALL_FILE)?;
@@ -221,25 +251,43 @@ pub(crate) fn finish_discarding(
     Ok(())
 }
 
+/// Must precede the remaining steps of a change that another process has begun.
+fn prepare_resuming(disk: &dyn Disk) -> Result<(), OpenError> {
+    let exists = |name| disk.exists(name).map_err(io_error("list the data directory"));
+    if exists(DISCARD_LOG_FILE)? && exists(IDENTITY_FILE)? {
+        return Err(OpenError::TwoIdentities);
+    }
+    // The process may have died between a rename and its sync. A power loss could then undo the
+    // rename, but keep the deletions that rely on it.
+    disk.sync_dir("").map_err(io_error("sync the data directory"))
+}
+
+fn checkpoints(contents: &DatabaseContents) -> Vec<ShardRollback> {
+    let mut checkpoints = Vec::new();
+    for &(shard, record) in &contents.shards {
+        let of_shard = contents.members.iter().filter(|(id, _)| *id == shard);
+        let voters = of_shard.flat_map(|(_, members)| {
+            members.replicas.values().filter(|info| members.membership.is_voter(info.id))
+        });
+        checkpoints.push(ShardRollback {
+            shard,
+            applied: record.applied,
+            voters: voters.map(|info| (info.id, info.node.clone())).collect(),
+            has_unfinished_checkpoint: record.hard_state.commit > record.applied,
+        });
+    }
+    checkpoints
+}
+
 fn finish_discarding_log(
     disk: &dyn Disk,
     level_max: FormatLevel,
 ) -> Result<Vec<ShardRollback>, OpenError> {
     let database = open_database(disk, level_max)?;
-    let DatabaseContents { shards, members, .. } = database.contents(None)?;
-    let (txn, mut rollbacks) = (database.write()?, Vec::new());
-    for (shard, mut record) in shards {
-        let of_shard = members.iter().filter(|(id, _)| *id == shard);
-        let voters = of_shard.flat_map(|(_, members)| {
-            members.replicas.values().filter(|info| members.membership.is_voter(info.id))
-        });
-        rollbacks.push(ShardRollback {
-            shard,
-            applied: record.applied,
-            voters: voters.map(|info| info.node.clone()).collect(),
-            has_unfinished_checkpoint: record.hard_state.commit > record.applied,
-        });
-        // The lost log had the newest votes. The replica must never act in their terms again.
+    let contents = database.contents(None)?;
+    let (txn, rollbacks) = (database.write()?, checkpoints(&contents));
+    for (shard, mut record) in contents.shards {
+        // The lost log had the newest votes. The replica must not act in their terms again.
         let skipped = if record.replica.is_some() { TERMS_SKIPPED } else { 0 };
         let term = Term(record.hard_state.term.0 + skipped);
         record.hard_state = HardState { term, vote: 0, commit: record.applied };
@@ -265,7 +313,7 @@ fn open_database(disk: &dyn Disk, level_max: FormatLevel) -> Result<Database, Op
 fn delete_contents(disk: &dyn Disk, shards: &[ShardId]) -> io::Result<()> {
     delete_log(disk)?;
     let markers = shards.iter().map(|shard| crate::given_up::file_name(*shard));
-    for name in markers.chain([DATA_FILE, DATABASE_FILE].map(String::from)) {
+    for name in markers.chain([DATA_FILE, DATABASE_FILE, SHARDS_FILE].map(String::from)) {
         if disk.exists(&name)? {
             disk.remove(&name)?;
         }
@@ -277,13 +325,20 @@ fn delete_log(disk: &dyn Disk) -> io::Result<()> {
     if !disk.exists(LOG_DIR)? {
         return Ok(());
     }
-    let is_number = |stem: &str| stem.bytes().all(|byte| byte.is_ascii_digit());
-    for entry in disk.list(LOG_DIR)? {
-        if entry.strip_suffix(".seg").is_some_and(is_number) {
-            disk.remove(&format!("{LOG_DIR}/{entry}"))?;
-        }
-    }
+    segment_files(disk)?.iter().try_for_each(|name| disk.remove(name))?;
     disk.sync_dir(LOG_DIR)
+}
+
+/// The files that the log takes for its segments.
+pub(crate) fn segment_files(disk: &dyn Disk) -> io::Result<Vec<String>> {
+    if !disk.exists(LOG_DIR)? {
+        return Ok(Vec::new());
+    }
+    let is_number =
+        |stem: &str| (6..=12).contains(&stem.len()) && stem.bytes().all(|it| it.is_ascii_digit());
+    let entries = disk.list(LOG_DIR)?.into_iter();
+    let segments = entries.filter(|entry| entry.strip_suffix(".seg").is_some_and(is_number));
+    Ok(segments.map(|entry| format!("{LOG_DIR}/{entry}")).collect())
 }
 
 fn rename_durably(disk: &dyn Disk, from: &str, to: &str) -> Result<(), OpenError> {

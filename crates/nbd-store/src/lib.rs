@@ -48,6 +48,7 @@ pub mod node;
 mod overlay;
 pub mod recovery;
 mod shard;
+mod shard_list;
 pub mod space;
 mod tables;
 pub mod transfer;

@@ -66,5 +66,6 @@ pub const SLOTS_MAX: u64 = 1 << 36;
 const _: () = assert!(CHECKPOINT_BATCH_BYTES >= 2 * CHUNK_BYTES);
 
 /// Terms that a replica skips when its log is discarded. Must exceed the number of elections since
-/// the last checkpoint. Two elections a second need six days to reach this number.
+/// the last checkpoint. Two elections a second need six days to reach this number. A term of at
+/// least this number thus shows that a replica of the group has discarded its log.
 pub const TERMS_SKIPPED: u64 = 1 << 20;

@@ -7,6 +7,7 @@
 //!   meta.redb   chunk locations, volumes, sessions (see `chunk::database`)
 //!   data        checkpointed chunks, in slots of 64 KiB
 //!   given-up-N  a replica of shard N that joins under a new id (see `given_up`)
+//!   shards      a second copy of the list of shards (see `shard_list`)
 //! ```
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -123,6 +124,15 @@ pub enum OpenError {
         /// The shards in the directory.
         found: Vec<ShardId>,
     },
+    /// The metadata database is damaged, and the file `shards` does not confirm the configuration.
+    #[error("the data directory may hold other shards than the configuration lists")]
+    ShardsUnknown,
+    /// Files were copied into a directory whose log was being discarded.
+    #[error(
+        "the data directory has both the files identity and discard-log, so it mixes two states: \
+         restore the copy into an empty directory"
+    )]
+    TwoIdentities,
     /// The list of shards is empty or has a duplicate.
     #[error("the list of shards is empty or has a duplicate")]
     ShardList,
@@ -317,9 +327,12 @@ impl LastCheckpoint {
         wanted: &BTreeSet<ShardId>,
         options: &StoreOptions,
     ) -> Result<Self, OpenError> {
-        // The database is created before the data file.
+        // The database is created before the data file and the log.
         let exists = |name| disk.exists(name).map_err(io_error("list the data directory"));
-        if exists(DATA_FILE)? && !exists(database::DATABASE_FILE)? {
+        let has_log = || crate::damaged::segment_files(&**disk).map(|files| !files.is_empty());
+        if !exists(database::DATABASE_FILE)?
+            && (exists(DATA_FILE)? || has_log().map_err(io_error("list the log"))?)
+        {
             return Err(OpenError::MetadataLost);
         }
         let database = Database::open(&**disk, wanted.iter().copied(), options.level_max)?;

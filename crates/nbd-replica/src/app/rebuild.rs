@@ -4,21 +4,19 @@
 //! none. It does so only when other replicas hold the data of every shard. The empty directory has
 //! a new id, and joins its groups like a new disk. In all other cases an operator must decide.
 
-use std::fmt::Write as _;
-use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
-use anyhow::Context as _;
 use metrics::gauge;
 use nbd_log::io::{Disk, FileDisk};
-use nbd_model::{NodeName, ShardId};
+use nbd_model::ShardId;
 use nbd_service::workers::run_blocking;
-use nbd_store::{Damage, DamagedStore, OpenError, ShardRollback};
-use tracing::{error, warn};
+use nbd_store::{Damage, DamagedStore, NodeStore, OpenError};
+use tracing::{error, info, warn};
 
-use super::StartError;
+use super::stages::open_store;
 use super::starting::StartupServer;
+use super::{StartError, last_resort};
 use crate::config::Config;
 use crate::members::formation::AdminPeers;
 use crate::members::majority_check::{MajorityCheck, Verdict};
@@ -31,6 +29,16 @@ const RETRY_MAX: Duration = Duration::from_secs(2);
 /// Interval between log lines while the node waits.
 const LOG_INTERVAL: Duration = Duration::from_secs(30);
 
+/// How long reads must fail before the node counts this as damage. Storage can have short outages.
+const OUTAGE_MAX: Duration = Duration::from_secs(30);
+
+/// Interval between two attempts to open an unreadable store, while the node waits for its peers.
+const REOPEN_INTERVAL: Duration = Duration::from_secs(30);
+
+/// The next step if the node cannot prove that other replicas hold its data.
+const REJOIN_BY_HAND: &str = "Check that the other nodes serve all volumes with their data. Then \
+    move this directory away, and start the node with an empty directory";
+
 /// What the node does after one round of questions.
 #[derive(Debug, PartialEq, Eq)]
 enum Decision {
@@ -39,55 +47,122 @@ enum Decision {
     Wait(String),
     /// No other node can ever replace the data of this shard.
     Needed(ShardId),
+    /// The group of this shard may lack entries that this node has, for this reason.
+    MayLackEntries(ShardId, &'static str),
     /// An operator has removed all replicas of the node, so they must not return by themselves.
     Removed,
 }
 
-/// Waits until other replicas hold the data of all shards, and then gives up the local data. The
-/// store is empty when it is opened again. `error` is the reason why it did not open.
+/// Why the node stops asking its peers, and opens the store again.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Reopen {
+    /// The reads may work by now.
+    AfterFailedRead,
+    /// Other replicas hold the data. The node discards its own only if the store still fails.
+    BeforeDiscarding,
+    /// The store is now empty.
+    AfterDiscarding,
+}
+
+/// Opens a store that has failed with the damage `error`. Returns the old data if the damage goes
+/// away. Otherwise waits until other replicas hold the data, and returns an empty store.
 ///
 /// # Errors
-/// [`StartError::Damaged`] if waiting cannot help. The data is then unchanged.
-pub(super) async fn discard_when_safe(
+/// [`StartError::Damaged`] if waiting cannot help. The data is then kept.
+pub(super) async fn recover(
+    config: &Config,
+    disk: Option<Arc<dyn Disk>>,
+    mut error: OpenError,
+    starting: &StartupServer,
+) -> Result<NodeStore, StartError> {
+    let (path, damage) = (config.data_dir.display(), nbd_rpc::reason(&error));
+    error!(%path, damage, "data directory is damaged: asking the other replicas");
+    starting.report_obstacle(Some(format!("the data directory is damaged: {damage}")));
+    gauge!("store_damaged").set(1);
+    let (since, mut reopen) = (Instant::now(), Reopen::AfterFailedRead);
+    loop {
+        reopen = if error.is_unreadable() && since.elapsed() < OUTAGE_MAX {
+            tokio::time::sleep(RETRY_MAX).await;
+            Reopen::AfterFailedRead
+        } else {
+            let may_discard = reopen == Reopen::BeforeDiscarding;
+            ask_peers(config, disk.clone(), &error, may_discard, starting).await?
+        };
+        let is_discarded = reopen == Reopen::AfterDiscarding;
+        match open_store(config, disk.clone()).await {
+            Err(StartError::Open { source, .. }) if source.damage().is_some() && !is_discarded => {
+                error = source;
+            }
+            opened => {
+                let store = opened?;
+                if !is_discarded {
+                    info!(%path, "data directory is readable again, and keeps its data");
+                }
+                starting.report_obstacle(None);
+                gauge!("store_damaged").set(0);
+                return Ok(store);
+            }
+        }
+    }
+}
+
+/// Asks the peers until the store should be opened again. Discards the data if `may_discard` is
+/// set and the first round allows it, so that both the damage and the answers are recent.
+async fn ask_peers(
     config: &Config,
     disk: Option<Arc<dyn Disk>>,
     error: &OpenError,
+    mut may_discard: bool,
     starting: &StartupServer,
-) -> Result<(), StartError> {
+) -> Result<Reopen, StartError> {
     let part = error.damage().expect("the caller has checked for damage");
     let (path, damage) = (&config.data_dir, nbd_rpc::reason(error));
-    error!(path = %path.display(), damage, "data directory is damaged: asking the other replicas");
-    starting.report_obstacle(Some(format!("the data directory is damaged: {damage}")));
-    gauge!("store_damaged").set(1);
-    let (store, is_joining) = lock(config, disk, part).await?;
+    let stop = |advice| StartError::Damaged { path: path.clone(), damage: damage.clone(), advice };
+    let (store, is_joining) = match lock(config, disk, part).await {
+        Err(StartError::Open { source: source @ OpenError::ShardsUnknown, .. }) => {
+            return Err(stop(format!("The data was kept, because {source}. {REJOIN_BY_HAND}")));
+        }
+        locked => locked?,
+    };
     let check = MajorityCheck {
         cluster: &config.cluster,
         node: &config.node,
         directory: store.directory(),
         shards: config.shards.iter().map(|shard| (*shard, store.is_unformed(*shard))).collect(),
+        checkpoints: store.checkpoints(),
         peers: AdminPeers::default(),
     };
-    let last_resort = last_resort(config, part);
-    let (mut wait, mut logged) = (RETRY_MIN, None::<Instant>);
+    let (since, mut wait, mut logged) = (Instant::now(), RETRY_MIN, None::<Instant>);
     loop {
-        let stop =
-            |advice| StartError::Damaged { path: path.clone(), damage: damage.clone(), advice };
-        let reason = match decide(&check.run().await, is_joining) {
-            Decision::Discard => break,
+        let round = check.run().await;
+        let last_resort = last_resort::advice(&config.node, path, part, check.checkpoints, &round);
+        let reason = match decide(&round.verdicts, is_joining) {
+            Decision::Discard if may_discard => break,
+            Decision::Discard => return Ok(Reopen::BeforeDiscarding),
             Decision::Wait(reason) => reason,
             Decision::Needed(shard) => {
-                let reason = format!("Shard {shard} has no majority without this node");
-                return Err(stop(format!("{reason}, so nothing was changed. {last_resort}")));
+                return Err(stop(format!(
+                    "The other configured nodes cannot form a majority of shard {shard}, so the \
+                     data was kept. If the configuration lacks nodes of the shard, add them. \
+                     {last_resort}"
+                )));
+            }
+            Decision::MayLackEntries(shard, reason) => {
+                return Err(stop(format!(
+                    "Shard {shard} may lack writes that this node has: {reason}. The data was \
+                     kept. {REJOIN_BY_HAND}"
+                )));
             }
             Decision::Removed => {
-                let advice = "No group lists this data directory, so nothing was changed. To make \
+                let advice = "No group lists this data directory, so the data was kept. To make \
                               the node join again, start it with an empty directory";
                 return Err(stop(advice.to_owned()));
             }
         };
+        may_discard = false;
         let advice = format!(
-            "Start the other nodes: this node then rejoins by itself. Only if their data is also \
-             damaged or lost, stop this node and continue as follows. {last_resort}"
+            "Start the other nodes. Only if their data is also damaged or lost, continue as \
+             follows. {last_resort}"
         );
         if logged.is_none_or(|at| at.elapsed() >= LOG_INTERVAL) {
             logged = Some(Instant::now());
@@ -99,42 +174,16 @@ pub(super) async fn discard_when_safe(
         )));
         tokio::time::sleep(wait).await;
         wait = (wait * 2).min(RETRY_MAX);
+        if error.is_unreadable() && since.elapsed() >= REOPEN_INTERVAL {
+            return Ok(Reopen::AfterFailedRead);
+        }
     }
     warn!(path = %path.display(), damage, "discarding the damaged data: other replicas hold it");
     let discarded = run_blocking(move || store.discard()).await;
     discarded.map_err(|source| StartError::Open { path: path.clone(), source })?;
-    starting.report_obstacle(None);
-    gauge!("store_damaged").set(0);
     let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
     gauge!("store_discarded_timestamp_seconds").set(now.as_secs_f64());
-    Ok(())
-}
-
-/// Implements `--discard-damaged-log`, and returns the text for the operator.
-///
-/// # Errors
-/// The log is not damaged, the directory is in use or belongs to another node, or the disk fails.
-pub(crate) fn discard_log(path: &Path, node: &NodeName) -> anyhow::Result<String> {
-    let failed = || format!("cannot discard the log in {}", path.display());
-    // Opening would create a directory whose name is mistyped.
-    std::fs::metadata(path).with_context(failed)?;
-    let disk: Arc<dyn Disk> = Arc::new(FileDisk::open(path).with_context(failed)?);
-    let level_max = nbd_service::format_level_max();
-    let rollbacks = nbd_store::discard_log(&disk, node, level_max, nbd_consensus::decode_change)
-        .with_context(failed)?;
-    let mut text = format!("The damaged log of node {node} is deleted.\n");
-    for ShardRollback { shard, applied, voters, has_unfinished_checkpoint } in rollbacks {
-        let voters: Vec<&str> = voters.iter().map(NodeName::as_str).collect();
-        let voters = voters.join(", ");
-        writeln!(text, "Shard {shard} is back at entry {applied}, with the voters [{voters}].")?;
-        if has_unfinished_checkpoint {
-            text += "  A checkpoint was unfinished. Blocks that it changed fail with an I/O error, \
-                     until a client or another replica replaces them.\n";
-        }
-    }
-    text += "Later writes are lost, unless another replica has them.\n\
-             Start the node. Then check the file systems on its volumes.\n";
-    Ok(text)
+    Ok(Reopen::AfterDiscarding)
 }
 
 /// Locks the directory. Also returns whether any of its replicas was about to join a group.
@@ -169,6 +218,7 @@ fn decide(verdicts: &[(ShardId, Verdict)], is_joining: bool) -> Decision {
             Verdict::Unformed => {}
             Verdict::Unconfirmed(reason) => reasons.push(format!("shard {shard} ({reason})")),
             Verdict::Needed => return Decision::Needed(*shard),
+            Verdict::MayLackEntries(reason) => return Decision::MayLackEntries(*shard, reason),
         }
     }
     match (reasons.is_empty(), is_wanted) {
@@ -178,43 +228,46 @@ fn decide(verdicts: &[(ShardId, Verdict)], is_joining: bool) -> Decision {
     }
 }
 
-/// What an operator can do if no majority holds the data, and what this loses.
-fn last_resort(config: &Config, part: Damage) -> String {
-    match part {
-        Damage::Log => format!(
-            "The next command returns this node to its last checkpoint, which is usually at most \
-             30 s older than its last write. Later writes are lost, unless another replica has \
-             them. Detach the clients, copy the directory, and run: {} --node {} --data-dir {} \
-             --discard-damaged-log",
-            program(),
-            config.node,
-            shell_word(&config.data_dir),
-        ),
-        Damage::Metadata => "No command can repair the metadata. Restore the data directory from \
-                             a backup. Without one, start all nodes of its shards with empty \
-                             directories, and restore the volumes with: nbdctl import"
-            .to_owned(),
-    }
-}
-
-/// The words that start this service. An installation may have `nbdctl` and no links to it.
-fn program() -> &'static str {
-    let is_nbdctl = std::env::args_os().next().is_some_and(|it| Path::new(&it).ends_with("nbdctl"));
-    if is_nbdctl { "nbdctl service nbd-replica" } else { "nbd-replica" }
-}
-
-/// The absolute path, quoted for a shell if necessary.
-fn shell_word(path: &Path) -> String {
-    let text = std::path::absolute(path).as_deref().unwrap_or(path).display().to_string();
-    if text.chars().all(|c| c.is_ascii_alphanumeric() || "/._-".contains(c)) {
-        return text;
-    }
-    format!("'{}'", text.replace('\'', r"'\''"))
-}
-
 #[cfg(test)]
 mod tests {
+    use std::path::Path;
+
+    use clap::Parser as _;
+    use metrics_exporter_prometheus::PrometheusBuilder;
+    use nbd_log::io::{MemoryDisk, OpenMode};
+    use nbd_service::ClusterConfig;
+    use tokio::net::TcpListener;
+
     use super::*;
+    use crate::config::Tuning;
+
+    #[tokio::test]
+    async fn a_read_error_that_goes_away_discards_nothing() {
+        // Nothing listens on these ports, and the node has no peer to call.
+        let toml = "name = 'demo'\n[[nodes]]\nname = 'a'\nnbd = '127.0.0.1:1'\n\
+                    grpc = '127.0.0.1:2'\nhttp = '127.0.0.1:3'\n[[shards]]\nreplicas = ['a']\n";
+        let cluster = ClusterConfig::from_toml(toml, Path::new("cluster.toml")).unwrap();
+        let tuning = Tuning::try_parse_from(["nbd-replica"]).unwrap();
+        let config = Config::new(cluster, "a".parse().unwrap(), "/".into(), tuning).unwrap();
+        let memory = MemoryDisk::new(1);
+        let disk = || Some(Arc::new(memory.clone()) as Arc<dyn Disk>);
+        let old = open_store(&config, disk()).await.unwrap().identity;
+
+        let (file, mut sector) = (memory.open("meta.redb", OpenMode::Existing).unwrap(), [0; 4096]);
+        file.read_exact_at(&mut sector, 0).unwrap();
+        memory.fail_reads("meta.redb", 0..4096);
+        let Err(StartError::Open { source, .. }) = open_store(&config, disk()).await else {
+            panic!("the store must not open");
+        };
+        // A write makes the sector readable again.
+        file.write_at(&sector, 0).unwrap();
+
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let metrics = PrometheusBuilder::new().build_recorder().handle();
+        let starting = StartupServer::serve(&listener, config.node.clone(), vec![], metrics);
+        let store = recover(&config, disk(), source, &starting.unwrap()).await.unwrap();
+        assert_eq!(store.identity, old);
+    }
 
     fn decision(verdicts: [Verdict; 2], is_joining: bool) -> Decision {
         let [first, second] = verdicts;
@@ -232,6 +285,8 @@ mod tests {
         let waits = Decision::Wait("shard 1 (no leader)".to_owned());
         assert_eq!(decision([MEMBER, unconfirmed()], false), waits);
         assert_eq!(decision([unconfirmed(), Verdict::Needed], false), Decision::Needed(ShardId(1)));
+        let kept = Decision::MayLackEntries(ShardId(1), "behind");
+        assert_eq!(decision([MEMBER, Verdict::MayLackEntries("behind")], true), kept);
     }
 
     #[test]
@@ -239,11 +294,5 @@ mod tests {
         assert_eq!(decision([REMOVED, REMOVED], false), Decision::Removed);
         assert_eq!(decision([REMOVED, REMOVED], true), Decision::Discard);
         assert_eq!(decision([REMOVED, MEMBER], false), Decision::Discard);
-    }
-
-    #[test]
-    fn a_path_is_one_word_for_the_shell() {
-        assert_eq!(shell_word(Path::new("/var/lib/node-1")), "/var/lib/node-1");
-        assert_eq!(shell_word(Path::new("/Bob's data")), r"'/Bob'\''s data'");
     }
 }

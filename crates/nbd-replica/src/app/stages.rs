@@ -60,10 +60,10 @@ pub(super) async fn start(
         Err(StartError::Open { source, .. }) if source.damage().is_some() => {
             // The wait can be long. Clients and peers must be refused, and not left waiting.
             drop((nbd, grpc));
-            rebuild::discard_when_safe(&config, disk.clone(), &source, &starting).await?;
+            let store = rebuild::recover(&config, disk, source, &starting).await?;
             nbd = bind("NBD", &config.listen.nbd).await?;
             grpc = bind("gRPC", &config.listen.grpc).await?;
-            open_store(&config, disk).await?
+            store
         }
         opened => opened?,
     };
@@ -354,7 +354,10 @@ impl<'a> NodeContext<'a> {
     }
 }
 
-async fn open_store(config: &Config, disk: Option<Arc<dyn Disk>>) -> Result<NodeStore, StartError> {
+pub(super) async fn open_store(
+    config: &Config,
+    disk: Option<Arc<dyn Disk>>,
+) -> Result<NodeStore, StartError> {
     let options = StoreOptions {
         cluster: config.cluster.name().clone(),
         node: config.node.clone(),
@@ -384,9 +387,13 @@ fn open_blocking(
     options: StoreOptions,
 ) -> Result<NodeStore, StartError> {
     let unusable = |source| StartError::DataDir { path: path.to_owned(), source };
-    let open = |disk| {
-        NodeStore::open(disk, options)
-            .map_err(|source| StartError::Open { path: path.to_owned(), source })
+    let open = |disk: Arc<dyn Disk>| {
+        let store = NodeStore::open(Arc::clone(&disk), options)
+            .map_err(|source| StartError::Open { path: path.to_owned(), source })?;
+        if let Err(error) = store.record_shards(&*disk) {
+            warn!(%error, "cannot write the file shards: damaged metadata will need an operator");
+        }
+        Ok(store)
     };
     if let Some(disk) = disk {
         return open(disk);

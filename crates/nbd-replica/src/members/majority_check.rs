@@ -4,7 +4,7 @@
 //! acknowledgements. It asks only the nodes that are configured for the shard. An empty directory
 //! finds its group through these nodes, and would form a second group if none of them had one.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use nbd_model::{NodeName, ShardId};
@@ -12,6 +12,8 @@ use nbd_rpc::identity::directory_to_bytes;
 use nbd_rpc::{v1, with_timeout};
 use nbd_service::ClusterConfig;
 use nbd_service::tasks::TaskSet;
+use nbd_store::ShardRollback;
+use nbd_store::limits::TERMS_SKIPPED;
 use tokio::time::timeout;
 use tonic::transport::Channel;
 
@@ -32,6 +34,16 @@ pub(crate) enum Verdict {
     Unconfirmed(String),
     /// The other nodes can never form a majority.
     Needed,
+    /// The group has a leader, but may have lost entries that this node has, for this reason.
+    MayLackEntries(&'static str),
+}
+
+/// The result of one round of questions.
+#[derive(Debug)]
+pub(crate) struct Round {
+    pub(crate) verdicts: Vec<(ShardId, Verdict)>,
+    /// The shards for which another node knows other voters than this node's checkpoint has.
+    pub(crate) other_voters: Vec<ShardId>,
 }
 
 /// A node that asks about its shards.
@@ -43,6 +55,8 @@ pub(crate) struct MajorityCheck<'a> {
     pub(crate) directory: u128,
     /// The node's shards, and whether each is known to be unformed on this node.
     pub(crate) shards: BTreeMap<ShardId, bool>,
+    /// The node's last checkpoints, if they are readable.
+    pub(crate) checkpoints: &'a [ShardRollback],
     pub(crate) peers: AdminPeers,
 }
 
@@ -58,7 +72,7 @@ enum Answer {
 
 impl MajorityCheck<'_> {
     /// Asks about all shards at the same time, so that no verdict is older than a few seconds.
-    pub(crate) async fn run(&self) -> Vec<(ShardId, Verdict)> {
+    pub(crate) async fn run(&self) -> Round {
         let mut calls = TaskSet::new();
         for &shard in self.shards.keys() {
             let others = self.cluster.replicas(shard).iter().filter(|node| *node != self.node);
@@ -77,12 +91,22 @@ impl MajorityCheck<'_> {
             }
         }
         let answers: BTreeMap<_, _> = calls.join_all().await.into_iter().collect();
-        let verdict = |(&shard, &is_unformed): (&ShardId, &bool)| {
+        let mut round = Round { verdicts: Vec::new(), other_voters: Vec::new() };
+        for (&shard, &is_unformed) in &self.shards {
             let of_shard = answers.iter().filter(|((asked, _), _)| *asked == shard);
             let of_shard: Vec<_> = of_shard.map(|((_, node), answer)| (node, answer)).collect();
-            (shard, judge(self.node, self.directory, is_unformed, &of_shard))
-        };
-        self.shards.iter().map(verdict).collect()
+            let checkpoint = self.checkpoints.iter().find(|it| it.shard == shard && !is_unformed);
+            let applied = checkpoint.map_or(0, |it| it.applied.0);
+            let verdict = judge(self.node, self.directory, is_unformed, applied, &of_shard);
+            round.verdicts.push((shard, verdict));
+            if let Some(checkpoint) = checkpoint {
+                let voters = checkpoint.voters.iter().map(|(id, _)| id.get()).collect();
+                if of_shard.iter().any(|(_, answer)| has_other_voters(answer, &voters)) {
+                    round.other_voters.push(shard);
+                }
+            }
+        }
+        round
     }
 }
 
@@ -107,11 +131,13 @@ async fn ask(
     Ok(Answer::Formed(group, members.map(tonic::Response::into_inner)))
 }
 
-/// Combines the answers of all other nodes that are configured for a shard.
+/// Combines the answers of all other nodes that are configured for a shard. `applied` is the last
+/// entry of this node's checkpoint, or 0 if that is unknown.
 fn judge(
     me: &NodeName,
     directory: u128,
     is_unformed: bool,
+    applied: u64,
     answers: &[(&NodeName, &Answer)],
 ) -> Verdict {
     let (mut reasons, mut can_help) = (Vec::new(), false);
@@ -122,6 +148,9 @@ fn judge(
             Answer::Formed(group, Err(reason)) => (reason.as_str(), !needs(group, me)),
             Answer::Formed(_, Ok(reply)) => match check_leader_view(reply, me) {
                 Ok(()) => {
+                    if let Some(reason) = possible_loss(reply, applied).filter(|_| !is_unformed) {
+                        return Verdict::MayLackEntries(reason);
+                    }
                     let directory = directory_to_bytes(directory);
                     let mut replicas = reply.members.iter().filter_map(|it| it.replica.as_ref());
                     return Verdict::Held {
@@ -167,6 +196,25 @@ fn check_leader_view(reply: &v1::MembersReply, me: &NodeName) -> Result<(), &'st
     }
 }
 
+/// Why even a majority may lack entries that were once committed.
+///
+/// Terms do not show when or how often a log was discarded. After the first time, no node of the
+/// group can therefore prove that the group has all of its entries.
+const fn possible_loss(reply: &v1::MembersReply, applied: u64) -> Option<&'static str> {
+    if reply.term >= TERMS_SKIPPED {
+        Some("its term shows that an operator has discarded the log of a replica")
+    } else if applied > reply.committed {
+        Some("this node's checkpoint is ahead of the leader's commit index")
+    } else {
+        None
+    }
+}
+
+fn has_other_voters(answer: &Answer, voters: &BTreeSet<u64>) -> bool {
+    let Answer::Formed(group, _) = answer else { return false };
+    group.voters.iter().copied().collect::<BTreeSet<_>>() != *voters
+}
+
 /// Whether every majority of the group includes a voter on this node.
 fn needs(group: &v1::FormationRecord, me: &NodeName) -> bool {
     let is_mine = |id: u64| group.replicas.iter().any(|it| it.id == id && it.node == me.as_str());
@@ -206,7 +254,7 @@ mod tests {
     fn verdict(is_unformed: bool, answers: &[Answer]) -> Verdict {
         let other = "other".parse().unwrap();
         let answers: Vec<_> = answers.iter().map(|answer| (&other, answer)).collect();
-        judge(&"n1".parse().unwrap(), 1, is_unformed, &answers)
+        judge(&"n1".parse().unwrap(), 1, is_unformed, 100, &answers)
     }
 
     fn is_unconfirmed(answers: &[Answer]) -> bool {
@@ -243,6 +291,25 @@ mod tests {
             change(&mut reply.members[2]);
             assert!(is_unconfirmed(&[answer]));
         }
+    }
+
+    #[test]
+    fn a_group_that_may_have_lost_entries_does_not_replace_this_node() {
+        let changes: [fn(&mut v1::MembersReply); 2] =
+            [|it| it.term = TERMS_SKIPPED, |it| it.committed = 99];
+        for change in changes {
+            let mut answer = led(&[(1, false, 90), (2, true, 100), (3, true, 100)]);
+            let Answer::Formed(_, Ok(reply)) = &mut answer else { unreachable!() };
+            change(reply);
+            assert!(matches!(verdict(false, &[answer]), Verdict::MayLackEntries(_)));
+        }
+    }
+
+    #[test]
+    fn a_change_of_the_voters_is_noticed() {
+        assert!(has_other_voters(&leaderless(&[1, 2]), &[1].into()));
+        assert!(!has_other_voters(&leaderless(&[2, 1]), &[1, 2].into()));
+        assert!(!has_other_voters(&Answer::Unformed, &[1].into()));
     }
 
     #[test]

@@ -135,11 +135,17 @@ fn two_damaged_replicas_change_nothing_until_an_operator_decides() {
     assert!(cluster.at_mut(0).terminate().success());
     assert_eq!([0, 1].map(|at| checksums(cluster.at(at))), before);
 
-    // The command restores a majority, and the other node then needs no help.
+    // The command restores a majority. The other node may have later writes, so it keeps its data.
+    assert!(reasons[0].contains("The checkpoint of shard 0 has entry"), "{}", reasons[0]);
     let output = run_named_command(&reasons[0]);
     assert!(output.status.success(), "{output:?}");
     cluster.at_mut(0).start();
-    cluster.at_mut(1).wait_ready();
+    let other = cluster.at_mut(1);
+    assert_eq!(other.wait_exit().code(), Some(1));
+    assert!(other.tail().contains("may lack writes that this node has"), "{}", other.tail());
+    assert_eq!(checksums(other), before[1]);
+    other.wipe();
+    other.start();
     assert_eq!([0, 1].map(|at| voter_id(&cluster, 2, 0, at)), [1, 4]);
     assert_pattern(&mut cluster.at(1).connect("volume").unwrap(), 0, 6 * MIB, 1);
     cluster.wait_until_equal();

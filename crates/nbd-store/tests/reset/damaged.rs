@@ -44,6 +44,7 @@ fn stopped() -> Stopped {
     let checkpointed = (model, node.index);
     (2..10).for_each(|seq| _ = node.propose(write(seq).encode(seq, volume)).unwrap());
     drop(node);
+    NodeStore::open(disk.dyn_disk(), options()).unwrap().record_shards(&disk).unwrap();
     Stopped { disk, volume, checkpointed }
 }
 
@@ -74,7 +75,7 @@ fn run_discard_log(disk: &MemoryDisk) -> Result<Vec<ShardRollback>, DiscardLogEr
 #[test]
 fn lost_wrong_and_unreadable_bytes_are_damage() {
     type Case = (Damage, fn(&MemoryDisk));
-    let cases: [Case; 11] = [
+    let cases: [Case; 12] = [
         (Damage::Log, damage_log),
         (Damage::Log, |disk| disk.remove("log/000001.seg").unwrap()),
         (Damage::Log, |disk| truncate(disk, FIRST_SEGMENT, 8192)),
@@ -86,6 +87,10 @@ fn lost_wrong_and_unreadable_bytes_are_damage() {
         (Damage::Metadata, |disk| disk.flip_bit("meta.redb", 0)),
         (Damage::Metadata, |disk| disk.fail_reads("meta.redb", 4096..1 << 30)),
         (Damage::Metadata, |disk| disk.remove("data").unwrap()),
+        (Damage::Metadata, |disk| {
+            disk.remove("data").unwrap();
+            disk.remove("meta.redb").unwrap();
+        }),
     ];
     let original = stopped().disk;
     for (case, (part, damage)) in cases.into_iter().enumerate() {
@@ -158,6 +163,61 @@ fn a_directory_with_other_shards_is_not_discarded() {
     assert!(matches!(error, OpenError::Shards { .. }), "{error}");
 }
 
+#[test]
+fn a_lost_database_does_not_hide_a_shard() {
+    let disk = stopped().disk;
+    disk.remove("meta.redb").unwrap();
+    let lock = |shard| {
+        DamagedStore::lock(disk.dyn_disk(), &[shard], Damage::Metadata, options().level_max)
+    };
+    assert!(matches!(lock(ShardId(9)), Err(OpenError::ShardsUnknown)));
+    lock(SHARD).unwrap();
+    disk.remove("shards").unwrap();
+    assert!(matches!(lock(SHARD), Err(OpenError::ShardsUnknown)));
+}
+
+#[test]
+fn a_failed_read_differs_from_wrong_bytes() {
+    let original = stopped().disk;
+    for name in [FIRST_SEGMENT, "meta.redb"] {
+        let disk = copy(&original);
+        disk.fail_reads(name, 0..4096);
+        assert!(open_error(&disk, options()).is_unreadable(), "{name}");
+        let disk = copy(&original);
+        truncate(&disk, name, 4096);
+        assert!(!open_error(&disk, options()).is_unreadable(), "{name}");
+    }
+}
+
+#[test]
+fn only_segments_are_deleted_with_the_log() {
+    let Stopped { disk, checkpointed: (_, applied), .. } = stopped();
+    damage_log(&disk);
+    let others = ["log/1.seg", "log/.seg", "log/000000.seg.copy"];
+    for name in others {
+        disk.open(name, OpenMode::CreateNew).unwrap();
+    }
+    let damaged =
+        DamagedStore::lock(disk.dyn_disk(), &[SHARD], Damage::Log, options().level_max).unwrap();
+    let announced = damaged.checkpoints().to_vec();
+    drop(damaged);
+    assert_eq!((announced[0].applied, announced[0].voters.len()), (applied, 3));
+    assert_eq!(run_discard_log(&disk).unwrap(), announced);
+    assert_eq!(disk.list("log").unwrap().len(), others.len());
+}
+
+#[test]
+fn a_copy_that_is_restored_over_an_unfinished_command_keeps_its_log() {
+    let disk = stopped().disk;
+    let mut identity = [0; 176];
+    disk.open("identity", OpenMode::Existing).unwrap().read_exact_at(&mut identity, 0).unwrap();
+    disk.open("discard-log", OpenMode::CreateNew).unwrap().write_at(&identity, 0).unwrap();
+    assert!(matches!(open_error(&disk, options()), OpenError::TwoIdentities));
+    let refused = run_discard_log(&disk);
+    assert!(matches!(refused, Err(DiscardLogError::Open(OpenError::TwoIdentities))));
+    assert!(disk.exists(FIRST_SEGMENT).unwrap());
+}
+
 /// Runs `work` on copies of `disk` that lose power at each sync in turn, and checks what remains.
 fn at_every_sync(
     disk: &MemoryDisk,
@@ -225,4 +285,23 @@ fn discarding_the_log_survives_a_crash_at_any_point() {
         assert_ne!(written, [0; 4096]);
         assert_eq!(Node::open(&copy(&disk)).unwrap().read(volume, 0, 4096).unwrap(), written);
     });
+}
+
+// Goal: a process dies before it syncs the rename, and the next one loses power. The old id must
+// not return without its log and in its old term.
+#[test]
+fn a_resumed_deletion_first_makes_the_rename_durable() {
+    let disk = stopped().disk;
+    damage_log(&disk);
+    let old = directory(&disk);
+    let open: fn(&MemoryDisk) -> bool = |disk| Node::open(disk).is_ok();
+    let command: fn(&MemoryDisk) -> bool = |disk| run_discard_log(disk).is_ok();
+    for (name, resume) in [("discard-all", open), ("discard-log", open), ("discard-log", command)] {
+        let work = |disk: &MemoryDisk| disk.rename("identity", name).is_ok() && resume(disk);
+        at_every_sync(&disk, work, |disk| match Node::open(&disk) {
+            Ok(_) if name == "discard-all" => assert_ne!(directory(&disk), old),
+            Ok(node) => assert!(node.raft.hard_state.term >= Term(TERMS_SKIPPED)),
+            Err(error) => assert_eq!(error.damage(), Some(Damage::Log), "{error}"),
+        });
+    }
 }
