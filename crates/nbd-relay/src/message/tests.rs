@@ -100,7 +100,9 @@ fn a_hello_with_texts_out_of_bounds_is_refused() {
 
 #[test]
 fn a_hello_of_an_earlier_release_has_the_first_format_level() {
-    let body = hello("demo", "n1", "c").body();
+    let (session, volume, owner) = (SessionId(9), VolumeId(1), Owner { node: 1, incarnation: 1 });
+    let (cluster, caller) = ("demo".to_owned(), Caller::default());
+    let body = Hello { cluster, shard: 0, session, epoch: Epoch(1), volume, owner, caller }.body();
     let decode = |level_max| {
         FromCaller::decode(frame(&wire(|out| {
             put(out, Kind::Hello, 0, level_max, &body);

@@ -204,7 +204,7 @@ fn decide(
     for state in now.values() {
         if let FounderState::Formed(formation) = state {
             let is_me = |known: &ReplicaInfo| known.id == my_id && known.directory == me.directory;
-            // A raise of the format level prepares only members, so a mere registration is too little.
+            // A registration is not enough, because a raise of the level prepares only members.
             if !formation.replicas.iter().any(is_me) || !formation.membership.contains(my_id) {
                 return FormationDecision::Join;
             }

@@ -39,8 +39,8 @@ fn not_ready(member: &ReplicaInfo, status: &Status) -> Status {
 }
 
 impl AdminService {
-    /// Raises the level of a shard that this node leads. With `only_new_nodes`, fails if the node of
-    /// a member had data when it started.
+    /// Raises the level of a shard that this node leads. With `only_new_nodes`, fails if the node
+    /// of a member had data when it started.
     pub(super) async fn raise(
         &self,
         leader: &AdminLeader,
