@@ -36,6 +36,9 @@ const STEP: u64 = MILLISECOND;
 /// Longest time for the cluster to recover after the last fault has ended.
 const RECOVERY_MAX: u64 = 120 * SECOND;
 
+/// Replaces [`RECOVERY_MAX`] in a world with a small disk, where nothing needs to recover.
+const SETTLING_MAX: u64 = 20 * SECOND;
+
 /// A service or a client. An error fails the world.
 type Program = Pin<Box<dyn Future<Output = anyhow::Result<()>> + Send>>;
 
@@ -201,11 +204,12 @@ impl World {
     }
 
     fn wait_for(&mut self, phase: &str, running: &TaskTracker) -> anyhow::Result<()> {
-        let deadline = self.now.plus(RECOVERY_MAX);
+        let limit = if self.scenario.has_small_disk() { SETTLING_MAX } else { RECOVERY_MAX };
+        let deadline = self.now.plus(limit);
         while !running.is_empty() {
             if self.now >= deadline {
                 let reason = self.records.waiting_for.lock();
-                bail!("{phase} did not end within {} s: {reason}", RECOVERY_MAX / SECOND);
+                bail!("{phase} did not end within {} s: {reason}", limit / SECOND);
             }
             self.step()?;
         }

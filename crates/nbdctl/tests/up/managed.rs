@@ -10,9 +10,7 @@ use nbd_testkit::process::Signal;
 use serde_json::Value;
 use tempfile::TempDir;
 
-use crate::support::{
-    SMALL_LOG, Up, command, fails as exits, nbdctl, port_after, replica_ports, wait_until,
-};
+use crate::support::{SMALL_LOG, Up, command, nbdctl, port_after, replica_ports, wait_until};
 
 fn run(up: &Up, command: &str) -> Output {
     up.nbdctl(&command.split(' ').collect::<Vec<_>>()).output().unwrap()
@@ -210,7 +208,9 @@ fn only_the_operator_raises_the_format_level_of_an_existing_cluster() {
     assert_eq!([&shards[0]["level"], &shards[1]["level"]], [2, 2]);
     up.stop(Signal::TERM);
 
-    let (_, printed) = exits(&mut up_command(&directory, false).0);
+    let refused = up_command(&directory, false).0.output().unwrap();
+    let printed = String::from_utf8(refused.stderr).unwrap();
+    assert_eq!(refused.status.code(), Some(1), "{printed}");
     let reason = "format level 2 is needed, but the program supports only levels up to 1";
     assert!(printed.contains(reason), "{printed}");
 }
