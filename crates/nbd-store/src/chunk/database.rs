@@ -2,7 +2,7 @@
 //!
 //! | table | key | value |
 //! | --- | --- | --- |
-//! | `format` | "version" | see [`format`] |
+//! | `format` | "version" | see [`mod@format`] |
 //! | `shards` | shard u32 | see [`super::record`] |
 //! | `members` | shard u32 | see [`crate::members`] |
 //! | `volumes` | volume u64 | see [`super::record`] |
