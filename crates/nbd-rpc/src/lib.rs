@@ -6,7 +6,7 @@
 //! - [`v1`]: the generated code. `cargo xtask proto` regenerates it.
 //! - `client`, `server` and `codec`: what the generated clients and servers do. Their users compile
 //!   almost none of tonic's generic code.
-//! - [`connect`]: [`channel`], [`server`] and [`incoming`], with one set of HTTP/2 settings.
+//! - [`connect`]: [`channel`], [`server()`] and [`incoming`], with one set of HTTP/2 settings.
 //! - [`channels`]: a cache of channels.
 //! - [`identity`]: checks of protocol version, cluster, node, directory and replica.
 //! - [`error`]: [`CallRefusal`] for refused calls, and [`reason`] to describe failed calls.
