@@ -14,6 +14,7 @@ use std::sync::Arc;
 
 use nbd_log::io::{Disk, DiskLock, is_unreadable};
 use nbd_log::log::pool::LOG_DIR;
+use nbd_log::log::recovery::is_segment_file;
 use nbd_log::log::{HardState, LogOpenError, LogPosition, LogReadError, RecoveryFinding};
 use nbd_model::{FormatLevel, LogIndex, MembershipChange, NodeName, ReplicaId, ShardId, Term};
 use rand::{Rng, RngExt};
@@ -334,10 +335,7 @@ pub(crate) fn segment_files(disk: &dyn Disk) -> io::Result<Vec<String>> {
     if !disk.exists(LOG_DIR)? {
         return Ok(Vec::new());
     }
-    let is_number =
-        |stem: &str| (6..=12).contains(&stem.len()) && stem.bytes().all(|it| it.is_ascii_digit());
-    let entries = disk.list(LOG_DIR)?.into_iter();
-    let segments = entries.filter(|entry| entry.strip_suffix(".seg").is_some_and(is_number));
+    let segments = disk.list(LOG_DIR)?.into_iter().filter(|entry| is_segment_file(entry));
     Ok(segments.map(|entry| format!("{LOG_DIR}/{entry}")).collect())
 }
 

@@ -143,6 +143,12 @@ fn find_segments(
     Ok((found, next_file))
 }
 
+/// Whether recovery takes this entry of the log's directory for a segment.
+#[must_use]
+pub fn is_segment_file(entry: &str) -> bool {
+    matches!(file_number(entry), Some((_, "seg")))
+}
+
 /// Splits `000123.seg` into number and extension. Returns `None` for other name patterns.
 fn file_number(entry: &str) -> Option<(u64, &str)> {
     let (number, extension) = entry.split_once('.')?;
