@@ -5,6 +5,8 @@ use std::net::TcpStream;
 use std::process::Output;
 use std::time::{Duration, Instant};
 
+use nbd_rpc::v1;
+use nbd_rpc::v1::admin_client::AdminClient;
 use nbd_testkit::free_port;
 use nbd_testkit::process::Signal;
 use serde_json::Value;
@@ -184,6 +186,17 @@ fn start_release(data: &TempDir, is_next_release: bool) -> Up {
     Up::spawn(&mut command, nbd, http)
 }
 
+/// Asks for level 2 as the founder of a new shard does, and returns the refusal.
+fn raise_as_founder(up: &Up) -> tonic::Status {
+    let (cluster, node) = ("cinderblock".to_owned(), json(up, "node show nbd-1-1"));
+    let to = Some(v1::ShardAddress { cluster, shard: 0, forwarded: false });
+    let request = v1::RaiseFormatLevelRequest { to, level: 2, only_new_nodes: true };
+    tokio::runtime::Runtime::new().unwrap().block_on(async {
+        let channel = nbd_rpc::channel(node["grpc"].as_str().unwrap()).unwrap().connect_lazy();
+        AdminClient::new(channel).raise_format_level(request).await.unwrap_err()
+    })
+}
+
 #[test]
 fn a_new_cluster_begins_at_the_highest_format_level() {
     let directory = TempDir::new().unwrap();
@@ -201,6 +214,8 @@ fn only_the_operator_raises_the_format_level_of_an_existing_cluster() {
     up.stop(Signal::TERM);
 
     let up = start_release(&directory, true);
+    let refusal = raise_as_founder(&up);
+    assert!(refusal.message().contains("has data that an earlier release may need"), "{refusal}");
     let ready = "The format level is 1. Run `nbdctl cluster upgrade` to raise it to 2.\n";
     assert_eq!(succeeds(&up, "cluster upgrade --check"), ready);
     assert_eq!(succeeds(&up, "cluster upgrade"), "Raised the format level from 1 to 2.\n");
