@@ -115,13 +115,16 @@ fn ext4_grows_with_its_volume() {
     });
 }
 
-/// Makes the scenario `persist` wait for the guest's reconnect monitor before each kill, instead of
-/// only sleeping for `$BEFORE`. A monitor that starts after the kill never reconnects.
-const WAIT_FOR_MONITOR: &str = r#"
+/// Makes the scenario `persist` wait for the guest's reconnect monitor and for its writer before
+/// each kill, instead of only sleeping for `$BEFORE`. A monitor that starts after the kill never
+/// reconnects. The scenario fails if the writer has not yet recorded its first write.
+const WAIT_FOR_GUEST: &str = r#"
 BEFORE=monitor
 sleep() {
     if [ "$1" = monitor ]; then
         until grep -qs monitoring /tmp/monitor.log; do command sleep 0.1; done
+        until [ -s "${RECORD:-/tmp/acked}" ]; do command sleep 0.1; done
+        RECORD=/tmp/fs.sum
         set -- 1
     fi
     command sleep "$@"
@@ -133,7 +136,7 @@ fn synced_writes_survive_the_loss_of_leader_and_load_balancer() {
     let script = tempfile::NamedTempFile::new().unwrap();
     if let Some(rig) = &*RIG {
         let scenario = fs::read_to_string(rig.with_file_name("scenarios/persist")).unwrap();
-        fs::write(&script, format!("{WAIT_FOR_MONITOR}{scenario}")).unwrap();
+        fs::write(&script, format!("{WAIT_FOR_GUEST}{scenario}")).unwrap();
     }
     let script = script.path().to_str().unwrap();
     run_with(script, &["AFTER=1", "PERSIST_WAIT=2"], |cluster, balancer| {
