@@ -4,20 +4,19 @@ use std::path::{Path, PathBuf};
 use std::time::Instant;
 
 use crate::process::{cargo, run as run_command};
-use crate::test::Totals;
+use crate::test::{Job, Totals};
 use crate::{deps, drawings, test, tidy, tools};
 
-/// Runs all checks and then the tests, even after a failure. Each check counts as one test.
+/// Runs all checks and tests, even after a failure. Each check counts as one test. The slow checks
+/// run beside the tests.
 pub(crate) fn run(root: &Path, no_install: bool) -> Totals {
     let mut totals = Totals::default();
     totals += check("format", || format(root));
-    totals += check("clippy", || clippy(root));
-    totals += check("docs", || docs(root));
     totals += check("deps", || deps::check(root));
     totals += check("tidy", || tidy::check(root).and_then(|()| drawings::check(root)));
     let started = start("tests");
     tools::ensure(root, !no_install);
-    let tests = test::run(root, &[]);
+    let tests = test::run_all(root, vec![clippy(root), docs(root)]);
     end("tests", tests.is_success(), started);
     totals += tests;
     totals
@@ -55,15 +54,15 @@ fn format(root: &Path) -> anyhow::Result<()> {
     workspace
 }
 
-fn clippy(root: &Path) -> anyhow::Result<()> {
+fn clippy(root: &Path) -> Job {
     let mut clippy = cargo(root);
     clippy.args(["clippy", "--locked", "--workspace", "--all-targets", "--", "-D", "warnings"]);
-    run_command(&mut clippy)
+    Job::check(clippy)
 }
 
-fn docs(root: &Path) -> anyhow::Result<()> {
+fn docs(root: &Path) -> Job {
     let mut doc = cargo(root);
     doc.env("RUSTDOCFLAGS", "-D warnings");
     doc.args(["doc", "--locked", "--workspace", "--no-deps", "--document-private-items"]);
-    run_command(&mut doc)
+    Job::check(doc)
 }

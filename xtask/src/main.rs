@@ -118,7 +118,11 @@ fn run(command: Command) -> anyhow::Result<bool> {
     match command {
         Command::Test { no_install, args } => {
             tools::ensure(&root, !no_install);
-            Ok(test::run(&root, &args).report())
+            let totals = match args.as_slice() {
+                [] => test::run_all(&root, Vec::new()),
+                args => test::run_selected(&root, args),
+            };
+            Ok(totals.report())
         }
         Command::Ci { no_install } => Ok(ci::run(&root, no_install).report()),
         Command::Deps => deps::check(&root).map(|()| true),

@@ -1,22 +1,29 @@
 //! `cargo xtask test`: runs all tests of the workspace and prints the totals.
 //!
-//! cargo prints one summary for each test binary, and this module adds them up. A binary that dies
-//! without a summary counts as a failure, and so does a compile error.
+//! Each test binary prints a summary, and this module adds them up. A binary that dies without a
+//! summary counts as a failure, and so does a compile error.
+//!
+//! Tests with real processes mostly wait. They run one binary after the other, while work without
+//! deadlines uses the idle time at the lowest priority.
 //!
 //! A test that lacks a tool writes its name to the file in [`SKIP_LOG`]
 //! (`nbd_testkit::require_tools!`). The harness reports such a test as passed, but the totals count
 //! it as skipped. The container test ([`compose`]) counts as one test, and skips in the same way.
 
+mod binaries;
+mod job;
 mod summary;
 
-use std::io::{BufRead as _, BufReader, Write as _};
+use std::io::Write;
 use std::ops::AddAssign;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
+use std::process::Command;
+use std::thread::ScopedJoinHandle;
 
 use anyhow::Context as _;
 
-use self::summary::Summary;
+use self::binaries::TestBinary;
+pub(crate) use self::job::Job;
 use crate::{compose, process};
 
 /// The variable with the path of the skip log. Each skipped test appends a line with the reason.
@@ -66,9 +73,18 @@ impl AddAssign for Totals {
     }
 }
 
-/// Builds and runs the tests. Passes `args` to `cargo test`.
-pub(crate) fn run(root: &Path, args: &[String]) -> Totals {
-    try_run(root, args).unwrap_or_else(|error| {
+/// Builds and runs all tests, and runs `checks` in the background.
+pub(crate) fn run_all(root: &Path, checks: Vec<Job>) -> Totals {
+    build_and_count(root, |suite| suite.run_all(checks))
+}
+
+/// Builds all tests, and runs `cargo test` with `args`.
+pub(crate) fn run_selected(root: &Path, args: &[String]) -> Totals {
+    build_and_count(root, |suite| Ok(suite.cargo_test(args).run(&mut std::io::stdout())))
+}
+
+fn build_and_count(root: &Path, run: impl FnOnce(&Suite) -> anyhow::Result<Totals>) -> Totals {
+    try_build_and_count(root, run).unwrap_or_else(|error| {
         println!("error: {error:#}");
         Totals::ONE_FAILED
     })
@@ -81,11 +97,14 @@ pub(crate) fn build(root: &Path) -> anyhow::Result<PathBuf> {
     target_directory(root)
 }
 
-fn try_run(root: &Path, args: &[String]) -> anyhow::Result<Totals> {
+fn try_build_and_count(
+    root: &Path,
+    run: impl FnOnce(&Suite) -> anyhow::Result<Totals>,
+) -> anyhow::Result<Totals> {
     let target = build(root)?;
     let skip_log = target.join(format!("skipped-tests-{}.log", std::process::id()));
     std::fs::write(&skip_log, "").with_context(|| format!("create {}", skip_log.display()))?;
-    let result = run_all(root, &target, &skip_log, args);
+    let result = run(&Suite { root, target: &target, skip_log: &skip_log });
     let log =
         std::fs::read_to_string(&skip_log).with_context(|| format!("read {}", skip_log.display()));
     let _ = std::fs::remove_file(&skip_log);
@@ -98,41 +117,62 @@ fn try_run(root: &Path, args: &[String]) -> anyhow::Result<Totals> {
     Ok(totals)
 }
 
-fn run_all(root: &Path, target: &Path, skip_log: &Path, args: &[String]) -> anyhow::Result<Totals> {
-    let mut tests = process::cargo(root);
-    tests.args(["test", "--no-fail-fast"]).args(WORKSPACE).args(args);
-    tests.env(SKIP_LOG, skip_log).env(BIN_DIR, target.join("debug"));
-    if !args.is_empty() {
-        return run_cargo_test(tests);
-    }
-    // The container test and many other tests mostly wait, so running them in parallel saves time.
-    std::thread::scope(|scope| {
-        let containers = scope.spawn(|| compose::as_one_test(root, target, skip_log));
-        let mut totals = run_cargo_test(tests)?;
-        let (one, printed) =
-            containers.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
-        print!("{printed}");
-        totals += one;
-        Ok(totals)
-    })
+/// The tests of the workspace, after their build.
+struct Suite<'a> {
+    root: &'a Path,
+    target: &'a Path,
+    skip_log: &'a Path,
 }
 
-fn run_cargo_test(mut command: Command) -> anyhow::Result<Totals> {
-    println!("$ {}", process::show(&command));
-    let mut child = command.stdout(Stdio::piped()).spawn().context("start cargo test")?;
-    let stdout = child.stdout.take().context("cargo test has no standard output")?;
+impl Suite<'_> {
+    fn run_all(&self, checks: Vec<Job>) -> anyhow::Result<Totals> {
+        let (mut foreground, mut background) = (Vec::new(), checks);
+        for binary in TestBinary::all(self.root, &WORKSPACE)? {
+            let jobs = if binary.has_deadlines() { &mut foreground } else { &mut background };
+            jobs.push(self.job(binary.command()));
+        }
+        background.push(self.cargo_test(&["--doc".to_owned()]));
 
-    let mut summary = Summary::default();
-    let mut lines = BufReader::new(stdout);
-    let mut line = Vec::new();
-    while lines.read_until(b'\n', &mut line).context("read from cargo test")? > 0 {
-        // Keep counting even if standard output is closed.
-        let _ = std::io::stdout().write_all(&line);
-        summary.read_line(String::from_utf8_lossy(&line).trim_end());
-        line.clear();
+        Ok(std::thread::scope(|scope| {
+            let containers =
+                scope.spawn(|| compose::as_one_test(self.root, self.target, self.skip_log));
+            let background = scope.spawn(|| {
+                let mut output = Vec::new();
+                let totals = run_each(background.into_iter().map(Job::in_background), &mut output);
+                (totals, String::from_utf8_lossy(&output).into_owned())
+            });
+            let mut totals = run_each(foreground, &mut std::io::stdout());
+            totals += join_and_print(background);
+            totals += join_and_print(containers);
+            totals
+        }))
     }
-    let status = child.wait().context("wait for cargo test")?;
-    Ok(summary.finish(status.success()))
+
+    fn cargo_test(&self, args: &[String]) -> Job {
+        let mut cargo = process::cargo(self.root);
+        cargo.args(["test", "--no-fail-fast"]).args(WORKSPACE).args(args);
+        self.job(cargo)
+    }
+
+    fn job(&self, mut command: Command) -> Job {
+        command.env(SKIP_LOG, self.skip_log).env(BIN_DIR, self.target.join("debug"));
+        Job::tests(command)
+    }
+}
+
+fn run_each(jobs: impl IntoIterator<Item = Job>, output: &mut dyn Write) -> Totals {
+    let mut totals = Totals::default();
+    for job in jobs {
+        totals += job.run(output);
+    }
+    totals
+}
+
+/// Waits for a thread that has captured the output of its tests, and prints this output.
+fn join_and_print(thread: ScopedJoinHandle<'_, (Totals, String)>) -> Totals {
+    let (totals, output) = thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
+    print!("{output}");
+    totals
 }
 
 /// The distinct tests that a skip log names.
