@@ -5,6 +5,7 @@
 //! detect plausible lies, such as a false acknowledgement.
 
 use nbd_model::{EntryDefect, ReplicaId};
+use nbd_planted::{Fault, is_planted};
 use protobuf::ProtobufEnum as _;
 use raft::eraftpb::{EntryType, Message, MessageType};
 
@@ -44,7 +45,8 @@ impl MessageGuard {
             return Err(MessageError::Recipient { to: message.to });
         }
         let from = message.from;
-        let newcomer = is_from_leader_or_candidate(message.msg_type);
+        let is_past = is_planted(Fault::EarlierLeaderUnanswered) && message.term < self.term;
+        let newcomer = is_from_leader_or_candidate(message.msg_type) && !is_past;
         if from == self.replica || from == 0 || !(newcomer || is_member(from)) {
             return Err(MessageError::Sender { from });
         }

@@ -57,6 +57,20 @@ faults! {
         DamagedEntryNeeded = "damaged-entry-needed",
         /// A membership change is reported as complete before a majority knows of its commit.
         ChangeReportedEarly = "change-reported-early",
+        /// A resync deletes a copied chunk if the old log trims the chunk and then its neighbour.
+        CopiedChunkDeleted = "copied-chunk-deleted",
+        /// A resync keeps the old copy of a chunk that the source listed and then removed.
+        VanishedChunkKept = "vanished-chunk-kept",
+        /// The leader does not keep the log behind a snapshot that a follower copies.
+        LogNotKeptForResync = "log-not-kept-for-resync",
+        /// A voter that still copies data counts as working when another voter is removed.
+        CopyingVoterCounted = "copying-voter-counted",
+        /// A replica does not answer an unknown leader or candidate of an earlier term.
+        EarlierLeaderUnanswered = "earlier-leader-unanswered",
+        /// An installation waits for all log writes, and heartbeat responses keep adding some.
+        InstallWaitsForIdleLog = "install-waits-for-idle-log",
+        /// A replica with a hung disk keeps campaigning, and each attempt queues a log write.
+        LogQueueUnbounded = "log-queue-unbounded",
     }
 
     /// The faults that `nbd-sim-services` finds, with their names.

@@ -26,6 +26,7 @@ mod passes;
 use std::time::Duration;
 
 use nbd_model::LogIndex;
+use nbd_planted::{Fault, is_planted};
 use nbd_store::{ChunkKey, ChunkRun, ChunkVersion, ShardSnapshot};
 
 pub use self::compare::{ChunkDifferences, compare_chunks, digest_range_from, unequal_ranges};
@@ -254,7 +255,12 @@ impl Resync {
 
     /// Takes the result of the last step and returns the next step. `now` may have any fixed
     /// origin.
-    pub fn step(&mut self, now: Duration, result: ResyncStepResult) -> ResyncStep {
+    pub fn step(&mut self, now: Duration, mut result: ResyncStepResult) -> ResyncStep {
+        if is_planted(Fault::VanishedChunkKept)
+            && let ResyncStepResult::Stored { gone } = &mut result
+        {
+            gone.clear();
+        }
         match result {
             ResyncStepResult::Failed => return self.failed(),
             ResyncStepResult::Paused => return self.next_step(),

@@ -81,6 +81,15 @@ pub enum FailureKind {
     /// Writes wait for one hung disk although a majority has stored them.
     #[error("no write was answered for {0} ms although only one node's disk hangs")]
     WaitsForOneDisk(u64),
+    /// The leader accepted a removal although the remaining voters cannot commit.
+    #[error("entry {index} was not committed for {waited_ms} ms after the removal of a voter")]
+    RemovalStopsWrites { index: LogIndex, waited_ms: u64 },
+    /// A replica's memory use grows while its disk hangs.
+    #[error("{writes} log writes of one replica wait for the disk of node {node}")]
+    LogQueueTooLong { node: usize, writes: usize },
+    /// A replica stays behind while clients write, although all faults are healed.
+    #[error("node {node} does not catch up while clients write: {state}")]
+    StaysBehind { node: usize, state: String },
     /// The cluster makes no progress although all faults are healed.
     #[error("stuck: {0}")]
     Stuck(String),

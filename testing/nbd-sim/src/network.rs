@@ -119,6 +119,13 @@ impl<M> Network<M> {
         from != to && self.blocked[from * self.hosts + to] > 0
     }
 
+    /// Whether a partition, loss or latency spikes can hold up a message.
+    #[must_use]
+    pub fn is_faulty(&self) -> bool {
+        let is_partitioned = self.blocked.iter().any(|count| *count > 0);
+        is_partitioned || self.profile.loss_ppm > 0 || self.profile.spike_ppm > 0
+    }
+
     fn delay(&mut self, from: Host, to: Host) -> Nanos {
         if from == to {
             return 1_000;

@@ -1,5 +1,7 @@
 //! The parameters of a run: cluster size, workload, and the kinds and rates of faults.
 
+mod situations;
+
 use std::collections::BTreeMap;
 
 use nbd_consensus::ReadMode;
@@ -71,6 +73,18 @@ pub enum FaultKind {
     /// A node loses its disk. As soon as the leader reports the replacement replica as a voter, the
     /// leader loses its disk too.
     WipeAgain,
+    /// A follower is cut off for so long that it may need a resync. The first messages that it
+    /// misses may arrive long after its return, as from the buffers of an old connection.
+    Absence,
+    /// Other shards keep the log of one node busy, so that each write waits for theirs.
+    BusyDisk,
+    /// An operator removes a voter, preferably while a replica copies data. The node then rejoins.
+    RemoveVoter,
+    /// All links between nodes fail. Those of one node work only during its pre-votes, so its term
+    /// rises unnoticed. This node returns long after the others.
+    FlappingLink,
+    /// A node gets a new disk, even while another node is away. Its new replica may then lead.
+    Replace,
 }
 
 impl FaultKind {
@@ -109,6 +123,8 @@ impl FaultKind {
             }
             Self::CrashInCheckpoint | Self::Strand | Self::Resize | Self::Recreate => SECOND,
             Self::HungLeader | Self::Misread | Self::DamagedLog | Self::WipeAgain => SECOND,
+            Self::BusyDisk | Self::RemoveVoter | Self::FlappingLink => 300 * MILLISECOND,
+            Self::Absence | Self::Replace => 1_500 * MILLISECOND,
             Self::BitFlip | Self::FrontCrash | Self::FailedSync => 2 * SECOND,
             Self::FullDisk | Self::HungDisk | Self::Blackout | Self::Wipe => 3 * SECOND,
         }
@@ -125,6 +141,18 @@ pub enum Drift {
     /// One clock is as slow as the bound allows, and the others are as fast. This is the worst case
     /// for a lease of the slow node.
     Opposed,
+}
+
+/// Where the requests of clients go.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Access {
+    /// Most requests start in the hot sectors.
+    Hot,
+    /// Requests go to two neighbouring chunks, and soon move on to others.
+    Wandering,
+    /// Requests go to the first blocks of chunks, and half of the mutations are trims. The trim of
+    /// one block then often frees a chunk.
+    Sparse,
 }
 
 /// Latency and reliability of the network.
@@ -172,6 +200,7 @@ pub struct Profile {
     pub sectors: u64,
     /// Most requests start in the first `hot_sectors` sectors.
     pub hot_sectors: u64,
+    pub access: Access,
     pub clients: usize,
     /// Number of clients that only read.
     pub readers: usize,
@@ -180,6 +209,8 @@ pub struct Profile {
     pub at_nodes_ppm: u32,
     /// Total number of requests of all clients.
     pub operations: u32,
+    /// Clients continue after the faults end, until every replica has caught up.
+    pub steady_load: bool,
     /// Maximum number of in-flight requests of a client.
     pub depth: usize,
     /// Maximum pause between two requests of a client.
@@ -240,6 +271,7 @@ impl Profile {
         if rng.chance(500_000) {
             profile.split_reads(&mut rng);
         }
+        profile.maybe_add_situation(&mut rng);
         profile
     }
 
@@ -262,10 +294,12 @@ impl Profile {
             volumes: rng.random_range(1..=2).max(shards as usize),
             sectors,
             hot_sectors: rng.random_range(4..=48).min(sectors),
+            access: Access::Hot,
             clients: rng.random_range(2..=4),
             readers: 0,
             at_nodes_ppm: 300_000,
             operations: rng.random_range(80..=300),
+            steady_load: false,
             depth: rng.random_range(1..=4),
             think_max: rng.span(MILLISECOND, 60 * MILLISECOND),
             reads_ppm: rng.random_range(200_000..=700_000),
@@ -301,7 +335,7 @@ impl Profile {
 
 impl Profile {
     /// The names that [`Self::named`] accepts.
-    pub const NAMES: [&'static str; 18] = [
+    pub const NAMES: [&'static str; 24] = [
         "calm",
         "elections",
         "cut",
@@ -320,6 +354,12 @@ impl Profile {
         "misreads",
         "damages",
         "successors",
+        "holes",
+        "steady",
+        "busy",
+        "removals",
+        "returns",
+        "queues",
     ];
 
     /// Returns a profile that focuses on one scenario. The seed determines the other parameters.
@@ -344,6 +384,12 @@ impl Profile {
     /// | `misreads` | flipped bits in reads during recovery |
     /// | `damages` | damaged entries that followers need |
     /// | `successors` | replicas that are replaced in quick succession |
+    /// | `holes` | trims of single blocks free chunks while a replica copies them |
+    /// | `steady` | replicas catch up while clients keep writing |
+    /// | `busy` | like `steady`, while other shards keep one log busy |
+    /// | `removals` | an operator removes voters while a replica copies data |
+    /// | `returns` | a replica returns with a later term, and others were replaced meanwhile |
+    /// | `queues` | disks hang while connections break |
     #[must_use]
     pub fn named(name: &str, seed: u64) -> Option<Self> {
         let mut rng = Streams::new(seed).of(Purpose::Profile);
@@ -407,17 +453,6 @@ impl Profile {
                 profile.stress_resyncs(&mut rng);
                 &[(FaultKind::Strand, 500 * MILLISECOND)]
             }
-            "trims" => {
-                profile.stress_resyncs(&mut rng);
-                (profile.sectors, profile.hot_sectors) = (512, 500);
-                (profile.clients, profile.depth, profile.operations) = (2, 1, 250);
-                (profile.reads_ppm, profile.chunk_trims_ppm) = (50_000, 400_000);
-                profile.think_max = 60 * MILLISECOND;
-                profile.retention_bytes = vec![0];
-                profile.checkpoint_interval = rng.span(40 * MILLISECOND, 100 * MILLISECOND);
-                profile.transfer_delay_max = rng.span(40 * MILLISECOND, 120 * MILLISECOND);
-                &[(FaultKind::Strand, 1_500 * MILLISECOND)]
-            }
             "volumes" => {
                 profile.stress_resyncs(&mut rng);
                 profile.volumes = 2;
@@ -463,7 +498,7 @@ impl Profile {
                 profile.think_max = 30 * MILLISECOND;
                 &[(FaultKind::WipeAgain, 700 * MILLISECOND)]
             }
-            _ => return None,
+            _ => return profile.add_situation(name, &mut rng).then_some(profile),
         };
         profile.faults.extend(faults.iter().copied());
         Some(profile)

@@ -13,16 +13,20 @@
 //! - `server`: handles requests from front ends. `resync`: brings a replica up to date.
 //! - `front`: sessions and leader discovery. `clients`: the workload.
 //! - `catalogue`: resizes and deletes volumes.
-//! - `nemesis`, `disks`: fault injection. `phases`: healing, and the final checks.
+//! - `nemesis`, `disks`, `links`: fault injection. `operator`: removes and replaces replicas.
+//! - `phases`: healing, and the final checks. `catch_up`: the checks of replicas that lagged.
 
 mod catalogue;
+mod catch_up;
 mod clients;
 mod disks;
 mod event;
 mod front;
+mod links;
 mod log;
 mod nemesis;
 mod node;
+mod operator;
 mod phases;
 mod resync;
 mod server;
@@ -31,7 +35,9 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use nbd_consensus::{Role, Timestamp};
-use nbd_model::{Epoch, Outcome, Owner, Rejection, ReplicaId, SessionId, ShardId, VolumeId};
+use nbd_model::{
+    Epoch, LogIndex, Outcome, Owner, Rejection, ReplicaId, SessionId, ShardId, VolumeId,
+};
 use nbd_session::{Query, QueryId};
 use nbd_shard::{Actions, LogTail, ReplicaEvent, ReplicaReply};
 use nbd_store::SpaceReservation;
@@ -96,7 +102,7 @@ enum ReplyTo {
     Barrier(ReadJob),
     /// A command that belongs to no attachment.
     Run(ConnectionId),
-    /// A step in rejoining a wiped node.
+    /// A step in rejoining a wiped node, or the removal of a node's replica.
     Member { node: usize },
 }
 
@@ -166,6 +172,8 @@ pub struct World {
     rng: StdRng,
     disks: StdRng,
     phase: Phase,
+    /// The last committed entry of each shard when [`Phase::CatchingUp`] began.
+    catch_up_to: BTreeMap<ShardId, LogIndex>,
     trace: Trace,
     failure: Option<Failure>,
     counts: EventCounts,
@@ -202,6 +210,7 @@ impl World {
             rng: streams.of(Purpose::Nodes),
             disks: streams.of(Purpose::Disks),
             phase: Phase::Busy,
+            catch_up_to: BTreeMap::new(),
             trace: Trace::new(with_text),
             failure: None,
             counts: EventCounts::default(),
@@ -389,12 +398,14 @@ impl World {
             return;
         }
         self.volumes_changed();
+        self.check_copied_data(node, shard);
         if (before.role, before.term) != (after.role, after.term) {
             let (role, term) = (TracedRole(after.role), after.term.0);
             self.record(&TraceEvent::RoleChanged { node, shard: shard.0, role, term });
             if after.role == Role::Leader {
                 self.count("elections won");
             }
+            self.flap(node, shard, after.role);
         }
         if before.committed != after.committed {
             let index = after.committed.0;
@@ -444,6 +455,10 @@ impl World {
 
     fn send_raft(&mut self, from: usize, shard: ShardId, to: ReplicaId, bytes: Bytes) {
         let Some(&node) = self.replica_nodes.get(&(shard, to)) else { return };
+        if let Some(wait) = self.late_arrival(node) {
+            self.schedule.after(wait, ScheduledEvent::Raft { node, shard, to, bytes });
+            return;
+        }
         for wait in self.network.send(from, node).into_iter().flatten() {
             let bytes = bytes.clone();
             self.schedule.after(wait, ScheduledEvent::Raft { node, shard, to, bytes });
@@ -497,7 +512,7 @@ const fn code(rejection: Rejection) -> u8 {
 mod tests {
     use nbd_consensus::SnapshotOffer;
     use nbd_log::io::MemoryDisk;
-    use nbd_model::{Formation, LogIndex, Membership, Term};
+    use nbd_model::{Formation, Membership, Term};
 
     use super::*;
 

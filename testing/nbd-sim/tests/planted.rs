@@ -1,46 +1,56 @@
 //! Proves that the checkers work: the simulation must detect each planted fault within 1,000 seeds.
 
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::thread;
+use std::sync::OnceLock;
 
 use nbd_sim::plant::Plant;
 use nbd_sim::profile::Profile;
 use nbd_sim::run::run;
+use nbd_sim::seeds;
 
-/// Each planted fault, with the profile that is most likely to detect it.
-const CASES: [(&str, &str); 25] = [
-    ("ack-before-persist", "elections"),
-    ("change-reported-early", "successors"),
-    ("checkpoint-while-installing", "transfers"),
-    ("damaged-entry-needed", "damages"),
-    ("deleted-chunks-kept", "volumes"),
-    ("epoch-at-admission-only", "sessions"),
-    ("foreign-lease-ignored", "modes"),
-    ("hung-leader-stays", "hangs"),
-    ("lease-not-checked-after-read", "pauses"),
-    ("lease-overlong", "leases"),
-    ("log-freed-before-sync", "log"),
-    ("misread-log-cut", "misreads"),
-    ("no-result-window", "sessions"),
-    ("no-wait-after-restart", "corner"),
-    ("overtaken-transfer-taken", "transfers"),
-    ("partial-block-in-place", "checkpoints"),
-    ("partial-read-restarted", "sessions"),
-    ("persisted-without-payload", "elections"),
-    ("replay-reordered", "sessions"),
-    ("replay-without-resume", "sessions"),
-    ("shrunk-bytes-kept", "volumes"),
-    ("slot-reused-early", "checkpoints"),
-    ("stale-reply-forwarded", "sessions"),
-    ("vote-before-persist", "elections"),
-    ("vote-inside-lease", "cut"),
+/// Each planted fault, the profile that is most likely to detect it, and a seed that does.
+///
+/// A change of the product or the simulation can make a seed pass. The test then searches the next
+/// seeds, and prints the one that fails. Enter that seed here, to keep the test quick.
+const CASES: [(&str, &str, u64); 32] = [
+    ("ack-before-persist", "elections", 7),
+    ("change-reported-early", "successors", 514),
+    ("checkpoint-while-installing", "transfers", 2),
+    ("copied-chunk-deleted", "trims", 8),
+    ("copying-voter-counted", "removals", 6),
+    ("damaged-entry-needed", "damages", 3),
+    ("deleted-chunks-kept", "volumes", 1),
+    ("earlier-leader-unanswered", "returns", 5),
+    ("epoch-at-admission-only", "sessions", 4),
+    ("foreign-lease-ignored", "modes", 3),
+    ("hung-leader-stays", "hangs", 1),
+    ("install-waits-for-idle-log", "busy", 1),
+    ("lease-not-checked-after-read", "pauses", 10),
+    ("lease-overlong", "leases", 2),
+    ("log-freed-before-sync", "log", 5),
+    ("log-not-kept-for-resync", "steady", 1),
+    ("log-queue-unbounded", "queues", 7),
+    ("misread-log-cut", "misreads", 4),
+    ("no-result-window", "sessions", 3),
+    ("no-wait-after-restart", "corner", 26),
+    ("overtaken-transfer-taken", "transfers", 8),
+    ("partial-block-in-place", "checkpoints", 2),
+    ("partial-read-restarted", "sessions", 6),
+    ("persisted-without-payload", "elections", 1),
+    ("replay-reordered", "sessions", 3),
+    ("replay-without-resume", "sessions", 3),
+    ("shrunk-bytes-kept", "volumes", 1),
+    ("slot-reused-early", "checkpoints", 1),
+    ("stale-reply-forwarded", "sessions", 26),
+    ("vanished-chunk-kept", "holes", 14),
+    ("vote-before-persist", "elections", 48),
+    ("vote-inside-lease", "cut", 3),
 ];
 /// At least one of this many seeds must fail.
 const SEEDS: u64 = 1000;
 
 #[test]
 fn every_planted_fault_has_a_case() {
-    let mut covered: Vec<_> = CASES.iter().map(|(name, _)| *name).collect();
+    let mut covered: Vec<_> = CASES.iter().map(|(name, ..)| *name).collect();
     covered.sort_unstable();
     let mut all: Vec<_> = Plant::all().map(|(name, _)| name).collect();
     all.sort_unstable();
@@ -52,10 +62,10 @@ fn every_planted_fault_is_detected() {
     // A planted fault may trigger an assertion in the product. Do not print these panics.
     std::panic::set_hook(Box::new(|_| ()));
     let mut missed = Vec::new();
-    for (name, profile) in CASES {
+    for (name, profile, first) in CASES {
         let (_, plant) = Plant::all().find(|(of, _)| *of == name).expect("the fault exists");
         let draw = |seed| Profile::named(profile, seed).expect("the profile exists");
-        let Some((seed, failure)) = first_failure(plant, draw) else {
+        let Some((seed, failure)) = first_failure(plant, first, draw) else {
             missed.push(format!("{name}: not detected in {SEEDS} seeds of {profile}"));
             continue;
         };
@@ -70,27 +80,22 @@ fn every_planted_fault_is_detected() {
     assert!(missed.is_empty(), "{missed:#?}");
 }
 
-/// Finds one of the first [`SEEDS`] seeds that fails with the planted fault.
-fn first_failure(plant: Plant, draw: impl Fn(u64) -> Profile + Sync) -> Option<(u64, String)> {
-    let (next, found) = (AtomicU64::new(1), std::sync::Mutex::new(None));
-    thread::scope(|scope| {
-        for _ in 0..2 {
-            scope.spawn(|| {
-                loop {
-                    let seed = next.fetch_add(1, Ordering::Relaxed);
-                    let done = found.lock().map_or(true, |found| found.is_some());
-                    if seed > SEEDS || done {
-                        return;
-                    }
-                    let outcome = run(seed, draw(seed), plant, false);
-                    if let Some(failure) = outcome.failure
-                        && let Ok(mut found) = found.lock()
-                    {
-                        found.get_or_insert((seed, failure.to_string()));
-                    }
-                }
-            });
-        }
-    });
-    found.into_inner().unwrap_or_default()
+/// Finds a seed that fails with the planted fault, among [`SEEDS`] seeds from `first`.
+fn first_failure(
+    plant: Plant,
+    first: u64,
+    draw: impl Fn(u64) -> Profile + Sync,
+) -> Option<(u64, String)> {
+    let attempt = |seed| Some((seed, run(seed, draw(seed), plant, false).failure?.to_string()));
+    attempt(first).or_else(|| {
+        let found = OnceLock::new();
+        seeds::for_each(first + 1..first + SEEDS, 2, |seed| {
+            if found.get().is_none()
+                && let Some(failure) = attempt(seed)
+            {
+                found.get_or_init(|| failure);
+            }
+        });
+        found.into_inner()
+    })
 }

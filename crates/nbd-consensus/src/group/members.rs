@@ -116,7 +116,10 @@ impl Group {
     /// Whether these voters can commit the next proposal without waiting for a lagging voter.
     fn has_working_majority(&self, members: &Membership) -> bool {
         let own = self.config.replica;
-        let works = |voter: &&ReplicaId| **voter == own || self.is_caught_up(**voter);
+        let works = |voter: &&ReplicaId| {
+            let answers = is_planted(Fault::CopyingVoterCounted) && self.is_active(**voter);
+            **voter == own || self.is_caught_up(**voter) || answers
+        };
         members.voters().iter().filter(works).count() >= members.majority()
     }
 

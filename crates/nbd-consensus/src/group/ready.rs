@@ -1,6 +1,7 @@
 //! Converts each `Ready` of raft-rs into effects.
 
 use nbd_model::LogIndex;
+use nbd_planted::is_planted;
 use raft::eraftpb::{self, EntryType, MessageType};
 
 use super::Group;
@@ -135,7 +136,9 @@ impl Group {
 /// Prepares a heartbeat response to bypass pending appends. Returns false for other messages. The
 /// leader's reads and quorum checks need these responses, and must not depend on follower disks.
 fn bypass_disk(message: &mut eraftpb::Message) -> bool {
-    if message.msg_type != MessageType::MsgHeartbeatResponse {
+    if message.msg_type != MessageType::MsgHeartbeatResponse
+        || is_planted(nbd_planted::Fault::InstallWaitsForIdleLog)
+    {
         return false;
     }
     // A reported commit index must be durable, so report none.

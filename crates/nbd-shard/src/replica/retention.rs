@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 
 use nbd_consensus::{Input, PeerStatus, RaftStatus, Timestamp};
 use nbd_model::{LogIndex, ReplicaId};
+use nbd_planted::{Fault, is_planted};
 
 use super::ShardReplica;
 use crate::event::Actions;
@@ -55,6 +56,7 @@ impl<R> ShardReplica<R> {
         let status = self.group.status();
         let bytes = if status.membership.is_alone() { 0 } else { self.retention_bytes };
         let needed_above = self.resyncing.needed_above(now, &status);
+        let needed_above = needed_above.filter(|_| !is_planted(Fault::LogNotKeptForResync));
         let mut above = self.locations.keep_above(self.checkpointed, bytes, needed_above);
         if let Some(first) = self.first_kept {
             // The node's log may have evicted entries to free space.

@@ -3,6 +3,7 @@
 use std::ops::Range;
 
 use nbd_model::{ChunkIndex, LogIndex, VolumeId};
+use nbd_planted::{Fault, is_planted};
 
 use crate::overlay::{OverlayChunk, ZeroKind};
 use crate::shard::state::FrozenState;
@@ -67,7 +68,11 @@ fn freeing(frozen: &FrozenState) -> impl Iterator<Item = WorkItem<'_>> {
         let ranges = changes.cleared().filter(|(_, range)| range.kind == ZeroKind::Hole);
         let ranges = ranges.flat_map(move |(start, range)| {
             let pieces = changes.pieces(start, range);
-            pieces.map(move |(chunks, index)| WorkItem::Remove { volume, chunks, index })
+            pieces.map(move |(chunks, own)| {
+                let index =
+                    if is_planted(Fault::CopiedChunkDeleted) { range.last_index } else { own };
+                WorkItem::Remove { volume, chunks, index }
+            })
         });
         let holes = changes.chunks().filter(|(_, change)| change.is_hole());
         ranges.chain(holes.map(move |(chunk, change)| WorkItem::Change { volume, chunk, change }))

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 
 use bytes::Bytes;
-use nbd_model::limits::CHUNK_BYTES;
+use nbd_model::limits::{BLOCK_BYTES, CHUNK_BYTES};
 use nbd_model::{
     Outcome, Rejection, SessionId, ShardId, WriteBuilder, encode_trim, encode_write_zeroes,
 };
@@ -18,6 +18,7 @@ use super::{ScheduledEvent, TraceEvent, Volume, World};
 use crate::content;
 use crate::failure::FailureKind;
 use crate::history::{self, Action, OperationId, SECTOR_BYTES};
+use crate::profile::Access;
 use crate::random::Draw;
 use crate::time::MILLISECOND;
 
@@ -26,6 +27,8 @@ const LAST_READ_SECTORS: u64 = 128;
 
 const CHUNK_SECTORS: u64 = CHUNK_BYTES / SECTOR_BYTES;
 
+const BLOCK_SECTORS: u64 = BLOCK_BYTES / SECTOR_BYTES;
+
 /// The state of the request generator.
 #[derive(Debug)]
 pub(super) struct Workload {
@@ -33,12 +36,14 @@ pub(super) struct Workload {
     pub(super) left: u32,
     /// Clients only read for now, so that a follower that is cut off misses no entries.
     pub(super) quiet: bool,
+    /// The first sector of the chunks that [`Access::Wandering`] uses now.
+    spot: u64,
     numbers: u64,
 }
 
 impl Workload {
     pub(super) const fn new(rng: StdRng, operations: u32) -> Self {
-        Self { rng, left: operations, quiet: false, numbers: 0 }
+        Self { rng, left: operations, quiet: false, spot: 0, numbers: 0 }
     }
 
     /// Returns a unique number.
@@ -119,10 +124,11 @@ impl World {
         if !link.opened {
             return;
         }
+        let has_work = self.workload.left > 0 || self.profile.steady_load;
         match self.phase {
-            Phase::Busy if self.workload.left > 0 => {
+            Phase::Busy | Phase::CatchingUp { .. } if has_work => {
                 if at.outstanding.len() < self.profile.depth {
-                    self.workload.left -= 1;
+                    self.workload.left = self.workload.left.saturating_sub(1);
                     self.start_request(client);
                 }
                 let wait = self.workload.rng.span(10_000, self.profile.think_max);
@@ -133,8 +139,28 @@ impl World {
         }
     }
 
-    /// Draws a range. Most ranges are short and in the hot sectors, so that requests conflict.
     fn draw_range(&mut self) -> Range<u64> {
+        let (Workload { rng, spot, .. }, sectors) = (&mut self.workload, self.profile.sectors);
+        let chunks = sectors.div_ceil(CHUNK_SECTORS);
+        let (start, len) = match self.profile.access {
+            Access::Hot => return self.draw_hot_range(),
+            Access::Wandering => {
+                if rng.chance(150_000) {
+                    *spot = rng.random_range(0..chunks) * CHUNK_SECTORS;
+                }
+                (*spot + rng.random_range(0..2 * CHUNK_SECTORS), rng.random_range(1..=8))
+            }
+            Access::Sparse => {
+                let block = u64::from(rng.chance(200_000));
+                (rng.random_range(0..chunks) * CHUNK_SECTORS + block * BLOCK_SECTORS, BLOCK_SECTORS)
+            }
+        };
+        let start = start % sectors;
+        start..(start + len).min(sectors)
+    }
+
+    /// Draws a range. Most ranges are short and in the hot sectors, so that requests conflict.
+    fn draw_hot_range(&mut self) -> Range<u64> {
         let rng = &mut self.workload.rng;
         let within =
             if rng.chance(850_000) { self.profile.hot_sectors } else { self.profile.sectors };
@@ -162,6 +188,8 @@ impl World {
             choice = 8;
             range.start -= range.start % CHUNK_SECTORS;
             range.end = (range.start + CHUNK_SECTORS).min(self.profile.sectors);
+        } else if self.profile.access == Access::Sparse {
+            choice = if rng.random() { 8 } else { 0 };
         } else if choice >= 8 && rng.chance(300_000) {
             // More than a chunk, so that whole chunks are freed and allocated again.
             range = range.start..(range.start + 160).min(self.profile.sectors);

@@ -57,6 +57,16 @@ impl World {
         }
     }
 
+    /// Keeps the log of one node busy while clients write. Elections could time out again and again
+    /// if a majority were this slow.
+    pub(super) fn keep_disk_busy(&mut self) {
+        if self.nemesis.busy.is_none() {
+            let n = self.nemesis.rng.random_range(0..self.nodes.len());
+            self.record_fault(FaultKind::BusyDisk, n);
+            self.nemesis.busy = Some(n);
+        }
+    }
+
     pub(super) fn misread(&mut self) {
         let Some(n) = self.draw_node() else { return };
         self.record_fault(FaultKind::Misread, n);

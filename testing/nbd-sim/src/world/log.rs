@@ -5,17 +5,26 @@ use nbd_consensus::Entry;
 use nbd_log::log::{LogWriter, Record};
 use nbd_model::ShardId;
 use nbd_model::checksum::crc32c;
+use nbd_shard::limits::APPENDS_OUTSTANDING_MAX;
 use nbd_shard::log_write::{AppendFn, take_copies, take_urgent, write_prefix};
 use nbd_shard::{Checkpointed, FetchPlan, LogWrite, Persisted, ReplicaEvent, raft_kind};
 use nbd_store::{CheckpointError, CheckpointReport, EntryLocation};
 use rand::RngExt;
 
 use super::{ScheduledEvent, World};
+use crate::failure::FailureKind;
 use crate::random::Draw;
 use crate::time::{MILLISECOND, Nanos};
 
 /// Retry delay when the log is full.
 const FULL_WAIT: Nanos = 5 * MILLISECOND;
+
+/// The most log writes of one replica that may wait. The step that reaches the replica's limit can
+/// add several.
+const QUEUED_WRITES_MAX: usize = APPENDS_OUTSTANDING_MAX + 4;
+
+/// The shortest write to a log that other shards keep busy: longer than a heartbeat interval.
+const BUSY_WRITE_MIN: Nanos = 60 * MILLISECOND;
 
 /// The log records of a batch, in order.
 fn records(batch: &[(ShardId, LogWrite)]) -> Vec<Record<'_>> {
@@ -29,6 +38,11 @@ impl World {
         }
         let Some(running) = &mut self.nodes[n].running else { return };
         running.queue.extend(writes.into_iter().map(|write| (shard, write)));
+        let waiting = running.queue.iter().chain(&running.writing);
+        let writes = waiting.filter(|(of, _)| *of == shard).count();
+        if writes > QUEUED_WRITES_MAX {
+            self.fail(FailureKind::LogQueueTooLong { node: n, writes });
+        }
         self.start_log(n);
     }
 
@@ -41,7 +55,14 @@ impl World {
         }
         running.writing = running.queue.drain(..).collect();
         let empty = running.writing.iter().all(|(_, write)| write.is_empty());
-        let wait = if empty { 1_000 } else { self.write_delay() };
+        let wait = if self.nemesis.busy == Some(n) {
+            // Every batch holds writes of the other shards too.
+            self.rng.span(BUSY_WRITE_MIN, 2 * BUSY_WRITE_MIN)
+        } else if empty {
+            1_000
+        } else {
+            self.write_delay()
+        };
         self.schedule.after(wait, ScheduledEvent::LogDone { node: n, incarnation });
     }
 

@@ -2,18 +2,20 @@
 
 use nbd_consensus::Timestamp;
 use nbd_log::io::{Disk, MemoryDisk, OpenMode};
-use nbd_model::ShardId;
+use nbd_model::{ReplicaId, ShardId};
 use nbd_shard::ReplicaEvent;
 use rand::RngExt;
 use rand::rngs::StdRng;
 
+use super::links::{Flapping, LateMessages};
 use super::node::DISK_BYTES;
+use super::operator::OperatorStep;
 use super::phases::Phase;
 use super::{ScheduledEvent, TraceEvent, World};
 use crate::network::{Host, Side};
 use crate::profile::FaultKind;
 use crate::random::Draw;
-use crate::time::{MILLISECOND, Nanos, SECOND};
+use crate::time::{MILLISECOND, Nanos, SECOND, SimTime};
 
 /// Interval for checking whether a heartbeat round has renewed the lease.
 const POLL_INTERVAL: Nanos = MILLISECOND / 5;
@@ -30,6 +32,14 @@ pub(super) struct Nemesis {
     flipped: Option<usize>,
     /// The next entry that a follower needs from a leader's log is damaged.
     pub(super) damages_entry: bool,
+    /// The node whose log other shards keep busy.
+    pub(super) busy: Option<usize>,
+    pub(super) late: Option<LateMessages>,
+    pub(super) flapping: Option<Flapping>,
+    /// The replicas that the operator has asked to remove.
+    pub(super) removed: Vec<ReplicaId>,
+    /// The last time at which a fault was seen to be active.
+    pub(super) last_fault: SimTime,
 }
 
 /// A later step of a fault, or its end.
@@ -75,11 +85,23 @@ pub(super) enum FaultStep {
         node: usize,
         polls_left: u32,
     },
+    /// Restores the links of all nodes except the flapping one.
+    EndFlapping,
+    Operator(OperatorStep),
 }
 
 impl Nemesis {
     pub(super) const fn new(rng: StdRng) -> Self {
-        Self { rng, flipped: None, damages_entry: false }
+        Self {
+            rng,
+            flipped: None,
+            damages_entry: false,
+            busy: None,
+            late: None,
+            flapping: None,
+            removed: Vec::new(),
+            last_fault: SimTime(0),
+        }
     }
 }
 
@@ -129,11 +151,19 @@ impl World {
             FaultKind::Misread => self.misread(),
             FaultKind::DamagedLog => self.damage_log(),
             FaultKind::WipeAgain => self.wipe_again(),
+            FaultKind::Absence => self.begin_absence(),
+            FaultKind::BusyDisk => self.keep_disk_busy(),
+            FaultKind::RemoveVoter => self.remove_voter(),
+            FaultKind::FlappingLink => self.begin_flapping(),
+            FaultKind::Replace => self.replace_one(),
         }
     }
 
     pub(super) fn record_fault(&mut self, kind: FaultKind, host: Host) {
         self.count("faults");
+        if kind != FaultKind::RemoveVoter {
+            self.nemesis.last_fault = self.schedule.now();
+        }
         self.record(&TraceEvent::FaultInjected { kind, host });
     }
 
@@ -179,7 +209,7 @@ impl World {
     }
 
     /// Blocks both directions between a node and all other hosts for the time `wait`.
-    fn isolate(&mut self, n: usize, wait: Nanos) -> Vec<(Host, Host)> {
+    pub(super) fn isolate(&mut self, n: usize, wait: Nanos) -> Vec<(Host, Host)> {
         let others = (0..self.paused.len()).filter(|host| *host != n);
         let pairs: Vec<_> = others.flat_map(|host| [(n, host), (host, n)]).collect();
         for &(from, to) in &pairs {
@@ -328,6 +358,8 @@ impl World {
             }
             FaultStep::ExpectAnswers { before } => self.expect_answers(before),
             FaultStep::AwaitVoter { node, polls_left } => self.await_voter(node, polls_left),
+            FaultStep::EndFlapping => self.end_flapping(),
+            FaultStep::Operator(step) => self.on_operator_step(step),
             FaultStep::RestoreSpace(n) => {
                 self.nodes[n].disk_full = false;
                 self.nodes[n].disk.set_capacity(DISK_BYTES);
@@ -462,7 +494,7 @@ impl World {
     }
 
     /// Transfers leadership to a voter on a node that matches `fits`.
-    fn transfer_to(&mut self, fits: impl Fn(usize) -> bool) {
+    pub(super) fn transfer_to(&mut self, fits: impl Fn(usize) -> bool) {
         let shard = ShardId(0);
         let Some(leader) = self.leader_of(shard).filter(|_| self.phase == Phase::Busy) else {
             return;

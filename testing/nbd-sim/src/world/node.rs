@@ -1,6 +1,6 @@
 //! A simulated node: its clock, its disk, and its in-memory state.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -9,8 +9,8 @@ use nbd_consensus::{GroupConfig, Timestamp, decode_change};
 use nbd_log::io::{DiskLock, MemoryDisk};
 use nbd_log::log::{LogPosition, LogReader, LogWriter, SegmentPool};
 use nbd_model::{
-    ClusterName, FormatLevel, Formation, Membership, NodeName, ReplicaAddresses, ReplicaId,
-    ReplicaInfo, ShardId,
+    ClusterName, FormatLevel, Formation, LogIndex, Membership, NodeName, ReplicaAddresses,
+    ReplicaId, ReplicaInfo, ShardId,
 };
 use nbd_shard::{LogWrite, ReplicaEvent, ShardReplica};
 use nbd_store::{
@@ -55,6 +55,8 @@ pub(super) struct Node {
     pub(super) misread: Option<(u64, u64)>,
     /// Positions of damaged entries in the log.
     pub(super) damaged: Vec<LogPosition>,
+    /// The shards whose data a resync has changed since it was last checked.
+    pub(super) unchecked: BTreeSet<ShardId>,
     /// The logs of the node's replicas at its last stop.
     mirrors: BTreeMap<ShardId, LogMirror>,
     /// Added to the election timeout of the node's replicas.
@@ -99,11 +101,17 @@ pub(super) struct HostedReplica {
     pub(super) resync: Option<Resync>,
     /// Number of resync steps started. Results of all but the latest step are ignored.
     pub(super) resync_steps: u64,
+    /// The last entry that was applied at the start, or came with a snapshot.
+    pub(super) log_start: LogIndex,
 }
 
 impl Node {
     pub(super) fn replica_id(&self, shard: ShardId) -> Option<ReplicaId> {
         self.running.as_ref()?.groups.get(&shard).map(|group| group.id)
+    }
+
+    pub(super) fn group(&self, shard: ShardId) -> Option<&HostedReplica> {
+        self.running.as_ref()?.groups.get(&shard)
     }
 
     fn options(&self, profile: &Profile, fault: Option<nbd_store::StoreFault>) -> StoreOptions {
@@ -175,6 +183,7 @@ impl World {
                 hangs_until: SimTime::default(),
                 misread: None,
                 damaged: Vec::new(),
+                unchecked: BTreeSet::new(),
                 mirrors: BTreeMap::new(),
                 extra_ticks: 0,
                 cached_since: None,
@@ -355,6 +364,7 @@ impl World {
         let Some(running) = &mut node.running else { return };
         let hosted = HostedReplica {
             id,
+            log_start: replica.applied(),
             replica,
             reader,
             mirror,
@@ -465,6 +475,7 @@ impl World {
             node.mirrors.insert(shard, group.mirror);
         }
         self.record(&TraceEvent::NodeStopped { node: n, incarnation });
+        self.nemesis.last_fault = self.schedule.now();
         let peers: Vec<usize> = (0..self.nodes.len()).filter(|peer| *peer != n).collect();
         for peer in peers {
             if noticed && !self.network.is_blocked(n, peer) {

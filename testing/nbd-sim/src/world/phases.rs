@@ -26,6 +26,8 @@ const PHASE_MAX: Nanos = 25 * SECOND;
 pub(super) enum Phase {
     /// Clients send requests, and faults are injected.
     Busy,
+    /// Faults have stopped, but clients continue. Every replica must catch up meanwhile.
+    CatchingUp { since: SimTime },
     /// Faults have stopped, and in-flight work completes.
     Healing { since: SimTime },
     /// Every volume is read from end to end.
@@ -40,8 +42,16 @@ impl World {
     pub(super) fn on_check_phase(&mut self) {
         let now = self.schedule.now();
         let late = |since: SimTime| now.0 - since.0 > PHASE_MAX;
+        self.watch_removals();
         match self.phase {
             Phase::Busy if self.workload.left == 0 || now > BUSY_MAX => self.heal(),
+            Phase::CatchingUp { since } => match self.lagging_node() {
+                None => self.end_load(),
+                Some(node) if late(since) => {
+                    self.fail(FailureKind::StaysBehind { node, state: self.describe_pending() });
+                }
+                Some(_) => {}
+            },
             Phase::Healing { .. } if self.is_quiescent() => self.begin_reading(),
             Phase::Healing { since } if late(since) => {
                 self.fail(FailureKind::Stuck(self.describe_pending()))
@@ -64,10 +74,9 @@ impl World {
     }
 
     fn heal(&mut self) {
-        let now = self.schedule.now();
         self.workload.left = 0;
         self.workload.quiet = false;
-        self.phase = Phase::Healing { since: now };
+        (self.nemesis.late, self.nemesis.flapping) = (None, None);
         self.network.heal();
         self.profile.disk.stall_ppm = 0;
         self.paused.fill(SimTime::default());
@@ -75,6 +84,16 @@ impl World {
             self.nodes[n].hangs_until = SimTime::default();
             self.on_fault_step(super::nemesis::FaultStep::RestoreSpace(n));
         }
+        if self.profile.steady_load {
+            self.begin_catching_up();
+        } else {
+            self.end_load();
+        }
+    }
+
+    fn end_load(&mut self) {
+        self.nemesis.busy = None;
+        self.phase = Phase::Healing { since: self.schedule.now() };
     }
 
     /// Whether every node is a healthy member and nothing is in flight.
@@ -229,7 +248,7 @@ impl World {
         }
     }
 
-    fn check_volume(
+    pub(super) fn check_volume(
         &self,
         n: usize,
         reader: &ShardReader,

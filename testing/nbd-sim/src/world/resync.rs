@@ -492,6 +492,7 @@ impl World {
                 let resync = self.hosted(n, shard).and_then(|group| group.resync.as_mut());
                 let mut gone = resync.map_or_else(Vec::new, |r| std::mem::take(&mut r.requested));
                 gone.retain(|key| images.iter().all(|image| (image.volume, image.chunk) != *key));
+                self.nodes[n].unchecked.insert(shard);
                 let Some(running) = &mut self.nodes[n].running else { return Ok(None) };
                 running.checkpointer.write_chunks(shard, upto, images)?;
                 Ok(Some(ResyncStepResult::Stored { gone }))
@@ -578,6 +579,7 @@ impl World {
         let index = plan.snapshot.applied;
         if let Some(group) = self.hosted(n, shard) {
             group.mirror.installed(index);
+            group.log_start = index;
         }
         let Some(running) = &mut self.nodes[n].running else { return };
         match running.checkpointer.install(shard, &plan.snapshot, plan.hard_state) {
@@ -587,6 +589,7 @@ impl World {
                     // A checkpoint can run before the group learns that the snapshot is installed.
                     self.checkpoint(n);
                 }
+                self.nodes[n].unchecked.insert(shard);
                 self.step(n, shard, ReplicaEvent::Installed);
             }
             Err(ReceiveError::Store(_)) => self.fail_node(n),
@@ -610,12 +613,14 @@ impl World {
     /// Whether every replica has applied the last membership change. Losing a disk earlier can
     /// leave no majority in the membership that the other replicas know.
     pub(super) fn all_know_members(&self) -> bool {
+        (0..self.nodes.len()).all(|n| self.knows_members(n))
+    }
+
+    /// Whether all replicas of a node have applied the last membership change.
+    pub(super) fn knows_members(&self, n: usize) -> bool {
         (0..self.profile.shards).map(ShardId).all(|shard| {
-            let members = self.membership(shard);
-            self.nodes.iter().all(|node| {
-                let group = node.running.as_ref().and_then(|running| running.groups.get(&shard));
-                group.map(|group| group.replica.status().membership) == members
-            })
+            let group = self.nodes[n].group(shard);
+            group.map(|group| group.replica.status().membership) == self.membership(shard)
         })
     }
 

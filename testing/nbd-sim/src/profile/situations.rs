@@ -1,0 +1,91 @@
+//! Situations that the usual workloads and faults almost never reach.
+//!
+//! Each situation is a named profile. Some random profiles also get one, on top of their own
+//! faults.
+
+use rand::RngExt;
+use rand::rngs::StdRng;
+
+use super::{Access, FaultKind, Profile};
+use crate::random::Draw;
+use crate::time::{MILLISECOND, Nanos, SECOND};
+
+const SITUATIONS: [&str; 7] = ["trims", "holes", "steady", "busy", "removals", "returns", "queues"];
+
+/// The share of random profiles that get a situation, in parts per million.
+const SITUATION_PPM: u32 = 50_000;
+
+impl Profile {
+    pub(super) fn maybe_add_situation(&mut self, rng: &mut StdRng) {
+        if rng.chance(SITUATION_PPM) {
+            let name = SITUATIONS[rng.random_range(0..SITUATIONS.len())];
+            self.add_situation(name, rng);
+        }
+    }
+
+    /// Adds the workload and the faults of a situation. Returns false if the name is unknown.
+    pub(super) fn add_situation(&mut self, name: &str, rng: &mut StdRng) -> bool {
+        let kinds: &[FaultKind] = match name {
+            "trims" => {
+                self.force_resyncs(rng, 100 * MILLISECOND);
+                (self.access, self.sectors) = (Access::Wandering, 4_096);
+                self.chunk_trims_ppm = 500_000;
+                &[FaultKind::Absence]
+            }
+            "holes" => {
+                self.force_resyncs(rng, 200 * MILLISECOND);
+                (self.access, self.sectors) = (Access::Sparse, 128 * rng.random_range(4..=8));
+                &[FaultKind::Absence]
+            }
+            "steady" => {
+                self.force_resyncs(rng, 150 * MILLISECOND);
+                (self.steady_load, self.operations) = (true, 150);
+                &[FaultKind::Absence, FaultKind::Replace]
+            }
+            "busy" => {
+                self.force_resyncs(rng, 60 * MILLISECOND);
+                (self.steady_load, self.operations) = (true, 150);
+                &[FaultKind::BusyDisk, FaultKind::Absence, FaultKind::Transfer]
+            }
+            "removals" => {
+                self.force_resyncs(rng, 600 * MILLISECOND);
+                self.operations = 150;
+                // A lost disk during a removal could leave no majority.
+                self.faults.remove(&FaultKind::Wipe);
+                &[FaultKind::Absence, FaultKind::RemoveVoter]
+            }
+            "returns" => {
+                self.slow_down_clients();
+                // A majority must remain while one node is away and another is replaced.
+                (self.nodes, self.operations) = (5, 150);
+                &[FaultKind::FlappingLink, FaultKind::Replace]
+            }
+            "queues" => {
+                (self.operations, self.think_max) = (400, 15 * MILLISECOND);
+                (self.reads_ppm, self.long_writes_ppm) = (100_000, 0);
+                self.faults.insert(FaultKind::HungDisk, SECOND / 2);
+                &[FaultKind::Reset]
+            }
+            _ => return false,
+        };
+        self.faults.extend(kinds.iter().map(|kind| (*kind, kind.mean_interval())));
+        true
+    }
+
+    /// Spreads a few small mutations over several seconds.
+    const fn slow_down_clients(&mut self) {
+        (self.shards, self.volumes) = (1, 1);
+        (self.clients, self.depth, self.think_max) = (2, 1, 60 * MILLISECOND);
+        (self.reads_ppm, self.long_writes_ppm) = (50_000, 0);
+    }
+
+    /// Keeps no log for absent followers, and lets checkpoints run between the steps of a resync.
+    fn force_resyncs(&mut self, rng: &mut StdRng, step_max: Nanos) {
+        self.slow_down_clients();
+        (self.nodes, self.operations) = (3, 250);
+        self.retention_bytes = vec![0];
+        self.checkpoint_interval = rng.span(50 * MILLISECOND, 150 * MILLISECOND);
+        self.transfer_delay_max = rng.span(step_max / 2, step_max);
+        self.page_chunks = if rng.random() { 4 } else { 64 };
+    }
+}

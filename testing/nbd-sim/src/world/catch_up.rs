@@ -1,0 +1,57 @@
+//! Checks that a lagging replica catches up while clients write, and then has the right data.
+
+use nbd_model::ShardId;
+
+use super::World;
+use super::phases::Phase;
+use crate::failure::FailureKind;
+use crate::profile::FaultKind;
+
+impl World {
+    /// Whether any replica is in a resync.
+    pub(super) fn is_any_copying(&self) -> bool {
+        let running = self.nodes.iter().filter_map(|node| node.running.as_ref());
+        running.flat_map(|running| running.groups.values()).any(|group| group.resync.is_some())
+    }
+
+    pub(super) fn begin_catching_up(&mut self) {
+        let shards = (0..self.profile.shards).map(ShardId);
+        self.catch_up_to = shards.map(|shard| (shard, self.ledger.last(shard))).collect();
+        self.phase = Phase::CatchingUp { since: self.schedule.now() };
+    }
+
+    /// A node that is not a voter yet, or has not applied a new entry from its own log. A snapshot
+    /// does not count, because a replica that only installs snapshots stores no write in time.
+    pub(super) fn lagging_node(&self) -> Option<usize> {
+        (0..self.nodes.len()).find(|n| {
+            let follows_log = self.catch_up_to.iter().all(|(shard, last)| {
+                let group = self.nodes[*n].group(*shard);
+                group.is_some_and(|group| group.replica.applied() > group.log_start.max(*last))
+            });
+            !follows_log || !self.is_healthy_member(*n)
+        })
+    }
+
+    /// Checks the data of a replica as soon as it is up to date after a resync. It could lead from
+    /// now on, and later writes could hide wrong data from the final checks.
+    pub(super) fn check_copied_data(&mut self, n: usize, shard: ShardId) {
+        let node = &self.nodes[n];
+        let Some(group) = node.group(shard).filter(|_| node.unchecked.contains(&shard)) else {
+            return;
+        };
+        if group.replica.applied() != self.ledger.last(shard) || group.replica.is_installing() {
+            return;
+        }
+        let mut volumes = self.ledger.volumes(shard).into_iter();
+        let checked = volumes.try_for_each(|(volume, (_, sectors))| {
+            self.check_volume(n, &group.reader, volume, sectors)
+        });
+        let may_fail = node.disk.crashed() || self.profile.faults.contains_key(&FaultKind::BitFlip);
+        self.nodes[n].unchecked.remove(&shard);
+        match checked {
+            Ok(()) => self.count("replicas checked after a resync"),
+            Err(FailureKind::Unreadable { .. }) if may_fail => {}
+            Err(kind) => self.fail(kind),
+        }
+    }
+}
