@@ -71,6 +71,20 @@ impl Cluster {
         self.inner.config.shard_map().shard_of(volume.as_bytes())
     }
 
+    /// The gRPC address of a node that the configuration lists.
+    pub(crate) fn configured_address(&self, node: &str) -> Option<String> {
+        let node = self.inner.config.nodes().iter().find(|known| known.name.as_str() == node)?;
+        Some(node.addresses.grpc.to_string())
+    }
+
+    /// The gRPC address of a member's node. The configuration takes precedence, because a leader of
+    /// an earlier release reports the address from when the replica joined. In a restored copy,
+    /// that address belongs to the original cluster.
+    pub(crate) fn address_of(&self, replica: &v1::ReplicaInfo) -> Option<String> {
+        let reported = || Some(replica.addresses.as_ref()?.grpc.clone());
+        self.configured_address(&replica.node).or_else(reported)
+    }
+
     /// The shard's contacts, best first. Discovered addresses come before configured ones.
     fn contacts(&self, shard: ShardId) -> Vec<String> {
         let mut contacts = Vec::new();
@@ -101,7 +115,7 @@ impl Cluster {
     fn update_contacts(&self, shard: ShardId, reply: &v1::MembersReply) {
         let address = |member: &v1::Member| {
             let replica = member.replica.as_ref()?;
-            Some((replica.id, replica.addresses.as_ref()?.grpc.clone()))
+            Some((replica.id, self.address_of(replica)?))
         };
         let members: Vec<_> = reply.members.iter().filter_map(address).collect();
         let leader = members.iter().find(|(id, _)| *id == reply.leader);

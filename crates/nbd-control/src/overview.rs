@@ -3,7 +3,7 @@
 mod health;
 mod upgrade;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::future::Future;
 use std::time::Duration;
 
@@ -124,20 +124,16 @@ impl Overview {
     }
 
     /// The gRPC address of each node of the queried shards.
-    fn addresses(&self, cluster: &Cluster) -> BTreeMap<String, String> {
+    pub(crate) fn addresses(&self, cluster: &Cluster) -> BTreeMap<String, String> {
         let config = cluster.config();
         let mut addresses = BTreeMap::new();
         for name in self.configured.values().flatten() {
-            let node = config.nodes().iter().find(|node| node.name.as_str() == name);
-            addresses.extend(node.map(|node| (name.clone(), node.addresses.grpc.to_string())));
+            addresses.extend(cluster.configured_address(name).map(|grpc| (name.clone(), grpc)));
         }
-        let mut known = BTreeSet::new();
-        // Addresses from a shard's membership override the configured ones.
         for reply in self.shards.values().flatten() {
             for replica in members(reply).filter_map(|member| member.replica.as_ref()) {
-                let Some(at) = &replica.addresses else { continue };
-                if known.insert(replica.node.clone()) {
-                    addresses.insert(replica.node.clone(), at.grpc.clone());
+                if let Some(grpc) = cluster.address_of(replica) {
+                    addresses.entry(replica.node.clone()).or_insert(grpc);
                 }
             }
         }

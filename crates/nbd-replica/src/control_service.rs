@@ -282,7 +282,7 @@ impl Control for ControlService {
         request: Request<v1::GetShardRequest>,
     ) -> Result<Response<v1::GetShardReply>, Status> {
         at_leader!(self, request, get_shard, |leader, message, _shard| leader
-            .shard(self.parts.identity.level_max)
+            .shard(&self.parts.admin, self.parts.identity.level_max)
             .await?)
     }
 

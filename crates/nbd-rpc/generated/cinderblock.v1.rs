@@ -128,6 +128,8 @@ pub struct MembersReply {
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Member {
+    /// Has the addresses at which the leader reaches the node. Earlier releases send the addresses
+    /// from when the replica joined.
     #[prost(message, optional, tag = "1")]
     pub replica: ::core::option::Option<ReplicaInfo>,
     #[prost(bool, tag = "2")]

@@ -4,6 +4,7 @@
 #![expect(clippy::unwrap_used, reason = "a helper of a test fails like the test")]
 
 mod access;
+mod addresses;
 mod document;
 mod fake;
 mod lists;

@@ -174,9 +174,12 @@ impl Routes {
             .leader
             .as_ref()
             .is_some_and(|leader| self.reports_serving(leader.replica) != Some(false));
-        // On a tie, keep the current route, so that it does not flap between two addresses.
+        // A configured address beats a reported one. On a tie, keep the current route, so that it
+        // does not flap between two addresses.
         let rank = |claim: &LeaderClaim| {
-            (claim.term, claim.own, Some(&claim.leader) == now.leader.as_ref())
+            let contact = self.contacts.get(&claim.leader.grpc);
+            let is_configured = claim.own && contact.is_some_and(|contact| contact.configured);
+            (claim.term, claim.own, is_configured, Some(&claim.leader) == now.leader.as_ref())
         };
         let best = self.claims().max_by(|one, other| rank(one).cmp(&rank(other)));
         // If no node has reached the current route's term, the cluster was recreated.

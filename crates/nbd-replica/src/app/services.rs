@@ -250,6 +250,7 @@ impl Services {
             identity: Arc::clone(&self.identity),
             peers: Arc::clone(&self.admin_peers),
             contacts: others.map(|(_, grpc)| grpc.clone()).collect(),
+            addresses: self.addresses.clone(),
             comparer: self.comparer.clone(),
             resync: resync.clone(),
             removed: self.removed.clone(),

@@ -16,7 +16,7 @@ use xxhash_rust::xxh3::xxh3_128;
 
 use super::check::{self, InvalidArgument};
 use super::wire;
-use crate::members::admin_service::{members, not_leader};
+use crate::members::admin_service::{AdminService, not_leader};
 use crate::sessions::hosted::{HostedShard, ShardIoTotals};
 
 /// Size limit of a page of volumes. Session lists and activity reports may be twice as large. Both
@@ -420,8 +420,12 @@ impl ControlLeader<'_> {
     }
 
     /// `level_max` is the highest format level of this node.
-    pub(super) async fn shard(&self, level_max: FormatLevel) -> Result<v1::GetShardReply, Status> {
-        let members = members(&self.shard.group).await?;
+    pub(super) async fn shard(
+        &self,
+        admin: &AdminService,
+        level_max: FormatLevel,
+    ) -> Result<v1::GetShardReply, Status> {
+        let members = admin.members_of(&self.shard.group).await?;
         let allocated = self.allocated(ShardReader::allocated_total).await?;
         let reader = self.reader();
         let cordoned = reader.cordoned().iter().map(ToString::to_string).collect();

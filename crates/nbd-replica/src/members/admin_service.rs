@@ -195,6 +195,11 @@ impl AdminService {
         }
     }
 
+    /// Lists the members of a group that this node leads.
+    pub(crate) async fn members_of(&self, group: &GroupHandle) -> Result<v1::MembersReply, Status> {
+        AdminLeader::new(group).members(&self.parts.addresses).await
+    }
+
     /// Returns the status of the local replica, or `None` if this node does not host the shard.
     pub(crate) fn replica_status(&self, shard: ShardId) -> Option<v1::StatusReply> {
         self.parts.shards.get(&shard).map(|shard| self.status_of(shard))
@@ -231,11 +236,6 @@ impl AdminService {
             is_new_node: self.parts.is_new_node,
         }
     }
-}
-
-/// Lists the members of a group that this node leads.
-pub(crate) async fn members(group: &GroupHandle) -> Result<v1::MembersReply, Status> {
-    AdminLeader::new(group).members().await
 }
 
 /// Adds a node that supports the shard's format level. `outdated` is a replica that the node gives
@@ -322,7 +322,7 @@ impl Admin for AdminService {
         &self,
         request: Request<v1::MembersRequest>,
     ) -> Result<Response<v1::MembersReply>, Status> {
-        at_leader!(self, request, members, |leader, message| leader.members().await?)
+        at_leader!(self, request, members, |leader, message| self.members_of(&leader.group).await?)
     }
 
     async fn add_replica(

@@ -18,6 +18,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
 use crate::group::handle::GroupHandle;
+use crate::group::peers::Addresses;
 use crate::members::formation::{AdminPeers, NodeIdentity, ShardFormer, record_from_wire};
 use crate::repair::resync::ResyncProgress;
 use crate::repair::scrub::Comparer;
@@ -145,6 +146,7 @@ pub(crate) struct MemberWatch {
     pub(crate) peers: Arc<AdminPeers>,
     /// The gRPC addresses of the shard's other configured nodes, as host:port.
     pub(crate) contacts: Vec<String>,
+    pub(crate) addresses: Addresses,
     pub(crate) comparer: Comparer,
     pub(crate) resync: watch::Receiver<Option<ResyncProgress>>,
     pub(crate) removed: RemovedShards,
@@ -332,7 +334,7 @@ impl MemberWatch {
     fn others(&self) -> Vec<String> {
         let leader = self.group.client_route().borrow().leader.clone();
         let leader = leader.filter(|leader| !leader.local).map(|leader| leader.grpc);
-        let known = self.group.reader().replicas();
+        let known = self.addresses.resolve(self.group.reader().replicas());
         let known = known.iter().filter(|info| info.node != self.identity.node);
         let known = known.map(|info| info.addresses.grpc.clone());
         let mut others = Vec::new();

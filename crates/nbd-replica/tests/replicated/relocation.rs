@@ -1,6 +1,7 @@
 //! A node changes its address, and only its own configuration is updated.
 
 use crate::cluster;
+use crate::members::MembershipClient;
 
 #[test]
 fn a_node_serves_at_a_new_address_that_the_others_do_not_know() {
@@ -17,6 +18,12 @@ fn a_node_serves_at_a_new_address_that_the_others_do_not_know() {
         let mut client = cluster.at(at).connect("v").unwrap();
         client.write(0, &[1; 4096]).unwrap();
     }
+    // The member list has the new address, and not the one from when the shard was formed.
+    let members = MembershipClient::at(cluster.at(moved), 0).list();
+    let mut replicas = members.into_iter().filter_map(|member| member.replica);
+    let listed = replicas.find(|replica| replica.node == cluster.at(moved).name()).unwrap();
+    let (host, port) = cluster.at(moved).grpc_address();
+    assert_eq!(listed.addresses.unwrap().grpc, format!("{host}:{port}"));
     // The former leader finds the moved node, too.
     cluster.at_mut(leader).start();
     cluster.wait_until_serving();

@@ -269,15 +269,16 @@ fn the_address_that_works_from_here_is_preferred() {
             (Reports(1, from_one()), to(2, 2, "n2:1")),
         ],
     );
-    // The route does not flap between two addresses of one leader.
-    routes.record_view("proxy:9", view(2, 2, Some(2)));
+    // The route does not flap between two reported addresses of one leader.
+    let own = || View { members: vec![member_at(2, "second:9")], ..view(2, 2, Some(2)) };
+    routes.record_view("proxy:9", own());
     assert_eq!(routes.route().leader.as_ref().unwrap().grpc, "proxy:9");
-    routes.record_view("n2:1", view(2, 2, Some(2)));
+    routes.record_view("second:9", own());
     assert_eq!(routes.route().leader.as_ref().unwrap().grpc, "proxy:9");
     assert!(routes.is_confirmed());
     // When one address is lost, the route switches to the other.
     routes.lost("proxy:9");
-    assert_eq!(routes.route().leader.as_ref().unwrap().grpc, "n2:1");
+    assert_eq!(routes.route().leader.as_ref().unwrap().grpc, "second:9");
     assert!(routes.is_confirmed());
 }
 
@@ -346,4 +347,15 @@ fn a_self_reported_address_comes_first() {
     moved.members[2].nbd = None;
     routes.record_view(&address(2), moved);
     assert_servers(&routes, &[], &["n1 n1:9", "n2 new2:9", "n2 n2:9", "n3 n3:9"]);
+}
+
+#[test]
+fn the_configured_address_of_the_leader_beats_a_reported_one() {
+    let mut routes = routes();
+    let reporting = |n| View { members: vec![member_at(2, "other:1")], ..view(n, 2, Some(2)) };
+    routes.record_view(&address(1), reporting(1));
+    routes.record_view("other:1", reporting(2));
+    assert_eq!(*routes.route(), to(2, 2, "other:1"));
+    routes.record_view(&address(2), reporting(2));
+    assert_eq!(*routes.route(), to(2, 2, "n2:1"));
 }

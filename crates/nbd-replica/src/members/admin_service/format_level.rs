@@ -48,7 +48,7 @@ impl AdminService {
         only_new_nodes: bool,
     ) -> Result<(), Status> {
         // Confirms leadership, so that the state below is not stale.
-        leader.members().await?;
+        leader.members(&self.parts.addresses).await?;
         let (shard, reader) = (leader.group.shard(), leader.group.reader());
         let current = reader.format_level();
         if level <= current {

@@ -20,6 +20,7 @@ use super::rules::{
     may_lead, may_rejoin, promotion, removal, successor,
 };
 use crate::group::handle::GroupHandle;
+use crate::group::peers::Addresses;
 use crate::members::formation::info_to_wire;
 use crate::members::restart_turns::RestartTurns;
 
@@ -297,14 +298,20 @@ impl AdminLeader {
 
     /// Lists the members. Confirms leadership first, because the stale list of a deposed leader
     /// would make a new member believe that it was removed.
-    pub(super) async fn members(&self) -> Result<v1::MembersReply, RpcStatus> {
+    ///
+    /// The list has the addresses that this node uses. The registered ones may be years old, or
+    /// belong to the cluster from which the data directory was copied.
+    pub(super) async fn members(
+        &self,
+        addresses: &Addresses,
+    ) -> Result<v1::MembersReply, RpcStatus> {
         match self.group.barrier().await {
             Ok(()) => {}
             Err(RunError::NotLeader) => return Err(not_leader()),
             Err(error) => return Err(RpcStatus::unavailable(error.to_string())),
         }
         let (me, status) = (self.me()?.replica, self.status().await?);
-        Ok(members_reply(&status, &self.group.reader().replicas(), me))
+        Ok(members_reply(&status, &addresses.resolve(self.group.reader().replicas()), me))
     }
 }
 
