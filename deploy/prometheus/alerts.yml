@@ -41,6 +41,13 @@ groups:
             I/O to the shard's volumes is blocked. Usually a majority of its replicas is down.
             /health of each replica reports the reason.
 
+      - alert: CinderblockShardCountMismatch
+        expr: lb_shard_count_mismatch == 1
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.node }} has another number of shards than the replicas"
+          description: It refuses new clients. Restore the original list of shards, and restart it.
+
       - alert: CinderblockShardUnderReplicated
         expr: >-
           sum by (shard) (raft_member_alive >= 0 and on (node, shard) raft_role == 1)

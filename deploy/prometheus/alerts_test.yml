@@ -50,6 +50,18 @@ tests:
           - labels: ALERTS{alertname="CinderblockShardUnavailable", alertstate="firing", severity="critical", shard="0"}
             value: 1
 
+  - name: a load balancer with a wrong number of shards
+    interval: 5s
+    input_series:
+      - {series: 'lb_shard_count_mismatch{node="nbd-lb-1"}', values: '1x10'}
+      - {series: 'lb_shard_count_mismatch{node="nbd-lb-2"}', values: '0x10'}
+    promql_expr_test:
+      - expr: ALERTS{alertname="CinderblockShardCountMismatch", alertstate="firing"}
+        eval_time: 20s
+        exp_samples:
+          - labels: ALERTS{alertname="CinderblockShardCountMismatch", alertstate="firing", severity="critical", node="nbd-lb-1"}
+            value: 1
+
   - name: two of three replicas; stale metrics of a former leader are ignored
     interval: 5s
     input_series:

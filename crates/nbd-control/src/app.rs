@@ -6,6 +6,7 @@
 //!  changes       the change completes or fails, even if its client has disconnected
 //!  event streams the client leaves, the operation ends, or shutdown begins
 //!  token file    shutdown begins
+//!  shard count   the nodes have confirmed the number of shards, or shutdown begins
 //! ```
 
 use std::net::SocketAddr;
@@ -18,7 +19,7 @@ use nbd_service::tasks::BoxFuture;
 use nbd_service::telemetry::PrometheusHandle;
 use nbd_service::trace::{HttpTraces, Service, Tracer, traced};
 use nbd_service::{Readiness, Shutdown};
-use tracing::{info, warn};
+use tracing::{error, info, warn};
 
 use crate::cluster::Cluster;
 use crate::config::Config;
@@ -86,6 +87,7 @@ impl ControlApi {
         let tracer = Tracer::start(&config.trace, service);
         let (readiness, []) = Readiness::new([]);
         let cluster = Cluster::new(config.cluster, config.deadline);
+        follow_shard_count(&cluster, &shutdown);
         let name = cluster.config().name().clone();
         let (hosts, ui) = (config.allowed_hosts, config.jaeger_ui);
         let api = Arc::new(Api::new(cluster, tokens, hosts, ui, shutdown.clone()));
@@ -118,4 +120,20 @@ impl ControlApi {
         }
         self.tracer.shutdown().await;
     }
+}
+
+/// Asks the nodes for the number of shards in the background, and logs a mismatch.
+fn follow_shard_count(cluster: &Cluster, shutdown: &Shutdown) {
+    let following = cluster.shard_count_check().clone().follow(Box::new(|result| {
+        if let Err(error) = result {
+            error!(%error, "refusing requests");
+        }
+    }));
+    let stop = shutdown.started();
+    shutdown.spawn(async move {
+        tokio::select! {
+            () = following => {}
+            () = stop => {}
+        }
+    });
 }

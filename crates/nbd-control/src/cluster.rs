@@ -16,7 +16,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use nbd_model::ShardId;
-use nbd_rpc::{Channels, v1};
+use nbd_rpc::{Channels, ShardCountCheck, v1};
 use nbd_service::ClusterConfig;
 use parking_lot::Mutex;
 
@@ -33,6 +33,7 @@ struct Inner {
     config: ClusterConfig,
     deadline: Duration,
     channels: Channels,
+    shard_count: ShardCountCheck,
     /// A leaf lock, never held across I/O.
     discovered: Mutex<HashMap<ShardId, ShardContacts>>,
 }
@@ -50,7 +51,13 @@ impl Cluster {
     /// `deadline` is how long a request may wait for a shard.
     pub(crate) fn new(config: ClusterConfig, deadline: Duration) -> Self {
         let (channels, discovered) = (Channels::default(), Mutex::default());
-        Self { inner: Arc::new(Inner { config, deadline, channels, discovered }) }
+        let shard_count = ShardCountCheck::new(config.name().clone(), config.grpc_addresses());
+        Self { inner: Arc::new(Inner { config, deadline, channels, shard_count, discovered }) }
+    }
+
+    /// Compares the configured number of shards with that of the nodes.
+    pub(crate) fn shard_count_check(&self) -> &ShardCountCheck {
+        &self.inner.shard_count
     }
 
     pub(crate) fn config(&self) -> &ClusterConfig {

@@ -25,6 +25,7 @@ use std::collections::HashMap;
 use std::num::NonZeroU32;
 
 use nbd_model::ShardId;
+use nbd_rpc::ShardCountCheck;
 use nbd_service::Shutdown;
 use nbd_service::trace::Tracer;
 use nbd_splice::Pipes;
@@ -50,6 +51,8 @@ pub use takeover::{OfferError, PreparedConnection, Takeover};
 #[derive(Debug)]
 pub struct Front {
     pub(crate) shard_count: NonZeroU32,
+    /// Set in a load balancer, which must have the same number of shards as the nodes.
+    pub(crate) shard_count_check: Option<ShardCountCheck>,
     /// The shards that this process serves, wherever their leaders are.
     pub(crate) shards: HashMap<ShardId, ShardClient>,
     pub(crate) volumes: VolumesConfig,
@@ -83,6 +86,7 @@ impl Front {
         let handover = HandOffController::new(&shutdown);
         Self {
             shard_count,
+            shard_count_check: None,
             shards,
             volumes,
             budgets,
@@ -102,6 +106,12 @@ impl Front {
     #[must_use]
     pub fn splicing(self, servers: HashMap<ShardId, watch::Receiver<Vec<NbdAddress>>>) -> Self {
         Self { splicing: Some(Splicing::new(servers)), ..self }
+    }
+
+    /// Refuses new clients while `check` finds that the nodes have another number of shards.
+    #[must_use]
+    pub fn checked_by(self, check: ShardCountCheck) -> Self {
+        Self { shard_count_check: Some(check), ..self }
     }
 
     /// Traces the requests that `tracer` samples.

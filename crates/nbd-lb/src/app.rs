@@ -8,6 +8,7 @@
 //!  connections   the client leaves or is handed off; or shutdown begins and in-flight requests are
 //!                answered
 //!  readiness     each shard's leader was reached, or 10 s have passed, or shutdown begins
+//!  shard count   the nodes have confirmed the number of shards, or shutdown begins
 //!  HTTP server   another process has taken over, or shutdown begins; pending responses are sent
 //!  finder        all of the above have ended (a task for each shard, and its watchers)
 //! ```
@@ -20,17 +21,18 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use nbd_front::{
-    ClusterAccess, ConnectionLimit, Finder, Front, NodeChannels, ShardClient, Takeover,
+    ClusterAccess, ConnectionLimit, Finder, Front, NodeChannels, ShardClient, ShardCountCheck,
+    Takeover,
 };
 use nbd_model::Owner;
 use nbd_service::listen::ListenError;
 use nbd_service::tasks::BoxFuture;
 use nbd_service::telemetry::PrometheusHandle;
 use nbd_service::trace::{HttpTraces, Service, Tracer};
-use nbd_service::{Readiness, Shutdown, health, trace};
+use nbd_service::{Readiness, ReadyLatch, Shutdown, health, trace};
 use tokio::sync::watch;
 use tokio_util::sync::{CancellationToken, DropGuard};
-use tracing::{info, warn};
+use tracing::{error, info, warn};
 
 use crate::config::{Config, Mode};
 use crate::metrics::ShardMetrics;
@@ -98,7 +100,9 @@ impl LoadBalancer {
         let finder_stop = CancellationToken::new();
         let finder = Finder::start(&config.cluster, ShardMetrics::observer, &finder_stop);
         let finder_stop = finder_stop.drop_guard();
-        let readiness = readiness(&finder, &shutdown);
+        let cluster = config.cluster.name().clone();
+        let shard_count = ShardCountCheck::new(cluster, config.cluster.grpc_addresses());
+        let readiness = readiness(&finder, &shard_count, &shutdown);
         let AcquiredSockets { nbd, http, takeover, predecessor } =
             found.acquire(&config, &identity, leaders_reached(&finder)).await?;
 
@@ -106,7 +110,8 @@ impl LoadBalancer {
         let service =
             Service { name: "nbd-lb", instance: &config.name, version: env!("CARGO_PKG_VERSION") };
         let tracer = Tracer::start(&config.trace, service);
-        let front = Arc::new(front(&config, &finder, &shutdown).traced(tracer.clone()));
+        let front = front(&config, &finder, &shutdown).checked_by(shard_count.clone());
+        let front = Arc::new(front.traced(tracer.clone()));
         let connections = ConnectionLimit::new(config.connections_max);
         let adopter = Takeover::new(Arc::clone(&front), connections.clone());
         let state = Arc::new(watch::Sender::new(ServingState::Serving));
@@ -122,7 +127,7 @@ impl LoadBalancer {
         }
         let traces = HttpTraces { tracer: tracer.clone(), sample_randomly: false };
         let router = health::probes(readiness.clone(), metrics)
-            .merge(crate::http::router(finder.clone()))
+            .merge(crate::http::router(finder.clone(), shard_count))
             .merge(front.sessions().router())
             .layer(axum::middleware::from_fn_with_state(traces, trace::traced));
         let serving = Serving {
@@ -283,9 +288,35 @@ async fn leaders_reached(finder: &Finder) {
 /// all other shards. 10 s is enough for an election on a loaded machine.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Ready once the leader of every shard has been reached, or [`LEADER_TIMEOUT`] has passed.
-fn readiness(finder: &Finder, shutdown: &Shutdown) -> Readiness {
-    let (readiness, [latch]) = Readiness::new(["the leader of every shard to be reached"]);
+/// Logs whether the nodes have another number of shards, and releases `latch` once they do not.
+fn follow_shard_count(check: &ShardCountCheck, latch: ReadyLatch, shutdown: &Shutdown) {
+    let mut latch = Some(latch);
+    let mismatch = metrics::gauge!("lb_shard_count_mismatch");
+    let following = check.clone().follow(Box::new(move |result| {
+        mismatch.set(f64::from(u8::from(result.is_err())));
+        if let Err(error) = result {
+            error!(%error, "refusing new clients");
+        } else if let Some(latch) = latch.take() {
+            latch.release();
+        }
+    }));
+    let stop = shutdown.started();
+    shutdown.spawn(async move {
+        tokio::select! {
+            () = following => {}
+            () = stop => {}
+        }
+    });
+}
+
+/// Ready once the leader of every shard has been reached, or [`LEADER_TIMEOUT`] has passed. A load
+/// balancer with a wrong number of shards does not become ready.
+fn readiness(finder: &Finder, shard_count: &ShardCountCheck, shutdown: &Shutdown) -> Readiness {
+    let (readiness, [counted, latch]) = Readiness::new([
+        "the nodes to report the configured number of shards",
+        "the leader of every shard to be reached",
+    ]);
+    follow_shard_count(shard_count, counted, shutdown);
     for mut status in finder.statuses() {
         let (latch, stop) = (latch.clone(), shutdown.started());
         shutdown.spawn(async move {
@@ -325,7 +356,8 @@ mod tests {
         let cluster = ClusterConfig::from_toml(&text, "cluster.toml".as_ref()).unwrap();
         let (stop, shutdown) = (CancellationToken::new(), Shutdown::new());
         let finder = Finder::start(&cluster, |_| Box::new(|_, _| ()), &stop);
-        let readiness = readiness(&finder, &shutdown);
+        let shard_count = ShardCountCheck::new(cluster.name().clone(), cluster.grpc_addresses());
+        let readiness = readiness(&finder, &shard_count, &shutdown);
         tokio::time::sleep(LEADER_TIMEOUT / 2).await;
         assert!(!readiness.is_ready());
         tokio::time::sleep(LEADER_TIMEOUT).await;

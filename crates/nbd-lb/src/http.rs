@@ -10,17 +10,27 @@ use axum::extract::State;
 use axum::http::StatusCode;
 use axum::routing::get;
 use axum::{Json, Router};
-use nbd_front::{Finder, ShardStatus};
+use nbd_front::{Finder, ShardCountCheck, ShardStatus};
 use serde::Serialize;
 
 /// Answers `/health`.
-pub(crate) fn router(finder: Finder) -> Router {
-    Router::new().route("/health", get(health)).with_state(Arc::new(finder))
+pub(crate) fn router(finder: Finder, shard_count: ShardCountCheck) -> Router {
+    let sources = Arc::new(Sources { finder, shard_count });
+    Router::new().route("/health", get(health)).with_state(sources)
+}
+
+#[derive(Debug)]
+struct Sources {
+    finder: Finder,
+    shard_count: ShardCountCheck,
 }
 
 #[derive(Debug, Serialize)]
 struct Report {
     status: &'static str,
+    /// A problem that affects all shards.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    error: Option<String>,
     shards: Vec<ShardHealth>,
 }
 
@@ -40,13 +50,15 @@ struct ShardHealth {
     error: Option<String>,
 }
 
-async fn health(State(finder): State<Arc<Finder>>) -> (StatusCode, Json<Report>) {
+async fn health(State(sources): State<Arc<Sources>>) -> (StatusCode, Json<Report>) {
+    let Sources { finder, shard_count } = &*sources;
+    let error = shard_count.check().err().map(|error| error.to_string());
     let shards: Vec<_> =
         finder.statuses().map(|status| ShardHealth::of(&status.borrow())).collect();
-    if shards.iter().all(|shard| shard.error.is_none()) {
-        (StatusCode::OK, Json(Report { status: "ok", shards }))
+    if error.is_none() && shards.iter().all(|shard| shard.error.is_none()) {
+        (StatusCode::OK, Json(Report { status: "ok", error, shards }))
     } else {
-        (StatusCode::SERVICE_UNAVAILABLE, Json(Report { status: "unavailable", shards }))
+        (StatusCode::SERVICE_UNAVAILABLE, Json(Report { status: "unavailable", error, shards }))
     }
 }
 

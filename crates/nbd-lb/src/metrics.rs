@@ -6,6 +6,7 @@
 //! | `lb_shard_term` | `shard` | term of the route |
 //! | `lb_shard_contacts` | `shard` | known node addresses for the shard |
 //! | `lb_shard_streams` | `shard` | contacts with an open stream |
+//! | `lb_shard_count_mismatch` | | 1 while the nodes report another number of shards, else 0 |
 //! | `lb_route_changes_total` | `shard` | changes of the route's leader, address or term |
 
 use metrics::{Counter, Gauge, counter, describe_counter, describe_gauge, gauge};
@@ -20,6 +21,7 @@ pub(crate) fn describe() {
         ("lb_shard_term", "Raft term of the route to the shard's leader."),
         ("lb_shard_contacts", "Known node addresses for the shard."),
         ("lb_shard_streams", "Nodes of the shard with an open status stream."),
+        ("lb_shard_count_mismatch", "1 while the nodes report another number of shards, else 0."),
     ] {
         describe_gauge!(name, help);
     }

@@ -52,6 +52,8 @@ pub(crate) struct ControlParts {
     pub(crate) shards: HashMap<ShardId, ControlShard>,
     /// Provides the status of the node's replicas.
     pub(crate) admin: AdminService,
+    /// The number of shards in the whole cluster.
+    pub(crate) shard_count: u32,
     pub(crate) data_dir: PathBuf,
     /// Start time of the process, in milliseconds since 1970.
     pub(crate) started_ms: u64,
@@ -330,6 +332,7 @@ impl Control for ControlService {
             writable_bytes: space.map_or(0, |space| space.available_bytes()),
             shards: shards.iter().map(shard).collect(),
             level_max: parts.identity.level_max.get(),
+            shard_count: parts.shard_count,
         }))
     }
 }

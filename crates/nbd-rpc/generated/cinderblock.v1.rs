@@ -1539,7 +1539,8 @@ pub mod session_client {
             Self(self.0.max_encoding_message_size(limit))
         }
         /// Proposes one command that belongs to no attachment. The command changes the counter, creates a
-        /// volume, closes a session, or ends the sessions of a node.
+        /// volume, closes a session, or ends the sessions of a node. A volume whose name belongs to
+        /// another shard is rejected as a bad command, and is not proposed.
         pub fn run(
             &mut self,
             request: impl tonic::IntoRequest<super::RunRequest>,
@@ -1620,7 +1621,8 @@ pub mod session_server {
     #[tonic::async_trait]
     pub trait Session: Send + Sync + 'static {
         /// Proposes one command that belongs to no attachment. The command changes the counter, creates a
-        /// volume, closes a session, or ends the sessions of a node.
+        /// volume, closes a session, or ends the sessions of a node. A volume whose name belongs to
+        /// another shard is rejected as a bad command, and is not proposed.
         async fn run(
             &self,
             request: Request<super::RunRequest>,
@@ -2140,6 +2142,9 @@ pub struct GetNodeReply {
     /// The highest format level of the program. Earlier releases send 0, which means 1.
     #[prost(uint32, tag = "8")]
     pub level_max: u32,
+    /// The number of shards in the whole cluster, as the node is configured. Earlier releases send 0.
+    #[prost(uint32, tag = "9")]
+    pub shard_count: u32,
 }
 /// A shard that a node hosts.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -2269,7 +2274,8 @@ pub mod control_client {
         pub fn max_encoding_message_size(self, limit: usize) -> Self {
             Self(self.0.max_encoding_message_size(limit))
         }
-        /// Creates a volume. A retry with the same key gets the same reply and creates nothing.
+        /// Creates a volume. A retry with the same key gets the same reply and creates nothing. Fails with
+        /// FAILED_PRECONDITION if the name belongs to another shard.
         pub fn create_volume(
             &mut self,
             request: impl tonic::IntoRequest<super::CreateVolumeRequest>,
@@ -2465,7 +2471,8 @@ pub mod control_server {
     /// If a call was not started, the status details are a `NotBegunDetail` with the reason.
     #[tonic::async_trait]
     pub trait Control: Send + Sync + 'static {
-        /// Creates a volume. A retry with the same key gets the same reply and creates nothing.
+        /// Creates a volume. A retry with the same key gets the same reply and creates nothing. Fails with
+        /// FAILED_PRECONDITION if the name belongs to another shard.
         async fn create_volume(
             &self,
             request: Request<super::CreateVolumeRequest>,

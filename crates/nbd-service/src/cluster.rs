@@ -179,6 +179,13 @@ impl ClusterConfig {
         self.nodes.iter().find(|node| node.name == *name)
     }
 
+    /// The gRPC addresses of the configured nodes of each shard.
+    #[must_use]
+    pub fn grpc_addresses(&self) -> Vec<Vec<String>> {
+        let address = |name| Some(self.node(name)?.addresses.grpc.to_string());
+        self.shards.shards().map(|(_, nodes)| nodes.iter().filter_map(address).collect()).collect()
+    }
+
     /// The number of shards, which is fixed when the cluster is created.
     #[must_use]
     pub const fn shard_count(&self) -> NonZeroU32 {

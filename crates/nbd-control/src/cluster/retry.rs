@@ -68,6 +68,7 @@ impl Cluster {
         F: Fn(Channel, Duration) -> C,
         C: Future<Output = Result<T, Status>> + Send + 'static,
     {
+        self.shard_count_check().check().map_err(|error| unavailable(shard, error.to_string()))?;
         let deadline = Instant::now() + within;
         let mut attempts = Attempts::new(self.contacts(shard));
         loop {

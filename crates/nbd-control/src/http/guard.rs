@@ -108,6 +108,16 @@ impl RequestRecord {
     }
 }
 
+/// Refuses API requests while this process would look for volumes in the wrong shards.
+fn check_shard_count(api: &Api, class: PathClass) -> Result<(), ErrorResponse> {
+    match api.cluster.shard_count_check().check() {
+        Err(error) if class == PathClass::Guarded => {
+            Err(ErrorResponse::unavailable(error.to_string()))
+        }
+        _ => Ok(()),
+    }
+}
+
 /// Authorizes, runs, logs and counts a request. A change completes and is logged even if its client
 /// disconnects.
 pub(crate) async fn guard(
@@ -132,7 +142,8 @@ pub(crate) async fn guard(
     let admitted = match &who {
         Ok(who) => api
             .check_host(class, &request)
-            .and_then(|()| authorize(&method, request.headers(), who.as_ref())),
+            .and_then(|()| authorize(&method, request.headers(), who.as_ref()))
+            .and_then(|()| check_shard_count(&api, class)),
         Err(failure) => Err(failure.clone()),
     };
     let who = match who {

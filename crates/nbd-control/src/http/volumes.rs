@@ -267,6 +267,9 @@ pub(super) async fn create(
         fields.finish()?;
         CreateVolume { name, size, description, labels }
     };
+    // The nodes may have started after the last round of questions.
+    let checked = api.cluster.shard_count_check().ask().await;
+    checked.map_err(|error| ErrorResponse::unavailable(error.to_string()))?;
     let default_size = api.cluster.config().volumes().default_size.bytes();
     let shard = api.cluster.shard_of(&name);
     let request = v1::CreateVolumeRequest {

@@ -8,6 +8,7 @@ mod members;
 mod process;
 mod resources;
 mod schemathesis;
+mod shard_count;
 
 use nbd_testkit::{Cluster, ServerProcess};
 use serde_json::Value;

@@ -496,6 +496,7 @@ impl Control for Node {
                 disk_free_bytes: 1 << 39,
                 writable_bytes: 1 << 38,
                 shards: Vec::new(),
+                shard_count: u32::try_from(self.world.lock().shards.len()).unwrap(),
             })),
             Mode::Hang => std::future::pending().await,
             _ => Err(Status::unavailable("away")),

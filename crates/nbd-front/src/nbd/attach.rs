@@ -17,7 +17,7 @@ use tracing::{Instrument, debug, info, info_span, warn};
 use super::Front;
 use super::connection::{self, Attached};
 use super::connection_limit::ConnectionOrigin;
-use super::exports::{describe, export_info, find_or_create, list};
+use super::exports::{check_shard_count, describe, export_info, find_or_create, list};
 use super::splice::{self, Backend};
 use crate::limits::{HANDSHAKE_DEADLINE, HANDSHAKE_MAX, INPUT_READ_BYTES, RESOLVE_MAX};
 use crate::route::GroupStopped;
@@ -168,12 +168,10 @@ async fn negotiate(
                 return Ok(None);
             }
             Some(HandshakeEvent::List) => {
-                let (exports, is_complete) = list(front).await;
-                if is_complete {
-                    handshake.answer_list(exports.into_iter());
-                } else {
-                    let reason = ExportRefusal::Platform("exports of a shard are missing");
-                    handshake.answer_incomplete_list(exports.into_iter(), reason);
+                let (exports, refusal) = list(front).await;
+                match refusal {
+                    None => handshake.answer_list(exports.into_iter()),
+                    Some(reason) => handshake.answer_incomplete_list(exports.into_iter(), reason),
                 }
                 // Send each list before building the next, so that replies never pile up.
                 send(stream, deadline, &mut handshake).await?;
@@ -222,6 +220,7 @@ async fn resolve(
     agreement: Option<(ReplyStyle, Option<u32>)>,
     opened: &mut HandshakeState,
 ) -> Result<ExportInfo, ExportRefusal> {
+    check_shard_count(front)?;
     let Some(agreement) = agreement else { return describe(front, name).await };
     let Some(splicing) = &front.splicing else { return attach(front, name, opened).await };
     let (info, backend) = splice::attach(front, splicing, name, agreement).await?;

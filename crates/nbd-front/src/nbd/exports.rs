@@ -16,18 +16,31 @@ use crate::time::unix_time_ms;
 /// Existing volumes with longer names are still served.
 const CREATED_NAME_BYTES_MAX: usize = 256;
 
-/// Lists the exports of all shards that answer in time. The flag is true if the list is complete.
-pub(super) async fn list(front: &Front) -> (Vec<(ExportName, String)>, bool) {
+const OTHER_SHARD_COUNT: ExportRefusal = ExportRefusal::Platform(
+    "this load balancer is configured with another number of shards than the cluster has",
+);
+
+/// Fails if this process would look for volumes in the wrong shards.
+pub(super) fn check_shard_count(front: &Front) -> Result<(), ExportRefusal> {
+    let Some(check) = &front.shard_count_check else { return Ok(()) };
+    check.check().map_err(|_| OTHER_SHARD_COUNT)
+}
+
+/// Lists the exports of all shards that answer in time. An incomplete list comes with a reason.
+pub(super) async fn list(front: &Front) -> (Vec<(ExportName, String)>, Option<ExportRefusal>) {
+    if let Err(refusal) = check_shard_count(front) {
+        return (Vec::new(), Some(refusal));
+    }
     let mut requests = TaskSet::new();
     for (&id, shard) in &front.shards {
         let shard = shard.clone();
         requests.spawn(async move { (id, timeout(LIST_MAX, shard.volumes()).await) });
     }
-    let (mut exports, mut is_complete) = (Vec::new(), true);
+    let (mut exports, mut refusal) = (Vec::new(), None);
     while let Some(Ok((shard, answer))) = requests.join_next().await {
         let Ok(Ok(volumes)) = answer else {
             warn!(%shard, "shard did not list its exports");
-            is_complete = false;
+            refusal = Some(ExportRefusal::Platform("exports of a shard are missing"));
             continue;
         };
         exports.extend(volumes.iter().filter_map(|volume| {
@@ -36,7 +49,7 @@ pub(super) async fn list(front: &Front) -> (Vec<(ExportName, String)>, bool) {
         }));
     }
     exports.sort_by(|(a, _), (b, _)| a.as_str().cmp(b.as_str()));
-    (exports, is_complete)
+    (exports, refusal)
 }
 
 /// Describes the export that an attach would get, without creating the volume.
@@ -94,6 +107,10 @@ async fn create(
     shard: &ShardClient,
     name: &str,
 ) -> Result<VolumeInfo, ExportRefusal> {
+    if let Some(check) = &front.shard_count_check {
+        // The nodes may have started after the last round of questions.
+        check.ask().await.map_err(|_| OTHER_SHARD_COUNT)?;
+    }
     let size = front.volumes.default_size;
     let (labels, now_ms) = (Labels::new(), unix_time_ms());
     let new = NewVolume { name, size, description: "", labels: &labels, key: None, now_ms };

@@ -337,6 +337,7 @@ impl Services {
             identity: Arc::clone(&self.identity),
             shards: parts.hosted.into_iter().map(hosted).collect(),
             admin: admin.clone(),
+            shard_count: config.cluster.shard_count().get(),
             data_dir: config.data_dir.clone(),
             started_ms: parts.incarnation / 1_000_000,
             incarnation: parts.incarnation,

@@ -263,6 +263,7 @@ impl<'a> NodeContext<'a> {
             shutdown: shutdown.clone(),
         });
         let hosting = Arc::new(HostingContext {
+            shard_count: config.cluster.shard_count(),
             reservations: SpaceReservations {
                 space: Arc::clone(space),
                 checkpoints: checkpoints.clone(),

@@ -120,6 +120,8 @@ impl ControlLeader<'_> {
         check::size(size)?;
         check::description(&description)?;
         check::key(&key)?;
+        let admitted = self.shard.admit_volume(&name);
+        admitted.map_err(|error| Status::failed_precondition(error.to_string()))?;
         let labels = check::labels("labels", labels)?;
         let key = (!key.is_empty()).then(|| xxh3_128(key.as_bytes()).max(1));
         let new = NewVolume {

@@ -15,6 +15,7 @@ pub(crate) mod read;
 mod space;
 
 use std::fmt;
+use std::num::NonZeroU32;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -23,10 +24,11 @@ use nbd_front::{
     AttachRequest, AttachmentEvent, BoxFuture, ClusterAccess, LocalAttachment, LocalReplica,
     RunError, ShardClient,
 };
-use nbd_model::{Outcome, VolumeInfo};
+use nbd_model::{Outcome, ShardId, VolumeInfo, shard_of};
 use nbd_service::Shutdown;
 use nbd_service::trace::Tracer;
 use tokio::sync::mpsc;
+use tracing::warn;
 
 use crate::group::handle::GroupHandle;
 use crate::metrics::ReplyMetrics;
@@ -40,6 +42,8 @@ pub(crate) use space::SpaceReservations;
 /// The services that all hosted shards of a node share.
 #[derive(Debug)]
 pub(crate) struct HostingContext {
+    /// The number of shards in the whole cluster.
+    pub(crate) shard_count: NonZeroU32,
     pub(crate) reservations: SpaceReservations,
     pub(crate) repair: Arc<dyn BlockRepair>,
     pub(crate) shutdown: Shutdown,
@@ -79,7 +83,32 @@ pub(crate) struct HostedShard {
     pub(crate) hosting: Arc<HostingContext>,
 }
 
+/// A caller wants to create a volume in a shard to which its name does not belong.
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "the volume belongs to shard {home} of {shard_count}, and not to shard {asked}: give all \
+     processes the original list of shards"
+)]
+pub(crate) struct WrongShard {
+    home: ShardId,
+    asked: ShardId,
+    shard_count: NonZeroU32,
+}
+
 impl HostedShard {
+    /// Checks that a new volume belongs to this shard. The log cannot decide this, because the
+    /// number of shards is not replicated.
+    pub(crate) fn admit_volume(&self, name: &str) -> Result<(), WrongShard> {
+        let (asked, shard_count) = (self.group.shard(), self.hosting.shard_count);
+        let home = shard_of(name.as_bytes(), shard_count);
+        if home == asked {
+            return Ok(());
+        }
+        let error = WrongShard { home, asked, shard_count };
+        warn!(name, %error, "refused to create a volume");
+        Err(error)
+    }
+
     /// Creates a client that follows the shard's leader.
     pub(crate) fn client(&self, access: Arc<ClusterAccess>) -> ShardClient {
         let (shard, route) = (self.group.shard(), self.group.client_route());

@@ -11,8 +11,12 @@ mod wire;
 use std::collections::HashMap;
 use std::sync::Arc;
 
+use bytes::Bytes;
 use nbd_front::RunError;
-use nbd_model::{ClusterName, CommandKind, ShardId, VolumeId, VolumeInfo, decode_all};
+use nbd_model::{
+    ClusterName, Command, CommandKind, Outcome, Rejection, ShardId, VolumeId, VolumeInfo,
+    decode_all,
+};
 use nbd_rpc::identity::check_cluster;
 use nbd_rpc::v1::session_server::{Session, SessionServer};
 use nbd_rpc::{CallRefusal, MESSAGE_BYTES_MAX, v1};
@@ -121,6 +125,18 @@ fn check_run(command: &[u8]) -> Result<(), CallRefusal> {
     Ok(())
 }
 
+/// Proposes a command, unless it would create a volume that belongs to another shard. The refusal
+/// is an outcome, because front ends retry after an error status.
+async fn propose(shard: &HostedShard, command: Bytes) -> Result<Outcome, RunError> {
+    let parsed = decode_all(&command).next().and_then(|decoded| decoded.ok()?.parse(&command));
+    if let Some(Command::CreateVolume { body, .. }) = parsed
+        && shard.admit_volume(body.name).is_err()
+    {
+        return Ok(Outcome::Rejected(Rejection::BadCommand));
+    }
+    shard.group.run(command).await
+}
+
 /// Builds a page from as many volumes as fit.
 fn page(volumes: &[VolumeInfo]) -> v1::VolumePage {
     let mut bytes = 0;
@@ -142,7 +158,7 @@ impl Session for SessionService {
         let shard = self.shared.shard(request.target.as_ref())?;
         check_run(&request.command)?;
         let result = if shard.group.route().borrow().serving {
-            match shard.group.run(request.command).await {
+            match propose(shard, request.command).await {
                 Ok(outcome) => wire::outcome_to_wire(&outcome).map_or_else(
                     || Err(Status::internal("the outcome has no gRPC encoding")),
                     |outcome| Ok(Reply::Outcome(outcome)),

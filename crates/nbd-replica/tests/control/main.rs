@@ -1,6 +1,7 @@
 //! Tests the gRPC calls of the control API against three replica processes.
 //!
 //! - [`volumes`]: the volume lifecycle, also during a failover.
+//! - [`placement`]: volumes that belong to another shard.
 //! - [`sessions`]: listing and ending sessions, and their I/O counters.
 //! - [`nodes`]: cordons and replica replacement.
 //! - [`support`]: the gRPC client.
@@ -8,6 +9,7 @@
 #![expect(clippy::unwrap_used, reason = "test helpers may panic")]
 
 mod nodes;
+mod placement;
 mod sessions;
 mod support;
 mod volumes;
