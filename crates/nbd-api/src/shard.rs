@@ -94,8 +94,8 @@ pub struct AddMember {
     /// The node that will host the new replica.
     #[schema(example = "nbd-1-4")]
     pub node: String,
-    /// The node's gRPC address. Default: the address in the control API's configuration, or else
-    /// the node's name with port 7400.
+    /// The node's gRPC address. Default: the address in the list of nodes, or else the node's name
+    /// with port 7400.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(example = "10.0.0.4:7400")]
     pub grpc: Option<String>,
@@ -108,8 +108,8 @@ pub struct ReplaceMember {
     /// The node that will host the new replica.
     #[schema(example = "nbd-1-4")]
     pub node: String,
-    /// The node's gRPC address. Default: the address in the control API's configuration, or else
-    /// the node's name with port 7400.
+    /// The node's gRPC address. Default: the address in the list of nodes, or else the node's name
+    /// with port 7400.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(example = "10.0.0.4:7400")]
     pub grpc: Option<String>,

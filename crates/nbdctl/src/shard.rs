@@ -55,7 +55,7 @@ enum Command {
         shard: u32,
         /// The node of the new replica.
         node: String,
-        /// The gRPC address of the node. Default: the address in the control API's configuration.
+        /// The gRPC address of the node. Default: the address in `nbdctl node list`.
         #[arg(long, value_name = "ADDR")]
         grpc: Option<HostPort>,
         /// Wait until the replica is a voter, and show the progress.
@@ -85,7 +85,7 @@ enum Command {
         replica: u64,
         /// The node of the new replica.
         node: String,
-        /// The gRPC address of the node. Default: the address in the control API's configuration.
+        /// The gRPC address of the node. Default: the address in `nbdctl node list`.
         #[arg(long, value_name = "ADDR")]
         grpc: Option<HostPort>,
         /// Wait until the old replica is removed, and show the progress.

@@ -158,10 +158,9 @@ fn replica_on(status: &v1::GetShardReply, node: &NodeName) -> Option<u64> {
     members(status).find(on_it)?.replica.as_ref().map(|replica| replica.id)
 }
 
-/// Takes the name and gRPC address of the new replica's node from a request body.
-fn new_member(cluster: &Cluster, fields: &mut Fields) -> Option<(NodeName, String)> {
+/// Takes the new replica's node from a request body: its name, and its gRPC address if given.
+fn new_member(fields: &mut Fields) -> Option<(NodeName, Option<String>)> {
     let node = node_name(fields);
-    let missing = node.is_none();
     let _: String = fields.required("node", node.as_ref().map(ToString::to_string));
     let grpc = fields.text("grpc", 1..=300).and_then(|text| match text.parse::<HostPort>() {
         Ok(address) => Some(address.to_string()),
@@ -170,13 +169,19 @@ fn new_member(cluster: &Cluster, fields: &mut Fields) -> Option<(NodeName, Strin
             None
         }
     });
-    if missing {
-        return None;
+    Some((node?, grpc))
+}
+
+/// The gRPC address of a node: the `given` one, or the one in the list of nodes. An unknown node is
+/// expected at the host of its name.
+async fn address_of(api: &Api, node: &NodeName, given: Option<String>) -> String {
+    let cluster = &api.cluster;
+    if let Some(address) = given.or_else(|| cluster.configured_address(node.as_str())) {
+        return address;
     }
-    let node = node?;
-    let configured = cluster.config().node(&node).map(|node| node.addresses.grpc.to_string());
-    let grpc = grpc.or(configured).unwrap_or_else(|| format!("{node}:{GRPC_PORT}"));
-    Some((node, grpc))
+    let overview = Overview::of_shards(cluster, cluster.shards(), api.list_deadline()).await;
+    let listed = overview.addresses(cluster).remove(node.as_str());
+    listed.unwrap_or_else(|| format!("{node}:{GRPC_PORT}"))
 }
 
 /// Rejects a cordoned node as the host of a new replica.
@@ -226,11 +231,12 @@ pub(super) async fn add_member(
 ) -> Result<Response, ErrorResponse> {
     params.none()?;
     let shard = input::shard(&shard, api.shard_count())?;
-    let new = new_member(&api.cluster, &mut fields);
+    let new = new_member(&mut fields);
     fields.finish()?;
     let Some((node, grpc)) = new else {
         return Err(ErrorResponse::invalid("/node", "is required"));
     };
+    let grpc = address_of(&api, &node, grpc).await;
     let deadline = api.deadline();
     check_not_cordoned(&api, shard, &node, deadline).await?;
     let request = v1::AddReplicaRequest { to: None, node: node.to_string(), grpc };
@@ -316,11 +322,12 @@ pub(super) async fn replace_member(
 ) -> Result<Response, ErrorResponse> {
     params.none()?;
     let shard = input::shard(&shard, api.shard_count())?;
-    let new = new_member(&api.cluster, &mut fields);
+    let new = new_member(&mut fields);
     fields.finish()?;
     let Some((node, grpc)) = new else {
         return Err(ErrorResponse::invalid("/node", "is required"));
     };
+    let grpc = address_of(&api, &node, grpc).await;
     let deadline = api.deadline();
     let old = known_member(&api, shard, &replica, deadline).await?;
     check_not_cordoned(&api, shard, &node, deadline).await?;

@@ -65,8 +65,8 @@ fn replacing_a_dead_replica_reports_progress() {
     let old = replica_on(&control, cluster.at(dead).name()).unwrap();
     cluster.at_mut(dead).kill_9();
     let new = join(&mut cluster, &control, "4MiB");
-    let (host, port) = cluster.at(new).grpc_address();
-    let body = json!({"node": "nbd-1-4", "grpc": format!("{host}:{port}")}).to_string();
+    // Only the leader knows the address of the new node.
+    let body = json!({"node": "nbd-1-4"}).to_string();
     let path = format!("/api/v1/shards/0/members/{old}/replace");
     let begun = control.send("POST", &path, &[], &body);
     assert_eq!(begun.status, 202, "{begun:?}");
