@@ -26,6 +26,7 @@ use xxhash_rust::xxh3::Xxh3;
 use crate::disk::checkpoint_thread::CheckpointHandle;
 use crate::disk::failure::Failure;
 use crate::group::handle::GroupHandle;
+use crate::members::join::{Removal, RemovedShards};
 use crate::repair::resync::ResyncProgress;
 
 /// How long a probe result is cached, so that frequent probes cause little load.
@@ -55,6 +56,7 @@ pub(crate) struct ShardProbe {
     client: ShardClient,
     group: GroupHandle,
     resync: watch::Receiver<Option<ResyncProgress>>,
+    removed: RemovedShards,
     last: Mutex<Option<(Instant, ShardHealth)>>,
 }
 
@@ -87,6 +89,9 @@ struct ShardHealth {
     /// Present while the replica runs a resync.
     #[serde(skip_serializing_if = "Option::is_none")]
     resync: Option<ResyncHealth>,
+    /// Present if the group has removed the replica. Says what to do.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    removed: Option<&'static str>,
     #[serde(skip_serializing_if = "Option::is_none")]
     error: Option<String>,
 }
@@ -132,6 +137,7 @@ impl HealthReport {
             applied: 0,
             elapsed_ms: 0.0,
             resync: None,
+            removed: None,
             error: Some(reason.to_owned()),
         };
         let shards = shards.iter().map(shard).collect();
@@ -145,8 +151,9 @@ impl ShardProbe {
         client: ShardClient,
         group: GroupHandle,
         resync: watch::Receiver<Option<ResyncProgress>>,
+        removed: RemovedShards,
     ) -> Self {
-        Self { client, group, resync, last: Mutex::new(None) }
+        Self { client, group, resync, removed, last: Mutex::new(None) }
     }
 
     async fn result(&self, deadline: Duration) -> ShardHealth {
@@ -177,10 +184,15 @@ impl ShardProbe {
         };
         let group = &self.group;
         let (status, route) = (group.status(), group.client_route().borrow().clone());
+        let removal = self.removed.get(group.shard());
+        // The shard counts on a replica that does not run, even if the node's clients are served.
+        let replaced = removal.filter(|removal| *removal == Removal::Replaced);
+        let error = replaced.map(|removal| removal.advice().to_owned()).or(error);
         ShardHealth {
             shard: group.shard().0,
             replica: group.reader().formation().map(|formation| formation.replica.get()),
             role: match status.role {
+                _ if removal.is_some() => "removed",
                 Role::Leader => "leader",
                 Role::Follower if !status.voter => "learner",
                 Role::Follower => "follower",
@@ -193,6 +205,7 @@ impl ShardProbe {
             applied: status.applied.0,
             elapsed_ms: started.elapsed().as_secs_f64() * 1000.0,
             resync: self.resync.borrow().as_ref().map(ResyncHealth::of),
+            removed: removal.map(Removal::advice),
             error,
         }
     }
@@ -205,6 +218,7 @@ impl ShardProbe {
             return format!("{late}: the shard is not formed yet");
         }
         match &group.client_route().borrow().leader {
+            None if self.removed.contains(group.shard()) => format!("{late}: no leader is known"),
             None => format!("{late}: no leader is known, and this replica reaches no majority"),
             Some(leader) if leader.local => {
                 format!("{late}: this replica leads and a majority does not answer")

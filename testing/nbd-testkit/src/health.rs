@@ -17,7 +17,7 @@ pub struct Health {
 #[derive(Debug, Clone, PartialEq)]
 pub struct ShardHealth {
     pub shard: u64,
-    /// `leader`, `follower`, `candidate`, `learner`.
+    /// `leader`, `follower`, `candidate`, `learner`, `removed`.
     pub role: String,
     pub term: u64,
     /// Name of the leader's node, if known.

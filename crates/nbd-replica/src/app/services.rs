@@ -177,6 +177,10 @@ impl Services {
         self.addresses.clone()
     }
 
+    pub(super) fn removed(&self) -> RemovedShards {
+        self.removed.clone()
+    }
+
     pub(super) fn transport(&self) -> TransportHandle {
         self.transport.clone()
     }

@@ -328,7 +328,7 @@ impl<'a> NodeContext<'a> {
         let probe = |group: &GroupHandle| {
             let id = group.shard();
             let (client, resync) = (clients[&id].clone(), resync[&id].clone());
-            Arc::new(ShardProbe::new(client, group.clone(), resync))
+            Arc::new(ShardProbe::new(client, group.clone(), resync, running.services.removed()))
         };
         let health = Health {
             node: config.node.clone(),

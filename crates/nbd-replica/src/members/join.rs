@@ -3,11 +3,11 @@
 
 mod given_up;
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use nbd_model::{Formation, LogIndex, ReplicaId, ShardId};
+use nbd_model::{Formation, LogIndex, NodeName, ReplicaId, ShardId};
 use nbd_planted::{Fault, is_planted};
 use nbd_rpc::error::CallRefusal;
 use nbd_rpc::identity::{directory_to_bytes, replica_id};
@@ -113,20 +113,59 @@ fn client_of(
     peers.client(grpc).map_err(|error| tonic::Status::invalid_argument(error.to_string()))
 }
 
+/// Why this node's replica is no longer a member.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Removal {
+    /// The group has no replica on this node.
+    Removed,
+    /// The group has a replica on this node, but in another data directory.
+    Replaced,
+}
+
+impl Removal {
+    /// Classifies the removal of a replica of `node` that the member list lacks.
+    fn of(reply: &v1::MembersReply, node: &NodeName) -> Self {
+        let mut replicas = reply.members.iter().filter_map(|member| member.replica.as_ref());
+        if replicas.any(|listed| listed.node == node.as_str()) {
+            Self::Replaced
+        } else {
+            Self::Removed
+        }
+    }
+
+    /// Tells an operator what happened, and what to do.
+    pub(crate) const fn advice(self) -> &'static str {
+        match self {
+            Self::Removed => {
+                "this replica was removed from its group: stop the node, or run `nbdctl shard add` \
+                 to join again"
+            }
+            Self::Replaced => {
+                "this replica was replaced while the node ran with another data directory: restart \
+                 the node with that directory, or empty this directory to join again"
+            }
+        }
+    }
+}
+
 /// The shards whose groups have removed this node's replica. Clones share state.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct RemovedShards {
-    shards: Arc<Mutex<BTreeSet<ShardId>>>,
+    shards: Arc<Mutex<BTreeMap<ShardId, Removal>>>,
 }
 
 impl RemovedShards {
     pub(crate) fn contains(&self, shard: ShardId) -> bool {
-        self.shards.lock().contains(&shard)
+        self.get(shard).is_some()
     }
 
-    /// Returns `false` if the shard was already marked as removed.
-    fn add(&self, shard: ShardId) -> bool {
-        self.shards.lock().insert(shard)
+    pub(crate) fn get(&self, shard: ShardId) -> Option<Removal> {
+        self.shards.lock().get(&shard).copied()
+    }
+
+    /// Returns `false` if the shard was already marked in this way.
+    fn add(&self, shard: ShardId, removal: Removal) -> bool {
+        self.shards.lock().insert(shard, removal) != Some(removal)
     }
 
     fn remove(&self, shard: ShardId) {
@@ -258,10 +297,7 @@ impl MemberWatch {
                                     info!(%shard, ?reasons, "cannot join under a new id yet");
                                 }
                             }
-                            Listing::Absent if self.removed.add(shard) => {
-                                info!(%shard, replica = %id, "removed from its group");
-                            }
-                            Listing::Absent => {}
+                            Listing::Absent => self.note_removal(id, &reply),
                         }
                     }
                     (settled_at, verified) = (Instant::now(), false);
@@ -276,6 +312,17 @@ impl MemberWatch {
                         info!(%shard, replica = %id, %reason, "learner not promoted yet");
                     }
                 }
+            }
+        }
+    }
+
+    /// Records that the group has removed the replica `id`, and logs this once.
+    fn note_removal(&self, id: ReplicaId, members: &v1::MembersReply) {
+        let (shard, removal) = (self.group.shard(), Removal::of(members, &self.identity.node));
+        if self.removed.add(shard, removal) {
+            match removal {
+                Removal::Removed => info!(%shard, replica = %id, "{}", removal.advice()),
+                Removal::Replaced => warn!(%shard, replica = %id, "{}", removal.advice()),
             }
         }
     }
@@ -417,7 +464,8 @@ mod tests {
     fn removed_shards_are_remembered() {
         let removed = RemovedShards::default();
         assert!(!removed.contains(ShardId(3)));
-        assert!(removed.add(ShardId(3)) && !removed.add(ShardId(3)));
+        let add = |removal| removed.add(ShardId(3), removal);
+        assert!(add(Removal::Replaced) && !add(Removal::Replaced) && add(Removal::Removed));
         assert!(removed.contains(ShardId(3)));
         removed.remove(ShardId(3));
         assert!(!removed.contains(ShardId(3)));

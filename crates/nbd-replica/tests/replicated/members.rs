@@ -1,7 +1,7 @@
 //! Removing replicas and adding them again.
 
-use std::thread;
 use std::time::{Duration, Instant};
+use std::{fs, thread};
 
 use nbd_consensus::limits::LEARNERS_MAX;
 use nbd_rpc::identity::directory_to_bytes;
@@ -156,6 +156,34 @@ fn clients_of_a_removed_replica_are_served_by_the_others() {
     wait_until("the node to become healthy", || {
         cluster.at(removed).health().is_some_and(|health| health.is_ok())
     });
+}
+
+// Goal: a machine boots without its data disk and joins again. Then the disk returns.
+#[test]
+fn a_replica_whose_old_disk_returns_says_what_to_do() {
+    let mut cluster = cluster();
+    let node = cluster.followers()[0];
+    let members = MembershipClient::at(cluster.at((node + 1) % 3), 0);
+    let (name, data) = (cluster.at(node).name().to_owned(), cluster.at(node).data_directory());
+    let (data, disk) = (data.to_owned(), data.with_extension("disk"));
+    let old = members.id_of(&name);
+    cluster.at_mut(node).kill_9();
+    fs::rename(&data, &disk).unwrap();
+    cluster.at_mut(node).start();
+    assert!(members.id_of(&name) > old);
+    cluster.at_mut(node).kill_9();
+    cluster.at_mut(node).wipe();
+    fs::rename(&disk, &data).unwrap();
+    cluster.at_mut(node).spawn();
+
+    let advice = "empty this directory to join again";
+    wait_until("advice in /health", || {
+        cluster.at(node).health().is_some_and(|health| {
+            let error = health.shards[0].error.as_deref().unwrap_or_default();
+            !health.is_ok() && health.shards[0].role == "removed" && error.contains(advice)
+        })
+    });
+    wait_until("advice in the log", || cluster.at(node).stderr().contains(advice));
 }
 
 /// More disk replacements than the maximum number of learners.
