@@ -22,7 +22,7 @@ use std::time::Duration;
 
 use nbd_model::{ClusterName, ShardId, Term};
 use nbd_rpc::identity::{node_name, replica_id};
-use nbd_rpc::{CallRefusal, InvalidAddress, is_refusal, reason, v1};
+use nbd_rpc::{CallRefusal, InvalidAddress, Outage, is_refusal, reason, v1};
 use nbd_service::ClusterConfig;
 use nbd_service::tasks;
 use tokio::sync::{mpsc, watch};
@@ -337,8 +337,7 @@ impl WatchError {
 impl Watcher {
     async fn run(self) {
         let mut backoff = Backoff::new(BACKOFF_MIN, BACKOFF_MAX);
-        // Remember the last logged reason, to avoid repeating it on every attempt.
-        let mut logged = String::new();
+        let mut outage = Outage::default();
         loop {
             let mut views = 0_u64;
             let Err(error) = self.follow(&mut views).await;
@@ -347,17 +346,16 @@ impl Watcher {
             }
             if views > 0 {
                 backoff.reset();
-                logged.clear();
+                outage = Outage::default();
             }
             let why = error.to_string();
-            if why != logged {
+            if outage.is_news(&why, error.is_refusal()) {
                 let (shard, address) = (self.shard, &self.address);
                 if error.is_refusal() {
                     warn!(%shard, address, why, "node refused the leader watch");
                 } else {
                     info!(%shard, address, why, "leader watch failed");
                 }
-                logged = why;
             }
             tokio::time::sleep(backoff.next_jittered(rand::random())).await;
         }

@@ -24,6 +24,7 @@
 //! | `repair` | resync, scrub, repair of damaged blocks |
 //! | `control_service` | the gRPC service behind the control API |
 //! | `http`, `metrics` | `/health`, `/debug/digest` and the metrics |
+//! | `repeats` | keeps warnings about other nodes from filling the log |
 //! | `limits` | queue sizes and retry counts |
 
 pub mod app;
@@ -37,6 +38,7 @@ mod members;
 mod metrics;
 pub mod program;
 mod repair;
+mod repeats;
 mod sessions;
 pub mod transport;
 

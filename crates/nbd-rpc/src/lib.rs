@@ -12,6 +12,7 @@
 //! - [`error`]: [`CallRefusal`] for refused calls, and [`reason`] to describe failed calls.
 //! - [`mod@conflict`]: `Control` calls that conflict with the current state.
 //! - [`mod@not_begun`]: calls that a replica did not begin, which are safe to retry.
+//! - [`outage`]: which failed attempts to log.
 //! - [`shard_count`]: checks that a process has the same number of shards as the nodes.
 //! - [`limits`]: size limits and timeouts.
 
@@ -24,6 +25,7 @@ pub mod error;
 pub mod identity;
 pub mod limits;
 pub mod not_begun;
+pub mod outage;
 mod server;
 pub mod shard_count;
 
@@ -37,6 +39,7 @@ pub use connect::{InvalidAddress, channel, incoming, serve, server, with_timeout
 pub use error::{CallRefusal, is_refusal, never_sent, reason, strip_os_error_codes};
 pub use limits::{CONNECT_TIMEOUT, MESSAGE_BYTES_MAX};
 pub use not_begun::{not_begun, why_not_begun};
+pub use outage::Outage;
 pub use shard_count::{ShardCountCheck, ShardCountMismatch};
 
 /// A future behind a pointer. Unlike an `async fn`, it is not compiled again by its callers.

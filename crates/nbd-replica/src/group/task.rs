@@ -46,6 +46,7 @@ use crate::group::reply::Reply;
 use crate::group::trace::{Follower, GroupTrace};
 use crate::metrics::{GroupMetrics, ReplicationTimer};
 use crate::repair::resync::ResyncHandle;
+use crate::repeats::RecentWarnings;
 use crate::transport::{Piggyback, TransportHandle};
 
 /// Maximum number of requests in one iteration of the loop.
@@ -99,6 +100,8 @@ pub(crate) struct GroupTask {
     members: Vec<ReplicaInfo>,
     /// Members that the local replicated state does not list yet.
     newcomers: Newcomers,
+    /// The unconfigured nodes that the log has named.
+    strangers: RecentWarnings,
     actions: Actions<Reply>,
     /// Set when a new replica must replace this one.
     renewal: Option<Formation>,
@@ -124,6 +127,7 @@ impl GroupTask {
             persisted,
             members: Vec::new(),
             newcomers: Newcomers::default(),
+            strangers: RecentWarnings::default(),
             actions: Actions::default(),
             renewal: None,
             routed: None,
@@ -287,7 +291,9 @@ impl GroupTask {
             return;
         }
         let Some(addresses) = self.parts.addresses.of(&node) else {
-            warn!(shard = %self.shard, %peer, %node, "message from an unconfigured node");
+            if self.strangers.is_due(node.as_str(), Instant::now()) {
+                warn!(shard = %self.shard, %peer, %node, "message from an unconfigured node");
+            }
             return;
         };
         info!(shard = %self.shard, %peer, %node, "new replica discovered");

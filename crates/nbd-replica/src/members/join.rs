@@ -60,17 +60,22 @@ impl ShardFormer {
     pub(crate) async fn join(&self, shard: ShardId, contacts: &[String]) -> Formation {
         let (began, mut wait, mut logged) = (Instant::now(), RETRY_MIN, None);
         loop {
-            let mut refusals = Vec::new();
+            let (mut refusals, mut answers) = (Vec::new(), Vec::new());
             for contact in contacts {
                 match join_through(&self.peers, &self.identity, shard, None, contact).await {
                     Ok(formation) => return formation,
-                    Err(status) => refusals.push(nbd_rpc::reason(&status)),
+                    Err(status) => {
+                        let reason = nbd_rpc::reason(&status);
+                        // The errors of a dead machine alternate, and must not count as a change.
+                        answers.push((!nbd_rpc::never_sent(&status)).then(|| reason.clone()));
+                        refusals.push(reason);
+                    }
                 }
             }
-            let state = (began.elapsed() >= WARN_AFTER, refusals);
+            let state = (began.elapsed() >= WARN_AFTER, answers);
             if logged.as_ref() != Some(&state) {
-                let (lasts, refusals) = &state;
-                if *lasts {
+                let (lasts, _) = state;
+                if lasts {
                     warn!(%shard, ?refusals, "cannot join the group: see each node's reason");
                 } else {
                     info!(%shard, ?refusals, "cannot join the group yet");

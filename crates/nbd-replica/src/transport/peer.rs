@@ -11,7 +11,7 @@ use nbd_rpc::identity::{PROTOCOL_VERSION, directory_to_bytes};
 use nbd_rpc::v1::deliver_frame::Frame;
 use nbd_rpc::v1::raft_transport_client::RaftTransportClient;
 use nbd_rpc::v1::{DeliverAck, DeliverBatch, DeliverFrame, DeliverHello, RaftMessage, TraceNotes};
-use nbd_rpc::{MESSAGE_BYTES_MAX, is_refusal, reason};
+use nbd_rpc::{MESSAGE_BYTES_MAX, Outage, is_refusal, reason};
 use parking_lot::Mutex;
 use prost::Message as _;
 use tokio::sync::Notify;
@@ -117,21 +117,21 @@ impl LaneTask {
     /// Connects and reconnects until stopped.
     pub(super) async fn run(self) {
         let mut wait = RECONNECT_WAIT_MIN;
-        let mut last_logged = String::new();
+        let mut outage = Outage::default();
         loop {
             let down = self.connection().await;
             self.report_down(&down);
             match down {
                 DownReason::Stopped => return,
-                DownReason::Refused(why) => self.log_failure(&mut last_logged, why, true),
-                DownReason::Unreachable(why) => self.log_failure(&mut last_logged, why, false),
+                DownReason::Refused(why) => self.log_failure(&mut outage, &why, true),
+                DownReason::Unreachable(why) => self.log_failure(&mut outage, &why, false),
                 DownReason::Lost(why) => {
                     let (peer, lane) = (&self.peer.name, self.lane.name());
                     info!(%peer, lane, %why, "peer connection lost");
-                    (wait, last_logged) = (RECONNECT_WAIT_MIN, String::new());
+                    (wait, outage) = (RECONNECT_WAIT_MIN, Outage::default());
                 }
                 DownReason::ControlLaneLost => {
-                    (wait, last_logged) = (RECONNECT_WAIT_MIN, String::new())
+                    (wait, outage) = (RECONNECT_WAIT_MIN, Outage::default());
                 }
             }
             tokio::select! {
@@ -281,10 +281,10 @@ impl LaneTask {
         }
     }
 
-    /// Logs why the lane is down, unless the reason is unchanged. Only a refusal is a warning,
+    /// Logs why the lane is down, unless the log already says so. Only a refusal is a warning,
     /// because it needs an operator. An unreachable peer may just be starting.
-    fn log_failure(&self, last: &mut String, why: String, refused: bool) {
-        if *last == why {
+    fn log_failure(&self, outage: &mut Outage, why: &str, refused: bool) {
+        if !outage.is_news(why, refused) {
             return;
         }
         let (peer, lane) = (&self.peer.name, self.lane.name());
@@ -293,7 +293,6 @@ impl LaneTask {
         } else {
             info!(%peer, lane, %why, "peer unreachable");
         }
-        *last = why;
     }
 
     fn outbox(&self) -> &Outbox {

@@ -4,6 +4,7 @@ use std::collections::HashMap;
 use std::pin::{Pin, pin};
 use std::sync::{Arc, Once};
 use std::task::{Context, Poll};
+use std::time::Instant;
 
 use bytes::Bytes;
 use nbd_model::checksum::crc32c;
@@ -28,6 +29,7 @@ use tracing::{debug, info, warn};
 use super::address_book::AddressMismatch;
 use super::limits::{COPY_BYTES_MAX, HELLO_TIMEOUT, INCOMING_STREAMS_MAX, TRACES_BYTES_MAX};
 use super::{Lane, Shared};
+use crate::repeats::RecentWarnings;
 
 /// Serves `RaftTransport`.
 pub struct TransportService {
@@ -39,6 +41,8 @@ pub struct TransportService {
 pub(super) struct IncomingStreams {
     streams: HashMap<(NodeName, Lane), OpenStream>,
     next_number: u64,
+    /// A refused peer tries again every second.
+    refusals: RecentWarnings,
 }
 
 struct OpenStream {
@@ -173,7 +177,11 @@ impl RaftTransport for TransportService {
             Ok((caller, number, superseded))
         });
         let (caller, number, superseded) = registered.inspect_err(|refusal| {
-            warn!(peer = %hello.from_node, why = %refusal, "incoming peer stream refused");
+            let subject = format!("{}: {refusal}", hello.from_node);
+            let is_due = self.shared.incoming.lock().refusals.is_due(&subject, Instant::now());
+            if is_due {
+                warn!(peer = %hello.from_node, why = %refusal, "incoming peer stream refused");
+            }
         })?;
         let (end, ended) = oneshot::channel();
         let receiver = StreamReceiver {
