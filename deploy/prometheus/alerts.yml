@@ -41,6 +41,30 @@ groups:
             I/O to the shard's volumes is blocked. Usually a majority of its replicas is down.
             /health of each replica reports the reason.
 
+      - alert: CinderblockLoadBalancerCutOff
+        expr: lb_shard_reached == 0 and on (shard) max by (shard) (lb_shard_reached) == 1
+        for: 10s
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.node }} cannot reach the leader of shard {{ $labels.shard }}"
+          description: Its clients are blocked, although other load balancers reach the leader.
+
+      - alert: CinderblockLeaderLinkDown
+        expr: lb_shard_forwarded == 1
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.node }} reaches shard {{ $labels.shard }} only through a follower"
+          description: Its link to the leader is down. Requests take one more network hop.
+
+      - alert: CinderblockClientsBlocked
+        expr: nbd_sessions_stalled > 0
+        for: 10s
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $value }} clients of {{ $labels.node }} wait for shard {{ $labels.shard }}"
+          description: Their requests have no leader. /health of this process reports the reason.
+
       - alert: CinderblockShardCountMismatch
         expr: lb_shard_count_mismatch == 1
         labels: {severity: critical}

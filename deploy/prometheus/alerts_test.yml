@@ -49,6 +49,27 @@ tests:
         exp_samples:
           - labels: ALERTS{alertname="CinderblockShardUnavailable", alertstate="firing", severity="critical", shard="0"}
             value: 1
+      - expr: ALERTS{alertname="CinderblockLoadBalancerCutOff", alertstate="firing"}
+        eval_time: 20s
+        exp_samples:
+          - labels: ALERTS{alertname="CinderblockLoadBalancerCutOff", alertstate="firing", severity="critical", node="nbd-lb-1", shard="1"}
+            value: 1
+
+  - name: a lasting detour and a lasting stall, and short ones
+    interval: 5s
+    input_series:
+      - {series: 'lb_shard_forwarded{node="nbd-lb-1",shard="0"}', values: '1x20'}
+      - {series: 'lb_shard_forwarded{node="nbd-lb-2",shard="0"}', values: '0x10 1x10'}
+      - {series: 'nbd_sessions_stalled{node="nbd-lb-1",shard="1"}', values: '3x20'}
+      - {series: 'nbd_sessions_stalled{node="nbd-lb-2",shard="1"}', values: '0x13 3 0x5'}
+    promql_expr_test:
+      - expr: ALERTS{alertname=~"Cinderblock(LeaderLinkDown|ClientsBlocked)", alertstate="firing"}
+        eval_time: 70s
+        exp_samples:
+          - labels: ALERTS{alertname="CinderblockLeaderLinkDown", alertstate="firing", severity="warning", node="nbd-lb-1", shard="0"}
+            value: 1
+          - labels: ALERTS{alertname="CinderblockClientsBlocked", alertstate="firing", severity="critical", node="nbd-lb-1", shard="1"}
+            value: 1
 
   - name: a load balancer with a wrong number of shards
     interval: 5s

@@ -13,8 +13,10 @@
 //! ```
 //!
 //! A watcher opens a stream, forwards each view, and reopens the stream when it is lost. `routes`
-//! derives the route from the views.
+//! derives the route from the views. `detour` leads the route through another node while the leader
+//! is unreachable.
 
+mod detour;
 mod routes;
 
 use std::collections::HashMap;
@@ -22,17 +24,19 @@ use std::time::Duration;
 
 use nbd_model::{ClusterName, ShardId, Term};
 use nbd_rpc::identity::{node_name, replica_id};
-use nbd_rpc::{CallRefusal, InvalidAddress, Outage, is_refusal, reason, v1};
+use nbd_rpc::{CallRefusal, InvalidAddress, Outage, forward_if, is_refusal, reason, v1};
 use nbd_service::ClusterConfig;
 use nbd_service::tasks;
 use tokio::sync::{mpsc, watch};
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 use tonic::Status;
 use tracing::{debug, info, warn};
 
+use self::detour::Detours;
 use crate::route::{NbdAddress, Route};
-use crate::shard_client::NodeChannels;
+use crate::shard_client::{NodeChannels, sleep_until};
 use crate::time::Backoff;
 
 pub use routes::{ConfiguredNode, MemberAddress, Routes, View};
@@ -75,7 +79,8 @@ pub struct ShardStatus {
     pub shard: ShardId,
     /// The published route. Its leader may have been unreachable for a while.
     pub route: Route,
-    /// The leader itself reports over an open stream that it serves requests.
+    /// The leader itself reports over an open stream that it serves requests. Another node may
+    /// forward the stream.
     pub is_confirmed: bool,
     /// Number of node addresses that are watched.
     pub contacts: usize,
@@ -158,6 +163,14 @@ impl ShardFinder {
     }
 }
 
+/// The stream that a watcher keeps open.
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
+struct Source {
+    address: String,
+    /// The node at `address` is asked for the leader's views instead of its own.
+    forwarded: bool,
+}
+
 /// A watcher's report to its shard task.
 enum WatchEvent {
     View(View),
@@ -171,11 +184,12 @@ struct ShardTask {
     shard: ShardId,
     configured: Vec<ConfiguredNode>,
     routes: Routes,
+    detours: Detours,
     links: NodeChannels,
-    /// One watcher for each contact in `routes`, keyed by address.
-    watchers: HashMap<String, AbortOnDropHandle<()>>,
-    events_tx: mpsc::Sender<(String, WatchEvent)>,
-    events: mpsc::Receiver<(String, WatchEvent)>,
+    /// One watcher for each contact in `routes`, and one for each possible detour.
+    watchers: HashMap<Source, AbortOnDropHandle<()>>,
+    events_tx: mpsc::Sender<(Source, WatchEvent)>,
+    events: mpsc::Receiver<(Source, WatchEvent)>,
     route: watch::Sender<Route>,
     servers: watch::Sender<Vec<NbdAddress>>,
     status: watch::Sender<ShardStatus>,
@@ -193,7 +207,7 @@ impl ShardTask {
         let (events_tx, events) = mpsc::channel(EVENTS_MAX);
         let routes = Routes::new(configured.iter().map(|node| node.grpc.clone()));
         let route = watch::Sender::new(routes.route().clone());
-        let status = watch::Sender::new(status(shard, &routes));
+        let status = watch::Sender::new(status(shard, &routes, routes.route().clone()));
         let servers = watch::Sender::new(Vec::new());
         let finder = ShardFinder {
             route: route.subscribe(),
@@ -205,6 +219,7 @@ impl ShardTask {
             shard,
             configured,
             routes,
+            detours: Detours::default(),
             links,
             watchers: HashMap::new(),
             events_tx,
@@ -220,59 +235,79 @@ impl ShardTask {
     async fn run(mut self, stop: CancellationToken) {
         self.publish();
         loop {
-            let event = tokio::select! {
+            tokio::select! {
                 () = stop.cancelled() => return,
-                event = self.events.recv() => event,
-            };
-            // The channel never closes, because this task holds a sender.
-            let Some((address, event)) = event else { return };
-            match event {
-                WatchEvent::View(view) => self.routes.record_view(&address, view),
-                WatchEvent::Lost => self.routes.lost(&address),
+                // The channel never closes, because this task holds a sender.
+                Some((source, event)) = self.events.recv() => self.record(&source, event),
+                () = sleep_until(self.detours.next_update()) => {}
             }
             self.publish();
         }
     }
 
+    fn record(&mut self, Source { address, forwarded }: &Source, event: WatchEvent) {
+        match (forwarded, event) {
+            (false, WatchEvent::View(view)) => self.routes.record_view(address, view),
+            (false, WatchEvent::Lost) => self.routes.lost(address),
+            (true, WatchEvent::View(view)) => self.detours.record(address, Some(&view)),
+            (true, WatchEvent::Lost) => self.detours.record(address, None),
+        }
+    }
+
     /// Publishes the current state, and starts or stops watchers to match the contacts.
     fn publish(&mut self) {
-        let now = self.routes.route();
+        self.detours.update(&self.routes, Instant::now());
+        let now = self.detours.route(&self.routes);
         let moved = self.route.send_if_modified(|route| {
-            let changed = route != now;
-            route.clone_from(now);
+            let changed = *route != now;
+            route.clone_from(&now);
             changed
         });
         if moved {
-            self.log_route();
+            self.log_route(&now);
         }
-        send_changed(&self.servers, self.routes.servers(&self.configured));
-        let status = status(self.shard, &self.routes);
+        let mut servers = self.routes.servers(&self.configured);
+        if let Some(leader) = now.leader.as_ref().filter(|leader| leader.forwarded) {
+            servers.sort_by_key(|server| server.node == leader.node);
+        }
+        send_changed(&self.servers, servers);
+        let status = status(self.shard, &self.routes, now);
         (self.observer)(&status, moved);
         send_changed(&self.status, status);
-        self.watchers.retain(|address, _| self.routes.is_contact(address));
+        let mut wanted = Vec::new();
         for address in self.routes.contacts() {
-            if !self.watchers.contains_key(address) {
-                let watcher = self.watcher(address);
-                self.watchers.insert(address.to_owned(), watcher);
+            wanted.push(Source { address: address.to_owned(), forwarded: false });
+            if self.detours.should_ask(&self.routes, address) {
+                wanted.push(Source { address: address.to_owned(), forwarded: true });
+            }
+        }
+        self.watchers.retain(|source, _| wanted.contains(source));
+        for source in wanted {
+            if !self.watchers.contains_key(&source) {
+                let watcher = self.watcher(source.clone());
+                self.watchers.insert(source, watcher);
             }
         }
     }
 
-    fn log_route(&self) {
-        let Route { term, leader, .. } = self.routes.route();
+    fn log_route(&self, Route { term, leader, .. }: &Route) {
         match leader {
+            Some(leader) if leader.forwarded => warn!(
+                shard = %self.shard, %term, leader = %leader.node, through = leader.grpc,
+                "the leader is unreachable: another node forwards the requests"
+            ),
             Some(leader) => info!(shard = %self.shard, %term, leader = %leader.node,
                                   at = leader.grpc, "route changed"),
             None => info!(shard = %self.shard, %term, "no leader is known"),
         }
     }
 
-    fn watcher(&self, address: &str) -> AbortOnDropHandle<()> {
-        debug!(shard = %self.shard, address, "watching node");
+    fn watcher(&self, source: Source) -> AbortOnDropHandle<()> {
+        debug!(shard = %self.shard, source.address, source.forwarded, "watching node");
         let watcher = Watcher {
             cluster: self.cluster.clone(),
             shard: self.shard,
-            address: address.to_owned(),
+            source,
             links: self.links.clone(),
             events: self.events_tx.clone(),
         };
@@ -289,11 +324,12 @@ pub fn send_changed<T: PartialEq>(sender: &watch::Sender<T>, now: T) {
     });
 }
 
-fn status(shard: ShardId, routes: &Routes) -> ShardStatus {
+fn status(shard: ShardId, routes: &Routes, route: Route) -> ShardStatus {
+    let is_forwarded = route.leader.as_ref().is_some_and(|leader| leader.forwarded);
     ShardStatus {
         shard,
-        route: routes.route().clone(),
-        is_confirmed: routes.is_confirmed(),
+        route,
+        is_confirmed: routes.is_confirmed() || is_forwarded,
         contacts: routes.contacts().count(),
         streams: routes.open_count(),
     }
@@ -303,9 +339,9 @@ fn status(shard: ShardId, routes: &Routes) -> ShardStatus {
 struct Watcher {
     cluster: ClusterName,
     shard: ShardId,
-    address: String,
+    source: Source,
     links: NodeChannels,
-    events: mpsc::Sender<(String, WatchEvent)>,
+    events: mpsc::Sender<(Source, WatchEvent)>,
 }
 
 /// Why a stream ended or could not be opened.
@@ -341,7 +377,7 @@ impl Watcher {
         loop {
             let mut views = 0_u64;
             let Err(error) = self.follow(&mut views).await;
-            if self.events.send((self.address.clone(), WatchEvent::Lost)).await.is_err() {
+            if self.events.send((self.source.clone(), WatchEvent::Lost)).await.is_err() {
                 return;
             }
             if views > 0 {
@@ -350,8 +386,10 @@ impl Watcher {
             }
             let why = error.to_string();
             if outage.is_news(&why, error.is_refusal()) {
-                let (shard, address) = (self.shard, &self.address);
-                if error.is_refusal() {
+                let (shard, address) = (self.shard, &self.source.address);
+                if self.source.forwarded {
+                    debug!(%shard, address, why, "node does not forward to the leader");
+                } else if error.is_refusal() {
                     warn!(%shard, address, why, "node refused the leader watch");
                 } else {
                     info!(%shard, address, why, "leader watch failed");
@@ -363,9 +401,9 @@ impl Watcher {
 
     /// Opens a stream and forwards its views until the stream ends.
     async fn follow(&self, views: &mut u64) -> Result<std::convert::Infallible, WatchError> {
-        let mut client = self.links.client(&self.address)?;
+        let mut client = self.links.client(&self.source.address)?;
         let target = v1::ShardTarget { cluster: self.cluster.to_string(), shard: self.shard.0 };
-        let request = v1::WatchRequest { target: Some(target) };
+        let request = forward_if(self.source.forwarded, v1::WatchRequest { target: Some(target) });
         let open = async {
             let mut stream = client.watch(request).await?.into_inner();
             let first = stream.message().await?;
@@ -376,7 +414,7 @@ impl Watcher {
         while let Some(view) = next {
             *views += 1;
             let event = WatchEvent::View(view_from(view)?);
-            if self.events.send((self.address.clone(), event)).await.is_err() {
+            if self.events.send((self.source.clone(), event)).await.is_err() {
                 // The shard task has ended and is about to abort this watcher.
                 return Err(WatchError::Closed);
             }

@@ -9,6 +9,7 @@
 //! | `nbd_requests_refused_total` | | requests that broke a rule of the protocol or of the export |
 //! | `nbd_requests_failed_total` | | valid requests that were answered with an error |
 //! | `nbd_sessions` | `shard` | sessions attached to a volume of the shard now |
+//! | `nbd_sessions_stalled` | `shard` | sessions whose requests wait for a leader now |
 //! | `nbd_received_bytes_total` | `shard` | bytes received from their clients, after the handshake |
 //! | `nbd_sent_bytes_total` | `shard` | bytes sent to their clients, after the handshake |
 //! | `nbd_requests_pending` | `shard` | requests received and not answered yet |
@@ -18,6 +19,7 @@
 //! In `splice` mode, a load balancer counts bytes but not requests. The replica that serves the
 //! client then reports `nbd_requests_*`, failovers and stalls.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use metrics::{Counter, Gauge, Histogram, Unit, counter, gauge, histogram};
@@ -46,6 +48,7 @@ fn describe() {
     for (name, help) in [
         ("nbd_connections", "Open connections, in handshake or attached."),
         ("nbd_sessions", "Sessions attached to a volume of the shard now."),
+        ("nbd_sessions_stalled", "Sessions that wait now because their leader was lost or moved."),
         ("nbd_requests_pending", "Requests received and not answered yet."),
     ] {
         describe_gauge!(name, help);
@@ -112,6 +115,7 @@ impl NbdMetrics {
 /// Metrics of one shard's sessions.
 pub(crate) struct ShardMetrics {
     pub(crate) sessions: Gauge,
+    stalled: Gauge,
     pub(crate) received_bytes: Counter,
     pub(crate) sent_bytes: Counter,
     pub(crate) requests_pending: Gauge,
@@ -131,12 +135,30 @@ impl ShardMetrics {
         let shard = shard.to_string();
         Self {
             sessions: gauge!("nbd_sessions", "shard" => shard.clone()),
+            stalled: gauge!("nbd_sessions_stalled", "shard" => shard.clone()),
             received_bytes: counter!("nbd_received_bytes_total", "shard" => shard.clone()),
             sent_bytes: counter!("nbd_sent_bytes_total", "shard" => shard.clone()),
             requests_pending: gauge!("nbd_requests_pending", "shard" => shard.clone()),
             failovers: counter!("nbd_failovers_total", "shard" => shard.clone()),
             stall: histogram!("nbd_stall_seconds", "shard" => shard),
         }
+    }
+}
+
+/// Counts a session in `nbd_sessions_stalled` until it is dropped.
+#[derive(Debug)]
+pub(crate) struct StalledSession(Arc<ShardMetrics>);
+
+impl StalledSession {
+    pub(crate) fn new(metrics: &Arc<ShardMetrics>) -> Self {
+        metrics.stalled.increment(1.0);
+        Self(Arc::clone(metrics))
+    }
+}
+
+impl Drop for StalledSession {
+    fn drop(&mut self) {
+        self.0.stalled.decrement(1.0);
     }
 }
 

@@ -1,13 +1,17 @@
 //! The socket of a relay, used by both the front end and the leader.
 
+mod forward;
+
 use std::io;
 use std::time::Duration;
 
 use bytes::{BufMut as _, BytesMut};
-use nbd_relay::{Decoder, Frame, FrameError, HEADER_BYTES};
+use nbd_net::Connector;
+use nbd_relay::{Decoder, Frame, FrameError, HEADER_BYTES, PREAMBLE};
+use nbd_rpc::CONNECT_TIMEOUT;
 use nbd_splice::SILENCE_MAX;
 use socket2::{SockRef, TcpKeepalive};
-use tokio::io::{Interest, Ready};
+use tokio::io::{AsyncWriteExt as _, Interest, Ready};
 use tokio::net::TcpStream;
 
 use crate::limits::INPUT_READ_BYTES;
@@ -52,6 +56,15 @@ pub enum ReceiveStatus {
 }
 
 impl RelayStream {
+    /// Opens a relay to the node at `address`.
+    pub(crate) async fn connect(connector: &Connector, address: &str) -> io::Result<Self> {
+        let connected = tokio::time::timeout(CONNECT_TIMEOUT, connector.connect(address)).await;
+        let mut stream = connected.map_err(|_| io::Error::from(io::ErrorKind::TimedOut))??;
+        // This does not block, because a new socket's send buffer is empty.
+        stream.write_all(&PREAMBLE).await?;
+        Self::new(stream)
+    }
+
     /// Wraps a front end's connection, whose preamble was already sent.
     ///
     /// # Errors
@@ -186,12 +199,12 @@ impl RelayStream {
 mod tests {
     use nbd_relay::{BODY_BYTES_MAX, Run, put_bytes};
     use nbd_session::QueryId;
-    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+    use tokio::io::AsyncReadExt as _;
     use tokio::net::TcpListener;
 
     use super::*;
 
-    async fn pair() -> (TcpStream, RelayStream) {
+    pub(super) async fn pair() -> (TcpStream, RelayStream) {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let near = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
         let (far, _) = listener.accept().await.unwrap();

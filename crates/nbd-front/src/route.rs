@@ -22,10 +22,12 @@ pub struct Route {
 pub struct LeaderAddress {
     pub replica: ReplicaId,
     pub node: NodeName,
-    /// `host:port` of the node's gRPC server.
+    /// `host:port` of the gRPC server to call.
     pub grpc: String,
     /// The leader is in this process.
     pub local: bool,
+    /// The leader is unreachable from here. `grpc` belongs to another node, which forwards.
+    pub forwarded: bool,
 }
 
 /// A node's NBD server. It serves all volumes of the node's shards, wherever their leaders are.

@@ -234,7 +234,7 @@ async fn leader_changed(
 }
 
 /// Sleeps until `until`, or forever if it is `None`.
-async fn sleep_until(until: Option<Instant>) {
+pub(crate) async fn sleep_until(until: Option<Instant>) {
     match until {
         Some(until) => tokio::time::sleep_until(until).await,
         None => std::future::pending().await,

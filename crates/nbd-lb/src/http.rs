@@ -40,8 +40,11 @@ struct ShardHealth {
     term: u64,
     /// The node of the last known leader.
     leader: Option<String>,
-    /// The leader's gRPC address, as `host:port`.
+    /// The gRPC address to which requests go, as `host:port`.
     grpc: Option<String>,
+    /// The leader is unreachable, and the node at `grpc` forwards the requests.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    forwarded: bool,
     /// Number of known node addresses for the shard.
     contacts: usize,
     /// Number of contacts with an open stream.
@@ -71,6 +74,7 @@ impl ShardHealth {
             term: route.term.0,
             leader: leader.map(|leader| leader.node.to_string()),
             grpc: leader.map(|leader| leader.grpc.clone()),
+            forwarded: leader.is_some_and(|leader| leader.forwarded),
             contacts: *contacts,
             answering: *streams,
             error: (!is_confirmed).then(|| why(status)),
@@ -104,6 +108,7 @@ mod tests {
             node: "n2".parse().unwrap(),
             grpc: "n2:7400".to_owned(),
             local: false,
+            forwarded: false,
         };
         let route = Route { term: Term(4), leader: led.then_some(leader), serving: false };
         ShardStatus { shard: ShardId(1), route, is_confirmed, contacts: 3, streams }

@@ -3,6 +3,7 @@
 //! | name | labels | meaning |
 //! | --- | --- | --- |
 //! | `lb_shard_reached` | `shard` | 1 while the leader reports that it is available, else 0 |
+//! | `lb_shard_forwarded` | `shard` | 1 while another node forwards to the leader, else 0 |
 //! | `lb_shard_term` | `shard` | term of the route |
 //! | `lb_shard_contacts` | `shard` | known node addresses for the shard |
 //! | `lb_shard_streams` | `shard` | contacts with an open stream |
@@ -18,6 +19,7 @@ use nbd_model::ShardId;
 pub(crate) fn describe() {
     for (name, help) in [
         ("lb_shard_reached", "1 while the shard's leader reports that it is available, else 0."),
+        ("lb_shard_forwarded", "1 while another node forwards to the unreachable leader, else 0."),
         ("lb_shard_term", "Raft term of the route to the shard's leader."),
         ("lb_shard_contacts", "Known node addresses for the shard."),
         ("lb_shard_streams", "Nodes of the shard with an open status stream."),
@@ -30,6 +32,7 @@ pub(crate) fn describe() {
 
 pub(crate) struct ShardMetrics {
     reached: Gauge,
+    forwarded: Gauge,
     term: Gauge,
     contacts: Gauge,
     streams: Gauge,
@@ -46,6 +49,7 @@ impl ShardMetrics {
         let shard = shard.to_string();
         Self {
             reached: gauge!("lb_shard_reached", "shard" => shard.clone()),
+            forwarded: gauge!("lb_shard_forwarded", "shard" => shard.clone()),
             term: gauge!("lb_shard_term", "shard" => shard.clone()),
             contacts: gauge!("lb_shard_contacts", "shard" => shard.clone()),
             streams: gauge!("lb_shard_streams", "shard" => shard.clone()),
@@ -61,6 +65,8 @@ impl ShardMetrics {
 
     fn update(&self, status: &ShardStatus, moved: bool) {
         self.reached.set(f64::from(u8::from(status.is_confirmed)));
+        let is_forwarded = status.route.leader.as_ref().is_some_and(|leader| leader.forwarded);
+        self.forwarded.set(f64::from(u8::from(is_forwarded)));
         self.term.set(float(status.route.term.0));
         self.contacts.set(float(status.contacts as u64));
         self.streams.set(float(status.streams as u64));

@@ -25,7 +25,7 @@
 //!
 //! | kind | code | id | body |
 //! | --- | --- | --- | --- |
-//! | 1 Hello | | highest format level of the caller; 0 means 1 | shard u32, epoch u32, session u128, volume u64, owner: node u64, incarnation u64, client connected since (ms) u64, lengths of three texts u16 each: name of the cluster, name of the calling process, address of the client |
+//! | 1 Hello | 1: forward to the leader | highest format level of the caller; 0 means 1 | shard u32, epoch u32, session u128, volume u64, owner: node u64, incarnation u64, client connected since (ms) u64, lengths of three texts u16 each: name of the cluster, name of the calling process, address of the client |
 //! | 2 Mutation | | seq | the command, as it is logged |
 //! | 3 Read | 1: holes allowed | query | offset u64, length u64 |
 //! | 4 Status | | query | offset u64, length u64, maximum extents u32 |
@@ -51,6 +51,10 @@
 //! `Trace` directly precedes a traced request and names the parent of the leader's spans. Trace and
 //! span ids are never 0. `Sample` passes on an operator's request to trace the caller's next
 //! requests. Neither has a reply, and only traces depend on them.
+//!
+//! A caller that cannot reach the leader asks another replica to forward the relay. That replica
+//! sends the same `Hello` without the flag, and then copies bytes. Earlier releases ignore the
+//! flag.
 //!
 //! Version 2 added `Ended` and the client details in `Hello`. Version 3 added `Trace` and `Sample`.
 //! Version 3 belongs to format level 1. A release that adds a version must keep accepting version

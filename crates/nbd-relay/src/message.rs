@@ -40,6 +40,7 @@ const RUN_IS_ZERO: u32 = 1 << 31;
 /// Encoded size of an extent.
 const EXTENT_BYTES: usize = 12;
 
+const FORWARD: u8 = 1;
 const HOLES: u8 = 1;
 const IN_RUNS: u8 = 1;
 const EXTENT_HOLE: u32 = 1;
@@ -68,6 +69,8 @@ pub struct Hello {
     pub owner: Owner,
     /// Describes the client for operators.
     pub caller: Caller,
+    /// Asks a replica that does not lead to forward the relay to the leader.
+    pub forward: bool,
 }
 
 /// Describes a session's client and its front end.
@@ -306,7 +309,7 @@ impl FromCaller {
         let id = QueryId(frame.id);
         let mut body = frame.body;
         let query = match (frame.kind, body.len()) {
-            (Kind::Hello, HELLO_FIXED_BYTES..) => return hello(frame.id, body),
+            (Kind::Hello, HELLO_FIXED_BYTES..) => return hello(frame.code, frame.id, body),
             (Kind::Read, 16) => {
                 let (offset, len) = (body.get_u64_le(), body.get_u64_le());
                 if len == 0 || len > READ_BYTES_MAX || offset.checked_add(len).is_none() {
@@ -340,7 +343,8 @@ impl FromCaller {
     pub fn put(self, out: &mut BytesMut) -> Option<Bytes> {
         match self {
             Self::Hello(hello) => {
-                put(out, Kind::Hello, 0, hello.caller.level_max.get().into(), &hello.body());
+                let code = if hello.forward { FORWARD } else { 0 };
+                put(out, Kind::Hello, code, hello.caller.level_max.get().into(), &hello.body());
                 None
             }
             Self::Mutation { command, .. } => put_mutation(out, command),
@@ -453,7 +457,7 @@ impl Hello {
 }
 
 /// Decodes a hello. `body` must have at least [`HELLO_FIXED_BYTES`].
-fn hello(level_max: u64, mut body: Bytes) -> Decoded<FromCaller> {
+fn hello(code: u8, level_max: u64, mut body: Bytes) -> Decoded<FromCaller> {
     let Ok(level_max) = level_max.try_into().map(FormatLevel::reported) else {
         return broken("the format level in a hello must fit into 32 bits");
     };
@@ -478,7 +482,8 @@ fn hello(level_max: u64, mut body: Bytes) -> Decoded<FromCaller> {
         return broken("a session's epoch must be at least 1");
     }
     let caller = Caller { client, via, since_ms, level_max };
-    Ok(FromCaller::Hello(Hello { cluster, shard, session, epoch, volume, owner, caller }))
+    let forward = code & FORWARD != 0;
+    Ok(FromCaller::Hello(Hello { cluster, shard, session, epoch, volume, owner, caller, forward }))
 }
 
 impl FromLeader {

@@ -1521,7 +1521,11 @@ pub mod session_client {
     /// - INVALID_ARGUMENT: the request breaks a rule in this file.
     /// - DATA_LOSS: the bytes are damaged.
     /// - RESOURCE_EXHAUSTED: a limit is exceeded.
-    /// - UNAVAILABLE: the node is stopping.
+    /// - UNAVAILABLE: the node is stopping, or cannot forward the call.
+    ///
+    /// A caller that cannot reach the leader sets the metadata key `cinderblock-forward`. A node that
+    /// does not lead then passes the call on to the leader, without the key, and returns the leader's
+    /// replies. Earlier releases ignore the key.
     #[derive(Debug, Clone)]
     pub struct SessionClient<T = Channel>(Client<T>);
     impl SessionClient {
@@ -1617,7 +1621,11 @@ pub mod session_server {
     /// - INVALID_ARGUMENT: the request breaks a rule in this file.
     /// - DATA_LOSS: the bytes are damaged.
     /// - RESOURCE_EXHAUSTED: a limit is exceeded.
-    /// - UNAVAILABLE: the node is stopping.
+    /// - UNAVAILABLE: the node is stopping, or cannot forward the call.
+    ///
+    /// A caller that cannot reach the leader sets the metadata key `cinderblock-forward`. A node that
+    /// does not lead then passes the call on to the leader, without the key, and returns the leader's
+    /// replies. Earlier releases ignore the key.
     #[tonic::async_trait]
     pub trait Session: Send + Sync + 'static {
         /// Proposes one command that belongs to no attachment. The command changes the counter, creates a

@@ -12,6 +12,7 @@
 //! - [`error`]: [`CallRefusal`] for refused calls, and [`reason`] to describe failed calls.
 //! - [`mod@conflict`]: `Control` calls that conflict with the current state.
 //! - [`mod@not_begun`]: calls that a replica did not begin, which are safe to retry.
+//! - [`forward`]: calls that a node passes on to the leader.
 //! - [`outage`]: which failed attempts to log.
 //! - [`shard_count`]: checks that a process has the same number of shards as the nodes.
 //! - [`limits`]: size limits and timeouts.
@@ -22,6 +23,7 @@ mod codec;
 pub mod conflict;
 pub mod connect;
 pub mod error;
+pub mod forward;
 pub mod identity;
 pub mod limits;
 pub mod not_begun;
@@ -37,6 +39,7 @@ pub use channels::Channels;
 pub use conflict::{conflict, conflict_of};
 pub use connect::{InvalidAddress, channel, incoming, serve, server, with_timeout};
 pub use error::{CallRefusal, is_refusal, never_sent, reason, strip_os_error_codes};
+pub use forward::{asks_to_forward, forward_if};
 pub use limits::{CONNECT_TIMEOUT, MESSAGE_BYTES_MAX};
 pub use not_begun::{not_begun, why_not_begun};
 pub use outage::Outage;

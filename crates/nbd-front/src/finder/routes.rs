@@ -15,7 +15,7 @@
 
 mod servers;
 #[cfg(test)]
-mod tests;
+pub(super) mod tests;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -102,11 +102,6 @@ impl Routes {
     /// The addresses to keep streams open from.
     pub fn contacts(&self) -> impl Iterator<Item = &str> {
         self.contacts.keys().map(String::as_str)
-    }
-
-    #[must_use]
-    pub fn is_contact(&self, address: &str) -> bool {
-        self.contacts.contains_key(address)
     }
 
     /// Whether the stream from `address` is connected.
@@ -205,7 +200,7 @@ impl Routes {
             } else {
                 return None;
             };
-            let leader = LeaderAddress { replica, node, grpc, local: false };
+            let leader = LeaderAddress { replica, node, grpc, local: false, forwarded: false };
             Some(LeaderClaim { term: view.term, own: view.serving, leader })
         })
     }

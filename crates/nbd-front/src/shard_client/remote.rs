@@ -8,13 +8,12 @@ use nbd_model::Outcome;
 use nbd_net::Connector;
 use nbd_relay::{
     ALIVE_INTERVAL, AttachReply, FrameError, FromCaller, FromLeader, Hello, MalformedMessage,
-    PREAMBLE, put_mutation,
+    put_mutation,
 };
-use nbd_rpc::CONNECT_TIMEOUT;
 use nbd_service::trace::Context;
 use nbd_session::{Query, QueryId};
 use nbd_splice::pauses;
-use tokio::io::{AsyncWriteExt as _, Ready};
+use tokio::io::Ready;
 use tokio::time::{Interval, MissedTickBehavior};
 use tracing::debug;
 
@@ -79,9 +78,10 @@ pub(super) async fn attach(
         volume,
         owner: shard.access.owner,
         caller,
+        forward: leader.forwarded,
     };
     let attached = async {
-        let mut relay = connect(&Connector::default(), &leader.grpc).await?;
+        let mut relay = RelayStream::connect(&Connector::default(), &leader.grpc).await?;
         send(&mut relay, FromCaller::Hello(hello));
         Ok::<_, RelayError>((next(&mut relay).await?, relay))
     };
@@ -109,14 +109,6 @@ pub(super) async fn attach(
         (FromLeader::End { reason }, _) => Err(failed(RelayError::Ended(reason))),
         _ => Err(AttachError::Unavailable),
     }
-}
-
-async fn connect(connector: &Connector, address: &str) -> Result<RelayStream, RelayError> {
-    let connected = tokio::time::timeout(CONNECT_TIMEOUT, connector.connect(address)).await;
-    let mut stream = connected.map_err(|_| io::Error::from(io::ErrorKind::TimedOut))??;
-    // This does not block, because a new socket's send buffer is empty.
-    stream.write_all(&PREAMBLE).await?;
-    Ok(RelayStream::new(stream)?)
 }
 
 fn send(relay: &mut RelayStream, message: FromCaller) {
@@ -280,6 +272,6 @@ mod tests {
         let silent = SilentAddress::new();
         let found = vec![silent.address, leader.local_addr().unwrap()];
         let connector = Connector::new(move |_| ready(Ok(found.clone())));
-        connect(&connector, "node.test:7400").await.unwrap();
+        RelayStream::connect(&connector, "node.test:7400").await.unwrap();
     }
 }

@@ -32,6 +32,7 @@ use crate::attachment::{
 };
 use crate::limits::{MUTATIONS_IN_FLIGHT_MAX, REQUESTS_IN_FLIGHT_MAX};
 use crate::local::{AttachRequest, LocalAttachment, LocalReplica};
+use crate::metrics::StalledSession;
 use crate::route::{GroupStopped, LeaderAddress, Route, RunError};
 use crate::time::Backoff;
 
@@ -168,6 +169,8 @@ pub struct SessionClient {
     /// drops them.
     has_answered: bool,
     status: AttachmentStatus,
+    /// Present during a stall.
+    stalled: Option<StalledSession>,
 }
 
 impl SessionClient {
@@ -187,6 +190,7 @@ impl SessionClient {
             was_attached: false,
             has_answered: false,
             status: AttachmentStatus::default(),
+            stalled: None,
         }
     }
 
@@ -326,6 +330,20 @@ impl SessionClient {
     fn note_request(&mut self) {
         if self.status.leader().is_none() {
             self.status.request_queued(Instant::now());
+            self.count_stall();
+        }
+    }
+
+    /// Abandons the current attachment, if there is one.
+    fn detach(&mut self) {
+        self.session.detached(self.session.epoch());
+        self.status.detached(Instant::now(), !self.session.is_idle());
+        self.count_stall();
+    }
+
+    fn count_stall(&mut self) {
+        if self.status.is_stalled() && self.stalled.is_none() {
+            self.stalled = Some(StalledSession::new(&self.shard.metrics));
         }
     }
 
@@ -418,8 +436,7 @@ impl SessionClient {
     /// Starts an attempt to attach to the current leader, or waits for a leader.
     fn attempt(&mut self) {
         // Abandon the previous attachment, even if there is no new leader.
-        self.session.detached(self.session.epoch());
-        self.status.detached(Instant::now(), !self.session.is_idle());
+        self.detach();
         let leader = self.route.borrow_and_update().usable().cloned();
         let Some(leader) = leader else {
             self.state = State::Waiting { until: None };
@@ -552,8 +569,7 @@ impl SessionClient {
     /// Attaches again after the attachment was lost, for example because the leader died.
     /// Unanswered requests stay in the session until [`Self::opened`] resends them.
     fn lost(&mut self) {
-        self.session.detached(self.session.epoch());
-        self.status.detached(Instant::now(), !self.session.is_idle());
+        self.detach();
         if self.has_answered {
             self.backoff.reset();
             self.attempt();
@@ -610,6 +626,7 @@ impl SessionClient {
             && let Some(stall) = self.status.answered(Instant::now())
         {
             self.shard.metrics.stall.record(stall);
+            self.stalled = None;
         }
     }
 

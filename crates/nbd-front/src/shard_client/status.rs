@@ -87,6 +87,7 @@ mod tests {
             node: format!("n{replica}").parse().unwrap(),
             grpc: format!("n{replica}:7400"),
             local: false,
+            forwarded: false,
         }
     }
 

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use nbd_model::{Outcome, Rejection, ShardId, VolumeId, VolumeInfo};
-use nbd_rpc::{reason, v1};
+use nbd_rpc::{forward_if, reason, v1};
 use tracing::debug;
 
 use super::ClusterAccess;
@@ -27,6 +27,7 @@ pub(super) async fn run(
     use v1::run_reply::Result as Reply;
     let mut client = access.links.client(&leader.grpc).map_err(|_| RunError::NotLeader)?;
     let request = v1::RunRequest { target: Some(target(access, shard)), command };
+    let request = forward_if(leader.forwarded, request);
     let reply = client.run(request).await.map_err(|status| failed_call(leader, &status))?;
     match reply.into_inner().result {
         Some(Reply::Outcome(outcome)) => outcome_from(outcome).ok_or(RunError::Lost),
@@ -45,6 +46,7 @@ pub(super) async fn describe(
     let mut client = access.links.client(&leader.grpc).map_err(|_| RunError::NotLeader)?;
     let target = Some(target(access, shard));
     let request = v1::DescribeRequest { target, name: name.to_owned() };
+    let request = forward_if(leader.forwarded, request);
     let reply = client.describe(request).await.map_err(|status| failed_call(leader, &status))?;
     match reply.into_inner().result {
         Some(Reply::Volume(volume)) => Ok(Some(volume_from(volume))),
@@ -63,6 +65,7 @@ pub(super) async fn list(
     use v1::list_reply::Result as Reply;
     let mut client = access.links.client(&leader.grpc).map_err(|_| RunError::NotLeader)?;
     let request = v1::ListRequest { target: Some(target(access, shard)), after: after.0 };
+    let request = forward_if(leader.forwarded, request);
     let reply = client.list(request).await.map_err(|status| failed_call(leader, &status))?;
     match reply.into_inner().result {
         // A page that does not advance the cursor would be requested forever.

@@ -7,6 +7,7 @@ mod abandoned_writes;
 mod background;
 #[path = "../../../nbd-replica/tests/interop/cases/command.rs"]
 mod command;
+mod detour;
 mod discovery;
 mod draining;
 mod endpoint;

@@ -34,6 +34,7 @@ fn front_end_messages_round_trip() {
             via: "lb-1".to_owned(),
             since_ms: 1_700_000_000_123,
         },
+        forward: true,
     };
     let read = Query::Read { offset: 7, len: 64 << 20, holes: true };
     let status = Query::BlockStatus { offset: 1, len: 1 << 40, extents_max: 4 };
@@ -71,7 +72,7 @@ fn a_hello_with_texts_out_of_bounds_is_refused() {
         };
         let (session, epoch, volume) = (SessionId(1), Epoch(1), VolumeId(1));
         let cluster = cluster.to_owned();
-        Hello { cluster, shard: 0, session, epoch, volume, owner: owner(), caller }
+        Hello { cluster, shard: 0, session, epoch, volume, owner: owner(), caller, forward: false }
     };
     let decoded = |hello: Hello| {
         let wire = wire(|out| FromCaller::Hello(hello).put(out));
@@ -102,7 +103,8 @@ fn a_hello_with_texts_out_of_bounds_is_refused() {
 fn a_hello_of_an_earlier_release_has_the_first_format_level() {
     let (session, volume, owner) = (SessionId(9), VolumeId(1), Owner { node: 1, incarnation: 1 });
     let (cluster, caller) = ("demo".to_owned(), Caller::default());
-    let body = Hello { cluster, shard: 0, session, epoch: Epoch(1), volume, owner, caller }.body();
+    let (epoch, forward) = (Epoch(1), false);
+    let body = Hello { cluster, shard: 0, session, epoch, volume, owner, caller, forward }.body();
     let decode = |level_max| {
         FromCaller::decode(frame(&wire(|out| {
             put(out, Kind::Hello, 0, level_max, &body);

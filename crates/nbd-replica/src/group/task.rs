@@ -511,6 +511,7 @@ impl GroupTask {
             node: member.node.clone(),
             grpc: member.addresses.grpc.clone(),
             local: id == self.parts.replica_id,
+            forwarded: false,
         })
     }
 }

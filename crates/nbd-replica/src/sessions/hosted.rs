@@ -109,6 +109,12 @@ impl HostedShard {
         Err(error)
     }
 
+    /// The gRPC address of a leader on another node, if the local replica follows one.
+    pub(crate) fn remote_leader(&self) -> Option<String> {
+        let leader = self.group.route().borrow().leader.clone();
+        leader.filter(|leader| !leader.local).map(|leader| leader.grpc)
+    }
+
     /// Creates a client that follows the shard's leader.
     pub(crate) fn client(&self, access: Arc<ClusterAccess>) -> ShardClient {
         let (shard, route) = (self.group.shard(), self.group.client_route());

@@ -2,6 +2,7 @@
 //! an attachment use `relay_service` instead.
 //!
 //! The service checks the cluster and the shard of every call, and accepts only certain commands.
+//! A caller that cannot reach the leader may ask a follower to forward its calls.
 //!
 //! [`watch`] streams the state of a shard, and [`wire`] converts types to gRPC messages.
 
@@ -12,16 +13,18 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use nbd_front::RunError;
+use nbd_front::{NodeChannels, RunError};
 use nbd_model::{
     ClusterName, Command, CommandKind, Outcome, Rejection, ShardId, VolumeId, VolumeInfo,
     decode_all,
 };
 use nbd_rpc::identity::check_cluster;
+use nbd_rpc::v1::session_client::SessionClient;
 use nbd_rpc::v1::session_server::{Session, SessionServer};
-use nbd_rpc::{CallRefusal, MESSAGE_BYTES_MAX, v1};
+use nbd_rpc::{CallRefusal, MESSAGE_BYTES_MAX, asks_to_forward, v1};
 use tokio::sync::{Semaphore, mpsc};
 use tokio_stream::wrappers::ReceiverStream;
+use tonic::transport::Channel;
 use tonic::{Request, Response, Status};
 
 use self::watch::{VIEWS_MAX, WATCHERS_MAX, Watcher};
@@ -51,6 +54,8 @@ struct Shared {
     watchers: Arc<Semaphore>,
     /// Resolves node addresses. With `None`, the registered addresses are used.
     addresses: Option<Addresses>,
+    /// Connections for forwarded calls.
+    leaders: NodeChannels,
 }
 
 /// Creates the service for the node's gRPC server.
@@ -62,7 +67,8 @@ pub(crate) fn service(
     addresses: Option<Addresses>,
 ) -> SessionServer {
     let watchers = Arc::new(Semaphore::new(WATCHERS_MAX));
-    let shared = Arc::new(Shared { cluster, shards, watchers, addresses });
+    let shared =
+        Arc::new(Shared { cluster, shards, watchers, addresses, leaders: NodeChannels::default() });
     SessionServer::new(SessionService { shared })
         .max_decoding_message_size(MESSAGE_BYTES_MAX)
         .max_encoding_message_size(MESSAGE_BYTES_MAX)
@@ -77,6 +83,26 @@ impl Shared {
         let shard = ShardId(target.shard);
         self.shards.get(&shard).ok_or(CallRefusal::Shard(shard))
     }
+
+    /// Returns a client for the leader if the caller asks for forwarding and another node leads.
+    fn forward_target(
+        &self,
+        shard: &HostedShard,
+        is_asked: bool,
+    ) -> Result<Option<SessionClient<Channel>>, Status> {
+        if !is_asked {
+            return Ok(None);
+        }
+        match shard.remote_leader().map(|leader| self.leaders.client(&leader)) {
+            Some(client) => client.map(Some).map_err(|error| Status::internal(error.to_string())),
+            None if shard.group.route().borrow().serving => Ok(None),
+            None => Err(Status::unavailable("cannot forward the call: no leader is known")),
+        }
+    }
+}
+
+fn forward_failed(status: &Status) -> Status {
+    Status::unavailable(format!("cannot forward the call: {}", nbd_rpc::reason(status)))
 }
 
 /// Builds a redirect to the leader, if one is known.
@@ -154,8 +180,12 @@ impl Session for SessionService {
         request: Request<v1::RunRequest>,
     ) -> Result<Response<v1::RunReply>, Status> {
         use v1::run_reply::Result as Reply;
+        let shard = self.shared.shard(request.get_ref().target.as_ref())?;
+        let leader = self.shared.forward_target(shard, asks_to_forward(&request))?;
         let request = request.into_inner();
-        let shard = self.shared.shard(request.target.as_ref())?;
+        if let Some(mut leader) = leader {
+            return leader.run(request).await.map_err(|status| forward_failed(&status));
+        }
         check_run(&request.command)?;
         let result = if shard.group.route().borrow().serving {
             match propose(shard, request.command).await {
@@ -178,8 +208,12 @@ impl Session for SessionService {
         request: Request<v1::DescribeRequest>,
     ) -> Result<Response<v1::DescribeReply>, Status> {
         use v1::describe_reply::Result as Reply;
+        let shard = self.shared.shard(request.get_ref().target.as_ref())?;
+        let leader = self.shared.forward_target(shard, asks_to_forward(&request))?;
         let request = request.into_inner();
-        let shard = self.shared.shard(request.target.as_ref())?;
+        if let Some(mut leader) = leader {
+            return leader.describe(request).await.map_err(|status| forward_failed(&status));
+        }
         let result = match shard.describe(&request.name).await {
             Ok(Some(volume)) => Reply::Volume(wire::volume_to_wire(&volume)),
             Ok(None) => Reply::Unknown(v1::Empty {}),
@@ -193,8 +227,12 @@ impl Session for SessionService {
         request: Request<v1::ListRequest>,
     ) -> Result<Response<v1::ListReply>, Status> {
         use v1::list_reply::Result as Reply;
+        let shard = self.shared.shard(request.get_ref().target.as_ref())?;
+        let leader = self.shared.forward_target(shard, asks_to_forward(&request))?;
         let request = request.into_inner();
-        let shard = self.shared.shard(request.target.as_ref())?;
+        if let Some(mut leader) = leader {
+            return leader.list(request).await.map_err(|status| forward_failed(&status));
+        }
         let after = VolumeId(request.after);
         let read = || shard.group.reader().volumes_after(after, PAGE_VOLUMES_MAX).0;
         let result = match shard.read_as_leader(read).await {
@@ -208,10 +246,18 @@ impl Session for SessionService {
         &self,
         request: Request<v1::WatchRequest>,
     ) -> Result<Response<nbd_rpc::Replies<v1::ShardView>>, Status> {
-        let shard = self.shared.shard(request.into_inner().target.as_ref())?;
+        let shard = self.shared.shard(request.get_ref().target.as_ref())?;
+        let leader = self.shared.forward_target(shard, asks_to_forward(&request))?;
         let Ok(permit) = Arc::clone(&self.shared.watchers).try_acquire_owned() else {
             let what = "watchers of its shards";
             return Err(CallRefusal::TooMany { what, limit: WATCHERS_MAX }.into());
+        };
+        let forwarded = match leader {
+            Some(mut leader) => {
+                let reply = leader.watch(request.into_inner()).await;
+                Some(reply.map_err(|status| forward_failed(&status))?.into_inner())
+            }
+            None => None,
         };
         let (views, outgoing) = mpsc::channel(VIEWS_MAX);
         let shutdown = &shard.hosting.shutdown;
@@ -221,7 +267,10 @@ impl Session for SessionService {
             stop: shutdown.token(),
         };
         shutdown.spawn(async move {
-            watcher.run(views).await;
+            match forwarded {
+                Some(forwarded) => watcher.forward(forwarded, views).await,
+                None => watcher.run(views).await,
+            }
             drop(permit);
         });
         Ok(Response::new(Box::pin(ReceiverStream::new(outgoing))))

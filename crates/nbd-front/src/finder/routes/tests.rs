@@ -15,7 +15,7 @@ fn member_at(n: u64, grpc: &str) -> MemberAddress {
 }
 
 /// The view of replica `n`.
-fn view(n: u64, term: u64, leader: Option<u64>) -> View {
+pub(crate) fn view(n: u64, term: u64, leader: Option<u64>) -> View {
     let members = (1..=3).map(member).collect();
     View {
         replica: Some(id(n)),
@@ -31,18 +31,18 @@ fn not_serving(n: u64, term: u64) -> View {
     View { serving: false, ..view(n, term, Some(n)) }
 }
 
-fn address(n: u64) -> String {
+pub(crate) fn address(n: u64) -> String {
     format!("n{n}:1")
 }
 
-fn routes() -> Routes {
+pub(crate) fn routes() -> Routes {
     Routes::new((1..=3).map(address))
 }
 
 /// A route to replica `n` at `grpc`.
 fn to(term: u64, n: u64, grpc: &str) -> Route {
     let MemberAddress { replica, node, grpc, .. } = member_at(n, grpc);
-    let leader = Some(LeaderAddress { replica, node, grpc, local: false });
+    let leader = Some(LeaderAddress { replica, node, grpc, local: false, forwarded: false });
     Route { term: Term(term), leader, serving: false }
 }
 

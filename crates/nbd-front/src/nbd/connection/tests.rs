@@ -218,6 +218,7 @@ async fn until(condition: impl Fn() -> bool) {
 
 fn route(term: u64) -> Route {
     let leader = LeaderAddress {
+        forwarded: false,
         replica: ReplicaId::new(1).unwrap(),
         node: "n1".parse().unwrap(),
         grpc: "127.0.0.1:1".to_owned(),

@@ -72,11 +72,23 @@ pub(super) async fn serve(shared: &Shared, relay: &mut RelayStream) -> Result<()
         let hello = tokio::time::timeout(HELLO_TIMEOUT, hello(relay)).await;
         let hello = hello.map_err(|_| RelayEnd::closed("timed out waiting for the hello"))??;
         let shard = shard(shared, &hello).map_err(RelayEnd::closed)?;
-        let reply = open(shard, &hello).await?;
-        Ok::<_, RelayEnd>((hello, shard, reply))
+        Ok::<_, RelayEnd>((hello, shard))
     };
-    let (hello, shard, reply) = tokio::select! {
+    let (hello, shard) = tokio::select! {
         begun = begin => begun?,
+        () = shared.shutdown.started() => return Err(stopping()),
+    };
+    if hello.forward
+        && let Some(leader) = shard.remote_leader()
+    {
+        // The output may stop within a frame, so no reason can follow it.
+        return tokio::select! {
+            forwarded = relay.forward(hello, &leader) => Ok(forwarded?),
+            () = shared.shutdown.started() => Ok(()),
+        };
+    }
+    let reply = tokio::select! {
+        reply = open(shard, &hello) => reply?,
         () = shared.shutdown.started() => return Err(stopping()),
     };
     send(relay, FromLeader::AttachReply(reply));

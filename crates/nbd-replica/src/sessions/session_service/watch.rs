@@ -20,7 +20,7 @@ use nbd_rpc::v1;
 use tokio::sync::mpsc;
 use tokio::time::MissedTickBehavior;
 use tokio_util::sync::CancellationToken;
-use tonic::Status;
+use tonic::{Status, Streaming};
 
 use super::stopping;
 use crate::group::handle::GroupHandle;
@@ -60,6 +60,20 @@ impl Watcher {
             () = self.stop.cancelled() => {
                 let _ = views.try_send(Err(stopping()));
             }
+        }
+    }
+
+    /// Sends the leader's views until their stream ends, the watcher leaves or the node stops.
+    pub(super) async fn forward(self, mut leader: Streaming<v1::ShardView>, views: Views) {
+        let copy = async {
+            while let Ok(Some(view)) = leader.message().await
+                && views.send(Ok(view)).await.is_ok()
+            {}
+        };
+        tokio::select! {
+            () = copy => {}
+            () = views.closed() => {}
+            () = self.stop.cancelled() => {}
         }
     }
 

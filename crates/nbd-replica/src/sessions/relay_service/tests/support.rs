@@ -154,6 +154,7 @@ pub(super) fn route_to(address: &str, term: u64) -> Route {
         node: "leads".parse().unwrap(),
         grpc: address.to_owned(),
         local: false,
+        forwarded: false,
     };
     Route { term: Term(term), leader: Some(leader), serving: false }
 }
@@ -310,6 +311,7 @@ impl RawRelay {
         volume: VolumeId,
     ) {
         let hello = Hello {
+            forward: false,
             cluster: cluster.to_owned(),
             shard,
             session: SessionId(session),

@@ -125,6 +125,7 @@ fn route(term: u64, leader: u64, serving: bool) -> Route {
         node: format!("n{leader}").parse().unwrap(),
         grpc: format!("n{leader}:7400"),
         local: serving,
+        forwarded: false,
     };
     Route { term: Term(term), leader: Some(leader), serving }
 }
@@ -192,6 +193,7 @@ async fn watchers_are_limited_and_release_their_permits() {
     let (id, shard) = fixture.replica.shards.iter().next().unwrap();
     let shards = HashMap::from([(*id, shard.clone())]);
     let shared = Shared {
+        leaders: NodeChannels::default(),
         cluster: cluster_name(),
         shards,
         watchers: Arc::new(Semaphore::new(1)),
