@@ -188,6 +188,14 @@ impl ShardProbe {
         // The shard counts on a replica that does not run, even if the node's clients are served.
         let replaced = removal.filter(|removal| *removal == Removal::Replaced);
         let error = replaced.map(|removal| removal.advice().to_owned()).or(error);
+        // The probe can reach the leader through another node, but entries come only directly.
+        let is_cut_off =
+            status.voter && removal.is_none() && group.route().borrow().leader.is_none();
+        let unreached = route.leader.as_ref().filter(|_| is_cut_off);
+        let error = error.or_else(|| {
+            let node = &unreached?.node;
+            Some(format!("this replica does not hear from the leader on {node}: check the network"))
+        });
         ShardHealth {
             shard: group.shard().0,
             replica: group.reader().formation().map(|formation| formation.replica.get()),

@@ -28,7 +28,8 @@ const ROUND_INTERVAL: Duration = Duration::from_secs(2);
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error(
     "the configuration of this process has {configured} shards, but the node at {address} has \
-     {reported}: the number of shards is fixed, so restore the original list of shards"
+     {reported}: the number of shards is fixed, so restore the original list of shards. \
+     First export any volume that was created with the wrong list"
 )]
 pub struct ShardCountMismatch {
     pub configured: usize,
@@ -44,7 +45,7 @@ pub struct ShardCountCheck {
     answers: Arc<Mutex<Answers>>,
 }
 
-/// The latest answer of each node, for each configured shard. An answer outlives its node.
+/// The latest answer of each node, for each configured shard.
 #[derive(Debug)]
 struct Answers(Vec<Vec<NodeAnswer>>);
 
@@ -80,17 +81,22 @@ impl ShardCountCheck {
             for address in self.addresses_to_ask() {
                 let (cluster, channel) = (self.cluster.to_string(), channels.to(&address));
                 calls.spawn(async move {
-                    let mut client = ControlClient::new(channel.ok()?);
-                    let call = client.get_node(v1::GetNodeRequest { cluster });
-                    let reply = timeout(CALL_TIMEOUT, call).await.ok()?.ok()?;
-                    Some((address, NonZeroU32::new(reply.into_inner().shard_count)?))
+                    let count = async {
+                        let mut client = ControlClient::new(channel.ok()?);
+                        let call = client.get_node(v1::GetNodeRequest { cluster });
+                        let reply = timeout(CALL_TIMEOUT, call).await.ok()?.ok()?;
+                        NonZeroU32::new(reply.into_inner().shard_count)
+                    };
+                    (address, count.await)
                 });
             }
             while !self.is_confirmed()
                 && let Some(answer) = calls.join_next().await
             {
-                if let Ok(Some((address, count))) = answer {
-                    self.answers.lock().record(&address, count);
+                match answer {
+                    Ok((address, Some(count))) => self.answers.lock().record(&address, count),
+                    Ok((address, None)) => self.answers.lock().record_silence(&address),
+                    Err(_) => {}
                 }
             }
             self.check()
@@ -148,6 +154,23 @@ impl Answers {
         }
     }
 
+    /// Forgets a differing answer of a node that reports no number now. The operator may have
+    /// stopped a misconfigured node, or returned it to an earlier release. A differing answer that
+    /// a majority of the shard gave stays.
+    fn record_silence(&mut self, address: &str) {
+        let configured = self.0.len();
+        let differs =
+            |node: &NodeAnswer| node.count.is_some_and(|n| n.get() as usize != configured);
+        for nodes in &mut self.0 {
+            if 2 * nodes.iter().filter(|node| differs(node)).count() <= nodes.len() {
+                for node in nodes.iter_mut().filter(|node| node.address == address && differs(node))
+                {
+                    node.count = None;
+                }
+            }
+        }
+    }
+
     fn is_configured(&self, count: NonZeroU32) -> bool {
         count.get() as usize == self.0.len()
     }
@@ -190,6 +213,20 @@ mod tests {
             }
         }
         answers
+    }
+
+    #[tokio::test]
+    async fn a_refusal_ends_when_the_only_differing_node_has_stopped() {
+        // Nothing listens at port 1, so no node answers.
+        let nodes: Vec<String> = (1..=3).map(|node| format!("127.0.0.{node}:1")).collect();
+        for (differing, passes) in [(1, true), (2, false)] {
+            let check = ShardCountCheck::new("test".parse().unwrap(), vec![nodes.clone()]);
+            for node in &nodes[..differing] {
+                check.answers.lock().record(node, NonZeroU32::new(3).unwrap());
+            }
+            assert!(check.check().is_err());
+            assert_eq!(check.ask().await.is_ok(), passes, "{differing} nodes differed");
+        }
     }
 
     #[test]

@@ -17,18 +17,23 @@ use std::io;
 use std::time::Duration;
 
 use nbd_net::Connector;
-use nbd_relay::{FromCaller, Hello};
-use nbd_splice::pauses;
+use nbd_relay::{ALIVE_INTERVAL, FromCaller, Hello};
+use nbd_splice::{SILENCE_MAX, pauses};
 use socket2::SockRef;
 
 use super::{ReceiveStatus, RelayStream};
 use crate::local::BoxFuture;
 use crate::socket_end;
 
-/// How long the front end's machine may be silent. If the reset is lost too, the leader waits for
-/// another [`nbd_splice::SILENCE_MAX`]. The sum stays below the 30 s after which clients repeat a
-/// write.
-const CALLER_SILENCE_MAX: Duration = Duration::from_secs(8);
+/// How long the front end's machine may be silent.
+const CALLER_SILENCE_MAX: Duration = Duration::from_secs(4);
+
+// A late heartbeat can restart the timeout once. If the reset is lost too, the leader sends its
+// next heartbeat and waits for its own timeout. Clients repeat a write after 30 s, so the sum must
+// be less.
+const _: () = assert!(
+    2 * CALLER_SILENCE_MAX.as_secs() + ALIVE_INTERVAL.as_secs() + SILENCE_MAX.as_secs() < 30
+);
 
 impl RelayStream {
     /// Passes `hello` on to the leader at `address`, and copies bytes in both directions until the

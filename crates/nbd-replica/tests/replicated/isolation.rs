@@ -77,6 +77,25 @@ fn heal_and_restart(cluster: &mut Cluster, lost: usize) {
     cluster.wait_until_serving();
 }
 
+// Goal: a replica that gets no entries is unhealthy, although its clients are served.
+#[test]
+fn a_replica_without_a_link_to_the_leader_is_unhealthy() {
+    let mut cluster = builder().proxied().start();
+    cluster.wait_until_serving();
+    wait_until("/health to name the link", || {
+        // On a busy machine, the leader may change.
+        let leader = cluster.wait_leader();
+        let (lost, other) = ((leader + 1) % 3, (leader + 2) % 3);
+        cluster.network().set_between(other, leader, Fault::None);
+        cluster.network().set_between(other, lost, Fault::None);
+        cluster.network().set_between(lost, leader, Fault::Cut);
+        let health = cluster.at(lost).get("/health");
+        health.status == 503 && health.body.contains("does not hear from the leader")
+    });
+    cluster.network().heal();
+    cluster.wait_until_serving();
+}
+
 // Goal: without a majority, all nodes keep running so that they recover with the network.
 #[test]
 fn no_node_exits_in_a_fully_partitioned_cluster() {
