@@ -117,9 +117,13 @@ impl World {
             let clock = NodeClock::new(rng.random_range(1..1_000) * SECOND, drift);
             Machine::new(number, clock, scenario.resolver)
         });
+        let now = SimTime(SECOND);
+        // The runtime of the proxy reads the clock when it is created. All its timers for times
+        // before that reading would expire at once, and the network would delay nothing.
+        nbd_sim_os::enter(0, now.0);
         let mut world = Self {
             disks_forget,
-            now: SimTime(SECOND),
+            now,
             network: Network::new(&scenario, streams.of(Purpose::Network))?,
             machines: machines.collect(),
             stops: vec![CancellationToken::new(); scenario.control_machine()],
