@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use bytes::{BufMut as _, BytesMut};
 use nbd_net::Connector;
+use nbd_planted::{Fault, is_planted};
 use nbd_relay::{Decoder, Frame, FrameError, HEADER_BYTES, PREAMBLE};
 use nbd_rpc::CONNECT_TIMEOUT;
 use nbd_splice::SILENCE_MAX;
@@ -91,7 +92,8 @@ impl RelayStream {
         let keepalive = TcpKeepalive::new().with_time(KEEPALIVE).with_interval(KEEPALIVE);
         socket.set_tcp_keepalive(&keepalive)?;
         socket.set_tcp_user_timeout(Some(unacknowledged_max))?;
-        socket.set_linger(Some(Duration::ZERO))?;
+        socket
+            .set_linger((!is_planted(Fault::AbandonedRelayDelivers)).then_some(Duration::ZERO))?;
         Ok(Self {
             stream,
             decoder: Decoder::default(),
@@ -117,7 +119,7 @@ impl RelayStream {
     /// call.
     #[must_use]
     pub fn has_ended(&self) -> bool {
-        socket_end::is_reported(&self.stream)
+        socket_end::is_reported(&self.stream) && !is_planted(Fault::AbandonedRelayDelivers)
     }
 
     /// The queue for outgoing frames.

@@ -25,6 +25,7 @@ use nbd_front::{
     Takeover,
 };
 use nbd_model::Owner;
+use nbd_planted::{Fault, is_planted};
 use nbd_service::listen::ListenError;
 use nbd_service::tasks::BoxFuture;
 use nbd_service::telemetry::PrometheusHandle;
@@ -321,9 +322,10 @@ fn readiness(finder: &Finder, shard_count: &ShardCountCheck, shutdown: &Shutdown
         let (latch, stop) = (latch.clone(), shutdown.started());
         shutdown.spawn(async move {
             let shard = status.borrow().shard;
+            let has_timeout = !is_planted(Fault::ReadinessNeedsAllShards);
             let is_ready = tokio::select! {
                 status = status.wait_for(|status| status.is_confirmed) => status.is_ok(),
-                () = tokio::time::sleep(LEADER_TIMEOUT) => {
+                () = tokio::time::sleep(LEADER_TIMEOUT), if has_timeout => {
                     let within = LEADER_TIMEOUT;
                     warn!(%shard, ?within, "no leader found: ready without this shard");
                     true

@@ -23,6 +23,7 @@ use std::time::Duration;
 
 use axum::Router;
 use nbd_front::{ConnectionLimit, Front, Listener, Takeover};
+use nbd_planted::{Fault, is_planted};
 use nbd_service::http::serve_http;
 use nbd_service::{Readiness, Shutdown};
 use tokio::net::{TcpListener, UnixListener};
@@ -124,6 +125,7 @@ impl Serving {
         loop {
             match successor.hand_over(&handover, &self.shutdown).await {
                 HandOffEnd::Stopped => return None,
+                HandOffEnd::Lost if is_planted(Fault::LostSuccessorIgnored) => return None,
                 HandOffEnd::Lost => {}
                 // The service is being stopped, so this process drains too. A new process can still
                 // take over the remaining clients.

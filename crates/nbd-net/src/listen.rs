@@ -4,6 +4,7 @@ use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
+use nbd_planted::{Fault, is_planted};
 use socket2::SockRef;
 use tokio::net::{TcpListener, TcpSocket, lookup_host};
 use tokio::time::{Instant, sleep};
@@ -43,6 +44,9 @@ pub async fn listen(what: &str, address: &str) -> io::Result<TcpListener> {
             Err(error) if error.kind() == io::ErrorKind::InvalidInput => return Err(error),
             Err(error) => error,
         };
+        if is_planted(Fault::LateAddressIsFatal) {
+            return Err(reason);
+        }
         if logged.is_none_or(|at| at.elapsed() >= WARN_INTERVAL) {
             warn!(address, what, %reason, "waiting for the address to listen on");
             logged = Some(Instant::now());
@@ -81,7 +85,7 @@ fn bind(address: SocketAddr) -> io::Result<TcpListener> {
     // Closing connections of an earlier process must not block the port.
     socket.set_reuseaddr(true)?;
     socket.bind(address)?;
-    socket.listen(BACKLOG)
+    socket.listen(if is_planted(Fault::ShortAcceptQueue) { 128 } else { BACKLOG })
 }
 
 /// Converts an IPv4-mapped address to plain IPv4. A dual-stack socket reports IPv4 peers as

@@ -101,6 +101,32 @@ faults! {
         FormatEarly = "format-early",
         /// The leader raises the format level without preparing the members.
         RaiseUnprepared = "raise-unprepared",
+        /// A load balancer is not ready before it has reached the leaders of all shards.
+        ReadinessNeedsAllShards = "readiness-needs-all-shards",
+        /// A service exits if its machine does not have the address to listen on yet.
+        LateAddressIsFatal = "late-address-is-fatal",
+        /// A listening socket queues only 128 connections.
+        ShortAcceptQueue = "short-accept-queue",
+        /// A node ignores the new address that another node announces.
+        NewAddressIgnored = "new-address-ignored",
+        /// A node that joins with a new disk leaves the learners of its earlier disks in the group.
+        DeadLearnersKept = "dead-learners-kept",
+        /// A load balancer does not serve again after its successor has died.
+        LostSuccessorIgnored = "lost-successor-ignored",
+        /// A load balancer does not hand off spliced connections.
+        SplicedClientsKept = "spliced-clients-kept",
+        /// The scrub does not restore a chunk that only its own replica lacks.
+        MissingChunkUnrepaired = "missing-chunk-unrepaired",
+        /// A log keeps the segment files that exceed a lowered size limit.
+        SurplusSegmentsKept = "surplus-segments-kept",
+        /// An isolated node exits without the permission of the leaders.
+        ExitWithoutTurn = "exit-without-turn",
+        /// A panic ends only its own task.
+        PanicIgnored = "panic-ignored",
+        /// A node does not stop while the installation of a snapshot waits for disk space.
+        InstallIgnoresStop = "install-ignores-stop",
+        /// The writes of an abandoned relay still reach the leader, which proposes them.
+        AbandonedRelayDelivers = "abandoned-relay-delivers",
     }
 }
 

@@ -215,6 +215,8 @@ pub struct Config {
     pub(crate) level_max: FormatLevel,
     /// How long the node may be isolated before it exits. `None` disables the exit.
     pub(crate) isolation_exit: Option<Duration>,
+    /// Whether the first scrub pass begins as soon as the node starts.
+    pub(crate) scrubs_at_start: bool,
 }
 
 /// A setting that cannot be used.
@@ -286,6 +288,7 @@ impl Config {
             trace: trace::Settings::from_env(),
             level_max: nbd_service::format_level_max(),
             isolation_exit: None,
+            scrubs_at_start: false,
         })
     }
 
@@ -309,6 +312,14 @@ impl Config {
     #[must_use]
     pub fn with_level_max(self, level_max: FormatLevel) -> Self {
         Self { level_max, ..self }
+    }
+
+    /// Lets the first scrub pass begin when the node starts. Only for simulations, which end before
+    /// the usual delay has passed.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_scrub_at_start(self, scrubs_at_start: bool) -> Self {
+        Self { scrubs_at_start, ..self }
     }
 
     /// Makes the node exit after being isolated for `after`. Zero disables the exit.

@@ -17,6 +17,7 @@ use std::process;
 use std::sync::{Arc, Once};
 use std::thread;
 
+use nbd_planted::{Fault, is_planted};
 use tokio::sync::watch;
 
 thread_local! {
@@ -39,7 +40,7 @@ pub fn install() {
 }
 
 fn end_service(info: &PanicHookInfo<'_>) {
-    if CONTAINED.get() {
+    if CONTAINED.get() || is_planted(Fault::PanicIgnored) {
         return;
     }
     let thread = thread::current();

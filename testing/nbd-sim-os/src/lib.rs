@@ -43,6 +43,9 @@ pub enum Link {
 static LINKS: [[AtomicU8; MACHINES_MAX]; MACHINES_MAX] =
     [const { [const { AtomicU8::new(Link::Open as u8) }; MACHINES_MAX] }; MACHINES_MAX];
 
+/// The machines whose network interface has no address yet.
+static LACKS_ADDRESS: [AtomicBool; MACHINES_MAX] = [const { AtomicBool::new(false) }; MACHINES_MAX];
+
 /// Permanently switches the process to simulated time and random numbers.
 pub fn begin(seed: u64) {
     RANDOM.store(seed, Relaxed);
@@ -65,6 +68,11 @@ pub fn enter(machine: usize, now: u64) {
 /// Sets how programs on machine `from` reach machine `to` from now on.
 pub fn set_link(from: usize, to: usize, link: Link) {
     LINKS[from][to].store(link as u8, Relaxed);
+}
+
+/// Sets whether a machine has its address. Without it, programs cannot bind a socket to it.
+pub fn set_has_address(machine: usize, has_address: bool) {
+    LACKS_ADDRESS[machine].store(!has_address, Relaxed);
 }
 
 /// Gives the simulation the addresses `127.subnet.0.0/16`, to keep concurrent simulations apart.
@@ -178,7 +186,7 @@ pub unsafe extern "C" fn connect(
 }
 
 /// Binds a socket. A socket for all interfaces gets the address of its simulated machine, because
-/// all machines share one kernel.
+/// all machines share one kernel. See also [`set_has_address`].
 ///
 /// # Safety
 /// `requested` must be valid for reads of `len` bytes.
@@ -201,6 +209,14 @@ pub unsafe extern "C" fn bind(
         }
         _ => (0, Vec::new()),
     };
+    if LACKS_ADDRESS[usize::from(machine)].load(Relaxed)
+        && !own.is_empty()
+        && bytes.get(offset..offset + own.len()) == Some(own.as_slice())
+    {
+        // SAFETY: the C library returns a valid pointer to the `errno` of this thread.
+        unsafe { libc::__errno_location().write(libc::EADDRNOTAVAIL) };
+        return -1;
+    }
     if machine != 0
         && let Some(ip) = bytes.get_mut(offset..offset + own.len())
         && ip.iter().all(|byte| *byte == 0)

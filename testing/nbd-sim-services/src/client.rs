@@ -103,7 +103,7 @@ impl Client {
     fn gives_up(&self) -> bool {
         let scenario = &self.records.scenario;
         match scenario.profile {
-            Profile::Outage => scenario.faults == [Fault::CutOffBalancer],
+            Profile::Outage | Profile::Incident => scenario.faults == [Fault::CutOffBalancer],
             _ => self.number.is_multiple_of(2),
         }
     }
@@ -111,8 +111,8 @@ impl Client {
     async fn attach(&self, rng: &mut StdRng) -> anyhow::Result<(usize, Connection)> {
         let scenario = &self.records.scenario;
         // A node with a fault cannot keep the latency bound for its own clients.
-        let use_nodes = scenario.faults == [Fault::RemovedNode]
-            || scenario.profile != Profile::Outage && rng.random();
+        let use_nodes =
+            scenario.faults == [Fault::RemovedNode] || !scenario.has_single_fault() && rng.random();
         let servers = if use_nodes { 1..=scenario.servers() } else { scenario.balancer_machines() };
         let timeout = Duration::from_secs(if self.gives_up() { 2 } else { 3_600 });
         attach(servers, &volume_name(scenario, self.shard), timeout, rng).await
@@ -155,8 +155,11 @@ impl Client {
                 Ok(()) => {}
                 Err(Error::Lost(reason)) => {
                     info!(client, server, %reason, "connection lost");
+                    let scenario = &records.scenario;
+                    // A spliced connection ends with its node. No node fails in a takeover.
+                    let is_spliced = scenario.splice && server > scenario.nodes;
                     let is_expected = self.gives_up()
-                        || records.scenario.splice && server > records.scenario.nodes
+                        || is_spliced && scenario.faults != [Fault::LostSuccessor]
                         || records.disrupted_servers.lock().contains(&server);
                     ensure!(is_expected, "server {server} disconnected client {client}: {reason}");
                     break;

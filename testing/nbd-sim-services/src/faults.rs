@@ -79,6 +79,28 @@ pub(crate) enum Fault {
     Downgrade,
     /// Like `downgrade`, but an operator first undoes the lock-out in the data directory.
     ForcedDowngrade,
+    /// All servers lose power, and start before they have addresses and DNS.
+    LateNetwork,
+    /// A node gets a new address, and the nodes restart one by one.
+    MovedNode,
+    /// A load balancer starts while one of two shards has no majority.
+    NewBalancer,
+    /// A load balancer dies right after its takeover, and another one takes over.
+    LostSuccessor,
+    /// Hundreds of clients connect at once.
+    Crowd,
+    /// A node gets eight empty disks in a row.
+    ManyNewDisks,
+    /// One replica loses a chunk.
+    LostChunk,
+    /// A node starts again with a smaller log.
+    SmallerLog,
+    /// A disk fills up during a resync, and its node is told to stop.
+    FullDiskInResync,
+    /// Two nodes of one shard are isolated at once.
+    TwoIsolatedNodes,
+    /// A helper task of a node panics.
+    Panic,
 }
 
 impl Fault {
@@ -136,6 +158,19 @@ impl Fault {
                 Self::RemovedNode,
                 Self::SmallDisk,
             ],
+            Profile::Incident => &[
+                Self::LateNetwork,
+                Self::MovedNode,
+                Self::NewBalancer,
+                Self::LostSuccessor,
+                Self::Crowd,
+                Self::ManyNewDisks,
+                Self::LostChunk,
+                Self::SmallerLog,
+                Self::FullDiskInResync,
+                Self::TwoIsolatedNodes,
+                Self::Panic,
+            ],
         }
     }
 }
@@ -153,7 +188,7 @@ pub(crate) enum Recovery {
 }
 
 impl World {
-    /// Injects one random fault of the scenario.
+    /// Injects one random fault of the scenario. An incident runs to its end.
     pub(crate) fn inject_fault(&mut self) -> anyhow::Result<()> {
         let Some(&fault) = self.scenario.faults.choose(&mut self.fault_rng) else { return Ok(()) };
         let machine = self.draw_target(fault);
@@ -211,10 +246,8 @@ impl World {
                 self.recoveries.push((until, Recovery::DiskSpeed(machine)));
             }
             Fault::FullDisk => {
-                // The metadata database waits for space by blocking its thread, and a world has
-                // only one thread.
-                self.disks[machine - 1].exempt_from_capacity("meta.redb");
-                self.disks[machine - 1].set_capacity(self.fault_rng.random_range(0..64 << 20));
+                let capacity = self.fault_rng.random_range(0..64 << 20);
+                self.fill_disk(machine, capacity);
                 self.recoveries.push((until, Recovery::DiskSpace(machine)));
             }
             // The world starts with this fault.
@@ -237,14 +270,32 @@ impl World {
                 self.cut_power(machine, until);
                 damaged_log::damage(&self.disks[machine - 1], &mut self.fault_rng);
             }
+            Fault::LateNetwork => self.start_before_network()?,
+            Fault::MovedNode => self.move_node(machine)?,
+            Fault::NewBalancer => self.start_balancer_in_outage(machine)?,
+            Fault::LostSuccessor => self.lose_successor(machine)?,
+            Fault::Crowd => self.connect_crowd(machine)?,
+            Fault::ManyNewDisks => self.replace_disk_repeatedly(machine)?,
+            Fault::LostChunk => self.lose_chunk(machine)?,
+            Fault::SmallerLog => self.shrink_log(machine)?,
+            Fault::FullDiskInResync => self.fill_disk_in_resync(machine)?,
+            Fault::TwoIsolatedNodes => self.isolate_two_nodes()?,
+            Fault::Panic => self.panic_in_helper(self.damaged_node)?,
         }
         Ok(())
     }
 
     /// Gives a node a disk that holds its log, but not all data of a burst.
     pub(crate) fn shrink_disk(&self, machine: usize) {
+        self.fill_disk(machine, SMALL_DISK_BYTES);
+    }
+
+    /// Leaves a node only `capacity` bytes of its disk.
+    pub(crate) fn fill_disk(&self, machine: usize, capacity: u64) {
+        // The metadata database waits for space by blocking its thread, and a world has only one
+        // thread.
         self.disks[machine - 1].exempt_from_capacity("meta.redb");
-        self.disks[machine - 1].set_capacity(SMALL_DISK_BYTES);
+        self.disks[machine - 1].set_capacity(capacity);
     }
 
     fn draw_target(&mut self, fault: Fault) -> usize {
@@ -252,14 +303,18 @@ impl World {
         self.fault_rng.random_range(match fault {
             // Damage on several nodes could destroy all copies of a block.
             _ if Fault::specific_to(Profile::Damage).contains(&fault) => return self.damaged_node,
-            Fault::Takeover | Fault::CutOffBalancer => self.scenario.balancer_machines(),
+            Fault::Takeover
+            | Fault::CutOffBalancer
+            | Fault::NewBalancer
+            | Fault::LostSuccessor
+            | Fault::Crowd => self.scenario.balancer_machines(),
             Fault::HungDisk | Fault::SlowDisk | Fault::FullDisk => nodes,
-            _ if self.scenario.profile == Profile::Outage => nodes,
+            _ if self.scenario.has_single_fault() => nodes,
             _ => 1..=self.scenario.servers(),
         })
     }
 
-    fn break_resolver(&mut self, machine: usize, resolver: Resolver, until: SimTime) {
+    pub(crate) fn break_resolver(&mut self, machine: usize, resolver: Resolver, until: SimTime) {
         self.machines[machine - 1].resolver = resolver;
         self.recoveries.push((until, Recovery::Resolver(machine)));
     }
@@ -304,7 +359,7 @@ impl World {
         self.hold(links, until);
     }
 
-    fn hold(&mut self, links: Vec<(usize, usize)>, until: SimTime) {
+    pub(crate) fn hold(&mut self, links: Vec<(usize, usize)>, until: SimTime) {
         links.iter().for_each(|(from, to)| self.network.hold(*from, *to, true));
         self.recoveries.push((until, Recovery::Release(links)));
     }

@@ -29,6 +29,8 @@ pub(crate) enum Resolver {
     Failing,
     /// Returns two addresses, and the first one drops all packets.
     DeadAddressFirst,
+    /// Panics in the task that asked, as a bug in this task would.
+    Panicking,
 }
 
 /// The state of one running process.
@@ -102,6 +104,7 @@ async fn resolve(name: String) -> io::Result<Vec<SocketAddr>> {
         Resolver::Slow => tokio::time::sleep(SLOW_LOOKUP).await,
         Resolver::Failing => return Err(io::Error::other("temporary failure in name resolution")),
         Resolver::DeadAddressFirst => return Ok(vec![at(SILENT), at(machine)]),
+        Resolver::Panicking => panic!("the simulation injects this panic"),
     }
     Ok(vec![at(machine)])
 }

@@ -8,7 +8,8 @@
 //!
 //! `scenario` draws the shape of a world, and `faults` injects its faults. `client`, `bursts`,
 //! `volumes` and `operator` use the cluster and check its answers. `convergence` checks the
-//! replicas at the end. `releases` mixes programs of two format levels.
+//! replicas at the end. `releases` mixes programs of two format levels. `incidents` plays fixed
+//! sequences of faults.
 
 mod bursts;
 mod client;
@@ -17,6 +18,7 @@ mod damaged_log;
 mod faults;
 mod host;
 mod http;
+mod incidents;
 mod machine;
 mod network;
 mod operator;

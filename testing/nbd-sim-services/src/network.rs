@@ -15,7 +15,8 @@ use nbd_sim_os::{Link, MACHINES_MAX, SILENT, UNUSED_PORT, address, address_betwe
 use parking_lot::Mutex;
 use rand::RngExt as _;
 use rand::rngs::StdRng;
-use rustix::net::{AddressFamily, Shutdown, SocketType, bind, listen, shutdown, socket};
+use rustix::io::Errno;
+use rustix::net::{AddressFamily, Shutdown, SocketType, bind, connect, listen, shutdown, socket};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::runtime::Runtime;
 use tokio::sync::{Notify, mpsc};
@@ -29,6 +30,19 @@ use crate::scenario::Scenario;
 pub(crate) const NBD: u16 = UNUSED_PORT + 1;
 pub(crate) const GRPC: u16 = UNUSED_PORT + 2;
 pub(crate) const HTTP: u16 = UNUSED_PORT + 3;
+/// The gRPC port of a node after its address has changed.
+pub(crate) const GRPC_MOVED: u16 = UNUSED_PORT + 4;
+
+/// Real time after which a connection attempt counts as dropped. The kernel completes an attempt
+/// on the loopback interface at once, unless the accept queue is full.
+const CONNECT_MAX: Duration = Duration::from_millis(500);
+
+/// After a dropped attempt, the proxy assumes for this long that the accept queue is still full.
+/// Otherwise each further attempt would cost [`CONNECT_MAX`].
+const QUEUE_FULL: Duration = Duration::from_millis(100);
+
+/// A kernel repeats a dropped connection attempt after this time.
+const SYN_RETRY: Duration = Duration::from_secs(1);
 
 /// Pieces in transit in one direction of a connection. At this limit, the sender waits.
 const PIECES_MAX: usize = 64;
@@ -61,6 +75,8 @@ struct Links {
     serving: [bool; MACHINES_MAX],
     /// Cancelling a token resets all connections between that pair of machines.
     connections: BTreeMap<(usize, usize), CancellationToken>,
+    /// The servers whose accept queue has overflowed, and when the proxy tries them again.
+    full_until: BTreeMap<SocketAddr, Instant>,
 }
 
 impl Network {
@@ -75,14 +91,17 @@ impl Network {
             unpowered: [false; MACHINES_MAX],
             serving: [true; MACHINES_MAX],
             connections: BTreeMap::new(),
+            full_until: BTreeMap::new(),
         };
         let shared = Arc::new(Shared { links: Mutex::new(links), changed: Notify::new() });
         let entered = runtime.enter();
         for from in 1..=scenario.client_machine() {
             for to in 1..=scenario.control_machine() {
-                for port in [NBD, GRPC, HTTP] {
+                for port in [NBD, GRPC, HTTP, GRPC_MOVED] {
                     let at = address_between(octet(from), octet(to));
                     let listener = StdListener::bind((at, port))?;
+                    // Only the queue of the server may drop connections.
+                    listen(&listener, i32::MAX)?;
                     listener.set_nonblocking(true)?;
                     let listener = TcpListener::from_std(listener)?;
                     runtime.spawn(Arc::clone(&shared).accept(listener, (from, to), port));
@@ -183,7 +202,7 @@ impl Shared {
         port: u16,
         reset: CancellationToken,
     ) {
-        let Ok(server) = TcpStream::connect(endpoint(to, port)).await else {
+        let Ok(server) = self.connect(endpoint(to, port)).await else {
             abort(&client);
             return;
         };
@@ -198,6 +217,21 @@ impl Shared {
         if !closed_cleanly {
             abort(&client);
             abort(&server);
+        }
+    }
+
+    /// Connects to a server. The kernel would repeat a dropped attempt in real time, so the proxy
+    /// repeats it in simulated time.
+    async fn connect(&self, server: SocketAddr) -> io::Result<TcpStream> {
+        loop {
+            let now = Instant::now();
+            if self.links.lock().full_until.get(&server).is_none_or(|until| *until <= now) {
+                if let Some(stream) = try_connect(server)? {
+                    return Ok(stream);
+                }
+                self.links.lock().full_until.insert(server, now + QUEUE_FULL);
+            }
+            sleep_until(now + SYN_RETRY).await;
         }
     }
 
@@ -267,6 +301,19 @@ impl Shared {
         self.wait_while(|links| links.unpowered[machine]).await;
         Err(io::ErrorKind::ConnectionReset.into())
     }
+}
+
+/// Returns `None` if the server's accept queue is full. Blocks for at most [`CONNECT_MAX`].
+fn try_connect(server: SocketAddr) -> io::Result<Option<TcpStream>> {
+    let stream = StdStream::from(socket(AddressFamily::INET, SocketType::STREAM, None)?);
+    // Linux applies this timeout to `connect` too.
+    stream.set_write_timeout(Some(CONNECT_MAX))?;
+    match connect(&stream, &server) {
+        Err(Errno::INPROGRESS) => return Ok(None),
+        connected => connected?,
+    }
+    stream.set_nonblocking(true)?;
+    TcpStream::from_std(stream).map(Some)
 }
 
 async fn write_all(stream: &TcpStream, mut bytes: &[u8]) -> io::Result<()> {

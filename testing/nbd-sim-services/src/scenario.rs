@@ -33,6 +33,8 @@ pub(crate) enum Profile {
     Outage,
     /// Overlapping faults, and servers move between two releases while the format level rises.
     Upgrade,
+    /// One fixed sequence of faults, with checks of its own.
+    Incident,
 }
 
 /// The cluster, its load and its faults. Machines are numbered from 1: nodes, load balancers, the
@@ -70,15 +72,16 @@ pub(crate) struct Scenario {
 impl Scenario {
     /// Draws a scenario. The options replace what the seed selects.
     pub(crate) fn draw(rng: &mut StdRng, options: WorldOptions) -> Self {
-        use Profile::{Damage, FullDisks, Membership, Mixed, Outage, Upgrade};
-        let weighted =
-            [Mixed, Mixed, Damage, Damage, Membership, FullDisks, Outage, Outage, Upgrade];
+        use Profile::{Damage, FullDisks, Incident, Membership, Mixed, Outage, Upgrade};
+        let weighted = [
+            Mixed, Mixed, Damage, Damage, Membership, FullDisks, Outage, Outage, Upgrade, Incident,
+        ];
         let drawn = weighted[rng.random_range(0..weighted.len())];
         let profile = options.profile.unwrap_or(drawn);
         let mut faults = Fault::specific_to(profile).to_vec();
         if let Some(fault) = options.fault {
             faults = vec![fault];
-        } else if profile == Outage {
+        } else if matches!(profile, Outage | Incident) {
             faults = vec![faults[rng.random_range(0..faults.len())]];
         } else {
             faults.extend(Fault::COMMON.into_iter().filter(|_| rng.random()));
@@ -94,7 +97,7 @@ impl Scenario {
         let bursts = matches!(faults[..], [Fault::LostMajority | Fault::SmallDisk])
             || rng.random_bool(0.1) && outage == OUTAGE;
         let duration = rng.random_range(if profile == Upgrade { 8..15 } else { 3..15 }) * SECOND;
-        Self {
+        let mut scenario = Self {
             profile,
             // With more nodes, one node would host no replica.
             nodes: rng.random_range(3..=shards + 2),
@@ -113,7 +116,53 @@ impl Scenario {
             // Damage needs data that a checkpoint has flushed.
             large_requests: rng.random_bool(if profile == Damage { 0.6 } else { 0.3 }),
             bursts,
+        };
+        if profile == Incident {
+            scenario.fit_to_incident(rng);
         }
+        scenario
+    }
+
+    /// Gives the cluster the shape that its incident needs.
+    fn fit_to_incident(&mut self, rng: &mut StdRng) {
+        let fault = self.faults[0];
+        (self.shards, self.nodes) = match fault {
+            Fault::LateNetwork | Fault::MovedNode | Fault::LostSuccessor => {
+                (self.shards, self.nodes)
+            }
+            Fault::NewBalancer => (2, 4),
+            Fault::TwoIsolatedNodes => (3, 5),
+            _ => (1, 3),
+        };
+        if fault == Fault::TwoIsolatedNodes {
+            // The longest world gets the lightest load.
+            (self.clients, self.balancers, self.large_requests) = (1, 1, false);
+        }
+        // A spliced client loses its connection when its node stops.
+        self.splice = fault == Fault::LostSuccessor && rng.random();
+        self.host_names |= fault == Fault::Panic;
+        self.bursts = false;
+    }
+
+    /// The flags that replace the random settings of all nodes when the world begins.
+    pub(crate) fn node_flags(&self) -> &'static [&'static str] {
+        match self.faults[..] {
+            [Fault::SmallerLog] => &["--log-bytes-max=48MiB", "--checkpoint-log-bytes=24MiB"],
+            [Fault::FullDiskInResync] => {
+                &["--log-retention-bytes=0", "--checkpoint-log-bytes=1MiB"]
+            }
+            _ => &[],
+        }
+    }
+
+    /// Whether faults never overlap. Shards that keep a majority must then keep answering.
+    pub(crate) const fn has_single_fault(&self) -> bool {
+        matches!(self.profile, Profile::Outage | Profile::Incident)
+    }
+
+    /// Whether an isolated node may exit. All other faults end long before a leader permits that.
+    pub(crate) fn isolates_nodes(&self) -> bool {
+        matches!(self.faults[..], [Fault::BrokenLink | Fault::TwoIsolatedNodes])
     }
 
     pub(crate) fn has_small_disk(&self) -> bool {

@@ -14,6 +14,7 @@ use nbd_replica::{Replica, Tuning};
 use nbd_service::telemetry::PrometheusHandle;
 use nbd_service::{ClusterConfig, trace};
 use nbd_sim::history::SECTOR_BYTES;
+use nbd_sim::time::SECOND;
 use rand::RngExt as _;
 use rand::rngs::StdRng;
 use tempfile::TempDir;
@@ -22,10 +23,16 @@ use tokio_util::sync::CancellationToken;
 use crate::client::VOLUME_SECTORS;
 use crate::damaged_log;
 use crate::faults::Fault;
-use crate::network::{GRPC, HTTP, NBD, endpoint};
+use crate::network::{GRPC, GRPC_MOVED, HTTP, NBD, endpoint};
 use crate::records::Records;
 use crate::releases::watch_levels;
 use crate::scenario::Scenario;
+
+/// The drain deadline in a world that checks what remains after it, in nanoseconds.
+pub(crate) const SHORT_DRAIN: u64 = 3 * SECOND;
+
+/// A drain deadline that no world reaches, in nanoseconds.
+const LONG_DRAIN: u64 = 600 * SECOND;
 
 /// The settings that all services of a world share.
 #[derive(Clone)]
@@ -33,15 +40,21 @@ pub(crate) struct Services {
     cluster: ClusterConfig,
     traces: trace::Settings,
     splice: bool,
+    /// How long a replaced load balancer keeps its clients, in nanoseconds.
+    drain_deadline: u64,
     /// Holds the Unix sockets for takeovers.
     sockets: Arc<TempDir>,
     metrics: PrometheusHandle,
 }
 
 /// Draws the settings for one start of a node. Operators change settings node by node, so nodes
-/// differ.
-pub(crate) fn draw_tuning(rng: &mut StdRng) -> Result<Tuning, clap::Error> {
-    let mut one_of = |flags: &[&'static str]| flags[rng.random_range(0..flags.len())];
+/// differ. A flag in `fixed` replaces the drawn flag of the same name.
+pub(crate) fn draw_tuning(rng: &mut StdRng, fixed: &[&'static str]) -> Result<Tuning, clap::Error> {
+    let mut one_of = |flags: &[&'static str]| {
+        let drawn = flags[rng.random_range(0..flags.len())];
+        let has_same_name = |flag: &&str| flag.split('=').next() == drawn.split('=').next();
+        fixed.iter().copied().find(has_same_name).unwrap_or(drawn)
+    };
     Tuning::try_parse_from([
         "nbd-replica",
         one_of(&["--read-mode=lease", "--read-mode=lease", "--read-mode=quorum"]),
@@ -59,22 +72,6 @@ pub(crate) fn draw_tuning(rng: &mut StdRng) -> Result<Tuning, clap::Error> {
 
 impl Services {
     pub(crate) fn new(scenario: &Scenario, metrics: PrometheusHandle) -> anyhow::Result<Self> {
-        let mut text = String::from("name = 'simulated'\n");
-        for machine in 1..=scenario.nodes {
-            writeln!(text, "[[nodes]]\nname = 'n{machine}'")?;
-            for (key, port) in [("nbd", NBD), ("grpc", GRPC), ("http", HTTP)] {
-                if scenario.host_names {
-                    writeln!(text, "{key} = 'n{machine}:{port}'")?;
-                } else {
-                    writeln!(text, "{key} = '{}'", endpoint(machine, port))?;
-                }
-            }
-        }
-        for shard in 0..scenario.shards {
-            let replicas = scenario.nodes_of(shard).map(|machine| format!("n{machine}"));
-            writeln!(text, "[[shards]]\nreplicas = {replicas:?}")?;
-        }
-        writeln!(text, "[volumes]\ndefault_size = '{}'", VOLUME_SECTORS * SECTOR_BYTES)?;
         let traces = if scenario.traces {
             // No collector listens there, so services must also cope with failed exports.
             let collector = endpoint(scenario.control_machine(), nbd_sim_os::UNUSED_PORT);
@@ -83,12 +80,23 @@ impl Services {
             trace::Settings::default()
         };
         Ok(Self {
-            cluster: ClusterConfig::from_toml(&text, Path::new("cluster.toml"))?,
+            cluster: cluster_config(scenario, None)?,
             traces,
             splice: scenario.splice,
+            drain_deadline: if scenario.faults == [Fault::LostSuccessor] {
+                SHORT_DRAIN
+            } else {
+                LONG_DRAIN
+            },
             sockets: Arc::new(TempDir::new()?),
             metrics,
         })
+    }
+
+    /// Gives a node another gRPC address. Only services that start afterwards know of it.
+    pub(crate) fn move_node(&mut self, scenario: &Scenario, node: usize) -> anyhow::Result<()> {
+        self.cluster = cluster_config(scenario, Some(node))?;
+        Ok(())
     }
 
     /// Runs a node until `stop` is cancelled, or the node fails or is isolated.
@@ -104,6 +112,7 @@ impl Services {
         let config = nbd_replica::Config::new(self.cluster, node, "/".into(), tuning)?;
         let config = config.with_traces(self.traces).with_isolation_exit("5s".parse()?)?;
         let config = config.with_level_max(records.releases.lock().level_max(machine));
+        let config = config.with_scrub_at_start(records.scenario.faults == [Fault::LostChunk]);
         let before = damaged_log::identity(&disk);
         let started = Replica::start_on(Some(Arc::new(disk.clone())), config, self.metrics).await;
         let replica = match started {
@@ -118,8 +127,7 @@ impl Services {
             diverged = watch_levels(&replica, machine, &records) => diverged.to_string(),
             reason = replica.failed() => reason,
             reason = replica.isolated() => {
-                // All other faults end long before a leader permits an exit.
-                ensure!(records.scenario.faults.contains(&Fault::BrokenLink), reason);
+                ensure!(records.scenario.isolates_nodes(), reason);
                 replica.stop().await.map_err(anyhow::Error::msg)?;
                 records.exited_nodes.lock().push(machine);
                 return Ok(());
@@ -127,6 +135,10 @@ impl Services {
             () = stop.cancelled() => return replica.stop().await.map_err(anyhow::Error::msg),
         };
         replica.abandon();
+        // Only the panic of the resolver is injected.
+        if reason.contains("panicked at testing/nbd-sim-services/src/host.rs") {
+            return Ok(());
+        }
         records.releases.lock().excuse(machine, anyhow::Error::msg(reason))
     }
 
@@ -139,18 +151,7 @@ impl Services {
         started: CancellationToken,
         stop: CancellationToken,
     ) -> anyhow::Result<()> {
-        let args = nbd_lb::Args::try_parse_from([
-            "nbd-lb",
-            &format!("--name=lb{machine}"),
-            &format!("--nbd={}", endpoint(machine, NBD)),
-            &format!("--http={}", endpoint(machine, HTTP)),
-            &format!("--takeover={}/{machine}", self.sockets.path().display()),
-            "--drain-deadline=10m",
-            "--request-bytes-max=64MiB",
-            if self.splice { "--mode=splice" } else { "--mode=replay" },
-        ])?;
-        let config = nbd_lb::Config::new(self.cluster, args)?.with_traces(self.traces);
-        let config = config.with_level_max(level_max);
+        let config = self.balancer_config(machine)?.with_level_max(level_max);
         let balancer = tokio::select! {
             biased;
             () = stop.cancelled() => return Ok(()),
@@ -160,6 +161,26 @@ impl Services {
         stop.run_until_cancelled(balancer.replaced()).await;
         balancer.stop().await;
         Ok(())
+    }
+
+    /// Starts a load balancer, and returns as soon as it has taken over from the running one.
+    pub(crate) async fn take_over(self, machine: usize) -> anyhow::Result<()> {
+        LoadBalancer::start(self.balancer_config(machine)?, self.metrics).await?;
+        Ok(())
+    }
+
+    fn balancer_config(&self, machine: usize) -> anyhow::Result<nbd_lb::Config> {
+        let args = nbd_lb::Args::try_parse_from([
+            "nbd-lb",
+            &format!("--name=lb{machine}"),
+            &format!("--nbd={}", endpoint(machine, NBD)),
+            &format!("--http={}", endpoint(machine, HTTP)),
+            &format!("--takeover={}/{machine}", self.sockets.path().display()),
+            &format!("--drain-deadline={}s", self.drain_deadline / SECOND),
+            "--request-bytes-max=64MiB",
+            if self.splice { "--mode=splice" } else { "--mode=replay" },
+        ])?;
+        Ok(nbd_lb::Config::new(self.cluster.clone(), args)?.with_traces(self.traces.clone()))
     }
 
     /// Runs the control API until `stop` is cancelled.
@@ -176,4 +197,26 @@ impl Services {
         control.stop().await;
         Ok(())
     }
+}
+
+/// The content of `cluster.toml`, after the node `moved` has changed its address.
+fn cluster_config(scenario: &Scenario, moved: Option<usize>) -> anyhow::Result<ClusterConfig> {
+    let mut text = String::from("name = 'simulated'\n");
+    for machine in 1..=scenario.nodes {
+        writeln!(text, "[[nodes]]\nname = 'n{machine}'")?;
+        let grpc = if moved == Some(machine) { GRPC_MOVED } else { GRPC };
+        for (key, port) in [("nbd", NBD), ("grpc", grpc), ("http", HTTP)] {
+            if scenario.host_names {
+                writeln!(text, "{key} = 'n{machine}:{port}'")?;
+            } else {
+                writeln!(text, "{key} = '{}'", endpoint(machine, port))?;
+            }
+        }
+    }
+    for shard in 0..scenario.shards {
+        let replicas = scenario.nodes_of(shard).map(|machine| format!("n{machine}"));
+        writeln!(text, "[[shards]]\nreplicas = {replicas:?}")?;
+    }
+    writeln!(text, "[volumes]\ndefault_size = '{}'", VOLUME_SECTORS * SECTOR_BYTES)?;
+    Ok(ClusterConfig::from_toml(&text, Path::new("cluster.toml"))?)
 }

@@ -7,6 +7,7 @@ use std::thread;
 use anyhow::{anyhow, bail};
 use metrics_exporter_prometheus::PrometheusBuilder;
 use nbd_log::io::MemoryDisk;
+use nbd_service::panics::PanicWatch;
 use nbd_service::telemetry::PrometheusHandle;
 use nbd_sim::linear::{self, Linearizability};
 use nbd_sim::random::{Draw as _, Purpose, Streams};
@@ -36,7 +37,7 @@ const STEP: u64 = MILLISECOND;
 /// Longest time for the cluster to recover after the last fault has ended.
 const RECOVERY_MAX: u64 = 120 * SECOND;
 
-/// Replaces [`RECOVERY_MAX`] in a world with a small disk, where nothing needs to recover.
+/// Replaces [`RECOVERY_MAX`] where little needs to recover: with a small disk or in an incident.
 const SETTLING_MAX: u64 = 20 * SECOND;
 
 /// A service or a client. An error fails the world.
@@ -65,6 +66,8 @@ pub(crate) struct World {
     pub(crate) stops: Vec<CancellationToken>,
     /// Cancelled when the newest load balancer of a machine accepts connections.
     started: Vec<CancellationToken>,
+    /// Cancelled when the newest service of a machine has ended.
+    pub(crate) ended: Vec<CancellationToken>,
     pub(crate) disks: Vec<MemoryDisk>,
     /// Copies of the disks, renewed each second of the work. Only kept if a fault needs them.
     pub(crate) old_disks: Vec<MemoryDisk>,
@@ -74,7 +77,11 @@ pub(crate) struct World {
     pub(crate) fault_rng: StdRng,
     pub(crate) fault_count: u32,
     pub(crate) recoveries: Vec<(SimTime, Recovery)>,
-    services: Services,
+    /// The isolated nodes that have exited, and when.
+    pub(crate) exits: Vec<(usize, SimTime)>,
+    /// The flags that replace random settings when a node starts.
+    pub(crate) node_flags: &'static [&'static str],
+    pub(crate) services: Services,
     rng: StdRng,
 }
 
@@ -128,6 +135,7 @@ impl World {
             machines: machines.collect(),
             stops: vec![CancellationToken::new(); scenario.control_machine()],
             started: vec![CancellationToken::new(); scenario.control_machine()],
+            ended: vec![CancellationToken::new(); scenario.control_machine()],
             disks: (0..scenario.nodes).map(|_| MemoryDisk::new(rng.random())).collect(),
             old_disks: Vec::new(),
             damaged_node: rng.random_range(1..=scenario.nodes),
@@ -135,12 +143,17 @@ impl World {
             fault_rng: streams.of(Purpose::Nemesis),
             fault_count: 0,
             recoveries: Vec::new(),
+            exits: Vec::new(),
+            node_flags: scenario.node_flags(),
             services: Services::new(&scenario, metrics)?,
             scenario,
             rng,
         };
         if world.scenario.has_small_disk() {
             world.shrink_disk(world.damaged_node);
+        }
+        if world.scenario.faults == [Fault::Panic] {
+            world.machines[world.damaged_node - 1].panics = Some(PanicWatch::default());
         }
         (1..=world.scenario.control_machine()).try_for_each(|machine| world.restart(machine))?;
         Ok(world)
@@ -169,7 +182,8 @@ impl World {
         let (services, stop) = (self.services.clone(), self.stops[machine - 1].clone());
         let service: Program = if let Some(disk) = self.disks.get(machine - 1) {
             disk.set_cached_reads(self.rng.random());
-            let (tuning, records) = (draw_tuning(&mut self.rng)?, Arc::clone(&self.records));
+            let (tuning, records) =
+                (draw_tuning(&mut self.rng, self.node_flags)?, Arc::clone(&self.records));
             Box::pin(services.replica(machine, disk.clone(), tuning, records, stop))
         } else if machine == self.scenario.control_machine() {
             Box::pin(services.control(machine, stop))
@@ -178,7 +192,15 @@ impl World {
             let level_max = self.records.releases.lock().level_max(machine);
             Box::pin(services.balancer(machine, level_max, self.started[machine - 1].clone(), stop))
         };
-        self.spawn(machine, service)
+        self.ended[machine - 1] = CancellationToken::new();
+        let ended = self.ended[machine - 1].clone().drop_guard();
+        self.spawn(
+            machine,
+            Box::pin(async move {
+                let _ended = ended;
+                service.await
+            }),
+        )
     }
 
     pub(crate) fn spawn(&mut self, machine: usize, program: Program) -> anyhow::Result<()> {
@@ -208,7 +230,9 @@ impl World {
     }
 
     fn wait_for(&mut self, phase: &str, running: &TaskTracker) -> anyhow::Result<()> {
-        let limit = if self.scenario.has_small_disk() { SETTLING_MAX } else { RECOVERY_MAX };
+        let is_settled =
+            self.scenario.has_small_disk() || self.scenario.profile == Profile::Incident;
+        let limit = if is_settled { SETTLING_MAX } else { RECOVERY_MAX };
         let deadline = self.now.plus(limit);
         while !running.is_empty() {
             if self.now >= deadline {
@@ -222,7 +246,6 @@ impl World {
 
     /// Lets clients work under faults. Then all faults end, and every request must be answered.
     fn work(&mut self) -> anyhow::Result<()> {
-        let is_outage = self.scenario.profile == Profile::Outage;
         let mut programs = vec![self.program(volumes::run)];
         for number in 0..self.scenario.clients {
             programs.push(self.program(|records, rng| Client::new(number, records).work(rng)));
@@ -230,7 +253,7 @@ impl World {
         if self.scenario.bursts {
             programs.push(self.program(bursts::run));
         }
-        if is_outage {
+        if self.scenario.has_single_fault() {
             self.records.unavailable_shards.lock().clear();
         } else {
             programs.push(self.program(operator::run));
@@ -241,6 +264,25 @@ impl World {
         }
         let running = self.start_clients(programs)?;
 
+        if self.scenario.profile == Profile::Incident {
+            self.play_incident()?;
+        } else {
+            self.inject_random_faults()?;
+        }
+        self.records.work_ended.cancel();
+        self.recover(SimTime(u64::MAX))?;
+        self.wait_for("the work", &running)?;
+        if self.disks_forget {
+            // During the work, other checks could fail before the history is checked.
+            self.inject_fault()?;
+            self.recover(SimTime(u64::MAX))?;
+        }
+        Ok(())
+    }
+
+    /// Injects the faults of the scenario for as long as the work lasts.
+    fn inject_random_faults(&mut self) -> anyhow::Result<()> {
+        let is_outage = self.scenario.profile == Profile::Outage;
         let end = self.now.plus(self.scenario.duration);
         let mut next_fault = self.now.plus(if is_outage { 2_900 * MILLISECOND } else { SECOND });
         while self.now < end {
@@ -256,14 +298,6 @@ impl World {
             if needs_copies && self.now.0.is_multiple_of(SECOND) {
                 self.old_disks = self.disks.iter().map(|disk| disk.after_crash(0)).collect();
             }
-        }
-        self.records.work_ended.cancel();
-        self.recover(SimTime(u64::MAX))?;
-        self.wait_for("the work", &running)?;
-        if self.disks_forget {
-            // During the work, other checks could fail before the history is checked.
-            self.inject_fault()?;
-            self.recover(SimTime(u64::MAX))?;
         }
         Ok(())
     }
@@ -296,16 +330,16 @@ impl World {
         })
     }
 
-    fn step(&mut self) -> anyhow::Result<()> {
+    pub(crate) fn step(&mut self) -> anyhow::Result<()> {
         watchdog::record_step();
         self.now = self.now.plus(STEP);
         nbd_sim_os::enter(0, self.now.0);
         self.network.step();
-        let mut order: Vec<&Machine> = self.machines.iter().collect();
+        let mut order: Vec<&mut Machine> = self.machines.iter_mut().collect();
         order.shuffle(&mut self.rng);
         order.into_iter().for_each(|machine| machine.step(self.now));
         let exited = std::mem::take(&mut *self.records.exited_nodes.lock());
-        exited.into_iter().try_for_each(|node| self.restart(node))?;
+        exited.into_iter().try_for_each(|node| self.restart_isolated(node))?;
         self.recover(self.now)?;
         self.records.check()
     }

@@ -1,69 +1,78 @@
 //! Proves that the checks work: the simulation must detect each defect of an earlier version.
 
+use std::collections::BTreeSet;
 use std::process::Command;
-use std::sync::OnceLock;
 
 use nbd_planted::Fault;
 use nbd_sim::seeds;
+use parking_lot::Mutex;
+
+/// A profile, and one of its faults.
+type World = (&'static str, &'static str);
 
 /// A planted fault, the world that exposes it, and a part of the failure that users would see.
 struct Case {
     plant: &'static str,
-    profile: &'static str,
-    fault: &'static str,
+    world: World,
+    /// A seed that is known to fail. A change of the services can make it pass, so the search
+    /// continues with the following seeds.
+    first_seed: u64,
     symptom: &'static str,
 }
 
-const fn case(
-    plant: &'static str,
-    (profile, fault): (&'static str, &'static str),
-    symptom: &'static str,
-) -> Case {
-    Case { plant, profile, fault, symptom }
+const fn case(plant: &'static str, world: World, first_seed: u64, symptom: &'static str) -> Case {
+    Case { plant, world, first_seed, symptom }
 }
 
-const CASES: [Case; 13] = [
-    case("bad-sector-is-fatal", ("damage", "bad-sector"), "input/output error"),
-    case("failover-waits-for-resolver", ("outage", "lost-resolver"), "has a healthy majority"),
-    case("few-blocks-repaired", ("damage", "damaged-range"), "input/output error"),
-    case("first-address-only", ("outage", "lost-resolver"), "the work did not end"),
-    case("format-early", ("upgrade", "downgrade"), "locked out before"),
-    case("left-client-unnoticed", ("outage", "cut-off-balancer"), "not linearizable"),
-    case("own-disk-only", ("outage", "small-disk"), "has the members"),
-    case("partial-block-unrepaired", ("damage", "damaged-range"), "input/output error"),
-    case("raise-unprepared", ("upgrade", "downgrade"), "not locked out"),
-    case("removed-replica-stays-out", ("membership", "kill"), "has the members"),
-    case("removed-replica-strands-clients", ("outage", "removed-node"), "the work did not end"),
-    case("shards-share-memory", ("outage", "lost-majority"), "has a healthy majority"),
-    case("unknown-rejected", ("upgrade", "forced-downgrade"), "has diverged"),
+const CASES: [Case; 26] = [
+    case("abandoned-relay-delivers", ("outage", "cut-off-balancer"), 1, "not linearizable"),
+    case("bad-sector-is-fatal", ("damage", "bad-sector"), 4, "input/output error"),
+    case("dead-learners-kept", ("incident", "many-new-disks"), 1, "must join with its new disk"),
+    case("exit-without-turn", ("incident", "two-isolated-nodes"), 1, "exited together"),
+    case("failover-waits-for-resolver", ("outage", "lost-resolver"), 6, "has a healthy majority"),
+    case("few-blocks-repaired", ("damage", "damaged-range"), 3, "input/output error"),
+    case("first-address-only", ("outage", "lost-resolver"), 6, "the work did not end"),
+    case("format-early", ("upgrade", "downgrade"), 1, "locked out before"),
+    case("install-ignores-stop", ("incident", "full-disk-in-resync"), 11, "after SIGTERM"),
+    case("late-address-is-fatal", ("incident", "late-network"), 1, "cannot listen"),
+    case("left-client-unnoticed", ("outage", "cut-off-balancer"), 1, "not linearizable"),
+    case("lost-successor-ignored", ("incident", "lost-successor"), 1, "disconnected client"),
+    case("missing-chunk-unrepaired", ("incident", "lost-chunk"), 1, "replicas differ"),
+    case("new-address-ignored", ("incident", "moved-node"), 1, "must pass /readyz"),
+    case("own-disk-only", ("outage", "small-disk"), 2, "has the members"),
+    case("panic-ignored", ("incident", "panic"), 1, "must end after a panic"),
+    case("partial-block-unrepaired", ("damage", "damaged-range"), 3, "input/output error"),
+    case("raise-unprepared", ("upgrade", "downgrade"), 4, "not locked out"),
+    case("readiness-needs-all-shards", ("incident", "new-balancer"), 1, "must pass /readyz"),
+    case("removed-replica-stays-out", ("membership", "kill"), 1, "has the members"),
+    case("removed-replica-strands-clients", ("outage", "removed-node"), 1, "the work did not end"),
+    case("shards-share-memory", ("outage", "lost-majority"), 3, "has a healthy majority"),
+    case("short-accept-queue", ("incident", "crowd"), 1, "must be attached"),
+    case("spliced-clients-kept", ("incident", "lost-successor"), 1, "disconnected client"),
+    case("surplus-segments-kept", ("incident", "smaller-log"), 1, "must shrink"),
+    case("unknown-rejected", ("upgrade", "forced-downgrade"), 2, "has diverged"),
 ];
 
 /// At least one of this many seeds must fail. Most faults need fewer than ten.
 const SEEDS: u64 = 200;
 
-impl Case {
-    /// Returns the failure of a seed, if it fails.
-    fn run(&self, seed: u64, is_planted: bool) -> Option<String> {
-        let mut program = Command::new(env!("CARGO_BIN_EXE_nbd-sim-services"));
-        program.arg(format!("--seed={seed}"));
-        program.args(["--profile", self.profile, "--fault", self.fault]);
-        if is_planted {
-            program.args(["--plant", self.plant]);
-        }
-        let output = program.output().expect("the program runs");
-        (!output.status.success()).then(|| String::from_utf8_lossy(&output.stdout).into_owned())
-    }
+const THREADS: u64 = 2;
 
+/// Returns the failure of a seed, if it fails.
+fn run((profile, fault): World, seed: u64, plant: Option<&str>) -> Option<String> {
+    let mut program = Command::new(env!("CARGO_BIN_EXE_nbd-sim-services"));
+    program.arg(format!("--seed={seed}")).args(["--profile", profile, "--fault", fault]);
+    program.args(plant.map(|plant| format!("--plant={plant}")));
+    let output = program.output().expect("the program runs");
+    (!output.status.success()).then(|| String::from_utf8_lossy(&output.stdout).into_owned())
+}
+
+impl Case {
     /// Finds a seed that shows the symptom with the planted fault.
     fn failing_seed(&self) -> Option<u64> {
-        let found = OnceLock::new();
-        seeds::for_each(1..SEEDS + 1, 2, |seed| {
-            let shows_symptom = |failure: String| failure.contains(self.symptom);
-            if found.get().is_none() && self.run(seed, true).is_some_and(shows_symptom) {
-                found.get_or_init(|| seed);
-            }
-        });
-        found.into_inner()
+        (self.first_seed..self.first_seed + SEEDS).find(|&seed| {
+            run(self.world, seed, Some(self.plant)).is_some_and(|text| text.contains(self.symptom))
+        })
     }
 }
 
@@ -76,10 +85,15 @@ fn every_planted_fault_has_a_case() {
 
 #[test]
 fn every_planted_fault_is_detected() {
-    for case in CASES {
-        let plant = case.plant;
+    let run_without_plant = Mutex::new(BTreeSet::new());
+    seeds::for_each(0..CASES.len() as u64, THREADS, |number| {
+        let case = &CASES[usize::try_from(number).expect("an index fits")];
+        let Case { plant, world, first_seed, .. } = *case;
         let seed = case.failing_seed().unwrap_or_else(|| panic!("{plant} is not detected"));
-        println!("{plant}: seed {seed} fails");
-        assert_eq!(case.run(seed, false), None, "seed {seed} fails without {plant}");
-    }
+        println!("{plant}: seed {seed} fails; the search began at {first_seed}");
+        let is_new = run_without_plant.lock().insert((world, seed));
+        if is_new {
+            assert_eq!(run(world, seed, None), None, "seed {seed} fails without {plant}");
+        }
+    });
 }

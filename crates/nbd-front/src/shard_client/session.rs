@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use nbd_model::{Epoch, Extent, Outcome, Rejection, SessionId, VolumeId, encode_close_session};
+use nbd_planted::{Fault, is_planted};
 use nbd_relay::{RequestFailure, Run};
 use nbd_service::trace::Context;
 use nbd_session::{
@@ -423,6 +424,9 @@ impl SessionClient {
         let stopping = shutdown.started();
         shutdown.spawn(async move {
             let gave_up = async {
+                if is_planted(Fault::AbandonedRelayDelivers) {
+                    return tokio::time::sleep(Duration::from_secs(30)).await;
+                }
                 stopping.await;
                 tokio::time::sleep(CLOSE_STOPPING_MAX).await;
             };

@@ -3,6 +3,7 @@
 use std::future::Future;
 
 use nbd_front::{HandOffController, Offer, OfferKind, Takeover};
+use nbd_planted::{Fault, is_planted};
 use nbd_service::Shutdown;
 use tokio::sync::watch;
 use tokio::time::timeout;
@@ -98,7 +99,9 @@ impl Successor {
     async fn offer_client(&mut self, offer: &Offer) -> (OfferResult, Option<HandOffEnd>) {
         let kind = match offer.kind() {
             OfferKind::Session => Kind::Session,
-            OfferKind::Spliced if self.takes_spliced => Kind::Spliced,
+            OfferKind::Spliced if self.takes_spliced && !is_planted(Fault::SplicedClientsKept) => {
+                Kind::Spliced
+            }
             // Older versions do not understand `Spliced`.
             OfferKind::Spliced => return (OfferResult::Kept, None),
         };

@@ -31,6 +31,7 @@ use std::io;
 use std::sync::Arc;
 
 use nbd_model::{LogIndex, ShardId};
+use nbd_planted::{Fault, is_planted};
 use parking_lot::Mutex;
 
 use super::error::LogReadError;
@@ -626,7 +627,7 @@ impl PoolState {
 
     /// Takes out a spare to be removed if there are more than `max` files.
     fn take_surplus(&mut self, max: u64) -> Option<SpareSegment> {
-        if self.files <= max {
+        if self.files <= max || is_planted(Fault::SurplusSegmentsKept) {
             return None;
         }
         self.shrink_live(usize::try_from(max).unwrap_or(usize::MAX));

@@ -391,6 +391,7 @@ impl Services {
             repairer: self.repairer.clone(),
             state: scrub,
             bytes_per_second: config.tuning.scrub_bytes_per_second.bytes(),
+            starts_at_once: config.scrubs_at_start,
             interval: config.tuning.scrub_interval.get(),
             stop: self.stop.clone(),
         });

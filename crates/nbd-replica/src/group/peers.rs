@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use nbd_model::{FormatLevel, NodeName, ReplicaAddresses, ReplicaId, ReplicaInfo, ShardId};
+use nbd_planted::{Fault, is_planted};
 use nbd_rpc::v1::{NodeAddresses, SpaceReport, TraceNote};
 use nbd_service::{ClusterConfig, HostPort};
 use parking_lot::RwLock;
@@ -164,6 +165,7 @@ impl PeerEvents for GroupEvents {
         });
         let (Some(known), Some(addresses)) = (known, checked(addresses)) else { return false };
         self.addresses.announce(node, &known.addresses, addresses)
+            && !is_planted(Fault::NewAddressIgnored)
     }
 
     fn moved(&self, node: &NodeName) {

@@ -22,6 +22,7 @@ use std::time::Duration;
 
 use nbd_consensus::Role;
 use nbd_model::{ReplicaId, ShardId};
+use nbd_planted::{Fault, is_planted};
 use nbd_rpc::{v1, with_timeout};
 use nbd_service::tasks::TaskSet;
 use tokio::sync::watch;
@@ -213,6 +214,9 @@ impl IsolationWatch {
 
     /// Asks the leader of each shard for permission to exit. The error is the retry delay.
     async fn may_exit(&self, states: &[(ShardId, IsolationState)]) -> Result<(), Duration> {
+        if is_planted(Fault::ExitWithoutTurn) {
+            return Ok(());
+        }
         let mut shards: Vec<&WatchedShard> = self.shards.iter().collect();
         // All nodes ask in the same order, so that one of two competing nodes gets all permissions.
         shards.sort_by_key(|shard| shard.group.shard());

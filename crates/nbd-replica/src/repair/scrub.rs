@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use metrics::{Counter, counter};
 use nbd_model::{ChunkIndex, LogIndex, ReplicaId, ShardId, VolumeId};
+use nbd_planted::{Fault, is_planted};
 use nbd_rpc::v1;
 use nbd_service::workers::run_blocking;
 use nbd_shard::resync::{digest_range_from, unequal_ranges};
@@ -186,6 +187,8 @@ pub(crate) struct ScrubParts {
     pub(crate) state: ScrubState,
     /// Read rate limit. 0 disables the scrub.
     pub(crate) bytes_per_second: u64,
+    /// Whether the first pass begins without the delay [`FIRST_PASS`].
+    pub(crate) starts_at_once: bool,
     /// Pause between two passes.
     pub(crate) interval: Duration,
     /// Cancelled when the node stops.
@@ -250,6 +253,9 @@ fn compare_copies(mine: &ChunkCopy, theirs: &ChunkCopy, others: &[ChunkCopy]) ->
         }
         (ChunkCopy::Damaged, ChunkCopy::Intact(theirs)) => ScrubResult::Adopt(theirs.clone()),
         (ChunkCopy::Intact(_), ChunkCopy::Damaged) => ScrubResult::TheirsIsWrong,
+        (ChunkCopy::Missing, _) if is_planted(Fault::MissingChunkUnrepaired) => {
+            ScrubResult::Undecided
+        }
         (ChunkCopy::Missing, ChunkCopy::Intact(theirs)) if votes(theirs) > 0 => {
             ScrubResult::Adopt(theirs.clone())
         }
@@ -293,7 +299,9 @@ impl Scrubber {
     }
 
     async fn scrub(&self) {
-        tokio::time::sleep(Duration::from_secs(rand::random_range(FIRST_PASS))).await;
+        if !self.parts.starts_at_once {
+            tokio::time::sleep(Duration::from_secs(rand::random_range(FIRST_PASS))).await;
+        }
         loop {
             let counts = &self.parts.state.counts;
             counts.running.store(true, Ordering::Relaxed);

@@ -9,6 +9,7 @@ use nbd_model::{
     Formation, LogIndex, MembershipChange, NodeName, Outcome, Rejection, ReplicaId, ReplicaInfo,
     ReplicaRegistration, encode_register_replica, encode_set_replacement,
 };
+use nbd_planted::{Fault, is_planted};
 use nbd_rpc::not_begun;
 use nbd_rpc::v1::{self, NotBegun};
 use nbd_shard::ReplicaReply;
@@ -147,7 +148,9 @@ impl AdminLeader {
             Err(RunError::NotLeader) => return Err(not_leader()),
             Err(error) => return Err(RpcStatus::unavailable(error.to_string())),
         };
-        self.remove_leftovers(&info).await?;
+        if !is_planted(Fault::DeadLearnersKept) {
+            self.remove_leftovers(&info).await?;
+        }
         if !self.group.reader().membership().contains(info.id) {
             self.change(MembershipChange::AddLearner(info.id)).await?;
         }

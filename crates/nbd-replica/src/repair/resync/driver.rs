@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use nbd_model::{LogIndex, ShardId};
+use nbd_planted::{Fault, is_planted};
 use nbd_service::workers::run_blocking;
 use nbd_shard::InstallPlan;
 use nbd_shard::resync::{
@@ -260,6 +261,10 @@ impl<G: ResyncGroup> ResyncDriver<G> {
                 Ok(()) => break,
                 Err(JobError::Stopped) => return ResyncResult::Stopped,
                 Err(JobError::Refused(ReceiveError::Store(CheckpointError::NoSpace))) => {
+                    if is_planted(Fault::InstallIgnoresStop) {
+                        tokio::time::sleep(INSTALL_PAUSE).await;
+                        continue;
+                    }
                     tokio::select! {
                         () = self.parts.stop.cancelled() => return ResyncResult::Stopped,
                         () = tokio::time::sleep(INSTALL_PAUSE) => {}
