@@ -22,6 +22,7 @@ use tokio::runtime::Runtime;
 use tokio::sync::{Notify, mpsc};
 use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
+use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::scenario::Scenario;
 
@@ -67,6 +68,8 @@ struct Shared {
 struct Links {
     rng: StdRng,
     delay_max: Duration,
+    /// Determines the delays of the current step.
+    delay_seed: u64,
     /// Whether bytes from one machine to another one wait.
     held: [[bool; MACHINES_MAX]; MACHINES_MAX],
     /// Machines without power. Their peers do not learn that the connections have ended.
@@ -87,6 +90,7 @@ impl Network {
         let links = Links {
             rng,
             delay_max: scenario.network_delay_max,
+            delay_seed: 0,
             held: [[false; MACHINES_MAX]; MACHINES_MAX],
             unpowered: [false; MACHINES_MAX],
             serving: [true; MACHINES_MAX],
@@ -114,6 +118,9 @@ impl Network {
 
     /// Runs the proxy for one step.
     pub(crate) fn step(&self) {
+        let mut links = self.shared.links.lock();
+        links.delay_seed = links.rng.random();
+        drop(links);
         self.runtime.block_on(crate::machine::run_ready_tasks());
     }
 
@@ -279,10 +286,13 @@ impl Shared {
         tokio::try_join!(read, write).map(drop)
     }
 
+    /// The delay of a link in this step. The kernel decides how bytes are split into pieces, so a
+    /// random number for each piece would make two runs of a seed differ.
     fn delay(&self, from: usize, to: usize) -> Duration {
-        let mut links = self.links.lock();
+        let links = self.links.lock();
         let longest = if from == to { Duration::ZERO } else { links.delay_max };
-        longest.mul_f64(links.rng.random())
+        let hash = xxh3_64_with_seed(&[octet(from), octet(to)], links.delay_seed);
+        longest * u32::from(hash.to_le_bytes()[0]) / u32::from(u8::MAX)
     }
 
     async fn wait_while(&self, is_blocked: impl Fn(&Links) -> bool) {
