@@ -6,6 +6,8 @@ use std::process::ExitCode;
 
 use clap::{FromArgMatches, Parser};
 
+use crate::stderr;
+
 /// Exit code for invalid flags, environment or configuration: `EX_USAGE` of `sysexits.h`. It
 /// differs from a runtime failure (1) so that supervisors know that a restart will not help.
 pub const USAGE: u8 = 64;
@@ -80,7 +82,7 @@ pub fn report(result: Result<(), Failure>) -> ExitCode {
     match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(failure) => {
-            eprintln!("{}", failure.line());
+            stderr::print_line(&failure.line());
             ExitCode::from(failure.code())
         }
     }
@@ -116,7 +118,7 @@ pub fn parse_words<T: FromArgMatches>(
     parsed.map_err(|error| {
         let error = error.format(&mut command);
         match simplify_number_error(&error.render().to_string()) {
-            Some(text) => eprint!("{text}"),
+            Some(text) => stderr::print_line(text.trim_end()),
             None => _ = error.print(),
         }
         clap_exit_code(&error).into()

@@ -9,6 +9,7 @@
 //! - [`units`]: [`ByteSize`] (`64MiB`) and [`HumanDuration`] (`250ms`), for configuration.
 //! - [`format_level`]: the highest format level that this process supports.
 //! - [`telemetry`]: logs to standard error and the Prometheus recorder.
+//! - [`stderr`]: drops and counts the lines that cannot be written.
 //! - [`trace`]: spans of sampled requests, sent to a collector.
 //! - [`health`]: the readiness latch and the `/livez`, `/readyz`, `/metrics` routes.
 //! - [`listen`]: binds listening sockets.
@@ -45,6 +46,7 @@ pub mod panics;
 mod process_metrics;
 pub mod program;
 pub mod shutdown;
+pub mod stderr;
 pub mod tasks;
 pub mod telemetry;
 pub mod trace;

@@ -50,7 +50,7 @@ fn end_service(info: &PanicHookInfo<'_>) {
     match PanicWatch::current() {
         Some(watch) => watch.report(reason),
         None => {
-            eprintln!("error: {reason}: ending the process");
+            crate::stderr::print_line(&format!("error: {reason}: ending the process"));
             process::exit(1);
         }
     }

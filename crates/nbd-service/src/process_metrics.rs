@@ -4,10 +4,11 @@
 //! | --- | --- |
 //! | `process_open_fds`, `process_max_fds` | open file descriptors, and their limit |
 //! | `process_resident_memory_bytes` | memory in use |
+//! | `process_log_lines_dropped_total` | log lines that standard error did not accept |
 
 use std::fs;
 
-use metrics::{Unit, describe_gauge, gauge};
+use metrics::{Unit, counter, describe_counter, describe_gauge, gauge};
 use rustix::process::{Resource, getrlimit};
 
 /// Updates the metrics in this thread's recorder, skipping unavailable values. This runs at each
@@ -17,6 +18,8 @@ pub(crate) fn observe() {
     describe_gauge!("process_open_fds", "Files and sockets that the process has open.");
     describe_gauge!("process_max_fds", "Limit on open files and sockets.");
     describe_gauge!("process_resident_memory_bytes", Unit::Bytes, "Resident memory size.");
+    describe_counter!("process_log_lines_dropped_total", "Log lines that could not be written.");
+    counter!("process_log_lines_dropped_total").absolute(crate::stderr::dropped_lines());
     if let Ok(open) = fs::read_dir("/proc/self/fd") {
         // Exclude the descriptor that reads this directory.
         gauge!("process_open_fds").set(open.count().saturating_sub(1) as f64);

@@ -4,9 +4,10 @@ use std::future::Future;
 
 use metrics_exporter_prometheus::PrometheusHandle;
 
-use crate::{Failure, LogFormat, io_flusher, open_files, panics, telemetry};
+use crate::{Failure, LogFormat, io_flusher, open_files, panics, shutdown, telemetry};
 
-/// Sets up logging, the open file limit and metrics, then runs `serve`. Any panic ends the process.
+/// Sets up logging, the open file limit and metrics, then runs `serve`. Any panic ends the process,
+/// but SIGHUP does not.
 ///
 /// When `serve` returns, blocking work is abandoned. A hung DNS lookup or disk read therefore
 /// cannot delay the exit.
@@ -19,6 +20,8 @@ where
     W: Future<Output = Result<(), Failure>>,
 {
     panics::install();
+    shutdown::ignore_hangup()?;
+    shutdown::ignore_file_size_signal()?;
     telemetry::init_logging(log_format, None)?;
     open_files::raise_limit();
     // Must run before other threads start, so that they inherit the state.

@@ -130,6 +130,57 @@ pub async fn wait_for_signal() -> io::Result<StopSignal> {
     Ok(StopSignals::install()?.next().await)
 }
 
+/// Keeps SIGHUP from ending the process. Tools for log rotation send this signal, and operators
+/// expect a reload from it.
+pub(crate) fn ignore_hangup() -> io::Result<()> {
+    ignore(SignalKind::hangup())
+}
+
+/// Keeps SIGXFSZ from ending the process when its log file reaches the limit on file sizes. The
+/// write fails instead.
+///
+/// # Errors
+/// When the operating system refuses a handler.
+pub fn ignore_file_size_signal() -> io::Result<()> {
+    ignore(SignalKind::from_raw(rustix::process::Signal::XFSZ.as_raw()))
+}
+
+/// Installs a permanent handler that does nothing. Starts no thread.
+fn ignore(kind: SignalKind) -> io::Result<()> {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_io().build()?;
+    let _context = runtime.enter();
+    signal(kind).map(drop)
+}
+
+/// SIGHUP, for a program that should stop when its terminal is closed.
+#[derive(Debug)]
+pub struct Hangup(Option<Signal>);
+
+impl Hangup {
+    /// Installs a permanent handler, unless the parent has disabled the signal, as `nohup` does.
+    ///
+    /// # Errors
+    /// When the operating system refuses a handler.
+    pub fn install() -> io::Result<Self> {
+        let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
+        let ignored = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
+        let ignored = ignored.and_then(|mask| u128::from_str_radix(mask.trim(), 16).ok());
+        // The lowest bit stands for signal 1, which is SIGHUP.
+        if ignored.is_some_and(|mask| mask & 1 != 0) {
+            return Ok(Self(None));
+        }
+        Ok(Self(Some(signal(SignalKind::hangup())?)))
+    }
+
+    /// Waits for the signal. Never returns if the signal is disabled.
+    pub async fn wait(&mut self) {
+        match &mut self.0 {
+            Some(signal) => _ = signal.recv().await,
+            None => std::future::pending().await,
+        }
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -16,6 +16,8 @@ use tracing_subscriber::EnvFilter;
 use tracing_subscriber::filter::ParseError;
 use tracing_subscriber::util::{SubscriberInitExt as _, TryInitError};
 
+use crate::stderr::LogWriter;
+
 pub use metrics_exporter_prometheus::PrometheusHandle;
 
 /// Default upper bounds of histogram buckets: 20 us to 10 s, about three per decade. They are finer
@@ -117,8 +119,9 @@ pub fn init_logging_by_thread(
 fn init(format: LogFormat, filter: Option<&str>, thread_names: bool) -> Result<(), TelemetryError> {
     let from_environment = std::env::var("RUST_LOG").ok();
     let filter = effective_filter(filter, from_environment.as_deref())?;
-    let builder = tracing_subscriber::fmt().with_env_filter(filter).with_writer(std::io::stderr);
-    let builder = builder.with_thread_names(thread_names);
+    let builder = tracing_subscriber::fmt().with_env_filter(filter).with_writer(|| LogWriter);
+    // The logger would report its own errors with `eprintln!`, which can panic.
+    let builder = builder.log_internal_errors(false).with_thread_names(thread_names);
     match format {
         LogFormat::Text => {
             let colour = std::io::IsTerminal::is_terminal(&std::io::stderr());

@@ -133,7 +133,7 @@ impl Failure {
     /// Prints the failure to standard error, and returns the exit code.
     pub(crate) fn report(&self) -> ExitCode {
         for line in self.lines() {
-            eprintln!("{line}");
+            nbd_service::stderr::print_line(&line);
         }
         self.code.into()
     }

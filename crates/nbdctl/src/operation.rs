@@ -2,6 +2,7 @@
 
 use clap::Subcommand;
 use nbd_api::{Operation, OperationState};
+use nbd_service::stderr;
 
 use crate::api::{ApiFlags, ApiResponse, ListScope, Url, WatchEvent};
 use crate::failure::{FAILED, Failure};
@@ -165,7 +166,7 @@ fn watch(context: &mut CommandContext, id: &str, json_lines: bool) -> Result<(),
                 progress.print_line(&format!("{}: {failure}; still watching", human::visible(id)));
             }
             (WatchEvent::Unknown(failure), None) => {
-                eprintln!("{}: {failure}; still watching", human::visible(id));
+                stderr::print_line(&format!("{}: {failure}; still watching", human::visible(id)));
             }
         }
         Ok(())

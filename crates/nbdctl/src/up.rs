@@ -85,6 +85,7 @@ pub(crate) struct Args {
 pub(crate) fn run(args: Args) -> Result<(), Failure> {
     let is_set = std::env::var_os("RUST_LOG").is_some_and(|filter| !filter.is_empty());
     let filter = (!is_set).then_some(LOG_FILTER);
+    shutdown::ignore_file_size_signal()?;
     telemetry::init_logging_by_thread(args.log_format, filter)?;
     nbd_service::open_files::raise_limit();
     // Must run before any other thread or process starts.
@@ -97,12 +98,14 @@ pub(crate) fn run(args: Args) -> Result<(), Failure> {
     runtime.block_on(async {
         let signal = async { shutdown::wait_for_signal().await.context("watch for signals") };
         tokio::pin!(signal);
+        let mut hangup = shutdown::Hangup::install().context("watch for signals")?;
         let mut supervisor = match processes {
             true => processes::start(&plan, restart)?,
             false => threads::start(&plan)?,
         };
         let result = tokio::select! {
             signal = signal => signal.map(|_| ()).map_err(Failure::from),
+            () = hangup.wait() => Ok(()),
             failure = watch(&mut supervisor, &plan, processes, restart) => Err(failure),
         };
         if result.is_ok() {
@@ -110,7 +113,8 @@ pub(crate) fn run(args: Args) -> Result<(), Failure> {
         }
         tokio::select! {
             reasons = supervisor.stop() => result.and_then(|()| stopped(&plan, &reasons)),
-            // A second signal exits immediately. No acknowledged write is lost.
+            // A second signal exits immediately. No acknowledged write is lost. SIGHUP does not
+            // count, because both the shell and the kernel send it when a terminal is closed.
             again = shutdown::wait_for_signal() => {
                 again.context("watch for signals")?;
                 result
@@ -180,7 +184,7 @@ fn print_out(text: &str) {
 
 /// Prints a line to standard error and ignores errors.
 fn print_err(line: &str) {
-    let _ = writeln!(std::io::stderr(), "{}", nbd_rpc::strip_os_error_codes(line));
+    nbd_service::stderr::print_line(&nbd_rpc::strip_os_error_codes(line));
 }
 
 /// Whether volumes are usable, and either no service is still starting or the grace period is over.
