@@ -9,7 +9,7 @@ use utoipa::ToSchema;
 pub enum HealthStatus {
     /// All replicas are healthy.
     Ok,
-    /// I/O is served, but a replica is missing, lagging or low on disk space.
+    /// I/O is served, but a replica is missing, surplus, lagging or low on disk space.
     Degraded,
     /// I/O is not served. Requests wait.
     Down,
@@ -64,4 +64,33 @@ pub struct ShardHealth {
     pub status: HealthStatus,
     /// Why the shard is degraded or down. Absent if it is healthy.
     pub reason: Option<String>,
+    /// How many more voters the shard can lose without stopping. Absent if this is unknown.
+    #[serde(default)]
+    pub spare_voters: Option<u32>,
+    /// What the operator should know or do. Absent if there is nothing.
+    #[serde(default)]
+    pub advice: Option<String>,
+}
+
+/// Whether some nodes can be stopped together without stopping a shard.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct StopCheck {
+    /// Whether every shard keeps a healthy majority without the nodes.
+    pub ok: bool,
+    /// The nodes, sorted by name.
+    pub nodes: Vec<String>,
+    /// The shards that would lack a healthy majority.
+    pub blockers: Vec<StopBlocker>,
+}
+
+/// A shard that would lack a healthy majority.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct StopBlocker {
+    /// The shard's number.
+    pub shard: u32,
+    /// Whether the nodes host all voters of the shard.
+    pub all_voters: bool,
+    /// A sentence that names the shard and the cause.
+    #[schema(example = "shard 0 would lose its majority: nbd-1-3 is down")]
+    pub reason: String,
 }

@@ -24,7 +24,7 @@ pub mod time;
 pub mod upgrade;
 pub mod volume;
 
-pub use cluster::{Cluster, ClusterHealth, HealthStatus, ShardHealth};
+pub use cluster::{Cluster, ClusterHealth, HealthStatus, ShardHealth, StopBlocker, StopCheck};
 pub use node::{Node, NodeShard, NodeState};
 pub use operation::{
     Operation, OperationEvent, OperationEventKind, OperationKind, OperationState, Progress,

@@ -109,6 +109,7 @@ fn resources() -> OpenApiRouter<Arc<Api>> {
     OpenApiRouter::new()
         .routes(routes!(summary::cluster))
         .routes(routes!(summary::cluster_health))
+        .routes(routes!(nodes::check_stop))
         .routes(routes!(upgrade::get, upgrade::raise))
         .routes(routes!(volumes::list, volumes::create))
         .routes(routes!(volumes::get, volumes::update, volumes::delete))

@@ -59,6 +59,10 @@ pub const KEY_MAX: usize = 255;
 /// never has so many in flight.
 pub const LAG_MAX: u64 = 10_000;
 
+/// A voter that lags by more committed entries does not count when nodes are to be stopped. Writes
+/// would wait until it has caught up.
+pub const CAUGHT_UP_LAG_MAX: u64 = 1000;
+
 /// A shard is degraded if a voter has fewer than this many bytes available for new data.
 pub const WRITABLE_MIN: u64 = 64 << 20;
 

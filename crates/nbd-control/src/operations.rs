@@ -206,7 +206,9 @@ impl Overview {
         let (state, message) = if !self.is_cordoned_somewhere(node) {
             (OperationState::Ended, format!("node {node} is not cordoned"))
         } else if open.is_empty() {
-            (OperationState::Done, format!("node {node} leads no shard"))
+            let is_safe = self.check_stop(&[node].into()).ok;
+            let warning = if is_safe { "" } else { ", but is not safe to stop" };
+            (OperationState::Done, format!("node {node} leads no shard{warning}"))
         } else {
             (OperationState::Running, open.join("; "))
         };

@@ -1,6 +1,7 @@
 //! Collects the status of shards and nodes, and converts it into API resources.
 
 mod health;
+mod majority;
 mod upgrade;
 
 use std::collections::BTreeMap;
@@ -227,12 +228,22 @@ impl Overview {
     pub(crate) fn health(&self) -> ClusterHealth {
         let shards = self.shards.iter().map(|(shard, reply)| match reply {
             Ok(reply) => {
-                let Shard { shard, health, reason, .. } = self.view(*shard, reply);
-                ShardHealth { shard, status: health, reason }
+                let Shard { shard, health, reason, members, .. } = self.view(*shard, reply);
+                let spare = majority::spare_voters(&members);
+                let advice =
+                    (spare == 0).then(|| "the loss of one more voter stops I/O".to_owned());
+                ShardHealth { shard, status: health, reason, spare_voters: Some(spare), advice }
             }
             Err(error) => {
                 let reason = Some(error.to_string());
-                ShardHealth { shard: shard.0, status: HealthStatus::Down, reason }
+                let (status, advice) = (HealthStatus::Down, self.advice_without_majority(*shard));
+                ShardHealth {
+                    shard: shard.0,
+                    status,
+                    reason,
+                    spare_voters: None,
+                    advice: Some(advice),
+                }
             }
         });
         let shards: Vec<_> = shards.collect();
@@ -249,7 +260,7 @@ impl Overview {
                 let reason = reply.as_ref().err().map(ToString::to_string);
                 let down = reason.is_some();
                 let status = if down { HealthStatus::Down } else { HealthStatus::Ok };
-                ShardHealth { shard: shard.0, status, reason }
+                ShardHealth { shard: shard.0, status, reason, spare_voters: None, advice: None }
             })
             .collect();
         let status = shards.iter().map(|shard| shard.status).max().unwrap_or(HealthStatus::Ok);

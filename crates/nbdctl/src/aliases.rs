@@ -4,8 +4,9 @@
 use std::ffi::OsString;
 
 /// Verbs that apply to only one kind of object, so the kind may be omitted.
-const SINGLE_KIND_VERBS: [(&str, &str); 5] = [
+const SINGLE_KIND_VERBS: [(&str, &str); 6] = [
     ("drain", "node"),
+    ("ok-to-stop", "node"),
     ("cordon", "node"),
     ("uncordon", "node"),
     ("cancel", "operation"),

@@ -16,7 +16,7 @@ Examples:
 
 Exit codes:
   0  healthy
-  1  degraded: all shards are available, but a replica is missing, lagging or out of space
+  1  degraded: all shards are available, but a replica is missing, surplus, lagging or out of space
   4  down: a shard is unavailable, or the control API is unreachable
 `nbdctl --help` lists the other codes.";
 
@@ -58,7 +58,25 @@ fn text(out: &Output, cluster: &Cluster, health: &ClusterHealth) -> String {
         let reason = human::visible(of_shard.reason.as_deref().unwrap_or_default());
         vec![Cell::number(of_shard.shard.into()), shard::health(of_shard.status), reason.into()]
     };
-    summary + &out.table(columns, health.shards.iter().map(row).collect())
+    summary + &out.table(columns, health.shards.iter().map(row).collect()) + &advice(health)
+}
+
+/// One line for each advice, with the shards to which it applies.
+fn advice(health: &ClusterHealth) -> String {
+    let mut groups: Vec<(&str, Vec<String>)> = Vec::new();
+    for of_shard in &health.shards {
+        let Some(advice) = of_shard.advice.as_deref() else { continue };
+        match groups.iter_mut().find(|(other, _)| *other == advice) {
+            Some((_, shards)) => shards.push(of_shard.shard.to_string()),
+            None => groups.push((advice, vec![of_shard.shard.to_string()])),
+        }
+    }
+    let mut text = String::new();
+    for (advice, shards) in groups {
+        let s = if shards.len() == 1 { "" } else { "s" };
+        text += &format!("shard{s} {}: {}\n", shards.join(", "), human::visible(advice));
+    }
+    text
 }
 
 /// Summarises volumes and sessions. If a shard does not answer, the counts are marked as lower
@@ -100,7 +118,7 @@ mod tests {
         };
         let shard = |shard| {
             let status = if shard < down { HealthStatus::Down } else { HealthStatus::Ok };
-            ShardHealth { shard, status, reason: None }
+            ShardHealth { shard, status, reason: None, spare_voters: None, advice: None }
         };
         let health =
             ClusterHealth { status: HealthStatus::Down, shards: (0..2).map(shard).collect() };

@@ -1,4 +1,8 @@
 //! `nbdctl node`: shows, cordons and drains nodes.
+//!
+//! - `stop`: drains nodes, and checks whether they can be stopped.
+
+mod stop;
 
 use clap::Subcommand;
 use nbd_api::{MemberRole, Node, NodeState};
@@ -6,7 +10,6 @@ use nbd_api::{MemberRole, Node, NodeState};
 use crate::api::{ApiFlags, ListScope, Url};
 use crate::failure::Failure;
 use crate::human;
-use crate::operation;
 use crate::output::{Cell, Column, CommandContext, Output, Style};
 use crate::shard::{optional, role};
 
@@ -38,14 +41,20 @@ enum Command {
     },
     /// Prepare a node for maintenance: cordon the node, and move leadership to other nodes. Clients
     /// see a pause of a few milliseconds.
-    #[command(after_help = "Examples:\n  nbdctl node drain nbd-1-1 --wait\n  \
-                            nbdctl node uncordon nbd-1-1                   # after maintenance")]
+    #[command(after_help = stop::DRAIN_HELP)]
     Drain {
         /// The name of the node.
         node: String,
         /// Wait until the node leads no shard, and show the progress.
         #[arg(long)]
         wait: bool,
+    },
+    /// Check that all shards keep a healthy majority without these nodes.
+    #[command(after_help = stop::CHECK_HELP)]
+    OkToStop {
+        /// The names of the nodes that stop together.
+        #[arg(required = true, value_name = "NODE")]
+        nodes: Vec<String>,
     },
     /// Keep leadership and new replicas away from a node.
     #[command(after_help = "Example:\n  nbdctl node cordon nbd-1-1")]
@@ -64,6 +73,7 @@ enum Command {
 pub(crate) const HELP: &str = "\
 Examples:
   nbdctl node list
+  nbdctl node ok-to-stop nbd-1-1
   nbdctl node drain nbd-1-1 --wait
   nbdctl node uncordon nbd-1-1";
 
@@ -78,10 +88,8 @@ pub(crate) fn run(args: Args, api_flags: &ApiFlags) -> Result<(), Failure> {
         Command::Show { node } | Command::Get { node: Some(node) } => {
             context.show(&url(&node), details)
         }
-        Command::Drain { node, wait } => {
-            let response = context.client.post_empty(&url(&node).then("drain"))?;
-            operation::report_started(&mut context, &response, wait)
-        }
+        Command::Drain { node, wait } => stop::drain(context, &node, wait),
+        Command::OkToStop { nodes } => stop::check(context, &nodes),
         Command::Cordon { node } => cordon(context, &node, "cordon"),
         Command::Uncordon { node } => cordon(context, &node, "uncordon"),
     }

@@ -108,8 +108,9 @@ fn responses() -> Value {
 fn declare_problems(method: &str, operation: &mut Value) {
     let has_path = operation["parameters"].as_array().into_iter().flatten();
     let has_path = has_path.clone().any(|parameter| parameter["in"] == "path");
-    // Listing sessions returns 404 if the `volume` filter names an unknown volume.
-    let may_be_missing = has_path || operation["operationId"] == "listSessions";
+    // These operations return 404 if a query parameter names an unknown volume or node.
+    let has_name = matches!(operation["operationId"].as_str(), Some("listSessions" | "checkStop"));
+    let may_be_missing = has_path || has_name;
     let changes = method != "get";
     let body = operation.get("requestBody").is_some();
     let statuses = [

@@ -54,6 +54,12 @@ fn blocked_upgrade() -> Upgrade {
     upgrade(1, vec![UpgradeBlocker { shard: 0, process: Some("nbd-1-3".to_owned()), reason }])
 }
 
+fn refused_stop() -> StopCheck {
+    let reason = "shard 0 would lose its majority: nbd-1-3 is down".to_owned();
+    let blockers = vec![StopBlocker { shard: 0, all_voters: false, reason }];
+    StopCheck { ok: false, nodes: vec!["nbd-1-1".to_owned()], blockers }
+}
+
 fn labels() -> Labels {
     [("tier".to_owned(), "gold".to_owned())].into()
 }
@@ -252,7 +258,13 @@ pub(super) fn examples() -> Vec<Example> {
         missing_shards: Vec::new(),
         cordoned: Vec::new(),
     };
-    let healthy = ShardHealth { shard: 0, status: HealthStatus::Ok, reason: None };
+    let healthy = ShardHealth {
+        shard: 0,
+        status: HealthStatus::Ok,
+        reason: None,
+        spare_voters: Some(1),
+        advice: None,
+    };
     let health = ClusterHealth { status: HealthStatus::Ok, shards: vec![healthy] };
     let transfer = TransferLeadership { node: Some("nbd-1-2".to_owned()) };
     let volumes = |operation| example(operation).with("name", "vol1");
@@ -262,6 +274,7 @@ pub(super) fn examples() -> Vec<Example> {
     vec![
         example("getCluster").gets(&summary),
         example("getClusterHealth").gets(&health),
+        example("checkStop").with("node", ["nbd-1-1"]).gets(&refused_stop()),
         example("getUpgrade").gets(&blocked_upgrade()),
         example("raiseFormatLevel").gets(&upgrade(2, Vec::new())),
         example("listVolumes").with("sort", "-size").with("limit", 100).gets(&page(listed)),

@@ -1,12 +1,13 @@
-//! Handlers for `/nodes`.
+//! Handlers for `/nodes` and `/cluster/ok-to-stop`.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use axum::Json;
 use axum::extract::State;
 use axum::http::StatusCode;
 use axum::response::Response;
-use nbd_api::{Node, NodeState, Operation, PREFIX, Page};
+use nbd_api::{Node, NodeState, Operation, PREFIX, Page, StopCheck};
 use nbd_model::{NodeName, ShardId};
 use nbd_rpc::v1;
 
@@ -52,6 +53,33 @@ pub(super) async fn get(
     params.none()?;
     let overview = Overview::of_all(&api.cluster, api.list_deadline()).await;
     overview.node(&node).map(Json).ok_or_else(|| unknown(&node))
+}
+
+/// Check whether nodes can be stopped
+///
+/// Stopping is safe if every shard keeps a majority of healthy, caught-up voters without these
+/// nodes. Returns 200 for both results. The check changes and reserves nothing.
+#[utoipa::path(
+    get, path = "/cluster/ok-to-stop", tag = "nodes", operation_id = "checkStop",
+    params(("node" = Vec<String>, Query, min_items = 1,
+        description = "A node's name. Repeat for nodes that stop together.")),
+    responses((status = 200, description = "The result.", body = StopCheck))
+)]
+pub(super) async fn check_stop(
+    State(api): State<Arc<Api>>,
+    params: Params,
+) -> Result<Json<StopCheck>, ErrorResponse> {
+    params.only(&[], &["node"])?;
+    let nodes: BTreeSet<&str> = params.all("node").collect();
+    if nodes.is_empty() {
+        return Err(ErrorResponse::malformed("node", "is required"));
+    }
+    let overview = Overview::of_all(&api.cluster, api.list_deadline()).await;
+    // A misspelled name must not pass as a node that hosts nothing.
+    match nodes.iter().find(|node| !overview.nodes.contains_key(**node)) {
+        Some(node) => Err(unknown(node)),
+        None => Ok(Json(overview.check_stop(&nodes))),
+    }
 }
 
 /// Cordons the node in each shard that it hosts, or in all shards if it hosts none.
@@ -172,7 +200,8 @@ fn former_node(node: String) -> Node {
 /// Drain a node
 ///
 /// Cordons the node and moves the leadership of its shards to other nodes. The node keeps its
-/// replicas. Afterwards it can be stopped without causing a failover.
+/// replicas. Stopping it then causes no failover. `/cluster/ok-to-stop` tells whether its shards
+/// keep their majorities.
 #[utoipa::path(
     post, path = "/nodes/{node}/drain", tag = "nodes", operation_id = "drainNode",
     params(("node" = String, Path, description = "The node's name.")),

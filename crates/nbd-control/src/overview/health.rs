@@ -16,6 +16,14 @@ impl Overview {
         if voters < wanted {
             reasons.push(format!("{voters} replicas vote, and {wanted} are configured"));
         }
+        // During a replacement, the old and the new replica both vote for a moment.
+        let reply = self.shards.get(&shard).and_then(|reply| reply.as_ref().ok());
+        if voters > wanted + reply.map_or(0, |reply| reply.replacements.len()) {
+            reasons.push(format!(
+                "{voters} replicas vote, but only {wanted} are configured: remove a replica with \
+                 `nbdctl shard remove`, or add its node to the configuration"
+            ));
+        }
         (!reasons.is_empty()).then(|| reasons.join("; "))
     }
 }
@@ -73,6 +81,8 @@ mod tests {
         assert_eq!(degraded_reason(&[voter(), voter(), learner]), None, "learners are extra");
         let few = degraded_reason(&[voter()]).unwrap();
         assert_eq!(few, "1 replicas vote, and 2 are configured");
+        let many = degraded_reason(&[voter(), voter(), voter()]).unwrap();
+        assert!(many.starts_with("3 replicas vote, but only 2 are configured: "), "{many}");
         let gone = degraded_reason(&[voter(), Member { alive: false, ..voter() }]).unwrap();
         assert_eq!(gone, "replica 2 on n2 is not responding");
         let full = degraded_reason(&[voter(), Member { writable: Some(4096), ..voter() }]).unwrap();

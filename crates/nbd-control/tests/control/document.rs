@@ -7,10 +7,11 @@ use serde_json::Value;
 use crate::fake::Fixture;
 
 /// The complete list of operations in the API's contract.
-const OPERATIONS: [&str; 30] = [
+const OPERATIONS: [&str; 31] = [
     "GET /api/v1/activity",
     "GET /api/v1/cluster",
     "GET /api/v1/cluster/health",
+    "GET /api/v1/cluster/ok-to-stop",
     "GET /api/v1/cluster/upgrade",
     "POST /api/v1/cluster/upgrade",
     "GET /api/v1/nodes",

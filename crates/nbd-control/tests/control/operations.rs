@@ -99,6 +99,18 @@ fn a_node_is_drained_and_uncordoned() {
     assert_eq!(fixture.post("/api/v1/nodes/zz/cordon", "").status, 404);
 }
 
+#[test]
+fn the_stop_check_needs_known_nodes() {
+    let fixture = Fixture::new(1, &[]);
+    let check = |query: &str| fixture.get(&format!("/api/v1/cluster/ok-to-stop{query}"));
+    assert_eq!(check("?node=a&node=a").json(), json!({"ok": true, "nodes": ["a"], "blockers": []}));
+    assert_eq!(check("?node=a&node=b").json()["ok"], false);
+    for (query, status) in [("", 400), ("?nodes=a", 400), ("?node=a&node=zz", 404), ("?node=", 404)]
+    {
+        assert_eq!(check(query).status, status, "{query}");
+    }
+}
+
 /// Drains `node`, and removes its replica from `shard`.
 fn drain_and_remove(fixture: &Fixture, node: &str, shard: u32) {
     assert_eq!(fixture.post(&format!("/api/v1/nodes/{node}/drain"), "").status, 202);

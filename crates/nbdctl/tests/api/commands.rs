@@ -366,6 +366,17 @@ fn watch_reports_temporary_problems_and_continues() {
 }
 
 #[test]
+fn a_drain_works_with_a_control_api_that_lacks_the_stop_check() {
+    let fake = FakeApi::start();
+    let unknown = json!({"type": "/problems/not-found", "title": "Not found", "status": 404,
+        "detail": "unknown path"});
+    fake.script("GET /cluster/ok-to-stop", 404, &[], &unknown.to_string());
+    let run = run_against(&fake, &["node", "drain", "nbd-1-1"]);
+    assert_eq!(run.code, 0, "{run:?}");
+    assert!(run.err.starts_with("warning: this control API cannot check"), "{run:?}");
+}
+
+#[test]
 fn nodes_are_cordoned_and_drained() {
     let fake = FakeApi::start();
     let text = run_against(&fake, &["node", "cordon", "nbd-1-1"]).succeeds();

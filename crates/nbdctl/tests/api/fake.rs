@@ -315,6 +315,9 @@ impl FakeState {
             ["GET", "", "cluster"] => ok(json!({"name": "demo", "version": "0.1.0",
                 "health": "degraded", "shards": 2, "nodes": 6, "nodes_up": 5, "volumes": 3,
                 "provisioned": 1_u64 << 41, "allocated": 26 << 16, "sessions": 1})),
+            ["GET", "", "cluster", "ok-to-stop"] => {
+                ok(json!({"ok": true, "nodes": ["nbd-1-1"], "blockers": []}))
+            }
             ["GET", "", "cluster", "health"] => ok(json!({"status": "degraded", "shards": [
                 {"shard": 0, "status": "ok", "reason": null},
                 {"shard": 1, "status": "degraded", "reason": "nbd-2-3 does not answer"}]})),

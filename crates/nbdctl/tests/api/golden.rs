@@ -106,6 +106,7 @@ fn help_has_examples() {
         "node list",
         "node show",
         "node drain",
+        "node ok-to-stop",
         "node cordon",
         "node uncordon",
         "operation",

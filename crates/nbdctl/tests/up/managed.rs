@@ -8,11 +8,11 @@ use std::time::{Duration, Instant};
 use nbd_rpc::v1;
 use nbd_rpc::v1::admin_client::AdminClient;
 use nbd_testkit::free_port;
-use nbd_testkit::process::Signal;
+use nbd_testkit::process::{Signal, send_signal};
 use serde_json::Value;
 use tempfile::TempDir;
 
-use crate::support::{SMALL_LOG, Up, command, nbdctl, port_after, replica_ports, wait_until};
+use crate::support::{SMALL_LOG, Up, command, nbdctl, port_after, replica_ports, wait, wait_until};
 
 fn run(up: &Up, command: &str) -> Output {
     up.nbdctl(&command.split(' ').collect::<Vec<_>>()).output().unwrap()
@@ -103,6 +103,57 @@ fn status_commands_show_the_cluster() {
         String::from_utf8_lossy(&run(&up, "health").stdout).contains(&format!("cordoned: {old}\n"))
     });
     succeeds(&up, &format!("node uncordon {old}"));
+}
+
+/// Runs a command, and returns its exit code and standard output.
+fn code_and_output(up: &Up, command: &str) -> (Option<i32>, String) {
+    let output = run(up, command);
+    (output.status.code(), String::from_utf8(output.stdout).unwrap())
+}
+
+#[test]
+fn a_node_is_ok_to_stop_only_while_a_majority_remains() {
+    let directory = TempDir::new().unwrap();
+    let up = Up::start(directory.path(), &["--processes"]);
+    let check = |nodes: &str| code_and_output(&up, &format!("node ok-to-stop {nodes}"));
+    wait_until("all voters to be healthy", || check("nbd-1-1").0 == Some(0));
+    let (code, printed) = check("nbd-1-1 nbd-1-2");
+    assert_eq!(code, Some(3), "{printed}");
+    assert!(printed.contains("majority: 1 of its 3 voters would remain"), "{printed}");
+    assert_eq!(check("nbd-1-1 nbd-9").0, Some(2));
+
+    send_signal(up.pid("nbd-1-3"), Signal::KILL);
+    let reason = "shard 0 would lose its majority: nbd-1-3 is down";
+    let refusal = (Some(3), format!("not ok to stop nbd-1-1\n{reason}\n"));
+    wait_until("the refusal", || check("nbd-1-1") == refusal);
+    wait_until("the dead node to be ok to stop", || check("nbd-1-3").0 == Some(0));
+    let (code, printed) = check("nbd-1-1 --output json");
+    assert_eq!(
+        (code, &serde_json::from_str::<Value>(&printed).unwrap()["ok"]),
+        (Some(3), &false.into())
+    );
+    let (code, printed) = fails(&up, "node drain nbd-1-1 --wait");
+    assert!(code == Some(3) && printed.contains(reason), "{code:?}: {printed}");
+    let has_advice = |code, advice: &str| {
+        let (found, printed) = code_and_output(&up, "health");
+        found == Some(code) && printed.contains(advice)
+    };
+    wait_until("the warning", || has_advice(1, "shard 0: the loss of one more voter stops I/O"));
+
+    send_signal(up.pid("nbd-1-2"), Signal::KILL);
+    wait_until("the advice", || has_advice(4, "shard 0: start nbd-1-2, nbd-1-3; "));
+    let (code, printed) = check("nbd-1-1");
+    assert!(code == Some(3) && printed.contains("shard 0 has no majority now"), "{printed}");
+}
+
+#[test]
+fn the_drain_of_an_only_voter_ends_with_a_refusal() {
+    let directory = TempDir::new().unwrap();
+    let up = Up::start(directory.path(), &["--replicas=1"]);
+    let mut drain = up.nbdctl(&["node", "drain", "nbd-1-1", "--wait"]).spawn().unwrap();
+    assert_eq!(wait(&mut drain).code(), Some(3));
+    let printed = String::from_utf8(drain.wait_with_output().unwrap().stderr).unwrap();
+    assert!(printed.contains("it has only one voter"), "{printed}");
 }
 
 /// Removes a replica, and waits until its node has noticed this.

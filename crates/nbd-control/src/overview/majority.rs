@@ -1,0 +1,160 @@
+//! Counts the voters on which a shard can rely, now and after some nodes have stopped.
+
+use std::collections::BTreeSet;
+
+use nbd_api::{Member, MemberRole, StopBlocker, StopCheck};
+use nbd_model::ShardId;
+
+use super::Overview;
+use crate::limits::CAUGHT_UP_LAG_MAX;
+
+impl Overview {
+    /// Checks that every queried shard keeps a healthy majority without `nodes`.
+    pub(crate) fn check_stop(&self, nodes: &BTreeSet<&str>) -> StopCheck {
+        let blockers = self.shards.iter().filter_map(|(shard, reply)| match reply {
+            Ok(reply) => stop_blocker(*shard, &self.view(*shard, reply).members, nodes),
+            Err(_) => {
+                let down = self.down_nodes(*shard).into_iter();
+                let down: Vec<String> = down.map(|node| format!("{node} is down")).collect();
+                let cause =
+                    if down.is_empty() { "no leader answers".into() } else { down.join(", ") };
+                let reason = format!("shard {shard} has no majority now: {cause}");
+                Some(StopBlocker { shard: shard.0, all_voters: false, reason })
+            }
+        });
+        let blockers: Vec<StopBlocker> = blockers.collect();
+        let nodes = nodes.iter().map(|node| (*node).to_owned()).collect();
+        StopCheck { ok: blockers.is_empty(), nodes, blockers }
+    }
+
+    /// What to do about a shard that does not answer.
+    pub(super) fn advice_without_majority(&self, shard: ShardId) -> String {
+        let down = self.down_nodes(shard);
+        if down.is_empty() {
+            return "all configured nodes run: check their logs and the network between them"
+                .to_owned();
+        }
+        format!(
+            "start {}; I/O continues once a majority is back. If the data of a majority is lost, \
+             keep all remaining data directories and see \"Lost majority\" in OPERATIONS.md",
+            down.join(", ")
+        )
+    }
+
+    /// The configured nodes of `shard` that do not answer.
+    fn down_nodes(&self, shard: ShardId) -> Vec<&str> {
+        let configured = self.configured.get(&shard).into_iter().flatten().map(String::as_str);
+        let is_down = |name: &&str| self.nodes.get(*name).is_some_and(|node| node.answer.is_err());
+        configured.filter(is_down).collect()
+    }
+}
+
+/// How many more voters a shard can lose without stopping.
+pub(super) fn spare_voters(members: &[Member]) -> u32 {
+    let healthy = voters(members).filter(|voter| unreliability(voter).is_none()).count();
+    u32::try_from(healthy.saturating_sub(majority(members))).unwrap_or(u32::MAX)
+}
+
+fn voters(members: &[Member]) -> impl Iterator<Item = &Member> {
+    members.iter().filter(|member| member.role != MemberRole::Learner)
+}
+
+fn majority(members: &[Member]) -> usize {
+    voters(members).count() / 2 + 1
+}
+
+fn stop_blocker(shard: ShardId, members: &[Member], nodes: &BTreeSet<&str>) -> Option<StopBlocker> {
+    let total = voters(members).count();
+    let staying: Vec<&Member> =
+        voters(members).filter(|voter| !nodes.contains(voter.node.as_str())).collect();
+    let mut causes: Vec<String> = staying.iter().copied().filter_map(unreliability).collect();
+    if staying.len() - causes.len() >= majority(members) {
+        return None;
+    }
+    if total == 1 && staying.is_empty() {
+        causes.push("it has only one voter".to_owned());
+    } else if staying.len() < majority(members) {
+        causes.push(format!("{} of its {total} voters would remain", staying.len()));
+    }
+    let effect = match staying.len() == total {
+        true => "has no healthy majority now",
+        false => "would lose its majority",
+    };
+    let reason = format!("shard {shard} {effect}: {}", causes.join(", "));
+    Some(StopBlocker { shard: shard.0, all_voters: staying.is_empty(), reason })
+}
+
+/// Why a majority cannot rely on `voter`, or `None` if it can.
+fn unreliability(voter: &Member) -> Option<String> {
+    let Member { node, alive, lag, writable, resync, .. } = voter;
+    // Only a node that answers reports its space. The leader notices a stopped node later.
+    Some(match writable {
+        None if *alive => format!("{node} does not answer the control API"),
+        None => format!("{node} is down"),
+        _ if !alive => format!("{node} does not answer the leader"),
+        _ if resync.is_some() => format!("{node} is resyncing"),
+        _ if *lag > CAUGHT_UP_LAG_MAX => format!("{node} is {lag} entries behind"),
+        Some(0) => format!("the disk of {node} is full"),
+        Some(_) => return None,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use nbd_api::Resync;
+
+    use super::*;
+
+    fn voter(replica: u64) -> Member {
+        Member {
+            replica,
+            node: format!("n{replica}"),
+            role: MemberRole::Voter,
+            alive: true,
+            lag: 0,
+            writable: Some(1 << 40),
+            resync: None,
+        }
+    }
+
+    fn reason(members: &[Member], nodes: &[&str]) -> Option<String> {
+        stop_blocker(ShardId(0), members, &nodes.iter().copied().collect()).map(|it| it.reason)
+    }
+
+    #[test]
+    fn a_majority_of_all_voters_must_remain() {
+        for (count, spare) in [(1, 0), (2, 0), (3, 1), (4, 1), (5, 2)] {
+            let members: Vec<Member> = (1..=count).map(voter).collect();
+            assert_eq!(spare_voters(&members) as usize, spare);
+            let nodes = ["n1", "n2", "n3"];
+            assert_eq!(reason(&members, &nodes[..spare]), None, "{count} voters");
+            assert!(reason(&members, &nodes[..=spare]).is_some(), "{count} voters");
+        }
+        let only = "shard 0 would lose its majority: it has only one voter";
+        assert_eq!(reason(&[voter(1)], &["n1"]).unwrap(), only);
+        let learner = Member { role: MemberRole::Learner, ..voter(3) };
+        let members = [voter(1), voter(2), learner];
+        let half = "shard 0 would lose its majority: 1 of its 2 voters would remain";
+        assert_eq!(reason(&members, &["n1"]).unwrap(), half);
+        assert_eq!(reason(&members, &["n3"]), None);
+    }
+
+    #[test]
+    fn only_healthy_voters_count() {
+        let resync = Some(Resync { bytes_done: 0, bytes_total: 0, seconds_left: None });
+        for (third, cause) in [
+            (Member { alive: false, writable: None, ..voter(3) }, "n3 is down"),
+            (Member { writable: None, ..voter(3) }, "n3 does not answer the control API"),
+            (Member { alive: false, ..voter(3) }, "n3 does not answer the leader"),
+            (Member { resync, ..voter(3) }, "n3 is resyncing"),
+            (Member { lag: 1001, ..voter(3) }, "n3 is 1001 entries behind"),
+            (Member { writable: Some(0), ..voter(3) }, "the disk of n3 is full"),
+        ] {
+            let members = [voter(1), voter(2), third];
+            let expected = format!("shard 0 would lose its majority: {cause}");
+            assert_eq!(reason(&members, &["n1"]), Some(expected));
+            assert_eq!(reason(&members, &["n3"]), None, "the unhealthy node itself may stop");
+            assert_eq!(spare_voters(&members), 0);
+        }
+    }
+}

@@ -1,0 +1,101 @@
+//! `nbdctl node ok-to-stop` and `nbdctl node drain`.
+
+use std::thread;
+use std::time::{Duration, Instant};
+
+use nbd_api::StopCheck;
+use nbd_service::stderr;
+
+use crate::api::{Client, Url};
+use crate::failure::{CONFLICT, Failure, NOT_FOUND};
+use crate::output::{CommandContext, Output};
+use crate::{human, operation};
+
+/// How long a drain repeats a failed check. A new leader has not yet heard from all voters.
+const SETTLE_TIME: Duration = Duration::from_secs(2);
+
+/// Delay between these checks.
+const SETTLE_INTERVAL: Duration = Duration::from_millis(200);
+
+pub(super) const CHECK_HELP: &str = "\
+Examples:
+  nbdctl node ok-to-stop nbd-1-1 && systemctl stop nbd-replica@nbd-1-1
+  nbdctl node ok-to-stop nbd-1-1 nbd-2-1         # two nodes of one machine
+
+If a shard would lack a majority of healthy, caught-up voters, the exit code is 3.";
+
+pub(super) const DRAIN_HELP: &str = "\
+Examples:
+  nbdctl node drain nbd-1-1 --wait
+  nbdctl node uncordon nbd-1-1                   # after maintenance
+
+The command ends with the check of `nbdctl node ok-to-stop`. If the node is not safe to stop, the
+exit code is 3, and the node stays cordoned.";
+
+/// Prints whether `nodes` can be stopped together. The exit code reflects the result.
+pub(super) fn check(mut context: CommandContext, nodes: &[String]) -> Result<(), Failure> {
+    let response = context.client.get(&check_url(nodes))?;
+    let check: StopCheck = response.parse()?;
+    let printed = context.out.print_response(&response, check_text);
+    // A closed output counts as success, which must not hide the refusal.
+    if check.ok { printed } else { Err(Failure::silent(CONFLICT)) }
+}
+
+/// Drains `node`, and fails unless it is safe to stop.
+pub(super) fn drain(mut context: CommandContext, node: &str, wait: bool) -> Result<(), Failure> {
+    let response = context.client.post_empty(&super::url(node).then("drain"))?;
+    let url = check_url(&[node.to_owned()]);
+    // The drain of a shard's only voter never ends, because no other replica can lead.
+    let is_endless = || {
+        let check = context.client.fetch::<StopCheck>(&url);
+        check.is_ok_and(|check| check.blockers.iter().any(|blocker| blocker.all_voters))
+    };
+    let wait = wait && !is_endless();
+    match operation::report_started(&mut context, &response, wait) {
+        // A closed output has the exit code 0, and must not skip the check.
+        Err(failure) if failure.code() != 0 => return Err(failure),
+        _ => {}
+    }
+    let check = match settled_check(&context.client, &url) {
+        Err(failure) if failure.code() == NOT_FOUND => {
+            stderr::print_line(
+                "warning: this control API cannot check whether the node is safe to stop; \
+                 run `nbdctl health` first",
+            );
+            return Ok(());
+        }
+        check => check?,
+    };
+    if check.ok {
+        return Ok(());
+    }
+    let node = human::visible(node);
+    let failure = Failure::new(CONFLICT, format!("node {node} is not safe to stop"));
+    let failure = check.blockers.into_iter().fold(failure, |all, it| all.note(it.reason));
+    Err(failure.hint(format!("the node stays cordoned until `nbdctl node uncordon {node}`")))
+}
+
+fn settled_check(client: &Client, url: &Url) -> Result<StopCheck, Failure> {
+    let started_at = Instant::now();
+    loop {
+        let check: StopCheck = client.fetch(url)?;
+        let is_final = check.ok || check.blockers.iter().any(|blocker| blocker.all_voters);
+        if is_final || started_at.elapsed() >= SETTLE_TIME {
+            return Ok(check);
+        }
+        thread::sleep(SETTLE_INTERVAL);
+    }
+}
+
+fn check_url(nodes: &[String]) -> Url {
+    nodes.iter().fold(Url::new("/cluster/ok-to-stop"), |url, node| url.with("node", node))
+}
+
+fn check_text(_: &Output, check: &StopCheck) -> String {
+    let nodes = human::visible(&check.nodes.join(", "));
+    if check.ok {
+        return format!("ok to stop {nodes}: every shard keeps a healthy majority\n");
+    }
+    let reasons = check.blockers.iter().map(|blocker| human::visible(&blocker.reason) + "\n");
+    format!("not ok to stop {nodes}\n{}", reasons.collect::<String>())
+}
