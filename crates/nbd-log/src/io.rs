@@ -2,6 +2,7 @@
 //!
 //! All disk I/O goes through [`Disk`] and [`DiskFile`]. The same code therefore runs on real files
 //! ([`FileDisk`]) and on a simulated disk that can lose unsynced writes ([`MemoryDisk`]).
+//! [`CopyOnWriteDisk`] reads real files without ever changing them.
 //!
 //! Names are relative to the data directory and consist of `a-z 0-9 . / -`. Names never come from
 //! users, so any other character is a bug and panics. `""` is the directory itself.
@@ -11,12 +12,14 @@
 //! of its directory.
 
 mod aligned;
+mod copy_on_write;
 mod disk;
 mod file;
 mod file_system;
 mod memory;
 
 pub use aligned::AlignedBuf;
+pub use copy_on_write::CopyOnWriteDisk;
 pub use disk::{Disk, DiskFile, DiskLock, OpenMode, is_out_of_space, is_unreadable};
 pub use file::{FileDisk, create_dir_durably};
 pub use memory::{CrashStyle, MemoryDisk};

@@ -16,6 +16,7 @@
 //!
 //! - [`node`]: [`NodeStore::open`], which checks the [`identity`] and runs [`recovery`].
 //! - `damaged`: [`DamagedStore`] and [`discard_log`], for a directory that does not open.
+//! - [`offline`]: reads the directory of a stopped node without changing it.
 //! - `overlay`: the blocks that changed since the last checkpoint.
 //! - `shard`: the state machine, with [`ShardWriter`], [`ShardReader`] and [`ReadPlan`].
 //! - `tables`, `members`: the volumes, sessions and replicas of a shard.
@@ -45,6 +46,7 @@ pub mod identity;
 pub mod limits;
 mod members;
 pub mod node;
+pub mod offline;
 mod overlay;
 pub mod recovery;
 mod shard;

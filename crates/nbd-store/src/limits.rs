@@ -69,3 +69,6 @@ const _: () = assert!(CHECKPOINT_BATCH_BYTES >= 2 * CHUNK_BYTES);
 /// the last checkpoint. Two elections a second need six days to reach this number. A term of at
 /// least this number thus shows that a replica of the group has discarded its log.
 pub const TERMS_SKIPPED: u64 = 1 << 20;
+
+/// Maximum number of separate damaged ranges that an offline read records (16 MiB of memory).
+pub const DAMAGED_RANGES_MAX: usize = 1 << 20;

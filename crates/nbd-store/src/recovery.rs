@@ -270,13 +270,7 @@ impl ShardScan {
                 tail.push(TailEntry { index, term, kind, data, position });
                 continue;
             }
-            let applied = match kind {
-                EntryKind::Command if data.is_empty() => EntryContent::Empty,
-                EntryKind::Command => EntryContent::Command(&data),
-                EntryKind::ConfChange | EntryKind::ConfChangeV2 => {
-                    decode_change(&data).map_or(EntryContent::Empty, EntryContent::Membership)
-                }
-            };
+            let applied = EntryContent::of(kind, &data, decode_change);
             // Clients already have these outcomes, or will repeat their requests.
             let _outcomes = writer.apply(index, term, applied, position)?;
         }

@@ -36,7 +36,7 @@ pub(crate) mod unknown;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use nbd_log::log::{LogPosition, LogReader};
+use nbd_log::log::{EntryKind, LogPosition, LogReader};
 use nbd_model::{LogIndex, Membership, MembershipChange, Outcome, ShardId, Term};
 use parking_lot::RwLock;
 
@@ -44,6 +44,7 @@ use self::state::ShardState;
 use self::unknown::UnknownEntry;
 use crate::chunk::Base;
 use crate::dirty::DirtyLog;
+use crate::recovery::DecodeChange;
 use crate::space::SpaceGauge;
 
 /// The state that a shard's writer, its readers and the checkpointer share.
@@ -68,7 +69,18 @@ pub enum EntryContent<'a> {
     Empty,
 }
 
-impl EntryContent<'_> {
+impl<'a> EntryContent<'a> {
+    /// The content of an entry from the log.
+    pub(crate) fn of(kind: EntryKind, data: &'a Bytes, decode_change: DecodeChange) -> Self {
+        match kind {
+            EntryKind::Command if data.is_empty() => Self::Empty,
+            EntryKind::Command => Self::Command(data),
+            EntryKind::ConfChange | EntryKind::ConfChangeV2 => {
+                decode_change(data).map_or(Self::Empty, Self::Membership)
+            }
+        }
+    }
+
     /// The length of the commands in bytes, or 0 for other entries.
     const fn data_len(self) -> u64 {
         match self {

@@ -8,11 +8,14 @@
 
 mod common;
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 use common::{CHUNK, Model, Node, Op, SHARD, random_op};
-use nbd_log::io::MemoryDisk;
+use nbd_log::io::{FileDisk, MemoryDisk};
 use nbd_log::log::{EntryKind, EntryRecord, HardState, Record};
-use nbd_model::{LogIndex, Term, VolumeId, encode_create_volume};
+use nbd_model::{FormatLevel, LogIndex, Term, VolumeId, encode_create_volume};
+use nbd_store::offline::{OfflineStore, ReplayLimit};
 use nbd_store::{EntryContent, ShardSnapshot};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
@@ -170,4 +173,26 @@ fn entries_applied_over_fetched_chunks_change_nothing() {
         node.checkpoint().unwrap();
         finish(node, &disk, &source, &snapshot, &history.model);
     }
+}
+
+#[test]
+fn an_offline_read_notices_fetched_chunks_and_a_replica_that_does_not_vote() {
+    let history = History::new(&[Op::Write { offset: 0, len: 4096, fill: 1 }]);
+    let (mut source, _) = replica(1, &history, 3);
+    apply(&mut source, &history, 3);
+    source.checkpoint().unwrap();
+    let directory = tempfile::tempdir().unwrap();
+    let disk = Arc::new(FileDisk::open(directory.path()).unwrap());
+    let is_ahead = || {
+        let (limit, level) = (ReplayLimit::End, FormatLevel::LATEST);
+        let store = OfflineStore::open(directory.path(), limit, level, common::decode_change);
+        let store = store.unwrap();
+        let (shard, volume) = store.volume("v").unwrap();
+        assert!(!shard.is_voter);
+        volume.is_ahead_of_log().unwrap()
+    };
+    Node::open(&disk).unwrap().prepare("v", SIZE as u64).unwrap();
+    assert!(!is_ahead());
+    fetch(&mut Node::open(&disk).unwrap(), &source, |_| {});
+    assert!(is_ahead());
 }

@@ -2,6 +2,7 @@
 //!
 //! - `import`, `export`: the commands, with their checks before and after the copy.
 //! - `endpoint`: a source or target, either a raw image (`file`) or an NBD export (`remote`).
+//! - `offline`: a source in the data directory of a stopped node.
 //! - `qemu`: serves images of other formats through a private `qemu-nbd`.
 //! - `format`: detects the format of an image.
 //! - `engine`: copies pieces concurrently.
@@ -20,6 +21,7 @@ mod file;
 mod format;
 mod import;
 mod journal;
+mod offline;
 mod progress;
 mod qemu;
 mod remote;
@@ -60,7 +62,7 @@ const RESUME_MESSAGE: &str = "interrupted; repeat the command to resume";
 const THREADS: usize = 4;
 
 /// Flags that `import` and `export` share.
-#[derive(Debug, clap::Args)]
+#[derive(Debug, Clone, clap::Args)]
 pub(crate) struct CopyFlags {
     /// The NBD address of the load balancer or of any replica.
     #[arg(long, env = "NBDCTL_NBD", default_value = "127.0.0.1:10809", value_name = "ADDR")]

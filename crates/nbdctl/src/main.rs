@@ -17,6 +17,7 @@
 //!
 //! Helpers:
 //! - `volume_ref` checks that a volume exists and has not been replaced.
+//! - `data_dir` opens the data directory of a stopped node.
 //! - `aliases` accepts the argument order of other tools.
 //! - `nbd_address` parses `--nbd`.
 //! - `describe` prints the command lines for the man pages.
@@ -28,6 +29,7 @@ mod child;
 mod cluster;
 mod completions;
 mod copy;
+mod data_dir;
 mod describe;
 mod failure;
 mod health;

@@ -142,6 +142,23 @@ impl Output {
         self.print(&text)
     }
 
+    /// Prints a complete list as a table, or only its first column.
+    pub(crate) fn print_rows(
+        &mut self,
+        columns: Vec<Column>,
+        rows: Vec<Vec<Cell>>,
+    ) -> Result<(), Failure> {
+        let text = if self.format == Format::Name {
+            let names = rows.into_iter().filter_map(|row| row.into_iter().next());
+            names.map(|name| name.text + "\n").collect()
+        } else if self.headers {
+            self.table(columns, rows)
+        } else {
+            Table::new(columns, self.colours).without_headers().block(rows)
+        };
+        self.print(&text)
+    }
+
     /// Prints a line, unless the output is JSON.
     pub(crate) fn print_message(&mut self, line: &str) -> Result<(), Failure> {
         match self.format {

@@ -1,8 +1,10 @@
 //! `nbdctl volume`: create, show, grow and delete volumes.
 //!
 //! - `grow`: makes growing by `+SIZE` safe to retry.
+//! - `offline`: lists the volumes in a data directory.
 
 mod grow;
+mod offline;
 
 use std::collections::BTreeMap;
 use std::str::FromStr;
@@ -15,6 +17,7 @@ use nbd_api::{
 use nbd_service::ByteSize;
 
 use crate::api::{ApiFlags, ApiResponse, Url};
+use crate::data_dir::DataDirFlags;
 use crate::failure::{CONFLICT, Failure};
 use crate::human;
 use crate::output::{Cell, Column, CommandContext, Output, terminal};
@@ -65,6 +68,8 @@ enum Command {
         /// List at most this number of volumes. Default: all.
         #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u64).range(1..))]
         limit: Option<u64>,
+        #[command(flatten)]
+        source: DataDirFlags,
     },
     /// Show the details of a volume.
     #[command(aliases = ["inspect", "info", "describe"])]
@@ -164,6 +169,7 @@ Examples:
   nbdctl volume list --prefix db/ --label tier=gold
   nbdctl volume list --sort size --reverse --limit 10
   nbdctl volume list --output json | jq -r '.[].name'
+  nbdctl volume list --data-dir /var/lib/cinderblock/nbd-1-1     # a stopped node
 
 USED is the space that the volume takes up on each replica. ATTACHED is the number of connections
 of its clients.
@@ -274,7 +280,12 @@ pub(crate) fn run(args: Args, api_flags: &ApiFlags) -> Result<(), Failure> {
             let volume = CreateVolume { name, size, description, labels };
             create(context, &volume, key.as_deref())
         }
-        Command::List { prefix, labels, sort, reverse, limit } => {
+        Command::List { prefix, labels, sort, reverse, limit, source } => {
+            if let Some(dir) = &source.data_dir {
+                let store = source.open(dir, api_flags)?;
+                let query = offline::Query { prefix, labels, sort, reverse, limit };
+                return offline::list(context.out, &store, &source, &query);
+            }
             let minus = if reverse { "-" } else { "" };
             let sort = sort.to_possible_value().map(|sort| format!("{minus}{}", sort.get_name()));
             let mut url = Url::new("/volumes").with_some("prefix", prefix).with_some("sort", sort);
@@ -342,7 +353,11 @@ fn find_unused_match(context: &CommandContext, request: &CreateVolume) -> Option
 }
 
 fn list(mut context: CommandContext, url: &Url, limit: Option<u64>) -> Result<(), Failure> {
-    let columns = vec![
+    context.list(url, limit.into(), list_columns(), list_row)
+}
+
+fn list_columns() -> Vec<Column> {
+    vec![
         Column::left("NAME"),
         Column::right("SIZE"),
         Column::right("USED"),
@@ -350,20 +365,21 @@ fn list(mut context: CommandContext, url: &Url, limit: Option<u64>) -> Result<()
         Column::right("SHARD"),
         Column::right("AGE"),
         Column::left("LABELS"),
-    ];
-    context.list(url, limit.into(), columns, |out, listed: &ListedVolume| {
-        let ListedVolume { volume, allocated, attached } = listed;
-        let age = volume.created.map_or_else(Cell::none, |then| human::age(out.now, then).into());
-        vec![
-            human::name(&volume.name).into(),
-            human::size(volume.size).into(),
-            allocated.map_or_else(Cell::none, |bytes| human::amount(bytes).into()),
-            attached.map_or_else(Cell::none, |count| Cell::number(count.into())),
-            Cell::number(volume.shard.into()),
-            age,
-            labels(&volume.labels).join(",").into(),
-        ]
-    })
+    ]
+}
+
+fn list_row(out: &Output, listed: &ListedVolume) -> Vec<Cell> {
+    let ListedVolume { volume, allocated, attached } = listed;
+    let age = volume.created.map_or_else(Cell::none, |then| human::age(out.now, then).into());
+    vec![
+        human::name(&volume.name).into(),
+        human::size(volume.size).into(),
+        allocated.map_or_else(Cell::none, |bytes| human::amount(bytes).into()),
+        attached.map_or_else(Cell::none, |count| Cell::number(count.into())),
+        Cell::number(volume.shard.into()),
+        age,
+        labels(&volume.labels).join(",").into(),
+    ]
 }
 
 /// Formats each label as `key=value`.

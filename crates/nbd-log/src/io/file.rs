@@ -255,10 +255,7 @@ impl DiskFile for OpenFile {
     }
 
     fn evict_cached(&self, offset: u64, len: u64) {
-        let start = offset / FOLIO_BYTES_MAX * FOLIO_BYTES_MAX;
-        let end = offset.saturating_add(len).div_ceil(FOLIO_BYTES_MAX) * FOLIO_BYTES_MAX;
-        let len = NonZeroU64::new(end.saturating_sub(start));
-        if let Err(error) = rustix::fs::fadvise(&self.cached, start, len, Advice::DontNeed) {
+        if let Err(error) = evict_cached(&self.cached, offset, len) {
             tracing::debug!(path = %self.path.display(), %error, "page cache eviction failed");
         }
     }
@@ -339,6 +336,13 @@ impl OpenFile {
             result => Ok(result?),
         }
     }
+}
+
+/// Evicts all folios that overlap the range from the page cache.
+pub(super) fn evict_cached(file: &File, offset: u64, len: u64) -> rustix::io::Result<()> {
+    let start = offset / FOLIO_BYTES_MAX * FOLIO_BYTES_MAX;
+    let end = offset.saturating_add(len).div_ceil(FOLIO_BYTES_MAX) * FOLIO_BYTES_MAX;
+    rustix::fs::fadvise(file, start, NonZeroU64::new(end.saturating_sub(start)), Advice::DontNeed)
 }
 
 /// Runs `work` on this thread and on helper threads. If no thread can be spawned, this thread does

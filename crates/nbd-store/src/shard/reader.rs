@@ -287,6 +287,17 @@ impl ShardReader {
         Ok(unallocated)
     }
 
+    /// The newest entry that changed a chunk of `volume` in the data file. **Blocks** to scan all
+    /// chunks of the volume.
+    pub(crate) fn newest_stored_change(&self, volume: &VolumeInfo) -> Result<LogIndex, ReadError> {
+        let chunks = ChunkIndex(0)..ChunkIndex(volume.size.div_ceil(CHUNK_BYTES));
+        let mut newest = LogIndex::ZERO;
+        for row in self.shard.base.database().read()?.range(volume.id, &chunks)? {
+            newest = newest.max(row?.1.last_index);
+        }
+        Ok(newest)
+    }
+
     /// All open sessions.
     #[must_use]
     pub fn sessions(&self) -> Vec<SessionInfo> {

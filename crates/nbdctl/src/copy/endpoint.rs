@@ -2,10 +2,11 @@
 
 use std::sync::Arc;
 
-use anyhow::Result;
+use anyhow::{Result, bail};
 use bytes::Bytes;
 
 use super::file::LocalFile;
+use super::offline::StoredVolume;
 use super::remote::Remote;
 
 /// A source or target with a fixed size. It may be sparse.
@@ -13,6 +14,8 @@ use super::remote::Remote;
 pub(super) enum Endpoint {
     File(Arc<LocalFile>),
     Remote(Arc<Remote>),
+    /// Only a source.
+    Stored(Arc<StoredVolume>),
 }
 
 /// A range of bytes. If `zero` is set, the range is known to read as zeroes.
@@ -27,6 +30,7 @@ impl Endpoint {
         match self {
             Self::File(file) => file.size(),
             Self::Remote(remote) => remote.size(),
+            Self::Stored(volume) => volume.size(),
         }
     }
 
@@ -35,6 +39,7 @@ impl Endpoint {
         match self {
             Self::File(file) => file.regions(offset, len).await,
             Self::Remote(remote) => remote.regions(offset, len).await,
+            Self::Stored(volume) => volume.regions(offset, len).await,
         }
     }
 
@@ -43,6 +48,7 @@ impl Endpoint {
         match self {
             Self::File(file) => file.read(offset, buffer).await,
             Self::Remote(remote) => remote.read(offset, buffer).await,
+            Self::Stored(volume) => volume.read(offset, buffer).await,
         }
     }
 
@@ -50,6 +56,7 @@ impl Endpoint {
         match self {
             Self::File(file) => file.write(offset, data).await,
             Self::Remote(remote) => remote.write(offset, data).await,
+            Self::Stored(_) => bail!("a data directory is read-only"),
         }
     }
 
@@ -58,6 +65,7 @@ impl Endpoint {
         match self {
             Self::File(file) => file.zero(offset, len).await,
             Self::Remote(remote) => remote.zero(offset, len).await,
+            Self::Stored(_) => bail!("a data directory is read-only"),
         }
     }
 
@@ -66,6 +74,7 @@ impl Endpoint {
         match self {
             Self::File(file) => file.sync().await,
             Self::Remote(remote) => remote.sync().await,
+            Self::Stored(_) => Ok(()),
         }
     }
 }

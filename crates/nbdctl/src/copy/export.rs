@@ -16,6 +16,7 @@ use super::endpoint::Endpoint;
 use super::engine::{self, CopyState, Planner};
 use super::file::{Identity, LocalFile};
 use super::journal::{self, CopyParameters, Journal, JournalRecord, with_suffix};
+use super::offline::{self, StoredVolume};
 use super::progress::{Progress, bytes};
 use super::qemu::{self, QemuNbd};
 use super::remote::{KnownData, Remote};
@@ -23,6 +24,7 @@ use super::{
     CopyFlags, MissingVolume, RAW, format, is_stream, open_with_qemu, stream, summary, verify,
 };
 use crate::api::ApiFlags;
+use crate::data_dir::DataDirFlags;
 use crate::failure::{CONFLICT, FAILED, Failure};
 use crate::human;
 use crate::volume_ref::volume_name;
@@ -37,10 +39,14 @@ Repeat the command to resume an interrupted export. Resuming compares only sampl
 of 1 MiB), so it can miss changes to the volume. Use --verify to compare all data, or --restart to
 start over. An export to standard output cannot be resumed.
 
+With --data-dir, nbdctl reads the volume from the directory of one stopped node, and needs no
+cluster. The image lacks the writes that only other replicas have stored.
+
 Examples:
   nbdctl export vol1 disk.img
   nbdctl export vol1 disk.qcow2 --format qcow2
-  nbdctl export vol1 - | zstd > disk.img.zst")]
+  nbdctl export vol1 - | zstd > disk.img.zst
+  nbdctl export --data-dir /var/lib/cinderblock/nbd-1-1 vol1 disk.img")]
 pub(crate) struct Args {
     /// The name of the volume.
     volume: ExportName,
@@ -58,6 +64,30 @@ pub(crate) struct Args {
 
     #[command(flatten)]
     pub(super) common: CopyFlags,
+
+    #[command(flatten)]
+    stored: DataDirFlags,
+
+    /// With --data-dir: export damaged blocks as zeroes, and list them, instead of failing.
+    #[arg(long, requires = "data_dir")]
+    zero_damaged: bool,
+}
+
+/// The volume to export.
+pub(super) struct Source {
+    pub(super) endpoint: Endpoint,
+    /// The id of the volume, if a control API reports it.
+    pub(super) id: Option<String>,
+    /// The server or data directory. An export resumes only from the same origin.
+    pub(super) origin: String,
+}
+
+impl Args {
+    /// The flags for a raw export that replaces `file`.
+    pub(super) fn raw(volume: ExportName, file: PathBuf, common: CopyFlags) -> Self {
+        let (format, stored) = (RAW.to_owned(), DataDirFlags::default());
+        Self { volume, file, format, overwrite: true, common, stored, zero_damaged: false }
+    }
 }
 
 pub(super) async fn run(
@@ -65,9 +95,31 @@ pub(super) async fn run(
     api_flags: &ApiFlags,
     progress: Arc<Progress>,
 ) -> Result<(), Failure> {
-    if !is_stream(&args.file) {
-        return Ok(to_file(args, api_flags, progress).await?);
+    if is_stream(&args.file) {
+        check_stream(args)?;
+    } else {
+        check_file(args, &progress)?;
     }
+    let Some(dir) = &args.stored.data_dir else {
+        let source = attach(args, api_flags, &progress).await?;
+        return Ok(write(args, source, &progress).await?);
+    };
+    let volume = open_stored(args, dir, api_flags, &progress).await?;
+    let (endpoint, origin) = (Endpoint::Stored(Arc::clone(&volume)), volume.origin().to_owned());
+    let exported = write(args, Source { endpoint, id: None, origin }, &progress).await;
+    Ok(volume.report_damage(exported, &progress).await?)
+}
+
+/// Copies `source` to the file or stream that `args` name.
+pub(super) async fn write(args: &Args, source: Source, progress: &Arc<Progress>) -> Result<()> {
+    if is_stream(&args.file) {
+        to_stream(args, source.endpoint, Arc::clone(progress)).await
+    } else {
+        to_file(args, source, Arc::clone(progress)).await
+    }
+}
+
+fn check_stream(args: &Args) -> Result<(), Failure> {
     if args.format != RAW {
         let message = "standard output supports raw images only; export other formats to a file";
         return Err(Failure::usage(message));
@@ -81,12 +133,14 @@ pub(super) async fn run(
         let hint = "name a file or redirect the output; with ssh or docker, request no terminal";
         return Err(Failure::usage("cannot write an image to a terminal").hint(hint));
     }
-    Ok(to_stream(args, api_flags, progress).await?)
+    Ok(())
 }
 
-async fn to_file(args: &Args, api_flags: &ApiFlags, progress: Arc<Progress>) -> Result<()> {
-    let started_at = Instant::now();
-    let Args { volume, file, format, overwrite, common } = args;
+fn check_file(args: &Args, progress: &Progress) -> Result<()> {
+    let Args { file, format, overwrite, .. } = args;
+    if let Some(dir) = &args.stored.data_dir {
+        offline::refuse_target_within(dir, directory_of(file))?;
+    }
     match file.symlink_metadata() {
         Ok(data) if !data.is_file() => {
             let message = format!("{} exists and is not a regular file", file.display());
@@ -106,7 +160,13 @@ async fn to_file(args: &Args, api_flags: &ApiFlags, progress: Arc<Progress>) -> 
     if let Some(warning) = format::extension_warning(file, format) {
         progress.warn(&warning);
     }
-    let (source, volume_id) = source(args, api_flags, &progress).await?;
+    Ok(())
+}
+
+async fn to_file(args: &Args, source: Source, progress: Arc<Progress>) -> Result<()> {
+    let started_at = Instant::now();
+    let Args { volume, file, format, overwrite, common, .. } = args;
+    let Source { endpoint: source, id: volume_id, origin } = source;
     let volume_id = volume_id.as_deref();
     let part = with_suffix(file, ".part");
     let journal = Journal::open(journal::of_export(&part))?;
@@ -114,7 +174,7 @@ async fn to_file(args: &Args, api_flags: &ApiFlags, progress: Arc<Progress>) -> 
         what: "export".to_owned(),
         file,
         format: format.clone(),
-        server: common.nbd.to_string(),
+        server: origin.clone(),
         volume: volume.as_str().to_owned(),
         volume_size: source.size(),
     };
@@ -163,9 +223,8 @@ async fn to_file(args: &Args, api_flags: &ApiFlags, progress: Arc<Progress>) -> 
     Ok(())
 }
 
-async fn to_stream(args: &Args, api_flags: &ApiFlags, progress: Arc<Progress>) -> Result<()> {
+async fn to_stream(args: &Args, source: Endpoint, progress: Arc<Progress>) -> Result<()> {
     let started_at = Instant::now();
-    let (source, _) = source(args, api_flags, &progress).await?;
     // A stream is not an endpoint, so the source stands in for the unused target.
     let copy_state = Arc::new(CopyState::new(source.clone(), Arc::clone(&progress), false));
     stream::export(&copy_state, &source, tokio::io::stdout()).await?;
@@ -174,12 +233,25 @@ async fn to_stream(args: &Args, api_flags: &ApiFlags, progress: Arc<Progress>) -
     Ok(())
 }
 
-/// Attaches the volume. Also returns its id, if known.
-async fn source(
+/// Opens the volume in the data directory `dir`. Reading the log takes time, so this uses a thread.
+async fn open_stored(
     args: &Args,
+    dir: &Path,
     api_flags: &ApiFlags,
     progress: &Arc<Progress>,
-) -> Result<(Endpoint, Option<String>)> {
+) -> Result<Arc<StoredVolume>> {
+    let (dir, flags, api_flags) = (dir.to_owned(), args.stored.clone(), api_flags.clone());
+    let (name, zero_damaged) = (volume_name(&args.volume).to_owned(), args.zero_damaged);
+    let progress = Arc::clone(progress);
+    let open = move || {
+        let store = flags.open(&dir, &api_flags)?;
+        StoredVolume::new(store, &dir, &flags, &name, zero_damaged, &progress).map(Arc::new)
+    };
+    tokio::task::spawn_blocking(open).await?
+}
+
+/// Attaches the volume.
+async fn attach(args: &Args, api_flags: &ApiFlags, progress: &Arc<Progress>) -> Result<Source> {
     let Args { volume, common, .. } = args;
     let known = match common.find(volume, api_flags, progress).await {
         Ok(known) => known,
@@ -194,7 +266,7 @@ async fn source(
     if id.is_none() {
         remote.expect_data(first_data(&source).await?);
     }
-    Ok((source, id))
+    Ok(Source { endpoint: source, id, origin: common.nbd.to_string() })
 }
 
 /// The first sector that is not all zeroes, if the first pieces of data have one.
@@ -239,6 +311,9 @@ async fn start(
     let Some(record) = journal.load()? else { return Ok((None, None)) };
     if args.common.restart {
         return Ok((None, Some("--restart is set")));
+    }
+    if args.zero_damaged {
+        return Ok((None, Some("--zero-damaged must list all damaged ranges")));
     }
     let Some(found) = part.exists().then(|| Identity::of(part)).transpose()? else {
         return Ok((None, Some("the partial image is missing")));

@@ -305,7 +305,7 @@ fn copy_state(target: Endpoint, args: &Args, progress: &Arc<Progress>) -> Result
 async fn confirm(target: &Endpoint) -> Result<()> {
     match target {
         Endpoint::Remote(remote) => remote.confirm().await,
-        Endpoint::File(_) => Ok(()),
+        Endpoint::File(_) | Endpoint::Stored(_) => Ok(()),
     }
 }
 

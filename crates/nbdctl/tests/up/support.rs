@@ -11,6 +11,8 @@ use std::time::{Duration, Instant};
 use nbd_testkit::http::{self, Response};
 use nbd_testkit::process::{Signal, send_signal};
 use nbd_testkit::{NbdClient, Target, free_port, free_ports_at};
+use rand::rngs::StdRng;
+use rand::{Rng as _, SeedableRng as _};
 
 /// Timeout for every wait, long enough for a busy machine.
 pub(crate) const DEADLINE: Duration = Duration::from_secs(60);
@@ -315,4 +317,20 @@ pub(crate) fn fails_in_one_line(command: &mut Command, code: i32, words: &[&str]
     for word in words {
         assert!(err.contains(word), "{word:?} is not in {err}");
     }
+}
+
+/// Runs a command that must exit with `code`. Returns its standard output and standard error.
+#[track_caller]
+pub(crate) fn exits(command: &mut Command, code: i32) -> (Vec<u8>, String) {
+    let output = command.output().unwrap();
+    let errors = String::from_utf8(output.stderr).unwrap();
+    assert_eq!(output.status.code(), Some(code), "{command:?}\n{errors}");
+    (output.stdout, errors)
+}
+
+/// Bytes that differ for each `seed` and each block.
+pub(crate) fn random_bytes(seed: u64, len: usize) -> Vec<u8> {
+    let mut bytes = vec![0; len];
+    StdRng::seed_from_u64(seed).fill_bytes(&mut bytes);
+    bytes
 }

@@ -1,0 +1,264 @@
+//! Reads the volumes in the data directory of a stopped node, without a cluster.
+//!
+//! The store opens as at a node's start, but on a [`CopyOnWriteDisk`]. The directory never changes.
+//!
+//! ```text
+//!   entries:  in the data file | known to be committed | perhaps committed
+//!             ─────────────────┼───────────────────────┼───────────────────┼─▶ index
+//!                          Checkpoint                Commit               End
+//! ```
+//!
+//! A replica saves its commit index late. Clients may therefore have an answer for the entries
+//! after [`ReplayLimit::Commit`], and only [`ReplayLimit::End`] has all that this replica stored.
+
+use std::io;
+use std::ops::Range;
+use std::path::Path;
+use std::sync::Arc;
+
+use nbd_log::io::{CopyOnWriteDisk, Disk, DiskLock};
+use nbd_model::limits::{BLOCK_BYTES, MUTATION_BYTES_MAX, to_usize};
+use nbd_model::{Extent, FormatLevel, LogIndex, MembershipChange, ShardId, VolumeInfo};
+use parking_lot::Mutex;
+
+use crate::identity::{DISCARD_ALL_FILE, DISCARD_LOG_FILE, IDENTITY_FILE, Identity};
+use crate::limits::DAMAGED_RANGES_MAX;
+use crate::node::{io_error, take_lock};
+use crate::recovery::DecodeChange;
+use crate::{
+    DamagedBlock, EntryContent, NodeStore, OpenError, ReadError, RecoveredShard, ShardReader,
+    StoreOptions,
+};
+
+/// The number of extents that one query returns.
+const EXTENTS_MAX: usize = 1024;
+
+/// How much of the log is replayed on top of the last checkpoint.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ReplayLimit {
+    /// Nothing. The log is not read, so it may be damaged.
+    Checkpoint,
+    /// The entries that the replica knew to be committed.
+    Commit,
+    /// All entries.
+    End,
+}
+
+/// Why a data directory could not be read.
+#[derive(Debug, thiserror::Error)]
+pub enum OfflineError {
+    /// The directory is missing or cannot be listed.
+    #[error("cannot list the directory")]
+    Directory(#[source] io::Error),
+    /// The directory has no identity file.
+    #[error("the directory holds no data of a node")]
+    NoStore,
+    /// The node has given up the contents.
+    #[error("the node has begun to delete this damaged data, because other replicas hold it")]
+    Discarded,
+    /// The store does not open.
+    #[error(transparent)]
+    Open(#[from] OpenError),
+}
+
+/// A data directory that is open for reading. No node can start in it meanwhile.
+#[derive(Debug)]
+pub struct OfflineStore {
+    /// The owner of the directory.
+    pub identity: Identity,
+    /// The shards, by number.
+    pub shards: Vec<OfflineShard>,
+    _lock: Box<dyn DiskLock>,
+}
+
+/// The replica of one shard.
+#[derive(Debug)]
+pub struct OfflineShard {
+    /// The shard.
+    pub shard: ShardId,
+    /// Reads the state after the last replayed entry.
+    pub reader: ShardReader,
+    /// The last replayed entry that is known to be committed.
+    pub committed: LogIndex,
+    /// The last entry that was read, whether it was replayed or not.
+    pub last: LogIndex,
+    /// The number of voters.
+    pub voters: usize,
+    /// Whether this replica is one of the voters. Others may have an incomplete copy.
+    pub is_voter: bool,
+}
+
+impl OfflineStore {
+    /// Opens `dir`, and replays the log up to `limit`. See [`StoreOptions`] for the other
+    /// arguments.
+    ///
+    /// # Errors
+    /// A node runs in the directory ([`OpenError::Locked`]), or the store is missing or damaged.
+    pub fn open(
+        dir: &Path,
+        limit: ReplayLimit,
+        level_max: FormatLevel,
+        decode_change: fn(&[u8]) -> Option<MembershipChange>,
+    ) -> Result<Self, OfflineError> {
+        let disk = Arc::new(CopyOnWriteDisk::open(dir).map_err(OfflineError::Directory)?);
+        let lock = take_lock(&*disk)?;
+        let exists = |name| disk.exists(name).map_err(io_error("list the data directory"));
+        if !exists(IDENTITY_FILE)? && !exists(DISCARD_LOG_FILE)? {
+            let is_discarded = exists(DISCARD_ALL_FILE)?;
+            return Err(if is_discarded { OfflineError::Discarded } else { OfflineError::NoStore });
+        }
+        let identity = Identity::peek(&*disk).map_err(OpenError::from)?;
+        let identity = identity.ok_or(OfflineError::NoStore)?;
+        let shards = crate::stored_shards(&*disk)?.ok_or(OpenError::MetadataLost)?;
+        if limit == ReplayLimit::Checkpoint && !exists(DISCARD_LOG_FILE)? {
+            // The store finds this name, and drops the log from the view in memory.
+            disk.rename(IDENTITY_FILE, DISCARD_LOG_FILE).map_err(io_error("read the identity"))?;
+        }
+        // Nothing is appended, so the sizes of the log do not matter.
+        let options = StoreOptions {
+            cluster: identity.cluster,
+            node: identity.node,
+            shards: shards.into_iter().collect(),
+            segment_bytes: identity.segment_bytes,
+            log_bytes_max: 1 << 40,
+            log_cache_bytes: 0,
+            checkpoint_log_bytes: 1 << 30,
+            meta_cache_bytes: 1 << 20,
+            space_reserve_bytes: 0,
+            level_max,
+            decode_change,
+            fault: None,
+            rng_seed: [0; 32],
+        };
+        let store = NodeStore::open(disk, options)?;
+        let shards = store.shards.into_iter().map(|shard| replay_tail(shard, limit, decode_change));
+        let shards = shards.collect::<Result<_, _>>()?;
+        Ok(Self { identity: store.identity, shards, _lock: lock })
+    }
+
+    /// The volume with this name, and its shard.
+    #[must_use]
+    pub fn volume(&self, name: &str) -> Option<(&OfflineShard, OfflineVolume)> {
+        self.shards.iter().find_map(|shard| {
+            let (info, reader) = (shard.reader.volume_by_name(name)?, shard.reader.clone());
+            Some((shard, OfflineVolume { info, reader, damaged: Mutex::default() }))
+        })
+    }
+}
+
+/// Applies the entries after the commit index, if `limit` includes them.
+fn replay_tail(
+    recovered: RecoveredShard,
+    limit: ReplayLimit,
+    decode_change: DecodeChange,
+) -> Result<OfflineShard, OpenError> {
+    let RecoveredShard { shard, mut writer, reader, raft, .. } = recovered;
+    for entry in raft.tail.iter().filter(|_| limit == ReplayLimit::End) {
+        let content = EntryContent::of(entry.kind, &entry.data, decode_change);
+        writer.apply(entry.index, entry.term, content, entry.position)?;
+    }
+    let membership = reader.membership();
+    Ok(OfflineShard {
+        shard,
+        committed: raft.applied,
+        last: raft.tail.last().map_or(raft.applied, |entry| entry.index),
+        voters: reader.replicas().iter().filter(|it| membership.is_voter(it.id)).count(),
+        is_voter: reader.formation().is_some_and(|it| membership.is_voter(it.replica)),
+        reader,
+    })
+}
+
+/// A volume of an [`OfflineStore`], which must stay open. All methods may block.
+#[derive(Debug)]
+pub struct OfflineVolume {
+    info: VolumeInfo,
+    reader: ShardReader,
+    /// The damaged bytes that reads have found, in any order.
+    damaged: Mutex<Vec<Range<u64>>>,
+}
+
+impl OfflineVolume {
+    /// The name, size and other metadata.
+    #[must_use]
+    pub const fn info(&self) -> &VolumeInfo {
+        &self.info
+    }
+
+    /// Whether some chunks are newer than the replayed entries. A resync copies chunks ahead of the
+    /// log, so the volume then mixes data of different times.
+    ///
+    /// # Errors
+    /// A failure of the metadata database.
+    pub fn is_ahead_of_log(&self) -> Result<bool, ReadError> {
+        Ok(self.reader.newest_stored_change(&self.info)? > self.reader.applied())
+    }
+
+    /// The extents from `offset` on: at least one, covering at most `len` bytes.
+    ///
+    /// # Errors
+    /// As [`ShardReader::block_status`].
+    pub fn extents(&self, offset: u64, len: u64) -> Result<Vec<Extent>, ReadError> {
+        self.reader.block_status(self.info.id, offset, len, EXTENTS_MAX)
+    }
+
+    /// Fills `buf`, and verifies all checksums. Damaged blocks read as zeroes, and are recorded for
+    /// [`damaged`](Self::damaged). Returns whether all blocks were intact.
+    ///
+    /// # Errors
+    /// As [`ShardReader::resolve`], the disk or the database fails, or the volume has more than
+    /// [`DAMAGED_RANGES_MAX`] damaged ranges.
+    pub fn read(&self, offset: u64, buf: &mut [u8]) -> Result<bool, ReadError> {
+        let (volume, end) = (self.info.id, offset + buf.len() as u64);
+        let blocks = self.reader.resolve(volume, offset, buf.len() as u64)?.read_undamaged(buf)?;
+        let mut damaged = self.damaged.lock();
+        for &DamagedBlock { block, place, crc } in &blocks {
+            let range = (block * BLOCK_BYTES).max(offset)..((block + 1) * BLOCK_BYTES).min(end);
+            buf[to_usize(range.start - offset)..to_usize(range.end - offset)].fill(0);
+            if damaged.len() >= DAMAGED_RANGES_MAX {
+                return Err(ReadError::Corrupt { volume, block, place, crc });
+            }
+            push_merged(&mut damaged, range);
+        }
+        Ok(blocks.is_empty())
+    }
+
+    /// Reads all data, so that [`damaged`](Self::damaged) is complete.
+    ///
+    /// # Errors
+    /// As [`read`](Self::read).
+    pub fn scan(&self) -> Result<(), ReadError> {
+        let (mut at, mut buf) = (0, vec![0; to_usize(MUTATION_BYTES_MAX)]);
+        while at < self.info.size {
+            for extent in self.extents(at, self.info.size - at)? {
+                let end = at + extent.len;
+                while !extent.status.zero && at < end {
+                    let len = (end - at).min(MUTATION_BYTES_MAX);
+                    self.read(at, &mut buf[..to_usize(len)])?;
+                    at += len;
+                }
+                at = end;
+            }
+        }
+        Ok(())
+    }
+
+    /// The damaged byte ranges that reads have found so far, sorted and merged.
+    #[must_use]
+    pub fn damaged(&self) -> Vec<Range<u64>> {
+        let mut found = self.damaged.lock().clone();
+        found.sort_unstable_by_key(|range| range.start);
+        let mut merged = Vec::new();
+        found.into_iter().for_each(|range| push_merged(&mut merged, range));
+        merged
+    }
+}
+
+/// Appends `range`, or extends the last range if `range` begins within it or at its end.
+fn push_merged(ranges: &mut Vec<Range<u64>>, range: Range<u64>) {
+    match ranges.last_mut() {
+        Some(last) if (last.start..=last.end).contains(&range.start) => {
+            last.end = last.end.max(range.end);
+        }
+        _ => ranges.push(range),
+    }
+}

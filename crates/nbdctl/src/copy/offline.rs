@@ -1,0 +1,162 @@
+//! A volume in the data directory of a stopped node, as the source of an export.
+
+use std::ops::Range;
+use std::path::Path;
+use std::sync::Arc;
+
+use anyhow::{Context as _, Result, bail};
+use nbd_store::offline::{OfflineStore, OfflineVolume};
+use tokio::task::spawn_blocking;
+
+use super::endpoint::Region;
+use super::progress::Progress;
+use crate::data_dir::{self, DataDirFlags};
+use crate::failure::{FAILED, Failure, NOT_FOUND};
+use crate::{human, shell};
+
+/// The number of damaged ranges that an error names.
+const RANGES_NAMED_MAX: usize = 100;
+
+/// A read has found a damaged block.
+#[derive(Debug)]
+struct Damaged;
+
+impl std::fmt::Display for Damaged {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("a block is damaged")
+    }
+}
+
+/// A volume that is read from a data directory.
+#[derive(Debug)]
+pub(super) struct StoredVolume {
+    volume: OfflineVolume,
+    /// Whether damaged blocks read as zeroes, instead of failing the read.
+    zero_damaged: bool,
+    /// Identifies the content, so that an export resumes only from the same one.
+    origin: String,
+    _store: OfflineStore,
+}
+
+impl StoredVolume {
+    /// Finds the volume `name` in `store`, and tells the user what its content covers.
+    pub(super) fn new(
+        store: OfflineStore,
+        dir: &Path,
+        flags: &DataDirFlags,
+        name: &str,
+        zero_damaged: bool,
+        progress: &Progress,
+    ) -> Result<Self> {
+        let Some((shard, volume)) = store.volume(name) else {
+            let shards: Vec<String> = store.shards.iter().map(|it| it.shard.to_string()).collect();
+            let (dir, shards) = (dir.display().to_string(), shards.join(", "));
+            let message =
+                format!("there is no volume {name:?} in {dir}, which holds shards [{shards}]");
+            let hint =
+                format!("`nbdctl volume list --data-dir {}` shows its volumes", shell::word(&dir));
+            bail!(Failure::new(NOT_FOUND, message).hint(hint));
+        };
+        progress.info(&flags.coverage(&store, shard));
+        match data_dir::caveat(shard) {
+            Some(caveat) if shard.is_voter => progress.info(&caveat),
+            Some(warning) => progress.warn(&warning),
+            None => {}
+        }
+        if volume.is_ahead_of_log().context("read the metadata of the volume")? {
+            progress.warn(
+                "warning: the node was copying this volume from another replica, so the image \
+                 mixes old and new data; prefer the directory of another node",
+            );
+        }
+        let (directory, entry) = (store.identity.directory, shard.reader.applied());
+        let origin = format!("directory {directory:032x}, entry {entry}, zeroes {zero_damaged}");
+        Ok(Self { volume, zero_damaged, origin, _store: store })
+    }
+
+    pub(super) fn size(&self) -> u64 {
+        self.volume.info().size
+    }
+
+    pub(super) fn origin(&self) -> &str {
+        &self.origin
+    }
+
+    pub(super) async fn regions(self: &Arc<Self>, offset: u64, len: u64) -> Result<Vec<Region>> {
+        let this = Arc::clone(self);
+        let extents = spawn_blocking(move || this.volume.extents(offset, len)).await?;
+        let extents = extents.with_context(|| format!("find the data after offset {offset}"))?;
+        Ok(extents.iter().map(|it| Region { len: it.len, zero: it.status.zero }).collect())
+    }
+
+    pub(super) async fn read(
+        self: &Arc<Self>,
+        offset: u64,
+        mut buffer: Vec<u8>,
+    ) -> Result<Vec<u8>> {
+        let this = Arc::clone(self);
+        spawn_blocking(move || {
+            let read = this.volume.read(offset, &mut buffer);
+            let is_intact = read.with_context(|| format!("read the volume at offset {offset}"))?;
+            if is_intact || this.zero_damaged { Ok(buffer) } else { bail!(Damaged) }
+        })
+        .await?
+    }
+
+    /// Adds the damaged ranges to the result of an export.
+    pub(super) async fn report_damage(
+        self: &Arc<Self>,
+        exported: Result<()>,
+        progress: &Progress,
+    ) -> Result<()> {
+        match exported {
+            Ok(()) => {
+                for range in self.volume.damaged() {
+                    progress
+                        .warn(&format!("warning: {}, and exported as zeroes", describe(&range)));
+                }
+                Ok(())
+            }
+            Err(error) if error.is::<Damaged>() => {
+                progress.info("a block is damaged; checking the rest of the volume");
+                let this = Arc::clone(self);
+                let scanned = spawn_blocking(move || this.volume.scan()).await?;
+                let failure = self.damage_failure();
+                bail!(match scanned {
+                    Ok(()) => failure,
+                    Err(error) => failure.note(format!("the check is incomplete: {error}")),
+                })
+            }
+            Err(error) => Err(error),
+        }
+    }
+
+    fn damage_failure(&self) -> Failure {
+        let damaged = self.volume.damaged();
+        let total = human::size(damaged.iter().map(|range| range.end - range.start).sum());
+        let ranges = human::counted(damaged.len() as u64, "range");
+        let name = human::name(&self.volume.info().name);
+        let failure =
+            Failure::new(FAILED, format!("volume {name} has {total} of damaged data in {ranges}"));
+        let named = damaged.iter().take(RANGES_NAMED_MAX).map(describe);
+        named.fold(failure, Failure::note).hint(
+            "use the directory of another node, or add --zero-damaged to export these ranges as \
+             zeroes and list all of them",
+        )
+    }
+}
+
+fn describe(range: &Range<u64>) -> String {
+    format!("{} bytes at offset {} are damaged", range.end - range.start, range.start)
+}
+
+/// Refuses to write an image anywhere within the data directory `dir`.
+pub(super) fn refuse_target_within(dir: &Path, directory_of_file: &Path) -> Result<(), Failure> {
+    match (dir.canonicalize(), directory_of_file.canonicalize()) {
+        (Ok(dir), Ok(target)) if target.starts_with(&dir) => {
+            Err(Failure::usage("the image must be outside of the data directory"))
+        }
+        // Opening the directory or the image reports other errors.
+        _ => Ok(()),
+    }
+}

@@ -1,0 +1,138 @@
+//! Opens the data directory of a stopped node, for `volume list` and `export`.
+
+use std::path::{Path, PathBuf};
+
+use nbd_api::time::from_millis;
+use nbd_api::{ListedVolume, Volume};
+use nbd_store::offline::{OfflineError, OfflineShard, OfflineStore, ReplayLimit};
+use nbd_store::{Damage, OpenError};
+
+use crate::api::ApiFlags;
+use crate::failure::{CONFLICT, FAILED, Failure, NOT_FOUND};
+use crate::human;
+
+/// Flags of the commands that can read a data directory.
+#[derive(Debug, Clone, Default, clap::Args)]
+pub(crate) struct DataDirFlags {
+    /// Read the data directory of a stopped node instead of a cluster. The directory is never
+    /// changed.
+    #[arg(long, value_name = "DIR")]
+    pub(crate) data_dir: Option<PathBuf>,
+
+    /// How much of the directory's log to include. Default: end.
+    #[arg(long, requires = "data_dir", value_name = "POINT")]
+    up_to: Option<UpTo>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
+enum UpTo {
+    /// All entries: every write that this node has stored.
+    End,
+    /// Only the entries that the node knew to be committed. May lack acknowledged writes.
+    Commit,
+    /// No entries. Works with a damaged log.
+    Checkpoint,
+}
+
+impl DataDirFlags {
+    /// Opens `dir`, which is the value of `--data-dir`. May block for long.
+    pub(crate) fn open(&self, dir: &Path, api_flags: &ApiFlags) -> Result<OfflineStore, Failure> {
+        if let Some(flag @ ("--server" | "--token-file")) = api_flags.first_set() {
+            return Err(Failure::usage(format!("--data-dir uses no control API; remove {flag}")));
+        }
+        let limit = match self.up_to {
+            None | Some(UpTo::End) => ReplayLimit::End,
+            Some(UpTo::Commit) => ReplayLimit::Commit,
+            Some(UpTo::Checkpoint) => ReplayLimit::Checkpoint,
+        };
+        let level_max = nbd_service::format_level_max();
+        OfflineStore::open(dir, limit, level_max, nbd_consensus::decode_change)
+            .map_err(|error| open_failure(dir, error))
+    }
+
+    /// Says which entries of a shard the result covers.
+    pub(crate) fn coverage(&self, store: &OfflineStore, shard: &OfflineShard) -> String {
+        let (node, applied) = (&store.identity.node, shard.reader.applied());
+        let open = shard.last.0 - shard.committed.0;
+        let detail = match self.up_to {
+            Some(UpTo::Checkpoint) => ", the last checkpoint; later writes are missing".to_owned(),
+            _ if open == 0 => ", the end of its log".to_owned(),
+            Some(UpTo::Commit) => {
+                format!("; {open} later entries are left out, and may hold acknowledged writes")
+            }
+            None | Some(UpTo::End) => format!(
+                ", the end of its log; entries after {} may include writes that no client got an \
+                 answer for",
+                shard.committed
+            ),
+        };
+        format!("shard {} on node {node}: read up to entry {applied}{detail}", shard.shard)
+    }
+}
+
+/// Says what a replica may lack, or `None` if it is the only voter.
+pub(crate) fn caveat(shard: &OfflineShard) -> Option<String> {
+    let (number, voters) = (shard.shard, shard.voters);
+    if !shard.is_voter {
+        return Some(format!(
+            "warning: this node is no voter of shard {number}, so its copy may be incomplete or old"
+        ));
+    }
+    (voters > 1).then(|| {
+        format!(
+            "shard {number} has {voters} voters: writes that only the others stored are missing; \
+             compare the entry with their directories"
+        )
+    })
+}
+
+/// All volumes of the directory, in the form of the control API.
+pub(crate) fn volumes(store: &OfflineStore) -> Vec<ListedVolume> {
+    let mut listed = Vec::new();
+    for OfflineShard { shard, reader, .. } in &store.shards {
+        for info in reader.volumes() {
+            let volume = Volume {
+                name: info.name.to_string(),
+                id: format!("{:016x}", info.id.0),
+                shard: shard.0,
+                size: info.size,
+                description: info.description.to_string(),
+                labels: (*info.labels).clone(),
+                created: from_millis(info.created_ms),
+                modified: from_millis(info.modified_ms),
+            };
+            // Damaged metadata of one volume must not hide the others.
+            let allocated = reader.allocated_bytes(info.id).ok();
+            listed.push(ListedVolume { volume, allocated, attached: None });
+        }
+    }
+    listed
+}
+
+fn open_failure(dir: &Path, error: OfflineError) -> Failure {
+    let (code, hint) = match &error {
+        OfflineError::Directory(cause) if cause.kind() == std::io::ErrorKind::NotFound => {
+            (NOT_FOUND, None)
+        }
+        OfflineError::NoStore => (NOT_FOUND, node_below(dir)),
+        OfflineError::Open(OpenError::Locked { .. }) => {
+            let message = format!("a running node uses {}", dir.display());
+            let hint = "stop the node, or omit --data-dir to read from the cluster";
+            return Failure::new(CONFLICT, message).hint(hint);
+        }
+        OfflineError::Open(cause) if cause.damage() == Some(Damage::Log) => {
+            (FAILED, Some("--up-to checkpoint reads the volumes without the log".to_owned()))
+        }
+        _ => (FAILED, None),
+    };
+    let error = anyhow::Error::from(error).context(format!("cannot read {}", dir.display()));
+    hint.into_iter().fold(Failure::with_code(code, &error), Failure::hint)
+}
+
+/// A hint at a node's directory below `dir`. `nbdctl up` and the systemd units keep them there.
+fn node_below(dir: &Path) -> Option<String> {
+    let below = dir.read_dir().ok()?.filter_map(|entry| Some(entry.ok()?.path()));
+    let node = below.filter(|path| path.join("identity").exists()).min()?;
+    let node = human::visible(&node.display().to_string());
+    Some(format!("name the directory of one node, such as {node}"))
+}
