@@ -1,6 +1,9 @@
-//! `nbdctl import` and `nbdctl export`: copy images into and out of volumes.
+//! `nbdctl import`, `export`, `backup` and `restore`: copy images into and out of volumes.
 //!
 //! - `import`, `export`: the commands, with their checks before and after the copy.
+//! - `backup`, `restore`: run one export or import for each volume.
+//! - `manifest`: the files of a backup.
+//! - `managed`: the control API and the NBD server of a backup or restore.
 //! - `endpoint`: a source or target, either a raw image (`file`) or an NBD export (`remote`).
 //! - `offline`: a source in the data directory of a stopped node.
 //! - `qemu`: serves images of other formats through a private `qemu-nbd`.
@@ -13,6 +16,7 @@
 //! - `resume`: decides whether an import resumes or starts over.
 //! - `progress`: shows the progress to the user.
 
+mod backup;
 mod claim;
 mod endpoint;
 mod engine;
@@ -21,10 +25,13 @@ mod file;
 mod format;
 mod import;
 mod journal;
+mod managed;
+mod manifest;
 mod offline;
 mod progress;
 mod qemu;
 mod remote;
+mod restore;
 mod resume;
 mod stream;
 mod verify;
@@ -48,9 +55,11 @@ use crate::failure::{FAILED, Failure};
 use crate::human;
 use crate::volume_ref::{self, Existence, VolumeRef};
 
+pub(crate) use self::backup::Args as BackupArgs;
 pub(crate) use self::export::Args as ExportArgs;
 pub(crate) use self::import::Args as ImportArgs;
 pub(crate) use self::journal::state_directory;
+pub(crate) use self::restore::Args as RestoreArgs;
 
 /// The only format that does not need qemu.
 const RAW: &str = "raw";
@@ -61,7 +70,7 @@ const RESUME_MESSAGE: &str = "interrupted; repeat the command to resume";
 /// Number of worker threads. The kernel does most of the work, so more threads would only wait.
 const THREADS: usize = 4;
 
-/// Flags that `import` and `export` share.
+/// Flags that all copies share.
 #[derive(Debug, Clone, clap::Args)]
 pub(crate) struct CopyFlags {
     /// The NBD address of the load balancer or of any replica.
@@ -116,6 +125,18 @@ pub(crate) fn export(args: ExportArgs, api_flags: &ApiFlags) -> Result<(), Failu
         RESUME_MESSAGE
     };
     run(&progress, interrupted, export::run(&args, api_flags, Arc::clone(&progress)))
+}
+
+/// Copies all volumes into a directory.
+pub(crate) fn backup(args: &BackupArgs, api_flags: &ApiFlags) -> Result<(), Failure> {
+    let progress = Arc::new(Progress::new(args.common.quiet));
+    run(&progress, RESUME_MESSAGE, backup::run(args, api_flags, &progress))
+}
+
+/// Creates the volumes of a backup.
+pub(crate) fn restore(args: &RestoreArgs, api_flags: &ApiFlags) -> Result<(), Failure> {
+    let progress = Arc::new(Progress::new(args.common.quiet));
+    run(&progress, RESUME_MESSAGE, restore::run(args, api_flags, &progress))
 }
 
 /// Runs a copy and shows its progress, until the copy finishes or a signal arrives.

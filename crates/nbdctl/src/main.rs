@@ -5,7 +5,7 @@
 //! - `service` (in `program`) runs one service, as does a link with the name of the service.
 //! - `volume`, `session`, `shard`, `node`, `cluster`, `operation`, `health` and `top` use the
 //!   control API.
-//! - `copy` (import and export) and `attach` access volumes over NBD.
+//! - `copy` (import, export, backup and restore) and `attach` access volumes over NBD.
 //! - `replica` calls one replica directly, without a control API.
 //! - `probe` sends one HTTP request.
 //!
@@ -114,6 +114,10 @@ enum Command {
     Import(Box<copy::ImportArgs>),
     /// Copy a volume into an image.
     Export(Box<copy::ExportArgs>),
+    /// Copy all volumes, with their sizes, labels and descriptions, into a directory.
+    Backup(Box<copy::BackupArgs>),
+    /// Create the volumes of a backup.
+    Restore(Box<copy::RestoreArgs>),
     /// Show and change the replicas of a shard. For use without a control API.
     Replica(Box<replica::Args>),
     /// Distribute NBD clients over several load balancers.
@@ -196,6 +200,8 @@ fn main() -> ExitCode {
         }
         Command::Import(args) => return exit_code(copy::import(*args, &api_flags)),
         Command::Export(args) => return exit_code(copy::export(*args, &api_flags)),
+        Command::Backup(args) => copy::backup(&args, &api_flags),
+        Command::Restore(args) => copy::restore(&args, &api_flags),
         Command::Balance(args) => {
             return without_api(&api_flags, || exit_code(nbd_balance::program::run(*args)));
         }

@@ -80,9 +80,7 @@ impl VolumeRef {
         key: Option<String>,
     ) -> Result<Self, Failure> {
         let client = Arc::new(Client::new(Settings::load(api_flags)?));
-        wait_for_greeting(nbd, retry_for).await.map_err(|error| {
-            Failure::new(UNAVAILABLE, format!("no NBD server at {nbd}: {error}")).hint(NBD_HINT)
-        })?;
+        require_server(nbd, retry_for).await?;
         let asked = Arc::clone(&client);
         let created = tokio::task::spawn_blocking(move || {
             asked.create(&Url::new("/volumes"), &volume, key.as_deref())?.parse::<Volume>()
@@ -91,7 +89,8 @@ impl VolumeRef {
         Ok(Self::new(client, volume))
     }
 
-    fn new(client: Arc<Client>, volume: Volume) -> Self {
+    /// A reference to a volume that `client` has reported.
+    pub(crate) fn new(client: Arc<Client>, volume: Volume) -> Self {
         let Volume { name, id, size, .. } = volume;
         Self { client, name, id, size }
     }
@@ -193,6 +192,13 @@ async fn check_export_list(
         Ok(true) => Existence::Unlisted(why, missing(name)),
         _ => Existence::Unknown(why),
     }
+}
+
+/// Fails unless an NBD server answers at `nbd` within `retry_for`.
+pub(crate) async fn require_server(nbd: &HostPort, retry_for: Duration) -> Result<(), Failure> {
+    wait_for_greeting(nbd, retry_for).await.map_err(|error| {
+        Failure::new(UNAVAILABLE, format!("no NBD server at {nbd}: {error}")).hint(NBD_HINT)
+    })
 }
 
 /// Retries for `retry_for` while `nbd` accepts connections but sends no greeting, as a proxy does

@@ -292,7 +292,7 @@ async fn first_data(source: &Endpoint) -> Result<Option<KnownData>> {
     Ok(None)
 }
 
-fn directory_of(file: &Path) -> &Path {
+pub(super) fn directory_of(file: &Path) -> &Path {
     match file.parent() {
         Some(directory) if directory != Path::new("") => directory,
         _ => Path::new("."),
@@ -391,7 +391,7 @@ fn rename(part: &Path, file: &Path, overwrite: bool) -> Result<()> {
 }
 
 /// Makes the image durable under its name.
-fn complete(part: &Path, file: &Path, overwrite: bool) -> Result<()> {
+pub(super) fn complete(part: &Path, file: &Path, overwrite: bool) -> Result<()> {
     let about = || format!("sync {}", part.display());
     File::open(part).and_then(|part| part.sync_all()).with_context(about)?;
     rename(part, file, overwrite)?;

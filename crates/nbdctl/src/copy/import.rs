@@ -71,6 +71,14 @@ pub(crate) struct Args {
     pub(super) common: CopyFlags,
 }
 
+impl Args {
+    /// The flags for a raw import that overwrites only what an interrupted run has written.
+    pub(super) fn raw(file: PathBuf, volume: ExportName, common: CopyFlags) -> Self {
+        let format = Some(RAW.to_owned());
+        Self { file, volume, format, create: false, size: None, overwrite: false, common }
+    }
+}
+
 pub(super) async fn run(
     args: &Args,
     api_flags: &ApiFlags,
@@ -88,15 +96,21 @@ pub(super) async fn run(
         }
         return Ok(from_stream(args, api_flags, progress).await?);
     }
-    Ok(from_file(args, api_flags, progress).await?)
+    // Check the file first. With swapped arguments, the lookup would recommend `--create`.
+    LocalFile::open(&args.file)?;
+    let known = find(args, api_flags, &progress).await?;
+    Ok(from_file(args, known, api_flags, progress).await?)
 }
 
-async fn from_file(args: &Args, api_flags: &ApiFlags, progress: Arc<Progress>) -> Result<()> {
+/// Imports a file. `known` is the volume, if a control API has reported it.
+pub(super) async fn from_file(
+    args: &Args,
+    known: Option<VolumeRef>,
+    api_flags: &ApiFlags,
+    progress: Arc<Progress>,
+) -> Result<()> {
     let started_at = Instant::now();
     let Args { file, volume, common, .. } = args;
-    // Check the file first. With swapped arguments, the lookup would recommend `--create`.
-    LocalFile::open(file)?;
-    let known = find(args, api_flags, &progress).await?;
     // Record the identity before the first read, to detect any change during the copy.
     let identity = Identity::of(file)?;
     let (source, format, _server) = open(args, &progress).await?;

@@ -85,6 +85,12 @@ impl Progress {
         self.transferred.fetch_add(bytes, Ordering::Relaxed);
     }
 
+    /// Resets the counters for the next of several copies.
+    pub(super) fn next_copy(&self) {
+        self.transferred.store(0, Ordering::Relaxed);
+        self.begin(0, 0);
+    }
+
     /// Bytes of data transferred so far, without zeroes.
     pub(super) fn transferred(&self) -> u64 {
         self.transferred.load(Ordering::Relaxed)

@@ -116,6 +116,8 @@ fn help_has_examples() {
         "operation cancel",
         "health",
         "top",
+        "backup",
+        "restore",
         "completions",
     ] {
         let words = command.split(' ').filter(|word| !word.is_empty()).chain(["--help"]);

@@ -2,6 +2,7 @@
 
 #![expect(clippy::unwrap_used, reason = "a helper of a test fails like the test")]
 
+mod backup;
 mod data_dir;
 mod lost_output;
 mod managed;

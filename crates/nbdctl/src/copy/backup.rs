@@ -1,0 +1,211 @@
+//! `nbdctl backup`: exports all volumes into a directory.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::{self, DirBuilder, File, TryLockError};
+use std::io::{ErrorKind, Write as _};
+use std::os::unix::fs::DirBuilderExt as _;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use anyhow::{Context as _, Result, bail};
+use nbd_api::{Cluster, Timestamp, Volume, VolumeDetails};
+
+use super::CopyFlags;
+use super::endpoint::Endpoint;
+use super::export::{self, Source};
+use super::file::LocalFile;
+use super::journal::with_suffix;
+use super::managed::{FailedVolumes, ManagedCluster, export_name};
+use super::manifest::{self, IMAGES_DIR, MANIFEST_FILE, Manifest, SavedVolume, UNFINISHED_FILE};
+use super::progress::Progress;
+use crate::api::{ApiFlags, ListScope, Url};
+use crate::failure::{CONFLICT, Failure};
+use crate::{human, output};
+
+/// Flags of `nbdctl backup`.
+#[derive(Debug, clap::Args)]
+#[command(after_help = "\
+The backup has one sparse raw image for each volume. It is complete once DIR/manifest.json exists.
+Repeat the command to continue an interrupted backup. It keeps the finished images, unless --restart
+is set.
+
+A backup is no snapshot. If a client writes to a volume meanwhile, the image may mix old and new
+data. nbdctl warns about each volume with attached clients.
+
+Examples:
+  nbdctl backup /mnt/backups/monday
+  nbdctl restore /mnt/backups/monday --check")]
+pub(crate) struct Args {
+    /// A new or empty directory. Its parent must exist.
+    #[arg(value_name = "DIR")]
+    dir: PathBuf,
+
+    #[command(flatten)]
+    pub(super) common: CopyFlags,
+}
+
+pub(super) async fn run(
+    args: &Args,
+    api_flags: &ApiFlags,
+    progress: &Arc<Progress>,
+) -> Result<(), Failure> {
+    let cluster = ManagedCluster::new(api_flags, &args.common, progress)?;
+    let about: Cluster = cluster.client.fetch(&Url::new("/cluster"))?;
+    let mut volumes: Vec<Volume> = Vec::new();
+    let missing = cluster.client.pages(&Url::new("/volumes"), ListScope::All, |page| {
+        volumes.extend(page);
+        Ok(())
+    })?;
+    let mut backup = Unfinished::open(&args.dir, args.common.restart)?;
+    let (mut saved, mut failed) = (Vec::new(), FailedVolumes::default());
+    for volume in &volumes {
+        if let Some(earlier) = backup.take_earlier(volume) {
+            let (name, copied) = (human::name(&volume.name), earlier.copied);
+            progress.info(&format!("keeping the image of {name} from {copied:.0}"));
+            saved.push(earlier);
+            continue;
+        }
+        match save(args, &cluster, &volume.name, progress).await {
+            Ok(Some(volume)) => {
+                backup.record(&volume)?;
+                saved.push(volume);
+            }
+            Ok(None) => progress.warn(&format!("{} was deleted", human::name(&volume.name))),
+            Err(failure) => failed.add(&volume.name, failure, progress)?,
+        }
+    }
+    let unfinished = "the backup is unfinished; repeat the command to continue";
+    failed.check(unfinished)?;
+    output::check_complete(&missing).map_err(|failure| failure.note(unfinished))?;
+    let count = human::counted(saved.len() as u64, "volume");
+    let attached = saved.iter().filter(|volume| volume.attached > 0).count();
+    let (version, finished) = (manifest::VERSION, Timestamp::now());
+    backup.finish(&Manifest { version, cluster: about.name, finished, volumes: saved })?;
+    let caveat = match attached {
+        0 => String::new(),
+        attached => format!("; {attached} had attached clients, and may mix old and new data"),
+    };
+    progress.info(&format!("backed up {count} to {}{caveat}", args.dir.display()));
+    Ok(())
+}
+
+/// Exports one volume. Returns `None` if it no longer exists.
+async fn save(
+    args: &Args,
+    cluster: &ManagedCluster<'_>,
+    name: &str,
+    progress: &Arc<Progress>,
+) -> Result<Option<SavedVolume>, Failure> {
+    let Some(VolumeDetails { volume, attached, sessions, .. }) = cluster.details(name).await?
+    else {
+        return Ok(None);
+    };
+    let (attached, copied) = (attached.unwrap_or(sessions), Timestamp::now());
+    if attached > 0 {
+        let name = human::name(name);
+        progress.warn(&format!(
+            "warning: {name} has attached clients; if they write, its image may mix old and new \
+             data"
+        ));
+    }
+    let endpoint = cluster.attach(&volume).await?;
+    let (size, file) = (endpoint.size(), manifest::file_name(&volume));
+    let path = args.dir.join(IMAGES_DIR).join(&file);
+    // Resuming compares only samples, so it could miss writes since the interruption.
+    let common = CopyFlags { restart: true, ..args.common.clone() };
+    let source = Source { endpoint, id: Some(volume.id), origin: common.nbd.to_string() };
+    progress.next_copy();
+    export::write(&export::Args::raw(export_name(name)?, path.clone(), common), source, progress)
+        .await?;
+    let image = Endpoint::File(Arc::new(LocalFile::open(&path)?));
+    let checksum = manifest::checksum(&image, progress).await?;
+    let Volume { name, description, labels, .. } = volume;
+    Ok(Some(SavedVolume { name, size, description, labels, file, checksum, copied, attached }))
+}
+
+/// The directory of a backup that this process is writing.
+struct Unfinished<'a> {
+    dir: &'a Path,
+    /// [`UNFINISHED_FILE`]. Its lock keeps other backups out.
+    list: File,
+    /// The volumes that earlier runs have copied, by name.
+    earlier: BTreeMap<String, SavedVolume>,
+}
+
+impl<'a> Unfinished<'a> {
+    fn open(dir: &'a Path, restart: bool) -> Result<Self> {
+        // Never create the parent: it may be missing because a disk is not mounted.
+        create_private_dir(dir)?;
+        let refusal = |why: &str| {
+            Failure::new(CONFLICT, format!("{} {why}", dir.display())).hint("name a new directory")
+        };
+        let is_complete = || dir.join(MANIFEST_FILE).exists();
+        let path = dir.join(UNFINISHED_FILE);
+        let mut entries = fs::read_dir(dir).with_context(|| format!("list {}", dir.display()))?;
+        if is_complete() {
+            bail!(refusal("holds a complete backup"));
+        }
+        if !path.exists() && entries.any(|it| !it.is_ok_and(|it| it.file_name() == "lost+found")) {
+            bail!(refusal("is not empty"));
+        }
+        let about = || format!("write to {}", path.display());
+        let list = File::options().append(true).create(true).open(&path).with_context(about)?;
+        match list.try_lock() {
+            Ok(()) if is_complete() => bail!(refusal("holds a complete backup")),
+            Ok(()) => {}
+            Err(TryLockError::WouldBlock) => bail!(refusal("is in use by another backup")),
+            Err(TryLockError::Error(error)) => return Err(error).with_context(about),
+        }
+        if restart {
+            list.set_len(0).and_then(|()| list.sync_data()).with_context(about)?;
+        }
+        create_private_dir(&dir.join(IMAGES_DIR))?;
+        let earlier = manifest::read_unfinished(dir)?.unwrap_or_default();
+        let earlier = earlier.into_iter().map(|saved| (saved.name.clone(), saved)).collect();
+        Ok(Self { dir, list, earlier })
+    }
+
+    /// The finished copy of `volume`, unless the volume was replaced or resized since.
+    fn take_earlier(&mut self, volume: &Volume) -> Option<SavedVolume> {
+        let saved = self.earlier.remove(&volume.name)?;
+        let is_same = saved.file == manifest::file_name(volume) && saved.size == volume.size;
+        let has_image = saved.image(self.dir).metadata().is_ok_and(|it| it.len() == saved.size);
+        let (description, labels) = (volume.description.clone(), volume.labels.clone());
+        (is_same && has_image).then_some(SavedVolume { description, labels, ..saved })
+    }
+
+    /// Notes durably that a volume is copied.
+    fn record(&mut self, volume: &SavedVolume) -> Result<()> {
+        // The line break comes first, because a crash may have cut the previous line short.
+        let line = format!("\n{}", serde_json::to_string(volume)?);
+        let written = self.list.write_all(line.as_bytes()).and_then(|()| self.list.sync_data());
+        written.with_context(|| format!("write to {}", self.dir.join(UNFINISHED_FILE).display()))
+    }
+
+    /// Removes what interrupted runs have left of deleted volumes, and writes the manifest.
+    fn finish(self, manifest: &Manifest) -> Result<()> {
+        let about = || format!("complete the backup in {}", self.dir.display());
+        let files: BTreeSet<&str> = manifest.volumes.iter().map(|it| it.file.as_str()).collect();
+        for entry in fs::read_dir(self.dir.join(IMAGES_DIR)).with_context(about)? {
+            let entry = entry.with_context(about)?;
+            let is_leftover = |name: &str| name.contains(".img") && !files.contains(name);
+            if entry.file_name().to_str().is_some_and(is_leftover) {
+                fs::remove_file(entry.path()).with_context(about)?;
+            }
+        }
+        let path = self.dir.join(MANIFEST_FILE);
+        let part = with_suffix(&path, ".part");
+        fs::write(&part, serde_json::to_string_pretty(manifest)? + "\n").with_context(about)?;
+        export::complete(&part, &path, false)?;
+        fs::remove_file(self.dir.join(UNFINISHED_FILE)).with_context(about)
+    }
+}
+
+/// Durably creates a directory that only its owner can read, unless it exists.
+fn create_private_dir(dir: &Path) -> Result<()> {
+    let created = match DirBuilder::new().mode(0o700).create(dir) {
+        Err(error) if error.kind() == ErrorKind::AlreadyExists => Ok(()),
+        created => created.and_then(|()| File::open(export::directory_of(dir))?.sync_all()),
+    };
+    created.with_context(|| format!("create the directory {}", dir.display()))
+}

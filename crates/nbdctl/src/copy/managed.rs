@@ -1,0 +1,110 @@
+//! The control API and the NBD server of a backup or restore.
+
+use std::sync::Arc;
+
+use anyhow::Context as _;
+use nbd_api::{Volume, VolumeDetails};
+use nbd_proto::ExportName;
+
+use super::CopyFlags;
+use super::endpoint::Endpoint;
+use super::progress::Progress;
+use super::remote::Remote;
+use crate::api::{ApiFlags, ApiResponse, Client, Settings, Url};
+use crate::failure::{CONFLICT, FAILED, Failure, NOT_ALLOWED, NOT_FOUND, UNAVAILABLE};
+use crate::human;
+use crate::volume_ref::VolumeRef;
+
+/// A blocking call of the control API.
+type Call = Box<dyn FnOnce(&Client) -> Result<ApiResponse, Failure> + Send>;
+
+/// A cluster whose control API is required.
+pub(super) struct ManagedCluster<'a> {
+    pub(super) client: Arc<Client>,
+    flags: &'a CopyFlags,
+    progress: &'a Arc<Progress>,
+}
+
+impl<'a> ManagedCluster<'a> {
+    pub(super) fn new(
+        api_flags: &ApiFlags,
+        flags: &'a CopyFlags,
+        progress: &'a Arc<Progress>,
+    ) -> Result<Self, Failure> {
+        Ok(Self { client: Arc::new(Client::new(Settings::load(api_flags)?)), flags, progress })
+    }
+
+    /// Runs `call` on another thread, so that signals and the progress display keep working.
+    pub(super) async fn call(&self, call: Call) -> Result<ApiResponse, Failure> {
+        let client = Arc::clone(&self.client);
+        tokio::task::spawn_blocking(move || call(&client)).await.context("call the control API")?
+    }
+
+    /// The volume with this name, if it exists.
+    pub(super) async fn details(&self, name: &str) -> Result<Option<VolumeDetails>, Failure> {
+        let url = volume_url(name);
+        match self.call(Box::new(move |client| client.get(&url))).await {
+            Ok(response) => response.parse().map(Some),
+            Err(failure) if failure.code() == NOT_FOUND => Ok(None),
+            Err(failure) => Err(failure),
+        }
+    }
+
+    pub(super) fn reference(&self, volume: &Volume) -> VolumeRef {
+        VolumeRef::new(Arc::clone(&self.client), volume.clone())
+    }
+
+    /// Attaches `volume`. Fails if the control API then sees no session, because a copy of the
+    /// cluster has the same volume names.
+    pub(super) async fn attach(&self, volume: &Volume) -> Result<Endpoint, Failure> {
+        let known = Some(self.reference(volume));
+        let config = self.flags.remote_config(&export_name(&volume.name)?, known);
+        let remote = Remote::open(config, Arc::clone(self.progress)).await?;
+        if self.details(&volume.name).await?.is_some_and(|details| details.sessions == 0) {
+            let message = format!("{} serves another cluster than the control API", self.flags.nbd);
+            let hint = "--nbd and --server must name the same cluster";
+            return Err(Failure::new(CONFLICT, message).hint(hint));
+        }
+        Ok(Endpoint::Remote(Arc::new(remote)))
+    }
+}
+
+pub(super) fn volume_url(name: &str) -> Url {
+    Url::new("/volumes").then(name)
+}
+
+pub(super) fn export_name(name: &str) -> Result<ExportName, Failure> {
+    Ok(ExportName::from_bytes(name.as_bytes()).context("NBD cannot carry this name")?)
+}
+
+/// The volumes that could not be copied. One bad volume must not keep the others from being copied.
+#[derive(Debug, Default)]
+pub(super) struct FailedVolumes {
+    codes: Vec<u8>,
+}
+
+impl FailedVolumes {
+    /// Reports the failure of a volume. Returns it instead if all further volumes would fail too.
+    pub(super) fn add(
+        &mut self,
+        name: &str,
+        failure: Failure,
+        progress: &Progress,
+    ) -> Result<(), Failure> {
+        if matches!(failure.code(), UNAVAILABLE | NOT_ALLOWED) {
+            return Err(failure);
+        }
+        progress.clear();
+        failure.report_as(&human::name(name));
+        self.codes.push(failure.code());
+        Ok(())
+    }
+
+    /// Fails if any volume has failed, with their common exit code. `effect` ends the message.
+    pub(super) fn check(&self, effect: &str) -> Result<(), Failure> {
+        let Some(&first) = self.codes.first() else { return Ok(()) };
+        let code = if self.codes.iter().all(|code| *code == first) { first } else { FAILED };
+        let volumes = human::counted(self.codes.len() as u64, "volume");
+        Err(Failure::new(code, format!("{volumes} failed: {effect}")))
+    }
+}

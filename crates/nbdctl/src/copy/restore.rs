@@ -1,0 +1,286 @@
+//! `nbdctl restore`: creates the volumes of a backup, and imports their images.
+//!
+//! A restore keeps its state in the cluster. A volume has a special description until its data is
+//! complete, so a repeated restore finds its own unfinished volumes from any machine.
+//!
+//! A restore never overwrites foreign data over NBD. It deletes a volume through the control API,
+//! which refuses while clients are attached, and creates the volume again.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use nbd_api::{CreateVolume, UpdateVolume, Volume};
+
+use super::endpoint::Endpoint;
+use super::file::LocalFile;
+use super::managed::{FailedVolumes, ManagedCluster, export_name, volume_url};
+use super::manifest::{self, MANIFEST_FILE, SavedVolume};
+use super::progress::Progress;
+use super::{CopyFlags, import};
+use crate::api::{ApiFlags, Client, Url};
+use crate::failure::{CONFLICT, FAILED, Failure, NOT_FOUND};
+use crate::{human, volume_ref};
+
+/// How long a deletion waits for clients to leave. This process has just closed its connections.
+const DETACH_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Delay between these attempts.
+const DETACH_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Flags of `nbdctl restore`.
+#[derive(Debug, clap::Args)]
+#[command(after_help = "\
+nbdctl verifies each image before it creates the volume. Repeat the command to continue an
+interrupted restore. Attach no client to a volume before it is restored.
+
+If a volume exists and differs from the backup, nbdctl changes nothing, and the exit code is 3.
+
+Examples:
+  nbdctl restore /mnt/backups/monday
+  nbdctl restore /mnt/backups/monday vol1 --overwrite
+  nbdctl restore /mnt/backups/monday --check     # needs no cluster")]
+pub(crate) struct Args {
+    /// The directory of the backup.
+    #[arg(value_name = "DIR")]
+    dir: PathBuf,
+
+    /// The volumes to restore. Default: all.
+    #[arg(value_name = "VOLUME")]
+    names: Vec<String>,
+
+    /// Delete existing volumes that differ from the backup, and restore them.
+    #[arg(long)]
+    overwrite: bool,
+
+    /// Keep existing volumes, and restore only the others.
+    #[arg(long, conflicts_with = "overwrite")]
+    skip_existing: bool,
+
+    /// Accept an unfinished backup, which lacks volumes.
+    #[arg(long)]
+    allow_unfinished: bool,
+
+    /// Only verify the checksums of the images.
+    #[arg(long, conflicts_with_all = ["overwrite", "skip_existing"])]
+    check: bool,
+
+    #[command(flatten)]
+    pub(super) common: CopyFlags,
+}
+
+/// What a restore does with one volume.
+enum Step {
+    Create,
+    /// An earlier restore has begun this volume.
+    Continue(Volume),
+    /// The volume differs from the backup.
+    Replace(Volume),
+    /// The volume stays as it is, for the given reason.
+    Keep(&'static str),
+}
+
+struct Restore<'a> {
+    args: &'a Args,
+    api_flags: &'a ApiFlags,
+    cluster: ManagedCluster<'a>,
+    progress: &'a Arc<Progress>,
+}
+
+pub(super) async fn run(
+    args: &Args,
+    api_flags: &ApiFlags,
+    progress: &Arc<Progress>,
+) -> Result<(), Failure> {
+    let volumes = selected(args)?;
+    if args.check {
+        return check(args, &volumes, progress).await;
+    }
+    let cluster = ManagedCluster::new(api_flags, &args.common, progress)?;
+    let restore = Restore { args, api_flags, cluster, progress };
+    let mut steps = Vec::new();
+    for saved in &volumes {
+        steps.push(restore.plan(saved).await?);
+    }
+    if !args.overwrite {
+        refuse_replacing(&steps)?;
+    }
+    let (mut restored, mut kept, mut failed) = (0, 0, FailedVolumes::default());
+    for (saved, step) in volumes.iter().zip(steps) {
+        if let Step::Keep(why) = step {
+            progress.info(&format!("keeping {}, which {why}", human::name(&saved.name)));
+            kept += 1;
+        } else if let Err(failure) = restore.apply(saved, step).await {
+            failed.add(&saved.name, failure, progress)?;
+        } else {
+            restored += 1;
+        }
+    }
+    let restored = human::counted(restored, "volume");
+    progress.info(&format!("restored {restored} from {}, and kept {kept}", args.dir.display()));
+    failed.check("the restore is unfinished")
+}
+
+/// The volumes of the backup that the user asks for.
+fn selected(args: &Args) -> Result<Vec<SavedVolume>, Failure> {
+    let dir = args.dir.display();
+    let mut volumes = match manifest::read_complete(&args.dir)? {
+        Some(volumes) => volumes,
+        None => match manifest::read_unfinished(&args.dir)? {
+            Some(volumes) if args.allow_unfinished => volumes,
+            Some(volumes) => {
+                let count = human::counted(volumes.len() as u64, "volume");
+                let hint = format!("repeat the backup, or use its {count} with --allow-unfinished");
+                let message = format!("the backup in {dir} is unfinished");
+                return Err(Failure::new(CONFLICT, message).hint(hint));
+            }
+            None => {
+                let message = format!("there is no backup in {dir}: {MANIFEST_FILE} is missing");
+                return Err(Failure::new(NOT_FOUND, message));
+            }
+        },
+    };
+    if let Some(name) = args.names.iter().find(|name| volumes.iter().all(|it| it.name != **name)) {
+        return Err(Failure::new(NOT_FOUND, format!("the backup has no volume {name:?}")));
+    }
+    volumes.retain(|saved| args.names.is_empty() || args.names.contains(&saved.name));
+    Ok(volumes)
+}
+
+async fn check(args: &Args, volumes: &[SavedVolume], progress: &Progress) -> Result<(), Failure> {
+    let mut failed = FailedVolumes::default();
+    for saved in volumes {
+        if let Err(failure) = verify_image(args, saved, progress).await {
+            failed.add(&saved.name, failure, progress)?;
+        }
+    }
+    failed.check("the backup is damaged")?;
+    let count = human::counted(volumes.len() as u64, "image");
+    progress.info(&format!("verified {count} in {}", args.dir.display()));
+    Ok(())
+}
+
+async fn verify_image(
+    args: &Args,
+    saved: &SavedVolume,
+    progress: &Progress,
+) -> Result<(), Failure> {
+    let path = saved.image(&args.dir);
+    let image = Endpoint::File(Arc::new(LocalFile::open(&path)?));
+    if image.size() != saved.size || manifest::checksum(&image, progress).await? != saved.checksum {
+        let message = format!("{} is damaged: it does not match the manifest", path.display());
+        return Err(Failure::new(FAILED, message));
+    }
+    Ok(())
+}
+
+fn refuse_replacing(steps: &[Step]) -> Result<(), Failure> {
+    let mut failure = None;
+    for step in steps {
+        let Step::Replace(volume) = step else { continue };
+        let first = || Failure::new(CONFLICT, "nothing was restored, because volumes exist");
+        let note = format!("{} differs from the backup", human::name(&volume.name));
+        failure = Some(failure.unwrap_or_else(first).note(note));
+    }
+    let hint = "--skip-existing keeps these volumes, and --overwrite deletes and restores them";
+    failure.map_or(Ok(()), |failure| Err(failure.hint(hint)))
+}
+
+/// The description of a volume while it is being restored.
+fn unfinished_description(saved: &SavedVolume) -> String {
+    format!("Do not use: nbdctl restore is still writing image {}", saved.checksum)
+}
+
+impl Restore<'_> {
+    /// Decides what to do with a volume. Changes nothing.
+    async fn plan(&self, saved: &SavedVolume) -> Result<Step, Failure> {
+        let Some(details) = self.cluster.details(&saved.name).await? else {
+            return Ok(Step::Create);
+        };
+        let volume = details.volume;
+        let is_alike = volume.size == saved.size && volume.labels == saved.labels;
+        if is_alike && volume.description == unfinished_description(saved) {
+            return Ok(Step::Continue(volume));
+        }
+        if self.args.skip_existing {
+            return Ok(Step::Keep("exists"));
+        }
+        if is_alike && volume.description == saved.description {
+            let content = self.cluster.attach(&volume).await?;
+            if manifest::checksum(&content, self.progress).await? == saved.checksum {
+                return Ok(Step::Keep("equals the backup"));
+            }
+        }
+        Ok(Step::Replace(volume))
+    }
+
+    async fn apply(&self, saved: &SavedVolume, step: Step) -> Result<(), Failure> {
+        // A damaged image or an unreachable server must not cost an existing volume.
+        verify_image(self.args, saved, self.progress).await?;
+        let common = &self.args.common;
+        volume_ref::require_server(&common.nbd, common.retry_for.get()).await?;
+        if saved.attached > 0 {
+            let name = human::name(&saved.name);
+            self.progress.warn(&format!(
+                "warning: {name} had attached clients during the backup; check its file system"
+            ));
+        }
+        if let Step::Continue(volume) | Step::Replace(volume) = &step {
+            // Attaching proves that the NBD server belongs to the same cluster.
+            drop(self.cluster.attach(volume).await?);
+            if matches!(step, Step::Continue(_)) {
+                match self.fill(saved, volume).await {
+                    // The import has no record of the data, for example on another machine.
+                    Err(failure) if failure.code() == CONFLICT => {
+                        let name = human::name(&saved.name);
+                        self.progress.info(&format!("cannot resume {name}; starting over"));
+                    }
+                    filled => return filled,
+                }
+            }
+            self.delete(&saved.name).await?;
+        }
+        let request = CreateVolume {
+            name: saved.name.clone(),
+            size: Some(saved.size),
+            description: unfinished_description(saved),
+            labels: saved.labels.clone(),
+        };
+        let create = move |client: &Client| client.create(&Url::new("/volumes"), &request, None);
+        let volume: Volume = self.cluster.call(Box::new(create)).await?.parse()?;
+        drop(self.cluster.attach(&volume).await?);
+        self.fill(saved, &volume).await
+    }
+
+    /// Imports the image, and then gives the volume its real description.
+    async fn fill(&self, saved: &SavedVolume, volume: &Volume) -> Result<(), Failure> {
+        let Self { args, api_flags, cluster, progress } = self;
+        let (file, name) = (saved.image(&args.dir), export_name(&saved.name)?);
+        let import = import::Args::raw(file, name, args.common.clone());
+        progress.next_copy();
+        let known = Some(cluster.reference(volume));
+        import::from_file(&import, known, api_flags, Arc::clone(progress)).await?;
+        let (url, description) = (volume_url(&saved.name), Some(saved.description.clone()));
+        let update = UpdateVolume { description, ..UpdateVolume::default() };
+        cluster.call(Box::new(move |client| client.patch(&url, &update))).await.map(drop)
+    }
+
+    async fn delete(&self, name: &str) -> Result<(), Failure> {
+        let started_at = Instant::now();
+        loop {
+            let url = volume_url(name);
+            match self.cluster.call(Box::new(move |client| client.delete(&url))).await {
+                Err(failure) if failure.code() != CONFLICT => return Err(failure),
+                Err(_) if started_at.elapsed() < DETACH_TIMEOUT => {
+                    tokio::time::sleep(DETACH_INTERVAL).await;
+                }
+                Err(_) => {
+                    let message = "the volume has attached clients, so it was not replaced";
+                    let hint = "detach them; `nbdctl session list` shows them";
+                    return Err(Failure::new(CONFLICT, message).hint(hint));
+                }
+                Ok(_) => return Ok(()),
+            }
+        }
+    }
+}
