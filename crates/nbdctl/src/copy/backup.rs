@@ -27,7 +27,7 @@ use crate::{human, output};
 #[command(after_help = "\
 The backup has one sparse raw image for each volume. It is complete once DIR/manifest.json exists.
 Repeat the command to continue an interrupted backup. It keeps the finished images, unless --restart
-is set.
+is set. If the volume of a finished image was deleted, recreated or resized, the exit code is 3.
 
 A backup is no snapshot. If a client writes to a volume meanwhile, the image may mix old and new
 data. nbdctl warns about each volume with attached clients.
@@ -57,6 +57,11 @@ pub(super) async fn run(
         Ok(())
     })?;
     let mut backup = Unfinished::open(&args.dir, args.common.restart)?;
+    if let Err(refusal) = backup.check_earlier(&volumes) {
+        // A volume may only seem deleted, because its shard does not answer.
+        output::check_complete(&missing)?;
+        return Err(refusal);
+    }
     let (mut saved, mut failed) = (Vec::new(), FailedVolumes::default());
     for volume in &volumes {
         if let Some(earlier) = backup.take_earlier(volume) {
@@ -71,6 +76,7 @@ pub(super) async fn run(
                 saved.push(volume);
             }
             Ok(None) => progress.warn(&format!("{} was deleted", human::name(&volume.name))),
+            Err(failure) if cluster.is_mismatched() => return Err(failure),
             Err(failure) => failed.add(&volume.name, failure, progress)?,
         }
     }
@@ -119,8 +125,18 @@ async fn save(
         .await?;
     let image = Endpoint::File(Arc::new(LocalFile::open(&path)?));
     let checksum = manifest::checksum(&image, progress).await?;
-    let Volume { name, description, labels, .. } = volume;
-    Ok(Some(SavedVolume { name, size, description, labels, file, checksum, copied, attached }))
+    let Volume { name, description, labels, created, .. } = volume;
+    Ok(Some(SavedVolume {
+        name,
+        size,
+        description,
+        labels,
+        file,
+        checksum,
+        created,
+        copied,
+        attached,
+    }))
 }
 
 /// The directory of a backup that this process is writing.
@@ -130,6 +146,8 @@ struct Unfinished<'a> {
     list: File,
     /// The volumes that earlier runs have copied, by name.
     earlier: BTreeMap<String, SavedVolume>,
+    /// Whether the user has given up the images of earlier runs.
+    restart: bool,
 }
 
 impl<'a> Unfinished<'a> {
@@ -162,13 +180,37 @@ impl<'a> Unfinished<'a> {
         create_private_dir(&dir.join(IMAGES_DIR))?;
         let earlier = manifest::read_unfinished(dir)?.unwrap_or_default();
         let earlier = earlier.into_iter().map(|saved| (saved.name.clone(), saved)).collect();
-        Ok(Self { dir, list, earlier })
+        Ok(Self { dir, list, earlier, restart })
+    }
+
+    /// Fails if the volume of a finished image is gone. That image may be the last copy.
+    fn check_earlier(&self, volumes: &[Volume]) -> Result<(), Failure> {
+        let volumes: BTreeMap<&str, &Volume> =
+            volumes.iter().map(|volume| (volume.name.as_str(), volume)).collect();
+        let mut notes = Vec::new();
+        for saved in self.earlier.values().filter(|saved| saved.image(self.dir).exists()) {
+            let change = match volumes.get(saved.name.as_str()) {
+                Some(volume) if saved.is_copy_of(volume) => continue,
+                Some(_) => "was recreated or resized",
+                None => "is not in the cluster",
+            };
+            notes.push(format!("{} {change}", human::name(&saved.name)));
+        }
+        if notes.is_empty() {
+            return Ok(());
+        }
+        let message = format!("continuing would delete finished images in {}", self.dir.display());
+        Err(notes
+            .into_iter()
+            .fold(Failure::new(CONFLICT, message), Failure::note)
+            .hint("`nbdctl restore --allow-unfinished` restores these images")
+            .hint("back up into a new directory, or add --restart to give the images up"))
     }
 
     /// The finished copy of `volume`, unless the volume was replaced or resized since.
     fn take_earlier(&mut self, volume: &Volume) -> Option<SavedVolume> {
         let saved = self.earlier.remove(&volume.name)?;
-        let is_same = saved.file == manifest::file_name(volume) && saved.size == volume.size;
+        let is_same = saved.is_copy_of(volume);
         let has_image = saved.image(self.dir).metadata().is_ok_and(|it| it.len() == saved.size);
         let (description, labels) = (volume.description.clone(), volume.labels.clone());
         (is_same && has_image).then_some(SavedVolume { description, labels, ..saved })
@@ -182,13 +224,17 @@ impl<'a> Unfinished<'a> {
         written.with_context(|| format!("write to {}", self.dir.join(UNFINISHED_FILE).display()))
     }
 
-    /// Removes what interrupted runs have left of deleted volumes, and writes the manifest.
+    /// Removes the partial images of interrupted runs, and writes the manifest. Removes finished
+    /// images that the manifest lacks only after a restart.
     fn finish(self, manifest: &Manifest) -> Result<()> {
         let about = || format!("complete the backup in {}", self.dir.display());
         let files: BTreeSet<&str> = manifest.volumes.iter().map(|it| it.file.as_str()).collect();
         for entry in fs::read_dir(self.dir.join(IMAGES_DIR)).with_context(about)? {
             let entry = entry.with_context(about)?;
-            let is_leftover = |name: &str| name.contains(".img") && !files.contains(name);
+            let is_leftover = |name: &str| {
+                let is_given_up = self.restart && name.contains(".img") && !files.contains(name);
+                is_given_up || name.contains(".img.")
+            };
             if entry.file_name().to_str().is_some_and(is_leftover) {
                 fs::remove_file(entry.path()).with_context(about)?;
             }

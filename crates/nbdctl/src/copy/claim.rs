@@ -151,6 +151,13 @@ pub(super) async fn is_held_by(target: &Endpoint, token: &str) -> Result<bool> {
     Ok(fits && (read(target, 0).await? == marker || read(target, 1).await? == marker))
 }
 
+/// Whether any import has claimed the volume, and has not completed.
+pub(super) async fn is_present(target: &Endpoint) -> Result<bool> {
+    let fits = offset(target.size()) < target.size();
+    Ok(fits
+        && (read(target, 0).await?.starts_with(MAGIC) || read(target, 1).await?.starts_with(MAGIC)))
+}
+
 async fn read(target: &Endpoint, sector: u64) -> Result<Vec<u8>> {
     let at = offset(target.size()) + sector * SECTOR;
     target.read(at, vec![0; 512]).await

@@ -1,16 +1,18 @@
 //! The control API and the NBD server of a backup or restore.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use anyhow::Context as _;
-use nbd_api::{Volume, VolumeDetails};
+use nbd_api::{Session, Volume, VolumeDetails};
 use nbd_proto::ExportName;
 
 use super::CopyFlags;
 use super::endpoint::Endpoint;
 use super::progress::Progress;
 use super::remote::Remote;
-use crate::api::{ApiFlags, ApiResponse, Client, Settings, Url};
+use crate::api::{ApiFlags, ApiResponse, Client, ListScope, Settings, Url};
 use crate::failure::{CONFLICT, FAILED, Failure, NOT_ALLOWED, NOT_FOUND, UNAVAILABLE};
 use crate::human;
 use crate::volume_ref::VolumeRef;
@@ -23,6 +25,7 @@ pub(super) struct ManagedCluster<'a> {
     pub(super) client: Arc<Client>,
     flags: &'a CopyFlags,
     progress: &'a Arc<Progress>,
+    is_mismatched: AtomicBool,
 }
 
 impl<'a> ManagedCluster<'a> {
@@ -31,7 +34,8 @@ impl<'a> ManagedCluster<'a> {
         flags: &'a CopyFlags,
         progress: &'a Arc<Progress>,
     ) -> Result<Self, Failure> {
-        Ok(Self { client: Arc::new(Client::new(Settings::load(api_flags)?)), flags, progress })
+        let client = Arc::new(Client::new(Settings::load(api_flags)?));
+        Ok(Self { client, flags, progress, is_mismatched: AtomicBool::new(false) })
     }
 
     /// Runs `call` on another thread, so that signals and the progress display keep working.
@@ -54,18 +58,42 @@ impl<'a> ManagedCluster<'a> {
         VolumeRef::new(Arc::clone(&self.client), volume.clone())
     }
 
-    /// Attaches `volume`. Fails if the control API then sees no session, because a copy of the
-    /// cluster has the same volume names.
+    /// Attaches `volume`. Fails unless the control API then sees a new session, because a copy of
+    /// the cluster has the same volume names.
     pub(super) async fn attach(&self, volume: &Volume) -> Result<Endpoint, Failure> {
         let known = Some(self.reference(volume));
         let config = self.flags.remote_config(&export_name(&volume.name)?, known);
+        config.check_cluster().await.map_err(|_| self.mismatch())?;
+        let before = self.session_ids(&volume.name).await?;
         let remote = Remote::open(config, Arc::clone(self.progress)).await?;
-        if self.details(&volume.name).await?.is_some_and(|details| details.sessions == 0) {
-            let message = format!("{} serves another cluster than the control API", self.flags.nbd);
-            let hint = "--nbd and --server must name the same cluster";
-            return Err(Failure::new(CONFLICT, message).hint(hint));
+        if self.session_ids(&volume.name).await?.is_subset(&before) {
+            return Err(self.mismatch());
         }
         Ok(Endpoint::Remote(Arc::new(remote)))
+    }
+
+    /// Whether the NBD server has turned out to serve another cluster. The run must end then.
+    pub(super) fn is_mismatched(&self) -> bool {
+        self.is_mismatched.load(Ordering::Relaxed)
+    }
+
+    fn mismatch(&self) -> Failure {
+        self.is_mismatched.store(true, Ordering::Relaxed);
+        let message = format!("{} serves another cluster than the control API", self.flags.nbd);
+        Failure::new(CONFLICT, message).hint("--nbd and --server must name the same cluster")
+    }
+
+    async fn session_ids(&self, name: &str) -> Result<BTreeSet<String>, Failure> {
+        let (client, url) = (Arc::clone(&self.client), Url::new("/sessions").with("volume", name));
+        let list = move || {
+            let mut ids = BTreeSet::new();
+            let listed = client.pages(&url, ListScope::All, |page: Vec<Session>| {
+                ids.extend(page.into_iter().map(|session| session.id));
+                Ok(())
+            });
+            listed.map(|_| ids)
+        };
+        tokio::task::spawn_blocking(list).await.context("call the control API")?
     }
 }
 

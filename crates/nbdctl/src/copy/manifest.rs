@@ -51,6 +51,10 @@ pub(super) struct SavedVolume {
     pub(super) file: String,
     /// The [`ImageChecksum`] in hexadecimal digits.
     pub(super) checksum: String,
+    /// When the volume was created. A rebuilt cluster gives out the same ids again, so only this
+    /// time tells its volumes from the old ones.
+    #[serde(default)]
+    pub(super) created: Option<Timestamp>,
     /// When the copy began.
     pub(super) copied: Timestamp,
     /// The number of attached client connections at that time.
@@ -60,6 +64,11 @@ pub(super) struct SavedVolume {
 impl SavedVolume {
     pub(super) fn image(&self, dir: &Path) -> PathBuf {
         dir.join(IMAGES_DIR).join(&self.file)
+    }
+
+    /// Whether this is a copy of `volume`, which was neither replaced nor resized since.
+    pub(super) fn is_copy_of(&self, volume: &Volume) -> bool {
+        self.file == file_name(volume) && self.size == volume.size && self.created == volume.created
     }
 }
 
@@ -113,6 +122,11 @@ fn read_if_present(path: &Path) -> Result<Option<Vec<u8>>> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
         read => read.map(Some).with_context(|| format!("read {}", path.display())),
     }
+}
+
+/// The checksum of `size` zeroes.
+pub(super) fn checksum_of_zeroes(size: u64) -> String {
+    format!("{:032x}", Box::<ImageChecksum>::default().finish(size))
 }
 
 /// Computes the checksum of an image or a volume. Reads no holes.

@@ -70,7 +70,7 @@ impl RemoteConfig {
 
     /// Fails if the control API knows the volume, but the NBD server does not. Attaching would
     /// create an empty volume in the wrong cluster.
-    async fn check_cluster(&self) -> Result<(), Failure> {
+    pub(super) async fn check_cluster(&self) -> Result<(), Failure> {
         let Self { address, name, known: Some(known), .. } = self else { return Ok(()) };
         if matches!(self.is_unlisted().await, Ok(true)) && known.confirm().await.is_ok() {
             let message = format!("volume {name:?} exists, but {address} serves another cluster");

@@ -4,20 +4,21 @@
 //! complete, so a repeated restore finds its own unfinished volumes from any machine.
 //!
 //! A restore never overwrites foreign data over NBD. It deletes a volume through the control API,
-//! which refuses while clients are attached, and creates the volume again.
+//! which refuses while clients are attached, and creates the volume again. Without `--overwrite`,
+//! it deletes only a volume that still carries the claim of an unfinished import.
 
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use nbd_api::{CreateVolume, UpdateVolume, Volume};
+use nbd_api::{CreateVolume, UpdateVolume, Volume, VolumeDetails};
 
 use super::endpoint::Endpoint;
 use super::file::LocalFile;
 use super::managed::{FailedVolumes, ManagedCluster, export_name, volume_url};
 use super::manifest::{self, MANIFEST_FILE, SavedVolume};
 use super::progress::Progress;
-use super::{CopyFlags, import};
+use super::{CopyFlags, claim, import};
 use crate::api::{ApiFlags, Client, Url};
 use crate::failure::{CONFLICT, FAILED, Failure, NOT_FOUND};
 use crate::{human, volume_ref};
@@ -80,6 +81,17 @@ enum Step {
     Keep(&'static str),
 }
 
+/// What a volume holds that an earlier restore has begun.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Content {
+    /// Only zeroes, or the data of an unfinished import.
+    Unfinished,
+    /// The whole image. Only the description is missing.
+    Complete,
+    /// Data that somebody else has written.
+    Foreign,
+}
+
 struct Restore<'a> {
     args: &'a Args,
     api_flags: &'a ApiFlags,
@@ -111,6 +123,9 @@ pub(super) async fn run(
             progress.info(&format!("keeping {}, which {why}", human::name(&saved.name)));
             kept += 1;
         } else if let Err(failure) = restore.apply(saved, step).await {
+            if restore.cluster.is_mismatched() {
+                return Err(failure);
+            }
             failed.add(&saved.name, failure, progress)?;
         } else {
             restored += 1;
@@ -130,7 +145,10 @@ fn selected(args: &Args) -> Result<Vec<SavedVolume>, Failure> {
             Some(volumes) if args.allow_unfinished => volumes,
             Some(volumes) => {
                 let count = human::counted(volumes.len() as u64, "volume");
-                let hint = format!("repeat the backup, or use its {count} with --allow-unfinished");
+                let hint = format!(
+                    "--allow-unfinished restores its {count}; continue the backup only if the \
+                     original cluster still has its volumes"
+                );
                 let message = format!("the backup in {dir} is unfinished");
                 return Err(Failure::new(CONFLICT, message).hint(hint));
             }
@@ -191,6 +209,16 @@ fn unfinished_description(saved: &SavedVolume) -> String {
     format!("Do not use: nbdctl restore is still writing image {}", saved.checksum)
 }
 
+fn foreign_data() -> Failure {
+    Failure::new(CONFLICT, "the volume holds data that is not from the backup, so it was kept")
+        .hint("--overwrite deletes and restores it")
+}
+
+fn still_attached() -> Failure {
+    Failure::new(CONFLICT, "the volume has attached clients, so it was not replaced")
+        .hint("detach them; `nbdctl session list` shows them")
+}
+
 impl Restore<'_> {
     /// Decides what to do with a volume. Changes nothing.
     async fn plan(&self, saved: &SavedVolume) -> Result<Step, Failure> {
@@ -199,7 +227,8 @@ impl Restore<'_> {
         };
         let volume = details.volume;
         let is_alike = volume.size == saved.size && volume.labels == saved.labels;
-        if is_alike && volume.description == unfinished_description(saved) {
+        let is_begun = is_alike && volume.description == unfinished_description(saved);
+        if is_begun && self.content(saved, &volume).await? != Content::Foreign {
             return Ok(Step::Continue(volume));
         }
         if self.args.skip_existing {
@@ -225,20 +254,24 @@ impl Restore<'_> {
                 "warning: {name} had attached clients during the backup; check its file system"
             ));
         }
-        if let Step::Continue(volume) | Step::Replace(volume) = &step {
-            // Attaching proves that the NBD server belongs to the same cluster.
-            drop(self.cluster.attach(volume).await?);
-            if matches!(step, Step::Continue(_)) {
-                match self.fill(saved, volume).await {
-                    // The import has no record of the data, for example on another machine.
-                    Err(failure) if failure.code() == CONFLICT => {
-                        let name = human::name(&saved.name);
-                        self.progress.info(&format!("cannot resume {name}; starting over"));
-                    }
-                    filled => return filled,
+        match &step {
+            Step::Continue(volume) => {
+                if self.resume(saved, volume).await? {
+                    return Ok(());
                 }
+                if !self.args.overwrite {
+                    self.require_abandoned_import(volume).await?;
+                }
+                self.progress
+                    .info(&format!("cannot resume {}; starting over", human::name(&saved.name)));
+                self.delete(volume).await?;
             }
-            self.delete(&saved.name).await?;
+            Step::Replace(volume) => {
+                // Attaching proves that the NBD server belongs to the same cluster.
+                drop(self.cluster.attach(volume).await?);
+                self.delete(volume).await?;
+            }
+            Step::Create | Step::Keep(_) => {}
         }
         let request = CreateVolume {
             name: saved.name.clone(),
@@ -255,30 +288,85 @@ impl Restore<'_> {
     /// Imports the image, and then gives the volume its real description.
     async fn fill(&self, saved: &SavedVolume, volume: &Volume) -> Result<(), Failure> {
         let Self { args, api_flags, cluster, progress } = self;
+        self.unchanged(volume).await?;
         let (file, name) = (saved.image(&args.dir), export_name(&saved.name)?);
         let import = import::Args::raw(file, name, args.common.clone());
         progress.next_copy();
         let known = Some(cluster.reference(volume));
         import::from_file(&import, known, api_flags, Arc::clone(progress)).await?;
-        let (url, description) = (volume_url(&saved.name), Some(saved.description.clone()));
-        let update = UpdateVolume { description, ..UpdateVolume::default() };
-        cluster.call(Box::new(move |client| client.patch(&url, &update))).await.map(drop)
+        self.describe(saved, volume).await
     }
 
-    async fn delete(&self, name: &str) -> Result<(), Failure> {
+    async fn describe(&self, saved: &SavedVolume, volume: &Volume) -> Result<(), Failure> {
+        self.unchanged(volume).await?;
+        let (url, description) = (volume_url(&saved.name), Some(saved.description.clone()));
+        let update = UpdateVolume { description, ..UpdateVolume::default() };
+        self.cluster.call(Box::new(move |client| client.patch(&url, &update))).await.map(drop)
+    }
+
+    async fn content(&self, saved: &SavedVolume, volume: &Volume) -> Result<Content, Failure> {
+        let content = self.cluster.attach(volume).await?;
+        if claim::is_present(&content).await? {
+            return Ok(Content::Unfinished);
+        }
+        Ok(match manifest::checksum(&content, self.progress).await? {
+            sum if sum == saved.checksum => Content::Complete,
+            sum if sum == manifest::checksum_of_zeroes(saved.size) => Content::Unfinished,
+            _ => Content::Foreign,
+        })
+    }
+
+    /// Completes a volume that an earlier restore has begun. Returns whether that was possible.
+    async fn resume(&self, saved: &SavedVolume, volume: &Volume) -> Result<bool, Failure> {
+        self.unchanged(volume).await?;
+        match self.content(saved, volume).await? {
+            Content::Complete => self.describe(saved, volume).await.map(|()| true),
+            Content::Foreign => Ok(false),
+            Content::Unfinished => match self.fill(saved, volume).await {
+                // The import has no record of the data, for example on another machine.
+                Err(failure) if failure.code() == CONFLICT => Ok(false),
+                filled => filled.map(|()| true),
+            },
+        }
+    }
+
+    /// Fails if the volume was replaced or completed since the plan, which can be hours old.
+    async fn unchanged(&self, then: &Volume) -> Result<VolumeDetails, Failure> {
+        let is_same = |VolumeDetails { volume: now, .. }: &VolumeDetails| {
+            now.id == then.id && now.created == then.created && now.description == then.description
+        };
+        self.cluster.details(&then.name).await?.filter(is_same).ok_or_else(|| {
+            Failure::new(CONFLICT, "somebody else has changed the volume during the restore")
+                .hint("repeat the command to compare the volume with the backup")
+        })
+    }
+
+    /// Fails unless the volume carries the claim of an import that no longer runs.
+    async fn require_abandoned_import(&self, volume: &Volume) -> Result<(), Failure> {
+        // An import that is still attached could complete after its claim was read.
+        let started_at = Instant::now();
+        while self.unchanged(volume).await?.attached.is_some_and(|clients| clients > 0) {
+            if started_at.elapsed() >= DETACH_TIMEOUT {
+                return Err(still_attached());
+            }
+            tokio::time::sleep(DETACH_INTERVAL).await;
+        }
+        let content = self.cluster.attach(volume).await?;
+        if claim::is_present(&content).await? { Ok(()) } else { Err(foreign_data()) }
+    }
+
+    async fn delete(&self, volume: &Volume) -> Result<(), Failure> {
         let started_at = Instant::now();
         loop {
-            let url = volume_url(name);
+            // The control API deletes by name.
+            self.unchanged(volume).await?;
+            let url = volume_url(&volume.name);
             match self.cluster.call(Box::new(move |client| client.delete(&url))).await {
                 Err(failure) if failure.code() != CONFLICT => return Err(failure),
                 Err(_) if started_at.elapsed() < DETACH_TIMEOUT => {
                     tokio::time::sleep(DETACH_INTERVAL).await;
                 }
-                Err(_) => {
-                    let message = "the volume has attached clients, so it was not replaced";
-                    let hint = "detach them; `nbdctl session list` shows them";
-                    return Err(Failure::new(CONFLICT, message).hint(hint));
-                }
+                Err(_) => return Err(still_attached()),
                 Ok(_) => return Ok(()),
             }
         }

@@ -139,7 +139,14 @@ fn all_volumes_return_in_another_cluster() {
     assert_eq!(new.volumes(), old.volumes());
     new.copy("restore b", 0, &["restored 0 volumes from b, and kept 7"]);
 
-    // The NBD server of the old cluster has volumes with the same names.
+    // The NBD server of the old cluster has volumes with the same names. The sessions of other
+    // clients must not pass as those of nbdctl.
+    let _client = new.up.connect("-rf *");
+    for line in ["backup c", "restore b"] {
+        let (_, messages) = exits(&mut new.copy_through(old.up.nbd, line), 3);
+        assert_eq!(messages.matches("serves another cluster").count(), 1, "{messages}");
+    }
+    assert_eq!(fs::read_dir(new.path("c/volumes")).unwrap().count(), 0);
     exits(&mut new.up.nbdctl(&["volume", "rm", "db_main", "--force"]), 0);
     for line in ["restore b db_main", "restore b db_main --overwrite"] {
         let (_, messages) = exits(&mut new.copy_through(old.up.nbd, line), 3);
@@ -212,4 +219,48 @@ fn interrupted_backups_and_restores_continue() {
         site.copy("restore b", 0, &["keeping a, which equals the backup", "restored 1 volume"]);
         assert_eq!(site.volumes(), original);
     }
+}
+
+#[test]
+fn a_repeated_backup_deletes_no_finished_image() {
+    let (old, new) = (Site::start("--shards=1"), Site::start("--shards=1"));
+    old.create("a", 4096, &[], &random_bytes(1, 4096));
+    old.create("large", 8 << 20, &[], &random_bytes(2, 8 << 20));
+    old.interrupt("backup b");
+    fs::rename(old.path("b"), new.path("b")).unwrap();
+    new.copy("backup b", 3, &["a is not in the cluster", "--restart"]);
+    // The rebuilt cluster gives this volume the id of the old one.
+    new.create("a", 4096, &[], &random_bytes(3, 4096));
+    new.copy("backup b", 3, &["a was recreated or resized"]);
+    new.copy("restore b --check --allow-unfinished", 0, &["verified 1 image"]);
+    exits(&mut new.up.nbdctl(&["volume", "rm", "a", "--force"]), 0);
+    new.copy("backup b --restart", 0, &["backed up 0 volumes"]);
+    assert_eq!(fs::read_dir(new.path("b/volumes")).unwrap().count(), 0);
+}
+
+#[test]
+fn a_continued_restore_keeps_foreign_data() {
+    let (site, data) = (Site::start("--shards=1"), random_bytes(1, 8192));
+    site.create("a", 1 << 20, &["--description=ours"], &data);
+    site.copy("backup b", 0, &[]);
+    let (original, manifest) = (site.volumes(), site.manifest("b"));
+    let sum = manifest["volumes"][0]["checksum"].as_str().unwrap();
+    let begun = format!("--description=Do not use: nbdctl restore is still writing image {sum}");
+    let leave = |data: &[u8]| {
+        exits(&mut site.up.nbdctl(&["volume", "rm", "a", "--force"]), 0);
+        site.create("a", 1 << 20, &[&begun], data);
+        site.list()[0]["id"].clone()
+    };
+    // Only the description is missing.
+    let id = leave(&data);
+    site.copy("restore b", 0, &["restored 1 volume"]);
+    assert_eq!((site.volumes(), &site.list()[0]["id"]), (original.clone(), &id));
+
+    leave(&random_bytes(2, 8192));
+    let foreign = site.volumes();
+    site.copy("restore b", 3, &["a differs from the backup"]);
+    site.copy("restore b --skip-existing", 0, &["kept 1"]);
+    assert_eq!(site.volumes(), foreign);
+    site.copy("restore b --overwrite", 0, &["restored 1 volume"]);
+    assert_eq!(site.volumes(), original);
 }
