@@ -17,10 +17,13 @@ use std::path::Path;
 use std::sync::Arc;
 
 use nbd_log::io::{CopyOnWriteDisk, Disk, DiskLock};
+use nbd_log::log::pool::LOG_DIR;
+use nbd_log::log::recovery::is_segment_file;
 use nbd_model::limits::{BLOCK_BYTES, MUTATION_BYTES_MAX, to_usize};
-use nbd_model::{Extent, FormatLevel, LogIndex, MembershipChange, ShardId, VolumeInfo};
+use nbd_model::{Extent, FormatLevel, LogIndex, MembershipChange, ShardId, Term, VolumeInfo};
 use parking_lot::Mutex;
 
+use crate::given_up;
 use crate::identity::{DISCARD_ALL_FILE, DISCARD_LOG_FILE, IDENTITY_FILE, Identity};
 use crate::limits::DAMAGED_RANGES_MAX;
 use crate::node::{io_error, take_lock};
@@ -56,6 +59,9 @@ pub enum OfflineError {
     /// The node has given up the contents.
     #[error("the node has begun to delete this damaged data, because other replicas hold it")]
     Discarded,
+    /// The log has no segment, so all writes after the last checkpoint would be missing.
+    #[error("the directory {LOG_DIR}/ is missing or empty")]
+    NoLog,
     /// The store does not open.
     #[error(transparent)]
     Open(#[from] OpenError),
@@ -68,6 +74,8 @@ pub struct OfflineStore {
     pub identity: Identity,
     /// The shards, by number.
     pub shards: Vec<OfflineShard>,
+    /// Whether an operator has discarded the log. Only the last checkpoint is read then.
+    pub is_log_discarded: bool,
     _lock: Box<dyn DiskLock>,
 }
 
@@ -82,10 +90,26 @@ pub struct OfflineShard {
     pub committed: LogIndex,
     /// The last entry that was read, whether it was replayed or not.
     pub last: LogIndex,
+    /// The term of that entry.
+    pub last_term: Term,
+    /// Whether the replica has lost acknowledged entries, and has therefore abandoned its id.
+    pub has_given_up: bool,
     /// The number of voters.
     pub voters: usize,
     /// Whether this replica is one of the voters. Others may have an incomplete copy.
     pub is_voter: bool,
+}
+
+impl OfflineShard {
+    /// Whether some chunks are newer than the replayed entries. A resync copies chunks ahead of the
+    /// log, so any volume of the shard may then mix data of different times. A resync that has only
+    /// removed chunks leaves no trace. **Blocks** to scan all chunks.
+    ///
+    /// # Errors
+    /// A failure of the metadata database.
+    pub fn is_ahead_of_log(&self) -> Result<bool, ReadError> {
+        Ok(self.reader.newest_stored_change()? > self.reader.applied())
+    }
 }
 
 impl OfflineStore {
@@ -110,7 +134,19 @@ impl OfflineStore {
         let identity = Identity::peek(&*disk).map_err(OpenError::from)?;
         let identity = identity.ok_or(OfflineError::NoStore)?;
         let shards = crate::stored_shards(&*disk)?.ok_or(OpenError::MetadataLost)?;
-        if limit == ReplayLimit::Checkpoint && !exists(DISCARD_LOG_FILE)? {
+        if limit != ReplayLimit::Checkpoint && !has_log(&*disk).map_err(io_error("list the log"))? {
+            return Err(OfflineError::NoLog);
+        }
+        // Opening the store may remove the markers from the view in memory.
+        let is_log_discarded = exists(DISCARD_LOG_FILE)?;
+        let mut abandoned = Vec::new();
+        for shard in &shards {
+            let is_marked = disk.exists(&given_up::file_name(*shard));
+            if is_marked.map_err(io_error("list the data directory"))? {
+                abandoned.push(*shard);
+            }
+        }
+        if limit == ReplayLimit::Checkpoint && !is_log_discarded {
             // The store finds this name, and drops the log from the view in memory.
             disk.rename(IDENTITY_FILE, DISCARD_LOG_FILE).map_err(io_error("read the identity"))?;
         }
@@ -131,9 +167,12 @@ impl OfflineStore {
             rng_seed: [0; 32],
         };
         let store = NodeStore::open(disk, options)?;
-        let shards = store.shards.into_iter().map(|shard| replay_tail(shard, limit, decode_change));
+        let shards = store.shards.into_iter().map(|shard| {
+            let has_given_up = abandoned.contains(&shard.shard);
+            replay_tail(shard, has_given_up, limit, decode_change)
+        });
         let shards = shards.collect::<Result<_, _>>()?;
-        Ok(Self { identity: store.identity, shards, _lock: lock })
+        Ok(Self { identity: store.identity, shards, is_log_discarded, _lock: lock })
     }
 
     /// The volume with this name, and its shard.
@@ -146,9 +185,14 @@ impl OfflineStore {
     }
 }
 
+fn has_log(disk: &dyn Disk) -> io::Result<bool> {
+    Ok(disk.exists(LOG_DIR)? && disk.list(LOG_DIR)?.iter().any(|name| is_segment_file(name)))
+}
+
 /// Applies the entries after the commit index, if `limit` includes them.
 fn replay_tail(
     recovered: RecoveredShard,
+    has_given_up: bool,
     limit: ReplayLimit,
     decode_change: DecodeChange,
 ) -> Result<OfflineShard, OpenError> {
@@ -162,6 +206,8 @@ fn replay_tail(
         shard,
         committed: raft.applied,
         last: raft.tail.last().map_or(raft.applied, |entry| entry.index),
+        last_term: raft.terms.last().copied().unwrap_or(raft.compacted.1),
+        has_given_up,
         voters: reader.replicas().iter().filter(|it| membership.is_voter(it.id)).count(),
         is_voter: reader.formation().is_some_and(|it| membership.is_voter(it.replica)),
         reader,
@@ -182,15 +228,6 @@ impl OfflineVolume {
     #[must_use]
     pub const fn info(&self) -> &VolumeInfo {
         &self.info
-    }
-
-    /// Whether some chunks are newer than the replayed entries. A resync copies chunks ahead of the
-    /// log, so the volume then mixes data of different times.
-    ///
-    /// # Errors
-    /// A failure of the metadata database.
-    pub fn is_ahead_of_log(&self) -> Result<bool, ReadError> {
-        Ok(self.reader.newest_stored_change(&self.info)? > self.reader.applied())
     }
 
     /// The extents from `offset` on: at least one, covering at most `len` bytes.

@@ -187,9 +187,9 @@ fn an_offline_read_notices_fetched_chunks_and_a_replica_that_does_not_vote() {
         let (limit, level) = (ReplayLimit::End, FormatLevel::LATEST);
         let store = OfflineStore::open(directory.path(), limit, level, common::decode_change);
         let store = store.unwrap();
-        let (shard, volume) = store.volume("v").unwrap();
+        let (shard, _) = store.volume("v").unwrap();
         assert!(!shard.is_voter);
-        volume.is_ahead_of_log().unwrap()
+        shard.is_ahead_of_log().unwrap()
     };
     Node::open(&disk).unwrap().prepare("v", SIZE as u64).unwrap();
     assert!(!is_ahead());

@@ -50,40 +50,91 @@ impl DataDirFlags {
             .map_err(|error| open_failure(dir, error))
     }
 
-    /// Says which entries of a shard the result covers.
-    pub(crate) fn coverage(&self, store: &OfflineStore, shard: &OfflineShard) -> String {
+    /// Says which entries of a shard the result covers, and what it may lack. Reads the metadata of
+    /// all chunks, so it may block for long.
+    pub(crate) fn report(&self, store: &OfflineStore, shard: &OfflineShard) -> Vec<Remark> {
+        let mut remarks = vec![self.coverage(store, shard)];
+        remarks.extend(
+            warnings(store, shard)
+                .into_iter()
+                .map(|text| Remark { text: format!("warning: {text}"), is_warning: true }),
+        );
+        remarks
+    }
+
+    fn coverage(&self, store: &OfflineStore, shard: &OfflineShard) -> Remark {
         let (node, applied) = (&store.identity.node, shard.reader.applied());
         let open = shard.last.0 - shard.committed.0;
-        let detail = match self.up_to {
-            Some(UpTo::Checkpoint) => ", the last checkpoint; later writes are missing".to_owned(),
-            _ if open == 0 => ", the end of its log".to_owned(),
-            Some(UpTo::Commit) => {
-                format!("; {open} later entries are left out, and may hold acknowledged writes")
+        let (detail, is_warning) = match self.up_to {
+            _ if store.is_log_discarded || self.up_to == Some(UpTo::Checkpoint) => {
+                (", the last checkpoint; later writes are missing".to_owned(), true)
             }
-            None | Some(UpTo::End) => format!(
-                ", the end of its log; entries after {} may include writes that no client got an \
-                 answer for",
-                shard.committed
-            ),
+            _ if open == 0 => (", the end of its log".to_owned(), false),
+            Some(UpTo::Commit) => {
+                let left_out = "later entries are left out, and may hold acknowledged writes";
+                (format!("; {open} {left_out}"), true)
+            }
+            _ => {
+                let unanswered = "may include writes that no client got an answer for";
+                let committed = shard.committed;
+                (format!(", the end of its log; entries after {committed} {unanswered}"), false)
+            }
         };
-        format!("shard {} on node {node}: read up to entry {applied}{detail}", shard.shard)
+        let OfflineShard { shard, last, last_term, .. } = shard;
+        let text = format!(
+            "shard {shard} on node {node}: read up to entry {applied}{detail} (last entry: term \
+             {last_term}, index {last})"
+        );
+        Remark { text, is_warning }
     }
 }
 
-/// Says what a replica may lack, or `None` if it is the only voter.
-pub(crate) fn caveat(shard: &OfflineShard) -> Option<String> {
-    let (number, voters) = (shard.shard, shard.voters);
-    if !shard.is_voter {
-        return Some(format!(
-            "warning: this node is no voter of shard {number}, so its copy may be incomplete or old"
+/// A line about the replica of a shard.
+pub(crate) struct Remark {
+    pub(crate) text: String,
+    /// Whether acknowledged writes may be missing. `--quiet` must not hide such a line.
+    pub(crate) is_warning: bool,
+}
+
+/// The reasons for which a replica may lack acknowledged writes.
+fn warnings(store: &OfflineStore, shard: &OfflineShard) -> Vec<String> {
+    let OfflineShard { shard: number, voters, last, last_term, .. } = shard;
+    let mut warnings = Vec::new();
+    if store.is_log_discarded {
+        warnings.push(format!(
+            "the log was discarded (file discard-log), so shard {number} lacks all writes after \
+             its last checkpoint"
         ));
     }
-    (voters > 1).then(|| {
-        format!(
+    if shard.has_given_up {
+        warnings.push(format!(
+            "this node has lost acknowledged writes of shard {number} (file given-up-{number}); \
+             prefer the directory of another node"
+        ));
+    }
+    if !shard.is_voter {
+        warnings.push(format!(
+            "this node is no voter of shard {number}, so its copy may be incomplete or old"
+        ));
+    } else if *voters > 1 {
+        warnings.push(format!(
             "shard {number} has {voters} voters: writes that only the others stored are missing; \
-             compare the entry with their directories"
-        )
-    })
+             this copy ends at term {last_term}, index {last}; prefer the directory with the \
+             highest term first, then highest index"
+        ));
+    }
+    match shard.is_ahead_of_log() {
+        Ok(false) => {}
+        Ok(true) => warnings.push(format!(
+            "the node was copying shard {number} from another replica, so any of its volumes may \
+             mix old and new data; prefer the directory of another node"
+        )),
+        // Damaged metadata of one volume must not keep the others from being read.
+        Err(error) => {
+            warnings.push(format!("cannot check shard {number} for an unfinished resync: {error}"))
+        }
+    }
+    warnings
 }
 
 /// All volumes of the directory, in the form of the control API.
@@ -119,6 +170,10 @@ fn open_failure(dir: &Path, error: OfflineError) -> Failure {
             let message = format!("a running node uses {}", dir.display());
             let hint = "stop the node, or omit --data-dir to read from the cluster";
             return Failure::new(CONFLICT, message).hint(hint);
+        }
+        OfflineError::NoLog => {
+            let hint = "mount or copy the log too; --up-to checkpoint reads the volumes without it";
+            (FAILED, Some(hint.to_owned()))
         }
         OfflineError::Open(cause) if cause.damage() == Some(Damage::Log) => {
             (FAILED, Some("--up-to checkpoint reads the volumes without the log".to_owned()))

@@ -287,12 +287,11 @@ impl ShardReader {
         Ok(unallocated)
     }
 
-    /// The newest entry that changed a chunk of `volume` in the data file. **Blocks** to scan all
-    /// chunks of the volume.
-    pub(crate) fn newest_stored_change(&self, volume: &VolumeInfo) -> Result<LogIndex, ReadError> {
-        let chunks = ChunkIndex(0)..ChunkIndex(volume.size.div_ceil(CHUNK_BYTES));
+    /// The newest entry that changed a chunk in the data file. **Blocks** to scan all chunks of the
+    /// shard, including those of volumes that no applied entry has created.
+    pub(crate) fn newest_stored_change(&self) -> Result<LogIndex, ReadError> {
         let mut newest = LogIndex::ZERO;
-        for row in self.shard.base.database().read()?.range(volume.id, &chunks)? {
+        for row in self.shard.base.database().read()?.shard_chunks(self.shard.id, None)? {
             newest = newest.max(row?.1.last_index);
         }
         Ok(newest)

@@ -10,7 +10,7 @@ use tokio::task::spawn_blocking;
 
 use super::endpoint::Region;
 use super::progress::Progress;
-use crate::data_dir::{self, DataDirFlags};
+use crate::data_dir::{DataDirFlags, Remark};
 use crate::failure::{FAILED, Failure, NOT_FOUND};
 use crate::{human, shell};
 
@@ -57,17 +57,8 @@ impl StoredVolume {
                 format!("`nbdctl volume list --data-dir {}` shows its volumes", shell::word(&dir));
             bail!(Failure::new(NOT_FOUND, message).hint(hint));
         };
-        progress.info(&flags.coverage(&store, shard));
-        match data_dir::caveat(shard) {
-            Some(caveat) if shard.is_voter => progress.info(&caveat),
-            Some(warning) => progress.warn(&warning),
-            None => {}
-        }
-        if volume.is_ahead_of_log().context("read the metadata of the volume")? {
-            progress.warn(
-                "warning: the node was copying this volume from another replica, so the image \
-                 mixes old and new data; prefer the directory of another node",
-            );
+        for Remark { text, is_warning } in flags.report(&store, shard) {
+            if is_warning { progress.warn(&text) } else { progress.info(&text) }
         }
         let (directory, entry) = (store.identity.directory, shard.reader.applied());
         let origin = format!("directory {directory:032x}, entry {entry}, zeroes {zero_damaged}");

@@ -27,8 +27,7 @@ pub(super) fn list(
     query: &Query,
 ) -> Result<(), Failure> {
     for shard in &store.shards {
-        stderr::print_line(&flags.coverage(store, shard));
-        data_dir::caveat(shard).inspect(|caveat| stderr::print_line(caveat));
+        flags.report(store, shard).iter().for_each(|remark| stderr::print_line(&remark.text));
     }
     let mut volumes = data_dir::volumes(store);
     volumes.retain(|ListedVolume { volume, .. }| {

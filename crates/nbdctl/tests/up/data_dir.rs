@@ -100,6 +100,26 @@ fn a_killed_node_yields_all_acknowledged_writes_and_is_not_changed() {
         assert!(messages.contains(text), "{line}: {messages}");
     }
     assert_eq!(snapshot(&directory.path().join("data")), before);
+
+    let node = directory.path().join("data/nbd-1-1");
+    let says = |line: &str, code, text: &str| {
+        let (_, messages) = run(&directory, line, code);
+        assert!(messages.contains(text), "{line}: {messages}");
+    };
+    let quiet = format!("{export} - --quiet");
+    assert_eq!(run(&directory, &quiet, 0).1, "");
+    says(list, 0, "(last entry: term ");
+    says(&format!("{quiet} --up-to commit"), 0, "may hold acknowledged writes");
+    fs::write(node.join("given-up-1"), []).unwrap();
+    says(list, 0, "lost acknowledged writes of shard 1");
+    fs::rename(node.join("identity"), node.join("discard-log")).unwrap();
+    says(&quiet, 0, "the log was discarded");
+    fs::rename(node.join("discard-log"), node.join("identity")).unwrap();
+    fs::remove_dir_all(node.join("log")).unwrap();
+    says(&quiet, 1, "log/ is missing or empty");
+    says(&format!("{quiet} --up-to checkpoint"), 0, "later writes are missing");
+    fs::create_dir(node.join("log")).unwrap();
+    says(list, 1, "log/ is missing or empty");
 }
 
 #[test]
@@ -112,8 +132,9 @@ fn a_majority_of_killed_nodes_has_the_last_write() {
     up.kill_9();
     let complete = (1..=3).filter(|node| {
         let (image, messages) =
-            run(&directory, &format!("export --data-dir data/nbd-1-{node} vol1 -"), 0);
+            run(&directory, &format!("export --data-dir data/nbd-1-{node} vol1 - --quiet"), 0);
         assert!(messages.contains("has 3 voters: writes that only the others"), "{messages}");
+        assert!(messages.contains("highest term first, then highest index"), "{messages}");
         image == content
     });
     assert!(complete.count() >= 2);
