@@ -1,5 +1,7 @@
 //! The entry point of `nbdctl balance`.
 
+use std::io::{self, Write as _};
+
 use anyhow::Context as _;
 use nbd_service::shutdown::StopSignals;
 use nbd_service::telemetry::PrometheusHandle;
@@ -15,7 +17,7 @@ pub fn run(args: Args) -> Result<(), Failure> {
     let (log_format, check_config) = (args.log_format, args.check_config);
     let config = Config::new(args).map_err(Failure::usage)?;
     if check_config {
-        print!("{config}");
+        write!(io::stdout(), "{config}").context("print the configuration")?;
         return Ok(());
     }
     program::run(log_format, |metrics| serve(config, metrics))

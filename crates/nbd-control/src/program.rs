@@ -1,5 +1,6 @@
 //! The entry point of `nbd-control`. `nbdctl` also runs it when invoked under that name.
 
+use std::io::{self, Write as _};
 use std::process::ExitCode;
 
 use anyhow::Context as _;
@@ -29,7 +30,7 @@ pub fn run(args: Args) -> Result<(), Failure> {
     if check_config {
         config.check_traces().map_err(Failure::usage)?;
         config.check_tokens().map_err(Failure::usage)?;
-        print!("{config}");
+        write!(io::stdout(), "{config}").context("print the configuration")?;
         return Ok(());
     }
     program::run(log_format, |metrics| serve(config, metrics))

@@ -1,5 +1,6 @@
 //! The entry point of `nbd-lb`. `nbdctl` also runs it when invoked under that name.
 
+use std::io::{self, Write as _};
 use std::process::ExitCode;
 
 use anyhow::Context;
@@ -28,7 +29,7 @@ pub fn run(args: Args) -> Result<(), Failure> {
     let config = Config::new(cluster, args).map_err(Failure::usage)?;
     if check_config {
         config.check_traces().map_err(Failure::usage)?;
-        print!("{config}");
+        write!(io::stdout(), "{config}").context("print the configuration")?;
         return Ok(());
     }
     program::run(log_format, |metrics| serve(config, metrics))

@@ -1,6 +1,7 @@
 //! The program `nbd-replica`, which serves the replicas of one node. This crate's binary runs it,
 //! and so does `nbdctl` when invoked under that name.
 
+use std::io::{self, Write as _};
 use std::process::ExitCode;
 
 use anyhow::Context;
@@ -25,7 +26,9 @@ pub fn main() -> ExitCode {
 /// The settings are invalid, or the service fails.
 pub fn run(args: Args) -> Result<(), Failure> {
     if args.discard_damaged_log {
-        print!("{}", last_resort::discard_log(&args.data_dir, &args.node)?);
+        let report = last_resort::discard_log(&args.data_dir, &args.node)?;
+        write!(io::stdout(), "{report}")
+            .context("the log was discarded, but the report is lost")?;
         return Ok(());
     }
     let cluster = ClusterConfig::from_file_or_env(args.cluster.as_deref())?;
@@ -34,7 +37,7 @@ pub fn run(args: Args) -> Result<(), Failure> {
         .map_err(Failure::usage)?;
     if args.check_config {
         config.check_traces().map_err(Failure::usage)?;
-        print!("{config}");
+        write!(io::stdout(), "{config}").context("print the configuration")?;
         return Ok(());
     }
     program::run(args.log_format, |metrics| serve(config, metrics))

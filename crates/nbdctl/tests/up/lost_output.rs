@@ -7,7 +7,7 @@ use nbd_testkit::process::{Signal, send_signal};
 use nbd_testkit::{NbdClient, free_port, http};
 use tempfile::TempDir;
 
-use crate::support::{SMALL_LOG, Up, command, nbdctl, replica_ports, wait, wait_until};
+use crate::support::{SMALL_LOG, Up, command, exits, nbdctl, replica_ports, wait, wait_until};
 
 /// A process that is killed on drop, and its HTTP port.
 struct Service {
@@ -152,4 +152,20 @@ fn up_keeps_running_under_nohup_and_without_its_output() {
     }
     up.wait_for_dropped_lines();
     up.stop(Signal::TERM);
+}
+
+#[test]
+fn a_configuration_check_reports_a_full_output() {
+    let directory = directory_with_cluster_file(free_port());
+    for line in [
+        "service nbd-replica --cluster=cluster.toml --node=a --data-dir=a",
+        "service nbd-lb --cluster=cluster.toml",
+        "service nbd-control --cluster=cluster.toml",
+        "balance --nbd=127.0.0.1:2 --http=127.0.0.1:3 --backends=127.0.0.1:1",
+    ] {
+        let mut check = nbdctl();
+        check.args(line.split(' ')).arg("--check-config").current_dir(&directory);
+        let (_, messages) = exits(check.stdout(full_disk()), 1);
+        assert!(messages.starts_with("error: print the configuration: "), "{line}: {messages}");
+    }
 }
