@@ -9,7 +9,7 @@ use utoipa::ToSchema;
 pub enum HealthStatus {
     /// All replicas are healthy.
     Ok,
-    /// I/O is served, but a replica is missing, surplus, lagging or low on disk space.
+    /// I/O is served, but a replica is missing, lagging or low on disk space.
     Degraded,
     /// I/O is not served. Requests wait.
     Down,
@@ -90,7 +90,20 @@ pub struct StopBlocker {
     pub shard: u32,
     /// Whether the nodes host all voters of the shard.
     pub all_voters: bool,
+    /// Whether the nodes host a replica of the shard.
+    pub hosted: bool,
+    /// Whether the other replicas are all healthy, so that the shard only has too few voters.
+    pub others_healthy: bool,
     /// A sentence that names the shard and the cause.
     #[schema(example = "shard 0 would lose its majority: nbd-1-3 is down")]
     pub reason: String,
+}
+
+impl StopBlocker {
+    /// Whether a drain fails because of this shard. A shard that is small by design does not fail
+    /// it, and neither does a shard on other nodes.
+    #[must_use]
+    pub const fn fails_drain(&self) -> bool {
+        self.hosted && !self.others_healthy
+    }
 }

@@ -206,8 +206,8 @@ impl Overview {
         let (state, message) = if !self.is_cordoned_somewhere(node) {
             (OperationState::Ended, format!("node {node} is not cordoned"))
         } else if open.is_empty() {
-            let is_safe = self.check_stop(&[node].into()).ok;
-            let warning = if is_safe { "" } else { ", but is not safe to stop" };
+            let fails = self.check_stop(&[node].into()).blockers.iter().any(|it| it.fails_drain());
+            let warning = if fails { ", but is not safe to stop" } else { "" };
             (OperationState::Done, format!("node {node} leads no shard{warning}"))
         } else {
             (OperationState::Running, open.join("; "))

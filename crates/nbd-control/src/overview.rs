@@ -230,8 +230,7 @@ impl Overview {
             Ok(reply) => {
                 let Shard { shard, health, reason, members, .. } = self.view(*shard, reply);
                 let spare = majority::spare_voters(&members);
-                let advice =
-                    (spare == 0).then(|| "the loss of one more voter stops I/O".to_owned());
+                let advice = self.advice(ShardId(shard), &members);
                 ShardHealth { shard, status: health, reason, spare_voters: Some(spare), advice }
             }
             Err(error) => {

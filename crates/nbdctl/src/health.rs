@@ -1,6 +1,7 @@
 //! `nbdctl health`: shows the health of the cluster.
 
 use nbd_api::{Cluster, ClusterHealth, HealthStatus};
+use nbd_service::stderr;
 
 use crate::api::{ApiFlags, Url};
 use crate::failure::{FAILED, Failure, UNAVAILABLE};
@@ -16,7 +17,7 @@ Examples:
 
 Exit codes:
   0  healthy
-  1  degraded: all shards are available, but a replica is missing, surplus, lagging or out of space
+  1  degraded: all shards are available, but a replica is missing, lagging or out of space
   4  down: a shard is unavailable, or the control API is unreachable
 `nbdctl --help` lists the other codes.";
 
@@ -31,6 +32,12 @@ pub(crate) fn run(api_flags: &ApiFlags) -> Result<(), Failure> {
         let cluster = context.client.fetch(&Url::new("/cluster"))?;
         let text = text(&context.out, &cluster, &health);
         context.out.print(&text)?;
+        if health.status == HealthStatus::Ok {
+            // Scripts read the output of a healthy cluster, so it ends with the table.
+            advice(&health).lines().for_each(stderr::print_line);
+        } else {
+            context.out.print(&advice(&health))?;
+        }
     }
     match health.status {
         HealthStatus::Ok => Ok(()),
@@ -58,7 +65,7 @@ fn text(out: &Output, cluster: &Cluster, health: &ClusterHealth) -> String {
         let reason = human::visible(of_shard.reason.as_deref().unwrap_or_default());
         vec![Cell::number(of_shard.shard.into()), shard::health(of_shard.status), reason.into()]
     };
-    summary + &out.table(columns, health.shards.iter().map(row).collect()) + &advice(health)
+    summary + &out.table(columns, health.shards.iter().map(row).collect())
 }
 
 /// One line for each advice, with the shards to which it applies.

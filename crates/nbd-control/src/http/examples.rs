@@ -56,7 +56,13 @@ fn blocked_upgrade() -> Upgrade {
 
 fn refused_stop() -> StopCheck {
     let reason = "shard 0 would lose its majority: nbd-1-3 is down".to_owned();
-    let blockers = vec![StopBlocker { shard: 0, all_voters: false, reason }];
+    let blockers = vec![StopBlocker {
+        shard: 0,
+        all_voters: false,
+        hosted: true,
+        others_healthy: false,
+        reason,
+    }];
     StopCheck { ok: false, nodes: vec!["nbd-1-1".to_owned()], blockers }
 }
 

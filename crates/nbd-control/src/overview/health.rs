@@ -1,10 +1,11 @@
-//! The conditions that make a shard degraded.
+//! The conditions that make a shard degraded, and advice for a serving shard.
 
 use nbd_api::{Member, MemberRole};
 use nbd_model::ShardId;
 use nbd_service::ByteSize;
 
 use super::Overview;
+use super::majority::spare_voters;
 use crate::limits::{LAG_MAX, WRITABLE_MIN};
 
 impl Overview {
@@ -16,15 +17,26 @@ impl Overview {
         if voters < wanted {
             reasons.push(format!("{voters} replicas vote, and {wanted} are configured"));
         }
+        (!reasons.is_empty()).then(|| reasons.join("; "))
+    }
+
+    /// What the operator should know about a serving shard. It does not change the status.
+    pub(super) fn advice(&self, shard: ShardId, members: &[Member]) -> Option<String> {
+        let mut advice = Vec::new();
+        if spare_voters(members) == 0 {
+            advice.push("the loss of one more voter stops I/O".to_owned());
+        }
+        let voters = members.iter().filter(|member| member.role != MemberRole::Learner).count();
+        let wanted = self.configured.get(&shard).map_or(0, Vec::len);
         // During a replacement, the old and the new replica both vote for a moment.
         let reply = self.shards.get(&shard).and_then(|reply| reply.as_ref().ok());
         if voters > wanted + reply.map_or(0, |reply| reply.replacements.len()) {
-            reasons.push(format!(
+            advice.push(format!(
                 "{voters} replicas vote, but only {wanted} are configured: remove a replica with \
                  `nbdctl shard remove`, or add its node to the configuration"
             ));
         }
-        (!reasons.is_empty()).then(|| reasons.join("; "))
+        (!advice.is_empty()).then(|| advice.join("; "))
     }
 }
 
@@ -81,7 +93,8 @@ mod tests {
         assert_eq!(degraded_reason(&[voter(), voter(), learner]), None, "learners are extra");
         let few = degraded_reason(&[voter()]).unwrap();
         assert_eq!(few, "1 replicas vote, and 2 are configured");
-        let many = degraded_reason(&[voter(), voter(), voter()]).unwrap();
+        assert_eq!(degraded_reason(&[voter(), voter(), voter()]), None);
+        let many = overview.advice(ShardId(0), &[voter(), voter(), voter()]).unwrap();
         assert!(many.starts_with("3 replicas vote, but only 2 are configured: "), "{many}");
         let gone = degraded_reason(&[voter(), Member { alive: false, ..voter() }]).unwrap();
         assert_eq!(gone, "replica 2 on n2 is not responding");

@@ -19,7 +19,9 @@ impl Overview {
                 let cause =
                     if down.is_empty() { "no leader answers".into() } else { down.join(", ") };
                 let reason = format!("shard {shard} has no majority now: {cause}");
-                Some(StopBlocker { shard: shard.0, all_voters: false, reason })
+                let hosted = nodes.iter().any(|node| self.shards_of(node).contains(shard));
+                let (all_voters, others_healthy) = (false, false);
+                Some(StopBlocker { shard: shard.0, all_voters, hosted, others_healthy, reason })
             }
         });
         let blockers: Vec<StopBlocker> = blockers.collect();
@@ -64,6 +66,38 @@ fn majority(members: &[Member]) -> usize {
 }
 
 fn stop_blocker(shard: ShardId, members: &[Member], nodes: &BTreeSet<&str>) -> Option<StopBlocker> {
+    let stops = |member: &Member| nodes.contains(member.node.as_str());
+    let reason = lost_majority(members, nodes).or_else(|| {
+        let reason = lost_majority(&after_promotions(members, nodes), nodes)?;
+        Some(format!("{reason} once its learner votes"))
+    })?;
+    let mut others = members.iter().filter(|member| !stops(member));
+    Some(StopBlocker {
+        shard: shard.0,
+        all_voters: voters(members).all(stops),
+        hosted: members.iter().any(stops),
+        others_healthy: others.all(|member| unreliability(member).is_none()),
+        reason: format!("shard {shard} {reason}"),
+    })
+}
+
+/// The members once the running learners on `nodes` vote. A learner requests this by itself, so it
+/// can happen between the check and the stop.
+fn after_promotions(members: &[Member], nodes: &BTreeSet<&str>) -> Vec<Member> {
+    let mut after = members.to_vec();
+    for member in members {
+        let runs = member.alive || member.writable.is_some();
+        if member.role == MemberRole::Learner && runs && nodes.contains(member.node.as_str()) {
+            // A promotion first removes the predecessors on the same node.
+            after.retain(|other| other.node != member.node);
+            after.push(Member { role: MemberRole::Voter, ..member.clone() });
+        }
+    }
+    after
+}
+
+/// Why the voters lack a healthy majority without `nodes`, or `None` if they keep one.
+fn lost_majority(members: &[Member], nodes: &BTreeSet<&str>) -> Option<String> {
     let total = voters(members).count();
     let staying: Vec<&Member> =
         voters(members).filter(|voter| !nodes.contains(voter.node.as_str())).collect();
@@ -80,8 +114,7 @@ fn stop_blocker(shard: ShardId, members: &[Member], nodes: &BTreeSet<&str>) -> O
         true => "has no healthy majority now",
         false => "would lose its majority",
     };
-    let reason = format!("shard {shard} {effect}: {}", causes.join(", "));
-    Some(StopBlocker { shard: shard.0, all_voters: staying.is_empty(), reason })
+    Some(format!("{effect}: {}", causes.join(", ")))
 }
 
 /// Why a majority cannot rely on `voter`, or `None` if it can.
@@ -137,6 +170,29 @@ mod tests {
         let half = "shard 0 would lose its majority: 1 of its 2 voters would remain";
         assert_eq!(reason(&members, &["n1"]).unwrap(), half);
         assert_eq!(reason(&members, &["n3"]), None);
+    }
+
+    #[test]
+    fn a_running_learner_may_vote_before_it_stops() {
+        let learner = Member { role: MemberRole::Learner, ..voter(2) };
+        let found = reason(&[voter(1), learner.clone()], &["n2"]).unwrap();
+        assert!(found.ends_with("1 of its 2 voters would remain once its learner votes"));
+        let down = Member { alive: false, writable: None, ..learner.clone() };
+        assert_eq!(reason(&[voter(1), down], &["n2"]), None);
+        let predecessor = Member { alive: false, ..voter(2) };
+        assert_eq!(reason(&[voter(1), voter(3), predecessor, learner], &["n2"]), None);
+    }
+
+    #[test]
+    fn a_drain_fails_only_for_an_unhealthy_replica_of_a_hosted_shard() {
+        let fails = |members: &[Member], node| {
+            stop_blocker(ShardId(0), members, &[node].into()).unwrap().fails_drain()
+        };
+        let behind = |replica| Member { lag: 1001, ..voter(replica) };
+        assert!(!fails(&[voter(1)], "n1"));
+        assert!(!fails(&[voter(1), voter(2)], "n1"));
+        assert!(fails(&[voter(1), voter(2), behind(3)], "n1"));
+        assert!(!fails(&[voter(1), behind(2), behind(3)], "n4"));
     }
 
     #[test]

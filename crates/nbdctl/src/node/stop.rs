@@ -3,7 +3,7 @@
 use std::thread;
 use std::time::{Duration, Instant};
 
-use nbd_api::StopCheck;
+use nbd_api::{StopBlocker, StopCheck};
 use nbd_service::stderr;
 
 use crate::api::{Client, Url};
@@ -29,8 +29,9 @@ Examples:
   nbdctl node drain nbd-1-1 --wait
   nbdctl node uncordon nbd-1-1                   # after maintenance
 
-The command ends with the check of `nbdctl node ok-to-stop`. If the node is not safe to stop, the
-exit code is 3, and the node stays cordoned.";
+The command ends with a check of the node's shards. If an unhealthy replica makes the stop unsafe,
+the exit code is 3, and the node stays cordoned. A healthy shard with one or two voters causes only
+a warning.";
 
 /// Prints whether `nodes` can be stopped together. The exit code reflects the result.
 pub(super) fn check(mut context: CommandContext, nodes: &[String]) -> Result<(), Failure> {
@@ -41,7 +42,7 @@ pub(super) fn check(mut context: CommandContext, nodes: &[String]) -> Result<(),
     if check.ok { printed } else { Err(Failure::silent(CONFLICT)) }
 }
 
-/// Drains `node`, and fails unless it is safe to stop.
+/// Drains `node`, and fails if an unhealthy replica makes it unsafe to stop.
 pub(super) fn drain(mut context: CommandContext, node: &str, wait: bool) -> Result<(), Failure> {
     let response = context.client.post_empty(&super::url(node).then("drain"))?;
     let url = check_url(&[node.to_owned()]);
@@ -66,12 +67,17 @@ pub(super) fn drain(mut context: CommandContext, node: &str, wait: bool) -> Resu
         }
         check => check?,
     };
-    if check.ok {
+    let node = human::visible(node);
+    let hosted = check.blockers.into_iter().filter(|blocker| blocker.hosted);
+    let (failing, small): (Vec<_>, Vec<_>) = hosted.partition(StopBlocker::fails_drain);
+    for StopBlocker { reason, .. } in &small {
+        stderr::print_line(&format!("warning: without {node}, {}", human::visible(reason)));
+    }
+    if failing.is_empty() {
         return Ok(());
     }
-    let node = human::visible(node);
     let failure = Failure::new(CONFLICT, format!("node {node} is not safe to stop"));
-    let failure = check.blockers.into_iter().fold(failure, |all, it| all.note(it.reason));
+    let failure = failing.into_iter().fold(failure, |all, it| all.note(it.reason));
     Err(failure.hint(format!("the node stays cordoned until `nbdctl node uncordon {node}`")))
 }
 
@@ -79,8 +85,9 @@ fn settled_check(client: &Client, url: &Url) -> Result<StopCheck, Failure> {
     let started_at = Instant::now();
     loop {
         let check: StopCheck = client.fetch(url)?;
-        let is_final = check.ok || check.blockers.iter().any(|blocker| blocker.all_voters);
-        if is_final || started_at.elapsed() >= SETTLE_TIME {
+        if !check.blockers.iter().any(StopBlocker::fails_drain)
+            || started_at.elapsed() >= SETTLE_TIME
+        {
             return Ok(check);
         }
         thread::sleep(SETTLE_INTERVAL);

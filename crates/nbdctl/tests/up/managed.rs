@@ -147,11 +147,16 @@ fn a_node_is_ok_to_stop_only_while_a_majority_remains() {
 }
 
 #[test]
-fn the_drain_of_an_only_voter_ends_with_a_refusal() {
+fn the_drain_of_an_only_voter_ends_with_a_warning() {
     let directory = TempDir::new().unwrap();
     let up = Up::start(directory.path(), &["--replicas=1"]);
+    wait_until("a healthy cluster", || run(&up, "health").status.success());
+    let health = run(&up, "health");
+    let has_advice = |text: &[u8]| String::from_utf8_lossy(text).contains("one more voter");
+    assert!(has_advice(&health.stderr) && !has_advice(&health.stdout), "{health:?}");
+    assert_eq!(code_and_output(&up, "node ok-to-stop nbd-1-1").0, Some(3));
     let mut drain = up.nbdctl(&["node", "drain", "nbd-1-1", "--wait"]).spawn().unwrap();
-    assert_eq!(wait(&mut drain).code(), Some(3));
+    assert_eq!(wait(&mut drain).code(), Some(0));
     let printed = String::from_utf8(drain.wait_with_output().unwrap().stderr).unwrap();
     assert!(printed.contains("it has only one voter"), "{printed}");
 }
