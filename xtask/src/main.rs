@@ -86,7 +86,7 @@ enum Command {
     ComposeTest(compose::Args),
     /// Upgrade a cluster of each earlier release under a verified load, one process at a time.
     UpgradeTest(upgrade::Args),
-    /// Run the simulation in release mode.
+    /// Run the simulation, fully optimized.
     Sim {
         /// Passed on to the simulation: `--seeds 10000`, or `--seed 4711` to repeat one run. Put
         /// `--services` first to simulate the real services.
