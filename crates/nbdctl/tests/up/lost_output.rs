@@ -77,6 +77,17 @@ fn after_shell_command(first: &str, program: &Command) -> Command {
     shell
 }
 
+/// Runs `program` with SIGHUP enabled, even if the tests run under `nohup`.
+fn as_in_a_terminal(program: &Command) -> Command {
+    let mut env = Command::new("env");
+    env.arg("--default-signal=HUP").arg(program.get_program()).args(program.get_args());
+    for (removed, _) in program.get_envs().filter(|(_, value)| value.is_none()) {
+        env.env_remove(removed);
+    }
+    env.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
+    env
+}
+
 #[test]
 fn services_run_without_their_output_and_survive_sighup() {
     for output in [full_disk, closed_pipe] {
@@ -132,8 +143,10 @@ fn exit_codes_do_not_depend_on_standard_error() {
 #[test]
 fn up_stops_cleanly_when_its_terminal_is_closed() {
     for flags in [&["--replicas=1"][..], &["--replicas=1", "--processes"]] {
-        let directory = TempDir::new().unwrap();
-        let printed = Up::start(directory.path(), flags).stop(Signal::HUP);
+        let (directory, nbd, http) = (TempDir::new().unwrap(), free_port(), free_port());
+        let mut up = command(directory.path(), nbd, http);
+        up.args(SMALL_LOG).args(flags).arg(format!("--ports={}", replica_ports()));
+        let printed = Up::spawn(&mut as_in_a_terminal(&up), nbd, http).stop(Signal::HUP);
         assert!(printed.contains("Stopping."), "{printed}");
     }
 }
