@@ -196,22 +196,10 @@ pub fn discard_log(
     }
     let identity = Identity::read(&**disk, IDENTITY_FILE).map_err(OpenError::from)?;
     let shards = crate::stored_shards(&**disk)?.ok_or(OpenError::MetadataLost)?;
-    // The store is only opened, so the sizes do not matter. It creates nothing that is random.
-    let options = StoreOptions {
-        cluster: identity.cluster,
-        node: node.clone(),
-        shards: shards.into_iter().collect(),
-        segment_bytes: identity.segment_bytes,
-        log_bytes_max: 1 << 40,
-        log_cache_bytes: 1 << 20,
-        checkpoint_log_bytes: 1 << 30,
-        meta_cache_bytes: 1 << 20,
-        space_reserve_bytes: 0,
-        level_max,
-        decode_change,
-        fault: None,
-        rng_seed: [0; 32],
-    };
+    let shards = shards.into_iter().collect();
+    let options = StoreOptions::for_inspection(identity, shards, level_max, decode_change);
+    // The store must refuse the directory of another node than the operator has named.
+    let options = StoreOptions { node: node.clone(), ..options };
     match NodeStore::open(Arc::clone(disk), options) {
         Ok(_) => return Err(DiscardLogError::Intact),
         Err(error) if error.damage() == Some(Damage::Log) => {}

@@ -81,6 +81,33 @@ pub struct StoreOptions {
     pub rng_seed: [u8; 32],
 }
 
+impl StoreOptions {
+    /// Options for opening an existing store without appending to it. The limits then do not
+    /// matter, and the store creates nothing that is random.
+    pub(crate) fn for_inspection(
+        identity: Identity,
+        shards: Vec<ShardId>,
+        level_max: FormatLevel,
+        decode_change: fn(&[u8]) -> Option<MembershipChange>,
+    ) -> Self {
+        Self {
+            cluster: identity.cluster,
+            node: identity.node,
+            shards,
+            segment_bytes: identity.segment_bytes,
+            log_bytes_max: 1 << 40,
+            log_cache_bytes: 0,
+            checkpoint_log_bytes: 1 << 30,
+            meta_cache_bytes: 1 << 20,
+            space_reserve_bytes: 0,
+            level_max,
+            decode_change,
+            fault: None,
+            rng_seed: [0; 32],
+        }
+    }
+}
+
 /// An open data directory. The caller moves the fields to different threads.
 #[derive(Debug)]
 pub struct NodeStore {

@@ -150,22 +150,8 @@ impl OfflineStore {
             // The store finds this name, and drops the log from the view in memory.
             disk.rename(IDENTITY_FILE, DISCARD_LOG_FILE).map_err(io_error("read the identity"))?;
         }
-        // Nothing is appended, so the sizes of the log do not matter.
-        let options = StoreOptions {
-            cluster: identity.cluster,
-            node: identity.node,
-            shards: shards.into_iter().collect(),
-            segment_bytes: identity.segment_bytes,
-            log_bytes_max: 1 << 40,
-            log_cache_bytes: 0,
-            checkpoint_log_bytes: 1 << 30,
-            meta_cache_bytes: 1 << 20,
-            space_reserve_bytes: 0,
-            level_max,
-            decode_change,
-            fault: None,
-            rng_seed: [0; 32],
-        };
+        let shards = shards.into_iter().collect();
+        let options = StoreOptions::for_inspection(identity, shards, level_max, decode_change);
         let store = NodeStore::open(disk, options)?;
         let shards = store.shards.into_iter().map(|shard| {
             let has_given_up = abandoned.contains(&shard.shard);
