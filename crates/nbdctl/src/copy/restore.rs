@@ -73,8 +73,8 @@ pub(crate) struct Args {
 /// What a restore does with one volume.
 enum Step {
     Create,
-    /// An earlier restore has begun this volume.
-    Continue(Volume),
+    /// An earlier restore has begun this volume, which had this content during the plan.
+    Continue(Volume, Content),
     /// The volume differs from the backup.
     Replace(Volume),
     /// The volume stays as it is, for the given reason.
@@ -84,8 +84,10 @@ enum Step {
 /// What a volume holds that an earlier restore has begun.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Content {
-    /// Only zeroes, or the data of an unfinished import.
-    Unfinished,
+    /// The claim of an unfinished import. Only this is found without hashing the volume.
+    Claimed,
+    /// Only zeroes.
+    Empty,
     /// The whole image. Only the description is missing.
     Complete,
     /// Data that somebody else has written.
@@ -228,8 +230,11 @@ impl Restore<'_> {
         let volume = details.volume;
         let is_alike = volume.size == saved.size && volume.labels == saved.labels;
         let is_begun = is_alike && volume.description == unfinished_description(saved);
-        if is_begun && self.content(saved, &volume).await? != Content::Foreign {
-            return Ok(Step::Continue(volume));
+        if is_begun {
+            let content = self.content(saved, &volume).await?;
+            if content != Content::Foreign {
+                return Ok(Step::Continue(volume, content));
+            }
         }
         if self.args.skip_existing {
             return Ok(Step::Keep("exists"));
@@ -255,8 +260,8 @@ impl Restore<'_> {
             ));
         }
         match &step {
-            Step::Continue(volume) => {
-                if self.resume(saved, volume).await? {
+            Step::Continue(volume, content) => {
+                if self.resume(saved, volume, *content).await? {
                     return Ok(());
                 }
                 if !self.args.overwrite {
@@ -307,22 +312,32 @@ impl Restore<'_> {
     async fn content(&self, saved: &SavedVolume, volume: &Volume) -> Result<Content, Failure> {
         let content = self.cluster.attach(volume).await?;
         if claim::is_present(&content).await? {
-            return Ok(Content::Unfinished);
+            return Ok(Content::Claimed);
         }
         Ok(match manifest::checksum(&content, self.progress).await? {
             sum if sum == saved.checksum => Content::Complete,
-            sum if sum == manifest::checksum_of_zeroes(saved.size) => Content::Unfinished,
+            sum if sum == manifest::checksum_of_zeroes(saved.size) => Content::Empty,
             _ => Content::Foreign,
         })
     }
 
     /// Completes a volume that an earlier restore has begun. Returns whether that was possible.
-    async fn resume(&self, saved: &SavedVolume, volume: &Volume) -> Result<bool, Failure> {
+    ///
+    /// A volume that the plan has hashed is not hashed again. Data that arrived since then is safe:
+    /// a complete volume is not written, and an import refuses a volume that is no longer empty.
+    async fn resume(
+        &self,
+        saved: &SavedVolume,
+        volume: &Volume,
+        planned: Content,
+    ) -> Result<bool, Failure> {
         self.unchanged(volume).await?;
-        match self.content(saved, volume).await? {
+        let is_hashed = planned != Content::Claimed;
+        let content = if is_hashed { planned } else { self.content(saved, volume).await? };
+        match content {
             Content::Complete => self.describe(saved, volume).await.map(|()| true),
             Content::Foreign => Ok(false),
-            Content::Unfinished => match self.fill(saved, volume).await {
+            Content::Claimed | Content::Empty => match self.fill(saved, volume).await {
                 // The import has no record of the data, for example on another machine.
                 Err(failure) if failure.code() == CONFLICT => Ok(false),
                 filled => filled.map(|()| true),
