@@ -135,6 +135,34 @@ groups:
           summary: "{{ $labels.node }} has stopped catching up in shard {{ $labels.shard }}"
           description: The resync has received no data for 10 minutes.
 
+  - name: cinderblock-machines
+    rules:
+      # Each 10 MB may take one more second, so that the large writes of a busy disk do not count.
+      - alert: CinderblockDiskSlow
+        expr: >-
+          (rate(log_write_seconds_sum[2m]) - rate(log_write_bytes_total[2m]) / 1e7)
+          / rate(log_write_seconds_count[2m]) > 0.1
+        for: 3m
+        labels: {severity: warning}
+        annotations:
+          summary: "The disk of {{ $labels.node }} needs {{ $value | humanizeDuration }} for a write"
+          description: Check the disk and its other users. Drain the node before you replace it.
+
+      - alert: CinderblockDiskHung
+        expr: log_write_pending_seconds > 10
+        labels: {severity: warning}
+        annotations:
+          summary: "The disk of {{ $labels.node }} has not finished a write for {{ $value | humanizeDuration }}"
+          description: Its replicas store nothing. Check the kernel log of the machine.
+
+      - alert: CinderblockClockSkew
+        expr: abs(process_clock_seconds - timestamp(process_clock_seconds)) > 2
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The clock of {{ $labels.node }} differs from that of Prometheus by {{ $value | humanizeDuration }}"
+          description: Synchronize the clocks with NTP, so that the times in logs agree.
+
   - name: cinderblock-space
     rules:
       - alert: CinderblockSpaceLow

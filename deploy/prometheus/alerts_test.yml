@@ -312,3 +312,55 @@ tests:
         exp_samples:
           - labels: ALERTS{alertname="CinderblockWritesSlow", alertstate="firing", severity="warning"}
             value: 1
+
+  - name: a slow disk, a busy one, an idle one, and one that stalls once
+    interval: 5s
+    input_series:
+      - {series: 'log_write_seconds_sum{node="slow"}', values: '0+5x80'}
+      - {series: 'log_write_seconds_count{node="slow"}', values: '0+25x80'}
+      - {series: 'log_write_bytes_total{node="slow"}', values: '0+102400x80'}
+      - {series: 'log_write_seconds_sum{node="busy"}', values: '0+5x80'}
+      - {series: 'log_write_seconds_count{node="busy"}', values: '0+25x80'}
+      - {series: 'log_write_bytes_total{node="busy"}', values: '0+200000000x80'}
+      - {series: 'log_write_seconds_sum{node="idle"}', values: '9x80'}
+      - {series: 'log_write_seconds_count{node="idle"}', values: '9x80'}
+      - {series: 'log_write_bytes_total{node="idle"}', values: '9x80'}
+      - {series: 'log_write_seconds_sum{node="once"}', values: '0x5 4x74'}
+      - {series: 'log_write_seconds_count{node="once"}', values: '0x5 1x74'}
+      - {series: 'log_write_bytes_total{node="once"}', values: '0x5 4096x74'}
+    promql_expr_test:
+      - {expr: 'ALERTS{alertname="CinderblockDiskSlow", alertstate="firing"}', eval_time: 2m, exp_samples: []}
+      - expr: ALERTS{alertname="CinderblockDiskSlow", alertstate="firing"}
+        eval_time: 4m
+        exp_samples:
+          - labels: ALERTS{alertname="CinderblockDiskSlow", alertstate="firing", severity="warning", node="slow"}
+            value: 1
+
+  - name: a disk that hangs, and one that a checkpoint delays
+    interval: 5s
+    input_series:
+      - {series: 'log_write_pending_seconds{node="a"}', values: '0+5x10'}
+      - {series: 'log_write_pending_seconds{node="b"}', values: '3x10'}
+    alert_rule_test:
+      - {eval_time: 10s, alertname: CinderblockDiskHung, exp_alerts: []}
+      - eval_time: 15s
+        alertname: CinderblockDiskHung
+        exp_alerts:
+          - exp_labels: {severity: warning, node: a}
+            exp_annotations:
+              summary: The disk of a has not finished a write for 15s
+              description: Its replicas store nothing. Check the kernel log of the machine.
+
+  - name: clocks that are ahead, behind, and nearly right
+    interval: 5s
+    input_series:
+      - {series: 'process_clock_seconds{node="a"}', values: '1200+5x80'}
+      - {series: 'process_clock_seconds{node="b"}', values: '-30+5x80'}
+      - {series: 'process_clock_seconds{node="c"}', values: '1+5x80'}
+    promql_expr_test:
+      - {expr: 'ALERTS{alertname="CinderblockClockSkew", alertstate="firing"}', eval_time: 4m, exp_samples: []}
+      - expr: count by (node) (ALERTS{alertname="CinderblockClockSkew", alertstate="firing"})
+        eval_time: 6m
+        exp_samples:
+          - {labels: '{node="a"}', value: 1}
+          - {labels: '{node="b"}', value: 1}

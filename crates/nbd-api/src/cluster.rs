@@ -53,6 +53,27 @@ pub struct ClusterHealth {
     pub status: HealthStatus,
     /// The health of each shard.
     pub shards: Vec<ShardHealth>,
+    /// Causes of present or coming trouble. They do not change the status.
+    #[serde(default)]
+    pub warnings: Vec<HealthWarning>,
+}
+
+/// A problem that the operator should fix.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct HealthWarning {
+    /// The cause, such as `disk_slow`, `disk_hung`, `disk_nearly_full`, `clock_skew` or
+    /// `link_down`. Later versions can add kinds.
+    #[schema(example = "disk_slow")]
+    pub kind: String,
+    /// The node that has the problem. Absent if it is no single node.
+    pub node: Option<String>,
+    /// For `link_down`, the node that cannot be reached.
+    pub peer: Option<String>,
+    /// What is wrong.
+    #[schema(example = "the disk of nbd-1-2 needs 900 ms for a write")]
+    pub message: String,
+    /// What to do.
+    pub advice: String,
 }
 
 /// The health of one shard.

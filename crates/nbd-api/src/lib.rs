@@ -24,8 +24,10 @@ pub mod time;
 pub mod upgrade;
 pub mod volume;
 
-pub use cluster::{Cluster, ClusterHealth, HealthStatus, ShardHealth, StopBlocker, StopCheck};
-pub use node::{Node, NodeShard, NodeState};
+pub use cluster::{
+    Cluster, ClusterHealth, HealthStatus, HealthWarning, ShardHealth, StopBlocker, StopCheck,
+};
+pub use node::{Node, NodeDiagnostics, NodeShard, NodeState};
 pub use operation::{
     Operation, OperationEvent, OperationEventKind, OperationKind, OperationState, Progress,
 };

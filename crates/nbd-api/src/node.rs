@@ -53,3 +53,16 @@ pub struct NodeShard {
     /// The replica's role in its Raft group.
     pub role: MemberRole,
 }
+
+/// What a maintainer needs to know about a node. It contains no volume data.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct NodeDiagnostics {
+    /// The node's name.
+    pub node: String,
+    /// The effective settings, as `nbd-replica --check-config` prints them.
+    pub settings: String,
+    /// The node's metrics, in the text format of Prometheus.
+    pub metrics: String,
+    /// The latest warnings and information lines of the process, oldest first.
+    pub log: Vec<String>,
+}

@@ -127,6 +127,7 @@ fn resources() -> OpenApiRouter<Arc<Api>> {
         .routes(routes!(shards::all_activity))
         .routes(routes!(nodes::list))
         .routes(routes!(nodes::get))
+        .routes(routes!(nodes::diagnostics))
         .routes(routes!(nodes::cordon))
         .routes(routes!(nodes::uncordon))
         .routes(routes!(nodes::drain))

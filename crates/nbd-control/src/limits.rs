@@ -66,6 +66,34 @@ pub const CAUGHT_UP_LAG_MAX: u64 = 1000;
 /// A shard is degraded if a voter has fewer than this many bytes available for new data.
 pub const WRITABLE_MIN: u64 = 64 << 20;
 
+/// A disk is nearly full if less than this percentage of it is available for new data.
+pub const WRITABLE_PERCENT_MIN: u64 = 5;
+
+/// A disk hangs if one write has been running for this long. A checkpoint delays a write for less.
+pub const HUNG_WRITE_MS: u64 = 5000;
+
+/// A small write is slow if it takes this long. Nodes do not report shorter writes.
+pub const SLOW_WRITE_MS: u64 = 100;
+/// A write may take one more millisecond for each of this many bytes. Every disk is faster.
+pub const SLOW_BYTES_PER_MS: u64 = 10_000;
+/// A disk is slow only after this many slow writes, so that a single stall does not count.
+pub const SLOW_WRITES_MIN: u64 = 5;
+/// The slow writes must also take this long together, which is longer than a usual checkpoint.
+pub const SLOW_TOTAL_MS_MIN: u64 = 5000;
+/// Older writes do not count, so that the warning also ends on an idle node.
+pub const SLOW_AGE_MS_MAX: u64 = 60_000;
+
+/// A link is broken if it has been down for this long. A node retries at least once a second.
+pub const LINK_DOWN_MS_MIN: u64 = 3000;
+/// After a node starts, its peers need up to this long to end an old attempt and connect again.
+pub const PEER_UPTIME_MS_MIN: u64 = 5000;
+
+/// Clocks agree if they are at most this far apart. NTP keeps them far closer.
+pub const CLOCK_SKEW_MS_MAX: i128 = 2000;
+
+/// Timeout for fetching a node's diagnostics, which can have several megabytes.
+pub const DIAGNOSTICS_DEADLINE: Duration = Duration::from_secs(3);
+
 /// Maximum value of `requests` in a trace request.
 pub const TRACED_MAX: u32 = 1000;
 

@@ -3,6 +3,7 @@
 mod health;
 mod majority;
 mod upgrade;
+mod warnings;
 
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -20,6 +21,7 @@ use nbd_service::panics::contained;
 use nbd_service::tasks::TaskSet;
 use nbd_service::trace::in_current_trace;
 
+use self::warnings::clocks::{ClockOffset, RoundTrip};
 use crate::cluster::{CallError, Cluster};
 use crate::limits::SHARDS_AT_ONCE;
 
@@ -41,6 +43,8 @@ pub(crate) struct NodeView {
     pub(crate) grpc: String,
     /// The node's status, or why it is unreachable.
     pub(crate) answer: Result<v1::GetNodeReply, String>,
+    /// `None` if the node does not report its time.
+    pub(crate) clock: Option<ClockOffset>,
 }
 
 /// Runs `call` for each item, at most [`SHARDS_AT_ONCE`] at a time. Results keep the order of the
@@ -105,6 +109,7 @@ impl Overview {
         let replies = fan_out(nodes, |(name, grpc)| {
             let cluster = cluster.clone();
             async move {
+                let round_trip = RoundTrip::begin();
                 let answer = cluster.node(&grpc).await.and_then(|reply| {
                     if reply.node == name {
                         Ok(reply)
@@ -112,7 +117,9 @@ impl Overview {
                         Err(format!("at {grpc} is node {}", reply.node))
                     }
                 });
-                (name, NodeView { grpc, answer })
+                let facts = answer.as_ref().ok().and_then(|reply| reply.facts.as_ref());
+                let clock = facts.map(|facts| round_trip.end(facts.now_ms));
+                (name, NodeView { grpc, answer, clock })
             }
         });
         overview.nodes = replies.await.into_iter().collect();
@@ -247,7 +254,7 @@ impl Overview {
         });
         let shards: Vec<_> = shards.collect();
         let status = shards.iter().map(|shard| shard.status).max().unwrap_or(HealthStatus::Ok);
-        ClusterHealth { status, shards }
+        ClusterHealth { status, shards, warnings: self.warnings() }
     }
 
     /// Like [`health`](Self::health), but only checks that each shard has a reachable leader.
@@ -263,7 +270,7 @@ impl Overview {
             })
             .collect();
         let status = shards.iter().map(|shard| shard.status).max().unwrap_or(HealthStatus::Ok);
-        ClusterHealth { status, shards }
+        ClusterHealth { status, shards, warnings: Vec::new() }
     }
 
     /// Whether all reachable shards of the node have cordoned it. For a node without replicas, all
@@ -285,7 +292,7 @@ impl Overview {
 
     /// The node as an API resource, if it exists.
     pub(crate) fn node(&self, name: &str) -> Option<Node> {
-        let NodeView { grpc, answer } = self.nodes.get(name)?;
+        let NodeView { grpc, answer, .. } = self.nodes.get(name)?;
         let report = answer.as_ref().ok();
         Some(Node {
             node: name.to_owned(),

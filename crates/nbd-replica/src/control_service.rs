@@ -28,6 +28,7 @@ use tonic::transport::Channel;
 use tonic::{Request, Response, Status};
 
 use self::leader::ControlLeader;
+use crate::diagnostics::Diagnostics;
 use crate::members::admin_service::{AdminService, find_leader};
 use crate::members::formation::NodeIdentity;
 use crate::members::waker::ControllerWaker;
@@ -55,6 +56,7 @@ pub(crate) struct ControlParts {
     /// The number of shards in the whole cluster.
     pub(crate) shard_count: u32,
     pub(crate) data_dir: PathBuf,
+    pub(crate) diagnostics: Diagnostics,
     /// Start time of the process, in milliseconds since 1970.
     pub(crate) started_ms: u64,
     /// Identifies this run of the process.
@@ -299,6 +301,14 @@ impl Control for ControlService {
         })
     }
 
+    async fn get_diagnostics(
+        &self,
+        request: Request<v1::GetDiagnosticsRequest>,
+    ) -> Result<Response<v1::GetDiagnosticsReply>, Status> {
+        check_cluster(&request.into_inner().cluster, &self.parts.identity.cluster)?;
+        Ok(Response::new(self.parts.diagnostics.report()))
+    }
+
     async fn get_node(
         &self,
         request: Request<v1::GetNodeRequest>,
@@ -327,6 +337,7 @@ impl Control for ControlService {
             node: parts.identity.node.to_string(),
             version: env!("CARGO_PKG_VERSION").to_owned(),
             started_ms: parts.started_ms,
+            facts: Some(parts.diagnostics.facts()),
             disk_bytes: disk.f_blocks.saturating_mul(disk.f_frsize),
             disk_free_bytes: disk.f_bavail.saturating_mul(disk.f_frsize),
             writable_bytes: space.map_or(0, |space| space.available_bytes()),

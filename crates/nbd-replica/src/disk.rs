@@ -4,3 +4,4 @@ pub(crate) mod checkpoint_thread;
 pub(crate) mod failure;
 pub(crate) mod log_thread;
 pub(crate) mod space;
+pub(crate) mod write_times;

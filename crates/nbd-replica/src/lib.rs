@@ -23,6 +23,7 @@
 //! | `members` | formation, membership changes, leadership transfers, exit of isolated nodes |
 //! | `repair` | resync, scrub, repair of damaged blocks |
 //! | `control_service` | the gRPC service behind the control API |
+//! | `diagnostics` | measurements for health warnings, and the content of support bundles |
 //! | `http`, `metrics` | `/health`, `/debug/digest` and the metrics |
 //! | `repeats` | keeps warnings about other nodes from filling the log |
 //! | `limits` | queue sizes and retry counts |
@@ -30,6 +31,7 @@
 pub mod app;
 pub mod config;
 mod control_service;
+mod diagnostics;
 mod disk;
 mod group;
 mod http;

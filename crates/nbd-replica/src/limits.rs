@@ -1,5 +1,7 @@
 //! Limits of the replica service. The front end has its own in [`nbd_front::limits`].
 
+use std::time::Duration;
+
 /// Capacity of a group's request queue. Connections wait while the queue is full.
 pub(crate) const GROUP_MAILBOX_MAX: usize = 1024;
 
@@ -22,3 +24,13 @@ pub(crate) const SPACE_ATTEMPTS_MAX: usize = 3;
 /// How many recounts a write waits for if other replicas seem full. Two, because the first recount
 /// may miss space that a trim is just freeing.
 pub(crate) const SPACE_RECOUNTS_MAX: usize = 2;
+
+/// A write of the log that takes this long is reported to the control API. A healthy hard disk
+/// needs a tenth of this time.
+pub(crate) const LONG_WRITE: Duration = Duration::from_millis(100);
+
+/// The number of long writes that a node remembers. They cover at least six seconds.
+pub(crate) const LONG_WRITES_MAX: usize = 64;
+
+/// The metrics in a diagnostics reply are cut here, so that the reply fits into one gRPC message.
+pub(crate) const METRICS_BYTES_MAX: usize = 2 << 20;

@@ -8,6 +8,7 @@
 //! | `store_discarded_timestamp_seconds` | | when this process discarded its damaged store |
 //! | `log_append_seconds` | | from submitting a log write until it is durable |
 //! | `log_write_seconds` | | one durable write of the log, for all groups |
+//! | `log_write_pending_seconds` | | how long the current write of the log has been running |
 //! | `log_write_bytes_total` | | entry data written to the log |
 //! | `log_write_jobs` | | log writes combined into one durable write |
 //! | `log_live_bytes`, `log_max_bytes` | | size of the log segments in use, and its limit |
@@ -95,6 +96,7 @@ pub(crate) fn describe() {
     for (name, help) in [
         ("log_live_bytes", "Size of the log's segments in use."),
         ("log_max_bytes", "Limit of the log's size."),
+        ("log_write_pending_seconds", "How long the current write of the log has been running."),
         ("raft_role", "1 if this replica leads the shard, else 0."),
         ("raft_term", "Current Raft term of this replica."),
         ("raft_committed", "Highest index known to be committed."),

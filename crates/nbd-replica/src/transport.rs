@@ -45,7 +45,7 @@ use nbd_consensus::OutMessage;
 use nbd_model::{ClusterName, FormatLevel, NodeName, ReplicaId, ShardId};
 use nbd_rpc::MESSAGE_BYTES_MAX;
 use nbd_rpc::v1::raft_transport_server::RaftTransportServer;
-use nbd_rpc::v1::{DeliverLane, NodeAddresses, SpaceReport, TraceNote};
+use nbd_rpc::v1::{BrokenLink, DeliverLane, NodeAddresses, SpaceReport, TraceNote};
 use parking_lot::{Mutex, RwLock};
 use tokio::runtime::Handle;
 use tokio_util::sync::CancellationToken;
@@ -327,6 +327,12 @@ impl TransportHandle {
                 shared.tasks.spawn_on(task.run(), &shared.runtime);
             }
         }
+    }
+
+    /// The peers to which a lane is down, in no particular order.
+    #[must_use]
+    pub fn broken_links(&self) -> Vec<BrokenLink> {
+        self.shared.book.read().nodes().filter_map(|peer| peer.broken_link()).collect()
     }
 
     /// The receiving side, for [`nbd_rpc::server`].

@@ -2153,6 +2153,79 @@ pub struct GetNodeReply {
     /// The number of shards in the whole cluster, as the node is configured. Earlier releases send 0.
     #[prost(uint32, tag = "9")]
     pub shard_count: u32,
+    /// Earlier releases do not send this.
+    #[prost(message, optional, tag = "20")]
+    pub facts: ::core::option::Option<NodeFacts>,
+}
+/// What a node has measured. The control API decides which values are a problem.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct NodeFacts {
+    /// The time by the node's own clock.
+    #[prost(uint64, tag = "1")]
+    pub now_ms: u64,
+    /// How long the node has been serving its peers.
+    #[prost(uint64, tag = "2")]
+    pub uptime_ms: u64,
+    /// How long the current write of the log has been running; 0 if there is none.
+    #[prost(uint64, tag = "3")]
+    pub write_pending_ms: u64,
+    /// The latest writes of the log that took at least 100 ms, oldest first. At most 64.
+    #[prost(message, repeated, tag = "4")]
+    pub long_writes: ::prost::alloc::vec::Vec<LongWrite>,
+    /// The peers to which this node has no connection.
+    #[prost(message, repeated, tag = "5")]
+    pub broken_links: ::prost::alloc::vec::Vec<BrokenLink>,
+}
+/// A durable write of the log that took long.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct LongWrite {
+    #[prost(uint64, tag = "1")]
+    pub took_ms: u64,
+    /// Bytes of entry data.
+    #[prost(uint64, tag = "2")]
+    pub bytes: u64,
+    /// Time since the write ended.
+    #[prost(uint64, tag = "3")]
+    pub age_ms: u64,
+    /// Number of writes that have ended since, long or not.
+    #[prost(uint64, tag = "4")]
+    pub later_writes: u64,
+}
+/// A peer to which a node cannot send Raft messages.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct BrokenLink {
+    /// The peer's node name.
+    #[prost(string, tag = "1")]
+    pub peer: ::prost::alloc::string::String,
+    /// The gRPC address that the node tries.
+    #[prost(string, tag = "2")]
+    pub address: ::prost::alloc::string::String,
+    /// Time since the connection broke, or since the first attempt failed.
+    #[prost(uint64, tag = "3")]
+    pub down_ms: u64,
+    /// Why the latest attempt failed.
+    #[prost(string, tag = "4")]
+    pub reason: ::prost::alloc::string::String,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct GetDiagnosticsRequest {
+    /// Name of the cluster.
+    #[prost(string, tag = "1")]
+    pub cluster: ::prost::alloc::string::String,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct GetDiagnosticsReply {
+    #[prost(string, tag = "1")]
+    pub node: ::prost::alloc::string::String,
+    /// The effective settings, as `--check-config` prints them.
+    #[prost(string, tag = "2")]
+    pub settings: ::prost::alloc::string::String,
+    /// The text of /metrics, cut after 2 MiB.
+    #[prost(string, tag = "3")]
+    pub metrics: ::prost::alloc::string::String,
+    /// Recent log lines of the process, oldest first.
+    #[prost(string, repeated, tag = "4")]
+    pub log: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 /// A shard that a node hosts.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -2457,6 +2530,20 @@ pub mod control_client {
         ) -> BoxFuture<'_, Result<Response<super::GetNodeReply>, Status>> {
             self.0.unary("/cinderblock.v1.Control/GetNode", request)
         }
+        /// Returns the settings, metrics and recent log lines of this node. Never forwarded. Earlier
+        /// releases answer UNIMPLEMENTED.
+        pub fn get_diagnostics(
+            &mut self,
+            request: impl tonic::IntoRequest<super::GetDiagnosticsRequest>,
+        ) -> BoxFuture<'_, Result<Response<super::GetDiagnosticsReply>, Status>> {
+            self.call_get_diagnostics(request.into_request())
+        }
+        fn call_get_diagnostics(
+            &mut self,
+            request: Request<super::GetDiagnosticsRequest>,
+        ) -> BoxFuture<'_, Result<Response<super::GetDiagnosticsReply>, Status>> {
+            self.0.unary("/cinderblock.v1.Control/GetDiagnostics", request)
+        }
     }
 }
 pub mod control_server {
@@ -2550,6 +2637,12 @@ pub mod control_server {
             &self,
             request: Request<super::GetNodeRequest>,
         ) -> Result<Response<super::GetNodeReply>, Status>;
+        /// Returns the settings, metrics and recent log lines of this node. Never forwarded. Earlier
+        /// releases answer UNIMPLEMENTED.
+        async fn get_diagnostics(
+            &self,
+            request: Request<super::GetDiagnosticsRequest>,
+        ) -> Result<Response<super::GetDiagnosticsReply>, Status>;
     }
     #[derive(Debug, Clone)]
     pub struct ControlServer(Server<dyn Control>);
@@ -2642,6 +2735,13 @@ pub mod control_server {
                 }
                 "/cinderblock.v1.Control/GetNode" => {
                     self.0.unary(request, |service, request| service.get_node(request))
+                }
+                "/cinderblock.v1.Control/GetDiagnostics" => {
+                    self.0
+                        .unary(
+                            request,
+                            |service, request| service.get_diagnostics(request),
+                        )
                 }
                 _ => unimplemented(),
             }

@@ -141,8 +141,14 @@ async fn ready(State(readiness): State<Readiness>) -> (StatusCode, String) {
 }
 
 async fn render(State(metrics): State<PrometheusHandle>) -> impl IntoResponse {
+    ([(header::CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8")], metrics_text(&metrics))
+}
+
+/// The body of `/metrics`.
+#[must_use]
+pub fn metrics_text(metrics: &PrometheusHandle) -> String {
     crate::process_metrics::observe();
-    ([(header::CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8")], metrics.render())
+    metrics.render()
 }
 
 #[cfg(test)]

@@ -10,6 +10,7 @@
 //! - [`format_level`]: the highest format level that this process supports.
 //! - [`telemetry`]: logs to standard error and the Prometheus recorder.
 //! - [`stderr`]: drops and counts the lines that cannot be written.
+//! - [`recent_log`]: the latest log lines, in memory.
 //! - [`trace`]: spans of sampled requests, sent to a collector.
 //! - [`health`]: the readiness latch and the `/livez`, `/readyz`, `/metrics` routes.
 //! - [`listen`]: binds listening sockets.
@@ -45,6 +46,7 @@ pub mod open_files;
 pub mod panics;
 mod process_metrics;
 pub mod program;
+pub mod recent_log;
 pub mod shutdown;
 pub mod stderr;
 pub mod tasks;

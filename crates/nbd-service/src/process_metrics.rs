@@ -5,8 +5,10 @@
 //! | `process_open_fds`, `process_max_fds` | open file descriptors, and their limit |
 //! | `process_resident_memory_bytes` | memory in use |
 //! | `process_log_lines_dropped_total` | log lines that standard error did not accept |
+//! | `process_clock_seconds` | the time of the scrape by this machine's clock, since 1970 |
 
 use std::fs;
+use std::time::UNIX_EPOCH;
 
 use metrics::{Unit, counter, describe_counter, describe_gauge, gauge};
 use rustix::process::{Resource, getrlimit};
@@ -20,6 +22,8 @@ pub(crate) fn observe() {
     describe_gauge!("process_resident_memory_bytes", Unit::Bytes, "Resident memory size.");
     describe_counter!("process_log_lines_dropped_total", "Log lines that could not be written.");
     counter!("process_log_lines_dropped_total").absolute(crate::stderr::dropped_lines());
+    describe_gauge!("process_clock_seconds", "Time of the scrape by this machine's clock.");
+    gauge!("process_clock_seconds").set(UNIX_EPOCH.elapsed().unwrap_or_default().as_secs_f64());
     if let Ok(open) = fs::read_dir("/proc/self/fd") {
         // Exclude the descriptor that reads this directory.
         gauge!("process_open_fds").set(open.count().saturating_sub(1) as f64);

@@ -6,6 +6,11 @@
 use std::io::{self, Write};
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use tracing::Metadata;
+use tracing_subscriber::fmt::MakeWriter;
+
+use crate::recent_log::Buffer;
+
 static DROPPED_LINES: AtomicU64 = AtomicU64::new(0);
 
 /// Prints `line` and a line break, or counts the line as dropped.
@@ -24,11 +29,29 @@ fn print(line: &[u8]) {
     }
 }
 
-/// The destination of log events. The logger passes each event in one write.
-pub(crate) struct LogWriter;
+/// The destination of log events.
+pub(crate) struct LogOutput;
+
+impl MakeWriter<'_> for LogOutput {
+    type Writer = LogWriter;
+
+    fn make_writer(&self) -> LogWriter {
+        LogWriter(None)
+    }
+
+    fn make_writer_for(&self, event: &Metadata<'_>) -> LogWriter {
+        LogWriter(Buffer::of(event))
+    }
+}
+
+/// Prints one event, and keeps it in the given buffer. The logger passes the event in one write.
+pub(crate) struct LogWriter(Option<Buffer>);
 
 impl Write for LogWriter {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
+        if let Some(buffer) = self.0 {
+            buffer.keep(line);
+        }
         print(line);
         Ok(line.len())
     }

@@ -16,7 +16,7 @@ use tracing_subscriber::EnvFilter;
 use tracing_subscriber::filter::ParseError;
 use tracing_subscriber::util::{SubscriberInitExt as _, TryInitError};
 
-use crate::stderr::LogWriter;
+use crate::stderr::LogOutput;
 
 pub use metrics_exporter_prometheus::PrometheusHandle;
 
@@ -119,7 +119,7 @@ pub fn init_logging_by_thread(
 fn init(format: LogFormat, filter: Option<&str>, thread_names: bool) -> Result<(), TelemetryError> {
     let from_environment = std::env::var("RUST_LOG").ok();
     let filter = effective_filter(filter, from_environment.as_deref())?;
-    let builder = tracing_subscriber::fmt().with_env_filter(filter).with_writer(|| LogWriter);
+    let builder = tracing_subscriber::fmt().with_env_filter(filter).with_writer(LogOutput);
     // The logger would report its own errors with `eprintln!`, which can panic.
     let builder = builder.log_internal_errors(false).with_thread_names(thread_names);
     match format {

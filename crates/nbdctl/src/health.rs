@@ -10,6 +10,9 @@ use crate::output::{Cell, Column, CommandContext, Output};
 use crate::shard;
 
 pub(crate) const HELP: &str = "\
+Warnings name causes, such as a slow disk, a broken link or a wrong clock. They do not change the
+exit code.
+
 Examples:
   nbdctl health
   nbdctl health --output json | jq -r .status
@@ -68,7 +71,7 @@ fn text(out: &Output, cluster: &Cluster, health: &ClusterHealth) -> String {
     summary + &out.table(columns, health.shards.iter().map(row).collect())
 }
 
-/// One line for each advice, with the shards to which it applies.
+/// One line for each advice, with the shards to which it applies. The warnings follow.
 fn advice(health: &ClusterHealth) -> String {
     let mut groups: Vec<(&str, Vec<String>)> = Vec::new();
     for of_shard in &health.shards {
@@ -82,6 +85,10 @@ fn advice(health: &ClusterHealth) -> String {
     for (advice, shards) in groups {
         let s = if shards.len() == 1 { "" } else { "s" };
         text += &format!("shard{s} {}: {}\n", shards.join(", "), human::visible(advice));
+    }
+    for warning in &health.warnings {
+        let (message, advice) = (human::visible(&warning.message), human::visible(&warning.advice));
+        text += &format!("warning: {message}\nhint: {advice}\n");
     }
     text
 }
@@ -127,8 +134,11 @@ mod tests {
             let status = if shard < down { HealthStatus::Down } else { HealthStatus::Ok };
             ShardHealth { shard, status, reason: None, spare_voters: None, advice: None }
         };
-        let health =
-            ClusterHealth { status: HealthStatus::Down, shards: (0..2).map(shard).collect() };
+        let health = ClusterHealth {
+            status: HealthStatus::Down,
+            shards: (0..2).map(shard).collect(),
+            warnings: Vec::new(),
+        };
         usage_summary(&cluster, &health)
     }
 

@@ -35,12 +35,12 @@ use crate::cluster::Cluster;
 use crate::load::LoadOptions;
 use crate::server::{ServerProcess, Target};
 
-use self::disks::Disks;
 use self::kind::FaultKind;
 use self::leaders::LeaderMonitor;
 use self::loads::Loads;
 use self::plan::FaultPlan;
 
+pub use self::disks::Disks;
 pub use self::report::Report;
 
 const NODES: usize = 4;

@@ -13,7 +13,7 @@ use tonic::transport::Channel;
 
 use super::retry::RetryPolicy;
 use super::{CallError, Cluster};
-use crate::limits::NODE_DEADLINE;
+use crate::limits::{DIAGNOSTICS_DEADLINE, NODE_DEADLINE};
 
 fn control(channel: Channel) -> ControlClient<Channel> {
     ControlClient::new(channel)
@@ -151,6 +151,25 @@ impl Cluster {
             }
         }
         Ok(reply)
+    }
+
+    /// Fetches the diagnostics of the node at `grpc`, without retries.
+    ///
+    /// # Errors
+    /// A message that explains why there are none.
+    pub(crate) async fn diagnostics(&self, grpc: &str) -> Result<v1::GetDiagnosticsReply, String> {
+        let channel = self.inner.channels.to(grpc).map_err(|error| error.to_string())?;
+        let request = v1::GetDiagnosticsRequest { cluster: self.config().name().to_string() };
+        let mut client = control(channel);
+        let call = client.get_diagnostics(with_timeout(DIAGNOSTICS_DEADLINE, request));
+        match tokio::time::timeout(DIAGNOSTICS_DEADLINE, call).await {
+            Ok(Ok(reply)) => Ok(reply.into_inner()),
+            Ok(Err(status)) if status.code() == tonic::Code::Unimplemented => {
+                Err("it runs an earlier release".to_owned())
+            }
+            Ok(Err(status)) => Err(reason(&status)),
+            Err(_) => Err(format!("no answer within {} s", DIAGNOSTICS_DEADLINE.as_secs())),
+        }
     }
 
     /// Fetches the status of the node at `grpc`, without retries.

@@ -66,6 +66,25 @@ fn refused_stop() -> StopCheck {
     StopCheck { ok: false, nodes: vec!["nbd-1-1".to_owned()], blockers }
 }
 
+fn slow_disk() -> HealthWarning {
+    HealthWarning {
+        kind: "disk_slow".to_owned(),
+        node: Some("nbd-1-2".to_owned()),
+        peer: None,
+        message: "the disk of nbd-1-2 needs 900 ms for a write".to_owned(),
+        advice: "check the disk and its other users with `dmesg` and `iostat -x`".to_owned(),
+    }
+}
+
+fn diagnostics() -> NodeDiagnostics {
+    NodeDiagnostics {
+        node: "nbd-1-1".to_owned(),
+        settings: "read-mode            lease\n".to_owned(),
+        metrics: "raft_role{shard=\"0\"} 1\n".to_owned(),
+        log: vec!["2026-01-31T12:00:00.123456Z  INFO started node=nbd-1-1".to_owned()],
+    }
+}
+
 fn labels() -> Labels {
     [("tier".to_owned(), "gold".to_owned())].into()
 }
@@ -271,7 +290,11 @@ pub(super) fn examples() -> Vec<Example> {
         spare_voters: Some(1),
         advice: None,
     };
-    let health = ClusterHealth { status: HealthStatus::Ok, shards: vec![healthy] };
+    let health = ClusterHealth {
+        status: HealthStatus::Ok,
+        shards: vec![healthy],
+        warnings: vec![slow_disk()],
+    };
     let transfer = TransferLeadership { node: Some("nbd-1-2".to_owned()) };
     let volumes = |operation| example(operation).with("name", "vol1");
     let shards = |operation| example(operation).with("shard", 0);
@@ -280,6 +303,7 @@ pub(super) fn examples() -> Vec<Example> {
     vec![
         example("getCluster").gets(&summary),
         example("getClusterHealth").gets(&health),
+        example("getNodeDiagnostics").with("node", "nbd-1-1").gets(&diagnostics()),
         example("checkStop").with("node", ["nbd-1-1"]).gets(&refused_stop()),
         example("getUpgrade").gets(&blocked_upgrade()),
         example("raiseFormatLevel").gets(&upgrade(2, Vec::new())),

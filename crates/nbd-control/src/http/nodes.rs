@@ -7,7 +7,7 @@ use axum::Json;
 use axum::extract::State;
 use axum::http::StatusCode;
 use axum::response::Response;
-use nbd_api::{Node, NodeState, Operation, PREFIX, Page, StopCheck};
+use nbd_api::{Node, NodeDiagnostics, NodeState, Operation, PREFIX, Page, StopCheck};
 use nbd_model::{NodeName, ShardId};
 use nbd_rpc::v1;
 
@@ -53,6 +53,39 @@ pub(super) async fn get(
     params.none()?;
     let overview = Overview::of_all(&api.cluster, api.list_deadline()).await;
     overview.node(&node).map(Json).ok_or_else(|| unknown(&node))
+}
+
+/// Show a node's diagnostics
+///
+/// Returns the effective settings, the metrics and the latest log lines. Needs no majority. Returns
+/// 503 if the node does not answer, or runs a release without diagnostics.
+#[utoipa::path(
+    get, path = "/nodes/{node}/diagnostics", tag = "nodes", operation_id = "getNodeDiagnostics",
+    params(("node" = String, Path, description = "The node's name.")),
+    responses((status = 200, description = "The diagnostics.", body = NodeDiagnostics))
+)]
+pub(super) async fn diagnostics(
+    State(api): State<Arc<Api>>,
+    Segments(node): Segments<String>,
+    params: Params,
+) -> Result<Json<NodeDiagnostics>, ErrorResponse> {
+    params.none()?;
+    let cluster = &api.cluster;
+    let grpc = match cluster.configured_address(&node) {
+        Some(grpc) => grpc,
+        None => {
+            let shards = Overview::of_shards(cluster, cluster.shards(), api.list_deadline()).await;
+            shards.addresses(cluster).remove(&node).ok_or_else(|| unknown(&node))?
+        }
+    };
+    let why = match cluster.diagnostics(&grpc).await {
+        Ok(v1::GetDiagnosticsReply { node: name, settings, metrics, log }) if name == node => {
+            return Ok(Json(NodeDiagnostics { node, settings, metrics, log }));
+        }
+        Ok(other) => format!("node {} answers there", other.node),
+        Err(why) => why,
+    };
+    Err(ErrorResponse::unavailable(format!("no diagnostics from node {node} at {grpc}: {why}")))
 }
 
 /// Check whether nodes can be stopped

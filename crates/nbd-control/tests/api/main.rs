@@ -9,6 +9,7 @@ mod process;
 mod resources;
 mod schemathesis;
 mod shard_count;
+mod warnings;
 
 use nbd_testkit::{Cluster, ServerProcess};
 use serde_json::Value;

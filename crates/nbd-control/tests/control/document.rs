@@ -7,7 +7,7 @@ use serde_json::Value;
 use crate::fake::Fixture;
 
 /// The complete list of operations in the API's contract.
-const OPERATIONS: [&str; 31] = [
+const OPERATIONS: [&str; 32] = [
     "GET /api/v1/activity",
     "GET /api/v1/cluster",
     "GET /api/v1/cluster/health",
@@ -17,6 +17,7 @@ const OPERATIONS: [&str; 31] = [
     "GET /api/v1/nodes",
     "GET /api/v1/nodes/{node}",
     "POST /api/v1/nodes/{node}/cordon",
+    "GET /api/v1/nodes/{node}/diagnostics",
     "POST /api/v1/nodes/{node}/drain",
     "POST /api/v1/nodes/{node}/uncordon",
     "GET /api/v1/operations",

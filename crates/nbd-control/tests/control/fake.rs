@@ -58,6 +58,8 @@ pub(crate) struct Shard {
 pub(crate) struct ClusterState {
     pub(crate) shards: BTreeMap<u32, Shard>,
     pub(crate) nodes: BTreeMap<String, Mode>,
+    /// How far the clock of a node is ahead, in milliseconds. Other nodes report no measurements.
+    pub(crate) clocks: BTreeMap<String, u64>,
     /// Calls that arrived, by node.
     pub(crate) calls: BTreeMap<String, usize>,
 }
@@ -481,17 +483,29 @@ impl Control for Node {
         .await
     }
 
+    /// Answers like an earlier release.
+    async fn get_diagnostics(
+        &self,
+        _: Request<v1::GetDiagnosticsRequest>,
+    ) -> Result<GrpcResponse<v1::GetDiagnosticsReply>, Status> {
+        unimplemented()
+    }
+
     async fn get_node(
         &self,
         _: Request<v1::GetNodeRequest>,
     ) -> Result<GrpcResponse<v1::GetNodeReply>, Status> {
         let mode = self.world.lock().nodes.get(&self.name).copied().unwrap_or_default();
+        let now_ms = jiff::Timestamp::now().as_millisecond().unsigned_abs();
+        let facts = |ahead| v1::NodeFacts { now_ms: now_ms + ahead, ..v1::NodeFacts::default() };
+        let facts = self.world.lock().clocks.get(&self.name).copied().map(facts);
         match mode {
             Mode::Serve => Ok(GrpcResponse::new(v1::GetNodeReply {
                 node: self.name.clone(),
                 version: "0.1.0".to_owned(),
                 level_max: 1,
                 started_ms: 1,
+                facts,
                 disk_bytes: 1 << 40,
                 disk_free_bytes: 1 << 39,
                 writable_bytes: 1 << 38,

@@ -12,3 +12,4 @@ mod operations;
 mod problems;
 mod schemathesis;
 mod volumes;
+mod warnings;

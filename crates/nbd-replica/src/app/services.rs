@@ -22,6 +22,7 @@ use tracing::{info, warn};
 use crate::app::readiness::CatchUp;
 use crate::config::Config;
 use crate::control_service::{self, ControlParts, ControlShard};
+use crate::diagnostics::{self, Diagnostics};
 use crate::disk::checkpoint_thread::{CheckpointHandle, JobError};
 use crate::disk::failure::Failure;
 use crate::group::gauges;
@@ -56,6 +57,7 @@ pub(super) struct GrpcParts {
     /// Incoming connections.
     pub(super) connections: GrpcConnections,
     pub(super) sessions: SessionServer,
+    pub(super) diagnostics: Diagnostics,
     pub(super) hosted: HashMap<ShardId, HostedShard>,
     /// Identifies this run of the process: its start time in nanoseconds since 1970.
     pub(super) incarnation: u64,
@@ -337,7 +339,10 @@ impl Services {
         let hosted = |(id, hosted): (ShardId, HostedShard)| {
             (id, ControlShard { hosted, controller: controllers[&id].clone() })
         };
+        let writes = Arc::clone(&parts.diagnostics.writes);
+        self.spawn(diagnostics::watch_pending_write(writes, self.stop.clone()));
         let control = control_service::service(ControlParts {
+            diagnostics: parts.diagnostics,
             identity: Arc::clone(&self.identity),
             shards: parts.hosted.into_iter().map(hosted).collect(),
             admin: admin.clone(),

@@ -3,6 +3,7 @@
 use std::collections::HashMap;
 use std::path::Path;
 use std::sync::Arc;
+use std::time::Instant;
 
 use nbd_front::{ClusterAccess, Front, Listener, NodeChannels, ShardClient, end_earlier_sessions};
 use nbd_log::io::{Disk, DiskLock, FileDisk};
@@ -26,10 +27,12 @@ use super::shards::ShardStarter;
 use super::starting::StartupServer;
 use super::{Replica, StartError, readiness, rebuild};
 use crate::config::Config;
+use crate::diagnostics::Diagnostics;
 use crate::disk::checkpoint_thread::{CheckpointHandle, CheckpointThread, REPAIR_QUEUE_MAX};
 use crate::disk::failure::Failure;
 use crate::disk::log_thread;
 use crate::disk::space::{NodeSpace, disk_id};
+use crate::disk::write_times::WriteTimes;
 use crate::group::handle::{self, GroupHandle, GroupKeeper};
 use crate::group::peers::Addresses;
 use crate::http::{Health, ShardProbe};
@@ -72,7 +75,7 @@ pub(super) async fn start(
     let (damaged_tx, damaged) = mpsc::channel(REPAIR_QUEUE_MAX);
     let running = node.start_groups(store, damaged_tx)?;
     let shards = node.host_shards(&running);
-    node.serve_peers(grpc.socket, &running, &shards, damaged);
+    node.serve_peers(grpc.socket, &running, &shards, damaged, metrics.clone());
     let isolated = running.services.watch_isolation(&config, &running.resync);
     let readiness = readiness::serve(running.services.catch_ups(), &node.shutdown);
     let (front, router) = node.build_servers(&running, shards.clients, &readiness, metrics);
@@ -127,6 +130,7 @@ struct RunningGroups {
     resync: ResyncProgresses,
     services: Services,
     space: Arc<SpaceGauge>,
+    write_times: Arc<WriteTimes>,
     log_thread: Worker,
     checkpoint_thread: Worker,
     lock: Box<dyn DiskLock>,
@@ -217,6 +221,7 @@ impl<'a> NodeContext<'a> {
             damaged_tx,
         );
         let groups = TaskTracker::new();
+        let write_times = log_handle.write_times();
         let starter = ShardStarter {
             config: Config::clone(config),
             log: log_handle,
@@ -241,6 +246,7 @@ impl<'a> NodeContext<'a> {
             resync,
             services,
             space,
+            write_times,
             log_thread,
             checkpoint_thread,
             lock,
@@ -299,6 +305,7 @@ impl<'a> NodeContext<'a> {
         running: &RunningGroups,
         shards: &HostedShards,
         damaged: mpsc::Receiver<ChunkKey>,
+        metrics: PrometheusHandle,
     ) {
         let Self { config, shutdown, .. } = self;
         let RunningGroups { services, resync, .. } = running;
@@ -311,7 +318,15 @@ impl<'a> NodeContext<'a> {
         let relays = RelayService::new(access.cluster.clone(), hosted.clone(), shutdown.clone());
         let (port, connections) = NodePort::new(grpc, relays);
         let incarnation = access.owner.incarnation;
-        let parts = GrpcParts { connections, sessions, hosted: hosted.clone(), incarnation };
+        let diagnostics = Diagnostics {
+            config: Config::clone(config),
+            serving_since: Instant::now(),
+            writes: Arc::clone(&running.write_times),
+            transport: services.transport(),
+            metrics,
+        };
+        let parts =
+            GrpcParts { connections, sessions, diagnostics, hosted: hosted.clone(), incarnation };
         services.serve(port, parts, config, resync, damaged);
     }
 

@@ -20,6 +20,7 @@ use tracing::debug;
 
 use crate::disk::checkpoint_thread::CheckpointHandle;
 use crate::disk::failure::Failure;
+use crate::disk::write_times::WriteTimes;
 use crate::group::trace;
 use crate::limits::{LOG_BATCH_BYTES_MAX, LOG_QUEUE_MAX};
 use crate::metrics::LogMetrics;
@@ -61,9 +62,14 @@ pub(crate) struct LogHandle {
     jobs: Sender<LogJob>,
     segments: Arc<SegmentPool>,
     checkpoints: CheckpointHandle,
+    times: Arc<WriteTimes>,
 }
 
 impl LogHandle {
+    pub(crate) fn write_times(&self) -> Arc<WriteTimes> {
+        Arc::clone(&self.times)
+    }
+
     /// Queues a log write. When the thread has failed, the write is dropped: the node is stopping.
     ///
     /// # Panics
@@ -99,10 +105,14 @@ pub(crate) fn spawn(
     abandon: CancellationToken,
 ) -> std::io::Result<(LogHandle, Worker)> {
     let (jobs, queue) = mpsc::channel(LOG_QUEUE_MAX);
-    let metrics = LogMetrics::new();
-    let handle =
-        LogHandle { jobs, segments: Arc::clone(&segments), checkpoints: checkpoints.clone() };
-    let worker = LogThread { writer, segments, checkpoints, failure, abandon, metrics };
+    let (metrics, times) = (LogMetrics::new(), Arc::new(WriteTimes::new()));
+    let handle = LogHandle {
+        jobs,
+        segments: Arc::clone(&segments),
+        checkpoints: checkpoints.clone(),
+        times: Arc::clone(&times),
+    };
+    let worker = LogThread { writer, segments, checkpoints, failure, abandon, metrics, times };
     let thread = Worker::spawn(format!("{node}:log"), worker.run(queue))?;
     Ok((handle, thread))
 }
@@ -115,6 +125,7 @@ struct LogThread {
     /// Cancelled when shutdown stops waiting for pending writes.
     abandon: CancellationToken,
     metrics: LogMetrics,
+    times: Arc<WriteTimes>,
 }
 
 impl LogThread {
@@ -137,14 +148,17 @@ impl LogThread {
             for job in &batch {
                 self.metrics.waited(started.saturating_duration_since(job.queued_at));
             }
+            let mut began = started;
             loop {
-                let wrote = self.write(&mut batch, LogWriter::append_ordinary).await?;
+                let wrote = self.write(&mut batch, LogWriter::append_ordinary, began).await?;
                 if batch.is_empty() {
                     break;
                 }
                 if !wrote {
                     self.wait_for_space(&mut batch, queue).await?;
                 }
+                // The wait for space says nothing about the speed of the disk.
+                began = Instant::now();
             }
             self.metrics.write(started.elapsed(), bytes, count);
             if let Some(delay) = self.pause_after(started.elapsed()) {
@@ -167,7 +181,7 @@ impl LogThread {
         }
         batch.extend(std::iter::from_fn(|| queue.try_recv().ok()).take(LOG_QUEUE_MAX));
         let mut urgent = take_urgent(batch, &self.segments);
-        let wrote = self.write(&mut urgent, LogWriter::append).await?;
+        let wrote = self.write(&mut urgent, LogWriter::append, Instant::now()).await?;
         batch.splice(..0, urgent);
         if !wrote {
             for job in take_copies(batch) {
@@ -180,8 +194,14 @@ impl LogThread {
 
     /// Writes as many leading jobs as fit, and notifies their groups. Returns whether any job fit.
     /// After a disk error, fails the node and returns `None`.
-    async fn write(&mut self, jobs: &mut Vec<LogJob>, append: AppendFn) -> Option<bool> {
+    async fn write(
+        &mut self,
+        jobs: &mut Vec<LogJob>,
+        append: AppendFn,
+        began: Instant,
+    ) -> Option<bool> {
         let started = jobs.iter().any(|job| !job.traced.is_empty()).then(Instant::now);
+        self.times.begin(began);
         let written = match write_prefix(&mut self.writer, append, jobs) {
             Ok(written) => written,
             Err(error) => {
@@ -190,10 +210,9 @@ impl LogThread {
             }
         };
         let (now, wrote) = (Instant::now(), !written.is_empty());
-        let batch = started.map(|started| {
-            let bytes: usize = written.iter().map(|(job, _)| job.write.data_bytes()).sum();
-            (started, bytes, written.len())
-        });
+        let bytes = || written.iter().map(|(job, _)| job.write.data_bytes()).sum();
+        self.times.end(began, now, &bytes);
+        let batch = started.map(|started| (started, bytes(), written.len()));
         for (job, persisted) in written {
             self.metrics.append(now.saturating_duration_since(job.queued_at));
             // A stopped group needs no reply. A running group never waits for this thread, so this

@@ -46,6 +46,11 @@ impl AddressBook {
         self.peers.get(name)
     }
 
+    /// All nodes on which any shard has a replica.
+    pub(super) fn nodes(&self) -> impl Iterator<Item = &Arc<Peer>> {
+        self.peers.values()
+    }
+
     /// Records a node's announced address for its current and any future [`Peer`]. `None` means
     /// that the announcement was rejected.
     pub(super) fn announce(&mut self, node: &NodeName, address: Option<String>) {

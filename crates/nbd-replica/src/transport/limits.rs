@@ -57,6 +57,9 @@ pub const BULK_KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout for flushing queued messages at shutdown.
 pub const FLUSH_TIMEOUT: Duration = Duration::from_millis(500);
 
+/// The reported reason of a broken link is cut here, because it can quote the peer.
+pub const REASON_BYTES_MAX: usize = 500;
+
 /// Maximum number of incoming streams: two lanes for each of 128 nodes.
 pub const INCOMING_STREAMS_MAX: usize = 256;
 

@@ -3,14 +3,16 @@
 use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use nbd_model::NodeName;
 use nbd_model::checksum::crc32c;
 use nbd_rpc::identity::{PROTOCOL_VERSION, directory_to_bytes};
 use nbd_rpc::v1::deliver_frame::Frame;
 use nbd_rpc::v1::raft_transport_client::RaftTransportClient;
-use nbd_rpc::v1::{DeliverAck, DeliverBatch, DeliverFrame, DeliverHello, RaftMessage, TraceNotes};
+use nbd_rpc::v1::{
+    BrokenLink, DeliverAck, DeliverBatch, DeliverFrame, DeliverHello, RaftMessage, TraceNotes,
+};
 use nbd_rpc::{MESSAGE_BYTES_MAX, Outage, is_refusal, reason};
 use parking_lot::Mutex;
 use prost::Message as _;
@@ -21,11 +23,13 @@ use tonic::{Status, Streaming};
 use tracing::{debug, info, warn};
 
 use super::limits::{
-    ACCEPT_TIMEOUT, BULK_KEEPALIVE_TIMEOUT, FLUSH_TIMEOUT, RECONNECT_WAIT_MAX, RECONNECT_WAIT_MIN,
+    ACCEPT_TIMEOUT, BULK_KEEPALIVE_TIMEOUT, FLUSH_TIMEOUT, REASON_BYTES_MAX, RECONNECT_WAIT_MAX,
+    RECONNECT_WAIT_MIN,
 };
 use super::metrics::PeerMetrics;
 use super::outbox::{Outbox, QueuedMessage};
 use super::{Lane, Shared};
+use crate::disk::write_times::millis;
 
 /// Another node at one address.
 pub(super) struct Peer {
@@ -38,6 +42,8 @@ pub(super) struct Peer {
     reconnect_signals: [Notify; Lane::ALL.len()],
     /// Notifies the bulk lane that the control lane lost its connection.
     control_lost: Notify,
+    /// For each lane that is down: since when, and the latest reason.
+    down: Mutex<[Option<(Instant, String)>; Lane::ALL.len()]>,
     stop: CancellationToken,
 }
 
@@ -58,12 +64,25 @@ impl Peer {
             outboxes,
             reconnect_signals,
             control_lost: Notify::new(),
+            down: Mutex::default(),
             stop,
         }
     }
 
     pub(super) fn address(&self) -> &str {
         &self.address
+    }
+
+    /// Describes the lane that has been down for the longest time, if any is down.
+    pub(super) fn broken_link(&self) -> Option<BrokenLink> {
+        let down = self.down.lock();
+        let (since, reason) = down.iter().flatten().min_by_key(|(since, _)| *since)?;
+        Some(BrokenLink {
+            peer: self.name.to_string(),
+            address: self.address.clone(),
+            down_ms: millis(since.elapsed()),
+            reason: reason[..reason.floor_char_boundary(REASON_BYTES_MAX)].to_owned(),
+        })
     }
 
     /// Replaces the address to try when the known one fails.
@@ -121,6 +140,13 @@ impl LaneTask {
         loop {
             let down = self.connection().await;
             self.report_down(&down);
+            if let DownReason::Refused(why) | DownReason::Unreachable(why) | DownReason::Lost(why) =
+                &down
+            {
+                let lane = &mut self.peer.down.lock()[self.lane.index()];
+                let since = lane.as_ref().map_or_else(Instant::now, |(since, _)| *since);
+                *lane = Some((since, why.clone()));
+            }
             match down {
                 DownReason::Stopped => return,
                 DownReason::Refused(why) => self.log_failure(&mut outage, &why, true),
@@ -154,6 +180,7 @@ impl LaneTask {
             Err(down) => return down,
         };
         self.outbox().establish();
+        self.peer.down.lock()[self.lane.index()] = None;
         debug!(peer = %self.peer.name, lane = self.lane.name(), "peer connected");
         self.watch(acks).await
     }

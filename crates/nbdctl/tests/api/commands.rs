@@ -409,6 +409,21 @@ fn health_is_an_exit_code() {
 }
 
 #[test]
+fn warnings_change_neither_the_exit_code_nor_the_output_of_a_healthy_cluster() {
+    let fake = FakeApi::start();
+    let health = |status: &str, warnings| {
+        let health = json!({"status": status, "shards": [], "warnings": warnings});
+        fake.script("GET /cluster/health", 200, &[], &health.to_string());
+        run_against(&fake, &["health"])
+    };
+    let warnings = json!([{"kind": "of_a_later_release", "message": "slow", "advice": "act"}]);
+    let (plain, warned) = (health("ok", json!([])), health("ok", warnings.clone()));
+    assert_eq!((warned.code, &warned.out), (0, &plain.out));
+    assert_eq!(warned.err, "warning: slow\nhint: act\n");
+    assert!(health("degraded", warnings).out.ends_with(&warned.err));
+}
+
+#[test]
 fn top_prints_one_table_without_a_terminal() {
     let fake = FakeApi::start();
     let text = run_against(&fake, &["top", "--interval=200ms"]).succeeds();

@@ -39,7 +39,7 @@ umount --lazy "$2"
 /// is freed once the nodes exit. Drop the disks before the nodes, because a process that writes to
 /// a frozen disk cannot be killed.
 #[derive(Debug)]
-pub(super) struct Disks {
+pub struct Disks {
     disks: Vec<Disk>,
     _directory: TempDir,
 }
@@ -59,7 +59,7 @@ impl Disks {
     ///
     /// # Errors
     /// Names the requirement that this machine does not meet.
-    pub(super) fn mount(count: usize, parent: Option<&Path>) -> Result<Self, String> {
+    pub fn mount(count: usize, parent: Option<&Path>) -> Result<Self, String> {
         let missing = tools::missing(&TOOLS);
         if !missing.is_empty() {
             return Err(format!("needs {}", missing.join(" ")));
@@ -80,17 +80,17 @@ impl Disks {
     }
 
     /// Where a disk is mounted.
-    pub(super) fn path(&self, index: usize) -> &Path {
+    pub fn path(&self, index: usize) -> &Path {
         &self.disks[index].path
     }
 
     /// Blocks all writes to a disk.
-    pub(super) fn freeze(&mut self, index: usize) -> Result<(), String> {
+    pub fn freeze(&mut self, index: usize) -> Result<(), String> {
         self.disks[index].set_frozen(true)
     }
 
     /// Unblocks the writes to a disk.
-    pub(super) fn thaw(&mut self, index: usize) -> Result<(), String> {
+    pub fn thaw(&mut self, index: usize) -> Result<(), String> {
         self.disks[index].set_frozen(false)
     }
 }

@@ -1,0 +1,138 @@
+//! Finds disks that hang, are slow, or are nearly full.
+
+use nbd_api::HealthWarning;
+use nbd_rpc::v1;
+use nbd_service::ByteSize;
+
+use super::{Overview, duration, warning};
+use crate::limits::{
+    HUNG_WRITE_MS, SLOW_AGE_MS_MAX, SLOW_BYTES_PER_MS, SLOW_TOTAL_MS_MIN, SLOW_WRITE_MS,
+    SLOW_WRITES_MIN, WRITABLE_PERCENT_MIN,
+};
+
+pub(super) fn warnings(overview: &Overview) -> Vec<HealthWarning> {
+    let of_node = |(node, reply)| speed(node, reply).into_iter().chain(space(node, reply));
+    overview.reports().flat_map(of_node).collect()
+}
+
+fn speed(node: &str, reply: &v1::GetNodeReply) -> Option<HealthWarning> {
+    let facts = reply.facts.as_ref()?;
+    let (kind, problem) = if facts.write_pending_ms >= HUNG_WRITE_MS {
+        ("disk_hung", format!("has not finished a write for {}", duration(facts.write_pending_ms)))
+    } else {
+        ("disk_slow", format!("needs {} for a write", duration(slow_write_ms(facts)?)))
+    };
+    let advice = format!(
+        "check the disk and its other users with `dmesg` and `iostat -x`; run `nbdctl node drain \
+         {node}` before you replace it"
+    );
+    Some(warning(kind, Some(node), format!("the disk of {node} {problem}"), advice))
+}
+
+/// The mean time of the recent slow writes, if the disk is slow.
+///
+/// A busy disk has long writes too, but they are large, or they are few among many fast ones. A
+/// disk is slow if, since some write, slow writes were half of all writes or took most of the time.
+fn slow_write_ms(facts: &v1::NodeFacts) -> Option<u64> {
+    let is_slow = |write: &&v1::LongWrite| {
+        write.age_ms <= SLOW_AGE_MS_MAX
+            && write.took_ms >= SLOW_WRITE_MS + write.bytes / SLOW_BYTES_PER_MS
+    };
+    let (mut count, mut total_ms) = (0_u64, 0_u64);
+    for first in facts.long_writes.iter().rev().filter(is_slow) {
+        count += 1;
+        total_ms = total_ms.saturating_add(first.took_ms);
+        let most_writes = 2 * count > first.later_writes;
+        let most_time = total_ms / 3 >= first.age_ms.saturating_add(first.took_ms) / 4;
+        if count >= SLOW_WRITES_MIN && total_ms >= SLOW_TOTAL_MS_MIN && (most_writes || most_time) {
+            return Some(total_ms / count);
+        }
+    }
+    None
+}
+
+fn space(node: &str, reply: &v1::GetNodeReply) -> Option<HealthWarning> {
+    let percent = reply.writable_bytes.checked_div(reply.disk_bytes / 100)?;
+    (percent < WRITABLE_PERCENT_MIN).then(|| {
+        let left = ByteSize::new(reply.writable_bytes);
+        let message = format!("the disk of {node} is nearly full: {left:#} is left for new data");
+        let advice = "delete or trim volumes, or grow the file system".to_owned();
+        warning("disk_nearly_full", Some(node), message, advice)
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::tests::{messages, overview};
+    use super::*;
+
+    /// Long writes of equal size and duration. Between two of them, `gap_ms` pass and `fast` other
+    /// writes end.
+    fn writes(count: u64, took_ms: u64, bytes: u64, gap_ms: u64, fast: u64) -> v1::NodeFacts {
+        let write = |later: u64| v1::LongWrite {
+            took_ms,
+            bytes,
+            age_ms: later * (took_ms + gap_ms),
+            later_writes: later * (1 + fast),
+        };
+        v1::NodeFacts { long_writes: (0..count).rev().map(write).collect(), ..<_>::default() }
+    }
+
+    #[test]
+    fn a_slow_disk_is_named_under_any_load() {
+        let slow = overview([None, Some(writes(6, 900, 4096, 0, 0))]);
+        assert_eq!(messages(&slow), ["the disk of n2 needs 900 ms for a write"]);
+        assert_eq!(slow_write_ms(&writes(64, 200, 4096, 0, 0)), Some(200));
+        assert_eq!(slow_write_ms(&writes(6, 900, 4096, 5000, 0)), Some(900), "few clients");
+        assert_eq!(slow_write_ms(&writes(64, 150, 4096, 20, 30)), Some(150), "a throttled disk");
+    }
+
+    #[test]
+    fn a_busy_disk_is_not_slow() {
+        assert_eq!(slow_write_ms(&writes(64, 400, 8 << 20, 0, 0)), None, "large writes");
+        assert_eq!(slow_write_ms(&writes(20, 1500, 4096, 2000, 900)), None, "checkpoints");
+        assert_eq!(slow_write_ms(&writes(2, 4000, 4096, 0, 0)), None, "one stall");
+        assert_eq!(slow_write_ms(&writes(10, 150, 4096, 0, 0)), None, "a short episode");
+    }
+
+    #[test]
+    fn the_warning_ends_after_fast_writes_or_a_minute() {
+        let later = |ms, fast| {
+            let mut facts = writes(64, 200, 4096, 0, 0);
+            for write in &mut facts.long_writes {
+                write.age_ms += ms;
+                write.later_writes += fast;
+            }
+            slow_write_ms(&facts)
+        };
+        assert_eq!((later(5000, 0), later(5000, 100), later(61_000, 0)), (Some(200), None, None));
+    }
+
+    #[test]
+    fn a_hung_disk_is_not_also_slow() {
+        let pending = |write_pending_ms, facts| Some(v1::NodeFacts { write_pending_ms, ..facts });
+        let nodes = [pending(4900, <_>::default()), pending(7000, writes(6, 900, 0, 0, 0))];
+        assert_eq!(messages(&overview(nodes)), ["the disk of n2 has not finished a write for 7 s"]);
+    }
+
+    #[test]
+    fn extreme_values_do_not_overflow() {
+        let write =
+            v1::LongWrite { took_ms: u64::MAX, bytes: u64::MAX, age_ms: 1, later_writes: u64::MAX };
+        assert!(
+            slow_write_ms(&v1::NodeFacts { long_writes: vec![write; 9], ..<_>::default() })
+                .is_some()
+        );
+    }
+
+    #[test]
+    fn a_nearly_full_disk_is_named() {
+        let left = |disk_bytes, writable_bytes| {
+            let reply = v1::GetNodeReply { disk_bytes, writable_bytes, ..<_>::default() };
+            space("n1", &reply).map(|warning| warning.message)
+        };
+        let message = "the disk of n1 is nearly full: 4GiB is left for new data";
+        assert_eq!(left(100 << 30, 4 << 30).as_deref(), Some(message));
+        assert_eq!((left(100 << 30, 5 << 30), left(0, 0)), (None, None));
+    }
+}

@@ -1,0 +1,62 @@
+//! What a node reports about itself for health warnings and support bundles. The node only
+//! measures, and the control API judges.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant, UNIX_EPOCH};
+
+use metrics::gauge;
+use nbd_rpc::v1;
+use nbd_service::health::metrics_text;
+use nbd_service::recent_log;
+use nbd_service::telemetry::PrometheusHandle;
+use tokio_util::sync::CancellationToken;
+
+use crate::config::Config;
+use crate::disk::write_times::{WriteTimes, millis};
+use crate::limits::METRICS_BYTES_MAX;
+use crate::transport::TransportHandle;
+
+/// Interval between updates of `log_write_pending_seconds`. Shorter than a scrape interval.
+const GAUGE_INTERVAL: Duration = Duration::from_secs(2);
+
+/// The sources of the reports. None of them waits for the disk or for a majority.
+#[derive(Debug)]
+pub(crate) struct Diagnostics {
+    pub(crate) config: Config,
+    pub(crate) serving_since: Instant,
+    pub(crate) writes: Arc<WriteTimes>,
+    pub(crate) transport: TransportHandle,
+    pub(crate) metrics: PrometheusHandle,
+}
+
+impl Diagnostics {
+    pub(crate) fn facts(&self) -> v1::NodeFacts {
+        v1::NodeFacts {
+            now_ms: millis(UNIX_EPOCH.elapsed().unwrap_or_default()),
+            uptime_ms: millis(self.serving_since.elapsed()),
+            write_pending_ms: millis(self.writes.pending()),
+            long_writes: self.writes.long_writes(),
+            broken_links: self.transport.broken_links(),
+        }
+    }
+
+    pub(crate) fn report(&self) -> v1::GetDiagnosticsReply {
+        let mut metrics = metrics_text(&self.metrics);
+        metrics.truncate(metrics.floor_char_boundary(METRICS_BYTES_MAX));
+        v1::GetDiagnosticsReply {
+            node: self.config.node.to_string(),
+            settings: self.config.to_string(),
+            metrics,
+            log: recent_log::lines(),
+        }
+    }
+}
+
+/// Updates the gauge of the pending write until the node stops. This is a task of its own, because
+/// the other gauges wait for the disk.
+pub(crate) async fn watch_pending_write(writes: Arc<WriteTimes>, stop: CancellationToken) {
+    let pending = gauge!("log_write_pending_seconds");
+    while stop.run_until_cancelled(tokio::time::sleep(GAUGE_INTERVAL)).await.is_some() {
+        pending.set(writes.pending());
+    }
+}
