@@ -6,6 +6,7 @@
 //! - `volume`, `session`, `shard`, `node`, `cluster`, `operation`, `health` and `top` use the
 //!   control API.
 //! - `copy` (import, export, backup and restore) and `attach` access volumes over NBD.
+//! - `support_bundle` collects what the control API knows in an archive.
 //! - `replica` calls one replica directly, without a control API.
 //! - `probe` sends one HTTP request.
 //!
@@ -44,6 +45,7 @@ mod replica;
 mod session;
 mod shard;
 mod shell;
+mod support_bundle;
 mod top;
 mod up;
 mod volume;
@@ -104,6 +106,9 @@ enum Command {
     /// Show the activity of volumes and shards.
     #[command(after_help = top::HELP, alias = "stats")]
     Top(top::Args),
+    /// Collect the state, settings, metrics and recent log lines of all nodes in one archive.
+    #[command(after_help = support_bundle::HELP)]
+    SupportBundle(support_bundle::Args),
     /// Attach a volume as a block device of this machine.
     #[command(alias = "map")]
     Attach(attach::AttachArgs),
@@ -222,6 +227,7 @@ fn main() -> ExitCode {
         Command::Cluster(args) => cluster::run(args, &api_flags),
         Command::Operation(args) => operation::run(args, &api_flags),
         Command::Health => health::run(&api_flags),
+        Command::SupportBundle(args) => support_bundle::run(&args, &api_flags),
         Command::Top(args) => top::run(&args, &api_flags),
     };
     exit_code(done)

@@ -111,7 +111,7 @@ impl<'de> Deserialize<'de> for Secret {
 }
 
 /// The effective settings of this run.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub(crate) struct Settings {
     pub(crate) server: Server,
     /// Whether the user chose the server. If not, `server` is the default, which may manage a

@@ -16,6 +16,11 @@ impl Url {
         Self { path: format!("{}{path}", nbd_api::PREFIX), parameters: String::new() }
     }
 
+    /// The metrics of the control API itself.
+    pub(crate) fn metrics() -> Self {
+        Self { path: "/metrics".to_owned(), parameters: String::new() }
+    }
+
     /// Appends a path segment.
     pub(crate) fn then(mut self, segment: impl ToString) -> Self {
         let segment = segment.to_string();

@@ -12,4 +12,5 @@ mod processes;
 mod shape;
 mod start_errors;
 mod support;
+mod support_bundle;
 mod upgrade;
