@@ -61,6 +61,8 @@ faults! {
         CopiedChunkDeleted = "copied-chunk-deleted",
         /// A resync keeps the old copy of a chunk that the source listed and then removed.
         VanishedChunkKept = "vanished-chunk-kept",
+        /// A resync fails for ever at a chunk of which no replica has a good copy.
+        LostBlockStopsResync = "lost-block-stops-resync",
         /// The leader does not keep the log behind a snapshot that a follower copies.
         LogNotKeptForResync = "log-not-kept-for-resync",
         /// A voter that still copies data counts as working when another voter is removed.

@@ -875,6 +875,10 @@ pub struct FetchRequest {
     pub to: ::core::option::Option<ChunksAddress>,
     #[prost(message, repeated, tag = "2")]
     pub chunks: ::prost::alloc::vec::Vec<ChunkKey>,
+    /// Also send chunks with blocks of which no reachable replica has a good copy. Without this flag,
+    /// such a chunk ends the stream with DATA_LOSS.
+    #[prost(bool, tag = "3")]
+    pub with_damaged: bool,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct FetchReply {
@@ -901,6 +905,9 @@ pub struct ChunkImage {
     /// The blocks with data, in order, 4096 bytes each.
     #[prost(bytes = "bytes", tag = "7")]
     pub data: ::prost::bytes::Bytes,
+    /// Bit n: block n is present but damaged. Its checksum is the right one, and its data is filler.
+    #[prost(uint32, tag = "8")]
+    pub damaged: u32,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct DigestsRequest {
@@ -980,6 +987,10 @@ pub struct BlockWanted {
     pub block: u64,
     #[prost(fixed32, tag = "3")]
     pub crc: u32,
+    /// The block's chunk must have been last changed by this entry or a later one. The checksum alone
+    /// does not identify the content: all blocks that end with their own CRC32C have the same one.
+    #[prost(uint64, tag = "4")]
+    pub min_last_index: u64,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct BlocksReply {

@@ -77,5 +77,5 @@ pub use space::{
 };
 pub use transfer::{
     ChunkDigest, ChunkImage, ChunkRun, ChunkVersion, DamagedChunk, ManifestPage, RangeDigest,
-    ScrubPage, ShardSnapshot,
+    ScrubPage, ShardSnapshot, WantedBlock,
 };

@@ -17,12 +17,16 @@
 //! Clients cannot see the earlier states, because a leader serves reads only after it has applied
 //! all committed entries.
 
+use std::ops::Range;
+
 use bytes::Bytes;
 use nbd_model::checksum::crc32c;
 use nbd_model::limits::{BLOCK_BYTES, BLOCKS_PER_CHUNK, CHUNKS_PER_VOLUME_MAX, to_usize};
 use nbd_model::{ChunkIndex, LogIndex, Membership, Term, VolumeId};
 
 use crate::chunk::meta::ChunkKey;
+
+const BLOCK: usize = to_usize(BLOCK_BYTES);
 
 /// A shard's state at one index, without its chunks.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -88,10 +92,27 @@ pub struct ChunkImage {
     pub present: u16,
     /// Bitmap of the blocks that are allocated zeroes. Blocks in neither bitmap are holes.
     pub zero: u16,
+    /// Bitmap of the present blocks that the sender could not read. Their bytes in `data` are
+    /// filler that fails the checksum, so the blocks stay damaged wherever the image is stored.
+    pub damaged: u16,
     /// CRC32C of the present blocks; 0 for others.
     pub crcs: [u32; BLOCKS_PER_CHUNK],
     /// The present blocks' bytes, back to back.
     pub data: Bytes,
+}
+
+/// A block that a replica asks its peers for, because its own copy is damaged.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct WantedBlock {
+    /// The volume that contains the block.
+    pub volume: VolumeId,
+    /// The block: byte offset / 4096.
+    pub block: u64,
+    /// The CRC32C of the wanted content.
+    pub crc: u32,
+    /// The oldest acceptable version of the block's chunk. The checksum alone can match older
+    /// content: all blocks that end with their own CRC32C have the same checksum.
+    pub min_last_index: LogIndex,
 }
 
 /// A hash of a range of [`crate::limits::DIGEST_CHUNKS`] chunks, for comparing replicas.
@@ -145,29 +166,70 @@ impl ChunkImage {
     /// block.
     #[must_use]
     pub fn block(&self, at: usize) -> Bytes {
-        const ZEROES: &[u8] = &[0; to_usize(BLOCK_BYTES)];
+        const ZEROES: &[u8] = &[0; BLOCK];
         if at >= BLOCKS_PER_CHUNK || self.present & (1 << at) == 0 {
             return Bytes::from_static(ZEROES);
         }
-        let before = (self.present & ((1 << at) - 1)).count_ones() as usize;
-        self.data.slice(before * ZEROES.len()..(before + 1) * ZEROES.len())
+        self.data.slice(self.span(at))
     }
 
-    /// Whether the fields are consistent and every block matches its checksum.
+    /// The range of `data` that holds the present block `at`.
+    fn span(&self, at: usize) -> Range<usize> {
+        let before = (self.present & ((1 << at) - 1)).count_ones() as usize;
+        before * BLOCK..(before + 1) * BLOCK
+    }
+
+    /// The damaged blocks, as requests to other replicas.
+    pub fn wanted_blocks(&self) -> impl Iterator<Item = WantedBlock> {
+        (0..BLOCKS_PER_CHUNK).filter(|at| self.damaged & (1 << at) != 0).map(|at| WantedBlock {
+            volume: self.volume,
+            block: self.chunk.0 * BLOCKS_PER_CHUNK as u64 + at as u64,
+            crc: self.crcs[at],
+            min_last_index: self.last_index,
+        })
+    }
+
+    /// Replaces the damaged block with the number `block` in the volume by another replica's copy.
+    /// Ignores a copy that fails the checksum.
+    pub fn repair_block(&mut self, block: u64, copy: &[u8]) {
+        let at = to_usize(block % BLOCKS_PER_CHUNK as u64);
+        if self.damaged & (1 << at) != 0 && copy.len() == BLOCK && crc32c(copy) == self.crcs[at] {
+            let mut data = self.data.to_vec();
+            data[self.span(at)].copy_from_slice(copy);
+            self.data = data.into();
+            self.damaged &= !(1 << at);
+        }
+    }
+
+    /// Whether the image is consistent and has no damaged block.
     #[must_use]
     pub fn is_intact(&self) -> bool {
-        let block = to_usize(BLOCK_BYTES);
+        self.damaged == 0 && self.is_consistent()
+    }
+
+    /// Whether the fields agree, and exactly the blocks in `damaged` fail their checksums.
+    #[must_use]
+    pub fn is_consistent(&self) -> bool {
         let is_present = |at: usize| self.present & (1 << at) != 0;
         let others_are_zero = (0..BLOCKS_PER_CHUNK).all(|at| is_present(at) || self.crcs[at] == 0);
         if self.present & self.zero != 0
             || self.present | self.zero == 0
+            || self.damaged & !self.present != 0
             || self.chunk.0 >= CHUNKS_PER_VOLUME_MAX
-            || self.data.len() != self.present.count_ones() as usize * block
+            || self.data.len() != self.present.count_ones() as usize * BLOCK
             || !others_are_zero
         {
             return false;
         }
-        let crcs = (0..BLOCKS_PER_CHUNK).filter(|&at| is_present(at)).map(|at| self.crcs[at]);
-        self.data.chunks_exact(block).zip(crcs).all(|(bytes, crc)| crc32c(bytes) == crc)
+        (0..BLOCKS_PER_CHUNK).filter(|&at| is_present(at)).all(|at| {
+            (crc32c(&self.data[self.span(at)]) == self.crcs[at]) == (self.damaged & (1 << at) == 0)
+        })
+    }
+}
+
+/// Changes a block so that it fails the checksum `crc`, unless it fails already.
+pub(crate) fn ensure_mismatch(block: &mut [u8], crc: u32) {
+    if crc32c(block) == crc {
+        block[0] ^= 1;
     }
 }

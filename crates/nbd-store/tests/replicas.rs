@@ -25,7 +25,7 @@ use nbd_model::{
 };
 use nbd_store::{
     CheckpointError, ChunkKey, ChunkRun, DamagedChunk, EntryContent, FormError,
-    PartialDamagePolicy, ReadError, StoreOptions,
+    PartialDamagePolicy, ReadError, StoreOptions, WantedBlock,
 };
 use proptest::prelude::*;
 use rand::SeedableRng;
@@ -370,10 +370,13 @@ fn a_scrub_finds_damage_and_a_peer_repairs_it() {
     let error = node.read(volume, block * BLOCK as u64, 100).unwrap_err();
     let ReadError::Corrupt { block: found, crc: Some(crc), .. } = error else { panic!("{error}") };
     assert_eq!(found, block);
-    let good = peer.reader.read_block(volume, block, crc).unwrap().unwrap();
+    let wanted = WantedBlock { volume, block, crc, min_last_index: bad.last_index };
+    let good = peer.reader.read_block(wanted).unwrap().unwrap();
     assert!(good == model.bytes[block as usize * BLOCK..][..BLOCK]);
-    assert_eq!(node.reader.read_block(volume, block, crc).unwrap(), None);
-    assert_eq!(peer.reader.read_block(volume, block, !crc).unwrap(), None);
+    assert_eq!(node.reader.read_block(wanted).unwrap(), None);
+    assert_eq!(peer.reader.read_block(WantedBlock { crc: !crc, ..wanted }).unwrap(), None);
+    let newer = WantedBlock { min_last_index: bad.last_index.next(), ..wanted };
+    assert_eq!(peer.reader.read_block(newer).unwrap(), None);
 
     // The peer's copy also repairs the whole chunk.
     let image = peer.reader.read_chunk(volume, bad.chunk).unwrap().unwrap();
@@ -534,13 +537,22 @@ fn blocks_are_found_in_every_layer() {
         Op::Write { offset: BLOCK as u64, len: BLOCK as u64, fill: 3 }.encode(3, volume),
     );
     let in_log = node.read(volume, BLOCK as u64, BLOCK).unwrap();
-    let find = |block, bytes: &[u8]| node.reader.read_block(volume, block, crc32c(bytes)).unwrap();
-    for (block, bytes) in [(0, &flushed), (0, &merged), (1, &in_log), (20, &vec![0; BLOCK])] {
+    let wanted = |block, bytes: &[u8]| WantedBlock {
+        volume,
+        block,
+        crc: crc32c(bytes),
+        min_last_index: LogIndex::ZERO,
+    };
+    let find = |block, bytes: &[u8]| node.reader.read_block(wanted(block, bytes)).unwrap();
+    for (block, bytes) in [(0, &flushed), (0, &merged), (1, &in_log)] {
         assert_eq!(find(block, bytes).as_deref(), Some(&bytes[..]));
     }
     assert_eq!(find(2, &flushed), None);
     let foreign = VolumeId(volume.0 + (1 << 32));
-    assert_eq!(node.reader.read_block(foreign, 0, crc32c(&flushed)).unwrap(), None);
+    assert_eq!(
+        node.reader.read_block(WantedBlock { volume: foreign, ..wanted(0, &flushed) }).unwrap(),
+        None
+    );
 }
 
 #[test]

@@ -211,6 +211,8 @@ pub struct Profile {
     pub operations: u32,
     /// Clients continue after the faults end, until every replica has caught up.
     pub steady_load: bool,
+    /// Bits flip on all nodes, so that all copies of a block can be damaged.
+    pub flips_everywhere: bool,
     /// Maximum number of in-flight requests of a client.
     pub depth: usize,
     /// Maximum pause between two requests of a client.
@@ -300,6 +302,7 @@ impl Profile {
             at_nodes_ppm: 300_000,
             operations: rng.random_range(80..=300),
             steady_load: false,
+            flips_everywhere: false,
             depth: rng.random_range(1..=4),
             think_max: rng.span(MILLISECOND, 60 * MILLISECOND),
             reads_ppm: rng.random_range(200_000..=700_000),
@@ -335,7 +338,7 @@ impl Profile {
 
 impl Profile {
     /// The names that [`Self::named`] accepts.
-    pub const NAMES: [&'static str; 24] = [
+    pub const NAMES: [&'static str; 25] = [
         "calm",
         "elections",
         "cut",
@@ -360,6 +363,7 @@ impl Profile {
         "removals",
         "returns",
         "queues",
+        "losses",
     ];
 
     /// Returns a profile that focuses on one scenario. The seed determines the other parameters.
@@ -390,6 +394,7 @@ impl Profile {
     /// | `removals` | an operator removes voters while a replica copies data |
     /// | `returns` | a replica returns with a later term, and others were replaced meanwhile |
     /// | `queues` | disks hang while connections break |
+    /// | `losses` | all copies of some blocks are damaged while a replica needs a resync |
     #[must_use]
     pub fn named(name: &str, seed: u64) -> Option<Self> {
         let mut rng = Streams::new(seed).of(Purpose::Profile);

@@ -12,13 +12,14 @@
 //! - `node`: starts and stops nodes. `log`: the log thread and checkpoints.
 //! - `server`: handles requests from front ends. `resync`: brings a replica up to date.
 //! - `front`: sessions and leader discovery. `clients`: the workload.
-//! - `catalogue`: resizes and deletes volumes.
+//! - `catalogue`: resizes and deletes volumes. `damage`: repairs damaged chunks.
 //! - `nemesis`, `disks`, `links`: fault injection. `operator`: removes and replaces replicas.
 //! - `phases`: healing, and the final checks. `catch_up`: the checks of replicas that lagged.
 
 mod catalogue;
 mod catch_up;
 mod clients;
+mod damage;
 mod disks;
 mod event;
 mod front;
@@ -31,7 +32,7 @@ mod phases;
 mod resync;
 mod server;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use nbd_consensus::{Role, Timestamp};
@@ -40,7 +41,7 @@ use nbd_model::{
 };
 use nbd_session::{Query, QueryId};
 use nbd_shard::{Actions, LogTail, ReplicaEvent, ReplicaReply};
-use nbd_store::SpaceReservation;
+use nbd_store::{ChunkKey, SpaceReservation};
 use rand::rngs::StdRng;
 
 use self::clients::{Client, Workload};
@@ -169,6 +170,8 @@ pub struct World {
     history: History,
     ledger: Ledger,
     nemesis: Nemesis,
+    /// Chunks that a resync has copied with damaged blocks, because no peer could repair them.
+    copied_damaged: BTreeSet<ChunkKey>,
     rng: StdRng,
     disks: StdRng,
     phase: Phase,
@@ -207,6 +210,7 @@ impl World {
             history: History::default(),
             ledger: Ledger::default(),
             nemesis: Nemesis::new(streams.of(Purpose::Nemesis)),
+            copied_damaged: BTreeSet::new(),
             rng: streams.of(Purpose::Nodes),
             disks: streams.of(Purpose::Disks),
             phase: Phase::Busy,

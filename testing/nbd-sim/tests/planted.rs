@@ -11,7 +11,7 @@ use nbd_sim::seeds;
 ///
 /// A change of the product or the simulation can make a seed pass. The test then searches the next
 /// seeds, and prints the one that fails. Enter that seed here, to keep the test quick.
-const CASES: [(&str, &str, u64); 32] = [
+const CASES: [(&str, &str, u64); 33] = [
     ("ack-before-persist", "elections", 7),
     ("change-reported-early", "successors", 514),
     ("checkpoint-while-installing", "transfers", 2),
@@ -29,6 +29,7 @@ const CASES: [(&str, &str, u64); 32] = [
     ("log-freed-before-sync", "log", 5),
     ("log-not-kept-for-resync", "steady", 1),
     ("log-queue-unbounded", "queues", 7),
+    ("lost-block-stops-resync", "losses", 1),
     ("misread-log-cut", "misreads", 4),
     ("no-result-window", "sessions", 3),
     ("no-wait-after-restart", "corner", 26),

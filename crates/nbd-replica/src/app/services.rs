@@ -90,7 +90,6 @@ pub(super) struct Services {
     throttle: Arc<Throttle>,
     /// Size limit of the final pass of a resync.
     pass_bytes_max: u64,
-    damaged: mpsc::Sender<ChunkKey>,
     /// Cancelled only after the groups have stopped, because they need the network.
     stop: CancellationToken,
     tasks: TaskTracker,
@@ -131,7 +130,7 @@ impl Services {
             peers: Arc::clone(&chunk_peers),
             addresses: addresses.clone(),
             checkpoints: checkpoints.clone(),
-            damaged: damaged.clone(),
+            damaged,
         });
         let founders = |shard: ShardId| Founders {
             nodes: config
@@ -166,7 +165,6 @@ impl Services {
             is_new_node: groups.iter().all(|group| group.reader().formation().is_none()),
             throttle: Arc::new(Throttle::new(config.tuning.resync_bytes_per_second.bytes())),
             pass_bytes_max: config.tuning.pass_bytes_max(),
-            damaged,
             addresses,
             checkpoints,
             failure,
@@ -357,7 +355,7 @@ impl Services {
             readers: readers.collect(),
             groups: self.groups.iter().map(|group| (group.shard(), group.clone())).collect(),
             checkpoints: self.checkpoints.clone(),
-            damaged: self.damaged.clone(),
+            repairer: self.repairer.clone(),
         });
         let services = Routes::new(self.transport.service())
             .add_service(parts.sessions)

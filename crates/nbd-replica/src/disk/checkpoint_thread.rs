@@ -484,6 +484,7 @@ impl CheckpointThread {
             }
             StoreOperation::Install(shard, plan, reply) => {
                 let done = store.install(shard, &plan.snapshot, plan.hard_state);
+                let done = done.map(|damaged| self.queue_repairs(&damaged));
                 self.send_result(done, reply, "installing a snapshot");
             }
             StoreOperation::Restore(shard, upto, image, reply) => {

@@ -14,7 +14,7 @@ use nbd_model::limits::BLOCKS_PER_CHUNK;
 use nbd_model::{ChunkIndex, LogIndex, ReplicaInfo, ShardId, VolumeId};
 use nbd_planted::{Fault, is_planted};
 use nbd_service::workers::spawn_blocking;
-use nbd_store::{ChunkImage, ChunkKey, DamagedBlock, ShardReader};
+use nbd_store::{ChunkImage, ChunkKey, DamagedBlock, ShardReader, WantedBlock};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
@@ -126,14 +126,11 @@ impl Repairer {
         };
         // A usable copy must include all changes up to this entry.
         let applied = reader.applied();
-        let (sources, mut found) = (self.sources(shard), IntactBlocks::new());
-        for (peer, source) in &sources {
-            let fetching = fetch_by_checksum(source, volume, damaged, &mut found);
-            if let Err(error) = within(BLOCKS_DEADLINE, fetching).await {
-                let error = nbd_rpc::reason(&error);
-                debug!(%shard, from = %peer.node, %error, "fetching blocks failed");
-            }
-        }
+        let wanted = wanted_blocks(reader, volume, damaged).await;
+        let copies = self.fetch_by_checksum(shard, wanted).await;
+        let mut found: IntactBlocks =
+            copies.into_iter().map(|(wanted, bytes)| (wanted.block, bytes)).collect();
+        let sources = self.sources(shard);
         let mut may_retry = false;
         for (peer, source) in &sources {
             let missing = missing(damaged, &found);
@@ -166,13 +163,54 @@ impl Repairer {
         Err(BlockFetchError::AllDamaged)
     }
 
+    /// Asks one replica after the other for the blocks. Returns the copies that were found.
+    async fn fetch_by_checksum(
+        &self,
+        shard: ShardId,
+        mut wanted: Vec<WantedBlock>,
+    ) -> Vec<(WantedBlock, Bytes)> {
+        let mut found = Vec::new();
+        for (peer, source) in self.sources(shard) {
+            match within(BLOCKS_DEADLINE, source.blocks(&wanted)).await {
+                Ok(copies) => {
+                    for (block, copy) in std::mem::take(&mut wanted).into_iter().zip(copies) {
+                        match copy {
+                            Some(bytes) => found.push((block, bytes)),
+                            None => wanted.push(block),
+                        }
+                    }
+                }
+                Err(error) => {
+                    let error = nbd_rpc::reason(&error);
+                    debug!(%shard, from = %peer.node, %error, "fetching blocks failed");
+                }
+            }
+        }
+        found
+    }
+
+    /// Replaces the damaged blocks of images by copies from other replicas, as far as these answer.
+    pub(crate) async fn repair_images(&self, shard: ShardId, images: &mut [ChunkImage]) {
+        let wanted = images.iter().flat_map(ChunkImage::wanted_blocks).collect();
+        for (wanted, copy) in self.fetch_by_checksum(shard, wanted).await {
+            let key = (wanted.volume, chunk_of(wanted.block));
+            for image in images.iter_mut().filter(|image| (image.volume, image.chunk) == key) {
+                image.repair_block(wanted.block, &copy);
+            }
+        }
+    }
+
+    /// Queues a chunk for background repair. If the queue is full, the scrub finds the chunk later.
+    pub(crate) fn queue(&self, chunk: ChunkKey) {
+        let _ = self.parts.damaged.try_send(chunk);
+    }
+
     /// Queues the chunks of these blocks for background repair.
     fn schedule(&self, volume: VolumeId, damaged: &[DamagedBlock]) {
         let mut chunks: Vec<_> = damaged.iter().map(|found| chunk_of(found.block)).collect();
         chunks.dedup();
         for chunk in chunks {
-            // If the queue is full, the scrub finds the chunk later.
-            let _ = self.parts.damaged.try_send((volume, chunk));
+            self.queue((volume, chunk));
         }
     }
 
@@ -254,8 +292,9 @@ impl Repairer {
         false
     }
 
-    /// Restores a chunk from `source`, once its checkpoint covers the entry `upto`. Returns `false`
-    /// if the source has no usable copy.
+    /// Restores a chunk from `source`, once its checkpoint covers the entry `upto`. A source that
+    /// lags helps only if it has the same version of the chunk. Returns `false` if the source has
+    /// no usable copy.
     async fn restore_from(
         &self,
         reader: &ShardReader,
@@ -263,7 +302,10 @@ impl Repairer {
         chunk: ChunkKey,
         upto: LogIndex,
     ) -> Result<bool, SourceError> {
-        source.cover(upto).await?;
+        if let Err(error) = source.cover(upto).await {
+            let Ok(Some(image)) = source.fetch_one(chunk).await else { return Err(error) };
+            return Ok(self.restore(LogIndex::ZERO, image).await);
+        }
         let Some(image) = source.fetch_one(chunk).await? else { return Ok(false) };
         Ok(wait_until_applied(reader, image.last_index).await && self.restore(upto, image).await)
     }
@@ -333,22 +375,20 @@ fn missing(damaged: &[DamagedBlock], found: &IntactBlocks) -> Vec<u64> {
     damaged.iter().map(|damaged| damaged.block).filter(|block| !found.contains_key(block)).collect()
 }
 
-/// Fetches all blocks with known checksums in one batch.
-async fn fetch_by_checksum(
-    source: &ChunkSource,
+/// Returns the requests for the damaged blocks whose checksums are known.
+async fn wanted_blocks(
+    reader: &ShardReader,
     volume: VolumeId,
     damaged: &[DamagedBlock],
-    found: &mut IntactBlocks,
-) -> Result<(), SourceError> {
-    let missing = damaged.iter().filter(|damaged| !found.contains_key(&damaged.block));
-    let wanted: Vec<_> =
-        missing.filter_map(|damaged| Some((volume, damaged.block, damaged.crc?))).collect();
-    if !wanted.is_empty() {
-        let blocks = source.blocks(&wanted).await?;
-        let blocks = wanted.iter().zip(blocks);
-        found.extend(blocks.filter_map(|((_, block, _), bytes)| Some((*block, bytes?))));
-    }
-    Ok(())
+) -> Vec<WantedBlock> {
+    let (reader, damaged) = (reader.clone(), damaged.to_vec());
+    let wanted = move |DamagedBlock { block, crc, .. }| {
+        let min_last_index = reader.chunk_last_index((volume, chunk_of(block))).ok()??;
+        Some(WantedBlock { volume, block, crc: crc?, min_last_index })
+    };
+    spawn_blocking(move || damaged.into_iter().filter_map(wanted).collect())
+        .await
+        .unwrap_or_default()
 }
 
 /// Extracts blocks from whole chunks, as of the entry `applied` or later. This handles partly

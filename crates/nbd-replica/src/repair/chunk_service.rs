@@ -4,6 +4,7 @@
 //! separate TCP connection for this service, so that chunks never delay heartbeats.
 
 pub(crate) mod convert;
+mod fetch;
 pub(crate) mod snapshot;
 pub(crate) mod write_throttle;
 
@@ -17,20 +18,22 @@ use nbd_rpc::identity::{check_cluster, check_replica, replica_id};
 use nbd_rpc::v1;
 use nbd_rpc::v1::chunks_server::Chunks;
 use nbd_service::tasks;
-use nbd_service::workers::{run_blocking, spawn_blocking};
-use nbd_store::{ChunkKey, ReadError, ShardReader};
+use nbd_service::workers::run_blocking;
+use nbd_store::{ReadError, ShardReader, WantedBlock};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
 use self::convert::{
-    digest_range, digest_to_wire, image_to_wire, key_from_wire, key_to_wire, range_to_wire,
-    run_to_wire, stamp_to_wire,
+    digest_range, digest_to_wire, key_from_wire, key_to_wire, range_to_wire, run_to_wire,
+    stamp_to_wire,
 };
+use self::fetch::send_chunks;
 use self::snapshot::SnapshotMessages;
 use self::write_throttle::Pass;
 use crate::disk::checkpoint_thread::CheckpointHandle;
 use crate::group::handle::GroupHandle;
+use crate::repair::blocks::Repairer;
 
 /// Maximum number of concurrent calls over all peers and shards. A peer makes one or two per shard.
 const CALLS_MAX: usize = 16;
@@ -64,8 +67,8 @@ pub(crate) struct ChunkServiceParts {
     pub(crate) readers: HashMap<ShardId, ShardReader>,
     pub(crate) groups: HashMap<ShardId, GroupHandle>,
     pub(crate) checkpoints: CheckpointHandle,
-    /// The repair queue, for requested chunks that turn out to be damaged.
-    pub(crate) damaged: mpsc::Sender<ChunkKey>,
+    /// Repairs requested chunks that turn out to be damaged.
+    pub(crate) repairer: Repairer,
 }
 
 /// Serves [`Chunks`].
@@ -256,15 +259,15 @@ impl Chunks for ChunkService {
         &self,
         request: Request<v1::FetchRequest>,
     ) -> Result<Response<nbd_rpc::Replies<v1::FetchReply>>, Status> {
-        let v1::FetchRequest { to, chunks } = request.into_inner();
+        let v1::FetchRequest { to, chunks, with_damaged } = request.into_inner();
         let call = self.admit(to)?;
         if chunks.len() > FETCH_CHUNKS_MAX {
             return Err(CallRefusal::Malformed("too many chunks at a time").into());
         }
         let (messages, stream) = mpsc::channel(MESSAGES_AHEAD);
-        let damaged = self.parts.damaged.clone();
+        let repairer = self.parts.repairer.clone();
         let keys = chunks.into_iter().map(key_from_wire).collect();
-        tasks::spawn(send_chunks(call, keys, messages, damaged));
+        tasks::spawn(send_chunks(call, keys, with_damaged, messages, repairer));
         Ok(Response::new(Box::pin(ReceiverStream::new(stream))))
     }
 
@@ -320,8 +323,12 @@ impl Chunks for ChunkService {
         let blocks = call
             .read(move |reader| {
                 let found = blocks.into_iter().map(|wanted| {
-                    let data =
-                        reader.read_block(VolumeId(wanted.volume), wanted.block, wanted.crc)?;
+                    let data = reader.read_block(WantedBlock {
+                        volume: VolumeId(wanted.volume),
+                        block: wanted.block,
+                        crc: wanted.crc,
+                        min_last_index: LogIndex(wanted.min_last_index),
+                    })?;
                     Ok(v1::BlockFound { data: data.unwrap_or_default() })
                 });
                 found.collect::<Result<Vec<_>, ReadError>>()
@@ -353,77 +360,4 @@ impl DigestsAt {
         let after = reader.checkpointed()?;
         Ok(Self { before, after, chunks })
     }
-}
-
-/// Reads and sends chunks. Stops early if the peer disconnects or the disk fails.
-///
-/// Damaged chunks are left out and reported, so that the peer finds them repaired next time. The
-/// stream then ends with an error, after all other chunks.
-async fn send_chunks(
-    call: AdmittedCall,
-    keys: Vec<ChunkKey>,
-    messages: mpsc::Sender<Result<v1::FetchReply, Status>>,
-    damaged: mpsc::Sender<ChunkKey>,
-) {
-    let mut failed = None;
-    for keys in keys.chunks(MESSAGE_CHUNKS_MAX) {
-        let (reader, keys, damaged) = (call.reader.clone(), keys.to_vec(), damaged.clone());
-        let read = spawn_blocking(move || read_chunks(&reader, &keys, &damaged)).await;
-        let Ok(ChunksRead { chunks, error, disk_failed }) = read else {
-            failed = Some(Status::internal("reading chunks panicked"));
-            break;
-        };
-        if let Err(status) = call.check_not_emptied() {
-            failed = Some(status);
-            break;
-        }
-        failed = error.or(failed);
-        let bytes = chunks.iter().map(|chunk| chunk.data.len() as u64).sum();
-        if messages.send(Ok(v1::FetchReply { chunks })).await.is_err() {
-            return;
-        }
-        if let Some(group) = &call.group {
-            group.write_throttle().record_sent(Instant::now(), call.from, bytes);
-        }
-        if disk_failed {
-            break;
-        }
-    }
-    if let Some(status) = failed {
-        let _ = messages.send(Err(status)).await;
-    }
-}
-
-/// The chunks of one message.
-struct ChunksRead {
-    chunks: Vec<v1::ChunkImage>,
-    /// The error of the last unreadable chunk.
-    error: Option<Status>,
-    /// The disk has failed, so further reads are pointless.
-    disk_failed: bool,
-}
-
-/// Reads the chunks of one message. **Blocks.**
-fn read_chunks(
-    reader: &ShardReader,
-    keys: &[ChunkKey],
-    damaged: &mpsc::Sender<ChunkKey>,
-) -> ChunksRead {
-    let mut read =
-        ChunksRead { chunks: Vec::with_capacity(keys.len()), error: None, disk_failed: false };
-    for &(volume, chunk) in keys {
-        match reader.read_chunk(volume, chunk) {
-            Ok(image) => read.chunks.extend(image.map(image_to_wire)),
-            Err(error) => {
-                read.disk_failed = !matches!(error, ReadError::Corrupt { .. });
-                read.error = Some(read_error(&error));
-                if read.disk_failed {
-                    break;
-                }
-                // If the queue is full, the scrub finds the chunk later.
-                let _ = damaged.try_send((volume, chunk));
-            }
-        }
-    }
-    read
 }

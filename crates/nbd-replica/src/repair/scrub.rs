@@ -462,6 +462,7 @@ mod tests {
         let mut crcs = [0; nbd_model::limits::BLOCKS_PER_CHUNK];
         crcs[0] = u32::from(byte);
         ChunkCopy::Intact(Box::new(ChunkImage {
+            damaged: 0,
             volume: VolumeId(1),
             chunk: ChunkIndex(2),
             last_index: LogIndex(last_index),

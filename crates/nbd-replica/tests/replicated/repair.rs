@@ -6,7 +6,7 @@ use std::path::Path;
 
 use nbd_testkit::{Cluster, NodeProcess};
 
-use crate::{MIB, assert_pattern, cluster, fill, pattern, wait_until};
+use crate::{MIB, assert_pattern, cluster, fill, make_leader, pattern, wait_until};
 
 /// Finds the volume's block at `offset` in a node's data file.
 fn data_file_offset(file: &Path, offset: u64) -> Option<u64> {
@@ -24,14 +24,16 @@ fn damage(cluster: &mut Cluster, at: usize, offsets: &[u64]) {
     // After the restart, neither the log nor its cache serves these blocks.
     cluster.at_mut(at).restart();
     cluster.wait_until_serving();
-    let data = File::options().read(true).write(true).open(&file).unwrap();
-    for offset in offsets {
-        let position =
-            data_file_offset(&file, *offset).expect("the block is in the data file") + 100;
-        let mut byte = [0];
-        data.read_exact_at(&mut byte, position).unwrap();
-        data.write_all_at(&[byte[0] ^ 0x10], position).unwrap();
-    }
+    offsets.iter().for_each(|offset| flip_byte(&file, *offset));
+}
+
+/// Flips one byte of the volume's block at `offset` in a data file.
+fn flip_byte(file: &Path, offset: u64) {
+    let data = File::options().read(true).write(true).open(file).unwrap();
+    let position = data_file_offset(file, offset).expect("the block is in the data file") + 100;
+    let mut byte = [0];
+    data.read_exact_at(&mut byte, position).unwrap();
+    data.write_all_at(&[byte[0] ^ 0x10], position).unwrap();
     data.sync_all().unwrap();
 }
 
@@ -67,4 +69,37 @@ fn damaged_blocks_are_read_correctly_and_repaired() {
     cluster.at_mut(at).restart();
     cluster.wait_until_serving();
     cluster.wait_until_equal();
+}
+
+#[test]
+fn a_block_without_a_good_copy_stops_nothing_else() {
+    let mut cluster = cluster();
+    let mut client = cluster.at(0).connect("volume").unwrap();
+    fill(&mut client, 0, 2 * MIB, 3);
+    drop(client);
+    cluster.wait_until_equal();
+    // Node 2 misses so many writes that it needs a resync.
+    cluster.at_mut(2).kill_9();
+    let mut client = cluster.at(0).connect("volume").unwrap();
+    for _ in 0..3 {
+        fill(&mut client, 2 * MIB, 14 * MIB, 3);
+    }
+    drop(client);
+    let file = cluster.at(0).data_directory().join("data");
+    let lost = 5 * MIB;
+    cluster.at_mut(0).restart();
+    // Only node 0 has the block now, and its copy is damaged.
+    cluster.at_mut(1).kill_9();
+    flip_byte(&file, lost);
+    cluster.at_mut(2).start();
+
+    let mut client = cluster.at(0).connect("volume").unwrap();
+    fill(&mut client, 0, MIB, 4);
+    assert_pattern(&mut client, 2 * MIB, 3 * MIB, 3);
+    assert_pattern(&mut client, 6 * MIB, 10 * MIB, 3);
+    // Node 1 returns with its copy.
+    cluster.at_mut(1).start();
+    cluster.wait_until_serving();
+    make_leader(&mut cluster, 2);
+    assert_pattern(&mut cluster.at(2).connect("volume").unwrap(), lost, MIB, 3);
 }

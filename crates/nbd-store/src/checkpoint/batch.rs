@@ -14,7 +14,11 @@ use crate::chunk::Base;
 use crate::chunk::meta::{ChunkKey, ChunkMeta, StoredBlock};
 use crate::limits::CHECKPOINT_BATCH_BYTES;
 use crate::overlay::{Fragment, FragmentSource, LogBlock};
-use crate::transfer::DamagedChunk;
+use crate::transfer::{DamagedChunk, ensure_mismatch};
+
+/// The stored checksum of a damaged block that was partly overwritten. The value is arbitrary but
+/// fixed, so that replicas that have all lost the block still have equal digests.
+const LOST_BLOCK_CRC: u32 = 0x4c4f_5354;
 
 const BLOCK: usize = to_usize(BLOCK_BYTES);
 
@@ -131,9 +135,11 @@ impl Batch {
                 }
             };
             let is_intact = apply_fragments(block, &job.fragments, log)? && is_intact;
-            if !job.fragments.is_empty() {
-                let crc = crc32c(block);
-                meta.crcs[job.block] = if is_intact { crc } else { !crc };
+            if !job.fragments.is_empty() && is_intact {
+                meta.crcs[job.block] = crc32c(block);
+            } else if !job.fragments.is_empty() {
+                meta.crcs[job.block] = LOST_BLOCK_CRC;
+                ensure_mismatch(block, LOST_BLOCK_CRC);
             }
             if !is_intact {
                 written.corrupt_blocks += 1;

@@ -11,7 +11,7 @@
 //!   removed when the snapshot is installed. A crash loses this list, but the resync then reads the
 //!   manifest from the start again.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use nbd_log::io::AlignedBuf;
@@ -29,15 +29,19 @@ use crate::limits::{CHANGES_PER_TRANSACTION_MAX, CHECKPOINT_BATCH_BYTES};
 use crate::members::Members;
 use crate::recovery::newer_vote;
 use crate::shard::Shard;
+use crate::shard::reader::ShardReader;
 use crate::shard::snapshot;
 use crate::shard::state::Metadata;
-use crate::transfer::{ChunkImage, ChunkRun, ShardSnapshot};
+use crate::transfer::{ChunkImage, ChunkRun, DamagedChunk, ShardSnapshot};
 
 const BLOCK: usize = to_usize(BLOCK_BYTES);
 
 /// Maximum number of created chunks that are tracked during one pass over a manifest. These chunks
 /// come from the old log, and 1 GiB of log holds fewer 4 KiB writes than this limit.
 const CREATED_MAX: usize = 262_144;
+
+/// Maximum number of damaged chunks that a resync reports for repair. The scrub finds the others.
+const DAMAGED_MAX: usize = 1024;
 
 /// The state of a running or abandoned resync.
 #[derive(Debug, Default)]
@@ -46,9 +50,19 @@ pub(super) struct ResyncState {
     created: BTreeSet<ChunkKey>,
     /// More than [`CREATED_MAX`] chunks were created, so `created` is incomplete.
     overtaken: bool,
+    /// The first [`DAMAGED_MAX`] chunks that arrived with damaged blocks, and their versions.
+    damaged: BTreeMap<ChunkKey, LogIndex>,
 }
 
 impl ResyncState {
+    fn received(&mut self, image: &ChunkImage) {
+        let key = (image.volume, image.chunk);
+        self.created.remove(&key);
+        if image.damaged != 0 && self.damaged.len() < DAMAGED_MAX {
+            self.damaged.insert(key, image.last_index);
+        }
+    }
+
     fn note(&mut self, key: ChunkKey) {
         if self.created.len() < CREATED_MAX {
             self.created.insert(key);
@@ -62,7 +76,8 @@ impl ResyncState {
     fn checked(&mut self, after: Option<ChunkKey>, next: Option<ChunkKey>) {
         if after.is_none() {
             // A new pass begins, which will check every chunk that exists now.
-            *self = Self::default();
+            self.created.clear();
+            self.overtaken = false;
             return;
         }
         self.created.retain(|key| {
@@ -139,7 +154,8 @@ impl Checkpointer {
     }
 
     /// Stores chunks from another replica, even if their volumes are unknown here. Atomic, and
-    /// durable on return. Skips a chunk if a newer version is already stored.
+    /// durable on return. Skips a chunk if a newer version is already stored. An image with damaged
+    /// blocks does not replace an intact copy of the same version.
     ///
     /// `upto` is the index of the source's snapshot. The source's checkpoint covered this entry
     /// when the chunks were requested, so the images contain all changes up to it. See
@@ -155,18 +171,30 @@ impl Checkpointer {
         images: Vec<ChunkImage>,
     ) -> Result<(), ReceiveError> {
         self.reject_stale_source(shard, upto)?;
-        images.iter().try_for_each(|image| check_image(shard, image))?;
+        if let Some(bad) =
+            images.iter().find(|it| it.volume.shard() != shard || !it.is_consistent())
+        {
+            return Err(ReceiveError::BadChunk { volume: bad.volume, chunk: bad.chunk });
+        }
+        let reader = ShardReader { shard: self.find(shard).ok_or(ReceiveError::UnknownShard)? };
+        let with_damage = images.iter().filter(|image| image.damaged != 0);
+        let intact_here: BTreeSet<ChunkKey> = with_damage
+            .map(|image| (image.volume, image.chunk))
+            .filter(|&(volume, chunk)| reader.is_undamaged(volume, chunk).unwrap_or(false))
+            .collect();
         self.receiving.entry(shard).or_default();
         self.attempt(|this| {
             this.put_images(&images, |stored, image| {
-                let is_newer = stored.is_some_and(|stored| stored.last_index > image.last_index);
-                (!is_newer).then_some(image.last_index)
+                let is_better = stored.is_some_and(|stored| {
+                    stored.last_index > image.last_index
+                        || stored.last_index == image.last_index
+                            && intact_here.contains(&(image.volume, image.chunk))
+                });
+                (!is_better).then_some(image.last_index)
             })
         })?;
         if let Some(receiving) = self.receiving.get_mut(&shard) {
-            images
-                .iter()
-                .for_each(|image| _ = receiving.created.remove(&(image.volume, image.chunk)));
+            images.iter().for_each(|image| receiving.received(image));
         }
         Ok(())
     }
@@ -273,6 +301,9 @@ impl Checkpointer {
     /// The term and vote are taken from Raft's `hard_state`. All log entries of the shard become
     /// obsolete. No append for the shard may be in flight.
     ///
+    /// Returns chunks that arrived with damaged blocks. A replica that the source could not reach
+    /// may still have good copies.
+    ///
     /// # Errors
     /// [`ReceiveError::BadSnapshot`], [`ReceiveError::Level`], [`ReceiveError::Stale`],
     /// [`ReceiveError::Overtaken`] or [`ReceiveError::Store`].
@@ -281,7 +312,7 @@ impl Checkpointer {
         shard: ShardId,
         snapshot: &ShardSnapshot,
         hard_state: HardState,
-    ) -> Result<(), ReceiveError> {
+    ) -> Result<Vec<DamagedChunk>, ReceiveError> {
         let target = self.find(shard).ok_or(ReceiveError::UnknownShard)?;
         let level = snapshot::level_of(snapshot).ok_or(ReceiveError::BadSnapshot)?;
         level.check(self.level_max)?;
@@ -307,9 +338,10 @@ impl Checkpointer {
             let record = this.record_of(shard, &metadata, hard_state, log_floor);
             this.try_install(&target, record, metadata, &stray)
         })?;
-        self.receiving.remove(&shard);
+        let damaged = self.receiving.remove(&shard).unwrap_or_default().damaged.into_iter();
         self.segments.discard_before(shard, log_floor, None);
-        Ok(())
+        let report = |((volume, chunk), last_index)| DamagedChunk { volume, chunk, last_index };
+        Ok(damaged.map(report).collect())
     }
 
     /// Replaces a damaged chunk with a good copy. Returns `false` if the stored chunk is missing,

@@ -140,14 +140,6 @@ impl BlockSource {
         Ok(())
     }
 
-    /// Whether the block's checksum is `expected`, or is unknown until the block is read.
-    pub(super) fn may_have(&self, expected: u32) -> bool {
-        match self {
-            Self::Log(LogBlock { crc, .. }) | Self::Slot { crc, .. } => *crc == expected,
-            Self::Hole | Self::Zero | Self::Unresolved | Self::Split(_) => true,
-        }
-    }
-
     const fn kind(&self) -> BlockKind {
         match self {
             Self::Hole => BlockKind::Hole,

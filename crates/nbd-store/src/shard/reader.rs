@@ -27,7 +27,7 @@ const POINT_LOOKUPS_MAX: u64 = 64;
 /// Reads the current state of a shard. Clones are cheap and may be used from any thread.
 #[derive(Debug, Clone)]
 pub struct ShardReader {
-    pub(super) shard: Arc<Shard>,
+    pub(crate) shard: Arc<Shard>,
 }
 
 /// The changes of one volume in both overlays.

@@ -19,9 +19,10 @@ use nbd_model::limits::{
     BLOCK_BYTES, BLOCKS_PER_CHUNK, CHUNK_BYTES, CHUNKS_PER_VOLUME_MAX, to_usize,
 };
 use nbd_model::{ChunkIndex, LogIndex, VolumeId};
+use nbd_planted::{Fault, is_planted};
 use xxhash_rust::xxh3::{Xxh3, xxh3_64};
 
-use super::plan::{BlockKind, BlockSource, ReadError, ReadPlan};
+use super::plan::{BlockKind, BlockSource, DamagedBlock, ReadError, ReadPlan};
 use super::reader::{Overlays, ShardReader};
 use super::snapshot;
 use crate::chunk::database::MetadataError;
@@ -30,7 +31,7 @@ use crate::limits::{DIGEST_CHUNKS, PAGE_CHUNKS_MAX};
 use crate::overlay::{Layer, OverlayChunk};
 use crate::transfer::{
     ChunkDigest, ChunkImage, ChunkRun, ChunkVersion, DamagedChunk, ManifestPage, RangeDigest,
-    ScrubPage, ShardSnapshot,
+    ScrubPage, ShardSnapshot, WantedBlock, ensure_mismatch,
 };
 
 const BLOCK: usize = to_usize(BLOCK_BYTES);
@@ -122,12 +123,48 @@ impl ShardReader {
         volume: VolumeId,
         chunk: ChunkIndex,
     ) -> Result<Option<ChunkImage>, ReadError> {
-        let key = (volume, chunk);
+        self.read_image((volume, chunk), |_| false)
+    }
+
+    /// Like [`Self::read_chunk`], but marks damaged blocks in the image. A resync uses this, so
+    /// that one lost block does not stop the whole shard.
+    ///
+    /// # Errors
+    /// A failure of the disk or the database. A damaged block that was partly overwritten is an
+    /// error too, because it has no checksum until the next checkpoint.
+    pub fn read_chunk_with_damaged(
+        &self,
+        volume: VolumeId,
+        chunk: ChunkIndex,
+    ) -> Result<Option<ChunkImage>, ReadError> {
+        let accepts =
+            |block: &DamagedBlock| block.crc.is_some() && !is_planted(Fault::LostBlockStopsResync);
+        self.read_image((volume, chunk), accepts)
+    }
+
+    fn read_image(
+        &self,
+        key: ChunkKey,
+        accepts: fn(&DamagedBlock) -> bool,
+    ) -> Result<Option<ChunkImage>, ReadError> {
+        let (volume, chunk) = key;
         let Some(view) = self.view(key, AsOf::Checkpoint)? else { return Ok(None) };
         let mut bytes = vec![0; to_usize(CHUNK_BYTES)];
-        let Some(view) = self.read_view(key, view, &mut bytes)? else { return Ok(None) };
+        let Some((view, found)) = self.read_view(key, view, &mut bytes)? else { return Ok(None) };
         let ChunkView { plan, last_index, .. } = view;
-        let (mut present, mut zero, mut crcs) = (0, 0, [0; BLOCKS_PER_CHUNK]);
+        let (mut present, mut zero, mut damaged, mut crcs) = (0, 0, 0, [0; BLOCKS_PER_CHUNK]);
+        for found in found {
+            let DamagedBlock { block, place, crc } = found;
+            let Some(expected) = crc.filter(|_| accepts(&found)) else {
+                return Err(ReadError::Corrupt { volume, block, place, crc });
+            };
+            let at = to_usize(block % PER_CHUNK);
+            let filler = &mut bytes[at * BLOCK..][..BLOCK];
+            filler.fill(0);
+            ensure_mismatch(filler, expected);
+            damaged |= 1 << at;
+            crcs[at] = expected;
+        }
         let mut data = BytesMut::with_capacity(bytes.len());
         for (at, (kind, block)) in plan.kinds().zip(bytes.chunks_exact(BLOCK)).enumerate() {
             match kind {
@@ -135,14 +172,24 @@ impl ShardReader {
                 BlockKind::Zero => zero |= 1 << at,
                 BlockKind::Data => {
                     present |= 1 << at;
-                    crcs[at] = crc32c(block);
+                    if damaged & (1 << at) == 0 {
+                        crcs[at] = crc32c(block);
+                    }
                     data.extend_from_slice(block);
                 }
             }
         }
         let data = data.freeze();
-        let image = ChunkImage { volume, chunk, last_index, present, zero, crcs, data };
+        let image = ChunkImage { volume, chunk, last_index, present, zero, damaged, crcs, data };
         Ok((present | zero != 0).then_some(image))
+    }
+
+    /// The newest entry that changed the chunk, or `None` if the chunk is unallocated.
+    ///
+    /// # Errors
+    /// A failure of the database.
+    pub fn chunk_last_index(&self, key: ChunkKey) -> Result<Option<LogIndex>, ReadError> {
+        Ok(self.view(key, AsOf::Now)?.map(|view| view.last_index))
     }
 
     /// Whether all current blocks of the chunk are intact.
@@ -232,41 +279,21 @@ impl ShardReader {
     }
 
     /// Reads a block for a replica whose own copy is damaged. Returns the current or the
-    /// checkpointed version, whichever matches `crc`.
+    /// checkpointed version, whichever is new enough and matches the checksum.
     ///
     /// # Errors
     /// A failure of the disk or the database. A damaged local copy gives `None`, not an error.
-    pub fn read_block(
-        &self,
-        volume: VolumeId,
-        block: u64,
-        crc: u32,
-    ) -> Result<Option<Bytes>, ReadError> {
-        let (chunk, at) = (ChunkIndex(block / PER_CHUNK), to_usize(block % PER_CHUNK));
-        if !self.is_valid_key(volume, chunk) {
-            return Ok(None);
-        }
-        let (newest, pin) = {
-            let state = self.shard.state.read();
-            let layers = Overlays::of(&state, volume).chunk(chunk);
-            (layers.source(at, &mut || None), Arc::clone(&state.pin))
-        };
-        let stored = BlockSource::in_base(self.chunk_meta((volume, chunk))?, at);
-        for mut source in [newest, stored] {
-            let from_base =
-                || Ok::<_, ReadError>(BlockSource::in_base(self.chunk_meta((volume, chunk))?, at));
-            source.resolve_base(from_base)?;
-            if !source.may_have(crc) {
+    pub fn read_block(&self, wanted: WantedBlock) -> Result<Option<Bytes>, ReadError> {
+        let WantedBlock { volume, block, crc, min_last_index } = wanted;
+        let (key, at) = ((volume, ChunkIndex(block / PER_CHUNK)), to_usize(block % PER_CHUNK));
+        for as_of in [AsOf::Now, AsOf::Checkpoint] {
+            let view = self.view_blocks(key, as_of, at..at + 1)?;
+            let Some(mut view) = view.filter(|view| view.last_index >= min_last_index) else {
                 continue;
-            }
-            let (shard, pin) = (Arc::clone(&self.shard), Arc::clone(&pin));
-            let offset = block * BLOCK_BYTES;
-            let mut plan = ReadPlan::new(shard, pin, volume, offset, BLOCK_BYTES, vec![source]);
+            };
             let mut bytes = BytesMut::zeroed(BLOCK);
-            match plan.read_blocking(&mut bytes) {
-                Ok(()) if crc32c(&bytes) == crc => return Ok(Some(bytes.freeze())),
-                Ok(()) | Err(ReadError::Corrupt { .. }) => {}
-                Err(error) => return Err(error),
+            if view.plan.read_undamaged(&mut bytes)?.is_empty() && crc32c(&bytes) == crc {
+                return Ok(Some(bytes.freeze()));
             }
         }
         Ok(None)
@@ -296,12 +323,8 @@ impl ShardReader {
             let ChunkView { last_index, .. } = view;
             let blocks = view.plan.kinds().filter(|kind| *kind == BlockKind::Data).count();
             page.bytes += (blocks * BLOCK) as u64;
-            match self.read_view(key, view, &mut bytes) {
-                Ok(_) => {}
-                Err(ReadError::Corrupt { .. }) => {
-                    page.damaged.push(DamagedChunk { volume, chunk, last_index });
-                }
-                Err(error) => return Err(error),
+            if self.read_view(key, view, &mut bytes)?.is_some_and(|(_, found)| !found.is_empty()) {
+                page.damaged.push(DamagedChunk { volume, chunk, last_index });
             }
         }
         Ok(page)
@@ -317,28 +340,37 @@ impl ShardReader {
     }
 
     /// Reads the checkpointed `view` of a chunk. If it is damaged and the chunk has changed since,
-    /// reads the current version instead. Returns the view that was read.
+    /// reads the current version instead. Returns the view that was read, and its damaged blocks.
     fn read_view(
         &self,
         key: ChunkKey,
         mut view: ChunkView,
         bytes: &mut [u8],
-    ) -> Result<Option<ChunkView>, ReadError> {
-        let damaged = match view.plan.read_blocking(bytes) {
-            Ok(()) => return Ok(Some(view)),
-            Err(error @ ReadError::Corrupt { .. }) => error,
-            Err(error) => return Err(error),
-        };
-        let Some(mut view) = self.view(key, AsOf::Now)? else { return Ok(None) };
-        if !view.is_changing {
-            return Err(damaged);
+    ) -> Result<Option<(ChunkView, Vec<DamagedBlock>)>, ReadError> {
+        let damaged = view.plan.read_undamaged(bytes)?;
+        if damaged.is_empty() {
+            return Ok(Some((view, damaged)));
         }
-        view.plan.read_blocking(bytes)?;
-        Ok(Some(view))
+        let Some(mut current) = self.view(key, AsOf::Now)? else { return Ok(None) };
+        if !current.is_changing && current.last_index == view.last_index {
+            return Ok(Some((view, damaged)));
+        }
+        let damaged = current.plan.read_undamaged(bytes)?;
+        Ok(Some((current, damaged)))
     }
 
     /// Plans the read of a chunk. Returns `None` if no layer has the chunk.
-    fn view(&self, (volume, chunk): ChunkKey, as_of: AsOf) -> Result<Option<ChunkView>, ReadError> {
+    fn view(&self, key: ChunkKey, as_of: AsOf) -> Result<Option<ChunkView>, ReadError> {
+        self.view_blocks(key, as_of, 0..BLOCKS_PER_CHUNK)
+    }
+
+    /// Like [`Self::view`], for some blocks of the chunk.
+    fn view_blocks(
+        &self,
+        (volume, chunk): ChunkKey,
+        as_of: AsOf,
+        blocks: Range<usize>,
+    ) -> Result<Option<ChunkView>, ReadError> {
         if !self.is_valid_key(volume, chunk) {
             return Ok(None);
         }
@@ -352,7 +384,7 @@ impl ShardReader {
             };
             let layers = overlays.chunk(chunk);
             let sources: Vec<_> =
-                (0..BLOCKS_PER_CHUNK).map(|at| layers.source(at, &mut || None)).collect();
+                blocks.clone().map(|at| layers.source(at, &mut || None)).collect();
             let changes = [overlays.frozen, overlays.active].into_iter().flatten();
             let changed = changes.filter_map(|volume| match volume.layer(chunk)? {
                 Layer::Chunk(change) => Some(OverlayChunk::last_index(change)),
@@ -368,7 +400,7 @@ impl ShardReader {
         // Ignore changes that the stored chunk already contains; see `Checkpointer::place`.
         let is_changing = changed > stored.map(|meta| meta.last_index);
         let mut sources = sources;
-        for (at, source) in sources.iter_mut().enumerate() {
+        for (at, source) in blocks.clone().zip(&mut sources) {
             let from_base = || Ok::<_, ReadError>(BlockSource::in_base(stored, at));
             if is_changing {
                 source.resolve_base(from_base)?;
@@ -376,8 +408,9 @@ impl ShardReader {
                 *source = from_base()?;
             }
         }
-        let (shard, offset) = (Arc::clone(&self.shard), chunk.0 * CHUNK_BYTES);
-        let plan = ReadPlan::new(shard, pin, volume, offset, CHUNK_BYTES, sources);
+        let offset = chunk.0 * CHUNK_BYTES + blocks.start as u64 * BLOCK_BYTES;
+        let len = blocks.len() as u64 * BLOCK_BYTES;
+        let plan = ReadPlan::new(Arc::clone(&self.shard), pin, volume, offset, len, sources);
         Ok(Some(ChunkView { plan, last_index, is_changing }))
     }
 }

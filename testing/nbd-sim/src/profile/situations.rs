@@ -66,6 +66,12 @@ impl Profile {
                 self.faults.insert(FaultKind::HungDisk, SECOND / 2);
                 &[FaultKind::Reset]
             }
+            "losses" => {
+                self.force_resyncs(rng, 100 * MILLISECOND);
+                self.flips_everywhere = true;
+                self.faults.insert(FaultKind::BitFlip, 20 * MILLISECOND);
+                &[FaultKind::Absence]
+            }
             _ => return false,
         };
         self.faults.extend(kinds.iter().map(|kind| (*kind, kind.mean_interval())));

@@ -545,7 +545,8 @@ impl World {
 
     fn flip_bit(&mut self) {
         let drawn = self.nemesis.rng.random_range(0..self.nodes.len());
-        let n = *self.nemesis.flipped.get_or_insert(drawn);
+        let first = *self.nemesis.flipped.get_or_insert(drawn);
+        let n = if self.profile.flips_everywhere { drawn } else { first };
         let disk = &self.nodes[n].disk;
         let file = disk.open("data", OpenMode::Existing);
         let len = file.and_then(|file| file.len()).unwrap_or_default();

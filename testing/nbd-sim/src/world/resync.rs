@@ -6,23 +6,21 @@
 
 use nbd_consensus::SnapshotOffer;
 use nbd_model::{
-    ChunkIndex, FormatLevel, Formation, LogIndex, Membership, MembershipChange, Outcome,
-    ReplicaAddresses, ReplicaId, ReplicaInfo, ReplicaRegistration, ShardId, VolumeId,
-    encode_register_replica,
+    FormatLevel, Formation, LogIndex, Membership, MembershipChange, Outcome, ReplicaAddresses,
+    ReplicaId, ReplicaInfo, ReplicaRegistration, ShardId, encode_register_replica,
 };
 use nbd_shard::resync::{
     self, ResyncStep, ResyncStepResult, compare_chunks, digest_range_from, unequal_ranges,
 };
 use nbd_shard::{InstallPlan, ReplicaEvent, ReplicaReply};
 use nbd_store::{
-    ChunkDigest, ChunkImage, ChunkKey, DamagedChunk, ManifestPage, RangeDigest, ReadError,
-    ReceiveError, ShardReader, ShardSnapshot,
+    ChunkDigest, ChunkImage, ChunkKey, ManifestPage, RangeDigest, ReadError, ReceiveError,
+    ShardReader, ShardSnapshot,
 };
 
 use super::node::initial_id;
 use super::{ReplyTo, ScheduledEvent, World};
 use crate::failure::FailureKind;
-use crate::profile::FaultKind;
 use crate::random::Draw;
 use crate::time::{MILLISECOND, Nanos, SimTime};
 
@@ -365,15 +363,16 @@ impl World {
             SourceRequest::Chunks(chunks) => {
                 let mut images = Vec::new();
                 for &(volume, chunk) in chunks {
-                    match reader.read_chunk(volume, chunk) {
-                        Ok(image) => images.extend(image),
-                        Err(error) => {
-                            // Repair the chunk, so that the next attempt succeeds.
-                            self.check_damage_is_expected(source, &error);
-                            self.repair_chunk(source, shard, volume, chunk);
-                            return None;
-                        }
+                    if let Err(error) = reader.read_chunk(volume, chunk) {
+                        self.check_damage_is_expected(source, &error);
+                        self.repair_chunk(source, shard, volume, chunk);
                     }
+                    let image = reader.read_chunk_with_damaged(volume, chunk).ok()?;
+                    if image.as_ref().is_some_and(|image| image.damaged != 0) {
+                        self.count("chunks copied with damaged blocks");
+                        self.copied_damaged.insert((volume, chunk));
+                    }
+                    images.extend(image);
                 }
                 Some(SourceReply::Images(images))
             }
@@ -542,7 +541,7 @@ impl World {
         Some(ResyncStepResult::Compared { differing, gone, stale, next })
     }
 
-    fn on_receive_error(&mut self, n: usize, error: &ReceiveError) {
+    pub(super) fn on_receive_error(&mut self, n: usize, error: &ReceiveError) {
         match error {
             ReceiveError::Store(error) if error.is_fatal() => self.fail_node(n),
             // The next snapshot offer restarts the resync.
@@ -583,7 +582,8 @@ impl World {
         }
         let Some(running) = &mut self.nodes[n].running else { return };
         match running.checkpointer.install(shard, &plan.snapshot, plan.hard_state) {
-            Ok(()) => {
+            // Reads and the final scrub repair the chunks that arrived damaged.
+            Ok(_) => {
                 self.count("snapshots installed");
                 if index.0.is_multiple_of(2) {
                     // A checkpoint can run before the group learns that the snapshot is installed.
@@ -735,51 +735,5 @@ impl World {
         let running = leader.and_then(|leader| self.nodes[leader].running.as_ref());
         let group = running.and_then(|running| running.groups.get(&shard));
         group.is_some_and(|group| group.reader.replicas().contains(info))
-    }
-
-    /// Replaces damaged chunks with good copies from reachable peers.
-    pub(super) fn repair(&mut self, n: usize, damaged: &[DamagedChunk]) {
-        for chunk in damaged {
-            self.check_damage_is_expected(n, chunk);
-            let shard = chunk.volume.shard();
-            self.repair_chunk(n, shard, chunk.volume, chunk.chunk);
-        }
-    }
-
-    /// Fails the run unless bit flips are enabled, because no other fault may damage data.
-    pub(super) fn check_damage_is_expected(&mut self, n: usize, what: &dyn std::fmt::Debug) {
-        // A node keeps running until it notices a power loss, and all its reads fail meanwhile.
-        let has_power = !self.nodes[n].disk.crashed();
-        if has_power && !self.profile.faults.contains_key(&FaultKind::BitFlip) {
-            let reason = format!("data is damaged although no bit was flipped: {what:?}");
-            self.fail(FailureKind::Unreadable { node: n, reason });
-        }
-    }
-
-    pub(super) fn repair_block(&mut self, n: usize, shard: ShardId, volume: VolumeId, block: u64) {
-        self.repair_chunk(n, shard, volume, ChunkIndex(block / 16));
-    }
-
-    fn repair_chunk(&mut self, n: usize, shard: ShardId, volume: VolumeId, chunk: ChunkIndex) {
-        for peer in (0..self.nodes.len()).filter(|peer| *peer != n) {
-            if self.network.round_trip(n, peer).is_none() {
-                continue;
-            }
-            let running = self.nodes[peer].running.as_ref();
-            let Some(group) = running.and_then(|r| r.groups.get(&shard)) else { continue };
-            let Ok(Some(image)) = group.reader.read_chunk(volume, chunk) else { continue };
-            let Some(running) = &mut self.nodes[n].running else { return };
-            match running.checkpointer.replace_chunk(shard, &image) {
-                Ok(true) => {
-                    self.count("chunks repaired");
-                    return;
-                }
-                Ok(false) => {}
-                Err(error) => {
-                    self.on_receive_error(n, &error);
-                    return;
-                }
-            }
-        }
     }
 }

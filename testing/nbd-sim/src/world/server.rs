@@ -236,8 +236,7 @@ impl World {
         let Some(group) = running.groups.get(&job.shard) else { return };
         let mut buffer = BytesMut::zeroed(usize::try_from(job.len).unwrap_or_default());
         let reader = group.reader.clone();
-        let read = reader.resolve(job.volume, job.offset, job.len);
-        let bytes = match read.and_then(|mut plan| plan.read_blocking(&mut buffer)) {
+        let bytes = match self.read_or_fill_lost(&reader, job.volume, job.offset, &mut buffer) {
             Ok(()) => Some(buffer.freeze()),
             Err(error @ ReadError::Corrupt { volume, block, .. }) => {
                 self.check_damage_is_expected(n, &error);

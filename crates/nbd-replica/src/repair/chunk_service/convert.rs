@@ -57,6 +57,7 @@ pub(crate) fn image_to_wire(image: ChunkImage) -> v1::ChunkImage {
         last_index: image.last_index.0,
         present: u32::from(image.present),
         zero: u32::from(image.zero),
+        damaged: u32::from(image.damaged),
         crcs: (0..BLOCKS_PER_CHUNK).filter(present).map(|at| image.crcs[at]).collect(),
         data: image.data,
     }
@@ -82,10 +83,11 @@ pub(crate) fn image_from_wire(image: v1::ChunkImage) -> Result<ChunkImage, CallR
         last_index: LogIndex(image.last_index),
         present,
         zero,
+        damaged: bits(image.damaged)?,
         crcs,
         data: image.data,
     };
-    if !image.is_intact() {
+    if !image.is_consistent() {
         return Err(CallRefusal::Content("a chunk"));
     }
     Ok(image)
@@ -148,6 +150,7 @@ mod tests {
             last_index: LogIndex(11),
             present: 1 << 1 | 1 << 15,
             zero: 1 << 3,
+            damaged: 0,
             crcs,
             data: Bytes::from(data),
         }
@@ -173,6 +176,8 @@ mod tests {
             CallRefusal::Content("a chunk")
         );
         assert_eq!(broken(|wire| wire.zero |= 2), CallRefusal::Content("a chunk"));
+        assert_eq!(broken(|wire| wire.damaged = 2), CallRefusal::Content("a chunk"));
+        assert_eq!(broken(|wire| wire.damaged = 1), CallRefusal::Content("a chunk"));
         assert!(matches!(broken(|wire| wire.present |= 4), CallRefusal::Malformed(_)));
         assert!(matches!(broken(|wire| wire.zero = 1 << 16), CallRefusal::Malformed(_)));
     }

@@ -410,7 +410,7 @@ impl<G: ResyncGroup> ResyncDriver<G> {
         if chunks.is_empty() {
             return Ok(Vec::new());
         }
-        let mut fetching = source.fetch(&chunks).await?;
+        let mut fetching = source.fetch_with_damaged(&chunks).await?;
         let mut wanted: HashSet<ChunkKey> = chunks.into_iter().collect();
         let mut batch = self.receive_batch(&mut fetching, &mut wanted).await?;
         while !batch.is_empty() {
@@ -452,6 +452,14 @@ impl<G: ResyncGroup> ResyncDriver<G> {
     async fn store(&self, upto: LogIndex, batch: Vec<ChunkImage>) -> Result<(), StepError> {
         let bytes = batch.iter().map(|image| image.data.len() as u64).sum();
         self.meter.stored(batch.len(), bytes);
+        if let Some(first) = batch.iter().find_map(|image| image.wanted_blocks().next()) {
+            let blocks: u32 = batch.iter().map(|image| image.damaged.count_ones()).sum();
+            warn!(
+                shard = %self.shard, blocks, volume = %first.volume, first_block = first.block,
+                "the resync copies damaged blocks: reads of them fail until a client overwrites \
+                 them or a replica with good copies returns"
+            );
+        }
         Ok(self.parts.checkpoints.write_chunks(self.shard, upto, batch).await?)
     }
 

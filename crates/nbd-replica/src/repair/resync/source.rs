@@ -8,7 +8,7 @@ use nbd_model::{ChunkIndex, ClusterName, LogIndex, ReplicaId, ShardId, VolumeId}
 use nbd_rpc::error::CallRefusal;
 use nbd_rpc::v1::chunks_client::ChunksClient;
 use nbd_rpc::{Channels, MESSAGE_BYTES_MAX, v1, with_timeout};
-use nbd_store::{ChunkImage, ChunkKey, ManifestPage, RangeDigest, ShardSnapshot};
+use nbd_store::{ChunkImage, ChunkKey, ManifestPage, RangeDigest, ShardSnapshot, WantedBlock};
 use tokio_stream::adapters::Fuse;
 use tokio_stream::{Stream, StreamExt};
 use tonic::transport::Channel;
@@ -141,16 +141,32 @@ impl ChunkSource {
         Ok(ManifestPage { applied: LogIndex::ZERO, chunks, present, next })
     }
 
-    /// Starts to fetch chunks.
+    /// Starts to fetch intact chunks.
     pub(crate) async fn fetch(&self, chunks: &[ChunkKey]) -> Result<ChunkStream, SourceError> {
+        self.start_fetch(chunks, false).await
+    }
+
+    /// Starts to fetch chunks, including those with blocks that the source cannot repair.
+    pub(super) async fn fetch_with_damaged(
+        &self,
+        chunks: &[ChunkKey],
+    ) -> Result<ChunkStream, SourceError> {
+        self.start_fetch(chunks, true).await
+    }
+
+    async fn start_fetch(
+        &self,
+        chunks: &[ChunkKey],
+        with_damaged: bool,
+    ) -> Result<ChunkStream, SourceError> {
         // Each message covers a fixed number of requested chunks, even if they do not exist.
         let messages_left = chunks.len().div_ceil(MESSAGE_CHUNKS_MAX);
         let chunks = chunks.iter().copied().map(key_to_wire).collect();
-        let request = v1::FetchRequest { to: self.address(), chunks };
+        let request = v1::FetchRequest { to: self.address(), chunks, with_damaged };
         let mut client = self.client.clone();
         let call = tokio::time::timeout(FETCH_STALL, client.fetch(request));
         let stream = call.await.map_err(|_| stalled())??.into_inner().fuse();
-        Ok(ChunkStream { stream, messages_left })
+        Ok(ChunkStream { stream, messages_left, with_damaged })
     }
 
     /// Ends the pass for the snapshot at `upto`. Returns whether the source's log can replace
@@ -205,18 +221,18 @@ impl ChunkSource {
         })
     }
 
-    /// Fetches blocks by volume, block number and checksum. An element is `None` if the source has
-    /// no matching block.
+    /// Fetches single blocks. An element is `None` if the source has no matching block.
     pub(crate) async fn blocks(
         &self,
-        wanted: &[(VolumeId, u64, u32)],
+        wanted: &[WantedBlock],
     ) -> Result<Vec<Option<Bytes>>, SourceError> {
         let mut found = Vec::with_capacity(wanted.len());
         for wanted in wanted.chunks(BLOCKS_MAX) {
-            let blocks = wanted.iter().map(|&(volume, block, crc)| v1::BlockWanted {
-                volume: volume.0,
-                block,
-                crc,
+            let blocks = wanted.iter().map(|wanted| v1::BlockWanted {
+                volume: wanted.volume.0,
+                block: wanted.block,
+                crc: wanted.crc,
+                min_last_index: wanted.min_last_index.0,
             });
             let request = v1::BlocksRequest { to: self.address(), blocks: blocks.collect() };
             let request = with_timeout(CALL_DEADLINE, request);
@@ -228,7 +244,9 @@ impl ChunkSource {
             }
             let blocks = reply.blocks.into_iter().map(|block| block.data);
             found.extend(
-                blocks.zip(wanted).map(|(data, (_, _, crc))| is_block(&data, *crc).then_some(data)),
+                blocks
+                    .zip(wanted)
+                    .map(|(data, wanted)| is_block(&data, wanted.crc).then_some(data)),
             );
         }
         Ok(found)
@@ -263,6 +281,8 @@ pub(crate) struct ChunkStream<S = Fuse<Streaming<v1::FetchReply>>> {
     /// Messages still expected. A stopping source ends the stream early without an error, and the
     /// remaining chunks must not be mistaken for removed ones.
     pub(super) messages_left: usize,
+    /// Whether the caller has asked for chunks with damaged blocks too.
+    pub(super) with_damaged: bool,
 }
 
 impl<S: Stream<Item = Result<v1::FetchReply, Status>> + Unpin> ChunkStream<S> {
@@ -276,6 +296,9 @@ impl<S: Stream<Item = Result<v1::FetchReply, Status>> + Unpin> ChunkStream<S> {
             };
         };
         self.messages_left = self.messages_left.saturating_sub(1);
+        if !self.with_damaged && reply.chunks.iter().any(|image| image.damaged != 0) {
+            return Err(CallRefusal::Content("a chunk").into());
+        }
         let images = reply.chunks.into_iter().map(image_from_wire).collect::<Result<_, _>>()?;
         Ok(Some(images))
     }

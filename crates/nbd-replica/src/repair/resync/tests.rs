@@ -1,5 +1,6 @@
 //! Resync between two stores on in-memory disks. The source serves its chunks over loopback.
 
+mod damaged_source;
 mod rejoin;
 mod repair;
 
@@ -18,6 +19,7 @@ use nbd_model::{
 use nbd_rpc::v1;
 use nbd_rpc::v1::chunks_server::ChunksServer;
 use nbd_rpc::v1::snapshot_reply::Part;
+use nbd_service::ClusterConfig;
 use nbd_service::workers::Worker;
 use nbd_shard::resync::{Resync, ResyncStep, ResyncStepResult};
 use nbd_store::{EntryContent, NodeStore, ShardWriter, StoreOptions};
@@ -31,6 +33,8 @@ use super::source::{ChunkStream, SourceError, receive_snapshot};
 use super::*;
 use crate::disk::checkpoint_thread::{CheckpointHandle, CheckpointThread, REPAIR_QUEUE_MAX};
 use crate::disk::failure::Failure;
+use crate::group::peers::Addresses;
+use crate::repair::blocks::{RepairParts, Repairer};
 use crate::repair::chunk_service::snapshot::{
     BODY_BYTES_MAX, PIECE_BYTES_MAX, SESSION_RECORD_BYTES_MAX, SnapshotMessages,
     VOLUME_RECORD_BYTES_MAX,
@@ -64,6 +68,8 @@ struct Node {
     checkpoints: CheckpointHandle,
     checkpointing: Option<Worker>,
     damaged: (mpsc::Sender<nbd_store::ChunkKey>, Option<mpsc::Receiver<nbd_store::ChunkKey>>),
+    /// The configured addresses of the peers. At first no peer has one.
+    addresses: Addresses,
     failure: Failure,
     /// Cancelled to stop the node's drivers.
     stop: CancellationToken,
@@ -124,6 +130,7 @@ impl Node {
             checkpoints,
             checkpointing: Some(checkpointing),
             damaged: (sender, Some(receiver)),
+            addresses: addresses("other", "127.0.0.1:3"),
             failure,
             stop: CancellationToken::new(),
             end: LogPosition(0),
@@ -185,6 +192,16 @@ impl Node {
             readers: HashMap::from([(SHARD, self.reader.clone())]),
             groups: HashMap::new(),
             checkpoints: self.checkpoints.clone(),
+            repairer: self.repairer(self.addresses.clone()),
+        })
+    }
+
+    fn repairer(&self, addresses: Addresses) -> Repairer {
+        Repairer::new(RepairParts {
+            readers: HashMap::from([(SHARD, self.reader.clone())]),
+            peers: peers(),
+            addresses,
+            checkpoints: self.checkpoints.clone(),
             damaged: self.damaged.0.clone(),
         })
     }
@@ -230,6 +247,15 @@ impl Drop for Node {
     fn drop(&mut self) {
         self.checkpoints.stop();
     }
+}
+
+/// A configuration in which the node `name` has the address `grpc`.
+fn addresses(name: &str, grpc: impl std::fmt::Display) -> Addresses {
+    let text = format!(
+        "name = 'test'\n[[nodes]]\nname = '{name}'\nnbd = '127.0.0.1:1'\ngrpc = '{grpc}'\n\
+         http = '127.0.0.1:2'\n[[shards]]\nreplicas = ['{name}']"
+    );
+    Addresses::new(Arc::new(ClusterConfig::from_toml(&text, "cluster.toml".as_ref()).unwrap()))
 }
 
 fn peers() -> Arc<ChunkPeers> {
@@ -427,7 +453,7 @@ async fn a_truncated_fetch_is_an_error() {
     let nothing = || Ok(v1::FetchReply { chunks: Vec::new() });
     let fetched = async |messages: usize| {
         let stream = tokio_stream::iter((0..messages).map(|_| nothing()));
-        let mut fetching = ChunkStream { stream, messages_left: 3 };
+        let mut fetching = ChunkStream { stream, messages_left: 3, with_damaged: false };
         loop {
             match fetching.next().await {
                 Ok(Some(_)) => {}

@@ -1,12 +1,10 @@
 //! Repair of one node's damaged data from another node.
 
+use nbd_model::checksum::crc32c;
 use nbd_model::{ChunkIndex, ReplicaRegistration, encode_register_replica};
-use nbd_service::ClusterConfig;
 use nbd_store::DamagedBlock;
 
 use super::*;
-use crate::group::peers::Addresses;
-use crate::repair::blocks::{RepairParts, Repairer};
 use crate::sessions::hosted::BlockFetchError;
 
 const BLOCK: u64 = 4096;
@@ -31,11 +29,7 @@ impl Pair {
         let (mut peer, mut node) = (Node::new(1), Node::new(2));
         let (address, stop) = peer.serve().await;
         let name = if old_address.is_some() { "n1" } else { "other" };
-        let text = format!(
-            "name = 'test'\n[[nodes]]\nname = '{name}'\nnbd = '127.0.0.1:1'\ngrpc = '{address}'\n\
-             http = '127.0.0.1:2'\n[[shards]]\nreplicas = ['{name}']"
-        );
-        let cluster = ClusterConfig::from_toml(&text, "cluster.toml".as_ref()).unwrap();
+        let configured = addresses(name, address);
         let addresses = info(1, &old_address.unwrap_or(address).to_string()).addresses;
         let node_name = "n1".parse().unwrap();
         let registration = ReplicaRegistration { node: node_name, directory: 1, addresses };
@@ -45,13 +39,7 @@ impl Pair {
             node.write(volume, 0..chunks, 0);
             node.checkpoints.attempt().await;
         }
-        let repairer = Repairer::new(RepairParts {
-            readers: HashMap::from([(SHARD, node.reader.clone())]),
-            peers: peers(),
-            addresses: Addresses::new(Arc::new(cluster)),
-            checkpoints: node.checkpoints.clone(),
-            damaged: node.damaged.0.clone(),
-        });
+        let repairer = node.repairer(configured);
         let volume = node.reader.volumes()[0].id;
         Self { node, peer, volume, repairer, _stop: stop }
     }
@@ -172,4 +160,39 @@ async fn a_chunk_is_repaired_from_a_peer_that_has_moved() {
     let (damaged, _) = pair.read(0, BLOCK);
     assert_eq!(pair.repairer.fetch(pair.volume, &damaged).await.unwrap(), [vec![1; 4096]]);
     assert!(pair.repairer.repair((pair.volume, ChunkIndex(0))).await);
+}
+
+/// A block that ends with its own CRC32C, like the metadata of file systems.
+fn sealed_block(fill: u8) -> Vec<u8> {
+    let mut block = vec![fill; 4092];
+    block.extend(crc32c(&block).to_le_bytes());
+    block
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn older_content_with_the_same_checksum_is_no_copy() {
+    let mut pair = Pair::new(1).await;
+    let (old, new) = (sealed_block(1), sealed_block(2));
+    assert_eq!(crc32c(&old), crc32c(&new));
+    pair.write_part(0, &old);
+    let (seq, volume) = (pair.node.seq + 1, pair.volume);
+    let write = encode_write(SESSION, Epoch::FIRST, seq, volume, 0, &new);
+    pair.node.apply(&write);
+    pair.node.checkpoints.attempt().await;
+    pair.damage_all(16);
+    let (damaged, _) = pair.read(0, BLOCK);
+    let found = pair.repairer.fetch(volume, &damaged).await.map(|found| found[0][0]);
+    assert_eq!(found, Err(BlockFetchError::Unavailable));
+    pair.peer.apply(&write);
+    assert_eq!(pair.repairer.fetch(volume, &damaged).await.unwrap(), [new]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_lagging_peer_repairs_a_chunk_of_the_same_version() {
+    let mut pair = Pair::new(1).await;
+    pair.node.write(pair.volume, 1..2, 0);
+    pair.node.checkpoints.attempt().await;
+    pair.damage_all(16);
+    assert!(pair.repairer.repair((pair.volume, ChunkIndex(0))).await);
+    assert_eq!(pair.read(0, BLOCK), (Vec::new(), vec![1; 4096]));
 }
