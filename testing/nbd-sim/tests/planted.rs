@@ -29,7 +29,7 @@ const CASES: [(&str, &str, u64); 33] = [
     ("log-freed-before-sync", "log", 5),
     ("log-not-kept-for-resync", "steady", 1),
     ("log-queue-unbounded", "queues", 7),
-    ("lost-block-stops-resync", "losses", 1),
+    ("lost-block-stops-resync", "losses", 7),
     ("misread-log-cut", "misreads", 4),
     ("no-result-window", "sessions", 3),
     ("no-wait-after-restart", "corner", 26),
