@@ -109,6 +109,19 @@ mod tests {
     }
 
     #[test]
+    fn debug_lines_and_audit_lines_are_not_kept() {
+        let logger = tracing_subscriber::fmt().with_max_level(Level::DEBUG);
+        let logger = logger.with_writer(crate::stderr::LogOutput).finish();
+        tracing::subscriber::with_default(logger, || {
+            tracing::debug!("marked details");
+            tracing::info!(target: "audit", "marked request");
+            tracing::warn!("marked trouble");
+        });
+        let kept: Vec<_> = lines().into_iter().filter(|line| line.contains("marked ")).collect();
+        assert!(matches!(&kept[..], [line] if line.ends_with("marked trouble")), "{kept:?}");
+    }
+
+    #[test]
     fn lines_are_plain_and_short() {
         assert_eq!(plain(b"\x1b[33m WARN\x1b[0m a\nb\xff\n"), " WARN a b\u{fffd}");
         assert_eq!(plain("\u{20ac}".repeat(1000).as_bytes()).len(), 999);

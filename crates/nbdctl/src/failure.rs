@@ -78,6 +78,11 @@ impl Failure {
         self.code
     }
 
+    /// Drops the hints, for a failure that is only quoted.
+    pub(crate) fn without_notes(self) -> Self {
+        Self { notes: Vec::new(), ..self }
+    }
+
     /// Adds a line that suggests what to do.
     pub(crate) fn hint(self, hint: impl AsRef<str>) -> Self {
         let hint = format!("hint: {}", hint.as_ref());

@@ -105,7 +105,11 @@ fn save(path: &Path, archive: &[u8]) -> io::Result<()> {
 
 fn cannot_write(path: &Path, error: &io::Error) -> Failure {
     // The text of the error would name the temporary file.
-    Failure::new(FAILED, format!("cannot write {}: {}", path.display(), error.kind()))
+    let why = match error.kind() {
+        io::ErrorKind::NotFound => "its directory does not exist".to_owned(),
+        kind => kind.to_string(),
+    };
+    Failure::new(FAILED, format!("cannot write {}: {why}", path.display()))
 }
 
 fn archive(bundle: &Bundle, settings: &Settings, now: Timestamp) -> Vec<u8> {

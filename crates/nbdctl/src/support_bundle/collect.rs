@@ -99,6 +99,7 @@ pub(super) fn collect(settings: &Settings, timeout: Duration) -> Result<Bundle, 
     let mut bundle = Bundle::default();
     for (part, Fetched { files, failure }) in parts.iter().zip(fetched) {
         bundle.files.extend(files);
+        let failure = failure.map(Failure::without_notes);
         bundle.missing.extend(failure.map(|failure| format!("{}: {failure}", part.path)));
     }
     Ok(bundle)
