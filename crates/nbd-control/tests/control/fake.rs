@@ -60,6 +60,8 @@ pub(crate) struct ClusterState {
     pub(crate) nodes: BTreeMap<String, Mode>,
     /// How far the clock of a node is ahead, in milliseconds. Other nodes report no measurements.
     pub(crate) clocks: BTreeMap<String, u64>,
+    /// Whether the nodes lack the call for diagnostics, like an earlier release.
+    pub(crate) lacks_diagnostics: bool,
     /// Calls that arrived, by node.
     pub(crate) calls: BTreeMap<String, usize>,
 }
@@ -483,12 +485,15 @@ impl Control for Node {
         .await
     }
 
-    /// Answers like an earlier release.
     async fn get_diagnostics(
         &self,
         _: Request<v1::GetDiagnosticsRequest>,
     ) -> Result<GrpcResponse<v1::GetDiagnosticsReply>, Status> {
-        unimplemented()
+        if self.world.lock().lacks_diagnostics {
+            return unimplemented();
+        }
+        let node = self.name.clone();
+        Ok(GrpcResponse::new(v1::GetDiagnosticsReply { node, ..Default::default() }))
     }
 
     async fn get_node(

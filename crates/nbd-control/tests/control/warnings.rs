@@ -22,6 +22,8 @@ fn a_wrong_clock_is_a_warning_of_a_healthy_cluster() {
 #[test]
 fn an_earlier_release_has_no_diagnostics() {
     let fixture = Fixture::new(1, &[]);
+    assert_eq!(fixture.get("/api/v1/nodes/a/diagnostics").json()["node"], "a");
+    fixture.world.lock().lacks_diagnostics = true;
     let answer = fixture.get("/api/v1/nodes/a/diagnostics");
     assert!(answer.status == 503 && answer.body.contains("earlier release"), "{answer:?}");
     assert_eq!(fixture.get("/api/v1/nodes/other/diagnostics").status, 404);
