@@ -28,6 +28,7 @@ pub mod membership;
 pub mod outcome;
 pub mod placement;
 pub mod range;
+mod recovery;
 pub mod shard_map;
 pub mod tail;
 

@@ -186,7 +186,7 @@ impl ShardProbe {
         let (status, route) = (group.status(), group.client_route().borrow().clone());
         let removal = self.removed.get(group.shard());
         // The shard counts on a replica that does not run, even if the node's clients are served.
-        let replaced = removal.filter(|removal| *removal == Removal::Replaced);
+        let replaced = removal.filter(|removal| *removal != Removal::Removed);
         let error = replaced.map(|removal| removal.advice().to_owned()).or(error);
         // The probe can reach the leader through another node, but entries come only directly.
         let is_cut_off =

@@ -8,4 +8,5 @@ pub(crate) mod majority_check;
 pub(crate) mod membership_controller;
 mod new_shard;
 pub(crate) mod restart_turns;
+pub(crate) mod supersession;
 pub(crate) mod waker;

@@ -38,6 +38,7 @@ mod error;
 mod prepare;
 mod receive;
 mod reclaim;
+mod recover;
 mod reset;
 mod restore;
 mod work;

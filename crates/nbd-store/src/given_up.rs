@@ -22,6 +22,8 @@ use nbd_log::io::{Disk, OpenMode};
 use nbd_model::checksum::Crc32c;
 use nbd_model::{ReplicaId, ShardId};
 
+use crate::SupersededMarkers;
+
 const FILE_BYTES: usize = 16;
 
 /// The rejoin markers of a data directory. All methods may block. Clones use the same files.
@@ -48,6 +50,12 @@ fn encode(shard: ShardId, replica: ReplicaId) -> [u8; FILE_BYTES] {
 impl RejoinMarkers {
     pub(crate) const fn new(disk: Arc<dyn Disk>) -> Self {
         Self { disk }
+    }
+
+    /// The other kind of markers in the same directory.
+    #[must_use]
+    pub fn superseded(&self) -> SupersededMarkers {
+        SupersededMarkers::new(Arc::clone(&self.disk))
     }
 
     /// Records that the replica abandons its id. Durable on return.

@@ -17,6 +17,7 @@
 //! - [`node`]: [`NodeStore::open`], which checks the [`identity`] and runs [`recovery`].
 //! - `damaged`: [`DamagedStore`] and [`discard_log`], for a directory that does not open.
 //! - [`offline`]: reads the directory of a stopped node without changing it.
+//! - [`forced`]: makes a surviving replica the only voter; `superseded` marks the other replicas.
 //! - `overlay`: the blocks that changed since the last checkpoint.
 //! - `shard`: the state machine, with [`ShardWriter`], [`ShardReader`] and [`ReadPlan`].
 //! - `tables`, `members`: the volumes, sessions and replicas of a shard.
@@ -39,6 +40,7 @@ mod chunk;
 mod damaged;
 mod dirty;
 mod fault;
+pub mod forced;
 mod given_up;
 #[cfg(test)]
 mod golden;
@@ -52,6 +54,7 @@ pub mod recovery;
 mod shard;
 mod shard_list;
 pub mod space;
+mod superseded;
 mod tables;
 pub mod transfer;
 
@@ -75,6 +78,7 @@ pub use shard::{EntryContent, ShardWriter};
 pub use space::{
     ReservationKind, ReservationResult, ReservationTally, SpaceGauge, SpaceReservation, SpaceStatus,
 };
+pub use superseded::SupersededMarkers;
 pub use transfer::{
     ChunkDigest, ChunkImage, ChunkRun, ChunkVersion, DamagedChunk, ManifestPage, RangeDigest,
     ScrubPage, ShardSnapshot, WantedBlock,

@@ -72,3 +72,11 @@ pub const TERMS_SKIPPED: u64 = 1 << 20;
 
 /// Maximum number of separate damaged ranges that an offline read records (16 MiB of memory).
 pub const DAMAGED_RANGES_MAX: usize = 1 << 20;
+
+/// Replica ids that a forced recovery skips. Must exceed the number of replicas that joined the
+/// lost majority without the survivor's knowledge.
+pub const REPLICA_IDS_SKIPPED: u64 = 1000;
+
+/// Volume ids that a forced recovery skips. Must exceed the number of volumes that the lost
+/// majority created without the survivor's knowledge. The ids suffice for 4096 recoveries.
+pub const VOLUME_IDS_SKIPPED: u32 = 1 << 20;

@@ -7,6 +7,7 @@
 //!   meta.redb   chunk locations, volumes, sessions (see `chunk::database`)
 //!   data        checkpointed chunks, in slots of 64 KiB
 //!   given-up-N  a replica of shard N that joins under a new id (see `given_up`)
+//!   superseded-N-R  replica R was left out when shard N was recovered (see `superseded`)
 //!   shards      a second copy of the list of shards (see `shard_list`)
 //! ```
 
@@ -28,7 +29,7 @@ use parking_lot::RwLock;
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 
-use crate::checkpoint::{Checkpointer, CheckpointerParts};
+use crate::checkpoint::{CheckpointError, Checkpointer, CheckpointerParts};
 use crate::chunk::Base;
 use crate::chunk::database::{self, Database, MetadataError};
 use crate::chunk::record::ShardRecord;
@@ -195,6 +196,9 @@ pub enum OpenError {
         /// The level of the shard, and the highest level of this program.
         source: UnsupportedLevel,
     },
+    /// A crash has interrupted a forced recovery, and the disk is full or fails.
+    #[error("cannot finish the interrupted `nbdctl recover`")]
+    Recovery(#[source] CheckpointError),
     /// The disk failed.
     #[error("cannot {action}")]
     Io {
@@ -221,11 +225,26 @@ pub(crate) fn io_error(action: &'static str) -> impl FnOnce(io::Error) -> OpenEr
 
 impl NodeStore {
     /// Opens a data directory, or initialises an empty one. Reads the whole log, and replays the
-    /// committed entries after the last checkpoint.
+    /// committed entries after the last checkpoint. Finishes an interrupted [`crate::forced`]
+    /// recovery.
     ///
     /// # Errors
     /// See [`OpenError`]. Only [`OpenError::Locked`] is worth a retry.
     pub fn open(disk: Arc<dyn Disk>, options: StoreOptions) -> Result<Self, OpenError> {
+        let mut store = Self::open_as_is(Arc::clone(&disk), options.clone())?;
+        if store.checkpointer.unfinished_recoveries().is_empty() {
+            return Ok(store);
+        }
+        store.checkpointer.finish_recoveries().map_err(OpenError::Recovery)?;
+        drop(store);
+        Self::open_as_is(disk, options)
+    }
+
+    /// Like [`Self::open`], but leaves a forced recovery unfinished. Raft must not use the result.
+    pub(crate) fn open_as_is(
+        disk: Arc<dyn Disk>,
+        options: StoreOptions,
+    ) -> Result<Self, OpenError> {
         let wanted: BTreeSet<ShardId> = options.shards.iter().copied().collect();
         if wanted.is_empty() || wanted.len() != options.shards.len() {
             return Err(OpenError::ShardList);

@@ -23,14 +23,13 @@ use nbd_model::limits::{BLOCK_BYTES, MUTATION_BYTES_MAX, to_usize};
 use nbd_model::{Extent, FormatLevel, LogIndex, MembershipChange, ShardId, Term, VolumeInfo};
 use parking_lot::Mutex;
 
-use crate::given_up;
 use crate::identity::{DISCARD_ALL_FILE, DISCARD_LOG_FILE, IDENTITY_FILE, Identity};
 use crate::limits::DAMAGED_RANGES_MAX;
 use crate::node::{io_error, take_lock};
 use crate::recovery::DecodeChange;
 use crate::{
     DamagedBlock, EntryContent, NodeStore, OpenError, ReadError, RecoveredShard, ShardReader,
-    StoreOptions,
+    StoreOptions, given_up, superseded,
 };
 
 /// The number of extents that one query returns.
@@ -98,6 +97,12 @@ pub struct OfflineShard {
     pub voters: usize,
     /// Whether this replica is one of the voters. Others may have an incomplete copy.
     pub is_voter: bool,
+    /// The number of voters as of the entry `committed`.
+    pub(crate) committed_voters: usize,
+    /// Whether the shard was recovered from another replica.
+    pub is_superseded: bool,
+    /// Whether a crash has interrupted a forced recovery after its decision.
+    pub(crate) has_unfinished_recovery: bool,
 }
 
 impl OfflineShard {
@@ -152,12 +157,15 @@ impl OfflineStore {
         }
         let shards = shards.into_iter().collect();
         let options = StoreOptions::for_inspection(identity, shards, level_max, decode_change);
-        let store = NodeStore::open(disk, options)?;
-        let shards = store.shards.into_iter().map(|shard| {
-            let has_given_up = abandoned.contains(&shard.shard);
-            replay_tail(shard, has_given_up, limit, decode_change)
+        let store = NodeStore::open_as_is(disk.clone(), options)?;
+        let unfinished = store.checkpointer.unfinished_recoveries();
+        let shards = store.shards.into_iter().map(|recovered| {
+            let mut shard = replay_tail(&*disk, recovered, limit, decode_change)?;
+            shard.has_given_up = abandoned.contains(&shard.shard);
+            shard.has_unfinished_recovery = unfinished.contains(&shard.shard);
+            Ok(shard)
         });
-        let shards = shards.collect::<Result<_, _>>()?;
+        let shards = shards.collect::<Result<_, OpenError>>()?;
         Ok(Self { identity: store.identity, shards, is_log_discarded, _lock: lock })
     }
 
@@ -176,9 +184,9 @@ fn has_log(disk: &dyn Disk) -> io::Result<bool> {
 }
 
 /// Applies the entries after the commit index, if `limit` includes them.
-fn replay_tail(
+pub(crate) fn replay_tail(
+    disk: &dyn Disk,
     recovered: RecoveredShard,
-    has_given_up: bool,
     limit: ReplayLimit,
     decode_change: DecodeChange,
 ) -> Result<OfflineShard, OpenError> {
@@ -188,12 +196,17 @@ fn replay_tail(
         writer.apply(entry.index, entry.term, content, entry.position)?;
     }
     let membership = reader.membership();
+    let marker = reader.formation().map(|it| superseded::file_name(shard, it.replica));
+    let is_superseded = marker.map_or(Ok(false), |name| disk.exists(&name));
     Ok(OfflineShard {
         shard,
         committed: raft.applied,
         last: raft.tail.last().map_or(raft.applied, |entry| entry.index),
         last_term: raft.terms.last().copied().unwrap_or(raft.compacted.1),
-        has_given_up,
+        has_given_up: false,
+        has_unfinished_recovery: false,
+        is_superseded: is_superseded.map_err(io_error("list the data directory"))?,
+        committed_voters: raft.membership.voters().len(),
         voters: reader.replicas().iter().filter(|it| membership.is_voter(it.id)).count(),
         is_voter: reader.formation().is_some_and(|it| membership.is_voter(it.replica)),
         reader,

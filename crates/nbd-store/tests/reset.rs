@@ -9,6 +9,8 @@
 mod common;
 #[path = "reset/damaged.rs"]
 mod damaged;
+#[path = "reset/forced.rs"]
+mod forced;
 
 use std::sync::Arc;
 

@@ -160,7 +160,7 @@ pub(crate) fn volumes(store: &OfflineStore) -> Vec<ListedVolume> {
     listed
 }
 
-fn open_failure(dir: &Path, error: OfflineError) -> Failure {
+pub(crate) fn open_failure(dir: &Path, error: OfflineError) -> Failure {
     let (code, hint) = match &error {
         OfflineError::Directory(cause) if cause.kind() == std::io::ErrorKind::NotFound => {
             (NOT_FOUND, None)

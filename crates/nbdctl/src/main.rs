@@ -8,6 +8,7 @@
 //! - `copy` (import, export, backup and restore) and `attach` access volumes over NBD.
 //! - `support_bundle` collects what the control API knows in an archive.
 //! - `replica` calls one replica directly, without a control API.
+//! - `recover` changes the data directory of a stopped node after the loss of a majority.
 //! - `probe` sends one HTTP request.
 //!
 //! Shared layers, each of which imports only earlier ones:
@@ -41,6 +42,7 @@ mod operation;
 mod output;
 mod probe;
 mod program;
+mod recover;
 mod replica;
 mod session;
 mod shard;
@@ -123,6 +125,9 @@ enum Command {
     Backup(Box<copy::BackupArgs>),
     /// Create the volumes of a backup.
     Restore(Box<copy::RestoreArgs>),
+    /// Make a stopped node the only voter of shards that have lost their majority for good.
+    #[command(after_help = recover::HELP)]
+    Recover(recover::Args),
     /// Show and change the replicas of a shard. For use without a control API.
     Replica(Box<replica::Args>),
     /// Distribute NBD clients over several load balancers.
@@ -207,6 +212,7 @@ fn main() -> ExitCode {
         Command::Export(args) => return exit_code(copy::export(*args, &api_flags)),
         Command::Backup(args) => copy::backup(&args, &api_flags),
         Command::Restore(args) => copy::restore(&args, &api_flags),
+        Command::Recover(args) => recover::run(&args, &api_flags),
         Command::Balance(args) => {
             return without_api(&api_flags, || exit_code(nbd_balance::program::run(*args)));
         }

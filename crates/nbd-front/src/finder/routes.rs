@@ -12,6 +12,8 @@
 //! 3. The previous route. A leader whose stream is lost may return soon, and waiting for it costs
 //!    no more than waiting for a successor. The route changes only when a view names another
 //!    leader, or the leader reports that it no longer leads.
+//!
+//! Once a view has shown that the shard was recovered, the leaders of earlier groups never count.
 
 mod servers;
 #[cfg(test)]
@@ -60,6 +62,8 @@ pub struct Routes {
     /// Keyed by address. Configured contacts are never removed.
     contacts: BTreeMap<String, Contact>,
     route: Route,
+    /// The highest [recovery number](Term::recovery) that any view has had.
+    recovery: u64,
 }
 
 #[derive(Debug, Clone, Default)]
@@ -84,7 +88,7 @@ impl Routes {
     pub fn new(configured: impl IntoIterator<Item = String>) -> Self {
         let contact = || Contact { configured: true, ..Contact::default() };
         let contacts = configured.into_iter().map(|address| (address, contact())).collect();
-        Self { contacts, route: Route::default() }
+        Self { contacts, route: Route::default(), recovery: 0 }
     }
 
     #[must_use]
@@ -121,6 +125,7 @@ impl Routes {
         let Some(contact) = self.contacts.get_mut(address) else { return };
         let reported: Vec<_> =
             view.members.iter().chain(&view.leader).map(|member| member.grpc.clone()).collect();
+        self.recovery = self.recovery.max(view.term.recovery());
         (contact.open, contact.view) = (true, Some(view));
         for address in reported {
             if self.contacts.len() < CONTACTS_MAX {
@@ -162,12 +167,18 @@ impl Routes {
         own.map(|(_, view)| view.serving).reduce(|one, other| one || other)
     }
 
+    /// Whether `term` belongs to the group of the latest recovery.
+    const fn is_current(&self, term: Term) -> bool {
+        term.recovery() == self.recovery
+    }
+
     fn decide(&self) -> Route {
         let now = &self.route;
         let known = self.open().map(|(_, view)| view.term).max();
         let is_still_valid = now
             .leader
             .as_ref()
+            .filter(|_| self.is_current(now.term))
             .is_some_and(|leader| self.reports_serving(leader.replica) != Some(false));
         // A configured address beats a reported one. On a tie, keep the current route, so that it
         // does not flap between two addresses.
@@ -191,7 +202,7 @@ impl Routes {
     }
 
     fn claims(&self) -> impl Iterator<Item = LeaderClaim> {
-        self.open().filter_map(|(address, view)| {
+        self.open().filter(|(_, view)| self.is_current(view.term)).filter_map(|(address, view)| {
             let MemberAddress { replica, node, grpc, .. } = view.leader.clone()?;
             let grpc = if view.serving {
                 address.to_owned()

@@ -36,6 +36,7 @@ use crate::members::isolation::{IsolationWatch, WatchedShard};
 use crate::members::join::{GivenUpRecord, MemberWatch, RemovedShards};
 use crate::members::membership_controller::MembershipController;
 use crate::members::restart_turns::RestartTurns;
+use crate::members::supersession::SupersessionWatch;
 use crate::members::waker::ControllerWaker;
 use crate::repair::blocks::{RepairParts, Repairer};
 use crate::repair::chunk_service::{ChunkService, ChunkServiceParts};
@@ -266,6 +267,27 @@ impl Services {
             stop: self.stop.clone(),
         };
         self.spawn(watch.run());
+    }
+
+    /// Checks whether the shard was recovered without this node's replica, and starts the task that
+    /// repeats the check. The group must start only afterwards.
+    pub(super) async fn watch_supersession(&self, group: &GroupHandle, was_formed: bool) {
+        let founders = self.founders.get(&group.shard());
+        let nodes = founders.map(|founders| founders.nodes.as_slice()).unwrap_or_default();
+        let watch = SupersessionWatch {
+            group: group.clone(),
+            identity: Arc::clone(&self.identity),
+            peers: Arc::clone(&self.admin_peers),
+            configured: nodes.iter().map(|(node, _)| node.clone()).collect(),
+            addresses: self.addresses.clone(),
+            markers: self.given_up.superseded(),
+            failure: self.failure.clone(),
+        };
+        if was_formed {
+            watch.check_at_start().await;
+        }
+        let stop = self.stop.clone();
+        self.spawn(async move { _ = stop.run_until_cancelled(watch.run()).await });
     }
 
     /// Starts the isolation watch, if it is configured. The returned channel receives the reason to

@@ -88,6 +88,10 @@ impl ShardStarter {
                 return;
             }
         };
+        tokio::select! {
+            () = self.services.watch_supersession(&handle, was_formed) => {}
+            () = self.shutdown.started() => return,
+        }
         let mut next = Some((recovered, formation, mailbox));
         let mut was_formed = was_formed;
         while let Some((recovered, formation, mailbox)) = next.take() {

@@ -110,6 +110,8 @@ pub(crate) struct GroupHandle {
     route: watch::Receiver<Route>,
     client_route: watch::Receiver<Route>,
     lease: Arc<LeaseCell>,
+    /// The id of a superseded replica, or 0.
+    superseded: Arc<AtomicU64>,
     space: Arc<ShardSpace>,
     write_throttle: Arc<WriteThrottle>,
     disk_reads: Arc<DiskReads>,
@@ -146,6 +148,16 @@ impl GroupHandle {
 
     pub(crate) fn status(&self) -> GroupStatus {
         self.status.borrow().clone()
+    }
+
+    /// Makes `replica` stop serving, because the shard was recovered without it. Takes effect with
+    /// the next event of the group task. See [`crate::members::supersession`].
+    pub(crate) fn supersede(&self, replica: ReplicaId) {
+        self.superseded.store(replica.get(), Ordering::Release);
+    }
+
+    pub(crate) fn is_superseded(&self, replica: ReplicaId) -> bool {
+        self.superseded.load(Ordering::Acquire) == replica.get()
     }
 
     /// The shard's limit for space reservations.
@@ -378,7 +390,8 @@ pub(crate) fn mailbox(
     let (control_tx, control) = mpsc::channel(GROUP_CONTROL_MAX);
     let status = watch::Sender::new(GroupStatus {
         role: Role::Follower,
-        term: Term::ZERO,
+        // Peers must see a recovery even before the group has started.
+        term: reader.applied_term(),
         committed: LogIndex::ZERO,
         applied: reader.applied(),
         voter: false,
@@ -395,6 +408,7 @@ pub(crate) fn mailbox(
         route: route.subscribe(),
         client_route: route.subscribe(),
         lease: Arc::clone(&lease),
+        superseded: Arc::default(),
         space: Arc::clone(&space),
         write_throttle: Arc::new(WriteThrottle::new(reader.shard(), pass_bytes_max)),
         disk_reads: Arc::default(),

@@ -20,7 +20,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant, SystemTime};
 
-use nbd_consensus::{SnapshotOffer, Timestamp};
+use nbd_consensus::{Role, SnapshotOffer, Timestamp};
 use nbd_front::finder::send_changed;
 use nbd_front::{LeaderAddress, Route};
 use nbd_model::{Formation, NodeName, ReplicaId, ReplicaInfo, ShardId, Term};
@@ -237,6 +237,7 @@ impl GroupTask {
 
     fn on_control(&mut self, control: ControlEvent) {
         match control {
+            ControlEvent::Message(_) if self.is_superseded() => {}
             ControlEvent::Message(bytes) => self.step(ReplicaEvent::Message(bytes)),
             ControlEvent::Traces(notes) => self.trace.on_notes(notes),
             ControlEvent::Space { from, report } => {
@@ -306,9 +307,23 @@ impl GroupTask {
         self.parts.reader.formation().map_or(0, |formed| formed.next_replica)
     }
 
+    /// A superseded replica exchanges no messages and answers no request. It keeps running, because
+    /// it must relocate its uncommitted entries in the log that other shards share.
+    fn is_superseded(&self) -> bool {
+        self.handle.is_superseded(self.parts.replica_id)
+    }
+
     fn on_requests(&mut self, batch: &mut Vec<GroupRequest>) {
         let mut commands = Vec::with_capacity(batch.len());
         let now = clock::now();
+        if self.is_superseded() {
+            for request in batch.drain(..) {
+                let (GroupRequest::Propose { reply, .. }
+                | GroupRequest::Barrier(reply)
+                | GroupRequest::Change(_, reply)) = request;
+                reply.send(ReplicaReply::NotLeader(None), (now, Instant::now()));
+            }
+        }
         for request in batch.drain(..) {
             match request {
                 GroupRequest::Propose { command, reply } => {
@@ -338,13 +353,17 @@ impl GroupTask {
         let traced = self.trace.is_active().then(SystemTime::now);
         self.parts.replica.step(now, event, &mut self.actions);
         let traced = traced.map(|began| (began, SystemTime::now()));
-        let actions = std::mem::take(&mut self.actions);
+        let mut actions = std::mem::take(&mut self.actions);
         if let Some(unknown) = actions.unknown_entry {
             self.parts.failure.set(unknown.to_string());
         }
         // Update the lease before sending messages. A message may transfer leadership, and lease
         // reads must stop before that.
-        let lease = self.parts.replica.read_lease().map_or(0, |until| until.0);
+        let mut lease = self.parts.replica.read_lease().map_or(0, |until| until.0);
+        if self.is_superseded() {
+            lease = 0;
+            actions.send.clear();
+        }
         self.mailbox.lease.0.store(lease, Ordering::Release);
         if !actions.commit_times.is_empty() {
             // One clock read covers all entries applied in this step.
@@ -471,7 +490,10 @@ impl GroupTask {
 
     /// Publishes the replica's status and route.
     fn publish(&mut self) {
-        let summary = self.parts.replica.summary();
+        let mut summary = self.parts.replica.summary();
+        if self.is_superseded() {
+            (summary.role, summary.leader, summary.serving) = (Role::Follower, None, false);
+        }
         self.space.set_role(summary.role, || self.parts.replica.status());
         let now = GroupStatus {
             role: summary.role,

@@ -125,6 +125,8 @@ pub(crate) enum Removal {
     Removed,
     /// The group has a replica on this node, but in another data directory.
     Replaced,
+    /// The shard was recovered from another replica.
+    Superseded,
 }
 
 impl Removal {
@@ -148,6 +150,11 @@ impl Removal {
             Self::Replaced => {
                 "this replica was replaced while the node ran with another data directory: restart \
                  the node with that directory, or empty this directory to join again"
+            }
+            Self::Superseded => {
+                "the shard was recovered without this replica, which keeps its data and may hold \
+                 lost writes: stop the node and save them with `nbdctl export --data-dir`, then \
+                 empty the directory or run `nbdctl shard add` to join again (docs/RECOVERY.md)"
             }
         }
     }
@@ -261,6 +268,17 @@ impl MemberWatch {
             tokio::time::sleep(WATCH_INTERVAL).await;
             let Some(me) = self.group.reader().formation() else { continue };
             let id = me.replica;
+            if self.group.is_superseded(id) {
+                self.removed.add(shard, Removal::Superseded);
+                if settled_at.elapsed() >= DOUBT_AFTER {
+                    self.rejoin_if_readmitted(id).await;
+                    (settled_at, verified) = (Instant::now(), false);
+                }
+                continue;
+            }
+            if self.removed.get(shard) == Some(Removal::Superseded) {
+                self.removed.remove(shard);
+            }
             let is_voter = me.membership.is_voter(id);
             let is_learner = me.membership.learners().contains(&id);
             let has_leader = self.group.route().borrow().leader.is_some();
@@ -321,13 +339,25 @@ impl MemberWatch {
         }
     }
 
+    /// Replaces the superseded replica `id`, but only after an operator has added this node.
+    async fn rejoin_if_readmitted(&self, id: ReplicaId) {
+        if let Ok(reply) = self.members().await
+            && listed(&reply, id, self.identity.directory) == Listing::Readmitted
+            && let Err(reasons) = self.rejoin(None).await
+        {
+            info!(shard = %self.group.shard(), ?reasons, "cannot rejoin the group yet");
+        }
+    }
+
     /// Records that the group has removed the replica `id`, and logs this once.
     fn note_removal(&self, id: ReplicaId, members: &v1::MembersReply) {
         let (shard, removal) = (self.group.shard(), Removal::of(members, &self.identity.node));
         if self.removed.add(shard, removal) {
             match removal {
                 Removal::Removed => info!(%shard, replica = %id, "{}", removal.advice()),
-                Removal::Replaced => warn!(%shard, replica = %id, "{}", removal.advice()),
+                Removal::Replaced | Removal::Superseded => {
+                    warn!(%shard, replica = %id, "{}", removal.advice())
+                }
             }
         }
     }

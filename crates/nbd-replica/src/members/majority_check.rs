@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use nbd_model::{NodeName, ShardId};
+use nbd_model::{NodeName, ShardId, Term};
 use nbd_rpc::identity::directory_to_bytes;
 use nbd_rpc::{v1, with_timeout};
 use nbd_service::ClusterConfig;
@@ -148,14 +148,11 @@ fn judge(
             Answer::Formed(group, Err(reason)) => (reason.as_str(), !needs(group, me)),
             Answer::Formed(_, Ok(reply)) => match check_leader_view(reply, me) {
                 Ok(()) => {
-                    if let Some(reason) = possible_loss(reply, applied).filter(|_| !is_unformed) {
-                        return Verdict::MayLackEntries(reason);
-                    }
                     let directory = directory_to_bytes(directory);
                     let mut replicas = reply.members.iter().filter_map(|it| it.replica.as_ref());
-                    return Verdict::Held {
-                        is_member: replicas.any(|it| it.directory == directory),
-                    };
+                    let is_member = replicas.any(|it| it.directory == directory);
+                    let loss = possible_loss(reply, applied, is_member).filter(|_| !is_unformed);
+                    return loss.map_or(Verdict::Held { is_member }, Verdict::MayLackEntries);
                 }
                 Err(reason) => (reason, true),
             },
@@ -200,9 +197,16 @@ fn check_leader_view(reply: &v1::MembersReply, me: &NodeName) -> Result<(), &'st
 ///
 /// Terms do not show when or how often a log was discarded. After the first time, no node of the
 /// group can therefore prove that the group has all of its entries.
-const fn possible_loss(reply: &v1::MembersReply, applied: u64) -> Option<&'static str> {
-    if reply.term >= TERMS_SKIPPED {
+const fn possible_loss(
+    reply: &v1::MembersReply,
+    applied: u64,
+    is_member: bool,
+) -> Option<&'static str> {
+    let term = Term(reply.term);
+    if term.since_recovery() >= TERMS_SKIPPED {
         Some("its term shows that an operator has discarded the log of a replica")
+    } else if term.recovery() > 0 && !is_member {
+        Some("an operator has recovered the shard without this node")
     } else if applied > reply.committed {
         Some("this node's checkpoint is ahead of the leader's commit index")
     } else {
@@ -303,6 +307,17 @@ mod tests {
             change(reply);
             assert!(matches!(verdict(false, &[answer]), Verdict::MayLackEntries(_)));
         }
+    }
+
+    #[test]
+    fn a_recovered_group_replaces_only_its_own_members() {
+        let mut answer = led(&[(1, false, 90), (2, true, 100), (3, true, 100)]);
+        let Answer::Formed(_, Ok(reply)) = &mut answer else { unreachable!() };
+        reply.term += Term::ZERO.after_recovery(1).0;
+        assert_eq!(verdict(false, &[answer.clone()]), Verdict::Held { is_member: true });
+        let Answer::Formed(_, Ok(reply)) = &mut answer else { unreachable!() };
+        reply.members.remove(0);
+        assert!(matches!(verdict(false, &[answer]), Verdict::MayLackEntries(_)));
     }
 
     #[test]

@@ -102,7 +102,9 @@ impl LeaderSearch {
         loop {
             let leader = found.borrow_and_update().clone();
             // Only the local replica can confirm that this node leads.
-            if leader.leader.as_ref().is_some_and(|leader| leader.node != self.node) {
+            let is_other = leader.leader.as_ref().is_some_and(|leader| leader.node != self.node);
+            // The lost majority of a recovered shard may have returned and elected a leader.
+            if is_other && leader.term.recovery() >= self.group.status().term.recovery() {
                 send_changed(client_route, leader);
             }
             tokio::select! {

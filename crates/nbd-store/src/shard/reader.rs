@@ -156,6 +156,12 @@ impl ShardReader {
         self.shard.state.read().metadata.applied
     }
 
+    /// The term of the last entry applied.
+    #[must_use]
+    pub fn applied_term(&self) -> nbd_model::Term {
+        self.shard.state.read().metadata.applied_term
+    }
+
     /// The replicated counter.
     #[must_use]
     pub fn counter(&self) -> i64 {

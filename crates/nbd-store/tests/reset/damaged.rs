@@ -48,7 +48,7 @@ fn stopped() -> Stopped {
     Stopped { disk, volume, checkpointed }
 }
 
-fn copy(disk: &MemoryDisk) -> MemoryDisk {
+pub(crate) fn copy(disk: &MemoryDisk) -> MemoryDisk {
     disk.after_crash_as(CrashStyle::Kept, 0)
 }
 
@@ -219,7 +219,7 @@ fn a_copy_that_is_restored_over_an_unfinished_command_keeps_its_log() {
 }
 
 /// Runs `work` on copies of `disk` that lose power at each sync in turn, and checks what remains.
-fn at_every_sync(
+pub(crate) fn at_every_sync(
     disk: &MemoryDisk,
     work: impl Fn(&MemoryDisk) -> bool,
     check: impl Fn(MemoryDisk),

@@ -118,6 +118,7 @@ fn help_has_examples() {
         "top",
         "backup",
         "restore",
+        "recover",
         "completions",
     ] {
         let words = command.split(' ').filter(|word| !word.is_empty()).chain(["--help"]);

@@ -22,7 +22,7 @@ fn run(directory: &TempDir, line: &str, code: i32) -> (Vec<u8>, String) {
 }
 
 /// The checksum and modification time of everything below `path`.
-fn snapshot(path: &Path) -> BTreeMap<PathBuf, (u64, SystemTime)> {
+pub(crate) fn snapshot(path: &Path) -> BTreeMap<PathBuf, (u64, SystemTime)> {
     let content = if path.is_dir() { 0 } else { checksum(&fs::read(path).unwrap()) };
     let modified = path.metadata().unwrap().modified().unwrap();
     let below = path.read_dir().into_iter().flatten().flat_map(|it| snapshot(&it.unwrap().path()));

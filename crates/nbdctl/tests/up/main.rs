@@ -9,6 +9,7 @@ mod managed;
 mod one_process;
 mod printed_commands;
 mod processes;
+mod recover;
 mod shape;
 mod start_errors;
 mod support;

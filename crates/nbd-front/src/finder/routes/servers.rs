@@ -56,6 +56,7 @@ impl Routes {
         let views =
             self.contacts.values().filter_map(|contact| Some((contact, contact.view.as_ref()?)));
         views
+            .filter(|(_, view)| self.is_current(view.term))
             .max_by_key(|(contact, view)| (contact.open, view.term, view.serving))
             .map(|(_, view)| view)
     }

@@ -359,3 +359,18 @@ fn the_configured_address_of_the_leader_beats_a_reported_one() {
     routes.record_view(&address(2), reporting(2));
     assert_eq!(*routes.route(), to(2, 2, "n2:1"));
 }
+
+// Goal: replicas 2 and 3 are the lost majority. They return, and the recovered replica 1 fails.
+#[test]
+fn the_lost_majority_never_gets_clients_after_a_recovery() {
+    let (mut routes, recovered) = (routes(), Term(7).after_recovery(1).0 + 1);
+    routes.record_view(&address(2), view(2, 7, Some(2)));
+    routes.record_view(&address(1), View { members: vec![member(1)], ..view(1, recovered, None) });
+    assert_eq!(routes.route().leader, None);
+    let alone = View { members: vec![member(1)], ..view(1, recovered, Some(1)) };
+    routes.record_view(&address(1), alone);
+    routes.lost(&address(1));
+    routes.record_view(&address(3), view(3, 8, Some(3)));
+    assert_eq!(routes.route(), &to(recovered, 1, &address(1)));
+    assert!(routes.servers(&[]).iter().all(|server| server.node == member(1).node));
+}

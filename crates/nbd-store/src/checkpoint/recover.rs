@@ -1,0 +1,86 @@
+//! Makes a replica the only voter of its shard. [`crate::forced`] describes the steps.
+
+use nbd_log::log::HardState;
+use nbd_model::{Membership, ShardId};
+
+use super::{CheckpointError, Checkpointer};
+use crate::chunk::database::{self, MetadataError};
+use crate::chunk::record::ShardRecord;
+use crate::forced::is_unfinished;
+use crate::limits::{REPLICA_IDS_SKIPPED, VOLUME_IDS_SKIPPED};
+use crate::shard::state::Metadata;
+
+impl Checkpointer {
+    /// Decides the recovery of `shards` in one transaction. Each must have applied its whole log.
+    pub(crate) fn begin_recovery(&mut self, shards: &[ShardId]) -> Result<(), CheckpointError> {
+        let mut records = self.records.clone();
+        for target in self.shards.iter().filter(|target| shards.contains(&target.id)) {
+            let state = target.state.read();
+            let (Some(replica), Some(record)) = (state.replica, records.get_mut(&target.id)) else {
+                continue;
+            };
+            // If two survivors are recovered by mistake, one must supersede the other.
+            let rank = state.metadata.members.membership.voters().range(..replica).count();
+            let term = record.hard_state.term.after_recovery(1 + rank as u64);
+            let commit = state.metadata.applied;
+            record.hard_state = HardState { term, vote: replica.get(), commit };
+        }
+        self.attempt(|this| -> Result<(), CheckpointError> {
+            this.changes_max()?;
+            let txn = this.base.database().write()?;
+            for (shard, record) in &records {
+                database::put_shard(&txn, *shard, record)?;
+            }
+            Ok(txn.commit().map_err(MetadataError::from)?)
+        })?;
+        self.records = records;
+        Ok(())
+    }
+
+    /// The shards whose recovery is decided, but not finished.
+    pub(crate) fn unfinished_recoveries(&self) -> Vec<ShardId> {
+        let unfinished = self.records.iter().filter(|(_, record)| is_unfinished(record));
+        unfinished.map(|(shard, _)| *shard).collect()
+    }
+
+    /// Finishes all decided recoveries. The store must be opened again before Raft uses it.
+    pub(crate) fn finish_recoveries(&mut self) -> Result<(), CheckpointError> {
+        self.run()?;
+        for shard in self.unfinished_recoveries() {
+            self.attempt(|this| this.leave_group(shard))?;
+        }
+        Ok(())
+    }
+
+    /// Replaces the checkpointed state as one further entry would, and gives up the shard's log.
+    fn leave_group(&mut self, shard: ShardId) -> Result<(), CheckpointError> {
+        let old = self.records[&shard];
+        let (Some(target), Some(replica)) = (self.find(shard), old.replica) else { return Ok(()) };
+        let term = old.hard_state.term;
+        let mut contents = self.base.database().contents(Some(shard))?;
+        let record = ShardRecord {
+            applied: old.applied.next(),
+            applied_term: term,
+            volumes_created: old.volumes_created.saturating_add(VOLUME_IDS_SKIPPED),
+            ..old
+        };
+        contents.shards = vec![(shard, record)];
+        // A client must not continue on data that may lack its acknowledged writes.
+        contents.sessions.clear();
+        // The lost replicas are not removed one by one, because their nodes must be able to join
+        // again without an operator.
+        for (_, members) in &mut contents.members {
+            let step = term.recovery() - old.applied_term.recovery();
+            members.next_replica = members.next_replica.saturating_add(step * REPLICA_IDS_SKIPPED);
+            members.membership = Membership::of_voters([replica]);
+            members.replicas.retain(|id, _| *id == replica);
+            members.replacements.clear();
+        }
+        let metadata = Metadata::by_shard(contents)?.remove(&shard);
+        let metadata = metadata.expect("the shard was added above");
+        // New replicas must start from a snapshot, because no entry has these changes.
+        let log_floor = self.segments.next_position();
+        let record = self.record_of(shard, &metadata, old.hard_state, log_floor);
+        self.try_install(&target, record, metadata, &[])
+    }
+}

@@ -1,0 +1,153 @@
+//! Forced recovery: makes a stopped replica the only voter, after the loss of a majority.
+//!
+//! 1. A checkpoint flushes the committed entries, so that a full disk stops the recovery early.
+//! 2. **One transaction decides.** It declares the whole log committed. It also stores the
+//!    replica's vote in the first term of a higher [recovery number](nbd_model::Term::recovery).
+//! 3. A checkpoint flushes the rest of the log.
+//! 4. One transaction for each shard removes all other members and ends all sessions.
+//!
+//! A crash before step 2 leaves the replica in its old group. No election yields the vote of step
+//! 2, so [`NodeStore::open`] recognises an unfinished recovery, and runs steps 3 and 4.
+
+use std::sync::Arc;
+
+use nbd_log::io::Disk;
+use nbd_log::limits::SEGMENTS_MIN;
+use nbd_model::{FormatLevel, LogIndex, MembershipChange, ShardId, Term};
+
+use crate::chunk::record::ShardRecord;
+use crate::damaged::segment_files;
+use crate::identity::{IDENTITY_FILE, Identity};
+use crate::node::io_error;
+use crate::offline::{OfflineShard, ReplayLimit, replay_tail};
+use crate::{CheckpointError, NodeStore, OpenError, ReadError, StoreOptions};
+
+/// Whether a replica can become the only voter of its shard.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Fitness {
+    /// The replica is a voter with a complete copy.
+    Fit,
+    /// The replica is the only voter already.
+    Alone,
+    /// A crash has interrupted a recovery after its decision.
+    Unfinished,
+    /// The node has never had a replica of the shard.
+    Unformed,
+    /// The replica was still joining.
+    Learner,
+    /// The group has removed the replica.
+    Removed,
+    /// The shard was recovered from another replica.
+    Superseded,
+    /// A resync has stored chunks ahead of the log.
+    Resyncing,
+}
+
+/// A shard to recover, and the end of its log as the operator has seen it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct ConfirmedShard {
+    /// The shard.
+    pub shard: ShardId,
+    /// The term and the index of the last entry.
+    pub last: (Term, LogIndex),
+}
+
+/// Why [`recover`] failed.
+#[derive(Debug, thiserror::Error)]
+pub enum RecoverError {
+    /// The directory does not match what the operator has confirmed. No shard was recovered.
+    #[error("shard {0} has changed since the report")]
+    Changed(ShardId),
+    /// The replica cannot become the only voter. No shard was recovered.
+    #[error("the replica of shard {0} cannot be recovered: {1:?}")]
+    Unfit(ShardId, Fitness),
+    /// The store does not open.
+    #[error(transparent)]
+    Open(#[from] OpenError),
+    /// The metadata cannot be read.
+    #[error(transparent)]
+    Read(#[from] ReadError),
+    /// The disk is full or fails.
+    #[error(transparent)]
+    Checkpoint(#[from] CheckpointError),
+}
+
+impl OfflineShard {
+    /// Whether the replica can be recovered. The whole log must be replayed. **Blocks** to scan
+    /// all chunks.
+    ///
+    /// # Errors
+    /// A failure of the metadata database.
+    pub fn fitness(&self) -> Result<Fitness, ReadError> {
+        let Some(formation) = self.reader.formation() else { return Ok(Fitness::Unformed) };
+        Ok(if self.has_unfinished_recovery {
+            Fitness::Unfinished
+        } else if self.is_superseded {
+            Fitness::Superseded
+        } else if !formation.membership.contains(formation.replica) {
+            Fitness::Removed
+        } else if !self.is_voter {
+            Fitness::Learner
+        } else if self.is_ahead_of_log()? {
+            Fitness::Resyncing
+        } else if self.voters == 1 && self.committed_voters == 1 {
+            Fitness::Alone
+        } else {
+            Fitness::Fit
+        })
+    }
+}
+
+/// Makes this node's replicas of `shards` their only voters, and finishes earlier recoveries.
+/// Leaves a replica unchanged that is the only voter already. See [`StoreOptions`] for the other
+/// arguments.
+///
+/// The shards lose all writes that only other replicas have. Only an operator may decide this.
+///
+/// # Errors
+/// See [`RecoverError`]. The call can be repeated after any error.
+pub fn recover(
+    disk: &Arc<dyn Disk>,
+    shards: &[ConfirmedShard],
+    level_max: FormatLevel,
+    decode_change: fn(&[u8]) -> Option<MembershipChange>,
+) -> Result<(), RecoverError> {
+    let identity = Identity::read(&**disk, IDENTITY_FILE).map_err(OpenError::from)?;
+    let stored = crate::stored_shards(&**disk)?.ok_or(OpenError::MetadataLost)?;
+    if let Some(unknown) = shards.iter().find(|it| !stored.contains(&it.shard)) {
+        return Err(RecoverError::Changed(unknown.shard));
+    }
+    let stored = stored.into_iter().collect();
+    let mut options = StoreOptions::for_inspection(identity, stored, level_max, decode_change);
+    // A checkpoint keeps disk space free for the log to grow, but nothing is appended here.
+    let segments = segment_files(&**disk).map_err(io_error("list the log"))?.len() as u64;
+    options.log_bytes_max = segments.max(SEGMENTS_MIN) * options.segment_bytes;
+    let mut store = NodeStore::open(Arc::clone(disk), options)?;
+    store.checkpointer.run()?;
+    let mut fit = Vec::new();
+    for recovered in std::mem::take(&mut store.shards) {
+        let Some(confirmed) = shards.iter().find(|it| it.shard == recovered.shard) else {
+            continue;
+        };
+        let shard = replay_tail(&**disk, recovered, ReplayLimit::End, decode_change)?;
+        match shard.fitness()? {
+            Fitness::Fit if (shard.last_term, shard.last) == confirmed.last => {
+                fit.push(shard.shard)
+            }
+            Fitness::Fit => return Err(RecoverError::Changed(shard.shard)),
+            // The only voter commits its whole log anyway, so the checkpoint may flush its tail.
+            Fitness::Alone => {}
+            unfit => return Err(RecoverError::Unfit(shard.shard, unfit)),
+        }
+    }
+    store.checkpointer.begin_recovery(&fit)?;
+    Ok(store.checkpointer.finish_recoveries()?)
+}
+
+/// Whether the record shows step 2 without step 4.
+pub(crate) fn is_unfinished(record: &ShardRecord) -> bool {
+    let term = record.hard_state.term;
+    term.since_recovery() == 0
+        && term.recovery() > record.applied_term.recovery()
+        && record.replica.is_some_and(|replica| replica.get() == record.hard_state.vote)
+}

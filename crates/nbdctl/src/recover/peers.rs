@@ -1,0 +1,86 @@
+//! Asks the other nodes of a shard about their replicas.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::time::Duration;
+
+use nbd_model::NodeName;
+use nbd_rpc::v1::admin_client::AdminClient;
+use nbd_rpc::{Channels, v1};
+use nbd_service::ClusterConfig;
+use nbd_service::tasks::TaskSet;
+use nbd_store::Identity;
+use nbd_store::offline::OfflineShard;
+use tonic::transport::Channel;
+
+/// Time for a node to answer. All nodes are asked at once.
+const CALL_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Another node of a shard.
+#[derive(Debug)]
+pub(super) struct Peer {
+    pub(super) node: NodeName,
+    pub(super) grpc: String,
+    /// The state of its replica, or why the node did not answer.
+    pub(super) answer: Result<v1::StatusReply, String>,
+}
+
+/// Returns the peers of each shard, sorted by name. These are its members and its configured nodes.
+pub(super) fn ask(
+    me: &Identity,
+    shards: &[&OfflineShard],
+    cluster: Option<&ClusterConfig>,
+) -> io::Result<Vec<Vec<Peer>>> {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    let answers = runtime.block_on(async {
+        let (channels, mut calls) = (Channels::default(), TaskSet::new());
+        for (nth, shard) in shards.iter().enumerate() {
+            for (node, grpc) in addresses(shard, cluster).into_iter().filter(|it| it.0 != me.node) {
+                let channel = channels.to(&grpc).map_err(|error| error.to_string());
+                let cluster = me.cluster.to_string();
+                let to = v1::ShardAddress { cluster, shard: shard.shard.0, ..Default::default() };
+                calls.spawn(async move {
+                    let answer = status(channel, to, &node).await;
+                    (nth, Peer { node, grpc, answer })
+                });
+            }
+        }
+        calls.join_all().await
+    });
+    // The look-up of a lost machine's name may still hang.
+    runtime.shutdown_background();
+    let mut peers: Vec<Vec<Peer>> = shards.iter().map(|_| Vec::new()).collect();
+    answers.into_iter().for_each(|(nth, peer)| peers[nth].push(peer));
+    peers.iter_mut().for_each(|peers| peers.sort_by(|one, other| one.node.cmp(&other.node)));
+    Ok(peers)
+}
+
+/// The gRPC address of each node. The configuration takes precedence over stored addresses.
+fn addresses(shard: &OfflineShard, cluster: Option<&ClusterConfig>) -> BTreeMap<NodeName, String> {
+    let stored = shard.reader.replicas().into_iter().map(|it| (it.node, it.addresses.grpc));
+    let mut addresses: BTreeMap<_, _> = stored.collect();
+    let Some(cluster) = cluster else { return addresses };
+    for node in cluster.nodes() {
+        if addresses.contains_key(&node.name) || cluster.replicas(shard.shard).contains(&node.name)
+        {
+            addresses.insert(node.name.clone(), node.addresses.grpc.to_string());
+        }
+    }
+    addresses
+}
+
+async fn status(
+    channel: Result<Channel, String>,
+    to: v1::ShardAddress,
+    node: &NodeName,
+) -> Result<v1::StatusReply, String> {
+    let mut client = AdminClient::new(channel?);
+    let call =
+        tokio::time::timeout(CALL_TIMEOUT, client.status(v1::StatusRequest { to: Some(to) }));
+    let reply = call.await.map_err(|_| format!("no answer within {CALL_TIMEOUT:?}"))?;
+    let reply = reply.map_err(|status| nbd_rpc::reason(&status))?.into_inner();
+    match &reply.me {
+        Some(me) if me.node == node.as_str() => Ok(reply),
+        _ => Err("another node answers at this address".to_owned()),
+    }
+}
