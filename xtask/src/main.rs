@@ -13,6 +13,7 @@
 //! - [`chaos`] injects random faults into a cluster under load.
 //! - [`compose`] injects faults into the containers of `compose.yaml`.
 //! - [`upgrade`] upgrades a cluster of each earlier release under load.
+//! - [`operations`] runs the procedures of `docs/OPERATIONS.md` under load.
 //! - [`sim`] simulates a cluster in one thread, for any number of seeds.
 //! - [`coverage`] measures which lines the simulated services execute.
 
@@ -25,6 +26,7 @@ mod deps;
 mod dist;
 mod drawings;
 mod install_test;
+mod operations;
 mod process;
 mod proto;
 mod sim;
@@ -86,6 +88,9 @@ enum Command {
     ComposeTest(compose::Args),
     /// Upgrade a cluster of each earlier release under a verified load, one process at a time.
     UpgradeTest(upgrade::Args),
+    /// Run the procedures of docs/OPERATIONS.md on machines with systemd, under a verified load.
+    /// Needs root.
+    OperationsTest(operations::Args),
     /// Run the simulation, fully optimized.
     Sim {
         /// Passed on to the simulation: `--seeds 10000`, or `--seed 4711` to repeat one run. Put
@@ -135,6 +140,7 @@ fn run(command: Command) -> anyhow::Result<bool> {
         Command::Coverage { args } => coverage::run(&root, &args),
         Command::ComposeTest(args) => compose::run(&root, args).map(|()| true),
         Command::UpgradeTest(args) => upgrade::run(&root, args).map(|()| true),
+        Command::OperationsTest(args) => operations::run(&root, args).map(test::Totals::report),
         Command::Chaos(args) => chaos::run(&root, args),
     }
 }

@@ -5,7 +5,7 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use crate::{process, test};
+use crate::{operations, process, test};
 
 mod python;
 
@@ -48,7 +48,7 @@ const TOOLS: [Tool; 18] = [
 /// Installs missing system programs and Python tools. Never fails, because tests skip themselves if
 /// a tool is missing.
 pub(crate) fn ensure(root: &Path, may_install: bool) {
-    ensure_programs(&TOOLS, may_install);
+    ensure_programs(&[&TOOLS[..], &operations::TOOLS].concat(), may_install);
     match test::target_directory(root) {
         Ok(target) => python::ensure(&target, may_install),
         Err(error) => println!("no directory for Python tools: {error:#}"),

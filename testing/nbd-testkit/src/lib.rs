@@ -12,6 +12,7 @@
 //! - [`load`]: concurrent clients that verify every reply. [`history`]: a linearizability checker.
 //! - [`chaos`]: a cluster under load, with a seeded schedule of faults.
 //! - [`upgrade`]: a cluster under load, whose processes change between two versions.
+//! - [`operations`]: machines with systemd, on which the procedures of the manual run under load.
 //! - [`NbdClient`]: an NBD client built on `nbd-proto`, with pipelining and raw socket access.
 //! - [`read_some()`]: a socket read that retries after signals.
 //! - [`http`]: a client for probes, metrics and the control API.
@@ -27,6 +28,7 @@ pub mod chaos;
 pub mod history;
 pub mod http;
 pub mod load;
+pub mod operations;
 pub mod process;
 pub mod schemathesis;
 pub mod tools;

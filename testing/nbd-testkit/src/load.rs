@@ -218,6 +218,20 @@ impl Load {
         }
     }
 
+    /// Stops the threads without waiting for replies. In-flight requests count as lost.
+    ///
+    /// # Errors
+    /// As [`stop`](Self::stop).
+    pub fn abandon(self) -> Result<FinishedLoad, String> {
+        self.shared.stop.store(true, Ordering::Relaxed);
+        // A thread that is attaching registers its connection later.
+        while !self.threads.iter().all(thread::JoinHandle::is_finished) {
+            self.shared.connections.iter().for_each(ConnectionHandle::close);
+            thread::sleep(Duration::from_millis(10));
+        }
+        self.stop()
+    }
+
     /// Waits for all in-flight requests, and stops the threads.
     ///
     /// # Errors

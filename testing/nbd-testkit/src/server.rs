@@ -63,6 +63,7 @@ pub(crate) struct ServerSetup {
 #[derive(Debug, Clone)]
 pub struct Target {
     name: String,
+    host: &'static str,
     port: u16,
     stop_count: Arc<AtomicU64>,
 }
@@ -71,7 +72,12 @@ impl Target {
     /// A target for an NBD server on 127.0.0.1 that is not a [`ServerProcess`]. Any lost connection
     /// is a failure, unless [`expect_stop`](Self::expect_stop) was called first.
     pub fn external(name: &str, port: u16) -> Self {
-        Self { name: name.to_owned(), port, stop_count: Arc::default() }
+        Self::remote(name, "127.0.0.1", port)
+    }
+
+    /// Like [`external`](Self::external), for a server in another network namespace.
+    pub(crate) fn remote(name: &str, host: &'static str, port: u16) -> Self {
+        Self { name: name.to_owned(), host, port, stop_count: Arc::default() }
     }
 
     pub fn name(&self) -> &str {
@@ -80,7 +86,7 @@ impl Target {
 
     /// The server's NBD address.
     pub fn address(&self) -> (&'static str, u16) {
-        ("127.0.0.1", self.port)
+        (self.host, self.port)
     }
 
     /// Records that the server is about to be stopped on purpose.
@@ -330,7 +336,7 @@ impl ServerProcess {
     /// This server as a target for a load.
     pub fn target(&self) -> Target {
         let stop_count = Arc::clone(&self.stop_count);
-        Target { name: self.name.clone(), port: self.nbd, stop_count }
+        Target { name: self.name.clone(), host: "127.0.0.1", port: self.nbd, stop_count }
     }
 
     /// The value of one series in `/metrics`, given as `name` or `name{label="value"}`. `None` if

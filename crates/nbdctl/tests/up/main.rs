@@ -7,6 +7,7 @@ mod data_dir;
 mod lost_output;
 mod managed;
 mod one_process;
+mod operations;
 mod printed_commands;
 mod processes;
 mod recover;

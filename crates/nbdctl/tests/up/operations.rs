@@ -1,0 +1,24 @@
+//! The procedures of `docs/OPERATIONS.md`. `cargo xtask operations-test` runs all of them.
+
+use std::path::Path;
+
+use nbd_testkit::operations::{self, Scenario};
+use nbd_testkit::tools;
+
+fn run(name: &str) {
+    if let Some(missing) = operations::missing() {
+        return tools::skip(file!(), &format!("needs {missing}"));
+    }
+    let report = Scenario::named(name).unwrap().run(Path::new(env!("CARGO_BIN_EXE_nbdctl")));
+    println!("{}", report.expect("the scenario has failed"));
+}
+
+#[test]
+fn each_block_of_the_page_has_a_scenario() {
+    operations::check_page().unwrap();
+}
+
+#[test]
+fn a_dead_machine_is_replaced() {
+    run("replace-machine");
+}

@@ -1,0 +1,75 @@
+//! The settings, tokens and logs of the services.
+
+use super::super::site::{Site, THREE, attach};
+use super::ROLL_OUT;
+
+pub(super) const TOKENS: &str = "Change tokens";
+pub(super) const LOGS: &str = "Logs";
+
+/// A file with a mistake stops the roll-out. A correct one takes effect without a disconnect.
+pub(super) fn change_file(site: &mut Site) {
+    let file = site.cluster_file.clone();
+    site.cluster_file = format!("{file}[volumes]\ndefault_sise = \"3MiB\"\n");
+    let refused = site.try_follow(ROLL_OUT, 0);
+    assert!(refused.code != Some(0) && refused.text().contains("default_sise"), "{refused:?}");
+    site.wait_for_voters(&THREE);
+
+    site.cluster_file = format!("{file}[volumes]\nauto_create = true\ndefault_size = \"3MiB\"\n");
+    site.follow(ROLL_OUT, 0);
+    site.wait_for_voters(&THREE);
+    for (number, address) in ["10.0.0.1", "10.0.0.2", "10.0.0.3"].into_iter().enumerate() {
+        assert_eq!(attach(address, &format!("new-{number}")).size(), 3 << 20, "at {address}");
+    }
+}
+
+pub(super) fn tokens(site: &mut Site) {
+    let [old, new] = ["a", "b"].map(|letter| letter.repeat(64));
+    let accepts = |token: &str| format!("NBDCTL_TOKEN={token} nbdctl volume list");
+    site.first().run(&format!(
+        "install -m 0400 -o cinderblock -g cinderblock /dev/null /etc/cinderblock/tokens
+        echo admin:me:{old} >> /etc/cinderblock/tokens
+        echo NBD_CONTROL_TOKEN_FILE=/etc/cinderblock/tokens > /etc/cinderblock/control.env
+        systemctl restart nbd-control"
+    ));
+    site.first().wait_for(&accepts(&old));
+
+    site.first().prepare_edit("tokens", &format!("admin:me:{new}\n"));
+    site.follow(TOKENS, 0);
+    site.first().wait_for(&accepts(&new));
+    assert_eq!(site.first().try_run(&accepts(&old)).code, Some(5));
+
+    site.first().prepare_edit("tokens", &format!("boss:me:{old}\n"));
+    site.follow(TOKENS, 0);
+    site.first().wait_for_text("journalctl --unit nbd-control", "keeping the previous tokens");
+    site.first().run(&accepts(&new));
+    assert_eq!(site.first().try_run(&accepts(&old)).code, Some(5));
+}
+
+/// Services survive SIGHUP. They also start and work with full partitions for logs and `/tmp`.
+pub(super) fn logs(site: &mut Site) {
+    assert!(site.follow(LOGS, 0).contains("nbd-replica["));
+    let processes = "systemctl show --property MainPID nbd-replica@$NODE nbd-lb nbd-control";
+    let before = site.first().run(processes);
+    site.first().run("systemctl kill --signal HUP nbd-replica@$NODE nbd-lb nbd-control");
+    site.wait_for_voters(&THREE);
+    assert_eq!(site.first().run(processes), before);
+
+    let machine = site.machine("nbd-1-3");
+    machine.run(
+        r"mount -t tmpfs -o size=64k logs /var/log
+        mount -o remount,size=64k /tmp
+        for full in /var/log /tmp; do head -c 64k /dev/zero > $full/filler; done
+        mkdir /etc/systemd/system/nbd-.service.d
+        printf '[Service]\nStandardError=append:/var/log/%%N\n' \
+            > /etc/systemd/system/nbd-.service.d/log.conf
+        systemctl daemon-reload
+        systemctl restart nbd-replica@$NODE nbd-lb nbd-control",
+    );
+    for port in [11003, 8080] {
+        let dropped = "grep '^process_log_lines_dropped_total [1-9]'";
+        machine.wait_for(&format!("curl -s http://10.0.0.3:{port}/metrics | {dropped}"));
+    }
+    machine.wait_for("nbdctl health");
+    site.make_leader("nbd-1-3");
+    site.final_address = "10.0.0.3";
+}
