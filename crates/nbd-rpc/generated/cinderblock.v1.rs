@@ -1003,6 +1003,9 @@ pub struct BlockFound {
     /// 4096 bytes, or empty if this replica's block does not have the requested checksum.
     #[prost(bytes = "bytes", tag = "1")]
     pub data: ::prost::bytes::Bytes,
+    /// The entry that last changed the block's chunk. Releases that ignore `min_last_index` send 0.
+    #[prost(uint64, tag = "2")]
+    pub last_index: u64,
 }
 pub mod chunks_client {
     use tonic::transport::Channel;

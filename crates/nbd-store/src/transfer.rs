@@ -28,6 +28,10 @@ use crate::chunk::meta::ChunkKey;
 
 const BLOCK: usize = to_usize(BLOCK_BYTES);
 
+/// Stands in for the checksum of a damaged block that was partly overwritten, because nobody can
+/// calculate the right one. The value is arbitrary, but equal on all replicas.
+pub(crate) const LOST_BLOCK_CRC: u32 = 0x4c4f_5354;
+
 /// A shard's state at one index, without its chunks.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ShardSnapshot {
@@ -137,6 +141,19 @@ pub struct ChunkDigest {
     pub last_index: LogIndex,
     /// Covers the state and checksum of each block.
     pub digest: u64,
+}
+
+impl ChunkDigest {
+    /// The digest of every chunk that has a block with [`LOST_BLOCK_CRC`].
+    pub(crate) const UNKNOWN: u64 = 0;
+
+    /// Whether both digests can describe the same version of a chunk. A replica that has lost a
+    /// block's checksum agrees with any content, because copying its chunk would only lose data.
+    #[must_use]
+    pub fn agrees_with(&self, other: &Self) -> bool {
+        self.last_index == other.last_index
+            && (self.digest == other.digest || [self.digest, other.digest].contains(&Self::UNKNOWN))
+    }
 }
 
 /// A chunk with a block that fails its checksum.

@@ -371,7 +371,7 @@ fn a_scrub_finds_damage_and_a_peer_repairs_it() {
     let ReadError::Corrupt { block: found, crc: Some(crc), .. } = error else { panic!("{error}") };
     assert_eq!(found, block);
     let wanted = WantedBlock { volume, block, crc, min_last_index: bad.last_index };
-    let good = peer.reader.read_block(wanted).unwrap().unwrap();
+    let (good, _) = peer.reader.read_block(wanted).unwrap().unwrap();
     assert!(good == model.bytes[block as usize * BLOCK..][..BLOCK]);
     assert_eq!(node.reader.read_block(wanted).unwrap(), None);
     assert_eq!(peer.reader.read_block(WantedBlock { crc: !crc, ..wanted }).unwrap(), None);
@@ -545,7 +545,7 @@ fn blocks_are_found_in_every_layer() {
     };
     let find = |block, bytes: &[u8]| node.reader.read_block(wanted(block, bytes)).unwrap();
     for (block, bytes) in [(0, &flushed), (0, &merged), (1, &in_log)] {
-        assert_eq!(find(block, bytes).as_deref(), Some(&bytes[..]));
+        assert_eq!(find(block, bytes).unwrap().0, bytes[..]);
     }
     assert_eq!(find(2, &flushed), None);
     let foreign = VolumeId(volume.0 + (1 << 32));

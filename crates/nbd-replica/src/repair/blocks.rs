@@ -24,7 +24,7 @@ use tracing::{debug, error, info, warn};
 use crate::disk::checkpoint_thread::{CheckpointHandle, REPAIR_QUEUE_MAX};
 use crate::group::peers::Addresses;
 use crate::repair::resync::ChunkPeers;
-use crate::repair::resync::source::{ChunkSource, SourceError};
+use crate::repair::resync::source::{BlockCopy, ChunkSource, SourceError};
 use crate::sessions::hosted::{BlockFetch, BlockFetchError, BlockRepair};
 
 /// Attempts to restore a chunk while another replica may still deliver a good copy.
@@ -128,8 +128,12 @@ impl Repairer {
         let applied = reader.applied();
         let wanted = wanted_blocks(reader, volume, damaged).await;
         let copies = self.fetch_by_checksum(shard, wanted).await;
+        // A copy must not be ahead of this replica, or a later read could return older data.
+        let newest = copies.iter().map(|(_, copy)| copy.last_index).max();
+        wait_until_applied(reader, newest.unwrap_or_default()).await;
+        let usable = copies.into_iter().filter(|(_, copy)| copy.last_index <= reader.applied());
         let mut found: IntactBlocks =
-            copies.into_iter().map(|(wanted, bytes)| (wanted.block, bytes)).collect();
+            usable.map(|(wanted, copy)| (wanted.block, copy.data)).collect();
         let sources = self.sources(shard);
         let mut may_retry = false;
         for (peer, source) in &sources {
@@ -168,14 +172,14 @@ impl Repairer {
         &self,
         shard: ShardId,
         mut wanted: Vec<WantedBlock>,
-    ) -> Vec<(WantedBlock, Bytes)> {
+    ) -> Vec<(WantedBlock, BlockCopy)> {
         let mut found = Vec::new();
         for (peer, source) in self.sources(shard) {
             match within(BLOCKS_DEADLINE, source.blocks(&wanted)).await {
                 Ok(copies) => {
                     for (block, copy) in std::mem::take(&mut wanted).into_iter().zip(copies) {
                         match copy {
-                            Some(bytes) => found.push((block, bytes)),
+                            Some(copy) => found.push((block, copy)),
                             None => wanted.push(block),
                         }
                     }
@@ -195,7 +199,7 @@ impl Repairer {
         for (wanted, copy) in self.fetch_by_checksum(shard, wanted).await {
             let key = (wanted.volume, chunk_of(wanted.block));
             for image in images.iter_mut().filter(|image| (image.volume, image.chunk) == key) {
-                image.repair_block(wanted.block, &copy);
+                image.repair_block(wanted.block, &copy.data);
             }
         }
     }

@@ -323,13 +323,14 @@ impl Chunks for ChunkService {
         let blocks = call
             .read(move |reader| {
                 let found = blocks.into_iter().map(|wanted| {
-                    let data = reader.read_block(WantedBlock {
+                    let found = reader.read_block(WantedBlock {
                         volume: VolumeId(wanted.volume),
                         block: wanted.block,
                         crc: wanted.crc,
                         min_last_index: LogIndex(wanted.min_last_index),
                     })?;
-                    Ok(v1::BlockFound { data: data.unwrap_or_default() })
+                    let (data, last_index) = found.unwrap_or_default();
+                    Ok(v1::BlockFound { data, last_index: last_index.0 })
                 });
                 found.collect::<Result<Vec<_>, ReadError>>()
             })

@@ -100,7 +100,7 @@ impl Comparer {
 
     /// Compares a learner's data with the leader's, and replaces differing chunks with the
     /// leader's. Both first checkpoint the entries that the learner has applied. Returns the number
-    /// of differing chunks.
+    /// of differing chunks, without those that are damaged at the leader.
     pub(crate) async fn verify_and_repair(
         &self,
         reader: &ShardReader,
@@ -111,14 +111,19 @@ impl Comparer {
         self.checkpoints.attempt().await;
         covered_by_both(reader, &source).await?;
         let differing = self.differing(reader, &source).await?;
+        let mut count = differing.len();
         for &key in &differing {
             // Repeat for each chunk, because the store rejects copies older than its checkpoint.
             let upto = covered_by_both(reader, &source).await?;
-            if let Some(image) = source.fetch_one(key).await? {
+            let images = source.fetch_with_damaged(&[key]).await?.next().await?;
+            let mut images = images.into_iter().flatten();
+            if let Some(image) = images.find(|image| (image.volume, image.chunk) == key) {
+                // The learner may keep a better copy, which would differ in every comparison.
+                count -= usize::from(image.damaged != 0);
                 self.checkpoints.write_chunks(reader.shard(), upto, vec![image]).await?;
             }
         }
-        Ok(differing.len())
+        Ok(count)
     }
 }
 

@@ -67,7 +67,9 @@ pub fn compare_chunks(
     let (theirs, mine) = (by_chunk(theirs), by_chunk(mine));
     let is_consistent = |their: &ChunkDigest| {
         their.last_index > upto
-            || mine.get(&their.chunk).is_some_and(|my| my.last_index > upto || my == their)
+            || mine
+                .get(&their.chunk)
+                .is_some_and(|my| my.last_index > upto || my.agrees_with(their))
     };
     let differing = theirs.values().filter(|their| !is_consistent(their));
     let differing = differing.map(|their| (volume, their.chunk)).collect();
@@ -124,6 +126,11 @@ mod tests {
             let found = compare_chunks(VOLUME, &theirs, &[digest(0, 3, 1), wrong], upto);
             assert_eq!((found.differing, found.gone), (vec![key(1)], vec![]));
         }
+        // The source has lost a block, and the receiver's copy of that version is the better one.
+        let lost = compare_chunks(VOLUME, &[digest(0, 3, 0)], &[digest(0, 3, 1)], upto);
+        assert_eq!(lost, ChunkDifferences::default());
+        let older = compare_chunks(VOLUME, &[digest(0, 3, 0)], &[digest(0, 2, 1)], upto);
+        assert_eq!(older.differing, [key(0)]);
         let stale = compare_chunks(VOLUME, &theirs[..1], &[digest(0, 3, 1), digest(7, 4, 1)], upto);
         assert_eq!((stale.differing, stale.gone), (vec![], vec![key(7)]));
         let newer =

@@ -14,11 +14,7 @@ use crate::chunk::Base;
 use crate::chunk::meta::{ChunkKey, ChunkMeta, StoredBlock};
 use crate::limits::CHECKPOINT_BATCH_BYTES;
 use crate::overlay::{Fragment, FragmentSource, LogBlock};
-use crate::transfer::{DamagedChunk, ensure_mismatch};
-
-/// The stored checksum of a damaged block that was partly overwritten. The value is arbitrary but
-/// fixed, so that replicas that have all lost the block still have equal digests.
-const LOST_BLOCK_CRC: u32 = 0x4c4f_5354;
+use crate::transfer::{DamagedChunk, LOST_BLOCK_CRC, ensure_mismatch};
 
 const BLOCK: usize = to_usize(BLOCK_BYTES);
 

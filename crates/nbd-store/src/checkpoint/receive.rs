@@ -41,7 +41,8 @@ const BLOCK: usize = to_usize(BLOCK_BYTES);
 const CREATED_MAX: usize = 262_144;
 
 /// Maximum number of damaged chunks that a resync reports for repair. The scrub finds the others.
-const DAMAGED_MAX: usize = 1024;
+/// Each repair can take seconds, and delays those that a checkpoint waits for.
+const DAMAGED_MAX: usize = 16;
 
 /// The state of a running or abandoned resync.
 #[derive(Debug, Default)]

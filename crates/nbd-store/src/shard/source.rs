@@ -30,8 +30,8 @@ use crate::chunk::meta::{ChunkKey, ChunkMeta};
 use crate::limits::{DIGEST_CHUNKS, PAGE_CHUNKS_MAX};
 use crate::overlay::{Layer, OverlayChunk};
 use crate::transfer::{
-    ChunkDigest, ChunkImage, ChunkRun, ChunkVersion, DamagedChunk, ManifestPage, RangeDigest,
-    ScrubPage, ShardSnapshot, WantedBlock, ensure_mismatch,
+    ChunkDigest, ChunkImage, ChunkRun, ChunkVersion, DamagedChunk, LOST_BLOCK_CRC, ManifestPage,
+    RangeDigest, ScrubPage, ShardSnapshot, WantedBlock, ensure_mismatch,
 };
 
 const BLOCK: usize = to_usize(BLOCK_BYTES);
@@ -123,29 +123,26 @@ impl ShardReader {
         volume: VolumeId,
         chunk: ChunkIndex,
     ) -> Result<Option<ChunkImage>, ReadError> {
-        self.read_image((volume, chunk), |_| false)
+        self.read_image((volume, chunk), false)
     }
 
     /// Like [`Self::read_chunk`], but marks damaged blocks in the image. A resync uses this, so
     /// that one lost block does not stop the whole shard.
     ///
     /// # Errors
-    /// A failure of the disk or the database. A damaged block that was partly overwritten is an
-    /// error too, because it has no checksum until the next checkpoint.
+    /// A failure of the disk or the database.
     pub fn read_chunk_with_damaged(
         &self,
         volume: VolumeId,
         chunk: ChunkIndex,
     ) -> Result<Option<ChunkImage>, ReadError> {
-        let accepts =
-            |block: &DamagedBlock| block.crc.is_some() && !is_planted(Fault::LostBlockStopsResync);
-        self.read_image((volume, chunk), accepts)
+        self.read_image((volume, chunk), !is_planted(Fault::LostBlockStopsResync))
     }
 
     fn read_image(
         &self,
         key: ChunkKey,
-        accepts: fn(&DamagedBlock) -> bool,
+        with_damaged: bool,
     ) -> Result<Option<ChunkImage>, ReadError> {
         let (volume, chunk) = key;
         let Some(view) = self.view(key, AsOf::Checkpoint)? else { return Ok(None) };
@@ -153,11 +150,11 @@ impl ShardReader {
         let Some((view, found)) = self.read_view(key, view, &mut bytes)? else { return Ok(None) };
         let ChunkView { plan, last_index, .. } = view;
         let (mut present, mut zero, mut damaged, mut crcs) = (0, 0, 0, [0; BLOCKS_PER_CHUNK]);
-        for found in found {
-            let DamagedBlock { block, place, crc } = found;
-            let Some(expected) = crc.filter(|_| accepts(&found)) else {
+        for DamagedBlock { block, place, crc } in found {
+            if !with_damaged {
                 return Err(ReadError::Corrupt { volume, block, place, crc });
-            };
+            }
+            let expected = crc.unwrap_or(LOST_BLOCK_CRC);
             let at = to_usize(block % PER_CHUNK);
             let filler = &mut bytes[at * BLOCK..][..BLOCK];
             filler.fill(0);
@@ -279,11 +276,12 @@ impl ShardReader {
     }
 
     /// Reads a block for a replica whose own copy is damaged. Returns the current or the
-    /// checkpointed version, whichever is new enough and matches the checksum.
+    /// checkpointed version, whichever is new enough and matches the checksum. The result also
+    /// has the newest entry that changed the chunk in that version.
     ///
     /// # Errors
     /// A failure of the disk or the database. A damaged local copy gives `None`, not an error.
-    pub fn read_block(&self, wanted: WantedBlock) -> Result<Option<Bytes>, ReadError> {
+    pub fn read_block(&self, wanted: WantedBlock) -> Result<Option<(Bytes, LogIndex)>, ReadError> {
         let WantedBlock { volume, block, crc, min_last_index } = wanted;
         let (key, at) = ((volume, ChunkIndex(block / PER_CHUNK)), to_usize(block % PER_CHUNK));
         for as_of in [AsOf::Now, AsOf::Checkpoint] {
@@ -293,7 +291,7 @@ impl ShardReader {
             };
             let mut bytes = BytesMut::zeroed(BLOCK);
             if view.plan.read_undamaged(&mut bytes)?.is_empty() && crc32c(&bytes) == crc {
-                return Ok(Some(bytes.freeze()));
+                return Ok(Some((bytes.freeze(), view.last_index)));
             }
         }
         Ok(None)
@@ -419,6 +417,9 @@ const PER_CHUNK: u64 = BLOCKS_PER_CHUNK as u64;
 
 /// Hashes the block states and checksums. Omits the slot, which differs between replicas.
 fn digest_of(meta: &ChunkMeta) -> u64 {
+    if meta.crcs.contains(&LOST_BLOCK_CRC) {
+        return ChunkDigest::UNKNOWN;
+    }
     let mut bytes = [0; 4 + 4 * BLOCKS_PER_CHUNK];
     bytes[..2].copy_from_slice(&meta.present.to_le_bytes());
     bytes[2..4].copy_from_slice(&meta.zero.to_le_bytes());

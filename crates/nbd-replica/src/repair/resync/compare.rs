@@ -18,7 +18,7 @@ pub(crate) fn mismatches(theirs: &DigestsAt, mine: &DigestsAt) -> Vec<ChunkIndex
     let mut wrong: Vec<ChunkIndex> = all
         .copied()
         .filter(|chunk| match (their_chunks.get(chunk), my_chunks.get(chunk)) {
-            (Some(their), Some(my)) if their.last_index == my.last_index => their != my,
+            (Some(their), Some(my)) if their.last_index == my.last_index => !their.agrees_with(my),
             // The older version is wrong only if its replica has applied the newer change.
             (Some(their), Some(my)) if their.last_index > my.last_index => {
                 their.last_index <= mine.before

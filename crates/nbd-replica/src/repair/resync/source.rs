@@ -78,6 +78,14 @@ impl ChunkPeers {
     }
 }
 
+/// Another replica's copy of a block.
+#[derive(Debug)]
+pub(crate) struct BlockCopy {
+    pub(crate) data: Bytes,
+    /// The newest entry that changed the block's chunk at that replica.
+    pub(crate) last_index: LogIndex,
+}
+
 /// Reads chunks from a replica on another node. Clones share the connection.
 #[derive(Debug, Clone)]
 pub(crate) struct ChunkSource {
@@ -147,7 +155,7 @@ impl ChunkSource {
     }
 
     /// Starts to fetch chunks, including those with blocks that the source cannot repair.
-    pub(super) async fn fetch_with_damaged(
+    pub(crate) async fn fetch_with_damaged(
         &self,
         chunks: &[ChunkKey],
     ) -> Result<ChunkStream, SourceError> {
@@ -225,7 +233,7 @@ impl ChunkSource {
     pub(crate) async fn blocks(
         &self,
         wanted: &[WantedBlock],
-    ) -> Result<Vec<Option<Bytes>>, SourceError> {
+    ) -> Result<Vec<Option<BlockCopy>>, SourceError> {
         let mut found = Vec::with_capacity(wanted.len());
         for wanted in wanted.chunks(BLOCKS_MAX) {
             let blocks = wanted.iter().map(|wanted| v1::BlockWanted {
@@ -242,12 +250,12 @@ impl ChunkSource {
                     CallRefusal::Malformed("the reply has the wrong number of blocks").into()
                 );
             }
-            let blocks = reply.blocks.into_iter().map(|block| block.data);
-            found.extend(
-                blocks
-                    .zip(wanted)
-                    .map(|(data, wanted)| is_block(&data, wanted.crc).then_some(data)),
-            );
+            found.extend(reply.blocks.into_iter().zip(wanted).map(|(block, wanted)| {
+                // A source of an earlier release ignores `min_last_index`, and reports entry 0.
+                let last_index = LogIndex(block.last_index);
+                let fits = last_index >= wanted.min_last_index && is_block(&block.data, wanted.crc);
+                fits.then_some(BlockCopy { data: block.data, last_index })
+            }));
         }
         Ok(found)
     }

@@ -94,3 +94,32 @@ async fn a_repair_never_gets_a_damaged_chunk() {
     let error = client.fetch_one((volume, ChunkIndex(0))).await.unwrap_err();
     assert!(matches!(error, SourceError::Call(status) if status.code() == Code::DataLoss));
 }
+
+/// Writes a few bytes into the damaged block 1.
+fn write_part(node: &mut Node, volume: VolumeId) {
+    node.seq += 1;
+    node.apply(&encode_write(SESSION, Epoch::FIRST, node.seq, volume, BLOCK + 100, b"newer"));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_damaged_block_that_was_partly_overwritten_is_sent_as_damaged() {
+    let (mut source, volume) = damaged_source().await;
+    let offer = source.offer(1, source.serve().await.0).await;
+    write_part(&mut source, volume);
+    let receiver = Node::new(2);
+    resync(&receiver.driver(0).0, offer).await;
+    assert_eq!(read(&receiver, volume).0, DAMAGED);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_learner_that_lacks_a_chunk_takes_the_damaged_copy_of_the_leader() {
+    let (source, volume) = damaged_source().await;
+    let learner = Node::new(2);
+    resync_from(&source, &learner).await;
+    let (upto, chunks) = (learner.reader.applied(), vec![(volume, ChunkIndex(2))]);
+    learner.checkpoints.discard_chunks(SHARD, upto, chunks).await.unwrap();
+    let address = source.serve().await.0.to_string();
+    let comparer = Comparer { peers: peers(), checkpoints: learner.checkpoints.clone() };
+    assert_eq!(comparer.verify_and_repair(&learner.reader, id(1), &address).await.unwrap(), 0);
+    assert!(read(&learner, volume) == read(&source, volume));
+}
