@@ -163,6 +163,22 @@ groups:
           summary: "The clock of {{ $labels.node }} differs from that of Prometheus by {{ $value | humanizeDuration }}"
           description: Synchronize the clocks with NTP, so that the times in logs agree.
 
+      - alert: CinderblockReloadFailed
+        expr: config_last_reload_successful == 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.node }} cannot reload cluster.toml, and keeps its old configuration"
+          description: The log of the process has the reason and the remedy.
+
+      - alert: CinderblockConfigDiffers
+        expr: count(count_values("digest", config_digest)) > 1
+        for: 1h
+        labels: {severity: warning}
+        annotations:
+          summary: "The processes run {{ $value }} different cluster configurations"
+          description: Copy the same cluster.toml to each machine, and reload its services.
+
   - name: cinderblock-space
     rules:
       - alert: CinderblockSpaceLow

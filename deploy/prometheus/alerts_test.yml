@@ -351,6 +351,24 @@ tests:
               summary: The disk of a has not finished a write for 15s
               description: Its replicas store nothing. Check the kernel log of the machine.
 
+  - name: a failed reload, and a rollout that ends late
+    interval: 1m
+    input_series:
+      - {series: 'config_last_reload_successful{node="a"}', values: '1x80'}
+      - {series: 'config_last_reload_successful{node="b"}', values: '0x70 1x9'}
+      - {series: 'config_digest{node="a"}', values: '4000000001x80'}
+      - {series: 'config_digest{node="b"}', values: '4000000002x70 4000000001x9'}
+    promql_expr_test:
+      - expr: count by (alertname, node) (ALERTS{alertstate="firing", alertname=~".*(Reload|Config).*"})
+        eval_time: 6m
+        exp_samples:
+          - {labels: '{alertname="CinderblockReloadFailed", node="b"}', value: 1}
+      - expr: count(ALERTS{alertstate="firing", alertname="CinderblockConfigDiffers"})
+        eval_time: 62m
+        exp_samples:
+          - {labels: '{}', value: 1}
+      - {expr: 'ALERTS{alertname=~".*(Reload|Config).*"}', eval_time: 75m, exp_samples: []}
+
   - name: clocks that are ahead, behind, and nearly right
     interval: 5s
     input_series:

@@ -5,6 +5,7 @@
 //!  HTTP server   shutdown begins and all responses are sent
 //!  changes       the change completes or fails, even if its client has disconnected
 //!  event streams the client leaves, the operation ends, or shutdown begins
+//!  reloads       shutdown begins
 //!  token file    shutdown begins
 //!  shard count   the nodes have confirmed the number of shards, or shutdown begins
 //! ```
@@ -86,7 +87,9 @@ impl ControlApi {
         };
         let tracer = Tracer::start(&config.trace, service);
         let (readiness, []) = Readiness::new([]);
-        let cluster = Cluster::new(config.cluster, config.deadline);
+        let cluster = Cluster::new(config.live, config.deadline);
+        shutdown
+            .spawn(shutdown.token().run_until_cancelled_owned(cluster.clone().follow_reloads()));
         follow_shard_count(&cluster, &shutdown);
         let name = cluster.config().name().clone();
         let (hosts, ui) = (config.allowed_hosts, config.jaeger_ui);

@@ -17,7 +17,7 @@ use std::time::Duration;
 
 use nbd_model::ShardId;
 use nbd_rpc::{Channels, ShardCountCheck, v1};
-use nbd_service::ClusterConfig;
+use nbd_service::{ClusterConfig, LiveCluster};
 use parking_lot::Mutex;
 
 pub(crate) use self::error::{CallError, Conflict};
@@ -30,7 +30,7 @@ pub(crate) struct Cluster {
 
 #[derive(Debug)]
 struct Inner {
-    config: ClusterConfig,
+    live: LiveCluster,
     deadline: Duration,
     channels: Channels,
     shard_count: ShardCountCheck,
@@ -49,10 +49,11 @@ struct ShardContacts {
 
 impl Cluster {
     /// `deadline` is how long a request may wait for a shard.
-    pub(crate) fn new(config: ClusterConfig, deadline: Duration) -> Self {
+    pub(crate) fn new(live: LiveCluster, deadline: Duration) -> Self {
+        let config = live.current();
         let (channels, discovered) = (Channels::default(), Mutex::default());
         let shard_count = ShardCountCheck::new(config.name().clone(), config.grpc_addresses());
-        Self { inner: Arc::new(Inner { config, deadline, channels, shard_count, discovered }) }
+        Self { inner: Arc::new(Inner { live, deadline, channels, shard_count, discovered }) }
     }
 
     /// Compares the configured number of shards with that of the nodes.
@@ -60,8 +61,24 @@ impl Cluster {
         &self.inner.shard_count
     }
 
-    pub(crate) fn config(&self) -> &ClusterConfig {
-        &self.inner.config
+    /// The configuration that is in effect now.
+    pub(crate) fn config(&self) -> Arc<ClusterConfig> {
+        self.inner.live.current()
+    }
+
+    /// Why the last reload of the configuration failed, if it did.
+    pub(crate) fn reload_error(&self) -> Option<String> {
+        self.inner.live.reload_error()
+    }
+
+    /// Forgets the discovered addresses after each reload, because they may be the old ones.
+    pub(crate) async fn follow_reloads(self) {
+        let mut live = self.inner.live.clone();
+        loop {
+            let config = live.changed().await;
+            self.inner.shard_count.set_nodes(config.grpc_addresses());
+            self.inner.discovered.lock().clear();
+        }
     }
 
     pub(crate) fn deadline(&self) -> Duration {
@@ -70,17 +87,18 @@ impl Cluster {
 
     /// Every shard's number.
     pub(crate) fn shards(&self) -> impl Iterator<Item = ShardId> + use<> {
-        (0..self.inner.config.shard_count().get()).map(ShardId)
+        (0..self.config().shard_count().get()).map(ShardId)
     }
 
     /// The shard that holds the volume of this name.
     pub(crate) fn shard_of(&self, volume: &str) -> ShardId {
-        self.inner.config.shard_map().shard_of(volume.as_bytes())
+        self.config().shard_map().shard_of(volume.as_bytes())
     }
 
     /// The gRPC address of a node that the configuration lists.
     pub(crate) fn configured_address(&self, node: &str) -> Option<String> {
-        let node = self.inner.config.nodes().iter().find(|known| known.name.as_str() == node)?;
+        let config = self.config();
+        let node = config.nodes().iter().find(|known| known.name.as_str() == node)?;
         Some(node.addresses.grpc.to_string())
     }
 
@@ -103,7 +121,7 @@ impl Cluster {
         if let Some(discovered) = self.inner.discovered.lock().get(&shard) {
             discovered.first.iter().chain(&discovered.members).cloned().for_each(&mut add);
         }
-        let config = &self.inner.config;
+        let config = self.config();
         let nodes = config.replicas(shard).iter().filter_map(|name| config.node(name));
         nodes.map(|node| node.addresses.grpc.to_string()).for_each(add);
         contacts

@@ -8,7 +8,7 @@ use std::time::Duration;
 use clap::Parser;
 use nbd_model::limits::{VOLUME_BYTES_MAX, VOLUME_BYTES_MIN, VOLUME_SIZE_MULTIPLE};
 use nbd_service::trace::{self, InvalidTrace};
-use nbd_service::{ByteSize, ClusterConfig, HostPort, HumanDuration, LogFormat};
+use nbd_service::{ByteSize, ClusterConfig, HostPort, HumanDuration, LiveCluster, LogFormat};
 
 use crate::TokenFileError;
 use crate::tokens::Tokens;
@@ -116,7 +116,9 @@ const SHUTDOWN_DEADLINE_MAX: Duration = Duration::from_secs(3600);
 /// Validated settings of one control API.
 #[derive(Debug, Clone)]
 pub struct Config {
+    /// The configuration at the start. Use it only for settings that a reload cannot change.
     pub(crate) cluster: ClusterConfig,
+    pub(crate) live: LiveCluster,
     pub(crate) http: HostPort,
     pub(crate) token_file: Option<PathBuf>,
     pub(crate) allowed_hosts: Vec<HostName>,
@@ -175,6 +177,7 @@ impl Config {
         let (deadline, shutdown_deadline) = (deadline.get(), shutdown_deadline.get());
         let trace = trace::Settings::from_env();
         Ok(Self {
+            live: LiveCluster::fixed(cluster.clone()),
             cluster,
             http,
             token_file,
@@ -184,6 +187,12 @@ impl Config {
             jaeger_ui,
             trace,
         })
+    }
+
+    /// Makes the service follow the reloads of `live`, which must start with the same cluster.
+    #[must_use]
+    pub(crate) fn with_reloads(self, live: LiveCluster) -> Self {
+        Self { live, ..self }
     }
 
     /// Validates the trace variables, for `--check-config`. A normal start only warns about them.

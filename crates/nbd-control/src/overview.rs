@@ -22,6 +22,7 @@ use nbd_service::tasks::TaskSet;
 use nbd_service::trace::in_current_trace;
 
 use self::warnings::clocks::{ClockOffset, RoundTrip};
+use self::warnings::configuration::OwnConfiguration;
 use crate::cluster::{CallError, Cluster};
 use crate::limits::SHARDS_AT_ONCE;
 
@@ -34,6 +35,7 @@ pub(crate) struct Overview {
     pub(crate) nodes: BTreeMap<String, NodeView>,
     /// The configured nodes of each queried shard.
     pub(crate) configured: BTreeMap<ShardId, Vec<String>>,
+    pub(crate) own_configuration: OwnConfiguration,
 }
 
 /// The result of querying one node.
@@ -93,9 +95,11 @@ impl Overview {
         })
         .await;
         let shards: BTreeMap<_, _> = replies.into_iter().collect();
-        let names = |shard| cluster.config().replicas(shard).iter().map(ToString::to_string);
+        let config = cluster.config();
+        let names = |shard| config.replicas(shard).iter().map(ToString::to_string);
         let configured = shards.keys().map(|shard| (*shard, names(*shard).collect())).collect();
-        Self { shards, nodes: BTreeMap::new(), configured }
+        let own_configuration = OwnConfiguration::of(cluster);
+        Self { shards, nodes: BTreeMap::new(), configured, own_configuration }
     }
 
     /// Queries the shards and then their nodes.

@@ -1,13 +1,14 @@
 //! The entry point of `nbd-control`. `nbdctl` also runs it when invoked under that name.
 
 use std::io::{self, Write as _};
+use std::path::PathBuf;
 use std::process::ExitCode;
 
 use anyhow::Context as _;
 use nbd_service::exit::{parse_args, report};
 use nbd_service::shutdown::StopSignals;
 use nbd_service::telemetry::PrometheusHandle;
-use nbd_service::{ClusterConfig, Failure, program};
+use nbd_service::{ClusterConfig, Failure, Reloader, program};
 
 use crate::{Args, Config, ControlApi, StartError};
 
@@ -26,6 +27,7 @@ pub fn main() -> ExitCode {
 pub fn run(args: Args) -> Result<(), Failure> {
     let cluster = ClusterConfig::from_file_or_env(args.cluster.as_deref())?;
     let (log_format, check_config) = (args.log_format, args.check_config);
+    let file = args.cluster.clone();
     let config = Config::new(cluster, args).map_err(Failure::usage)?;
     if check_config {
         config.check_traces().map_err(Failure::usage)?;
@@ -33,11 +35,18 @@ pub fn run(args: Args) -> Result<(), Failure> {
         write!(io::stdout(), "{config}").context("print the configuration")?;
         return Ok(());
     }
-    program::run(log_format, |metrics| serve(config, metrics))
+    program::run(log_format, |metrics| serve(config, file, metrics))
 }
 
 /// The first signal starts a graceful shutdown. A second signal exits immediately.
-async fn serve(config: Config, metrics: PrometheusHandle) -> Result<(), Failure> {
+async fn serve(
+    config: Config,
+    file: Option<PathBuf>,
+    metrics: PrometheusHandle,
+) -> Result<(), Failure> {
+    let reloader = Reloader::install(config.cluster.clone(), file)?;
+    let config = config.with_reloads(reloader.live());
+    reloader.spawn();
     let mut signals = StopSignals::install().context("watch for signals")?;
     let started = tokio::select! {
         started = ControlApi::start(config, metrics) => started,

@@ -20,13 +20,13 @@ mod detour;
 mod routes;
 
 use std::collections::HashMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use nbd_model::{ClusterName, ShardId, Term};
 use nbd_rpc::identity::{node_name, replica_id};
 use nbd_rpc::{CallRefusal, InvalidAddress, Outage, forward_if, is_refusal, reason, v1};
-use nbd_service::ClusterConfig;
-use nbd_service::tasks;
+use nbd_service::{ClusterConfig, LiveCluster, tasks};
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -89,25 +89,23 @@ pub struct ShardStatus {
 }
 
 impl Finder {
-    /// Starts leader discovery for `cluster`. Cancel `stop` only after the last session has ended,
-    /// because closing a session needs a leader. `observer` creates each shard's [`Observer`].
+    /// Starts leader discovery, and follows reloads of `live`. Cancel `stop` only after the last
+    /// session has ended, because closing a session needs a leader. `observer` creates each shard's
+    /// [`Observer`].
     pub fn start(
-        cluster: &ClusterConfig,
+        live: &LiveCluster,
         observer: impl Fn(ShardId) -> Observer,
         stop: &CancellationToken,
     ) -> Self {
         // Use separate connections, so that leader changes never queue behind session traffic.
         let links = NodeChannels::default();
-        let shards = cluster.shard_map().shards();
-        let shards = shards.map(|(shard, nodes)| {
-            let nodes = nodes.iter().filter_map(|name| cluster.node(name));
-            let nodes = nodes.map(|node| ConfiguredNode {
-                node: node.name.clone(),
-                grpc: node.addresses.grpc.to_string(),
-                nbd: node.addresses.nbd.to_string(),
-            });
-            let (nodes, links) = (nodes.collect(), links.clone());
-            ShardFinder::start(cluster.name(), shard, nodes, links, observer(shard), stop)
+        let cluster = live.current();
+        let shards = cluster.shard_map().shards().map(|(shard, _)| {
+            let (nodes, links) = (configured_nodes(&cluster, shard), links.clone());
+            let (task, finder) =
+                ShardTask::new(cluster.name(), shard, nodes, links, observer(shard));
+            tasks::spawn(task.run(Some(live.clone()), stop.clone()));
+            finder
         });
         Self { shards: shards.collect() }
     }
@@ -152,7 +150,7 @@ impl ShardFinder {
         stop: &CancellationToken,
     ) -> Self {
         let (task, finder) = ShardTask::new(cluster, shard, nodes, links, observer);
-        tasks::spawn(task.run(stop.clone()));
+        tasks::spawn(task.run(None, stop.clone()));
         finder
     }
 
@@ -160,6 +158,24 @@ impl ShardFinder {
     #[must_use]
     pub fn route(&self) -> watch::Receiver<Route> {
         self.route.clone()
+    }
+}
+
+fn configured_nodes(cluster: &ClusterConfig, shard: ShardId) -> Vec<ConfiguredNode> {
+    let nodes = cluster.replicas(shard).iter().filter_map(|name| cluster.node(name));
+    let nodes = nodes.map(|node| ConfiguredNode {
+        node: node.name.clone(),
+        grpc: node.addresses.grpc.to_string(),
+        nbd: node.addresses.nbd.to_string(),
+    });
+    nodes.collect()
+}
+
+/// Waits for the next configuration. Never returns without `live`.
+async fn reloaded(live: Option<&mut LiveCluster>) -> Arc<ClusterConfig> {
+    match live {
+        Some(live) => live.changed().await,
+        None => std::future::pending().await,
     }
 }
 
@@ -232,7 +248,7 @@ impl ShardTask {
         (task, finder)
     }
 
-    async fn run(mut self, stop: CancellationToken) {
+    async fn run(mut self, mut live: Option<LiveCluster>, stop: CancellationToken) {
         self.publish();
         loop {
             tokio::select! {
@@ -240,6 +256,10 @@ impl ShardTask {
                 // The channel never closes, because this task holds a sender.
                 Some((source, event)) = self.events.recv() => self.record(&source, event),
                 () = sleep_until(self.detours.next_update()) => {}
+                cluster = reloaded(live.as_mut()) => {
+                    self.configured = configured_nodes(&cluster, self.shard);
+                    self.routes.configure(&self.configured);
+                }
             }
             self.publish();
         }

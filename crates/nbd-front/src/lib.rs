@@ -66,4 +66,4 @@ pub use shard_client::{
     ShardClient, Signal, end_earlier_sessions,
 };
 pub use time::unix_time_ms;
-pub use volumes::{InvalidDefaultSize, VolumesConfig};
+pub use volumes::{InvalidDefaultSize, check_default_size};

@@ -26,8 +26,8 @@ use std::num::NonZeroU32;
 
 use nbd_model::ShardId;
 use nbd_rpc::ShardCountCheck;
-use nbd_service::Shutdown;
 use nbd_service::trace::Tracer;
+use nbd_service::{LiveCluster, Shutdown};
 use nbd_splice::Pipes;
 use tokio::sync::watch;
 
@@ -37,7 +37,6 @@ use crate::metrics::NbdMetrics;
 use crate::route::NbdAddress;
 use crate::sessions::Sessions;
 use crate::shard_client::ShardClient;
-use crate::volumes::VolumesConfig;
 
 pub use connection_limit::ConnectionLimit;
 pub use handover::{
@@ -55,7 +54,8 @@ pub struct Front {
     pub(crate) shard_count_check: Option<ShardCountCheck>,
     /// The shards that this process serves, wherever their leaders are.
     pub(crate) shards: HashMap<ShardId, ShardClient>,
-    pub(crate) volumes: VolumesConfig,
+    /// Read only during handshakes, for the policy on missing volumes.
+    pub(crate) cluster: LiveCluster,
     /// The memory budget for each shard's requests.
     pub(crate) budgets: HashMap<ShardId, ByteBudget>,
     pub(crate) shutdown: Shutdown,
@@ -70,14 +70,13 @@ pub struct Front {
 }
 
 impl Front {
-    /// Serves `shards`, out of the cluster's `shard_count`. Volumes of other shards appear as
+    /// Serves `shards`, out of all shards of `cluster`. Volumes of other shards appear as
     /// unknown. `request_bytes_max` limits the memory of all requests, and each shard has a
     /// guaranteed part. `shutdown` ends every connection.
     #[must_use]
     pub fn new(
-        shard_count: NonZeroU32,
+        cluster: LiveCluster,
         shards: HashMap<ShardId, ShardClient>,
-        volumes: VolumesConfig,
         request_bytes_max: u64,
         shutdown: Shutdown,
     ) -> Self {
@@ -85,10 +84,10 @@ impl Front {
         let budgets = shards.keys().copied().zip(budgets).collect();
         let handover = HandOffController::new(&shutdown);
         Self {
-            shard_count,
+            shard_count: cluster.current().shard_count(),
             shard_count_check: None,
             shards,
-            volumes,
+            cluster,
             budgets,
             shutdown,
             handover,

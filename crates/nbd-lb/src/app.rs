@@ -9,6 +9,7 @@
 //!                answered
 //!  readiness     each shard's leader was reached, or 10 s have passed, or shutdown begins
 //!  shard count   the nodes have confirmed the number of shards, or shutdown begins
+//!  reloads       shutdown begins
 //!  HTTP server   another process has taken over, or shutdown begins; pending responses are sent
 //!  finder        all of the above have ended (a task for each shard, and its watchers)
 //! ```
@@ -30,7 +31,7 @@ use nbd_service::listen::ListenError;
 use nbd_service::tasks::BoxFuture;
 use nbd_service::telemetry::PrometheusHandle;
 use nbd_service::trace::{HttpTraces, Service, Tracer};
-use nbd_service::{Readiness, ReadyLatch, Shutdown, health, trace};
+use nbd_service::{LiveCluster, Readiness, ReadyLatch, Shutdown, health, trace};
 use tokio::sync::watch;
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tracing::{error, info, warn};
@@ -99,10 +100,11 @@ impl LoadBalancer {
         let shutdown = Shutdown::new();
         let undo = shutdown.token().drop_guard();
         let finder_stop = CancellationToken::new();
-        let finder = Finder::start(&config.cluster, ShardMetrics::observer, &finder_stop);
+        let finder = Finder::start(&config.live, ShardMetrics::observer, &finder_stop);
         let finder_stop = finder_stop.drop_guard();
         let cluster = config.cluster.name().clone();
         let shard_count = ShardCountCheck::new(cluster, config.cluster.grpc_addresses());
+        follow_reloads(config.live.clone(), shard_count.clone(), &shutdown);
         let readiness = readiness(&finder, &shard_count, &shutdown);
         let AcquiredSockets { nbd, http, takeover, predecessor } =
             found.acquire(&config, &identity, leaders_reached(&finder)).await?;
@@ -260,9 +262,8 @@ fn front(config: &Config, finder: &Finder, shutdown: &Shutdown) -> Front {
         Some((shard, ShardClient::new(shard, route, None, Arc::clone(&access))))
     });
     let front = Front::new(
-        config.cluster.shard_count(),
+        config.live.clone(),
         shards.collect(),
-        config.volumes,
         config.request_bytes_max.bytes(),
         shutdown.clone(),
     );
@@ -288,6 +289,15 @@ async fn leaders_reached(finder: &Finder) {
 /// How long readiness waits for a shard's leader. One failed shard must not block the clients of
 /// all other shards. 10 s is enough for an election on a loaded machine.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Makes `check` ask the nodes of each reloaded configuration.
+fn follow_reloads(mut live: LiveCluster, check: ShardCountCheck, shutdown: &Shutdown) {
+    shutdown.spawn(shutdown.token().run_until_cancelled_owned(async move {
+        loop {
+            check.set_nodes(live.changed().await.grpc_addresses());
+        }
+    }));
+}
 
 /// Logs whether the nodes have another number of shards, and releases `latch` once they do not.
 fn follow_shard_count(check: &ShardCountCheck, latch: ReadyLatch, shutdown: &Shutdown) {
@@ -357,7 +367,8 @@ mod tests {
         );
         let cluster = ClusterConfig::from_toml(&text, "cluster.toml".as_ref()).unwrap();
         let (stop, shutdown) = (CancellationToken::new(), Shutdown::new());
-        let finder = Finder::start(&cluster, |_| Box::new(|_, _| ()), &stop);
+        let finder =
+            Finder::start(&LiveCluster::fixed(cluster.clone()), |_| Box::new(|_, _| ()), &stop);
         let shard_count = ShardCountCheck::new(cluster.name().clone(), cluster.grpc_addresses());
         let readiness = readiness(&finder, &shard_count, &shutdown);
         tokio::time::sleep(LEADER_TIMEOUT / 2).await;

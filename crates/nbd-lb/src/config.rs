@@ -7,10 +7,10 @@ use std::time::Duration;
 
 use clap::Parser;
 use nbd_front::limits::PROCESS_NAME_BYTES_MAX;
-use nbd_front::{InvalidDefaultSize, VolumesConfig};
+use nbd_front::{InvalidDefaultSize, check_default_size};
 use nbd_model::FormatLevel;
 use nbd_service::trace::{self, InvalidTrace};
-use nbd_service::{ByteSize, ClusterConfig, HostPort, HumanDuration, LogFormat};
+use nbd_service::{ByteSize, ClusterConfig, HostPort, HumanDuration, LiveCluster, LogFormat};
 
 /// Command line of `nbd-lb`. Flags can also be set through the listed environment variables.
 #[derive(Debug, Clone, Parser)]
@@ -117,14 +117,15 @@ fn host_name() -> String {
 /// Validated settings of one load balancer.
 #[derive(Debug, Clone)]
 pub struct Config {
+    /// The configuration at the start. Use it only for settings that a reload cannot change.
     pub(crate) cluster: ClusterConfig,
+    pub(crate) live: LiveCluster,
     pub(crate) name: Arc<str>,
     pub(crate) nbd: HostPort,
     pub(crate) http: HostPort,
     pub(crate) mode: Mode,
     pub(crate) connections_max: u32,
     pub(crate) request_bytes_max: ByteSize,
-    pub(crate) volumes: VolumesConfig,
     pub(crate) takeover: Option<PathBuf>,
     pub(crate) drain_deadline: Duration,
     pub(crate) shutdown_deadline: Duration,
@@ -183,9 +184,10 @@ impl Config {
             return Err(InvalidConfig::Name(name.len()));
         }
         let name = name.into();
-        let volumes = VolumesConfig::new(cluster.volumes())?;
+        check_default_size(cluster.volumes())?;
         let (drain_deadline, shutdown_deadline) = (drain_deadline.get(), shutdown_deadline.get());
         Ok(Self {
+            live: LiveCluster::fixed(cluster.clone()),
             cluster,
             name,
             nbd,
@@ -193,13 +195,18 @@ impl Config {
             mode,
             connections_max,
             request_bytes_max,
-            volumes,
             takeover,
             drain_deadline,
             shutdown_deadline,
             trace: trace::Settings::from_env(),
             level_max: nbd_service::format_level_max(),
         })
+    }
+
+    /// Makes the service follow the reloads of `live`, which must start with the same cluster.
+    #[must_use]
+    pub(crate) fn with_reloads(self, live: LiveCluster) -> Self {
+        Self { live, ..self }
     }
 
     /// Validates the trace variables, for `--check-config`. A normal start only warns about them.

@@ -49,6 +49,7 @@ use nbd_consensus::{GroupError, Role};
 use nbd_front::Route;
 use nbd_log::io::{Disk, DiskLock};
 use nbd_model::{FormatLevel, LogIndex, NodeName, ShardId};
+use nbd_service::cluster::RunningNode;
 use nbd_service::listen::ListenError;
 use nbd_service::tasks::{self, BoxFuture};
 use nbd_service::telemetry::PrometheusHandle;
@@ -195,6 +196,15 @@ impl Replica {
     pub fn format_levels(&self) -> Vec<(ShardId, LogIndex, FormatLevel)> {
         let readers = self.handles.iter().map(GroupHandle::reader);
         readers.map(|reader| (reader.shard(), reader.applied(), reader.format_level())).collect()
+    }
+
+    /// What a reload of the configuration must know about this node.
+    pub(crate) fn running_node(&self) -> RunningNode {
+        let unformed = self.handles.iter().filter(|group| group.reader().formation().is_none());
+        RunningNode {
+            name: self.node.clone(),
+            unformed: unformed.map(GroupHandle::shard).collect(),
+        }
     }
 
     /// Whether every shard can be read and written.

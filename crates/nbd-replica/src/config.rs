@@ -5,10 +5,10 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{CommandFactory as _, Parser};
-use nbd_front::{InvalidDefaultSize, VolumesConfig};
+use nbd_front::{InvalidDefaultSize, check_default_size};
 use nbd_model::{FormatLevel, NodeName, ShardId};
 use nbd_service::trace::{self, InvalidTrace};
-use nbd_service::{ByteSize, ClusterConfig, HumanDuration, LogFormat, NodeAddresses};
+use nbd_service::{ByteSize, ClusterConfig, HumanDuration, LiveCluster, LogFormat, NodeAddresses};
 
 /// Command line of `nbd-replica`. Environment variables can replace the flags.
 #[derive(Debug, Clone, Parser)]
@@ -203,12 +203,13 @@ impl fmt::Display for ReadModeArg {
 /// Validated settings of one node.
 #[derive(Debug, Clone)]
 pub struct Config {
+    /// The configuration at the start. Use it only for settings that a reload cannot change.
     pub(crate) cluster: ClusterConfig,
+    pub(crate) live: LiveCluster,
     pub(crate) node: NodeName,
     pub(crate) listen: NodeAddresses,
     pub(crate) data_dir: PathBuf,
     pub(crate) shards: Vec<ShardId>,
-    pub(crate) volumes: VolumesConfig,
     pub(crate) tuning: Tuning,
     pub(crate) trace: trace::Settings,
     /// The highest format level that the service supports.
@@ -271,25 +272,31 @@ impl Config {
         if shards.is_empty() {
             return Err(InvalidConfig::NoShards(node));
         }
-        let volumes = VolumesConfig::new(cluster.volumes())?;
+        check_default_size(cluster.volumes())?;
         check_sizes(&tuning)?;
         let (name, value) = ("--session-expiry", tuning.session_expiry);
         if value.get() < Duration::from_secs(1) {
             return Err(InvalidConfig::TimeOutOfRange { name, value, allowed: "at least 1s" });
         }
         Ok(Self {
+            live: LiveCluster::fixed(cluster.clone()),
             cluster,
             node,
             listen,
             data_dir,
             shards,
-            volumes,
             tuning,
             trace: trace::Settings::from_env(),
             level_max: nbd_service::format_level_max(),
             isolation_exit: None,
             scrubs_at_start: false,
         })
+    }
+
+    /// Makes the service follow the reloads of `live`, which must start with the same cluster.
+    #[must_use]
+    pub(crate) fn with_reloads(self, live: LiveCluster) -> Self {
+        Self { live, ..self }
     }
 
     /// Validates the tracing variables for `--check-config`. Invalid values do not prevent a start.
@@ -372,9 +379,9 @@ fn check_sizes(tuning: &Tuning) -> Result<(), InvalidConfig> {
 /// Prints the effective settings: the cluster as a `cluster.toml`, then the settings of this node.
 impl fmt::Display for Config {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { cluster, node, listen, data_dir, shards, isolation_exit, .. } = self;
+        let Self { live, node, listen, data_dir, shards, isolation_exit, .. } = self;
         let shards: Vec<_> = shards.iter().map(ToString::to_string).collect();
-        writeln!(f, "# cluster\n{}", cluster.to_toml().trim_end())?;
+        writeln!(f, "# cluster\n{}", live.current().to_toml().trim_end())?;
         writeln!(f, "\n# node {node}")?;
         writeln!(f, "data directory       {}", data_dir.display())?;
         writeln!(f, "shards               {}", shards.join(", "))?;
@@ -431,7 +438,7 @@ mod tests {
     fn a_node_serves_the_shards_it_is_listed_for() {
         let config = config(ONE, "a", Tuning::defaults()).unwrap();
         assert_eq!(config.shards, [ShardId(0)]);
-        assert_eq!(config.volumes, VolumesConfig::new(VolumePolicy::default()).unwrap());
+        assert_eq!(config.cluster.volumes(), VolumePolicy::default());
     }
 
     #[test]

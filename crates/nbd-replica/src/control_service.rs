@@ -21,6 +21,7 @@ use nbd_rpc::v1::NotBegun;
 use nbd_rpc::v1::control_client::ControlClient;
 use nbd_rpc::v1::control_server::{Control, ControlServer};
 use nbd_rpc::{CallRefusal, Channels, MESSAGE_BYTES_MAX, not_begun, v1, with_timeout};
+use nbd_service::LiveCluster;
 use nbd_service::trace::{Incoming, Span, TRACEPARENT, Tracer};
 use nbd_service::workers::spawn_blocking;
 use tonic::metadata::{AsciiMetadataValue, MetadataMap};
@@ -53,8 +54,7 @@ pub(crate) struct ControlParts {
     pub(crate) shards: HashMap<ShardId, ControlShard>,
     /// Provides the status of the node's replicas.
     pub(crate) admin: AdminService,
-    /// The number of shards in the whole cluster.
-    pub(crate) shard_count: u32,
+    pub(crate) cluster: LiveCluster,
     pub(crate) data_dir: PathBuf,
     pub(crate) diagnostics: Diagnostics,
     /// Start time of the process, in milliseconds since 1970.
@@ -328,8 +328,18 @@ impl Control for ControlService {
         };
         let mut shards: Vec<_> = parts.shards.keys().copied().collect();
         shards.sort_unstable();
-        let shard =
-            |id: &ShardId| v1::NodeShard { shard: id.0, status: parts.admin.replica_status(*id) };
+        let cluster = parts.cluster.current();
+        let shard = |id: &ShardId| {
+            let HostedShard { group, hosting, .. } = &parts.shards[id].hosted;
+            let preferred = cluster.preferred_leaders(*id).iter();
+            v1::NodeShard {
+                shard: id.0,
+                status: parts.admin.replica_status(*id),
+                preferred_leaders: preferred.map(ToString::to_string).collect(),
+                declines_leadership: group.status().is_disk_suspect
+                    || hosting.shutdown.has_started(),
+            }
+        };
         // All shards share the disk.
         let space =
             parts.shards.values().next().map(|shard| &shard.hosted.hosting.reservations.space);
@@ -343,7 +353,9 @@ impl Control for ControlService {
             writable_bytes: space.map_or(0, |space| space.available_bytes()),
             shards: shards.iter().map(shard).collect(),
             level_max: parts.identity.level_max.get(),
-            shard_count: parts.shard_count,
+            shard_count: cluster.shard_count().get(),
+            config_digest: cluster.digest(),
+            reload_error: parts.cluster.reload_error().unwrap_or_default(),
         }))
     }
 }

@@ -2,12 +2,13 @@
 //! and so does `nbdctl` when invoked under that name.
 
 use std::io::{self, Write as _};
+use std::path::PathBuf;
 use std::process::ExitCode;
 
 use anyhow::Context;
 use nbd_service::exit::{parse_args, report};
 use nbd_service::telemetry::PrometheusHandle;
-use nbd_service::{ClusterConfig, Failure, program, shutdown};
+use nbd_service::{ClusterConfig, Failure, Reloader, program, shutdown};
 
 use crate::app::last_resort;
 use crate::{Args, Config, Replica};
@@ -32,6 +33,7 @@ pub fn run(args: Args) -> Result<(), Failure> {
         return Ok(());
     }
     let cluster = ClusterConfig::from_file_or_env(args.cluster.as_deref())?;
+    let file = args.cluster.clone();
     let config = Config::new(cluster, args.node, args.data_dir, args.tuning)
         .and_then(|config| config.with_isolation_exit(args.isolation_exit))
         .map_err(Failure::usage)?;
@@ -40,11 +42,17 @@ pub fn run(args: Args) -> Result<(), Failure> {
         write!(io::stdout(), "{config}").context("print the configuration")?;
         return Ok(());
     }
-    program::run(args.log_format, |metrics| serve(config, metrics))
+    program::run(args.log_format, |metrics| serve(config, file, metrics))
 }
 
 /// Runs the node until a signal arrives, or the node fails or is isolated.
-async fn serve(config: Config, metrics: PrometheusHandle) -> Result<(), Failure> {
+async fn serve(
+    config: Config,
+    file: Option<PathBuf>,
+    metrics: PrometheusHandle,
+) -> Result<(), Failure> {
+    let reloader = Reloader::install(config.cluster.clone(), file)?;
+    let config = config.with_reloads(reloader.live());
     let signal = shutdown::wait_for_signal();
     tokio::pin!(signal);
     let replica = tokio::select! {
@@ -54,7 +62,10 @@ async fn serve(config: Config, metrics: PrometheusHandle) -> Result<(), Failure>
             return Ok(());
         }
     };
+    // A SIGHUP during the start takes effect now, when the node knows which shards are formed.
+    let node = || Some(replica.running_node());
     tokio::select! {
+        never = reloader.run(&node) => match never {},
         signal = signal => {
             let signal = signal.context("watch for signals")?;
             tracing::info!(?signal, "stopping");

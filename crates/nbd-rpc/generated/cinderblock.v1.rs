@@ -2170,6 +2170,12 @@ pub struct GetNodeReply {
     /// Earlier releases do not send this.
     #[prost(message, optional, tag = "20")]
     pub facts: ::core::option::Option<NodeFacts>,
+    /// Checksum of the node's cluster configuration. Earlier releases send 0.
+    #[prost(fixed32, tag = "30")]
+    pub config_digest: u32,
+    /// Why the last reload of the configuration failed. Empty if it did not fail.
+    #[prost(string, tag = "31")]
+    pub reload_error: ::prost::alloc::string::String,
 }
 /// What a node has measured. The control API decides which values are a problem.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -2248,6 +2254,12 @@ pub struct NodeShard {
     pub shard: u32,
     #[prost(message, optional, tag = "2")]
     pub status: ::core::option::Option<StatusReply>,
+    /// The shard's preferred leaders in the node's configuration, best first.
+    #[prost(string, repeated, tag = "30")]
+    pub preferred_leaders: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The node is stopping, or recently gave up the shard's leadership because of its disk.
+    #[prost(bool, tag = "31")]
+    pub declines_leadership: bool,
 }
 /// Why the current state does not allow a call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]

@@ -63,6 +63,12 @@ impl ShardCountCheck {
         Self { cluster, answers: Arc::new(Mutex::new(Answers::new(shards))) }
     }
 
+    /// Asks these nodes from now on, unless the number is confirmed. The number of `shards` must
+    /// stay the same.
+    pub fn set_nodes(&self, shards: Vec<Vec<String>>) {
+        self.answers.lock().set_nodes(shards);
+    }
+
     /// Judges the answers so far, without asking.
     ///
     /// # Errors
@@ -148,6 +154,17 @@ impl Answers {
         Self(shards.into_iter().map(|nodes| nodes.into_iter().map(unknown).collect()).collect())
     }
 
+    fn set_nodes(&mut self, shards: Vec<Vec<String>>) {
+        if self.is_confirmed() {
+            return;
+        }
+        for node in std::mem::replace(self, Self::new(shards)).0.into_iter().flatten() {
+            if let Some(count) = node.count {
+                self.record(&node.address, count);
+            }
+        }
+    }
+
     fn record(&mut self, address: &str, count: NonZeroU32) {
         for node in self.0.iter_mut().flatten().filter(|node| node.address == address) {
             node.count = Some(count);
@@ -227,6 +244,19 @@ mod tests {
             assert!(check.check().is_err());
             assert_eq!(check.ask().await.is_ok(), passes, "{differing} nodes differed");
         }
+    }
+
+    #[test]
+    fn a_reload_drops_only_the_answers_of_removed_nodes() {
+        let nodes = |first: &str| vec![vec![first.to_owned()], vec!["n3:1".to_owned()]];
+        let mut refused = answers([3, 0, 0, 2, 2, 2]);
+        refused.set_nodes(nodes("n0:1"));
+        assert!(refused.check().is_err());
+        refused.set_nodes(nodes("new:1"));
+        assert!(refused.check().is_ok() && !refused.is_confirmed());
+        let mut confirmed = answers([2; 6]);
+        confirmed.set_nodes(nodes("new:1"));
+        assert!(confirmed.is_confirmed());
     }
 
     #[test]

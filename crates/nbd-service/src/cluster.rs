@@ -13,6 +13,7 @@
 //! http = "127.0.0.1:11003"
 //! [[shards]]
 //! replicas = ["nbd-1-1"]
+//! preferred_leaders = ["nbd-1-1"]
 //! [volumes]
 //! auto_create = true
 //! default_size = "1GiB"
@@ -31,8 +32,11 @@
 //! Ports are then 10809 (NBD), 7400 (gRPC) and 8080 (HTTP), and a node listens on every interface.
 
 mod address;
+mod change;
 mod error;
+mod live;
 mod raw;
+mod reload;
 #[cfg(test)]
 mod tests;
 
@@ -43,7 +47,10 @@ use std::path::Path;
 use nbd_model::{ClusterName, NodeName, ReplicaId, ShardId, ShardMap};
 
 pub use self::address::{HostPort, InvalidAddress};
+pub use self::change::RunningNode;
 pub use self::error::{ConfigError, ConfigSource, InvalidValue};
+pub use self::live::LiveCluster;
+pub use self::reload::Reloader;
 use crate::exit::Failure;
 use crate::units::ByteSize;
 
@@ -69,6 +76,8 @@ pub struct ClusterConfig {
     name: ClusterName,
     nodes: Vec<NodeConfig>,
     shards: ShardMap,
+    /// One list for each shard.
+    preferred_leaders: Vec<Vec<NodeName>>,
     volumes: VolumePolicy,
 }
 
@@ -205,6 +214,22 @@ impl ClusterConfig {
         self.shards.nodes_of(shard).unwrap_or_default()
     }
 
+    /// The nodes that should lead `shard`, best first. Empty if any node may lead.
+    #[must_use]
+    pub fn preferred_leaders(&self, shard: ShardId) -> &[NodeName] {
+        self.preferred_leaders.get(shard.0 as usize).map_or(&[], Vec::as_slice)
+    }
+
+    /// Takes the preferred leaders from `other`.
+    ///
+    /// # Errors
+    /// A preferred leader is not a replica of its shard here.
+    pub fn with_preferred_leaders_of(self, other: &Self) -> Result<Self, ConfigError> {
+        let lists = self.shards.shards().map(|(shard, _)| other.preferred_leaders(shard).to_vec());
+        let lists = lists.collect();
+        self.with_preferred_leaders(&ConfigSource::Program, lists)
+    }
+
     /// The shards that have a replica on `node`, in ascending order.
     pub fn shards_of(&self, node: &NodeName) -> impl Iterator<Item = ShardId> {
         self.shards.shards_of(node)
@@ -229,6 +254,35 @@ impl ClusterConfig {
         raw::to_toml(self)
     }
 
+    /// A checksum of the settings, with which processes compare their configurations. Comments,
+    /// formatting and the order of `[[nodes]]` do not change it.
+    #[must_use]
+    pub fn digest(&self) -> u32 {
+        raw::digest(self)
+    }
+
+    fn with_preferred_leaders(
+        self,
+        origin: &ConfigSource,
+        preferred_leaders: Vec<Vec<NodeName>>,
+    ) -> Result<Self, ConfigError> {
+        for ((shard, replicas), nodes) in self.shards.shards().zip(&preferred_leaders) {
+            let field = |index: usize| format!("shards[{shard}].preferred_leaders[{index}]");
+            for (index, node) in nodes.iter().enumerate() {
+                if !replicas.contains(node) {
+                    let known: Vec<&str> = replicas.iter().map(NodeName::as_str).collect();
+                    let problem = InvalidValue::NotAReplica(known.join(", "));
+                    return Err(origin.field(field(index), node, problem));
+                }
+                if let Some(earlier) = nodes[..index].iter().position(|other| other == node) {
+                    let problem = InvalidValue::Duplicate(field(earlier));
+                    return Err(origin.field(field(index), node, problem));
+                }
+            }
+        }
+        Ok(Self { preferred_leaders, ..self })
+    }
+
     fn checked(
         origin: &ConfigSource,
         name: ClusterName,
@@ -240,7 +294,8 @@ impl ClusterConfig {
         let shards = ShardMap::new(shards).map_err(|error| origin.shard_map_error(error))?;
         check_replicas(origin, &nodes, &shards)?;
         check_volumes(origin, volumes)?;
-        Ok(Self { name, nodes, shards, volumes })
+        let preferred_leaders = shards.shards().map(|_| Vec::new()).collect();
+        Ok(Self { name, nodes, shards, preferred_leaders, volumes })
     }
 }
 

@@ -5,7 +5,7 @@
 //! belongs in a service.
 //!
 //! - [`cluster`]: [`ClusterConfig`], from `cluster.toml` or the environment, validated before any
-//!   socket opens.
+//!   socket opens. The [`Reloader`] reads the file again on SIGHUP.
 //! - [`units`]: [`ByteSize`] (`64MiB`) and [`HumanDuration`] (`250ms`), for configuration.
 //! - [`format_level`]: the highest format level that this process supports.
 //! - [`telemetry`]: logs to standard error and the Prometheus recorder.
@@ -56,7 +56,8 @@ pub mod units;
 pub mod workers;
 
 pub use cluster::{
-    ClusterConfig, ConfigError, HostPort, InvalidAddress, NodeAddresses, NodeConfig, VolumePolicy,
+    ClusterConfig, ConfigError, HostPort, InvalidAddress, LiveCluster, NodeAddresses, NodeConfig,
+    Reloader, VolumePolicy,
 };
 pub use exit::Failure;
 pub use format_level::format_level_max;

@@ -130,8 +130,8 @@ pub async fn wait_for_signal() -> io::Result<StopSignal> {
     Ok(StopSignals::install()?.next().await)
 }
 
-/// Keeps SIGHUP from ending the process. Tools for log rotation send this signal, and operators
-/// expect a reload from it.
+/// Keeps SIGHUP from ending the process. Tools for log rotation send this signal, also to a service
+/// that has no [`Reloader`](crate::Reloader).
 pub(crate) fn ignore_hangup() -> io::Result<()> {
     ignore(SignalKind::hangup())
 }

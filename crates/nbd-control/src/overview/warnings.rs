@@ -4,6 +4,7 @@
 //! scripts depend on it. A missing measurement, as from an earlier release, causes no warning.
 
 pub(super) mod clocks;
+pub(super) mod configuration;
 mod disks;
 mod links;
 
@@ -18,6 +19,7 @@ impl Overview {
         let mut warnings = Vec::new();
         warnings.extend(links::warnings(self));
         warnings.extend(disks::warnings(self));
+        warnings.extend(configuration::warnings(self));
         warnings.extend(clocks::warnings(self));
         warnings
     }

@@ -6,6 +6,7 @@ mod addresses;
 mod failures;
 mod members;
 mod process;
+mod reload;
 mod resources;
 mod schemathesis;
 mod shard_count;

@@ -516,6 +516,7 @@ impl Control for Node {
                 writable_bytes: 1 << 38,
                 shards: Vec::new(),
                 shard_count: u32::try_from(self.world.lock().shards.len()).unwrap(),
+                ..Default::default()
             })),
             Mode::Hang => std::future::pending().await,
             _ => Err(Status::unavailable("away")),

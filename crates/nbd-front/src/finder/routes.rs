@@ -59,7 +59,7 @@ pub struct View {
 /// The contacts of one shard, and the route derived from their views.
 #[derive(Debug, Clone)]
 pub struct Routes {
-    /// Keyed by address. Configured contacts are never removed.
+    /// Keyed by address. Only a reload removes configured contacts.
     contacts: BTreeMap<String, Contact>,
     route: Route,
     /// The highest [recovery number](Term::recovery) that any view has had.
@@ -89,6 +89,27 @@ impl Routes {
         let contact = || Contact { configured: true, ..Contact::default() };
         let contacts = configured.into_iter().map(|address| (address, contact())).collect();
         Self { contacts, route: Route::default(), recovery: 0 }
+    }
+
+    /// Replaces the configured contacts. A former one stays as long as a view reports it, so that
+    /// a file without the leader does not interrupt clients.
+    pub fn configure(&mut self, nodes: &[ConfiguredNode]) {
+        let reported = self.reported();
+        self.contacts.retain(|address, contact| {
+            let was_configured = std::mem::take(&mut contact.configured);
+            let is_configured = nodes.iter().any(|node| node.grpc == *address);
+            is_configured || !was_configured || reported.contains(address)
+        });
+        for node in nodes {
+            self.contacts.entry(node.grpc.clone()).or_default().configured = true;
+        }
+        let mut excess = self.contacts.len().saturating_sub(CONTACTS_MAX);
+        self.contacts.retain(|_, contact| {
+            let is_dropped = excess > 0 && !contact.configured;
+            excess -= usize::from(is_dropped);
+            !is_dropped
+        });
+        self.update();
     }
 
     #[must_use]
@@ -224,14 +245,16 @@ impl Routes {
         Some(address)
     }
 
+    /// The addresses that open views mention.
+    fn reported(&self) -> BTreeSet<String> {
+        let members = self.open().flat_map(|(_, view)| view.members.iter().chain(&view.leader));
+        members.map(|member| member.grpc.clone()).collect()
+    }
+
     /// Drops learned addresses that no open view mentions. If the views mention none, keeps all
     /// addresses, because they may be the only way to reconnect.
     fn prune_contacts(&mut self) {
-        let reported: BTreeSet<String> = self
-            .open()
-            .flat_map(|(_, view)| view.members.iter().chain(&view.leader))
-            .map(|member| member.grpc.clone())
-            .collect();
+        let reported = self.reported();
         if !reported.is_empty() {
             self.contacts.retain(|address, contact| {
                 contact.configured || contact.open || reported.contains(address)

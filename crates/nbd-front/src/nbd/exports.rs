@@ -67,7 +67,7 @@ pub(super) async fn describe(
         return Err(ExportRefusal::Unknown);
     }
     let name = ExportName::from_bytes(name.as_bytes()).map_err(|_| ExportRefusal::Unknown)?;
-    let size = front.volumes.default_size;
+    let size = front.cluster.current().volumes().default_size.bytes();
     Ok(ExportInfo { name, description: String::new(), size, read_only: false })
 }
 
@@ -97,7 +97,7 @@ fn shard_client<'a>(front: &'a Front, name: &str) -> Option<&'a ShardClient> {
 }
 
 fn may_create(front: &Front, name: &str) -> bool {
-    front.volumes.auto_create
+    front.cluster.current().volumes().auto_create
         && name.len() <= CREATED_NAME_BYTES_MAX
         && !name.chars().any(char::is_control)
 }
@@ -111,7 +111,7 @@ async fn create(
         // The nodes may have started after the last round of questions.
         check.ask().await.map_err(|_| OTHER_SHARD_COUNT)?;
     }
-    let size = front.volumes.default_size;
+    let size = front.cluster.current().volumes().default_size.bytes();
     let (labels, now_ms) = (Labels::new(), unix_time_ms());
     let new = NewVolume { name, size, description: "", labels: &labels, key: None, now_ms };
     let command = command::encode_new_volume(&new).map_err(|_| ExportRefusal::Unknown)?;

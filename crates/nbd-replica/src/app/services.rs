@@ -35,6 +35,7 @@ use crate::members::formation::{
 use crate::members::isolation::{IsolationWatch, WatchedShard};
 use crate::members::join::{GivenUpRecord, MemberWatch, RemovedShards};
 use crate::members::membership_controller::MembershipController;
+use crate::members::preferred_leader::PreferredLeader;
 use crate::members::restart_turns::RestartTurns;
 use crate::members::supersession::SupersessionWatch;
 use crate::members::waker::ControllerWaker;
@@ -75,6 +76,7 @@ pub(super) struct DirectoryIdentity {
 pub(super) struct Services {
     identity: Arc<NodeIdentity>,
     addresses: Addresses,
+    /// From the configuration at the start. A reload cannot change those of an unformed shard.
     founders: Arc<HashMap<ShardId, Founders>>,
     groups: Vec<GroupHandle>,
     checkpoints: CheckpointHandle,
@@ -247,14 +249,10 @@ impl Services {
         group: &GroupHandle,
         resync: &watch::Receiver<Option<ResyncProgress>>,
     ) {
-        let founders = self.founders.get(&group.shard());
-        let nodes = founders.map(|founders| founders.nodes.as_slice()).unwrap_or_default();
-        let others = nodes.iter().filter(|(node, _)| *node != self.identity.node);
         let watch = MemberWatch {
             group: group.clone(),
             identity: Arc::clone(&self.identity),
             peers: Arc::clone(&self.admin_peers),
-            contacts: others.map(|(_, grpc)| grpc.clone()).collect(),
             addresses: self.addresses.clone(),
             comparer: self.comparer.clone(),
             resync: resync.clone(),
@@ -336,8 +334,15 @@ impl Services {
         for group in &self.groups {
             let (node, waker) = (self.identity.node.clone(), controllers[&group.shard()].clone());
             let (turns, stop) = (turns[&group.shard()].clone(), self.stop.clone());
-            self.spawn(MembershipController::new(node, group.clone(), waker, turns, stop).run());
+            let preferred =
+                PreferredLeader::new(Arc::clone(&self.identity), group.clone(), self.addresses());
+            let controller =
+                MembershipController::new(node, group.clone(), waker, turns, preferred, stop);
+            self.spawn(controller.run());
         }
+        let (reloads, stop) =
+            (self.addresses().follow_reloads(self.groups.clone()), self.stop.clone());
+        self.spawn(async move { _ = stop.run_until_cancelled(reloads).await });
         let shard = |group: &GroupHandle| {
             let id = group.shard();
             let founders = self.founders[&id].clone();
@@ -366,7 +371,7 @@ impl Services {
             identity: Arc::clone(&self.identity),
             shards: parts.hosted.into_iter().map(hosted).collect(),
             admin: admin.clone(),
-            shard_count: config.cluster.shard_count().get(),
+            cluster: config.live.clone(),
             data_dir: config.data_dir.clone(),
             started_ms: parts.incarnation / 1_000_000,
             incarnation: parts.incarnation,

@@ -187,12 +187,11 @@ impl<'a> NodeContext<'a> {
         .map_err(StartError::Thread)?;
 
         let (mut handles, mut keepers, mut recovered) = (Vec::new(), Vec::new(), Vec::new());
-        let cluster = Arc::new(config.cluster.clone());
-        let addresses = Addresses::new(Arc::clone(&cluster));
+        let addresses = Addresses::new(config.live.clone());
         let pass_bytes_max = config.tuning.pass_bytes_max();
         for shard in shards {
             let (handle, keeper, mailbox) = handle::mailbox(shard.reader.clone(), pass_bytes_max);
-            let handle = leader_search::start(handle, &cluster, &addresses, &config.node);
+            let handle = leader_search::start(handle, &addresses, &config.node);
             handles.push(handle.clone());
             keepers.push(keeper);
             // Keep the recovered entries until the group sets its own retention.
@@ -353,9 +352,8 @@ impl<'a> NodeContext<'a> {
             checkpoints: checkpoints.clone(),
         };
         let front = Front::new(
-            config.cluster.shard_count(),
+            config.live.clone(),
             clients,
-            config.volumes,
             config.tuning.request_bytes_max.bytes(),
             shutdown.clone(),
         )

@@ -68,6 +68,8 @@ pub(crate) struct GroupStatus {
     pub(crate) voter: bool,
     /// The replica's id if it has lost acknowledged entries, and must join again under a new one.
     pub(crate) outdated: Option<ReplicaId>,
+    /// Whether the replica recently gave up leadership because of its disk.
+    pub(crate) is_disk_suspect: bool,
 }
 
 /// The end of the read lease, in nanoseconds of [`clock`], or 0 without a lease. The group task
@@ -294,6 +296,12 @@ impl GroupHandle {
         self.try_notify(ControlEvent::PeerMoved);
     }
 
+    /// Reports that the configured addresses may have changed. Waits if the mailbox is full,
+    /// because no later event repeats this one.
+    pub(crate) async fn addresses_reloaded(&self) {
+        let _ = self.notify(ControlEvent::PeerMoved).await;
+    }
+
     /// Reports that messages for `peer` were dropped.
     pub(crate) fn unreachable(&self, peer: ReplicaId) {
         self.try_notify(ControlEvent::Unreachable(peer));
@@ -396,6 +404,7 @@ pub(crate) fn mailbox(
         applied: reader.applied(),
         voter: false,
         outdated: None,
+        is_disk_suspect: false,
     });
     let route = watch::Sender::new(Route::default());
     let lease = Arc::new(LeaseCell::default());

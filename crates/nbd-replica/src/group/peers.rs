@@ -7,7 +7,7 @@ use bytes::Bytes;
 use nbd_model::{FormatLevel, NodeName, ReplicaAddresses, ReplicaId, ReplicaInfo, ShardId};
 use nbd_planted::{Fault, is_planted};
 use nbd_rpc::v1::{NodeAddresses, SpaceReport, TraceNote};
-use nbd_service::{ClusterConfig, HostPort};
+use nbd_service::{ClusterConfig, HostPort, LiveCluster};
 use parking_lot::RwLock;
 use tracing::info;
 
@@ -23,7 +23,7 @@ use crate::transport::{PeerAddress, PeerEvents};
 /// Clones share the announced addresses.
 #[derive(Debug, Clone)]
 pub(crate) struct Addresses {
-    cluster: Arc<ClusterConfig>,
+    cluster: LiveCluster,
     /// Holds only nodes with a known identity. The lock is held briefly.
     announced: Arc<RwLock<HashMap<NodeName, Announced>>>,
 }
@@ -40,13 +40,38 @@ struct Announced {
 }
 
 impl Addresses {
-    pub(crate) fn new(cluster: Arc<ClusterConfig>) -> Self {
+    pub(crate) fn new(cluster: LiveCluster) -> Self {
         Self { cluster, announced: Arc::default() }
+    }
+
+    pub(crate) const fn cluster(&self) -> &LiveCluster {
+        &self.cluster
+    }
+
+    /// Makes the `groups` use the addresses of each reloaded configuration. Never returns.
+    pub(crate) async fn follow_reloads(mut self, groups: Vec<GroupHandle>) {
+        let mut old = self.cluster.current();
+        loop {
+            let new = self.cluster.changed().await;
+            self.prefer_changed(&old, &new);
+            for group in &groups {
+                group.addresses_reloaded().await;
+            }
+            old = new;
+        }
+    }
+
+    /// Returns to the configured addresses of the nodes whose entries have changed. An announced
+    /// address was in use only because the old entry failed.
+    fn prefer_changed(&self, old: &ClusterConfig, new: &ClusterConfig) {
+        for (node, announced) in self.announced.write().iter_mut() {
+            announced.in_use &= new.node(node).is_none() || new.node(node) == old.node(node);
+        }
     }
 
     /// Returns the configured gRPC address of a node, as host:port.
     pub(crate) fn configured(&self, node: &NodeName) -> Option<String> {
-        Some(self.cluster.node(node)?.addresses.grpc.to_string())
+        Some(self.cluster.current().node(node)?.addresses.grpc.to_string())
     }
 
     /// Returns the addresses of a node that has moved or is in the configuration.
@@ -54,7 +79,8 @@ impl Addresses {
         if let Some(announced) = self.announced.read().get(node).filter(|it| it.in_use) {
             return Some(announced.addresses.clone());
         }
-        let addresses = &self.cluster.node(node)?.addresses;
+        let cluster = self.cluster.current();
+        let addresses = &cluster.node(node)?.addresses;
         Some(ReplicaAddresses {
             nbd: addresses.nbd.to_string(),
             grpc: addresses.grpc.to_string(),
@@ -199,7 +225,8 @@ mod tests {
         let text = "name = 'demo'\n[[nodes]]\nname = 'n1'\nnbd = 'proxy:1'\ngrpc = 'proxy:2'\n\
                     http = 'proxy:3'\n[[shards]]\nreplicas = ['n1']";
         let cluster = ClusterConfig::from_toml(text, "cluster.toml".as_ref()).unwrap();
-        let (addresses, node) = (Addresses::new(Arc::new(cluster)), "n1".parse().unwrap());
+        let addresses = Addresses::new(LiveCluster::fixed(cluster.clone()));
+        let node = "n1".parse().unwrap();
         let announce = |host| addresses.announce(&node, &at("old"), at(host));
         assert!(!announce("old"));
         assert!(announce("new"));
@@ -210,6 +237,12 @@ mod tests {
         // The next connection announces the same address.
         assert!(announce("new"));
         assert_eq!(addresses.of(&node), Some(at("new")));
+        // Only a reload that changes the node's entry gives the configuration another chance.
+        addresses.prefer_changed(&cluster, &cluster);
+        assert!(!addresses.use_announced(&node));
+        let edited = ClusterConfig::from_toml(&text.replace("proxy", "edited"), "new".as_ref());
+        addresses.prefer_changed(&cluster, &edited.unwrap());
+        assert!(addresses.use_announced(&node));
         // The node moves back.
         assert!(announce("old"));
         assert_eq!(addresses.of(&node), Some(at("proxy")));

@@ -479,9 +479,10 @@ impl GroupTask {
 
     /// Reloads the member list and passes it to the transport.
     fn reload_members(&mut self) {
-        self.members = self.parts.addresses.resolve(self.parts.reader.replicas());
+        let mut members = self.parts.reader.replicas();
         self.newcomers.forget_below(self.next_replica());
-        self.members.extend(self.newcomers.iter().cloned());
+        members.extend(self.newcomers.iter().cloned());
+        self.members = self.parts.addresses.resolve(members);
         self.routed = None;
         let peers = peer_addresses(&self.members);
         self.parts.transport.set_peers(self.shard, self.parts.replica_id, peers);
@@ -502,6 +503,7 @@ impl GroupTask {
             applied: summary.applied,
             voter: summary.voter,
             outdated: self.parts.replica.is_outdated().then_some(self.parts.replica_id),
+            is_disk_suspect: self.parts.replica.is_disk_suspect(),
         };
         let changed = self.mailbox.status.send_if_modified(|status| {
             let changed = *status != now;

@@ -44,7 +44,7 @@ use crate::sessions::hosted::Attachments;
 pub(crate) use self::leader::{AdminLeader, find_leader, not_leader};
 #[cfg(test)]
 pub(crate) use self::rules::tests::status_at;
-pub(crate) use self::rules::{avoided, best_transfer_target};
+pub(crate) use self::rules::{avoided, best_transfer_target, can_take_over};
 
 /// Timeout of a forwarded call.
 const FORWARD_DEADLINE: Duration = Duration::from_secs(10);

@@ -195,8 +195,6 @@ pub(crate) struct MemberWatch {
     pub(crate) group: GroupHandle,
     pub(crate) identity: Arc<NodeIdentity>,
     pub(crate) peers: Arc<AdminPeers>,
-    /// The gRPC addresses of the shard's other configured nodes, as host:port.
-    pub(crate) contacts: Vec<String>,
     pub(crate) addresses: Addresses,
     pub(crate) comparer: Comparer,
     pub(crate) resync: watch::Receiver<Option<ResyncProgress>>,
@@ -419,8 +417,12 @@ impl MemberWatch {
         let known = self.addresses.resolve(self.group.reader().replicas());
         let known = known.iter().filter(|info| info.node != self.identity.node);
         let known = known.map(|info| info.addresses.grpc.clone());
+        let cluster = self.addresses.cluster().current();
+        let configured = cluster.replicas(self.group.shard()).iter();
+        let configured = configured.filter(|node| **node != self.identity.node);
+        let configured = configured.filter_map(|node| self.addresses.configured(node));
         let mut others = Vec::new();
-        for grpc in leader.into_iter().chain(known).chain(self.contacts.iter().cloned()) {
+        for grpc in leader.into_iter().chain(known).chain(configured) {
             if !others.contains(&grpc) {
                 others.push(grpc);
             }

@@ -2,7 +2,8 @@
 //! replica. The shard's log records replacements and cordons, so that the next leader can continue.
 //!
 //! A leader transfers leadership if it is cordoned, is being replaced or has a full disk. Attempts
-//! are rate-limited, because nothing commits during a transfer.
+//! are rate-limited, because nothing commits during a transfer. Without such a reason, it transfers
+//! leadership to a [preferred node](super::preferred_leader), if there is one.
 //!
 //! If checkpoints run out of space, a replica keeps the rest of its log for commands that free
 //! space. As the leader, it would block all other writes. It transfers leadership only while a
@@ -22,6 +23,7 @@ use tracing::{info, warn};
 use crate::disk::space::ledger::FullLogs;
 use crate::group::handle::GroupHandle;
 use crate::members::admin_service::{AdminLeader, best_transfer_target};
+use crate::members::preferred_leader::PreferredLeader;
 use crate::members::restart_turns::RestartTurns;
 use crate::members::waker::ControllerWaker;
 
@@ -30,6 +32,10 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// Timeout of a leadership transfer. Slightly longer than the election timeout, after which Raft
 /// aborts the transfer.
 const TRANSFER_TIMEOUT: Duration = crate::config::RAFT_TICK.saturating_mul(14);
+
+/// How long to wait for a transfer to a preferred node. A transfer that merely ends late must not
+/// count against the node.
+const PREFERRED_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Initial delay after a failed transfer. Doubles each time, because a transfer blocks commits.
 const RETRY_MIN: Duration = Duration::from_secs(2);
@@ -77,6 +83,7 @@ pub(crate) struct MembershipController {
     group: GroupHandle,
     waker: ControllerWaker,
     turns: RestartTurns,
+    preferred: PreferredLeader,
     stop: CancellationToken,
     backoff: Backoff,
     /// When a replacement became blocked.
@@ -91,6 +98,7 @@ impl MembershipController {
         group: GroupHandle,
         waker: ControllerWaker,
         turns: RestartTurns,
+        preferred: PreferredLeader,
         stop: CancellationToken,
     ) -> Self {
         Self {
@@ -98,6 +106,7 @@ impl MembershipController {
             group,
             waker,
             turns,
+            preferred,
             stop,
             backoff: Backoff::new(),
             blocked_since: None,
@@ -117,9 +126,16 @@ impl MembershipController {
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut last_term = None;
         loop {
-            let Ok(term) = route.wait_for(|now| now.serving).await.map(|route| route.term) else {
-                return;
-            };
+            // Copy the route, so that the group task does not wait for this task's lock.
+            let now = route.borrow_and_update().clone();
+            self.preferred.observe(&now);
+            if !now.serving {
+                if route.changed().await.is_err() {
+                    return;
+                }
+                continue;
+            }
+            let term = now.term;
             self.turns.leads(term);
             if last_term.replace(term) != Some(term) {
                 self.backoff.begin_term(Instant::now());
@@ -200,7 +216,7 @@ impl MembershipController {
         let full = self.group.space().full_logs();
         let Some(why) = self.transfer_reason(replaced, &full) else {
             self.backoff.forget_failures(Instant::now());
-            return;
+            return self.transfer_to_preferred().await;
         };
         if !self.backoff.is_due(Instant::now()) {
             return;
@@ -231,6 +247,19 @@ impl MembershipController {
             } else {
                 info!(%shard, %to, ?wait, "leadership transfer timed out");
             }
+        }
+    }
+
+    async fn transfer_to_preferred(&mut self) {
+        let Some(to) = self.preferred.successor().await else { return };
+        let (shard, mut route) = (self.group.shard(), self.group.route());
+        info!(%shard, %to, "transferring leadership to a preferred node");
+        if self.group.transfer(to).await.is_err() {
+            return;
+        }
+        let elsewhere = |route: &Route| !route.serving;
+        if tokio::time::timeout(PREFERRED_TIMEOUT, route.wait_for(elsewhere)).await.is_err() {
+            warn!(%shard, %to, "leadership transfer to a preferred node timed out");
         }
     }
 }

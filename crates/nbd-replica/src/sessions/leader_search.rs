@@ -16,15 +16,13 @@
 //!
 //! The task exits when the shard's group stops permanently.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use nbd_front::finder::{ConfiguredNode, send_changed};
 use nbd_front::{NodeChannels, Route, ShardFinder};
 use nbd_model::{NodeName, ReplicaAddresses};
 use nbd_planted::{Fault, is_planted};
-use nbd_service::ClusterConfig;
-use nbd_service::tasks;
+use nbd_service::{LiveCluster, tasks};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tracing::info;
@@ -38,7 +36,6 @@ const LEADERLESS_MAX: Duration = Duration::from_secs(1);
 #[derive(Debug)]
 struct LeaderSearch {
     group: GroupHandle,
-    cluster: Arc<ClusterConfig>,
     addresses: Addresses,
     node: NodeName,
 }
@@ -48,19 +45,10 @@ struct RouteClosed;
 
 /// Starts the search task. Returns a handle whose [`GroupHandle::client_route`] includes the search
 /// results.
-pub(crate) fn start(
-    group: GroupHandle,
-    cluster: &Arc<ClusterConfig>,
-    addresses: &Addresses,
-    node: &NodeName,
-) -> GroupHandle {
+pub(crate) fn start(group: GroupHandle, addresses: &Addresses, node: &NodeName) -> GroupHandle {
     let (sender, client_route) = watch::channel(group.route().borrow().clone());
-    let search = LeaderSearch {
-        group: group.clone(),
-        cluster: Arc::clone(cluster),
-        addresses: addresses.clone(),
-        node: node.clone(),
-    };
+    let search =
+        LeaderSearch { group: group.clone(), addresses: addresses.clone(), node: node.clone() };
     tasks::spawn(search.run(sender));
     group.with_client_route(client_route)
 }
@@ -68,14 +56,16 @@ pub(crate) fn start(
 impl LeaderSearch {
     async fn run(self, client_route: watch::Sender<Route>) {
         let mut own = self.group.route();
-        while self.follow(&mut own, &client_route).await.is_ok() {}
+        let mut live = self.addresses.cluster().clone();
+        while self.follow(&mut own, &mut live, &client_route).await.is_ok() {}
     }
 
     /// Publishes the replica's own route. While that route has no leader, publishes the leader that
-    /// other nodes report.
+    /// other nodes report. A reload ends the search, so that the next one asks the new nodes.
     async fn follow(
         &self,
         own: &mut watch::Receiver<Route>,
+        live: &mut LiveCluster,
         client_route: &watch::Sender<Route>,
     ) -> Result<(), RouteClosed> {
         let now = own.borrow_and_update().clone();
@@ -90,14 +80,18 @@ impl LeaderSearch {
         }
         let nodes = self.other_nodes();
         if nodes.is_empty() || is_planted(Fault::RemovedReplicaStrandsClients) {
-            return own.wait_for(led).await.map(|_| ()).map_err(|_| RouteClosed);
+            return tokio::select! {
+                known = own.wait_for(led) => known.map(|_| ()).map_err(|_| RouteClosed),
+                _ = live.changed() => Ok(()),
+            };
         }
         let shard = self.group.shard();
         info!(%shard, nodes = nodes.len(), "no leader is known here: asking the other nodes");
         let stop = CancellationToken::new();
         let _stopped = stop.clone().drop_guard();
-        let (cluster, links) = (self.cluster.name(), NodeChannels::default());
-        let finder = ShardFinder::start(cluster, shard, nodes, links, Box::new(|_, _| ()), &stop);
+        let (cluster, links) = (live.current(), NodeChannels::default());
+        let finder =
+            ShardFinder::start(cluster.name(), shard, nodes, links, Box::new(|_, _| ()), &stop);
         let mut found = finder.route();
         loop {
             let leader = found.borrow_and_update().clone();
@@ -110,13 +104,15 @@ impl LeaderSearch {
             tokio::select! {
                 known = own.wait_for(led) => return known.map(|_| ()).map_err(|_| RouteClosed),
                 _ = found.changed() => {}
+                _ = live.changed() => return Ok(()),
             }
         }
     }
 
     /// Returns the nodes that may know the leader: the configured nodes and the known members.
     fn other_nodes(&self) -> Vec<ConfiguredNode> {
-        let configured = self.cluster.replicas(self.group.shard()).iter();
+        let cluster = self.addresses.cluster().current();
+        let configured = cluster.replicas(self.group.shard()).iter();
         let mut nodes: Vec<_> = configured
             .filter_map(|name| {
                 let ReplicaAddresses { grpc, nbd, .. } = self.addresses.of(name)?;

@@ -56,6 +56,9 @@ pub enum InvalidValue {
     /// A replica is on an undefined node. Holds the list of defined nodes.
     #[error("no such node; the nodes are {0}")]
     UnknownNode(String),
+    /// A preferred leader has no replica of its shard. Holds the list of the shard's nodes.
+    #[error("not a replica of this shard; its replicas are {0}")]
+    NotAReplica(String),
     #[error(transparent)]
     Size(UnitError),
     #[error("use a multiple of 512 bytes, from {VOLUME_BYTES_MIN} to {VOLUME_BYTES_MAX}")]

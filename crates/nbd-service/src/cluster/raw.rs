@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::ffi::OsString;
 use std::str::FromStr;
 
+use nbd_model::checksum::crc32c;
 use nbd_model::{NodeName, ShardId};
 use serde::{Deserialize, Serialize};
 
@@ -45,6 +46,9 @@ struct RawNode {
 #[serde(deny_unknown_fields)]
 struct RawShard {
     replicas: Vec<String>,
+    /// Omitted if empty, because earlier releases refuse unknown keys.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    preferred_leaders: Vec<String>,
 }
 
 #[derive(Debug, Deserialize, Serialize)]
@@ -70,10 +74,12 @@ pub(super) fn from_toml(text: &str, origin: &ConfigSource) -> Result<ClusterConf
     let name = parse_name(origin, "name", &raw.name)?;
     let nodes = (0..).zip(&raw.nodes).map(|(index, node)| parse_node(origin, index, node));
     let nodes = nodes.collect::<Result<Vec<_>, _>>()?;
+    let preferred_leaders = parse_preferred_leaders(origin, &raw.shards)?;
     let shards = raw.shards.into_iter().map(|shard| shard.replicas).collect::<Vec<_>>();
     let shards = parse_shards(origin, &shards)?;
     let RawVolumes { auto_create, default_size } = raw.volumes;
-    ClusterConfig::checked(origin, name, nodes, shards, VolumePolicy { auto_create, default_size })
+    ClusterConfig::checked(origin, name, nodes, shards, VolumePolicy { auto_create, default_size })?
+        .with_preferred_leaders(origin, preferred_leaders)
 }
 
 /// Returns the number and text of the line at byte `offset`, so that an error shows field and
@@ -118,6 +124,17 @@ fn parse_shards(
         replicas.iter().map(|name| parse_name(origin, &field, name)).collect()
     };
     (0..).map(ShardId).zip(shards).map(names).collect()
+}
+
+fn parse_preferred_leaders(
+    origin: &ConfigSource,
+    shards: &[RawShard],
+) -> Result<Vec<Vec<NodeName>>, ConfigError> {
+    let names = |(index, shard): (usize, &RawShard)| {
+        let field = format!("shards[{index}].preferred_leaders");
+        shard.preferred_leaders.iter().map(|name| parse_name(origin, &field, name)).collect()
+    };
+    shards.iter().enumerate().map(names).collect()
 }
 
 fn parse_name<N>(origin: &ConfigSource, field: &str, text: &str) -> Result<N, ConfigError>
@@ -188,16 +205,34 @@ fn nodes_by_host_name(shards: &[Vec<NodeName>]) -> Vec<NodeConfig> {
 }
 
 pub(super) fn to_toml(cluster: &ClusterConfig) -> String {
+    toml::to_string(&to_raw(cluster)).expect("strings, lists and booleans always serialize")
+}
+
+/// Releases must agree on the digest, so a new key must be omitted while it has its default. JSON
+/// is hashed, because its compact form does not depend on the version of a library.
+pub(super) fn digest(cluster: &ClusterConfig) -> u32 {
+    let mut raw = to_raw(cluster);
+    raw.nodes.sort_by(|one, other| one.name.cmp(&other.name));
+    let json = serde_json::to_vec(&raw).expect("strings, lists and booleans always serialize");
+    crc32c(&json)
+}
+
+fn to_raw(cluster: &ClusterConfig) -> RawCluster {
     let node = |node: &NodeConfig| RawNode {
         name: node.name.to_string(),
         nbd: node.addresses.nbd.to_string(),
         grpc: node.addresses.grpc.to_string(),
         http: node.addresses.http.to_string(),
     };
-    let shard = |(_, replicas): (ShardId, &[NodeName])| RawShard {
+    let shard = |(shard, replicas): (ShardId, &[NodeName])| RawShard {
         replicas: replicas.iter().map(NodeName::to_string).collect(),
+        preferred_leaders: cluster
+            .preferred_leaders(shard)
+            .iter()
+            .map(NodeName::to_string)
+            .collect(),
     };
-    let raw = RawCluster {
+    RawCluster {
         name: cluster.name.to_string(),
         nodes: cluster.nodes.iter().map(node).collect(),
         shards: cluster.shards.shards().map(shard).collect(),
@@ -205,6 +240,5 @@ pub(super) fn to_toml(cluster: &ClusterConfig) -> String {
             auto_create: cluster.volumes.auto_create,
             default_size: cluster.volumes.default_size,
         },
-    };
-    toml::to_string(&raw).expect("strings, lists and booleans always serialize")
+    }
 }

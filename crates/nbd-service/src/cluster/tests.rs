@@ -3,7 +3,7 @@ use std::ffi::OsString;
 
 use super::*;
 
-const DEMO: &str = r#"name = "demo"
+pub(super) const DEMO: &str = r#"name = "demo"
 [[nodes]]
 name = "nbd-1-1"
 nbd = "127.0.0.1:11001"
@@ -23,11 +23,11 @@ auto_create = false
 default_size = "64MiB"
 "#;
 
-fn parse(text: &str) -> Result<ClusterConfig, ConfigError> {
+pub(super) fn parse(text: &str) -> Result<ClusterConfig, ConfigError> {
     ClusterConfig::from_toml(text, Path::new("cluster.toml"))
 }
 
-fn node(name: &str) -> NodeName {
+pub(super) fn node(name: &str) -> NodeName {
     name.parse().unwrap()
 }
 
@@ -206,4 +206,50 @@ fn addresses_take_names_and_both_ip_families() {
     ] {
         assert_eq!(text.parse::<HostPort>(), Err(problem), "{text:?}");
     }
+}
+
+/// [`DEMO`] with `list` as the preferred leaders of shard 0.
+fn preferring(list: &str) -> Result<ClusterConfig, ConfigError> {
+    parse(&DEMO.replacen("[[shards]]", &format!("[[shards]]\npreferred_leaders = {list}"), 1))
+}
+
+#[test]
+fn preferred_leaders_are_distinct_replicas_of_their_shard() {
+    let cluster = preferring("['nbd-1-2', 'nbd-1-1']").unwrap();
+    assert_eq!(cluster.preferred_leaders(ShardId(0)), [node("nbd-1-2"), node("nbd-1-1")]);
+    assert_eq!(cluster.preferred_leaders(ShardId(1)), []);
+    assert_eq!(parse(&cluster.to_toml()).unwrap(), cluster);
+    assert_eq!(parse(DEMO).unwrap().with_preferred_leaders_of(&cluster).unwrap(), cluster);
+    assert!(!preferring("[]").unwrap().to_toml().contains("preferred"));
+    for (list, expected) in [
+        (
+            "['x']",
+            "preferred_leaders[0] = x: not a replica of this shard; its replicas are nbd-1-1",
+        ),
+        ("['nbd-1-1', 'nbd-1-1']", "the same value as shards[0].preferred_leaders[0]"),
+        ("['no name']", "shards[0].preferred_leaders = \"no name\""),
+        ("'nbd-1-1'", "expected a sequence"),
+    ] {
+        let error = preferring(list).unwrap_err().to_string();
+        assert!(error.contains(expected), "{error}");
+    }
+}
+
+#[test]
+fn the_digest_depends_on_the_settings_and_not_on_their_form() {
+    let digest = |text: &str| parse(text).unwrap().digest();
+    assert_eq!(digest(DEMO), 1_816_825_454, "releases must agree on the digest");
+    let mut reordered = parse(DEMO).unwrap();
+    reordered.nodes.reverse();
+    for same in [
+        format!("\u{feff}# comment\n{DEMO}").replace('\n', "\r\n"),
+        DEMO.replace('"', "'").replace(" = ", "=").replace("64MiB", "65536KiB"),
+        reordered.to_toml(),
+    ] {
+        assert_eq!(digest(&same), digest(DEMO), "{same}");
+    }
+    for (from, to) in [("11003", "11004"), ("false", "true"), ("64MiB", "32MiB")] {
+        assert_ne!(digest(&DEMO.replace(from, to)), digest(DEMO), "{from}");
+    }
+    assert_ne!(preferring("['nbd-1-1']").unwrap().digest(), digest(DEMO));
 }

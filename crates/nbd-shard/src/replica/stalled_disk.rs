@@ -264,6 +264,13 @@ impl DiskMonitor {
         self.ticks_since_stall = self.ticks_since_stall.saturating_add(1);
     }
 
+    /// Whether an earlier transfer still makes the rules slower to react.
+    const fn is_suspect(&self) -> bool {
+        let has_stalled =
+            self.stall_timeout > STALL_TICKS && self.ticks_since_stall < STALL_RESET_TICKS;
+        has_stalled || self.cooldown > 0
+    }
+
     /// A tick passed while this replica does not lead.
     fn tick_idle(&mut self) {
         self.advance_counters();
@@ -319,6 +326,13 @@ impl DiskMonitor {
 }
 
 impl<R> ShardReplica<R> {
+    /// Whether this replica recently gave up leadership because of its disk. If it led again, it
+    /// would tolerate the same problem for longer.
+    #[must_use]
+    pub const fn is_disk_suspect(&self) -> bool {
+        self.disk.is_suspect()
+    }
+
     /// Handles a tick, and transfers leadership if only this replica's disk delays clients.
     pub(super) fn monitor_disk(&mut self, now: Timestamp, actions: &mut Actions<R>) {
         if !self.leads() || is_planted(Fault::HungLeaderStays) {

@@ -374,3 +374,17 @@ fn the_lost_majority_never_gets_clients_after_a_recovery() {
     assert_eq!(routes.route(), &to(recovered, 1, &address(1)));
     assert!(routes.servers(&[]).iter().all(|server| server.node == member(1).node));
 }
+
+#[test]
+fn a_reload_replaces_the_configured_contacts_and_keeps_a_reported_leader() {
+    let (mut routes, new) = (routes(), [configured(4, "new:1", "new:2")]);
+    let mut unanswered = routes.clone();
+    unanswered.configure(&new);
+    assert_eq!(unanswered.contacts().collect::<Vec<_>>(), ["new:1"]);
+
+    routes.record_view(&address(3), view(3, 2, Some(3)));
+    let route = routes.route().clone();
+    routes.configure(&new);
+    assert!(routes.is_confirmed() && routes.contacts().any(|contact| contact == "new:1"));
+    assert_eq!(*routes.route(), route);
+}

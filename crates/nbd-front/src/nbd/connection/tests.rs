@@ -3,7 +3,6 @@
 mod stale_writes;
 
 use std::collections::HashMap;
-use std::num::NonZeroU32;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
@@ -13,7 +12,7 @@ use nbd_model::{
 };
 use nbd_proto::{ExportInfo, ReplyStyle, encode_request};
 use nbd_service::trace::Context;
-use nbd_service::{ByteSize, Shutdown, VolumePolicy};
+use nbd_service::{ClusterConfig, LiveCluster, Shutdown};
 use nbd_session::{Query, QueryId};
 use parking_lot::Mutex;
 use socket2::{SockFilter, SockRef};
@@ -28,7 +27,6 @@ use crate::attachment::{AttachmentEvent, BudgetShare, ReservedMutation};
 use crate::local::{AttachRequest, BoxFuture, LocalAttachment, LocalReplica};
 use crate::route::{LeaderAddress, Route, RunError};
 use crate::shard_client::{ClientInfo, ClusterAccess, NodeChannels, ShardClient};
-use crate::volumes::VolumesConfig;
 
 const SHARD: ShardId = ShardId(0);
 
@@ -246,11 +244,13 @@ impl Fixture {
         };
         let shards =
             [shard(SHARD, &route, &leader), shard(OTHER_SHARD, &other_route, &other_leader)];
-        let policy = VolumePolicy { default_size: ByteSize::new(1 << 30), auto_create: true };
+        let text = "name = 'demo'\n\
+                    nodes = [{name = 'n', nbd = 'n:1', grpc = 'n:2', http = 'n:3'}]\n\
+                    shards = [{replicas = ['n']}, {replicas = ['n']}]";
+        let cluster = ClusterConfig::from_toml(text, "cluster.toml".as_ref()).unwrap();
         let front = Arc::new(Front::new(
-            NonZeroU32::new(2).unwrap(),
+            LiveCluster::fixed(cluster),
             HashMap::from(shards),
-            VolumesConfig::new(policy).unwrap(),
             64 << 20,
             shutdown,
         ));

@@ -231,10 +231,13 @@ pub(crate) fn best_transfer_target(
     avoided: &BTreeSet<ReplicaId>,
 ) -> Option<ReplicaId> {
     let best = successor(status, avoided).ok()?;
+    (can_take_over(status, best) && !avoided.contains(&best)).then_some(best)
+}
+
+/// Whether `replica` is a live voter that has caught up.
+pub(crate) fn can_take_over(status: &RaftStatus, replica: ReplicaId) -> bool {
     let lag = |peer: &PeerStatus| status.committed.0.saturating_sub(peer.matched.0);
-    let caught_up =
-        live_voters(status).any(|peer| peer.replica == best && lag(peer) <= TRANSFER_LAG_MAX);
-    (caught_up && !avoided.contains(&best)).then_some(best)
+    live_voters(status).any(|peer| peer.replica == replica && lag(peer) <= TRANSFER_LAG_MAX)
 }
 
 /// The members on cordoned nodes.

@@ -227,7 +227,9 @@ mod loopback {
                 removed: RemovedShards::default(),
                 scrub: ScrubState::default(),
                 is_new_node: true,
-                addresses: crate::group::peers::Addresses::new(Arc::new(cluster.unwrap())),
+                addresses: crate::group::peers::Addresses::new(nbd_service::LiveCluster::fixed(
+                    cluster.unwrap(),
+                )),
                 checkpoints: checkpoints.clone(),
             });
             let server = nbd_rpc::server().add_service(AdminServer::new(service));

@@ -255,7 +255,8 @@ fn addresses(name: &str, grpc: impl std::fmt::Display) -> Addresses {
         "name = 'test'\n[[nodes]]\nname = '{name}'\nnbd = '127.0.0.1:1'\ngrpc = '{grpc}'\n\
          http = '127.0.0.1:2'\n[[shards]]\nreplicas = ['{name}']"
     );
-    Addresses::new(Arc::new(ClusterConfig::from_toml(&text, "cluster.toml".as_ref()).unwrap()))
+    let cluster = ClusterConfig::from_toml(&text, "cluster.toml".as_ref()).unwrap();
+    Addresses::new(nbd_service::LiveCluster::fixed(cluster))
 }
 
 fn peers() -> Arc<ChunkPeers> {

@@ -84,6 +84,21 @@ fn disks_that_hang_in_turn_move_leadership_less_and_less_often() {
 }
 
 #[test]
+fn a_disk_is_suspect_until_its_rules_react_as_fast_as_before() {
+    for (own, minutes) in [(NEVER, 60), (40, 10)] {
+        let mut leader = Leader::new();
+        assert!(leader.run(MINUTE, 0, 0).is_none() && !leader.disk.is_suspect());
+        assert!(leader.run(MINUTE, own, 0).is_some());
+        for _ in 1..minutes * MINUTE {
+            leader.disk.tick_idle();
+            assert!(leader.disk.is_suspect());
+        }
+        (0..2).for_each(|_| leader.disk.tick_idle());
+        assert!(!leader.disk.is_suspect());
+    }
+}
+
+#[test]
 fn reads_that_hang_move_leadership_less_and_less_often() {
     let mut leader = Leader::new();
     for expected in [80, 160, 320, 640] {

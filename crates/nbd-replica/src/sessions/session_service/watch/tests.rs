@@ -85,7 +85,11 @@ impl Fixture {
         let moved = cluster(&moved.replace("127.0.0.1:1", "127.0.0.1:11"));
         let stop = CancellationToken::new();
         let server = nbd_rpc::server()
-            .add_service(service(cluster_name(), shards, Some(Addresses::new(Arc::new(moved)))))
+            .add_service(service(
+                cluster_name(),
+                shards,
+                Some(Addresses::new(nbd_service::LiveCluster::fixed(moved))),
+            ))
             .serve_with_incoming_shutdown(
                 nbd_rpc::incoming(listener),
                 stop.clone().cancelled_owned(),
