@@ -15,9 +15,11 @@ missing, the script skips the check and prints what to install.
 | kubernetes | Python packages kubernetes-validate and PyYAML | each manifest fits the schema of each Kubernetes version named here, strictly; labels, ports, names and shards are consistent |
 | nbdctl | Python package PyYAML | in each container, the variables of nbdctl name the control API and an NBD server |
 | systemd | systemd-analyze (Debian: systemd) | the units are valid |
+| keepalived | keepalived | the example configuration is valid |
 """
 
 import argparse
+import getpass
 import json
 import pathlib
 import re
@@ -31,6 +33,9 @@ DEPLOY = ROOT / "deploy"
 
 # The oldest version that supports StatefulSet ordinals, and a newer one.
 KUBERNETES_VERSIONS = ["1.31", "1.33"]
+
+# The flag of a network interface that supports multicast.
+IFF_MULTICAST = 0x1000
 
 
 class Skip(Exception):
@@ -313,7 +318,7 @@ def check_systemd(_arguments):
                 assert "PrivateUsers=yes" not in text, f"{unit.name}: its capabilities have no effect"
             name = unit.name.replace("@.", "@nbd-1-1.")
             (pathlib.Path(temporary) / name).write_text(text)
-        for program in ("nbd-replica", "nbd-lb", "nbd-control"):
+        for program in ("nbd-replica", "nbd-lb", "nbd-control", "nbdctl"):
             path = pathlib.Path(temporary) / program
             path.write_text("#!/bin/sh\n")
             path.chmod(0o755)
@@ -326,12 +331,30 @@ def check_systemd(_arguments):
     print(f"{len(units)} units are valid")
 
 
+def check_keepalived(_arguments):
+    keepalived = tool("keepalived", "keepalived")
+    text = (DEPLOY / "keepalived" / "keepalived.conf").read_text()
+    # keepalived needs an existing program, user and interface.
+    flags = sorted(pathlib.Path("/sys/class/net").glob("*/flags"))
+    interfaces = [path.parent.name for path in flags if int(path.read_text(), 16) & IFF_MULTICAST]
+    if not interfaces:
+        raise Skip("needs a network interface with multicast")
+    user = f"script_user {getpass.getuser()}"
+    text = text.replace("/usr/bin/nbdctl", "/bin/true").replace("script_user cinderblock", user)
+    with tempfile.NamedTemporaryFile("w") as file:
+        file.write(text.replace("interface eth0", f"interface {interfaces[0]}"))
+        file.flush()
+        run(keepalived, "--config-test", "--use-file", file.name)
+    print("the example is valid")
+
+
 CHECKS = {
     "monitoring": check_monitoring,
     "compose": check_compose,
     "kubernetes": check_kubernetes,
     "nbdctl": check_nbdctl,
     "systemd": check_systemd,
+    "keepalived": check_keepalived,
 }
 
 

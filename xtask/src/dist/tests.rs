@@ -40,10 +40,14 @@ fn the_archive_and_the_deb_have_all_files() {
         for (service, unit) in SERVICES.into_iter().zip(["nbd-replica@", "nbd-lb", "nbd-control"]) {
             assert_eq!(fs::read_link(top.join("bin").join(service)).unwrap(), Path::new("nbdctl"));
             let start = format!("\nExecStart={prefix}/bin/{service}\n");
-            has(&format!("lib/systemd/system/{unit}.service"), &[&start]);
+            let check = format!("\nExecReload={prefix}/bin/{service} --check-config\n");
+            has(&format!("lib/systemd/system/{unit}.service"), &[&start, &check]);
             has(&format!("share/man/man8/{service}.8"), &["NBD_CLUSTER_FILE", "nbdctl(1)"]);
             has(&format!("share/bash-completion/completions/{service}"), &["--check-config"]);
         }
+        has("lib/systemd/system/nbd-balance.service", &[&format!("={prefix}/bin/nbdctl balance")]);
+        has("share/cinderblock/keepalived.conf", &[&format!("\"{prefix}/bin/nbdctl probe")]);
+        has("share/man/man1/nbdctl-balance.1", &["NBD_BALANCE_BACKENDS"]);
         let page = has("share/man/man1/nbdctl.1", &[r"nbdctl\-service(1)", "EXIT CODES"]);
         assert!(!page.contains(r"run\-child"), "hidden commands have no page");
         has("share/man/man1/nbdctl-volume-create.1", &[r"\-\-size", r"\-\-server", "EXAMPLES"]);

@@ -25,7 +25,7 @@ const COPIES: [(&str, &str); 6] = [
 pub(super) enum Prefix {
     /// `/usr`, for the deb.
     System,
-    /// `/usr/local`, for the archive. Only its systemd units depend on this place.
+    /// `/usr/local`, for the archive. Only the units and `keepalived.conf` name this place.
     Local,
 }
 
@@ -60,6 +60,10 @@ impl Tree {
         for (name, text) in read_all(&release.root.join("deploy/systemd"), ".service")? {
             let text = text.replace("=/usr/bin/nbd", &format!("={bin}/nbd"));
             self.write(&format!("{top}/lib/systemd/system/{name}"), text)?;
+        }
+        for (name, text) in read_all(&release.root.join("deploy/keepalived"), ".conf")? {
+            let text = text.replace("/usr/bin/nbdctl", &format!("{bin}/nbdctl"));
+            self.write(&format!("{top}/share/cinderblock/{name}"), text)?;
         }
         let doc = format!("{top}/share/doc/cinderblock");
         for (name, text) in read_all(&release.root.join("docs"), ".md")? {

@@ -30,10 +30,10 @@ pub(super) fn check_none_is_enabled(shell: &Shell<'_>) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Starts a cluster as docs/DEPLOYMENT.md says, and stores an image.
+/// Starts a cluster as docs/DEPLOYMENT.md says, stores an image, and tries the other units.
 pub(super) fn start(shell: &Shell<'_>, prefix: &str) -> anyhow::Result<()> {
     let findings = shell.run(&format!(
-        "systemd-analyze verify {{{REPLICAS},nbd-lb,nbd-lb-takeover,nbd-control}}.service 2>&1"
+        "systemd-analyze verify {{{REPLICAS},nbd-{{lb,lb-takeover,control,balance}}}}.service 2>&1"
     ))?;
     ensure!(findings.is_empty(), "the units have mistakes:\n{findings}");
     shell.run(&format!("cp {prefix}/share/cinderblock/cluster.toml /etc/cinderblock/"))?;
@@ -45,7 +45,39 @@ pub(super) fn start(shell: &Shell<'_>, prefix: &str) -> anyhow::Result<()> {
     }
     shell.run("nbdctl volume create vol1 --size 32MiB")?;
     shell.run(&format!("head -c 32M /dev/urandom > disk.img; nbdcopy disk.img {VOLUME}"))?;
+    reload(shell)?;
+    balance(shell)
+}
+
+/// `systemctl reload` reaches each service, and fails for an invalid file. It restarts nothing.
+fn reload(shell: &Shell<'_>) -> anyhow::Result<()> {
+    let units = format!("{REPLICAS} {FRONTS}");
+    let (before, file) = (pids(shell, &units)?, "/etc/cinderblock/cluster.toml");
+    let wait_for_result = |is_ok: u8| {
+        shell.wait_for(&format!(
+            "for port in 111{{1,2,3}}3 8080 8090; do nbdctl probe http://127.0.0.1:$port/metrics \
+             | grep -x 'config_last_reload_successful {is_ok}'; done"
+        ))
+    };
+    shell.run(&format!(
+        "echo invalid >> {file}; \
+         for unit in {units}; do if systemctl reload $unit; then exit 1; fi; done"
+    ))?;
+    wait_for_result(0)?;
+    shell.run(&format!("sed -i '$d' {file}; systemctl reload {units}"))?;
+    wait_for_result(1)?;
+    ensure!(pids(shell, &units)? == before, "a reload restarted a service");
     Ok(())
+}
+
+/// `nbd-balance` forwards a client to the load balancer. The unit stays enabled for the purge.
+fn balance(shell: &Shell<'_>) -> anyhow::Result<()> {
+    shell.run(
+        "printf 'NBD_BALANCE_%s\\n' BACKENDS=127.0.0.1:10809 NBD=127.0.0.1:10810 \
+         > /etc/cinderblock/balance.env; systemctl enable --now nbd-balance",
+    )?;
+    shell.wait_for("nbdctl probe http://127.0.0.1:8089/health")?;
+    shell.run("nbdcopy nbd://127.0.0.1:10810/vol1 - | cmp - disk.img").map(drop)
 }
 
 /// systemd restarts all services after `kill -9`, and the image is intact.
