@@ -270,13 +270,10 @@ impl Services {
     /// Checks whether the shard was recovered without this node's replica, and starts the task that
     /// repeats the check. The group must start only afterwards.
     pub(super) async fn watch_supersession(&self, group: &GroupHandle, was_formed: bool) {
-        let founders = self.founders.get(&group.shard());
-        let nodes = founders.map(|founders| founders.nodes.as_slice()).unwrap_or_default();
         let watch = SupersessionWatch {
             group: group.clone(),
             identity: Arc::clone(&self.identity),
             peers: Arc::clone(&self.admin_peers),
-            configured: nodes.iter().map(|(node, _)| node.clone()).collect(),
             addresses: self.addresses.clone(),
             markers: self.given_up.superseded(),
             failure: self.failure.clone(),

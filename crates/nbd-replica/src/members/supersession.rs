@@ -46,8 +46,6 @@ pub(crate) struct SupersessionWatch {
     pub(crate) group: GroupHandle,
     pub(crate) identity: Arc<NodeIdentity>,
     pub(crate) peers: Arc<AdminPeers>,
-    /// The nodes that are configured for the shard.
-    pub(crate) configured: Vec<NodeName>,
     pub(crate) addresses: Addresses,
     pub(crate) markers: SupersededMarkers,
     pub(crate) failure: Failure,
@@ -122,7 +120,7 @@ impl SupersessionWatch {
         let members = self.addresses.resolve(self.group.reader().replicas());
         let mut nodes: Vec<_> =
             members.into_iter().map(|it| (it.node, it.addresses.grpc)).collect();
-        for node in &self.configured {
+        for node in self.addresses.cluster().current().replicas(self.group.shard()) {
             if nodes.iter().all(|(member, _)| member != node) {
                 nodes.extend(self.addresses.of(node).map(|at| (node.clone(), at.grpc)));
             }
