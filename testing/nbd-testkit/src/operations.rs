@@ -8,9 +8,11 @@
 //!   directory, and runs the real systemd with the units of `deploy/systemd`.
 //! - `site` holds the machines of a scenario, and runs blocks of the page on them.
 //! - `clients` is the load, and knows which disconnects the page allows.
+//! - `ledger` is a client that can count the writes that a recovery has lost.
 //! - `scenarios` lists the scenarios.
 
 mod clients;
+mod ledger;
 mod machine;
 mod package;
 mod page;

@@ -19,6 +19,11 @@ fn each_block_of_the_page_has_a_scenario() {
 }
 
 #[test]
+fn a_survivor_lacks_only_what_recover_has_announced() {
+    run("stale-survivor");
+}
+
+#[test]
 fn a_dead_machine_is_replaced() {
     run("replace-machine");
 }

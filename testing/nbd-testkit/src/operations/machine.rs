@@ -161,6 +161,20 @@ impl Machine {
         ));
     }
 
+    /// Applies a rule of nftables to the packets that arrive, and one to those that leave.
+    pub(super) fn drop_packets(&self, input: &str, output: &str) {
+        self.run(&format!(
+            "nft 'table ip fault {{
+                chain in {{ type filter hook input priority 0; {input}; }}
+                chain out {{ type filter hook output priority 0; {output}; }}
+            }}'"
+        ));
+    }
+
+    pub(super) fn pass_packets(&self) {
+        self.run("nft delete table ip fault");
+    }
+
     /// Prepares the result of the next `editor` command for the file with this name.
     pub(super) fn prepare_edit(&self, file_name: &str, text: &str) {
         package::write(&self.path("/edits").join(file_name), text);

@@ -29,6 +29,8 @@ pub const SCENARIOS: &[Scenario] = &[
     scenario("five-replicas", &[(machines::NUMBER, 2)], machines::five_and_back),
     scenario("move-directory", &[(disks::MOVE, 1)], disks::move_directory),
     scenario("backup", &[(backups::BACK_UP, 1), (backups::RESTORE, 1)], backups::restore),
+    scenario("lost-majority", &[(majority::LOST, 2)], majority::recover_leader),
+    scenario("stale-survivor", &[], majority::recover_stale_follower),
     scenario("rescue", &[(majority::RESCUE, 1)], majority::rescue),
     scenario("one-address", &[(network::ONE_ADDRESS, 1)], network::one_address),
     scenario("tokens", &[(services::TOKENS, 1)], services::tokens),

@@ -63,8 +63,15 @@ impl Site {
         self.cluster_file = self.quote(SET_UP, 0);
         self.follow(SET_UP, 1);
         self.wait_for_voters(&THREE);
-        self.machine("nbd-1-2").wait_for("nbdctl probe http://127.0.0.1:8080/readyz");
+        self.start_clients();
         attach("10.0.0.1", QUIET_VOLUME).write(0, &quiet_content()).expect("fill a volume");
+    }
+
+    /// Starts verified clients on new volumes.
+    pub(super) fn start_clients(&mut self) {
+        for name in &THREE[..2] {
+            self.machine(name).wait_for("nbdctl probe http://127.0.0.1:8080/readyz");
+        }
         self.clients.start(&self.machines[0]);
     }
 

@@ -42,14 +42,9 @@ pub(super) fn wrong_address(site: &mut Site) {
 pub(super) fn faults(site: &mut Site) {
     for (input, output) in FAULTS {
         site.make_leader("nbd-1-3");
-        site.machine("nbd-1-3").run(&format!(
-            "nft 'table ip fault {{
-                chain in {{ type filter hook input priority 0; {input}; }}
-                chain out {{ type filter hook output priority 0; {output}; }}
-            }}'"
-        ));
+        site.machine("nbd-1-3").drop_packets(input, output);
         site.clients.make_progress();
-        site.machine("nbd-1-3").run("nft delete table ip fault");
+        site.machine("nbd-1-3").pass_packets();
         site.wait_for_voters(&THREE);
     }
 }
