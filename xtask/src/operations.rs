@@ -37,11 +37,9 @@ pub(crate) fn run(root: &Path, args: Args) -> anyhow::Result<Totals> {
     operations::check_page().map_err(anyhow::Error::msg)?;
     let wanted = |name| args.procedures.is_empty() || args.procedures.iter().any(|one| one == name);
     let scenarios: Vec<_> = SCENARIOS.iter().filter(|scenario| wanted(scenario.name)).collect();
-    tools::ensure_programs(&TOOLS, !args.no_install);
-    if let Some(missing) = operations::missing() {
-        println!("SKIPPED operations-test: needs {missing}");
-        return Ok(Totals { skipped: scenarios.len() as u64, ..Totals::default() });
-    }
+    // The suite runs no scenario with keepalived.
+    let needed = [&TOOLS[..], &[tool("keepalived", "keepalived")]].concat();
+    tools::ensure_programs(&needed, !args.no_install);
     let program = match args.program {
         Some(program) => {
             anyhow::ensure!(program.is_file(), "--program: {} is no file", program.display());
@@ -51,6 +49,11 @@ pub(crate) fn run(root: &Path, args: Args) -> anyhow::Result<Totals> {
     };
     let mut totals = Totals::default();
     for scenario in scenarios {
+        if let Some(missing) = scenario.missing() {
+            println!("SKIPPED {}: needs {missing}", scenario.name);
+            totals.skipped += 1;
+            continue;
+        }
         let started = Instant::now();
         let report = scenario.run(&program);
         let (name, seconds) = (scenario.name, started.elapsed().as_secs());

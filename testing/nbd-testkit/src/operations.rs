@@ -56,12 +56,21 @@ pub struct Scenario {
     /// The sections of the page that the scenario must use completely, each with its number of
     /// blocks. It may also use blocks of other sections.
     sections: &'static [(&'static str, usize)],
+    /// The programs that it needs beyond [`PROGRAMS`].
+    programs: &'static [&'static str],
     steps: fn(&mut Site),
 }
 
 impl Scenario {
     pub fn named(name: &str) -> Option<&'static Self> {
         SCENARIOS.iter().find(|scenario| scenario.name == name)
+    }
+
+    /// What this computer lacks to run the scenario.
+    pub fn missing(&self) -> Option<String> {
+        let mut programs = PROGRAMS.iter().chain(self.programs);
+        let program = programs.find(|name| !succeeds(&format!("command -v {name}")));
+        program.copied().or_else(missing_for_machines).map(str::to_owned)
     }
 
     /// Runs the scenario with `program` as `nbdctl`. Returns what the clients have noticed, or
@@ -91,25 +100,22 @@ pub fn check_page() -> Result<(), String> {
     Err(format!("docs/OPERATIONS.md and its scenarios differ: {}", differences.join("; ")))
 }
 
-/// What this computer lacks to run machines.
-pub fn missing() -> Option<String> {
-    let succeeds = |script: &str| {
-        let output = Command::new("/bin/sh").args(["-c", script]).env("PATH", PATH).output();
-        output.is_ok_and(|output| output.status.success())
-    };
-    if let Some(name) = PROGRAMS.iter().find(|name| !succeeds(&format!("command -v {name}"))) {
-        return Some((*name).to_owned());
-    }
+fn missing_for_machines() -> Option<&'static str> {
     let namespaces = "unshare --fork --pid --mount-proc --net --uts --ipc --cgroup sh -c '
         ip link add type bridge && ip link add type veth &&
         mount -t overlay -o lowerdir=/usr/share:/usr/lib overlay /usr/share'";
     if !rustix::process::geteuid().is_root() || !succeeds(namespaces) {
-        return Some("root, namespaces, bridges and overlay mounts".to_owned());
+        return Some("root, namespaces, bridges and overlay mounts");
     }
     if !Path::new("/bin").is_symlink() {
-        return Some("a system whose /bin is a link into /usr".to_owned());
+        return Some("a system whose /bin is a link into /usr");
     }
-    control_groups().is_none().then(|| "writable control groups of version 2".to_owned())
+    control_groups().is_none().then_some("writable control groups of version 2")
+}
+
+fn succeeds(script: &str) -> bool {
+    let output = Command::new("/bin/sh").args(["-c", script]).env("PATH", PATH).output();
+    output.is_ok_and(|output| output.status.success())
 }
 
 /// The control group of this process. Each machine gets a group below it, for its systemd.

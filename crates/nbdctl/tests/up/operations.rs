@@ -6,10 +6,11 @@ use nbd_testkit::operations::{self, Scenario};
 use nbd_testkit::tools;
 
 fn run(name: &str) {
-    if let Some(missing) = operations::missing() {
+    let scenario = Scenario::named(name).unwrap();
+    if let Some(missing) = scenario.missing() {
         return tools::skip(file!(), &format!("needs {missing}"));
     }
-    let report = Scenario::named(name).unwrap().run(Path::new(env!("CARGO_BIN_EXE_nbdctl")));
+    let report = scenario.run(Path::new(env!("CARGO_BIN_EXE_nbdctl")));
     println!("{}", report.expect("the scenario has failed"));
 }
 

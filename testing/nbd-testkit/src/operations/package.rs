@@ -6,8 +6,9 @@ use std::path::Path;
 
 const SERVICES: [&str; 3] = ["nbd-replica", "nbd-lb", "nbd-control"];
 
-/// The only units of the host that the machines have.
-const JOURNAL_UNITS: [&str; 2] = ["systemd-journald.service", "systemd-journald.socket"];
+/// The only units of the host that the machines have, if the host has them.
+const HOST_UNITS: [&str; 3] =
+    ["systemd-journald.service", "systemd-journald.socket", "keepalived.service"];
 
 /// Stands in for the operator at the keyboard. A scenario prepares the result of each edit.
 const EDITOR: &str =
@@ -30,9 +31,14 @@ pub(super) fn create(directory: &Path, program: &Path) {
         write(&units.join(format!("{target}.target")), "[Unit]\nWants=sysinit.target\n");
     }
     write(&units.join("sysinit.target"), "[Unit]\nWants=systemd-journald.service\n");
-    for unit in JOURNAL_UNITS {
-        copy(&Path::new("/usr/lib/systemd/system").join(unit), &units.join(unit));
+    for unit in HOST_UNITS {
+        let path = Path::new("/usr/lib/systemd/system").join(unit);
+        if path.exists() {
+            copy(&path, &units.join(unit));
+        }
     }
+    let example = directory.join("usr/share/cinderblock/keepalived.conf");
+    copy(&deploy.join("../keepalived/keepalived.conf"), &example);
     for entry in fs::read_dir(&deploy).expect("list deploy/systemd") {
         let name = entry.expect("list deploy/systemd").file_name();
         let name = name.to_str().expect("a name in UTF-8");

@@ -21,6 +21,8 @@ pub const SCENARIOS: &[Scenario] = &[
     scenario("power-failure", &[], machines::power_failure),
     scenario("reboot", &[(machines::STOP, 3)], machines::reboot),
     scenario("change-file", &[(ROLL_OUT, 1)], services::change_file),
+    scenario("restart", &[(services::RESTART, 1)], services::restart),
+    scenario("preferred-leader", &[(services::PREFER, 1)], services::prefer_leader),
     scenario("replace-disk", &[(disks::REPLACE, 2)], disks::replace),
     scenario("missing-disk", &[(disks::MISSING, 1)], disks::missing),
     scenario("replace-machine", &[(machines::REPLACE, 1)], machines::replace),
@@ -32,7 +34,11 @@ pub const SCENARIOS: &[Scenario] = &[
     scenario("lost-majority", &[(majority::LOST, 2)], majority::recover_leader),
     scenario("stale-survivor", &[], majority::recover_stale_follower),
     scenario("rescue", &[(majority::RESCUE, 1)], majority::rescue),
-    scenario("one-address", &[(network::ONE_ADDRESS, 1)], network::one_address),
+    Scenario {
+        programs: &["keepalived"],
+        ..scenario("floating-address", &[(network::FLOATING, 1)], network::floating_address)
+    },
+    scenario("forwarder", &[(network::FORWARDER, 1)], network::forwarder),
     scenario("tokens", &[(services::TOKENS, 1)], services::tokens),
     scenario("logs", &[(services::LOGS, 1)], services::logs),
 ];
@@ -42,7 +48,7 @@ const fn scenario(
     sections: &'static [(&'static str, usize)],
     steps: fn(&mut Site),
 ) -> Scenario {
-    Scenario { name, sections, steps }
+    Scenario { name, sections, programs: &[], steps }
 }
 
 /// Replaces all occurrences of `old`, of which there must be one at least.

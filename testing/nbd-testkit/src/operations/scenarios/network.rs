@@ -1,12 +1,13 @@
 //! Links fail, and addresses change.
 
-use super::super::site::{QUIET_VOLUME, Site, THREE};
+use super::super::site::{QUIET_VOLUME, Site, THREE, assert_quiet_volume};
 use super::super::wait_until;
 use super::{ROLL_OUT, edited};
 
 pub(super) const CAUSE: &str = "Find the cause of a problem";
 pub(super) const NEW_ADDRESS: &str = "Change the address of a machine";
-pub(super) const ONE_ADDRESS: &str = "One address for several load balancers";
+pub(super) const FLOATING: &str = "A floating address";
+pub(super) const FORWARDER: &str = "A forwarder on the client's machine";
 
 /// The leader's machine drops these packets: those that it receives, and those that it sends.
 const FAULTS: [(&str, &str); 4] = [
@@ -70,11 +71,52 @@ pub(super) fn new_address(site: &mut Site) {
     site.final_address = "10.0.0.33";
 }
 
+/// The address leaves a machine that fails, and then a machine whose load balancer stops.
+pub(super) fn floating_address(site: &mut Site) {
+    const ADDRESS: &str = "10.0.0.100";
+    let holder = |site: &Site| {
+        wait_until("one machine serves at the floating address", || {
+            let holds = |name: &&str| {
+                let machine = site.machine(name);
+                machine.is_on() && machine.run("ip address").contains(ADDRESS)
+            };
+            let holders: Vec<&str> = THREE.into_iter().filter(holds).collect();
+            let is_ready = |name| {
+                site.machine(name).try_run("nbdctl probe http://127.0.0.1:8080/readyz").code
+                    == Some(0)
+            };
+            match holders[..] {
+                [name] if is_ready(name) => Ok(name),
+                _ => Err(format!("{holders:?} have it")),
+            }
+        })
+    };
+    let example = site.first().run("cat /usr/share/cinderblock/keepalived.conf");
+    for name in THREE {
+        site.machine(name).run("mkdir /etc/keepalived");
+        site.machine(name).prepare_edit("keepalived.conf", &edited(&example, "/24", "/16"));
+    }
+    site.follow(FLOATING, 0);
+    let first = holder(site);
+    assert_quiet_volume(ADDRESS);
+
+    site.power_off(first);
+    let second = holder(site);
+    assert_quiet_volume(ADDRESS);
+    site.machine_mut(first).boot();
+    site.wait_for_voters(&THREE);
+
+    site.clients.stop();
+    site.machine(second).run("systemctl stop nbd-lb");
+    assert_ne!(holder(site), second);
+    site.final_address = ADDRESS;
+}
+
 /// The address of the client works while either load balancer is gone.
-pub(super) fn one_address(site: &mut Site) {
+pub(super) fn forwarder(site: &mut Site) {
     site.add_machine("client-1");
-    site.follow(ONE_ADDRESS, 0);
-    site.machine("client-1").wait_for("nbdctl probe http://127.0.0.1:8080/readyz");
+    site.follow(FORWARDER, 0);
+    site.machine("client-1").wait_for("nbdctl probe http://127.0.0.1:8089/readyz");
     site.first().run(&format!("nbdctl export {QUIET_VOLUME} /mnt/backups/expected.img"));
     for name in &THREE[..2] {
         site.power_off(name);
