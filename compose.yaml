@@ -49,6 +49,7 @@ x-healthcheck: &healthcheck
 # tracing. OTEL_EXPORTER_OTLP_ENDPOINT selects another collector.
 x-environment: &environment
   NBD_SHARDS: '${NBD_SHARDS:-[["nbd-1-1","nbd-1-2","nbd-1-3"],["nbd-2-1","nbd-2-2","nbd-2-3"]]}'
+  NBD_CLUSTER_ID: "${NBD_CLUSTER_ID:-}"
   NBD_AUTO_CREATE: "${NBD_AUTO_CREATE:-true}"
   NBD_DEFAULT_SIZE: "${NBD_DEFAULT_SIZE:-1GiB}"
   JAEGER_AGENT_HOST: "${JAEGER_AGENT_HOST-jaeger}"

@@ -72,6 +72,13 @@ groups:
           summary: "{{ $labels.node }} has another number of shards than the replicas"
           description: It refuses new clients. Restore the original list of shards, and restart it.
 
+      - alert: CinderblockClusterIdConflict
+        expr: increase(cluster_id_conflicts_total[2m]) > 0
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.node }} is in contact with a process of another cluster"
+          description: Nodes run without their disks, or an address is wrong. Its log has the IDs.
+
       - alert: CinderblockShardUnderReplicated
         expr: >-
           sum by (shard) (raft_member_alive >= 0 and on (node, shard) raft_role == 1)

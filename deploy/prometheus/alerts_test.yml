@@ -83,6 +83,18 @@ tests:
           - labels: ALERTS{alertname="CinderblockShardCountMismatch", alertstate="firing", severity="critical", node="nbd-lb-1"}
             value: 1
 
+  - name: a load balancer that refuses another cluster
+    interval: 5s
+    input_series:
+      - {series: 'cluster_id_conflicts_total{node="nbd-lb-1"}', values: '0+5x10'}
+      - {series: 'cluster_id_conflicts_total{node="nbd-lb-2"}', values: '7x10'}
+    promql_expr_test:
+      - expr: ALERTS{alertname="CinderblockClusterIdConflict", alertstate="firing"}
+        eval_time: 20s
+        exp_samples:
+          - labels: ALERTS{alertname="CinderblockClusterIdConflict", alertstate="firing", severity="critical", node="nbd-lb-1"}
+            value: 1
+
   - name: two of three replicas; stale metrics of a former leader are ignored
     interval: 5s
     input_series:

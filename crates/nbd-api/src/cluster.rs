@@ -20,6 +20,16 @@ pub enum HealthStatus {
 pub struct Cluster {
     /// The cluster's name.
     pub name: String,
+    /// The cluster ID, as 32 hexadecimal digits. Absent below format level 2, and until a node has
+    /// reported it.
+    #[serde(default)]
+    pub id: Option<String>,
+    /// Whether the configuration of the control API has the key `cluster_id`.
+    #[serde(default)]
+    pub id_pinned: bool,
+    /// Describes a recent contact with a node of another cluster. Absent if there was none.
+    #[serde(default)]
+    pub id_conflict: Option<String>,
     /// Software version of the control API.
     pub version: String,
     /// The worst health of any shard.

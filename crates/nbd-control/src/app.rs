@@ -8,6 +8,7 @@
 //!  reloads       shutdown begins
 //!  token file    shutdown begins
 //!  shard count   the nodes have confirmed the number of shards, or shutdown begins
+//!  cluster ID    all shards are known to have the ID, or shutdown begins
 //! ```
 
 use std::net::SocketAddr;
@@ -91,6 +92,8 @@ impl ControlApi {
         shutdown
             .spawn(shutdown.token().run_until_cancelled_owned(cluster.clone().follow_reloads()));
         follow_shard_count(&cluster, &shutdown);
+        let (id_search, stop) = (cluster.id_search().clone().follow(), shutdown.token());
+        shutdown.spawn(async move { _ = stop.run_until_cancelled(id_search).await });
         let name = cluster.config().name().clone();
         let (hosts, ui) = (config.allowed_hosts, config.jaeger_ui);
         let api = Arc::new(Api::new(cluster, tokens, hosts, ui, shutdown.clone()));

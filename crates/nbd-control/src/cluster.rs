@@ -6,9 +6,11 @@
 //! - [`retry`]: tries the contacts until one replies or the deadline passes.
 //! - [`calls`]: one method for each call.
 //! - [`error`]: classifies failed calls.
+//! - [`id`]: keeps calls away from other clusters.
 
 pub(crate) mod calls;
 pub(crate) mod error;
+mod id;
 pub(crate) mod retry;
 
 use std::collections::HashMap;
@@ -16,7 +18,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use nbd_model::ShardId;
-use nbd_rpc::{Channels, ShardCountCheck, v1};
+use nbd_rpc::{Channels, IdSearch, KnownCluster, ShardCountCheck, v1};
 use nbd_service::{ClusterConfig, LiveCluster};
 use parking_lot::Mutex;
 
@@ -34,6 +36,7 @@ struct Inner {
     deadline: Duration,
     channels: Channels,
     shard_count: ShardCountCheck,
+    id_search: IdSearch,
     /// A leaf lock, never held across I/O.
     discovered: Mutex<HashMap<ShardId, ShardContacts>>,
 }
@@ -53,7 +56,17 @@ impl Cluster {
         let config = live.current();
         let (channels, discovered) = (Channels::default(), Mutex::default());
         let shard_count = ShardCountCheck::new(config.name().clone(), config.grpc_addresses());
-        Self { inner: Arc::new(Inner { live, deadline, channels, shard_count, discovered }) }
+        let known = KnownCluster::new(config.name().clone(), config.pinned_id());
+        let nodes = live.clone();
+        let id_search =
+            IdSearch::following(known, Box::new(move || nodes.current().grpc_addresses()));
+        let inner = Inner { live, deadline, channels, shard_count, id_search, discovered };
+        Self { inner: Arc::new(inner) }
+    }
+
+    /// Learns and keeps the cluster ID.
+    pub(crate) fn id_search(&self) -> &IdSearch {
+        &self.inner.id_search
     }
 
     /// Compares the configured number of shards with that of the nodes.

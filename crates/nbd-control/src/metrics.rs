@@ -4,6 +4,7 @@
 //! | --- | --- | --- |
 //! | `control_requests_total` | `method`, `route`, `status` | requests answered |
 //! | `control_request_seconds` | `method`, `route` | histogram: time until the response starts |
+//! | `cluster_id_conflicts_total` | | contacts with processes of another cluster |
 //! | `control_streams` | | event streams open now |
 //!
 //! `route` is the route's template (`/api/v1/volumes/{name}`), or `none` for unknown paths. Clients
@@ -26,6 +27,7 @@ fn name(method: &Method) -> &'static str {
 
 /// Registers the help texts.
 pub(crate) fn describe() {
+    nbd_rpc::KnownCluster::describe_metrics();
     describe_histogram!("control_request_seconds", Unit::Seconds, "Time to answer a request.");
     describe_counter!("control_requests_total", "Requests answered, by status.");
     describe_gauge!("control_streams", "Event streams that are open.");

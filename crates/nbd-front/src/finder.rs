@@ -23,9 +23,13 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use nbd_model::{ClusterName, ShardId, Term};
+use nbd_model::{ShardId, Term};
+use nbd_rpc::id_search::MixedClusters;
 use nbd_rpc::identity::{node_name, replica_id};
-use nbd_rpc::{CallRefusal, InvalidAddress, Outage, forward_if, is_refusal, reason, v1};
+use nbd_rpc::{
+    CallRefusal, IdSearch, InvalidAddress, KnownCluster, Outage, forward_if, is_refusal, reason,
+    v1, why_not_begun,
+};
 use nbd_service::{ClusterConfig, LiveCluster, tasks};
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
@@ -63,6 +67,7 @@ pub type Observer = Box<dyn FnMut(&ShardStatus, bool) + Send>;
 pub struct Finder {
     /// Indexed by shard number.
     shards: Vec<ShardFinder>,
+    id_search: IdSearch,
 }
 
 /// Tracks the route to one shard.
@@ -100,14 +105,24 @@ impl Finder {
         // Use separate connections, so that leader changes never queue behind session traffic.
         let links = NodeChannels::default();
         let cluster = live.current();
+        let (known, nodes) =
+            (KnownCluster::new(cluster.name().clone(), cluster.pinned_id()), live.clone());
+        let id_search =
+            IdSearch::following(known, Box::new(move || nodes.current().grpc_addresses()));
+        tasks::spawn(stop.clone().run_until_cancelled_owned(id_search.clone().follow()));
         let shards = cluster.shard_map().shards().map(|(shard, _)| {
             let (nodes, links) = (configured_nodes(&cluster, shard), links.clone());
-            let (task, finder) =
-                ShardTask::new(cluster.name(), shard, nodes, links, observer(shard));
+            let (task, finder) = ShardTask::new(&id_search, shard, nodes, links, observer(shard));
             tasks::spawn(task.run(Some(live.clone()), stop.clone()));
             finder
         });
-        Self { shards: shards.collect() }
+        Self { shards: shards.collect(), id_search }
+    }
+
+    /// The search for the cluster ID, which all calls of this process must use.
+    #[must_use]
+    pub const fn id_search(&self) -> &IdSearch {
+        &self.id_search
     }
 
     /// Watches the route to the shard's leader. `None` for an unknown shard.
@@ -142,14 +157,14 @@ impl ShardFinder {
     /// Starts leader discovery for one shard, seeded with `nodes`. Runs until `stop` is cancelled.
     #[must_use]
     pub fn start(
-        cluster: &ClusterName,
+        id_search: &IdSearch,
         shard: ShardId,
         nodes: Vec<ConfiguredNode>,
         links: NodeChannels,
         observer: Observer,
         stop: &CancellationToken,
     ) -> Self {
-        let (task, finder) = ShardTask::new(cluster, shard, nodes, links, observer);
+        let (task, finder) = ShardTask::new(id_search, shard, nodes, links, observer);
         tasks::spawn(task.run(None, stop.clone()));
         finder
     }
@@ -196,7 +211,7 @@ enum WatchEvent {
 
 /// Owns the discovery state of one shard.
 struct ShardTask {
-    cluster: ClusterName,
+    id_search: IdSearch,
     shard: ShardId,
     configured: Vec<ConfiguredNode>,
     routes: Routes,
@@ -214,7 +229,7 @@ struct ShardTask {
 
 impl ShardTask {
     fn new(
-        cluster: &ClusterName,
+        id_search: &IdSearch,
         shard: ShardId,
         configured: Vec<ConfiguredNode>,
         links: NodeChannels,
@@ -231,7 +246,7 @@ impl ShardTask {
             status: status.subscribe(),
         };
         let task = Self {
-            cluster: cluster.clone(),
+            id_search: id_search.clone(),
             shard,
             configured,
             routes,
@@ -287,6 +302,10 @@ impl ShardTask {
             self.log_route(&now);
         }
         let mut servers = self.routes.servers(&self.configured);
+        if self.id_search.cluster().pinned().is_some() {
+            // In a restored copy, other addresses may lead to the original cluster.
+            servers.retain(|server| self.routes.is_vouched_for(server, &self.configured));
+        }
         if let Some(leader) = now.leader.as_ref().filter(|leader| leader.forwarded) {
             servers.sort_by_key(|server| server.node == leader.node);
         }
@@ -325,7 +344,7 @@ impl ShardTask {
     fn watcher(&self, source: Source) -> AbortOnDropHandle<()> {
         debug!(shard = %self.shard, source.address, source.forwarded, "watching node");
         let watcher = Watcher {
-            cluster: self.cluster.clone(),
+            id_search: self.id_search.clone(),
             shard: self.shard,
             source,
             links: self.links.clone(),
@@ -357,7 +376,7 @@ fn status(shard: ShardId, routes: &Routes, route: Route) -> ShardStatus {
 
 /// Keeps a stream open from one address.
 struct Watcher {
-    cluster: ClusterName,
+    id_search: IdSearch,
     shard: ShardId,
     source: Source,
     links: NodeChannels,
@@ -373,6 +392,8 @@ enum WatchError {
     Status(#[from] Status),
     #[error(transparent)]
     Malformed(#[from] CallRefusal),
+    #[error(transparent)]
+    Mixed(#[from] Box<MixedClusters>),
     #[error("no view received within {FIRST_VIEW_MAX:?}")]
     Silent,
     #[error("the node closed the stream")]
@@ -384,7 +405,7 @@ impl WatchError {
     fn is_refusal(&self) -> bool {
         match self {
             Self::Status(status) => is_refusal(status),
-            Self::Address(_) | Self::Malformed(_) => true,
+            Self::Address(_) | Self::Malformed(_) | Self::Mixed(_) => true,
             Self::Silent | Self::Closed => false,
         }
     }
@@ -405,6 +426,11 @@ impl Watcher {
                 outage = Outage::default();
             }
             let why = error.to_string();
+            if let WatchError::Status(status) = &error
+                && why_not_begun(status) == Some(v1::NotBegun::OtherCluster)
+            {
+                self.id_search.cluster().note_conflict(format!("{}: {why}", self.source.address));
+            }
             if outage.is_news(&why, error.is_refusal()) {
                 let (shard, address) = (self.shard, &self.source.address);
                 if self.source.forwarded {
@@ -422,7 +448,9 @@ impl Watcher {
     /// Opens a stream and forwards its views until the stream ends.
     async fn follow(&self, views: &mut u64) -> Result<std::convert::Infallible, WatchError> {
         let mut client = self.links.client(&self.source.address)?;
-        let target = v1::ShardTarget { cluster: self.cluster.to_string(), shard: self.shard.0 };
+        self.id_search.ensure().await.map_err(Box::new)?;
+        let cluster = self.id_search.cluster().label(self.shard);
+        let target = v1::ShardTarget { cluster, shard: self.shard.0 };
         let request = forward_if(self.source.forwarded, v1::WatchRequest { target: Some(target) });
         let open = async {
             let mut stream = client.watch(request).await?.into_inner();

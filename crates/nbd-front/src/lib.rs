@@ -56,7 +56,7 @@ pub use nbd::{
     OfferKind, PreparedConnection, SESSION_SNAPSHOT_BYTES_MAX, SPLICED_SNAPSHOT_BYTES_MAX,
     Takeover,
 };
-pub use nbd_rpc::ShardCountCheck;
+pub use nbd_rpc::{IdSearch, KnownCluster, ShardCountCheck};
 pub use output::Output;
 pub use relay_stream::{ReceiveStatus, RelayStream};
 pub use route::{GroupStopped, LeaderAddress, NbdAddress, Route, RunError};

@@ -27,7 +27,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use nbd_model::{ClusterName, FormatLevel, Outcome, Owner, ShardId, VolumeId, VolumeInfo, command};
+use nbd_model::{FormatLevel, Outcome, Owner, ShardId, VolumeId, VolumeInfo, command};
 use nbd_relay::Caller;
 use nbd_service::Shutdown;
 use tokio::sync::watch;
@@ -60,7 +60,7 @@ const CLOSE_STOPPING_MAX: Duration = Duration::from_millis(500);
 #[derive(Debug)]
 pub struct ClusterAccess {
     /// Sent with every call, so that nodes of other clusters reject the call.
-    pub cluster: ClusterName,
+    pub cluster: nbd_rpc::KnownCluster,
     /// This incarnation of the process, recorded as the owner of its sessions.
     pub owner: Owner,
     /// The name of this node or load balancer. Shows operators which process serves a client.

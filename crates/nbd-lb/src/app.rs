@@ -248,7 +248,7 @@ impl LoadBalancer {
 /// Builds the front end for all shards.
 fn front(config: &Config, finder: &Finder, shutdown: &Shutdown) -> Front {
     let access = Arc::new(ClusterAccess {
-        cluster: config.cluster.name().clone(),
+        cluster: finder.id_search().cluster().clone(),
         // The owner is random so that no other process closes this process's sessions. After a
         // crash they expire. After a takeover they belong to the successor.
         owner: Owner { node: rand::random(), incarnation: 0 },

@@ -28,6 +28,11 @@ struct Sources {
 #[derive(Debug, Serialize)]
 struct Report {
     status: &'static str,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    cluster_id: Option<String>,
+    /// A recent contact with a process of another cluster.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    cluster_id_conflict: Option<String>,
     /// A problem that affects all shards.
     #[serde(skip_serializing_if = "Option::is_none")]
     error: Option<String>,
@@ -56,13 +61,18 @@ struct ShardHealth {
 async fn health(State(sources): State<Arc<Sources>>) -> (StatusCode, Json<Report>) {
     let Sources { finder, shard_count } = &*sources;
     let error = shard_count.check().err().map(|error| error.to_string());
+    let error = error.or_else(|| finder.id_search().check().err().map(|error| error.to_string()));
+    let cluster = finder.id_search().cluster();
+    let (cluster_id, cluster_id_conflict) =
+        (cluster.id().map(|id| id.to_string()), cluster.conflict());
     let shards: Vec<_> =
         finder.statuses().map(|status| ShardHealth::of(&status.borrow())).collect();
-    if error.is_none() && shards.iter().all(|shard| shard.error.is_none()) {
-        (StatusCode::OK, Json(Report { status: "ok", error, shards }))
+    let (code, status) = if error.is_none() && shards.iter().all(|shard| shard.error.is_none()) {
+        (StatusCode::OK, "ok")
     } else {
-        (StatusCode::SERVICE_UNAVAILABLE, Json(Report { status: "unavailable", error, shards }))
-    }
+        (StatusCode::SERVICE_UNAVAILABLE, "unavailable")
+    };
+    (code, Json(Report { status, cluster_id, cluster_id_conflict, error, shards }))
 }
 
 impl ShardHealth {

@@ -8,6 +8,7 @@
 //! | `lb_shard_contacts` | `shard` | known node addresses for the shard |
 //! | `lb_shard_streams` | `shard` | contacts with an open stream |
 //! | `lb_shard_count_mismatch` | | 1 while the nodes report another number of shards, else 0 |
+//! | `cluster_id_conflicts_total` | | contacts with processes of another cluster |
 //! | `lb_route_changes_total` | `shard` | changes of the route's leader, address or term |
 
 use metrics::{Counter, Gauge, counter, describe_counter, describe_gauge, gauge};
@@ -17,6 +18,7 @@ use nbd_model::ShardId;
 
 /// Registers the help texts.
 pub(crate) fn describe() {
+    nbd_front::KnownCluster::describe_metrics();
     for (name, help) in [
         ("lb_shard_reached", "1 while the shard's leader reports that it is available, else 0."),
         ("lb_shard_forwarded", "1 while another node forwards to the unreachable leader, else 0."),

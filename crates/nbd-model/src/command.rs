@@ -39,11 +39,14 @@
 //! | 14 SetReplacement | 0 | 0 | old replica, new replica or 0 | |
 //! | 15 NewVolume | 0 | 0 | length = size | see `catalogue` |
 //! | 16 SetFormatLevel | 0 | 0 | length = level | see `level` |
+//! | 17 SetClusterId | 0 | 0 | length = 1 if all shards have the ID, or 0 | u128 ID |
+//! | 18 BarNode | 0 | 0 | length = 1, or 0 to admit the node again | name of the node |
 //!
 //! An unknown kind, an unknown flag and a reserved field that is not 0 belong to a later format
 //! level. A replica must not apply such a command; see [`CommandError::is_unknown`].
 
 mod catalogue;
+mod identity;
 mod level;
 mod typed;
 
@@ -56,6 +59,7 @@ pub use self::catalogue::{
     encode_create_volume, encode_delete_volume, encode_new_volume, encode_resize_volume,
     encode_set_replacement, encode_update_volume,
 };
+pub use self::identity::{encode_bar_node, encode_set_cluster_id};
 pub use self::level::{encode_set_format_level, needs_own_entry};
 pub use self::typed::{Command, Mutation, MutationKind, VolumeResize};
 use crate::checksum::crc32c;
@@ -112,6 +116,10 @@ pub enum CommandKind {
     NewVolume = 15,
     /// Raises the shard's format level.
     SetFormatLevel = 16,
+    /// Stores the cluster ID. Needs format level 2.
+    SetClusterId = 17,
+    /// Keeps a removed node from joining by itself, or admits it again. Needs format level 2.
+    BarNode = 18,
 }
 
 impl CommandKind {
@@ -133,6 +141,8 @@ impl CommandKind {
             14 => Self::SetReplacement,
             15 => Self::NewVolume,
             16 => Self::SetFormatLevel,
+            17 => Self::SetClusterId,
+            18 => Self::BarNode,
             _ => return None,
         })
     }
@@ -156,6 +166,8 @@ impl CommandKind {
                 | Self::UpdateVolume
                 | Self::CordonNode
                 | Self::SetFormatLevel
+                | Self::SetClusterId
+                | Self::BarNode
         )
     }
 }

@@ -14,8 +14,12 @@ impl FormatLevel {
     /// Identity 1, log 1, `meta.redb` 3, shard snapshot 2, and the commands 1 to 15.
     pub const FIRST: Self = Self(1);
 
+    /// Adds the cluster ID and the names of removed nodes: `meta.redb` 4, shard snapshot 3, and the
+    /// commands 16 to 18.
+    pub const CLUSTER_ID: Self = Self(2);
+
     /// The highest level that this release supports.
-    pub const LATEST: Self = Self::FIRST;
+    pub const LATEST: Self = Self::CLUSTER_ID;
 
     /// A level for tests of upgrades. It changes only version numbers, and no release supports it.
     pub const TRIAL: Self = Self::LATEST.next();

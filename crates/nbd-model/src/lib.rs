@@ -4,6 +4,7 @@
 //! encoding of commands and the placement of volumes, across versions and machines.
 //!
 //! - [`ids`]: the ids of shards, replicas, volumes and sessions, and Raft's counters.
+//! - [`cluster_id`]: the ID that tells clusters of the same name apart.
 //! - [`command`]: the operations in a log entry; [`outcome`]: their results.
 //! - [`labels`], [`range`], [`extent`]: labels, byte ranges and block status of volumes.
 //! - [`membership`]: the voters and learners of a group; [`members`]: their addresses.
@@ -14,6 +15,7 @@
 #![warn(missing_docs)]
 
 pub mod checksum;
+pub mod cluster_id;
 pub mod command;
 pub mod extent;
 #[cfg(test)]
@@ -32,14 +34,15 @@ mod recovery;
 pub mod shard_map;
 pub mod tail;
 
+pub use cluster_id::{ClusterId, InvalidClusterId};
 pub use command::{
     Command, CommandError, CommandHeader, CommandKind, DecodedCommand, EntryDefect, Mutation,
     MutationKind, NewVolume, VolumeResize, VolumeUpdate, WriteBuilder, decode_all,
-    encode_add_counter, encode_close_session, encode_cordon_node, encode_create_volume,
-    encode_delete_volume, encode_end_sessions, encode_new_volume, encode_open_session,
-    encode_register_replica, encode_resize_volume, encode_set_format_level, encode_set_replacement,
-    encode_trim, encode_update_volume, encode_write, encode_write_zeroes, is_intact, verify_entry,
-    write_command_prefix_len,
+    encode_add_counter, encode_bar_node, encode_close_session, encode_cordon_node,
+    encode_create_volume, encode_delete_volume, encode_end_sessions, encode_new_volume,
+    encode_open_session, encode_register_replica, encode_resize_volume, encode_set_cluster_id,
+    encode_set_format_level, encode_set_replacement, encode_trim, encode_update_volume,
+    encode_write, encode_write_zeroes, is_intact, verify_entry, write_command_prefix_len,
 };
 pub use extent::{BlockStatus, Extent};
 pub use ids::{

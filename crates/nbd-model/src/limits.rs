@@ -62,6 +62,9 @@ pub const REPLICAS_KNOWN_MAX: usize = 64;
 /// Maximum number of cordoned nodes in a shard.
 pub const CORDONED_MAX: usize = 64;
 
+/// Maximum number of removed nodes that a shard remembers. It forgets the oldest name first.
+pub const BARRED_MAX: usize = 256;
+
 /// Chunks of the largest volume.
 pub const CHUNKS_PER_VOLUME_MAX: u64 = VOLUME_BYTES_MAX / CHUNK_BYTES;
 

@@ -1,5 +1,6 @@
 //! The identities and addresses of a shard's replicas, and their encoding.
 
+use crate::cluster_id::ClusterId;
 use crate::ids::{NodeName, ReplicaId};
 use crate::input::Input;
 use crate::level::FormatLevel;
@@ -54,6 +55,8 @@ pub struct Formation {
     pub next_replica: u64,
     /// The shard's format level.
     pub level: FormatLevel,
+    /// The cluster ID in the shard's log, if there is one.
+    pub cluster_id: Option<ClusterId>,
 }
 
 impl ReplicaAddresses {

@@ -133,7 +133,8 @@ pub enum Rejection {
     /// - a sequence number older than the session's window,
     /// - a replica id that was assigned before,
     /// - a replacement that names an unknown replica,
-    /// - a format level that skips a level, or for which a member is not prepared.
+    /// - a format level that skips a level, or for which a member is not prepared,
+    /// - a second cluster ID.
     #[error("malformed command")]
     BadCommand = 6,
     /// The idempotency key was already used with another name or other properties.

@@ -132,6 +132,9 @@ pub enum StartError {
         /// Why the node cannot rebuild the store, and what an operator can do.
         advice: String,
     },
+    /// The data directory has another cluster ID than the configuration.
+    #[error("cannot use the data directory {path}: {reason}")]
+    ClusterId { path: PathBuf, reason: String },
     /// Raft rejects the recovered state of a shard.
     #[error("cannot start the group of shard {shard}")]
     Group {

@@ -17,6 +17,7 @@ use std::time::Duration;
 
 use nbd_model::ShardId;
 use nbd_rpc::identity::{check_cluster, node_name};
+use nbd_rpc::known_cluster::id_to_wire;
 use nbd_rpc::v1::NotBegun;
 use nbd_rpc::v1::control_client::ControlClient;
 use nbd_rpc::v1::control_server::{Control, ControlServer};
@@ -31,6 +32,7 @@ use tonic::{Request, Response, Status};
 use self::leader::ControlLeader;
 use crate::diagnostics::Diagnostics;
 use crate::members::admin_service::{AdminService, find_leader};
+use crate::members::cluster_id::FIRST_SHARD;
 use crate::members::formation::NodeIdentity;
 use crate::members::waker::ControllerWaker;
 use crate::sessions::hosted::HostedShard;
@@ -99,8 +101,8 @@ impl ControlService {
         metadata: &MetadataMap,
     ) -> Result<ControlCallTarget<'_>, Status> {
         let target = target.ok_or(CallRefusal::Malformed("no shard is named"))?;
-        check_cluster(&target.cluster, &self.parts.identity.cluster)?;
         let id = ShardId(target.shard);
+        self.parts.identity.cluster.check(&target.cluster, id)?;
         let shard = self.parts.shards.get(&id).ok_or(CallRefusal::Shard(id))?;
         let leader = find_leader(&shard.hosted.group).await?;
         if leader.local {
@@ -305,7 +307,7 @@ impl Control for ControlService {
         &self,
         request: Request<v1::GetDiagnosticsRequest>,
     ) -> Result<Response<v1::GetDiagnosticsReply>, Status> {
-        check_cluster(&request.into_inner().cluster, &self.parts.identity.cluster)?;
+        self.parts.identity.cluster.check_node(&request.into_inner().cluster)?;
         Ok(Response::new(self.parts.diagnostics.report()))
     }
 
@@ -314,7 +316,9 @@ impl Control for ControlService {
         request: Request<v1::GetNodeRequest>,
     ) -> Result<Response<v1::GetNodeReply>, Status> {
         let parts = &self.parts;
-        check_cluster(&request.into_inner().cluster, &parts.identity.cluster)?;
+        // Callers learn the ID from this reply, so only the name counts.
+        let known = &parts.identity.cluster;
+        check_cluster(&request.into_inner().cluster, known.name())?;
         let path = parts.data_dir.clone();
         let result = spawn_blocking(move || rustix::fs::statvfs(&path)).await;
         let disk = match result {
@@ -335,11 +339,13 @@ impl Control for ControlService {
             v1::NodeShard {
                 shard: id.0,
                 status: parts.admin.replica_status(*id),
+                has_cluster_id: known.id_of(*id).is_some(),
                 preferred_leaders: preferred.map(ToString::to_string).collect(),
                 declines_leadership: group.status().is_disk_suspect
                     || hosting.shutdown.has_started(),
             }
         };
+        let first = parts.shards.get(&FIRST_SHARD).map(|shard| shard.hosted.group.reader());
         // All shards share the disk.
         let space =
             parts.shards.values().next().map(|shard| &shard.hosted.hosting.reservations.space);
@@ -356,6 +362,8 @@ impl Control for ControlService {
             shard_count: cluster.shard_count().get(),
             config_digest: cluster.digest(),
             reload_error: parts.cluster.reload_error().unwrap_or_default(),
+            cluster_id: id_to_wire(known.id()),
+            id_in_all_shards: first.is_some_and(nbd_store::ShardReader::is_id_in_all_shards),
         }))
     }
 }

@@ -16,6 +16,7 @@ use axum::routing::get;
 use nbd_consensus::Role;
 use nbd_front::ShardClient;
 use nbd_model::{NodeName, Outcome, ShardId, command};
+use nbd_rpc::KnownCluster;
 use nbd_service::tasks::TaskSet;
 use nbd_service::workers::spawn_blocking;
 use nbd_store::{ReadError, ShardReader};
@@ -27,6 +28,7 @@ use crate::disk::checkpoint_thread::CheckpointHandle;
 use crate::disk::failure::Failure;
 use crate::group::handle::GroupHandle;
 use crate::members::join::{Removal, RemovedShards};
+use crate::members::obstacles::Obstacles;
 use crate::repair::resync::ResyncProgress;
 
 /// How long a probe result is cached, so that frequent probes cause little load.
@@ -44,6 +46,8 @@ pub(crate) fn router(health: Arc<Health>) -> Router {
 #[derive(Debug)]
 pub(crate) struct Health {
     pub(crate) node: NodeName,
+    pub(crate) cluster: KnownCluster,
+    pub(crate) obstacles: Obstacles,
     pub(crate) failure: Failure,
     pub(crate) deadline: Duration,
     pub(crate) shards: Vec<Arc<ShardProbe>>,
@@ -65,6 +69,11 @@ pub(crate) struct ShardProbe {
 pub(crate) struct HealthReport {
     status: &'static str,
     node: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    cluster_id: Option<String>,
+    /// A recent call from a process of another cluster.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    cluster_id_conflict: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     error: Option<String>,
     shards: Vec<ShardHealth>,
@@ -113,6 +122,9 @@ async fn health_handler(State(health): State<Arc<Health>>) -> (StatusCode, Json<
     }
     let mut shards = probes.join_all().await;
     shards.sort_by_key(|shard| shard.shard);
+    for shard in &mut shards {
+        shard.error = health.obstacles.get(ShardId(shard.shard)).or_else(|| shard.error.take());
+    }
     let error = health.failure.reason();
     let healthy = error.is_none() && shards.iter().all(|shard| shard.error.is_none());
     let (code, status) = if healthy {
@@ -120,7 +132,10 @@ async fn health_handler(State(health): State<Arc<Health>>) -> (StatusCode, Json<
     } else {
         (StatusCode::SERVICE_UNAVAILABLE, "unavailable")
     };
-    (code, Json(HealthReport { status, node: health.node.to_string(), error, shards }))
+    let (node, cluster_id) =
+        (health.node.to_string(), health.cluster.id().map(|id| id.to_string()));
+    let cluster_id_conflict = health.cluster.conflict();
+    (code, Json(HealthReport { status, node, cluster_id, cluster_id_conflict, error, shards }))
 }
 
 impl HealthReport {
@@ -142,7 +157,14 @@ impl HealthReport {
         };
         let shards = shards.iter().map(shard).collect();
         let (node, error) = (node.to_string(), Some(reason.to_owned()));
-        Self { status: "unavailable", node, error, shards }
+        Self {
+            status: "unavailable",
+            node,
+            cluster_id: None,
+            cluster_id_conflict: None,
+            error,
+            shards,
+        }
     }
 }
 

@@ -1,12 +1,14 @@
 //! Membership of a shard: formation, joining, replacement and removal of replicas.
 
 pub(crate) mod admin_service;
+pub(crate) mod cluster_id;
 pub(crate) mod formation;
 pub(crate) mod isolation;
 pub(crate) mod join;
 pub(crate) mod majority_check;
 pub(crate) mod membership_controller;
 mod new_shard;
+pub(crate) mod obstacles;
 pub(crate) mod preferred_leader;
 pub(crate) mod restart_turns;
 pub(crate) mod supersession;

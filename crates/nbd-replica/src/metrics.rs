@@ -3,6 +3,7 @@
 //!
 //! | name | labels | meaning |
 //! | --- | --- | --- |
+//! | `cluster_id_conflicts_total` | | contacts with processes of another cluster |
 //! | `store_corrupt_reads_total` | | reads that found a block with a wrong checksum |
 //! | `store_damaged` | | 1 while a node with a damaged store waits for other replicas |
 //! | `store_discarded_timestamp_seconds` | | when this process discarded its damaged store |
@@ -64,6 +65,7 @@ fn stage(name: &'static str) -> Histogram {
 
 /// Registers the help texts of all replica metrics, including those of other modules.
 pub(crate) fn describe() {
+    nbd_rpc::KnownCluster::describe_metrics();
     for (name, help) in [
         ("log_append_seconds", "Time from submitting a log write until it is durable."),
         ("log_write_seconds", "Time of one durable write of the log."),

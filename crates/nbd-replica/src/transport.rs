@@ -42,7 +42,8 @@ use std::task::Waker;
 
 use bytes::Bytes;
 use nbd_consensus::OutMessage;
-use nbd_model::{ClusterName, FormatLevel, NodeName, ReplicaId, ShardId};
+use nbd_model::{FormatLevel, NodeName, ReplicaId, ShardId};
+use nbd_rpc::KnownCluster;
 use nbd_rpc::MESSAGE_BYTES_MAX;
 use nbd_rpc::v1::raft_transport_server::RaftTransportServer;
 use nbd_rpc::v1::{BrokenLink, DeliverLane, NodeAddresses, SpaceReport, TraceNote};
@@ -109,7 +110,7 @@ pub struct PeerAddress {
 #[derive(Clone)]
 pub struct Transport {
     /// Nodes of other clusters are refused.
-    pub cluster: ClusterName,
+    pub cluster: KnownCluster,
     pub node: NodeName,
     /// Identity of this node's data directory.
     pub directory: u128,
@@ -131,7 +132,7 @@ impl Transport {
     /// Creates a transport. It verifies only the checksum of each whole message; the group verifies
     /// the payloads inside.
     #[must_use]
-    pub fn new(cluster: ClusterName, node: NodeName, directory: u128, incarnation: u64) -> Self {
+    pub fn new(cluster: KnownCluster, node: NodeName, directory: u128, incarnation: u64) -> Self {
         let (addresses, level_max) = (NodeAddresses::default(), FormatLevel::LATEST);
         Self { cluster, node, directory, incarnation, addresses, level_max }
     }

@@ -3,6 +3,9 @@
 /// the shard.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ShardAddress {
+    /// The name of the cluster. A caller that knows that the shard has a cluster ID sends "NAME/ID",
+    /// and the node refuses unless its replica has this ID. Such a shard has no member of an earlier
+    /// release.
     #[prost(string, tag = "1")]
     pub cluster: ::prost::alloc::string::String,
     #[prost(uint32, tag = "2")]
@@ -55,6 +58,9 @@ pub struct FormationRecord {
     /// The shard's format level. Earlier releases send 0, which means 1.
     #[prost(uint32, tag = "5")]
     pub format_level: u32,
+    /// The cluster ID in the shard's log, or empty.
+    #[prost(string, tag = "6")]
+    pub cluster_id: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct FormationRequest {
@@ -97,6 +103,9 @@ pub struct JoinReply {
     pub replica: u64,
     #[prost(message, optional, tag = "2")]
     pub formation: ::core::option::Option<FormationRecord>,
+    /// The cluster is a restored copy. The ID in the request overrides the one in `formation`.
+    #[prost(bool, tag = "3")]
+    pub is_copy: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct PromoteRequest {
@@ -400,7 +409,8 @@ pub mod admin_client {
         }
         /// A node with an empty directory requests a replica id and a copy of the shard's data. A retry
         /// with the same directory gets the same reply. Fails with FAILED_PRECONDITION while the node has
-        /// a live replica in another directory, or lacks the shard's format level.
+        /// a live replica in another directory, or lacks the shard's format level. Also fails after an
+        /// operator has removed the node, until `AddReplica` or `ReplaceReplica` names it.
         pub fn join(
             &mut self,
             request: impl tonic::IntoRequest<super::JoinRequest>,
@@ -572,7 +582,8 @@ pub mod admin_server {
         ) -> Result<Response<super::FormationReply>, Status>;
         /// A node with an empty directory requests a replica id and a copy of the shard's data. A retry
         /// with the same directory gets the same reply. Fails with FAILED_PRECONDITION while the node has
-        /// a live replica in another directory, or lacks the shard's format level.
+        /// a live replica in another directory, or lacks the shard's format level. Also fails after an
+        /// operator has removed the node, until `AddReplica` or `ReplaceReplica` names it.
         async fn join(
             &self,
             request: Request<super::JoinRequest>,
@@ -1253,7 +1264,7 @@ pub mod chunks_server {
 /// The target of a call.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ShardTarget {
-    /// Name of the cluster.
+    /// Name of the cluster, with its ID as in `ShardAddress`.
     #[prost(string, tag = "1")]
     pub cluster: ::prost::alloc::string::String,
     /// The shard's number.
@@ -2167,6 +2178,12 @@ pub struct GetNodeReply {
     /// The number of shards in the whole cluster, as the node is configured. Earlier releases send 0.
     #[prost(uint32, tag = "9")]
     pub shard_count: u32,
+    /// The cluster ID, or empty if the node knows none.
+    #[prost(string, tag = "10")]
+    pub cluster_id: ::prost::alloc::string::String,
+    /// Shard 0 has recorded that all shards have the ID. Only nodes of shard 0 know this.
+    #[prost(bool, tag = "11")]
+    pub id_in_all_shards: bool,
     /// Earlier releases do not send this.
     #[prost(message, optional, tag = "20")]
     pub facts: ::core::option::Option<NodeFacts>,
@@ -2229,7 +2246,7 @@ pub struct BrokenLink {
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct GetDiagnosticsRequest {
-    /// Name of the cluster.
+    /// Name of the cluster, or "NAME/ID".
     #[prost(string, tag = "1")]
     pub cluster: ::prost::alloc::string::String,
 }
@@ -2254,6 +2271,9 @@ pub struct NodeShard {
     pub shard: u32,
     #[prost(message, optional, tag = "2")]
     pub status: ::core::option::Option<StatusReply>,
+    /// The replica accepts calls that name the node's cluster ID.
+    #[prost(bool, tag = "3")]
+    pub has_cluster_id: bool,
     /// The shard's preferred leaders in the node's configuration, best first.
     #[prost(string, repeated, tag = "30")]
     pub preferred_leaders: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
@@ -2798,7 +2818,8 @@ pub struct DeliverHello {
     /// Protocol version. Only version 1 is accepted.
     #[prost(uint32, tag = "1")]
     pub protocol: u32,
-    /// Name of the cluster, the same on both sides.
+    /// Name of the cluster, the same on both sides. "NAME/ID" if the sender's configuration has the
+    /// cluster ID; the receiver must then have this ID.
     #[prost(string, tag = "2")]
     pub cluster: ::prost::alloc::string::String,
     /// The sender's node name.
@@ -2826,6 +2847,10 @@ pub struct DeliverHello {
     /// receiver drops the messages for shards with a higher level.
     #[prost(uint32, tag = "9")]
     pub level_max: u32,
+    /// The sender's cluster ID, or empty. A receiver without an ID accepts the stream, because it
+    /// learns the ID from the log.
+    #[prost(string, tag = "10")]
+    pub cluster_id: ::prost::alloc::string::String,
 }
 /// Messages in the order in which they were sent. At most 4 MiB encoded.
 #[derive(Clone, PartialEq, ::prost::Message)]

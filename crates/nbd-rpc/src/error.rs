@@ -2,7 +2,7 @@
 
 use std::error::Error;
 
-use nbd_model::{ClusterName, FormatLevel, InvalidName, NodeName, ReplicaId, ShardId};
+use nbd_model::{ClusterId, ClusterName, FormatLevel, InvalidName, NodeName, ReplicaId, ShardId};
 use tonic::{Code, Status};
 
 use crate::not_begun::not_begun;
@@ -18,6 +18,19 @@ pub enum CallRefusal {
     /// Earlier releases compare this message, so it must not change.
     #[error("the caller is of the cluster {found:?}, and this node is of {expected}")]
     Cluster { found: String, expected: ClusterName },
+    #[error(
+        "the caller has the cluster ID {found}, but the node has {expected}: check the addresses \
+         in the configuration, and the node's data directory"
+    )]
+    ClusterId { found: ClusterId, expected: ClusterId },
+    /// The replica lags behind the log, or it has lost its data.
+    #[error("the caller has the cluster ID {0}, but the node's replica has none")]
+    NodeWithoutId(ClusterId),
+    #[error(
+        "the node belongs to a restored copy with the cluster ID {0}, and the caller has no ID: \
+         check the address, or set cluster_id in the caller's configuration"
+    )]
+    CallerWithoutId(ClusterId),
     /// The caller's address for another node points to this node.
     #[error("the caller wants the node {found:?}, and this is {expected}")]
     Node { found: String, expected: NodeName },
@@ -67,10 +80,13 @@ impl CallRefusal {
         match self {
             Self::Protocol { .. }
             | Self::Cluster { .. }
+            | Self::ClusterId { .. }
+            | Self::CallerWithoutId(_)
             | Self::Node { .. }
             | Self::SameNode(_)
             | Self::Level { .. }
             | Self::Replica { .. } => Code::FailedPrecondition,
+            Self::NodeWithoutId(_) => Code::Unavailable,
             Self::Shard(_) => Code::NotFound,
             Self::Name(_) | Self::Malformed(_) => Code::InvalidArgument,
             Self::Checksum { .. } | Self::Content(_) => Code::DataLoss,
@@ -85,7 +101,11 @@ impl From<CallRefusal> for Status {
         let text = refusal.to_string();
         match refusal {
             CallRefusal::Shard(_) => not_begun(NotBegun::ShardNotHosted, text),
-            CallRefusal::Cluster { .. } => not_begun(NotBegun::OtherCluster, text),
+            CallRefusal::Cluster { .. }
+            | CallRefusal::ClusterId { .. }
+            | CallRefusal::CallerWithoutId(_) => not_begun(NotBegun::OtherCluster, text),
+            // A lagging replica gets the ID within moments, so the caller must try again.
+            CallRefusal::NodeWithoutId(_) => not_begun(NotBegun::NoLeader, text),
             _ => Self::new(refusal.code(), text),
         }
     }

@@ -9,6 +9,7 @@
 //! - [`connect`]: [`channel`], [`server()`] and [`incoming`], with one set of HTTP/2 settings.
 //! - [`channels`]: a cache of channels.
 //! - [`identity`]: checks of protocol version, cluster, node, directory and replica.
+//! - [`known_cluster`]: the cluster ID of this process, and its checks; [`id_search`] learns it.
 //! - [`error`]: [`CallRefusal`] for refused calls, and [`reason`] to describe failed calls.
 //! - [`mod@conflict`]: `Control` calls that conflict with the current state.
 //! - [`mod@not_begun`]: calls that a replica did not begin, which are safe to retry.
@@ -24,7 +25,9 @@ pub mod conflict;
 pub mod connect;
 pub mod error;
 pub mod forward;
+pub mod id_search;
 pub mod identity;
+pub mod known_cluster;
 pub mod limits;
 pub mod not_begun;
 pub mod outage;
@@ -40,6 +43,8 @@ pub use conflict::{conflict, conflict_of};
 pub use connect::{InvalidAddress, channel, incoming, serve, server, with_timeout};
 pub use error::{CallRefusal, is_refusal, never_sent, reason, strip_os_error_codes};
 pub use forward::{asks_to_forward, forward_if};
+pub use id_search::IdSearch;
+pub use known_cluster::KnownCluster;
 pub use limits::{CONNECT_TIMEOUT, MESSAGE_BYTES_MAX};
 pub use not_begun::{not_begun, why_not_begun};
 pub use outage::Outage;

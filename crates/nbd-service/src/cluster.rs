@@ -26,6 +26,7 @@
 //! | --- | --- | --- |
 //! | `NBD_SHARDS` | JSON: for each shard the host names of its replicas, which are the node names | required |
 //! | `NBD_CLUSTER` | the cluster's name | `cinderblock` |
+//! | `NBD_CLUSTER_ID` | the cluster's ID, as the key `cluster_id` in the file | any ID |
 //! | `NBD_AUTO_CREATE` | `true` or `false` | `true` |
 //! | `NBD_DEFAULT_SIZE` | size of a volume created by attaching to it | `1GiB` |
 //!
@@ -44,7 +45,7 @@ use std::collections::HashMap;
 use std::num::NonZeroU32;
 use std::path::Path;
 
-use nbd_model::{ClusterName, NodeName, ReplicaId, ShardId, ShardMap};
+use nbd_model::{ClusterId, ClusterName, NodeName, ReplicaId, ShardId, ShardMap};
 
 pub use self::address::{HostPort, InvalidAddress};
 pub use self::change::RunningNode;
@@ -74,6 +75,7 @@ const SECTOR_BYTES: u64 = 512;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ClusterConfig {
     name: ClusterName,
+    id: Option<ClusterId>,
     nodes: Vec<NodeConfig>,
     shards: ShardMap,
     /// One list for each shard.
@@ -175,6 +177,18 @@ impl ClusterConfig {
     #[must_use]
     pub const fn name(&self) -> &ClusterName {
         &self.name
+    }
+
+    /// The cluster ID that the key `cluster_id` demands from all processes.
+    #[must_use]
+    pub const fn pinned_id(&self) -> Option<ClusterId> {
+        self.id
+    }
+
+    /// Sets the key `cluster_id`.
+    #[must_use]
+    pub fn with_pinned_id(self, id: Option<ClusterId>) -> Self {
+        Self { id, ..self }
     }
 
     /// Every node, in the order given.
@@ -295,7 +309,7 @@ impl ClusterConfig {
         check_replicas(origin, &nodes, &shards)?;
         check_volumes(origin, volumes)?;
         let preferred_leaders = shards.shards().map(|_| Vec::new()).collect();
-        Ok(Self { name, nodes, shards, preferred_leaders, volumes })
+        Ok(Self { name, id: None, nodes, shards, preferred_leaders, volumes })
     }
 }
 

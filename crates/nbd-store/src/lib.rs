@@ -35,6 +35,7 @@
 
 #![warn(missing_docs)]
 
+mod assigned_id;
 pub mod checkpoint;
 mod chunk;
 mod damaged;
@@ -58,6 +59,7 @@ mod superseded;
 mod tables;
 pub mod transfer;
 
+pub use assigned_id::AssignedIdFile;
 pub use checkpoint::{
     CheckpointError, CheckpointGauge, CheckpointReport, Checkpointer, FormError,
     PartialDamagePolicy, ReceiveError,

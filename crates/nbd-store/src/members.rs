@@ -1,5 +1,5 @@
-//! The replicated state about a shard's replicas: membership, addresses, cordons, replacements and
-//! the format level that all members support.
+//! The replicated state about a shard's replicas: membership, addresses, cordons, replacements,
+//! removed nodes, the cluster ID and the format level that all members support.
 //!
 //! The database record is little-endian, and sealed as in `chunk::record`. Snapshots contain the
 //! same body:
@@ -16,20 +16,26 @@
 //! then, unless nothing follows: cordoned u32, replacements u32,
 //!     each cordoned node: | length u16 | name |   each replacement: | old u64 | new u64 |
 //! then the tagged tail: 1 format level u32, unless it is 1
+//!                       2 cluster ID u128, if there is one
+//!                       3 an empty value, if all shards have the cluster ID
+//!                       4 barred nodes, oldest first, if there are any: | length u8 | name |
 //! ```
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use nbd_model::input::Input;
-use nbd_model::limits::{CORDONED_MAX, REPLICAS_KNOWN_MAX};
+use nbd_model::limits::{BARRED_MAX, CORDONED_MAX, REPLICAS_KNOWN_MAX};
 use nbd_model::members::{decode_node, put_node_and_addresses, take_node_and_addresses};
 use nbd_model::tail::{put_field, take_field};
 use nbd_model::{
-    FormatLevel, Formation, Membership, MembershipChange, NodeName, Rejection, ReplicaId,
-    ReplicaInfo, ReplicaRegistration,
+    ClusterId, FormatLevel, Formation, Membership, MembershipChange, NodeName, Rejection,
+    ReplicaId, ReplicaInfo, ReplicaRegistration,
 };
 
 const TAG_LEVEL: u8 = 1;
+const TAG_CLUSTER_ID: u8 = 2;
+const TAG_ID_IN_ALL_SHARDS: u8 = 3;
+const TAG_BARRED: u8 = 4;
 
 /// The part of a shard's state that describes its replicas.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -45,6 +51,11 @@ pub(crate) struct Members {
     /// A replica that joined late starts with the level of its formation, ahead of its log. So the
     /// effect of other commands must not depend on the level.
     pub(crate) level: FormatLevel,
+    pub(crate) cluster_id: Option<ClusterId>,
+    /// Set only in shard 0. From then on, a shard without the ID has lost its data.
+    pub(crate) id_in_all_shards: bool,
+    /// Removed nodes that must not join by themselves, oldest first.
+    pub(crate) barred: Vec<NodeName>,
 }
 
 impl Default for Members {
@@ -57,6 +68,9 @@ impl Default for Members {
             cordoned: BTreeSet::new(),
             replacements: BTreeMap::new(),
             level: FormatLevel::FIRST,
+            cluster_id: None,
+            id_in_all_shards: false,
+            barred: Vec::new(),
         }
     }
 }
@@ -72,6 +86,7 @@ impl Members {
             replicas,
             next_replica: formation.next_replica,
             level: formation.level,
+            cluster_id: formation.cluster_id,
             ..Self::default()
         };
         let own_id_is_assigned = formation.replica.get() < formation.next_replica;
@@ -86,6 +101,7 @@ impl Members {
             replicas: self.replicas.values().cloned().collect(),
             next_replica: self.next_replica,
             level: self.level,
+            cluster_id: self.cluster_id,
         }
     }
 
@@ -93,6 +109,7 @@ impl Members {
         let replacing = self.replacements.iter().flat_map(|(old, new)| [*old, *new]);
         let ids = self.membership.all().chain(self.replicas.keys().copied()).chain(replacing);
         self.cordoned.len() <= CORDONED_MAX
+            && self.barred.len() <= BARRED_MAX
             && self.replacements.len() <= REPLICAS_KNOWN_MAX
             && self.replicas.len() <= REPLICAS_KNOWN_MAX
             && self.membership.all().count() <= REPLICAS_KNOWN_MAX
@@ -125,6 +142,30 @@ impl Members {
             return Err(Rejection::LimitReached);
         }
         self.cordoned.insert(node);
+        Ok(())
+    }
+
+    /// Bars a node, or admits it again.
+    pub(crate) fn bar(&mut self, node: NodeName, barred: bool) {
+        self.barred.retain(|other| *other != node);
+        if barred {
+            if self.barred.len() >= BARRED_MAX {
+                self.barred.remove(0);
+            }
+            self.barred.push(node);
+        }
+    }
+
+    /// Stores the cluster ID. Rejects any other ID than the first.
+    pub(crate) fn set_cluster_id(
+        &mut self,
+        id: ClusterId,
+        in_all_shards: bool,
+    ) -> Result<(), Rejection> {
+        if *self.cluster_id.get_or_insert(id) != id {
+            return Err(Rejection::BadCommand);
+        }
+        self.id_in_all_shards |= in_all_shards;
         Ok(())
     }
 
@@ -215,8 +256,8 @@ impl Members {
             out.extend(directory.to_le_bytes());
             put_node_and_addresses(&mut out, node, addresses);
         }
-        let has_tail = self.level != FormatLevel::FIRST;
-        if self.cordoned.is_empty() && self.replacements.is_empty() && !has_tail {
+        let tail = self.encode_tail();
+        if self.cordoned.is_empty() && self.replacements.is_empty() && tail.is_empty() {
             return out;
         }
         out.extend(count(self.cordoned.len()));
@@ -230,8 +271,28 @@ impl Members {
             out.extend(old.get().to_le_bytes());
             out.extend(new.get().to_le_bytes());
         }
-        if has_tail {
+        out.extend(tail);
+        out
+    }
+
+    fn encode_tail(&self) -> Vec<u8> {
+        let mut out = Vec::new();
+        if self.level != FormatLevel::FIRST {
             put_field(&mut out, TAG_LEVEL, &self.level.get().to_le_bytes());
+        }
+        if let Some(id) = self.cluster_id {
+            put_field(&mut out, TAG_CLUSTER_ID, &id.to_bytes());
+        }
+        if self.id_in_all_shards {
+            put_field(&mut out, TAG_ID_IN_ALL_SHARDS, &[]);
+        }
+        if !self.barred.is_empty() {
+            let mut names = Vec::new();
+            for name in self.barred.iter().map(NodeName::as_str) {
+                names.push(u8::try_from(name.len()).expect("names are bounded"));
+                names.extend(name.as_bytes());
+            }
+            put_field(&mut out, TAG_BARRED, &names);
         }
         out
     }
@@ -268,11 +329,34 @@ impl Members {
             None => FormatLevel::FIRST,
             Some(value) => FormatLevel::new(u32::from_le_bytes(value.try_into().ok()?))?,
         };
-        let members =
-            Self { membership, replicas: infos, next_replica, cordoned, replacements, level };
+        let cluster_id = match take_field(&mut rest, TAG_CLUSTER_ID) {
+            None => None,
+            Some(value) => Some(ClusterId::from_bytes(value)?),
+        };
+        let members = Self {
+            membership,
+            replicas: infos,
+            next_replica,
+            cordoned,
+            replacements,
+            level,
+            cluster_id,
+            id_in_all_shards: take_field(&mut rest, TAG_ID_IN_ALL_SHARDS).is_some(),
+            barred: decode_barred(take_field(&mut rest, TAG_BARRED).unwrap_or_default())?,
+        };
         // Encoding the result again detects duplicates and a wrong order.
         (rest.0.is_empty() && members.is_valid() && members.encode() == body).then_some(members)
     }
+}
+
+fn decode_barred(mut value: &[u8]) -> Option<Vec<NodeName>> {
+    let mut barred = Vec::new();
+    while let Some((len, rest)) = value.split_first() {
+        let (name, rest) = rest.split_at_checked(usize::from(*len))?;
+        barred.push(decode_node(name)?);
+        value = rest;
+    }
+    Some(barred)
 }
 
 /// The cordoned nodes and the replacements in a stored body.

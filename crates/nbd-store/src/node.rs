@@ -8,6 +8,7 @@
 //!   data        checkpointed chunks, in slots of 64 KiB
 //!   given-up-N  a replica of shard N that joins under a new id (see `given_up`)
 //!   superseded-N-R  replica R was left out when shard N was recovered (see `superseded`)
+//!   cluster-id  the cluster ID of a restored copy (see `assigned_id`)
 //!   shards      a second copy of the list of shards (see `shard_list`)
 //! ```
 
@@ -29,6 +30,7 @@ use parking_lot::RwLock;
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 
+use crate::assigned_id::AssignedIdFile;
 use crate::checkpoint::{CheckpointError, Checkpointer, CheckpointerParts};
 use crate::chunk::Base;
 use crate::chunk::database::{self, Database, MetadataError};
@@ -128,6 +130,8 @@ pub struct NodeStore {
     pub identity: Identity,
     /// Markers for replicas that must rejoin under a new id.
     pub rejoin_markers: RejoinMarkers,
+    /// The cluster ID of a restored copy.
+    pub assigned_id: AssignedIdFile,
     /// Keeps other processes out. Hold the lock while any other field is in use.
     pub lock: Box<dyn DiskLock>,
 }
@@ -301,6 +305,7 @@ impl NodeStore {
             shared.push(shard);
         }
         let rejoin_markers = RejoinMarkers::new(Arc::clone(&disk));
+        let assigned_id = AssignedIdFile::new(Arc::clone(&disk));
         let checkpointer = Checkpointer::new(CheckpointerParts {
             disk,
             base,
@@ -326,6 +331,7 @@ impl NodeStore {
             space,
             identity,
             rejoin_markers,
+            assigned_id,
             lock,
         })
     }

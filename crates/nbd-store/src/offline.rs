@@ -20,7 +20,9 @@ use nbd_log::io::{CopyOnWriteDisk, Disk, DiskLock};
 use nbd_log::log::pool::LOG_DIR;
 use nbd_log::log::recovery::is_segment_file;
 use nbd_model::limits::{BLOCK_BYTES, MUTATION_BYTES_MAX, to_usize};
-use nbd_model::{Extent, FormatLevel, LogIndex, MembershipChange, ShardId, Term, VolumeInfo};
+use nbd_model::{
+    ClusterId, Extent, FormatLevel, LogIndex, MembershipChange, ShardId, Term, VolumeInfo,
+};
 use parking_lot::Mutex;
 
 use crate::identity::{DISCARD_ALL_FILE, DISCARD_LOG_FILE, IDENTITY_FILE, Identity};
@@ -75,6 +77,8 @@ pub struct OfflineStore {
     pub shards: Vec<OfflineShard>,
     /// Whether an operator has discarded the log. Only the last checkpoint is read then.
     pub is_log_discarded: bool,
+    /// The ID in the file `cluster-id`, if the directory is a restored copy and the file is intact.
+    pub assigned_id: Option<ClusterId>,
     _lock: Box<dyn DiskLock>,
 }
 
@@ -166,7 +170,8 @@ impl OfflineStore {
             Ok(shard)
         });
         let shards = shards.collect::<Result<_, OpenError>>()?;
-        Ok(Self { identity: store.identity, shards, is_log_discarded, _lock: lock })
+        let assigned_id = store.assigned_id.read().unwrap_or_default();
+        Ok(Self { identity: store.identity, shards, is_log_discarded, assigned_id, _lock: lock })
     }
 
     /// The volume with this name, and its shard.

@@ -54,6 +54,7 @@ fn formation(replica: u64) -> Formation {
         replicas: (1..=3).map(info).collect(),
         next_replica: 4,
         level: FormatLevel::FIRST,
+        cluster_id: None,
     }
 }
 

@@ -47,6 +47,7 @@ fn formation(replica: u64) -> Formation {
         replicas,
         next_replica: replica + 1,
         level: FormatLevel::FIRST,
+        cluster_id: None,
     }
 }
 

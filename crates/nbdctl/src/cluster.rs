@@ -1,4 +1,8 @@
-//! `nbdctl cluster`: shows and raises the format level.
+//! `nbdctl cluster`: shows and raises the format level. [`id`] has the commands for the cluster ID.
+
+pub(crate) mod id;
+
+use std::path::PathBuf;
 
 use clap::Subcommand;
 use nbd_api::{Upgrade, UpgradeBlocker};
@@ -26,6 +30,23 @@ enum Command {
         #[arg(long, alias = "dry-run")]
         check: bool,
     },
+    /// Print the cluster ID, for the key cluster_id in cluster.toml.
+    #[command(after_help = id::HELP)]
+    Id,
+    /// Print a new random ID for a restored copy. Needs no cluster.
+    #[command(after_help = id::COPY_HELP)]
+    NewId,
+    /// Give a copied data directory a new cluster ID, so that the copy and its original refuse each
+    /// other. Run it for each directory of the copy, before the first start.
+    #[command(after_help = id::COPY_HELP)]
+    SetId {
+        /// The copied data directory of one node.
+        #[arg(long, value_name = "DIR")]
+        data_dir: PathBuf,
+        /// The ID from `nbdctl cluster new-id`, the same for all directories of the copy.
+        #[arg(long, value_name = "ID")]
+        id: nbd_model::ClusterId,
+    },
 }
 
 pub(crate) const HELP: &str = "\
@@ -34,7 +55,15 @@ Examples:
   nbdctl cluster upgrade";
 
 pub(crate) fn run(args: Args, api_flags: &ApiFlags) -> Result<(), Failure> {
-    let Command::Upgrade { check } = args.command;
+    match args.command {
+        Command::Upgrade { check } => upgrade(check, api_flags),
+        Command::Id => id::show(api_flags),
+        Command::NewId => id::make(api_flags),
+        Command::SetId { data_dir, id } => id::set(&data_dir, id, api_flags),
+    }
+}
+
+fn upgrade(check: bool, api_flags: &ApiFlags) -> Result<(), Failure> {
     let mut context = CommandContext::new(api_flags)?;
     let url = Url::new("/cluster/upgrade");
     let response = context.client.get(&url)?;

@@ -41,6 +41,7 @@ pub(crate) fn run(api_flags: &ApiFlags) -> Result<(), Failure> {
         } else {
             context.out.print(&advice(&health))?;
         }
+        crate::cluster::id::remarks(&cluster).iter().for_each(|line| stderr::print_line(line));
     }
     match health.status {
         HealthStatus::Ok => Ok(()),
@@ -118,6 +119,9 @@ mod tests {
     fn shown(missing: &[u32], down: u32, volumes: u64) -> String {
         let cluster = Cluster {
             name: "demo".to_owned(),
+            id: None,
+            id_pinned: false,
+            id_conflict: None,
             version: "1".to_owned(),
             health: HealthStatus::Down,
             shards: 2,

@@ -96,7 +96,7 @@ enum Command {
     /// Show the nodes, and take nodes out of use for maintenance.
     #[command(after_help = node::HELP, alias = "nodes")]
     Node(node::Args),
-    /// Complete an upgrade of the cluster.
+    /// Complete an upgrade of the cluster, and manage its ID.
     #[command(after_help = cluster::HELP)]
     Cluster(cluster::Args),
     /// Show, watch and cancel long operations, such as copying a replica.

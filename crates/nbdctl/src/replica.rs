@@ -40,6 +40,10 @@ pub(crate) struct Args {
     )]
     cluster: nbd_model::ClusterName,
 
+    /// The ID of the cluster. Nodes with another ID refuse the call. A restored copy needs it.
+    #[arg(long, global = true, value_name = "ID")]
+    cluster_id: Option<nbd_model::ClusterId>,
+
     /// The number of the shard.
     #[arg(long, default_value_t = 0, global = true, value_name = "N")]
     shard: u32,
@@ -106,7 +110,8 @@ async fn call(args: &Args) -> Result<String, Failure> {
         None => HostPort::of_node(&"127.0.0.1".parse()?, GRPC_PORT).to_string(),
     };
     let client = AdminClient::new(nbd_rpc::channel(&grpc)?.connect_lazy());
-    let cluster = args.cluster.to_string();
+    let cluster = nbd_rpc::KnownCluster::new(args.cluster.clone(), args.cluster_id);
+    let cluster = cluster.label(nbd_model::ShardId(args.shard));
     let to = Some(v1::ShardAddress { cluster, shard: args.shard, forwarded: false });
     let done = with_retries(|| send_request(client.clone(), &args.command, to.clone())).await;
     done.map_err(|status| failure(&grpc, args.command.changes(), &status))

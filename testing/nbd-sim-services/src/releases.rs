@@ -1,4 +1,4 @@
-//! Mixes two releases: the present one, and the next one with one more format level.
+//! Mixes two releases: one with the first format level, and the present one.
 //!
 //! All servers start with the old release and are upgraded one by one. Faults return them to the
 //! old release for a while, and an operator raises the level as soon as the cluster allows it.
@@ -24,8 +24,8 @@ use crate::records::Records;
 use crate::scenario::{Profile, Scenario};
 use crate::world::World;
 
-const OLD: FormatLevel = FormatLevel::LATEST;
-const NEW: FormatLevel = FormatLevel::TRIAL;
+const OLD: FormatLevel = FormatLevel::FIRST;
+const NEW: FormatLevel = FormatLevel::LATEST;
 
 /// Interval between checks of the levels on a node.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -47,8 +47,12 @@ pub(crate) struct Releases {
 
 impl Releases {
     /// The highest format level of the release that a machine starts.
-    pub(crate) fn level_max(&self, machine: usize) -> FormatLevel {
-        if self.upgraded.contains(&machine) { NEW } else { OLD }
+    pub(crate) fn level_max(&self, scenario: &Scenario, machine: usize) -> FormatLevel {
+        if scenario.profile != Profile::Upgrade || self.upgraded.contains(&machine) {
+            NEW
+        } else {
+            OLD
+        }
     }
 
     /// Accepts the failure of a node if its old release is rightly locked out.

@@ -111,7 +111,8 @@ impl Services {
         let node = format!("n{machine}").parse()?;
         let config = nbd_replica::Config::new(self.cluster, node, "/".into(), tuning)?;
         let config = config.with_traces(self.traces).with_isolation_exit("5s".parse()?)?;
-        let config = config.with_level_max(records.releases.lock().level_max(machine));
+        let config =
+            config.with_level_max(records.releases.lock().level_max(&records.scenario, machine));
         let config = config.with_scrub_at_start(records.scenario.faults == [Fault::LostChunk]);
         let before = damaged_log::identity(&disk);
         let started = Replica::start_on(Some(Arc::new(disk.clone())), config, self.metrics).await;

@@ -189,7 +189,7 @@ impl World {
             Box::pin(services.control(machine, stop))
         } else {
             self.started[machine - 1] = CancellationToken::new();
-            let level_max = self.records.releases.lock().level_max(machine);
+            let level_max = self.records.releases.lock().level_max(&self.records.scenario, machine);
             Box::pin(services.balancer(machine, level_max, self.started[machine - 1].clone(), stop))
         };
         self.ended[machine - 1] = CancellationToken::new();

@@ -345,7 +345,9 @@ impl Model {
                 | CommandKind::UpdateVolume
                 | CommandKind::CordonNode
                 | CommandKind::SetReplacement
-                | CommandKind::SetFormatLevel => {}
+                | CommandKind::SetFormatLevel
+                | CommandKind::SetClusterId
+                | CommandKind::BarNode => {}
             }
         }
     }

@@ -547,6 +547,7 @@ mod tests {
                 replicas: Vec::new(),
                 next_replica: new.get() + 1,
                 level: nbd_model::FormatLevel::FIRST,
+                cluster_id: None,
             };
             let disk = &world.nodes[0].disk;
             disk.crash_at(disk.sync_points() + syncs);

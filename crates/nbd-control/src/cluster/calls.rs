@@ -68,6 +68,7 @@ macro_rules! calls {
                 time: Duration,
                 mut message: v1::$request,
             ) -> Result<v1::$reply, CallError> {
+                let time = self.ensure_id(shard, time).await?;
                 message.$field = Some(self.$address(shard));
                 let name = concat!(stringify!($service), "/", stringify!($name));
                 let traced = CallSpan::begin(name, shard);
@@ -117,6 +118,7 @@ impl Cluster {
         time: Duration,
         mut message: v1::ResizeVolumeRequest,
     ) -> Result<v1::ResizeVolumeReply, CallError> {
+        let time = self.ensure_id(shard, time).await?;
         message.target = Some(self.target(shard));
         let traced = CallSpan::begin("Control/resize_volume", shard);
         let answer = self.call_shard(RetryPolicy::AtMostOnce, shard, time, |channel, left| {
@@ -128,11 +130,11 @@ impl Cluster {
     }
 
     fn target(&self, shard: ShardId) -> v1::ShardTarget {
-        v1::ShardTarget { cluster: self.config().name().to_string(), shard: shard.0 }
+        v1::ShardTarget { cluster: self.id_search().cluster().label(shard), shard: shard.0 }
     }
 
     fn address(&self, shard: ShardId) -> v1::ShardAddress {
-        let cluster = self.config().name().to_string();
+        let cluster = self.id_search().cluster().label(shard);
         v1::ShardAddress { cluster, shard: shard.0, forwarded: false }
     }
 
@@ -159,7 +161,8 @@ impl Cluster {
     /// A message that explains why there are none.
     pub(crate) async fn diagnostics(&self, grpc: &str) -> Result<v1::GetDiagnosticsReply, String> {
         let channel = self.inner.channels.to(grpc).map_err(|error| error.to_string())?;
-        let request = v1::GetDiagnosticsRequest { cluster: self.config().name().to_string() };
+        let request =
+            v1::GetDiagnosticsRequest { cluster: self.id_search().cluster().node_label() };
         let mut client = control(channel);
         let call = client.get_diagnostics(with_timeout(DIAGNOSTICS_DEADLINE, request));
         match tokio::time::timeout(DIAGNOSTICS_DEADLINE, call).await {
@@ -184,6 +187,7 @@ impl Cluster {
             reply.map(tonic::Response::into_inner).map_err(|status| reason(&status))
         };
         let late = |_| Err(format!("no answer within {} s", NODE_DEADLINE.as_secs()));
-        tokio::time::timeout(NODE_DEADLINE, call).await.unwrap_or_else(late)
+        let reply = tokio::time::timeout(NODE_DEADLINE, call).await.unwrap_or_else(late)?;
+        self.check_id(grpc, &reply).map(|()| reply)
     }
 }

@@ -271,6 +271,9 @@ pub(super) fn examples() -> Vec<Example> {
     };
     let summary = Cluster {
         name: "demo".to_owned(),
+        id: Some("5f0c2b7e9a1d4c38b6e07d21f4a9c853".to_owned()),
+        id_pinned: true,
+        id_conflict: None,
         version: "0.1.0".to_owned(),
         health: HealthStatus::Ok,
         shards: 1,

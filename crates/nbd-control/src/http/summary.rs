@@ -28,10 +28,20 @@ pub(super) async fn cluster(
     params: Params,
 ) -> Result<Json<Cluster>, ErrorResponse> {
     params.none()?;
-    let overview = Overview::of_all(&api.cluster, api.list_deadline()).await;
+    let search = api.cluster.id_search();
+    let (overview, ()) =
+        tokio::join!(Overview::of_all(&api.cluster, api.list_deadline()), search.ask());
+    // A reload can add a key that would stop the processes at their next start.
+    let (id, pinned) = (search.cluster().id(), api.cluster.config().pinned_id());
+    let wrong_key = id.zip(pinned).filter(|(id, pinned)| id != pinned).map(|(id, pinned)| {
+        format!("cluster_id is {pinned}, but the cluster has the ID {id}: correct the key")
+    });
     let up = overview.nodes.values().filter(|node| node.answer.is_ok()).count();
     let mut cluster = Cluster {
         name: api.cluster.config().name().to_string(),
+        id: id.map(|id| id.to_string()),
+        id_pinned: pinned.is_some(),
+        id_conflict: wrong_key.or_else(|| search.cluster().conflict()),
         version: env!("CARGO_PKG_VERSION").to_owned(),
         health: overview.health().status,
         shards: api.shard_count(),

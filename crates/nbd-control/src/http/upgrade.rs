@@ -5,7 +5,7 @@ use std::sync::Arc;
 use axum::Json;
 use axum::extract::State;
 use nbd_api::{Upgrade, UpgradeBlocker};
-use nbd_model::ShardId;
+use nbd_model::{FormatLevel, ShardId};
 use nbd_rpc::v1;
 
 use super::Api;
@@ -71,6 +71,9 @@ pub(super) async fn raise(
         });
         replies.await.into_iter().try_for_each(|reply| reply.map(drop))?;
         upgrade.level = level;
+        if level == FormatLevel::CLUSTER_ID.get() {
+            api.cluster.await_id(deadline.left()).await;
+        }
     }
     Ok(Json(upgrade))
 }

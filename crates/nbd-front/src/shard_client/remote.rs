@@ -71,7 +71,7 @@ pub(super) async fn attach(
 ) -> Result<RemoteAttachment, AttachError> {
     let AttachRequest { session, epoch, volume, caller } = attaching;
     let hello = Hello {
-        cluster: shard.access.cluster.to_string(),
+        cluster: shard.access.cluster.label(shard.shard),
         shard: shard.shard.0,
         session,
         epoch,

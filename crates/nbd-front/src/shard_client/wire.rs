@@ -9,7 +9,7 @@ use super::ClusterAccess;
 use crate::route::{LeaderAddress, RunError};
 
 fn target(access: &ClusterAccess, shard: ShardId) -> v1::ShardTarget {
-    v1::ShardTarget { cluster: access.cluster.to_string(), shard: shard.0 }
+    v1::ShardTarget { cluster: access.cluster.label(shard), shard: shard.0 }
 }
 
 /// Logs a failed call, whose outcome is unknown.

@@ -326,3 +326,19 @@ fn an_invalid_body_or_replica_id_does_not_affect_later_commands() {
         assert_eq!(parse_all(&entry), [None, Some(Command::AddCounter { addend: 1 })]);
     }
 }
+
+#[test]
+fn the_commands_of_level_2_keep_their_bytes() {
+    let (id, node) = (crate::ClusterId::from_random(0x0102), "n2".parse().unwrap());
+    for (name, bytes, command) in [
+        (
+            "set_cluster_id",
+            encode_set_cluster_id(id, true),
+            Command::SetClusterId { id, in_all_shards: true },
+        ),
+        ("bar_node", encode_bar_node(&node, true), Command::BarNode { node, barred: true }),
+    ] {
+        assert_eq!(bytes[..], golden::bytes(GOLDEN, name), "{name}");
+        assert_eq!(decode_all(&bytes).next().unwrap().unwrap().parse(&bytes), Some(command));
+    }
+}

@@ -2,6 +2,7 @@
 
 use super::level::decode_prepared;
 use super::{CommandHeader, CommandKind, CreateVolumeBody, DecodedCommand, UpdateVolumeBody};
+use crate::cluster_id::ClusterId;
 use crate::ids::{Epoch, NodeName, Owner, ReplicaId, SessionId, VolumeId};
 use crate::level::FormatLevel;
 use crate::members::{ReplicaRegistration, decode_node, decode_registration};
@@ -93,6 +94,20 @@ pub enum Command<'a> {
         level: FormatLevel,
         /// The replicas whose data directories earlier programs refuse.
         prepared: Vec<ReplicaId>,
+    },
+    /// Stores the cluster ID. The first ID stays.
+    SetClusterId {
+        /// The ID.
+        id: ClusterId,
+        /// Whether all other shards have stored the ID too.
+        in_all_shards: bool,
+    },
+    /// Keeps a removed node from joining by itself.
+    BarNode {
+        /// The name of the node.
+        node: NodeName,
+        /// `false` admits the node again.
+        barred: bool,
     },
 }
 
@@ -210,6 +225,13 @@ impl DecodedCommand {
                 level: FormatLevel::new(length.try_into().ok()?)?,
                 prepared: decode_prepared(body)?,
             },
+            CommandKind::SetClusterId => Command::SetClusterId {
+                id: ClusterId::from_bytes(body)?,
+                in_all_shards: length != 0,
+            },
+            CommandKind::BarNode => {
+                Command::BarNode { node: decode_node(body)?, barred: length != 0 }
+            }
         })
     }
 }

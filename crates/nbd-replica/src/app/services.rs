@@ -7,12 +7,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use nbd_model::{Formation, ShardId};
-use nbd_rpc::MESSAGE_BYTES_MAX;
 use nbd_rpc::v1::admin_server::AdminServer;
 use nbd_rpc::v1::chunks_server::ChunksServer;
 use nbd_rpc::v1::session_server::SessionServer;
+use nbd_rpc::{IdSearch, KnownCluster, MESSAGE_BYTES_MAX};
 use nbd_service::tasks;
-use nbd_store::{ChunkKey, FormError, RecoveredShard, RejoinMarkers, ShardReader};
+use nbd_store::{AssignedIdFile, ChunkKey, FormError, RecoveredShard, RejoinMarkers, ShardReader};
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -29,12 +29,14 @@ use crate::group::gauges;
 use crate::group::handle::GroupHandle;
 use crate::group::peers::{Addresses, GroupEvents};
 use crate::members::admin_service::{AdminParts, AdminService, AdminShard};
+use crate::members::cluster_id::IdKeeper;
 use crate::members::formation::{
     AdminPeers, FormationError, Founders, NodeIdentity, ShardFormer, addresses_to_wire,
 };
 use crate::members::isolation::{IsolationWatch, WatchedShard};
 use crate::members::join::{GivenUpRecord, MemberWatch, RemovedShards};
 use crate::members::membership_controller::MembershipController;
+use crate::members::obstacles::Obstacles;
 use crate::members::preferred_leader::PreferredLeader;
 use crate::members::restart_turns::RestartTurns;
 use crate::members::supersession::SupersessionWatch;
@@ -69,6 +71,8 @@ pub(super) struct GrpcParts {
 pub(super) struct DirectoryIdentity {
     pub(super) id: u128,
     pub(super) given_up: RejoinMarkers,
+    pub(super) cluster: KnownCluster,
+    pub(super) assigned_id: AssignedIdFile,
 }
 
 /// Services that all shards of a node use, apart from the log and the store. Clones share state.
@@ -87,7 +91,9 @@ pub(super) struct Services {
     comparer: Comparer,
     repairer: Repairer,
     removed: RemovedShards,
+    obstacles: Obstacles,
     given_up: RejoinMarkers,
+    assigned_id: AssignedIdFile,
     /// No shard was formed when the process started.
     is_new_node: bool,
     throttle: Arc<Throttle>,
@@ -114,12 +120,11 @@ impl Services {
         failure: Failure,
         damaged: mpsc::Sender<ChunkKey>,
     ) -> Self {
-        let cluster = config.cluster.name().clone();
         let stop = CancellationToken::new();
         let by_shard: HashMap<_, _> = groups.iter().map(|g| (g.shard(), g.clone())).collect();
         let node = config.node.clone();
         let own = addresses.of(&node).unwrap_or_default();
-        let DirectoryIdentity { id: directory, given_up } = directory;
+        let DirectoryIdentity { id: directory, given_up, cluster, assigned_id } = directory;
         let transport = Transport::new(cluster.clone(), node.clone(), directory, rand::random())
             .with_addresses(addresses_to_wire(&own))
             .with_level_max(config.level_max);
@@ -164,7 +169,9 @@ impl Services {
             chunk_peers,
             repairer,
             removed: RemovedShards::default(),
+            obstacles: Obstacles::default(),
             given_up,
+            assigned_id,
             is_new_node: groups.iter().all(|group| group.reader().formation().is_none()),
             throttle: Arc::new(Throttle::new(config.tuning.resync_bytes_per_second.bytes())),
             pass_bytes_max: config.tuning.pass_bytes_max(),
@@ -182,6 +189,10 @@ impl Services {
 
     pub(super) fn removed(&self) -> RemovedShards {
         self.removed.clone()
+    }
+
+    pub(super) fn obstacles(&self) -> Obstacles {
+        self.obstacles.clone()
     }
 
     pub(super) fn transport(&self) -> TransportHandle {
@@ -216,6 +227,8 @@ impl Services {
             identity: Arc::clone(&self.identity),
             peers: Arc::clone(&self.admin_peers),
             checkpoints: self.checkpoints.clone(),
+            obstacles: self.obstacles(),
+            assigned_id: self.assigned_id.clone(),
             stop: self.stop.clone(),
         };
         let founders = self.founders.get(&reader.shard());
@@ -394,6 +407,7 @@ impl Services {
                     .max_decoding_message_size(MESSAGE_BYTES_MAX)
                     .max_encoding_message_size(MESSAGE_BYTES_MAX),
             );
+        self.keep_cluster_id(config);
         self.spawn(port.run(self.stop.clone()));
         let stop = self.stop.clone();
         self.spawn(async move {
@@ -425,6 +439,19 @@ impl Services {
         self.spawn(scrubber.run());
         let (groups, data_dir) = (self.groups.clone(), config.data_dir.clone());
         self.spawn(gauges::watch(groups, data_dir, self.stop.clone()));
+    }
+
+    /// Starts the tasks that give each shard the cluster ID.
+    fn keep_cluster_id(&self, config: &Config) {
+        let live = config.live.clone();
+        let nodes = Box::new(move || live.current().grpc_addresses());
+        let search = IdSearch::following(self.identity.cluster.clone(), nodes);
+        for group in &self.groups {
+            let (group, search, failure) = (group.clone(), search.clone(), self.failure.clone());
+            let keeper = IdKeeper { group, search, obstacles: self.obstacles(), failure };
+            let stop = self.stop.clone();
+            self.spawn(async move { _ = stop.run_until_cancelled(keeper.run()).await });
+        }
     }
 
     /// Stops all services. The groups must have stopped before.

@@ -8,6 +8,7 @@ use std::time::Instant;
 use nbd_front::{ClusterAccess, Front, Listener, NodeChannels, ShardClient, end_earlier_sessions};
 use nbd_log::io::{Disk, DiskLock, FileDisk};
 use nbd_model::{Owner, ShardId};
+use nbd_rpc::KnownCluster;
 use nbd_service::http::serve_http;
 use nbd_service::listen::bind;
 use nbd_service::telemetry::PrometheusHandle;
@@ -36,6 +37,7 @@ use crate::disk::write_times::WriteTimes;
 use crate::group::handle::{self, GroupHandle, GroupKeeper};
 use crate::group::peers::Addresses;
 use crate::http::{Health, ShardProbe};
+use crate::members::cluster_id;
 use crate::metrics::ReplyMetrics;
 use crate::sessions::hosted::{
     Attachments, CorruptReads, DetachedSessions, HostedShard, HostingContext, SpaceReservations,
@@ -71,7 +73,9 @@ pub(super) async fn start(
         opened => opened?,
     };
 
-    let node = NodeContext::new(&config);
+    let known = cluster_id::at_start(&config.cluster, &store)
+        .map_err(|reason| StartError::ClusterId { path: config.data_dir.clone(), reason })?;
+    let node = NodeContext::new(&config, known);
     let (damaged_tx, damaged) = mpsc::channel(REPAIR_QUEUE_MAX);
     let running = node.start_groups(store, damaged_tx)?;
     let shards = node.host_shards(&running);
@@ -115,6 +119,7 @@ pub(super) async fn start(
 /// The settings and the node-wide handles that the stages share.
 struct NodeContext<'a> {
     config: &'a Config,
+    known: KnownCluster,
     failure: Failure,
     shutdown: Shutdown,
     abandon: CancellationToken,
@@ -145,7 +150,7 @@ struct HostedShards {
 }
 
 impl<'a> NodeContext<'a> {
-    fn new(config: &'a Config) -> Self {
+    fn new(config: &'a Config, known: KnownCluster) -> Self {
         let (failure, shutdown) = (Failure::default(), Shutdown::new());
         failure.include_panics();
         let service = Service {
@@ -155,7 +160,7 @@ impl<'a> NodeContext<'a> {
         };
         let tracer = Tracer::start(&config.trace, service);
         let (checkpoints, abandon) = (CheckpointHandle::new(), CancellationToken::new());
-        Self { config, failure, shutdown, abandon, checkpoints, tracer }
+        Self { config, known, failure, shutdown, abandon, checkpoints, tracer }
     }
 
     /// Starts the log thread, the checkpoint thread, the transport and the group tasks.
@@ -164,7 +169,7 @@ impl<'a> NodeContext<'a> {
         store: NodeStore,
         damaged_tx: mpsc::Sender<ChunkKey>,
     ) -> Result<RunningGroups, StartError> {
-        let Self { config, failure, shutdown, abandon, checkpoints, tracer } = self;
+        let Self { config, known, failure, shutdown, abandon, checkpoints, tracer } = self;
         let NodeStore {
             log,
             log_reader,
@@ -174,6 +179,7 @@ impl<'a> NodeContext<'a> {
             space,
             identity,
             rejoin_markers,
+            assigned_id,
             lock,
         } = store;
         let (log_handle, log_thread) = log_thread::spawn(
@@ -191,7 +197,7 @@ impl<'a> NodeContext<'a> {
         let pass_bytes_max = config.tuning.pass_bytes_max();
         for shard in shards {
             let (handle, keeper, mailbox) = handle::mailbox(shard.reader.clone(), pass_bytes_max);
-            let handle = leader_search::start(handle, &addresses, &config.node);
+            let handle = leader_search::start(handle, known, &addresses, &config.node);
             handles.push(handle.clone());
             keepers.push(keeper);
             // Keep the recovered entries until the group sets its own retention.
@@ -213,7 +219,12 @@ impl<'a> NodeContext<'a> {
         let services = Services::new(
             config,
             addresses,
-            DirectoryIdentity { id: identity.directory, given_up: rejoin_markers },
+            DirectoryIdentity {
+                id: identity.directory,
+                given_up: rejoin_markers,
+                cluster: known.clone(),
+                assigned_id,
+            },
             &handles,
             checkpoints.clone(),
             failure.clone(),
@@ -257,7 +268,7 @@ impl<'a> NodeContext<'a> {
         let Self { config, shutdown, checkpoints, tracer, .. } = self;
         let RunningGroups { handles, services, space, .. } = running;
         let access = Arc::new(ClusterAccess {
-            cluster: config.cluster.name().clone(),
+            cluster: self.known.clone(),
             owner: Owner {
                 node: xxh3_64(config.node.as_str().as_bytes()),
                 incarnation: incarnation(),
@@ -346,6 +357,8 @@ impl<'a> NodeContext<'a> {
         };
         let health = Health {
             node: config.node.clone(),
+            cluster: self.known.clone(),
+            obstacles: running.services.obstacles(),
             failure: failure.clone(),
             deadline: config.tuning.health_deadline.get(),
             shards: handles.iter().map(probe).collect(),

@@ -3,6 +3,7 @@
 //! A replica that does not lead forwards a call to the leader, at most once. If the recipient does
 //! not lead either, its error names the leader.
 
+mod barring;
 mod format_level;
 mod leader;
 mod rules;
@@ -14,7 +15,7 @@ use std::time::{Duration, Instant};
 use nbd_consensus::Role;
 use nbd_model::{FormatLevel, Formation, ReplicaId, ShardId};
 use nbd_rpc::error::CallRefusal;
-use nbd_rpc::identity::{check_cluster, check_level, node_name, replica_id};
+use nbd_rpc::identity::{check_level, node_name, replica_id};
 use nbd_rpc::v1::NotBegun;
 use nbd_rpc::v1::admin_client::AdminClient;
 use nbd_rpc::v1::admin_server::Admin;
@@ -31,8 +32,8 @@ use crate::disk::checkpoint_thread::CheckpointHandle;
 use crate::group::handle::GroupHandle;
 use crate::group::peers::Addresses;
 use crate::members::formation::{
-    AdminPeers, Founders, NodeIdentity, check_founders, formation_reply, record_to_wire,
-    registration_from_wire,
+    AdminPeers, Founders, NO_NEW_CLUSTER, NodeIdentity, check_founders, formation_reply,
+    record_to_wire, registration_from_wire,
 };
 use crate::members::join::RemovedShards;
 use crate::members::restart_turns::RestartTurns;
@@ -41,6 +42,7 @@ use crate::repair::resync::ResyncProgress;
 use crate::repair::scrub::ScrubState;
 use crate::sessions::hosted::Attachments;
 
+pub(crate) use self::barring::BARRED_MARK;
 pub(crate) use self::leader::{AdminLeader, find_leader, not_leader};
 #[cfg(test)]
 pub(crate) use self::rules::tests::status_at;
@@ -105,8 +107,12 @@ impl AdminService {
     }
 
     fn shard(&self, to: &v1::ShardAddress) -> Result<&AdminShard, Status> {
-        check_cluster(&to.cluster, &self.parts.identity.cluster)?;
         let shard = ShardId(to.shard);
+        self.parts.identity.cluster.check(&to.cluster, shard)?;
+        self.hosted(shard)
+    }
+
+    fn hosted(&self, shard: ShardId) -> Result<&AdminShard, Status> {
         Ok(self.parts.shards.get(&shard).ok_or(CallRefusal::Shard(shard))?)
     }
 
@@ -178,6 +184,7 @@ impl AdminService {
             let reply = self.identify(leader.group.shard(), node, grpc).await?;
             let me = reply.me.ok_or(CallRefusal::Malformed("a node's reply lacks its identity"))?;
             if reply.formed.is_none() || reply.rejoins {
+                leader.unbar(&node_name(node)?).await?;
                 return Ok(admit(leader, me, None).await?.replica);
             }
             let id = replica_id(me.id)?;
@@ -284,9 +291,20 @@ impl Admin for AdminService {
     ) -> Result<Response<v1::FormationReply>, Status> {
         let v1::FormationRequest { to, nodes, .. } = request.into_inner();
         let to = to.ok_or(CallRefusal::Malformed("no address"))?;
-        let shard = self.shard(&to)?;
+        let cluster = &self.parts.identity.cluster;
+        let shard = match cluster.check(&to.cluster, ShardId(to.shard)) {
+            // A leader must be able to add an empty node. Founders must not count on such a node.
+            Err(CallRefusal::NodeWithoutId(_)) if nodes.is_empty() => {
+                self.hosted(ShardId(to.shard))
+            }
+            checked => checked.map_err(Status::from).and_then(|()| self.hosted(ShardId(to.shard))),
+        }?;
         let formation = shard.group.reader().formation();
         if formation.is_none() && !nodes.is_empty() {
+            if cluster.pinned().is_some() {
+                let node = &self.parts.identity.node;
+                return Err(Status::failed_precondition(format!("node {node}: {NO_NEW_CLUSTER}")));
+            }
             check_founders(&nodes, &shard.founders)?;
         }
         let removed = self.parts.removed.contains(shard.group.shard());
@@ -304,7 +322,8 @@ impl Admin for AdminService {
             let outdated = optional_id(new.id);
             let formation = admit(&leader, new, outdated).await?;
             let replica = formation.replica.get();
-            v1::JoinReply { replica, formation: Some(record_to_wire(&formation)) }
+            let is_copy = self.parts.identity.cluster.is_copy();
+            v1::JoinReply { replica, formation: Some(record_to_wire(&formation)), is_copy }
         })
     }
 

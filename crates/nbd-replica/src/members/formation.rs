@@ -11,6 +11,9 @@
 //! | all are fresh, twice in a row, with the same directories | form a new group |
 //! | anything else | ask again |
 //!
+//! A node whose configuration has the cluster ID never forms a new group, because that cluster
+//! exists already.
+//!
 //! Two rounds are necessary, because an answer may be stale when the last one arrives. The second
 //! round proves that every node was still fresh after all directories existed. So no node can have
 //! voted with a directory that was wiped since.
@@ -19,21 +22,24 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use nbd_model::{
-    ClusterName, FormatLevel, Formation, Membership, NodeName, ReplicaAddresses, ReplicaId,
-    ReplicaInfo, ReplicaRegistration, ShardId,
+    FormatLevel, Formation, Membership, NodeName, ReplicaAddresses, ReplicaId, ReplicaInfo,
+    ReplicaRegistration, ShardId,
 };
 use nbd_rpc::error::CallRefusal;
 use nbd_rpc::identity::{directory_from_bytes, directory_to_bytes, node_name, replica_id};
+use nbd_rpc::known_cluster::{id_to_wire, parse_id};
 use nbd_rpc::v1::admin_client::AdminClient;
-use nbd_rpc::{Channels, MESSAGE_BYTES_MAX, v1, with_timeout};
+use nbd_rpc::{Channels, KnownCluster, MESSAGE_BYTES_MAX, v1, with_timeout};
 use nbd_service::tasks::TaskSet;
-use nbd_store::{FormError, ShardReader};
+use nbd_service::workers::run_blocking;
+use nbd_store::{AssignedIdFile, FormError, ShardReader};
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 use tonic::transport::Channel;
 use tracing::{info, warn};
 
 use crate::disk::checkpoint_thread::{CheckpointHandle, JobError};
+use crate::members::obstacles::Obstacles;
 
 /// Timeout of a formation call, which is only a look-up.
 const CALL_TIMEOUT: Duration = Duration::from_secs(2);
@@ -46,10 +52,15 @@ const RETRY_MAX: Duration = Duration::from_secs(2);
 /// Interval between log lines while the node waits for other founders.
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
 
+/// Why a node with the key `cluster_id` waits.
+pub(crate) const NO_NEW_CLUSTER: &str = "the data directory is empty, and cluster_id forbids a new \
+    cluster: mount the data disk, or start the nodes that have data; to create a new cluster, \
+    remove cluster_id";
+
 /// The identity that this node presents to other nodes.
 #[derive(Debug, Clone)]
 pub(crate) struct NodeIdentity {
-    pub(crate) cluster: ClusterName,
+    pub(crate) cluster: KnownCluster,
     pub(crate) node: NodeName,
     /// The random id of the data directory.
     pub(crate) directory: u128,
@@ -87,7 +98,7 @@ impl AdminPeers {
 impl NodeIdentity {
     /// Returns the address of `shard` for admin calls.
     pub(crate) fn address(&self, shard: ShardId) -> Option<v1::ShardAddress> {
-        let cluster = self.cluster.to_string();
+        let cluster = self.cluster.label(shard);
         Some(v1::ShardAddress { cluster, shard: shard.0, forwarded: false })
     }
 
@@ -153,6 +164,7 @@ pub(crate) fn record_to_wire(formation: &Formation) -> v1::FormationRecord {
         replicas: formation.replicas.iter().map(info_to_wire).collect(),
         next_replica: formation.next_replica,
         format_level: formation.level.get(),
+        cluster_id: id_to_wire(formation.cluster_id),
     }
 }
 
@@ -171,6 +183,7 @@ pub(crate) fn record_from_wire(
         replicas: replicas.collect::<Result<_, _>>()?,
         next_replica: record.next_replica,
         level: FormatLevel::reported(record.format_level),
+        cluster_id: parse_id(&record.cluster_id)?,
     })
 }
 
@@ -227,8 +240,9 @@ fn decide(
     let next_replica = replicas.len() as u64 + 1;
     let membership = Membership::of_voters(replicas.iter().map(|replica| replica.id));
     // Founders decide independently, so only the log can agree on a higher level.
-    let level = FormatLevel::FIRST;
-    FormationDecision::Form(Formation { replica: my_id, membership, replicas, next_replica, level })
+    let (replica, level, cluster_id) = (my_id, FormatLevel::FIRST, None);
+    let formation = Formation { replica, membership, replicas, next_replica, level, cluster_id };
+    FormationDecision::Form(formation)
 }
 
 fn with_id(id: ReplicaId, registration: ReplicaRegistration) -> ReplicaInfo {
@@ -246,6 +260,8 @@ pub(crate) enum FormationError {
     Store(#[from] JobError<FormError>),
     #[error("shard {0} is not configured with this node")]
     NotFounder(ShardId),
+    #[error("cannot write the file cluster-id: {0}")]
+    AssignedId(std::io::Error),
 }
 
 /// Forms the shards of a node.
@@ -254,6 +270,8 @@ pub(crate) struct ShardFormer {
     pub(crate) identity: std::sync::Arc<NodeIdentity>,
     pub(crate) peers: std::sync::Arc<AdminPeers>,
     pub(crate) checkpoints: CheckpointHandle,
+    pub(crate) obstacles: Obstacles,
+    pub(crate) assigned_id: AssignedIdFile,
     /// Cancelled when the node stops.
     pub(crate) stop: CancellationToken,
 }
@@ -274,6 +292,12 @@ impl ShardFormer {
             () = self.stop.cancelled() => return Err(FormationError::Stopped),
             found = self.discover(shard, founders) => found?,
         };
+        let cluster = &self.identity.cluster;
+        if let Some(id) = cluster.pinned().filter(|_| cluster.is_copy()) {
+            // The formation has the ID of the original cluster, so the file must exist first.
+            let file = self.assigned_id.clone();
+            run_blocking(move || file.write(id)).await.map_err(FormationError::AssignedId)?;
+        }
         self.checkpoints.form(shard, formation.clone()).await?;
         let (replica, members) = (formation.replica, formation.replicas.len());
         info!(%shard, %replica, members, "shard formed");
@@ -301,9 +325,17 @@ impl ShardFormer {
         let mut refusals = BTreeMap::new();
         loop {
             let now = self.ask_all(shard, founders, &others, &mut refusals).await;
+            let is_new = now.values().all(|state| matches!(state, FounderState::Fresh(_)));
+            if is_new && self.identity.cluster.pinned().is_some() {
+                self.obstacles.set(shard, NO_NEW_CLUSTER);
+                tokio::time::sleep(wait).await;
+                wait = (wait * 2).min(RETRY_MAX);
+                continue;
+            }
+            self.obstacles.clear(shard);
             match decide(my_id, &me, &ids, &last, &now) {
                 FormationDecision::Form(formation) => {
-                    if now.values().all(|state| matches!(state, FounderState::Fresh(_))) {
+                    if is_new {
                         self.raise_new_shard(shard, founders);
                     }
                     return Ok(formation);

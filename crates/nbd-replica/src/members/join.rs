@@ -19,6 +19,8 @@ use tracing::{info, warn};
 
 use crate::group::handle::GroupHandle;
 use crate::group::peers::Addresses;
+use crate::members::admin_service::BARRED_MARK;
+use crate::members::cluster_id;
 use crate::members::formation::{AdminPeers, NodeIdentity, ShardFormer, record_from_wire};
 use crate::repair::resync::ResyncProgress;
 use crate::repair::scrub::Comparer;
@@ -63,9 +65,15 @@ impl ShardFormer {
             let (mut refusals, mut answers) = (Vec::new(), Vec::new());
             for contact in contacts {
                 match join_through(&self.peers, &self.identity, shard, None, contact).await {
-                    Ok(formation) => return formation,
+                    Ok(formation) => {
+                        self.obstacles.clear(shard);
+                        return formation;
+                    }
                     Err(status) => {
                         let reason = nbd_rpc::reason(&status);
+                        if reason.contains(BARRED_MARK) {
+                            self.obstacles.set(shard, &reason);
+                        }
                         // The errors of a dead machine alternate, and must not count as a change.
                         answers.push((!nbd_rpc::never_sent(&status)).then(|| reason.clone()));
                         refusals.push(reason);
@@ -107,8 +115,14 @@ async fn join_through(
         return Err(tonic::Status::unimplemented(text));
     }
     let record = reply.formation.ok_or(CallRefusal::Malformed("a group without members"))?;
+    let formation = record_from_wire(record, id)?;
+    if reply.is_copy {
+        identity.cluster.mark_as_copy();
+    }
+    cluster_id::learn(&identity.cluster, shard, formation.cluster_id)
+        .map_err(tonic::Status::failed_precondition)?;
     info!(%shard, replica = %id, "joining under a new id");
-    Ok(record_from_wire(record, id)?)
+    Ok(formation)
 }
 
 fn client_of(

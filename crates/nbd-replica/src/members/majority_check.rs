@@ -73,13 +73,15 @@ enum Answer {
 impl MajorityCheck<'_> {
     /// Asks about all shards at the same time, so that no verdict is older than a few seconds.
     pub(crate) async fn run(&self) -> Round {
+        let known =
+            nbd_rpc::KnownCluster::new(self.cluster.name().clone(), self.cluster.pinned_id());
         let mut calls = TaskSet::new();
         for &shard in self.shards.keys() {
             let others = self.cluster.replicas(shard).iter().filter(|node| *node != self.node);
             for other in others.filter_map(|node| self.cluster.node(node)) {
                 let client = self.peers.client(&other.addresses.grpc.to_string());
                 let (name, caller) = (other.name.clone(), self.node.to_string());
-                let cluster = self.cluster.name().to_string();
+                let cluster = known.label(shard);
                 let to = v1::ShardAddress { cluster, shard: shard.0, forwarded: false };
                 calls.spawn(async move {
                     let answer = match client {

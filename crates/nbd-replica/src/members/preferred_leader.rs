@@ -118,8 +118,8 @@ impl PreferredLeader {
     async fn ask(&self, node: &NodeName) -> Result<(), Refusal> {
         let grpc = self.addresses.of(node).ok_or(Refusal::Silent)?.grpc;
         let mut client = ControlClient::new(self.channels.to(&grpc).or(Err(Refusal::Silent))?);
-        let call =
-            client.get_node(v1::GetNodeRequest { cluster: self.identity.cluster.to_string() });
+        let call = client
+            .get_node(v1::GetNodeRequest { cluster: self.identity.cluster.name().to_string() });
         match tokio::time::timeout(ASK_TIMEOUT, call).await {
             Ok(Ok(reply)) if reply.get_ref().node == node.as_str() => {
                 judge(reply.get_ref(), self.group.shard(), &self.policy.nodes())

@@ -12,9 +12,10 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use nbd_model::{ChunkIndex, ClusterName, LogIndex, ReplicaId, ShardId, VolumeId};
+use nbd_model::{ChunkIndex, LogIndex, ReplicaId, ShardId, VolumeId};
+use nbd_rpc::KnownCluster;
 use nbd_rpc::error::CallRefusal;
-use nbd_rpc::identity::{check_cluster, check_replica, replica_id};
+use nbd_rpc::identity::{check_replica, replica_id};
 use nbd_rpc::v1;
 use nbd_rpc::v1::chunks_server::Chunks;
 use nbd_service::tasks;
@@ -63,7 +64,7 @@ const MEASURE_MAX: Duration = Duration::from_secs(120);
 
 #[derive(Debug, Clone)]
 pub(crate) struct ChunkServiceParts {
-    pub(crate) cluster: ClusterName,
+    pub(crate) cluster: KnownCluster,
     pub(crate) readers: HashMap<ShardId, ShardReader>,
     pub(crate) groups: HashMap<ShardId, GroupHandle>,
     pub(crate) checkpoints: CheckpointHandle,
@@ -120,8 +121,8 @@ impl ChunkService {
     /// Checks the caller, the addressed replica and the limit on concurrent calls.
     fn admit(&self, to: Option<v1::ChunksAddress>) -> Result<AdmittedCall, Status> {
         let to = to.ok_or(CallRefusal::Malformed("no address"))?;
-        check_cluster(&to.cluster, &self.parts.cluster)?;
         let shard = ShardId(to.shard);
+        self.parts.cluster.check(&to.cluster, shard)?;
         let reader = self.parts.readers.get(&shard).ok_or(CallRefusal::Shard(shard))?.clone();
         let from = replica_id(to.from)?;
         let Some(formation) = reader.formation() else {

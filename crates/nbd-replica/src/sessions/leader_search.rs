@@ -22,6 +22,7 @@ use nbd_front::finder::{ConfiguredNode, send_changed};
 use nbd_front::{NodeChannels, Route, ShardFinder};
 use nbd_model::{NodeName, ReplicaAddresses};
 use nbd_planted::{Fault, is_planted};
+use nbd_rpc::{IdSearch, KnownCluster};
 use nbd_service::{LiveCluster, tasks};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -36,6 +37,7 @@ const LEADERLESS_MAX: Duration = Duration::from_secs(1);
 #[derive(Debug)]
 struct LeaderSearch {
     group: GroupHandle,
+    known: KnownCluster,
     addresses: Addresses,
     node: NodeName,
 }
@@ -45,10 +47,19 @@ struct RouteClosed;
 
 /// Starts the search task. Returns a handle whose [`GroupHandle::client_route`] includes the search
 /// results.
-pub(crate) fn start(group: GroupHandle, addresses: &Addresses, node: &NodeName) -> GroupHandle {
+pub(crate) fn start(
+    group: GroupHandle,
+    known: &KnownCluster,
+    addresses: &Addresses,
+    node: &NodeName,
+) -> GroupHandle {
     let (sender, client_route) = watch::channel(group.route().borrow().clone());
-    let search =
-        LeaderSearch { group: group.clone(), addresses: addresses.clone(), node: node.clone() };
+    let search = LeaderSearch {
+        group: group.clone(),
+        known: known.clone(),
+        addresses: addresses.clone(),
+        node: node.clone(),
+    };
     tasks::spawn(search.run(sender));
     group.with_client_route(client_route)
 }
@@ -89,9 +100,10 @@ impl LeaderSearch {
         info!(%shard, nodes = nodes.len(), "no leader is known here: asking the other nodes");
         let stop = CancellationToken::new();
         let _stopped = stop.clone().drop_guard();
-        let (cluster, links) = (live.current(), NodeChannels::default());
-        let finder =
-            ShardFinder::start(cluster.name(), shard, nodes, links, Box::new(|_, _| ()), &stop);
+        // A node takes its ID only from its own shards, so this search asks nobody.
+        let id = IdSearch::new(self.known.clone(), Vec::new());
+        let links = NodeChannels::default();
+        let finder = ShardFinder::start(&id, shard, nodes, links, Box::new(|_, _| ()), &stop);
         let mut found = finder.route();
         loop {
             let leader = found.borrow_and_update().clone();

@@ -25,8 +25,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use nbd_front::{ByteBudget, RelayStream};
-use nbd_model::{ClusterName, ShardId};
+use nbd_model::ShardId;
 use nbd_relay::{FromLeader, PREAMBLE};
+use nbd_rpc::KnownCluster;
 use nbd_service::Shutdown;
 use tokio::io::AsyncReadExt as _;
 use tokio::net::TcpStream;
@@ -59,7 +60,7 @@ pub(crate) struct RelayService {
 
 #[derive(Debug)]
 struct Shared {
-    cluster: ClusterName,
+    cluster: KnownCluster,
     shards: HashMap<ShardId, HostedShard>,
     /// Each shard has its own budget, because mutations keep their share while a full disk blocks
     /// them.
@@ -72,7 +73,7 @@ struct Shared {
 
 impl RelayService {
     pub(crate) fn new(
-        cluster: ClusterName,
+        cluster: KnownCluster,
         shards: HashMap<ShardId, HostedShard>,
         shutdown: Shutdown,
     ) -> Self {

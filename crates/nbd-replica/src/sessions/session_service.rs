@@ -15,13 +15,11 @@ use std::sync::Arc;
 use bytes::Bytes;
 use nbd_front::{NodeChannels, RunError};
 use nbd_model::{
-    ClusterName, Command, CommandKind, Outcome, Rejection, ShardId, VolumeId, VolumeInfo,
-    decode_all,
+    Command, CommandKind, Outcome, Rejection, ShardId, VolumeId, VolumeInfo, decode_all,
 };
-use nbd_rpc::identity::check_cluster;
 use nbd_rpc::v1::session_client::SessionClient;
 use nbd_rpc::v1::session_server::{Session, SessionServer};
-use nbd_rpc::{CallRefusal, MESSAGE_BYTES_MAX, asks_to_forward, v1};
+use nbd_rpc::{CallRefusal, KnownCluster, MESSAGE_BYTES_MAX, asks_to_forward, v1};
 use tokio::sync::{Semaphore, mpsc};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::Channel;
@@ -49,7 +47,7 @@ pub(crate) struct SessionService {
 
 #[derive(Debug)]
 struct Shared {
-    cluster: ClusterName,
+    cluster: KnownCluster,
     shards: HashMap<ShardId, HostedShard>,
     watchers: Arc<Semaphore>,
     /// Resolves node addresses. With `None`, the registered addresses are used.
@@ -62,7 +60,7 @@ struct Shared {
 ///
 /// Watchers get node addresses from `addresses`, or the registered addresses if it is `None`.
 pub(crate) fn service(
-    cluster: ClusterName,
+    cluster: KnownCluster,
     shards: HashMap<ShardId, HostedShard>,
     addresses: Option<Addresses>,
 ) -> SessionServer {
@@ -78,9 +76,9 @@ impl Shared {
     /// Finds the addressed shard.
     fn shard(&self, target: Option<&v1::ShardTarget>) -> Result<&HostedShard, CallRefusal> {
         let target = target.ok_or(CallRefusal::Malformed("no shard is named"))?;
-        // Check the cluster first, because a wrong cluster also explains an unknown shard.
-        check_cluster(&target.cluster, &self.cluster)?;
         let shard = ShardId(target.shard);
+        // Check the cluster first, because a wrong cluster also explains an unknown shard.
+        self.cluster.check(&target.cluster, shard)?;
         self.shards.get(&shard).ok_or(CallRefusal::Shard(shard))
     }
 

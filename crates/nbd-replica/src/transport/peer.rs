@@ -237,7 +237,8 @@ impl LaneTask {
         let identity = &self.shared.identity;
         DeliverHello {
             protocol: PROTOCOL_VERSION,
-            cluster: identity.cluster.to_string(),
+            cluster: identity.cluster.peer_label(),
+            cluster_id: nbd_rpc::known_cluster::id_to_wire(identity.cluster.id()),
             from_node: identity.node.to_string(),
             to_node: self.peer.name.to_string(),
             directory: directory_to_bytes(identity.directory),

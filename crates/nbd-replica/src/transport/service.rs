@@ -10,8 +10,7 @@ use bytes::Bytes;
 use nbd_model::checksum::crc32c;
 use nbd_model::{FormatLevel, NodeName, ShardId};
 use nbd_rpc::identity::{
-    check_cluster, check_level, check_node, check_protocol, directory_from_bytes, node_name,
-    replica_id,
+    check_level, check_node, check_protocol, directory_from_bytes, node_name, replica_id,
 };
 use nbd_rpc::v1::deliver_frame::Frame;
 use nbd_rpc::v1::raft_transport_server::RaftTransport;
@@ -89,7 +88,7 @@ impl TransportService {
     fn check(&self, hello: &DeliverHello) -> Result<Caller, CallRefusal> {
         let identity = &self.shared.identity;
         check_protocol(hello.protocol)?;
-        check_cluster(&hello.cluster, &identity.cluster)?;
+        identity.cluster.check_peer(&hello.cluster, &hello.cluster_id)?;
         check_node(&hello.to_node, &identity.node)?;
         let node = node_name(&hello.from_node)?;
         if node == identity.node {

@@ -94,6 +94,7 @@ impl MembershipClient {
             node: node.to_owned(),
             directory: directory_to_bytes(directory),
             addresses: Some(v1::NodeAddresses::default()),
+            level_max: nbd_model::FormatLevel::LATEST.get(),
             ..Default::default()
         };
         let request = v1::JoinRequest { to: self.to(), replica: Some(replica) };
@@ -184,6 +185,31 @@ fn a_replica_whose_old_disk_returns_says_what_to_do() {
         })
     });
     wait_until("advice in the log", || cluster.at(node).stderr().contains(advice));
+}
+
+// Goal: a machine that was replaced is repaired, and boots with its old file and an empty disk.
+#[test]
+fn a_removed_node_joins_only_after_an_operator_has_added_it() {
+    let mut cluster = cluster();
+    wait_until("format level 2", || cluster.at(0).get("/health").json()["cluster_id"].is_string());
+    let node = cluster.followers()[0];
+    let name = cluster.at(node).name().to_owned();
+    let members = MembershipClient::at(cluster.at((node + 1) % 3), 0);
+    cluster.at_mut(node).kill_9();
+    members.remove(&name);
+    cluster.at_mut(node).wipe();
+    cluster.at_mut(node).spawn();
+
+    let advice = format!("run `nbdctl shard add 0 {name}`");
+    wait_until("advice in /health", || {
+        let error = cluster.at(node).health().and_then(|health| health.shards[0].error.clone());
+        assert_eq!(members.id_of(&name), None, "the node has joined by itself");
+        error.is_some_and(|error| error.contains(&advice))
+    });
+    assert!(cluster.at(node).stderr().contains(&advice));
+    let added = members.add(cluster.at(node));
+    wait_until("the node to vote", || members.votes(added));
+    wait_until("the advice to end", || cluster.at(node).health().is_some_and(|it| it.is_ok()));
 }
 
 /// More disk replacements than the maximum number of learners.

@@ -15,6 +15,8 @@ pub(super) enum RefusedChange {
     Name { old: ClusterName, new: ClusterName },
     #[error("the number of shards cannot change from {old} to {new}: restore the list of shards")]
     ShardCount { old: NonZeroU32, new: NonZeroU32 },
+    #[error("cluster_id has changed or is missing: restore the key, or restart the process")]
+    PinnedId,
     #[error("default_size is {0}: use at most 64TiB")]
     DefaultSize(ByteSize),
     #[error("the file does not list node {0}: list the node again, or stop it")]
@@ -54,6 +56,10 @@ pub(super) fn check(
 ) -> Result<(), RefusedChange> {
     if old.name != new.name {
         return Err(RefusedChange::Name { old: old.name.clone(), new: new.name.clone() });
+    }
+    // A new key is accepted, because it matters only at the next start.
+    if old.id.is_some() && old.id != new.id {
+        return Err(RefusedChange::PinnedId);
     }
     if old.shard_count() != new.shard_count() {
         return Err(RefusedChange::ShardCount { old: old.shard_count(), new: new.shard_count() });
@@ -106,6 +112,17 @@ mod tests {
         let running = name.map(|name| RunningNode { name: node(name), unformed });
         let (old, new) = (parse(DEMO).unwrap(), parse(&DEMO.replace(from, to)).unwrap());
         check(&old, &new, running.as_ref()).err().map(|refusal| refusal.to_string())
+    }
+
+    #[test]
+    fn a_pinned_id_can_be_added_but_not_changed() {
+        let pinned = |id: Option<u128>| {
+            parse(DEMO).unwrap().with_pinned_id(id.map(nbd_model::ClusterId::from_random))
+        };
+        assert_eq!(check(&pinned(None), &pinned(Some(1)), None), Ok(()));
+        for new in [None, Some(2)] {
+            assert_eq!(check(&pinned(Some(1)), &pinned(new), None), Err(RefusedChange::PinnedId));
+        }
     }
 
     #[test]

@@ -63,6 +63,8 @@ pub enum InvalidValue {
     Size(UnitError),
     #[error("use a multiple of 512 bytes, from {VOLUME_BYTES_MIN} to {VOLUME_BYTES_MAX}")]
     VolumeSize,
+    #[error("{0}; `nbdctl cluster id` prints it")]
+    ClusterId(nbd_model::InvalidClusterId),
     #[error("use true or false")]
     NotBool,
     #[error("it is not UTF-8")]

@@ -5,7 +5,7 @@ use std::ffi::OsString;
 use std::str::FromStr;
 
 use nbd_model::checksum::crc32c;
-use nbd_model::{NodeName, ShardId};
+use nbd_model::{ClusterId, NodeName, ShardId};
 use serde::{Deserialize, Serialize};
 
 use super::address::HostPort;
@@ -17,6 +17,7 @@ use crate::units::ByteSize;
 
 const SHARDS: &str = "NBD_SHARDS";
 const CLUSTER: &str = "NBD_CLUSTER";
+const CLUSTER_ID: &str = "NBD_CLUSTER_ID";
 const AUTO_CREATE: &str = "NBD_AUTO_CREATE";
 const DEFAULT_SIZE: &str = "NBD_DEFAULT_SIZE";
 
@@ -27,6 +28,8 @@ const CLUSTER_DEFAULT: &str = "cinderblock";
 #[serde(deny_unknown_fields)]
 struct RawCluster {
     name: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    cluster_id: Option<String>,
     nodes: Vec<RawNode>,
     shards: Vec<RawShard>,
     #[serde(default)]
@@ -78,7 +81,9 @@ pub(super) fn from_toml(text: &str, origin: &ConfigSource) -> Result<ClusterConf
     let shards = raw.shards.into_iter().map(|shard| shard.replicas).collect::<Vec<_>>();
     let shards = parse_shards(origin, &shards)?;
     let RawVolumes { auto_create, default_size } = raw.volumes;
+    let id = parse_id(origin, "cluster_id", raw.cluster_id)?;
     ClusterConfig::checked(origin, name, nodes, shards, VolumePolicy { auto_create, default_size })?
+        .with_pinned_id(id)
         .with_preferred_leaders(origin, preferred_leaders)
 }
 
@@ -145,6 +150,17 @@ where
         .map_err(|error| origin.field(field, format_args!("{text:?}"), InvalidValue::Name(error)))
 }
 
+fn parse_id(
+    origin: &ConfigSource,
+    field: &str,
+    text: Option<String>,
+) -> Result<Option<ClusterId>, ConfigError> {
+    let Some(text) = text else { return Ok(None) };
+    let invalid =
+        |error| origin.field(field, format_args!("{text:?}"), InvalidValue::ClusterId(error));
+    text.trim().parse().map(Some).map_err(invalid)
+}
+
 pub(super) fn from_env(
     lookup: impl Fn(&str) -> Option<OsString>,
 ) -> Result<Option<ClusterConfig>, ConfigError> {
@@ -181,7 +197,8 @@ pub(super) fn from_env(
         volumes.default_size =
             size.map_err(|error| origin.field(DEFAULT_SIZE, &text, InvalidValue::Size(error)))?;
     }
-    ClusterConfig::checked(&origin, name, nodes, shards, volumes).map(Some)
+    let id = parse_id(&origin, CLUSTER_ID, variable(CLUSTER_ID)?)?;
+    Ok(Some(ClusterConfig::checked(&origin, name, nodes, shards, volumes)?.with_pinned_id(id)))
 }
 
 /// Derives the nodes from `shards`, sorted by name. Each node uses its name as its host name and
@@ -234,6 +251,7 @@ fn to_raw(cluster: &ClusterConfig) -> RawCluster {
     };
     RawCluster {
         name: cluster.name.to_string(),
+        cluster_id: cluster.id.map(|id| id.to_string()),
         nodes: cluster.nodes.iter().map(node).collect(),
         shards: cluster.shards.shards().map(shard).collect(),
         volumes: RawVolumes {

@@ -253,3 +253,20 @@ fn the_digest_depends_on_the_settings_and_not_on_their_form() {
     }
     assert_ne!(preferring("['nbd-1-1']").unwrap().digest(), digest(DEMO));
 }
+
+#[test]
+fn a_pinned_id_is_checked_and_written_back() {
+    let text = |id: &str| {
+        format!(
+            "cluster_id = '{id}'\nname = 'demo'\n[[nodes]]\nname = 'n1'\nnbd = 'n1:1'\n\
+             grpc = 'n1:2'\nhttp = 'n1:3'\n[[shards]]\nreplicas = ['n1']"
+        )
+    };
+    let load = |text: &str| ClusterConfig::from_toml(text, "cluster.toml".as_ref());
+    let id = ClusterId::from_random(7);
+    let pinned = load(&text(&id.to_string())).unwrap();
+    assert_eq!(load(&pinned.to_toml()).unwrap().pinned_id(), Some(id));
+    assert!(!pinned.with_pinned_id(None).to_toml().contains("cluster_id"));
+    let error = load(&text("7")).unwrap_err().to_string();
+    assert!(error.contains("cluster_id") && error.contains("32 hexadecimal digits"), "{error}");
+}

@@ -88,6 +88,7 @@ fn formation(at: usize, replicas: usize) -> Formation {
         replicas: (0..replicas).map(info).collect(),
         next_replica: replicas as u64 + 1,
         level: FormatLevel::FIRST,
+        cluster_id: None,
     }
 }
 

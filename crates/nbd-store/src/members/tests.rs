@@ -180,3 +180,43 @@ fn inconsistent_formations_are_rejected() {
     long.replicas[0].addresses.grpc = "x".repeat(ADDRESS_BYTES_MAX + 1);
     refused(long);
 }
+
+#[test]
+fn level_2_adds_only_a_tail() {
+    let (mut members, cluster) = (three(), ClusterId::from_random(0x0102));
+    let level_1 = members.encode();
+    members.raise_level(FormatLevel::CLUSTER_ID, &[id(1), id(2), id(3)]).unwrap();
+    members.set_cluster_id(cluster, true).unwrap();
+    members.bar("d".parse().unwrap(), true);
+    members.bar("ab".parse().unwrap(), true);
+    let no_plans = [0; 8];
+    let level = b"\x01\x04\x00\x02\0\0\0";
+    let cluster_id = [&b"\x02\x10\x00\x02\x01"[..], &[0; 14], b"\x03\0\0"].concat();
+    let body = [&level_1[..], &no_plans, level, &cluster_id, b"\x04\x05\x00\x01d\x02ab"].concat();
+    assert_eq!(members.encode(), body);
+    assert_eq!(Members::decode(&body), Some(members));
+    assert_eq!(Members::decode(&body[..body.len() - 1]), None);
+}
+
+#[test]
+fn the_first_cluster_id_stays_and_reaches_a_new_replica() {
+    let (mut members, [first, second]) = (three(), [1, 2].map(ClusterId::from_random));
+    members.set_cluster_id(first, true).unwrap();
+    assert_eq!(members.set_cluster_id(second, false), Err(Rejection::BadCommand));
+    members.set_cluster_id(first, false).unwrap();
+    assert!(members.id_in_all_shards);
+    let joined = Members::from_formation(&members.formation(id(2))).unwrap();
+    assert_eq!(joined.cluster_id, Some(first));
+}
+
+#[test]
+fn the_oldest_barred_node_is_forgotten_first() {
+    let mut members = three();
+    let name = |n: usize| format!("{n:064}").parse::<NodeName>().unwrap();
+    (0..=BARRED_MAX).for_each(|n| members.bar(name(n), true));
+    members.bar(name(2), false);
+    assert_eq!(members.barred[..2], [name(1), name(3)]);
+    members.bar(name(0), true);
+    assert_eq!(members.barred.len(), BARRED_MAX);
+    assert_eq!(Members::decode(&members.encode()), Some(members));
+}

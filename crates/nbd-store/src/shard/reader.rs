@@ -6,8 +6,8 @@ use std::sync::Arc;
 
 use nbd_model::limits::{BLOCK_BYTES, BLOCKS_PER_CHUNK, CHUNK_BYTES, READ_BYTES_MAX, to_usize};
 use nbd_model::{
-    ChunkIndex, Extent, FormatLevel, Formation, LogIndex, Membership, NodeName, ReplicaId,
-    ReplicaInfo, SessionId, SessionInfo, ShardId, VolumeId, VolumeInfo,
+    ChunkIndex, ClusterId, Extent, FormatLevel, Formation, LogIndex, Membership, NodeName,
+    ReplicaId, ReplicaInfo, SessionId, SessionInfo, ShardId, VolumeId, VolumeInfo,
 };
 
 use super::Shard;
@@ -371,6 +371,24 @@ impl ShardReader {
     #[must_use]
     pub fn format_level(&self) -> FormatLevel {
         self.shard.state.read().metadata.members.level
+    }
+
+    /// The cluster ID in the shard's log. The file `cluster-id` of a restored copy overrides it.
+    #[must_use]
+    pub fn cluster_id(&self) -> Option<ClusterId> {
+        self.shard.state.read().metadata.members.cluster_id
+    }
+
+    /// Whether this shard has recorded that all shards have the cluster ID.
+    #[must_use]
+    pub fn is_id_in_all_shards(&self) -> bool {
+        self.shard.state.read().metadata.members.id_in_all_shards
+    }
+
+    /// Whether an operator has removed `node`, and has not added it again.
+    #[must_use]
+    pub fn is_barred(&self, node: &NodeName) -> bool {
+        self.shard.state.read().metadata.members.barred.contains(node)
     }
 
     /// Whether `node` is cordoned.

@@ -157,6 +157,13 @@ impl ShardState {
             Command::SetFormatLevel { level, prepared } => {
                 done_or_rejected(Arc::make_mut(&mut metadata.members).raise_level(level, &prepared))
             }
+            Command::SetClusterId { id, in_all_shards } => done_or_rejected(
+                Arc::make_mut(&mut metadata.members).set_cluster_id(id, in_all_shards),
+            ),
+            Command::BarNode { node, barred } => {
+                Arc::make_mut(&mut metadata.members).bar(node, barred);
+                Outcome::Done
+            }
         }
     }
 

@@ -14,8 +14,8 @@ use nbd_store::{
 use crate::common::{Node, SHARD, options};
 use crate::{change, formation, id};
 
-const OLD: FormatLevel = FormatLevel::LATEST;
-const NEW: FormatLevel = FormatLevel::TRIAL;
+const OLD: FormatLevel = FormatLevel::FIRST;
+const NEW: FormatLevel = FormatLevel::CLUSTER_ID;
 
 fn open(disk: &MemoryDisk, level_max: FormatLevel) -> Result<Node, OpenError> {
     Node::open_with(disk, StoreOptions { level_max, ..options() })

@@ -6,11 +6,10 @@ use std::time::Duration;
 
 use nbd_model::NodeName;
 use nbd_rpc::v1::admin_client::AdminClient;
-use nbd_rpc::{Channels, v1};
+use nbd_rpc::{Channels, KnownCluster, v1};
 use nbd_service::ClusterConfig;
 use nbd_service::tasks::TaskSet;
-use nbd_store::Identity;
-use nbd_store::offline::OfflineShard;
+use nbd_store::offline::{OfflineShard, OfflineStore};
 use tonic::transport::Channel;
 
 /// Time for a node to answer. All nodes are asked at once.
@@ -27,17 +26,21 @@ pub(super) struct Peer {
 
 /// Returns the peers of each shard, sorted by name. These are its members and its configured nodes.
 pub(super) fn ask(
-    me: &Identity,
+    store: &OfflineStore,
     shards: &[&OfflineShard],
     cluster: Option<&ClusterConfig>,
 ) -> io::Result<Vec<Vec<Peer>>> {
+    let me = &store.identity;
+    // The nodes of a restored copy answer only callers that name its ID.
+    let id = store.assigned_id.or_else(|| cluster?.pinned_id());
+    let known = KnownCluster::new(me.cluster.clone(), id);
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let answers = runtime.block_on(async {
         let (channels, mut calls) = (Channels::default(), TaskSet::new());
         for (nth, shard) in shards.iter().enumerate() {
             for (node, grpc) in addresses(shard, cluster).into_iter().filter(|it| it.0 != me.node) {
                 let channel = channels.to(&grpc).map_err(|error| error.to_string());
-                let cluster = me.cluster.to_string();
+                let cluster = known.label(shard.shard);
                 let to = v1::ShardAddress { cluster, shard: shard.shard.0, ..Default::default() };
                 calls.spawn(async move {
                     let answer = status(channel, to, &node).await;

@@ -134,7 +134,8 @@ pub(super) fn update(
     let mut volumes = existing.volumes();
     volumes.default_size = size.unwrap_or(volumes.default_size);
     let cluster = ClusterConfig::new(existing.name().clone(), nodes, lists, volumes)?;
-    let cluster = cluster.with_preferred_leaders_of(existing)?;
+    let cluster =
+        cluster.with_pinned_id(existing.pinned_id()).with_preferred_leaders_of(existing)?;
     Ok(Shape { cluster, added: added.iter().map(|new| new.number.name()).collect() })
 }
 

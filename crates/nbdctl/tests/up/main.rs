@@ -3,6 +3,7 @@
 #![expect(clippy::unwrap_used, reason = "a helper of a test fails like the test")]
 
 mod backup;
+mod cluster_id;
 mod data_dir;
 mod lost_output;
 mod managed;

@@ -226,6 +226,9 @@ fn an_image_is_imported_into_a_volume_made_for_it() {
     assert!(printed.contains("already") || printed.contains("exists"), "{printed}");
 }
 
+const LATEST: u32 = nbd_model::FormatLevel::LATEST.get();
+const NEXT: u32 = nbd_model::FormatLevel::TRIAL.get();
+
 /// `nbdctl up` with two shards. With `is_next_release`, the services support one more format level.
 fn up_command(data: &TempDir, is_next_release: bool) -> (std::process::Command, u16, u16) {
     let (nbd, http) = (free_port(), free_port());
@@ -242,11 +245,11 @@ fn start_release(data: &TempDir, is_next_release: bool) -> Up {
     Up::spawn(&mut command, nbd, http)
 }
 
-/// Asks for level 2 as the founder of a new shard does, and returns the refusal.
+/// Asks for the next level as the founder of a new shard does, and returns the refusal.
 fn raise_as_founder(up: &Up) -> tonic::Status {
     let (cluster, node) = ("cinderblock".to_owned(), json(up, "node show nbd-1-1"));
     let to = Some(v1::ShardAddress { cluster, shard: 0, forwarded: false });
-    let request = v1::RaiseFormatLevelRequest { to, level: 2, only_new_nodes: true };
+    let request = v1::RaiseFormatLevelRequest { to, level: NEXT, only_new_nodes: true };
     tokio::runtime::Runtime::new().unwrap().block_on(async {
         let channel = nbd_rpc::channel(node["grpc"].as_str().unwrap()).unwrap().connect_lazy();
         AdminClient::new(channel).raise_format_level(request).await.unwrap_err()
@@ -257,7 +260,7 @@ fn raise_as_founder(up: &Up) -> tonic::Status {
 fn a_new_cluster_begins_at_the_highest_format_level() {
     let directory = TempDir::new().unwrap();
     let up = start_release(&directory, true);
-    wait_until("all shards have level 2", || json(&up, "cluster upgrade --check")["level"] == 2);
+    wait_until("the highest level", || json(&up, "cluster upgrade --check")["level"] == NEXT);
     up.stop(Signal::TERM);
 }
 
@@ -265,23 +268,28 @@ fn a_new_cluster_begins_at_the_highest_format_level() {
 fn only_the_operator_raises_the_format_level_of_an_existing_cluster() {
     let directory = TempDir::new().unwrap();
     let up = start_release(&directory, false);
-    let highest = "The format level is 1. No node supports a higher level.\n";
+    wait_until("the latest level", || json(&up, "cluster upgrade --check")["level"] == LATEST);
+    let highest = format!("The format level is {LATEST}. No node supports a higher level.\n");
     assert_eq!(succeeds(&up, "cluster upgrade"), highest);
     up.stop(Signal::TERM);
 
     let up = start_release(&directory, true);
     let refusal = raise_as_founder(&up);
     assert!(refusal.message().contains("has data that an earlier release may need"), "{refusal}");
-    let ready = "The format level is 1. Run `nbdctl cluster upgrade` to raise it to 2.\n";
+    let ready = format!(
+        "The format level is {LATEST}. Run `nbdctl cluster upgrade` to raise it to {NEXT}.\n"
+    );
     assert_eq!(succeeds(&up, "cluster upgrade --check"), ready);
-    assert_eq!(succeeds(&up, "cluster upgrade"), "Raised the format level from 1 to 2.\n");
+    let raised = format!("Raised the format level from {LATEST} to {NEXT}.\n");
+    assert_eq!(succeeds(&up, "cluster upgrade"), raised);
     let shards = &json(&up, "cluster upgrade")["shards"];
-    assert_eq!([&shards[0]["level"], &shards[1]["level"]], [2, 2]);
+    assert_eq!([&shards[0]["level"], &shards[1]["level"]], [NEXT, NEXT]);
     up.stop(Signal::TERM);
 
     let refused = up_command(&directory, false).0.output().unwrap();
     let printed = String::from_utf8(refused.stderr).unwrap();
     assert_eq!(refused.status.code(), Some(1), "{printed}");
-    let reason = "format level 2 is needed, but the program supports only levels up to 1";
-    assert!(printed.contains(reason), "{printed}");
+    let reason =
+        format!("level {NEXT} is needed, but the program supports only levels up to {LATEST}");
+    assert!(printed.contains(&reason), "{printed}");
 }

@@ -208,6 +208,7 @@ impl World {
             replicas: replicas.collect(),
             next_replica: self.profile.nodes as u64 + 1,
             level: FormatLevel::FIRST,
+            cluster_id: None,
         };
         self.form_as(node, shard, &formation, false);
     }

@@ -725,6 +725,7 @@ impl World {
             replicas,
             next_replica: info.id.get() + 1,
             level: FormatLevel::FIRST,
+            cluster_id: None,
         };
         self.count("replicas joined");
         self.form_as(n, shard, &formation, false);

@@ -9,7 +9,6 @@ use std::{env, fs, thread};
 use serde_json::Value;
 use tempfile::TempDir;
 
-use super::level::TRIAL_VARIABLE;
 use super::{Release, Version};
 use crate::cluster::{KEEP, wait_for};
 use crate::node::{NodeProcess, NodeSetup};
@@ -85,7 +84,7 @@ impl MixedCluster {
                 cluster_file: cluster_file.clone(),
                 directory: root.join("logs").join(&name),
                 arguments: LOG_OPTIONS.map(str::to_owned).into(),
-                environment: environment(),
+                environment: Vec::new(),
                 name,
             });
             server.set_data_directory(&data);
@@ -152,7 +151,7 @@ impl MixedCluster {
                 // A client that is not handed off keeps the process running, which fails the test.
                 "--drain-deadline=10m".to_owned(),
             ],
-            environment: environment(),
+            environment: Vec::new(),
             directory: root.join(format!("logs/{name}.{}", self.balancers_started)),
             name,
         });
@@ -346,11 +345,6 @@ impl Drop for MixedCluster {
             eprintln!("kept {}", self.directory.path().display());
         }
     }
-}
-
-/// The variables of replicas and load balancers. The release ignores them.
-fn environment() -> Vec<(String, String)> {
-    vec![(TRIAL_VARIABLE.to_owned(), "true".to_owned())]
 }
 
 /// Runs a command that prints little, and kills it after `limit`.

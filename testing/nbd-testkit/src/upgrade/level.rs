@@ -1,15 +1,9 @@
 //! Raises the format level with `nbdctl cluster upgrade`.
-//!
-//! The new version supports one level more than the release, because it runs with
-//! [`TRIAL_VARIABLE`]. Only test builds read this variable.
 
 use serde_json::{Value, json};
 
 use super::Version::{New, Old};
 use super::cluster::{End, MixedCluster};
-
-/// Makes a test build support the level after its latest one.
-pub(super) const TRIAL_VARIABLE: &str = "NBD_TRIAL_FORMAT_LEVEL";
 
 /// The format level of the release's data.
 const LEVEL: u64 = 1;
@@ -44,11 +38,15 @@ pub(super) fn check_refused(cluster: &MixedCluster, process: &str) {
 
 /// Raises the level of a cluster in which all processes run the new version.
 pub(super) fn raise(cluster: &MixedCluster) {
+    let output = cluster.try_nbdctl(New, &["cluster", "id"]);
+    assert_eq!(output.status.code(), Some(CONFLICT), "level 1 has no ID: {output:?}");
     for (arguments, level) in [(&CHECK[..], LEVEL), (&CHECK, LEVEL), (&RAISE, TARGET_LEVEL)] {
         let report = cluster.nbdctl(New, arguments);
         check_level(&report, level);
         assert_eq!(report["blockers"], json!([]));
     }
+    let id = cluster.nbdctl(New, &["cluster", "id"]);
+    assert_eq!(id["id"].as_str().map(str::len), Some(32), "{id}");
 }
 
 /// Checks that the release refuses a replica's data directory, and that the new version still

@@ -38,6 +38,19 @@ impl Routes {
         servers
     }
 
+    /// Whether the server's node has an open stream, and the node itself or the configuration names
+    /// the address. The stream proves that the node belongs to this cluster.
+    #[must_use]
+    pub fn is_vouched_for(&self, server: &NbdAddress, configured: &[ConfiguredNode]) -> bool {
+        let NbdAddress { node, nbd } = server;
+        let is_own = |view: &View| {
+            view.members.iter().any(|it| it.node == *node && it.nbd.as_ref() == Some(nbd))
+        };
+        let is_configured = self.configured_address(node, configured) == Some(nbd);
+        let mut open = self.contacts.values().filter(|it| it.open && own_node(it) == Some(node));
+        open.any(|contact| is_configured || contact.view.as_ref().is_some_and(is_own))
+    }
+
     /// The leader's node, if known, followed by the other members in the best view.
     fn serving_nodes(&self) -> Vec<&NodeName> {
         let mut nodes: Vec<_> = self.route.leader.iter().map(|leader| &leader.node).collect();

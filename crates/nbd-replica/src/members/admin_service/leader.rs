@@ -126,6 +126,7 @@ impl AdminLeader {
         let status = self.status().await?;
         let replicas = self.group.reader().replicas();
         let cordoned = self.group.reader().cordoned();
+        self.check_barred(&new)?;
         may_join(&status, &replicas, me, &new, &cordoned).map_err(MembershipError::into_status)?;
         let next = ReplicaId::new(self.me()?.next_replica)
             .ok_or_else(|| RpcStatus::internal("no replica id is available"))?;
@@ -175,7 +176,9 @@ impl AdminLeader {
                 .map_err(MembershipError::into_status)?;
             let plans = reader.replacements().into_iter();
             let replaces: Vec<_> = plans.filter(|(_, by)| *by == outdated).collect();
-            self.remove(outdated).await?;
+            // The node is still a member, so only a failed removal can have barred it.
+            self.unbar(&new.node).await?;
+            self.remove_replica(outdated, false).await?;
             let formation = self.join(new).await?;
             for (old, _) in replaces {
                 self.replace(old, formation.replica).await?;
@@ -249,15 +252,25 @@ impl AdminLeader {
         }
     }
 
-    /// Removes a replica. To remove itself, the leader transfers leadership and asks for a retry.
+    /// Removes a replica for an operator. Its node then does not join by itself.
     pub(crate) async fn remove(&self, replica: ReplicaId) -> Result<(), RpcStatus> {
+        self.remove_replica(replica, true).await
+    }
+
+    /// Removes a replica. To remove itself, the leader transfers leadership and asks for a retry.
+    async fn remove_replica(&self, replica: ReplicaId, bars: bool) -> Result<(), RpcStatus> {
         let (Formation { replica: me, next_replica, .. }, status) =
             (self.me()?, self.status().await?);
         match removal(&status, me, replica, next_replica, &self.avoided())
             .map_err(MembershipError::into_status)?
         {
             RemovalStep::Done => Ok(()),
-            RemovalStep::Remove => self.change(MembershipChange::Remove(replica)).await,
+            RemovalStep::Remove => {
+                if bars {
+                    self.bar(replica).await?;
+                }
+                self.change(MembershipChange::Remove(replica)).await
+            }
             RemovalStep::TransferTo(to) => {
                 self.group.transfer(to).await.map_err(|_| stopped())?;
                 let text = format!("replica {replica} leads and hands over to {to}: ask again");

@@ -24,6 +24,7 @@ fn formed(replica: u64, directories: &[(u64, u128)]) -> Formation {
         replicas,
         next_replica,
         level: FormatLevel::FIRST,
+        cluster_id: None,
     }
 }
 
@@ -207,7 +208,7 @@ mod loopback {
             let (peers, stop) = (Arc::new(AdminPeers::default()), CancellationToken::new());
             let identity = Arc::new(NodeIdentity {
                 level_max: FormatLevel::LATEST,
-                cluster: stored.cluster.clone(),
+                cluster: KnownCluster::new(stored.cluster.clone(), None),
                 node: stored.node.clone(),
                 directory: stored.directory,
                 addresses: ReplicaAddresses { grpc, ..Default::default() },
@@ -234,7 +235,14 @@ mod loopback {
             });
             let server = nbd_rpc::server().add_service(AdminServer::new(service));
             tokio::spawn(server.serve_with_incoming(nbd_rpc::incoming(listener)));
-            let former = ShardFormer { identity, peers, checkpoints: checkpoints.clone(), stop };
+            let former = ShardFormer {
+                identity,
+                peers,
+                checkpoints: checkpoints.clone(),
+                obstacles: Obstacles::default(),
+                assigned_id: AssignedIdFile::new(Arc::new(disk.clone())),
+                stop,
+            };
             Self { former, reader, checkpoints, _group: (keeper, mailbox), _lock: lock }
         }
 

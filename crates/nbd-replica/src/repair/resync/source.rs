@@ -4,10 +4,10 @@ use std::ops::Range;
 use std::time::Duration;
 
 use bytes::Bytes;
-use nbd_model::{ChunkIndex, ClusterName, LogIndex, ReplicaId, ShardId, VolumeId};
+use nbd_model::{ChunkIndex, LogIndex, ReplicaId, ShardId, VolumeId};
 use nbd_rpc::error::CallRefusal;
 use nbd_rpc::v1::chunks_client::ChunksClient;
-use nbd_rpc::{Channels, MESSAGE_BYTES_MAX, v1, with_timeout};
+use nbd_rpc::{Channels, KnownCluster, MESSAGE_BYTES_MAX, v1, with_timeout};
 use nbd_store::{ChunkImage, ChunkKey, ManifestPage, RangeDigest, ShardSnapshot, WantedBlock};
 use tokio_stream::adapters::Fuse;
 use tokio_stream::{Stream, StreamExt};
@@ -35,7 +35,7 @@ pub(crate) const FETCH_STALL: Duration = Duration::from_secs(15);
 /// One connection to each peer for chunks, separate from the Raft transport.
 #[derive(Debug)]
 pub(crate) struct ChunkPeers {
-    cluster: ClusterName,
+    cluster: KnownCluster,
     channels: Channels,
 }
 
@@ -52,7 +52,7 @@ pub(crate) enum SourceError {
 }
 
 impl ChunkPeers {
-    pub(crate) fn new(cluster: ClusterName) -> Self {
+    pub(crate) fn new(cluster: KnownCluster) -> Self {
         Self { cluster, channels: Channels::default() }
     }
 
@@ -69,7 +69,7 @@ impl ChunkPeers {
             .max_decoding_message_size(MESSAGE_BYTES_MAX)
             .max_encoding_message_size(MESSAGE_BYTES_MAX);
         let to = v1::ChunksAddress {
-            cluster: self.cluster.to_string(),
+            cluster: self.cluster.label(shard),
             shard: shard.0,
             from: from.get(),
             to: to.get(),

@@ -108,6 +108,7 @@ impl Node {
             replicas,
             next_replica: 4,
             level: FormatLevel::FIRST,
+            cluster_id: None,
         };
         checkpointer.form(SHARD, &formation).unwrap();
         let (checkpoints, failure) = (CheckpointHandle::new(), Failure::default());

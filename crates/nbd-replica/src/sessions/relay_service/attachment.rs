@@ -22,7 +22,6 @@ use nbd_model::{CommandHeader, Epoch, Outcome, SessionId, ShardId, encode_open_s
 use nbd_proto::limits::BLOCK_STATUS_EXTENTS_MAX;
 use nbd_relay::{ALIVE_INTERVAL, AttachReply, FromCaller, FromLeader, Hello, put_bytes};
 use nbd_rpc::CallRefusal;
-use nbd_rpc::identity::check_cluster;
 use nbd_service::trace::{Context, Kind, Span};
 use nbd_session::{Query, QueryId};
 use tokio::io::Ready;
@@ -128,9 +127,9 @@ fn receive(relay: &mut RelayStream, ready: Ready) -> Result<(), RelayEnd> {
 
 /// Finds the addressed shard.
 fn shard<'a>(shared: &'a Shared, hello: &Hello) -> Result<&'a HostedShard, CallRefusal> {
-    // Check the cluster first, because a wrong cluster also explains an unknown shard.
-    check_cluster(&hello.cluster, &shared.cluster)?;
     let shard = ShardId(hello.shard);
+    // Check the cluster first, because a wrong cluster also explains an unknown shard.
+    shared.cluster.check(&hello.cluster, shard)?;
     shared.shards.get(&shard).ok_or(CallRefusal::Shard(shard))
 }
 

@@ -17,6 +17,7 @@ type Change<T> = fn(&mut T);
 /// A valid hello from node 2 to node 1.
 fn hello() -> DeliverHello {
     DeliverHello {
+        cluster_id: String::new(),
         protocol: PROTOCOL_VERSION,
         cluster: "demo".to_owned(),
         from_node: "n2".to_owned(),

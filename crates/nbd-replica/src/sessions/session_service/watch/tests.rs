@@ -6,6 +6,7 @@ use std::time::Duration;
 use metrics_exporter_prometheus::PrometheusBuilder;
 use nbd_front::{LeaderAddress, Route};
 use nbd_model::{ReplicaId, Term};
+use nbd_rpc::KnownCluster;
 use nbd_rpc::v1::session_client::SessionClient as RpcClient;
 use nbd_service::{ByteSize, ClusterConfig, HostPort};
 use tempfile::TempDir;
@@ -37,7 +38,7 @@ fn cluster(text: &str) -> ClusterConfig {
     ClusterConfig::from_toml(text, Path::new("cluster.toml")).unwrap()
 }
 
-fn cluster_name() -> ClusterName {
+fn cluster_name() -> KnownCluster {
     "demo".parse().unwrap()
 }
 

@@ -1,0 +1,197 @@
+//! The cluster ID keeps copies and empty clusters away from the clients of the real cluster.
+
+use std::path::Path;
+use std::process::Command;
+use std::{fs, thread};
+
+use nbd_model::{ShardId, shard_of};
+use nbd_testkit::{Cluster, ClusterBuilder, NodeProcess, ServerProcess, list_exports};
+
+use crate::support::{exits, nbdctl, wait_until};
+
+fn builder() -> ClusterBuilder {
+    Cluster::builder().argument("--log-segment-bytes=4MiB").argument("--health-deadline=200ms")
+}
+
+fn control(cluster: &Cluster) -> ServerProcess {
+    cluster.control_with(&["--deadline=1s"])
+}
+
+fn ask(control: &ServerProcess, arguments: &str) -> Command {
+    let (host, port) = control.http_address();
+    let mut command = nbdctl();
+    command.args(arguments.split(' ')).arg(format!("--server=http://{host}:{port}"));
+    command
+}
+
+fn succeeds(control: &ServerProcess, arguments: &str) -> bool {
+    ask(control, arguments).output().unwrap().status.success()
+}
+
+fn line(command: &mut Command) -> String {
+    String::from_utf8(exits(command, 0).0).unwrap().trim_end().to_owned()
+}
+
+fn id_of(control: &ServerProcess) -> String {
+    wait_until("a cluster ID", || succeeds(control, "cluster id"));
+    line(&mut ask(control, "cluster id"))
+}
+
+fn set_id(node: &NodeProcess, id: &str) -> Command {
+    let mut command = nbdctl();
+    command.args(["cluster", "set-id", "--id", id, "--data-dir"]).arg(node.data_directory());
+    command
+}
+
+fn edit(cluster: &Cluster, change: impl FnOnce(String) -> String) {
+    let text = fs::read_to_string(cluster.cluster_file()).unwrap();
+    fs::write(cluster.cluster_file(), change(text)).unwrap();
+}
+
+fn pin(cluster: &Cluster, id: &str) {
+    edit(cluster, |text| format!("cluster_id = \"{id}\"\n{text}"));
+}
+
+/// Gives a node the gRPC address of another node, in the file of `cluster`.
+fn misdirect(cluster: &Cluster, from: &NodeProcess, to: &NodeProcess) {
+    let port = |node: &NodeProcess| format!(":{}\"", node.grpc_address().1);
+    edit(cluster, |text| text.replace(&port(from), &port(to)));
+}
+
+fn copy_directory(from: &Path, to: &Path) {
+    let copied = Command::new("cp").arg("-aT").arg(from).arg(to).status();
+    assert!(copied.unwrap().success());
+}
+
+fn wait_in_health(server: &ServerProcess, text: &str) {
+    wait_until(text, || {
+        let health = nbd_testkit::http::get(server.http_address(), "/health");
+        health.is_ok_and(|health| health.body.contains(text))
+    });
+}
+
+fn first_block(server: &ServerProcess) -> u8 {
+    server.connect("v").unwrap().read(0, 4096).unwrap()[0]
+}
+
+fn write(server: &ServerProcess, fill: u8) {
+    server.connect("v").unwrap().write(0, &[fill; 4096]).unwrap();
+}
+
+#[test]
+fn a_restored_copy_and_its_original_refuse_each_other() {
+    let builder = builder().replicas(3);
+    let (mut original, mut copy) = (builder.clone().start(), builder.prepare());
+    let original_id = id_of(&control(&original));
+    // The copies end at different entries, and no checkpoint covers the entry with the ID.
+    for index in 0..3 {
+        if index < 2 {
+            write(original.at(2), index + 1);
+        }
+        original.at_mut(index.into()).kill_9();
+    }
+    for index in 0..3 {
+        copy_directory(original.at(index).data_directory(), copy.at(index).data_directory());
+        original.at_mut(index).spawn();
+    }
+    original.wait_until_serving();
+
+    let id = line(nbdctl().args(["cluster", "new-id"]));
+    exits(&mut set_id(original.at(0), &id), 3);
+    exits(&mut set_id(copy.at(1), &original_id), 3);
+    exits(&mut set_id(copy.at(0), "12ab"), 64);
+    exits(&mut set_id(copy.at(0), &id), 0);
+    let assert_refuses = |node: &mut NodeProcess, advice: &str| {
+        node.spawn();
+        assert_eq!(node.wait_exit().code(), Some(1));
+        assert!(node.stderr().contains(advice), "{}", node.tail());
+    };
+    assert_refuses(copy.at_mut(0), &format!("set cluster_id = \"{id}\""));
+    pin(&copy, &id);
+    assert_refuses(copy.at_mut(1), "run `nbdctl cluster set-id`");
+    (0..3).for_each(|index| _ = exits(&mut set_id(copy.at(index), &id), 0));
+
+    // The copy's file has the address of an original node.
+    misdirect(&copy, copy.at(2), original.at(2));
+    (0..2).for_each(|index| copy.at_mut(index).spawn());
+    wait_in_health(original.at(2), &format!("the caller has the cluster ID {id}"));
+    let (copy_control, copy_balancer) = (control(&copy), copy.balancer());
+    assert_eq!((id_of(&copy_control), first_block(&copy_balancer)), (id.clone(), 2));
+    write(&copy_balancer, 3);
+    let (_, printed) = exits(&mut ask(&copy_control, "health"), 1);
+    assert!(printed.contains(&format!("has the cluster ID {original_id} instead")), "{printed}");
+
+    // The original's file has the address of a copied node, and no ID.
+    misdirect(&original, original.at(0), copy.at(0));
+    let (original_control, original_balancer) = (control(&original), original.balancer());
+    assert_eq!((id_of(&original_control), first_block(&original_balancer)), (original_id, 2));
+    wait_until("a new volume", || succeeds(&original_control, "volume create w --size 1MiB"));
+    assert_eq!(list_exports(copy_balancer.nbd_address()).unwrap(), ["v"]);
+
+    // An empty node joins the copy, and keeps the copy's ID although the log has another one.
+    misdirect(&copy, original.at(2), copy.at(2));
+    (0..2).for_each(|index| copy.at_mut(index).restart());
+    copy.at_mut(2).wipe();
+    copy.at_mut(2).start();
+    copy.at_mut(2).restart();
+    assert_eq!(first_block(copy.at(2)), 3);
+    wait_until("the deletion", || succeeds(&copy_control, "volume rm v --force --yes"));
+    assert_eq!(first_block(&original_balancer), 2);
+}
+
+#[test]
+fn nodes_without_their_disks_serve_no_client_of_a_load_balancer() {
+    // The volume is in shard 1, which takes its ID from shard 0.
+    let two = 2.try_into().unwrap();
+    let mut names = (0..).map(|number| format!("v{number}"));
+    let name = names.find(|name| shard_of(name.as_bytes(), two) == ShardId(1)).unwrap();
+    let mut cluster = builder().shards(&[&["nbd-1-1"], &["nbd-2-1"]]).start();
+    let (control, balancer) = (control(&cluster), cluster.balancer());
+    let id = id_of(&control);
+    let (_, advice) = exits(&mut ask(&control, "health"), 0);
+    assert!(advice.contains(&format!("cluster_id = \"{id}\"")), "{advice}");
+    wait_in_health(cluster.at(1), &id);
+    wait_in_health(&balancer, &id);
+    wait_until("shard 0 to see the ID everywhere", || {
+        cluster.at(0).stderr().contains("all shards have the cluster ID")
+    });
+    let mut client = balancer.connect(&name).unwrap();
+    client.write(0, &[7; 4096]).unwrap();
+
+    let disk = |node: &NodeProcess| node.data_directory().with_extension("disk");
+    let unmount = |node: &mut NodeProcess| {
+        node.kill_9();
+        fs::rename(node.data_directory(), disk(node)).unwrap();
+        node.spawn();
+    };
+    unmount(cluster.at_mut(1));
+    wait_in_health(cluster.at(1), "formed again on empty disks");
+    let started_later = self::control(&cluster);
+    let (_, printed) = exits(&mut ask(&started_later, &format!("volume show {name}")), 4);
+    assert!(printed.contains("the node's replica has none"), "{printed}");
+    unmount(cluster.at_mut(0));
+    let reading = thread::spawn(move || client.read(0, 4096).unwrap());
+    wait_in_health(&balancer, &format!("the caller has the cluster ID {id}, but the node has"));
+    assert_eq!(balancer.get("/health").status, 503);
+    assert!(balancer.metric("cluster_id_conflicts_total") > Some(0.0));
+    let (printed, _) = exits(&mut ask(&control, "health"), 4);
+    assert!(String::from_utf8(printed).unwrap().contains("cluster ID"));
+
+    pin(&cluster, &id);
+    for node in cluster.nodes() {
+        node.kill_9();
+        node.wipe();
+        node.spawn();
+        wait_in_health(node, "cluster_id forbids a new cluster");
+    }
+    assert!(!reading.is_finished(), "the client must wait");
+
+    for node in cluster.nodes() {
+        node.kill_9();
+        node.wipe();
+        fs::rename(disk(node), node.data_directory()).unwrap();
+        node.spawn();
+    }
+    assert_eq!(reading.join().unwrap(), [7; 4096]);
+    wait_until("a healthy cluster", || succeeds(&control, "health"));
+}
