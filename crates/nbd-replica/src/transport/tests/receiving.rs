@@ -26,7 +26,7 @@ fn hello() -> DeliverHello {
         incarnation: 102,
         lane: DeliverLane::Control.into(),
         addresses: None,
-        level_max: 0,
+        level_max: FormatLevel::LATEST.get(),
     }
 }
 
