@@ -49,7 +49,7 @@ fn tls(files: &TlsFiles) -> ClientTlsConfig {
         Some(trusted) => config.ca_certificate(Certificate::from_pem(trusted)),
         None => config.with_enabled_roots(),
     };
-    let client = files.client.as_ref().and_then(|(key, own)| Some((read(key)?, read(own)?)));
+    let client = files.client.as_ref().and_then(|(key, own)| Some((read_key(key)?, read(own)?)));
     match client {
         Some((key, own)) => config.identity(Identity::from_pem(own, key)),
         None => config,
@@ -61,6 +61,15 @@ fn read(file: &Path) -> Option<Vec<u8>> {
     let content = std::fs::read(file);
     if let Err(error) = &content {
         warn!(file = %file.display(), %error, "ignoring unreadable TLS file for traces");
+    }
+    content.ok()
+}
+
+/// Like [`read`], but does not log the path, because the variable may hold the key by mistake.
+fn read_key(file: &Path) -> Option<Vec<u8>> {
+    let content = std::fs::read(file);
+    if let Err(error) = &content {
+        warn!(%error, "ignoring unreadable TLS file for traces: check the path of the client key");
     }
     content.ok()
 }

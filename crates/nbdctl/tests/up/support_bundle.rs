@@ -12,6 +12,8 @@ use crate::support::{exits, fails, nbdctl};
 
 const TOKEN: &str = "token-that-stays-secret";
 const COLLECTOR_KEY: &str = "key-that-stays-secret";
+const CLIENT_KEY: &str = "pem-that-stays-secret";
+const URL_TOKEN: &str = "query-that-stays-secret";
 const DATA: &str = "data-that-stays-secret";
 
 /// Extracts a file with the system's `tar`.
@@ -33,8 +35,12 @@ fn a_bundle_has_no_secrets_and_needs_no_majority() {
         .argument("--log-segment-bytes=4MiB")
         .environment("RUST_LOG", "info")
         .environment("NBDCTL_TOKEN", TOKEN)
-        .environment("OTEL_EXPORTER_OTLP_ENDPOINT", &format!("http://127.0.0.1:{}", free_port()))
+        .environment("OTEL_EXPORTER_OTLP_ENDPOINT", &format!("https://127.0.0.1:{}", free_port()))
         .environment("OTEL_EXPORTER_OTLP_HEADERS", &format!("authorization={COLLECTOR_KEY}"))
+        // Two mistakes that cause warnings: an invalid address, and a key in place of its path.
+        .environment("OTEL_EXPORTER_OTLP_TRACES_ENDPOINT", &format!("grpc://x?token={URL_TOKEN}"))
+        .environment("OTEL_EXPORTER_OTLP_CLIENT_KEY", CLIENT_KEY)
+        .environment("OTEL_EXPORTER_OTLP_CLIENT_CERTIFICATE", "client.pem")
         .start();
     cluster.wait_until_serving();
     let directory = cluster.directory().to_owned();
@@ -67,9 +73,10 @@ fn a_bundle_has_no_secrets_and_needs_no_majority() {
         assert!(of_node("log").contains(&format!("started node={node}")));
     }
     let bytes = String::from_utf8(fs::read(&whole).unwrap()).unwrap();
-    for secret in [TOKEN, COLLECTOR_KEY, DATA] {
-        assert!(!bytes.contains(secret), "{secret}");
-    }
+    let mut found = vec![TOKEN, COLLECTOR_KEY, CLIENT_KEY, URL_TOKEN, DATA];
+    found.retain(|secret| bytes.contains(secret));
+    assert_eq!(found, [""; 0]);
+    assert!(bytes.contains("ignoring unreadable TLS file") && bytes.contains("grpc://x?..."));
 
     cluster.at_mut(0).kill_9();
     cluster.at_mut(1).pause();

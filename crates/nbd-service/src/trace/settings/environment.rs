@@ -63,10 +63,14 @@ impl<'a> Environment<'a> {
     }
 
     fn refuse(&mut self, name: &'static str, value: &str, allowed: &'static str) {
-        // An address may hold a password before the `@`.
+        // An address may hold a password before the `@`, and a token after the `?`.
         let value = match value.rsplit_once('@') {
             Some((_, rest)) => format!("...@{rest}"),
             None => value.to_owned(),
+        };
+        let value = match value.split_once('?') {
+            Some((start, _)) => format!("{start}?..."),
+            None => value,
         };
         self.problems.push(InvalidTrace { name, value, allowed });
     }
