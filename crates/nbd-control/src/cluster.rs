@@ -57,7 +57,8 @@ impl Cluster {
         let (channels, discovered) = (Channels::default(), Mutex::default());
         let shard_count = ShardCountCheck::new(config.name().clone(), config.grpc_addresses());
         let known = KnownCluster::new(config.name().clone(), config.pinned_id());
-        let nodes = live.clone();
+        let (nodes, in_use) = (live.clone(), known.clone());
+        live.set_id_source(Box::new(move || in_use.id()));
         let id_search =
             IdSearch::following(known, Box::new(move || nodes.current().grpc_addresses()));
         let inner = Inner { live, deadline, channels, shard_count, id_search, discovered };

@@ -107,6 +107,8 @@ impl Finder {
         let cluster = live.current();
         let (known, nodes) =
             (KnownCluster::new(cluster.name().clone(), cluster.pinned_id()), live.clone());
+        let in_use = known.clone();
+        live.set_id_source(Box::new(move || in_use.id()));
         let id_search =
             IdSearch::following(known, Box::new(move || nodes.current().grpc_addresses()));
         tasks::spawn(stop.clone().run_until_cancelled_owned(id_search.clone().follow()));

@@ -50,7 +50,7 @@ use nbd_model::{ClusterId, ClusterName, NodeName, ReplicaId, ShardId, ShardMap};
 pub use self::address::{HostPort, InvalidAddress};
 pub use self::change::RunningNode;
 pub use self::error::{ConfigError, ConfigSource, InvalidValue};
-pub use self::live::LiveCluster;
+pub use self::live::{IdSource, LiveCluster};
 pub use self::reload::Reloader;
 use crate::exit::Failure;
 use crate::units::ByteSize;

@@ -147,6 +147,26 @@ fn a_file_takes_effect_as_a_whole_or_not_at_all() {
     finish_load(load, &balancer);
 }
 
+// An accepted key would keep the node from starting again. A load balancer would stay with the old
+// cluster, although its file and its digest name another one.
+#[test]
+fn a_reload_adds_only_the_id_of_the_cluster_in_use() {
+    let cluster = builder().start();
+    let (node, balancer, control) = (cluster.at(0), cluster.balancer(), control(&cluster));
+    let servers: [&ServerProcess; 3] = [node, &balancer, &control];
+    let summary = wait_for(&control, "cluster", |summary| summary["id"].is_string());
+    let id = summary["id"].as_str().unwrap();
+    wait_until("the load balancer has the ID", || balancer.get("/health").body.contains(id));
+    let text = fs::read_to_string(cluster.cluster_file()).unwrap();
+    for (key, result) in [("5f0c2b7e9a1d4c38b6e07d21f4a9c853", "failed"), (id, "ok")] {
+        fs::write(cluster.cluster_file(), format!("cluster_id = '{key}'\n{text}")).unwrap();
+        servers.into_iter().for_each(|server| reload(server, result));
+    }
+    for server in servers {
+        assert!(server.stderr().contains(&format!("uses the cluster {id}")), "{}", server.tail());
+    }
+}
+
 #[test]
 fn leadership_moves_to_the_preferred_node_once_the_files_agree_and_leaves_it_for_a_cordon() {
     let cluster = builder().replicas(3).proxied().start();

@@ -75,6 +75,8 @@ pub(super) async fn start(
 
     let known = cluster_id::at_start(&config.cluster, &store)
         .map_err(|reason| StartError::ClusterId { path: config.data_dir.clone(), reason })?;
+    let in_use = known.clone();
+    config.live.set_id_source(Box::new(move || in_use.id()));
     let node = NodeContext::new(&config, known);
     let (damaged_tx, damaged) = mpsc::channel(REPAIR_QUEUE_MAX);
     let running = node.start_groups(store, damaged_tx)?;

@@ -3,7 +3,7 @@
 use std::num::NonZeroU32;
 
 use nbd_model::limits::VOLUME_BYTES_MAX;
-use nbd_model::{ClusterName, NodeName, ShardId};
+use nbd_model::{ClusterId, ClusterName, NodeName, ShardId};
 
 use super::ClusterConfig;
 use crate::units::ByteSize;
@@ -17,6 +17,11 @@ pub(super) enum RefusedChange {
     ShardCount { old: NonZeroU32, new: NonZeroU32 },
     #[error("cluster_id has changed or is missing: restore the key, or restart the process")]
     PinnedId,
+    #[error(
+        "cluster_id is {key}, but this process uses the cluster {known}: correct the key, or \
+         restart the process to use the other cluster"
+    )]
+    OtherId { key: ClusterId, known: ClusterId },
     #[error("default_size is {0}: use at most 64TiB")]
     DefaultSize(ByteSize),
     #[error("the file does not list node {0}: list the node again, or stop it")]
@@ -48,18 +53,22 @@ pub struct RunningNode {
     pub unformed: Vec<ShardId>,
 }
 
-/// Checks the step from `old` to `new`. `node` is `None` in a process without replicas.
+/// Checks the step from `old` to `new`. `known_id` is the cluster ID that the process uses. `node`
+/// is `None` in a process without replicas.
 pub(super) fn check(
     old: &ClusterConfig,
     new: &ClusterConfig,
+    known_id: Option<ClusterId>,
     node: Option<&RunningNode>,
 ) -> Result<(), RefusedChange> {
     if old.name != new.name {
         return Err(RefusedChange::Name { old: old.name.clone(), new: new.name.clone() });
     }
-    // A new key is accepted, because it matters only at the next start.
-    if old.id.is_some() && old.id != new.id {
-        return Err(RefusedChange::PinnedId);
+    // The key takes effect at the next start, which must find the cluster that is in use now.
+    match new.id.zip(known_id) {
+        Some((key, known)) if key != known => return Err(RefusedChange::OtherId { key, known }),
+        None if old.id.is_some() && old.id != new.id => return Err(RefusedChange::PinnedId),
+        _ => {}
     }
     if old.shard_count() != new.shard_count() {
         return Err(RefusedChange::ShardCount { old: old.shard_count(), new: new.shard_count() });
@@ -111,18 +120,23 @@ mod tests {
         let unformed = unformed.iter().copied().map(ShardId).collect();
         let running = name.map(|name| RunningNode { name: node(name), unformed });
         let (old, new) = (parse(DEMO).unwrap(), parse(&DEMO.replace(from, to)).unwrap());
-        check(&old, &new, running.as_ref()).err().map(|refusal| refusal.to_string())
+        check(&old, &new, None, running.as_ref()).err().map(|refusal| refusal.to_string())
     }
 
     #[test]
     fn a_pinned_id_can_be_added_but_not_changed() {
-        let pinned = |id: Option<u128>| {
-            parse(DEMO).unwrap().with_pinned_id(id.map(nbd_model::ClusterId::from_random))
-        };
-        assert_eq!(check(&pinned(None), &pinned(Some(1)), None), Ok(()));
+        let pinned =
+            |id: Option<u128>| parse(DEMO).unwrap().with_pinned_id(id.map(ClusterId::from_random));
+        assert_eq!(check(&pinned(None), &pinned(Some(1)), None, None), Ok(()));
         for new in [None, Some(2)] {
-            assert_eq!(check(&pinned(Some(1)), &pinned(new), None), Err(RefusedChange::PinnedId));
+            assert_eq!(
+                check(&pinned(Some(1)), &pinned(new), None, None),
+                Err(RefusedChange::PinnedId)
+            );
         }
+        // A wrong key can arrive before the process knows the ID. A later reload can correct it.
+        let known = Some(ClusterId::from_random(2));
+        assert_eq!(check(&pinned(Some(1)), &pinned(Some(2)), known, None), Ok(()));
     }
 
     #[test]

@@ -1,7 +1,9 @@
 //! The configuration that is in effect, which a [reload](super::Reloader) can replace.
 
-use std::sync::Arc;
+use std::fmt;
+use std::sync::{Arc, OnceLock};
 
+use nbd_model::ClusterId;
 use tokio::sync::watch;
 
 use super::ClusterConfig;
@@ -12,17 +14,41 @@ use super::ClusterConfig;
 #[derive(Debug, Clone)]
 pub struct LiveCluster(pub(super) watch::Receiver<State>);
 
-#[derive(Debug)]
+/// Returns the cluster ID that the process uses, once it knows one.
+pub type IdSource = Box<dyn Fn() -> Option<ClusterId> + Send + Sync>;
+
 pub(super) struct State {
     pub(super) config: Arc<ClusterConfig>,
     pub(super) reload_error: Option<String>,
+    id_source: OnceLock<IdSource>,
+}
+
+impl State {
+    pub(super) fn new(config: ClusterConfig) -> Self {
+        Self { config: Arc::new(config), reload_error: None, id_source: OnceLock::new() }
+    }
+
+    pub(super) fn known_id(&self) -> Option<ClusterId> {
+        self.id_source.get()?()
+    }
+}
+
+impl fmt::Debug for State {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("State").field("config", &self.config).finish_non_exhaustive()
+    }
 }
 
 impl LiveCluster {
     /// A configuration that never changes.
     #[must_use]
     pub fn fixed(config: ClusterConfig) -> Self {
-        Self(watch::channel(State { config: Arc::new(config), reload_error: None }).1)
+        Self(watch::channel(State::new(config)).1)
+    }
+
+    /// Makes reloads refuse a `cluster_id` other than that of `source`. Only the first call counts.
+    pub fn set_id_source(&self, source: IdSource) {
+        let _ = self.0.borrow().id_source.set(source);
     }
 
     #[must_use]

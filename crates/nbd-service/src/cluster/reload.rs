@@ -53,7 +53,7 @@ impl Reloader {
             counter!("config_reloads_total", "result" => result).increment(0);
         }
         let hangups = signal(SignalKind::hangup()).context("watch for SIGHUP")?;
-        let state = watch::Sender::new(State { config: Arc::new(config), reload_error: None });
+        let state = watch::Sender::new(State::new(config));
         let reloader = Self { file, state, hangups };
         reloader.set_gauges();
         Ok(reloader)
@@ -87,7 +87,8 @@ impl Reloader {
         let (old, path) = (self.live().current(), file.to_owned());
         let loaded = run_blocking(move || ClusterConfig::load(&path)).await;
         let checked = loaded.map_err(anyhow::Error::new).and_then(|new| {
-            change::check(&old, &new, node().as_ref())?;
+            let known_id = self.state.borrow().known_id();
+            change::check(&old, &new, known_id, node().as_ref())?;
             Ok(new)
         });
         let (file, result) = (file.display(), if checked.is_ok() { "ok" } else { "failed" });
@@ -95,7 +96,7 @@ impl Reloader {
             Ok(new) => {
                 let (changed, digest) = (new != *old, format!("{:08x}", new.digest()));
                 self.state.send_if_modified(|state| {
-                    *state = State { config: Arc::new(new), reload_error: None };
+                    (state.config, state.reload_error) = (Arc::new(new), None);
                     changed
                 });
                 info!(%file, changed, %digest, "configuration reloaded");
