@@ -52,6 +52,8 @@ pub struct ShardRollback {
     pub shard: ShardId,
     /// The last entry that the replica still has.
     pub applied: LogIndex,
+    /// The newest term that the checkpoint knows.
+    pub term: Term,
     /// The voters and their nodes, as of this entry.
     pub voters: Vec<(ReplicaId, NodeName)>,
     /// An unfinished checkpoint may have overwritten blocks. These blocks fail their checksums.
@@ -261,6 +263,7 @@ fn checkpoints(contents: &DatabaseContents) -> Vec<ShardRollback> {
         checkpoints.push(ShardRollback {
             shard,
             applied: record.applied,
+            term: record.hard_state.term,
             voters: voters.map(|info| (info.id, info.node.clone())).collect(),
             has_unfinished_checkpoint: record.hard_state.commit > record.applied,
         });

@@ -120,6 +120,7 @@ mod tests {
         let checkpoint = ShardRollback {
             shard: ShardId(1),
             applied: LogIndex(200),
+            term: nbd_model::Term(3),
             voters: vec![(ReplicaId::new(7).unwrap(), node.clone())],
             has_unfinished_checkpoint: false,
         };

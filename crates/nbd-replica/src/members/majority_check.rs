@@ -98,8 +98,8 @@ impl MajorityCheck<'_> {
             let of_shard = answers.iter().filter(|((asked, _), _)| *asked == shard);
             let of_shard: Vec<_> = of_shard.map(|((_, node), answer)| (node, answer)).collect();
             let checkpoint = self.checkpoints.iter().find(|it| it.shard == shard && !is_unformed);
-            let applied = checkpoint.map_or(0, |it| it.applied.0);
-            let verdict = judge(self.node, self.directory, is_unformed, applied, &of_shard);
+            let stored = checkpoint.map_or((Term::ZERO, 0), |it| (it.term, it.applied.0));
+            let verdict = judge(self.node, self.directory, is_unformed, stored, &of_shard);
             round.verdicts.push((shard, verdict));
             if let Some(checkpoint) = checkpoint {
                 let voters = checkpoint.voters.iter().map(|(id, _)| id.get()).collect();
@@ -133,13 +133,13 @@ async fn ask(
     Ok(Answer::Formed(group, members.map(tonic::Response::into_inner)))
 }
 
-/// Combines the answers of all other nodes that are configured for a shard. `applied` is the last
-/// entry of this node's checkpoint, or 0 if that is unknown.
+/// Combines the answers of all other nodes that are configured for a shard. `term` and `applied`
+/// describe this node's checkpoint, and are 0 if that is unknown.
 fn judge(
     me: &NodeName,
     directory: u128,
     is_unformed: bool,
-    applied: u64,
+    (term, applied): (Term, u64),
     answers: &[(&NodeName, &Answer)],
 ) -> Verdict {
     let (mut reasons, mut can_help) = (Vec::new(), false);
@@ -148,6 +148,10 @@ fn judge(
             Answer::Silent(reason) => (reason.as_str(), true),
             Answer::Unformed => ("it has no replica of the shard", false),
             Answer::Formed(group, Err(reason)) => (reason.as_str(), !needs(group, me)),
+            // The lost majority has returned. It lacks all writes since the recovery.
+            Answer::Formed(_, Ok(reply)) if Term(reply.term).recovery() < term.recovery() => {
+                ("it belongs to the group from before the recovery, and must be stopped", true)
+            }
             Answer::Formed(_, Ok(reply)) => match check_leader_view(reply, me) {
                 Ok(()) => {
                     let directory = directory_to_bytes(directory);
@@ -260,7 +264,7 @@ mod tests {
     fn verdict(is_unformed: bool, answers: &[Answer]) -> Verdict {
         let other = "other".parse().unwrap();
         let answers: Vec<_> = answers.iter().map(|answer| (&other, answer)).collect();
-        judge(&"n1".parse().unwrap(), 1, is_unformed, 100, &answers)
+        judge(&"n1".parse().unwrap(), 1, is_unformed, (Term::ZERO, 100), &answers)
     }
 
     fn is_unconfirmed(answers: &[Answer]) -> bool {

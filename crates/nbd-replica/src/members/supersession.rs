@@ -10,8 +10,8 @@
 //! | leader | those without an active replica |
 //! | follower | none |
 //!
-//! A healthy group thus makes no calls. Only answers count, never incoming calls. A recovered copy
-//! of a data directory therefore cannot stop the cluster from which it was taken.
+//! A healthy group thus makes no calls. Only answers count, never incoming calls. Each call names
+//! the cluster ID if the shard has one, so that nodes of other clusters refuse to answer.
 
 use std::io;
 use std::sync::Arc;

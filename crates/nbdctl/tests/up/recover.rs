@@ -108,6 +108,46 @@ fn a_survivor_serves_all_volumes_and_new_nodes_join() {
         let content = balancer.connect(name).unwrap().read(0, 4096).unwrap();
         assert!(content == [name.as_bytes()[0]; 4096], "{name}");
     }
+
+    // A second recovery, from a replica that has joined since, supersedes the first survivor.
+    cluster.at_mut(0).start();
+    cluster.wait_until_equal();
+    (0..3).for_each(|node| cluster.at_mut(node).kill_9());
+    recover(&cluster, 2, &["--yes"], 0);
+    cluster.at_mut(2).start();
+    cluster.at_mut(0).spawn();
+    wait_until_superseded(cluster.at(0));
+    finished.verify(&balancer.target()).unwrap();
+}
+
+// Goal: only the survivor has the new writes. The old majority must not count as a copy of them.
+#[test]
+fn a_damaged_survivor_keeps_its_data_if_the_lost_majority_returns() {
+    let mut cluster = cluster(1);
+    cluster.expect_damage();
+    let mut client = cluster.at(1).connect("vol").unwrap();
+    cluster.wait_until_equal();
+    cluster.at_mut(0).kill_9();
+    // The old group gets more entries than the survivor will have.
+    (0..20).for_each(|_| client.write(0, &[1; 4096]).unwrap());
+    [1, 2].into_iter().for_each(|lost| cluster.at_mut(lost).kill_9());
+    recover(&cluster, 0, &["--yes"], 0);
+    cluster.at_mut(0).start();
+    cluster.at(0).connect("vol").unwrap().write(0, &[2; 4096]).unwrap();
+    cluster.at_mut(0).kill_9();
+    let segment = cluster.at(0).data_directory().join("log/000000.seg");
+    fs::write(&segment, "short").unwrap();
+
+    [1, 2].into_iter().for_each(|old| cluster.at_mut(old).spawn());
+    cluster.wait_until_serving();
+    cluster.at_mut(0).spawn();
+    wait_until("the survivor to judge the old group", || {
+        let log = cluster.at(0).stderr();
+        assert!(!log.contains("discarding the damaged data"), "{log}");
+        let health = cluster.at(0).health();
+        health.and_then(|it| it.error).is_some_and(|it| it.contains("from before the recovery"))
+    });
+    assert_eq!(fs::read(segment).unwrap(), b"short");
 }
 
 // Goal: the survivor lacks a write. Clients never see that silently, and the old disks keep it.
