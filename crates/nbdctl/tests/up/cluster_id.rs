@@ -139,6 +139,44 @@ fn a_restored_copy_and_its_original_refuse_each_other() {
     assert_eq!(first_block(&original_balancer), 2);
 }
 
+// Goal: a recovery keeps the ID, and supersedes only the replicas that have this ID.
+#[test]
+fn a_recovered_copy_does_not_supersede_its_original() {
+    let builder = builder().replicas(3);
+    let (mut original, mut copy) = (builder.clone().start(), builder.prepare());
+    let original_id = id_of(&control(&original));
+    write(original.at(0), 1);
+    original.wait_until_equal();
+    (0..3).for_each(|index| original.at_mut(index).kill_9());
+    copy_directory(original.at(0).data_directory(), copy.at(0).data_directory());
+    let recover = |cluster: &Cluster, index: usize| {
+        let mut command = nbdctl();
+        command.args(["recover", "--yes", "--cluster"]).arg(cluster.cluster_file());
+        exits(command.arg("--data-dir").arg(cluster.at(index).data_directory()), 0);
+    };
+    let id = line(nbdctl().args(["cluster", "new-id"]));
+    exits(&mut set_id(copy.at(0), &id), 0);
+    pin(&copy, &id);
+    recover(&copy, 0);
+    copy.at_mut(0).start();
+    assert_eq!((id_of(&control(&copy)), first_block(copy.at(0))), (id, 1));
+
+    misdirect(&original, original.at(0), copy.at(0));
+    (1..3).for_each(|index| original.at_mut(index).spawn());
+    wait_in_health(copy.at(0), &format!("the caller has the cluster ID {original_id}"));
+    original.wait_until_serving();
+    write(original.at(1), 2);
+    assert_eq!((first_block(original.at(2)), first_block(copy.at(0))), (2, 1));
+
+    (1..3).for_each(|index| original.at_mut(index).kill_9());
+    misdirect(&original, copy.at(0), original.at(0));
+    recover(&original, 1);
+    original.at_mut(1).start();
+    assert_eq!(id_of(&control(&original)), original_id);
+    original.at_mut(2).spawn();
+    wait_in_health(original.at(2), "was recovered without");
+}
+
 #[test]
 fn nodes_without_their_disks_serve_no_client_of_a_load_balancer() {
     // The volume is in shard 1, which takes its ID from shard 0.
