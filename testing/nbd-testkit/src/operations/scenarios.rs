@@ -9,14 +9,18 @@ mod network;
 mod services;
 
 use super::Scenario;
-use super::site::{SET_UP, Site};
+use super::site::{PIN_ID, SET_UP, Site};
 
 /// Many procedures end with this section.
 const ROLL_OUT: &str = "Change cluster.toml";
 
 /// All scenarios, in the order of the page.
 pub const SCENARIOS: &[Scenario] = &[
-    scenario("wrong-address", &[(SET_UP, 2), (network::CAUSE, 4)], network::wrong_address),
+    scenario(
+        "wrong-address",
+        &[(SET_UP, 2), (PIN_ID, 1), (network::CAUSE, 4)],
+        network::wrong_address,
+    ),
     scenario("network-faults", &[], network::faults),
     scenario("power-failure", &[], machines::power_failure),
     scenario("reboot", &[(machines::STOP, 3)], machines::reboot),
@@ -25,12 +29,15 @@ pub const SCENARIOS: &[Scenario] = &[
     scenario("preferred-leader", &[(services::PREFER, 1)], services::prefer_leader),
     scenario("replace-disk", &[(disks::REPLACE, 2)], disks::replace),
     scenario("missing-disk", &[(disks::MISSING, 1)], disks::missing),
+    scenario("all-disks-missing", &[(disks::ALL_MISSING, 2)], disks::all_missing),
     scenario("replace-machine", &[(machines::REPLACE, 1)], machines::replace),
+    scenario("repaired-machine", &[(machines::REPAIRED, 1)], machines::repaired),
     scenario("rename", &[(machines::RENAME, 1)], machines::rename),
     scenario("new-address", &[(network::NEW_ADDRESS, 1)], network::new_address),
     scenario("five-replicas", &[(machines::NUMBER, 2)], machines::five_and_back),
     scenario("move-directory", &[(disks::MOVE, 1)], disks::move_directory),
     scenario("backup", &[(backups::BACK_UP, 1), (backups::RESTORE, 1)], backups::restore),
+    scenario("copy", &[(backups::COPY, 2)], backups::copy),
     scenario("lost-majority", &[(majority::LOST, 2)], majority::recover_leader),
     scenario("stale-survivor", &[], majority::recover_stale_follower),
     scenario("rescue", &[(majority::RESCUE, 1)], majority::rescue),

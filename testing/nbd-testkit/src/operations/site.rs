@@ -14,6 +14,7 @@ use super::{package, wait_until};
 use crate::client::NbdClient;
 
 pub(super) const SET_UP: &str = "Set up a cluster";
+pub(super) const PIN_ID: &str = "Pin the cluster ID";
 
 /// The nodes of a new cluster.
 pub(super) const THREE: [&str; 3] = ["nbd-1-1", "nbd-1-2", "nbd-1-3"];
@@ -62,6 +63,8 @@ impl Site {
         THREE.into_iter().for_each(|name| self.add_machine(name));
         self.cluster_file = self.quote(SET_UP, 0);
         self.follow(SET_UP, 1);
+        self.follow(PIN_ID, 0);
+        self.cluster_file = self.first().run("cat /etc/cinderblock/cluster.toml");
         self.wait_for_voters(&THREE);
         self.start_clients();
         attach("10.0.0.1", QUIET_VOLUME).write(0, &quiet_content()).expect("fill a volume");

@@ -5,6 +5,7 @@ use super::{ROLL_OUT, edited};
 
 pub(super) const STOP: &str = "Stop or reboot a machine";
 pub(super) const REPLACE: &str = "Replace a machine";
+pub(super) const REPAIRED: &str = "A repaired machine returns";
 pub(super) const RENAME: &str = "Rename a node";
 pub(super) const NUMBER: &str = "Change the number of replicas";
 
@@ -53,6 +54,30 @@ pub(super) fn replace(site: &mut Site) {
     site.make_leader("nbd-1-4");
 }
 
+/// The replaced machine boots with its old file. It votes again only after the operator's command.
+pub(super) fn repaired(site: &mut Site) {
+    replace(site);
+    let assert_stays_out = |site: &Site| {
+        let health = "curl -s http://10.0.0.3:11003/health";
+        site.machine("nbd-1-3").wait_for_text(health, "nbdctl shard add");
+        site.clients.make_progress();
+        assert_eq!(site.replica_ids("nbd-1-3"), [0; 0]);
+    };
+    site.machine_mut("nbd-1-3").boot();
+    assert_stays_out(site);
+    let machine = site.machine_mut("nbd-1-3");
+    machine.run("systemctl stop nbd-replica@$NODE");
+    machine.mount_new_disk(&machine.data_directory());
+    machine.run("systemctl start nbd-replica@$NODE");
+    assert_stays_out(site);
+
+    site.cluster_file = with_node(&site.cluster_file, 4, 3);
+    site.follow(ROLL_OUT, 0);
+    site.follow(REPAIRED, 0);
+    site.wait_for_voters(&["nbd-1-1", "nbd-1-2", "nbd-1-3", "nbd-1-4"]);
+    site.make_leader("nbd-1-3");
+}
+
 pub(super) fn rename(site: &mut Site) {
     site.cluster_file = edited(&site.cluster_file, "nbd-1-3", "store-3");
     site.follow(RENAME, 0);
@@ -66,10 +91,7 @@ pub(super) fn rename(site: &mut Site) {
 pub(super) fn five_and_back(site: &mut Site) {
     const FIVE: [&str; 5] = ["nbd-1-1", "nbd-1-2", "nbd-1-3", "nbd-1-4", "nbd-1-5"];
     let three = site.cluster_file.clone();
-    let last = three.lines().find(|line| line.contains("10.0.0.3")).expect("the third node");
-    let node = |n| last.replace("1-3", &format!("1-{n}")).replace("0.3:", &format!("0.{n}:"));
-    let five = edited(&three, last, &[node(3), node(4), node(5)].join("\n"));
-    site.cluster_file = edited(&five, r#""nbd-1-3"]"#, r#""nbd-1-3", "nbd-1-4", "nbd-1-5"]"#);
+    site.cluster_file = with_node(&with_node(&three, 3, 4), 4, 5);
     FIVE[3..].iter().for_each(|name| site.add_machine(name));
     site.follow(NUMBER, 0);
     site.follow(ROLL_OUT, 0);
@@ -89,4 +111,14 @@ pub(super) fn five_and_back(site: &mut Site) {
     FIVE[3..].iter().for_each(|name| site.destroy(name));
     site.follow(ROLL_OUT, 0);
     site.wait_for_voters(&THREE);
+}
+
+/// Adds the node with the number `new` to the file, after the node with the number `last`.
+fn with_node(file: &str, last: u8, new: u8) -> String {
+    let [name, new_name] = [last, new].map(|number| format!("\"nbd-1-{number}\""));
+    let [host, new_host] = [last, new].map(|number| format!("10.0.0.{number}:"));
+    let line = file.lines().find(|line| line.contains(&host)).expect("the line of the last node");
+    let new_line = line.replace(&name, &new_name).replace(&host, &new_host);
+    let file = edited(file, line, &format!("{line}\n{new_line}"));
+    edited(&file, &format!("{name}]"), &format!("{name}, {new_name}]"))
 }

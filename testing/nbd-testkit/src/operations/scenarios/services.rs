@@ -18,7 +18,7 @@ pub(super) fn change_file(site: &mut Site) {
     site.first().wait_for_text("nbdctl health", "default_sise");
     site.wait_for_voters(&THREE);
 
-    site.cluster_file = format!("{file}[volumes]\nauto_create = true\ndefault_size = \"3MiB\"\n");
+    site.cluster_file = format!("{file}[volumes]\ndefault_size = \"3MiB\"\n");
     site.follow(ROLL_OUT, 0);
     site.wait_for_voters(&THREE);
     site.first().wait_for("nbdctl health --output json | jq -e '.warnings == []'");
