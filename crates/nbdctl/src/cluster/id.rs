@@ -1,8 +1,11 @@
 //! `nbdctl cluster id`, `new-id` and `set-id`.
 
+use std::os::unix::fs::{MetadataExt as _, lchown};
 use std::path::Path;
 use std::sync::Arc;
+use std::{fs, io};
 
+use anyhow::Context as _;
 use nbd_api::Cluster;
 use nbd_log::io::FileDisk;
 use nbd_model::ClusterId;
@@ -85,6 +88,11 @@ pub(super) fn set(dir: &Path, id: ClusterId, api_flags: &ApiFlags) -> Result<(),
         Ok(_) | Err(_) => Some(id),
     };
     file.assign(assigned, level_max).map_err(|error| failed(error.into()))?;
+    if assigned.is_some() {
+        hand_over_file(dir)
+            .context("cannot set the owner of the file cluster-id")
+            .map_err(failed)?;
+    }
     if context.out.is_json() {
         return print(&mut context, &id.to_string());
     }
@@ -92,6 +100,15 @@ pub(super) fn set(dir: &Path, id: ClusterId, api_flags: &ApiFlags) -> Result<(),
         "The directory of {node} now has the cluster ID {id}.\n\
          Set cluster_id = \"{id}\" in the cluster.toml of this cluster.\n"
     ))
+}
+
+/// Gives the file `cluster-id` to the user of the node, who could not read a file of root.
+fn hand_over_file(dir: &Path) -> io::Result<()> {
+    let (path, owner) = (dir.join("cluster-id"), fs::metadata(dir.join("identity"))?);
+    if fs::symlink_metadata(&path)?.uid() != owner.uid() {
+        lchown(&path, Some(owner.uid()), Some(owner.gid()))?;
+    }
+    Ok(())
 }
 
 /// The lines that `nbdctl health` prints about the ID.
