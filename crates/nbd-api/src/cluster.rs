@@ -20,8 +20,8 @@ pub enum HealthStatus {
 pub struct Cluster {
     /// The cluster's name.
     pub name: String,
-    /// The cluster ID, as 32 hexadecimal digits. Absent below format level 2, and until a node has
-    /// reported it.
+    /// The cluster ID, as 32 hexadecimal digits. Absent below format level 2, and until all shards
+    /// are known to have it.
     #[serde(default)]
     pub id: Option<String>,
     /// Whether the configuration of the control API has the key `cluster_id`.

@@ -318,7 +318,11 @@ impl Control for ControlService {
         let parts = &self.parts;
         // Callers learn the ID from this reply, so only the name counts.
         let known = &parts.identity.cluster;
-        check_cluster(&request.into_inner().cluster, known.name())?;
+        let label = request.into_inner().cluster;
+        let (name, caller_id) = label.split_once('/').unwrap_or((&label, ""));
+        check_cluster(name, known.name())?;
+        // All processes of a copy have the key. Any other caller may belong to the original.
+        let offers_id = !known.is_copy() || !caller_id.is_empty();
         let path = parts.data_dir.clone();
         let result = spawn_blocking(move || rustix::fs::statvfs(&path)).await;
         let disk = match result {
@@ -339,7 +343,7 @@ impl Control for ControlService {
             v1::NodeShard {
                 shard: id.0,
                 status: parts.admin.replica_status(*id),
-                has_cluster_id: known.id_of(*id).is_some(),
+                has_cluster_id: offers_id && known.id_of(*id).is_some(),
                 preferred_leaders: preferred.map(ToString::to_string).collect(),
                 declines_leadership: group.status().is_disk_suspect
                     || hosting.shutdown.has_started(),

@@ -42,6 +42,8 @@ struct Claim {
 pub struct Survey {
     /// For each shard, the ID that most of its answering nodes have.
     pub ids: Vec<Option<ClusterId>>,
+    /// For each shard, whether most of its nodes have that ID. Removed nodes do not count.
+    pub has_majority: Vec<bool>,
     /// Whether shard 0 has recorded that all shards have its ID.
     pub in_all_shards: bool,
     mixed: Option<MixedClusters>,
@@ -162,7 +164,7 @@ impl IdSearch {
                     continue;
                 }
                 asked.push(address);
-                let request = v1::GetNodeRequest { cluster: self.0.cluster.name().to_string() };
+                let request = v1::GetNodeRequest { cluster: self.0.cluster.peer_label() };
                 let (channel, address) = (channels.to(address), address.clone());
                 calls.spawn(async move {
                     let mut client = ControlClient::new(channel.ok()?);
@@ -216,7 +218,7 @@ impl Survey {
             Self { has_answers: !replies.is_empty(), is_final: true, ..Self::default() };
         let mut first: Option<Claim> = None;
         for (shard, nodes) in (0..).zip(shards) {
-            let (mut claims, mut without_id) = (Vec::new(), 0);
+            let (mut claims, mut without_id, mut removed) = (Vec::new(), 0, 0);
             for (address, reply) in replies.iter().filter(|(address, _)| nodes.contains(address)) {
                 let Some(hosted) = reply.shards.iter().find(|hosted| hosted.shard == shard) else {
                     continue;
@@ -227,7 +229,8 @@ impl Survey {
                         claims.push(Claim { address: address.clone(), id });
                     }
                     // A node outside the group may never get the ID.
-                    _ if matches!(role, Some(Role::Forming | Role::Removed)) => {}
+                    _ if role == Some(Role::Removed) => removed += 1,
+                    _ if role == Some(Role::Forming) => {}
                     _ => without_id += 1,
                 }
             }
@@ -235,6 +238,7 @@ impl Survey {
             let best = claims.iter().max_by_key(|claim| votes(claim));
             let most = best.map_or(0, votes);
             survey.is_final &= 2 * most.max(without_id) > nodes.len();
+            survey.has_majority.push(2 * most + removed > nodes.len());
             let best = best.filter(|_| most >= without_id);
             survey.ids.push(best.map(|claim| claim.id));
             let Some(best) = best else { continue };

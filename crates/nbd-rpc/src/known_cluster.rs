@@ -133,7 +133,7 @@ impl KnownCluster {
         self.label_with(self.id_of(shard))
     }
 
-    /// The field `cluster` of a Raft stream, which serves many shards.
+    /// The field `cluster` of a Raft stream, which serves many shards, and of a search for the ID.
     #[must_use]
     pub fn peer_label(&self) -> String {
         self.label_with(self.0.pinned)

@@ -39,7 +39,8 @@ pub(super) async fn cluster(
     let up = overview.nodes.values().filter(|node| node.answer.is_ok()).count();
     let mut cluster = Cluster {
         name: api.cluster.config().name().to_string(),
-        id: id.map(|id| id.to_string()),
+        // A key that is set too early cuts nodes off from the members that lack the ID.
+        id: id.filter(|_| search.is_done()).map(|id| id.to_string()),
         id_pinned: pinned.is_some(),
         id_conflict: wrong_key.or_else(|| search.cluster().conflict()),
         version: env!("CARGO_PKG_VERSION").to_owned(),

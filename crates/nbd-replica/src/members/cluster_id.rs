@@ -95,6 +95,9 @@ impl IdKeeper {
                 self.failure.set(reason);
                 return;
             }
+            if stored.is_some() {
+                self.obstacles.clear(shard);
+            }
             if stored.is_some() && (shard != FIRST_SHARD || reader.is_id_in_all_shards()) {
                 return;
             }
@@ -133,7 +136,8 @@ impl IdKeeper {
             }
         } else {
             let survey = self.search.survey().await;
-            let id = (*survey.ids.first()?)?;
+            // The ID stays forever, so one wrong address must not decide.
+            let id = (*survey.ids.first()?).filter(|_| survey.has_majority[0])?;
             if !survey.in_all_shards {
                 return cluster.id().is_none_or(|known| known == id).then_some((id, false));
             }

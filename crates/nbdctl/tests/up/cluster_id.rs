@@ -207,6 +207,8 @@ fn nodes_without_their_disks_serve_no_client_of_a_load_balancer() {
     let started_later = self::control(&cluster);
     let (_, printed) = exits(&mut ask(&started_later, &format!("volume show {name}")), 4);
     assert!(printed.contains("the node's replica has none"), "{printed}");
+    let (_, printed) = exits(&mut ask(&started_later, "health"), 4);
+    assert!(!printed.contains("cluster_id ="), "the key would approve the empty shard: {printed}");
     unmount(cluster.at_mut(0));
     let reading = thread::spawn(move || client.read(0, 4096).unwrap());
     wait_in_health(&balancer, &format!("the caller has the cluster ID {id}, but the node has"));
@@ -232,4 +234,54 @@ fn nodes_without_their_disks_serve_no_client_of_a_load_balancer() {
     }
     assert_eq!(reading.join().unwrap(), [7; 4096]);
     wait_until("a healthy cluster", || succeeds(&control, "health"));
+}
+
+#[test]
+fn a_process_of_the_original_never_adopts_the_id_of_a_copy() {
+    let (mut original, mut copy) = (builder().start(), builder().prepare());
+    write(original.at(0), 1);
+    original.at_mut(0).kill_9();
+    copy_directory(original.at(0).data_directory(), copy.at(0).data_directory());
+    let id = line(nbdctl().args(["cluster", "new-id"]));
+    exits(&mut set_id(copy.at(0), &id), 0);
+    pin(&copy, &id);
+    copy.at_mut(0).start();
+
+    // Only the wrong address answers.
+    misdirect(&original, original.at(0), copy.at(0));
+    let control = control(&original);
+    assert!(!succeeds(&control, "volume rm v --force --yes"), "the copy has lost its volume");
+    wait_in_health(copy.at(0), "the caller has no ID");
+    assert_eq!(list_exports(copy.at(0).nbd_address()).unwrap(), ["v"]);
+}
+
+#[test]
+fn a_shard_takes_the_id_only_from_a_majority_of_shard_0() {
+    let other = builder().start();
+    wait_until("an ID", || other.at(0).stderr().contains("all shards have the cluster ID"));
+    let first = ["nbd-1-1", "nbd-1-2", "nbd-1-3"];
+    let mut cluster = builder().shards(&[&first, &["nbd-2-1"]]).prepare();
+    // Shard 1 starts first, and its file has an address of another cluster with the same name.
+    let correct = fs::read_to_string(cluster.cluster_file()).unwrap();
+    misdirect(&cluster, cluster.at(0), other.at(0));
+    cluster.at_mut(3).spawn();
+    wait_until("a leader", || {
+        cluster.at(3).health().is_some_and(|it| it.shards[0].role == "leader")
+    });
+    edit(&cluster, |_| correct);
+    (0..3).for_each(|index| cluster.at_mut(index).spawn());
+
+    wait_in_health(cluster.at(3), &id_of(&control(&cluster)));
+    assert!(!cluster.at(3).stderr().contains("formed again"), "{}", cluster.at(3).tail());
+}
+
+#[test]
+fn the_id_is_shown_only_when_all_shards_have_it() {
+    let mut cluster = builder().shards(&[&["nbd-1-1"], &["nbd-2-1"]]).prepare();
+    cluster.at_mut(0).spawn();
+    wait_in_health(cluster.at(0), "\"cluster_id\"");
+    let control = control(&cluster);
+    exits(&mut ask(&control, "cluster id"), 4);
+    cluster.at_mut(1).spawn();
+    wait_in_health(cluster.at(1), &id_of(&control));
 }
