@@ -106,8 +106,9 @@ impl LoadBalancer {
         let shard_count = ShardCountCheck::new(cluster, config.cluster.grpc_addresses());
         follow_reloads(config.live.clone(), shard_count.clone(), &shutdown);
         let readiness = readiness(&finder, &shard_count, &shutdown);
+        let known = finder.id_search().cluster().clone();
         let AcquiredSockets { nbd, http, takeover, predecessor } =
-            found.acquire(&config, &identity, leaders_reached(&finder)).await?;
+            found.acquire(&config, &identity, &known, leaders_reached(&finder)).await?;
 
         let draining = shutdown.token().child_token();
         let service =
@@ -139,6 +140,7 @@ impl LoadBalancer {
             adopter,
             router,
             identity,
+            cluster: known,
             path: config.takeover,
             addresses: [nbd.address, http.address],
             readiness: readiness.clone(),

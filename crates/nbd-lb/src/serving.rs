@@ -24,6 +24,7 @@ use std::time::Duration;
 use axum::Router;
 use nbd_front::{ConnectionLimit, Front, Listener, Takeover};
 use nbd_planted::{Fault, is_planted};
+use nbd_rpc::known_cluster::KnownCluster;
 use nbd_service::http::serve_http;
 use nbd_service::{Readiness, Shutdown};
 use tokio::net::{TcpListener, UnixListener};
@@ -57,6 +58,7 @@ pub(crate) struct Serving {
     pub(crate) adopter: Takeover,
     pub(crate) router: Router,
     pub(crate) identity: ClusterIdentity,
+    pub(crate) cluster: KnownCluster,
     /// The path of the takeover socket.
     pub(crate) path: Option<PathBuf>,
     pub(crate) addresses: [SocketAddr; 2],
@@ -90,7 +92,15 @@ impl Serving {
             let (state, draining) = (self.state.subscribe(), self.draining.clone());
             let shutdown = self.shutdown.clone();
             let sockets = (takeover, &nbd, &http);
-            Predecessor::new(sockets, identity, adopter, state, draining, shutdown)
+            Predecessor::new(
+                sockets,
+                identity,
+                self.cluster.clone(),
+                adopter,
+                state,
+                draining,
+                shutdown,
+            )
         });
         // Serve despite an error, because the previous process may already have stopped accepting.
         let predecessor = predecessor.transpose().unwrap_or_else(|error| {

@@ -3,6 +3,7 @@
 use std::future::Future;
 use std::time::{Duration, Instant};
 
+use nbd_rpc::known_cluster::KnownCluster;
 use nbd_service::HostPort;
 use nbd_service::listen::{BoundListener, bind};
 use tokio::net::{TcpListener, UnixListener};
@@ -79,6 +80,7 @@ impl SocketSource {
         self,
         config: &Config,
         identity: &ClusterIdentity,
+        cluster: &KnownCluster,
         ready: impl Future<Output = ()>,
     ) -> Result<AcquiredSockets, StartError> {
         let running = match self {
@@ -88,7 +90,7 @@ impl SocketSource {
             }
             Self::Inherited(running) => running,
         };
-        let (nbd, http, succession) = running.replace(ready).await?;
+        let (nbd, http, succession) = running.replace(cluster, ready).await?;
         let (nbd, http) = (with_address(nbd)?, with_address(http)?);
         let (takeover, predecessor) = match succession {
             TakeoverResult::Orderly { channel, takeover } => (Some(takeover), Some(channel)),

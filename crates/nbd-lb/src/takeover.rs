@@ -5,8 +5,9 @@
 //! ```text
 //!  new                                    running
 //!   │ ── Hello: cluster, shards ───────────▶ │   checks user, version and cluster
-//!   │ ◀─────────── Listeners: NBD, HTTP ──── │   both hold the listening sockets now
+//!   │ ◀─ Listeners: cluster ID, NBD, HTTP ── │   both hold the listening sockets now
 //!   │ (reaches the leader of every shard)    │   keeps serving
+//!   │ (compares the cluster IDs)             │
 //!   │ ── Take: capabilities ───────────────▶ │
 //!   │ ◀── Yours: the Unix socket itself ──── │   from now on only the new process accepts
 //!   │                                        │
@@ -33,10 +34,10 @@
 //! ```
 //!
 //! **Versions.** Existing messages never change. New data goes where older versions ignore it (the
-//! body of `Take`), or into messages sent only to peers that support them. An older version closes
-//! the connection on `Clients`, and the sender retries later. Each message names the version of its
-//! format. A process accepts a range of versions ([`channel`]), and answers a first message outside
-//! this range with `Refused`.
+//! bodies of `Listeners` and `Take`), or into messages sent only to peers that support them. An
+//! older version closes the connection on `Clients`, and the sender retries later. Each message
+//! names the version of its format. A process accepts a range of versions ([`channel`]), and
+//! answers a first message outside this range with `Refused`.
 //!
 //! **Ownership.** A client belongs to the new process once `Taken` is in the old process's receive
 //! queue. The new process touches a client only after sending `Taken` successfully. After a timeout
@@ -63,6 +64,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 use std::{fs, io};
 
+use nbd_model::ClusterId;
 use nbd_service::ClusterConfig;
 use tokio::net::UnixListener;
 
@@ -102,6 +104,11 @@ pub enum TakeoverError {
     Timeout,
     #[error("the running load balancer refuses: {0}")]
     Refused(String),
+    #[error(
+        "the running load balancer serves the cluster ID {running}, not {configured}: correct the \
+         configuration, or stop that load balancer first"
+    )]
+    OtherClusterId { running: ClusterId, configured: ClusterId },
     #[error("the running load balancer broke the protocol")]
     UnexpectedMessage,
     /// The running process closed the channel before `Yours`, but still serves.

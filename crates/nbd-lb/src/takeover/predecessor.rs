@@ -6,6 +6,7 @@ use std::net::SocketAddr;
 use std::os::fd::{AsFd as _, BorrowedFd, OwnedFd};
 
 use nbd_front::Takeover;
+use nbd_rpc::known_cluster::{KnownCluster, id_to_wire};
 use nbd_service::Shutdown;
 use parking_lot::Mutex;
 use tokio::net::{TcpListener, UnixListener};
@@ -29,6 +30,7 @@ pub(crate) struct Predecessor {
     nbd_address: SocketAddr,
     http: OwnedFd,
     identity: ClusterIdentity,
+    cluster: KnownCluster,
     adopter: Takeover,
     state: watch::Receiver<ServingState>,
     /// Cancelled when a drain begins.
@@ -60,6 +62,7 @@ impl Predecessor {
     pub(crate) fn new(
         (takeover, nbd, http): (UnixListener, &TcpListener, &TcpListener),
         identity: ClusterIdentity,
+        cluster: KnownCluster,
         adopter: Takeover,
         state: watch::Receiver<ServingState>,
         draining: CancellationToken,
@@ -68,7 +71,18 @@ impl Predecessor {
         let nbd_address = nbd.local_addr()?;
         let copy = |listener: &TcpListener| listener.as_fd().try_clone_to_owned();
         let (nbd, http) = (Mutex::new(Some(copy(nbd)?)), copy(http)?);
-        Ok(Self { takeover, nbd, nbd_address, http, identity, adopter, state, draining, shutdown })
+        Ok(Self {
+            takeover,
+            nbd,
+            nbd_address,
+            http,
+            identity,
+            cluster,
+            adopter,
+            state,
+            draining,
+            shutdown,
+        })
     }
 
     /// Handles peers one at a time until one takes over and starts accepting. Drop `self`
@@ -150,7 +164,8 @@ impl Predecessor {
                 listener.map_err(HandshakeError::Listen)?
             }
         };
-        send(&channel, Kind::Listeners, &[], &[nbd.as_fd(), self.http.as_fd()]).await?;
+        let id = id_to_wire(self.cluster.id());
+        send(&channel, Kind::Listeners, id.as_bytes(), &[nbd.as_fd(), self.http.as_fd()]).await?;
         // The successor has its own copy. This copy must not keep the port open.
         drop(nbd);
         let take = receive(&mut channel, TAKE_TIMEOUT).await?;

@@ -5,6 +5,8 @@ use std::io;
 use std::os::fd::OwnedFd;
 use std::path::Path;
 
+use nbd_model::{ClusterId, ShardId};
+use nbd_rpc::known_cluster::{KnownCluster, parse_id};
 use tokio::net::{TcpListener, UnixListener, UnixStream};
 use tokio::time::timeout;
 use tracing::warn;
@@ -19,6 +21,8 @@ pub(crate) struct RunningBalancer {
     channel: Channel,
     nbd: TcpListener,
     http: TcpListener,
+    /// `None` if that process knows no ID, or is of a release without IDs.
+    cluster_id: Option<ClusterId>,
 }
 
 /// How the takeover handshake ended. The new process holds the listening sockets in both cases.
@@ -38,13 +42,13 @@ pub(crate) async fn find(
     let Some((channel, answer)) = introduce(path, identity, Kind::Hello).await? else {
         return Ok(None);
     };
-    let [nbd, http] = match answer {
-        Some(Message { kind: Kind::Listeners, descriptors, .. }) => {
-            descriptors.try_into().map_err(|_| TakeoverError::UnexpectedMessage)?
-        }
-        answer => return Err(unexpected_reply(answer)),
+    let Some(Message { kind: Kind::Listeners, descriptors, body, .. }) = answer else {
+        return Err(unexpected_reply(answer));
     };
-    Ok(Some(RunningBalancer { channel, nbd: listener(nbd)?, http: listener(http)? }))
+    let [nbd, http] = descriptors.try_into().map_err(|_| TakeoverError::UnexpectedMessage)?;
+    let cluster_id =
+        parse_id(&String::from_utf8_lossy(&body)).map_err(|_| TakeoverError::UnexpectedMessage)?;
+    Ok(Some(RunningBalancer { channel, nbd: listener(nbd)?, http: listener(http)?, cluster_id }))
 }
 
 /// Sends `identity` in a message of type `kind` to the process at `path`. Returns the channel and
@@ -99,15 +103,24 @@ impl RunningBalancer {
 
     /// Takes over when `ready` completes or [`READY_TIMEOUT`] passes. Returns the NBD and HTTP
     /// listeners, from which only this process now accepts.
+    ///
+    /// Refuses the clients of another cluster, because a restored copy would resume their sessions
+    /// on older data. If `cluster` has no ID yet, it gets the ID of the running process.
     pub(crate) async fn replace(
         self,
+        cluster: &KnownCluster,
         ready: impl Future<Output = ()>,
     ) -> Result<(TcpListener, TcpListener, TakeoverResult), TakeoverError> {
-        let Self { mut channel, nbd, http } = self;
+        let Self { mut channel, nbd, http, cluster_id } = self;
         let answer = tokio::select! {
             // The predecessor sends nothing before `Take`, so this branch detects a disconnect.
             early = channel.receive() => early,
             became_ready = timeout(READY_TIMEOUT, ready) => {
+                if let Some(running) = cluster_id {
+                    // Shard 0 is the first to have the ID.
+                    let other = |configured| TakeoverError::OtherClusterId { running, configured };
+                    cluster.learn(ShardId(0), running).map_err(other)?;
+                }
                 if became_ready.is_err() {
                     let within = READY_TIMEOUT;
                     warn!(?within, "not every leader is reached: taking over anyway");

@@ -409,3 +409,19 @@ fn incompatible_successors_are_refused() {
     write_and_read(&mut client, 2);
     assert_eq!(endpoint.get("/readyz").unwrap().status, 200);
 }
+
+#[test]
+fn a_successor_of_a_cluster_with_another_id_takes_no_client() {
+    let (cluster, namesake) = (cluster(), cluster());
+    let endpoint = Endpoint::new();
+    let mut balancer = endpoint.start(&cluster, &[LONG_DRAIN]);
+    balancer.wait_log("cluster ID found");
+    let mut client = endpoint.connect("v");
+    // A new cluster gets its ID after about a second.
+    Endpoint::new().start(&namesake, &[]).wait_log("cluster ID found");
+    let mut other = endpoint.spawn(&namesake, &[]);
+    wait_until("the process to exit", || other.ended().is_some());
+    assert!(other.log().contains("load balancer serves the cluster ID"), "{}", other.log());
+    write_and_read(&mut client, 1);
+    assert_eq!(endpoint.get("/readyz").unwrap().status, 200);
+}
