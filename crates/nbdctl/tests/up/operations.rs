@@ -25,6 +25,6 @@ fn a_survivor_lacks_only_what_recover_has_announced() {
 }
 
 #[test]
-fn no_command_to_a_copy_reaches_production() {
-    run("copy");
+fn a_dead_machine_is_replaced() {
+    run("replace-machine");
 }
