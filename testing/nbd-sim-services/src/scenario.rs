@@ -67,6 +67,8 @@ pub(crate) struct Scenario {
     pub(crate) large_requests: bool,
     /// A further client writes more at once than a load balancer has memory for.
     pub(crate) bursts: bool,
+    /// Each shard prefers its last two nodes as leaders.
+    pub(crate) preferred_leaders: bool,
 }
 
 impl Scenario {
@@ -116,7 +118,12 @@ impl Scenario {
             // Damage needs data that a checkpoint has flushed.
             large_requests: rng.random_bool(if profile == Damage { 0.6 } else { 0.3 }),
             bursts,
+            preferred_leaders: matches!(profile, Mixed | FullDisks) && rng.random_bool(0.3),
         };
+        if scenario.preferred_leaders {
+            // A node gets leadership only after it has been healthy for 10 s.
+            scenario.duration = scenario.duration.max(14 * SECOND);
+        }
         if profile == Incident {
             scenario.fit_to_incident(rng);
         }

@@ -217,6 +217,9 @@ fn cluster_config(scenario: &Scenario, moved: Option<usize>) -> anyhow::Result<C
     for shard in 0..scenario.shards {
         let replicas = scenario.nodes_of(shard).map(|machine| format!("n{machine}"));
         writeln!(text, "[[shards]]\nreplicas = {replicas:?}")?;
+        if scenario.preferred_leaders {
+            writeln!(text, "preferred_leaders = {:?}", [&replicas[2], &replicas[1]])?;
+        }
     }
     writeln!(text, "[volumes]\ndefault_size = '{}'", VOLUME_SECTORS * SECTOR_BYTES)?;
     Ok(ClusterConfig::from_toml(&text, Path::new("cluster.toml"))?)
