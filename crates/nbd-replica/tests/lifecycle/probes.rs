@@ -104,7 +104,7 @@ pub(crate) fn health(node: &NodeProcess) -> Value {
     assert_eq!(answer.status, 200, "{answer:?}");
     let json = answer.json();
     let keys = |object: &Value| object.as_object().unwrap().keys().cloned().collect::<Vec<_>>();
-    assert_eq!(keys(&json), ["node", "shards", "status"], "{json}");
+    assert_eq!(keys(&json), ["cluster_id", "node", "shards", "status"], "{json}");
     assert_eq!((&json["status"], &json["node"]), (&"ok".into(), &"nbd-1-1".into()), "{json}");
     for (number, shard) in json["shards"].as_array().unwrap().iter().enumerate() {
         let expected = "applied committed counter elapsed_ms leader replica role shard term";
@@ -119,6 +119,15 @@ pub(crate) fn health(node: &NodeProcess) -> Value {
         assert!((0.0..20_000.0).contains(&elapsed_ms), "{json}");
     }
     json
+}
+
+/// Waits until a new cluster has committed its ID, so that only the test adds entries afterwards.
+fn wait_for_cluster_id(node: &NodeProcess) {
+    let started = Instant::now();
+    while !node.stderr().contains("all shards have the cluster ID") {
+        assert!(started.elapsed() < Duration::from_secs(60), "no cluster ID: {}", node.tail());
+        thread::sleep(Duration::from_millis(20));
+    }
 }
 
 fn counter(json: &Value, shard: usize) -> i64 {
@@ -139,6 +148,7 @@ const HEALTH_CACHE_EXPIRY: Duration = Duration::from_millis(150);
 fn health_changes_the_counter_of_every_shard() {
     let three: &[&[&str]] = &[&["nbd-1-1"], &["nbd-1-1"], &["nbd-1-1"]];
     let mut cluster = Cluster::builder().shards(three).argument(LONG_HEALTH_DEADLINE).start();
+    wait_for_cluster_id(cluster.node());
     let mut last = health(cluster.node());
     assert_eq!(last["shards"].as_array().unwrap().len(), 3);
     for round in 0..8 {
@@ -165,6 +175,7 @@ fn health_changes_the_counter_of_every_shard() {
 fn concurrent_health_checks_share_proposals() {
     let cluster = Cluster::builder().argument(LONG_HEALTH_DEADLINE).start();
     let node = cluster.node();
+    wait_for_cluster_id(node);
     let before = committed(&health(node));
     thread::sleep(HEALTH_CACHE_EXPIRY);
     let started = Instant::now();
