@@ -29,8 +29,6 @@ const CONFLICT_SHOWN: Duration = Duration::from_secs(10);
 /// Interval between log lines while conflicts continue.
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
 
-const CONFLICTS_METRIC: &str = "cluster_id_conflicts_total";
-
 /// The name of this process's cluster, and its ID once that is known. The ID never changes
 /// afterwards. Clones share their state.
 #[derive(Debug, Clone)]
@@ -66,8 +64,11 @@ impl KnownCluster {
 
     /// Registers the counter of conflicts, so that an alert sees its first increase.
     pub fn describe_metrics() {
-        metrics::describe_counter!(CONFLICTS_METRIC, "Contacts with processes of another cluster.");
-        metrics::counter!(CONFLICTS_METRIC).increment(0);
+        metrics::describe_counter!(
+            "cluster_id_conflicts_total",
+            "Contacts with processes of another cluster."
+        );
+        metrics::counter!("cluster_id_conflicts_total").increment(0);
     }
 
     #[must_use]
@@ -182,7 +183,7 @@ impl KnownCluster {
 
     /// Counts and logs a contact with a process of another cluster.
     pub fn note_conflict(&self, reason: String) {
-        metrics::counter!(CONFLICTS_METRIC).increment(1);
+        metrics::counter!("cluster_id_conflicts_total").increment(1);
         let (now, mut state) = (Instant::now(), self.0.state.lock());
         if state.logged_at.is_none_or(|at| now - at >= LOG_INTERVAL) {
             state.logged_at = Some(now);

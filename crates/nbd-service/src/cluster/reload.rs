@@ -46,17 +46,23 @@ impl Reloader {
     /// # Errors
     /// The operating system refuses a signal handler.
     pub fn install(config: ClusterConfig, file: Option<PathBuf>) -> Result<Self, Failure> {
+        Self::register_metrics(&config);
+        let hangups = signal(SignalKind::hangup()).context("watch for SIGHUP")?;
+        let state = watch::Sender::new(State::new(config));
+        Ok(Self { file, state, hangups })
+    }
+
+    /// Gives the metrics their values before the first reload. A service without a reloader calls
+    /// this itself, so that all services have the same metrics.
+    pub fn register_metrics(config: &ClusterConfig) {
         describe_counter!("config_reloads_total", "Reloads of the cluster file, by result.");
         describe_gauge!("config_last_reload_successful", "0 if the last reload failed, else 1.");
         describe_gauge!("config_digest", "Checksum of the cluster configuration in effect.");
         for result in ["ok", "failed"] {
             counter!("config_reloads_total", "result" => result).increment(0);
         }
-        let hangups = signal(SignalKind::hangup()).context("watch for SIGHUP")?;
-        let state = watch::Sender::new(State::new(config));
-        let reloader = Self { file, state, hangups };
-        reloader.set_gauges();
-        Ok(reloader)
+        gauge!("config_last_reload_successful").set(1);
+        gauge!("config_digest").set(config.digest());
     }
 
     #[must_use]

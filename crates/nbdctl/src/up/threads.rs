@@ -13,7 +13,7 @@ use nbd_lb::LoadBalancer;
 use nbd_replica::Replica;
 use nbd_service::panics::{self, PanicWatch};
 use nbd_service::telemetry::ThreadRecorder;
-use nbd_service::{Failure, program};
+use nbd_service::{Failure, Reloader, program};
 use tokio::runtime::Runtime;
 
 use super::plan::{BALANCER_NAME, CONTROL_NAME, Plan};
@@ -49,8 +49,11 @@ pub(super) fn start(plan: &Plan) -> Result<Supervisor, Failure> {
         let panics = PanicWatch::default();
         let runtime = runtime(&name, recorder, panics.clone());
         let runtime = runtime.context("start the threads of a service")?;
+        let cluster = plan.cluster.clone();
         let member = move || {
             panics.enter();
+            recorder.enter();
+            Reloader::register_metrics(&cluster);
             run(service, recorder, runtime, handle, &panics);
         };
         thread::Builder::new().name(name).spawn(member).context("start a thread")?;
@@ -79,7 +82,6 @@ fn run(
     mut handle: ServiceHandle,
     panics: &PanicWatch,
 ) {
-    recorder.enter();
     let run_once = || {
         runtime.block_on(async {
             handle.report(ServiceEvent::Started(None)).await;
