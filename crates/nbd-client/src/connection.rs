@@ -113,6 +113,17 @@ impl Connection {
         let mut input = BytesMut::with_capacity(INPUT_BYTES);
         let attached =
             handshake(&mut reader, &mut writer, &mut input, export, options.replies).await?;
+        Ok(Self::start(reader, writer, input, attached, options))
+    }
+
+    /// Starts the task of an attached connection. `input` has the bytes behind the handshake.
+    fn start(
+        reader: impl AsyncRead + Unpin + Send + 'static,
+        writer: impl AsyncWrite + Unpin + Send + 'static,
+        input: BytesMut,
+        attached: Attached,
+        options: &Options,
+    ) -> Self {
         let (requests, incoming) = mpsc::channel(REQUESTS_WAITING_MAX);
         let close_reason = Arc::new(OnceLock::new());
         let task = ConnectionTask {
@@ -126,7 +137,7 @@ impl Connection {
             disconnecting: false,
         };
         tokio::spawn(task.run(reader, writer, Arc::clone(&close_reason)));
-        Ok(Self { requests, attached: Arc::new(attached), close_reason })
+        Self { requests, attached: Arc::new(attached), close_reason }
     }
 
     /// The parameters negotiated in the handshake.
@@ -296,10 +307,14 @@ impl ConnectionTask {
             Ok(()) => ConnectionLost::Closed,
             Err(lost) => lost,
         };
-        // Waiters read the reason as soon as `self` is dropped, so store it first.
+        // Callers read the reason as soon as their request is dropped, so store it first.
         let _ = close_reason.set(Arc::new(lost));
         // Errors do not matter: dropping the socket closes the connection anyway.
         let _ = writer.shutdown().await;
+        // Dropping the receiver would miss a request that another thread is sending right now, and
+        // its caller would wait forever. After `close`, `recv` waits for such requests.
+        self.incoming.close();
+        while self.incoming.recv().await.is_some() {}
     }
 
     /// Runs until the last handle is dropped and all requests are answered.
@@ -422,4 +437,36 @@ async fn read(
         count
     };
     if count == 0 { Err(ConnectionLost::Closed) } else { Ok(()) }
+}
+
+#[cfg(test)]
+mod tests {
+    use nbd_proto::RemoteExport;
+
+    use super::*;
+
+    // Goal: a request fails, and does not wait forever, if the connection closes during its send.
+    // Method: split the send into its two steps, and close the connection between them.
+    #[tokio::test(start_paused = true)]
+    async fn a_request_that_races_with_the_close_fails() {
+        let (client, server) = tokio::io::duplex(64);
+        let (reader, writer) = tokio::io::split(client);
+        let flags = TransmissionFlags::SEND_FLUSH;
+        let export =
+            RemoteExport { size: 4096, flags, name: None, description: None, block_size: None };
+        let attached = Attached { export, replies: ReplyStyle::Simple, allocation_context: None };
+        let connection =
+            Connection::start(reader, writer, BytesMut::new(), attached, &Options::default());
+
+        let permit = connection.requests.reserve().await.unwrap();
+        drop(server);
+        connection.requests.closed().await;
+        let (answer, answered) = oneshot::channel();
+        let (command, payload) = (Command::Flush, Bytes::new());
+        permit.send(Request { command, payload, buffer: Vec::new(), answer });
+
+        let answer = timeout(Duration::from_secs(3600), answered).await;
+        assert!(answer.expect("the request was forgotten").is_err());
+        assert!(connection.flush().await.unwrap_err().is_transient());
+    }
 }
