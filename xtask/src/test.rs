@@ -12,6 +12,7 @@
 
 mod binaries;
 mod job;
+mod process_tree;
 mod summary;
 
 use std::io::Write;
@@ -19,6 +20,7 @@ use std::ops::AddAssign;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::thread::ScopedJoinHandle;
+use std::time::Duration;
 
 use anyhow::Context as _;
 
@@ -40,6 +42,13 @@ const WORKSPACE: [&str; 4] = [
     "--features",
     "nbd-sim/planted-faults,nbd-sim-services/planted-faults",
 ];
+
+/// A test binary with deadlines counts as hung if it prints nothing for this long. The slowest
+/// test takes a few minutes.
+const SILENCE_MAX: Duration = Duration::from_mins(15);
+
+/// Like [`SILENCE_MAX`], for background jobs. They may get no processor for most of the suite.
+const BACKGROUND_SILENCE_MAX: Duration = Duration::from_mins(45);
 
 /// Numbers of tests, by result.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -138,10 +147,11 @@ impl Suite<'_> {
                 scope.spawn(|| compose::as_one_test(self.root, self.target, self.skip_log));
             let background = scope.spawn(|| {
                 let mut output = Vec::new();
-                let totals = run_each(background.into_iter().map(Job::in_background), &mut output);
+                let jobs = background.into_iter().map(Job::in_background);
+                let totals = run_each(jobs, BACKGROUND_SILENCE_MAX, &mut output);
                 (totals, String::from_utf8_lossy(&output).into_owned())
             });
-            let mut totals = run_each(foreground, &mut std::io::stdout());
+            let mut totals = run_each(foreground, SILENCE_MAX, &mut std::io::stdout());
             totals += join_and_print(background);
             totals += join_and_print(containers);
             totals
@@ -160,10 +170,14 @@ impl Suite<'_> {
     }
 }
 
-fn run_each(jobs: impl IntoIterator<Item = Job>, output: &mut dyn Write) -> Totals {
+fn run_each(
+    jobs: impl IntoIterator<Item = Job>,
+    silence_max: Duration,
+    output: &mut dyn Write,
+) -> Totals {
     let mut totals = Totals::default();
     for job in jobs {
-        totals += job.run(output);
+        totals += job.with_silence_max(silence_max).run(output);
     }
     totals
 }

@@ -1,13 +1,14 @@
 //! Runs one command of the test suite, and counts its results.
 
-use std::io::{BufRead as _, BufReader, Write};
+use std::io::{self, BufRead as _, BufReader, PipeReader, Write};
 use std::process::Command;
-use std::time::Instant;
+use std::sync::mpsc::{self, Receiver, RecvTimeoutError};
+use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
 
-use super::Totals;
 use super::summary::Summary;
+use super::{Totals, process_tree};
 use crate::process;
 
 #[derive(Debug)]
@@ -15,15 +16,22 @@ pub(crate) struct Job {
     command: Command,
     /// A static check counts as one test. Other commands print the results of their tests.
     is_check: bool,
+    /// The job counts as hung if it prints no line for this long.
+    silence_max: Duration,
 }
 
 impl Job {
     pub(crate) const fn check(command: Command) -> Self {
-        Self { command, is_check: true }
+        Self { command, is_check: true, silence_max: Duration::MAX }
     }
 
     pub(super) const fn tests(command: Command) -> Self {
-        Self { command, is_check: false }
+        Self { command, is_check: false, silence_max: Duration::MAX }
+    }
+
+    /// Lets the job fail if it prints no line for `silence_max`. Its processes are then killed.
+    pub(super) fn with_silence_max(self, silence_max: Duration) -> Self {
+        Self { silence_max, ..self }
     }
 
     /// Gives the job the lowest priority, so that it gets only the time that other jobs leave.
@@ -59,26 +67,48 @@ impl Job {
     }
 
     fn try_run(self, output: &mut dyn Write) -> anyhow::Result<Totals> {
-        let Self { mut command, is_check } = self;
-        let (reader, writer) = std::io::pipe().context("create a pipe")?;
+        let Self { mut command, is_check, silence_max } = self;
+        let (reader, writer) = io::pipe().context("create a pipe")?;
         command.stdout(writer.try_clone().context("copy a pipe")?).stderr(writer);
         let mut child = command.spawn().context("start the command")?;
         // The command holds the writing ends of the pipe, which would never reach its end.
         drop(command);
 
         let mut summary = Summary::default();
-        let mut lines = BufReader::new(reader);
-        let mut line = Vec::new();
-        while lines.read_until(b'\n', &mut line).context("read the command's output")? > 0 {
-            let _ = output.write_all(&line);
-            summary.read_line(String::from_utf8_lossy(&line).trim_end());
-            line.clear();
+        let lines = read_lines(reader);
+        let is_hung = loop {
+            match lines.recv_timeout(silence_max) {
+                Ok(line) => {
+                    let line = line.context("read the command's output")?;
+                    let _ = output.write_all(&line);
+                    summary.read_line(String::from_utf8_lossy(&line).trim_end());
+                }
+                Err(RecvTimeoutError::Disconnected) => break false,
+                Err(RecvTimeoutError::Timeout) => break true,
+            }
+        };
+        if is_hung {
+            let killed = process_tree::kill(child.id());
+            let _ = writeln!(output, "error: no output for {silence_max:?}; killed:\n{killed}");
         }
-        let succeeded = child.wait().context("wait for the command")?.success();
+        let succeeded = child.wait().context("wait for the command")?.success() && !is_hung;
         let mut totals = summary.finish(succeeded);
         totals.passed += u64::from(is_check && succeeded);
         Ok(totals)
     }
+}
+
+/// Reads lines in a thread. Nobody joins the thread, because an orphan may keep the pipe open.
+fn read_lines(pipe: PipeReader) -> Receiver<io::Result<Vec<u8>>> {
+    let (sender, lines) = mpsc::channel();
+    std::thread::spawn(move || {
+        for line in BufReader::new(pipe).split(b'\n') {
+            if sender.send(line.map(|line| [&line[..], b"\n"].concat())).is_err() {
+                break;
+            }
+        }
+    });
+    lines
 }
 
 #[cfg(test)]
@@ -108,6 +138,16 @@ mod tests {
     fn a_test_binary_that_is_killed_fails() {
         let script = "echo running 2 tests; echo test a ... ok; kill -9 $$";
         assert_eq!(run(Job::tests(shell(script)).in_background()).0, (1, 1));
+    }
+
+    #[test]
+    fn a_hung_job_fails_and_its_processes_are_named() {
+        let script = "echo running 2 tests; echo test a ... ok; (sleep 7001; true) & sleep 7002";
+        let job = Job::tests(shell(script)).with_silence_max(Duration::from_secs(3));
+        let (totals, output) = run(job);
+        assert_eq!(totals, (1, 1));
+        let (_, killed) = output.split_once("error: no output for 3s").unwrap();
+        assert!(killed.contains(": sleep 7001\n") && killed.contains("sleep 7002\n"), "{output}");
     }
 
     #[test]
