@@ -16,7 +16,7 @@ use anyhow::{Context as _, Result, bail};
 
 use crate::fio::Job;
 use crate::server::{self, EXPORT};
-use crate::{Paths, jobs, median};
+use crate::{Paths, median};
 
 /// The quota period in microseconds. Short, so that a throttled process does not stall for long.
 const PERIOD_US: u32 = 10_000;
@@ -91,6 +91,17 @@ impl Drop for Cgroup {
             eprintln!("cannot remove {}: {error}", self.path.display());
         }
     }
+}
+
+fn jobs(seconds: u32) -> [Job; 5] {
+    let job = |name, rw, block_kib, depth| Job { name, rw, block_kib, depth, seconds };
+    [
+        job("4k-randwrite-qd64", "randwrite", 4, 64),
+        job("4k-randwrite-qd1", "randwrite", 4, 1),
+        job("4k-randread-qd32", "randread", 4, 32),
+        job("1m-write-qd8", "write", 1024, 8),
+        job("1m-read-qd8", "read", 1024, 8),
+    ]
 }
 
 pub(crate) fn run(args: &Args, paths: &Paths) -> Result<()> {

@@ -1,12 +1,12 @@
-//! Runs fio with its nbd engine as the client.
+//! Runs fio as the client.
 
+use std::path::PathBuf;
 use std::process::Command;
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, bail, ensure};
 use serde_json::Value;
 
-/// Bytes of the volume that each job works on.
-pub(crate) const VOLUME: &str = "1G";
+use crate::server::{EXPORT, VOLUME_BYTES};
 
 /// One fio job.
 #[derive(Debug, Clone, Copy)]
@@ -18,16 +18,35 @@ pub(crate) struct Job {
     pub(crate) seconds: u32,
 }
 
-/// The amount and rate of data that a run transferred.
-#[derive(Debug, Clone, Copy)]
+/// What a client measured in one run.
+#[derive(Debug, Clone, Copy, Default, PartialEq)]
 pub(crate) struct Transferred {
     pub(crate) bytes: f64,
     pub(crate) bytes_per_second: f64,
+    /// The median latency.
+    pub(crate) p50_ms: f64,
+    /// The 99.9th percentile of the latency.
+    pub(crate) p999_ms: f64,
+}
+
+/// Where fio sends its requests.
+#[derive(Debug, Clone)]
+pub(crate) enum Target {
+    /// An NBD URI.
+    Nbd(String),
+    /// The image and pool [`EXPORT`] of the Ceph cluster with this configuration file.
+    Rbd(PathBuf),
+    /// Files in a directory, each with its own writer. Writes are direct and durable.
+    Files { directory: PathBuf, writers: u32 },
 }
 
 impl Job {
-    fn reads(&self) -> bool {
+    pub(crate) fn reads(&self) -> bool {
         self.rw.ends_with("read")
+    }
+
+    pub(crate) fn request_bytes(&self) -> f64 {
+        f64::from(self.block_kib) * 1024.0
     }
 
     /// Jobs with small blocks report IOPS, and jobs with large blocks report MiB/s.
@@ -35,66 +54,101 @@ impl Job {
         if self.block_kib >= 128 { "MiB/s" } else { "IOPS" }
     }
 
-    /// Writes the whole export. For read jobs, also reads it to warm the cache.
-    pub(crate) fn prepare(&self, uri: &str) -> Result<()> {
-        let write = ["--rw=write", "--bs=1M", "--iodepth=8", "--name=prepare"];
-        fio(uri, &write)?;
-        if self.reads() {
-            for _ in 0..2 {
-                fio(uri, &["--rw=read", "--bs=1M", "--iodepth=8", "--name=warm"])?;
-            }
-        }
-        Ok(())
+    /// The rate of a run in [`Self::unit`].
+    pub(crate) fn rate(&self, transferred: &Transferred) -> f64 {
+        let unit = if self.unit() == "IOPS" { self.request_bytes() } else { f64::from(1 << 20) };
+        transferred.bytes_per_second / unit
     }
 
-    /// Runs the job and returns its rate in [`Self::unit`].
+    /// Writes the whole export. For read jobs, also reads it to warm the cache.
+    pub(crate) fn prepare(&self, uri: &str) -> Result<()> {
+        let target = Target::Nbd(uri.to_owned());
+        target.fill()?;
+        if self.reads() { target.warm() } else { Ok(()) }
+    }
+
+    /// Runs the job after a warm-up, and returns its rate in [`Self::unit`].
     pub(crate) fn run(&self, uri: &str) -> Result<f64> {
         let warm_up = format!("--ramp_time={}", self.seconds.div_ceil(5));
-        let figures = self.figures(uri, &[&warm_up])?;
-        let rate = match self.unit() {
-            "IOPS" => figures["iops"].as_f64(),
-            _ => figures["bw_bytes"].as_f64().map(|bytes| bytes / f64::from(1 << 20)),
-        };
-        rate.with_context(|| format!("fio reported no rate for {}", self.name))
+        let flags = [&REPEAT[..], &[&warm_up]].concat();
+        Ok(self.rate(&Target::Nbd(uri.to_owned()).run(self, VOLUME_BYTES, &flags)?))
     }
 
     /// Runs the job without a warm-up, so that all transferred bytes are counted.
     pub(crate) fn run_counted(&self, uri: &str) -> Result<Transferred> {
-        let figures = self.figures(uri, &[])?;
-        let figure = |name: &str| figures[name].as_f64();
-        let transferred = figure("io_bytes").zip(figure("bw_bytes"));
-        let (bytes, bytes_per_second) =
-            transferred.with_context(|| format!("fio counted no bytes for {}", self.name))?;
-        Ok(Transferred { bytes, bytes_per_second })
-    }
-
-    /// Runs the job, and returns the `read` or `write` section of fio's report.
-    fn figures(&self, uri: &str, more: &[&str]) -> Result<Value> {
-        let job = [
-            &*format!("--name={}", self.name),
-            &*format!("--rw={}", self.rw),
-            &*format!("--bs={}k", self.block_kib),
-            &*format!("--iodepth={}", self.depth),
-            &*format!("--runtime={}", self.seconds),
-            "--time_based",
-        ];
-        let report = fio(uri, &[&job[..], more].concat())?;
-        let side = if self.reads() { "read" } else { "write" };
-        Ok(report["jobs"][0][side].clone())
+        Target::Nbd(uri.to_owned()).run(self, VOLUME_BYTES, &REPEAT)
     }
 }
 
-fn fio(uri: &str, args: &[&str]) -> Result<Value> {
-    let output = Command::new("fio")
-        .args(["--ioengine=nbd", &format!("--uri={uri}"), &format!("--size={VOLUME}")])
-        .args(["--output-format=json", "--randrepeat=0", "--norandommap"])
-        .args(args)
-        .output()
-        .context("run fio (package fio)")?;
-    if !output.status.success() {
-        bail!("fio failed on {uri}: {}", String::from_utf8_lossy(&output.stderr));
+/// Flags for a job that runs until its time is over, and may use each block many times.
+pub(crate) const REPEAT: [&str; 2] = ["--time_based", "--norandommap"];
+
+impl Target {
+    /// Writes the first [`VOLUME_BYTES`].
+    pub(crate) fn fill(&self) -> Result<()> {
+        self.fio(VOLUME_BYTES, &["--name=fill", "--rw=write", "--bs=1M", "--iodepth=8"]).map(drop)
     }
-    let text = String::from_utf8(output.stdout).context("read fio's report")?;
-    let start = text.find('{').context("fio printed no report")?;
-    serde_json::from_str(&text[start..]).context("parse fio's report")
+
+    /// Reads the first [`VOLUME_BYTES`] twice, so that the server caches them.
+    pub(crate) fn warm(&self) -> Result<()> {
+        let read = ["--name=warm", "--rw=read", "--bs=1M", "--iodepth=8", "--loops=2"];
+        self.fio(VOLUME_BYTES, &read).map(drop)
+    }
+
+    /// Discards the first `bytes`.
+    pub(crate) fn trim(&self, bytes: u64) -> Result<()> {
+        self.fio(bytes, &["--name=trim", "--rw=trim", "--bs=32M", "--iodepth=4"]).map(drop)
+    }
+
+    /// Runs a job on the first `bytes`.
+    pub(crate) fn run(&self, job: &Job, bytes: u64, flags: &[&str]) -> Result<Transferred> {
+        let own = [
+            &*format!("--name={}", job.name),
+            &*format!("--rw={}", job.rw),
+            &*format!("--bs={}k", job.block_kib),
+            &*format!("--iodepth={}", job.depth),
+            &*format!("--runtime={}", job.seconds),
+        ];
+        let report = self.fio(bytes, &[&own[..], flags].concat())?;
+        let side = if job.reads() { "read" } else { "write" };
+        let transferred = transferred(&report["jobs"][0][side]);
+        transferred.with_context(|| format!("fio completed no request of {}", job.name))
+    }
+
+    fn fio(&self, bytes: u64, args: &[&str]) -> Result<Value> {
+        let mut fio = Command::new("fio");
+        match self {
+            Self::Nbd(uri) => fio.args(["--ioengine=nbd", &format!("--uri={uri}")]),
+            Self::Rbd(configuration) => fio
+                .env("CEPH_CONF", configuration)
+                .args(["--ioengine=rbd", "--clientname=admin"])
+                .args([format!("--pool={EXPORT}"), format!("--rbdname={EXPORT}")]),
+            Self::Files { directory, writers } => fio
+                .current_dir(directory)
+                .args(["--ioengine=libaio", "--direct=1", "--sync=dsync", "--group_reporting"])
+                .args(["--filename_format=file-$jobnum", &format!("--numjobs={writers}")]),
+        };
+        fio.args(["--output-format=json", "--randrepeat=0", &format!("--size={bytes}")]);
+        // Without this flag, fio drops the cache of an RBD image or a file before each job.
+        fio.args(["--invalidate=0", "--lat_percentiles=1", "--percentile_list=50:99.9"]);
+        let output = fio.args(args).output().context("run fio (package fio)")?;
+        let text = String::from_utf8_lossy(&output.stdout);
+        let (notices, report) = text.split_at(text.find('{').unwrap_or(text.len()));
+        if !output.status.success() {
+            bail!("fio failed on {self:?}: {notices}{}", String::from_utf8_lossy(&output.stderr));
+        }
+        ensure!(!report.is_empty(), "fio printed no report: {notices}");
+        serde_json::from_str(report).context("parse fio's report")
+    }
+}
+
+/// Reads the `read` or `write` section of fio's report.
+fn transferred(section: &Value) -> Option<Transferred> {
+    let percentile_ms = |key| Some(section["lat_ns"]["percentile"][key].as_f64()? / 1e6);
+    Some(Transferred {
+        bytes: section["io_bytes"].as_f64().filter(|bytes| *bytes > 0.0)?,
+        bytes_per_second: section["bw_bytes"].as_f64()?,
+        p50_ms: percentile_ms("50.000000")?,
+        p999_ms: percentile_ms("99.900000")?,
+    })
 }

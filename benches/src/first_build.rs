@@ -7,9 +7,10 @@ use std::path::Path;
 use std::process::Command;
 use std::time::Instant;
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Context as _, Result};
 
 use crate::Paths;
+use crate::system::output;
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
@@ -72,13 +73,6 @@ fn build(commit: &str, clone: &Path, bin: &str, program: &Path) -> Result<[f64; 
 
 fn resolve(commit: &str) -> Result<String> {
     output(Command::new("git").args(["rev-parse", "--verify", &format!("{commit}^{{commit}}")]))
-}
-
-fn output(command: &mut Command) -> Result<String> {
-    let output = command.output().with_context(|| format!("start {command:?}"))?;
-    let errors = String::from_utf8_lossy(&output.stderr);
-    ensure!(output.status.success(), "{command:?} failed: {}", errors.trim());
-    Ok(String::from_utf8_lossy(&output.stdout).trim().to_owned())
 }
 
 /// The CPU seconds of all child processes that have ended, and of their children.

@@ -1,0 +1,101 @@
+//! Cinderblock with its default settings, one process for each service.
+
+use std::path::Path;
+use std::time::Duration;
+
+use nbd_testkit::{Cluster, ServerProcess};
+
+use super::{Client, Servers, System};
+use crate::fio::Target;
+use crate::server::{EXPORT, cluster_with_volumes_of};
+use crate::workload::LARGE_VOLUME_BYTES;
+
+/// The store allocates space in chunks of this size.
+const CHUNK_BYTES: u64 = 64 << 10;
+
+/// A replica may wait 2 s after the last write before it starts a checkpoint.
+const QUIET_TIME: Duration = Duration::from_secs(3);
+
+/// The service to which the client attaches.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Attachment {
+    /// A load balancer in front of three replicas.
+    Balancer,
+    /// The leader of three replicas.
+    Leader,
+    /// A follower of three replicas.
+    Follower,
+    /// The only replica.
+    Single,
+}
+
+impl Attachment {
+    pub(crate) const ALL: [Self; 4] = [Self::Balancer, Self::Leader, Self::Follower, Self::Single];
+
+    pub(crate) const fn describe(self) -> &'static str {
+        match self {
+            Self::Balancer => "3, balancer",
+            Self::Leader => "3, leader",
+            Self::Follower => "3, follower",
+            Self::Single => "1 replica",
+        }
+    }
+}
+
+struct Services {
+    balancer: Option<ServerProcess>,
+    cluster: Cluster,
+    replicas: u8,
+}
+
+impl System {
+    /// # Panics
+    /// If the cluster does not serve in time.
+    pub(crate) fn cinderblock(name: &str, at: Attachment, dir: &Path, replica: &Path) -> Self {
+        let replicas: u8 = if at == Attachment::Single { 1 } else { 3 };
+        let cluster = cluster_with_volumes_of(LARGE_VOLUME_BYTES, replicas.into(), dir, replica);
+        let balancer = (at == Attachment::Balancer).then(|| cluster.balancer());
+        let uri = match (&balancer, at) {
+            (Some(balancer), _) => balancer.uri(EXPORT),
+            (None, Attachment::Follower) => cluster.at(cluster.followers()[0]).uri(EXPORT),
+            (None, _) => cluster.at(cluster.wait_leader()).uri(EXPORT),
+        };
+        let setup = match at {
+            Attachment::Balancer => "3 replicas, through a load balancer",
+            Attachment::Leader => "3 replicas, at the leader",
+            Attachment::Follower => "3 replicas, at a follower",
+            Attachment::Single => "1 replica",
+        };
+        let services = Box::new(Services { balancer, cluster, replicas });
+        Self::new(name, setup.to_owned(), Client::Fio(Target::Nbd(uri)), services)
+    }
+}
+
+impl Services {
+    fn nodes(&self) -> impl Iterator<Item = &ServerProcess> {
+        (0..self.replicas).map(|index| &**self.cluster.at(index.into()))
+    }
+}
+
+impl Servers for Services {
+    fn pids(&self) -> Vec<u32> {
+        self.nodes().chain(&self.balancer).map(ServerProcess::pid).collect()
+    }
+
+    fn quiet_time(&self) -> Duration {
+        QUIET_TIME
+    }
+
+    fn bytes_per_allocation(&self) -> u64 {
+        u64::from(self.replicas) * CHUNK_BYTES
+    }
+
+    fn checkpoints(&self) -> Option<f64> {
+        let counts = self.nodes().map(|node| node.metric("checkpoint_seconds_count"));
+        Some(counts.sum::<Option<f64>>()? / f64::from(self.replicas))
+    }
+
+    fn term(&self) -> Option<f64> {
+        self.cluster.node().metric("raft_term{shard=\"0\"}")
+    }
+}
