@@ -1,5 +1,7 @@
 //! Converts between this crate's types and those of raft-rs, and encodes Raft messages.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 use nbd_model::{LogIndex, ReplicaId, Term};
 use protobuf::Message as _;
@@ -10,6 +12,7 @@ use crate::effect::{OutMessage, Role};
 use crate::error::MessageError;
 use crate::input::{Entry, EntryKind};
 use crate::limits::MESSAGE_BYTES_MAX;
+use crate::message_bytes::{EncodedEntries, MessageBytes};
 
 /// Converts an entry for raft-rs without copying its data.
 pub(crate) fn to_raft_entry(entry: &Entry) -> eraftpb::Entry {
@@ -55,56 +58,81 @@ pub(crate) fn decode(bytes: &Bytes) -> Result<eraftpb::Message, MessageError> {
     eraftpb::Message::parse_from_carllerche_bytes(bytes).map_err(|_| MessageError::Malformed)
 }
 
-/// Encodes a message of raft-rs and appends it to `out`.
-///
-/// With `batch_append`, raft-rs merges appends into one message of up to the whole in-flight
-/// window. This function splits such a message into valid appends of about [`MESSAGE_BYTES_MAX`],
-/// to limit head-of-line blocking.
-pub(crate) fn encode(mut message: eraftpb::Message, out: &mut Vec<OutMessage>) {
-    let entries = message.take_entries().into_vec();
-    if message.msg_type != MessageType::MsgAppend || entries.is_empty() {
-        message.set_entries(entries.into());
-        push(&message, out);
-        return;
-    }
-    let mut piece = Vec::new();
-    let mut piece_bytes = 0;
-    for entry in entries {
-        let bytes = u64::from(entry.compute_size());
-        if piece_bytes + bytes > MESSAGE_BYTES_MAX && !piece.is_empty() {
-            push_piece(&mut message, &mut piece, out);
-            piece_bytes = 0;
-        }
-        piece_bytes += bytes;
-        piece.push(entry);
-    }
-    push_piece(&mut message, &mut piece, out);
+/// Encodes the messages of one `Ready`. Messages with the same entries share their encoding.
+#[derive(Debug, Default)]
+pub(crate) struct Encoder {
+    encoded: Vec<(EntryRange, Arc<EncodedEntries>)>,
 }
 
-/// Encodes `message` with the entries in `piece`, then advances its index and term past them.
-fn push_piece(
-    message: &mut eraftpb::Message,
-    piece: &mut Vec<eraftpb::Entry>,
+/// Identifies consecutive entries. In Raft, an entry's index and term determine all earlier
+/// entries.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+struct EntryRange {
+    count: usize,
+    last_index: u64,
+    last_term: u64,
+}
+
+impl Encoder {
+    /// Encodes a message of raft-rs and appends it to `out`.
+    ///
+    /// With `batch_append`, raft-rs merges appends into one message of up to the whole in-flight
+    /// window. This function splits such a message into valid appends of about
+    /// [`MESSAGE_BYTES_MAX`], to limit head-of-line blocking.
+    pub(crate) fn encode(&mut self, mut message: eraftpb::Message, out: &mut Vec<OutMessage>) {
+        if message.msg_type != MessageType::MsgAppend || message.entries.is_empty() {
+            push(&message, None, out);
+            return;
+        }
+        let entries = message.take_entries();
+        let mut rest = entries.as_slice();
+        while !rest.is_empty() {
+            let (piece, after) = rest.split_at(count_that_fits(rest));
+            let last = &piece[piece.len() - 1];
+            let range =
+                EntryRange { count: piece.len(), last_index: last.index, last_term: last.term };
+            push(&message, Some(self.encode_entries(range, piece)), out);
+            (message.index, message.log_term) = (last.index, last.term);
+            rest = after;
+        }
+    }
+
+    fn encode_entries(
+        &mut self,
+        range: EntryRange,
+        entries: &[eraftpb::Entry],
+    ) -> Arc<EncodedEntries> {
+        if let Some((_, encoded)) = self.encoded.iter().find(|(known, _)| *known == range) {
+            return Arc::clone(encoded);
+        }
+        let encoded = Arc::new(EncodedEntries::new(entries));
+        self.encoded.push((range, Arc::clone(&encoded)));
+        encoded
+    }
+}
+
+/// The number of leading entries that go into one message: at least one.
+fn count_that_fits(entries: &[eraftpb::Entry]) -> usize {
+    let mut bytes = 0;
+    let fitting = entries.iter().take_while(|entry| {
+        bytes += u64::from(entry.compute_size());
+        bytes <= MESSAGE_BYTES_MAX
+    });
+    fitting.count().max(1)
+}
+
+fn push(
+    message: &eraftpb::Message,
+    entries: Option<Arc<EncodedEntries>>,
     out: &mut Vec<OutMessage>,
 ) {
-    let last = piece.last().map(|entry| (entry.index, entry.term));
-    message.set_entries(std::mem::take(piece).into());
-    push(message, out);
-    message.entries.clear();
-    if let Some((index, term)) = last {
-        message.index = index;
-        message.log_term = term;
-    }
-}
-
-fn push(message: &eraftpb::Message, out: &mut Vec<OutMessage>) {
     let Some(to) = ReplicaId::new(message.to) else {
         unreachable!("raft-rs sends to members only");
     };
-    let mut bytes = Vec::with_capacity(message.compute_size() as usize);
-    let written = message.write_to_vec(&mut bytes);
-    assert!(written.is_ok(), "proto3 has no required fields");
+    let Ok(rest) = message.write_to_bytes() else {
+        unreachable!("proto3 has no required fields");
+    };
     // Empty appends are bulk too. If one overtook earlier entries, the follower would see a gap.
     let bulk = message.msg_type == MessageType::MsgAppend;
-    out.push(OutMessage { to, bulk, bytes: bytes.into() });
+    out.push(OutMessage { to, bulk, bytes: MessageBytes::new(entries, rest.into()) });
 }

@@ -1,10 +1,10 @@
 //! The effects that a [`Group`](crate::Group) asks its caller to perform, and the group's status.
 
-use bytes::Bytes;
 use nbd_model::{LogIndex, Membership, MembershipChange, ReplicaId, Term};
 
 use crate::error::MessageError;
 use crate::input::{Entry, ReadyNumber, Ticket, Timestamp};
+use crate::message_bytes::MessageBytes;
 
 /// The part of Raft's state that must survive a restart.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -34,8 +34,9 @@ pub struct Append {
     /// Whether this append needs its own flush. An append that carries only messages does not: it
     /// counts as durable once all earlier appends are.
     pub must_sync: bool,
-    /// Messages to send only after stepping `Persisted` for this append. Votes and append responses
-    /// promise that the append is durable. Heartbeat responses promise this only for the term.
+    /// Messages to send only when this append is durable. Votes and append responses promise that
+    /// it is. Heartbeat responses promise this only for the term. A candidate must first step
+    /// `Persisted`, because it drops votes that arrive earlier.
     pub send_after_persist: Vec<OutMessage>,
 }
 
@@ -57,7 +58,7 @@ pub struct OutMessage {
     /// Heartbeats, votes and responses are small and should bypass this queue.
     pub bulk: bool,
     /// The encoded message, for the receiver's [`Input::Message`](crate::Input::Message).
-    pub bytes: Bytes,
+    pub bytes: MessageBytes,
 }
 
 /// A committed entry, to be applied.

@@ -11,6 +11,7 @@ pub fn crc32c(data: &[u8]) -> u32 {
 }
 
 /// CRC32C over bytes that arrive in pieces.
+#[derive(Clone)]
 pub struct Crc32c(Digest);
 
 impl Crc32c {

@@ -23,10 +23,13 @@
 //! - A broken connection suggests that the peer's process died. [`PeerEvents::connection_lost`]
 //!   fires as soon as the kernel reports the break, in either direction and even on an idle stream.
 //!   For a silent peer, it fires only when the connection times out, after about two seconds.
-//! - Modules: `address_book` maps replicas to nodes, `outbox` queues messages, `peer` sends them,
-//!   and `service` receives them. [`limits`] has the bounds.
+//! - The sender's thread writes small messages to the socket itself ([`nbd_rpc::run_inline`]). If
+//!   the socket is full, the connection's tasks continue later.
+//! - Modules: `address_book` maps replicas to nodes, `outbox` queues messages, `frames` encodes
+//!   them, `peer` sends them, and `service` receives them. [`limits`] has the bounds.
 
 mod address_book;
+mod frames;
 pub mod limits;
 mod metrics;
 mod outbox;
@@ -53,6 +56,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use self::address_book::AddressBook;
+use self::limits::INLINE_SEND_BYTES_MAX;
 use self::metrics::{DropMetrics, PeerMetrics};
 use self::outbox::{PushResult, QueuedMessage};
 use self::peer::{LaneTask, Peer};
@@ -267,7 +271,11 @@ impl TransportHandle {
         messages: Vec<OutMessage>,
         piggyback: Piggyback<'_>,
     ) {
+        if messages.is_empty() {
+            return;
+        }
         let Piggyback { traces: notes, space: reports } = piggyback;
+        let total_bytes: usize = messages.iter().map(|message| message.bytes.len()).sum();
         let mut wakers: Vec<Waker> = Vec::new();
         let mut unreachable: Vec<ReplicaId> = Vec::new();
         {
@@ -299,8 +307,11 @@ impl TransportHandle {
             }
         }
         // Wake the senders last, so that the messages of this call can share one frame.
-        for waker in wakers {
-            waker.wake();
+        let mut wake = || wakers.drain(..).for_each(Waker::wake);
+        if total_bytes <= INLINE_SEND_BYTES_MAX {
+            nbd_rpc::run_inline(&mut wake);
+        } else {
+            wake();
         }
         for peer in unreachable {
             self.shared.events.unreachable(shard, peer);

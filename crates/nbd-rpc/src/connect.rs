@@ -14,6 +14,7 @@ use tonic::service::Routes;
 use tonic::transport::server::TcpIncoming;
 use tonic::transport::{Channel, Server, Uri};
 
+use crate::inline::InlineExecutor;
 use crate::limits::{
     CONNECT_TIMEOUT, CONNECTION_WINDOW_BYTES, FRAME_BYTES_MAX, KEEPALIVE_INTERVAL,
     KEEPALIVE_TIMEOUT, SERVER_KEEPALIVE_INTERVAL, SERVER_KEEPALIVE_TIMEOUT, STREAM_WINDOW_BYTES,
@@ -41,6 +42,12 @@ impl Endpoint {
     #[must_use]
     pub fn keep_alive_timeout(self, timeout: Duration) -> Self {
         Self { settings: self.settings.keep_alive_timeout(timeout), ..self }
+    }
+
+    /// Lets [`run_inline`](crate::run_inline) poll the tasks of the connection.
+    #[must_use]
+    pub fn inline(self) -> Self {
+        Self { settings: self.settings.executor(InlineExecutor), ..self }
     }
 
     /// Uses `connector` to resolve the address and open TCP connections.

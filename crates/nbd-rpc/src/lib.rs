@@ -7,6 +7,7 @@
 //! - `client`, `server` and `codec`: what the generated clients and servers do. Their users compile
 //!   almost none of tonic's generic code.
 //! - [`connect`]: [`channel`], [`server()`] and [`incoming`], with one set of HTTP/2 settings.
+//! - [`deliver`] and [`run_inline`]: send Raft messages without copies and without task switches.
 //! - [`channels`]: a cache of channels.
 //! - [`identity`]: checks of protocol version, cluster, node, directory and replica.
 //! - [`known_cluster`]: the cluster ID of this process, and its checks; [`id_search`] learns it.
@@ -23,10 +24,12 @@ mod client;
 mod codec;
 pub mod conflict;
 pub mod connect;
+pub mod deliver;
 pub mod error;
 pub mod forward;
 pub mod id_search;
 pub mod identity;
+mod inline;
 pub mod known_cluster;
 pub mod limits;
 pub mod not_begun;
@@ -44,6 +47,7 @@ pub use connect::{InvalidAddress, channel, incoming, serve, server, with_timeout
 pub use error::{CallRefusal, is_refusal, never_sent, reason, strip_os_error_codes};
 pub use forward::{asks_to_forward, forward_if};
 pub use id_search::IdSearch;
+pub use inline::run_inline;
 pub use known_cluster::KnownCluster;
 pub use limits::{CONNECT_TIMEOUT, MESSAGE_BYTES_MAX};
 pub use not_begun::{not_begun, why_not_begun};

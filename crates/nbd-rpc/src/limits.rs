@@ -38,5 +38,9 @@ pub const SERVER_KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
 /// How long a server waits for the ping reply before closing the connection.
 pub const SERVER_KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// Maximum polls in one [`run_inline`](crate::run_inline), so that a busy connection cannot hold
+/// the calling thread. Sending to one peer takes two polls, and a group has at most 13 peers.
+pub const INLINE_POLLS_MAX: usize = 32;
+
 const _: () = assert!(STREAM_WINDOW_BYTES as usize >= 2 * MESSAGE_BYTES_MAX);
 const _: () = assert!(CONNECTION_WINDOW_BYTES >= STREAM_WINDOW_BYTES);

@@ -421,7 +421,7 @@ impl World {
     fn execute(&mut self, node: usize, shard: ShardId, actions: Actions<ReplyTo>) {
         let incarnation = self.nodes[node].incarnation;
         for message in actions.send {
-            self.send_raft(node, shard, message.to, message.bytes);
+            self.send_raft(node, shard, message.to, message.bytes.to_bytes());
         }
         self.queue_writes(node, shard, actions.log_writes);
         for plan in actions.fetch {

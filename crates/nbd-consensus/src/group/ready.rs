@@ -52,6 +52,7 @@ impl Group {
         // single voter wins without any write, and could lead the same term again after a crash.
         let waits_for_vote = vote || self.pending_appends.vote_outstanding();
         let mut send_after_persist = Vec::new();
+        let mut encoder = codec::Encoder::default();
         let voters = self.members.current().voters();
         for mut message in immediate {
             message_flags::set_lease_flags(&mut message, self.config.read_mode);
@@ -59,7 +60,7 @@ impl Group {
                 message_flags::set_two_voters(&mut message);
             }
             let out = if waits_for_vote { &mut send_after_persist } else { &mut effects.send_now };
-            codec::encode(message, out);
+            encoder.encode(message, out);
         }
         // A response may bypass pending appends only if its term is durable.
         let may_bypass =
@@ -77,7 +78,7 @@ impl Group {
             let early = self.fault_sends_early(message.msg_type)
                 || (may_bypass && bypass_disk(&mut message));
             let out = if early { &mut effects.send_now } else { &mut send_after_persist };
-            codec::encode(message, out);
+            encoder.encode(message, out);
         }
         if !writes && self.pending_appends.len() == 0 {
             effects.send_now.append(&mut send_after_persist);

@@ -700,6 +700,7 @@ impl Cluster {
 
     fn send(&mut self, at: usize, messages: Vec<OutMessage>) {
         for OutMessage { to, bytes, .. } in messages {
+            let bytes = bytes.to_bytes();
             self.check_promise(at, &bytes);
             self.sent += 1;
             self.network.push((at, to, bytes));

@@ -16,8 +16,8 @@ pub const CONTROL_BYTES_MAX: usize = 4 << 20;
 pub const BULK_MESSAGES_MAX: usize = 65_536;
 
 /// Maximum bytes of queued bulk messages per peer. A leader has at most 16 MiB of appends in flight
-/// per follower, so this covers four busy shards. A message with a single entry shares its memory
-/// with the log cache.
+/// per follower, so this covers four busy shards. Messages share the memory of their entries with
+/// the log cache.
 pub const BULK_BYTES_MAX: usize = 64 << 20;
 
 /// Memory charged for each queued message on top of its length, so that empty messages count too.
@@ -35,6 +35,14 @@ pub const MESSAGE_MAX: usize = 3 << 20;
 /// Messages below this size are copied out of their frame. Otherwise one delayed heartbeat could
 /// pin a whole frame of entries in memory.
 pub const COPY_BYTES_MAX: usize = 4 << 10;
+
+/// Pieces of a message up to this size are copied into their frame. A piece that is not copied
+/// needs a system call of its own, which costs about as much as copying this size.
+pub const COPIED_PIECE_BYTES_MAX: usize = 128 << 10;
+
+/// The sender's own thread writes messages up to this total size to their sockets. Larger ones
+/// would delay the sender, and gain from being sent by several threads.
+pub const INLINE_SEND_BYTES_MAX: usize = 256 << 10;
 
 /// Initial reconnect backoff. It doubles up to [`RECONNECT_WAIT_MAX`], and jitter shortens each
 /// wait by up to half.

@@ -3,7 +3,7 @@
 use std::collections::{HashSet, VecDeque};
 use std::task::{Context, Poll, Waker};
 
-use bytes::Bytes;
+use nbd_consensus::MessageBytes;
 use nbd_model::{ReplicaId, ShardId};
 use nbd_rpc::v1::{SpaceReport, TraceNote};
 use parking_lot::Mutex;
@@ -20,7 +20,7 @@ pub(super) struct QueuedMessage {
     pub(super) shard: ShardId,
     pub(super) from: ReplicaId,
     pub(super) to: ReplicaId,
-    pub(super) bytes: Bytes,
+    pub(super) bytes: MessageBytes,
     /// Trace notes for entries in this message or in later ones.
     pub(super) traces: Vec<TraceNote>,
     /// The sender's disk space, if a report is due.
@@ -32,7 +32,7 @@ impl QueuedMessage {
         (self.shard, self.to)
     }
 
-    const fn cost(&self) -> usize {
+    fn cost(&self) -> usize {
         self.bytes.len() + MESSAGE_OVERHEAD_BYTES
     }
 }
@@ -241,6 +241,8 @@ fn wake(waker: Option<Waker>) {
 mod tests {
     use std::task::Waker;
 
+    use bytes::Bytes;
+
     use super::*;
     use crate::transport::metrics::PeerMetrics;
 
@@ -251,7 +253,7 @@ mod tests {
 
     fn message(to: u64, len: usize) -> QueuedMessage {
         let id = |id| ReplicaId::new(id).unwrap();
-        let (shard, bytes, traces) = (ShardId(0), vec![0; len].into(), Vec::new());
+        let (shard, bytes, traces) = (ShardId(0), Bytes::from(vec![0; len]).into(), Vec::new());
         QueuedMessage { shard, from: id(1), to: id(to), bytes, traces, space: None }
     }
 

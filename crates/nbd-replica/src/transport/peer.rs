@@ -5,29 +5,25 @@ use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::{Duration, Instant};
 
+use bytes::Bytes;
 use nbd_model::NodeName;
-use nbd_model::checksum::crc32c;
 use nbd_rpc::identity::{PROTOCOL_VERSION, directory_to_bytes};
-use nbd_rpc::v1::deliver_frame::Frame;
-use nbd_rpc::v1::raft_transport_client::RaftTransportClient;
-use nbd_rpc::v1::{
-    BrokenLink, DeliverAck, DeliverBatch, DeliverFrame, DeliverHello, RaftMessage, TraceNotes,
-};
-use nbd_rpc::{MESSAGE_BYTES_MAX, Outage, is_refusal, reason};
+use nbd_rpc::v1::{BrokenLink, DeliverAck, DeliverHello};
+use nbd_rpc::{Outage, deliver, is_refusal, reason};
 use parking_lot::Mutex;
-use prost::Message as _;
 use tokio::sync::Notify;
 use tokio_stream::Stream;
 use tokio_util::sync::CancellationToken;
 use tonic::{Status, Streaming};
 use tracing::{debug, info, warn};
 
+use super::frames::FrameEncoder;
 use super::limits::{
     ACCEPT_TIMEOUT, BULK_KEEPALIVE_TIMEOUT, FLUSH_TIMEOUT, REASON_BYTES_MAX, RECONNECT_WAIT_MAX,
     RECONNECT_WAIT_MIN,
 };
 use super::metrics::PeerMetrics;
-use super::outbox::{Outbox, QueuedMessage};
+use super::outbox::Outbox;
 use super::{Lane, Shared};
 use crate::disk::write_times::millis;
 
@@ -206,27 +202,22 @@ impl LaneTask {
         let epoch = self.outbox().open();
         let unreachable =
             |error: &(dyn std::error::Error + 'static)| DownReason::Unreachable(reason(error));
-        let mut endpoint = nbd_rpc::channel(address).map_err(|e| unreachable(&e))?;
+        let mut endpoint = nbd_rpc::channel(address).map_err(|e| unreachable(&e))?.inline();
         if self.lane == Lane::Bulk {
             endpoint = endpoint.keep_alive_timeout(BULK_KEEPALIVE_TIMEOUT);
         }
         let channel = endpoint.connect().await.map_err(|error| unreachable(&error))?;
-        let mut client = RaftTransportClient::new(channel)
-            .max_encoding_message_size(MESSAGE_BYTES_MAX)
-            .max_decoding_message_size(MESSAGE_BYTES_MAX);
         let down = |status: Status| {
             if is_refusal(&status) {
                 return DownReason::Refused(status.message().to_owned());
             }
             unreachable(&status)
         };
-        let frames = OutgoingFrames {
-            peer: Arc::clone(&self.peer),
-            lane: self.lane,
-            epoch,
-            hello: Some(self.hello()),
-        };
-        let mut acks = client.deliver(frames).await.map_err(down)?.into_inner();
+        let mut encoder = FrameEncoder::default();
+        encoder.put_hello(self.hello());
+        let frames =
+            OutgoingFrames { peer: Arc::clone(&self.peer), lane: self.lane, epoch, encoder };
+        let mut acks = deliver::call(channel, Box::pin(frames)).await.map_err(down)?;
         match acks.message().await.map_err(down)? {
             Some(DeliverAck {}) => Ok(acks),
             None => Err(DownReason::Unreachable("the peer ended the stream".to_owned())),
@@ -339,33 +330,22 @@ struct OutgoingFrames {
     peer: Arc<Peer>,
     lane: Lane,
     epoch: u64,
-    hello: Option<DeliverHello>,
+    encoder: FrameEncoder,
 }
 
 impl Stream for OutgoingFrames {
-    type Item = DeliverFrame;
+    type Item = Bytes;
 
-    fn poll_next(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<DeliverFrame>> {
+    fn poll_next(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Bytes>> {
         let this = self.get_mut();
-        if let Some(hello) = this.hello.take() {
-            return Poll::Ready(Some(DeliverFrame { frame: Some(Frame::Hello(hello)) }));
+        loop {
+            if let Some(piece) = this.encoder.next_piece() {
+                return Poll::Ready(Some(piece));
+            }
+            match ready!(this.peer.outbox(this.lane).poll_batch(this.epoch, cx)) {
+                Some(messages) => this.encoder.put_batch(messages),
+                None => return Poll::Ready(None),
+            }
         }
-        let batch = ready!(this.peer.outbox(this.lane).poll_batch(this.epoch, cx));
-        Poll::Ready(batch.map(|messages| {
-            let messages = messages.into_iter().map(to_wire).collect();
-            DeliverFrame { frame: Some(Frame::Batch(DeliverBatch { messages })) }
-        }))
-    }
-}
-
-fn to_wire(message: QueuedMessage) -> RaftMessage {
-    RaftMessage {
-        shard: message.shard.0,
-        from_replica: message.from.get(),
-        to_replica: message.to.get(),
-        crc32c: crc32c(&message.bytes),
-        message: message.bytes,
-        traces: TraceNotes { notes: message.traces }.encode_to_vec().into(),
-        space: message.space,
     }
 }

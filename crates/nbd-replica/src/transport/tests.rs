@@ -121,7 +121,8 @@ impl Node {
     }
 
     fn send(&self, to: u64, lane: Lane, bytes: impl Into<Bytes>) {
-        let message = OutMessage { to: replica(to), bulk: lane == Lane::Bulk, bytes: bytes.into() };
+        let bytes = bytes.into().into();
+        let message = OutMessage { to: replica(to), bulk: lane == Lane::Bulk, bytes };
         self.handle.send(SHARD, replica(self.id), vec![message]);
     }
 

@@ -298,8 +298,9 @@ impl Cluster {
                 busy = true;
                 let to = usize::try_from(message.to.get()).unwrap() - 1;
                 if !self.cut.contains(&to) {
-                    self.delivered.entry(to).or_default().push(message.bytes.clone());
-                    self.step(to, ReplicaEvent::Message(message.bytes));
+                    let bytes = message.bytes.to_bytes();
+                    self.delivered.entry(to).or_default().push(bytes.clone());
+                    self.step(to, ReplicaEvent::Message(bytes));
                 }
             }
             for at in 0..self.nodes.len() {

@@ -229,7 +229,7 @@ fn a_lease_ends_when_the_voters_change() {
     assert_eq!((effects.apply.len(), group.read_lease()), (1, None));
     // A round among the new voters begins at once.
     let is_beat = |out: &OutMessage| {
-        let message = codec::decode(&out.bytes).unwrap();
+        let message = codec::decode(&out.bytes.to_bytes()).unwrap();
         (message.msg_type == MessageType::MsgHeartbeat).then_some(message.context)
     };
     let context = effects.send_now.iter().find_map(is_beat).unwrap();

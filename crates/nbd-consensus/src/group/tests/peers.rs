@@ -32,7 +32,7 @@ fn deliver(group: &mut Group, message: &Message) -> Effects {
 }
 
 fn decoded(messages: &[OutMessage]) -> Vec<Message> {
-    messages.iter().map(|out| codec::decode(&out.bytes).unwrap()).collect()
+    messages.iter().map(|out| codec::decode(&out.bytes.to_bytes()).unwrap()).collect()
 }
 
 #[test]
@@ -313,7 +313,7 @@ fn merged_appends_are_split() {
     }
     merged.mut_entries()[50].data = vec![7; 1 << 20].into();
     let mut pieces = Vec::new();
-    codec::encode(merged.clone(), &mut pieces);
+    codec::Encoder::default().encode(merged.clone(), &mut pieces);
     let mut next = (5, 1);
     let mut rejoined = Vec::new();
     for (out, piece) in pieces.iter().zip(decoded(&pieces)) {

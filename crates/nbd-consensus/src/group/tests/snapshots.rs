@@ -40,7 +40,7 @@ fn deliver(group: &mut Group, message: &Message) -> Effects {
 
 /// The answers to the leader: kind, index, commit.
 fn answers(messages: &[OutMessage]) -> Vec<(MessageType, u64, u64)> {
-    let decode = |out: &OutMessage| codec::decode(&out.bytes).unwrap();
+    let decode = |out: &OutMessage| codec::decode(&out.bytes.to_bytes()).unwrap();
     messages.iter().map(decode).map(|m| (m.msg_type, m.index, m.commit)).collect()
 }
 

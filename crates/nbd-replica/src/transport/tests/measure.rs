@@ -39,7 +39,7 @@ async fn measure() {
         let message = OutMessage {
             to: replica(2),
             bulk: lane == Lane::Bulk,
-            bytes: Bytes::from(vec![7; len]),
+            bytes: Bytes::from(vec![7; len]).into(),
         };
         let (started, used) = (Instant::now(), cpu());
         let mut waited = Duration::ZERO;

@@ -31,7 +31,7 @@ async fn messages_of_a_lane_arrive_in_order_and_whole() {
         let both = Lane::ALL.map(|lane| OutMessage {
             to: replica(2),
             bulk: lane == Lane::Bulk,
-            bytes: message(lane, number),
+            bytes: message(lane, number).into(),
         });
         one.handle.send(SHARD, replica(1), both.into());
         if number % 20 == 19 {
