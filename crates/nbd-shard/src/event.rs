@@ -141,7 +141,8 @@ pub struct InstallPlan {
 /// The actions that the caller must perform. Each list is ordered, but the lists are independent.
 #[derive(Debug)]
 pub struct Actions<R> {
-    /// Log writes, in order. The replica itself defers messages that depend on them.
+    /// Log writes, in order. The replica itself defers the messages that depend on them, except
+    /// for [`LogWrite::acks`].
     pub log_writes: Vec<LogWrite>,
     /// Messages to send immediately.
     pub send: Vec<OutMessage>,

@@ -12,6 +12,10 @@ pub const APPENDS_IN_FLIGHT_MAX: usize = 2;
 /// pace of responses, and a replica with a hung disk starts no elections.
 pub const APPENDS_OUTSTANDING_MAX: usize = 128;
 
+/// Maximum log writes whose results may wait for a replica's next event. The caller's queue of
+/// results must hold more, or the log's writer would wait for that event too.
+pub const DEFERRED_RESULTS_MAX: usize = 16;
+
 /// Maximum size of an entry of packed commands. A larger command gets its own entry without being
 /// copied. This is half the Raft message size, so that a packed entry never fills a message.
 pub const ENTRY_PACK_BYTES_MAX: usize = 128 << 10;

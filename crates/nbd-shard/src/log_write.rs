@@ -6,7 +6,7 @@
 
 use std::collections::BTreeSet;
 
-use nbd_consensus::{Append, Entry, HardState, ReadyNumber};
+use nbd_consensus::{Append, Entry, HardState, OutMessage, ReadyNumber};
 use nbd_log::log::{AppendError, EntryRecord, LogPosition, LogWriter, Record, SegmentPool};
 use nbd_model::ShardId;
 use nbd_model::checksum::crc32c;
@@ -25,17 +25,20 @@ pub struct LogWrite {
     pub hard_state: Option<HardState>,
     /// Consecutive entries.
     pub entries: Vec<Entry>,
+    /// A follower's acknowledgements of the entries. The writer sends them as soon as this write
+    /// and all earlier ones are durable, without waiting for the replica.
+    pub acks: Vec<OutMessage>,
 }
 
 impl LogWrite {
-    pub(crate) fn from_append(append: Append) -> Self {
+    pub(crate) fn from_append(append: Append, acks: Vec<OutMessage>) -> Self {
         let Append { ready, entries, hard_state, .. } = append;
-        Self { ready: Some(ready), hard_state, entries }
+        Self { ready: Some(ready), hard_state, entries, acks }
     }
 
     /// A write that relocates existing entries to the end of the log.
     pub(crate) const fn from_copies(entries: Vec<Entry>) -> Self {
-        Self { ready: None, hard_state: None, entries }
+        Self { ready: None, hard_state: None, entries, acks: Vec::new() }
     }
 
     /// Whether the write has no records and only waits until earlier writes are durable.

@@ -4,6 +4,8 @@
 mod common;
 #[path = "replica/disk.rs"]
 mod disk;
+#[path = "replica/log_results.rs"]
+mod log_results;
 #[path = "replica/outdated.rs"]
 mod outdated;
 
@@ -335,7 +337,7 @@ fn fill_log(cluster: &mut Cluster, at: usize, segments: usize) {
     let status = node.replica.status();
     let (term, commit) = (status.term, status.committed);
     let hard_state = Some(HardState { term, vote: ReplicaId::new(1), commit });
-    let write = LogWrite { ready: None, hard_state, entries: Vec::new() };
+    let write = LogWrite { ready: None, hard_state, entries: Vec::new(), acks: Vec::new() };
     (0..segments << 8).for_each(|_| _ = node.write(&write));
 }
 

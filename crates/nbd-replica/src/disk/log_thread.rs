@@ -1,14 +1,16 @@
 //! The log thread, which is the only writer of the node's log.
 //!
 //! The thread combines the queued writes of all groups into one durable write (group commit), then
-//! notifies each group. If the log fills faster than checkpoints free it, the thread pauses between
-//! writes. The pause grows with the log, so that writers slow down gradually instead of stalling.
+//! sends the acknowledgements of followers and notifies each group.
+//!
+//! If the log fills faster than checkpoints free it, the thread pauses between writes. The pause
+//! grows with the log, so that writers slow down gradually instead of stalling.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use nbd_log::log::{LogWriter, SegmentPool};
-use nbd_model::{LogIndex, NodeName, ShardId};
+use nbd_model::{LogIndex, NodeName, ReplicaId, ShardId};
 use nbd_service::trace::Span;
 use nbd_service::workers::{Worker, pause};
 use nbd_shard::log_write::{AppendFn, QueuedWrite, take_copies, take_urgent, write_prefix};
@@ -24,6 +26,7 @@ use crate::disk::write_times::WriteTimes;
 use crate::group::trace;
 use crate::limits::{LOG_BATCH_BYTES_MAX, LOG_QUEUE_MAX};
 use crate::metrics::LogMetrics;
+use crate::transport::TransportHandle;
 
 /// Maximum pause between two log writes, so that writers always make progress.
 const PAUSE_MAX: Duration = Duration::from_millis(50);
@@ -40,6 +43,9 @@ const FULL_POLL: Duration = Duration::from_millis(5);
 pub(crate) struct LogJob {
     pub(crate) shard: ShardId,
     pub(crate) write: LogWrite,
+    /// Sends [`LogWrite::acks`] in the name of `replica`.
+    pub(crate) transport: TransportHandle,
+    pub(crate) replica: ReplicaId,
     pub(crate) queued_at: Instant,
     pub(crate) persisted: Sender<Persisted>,
     /// The `append` span of each traced entry. The spans end when the write is durable.
@@ -202,7 +208,7 @@ impl LogThread {
     ) -> Option<bool> {
         let started = jobs.iter().any(|job| !job.traced.is_empty()).then(Instant::now);
         self.times.begin(began);
-        let written = match write_prefix(&mut self.writer, append, jobs) {
+        let mut written = match write_prefix(&mut self.writer, append, jobs) {
             Ok(written) => written,
             Err(error) => {
                 self.failure.set(format!("cannot write the log: {error}"));
@@ -213,6 +219,12 @@ impl LogThread {
         let bytes = || written.iter().map(|(job, _)| job.write.data_bytes()).sum();
         self.times.end(began, now, &bytes);
         let batch = started.map(|started| (started, bytes(), written.len()));
+        // The acknowledgements of all jobs share one write to each leader's socket.
+        nbd_rpc::run_inline(&mut || {
+            for (job, _) in &mut written {
+                job.transport.send(job.shard, job.replica, std::mem::take(&mut job.write.acks));
+            }
+        });
         for (job, persisted) in written {
             self.metrics.append(now.saturating_duration_since(job.queued_at));
             // A stopped group needs no reply. A running group never waits for this thread, so this

@@ -3,7 +3,7 @@
 //!
 //! ```text
 //!  sessions, health ──request──▶ ┌──────────────┐ ──LogJob──▶ log thread
-//!  peers, checkpoints ──event──▶ │  group task  │ ◀──Persisted──     │
+//!  peers, checkpoints ──event──▶ │  group task  │ ◀──Persisted──     ▼ acknowledgements
 //!  clock ─────────────Tick─────▶ │ ShardReplica │ ──OutMessage─▶ transport
 //!                                │              │ ──reply──────▶ caller
 //!                                └──────────────┘ ──Route──────▶ sessions, health (watch)
@@ -15,6 +15,9 @@
 //!
 //! The task receives requests only while the replica accepts proposals. Requests that queue up
 //! meanwhile are batched into the next entry. Control events are always received.
+//!
+//! The log thread wakes the task only if the replica [awaits its log](ShardReplica::awaits_log).
+//! Otherwise the task takes the results of log writes when anything else wakes it.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -25,6 +28,7 @@ use nbd_front::finder::send_changed;
 use nbd_front::{LeaderAddress, Route};
 use nbd_model::{Formation, NodeName, ReplicaId, ReplicaInfo, ShardId, Term};
 use nbd_service::trace::{Span, Tracer};
+use nbd_shard::limits::DEFERRED_RESULTS_MAX;
 use nbd_shard::{Actions, LogWrite, Persisted, ReplicaEvent, ReplicaReply, ShardReplica};
 use nbd_store::ShardReader;
 use tokio::sync::mpsc;
@@ -58,8 +62,10 @@ const BATCH_EVENTS_MAX: usize = 64;
 /// A delay of more than this many ticks is logged. Half of an election timeout.
 const LATE_TICKS: u32 = 6;
 
-/// Capacity of the queue of log acknowledgements. The log thread waits while the queue is full.
+/// Capacity of the queue of results of log writes. The log thread waits while the queue is full.
 const PERSISTED_MAX: usize = 64;
+
+const _: () = assert!(PERSISTED_MAX > DEFERRED_RESULTS_MAX);
 
 pub(crate) struct GroupParts {
     pub(crate) replica_id: ReplicaId,
@@ -150,7 +156,8 @@ impl GroupTask {
         clock.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let failure = self.parts.failure.clone();
         let failed = failure.wait();
-        tokio::pin!(failed);
+        let abandoned = self.parts.abandon.clone().cancelled_owned();
+        tokio::pin!(failed, abandoned);
         let mut batch = Vec::with_capacity(BATCH_REQUESTS_MAX);
         let mut events = Vec::with_capacity(BATCH_EVENTS_MAX);
         if self.parts.sole_voter {
@@ -162,13 +169,16 @@ impl GroupTask {
                 break true;
             }
             let accepting = self.parts.replica.accepts_proposals();
+            // Spans must end when their work does.
+            let awaits_log = self.parts.replica.awaits_log() || self.trace.is_active();
             tokio::select! {
                 biased;
                 _ = &mut failed => break false,
-                () = self.parts.abandon.cancelled() => break false,
+                () = &mut abandoned => break false,
                 // Ticks come before the queues, so that a busy queue cannot delay heartbeats.
                 due = clock.tick() => {
                     self.log_late_tick(due.elapsed());
+                    self.take_persisted();
                     if self.disk_reads.is_stalled(self.handle.disk_reads()) {
                         self.step(ReplicaEvent::ReadsStalled);
                     }
@@ -180,13 +190,14 @@ impl GroupTask {
                         self.trace.expire();
                     }
                 }
-                Some(persisted) = self.persisted.recv() => {
+                Some(persisted) = self.persisted.recv(), if awaits_log => {
                     self.step(ReplicaEvent::Persisted(persisted));
                 }
                 count = self.mailbox.control.recv_many(&mut events, BATCH_EVENTS_MAX) => {
                     if count == 0 {
                         break false;
                     }
+                    self.take_persisted();
                     for control in events.drain(..) {
                         self.on_control(control);
                     }
@@ -196,6 +207,7 @@ impl GroupTask {
                     if count == 0 {
                         break false;
                     }
+                    self.take_persisted();
                     self.on_requests(&mut batch);
                 }
             }
@@ -203,6 +215,15 @@ impl GroupTask {
         self.mailbox.lease.0.store(0, Ordering::Release);
         self.handle.write_throttle().clear();
         if renews { self.end_replica().await } else { None }
+    }
+
+    /// Steps the results of log writes that did not wake the task.
+    fn take_persisted(&mut self) {
+        while !self.persisted.is_empty()
+            && let Ok(persisted) = self.persisted.try_recv()
+        {
+            self.step(ReplicaEvent::Persisted(persisted));
+        }
     }
 
     /// Closes the replica, ends its resync, and waits for its pending log writes.
@@ -363,6 +384,7 @@ impl GroupTask {
         if self.is_superseded() {
             lease = 0;
             actions.send.clear();
+            actions.log_writes.iter_mut().for_each(|write| write.acks.clear());
         }
         self.mailbox.lease.0.store(lease, Ordering::Release);
         if !actions.commit_times.is_empty() {
@@ -379,19 +401,22 @@ impl GroupTask {
             None => Vec::new(),
         }
         .into_iter();
-        let mut space = self.space.reports(&actions.send, self.parts.replica.summary().applied);
-        let piggyback = Piggyback { traces: self.trace.notes(), space: &mut space };
-        let from = self.parts.replica_id;
-        self.parts.transport.send_with(self.shard, from, actions.send, piggyback);
+        // The disk starts first, because this task may write the messages to their sockets itself.
         for write in actions.log_writes {
             self.parts.log.submit(LogJob {
                 shard: self.shard,
                 write,
+                transport: self.parts.transport.clone(),
+                replica: self.parts.replica_id,
                 queued_at: Instant::now(),
                 persisted: self.persisted_tx.clone(),
                 traced: appends.next().unwrap_or_default(),
             });
         }
+        let mut space = self.space.reports(&actions.send, self.parts.replica.summary().applied);
+        let piggyback = Piggyback { traces: self.trace.notes(), space: &mut space };
+        let from = self.parts.replica_id;
+        self.parts.transport.send_with(self.shard, from, actions.send, piggyback);
         if let Some(times) = traced {
             let replica = &self.parts.replica;
             self.trace.stepped(replica.summary(), || replica.status().peers, times);

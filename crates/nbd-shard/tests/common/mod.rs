@@ -266,9 +266,13 @@ impl Cluster {
         if let Some(above) = actions.keep_above {
             node.segments.retain(SHARD, above);
         }
-        *self.sent.entry(at).or_default() += actions.send.len();
+        self.send(at, actions.send);
+    }
+
+    pub(crate) fn send(&mut self, at: usize, messages: Vec<OutMessage>) {
+        *self.sent.entry(at).or_default() += messages.len();
         if !self.cut.contains(&at) {
-            self.network.extend(actions.send.into_iter().map(|message| (at, message)));
+            self.network.extend(messages.into_iter().map(|message| (at, message)));
         }
     }
 
@@ -286,6 +290,7 @@ impl Cluster {
             return false;
         };
         let persisted = node.write(&write);
+        self.send(at, write.acks);
         self.step(at, ReplicaEvent::Persisted(persisted));
         true
     }

@@ -139,7 +139,7 @@ impl World {
             return None;
         };
         let wrote = !written.is_empty();
-        for ((shard, _), persisted) in written {
+        for ((shard, write), persisted) in written {
             if self.nodes[n].incarnation != incarnation {
                 return None;
             }
@@ -148,6 +148,9 @@ impl World {
                 && let Some(group) = running.groups.get_mut(&shard)
             {
                 group.mirror.persisted(ready.0);
+            }
+            for ack in write.acks {
+                self.send_raft(n, shard, ack.to, ack.bytes.to_bytes());
             }
             self.step(n, shard, ReplicaEvent::Persisted(persisted));
         }
