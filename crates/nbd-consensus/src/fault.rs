@@ -19,6 +19,8 @@ pub enum Fault {
     LeaseOverlong,
     /// Entries are acknowledged before they are durable.
     AppendAckBeforePersist,
+    /// A follower stores entries without verifying their payloads.
+    PayloadUnverified,
 }
 
 impl GroupConfig {

@@ -31,7 +31,7 @@ impl Plant {
         Self::RULES.into_iter().chain(earlier)
     }
 
-    const RULES: [(&'static str, Self); 19] = {
+    const RULES: [(&'static str, Self); 20] = {
         use nbd_consensus::Fault as Consensus;
         use nbd_session::Fault as Session;
         use nbd_store::StoreFault as Store;
@@ -41,6 +41,7 @@ impl Plant {
             ("vote-inside-lease", Self::Consensus(Consensus::VoteInsideLease)),
             ("lease-overlong", Self::Consensus(Consensus::LeaseOverlong)),
             ("ack-before-persist", Self::Consensus(Consensus::AppendAckBeforePersist)),
+            ("payload-unverified", Self::Consensus(Consensus::PayloadUnverified)),
             ("epoch-at-admission-only", Self::Store(Store::EpochAtAdmissionOnly)),
             ("no-result-window", Self::Store(Store::NoResultWindow)),
             ("slot-reused-early", Self::Store(Store::SlotReusedEarly)),

@@ -162,6 +162,9 @@ pub struct NetworkProfile {
     pub loss_ppm: u32,
     /// Probability that a message is duplicated, in parts per million.
     pub duplicate_ppm: u32,
+    /// Probability that a bit flips in a payload of a Raft message, in parts per million. The
+    /// transport does not notice it, as if the bit had flipped in the sender's memory.
+    pub damage_ppm: u32,
     /// Minimum one-way delay.
     pub delay_min: Nanos,
     /// Maximum one-way delay, excluding spikes.
@@ -319,6 +322,7 @@ impl Profile {
             network: NetworkProfile {
                 loss_ppm: 0,
                 duplicate_ppm: 0,
+                damage_ppm: 0,
                 delay_min,
                 delay_max: delay_min + rng.span(0, 3 * MILLISECOND),
                 spike_ppm: 0,
@@ -338,7 +342,7 @@ impl Profile {
 
 impl Profile {
     /// The names that [`Self::named`] accepts.
-    pub const NAMES: [&'static str; 25] = [
+    pub const NAMES: [&'static str; 26] = [
         "calm",
         "elections",
         "cut",
@@ -357,6 +361,7 @@ impl Profile {
         "misreads",
         "damages",
         "successors",
+        "payloads",
         "holes",
         "steady",
         "busy",
@@ -388,6 +393,7 @@ impl Profile {
     /// | `misreads` | flipped bits in reads during recovery |
     /// | `damages` | damaged entries that followers need |
     /// | `successors` | replicas that are replaced in quick succession |
+    /// | `payloads` | payloads are damaged on their way to followers |
     /// | `holes` | trims of single blocks free chunks while a replica copies them |
     /// | `steady` | replicas catch up while clients keep writing |
     /// | `busy` | like `steady`, while other shards keep one log busy |
@@ -502,6 +508,10 @@ impl Profile {
                 (profile.nodes, profile.shards, profile.operations) = (3, 1, 600);
                 profile.think_max = 30 * MILLISECOND;
                 &[(FaultKind::WipeAgain, 700 * MILLISECOND)]
+            }
+            "payloads" => {
+                profile.network.damage_ppm = 100_000;
+                &[(FaultKind::Transfer, 500 * MILLISECOND)]
             }
             _ => return profile.add_situation(name, &mut rng).then_some(profile),
         };

@@ -35,7 +35,7 @@ mod server;
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use nbd_consensus::{Role, Timestamp};
+use nbd_consensus::{OutMessage, Role, Timestamp};
 use nbd_model::{
     Epoch, LogIndex, Outcome, Owner, Rejection, ReplicaId, SessionId, ShardId, VolumeId,
 };
@@ -421,7 +421,7 @@ impl World {
     fn execute(&mut self, node: usize, shard: ShardId, actions: Actions<ReplyTo>) {
         let incarnation = self.nodes[node].incarnation;
         for message in actions.send {
-            self.send_raft(node, shard, message.to, message.bytes.to_bytes());
+            self.send_raft(node, shard, &message);
         }
         self.queue_writes(node, shard, actions.log_writes);
         for plan in actions.fetch {
@@ -457,7 +457,8 @@ impl World {
         }
     }
 
-    fn send_raft(&mut self, from: usize, shard: ShardId, to: ReplicaId, bytes: Bytes) {
+    fn send_raft(&mut self, from: usize, shard: ShardId, message: &OutMessage) {
+        let (to, bytes) = (message.to, self.as_received(&message.bytes));
         let Some(&node) = self.replica_nodes.get(&(shard, to)) else { return };
         if let Some(wait) = self.late_arrival(node) {
             self.schedule.after(wait, ScheduledEvent::Raft { node, shard, to, bytes });

@@ -11,7 +11,7 @@ use nbd_sim::seeds;
 ///
 /// A change of the product or the simulation can make a seed pass. The test then searches the next
 /// seeds, and prints the one that fails. Enter that seed here, to keep the test quick.
-const CASES: [(&str, &str, u64); 33] = [
+const CASES: [(&str, &str, u64); 34] = [
     ("ack-before-persist", "elections", 7),
     ("change-reported-early", "successors", 514),
     ("checkpoint-while-installing", "transfers", 2),
@@ -36,6 +36,7 @@ const CASES: [(&str, &str, u64); 33] = [
     ("overtaken-transfer-taken", "transfers", 8),
     ("partial-block-in-place", "checkpoints", 2),
     ("partial-read-restarted", "sessions", 6),
+    ("payload-unverified", "payloads", 1),
     ("persisted-without-payload", "elections", 1),
     ("replay-reordered", "sessions", 3),
     ("replay-without-resume", "sessions", 3),

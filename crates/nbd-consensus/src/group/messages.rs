@@ -29,7 +29,11 @@ impl Group {
             voter: raft.promotable(),
             last: raft.raft_log.last_index(),
             entry_bytes_max: self.config.entry_bytes_max,
-            verify_payload: self.config.verify_payload,
+            verify_payload: if self.config.has_fault(crate::fault::Fault::PayloadUnverified) {
+                |_| Ok(())
+            } else {
+                self.config.verify_payload
+            },
         };
         guard.check(&message, |id| raft.prs().get(id).is_some())?;
         if let Some(why) = self.drop_reason(&message) {

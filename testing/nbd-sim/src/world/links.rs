@@ -1,7 +1,8 @@
-//! Network faults that keep one node away while the others continue.
+//! Network faults that keep one node away while the others continue, or that damage messages.
 
-use nbd_consensus::Role;
-use nbd_model::ShardId;
+use bytes::Bytes;
+use nbd_consensus::{MessageBytes, Role};
+use nbd_model::{CommandKind, ShardId, decode_all};
 use rand::RngExt;
 
 use super::nemesis::FaultStep;
@@ -59,6 +60,27 @@ impl World {
         let now = self.schedule.now();
         let late = self.nemesis.late.filter(|late| late.to == to && now < late.sent_before)?;
         Some(late.arrival.0 - now.0)
+    }
+
+    /// The bytes of a Raft message at its receiver. A bit of the first payload may have flipped.
+    pub(super) fn as_received(&mut self, message: &MessageBytes) -> Bytes {
+        let damage_ppm = self.profile.network.damage_ppm;
+        if damage_ppm == 0 || !self.nemesis.rng.chance(damage_ppm) {
+            return message.to_bytes();
+        }
+        let (mut bytes, mut payload) = (Vec::new(), None);
+        // The data of each entry is one piece.
+        for piece in message.pieces() {
+            let mut commands = decode_all(piece).map_while(Result::ok);
+            let write = commands.find(|command| command.header.kind == CommandKind::Write);
+            payload = payload.or_else(|| Some(bytes.len() + write?.payload.start));
+            bytes.extend_from_slice(piece);
+        }
+        if let Some(at) = payload {
+            bytes[at] ^= 1;
+            self.count("damaged payloads");
+        }
+        bytes.into()
     }
 
     /// Cuts all links between nodes, once per run. The leader's links flap, because its log is long

@@ -150,7 +150,7 @@ impl World {
                 group.mirror.persisted(ready.0);
             }
             for ack in write.acks {
-                self.send_raft(n, shard, ack.to, ack.bytes.to_bytes());
+                self.send_raft(n, shard, &ack);
             }
             self.step(n, shard, ReplicaEvent::Persisted(persisted));
         }

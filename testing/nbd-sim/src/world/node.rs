@@ -343,6 +343,7 @@ impl World {
         let modes = &self.profile.read_modes;
         config.read_mode = modes[n % modes.len()];
         config.restarted = restarted;
+        config.verify_payload = nbd_model::verify_entry;
         config.cache_bytes_max = self.profile.log_cache_bytes;
         // Small compared with the log, which cannot free unapplied entries.
         config.uncommitted_bytes_max = 512 << 10;

@@ -9,12 +9,13 @@ use nbd_front::{
     AttachRequest, AttachmentEvent, BoxFuture, BudgetShare, GroupStopped, LocalAttachment,
     ReadBuffer, ReservedMutation,
 };
-use nbd_model::{CommandHeader, CommandKind, VolumeId, decode_all};
+use nbd_model::{CommandHeader, CommandKind, VolumeId, decode_all, is_intact};
 use nbd_relay::RequestFailure;
 use nbd_service::trace::{Context, Kind, Span};
 use nbd_service::workers::spawn_blocking;
 use nbd_session::{Query, QueryId};
 use tokio::sync::mpsc;
+use tracing::error;
 
 use super::HostedShard;
 use super::attachments::AttachmentGuard;
@@ -171,6 +172,15 @@ impl LocalAttachment for HostedAttachment {
         trace: Option<Context>,
     ) -> BoxFuture<'_, Result<(), GroupStopped>> {
         let header = header_of(&command);
+        // A relay verifies its mutations. This one may have waited in memory for a long time. No
+        // follower would store a damaged entry, so it would block the shard.
+        if !is_intact(&command) {
+            error!(volume = self.volume.0, "a write was damaged in memory, and fails");
+            let refused = AttachmentEvent::Refused { seq: header.seq, failed: RequestFailure::Io };
+            // A dropped attachment needs no reply.
+            let _ = self.answers.try_send(refused);
+            return Box::pin(std::future::ready(Ok(())));
+        }
         let trace = trace.and_then(|parent| self.mutation_span(parent, Kind::Internal));
         Box::pin(async move { self.mutate(&header, command, share, trace).await })
     }
