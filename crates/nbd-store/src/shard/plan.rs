@@ -6,7 +6,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use nbd_log::log::{LogPosition, LogReadError};
-use nbd_model::checksum::crc32c;
+use nbd_model::checksum::{ZERO_BLOCK_CRC, crc32c, crc32c_concat};
 use nbd_model::limits::{BLOCK_BYTES, BLOCKS_PER_CHUNK, to_usize};
 use nbd_model::{ChunkIndex, VolumeId};
 
@@ -192,7 +192,8 @@ pub enum RunKind {
 ///
 /// Call [`ReadPlan::try_read_cached`] first. If it returns `false`, call
 /// [`ReadPlan::read_blocking`] on a thread that may block. After an error, the buffer's content is
-/// unspecified. Each block is verified in full, even if only a part was requested.
+/// unspecified. A successful read overwrites the whole buffer, also in holes. Each block is
+/// verified in full, even if only a part was requested.
 #[derive(Debug)]
 pub struct ReadPlan {
     shard: Arc<Shard>,
@@ -303,6 +304,29 @@ impl ReadPlan {
             at += run;
             Some((start..end, if first { RunKind::Zero } else { RunKind::Data }))
         })
+    }
+
+    /// CRC32C of `buf`, which a read of this plan has filled without damage. Without `zeroes`, the
+    /// checksum covers only the [runs](Self::runs) of data.
+    ///
+    /// Whole blocks contribute their stored checksums, so their bytes are not read again. The
+    /// result thus also exposes damage that `buf` suffers after the read.
+    #[must_use]
+    pub fn checksum(&self, buf: &[u8], zeroes: bool) -> u32 {
+        let mut checksum = 0;
+        for (at, source) in self.sources.iter().enumerate() {
+            if source.is_zero() && !zeroes {
+                continue;
+            }
+            let bytes = &buf[self.span(at)];
+            let crc = match source.stored() {
+                Some((_, crc)) if bytes.len() == BLOCK => crc,
+                None if bytes.len() == BLOCK && source.is_zero() => ZERO_BLOCK_CRC,
+                _ => crc32c(bytes),
+            };
+            checksum = crc32c_concat(checksum, crc, bytes.len());
+        }
+        checksum
     }
 
     /// The allocation state of each block. Unresolved blocks count as data.

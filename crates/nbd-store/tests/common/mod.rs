@@ -12,6 +12,7 @@ use nbd_log::log::{
     AppendError, EntryKind, EntryRecord, HardState, LogPosition, LogReader, LogWriter, Record,
     SegmentPool,
 };
+use nbd_model::checksum::{Crc32c, crc32c};
 use nbd_model::limits::{BLOCK_BYTES, MUTATION_BYTES_MAX};
 use nbd_model::{
     BlockStatus, Epoch, FormatLevel, LogIndex, MembershipChange, Outcome, Owner, ReplicaId,
@@ -205,11 +206,15 @@ impl Node {
         if !plan.try_read_cached(&mut buf)? {
             plan.read_blocking(&mut buf)?;
         }
+        let mut data_crc = Crc32c::new();
         for (range, segment) in plan.runs() {
-            if segment == RunKind::Zero {
-                assert!(buf[range].iter().all(|byte| *byte == 0));
+            match segment {
+                RunKind::Zero => assert!(buf[range].iter().all(|byte| *byte == 0)),
+                RunKind::Data => data_crc.update(&buf[range]),
             }
         }
+        assert_eq!(plan.checksum(&buf, true), crc32c(&buf));
+        assert_eq!(plan.checksum(&buf, false), data_crc.finish());
         Ok(buf)
     }
 }
