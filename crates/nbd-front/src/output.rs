@@ -106,28 +106,42 @@ impl Output {
 
     /// Sends as much as possible without blocking.
     pub fn try_send(&mut self, stream: &TcpStream) -> io::Result<()> {
-        self.seal();
-        if !self.queue.is_empty() {
+        if self.ahead > 0 && !self.is_empty() {
             let ahead = std::mem::take(&mut self.ahead);
             self.consume(ahead);
         }
-        while !self.queue.is_empty() {
-            let slices: Vec<IoSlice<'_>> =
-                self.queue.iter().take(SLICES_MAX).map(|bytes| IoSlice::new(bytes)).collect();
-            match stream.try_write_vectored(&slices) {
+        while !self.is_empty() {
+            let mut slices = [IoSlice::new(&[]); SLICES_MAX];
+            let parts = self.queue.iter().map(|bytes| &bytes[..]).chain([&self.buffer[..]]);
+            let mut count = 0;
+            for (slice, part) in slices.iter_mut().zip(parts) {
+                *slice = IoSlice::new(part);
+                count += 1;
+            }
+            match stream.try_write_vectored(&slices[..count]) {
                 Ok(0) => return Err(io::ErrorKind::WriteZero.into()),
                 Ok(sent) => self.consume(sent),
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => break,
                 Err(error) => return Err(error),
             }
         }
+        // Unsent bytes leave the buffer, so that they are not copied when it grows.
+        self.seal();
         Ok(())
     }
 
     fn consume(&mut self, mut sent: usize) {
-        self.queued_bytes -= sent;
         self.sent += sent as u64;
         while self.permits.pop_front_if(|(at, _)| *at <= self.sent).is_some() {}
+        if sent == self.len() {
+            // The next replies reuse the same memory, which is still in the CPU cache.
+            self.buffer.clear();
+            self.queue.clear();
+            self.queued_bytes = 0;
+            return;
+        }
+        self.seal();
+        self.queued_bytes -= sent;
         while sent > 0 {
             let Some(front) = self.queue.front_mut() else { return };
             if front.len() > sent {
@@ -137,5 +151,56 @@ impl Output {
             sent -= front.len();
             self.queue.pop_front();
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::AsyncReadExt as _;
+    use tokio::net::TcpListener;
+
+    use super::*;
+
+    async fn pair() -> (TcpStream, TcpStream) {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let near = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+        near.writable().await.unwrap();
+        (near, listener.accept().await.unwrap().0)
+    }
+
+    #[tokio::test]
+    async fn a_buffer_that_was_sent_whole_is_reused_from_its_start() {
+        let ((near, _far), mut output) = (pair().await, Output::default());
+        output.buffer().extend_from_slice(b"first");
+        let start = output.buffer().as_ptr();
+        output.try_send(&near).unwrap();
+        assert_eq!((output.len(), output.sent()), (0, 5));
+        assert_eq!(output.buffer().as_ptr(), start);
+    }
+
+    #[tokio::test]
+    async fn copied_and_queued_bytes_keep_their_order_across_partial_sends() {
+        let ((near, mut far), mut output) = (pair().await, Output::default());
+        SockRef::from(&near).set_send_buffer_size(64 << 10).unwrap();
+        let bytes: Bytes = (0..=250).cycle().take(2 << 20).collect();
+        let send = async {
+            for (number, part) in bytes.chunks(5003).enumerate() {
+                match number % 3 {
+                    0 => output.push(bytes.slice_ref(part)),
+                    _ => output.buffer().extend_from_slice(part),
+                }
+                if number % 125 == 1 {
+                    output.try_send(&near).unwrap();
+                }
+            }
+            while !output.is_empty() {
+                near.writable().await.unwrap();
+                output.try_send(&near).unwrap();
+            }
+        };
+        let mut found = vec![0; bytes.len()];
+        tokio::join!(send, far.read_exact(&mut found)).1.unwrap();
+        assert!(found == bytes);
+        assert_eq!(output.sent(), bytes.len() as u64);
     }
 }
