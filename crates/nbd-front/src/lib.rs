@@ -23,6 +23,8 @@
 //! - `local`: the interface to a replica in this process.
 //! - `attachment`: the events and data that attachments deliver.
 //! - `relay_stream`: the socket of a relay, for both ends. `output`: a socket's send queue.
+//! - `input`: reads from a socket.
+//! - `buffer_pool`: reuses the buffers of large reads.
 //! - `socket_end`: tells whether the peer of a socket has closed it.
 //! - [`finder`]: leader discovery.
 //! - `sessions`: the list of attached clients.
@@ -31,7 +33,9 @@
 
 mod attachment;
 mod budget;
+mod buffer_pool;
 pub mod finder;
+mod input;
 pub mod limits;
 mod local;
 mod metrics;
@@ -49,6 +53,7 @@ pub use attachment::{
     AttachmentEvent, BudgetShare, QueryData, ReadBuffer, ReadData, ReservedMutation, SpaceGuard,
 };
 pub use budget::{ByteBudget, BytePermit};
+pub use buffer_pool::{BufferPool, PooledBuffer, SharedBufferPool};
 pub use finder::{Finder, ShardFinder, ShardStatus};
 pub use local::{AttachRequest, BoxFuture, LocalAttachment, LocalReplica};
 pub use nbd::{

@@ -22,7 +22,15 @@ pub const INPUT_READ_BYTES: usize = 64 << 10;
 
 /// Cached reads up to this length run on the connection's task (about 10 us of copying). Longer
 /// reads go to the blocking pool, so that they do not delay other connections on the same worker.
+/// A leader answers relayed reads up to this length without a share of its byte budget.
 pub const INLINE_READ_BYTES_MAX: u64 = 128 << 10;
+
+/// Bytes of unused read buffers that a leader keeps while it has relays. Enough for the output of
+/// four busy relays.
+pub const SPARE_BYTES_MAX: usize = 4 * OUTPUT_BYTES_MAX;
+
+/// Maximum number of unused read buffers, which keeps the search for a length short.
+pub const SPARE_BUFFERS_MAX: usize = 64;
 
 /// Maximum number of requests that a leader may ask a connection to trace.
 pub const TRACED_MAX: u32 = 1000;

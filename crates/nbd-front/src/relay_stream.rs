@@ -5,7 +5,7 @@ mod forward;
 use std::io;
 use std::time::Duration;
 
-use bytes::{BufMut as _, BytesMut};
+use bytes::BytesMut;
 use nbd_net::Connector;
 use nbd_planted::{Fault, is_planted};
 use nbd_relay::{Decoder, Frame, FrameError, HEADER_BYTES, PREAMBLE};
@@ -17,7 +17,7 @@ use tokio::net::TcpStream;
 
 use crate::limits::INPUT_READ_BYTES;
 use crate::output::Output;
-use crate::socket_end;
+use crate::{input, socket_end};
 
 /// Idle time before and between TCP keepalive probes. The kernel drops the connection after
 /// `TCP_USER_TIMEOUT` without a response. Busy relays use [`nbd_relay::ALIVE_INTERVAL`].
@@ -159,8 +159,7 @@ impl RelayStream {
         } else {
             INPUT_READ_BYTES
         };
-        self.input.reserve(limit);
-        match self.stream.try_read_buf(&mut (&mut self.input).limit(limit)) {
+        match input::receive(&self.stream, &mut self.input, limit) {
             Ok(0) => Ok(ReceiveStatus::End),
             Ok(_) => Ok(ReceiveStatus::Some),
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => Ok(ReceiveStatus::Nothing),
@@ -199,6 +198,7 @@ impl RelayStream {
 
 #[cfg(test)]
 mod tests {
+    use nbd_model::checksum::crc32c;
     use nbd_relay::{BODY_BYTES_MAX, Run, put_bytes};
     use nbd_session::QueryId;
     use tokio::io::AsyncReadExt as _;
@@ -215,7 +215,8 @@ mod tests {
 
     fn frame(len: usize, fill: u8) -> BytesMut {
         let mut out = BytesMut::new();
-        put_bytes(&mut out, QueryId(1), &vec![fill; len], &[Run::data(0..len)]);
+        let bytes = vec![fill; len];
+        put_bytes(&mut out, QueryId(1), &bytes, &[Run::data(0..len)], crc32c(&bytes));
         assert!(out.len() > len);
         out
     }

@@ -75,5 +75,5 @@ pub use frame::{BODY_BYTES_MAX, Decoder, Frame, FrameError, HEADER_BYTES, Kind, 
 pub use message::{
     ALIVE_INTERVAL, AttachReply, Caller, FromCaller, FromLeader, HELLO_TEXT_BYTES_MAX, Hello,
     MalformedMessage, PIECE_BYTES_MAX, REASON_BYTES_MAX, RequestFailure, Run, put_bytes,
-    put_mutation,
+    put_bytes_prefix, put_mutation,
 };

@@ -4,7 +4,7 @@ use std::ops::Range;
 use std::time::Duration;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
-use nbd_model::checksum::crc32c;
+use nbd_model::checksum::{Crc32c, crc32c, crc32c_concat};
 use nbd_model::limits::READ_BYTES_MAX;
 use nbd_model::{
     BlockStatus, CommandHeader, CommandKind, Epoch, Extent, FormatLevel, Owner, Rejection,
@@ -542,11 +542,13 @@ impl FromLeader {
             Self::Refused { seq, failed } => put(out, Kind::Refused, failed as u8, seq, &[]),
             Self::Failed { id, failed } => put(out, Kind::Failed, failed as u8, id.0, &[]),
             Self::Bytes { id, bytes, runs } => {
+                let mut crc = Crc32c::new();
+                data_ranges(&runs).for_each(|range| crc.update(&bytes[range]));
                 if !is_one_run(&runs) {
-                    put_bytes(out, id, &bytes, &runs);
+                    put_bytes(out, id, &bytes, &runs, crc.finish());
                     return None;
                 }
-                put_header(out, Kind::Bytes, 0, id.0, bytes.len(), crc32c(&bytes));
+                put_bytes_prefix(out, id, &runs, crc.finish());
                 return copy_if_short(out, bytes);
             }
             Self::Extents { id, extents } => {
@@ -568,23 +570,32 @@ impl FromLeader {
     }
 }
 
-/// Encodes a [`FromLeader::Bytes`] from borrowed data, omitting runs of zeroes.
-pub fn put_bytes(out: &mut BytesMut, id: QueryId, bytes: &[u8], runs: &[Run]) {
+/// Encodes a [`FromLeader::Bytes`] from borrowed data, omitting runs of zeroes. `data_crc` is the
+/// CRC32C of all other runs, concatenated.
+pub fn put_bytes(out: &mut BytesMut, id: QueryId, bytes: &[u8], runs: &[Run], data_crc: u32) {
+    put_bytes_prefix(out, id, runs, data_crc);
+    data_ranges(runs).for_each(|range| out.put_slice(&bytes[range]));
+}
+
+/// Like [`put_bytes`], but stops before the data. The caller sends the runs of data after `out`.
+pub fn put_bytes_prefix(out: &mut BytesMut, id: QueryId, runs: &[Run], data_crc: u32) {
+    let data_len = data_ranges(runs).map(|range| range.len()).sum();
     if is_one_run(runs) {
-        return put(out, Kind::Bytes, 0, id.0, bytes);
+        return put_header(out, Kind::Bytes, 0, id.0, data_len, data_crc);
     }
-    let sent = runs.iter().filter(|run| !run.is_zero);
-    let sent_bytes: usize = sent.clone().map(|run| run.range.len()).sum();
-    let mut body = Vec::with_capacity(4 + 4 * runs.len() + sent_bytes);
-    body.put_u32_le(u32::try_from(runs.len()).unwrap_or(u32::MAX));
+    let mut table = Vec::with_capacity(4 + 4 * runs.len());
+    table.put_u32_le(u32::try_from(runs.len()).unwrap_or(u32::MAX));
     for run in runs {
         let len = u32::try_from(run.range.len()).unwrap_or(u32::MAX);
-        body.put_u32_le(len | if run.is_zero { RUN_IS_ZERO } else { 0 });
+        table.put_u32_le(len | if run.is_zero { RUN_IS_ZERO } else { 0 });
     }
-    for run in sent {
-        body.put_slice(&bytes[run.range.clone()]);
-    }
-    put(out, Kind::Bytes, IN_RUNS, id.0, &body);
+    let crc = crc32c_concat(crc32c(&table), data_crc, data_len);
+    put_header(out, Kind::Bytes, IN_RUNS, id.0, table.len() + data_len, crc);
+    out.put_slice(&table);
+}
+
+fn data_ranges(runs: &[Run]) -> impl Iterator<Item = Range<usize>> {
+    runs.iter().filter(|run| !run.is_zero).map(|run| run.range.clone())
 }
 
 fn is_one_run(runs: &[Run]) -> bool {

@@ -79,6 +79,7 @@ use crate::output::Output;
 use crate::route::GroupStopped;
 use crate::sessions::{BackendAddress, Meter};
 use crate::shard_client::{SessionClient, SessionError, SessionEvent, Signal};
+use crate::input;
 
 /// Bytes that one extent of a block status takes, in memory and in the widest reply.
 const STATUS_EXTENT_BYTES: u64 = 40;
@@ -437,10 +438,7 @@ impl Connection {
                 }
                 received
             }
-            _ => {
-                self.input.reserve(INPUT_READ_BYTES);
-                self.stream.try_read_buf(&mut self.input)
-            }
+            _ => input::receive(&self.stream, &mut self.input, INPUT_READ_BYTES),
         };
         match received {
             Ok(0) if matches!(self.stage, Stage::Payload(_)) || !self.input.is_empty() => {

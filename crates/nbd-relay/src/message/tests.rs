@@ -212,6 +212,18 @@ fn zero_runs_are_omitted_and_restored() {
     assert!(FromLeader::decode(frame(&sent)) == Ok(hole));
 }
 
+// Earlier releases compute the checksum in one pass over the finished body.
+#[test]
+fn a_combined_checksum_leaves_the_frame_unchanged() {
+    let runs = [Run::data(0..2), Run::zeroes(2..5), Run::data(5..6)];
+    let (mut found, mut expected) = (BytesMut::new(), BytesMut::new());
+    put_bytes(&mut found, QueryId(5), b"ab\0\0\0c", &runs, crc32c(b"abc"));
+    put(&mut expected, Kind::Bytes, 1, 5, b"\x03\0\0\0\x02\0\0\0\x03\0\0\x80\x01\0\0\0abc");
+    put_bytes(&mut found, QueryId(6), b"ab", &runs[..1], crc32c(b"ab"));
+    put(&mut expected, Kind::Bytes, 0, 6, b"ab");
+    assert_eq!(found, expected);
+}
+
 proptest! {
     #[test]
     fn pieces_of_any_form_are_taken_without_panic(

@@ -12,9 +12,10 @@
 //! checksums.
 //!
 //! This file accepts relays and holds their shared state. [`attachment`] serves one relay, and
-//! [`query`] runs the queries that cannot be answered inline.
+//! [`query`] runs the queries that cannot be answered inline. Both send cached data as a [`piece`].
 
 mod attachment;
+mod piece;
 mod query;
 #[cfg(test)]
 mod tests;
@@ -24,7 +25,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use nbd_front::{ByteBudget, RelayStream};
+use nbd_front::{ByteBudget, RelayStream, SharedBufferPool};
 use nbd_model::ShardId;
 use nbd_relay::{FromLeader, PREAMBLE};
 use nbd_rpc::KnownCluster;
@@ -66,6 +67,7 @@ struct Shared {
     /// them.
     mutation_budgets: HashMap<ShardId, ByteBudget>,
     query_budget: ByteBudget,
+    read_buffers: SharedBufferPool,
     relays: Arc<Semaphore>,
     /// Tracks the relay tasks, which exit when shutdown begins.
     shutdown: Shutdown,
@@ -83,6 +85,7 @@ impl RelayService {
             mutation_budgets: shards.keys().copied().zip(budgets).collect(),
             shards,
             query_budget: ByteBudget::new(BYTES_MAX),
+            read_buffers: SharedBufferPool::default(),
             relays: Arc::new(Semaphore::new(RELAYS_MAX)),
             shutdown,
         };

@@ -19,7 +19,7 @@ use tracing::error;
 
 use super::HostedShard;
 use super::attachments::AttachmentGuard;
-use super::read::{LocalQuery, QueryError, read_cached};
+use super::read::{CachedRead, FinishedRead, LocalQuery, QueryError};
 use crate::group::attachment::{Attachment, InFlightRequest};
 use crate::group::clock;
 use crate::group::handle::ReadPermit;
@@ -56,6 +56,21 @@ impl HostedAttachment {
     /// Counts a query as in flight until the result is dropped.
     pub(crate) fn begin(&self) -> InFlightRequest {
         InFlightRequest::begin(self.attachment(), clock::now())
+    }
+
+    /// Reads into `buf` and counts the read, if this needs no wait. On `None`, the content of `buf`
+    /// is unspecified.
+    pub(crate) fn read_cached(
+        &self,
+        offset: u64,
+        len: u64,
+        buf: &mut Vec<u8>,
+    ) -> Option<FinishedRead> {
+        let read = CachedRead::plan(&self.shard, self.volume, offset, len)?;
+        buf.resize(read.len(), 0);
+        let read = read.fill(buf)?;
+        self.attachment().read(len, read.began, read.finished);
+        Some(read)
     }
 
     /// Starts the leader's trace span for a mutation, as a child of `parent`.
@@ -211,11 +226,9 @@ impl LocalAttachment for HostedAttachment {
     }
 
     fn try_read(&self, offset: u64, len: u64, holes: bool, data: &mut ReadBuffer) -> bool {
-        let read = read_cached(&self.shard, self.volume, (offset, len), holes, data);
-        if let Some((since, now)) = read {
-            self.attachment().read(len, since, now);
-        }
-        read.is_some()
+        let Some(read) = self.read_cached(offset, len, &mut data.bytes) else { return false };
+        data.runs = read.runs(holes);
+        true
     }
 
     fn record_delivery(&self, sent_at: Instant) {

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use nbd_consensus::Timestamp;
-use nbd_front::{QueryData, ReadBuffer, ReadData, RunError};
+use nbd_front::{QueryData, ReadData, RunError};
 use nbd_model::VolumeId;
 use nbd_model::limits::BLOCK_BYTES;
 use nbd_planted::{Fault, is_planted};
@@ -214,25 +214,57 @@ fn put_block(bytes: &mut [u8], offset: u64, block: u64, content: &[u8]) {
     out[..len].copy_from_slice(&content[..len]);
 }
 
-/// Reads into `data` if this replica holds a lease and the bytes are in memory. Returns the start
-/// and end time of the read. On `None`, the content of `data` is unspecified.
-pub(crate) fn read_cached(
-    shard: &HostedShard,
-    volume: VolumeId,
-    (offset, len): (u64, u64),
-    holes: bool,
-    data: &mut ReadBuffer,
-) -> Option<(Timestamp, Timestamp)> {
-    let permit = shard.group.read_permit()?;
-    // Ignore errors here. The slow path on the blocking pool retries and reports them.
-    let mut plan = shard.group.reader().resolve(volume, offset, len).ok()?;
-    data.bytes.resize(plan.len(), 0);
-    if !matches!(plan.try_read_cached(&mut data.bytes), Ok(true)) {
-        return None;
+/// A read under the lease that takes only bytes in memory. It reports no errors: the slow path on
+/// the blocking pool tries again and reports them.
+pub(crate) struct CachedRead {
+    permit: ReadPermit,
+    plan: ReadPlan,
+}
+
+impl CachedRead {
+    /// Returns `None` without a lease, or if the range is invalid.
+    pub(crate) fn plan(
+        shard: &HostedShard,
+        volume: VolumeId,
+        offset: u64,
+        len: u64,
+    ) -> Option<Self> {
+        let permit = shard.group.read_permit()?;
+        let plan = shard.group.reader().resolve(volume, offset, len).ok()?;
+        Some(Self { permit, plan })
     }
-    let now = permit.now_if_valid()?;
-    data.runs = runs(&plan, holes);
-    Some((permit.since(), now))
+
+    pub(crate) const fn len(&self) -> usize {
+        self.plan.len()
+    }
+
+    /// Overwrites all of `buf`, which has [`Self::len`] bytes. On `None`, its content is
+    /// unspecified.
+    pub(crate) fn fill(mut self, buf: &mut [u8]) -> Option<FinishedRead> {
+        if !matches!(self.plan.try_read_cached(buf), Ok(true)) {
+            return None;
+        }
+        let finished = self.permit.now_if_valid()?;
+        Some(FinishedRead { plan: self.plan, began: self.permit.since(), finished })
+    }
+}
+
+/// A [`CachedRead`] whose bytes are verified and current.
+pub(crate) struct FinishedRead {
+    plan: ReadPlan,
+    pub(super) began: Timestamp,
+    pub(super) finished: Timestamp,
+}
+
+impl FinishedRead {
+    pub(crate) fn runs(&self, holes: bool) -> Vec<Run> {
+        runs(&self.plan, holes)
+    }
+
+    /// CRC32C of the [runs](Self::runs) of data in the filled buffer.
+    pub(crate) fn checksum(&self, buf: &[u8], holes: bool) -> u32 {
+        self.plan.checksum(buf, !holes)
+    }
 }
 
 /// Reads a range, waiting for the disk.

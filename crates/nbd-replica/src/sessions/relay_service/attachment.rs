@@ -1,8 +1,8 @@
 //! Serves one attachment of a front end in another process.
 //!
 //! One task handles the whole relay, as for a local client. A mutation costs only the hand-off to
-//! the group task, and cached blocks are sent inline. The task stops reading from a caller that
-//! does not read its replies.
+//! the group task, and cached reads of up to 1 MiB run inline. The task stops reading from a caller
+//! that does not read its replies.
 
 use std::future::Future;
 use std::pin::{Pin, pin};
@@ -14,13 +14,15 @@ use nbd_front::limits::{
     INLINE_READ_BYTES_MAX, MUTATIONS_IN_FLIGHT_MAX, OUTPUT_BYTES_MAX, SLOW_CLIENT_TIMEOUT, is_slow,
 };
 use nbd_front::{
-    AttachRequest, AttachmentEvent, BytePermit, GroupStopped, LocalAttachment as _, ReadBuffer,
+    AttachRequest, AttachmentEvent, BufferPool, BytePermit, GroupStopped, LocalAttachment as _,
     ReceiveStatus, RelayStream, RunError,
 };
 use nbd_model::command::COMMAND_HEADER_BYTES;
 use nbd_model::{CommandHeader, Epoch, Outcome, SessionId, ShardId, encode_open_session};
 use nbd_proto::limits::BLOCK_STATUS_EXTENTS_MAX;
-use nbd_relay::{ALIVE_INTERVAL, AttachReply, FromCaller, FromLeader, Hello, put_bytes};
+use nbd_relay::{
+    ALIVE_INTERVAL, AttachReply, FromCaller, FromLeader, Hello, PIECE_BYTES_MAX, put_bytes,
+};
 use nbd_rpc::CallRefusal;
 use nbd_service::trace::{Context, Kind, Span};
 use nbd_session::{Query, QueryId};
@@ -28,8 +30,11 @@ use tokio::io::Ready;
 use tokio::sync::{Semaphore, mpsc};
 use tokio::time::{Instant, Interval, MissedTickBehavior};
 
-use super::query::{QueryTask, ReplyPiece};
+use super::piece::CachedPiece;
+use super::query::{PieceContent, QueryTask, ReplyPiece};
 use super::{HELLO_TIMEOUT, RelayEnd, Shared, send};
+use crate::group::clock;
+use crate::sessions::hosted::read::CachedRead;
 use crate::sessions::hosted::{HostedAttachment, HostedShard, query_span_name};
 
 /// Maximum number of unanswered queries of a session. More than any client may have in flight.
@@ -46,6 +51,12 @@ const PIECES_MAX: usize = 8;
 
 /// Requests to start before the task handles replies and output again.
 const BATCH_REQUESTS_MAX: usize = 64;
+
+/// Bytes to read inline before the task sends them and lets other tasks run.
+const BATCH_READ_BYTES_MAX: u64 = 512 << 10;
+
+/// Reads up to this size are copied into the output, which costs less than a buffer of the pool.
+const COPIED_READ_BYTES_MAX: u64 = 16 << 10;
 
 /// Commands up to this size are copied. Otherwise a small command would pin the large receive
 /// buffer for as long as its entry is kept.
@@ -179,7 +190,10 @@ struct RelayAttachment<'a> {
     /// Limits the running queries.
     run_permits: Arc<Semaphore>,
     /// Reusable buffer for small reads.
-    scratch: ReadBuffer,
+    scratch: Vec<u8>,
+    buffers: BufferPool,
+    /// Bytes read inline in the current batch of requests.
+    batch_read_bytes: u64,
     /// The id and the span of the next request, if it is traced.
     traced: Option<(u64, Span)>,
     /// Ticks every [`ALIVE_INTERVAL`].
@@ -216,7 +230,9 @@ impl<'a> RelayAttachment<'a> {
             unanswered: 0,
             query_permits: Arc::new(Semaphore::new(QUERIES_MAX)),
             run_permits: Arc::new(Semaphore::new(QUERIES_AT_ONCE)),
-            scratch: ReadBuffer::default(),
+            scratch: Vec::new(),
+            buffers: shared.read_buffers.join(),
+            batch_read_bytes: 0,
             traced: None,
             clock,
             pace: None,
@@ -294,7 +310,11 @@ impl<'a> RelayAttachment<'a> {
 
     /// Starts the buffered requests. Returns `true` if more may be ready.
     async fn take_input(&mut self) -> Result<bool, RelayEnd> {
+        self.batch_read_bytes = 0;
         for _ in 0..BATCH_REQUESTS_MAX {
+            if self.batch_read_bytes >= BATCH_READ_BYTES_MAX {
+                break;
+            }
             if !self.has_output_capacity() || !matches!(self.input, InputState::Ready) {
                 return Ok(false);
             }
@@ -370,16 +390,21 @@ impl<'a> RelayAttachment<'a> {
         Ok(())
     }
 
-    /// Answers a small cached read inline. Starts a task for any other query.
+    /// Answers a cached read of up to 1 MiB inline. Starts a task for any other query.
     fn query(&mut self, id: QueryId, query: Query) -> Result<(), RelayEnd> {
         let mut trace = self.trace(id.0);
         if let Some(span) = &mut trace {
             span.rename(query_span_name(&query));
         }
         let query = match query {
-            Query::Read { offset, len, holes } if len <= INLINE_READ_BYTES_MAX => {
+            Query::Read { offset, len, holes } if len <= PIECE_BYTES_MAX as u64 => {
                 let cache = trace.as_ref().map(|span| span.child("cache"));
-                if self.read_inline(id, offset, len, holes) {
+                let is_answered = match len {
+                    ..=COPIED_READ_BYTES_MAX => self.read_small(id, offset, len, holes),
+                    _ => self.read_large(id, offset, len, holes),
+                };
+                if is_answered {
+                    self.batch_read_bytes += len;
                     return Ok(());
                 }
                 drop(cache);
@@ -398,6 +423,7 @@ impl<'a> RelayAttachment<'a> {
         let task = QueryTask {
             id,
             query,
+            buffers: self.buffers.clone(),
             shard: self.local.shard.clone(),
             volume: self.local.volume,
             budget: self.shared.query_budget.clone(),
@@ -412,18 +438,41 @@ impl<'a> RelayAttachment<'a> {
         Ok(())
     }
 
-    fn read_inline(&mut self, id: QueryId, offset: u64, len: u64, holes: bool) -> bool {
-        let done = self.local.try_read(offset, len, holes, &mut self.scratch);
-        if done {
-            let ReadBuffer { bytes, runs } = &self.scratch;
-            put_bytes(self.relay.output().buffer(), id, bytes, runs);
+    fn read_small(&mut self, id: QueryId, offset: u64, len: u64, holes: bool) -> bool {
+        let Some(read) = self.local.read_cached(offset, len, &mut self.scratch) else {
+            return false;
+        };
+        let (runs, crc) = (read.runs(holes), read.checksum(&self.scratch, holes));
+        put_bytes(self.relay.output().buffer(), id, &self.scratch, &runs, crc);
+        true
+    }
+
+    /// Answers a read in one piece. Returns `false` if the read must wait for memory or for data.
+    fn read_large(&mut self, id: QueryId, offset: u64, len: u64, holes: bool) -> bool {
+        // Only the output's limit bounds shorter reads, so that slow callers never delay them.
+        let needs_share = len > INLINE_READ_BYTES_MAX;
+        let share = if needs_share { self.shared.query_budget.try_acquire(len) } else { None };
+        if needs_share && share.is_none() {
+            return false;
         }
-        done
+        let in_flight = self.local.begin();
+        let piece = CachedRead::plan(&self.local.shard, self.local.volume, offset, len)
+            .and_then(|read| CachedPiece::read(read, holes, &self.buffers));
+        let Some(piece) = piece else { return false };
+        in_flight.read(len, clock::now());
+        piece.put(id, self.relay.output());
+        if let Some(share) = share {
+            self.relay.output().hold(share);
+        }
+        true
     }
 
     /// Queues a piece of a reply. Its share of the budget is released once the piece is sent.
     fn send_piece(&mut self, piece: ReplyPiece) {
-        send(self.relay, piece.message);
+        match piece.content {
+            PieceContent::Cached(id, cached) => cached.put(id, self.relay.output()),
+            PieceContent::Message(message) => send(self.relay, message),
+        }
         self.relay.output().hold(piece.share);
     }
 

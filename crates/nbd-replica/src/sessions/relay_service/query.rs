@@ -2,8 +2,7 @@
 
 use std::sync::Arc;
 
-use nbd_front::limits::INLINE_READ_BYTES_MAX;
-use nbd_front::{AttachmentEvent, ByteBudget, BytePermit, QueryData, ReadBuffer};
+use nbd_front::{AttachmentEvent, BufferPool, ByteBudget, BytePermit, QueryData};
 use nbd_model::VolumeId;
 use nbd_relay::{FromLeader, PIECE_BYTES_MAX, RequestFailure};
 use nbd_service::trace::Span;
@@ -11,19 +10,30 @@ use nbd_session::{Query, QueryId};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio_util::task::AbortOnDropHandle;
 
+use super::piece::CachedPiece;
 use crate::group::attachment::InFlightRequest;
 use crate::group::clock;
 use crate::sessions::hosted::HostedShard;
-use crate::sessions::hosted::read::{LocalQuery, QueryError, read_cached};
+use crate::sessions::hosted::read::{CachedRead, LocalQuery, QueryError};
 
 /// Maximum size of one block status extent, in memory and on the wire.
 const EXTENT_BYTES: u64 = 40;
 
+/// Maximum size of a cached piece of a longer read. A relay holds up to 16 pieces besides its
+/// output, and slow callers should not exhaust the budget early.
+const CACHED_PIECE_BYTES_MAX: u64 = 512 << 10;
+
 /// A piece of a reply, with its share of the byte budget.
 #[derive(Debug)]
 pub(super) struct ReplyPiece {
-    pub(super) message: FromLeader,
+    pub(super) content: PieceContent,
     pub(super) share: BytePermit,
+}
+
+#[derive(Debug)]
+pub(super) enum PieceContent {
+    Cached(QueryId, CachedPiece),
+    Message(FromLeader),
 }
 
 /// One query that is being answered.
@@ -33,6 +43,7 @@ pub(super) struct QueryTask {
     pub(super) shard: HostedShard,
     pub(super) volume: VolumeId,
     pub(super) budget: ByteBudget,
+    pub(super) buffers: BufferPool,
     /// Closed when the relay has ended.
     pub(super) pieces: mpsc::Sender<ReplyPiece>,
     /// Notified if this replica has lost leadership.
@@ -57,8 +68,7 @@ impl QueryTask {
         }
     }
 
-    /// Reads cached data on this thread, and other data on the blocking pool. Cached pieces are
-    /// small, so that they stay in the CPU cache until sent and do not delay other tasks.
+    /// Reads cached data on this thread, and other data on the blocking pool.
     async fn answer(&self) -> Result<(), QueryError> {
         let Query::Read { offset, len, holes } = self.query else {
             return self.status().await;
@@ -69,17 +79,16 @@ impl QueryTask {
             // Count the read before sending its last piece.
             let counted = |piece: u64| (at + piece == end).then_some(len);
             if in_memory {
-                let piece = piece_len(at, end, INLINE_READ_BYTES_MAX);
+                let piece = piece_len(at, end, CACHED_PIECE_BYTES_MAX);
                 let Some(share) = self.share(piece).await else { return Ok(()) };
-                let mut data = ReadBuffer::default();
                 let span = self.trace.as_ref().map(|parent| parent.child("cache"));
-                let read = read_cached(&self.shard, self.volume, (at, piece), holes, &mut data);
-                in_memory = read.is_some();
+                let cached = CachedRead::plan(&self.shard, self.volume, at, piece)
+                    .and_then(|read| CachedPiece::read(read, holes, &self.buffers));
+                in_memory = cached.is_some();
                 drop(span);
-                if in_memory {
-                    let ReadBuffer { bytes, runs } = data;
-                    let message = FromLeader::Bytes { id: self.id, bytes: bytes.into(), runs };
-                    if !self.send(message, share, counted(piece)).await {
+                if let Some(cached) = cached {
+                    let content = PieceContent::Cached(self.id, cached);
+                    if !self.send(content, share, counted(piece)).await {
                         return Ok(());
                     }
                     at += piece;
@@ -125,7 +134,7 @@ impl QueryTask {
         };
         let failed = matches!(message, FromLeader::Failed { .. });
         let counted = counted.filter(|_| !failed);
-        Ok(self.send(message, share, counted).await && !failed)
+        Ok(self.send(PieceContent::Message(message), share, counted).await && !failed)
     }
 
     /// Acquires a share of the byte budget. Returns `None` if the relay has ended.
@@ -138,11 +147,11 @@ impl QueryTask {
 
     /// Sends a piece. For the last piece of a read, `counted` is the length of the whole read.
     /// Returns `false` if the relay has ended.
-    async fn send(&self, message: FromLeader, share: BytePermit, counted: Option<u64>) -> bool {
+    async fn send(&self, content: PieceContent, share: BytePermit, counted: Option<u64>) -> bool {
         if let Some(bytes) = counted {
             self.in_flight.read(bytes, clock::now());
         }
-        self.pieces.send(ReplyPiece { message, share }).await.is_ok()
+        self.pieces.send(ReplyPiece { content, share }).await.is_ok()
     }
 }
 

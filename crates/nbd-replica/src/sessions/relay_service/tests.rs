@@ -1,5 +1,6 @@
 //! Sessions that a follower relays to the leader over a real connection.
 
+mod cached_reads;
 mod support;
 
 use std::time::Duration;
@@ -415,6 +416,9 @@ async fn unread_writes_of_an_abandoned_relay_are_dropped() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn frozen_callers_are_disconnected_when_others_need_memory() {
     let leader = Leader::start().await;
+    // Each frozen relay holds 2 MiB, so leave only as much as they will take.
+    let mut held = leader.hold_read_budget();
+    held.truncate(held.len() - 8);
     let mut frozen = Vec::new();
     for session in 0..4 {
         let mut relay = RawRelay::attach(&leader, 100 + session, 1).await;
@@ -437,7 +441,7 @@ async fn frozen_callers_are_disconnected_when_others_need_memory() {
     quick.send_read(1, 0, 1 << 20).await;
     assert_eq!(quick.read_answer(bytes.len()).await, bytes);
     assert!(began.elapsed() < SLOW_CLIENT_TIMEOUT * 4, "{:?}", began.elapsed());
-    drop((frozen, quick));
+    drop((frozen, quick, held));
     leader.stop().await;
 }
 

@@ -129,6 +129,11 @@ impl Leader {
         std::iter::from_fn(|| budget.try_acquire(4096)).collect()
     }
 
+    /// Takes the relays' budget for large pieces of reads, in permits of 1 MiB.
+    pub(super) fn hold_read_budget(&self) -> Vec<BytePermit> {
+        std::iter::from_fn(|| self.relays.shared.query_budget.try_acquire(1 << 20)).collect()
+    }
+
     /// Reads directly from the leader's store.
     pub(super) async fn read(&self, offset: u64, len: u64) -> Vec<u8> {
         let query = Query::Read { offset, len, holes: false };
