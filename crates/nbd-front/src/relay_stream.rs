@@ -17,7 +17,7 @@ use tokio::net::TcpStream;
 
 use crate::limits::INPUT_READ_BYTES;
 use crate::output::Output;
-use crate::{input, socket_end};
+use crate::{input, loopback, socket_end};
 
 /// Idle time before and between TCP keepalive probes. The kernel drops the connection after
 /// `TCP_USER_TIMEOUT` without a response. Busy relays use [`nbd_relay::ALIVE_INTERVAL`].
@@ -88,6 +88,7 @@ impl RelayStream {
 
     fn with_timeout(stream: TcpStream, unacknowledged_max: Duration) -> io::Result<Self> {
         stream.set_nodelay(true)?;
+        loopback::disable_pacing(&stream);
         let socket = SockRef::from(&stream);
         let keepalive = TcpKeepalive::new().with_time(KEEPALIVE).with_interval(KEEPALIVE);
         socket.set_tcp_keepalive(&keepalive)?;

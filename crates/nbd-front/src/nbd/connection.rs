@@ -79,7 +79,7 @@ use crate::output::Output;
 use crate::route::GroupStopped;
 use crate::sessions::{BackendAddress, Meter};
 use crate::shard_client::{SessionClient, SessionError, SessionEvent, Signal};
-use crate::input;
+use crate::{input, loopback};
 
 /// Bytes that one extent of a block status takes, in memory and in the widest reply.
 const STATUS_EXTENT_BYTES: u64 = 40;
@@ -212,6 +212,7 @@ impl Connection {
         let Attached { stream, input, negotiated, client, meter, front } = attached;
         let budget = front.budgets.get(&client.shard().id()).expect("every shard has a budget");
         let budget = budget.clone();
+        loopback::disable_pacing(&stream);
         Self {
             peer_watch: PeerWatch::new(&stream),
             stream,
