@@ -42,6 +42,8 @@ pub struct RelayStream {
     input: BytesMut,
     /// Whether the last frame's body was longer than [`INPUT_READ_BYTES`].
     after_long: bool,
+    /// Whether `input` has grown for a long frame.
+    has_long_buffer: bool,
     output: Output,
 }
 
@@ -100,6 +102,7 @@ impl RelayStream {
             decoder: Decoder::default(),
             input: BytesMut::new(),
             after_long: false,
+            has_long_buffer: false,
             output: Output::default(),
         })
     }
@@ -154,6 +157,7 @@ impl RelayStream {
         // buffer grows. Long frames tend to come in series, so after one, read only the next
         // header.
         let limit = if wanted > INPUT_READ_BYTES {
+            self.has_long_buffer = true;
             missing + HEADER_BYTES
         } else if self.after_long && !self.decoder.is_mid_frame() && missing > 0 {
             missing
@@ -166,6 +170,16 @@ impl RelayStream {
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => Ok(ReceiveStatus::Nothing),
             Err(error) => Err(error),
         }
+    }
+
+    pub(crate) const fn has_long_buffer(&self) -> bool {
+        self.has_long_buffer
+    }
+
+    /// Frees the memory that long frames needed. Received bytes stay.
+    pub(crate) fn shrink_buffer(&mut self) {
+        self.input = BytesMut::from(&self.input[..]);
+        self.has_long_buffer = false;
     }
 
     /// Waits until the socket is readable (if `read`) or can take queued output. Cancel safe.

@@ -32,7 +32,8 @@ const SILENT_INTERVALS_MAX: u32 = 3;
 pub(super) struct RemoteAttachment {
     relay: RelayStream,
     leader: LeaderAddress,
-    /// Ticks every [`ALIVE_INTERVAL`]. Polled only while replies are outstanding.
+    /// Ticks every [`ALIVE_INTERVAL`]. Polled only while replies are outstanding, or while the
+    /// relay has a long buffer to free.
     clock: Interval,
     /// Ticks since the last activity on the socket.
     silent: u32,
@@ -218,7 +219,12 @@ impl RemoteAttachment {
                 self.silent = 0;
                 receive(&mut self.relay, ready?)
             }
-            _ = self.clock.tick(), if expects_reply => {
+            _ = self.clock.tick(), if expects_reply || self.relay.has_long_buffer() => {
+                if !expects_reply {
+                    // No budget covers this buffer, so an idle client must not keep it.
+                    self.relay.shrink_buffer();
+                    return Ok(());
+                }
                 self.silent += 1;
                 if self.silent > SILENT_INTERVALS_MAX { Err(RelayError::Silent) } else { Ok(()) }
             }

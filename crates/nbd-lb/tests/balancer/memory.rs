@@ -1,8 +1,8 @@
 //! Memory use of idle clients.
 
-use nbd_testkit::NbdClient;
+use nbd_testkit::{Cluster, NbdClient};
 
-use crate::support::cluster;
+use crate::support::{cluster, wait_until};
 
 /// Clients, each with a volume of its own.
 const CLIENTS: u64 = 500;
@@ -30,4 +30,21 @@ fn idle_clients_take_little_memory_and_are_served_afterwards() {
     for client in &mut clients {
         assert_eq!(client.read(0, 4096).unwrap(), [1; 4096]);
     }
+}
+
+#[test]
+fn idle_clients_keep_no_buffers_of_large_reads() {
+    const MIB: usize = 1 << 20;
+    // glibc cannot trim the top of other arenas.
+    let cluster = Cluster::builder().environment("MALLOC_ARENA_MAX", "1").start();
+    let balancer = cluster.balancer();
+    let bytes = vec![1; MIB];
+    balancer.connect("volume").unwrap().write(0, &bytes).unwrap();
+    let mut clients: Vec<_> = (0..64).map(|_| balancer.connect("volume").unwrap()).collect();
+    let before = balancer.rss_bytes();
+    for client in &mut clients {
+        assert!(client.read(0, MIB).unwrap() == bytes);
+    }
+    wait_until("the buffers to be freed", || balancer.rss_bytes() < before + (32 << 20));
+    assert!(clients[0].read(0, MIB).unwrap() == bytes);
 }
