@@ -27,7 +27,8 @@ fn probes_answer() {
 
 #[test]
 fn metrics_count_what_happened() {
-    let cluster = Cluster::builder().argument("--checkpoint-log-bytes=1MiB").start();
+    let builder = Cluster::builder().argument("--log-bytes-max=1GiB");
+    let cluster = builder.argument("--checkpoint-log-bytes=1MiB").start();
     let node = cluster.node();
     let mut client = node.connect("counted").unwrap();
     for number in 0..50 {

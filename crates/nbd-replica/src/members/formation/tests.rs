@@ -203,6 +203,7 @@ mod loopback {
                 handle: checkpoints.clone(),
                 damaged: tokio::sync::mpsc::channel(REPAIR_QUEUE_MAX).0,
                 failure: Failure::default(),
+                rank: None,
             };
             checkpointing.spawn(&"node".parse().unwrap()).unwrap();
             let (peers, stop) = (Arc::new(AdminPeers::default()), CancellationToken::new());

@@ -121,6 +121,7 @@ impl Node {
             handle: checkpoints.clone(),
             damaged: sender.clone(),
             failure: failure.clone(),
+            rank: None,
         };
         let checkpointing = checkpointing.spawn(&"node".parse().unwrap()).unwrap();
         Self {
