@@ -11,6 +11,7 @@ mod commands;
 mod data;
 mod holes;
 mod level;
+mod long_log;
 mod release;
 mod report;
 mod rolling;
