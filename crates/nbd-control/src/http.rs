@@ -11,6 +11,7 @@ mod input;
 mod nodes;
 mod operations;
 mod problem;
+mod reference;
 mod sessions;
 mod shards;
 mod summary;
@@ -34,7 +35,6 @@ use tokio::sync::Semaphore;
 use tokio::time::Instant;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
-use utoipa_swagger_ui::SwaggerUi;
 
 use self::problem::ErrorResponse;
 use crate::cluster::Cluster;
@@ -143,13 +143,12 @@ pub(crate) fn router(api: Arc<Api>, readiness: Readiness, metrics: PrometheusHan
         .nest(nbd_api::PREFIX, resources())
         .split_for_parts();
     let document = document::finish(&document);
-    let ui = SwaggerUi::new("/docs").config(utoipa_swagger_ui::Config::from("/openapi.json"));
     resources
         .route("/", get(async || Redirect::temporary("/docs/")))
         .route("/health", get(summary::health))
         .route("/openapi.json", get(async move || Json(document)))
         .with_state(Arc::clone(&api))
-        .merge(ui)
+        .merge(reference::router())
         .merge(probes(readiness, metrics))
         .fallback(unknown_path)
         .method_not_allowed_fallback(other_method)

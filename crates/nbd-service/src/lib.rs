@@ -49,7 +49,6 @@ pub mod program;
 pub mod recent_log;
 pub mod shutdown;
 pub mod stderr;
-pub mod tasks;
 pub mod telemetry;
 pub mod trace;
 pub mod units;
@@ -62,6 +61,7 @@ pub use cluster::{
 pub use exit::Failure;
 pub use format_level::format_level_max;
 pub use health::{Readiness, ReadyLatch};
+pub use nbd_tasks as tasks;
 pub use shutdown::Shutdown;
 pub use telemetry::LogFormat;
 pub use units::{ByteSize, HumanDuration};

@@ -30,6 +30,7 @@ mod socket_diag;
 use std::future::Future;
 use std::io;
 use std::mem::MaybeUninit;
+use std::pin::{Pin, pin};
 use std::time::Duration;
 
 use bytes::{Buf, BytesMut};
@@ -86,7 +87,7 @@ pub const UNSENT_BYTES_MAX: usize = PIPE_BYTES;
 ///
 /// # Errors
 /// A connection fails, no pipe can be created, or either peer stops responding.
-pub async fn forward<Up: Fn(u64), Down: Fn(u64)>(
+pub async fn forward<Up: Fn(u64) + Sync, Down: Fn(u64) + Sync>(
     client: &TcpStream,
     server: &TcpStream,
     input: BytesMut,
@@ -106,14 +107,43 @@ pub async fn forward<Up: Fn(u64), Down: Fn(u64)>(
 /// # Errors
 /// A connection fails, no pipe can be created, either peer stops responding, or the client left
 /// while forwarding was interrupted.
-pub async fn forward_until<Up: Fn(u64), Down: Fn(u64)>(
+pub async fn forward_until<Up: Fn(u64) + Sync, Down: Fn(u64) + Sync>(
     client: &TcpStream,
     server: &TcpStream,
     unsent: Unsent,
     pipes: &Pipes,
     stop: &CancellationToken,
     moved: ByteCounters<Up, Down>,
-    interrupt: impl Future<Output = ()>,
+    interrupt: impl Future<Output = ()> + Send,
+) -> io::Result<Option<Unsent>> {
+    let moved = ByteCounters::<Counter<'_>, Counter<'_>> { up: &moved.up, down: &moved.down };
+    forward_boxed(client, server, unsent, pipes, stop, moved, pin!(interrupt)).await
+}
+
+type Counter<'a> = &'a (dyn Fn(u64) + Sync);
+type Interrupt<'a> = Pin<&'a mut (dyn Future<Output = ()> + Send)>;
+
+/// The box makes this crate compile the loops of forwarding. The caller may be unoptimized.
+fn forward_boxed<'a>(
+    client: &'a TcpStream,
+    server: &'a TcpStream,
+    unsent: Unsent,
+    pipes: &'a Pipes,
+    stop: &'a CancellationToken,
+    moved: ByteCounters<Counter<'a>, Counter<'a>>,
+    interrupt: Interrupt<'a>,
+) -> Pin<Box<dyn Future<Output = io::Result<Option<Unsent>>> + Send + 'a>> {
+    Box::pin(forward_both(client, server, unsent, pipes, stop, moved, interrupt))
+}
+
+async fn forward_both(
+    client: &TcpStream,
+    server: &TcpStream,
+    unsent: Unsent,
+    pipes: &Pipes,
+    stop: &CancellationToken,
+    moved: ByteCounters<Counter<'_>, Counter<'_>>,
+    interrupt: Interrupt<'_>,
 ) -> io::Result<Option<Unsent>> {
     SockRef::from(server).set_linger(Some(Duration::ZERO))?;
     if has_left_old_bytes(client, &unsent)? {
@@ -239,7 +269,8 @@ pub fn set_options(stream: &TcpStream) -> io::Result<()> {
 
 #[cfg(test)]
 mod tests {
-    use std::cell::Cell;
+    use std::sync::atomic::AtomicU64;
+    use std::sync::atomic::Ordering::Relaxed;
     use std::time::Instant;
 
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -260,10 +291,10 @@ mod tests {
     async fn a_half_close_leaves_the_other_direction_open() {
         let ((mut client, near), (far, mut server)) = (pair().await, pair().await);
         let (pipes, stop) = (Pipes::default(), CancellationToken::new());
-        let (up, down) = (Cell::new(0), Cell::new(0));
+        let (up, down) = (AtomicU64::new(0), AtomicU64::new(0));
         let moved = ByteCounters {
-            up: |bytes| up.set(up.get() + bytes),
-            down: |bytes| down.set(down.get() + bytes),
+            up: |bytes| _ = up.fetch_add(bytes, Relaxed),
+            down: |bytes| _ = down.fetch_add(bytes, Relaxed),
         };
         let forwarded = forward(&near, &far, BytesMut::from("first "), &pipes, &stop, moved);
         let talk = async {
@@ -280,7 +311,7 @@ mod tests {
         };
         let (forwarded, ()) = tokio::join!(forwarded, talk);
         forwarded.unwrap();
-        assert_eq!((up.get(), down.get()), (12, 9));
+        assert_eq!((up.load(Relaxed), down.load(Relaxed)), (12, 9));
     }
 
     /// Sends until all buffers on the way are full.
@@ -341,12 +372,15 @@ mod tests {
     async fn interrupted(near: &TcpStream, far: &TcpStream, unsent: Unsent) -> Unsent {
         let (pipes, stop) = (Pipes::default(), CancellationToken::new());
         // Count idle polls instead of time, so that all other tasks have run in between.
-        let idle_polls = Cell::new(0);
-        let moved = ByteCounters { up: |_| idle_polls.set(0), down: |_| idle_polls.set(0) };
+        let idle_polls = AtomicU64::new(0);
+        let moved = ByteCounters {
+            up: |_| idle_polls.store(0, Relaxed),
+            down: |_| idle_polls.store(0, Relaxed),
+        };
         let interrupt = async {
-            while idle_polls.get() < 20 {
+            while idle_polls.load(Relaxed) < 20 {
                 tokio::time::sleep(Duration::from_millis(5)).await;
-                idle_polls.set(idle_polls.get() + 1);
+                idle_polls.fetch_add(1, Relaxed);
             }
         };
         let left = forward_until(near, far, unsent, &pipes, &stop, moved, interrupt).await;

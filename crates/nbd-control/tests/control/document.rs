@@ -165,11 +165,22 @@ fn the_reference_uses_no_external_assets() {
     let page = fixture.get("/docs/");
     assert_eq!(page.status, 200, "{page:?}");
     assert!(!page.body.contains("https://") && !page.body.contains("http://"), "{}", page.body);
-    for asset in ["swagger-ui-bundle.js", "swagger-ui.css"] {
+    for (asset, content_type) in [
+        ("swagger-ui-bundle.js", "text/javascript"),
+        ("swagger-ui-standalone-preset.js", "text/javascript"),
+        ("swagger-ui.css", "text/css"),
+        ("favicon-32x32.png", "image/png"),
+    ] {
         assert!(page.body.contains(asset), "{}", page.body);
         let head = fixture.send("HEAD", &format!("/docs/{asset}"), &[], "");
-        assert_eq!(head.status, 200, "{asset}");
+        assert_eq!((head.status, head.header("content-type")), (200, Some(content_type)));
+    }
+    assert!(fixture.get("/docs/swagger-ui.css").body.contains(".swagger-ui"));
+    assert_eq!(fixture.get("/docs").header("location"), Some("/docs/"));
+    for outside in ["/docs/../package.json", "/docs/package.json", "/docs/%ff"] {
+        assert!(matches!(fixture.get(outside).status, 400 | 404), "{outside}");
     }
     let start = fixture.get("/docs/swagger-initializer.js");
     assert!(start.body.contains("/openapi.json"), "{}", start.body);
+    assert!(start.body.contains("validatorUrl: null"), "{}", start.body);
 }

@@ -3,6 +3,9 @@
 //! `tokio::spawn` and `JoinSet` are generic over the future and its result. Each use compiles
 //! thousands of lines. The functions here box both, so that all tasks share one copy. A task costs
 //! up to three more small allocations.
+//!
+//! Services use this crate as `nbd_service::tasks`. It is separate, because the profile `release`
+//! optimizes this code, but not `nbd-service`.
 
 use std::any::Any;
 use std::fmt;
@@ -27,8 +30,9 @@ pub fn spawn<T: Send + 'static>(future: impl Future<Output = T> + Send + 'static
     Task { handle: spawn_any(erase(Box::pin(future))), result: PhantomData }
 }
 
-/// Like `tokio::task::spawn_blocking`. Services call [`crate::workers::spawn_blocking`].
-pub(crate) fn spawn_on_pool<T: Send + 'static>(work: Box<dyn FnOnce() -> T + Send>) -> Task<T> {
+/// Like `tokio::task::spawn_blocking`. Services call `nbd_service::workers::spawn_blocking`, which
+/// also works in simulations.
+pub fn spawn_on_pool<T: Send + 'static>(work: Box<dyn FnOnce() -> T + Send>) -> Task<T> {
     Task { handle: spawn_any_on_pool(Box::new(|| Box::new(work()))), result: PhantomData }
 }
 
