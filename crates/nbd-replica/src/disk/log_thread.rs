@@ -1,7 +1,7 @@
 //! The log thread, which is the only writer of the node's log.
 //!
 //! The thread combines the queued writes of all groups into one durable write (group commit), then
-//! sends the acknowledgements of followers and notifies each group.
+//! notifies each group and sends the acknowledgements of followers.
 //!
 //! If the log fills faster than checkpoints free it, the thread pauses between writes. The pause
 //! grows with the log, so that writers slow down gradually instead of stalling.
@@ -208,7 +208,7 @@ impl LogThread {
     ) -> Option<bool> {
         let started = jobs.iter().any(|job| !job.traced.is_empty()).then(Instant::now);
         self.times.begin(began);
-        let mut written = match write_prefix(&mut self.writer, append, jobs) {
+        let written = match write_prefix(&mut self.writer, append, jobs) {
             Ok(written) => written,
             Err(error) => {
                 self.failure.set(format!("cannot write the log: {error}"));
@@ -219,12 +219,7 @@ impl LogThread {
         let bytes = || written.iter().map(|(job, _)| job.write.data_bytes()).sum();
         self.times.end(began, now, &bytes);
         let batch = started.map(|started| (started, bytes(), written.len()));
-        // The acknowledgements of all jobs share one write to each leader's socket.
-        nbd_rpc::run_inline(&mut || {
-            for (job, _) in &mut written {
-                job.transport.send(job.shard, job.replica, std::mem::take(&mut job.write.acks));
-            }
-        });
+        let mut acks = Vec::with_capacity(written.len());
         for (job, persisted) in written {
             self.metrics.append(now.saturating_duration_since(job.queued_at));
             // A stopped group needs no reply. A running group never waits for this thread, so this
@@ -235,7 +230,15 @@ impl LogThread {
             {
                 trace::written(job.traced, (started, now), bytes, jobs);
             }
+            acks.push((job.transport, job.shard, job.replica, job.write.acks));
         }
+        // The acknowledgements leave last, so that each group has its result before the leader's
+        // next message arrives. They share one write to each leader's socket.
+        nbd_rpc::run_inline(&mut || {
+            for (transport, shard, replica, messages) in acks.drain(..) {
+                transport.send(shard, replica, messages);
+            }
+        });
         Some(wrote)
     }
 

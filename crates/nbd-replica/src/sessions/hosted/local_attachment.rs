@@ -161,8 +161,24 @@ impl HostedAttachment {
 
     /// Proposes a mutation whose space is reserved.
     pub(crate) async fn propose(&self, reserved: ReservedMutation) -> Result<(), GroupStopped> {
+        if self.refuse_if_damaged(reserved.seq, &reserved.command) {
+            return Ok(());
+        }
         let bytes = written_bytes(&header_of(&reserved.command));
         self.propose_reserved(bytes, reserved).await
+    }
+
+    /// Verifies a mutation that may have waited in memory for a long time. No follower would store
+    /// a damaged entry, so the entry would block the shard.
+    fn refuse_if_damaged(&self, seq: u64, command: &Bytes) -> bool {
+        let is_damaged = !is_intact(command);
+        if is_damaged {
+            error!(volume = self.volume.0, "a write was damaged in memory, and fails");
+            // A dropped attachment needs no reply.
+            let _ =
+                self.answers.try_send(AttachmentEvent::Refused { seq, failed: RequestFailure::Io });
+        }
+        is_damaged
     }
 
     async fn propose_reserved(
@@ -187,13 +203,8 @@ impl LocalAttachment for HostedAttachment {
         trace: Option<Context>,
     ) -> BoxFuture<'_, Result<(), GroupStopped>> {
         let header = header_of(&command);
-        // A relay verifies its mutations. This one may have waited in memory for a long time. No
-        // follower would store a damaged entry, so it would block the shard.
-        if !is_intact(&command) {
-            error!(volume = self.volume.0, "a write was damaged in memory, and fails");
-            let refused = AttachmentEvent::Refused { seq: header.seq, failed: RequestFailure::Io };
-            // A dropped attachment needs no reply.
-            let _ = self.answers.try_send(refused);
+        // A relay verifies its mutations when they arrive.
+        if self.refuse_if_damaged(header.seq, &command) {
             return Box::pin(std::future::ready(Ok(())));
         }
         let trace = trace.and_then(|parent| self.mutation_span(parent, Kind::Internal));
