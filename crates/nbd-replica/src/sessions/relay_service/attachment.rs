@@ -247,14 +247,18 @@ impl<'a> RelayAttachment<'a> {
             while let Ok(answered) = self.answers.try_recv() {
                 self.answer(answered).await?;
             }
-            let more = self.take_input().await?;
+            let mut more = self.take_input().await?;
+            let held_back = !self.has_output_capacity();
             self.relay.try_send()?;
+            // Held-back requests may already be buffered, and no socket event would announce them.
+            more |= held_back && self.has_output_capacity();
             if more {
                 // Let other tasks on this worker run between two bursts of one caller.
                 tokio::task::yield_now().await;
             }
             let has_output_capacity = self.has_output_capacity();
-            let reads = has_output_capacity && matches!(self.input, InputState::Ready);
+            // Buffered requests come first, so that a fast caller cannot make the input grow.
+            let reads = has_output_capacity && !more && matches!(self.input, InputState::Ready);
             let has_unanswered =
                 self.unanswered > 0 || self.query_permits.available_permits() < QUERIES_MAX;
             tokio::select! {

@@ -1,5 +1,6 @@
 //! Reads cached pieces of a relayed read, and queues them without a second pass over their bytes.
 
+use bytes::BytesMut;
 use nbd_front::{BufferPool, Output, PooledBuffer};
 use nbd_relay::{Run, put_bytes, put_bytes_prefix};
 use nbd_session::QueryId;
@@ -28,8 +29,11 @@ impl CachedPiece {
     pub(super) fn put(self, id: QueryId, output: &mut Output) {
         let Self { buffer, runs, crc } = self;
         if runs.iter().any(|run| run.is_zero) {
-            // A queued buffer with holes would hold more memory than the output counts.
-            return put_bytes(output.buffer(), id, buffer.as_ref(), &runs, crc);
+            // A queued buffer with holes would hold more memory than the output counts. The
+            // output's own buffer would keep its size after the reply.
+            let mut frame = BytesMut::new();
+            put_bytes(&mut frame, id, buffer.as_ref(), &runs, crc);
+            return output.push(frame.freeze());
         }
         put_bytes_prefix(output.buffer(), id, &runs, crc);
         output.push(buffer.freeze());
