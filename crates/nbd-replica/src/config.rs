@@ -1,7 +1,5 @@
 //! Settings of a replica process. They are validated before any socket opens, and never change.
 
-mod log_size;
-
 use std::fmt;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -11,10 +9,6 @@ use nbd_front::{InvalidDefaultSize, check_default_size};
 use nbd_model::{FormatLevel, NodeName, ShardId};
 use nbd_service::trace::{self, InvalidTrace};
 use nbd_service::{ByteSize, ClusterConfig, HumanDuration, LiveCluster, LogFormat, NodeAddresses};
-
-use self::log_size::AUTO_LOG_BYTES_MIN;
-pub use self::log_size::AutoSize;
-pub(crate) use self::log_size::DiskSpace;
 
 /// Command line of `nbd-replica`. Environment variables can replace the flags.
 #[derive(Debug, Clone, Parser)]
@@ -74,18 +68,16 @@ pub struct Tuning {
     pub log_segment_bytes: ByteSize,
 
     /// Maximum size of the log. Writers are slowed down above 60 % of it. At least 4 segments.
-    /// `auto` is 1/32 of the file system, from 1GiB to 4GiB, and less if the disk is nearly full.
-    #[arg(long, env = "NBD_LOG_BYTES_MAX", default_value = "auto", value_name = "SIZE")]
-    pub log_bytes_max: AutoSize,
+    #[arg(long, env = "NBD_LOG_BYTES_MAX", default_value = "1GiB", value_name = "SIZE")]
+    pub log_bytes_max: ByteSize,
 
     /// Bytes of recent log data kept in memory for reads and checkpoints.
     #[arg(long, env = "NBD_LOG_CACHE_BYTES", default_value = "48MiB", value_name = "SIZE")]
     pub log_cache_bytes: ByteSize,
 
     /// Run a checkpoint after this much new log data. At most half of the maximum log size.
-    /// `auto` is 3/8 of that size, or 256MiB of large writes, and lets the replicas take turns.
-    #[arg(long, env = "NBD_CHECKPOINT_LOG_BYTES", default_value = "auto", value_name = "SIZE")]
-    pub checkpoint_log_bytes: AutoSize,
+    #[arg(long, env = "NBD_CHECKPOINT_LOG_BYTES", default_value = "256MiB", value_name = "SIZE")]
+    pub checkpoint_log_bytes: ByteSize,
 
     /// Space to keep free on the file system. Writes that would allocate this space are refused.
     #[arg(long, env = "NBD_SPACE_RESERVE", default_value = "256MiB", value_name = "SIZE")]
@@ -143,23 +135,7 @@ impl Tuning {
     /// Size limit of the final pass of a resync. The limit leaves the log enough space for client
     /// writes during the pass.
     pub(crate) const fn pass_bytes_max(&self) -> u64 {
-        self.least_log_bytes_max().bytes() / 16
-    }
-
-    /// The log limit that holds on every disk.
-    const fn least_log_bytes_max(&self) -> ByteSize {
-        match self.log_bytes_max {
-            AutoSize::Auto => ByteSize::new(AUTO_LOG_BYTES_MIN),
-            AutoSize::Fixed(size) => size,
-        }
-    }
-
-    /// The log limit on `disk`, and the bytes of log between two checkpoints.
-    pub(crate) fn log_sizes(&self, disk: DiskSpace) -> (u64, u64) {
-        let auto = || log_size::log_bytes_max(disk, self.log_segment_bytes.bytes());
-        let limit = self.log_bytes_max.fixed().map_or_else(auto, ByteSize::bytes);
-        let interval = self.checkpoint_log_bytes.fixed().map(ByteSize::bytes);
-        (limit, interval.unwrap_or_else(|| log_size::checkpoint_log_bytes(limit)))
+        self.log_bytes_max.bytes() / 16
     }
 
     /// Returns the flags that pass these settings to another process. Omits default values.
@@ -317,14 +293,6 @@ impl Config {
         })
     }
 
-    /// The node's position among the replicas of its first shard, by which the replicas take turns
-    /// with their checkpoints. `None` if the operator has set their interval.
-    pub(crate) fn checkpoint_rank(&self) -> Option<u64> {
-        let replicas = self.cluster.replicas(*self.shards.first()?);
-        let rank = replicas.iter().position(|node| *node == self.node)?;
-        (self.tuning.checkpoint_log_bytes == AutoSize::Auto).then_some(rank as u64)
-    }
-
     /// Makes the service follow the reloads of `live`, which must start with the same cluster.
     #[must_use]
     pub(crate) fn with_reloads(self, live: LiveCluster) -> Self {
@@ -397,17 +365,13 @@ fn check_sizes(tuning: &Tuning) -> Result<(), InvalidConfig> {
         let name = "--log-segment-bytes";
         return Err(InvalidConfig::OutOfRange { name, value: segment, allowed });
     }
-    let log = tuning.least_log_bytes_max();
+    let log = tuning.log_bytes_max;
     in_range("--log-bytes-max", log, 4 * segment.bytes(), 1 << 40, "4 segments to 1TiB")?;
     let cache = tuning.log_cache_bytes;
     in_range("--log-cache-bytes", cache, MIB, 1 << 40, "1MiB to 1TiB")?;
-    if let AutoSize::Fixed(checkpoint) = tuning.checkpoint_log_bytes {
-        let allowed = match tuning.log_bytes_max {
-            AutoSize::Auto => "1MiB to 512MiB, or to half of --log-bytes-max if that is a size",
-            AutoSize::Fixed(_) => "1MiB to half of --log-bytes-max",
-        };
-        in_range("--checkpoint-log-bytes", checkpoint, MIB, log.bytes() / 2, allowed)?;
-    }
+    let checkpoint = tuning.checkpoint_log_bytes;
+    let half = log.bytes() / 2;
+    in_range("--checkpoint-log-bytes", checkpoint, MIB, half, "1MiB to half of --log-bytes-max")?;
     let resync = tuning.resync_bytes_per_second;
     in_range("--resync-bytes-per-second", resync, MIB, u64::MAX, "at least 1MiB")
 }
@@ -515,24 +479,9 @@ mod tests {
     }
 
     #[test]
-    fn sizes_of_the_operator_replace_the_automatic_ones() {
-        let disk = DiskSpace { size: 1 << 40, available: 1 << 40, log_files: 0 };
-        for (flags, mib, rank) in [
-            (&[][..], (4096, 1536), Some(0)),
-            (&["--log-bytes-max=auto", "--checkpoint-log-bytes=8MiB"], (4096, 8), None),
-            (&["--log-bytes-max=512MiB"], (512, 192), Some(0)),
-            (&["--log-bytes-max=16GiB", "--checkpoint-log-bytes=8GiB"], (16_384, 8192), None),
-        ] {
-            let config = config(ONE, "a", Tuning::parse_from(["x"].iter().chain(flags))).unwrap();
-            let (limit, interval) = config.tuning.log_sizes(disk);
-            assert_eq!(((limit >> 20, interval >> 20), config.checkpoint_rank()), (mib, rank));
-        }
-    }
-
-    #[test]
     fn out_of_range_settings_are_rejected() {
         let mut tuning = Tuning::defaults();
-        tuning.log_bytes_max = ByteSize::new(128 << 20).into();
+        tuning.log_bytes_max = ByteSize::new(128 << 20);
         let error = config(ONE, "a", tuning).unwrap_err();
         assert!(error.to_string().starts_with("--log-bytes-max is 128MiB"), "{error}");
         let mut tuning = Tuning::defaults();

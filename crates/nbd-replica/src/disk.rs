@@ -3,8 +3,5 @@
 pub(crate) mod checkpoint_thread;
 pub(crate) mod failure;
 pub(crate) mod log_thread;
-mod pacer;
-mod prefill;
-mod schedule;
 pub(crate) mod space;
 pub(crate) mod write_times;

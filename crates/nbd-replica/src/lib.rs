@@ -45,5 +45,5 @@ mod sessions;
 pub mod transport;
 
 pub use app::{Replica, StartError};
-pub use config::{Args, AutoSize, Config, InvalidConfig, Tuning};
+pub use config::{Args, Config, InvalidConfig, Tuning};
 pub use disk::failure::Failure;

@@ -29,9 +29,7 @@ pub fn on_one_thread(poll_disk: PollDisk) {
     SIMULATED_DISK.get_or_init(|| poll_disk);
 }
 
-/// Whether this process is a simulation, in which a worker that blocks stops everything else.
-#[must_use]
-pub fn is_on_one_thread() -> bool {
+fn is_on_one_thread() -> bool {
     SIMULATED_DISK.get().is_some()
 }
 

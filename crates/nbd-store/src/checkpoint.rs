@@ -23,8 +23,6 @@
 //! with the old applied index. This frees the retired slots for the remaining work. Such an
 //! intermediate state is safe, because replaying the log rewrites every changed block.
 //!
-//! Step 4 works in batches. The caller chooses their size, and can wait between them ([`Pace`]).
-//!
 //! # Invariants
 //!
 //! - Data of the last durable transaction is overwritten only by blocks whose whole new content is
@@ -37,8 +35,6 @@
 mod allocate;
 mod batch;
 mod error;
-mod fetch;
-mod pace;
 mod prepare;
 mod receive;
 mod reclaim;
@@ -51,8 +47,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use nbd_log::io::Disk;
-use nbd_log::log::{HardStates, LogPosition, LogReader, SegmentPool};
-use nbd_model::limits::{BLOCK_BYTES, to_usize};
+use nbd_log::log::{HardStates, LogReader, SegmentPool};
+use nbd_model::limits::BLOCK_BYTES;
 use nbd_model::{FormatLevel, LogIndex, ShardId};
 use redb::WriteTransaction;
 
@@ -60,8 +56,6 @@ use self::allocate::PlacementResult;
 use self::batch::Batch;
 use self::error::data_error;
 pub use self::error::{CheckpointError, FormError, ReceiveError};
-use self::fetch::ReadAhead;
-pub use self::pace::{Pace, PacePlan, Progress, Speed, Unpaced};
 use self::receive::ResyncState;
 use self::work::{WorkItem, WorkList};
 use crate::chunk::Base;
@@ -71,10 +65,7 @@ use crate::chunk::record::ShardRecord;
 use crate::chunk::slots::SlotMap;
 use crate::dirty::DirtyLog;
 use crate::fault::Faults;
-use crate::limits::{
-    CHANGES_PER_TRANSACTION_MAX, META_BYTES_PER_CHANGE, META_HEADROOM_BYTES_MIN,
-    PENDING_CHUNKS_MAX, READ_AHEAD_BLOCKS_MIN, READ_AHEAD_BYTES,
-};
+use crate::limits::{CHANGES_PER_TRANSACTION_MAX, META_BYTES_PER_CHANGE, META_HEADROOM_BYTES_MIN};
 use crate::members::Members;
 use crate::recovery::newer_vote;
 use crate::shard::Shard;
@@ -128,24 +119,11 @@ impl CheckpointGauge {
         self.dirty.bytes()
     }
 
-    /// The part of [`Self::dirty_log_bytes`] that writes of a whole chunk or more have filled.
-    #[must_use]
-    pub fn large_write_bytes(&self) -> u64 {
-        self.dirty.large_write_bytes()
-    }
-
-    /// Bytes of log after which a checkpoint is due.
-    #[must_use]
-    pub const fn interval_bytes(&self) -> u64 {
-        self.log_bytes
-    }
-
     /// Whether a checkpoint is due, because of the size of the log or the number of changed chunks.
     /// Each changed chunk takes a few hundred bytes of memory.
     #[must_use]
     pub fn should_run(&self) -> bool {
-        let pending_max = (self.log_bytes / 512).min(PENDING_CHUNKS_MAX);
-        self.dirty_log_bytes() >= self.log_bytes || self.space.pending() >= pending_max
+        self.dirty_log_bytes() >= self.log_bytes || self.space.pending() >= self.log_bytes / 512
     }
 }
 
@@ -229,27 +207,6 @@ impl TransactionState {
     }
 }
 
-/// Reports the steps of a checkpoint to its [`Pace`].
-struct Steps<'a> {
-    pace: &'a mut dyn Pace,
-    progress: Progress,
-}
-
-impl Steps<'_> {
-    /// The speed of the next step.
-    fn speed(&self) -> Result<Speed, CheckpointError> {
-        match self.pace.speed() {
-            Speed::Halt => Err(CheckpointError::Interrupted),
-            speed => Ok(speed),
-        }
-    }
-
-    fn finished(&mut self, blocks: u64) {
-        self.progress.done += blocks;
-        self.pace.stepped(self.progress);
-    }
-}
-
 impl Checkpointer {
     pub(crate) fn new(parts: CheckpointerParts) -> Self {
         let CheckpointerParts {
@@ -316,26 +273,29 @@ impl Checkpointer {
     /// # Errors
     /// [`CheckpointError::NoSpace`] leaves the store usable. Other errors are fatal.
     pub fn run(&mut self) -> Result<CheckpointReport, CheckpointError> {
-        self.run_with_policy(PartialDamagePolicy::Accept, &mut Unpaced(|_| ()))
+        self.run_paced(&mut |_| ())
     }
 
-    /// Plans a checkpoint that begins now, and ends when the log has grown by `growth_bytes`.
-    #[must_use]
-    pub fn pace_plan(&self, growth_bytes: u64) -> PacePlan {
-        let (segments, start) = (Arc::clone(&self.segments), self.segments.next_position());
-        PacePlan { segments, start, growth_bytes, faults: self.faults }
-    }
-
-    /// Like [`Checkpointer::run`], at the speed that `pace` sets, and with a policy for partly
-    /// overwritten damaged blocks.
+    /// Like [`Checkpointer::run`], but calls `pace` after each batch with the number of bytes
+    /// written. `pace` may sleep.
     ///
     /// # Errors
-    /// The errors of [`Checkpointer::run`]. [`CheckpointError::Damaged`] and
-    /// [`CheckpointError::Interrupted`] are not fatal.
+    /// As [`Checkpointer::run`].
+    pub fn run_paced(
+        &mut self,
+        pace: &mut dyn FnMut(u64),
+    ) -> Result<CheckpointReport, CheckpointError> {
+        self.run_with_policy(PartialDamagePolicy::Accept, pace)
+    }
+
+    /// Like [`Checkpointer::run_paced`], with a policy for partly overwritten damaged blocks.
+    ///
+    /// # Errors
+    /// The errors of [`Checkpointer::run`], and [`CheckpointError::Damaged`], which is not fatal.
     pub fn run_with_policy(
         &mut self,
         partly_damaged: PartialDamagePolicy,
-        pace: &mut dyn Pace,
+        pace: &mut dyn FnMut(u64),
     ) -> Result<CheckpointReport, CheckpointError> {
         let covered = self.gauge.dirty.covered();
         let result = self.attempt(|this| this.try_run(partly_damaged, pace));
@@ -376,7 +336,7 @@ impl Checkpointer {
     fn try_run(
         &mut self,
         partly_damaged: PartialDamagePolicy,
-        pace: &mut dyn Pace,
+        pace: &mut dyn FnMut(u64),
     ) -> Result<CheckpointReport, CheckpointError> {
         let freeze = self.freeze();
         let mut report = CheckpointReport::default();
@@ -407,7 +367,6 @@ impl Checkpointer {
         let space = &self.gauge.space;
         let mut shards = Vec::new();
         self.gauge.dirty.start(self.gauge.dirty.newest());
-        self.gauge.dirty.reset_large_writes();
         space.set_cleared(false);
         for shard in &self.shards {
             let mut state = shard.state.write();
@@ -472,21 +431,20 @@ impl Checkpointer {
         &mut self,
         freeze: &Freeze,
         partly_damaged: PartialDamagePolicy,
-        pace: &mut dyn Pace,
+        pace: &mut dyn FnMut(u64),
         report: &mut CheckpointReport,
     ) -> Result<HardStates, CheckpointError> {
         let frozen: Vec<&FrozenState> = freeze.shards.iter().map(|(_, frozen)| &**frozen).collect();
-        let mut steps = self.read_ahead(&frozen, pace)?;
         let mut work = WorkList::new(work::all(&frozen));
         // Work that found no slot is retried, but only if this pass retired a slot.
         let (mut deferred, mut any_retired) = (Vec::new(), false);
         loop {
             let txn = self.base.database().write()?;
             let mut progress = TransactionState {
-                changes_max: self.changes_max()?.min(steps.speed()?.changes_max()),
+                changes_max: self.changes_max()?,
                 ..TransactionState::default()
             };
-            self.place_all(&txn, &mut work, &mut deferred, &mut progress, &mut steps, report)?;
+            self.place_all(&txn, &mut work, &mut deferred, &mut progress, pace, report)?;
             // If no other replica can restore the chunk, keeping the log would only fill it.
             let restorable =
                 progress.partly_damaged_shards.iter().any(|id| freeze.has_other_members(*id));
@@ -524,29 +482,6 @@ impl Checkpointer {
         }
     }
 
-    /// Estimates the work, and loads the scattered blocks of the log into the page cache.
-    fn read_ahead<'a>(
-        &self,
-        frozen: &[&FrozenState],
-        pace: &'a mut dyn Pace,
-    ) -> Result<Steps<'a>, CheckpointError> {
-        let overlays: Vec<_> = frozen.iter().map(|frozen| &frozen.overlay).collect();
-        let ReadAhead { ranges, blocks } =
-            ReadAhead::plan(&overlays, self.segments.segment_bytes());
-        let range_work = u64::from(READ_AHEAD_BLOCKS_MIN);
-        let total = blocks + ranges.len() as u64 * range_work;
-        let mut steps = Steps { pace, progress: Progress { done: 0, total } };
-        let mut scratch = vec![0; to_usize(READ_AHEAD_BYTES)];
-        for range in ranges {
-            steps.speed()?;
-            let out = &mut scratch[..to_usize(range.end - range.start)];
-            // The batch that needs a block reads it again, and handles its errors.
-            _ = self.log.read(LogPosition(range.start), out);
-            steps.finished(range_work);
-        }
-        Ok(steps)
-    }
-
     /// Step 4 for one transaction.
     fn place_all<'a>(
         &mut self,
@@ -554,13 +489,12 @@ impl Checkpointer {
         work: &mut WorkList<'a>,
         deferred: &mut Vec<WorkItem<'a>>,
         progress: &mut TransactionState,
-        steps: &mut Steps<'_>,
+        pace: &mut dyn FnMut(u64),
         report: &mut CheckpointReport,
     ) -> Result<(), CheckpointError> {
         while !work.is_empty() && progress.has_capacity() {
-            let speed = steps.speed()?;
             let mut table = database::chunk_table(txn)?;
-            while self.batch.has_capacity(speed)
+            while self.batch.has_capacity()
                 && progress.has_capacity()
                 && let Some(item) = work.next()
             {
@@ -571,20 +505,20 @@ impl Checkpointer {
                     PlacementResult::OutOfSlots => deferred.push(item),
                 }
             }
-            let segment_bytes = self.segments.segment_bytes();
-            let written = self.batch.write(&self.base, &self.log, segment_bytes, speed)?;
+            let written = self.batch.write(&self.base, &self.log)?;
             for (key, meta) in written.chunks {
                 database::put_chunk(&mut table, key, Some(&meta))?;
                 progress.changed.push((key, Some(meta)));
                 report.chunks += 1;
             }
+            let bytes = written.blocks * BLOCK_BYTES;
             report.blocks += written.blocks;
-            report.bytes += written.blocks * BLOCK_BYTES;
+            report.bytes += bytes;
             report.corrupt_blocks += written.corrupt_blocks;
             report.damaged.extend(written.damaged);
             progress.partly_damaged_shards.extend(written.partly_damaged_shards);
             self.close(table);
-            steps.finished(written.blocks);
+            pace(bytes);
         }
         Ok(())
     }

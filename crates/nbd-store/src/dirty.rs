@@ -10,29 +10,12 @@ use nbd_log::log::LogPosition;
 pub(crate) struct DirtyLog {
     newest: AtomicU64,
     frozen: AtomicU64,
-    /// Bytes of large writes since the last freeze.
-    large_writes: AtomicU64,
 }
 
 impl DirtyLog {
     /// Records that the log is applied up to `position`.
     pub(crate) fn advance(&self, position: LogPosition) {
         self.newest.fetch_max(position.0, Ordering::Relaxed);
-    }
-
-    /// Counts the bytes of applied writes that have the size of a chunk or more.
-    pub(crate) fn add_large_writes(&self, bytes: u64) {
-        if bytes > 0 {
-            self.large_writes.fetch_add(bytes, Ordering::Relaxed);
-        }
-    }
-
-    pub(crate) fn reset_large_writes(&self) {
-        self.large_writes.store(0, Ordering::Relaxed);
-    }
-
-    pub(crate) fn large_write_bytes(&self) -> u64 {
-        self.large_writes.load(Ordering::Relaxed)
     }
 
     /// Sets the position from which no checkpoint covers the log.

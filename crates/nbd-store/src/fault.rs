@@ -1,4 +1,4 @@
-//! Planted faults: deliberate bugs that the simulation or a test must find.
+//! Planted faults: deliberate bugs that the simulation must find.
 //!
 //! Safety rules call the methods of [`Faults`], such as `takes_old_epochs`. These methods always
 //! return `false` in a release, which is built without the cargo feature `planted-faults`.
@@ -31,9 +31,6 @@ pub enum StoreFault {
     /// Bytes that shrinking removed reappear when the volume grows.
     #[cfg(feature = "planted-faults")]
     ShrunkBytesKept,
-    /// `pace-ignores-fill`: a checkpoint keeps its slow pace while the log fills up.
-    #[cfg(feature = "planted-faults")]
-    PaceIgnoresFill,
 }
 
 /// The fault planted in a store, if any.
@@ -60,6 +57,5 @@ faults!(
     splits_in_place: PartialBlockInPlace,
     accepts_stale_resync: OvertakenTransferTaken,
     keeps_deleted_chunks: DeletedChunksKept,
-    keeps_shrunk_bytes: ShrunkBytesKept,
-    pace_ignores_fill: PaceIgnoresFill
+    keeps_shrunk_bytes: ShrunkBytesKept
 );

@@ -87,7 +87,6 @@ pub(crate) struct Overlay {
     volumes: BTreeMap<VolumeId, VolumeOverlay>,
     pending_chunks: u64,
     has_cleared: bool,
-    large_write_bytes: u64,
     /// The changes of deleted volumes. They are dropped with the overlay, because freeing them at
     /// once would stall the thread that applies entries.
     discarded: Vec<VolumeOverlay>,
@@ -337,11 +336,6 @@ impl Overlay {
         self.pending_chunks
     }
 
-    /// Bytes of the writes that had the size of a chunk or more.
-    pub(crate) const fn large_write_bytes(&self) -> u64 {
-        self.large_write_bytes
-    }
-
     /// Whether any block was cleared, so that slots may become free.
     pub(crate) const fn has_cleared(&self) -> bool {
         self.has_cleared
@@ -361,10 +355,6 @@ impl Overlay {
         payload: LogPosition,
         checksums: &[u8],
     ) {
-        let len = range.end() - range.start();
-        if len >= CHUNK_BYTES {
-            self.large_write_bytes += len;
-        }
         self.change(volume, |v| v.write(index, range, payload, checksums));
     }
 

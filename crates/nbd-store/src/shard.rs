@@ -124,9 +124,7 @@ impl ShardWriter {
             unknown::check(&state, index, data)?;
         }
         let pending_before = state.active.pending_chunks();
-        let large_before = state.active.large_write_bytes();
         let outcomes = state.apply(index, term, entry, data_position);
-        self.shard.dirty.add_large_writes(state.active.large_write_bytes() - large_before);
         let pending = state.active.pending_chunks();
         let has_cleared = state.active.has_cleared();
         // Update the gauge under the lock, so that a freeze never sees an uncounted change.

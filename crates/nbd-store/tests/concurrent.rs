@@ -16,7 +16,7 @@ use std::time::{Duration, Instant};
 use common::{BLOCK, MIB, Node, Op, SESSION, options, pattern};
 use nbd_log::io::FileDisk;
 use nbd_model::{Epoch, LogIndex, Outcome, encode_trim, encode_write};
-use nbd_store::{EntryContent, PartialDamagePolicy, ReadError, StoreOptions, Unpaced};
+use nbd_store::{EntryContent, ReadError, StoreOptions};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
@@ -116,8 +116,7 @@ fn readers_see_old_or_new_but_never_a_mixture() {
         thread::spawn(move || {
             let mut runs = 0;
             while !stop.load(Ordering::Relaxed) {
-                let mut pace = Unpaced(|_| thread::yield_now());
-                checkpointer.run_with_policy(PartialDamagePolicy::Accept, &mut pace).unwrap();
+                checkpointer.run_paced(&mut |_| thread::yield_now()).unwrap();
                 runs += 1;
             }
             (checkpointer, runs)

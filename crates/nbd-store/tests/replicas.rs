@@ -25,7 +25,7 @@ use nbd_model::{
 };
 use nbd_store::{
     CheckpointError, ChunkKey, ChunkRun, DamagedChunk, EntryContent, FormError,
-    PartialDamagePolicy, ReadError, StoreOptions, Unpaced, WantedBlock,
+    PartialDamagePolicy, ReadError, StoreOptions, WantedBlock,
 };
 use proptest::prelude::*;
 use rand::SeedableRng;
@@ -483,7 +483,7 @@ fn a_partly_overwritten_damaged_block_keeps_the_log() {
     for _ in 0..2 {
         let refused = node
             .checkpointer
-            .run_with_policy(PartialDamagePolicy::Refuse, &mut Unpaced(|_| ()))
+            .run_with_policy(PartialDamagePolicy::Refuse, &mut |_| ())
             .unwrap_err();
         assert!(!refused.is_fatal());
         let CheckpointError::Damaged { chunks } = refused else { panic!("{refused}") };
@@ -492,10 +492,8 @@ fn a_partly_overwritten_damaged_block_keeps_the_log() {
     // The peer's checkpoint lacks the partial write, but the local log still has it.
     let image = peer.reader.read_chunk(volume, ChunkIndex(0)).unwrap().unwrap();
     assert!(node.checkpointer.restore_chunk(SHARD, upto, &image).unwrap());
-    let report = node
-        .checkpointer
-        .run_with_policy(PartialDamagePolicy::Refuse, &mut Unpaced(|_| ()))
-        .unwrap();
+    let report =
+        node.checkpointer.run_with_policy(PartialDamagePolicy::Refuse, &mut |_| ()).unwrap();
     assert_eq!(report.corrupt_blocks, 0);
     model.check(&node, volume).unwrap();
 }

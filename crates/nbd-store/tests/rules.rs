@@ -19,7 +19,7 @@ use nbd_model::{
     encode_close_session, encode_create_volume, encode_open_session, encode_trim, encode_write,
 };
 use nbd_store::{
-    BlockLocation, EntryContent, OpenError, PartialDamagePolicy, ReadError, StoreOptions, Unpaced,
+    BlockLocation, EntryContent, OpenError, PartialDamagePolicy, ReadError, StoreOptions,
 };
 
 const SIZE: usize = 8 * CHUNK;
@@ -98,9 +98,7 @@ fn recovery_replays_at_least_what_was_overwritten_in_place() {
     let applied = node.index;
     // Crash after the intent is durable, while blocks are being flushed.
     let start = disk.sync_points();
-    node.checkpointer
-        .run_with_policy(PartialDamagePolicy::Accept, &mut Unpaced(|_| disk.crash()))
-        .unwrap_err();
+    node.checkpointer.run_paced(&mut |_| disk.crash()).unwrap_err();
     assert!(disk.sync_points() > start, "the intent was made durable");
     drop(node);
     let disk = disk.after_crash_as(CrashStyle::Kept, 1);
@@ -287,10 +285,8 @@ fn an_unreadable_sector_is_a_damaged_block() {
     let neighbour = Op::Write { offset: 10, len: 20, fill: 3 };
     node.propose(neighbour.encode(50, volume)).unwrap();
     model.apply(neighbour);
-    let report = node
-        .checkpointer
-        .run_with_policy(PartialDamagePolicy::Refuse, &mut Unpaced(|_| ()))
-        .unwrap();
+    let report =
+        node.checkpointer.run_with_policy(PartialDamagePolicy::Refuse, &mut |_| ()).unwrap();
     assert_eq!(report.corrupt_blocks, 1);
     assert_eq!(damaged_blocks(&node, volume, &model, SIZE), [2]);
     // Overwriting the whole block repairs it.
@@ -323,10 +319,8 @@ fn a_partly_written_block_on_an_unreadable_sector_stops_no_node() {
     node.propose(part.encode(50, volume)).unwrap();
     assert_eq!(damaged_blocks(&node, volume, &model, SIZE), [2]);
     // No other replica could restore the block, so the checkpoint does not wait for that.
-    let report = node
-        .checkpointer
-        .run_with_policy(PartialDamagePolicy::Refuse, &mut Unpaced(|_| ()))
-        .unwrap();
+    let report =
+        node.checkpointer.run_with_policy(PartialDamagePolicy::Refuse, &mut |_| ()).unwrap();
     assert_eq!(report.corrupt_blocks, 1);
     assert_eq!(damaged_blocks(&node, volume, &model, SIZE), [2]);
 }

@@ -18,10 +18,7 @@ use nbd_log::log::{EntryKind, EntryRecord, HardState, LogWriter, Record};
 use nbd_model::{
     Epoch, LogIndex, Outcome, ShardId, Term, VolumeId, encode_create_volume, encode_open_session,
 };
-use nbd_store::{
-    EntryContent, NodeStore, OpenError, PartialDamagePolicy, RecoveredShard, StoreOptions, Unpaced,
-    stored_shards,
-};
+use nbd_store::{EntryContent, NodeStore, OpenError, RecoveredShard, StoreOptions, stored_shards};
 
 const SHARDS: [ShardId; 2] = [ShardId(3), ShardId(9)];
 
@@ -120,8 +117,8 @@ fn a_vote_cast_during_a_checkpoint_is_not_freed_with_its_segment() {
     let reader = shards[0].reader.clone();
     let (send, receive) = mpsc::channel();
     let run = std::thread::spawn(move || {
-        let pace = |_| send.send(reader.resolve(volume, 0, 512).unwrap()).unwrap();
-        checkpointer.run_with_policy(PartialDamagePolicy::Accept, &mut Unpaced(pace)).unwrap()
+        let mut pace = |_| send.send(reader.resolve(volume, 0, 512).unwrap()).unwrap();
+        checkpointer.run_paced(&mut pace).unwrap()
     });
     let plan = receive.recv().unwrap();
     std::thread::sleep(Duration::from_millis(100));

@@ -11,7 +11,6 @@ mod commands;
 mod data;
 mod holes;
 mod level;
-mod long_log;
 mod release;
 mod report;
 mod rolling;

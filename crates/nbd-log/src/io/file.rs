@@ -59,12 +59,6 @@ impl FileDisk {
         Ok(disk)
     }
 
-    /// The size of the file system, in bytes.
-    pub fn size(&self) -> io::Result<u64> {
-        let stat = retry_on_intr(|| rustix::fs::statvfs(&self.dir))?;
-        Ok(stat.f_blocks.saturating_mul(stat.f_frsize))
-    }
-
     fn resolve(&self, name: &str) -> PathBuf {
         assert_name(name);
         if name.is_empty() { self.dir.clone() } else { self.dir.join(name) }

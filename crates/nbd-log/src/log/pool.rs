@@ -38,7 +38,7 @@ use super::error::LogReadError;
 use super::options::LogOptions;
 use super::record::{HardState, LogPosition};
 use crate::io::{AlignedBuf, Disk, DiskFile, OpenMode, is_out_of_space};
-use crate::limits::{BLOCK_BYTES, SCAN_BYTES};
+use crate::limits::SCAN_BYTES;
 
 /// Directory of the segment files.
 pub const LOG_DIR: &str = "log";
@@ -49,9 +49,9 @@ pub struct SegmentPool {
     disk: Arc<dyn Disk>,
     options: LogOptions,
     state: Mutex<PoolState>,
-    /// The file that is being prefilled. The lock is held during each step, so that the writer and
-    /// a background thread do not both create a file.
-    creating: Mutex<Option<Prefill>>,
+    /// Held while creating a file, so that the writer and a background thread do not both create
+    /// one.
+    creating: Mutex<()>,
     /// Each shard's last durable hard state since the log was opened. The writer updates this map
     /// before it writes the next batch.
     hard_states: Mutex<BTreeMap<ShardId, HardState>>,
@@ -61,17 +61,6 @@ pub struct SegmentPool {
 #[derive(Clone)]
 pub struct LogPin {
     _epoch: Arc<()>,
-}
-
-/// The result of [`SegmentPool::prefill`].
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Prefilled {
-    /// No segment is needed.
-    Nothing,
-    /// A new segment is filled up to this offset.
-    Partly(u64),
-    /// A new spare is ready.
-    Spare,
 }
 
 /// A live or waiting segment.
@@ -154,14 +143,6 @@ struct PoolState {
     next_file: u64,
 }
 
-/// A new segment file that is not yet filled with zeroes. It counts in [`PoolState::files`].
-struct Prefill {
-    number: u64,
-    /// `None` until the file is created.
-    file: Option<Arc<dyn DiskFile>>,
-    filled: u64,
-}
-
 struct FreedSegments {
     epoch: Arc<()>,
     segments: Vec<Segment>,
@@ -184,7 +165,7 @@ impl SegmentPool {
             files,
             next_file,
         };
-        let (creating, hard_states) = (Mutex::new(None), Mutex::default());
+        let (creating, hard_states) = (Mutex::new(()), Mutex::default());
         Self { disk, options, state: Mutex::new(state), creating, hard_states }
     }
 
@@ -194,33 +175,17 @@ impl SegmentPool {
     /// Call this regularly from a background thread, because it may write a whole segment. An error
     /// leaves the log unchanged. Only `StorageFull` is worth a retry.
     pub fn prepare_spare(&self) -> io::Result<bool> {
-        Ok(self.prefill(0, u64::MAX)? == Prefilled::Spare)
-    }
-
-    /// One step of [`SegmentPool::prepare_spare`], which writes at most `bytes`, rounded up to
-    /// whole blocks. Also creates further spares while all files take less than `file_bytes`.
-    ///
-    /// If the writer needs the segment before the last step, the writer fills the rest.
-    pub fn prefill(&self, file_bytes: u64, bytes: u64) -> io::Result<Prefilled> {
-        let mut creating = self.creating.lock();
+        let _creating = self.creating.lock();
         self.remove_surplus()?;
-        if creating.is_none() {
+        {
             let mut state = self.state.lock();
             state.release();
-            let has_enough =
-                !state.spares.is_empty() && state.files >= file_bytes / self.options.segment_bytes;
-            if has_enough || state.files >= self.files_max() {
-                return Ok(Prefilled::Nothing);
+            if !state.spares.is_empty() || state.files >= self.files_max() {
+                return Ok(false);
             }
         }
-        self.create_spare(&mut creating, bytes).map_err(|(_, source)| source)
-    }
-
-    /// Drops the spares from the page cache. Checkpoints and followers have read them, and the
-    /// writer would have to drop each page before its direct write.
-    pub fn evict_spares(&self) {
-        let files: Vec<_> = self.state.lock().spares.iter().map(|s| Arc::clone(&s.file)).collect();
-        files.iter().for_each(|file| file.evict_cached(0, self.options.segment_bytes));
+        self.create_spare().map_err(|(_, source)| source)?;
+        Ok(true)
     }
 
     /// Marks records as covered by a checkpoint, without freeing segments yet.
@@ -244,12 +209,6 @@ impl SegmentPool {
         hard_states: &HardStates,
     ) -> usize {
         self.cover(covered, hard_states);
-        self.free_covered()
-    }
-
-    /// Frees the oldest sealed segments that are fully covered and no longer retained. Returns
-    /// their number.
-    pub fn free_covered(&self) -> usize {
         let mut state = self.state.lock();
         let freed = state.live.iter().take_while(|segment| state.is_free(segment)).count();
         state.free(freed);
@@ -486,7 +445,7 @@ impl SegmentPool {
                 return Ok(spares);
             }
         }
-        let mut creating = self.creating.lock();
+        let _creating = self.creating.lock();
         loop {
             {
                 let mut state = self.state.lock();
@@ -494,15 +453,14 @@ impl SegmentPool {
                     return Ok(spares);
                 }
                 let missing = count - state.spares.len();
-                // An unfinished file is already counted, so finish it first.
-                if creating.is_none() && state.files + missing as u64 > self.files_max() {
+                if state.files + missing as u64 > self.files_max() {
                     if state.evict(missing) {
                         continue;
                     }
                     return Err(TakeError::Full);
                 }
             }
-            if let Err((file, source)) = self.create_spare(&mut creating, u64::MAX)
+            if let Err((file, source)) = self.create_spare()
                 && (!is_out_of_space(&source) || !self.state.lock().evict(1))
             {
                 return Err(TakeError::Io { file, source });
@@ -564,27 +522,21 @@ impl SegmentPool {
         }
     }
 
-    /// Begins or continues a spare, and writes at most `bytes`. The caller has checked the size
-    /// limit.
-    fn create_spare(
-        &self,
-        creating: &mut Option<Prefill>,
-        bytes: u64,
-    ) -> Result<Prefilled, (String, io::Error)> {
-        let mut prefill = creating.take().unwrap_or_else(|| {
+    /// Creates a spare. The caller holds `creating` and has checked the size limit.
+    fn create_spare(&self) -> Result<(), (String, io::Error)> {
+        let number = {
             let mut state = self.state.lock();
             state.files += 1;
             state.next_file += 1;
-            Prefill { number: state.next_file - 1, file: None, filled: 0 }
-        });
-        let unfinished = format!("{LOG_DIR}/{:06}.new", prefill.number);
-        let name = format!("{LOG_DIR}/{:06}.seg", prefill.number);
-        match self.fill_file(&mut prefill, bytes, &unfinished, &name) {
-            Ok(None) => Ok(Prefilled::Partly(creating.insert(prefill).filled)),
-            Ok(Some(file)) => {
+            state.next_file - 1
+        };
+        let unfinished = format!("{LOG_DIR}/{number:06}.new");
+        let name = format!("{LOG_DIR}/{number:06}.seg");
+        match self.create_file(&unfinished, &name) {
+            Ok(file) => {
                 let spare = SpareSegment { name: name.into(), file, last_seq: None };
                 self.state.lock().spares.push(spare);
-                Ok(Prefilled::Spare)
+                Ok(())
             }
             Err(error) => {
                 // If the removal fails, the next recovery removes the file.
@@ -595,42 +547,24 @@ impl SegmentPool {
         }
     }
 
-    /// Writes up to `bytes` of zeroes to a new segment file, and returns the file once it is full.
-    ///
-    /// Allocating is not enough: the first write to each block would also update metadata, which
-    /// doubles its latency. The rename comes last, so a file with the final name is always
-    /// complete.
-    fn fill_file(
-        &self,
-        prefill: &mut Prefill,
-        bytes: u64,
-        unfinished: &str,
-        name: &str,
-    ) -> io::Result<Option<Arc<dyn DiskFile>>> {
+    /// Creates a segment file filled with zeroes. Allocating is not enough: the first write to each
+    /// block would also update metadata, which doubles its latency. The rename comes last, so a
+    /// file with the final name is always complete.
+    fn create_file(&self, unfinished: &str, name: &str) -> io::Result<Arc<dyn DiskFile>> {
+        let file = self.disk.open(unfinished, OpenMode::CreateNew)?;
         let size = self.options.segment_bytes;
-        let file = match &prefill.file {
-            Some(file) => Arc::clone(file),
-            None => {
-                let file = self.disk.open(unfinished, OpenMode::CreateNew)?;
-                file.allocate(0, size)?;
-                Arc::clone(prefill.file.insert(file))
-            }
-        };
-        let end = size.min(prefill.filled + bytes.min(size).next_multiple_of(BLOCK_BYTES as u64));
-        let piece = |from: u64| SCAN_BYTES.min(usize::try_from(end - from).unwrap_or(SCAN_BYTES));
-        let zeroes = AlignedBuf::zeroed(piece(prefill.filled));
-        while prefill.filled < end {
-            let len = piece(prefill.filled);
-            file.write_many_at(&[(prefill.filled, &zeroes[..len])])?;
-            prefill.filled += len as u64;
-        }
-        if end < size {
-            return Ok(None);
+        file.allocate(0, size)?;
+        let zeroes = AlignedBuf::zeroed(SCAN_BYTES);
+        let mut offset = 0;
+        while offset < size {
+            let len = SCAN_BYTES.min(usize::try_from(size - offset).unwrap_or(SCAN_BYTES));
+            file.write_many_at(&[(offset, &zeroes[..len])])?;
+            offset += len as u64;
         }
         file.sync()?;
         self.disk.rename(unfinished, name)?;
         self.disk.sync_dir(LOG_DIR)?;
-        Ok(Some(file))
+        Ok(file)
     }
 }
 

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use nbd_log::io::{Disk, MemoryDisk, OpenMode};
-use nbd_log::log::{AppendError, LogOptions, LogPosition, LogReadError, OptionsError, Prefilled};
+use nbd_log::log::{AppendError, LogOptions, LogPosition, LogReadError, OptionsError};
 use nbd_model::{LogIndex, ShardId};
 
 use crate::support::{
@@ -361,33 +361,6 @@ fn a_prepared_spare_is_used() {
     let mut log = open(&disk, 2);
     assert!(!log.log.segments.prepare_spare().unwrap());
     fill_segments(&mut log, 1, 1);
-}
-
-#[test]
-fn the_writer_finishes_a_segment_that_is_partly_prefilled() {
-    let disk = MemoryDisk::new(1);
-    let mut log = open(&disk, 1);
-    let segments = Arc::clone(&log.log.segments);
-    let (next, _) = fill_segments(&mut log, 1, 5);
-    // This is the last file that the limit allows.
-    assert_eq!(segments.prefill(0, 1).unwrap(), Prefilled::Partly(BLOCK));
-    assert_eq!(segments.prefill(0, BLOCK).unwrap(), Prefilled::Partly(2 * BLOCK));
-    assert_eq!(segments.file_bytes(), 6 * SEGMENT);
-    fill_segments(&mut log, next, 1);
-    assert_eq!(segments.prefill(u64::MAX, BLOCK).unwrap(), Prefilled::Nothing);
-    assert_eq!(disk.list("log").unwrap().last().unwrap(), "000005.seg");
-}
-
-#[test]
-fn spares_are_prefilled_up_to_the_requested_size() {
-    let disk = MemoryDisk::new(1);
-    let segments = open(&disk, 1).log.segments;
-    while segments.prefill(3 * SEGMENT, SEGMENT / 2).unwrap() != Prefilled::Nothing {}
-    assert_eq!(segments.release(), 3);
-    // Recovery removes an unfinished file.
-    assert_eq!(segments.prefill(u64::MAX, BLOCK).unwrap(), Prefilled::Partly(BLOCK));
-    assert_eq!(open(&disk, 2).log.segments.file_bytes(), 3 * SEGMENT);
-    assert_eq!(disk.list("log").unwrap().len(), 3);
 }
 
 #[test]

@@ -37,7 +37,6 @@ pub(super) struct ShardStarter {
     pub(super) config: Config,
     pub(super) log: LogHandle,
     pub(super) log_reader: LogReader,
-    pub(super) log_bytes_max: u64,
     pub(super) services: Services,
     pub(super) failure: Failure,
     pub(super) abandon: CancellationToken,
@@ -169,7 +168,7 @@ impl ShardStarter {
         settings.verify_payload = nbd_model::verify_entry;
         settings.tick = RAFT_TICK;
         settings.restarted = was_formed;
-        let log_bytes_max = self.log_bytes_max;
+        let log_bytes_max = self.config.tuning.log_bytes_max.bytes();
         settings.uncommitted_bytes_max =
             uncommitted_bytes_max(log_bytes_max, self.config.shards.len());
         let retention = self.config.tuning.log_retention_bytes.bytes().min(log_bytes_max / 4);

@@ -7,8 +7,6 @@ use std::time::Instant;
 
 use nbd_front::{ClusterAccess, Front, Listener, NodeChannels, ShardClient, end_earlier_sessions};
 use nbd_log::io::{Disk, DiskLock, FileDisk};
-use nbd_log::log::pool::LOG_DIR;
-use nbd_log::log::recovery::is_segment_file;
 use nbd_model::{Owner, ShardId};
 use nbd_rpc::KnownCluster;
 use nbd_service::http::serve_http;
@@ -29,7 +27,7 @@ use super::services::{DirectoryIdentity, GrpcParts, ResyncProgresses, Services};
 use super::shards::ShardStarter;
 use super::starting::StartupServer;
 use super::{Replica, StartError, readiness, rebuild};
-use crate::config::{Config, DiskSpace, Tuning};
+use crate::config::Config;
 use crate::diagnostics::Diagnostics;
 use crate::disk::checkpoint_thread::{CheckpointHandle, CheckpointThread, REPAIR_QUEUE_MAX};
 use crate::disk::failure::Failure;
@@ -208,7 +206,6 @@ impl<'a> NodeContext<'a> {
             segments.retain(shard.shard, shard.raft.compacted.0);
             recovered.push((shard, handle, mailbox));
         }
-        let log_bytes_max = segments.bytes_max();
         let checkpoint_thread = CheckpointThread {
             checkpointer,
             segments,
@@ -217,7 +214,6 @@ impl<'a> NodeContext<'a> {
             handle: checkpoints.clone(),
             damaged: damaged_tx.clone(),
             failure: failure.clone(),
-            rank: config.checkpoint_rank(),
         }
         .spawn(&config.node)
         .map_err(StartError::Thread)?;
@@ -241,7 +237,6 @@ impl<'a> NodeContext<'a> {
         let starter = ShardStarter {
             config: Config::clone(config),
             log: log_handle,
-            log_bytes_max,
             log_reader,
             services: services.clone(),
             failure: failure.clone(),
@@ -392,17 +387,15 @@ pub(super) async fn open_store(
     config: &Config,
     disk: Option<Arc<dyn Disk>>,
 ) -> Result<NodeStore, StartError> {
-    // `open_blocking` chooses again if the store is on a real file system.
-    let (log_bytes_max, checkpoint_log_bytes) = config.tuning.log_sizes(DiskSpace::default());
     let options = StoreOptions {
         cluster: config.cluster.name().clone(),
         node: config.node.clone(),
         shards: config.shards.clone(),
         segment_bytes: config.tuning.log_segment_bytes.bytes(),
-        log_bytes_max,
+        log_bytes_max: config.tuning.log_bytes_max.bytes(),
         log_cache_bytes: usize::try_from(config.tuning.log_cache_bytes.bytes())
             .unwrap_or(usize::MAX),
-        checkpoint_log_bytes,
+        checkpoint_log_bytes: config.tuning.checkpoint_log_bytes.bytes(),
         meta_cache_bytes: META_CACHE_BYTES,
         space_reserve_bytes: config.tuning.space_reserve.bytes(),
         level_max: config.level_max,
@@ -410,8 +403,8 @@ pub(super) async fn open_store(
         fault: None,
         rng_seed: rand::random(),
     };
-    let (path, tuning) = (config.data_dir.clone(), config.tuning.clone());
-    run_blocking(move || open_blocking(&path, disk, options, &tuning)).await
+    let path = config.data_dir.clone();
+    run_blocking(move || open_blocking(&path, disk, options)).await
 }
 
 /// Size of the chunk metadata cache. Holds about 300,000 chunks, which cover 18 GiB of data.
@@ -420,11 +413,10 @@ const META_CACHE_BYTES: usize = 32 << 20;
 fn open_blocking(
     path: &Path,
     disk: Option<Arc<dyn Disk>>,
-    mut options: StoreOptions,
-    tuning: &Tuning,
+    options: StoreOptions,
 ) -> Result<NodeStore, StartError> {
     let unusable = |source| StartError::DataDir { path: path.to_owned(), source };
-    let open = |disk: Arc<dyn Disk>, options| {
+    let open = |disk: Arc<dyn Disk>| {
         let store = NodeStore::open(Arc::clone(&disk), options)
             .map_err(|source| StartError::Open { path: path.to_owned(), source })?;
         if let Err(error) = store.record_shards(&*disk) {
@@ -433,22 +425,12 @@ fn open_blocking(
         Ok(store)
     };
     if let Some(disk) = disk {
-        return open(disk, options);
+        return open(disk);
     }
     let disk = Arc::new(FileDisk::open(path).map_err(unusable)?);
-    let space = measure(&disk, options.segment_bytes).map_err(unusable)?;
-    (options.log_bytes_max, options.checkpoint_log_bytes) = tuning.log_sizes(space);
-    let store = open(Arc::clone(&disk) as _, options)?;
+    let store = open(Arc::clone(&disk) as _)?;
     disk.log_file_system().map_err(unusable)?;
     Ok(store)
-}
-
-fn measure(disk: &FileDisk, segment_bytes: u64) -> std::io::Result<DiskSpace> {
-    // A new directory has no log. The store reports any other error when it opens the log.
-    let entries = disk.list(LOG_DIR).unwrap_or_default();
-    let segments = entries.iter().filter(|entry| is_segment_file(entry)).count() as u64;
-    let (size, available) = (disk.size()?, disk.space_available()?);
-    Ok(DiskSpace { size, available, log_files: segments * segment_bytes })
 }
 
 fn serve_router(listener: TcpListener, router: axum::Router, shutdown: &Shutdown) {

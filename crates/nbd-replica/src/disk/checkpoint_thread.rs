@@ -3,9 +3,10 @@
 //! The thread flushes data from the log to the data file, and stores chunks from peers. It also
 //! prefills a spare log segment, measures free space, and returns unused space to the file system.
 //!
-//! [`Schedule`] decides when a checkpoint runs, and [`Pacer`] how fast. A full log, a space
-//! reservation, a resync and shutdown also request one. A damaged block that was partly overwritten
-//! blocks the checkpoint (see [`BlockedCheckpoint`]). The thread then retries until it succeeds.
+//! A checkpoint runs when enough log has accumulated, or when dirty data reaches [`DIRTY_AGE_MAX`].
+//! A full log, a space reservation and shutdown also request one. A damaged block that was partly
+//! overwritten blocks the checkpoint (see [`BlockedCheckpoint`]). The thread then retries until it
+//! succeeds.
 //!
 //! Jobs such as [`CheckpointHandle::write_chunks`] run in order between checkpoints. At most
 //! [`JOBS_PER_BATCH`] jobs run before a checkpoint that is due.
@@ -18,7 +19,7 @@ use std::time::{Duration, Instant};
 
 use nbd_log::log::SegmentPool;
 use nbd_model::{FormatLevel, Formation, LogIndex, NodeName, ShardId};
-use nbd_service::workers::{Wakeup, Worker, is_on_one_thread, pause};
+use nbd_service::workers::{Wakeup, Worker, pause};
 use nbd_shard::resync::SourceChunks;
 use nbd_shard::{Checkpointed, InstallPlan};
 use nbd_store::{
@@ -30,16 +31,13 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot, watch};
 use tracing::{debug, info, warn};
 
 use crate::disk::failure::Failure;
-use crate::disk::pacer::{Pacer, PacerState};
-use crate::disk::prefill::Prefiller;
-use crate::disk::schedule::{Activity, Backlog, SMALL_BACKLOG_BYTES, Schedule, TURNS};
 use crate::disk::space::returns::SpaceReturns;
 use crate::group::handle::GroupHandle;
 use crate::metrics::CheckpointMetrics;
 
-/// Largest backlog that a stop flushes. The next start replays a larger one faster than a
-/// checkpoint could copy it.
-const STOP_BACKLOG_BYTES_MAX: u64 = 2 * SMALL_BACKLOG_BYTES;
+/// Age of unflushed data that triggers a checkpoint. Limits the replay after a lightly loaded node
+/// crashes.
+const DIRTY_AGE_MAX: Duration = Duration::from_secs(30);
 
 /// Interval between checks of the log size and the free disk space.
 const POLL: Duration = Duration::from_millis(200);
@@ -142,12 +140,7 @@ impl CheckpointHandle {
         Self { shared: Arc::new(shared) }
     }
 
-    pub(super) fn is_stopping(&self) -> bool {
-        self.shared.is_stopping.load(Ordering::Acquire)
-    }
-
-    /// Whether nobody waits for the thread.
-    pub(super) fn is_idle(&self) -> bool {
+    fn is_idle(&self) -> bool {
         let pending = self.shared.pending.lock();
         pending.requested == *self.shared.done.borrow() && !pending.stop && pending.jobs.is_empty()
     }
@@ -189,7 +182,7 @@ impl CheckpointHandle {
         self.shared.is_stopping.store(true, Ordering::Release);
     }
 
-    /// Stops the thread after a final checkpoint, unless the backlog is large.
+    /// Stops the thread after a final checkpoint.
     pub(crate) fn stop(&self) {
         self.shared.pending.lock().stop = true;
         self.shared.wake.notify();
@@ -316,15 +309,6 @@ pub(crate) struct CheckpointThread {
     /// The repair queue, for damaged chunks that a checkpoint finds.
     pub(crate) damaged: mpsc::Sender<ChunkKey>,
     pub(crate) failure: Failure,
-    /// The node's position among the replicas of its shards. `None` keeps the store's interval
-    /// between checkpoints as it is.
-    pub(crate) rank: Option<u64>,
-}
-
-/// Follows the growth of the log, between checkpoints and during them.
-struct LogGrowth {
-    activity: Activity,
-    prefiller: Prefiller,
 }
 
 /// The work for one iteration of the thread's loop.
@@ -369,20 +353,15 @@ impl CheckpointThread {
     async fn run(mut self, metrics: CheckpointMetrics) {
         let _exit_guard = ExitGuard(self.handle.clone());
         metrics.gauges(&self.segments, &self.space);
-        let mut schedule = Schedule::new(self.checkpointer.gauge().interval_bytes(), self.rank);
-        let mut log = LogGrowth {
-            activity: Activity::new(self.segments.next_position()),
-            prefiller: Prefiller::new(Arc::clone(&self.segments)),
-        };
+        let mut dirty_since = None;
         let mut blocked: Option<BlockedCheckpoint> = None;
         let mut returns = SpaceReturns::new(Instant::now());
         loop {
-            let WorkBatch { requested, stop, jobs } =
-                self.wait(log.prefiller.next_step_in().unwrap_or(POLL)).await;
+            let WorkBatch { requested, stop, jobs } = self.wait().await;
             if self.failure.is_set() {
                 return;
             }
-            let is_busy = self.prepare_log(&mut log, stop);
+            prepare_segment(&self.segments);
             for job in jobs {
                 if let (Some(restored), Some(blocked)) = (self.run_job(job), &mut blocked) {
                     blocked.chunks.remove(&restored);
@@ -392,28 +371,22 @@ impl CheckpointThread {
                 warn!(%error, "cannot measure free disk space");
             }
             let asked = requested > *self.handle.shared.done.borrow();
-            let backlog = self.backlog();
-            if (stop || self.handle.is_stopping()) && backlog.bytes > STOP_BACKLOG_BYTES_MAX {
-                info!(bytes = backlog.bytes, "no final checkpoint: the next start replays the log");
-                return;
+            if self.checkpointer.dirty_log_bytes() == 0 {
+                dirty_since = None;
+            } else {
+                dirty_since.get_or_insert_with(Instant::now);
             }
-            let is_scheduled = schedule.is_due(Instant::now(), backlog, is_busy);
+            let aged = dirty_since.is_some_and(|since: Instant| since.elapsed() >= DIRTY_AGE_MAX);
             // A blocked checkpoint is always due, because no log is freed until it succeeds.
-            let is_due = asked
-                || stop
-                || is_scheduled
-                || blocked.is_some()
-                || self.checkpointer.should_run();
+            let is_due =
+                asked || stop || aged || blocked.is_some() || self.checkpointer.should_run();
             let may_run = stop
                 || blocked.as_ref().is_none_or(BlockedCheckpoint::should_retry)
                 || self.log_needs_space();
             if is_due && may_run {
-                schedule.begin(backlog);
-                if !is_busy && backlog.has_mostly_small_writes() && self.rank.is_some() {
-                    log.prefiller.expect_burst(backlog.bytes);
-                }
+                dirty_since = None;
                 let since = blocked.as_ref().map(|blocked| blocked.since);
-                let ended = self.checkpoint(&metrics, &mut log, backlog, since);
+                let ended = self.checkpoint(&metrics, since);
                 // Finish returning the space that a previous run left pending. Writers may need
                 // exactly this space, and the thread is never idle while they wait.
                 if !stop {
@@ -446,32 +419,6 @@ impl CheckpointThread {
         }
     }
 
-    /// Frees the segments that followers no longer need, and prefills a spare. Returns whether
-    /// clients are writing.
-    fn prepare_log(&self, log: &mut LogGrowth, stop: bool) -> bool {
-        // The groups release their entries only after they have learned of a checkpoint.
-        if self.segments.free_covered() > 0 {
-            self.segments.evict_spares();
-        }
-        let is_busy = log.activity.is_busy(Instant::now(), self.segments.next_position());
-        if stop || is_on_one_thread() || !(is_busy || log.prefiller.has_idle_work()) {
-            log.prefiller.finish();
-        } else {
-            log.prefiller.step(is_busy);
-        }
-        is_busy
-    }
-
-    fn backlog(&self) -> Backlog {
-        let (gauge, space) = (self.checkpointer.gauge(), self.space.status(0));
-        Backlog {
-            bytes: gauge.dirty_log_bytes(),
-            large_write_bytes: gauge.large_write_bytes(),
-            // A quarter, because three replicas may share the disk.
-            claims_much_space: space.claimed > (space.file + space.disk) / 4,
-        }
-    }
-
     /// Returns the space of at most `max` free slots to the file system, and counts those slots.
     fn return_space(&mut self, max: u64) -> u64 {
         match self.checkpointer.return_space(max) {
@@ -483,10 +430,10 @@ impl CheckpointThread {
         }
     }
 
-    /// Sleeps until there may be something to do, at most for `longest`.
-    async fn wait(&self, longest: Duration) -> WorkBatch {
+    /// Sleeps until there may be something to do.
+    async fn wait(&self) -> WorkBatch {
         if self.handle.is_idle() {
-            self.handle.shared.wake.wait(longest).await;
+            self.handle.shared.wake.wait(POLL).await;
         }
         let mut pending = self.handle.shared.pending.lock();
         let count = pending.jobs.len().min(JOBS_PER_BATCH);
@@ -570,19 +517,13 @@ impl CheckpointThread {
 
     /// Whether the log is so full that a checkpoint must not wait for damaged chunks any longer.
     fn log_needs_space(&self) -> bool {
-        let (interval, ordinary) =
-            (self.checkpointer.gauge().interval_bytes(), self.segments.ordinary_bytes_max());
-        // A paced checkpoint may find the damage at its very end. The repair needs time after that.
-        let after_pacing = interval + interval / TURNS + ordinary / 6;
-        self.segments.live_bytes() > after_pacing.clamp(ordinary / 2, ordinary / 8 * 7)
+        self.segments.live_bytes() > self.segments.ordinary_bytes_max() / 2
     }
 
     /// Runs one checkpoint. `since` is when damaged chunks first blocked it, if they did.
     fn checkpoint(
         &mut self,
         metrics: &CheckpointMetrics,
-        log: &mut LogGrowth,
-        backlog: Backlog,
         since: Option<Instant>,
     ) -> CheckpointResult {
         let started = Instant::now();
@@ -592,30 +533,10 @@ impl CheckpointThread {
             since.is_some_and(|since| since.elapsed() >= RESTORE_MAX) || self.log_needs_space();
         let policy =
             if is_late { PartialDamagePolicy::Accept } else { PartialDamagePolicy::Refuse };
-        let space = Arc::clone(&self.space);
-        // A checkpoint of large writes has as much to write as the log, and cannot be spread out.
-        let is_paced = backlog.has_mostly_small_writes() && since.is_none() && !is_on_one_thread();
-        let growth_bytes = self.checkpointer.gauge().interval_bytes() / TURNS;
-        let mut pacer = Pacer {
-            plan: is_paced.then(|| self.checkpointer.pace_plan(growth_bytes)),
-            is_interruptible: backlog.bytes > STOP_BACKLOG_BYTES_MAX,
-            handle: &self.handle,
-            segments: &segments,
-            activity: &mut log.activity,
-            prefiller: &mut log.prefiller,
-            measure: &|| {
-                // The thread's loop reports an error.
-                _ = space.refresh();
-                metrics.gauges(&segments, &space);
-            },
-            state: PacerState::new(started),
-        };
-        pacer.update();
-        match self.checkpointer.run_with_policy(policy, &mut pacer) {
+        // The log keeps growing during the checkpoint, and must not wait for a segment.
+        let mut pace = |_| prepare_segment(&segments);
+        match self.checkpointer.run_with_policy(policy, &mut pace) {
             Ok(report) => {
-                if report.segments_freed > 0 {
-                    segments.evict_spares();
-                }
                 metrics.finished(started.elapsed(), &report);
                 debug!(?report, elapsed = ?started.elapsed(), "checkpoint finished");
                 self.announce(&report);
@@ -626,10 +547,10 @@ impl CheckpointThread {
                 CheckpointResult::NoSpace
             }
             Err(CheckpointError::Damaged { chunks }) => CheckpointResult::Damaged(chunks),
-            Err(CheckpointError::Interrupted) => CheckpointResult::Finished,
             // A stopping node does not wait for space. All data is safe in the log.
             Err(CheckpointError::Metadata(error))
-                if error.is_out_of_space() && self.handle.is_stopping() =>
+                if error.is_out_of_space()
+                    && self.handle.shared.is_stopping.load(Ordering::Acquire) =>
             {
                 warn!("final checkpoint out of space: the next start replays the log");
                 CheckpointResult::NoSpace
@@ -684,6 +605,16 @@ impl CheckpointThread {
             }
         }
         self.queue_repairs(&report.damaged);
+    }
+}
+
+/// Keeps one spare segment prefilled, so that the log thread rarely has to.
+fn prepare_segment(segments: &SegmentPool) {
+    match segments.prepare_spare() {
+        Ok(true) => debug!("prefilled a log segment"),
+        Ok(false) => {}
+        // Not fatal: the log thread gets the same error if it ever needs the segment.
+        Err(error) => warn!(%error, "cannot prepare a log segment"),
     }
 }
 

@@ -27,8 +27,7 @@ fn probes_answer() {
 
 #[test]
 fn metrics_count_what_happened() {
-    let builder = Cluster::builder().argument("--log-bytes-max=1GiB");
-    let cluster = builder.argument("--checkpoint-log-bytes=1MiB").start();
+    let cluster = Cluster::builder().argument("--checkpoint-log-bytes=1MiB").start();
     let node = cluster.node();
     let mut client = node.connect("counted").unwrap();
     for number in 0..50 {

@@ -4,16 +4,15 @@ use std::collections::BTreeSet;
 use std::io;
 
 use nbd_log::io::{AlignedBuf, DiskFile, is_out_of_space, is_unreadable};
-use nbd_log::limits::PARALLEL_WRITES_MIN;
 use nbd_log::log::LogReader;
 use nbd_model::ShardId;
 use nbd_model::checksum::crc32c;
 use nbd_model::limits::{BLOCK_BYTES, BLOCKS_PER_CHUNK, CHUNK_BYTES, to_usize};
 
-use super::fetch::LogRuns;
-use super::{CheckpointError, Speed, data_error};
+use super::{CheckpointError, data_error};
 use crate::chunk::Base;
 use crate::chunk::meta::{ChunkKey, ChunkMeta, StoredBlock};
+use crate::limits::CHECKPOINT_BATCH_BYTES;
 use crate::overlay::{Fragment, FragmentSource, LogBlock};
 use crate::transfer::{DamagedChunk, LOST_BLOCK_CRC, ensure_mismatch};
 
@@ -61,7 +60,6 @@ pub(super) struct Batch {
     jobs: Vec<BlockWrite>,
     /// One block for each job, in job order. The allocation is reused between batches.
     buffer: AlignedBuf,
-    log_runs: LogRuns,
 }
 
 /// The result of [`Batch::write`].
@@ -78,15 +76,14 @@ pub(super) struct BatchResult {
 
 impl Batch {
     /// Whether another chunk fits.
-    pub(super) const fn has_capacity(&self, speed: Speed) -> bool {
-        self.jobs.len() as u64 * BLOCK_BYTES + CHUNK_BYTES <= speed.batch_bytes()
+    pub(super) const fn has_capacity(&self) -> bool {
+        self.jobs.len() as u64 * BLOCK_BYTES + CHUNK_BYTES <= CHECKPOINT_BATCH_BYTES
     }
 
     /// Discards all unwritten chunks.
     pub(super) fn clear(&mut self) {
         self.chunks.clear();
         self.jobs.clear();
-        self.log_runs = LogRuns::default();
     }
 
     /// Adds a chunk with its new metadata. Call [`Self::add_block`] next for its blocks.
@@ -110,13 +107,10 @@ impl Batch {
         &mut self,
         base: &Base,
         log: &LogReader,
-        segment_bytes: u64,
-        speed: Speed,
     ) -> Result<BatchResult, CheckpointError> {
         self.jobs.sort_unstable_by_key(|job| job.target);
         self.buffer.resize(self.jobs.len() * BLOCK);
-        self.fetch(base)?;
-        self.log_runs.read(log, segment_bytes, &mut self.buffer)?;
+        self.fetch(base, log)?;
         let mut written = BatchResult { blocks: self.jobs.len() as u64, ..BatchResult::default() };
         for (at, job) in self.jobs.iter().enumerate() {
             let block = &mut self.buffer[at * BLOCK..(at + 1) * BLOCK];
@@ -157,15 +151,14 @@ impl Batch {
                 tracing::error!(volume = %key.0, block, "the only copy of a block is damaged");
             }
         }
-        self.store(base, speed)?;
+        self.store(base)?;
         self.jobs.clear();
         written.chunks = std::mem::take(&mut self.chunks);
         Ok(written)
     }
 
-    /// Reads the origins in the data file, and notes those in the log. Adjacent blocks share one
-    /// read.
-    fn fetch(&mut self, base: &Base) -> Result<(), CheckpointError> {
+    /// Reads the origin of each job. Adjacent blocks share one read.
+    fn fetch(&mut self, base: &Base, log: &LogReader) -> Result<(), CheckpointError> {
         let source = |at: usize| match self.jobs[at].origin {
             BlockOrigin::Log(block) => Some((0, block.position.0)),
             BlockOrigin::Data { offset, .. } => Some((1, offset)),
@@ -178,21 +171,21 @@ impl Batch {
             a.0.0 == b.0.0 && a.0.1 + BLOCK_BYTES == b.0.1 && a.1 + 1 == b.1
         };
         for run in order.chunk_by(follows) {
-            let target = run[0].1 * BLOCK..(run[0].1 + run.len()) * BLOCK;
-            match self.jobs[run[0].1].origin {
-                BlockOrigin::Log(block) => self.log_runs.add(block.position, target),
-                BlockOrigin::Data { offset, .. } => {
-                    let out = &mut self.buffer[target];
-                    // One bad sector fails the whole read. `verify_or_reread` retries each block.
-                    was_read(base.read_data(out, offset).map_err(data_error), out)?;
+            let out = &mut self.buffer[run[0].1 * BLOCK..(run[0].1 + run.len()) * BLOCK];
+            let read = match self.jobs[run[0].1].origin {
+                BlockOrigin::Log(block) => {
+                    log.read(block.position, out).map_err(CheckpointError::from)
                 }
-                BlockOrigin::Zeroes => {}
-            }
+                BlockOrigin::Data { offset, .. } => base.read_data(out, offset).map_err(data_error),
+                BlockOrigin::Zeroes => Ok(()),
+            };
+            // One bad sector fails the whole read. `verify_or_reread` later retries each block.
+            was_read(read, out)?;
         }
         Ok(())
     }
 
-    fn store(&self, base: &Base, speed: Speed) -> Result<(), CheckpointError> {
+    fn store(&self, base: &Base) -> Result<(), CheckpointError> {
         let mut writes: Vec<(u64, &[u8])> = Vec::new();
         let mut first = 0;
         for run in self.jobs.chunk_by(|a, b| a.target + BLOCK_BYTES == b.target) {
@@ -200,10 +193,7 @@ impl Batch {
             writes.push((run[0].target, bytes));
             first += run.len();
         }
-        // The file writes a short list one by one.
-        let together = if speed == Speed::Gentle { PARALLEL_WRITES_MIN - 1 } else { usize::MAX };
-        let write = |writes| write_with_fallback(base.data(), writes);
-        writes.chunks(together).try_for_each(write).map_err(data_error)
+        write_with_fallback(base.data(), &writes).map_err(data_error)
     }
 }
 
@@ -240,10 +230,7 @@ fn verify_or_reread(
 
 /// Whether the read succeeded. Unreadable sectors count as damage, not as a disk failure. `bytes`
 /// is then zeroed, because the buffer may still hold data of other volumes.
-pub(super) fn was_read(
-    read: Result<(), CheckpointError>,
-    bytes: &mut [u8],
-) -> Result<bool, CheckpointError> {
+fn was_read(read: Result<(), CheckpointError>, bytes: &mut [u8]) -> Result<bool, CheckpointError> {
     let is_damage = match &read {
         Ok(()) => return Ok(true),
         Err(CheckpointError::Data { source }) => is_unreadable(source),

@@ -23,9 +23,6 @@ pub enum CheckpointError {
         /// The affected chunks. [`crate::Checkpointer::restore_chunk`] repairs them.
         chunks: Vec<DamagedChunk>,
     },
-    /// The caller ended the checkpoint early. The next checkpoint starts over.
-    #[error("the checkpoint was interrupted")]
-    Interrupted,
     /// The data file could not be read, written or synced. The node must stop.
     #[error("I/O on the data file failed")]
     Data {
@@ -47,7 +44,7 @@ impl CheckpointError {
     /// Whether the node must stop: a disk that failed once is not trusted again.
     #[must_use]
     pub const fn is_fatal(&self) -> bool {
-        !matches!(self, Self::NoSpace | Self::Damaged { .. } | Self::Interrupted)
+        !matches!(self, Self::NoSpace | Self::Damaged { .. })
     }
 }
 

@@ -24,7 +24,7 @@ pub(super) const BALANCERS: usize = 2;
 const TRANSFER_MAX: Duration = Duration::from_secs(1);
 
 /// The log options with which the data of a release was written.
-pub(super) const LOG_OPTIONS: [&str; 5] = [
+const LOG_OPTIONS: [&str; 5] = [
     "--log-segment-bytes=4MiB",
     "--log-bytes-max=24MiB",
     "--checkpoint-log-bytes=4MiB",
@@ -205,11 +205,6 @@ impl MixedCluster {
         self.wait_healthy();
         // Rejoining under a new id would hide that the program cannot read the data directory.
         assert_eq!(self.replica_id(index) == before, end != End::Wipe, "only a wipe changes ids");
-    }
-
-    /// Replaces flags of a replica for its next start.
-    pub(super) fn set_arguments(&mut self, index: usize, arguments: &[&str]) {
-        arguments.iter().for_each(|argument| self.replicas[index].server.set_argument(argument));
     }
 
     pub(super) fn end_replica(&mut self, index: usize, end: End) {

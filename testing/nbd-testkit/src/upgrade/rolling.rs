@@ -11,7 +11,7 @@ use super::Version::{self, New, Old};
 use super::clients::Clients;
 use super::cluster::{BALANCERS, End, MixedCluster, REPLICAS};
 use super::data::catalogue;
-use super::{Release, Report, commands, holes, level, long_log};
+use super::{Release, Report, commands, holes, level};
 use crate::load::LoadOptions;
 
 /// Settings of [`roll`].
@@ -106,16 +106,15 @@ impl Run<'_> {
     }
 
     /// Returns to the old version. It gets a directory that the new version created, with a log to
-    /// replay that exceeds its limit, and a directory with a checkpoint of the new version.
+    /// replay, and a directory with a checkpoint of the new version.
     fn go_back(&mut self) {
-        self.step("the new version leads with a long log", |cluster| long_log::fill(cluster, 1));
+        self.make_leader(1);
         self.replace_replica(1, End::Kill, Old);
         self.replace_replica(0, End::Stop, Old);
         self.replace_balancer(0, Old);
         self.replace_control(Old);
         self.make_leader(1);
         self.check_content();
-        self.step("the old version reads the long log's data", |cluster| long_log::check(cluster));
         if self.options.with_holes {
             self.step("the old version writes to the holes", |cluster| holes::fill(cluster));
         }

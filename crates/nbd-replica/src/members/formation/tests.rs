@@ -203,7 +203,6 @@ mod loopback {
                 handle: checkpoints.clone(),
                 damaged: tokio::sync::mpsc::channel(REPAIR_QUEUE_MAX).0,
                 failure: Failure::default(),
-                rank: None,
             };
             checkpointing.spawn(&"node".parse().unwrap()).unwrap();
             let (peers, stop) = (Arc::new(AdminPeers::default()), CancellationToken::new());

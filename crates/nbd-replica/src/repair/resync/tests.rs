@@ -121,7 +121,6 @@ impl Node {
             handle: checkpoints.clone(),
             damaged: sender.clone(),
             failure: failure.clone(),
-            rank: None,
         };
         let checkpointing = checkpointing.spawn(&"node".parse().unwrap()).unwrap();
         Self {

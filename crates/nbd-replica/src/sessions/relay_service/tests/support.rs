@@ -84,8 +84,8 @@ impl Leader {
         let cluster = ClusterConfig::from_toml(CLUSTER, Path::new("cluster.toml")).unwrap();
         let mut tuning = Tuning::defaults();
         tuning.log_segment_bytes = nbd_service::ByteSize::new(16 << 20);
-        tuning.log_bytes_max = nbd_service::ByteSize::new(256 << 20).into();
-        tuning.checkpoint_log_bytes = nbd_service::ByteSize::new(64 << 20).into();
+        tuning.log_bytes_max = nbd_service::ByteSize::new(256 << 20);
+        tuning.checkpoint_log_bytes = nbd_service::ByteSize::new(64 << 20);
         let node = "leads".parse().unwrap();
         let data = directory.path().join("data");
         let mut config = Config::new(cluster, node, data, tuning).unwrap();

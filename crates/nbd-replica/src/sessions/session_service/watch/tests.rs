@@ -56,8 +56,8 @@ impl Fixture {
         let directory = tempfile::tempdir().unwrap();
         let mut tuning = Tuning::defaults();
         tuning.log_segment_bytes = ByteSize::new(4 << 20);
-        tuning.log_bytes_max = ByteSize::new(32 << 20).into();
-        tuning.checkpoint_log_bytes = ByteSize::new(8 << 20).into();
+        tuning.log_bytes_max = ByteSize::new(32 << 20);
+        tuning.checkpoint_log_bytes = ByteSize::new(8 << 20);
         let node = "alone".parse().unwrap();
         let data = directory.path().join("data");
         let mut config = Config::new(cluster(CLUSTER), node, data, tuning).unwrap();
