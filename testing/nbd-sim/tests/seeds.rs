@@ -51,6 +51,14 @@ fn named_profiles_pass() {
     }
 }
 
+// Goal: a voter that is removed just after the start does not join again under its removed id.
+#[test]
+fn an_early_removal_is_final() {
+    let seed = 20_261_227_103_432;
+    let outcome = run(seed, Profile::draw(seed), Plant::Nothing, false);
+    assert!(outcome.failure.is_none(), "{:?}", outcome.failure);
+}
+
 /// Runs seeds 1 to `seeds` on two threads. A failure prints the command that replays it.
 fn all_clean(seeds: u64, draw: impl Fn(u64) -> Profile + Sync, options: &str) {
     seeds::for_each(1..seeds + 1, 2, |seed| {

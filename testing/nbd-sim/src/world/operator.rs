@@ -14,7 +14,7 @@ use crate::random::Draw;
 use crate::time::{MILLISECOND, Nanos, SECOND, SimTime};
 
 /// The shard that the operator changes.
-const SHARD: ShardId = ShardId(0);
+pub(super) const SHARD: ShardId = ShardId(0);
 
 /// The leader's view of its followers is current after this time without a fault: more than an
 /// election timeout.

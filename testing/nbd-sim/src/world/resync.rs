@@ -19,7 +19,7 @@ use nbd_store::{
 };
 
 use super::node::initial_id;
-use super::{ReplyTo, ScheduledEvent, World};
+use super::{ReplyTo, ScheduledEvent, World, operator};
 use crate::failure::FailureKind;
 use crate::random::Draw;
 use crate::time::{MILLISECOND, Nanos, SimTime};
@@ -671,6 +671,10 @@ impl World {
             .all()
             .find(|other| *other != id && self.replica_nodes.get(&(shard, *other)) == Some(&n));
         let change = if !membership.contains(id) {
+            if shard == operator::SHARD && self.nemesis.removed.contains(&id) {
+                // A real node never joins again under a removed id. This one gets a new disk.
+                return;
+            }
             MembershipChange::AddLearner(id)
         } else if let Some(old) = old {
             if !self.has_caught_up(leader, shard, id) {
