@@ -1,0 +1,1 @@
+//! Kernel block devices that survive lost connections.

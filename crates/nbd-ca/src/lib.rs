@@ -1,0 +1,1 @@
+//! The cluster CA: issues, renews and revokes certificates.

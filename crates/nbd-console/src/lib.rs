@@ -1,0 +1,1 @@
+//! The pages of the web console, without I/O.

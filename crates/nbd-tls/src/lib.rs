@@ -1,0 +1,1 @@
+//! TLS for every process: certificates that reload, identities, streams.
