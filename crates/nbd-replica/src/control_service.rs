@@ -368,6 +368,8 @@ impl Control for ControlService {
             reload_error: parts.cluster.reload_error().unwrap_or_default(),
             cluster_id: id_to_wire(known.id()),
             id_in_all_shards: first.is_some_and(nbd_store::ShardReader::is_id_in_all_shards),
+            tls: None,
+            balancers: Vec::new(),
         }))
     }
 }

@@ -1729,6 +1729,156 @@ pub mod session_server {
         }
     }
 }
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ReportTlsRequest {
+    /// Name of the cluster, or "NAME/ID".
+    #[prost(string, tag = "1")]
+    pub cluster: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "2")]
+    pub balancer: ::core::option::Option<BalancerTls>,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ReportTlsReply {}
+/// The report of one load balancer.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct BalancerTls {
+    /// The load balancer's name, as in `SessionAttachment.via`.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// A random number that tells processes of the same name apart.
+    #[prost(fixed64, tag = "2")]
+    pub instance: u64,
+    #[prost(message, optional, tag = "3")]
+    pub tls: ::core::option::Option<TlsStatus>,
+}
+/// The state of a process that has a TLS directory.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct TlsStatus {
+    /// The values in policy.toml: "off", "allow" or "require".
+    #[prost(string, tag = "1")]
+    pub clients_policy: ::prost::alloc::string::String,
+    #[prost(string, tag = "2")]
+    pub nodes_policy: ::prost::alloc::string::String,
+    #[prost(string, tag = "3")]
+    pub http_policy: ::prost::alloc::string::String,
+    /// The serial number of the process's certificate, in hexadecimal digits.
+    #[prost(string, tag = "4")]
+    pub serial: ::prost::alloc::string::String,
+    /// When the certificate expires, in milliseconds since 1970-01-01 00:00 UTC.
+    #[prost(uint64, tag = "5")]
+    pub expires_ms: u64,
+    /// The open connections to or from node ports that are not encrypted. At most 32 groups.
+    #[prost(message, repeated, tag = "6")]
+    pub plain: ::prost::alloc::vec::Vec<PlainConnections>,
+}
+/// Open connections without TLS that have the same peer and the same reason.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PlainConnections {
+    /// The process has accepted the connections. Otherwise it has opened them.
+    #[prost(bool, tag = "1")]
+    pub incoming: bool,
+    /// The caller's IP address, or the host:port of the called node.
+    #[prost(string, tag = "2")]
+    pub peer: ::prost::alloc::string::String,
+    #[prost(uint32, tag = "3")]
+    pub count: u32,
+    /// Why the connections do not use TLS.
+    #[prost(string, tag = "4")]
+    pub reason: ::prost::alloc::string::String,
+}
+pub mod tls_reports_client {
+    use tonic::transport::Channel;
+    use tonic::{Request, Response, Status};
+    use crate::BoxFuture;
+    use crate::client::Client;
+    /// The control API does not know the load balancers. Those with a TLS directory therefore report to
+    /// the nodes of shard 0, which repeat the reports in `GetNodeReply`. Earlier releases answer
+    /// UNIMPLEMENTED.
+    #[derive(Debug, Clone)]
+    pub struct TlsReportsClient<T = Channel>(Client<T>);
+    impl TlsReportsClient {
+        pub fn new(channel: Channel) -> Self {
+            Self(Client::new(channel))
+        }
+        /// Limits the size of a received message. The default is 4 MiB.
+        #[must_use]
+        pub fn max_decoding_message_size(self, limit: usize) -> Self {
+            Self(self.0.max_decoding_message_size(limit))
+        }
+        /// Limits the size of a sent message. The default is no limit.
+        #[must_use]
+        pub fn max_encoding_message_size(self, limit: usize) -> Self {
+            Self(self.0.max_encoding_message_size(limit))
+        }
+        /// Replaces the caller's previous report. A node forgets a report that is not repeated.
+        pub fn report_tls(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ReportTlsRequest>,
+        ) -> BoxFuture<'_, Result<Response<super::ReportTlsReply>, Status>> {
+            self.call_report_tls(request.into_request())
+        }
+        fn call_report_tls(
+            &mut self,
+            request: Request<super::ReportTlsRequest>,
+        ) -> BoxFuture<'_, Result<Response<super::ReportTlsReply>, Status>> {
+            self.0.unary("/cinderblock.v1.TlsReports/ReportTls", request)
+        }
+    }
+}
+pub mod tls_reports_server {
+    use std::convert::Infallible;
+    use std::sync::Arc;
+    use std::task::{Context, Poll};
+    use tonic::{Request, Response, Status};
+    use crate::server::{HttpReply, HttpRequest, Server, unimplemented};
+    /// The control API does not know the load balancers. Those with a TLS directory therefore report to
+    /// the nodes of shard 0, which repeat the reports in `GetNodeReply`. Earlier releases answer
+    /// UNIMPLEMENTED.
+    #[tonic::async_trait]
+    pub trait TlsReports: Send + Sync + 'static {
+        /// Replaces the caller's previous report. A node forgets a report that is not repeated.
+        async fn report_tls(
+            &self,
+            request: Request<super::ReportTlsRequest>,
+        ) -> Result<Response<super::ReportTlsReply>, Status>;
+    }
+    #[derive(Debug, Clone)]
+    pub struct TlsReportsServer(Server<dyn TlsReports>);
+    impl TlsReportsServer {
+        pub fn new(service: impl TlsReports) -> Self {
+            Self(Server::new(Arc::new(service)))
+        }
+        /// Limits the size of a received message. The default is 4 MiB.
+        #[must_use]
+        pub fn max_decoding_message_size(self, limit: usize) -> Self {
+            Self(self.0.max_decoding_message_size(limit))
+        }
+        /// Limits the size of a sent message. The default is no limit.
+        #[must_use]
+        pub fn max_encoding_message_size(self, limit: usize) -> Self {
+            Self(self.0.max_encoding_message_size(limit))
+        }
+    }
+    impl tonic::server::NamedService for TlsReportsServer {
+        const NAME: &'static str = "cinderblock.v1.TlsReports";
+    }
+    impl tonic::codegen::Service<HttpRequest> for TlsReportsServer {
+        type Response = tonic::codegen::http::Response<tonic::body::Body>;
+        type Error = Infallible;
+        type Future = HttpReply;
+        fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+            Poll::Ready(Ok(()))
+        }
+        fn call(&mut self, request: HttpRequest) -> HttpReply {
+            match request.uri().path() {
+                "/cinderblock.v1.TlsReports/ReportTls" => {
+                    self.0.unary(request, |service, request| service.report_tls(request))
+                }
+                _ => unimplemented(),
+            }
+        }
+    }
+}
 /// Status details of a call that failed because of a conflict.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ConflictDetail {
@@ -2193,6 +2343,12 @@ pub struct GetNodeReply {
     /// Why the last reload of the configuration failed. Empty if it did not fail.
     #[prost(string, tag = "31")]
     pub reload_error: ::prost::alloc::string::String,
+    /// Absent if the node has no TLS directory.
+    #[prost(message, optional, tag = "40")]
+    pub tls: ::core::option::Option<TlsStatus>,
+    /// The load balancers that have reported to this node in the last seconds. At most 128.
+    #[prost(message, repeated, tag = "41")]
+    pub balancers: ::prost::alloc::vec::Vec<BalancerTls>,
 }
 /// What a node has measured. The control API decides which values are a problem.
 #[derive(Clone, PartialEq, ::prost::Message)]
