@@ -1,1 +1,38 @@
 //! The cluster CA: issues, renews and revokes certificates.
+//!
+//! [`Authority`] manages one directory. It contains the CA's own files, and one TLS directory for
+//! each holder of a certificate:
+//!
+//! ```text
+//! tls/ca/         key-ID.pem for each CA key; state.toml, the record of all certificates
+//! tls/nbd-1-1/    ca-cert.pem  ca-crl.pem  server-cert.pem  server-key.pem  policy.toml
+//! tls/balancer/   the same, for all load balancers
+//! tls/control/    the same, for the control API
+//! tls/alice/      ca-cert.pem  ca-crl.pem  client-cert.pem  client-key.pem
+//! ```
+//!
+//! Each call locks the directory and reads the record, so several processes may share a CA. A call
+//! saves the record before it writes a certificate. After a crash, no certificate therefore exists
+//! that the CA cannot revoke, and [`Authority::renew`] writes all missing files. All calls block.
+
+mod authority;
+mod error;
+mod files;
+mod limits;
+mod names;
+mod policy;
+mod record;
+mod renewal;
+mod role;
+mod signer;
+#[cfg(test)]
+mod tests;
+mod validity;
+
+pub use self::authority::{Authority, BALANCER, CONTROL, Certificate, Issuer, Node, Setup};
+pub use self::error::Error;
+pub use self::limits::{DAYS_DEFAULT, DAYS_MAX};
+pub use self::policy::{Mode, Policy};
+pub use self::renewal::RenewalRequest;
+pub use self::role::Role;
+pub use self::validity::Validity;

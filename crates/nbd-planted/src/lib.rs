@@ -75,6 +75,12 @@ faults! {
         LogQueueUnbounded = "log-queue-unbounded",
     }
 
+    /// The faults that the tests of `nbd-ca` find, with their names.
+    OF_CA {
+        /// A renewed certificate gets the name that the request states.
+        RenewalChangesName = "renewal-changes-name",
+    }
+
     /// The faults that `nbd-sim-services` finds, with their names.
     OF_SERVICES {
         /// A front end does not notice that a client has left, and sends its old writes later.

@@ -18,6 +18,7 @@
 //! - [`http`]: a client for probes, metrics and the control API.
 //! - [`schemathesis`]: requests generated from a server's OpenAPI document.
 //! - [`tools`]: finds programs, and skips tests that need a missing one ([`require_tools!`]).
+//! - [`TestCa`]: a cluster CA with the TLS directories of processes and clients.
 //! - [`SilentAddress`]: an address that drops packets.
 //! - [`Ext4Image`]: creates and checks ext4 images with known files.
 //! - `SpanCollector`: receives traces for inspection. Needs the feature `spans`.
@@ -35,6 +36,7 @@ pub mod tools;
 pub mod upgrade;
 
 mod binary;
+mod ca;
 mod client;
 mod cluster;
 mod ext4;
@@ -50,7 +52,10 @@ mod silent;
 mod spans;
 mod started;
 
+pub use nbd_ca;
+
 pub use self::binary::binary;
+pub use self::ca::TestCa;
 pub use self::client::{
     ClientError, ConnectOptions, ErrorReply, NbdClient, Reply, RequestResult, list_exports,
     list_known_exports,

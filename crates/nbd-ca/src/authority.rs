@@ -1,0 +1,442 @@
+//! The commands of an operator: create a CA, issue, renew, revoke, list, change the CA.
+
+use std::fs::{self, File};
+use std::path::{Path, PathBuf};
+
+use jiff::Timestamp;
+use serde::Serialize;
+
+use crate::files::{self, CA_CERTIFICATES, CA_DIRECTORY, Content, POLICY, REVOCATIONS};
+use crate::record::{self, Holder, Issued, Record};
+use crate::signer::{self, Signer};
+use crate::validity::now;
+use crate::{Error, Policy, Role, Validity, names};
+
+/// The name of the certificate and the directory that all load balancers share.
+pub const BALANCER: &str = "balancer";
+/// The name of the control API's certificate and directory.
+pub const CONTROL: &str = "control";
+
+/// A new CA is built here and then renamed, so that it exists completely or not at all.
+const STAGING_DIRECTORY: &str = ".ca.new";
+
+/// The directory of a cluster CA.
+#[derive(Debug, Clone)]
+pub struct Authority {
+    dir: PathBuf,
+}
+
+/// What [`Authority::init`] creates.
+#[derive(Debug, Clone, Default)]
+pub struct Setup {
+    pub cluster: String,
+    pub nodes: Vec<Node>,
+    /// Host names and IP addresses for the certificates of all processes, also of later ones.
+    pub hosts: Vec<String>,
+    pub policy: Policy,
+    pub validity: Validity,
+}
+
+#[derive(Debug, Clone)]
+pub struct Node {
+    pub name: String,
+    /// The node's own host names and IP addresses.
+    pub hosts: Vec<String>,
+}
+
+/// A certificate that the CA has issued.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub struct Certificate {
+    pub name: String,
+    pub role: Role,
+    /// In lowercase hexadecimal.
+    pub serial: String,
+    /// The hosts in the newest certificate of this name.
+    pub hosts: Vec<String>,
+    /// The ID of the CA that signed the certificate.
+    pub ca: String,
+    pub issued_at: Timestamp,
+    pub expires_at: Timestamp,
+    pub revoked_at: Option<Timestamp>,
+    /// Whether this name has a newer certificate.
+    pub superseded: bool,
+    /// The TLS directory of this name.
+    pub directory: PathBuf,
+}
+
+/// A CA certificate that the TLS directories trust.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub struct Issuer {
+    pub id: String,
+    pub expires_at: Timestamp,
+    /// Whether this CA signs new certificates.
+    pub signs: bool,
+}
+
+/// A key and its certificate in PEM format, for the holder at this position of the record.
+struct Pair {
+    holder: usize,
+    key: String,
+    certificate: String,
+}
+
+impl Authority {
+    /// Creates a CA in `dir`, with TLS directories for the nodes, [`BALANCER`] and [`CONTROL`].
+    ///
+    /// # Errors
+    /// `dir` already contains a CA or its certificates, a name is invalid, or a write fails.
+    pub fn init(dir: &Path, setup: &Setup) -> Result<Self, Error> {
+        names::check_cluster(&setup.cluster)?;
+        let signer = Signer::generate()?;
+        let mut record = Record {
+            cluster: setup.cluster.clone(),
+            hosts: setup.hosts.clone(),
+            crl_number: 1,
+            signer: signer.ca.id.clone(),
+            cas: vec![signer.ca.clone()],
+            holders: Vec::new(),
+        };
+        let shared = [(Role::Balancer, BALANCER, &[][..]), (Role::Control, CONTROL, &[][..])];
+        let nodes = setup.nodes.iter().map(|node| (Role::Node, &*node.name, &*node.hosts));
+        let mut pairs = Vec::new();
+        for (role, name, hosts) in shared.into_iter().chain(nodes) {
+            let index = admit(&mut record, role, name, hosts)?;
+            pairs.push(new_pair(&signer, &mut record, index, setup.validity)?);
+        }
+
+        files::create_directory(dir, 0o755)?;
+        let _lock = files::lock(dir)?;
+        let authority = Self { dir: dir.to_owned() };
+        // The operator may have moved the CA's key to a safe place and left the certificates here.
+        let in_use = |dir: &Path| dir.join(CA_CERTIFICATES).exists();
+        if authority.ca_dir().exists()
+            || in_use(dir)
+            || record.holders.iter().any(|holder| in_use(&authority.directory(&holder.name)))
+        {
+            return Err(Error::Exists(dir.to_owned()));
+        }
+        let staging = dir.join(STAGING_DIRECTORY);
+        let _ = fs::remove_dir_all(&staging);
+        files::create_directory(&staging, 0o700)?;
+        signer.save_key(&staging)?;
+        record.save(&staging)?;
+        fs::rename(&staging, authority.ca_dir()).map_err(Error::io("rename", &staging))?;
+        authority.write_directories(&record, &pairs, &setup.policy.to_string())?;
+        Ok(authority)
+    }
+
+    /// Opens the CA in `dir`.
+    ///
+    /// # Errors
+    /// [`Error::Missing`] if there is none.
+    pub fn open(dir: &Path) -> Result<Self, Error> {
+        let authority = Self { dir: dir.to_owned() };
+        let record = authority.ca_dir().join(record::FILE);
+        match record.try_exists() {
+            Ok(true) => Ok(authority),
+            Ok(false) => Err(Error::Missing(dir.to_owned())),
+            Err(cause) => Err(Error::io("read", &record)(cause)),
+        }
+    }
+
+    #[must_use]
+    pub fn path(&self) -> &Path {
+        &self.dir
+    }
+
+    /// The TLS directory of the holder `name`.
+    #[must_use]
+    pub fn directory(&self, name: &str) -> PathBuf {
+        self.dir.join(name)
+    }
+
+    /// Creates the TLS directory of a new name, or of a revoked one. A process also gets the hosts
+    /// of [`Setup`], and the policy that the directory [`BALANCER`] has now.
+    ///
+    /// # Errors
+    /// The name is invalid or taken, or the CA's files fail.
+    pub fn issue(
+        &self,
+        role: Role,
+        name: &str,
+        hosts: &[String],
+        validity: Validity,
+    ) -> Result<Certificate, Error> {
+        let (_lock, mut record) = self.lock()?;
+        let index = admit(&mut record, role, name, hosts)?;
+        let pair = new_pair(&self.signer(&record)?, &mut record, index, validity)?;
+        record.save(&self.ca_dir())?;
+        self.write_directories(&record, &[pair], &self.current_policy())?;
+        Ok(self.describe_newest(&record.holders[index]))
+    }
+
+    /// Gives new keys and certificates to `names`, or to all names that are not revoked if `names`
+    /// is empty. Processes get `more_hosts` in addition. Without `validity`, each name keeps its
+    /// lifetime. The earlier certificates stay valid.
+    ///
+    /// During a change of the CA, the next CA signs from this call on.
+    ///
+    /// # Errors
+    /// A name is unknown or revoked, or the CA's files fail.
+    pub fn renew(
+        &self,
+        names: &[&str],
+        more_hosts: &[String],
+        validity: Option<Validity>,
+    ) -> Result<Vec<Certificate>, Error> {
+        let (_lock, mut record) = self.lock()?;
+        for name in names {
+            if record.holders[record.find(name)?].is_revoked() {
+                return Err(Error::Revoked((*name).to_owned()));
+            }
+        }
+        if let Some(newest) = record.cas.last() {
+            record.signer.clone_from(&newest.id);
+        }
+        let signer = self.signer(&record)?;
+        let mut pairs = Vec::new();
+        for index in 0..record.holders.len() {
+            let holder = &mut record.holders[index];
+            if holder.is_revoked() || !(names.is_empty() || names.contains(&&*holder.name)) {
+                continue;
+            }
+            holder.add_hosts(more_hosts)?;
+            let validity = validity.unwrap_or_else(|| Validity::starting(now(), holder.lifetime()));
+            pairs.push(new_pair(&signer, &mut record, index, validity)?);
+        }
+        record.save(&self.ca_dir())?;
+        self.write_directories(&record, &pairs, &self.current_policy())?;
+        Ok(pairs.iter().map(|pair| self.describe_newest(&record.holders[pair.holder])).collect())
+    }
+
+    /// Revokes all certificates of a name, or the one with a serial number, and returns them. Every
+    /// TLS directory gets the new revocation list. A repeated call only writes the list again.
+    ///
+    /// # Errors
+    /// The name or number is unknown, or the CA's files fail.
+    pub fn revoke(&self, name_or_serial: &str) -> Result<Vec<Certificate>, Error> {
+        let (_lock, mut record) = self.lock()?;
+        let (index, positions) = if let Ok(index) = record.find(name_or_serial) {
+            (index, 0..record.holders[index].certificates.len())
+        } else {
+            let (index, position) = record.find_serial(name_or_serial)?;
+            (index, position..position + 1)
+        };
+        for issued in &mut record.holders[index].certificates[positions.clone()] {
+            issued.revoked_at.get_or_insert_with(now);
+        }
+        self.save_and_publish(&mut record)?;
+        let holder = &record.holders[index];
+        Ok(positions.map(|position| self.describe(holder, position)).collect())
+    }
+
+    /// All certificates that were ever issued. Those of one name are adjacent, oldest first.
+    ///
+    /// # Errors
+    /// The CA's record cannot be read.
+    pub fn list(&self) -> Result<Vec<Certificate>, Error> {
+        let (_lock, record) = self.lock()?;
+        let mut all = Vec::new();
+        for holder in &record.holders {
+            all.extend((0..holder.certificates.len()).map(|at| self.describe(holder, at)));
+        }
+        Ok(all)
+    }
+
+    /// The CA, or the old and the next one during a change.
+    ///
+    /// # Errors
+    /// The CA's record cannot be read.
+    pub fn issuers(&self) -> Result<Vec<Issuer>, Error> {
+        let (_lock, record) = self.lock()?;
+        let describe = |ca: &record::Ca| Issuer {
+            id: ca.id.clone(),
+            expires_at: ca.not_after,
+            signs: ca.id == record.signer,
+        };
+        Ok(record.cas.iter().map(describe).collect())
+    }
+
+    /// Starts a change of the CA: every TLS directory trusts a second CA. The old CA still signs
+    /// until [`renew`](Self::renew), because processes do not know the next one before the
+    /// operator has copied the directories.
+    ///
+    /// # Errors
+    /// A change is in progress, or the CA's files fail.
+    pub fn add_next(&self) -> Result<(), Error> {
+        let (_lock, mut record) = self.lock()?;
+        if record.cas.len() > 1 {
+            return Err(Error::ChangeInProgress);
+        }
+        let next = Signer::generate()?;
+        next.save_key(&self.ca_dir())?;
+        record.cas.push(next.ca);
+        self.save_and_publish(&mut record)
+    }
+
+    /// Completes a change of the CA: no TLS directory trusts the old CA, and its key is deleted.
+    ///
+    /// # Errors
+    /// No change is in progress, a name that is not revoked still lacks a certificate of the next
+    /// CA, or the CA's files fail.
+    pub fn retire_old(&self) -> Result<(), Error> {
+        let (_lock, mut record) = self.lock()?;
+        if record.cas.len() < 2 {
+            return Err(Error::NoChange);
+        }
+        let old = record.cas.remove(0);
+        let is_stale = |newest: &Issued| newest.ca == old.id && newest.revoked_at.is_none();
+        let stale = record.holders.iter().filter(|it| it.certificates.last().is_some_and(is_stale));
+        let stale: Vec<_> = stale.map(|holder| holder.name.clone()).collect();
+        if !stale.is_empty() {
+            return Err(Error::OldCaInUse(stale));
+        }
+        record.signer.clone_from(&record.cas[0].id);
+        self.save_and_publish(&mut record)?;
+        let key = signer::key_path(&self.ca_dir(), &old);
+        fs::remove_file(&key).map_err(Error::io("delete", &key))
+    }
+
+    /// The names and contents of the files in the TLS directory of `name`, with its key.
+    ///
+    /// # Errors
+    /// The name is unknown, or a file cannot be read.
+    pub fn read_directory(&self, name: &str) -> Result<Vec<(&'static str, String)>, Error> {
+        let (_lock, record) = self.lock()?;
+        let role = record.holders[record.find(name)?].role;
+        let (key, certificate) = files::key_and_certificate(role);
+        let dir = self.directory(name);
+        let all = [CA_CERTIFICATES, REVOCATIONS, certificate, key].into_iter();
+        let all = all.chain(role.is_process().then_some(POLICY));
+        all.map(|file| Ok((file, files::read(&dir.join(file))?))).collect()
+    }
+
+    /// Copies the TLS directory of `name` to `target`, and replaces the files there.
+    ///
+    /// # Errors
+    /// The name is unknown, or a file cannot be read or written.
+    pub fn install(&self, name: &str, target: &Path) -> Result<(), Error> {
+        let texts = self.read_directory(name)?;
+        let contents = texts.iter().map(|(file, text)| {
+            let is_key = file.ends_with("-key.pem");
+            if is_key { Content::secret(file, text) } else { Content::public(file, text) }
+        });
+        files::create_directory(target, 0o700)?;
+        files::replace(target, &contents.collect::<Vec<_>>())
+    }
+
+    pub(crate) fn ca_dir(&self) -> PathBuf {
+        self.dir.join(CA_DIRECTORY)
+    }
+
+    /// Returns the lock of the directory, and the record that it protects.
+    pub(crate) fn lock(&self) -> Result<(File, Record), Error> {
+        let lock = files::lock(&self.dir)?;
+        Ok((lock, Record::load(&self.ca_dir())?))
+    }
+
+    pub(crate) fn signer(&self, record: &Record) -> Result<Signer, Error> {
+        let ca = record.cas.iter().find(|ca| ca.id == record.signer);
+        Signer::load(&self.ca_dir(), ca.ok_or_else(|| Error::Missing(self.dir.clone()))?)
+    }
+
+    /// The operator edits the policy files, so a new process gets a copy of an existing one.
+    fn current_policy(&self) -> String {
+        files::read(&self.directory(BALANCER).join(POLICY))
+            .unwrap_or_else(|_| Policy::default().to_string())
+    }
+
+    /// The texts of `ca-cert.pem` and `ca-crl.pem`.
+    fn trust(&self, record: &Record) -> Result<(String, String), Error> {
+        let (mut certificates, mut revocations) = (String::new(), String::new());
+        for ca in &record.cas {
+            certificates += &ca.certificate;
+            revocations += &Signer::load(&self.ca_dir(), ca)?.revocation_list(record)?;
+        }
+        Ok((certificates, revocations))
+    }
+
+    /// Saves the record, and writes the CA certificates and revocation lists to all directories.
+    fn save_and_publish(&self, record: &mut Record) -> Result<(), Error> {
+        record.crl_number += 1;
+        let (certificates, revocations) = self.trust(record)?;
+        record.save(&self.ca_dir())?;
+        let contents = [
+            Content::public(CA_CERTIFICATES, &certificates),
+            Content::public(REVOCATIONS, &revocations),
+        ];
+        // A directory is absent if the operator has moved it to its holder. One directory that
+        // fails must not keep a revocation from the others.
+        let present = record.holders.iter().map(|it| self.directory(&it.name));
+        let results: Vec<_> =
+            present.filter(|dir| dir.exists()).map(|dir| files::replace(&dir, &contents)).collect();
+        results.into_iter().collect()
+    }
+
+    /// Writes complete TLS directories. An existing `policy.toml` stays.
+    fn write_directories(
+        &self,
+        record: &Record,
+        pairs: &[Pair],
+        policy: &str,
+    ) -> Result<(), Error> {
+        let (certificates, revocations) = self.trust(record)?;
+        for pair in pairs {
+            let holder = &record.holders[pair.holder];
+            let dir = self.directory(&holder.name);
+            let (key_file, certificate_file) = files::key_and_certificate(holder.role);
+            let mut contents = vec![
+                Content::public(CA_CERTIFICATES, &certificates),
+                Content::public(REVOCATIONS, &revocations),
+                Content::secret(key_file, &pair.key),
+                Content::public(certificate_file, &pair.certificate),
+            ];
+            if holder.role.is_process() && !dir.join(POLICY).exists() {
+                contents.insert(0, Content::public(POLICY, policy));
+            }
+            files::create_directory(&dir, 0o755)?;
+            files::replace(&dir, &contents)?;
+        }
+        files::sync(&self.dir)
+    }
+
+    fn describe_newest(&self, holder: &Holder) -> Certificate {
+        self.describe(holder, holder.certificates.len() - 1)
+    }
+
+    fn describe(&self, holder: &Holder, position: usize) -> Certificate {
+        let issued = &holder.certificates[position];
+        Certificate {
+            name: holder.name.clone(),
+            role: holder.role,
+            serial: issued.serial.clone(),
+            hosts: holder.hosts.clone(),
+            ca: issued.ca.clone(),
+            issued_at: issued.issued_at,
+            expires_at: issued.not_after,
+            revoked_at: issued.revoked_at,
+            superseded: position + 1 < holder.certificates.len(),
+            directory: self.directory(&holder.name),
+        }
+    }
+}
+
+/// Adds a holder with the cluster's hosts and its own, and returns its position.
+fn admit(record: &mut Record, role: Role, name: &str, hosts: &[String]) -> Result<usize, Error> {
+    let index = record.admit(role, name)?;
+    record.holders[index].add_hosts(&record.hosts)?;
+    record.holders[index].add_hosts(hosts)?;
+    Ok(index)
+}
+
+fn new_pair(
+    signer: &Signer,
+    record: &mut Record,
+    holder: usize,
+    validity: Validity,
+) -> Result<Pair, Error> {
+    let key = signer::new_key()?;
+    let certificate =
+        signer.certify(&record.cluster, &mut record.holders[holder], &key, validity)?;
+    Ok(Pair { holder, key: key.serialize_pem(), certificate })
+}

@@ -1,0 +1,93 @@
+//! File names, and writes that a reader or a crash never sees half done.
+
+use std::fs::{self, DirBuilder, File, OpenOptions};
+use std::io::{self, Write};
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, fchown};
+use std::path::Path;
+
+use crate::{Error, Role};
+
+pub(crate) const CA_DIRECTORY: &str = "ca";
+pub(crate) const CA_CERTIFICATES: &str = "ca-cert.pem";
+pub(crate) const REVOCATIONS: &str = "ca-crl.pem";
+pub(crate) const POLICY: &str = "policy.toml";
+
+/// A file to write.
+pub(crate) struct Content<'a> {
+    name: &'a str,
+    text: &'a str,
+    mode: u32,
+}
+
+impl<'a> Content<'a> {
+    pub(crate) const fn public(name: &'a str, text: &'a str) -> Self {
+        Self { name, text, mode: 0o644 }
+    }
+
+    pub(crate) const fn secret(name: &'a str, text: &'a str) -> Self {
+        Self { name, text, mode: 0o600 }
+    }
+}
+
+/// The files of the key and of the certificate, as qemu and libnbd name them.
+pub(crate) const fn key_and_certificate(role: Role) -> (&'static str, &'static str) {
+    if role.is_process() {
+        ("server-key.pem", "server-cert.pem")
+    } else {
+        ("client-key.pem", "client-cert.pem")
+    }
+}
+
+/// Waits until no other call uses `dir`. The lock ends when the file is closed.
+pub(crate) fn lock(dir: &Path) -> Result<File, Error> {
+    let file = File::open(dir).map_err(Error::io("open", dir))?;
+    file.lock().map_err(Error::io("lock", dir))?;
+    Ok(file)
+}
+
+pub(crate) fn create_directory(dir: &Path, mode: u32) -> Result<(), Error> {
+    DirBuilder::new().recursive(true).mode(mode).create(dir).map_err(Error::io("create", dir))
+}
+
+/// Reads a text file, without the byte order mark that some editors add.
+pub(crate) fn read(path: &Path) -> Result<String, Error> {
+    let text = fs::read_to_string(path).map_err(Error::io("read", path))?;
+    Ok(text.trim_start_matches('\u{feff}').to_owned())
+}
+
+/// Replaces files in `dir`, each one atomically. All are on disk before the first one is renamed,
+/// so a full disk cannot separate a key from its certificate.
+pub(crate) fn replace(dir: &Path, files: &[Content<'_>]) -> Result<(), Error> {
+    let suffix: u64 = rand::random();
+    let temporary = |file: &Content<'_>| dir.join(format!(".{}.{suffix:x}", file.name));
+    let write_and_rename = || {
+        for file in files {
+            write_new(dir, &temporary(file), file)
+                .map_err(Error::io("write", &dir.join(file.name)))?;
+        }
+        for file in files {
+            let path = dir.join(file.name);
+            fs::rename(temporary(file), &path).map_err(Error::io("replace", &path))?;
+        }
+        sync(dir)
+    };
+    write_and_rename().inspect_err(|_| {
+        for file in files {
+            let _ = fs::remove_file(temporary(file));
+        }
+    })
+}
+
+pub(crate) fn sync(dir: &Path) -> Result<(), Error> {
+    File::open(dir).and_then(|dir| dir.sync_all()).map_err(Error::io("sync", dir))
+}
+
+fn write_new(dir: &Path, path: &Path, content: &Content<'_>) -> io::Result<()> {
+    let mut file = OpenOptions::new().write(true).create_new(true).mode(content.mode).open(path)?;
+    // A service must still be able to read its key after root has renewed it. Only root may
+    // change the owner, so the call fails for other users.
+    let owner = fs::metadata(dir)?;
+    let _ = fchown(&file, Some(owner.uid()), Some(owner.gid()));
+    file.write_all(content.text.as_bytes())?;
+    file.sync_all()
+}

@@ -1,0 +1,28 @@
+//! Limits of the CA, with their reasons.
+
+use jiff::SignedDuration;
+
+pub(crate) const DAY: SignedDuration = SignedDuration::from_hours(24);
+
+/// Days for which a certificate is valid by default. A yearly renewal then has a month to spare.
+pub const DAYS_DEFAULT: u16 = 400;
+
+/// Days for which the CA is valid: 20 years. No certificate lasts longer than its CA.
+pub const DAYS_MAX: u16 = 7305;
+
+/// A certificate starts this much before its creation, for machines whose clocks are late.
+pub(crate) const BACKDATING_MAX: SignedDuration = SignedDuration::from_hours(1);
+
+/// Longest common name of a certificate (RFC 5280, `ub-common-name`).
+pub(crate) const NAME_BYTES_MAX: usize = 64;
+
+/// Longest DNS name, and longest part between two dots (RFC 1035).
+pub(crate) const DNS_NAME_BYTES_MAX: usize = 253;
+pub(crate) const DNS_LABEL_BYTES_MAX: usize = 63;
+
+/// Largest renewal request. A request for a P-256 key has about 400 bytes.
+pub(crate) const REQUEST_BYTES_MAX: usize = 16 << 10;
+
+/// Certificates that one name may get by request within a day. Each one stays in the record, so a
+/// faulty process must not renew in a loop. All load balancers share one name.
+pub(crate) const RENEWALS_PER_DAY_MAX: usize = 200;

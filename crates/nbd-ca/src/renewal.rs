@@ -1,0 +1,115 @@
+//! Renewal by request: a process creates a key, and the CA certifies it for the same identity.
+
+use std::fmt;
+use std::path::Path;
+
+use nbd_planted::{Fault, is_planted};
+use rcgen::{CertificateParams, CertificateSigningRequestParams, DnType, DnValue, KeyPair};
+
+use crate::files::{self, Content};
+use crate::limits::{DAY, RENEWALS_PER_DAY_MAX, REQUEST_BYTES_MAX};
+use crate::record::{Holder, Issued, Record};
+use crate::validity::now;
+use crate::{Authority, Error, Role, Validity, signer};
+
+/// A new key of a process, and the request to certify it. The key never leaves the process.
+pub struct RenewalRequest {
+    key: KeyPair,
+    pem: String,
+}
+
+impl RenewalRequest {
+    /// # Errors
+    /// The system provides no random numbers.
+    pub fn new() -> Result<Self, Error> {
+        let key = signer::new_key()?;
+        let request = CertificateParams::default().serialize_request(&key);
+        let pem = request.and_then(|request| request.pem()).map_err(Error::signing)?;
+        Ok(Self { key, pem })
+    }
+
+    /// The request for [`Authority::sign_renewal`]: PKCS #10 in PEM format.
+    #[must_use]
+    pub fn pem(&self) -> &str {
+        &self.pem
+    }
+
+    /// Writes the key and the CA's answer to the TLS directory of a process.
+    ///
+    /// # Errors
+    /// `certificate` does not belong to the key, or `dir` is not writable.
+    pub fn install(&self, dir: &Path, certificate: &str) -> Result<(), Error> {
+        if !signer::certifies(certificate, &self.key) {
+            return Err(Error::signing("the answer is no certificate for the new key"));
+        }
+        let (key_file, certificate_file) = files::key_and_certificate(Role::Node);
+        let key = self.key.serialize_pem();
+        // Several load balancers can share a directory, and must not mix their pairs.
+        let _lock = files::lock(dir)?;
+        let pair =
+            [Content::secret(key_file, &key), Content::public(certificate_file, certificate)];
+        files::replace(dir, &pair)
+    }
+}
+
+impl fmt::Debug for RenewalRequest {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("RenewalRequest").finish_non_exhaustive()
+    }
+}
+
+impl Authority {
+    /// Certifies the key in `request` for the holder of the certificate `serial` (hexadecimal).
+    /// The caller must have verified that the sender owns this certificate. Returns the new
+    /// certificate in PEM format.
+    ///
+    /// Role, name, hosts and lifetime come from the CA's record. The request supplies only the key.
+    ///
+    /// # Errors
+    /// [`Error::InvalidRequest`] for a malformed request. [`Error::Unknown`], [`Error::Revoked`] or
+    /// [`Error::NotRenewable`] if the sender may not renew. Other errors concern the CA's files.
+    pub fn sign_renewal(&self, serial: &str, request: &str) -> Result<String, Error> {
+        if request.len() > REQUEST_BYTES_MAX {
+            return Err(Error::InvalidRequest(format!("it exceeds {REQUEST_BYTES_MAX} bytes")));
+        }
+        let request = CertificateSigningRequestParams::from_pem(request)
+            .map_err(|error| Error::InvalidRequest(error.to_string()))?;
+        let (_lock, mut record) = self.lock()?;
+        let (index, position) = record.find_serial(serial)?;
+        let holder = &record.holders[index];
+        check_renewable(&record, holder, &holder.certificates[position])?;
+
+        let signer = self.signer(&record)?;
+        let holder = &mut record.holders[index];
+        if is_planted(Fault::RenewalChangesName)
+            && let Some(DnValue::Utf8String(name)) =
+                request.params.distinguished_name.get(&DnType::CommonName)
+        {
+            holder.name.clone_from(name);
+        }
+        let validity = Validity::starting(now(), holder.lifetime());
+        let certificate = signer.certify(&record.cluster, holder, &request.public_key, validity)?;
+        record.save(&self.ca_dir())?;
+        Ok(certificate)
+    }
+}
+
+fn check_renewable(record: &Record, holder: &Holder, presented: &Issued) -> Result<(), Error> {
+    if presented.revoked_at.is_some() || holder.is_revoked() {
+        return Err(Error::Revoked(holder.name.clone()));
+    }
+    let now = now();
+    let recent = holder.certificates.iter().filter(|issued| issued.issued_at > now - DAY);
+    let reason = if !holder.role.is_process() {
+        "only processes renew their own certificates"
+    } else if presented.not_after < now {
+        "it has expired"
+    } else if !record.has_ca(&presented.ca) {
+        "its CA is retired"
+    } else if recent.count() >= RENEWALS_PER_DAY_MAX {
+        "it was renewed too often within a day"
+    } else {
+        return Ok(());
+    };
+    Err(Error::NotRenewable { name: holder.name.clone(), reason })
+}

@@ -1,0 +1,171 @@
+//! Creates keys, certificates and revocation lists.
+
+use std::path::{Path, PathBuf};
+
+use jiff::Timestamp;
+use rcgen::{
+    BasicConstraints, CertificateParams, CertificateRevocationListParams, DistinguishedName,
+    DnType, ExtendedKeyUsagePurpose, IsCa, KeyIdMethod, KeyPair, KeyUsagePurpose, PublicKeyData,
+    RevokedCertParams, SerialNumber,
+};
+use time::OffsetDateTime;
+
+use crate::files::{self, Content};
+use crate::limits::{BACKDATING_MAX, DAYS_MAX};
+use crate::record::{Ca, Holder, Issued, Record};
+use crate::validity::now;
+use crate::{Error, Role, Validity, names};
+
+/// A CA with its key.
+pub(crate) struct Signer {
+    pub ca: Ca,
+    issuer: rcgen::Issuer<'static, KeyPair>,
+}
+
+impl Signer {
+    /// Creates a CA in memory.
+    pub(crate) fn generate() -> Result<Self, Error> {
+        let key = new_key()?;
+        let id = format!("{:08x}", rand::random::<u32>());
+        let validity = Validity::days(DAYS_MAX);
+        let mut params = CertificateParams::default();
+        // TLS libraries find a CA and its revocation list by name, so each CA has its own.
+        params.distinguished_name = subject("cinderblock", &format!("Cinderblock CA {id}"));
+        params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
+        params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
+        params.serial_number = Some(serial_number(new_serial()));
+        params.not_before = date(validity.not_before)?;
+        params.not_after = date(validity.not_after)?;
+        let certificate = params.self_signed(&key).map_err(Error::signing)?.pem();
+        let ca = Ca { id, not_after: validity.not_after, certificate };
+        Ok(Self { ca, issuer: rcgen::Issuer::new(params, key) })
+    }
+
+    pub(crate) fn load(ca_dir: &Path, ca: &Ca) -> Result<Self, Error> {
+        let path = key_path(ca_dir, ca);
+        let damaged = |reason: &str| Error::Damaged { path: path.clone(), reason: reason.into() };
+        let key = KeyPair::from_pem(&files::read(&path)?);
+        let key = key.map_err(|_| damaged("it contains no private key"))?;
+        if !certifies(&ca.certificate, &key) {
+            return Err(damaged("the key does not match the CA's certificate"));
+        }
+        let issuer = rcgen::Issuer::from_ca_cert_pem(&ca.certificate, key);
+        Ok(Self { ca: ca.clone(), issuer: issuer.map_err(Error::signing)? })
+    }
+
+    pub(crate) fn save_key(&self, ca_dir: &Path) -> Result<(), Error> {
+        let key = self.issuer.key().serialize_pem();
+        files::replace(ca_dir, &[Content::secret(&key_name(&self.ca), &key)])
+    }
+
+    /// Certifies `key` for `holder`, and notes the certificate there. Returns it in PEM format.
+    pub(crate) fn certify(
+        &self,
+        cluster: &str,
+        holder: &mut Holder,
+        key: &impl PublicKeyData,
+        validity: Validity,
+    ) -> Result<String, Error> {
+        let issued_at = now();
+        if self.ca.not_after <= issued_at {
+            return Err(Error::CaExpired);
+        }
+        let mut hosts = holder.hosts.clone();
+        if holder.role == Role::Node {
+            hosts.extend(names::of_node(cluster, &holder.name));
+        }
+        let mut params = CertificateParams::new(hosts).map_err(Error::signing)?;
+        params.distinguished_name = subject(&format!("cinderblock:{}", holder.role), &holder.name);
+        params.is_ca = IsCa::ExplicitNoCa;
+        params.use_authority_key_identifier_extension = true;
+        // ECDSA enciphers no keys, but qemu and libvirt refuse certificates without this usage.
+        params.key_usages =
+            vec![KeyUsagePurpose::DigitalSignature, KeyUsagePurpose::KeyEncipherment];
+        params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
+        if holder.role.is_process() {
+            params.extended_key_usages.push(ExtendedKeyUsagePurpose::ServerAuth);
+        }
+        let serial = new_serial();
+        let not_after = validity.not_after.min(self.ca.not_after);
+        params.serial_number = Some(serial_number(serial));
+        params.not_before = date(validity.not_before)?;
+        params.not_after = date(not_after)?;
+        let certificate = params.signed_by(key, &self.issuer).map_err(Error::signing)?;
+        holder.certificates.push(Issued {
+            serial: format!("{serial:032x}"),
+            ca: self.ca.id.clone(),
+            issued_at,
+            not_after,
+            revoked_at: None,
+        });
+        Ok(certificate.pem())
+    }
+
+    /// Returns this CA's revocation list in PEM format. The list also has the serial numbers of
+    /// other CAs, because a connection can outlive the CA of its certificate.
+    pub(crate) fn revocation_list(&self, record: &Record) -> Result<String, Error> {
+        let mut revoked_certs = Vec::new();
+        for issued in record.holders.iter().flat_map(|holder| &holder.certificates) {
+            let Some(revoked_at) = issued.revoked_at else { continue };
+            let serial = u128::from_str_radix(&issued.serial, 16).map_err(Error::signing)?;
+            revoked_certs.push(RevokedCertParams {
+                serial_number: serial_number(serial),
+                revocation_time: date(revoked_at)?,
+                reason_code: None,
+                invalidity_date: None,
+            });
+        }
+        let params = CertificateRevocationListParams {
+            this_update: date(now().min(self.ca.not_after) - BACKDATING_MAX)?,
+            // Nothing renews the list on a schedule, so it must last as long as the CA.
+            next_update: date(self.ca.not_after)?,
+            crl_number: record.crl_number.into(),
+            issuing_distribution_point: None,
+            revoked_certs,
+            key_identifier_method: KeyIdMethod::Sha256,
+        };
+        params.signed_by(&self.issuer).and_then(|list| list.pem()).map_err(Error::signing)
+    }
+}
+
+/// Creates an ECDSA P-256 key, the kind that all NBD clients support.
+pub(crate) fn new_key() -> Result<KeyPair, Error> {
+    KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).map_err(Error::signing)
+}
+
+/// Whether `certificate`, in PEM format, belongs to `key`.
+pub(crate) fn certifies(certificate: &str, key: &KeyPair) -> bool {
+    x509_parser::pem::parse_x509_pem(certificate.as_bytes()).is_ok_and(|(_, pem)| {
+        pem.parse_x509()
+            .is_ok_and(|parsed| parsed.public_key().raw == key.subject_public_key_info())
+    })
+}
+
+pub(crate) fn key_path(ca_dir: &Path, ca: &Ca) -> PathBuf {
+    ca_dir.join(key_name(ca))
+}
+
+fn key_name(ca: &Ca) -> String {
+    format!("key-{}.pem", ca.id)
+}
+
+fn subject(organization: &str, name: &str) -> DistinguishedName {
+    let mut subject = DistinguishedName::new();
+    subject.push(DnType::OrganizationName, organization);
+    subject.push(DnType::CommonName, name);
+    subject
+}
+
+/// The two highest bits are 01. DER then neither adds nor removes a byte, and all tools print the
+/// same 32 digits.
+fn new_serial() -> u128 {
+    (rand::random::<u128>() >> 2) | (1 << 126)
+}
+
+fn serial_number(serial: u128) -> SerialNumber {
+    SerialNumber::from_slice(&serial.to_be_bytes())
+}
+
+fn date(time: Timestamp) -> Result<OffsetDateTime, Error> {
+    OffsetDateTime::from_unix_timestamp(time.as_second()).map_err(Error::signing)
+}
