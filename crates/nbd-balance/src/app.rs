@@ -72,6 +72,7 @@ impl Balancer {
         let BoundListener { socket: http, address: http_at } = bind("HTTP", &config.http).await?;
         metrics::describe();
         let shutdown = Shutdown::new();
+        nbd_service::tls::follow(config.tls.as_ref(), &shutdown);
         let all = config.backends.iter().map(Backend::new).collect();
         let backends = Arc::new(Backends::new(all));
         let readiness = start_health_checks(&backends, &shutdown);

@@ -3,6 +3,7 @@
 use std::fmt;
 use std::time::Duration;
 
+use nbd_service::tls::{self, LoadError, Tls, TlsFlag};
 use nbd_service::{HostPort, HumanDuration, LogFormat};
 
 use crate::limits::BACKENDS_MAX;
@@ -37,6 +38,9 @@ pub struct Args {
     #[arg(long, env = "NBD_BALANCE_DRAIN_DEADLINE", default_value = "15s", value_name = "TIME")]
     pub drain_deadline: HumanDuration,
 
+    #[command(flatten)]
+    pub tls: TlsFlag,
+
     /// Log lines as text or as JSON.
     #[arg(long, env = "NBD_LOG_FORMAT", default_value = "text", value_name = "text|json")]
     pub log_format: LogFormat,
@@ -56,6 +60,8 @@ pub struct Config {
     pub(crate) http: HostPort,
     pub(crate) connections_max: u32,
     pub(crate) drain_deadline: Duration,
+    /// Only for the HTTP port. The bytes of NBD clients pass unchanged.
+    pub(crate) tls: Option<Tls>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -70,6 +76,8 @@ pub enum InvalidConfig {
     SameAddress(HostPort),
     #[error("--drain-deadline is {0}: expected at most 24h")]
     DrainDeadline(HumanDuration),
+    #[error(transparent)]
+    Tls(#[from] LoadError),
 }
 
 impl Config {
@@ -97,19 +105,20 @@ impl Config {
             return Err(InvalidConfig::DrainDeadline(drain_deadline));
         }
         let drain_deadline = drain_deadline.get();
-        Ok(Self { backends, nbd, http, connections_max, drain_deadline })
+        Ok(Self { backends, nbd, http, connections_max, drain_deadline, tls: args.tls.open()? })
     }
 }
 
 /// The output of `--check-config`.
 impl fmt::Display for Config {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { backends, nbd, http, connections_max, drain_deadline } = self;
+        let Self { backends, nbd, http, connections_max, drain_deadline, tls } = self;
         for backend in backends {
             writeln!(f, "backend              {backend}")?;
         }
         writeln!(f, "NBD                  {nbd}")?;
         writeln!(f, "HTTP                 {http}")?;
+        writeln!(f, "tls                  {}", tls::describe(tls.as_ref()))?;
         writeln!(f, "connections-max      {connections_max}")?;
         writeln!(f, "drain-deadline       {}", HumanDuration::new(*drain_deadline))
     }

@@ -77,6 +77,7 @@ impl ControlApi {
             ),
         }
         let shutdown = Shutdown::new();
+        nbd_service::tls::follow(config.tls.as_ref(), &shutdown);
         if let Some(tokens) = &tokens {
             shutdown.spawn(tokens.clone().follow(shutdown.token()));
         }

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use clap::Parser;
 use nbd_model::limits::{VOLUME_BYTES_MAX, VOLUME_BYTES_MIN, VOLUME_SIZE_MULTIPLE};
+use nbd_service::tls::{self, LoadError, Tls, TlsFlag};
 use nbd_service::trace::{self, InvalidTrace};
 use nbd_service::{ByteSize, ClusterConfig, HostPort, HumanDuration, LiveCluster, LogFormat};
 
@@ -66,6 +67,9 @@ pub struct Args {
     /// How long shutdown waits for in-flight requests. From 0s to 1h.
     #[arg(long, env = "NBD_SHUTDOWN_DEADLINE", default_value = "10s", value_name = "TIME")]
     pub shutdown_deadline: HumanDuration,
+
+    #[command(flatten)]
+    pub tls: TlsFlag,
 
     /// Log lines as text or as JSON.
     #[arg(long, env = "NBD_LOG_FORMAT", default_value = "text", value_name = "text|json")]
@@ -127,6 +131,7 @@ pub struct Config {
     /// Has no trailing slash.
     pub(crate) jaeger_ui: Option<String>,
     pub(crate) trace: trace::Settings,
+    pub(crate) tls: Option<Tls>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -142,6 +147,8 @@ pub enum InvalidConfig {
     JaegerUi(String),
     #[error(transparent)]
     Trace(#[from] InvalidTrace),
+    #[error(transparent)]
+    Tls(#[from] LoadError),
     #[error(
         "the cluster's default_size is {0}: expected a multiple of 512 bytes from 4KiB to 64TiB"
     )]
@@ -186,7 +193,14 @@ impl Config {
             shutdown_deadline,
             jaeger_ui,
             trace,
+            tls: args.tls.open()?,
         })
+    }
+
+    /// Replaces the TLS directory. `None` turns TLS off.
+    #[must_use]
+    pub fn with_tls(self, tls: Option<Tls>) -> Self {
+        Self { tls, ..self }
     }
 
     /// Makes the service follow the reloads of `live`, which must start with the same cluster.
@@ -248,6 +262,7 @@ impl fmt::Display for Config {
         writeln!(f, "HTTP                 {http}")?;
         writeln!(f, "token-file           {tokens}")?;
         writeln!(f, "allowed-hosts        {hosts}")?;
+        writeln!(f, "tls                  {}", tls::describe(self.tls.as_ref()))?;
         writeln!(f, "traces               {trace}")?;
         writeln!(f, "jaeger-ui            {jaeger_ui}")?;
         writeln!(f, "deadline             {}", HumanDuration::new(*deadline))?;

@@ -23,7 +23,7 @@
 //! - `local`: the interface to a replica in this process.
 //! - `attachment`: the events and data that attachments deliver.
 //! - `relay_stream`: the socket of a relay, for both ends. `output`: a socket's send queue.
-//! - `input`: reads from a socket. `loopback`: tunes connections within one machine.
+//! - `loopback`: tunes connections within one machine.
 //! - `buffer_pool`: reuses the buffers of large reads.
 //! - `socket_end`: tells whether the peer of a socket has closed it.
 //! - [`finder`]: leader discovery.
@@ -35,7 +35,6 @@ mod attachment;
 mod budget;
 mod buffer_pool;
 pub mod finder;
-mod input;
 pub mod limits;
 mod local;
 mod loopback;

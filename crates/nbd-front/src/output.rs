@@ -5,8 +5,7 @@ use std::io::{self, IoSlice};
 
 use bytes::{Buf, Bytes, BytesMut};
 use nbd_planted::{Fault, is_planted};
-use socket2::SockRef;
-use tokio::net::TcpStream;
+use nbd_tls::Stream;
 
 use crate::budget::BytePermit;
 
@@ -77,14 +76,13 @@ impl Output {
     ///
     /// # Panics
     /// If the queue is not empty.
-    pub(crate) fn send_ahead(&mut self, start: [u8; 4], stream: &TcpStream) -> io::Result<()> {
+    pub(crate) fn send_ahead(&mut self, start: [u8; 4], stream: &Stream) -> io::Result<()> {
         assert!(self.is_empty(), "a probe must not overtake queued output");
         if is_planted(Fault::LeftClientUnnoticed) {
             return Ok(());
         }
         let Some(next) = start.get(self.ahead..=self.ahead) else { return Ok(()) };
-        // The runtime would refuse to write before it has seen the first event of a new socket.
-        match SockRef::from(stream).send(next) {
+        match stream.try_write(next) {
             Ok(sent) => self.ahead += sent,
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
             Err(error) => return Err(error),
@@ -105,7 +103,7 @@ impl Output {
     }
 
     /// Sends as much as possible without blocking.
-    pub fn try_send(&mut self, stream: &TcpStream) -> io::Result<()> {
+    pub fn try_send(&mut self, stream: &Stream) -> io::Result<()> {
         if self.ahead > 0 && !self.is_empty() {
             let ahead = std::mem::take(&mut self.ahead);
             self.consume(ahead);
@@ -156,16 +154,17 @@ impl Output {
 
 #[cfg(test)]
 mod tests {
+    use socket2::SockRef;
     use tokio::io::AsyncReadExt as _;
-    use tokio::net::TcpListener;
+    use tokio::net::{TcpListener, TcpStream};
 
     use super::*;
 
-    async fn pair() -> (TcpStream, TcpStream) {
+    async fn pair() -> (Stream, TcpStream) {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let near = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
         near.writable().await.unwrap();
-        (near, listener.accept().await.unwrap().0)
+        (near.into(), listener.accept().await.unwrap().0)
     }
 
     #[tokio::test]
@@ -194,7 +193,7 @@ mod tests {
                 }
             }
             while !output.is_empty() {
-                near.writable().await.unwrap();
+                near.tcp().writable().await.unwrap();
                 output.try_send(&near).unwrap();
             }
         };

@@ -11,13 +11,13 @@ use nbd_planted::{Fault, is_planted};
 use nbd_relay::{Decoder, Frame, FrameError, HEADER_BYTES, PREAMBLE};
 use nbd_rpc::CONNECT_TIMEOUT;
 use nbd_splice::SILENCE_MAX;
+use nbd_tls::Stream;
 use socket2::{SockRef, TcpKeepalive};
 use tokio::io::{AsyncWriteExt as _, Interest, Ready};
-use tokio::net::TcpStream;
 
 use crate::limits::INPUT_READ_BYTES;
 use crate::output::Output;
-use crate::{input, loopback, socket_end};
+use crate::{loopback, socket_end};
 
 /// Idle time before and between TCP keepalive probes. The kernel drops the connection after
 /// `TCP_USER_TIMEOUT` without a response. Busy relays use [`nbd_relay::ALIVE_INTERVAL`].
@@ -37,7 +37,7 @@ const UNACKNOWLEDGED_MAX: Duration = Duration::from_secs(60);
 /// [`RelayStream::finish`] to let the last frames arrive.
 #[derive(Debug)]
 pub struct RelayStream {
-    stream: TcpStream,
+    stream: Stream,
     decoder: Decoder,
     input: BytesMut,
     /// Whether the last frame's body was longer than [`INPUT_READ_BYTES`].
@@ -72,8 +72,8 @@ impl RelayStream {
     ///
     /// # Errors
     /// The socket is broken.
-    pub fn new(stream: TcpStream) -> io::Result<Self> {
-        Self::with_timeout(stream, UNACKNOWLEDGED_MAX)
+    pub fn new(stream: impl Into<Stream>) -> io::Result<Self> {
+        Self::with_timeout(stream.into(), UNACKNOWLEDGED_MAX)
     }
 
     /// Wraps a leader's connection, whose preamble was already consumed.
@@ -84,13 +84,13 @@ impl RelayStream {
     ///
     /// # Errors
     /// The socket is broken.
-    pub fn accepted(stream: TcpStream) -> io::Result<Self> {
-        Self::with_timeout(stream, SILENCE_MAX)
+    pub fn accepted(stream: impl Into<Stream>) -> io::Result<Self> {
+        Self::with_timeout(stream.into(), SILENCE_MAX)
     }
 
-    fn with_timeout(stream: TcpStream, unacknowledged_max: Duration) -> io::Result<Self> {
-        stream.set_nodelay(true)?;
-        loopback::disable_pacing(&stream);
+    fn with_timeout(stream: Stream, unacknowledged_max: Duration) -> io::Result<Self> {
+        stream.tcp().set_nodelay(true)?;
+        loopback::disable_pacing(stream.tcp());
         let socket = SockRef::from(&stream);
         let keepalive = TcpKeepalive::new().with_time(KEEPALIVE).with_interval(KEEPALIVE);
         socket.set_tcp_keepalive(&keepalive)?;
@@ -123,7 +123,7 @@ impl RelayStream {
     /// call.
     #[must_use]
     pub fn has_ended(&self) -> bool {
-        socket_end::is_reported(&self.stream) && !is_planted(Fault::AbandonedRelayDelivers)
+        socket_end::is_reported(self.stream.tcp()) && !is_planted(Fault::AbandonedRelayDelivers)
     }
 
     /// The queue for outgoing frames.
@@ -164,7 +164,7 @@ impl RelayStream {
         } else {
             INPUT_READ_BYTES
         };
-        match input::receive(&self.stream, &mut self.input, limit) {
+        match self.stream.receive(&mut self.input, limit) {
             Ok(0) => Ok(ReceiveStatus::End),
             Ok(_) => Ok(ReceiveStatus::Some),
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => Ok(ReceiveStatus::Nothing),
@@ -205,9 +205,8 @@ impl RelayStream {
     /// # Errors
     /// The connection is broken.
     pub fn finish(&self) -> io::Result<()> {
-        let socket = SockRef::from(&self.stream);
-        socket.set_linger(None)?;
-        socket.shutdown(std::net::Shutdown::Write)
+        SockRef::from(&self.stream).set_linger(None)?;
+        self.stream.finish()
     }
 }
 
@@ -217,7 +216,7 @@ mod tests {
     use nbd_relay::{BODY_BYTES_MAX, Run, put_bytes};
     use nbd_session::QueryId;
     use tokio::io::AsyncReadExt as _;
-    use tokio::net::TcpListener;
+    use tokio::net::{TcpListener, TcpStream};
 
     use super::*;
 

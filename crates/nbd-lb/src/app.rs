@@ -9,7 +9,7 @@
 //!                answered
 //!  readiness     each shard's leader was reached, or 10 s have passed, or shutdown begins
 //!  shard count   the nodes have confirmed the number of shards, or shutdown begins
-//!  reloads       shutdown begins
+//!  reloads       shutdown begins (a task for the cluster file, and one for the TLS directory)
 //!  HTTP server   another process has taken over, or shutdown begins; pending responses are sent
 //!  finder        all of the above have ended (a task for each shard, and its watchers)
 //! ```
@@ -99,6 +99,7 @@ impl LoadBalancer {
         let found = sockets::find(&config, &identity).await?;
         let shutdown = Shutdown::new();
         let undo = shutdown.token().drop_guard();
+        nbd_service::tls::follow(config.tls.as_ref(), &shutdown);
         let finder_stop = CancellationToken::new();
         let finder = Finder::start(&config.live, ShardMetrics::observer, &finder_stop);
         let finder_stop = finder_stop.drop_guard();

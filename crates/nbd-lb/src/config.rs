@@ -9,6 +9,7 @@ use clap::Parser;
 use nbd_front::limits::PROCESS_NAME_BYTES_MAX;
 use nbd_front::{InvalidDefaultSize, check_default_size};
 use nbd_model::FormatLevel;
+use nbd_service::tls::{self, LoadError, Tls, TlsFlag};
 use nbd_service::trace::{self, InvalidTrace};
 use nbd_service::{ByteSize, ClusterConfig, HostPort, HumanDuration, LiveCluster, LogFormat};
 
@@ -74,6 +75,9 @@ pub struct Args {
     #[arg(long, env = "NBD_SHUTDOWN_DEADLINE", default_value = "10s", value_name = "TIME")]
     pub shutdown_deadline: HumanDuration,
 
+    #[command(flatten)]
+    pub tls: TlsFlag,
+
     /// Log lines as text or as JSON.
     #[arg(long, env = "NBD_LOG_FORMAT", default_value = "text", value_name = "text|json")]
     pub log_format: LogFormat,
@@ -130,6 +134,7 @@ pub struct Config {
     pub(crate) drain_deadline: Duration,
     pub(crate) shutdown_deadline: Duration,
     pub(crate) trace: trace::Settings,
+    pub(crate) tls: Option<Tls>,
     /// The highest format level that the service supports.
     pub(crate) level_max: FormatLevel,
 }
@@ -146,6 +151,10 @@ pub enum InvalidConfig {
     DefaultSize(#[from] InvalidDefaultSize),
     #[error(transparent)]
     Trace(#[from] InvalidTrace),
+    #[error(transparent)]
+    Tls(#[from] LoadError),
+    #[error("--mode splice cannot encrypt: use --mode replay, or omit --tls")]
+    SpliceWithTls,
     #[error("{name} is {value}: expected {allowed}")]
     TimeOutOfRange {
         /// The flag.
@@ -184,6 +193,10 @@ impl Config {
             return Err(InvalidConfig::Name(name.len()));
         }
         let name = name.into();
+        if mode == Mode::Splice && args.tls.dir.as_ref().is_some_and(|dir| !dir.is_empty()) {
+            return Err(InvalidConfig::SpliceWithTls);
+        }
+        let tls = args.tls.open()?;
         check_default_size(cluster.volumes())?;
         let (drain_deadline, shutdown_deadline) = (drain_deadline.get(), shutdown_deadline.get());
         Ok(Self {
@@ -199,8 +212,15 @@ impl Config {
             drain_deadline,
             shutdown_deadline,
             trace: trace::Settings::from_env(),
+            tls,
             level_max: nbd_service::format_level_max(),
         })
+    }
+
+    /// Replaces the TLS directory. `None` turns TLS off.
+    #[must_use]
+    pub fn with_tls(self, tls: Option<Tls>) -> Self {
+        Self { tls, ..self }
     }
 
     /// Makes the service follow the reloads of `live`, which must start with the same cluster.
@@ -248,6 +268,7 @@ impl fmt::Display for Config {
         writeln!(f, "mode                 {mode}")?;
         writeln!(f, "connections-max      {connections_max}")?;
         writeln!(f, "request-bytes-max    {request_bytes_max}")?;
+        writeln!(f, "tls                  {}", tls::describe(self.tls.as_ref()))?;
         writeln!(f, "traces               {trace}")?;
         writeln!(f, "takeover             {takeover}")?;
         writeln!(f, "drain-deadline       {}", HumanDuration::new(*drain_deadline))?;
@@ -318,6 +339,11 @@ mod tests {
         assert_eq!(long, "--shutdown-deadline is 2h: expected at most 1h");
         let long = error(&["--drain-deadline=25h"]);
         assert_eq!(long, "--drain-deadline is 25h: expected at most 24h");
+        let spliced = error(&["--mode=splice", "--tls=tls"]);
+        assert_eq!(spliced, "--mode splice cannot encrypt: use --mode replay, or omit --tls");
+        let missing = error(&["--tls=missing"]);
+        assert!(missing.starts_with("cannot use missing/ca-cert.pem: the file does"), "{missing}");
+        assert!(config(&["--mode=splice", "--tls="]).unwrap().tls.is_none());
         assert!(Args::try_parse_from(["nbd-lb", "--mode=fast"]).is_err());
         assert!(Args::try_parse_from(["nbd-lb", "--nbd=somewhere"]).is_err());
     }

@@ -81,6 +81,18 @@ faults! {
         RenewalChangesName = "renewal-changes-name",
     }
 
+    /// The faults that the tests of TLS connections find, with their names.
+    OF_TLS_CONNECTIONS {
+        /// STARTTLS keeps what was negotiated or received before it.
+        PlaintextStateKept = "plaintext-state-kept",
+        /// A plain connection is used although TLS is required.
+        FallbackUnderRequire = "fallback-under-require",
+        /// An unusable file in the TLS directory ends connections.
+        ReloadDisconnects = "reload-disconnects",
+        /// A revocation closes no open connection.
+        RevokedStaysConnected = "revoked-stays-connected",
+    }
+
     /// The faults that `nbd-sim-services` finds, with their names.
     OF_SERVICES {
         /// A front end does not notice that a client has left, and sends its old writes later.

@@ -7,6 +7,7 @@ use std::time::Duration;
 use clap::{CommandFactory as _, Parser};
 use nbd_front::{InvalidDefaultSize, check_default_size};
 use nbd_model::{FormatLevel, NodeName, ShardId};
+use nbd_service::tls::{self, Tls, TlsFlag};
 use nbd_service::trace::{self, InvalidTrace};
 use nbd_service::{ByteSize, ClusterConfig, HumanDuration, LiveCluster, LogFormat, NodeAddresses};
 
@@ -34,6 +35,9 @@ pub struct Args {
     /// node. At least 5s; 0s disables the exit.
     #[arg(long, env = "NBD_ISOLATION_EXIT", default_value = "0s", value_name = "TIME")]
     pub isolation_exit: HumanDuration,
+
+    #[command(flatten)]
+    pub tls: TlsFlag,
 
     /// Log lines as text or as JSON.
     #[arg(long, env = "NBD_LOG_FORMAT", default_value = "text", value_name = "text|json")]
@@ -212,6 +216,7 @@ pub struct Config {
     pub(crate) shards: Vec<ShardId>,
     pub(crate) tuning: Tuning,
     pub(crate) trace: trace::Settings,
+    pub(crate) tls: Option<Tls>,
     /// The highest format level that the service supports.
     pub(crate) level_max: FormatLevel,
     /// How long the node may be isolated before it exits. `None` disables the exit.
@@ -287,10 +292,17 @@ impl Config {
             shards,
             tuning,
             trace: trace::Settings::from_env(),
+            tls: None,
             level_max: nbd_service::format_level_max(),
             isolation_exit: None,
             scrubs_at_start: false,
         })
+    }
+
+    /// Replaces the TLS directory. `None` turns TLS off.
+    #[must_use]
+    pub fn with_tls(self, tls: Option<Tls>) -> Self {
+        Self { tls, ..self }
     }
 
     /// Makes the service follow the reloads of `live`, which must start with the same cluster.
@@ -389,6 +401,7 @@ impl fmt::Display for Config {
         writeln!(f, "gRPC                 {}", listen.grpc)?;
         writeln!(f, "HTTP                 {}", listen.http)?;
         let after = HumanDuration::new(isolation_exit.unwrap_or_default());
+        writeln!(f, "tls                  {}", tls::describe(self.tls.as_ref()))?;
         writeln!(f, "traces               {}", self.trace)?;
         writeln!(f, "isolation-exit       {after}")?;
         write!(f, "{}", self.tuning)

@@ -36,7 +36,8 @@ pub fn run(args: Args) -> Result<(), Failure> {
     let file = args.cluster.clone();
     let config = Config::new(cluster, args.node, args.data_dir, args.tuning)
         .and_then(|config| config.with_isolation_exit(args.isolation_exit))
-        .map_err(Failure::usage)?;
+        .map_err(Failure::usage)?
+        .with_tls(args.tls.open().map_err(Failure::usage)?);
     if args.check_config {
         config.check_traces().map_err(Failure::usage)?;
         write!(io::stdout(), "{config}").context("print the configuration")?;

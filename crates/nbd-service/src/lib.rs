@@ -14,6 +14,7 @@
 //! - [`trace`]: spans of sampled requests, sent to a collector.
 //! - [`health`]: the readiness latch and the `/livez`, `/readyz`, `/metrics` routes.
 //! - [`listen`]: binds listening sockets.
+//! - [`tls`]: the flag `--tls`, and the task that reloads its directory.
 //! - [`http`]: an HTTP server with a connection limit and an idle timeout.
 //! - `process_metrics`: memory and descriptor usage, sampled at each scrape.
 //! - [`open_files`]: raises the limit on open files.
@@ -50,6 +51,7 @@ pub mod recent_log;
 pub mod shutdown;
 pub mod stderr;
 pub mod telemetry;
+pub mod tls;
 pub mod trace;
 pub mod units;
 pub mod workers;

@@ -1,1 +1,47 @@
 //! TLS for every process: certificates that reload, identities, streams.
+//!
+//! A [`Tls`] is the handle of one TLS directory. It performs handshakes with the files that are in
+//! effect, and yields a [`Stream`] or a [`Refusal`]. This is the only crate that names rustls.
+//!
+//! ```text
+//!  TLS directory ──read──▶ Files ──check──▶ Loaded ──▶ accept, connect ──▶ Stream
+//!                   every second              │                              ▲
+//!                                             └──── a revocation closes ─────┘
+//! ```
+//!
+//! - `directory`: [`Tls`], which follows the files and closes the streams of revoked peers.
+//! - [`files`]: the names of the files, and their parsers.
+//! - `loaded`: decides which changed files take effect.
+//! - `policy`: [`Policy`], from `policy.toml`.
+//! - `identity`: [`Identity`] and [`Role`], from the subject of a certificate.
+//! - `handshake`, `verify`: the settings of each [`Port`] and [`Protocol`], and the checks of a
+//!   peer.
+//! - `refusal`: why a handshake failed.
+//! - `stream`, `records`: [`Stream`], and its encryption.
+//! - `blocking`: [`BlockingStream`], for clients without a runtime.
+
+mod blocking;
+mod directory;
+pub mod files;
+mod handshake;
+mod identity;
+mod limits;
+mod loaded;
+mod policy;
+mod records;
+mod refusal;
+mod stream;
+mod verify;
+
+pub use blocking::BlockingStream;
+pub use directory::{Changes, Tls};
+pub use files::LoadError;
+pub use handshake::{FIRST_BYTE, Port, Protocol};
+pub use identity::{Certificate, Identity, Role, any_node_dns_name, node_dns_name};
+pub use policy::{Mode, Policy};
+pub use refusal::{Reason, Refusal};
+pub use stream::Stream;
+pub use verify::system_ca_certificates;
+
+/// A future in a box. This crate compiles its body, and callers do not.
+pub type BoxFuture<'a, T> = std::pin::Pin<Box<dyn Future<Output = T> + Send + 'a>>;

@@ -54,7 +54,7 @@ pub(super) async fn serve(mut stream: TcpStream, origin: ConnectionOrigin, front
     if let Some((negotiated, meter)) = negotiated {
         let export = negotiated.export.name.to_string();
         let front = Arc::clone(front);
-        let attached = Attached { stream, input, negotiated, client, meter, front };
+        let attached = Attached { stream: stream.into(), input, negotiated, client, meter, front };
         let span = info_span!("session", %export);
         match connection::run(attached).instrument(span).await {
             Some(ended) => client = ended,

@@ -56,9 +56,9 @@ use nbd_proto::{
 use nbd_relay::RequestFailure;
 use nbd_service::trace::Span;
 use nbd_splice::{PeerWatch, SILENCE_MAX};
+use nbd_tls::Stream;
 use socket2::SockRef;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::TcpStream;
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, error, info};
 
@@ -75,11 +75,11 @@ use super::trace::RequestTraces;
 use crate::attachment::ReadBuffer;
 use crate::budget::{ByteBudget, BytePermit};
 use crate::limits::{INPUT_READ_BYTES, LINGER, OUTPUT_BYTES_MAX, SLOW_CLIENT_RATE_MIN, STALL_POLL};
+use crate::loopback;
 use crate::output::Output;
 use crate::route::GroupStopped;
 use crate::sessions::{BackendAddress, Meter};
 use crate::shard_client::{SessionClient, SessionError, SessionEvent, Signal};
-use crate::{input, loopback};
 
 /// Bytes that one extent of a block status takes, in memory and in the widest reply.
 const STATUS_EXTENT_BYTES: u64 = 40;
@@ -90,7 +90,7 @@ const BATCH_REQUESTS_MAX: usize = 64;
 /// A connection whose handshake is done.
 #[derive(Debug)]
 pub(super) struct Attached {
-    pub(super) stream: TcpStream,
+    pub(super) stream: Stream,
     /// Bytes already received after the handshake.
     pub(super) input: BytesMut,
     pub(super) negotiated: Negotiated,
@@ -178,7 +178,7 @@ enum Stage {
 }
 
 struct Connection {
-    stream: TcpStream,
+    stream: Stream,
     peer_watch: PeerWatch,
     input: BytesMut,
     decoder: RequestDecoder,
@@ -212,9 +212,9 @@ impl Connection {
         let Attached { stream, input, negotiated, client, meter, front } = attached;
         let budget = front.budgets.get(&client.shard().id()).expect("every shard has a budget");
         let budget = budget.clone();
-        loopback::disable_pacing(&stream);
+        loopback::disable_pacing(stream.tcp());
         Self {
-            peer_watch: PeerWatch::new(&stream),
+            peer_watch: PeerWatch::new(stream.tcp()),
             stream,
             received: input.len() as u64,
             input,
@@ -323,7 +323,7 @@ impl Connection {
             () = shutdown.cancelled(), if !closing && !watched => self.close(),
             () = self.hand_off.advance(), if !closing => {}
             () = tokio::time::sleep(STALL_POLL), if polls => self.probe_client()?,
-            () = self.peer_watch.until_gone(&self.stream) => {
+            () = self.peer_watch.until_gone(self.stream.tcp()) => {
                 return Err(ConnectionError::MachineGone);
             }
         }
@@ -383,7 +383,7 @@ impl Connection {
             negotiated: self.negotiated.clone(),
             input: self.input.clone().freeze(),
         };
-        self.hand_off.offer(&self.stream, &snapshot).await
+        self.hand_off.offer(self.stream.tcp(), &snapshot).await
     }
 
     /// Lets the last replies arrive: closing a socket that has unread input would discard them.
@@ -439,7 +439,7 @@ impl Connection {
                 }
                 received
             }
-            _ => input::receive(&self.stream, &mut self.input, INPUT_READ_BYTES),
+            _ => self.stream.receive(&mut self.input, INPUT_READ_BYTES),
         };
         match received {
             Ok(0) if matches!(self.stage, Stage::Payload(_)) || !self.input.is_empty() => {

@@ -153,7 +153,7 @@ impl PreparedConnection {
             RestoredState::Session { input, negotiated, client } => {
                 let export = negotiated.export.name.as_str();
                 let meter = session_meter(&client, origin, export, &front);
-                let client = *client;
+                let (stream, client) = (stream.into(), *client);
                 let attached = Attached { stream, input, negotiated, client, meter, front };
                 spawn_connection(&shared, permit, span, attach::resume(attached));
             }

@@ -71,7 +71,7 @@ impl RelayStream {
             leader.move_input_to(self);
             if leader.unsent() > 0 {
                 // Received bytes stay readable after a reset, and the runtime may report it late.
-                if has_paused() || !socket_end::ask_kernel(&self.stream)?.is_empty() {
+                if has_paused() || !socket_end::ask_kernel(self.stream.tcp())?.is_empty() {
                     return Err(io::ErrorKind::ConnectionAborted.into());
                 }
                 leader.try_send()?;
@@ -92,7 +92,7 @@ impl RelayStream {
                     }
                 }
                 // Do not watch for the leader's close here, because its last replies are unread.
-                ready = leader.stream.writable(), if !reads_leader && !reads_caller => ready?,
+                ready = leader.stream.tcp().writable(), if !reads_leader && !reads_caller => ready?,
             }
         }
     }

@@ -155,6 +155,7 @@ impl<'a> NodeContext<'a> {
     fn new(config: &'a Config, known: KnownCluster) -> Self {
         let (failure, shutdown) = (Failure::default(), Shutdown::new());
         failure.include_panics();
+        nbd_service::tls::follow(config.tls.as_ref(), &shutdown);
         let service = Service {
             name: "nbd-replica",
             instance: config.node.as_str(),

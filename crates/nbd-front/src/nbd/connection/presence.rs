@@ -178,7 +178,7 @@ impl Connection {
     /// Probes a client that may have left, and fails if the client is gone. Call this while a reply
     /// is owed, before sending anything to a leader.
     pub(super) async fn confirm_presence(&mut self) -> Result<(), ConnectionError> {
-        if socket_end::is_reported(&self.stream) {
+        if socket_end::is_reported(self.stream.tcp()) {
             self.presence.ended();
         }
         // EOF or a pause during a probe makes its result stale.
@@ -211,7 +211,7 @@ impl Connection {
 
     /// Handles a reset or EOF that the runtime may not have seen yet. Costs a system call.
     fn check_socket(&mut self) -> Result<(), ConnectionError> {
-        self.note_ready(socket_end::ask_kernel(&self.stream)?)
+        self.note_ready(socket_end::ask_kernel(self.stream.tcp())?)
     }
 
     /// Confirms the client's presence if `signal` causes waiting requests to be sent.

@@ -16,7 +16,7 @@ use nbd_service::{ClusterConfig, LiveCluster, Shutdown};
 use nbd_session::{Query, QueryId};
 use parking_lot::Mutex;
 use socket2::{SockFilter, SockRef};
-use tokio::net::TcpListener;
+use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinHandle;
 
@@ -188,7 +188,8 @@ async fn serve(
     };
     let negotiated = Negotiated { export, replies, allocation_context: None };
     let (input, front) = (BytesMut::new(), Arc::clone(front));
-    let attached = Attached { stream, input, negotiated, client: session, meter, front };
+    let attached =
+        Attached { stream: stream.into(), input, negotiated, client: session, meter, front };
     tokio::spawn(run(attached))
 }
 

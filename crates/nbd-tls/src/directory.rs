@@ -1,0 +1,276 @@
+//! The handle of a TLS directory, which follows its files.
+//!
+//! | metric | meaning |
+//! | --- | --- |
+//! | `tls_certificate_seconds_left` | time until the certificate in effect expires |
+
+use std::convert::Infallible;
+use std::fmt;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Weak};
+
+use metrics::{describe_gauge, gauge};
+use nbd_planted::{Fault, is_planted};
+use parking_lot::Mutex;
+use tokio::sync::watch;
+use tracing::{error, info};
+
+use crate::files::{Files, Owner};
+use crate::limits::{POLL_INTERVAL, SETTLE_TIME};
+use crate::loaded::Loaded;
+use crate::stream::Secured;
+use crate::{BoxFuture, Certificate, LoadError, Policy, Reason, verify};
+
+/// One TLS directory. Clones share the files in effect.
+#[derive(Clone)]
+pub struct Tls(Arc<Shared>);
+
+struct Shared {
+    dir: PathBuf,
+    loaded: watch::Sender<Arc<Loaded>>,
+    /// What the last reload found wrong. The lock also lets only one reload run at a time.
+    problems: Mutex<Vec<LoadError>>,
+    /// The streams whose peer has a certificate. Closed ones stay until the list is full.
+    streams: Mutex<Vec<Weak<Secured>>>,
+}
+
+/// Reports that other files have taken effect.
+#[derive(Debug, Clone)]
+pub struct Changes(watch::Receiver<Arc<Loaded>>);
+
+impl Tls {
+    /// Reads the directory of a process, which has `server-cert.pem`. This blocks.
+    ///
+    /// # Errors
+    /// A file is missing or unusable. An expired certificate is no error.
+    pub fn open(dir: &Path) -> Result<Self, LoadError> {
+        Self::open_as(dir, Owner::Process)
+    }
+
+    /// Reads the directory of a client. It presents `client-cert.pem`, or else `server-cert.pem`.
+    /// Without either, it only verifies servers. This blocks.
+    ///
+    /// # Errors
+    /// `ca-cert.pem` is missing, or a file is unusable.
+    pub fn open_client(dir: &Path) -> Result<Self, LoadError> {
+        Self::open_as(dir, Owner::Client)
+    }
+
+    /// A client without a directory, which can only connect with [`Protocol::Http`] and thus trusts
+    /// the system's CAs.
+    ///
+    /// [`Protocol::Http`]: crate::Protocol::Http
+    #[must_use]
+    pub fn system() -> Self {
+        let loaded = Loaded {
+            owner: Owner::Client,
+            authorities: verify::no_authorities(),
+            own: None,
+            http: None,
+            revoked: Arc::default(),
+            policy: Policy::default(),
+        };
+        Self::with(PathBuf::new(), loaded)
+    }
+
+    fn open_as(dir: &Path, owner: Owner) -> Result<Self, LoadError> {
+        Ok(Self::with(dir.to_owned(), Loaded::first(&Files::read(dir, owner), owner)?))
+    }
+
+    fn with(dir: PathBuf, loaded: Loaded) -> Self {
+        let loaded = watch::Sender::new(Arc::new(loaded));
+        Self(Arc::new(Shared {
+            dir,
+            loaded,
+            problems: Mutex::default(),
+            streams: Mutex::default(),
+        }))
+    }
+
+    #[must_use]
+    pub fn dir(&self) -> &Path {
+        &self.0.dir
+    }
+
+    /// The policy in effect.
+    #[must_use]
+    pub fn policy(&self) -> Policy {
+        self.0.loaded.borrow().policy.clone()
+    }
+
+    /// The certificate that this side presents. A process always has one.
+    #[must_use]
+    pub fn certificate(&self) -> Option<Certificate> {
+        Some(self.loaded().own.as_ref()?.certificate.clone())
+    }
+
+    /// The certificate in `http-cert.pem`.
+    #[must_use]
+    pub fn http_certificate(&self) -> Option<Certificate> {
+        Some(self.loaded().http.as_ref()?.certificate.clone())
+    }
+
+    /// The certificates in `ca-cert.pem`.
+    #[must_use]
+    pub fn ca_certificates(&self) -> Vec<Certificate> {
+        self.loaded().authorities.certificates.clone()
+    }
+
+    /// Why peers with the same CAs refuse this side's certificate now.
+    #[must_use]
+    pub fn defect(&self) -> Option<Reason> {
+        self.loaded().own_defect()
+    }
+
+    /// The files that the last reload could not use.
+    #[must_use]
+    pub fn problems(&self) -> Vec<LoadError> {
+        self.0.problems.lock().clone()
+    }
+
+    #[must_use]
+    pub fn is_revoked(&self, certificate: &Certificate) -> bool {
+        self.0.loaded.borrow().revoked.contains(&certificate.id)
+    }
+
+    /// Ends when `certificate` is revoked. A [`Stream`](crate::Stream) does not need this: it
+    /// closes itself.
+    #[must_use]
+    pub fn revoked(&self, certificate: &Certificate) -> BoxFuture<'static, ()> {
+        let (mut changes, id) = (self.changes(), certificate.id.clone());
+        Box::pin(async move {
+            while !changes.0.borrow_and_update().revoked.contains(&id) {
+                changes.changed().await;
+            }
+        })
+    }
+
+    /// Watches for changes from now on.
+    #[must_use]
+    pub fn changes(&self) -> Changes {
+        Changes(self.0.loaded.subscribe())
+    }
+
+    /// Reads the directory now, and returns the files that cannot be used. This blocks.
+    pub fn reload(&self) -> Vec<LoadError> {
+        self.apply(&self.read())
+    }
+
+    /// Reloads changed files and updates the metric, for ever. Run it once for each directory.
+    #[must_use]
+    pub fn follow(&self) -> BoxFuture<'static, Infallible> {
+        let tls = self.clone();
+        Box::pin(async move {
+            describe_gauge!(
+                "tls_certificate_seconds_left",
+                "Time until the TLS certificate of this process expires."
+            );
+            let (left, mut seen) = (gauge!("tls_certificate_seconds_left"), None);
+            tls.log_state("TLS enabled");
+            loop {
+                if let Some(own) = tls.certificate() {
+                    left.set(own.seconds_left() as f64);
+                }
+                let reader = tls.clone();
+                let files = tokio::task::spawn_blocking(move || reader.read()).await.ok();
+                let is_settled = files == seen;
+                // Unchanged files are checked again, because certificates begin and end with time.
+                if let Some(files) = files.as_ref().filter(|_| is_settled) {
+                    tls.apply(files);
+                }
+                seen = files;
+                tokio::time::sleep(if is_settled { POLL_INTERVAL } else { SETTLE_TIME }).await;
+            }
+        })
+    }
+
+    pub(crate) fn loaded(&self) -> Arc<Loaded> {
+        Arc::clone(&self.0.loaded.borrow())
+    }
+
+    /// Makes a later revocation close `stream`. Also covers one that came during the handshake.
+    pub(crate) fn register(&self, stream: &Arc<Secured>) {
+        let Some(peer) = stream.peer() else { return };
+        let mut streams = self.0.streams.lock();
+        if streams.len() == streams.capacity() {
+            streams.retain(|stream| stream.strong_count() > 0);
+            let open = streams.len();
+            streams.reserve(open);
+        }
+        streams.push(Arc::downgrade(stream));
+        if self.is_revoked(peer) {
+            stream.revoke();
+        }
+    }
+
+    fn read(&self) -> Files {
+        Files::read(&self.0.dir, self.loaded().owner)
+    }
+
+    fn apply(&self, files: &Files) -> Vec<LoadError> {
+        let mut known = self.0.problems.lock();
+        let old = self.loaded();
+        let (new, problems) = old.next(files);
+        for problem in problems.iter().filter(|problem| !known.contains(problem)) {
+            let (file, reason) = (problem.path.display(), &problem.reason);
+            error!(%file, reason, "cannot use a TLS file: valid files stay in effect");
+        }
+        if new.differs_from(&old) {
+            self.0.loaded.send_replace(Arc::new(new));
+            self.log_state("TLS files reloaded");
+            if !is_planted(Fault::RevokedStaysConnected) {
+                self.close_streams(|peer| self.is_revoked(peer));
+            }
+        }
+        if is_planted(Fault::ReloadDisconnects) && !problems.is_empty() {
+            self.close_streams(|_| true);
+        }
+        known.clone_from(&problems);
+        problems
+    }
+
+    /// **R5.** A process that loads a revocation closes the connections of this certificate.
+    fn close_streams(&self, is_revoked: impl Fn(&Certificate) -> bool) {
+        let open: Vec<_> = self.0.streams.lock().iter().filter_map(Weak::upgrade).collect();
+        for stream in open.iter().filter(|stream| stream.peer().is_some_and(&is_revoked)) {
+            stream.revoke();
+        }
+    }
+
+    fn log_state(&self, event: &str) {
+        let loaded = self.loaded();
+        let own = loaded.own.as_ref().map(|own| &own.certificate);
+        info!(
+            dir = %self.0.dir.display(),
+            certificate = own.map(|own| tracing::field::display(&own.identity)),
+            days_left = own.map(|own| own.seconds_left() / (24 * 3600)),
+            authorities = loaded.authorities.certificates.len(),
+            revoked = loaded.revoked.len(),
+            policy = %loaded.policy,
+            "{event}"
+        );
+    }
+}
+
+impl Changes {
+    /// Waits for the next change. Cancel safe.
+    pub async fn changed(&mut self) {
+        if self.0.changed().await.is_err() {
+            // All handles are gone, so nothing changes any more.
+            std::future::pending().await
+        }
+    }
+}
+
+/// The directory and its policy, for `--check-config`.
+impl fmt::Display for Tls {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} ({})", self.0.dir.display(), self.policy())
+    }
+}
+
+impl fmt::Debug for Tls {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("Tls").field(&self.0.dir).finish()
+    }
+}

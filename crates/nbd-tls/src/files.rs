@@ -1,0 +1,228 @@
+//! The files of a TLS directory. qemu, libnbd and nbdkit use the same names.
+
+use std::collections::HashSet;
+use std::fs::File;
+use std::io::{self, Read as _};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use rustls::RootCertStore;
+use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::{CertificateDer, CertificateRevocationListDer, PrivateKeyDer};
+use rustls::sign::CertifiedKey;
+use x509_parser::prelude::{CertificateRevocationList, FromDer as _};
+
+use crate::identity::{CertificateId, serial_text};
+use crate::limits::FILE_BYTES_MAX;
+use crate::verify::provider;
+use crate::{Certificate, Policy};
+
+/// The certificate of the cluster CA; two certificates while the CA changes.
+pub const CA_CERT: &str = "ca-cert.pem";
+/// The revocation list of each CA. Optional.
+pub const CA_CRL: &str = "ca-crl.pem";
+/// The certificate of a process, for incoming and outgoing connections.
+pub const SERVER_CERT: &str = "server-cert.pem";
+/// The key of [`SERVER_CERT`]. Of several keys, the one that matches counts. A renewal can thus
+/// add its key first, and the directory is usable after a crash at any step.
+pub const SERVER_KEY: &str = "server-key.pem";
+/// The certificate of a client.
+pub const CLIENT_CERT: &str = "client-cert.pem";
+/// The key of [`CLIENT_CERT`].
+pub const CLIENT_KEY: &str = "client-key.pem";
+/// A public certificate for browsers. Optional.
+pub const HTTP_CERT: &str = "http-cert.pem";
+/// The key of [`HTTP_CERT`].
+pub const HTTP_KEY: &str = "http-key.pem";
+/// The TLS policy. Optional.
+pub const POLICY: &str = "policy.toml";
+
+/// A file of a TLS directory cannot be used. The text never quotes a key.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("cannot use {}: {reason}", path.display())]
+pub struct LoadError {
+    pub path: PathBuf,
+    pub reason: String,
+}
+
+/// Who uses a TLS directory.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Owner {
+    Process,
+    Client,
+}
+
+/// The content of a TLS directory at one time.
+#[derive(Clone, PartialEq, Eq)]
+pub(crate) struct Files {
+    pub(crate) ca: Content,
+    pub(crate) crl: Content,
+    pub(crate) cert: Content,
+    key: Content,
+    pub(crate) http_cert: Content,
+    http_key: Content,
+    pub(crate) policy: Content,
+}
+
+#[derive(Clone, PartialEq, Eq)]
+pub(crate) struct Content {
+    path: PathBuf,
+    /// `Ok(None)` if the file does not exist.
+    text: Result<Option<String>, String>,
+}
+
+/// The certificates in `ca-cert.pem`.
+#[derive(Debug, Clone)]
+pub(crate) struct Authorities {
+    pub(crate) roots: Arc<RootCertStore>,
+    pub(crate) certificates: Vec<Certificate>,
+}
+
+/// A certificate with its key.
+#[derive(Debug, Clone)]
+pub(crate) struct Credentials {
+    pub(crate) certified: Arc<CertifiedKey>,
+    pub(crate) certificate: Certificate,
+}
+
+impl Files {
+    /// Reads all files. This blocks.
+    pub(crate) fn read(dir: &Path, owner: Owner) -> Self {
+        let read = |name| Content::read(dir.join(name));
+        // An operator may give a tool the directory of a process.
+        let as_client = owner == Owner::Client
+            && (dir.join(CLIENT_CERT).exists() || !dir.join(SERVER_CERT).exists());
+        let of_process = |name| match owner {
+            Owner::Process => read(name),
+            Owner::Client => Content { path: dir.join(name), text: Ok(None) },
+        };
+        Self {
+            ca: read(CA_CERT),
+            crl: read(CA_CRL),
+            cert: read(if as_client { CLIENT_CERT } else { SERVER_CERT }),
+            key: read(if as_client { CLIENT_KEY } else { SERVER_KEY }),
+            http_cert: of_process(HTTP_CERT),
+            http_key: of_process(HTTP_KEY),
+            policy: of_process(POLICY),
+        }
+    }
+
+    pub(crate) fn authorities(&self) -> Result<Authorities, LoadError> {
+        let (mut roots, mut certificates) = (RootCertStore::empty(), Vec::new());
+        for der in self.ca.pem::<CertificateDer<'static>>("certificate")? {
+            certificates.push(self.ca.certificate(&der)?);
+            roots.add(der).map_err(|error| self.ca.error(error.to_string()))?;
+        }
+        Ok(Authorities { roots: Arc::new(roots), certificates })
+    }
+
+    pub(crate) fn credentials(&self) -> Result<Credentials, LoadError> {
+        credentials(&self.cert, &self.key)
+    }
+
+    pub(crate) fn http_credentials(&self) -> Result<Option<Credentials>, LoadError> {
+        if self.http_cert.is_missing() && self.http_key.is_missing() {
+            return Ok(None);
+        }
+        credentials(&self.http_cert, &self.http_key).map(Some)
+    }
+
+    /// The lists are as trustworthy as `ca-cert.pem` beside them, so signatures are not checked.
+    pub(crate) fn revoked(&self) -> Result<HashSet<CertificateId>, LoadError> {
+        let mut revoked = HashSet::new();
+        if self.crl.is_missing() {
+            return Ok(revoked);
+        }
+        for der in self.crl.pem::<CertificateRevocationListDer<'static>>("revocation list")? {
+            let (_, list) = CertificateRevocationList::from_der(&der)
+                .map_err(|_| self.crl.error("a revocation list is damaged; copy the file again"))?;
+            let issuer = list.issuer().as_raw();
+            let serials = list.iter_revoked_certificates().map(|entry| entry.raw_serial());
+            revoked.extend(serials.map(|serial| (issuer.to_vec(), serial_text(serial))));
+        }
+        Ok(revoked)
+    }
+
+    /// Returns `None` if the file is missing or empty.
+    pub(crate) fn policy(&self) -> Result<Option<Policy>, LoadError> {
+        if self.policy.is_missing() || self.policy.text()?.trim().is_empty() {
+            return Ok(None);
+        }
+        Policy::parse(self.policy.text()?).map(Some).map_err(|reason| self.policy.error(reason))
+    }
+}
+
+impl Content {
+    fn read(path: PathBuf) -> Self {
+        let text = match read_text(&path) {
+            Ok(text) => Ok(Some(text)),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+            Err(error) => Err(error.to_string()),
+        };
+        Self { path, text }
+    }
+
+    pub(crate) fn is_missing(&self) -> bool {
+        self.text == Ok(None)
+    }
+
+    pub(crate) fn error(&self, reason: impl Into<String>) -> LoadError {
+        LoadError { path: self.path.clone(), reason: reason.into() }
+    }
+
+    fn text(&self) -> Result<&str, LoadError> {
+        match &self.text {
+            Ok(Some(text)) => Ok(text.trim_start_matches('\u{feff}')),
+            Ok(None) => {
+                Err(self.error("the file does not exist; `nbdctl ca` creates TLS directories"))
+            }
+            Err(reason) => Err(self.error(reason)),
+        }
+    }
+
+    /// All objects of one kind, and at least one.
+    fn pem<T: PemObject>(&self, what: &str) -> Result<Vec<T>, LoadError> {
+        let text = self.text()?;
+        // The parser skips a first line that is cut off. Its errors can quote a key.
+        let is_whole = text.matches("-----").count().is_multiple_of(4);
+        match T::pem_slice_iter(text.as_bytes()).collect::<Result<Vec<T>, _>>() {
+            Ok(found) if found.is_empty() => {
+                Err(self.error(format!("the file holds no {what} in PEM format")))
+            }
+            Ok(found) if is_whole => Ok(found),
+            _ => Err(self.error("the file is incomplete or damaged; copy it again")),
+        }
+    }
+
+    fn certificate(&self, der: &[u8]) -> Result<Certificate, LoadError> {
+        Certificate::from_der(der)
+            .ok_or_else(|| self.error("a certificate is damaged; copy the file again"))
+    }
+}
+
+fn read_text(path: &Path) -> io::Result<String> {
+    // Opening a named pipe would block for ever.
+    if !path.metadata()?.is_file() {
+        return Err(io::Error::other("it is not a regular file"));
+    }
+    let mut bytes = Vec::new();
+    if File::open(path)?.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes)? as u64 > FILE_BYTES_MAX {
+        return Err(io::Error::other(format!("the file is larger than {FILE_BYTES_MAX} bytes")));
+    }
+    String::from_utf8(bytes).map_err(|_| io::Error::other("the file is not UTF-8 text"))
+}
+
+fn credentials(cert: &Content, key: &Content) -> Result<Credentials, LoadError> {
+    let chain = cert.pem::<CertificateDer<'static>>("certificate")?;
+    let certificate = cert.certificate(&chain[0])?;
+    let mut reason = "the key is damaged, or is not an ECDSA, Ed25519 or RSA key".to_owned();
+    for der in key.pem::<PrivateKeyDer<'static>>("unencrypted private key")? {
+        let Ok(signer) = provider().key_provider.load_private_key(der) else { continue };
+        let certified = CertifiedKey::new(chain.clone(), signer);
+        if certified.keys_match().is_ok() {
+            return Ok(Credentials { certified: Arc::new(certified), certificate });
+        }
+        reason = format!("the key does not match {}; copy both files", cert.path.display());
+    }
+    Err(key.error(reason))
+}

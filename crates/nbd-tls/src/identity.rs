@@ -1,0 +1,154 @@
+//! Who owns a certificate, and what the owner may do.
+
+use std::fmt;
+use std::time::{Duration, SystemTime};
+
+use x509_parser::prelude::{ASN1Time, AttributeTypeAndValue, FromDer as _, X509Certificate};
+
+use crate::limits::NAME_BYTES_MAX;
+
+/// The rights of a certificate, from the organization (O) in its subject.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub enum Role {
+    /// A replica process. Its name is the node's name.
+    Node,
+    /// A load balancer.
+    Balancer,
+    /// The control API.
+    Control,
+    /// A person who manages the cluster and attaches volumes.
+    Admin,
+    /// A person or machine that attaches volumes.
+    Client,
+    /// No rights: the organization is unknown, or the subject has not exactly one O and one CN.
+    None,
+}
+
+/// The owner of a certificate.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Identity {
+    pub role: Role,
+    /// The common name (CN): at most 256 bytes, without control characters. It may be empty.
+    pub name: String,
+    /// The serial number in lower-case hexadecimal, two digits for each byte.
+    pub serial: String,
+}
+
+/// The facts of one certificate.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Certificate {
+    pub identity: Identity,
+    pub not_before: SystemTime,
+    pub not_after: SystemTime,
+    /// The whole certificate.
+    pub der: Vec<u8>,
+    pub(crate) id: CertificateId,
+}
+
+/// How a revocation list names a certificate: the issuer's encoded name and the serial number.
+pub(crate) type CertificateId = (Vec<u8>, String);
+
+impl Role {
+    const WITH_RIGHTS: [Self; 5] =
+        [Self::Node, Self::Balancer, Self::Control, Self::Admin, Self::Client];
+
+    /// The organization without the prefix `cinderblock:`.
+    #[must_use]
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Node => "node",
+            Self::Balancer => "balancer",
+            Self::Control => "control",
+            Self::Admin => "admin",
+            Self::Client => "client",
+            Self::None => "none",
+        }
+    }
+
+    /// The role of a certificate with this organization.
+    #[must_use]
+    pub fn from_organization(organization: &str) -> Self {
+        let name = organization.strip_prefix("cinderblock:");
+        Self::WITH_RIGHTS.into_iter().find(|role| Some(role.as_str()) == name).unwrap_or(Self::None)
+    }
+
+    /// Whether the role may attach volumes as an NBD client.
+    #[must_use]
+    pub const fn may_attach(self) -> bool {
+        matches!(self, Self::Client | Self::Admin)
+    }
+}
+
+impl fmt::Display for Role {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.pad(self.as_str())
+    }
+}
+
+impl fmt::Display for Identity {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:?} (role {}, serial {})", self.name, self.role, self.serial)
+    }
+}
+
+impl Certificate {
+    /// Parses a certificate without verifying it. Returns `None` if `der` is not one.
+    #[must_use]
+    pub fn from_der(der: &[u8]) -> Option<Self> {
+        let (_, parsed) = X509Certificate::from_der(der).ok()?;
+        let name = only(parsed.subject().iter_common_name())
+            .filter(|name| name.len() <= NAME_BYTES_MAX && !name.contains(char::is_control));
+        let role = match (only(parsed.subject().iter_organization()), name) {
+            (Some(organization), Some(_)) => Role::from_organization(organization),
+            _ => Role::None,
+        };
+        let serial = serial_text(parsed.raw_serial());
+        Some(Self {
+            id: (parsed.issuer().as_raw().to_vec(), serial.clone()),
+            identity: Identity { role, name: name.unwrap_or_default().to_owned(), serial },
+            not_before: system_time(parsed.validity().not_before),
+            not_after: system_time(parsed.validity().not_after),
+            der: der.to_vec(),
+        })
+    }
+
+    /// The seconds until the certificate expires. Negative after that.
+    #[must_use]
+    pub fn seconds_left(&self) -> i64 {
+        let seconds = |time: Duration| i64::try_from(time.as_secs()).unwrap_or(i64::MAX);
+        match self.not_after.duration_since(SystemTime::now()) {
+            Ok(left) => seconds(left),
+            Err(over) => -seconds(over.duration()),
+        }
+    }
+}
+
+/// The name in the certificate of one node. Callers verify it, because addresses change.
+#[must_use]
+pub fn node_dns_name(node: &str, cluster: &str) -> String {
+    format!("{}.{}", node.to_ascii_lowercase(), any_node_dns_name(cluster))
+}
+
+/// The name in the certificates of all nodes, for a caller that does not know which one answers.
+#[must_use]
+pub fn any_node_dns_name(cluster: &str) -> String {
+    format!("node.{}.cinderblock.internal", cluster.to_ascii_lowercase())
+}
+
+/// Drops the zero byte that DER puts before a number whose highest bit is set.
+pub(crate) fn serial_text(raw: &[u8]) -> String {
+    let digits = if let [0, rest @ ..] = raw { rest } else { raw };
+    digits.iter().map(|byte| format!("{byte:02x}")).collect()
+}
+
+/// The text of an attribute that occurs exactly once.
+fn only<'a, 'der: 'a>(
+    mut values: impl Iterator<Item = &'a AttributeTypeAndValue<'der>>,
+) -> Option<&'a str> {
+    let first = values.next()?;
+    if values.next().is_some() { None } else { first.as_str().ok() }
+}
+
+fn system_time(time: ASN1Time) -> SystemTime {
+    SystemTime::UNIX_EPOCH + Duration::from_secs(u64::try_from(time.timestamp()).unwrap_or(0))
+}
