@@ -19,8 +19,10 @@ pub mod content;
 mod error;
 pub mod limits;
 mod listing;
+mod negotiation;
 
 pub use address::Address;
 pub use connection::{Connection, Options};
 pub use error::{ConnectError, ConnectionLost, Error};
 pub use listing::lacks_export;
+pub use negotiation::Negotiation;

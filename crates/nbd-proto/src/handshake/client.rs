@@ -139,6 +139,9 @@ pub struct ClientHandshake {
     allocation_context: Option<u32>,
     /// The information received so far for the current option.
     export: PartialExport,
+    /// The server has answered `NBD_OPT_INFO`. It therefore knows `NBD_OPT_GO`, and
+    /// `NBD_REP_ERR_UNSUP` refers to the export.
+    knows_go: bool,
 }
 
 #[derive(Debug)]
@@ -178,6 +181,7 @@ impl ClientHandshake {
             replies: ReplyStyle::Simple,
             allocation_context: None,
             export: PartialExport::default(),
+            knows_go: false,
         }
     }
 
@@ -394,6 +398,7 @@ impl ClientHandshake {
             }
             option::GO => self.attach(),
             option::INFO => {
+                self.knows_go = true;
                 self.state = State::Idle;
                 Ok(Step::Event(ClientEvent::Described(self.take_export()?)))
             }
@@ -418,7 +423,9 @@ impl ClientHandshake {
                 self.request_goal();
             }
             option::GO
-                if error == option_reply::ERR_UNSUP && self.replies != ReplyStyle::Extended =>
+                if error == option_reply::ERR_UNSUP
+                    && self.replies != ReplyStyle::Extended
+                    && !self.knows_go =>
             {
                 self.request_export_name();
             }
