@@ -144,6 +144,15 @@ pub enum ClientHandshakeError {
     /// The goal requires fixed newstyle, which the server does not offer.
     #[error("the server does not speak fixed newstyle")]
     NotFixedNewstyle,
+    /// The server answered `NBD_OPT_STARTTLS` with an error.
+    #[error("the server does not offer TLS")]
+    TlsRefused {
+        /// The reply's type.
+        error: u32,
+    },
+    /// Plain bytes followed the server's agreement to TLS.
+    #[error("the server sent unencrypted data after it agreed to TLS")]
+    PlainAfterStartTls,
     /// An option reply has the wrong magic number.
     #[error("an option reply began with {found:#x} instead of its magic number")]
     BadReplyMagic {

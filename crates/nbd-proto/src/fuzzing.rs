@@ -370,6 +370,7 @@ fn drive_client(options: &ClientOptions, stream: &[u8], piece: usize) -> ClientT
                         break;
                     }
                     ClientEvent::Aborted => break,
+                    ClientEvent::StartTls => unreachable!("the client did not ask for TLS"),
                     ClientEvent::Listed { .. } => {}
                     ClientEvent::Described(_) => {
                         handshake.ask(ClientGoal::Go, ExportName::default());

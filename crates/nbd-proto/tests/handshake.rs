@@ -845,3 +845,57 @@ proptest! {
         nbd_proto::fuzzing::client(&data);
     }
 }
+
+/// A client that wants TLS, and the greeting followed by `reply` to `NBD_OPT_STARTTLS`.
+fn tls_client(reply: u32) -> (ClientHandshake, BytesMut) {
+    let client = ClientHandshake::with_tls(ClientOptions {
+        export: name("disk"),
+        goal: ClientGoal::Go,
+        replies: ReplyStyle::Extended,
+        allocation_context: true,
+        info: InfoRequests::default(),
+    });
+    let mut input = ServerHandshake::new().take_output();
+    nbd_proto::option::encode_option_reply(&mut input, option::STARTTLS, reply, &[]);
+    (client, input)
+}
+
+#[test]
+fn a_tls_client_negotiates_nothing_in_plain_text() {
+    let (mut client, mut input) = tls_client(option_reply::ACK);
+    assert_eq!(client.receive(&mut input), Ok(Some(ClientEvent::StartTls)));
+    let mut expected = BytesMut::from(&[0, 0, 0, 3][..]);
+    encode_option(&mut expected, option::STARTTLS, &[]);
+    assert_eq!(client.take_output(), expected);
+
+    client.secured();
+    expected.clear();
+    encode_option(&mut expected, option::EXTENDED_HEADERS, &[]);
+    assert_eq!(client.take_output(), expected);
+}
+
+#[test]
+fn a_tls_client_refuses_plain_bytes_behind_the_agreement() {
+    let refused = Err(ClientHandshakeError::PlainAfterStartTls);
+    let (mut client, mut input) = tls_client(option_reply::ACK);
+    input.put_u8(0);
+    assert_eq!(client.receive(&mut input), refused);
+
+    let (mut client, mut input) = tls_client(option_reply::ACK);
+    assert_eq!(client.receive(&mut input), Ok(Some(ClientEvent::StartTls)));
+    input.put_u8(0);
+    assert_eq!(client.receive(&mut input), refused);
+}
+
+#[test]
+fn a_tls_client_never_falls_back() {
+    for error in [option_reply::ERR_UNSUP, option_reply::ERR_POLICY, option_reply::ERR_INVALID] {
+        let (mut client, mut input) = tls_client(error);
+        assert_eq!(client.receive(&mut input), Err(ClientHandshakeError::TlsRefused { error }));
+    }
+    // Without the flag for fixed newstyle, a plain client would send the export name at once.
+    let (mut client, mut input) = tls_client(option_reply::ACK);
+    input[17] = 0;
+    assert_eq!(client.receive(&mut input), Err(ClientHandshakeError::NotFixedNewstyle));
+    assert_eq!(client.take_output().len(), 4);
+}

@@ -7,6 +7,9 @@
 //! ```
 //! If the server refuses an optional step, the handshake continues without that feature. Only
 //! `NBD_REP_ERR_TLS_REQD` and `NBD_REP_ERR_SHUTDOWN` stop it immediately.
+//!
+//! [`ClientHandshake::with_tls`] sends `NBD_OPT_STARTTLS` right after the greeting. It negotiates
+//! nothing in plain text, and it cannot continue without TLS.
 
 use bytes::{Buf, BufMut, BytesMut};
 
@@ -53,6 +56,8 @@ pub enum ClientGoal {
 /// An event returned by [`ClientHandshake::receive`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ClientEvent {
+    /// The server agreed to TLS. Perform the TLS handshake, then call [`ClientHandshake::secured`].
+    StartTls,
     /// The export is attached. The remaining input belongs to the transmission phase.
     Attached(Attached),
     /// The answer to [`ClientGoal::Info`]. Next call [`ClientHandshake::ask`] or
@@ -146,7 +151,11 @@ pub struct ClientHandshake {
 
 #[derive(Debug)]
 enum State {
-    Greeting,
+    Greeting {
+        starts_tls: bool,
+    },
+    /// Waiting for the caller's TLS handshake.
+    Securing,
     /// Waiting for the replies to this option.
     AwaitingReply(u32),
     /// Waiting for the reply to `NBD_OPT_EXPORT_NAME`, which has no header.
@@ -175,7 +184,7 @@ impl ClientHandshake {
     pub fn new(options: ClientOptions) -> Self {
         Self {
             options,
-            state: State::Greeting,
+            state: State::Greeting { starts_tls: false },
             output: BytesMut::new(),
             server: HandshakeFlags::NONE,
             replies: ReplyStyle::Simple,
@@ -183,6 +192,22 @@ impl ClientHandshake {
             export: PartialExport::default(),
             knows_go: false,
         }
+    }
+
+    /// Like [`new`](Self::new), but the first event is [`ClientEvent::StartTls`]. The handshake
+    /// fails if the server does not offer TLS.
+    pub fn with_tls(options: ClientOptions) -> Self {
+        Self { state: State::Greeting { starts_tls: true }, ..Self::new(options) }
+    }
+
+    /// Continues after the TLS handshake. All further input and output passes through TLS.
+    ///
+    /// # Panics
+    ///
+    /// If the last event was not [`ClientEvent::StartTls`].
+    pub fn secured(&mut self) {
+        assert!(matches!(self.state, State::Securing), "secured called without STARTTLS");
+        self.request_extended_headers();
     }
 
     /// Consumes `input` up to the next event, and no further. On `None`, send the output and read
@@ -234,7 +259,9 @@ impl ClientHandshake {
 
     fn step(&mut self, input: &mut BytesMut) -> Result<Step, ClientHandshakeError> {
         match self.state {
-            State::Greeting => self.receive_greeting(input),
+            State::Greeting { starts_tls } => self.receive_greeting(input, starts_tls),
+            State::Securing if input.is_empty() => Ok(Step::NeedMore),
+            State::Securing => Err(ClientHandshakeError::PlainAfterStartTls),
             State::AwaitingReply(option) => self.receive_reply(option, input),
             State::ExportName => self.receive_export_name(input),
             State::Idle => Ok(Step::NeedMore),
@@ -242,7 +269,11 @@ impl ClientHandshake {
         }
     }
 
-    fn receive_greeting(&mut self, input: &mut BytesMut) -> Result<Step, ClientHandshakeError> {
+    fn receive_greeting(
+        &mut self,
+        input: &mut BytesMut,
+        starts_tls: bool,
+    ) -> Result<Step, ClientHandshakeError> {
         let mut reader = Reader::new(input);
         let (Some(init), Some(magic), Some(flags)) = (reader.u64(), reader.u64(), reader.u16())
         else {
@@ -261,12 +292,12 @@ impl ClientHandshake {
             flags = flags | ClientFlags::NO_ZEROES;
         }
         self.output.put_u32(flags.bits());
-        if self.server.contains(HandshakeFlags::FIXED_NEWSTYLE) {
-            self.request_extended_headers();
-        } else if matches!(self.options.goal, ClientGoal::Go | ClientGoal::ExportName) {
-            self.request_export_name();
-        } else {
-            return Err(ClientHandshakeError::NotFixedNewstyle);
+        let attaches = matches!(self.options.goal, ClientGoal::Go | ClientGoal::ExportName);
+        match (self.server.contains(HandshakeFlags::FIXED_NEWSTYLE), starts_tls) {
+            (true, true) => self.request_option(option::STARTTLS, &[]),
+            (true, false) => self.request_extended_headers(),
+            (false, false) if attaches => self.request_export_name(),
+            (false, _) => return Err(ClientHandshakeError::NotFixedNewstyle),
         }
         Ok(Step::Again)
     }
@@ -367,6 +398,9 @@ impl ClientHandshake {
         }
         input.advance(OPTION_REPLY_HEADER_BYTES);
         let data = input.split_to(length);
+        if option == option::STARTTLS {
+            return self.receive_start_tls(reply, &data, input);
+        }
         if reply & option_reply::ERROR_BIT != 0 {
             return Ok(self.receive_error(option, reply, &data));
         }
@@ -377,6 +411,30 @@ impl ClientHandshake {
                 let malformed = ClientHandshakeError::MalformedReply { reply };
                 self.receive_content(option, reply, &data)?.ok_or(malformed)
             }
+        }
+    }
+
+    /// Handles the reply to `NBD_OPT_STARTTLS`. `rest` is the input behind the reply.
+    fn receive_start_tls(
+        &mut self,
+        reply: u32,
+        data: &[u8],
+        rest: &[u8],
+    ) -> Result<Step, ClientHandshakeError> {
+        match reply {
+            option_reply::ACK if !data.is_empty() => {
+                Err(ClientHandshakeError::MalformedReply { reply })
+            }
+            // Anybody on the path can add such bytes, and they would count as the server's.
+            option_reply::ACK if !rest.is_empty() => Err(ClientHandshakeError::PlainAfterStartTls),
+            option_reply::ACK => {
+                self.state = State::Securing;
+                Ok(Step::Event(ClientEvent::StartTls))
+            }
+            error if error & option_reply::ERROR_BIT != 0 => {
+                Err(ClientHandshakeError::TlsRefused { error })
+            }
+            _ => Err(ClientHandshakeError::UnexpectedReply { option: option::STARTTLS, reply }),
         }
     }
 
