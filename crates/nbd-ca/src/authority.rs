@@ -4,9 +4,10 @@ use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 
 use jiff::Timestamp;
+use nbd_tls::files::{CA_CERT, CA_CRL, POLICY};
 use serde::Serialize;
 
-use crate::files::{self, CA_CERTIFICATES, CA_DIRECTORY, Content, POLICY, REVOCATIONS};
+use crate::files::{self, CA_DIRECTORY, Content};
 use crate::record::{self, Holder, Issued, Record};
 use crate::signer::{self, Signer};
 use crate::validity::now;
@@ -108,7 +109,7 @@ impl Authority {
         let _lock = files::lock(dir)?;
         let authority = Self { dir: dir.to_owned() };
         // The operator may have moved the CA's key to a safe place and left the certificates here.
-        let in_use = |dir: &Path| dir.join(CA_CERTIFICATES).exists();
+        let in_use = |dir: &Path| dir.join(CA_CERT).exists();
         if authority.ca_dir().exists()
             || in_use(dir)
             || record.holders.iter().any(|holder| in_use(&authority.directory(&holder.name)))
@@ -306,7 +307,7 @@ impl Authority {
         let role = record.holders[record.find(name)?].role;
         let (key, certificate) = files::key_and_certificate(role);
         let dir = self.directory(name);
-        let all = [CA_CERTIFICATES, REVOCATIONS, certificate, key].into_iter();
+        let all = [CA_CERT, CA_CRL, certificate, key].into_iter();
         let all = all.chain(role.is_process().then_some(POLICY));
         all.map(|file| Ok((file, files::read(&dir.join(file))?))).collect()
     }
@@ -323,6 +324,18 @@ impl Authority {
         });
         files::create_directory(target, 0o700)?;
         files::replace(target, &contents.collect::<Vec<_>>())
+    }
+
+    /// Whether `target` contains the key of a client whose certificate is not from this CA.
+    ///
+    /// # Errors
+    /// The CA's record cannot be read.
+    pub fn has_foreign_client(&self, target: &Path) -> Result<bool, Error> {
+        let (_lock, record) = self.lock()?;
+        let (key, certificate) = files::key_and_certificate(Role::Client);
+        let serial = files::read(&target.join(certificate)).ok().and_then(|it| signer::serial(&it));
+        let is_own = serial.is_some_and(|serial| record.find_serial(&serial).is_ok());
+        Ok(!is_own && target.join(key).exists())
     }
 
     pub(crate) fn ca_dir(&self) -> PathBuf {
@@ -361,10 +374,8 @@ impl Authority {
         record.crl_number += 1;
         let (certificates, revocations) = self.trust(record)?;
         record.save(&self.ca_dir())?;
-        let contents = [
-            Content::public(CA_CERTIFICATES, &certificates),
-            Content::public(REVOCATIONS, &revocations),
-        ];
+        let contents =
+            [Content::public(CA_CERT, &certificates), Content::public(CA_CRL, &revocations)];
         // A directory is absent if the operator has moved it to its holder. One directory that
         // fails must not keep a revocation from the others.
         let present = record.holders.iter().map(|it| self.directory(&it.name));
@@ -386,8 +397,8 @@ impl Authority {
             let dir = self.directory(&holder.name);
             let (key_file, certificate_file) = files::key_and_certificate(holder.role);
             let mut contents = vec![
-                Content::public(CA_CERTIFICATES, &certificates),
-                Content::public(REVOCATIONS, &revocations),
+                Content::public(CA_CERT, &certificates),
+                Content::public(CA_CRL, &revocations),
                 Content::secret(key_file, &pair.key),
                 Content::public(certificate_file, &pair.certificate),
             ];

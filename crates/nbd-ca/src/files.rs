@@ -5,12 +5,11 @@ use std::io::{self, Write};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, fchown};
 use std::path::Path;
 
+use nbd_tls::files::{CLIENT_CERT, CLIENT_KEY, SERVER_CERT, SERVER_KEY};
+
 use crate::{Error, Role};
 
 pub(crate) const CA_DIRECTORY: &str = "ca";
-pub(crate) const CA_CERTIFICATES: &str = "ca-cert.pem";
-pub(crate) const REVOCATIONS: &str = "ca-crl.pem";
-pub(crate) const POLICY: &str = "policy.toml";
 
 /// A file to write.
 pub(crate) struct Content<'a> {
@@ -31,11 +30,7 @@ impl<'a> Content<'a> {
 
 /// The files of the key and of the certificate, as qemu and libnbd name them.
 pub(crate) const fn key_and_certificate(role: Role) -> (&'static str, &'static str) {
-    if role.is_process() {
-        ("server-key.pem", "server-cert.pem")
-    } else {
-        ("client-key.pem", "client-cert.pem")
-    }
+    if role.is_process() { (SERVER_KEY, SERVER_CERT) } else { (CLIENT_KEY, CLIENT_CERT) }
 }
 
 /// Waits until no other call uses `dir`. The lock ends when the file is closed.

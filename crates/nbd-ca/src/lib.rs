@@ -29,10 +29,12 @@ mod signer;
 mod tests;
 mod validity;
 
+pub use nbd_tls::Mode;
+
 pub use self::authority::{Authority, BALANCER, CONTROL, Certificate, Issuer, Node, Setup};
 pub use self::error::Error;
 pub use self::limits::{DAYS_DEFAULT, DAYS_MAX};
-pub use self::policy::{Mode, Policy};
+pub use self::policy::Policy;
 pub use self::renewal::RenewalRequest;
 pub use self::role::Role;
 pub use self::validity::Validity;

@@ -9,12 +9,6 @@ use crate::limits::{DNS_LABEL_BYTES_MAX, DNS_NAME_BYTES_MAX, NAME_BYTES_MAX};
 /// The domain under which callers verify nodes. No name server knows it.
 const INTERNAL_DOMAIN: &str = "cinderblock.internal";
 
-/// The names by which other processes verify a node: as this node, and as any node.
-pub(crate) fn of_node(cluster: &str, node: &str) -> [String; 2] {
-    let any = format!("node.{cluster}.{INTERNAL_DOMAIN}");
-    [format!("{node}.{any}"), any]
-}
-
 pub(crate) fn check_cluster(name: &str) -> Result<(), Error> {
     common_name(name).map_err(invalid("cluster name", name))
 }

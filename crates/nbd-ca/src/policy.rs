@@ -2,13 +2,7 @@
 
 use std::fmt;
 
-/// Whether a kind of connection uses TLS.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Mode {
-    Off,
-    Allow,
-    Require,
-}
+use nbd_tls::Mode;
 
 /// The TLS policy that new directories get. It displays as the text of `policy.toml`.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -32,16 +26,6 @@ impl Policy {
 impl Default for Policy {
     fn default() -> Self {
         Self { http: Mode::Allow, ..Self::all(Mode::Require) }
-    }
-}
-
-impl fmt::Display for Mode {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Off => "off",
-            Self::Allow => "allow",
-            Self::Require => "require",
-        })
     }
 }
 

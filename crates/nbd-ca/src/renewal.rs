@@ -46,9 +46,12 @@ impl RenewalRequest {
         let key = self.key.serialize_pem();
         // Several load balancers can share a directory, and must not mix their pairs.
         let _lock = files::lock(dir)?;
-        let pair =
-            [Content::secret(key_file, &key), Content::public(certificate_file, certificate)];
-        files::replace(dir, &pair)
+        // A process uses the key that matches its certificate. With both keys in the file, it can
+        // start after a crash at any step.
+        let both = key.clone() + &files::read(&dir.join(key_file)).unwrap_or_default();
+        files::replace(dir, &[Content::secret(key_file, &both)])?;
+        files::replace(dir, &[Content::public(certificate_file, certificate)])?;
+        files::replace(dir, &[Content::secret(key_file, &key)])
     }
 }
 

@@ -3,6 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use jiff::Timestamp;
+use nbd_tls::{any_node_dns_name, node_dns_name};
 use rcgen::{
     BasicConstraints, CertificateParams, CertificateRevocationListParams, DistinguishedName,
     DnType, ExtendedKeyUsagePurpose, IsCa, KeyIdMethod, KeyPair, KeyUsagePurpose, PublicKeyData,
@@ -14,7 +15,7 @@ use crate::files::{self, Content};
 use crate::limits::{BACKDATING_MAX, DAYS_MAX};
 use crate::record::{Ca, Holder, Issued, Record};
 use crate::validity::now;
-use crate::{Error, Role, Validity, names};
+use crate::{Error, Role, Validity};
 
 /// A CA with its key.
 pub(crate) struct Signer {
@@ -72,7 +73,7 @@ impl Signer {
         }
         let mut hosts = holder.hosts.clone();
         if holder.role == Role::Node {
-            hosts.extend(names::of_node(cluster, &holder.name));
+            hosts.extend([node_dns_name(&holder.name, cluster), any_node_dns_name(cluster)]);
         }
         let mut params = CertificateParams::new(hosts).map_err(Error::signing)?;
         params.distinguished_name = subject(&format!("cinderblock:{}", holder.role), &holder.name);
@@ -101,11 +102,11 @@ impl Signer {
         Ok(certificate.pem())
     }
 
-    /// Returns this CA's revocation list in PEM format. The list also has the serial numbers of
-    /// other CAs, because a connection can outlive the CA of its certificate.
+    /// Returns this CA's revocation list in PEM format.
     pub(crate) fn revocation_list(&self, record: &Record) -> Result<String, Error> {
         let mut revoked_certs = Vec::new();
-        for issued in record.holders.iter().flat_map(|holder| &holder.certificates) {
+        let all = record.holders.iter().flat_map(|holder| &holder.certificates);
+        for issued in all.filter(|issued| issued.ca == self.ca.id) {
             let Some(revoked_at) = issued.revoked_at else { continue };
             let serial = u128::from_str_radix(&issued.serial, 16).map_err(Error::signing)?;
             revoked_certs.push(RevokedCertParams {
@@ -139,6 +140,12 @@ pub(crate) fn certifies(certificate: &str, key: &KeyPair) -> bool {
         pem.parse_x509()
             .is_ok_and(|parsed| parsed.public_key().raw == key.subject_public_key_info())
     })
+}
+
+/// The serial number of `certificate`, which is in PEM format.
+pub(crate) fn serial(certificate: &str) -> Option<String> {
+    let (_, pem) = x509_parser::pem::parse_x509_pem(certificate.as_bytes()).ok()?;
+    Some(pem.parse_x509().ok()?.raw_serial_as_string())
 }
 
 pub(crate) fn key_path(ca_dir: &Path, ca: &Ca) -> PathBuf {
