@@ -14,6 +14,7 @@ use nbd_proto::{
     Attached, ClientEvent, ClientGoal, ClientHandshake, ClientOptions, Command, Exchange,
     ExchangeEvent, ExportName, Extent, ReplyStyle, SuccessReply, encode_disconnect,
 };
+use nbd_tls::Tls;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::UnixStream;
 use tokio::sync::{mpsc, oneshot};
@@ -21,7 +22,10 @@ use tokio::time::{Instant, sleep_until, timeout};
 
 use crate::address::Address;
 use crate::error::{ConnectError, ConnectionLost, Error};
-use crate::limits::{CONNECT_TIMEOUT, INPUT_BYTES, REQUESTS_WAITING_MAX, WRITE_SLICES_MAX};
+use crate::limits::{
+    CLOSE_TIMEOUT, CONNECT_TIMEOUT, INPUT_BYTES, REQUESTS_WAITING_MAX, WRITE_SLICES_MAX,
+};
+use crate::start_tls::{begin_handshake, send};
 
 /// Handshake options and timeouts of a connection.
 #[derive(Debug, Clone)]
@@ -33,6 +37,8 @@ pub struct Options {
     /// The connection fails if no in-flight request makes progress for this long. The default of 30
     /// s exceeds a leader election, even under load.
     pub stall_timeout: Duration,
+    /// The certificates for TLS. The connection then fails unless it is encrypted. Default: none.
+    pub tls: Option<Tls>,
 }
 
 /// A connection to an export. Clones share the connection, which closes once the last clone is
@@ -60,6 +66,7 @@ impl Default for Options {
             replies: ReplyStyle::Extended,
             connect_timeout: CONNECT_TIMEOUT,
             stall_timeout: Duration::from_secs(30),
+            tls: None,
         }
     }
 }
@@ -84,19 +91,32 @@ impl Connection {
         export: &ExportName,
         options: &Options,
     ) -> Result<Self, ConnectError> {
+        let wanted = ClientOptions {
+            export: export.clone(),
+            goal: ClientGoal::Go,
+            replies: options.replies,
+            allocation_context: true,
+            // A client that requests the block size must obey it, so do not request it.
+            info: InfoRequests { name: false, description: false, block_size: false },
+        };
         let open = async {
             match address {
                 Address::Tcp(address) => {
                     // A cached IP address may now belong to another cluster, and NBD cannot detect
                     // that.
-                    let stream = Connector::fresh_only().connect(address).await?;
-                    stream.set_nodelay(true)?;
-                    let (reader, writer) = stream.into_split();
-                    Self::attach(reader, writer, export, options).await
+                    let tcp = Connector::fresh_only().connect(address).await?;
+                    tcp.set_nodelay(true)?;
+                    let (stream, handshake) =
+                        begin_handshake(tcp, address, options.tls.as_ref(), wanted).await?;
+                    match stream.into_plain() {
+                        Ok(tcp) => Self::attach(tcp.into_split(), handshake, options).await,
+                        Err(tls) => Self::attach(tokio::io::split(tls), handshake, options).await,
+                    }
                 }
+                Address::Unix(_) if options.tls.is_some() => Err(ConnectError::TlsNeedsTcp),
                 Address::Unix(path) => {
-                    let (reader, writer) = UnixStream::connect(path).await?.into_split();
-                    Self::attach(reader, writer, export, options).await
+                    let halves = UnixStream::connect(path).await?.into_split();
+                    Self::attach(halves, ClientHandshake::new(wanted), options).await
                 }
             }
         };
@@ -105,14 +125,15 @@ impl Connection {
     }
 
     async fn attach(
-        mut reader: impl AsyncRead + Unpin + Send + 'static,
-        mut writer: impl AsyncWrite + Unpin + Send + 'static,
-        export: &ExportName,
+        (mut reader, mut writer): (
+            impl AsyncRead + Unpin + Send + 'static,
+            impl AsyncWrite + Unpin + Send + 'static,
+        ),
+        handshake: ClientHandshake,
         options: &Options,
     ) -> Result<Self, ConnectError> {
         let mut input = BytesMut::with_capacity(INPUT_BYTES);
-        let attached =
-            handshake(&mut reader, &mut writer, &mut input, export, options.replies).await?;
+        let attached = finish_handshake(&mut reader, &mut writer, &mut input, handshake).await?;
         Ok(Self::start(reader, writer, input, attached, options))
     }
 
@@ -135,6 +156,7 @@ impl Connection {
             outgoing: VecDeque::new(),
             waiters: HashMap::new(),
             disconnecting: false,
+            is_buffered: options.tls.is_some(),
         };
         tokio::spawn(task.run(reader, writer, Arc::clone(&close_reason)));
         Self { requests, attached: Arc::new(attached), close_reason }
@@ -247,30 +269,21 @@ impl Connection {
     }
 }
 
-async fn handshake(
+async fn finish_handshake(
     reader: &mut (impl AsyncRead + Unpin),
     writer: &mut (impl AsyncWrite + Unpin),
     input: &mut BytesMut,
-    export: &ExportName,
-    replies: ReplyStyle,
+    mut handshake: ClientHandshake,
 ) -> Result<Attached, ConnectError> {
-    let mut handshake = ClientHandshake::new(ClientOptions {
-        export: export.clone(),
-        goal: ClientGoal::Go,
-        replies,
-        allocation_context: true,
-        // A client that requests the block size must obey it, so do not request it.
-        info: InfoRequests { name: false, description: false, block_size: false },
-    });
     loop {
         let event = handshake.receive(input)?;
-        writer.write_all(&handshake.take_output()).await?;
+        send(writer, &mut handshake).await?;
         match event {
             Some(ClientEvent::Attached(attached)) => return Ok(attached),
             Some(ClientEvent::Refused { error, message, .. }) => {
                 handshake.abort();
                 // Report the refusal even if the server does not wait for the abort.
-                let _ = writer.write_all(&handshake.take_output()).await;
+                let _ = send(writer, &mut handshake).await;
                 return Err(ConnectError::Refused { error, message });
             }
             Some(_) => return Err(ConnectError::UnexpectedReply),
@@ -294,6 +307,8 @@ struct ConnectionTask {
     waiters: HashMap<u64, Waiter>,
     /// All handles are dropped, and the disconnect request is queued.
     disconnecting: bool,
+    /// The writer may keep bytes until it is flushed, as TLS does.
+    is_buffered: bool,
 }
 
 impl ConnectionTask {
@@ -310,7 +325,7 @@ impl ConnectionTask {
         // Callers read the reason as soon as their request is dropped, so store it first.
         let _ = close_reason.set(Arc::new(lost));
         // Errors do not matter: dropping the socket closes the connection anyway.
-        let _ = writer.shutdown().await;
+        let _ = timeout(CLOSE_TIMEOUT, writer.shutdown()).await;
         // Dropping the receiver would miss a request that another thread is sending right now, and
         // its caller would wait forever. After `close`, `recv` waits for such requests.
         self.incoming.close();
@@ -323,7 +338,7 @@ impl ConnectionTask {
         reader: &mut (impl AsyncRead + Unpin),
         writer: &mut (impl AsyncWrite + Unpin),
     ) -> Result<(), ConnectionLost> {
-        let mut last_progress = Instant::now();
+        let (mut last_progress, mut needs_flush) = (Instant::now(), false);
         loop {
             if self.disconnecting && self.outgoing.is_empty() {
                 return Ok(());
@@ -339,8 +354,10 @@ impl ConnectionTask {
                     }
                     self.take(request);
                 }
-                written = writer.write_vectored(&slices), if !slices.is_empty() => {
-                    self.written(written?)?;
+                written = write(writer, &slices), if !slices.is_empty() || needs_flush => {
+                    let written = written?;
+                    needs_flush = self.is_buffered && written.is_some();
+                    written.map_or(Ok(()), |count| self.written(count))?;
                 }
                 read = read(reader, &mut self.input, &mut self.exchange) => {
                     read?;
@@ -418,6 +435,17 @@ impl ConnectionTask {
 /// The buffers for the next vectored write.
 fn slices(outgoing: &VecDeque<Bytes>) -> Vec<IoSlice<'_>> {
     outgoing.iter().take(WRITE_SLICES_MAX).map(|bytes| IoSlice::new(bytes)).collect()
+}
+
+/// Writes some of `slices`, and returns the number of bytes. Without slices, flushes. Cancel safe.
+async fn write(
+    writer: &mut (impl AsyncWrite + Unpin),
+    slices: &[IoSlice<'_>],
+) -> io::Result<Option<usize>> {
+    if slices.is_empty() {
+        return writer.flush().await.map(|()| None);
+    }
+    writer.write_vectored(slices).await.map(Some)
 }
 
 /// Receives read data directly into the caller's buffer, and everything else into `input`. Cancel

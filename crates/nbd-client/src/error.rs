@@ -6,12 +6,18 @@ use std::time::Duration;
 
 use nbd_proto::constants::option_reply;
 use nbd_proto::{ClientHandshakeError, ErrorReply, ExchangeError, NbdError, RequestTooLong};
+use nbd_tls::{Reason, Refusal};
 
 /// Why a connection could not be opened.
 #[derive(Debug, thiserror::Error)]
 pub enum ConnectError {
     #[error(transparent)]
-    Io(#[from] io::Error),
+    Io(io::Error),
+    /// The TLS handshake failed, or one side refused the other's certificate.
+    #[error("TLS failed: {0}")]
+    Tls(Box<Refusal>),
+    #[error("TLS is not supported on a Unix socket")]
+    TlsNeedsTcp,
     /// The server closed the connection in the middle of the handshake.
     #[error("the server closed the connection")]
     Closed,
@@ -69,9 +75,22 @@ fn refused(error: u32, message: &str) -> String {
     match error {
         option_reply::ERR_UNKNOWN => "no such export".to_owned(),
         option_reply::ERR_POLICY => "not allowed".to_owned(),
-        option_reply::ERR_TLS_REQD => "TLS is required but not supported".to_owned(),
+        option_reply::ERR_TLS_REQD => "TLS is required".to_owned(),
         option_reply::ERR_SHUTDOWN => "the server is shutting down".to_owned(),
         other => format!("error {other:#x}"),
+    }
+}
+
+impl From<Refusal> for ConnectError {
+    fn from(refusal: Refusal) -> Self {
+        Self::Tls(Box::new(refusal))
+    }
+}
+
+/// With TLS 1.3, the server's refusal of a certificate arrives as the error of the first read.
+impl From<io::Error> for ConnectError {
+    fn from(error: io::Error) -> Self {
+        Refusal::of(&error).map_or(Self::Io(error), Self::from)
     }
 }
 
@@ -84,7 +103,11 @@ impl ConnectError {
             Self::Refused { error, .. } => {
                 matches!(*error, option_reply::ERR_SHUTDOWN | option_reply::ERR_PLATFORM)
             }
-            Self::Handshake(_) | Self::UnexpectedReply => false,
+            Self::Tls(refusal) => refusal.reason == Reason::Closed,
+            Self::Handshake(ClientHandshakeError::TlsRefused { error }) => {
+                *error == option_reply::ERR_SHUTDOWN
+            }
+            Self::Handshake(_) | Self::TlsNeedsTcp | Self::UnexpectedReply => false,
         }
     }
 

@@ -2,7 +2,7 @@
 //!
 //! [`nbd_proto::Exchange`] validates the server's replies. This crate adds the socket, timeouts and
 //! waiting callers. The client never reconnects, because only the caller knows which requests are
-//! safe to repeat.
+//! safe to repeat. With [`Options::tls`], it never uses a plain connection.
 //!
 //! ```text
 //!  Connection (cloned at will) ─▶ requests ─▶ task of the connection ─▶ socket
@@ -20,9 +20,11 @@ mod error;
 pub mod limits;
 mod listing;
 mod negotiation;
+mod start_tls;
 
 pub use address::Address;
 pub use connection::{Connection, Options};
 pub use error::{ConnectError, ConnectionLost, Error};
 pub use listing::lacks_export;
 pub use negotiation::Negotiation;
+pub use start_tls::begin_handshake;

@@ -6,6 +6,9 @@ use std::time::Duration;
 /// second or two.
 pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(15);
 
+/// Timeout for the last bytes of a TLS connection. The callers of failed requests wait for it.
+pub(crate) const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
+
 /// Capacity of the request queue. Callers wait while the queue is full.
 pub const REQUESTS_WAITING_MAX: usize = 64;
 

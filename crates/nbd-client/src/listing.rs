@@ -6,12 +6,14 @@ use bytes::BytesMut;
 use nbd_net::Connector;
 use nbd_proto::constants::option_reply;
 use nbd_proto::option::InfoRequests;
-use nbd_proto::{ClientEvent, ClientGoal, ClientHandshake, ClientOptions, ExportName, ReplyStyle};
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use nbd_proto::{ClientEvent, ClientGoal, ClientOptions, ExportName, ReplyStyle};
+use nbd_tls::Tls;
+use tokio::io::AsyncReadExt as _;
 use tokio::time::timeout;
 
 use crate::error::ConnectError;
 use crate::limits::INPUT_BYTES;
+use crate::start_tls::{begin_handshake, send};
 
 /// Whether the server at `address` certainly lacks `export`: it lists neither this name nor an
 /// empty one. A server that lists an empty name may also serve names that it does not list.
@@ -21,17 +23,22 @@ use crate::limits::INPUT_BYTES;
 /// The server does not answer within `max`, or refuses to list its exports.
 pub async fn lacks_export(
     address: &str,
+    tls: Option<&Tls>,
     export: &ExportName,
     max: Duration,
 ) -> Result<bool, ConnectError> {
     let timed_out = |_| ConnectError::TimedOut(max);
-    timeout(max, query(address, export)).await.map_err(timed_out)?
+    timeout(max, query(address, tls, export)).await.map_err(timed_out)?
 }
 
-async fn query(address: &str, export: &ExportName) -> Result<bool, ConnectError> {
-    let mut stream = Connector::fresh_only().connect(address).await?;
+async fn query(
+    address: &str,
+    tls: Option<&Tls>,
+    export: &ExportName,
+) -> Result<bool, ConnectError> {
+    let tcp = Connector::fresh_only().connect(address).await?;
     let mut input = BytesMut::with_capacity(INPUT_BYTES);
-    let mut handshake = ClientHandshake::new(ClientOptions {
+    let options = ClientOptions {
         export: export.clone(),
         // The list omits shards without a leader. Send `NBD_OPT_INFO` first, because a cluster
         // answers it only once the export's shard has a leader.
@@ -39,11 +46,12 @@ async fn query(address: &str, export: &ExportName) -> Result<bool, ConnectError>
         replies: ReplyStyle::Simple,
         allocation_context: false,
         info: InfoRequests { name: false, description: false, block_size: false },
-    });
+    };
+    let (mut stream, mut handshake) = begin_handshake(tcp, address, tls, options).await?;
     let (mut described, mut may_have) = (false, false);
     loop {
         let event = handshake.receive(&mut input)?;
-        stream.write_all(&handshake.take_output()).await?;
+        send(&mut stream, &mut handshake).await?;
         match event {
             Some(ClientEvent::Listed { name, .. }) => {
                 may_have |= name == *export || name.is_empty();
@@ -51,7 +59,7 @@ async fn query(address: &str, export: &ExportName) -> Result<bool, ConnectError>
             Some(ClientEvent::ListEnd) => {
                 // The abort is a courtesy, so errors do not matter.
                 handshake.abort();
-                let _ = stream.write_all(&handshake.take_output()).await;
+                let _ = send(&mut stream, &mut handshake).await;
                 return Ok(!may_have);
             }
             Some(ClientEvent::Refused { error: option_reply::ERR_UNKNOWN, .. }) if !described => {

@@ -43,16 +43,18 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result};
 use nbd_client::Address;
 use nbd_proto::ExportName;
-use nbd_service::{HostPort, HumanDuration, shutdown};
+use nbd_service::{HumanDuration, shutdown};
+use nbd_tls::Tls;
 
 use self::endpoint::Endpoint;
 use self::progress::{Progress, bytes, time};
 use self::qemu::QemuNbd;
 use self::remote::{Remote, RemoteConfig};
 
-use crate::api::ApiFlags;
+use crate::api::{ApiFlags, Settings};
 use crate::failure::{FAILED, Failure};
 use crate::human;
+use crate::nbd_address::{self, NbdServer};
 use crate::volume_ref::{self, Existence, VolumeRef};
 
 pub(crate) use self::backup::Args as BackupArgs;
@@ -73,10 +75,15 @@ const THREADS: usize = 4;
 /// Flags that all copies share.
 #[derive(Debug, Clone, clap::Args)]
 pub(crate) struct CopyFlags {
-    /// The NBD address of the load balancer or of any replica.
+    /// The NBD address of the load balancer or of any replica. With nbds://HOST or --tls, the copy
+    /// uses TLS.
     #[arg(long, env = "NBDCTL_NBD", default_value = "127.0.0.1:10809", value_name = "ADDR")]
-    #[arg(value_parser = crate::nbd_address::parse)]
-    nbd: HostPort,
+    #[arg(value_parser = NbdServer::parse)]
+    nbd: NbdServer,
+
+    /// Set by [`Self::load_tls`].
+    #[arg(skip)]
+    certificates: Option<Tls>,
 
     /// Read all data back after the copy, and compare it.
     #[arg(long)]
@@ -105,7 +112,8 @@ enum MissingVolume {
 }
 
 /// Copies an image into a volume.
-pub(crate) fn import(args: ImportArgs, api_flags: &ApiFlags) -> Result<(), Failure> {
+pub(crate) fn import(mut args: ImportArgs, api_flags: &ApiFlags) -> Result<(), Failure> {
+    let api_flags = &args.common.load_tls(api_flags)?;
     let progress = Arc::new(Progress::new(args.common.quiet));
     let interrupted = if is_stream(&args.file) {
         "interrupted; the volume holds a partial image. An import from standard input cannot be \
@@ -117,7 +125,10 @@ pub(crate) fn import(args: ImportArgs, api_flags: &ApiFlags) -> Result<(), Failu
 }
 
 /// Copies a volume into an image.
-pub(crate) fn export(args: ExportArgs, api_flags: &ApiFlags) -> Result<(), Failure> {
+pub(crate) fn export(mut args: ExportArgs, api_flags: &ApiFlags) -> Result<(), Failure> {
+    let is_offline = args.stored.data_dir.is_some();
+    let api_flags =
+        &if is_offline { api_flags.clone() } else { args.common.load_tls(api_flags)? };
     let progress = Arc::new(Progress::new(args.common.quiet));
     let interrupted = if is_stream(&args.file) {
         "interrupted; the image on standard output is incomplete, and the export cannot be resumed"
@@ -128,15 +139,17 @@ pub(crate) fn export(args: ExportArgs, api_flags: &ApiFlags) -> Result<(), Failu
 }
 
 /// Copies all volumes into a directory.
-pub(crate) fn backup(args: &BackupArgs, api_flags: &ApiFlags) -> Result<(), Failure> {
+pub(crate) fn backup(mut args: BackupArgs, api_flags: &ApiFlags) -> Result<(), Failure> {
+    let api_flags = &args.common.load_tls(api_flags)?;
     let progress = Arc::new(Progress::new(args.common.quiet));
-    run(&progress, RESUME_MESSAGE, backup::run(args, api_flags, &progress))
+    run(&progress, RESUME_MESSAGE, backup::run(&args, api_flags, &progress))
 }
 
 /// Creates the volumes of a backup.
-pub(crate) fn restore(args: &RestoreArgs, api_flags: &ApiFlags) -> Result<(), Failure> {
+pub(crate) fn restore(mut args: RestoreArgs, api_flags: &ApiFlags) -> Result<(), Failure> {
+    let api_flags = &args.common.load_tls(api_flags)?;
     let progress = Arc::new(Progress::new(args.common.quiet));
-    run(&progress, RESUME_MESSAGE, restore::run(args, api_flags, &progress))
+    run(&progress, RESUME_MESSAGE, restore::run(&args, api_flags, &progress))
 }
 
 /// Runs a copy and shows its progress, until the copy finishes or a signal arrives.
@@ -164,9 +177,17 @@ fn run(
 }
 
 impl CopyFlags {
+    /// Reads the certificates, and returns the flags that the rest of the command uses.
+    fn load_tls(&mut self, api_flags: &ApiFlags) -> Result<ApiFlags, Failure> {
+        let api_flags = self.nbd.complete(api_flags)?;
+        self.certificates = nbd_address::certificates(&Settings::load(&api_flags)?)?;
+        Ok(api_flags)
+    }
+
     fn remote_config(&self, volume: &ExportName, known: Option<VolumeRef>) -> RemoteConfig {
         RemoteConfig {
             address: Address::Tcp(self.nbd.to_string()),
+            tls: self.certificates.clone(),
             export: volume.clone(),
             name: volume_ref::volume_name(volume).to_owned(),
             retry_for: self.retry_for.get(),
@@ -206,6 +227,7 @@ async fn open_with_qemu(
     let server = QemuNbd::start(path, format, read_only).await?;
     let config = RemoteConfig {
         address: Address::Unix(server.socket().to_owned()),
+        tls: None,
         export: ExportName::default(),
         name: path.display().to_string(),
         // `qemu-nbd` is never restarted, so long retries are pointless.

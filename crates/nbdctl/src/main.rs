@@ -9,6 +9,7 @@
 //! - `support_bundle` collects what the control API knows in an archive.
 //! - `replica` calls one replica directly, without a control API.
 //! - `recover` changes the data directory of a stopped node after the loss of a majority.
+//! - `ca` creates, renews and revokes the certificates of a cluster.
 //! - `probe` sends one HTTP request.
 //!
 //! Shared layers, each of which imports only earlier ones:
@@ -27,6 +28,7 @@
 mod aliases;
 mod api;
 mod attach;
+mod ca;
 mod child;
 mod cluster;
 mod completions;
@@ -128,6 +130,9 @@ enum Command {
     /// Make a stopped node the only voter of shards that have lost their majority for good.
     #[command(after_help = recover::HELP)]
     Recover(recover::Args),
+    /// Create, renew and revoke the certificates for TLS.
+    #[command(after_help = ca::HELP)]
+    Ca(Box<ca::Args>),
     /// Show and change the replicas of a shard. For use without a control API.
     Replica(Box<replica::Args>),
     /// Distribute NBD clients over several load balancers.
@@ -174,7 +179,11 @@ fn command() -> clap::Command {
     for name in WITHOUT_API {
         command = command.mut_subcommand(name, |command| override_flags(command, &hidden));
     }
-    command
+    // Of these flags, `ca` uses only those for the output.
+    let unused =
+        |arg: &&clap::Arg| matches!(arg.get_id().as_str(), "server" | "token_file" | "tls");
+    let unused: Vec<clap::Arg> = hidden.iter().filter(unused).cloned().collect();
+    command.mut_subcommand("ca", |command| override_flags(command, &unused))
 }
 
 /// Overrides the global flags with `hidden` in a command and all its subcommands.
@@ -184,6 +193,9 @@ fn override_flags(mut command: clap::Command, hidden: &[clap::Arg]) -> clap::Com
     for name in nested {
         command = command.mut_subcommand(name, |command| override_flags(command, hidden));
     }
+    // A command can have its own flag of the same name, such as `--tls`.
+    let is_own = |flag: &&clap::Arg| command.get_arguments().any(|it| it.get_id() == flag.get_id());
+    let hidden: Vec<clap::Arg> = hidden.iter().filter(|flag| !is_own(flag)).cloned().collect();
     command.args(hidden)
 }
 
@@ -210,10 +222,12 @@ fn main() -> ExitCode {
         }
         Command::Import(args) => return exit_code(copy::import(*args, &api_flags)),
         Command::Export(args) => return exit_code(copy::export(*args, &api_flags)),
-        Command::Backup(args) => copy::backup(&args, &api_flags),
-        Command::Restore(args) => copy::restore(&args, &api_flags),
+        Command::Backup(args) => copy::backup(*args, &api_flags),
+        Command::Restore(args) => copy::restore(*args, &api_flags),
         Command::Recover(args) => recover::run(&args, &api_flags),
+        Command::Ca(args) => ca::run(&args, &api_flags),
         Command::Balance(args) => {
+            let api_flags = api_flags.with_tls(None);
             return without_api(&api_flags, || exit_code(nbd_balance::program::run(*args)));
         }
         Command::Probe(args) => return without_api(&api_flags, || exit_code(probe::run(&args))),

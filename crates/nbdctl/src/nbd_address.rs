@@ -1,9 +1,86 @@
-//! Parses the address of an NBD server: `host:port` or an `nbd://` URI.
+//! Parses the address of an NBD server: `host:port`, or an `nbd://` or `nbds://` URI.
+
+use std::fmt;
+use std::ops::Deref;
 
 use nbd_service::HostPort;
 use nbd_service::cluster::NBD_PORT;
+use nbd_tls::Tls;
 
-/// Parses the value of `--nbd`.
+use crate::api::{ApiFlags, Settings};
+use crate::ca::install::libnbd_directory;
+use crate::failure::Failure;
+
+/// The server that a command connects to.
+#[derive(Debug, Clone)]
+pub(crate) struct NbdServer {
+    address: HostPort,
+    /// The address was an `nbds://` URI.
+    requires_tls: bool,
+}
+
+impl NbdServer {
+    /// Parses the value of `--nbd` for a client.
+    ///
+    /// # Errors
+    /// As [`parse`].
+    pub(crate) fn parse(text: &str) -> Result<Self, String> {
+        let is_tls = |scheme: &str| ["nbds", "nbds+tcp"].contains(&&*scheme.to_ascii_lowercase());
+        let Some((_, rest)) = text.split_once("://").filter(|(scheme, _)| is_tls(scheme)) else {
+            return Ok(Self { address: parse(text)?, requires_tls: false });
+        };
+        if rest.contains('?') {
+            return Err("expected no query: name the certificates with --tls DIR".to_owned());
+        }
+        Ok(Self { address: parse_uri("nbds", rest)?, requires_tls: true })
+    }
+
+    /// The flags for all connections of the command. For `nbds://`, the TLS directory defaults to
+    /// that of libnbd.
+    ///
+    /// # Errors
+    /// The settings are invalid, or `nbds://` finds no certificates.
+    pub(crate) fn complete(&self, api_flags: &ApiFlags) -> Result<ApiFlags, Failure> {
+        if !self.requires_tls || Settings::load(api_flags)?.tls.is_some() {
+            return Ok(api_flags.clone());
+        }
+        let dir = libnbd_directory();
+        if !dir.join(nbd_tls::files::CA_CERT).exists() {
+            let message = format!("nbds:// needs certificates, and {} has none", dir.display());
+            return Err(Failure::usage(message).hint(TLS_HINT));
+        }
+        Ok(api_flags.with_tls(Some(dir)))
+    }
+}
+
+impl Deref for NbdServer {
+    type Target = HostPort;
+
+    fn deref(&self) -> &HostPort {
+        &self.address
+    }
+}
+
+impl fmt::Display for NbdServer {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.address.fmt(f)
+    }
+}
+
+/// The hint for a client without certificates.
+pub(crate) const TLS_HINT: &str =
+    "get a TLS directory with `nbdctl ca issue client NAME`, and name it with --tls DIR";
+
+/// The certificates for NBD connections, if the settings name a TLS directory.
+///
+/// # Errors
+/// A file of the directory is missing or unusable.
+pub(crate) fn certificates(settings: &Settings) -> Result<Option<Tls>, Failure> {
+    let tls = settings.tls.as_deref().map(Tls::open_client).transpose();
+    tls.map_err(|error| Failure::usage(error.to_string()))
+}
+
+/// Parses an address that does not ask for TLS.
 ///
 /// # Errors
 /// The text is neither an address nor an NBD URI for TCP, or the URI includes a volume.
@@ -14,10 +91,15 @@ pub(crate) fn parse(text: &str) -> Result<HostPort, String> {
     if !["nbd", "nbd+tcp"].iter().any(|known| scheme.eq_ignore_ascii_case(known)) {
         return Err("expected host:port or nbd://host:port".to_owned());
     }
+    parse_uri("nbd", rest)
+}
+
+/// Parses `rest`, the part of a URI behind `://`.
+fn parse_uri(scheme: &str, rest: &str) -> Result<HostPort, String> {
     let (address, volume) = rest.split_once('/').unwrap_or((rest, ""));
     if !volume.is_empty() {
         return Err(format!(
-            "expected only a server: use nbd://{address}, and name the volume separately"
+            "expected only a server: use {scheme}://{address}, and name the volume separately"
         ));
     }
     let has_port = address.rsplit_once(':').is_some_and(|(_, port)| !port.ends_with(']'));
@@ -28,6 +110,15 @@ pub(crate) fn parse(text: &str) -> Result<HostPort, String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn nbds_asks_for_tls() {
+        let server = NbdServer::parse("NBDS://lb.example").unwrap();
+        assert_eq!((&*server.to_string(), server.requires_tls), ("lb.example:10809", true));
+        assert!(!NbdServer::parse("nbd://lb.example").unwrap().requires_tls);
+        assert!(NbdServer::parse("nbds://lb/vol1").unwrap_err().contains("use nbds://lb,"));
+        assert!(NbdServer::parse("nbds://lb/?tls-certificates=x").unwrap_err().contains("--tls"));
+    }
 
     #[test]
     fn uris_are_addresses() {

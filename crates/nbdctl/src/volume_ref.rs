@@ -13,6 +13,7 @@ use nbd_api::{CreateVolume, Volume};
 use nbd_net::Connector;
 use nbd_proto::ExportName;
 use nbd_service::HostPort;
+use nbd_tls::Tls;
 use tokio::io::AsyncReadExt as _;
 
 use crate::api::{ApiFlags, Client, Settings, Url, VolumeLookup};
@@ -139,10 +140,12 @@ pub(crate) async fn find(
     let settings = Settings::load(api_flags)?;
     let (server, is_explicit) = (settings.server.to_string(), settings.is_explicit);
     let name = volume_name(export);
+    let tls = crate::nbd_address::certificates(&settings)?;
+    let tls = tls.as_ref();
     // The default control API is local, so it does not manage a remote cluster.
     if !is_explicit && !is_local(nbd.host()) {
         let why = format!("no control API is configured for {nbd}; use --server");
-        return Ok(check_export_list(nbd, name, leader_timeout, why).await);
+        return Ok(check_export_list(nbd, tls, name, leader_timeout, why).await);
     }
     let client = Arc::new(Client::new(settings));
     let started_at = Instant::now();
@@ -153,7 +156,7 @@ pub(crate) async fn find(
             // The default control API may belong to a different cluster than the NBD server.
             VolumeLookup::Missing => {
                 let why = format!("the control API at {server} belongs to another cluster");
-                Ok(match check_export_list(nbd, name, leader_timeout, why).await {
+                Ok(match check_export_list(nbd, tls, name, leader_timeout, why).await {
                     Existence::Unlisted(_, missing) => Existence::Missing(missing),
                     other => other,
                 })
@@ -166,10 +169,14 @@ pub(crate) async fn find(
             VolumeLookup::Unknown(failure) => {
                 // A control API that refuses the token exists, so `--create` can create volumes.
                 let has_api = failure.code() == NOT_ALLOWED;
-                Ok(match check_export_list(nbd, name, leader_timeout, failure.to_string()).await {
-                    Existence::Unlisted(_, missing) if has_api => Existence::Missing(missing),
-                    other => other,
-                })
+                Ok(
+                    match check_export_list(nbd, tls, name, leader_timeout, failure.to_string())
+                        .await
+                    {
+                        Existence::Unlisted(_, missing) if has_api => Existence::Missing(missing),
+                        other => other,
+                    },
+                )
             }
         };
     }
@@ -179,6 +186,7 @@ pub(crate) async fn find(
 /// used.
 async fn check_export_list(
     nbd: &HostPort,
+    tls: Option<&Tls>,
     name: &str,
     leader_timeout: Duration,
     why: String,
@@ -186,9 +194,8 @@ async fn check_export_list(
     let Ok(export) = ExportName::from_bytes(name.as_bytes()) else {
         return Existence::Unknown(why);
     };
-    match nbd_client::lacks_export(&nbd.to_string(), &export, leader_timeout.min(LIST_TIMEOUT))
-        .await
-    {
+    let timeout = leader_timeout.min(LIST_TIMEOUT);
+    match nbd_client::lacks_export(&nbd.to_string(), tls, &export, timeout).await {
         Ok(true) => Existence::Unlisted(why, missing(name)),
         _ => Existence::Unknown(why),
     }
@@ -233,7 +240,7 @@ async fn receive_greeting(nbd: &HostPort) -> anyhow::Result<()> {
 }
 
 fn missing(name: &str) -> Failure {
-    let hint = if name.starts_with("nbd://") {
+    let hint = if name.starts_with("nbd://") || name.starts_with("nbds://") {
         "give only the name of the volume, and set the server with --nbd"
     } else {
         "`nbdctl volume list` shows all volumes"

@@ -70,6 +70,7 @@ pub(crate) async fn attach(
             replies: styles[rng.random_range(0..styles.len())],
             connect_timeout: Duration::from_secs(5),
             stall_timeout: timeout,
+            tls: None,
         };
         match Connection::open(&address, &volume.parse()?, &options).await {
             Ok(connection) => return Ok((server, connection)),

@@ -39,7 +39,8 @@ async fn life_cycle(records: &Records, name: &str, rng: &mut StdRng) -> anyhow::
 
     // A list may lack a shard without a leader, so only the request itself is exercised.
     let _ =
-        nbd_client::lacks_export(&endpoint(server, NBD).to_string(), &name.parse()?, TIMEOUT).await;
+        nbd_client::lacks_export(&endpoint(server, NBD).to_string(), None, &name.parse()?, TIMEOUT)
+            .await;
 
     let data = Bytes::from(vec![0xa5; usize::try_from(SIZE)?]);
     let is_written = first.write(0, data.clone()).await.is_ok();

@@ -1,7 +1,8 @@
-//! The server, token and output format. Precedence, highest first: flags, environment,
-//! configuration file.
+//! The server, token, TLS directory and output format. Precedence, highest first: flags,
+//! environment, configuration file.
 
 use std::env;
+use std::ffi::OsString;
 use std::fs;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
@@ -15,6 +16,8 @@ use crate::failure::Failure;
 const SERVER_ENV: &str = "NBDCTL_SERVER";
 
 const TOKEN_ENV: &str = "NBDCTL_TOKEN";
+
+const TLS_ENV: &str = "NBDCTL_TLS";
 
 /// Maximum size of a token file or configuration file.
 const FILE_BYTES_MAX: u64 = 64 << 10;
@@ -47,7 +50,13 @@ pub(crate) struct ApiFlags {
     #[arg(long, global = true, value_name = "FILE")]
     token_file: Option<PathBuf>,
 
-    /// The configuration file: TOML with server, token, token_file and output. Default:
+    /// A TLS directory from `nbdctl ca issue`. NBD connections then always use TLS. Default:
+    /// NBDCTL_TLS, else `tls` of the configuration file.
+    #[arg(long, global = true, value_name = "DIR")]
+    // `nbdctl balance` has its own flag of this name, and clap needs the same type for both.
+    tls: Option<OsString>,
+
+    /// The configuration file: TOML with server, token, token_file, tls and output. Default:
     /// $XDG_CONFIG_HOME/cinderblock/nbdctl.toml, else ~/.config/cinderblock/nbdctl.toml.
     #[arg(long, global = true, value_name = "FILE")]
     config: Option<PathBuf>,
@@ -78,12 +87,18 @@ impl ApiFlags {
         let flags = [
             ("--server", self.server.is_some()),
             ("--token-file", self.token_file.is_some()),
+            ("--tls", self.tls.is_some()),
             ("--config", self.config.is_some()),
             ("--output", self.output.is_some()),
             ("--json", self.json),
             ("--no-headers", self.no_headers),
         ];
         flags.into_iter().find_map(|(flag, is_set)| is_set.then_some(flag))
+    }
+
+    /// These flags with another value of `--tls`.
+    pub(crate) fn with_tls(&self, tls: Option<PathBuf>) -> Self {
+        Self { tls: tls.map(PathBuf::into_os_string), ..self.clone() }
     }
 }
 
@@ -94,6 +109,7 @@ struct ConfigFile {
     server: Option<Server>,
     token: Option<Secret>,
     token_file: Option<PathBuf>,
+    tls: Option<PathBuf>,
     output: Option<Format>,
 }
 
@@ -118,6 +134,8 @@ pub(crate) struct Settings {
     /// different cluster than the NBD server's.
     pub(crate) is_explicit: bool,
     pub(crate) token: Option<Token>,
+    /// The TLS directory, if one is set.
+    pub(crate) tls: Option<PathBuf>,
     pub(crate) format: Format,
     /// Whether tables have column headers.
     pub(crate) headers: bool,
@@ -192,13 +210,20 @@ impl Settings {
             token_withheld = file.token.is_some() || file.token_file.is_some();
             None
         };
+        let beside_config = |path| config.parent().unwrap_or_else(|| Path::new(".")).join(path);
+        let tls = flags.tls.clone().or_else(|| env(TLS_ENV).map(OsString::from));
+        let tls = tls.map(PathBuf::from).or_else(|| file.tls.map(beside_config));
+        // An unset variable in a script must not turn TLS off.
+        if tls.as_ref().is_some_and(|dir| dir.as_os_str().is_empty()) {
+            return Err(Failure::usage("--tls is empty: give a TLS directory"));
+        }
         let server = server.or(file.server);
         let is_explicit = server.is_some();
         let server = server.unwrap_or_else(Server::default_address);
         let from_flags = if flags.json { Some(Format::Json) } else { flags.output };
         let format = from_flags.or(file.output).unwrap_or_default();
         let headers = !flags.no_headers;
-        Ok(Self { server, is_explicit, token, format, headers, config, token_withheld })
+        Ok(Self { server, is_explicit, token, tls, format, headers, config, token_withheld })
     }
 }
 

@@ -66,7 +66,7 @@ pub(crate) struct Args {
     pub(super) common: CopyFlags,
 
     #[command(flatten)]
-    stored: DataDirFlags,
+    pub(super) stored: DataDirFlags,
 
     /// With --data-dir: export damaged blocks as zeroes, and list them, instead of failing.
     #[arg(long, requires = "data_dir")]

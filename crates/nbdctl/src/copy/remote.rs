@@ -10,15 +10,17 @@ use std::time::Duration;
 use anyhow::{Result, bail};
 use bytes::Bytes;
 use nbd_client::{Address, ConnectError, Connection, ConnectionLost, Error, Options};
-use nbd_proto::constants::TransmissionFlags;
-use nbd_proto::{Command, ExportName, NbdError, SuccessReply};
+use nbd_proto::constants::{TransmissionFlags, option_reply};
+use nbd_proto::{ClientHandshakeError, Command, ExportName, NbdError, SuccessReply};
+use nbd_tls::Tls;
 use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep};
 
 use super::endpoint::Region;
 use super::progress::Progress;
-use crate::failure::{CONFLICT, FAILED, Failure, NOT_FOUND, UNAVAILABLE};
+use crate::failure::{CONFLICT, FAILED, Failure, NOT_ALLOWED, NOT_FOUND, UNAVAILABLE};
 use crate::human;
+use crate::nbd_address::TLS_HINT;
 use crate::volume_ref::{ConfirmError, NBD_HINT, VolumeRef};
 
 /// Number of connections to a server that supports multi-conn.
@@ -38,6 +40,7 @@ const STATUS_BYTES_MAX: u64 = 1 << 31;
 #[derive(Debug, Clone)]
 pub(super) struct RemoteConfig {
     pub(super) address: Address,
+    pub(super) tls: Option<Tls>,
     pub(super) export: ExportName,
     /// The name of the export in messages.
     pub(super) name: String,
@@ -62,7 +65,8 @@ impl RemoteConfig {
     async fn is_unlisted(&self) -> Result<bool, ConnectError> {
         match (&self.address, ExportName::from_bytes(self.name.as_bytes())) {
             (Address::Tcp(address), Ok(name)) => {
-                nbd_client::lacks_export(address, &name, options(self).connect_timeout).await
+                let timeout = options(self).connect_timeout;
+                nbd_client::lacks_export(address, self.tls.as_ref(), &name, timeout).await
             }
             _ => Ok(false),
         }
@@ -175,7 +179,7 @@ impl Remote {
                 }
                 Err(AttachFailure::Refused(error)) => {
                     let may_be_wrong_address = matches!(config.address, Address::Tcp(_))
-                        && !matches!(error, ConnectError::Refused { .. });
+                        && !matches!(error, ConnectError::Refused { .. } | ConnectError::Tls(_));
                     let failure = Failure::from(attach_error(&config, error));
                     bail!(if may_be_wrong_address { failure.hint(NBD_HINT) } else { failure });
                 }
@@ -455,13 +459,27 @@ impl Remote {
 fn options(config: &RemoteConfig) -> Options {
     let silence_max = config.retry_for.clamp(Duration::from_secs(1), STALL_TIMEOUT_MAX);
     let connect_max = silence_max.min(Options::default().connect_timeout);
-    Options { stall_timeout: silence_max, connect_timeout: connect_max, ..Options::default() }
+    let tls = config.tls.clone();
+    Options { stall_timeout: silence_max, connect_timeout: connect_max, tls, ..Options::default() }
 }
 
 fn attach_error(config: &RemoteConfig, error: ConnectError) -> anyhow::Error {
     let (unknown, transient) = (error.is_unknown_export(), error.is_transient());
-    let error = anyhow::Error::from(error);
     let RemoteConfig { address, name, .. } = config;
+    let refused = |code| Failure::new(code, format!("attach {name} at {address}: {error}"));
+    match error {
+        _ if transient => {}
+        ConnectError::Tls(_) => return refused(NOT_ALLOWED).into(),
+        ConnectError::Refused { error: option_reply::ERR_TLS_REQD, .. } => {
+            return refused(NOT_ALLOWED).hint(TLS_HINT).into();
+        }
+        ConnectError::Handshake(ClientHandshakeError::TlsRefused { .. }) => {
+            let hint = "start the server with --tls, or use neither nbds:// nor a TLS directory";
+            return refused(FAILED).hint(hint).into();
+        }
+        _ => {}
+    }
+    let error = anyhow::Error::from(error);
     if unknown {
         let message = format!(
             "there is no volume {name:?} at {address}, and the server does not create volumes on \

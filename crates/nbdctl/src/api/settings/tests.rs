@@ -133,3 +133,13 @@ fn mistakes_in_the_file_are_named_and_no_token_is_shown() {
     world.env.insert("NBDCTL_SERVER", "ftp://x".to_owned());
     world.is_refused(&["NBDCTL_SERVER", "http://HOST:PORT"]);
 }
+
+#[test]
+fn the_tls_directory_comes_from_flag_variable_or_file() {
+    let mut world = World::new("tls = 'alice'");
+    assert_eq!(world.settings().tls, Some(world.directory.path().join("cinderblock/alice")));
+    world.env.insert("NBDCTL_TLS", "bob".to_owned());
+    assert_eq!(world.settings().tls, Some("bob".into()));
+    world.flags.tls = Some("carol".into());
+    assert_eq!(world.settings().tls, Some("carol".into()));
+}

@@ -1,0 +1,191 @@
+//! `nbdctl ca`: the command line of the cluster CA ([`nbd_ca`]). It needs no running cluster.
+//!
+//! - `flags`: the subcommands and their flags.
+//! - `report`: tables, JSON, and the hints for errors.
+//! - `install`: the directory in which libnbd looks for a client's certificate.
+//! - `kubernetes`: TLS directories as Secrets.
+
+mod flags;
+pub(crate) mod install;
+mod kubernetes;
+mod report;
+
+use std::path::{Path, PathBuf};
+
+use nbd_ca::{Authority, Certificate, Error, Node, Policy, Role, Setup, Validity};
+use nbd_service::ClusterConfig;
+use nbd_service::cluster::NodeConfig;
+
+pub(crate) use self::flags::{Args, HELP};
+use self::flags::{Command, Init, Issue, Renew};
+use self::report::Report;
+use crate::api::ApiFlags;
+use crate::failure::Failure;
+use crate::output::CommandContext;
+
+/// The default of `--dir`.
+const DIRECTORY: &str = "tls";
+
+/// The CA of an `nbdctl up` that runs with its default directory.
+const DIRECTORY_OF_UP: &str = "data/tls";
+
+/// Every process gets these hosts, for probes, forwarded ports and clients on the same machine.
+pub(crate) const LOOPBACK_HOSTS: [&str; 3] = ["localhost", "127.0.0.1", "::1"];
+
+pub(crate) fn run(args: &Args, api_flags: &ApiFlags) -> Result<(), Failure> {
+    if let Some(flag @ ("--server" | "--token-file" | "--tls")) = api_flags.first_set() {
+        let failure = Failure::usage(format!("ca uses no server; remove {flag}"));
+        return Err(failure.hint("--dir names the directory of the CA"));
+    }
+    let mut out = CommandContext::new(api_flags)?.out;
+    let dir = args.dir.as_deref();
+    let (ca, report) = match &args.command {
+        Command::Init(flags) if !flags.next => {
+            init(dir.unwrap_or_else(|| DIRECTORY.as_ref()), flags)?
+        }
+        command => {
+            let ca = open(dir)?;
+            let report = match command {
+                Command::Init(_) => add_next(&ca),
+                Command::Issue(flags) => issue(&ca, flags),
+                Command::Renew(flags) => renew(&ca, flags),
+                Command::Revoke { name } => revoke(&ca, name),
+                Command::Retire => retire(&ca),
+                Command::List { all } => list(&ca, *all),
+            };
+            (ca, report?)
+        }
+    };
+    if args.kubernetes {
+        return out.print(&kubernetes::secrets(&ca)?);
+    }
+    report.print(&mut out)
+}
+
+fn open(dir: Option<&Path>) -> Result<Authority, Error> {
+    match dir {
+        Some(dir) => Authority::open(dir),
+        None => Authority::open(DIRECTORY.as_ref()).or_else(|error| match error {
+            Error::Missing(_) => Authority::open(DIRECTORY_OF_UP.as_ref()).map_err(|_| error),
+            error => Err(error),
+        }),
+    }
+}
+
+fn init(dir: &Path, flags: &Init) -> Result<(Authority, Report), Failure> {
+    let cluster = ClusterConfig::from_file_or_env(flags.cluster.as_deref())?;
+    let node = |node: &NodeConfig| Node { name: node.name.to_string(), hosts: hosts_of(node) };
+    let policy = flags.policy.map_or_else(Policy::default, |mode| Policy::all(mode.into()));
+    let setup = Setup {
+        cluster: cluster.name().to_string(),
+        nodes: cluster.nodes().iter().map(node).collect(),
+        hosts: flags.hosts.iter().cloned().chain(LOOPBACK_HOSTS.map(str::to_owned)).collect(),
+        policy: Policy { renew: flags.control.clone(), ..policy },
+        validity: flags.days.map(Validity::days).unwrap_or_default(),
+    };
+    let (ca, advice) = match Authority::init(dir, &setup) {
+        Err(Error::Exists(_)) if flags.if_missing => {
+            (Authority::open(dir)?, "The CA exists already, and nothing has changed.".to_owned())
+        }
+        created => {
+            let mut advice = format!(
+                "Copy its directory to each process, and start the process with --tls DIR.\n\
+                 Keep {} secret: it contains the key of the CA.",
+                dir.join("ca").display()
+            );
+            if flags.hosts.is_empty() {
+                advice += "\nClients on other machines need the load balancer's name in its \
+                           certificate: nbdctl ca renew --host NAME";
+            }
+            (created?, advice)
+        }
+    };
+    let report = Report::Changed(newest(&ca)?, advice);
+    Ok((ca, report))
+}
+
+fn issue(ca: &Authority, flags: &Issue) -> Result<Report, Failure> {
+    let Issue { name, common, .. } = flags;
+    let role = Role::from(flags.role);
+    if !role.is_process() && !common.hosts.is_empty() {
+        return Err(Failure::usage(format!("the role {role} is no server; remove --host")));
+    }
+    let mut hosts = common.hosts.clone();
+    if let Some(file) = &flags.cluster {
+        let cluster = ClusterConfig::from_file_or_env(Some(file))?;
+        let node = cluster.nodes().iter().find(|node| node.name.as_str() == name);
+        let missing = || Failure::usage(format!("{} has no node {name:?}", file.display()));
+        hosts.extend(hosts_of(node.ok_or_else(missing)?));
+    }
+    let target = install::target(ca, common, role)?;
+    let validity = common.days.map(Validity::days).unwrap_or_default();
+    let issued = ca.issue(role, name, &hosts, validity)?;
+    let advice = deliver(ca, &issued, target)?;
+    Ok(Report::Issued(issued, advice))
+}
+
+fn renew(ca: &Authority, flags: &Renew) -> Result<Report, Failure> {
+    let Renew { names, common } = flags;
+    let target = match (&common.install, names.as_slice()) {
+        (None, _) => None,
+        (Some(_), [name]) => {
+            let holder = ca.list()?.into_iter().find(|certificate| certificate.name == *name);
+            install::target(ca, common, holder.ok_or_else(|| Error::Unknown(name.clone()))?.role)?
+        }
+        (Some(_), _) => return Err(Failure::usage("--install needs exactly one name")),
+    };
+    let names: Vec<&str> = names.iter().map(String::as_str).collect();
+    let renewed = ca.renew(&names, &common.hosts, common.days.map(Validity::days))?;
+    let advice = match (renewed.first(), target) {
+        (Some(certificate), target @ Some(_)) => deliver(ca, certificate, target)?,
+        _ => "Copy each directory to its holder. Processes need no restart.".to_owned(),
+    };
+    Ok(Report::Changed(renewed, advice))
+}
+
+/// Installs a certificate if there is a `target`, and returns what the user does next.
+fn deliver(ca: &Authority, new: &Certificate, target: Option<PathBuf>) -> Result<String, Failure> {
+    let Certificate { name, directory, .. } = new;
+    if let Some(target) = target {
+        let hint = format!("the certificate exists; copy it from {}", directory.display());
+        ca.install(name, &target).map_err(|error| Failure::from(error).hint(hint))?;
+        return Ok(format!("Installed the certificate in {}.", target.display()));
+    }
+    let usage = match new.role.is_process() {
+        true => "start the process with --tls DIR",
+        false => "use it as nbds://HOST/VOLUME?tls-certificates=DIR, or with nbdctl --tls DIR",
+    };
+    Ok(format!("Copy the directory to {name}, and {usage}."))
+}
+
+fn revoke(ca: &Authority, name: &str) -> Result<Report, Failure> {
+    let advice = "Copy ca-crl.pem to every process. Only then does the revocation take effect.";
+    Ok(Report::Changed(ca.revoke(name)?, advice.to_owned()))
+}
+
+fn add_next(ca: &Authority) -> Result<Report, Failure> {
+    ca.add_next()?;
+    let advice = "Copy ca-cert.pem and ca-crl.pem to every process and every client.\n\
+                  Then run `nbdctl ca renew`, copy the directories, and run `nbdctl ca retire`.";
+    Ok(Report::Issuers(ca.issuers()?, advice))
+}
+
+fn retire(ca: &Authority) -> Result<Report, Failure> {
+    ca.retire_old()?;
+    let advice = "Copy ca-cert.pem and ca-crl.pem to every process and every client.";
+    Ok(Report::Issuers(ca.issuers()?, advice))
+}
+
+fn list(ca: &Authority, all: bool) -> Result<Report, Failure> {
+    Ok(Report::List(if all { ca.list()? } else { newest(ca)? }))
+}
+
+/// The newest certificate of each name.
+fn newest(ca: &Authority) -> Result<Vec<Certificate>, Error> {
+    Ok(ca.list()?.into_iter().filter(|certificate| !certificate.superseded).collect())
+}
+
+fn hosts_of(node: &NodeConfig) -> Vec<String> {
+    let addresses = [&node.addresses.nbd, &node.addresses.grpc, &node.addresses.http];
+    addresses.map(|address| address.host().to_owned()).into()
+}
